@@ -20,9 +20,9 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
 use quorate_bench::figures::{Series, Table};
-use quorate_bench::load::{self, Load};
-use quorate_bench::{ms, pgbench, rest, runtime, tell};
-use quorate_harness::{Cluster, HEAL, Mode, Options, Proc, restored, until};
+use quorate_bench::load::{self, BackgroundLoad};
+use quorate_bench::{log_progress, ms, pause_for, pgbench, runtime};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, Proc, restored, until};
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Case {
@@ -48,20 +48,20 @@ struct Arguments {
     bench: bool,
 }
 
-struct Bench {
+struct ArchiveBench {
     cluster: Cluster,
     dir: tempfile::TempDir,
 }
 
-fn spread(series: &Series) -> String {
+fn format_spread(series: &Series) -> String {
     format!("{:.2} ({:.2} to {:.2})", series.median(), series.min(), series.max())
 }
 
-impl Bench {
+impl ArchiveBench {
     async fn start(every_hours: u32) -> Self {
-        let dir = restored::place();
+        let dir = restored::repository_dir();
         let options = Options {
-            member: vec![restored::section(dir.path(), every_hours)],
+            member: vec![restored::backup_section(dir.path(), every_hours)],
             cluster: vec!["crash_failovers_max = 1000".into()],
             ..Options::default()
         };
@@ -70,61 +70,68 @@ impl Bench {
         Self { cluster, dir }
     }
 
-    fn site(&self) -> PathBuf {
+    fn repository_dir(&self) -> PathBuf {
         self.dir.path().join("site")
     }
 
     async fn back_up(&self) {
         let file = self.cluster.primary().await.config();
         let now = ["backup", "now", "--fast", "--config", file.to_str().expect("UTF-8")];
-        until("a backup", HEAL, || async {
+        until("a backup", HEAL_TIMEOUT, || async {
             (self.cluster.hactl(&now).await.code == 0).then_some(())
         })
         .await;
     }
 
     /// Returns the backup scheduler process of each node.
-    fn keepers(&self) -> Vec<Proc> {
-        self.cluster.nodes.iter().map(|node| node.keeper().expect("it runs")).collect()
+    fn backup_schedulers(&self) -> Vec<Proc> {
+        self.cluster.nodes.iter().map(|node| node.backup_scheduler().expect("it runs")).collect()
     }
 
     /// Runs `work` with the backup schedulers frozen, so that no WAL is uploaded.
-    async fn frozen<T>(&self, work: impl Future<Output = T>) -> T {
-        let keepers = self.keepers();
-        for keeper in &keepers {
-            keeper.freeze().await;
+    async fn with_archiving_frozen<T>(&self, work: impl Future<Output = T>) -> T {
+        let schedulers = self.backup_schedulers();
+        for scheduler in &schedulers {
+            scheduler.freeze().await;
         }
         let done = work.await;
-        keepers.into_iter().for_each(Proc::thaw);
+        schedulers.into_iter().for_each(Proc::thaw);
         done
     }
 
-    async fn commits(&self, runs: u64, table: &mut Table) {
+    async fn measure_commits(&self, runs: u64, table: &mut Table) {
         let primary = self.cluster.primary().await.sql();
         pgbench::initialize(&primary, load::SCALE).await;
         let tps = async || pgbench::measure(&primary, "tpcb-like", load::CLIENTS, 5).await.tps;
         tps().await;
-        let mut shares = Series::default();
+        let mut ratios = Series::default();
         for run in 0..runs as usize {
             let mut both = [0.0; 2];
             for side in [run % 2, 1 - run % 2] {
-                restored::is_sent(&self.cluster).await;
-                both[side] = if side == 0 { tps().await } else { self.frozen(tps()).await };
+                restored::wait_for_archive(&self.cluster).await;
+                both[side] =
+                    if side == 0 { tps().await } else { self.with_archiving_frozen(tps()).await };
             }
-            shares.0.push(both[0] / both[1]);
+            ratios.0.push(both[0] / both[1]);
         }
-        table.row(vec!["commits while the log is sent, of those without".into(), spread(&shares)]);
-        let peak = |keeper: Proc| {
-            let status = fs::read_to_string(format!("/proc/{}/status", keeper.pid())).ok()?;
+        table.row(vec![
+            "commits while the log is sent, of those without".into(),
+            format_spread(&ratios),
+        ]);
+        let peak = |scheduler: Proc| {
+            let status = fs::read_to_string(format!("/proc/{}/status", scheduler.pid())).ok()?;
             status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse::<u64>().ok()
         };
-        let most = self.keepers().into_iter().filter_map(peak).max().expect("a figure");
-        table
-            .row(vec!["most memory of a process for backups, MB".into(), (most >> 10).to_string()]);
+        let peak_kb =
+            self.backup_schedulers().into_iter().filter_map(peak).max().expect("a figure");
+        table.row(vec![
+            "most memory of a process for backups, MB".into(),
+            (peak_kb >> 10).to_string(),
+        ]);
     }
 
-    async fn lost(&self, runs: u64, table: &mut Table) {
-        let load = Load::start(&self.cluster.endpoints()).await;
+    async fn measure_rpo(&self, runs: u64, table: &mut Table) {
+        let load = BackgroundLoad::start(&self.cluster.endpoints()).await;
         let writer = self.cluster.writer(Mode::Held);
         let mut losses = Vec::new();
         for run in 0..runs {
@@ -133,49 +140,59 @@ impl Bench {
                 self.back_up().await;
             }
             // Spread the samples evenly over the one-second upload interval.
-            rest(Duration::from_millis(1000 + run * 618 % 1000)).await;
-            let copy = restored::place();
-            let at =
-                self.frozen(async { (Instant::now(), link(&self.site(), copy.path())).0 }).await;
+            pause_for(Duration::from_millis(1000 + run * 618 % 1000)).await;
+            let copy = restored::repository_dir();
+            let at = self
+                .with_archiving_frozen(async {
+                    (Instant::now(), hard_link_copy(&self.repository_dir(), copy.path())).0
+                })
+                .await;
             losses.push((at, copy));
         }
         writer.stop().await;
         drop(load);
         let (entries, mut ages) = (self.cluster.journal.entries(), Series::default());
         for (at, copy) in losses {
-            let rows =
-                restored::restore(&self.cluster, copy.path(), &restored::section(copy.path(), 0))
-                    .await;
+            let rows = restored::restore(
+                &self.cluster,
+                copy.path(),
+                &restored::backup_section(copy.path(), 0),
+            )
+            .await;
             let newest = entries.iter().rfind(|entry| rows.contains(&entry.id)).expect("a row");
-            ages.0.push(ms(at.saturating_duration_since(newest.begun)) / 1000.0);
+            ages.0.push(ms(at.saturating_duration_since(newest.started)) / 1000.0);
         }
-        table.row(vec!["age of the newest commit that comes back, s".into(), spread(&ages)]);
+        table.row(vec!["age of the newest commit that comes back, s".into(), format_spread(&ages)]);
     }
 
-    async fn takeovers(&self, runs: u64, away: Duration, table: &mut Table) {
-        let (cluster, gone) = (&self.cluster, self.site().with_extension("away"));
+    async fn measure_failovers(&self, runs: u64, downtime: Duration, table: &mut Table) {
+        let (cluster, moved_dir) = (&self.cluster, self.repository_dir().with_extension("away"));
         let writer = cluster.writer(Mode::Held);
         self.back_up().await;
         for run in 0..runs {
-            let (epoch, primary) = (cluster.healed().await.epoch(), cluster.primary().await);
-            fs::rename(self.site(), &gone).expect("a site");
+            let (epoch, primary) = (cluster.wait_healthy().await.epoch(), cluster.primary().await);
+            fs::rename(self.repository_dir(), &moved_dir).expect("a site");
             let session = cluster.superuser(primary.index).await;
             session.must("SELECT pg_switch_wal(); CHECKPOINT").await;
-            rest(away).await;
+            pause_for(downtime).await;
             primary.tree().postmaster().signal(libc::SIGKILL);
-            cluster.new_epoch(epoch).await;
-            cluster.rows_flow(10).await;
-            fs::rename(&gone, self.site()).expect("a site");
+            cluster.wait_for_new_epoch(epoch).await;
+            cluster.wait_for_rows(10).await;
+            fs::rename(&moved_dir, self.repository_dir()).expect("a site");
             // In every other run, the new primary is killed before it has uploaded anything.
             if run % 2 == 1 {
-                restored::is_sent(cluster).await;
-                tell(&format!("{} takeovers", run + 1));
+                restored::wait_for_archive(cluster).await;
+                log_progress(&format!("{} takeovers", run + 1));
             }
         }
         writer.stop().await;
-        restored::is_sent(cluster).await;
-        restored::has_all_rows(cluster, self.dir.path(), &restored::section(self.dir.path(), 0))
-            .await;
+        restored::wait_for_archive(cluster).await;
+        restored::assert_restores_all_rows(
+            cluster,
+            self.dir.path(),
+            &restored::backup_section(self.dir.path(), 0),
+        )
+        .await;
         table.row(vec![
             format!("rows that come back after {runs} takeovers"),
             format!("all {}", cluster.journal.acknowledged()),
@@ -184,8 +201,8 @@ impl Bench {
 }
 
 /// Copies a repository with hard links, which is safe because its objects are immutable.
-fn link(site: &Path, into: &Path) {
-    assert!(Command::new("cp").arg("-al").args([site, into]).status().expect("cp").success());
+fn hard_link_copy(repository: &Path, into: &Path) {
+    assert!(Command::new("cp").arg("-al").args([repository, into]).status().expect("cp").success());
 }
 
 fn main() {
@@ -195,12 +212,12 @@ fn main() {
         runtime().block_on(async {
             // `commits` includes the memory use of a base backup. In the other cases, a new base
             // backup would hide a gap in the WAL.
-            let bench = Bench::start(matches!(case, Case::Commits).into()).await;
+            let bench = ArchiveBench::start(matches!(case, Case::Commits).into()).await;
             match case {
-                Case::Commits => bench.commits(runs, &mut table).await,
-                Case::Lost => bench.lost(runs, &mut table).await,
+                Case::Commits => bench.measure_commits(runs, &mut table).await,
+                Case::Lost => bench.measure_rpo(runs, &mut table).await,
                 Case::Takeovers => {
-                    bench.takeovers(runs, Duration::from_secs(away), &mut table).await
+                    bench.measure_failovers(runs, Duration::from_secs(away), &mut table).await
                 }
             }
         });

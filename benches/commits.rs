@@ -35,17 +35,17 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
 use quorate_bench::figures::{Series, Table, write_json};
-use quorate_bench::pair::{Pair, Side};
-use quorate_bench::pgbench::{self, Measured};
-use quorate_bench::{machine, rest, runtime, tell};
+use quorate_bench::pair::{ClusterPair, Side};
+use quorate_bench::pgbench::{self, PgbenchResult};
+use quorate_bench::{log_progress, machine, pause_for, runtime};
 use quorate_harness::{Conn, Proc};
 use serde_json::{Value, json};
 
 /// Target ratio of the product's throughput to the baseline's.
-const SHARE: f64 = 0.98;
+const TARGET_RATIO: f64 = 0.98;
 
 /// Limit on the runs of one turn that are discarded because the primary changed.
-const SPOILED_MAX: usize = 3;
+const MAX_DISCARDED_RUNS: usize = 3;
 
 /// Measures quorum commits, in a managed cluster and in one set up manually.
 #[derive(Debug, Clone, Parser)]
@@ -69,8 +69,8 @@ struct Arguments {
     #[arg(long, default_value = "tpcb-like")]
     script: String,
     /// States of the side that is not being measured, separated by commas.
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = [Other::Stopped, Other::Idle])]
-    other: Vec<Other>,
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = [OtherSideState::Stopped, OtherSideState::Idle])]
+    other: Vec<OtherSideState>,
     /// Passed by cargo.
     #[arg(long, hide = true)]
     bench: bool,
@@ -78,7 +78,7 @@ struct Arguments {
 
 /// State of the side that is not being measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Other {
+enum OtherSideState {
     /// Not running.
     Stopped,
     /// Running without load.
@@ -87,7 +87,7 @@ enum Other {
 
 /// Results of one side in one case.
 #[derive(Debug, Clone, Default)]
-struct Shown {
+struct SideResults {
     tps: Series,
     mean_ms: Series,
     p99_ms: Series,
@@ -99,7 +99,7 @@ struct Shown {
     manager_percent: Series,
 }
 
-impl Shown {
+impl SideResults {
     fn json(&self) -> Value {
         json!({
             "tps": self.tps.json(), "mean_ms": self.mean_ms.json(), "p99_ms": self.p99_ms.json(),
@@ -114,109 +114,109 @@ impl Shown {
 /// Results for one client count and one state of the other side.
 #[derive(Debug, Clone)]
 struct Case {
-    other: Other,
+    other: OtherSideState,
     clients: u32,
-    product: Shown,
-    hand: Shown,
+    product: SideResults,
+    baseline: SideResults,
 }
 
 fn main() {
     let arguments = Arguments::parse();
-    let (cases, spoiled) = runtime().block_on(measure(&arguments));
-    show(&cases, spoiled, &arguments);
+    let (cases, discarded) = runtime().block_on(measure(&arguments));
+    print_results(&cases, discarded, &arguments);
 }
 
 async fn measure(arguments: &Arguments) -> (Vec<Case>, usize) {
-    tell(&format!("both sides are made, scale {}", arguments.scale));
-    let mut pair = Pair::start("commits", arguments.scale).await;
+    log_progress(&format!("both sides are made, scale {}", arguments.scale));
+    let mut pair = ClusterPair::start("commits", arguments.scale).await;
     pair.print_differences();
-    let (mut cases, mut spoiled) = (Vec::new(), 0);
+    let (mut cases, mut discarded) = (Vec::new(), 0);
     for other in arguments.other.clone() {
         let fresh = |clients: &u32| Case {
             other,
             clients: *clients,
-            product: Shown::default(),
-            hand: Shown::default(),
+            product: SideResults::default(),
+            baseline: SideResults::default(),
         };
-        let mut of_this: Vec<Case> = arguments.clients.iter().map(fresh).collect();
-        if other == Other::Stopped {
+        let mut mode_cases: Vec<Case> = arguments.clients.iter().map(fresh).collect();
+        if other == OtherSideState::Stopped {
             pair.halt(Side::Hand).await;
             pair.halt(Side::Product).await;
         }
         for run in 1..=arguments.runs {
             for side in [Side::Product, Side::Hand] {
-                spoiled += turn(&mut pair, side, run, arguments, &mut of_this).await;
+                discarded += run_turn(&mut pair, side, run, arguments, &mut mode_cases).await;
             }
         }
-        if other == Other::Stopped {
+        if other == OtherSideState::Stopped {
             pair.resume(Side::Hand).await;
             pair.resume(Side::Product).await;
         }
-        cases.append(&mut of_this);
+        cases.append(&mut mode_cases);
     }
-    (cases, spoiled)
+    (cases, discarded)
 }
 
 /// Runs every case once on one side. Returns the number of runs discarded because the primary
 /// changed.
-async fn turn(
-    pair: &mut Pair,
+async fn run_turn(
+    pair: &mut ClusterPair,
     side: Side,
     run: usize,
     arguments: &Arguments,
     cases: &mut [Case],
 ) -> usize {
     let Some(other) = cases.first().map(|c| c.other) else { return 0 };
-    if other == Other::Stopped {
+    if other == OtherSideState::Stopped {
         pair.resume(side).await;
     }
-    if other == Other::Stopped || run == 1 {
+    if other == OtherSideState::Stopped || run == 1 {
         let (endpoint, clients) = (pair.endpoint(side).await, arguments.clients.iter().max());
         let clients = clients.copied().unwrap_or(1);
         pgbench::measure(&endpoint, &arguments.script, clients, arguments.warmup.max(1)).await;
     }
-    let mut spoiled = 0;
+    let mut discarded = 0;
     for case in cases.iter_mut() {
-        let done = loop {
-            match once(pair, side, case.clients, arguments).await {
-                Some(done) => break done,
-                None => spoiled += 1,
+        let result = loop {
+            match run_once(pair, side, case.clients, arguments).await {
+                Some(result) => break result,
+                None => discarded += 1,
             }
-            assert!(spoiled < SPOILED_MAX, "the primary changes all the time");
+            assert!(discarded < MAX_DISCARDED_RUNS, "the primary changes all the time");
         };
-        tell(&format!(
+        log_progress(&format!(
             "  {run}: {other:?} {side:?} -c {}: {:.0} tps, mean {:.2} ms, p99 {:.2} ms, \
              {:.0} B of log and {:.2} syncs a commit, {:.0} segments ready, \
              manager {:.1} % of a core",
             case.clients,
-            done.measured.tps,
-            done.measured.mean_ms,
-            done.measured.p99_ms,
-            done.wal,
-            done.syncs,
-            done.ready,
-            done.manager,
+            result.measured.tps,
+            result.measured.mean_ms,
+            result.measured.p99_ms,
+            result.wal,
+            result.syncs,
+            result.ready,
+            result.manager,
         ));
-        let shown = match side {
+        let results = match side {
             Side::Product => &mut case.product,
-            Side::Hand => &mut case.hand,
+            Side::Hand => &mut case.baseline,
         };
-        shown.tps.0.push(done.measured.tps);
-        shown.mean_ms.0.push(done.measured.mean_ms);
-        shown.p99_ms.0.push(done.measured.p99_ms);
-        shown.wal_per_commit.0.push(done.wal);
-        shown.syncs_per_commit.0.push(done.syncs);
-        shown.ready_segments.0.push(done.ready);
-        shown.manager_percent.0.push(done.manager);
+        results.tps.0.push(result.measured.tps);
+        results.mean_ms.0.push(result.measured.mean_ms);
+        results.p99_ms.0.push(result.measured.p99_ms);
+        results.wal_per_commit.0.push(result.wal);
+        results.syncs_per_commit.0.push(result.syncs);
+        results.ready_segments.0.push(result.ready);
+        results.manager_percent.0.push(result.manager);
     }
-    if other == Other::Stopped {
+    if other == OtherSideState::Stopped {
         pair.halt(side).await;
     }
-    spoiled
+    discarded
 }
 
-struct Done {
-    measured: Measured,
+struct RunResult {
+    measured: PgbenchResult,
     wal: f64,
     syncs: f64,
     ready: f64,
@@ -224,60 +224,65 @@ struct Done {
 }
 
 /// Measures one run. Returns `None` if the primary changed during it.
-async fn once(pair: &Pair, side: Side, clients: u32, arguments: &Arguments) -> Option<Done> {
-    pair.settle(side).await;
+async fn run_once(
+    pair: &ClusterPair,
+    side: Side,
+    clients: u32,
+    arguments: &Arguments,
+) -> Option<RunResult> {
+    pair.reset_for_run(side).await;
     let before_epoch = epoch(pair, side).await;
     let (endpoint, conn) = (pair.endpoint(side).await, pair.primary(side).await);
     // Let the status reports and health checks that follow the preparation finish.
-    rest(Duration::from_secs(1)).await;
-    let managers = managers(pair, side);
-    let (log, cpu, begun) = (Log::of(&conn).await, cpu(&managers), Instant::now());
+    pause_for(Duration::from_secs(1)).await;
+    let managers = manager_processes(pair, side);
+    let (wal_before, cpu, started) = (WalStats::query(&conn).await, cpu(&managers), Instant::now());
     let measured = pgbench::measure(&endpoint, &arguments.script, clients, arguments.seconds).await;
-    let (used, seconds) = (cpu_since(&managers, &cpu), begun.elapsed().as_secs_f64());
+    let (used, seconds) = (cpu_since(&managers, &cpu), started.elapsed().as_secs_f64());
     if epoch(pair, side).await != before_epoch {
         println!("the primary changed during a run, which is repeated");
         return None;
     }
-    let written = Log::of(&conn).await;
+    let wal_after = WalStats::query(&conn).await;
     let per_commit = |a: f64, b: f64| (b - a) / measured.count as f64;
-    Some(Done {
-        wal: per_commit(log.bytes, written.bytes),
-        syncs: per_commit(log.syncs, written.syncs),
-        ready: log.ready,
+    Some(RunResult {
+        wal: per_commit(wal_before.bytes, wal_after.bytes),
+        syncs: per_commit(wal_before.syncs, wal_after.syncs),
+        ready: wal_before.ready,
         manager: 100.0 * used / seconds,
         measured,
     })
 }
 
-async fn epoch(pair: &Pair, side: Side) -> u64 {
+async fn epoch(pair: &ClusterPair, side: Side) -> u64 {
     match side {
-        Side::Product => pair.cluster.healed().await.epoch(),
+        Side::Product => pair.cluster.wait_healthy().await.epoch(),
         Side::Hand => 0,
     }
 }
 
 /// Cumulative WAL statistics of the primary, from `pg_stat_wal`.
-struct Log {
+struct WalStats {
     bytes: f64,
     syncs: f64,
     /// Preallocated segments after the current one, on the same timeline.
     ready: f64,
 }
 
-impl Log {
-    async fn of(conn: &Conn) -> Log {
+impl WalStats {
+    async fn query(conn: &Conn) -> WalStats {
         let sql = "SELECT w.wal_bytes, w.wal_sync, (SELECT count(*) FROM pg_ls_waldir() \
                    WHERE name > c.name AND left(name, 8) = left(c.name, 8)) \
                    FROM pg_stat_wal w, pg_walfile_name(pg_current_wal_lsn()) c(name)";
         let rows = conn.rows(sql).await;
         let row = rows.expect("the statistics of the log").swap_remove(0);
         let number = |i: usize| row[i].parse().expect("a number");
-        Log { bytes: number(0), syncs: number(1), ready: number(2) }
+        WalStats { bytes: number(0), syncs: number(1), ready: number(2) }
     }
 }
 
 /// Returns the daemon, guard and init processes of all nodes.
-fn managers(pair: &Pair, side: Side) -> Vec<Proc> {
+fn manager_processes(pair: &ClusterPair, side: Side) -> Vec<Proc> {
     if side == Side::Hand {
         return Vec::new();
     }
@@ -298,47 +303,47 @@ fn cpu_since(processes: &[Proc], before: &[Duration]) -> f64 {
 }
 
 /// Returns the median ratio of adjacent runs, which cancels slow drift.
-fn paired(product: &Series, hand: &Series) -> f64 {
-    Series(product.0.iter().zip(&hand.0).map(|(a, b)| a / b).collect()).median()
+fn paired_ratio(product: &Series, baseline: &Series) -> f64 {
+    Series(product.0.iter().zip(&baseline.0).map(|(a, b)| a / b).collect()).median()
 }
 
-fn show(cases: &[Case], spoiled: usize, arguments: &Arguments) {
+fn print_results(cases: &[Case], discarded: usize, arguments: &Arguments) {
     let mut records = Vec::new();
     for other in &arguments.other {
         let title = match other {
-            Other::Stopped => "Commits in quorum mode; the other side does not run",
-            Other::Idle => "Commits in quorum mode; the other side runs without load",
+            OtherSideState::Stopped => "Commits in quorum mode; the other side does not run",
+            OtherSideState::Idle => "Commits in quorum mode; the other side runs without load",
         };
         let columns =
             ["", "side", "runs", "median", "min", "quartiles", "max", "ratio", "in pairs", "aim"];
         let mut table = Table::new(title, &columns);
         for case in cases.iter().filter(|c| c.other == *other) {
-            let (product, hand) = (&case.product, &case.hand);
-            let share = product.tps.median() / hand.tps.median();
-            let met = if share >= SHARE { "yes" } else { "NO" };
+            let (product, baseline) = (&case.product, &case.baseline);
+            let throughput_ratio = product.tps.median() / baseline.tps.median();
+            let met = if throughput_ratio >= TARGET_RATIO { "yes" } else { "NO" };
             let what = format!("-c {}", case.clients);
-            for (name, digits, a, b, aim) in [
-                ("commits/s", 0, &product.tps, &hand.tps, format!("{SHARE}: {met}")),
-                ("mean, ms", 2, &product.mean_ms, &hand.mean_ms, "-".to_owned()),
-                ("p99, ms", 2, &product.p99_ms, &hand.p99_ms, "-".to_owned()),
+            for (name, digits, a, b, target) in [
+                ("commits/s", 0, &product.tps, &baseline.tps, format!("{TARGET_RATIO}: {met}")),
+                ("mean, ms", 2, &product.mean_ms, &baseline.mean_ms, "-".to_owned()),
+                ("p99, ms", 2, &product.p99_ms, &baseline.p99_ms, "-".to_owned()),
             ] {
                 let ratio = format!("{:.3}", a.median() / b.median());
-                let ratios = [ratio, format!("{:.3}", paired(a, b)), aim];
+                let ratios = [ratio, format!("{:.3}", paired_ratio(a, b)), target];
                 table.row(row(&format!("{what} {name}"), "product", digits, a, ratios));
                 table.row(row("", "by hand", digits, b, [(); 3].map(|()| String::new())));
             }
             records.push(json!({
                 "other": format!("{other:?}").to_lowercase(), "clients": case.clients,
-                "product": product.json(), "by_hand": hand.json(), "share": share,
-                "share_in_pairs": paired(&product.tps, &hand.tps), "aim": SHARE,
-                "met": share >= SHARE,
+                "product": product.json(), "by_hand": baseline.json(), "share": throughput_ratio,
+                "share_in_pairs": paired_ratio(&product.tps, &baseline.tps), "aim": TARGET_RATIO,
+                "met": throughput_ratio >= TARGET_RATIO,
             }));
         }
         table.print();
     }
-    beside(cases);
-    if spoiled > 0 {
-        println!("\nRuns repeated, since the primary changed in them: {spoiled}");
+    print_details(cases);
+    if discarded > 0 {
+        println!("\nRuns repeated, since the primary changed in them: {discarded}");
     }
     let settings = [
         ("sides", "a primary and two standbys each, all on this machine".to_owned()),
@@ -347,7 +352,7 @@ fn show(cases: &[Case], spoiled: usize, arguments: &Arguments) {
         ("a run", format!("{} s, right after a checkpoint", arguments.seconds)),
     ];
     let machine = machine::describe(&settings);
-    let json = json!({ "cases": records, "spoiled": spoiled, "machine": machine });
+    let json = json!({ "cases": records, "spoiled": discarded, "machine": machine });
     write_json("commits", &json);
 }
 
@@ -375,18 +380,18 @@ fn row(
 }
 
 /// Prints secondary metrics that help explain a ratio.
-fn beside(cases: &[Case]) {
+fn print_details(cases: &[Case]) {
     let columns =
         ["", "B of log a commit", "syncs a commit", "segments ready", "daemons, % of a core"];
     let mut table = Table::new("Beside it, medians on the primary", &columns);
     for case in cases {
-        for (side, shown) in [("product", &case.product), ("by hand", &case.hand)] {
+        for (side, results) in [("product", &case.product), ("by hand", &case.baseline)] {
             table.row(vec![
                 format!("-c {}, other {:?}, {side}", case.clients, case.other),
-                format!("{:.0}", shown.wal_per_commit.median()),
-                format!("{:.3}", shown.syncs_per_commit.median()),
-                format!("{:.0}", shown.ready_segments.median()),
-                format!("{:.1}", shown.manager_percent.median()),
+                format!("{:.0}", results.wal_per_commit.median()),
+                format!("{:.3}", results.syncs_per_commit.median()),
+                format!("{:.0}", results.ready_segments.median()),
+                format!("{:.1}", results.manager_percent.median()),
             ]);
         }
     }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use quorate_bench::figures::{Table, verdict, write_json};
-use quorate_bench::{machine, rest, runtime, tell};
+use quorate_bench::{log_progress, machine, pause_for, runtime};
 use quorate_harness::{Cluster, Node, Options, Proc};
 use serde_json::{Value, json};
 
@@ -40,7 +40,7 @@ struct Arguments {
 
 /// Resource use of one process at one moment.
 #[derive(Debug, Clone, Copy, Default)]
-struct Sample {
+struct ProcessSample {
     rss_kb: u64,
     pss_kb: u64,
     cpu: Duration,
@@ -54,11 +54,11 @@ fn rollup(text: &str, key: &str) -> u64 {
     line.and_then(|l| l.split_ascii_whitespace().nth(1)?.parse().ok()).unwrap_or(0)
 }
 
-impl Sample {
-    fn of(process: Proc) -> Sample {
+impl ProcessSample {
+    fn from_process(process: Proc) -> ProcessSample {
         let dir = format!("/proc/{}", process.pid());
         let memory = fs::read_to_string(format!("{dir}/smaps_rollup")).unwrap_or_default();
-        Sample {
+        ProcessSample {
             rss_kb: rollup(&memory, "Rss"),
             pss_kb: rollup(&memory, "Pss"),
             cpu: machine::cpu_time(&dir),
@@ -91,35 +91,37 @@ fn main() {
     let options = Options { prepared: false, ..Options::default() };
     runtime().block_on(async {
         let cluster = Cluster::start("idle", &options).await;
-        tell(&format!("three nodes run; {} s to come to rest", arguments.settle));
-        rest(Duration::from_secs(arguments.settle)).await;
+        log_progress(&format!("three nodes run; {} s to come to rest", arguments.settle));
+        pause_for(Duration::from_secs(arguments.settle)).await;
         measure(&cluster, &arguments).await;
     });
 }
 
 async fn measure(cluster: &Cluster, arguments: &Arguments) {
-    let status = cluster.healed().await;
+    let status = cluster.wait_healthy().await;
     let (leader, primary) = (status.raft_leader(), status.primary());
-    tell(&format!("measuring for {} s", arguments.seconds));
-    let look = || -> Vec<_> { cluster.nodes.iter().map(processes).collect() };
-    let before = look();
-    let cpu = |p: &Proc| Sample::of(*p).cpu;
-    let first: Vec<Vec<Sample>> =
-        before.iter().map(|(ours, _)| ours.iter().map(|(_, p)| Sample::of(*p)).collect()).collect();
+    log_progress(&format!("measuring for {} s", arguments.seconds));
+    let list_processes = || -> Vec<_> { cluster.nodes.iter().map(processes).collect() };
+    let before = list_processes();
+    let cpu = |p: &Proc| ProcessSample::from_process(*p).cpu;
+    let first: Vec<Vec<ProcessSample>> = before
+        .iter()
+        .map(|(ours, _)| ours.iter().map(|(_, p)| ProcessSample::from_process(*p)).collect())
+        .collect();
     let first_postgres: Vec<Vec<Duration>> =
         before.iter().map(|(_, list)| list.iter().map(cpu).collect()).collect();
-    let begun = Instant::now();
-    rest(Duration::from_secs(arguments.seconds)).await;
-    let seconds = begun.elapsed().as_secs_f64();
+    let started = Instant::now();
+    pause_for(Duration::from_secs(arguments.seconds)).await;
+    let seconds = started.elapsed().as_secs_f64();
     let percent = |d: Duration| 100.0 * d.as_secs_f64() / seconds;
 
     let columns = ["", "RSS MB", "PSS MB", "% of a core", "wakeups/s"];
     let mut table = Table::new("Idle, every process", &columns);
     let (mut records, mut nodes) = (Vec::new(), Vec::new());
     for (i, node) in cluster.nodes.iter().enumerate() {
-        let mut sum = Sample::default();
+        let mut sum = ProcessSample::default();
         for (j, (name, process)) in before[i].0.iter().enumerate() {
-            let now = Sample::of(*process);
+            let now = ProcessSample::from_process(*process);
             let used = now.cpu.saturating_sub(first[i][j].cpu);
             let woken = now.wakeups.saturating_sub(first[i][j].wakeups) as f64 / seconds;
             table.row(vec![
@@ -140,8 +142,9 @@ async fn measure(cluster: &Cluster, arguments: &Arguments) {
         // This is mostly the cost of the agent's queries, since an idle PostgreSQL uses almost no
         // CPU.
         let postgres = before[i].1.iter().zip(&first_postgres[i]);
-        let postgres: Duration =
-            postgres.map(|(p, first)| Sample::of(*p).cpu.saturating_sub(*first)).sum();
+        let postgres: Duration = postgres
+            .map(|(p, first)| ProcessSample::from_process(*p).cpu.saturating_sub(*first))
+            .sum();
         table.row(vec![
             format!("{} PostgreSQL", node.name),
             "-".to_owned(),
@@ -157,9 +160,9 @@ async fn measure(cluster: &Cluster, arguments: &Arguments) {
     let mut table = Table::new("Idle, every node without PostgreSQL", &columns);
     let mut summary: Vec<Value> = Vec::new();
     for (node, sum, cpu, postgres) in nodes {
-        let leads = leader.as_ref() == Some(&node.name);
-        let limit = if leads { LEADER_PERCENT } else { FOLLOWER_PERCENT };
-        let role = match (leads, primary.as_ref() == Some(&node.member)) {
+        let is_leader = leader.as_ref() == Some(&node.name);
+        let limit = if is_leader { LEADER_PERCENT } else { FOLLOWER_PERCENT };
+        let role = match (is_leader, primary.as_ref() == Some(&node.member)) {
             (true, true) => "Raft leader, primary",
             (true, false) => "Raft leader, standby",
             (false, true) => "Raft follower, primary",
@@ -180,7 +183,7 @@ async fn measure(cluster: &Cluster, arguments: &Arguments) {
         }));
     }
     table.print();
-    let after = cluster.healed().await;
+    let after = cluster.wait_healthy().await;
     if after.raft_leader() != leader || after.epoch() != status.epoch() {
         println!(
             "\nThe leader or the primary changed meanwhile: the roles above are of the start."

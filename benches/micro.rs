@@ -14,9 +14,9 @@
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use quorate_bench::calls::{LATENCY, brief, latency_row, show};
+use quorate_bench::calls::{LATENCY_COLUMNS, latency_row, print_results, quantiles_json};
 use quorate_bench::figures::{Series, Table, write_json};
-use quorate_bench::{isolated, machine, runtime, since_ms, tell};
+use quorate_bench::{isolated, log_progress, machine, runtime, since_ms};
 use quorate_client::Client;
 use quorate_harness::{Cluster, Options};
 use serde_json::{Value, json};
@@ -42,19 +42,19 @@ fn main() {
     let mut results = serde_json::Map::new();
     let mut add = |part: &str, measured: Result<Value, String>| match measured {
         Ok(value) => drop(results.insert(part.to_owned(), value)),
-        Err(why) => println!("{part}: failed: {why}"),
+        Err(error) => println!("{part}: failed: {error}"),
     };
     if wanted("domain") {
-        tell("domain");
+        log_progress("domain");
         add("domain", Ok(quorate_bench::domain::measure()));
     }
     if wanted("raft") {
-        tell("raft: three nodes in this process");
+        log_progress("raft: three nodes in this process");
         add("raft", isolated(move || raft(calls, true)));
         add("raft_plain", isolated(move || raft(calls, false)));
     }
     if wanted("api") {
-        tell("api: three running nodes");
+        log_progress("api: three running nodes");
         add("api", isolated(move || runtime().block_on(api(calls))));
     }
     let machine = machine::describe(&[("calls", calls.to_string())]);
@@ -63,10 +63,10 @@ fn main() {
 }
 
 fn raft(calls: usize, encrypted: bool) -> Value {
-    let way = if encrypted { "encrypted" } else { "in clear text" };
+    let transport = if encrypted { "encrypted" } else { "in clear text" };
     let title =
-        format!("Raft: three nodes in one process, gRPC on loopback {way}, RocksDB, synced");
-    show(&title, &quorate_bench::group::measure(calls, encrypted))
+        format!("Raft: three nodes in one process, gRPC on loopback {transport}, RocksDB, synced");
+    print_results(&title, &quorate_bench::group::measure(calls, encrypted))
 }
 
 /// Measures status requests through the leader-following client, with and without a read barrier.
@@ -74,26 +74,26 @@ async fn api(calls: usize) -> Value {
     let options = Options { prepared: false, ..Options::default() };
     let cluster = Cluster::start("api", &options).await;
     let endpoints: Vec<String> = cluster.nodes.iter().map(|n| n.api()).collect();
-    let limit = Duration::from_secs(10);
-    let mut client = Client::new(&endpoints, limit).expect("addresses");
-    let mut table = Table::new("API of a running node, one caller", &LATENCY);
+    let timeout = Duration::from_secs(10);
+    let mut client = Client::new(&endpoints, timeout).expect("addresses");
+    let mut table = Table::new("API of a running node, one caller", &LATENCY_COLUMNS);
     let (mut confirmed, mut plain) = (Series::default(), Series::default());
     // The first calls connect and find the leader.
     for _ in 0..20 {
         client.status("").await.expect("a status");
     }
     for _ in 0..calls {
-        let begun = Instant::now();
+        let started = Instant::now();
         client.status("").await.expect("a status");
-        confirmed.0.push(since_ms(begun));
+        confirmed.0.push(since_ms(started));
     }
     for _ in 0..calls {
-        let begun = Instant::now();
+        let started = Instant::now();
         client.status_of_any("").await.expect("a status");
-        plain.0.push(since_ms(begun));
+        plain.0.push(since_ms(started));
     }
     table.row(latency_row("status with read barrier", &confirmed, None));
     table.row(latency_row("status as any node knows it", &plain, None));
     table.print();
-    json!({ "status_with_barrier_ms": brief(&confirmed), "status_of_any_ms": brief(&plain) })
+    json!({ "status_with_barrier_ms": quantiles_json(&confirmed), "status_of_any_ms": quantiles_json(&plain) })
 }

@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use quorate_bench::figures::{Series, Table, seconds, verdict, write_json};
-use quorate_bench::floor::Floor;
-use quorate_bench::load::{self, Load};
-use quorate_bench::probe::{self, Probe};
-use quorate_bench::{isolated, machine, ms, rest, runtime, tell};
-use quorate_harness::{Cluster, HEAL, Options, PrivateNetwork, SOON, Status};
+use quorate_bench::floor::BaselineCluster;
+use quorate_bench::load::{self, BackgroundLoad};
+use quorate_bench::probe::{self, WriteProbe};
+use quorate_bench::{isolated, log_progress, machine, ms, pause_for, runtime};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, PrivateNetwork, STEP_TIMEOUT, Status};
 use serde_json::json;
 
 /// Measures write outages.
@@ -61,9 +61,9 @@ enum Fault {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Subject {
     /// Quorate, with the Raft leader on the primary's node or on another node.
-    Product { leader_here: bool },
+    Product { leader_colocated: bool },
     /// PostgreSQL set up manually.
-    Floor,
+    Baseline,
 }
 
 /// One benchmark case, which is one row of the results.
@@ -78,8 +78,8 @@ struct Case {
     target: Option<f64>,
 }
 
-const ELSEWHERE: Subject = Subject::Product { leader_here: false };
-const HERE: Subject = Subject::Product { leader_here: true };
+const LEADER_REMOTE: Subject = Subject::Product { leader_colocated: false };
+const LEADER_COLOCATED: Subject = Subject::Product { leader_colocated: true };
 
 const fn case(
     name: &'static str,
@@ -95,26 +95,40 @@ const fn case(
 use Fault::{Cut, Node, Postgres, Switchover};
 
 const CASES: [Case; 10] = [
-    case("switchover-floor", "by hand: switchover", Subject::Floor, Switchover, false, None),
-    case("switchover", "switchover", ELSEWHERE, Switchover, false, Some(250.0)),
+    case("switchover-floor", "by hand: switchover", Subject::Baseline, Switchover, false, None),
+    case("switchover", "switchover", LEADER_REMOTE, Switchover, false, Some(250.0)),
     case(
         "switchover-load-floor",
         "by hand: switchover, pgbench -c8",
-        Subject::Floor,
+        Subject::Baseline,
         Switchover,
         true,
         None,
     ),
-    case("switchover-load", "switchover, pgbench -c8", ELSEWHERE, Switchover, true, Some(350.0)),
-    case("postgres-killed-floor", "by hand: killed", Subject::Floor, Postgres, false, None),
-    case("postgres-killed", "PostgreSQL killed", ELSEWHERE, Postgres, false, Some(300.0)),
-    case("node-killed", "node killed", ELSEWHERE, Node, false, Some(1000.0)),
-    case("node-killed-leader", "node killed, Raft leader on it", HERE, Node, false, Some(1800.0)),
-    case("cut-off", "node silently cut off", ELSEWHERE, Cut, false, Some(1000.0)),
+    case(
+        "switchover-load",
+        "switchover, pgbench -c8",
+        LEADER_REMOTE,
+        Switchover,
+        true,
+        Some(350.0),
+    ),
+    case("postgres-killed-floor", "by hand: killed", Subject::Baseline, Postgres, false, None),
+    case("postgres-killed", "PostgreSQL killed", LEADER_REMOTE, Postgres, false, Some(300.0)),
+    case("node-killed", "node killed", LEADER_REMOTE, Node, false, Some(1000.0)),
+    case(
+        "node-killed-leader",
+        "node killed, Raft leader on it",
+        LEADER_COLOCATED,
+        Node,
+        false,
+        Some(1800.0),
+    ),
+    case("cut-off", "node silently cut off", LEADER_REMOTE, Cut, false, Some(1000.0)),
     case(
         "cut-off-leader",
         "node silently cut off, Raft leader on it",
-        HERE,
+        LEADER_COLOCATED,
         Cut,
         false,
         Some(1800.0),
@@ -123,7 +137,7 @@ const CASES: [Case; 10] = [
 
 /// Results of one case.
 #[derive(Debug, Clone, Default)]
-struct Outcome {
+struct CaseResults {
     outages_ms: Series,
     /// Baseline only: duration of the promotion.
     promote_ms: Series,
@@ -154,42 +168,42 @@ fn main() {
         eprintln!("no such case; --list shows them");
         std::process::exit(2);
     }
-    let mut results: Vec<(Case, Outcome)> = Vec::new();
+    let mut results: Vec<(Case, CaseResults)> = Vec::new();
     for case in cases {
-        tell(&format!("{}: {} runs", case.name, arguments.runs));
+        log_progress(&format!("{}: {} runs", case.name, arguments.runs));
         let outcome = measure(case, &arguments);
-        if let Some(why) = &outcome.skipped {
-            println!("{}: {why}", case.name);
+        if let Some(reason) = &outcome.skipped {
+            println!("{}: {reason}", case.name);
         }
         results.push((case, outcome));
     }
-    show(&results, &arguments);
+    print_results(&results, &arguments);
 }
 
 /// Measures one case. Results gathered before a failure are kept.
-fn measure(case: Case, arguments: &Arguments) -> Outcome {
+fn measure(case: Case, arguments: &Arguments) -> CaseResults {
     let (sender, results) = mpsc::channel();
     let arguments = arguments.clone();
-    let ended = isolated(move || match (case.subject, case.fault) {
-        (Subject::Floor, _) => runtime().block_on(by_hand(case, &arguments, &sender)),
+    let result = isolated(move || match (case.subject, case.fault) {
+        (Subject::Baseline, _) => runtime().block_on(measure_baseline(case, &arguments, &sender)),
         (_, Cut) => {
             _ = PrivateNetwork::run(3, move |network| async move {
                 let options = options(!arguments.await_lease);
                 let cluster = Cluster::start_on(case.name, network, &options).await;
-                product(case, &arguments, cluster, &sender).await;
+                measure_product(case, &arguments, cluster, &sender).await;
             })
         }
         _ => runtime().block_on(async {
             let cluster = Cluster::start(case.name, &options(!arguments.await_lease)).await;
-            product(case, &arguments, cluster, &sender).await;
+            measure_product(case, &arguments, cluster, &sender).await;
         }),
     });
-    let mut outcome = results.try_iter().last().unwrap_or_else(|| Outcome {
+    let mut outcome = results.try_iter().last().unwrap_or_else(|| CaseResults {
         skipped: Some("skipped: network namespaces or iptables are not permitted here".to_owned()),
-        ..Outcome::default()
+        ..CaseResults::default()
     });
-    if let Err(why) = ended {
-        outcome.skipped = Some(format!("failed: {}", why.lines().next().unwrap_or_default()));
+    if let Err(reason) = result {
+        outcome.skipped = Some(format!("failed: {}", reason.lines().next().unwrap_or_default()));
     }
     outcome
 }
@@ -202,110 +216,110 @@ fn options(early: bool) -> Options {
 }
 
 /// Duration of undisturbed writes before and after a fault.
-const CALM: Duration = Duration::from_secs(1);
+const SETTLE_DELAY: Duration = Duration::from_secs(1);
 
 /// For this long after a partition, the next one is deliberately detected more slowly.
-const DAMPING: Duration = Duration::from_secs(60);
+const DAMPING_PERIOD: Duration = Duration::from_secs(60);
 
-async fn product(
+async fn measure_product(
     case: Case,
     arguments: &Arguments,
     cluster: Cluster,
-    sender: &mpsc::Sender<Outcome>,
+    sender: &mpsc::Sender<CaseResults>,
 ) {
-    let Subject::Product { leader_here } = case.subject else { return };
+    let Subject::Product { leader_colocated } = case.subject else { return };
     quorate_bench::prepare(&cluster).await;
     let load = match case.load {
-        true => Some(Load::start(&cluster.endpoints()).await),
+        true => Some(BackgroundLoad::start(&cluster.endpoints()).await),
         false => None,
     };
-    let probe = Probe::start(cluster.endpoints(), arguments.seed);
-    probe.flows(Instant::now(), SOON).await;
-    let mut outcome = Outcome::default();
+    let probe = WriteProbe::start(cluster.endpoints(), arguments.seed);
+    probe.wait_for_writes(Instant::now(), STEP_TIMEOUT).await;
+    let mut outcome = CaseResults::default();
     let _ = sender.send(outcome.clone());
     for run in 1..=arguments.runs {
-        cluster.healed().await;
+        cluster.wait_healthy().await;
         let is_damped = run > 1 && case.fault == Fault::Cut && !arguments.await_lease;
-        rest(if is_damped { DAMPING } else { CALM }).await;
-        let status = take_position(&cluster, leader_here, case.fault).await;
+        pause_for(if is_damped { DAMPING_PERIOD } else { SETTLE_DELAY }).await;
+        let status = arrange_leader(&cluster, leader_colocated, case.fault).await;
         if outcome.latency_ms == 0.0 {
             outcome.latency_ms = probe.latencies().median();
         }
         let primary = cluster.node_of(&status.primary().expect("a primary")).index;
-        probe.flows(Instant::now(), SOON).await;
-        let begun = Instant::now();
-        strike(&cluster, case.fault, primary).await;
+        probe.wait_for_writes(Instant::now(), STEP_TIMEOUT).await;
+        let started = Instant::now();
+        inject_fault(&cluster, case.fault, primary).await;
         // Send no requests to the cluster here, so that the failover is undisturbed.
-        probe.flows(begun + Duration::from_millis(200), HEAL).await;
-        mend(&cluster, case.fault, primary);
-        let healed = cluster.healed().await;
-        rest(CALM).await;
-        let gap = probe.gap(begun).expect("rows");
+        probe.wait_for_writes(started + Duration::from_millis(200), HEAL_TIMEOUT).await;
+        repair_fault(&cluster, case.fault, primary);
+        let healed = cluster.wait_healthy().await;
+        pause_for(SETTLE_DELAY).await;
+        let gap = probe.longest_gap(started).expect("rows");
         let length = ms(gap.length());
-        tell(&format!(
+        log_progress(&format!(
             "  {run}: {} ({} to {}, epoch {}, {:.0} ms after it began); healed after {}",
             seconds(length),
             status.primary().unwrap_or_default(),
             healed.primary().unwrap_or_default(),
             healed.epoch(),
-            ms(gap.from.saturating_duration_since(begun)),
-            seconds(quorate_bench::since_ms(begun) - ms(CALM)),
+            ms(gap.from.saturating_duration_since(started)),
+            seconds(quorate_bench::since_ms(started) - ms(SETTLE_DELAY)),
         ));
         outcome.outages_ms.0.push(length);
         outcome.other_gaps += gap.others;
         let _ = sender.send(outcome.clone());
     }
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     let primary = cluster.superuser(cluster.primary().await.index).await;
     if let Some(load) = load {
         outcome.tps = Some(load.stop(&primary).await);
     }
     let acknowledged = probe.stop().await;
     outcome.acknowledged = acknowledged.len();
-    outcome.lost = probe::lost(&acknowledged, &primary).await;
+    outcome.lost = probe::count_lost_rows(&acknowledged, &primary).await;
     let _ = sender.send(outcome);
 }
 
 /// Moves the primary to the Raft leader's node, or waits until Quorate has separated the two
 /// automatically. A switchover is measured wherever the leader is.
-async fn take_position(cluster: &Cluster, leader_here: bool, fault: Fault) -> Status {
-    let begun = Instant::now();
+async fn arrange_leader(cluster: &Cluster, leader_colocated: bool, fault: Fault) -> Status {
+    let started = Instant::now();
     loop {
-        let status = cluster.healed().await;
+        let status = cluster.wait_healthy().await;
         let leader = status.raft_leader().unwrap_or_default();
         let member = cluster.nodes.iter().find(|n| n.name == leader).map(|n| n.member.clone());
-        let is_here = member.is_some() && member == status.primary();
-        if is_here == leader_here || fault == Switchover {
+        let is_colocated = member.is_some() && member == status.primary();
+        if is_colocated == leader_colocated || fault == Switchover {
             return status;
         }
-        assert!(begun.elapsed() < 2 * HEAL, "the Raft leader is not where it is wanted");
+        assert!(started.elapsed() < 2 * HEAL_TIMEOUT, "the Raft leader is not where it is wanted");
         match member {
-            Some(member) if leader_here => {
-                let done = cluster.hactl(&["switchover", "--yes", "--to", &member]).await;
-                if done.code != 0 {
-                    tell(&format!("  switchover to {member}: {}", done.stderr.trim()));
+            Some(member) if leader_colocated => {
+                let output = cluster.hactl(&["switchover", "--yes", "--to", &member]).await;
+                if output.code != 0 {
+                    log_progress(&format!("  switchover to {member}: {}", output.stderr.trim()));
                 }
             }
-            _ => rest(Duration::from_millis(300)).await,
+            _ => pause_for(Duration::from_millis(300)).await,
         }
     }
 }
 
-async fn strike(cluster: &Cluster, fault: Fault, primary: usize) {
+async fn inject_fault(cluster: &Cluster, fault: Fault, primary: usize) {
     let node = &cluster.nodes[primary];
     match fault {
         Switchover => {
-            let done = cluster.hactl(&["switchover", "--yes"]).await;
-            assert_eq!(done.code, 0, "{}", done.stderr);
+            let output = cluster.hactl(&["switchover", "--yes"]).await;
+            assert_eq!(output.code, 0, "{}", output.stderr);
         }
         Postgres => node.tree().postmaster().signal(libc::SIGKILL),
         Node => node.kill_everything().await,
-        Cut => silence(cluster.network().namespace(primary)),
+        Cut => drop_packets(cluster.network().namespace(primary)),
     }
 }
 
 /// Silently drops all packets that enter or leave a network namespace.
-fn silence(namespace: std::os::fd::RawFd) {
+fn drop_packets(namespace: std::os::fd::RawFd) {
     use std::os::unix::process::CommandExt;
     let rules = "iptables -w -A INPUT -i eth0 -j DROP && iptables -w -A OUTPUT -o eth0 -j DROP";
     let mut command = std::process::Command::new("sh");
@@ -321,7 +335,7 @@ fn silence(namespace: std::os::fd::RawFd) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-fn mend(cluster: &Cluster, fault: Fault, primary: usize) {
+fn repair_fault(cluster: &Cluster, fault: Fault, primary: usize) {
     match fault {
         Switchover | Postgres => {}
         Node => cluster.nodes[primary].start(),
@@ -329,50 +343,50 @@ fn mend(cluster: &Cluster, fault: Fault, primary: usize) {
     }
 }
 
-async fn by_hand(case: Case, arguments: &Arguments, sender: &mpsc::Sender<Outcome>) {
-    let mut floor = Floor::start().await;
+async fn measure_baseline(case: Case, arguments: &Arguments, sender: &mpsc::Sender<CaseResults>) {
+    let mut baseline = BaselineCluster::start().await;
     let load = match case.load {
-        true => Some(Load::start(&floor.endpoints()).await),
+        true => Some(BackgroundLoad::start(&baseline.endpoints()).await),
         false => None,
     };
-    let probe = Probe::start(floor.endpoints(), arguments.seed);
-    probe.flows(Instant::now(), SOON).await;
-    let mut outcome = Outcome::default();
+    let probe = WriteProbe::start(baseline.endpoints(), arguments.seed);
+    probe.wait_for_writes(Instant::now(), STEP_TIMEOUT).await;
+    let mut outcome = CaseResults::default();
     for run in 1..=arguments.runs {
-        rest(CALM).await;
+        pause_for(SETTLE_DELAY).await;
         if outcome.latency_ms == 0.0 {
             outcome.latency_ms = probe.latencies().median();
         }
-        let takeover = match case.fault {
-            Postgres => floor.crash().await,
-            _ => floor.switch_over().await,
+        let timing = match case.fault {
+            Postgres => baseline.crash().await,
+            _ => baseline.switch_over().await,
         };
-        probe.flows(takeover.begun + Duration::from_millis(200), HEAL).await;
-        let gap = probe.gap(takeover.begun).expect("rows");
-        floor.restore().await;
-        let (length, promote) = (ms(gap.length()), takeover.promote_ms);
-        tell(&format!(
+        probe.wait_for_writes(timing.started + Duration::from_millis(200), HEAL_TIMEOUT).await;
+        let gap = probe.longest_gap(timing.started).expect("rows");
+        baseline.start_stopped().await;
+        let (length, promote) = (ms(gap.length()), timing.promote_ms);
+        log_progress(&format!(
             "  {run}: {}; to the first confirmed commit {}, pg_promote() {promote:.0} ms",
             seconds(length),
-            seconds(takeover.to_write_ms),
+            seconds(timing.to_write_ms),
         ));
         outcome.outages_ms.0.push(length);
         outcome.promote_ms.0.push(promote);
-        outcome.to_write_ms.0.push(takeover.to_write_ms);
+        outcome.to_write_ms.0.push(timing.to_write_ms);
         outcome.other_gaps += gap.others;
         let _ = sender.send(outcome.clone());
     }
-    let primary = floor.superuser().await;
+    let primary = baseline.superuser().await;
     if let Some(load) = load {
         outcome.tps = Some(load.stop(&primary).await);
     }
     let acknowledged = probe.stop().await;
     outcome.acknowledged = acknowledged.len();
-    outcome.lost = probe::lost(&acknowledged, &primary).await;
+    outcome.lost = probe::count_lost_rows(&acknowledged, &primary).await;
     let _ = sender.send(outcome);
 }
 
-fn show(results: &[(Case, Outcome)], arguments: &Arguments) {
+fn print_results(results: &[(Case, CaseResults)], arguments: &Arguments) {
     let columns = ["", "runs", "median", "max", "target", "median meets it", "lost", "rows"];
     let mut table =
         Table::new("Write outage, as a client with fresh connections sees it", &columns);
@@ -431,8 +445,8 @@ fn show(results: &[(Case, Outcome)], arguments: &Arguments) {
     let rows: usize = results.iter().map(|(_, o)| o.acknowledged).sum();
     println!("\nLost acknowledged writes: {lost} of {rows}");
     for (case, outcome) in results {
-        if let Some(why) = &outcome.skipped {
-            println!("{}: {why}", case.text);
+        if let Some(reason) = &outcome.skipped {
+            println!("{}: {reason}", case.text);
         }
     }
     let settings = [

@@ -30,9 +30,9 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use quorate_bench::figures::{Series, Table, seconds, write_json};
 use quorate_bench::floor::streaming_sql;
-use quorate_bench::pair::{Pair, Side};
-use quorate_bench::{isolated, machine, pgbench, rest, runtime, since_ms, tell};
-use quorate_harness::{Cluster, Conn, HEAL, Node, Proc, until};
+use quorate_bench::pair::{ClusterPair, Side};
+use quorate_bench::{isolated, log_progress, machine, pause_for, pgbench, runtime, since_ms};
+use quorate_harness::{Cluster, Conn, HEAL_TIMEOUT, Node, Proc, until};
 use serde_json::json;
 
 /// Measures how long a member takes to rejoin.
@@ -58,20 +58,20 @@ struct Arguments {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum RejoinMethod {
     Follow,
     Rewind,
     Clone,
 }
 
-const WAYS: [(Way, &str, &str); 3] = [
-    (Way::Follow, "follow", "it was down"),
-    (Way::Rewind, "rewind", "it was primary and diverged"),
-    (Way::Clone, "clone", "its data is gone"),
+const METHODS: [(RejoinMethod, &str, &str); 3] = [
+    (RejoinMethod::Follow, "follow", "it was down"),
+    (RejoinMethod::Rewind, "rewind", "it was primary and diverged"),
+    (RejoinMethod::Clone, "clone", "its data is gone"),
 ];
 
 /// Write that only the failing primary keeps. It is larger than the socket buffers to the standbys.
-const ALONE: &str = "SET synchronous_commit = local; \
+const DIVERGING_SQL: &str = "SET synchronous_commit = local; \
     UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid <= 100000";
 
 /// Number of clients that write while a member is down.
@@ -79,16 +79,16 @@ const CLIENTS: u32 = 4;
 
 /// Timings of one rejoin method.
 #[derive(Debug, Clone, Default)]
-struct Times {
+struct RejoinTimes {
     product_ms: Series,
     /// Time until the member counts toward the quorum and the cluster is healthy.
-    counts_ms: Series,
-    hand_ms: Series,
+    healthy_ms: Series,
+    baseline_ms: Series,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Results {
-    times: Vec<(Way, Times)>,
+    times: Vec<(RejoinMethod, RejoinTimes)>,
     database_mb: f64,
 }
 
@@ -97,56 +97,60 @@ fn main() {
     let named = |name: &str| {
         arguments.cases.is_empty() || arguments.cases.iter().any(|a| name.starts_with(a.as_str()))
     };
-    let ways: Vec<Way> = WAYS.iter().filter(|(_, name, _)| named(name)).map(|w| w.0).collect();
-    if ways.is_empty() {
+    let methods: Vec<RejoinMethod> =
+        METHODS.iter().filter(|(_, name, _)| named(name)).map(|w| w.0).collect();
+    if methods.is_empty() {
         eprintln!("there are: follow, rewind, clone");
         std::process::exit(2);
     }
     let (sender, results) = mpsc::channel();
-    let ended = {
+    let result = {
         let arguments = arguments.clone();
-        isolated(move || runtime().block_on(measure(&ways, &arguments, &sender)))
+        isolated(move || runtime().block_on(measure(&methods, &arguments, &sender)))
     };
     // Keep the results gathered before a failure.
     let results = results.try_iter().last().unwrap_or_default();
-    show(&results, &arguments);
-    if let Err(why) = ended {
-        println!("\nfailed: {}", why.lines().next().unwrap_or_default());
+    print_results(&results, &arguments);
+    if let Err(error) = result {
+        println!("\nfailed: {}", error.lines().next().unwrap_or_default());
         std::process::exit(1);
     }
 }
 
-async fn measure(ways: &[Way], arguments: &Arguments, sender: &mpsc::Sender<Results>) {
-    tell(&format!("both sides are made, scale {}", arguments.scale));
-    let mut pair = Pair::start("returns", arguments.scale).await;
+async fn measure(methods: &[RejoinMethod], arguments: &Arguments, sender: &mpsc::Sender<Results>) {
+    log_progress(&format!("both sides are made, scale {}", arguments.scale));
+    let mut pair = ClusterPair::start("returns", arguments.scale).await;
     pair.print_differences();
     let size = "SELECT pg_database_size('postgres')";
     let bytes: f64 = pair.primary(Side::Product).await.must(size).await.parse().expect("a size");
-    let times = ways.iter().map(|w| (*w, Times::default())).collect();
+    let times = methods.iter().map(|w| (*w, RejoinTimes::default())).collect();
     let mut results = Results { times, database_mb: bytes / 1e6 };
     pair.halt(Side::Hand).await;
     for run in 1..=arguments.runs {
-        for i in 0..ways.len() {
-            let (way, times) = &mut results.times[i];
-            pair.settle(Side::Product).await;
-            let (streams, counts) = product(&pair.cluster, *way, arguments).await;
-            tell(&format!(
-                "  {run}: {way:?}: streams after {}, counts after {}",
+        for i in 0..methods.len() {
+            let (method, times) = &mut results.times[i];
+            pair.reset_for_run(Side::Product).await;
+            let (streams, counts) = measure_product(&pair.cluster, *method, arguments).await;
+            log_progress(&format!(
+                "  {run}: {method:?}: streams after {}, counts after {}",
                 seconds(streams),
                 seconds(counts)
             ));
             times.product_ms.0.push(streams);
-            times.counts_ms.0.push(counts);
+            times.healthy_ms.0.push(counts);
             let _ = sender.send(results.clone());
         }
         pair.halt(Side::Product).await;
         pair.resume(Side::Hand).await;
-        for i in 0..ways.len() {
-            let (way, times) = &mut results.times[i];
-            pair.settle(Side::Hand).await;
-            let streams = by_hand(&mut pair, *way, arguments).await;
-            tell(&format!("  {run}: {way:?} by hand: streams after {}", seconds(streams)));
-            times.hand_ms.0.push(streams);
+        for i in 0..methods.len() {
+            let (method, times) = &mut results.times[i];
+            pair.reset_for_run(Side::Hand).await;
+            let streams = measure_baseline(&mut pair, *method, arguments).await;
+            log_progress(&format!(
+                "  {run}: {method:?} by hand: streams after {}",
+                seconds(streams)
+            ));
+            times.baseline_ms.0.push(streams);
             let _ = sender.send(results.clone());
         }
         if run < arguments.runs {
@@ -158,53 +162,59 @@ async fn measure(ways: &[Way], arguments: &Arguments, sender: &mpsc::Sender<Resu
 
 /// Takes a managed member down and rejoins it. Returns the milliseconds until it streamed and until
 /// the cluster was healthy.
-async fn product(cluster: &Cluster, way: Way, arguments: &Arguments) -> (f64, f64) {
-    let before = cluster.healed().await;
-    let node = match way {
-        Way::Rewind => {
+async fn measure_product(
+    cluster: &Cluster,
+    method: RejoinMethod,
+    arguments: &Arguments,
+) -> (f64, f64) {
+    let before = cluster.wait_healthy().await;
+    let node = match method {
+        RejoinMethod::Rewind => {
             let old = diverge(cluster).await;
-            cluster.new_epoch(before.epoch()).await;
+            cluster.wait_for_new_epoch(before.epoch()).await;
             old
         }
-        Way::Follow | Way::Clone => {
+        RejoinMethod::Follow | RejoinMethod::Clone => {
             let standby = cluster.standbys().await.swap_remove(0);
             standby.stop().await;
             standby
         }
     };
-    if way == Way::Clone {
+    if method == RejoinMethod::Clone {
         std::fs::remove_dir_all(node.data_dir()).expect("a data directory");
     }
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
-    away(&primary.sql(), &conn, arguments).await;
-    let epoch = cluster.leaders_status().await.epoch();
+    run_downtime_load(&primary.sql(), &conn, arguments).await;
+    let epoch = cluster.leader_status().await.epoch();
     let streams = streaming_sql(&node.member, &format!("quorate_{}", node.member));
     assert_eq!(conn.must(&streams).await, "0", "it streams already");
-    let logged = std::fs::read(node.log()).map_or(0, |l| l.len());
+    let logged = std::fs::read(node.log_path()).map_or(0, |l| l.len());
 
-    let begun = Instant::now();
+    let started = Instant::now();
     node.start();
-    until("it streams", 4 * HEAL, || async { (conn.must(&streams).await == "1").then_some(()) })
-        .await;
-    let streams_ms = since_ms(begun);
-    let healed = cluster.healed().await;
-    let counts_ms = since_ms(begun);
+    until("it streams", 4 * HEAL_TIMEOUT, || async {
+        (conn.must(&streams).await == "1").then_some(())
+    })
+    .await;
+    let streams_ms = since_ms(started);
+    let healed = cluster.wait_healthy().await;
+    let healthy_ms = since_ms(started);
 
-    let log = std::fs::read(node.log()).unwrap_or_default();
+    let log = std::fs::read(node.log_path()).unwrap_or_default();
     let log = String::from_utf8_lossy(log.get(logged..).unwrap_or_default()).into_owned();
     if arguments.log {
-        tell(&log);
+        log_progress(&log);
     }
     let done = |action: &str| log.contains(&format!("action={action}"));
     let taken = match (done("Clone"), done("Rewind")) {
-        (true, _) => Way::Clone,
-        (_, true) => Way::Rewind,
-        _ => Way::Follow,
+        (true, _) => RejoinMethod::Clone,
+        (_, true) => RejoinMethod::Rewind,
+        _ => RejoinMethod::Follow,
     };
-    assert_eq!(taken, way, "it came back in another way:\n{log}");
+    assert_eq!(taken, method, "it came back in another way:\n{log}");
     assert_eq!(healed.epoch(), epoch, "the primary changed meanwhile");
-    (streams_ms, counts_ms)
+    (streams_ms, healthy_ms)
 }
 
 /// Makes the primary write WAL that no standby receives, then kills its node.
@@ -213,15 +223,15 @@ async fn diverge(cluster: &Cluster) -> &Node {
     let conn = cluster.superuser(primary.index).await;
     let mut receivers: Vec<Proc> = Vec::new();
     for standby in cluster.standbys().await {
-        let own = cluster.superuser(standby.index).await;
-        let pid = own.must("SELECT pid FROM pg_stat_wal_receiver").await;
-        let receiver = standby.tree().inner(pid.parse().expect("a number"));
+        let standby_conn = cluster.superuser(standby.index).await;
+        let pid = standby_conn.must("SELECT pid FROM pg_stat_wal_receiver").await;
+        let receiver = standby.tree().find_by_inner_pid(pid.parse().expect("a number"));
         receivers.push(receiver.expect("a receiver"));
     }
     for receiver in &receivers {
         receiver.freeze().await;
     }
-    let written = conn.rows(ALONE).await;
+    let written = conn.rows(DIVERGING_SQL).await;
     primary.kill_everything().await;
     receivers.iter().for_each(|r| r.thaw());
     written.expect("the primary wrote");
@@ -229,63 +239,71 @@ async fn diverge(cluster: &Cluster) -> &Node {
 }
 
 /// Runs the workload for the time that a member is down. It is the same on both sides.
-async fn away(primary: &quorate_harness::Endpoint, conn: &Conn, arguments: &Arguments) {
-    pgbench::work(primary, CLIENTS, arguments.transactions / CLIENTS).await;
+async fn run_downtime_load(
+    primary: &quorate_harness::Endpoint,
+    conn: &Conn,
+    arguments: &Arguments,
+) {
+    pgbench::run_transactions(primary, CLIENTS, arguments.transactions / CLIENTS).await;
     conn.must("CHECKPOINT").await;
     nix::unistd::sync();
-    rest(Duration::from_secs(1)).await;
+    pause_for(Duration::from_secs(1)).await;
 }
 
 /// Takes a baseline server down and rejoins it with PostgreSQL's own tools. Returns the
 /// milliseconds until it streamed.
-async fn by_hand(pair: &mut Pair, way: Way, arguments: &Arguments) -> f64 {
-    let i = match way {
-        Way::Rewind => pair.floor.diverge(ALONE).await,
-        Way::Follow | Way::Clone => {
-            let standby = pair.floor.standby();
-            pair.floor.stop_one(standby).await;
+async fn measure_baseline(
+    pair: &mut ClusterPair,
+    method: RejoinMethod,
+    arguments: &Arguments,
+) -> f64 {
+    let i = match method {
+        RejoinMethod::Rewind => pair.baseline.diverge(DIVERGING_SQL).await,
+        RejoinMethod::Follow | RejoinMethod::Clone => {
+            let standby = pair.baseline.standby();
+            pair.baseline.stop_one(standby).await;
             standby
         }
     };
-    if way == Way::Clone {
-        pair.floor.wipe(i);
+    if method == RejoinMethod::Clone {
+        pair.baseline.wipe(i);
     }
     let (endpoint, conn) = (pair.endpoint(Side::Hand).await, pair.primary(Side::Hand).await);
-    away(&endpoint, &conn, arguments).await;
-    let took = match way {
-        Way::Follow => pair.floor.follow(i).await,
-        Way::Rewind => pair.floor.rewind(i).await,
-        Way::Clone => pair.floor.copy(i).await,
+    run_downtime_load(&endpoint, &conn, arguments).await;
+    let took = match method {
+        RejoinMethod::Follow => pair.baseline.rejoin(i).await,
+        RejoinMethod::Rewind => pair.baseline.rewind(i).await,
+        RejoinMethod::Clone => pair.baseline.copy(i).await,
     };
-    pair.floor.restore().await;
+    pair.baseline.start_stopped().await;
     took
 }
 
-fn show(results: &Results, arguments: &Arguments) {
+fn print_results(results: &Results, arguments: &Arguments) {
     let columns =
         ["", "runs", "median", "min", "max", "by hand", "min", "max", "ratio", "counts after"];
     let mut table = Table::new("A member comes back: until it streams", &columns);
     let mut records = Vec::new();
-    for (way, times) in &results.times {
-        let found = WAYS.iter().find(|w| w.0 == *way);
+    for (method, times) in &results.times {
+        let found = METHODS.iter().find(|w| w.0 == *method);
         let (name, text) = found.map_or(("", ""), |(_, name, text)| (*name, *text));
-        let (product, hand) = (&times.product_ms, &times.hand_ms);
-        let ratio = product.median() / hand.median();
+        let (product, baseline) = (&times.product_ms, &times.baseline_ms);
+        let ratio = product.median() / baseline.median();
         table.row(vec![
             format!("{name}: {text}"),
             product.count().to_string(),
             seconds(product.median()),
             seconds(product.min()),
             seconds(product.max()),
-            seconds(hand.median()),
-            seconds(hand.min()),
-            seconds(hand.max()),
+            seconds(baseline.median()),
+            seconds(baseline.min()),
+            seconds(baseline.max()),
             format!("{ratio:.2}"),
-            seconds(times.counts_ms.median()),
+            seconds(times.healthy_ms.median()),
         ]);
         records.push(json!({
             "case": name, "text": text, "product_ms": product.json(),
-            "counts_ms": times.counts_ms.json(), "by_hand_ms": hand.json(), "ratio": ratio,
+            "counts_ms": times.healthy_ms.json(), "by_hand_ms": baseline.json(), "ratio": ratio,
         }));
     }
     table.print();

@@ -18,9 +18,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use clap::Parser;
-use quorate_bench::{ms, rest, runtime, tell};
+use quorate_bench::{log_progress, ms, pause_for, runtime};
 use quorate_harness::{
-    APP_PASSWORD, APP_USER, Cluster, Endpoint, Mode, Options, Outcome, Writer, put,
+    APP_PASSWORD, APP_USER, Cluster, Endpoint, Mode, Options, Outcome, Writer, write_file,
 };
 
 /// Measures how switchovers affect clients.
@@ -39,7 +39,7 @@ struct Arguments {
 
 const PORTS: [(&str, u16); 3] = [("rw_port", 16_432), ("pool_port", 16_434), ("auto_port", 16_435)];
 
-async fn cluster() -> Cluster {
+async fn start_cluster() -> Cluster {
     let options = Options::default();
     let cluster = Cluster::prepare("sessions", &options);
     let ports: String = PORTS.iter().map(|(key, port)| format!("{key} = {port}\n")).collect();
@@ -47,39 +47,40 @@ async fn cluster() -> Cluster {
         let text = fs::read_to_string(node.config()).expect("a configuration");
         let text = text.replacen("roles = [", "roles = [\"proxy\", ", 1)
             + &format!("\n[proxy]\n[[proxy.cluster]]\nname = \"main\"\n{ports}");
-        put(&node.config(), &text, 0o644);
+        write_file(&node.config(), &text, 0o644);
     }
     cluster.bring_up(&options).await;
     cluster
 }
 
 /// An HAProxy or PgBouncer process that is killed on drop.
-struct Peer(Child);
+struct OtherProxy(Child);
 
-impl Drop for Peer {
+impl Drop for OtherProxy {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-fn program(name: &str) -> Option<PathBuf> {
+fn find_program(name: &str) -> Option<PathBuf> {
     ["/usr/sbin", "/usr/bin"].iter().map(|dir| Path::new(dir).join(name)).find(|p| p.exists())
 }
 
-fn spawn(command: &mut Command) -> Peer {
+fn spawn(command: &mut Command) -> OtherProxy {
     let quiet = command.current_dir("/").stdout(Stdio::null()).stderr(Stdio::null());
-    Peer(quiet.spawn().expect("a process"))
+    OtherProxy(quiet.spawn().expect("a process"))
 }
 
 /// Ports of HAProxy and PgBouncer.
-const PEERS: [(&str, u16); 2] = [("HAProxy", 16_440), ("PgBouncer", 16_441)];
+const OTHER_PROXY_PORTS: [(&str, u16); 2] = [("HAProxy", 16_440), ("PgBouncer", 16_441)];
 
-fn peers(cluster: &Cluster) -> Vec<Peer> {
-    let (Some(haproxy), Some(pgbouncer)) = (program("haproxy"), program("pgbouncer")) else {
+fn start_other_proxies(cluster: &Cluster) -> Vec<OtherProxy> {
+    let (Some(haproxy), Some(pgbouncer)) = (find_program("haproxy"), find_program("pgbouncer"))
+    else {
         return Vec::new();
     };
-    let [(_, front), (_, pool)] = PEERS;
+    let [(_, front), (_, pool)] = OTHER_PROXY_PORTS;
     let server = |node: &quorate_harness::Node| {
         let sql = node.sql();
         format!(" server {} {}:{} check port 8008\n", node.name, sql.host, sql.port)
@@ -92,15 +93,15 @@ fn peers(cluster: &Cluster) -> Vec<Peer> {
          default-server inter 1s fall 1 rise 1 on-marked-down shutdown-sessions\n{servers}"
     );
     let file = |name: &str| cluster.dir().join(name);
-    put(&file("haproxy.cfg"), &text, 0o644);
-    put(&file("users"), &format!("\"{APP_USER}\" \"{APP_PASSWORD}\"\n"), 0o644);
+    write_file(&file("haproxy.cfg"), &text, 0o644);
+    write_file(&file("users"), &format!("\"{APP_USER}\" \"{APP_PASSWORD}\"\n"), 0o644);
     let text = format!(
         "[databases]\n* = host=127.0.0.1 port={front}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
          listen_port = {pool}\nunix_socket_dir =\nauth_type = scram-sha-256\nauth_file = {}\n\
          pool_mode = transaction\nserver_login_retry = 1\n",
         file("users").display()
     );
-    put(&file("pgbouncer.ini"), &text, 0o644);
+    write_file(&file("pgbouncer.ini"), &text, 0o644);
     let mut as_postgres = Command::new("setpriv");
     as_postgres.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]);
     vec![
@@ -112,30 +113,31 @@ fn peers(cluster: &Cluster) -> Vec<Peer> {
 fn main() {
     let arguments = Arguments::parse();
     runtime().block_on(async {
-        let cluster = cluster().await;
+        let cluster = start_cluster().await;
         println!(
             "\n{:<12}{:>8}{:>10}{:>10}{:>16}",
             "", "rows", "refused", "unknown", "longest wait"
         );
-        let peers = peers(&cluster);
+        let other_proxies = start_other_proxies(&cluster);
         let own = PORTS.map(|(key, port)| (key, cluster.nodes[0].host.as_str(), port));
-        let others = PEERS.map(|(key, port)| (key, "127.0.0.1", port));
-        for (key, host, port) in own.into_iter().chain(others.into_iter().take(peers.len())) {
-            let way = Endpoint { host: host.to_owned(), port };
+        let others = OTHER_PROXY_PORTS.map(|(key, port)| (key, "127.0.0.1", port));
+        for (key, host, port) in own.into_iter().chain(others.into_iter().take(other_proxies.len()))
+        {
+            let endpoint = Endpoint { host: host.to_owned(), port };
             let before = cluster.journal.entries().len();
             let mode = if key == "PgBouncer" { Mode::Held } else { Mode::Stateful };
-            let start = || Writer::start(mode, vec![way.clone()], cluster.journal.clone());
+            let start = || Writer::start(mode, vec![endpoint.clone()], cluster.journal.clone());
             let writers: Vec<Writer> = (0..arguments.clients).map(|_| start()).collect();
-            cluster.rows_flow(200).await;
+            cluster.wait_for_rows(200).await;
             for i in 0..arguments.switchovers {
-                cluster.healed().await;
+                cluster.wait_healthy().await;
                 let target = cluster.standbys().await[0].member.clone();
-                let answer = cluster.switchover(&target).await;
-                if answer.code != 0 {
-                    tell(&format!("switchover {i}: {}", answer.stderr));
+                let output = cluster.switchover(&target).await;
+                if output.code != 0 {
+                    log_progress(&format!("switchover {i}: {}", output.stderr));
                 }
-                cluster.rows_flow(100).await;
-                rest(Duration::from_millis(500)).await;
+                cluster.wait_for_rows(100).await;
+                pause_for(Duration::from_millis(500)).await;
             }
             for writer in writers {
                 writer.stop().await;
@@ -146,12 +148,12 @@ fn main() {
             };
             let refused = count(|outcome| matches!(outcome, Outcome::Refused(_)));
             let unknown = count(|outcome| matches!(outcome, Outcome::Unknown(_)));
-            let waited = entries.iter().map(|entry| entry.ended - entry.begun).max();
+            let waited = entries.iter().map(|entry| entry.ended - entry.started).max();
             let waited = format!("{:.0} ms", ms(waited.unwrap_or_default()));
             println!("{key:<12}{:>8}{refused:>10}{unknown:>10}{waited:>16}", entries.len());
             let missed =
                 entries.iter().filter(|e| !matches!(e.outcome, Outcome::Acknowledged { .. }));
-            missed.take(5).for_each(|entry| tell(&format!("  {:?}", entry.outcome)));
+            missed.take(5).for_each(|entry| log_progress(&format!("  {:?}", entry.outcome)));
         }
     });
 }

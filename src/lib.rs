@@ -8,6 +8,6 @@ pub use quorate_pb as pb;
 
 // A build of the whole workspace enables the simulator's mutants, which only tests may do.
 const _: () = assert!(
-    cfg!(debug_assertions) || !quorate_domain::mutant::CAN_BE_LEFT_OUT,
+    cfg!(debug_assertions) || !quorate_domain::mutant::MUTANTS_ENABLED,
     "the product is compiled with mutants: build it without --workspace"
 );

@@ -22,8 +22,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorate_backup::{Place, Seal, Sites, base, restore};
-use quorate_servers::archived_postgres::{Postgres, directory, run, text};
+use quorate_backup::{Cipher, Repositories, RepositoryConfig, base, restore};
+use quorate_servers::archived_postgres::{Postgres, create_server_dir, path_str, run};
 
 const THREADS: usize = 2;
 
@@ -31,20 +31,20 @@ const THREADS: usize = 2;
 #[derive(Clone, Copy, Default)]
 struct Cost {
     seconds: f64,
-    processor: f64,
+    cpu_seconds: f64,
     bytes: u64,
     /// Peak memory of this process in MB, so meaningful only for Quorate.
-    memory: u64,
+    peak_memory: u64,
 }
 
 /// Returns the CPU time of this process and its waited-for children.
-fn processor() -> f64 {
+fn cpu_time() -> f64 {
     let mut sum = 0.0;
-    for whose in [libc::RUSAGE_SELF, libc::RUSAGE_CHILDREN] {
+    for who in [libc::RUSAGE_SELF, libc::RUSAGE_CHILDREN] {
         // SAFETY: zeroes are a valid rusage, and the pointer lives for the call.
         let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
         // SAFETY: see above.
-        unsafe { libc::getrusage(whose, &raw mut usage) };
+        unsafe { libc::getrusage(who, &raw mut usage) };
         for time in [usage.ru_utime, usage.ru_stime] {
             sum += time.tv_sec as f64 + time.tv_usec as f64 / 1e6;
         }
@@ -56,30 +56,30 @@ fn processor() -> f64 {
 fn size(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let of = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(about) if about.is_dir() => size(&entry.path()),
-        Ok(about) => about.len(),
+        Ok(metadata) if metadata.is_dir() => size(&entry.path()),
+        Ok(metadata) => metadata.len(),
         Err(_) => 0,
     };
     entries.map(of).sum()
 }
 
-/// Returns the peak memory of this process since [`forget`], in MB.
-fn memory() -> u64 {
+/// Returns the peak memory of this process since [`reset_peak_memory`], in MB.
+fn peak_memory() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok()).unwrap_or(0) >> 10
 }
 
-fn forget() {
-    quorate_backup::return_memory();
+fn reset_peak_memory() {
+    quorate_backup::trim_memory();
     let _ = std::fs::write("/proc/self/clear_refs", "5");
 }
 
 struct Bench {
     server: Postgres,
-    seal: Seal,
+    cipher: Cipher,
     /// Whether pgBackRest is installed.
-    has_theirs: bool,
+    has_pgbackrest: bool,
     ours_first: bool,
     runtime: tokio::runtime::Runtime,
     costs: BTreeMap<(usize, &'static str, &'static str), Vec<Cost>>,
@@ -99,36 +99,43 @@ impl Bench {
         self.server.root.path().join(name)
     }
 
-    fn measure(&mut self, step: usize, who: &'static str, into: &Path, work: impl FnOnce(&Self)) {
-        self.measure_by(step, who, || size(into), work);
+    fn measure(&mut self, step: usize, tool: &'static str, into: &Path, work: impl FnOnce(&Self)) {
+        self.measure_by(step, tool, || size(into), work);
     }
 
     fn measure_by(
         &mut self,
         step: usize,
-        who: &'static str,
+        tool: &'static str,
         size: impl Fn() -> u64,
         work: impl FnOnce(&Self),
     ) {
         // Flush the previous tool's writes, so that they are not charged to this one.
         // SAFETY: `sync` takes no arguments.
         unsafe { libc::sync() };
-        forget();
-        let (before, begun, spent) = (size(), Instant::now(), processor());
+        reset_peak_memory();
+        let (before, started, spent) = (size(), Instant::now(), cpu_time());
         work(self);
-        let (seconds, processor) = (begun.elapsed().as_secs_f64(), processor() - spent);
-        let cost =
-            Cost { seconds, processor, bytes: size().saturating_sub(before), memory: memory() };
-        eprintln!("{:22} {who:14} {seconds:7.2} s {:5} MB", STEPS[step], cost.bytes >> 20);
-        self.costs.entry((step, STEPS[step], who)).or_default().push(cost);
+        let (seconds, cpu_seconds) = (started.elapsed().as_secs_f64(), cpu_time() - spent);
+        let cost = Cost {
+            seconds,
+            cpu_seconds,
+            bytes: size().saturating_sub(before),
+            peak_memory: peak_memory(),
+        };
+        eprintln!("{:22} {tool:14} {seconds:7.2} s {:5} MB", STEPS[step], cost.bytes >> 20);
+        self.costs.entry((step, STEPS[step], tool)).or_default().push(cost);
     }
 
-    fn take(&self) {
-        self.take_to(Place { address: text(&self.at("ours")).to_owned(), ..Place::default() });
+    fn back_up(&self) {
+        self.back_up_to(RepositoryConfig {
+            address: path_str(&self.at("ours")).to_owned(),
+            ..RepositoryConfig::default()
+        });
     }
 
-    fn take_to(&self, place: Place) {
-        let job = base::Job {
+    fn back_up_to(&self, config: RepositoryConfig) {
+        let job = base::BackupJob {
             user: quorate_postgres::os_user::OsUser::resolve(None).unwrap(),
             data: self.server.data.clone(),
             label: "bench".to_owned(),
@@ -136,31 +143,34 @@ impl Bench {
             threads: THREADS,
             bytes_per_second: None,
             read_all: true,
-            anew: false,
+            no_dedup: false,
         };
         self.runtime.block_on(async {
-            let sites = Sites::open(&[place], 1).expect("a site");
+            let repositories = Repositories::open(&[config], 1).expect("a site");
             let client = self.server.client().await;
-            let taken = base::take(&job, client, &sites, &self.seal, &Arc::default()).await;
+            let taken =
+                base::take_backup(&job, client, &repositories, &self.cipher, &Arc::default()).await;
             taken.expect("a backup");
         });
     }
 
     fn restore(&self, into: &Path) {
         self.runtime.block_on(async {
-            let sites = Sites::directory(&self.at("ours")).expect("a site");
-            let backups = base::Backups::read(&sites, &self.seal).await.expect("backups");
-            let job = restore::Job {
+            let repositories = Repositories::directory(&self.at("ours")).expect("a site");
+            let backups =
+                base::BackupList::read(&repositories, &self.cipher).await.expect("backups");
+            let job = restore::RestoreJob {
                 data: into.to_owned(),
                 backup: backups.readable.last().expect("a backup").id.clone(),
                 tablespaces: BTreeMap::new(),
                 wal: None,
-                owner: quorate_servers::archived_postgres::user(),
+                owner: quorate_servers::archived_postgres::server_user(),
                 recovery: None,
                 threads: THREADS,
-                ..restore::Job::default()
+                ..restore::RestoreJob::default()
             };
-            let restored = restore::restore(&job, &sites, &self.seal, &Arc::default()).await;
+            let restored =
+                restore::restore(&job, &repositories, &self.cipher, &Arc::default()).await;
             restored.expect("a restore");
         });
     }
@@ -205,18 +215,18 @@ impl Bench {
 
     /// barman-cloud cannot write to a directory, so both tools write to the in-memory test S3
     /// server.
-    fn round_in_store(&mut self) {
-        let store = quorate_servers::mock_s3::Server::start("");
+    fn s3_round(&mut self) {
+        let store = quorate_servers::mock_s3::MockStore::start("");
         let endpoint = format!("http://{}", store.address);
         let size = || store.state().objects.values().map(|object| object.len() as u64).sum();
-        let place = Place {
+        let config = RepositoryConfig {
             address: "s3://bucket/ours".to_owned(),
             endpoint: Some(endpoint.clone()),
             account: Some("bench".to_owned()),
             secret: Some("bench".to_owned()),
-            ..Place::default()
+            ..RepositoryConfig::default()
         };
-        self.measure_by(4, "quorate", size, |bench| bench.take_to(place));
+        self.measure_by(4, "quorate", size, |bench| bench.back_up_to(config));
         let mut command = Command::new("barman-cloud-backup");
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
         command.envs(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name, "bench")));
@@ -231,7 +241,7 @@ impl Bench {
 
     /// Measures Quorate and pgBackRest. They alternate in going first, because the first pays for
     /// memory that the machine has not used yet.
-    fn both(
+    fn measure_both(
         &mut self,
         step: usize,
         into: [&Path; 2],
@@ -241,29 +251,29 @@ impl Bench {
         for is_ours in [self.ours_first, !self.ours_first] {
             if is_ours {
                 self.measure(step, "quorate", into[0], &ours);
-            } else if self.has_theirs {
+            } else if self.has_pgbackrest {
                 self.measure(step, "pgBackRest", into[1], &theirs);
             }
         }
     }
 
     /// Measures a backup on top of the existing ones.
-    fn next(&mut self, step: usize, kind: &str) {
+    fn measure_backup(&mut self, step: usize, kind: &str) {
         let theirs = |it: &Self| it.pgbackrest(&it.server.data, &["backup", kind]);
-        self.both(step, [&self.at("ours"), &self.at("theirs")], Self::take, theirs);
+        self.measure_both(step, [&self.at("ours"), &self.at("theirs")], Self::back_up, theirs);
     }
 
     fn round(&mut self) {
         self.ours_first = !self.ours_first;
         for dir in ["ours", "theirs", "copy", "lock", "to-ours", "to-theirs"] {
             let _ = std::fs::remove_dir_all(self.at(dir));
-            directory(self.at(dir));
+            create_server_dir(self.at(dir));
         }
         let (to_ours, to_theirs) = (self.at("to-ours"), self.at("to-theirs"));
-        if self.has_theirs {
+        if self.has_pgbackrest {
             self.pgbackrest(&self.server.data, &["stanza-create"]);
         }
-        self.next(0, "--type=full");
+        self.measure_backup(0, "--type=full");
         let copy = self.at("copy");
         self.measure(0, "pg_basebackup", &copy, |bench| {
             let port = bench.server.port.to_string();
@@ -271,28 +281,33 @@ impl Bench {
                 ["-h", "127.0.0.1", "-p", &port, "-U", "postgres", "-c", "fast", "-X", "none"];
             run(
                 "pg_basebackup",
-                &[&from[..], &["-Ft", "-Z", "client-zstd:1", "-D", text(&copy)]].concat(),
+                &[&from[..], &["-Ft", "-Z", "client-zstd:1", "-D", path_str(&copy)]].concat(),
             );
         });
         let _ = std::fs::remove_dir_all(&copy);
         // Update one row on every hundredth page.
-        self.server.ask(
+        self.server.psql(
             "UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid % 5500 = 0; CHECKPOINT",
         );
-        self.next(1, "--type=incr");
+        self.measure_backup(1, "--type=incr");
         for (step, how) in [(2, &["restore"][..]), (3, &["restore", "--delta"])] {
             let theirs = |bench: &Self| bench.pgbackrest(&to_theirs, how);
-            self.both(step, [&to_ours, &to_theirs], |bench| bench.restore(&to_ours), theirs);
-            spoil(&to_ours);
-            if self.has_theirs {
-                spoil(&to_theirs);
+            self.measure_both(
+                step,
+                [&to_ours, &to_theirs],
+                |bench| bench.restore(&to_ours),
+                theirs,
+            );
+            modify_pages(&to_ours);
+            if self.has_pgbackrest {
+                modify_pages(&to_theirs);
             }
         }
     }
 }
 
 fn as_postgres(mut command: Command) {
-    if let Some((user, group)) = quorate_servers::archived_postgres::user() {
+    if let Some((user, group)) = quorate_servers::archived_postgres::server_user() {
         use std::os::unix::process::CommandExt as _;
         command.uid(user).gid(group);
     }
@@ -301,10 +316,10 @@ fn as_postgres(mut command: Command) {
 }
 
 /// Changes one page in a hundred of all large files.
-fn spoil(data: &Path) {
+fn modify_pages(data: &Path) {
     let databases = std::fs::read_dir(data.join("base")).expect("databases").flatten();
     for file in databases.flat_map(|dir| std::fs::read_dir(dir.path()).expect("files").flatten()) {
-        let length = file.metadata().map_or(0, |about| about.len());
+        let length = file.metadata().map_or(0, |metadata| metadata.len());
         let open = std::fs::OpenOptions::new().write(true).open(file.path()).expect("a file");
         for at in (0..length).step_by(100 * 8192).skip(1) {
             open.write_all_at(b"changed", at).expect("a write");
@@ -341,54 +356,54 @@ fn main() {
             "postgres",
         ],
     );
-    server.ask(&format!(
+    server.psql(&format!(
         "CREATE TABLE texts AS SELECT g, md5(g::text) || md5((g + 1)::text) || md5((g + 2)::text) AS t \
          FROM generate_series(1, {}) g",
         megabytes * 3700
     ));
     // A sequence is the cheapest relation with a file. Batches fit into the lock table.
     for batch in 0..number("--relations", 0).div_ceil(2000) {
-        server.ask(&format!(
+        server.psql(&format!(
             "DO $$ BEGIN FOR n IN 1..2000 LOOP EXECUTE format('CREATE SEQUENCE s{batch}_%s', n); END LOOP; END $$"
         ));
     }
     for sql in ["VACUUM", "CHECKPOINT"] {
-        server.ask(sql);
+        server.psql(sql);
     }
-    let has_theirs = Command::new("pgbackrest").arg("version").output().is_ok();
+    let has_pgbackrest = Command::new("pgbackrest").arg("version").output().is_ok();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let (seal, costs) = (Seal::new(&[7; 32]), BTreeMap::new());
-    let mut bench = Bench { server, seal, has_theirs, ours_first: false, runtime, costs };
-    quorate_backup::spare_memory();
+    let (cipher, costs) = (Cipher::new(&[7; 32]), BTreeMap::new());
+    let mut bench = Bench { server, cipher, has_pgbackrest, ours_first: false, runtime, costs };
+    quorate_backup::tune_allocator();
     if !arguments.iter().any(|argument| argument == "--only-s3") {
         (0..rounds).for_each(|_| bench.round());
         let to = ["-h", "127.0.0.1", "-p", &port, "-U", "postgres"];
         let load = ["-n", "-c", "8", "-T", &number("--load", 60).to_string(), "postgres"];
         run("pgbench", &[&to[..], &load].concat());
-        bench.server.ask("CHECKPOINT");
-        bench.next(5, "--type=incr");
+        bench.server.psql("CHECKPOINT");
+        bench.measure_backup(5, "--type=incr");
     }
     if Command::new("barman-cloud-backup").arg("--version").output().is_ok() {
-        (0..rounds).for_each(|_| bench.round_in_store());
+        (0..rounds).for_each(|_| bench.s3_round());
     }
     println!(
         "{} MB of data, medians of {rounds} rounds",
         size(&bench.server.data.join("base")) >> 20
     );
     println!("{:22} {:14} {:>8} {:>10} {:>8}", "", "", "seconds", "processor", "MB");
-    for ((_, step, who), costs) in &mut bench.costs {
+    for ((_, step, tool), costs) in &mut bench.costs {
         let mut median = |of: fn(&Cost) -> f64| {
             costs.sort_by(|a, b| of(a).total_cmp(&of(b)));
             of(&costs[costs.len() / 2]).midpoint(of(&costs[(costs.len() - 1) / 2]))
         };
-        let (seconds, processor) = (median(|c| c.seconds), median(|c| c.processor));
+        let (seconds, cpu_seconds) = (median(|c| c.seconds), median(|c| c.cpu_seconds));
         let written = median(|c| c.bytes as f64) / f64::from(1 << 20);
-        println!("{step:22} {who:14} {seconds:8.2} {processor:10.2} {written:8.1}");
+        println!("{step:22} {tool:14} {seconds:8.2} {cpu_seconds:10.2} {written:8.1}");
     }
     // Skip the S3 step, because the test S3 server shares this process's memory.
     for ((_, step, _), costs) in bench.costs.iter().filter(|(of, _)| of.0 != 4 && of.2 == "quorate")
     {
-        let most = costs.iter().map(|cost| cost.memory).max().unwrap_or(0);
+        let most = costs.iter().map(|cost| cost.peak_memory).max().unwrap_or(0);
         println!("most memory of quorate, {step}: {most} MB");
     }
 }

@@ -9,14 +9,14 @@ use crate::figures::{Series, Table};
 /// Number of callers in the concurrent case. That case makes more calls in total, so that it runs
 /// long enough.
 const CALLERS: usize = 64;
-const CROWD_CALLS: usize = 10;
+const CONCURRENT_CALLS_FACTOR: usize = 10;
 
 /// Latencies and throughput of one series of calls.
-pub struct Calls {
+pub struct CallStats {
     /// Kind of call and number of callers.
     pub name: String,
     /// Latency of each call, in milliseconds.
-    pub took: Series,
+    pub latencies: Series,
     /// Completed calls per second.
     pub rate: f64,
 }
@@ -27,38 +27,40 @@ pub async fn measure<N, F>(
     node: &N,
     calls: usize,
     call: impl Fn(N) -> F + Send + Copy + 'static,
-) -> Vec<Calls>
+) -> Vec<CallStats>
 where
     N: Clone + Send + 'static,
     F: Future<Output = f64> + Send + 'static,
 {
     let mut all = Vec::new();
-    for (callers, each) in [(1, calls), (CALLERS, (CROWD_CALLS * calls).div_ceil(CALLERS))] {
-        let begun = Instant::now();
+    for (callers, each) in
+        [(1, calls), (CALLERS, (CONCURRENT_CALLS_FACTOR * calls).div_ceil(CALLERS))]
+    {
+        let started = Instant::now();
         let caller = |_| {
             let node = node.clone();
             tokio::spawn(async move {
-                let mut took = Series::default();
+                let mut latencies = Series::default();
                 for _ in 0..each {
-                    took.0.push(call(node.clone()).await);
+                    latencies.0.push(call(node.clone()).await);
                 }
-                took
+                latencies
             })
         };
-        let at_work: Vec<_> = (0..callers).map(caller).collect();
-        let mut took = Series::default();
-        for caller in at_work {
-            took.0.extend(caller.await.expect("no panic").0);
+        let tasks: Vec<_> = (0..callers).map(caller).collect();
+        let mut latencies = Series::default();
+        for caller in tasks {
+            latencies.0.extend(caller.await.expect("no panic").0);
         }
-        let rate = took.count() as f64 / begun.elapsed().as_secs_f64();
+        let rate = latencies.count() as f64 / started.elapsed().as_secs_f64();
         let s = if callers == 1 { "" } else { "s" };
-        all.push(Calls { name: format!("{name}, {callers} caller{s}"), took, rate });
+        all.push(CallStats { name: format!("{name}, {callers} caller{s}"), latencies, rate });
     }
     all
 }
 
 /// The columns of [`latency_row`].
-pub const LATENCY: [&str; 6] = ["", "calls", "p50", "p99", "max", "rate"];
+pub const LATENCY_COLUMNS: [&str; 6] = ["", "calls", "p50", "p99", "max", "rate"];
 
 /// Formats latency quantiles as a table row.
 pub fn latency_row(name: &str, series: &Series, rate: Option<f64>) -> Vec<String> {
@@ -68,7 +70,7 @@ pub fn latency_row(name: &str, series: &Series, rate: Option<f64>) -> Vec<String
 }
 
 /// Returns the quantiles as JSON, without the thousands of raw samples.
-pub fn brief(series: &Series) -> Value {
+pub fn quantiles_json(series: &Series) -> Value {
     json!({
         "count": series.count(), "p50": series.quantile(0.5), "p99": series.quantile(0.99),
         "max": series.max(),
@@ -76,11 +78,12 @@ pub fn brief(series: &Series) -> Value {
 }
 
 /// Prints the results as a table and returns them as JSON.
-pub fn show(title: &str, all: &[Calls]) -> Value {
-    let mut table = Table::new(title, &LATENCY);
-    all.iter().for_each(|c| table.row(latency_row(&c.name, &c.took, Some(c.rate))));
+pub fn print_results(title: &str, all: &[CallStats]) -> Value {
+    let mut table = Table::new(title, &LATENCY_COLUMNS);
+    all.iter().for_each(|c| table.row(latency_row(&c.name, &c.latencies, Some(c.rate))));
     table.print();
-    let record =
-        |c: &Calls| (c.name.clone(), json!({ "ms": brief(&c.took), "per_second": c.rate }));
+    let record = |c: &CallStats| {
+        (c.name.clone(), json!({ "ms": quantiles_json(&c.latencies), "per_second": c.rate }))
+    };
     all.iter().map(record).collect()
 }

@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use quorate_domain::command::{Basis, Change, Grant};
+use quorate_domain::command::{Change, Grant, GrantBasis};
 use quorate_domain::desired::desired;
 use quorate_domain::fixture::{self, SYSTEM};
 use quorate_domain::lease::LeaderLedger;
 use quorate_domain::lineage::Lineage;
 use quorate_domain::observation::{
-    Condition, Confirmed, Observations, PrimaryView, Progress, Report, Sealed, Sequence,
-    StandbyProgress, StandbyView,
+    ConfirmedSync, MemberCondition, MemberReport, Observations, PrimaryView, PromotionProgress,
+    ReportSequence, SealedState, StandbyProgress, StandbyView,
 };
 use quorate_domain::plan::plan;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::sync::SyncConfig;
-use quorate_domain::{Command, ControlState, Position, Reply, apply, invariants};
+use quorate_domain::{Command, CommandReply, ControlState, RaftPosition, apply, invariants};
 use quorate_types::{BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, WallMillis};
 use serde_json::{Value, json};
 
@@ -26,7 +26,7 @@ const TERM: u64 = 1;
 const WALL: WallMillis = WallMillis(1_700_000_000_000);
 const MEMBERS: [&str; 3] = ["a", "b", "c"];
 /// Approximate time for which each measurement is repeated.
-const BUDGET: Duration = Duration::from_millis(800);
+const MEASURE_DURATION: Duration = Duration::from_millis(800);
 
 fn member(name: &str) -> MemberName {
     MemberName::new(name).expect("a name")
@@ -52,7 +52,7 @@ fn sync(epoch: u64, seq: u64) -> SyncConfig {
 }
 
 fn spec() -> ClusterSpec {
-    ClusterSpec::of(MEMBERS.map(member).to_vec())
+    ClusterSpec::new(MEMBERS.map(member).to_vec())
 }
 
 fn register(name: &str, priority: i32) -> Change {
@@ -68,44 +68,44 @@ fn register(name: &str, priority: i32) -> Change {
 }
 
 /// Control state with commands applied in order.
-struct World {
+struct Fixture {
     state: ControlState,
     index: u64,
 }
 
-impl World {
+impl Fixture {
     /// Creates `count` clusters, each with an active primary and two synchronous standbys.
-    fn of(count: usize) -> World {
-        let mut world = World { state: ControlState::default(), index: 0 };
+    fn with_clusters(count: usize) -> Fixture {
+        let mut fixture = Fixture { state: ControlState::default(), index: 0 };
         for i in 0..count {
-            world.make(&cluster_name(i));
+            fixture.create_cluster(&cluster_name(i));
         }
-        world
+        fixture
     }
 
-    fn apply(&mut self, cluster: &ClusterName, change: Change) -> Reply {
+    fn apply(&mut self, cluster: &ClusterName, change: Change) -> CommandReply {
         self.index += 1;
         let command = Command { cluster: cluster.clone(), at: WALL, change };
-        apply(&mut self.state, Position { term: TERM, index: self.index }, &command)
+        apply(&mut self.state, RaftPosition { term: TERM, index: self.index }, &command)
     }
 
-    fn must(&mut self, cluster: &ClusterName, change: Change) {
+    fn must_apply(&mut self, cluster: &ClusterName, change: Change) {
         let reply = self.apply(cluster, change);
-        assert!(matches!(reply, Reply::Applied { .. }), "{reply:?}");
+        assert!(matches!(reply, CommandReply::Applied { .. }), "{reply:?}");
     }
 
-    fn make(&mut self, cluster: &ClusterName) {
-        self.must(cluster, Change::CreateCluster { spec: spec() });
+    fn create_cluster(&mut self, cluster: &ClusterName) {
+        self.must_apply(cluster, Change::CreateCluster { spec: spec() });
         for name in MEMBERS {
-            self.must(cluster, register(name, 0));
+            self.must_apply(cluster, register(name, 0));
         }
-        self.must(cluster, Change::BeginBootstrap { member: member("a") });
-        let made =
+        self.must_apply(cluster, Change::BeginBootstrap { member: member("a") });
+        let finish_bootstrap =
             Change::FinishBootstrap { member: member("a"), system_id: SYSTEM, epoch: Epoch(1) };
-        self.must(cluster, made);
+        self.must_apply(cluster, finish_bootstrap);
         let state = self.state.cluster(cluster).expect("it was made");
         let seq = state.next_sync;
-        let evidence = Sealed {
+        let evidence = SealedState {
             no_room: false,
             member: member("a"),
             guard: guard("a"),
@@ -121,7 +121,7 @@ impl World {
             expect_syncs: state.syncs.clone(),
             member: member("a"),
             guard: guard("a"),
-            basis: if stopped { Basis::Stopped } else { Basis::Expired { term: TERM } },
+            basis: if stopped { GrantBasis::Stopped } else { GrantBasis::Expired { term: TERM } },
             evidence: vec![evidence],
             sync: sync(2, seq),
             accept_data_loss: None,
@@ -129,14 +129,14 @@ impl World {
             within_lag_of: None,
             uncounted: Default::default(),
         };
-        self.must(cluster, Change::Grant(grant));
+        self.must_apply(cluster, Change::Grant(grant));
         let lineage = self.state.cluster(cluster).expect("it was made").lineage.clone();
         let promotion = Change::RecordPromotion {
             expect_epoch: Epoch(2),
             guard: guard("a"),
             lineage: lineage.with(Epoch(2), Lsn(200)),
         };
-        self.must(cluster, promotion);
+        self.must_apply(cluster, promotion);
         let expect_syncs = self.state.cluster(cluster).expect("it was made").syncs.clone();
         let activation = Change::Activate {
             expect_epoch: Epoch(2),
@@ -144,14 +144,14 @@ impl World {
             expect_syncs,
             postmaster_start_us: 1,
         };
-        self.must(cluster, activation);
+        self.must_apply(cluster, activation);
     }
 }
 
-fn report(name: &str, condition: Condition) -> Report {
-    Report {
+fn report(name: &str, condition: MemberCondition) -> MemberReport {
+    MemberReport {
         guard: Some(guard(name)),
-        sequence: Sequence { run: 1, number: 1 },
+        sequence: ReportSequence { run: 1, number: 1 },
         ..fixture::report(name, condition)
     }
 }
@@ -161,10 +161,12 @@ fn observations(syncs: &[SyncConfig], now: BootTime) -> Observations {
     let progress = StandbyProgress { streaming: true, flushed: Lsn(500), replayed: Lsn(500) };
     let primary = PrimaryView {
         epoch: Epoch(2),
-        progress: Progress::Promoted { lineage: Lineage::root(Epoch(1)).with(Epoch(2), Lsn(200)) },
+        progress: PromotionProgress::Promoted {
+            lineage: Lineage::root(Epoch(1)).with(Epoch(2), Lsn(200)),
+        },
         flushed: Lsn(500),
         standbys: MEMBERS[1..].iter().map(|s| (member(s), progress.clone())).collect(),
-        confirmed: Some(Confirmed { syncs: syncs.to_vec(), postmaster_start_us: 1 }),
+        confirmed: Some(ConfirmedSync { syncs: syncs.to_vec(), postmaster_start_us: 1 }),
         failsafe: false,
     };
     let standby = StandbyView {
@@ -181,18 +183,18 @@ fn observations(syncs: &[SyncConfig], now: BootTime) -> Observations {
         gone: None,
     };
     let mut observed = Observations::default();
-    observed.record(member("a"), report("a", Condition::Primary(primary)), now);
+    observed.record(member("a"), report("a", MemberCondition::Primary(primary)), now);
     for name in &MEMBERS[1..] {
-        observed.record(member(name), report(name, Condition::Standby(standby.clone())), now);
+        observed.record(member(name), report(name, MemberCondition::Standby(standby.clone())), now);
     }
     observed
 }
 
 /// Returns the median duration of `round` in microseconds, timing each call separately.
 fn time_us(mut round: impl FnMut()) -> f64 {
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut rounds = crate::figures::Series::default();
-    while begun.elapsed() < BUDGET || rounds.count() < 10 {
+    while started.elapsed() < MEASURE_DURATION || rounds.count() < 10 {
         let start = Instant::now();
         round();
         rounds.0.push(start.elapsed().as_secs_f64() * 1e6);
@@ -227,7 +229,7 @@ pub fn measure() -> Value {
 
 /// Times a command that changes the state on every call.
 fn apply_us(count: usize) -> f64 {
-    let mut world = World::of(count);
+    let mut fixture = Fixture::with_clusters(count);
     let names: Vec<ClusterName> = (0..count).map(cluster_name).collect();
     let mut n = 0;
     // A single command is too fast for the clock, so time a batch.
@@ -235,8 +237,8 @@ fn apply_us(count: usize) -> f64 {
     let us = time_us(|| {
         for _ in 0..rounds {
             n += 1;
-            let reply = world.apply(&names[n % count], register("b", n as i32));
-            assert!(matches!(reply, Reply::Applied { .. }), "{reply:?}");
+            let reply = fixture.apply(&names[n % count], register("b", n as i32));
+            assert!(matches!(reply, CommandReply::Applied { .. }), "{reply:?}");
         }
     });
     us / f64::from(rounds)
@@ -245,36 +247,36 @@ fn apply_us(count: usize) -> f64 {
 /// Times one planner pass over all clusters. With an unreachable primary, every pass produces a
 /// proposal.
 fn plan_us(count: usize, healthy: bool) -> f64 {
-    let world = World::of(count);
-    let begun = BootTime::from_nanos(3_600_000_000_000);
-    let mut ledger = LeaderLedger::new(TERM, begun);
+    let fixture = Fixture::with_clusters(count);
+    let started = BootTime::from_nanos(3_600_000_000_000);
+    let mut ledger = LeaderLedger::new(TERM, started);
     let mut observed = BTreeMap::new();
-    let now = begun.plus(Duration::from_secs(10));
-    for (name, state) in &world.state.clusters {
-        let mut seen = observations(&state.syncs, now);
-        seen.note_state(state, begun);
+    let now = started.plus(Duration::from_secs(10));
+    for (name, state) in &fixture.state.clusters {
+        let mut cluster_observations = observations(&state.syncs, now);
+        cluster_observations.observe_state(state, started);
         if healthy {
-            let ticket = ledger.arrive(name.clone(), Epoch(2), now);
+            let ticket = ledger.record_arrival(name.clone(), Epoch(2), now);
             assert!(ledger.acknowledge(ticket));
         } else {
-            seen.members.remove(&member("a"));
+            cluster_observations.members.remove(&member("a"));
         }
-        observed.insert(name.clone(), seen);
+        observed.insert(name.clone(), cluster_observations);
     }
     time_us(|| {
-        for (name, state) in &world.state.clusters {
-            let made = plan(name, state, &observed[name], &ledger, now, WALL);
-            assert_eq!(made.proposal.is_none(), healthy, "{:?}", made.findings);
-            black_box(made);
+        for (name, state) in &fixture.state.clusters {
+            let decision = plan(name, state, &observed[name], &ledger, now, WALL);
+            assert_eq!(decision.proposal.is_none(), healthy, "{:?}", decision.findings);
+            black_box(decision);
         }
     })
 }
 
 fn desired_us(count: usize) -> f64 {
-    let world = World::of(count);
+    let fixture = Fixture::with_clusters(count);
     let members = MEMBERS.map(member);
     time_us(|| {
-        for state in world.state.clusters.values() {
+        for state in fixture.state.clusters.values() {
             for m in &members {
                 black_box(desired(state, m));
             }
@@ -283,11 +285,11 @@ fn desired_us(count: usize) -> f64 {
 }
 
 fn invariants_us(count: usize) -> f64 {
-    let world = World::of(count);
-    time_us(|| assert_eq!(invariants::check(black_box(&world.state)), []))
+    let fixture = Fixture::with_clusters(count);
+    time_us(|| assert_eq!(invariants::check(black_box(&fixture.state)), []))
 }
 
 fn copy_us(count: usize) -> f64 {
-    let world = World::of(count);
-    time_us(|| drop(black_box(world.state.clone())))
+    let fixture = Fixture::with_clusters(count);
+    time_us(|| drop(black_box(fixture.state.clone())))
 }

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, User};
 use quorate_harness::reaper::Reaper;
-use quorate_harness::{Conn, Endpoint, HEAL, SOON, until};
+use quorate_harness::{Conn, Endpoint, HEAL_TIMEOUT, STEP_TIMEOUT, until};
 use tokio_postgres::Config;
 
-use crate::settings::Settings;
-use crate::{PREPARE, machine, open_directory, owner, since_ms};
+use crate::settings::ServerSettings;
+use crate::{PREPARE_SQL, create_server_dir, machine, server_user, since_ms};
 
 mod returns;
 
@@ -27,7 +27,7 @@ pub use returns::streaming_sql;
 const NAMES: [&str; 3] = ["f0", "f1", "f2"];
 
 /// Settings of the managed test clusters, used when no primary's settings are copied.
-const AS_USUAL: &str = "shared_buffers = '16MB'\nmax_connections = 60\nwal_log_hints = on\n\
+const DEFAULT_SETTINGS: &str = "shared_buffers = '16MB'\nmax_connections = 60\nwal_log_hints = on\n\
     wal_retrieve_retry_interval = '100ms'\nwal_keep_size = '1GB'\nhot_standby_feedback = on\n\
     restart_after_crash = off\n";
 
@@ -37,41 +37,41 @@ fn slot(i: usize) -> String {
 }
 
 /// Three unmanaged PostgreSQL servers. Dropping this kills them and removes their directory.
-pub struct Floor {
+pub struct BaselineCluster {
     dir: PathBuf,
     ports: Vec<u16>,
     user: Option<User>,
     children: Vec<Option<Child>>,
     primary: usize,
-    model: Option<Settings>,
+    model: Option<ServerSettings>,
     reaper: Option<Reaper>,
 }
 
 /// Timing of a manual failover or switchover, in milliseconds.
 #[derive(Debug, Clone, Copy)]
-pub struct Takeover {
-    pub begun: Instant,
+pub struct FailoverTiming {
+    pub started: Instant,
     /// Time from the start to the first commit acknowledged by a standby.
     pub to_write_ms: f64,
     /// Time from the `pg_promote()` call to the end of recovery.
     pub promote_ms: f64,
 }
 
-impl Floor {
+impl BaselineCluster {
     /// Starts a primary and two streaming standbys, one of which must acknowledge each commit.
     /// There are no slots, so a manual failover need not create any.
-    pub async fn start() -> Floor {
-        Floor::set_up(None).await
+    pub async fn start() -> BaselineCluster {
+        BaselineCluster::set_up(None).await
     }
 
     /// Like `start`, but copies another primary's settings (except instance-specific ones),
     /// encoding and locale, and creates a slot for each standby.
-    pub async fn start_like(model: Settings) -> Floor {
-        Floor::set_up(Some(model)).await
+    pub async fn start_like(model: ServerSettings) -> BaselineCluster {
+        BaselineCluster::set_up(Some(model)).await
     }
 
-    async fn set_up(model: Option<Settings>) -> Floor {
-        let (dir, user) = (open_directory(), owner());
+    async fn set_up(model: Option<ServerSettings>) -> BaselineCluster {
+        let (dir, user) = (create_server_dir(), server_user());
         let reaper = Some(Reaper::watch(&dir));
         // Bind all sockets at once, so that the ports differ.
         let sockets = NAMES.map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port"));
@@ -79,45 +79,48 @@ impl Floor {
         let ports = sockets.iter().map(port).collect();
         drop(sockets);
         let children = NAMES.iter().map(|_| None).collect();
-        let mut floor = Floor { dir, ports, user, children, primary: 0, model, reaper };
+        let mut baseline =
+            BaselineCluster { dir, ports, user, children, primary: 0, model, reaper };
         for name in NAMES {
-            let place = floor.dir.join(name);
-            fs::create_dir(&place).expect("a directory");
-            if let Some(user) = &floor.user {
-                chown(&place, Some(user.uid.as_raw()), Some(user.gid.as_raw())).expect("chown");
+            let server_dir = baseline.dir.join(name);
+            fs::create_dir(&server_dir).expect("a directory");
+            if let Some(user) = &baseline.user {
+                chown(&server_dir, Some(user.uid.as_raw()), Some(user.gid.as_raw()))
+                    .expect("chown");
             }
         }
-        let data = floor.data(0).display().to_string();
+        let data = baseline.data_dir(0).display().to_string();
         let auth = ["--auth-local=trust", "--auth-host=scram-sha-256"];
         let mut arguments = vec!["-D", &data, "-U", "postgres", "-k", auth[0], auth[1]];
-        let of_model = |name| floor.model.as_ref().and_then(|m| m.value(name)).map(str::to_owned);
-        let (encoding, locale) = (of_model("server_encoding"), of_model("lc_collate"));
+        let model_value =
+            |name| baseline.model.as_ref().and_then(|m| m.value(name)).map(str::to_owned);
+        let (encoding, locale) = (model_value("server_encoding"), model_value("lc_collate"));
         for (option, value) in [("--encoding", &encoding), ("--locale", &locale)] {
             arguments.extend(value.iter().flat_map(|v| [option, v.as_str()]));
         }
-        floor.run(0, "initdb", &arguments);
+        baseline.run(0, "initdb", &arguments);
         let hba = "local all all trust\nhost replication repl 127.0.0.1/32 trust\n\
                    host all all 127.0.0.1/32 scram-sha-256\n";
-        fs::write(floor.data(0).join("pg_hba.conf"), hba).expect("pg_hba.conf");
+        fs::write(baseline.data_dir(0).join("pg_hba.conf"), hba).expect("pg_hba.conf");
         let include = "\ninclude = 'floor.conf'\n";
-        let conf = floor.data(0).join("postgresql.conf");
+        let conf = baseline.data_dir(0).join("postgresql.conf");
         let text = fs::read_to_string(&conf).expect("postgresql.conf") + include;
         fs::write(&conf, text).expect("postgresql.conf");
-        floor.configure(0, None);
-        floor.launch(0);
-        let conn = floor.conn(0).await;
+        baseline.configure(0, None);
+        baseline.launch(0);
+        let conn = baseline.conn(0).await;
         // No standby exists yet to acknowledge commits. The `SET` is sent separately because the
         // statements of one query message form one transaction.
         conn.must("SET synchronous_commit = local").await;
         conn.must("CREATE ROLE repl LOGIN REPLICATION").await;
         conn.must("CREATE TABLE own (id int)").await;
-        conn.must(PREPARE).await;
-        floor.make_slots(&conn, 0).await;
+        conn.must(PREPARE_SQL).await;
+        baseline.create_slots(&conn, 0).await;
         for i in [1, 2] {
-            floor.clone_to(i).await;
+            baseline.clone_to(i).await;
         }
-        floor.streams().await;
-        floor
+        baseline.wait_for_standbys().await;
+        baseline
     }
 
     pub fn endpoints(&self) -> Vec<Endpoint> {
@@ -132,52 +135,52 @@ impl Floor {
 
     /// Performs a switchover: checkpoint, fast shutdown, promotion while the other standby is
     /// repointed, and one acknowledged commit.
-    pub async fn switch_over(&mut self) -> Takeover {
+    pub async fn switch_over(&mut self) -> FailoverTiming {
         let (old, new, other) = self.roles();
-        let (promoting, turning) = (self.conn(new).await, self.conn(other).await);
+        let (new_conn, other_conn) = (self.conn(new).await, self.conn(other).await);
         self.superuser().await.must("CHECKPOINT").await;
-        let begun = Instant::now();
+        let started = Instant::now();
         self.signal(old, Signal::SIGINT);
-        self.ended(old).await;
-        let turned = self.turn(&turning, other, Some(new));
-        let (promote_ms, ()) = tokio::join!(promote(&promoting), turned);
-        write(&promoting).await;
-        let to_write_ms = since_ms(begun);
+        self.wait_for_exit(old).await;
+        let repoint = self.set_upstream(&other_conn, other, Some(new));
+        let (promote_ms, ()) = tokio::join!(promote(&new_conn), repoint);
+        write(&new_conn).await;
+        let to_write_ms = since_ms(started);
         self.primary = new;
         // The old primary needs no rewind: its last record reached both standbys.
-        fs::write(self.data(old).join("standby.signal"), "").expect("standby.signal");
-        self.own(&self.data(old).join("standby.signal"));
+        fs::write(self.data_dir(old).join("standby.signal"), "").expect("standby.signal");
+        self.set_owner(&self.data_dir(old).join("standby.signal"));
         self.configure(old, Some(new));
-        (begun, to_write_ms, promote_ms).into()
+        (started, to_write_ms, promote_ms).into()
     }
 
     /// Kills the primary, seals both standbys and promotes the one with more WAL. Removes the dead
     /// server's data directory.
-    pub async fn crash(&mut self) -> Takeover {
+    pub async fn crash(&mut self) -> FailoverTiming {
         let old = self.primary;
-        let takeover = self.take_over(|_| ()).await;
-        fs::remove_dir_all(self.data(old)).expect("the data directory of the dead server");
-        takeover
+        let timing = self.fail_over(|_| ()).await;
+        fs::remove_dir_all(self.data_dir(old)).expect("the data directory of the dead server");
+        timing
     }
 
     /// Like `crash`, but calls `then` once the primary is dead, and keeps its data directory.
-    async fn take_over(&mut self, then: impl FnOnce(&Floor)) -> Takeover {
+    async fn fail_over(&mut self, then: impl FnOnce(&BaselineCluster)) -> FailoverTiming {
         let (old, first, second) = self.roles();
         let (a, b) = (self.conn(first).await, self.conn(second).await);
-        let begun = Instant::now();
+        let started = Instant::now();
         self.kill(old);
         then(self);
-        tokio::join!(self.turn(&a, first, None), self.turn(&b, second, None));
-        let (at_a, at_b) = tokio::join!(sealed(&a), sealed(&b));
-        let (new, other, promoting, turning) =
-            if at_a >= at_b { (first, second, &a, &b) } else { (second, first, &b, &a) };
+        tokio::join!(self.set_upstream(&a, first, None), self.set_upstream(&b, second, None));
+        let (lsn_a, lsn_b) = tokio::join!(wait_for_replay_end(&a), wait_for_replay_end(&b));
+        let (new, other, new_conn, other_conn) =
+            if lsn_a >= lsn_b { (first, second, &a, &b) } else { (second, first, &b, &a) };
         let (promote_ms, ()) =
-            tokio::join!(promote(promoting), self.turn(turning, other, Some(new)));
-        self.make_slots(promoting, new).await;
-        write(promoting).await;
-        let to_write_ms = since_ms(begun);
+            tokio::join!(promote(new_conn), self.set_upstream(other_conn, other, Some(new)));
+        self.create_slots(new_conn, new).await;
+        write(new_conn).await;
+        let to_write_ms = since_ms(started);
         self.primary = new;
-        (begun, to_write_ms, promote_ms).into()
+        (started, to_write_ms, promote_ms).into()
     }
 
     /// Shuts down all servers cleanly. The primary goes first, so that its last WAL reaches the
@@ -186,34 +189,34 @@ impl Floor {
         let (primary, first, second) = self.roles();
         for i in [primary, first, second] {
             self.signal(i, Signal::SIGINT);
-            self.ended(i).await;
+            self.wait_for_exit(i).await;
         }
     }
 
     /// Starts every stopped server: the old primary as a standby, or all servers in their previous
     /// roles.
-    pub async fn restore(&mut self) {
+    pub async fn start_stopped(&mut self) {
         for i in 0..NAMES.len() {
             if self.children[i].is_none() {
-                if self.data(i).exists() {
+                if self.data_dir(i).exists() {
                     self.launch(i);
                 } else {
                     self.clone_to(i).await;
                 }
             }
         }
-        self.streams().await;
+        self.wait_for_standbys().await;
     }
 
     fn roles(&self) -> (usize, usize, usize) {
         (self.primary, (self.primary + 1) % 3, (self.primary + 2) % 3)
     }
 
-    fn data(&self, i: usize) -> PathBuf {
+    fn data_dir(&self, i: usize) -> PathBuf {
         self.dir.join(NAMES[i]).join("data")
     }
 
-    fn own(&self, path: &Path) {
+    fn set_owner(&self, path: &Path) {
         if let Some(user) = &self.user {
             chown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw())).expect("chown");
         }
@@ -224,7 +227,7 @@ impl Floor {
         let conninfo = primary.map_or_else(String::new, |p| {
             format!("host=127.0.0.1 port={} user=repl application_name={}", self.ports[p], NAMES[i])
         });
-        let like = match &self.model {
+        let common_settings = match &self.model {
             // Theirs is beside each data directory, so that no copy takes it along.
             Some(model) => {
                 let log = self.dir.join(NAMES[i]).join("log");
@@ -232,10 +235,10 @@ impl Floor {
                 let own = format!("log_directory = '{}'\n", log.display());
                 format!("{}{own}primary_slot_name = '{slot}'\n", model.lines())
             }
-            None => AS_USUAL.to_owned(),
+            None => DEFAULT_SETTINGS.to_owned(),
         };
         let text = format!(
-            "{like}listen_addresses = '127.0.0.1'\nport = {}\nunix_socket_directories = '{}'\n\
+            "{common_settings}listen_addresses = '127.0.0.1'\nport = {}\nunix_socket_directories = '{}'\n\
              cluster_name = '{}'\nsynchronous_standby_names = 'ANY 1 ({})'\n\
              primary_conninfo = '{conninfo}'\n",
             self.ports[i],
@@ -243,13 +246,13 @@ impl Floor {
             NAMES[i],
             others.join(", ")
         );
-        let file = self.data(i).join("floor.conf");
+        let file = self.data_dir(i).join("floor.conf");
         fs::write(&file, text).expect("floor.conf");
-        self.own(&file);
+        self.set_owner(&file);
     }
 
     /// Creates a slot for each of the other servers.
-    async fn make_slots(&self, conn: &Conn, i: usize) {
+    async fn create_slots(&self, conn: &Conn, i: usize) {
         for other in (0..NAMES.len()).filter(|o| *o != i && self.model.is_some()) {
             let slot = slot(other);
             conn.must(&format!(
@@ -260,7 +263,7 @@ impl Floor {
         }
     }
 
-    async fn turn(&self, conn: &Conn, i: usize, primary: Option<usize>) {
+    async fn set_upstream(&self, conn: &Conn, i: usize, primary: Option<usize>) {
         self.configure(i, primary);
         conn.must("SELECT pg_reload_conf()").await;
     }
@@ -285,21 +288,21 @@ impl Floor {
         let log = self.dir.join(format!("{}.log", NAMES[i]));
         let log = File::options().create(true).append(true).open(log).expect("a log file");
         let mut command = self.command(i, "postgres");
-        command.arg("-D").arg(self.data(i));
+        command.arg("-D").arg(self.data_dir(i));
         command.stdout(log.try_clone().expect("a descriptor")).stderr(log).process_group(0);
         self.children[i] = Some(command.spawn().expect("postgres"));
     }
 
     /// Starts server `i` as a standby of the primary.
-    fn begin_to_follow(&mut self, i: usize) {
-        fs::write(self.data(i).join("standby.signal"), "").expect("standby.signal");
-        self.own(&self.data(i).join("standby.signal"));
+    fn start_as_standby(&mut self, i: usize) {
+        fs::write(self.data_dir(i).join("standby.signal"), "").expect("standby.signal");
+        self.set_owner(&self.data_dir(i).join("standby.signal"));
         self.configure(i, Some(self.primary));
         self.launch(i);
     }
 
     async fn clone_to(&mut self, i: usize) {
-        let (data, port) = (self.data(i).display().to_string(), self.ports[self.primary]);
+        let (data, port) = (self.data_dir(i).display().to_string(), self.ports[self.primary]);
         let source = format!("host=127.0.0.1 port={port} user=repl");
         let (slot, mut arguments) = (slot(i), vec!["-d", &source, "-D", &data, "-c", "fast"]);
         // Use the same options as the managed clusters.
@@ -308,7 +311,7 @@ impl Floor {
             arguments.extend(["-S", &slot]);
         }
         self.run(i, "pg_basebackup", &arguments);
-        self.begin_to_follow(i);
+        self.start_as_standby(i);
     }
 
     async fn conn(&self, i: usize) -> Conn {
@@ -316,14 +319,17 @@ impl Floor {
         config.host_path(self.dir.join(NAMES[i])).port(self.ports[i]).user("postgres");
         config.dbname("postgres").connect_timeout(Duration::from_secs(5));
         let open = || async { Conn::open(&config).await.ok() };
-        until(&format!("a connection to {}", NAMES[i]), SOON, open).await
+        until(&format!("a connection to {}", NAMES[i]), STEP_TIMEOUT, open).await
     }
 
-    async fn streams(&self) {
+    async fn wait_for_standbys(&self) {
         let conn = self.superuser().await;
         let sql = "SELECT count(*) FROM pg_stat_replication \
                    WHERE state = 'streaming' AND sync_state = 'quorum'";
-        until("both stream", HEAL, || async { (conn.must(sql).await == "2").then_some(()) }).await;
+        until("both stream", HEAL_TIMEOUT, || async {
+            (conn.must(sql).await == "2").then_some(())
+        })
+        .await;
     }
 
     fn pid(&self, i: usize) -> Pid {
@@ -335,7 +341,7 @@ impl Floor {
         kill(self.pid(i), signal).expect("a signal to an own child");
     }
 
-    async fn ended(&mut self, i: usize) {
+    async fn wait_for_exit(&mut self, i: usize) {
         let child = self.children[i].as_mut().expect("it runs");
         loop {
             if child.try_wait().expect("a child").is_some() {
@@ -362,20 +368,20 @@ impl Floor {
     }
 }
 
-impl From<(Instant, f64, f64)> for Takeover {
-    fn from((begun, to_write_ms, promote_ms): (Instant, f64, f64)) -> Self {
-        Takeover { begun, to_write_ms, promote_ms }
+impl From<(Instant, f64, f64)> for FailoverTiming {
+    fn from((started, to_write_ms, promote_ms): (Instant, f64, f64)) -> Self {
+        FailoverTiming { started, to_write_ms, promote_ms }
     }
 }
 
 /// Promotes a standby and returns the milliseconds until recovery ended.
 async fn promote(conn: &Conn) -> f64 {
-    let begun = Instant::now();
+    let started = Instant::now();
     conn.must("SELECT pg_promote(false)").await;
     while conn.must("SELECT pg_is_in_recovery()").await == "t" {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    since_ms(begun)
+    since_ms(started)
 }
 
 /// Commits one row and waits for a standby to acknowledge it.
@@ -386,18 +392,18 @@ async fn write(conn: &Conn) {
 }
 
 /// Waits until a standby without an upstream has replayed all its WAL, and returns the replay LSN.
-async fn sealed(conn: &Conn) -> u64 {
+async fn wait_for_replay_end(conn: &Conn) -> u64 {
     let sql = "SELECT wait_event = 'RecoveryRetrieveRetryInterval' \
                AND NOT EXISTS (SELECT FROM pg_stat_wal_receiver) \
                FROM pg_stat_activity WHERE backend_type = 'startup'";
     while conn.must(sql).await != "t" {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let position = conn.must("SELECT pg_last_wal_replay_lsn() - '0/0'::pg_lsn").await;
-    position.parse().expect("a position")
+    let lsn = conn.must("SELECT pg_last_wal_replay_lsn() - '0/0'::pg_lsn").await;
+    lsn.parse().expect("a position")
 }
 
-impl Drop for Floor {
+impl Drop for BaselineCluster {
     fn drop(&mut self) {
         for i in 0..NAMES.len() {
             self.kill(i);

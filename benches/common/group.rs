@@ -6,31 +6,31 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::pending;
 use quorate_domain::command::Change;
-use quorate_domain::{Command, Reply};
+use quorate_domain::{Command, CommandReply};
 use quorate_host::boot_runtime::BootRuntime;
 use quorate_host::clock::BootClock;
-use quorate_net::{DialOptions, Identity, Keys, Seed};
+use quorate_net::{CaSeed, DialOptions, NodeCertificates, NodeIdentity};
 use quorate_node::rpc::raft::{self, GrpcTransport};
-use quorate_raft::{AsyncRuntime, Handle, Options, Peer};
+use quorate_raft::{AsyncRuntime, Options, Peer, RaftHandle};
 use quorate_store::kv_rocks::KvRocks;
 use quorate_types::{ClusterName, MemberName, WallMillis};
 use tonic::service::Routes;
 
-use crate::calls::{self, Calls};
+use crate::calls::{self, CallStats};
 use crate::since_ms;
 
 type Rt = BootRuntime;
 
-const LIMIT: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Payload size of a proposal in bytes, about the value size in etcd's benchmarks.
-pub const BYTES: usize = 256;
+pub const PAYLOAD_BYTES: usize = 256;
 
 /// Measures proposals and read barriers: three nodes in one process, gRPC on loopback, RocksDB, synced.
-pub fn measure(calls: usize, encrypted: bool) -> Vec<Calls> {
+pub fn measure(calls: usize, encrypted: bool) -> Vec<CallStats> {
     Rt::new(2).block_on(async move {
         let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
         let nodes = start(&dirs, encrypted).await;
-        let leader = leader(&nodes).await;
+        let leader = wait_for_leader(&nodes).await;
         let value = run(&leader, calls).await;
         for node in &nodes {
             node.shutdown().await;
@@ -39,12 +39,12 @@ pub fn measure(calls: usize, encrypted: bool) -> Vec<Calls> {
     })
 }
 
-async fn start(dirs: &[tempfile::TempDir], encrypted: bool) -> Vec<Handle<Rt>> {
-    let mut identity = Identity::new("bench", "a-token-of-benchmarks").expect("an identity");
+async fn start(dirs: &[tempfile::TempDir], encrypted: bool) -> Vec<RaftHandle<Rt>> {
+    let mut identity = NodeIdentity::new("bench", "a-token-of-benchmarks").expect("an identity");
     if encrypted {
-        let seed = Seed { id: 7, key: [7; 32] };
-        let keys = Keys::new("bench", "node", &[seed], None).expect("certificates");
-        identity = identity.with_keys(keys);
+        let seed = CaSeed { id: 7, key: [7; 32] };
+        let keys = NodeCertificates::new("bench", "node", &[seed], None).expect("certificates");
+        identity = identity.with_certificates(keys);
     }
     let (mut listeners, mut members) = (Vec::new(), BTreeMap::new());
     for id in 1..=dirs.len() as u64 {
@@ -72,15 +72,15 @@ async fn start(dirs: &[tempfile::TempDir], encrypted: bool) -> Vec<Handle<Rt>> {
     nodes
 }
 
-async fn leader(nodes: &[Handle<Rt>]) -> Handle<Rt> {
-    let begun = Instant::now();
+async fn wait_for_leader(nodes: &[RaftHandle<Rt>]) -> RaftHandle<Rt> {
+    let started = Instant::now();
     loop {
         for node in nodes {
-            if node.role().get().is_leader && node.read_barrier(LIMIT).await.is_ok() {
+            if node.role().get().is_leader && node.read_barrier(CALL_TIMEOUT).await.is_ok() {
                 return node.clone();
             }
         }
-        assert!(begun.elapsed() < 3 * LIMIT, "no leader was elected");
+        assert!(started.elapsed() < 3 * CALL_TIMEOUT, "no leader was elected");
         Rt::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -93,30 +93,30 @@ fn command() -> Command {
         at: WallMillis(0),
         change: Change::AbandonBootstrap {
             member: MemberName::new("a").expect("a name"),
-            why: "x".repeat(BYTES),
+            why: "x".repeat(PAYLOAD_BYTES),
         },
     }
 }
 
-async fn propose_ms(node: Handle<Rt>) -> f64 {
-    let begun = Instant::now();
-    let reply = node.propose(command(), LIMIT).await.expect("an answer");
-    assert!(matches!(reply, Reply::Rejected(_)), "{reply:?}");
-    since_ms(begun)
+async fn propose_ms(node: RaftHandle<Rt>) -> f64 {
+    let started = Instant::now();
+    let reply = node.propose(command(), CALL_TIMEOUT).await.expect("an answer");
+    assert!(matches!(reply, CommandReply::Rejected(_)), "{reply:?}");
+    since_ms(started)
 }
 
-async fn barrier_ms(node: Handle<Rt>) -> f64 {
-    let begun = Instant::now();
-    node.read_barrier(LIMIT).await.expect("a barrier");
-    since_ms(begun)
+async fn barrier_ms(node: RaftHandle<Rt>) -> f64 {
+    let started = Instant::now();
+    node.read_barrier(CALL_TIMEOUT).await.expect("a barrier");
+    since_ms(started)
 }
 
-async fn run(leader: &Handle<Rt>, calls: usize) -> Vec<Calls> {
+async fn run(leader: &RaftHandle<Rt>, calls: usize) -> Vec<CallStats> {
     for _ in 0..50 {
         propose_ms(leader.clone()).await;
     }
     let mut all =
-        calls::measure(&format!("propose {BYTES} bytes"), leader, calls, propose_ms).await;
+        calls::measure(&format!("propose {PAYLOAD_BYTES} bytes"), leader, calls, propose_ms).await;
     all.extend(calls::measure("read barrier", leader, calls, barrier_ms).await);
     all
 }

@@ -31,7 +31,7 @@ pub const USER: &str = "bench";
 /// network.
 pub const PASSWORD: &str = "a-client-of-benchmarks";
 /// SQL that creates the role and the probe's table.
-pub const PREPARE: &str = "CREATE ROLE bench LOGIN PASSWORD 'a-client-of-benchmarks';
+pub const PREPARE_SQL: &str = "CREATE ROLE bench LOGIN PASSWORD 'a-client-of-benchmarks';
     GRANT CREATE ON SCHEMA public TO bench;
     CREATE TABLE probe (id bigint PRIMARY KEY);
     GRANT ALL ON probe TO bench";
@@ -39,12 +39,12 @@ pub const PREPARE: &str = "CREATE ROLE bench LOGIN PASSWORD 'a-client-of-benchma
 /// Creates the benchmark role and the probe's table in a cluster.
 pub async fn prepare(cluster: &Cluster) {
     let primary = cluster.primary().await.index;
-    cluster.superuser(primary).await.must(PREPARE).await;
+    cluster.superuser(primary).await.must(PREPARE_SQL).await;
 }
 
 /// Creates an empty directory for unmanaged servers. The path is short enough for Unix sockets, and
 /// the user `postgres` can traverse it.
-pub fn open_directory() -> PathBuf {
+pub fn create_server_dir() -> PathBuf {
     let dir = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
     let dir = dir.keep();
     std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).expect("chmod");
@@ -53,7 +53,7 @@ pub fn open_directory() -> PathBuf {
 
 /// Returns the OS user for unmanaged servers when the benchmark runs as root. PostgreSQL refuses to
 /// run as root.
-pub fn owner() -> Option<User> {
+pub fn server_user() -> Option<User> {
     nix::unistd::geteuid().is_root().then(|| {
         User::from_name("postgres").ok().flatten().expect("a user postgres: root starts none")
     })
@@ -84,16 +84,16 @@ pub fn ms(d: Duration) -> f64 {
 }
 
 /// Sleeps to let a system settle before it is measured.
-pub async fn rest(time: Duration) {
+pub async fn pause_for(time: Duration) {
     tokio::time::sleep(time).await;
 }
 
 /// Prints a progress message to standard error.
-pub fn tell(text: &str) {
+pub fn log_progress(text: &str) {
     eprintln!("{text}");
 }
 
 /// Returns the elapsed time in milliseconds.
-pub fn since_ms(begun: Instant) -> f64 {
-    ms(begun.elapsed())
+pub fn since_ms(started: Instant) -> f64 {
+    ms(started.elapsed())
 }

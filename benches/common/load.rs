@@ -15,35 +15,35 @@ pub const CLIENTS: u32 = 8;
 pub const SCALE: u32 = 5;
 
 /// A running background load. Dropping it stops the load.
-pub struct Load {
-    begun: Instant,
+pub struct BackgroundLoad {
+    started: Instant,
     stop: Arc<AtomicBool>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-impl Load {
+impl BackgroundLoad {
     /// Initializes the `pgbench` tables and starts the load.
-    pub async fn start(endpoints: &[Endpoint]) -> Load {
+    pub async fn start(endpoints: &[Endpoint]) -> BackgroundLoad {
         let mut init = pgbench(endpoints);
         init.args(["-i", "-q", "-s", &SCALE.to_string()]).stderr(Stdio::piped());
-        let made = tokio::task::spawn_blocking(move || init.output()).await;
-        let made = made.expect("no panic").expect("pgbench can be started");
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        let output = tokio::task::spawn_blocking(move || init.output()).await;
+        let output = output.expect("no panic").expect("pgbench can be started");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let stop = Arc::new(AtomicBool::new(false));
         let (stopped, endpoints) = (stop.clone(), endpoints.to_vec());
         let thread = std::thread::spawn(move || run(&endpoints, &stopped));
-        Load { begun: Instant::now(), stop, thread: Some(thread) }
+        BackgroundLoad { started: Instant::now(), stop, thread: Some(thread) }
     }
 
     /// Stops the load. Returns the average transactions per second, outages included.
     pub async fn stop(mut self, primary: &Conn) -> f64 {
-        let seconds = self.begun.elapsed().as_secs_f64();
-        self.end();
+        let seconds = self.started.elapsed().as_secs_f64();
+        self.stop_thread();
         let count = primary.must("SELECT count(*) FROM pgbench_history").await;
         count.parse::<f64>().unwrap_or(f64::NAN) / seconds
     }
 
-    fn end(&mut self) {
+    fn stop_thread(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -51,9 +51,9 @@ impl Load {
     }
 }
 
-impl Drop for Load {
+impl Drop for BackgroundLoad {
     fn drop(&mut self) {
-        self.end();
+        self.stop_thread();
     }
 }
 
@@ -86,7 +86,7 @@ fn run(endpoints: &[Endpoint], stop: &AtomicBool) {
         let mut command = pgbench(endpoints);
         command.args(["-n", "-c", &CLIENTS.to_string(), "-j", "2", "-T", "3600"]);
         let Ok(child) = command.spawn() else { return };
-        let mut child = Ended(child);
+        let mut child = KillOnDrop(child);
         while !stop.load(Ordering::SeqCst) && matches!(child.0.try_wait(), Ok(None)) {
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -96,9 +96,9 @@ fn run(endpoints: &[Endpoint], stop: &AtomicBool) {
 }
 
 /// Child process that is killed on drop.
-struct Ended(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Ended {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();

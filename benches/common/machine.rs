@@ -51,8 +51,8 @@ pub fn cpu_time(dir: &str) -> Duration {
     let fields: Vec<u64> =
         rest.split_ascii_whitespace().skip(11).take(2).filter_map(|f| f.parse().ok()).collect();
     // SAFETY: `sysconf` only takes and returns an integer.
-    let ticks_a_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) }.max(1);
-    Duration::from_secs_f64(fields.iter().sum::<u64>() as f64 / ticks_a_second as f64)
+    let ticks_per_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) }.max(1);
+    Duration::from_secs_f64(fields.iter().sum::<u64>() as f64 / ticks_per_second as f64)
 }
 
 /// Measures an 8 kB `fdatasync` on the clusters' file system, in milliseconds. This is the lower
@@ -61,11 +61,11 @@ fn fdatasync_ms() -> Series {
     let mut series = Series::default();
     let Ok(mut file) = tempfile::tempfile_in("/tmp") else { return series };
     for _ in 0..200 {
-        let begun = Instant::now();
+        let started = Instant::now();
         if file.write_all(&[7; 8192]).and_then(|()| file.sync_data()).is_err() {
             break;
         }
-        series.0.push(since_ms(begun));
+        series.0.push(since_ms(started));
     }
     series
 }

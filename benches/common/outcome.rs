@@ -8,21 +8,23 @@ use serde::{Deserialize, Serialize};
 
 /// A row that a server acknowledged.
 #[derive(Debug, Clone, Copy)]
-pub struct Written {
+pub struct WrittenRow {
     pub id: i64,
     /// Time just before the insert was sent.
-    pub begun: Instant,
+    pub started: Instant,
     /// Time of the acknowledgment.
     pub ended: Instant,
 }
 
 /// Returns the longest split brain: the time from the later server's first acknowledged row until
 /// either server started its last row. `servers` holds the rows of each server, oldest first.
-pub fn two_writers(servers: &[Vec<Written>]) -> Duration {
+pub fn split_brain_duration(servers: &[Vec<WrittenRow>]) -> Duration {
     let mut longest = Duration::ZERO;
     for (i, a) in servers.iter().enumerate() {
         for b in &servers[i + 1..] {
-            let (Some((a, a_last)), Some((b, b_last))) = (ends(a), ends(b)) else { continue };
+            let (Some((a, a_last)), Some((b, b_last))) = (write_span(a), write_span(b)) else {
+                continue;
+            };
             longest = longest.max(a_last.min(b_last).saturating_duration_since(a.max(b)));
         }
     }
@@ -30,13 +32,13 @@ pub fn two_writers(servers: &[Vec<Written>]) -> Duration {
 }
 
 /// Returns when the first row was acknowledged and when the last was started.
-fn ends(rows: &[Written]) -> Option<(Instant, Instant)> {
-    Some((rows.first()?.ended, rows.last()?.begun))
+fn write_span(rows: &[WrittenRow]) -> Option<(Instant, Instant)> {
+    Some((rows.first()?.ended, rows.last()?.started))
 }
 
 /// Recorded result of one fault in one system.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct FaultOutcome {
     /// Command-line name of the system and its settings.
     pub subject: String,
     /// Name of the injected fault.
@@ -58,7 +60,7 @@ pub struct Outcome {
 
 /// Summary of all outcomes of one fault in one system.
 #[derive(Debug, Clone, Default)]
-pub struct Summary {
+pub struct OutcomeSummary {
     /// Outages in milliseconds.
     pub outages: Series,
     /// Maximum number of rows lost in one round.
@@ -70,8 +72,8 @@ pub struct Summary {
 }
 
 /// Summarizes the recorded outcomes of one fault in one system.
-pub fn summary(outcomes: &[Outcome], subject: &str, fault: &str) -> Summary {
-    let mut summary = Summary::default();
+pub fn summary(outcomes: &[FaultOutcome], subject: &str, fault: &str) -> OutcomeSummary {
+    let mut summary = OutcomeSummary::default();
     for outcome in outcomes.iter().filter(|o| o.subject == subject && o.fault == fault) {
         if outcome.failed.is_some() {
             summary.failed += 1;
@@ -97,7 +99,7 @@ pub fn seconds(ms: f64) -> String {
     }
 }
 
-impl Summary {
+impl OutcomeSummary {
     /// Formats the median and range in seconds, or a placeholder if nothing was measured.
     pub fn text(&self) -> String {
         let range =
@@ -111,24 +113,28 @@ impl Summary {
     }
 
     /// Describes any lost rows, split brain or failed rounds.
-    pub fn harm(&self) -> Option<String> {
-        let mut harm = Vec::new();
+    pub fn problems(&self) -> Option<String> {
+        let mut problems = Vec::new();
         if self.lost > 0 {
-            harm.push(rows_lost(self.lost));
+            problems.push(rows_lost(self.lost));
         }
         if self.two_writers_ms > 0.0 {
-            harm.push(format!("two writers for {} s", seconds(self.two_writers_ms)));
+            problems.push(format!("two writers for {} s", seconds(self.two_writers_ms)));
         }
         if self.failed > 0 && self.outages.count() > 0 {
             let all = self.failed + self.outages.count();
-            harm.push(format!("did not come back in {} of {all} rounds", self.failed));
+            problems.push(format!("did not come back in {} of {all} rounds", self.failed));
         }
-        (!harm.is_empty()).then(|| harm.join(", "))
+        (!problems.is_empty()).then(|| problems.join(", "))
     }
 }
 
 /// Returns all results as a Markdown table. `subjects` and `faults` are pairs of name and title.
-pub fn table(outcomes: &[Outcome], subjects: &[(&str, &str)], faults: &[(&str, &str)]) -> String {
+pub fn table(
+    outcomes: &[FaultOutcome],
+    subjects: &[(&str, &str)],
+    faults: &[(&str, &str)],
+) -> String {
     let mut text = String::from("| |");
     faults.iter().for_each(|(_, title)| text += &format!(" {title} |"));
     text += &format!("\n|---|{}\n", "---|".repeat(faults.len()));
@@ -137,8 +143,8 @@ pub fn table(outcomes: &[Outcome], subjects: &[(&str, &str)], faults: &[(&str, &
         text += &format!("| {name} |");
         for (fault, _) in faults {
             let summary = summary(outcomes, subject, fault);
-            let harm = summary.harm().map(|h| format!("<br>**{h}**")).unwrap_or_default();
-            text += &format!(" {}{harm} |", summary.text());
+            let problems = summary.problems().map(|h| format!("<br>**{h}**")).unwrap_or_default();
+            text += &format!(" {}{problems} |", summary.text());
         }
         text.push('\n');
     }

@@ -1,10 +1,10 @@
 //! A managed cluster and an equivalent baseline cluster, to be measured alternately.
 
-use quorate_harness::{Cluster, Conn, Endpoint, HEAL, Options, until};
+use quorate_harness::{Cluster, Conn, Endpoint, HEAL_TIMEOUT, Options, until};
 
-use crate::floor::Floor;
+use crate::floor::BaselineCluster;
 use crate::pgbench;
-use crate::settings::Settings;
+use crate::settings::ServerSettings;
 
 /// Cluster under measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,36 +16,41 @@ pub enum Side {
 }
 
 /// A managed and a baseline cluster with `pgbench` tables of the same size.
-pub struct Pair {
+pub struct ClusterPair {
     /// The managed cluster: three nodes, quorum mode.
     pub cluster: Cluster,
     /// The baseline, with the managed primary's settings and a slot for each standby.
-    pub floor: Floor,
+    pub baseline: BaselineCluster,
     /// Settings that still differ between the primaries or between one standby of each side: name,
     /// managed value, baseline value.
     pub differences: Vec<(String, String, String)>,
 }
 
-impl Pair {
+impl ClusterPair {
     /// Creates both clusters and leaves them running.
-    pub async fn start(name: &str, scale: u32) -> Pair {
+    pub async fn start(name: &str, scale: u32) -> ClusterPair {
         let cluster = vec!["crash_failovers_max = 1000".to_owned()];
         let options = Options { cluster, prepared: false, ..Options::default() };
         let cluster = Cluster::start(name, &options).await;
         crate::prepare(&cluster).await;
         let primary = cluster.primary().await;
         let conn = cluster.superuser(primary.index).await;
-        let settings = Settings::of(&conn).await;
-        let floor = Floor::start_like(settings.clone()).await;
-        let mut differences = settings.differences(&Settings::of(&floor.superuser().await).await);
+        let settings = ServerSettings::query(&conn).await;
+        let baseline = BaselineCluster::start_like(settings.clone()).await;
+        let mut differences =
+            settings.differences(&ServerSettings::query(&baseline.superuser().await).await);
         let standby = cluster.standbys().await[0].index;
-        let theirs = Settings::of(&cluster.superuser(standby).await).await;
-        let ours = Settings::of(&floor.superuser_of(floor.standby()).await).await;
-        let seen = |name: &String| differences.iter().any(|(known, ..)| known == name);
-        let more = theirs.differences(&ours).into_iter().filter(|(name, ..)| !seen(name));
+        let managed_standby = ServerSettings::query(&cluster.superuser(standby).await).await;
+        let baseline_standby =
+            ServerSettings::query(&baseline.superuser_of(baseline.standby()).await).await;
+        let is_listed = |name: &String| differences.iter().any(|(listed, ..)| listed == name);
+        let more = managed_standby
+            .differences(&baseline_standby)
+            .into_iter()
+            .filter(|(name, ..)| !is_listed(name));
         let more: Vec<_> = more.map(|(n, a, b)| (format!("{n} (standby)"), a, b)).collect();
         differences.extend(more);
-        let pair = Pair { cluster, floor, differences };
+        let pair = ClusterPair { cluster, baseline, differences };
         for side in [Side::Product, Side::Hand] {
             pgbench::initialize(&pair.endpoint(side).await, scale).await;
         }
@@ -55,8 +60,8 @@ impl Pair {
     /// Prints the settings that differ unexpectedly.
     pub fn print_differences(&self) {
         println!("\nSettings that differ (names, places and addresses apart)");
-        for (name, product, hand) in &self.differences {
-            println!("  {name}: product {product:?}, by hand {hand:?}");
+        for (name, product, baseline_value) in &self.differences {
+            println!("  {name}: product {product:?}, by hand {baseline_value:?}");
         }
         if self.differences.is_empty() {
             println!("  none");
@@ -67,7 +72,7 @@ impl Pair {
     pub async fn endpoint(&self, side: Side) -> Endpoint {
         match side {
             Side::Product => self.cluster.primary().await.sql(),
-            Side::Hand => self.floor.endpoints().swap_remove(self.floor.primary()),
+            Side::Hand => self.baseline.endpoints().swap_remove(self.baseline.primary()),
         }
     }
 
@@ -75,7 +80,7 @@ impl Pair {
     pub async fn primary(&self, side: Side) -> Conn {
         match side {
             Side::Product => self.cluster.superuser(self.cluster.primary().await.index).await,
-            Side::Hand => self.floor.superuser().await,
+            Side::Hand => self.baseline.superuser().await,
         }
     }
 
@@ -89,8 +94,8 @@ impl Pair {
                 }
             }
             Side::Hand => {
-                for i in (0..3).filter(|i| *i != self.floor.primary()) {
-                    conns.push(self.floor.superuser_of(i).await);
+                for i in (0..3).filter(|i| *i != self.baseline.primary()) {
+                    conns.push(self.baseline.superuser_of(i).await);
                 }
             }
         }
@@ -102,9 +107,9 @@ impl Pair {
         match side {
             Side::Product => {
                 self.cluster.nodes.iter().for_each(|n| n.start());
-                self.cluster.healed().await;
+                self.cluster.wait_healthy().await;
             }
-            Side::Hand => self.floor.restore().await,
+            Side::Hand => self.baseline.start_stopped().await,
         }
     }
 
@@ -115,16 +120,16 @@ impl Pair {
                 let [a, b, c] = self.cluster.nodes.as_slice() else { panic!("three nodes") };
                 tokio::join!(a.stop(), b.stop(), c.stop());
             }
-            Side::Hand => self.floor.stop().await,
+            Side::Hand => self.baseline.stop().await,
         }
     }
 
     /// Resets one side to the initial state of every measurement: both standbys synchronous, no
     /// dead rows, an empty history table, all WAL replayed, a checkpoint on every server and no
     /// unsynced data.
-    pub async fn settle(&self, side: Side) {
+    pub async fn reset_for_run(&self, side: Side) {
         if side == Side::Product {
-            self.cluster.healed().await;
+            self.cluster.wait_healthy().await;
         }
         let primary = self.primary(side).await;
         primary.must("TRUNCATE pgbench_history").await;
@@ -135,17 +140,17 @@ impl Pair {
         let end = primary.must("SELECT pg_current_wal_flush_lsn()").await;
         for standby in self.standbys(side).await {
             let replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
-            until("a standby has replayed all", HEAL, || async {
+            until("a standby has replayed all", HEAL_TIMEOUT, || async {
                 (standby.must(&replayed).await == "t").then_some(())
             })
             .await;
             // Creates a restartpoint at the primary's checkpoint.
             standby.must("CHECKPOINT").await;
         }
-        let confirming = "SELECT count(*) FROM pg_stat_replication \
+        let sync_standbys_sql = "SELECT count(*) FROM pg_stat_replication \
                           WHERE state = 'streaming' AND sync_state = 'quorum'";
-        until("both standbys confirm", HEAL, || async {
-            (primary.must(confirming).await == "2").then_some(())
+        until("both standbys confirm", HEAL_TIMEOUT, || async {
+            (primary.must(sync_standbys_sql).await == "2").then_some(())
         })
         .await;
         nix::unistd::sync();

@@ -10,7 +10,7 @@ use crate::load;
 
 /// Results of one `pgbench` run.
 #[derive(Debug, Clone, Copy)]
-pub struct Measured {
+pub struct PgbenchResult {
     /// Transactions per second, excluding connection time.
     pub tps: f64,
     /// Mean transaction latency in milliseconds.
@@ -29,7 +29,12 @@ pub async fn initialize(endpoint: &Endpoint, scale: u32) {
 }
 
 /// Runs a built-in script for `seconds`. Vacuuming is left to the caller.
-pub async fn measure(endpoint: &Endpoint, script: &str, clients: u32, seconds: u64) -> Measured {
+pub async fn measure(
+    endpoint: &Endpoint,
+    script: &str,
+    clients: u32,
+    seconds: u64,
+) -> PgbenchResult {
     let dir = tempfile::tempdir().expect("a directory");
     let log = dir.path().join("log");
     let mut command = load::pgbench(std::slice::from_ref(endpoint));
@@ -40,8 +45,8 @@ pub async fn measure(endpoint: &Endpoint, script: &str, clients: u32, seconds: u
     let text = output(command).await;
     let tps = text.lines().find_map(|l| l.strip_prefix("tps = "));
     let tps = tps.and_then(|l| l.split(' ').next()?.parse().ok());
-    let times = times_ms(dir.path());
-    Measured {
+    let times = latencies_ms(dir.path());
+    PgbenchResult {
         tps: tps.unwrap_or_else(|| panic!("no figure in what pgbench printed: {text}")),
         mean_ms: times.0.iter().sum::<f64>() / times.count() as f64,
         p99_ms: times.quantile(0.99),
@@ -50,7 +55,7 @@ pub async fn measure(endpoint: &Endpoint, script: &str, clients: u32, seconds: u
 }
 
 /// Runs a fixed number of transactions, so that each side does the same work.
-pub async fn work(endpoint: &Endpoint, clients: u32, transactions_each: u32) {
+pub async fn run_transactions(endpoint: &Endpoint, clients: u32, transactions_each: u32) {
     let mut command = load::pgbench(std::slice::from_ref(endpoint));
     command.args(["-n", "-b", "simple-update", "-c", &clients.to_string(), "-j", "2"]);
     command.args(["-t", &transactions_each.to_string()]);
@@ -59,7 +64,7 @@ pub async fn work(endpoint: &Endpoint, clients: u32, transactions_each: u32) {
 
 /// Reads latencies from the per-transaction logs, whose third column is in microseconds (PostgreSQL
 /// manual, "pgbench").
-fn times_ms(dir: &Path) -> Series {
+fn latencies_ms(dir: &Path) -> Series {
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let text = files.map(|f| std::fs::read_to_string(f.path()).unwrap_or_default());
     let time = |line: &str| line.split(' ').nth(2)?.parse::<f64>().ok().map(|us| us / 1000.0);

@@ -2,18 +2,18 @@
 
 use std::fmt::Write as _;
 
-use crate::outcome::{Outcome, Summary, rows_lost, seconds, summary};
+use crate::outcome::{FaultOutcome, OutcomeSummary, rows_lost, seconds, summary};
 
 const WIDTH: f64 = 960.0;
 const MARGIN: f64 = 16.0;
 /// Height of one bar with its text.
-const ROW: f64 = 24.0;
+const ROW_HEIGHT: f64 = 24.0;
 /// Height of the heading above each fault's bars.
-const HEAD: f64 = 40.0;
+const HEADING_HEIGHT: f64 = 40.0;
 /// Width of the name column.
-const NAMES: f64 = 160.0;
+const NAME_WIDTH: f64 = 160.0;
 /// Width of the longest bar, leaving space for its label.
-const BAR: f64 = 140.0;
+const MAX_BAR_WIDTH: f64 = 140.0;
 
 /// Style sheet that follows the reader's light or dark color scheme and paints its own background.
 const STYLE: &str = "\
@@ -27,12 +27,16 @@ text { fill: #e6edf3 } .ground { fill: #0d1117 } .others { fill: #6e7681 } .own 
 
 /// Draws one panel per fault in two columns. Each subject has a bar for its median outage and a
 /// line from the minimum to the maximum. `subjects` and `faults` are pairs of name and title.
-pub fn svg(outcomes: &[Outcome], subjects: &[(&str, &str)], faults: &[(&str, &str)]) -> String {
+pub fn svg(
+    outcomes: &[FaultOutcome],
+    subjects: &[(&str, &str)],
+    faults: &[(&str, &str)],
+) -> String {
     let measured = |name: &str| outcomes.iter().any(|o| o.subject == name);
     let subjects: Vec<_> = subjects.iter().filter(|(name, _)| measured(name)).collect();
     let longest = outcomes.iter().map(|o| o.outage_ms).fold(1.0, f64::max);
-    let field = HEAD + ROW * subjects.len() as f64;
-    let height = 2.0 * MARGIN + field * faults.len().div_ceil(2) as f64;
+    let panel_height = HEADING_HEIGHT + ROW_HEIGHT * subjects.len() as f64;
+    let height = 2.0 * MARGIN + panel_height * faults.len().div_ceil(2) as f64;
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" role=\"img\">\n\
          <title>How long clients cannot write, in seconds</title>\n<style>\n{STYLE}\n</style>\n\
@@ -40,14 +44,14 @@ pub fn svg(outcomes: &[Outcome], subjects: &[(&str, &str)], faults: &[(&str, &st
     );
     for (n, (fault, title)) in faults.iter().enumerate() {
         let left = MARGIN + (n % 2) as f64 * WIDTH / 2.0;
-        let top = MARGIN + (n / 2) as f64 * field;
+        let top = MARGIN + (n / 2) as f64 * panel_height;
         text(&mut svg, "title", left, top + 18.0, title);
         for (row, (subject, name)) in subjects.iter().enumerate() {
-            let middle = top + HEAD + ROW * row as f64;
+            let middle = top + HEADING_HEIGHT + ROW_HEIGHT * row as f64;
             text(&mut svg, "", left, middle + 5.0, name);
             let class = if subject.starts_with("quorate") { "own" } else { "others" };
-            let shown = summary(outcomes, subject, fault);
-            bar(&mut svg, class, (left + NAMES, middle), BAR / longest, &shown);
+            let stats = summary(outcomes, subject, fault);
+            bar(&mut svg, class, (left + NAME_WIDTH, middle), MAX_BAR_WIDTH / longest, &stats);
         }
     }
     svg + "</svg>\n"
@@ -55,12 +59,18 @@ pub fn svg(outcomes: &[Outcome], subjects: &[(&str, &str)], faults: &[(&str, &st
 
 /// Draws one bar and its label, starting at the given point. `scale` is the width of one
 /// millisecond.
-fn bar(svg: &mut String, class: &str, (left, middle): (f64, f64), scale: f64, shown: &Summary) {
+fn bar(
+    svg: &mut String,
+    class: &str,
+    (left, middle): (f64, f64),
+    scale: f64,
+    stats: &OutcomeSummary,
+) {
     let mut end = left;
-    if shown.outages.count() > 0 {
+    if stats.outages.count() > 0 {
         // Keep very short bars visible.
-        let width = (shown.outages.median() * scale).max(2.0);
-        let (from, to) = (left + shown.outages.min() * scale, left + shown.outages.max() * scale);
+        let width = (stats.outages.median() * scale).max(2.0);
+        let (from, to) = (left + stats.outages.min() * scale, left + stats.outages.max() * scale);
         let top = middle - 7.0;
         let _ = write!(
             svg,
@@ -69,17 +79,17 @@ fn bar(svg: &mut String, class: &str, (left, middle): (f64, f64), scale: f64, sh
         );
         end = to.max(left + width);
     }
-    let figure = match shown.outages.count() {
-        0 => shown.text(),
-        _ => format!("{} s", seconds(shown.outages.median())),
+    let label = match stats.outages.count() {
+        0 => stats.text(),
+        _ => format!("{} s", seconds(stats.outages.median())),
     };
-    text(svg, "", end + 6.0, middle + 5.0, &figure);
-    let harm = match (shown.lost, shown.two_writers_ms > 0.0) {
+    text(svg, "", end + 6.0, middle + 5.0, &label);
+    let problem = match (stats.lost, stats.two_writers_ms > 0.0) {
         (0, false) => return,
         (0, true) => "two writers".to_owned(),
         (lost, _) => rows_lost(lost),
     };
-    text(svg, "harm", end + 12.0 + 7.0 * figure.chars().count() as f64, middle + 5.0, &harm);
+    text(svg, "harm", end + 12.0 + 7.0 * label.chars().count() as f64, middle + 5.0, &problem);
 }
 
 fn text(svg: &mut String, class: &str, x: f64, y: f64, text: &str) {

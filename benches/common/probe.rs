@@ -10,33 +10,33 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use quorate_harness::{Conn, Endpoint, SOON, until_seen};
+use quorate_harness::{Conn, Endpoint, STEP_TIMEOUT, poll_until};
 use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{AsyncMessage, Config, NoTls};
 
 use crate::{PASSWORD, USER};
 
 /// Interval between the starts of two inserts.
-pub const EVERY: Duration = Duration::from_millis(20);
+pub const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 /// Connection timeout per host, like libpq's `connect_timeout=1`.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which an insert is abandoned with an unknown outcome.
-const GIVE_UP: Duration = Duration::from_secs(2);
-/// Maximum number of inserts in flight. It exceeds the number started within [`GIVE_UP`], so hung
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of inserts in flight. It exceeds the number started within [`WRITE_TIMEOUT`], so hung
 /// inserts never delay new ones.
-const UNDER_WAY_MAX: usize = 128;
+const MAX_IN_FLIGHT: usize = 128;
 
 /// An acknowledged row.
 #[derive(Debug, Clone, Copy)]
-struct Row {
+struct AcknowledgedRow {
     id: i64,
-    begun: Instant,
+    started: Instant,
     ended: Instant,
 }
 
 /// The longest time without an acknowledged row.
 #[derive(Debug, Clone, Copy)]
-pub struct Gap {
+pub struct WriteGap {
     /// Last acknowledgment before the gap.
     pub from: Instant,
     /// First acknowledgment after the gap.
@@ -45,36 +45,36 @@ pub struct Gap {
     pub others: usize,
 }
 
-impl Gap {
+impl WriteGap {
     pub fn length(&self) -> Duration {
         self.to - self.from
     }
 }
 
 #[derive(Default)]
-struct Shared {
-    rows: Mutex<Vec<Row>>,
+struct ProbeState {
+    rows: Mutex<Vec<AcknowledgedRow>>,
     failures: AtomicUsize,
-    under_way: AtomicUsize,
+    in_flight: AtomicUsize,
     stop: AtomicBool,
 }
 
 /// A running write probe. Dropping it stops the probe.
-pub struct Probe {
-    shared: Arc<Shared>,
+pub struct WriteProbe {
+    shared: Arc<ProbeState>,
     task: tokio::task::JoinHandle<()>,
 }
 
-impl Probe {
+impl WriteProbe {
     /// Starts inserting into whichever of `endpoints` accepts writes. The host order is shuffled
     /// for each row, based on `seed`.
-    pub fn start(endpoints: Vec<Endpoint>, seed: u64) -> Probe {
-        let shared = Arc::new(Shared::default());
-        let task = tokio::spawn(run(endpoints, Draw(seed), shared.clone()));
-        Probe { shared, task }
+    pub fn start(endpoints: Vec<Endpoint>, seed: u64) -> WriteProbe {
+        let shared = Arc::new(ProbeState::default());
+        let task = tokio::spawn(run(endpoints, SplitMix64(seed), shared.clone()));
+        WriteProbe { shared, task }
     }
 
-    fn rows(&self) -> Vec<Row> {
+    fn rows(&self) -> Vec<AcknowledgedRow> {
         self.shared.rows.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -90,40 +90,42 @@ impl Probe {
 
     /// Returns the latencies of acknowledged inserts in milliseconds, including connection time.
     pub fn latencies(&self) -> crate::figures::Series {
-        let took = |r: &Row| crate::ms(r.ended - r.begun);
+        let took = |r: &AcknowledgedRow| crate::ms(r.ended - r.started);
         crate::figures::Series(self.rows().iter().map(took).collect())
     }
 
     /// Waits until inserts started after `since` are acknowledged at the normal rate.
-    pub async fn flows(&self, since: Instant, limit: Duration) {
-        until_seen("rows are acknowledged", limit, || {
+    pub async fn wait_for_writes(&self, since: Instant, timeout: Duration) {
+        poll_until("rows are acknowledged", timeout, || {
             let now = Instant::now();
-            let lately = |r: &&Row| r.begun >= since && now - r.ended < Duration::from_millis(300);
-            (self.rows().iter().filter(lately).count() >= 8).then_some(())
+            let is_recent = |r: &&AcknowledgedRow| {
+                r.started >= since && now - r.ended < Duration::from_millis(300)
+            };
+            (self.rows().iter().filter(is_recent).count() >= 8).then_some(())
         })
         .await;
     }
 
     /// Returns the longest gap that ended at or after `from`.
-    pub fn gap(&self, from: Instant) -> Option<Gap> {
+    pub fn longest_gap(&self, from: Instant) -> Option<WriteGap> {
         let mut ends: Vec<Instant> = self.rows().iter().map(|r| r.ended).collect();
         ends.sort();
         let gaps = || ends.windows(2).filter(|w| w[1] >= from).map(|w| (w[1] - w[0], w[0], w[1]));
         let (_, from, to) = gaps().max()?;
         let long = gaps().filter(|g| g.0 >= Duration::from_millis(100)).count();
-        Some(Gap { from, to, others: long.saturating_sub(1) })
+        Some(WriteGap { from, to, others: long.saturating_sub(1) })
     }
 
     /// Stops the probe, waits for inserts in flight and returns the IDs of the acknowledged rows.
     pub async fn stop(self) -> BTreeSet<i64> {
         self.shared.stop.store(true, Ordering::SeqCst);
-        let ended = || (self.shared.under_way.load(Ordering::SeqCst) == 0).then_some(());
-        until_seen("the rows under way", SOON, ended).await;
+        let ended = || (self.shared.in_flight.load(Ordering::SeqCst) == 0).then_some(());
+        poll_until("the rows under way", STEP_TIMEOUT, ended).await;
         self.rows().iter().map(|r| r.id).collect()
     }
 }
 
-impl Drop for Probe {
+impl Drop for WriteProbe {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::SeqCst);
         self.task.abort();
@@ -131,44 +133,44 @@ impl Drop for Probe {
 }
 
 /// Counts the acknowledged rows that are missing on the primary.
-pub async fn lost(acknowledged: &BTreeSet<i64>, primary: &Conn) -> usize {
+pub async fn count_lost_rows(acknowledged: &BTreeSet<i64>, primary: &Conn) -> usize {
     let rows = primary.rows("SELECT id FROM probe").await.expect("the rows");
-    let there: BTreeSet<i64> = rows.iter().flatten().filter_map(|id| id.parse().ok()).collect();
-    acknowledged.difference(&there).count()
+    let present: BTreeSet<i64> = rows.iter().flatten().filter_map(|id| id.parse().ok()).collect();
+    acknowledged.difference(&present).count()
 }
 
-async fn run(endpoints: Vec<Endpoint>, mut draw: Draw, shared: Arc<Shared>) {
-    let mut tick = tokio::time::interval(EVERY);
+async fn run(endpoints: Vec<Endpoint>, mut rng: SplitMix64, shared: Arc<ProbeState>) {
+    let mut tick = tokio::time::interval(WRITE_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for id in 0.. {
         tick.tick().await;
         if shared.stop.load(Ordering::SeqCst) {
             return;
         }
-        if shared.under_way.load(Ordering::SeqCst) >= UNDER_WAY_MAX {
+        if shared.in_flight.load(Ordering::SeqCst) >= MAX_IN_FLIGHT {
             continue;
         }
         let mut hosts = endpoints.clone();
-        draw.shuffle(&mut hosts);
-        shared.under_way.fetch_add(1, Ordering::SeqCst);
+        rng.shuffle(&mut hosts);
+        shared.in_flight.fetch_add(1, Ordering::SeqCst);
         let shared = shared.clone();
         tokio::spawn(async move {
-            let begun = Instant::now();
-            let done = tokio::time::timeout(GIVE_UP, row(id, &hosts)).await;
+            let started = Instant::now();
+            let done = tokio::time::timeout(WRITE_TIMEOUT, insert_row(id, &hosts)).await;
             if matches!(done, Ok(Ok(true))) {
-                let row = Row { id, begun, ended: Instant::now() };
+                let row = AcknowledgedRow { id, started, ended: Instant::now() };
                 shared.rows.lock().unwrap_or_else(PoisonError::into_inner).push(row);
             } else {
                 shared.failures.fetch_add(1, Ordering::SeqCst);
             }
-            shared.under_way.fetch_sub(1, Ordering::SeqCst);
+            shared.in_flight.fetch_sub(1, Ordering::SeqCst);
         });
     }
 }
 
 /// Inserts one row. Returns false if the commit came with a notice, because a canceled synchronous
 /// wait guarantees nothing.
-async fn row(id: i64, hosts: &[Endpoint]) -> Result<bool, tokio_postgres::Error> {
+async fn insert_row(id: i64, hosts: &[Endpoint]) -> Result<bool, tokio_postgres::Error> {
     let mut config = Config::new();
     for host in hosts {
         config.host(&host.host).port(host.port);
@@ -176,24 +178,24 @@ async fn row(id: i64, hosts: &[Endpoint]) -> Result<bool, tokio_postgres::Error>
     config.user(USER).password(PASSWORD).dbname("postgres").application_name("probe");
     config.connect_timeout(CONNECT_TIMEOUT).target_session_attrs(TargetSessionAttrs::ReadWrite);
     let (client, mut connection) = config.connect(NoTls).await?;
-    let noticed = Arc::new(AtomicBool::new(false));
-    let heard = noticed.clone();
+    let got_notice = Arc::new(AtomicBool::new(false));
+    let notice_flag = got_notice.clone();
     // The task exits when the client is dropped.
     tokio::spawn(async move {
         while let Some(Ok(message)) = poll_fn(|cx| connection.poll_message(cx)).await {
             if matches!(message, AsyncMessage::Notice(_)) {
-                heard.store(true, Ordering::SeqCst);
+                notice_flag.store(true, Ordering::SeqCst);
             }
         }
     });
     client.batch_execute(&format!("INSERT INTO probe VALUES ({id})")).await?;
-    Ok(!noticed.load(Ordering::SeqCst))
+    Ok(!got_notice.load(Ordering::SeqCst))
 }
 
 /// Seeded random number generator (SplitMix64).
-struct Draw(u64);
+struct SplitMix64(u64);
 
-impl Draw {
+impl SplitMix64 {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;

@@ -7,7 +7,7 @@ use quorate_harness::Conn;
 
 /// Settings that identify an instance or its role. They always differ and do not affect
 /// performance.
-const OWN: [&str; 13] = [
+const INSTANCE_SETTINGS: [&str; 13] = [
     "cluster_name",
     "config_file",
     "data_directory",
@@ -24,24 +24,24 @@ const OWN: [&str; 13] = [
 ];
 
 /// Prefix of the managed server's custom settings, which PostgreSQL ignores.
-const MANAGER: &str = "quorate.";
+const QUORATE_PREFIX: &str = "quorate.";
 
 /// All settings of a server, as `pg_settings` shows them (PostgreSQL manual, section 54.24).
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct ServerSettings {
     values: BTreeMap<String, (String, String)>,
 }
 
-impl Settings {
+impl ServerSettings {
     /// Reads the settings of a server.
-    pub async fn of(conn: &Conn) -> Settings {
+    pub async fn query(conn: &Conn) -> ServerSettings {
         let sql = "SELECT name, coalesce(setting, ''), source FROM pg_settings";
         let rows = conn.rows(sql).await.expect("the settings");
         let values = rows.into_iter().filter_map(|row| match <[String; 3]>::try_from(row) {
             Ok([name, value, source]) => Some((name, (value, source))),
             Err(_) => None,
         });
-        Settings { values: values.collect() }
+        ServerSettings { values: values.collect() }
     }
 
     /// Returns the value of one setting, as `pg_settings` shows it.
@@ -49,8 +49,8 @@ impl Settings {
         self.values.get(name).map(|(value, _)| value.as_str())
     }
 
-    fn is_own(name: &str) -> bool {
-        OWN.contains(&name) || name.starts_with(MANAGER)
+    fn is_instance_specific(name: &str) -> bool {
+        INSTANCE_SETTINGS.contains(&name) || name.starts_with(QUORATE_PREFIX)
     }
 
     /// Returns configuration file lines for all explicitly set parameters, except instance-specific
@@ -60,14 +60,17 @@ impl Settings {
             ["configuration file", "command line", "environment variable", "database", "user"]
                 .contains(&source)
         };
-        let set = self.values.iter().filter(|(n, (_, source))| is_set(source) && !Self::is_own(n));
+        let set = self
+            .values
+            .iter()
+            .filter(|(n, (_, source))| is_set(source) && !Self::is_instance_specific(n));
         set.map(|(name, (value, _))| format!("{name} = '{}'\n", value.replace('\'', "''")))
             .collect()
     }
 
     /// Returns the differing settings: name, value in `self`, value in `other`. Settings made by
     /// the client are skipped, because the same client queried both servers.
-    pub fn differences(&self, other: &Settings) -> Vec<(String, String, String)> {
+    pub fn differences(&self, other: &ServerSettings) -> Vec<(String, String, String)> {
         let none = (String::from("(not there)"), String::new());
         let names = self.values.keys().chain(other.values.keys());
         let names: std::collections::BTreeSet<&String> = names.collect();
@@ -75,7 +78,7 @@ impl Settings {
         for name in names {
             let here = self.values.get(name).unwrap_or(&none);
             let there = other.values.get(name).unwrap_or(&none);
-            if here.0 != there.0 && !Self::is_own(name) && here.1 != "client" {
+            if here.0 != there.0 && !Self::is_instance_specific(name) && here.1 != "client" {
                 found.push((name.clone(), here.0.clone(), there.0.clone()));
             }
         }

@@ -4,21 +4,21 @@
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quorate_bench::calls::{self, Calls};
-use quorate_bench::group::{self, BYTES};
+use quorate_bench::calls::{self, CallStats};
+use quorate_bench::group::{self, PAYLOAD_BYTES};
 use quorate_bench::{runtime, since_ms};
 use quorate_harness::until;
 use serde_json::{Value, json};
 
-use crate::etcd::{self, Client, Member};
+use crate::etcd::{self, EtcdClient, EtcdMember};
 
 /// Number of calls in the single-caller case.
 const CALLS: usize = 2000;
 
 /// An etcd process that is killed on drop.
-struct Running(Child);
+struct EtcdProcess(Child);
 
-impl Drop for Running {
+impl Drop for EtcdProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -28,31 +28,33 @@ impl Drop for Running {
 /// Measures both systems, prints a table for each and returns the results as JSON.
 pub fn measure(etcd: &std::path::Path) -> Value {
     let ours = group::measure(CALLS, true);
-    let ours = calls::show(
+    let ours = calls::print_results(
         "Quorate: three nodes, gRPC encrypted, synced; asked by the leader itself",
         &ours,
     );
-    let theirs = runtime().block_on(ask_etcd(etcd));
-    let theirs =
-        calls::show("etcd: three members, gRPC in clear text, synced; asked by a client", &theirs);
+    let theirs = runtime().block_on(measure_etcd(etcd));
+    let theirs = calls::print_results(
+        "etcd: three members, gRPC in clear text, synced; asked by a client",
+        &theirs,
+    );
     json!({ "quorate": ours, "etcd": theirs })
 }
 
-async fn ask_etcd(program: &std::path::Path) -> Vec<Calls> {
+async fn measure_etcd(program: &std::path::Path) -> Vec<CallStats> {
     let dir = tempfile::tempdir().expect("a directory");
-    let member = |i: u16| Member::new("127.0.0.1".to_owned(), 2379 + 10 * i, 2380 + 10 * i);
-    let members: Vec<Member> = (0..3).map(member).collect();
+    let member = |i: u16| EtcdMember::new("127.0.0.1".to_owned(), 2379 + 10 * i, 2380 + 10 * i);
+    let members: Vec<EtcdMember> = (0..3).map(member).collect();
     let start = |i: usize| {
         let arguments = etcd::arguments(&members, i, &dir.path().join(i.to_string()));
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        Running(command.spawn().expect("etcd"))
+        EtcdProcess(command.spawn().expect("etcd"))
     };
-    let _running: Vec<Running> = (0..members.len()).map(start).collect();
+    let _running: Vec<EtcdProcess> = (0..members.len()).map(start).collect();
     let leader = until("etcd has a leader", Duration::from_secs(30), || async {
         for member in &members {
-            let mut client = Client::connect(member).await?;
-            if client.leads().await && client.put(BYTES).await.is_ok() {
+            let mut client = EtcdClient::connect(member).await?;
+            if client.check_leader().await && client.put(PAYLOAD_BYTES).await.is_ok() {
                 return Some(client);
             }
         }
@@ -62,27 +64,27 @@ async fn ask_etcd(program: &std::path::Path) -> Vec<Calls> {
     for _ in 0..50 {
         put(leader.clone()).await;
     }
-    let mut all = calls::measure(&format!("put {BYTES} bytes"), &leader, CALLS, put).await;
-    all.extend(calls::measure("read, confirmed", &leader, CALLS, read).await);
+    let mut all = calls::measure(&format!("put {PAYLOAD_BYTES} bytes"), &leader, CALLS, put).await;
+    all.extend(calls::measure("read, confirmed", &leader, CALLS, linearizable_read).await);
     // Shows the cost of the client's round trip alone.
-    all.extend(calls::measure("read, unconfirmed", &leader, CALLS, peek).await);
+    all.extend(calls::measure("read, unconfirmed", &leader, CALLS, serializable_read).await);
     all
 }
 
-async fn put(mut client: Client) -> f64 {
-    let begun = Instant::now();
-    client.put(BYTES).await.expect("an answer");
-    since_ms(begun)
+async fn put(mut client: EtcdClient) -> f64 {
+    let started = Instant::now();
+    client.put(PAYLOAD_BYTES).await.expect("an answer");
+    since_ms(started)
 }
 
-async fn read(mut client: Client) -> f64 {
-    let begun = Instant::now();
+async fn linearizable_read(mut client: EtcdClient) -> f64 {
+    let started = Instant::now();
     client.get(true).await.expect("an answer");
-    since_ms(begun)
+    since_ms(started)
 }
 
-async fn peek(mut client: Client) -> f64 {
-    let begun = Instant::now();
+async fn serializable_read(mut client: EtcdClient) -> f64 {
+    let started = Instant::now();
     client.get(false).await.expect("an answer");
-    since_ms(begun)
+    since_ms(started)
 }

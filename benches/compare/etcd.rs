@@ -11,31 +11,31 @@ use tonic_prost::ProstCodec;
 
 /// Address and ports of an etcd member.
 #[derive(Debug, Clone)]
-pub struct Member {
+pub struct EtcdMember {
     address: String,
-    for_clients: u16,
-    for_members: u16,
+    client_port: u16,
+    peer_port: u16,
 }
 
-impl Member {
-    pub fn new(address: String, for_clients: u16, for_members: u16) -> Member {
-        Member { address, for_clients, for_members }
+impl EtcdMember {
+    pub fn new(address: String, client_port: u16, peer_port: u16) -> EtcdMember {
+        EtcdMember { address, client_port, peer_port }
     }
 
     fn client_url(&self) -> String {
-        format!("http://{}:{}", self.address, self.for_clients)
+        format!("http://{}:{}", self.address, self.client_port)
     }
 
-    fn member_url(&self) -> String {
-        format!("http://{}:{}", self.address, self.for_members)
+    fn peer_url(&self) -> String {
+        format!("http://{}:{}", self.address, self.peer_port)
     }
 }
 
 /// Returns the command-line arguments of member `i`. All other options keep their defaults.
-pub fn arguments(members: &[Member], i: usize, data_dir: &Path) -> Vec<String> {
+pub fn arguments(members: &[EtcdMember], i: usize, data_dir: &Path) -> Vec<String> {
     let name = |i: usize| format!("e{}", i + 1);
-    let all = members.iter().enumerate().map(|(i, m)| format!("{}={}", name(i), m.member_url()));
-    let (client, member) = (members[i].client_url(), members[i].member_url());
+    let all = members.iter().enumerate().map(|(i, m)| format!("{}={}", name(i), m.peer_url()));
+    let (client, member) = (members[i].client_url(), members[i].peer_url());
     [
         ("name", name(i)),
         ("data-dir", data_dir.display().to_string()),
@@ -52,7 +52,7 @@ pub fn arguments(members: &[Member], i: usize, data_dir: &Path) -> Vec<String> {
 // ---- etcd API: api/etcdserverpb/rpc.proto ----
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct Nothing {}
+struct EmptyMessage {}
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Put {
@@ -93,17 +93,17 @@ struct MoveLeader {
 
 /// Client of one etcd member.
 #[derive(Clone)]
-pub struct Client(Grpc<Channel>);
+pub struct EtcdClient(Grpc<Channel>);
 
-impl Client {
-    pub async fn connect(member: &Member) -> Option<Client> {
-        let limit = Duration::from_secs(5);
+impl EtcdClient {
+    pub async fn connect(member: &EtcdMember) -> Option<EtcdClient> {
+        let timeout = Duration::from_secs(5);
         let endpoint = Endpoint::from_shared(member.client_url()).expect("an address");
-        let channel = endpoint.connect_timeout(limit).timeout(limit).connect().await.ok()?;
-        Some(Client(Grpc::new(channel)))
+        let channel = endpoint.connect_timeout(timeout).timeout(timeout).connect().await.ok()?;
+        Some(EtcdClient(Grpc::new(channel)))
     }
 
-    async fn call<Q, A>(&mut self, method: &'static str, question: Q) -> Result<A, Status>
+    async fn call<Q, A>(&mut self, method: &'static str, request: Q) -> Result<A, Status>
     where
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
@@ -111,43 +111,44 @@ impl Client {
         self.0.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
         let codec = ProstCodec::<Q, A>::default();
         let path = PathAndQuery::from_static(method);
-        Ok(self.0.unary(Request::new(question), path, codec).await?.into_inner())
+        Ok(self.0.unary(Request::new(request), path, codec).await?.into_inner())
     }
 
     /// Writes a value of `bytes` bytes to a fixed key.
     pub async fn put(&mut self, bytes: usize) -> Result<(), Status> {
         let put = Put { key: b"compare".to_vec(), value: vec![b'x'; bytes] };
-        self.call::<_, Nothing>("/etcdserverpb.KV/Put", put).await.map(drop)
+        self.call::<_, EmptyMessage>("/etcdserverpb.KV/Put", put).await.map(drop)
     }
 
     /// Reads the fixed key, either from this member alone or confirmed by a majority.
-    pub async fn get(&mut self, confirmed: bool) -> Result<(), Status> {
-        let range = Range { key: b"compare".to_vec(), serializable: !confirmed };
-        self.call::<_, Nothing>("/etcdserverpb.KV/Range", range).await.map(drop)
+    pub async fn get(&mut self, linearizable: bool) -> Result<(), Status> {
+        let range = Range { key: b"compare".to_vec(), serializable: !linearizable };
+        self.call::<_, EmptyMessage>("/etcdserverpb.KV/Range", range).await.map(drop)
     }
 
     /// Returns the IDs of this member and of the leader.
     async fn ids(&mut self) -> Option<(u64, u64)> {
         let method = "/etcdserverpb.Maintenance/Status";
-        let status: MemberStatus = self.call(method, Nothing {}).await.ok()?;
+        let status: MemberStatus = self.call(method, EmptyMessage {}).await.ok()?;
         Some((status.header?.member_id, status.leader))
     }
 
     /// Checks whether this member is the leader.
-    pub async fn leads(&mut self) -> bool {
-        self.ids().await.is_some_and(|(own, leader)| own == leader)
+    pub async fn check_leader(&mut self) -> bool {
+        self.ids().await.is_some_and(|(member_id, leader)| member_id == leader)
     }
 }
 
 /// Transfers leadership to another member if member `i` is the leader. Returns whether it did.
-pub async fn lead_elsewhere(members: &[Member], i: usize) -> bool {
-    let Some(mut here) = Client::connect(&members[i]).await else { return false };
-    let Some(mut there) = Client::connect(&members[(i + 1) % members.len()]).await else {
+pub async fn move_leader_away(members: &[EtcdMember], i: usize) -> bool {
+    let Some(mut here) = EtcdClient::connect(&members[i]).await else { return false };
+    let Some(mut there) = EtcdClient::connect(&members[(i + 1) % members.len()]).await else {
         return false;
     };
-    let (Some((own, leader)), Some((target, _))) = (here.ids().await, there.ids().await) else {
+    let (Some((member_id, leader)), Some((target, _))) = (here.ids().await, there.ids().await)
+    else {
         return false;
     };
     let method = "/etcdserverpb.Maintenance/MoveLeader";
-    own == leader && here.call::<_, Nothing>(method, MoveLeader { target }).await.is_ok()
+    member_id == leader && here.call::<_, EmptyMessage>(method, MoveLeader { target }).await.is_ok()
 }

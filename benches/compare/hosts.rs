@@ -15,18 +15,18 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, User};
-use quorate_bench::{machine, open_directory, owner};
+use quorate_bench::{create_server_dir, machine, server_user};
 use quorate_harness::reaper::Reaper;
-use quorate_harness::{Endpoint, PrivateNetwork, Proc, put};
+use quorate_harness::{Endpoint, PrivateNetwork, Proc, write_file};
 
 /// Default PostgreSQL port.
 pub const PORT: u16 = 5432;
 
-const LIMIT: Duration = Duration::from_secs(180);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Init script of a host. `$1` is the host's directory, and `$2` holds the programs of the other
 /// systems.
-const BOOT: &str = r#"
+const INIT_SCRIPT: &str = r#"
 set -e
 mount -t tmpfs -o mode=1777 tmpfs /dev/shm
 [ ! -d "$2/usr" ] || mount -t overlay -o "lowerdir=$2/usr:/usr" overlay /usr
@@ -37,38 +37,38 @@ while :; do sleep 3600 & wait; done
 "#;
 
 /// A set of virtual hosts. Dropping it kills all their processes and removes their directory.
-pub struct Hosts {
+pub struct VirtualHosts {
     dir: PathBuf,
     network: PrivateNetwork,
     programs: PathBuf,
     owner: User,
-    running: Vec<Mutex<Option<Running>>>,
+    running: Vec<Mutex<Option<RunningHost>>>,
     services: Mutex<Vec<Child>>,
     reaper: Option<Reaper>,
 }
 
 /// A powered-on host.
-struct Running {
+struct RunningHost {
     /// Process that created the namespaces and waits for their init process.
-    maker: Child,
+    launcher: Child,
     /// PID of the init process, as seen from outside the namespace.
     init: Pid,
 }
 
-impl Hosts {
+impl VirtualHosts {
     /// Starts one host per network namespace. `programs` is the directory that `scripts/peers.sh`
     /// prints.
-    pub fn start(network: PrivateNetwork, programs: PathBuf) -> Hosts {
-        let dir = open_directory();
+    pub fn start(network: PrivateNetwork, programs: PathBuf) -> VirtualHosts {
+        let dir = create_server_dir();
         let reaper = Some(Reaper::watch(&dir));
-        let owner = owner().expect("hosts are made by root");
+        let owner = server_user().expect("hosts are made by root");
         let running = (0..network.count()).map(|_| Mutex::default()).collect();
         let services = Mutex::default();
-        let hosts = Hosts { dir, network, programs, owner, running, services, reaper };
+        let hosts = VirtualHosts { dir, network, programs, owner, running, services, reaper };
         for i in 0..hosts.network.count() {
-            for place in [hosts.place(i), hosts.place(i).join("run")] {
-                fs::create_dir(&place).expect("a directory");
-                hosts.give(&place);
+            for host_dir in [hosts.host_dir(i), hosts.host_dir(i).join("run")] {
+                fs::create_dir(&host_dir).expect("a directory");
+                hosts.set_owner(&host_dir);
             }
             hosts.boot(i);
         }
@@ -83,8 +83,8 @@ impl Hosts {
     }
 
     /// Returns the directory that holds all files of host `i` (zero-based).
-    pub fn place(&self, i: usize) -> PathBuf {
-        self.dir.join(Hosts::name(i))
+    pub fn host_dir(&self, i: usize) -> PathBuf {
+        self.dir.join(VirtualHosts::name(i))
     }
 
     pub fn name(i: usize) -> String {
@@ -97,18 +97,18 @@ impl Hosts {
 
     /// Returns the Unix socket of a PostgreSQL on host `i` that uses Debian's socket directory.
     pub fn socket(&self, i: usize) -> Endpoint {
-        Endpoint { host: self.place(i).join("run").display().to_string(), port: PORT }
+        Endpoint { host: self.host_dir(i).join("run").display().to_string(), port: PORT }
     }
 
     /// Writes a file on host `i`, owned by the PostgreSQL user, and returns its path.
     pub fn write(&self, i: usize, name: &str, text: &str) -> String {
-        let file = self.place(i).join(name);
-        put(&file, text, 0o600);
-        self.give(&file);
+        let file = self.host_dir(i).join(name);
+        write_file(&file, text, 0o600);
+        self.set_owner(&file);
         file.display().to_string()
     }
 
-    fn give(&self, path: &Path) {
+    fn set_owner(&self, path: &Path) {
         let (uid, gid) = (self.owner.uid.as_raw(), self.owner.gid.as_raw());
         chown(path, Some(uid), Some(gid)).expect("chown");
     }
@@ -121,19 +121,19 @@ impl Hosts {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/proc/{}/fd/{namespace}", std::process::id()));
         command.args(["unshare", "--mount", "--ipc", "--pid", "--fork", "--kill-child"]);
-        command.args(["--mount-proc", "sh", "-c", BOOT, "host"]);
-        command.arg(self.place(i)).arg(&self.programs).current_dir("/");
+        command.args(["--mount-proc", "sh", "-c", INIT_SCRIPT, "host"]);
+        command.arg(self.host_dir(i)).arg(&self.programs).current_dir("/");
         command.stdin(Stdio::null()).stdout(Stdio::piped());
-        let mut maker = command.spawn().expect("nsenter");
+        let mut launcher = command.spawn().expect("nsenter");
         let mut line = String::new();
-        let out = maker.stdout.take().expect("a pipe");
+        let out = launcher.stdout.take().expect("a pipe");
         BufReader::new(out).read_line(&mut line).expect("an answer");
-        assert_eq!(line, "up\n", "{} does not start", Hosts::name(i));
-        let children = format!("/proc/{0}/task/{0}/children", maker.id());
+        assert_eq!(line, "up\n", "{} does not start", VirtualHosts::name(i));
+        let children = format!("/proc/{0}/task/{0}/children", launcher.id());
         let children = fs::read_to_string(children).expect("the first process");
         let init = children.split_ascii_whitespace().next().and_then(|pid| pid.parse().ok());
         let init = Pid::from_raw(init.expect("the first process"));
-        *self.running(i) = Some(Running { maker, init });
+        *self.running(i) = Some(RunningHost { launcher, init });
     }
 
     /// Powers off host `i`, killing all its processes at once.
@@ -141,7 +141,7 @@ impl Hosts {
         let Some(mut running) = self.running(i).take() else { return };
         let _ = kill(running.init, Signal::SIGKILL);
         // Returns once the namespace is empty.
-        let _ = running.maker.wait();
+        let _ = running.launcher.wait();
     }
 
     /// Kills only the postmaster that runs in `data_dir`.
@@ -161,11 +161,11 @@ impl Hosts {
     }
 
     /// Sets the network link of host `i` up or down.
-    pub fn plug(&self, i: usize, on: bool) {
+    pub fn set_link(&self, i: usize, on: bool) {
         self.network.switch(i)(on);
     }
 
-    fn running(&self, i: usize) -> std::sync::MutexGuard<'_, Option<Running>> {
+    fn running(&self, i: usize) -> std::sync::MutexGuard<'_, Option<RunningHost>> {
         self.running[i].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -178,28 +178,28 @@ impl Hosts {
     }
 
     /// Builds a command that runs on host `i` as root.
-    pub fn command_of_root(&self, i: usize, program: &str) -> Command {
+    pub fn root_command(&self, i: usize, program: &str) -> Command {
         self.enter(i, &[], program)
     }
 
-    fn enter(&self, i: usize, who: &[String], program: &str) -> Command {
+    fn enter(&self, i: usize, user_args: &[String], program: &str) -> Command {
         let init = self.running(i).as_ref().map(|r| r.init).expect("the host runs");
         let path = [&self.programs.join("patroni/bin"), &machine::postgres_bin()]
             .map(|dir| format!("{}:", dir.display()))
             .concat();
         let mut command = Command::new("nsenter");
         command.arg(format!("--target={init}")).args(["--mount", "--ipc", "--net", "--pid"]);
-        command.args(who).arg("--").arg(program);
-        let place = self.place(i);
+        command.args(user_args).arg("--").arg(program);
+        let host_dir = self.host_dir(i);
         command.env_clear().env("PATH", path + "/usr/sbin:/usr/bin:/sbin:/bin");
-        command.env("HOME", &place).env("TMPDIR", &place).env("XDG_RUNTIME_DIR", &place);
+        command.env("HOME", &host_dir).env("TMPDIR", &host_dir).env("XDG_RUNTIME_DIR", &host_dir);
         command.env("LANG", "C.UTF-8").current_dir("/").stdin(Stdio::null());
         command
     }
 
     /// Starts a service. Its output goes to `NAME.log` in the host's directory.
-    pub fn serve(&self, i: usize, name: &str, mut command: Command) {
-        let log = self.place(i).join(format!("{name}.log"));
+    pub fn start_service(&self, i: usize, name: &str, mut command: Command) {
+        let log = self.host_dir(i).join(format!("{name}.log"));
         let log = File::options().create(true).append(true).open(log).expect("a log file");
         command.stdout(log.try_clone().expect("a descriptor")).stderr(log);
         let service = command.spawn().unwrap_or_else(|e| panic!("{name}: {e}"));
@@ -212,15 +212,15 @@ impl Hosts {
 
 /// Runs a command and returns its output. Panics on failure.
 pub async fn run(command: Command) -> String {
-    try_run(command).await.unwrap_or_else(|why| panic!("{why}"))
+    try_run(command).await.unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Runs a command and returns its output or an error message.
 pub async fn try_run(command: Command) -> Result<String, String> {
     let what = format!("{:?}", command.get_args().collect::<Vec<_>>());
     let mut command = tokio::process::Command::from(command);
-    let output = tokio::time::timeout(LIMIT, command.kill_on_drop(true).output()).await;
-    let output = output.map_err(|_| format!("{what} takes longer than {LIMIT:?}"))?;
+    let output = tokio::time::timeout(COMMAND_TIMEOUT, command.kill_on_drop(true).output()).await;
+    let output = output.map_err(|_| format!("{what} takes longer than {COMMAND_TIMEOUT:?}"))?;
     let output = output.map_err(|e| format!("{what}: {e}"))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let (out, err) = (text(&output.stdout), text(&output.stderr));
@@ -230,7 +230,7 @@ pub async fn try_run(command: Command) -> Result<String, String> {
     }
 }
 
-impl Drop for Hosts {
+impl Drop for VirtualHosts {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let show = r#"tail -n 25 "$1"/*.log "$1"/h*/*.log"#;

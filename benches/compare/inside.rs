@@ -7,38 +7,39 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_bench::outcome::Written;
-use quorate_bench::rest;
+use quorate_bench::outcome::WrittenRow;
+use quorate_bench::pause_for;
 use quorate_harness::Endpoint;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::system::{ask, superuser};
+use crate::system::{query_value, superuser};
 
 /// Delay between two inserts.
-const PAUSE: Duration = Duration::from_millis(50);
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of an insert. A synchronous primary without standbys never responds.
-const GIVE_UP: Duration = Duration::from_secs(2);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Distance between the first row IDs of two clients.
-const APART: i64 = 1_000_000_000;
+const ID_STRIDE: i64 = 1_000_000_000;
 
 /// The host-local clients. Dropping this stops them.
-pub struct Inside {
+pub struct LocalWriters {
     stop: Arc<AtomicBool>,
-    clients: Vec<JoinHandle<Vec<Written>>>,
+    clients: Vec<JoinHandle<Vec<WrittenRow>>>,
 }
 
-impl Inside {
+impl LocalWriters {
     /// Starts a client for each of these sockets.
-    pub fn start(sockets: Vec<Endpoint>) -> Inside {
+    pub fn start(sockets: Vec<Endpoint>) -> LocalWriters {
         let stop = Arc::new(AtomicBool::new(false));
-        let client = |(i, at)| tokio::spawn(write(at, (i as i64 + 1) * APART, stop.clone()));
+        let client =
+            |(i, socket)| tokio::spawn(write(socket, (i as i64 + 1) * ID_STRIDE, stop.clone()));
         let clients = sockets.into_iter().enumerate().map(client).collect();
-        Inside { stop, clients }
+        LocalWriters { stop, clients }
     }
 
     /// Stops the clients. Returns the rows that each server acknowledged, oldest first.
-    pub async fn stop(mut self) -> Vec<Vec<Written>> {
+    pub async fn stop(mut self) -> Vec<Vec<WrittenRow>> {
         self.stop.store(true, Ordering::SeqCst);
         let mut all = Vec::new();
         for client in std::mem::take(&mut self.clients) {
@@ -48,40 +49,41 @@ impl Inside {
     }
 }
 
-impl Drop for Inside {
+impl Drop for LocalWriters {
     fn drop(&mut self) {
         self.clients.iter().for_each(JoinHandle::abort);
     }
 }
 
-async fn write(at: Endpoint, first: i64, stop: Arc<AtomicBool>) -> Vec<Written> {
-    let (mut rows, mut held) = (Vec::new(), None);
+async fn write(socket: Endpoint, first: i64, stop: Arc<AtomicBool>) -> Vec<WrittenRow> {
+    let (mut rows, mut cached_conn) = (Vec::new(), None);
     for id in first.. {
-        rest(PAUSE).await;
+        pause_for(WRITE_INTERVAL).await;
         if stop.load(Ordering::SeqCst) {
             break;
         }
-        let conn = match held.take() {
+        let conn = match cached_conn.take() {
             Some(conn) => conn,
-            None => match superuser(&at, "postgres").await {
+            None => match superuser(&socket, "postgres").await {
                 Some(conn) => conn,
                 None => continue,
             },
         };
-        match ask(&conn, "SELECT pg_is_in_recovery()").await.as_deref() {
+        match query_value(&conn, "SELECT pg_is_in_recovery()").await.as_deref() {
             Some("f") => {}
             Some(_) => {
-                held = Some(conn);
+                cached_conn = Some(conn);
                 continue;
             }
             None => continue,
         }
-        let begun = Instant::now();
-        let answer = timeout(GIVE_UP, conn.rows(&format!("INSERT INTO probe VALUES ({id})"))).await;
+        let started = Instant::now();
+        let result =
+            timeout(WRITE_TIMEOUT, conn.rows(&format!("INSERT INTO probe VALUES ({id})"))).await;
         // A notice means that the wait for a standby was canceled, which is not an acknowledgment.
-        if matches!(answer, Ok(Ok(_))) && conn.take_notices().is_empty() {
-            rows.push(Written { id, begun, ended: Instant::now() });
-            held = Some(conn);
+        if matches!(result, Ok(Ok(_))) && conn.take_notices().is_empty() {
+            rows.push(WrittenRow { id, started, ended: Instant::now() });
+            cached_conn = Some(conn);
         }
     }
     rows

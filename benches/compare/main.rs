@@ -30,16 +30,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, ValueEnum};
 use quorate_bench::figures::{output_dir, write_json};
-use quorate_bench::outcome::Outcome;
-use quorate_bench::{isolated, machine, tell};
+use quorate_bench::outcome::FaultOutcome;
+use quorate_bench::{isolated, log_progress, machine};
 use quorate_harness::{PrivateNetwork, hanode_bin};
 
 use auto_failover::AutoFailover;
-use hosts::Hosts;
+use hosts::VirtualHosts;
 use patroni::Patroni;
 use quorate::Quorate;
 use repmgr::Repmgr;
-use round::{Fault, News, round};
+use round::{Fault, RoundEvent, run_round};
 use system::SERVERS;
 
 /// Compares Quorate with other high-availability systems.
@@ -64,7 +64,7 @@ struct Arguments {
 
 /// High-availability system under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Who {
+enum SystemKind {
     Quorate,
     Patroni,
     AutoFailover,
@@ -76,24 +76,24 @@ enum Who {
 struct Subject {
     name: &'static str,
     title: &'static str,
-    who: Who,
+    kind: SystemKind,
     /// Whether it is tuned to be as fast as its manual allows.
     fast: bool,
 }
 
-const fn subject(name: &'static str, title: &'static str, who: Who, fast: bool) -> Subject {
-    Subject { name, title, who, fast }
+const fn subject(name: &'static str, title: &'static str, kind: SystemKind, fast: bool) -> Subject {
+    Subject { name, title, kind, fast }
 }
 
 const SUBJECTS: [Subject; 8] = [
-    subject("quorate", "Quorate", Who::Quorate, false),
-    subject("quorate-early", "Quorate, early takeover", Who::Quorate, true),
-    subject("patroni", "Patroni", Who::Patroni, false),
-    subject("patroni-fast", "Patroni, fastest", Who::Patroni, true),
-    subject("pg_auto_failover", "pg_auto_failover", Who::AutoFailover, false),
-    subject("pg_auto_failover-fast", "pg_auto_failover, fast", Who::AutoFailover, true),
-    subject("repmgr", "repmgr", Who::Repmgr, false),
-    subject("repmgr-fast", "repmgr, fast", Who::Repmgr, true),
+    subject("quorate", "Quorate", SystemKind::Quorate, false),
+    subject("quorate-early", "Quorate, early takeover", SystemKind::Quorate, true),
+    subject("patroni", "Patroni", SystemKind::Patroni, false),
+    subject("patroni-fast", "Patroni, fastest", SystemKind::Patroni, true),
+    subject("pg_auto_failover", "pg_auto_failover", SystemKind::AutoFailover, false),
+    subject("pg_auto_failover-fast", "pg_auto_failover, fast", SystemKind::AutoFailover, true),
+    subject("repmgr", "repmgr", SystemKind::Repmgr, false),
+    subject("repmgr-fast", "repmgr, fast", SystemKind::Repmgr, true),
 ];
 
 /// Extra subject that compares only the consensus layers.
@@ -106,22 +106,22 @@ fn names() -> Vec<&'static str> {
     [ALL].into_iter().chain(SUBJECTS.iter().map(|s| s.name)).chain([CONTROL.0]).collect()
 }
 
-impl Who {
+impl SystemKind {
     /// Returns the number of hosts that the system needs.
-    fn hosts(self) -> usize {
+    fn host_count(self) -> usize {
         // One more for the monitor.
-        SERVERS + usize::from(self == Who::AutoFailover)
+        SERVERS + usize::from(self == SystemKind::AutoFailover)
     }
 
     /// Returns the version strings of the system's programs.
     fn versions(self, programs: &Path) -> String {
         let bin = programs.join("usr/bin");
         let programs = match self {
-            Who::Quorate => vec![hanode_bin().into()],
-            Who::Patroni => vec![programs.join("patroni/bin/patroni"), bin.join("etcd")],
-            Who::AutoFailover => vec![bin.join("pg_autoctl")],
+            SystemKind::Quorate => vec![hanode_bin().into()],
+            SystemKind::Patroni => vec![programs.join("patroni/bin/patroni"), bin.join("etcd")],
+            SystemKind::AutoFailover => vec![bin.join("pg_autoctl")],
             // Debian's wrapper in `usr/bin` finds only installed programs.
-            Who::Repmgr => {
+            SystemKind::Repmgr => {
                 let below = machine::postgres_bin();
                 vec![programs.join(below.strip_prefix("/").unwrap_or(&below)).join("repmgr")]
             }
@@ -139,10 +139,11 @@ fn main() {
         all.for_each(|(name, title)| println!("  {name:<24}{title}"));
         return;
     }
-    let is_asked = |name: &str| arguments.subjects.iter().any(|s| s == ALL || s == name);
-    let subjects: Vec<Subject> = SUBJECTS.into_iter().filter(|s| is_asked(s.name)).collect();
-    let is_asked_for = |f: &&Fault| arguments.fault.is_empty() || arguments.fault.contains(f);
-    let faults: Vec<Fault> = Fault::value_variants().iter().filter(is_asked_for).copied().collect();
+    let is_selected = |name: &str| arguments.subjects.iter().any(|s| s == ALL || s == name);
+    let subjects: Vec<Subject> = SUBJECTS.into_iter().filter(|s| is_selected(s.name)).collect();
+    let is_fault_selected = |f: &&Fault| arguments.fault.is_empty() || arguments.fault.contains(f);
+    let faults: Vec<Fault> =
+        Fault::value_variants().iter().filter(is_fault_selected).copied().collect();
     if !nix::unistd::geteuid().is_root() {
         eprintln!("hosts with networks of their own are made by root: run it as root");
         std::process::exit(2);
@@ -156,18 +157,18 @@ fn main() {
     let programs = programs();
     for n in 1..=arguments.rounds {
         for subject in &subjects {
-            tell(&format!("{}, round {n} of {}", subject.title, arguments.rounds));
+            log_progress(&format!("{}, round {n} of {}", subject.title, arguments.rounds));
             measure(*subject, &faults, n, &programs, &file);
         }
     }
-    if is_asked(CONTROL.0) && arguments.rounds > 0 {
-        beside_etcd(programs.join("usr/bin/etcd"));
+    if is_selected(CONTROL.0) && arguments.rounds > 0 {
+        compare_with_etcd(programs.join("usr/bin/etcd"));
     }
-    show(&dir, &file);
+    print_results(&dir, &file);
 }
 
 /// Compares the control plane with etcd on a private loopback interface.
-fn beside_etcd(etcd: PathBuf) {
+fn compare_with_etcd(etcd: PathBuf) {
     PrivateNetwork::run(1, |_| async move {
         // Both measurements create their own runtimes.
         let measured = tokio::task::spawn_blocking(move || control::measure(&etcd));
@@ -187,69 +188,79 @@ fn programs() -> PathBuf {
 /// Injects `faults` into a new installation. If it does not survive one, the remaining faults go to
 /// another new installation.
 fn measure(subject: Subject, faults: &[Fault], seed: u64, programs: &Path, file: &Path) {
-    let versions = subject.who.versions(programs);
+    let versions = subject.kind.versions(programs);
     let write = {
         let file = file.to_owned();
-        move |outcome: Outcome| {
-            let outcome =
-                Outcome { subject: subject.name.to_owned(), versions: versions.clone(), ..outcome };
+        move |outcome: FaultOutcome| {
+            let outcome = FaultOutcome {
+                subject: subject.name.to_owned(),
+                versions: versions.clone(),
+                ..outcome
+            };
             let line = serde_json::to_string(&outcome).expect("JSON") + "\n";
             let mut file = File::options().create(true).append(true).open(&file).expect("a file");
             file.write_all(line.as_bytes()).expect("written");
         }
     };
-    let mut left = faults.to_vec();
-    while !left.is_empty() {
-        let under_way = Arc::new(Mutex::new(None));
-        let (programs, todo) = (programs.to_owned(), left.clone());
-        let (now, write_now) = (under_way.clone(), write.clone());
-        let ended = isolated(move || {
-            let hear = move |news| {
-                let mut now = now.lock().unwrap_or_else(PoisonError::into_inner);
-                *now = match news {
-                    News::Begins(fault) => Some(fault),
-                    News::Ended(outcome) => {
+    let mut remaining = faults.to_vec();
+    while !remaining.is_empty() {
+        let current_fault = Arc::new(Mutex::new(None));
+        let (programs, todo) = (programs.to_owned(), remaining.clone());
+        let (current, write_now) = (current_fault.clone(), write.clone());
+        let result = isolated(move || {
+            let on_event = move |event| {
+                let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);
+                *current = match event {
+                    RoundEvent::FaultStarted(fault) => Some(fault),
+                    RoundEvent::FaultFinished(outcome) => {
                         write_now(outcome);
                         None
                     }
                 };
             };
-            PrivateNetwork::run(subject.who.hosts(), move |network| async move {
-                let hosts = Hosts::start(network, programs);
+            PrivateNetwork::run(subject.kind.host_count(), move |network| async move {
+                let hosts = VirtualHosts::start(network, programs);
                 let fast = subject.fast;
-                match subject.who {
-                    Who::Quorate => {
-                        round(&Quorate::set_up(hosts, fast).await, &todo, seed, hear).await;
+                match subject.kind {
+                    SystemKind::Quorate => {
+                        run_round(&Quorate::set_up(hosts, fast).await, &todo, seed, on_event).await;
                     }
-                    Who::Patroni => {
-                        round(&Patroni::set_up(hosts, fast).await, &todo, seed, hear).await;
+                    SystemKind::Patroni => {
+                        run_round(&Patroni::set_up(hosts, fast).await, &todo, seed, on_event).await;
                     }
-                    Who::AutoFailover => {
-                        round(&AutoFailover::set_up(hosts, fast).await, &todo, seed, hear).await;
+                    SystemKind::AutoFailover => {
+                        run_round(&AutoFailover::set_up(hosts, fast).await, &todo, seed, on_event)
+                            .await;
                     }
-                    Who::Repmgr => {
-                        round(&Repmgr::set_up(hosts, fast).await, &todo, seed, hear).await;
+                    SystemKind::Repmgr => {
+                        run_round(&Repmgr::set_up(hosts, fast).await, &todo, seed, on_event).await;
                     }
                 }
             });
         });
-        let Err(why) = ended else { return };
-        let why = why.lines().next().unwrap_or_default().to_owned();
-        let Some(fault) = under_way.lock().unwrap_or_else(PoisonError::into_inner).take() else {
-            tell(&format!("  nothing more of it in this round: {why}"));
+        let Err(reason) = result else { return };
+        let reason = reason.lines().next().unwrap_or_default().to_owned();
+        let Some(fault) = current_fault.lock().unwrap_or_else(PoisonError::into_inner).take()
+        else {
+            log_progress(&format!("  nothing more of it in this round: {reason}"));
             return;
         };
-        tell(&format!("  {}: {why}", fault.title()));
-        write(Outcome { fault: fault.name().to_owned(), failed: Some(why), ..Outcome::default() });
-        left =
-            left.split_off(left.iter().position(|f| *f == fault).map_or(left.len(), |at| at + 1));
+        log_progress(&format!("  {}: {reason}", fault.title()));
+        write(FaultOutcome {
+            fault: fault.name().to_owned(),
+            failed: Some(reason),
+            ..FaultOutcome::default()
+        });
+        remaining = remaining.split_off(
+            remaining.iter().position(|f| *f == fault).map_or(remaining.len(), |at| at + 1),
+        );
     }
 }
 
 /// Summarizes all recorded outcomes as a table and a chart.
-fn show(dir: &Path, file: &Path) {
+fn print_results(dir: &Path, file: &Path) {
     let text = fs::read_to_string(file).unwrap_or_default();
-    let outcomes: Vec<Outcome> =
+    let outcomes: Vec<FaultOutcome> =
         text.lines().filter_map(|l| serde_json::from_str(l).ok()).collect();
     let subjects = SUBJECTS.map(|s| (s.name, s.title));
     let faults: Vec<_> = Fault::value_variants().iter().map(|f| (f.name(), f.title())).collect();
@@ -259,8 +270,8 @@ fn show(dir: &Path, file: &Path) {
     versions.sort_unstable();
     versions.dedup();
     machine::describe(&[("versions", versions.join("; "))]);
-    let picture = quorate_bench::plot::svg(&outcomes, &subjects, &faults);
-    for (name, content) in [("compare.md", table), ("compare.svg", picture)] {
+    let chart = quorate_bench::plot::svg(&outcomes, &subjects, &faults);
+    for (name, content) in [("compare.md", table), ("compare.svg", chart)] {
         fs::write(dir.join(name), content).expect("written");
         println!("{}", dir.join(name).display());
     }

@@ -5,26 +5,26 @@ use std::process::Command;
 use quorate_harness::config::{self, CLUSTER, Options};
 use quorate_harness::{Node, Status, hactl_bin, hanode_bin};
 
-use crate::hosts::{Hosts, run};
-use crate::system::{SERVERS, Server, System};
+use crate::hosts::{VirtualHosts, run};
+use crate::system::{HaSystem, SERVERS, ServerLocation};
 
 /// Three nodes, each with a controller and a member.
 pub struct Quorate {
-    hosts: Hosts,
+    hosts: VirtualHosts,
     nodes: Vec<Node>,
 }
 
 impl Quorate {
     /// Starts Quorate on three hosts.
-    pub async fn set_up(hosts: Hosts, early_takeover: bool) -> Quorate {
-        let cluster = vec![format!("early_takeover = {early_takeover}")];
+    pub async fn set_up(hosts: VirtualHosts, early_failover: bool) -> Quorate {
+        let cluster = vec![format!("early_takeover = {early_failover}")];
         let options = Options { cluster, ..Options::default() };
-        let addresses: Vec<String> = (0..SERVERS).map(Hosts::address).collect();
+        let addresses: Vec<String> = (0..SERVERS).map(VirtualHosts::address).collect();
         config::write(hosts.dir(), &addresses, &options);
         let node = |(i, host)| Node::new(i, hosts.dir(), host, None, options.data_dir);
         let nodes = addresses.into_iter().enumerate().map(node).collect();
         let quorate = Quorate { hosts, nodes };
-        (0..SERVERS).for_each(|i| quorate.serve(i));
+        (0..SERVERS).for_each(|i| quorate.start_services(i));
         quorate
     }
 
@@ -44,28 +44,28 @@ impl Quorate {
     }
 }
 
-impl System for Quorate {
-    fn hosts(&self) -> &Hosts {
+impl HaSystem for Quorate {
+    fn hosts(&self) -> &VirtualHosts {
         &self.hosts
     }
 
-    fn server(&self, i: usize) -> Server {
+    fn server(&self, i: usize) -> ServerLocation {
         let node = &self.nodes[i];
         let mut socket = node.sql();
         socket.host = node.socket_dir().display().to_string();
-        Server { address: node.sql(), socket, data_dir: node.data_dir() }
+        ServerLocation { address: node.sql(), socket, data_dir: node.data_dir() }
     }
 
-    fn serve(&self, i: usize) {
-        let mut command = self.hosts.command_of_root(i, hanode_bin());
+    fn start_services(&self, i: usize) {
+        let mut command = self.hosts.root_command(i, hanode_bin());
         command.args(["run", "--config"]).arg(self.nodes[i].config());
-        self.hosts.serve(i, "hanode", command);
+        self.hosts.start_service(i, "hanode", command);
     }
 
     /// Quorate moves the Raft leader off the primary's node automatically.
-    async fn is_prepared(&self, primary: usize) -> bool {
+    async fn is_ready_for_failover(&self, primary: usize) -> bool {
         let Some(status) = self.status().await else { return false };
-        status.unhealthy(SERVERS).is_none()
+        status.unhealthy_reason(SERVERS).is_none()
             && status.raft_leader().is_some_and(|leader| leader != self.nodes[primary].name)
     }
 

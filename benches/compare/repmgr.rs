@@ -8,13 +8,13 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use quorate_bench::machine;
-use quorate_harness::{put, until};
+use quorate_harness::{until, write_file};
 
-use crate::hosts::{Hosts, run};
-use crate::system::{PATIENCE, SERVERS, System, ask, primary, superuser};
+use crate::hosts::{VirtualHosts, run};
+use crate::system::{HaSystem, RECOVERY_TIMEOUT, SERVERS, primary, query_value, superuser};
 
 /// Settings of the fast variant. The manual gives no minimum values.
-const FAST: &str = "monitor_interval_secs=1\nreconnect_attempts=2\nreconnect_interval=1\n";
+const FAST_SETTINGS: &str = "monitor_interval_secs=1\nreconnect_attempts=2\nreconnect_interval=1\n";
 
 /// PostgreSQL settings from repmgr's manual.
 const SETTINGS: &str = "
@@ -27,7 +27,7 @@ wal_log_hints = on
 archive_mode = on
 archive_command = '/bin/true'
 ";
-const RULES: &str = "\
+const HBA_RULES: &str = "\
 local all all trust
 host replication repmgr 10.99.0.0/24 trust
 host repmgr repmgr 10.99.0.0/24 trust
@@ -65,45 +65,45 @@ exit "$(cat "$job.code")"
 
 /// Three PostgreSQL servers, each with `repmgrd`.
 pub struct Repmgr {
-    hosts: Hosts,
+    hosts: VirtualHosts,
 }
 
 impl Repmgr {
     /// Starts repmgr on three hosts.
-    pub async fn set_up(hosts: Hosts, fast: bool) -> Repmgr {
+    pub async fn set_up(hosts: VirtualHosts, fast: bool) -> Repmgr {
         let system = Repmgr { hosts };
-        put(&system.hosts.dir().join("ssh"), SSH, 0o755);
+        write_file(&system.hosts.dir().join("ssh"), SSH, 0o755);
         for i in 0..SERVERS {
             system.hosts.write(i, "repmgr.conf", &system.configuration(i, fast));
         }
-        let data = system.data(0);
+        let data = system.data_dir(0);
         run(system.command(0, &["initdb", "--auth", "trust", "-D", &data.to_string_lossy()])).await;
         // Keeps a promotion from waiting for a standby that sleeps between retries.
         let retry = if fast { "wal_retrieve_retry_interval = '100ms'\n" } else { "" };
         let settings = fs::read_to_string(data.join("postgresql.conf")).expect("postgresql.conf");
         system.hosts.write(0, "data/postgresql.conf", &(settings + SETTINGS + retry));
-        system.hosts.write(0, "data/pg_hba.conf", RULES);
+        system.hosts.write(0, "data/pg_hba.conf", HBA_RULES);
         system.start(0).await;
         run(system.command(0, &["createuser", "-s", "repmgr"])).await;
         run(system.command(0, &["createdb", "repmgr", "-O", "repmgr"])).await;
         run(system.repmgr(0, &["primary", "register"])).await;
-        system.watch(0);
+        system.start_daemons(0);
         for i in 1..SERVERS {
-            system.copy(i, 0).await;
+            system.clone_standby(i, 0).await;
         }
         system
     }
 
-    fn data(&self, i: usize) -> PathBuf {
-        self.hosts.place(i).join("data")
+    fn data_dir(&self, i: usize) -> PathBuf {
+        self.hosts.host_dir(i).join("data")
     }
 
     fn configuration(&self, i: usize, fast: bool) -> String {
-        let (place, bin) = (self.hosts.place(i), machine::postgres_bin());
+        let (place, bin) = (self.hosts.host_dir(i), machine::postgres_bin());
         let (place, bin) = (place.display(), bin.display());
         let ctl = format!("{bin}/pg_ctl -D {place}/data -l {place}/restarted.log -w");
         let repmgr = format!("{bin}/repmgr -f {place}/repmgr.conf standby");
-        let (number, name, address) = (i + 1, Hosts::name(i), Hosts::address(i));
+        let (number, name, address) = (i + 1, VirtualHosts::name(i), VirtualHosts::address(i));
         format!(
             "node_id={number}\nnode_name='{name}'\n\
              conninfo='host={address} user=repmgr dbname=repmgr connect_timeout=2'\n\
@@ -113,79 +113,79 @@ impl Repmgr {
              service_start_command='{ctl} start'\nservice_stop_command='{ctl} -m fast stop'\n\
              service_restart_command='{ctl} -m fast restart'\n\
              service_reload_command='{ctl} reload'\n{}",
-            if fast { FAST } else { "" },
+            if fast { FAST_SETTINGS } else { "" },
         )
     }
 
     /// Builds a command for host `i` with the `ssh` substitute in its `PATH`.
-    fn command(&self, i: usize, words: &[&str]) -> Command {
+    fn command(&self, i: usize, args: &[&str]) -> Command {
         let mut command = self.hosts.command(i, "sh");
         let script = r#"PATH=$0:$PATH; exec "$@""#;
-        command.args(["-c", script]).arg(self.hosts.dir()).args(words);
+        command.args(["-c", script]).arg(self.hosts.dir()).args(args);
         command
     }
 
-    fn repmgr(&self, i: usize, words: &[&str]) -> Command {
-        let file = self.hosts.place(i).join("repmgr.conf");
-        self.command(i, &[&["repmgr", "-f", &file.to_string_lossy()], words].concat())
+    fn repmgr(&self, i: usize, args: &[&str]) -> Command {
+        let file = self.hosts.host_dir(i).join("repmgr.conf");
+        self.command(i, &[&["repmgr", "-f", &file.to_string_lossy()], args].concat())
     }
 
     /// Starts PostgreSQL and waits until it accepts connections.
     async fn start(&self, i: usize) {
-        self.serve(i);
+        self.start_services(i);
         let socket = self.hosts.socket(i);
-        let answers = || superuser(&socket, "postgres");
-        until("PostgreSQL answers", PATIENCE, answers).await;
+        let connect = || superuser(&socket, "postgres");
+        until("PostgreSQL answers", RECOVERY_TIMEOUT, connect).await;
     }
 
     /// Starts `repmgrd` and the `sshd` substitute.
-    fn watch(&self, i: usize) {
-        let place = self.hosts.place(i);
+    fn start_daemons(&self, i: usize) {
+        let place = self.hosts.host_dir(i);
         let file = place.join("repmgr.conf");
-        let words =
-            ["repmgrd", "-f", &file.to_string_lossy(), "--no-pid-file", "--daemonize=false"];
-        self.hosts.serve(i, "repmgrd", self.command(i, &words));
+        let args = ["repmgrd", "-f", &file.to_string_lossy(), "--no-pid-file", "--daemonize=false"];
+        self.hosts.start_service(i, "repmgrd", self.command(i, &args));
         let pipe = place.join("ssh");
-        let words = ["sh", "-c", SSHD, "sshd", &pipe.to_string_lossy()];
-        self.hosts.serve(i, "sshd", self.command(i, &words));
+        let args = ["sh", "-c", SSHD, "sshd", &pipe.to_string_lossy()];
+        self.hosts.start_service(i, "sshd", self.command(i, &args));
     }
 
     /// Clones `primary` to host `i` and registers it as a standby.
-    async fn copy(&self, i: usize, primary: usize) {
-        let source = ["-h", &Hosts::address(primary), "-U", "repmgr", "-d", "repmgr"];
+    async fn clone_standby(&self, i: usize, primary: usize) {
+        let source = ["-h", &VirtualHosts::address(primary), "-U", "repmgr", "-d", "repmgr"];
         let clone = ["standby", "clone", "--fast-checkpoint"];
         run(self.repmgr(i, &[&source[..], &clone].concat())).await;
         self.start(i).await;
         run(self.repmgr(i, &["standby", "register", "--force"])).await;
-        self.watch(i);
+        self.start_daemons(i);
     }
 }
 
-impl System for Repmgr {
-    fn hosts(&self) -> &Hosts {
+impl HaSystem for Repmgr {
+    fn hosts(&self) -> &VirtualHosts {
         &self.hosts
     }
 
-    fn serve(&self, i: usize) {
-        let data = self.data(i);
-        let words = ["postgres", "-D", &data.to_string_lossy()];
-        self.hosts.serve(i, "postgres", self.command(i, &words));
+    fn start_services(&self, i: usize) {
+        let data = self.data_dir(i);
+        let args = ["postgres", "-D", &data.to_string_lossy()];
+        self.hosts.start_service(i, "postgres", self.command(i, &args));
     }
 
     /// repmgr does not rejoin a failed primary. Cloning it again works whatever state it is in.
-    async fn bring_back(&self, i: usize) {
+    async fn rejoin(&self, i: usize) {
         let (new, _) = primary(self).await.expect("a primary");
         self.hosts.kill(i);
-        fs::remove_dir_all(self.data(i)).expect("the data of the old primary");
+        fs::remove_dir_all(self.data_dir(i)).expect("the data of the old primary");
         self.hosts.boot(i);
-        self.copy(i, new).await;
+        self.clone_standby(i, new).await;
     }
 
-    async fn is_prepared(&self, primary: usize) -> bool {
+    async fn is_ready_for_failover(&self, primary: usize) -> bool {
         let Some(conn) = superuser(&self.hosts.socket(primary), "repmgr").await else {
             return false;
         };
-        ask(&conn, "SELECT count(*) FROM repmgr.nodes WHERE active").await.as_deref() == Some("3")
+        query_value(&conn, "SELECT count(*) FROM repmgr.nodes WHERE active").await.as_deref()
+            == Some("3")
     }
 
     /// The command runs on the standby to be promoted.

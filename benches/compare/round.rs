@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-use quorate_bench::outcome::{Outcome, seconds, two_writers};
-use quorate_bench::probe::{self, Probe};
-use quorate_bench::{PREPARE, ms, rest, tell};
-use quorate_harness::{Conn, SOON};
+use quorate_bench::outcome::{FaultOutcome, seconds, split_brain_duration};
+use quorate_bench::probe::{self, WriteProbe};
+use quorate_bench::{PREPARE_SQL, log_progress, ms, pause_for};
+use quorate_harness::{Conn, STEP_TIMEOUT};
 
-use crate::inside::Inside;
-use crate::system::{PATIENCE, SERVERS, System, primary, settled};
+use crate::inside::LocalWriters;
+use crate::system::{HaSystem, RECOVERY_TIMEOUT, SERVERS, primary, wait_until_stable};
 
 /// Faults injected on the primary's host, in injection order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -47,70 +47,79 @@ impl Fault {
 }
 
 /// Duration of undisturbed writes before a fault.
-const BEFORE: Duration = Duration::from_secs(2);
+const PRE_FAULT_DELAY: Duration = Duration::from_secs(2);
 /// Time for which the old primary is observed after writes resume.
-const AFTER: Duration = Duration::from_secs(4);
+const POST_FAULT_DELAY: Duration = Duration::from_secs(4);
 
 /// Progress event of a round.
-pub enum News {
+pub enum RoundEvent {
     /// The fault is about to be injected.
-    Begins(Fault),
+    FaultStarted(Fault),
     /// Outcome of the fault. The caller fills in the subject and versions.
-    Ended(Outcome),
+    FaultFinished(FaultOutcome),
 }
 
 /// Injects the faults into a system, one after another.
-pub async fn round(system: &impl System, faults: &[Fault], seed: u64, tell_news: impl Fn(News)) {
-    let (_, conn) = settled(system).await;
-    conn.must(PREPARE).await;
+pub async fn run_round(
+    system: &impl HaSystem,
+    faults: &[Fault],
+    seed: u64,
+    on_event: impl Fn(RoundEvent),
+) {
+    let (_, conn) = wait_until_stable(system).await;
+    conn.must(PREPARE_SQL).await;
     let mut last = None;
     for fault in faults {
         if let Some((fault, i)) = last {
             repair(system, fault, i).await;
         }
-        let (i, conn) = settled(system).await;
-        tell_news(News::Begins(*fault));
+        let (i, conn) = wait_until_stable(system).await;
+        on_event(RoundEvent::FaultStarted(*fault));
         let outcome = measure(system, *fault, i, &conn, seed).await;
-        tell_news(News::Ended(outcome));
+        on_event(RoundEvent::FaultFinished(outcome));
         last = Some((*fault, i));
     }
 }
 
 async fn measure(
-    system: &impl System,
+    system: &impl HaSystem,
     fault: Fault,
     old: usize,
     conn: &Conn,
     seed: u64,
-) -> Outcome {
+) -> FaultOutcome {
     conn.must("TRUNCATE probe").await;
     let servers: Vec<_> = (0..SERVERS).map(|i| system.server(i)).collect();
-    let probe = Probe::start(servers.iter().map(|s| s.address.clone()).collect(), seed);
-    let inside = Inside::start(servers.into_iter().map(|s| s.socket).collect());
-    probe.flows(Instant::now(), SOON).await;
-    rest(BEFORE).await;
+    let probe = WriteProbe::start(servers.iter().map(|s| s.address.clone()).collect(), seed);
+    let local_writers = LocalWriters::start(servers.into_iter().map(|s| s.socket).collect());
+    probe.wait_for_writes(Instant::now(), STEP_TIMEOUT).await;
+    pause_for(PRE_FAULT_DELAY).await;
 
-    let begun = Instant::now();
-    strike(system, fault, old).await;
+    let started = Instant::now();
+    inject_fault(system, fault, old).await;
     // The switchover command returns when it is done. The other faults take effect immediately.
-    let since = if fault == Fault::Switchover { Instant::now() } else { begun + probe::EVERY * 10 };
-    probe.flows(since, PATIENCE).await;
-    rest(AFTER).await;
-    let gap = probe.gap(begun).expect("rows");
+    let since = if fault == Fault::Switchover {
+        Instant::now()
+    } else {
+        started + probe::WRITE_INTERVAL * 10
+    };
+    probe.wait_for_writes(since, RECOVERY_TIMEOUT).await;
+    pause_for(POST_FAULT_DELAY).await;
+    let gap = probe.longest_gap(started).expect("rows");
 
     let mut rows = probe.stop().await;
-    let inside = inside.stop().await;
-    rows.extend(inside.iter().flatten().map(|row| row.id));
+    let local_writers = local_writers.stop().await;
+    rows.extend(local_writers.iter().flatten().map(|row| row.id));
     let (new, conn) = primary(system).await.expect("a primary, since rows are acknowledged");
-    let outcome = Outcome {
+    let outcome = FaultOutcome {
         fault: fault.name().to_owned(),
         outage_ms: ms(gap.length()),
         acknowledged: rows.len(),
-        lost: probe::lost(&rows, &conn).await,
-        two_writers_ms: ms(two_writers(&inside)),
-        ..Outcome::default()
+        lost: probe::count_lost_rows(&rows, &conn).await,
+        two_writers_ms: ms(split_brain_duration(&local_writers)),
+        ..FaultOutcome::default()
     };
-    tell(&format!(
+    log_progress(&format!(
         "  {}: {} s, from h{} to h{}; {} of {} rows lost, two writers for {} s",
         fault.title(),
         seconds(outcome.outage_ms),
@@ -123,28 +132,28 @@ async fn measure(
     outcome
 }
 
-async fn strike(system: &impl System, fault: Fault, i: usize) {
+async fn inject_fault(system: &impl HaSystem, fault: Fault, i: usize) {
     match fault {
         Fault::Switchover => system.switch_over(i).await,
         Fault::Postgres => system.hosts().kill_postmaster(&system.server(i).data_dir),
         Fault::Host => system.hosts().kill(i),
-        Fault::Link => system.hosts().plug(i, false),
+        Fault::Link => system.hosts().set_link(i, false),
     }
 }
 
 /// Reverts a fault, so that the next one can be injected.
-async fn repair(system: &impl System, fault: Fault, i: usize) {
+async fn repair(system: &impl HaSystem, fault: Fault, i: usize) {
     match fault {
         Fault::Switchover => return,
         Fault::Postgres => {}
         Fault::Host => {
             system.hosts().boot(i);
-            system.serve(i);
+            system.start_services(i);
         }
-        Fault::Link => system.hosts().plug(i, true),
+        Fault::Link => system.hosts().set_link(i, true),
     }
     // If the primary did not change, nothing needs to rejoin.
     if primary(system).await.is_some_and(|(new, _)| new != i) {
-        system.bring_back(i).await;
+        system.rejoin(i).await;
     }
 }

@@ -7,17 +7,17 @@ use quorate_harness::{Conn, Endpoint, SUPERUSER_PASSWORD, until};
 use tokio::time::timeout;
 use tokio_postgres::Config;
 
-use crate::hosts::{Hosts, PORT};
+use crate::hosts::{PORT, VirtualHosts};
 
 /// Number of hosts that run PostgreSQL.
 pub const SERVERS: usize = 3;
 /// Maximum time for a system to stabilize or recover.
-pub const PATIENCE: Duration = Duration::from_secs(240);
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 /// Timeout for a response from a server that may be down.
-const ANSWER: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Endpoints and data directory of one PostgreSQL server.
-pub struct Server {
+pub struct ServerLocation {
     /// TCP endpoint, for clients on other hosts.
     pub address: Endpoint,
     /// Unix socket directory, for clients on the same host.
@@ -26,25 +26,29 @@ pub struct Server {
 }
 
 /// Three PostgreSQL servers managed by a high-availability system.
-pub trait System {
-    fn hosts(&self) -> &Hosts;
+pub trait HaSystem {
+    fn hosts(&self) -> &VirtualHosts;
 
     /// Returns the PostgreSQL server of host `i`.
-    fn server(&self, i: usize) -> Server {
-        let address = Endpoint { host: Hosts::address(i), port: PORT };
+    fn server(&self, i: usize) -> ServerLocation {
+        let address = Endpoint { host: VirtualHosts::address(i), port: PORT };
         let hosts = self.hosts();
-        Server { address, socket: hosts.socket(i), data_dir: hosts.place(i).join("data") }
+        ServerLocation {
+            address,
+            socket: hosts.socket(i),
+            data_dir: hosts.host_dir(i).join("data"),
+        }
     }
 
     /// Starts the services that host `i` runs at boot.
-    fn serve(&self, i: usize);
+    fn start_services(&self, i: usize);
 
     /// Performs the manual steps that the system documents for rejoining host `i` after a failover.
-    async fn bring_back(&self, _i: usize) {}
+    async fn rejoin(&self, _i: usize) {}
 
     /// Checks whether the system is ready to lose `primary`. Called only while the standbys are
     /// streaming.
-    async fn is_prepared(&self, primary: usize) -> bool;
+    async fn is_ready_for_failover(&self, primary: usize) -> bool;
 
     /// Switches over from host `primary` with the system's own command.
     async fn switch_over(&self, primary: usize);
@@ -55,26 +59,26 @@ pub async fn superuser(socket: &Endpoint, database: &str) -> Option<Conn> {
     let mut config = Config::new();
     config.host_path(&socket.host).port(socket.port).user("postgres").dbname(database);
     config.password(SUPERUSER_PASSWORD).application_name("superuser");
-    timeout(ANSWER, Conn::open(&config)).await.ok()?.ok()
+    timeout(RESPONSE_TIMEOUT, Conn::open(&config)).await.ok()?.ok()
 }
 
 /// Returns the first column of a query's first row, or `None` on an error or after one second.
-pub async fn ask(conn: &Conn, sql: &str) -> Option<String> {
-    let rows = timeout(ANSWER, conn.rows(sql)).await.ok()?.ok()?;
+pub async fn query_value(conn: &Conn, sql: &str) -> Option<String> {
+    let rows = timeout(RESPONSE_TIMEOUT, conn.rows(sql)).await.ok()?.ok()?;
     rows.into_iter().next()?.into_iter().next()
 }
 
 /// Query for the timeline ID of a primary. It returns no row on a standby.
-const TIMELINE: &str = "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int \
+const TIMELINE_SQL: &str = "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int \
                         WHERE NOT pg_is_in_recovery()";
 
 /// Returns the index of the primary's host and a connection to it. Of two primaries, it picks the
 /// one promoted last.
-pub async fn primary(system: &impl System) -> Option<(usize, Conn)> {
+pub async fn primary(system: &impl HaSystem) -> Option<(usize, Conn)> {
     let mut newest: Option<(Option<u32>, usize, Conn)> = None;
     for i in 0..SERVERS {
         let Some(conn) = superuser(&system.server(i).socket, "postgres").await else { continue };
-        let timeline = ask(&conn, TIMELINE).await.and_then(|t| t.parse::<u32>().ok());
+        let timeline = query_value(&conn, TIMELINE_SQL).await.and_then(|t| t.parse::<u32>().ok());
         if timeline > newest.as_ref().and_then(|(timeline, ..)| *timeline) {
             newest = Some((timeline, i, conn));
         }
@@ -83,13 +87,13 @@ pub async fn primary(system: &impl System) -> Option<(usize, Conn)> {
 }
 
 /// Waits until all standbys stream from one primary and the system is ready for a failover.
-pub async fn settled(system: &impl System) -> (usize, Conn) {
+pub async fn wait_until_stable(system: &impl HaSystem) -> (usize, Conn) {
     let streaming = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' \
                      AND application_name !~ 'basebackup'";
-    until("two standbys stream, and the system is prepared", PATIENCE, || async {
+    until("two standbys stream, and the system is prepared", RECOVERY_TIMEOUT, || async {
         let (i, conn) = primary(system).await?;
-        let standbys = ask(&conn, streaming).await?.parse::<usize>().ok()?;
-        (standbys == SERVERS - 1 && system.is_prepared(i).await).then_some((i, conn))
+        let standbys = query_value(&conn, streaming).await?.parse::<usize>().ok()?;
+        (standbys == SERVERS - 1 && system.is_ready_for_failover(i).await).then_some((i, conn))
     })
     .await
 }

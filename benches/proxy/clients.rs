@@ -21,34 +21,34 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_proxy::{
-    Cluster, ClusterSettings, Consistency, Encryption, PoolSettings, PrimaryReads, Proxy, Routes,
-    ServerEncryption, Settings, Standby, Trust,
+    ClusterRoutes, ClusterSettings, Consistency, Encryption, PoolSettings, PrimaryReads, Proxy,
+    Routes, ServerEncryption, Settings, StandbyRoute, TlsSources,
 };
 use quorate_servers::proxied_postgres::{PASSWORD, Postgres, USER};
 use tokio::sync::watch;
 
 /// A benchmark target: a proxy port or a direct connection to PostgreSQL.
-struct Way {
+struct BenchTarget {
     name: &'static str,
     port: u16,
     /// PID of the proxy process, or 0 for a direct connection.
     pid: u32,
 }
 
-fn free() -> SocketAddr {
+fn free_address() -> SocketAddr {
     ([127, 0, 0, 1], quorate_servers::proxied_postgres::free_port()).into()
 }
 
 /// Returns the CPU time of a process in clock ticks of 10 ms, including its running children if
 /// `children` is set.
-fn ticks(pid: u32, children: bool) -> u64 {
+fn cpu_ticks(pid: u32, children: bool) -> u64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let after = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
     let own = after.split_whitespace().skip(11).take(2).filter_map(|t| t.parse::<u64>().ok());
     own.chain(
         if children { children_of(pid) } else { Vec::new() }
             .into_iter()
-            .map(|child| ticks(child, false)),
+            .map(|child| cpu_ticks(child, false)),
     )
     .sum()
 }
@@ -62,20 +62,20 @@ fn children_of(pid: u32) -> Vec<u32> {
     all.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(is_child).collect()
 }
 
-impl Way {
+impl BenchTarget {
     /// Runs `work` and returns its result with the CPU time that the proxy used meanwhile, in
     /// milliseconds.
     fn measure<T>(&self, work: impl FnOnce(u16) -> T) -> (T, f64) {
-        let ticks = || ticks(self.pid, self.name == PGPOOL);
+        let ticks = || cpu_ticks(self.pid, self.name == PGPOOL);
         let (before, done) = (ticks(), work(self.port));
         (done, ticks().saturating_sub(before) as f64 * 10.0)
     }
 }
 
 /// A child process that is terminated on drop.
-struct Peer(Child);
+struct ChildGuard(Child);
 
-impl Drop for Peer {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         // SIGTERM lets the process stop its own children.
         let _ = Command::new("sh").args(["-c", &format!("kill -TERM {}", self.0.id())]).status();
@@ -83,19 +83,19 @@ impl Drop for Peer {
     }
 }
 
-fn serves(port: u16) {
-    let begun = Instant::now();
+fn wait_for_port(port: u16) {
+    let started = Instant::now();
     while TcpStream::connect(("127.0.0.1", port)).is_err() {
-        assert!(begun.elapsed() < Duration::from_secs(10), "nobody serves port {port}");
+        assert!(started.elapsed() < Duration::from_secs(10), "nobody serves port {port}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-fn program(name: &str) -> Option<PathBuf> {
+fn find_program(name: &str) -> Option<PathBuf> {
     ["/usr/sbin", "/usr/bin"].iter().map(|dir| Path::new(dir).join(name)).find(|p| p.exists())
 }
 
-fn spawn(program: &Path, arguments: &[&str]) -> Peer {
+fn spawn(program: &Path, arguments: &[&str]) -> ChildGuard {
     let mut command = Command::new(program);
     // PgBouncer does not run as root.
     if program.ends_with("pgbouncer") {
@@ -103,11 +103,11 @@ fn spawn(program: &Path, arguments: &[&str]) -> Peer {
         command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]).arg(program);
     }
     let child = command.args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-    Peer(child.expect("a process"))
+    ChildGuard(child.expect("a process"))
 }
 
-fn haproxy(dir: &Path, to: u16) -> Option<(Peer, Way)> {
-    let (program, port) = (program("haproxy")?, free().port());
+fn haproxy(dir: &Path, to: u16) -> Option<(ChildGuard, BenchTarget)> {
+    let (program, port) = (find_program("haproxy")?, free_address().port());
     let file = dir.join("haproxy.cfg");
     let text = format!(
         "defaults\n mode tcp\n timeout connect 5s\n timeout client 1h\n timeout server 1h\n\
@@ -115,13 +115,18 @@ fn haproxy(dir: &Path, to: u16) -> Option<(Peer, Way)> {
     );
     std::fs::write(&file, text).expect("a file");
     let peer = spawn(&program, &["-db", "-f", file.to_str()?]);
-    serves(port);
+    wait_for_port(port);
     let pid = peer.0.id();
-    Some((peer, Way { name: "HAProxy", port, pid }))
+    Some((peer, BenchTarget { name: "HAProxy", port, pid }))
 }
 
-fn pgbouncer(dir: &Path, to: u16, mode: &str, name: &'static str) -> Option<(Peer, Way)> {
-    let (program, port) = (program("pgbouncer")?, free().port());
+fn pgbouncer(
+    dir: &Path,
+    to: u16,
+    mode: &str,
+    name: &'static str,
+) -> Option<(ChildGuard, BenchTarget)> {
+    let (program, port) = (find_program("pgbouncer")?, free_address().port());
     let size = if mode == "session" { 64 } else { 20 };
     let (file, users) = (dir.join(format!("{mode}.ini")), dir.join("users"));
     std::fs::write(&users, format!("\"{USER}\" \"{PASSWORD}\"\n")).expect("a file");
@@ -134,16 +139,17 @@ fn pgbouncer(dir: &Path, to: u16, mode: &str, name: &'static str) -> Option<(Pee
     );
     std::fs::write(&file, text).expect("a file");
     let peer = spawn(&program, &[file.to_str()?]);
-    serves(port);
+    wait_for_port(port);
     let pid = peer.0.id();
-    Some((peer, Way { name, port, pid }))
+    Some((peer, BenchTarget { name, port, pid }))
 }
 
 const PGPOOL: &str = "pgpool-II";
 
 /// Starts pgpool-II with one backend server and one process per client.
-fn pgpool(dir: &Path, to: u16) -> Option<(Peer, Way)> {
-    let (program, port, pcp) = (program("pgpool")?, free().port(), free().port());
+fn pgpool(dir: &Path, to: u16) -> Option<(ChildGuard, BenchTarget)> {
+    let (program, port, pcp) =
+        (find_program("pgpool")?, free_address().port(), free_address().port());
     let (file, at) = (dir.join("pgpool.conf"), dir.display());
     std::fs::write(dir.join("pool_passwd"), format!("{USER}:TEXT{PASSWORD}\n")).expect("a file");
     let text = format!(
@@ -154,15 +160,15 @@ fn pgpool(dir: &Path, to: u16) -> Option<(Peer, Way)> {
     );
     std::fs::write(&file, text).expect("a file");
     let peer = spawn(&program, &["-n", "-f", file.to_str()?]);
-    serves(port);
+    wait_for_port(port);
     let pid = peer.0.id();
-    Some((peer, Way { name: PGPOOL, port, pid }))
+    Some((peer, BenchTarget { name: PGPOOL, port, pid }))
 }
 
 fn pgbench(port: u16, arguments: &[&str]) -> String {
     let port = port.to_string();
     let to = ["-h", "127.0.0.1", "-p", &port, "-U", USER];
-    let mut command = Command::new(quorate_servers::proxied_postgres::program("pgbench"));
+    let mut command = Command::new(quorate_servers::proxied_postgres::pg_binary("pgbench"));
     command.args(to).args(arguments).arg("postgres").env("PGPASSWORD", PASSWORD);
     let output = command.env("PGSSLMODE", "disable").output().expect("pgbench");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -175,19 +181,19 @@ fn pgbench(port: u16, arguments: &[&str]) -> String {
 }
 
 /// Reads 1 GiB of generated data in one `COPY` and returns the elapsed seconds.
-fn copy(port: u16) -> f64 {
+fn time_copy(port: u16) -> f64 {
     let port = port.to_string();
     let sql = "COPY (SELECT repeat('x', 1023) FROM generate_series(1, 1048576)) TO STDOUT";
-    let mut command = Command::new(quorate_servers::proxied_postgres::program("psql"));
+    let mut command = Command::new(quorate_servers::proxied_postgres::pg_binary("psql"));
     command.args(["-h", "127.0.0.1", "-p", &port, "-U", USER, "-XAtqc", sql, "postgres"]);
     command.env("PGPASSWORD", PASSWORD).env("PGSSLMODE", "disable").stdout(Stdio::null());
-    let begun = Instant::now();
+    let started = Instant::now();
     assert!(command.status().expect("psql").success());
-    begun.elapsed().as_secs_f64()
+    started.elapsed().as_secs_f64()
 }
 
 /// The number after `label` in pgbench's report.
-fn reported(text: &str, label: &str) -> f64 {
+fn report_value(text: &str, label: &str) -> f64 {
     let line = text.lines().find_map(|line| line.strip_prefix(label));
     let line = line.expect("the time was over before all clients were connected: raise --seconds");
     line.split_whitespace().next().and_then(|n| n.parse().ok()).expect("a number")
@@ -200,13 +206,13 @@ fn quantile(all: impl Iterator<Item = f64>, share: f64) -> f64 {
 }
 
 /// Transactions per second, their number, and their median and 99th percentile latency in milliseconds.
-fn transact(port: u16, arguments: &[&str]) -> [f64; 4] {
+fn run_transactions(port: u16, arguments: &[&str]) -> [f64; 4] {
     let dir = tempfile::tempdir().expect("a directory");
     let log = format!("--log-prefix={}/log", dir.path().display());
     let report = pgbench(port, &[arguments, &["-l", "--sampling-rate=0.2", &log]].concat());
     let (tps, count) = (
-        reported(&report, "tps = "),
-        reported(&report, "number of transactions actually processed: "),
+        report_value(&report, "tps = "),
+        report_value(&report, "number of transactions actually processed: "),
     );
     let file = std::fs::read_dir(&dir).expect("a directory").flatten().next().expect("a log");
     let text = std::fs::read_to_string(file.path()).expect("a log");
@@ -215,21 +221,26 @@ fn transact(port: u16, arguments: &[&str]) -> [f64; 4] {
 }
 
 /// Measures the targets in turn and prints the medians, with the range of the first figure.
-fn compare(title: &str, heads: &[&str], ways: &[&Way], measure: impl Fn(&Way) -> Vec<f64>) {
+fn compare(
+    title: &str,
+    columns: &[&str],
+    targets: &[&BenchTarget],
+    measure: impl Fn(&BenchTarget) -> Vec<f64>,
+) {
     if option("--case").is_some_and(|only| !title.contains(&only)) {
         return;
     }
-    let round = |_| ways.iter().map(|way| measure(way)).collect::<Vec<_>>();
-    let rounds: Vec<_> = (0..number("--rounds", 7)).map(round).collect();
-    println!("\n| {title} | {} |", heads.join(" | "));
-    for (i, way) in ways.iter().enumerate() {
+    let round = |_| targets.iter().map(|target| measure(target)).collect::<Vec<_>>();
+    let rounds: Vec<_> = (0..numeric_option("--rounds", 7)).map(round).collect();
+    println!("\n| {title} | {} |", columns.join(" | "));
+    for (i, target) in targets.iter().enumerate() {
         let of =
             |figure: usize, share| quantile(rounds.iter().map(|round| round[i][figure]), share);
         let rest: String =
-            (1..heads.len()).map(|figure| format!(" {:.2} |", of(figure, 0.5))).collect();
+            (1..columns.len()).map(|figure| format!(" {:.2} |", of(figure, 0.5))).collect();
         println!(
             "| {:<22} | {:.0} ({:.0} to {:.0}) |{rest}",
-            way.name,
+            target.name,
             of(0, 0.5),
             of(0, 0.0),
             of(0, 1.0)
@@ -242,12 +253,12 @@ fn option(name: &str) -> Option<String> {
     std::env::args().skip_while(|argument| argument != name).nth(1)
 }
 
-fn number(name: &str, default: u32) -> u32 {
+fn numeric_option(name: &str, default: u32) -> u32 {
     option(name).and_then(|n| n.parse().ok()).unwrap_or(default)
 }
 
 /// Returns this process's anonymous resident memory in bytes.
-fn memory() -> f64 {
+fn anonymous_rss() -> f64 {
     let status = std::fs::read_to_string("/proc/self/status").expect("/proc");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("a figure");
     let kilobytes = line.trim().trim_end_matches(" kB").parse::<f64>().expect("a number");
@@ -255,7 +266,7 @@ fn memory() -> f64 {
 }
 
 /// Connects `clients` clients, reports that on stdout, and keeps them connected until stdin closes.
-fn hold(clients: u32, port: u16) {
+fn hold_clients(clients: u32, port: u16) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(async {
         let mut config = tokio_postgres::Config::new();
@@ -274,31 +285,31 @@ fn hold(clients: u32, port: u16) {
 }
 
 /// Prints the proxy's memory use per idle client.
-fn idle(clients: u32, port: u16) {
+fn measure_idle_memory(clients: u32, port: u16) {
     // The first clients cause one-time allocations, which are excluded.
     let hold = |clients: u32| {
         let program = std::env::current_exe().expect("this program");
         let mut command = Command::new(program);
         command.args(["--hold", &clients.to_string(), "--port", &port.to_string()]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it");
-        let mut said = String::new();
+        let mut line = String::new();
         let out = child.stdout.take().expect("its output");
-        std::io::BufRead::read_line(&mut std::io::BufReader::new(out), &mut said).expect("a word");
-        assert_eq!(said.trim(), "there");
-        Peer(child)
+        std::io::BufRead::read_line(&mut std::io::BufReader::new(out), &mut line).expect("a word");
+        assert_eq!(line.trim(), "there");
+        ChildGuard(child)
     };
     let _first = hold(50);
-    let before = memory();
+    let before = anonymous_rss();
     let _all = hold(clients);
-    let each = (memory() - before) / f64::from(clients);
+    let each = (anonymous_rss() - before) / f64::from(clients);
     println!("{clients} idle clients: {each:.0} bytes each");
 }
 
 fn main() {
     if let Some(clients) = option("--hold").and_then(|n| n.parse().ok()) {
-        return hold(clients, number("--port", 0) as u16);
+        return hold_clients(clients, numeric_option("--port", 0) as u16);
     }
-    let seconds = number("--seconds", 3);
+    let seconds = numeric_option("--seconds", 3);
     let server = Postgres::primary();
     // Load the data before cloning the standby. Otherwise the work that WAL replay leaves to the
     // first reader would count against the standby.
@@ -307,7 +318,7 @@ fn main() {
     let dir = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
     let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(dir.path(), open).expect("chmod");
-    let (rw, ro, pool, auto) = (free(), free(), free(), free());
+    let (rw, ro, pool, auto) = (free_address(), free_address(), free_address(), free_address());
     let cluster = ClusterSettings {
         name: "main".to_owned(),
         rw: Some(rw),
@@ -320,7 +331,7 @@ fn main() {
         consistency: Consistency::Session,
         encryption: Encryption::Terminate,
         enforce_hba: true,
-        verifiers: Some(server.source()),
+        verifiers: Some(server.verifier_source()),
     };
     let settings = Settings {
         clusters: vec![cluster],
@@ -329,44 +340,49 @@ fn main() {
         address_clients_max: None,
         pool_size: 20,
         pool: PoolSettings {
-            time_slice: Duration::from_millis(number("--slice", 50).into()),
+            time_slice: Duration::from_millis(numeric_option("--slice", 50).into()),
             ..PoolSettings::default()
         },
         encryption_required: false,
         server_encryption: ServerEncryption::Prefer,
-        balancers: Vec::new(),
-        wait: Duration::from_secs(10),
-        login: Duration::from_secs(10),
-        drain: Duration::from_secs(1),
+        proxy_protocol_from: Vec::new(),
+        wait_timeout: Duration::from_secs(10),
+        login_timeout: Duration::from_secs(10),
+        drain_timeout: Duration::from_secs(1),
         threads: std::thread::available_parallelism().map_or(1, usize::from),
     };
-    let standbys = vec![Standby {
-        server: standby.server(),
+    let standbys = vec![StandbyRoute {
+        server: standby.endpoint(),
         lag_bytes: Some(0),
         lag_ms: Some(0),
         noloadbalance: false,
     }];
-    let led = Cluster { epoch: 1, primary: Some(server.server()), standbys, ..Cluster::default() };
-    let routes = Arc::new(Routes { clusters: [("main".to_owned(), led)].into() });
-    let (_tells, told) = watch::channel(routes);
-    let ((_shows, certificate), (_vouches, authority)) =
+    let topology = ClusterRoutes {
+        epoch: 1,
+        primary: Some(server.endpoint()),
+        standbys,
+        ..ClusterRoutes::default()
+    };
+    let routes = Arc::new(Routes { clusters: [("main".to_owned(), topology)].into() });
+    let (_routes_tx, routes_rx) = watch::channel(routes);
+    let ((_certificate_tx, certificate), (_authority_tx, authority)) =
         (watch::channel(None), watch::channel(None));
-    let trust = Trust { certificate, authority };
-    let _proxy = Proxy::start(&settings, told, trust, false).expect("a proxy");
+    let trust = TlsSources { certificate, authority };
+    let _proxy = Proxy::start(&settings, routes_rx, trust, false).expect("a proxy");
 
     if let Some(clients) = option("--idle").and_then(|n| n.parse().ok()) {
-        return idle(clients, pool.port());
+        return measure_idle_memory(clients, pool.port());
     }
-    let own = std::process::id();
-    let mut ways = vec![
-        Way { name: "directly", port: server.port, pid: 0 },
-        Way { name: "rw_port", port: rw.port(), pid: own },
-        Way { name: "ro_port", port: ro.port(), pid: own },
-        Way { name: "pool_port", port: pool.port(), pid: own },
-        Way { name: "auto_port", port: auto.port(), pid: own },
+    let own_pid = std::process::id();
+    let mut targets = vec![
+        BenchTarget { name: "directly", port: server.port, pid: 0 },
+        BenchTarget { name: "rw_port", port: rw.port(), pid: own_pid },
+        BenchTarget { name: "ro_port", port: ro.port(), pid: own_pid },
+        BenchTarget { name: "pool_port", port: pool.port(), pid: own_pid },
+        BenchTarget { name: "auto_port", port: auto.port(), pid: own_pid },
     ];
     let mut peers = Vec::new();
-    for (peer, way) in [
+    for (peer, target) in [
         haproxy(dir.path(), server.port),
         pgpool(dir.path(), server.port),
         pgbouncer(dir.path(), server.port, "session", "PgBouncer, session"),
@@ -376,17 +392,17 @@ fn main() {
     .flatten()
     {
         peers.push(peer);
-        ways.push(way);
+        targets.push(target);
     }
     if let Some(only) = option("--way") {
-        ways.retain(|way| only.split(',').any(|only| way.name.contains(only)));
+        targets.retain(|target| only.split(',').any(|only| target.name.contains(only)));
     }
     let loads = [("select-only", "simple"), ("select-only", "prepared"), ("tpcb-like", "simple")];
     let cases = loads.iter().flat_map(|(script, mode)| {
         [1, 16, 64, 200].map(|clients| format!("-b {script} -M {mode} -c {clients}"))
     });
     for case in cases.chain(["-b select-only -C -c 4".to_owned()]) {
-        let can = |way: &&Way| match way.name {
+        let supports_case = |target: &&BenchTarget| match target.name {
             "PgBouncer, transaction" => !case.contains("prepared"),
             "ro_port" => case.contains("select-only"),
             "PgBouncer, session" | PGPOOL => !case.ends_with("200"),
@@ -396,14 +412,20 @@ fn main() {
         let seconds = seconds + if case.ends_with("200") { 5 } else { 0 };
         let arguments = format!("-n {case} -T {seconds}");
         let arguments: Vec<&str> = arguments.split(' ').collect();
-        let heads = ["tps", "CPU ms for 1,000", "p50 ms", "p99 ms"];
-        compare(&case, &heads, &ways.iter().filter(can).collect::<Vec<_>>(), |way| {
-            let ([tps, count, p50, p99], took) = way.measure(|port| transact(port, &arguments));
-            vec![tps, took * 1000.0 / count, p50, p99]
-        });
+        let columns = ["tps", "CPU ms for 1,000", "p50 ms", "p99 ms"];
+        compare(
+            &case,
+            &columns,
+            &targets.iter().filter(supports_case).collect::<Vec<_>>(),
+            |target| {
+                let ([tps, count, p50, p99], cpu_ms) =
+                    target.measure(|port| run_transactions(port, &arguments));
+                vec![tps, cpu_ms * 1000.0 / count, p50, p99]
+            },
+        );
     }
-    compare("a copy of 1 GB", &["MB/s", "CPU ms"], &ways.iter().collect::<Vec<_>>(), |way| {
-        let (seconds, took) = way.measure(copy);
-        vec![1024.0 / seconds, took]
+    compare("a copy of 1 GB", &["MB/s", "CPU ms"], &targets.iter().collect::<Vec<_>>(), |target| {
+        let (seconds, cpu_ms) = target.measure(time_copy);
+        vec![1024.0 / seconds, cpu_ms]
     });
 }

@@ -20,12 +20,12 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use quorate_bench::figures::{Series, Table, write_json};
-use quorate_bench::{machine, ms, rest, runtime, tell};
-use quorate_harness::until_seen;
+use quorate_bench::{log_progress, machine, ms, pause_for, runtime};
+use quorate_harness::poll_until;
 use serde_json::{Value, json};
 
-use nodes::World;
-use plane::Plane;
+use nodes::Fleet;
+use plane::Controllers;
 
 /// Measures the control plane with many clusters.
 #[derive(Debug, Parser)]
@@ -60,7 +60,7 @@ fn main() {
         // Dropping the runtime stops all tasks of the run.
         runs.push(runtime().block_on(run(*clusters, &arguments)));
     }
-    show(&runs);
+    print_results(&runs);
     let settings = [
         ("controllers", "3, each a process of its own, on one machine".to_owned()),
         ("members of a node", arguments.together.to_string()),
@@ -70,62 +70,65 @@ fn main() {
 }
 
 async fn run(clusters: usize, arguments: &Arguments) -> Value {
-    let plane = Plane::start().await;
-    tell(&format!("{clusters} clusters of three members"));
-    let begun = Instant::now();
-    let world = World::start(
+    let controllers = Controllers::start().await;
+    log_progress(&format!("{clusters} clusters of three members"));
+    let started = Instant::now();
+    let world = Fleet::start(
         clusters,
         arguments.together,
         Duration::from_secs(arguments.ramp),
-        &plane.addresses(),
-        &plane.identity(),
+        &controllers.addresses(),
+        &controllers.identity(),
     );
-    let patience = Duration::from_secs(arguments.patience);
-    let mut told = Instant::now();
-    until_seen("all clusters have a primary", patience, || {
-        if told.elapsed() > Duration::from_secs(5) {
-            told = Instant::now();
-            tell(&format!("{} of {clusters} have a primary", world.active()));
+    let startup_timeout = Duration::from_secs(arguments.patience);
+    let mut last_progress = Instant::now();
+    poll_until("all clusters have a primary", startup_timeout, || {
+        if last_progress.elapsed() > Duration::from_secs(5) {
+            last_progress = Instant::now();
+            log_progress(&format!("{} of {clusters} have a primary", world.active()));
         }
         (world.active() == clusters).then_some(())
     })
     .await;
-    let start_s = begun.elapsed().as_secs_f64();
-    tell(&format!("all have a primary after {start_s:.1} s"));
-    rest(Duration::from_secs(5)).await;
+    let start_s = started.elapsed().as_secs_f64();
+    log_progress(&format!("all have a primary after {start_s:.1} s"));
+    pause_for(Duration::from_secs(5)).await;
 
-    let harmed = || world.epochs() + world.expired.load(Ordering::Relaxed) as u64;
-    let epochs = harmed();
+    let disruptions = || world.epochs() + world.expired.load(Ordering::Relaxed) as u64;
+    let epochs = disruptions();
     drop(world.take_renewals());
-    let before = plane.sample().await;
-    rest(Duration::from_secs(arguments.seconds)).await;
-    let idle = plane.sample().await.since(&before);
+    let before = controllers.sample().await;
+    pause_for(Duration::from_secs(arguments.seconds)).await;
+    let idle = controllers.sample().await.since(&before);
     let (renewals, late) = world.take_renewals();
-    let false_failovers = harmed() - epochs;
-    tell(&format!("idle: {:.0} % of a core, {false_failovers} false failovers", idle.all_percent));
+    let false_failovers = disruptions() - epochs;
+    log_progress(&format!(
+        "idle: {:.0} % of a core, {false_failovers} false failovers",
+        idle.all_percent
+    ));
 
-    let (status_ms, status_bytes) = plane.hactl(&["status"]).await;
-    let (doctor_ms, _) = plane.hactl(&["doctor"]).await;
-    let (snapshot_ms, snapshot_bytes) = plane.save_snapshot().await;
-    let (closed, active) = lose(&world, arguments.lost.min(clusters)).await;
-    let epochs = harmed();
-    plane.without_leader(Duration::from_secs(10)).await;
-    let with_leader = harmed() - epochs;
-    let restart_ms = plane.restart_follower().await;
-    tell(&format!("{clusters} clusters are measured"));
+    let (status_ms, status_bytes) = controllers.hactl(&["status"]).await;
+    let (doctor_ms, _) = controllers.hactl(&["doctor"]).await;
+    let (snapshot_ms, snapshot_bytes) = controllers.save_snapshot().await;
+    let (closed, active) = fail_primaries(&world, arguments.lost.min(clusters)).await;
+    let epochs = disruptions();
+    controllers.kill_leader_for(Duration::from_secs(10)).await;
+    let with_leader = disruptions() - epochs;
+    let restart_ms = controllers.restart_follower().await;
+    log_progress(&format!("{clusters} clusters are measured"));
     json!({
         "clusters": clusters, "start_s": start_s,
         "leader_percent": idle.leader_percent, "follower_percent": idle.follower_percent,
         "all_percent": idle.all_percent, "leader_mb": idle.leader_mb, "follower_mb": idle.follower_mb,
-        "renewals_late": late, "renewal_ms": figures(&renewals),
+        "renewals_late": late, "renewal_ms": summary_json(&renewals),
         "false_failovers": false_failovers, "lost_with_leader": with_leader,
-        "closed_ms": figures(&closed), "active_ms": figures(&active),
+        "closed_ms": summary_json(&closed), "active_ms": summary_json(&active),
         "status_ms": status_ms, "status_bytes": status_bytes, "doctor_ms": doctor_ms,
         "snapshot_ms": snapshot_ms, "snapshot_bytes": snapshot_bytes, "restart_ms": restart_ms,
     })
 }
 
-fn figures(series: &Series) -> Value {
+fn summary_json(series: &Series) -> Value {
     json!({
         "count": series.count(), "median": series.median(),
         "p99": series.quantile(0.99), "max": series.max(),
@@ -134,34 +137,34 @@ fn figures(series: &Series) -> Value {
 
 /// Kills `count` primaries at once. Returns the milliseconds until their epochs were closed and
 /// until the next epochs accepted writes.
-async fn lose(world: &Arc<World>, count: usize) -> (Series, Series) {
+async fn fail_primaries(world: &Arc<Fleet>, count: usize) -> (Series, Series) {
     let lost: Vec<_> =
         world.clusters.iter().step_by((world.clusters.len() / count).max(1)).collect();
     let mut before = Vec::new();
-    let begun = Instant::now();
+    let started = Instant::now();
     for cluster in lost {
-        let primary = cluster.told().active.clone();
+        let primary = cluster.progress().active.clone();
         let Some((epoch, member, _)) = primary else { continue };
         cluster.set_alive(&member, false);
         before.push((cluster, epoch, member));
     }
     let (mut closed, mut active) = (Series::default(), Series::default());
     for (cluster, epoch, member) in before {
-        let limit = Duration::from_secs(60);
-        let next = until_seen("a lost primary is replaced", limit, || {
-            let active = cluster.told().active.clone();
+        let timeout = Duration::from_secs(60);
+        let next = poll_until("a lost primary is replaced", timeout, || {
+            let active = cluster.progress().active.clone();
             active.filter(|(now, ..)| *now > epoch)
         });
         let (_, _, opened) = next.await;
-        active.0.push(ms(opened.saturating_duration_since(begun)));
-        let over = cluster.told().closed.map_or(opened, |(_, at)| at);
-        closed.0.push(ms(over.saturating_duration_since(begun)));
+        active.0.push(ms(opened.saturating_duration_since(started)));
+        let closed_at = cluster.progress().closed.map_or(opened, |(_, at)| at);
+        closed.0.push(ms(closed_at.saturating_duration_since(started)));
         cluster.set_alive(&member, true);
     }
     (closed, active)
 }
 
-fn show(runs: &[Value]) {
+fn print_results(runs: &[Value]) {
     let names: Vec<String> =
         runs.iter().map(|run| format!("{} clusters", run["clusters"])).collect();
     let columns: Vec<&str> = [""].into_iter().chain(names.iter().map(String::as_str)).collect();

@@ -5,41 +5,41 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use quorate_agent_rpc::Client;
+use quorate_agent_rpc::RpcClient;
 use quorate_agent_rpc::wire::{PollRequest, RegisterRequest, RenewRequest, Renewal, ReportRequest};
 use quorate_bench::figures::Series;
 use quorate_bench::since_ms;
 use quorate_domain::ClusterState;
 use quorate_domain::generation::Generation;
-use quorate_domain::state::{ClusterSpec, Stage};
-use quorate_net::{DialOptions, Identity};
+use quorate_domain::state::{ClusterSpec, TenureStage};
+use quorate_net::{DialOptions, NodeIdentity};
 use quorate_node::rpc::agent_client::GrpcTransport;
 use quorate_types::{MemberName, NodeName};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::member::{Member, NAMES, cluster_name, member_name};
+use crate::member::{NAMES, SimulatedMember, cluster_name, member_name};
 
 /// Intervals and timeouts of the real agent, with the default configuration.
 const POLL_WAIT: Duration = Duration::from_millis(500);
 const POLL_GRACE: Duration = Duration::from_millis(400);
-const RENEW_EVERY: Duration = Duration::from_millis(500);
-const LEASE: Duration = Duration::from_millis(2700);
-const RENEW_MAX: Duration = Duration::from_millis(400);
-const REPORT_EVERY: Duration = Duration::from_millis(500);
-const REPORT_MAX: Duration = Duration::from_millis(500);
-const REGISTER_MAX: Duration = Duration::from_secs(4);
-const REGISTER_AGAIN: Duration = Duration::from_millis(300);
-const CONNECT_MAX: Duration = Duration::from_millis(300);
-const PAUSE: Duration = Duration::from_millis(50);
+const RENEW_INTERVAL: Duration = Duration::from_millis(500);
+const LEASE_TTL: Duration = Duration::from_millis(2700);
+const RENEW_TIMEOUT: Duration = Duration::from_millis(400);
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(4);
+const REGISTER_BACKOFF: Duration = Duration::from_millis(300);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
-fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
-    what.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Epoch history of one cluster, as its members learned it.
 #[derive(Debug, Default)]
-pub struct Told {
+pub struct EpochProgress {
     /// Highest granted epoch.
     pub epoch: u64,
     /// Last closed epoch, and when the members learned of it.
@@ -48,19 +48,19 @@ pub struct Told {
     pub active: Option<(u64, MemberName, Instant)>,
 }
 
-pub struct Cluster {
+pub struct SimulatedCluster {
     /// Whether each member's processes are running.
     alive: [AtomicBool; NAMES.len()],
-    told: Mutex<Told>,
+    progress: Mutex<EpochProgress>,
 }
 
-impl Cluster {
+impl SimulatedCluster {
     fn new() -> Self {
-        Self { alive: NAMES.map(|_| AtomicBool::new(true)), told: Mutex::default() }
+        Self { alive: NAMES.map(|_| AtomicBool::new(true)), progress: Mutex::default() }
     }
 
-    pub fn told(&self) -> MutexGuard<'_, Told> {
-        lock(&self.told)
+    pub fn progress(&self) -> MutexGuard<'_, EpochProgress> {
+        lock(&self.progress)
     }
 
     /// Simulates killing or restarting all processes of a member.
@@ -69,148 +69,151 @@ impl Cluster {
         self.alive[m].store(alive, Ordering::Relaxed);
     }
 
-    fn lives(&self, m: usize) -> bool {
+    fn is_alive(&self, m: usize) -> bool {
         self.alive[m].load(Ordering::Relaxed)
     }
 
-    fn hear(&self, state: &ClusterState) {
+    fn observe(&self, state: &ClusterState) {
         let now = Instant::now();
-        let told = &mut *self.told();
-        told.epoch = told.epoch.max(state.epoch.0);
-        let Some(tenure) = state.tenure.as_ref().filter(|t| t.epoch.0 == told.epoch) else {
+        let progress = &mut *self.progress();
+        progress.epoch = progress.epoch.max(state.epoch.0);
+        let Some(tenure) = state.tenure.as_ref().filter(|t| t.epoch.0 == progress.epoch) else {
             return;
         };
         // The next grant may arrive together with the close of the previous epoch.
-        let over = told.epoch - u64::from(tenure.closed.is_none());
-        if told.closed.is_none_or(|(epoch, _)| epoch < over) {
-            told.closed = Some((over, now));
+        let closed_epoch = progress.epoch - u64::from(tenure.closed.is_none());
+        if progress.closed.is_none_or(|(epoch, _)| epoch < closed_epoch) {
+            progress.closed = Some((closed_epoch, now));
         }
         if tenure.closed.is_some() {
             return;
         }
-        if matches!(tenure.stage, Stage::Active { .. })
-            && told.active.as_ref().is_none_or(|(epoch, ..)| *epoch < told.epoch)
+        if matches!(tenure.stage, TenureStage::Active { .. })
+            && progress.active.as_ref().is_none_or(|(epoch, ..)| *epoch < progress.epoch)
         {
-            told.active = Some((told.epoch, tenure.member.clone(), now));
+            progress.active = Some((progress.epoch, tenure.member.clone(), now));
         }
     }
 }
 
 /// All simulated clusters, and their lease renewal statistics.
-pub struct World {
-    pub clusters: Vec<Cluster>,
+pub struct Fleet {
+    pub clusters: Vec<SimulatedCluster>,
     /// Latencies of acknowledged renewals, in milliseconds.
     renewals: Mutex<Series>,
     /// Number of renewals that were not acknowledged.
-    lost: Mutex<usize>,
+    failed_renewals: Mutex<usize>,
     /// Number of times that a real primary would have been fenced because an acknowledgment came
     /// too late.
     pub expired: AtomicUsize,
 }
 
 /// A member on a node, with its cluster index `n` and member index `m`.
-struct Place {
+struct HostedMember {
     n: usize,
     m: usize,
-    member: Mutex<Member>,
-    news: Notify,
+    member: Mutex<SimulatedMember>,
+    changed: Notify,
 }
 
-struct Node {
+struct SimulatedNode {
     name: NodeName,
-    world: Arc<World>,
-    places: Vec<Place>,
-    client: Client<GrpcTransport>,
+    world: Arc<Fleet>,
+    members: Vec<HostedMember>,
+    client: RpcClient<GrpcTransport>,
     generation: Mutex<Generation>,
     claims: Notify,
 }
 
-impl World {
-    /// Starts `clusters` clusters on nodes with `together` members each, all from different
+impl Fleet {
+    /// Starts `clusters` clusters on nodes with `members_per_node` members each, all from different
     /// clusters. The nodes start one after another within `ramp`, and stop with the runtime.
     pub fn start(
         clusters: usize,
-        together: usize,
+        members_per_node: usize,
         ramp: Duration,
         controllers: &[String],
-        identity: &Identity,
-    ) -> Arc<World> {
-        let world = Arc::new(World {
-            clusters: (0..clusters).map(|_| Cluster::new()).collect(),
+        identity: &NodeIdentity,
+    ) -> Arc<Fleet> {
+        let fleet = Arc::new(Fleet {
+            clusters: (0..clusters).map(|_| SimulatedCluster::new()).collect(),
             renewals: Mutex::default(),
-            lost: Mutex::default(),
+            failed_renewals: Mutex::default(),
             expired: AtomicUsize::default(),
         });
         let numbers: Vec<usize> = (0..clusters).collect();
-        for (i, some) in numbers.chunks(together).enumerate() {
+        for (i, cluster_indexes) in numbers.chunks(members_per_node).enumerate() {
             for (m, name) in NAMES.iter().enumerate() {
-                let place = |n: &usize| Place {
+                let hosted = |n: &usize| HostedMember {
                     n: *n,
                     m,
-                    member: Mutex::new(Member::new(*n, m)),
-                    news: Notify::new(),
+                    member: Mutex::new(SimulatedMember::new(*n, m)),
+                    changed: Notify::new(),
                 };
                 let transport = GrpcTransport::new(
                     identity.clone(),
-                    DialOptions { connect_timeout: CONNECT_MAX, ..DialOptions::default() },
+                    DialOptions { connect_timeout: CONNECT_TIMEOUT, ..DialOptions::default() },
                 );
-                let node = Arc::new(Node {
+                let node = Arc::new(SimulatedNode {
                     name: NodeName::new(format!("h{i:05}-{name}")).expect("a name"),
-                    world: world.clone(),
-                    places: some.iter().map(place).collect(),
-                    client: Client::new(Arc::new(transport), controllers.to_vec()),
+                    world: fleet.clone(),
+                    members: cluster_indexes.iter().map(hosted).collect(),
+                    client: RpcClient::new(Arc::new(transport), controllers.to_vec()),
                     generation: Mutex::default(),
                     claims: Notify::new(),
                 });
-                let later = ramp.mul_f64(some[0] as f64 / clusters as f64);
+                let delay = ramp.mul_f64(cluster_indexes[0] as f64 / clusters as f64);
                 tokio::spawn(async move {
-                    sleep(later).await;
-                    for place in 0..node.places.len() {
-                        tokio::spawn(node.clone().report(place));
+                    sleep(delay).await;
+                    for hosted in 0..node.members.len() {
+                        tokio::spawn(node.clone().report(hosted));
                     }
                     tokio::spawn(node.clone().poll());
                     node.renew().await;
                 });
             }
         }
-        world
+        fleet
     }
 
     /// Returns the number of clusters whose primary accepts writes.
     pub fn active(&self) -> usize {
-        let is_active = |cluster: &&Cluster| {
-            let told = cluster.told();
-            told.active.as_ref().is_some_and(|(epoch, ..)| *epoch == told.epoch)
+        let is_active = |cluster: &&SimulatedCluster| {
+            let progress = cluster.progress();
+            progress.active.as_ref().is_some_and(|(epoch, ..)| *epoch == progress.epoch)
         };
         self.clusters.iter().filter(is_active).count()
     }
 
     /// Returns the sum of all clusters' epochs.
     pub fn epochs(&self) -> u64 {
-        self.clusters.iter().map(|cluster| cluster.told().epoch).sum()
+        self.clusters.iter().map(|cluster| cluster.progress().epoch).sum()
     }
 
     /// Returns the renewal latencies and the number of unacknowledged renewals since the last call.
     pub fn take_renewals(&self) -> (Series, usize) {
-        (std::mem::take(&mut *lock(&self.renewals)), std::mem::take(&mut *lock(&self.lost)))
+        (
+            std::mem::take(&mut *lock(&self.renewals)),
+            std::mem::take(&mut *lock(&self.failed_renewals)),
+        )
     }
 }
 
-impl Node {
-    fn lives(&self, place: &Place) -> bool {
-        self.world.clusters[place.n].lives(place.m)
+impl SimulatedNode {
+    fn is_alive(&self, hosted: &HostedMember) -> bool {
+        self.world.clusters[hosted.n].is_alive(hosted.m)
     }
 
     /// Registers the member, then reports its status periodically and immediately after a change.
-    async fn report(self: Arc<Self>, place: usize) {
-        let place = &self.places[place];
-        let (cluster, name) = (cluster_name(place.n), member_name(place.m));
+    async fn report(self: Arc<Self>, hosted: usize) {
+        let hosted = &self.members[hosted];
+        let (cluster, name) = (cluster_name(hosted.n), member_name(hosted.m));
         let request = RegisterRequest {
             cluster: cluster.clone(),
-            spec: ClusterSpec::of((0..NAMES.len()).map(member_name).collect()),
+            spec: ClusterSpec::new((0..NAMES.len()).map(member_name).collect()),
             member: name.clone(),
             node: self.name.clone(),
-            address: format!("127.0.0.{}:5432", place.m + 1),
+            address: format!("127.0.0.{}:5432", hosted.m + 1),
             agent_address: None,
             priority: 0,
             tags: Default::default(),
@@ -218,17 +221,17 @@ impl Node {
             adopt: false,
             generation: Generation::default(),
         };
-        while self.client.register(&request, REGISTER_MAX).await.is_err() {
-            sleep(REGISTER_AGAIN).await;
+        while self.client.register(&request, REGISTER_TIMEOUT).await.is_err() {
+            sleep(REGISTER_BACKOFF).await;
         }
         loop {
-            if !self.lives(place) {
-                sleep(PAUSE).await;
+            if !self.is_alive(hosted) {
+                sleep(RETRY_BACKOFF).await;
                 continue;
             }
-            let cluster_now = &self.world.clusters[place.n];
-            let others = (0..NAMES.len()).filter(|m| *m != place.m && cluster_now.lives(*m));
-            let report = lock(&place.member).report(others.map(member_name));
+            let cluster_now = &self.world.clusters[hosted.n];
+            let others = (0..NAMES.len()).filter(|m| *m != hosted.m && cluster_now.is_alive(*m));
+            let report = lock(&hosted.member).report(others.map(member_name));
             let request = ReportRequest {
                 cluster: cluster.clone(),
                 member: name.clone(),
@@ -236,11 +239,11 @@ impl Node {
                 report,
                 generation: *lock(&self.generation),
             };
-            let pause = match self.client.report(&request, REPORT_MAX).await {
-                Ok(_) => self.client.crowd().again(REPORT_EVERY),
-                Err(_) => self.client.crowd_in_vain().again(PAUSE),
+            let delay = match self.client.report(&request, REPORT_TIMEOUT).await {
+                Ok(_) => self.client.pacing().repeat_interval(REPORT_INTERVAL),
+                Err(_) => self.client.retry_pacing().repeat_interval(RETRY_BACKOFF),
             };
-            drop(tokio::time::timeout(pause, place.news.notified()).await);
+            drop(tokio::time::timeout(delay, hosted.changed.notified()).await);
         }
     }
 
@@ -248,33 +251,33 @@ impl Node {
     async fn poll(self: Arc<Self>) {
         let (mut known_index, mut known_access) = (0, 0);
         loop {
-            let living = self.places.iter().filter(|place| self.lives(place));
-            let clusters: Vec<_> = living.map(|place| cluster_name(place.n)).collect();
+            let living = self.members.iter().filter(|hosted| self.is_alive(hosted));
+            let clusters: Vec<_> = living.map(|hosted| cluster_name(hosted.n)).collect();
             if clusters.is_empty() {
                 known_index = 0;
-                sleep(PAUSE).await;
+                sleep(RETRY_BACKOFF).await;
                 continue;
             }
             let generation = *lock(&self.generation);
-            let wait = self.client.crowd().poll_wait(POLL_WAIT);
+            let wait = self.client.pacing().poll_wait(POLL_WAIT);
             let wait_ms = wait.as_millis() as u64;
             let request = PollRequest { clusters, known_index, known_access, wait_ms, generation };
             let Ok(reply) = self.client.poll(&request, wait + POLL_GRACE).await else {
-                sleep(self.client.crowd_in_vain().again(PAUSE)).await;
+                sleep(self.client.retry_pacing().repeat_interval(RETRY_BACKOFF)).await;
                 continue;
             };
-            self.client.learn(reply.controllers, (reply.generation, reply.index));
+            self.client.update_controllers(reply.controllers, (reply.generation, reply.index));
             *lock(&self.generation) = reply.generation;
             if reply.index < known_index {
                 continue;
             }
             known_index = reply.index;
             known_access = reply.access.map_or(known_access, |access| access.revision);
-            for place in &self.places {
-                let Some(state) = reply.clusters.get(&cluster_name(place.n)) else { continue };
-                self.world.clusters[place.n].hear(state);
-                lock(&place.member).obey(state);
-                place.news.notify_one();
+            for hosted in &self.members {
+                let Some(state) = reply.clusters.get(&cluster_name(hosted.n)) else { continue };
+                self.world.clusters[hosted.n].observe(state);
+                lock(&hosted.member).apply_state(state);
+                hosted.changed.notify_one();
             }
             self.claims.notify_one();
         }
@@ -285,8 +288,8 @@ impl Node {
         let mut held = Vec::new();
         let (mut due, mut renewed) = (Instant::now(), None::<Instant>);
         loop {
-            let living = self.places.iter().filter(|place| self.lives(place));
-            let claims: Vec<_> = living.filter_map(|place| lock(&place.member).claim()).collect();
+            let living = self.members.iter().filter(|hosted| self.is_alive(hosted));
+            let claims: Vec<_> = living.filter_map(|hosted| lock(&hosted.member).claim()).collect();
             let fresh = claims.iter().any(|claim| !held.contains(claim));
             held.clone_from(&claims);
             renewed = renewed.filter(|_| !claims.is_empty());
@@ -299,25 +302,25 @@ impl Node {
             let generation = *lock(&self.generation);
             let request =
                 RenewRequest { node: self.name.clone(), claims: claims.clone(), generation };
-            let Ok(reply) = self.client.renew(&request, RENEW_MAX).await else {
-                *lock(&self.world.lost) += 1;
-                sleep(self.client.crowd_in_vain().renew_again(PAUSE)).await;
+            let Ok(reply) = self.client.renew(&request, RENEW_TIMEOUT).await else {
+                *lock(&self.world.failed_renewals) += 1;
+                sleep(self.client.retry_pacing().renew_backoff(RETRY_BACKOFF)).await;
                 continue;
             };
             lock(&self.world.renewals).0.push(since_ms(now));
-            if renewed.replace(now).is_some_and(|sent| sent.elapsed() > LEASE) {
+            if renewed.replace(now).is_some_and(|sent| sent.elapsed() > LEASE_TTL) {
                 self.world.expired.fetch_add(claims.len(), Ordering::Relaxed);
             }
             for (claim, renewal) in claims.iter().zip(reply.renewals) {
-                let place = self.places.iter().find(|p| lock(&p.member).cluster == claim.cluster);
-                let Some(place) = place.filter(|_| renewal == Renewal::Acknowledged) else {
+                let hosted = self.members.iter().find(|p| lock(&p.member).cluster == claim.cluster);
+                let Some(hosted) = hosted.filter(|_| renewal == Renewal::Acknowledged) else {
                     continue;
                 };
-                if lock(&place.member).leased(claim.epoch) {
-                    place.news.notify_one();
+                if lock(&hosted.member).on_lease_acknowledged(claim.epoch) {
+                    hosted.changed.notify_one();
                 }
             }
-            due = now + RENEW_EVERY;
+            due = now + RENEW_INTERVAL;
         }
     }
 }

@@ -3,16 +3,16 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quorate_bench::{machine, rest, since_ms, tell};
-use quorate_harness::{Cluster, Node, Options, SOON, hactl_bin, put, until};
-use quorate_net::Identity;
+use quorate_bench::{log_progress, machine, pause_for, since_ms};
+use quorate_harness::{Cluster, Node, Options, STEP_TIMEOUT, hactl_bin, until, write_file};
+use quorate_net::NodeIdentity;
 use serde_json::Value;
 
 /// Three controller processes.
-pub struct Plane(Cluster);
+pub struct Controllers(Cluster);
 
 /// CPU time and memory of each controller at one moment, and the leader's index.
-pub struct Sample {
+pub struct UsageSample {
     at: Instant,
     leader: usize,
     cpu: Vec<Duration>,
@@ -20,7 +20,7 @@ pub struct Sample {
 }
 
 /// CPU and memory use of the controllers between two samples.
-pub struct Idle {
+pub struct IdleUsage {
     pub leader_percent: f64,
     pub follower_percent: f64,
     pub all_percent: f64,
@@ -28,31 +28,31 @@ pub struct Idle {
     pub follower_mb: f64,
 }
 
-impl Sample {
-    pub fn since(&self, before: &Sample) -> Idle {
+impl UsageSample {
+    pub fn since(&self, before: &UsageSample) -> IdleUsage {
         let seconds = self.at.duration_since(before.at).as_secs_f64();
         let used = self.cpu.iter().zip(&before.cpu);
         let percent: Vec<f64> = used
             .map(|(now, then)| 100.0 * now.saturating_sub(*then).as_secs_f64() / seconds)
             .collect();
         if self.leader != before.leader {
-            tell("the leader changed while it was measured");
+            log_progress("the leader changed while it was measured");
         }
-        let rest = |values: &[f64]| {
+        let follower_mean = |values: &[f64]| {
             (values.iter().sum::<f64>() - values[self.leader]) / (values.len() - 1) as f64
         };
-        Idle {
+        IdleUsage {
             leader_percent: percent[self.leader],
-            follower_percent: rest(&percent),
+            follower_percent: follower_mean(&percent),
             all_percent: percent.iter().sum(),
             leader_mb: self.rss_mb[self.leader],
-            follower_mb: rest(&self.rss_mb),
+            follower_mb: follower_mean(&self.rss_mb),
         }
     }
 }
 
 /// Returns the configuration file of controller `i`.
-fn text(i: usize, nodes: &[Node]) -> String {
+fn controller_config(i: usize, nodes: &[Node]) -> String {
     let own = &nodes[i];
     let controller = |node: &Node| {
         let (id, name, address) = (node.index + 1, &node.name, node.api());
@@ -68,20 +68,20 @@ fn text(i: usize, nodes: &[Node]) -> String {
     )
 }
 
-impl Plane {
+impl Controllers {
     /// Starts the controllers and waits for a leader.
-    pub async fn start() -> Plane {
+    pub async fn start() -> Controllers {
         let options = Options { prepared: false, ..Options::default() };
         let cluster = Cluster::prepare("scale", &options);
         for (i, node) in cluster.nodes.iter().enumerate() {
-            put(&node.config(), &text(i, &cluster.nodes), 0o644);
+            write_file(&node.config(), &controller_config(i, &cluster.nodes), 0o644);
         }
         for node in &cluster.nodes {
             node.start();
         }
-        let plane = Plane(cluster);
-        plane.leader().await;
-        plane
+        let controllers = Controllers(cluster);
+        controllers.leader().await;
+        controllers
     }
 
     /// Returns the controllers' API addresses.
@@ -90,7 +90,7 @@ impl Plane {
     }
 
     /// Returns the identity with which a node authenticates to the controllers.
-    pub fn identity(&self) -> Identity {
+    pub fn identity(&self) -> NodeIdentity {
         self.0.nodes[0].identity()
     }
 
@@ -102,22 +102,25 @@ impl Plane {
         command
     }
 
-    async fn answer(&self, endpoints: &str, arguments: &[&str]) -> (f64, Vec<u8>, bool) {
+    async fn run_hactl(&self, endpoints: &str, arguments: &[&str]) -> (f64, Vec<u8>, bool) {
         let mut command = self.command(endpoints, arguments);
-        let begun = Instant::now();
+        let started = Instant::now();
         let output = tokio::task::spawn_blocking(move || command.output().expect("hactl"));
         let output = output.await.expect("no panic");
         // The exit code also reflects problems in the cluster, so judge success by the output.
-        let told = !output.stdout.is_empty();
-        if !told {
-            tell(&format!("hactl {arguments:?}: {}", String::from_utf8_lossy(&output.stderr)));
+        let has_output = !output.stdout.is_empty();
+        if !has_output {
+            log_progress(&format!(
+                "hactl {arguments:?}: {}",
+                String::from_utf8_lossy(&output.stderr)
+            ));
         }
-        (since_ms(begun), output.stdout, told)
+        (since_ms(started), output.stdout, has_output)
     }
 
     /// Runs `hactl` and returns its duration in milliseconds and its output size in bytes.
     pub async fn hactl(&self, arguments: &[&str]) -> (f64, usize) {
-        let (took, text, _) = self.answer(&self.addresses().join(","), arguments).await;
+        let (took, text, _) = self.run_hactl(&self.addresses().join(","), arguments).await;
         (took, text.len())
     }
 
@@ -129,26 +132,26 @@ impl Plane {
         (took, std::fs::metadata(&file).map_or(0, |m| m.len()))
     }
 
-    async fn status(&self, endpoints: &str) -> Option<Value> {
+    async fn list_nodes(&self, endpoints: &str) -> Option<Value> {
         // List only the nodes, because a status of all clusters would distort the measurement.
-        let (_, text, _) = self.answer(endpoints, &["node", "list", "-o", "json"]).await;
+        let (_, text, _) = self.run_hactl(endpoints, &["node", "list", "-o", "json"]).await;
         serde_json::from_slice(&text).ok()
     }
 
     /// Returns the zero-based index of the leader.
     async fn leader(&self) -> usize {
         let endpoints = self.addresses().join(",");
-        until("a controller leads", SOON, || async {
-            let told = self.status(&endpoints).await?;
-            let nodes = told["nodes"].as_array()?;
-            let leads = nodes.iter().find(|node| node["leader"] == true)?;
-            self.0.nodes.iter().position(|node| leads["name"] == node.name.as_str())
+        until("a controller leads", STEP_TIMEOUT, || async {
+            let listing = self.list_nodes(&endpoints).await?;
+            let nodes = listing["nodes"].as_array()?;
+            let leader_node = nodes.iter().find(|node| node["leader"] == true)?;
+            self.0.nodes.iter().position(|node| leader_node["name"] == node.name.as_str())
         })
         .await
     }
 
     /// Samples each controller's cumulative CPU time and current memory.
-    pub async fn sample(&self) -> Sample {
+    pub async fn sample(&self) -> UsageSample {
         let leader = self.leader().await;
         let dirs: Vec<_> =
             self.0.nodes.iter().map(|node| format!("/proc/{}", node.daemon().pid())).collect();
@@ -158,7 +161,7 @@ impl Plane {
             let kb = line.and_then(|l| l.split_ascii_whitespace().next()?.parse::<f64>().ok());
             kb.unwrap_or_default() * 1024.0 / 1e6
         };
-        Sample {
+        UsageSample {
             at: Instant::now(),
             leader,
             cpu: dirs.iter().map(|dir| machine::cpu_time(dir)).collect(),
@@ -167,12 +170,12 @@ impl Plane {
     }
 
     /// Kills the leader and restarts it after `time`.
-    pub async fn without_leader(&self, time: Duration) {
+    pub async fn kill_leader_for(&self, time: Duration) {
         let node = &self.0.nodes[self.leader().await];
         node.kill_daemon().await;
-        rest(time).await;
+        pause_for(time).await;
         node.start();
-        rest(time / 4).await;
+        pause_for(time / 4).await;
     }
 
     /// Restarts a follower and returns the milliseconds until it has caught up with the Raft log.
@@ -181,17 +184,17 @@ impl Plane {
         let node = &self.0.nodes[(leader + 1) % self.0.nodes.len()];
         node.terminate_daemon().await;
         let endpoints = self.addresses().join(",");
-        let begun = Instant::now();
+        let started = Instant::now();
         node.start();
-        until("the follower has caught up", 2 * SOON, || async {
-            let told = self.status(&endpoints).await?;
-            let nodes = told["nodes"].as_array()?;
-            let own = nodes.iter().find(|n| n["name"] == node.name.as_str())?;
-            let contact = own["last_contact_ms"].as_u64()?;
-            let heard = Duration::from_millis(contact) < begun.elapsed();
-            (heard && own["lag_entries"].as_u64()? < 10).then_some(())
+        until("the follower has caught up", 2 * STEP_TIMEOUT, || async {
+            let listing = self.list_nodes(&endpoints).await?;
+            let nodes = listing["nodes"].as_array()?;
+            let follower = nodes.iter().find(|n| n["name"] == node.name.as_str())?;
+            let contact = follower["last_contact_ms"].as_u64()?;
+            let contacted = Duration::from_millis(contact) < started.elapsed();
+            (contacted && follower["lag_entries"].as_u64()? < 10).then_some(())
         })
         .await;
-        since_ms(begun)
+        since_ms(started)
     }
 }

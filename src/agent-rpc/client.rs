@@ -4,20 +4,20 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_domain::failsafe::Question;
+use quorate_domain::failsafe::PromiseRequest;
 use quorate_domain::generation::Generation;
-use quorate_domain::lookout::Knock;
+use quorate_domain::lookout::ProbeResult;
 use quorate_domain::mutant::{Mutant, without};
 use quorate_host::watch;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::crowd::Crowd;
+use crate::crowd::Pacing;
 use crate::forwarding;
 use crate::wire::{
-    CatalogueReply, CatalogueRequest, Controller, DrainReply, DrainRequest, Method, PollReply,
+    CatalogReply, CatalogRequest, ControllerInfo, DrainReply, DrainRequest, Method, PollReply,
     PollRequest, PromiseReply, RegisterReply, RegisterRequest, RenewReply, RenewRequest,
-    ReportReply, ReportRequest, SessionError, Transport, TransportError, decode, encode,
+    ReportReply, ReportRequest, RpcError, Transport, TransportError, decode, encode,
 };
 
 /// Maximum extension of a timeout for slow replies.
@@ -25,33 +25,33 @@ const EXTENSION_MAX: Duration = Duration::from_secs(5);
 
 /// Failure of an RPC to a controller.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-pub enum Failure {
+pub enum RpcFailure {
     /// No reply arrived.
     #[error("controller {address}: {error}")]
     Transport { address: String, error: TransportError },
     /// The controller replied with an error.
     #[error("controller {address}: {error}")]
-    Session { address: String, error: SessionError },
+    Remote { address: String, error: RpcError },
 }
 
 /// RPC client for the controllers. Clones share what they learn about the leader.
-pub struct Client<T> {
+pub struct RpcClient<T> {
     transport: Arc<T>,
-    controllers: Arc<Mutex<Addresses>>,
-    told: Arc<watch::Sender<Vec<Controller>>>,
+    controllers: Arc<Mutex<ControllerAddresses>>,
+    reported_controllers: Arc<watch::Sender<Vec<ControllerInfo>>>,
     // The controller to call next: an index into `controllers`, or an address from a redirect.
-    next: Arc<Mutex<Next>>,
+    next: Arc<Mutex<NextTarget>>,
 }
 
 #[derive(Debug)]
-struct Addresses {
+struct ControllerAddresses {
     // Configured addresses. Never dropped, because those in the Raft log may be outdated.
-    given: Vec<String>,
+    configured: Vec<String>,
     // All addresses, in the order in which they are tried.
     all: Vec<String>,
     // Generation and index of the last controller list from the leader.
-    told_at: (Generation, u64),
-    crowd: Crowd,
+    reported_at: (Generation, u64),
+    pacing: Pacing,
     // Number of consecutive failed calls.
     failures: usize,
     // Controllers that did not answer. If one of them leads, a follower forwards calls to it.
@@ -61,39 +61,39 @@ struct Addresses {
 }
 
 #[derive(Debug, Clone)]
-struct Next {
+struct NextTarget {
     address: String,
-    turn: usize,
+    index: usize,
 }
 
-impl<T> Clone for Client<T> {
+impl<T> Clone for RpcClient<T> {
     fn clone(&self) -> Self {
         Self {
             transport: self.transport.clone(),
             controllers: self.controllers.clone(),
-            told: self.told.clone(),
+            reported_controllers: self.reported_controllers.clone(),
             next: self.next.clone(),
         }
     }
 }
 
-impl<T: Transport> Client<T> {
+impl<T: Transport> RpcClient<T> {
     /// Creates a client for these controller addresses. There must be at least one.
     pub fn new(transport: Arc<T>, controllers: Vec<String>) -> Self {
         let address = controllers.first().cloned().unwrap_or_default();
         Self {
             transport,
-            controllers: Arc::new(Mutex::new(Addresses {
-                given: controllers.clone(),
+            controllers: Arc::new(Mutex::new(ControllerAddresses {
+                configured: controllers.clone(),
                 all: controllers,
-                told_at: (Generation(0), 0),
-                crowd: Crowd::default(),
+                reported_at: (Generation(0), 0),
+                pacing: Pacing::default(),
                 failures: 0,
                 unreachable: BTreeSet::new(),
                 latency: Duration::ZERO,
             })),
-            told: Arc::default(),
-            next: Arc::new(Mutex::new(Next { address, turn: 0 })),
+            reported_controllers: Arc::default(),
+            next: Arc::new(Mutex::new(NextTarget { address, index: 0 })),
         }
     }
 
@@ -104,52 +104,52 @@ impl<T: Transport> Client<T> {
     }
 
     /// Returns the pacing for the cluster count that the leader last reported.
-    pub fn crowd(&self) -> Crowd {
-        self.addresses().crowd
+    pub fn pacing(&self) -> Pacing {
+        self.addresses().pacing
     }
 
     /// Returns the pacing for the backoff after a failure. No slowdown applies until every
     /// controller has been tried, because the leader may simply have changed.
-    pub fn crowd_in_vain(&self) -> Crowd {
-        let known = self.addresses();
-        if known.failures > known.all.len() { known.crowd } else { Crowd::default() }
+    pub fn retry_pacing(&self) -> Pacing {
+        let addresses = self.addresses();
+        if addresses.failures > addresses.all.len() { addresses.pacing } else { Pacing::default() }
     }
 
-    fn addresses(&self) -> MutexGuard<'_, Addresses> {
+    fn addresses(&self) -> MutexGuard<'_, ControllerAddresses> {
         self.controllers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Updates the controller list from the leader's state at this generation and index. Ignores an
     /// empty list, and one older than the last. Configured addresses missing from the list are kept
     /// and tried last, because the Raft log may be older than the controllers' configuration files.
-    pub fn learn(&self, told: Vec<Controller>, at: (Generation, u64)) {
-        if told.is_empty() {
+    pub fn update_controllers(&self, reported: Vec<ControllerInfo>, at: (Generation, u64)) {
+        if reported.is_empty() {
             return;
         }
         {
-            let known = &mut *self.addresses();
-            if at < known.told_at {
+            let addresses = &mut *self.addresses();
+            if at < addresses.reported_at {
                 return;
             }
-            known.told_at = at;
-            if *self.told.borrow() == told {
+            addresses.reported_at = at;
+            if *self.reported_controllers.borrow() == reported {
                 return;
             }
-            known.unreachable.clear();
-            known.all.retain(|address| told.iter().any(|c| c.address == *address));
-            let told = told.iter().map(|c| &c.address);
-            for address in told.chain(&known.given) {
-                if !known.all.contains(address) {
-                    known.all.push(address.clone());
+            addresses.unreachable.clear();
+            addresses.all.retain(|address| reported.iter().any(|c| c.address == *address));
+            let reported = reported.iter().map(|c| &c.address);
+            for address in reported.chain(&addresses.configured) {
+                if !addresses.all.contains(address) {
+                    addresses.all.push(address.clone());
                 }
             }
         }
-        self.told.send_replace(told);
+        self.reported_controllers.send_replace(reported);
     }
 
     /// Subscribes to the controller list reported by the leader. Empty until the first report.
-    pub fn told(&self) -> watch::Receiver<Vec<Controller>> {
-        self.told.subscribe()
+    pub fn reported_controllers(&self) -> watch::Receiver<Vec<ControllerInfo>> {
+        self.reported_controllers.subscribe()
     }
 
     fn target(&self) -> String {
@@ -157,7 +157,7 @@ impl<T: Transport> Client<T> {
     }
 
     /// Switches to another controller, unless a concurrent call has already moved on from `failed`.
-    fn turn_from(&self, failed: &str, hint: Option<&str>) {
+    fn switch_from(&self, failed: &str, hint: Option<&str>) {
         let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
         if next.address != failed || without(Mutant::AsksOneController) {
             return;
@@ -165,9 +165,9 @@ impl<T: Transport> Client<T> {
         match hint {
             Some(leader) if leader != failed => next.address = leader.to_owned(),
             _ => {
-                let known = self.addresses();
-                next.turn = (next.turn + 1) % known.all.len().max(1);
-                if let Some(address) = known.all.get(next.turn) {
+                let addresses = self.addresses();
+                next.index = (next.index + 1) % addresses.all.len().max(1);
+                if let Some(address) = addresses.all.get(next.index) {
                     next.address.clone_from(address);
                 }
             }
@@ -181,7 +181,7 @@ impl<T: Transport> Client<T> {
         method: Method,
         request: &Q,
         deadline: Duration,
-    ) -> Result<R, Failure> {
+    ) -> Result<R, RpcFailure> {
         let deadline = deadline + (2 * self.addresses().latency).min(EXTENSION_MAX);
         let (address, body) = self.prepare_call(request, deadline);
         let result = self.exchange(address.clone(), method, body, deadline).await;
@@ -208,7 +208,7 @@ impl<T: Transport> Client<T> {
         method: Method,
         body: Result<Vec<u8>, TransportError>,
         deadline: Duration,
-    ) -> Result<R, Failure> {
+    ) -> Result<R, RpcFailure> {
         let outcome = match body {
             Ok(body) => self.transport.call(&address, method, body, deadline).await,
             Err(error) => Err(error),
@@ -216,33 +216,31 @@ impl<T: Transport> Client<T> {
         if outcome.is_ok() {
             self.addresses().unreachable.remove(&address);
         }
-        match outcome.and_then(|bytes| decode::<Result<R, SessionError>>(&bytes)) {
+        match outcome.and_then(|bytes| decode::<Result<R, RpcError>>(&bytes)) {
             Ok(Ok(reply)) => {
                 if method == Method::Renew {
-                    self.transport.prepare(&self.addresses().all);
+                    self.transport.warm_up(&self.addresses().all);
                 }
                 Ok(reply)
             }
-            Ok(Err(error)) => Err(Failure::Session { address, error }),
-            Err(error) => Err(Failure::Transport { address, error }),
+            Ok(Err(error)) => Err(RpcFailure::Remote { address, error }),
+            Err(error) => Err(RpcFailure::Transport { address, error }),
         }
     }
 
     /// Chooses the next controller from the result of a call to `address`.
-    pub(super) fn note_result<R>(&self, address: &str, result: &Result<R, Failure>) {
+    pub(super) fn note_result<R>(&self, address: &str, result: &Result<R, RpcFailure>) {
         match result {
             Ok(_) => self.addresses().failures = 0,
-            Err(Failure::Transport { .. }) => self.note_unanswered(address),
-            Err(Failure::Session { error, .. }) => {
+            Err(RpcFailure::Transport { .. }) => self.note_unanswered(address),
+            Err(RpcFailure::Remote { error, .. }) => {
                 self.addresses().failures += 1;
                 match error {
-                    SessionError::NotLeader { leader } => {
-                        self.turn_from(address, leader.as_deref())
+                    RpcError::NotLeader { leader } => self.switch_from(address, leader.as_deref()),
+                    RpcError::Unavailable { .. } | RpcError::Generation { .. } => {
+                        self.switch_from(address, None);
                     }
-                    SessionError::Unavailable { .. } | SessionError::Generation { .. } => {
-                        self.turn_from(address, None);
-                    }
-                    SessionError::Rejected(_) | SessionError::Malformed { .. } => {}
+                    RpcError::Rejected(_) | RpcError::Malformed { .. } => {}
                 }
             }
         }
@@ -250,11 +248,11 @@ impl<T: Transport> Client<T> {
 
     pub(super) fn note_unanswered(&self, address: &str) {
         {
-            let known = &mut *self.addresses();
-            known.failures += 1;
-            known.unreachable.insert(address.to_owned());
+            let addresses = &mut *self.addresses();
+            addresses.failures += 1;
+            addresses.unreachable.insert(address.to_owned());
         }
-        self.turn_from(address, None);
+        self.switch_from(address, None);
     }
 
     pub(super) fn note_latency(&self, latency: Duration) {
@@ -281,7 +279,7 @@ impl<T: Transport> Client<T> {
         &self,
         request: &RegisterRequest,
         deadline: Duration,
-    ) -> Result<RegisterReply, Failure> {
+    ) -> Result<RegisterReply, RpcFailure> {
         self.attempt(Method::Register, request, deadline).await
     }
 
@@ -290,7 +288,7 @@ impl<T: Transport> Client<T> {
         &self,
         request: &ReportRequest,
         deadline: Duration,
-    ) -> Result<ReportReply, Failure> {
+    ) -> Result<ReportReply, RpcFailure> {
         self.attempt(Method::Report, request, deadline).await
     }
 
@@ -299,19 +297,19 @@ impl<T: Transport> Client<T> {
         &self,
         request: &PollRequest,
         deadline: Duration,
-    ) -> Result<PollReply, Failure> {
+    ) -> Result<PollReply, RpcFailure> {
         let reply: PollReply = self.attempt(Method::Poll, request, deadline).await?;
-        self.addresses().crowd = Crowd(reply.crowd);
+        self.addresses().pacing = Pacing(reply.crowd);
         Ok(reply)
     }
 
     /// Sends PostgreSQL's settings catalog.
-    pub async fn catalogue(
+    pub async fn send_catalog(
         &self,
-        request: &CatalogueRequest,
+        request: &CatalogRequest,
         deadline: Duration,
-    ) -> Result<CatalogueReply, Failure> {
-        self.attempt(Method::Catalogue, request, deadline).await
+    ) -> Result<CatalogReply, RpcFailure> {
+        self.attempt(Method::Catalog, request, deadline).await
     }
 
     /// Queries which proxies a primary must wait for before a switchover.
@@ -319,42 +317,42 @@ impl<T: Transport> Client<T> {
         &self,
         request: &DrainRequest,
         deadline: Duration,
-    ) -> Result<DrainReply, Failure> {
+    ) -> Result<DrainReply, RpcFailure> {
         self.attempt(Method::Drain, request, deadline).await
     }
 
     /// Asks another agent to promise not to take part in a grant. Does not affect which controller
     /// is called next.
-    pub async fn ask(
+    pub async fn request_promise(
         &self,
         address: &str,
-        question: &Question,
+        request: &PromiseRequest,
         deadline: Duration,
     ) -> Result<PromiseReply, TransportError> {
-        let body = encode(question)?;
+        let body = encode(request)?;
         decode(&self.transport.call(address, Method::Promise, body, deadline).await?)
     }
 
     /// Probes the host of another agent with a TCP connection.
-    pub async fn knock(&self, address: &str, deadline: Duration) -> Knock {
-        self.transport.knock(address, deadline).await
+    pub async fn probe(&self, address: &str, deadline: Duration) -> ProbeResult {
+        self.transport.probe(address, deadline).await
     }
 
     pub async fn renew(
         &self,
         request: &RenewRequest,
         deadline: Duration,
-    ) -> Result<RenewReply, Failure> {
+    ) -> Result<RenewReply, RpcFailure> {
         self.attempt(Method::Renew, request, deadline).await
     }
 }
 
 /// A transport on which every call times out.
 #[cfg(any(test, feature = "fixture"))]
-pub struct Nobody;
+pub struct UnreachableTransport;
 
 #[cfg(any(test, feature = "fixture"))]
-impl Transport for Nobody {
+impl Transport for UnreachableTransport {
     async fn call(
         &self,
         _: &str,
@@ -365,8 +363,8 @@ impl Transport for Nobody {
         Err(TransportError::TimedOut)
     }
 
-    async fn knock(&self, _: &str, _: Duration) -> Knock {
-        Knock::Silent
+    async fn probe(&self, _: &str, _: Duration) -> ProbeResult {
+        ProbeResult::TimedOut
     }
 }
 
@@ -374,34 +372,34 @@ impl Transport for Nobody {
 mod tests {
     use super::*;
 
-    fn told(list: &[&str]) -> Vec<Controller> {
-        let of = |(id, address): (u64, &&str)| Controller {
+    fn told(list: &[&str]) -> Vec<ControllerInfo> {
+        let controller = |(id, address): (u64, &&str)| ControllerInfo {
             id,
             name: format!("n{id}"),
             address: (*address).to_owned(),
         };
-        (1..).zip(list).map(of).collect()
+        (1..).zip(list).map(controller).collect()
     }
 
     #[test]
-    fn addresses_that_were_given_are_never_forgotten() {
+    fn configured_addresses_are_never_dropped() {
         let given = ["new1", "new2", "new3"].map(str::to_owned).to_vec();
-        let client = Client::new(Arc::new(Nobody), given);
+        let client = RpcClient::new(Arc::new(UnreachableTransport), given);
         let all = || client.addresses().all.join(" ");
         // The Raft log still has the old addresses of all controllers except the leader.
-        client.learn(told(&["new1", "old2", "old3"]), (Generation(1), 10));
+        client.update_controllers(told(&["new1", "old2", "old3"]), (Generation(1), 10));
         assert_eq!(all(), "new1 old2 old3 new2 new3");
         // A reported controller that was removed is no longer tried.
-        client.learn(told(&["new1", "new2"]), (Generation(1), 11));
+        client.update_controllers(told(&["new1", "new2"]), (Generation(1), 11));
         assert_eq!(all(), "new1 new2 new3");
         // Lists from an older index or generation are ignored.
-        client.learn(told(&["old1"]), (Generation(1), 9));
-        client.learn(told(&["old1"]), (Generation(0), 99));
+        client.update_controllers(told(&["old1"]), (Generation(1), 9));
+        client.update_controllers(told(&["old1"]), (Generation(0), 99));
         assert_eq!(all(), "new1 new2 new3");
-        assert_eq!(client.told().get(), told(&["new1", "new2"]));
-        client.learn(told(&["x4"]), (Generation(2), 1));
+        assert_eq!(client.reported_controllers().get(), told(&["new1", "new2"]));
+        client.update_controllers(told(&["x4"]), (Generation(2), 1));
         assert_eq!(all(), "x4 new1 new2 new3");
-        client.learn(Vec::new(), (Generation(3), 1));
+        client.update_controllers(Vec::new(), (Generation(3), 1));
         assert_eq!(client.controllers(), 4);
     }
 }

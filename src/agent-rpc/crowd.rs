@@ -6,32 +6,32 @@
 
 use std::time::Duration;
 
-use quorate_domain::plan::FRESH;
+use quorate_domain::plan::REPORT_TTL;
 
 /// RPC pacing, given by the number of clusters in the control plane (0 if unknown).
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Crowd(pub u32);
+pub struct Pacing(pub u32);
 
-impl Crowd {
+impl Pacing {
     /// One millisecond per cluster, capped so that one report can be lost before a member counts as
     /// unreachable.
-    fn beat(self) -> Duration {
-        Duration::from_millis(self.0.into()).min(FRESH / 2)
+    fn base_interval(self) -> Duration {
+        Duration::from_millis(self.0.into()).min(REPORT_TTL / 2)
     }
 
     /// Returns the interval for repeating a report or poll, at least `usual`.
-    pub fn again(self, usual: Duration) -> Duration {
-        usual.max(self.beat())
+    pub fn repeat_interval(self, usual: Duration) -> Duration {
+        usual.max(self.base_interval())
     }
 
     /// Returns how long a poll waits for changes.
     pub fn poll_wait(self, usual: Duration) -> Duration {
-        usual.max(2 * self.beat())
+        usual.max(2 * self.base_interval())
     }
 
     /// Returns the backoff after a failed renewal. Several attempts still fit into a lease.
-    pub fn renew_again(self, usual: Duration) -> Duration {
-        usual.max(self.beat() / 8)
+    pub fn renew_backoff(self, usual: Duration) -> Duration {
+        usual.max(self.base_interval() / 8)
     }
 }
 
@@ -40,10 +40,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_speak_as_they_like_and_nobody_falls_silent_among_many() {
+    fn intervals_grow_with_cluster_count_up_to_a_cap() {
         let ms = Duration::from_millis;
-        let times = |c: Crowd| [c.again(ms(500)), c.poll_wait(ms(500)), c.renew_again(ms(20))];
-        assert_eq!(times(Crowd(100)), [500, 500, 20].map(ms));
-        assert_eq!(times(Crowd(u32::MAX)), [1000, 2000, 125].map(ms));
+        let times =
+            |c: Pacing| [c.repeat_interval(ms(500)), c.poll_wait(ms(500)), c.renew_backoff(ms(20))];
+        assert_eq!(times(Pacing(100)), [500, 500, 20].map(ms));
+        assert_eq!(times(Pacing(u32::MAX)), [1000, 2000, 125].map(ms));
     }
 }

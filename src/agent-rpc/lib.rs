@@ -14,5 +14,5 @@ pub mod forwarding;
 pub mod pipeline;
 pub mod wire;
 
-pub use client::{Client, Failure};
-pub use wire::{Method, Promises, SessionError, Transport, TransportError};
+pub use client::{RpcClient, RpcFailure};
+pub use wire::{Method, PromiseHandler, RpcError, Transport, TransportError};

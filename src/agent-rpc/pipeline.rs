@@ -13,11 +13,11 @@ use quorate_types::BootTime;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::client::{Client, Failure};
+use crate::client::{RpcClient, RpcFailure};
 use crate::wire::{Method, Transport};
 
 /// The outcome of one call.
-pub struct Completed<K, R> {
+pub struct CompletedCall<K, R> {
     /// The value passed to [`Pipeline::send`].
     pub key: K,
     /// The time read before this call was sent.
@@ -25,34 +25,34 @@ pub struct Completed<K, R> {
     /// Whether no other call was sent after it.
     pub is_newest: bool,
     /// The reply.
-    pub result: Result<R, Failure>,
+    pub result: Result<R, RpcFailure>,
 }
 
-struct Call<'a, K, R> {
+struct OpenCall<'a, K, R> {
     number: u64,
     key: K,
     address: String,
     sent: BootTime,
     /// `None` once it is overdue.
     overdue_at: Option<BootTime>,
-    reply: Pin<Box<dyn Future<Output = Result<R, Failure>> + Send + 'a>>,
+    reply: Pin<Box<dyn Future<Output = Result<R, RpcFailure>> + Send + 'a>>,
 }
 
 /// The open calls of one method. They make progress only while [`Self::next`] is awaited.
 pub struct Pipeline<'a, T, K, R> {
-    client: &'a Client<T>,
+    client: &'a RpcClient<T>,
     method: Method,
     /// A call is overdue after this long, unless replies are known to be slow.
     expected: Duration,
     latency: Duration,
-    calls: Vec<Call<'a, K, R>>,
+    calls: Vec<OpenCall<'a, K, R>>,
     newest: u64,
     newest_answered: u64,
 }
 
 impl<'a, T: Transport, K, R: DeserializeOwned + 'a> Pipeline<'a, T, K, R> {
     /// A pipeline whose calls normally complete within `expected`.
-    pub fn new(client: &'a Client<T>, method: Method, expected: Duration) -> Self {
+    pub fn new(client: &'a RpcClient<T>, method: Method, expected: Duration) -> Self {
         let (latency, calls) = (Duration::ZERO, Vec::new());
         Self { client, method, expected, latency, calls, newest: 0, newest_answered: 0 }
     }
@@ -68,7 +68,7 @@ impl<'a, T: Transport, K, R: DeserializeOwned + 'a> Pipeline<'a, T, K, R> {
         let reply = Box::pin(async move { client.exchange(to, method, body, timeout).await });
         self.newest += 1;
         let (number, overdue_at) = (self.newest, Some(now.plus(wait)));
-        self.calls.push(Call { number, key, address, sent: now, overdue_at, reply });
+        self.calls.push(OpenCall { number, key, address, sent: now, overdue_at, reply });
     }
 
     /// When the next open call becomes overdue.
@@ -89,7 +89,7 @@ impl<'a, T: Transport, K, R: DeserializeOwned + 'a> Pipeline<'a, T, K, R> {
 
     /// Waits for a reply that is newer than all earlier ones, or for the failure of a call that was not
     /// overdue. Cancel safe.
-    pub async fn next(&mut self, now: impl Fn() -> BootTime) -> Completed<K, R> {
+    pub async fn next(&mut self, now: impl Fn() -> BootTime) -> CompletedCall<K, R> {
         loop {
             let (call, result) = poll_fn(|cx| {
                 for i in (0..self.calls.len()).rev() {
@@ -117,7 +117,7 @@ impl<'a, T: Transport, K, R: DeserializeOwned + 'a> Pipeline<'a, T, K, R> {
                 }
             }
             let is_newest = call.number == self.newest;
-            return Completed { key: call.key, sent: call.sent, is_newest, result };
+            return CompletedCall { key: call.key, sent: call.sent, is_newest, result };
         }
     }
 }

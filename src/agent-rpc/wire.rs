@@ -5,17 +5,17 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::access::Access;
-use quorate_domain::catalogue::Catalogue;
+use quorate_domain::access::AccessState;
+use quorate_domain::catalogue::SettingsCatalog;
 use quorate_domain::command::Rejection;
-use quorate_domain::failsafe::{Denial, Question};
+use quorate_domain::failsafe::{PromiseDenial, PromiseRequest};
 use quorate_domain::generation::Generation;
-use quorate_domain::level::Level;
-use quorate_domain::lookout::Knock;
-pub use quorate_domain::nodes::Controller;
-use quorate_domain::observation::Report;
+use quorate_domain::level::FeatureLevel;
+use quorate_domain::lookout::ProbeResult;
+pub use quorate_domain::nodes::ControllerInfo;
+use quorate_domain::observation::MemberReport;
 use quorate_domain::state::{ClusterSpec, ClusterState, Tags};
-use quorate_domain::view::Presence;
+use quorate_domain::view::MemberPresence;
 use quorate_types::{ClusterName, Epoch, GuardId, MemberName, NodeName, SystemId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -34,11 +34,11 @@ pub enum Method {
     Poll,
     /// [`RenewRequest`], answered by [`RenewReply`].
     Renew,
-    /// [`CatalogueRequest`], answered by [`CatalogueReply`].
-    Catalogue,
+    /// [`CatalogRequest`], answered by [`CatalogReply`].
+    Catalog,
     /// [`DrainRequest`], answered by [`DrainReply`].
     Drain,
-    /// A [`Question`] from one agent to another, answered by a [`PromiseReply`].
+    /// A [`PromiseRequest`] from one agent to another, answered by a [`PromiseReply`].
     Promise,
 }
 
@@ -57,10 +57,10 @@ pub trait Transport: Send + Sync + 'static {
     /// Probes whether the kernel at `address` accepts a connection, regardless of the state of its
     /// processes. Completes within `deadline`. An inconclusive probe counts as answered, because it
     /// does not prove that the host is down.
-    fn knock(&self, address: &str, deadline: Duration) -> impl Future<Output = Knock> + Send;
+    fn probe(&self, address: &str, deadline: Duration) -> impl Future<Output = ProbeResult> + Send;
 
     /// Warms up connections to controllers that may soon receive a renewal. Does not block.
-    fn prepare(&self, _controllers: &[String]) {}
+    fn warm_up(&self, _controllers: &[String]) {}
 }
 
 /// Why no reply arrived.
@@ -81,7 +81,7 @@ pub enum TransportError {
 /// Error reply from a node that is not a confirmed leader, or that rejects the request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
-pub enum SessionError {
+pub enum RpcError {
     #[error("not the leader")]
     NotLeader {
         /// The leader's address, if known.
@@ -149,7 +149,7 @@ pub struct ReportRequest {
     pub member: MemberName,
     /// The sending node. The report is rejected if the member is bound to another node.
     pub node: NodeName,
-    pub report: Report,
+    pub report: MemberReport,
     /// Highest control plane generation that the agent obeys. A controller of a lower generation
     /// stops permanently.
     #[serde(default)]
@@ -165,15 +165,15 @@ pub struct ReportReply {
 
 /// Sends the settings catalog of a member's PostgreSQL. The leader keeps it in memory only.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct CatalogueRequest {
+pub struct CatalogRequest {
     pub cluster: ClusterName,
     pub member: MemberName,
     pub node: NodeName,
-    pub catalogue: Catalogue,
+    pub catalogue: SettingsCatalog,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct CatalogueReply {}
+pub struct CatalogReply {}
 
 /// Sent by a primary before a switchover, to check whether proxy clients are still using it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -212,7 +212,7 @@ pub struct PollRequest {
 impl PollRequest {
     /// Checks whether the agent needs these access rules. Equal revisions imply equal rules only if
     /// the agent has a state of this generation.
-    pub fn lacks(&self, access: &Access) -> bool {
+    pub fn needs_access_rules(&self, access: &AccessState) -> bool {
         self.known_index == 0 || self.known_access != access.revision
     }
 }
@@ -229,24 +229,24 @@ pub struct PollReply {
     #[serde(default)]
     pub removed: BTreeSet<ClusterName>,
     /// The leader's view of each cluster's members.
-    pub presence: BTreeMap<ClusterName, BTreeMap<MemberName, Presence>>,
+    pub presence: BTreeMap<ClusterName, BTreeMap<MemberName, MemberPresence>>,
     /// Control plane generation of the state. A higher generation is newer, regardless of the
     /// index.
     #[serde(default)]
     pub generation: Generation,
     /// The voting controllers as of `index`. Empty from older versions.
     #[serde(default)]
-    pub controllers: Vec<Controller>,
+    pub controllers: Vec<ControllerInfo>,
     /// Feature level that all controllers and agents support.
     #[serde(default)]
-    pub level: Level,
+    pub level: FeatureLevel,
     /// System identifiers of removed clusters that had the name of a requested one. Empty if
     /// nothing changed.
     #[serde(default)]
     pub former: BTreeMap<ClusterName, BTreeSet<SystemId>>,
     /// Access rules, without the audit log. `None` if the agent already has them.
     #[serde(default)]
-    pub access: Option<Access>,
+    pub access: Option<AccessState>,
     /// Total number of clusters, for pacing.
     #[serde(default)]
     pub crowd: u32,
@@ -256,7 +256,7 @@ pub struct PollReply {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RenewRequest {
     pub node: NodeName,
-    pub claims: Vec<Claim>,
+    pub claims: Vec<LeaseClaim>,
     /// Highest control plane generation that the agent obeys. A controller of a lower generation
     /// stops permanently.
     #[serde(default)]
@@ -265,7 +265,7 @@ pub struct RenewRequest {
 
 /// A claim to a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
+pub struct LeaseClaim {
     pub cluster: ClusterName,
     pub member: MemberName,
     /// The incarnation of the member's guard.
@@ -300,11 +300,11 @@ pub enum PromiseReply {
     /// arrival.
     Promised,
     /// The peer may take part in a grant at any time.
-    Denied(Denial),
+    Denied(PromiseDenial),
 }
 
 /// Answers promise requests from other agents. Must not block.
-pub type Promises = Arc<dyn Fn(&Question) -> PromiseReply + Send + Sync>;
+pub type PromiseHandler = Arc<dyn Fn(&PromiseRequest) -> PromiseReply + Send + Sync>;
 
 pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, TransportError> {
     serde_json::to_vec(message).map_err(|e| TransportError::Malformed(e.to_string()))
@@ -322,15 +322,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_of_access_are_told_where_they_are_others() {
+    fn access_rules_are_sent_only_when_they_differ() {
         // An older agent does not send its revision, and receives all rules with each change.
         let old = br#"{"clusters":[],"known_index":7,"wait_ms":500}"#;
         let old: PollRequest = decode(old).unwrap();
-        let access = |revision| Access { revision, ..Access::default() };
-        assert!(old.lacks(&access(2)) && !old.lacks(&access(0)));
+        let access = |revision| AccessState { revision, ..AccessState::default() };
+        assert!(old.needs_access_rules(&access(2)) && !old.needs_access_rules(&access(0)));
         let new = PollRequest { known_access: 2, ..old };
-        assert!(!new.lacks(&access(2)) && new.lacks(&access(3)));
+        assert!(!new.needs_access_rules(&access(2)) && new.needs_access_rules(&access(3)));
         // The agent has no state, or one of another generation.
-        assert!(PollRequest { known_index: 0, ..new }.lacks(&access(2)));
+        assert!(PollRequest { known_index: 0, ..new }.needs_access_rules(&access(2)));
     }
 }

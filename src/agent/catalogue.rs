@@ -6,47 +6,47 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_agent_rpc::wire::CatalogueRequest;
-use quorate_agent_rpc::{Client, Transport};
+use quorate_agent_rpc::wire::CatalogRequest;
+use quorate_agent_rpc::{RpcClient, Transport};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use tracing::debug;
 
 use crate::driver::Database;
-use crate::shared::Shared;
+use crate::shared::MemberContext;
 
 /// Timeout for reading the catalog, and for sending it.
-const ATTEMPT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after each attempt. The leader asks again in its reply to a report.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_BACKOFF: Duration = Duration::from_secs(2);
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
-    shared: Arc<Shared<D, C>>,
-    client: Client<T>,
+    shared: Arc<MemberContext<D, C>>,
+    client: RpcClient<T>,
 ) {
     loop {
-        shared.catalogue_wanted.notified().await;
+        shared.catalog_wanted.notified().await;
         send::<RT, T, D, C>(&shared, &client).await;
-        RT::sleep(PAUSE).await;
+        RT::sleep(RETRY_BACKOFF).await;
     }
 }
 
 async fn send<RT: Runtime, T: Transport, D: Database, C: Clock>(
-    shared: &Shared<D, C>,
-    client: &Client<T>,
+    shared: &MemberContext<D, C>,
+    client: &RpcClient<T>,
 ) {
-    let catalogue = match RT::timeout(ATTEMPT, shared.database.catalogue()).await {
-        Ok(Ok(catalogue)) => catalogue,
+    let catalog = match RT::timeout(REQUEST_TIMEOUT, shared.database.catalog()).await {
+        Ok(Ok(catalog)) => catalog,
         Ok(Err(error)) => return debug!(%error, "the catalogue is not known yet"),
         Err(_) => return debug!("the catalogue is not known yet: PostgreSQL does not answer"),
     };
-    let request = CatalogueRequest {
+    let request = CatalogRequest {
         cluster: shared.member.cluster.clone(),
         member: shared.member.name.clone(),
         node: shared.options.node.clone(),
-        catalogue,
+        catalogue: catalog,
     };
-    if let Err(failure) = client.catalogue(&request, ATTEMPT).await {
+    if let Err(failure) = client.send_catalog(&request, REQUEST_TIMEOUT).await {
         debug!(%failure, "the catalogue was not delivered");
     }
 }

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_agent_rpc::{Client, Transport};
+use quorate_agent_rpc::{RpcClient, Transport};
 use quorate_domain::connectivity::BlockedReplication;
-use quorate_domain::lookout::Knock;
-use quorate_domain::reconcile::Process;
+use quorate_domain::lookout::ProbeResult;
+use quorate_domain::reconcile::ProcessState;
 use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 
-use crate::driver::{Database, Seen};
-use crate::shared::Shared;
+use crate::driver::{Database, ServerStatus};
+use crate::shared::MemberContext;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Long enough for one retransmission of the first packet.
@@ -24,8 +24,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const FAILURES_MIN: u32 = 2;
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
-    shared: Arc<Shared<D, C>>,
-    client: Client<T>,
+    shared: Arc<MemberContext<D, C>>,
+    client: RpcClient<T>,
 ) {
     let mut failures = 0_u32;
     loop {
@@ -33,7 +33,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
         let mut blocked = None;
         if let Some(state) = shared.state()
             && let Some(primary) = awaited_primary(&shared, &state)
-            && client.knock(&primary, CONNECT_TIMEOUT).await != Knock::Answered
+            && client.probe(&primary, CONNECT_TIMEOUT).await != ProbeResult::Accepted
         {
             failures = failures.saturating_add(1);
             if failures >= FAILURES_MIN {
@@ -43,8 +43,8 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                         let (client, name, address) =
                             (&client, name.clone(), member.address.clone());
                         attempts.push(async move {
-                            let knock = client.knock(&address, CONNECT_TIMEOUT).await;
-                            (knock == Knock::Answered).then_some(name)
+                            let probe = client.probe(&address, CONNECT_TIMEOUT).await;
+                            (probe == ProbeResult::Accepted).then_some(name)
                         });
                     }
                 }
@@ -60,15 +60,16 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
 
 /// Returns the primary's address if this member should be streaming from it but is not.
 fn awaited_primary<D: Database, C: Clock>(
-    shared: &Shared<D, C>,
+    shared: &MemberContext<D, C>,
     state: &ClusterState,
 ) -> Option<String> {
     let primary = &state.members.get(&state.open_tenure()?.member)?.address;
     let inner = shared.lock();
     let follows = matches!(
         &inner.process,
-        Process::Following { epoch, address } if *epoch == state.epoch && address == primary
+        ProcessState::Following { epoch, address } if *epoch == state.epoch && address == primary
     );
-    let streams = matches!(inner.life.seen, Some(Seen::Standby { streaming: Some(_), .. }));
+    let streams =
+        matches!(inner.postmaster.status, Some(ServerStatus::Standby { streaming: Some(_), .. }));
     (follows && !streams).then(|| primary.clone())
 }

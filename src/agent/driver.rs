@@ -9,25 +9,25 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::adoption::Adoptable;
+use quorate_domain::adoption::AdoptableData;
 use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_domain::archive::Archived;
-use quorate_domain::backup::Coverage;
-use quorate_domain::catalogue::Catalogue;
-use quorate_domain::desired::{FollowDuty, Upstream};
-use quorate_domain::health::{Activity, Answer, Question, Vitals};
-use quorate_domain::level::Level;
+use quorate_domain::archive::ArchiveProgress;
+use quorate_domain::backup::BackupCoverage;
+use quorate_domain::catalogue::SettingsCatalog;
+use quorate_domain::desired::{StandbyDuty, Upstream};
+use quorate_domain::health::{HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot};
+use quorate_domain::level::FeatureLevel;
 use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::{ClientSlot, Data, Fencing, StandbyProgress};
-use quorate_domain::own::Server;
-use quorate_domain::place::{Part, Place};
-use quorate_domain::readiness::{Check, Verdict};
+use quorate_domain::observation::{ClientSlot, DataDirState, Fencing, StandbyProgress};
+use quorate_domain::own::ServerDetails;
+use quorate_domain::place::{ExternalVolume, VolumeIdentity};
+use quorate_domain::readiness::{CheckResult, ReadinessCheck};
 use quorate_domain::record::MemberRecord;
 use quorate_domain::specification::SettingsReport;
 use quorate_domain::state::{ClusterSpec, ClusterState};
 use quorate_domain::sync::SyncConfig;
 use quorate_host::watch;
-use quorate_types::space::{Aside, Disks};
+use quorate_types::space::{Disks, SetAsideDir};
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId, Timeline};
 use serde::{Deserialize, Serialize};
 
@@ -54,7 +54,7 @@ pub enum Error {
     /// The standby has switched to a timeline that was not granted, or of which it has no WAL
     /// record. It can neither follow another primary nor be promoted until it restarts.
     #[error("it has turned to {0}, and has to be started anew")]
-    Astray(String),
+    WrongTimeline(String),
     /// PostgreSQL or one of its tools reported an error.
     #[error("{0}")]
     Failed(String),
@@ -63,7 +63,7 @@ pub enum Error {
     CopyFailed(String),
     /// A problem with the host, such as a directory, port, user or namespace.
     #[error("{0}")]
-    Machine(String),
+    Host(String),
 }
 
 /// How to start PostgreSQL. It never starts as a primary.
@@ -77,7 +77,7 @@ pub enum StartMode {
         promise: Epoch,
     },
     /// As a standby of a primary.
-    Following(FollowDuty),
+    Following(StandbyDuty),
 }
 
 /// Run state, stored next to the guard so that a restarted agent knows what it reattaches to.
@@ -118,13 +118,13 @@ pub enum RunRole {
 
 /// State of the process tree, as reported by the guard.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Tree {
+pub enum ProcessTree {
     /// No process tree exists.
     None,
     /// The postmaster runs.
     Running,
     /// The postmaster or the guard has exited, but other processes may remain.
-    Ending {
+    Exiting {
         /// Description of the exit, for display.
         how: String,
     },
@@ -132,7 +132,7 @@ pub enum Tree {
 
 /// Strength of the evidence that all processes of a tree have exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Emptiness {
+pub enum ExitProof {
     /// Confirmed by the kernel. Sufficient for reporting that an epoch is over.
     Proven,
     /// Very likely but unprovable: fencing was best-effort, or the tree ran in a PID namespace that
@@ -142,7 +142,7 @@ pub enum Emptiness {
 
 /// A process tree that outlived its agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Attached {
+pub struct AttachedTree {
     /// The guard instance that runs the tree.
     pub guard: GuardId,
     /// Mechanism that would kill the tree.
@@ -155,7 +155,7 @@ pub struct Attached {
 
 /// A started process tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Started {
+pub struct StartedTree {
     /// The guard instance that runs the tree.
     pub guard: GuardId,
     /// Mechanism that would kill the tree.
@@ -164,7 +164,7 @@ pub struct Started {
 
 /// End of a sealed standby's WAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Position {
+pub struct SealedWalEnd {
     /// Epoch of the last WAL record.
     pub wal_epoch: Epoch,
     /// End LSN of the WAL.
@@ -177,7 +177,7 @@ pub struct Position {
 
 /// Role and replication status that PostgreSQL reports.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Seen {
+pub enum ServerStatus {
     /// Running, but not accepting connections yet.
     Starting,
     Standby {
@@ -204,54 +204,54 @@ pub enum Seen {
 
 /// Outcome of a rewind.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Rewound {
+pub enum RewindOutcome {
     /// The data directory is on the primary's lineage.
     Done,
     /// Nothing was changed, so the rewind can be retried.
-    Untouched { why: String },
+    Untouched { reason: String },
     /// The member must be re-cloned instead.
-    Impossible { why: String },
+    Impossible { reason: String },
 }
 
 /// Facts from the control file of a stopped data directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Examined {
+pub struct ControlInfo {
     /// Whether it has replayed past the end of its base backup, and so needs nothing more from its
     /// source.
     pub self_contained: bool,
     /// Epoch of its timeline, if it was a primary when it stopped.
-    pub led: Option<Epoch>,
+    pub primary_epoch: Option<Epoch>,
 }
 
 /// Checks whether an action is still requested, according to the agent's latest state.
-pub type Asked = Arc<dyn Fn() -> bool + Send + Sync>;
+pub type StillRequested = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Receives a clone's progress in bytes: done, and the total if known.
-pub type Progress = Arc<dyn Fn(u64, u64) + Send + Sync>;
+pub type ProgressCallback = Arc<dyn Fn(u64, u64) + Send + Sync>;
 
 type Result<T> = std::result::Result<T, Error>;
 
 /// Status of another member, as needed to maintain its slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Other {
+pub struct PeerStatus {
     pub member: MemberName,
     /// Last reported LSN.
-    pub position: Option<Lsn>,
+    pub lsn: Option<Lsn>,
     /// Whether it has reported to the leader since the leader's election.
-    pub heard: bool,
+    pub has_reported: bool,
     /// Time since its last report to the leader, or since the election if there was none.
-    pub silent: Duration,
+    pub since_last_report: Duration,
     /// Libraries of `shared_preload_libraries` that its PostgreSQL is known to run with.
     pub preloaded: Vec<String>,
 }
 
 /// Input of a maintenance round.
 #[derive(Debug, Clone, PartialEq)]
-pub struct UpkeepDuty {
+pub struct MaintenanceInput {
     /// Slots to drop if they exist: those of removed members, and the one named after this member.
     pub obsolete_slots: Vec<String>,
     /// All other members.
-    pub others: Vec<Other>,
+    pub peers: Vec<PeerStatus>,
     /// The synchronous configuration that the primary runs with; `None` on a standby.
     pub sync: Option<SyncConfig>,
     /// The cluster configuration.
@@ -266,19 +266,19 @@ pub struct UpkeepDuty {
 
 /// Work that a clean shutdown is waiting for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unready {
+pub struct PendingShutdown {
     /// Description, for display.
-    pub what: String,
+    pub description: String,
     /// Whether progress was observed.
-    pub moves: bool,
+    pub is_progressing: bool,
 }
 
 /// Findings and actions of a maintenance round.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Upkeep {
+pub struct MaintenanceResult {
     /// Failures, for display.
     pub problems: Vec<String>,
-    /// All active alarms among [`UPKEEP_ALARMS`].
+    /// All active alarms among [`MAINTENANCE_ALARMS`].
     pub alarms: Vec<Alarm>,
     /// Actions taken.
     pub notices: Vec<(NoticeCode, String)>,
@@ -293,7 +293,7 @@ pub struct Upkeep {
 }
 
 /// Alarm codes that [`Database::maintain`] raises.
-pub const UPKEEP_ALARMS: &[AlarmCode] = &[
+pub const MAINTENANCE_ALARMS: &[AlarmCode] = &[
     AlarmCode::Wraparound,
     AlarmCode::CopyFailing,
     AlarmCode::WeakenedCommits,
@@ -311,7 +311,7 @@ pub const UPKEEP_ALARMS: &[AlarmCode] = &[
 
 /// Result of scanning a member's file systems.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Survey {
+pub struct DiskUsage {
     /// Free and total disk space.
     pub disks: Disks,
     /// Path of the data directory.
@@ -319,11 +319,11 @@ pub struct Survey {
     /// Path of `pg_wal`. `disks.wal` describes it if it is on another file system.
     pub wal_path: String,
     /// Set-aside data directories, oldest first. A size that is not known yet is 0.
-    pub aside: Vec<Aside>,
+    pub aside: Vec<SetAsideDir>,
     /// Steps that disable anything that would start a competing server on the data directory.
-    pub starters: Vec<String>,
+    pub autostart_steps: Vec<String>,
     /// Reason that `starters` may be incomplete, if any.
-    pub starters_unclear: Option<String>,
+    pub autostart_error: Option<String>,
     /// Description of a stalled start, if any.
     pub stuck_start: Option<String>,
 }
@@ -367,16 +367,16 @@ pub trait Database: Send + Sync + 'static {
     fn save_run(&self, run: &RunState) -> impl Future<Output = Result<()>> + Send;
 
     /// Inspects the data directory.
-    fn inspect(&self) -> impl Future<Output = Result<Data>> + Send;
+    fn inspect(&self) -> impl Future<Output = Result<DataDirState>> + Send;
 
     /// Returns the actual or future location of the data directory, and whether it has any content.
     /// The default assumes that it has, which leaves [`Database::inspect`] as the only evidence.
-    fn place(&self) -> impl Future<Output = Result<(Place, bool)>> + Send {
-        async { Ok((Place::default(), true)) }
+    fn data_location(&self) -> impl Future<Output = Result<(VolumeIdentity, bool)>> + Send {
+        async { Ok((VolumeIdentity::default(), true)) }
     }
 
     /// Lists the parts of the data that are stored outside the data directory.
-    fn parts(&self) -> impl Future<Output = Result<Vec<Part>>> + Send {
+    fn external_dirs(&self) -> impl Future<Output = Result<Vec<ExternalVolume>>> + Send {
         async { Ok(Vec::new()) }
     }
 
@@ -389,26 +389,26 @@ pub trait Database: Send + Sync + 'static {
     /// and returns the evidence that they have exited.
     fn reattach(
         &self,
-    ) -> impl Future<Output = Result<std::result::Result<Attached, Emptiness>>> + Send;
+    ) -> impl Future<Output = Result<std::result::Result<AttachedTree, ExitProof>>> + Send;
 
     /// Creates a synced data directory with `initdb`, with the internal roles, ready to start
     /// sealed.
-    fn initialise(&self, spec: &ClusterSpec) -> impl Future<Output = Result<SystemId>> + Send;
+    fn initialize(&self, spec: &ClusterSpec) -> impl Future<Output = Result<SystemId>> + Send;
 
     /// Describes a stopped data directory that Quorate did not create, with any obstacles to
     /// adopting it.
-    fn adoptable(&self) -> impl Future<Output = Result<Adoptable>> + Send {
-        async { Err(Error::Machine("nothing can be adopted here".to_owned())) }
+    fn inspect_for_adoption(&self) -> impl Future<Output = Result<AdoptableData>> + Send {
+        async { Err(Error::Host("nothing can be adopted here".to_owned())) }
     }
 
     /// Saves the original configuration of adopted data, once, before Quorate's is written.
-    fn keep_configuration(&self) -> impl Future<Output = Result<()>> + Send {
+    fn save_original_config(&self) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
 
     /// Reversibly disables anything on the host that would start a competing server on the stopped
     /// data directory. Returns a description of the changes, or `None` if there was nothing to do.
-    fn turn_off_starters(&self) -> impl Future<Output = Result<Option<String>>> + Send {
+    fn disable_autostart(&self) -> impl Future<Output = Result<Option<String>>> + Send {
         async { Ok(None) }
     }
 
@@ -427,37 +427,37 @@ pub trait Database: Send + Sync + 'static {
     /// original configuration.
     fn adopt(&self, system_id: SystemId, epoch: Epoch) -> impl Future<Output = Result<()>> + Send {
         let _ = (system_id, epoch);
-        async { Err(Error::Machine("nothing can be adopted here".to_owned())) }
+        async { Err(Error::Host("nothing can be adopted here".to_owned())) }
     }
 
     /// Checks that restored data is ready to replace the member's data. The error gives the reason
     /// if not.
-    fn look_at_restored(&self) -> impl Future<Output = Result<()>> + Send {
+    fn check_restored_data(&self) -> impl Future<Output = Result<()>> + Send {
         async { Err(Error::Failed("nothing can be restored here".to_owned())) }
     }
 
     /// Sets the stopped data directory aside and moves the restored data into its place. A repeated
     /// call for the same operation resumes where it was interrupted.
-    fn place_restored(&self, operation: u64) -> impl Future<Output = Result<()>> + Send {
+    fn install_restored_data(&self, operation: u64) -> impl Future<Output = Result<()>> + Send {
         let _ = operation;
         async { Err(Error::Failed("nothing can be restored here".to_owned())) }
     }
 
     /// Puts back the data from before that operation. Returns `false` if it has been removed.
-    fn take_back(&self, operation: u64) -> impl Future<Output = Result<bool>> + Send {
+    fn undo_restore(&self, operation: u64) -> impl Future<Output = Result<bool>> + Send {
         let _ = operation;
         async { Ok(false) }
     }
 
     /// Returns the PID of a live server on the data directory, when Quorate runs no process tree
     /// there.
-    fn stranger(&self) -> impl Future<Output = Result<Option<i32>>> + Send {
+    fn foreign_postmaster_pid(&self) -> impl Future<Output = Result<Option<i32>>> + Send {
         async { Ok(None) }
     }
 
     /// Reads the control data of the stopped data directory. Unknown fields have their defaults.
-    fn examine(&self) -> impl Future<Output = Result<Examined>> + Send {
-        async { Ok(Examined::default()) }
+    fn control_info(&self) -> impl Future<Output = Result<ControlInfo>> + Send {
+        async { Ok(ControlInfo::default()) }
     }
 
     /// Starts a guard, and PostgreSQL under it. Returns once the postmaster runs, which may be
@@ -466,7 +466,7 @@ pub trait Database: Send + Sync + 'static {
         &self,
         mode: &StartMode,
         spec: &ClusterSpec,
-    ) -> impl Future<Output = Result<Started>> + Send;
+    ) -> impl Future<Output = Result<StartedTree>> + Send;
 
     /// Returns the version of the running server, or else of the installed programs, such as
     /// "15.6". Empty if unknown.
@@ -480,7 +480,7 @@ pub trait Database: Send + Sync + 'static {
     }
 
     /// Subscribes to the state of the process tree.
-    fn tree(&self) -> watch::Receiver<Tree>;
+    fn tree(&self) -> watch::Receiver<ProcessTree>;
 
     /// Extends the kernel's kill deadline for the running tree, if it belongs to `guard`. A lease
     /// never arms another guard instance. Every renewal calls this, so it waits for nothing but the
@@ -495,18 +495,22 @@ pub trait Database: Send + Sync + 'static {
     fn stop(&self) -> impl Future<Output = Result<()>> + Send;
 
     /// Returns once all processes of the tree have exited and its guard is dismissed.
-    fn prove_empty(&self) -> impl Future<Output = Result<Emptiness>> + Send;
+    fn prove_empty(&self) -> impl Future<Output = Result<ExitProof>> + Send;
 
     /// Seals the running standby: it receives no more WAL, and its end LSN is final.
     fn seal(
         &self,
         promise: Epoch,
         spec: &ClusterSpec,
-    ) -> impl Future<Output = Result<Position>> + Send;
+    ) -> impl Future<Output = Result<SealedWalEnd>> + Send;
 
     /// Makes a sealed standby with a known end LSN poll for WAL less often. It can still be
     /// switched to any role.
-    fn rest(&self, promise: Epoch, spec: &ClusterSpec) -> impl Future<Output = Result<()>> + Send {
+    fn idle_sealed(
+        &self,
+        promise: Epoch,
+        spec: &ClusterSpec,
+    ) -> impl Future<Output = Result<()>> + Send {
         let _ = (promise, spec);
         async { Ok(()) }
     }
@@ -516,7 +520,7 @@ pub trait Database: Send + Sync + 'static {
     /// lags no more than a synchronous standby may. The error gives the reason if not.
     fn check_standby(
         &self,
-        duty: &FollowDuty,
+        duty: &StandbyDuty,
         standby: &Upstream,
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<()>> + Send {
@@ -528,7 +532,7 @@ pub trait Database: Send + Sync + 'static {
     /// primary.
     fn follow(
         &self,
-        duty: &FollowDuty,
+        duty: &StandbyDuty,
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<()>> + Send;
 
@@ -558,7 +562,7 @@ pub trait Database: Send + Sync + 'static {
     ) -> impl Future<Output = Result<i64>> + Send;
 
     /// Lifts the hold on writes. If the primary does not run with `sync`, fails with
-    /// [`Error::Unconfirmed`] and changes nothing.
+    /// [`Error::Unacknowledged`] and changes nothing.
     fn open_writes(
         &self,
         epoch: Epoch,
@@ -567,7 +571,7 @@ pub trait Database: Send + Sync + 'static {
     ) -> impl Future<Output = Result<()>> + Send;
 
     /// Resolves these `host:port` addresses in the background, in case DNS fails later.
-    fn learn_addresses(&self, _others: &[String]) {}
+    fn prefetch_addresses(&self, _others: &[String]) {}
 
     /// Names the members whose walsenders serve another server. A primary terminates those walsenders.
     fn set_impersonated(&self, _members: BTreeSet<MemberName>) {}
@@ -575,7 +579,7 @@ pub trait Database: Send + Sync + 'static {
     /// Starts background work that shortens a clean shutdown of the primary. After a brief wait,
     /// returns what is still pending, or `None` once the server can be stopped. Call it repeatedly
     /// until then.
-    fn get_ready(&self) -> impl Future<Output = Result<Option<Unready>>> + Send {
+    fn prepare_shutdown(&self) -> impl Future<Output = Result<Option<PendingShutdown>>> + Send {
         async { Ok(None) }
     }
 
@@ -588,24 +592,24 @@ pub trait Database: Send + Sync + 'static {
     /// exited. Kills the tree if a standby blocks the shutdown or progress stops. If no session can
     /// be opened, the final check of the standbys is skipped.
     ///
-    /// `asked` is checked again just before the shutdown. If it is no longer requested, nothing is
+    /// `still_requested` is checked again just before the shutdown. If it is no longer requested, nothing is
     /// stopped and the error is [`Error::NotReady`].
-    fn hand_over(
+    fn stop_for_switchover(
         &self,
         target: &MemberName,
-        asked: &Asked,
+        still_requested: &StillRequested,
     ) -> impl Future<Output = Result<()>> + Send;
 
     /// Checks that a rewind can start: the primary is reachable, is in its epoch, and has completed
     /// a checkpoint in it. Changes nothing.
-    fn may_rewind(&self, duty: &FollowDuty) -> impl Future<Output = Result<()>> + Send;
+    fn may_rewind(&self, duty: &StandbyDuty) -> impl Future<Output = Result<()>> + Send;
 
     /// Performs the steps of a rewind that do not change the data. This may take long and can be
     /// canceled at any time. Returns a reason if only a re-clone can help. An error says nothing
     /// about the data.
     fn prepare_rewind(
         &self,
-        duty: &FollowDuty,
+        duty: &StandbyDuty,
     ) -> impl Future<Output = Result<Option<String>>> + Send {
         let _ = duty;
         async { Ok(None) }
@@ -614,61 +618,62 @@ pub trait Database: Send + Sync + 'static {
     /// Rewinds the stopped data directory to the primary's lineage.
     fn rewind(
         &self,
-        duty: &FollowDuty,
+        duty: &StandbyDuty,
         spec: &ClusterSpec,
-    ) -> impl Future<Output = Result<Rewound>> + Send;
+    ) -> impl Future<Output = Result<RewindOutcome>> + Send;
 
     /// Sets the old directory aside and clones the duty's first source, which was checked before,
     /// or else the primary.
     fn clone_from(
         &self,
-        duty: &FollowDuty,
+        duty: &StandbyDuty,
         spec: &ClusterSpec,
-        progress: Progress,
+        progress: ProgressCallback,
     ) -> impl Future<Output = Result<SystemId>> + Send;
 
     /// Checks whether a clone of the primary fits next to the existing data. If not, removes
     /// replaced data directories as far as their retention limits allow. Changes nothing else.
-    fn space_for_copy(&self, duty: &FollowDuty) -> impl Future<Output = Result<CopySpace>> + Send;
+    fn space_for_copy(&self, duty: &StandbyDuty) -> impl Future<Output = Result<CopySpace>> + Send;
 
     /// Scans the member's file systems. Only one scan runs at a time: while one hangs, others fail
     /// at once.
-    fn survey(&self) -> impl Future<Output = Result<Survey>> + Send;
+    fn scan_disks(&self) -> impl Future<Output = Result<DiskUsage>> + Send;
 
     /// Checks whether PostgreSQL has logged a disk-full error since its last start.
-    fn said_no_space(&self) -> impl Future<Output = Result<bool>> + Send;
+    fn logged_disk_full(&self) -> impl Future<Output = Result<bool>> + Send;
 
     /// Checks whether the data is proven to have caused a failed start. Nothing else justifies
     /// discarding data: not settings, not files missing elsewhere, and not an unknown cause. Call
     /// this after all processes have exited.
-    fn data_to_blame(&self) -> impl Future<Output = Result<bool>> + Send {
+    fn is_data_corrupt(&self) -> impl Future<Output = Result<bool>> + Send {
         std::future::ready(Ok(true))
     }
 
     /// Returns PostgreSQL's fatal error since its last start, if it logged one, for display.
-    fn last_words(&self) -> impl Future<Output = Result<Option<String>>> + Send {
+    fn last_fatal_error(&self) -> impl Future<Output = Result<Option<String>>> + Send {
         std::future::ready(Ok(None))
     }
 
     /// Queries the primary for its current epoch and end of WAL.
-    fn primary_position(
-        &self,
-        duty: &FollowDuty,
-    ) -> impl Future<Output = Result<(Epoch, Lsn)>> + Send;
+    fn primary_lsn(&self, duty: &StandbyDuty) -> impl Future<Output = Result<(Epoch, Lsn)>> + Send;
 
     /// Queries the running PostgreSQL for its role and replication status.
-    fn observe(&self) -> impl Future<Output = Result<Seen>> + Send;
+    fn observe(&self) -> impl Future<Output = Result<ServerStatus>> + Send;
 
     /// Runs one health probe, and aborts it after the given timeout. Probes never wait for each
     /// other.
-    fn ask(&self, question: Question, patience: Duration) -> impl Future<Output = Answer> + Send;
+    fn probe(
+        &self,
+        kind: HealthProbe,
+        timeout: Duration,
+    ) -> impl Future<Output = HealthProbeResult> + Send;
 
     /// Samples the processes that must answer the probes. `since` is the start time of a pending
     /// connection attempt. Waits neither for those processes nor for a disk.
-    fn vitals(&self, since: Option<BootTime>) -> impl Future<Output = Vitals> + Send;
+    fn vitals(&self, since: Option<BootTime>) -> impl Future<Output = ProcessSnapshot> + Send;
 
     /// Returns the checkpointer's activity, and whether a checkpoint is long overdue.
-    fn checkpointer(&self) -> impl Future<Output = (Activity, bool)> + Send;
+    fn checkpointer(&self) -> impl Future<Output = (ProcessActivity, bool)> + Send;
 
     /// Compares the running server's programs with the installed ones. An error proves nothing.
     fn check_installation(
@@ -681,14 +686,14 @@ pub trait Database: Send + Sync + 'static {
     /// Runs one failover readiness check.
     fn check_readiness(
         &self,
-        _check: &Check,
+        _check: &ReadinessCheck,
         _state: &ClusterState,
-    ) -> impl Future<Output = Verdict> + Send {
-        async { Verdict::Unknown }
+    ) -> impl Future<Output = CheckResult> + Send {
+        async { CheckResult::Unknown }
     }
 
     /// Lists every setting that the running PostgreSQL supports.
-    fn catalogue(&self) -> impl Future<Output = Result<Catalogue>> + Send {
+    fn catalog(&self) -> impl Future<Output = Result<SettingsCatalog>> + Send {
         async { Err(Error::NotReady("no settings can be asked for".to_owned())) }
     }
 
@@ -702,42 +707,45 @@ pub trait Database: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// Maintains the operator's WAL archive, if there is one. `leads` is whether the member is the
+    /// Maintains the operator's WAL archive, if there is one. `is_primary` is whether the member is the
     /// writable primary of the newest committed epoch. If so, it queues the files that earlier
-    /// primaries did not archive. `heard` is the progress that other members report, and `level` is
+    /// primaries did not archive. `reported` is the progress that other members report, and `level` is
     /// the feature level in use.
-    fn keep_archive(
+    fn maintain_archive(
         &self,
         epoch: Epoch,
-        leads: bool,
-        heard: Option<Archived>,
-        level: Level,
+        is_primary: bool,
+        reported: Option<ArchiveProgress>,
+        level: FeatureLevel,
     ) -> impl Future<Output = Result<()>> + Send {
-        let _ = (epoch, leads, heard, level);
+        let _ = (epoch, is_primary, reported, level);
         async { Ok(()) }
     }
 
     /// Returns the known archive progress.
-    fn archived(&self) -> Option<Archived> {
+    fn archived(&self) -> Option<ArchiveProgress> {
         None
     }
 
     /// Returns the problems that the standby cluster process reports about following its source.
-    fn follows(&self) -> impl Future<Output = Result<Vec<String>>> + Send {
+    fn standby_cluster_problems(&self) -> impl Future<Output = Result<Vec<String>>> + Send {
         async { Ok(Vec::new()) }
     }
 
     /// Returns the status of the cluster's backups, for display.
-    fn backups(&self) -> Option<Coverage> {
+    fn backups(&self) -> Option<BackupCoverage> {
         None
     }
 
     /// Returns the running server's last reported details, for display.
-    fn server(&self) -> Server {
-        Server::default()
+    fn server(&self) -> ServerDetails {
+        ServerDetails::default()
     }
 
     /// Runs one maintenance round, which covers slots, manually changed settings, weak
     /// `synchronous_commit` values and impostors.
-    fn maintain(&self, upkeep_duty: &UpkeepDuty) -> impl Future<Output = Result<Upkeep>> + Send;
+    fn maintain(
+        &self,
+        input: &MaintenanceInput,
+    ) -> impl Future<Output = Result<MaintenanceResult>> + Send;
 }

@@ -12,53 +12,56 @@ use std::task::Poll;
 use std::time::Duration;
 
 use quorate_agent_rpc::wire::PromiseReply;
-use quorate_agent_rpc::{Client, Transport};
+use quorate_agent_rpc::{RpcClient, Transport};
 use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_domain::failsafe::{Denial, Question, RETRY, due, judge, keepable};
-use quorate_domain::lease::{HolderLease, Timing};
+use quorate_domain::failsafe::{
+    PromiseDenial, PromiseRequest, RETRY_BACKOFF, check_request, extendable_tenure,
+    next_request_time,
+};
+use quorate_domain::lease::{HolderLease, LeaseTiming};
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::reconcile::Process;
+use quorate_domain::reconcile::ProcessState;
 use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{Boxed, Runtime};
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName};
 use tracing::{debug, warn};
 
-use crate::driver::{Database, Seen};
+use crate::driver::{Database, ServerStatus};
 use crate::renew::arm;
-use crate::shared::{Inner, Shared};
+use crate::shared::{MemberContext, MemberRuntime};
 
 /// Interval between checks for a lease to extend.
-const IDLE: Duration = Duration::from_millis(500);
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum delay between two iterations.
-const LOOK_MIN: Duration = Duration::from_millis(1);
+const MIN_DELAY: Duration = Duration::from_millis(1);
 
 // ---- promises to other members ----
 
 /// Handles another agent's request for a promise. It never blocks, and the promise is kept only in
 /// memory: a restarted agent abstains as if it had just promised.
-pub(super) fn answer<D: Database, C: Clock>(
-    members: &[Arc<Shared<D, C>>],
-    question: &Question,
+pub(super) fn handle_promise_request<D: Database, C: Clock>(
+    members: &[Arc<MemberContext<D, C>>],
+    request: &PromiseRequest,
 ) -> PromiseReply {
-    let asked = members
+    let member = members
         .iter()
-        .find(|s| s.member.cluster == question.cluster && s.member.name == question.peer);
-    let not_here = PromiseReply::Denied(Denial::NotHere { peer: question.peer.clone() });
-    let Some(shared) = asked else { return not_here };
+        .find(|s| s.member.cluster == request.cluster && s.member.name == request.peer);
+    let not_here = PromiseReply::Denied(PromiseDenial::NotHere { peer: request.peer.clone() });
+    let Some(shared) = member else { return not_here };
     let state = shared.state();
     let mut inner = shared.lock();
     if !inner.loaded {
         return not_here;
     }
     // Check and promise under one lock, so that the epoch promised to the control plane is current.
-    let leads = inner.primary_epoch().is_some() || inner.life.claim.is_some();
-    match judge(question, inner.record.promised, leads, state.as_deref()) {
+    let is_primary = inner.primary_epoch().is_some() || inner.postmaster.claim.is_some();
+    match check_request(request, inner.record.promised, is_primary, state.as_deref()) {
         Err(denial) => PromiseReply::Denied(denial),
         Ok(()) => {
-            inner.abstention.promise(question, shared.clock.now());
-            let end = question.end.map(|end| (question.epoch, end));
-            inner.past.primary_end = inner.past.primary_end.max(end);
+            inner.abstention.promise(request, shared.clock.now());
+            let end = request.end.map(|end| (request.epoch, end));
+            inner.epoch_memory.primary_end = inner.epoch_memory.primary_end.max(end);
             PromiseReply::Promised
         }
     }
@@ -67,10 +70,10 @@ pub(super) fn answer<D: Database, C: Clock>(
 // ---- this member's lease ----
 
 /// A lease that the peers may extend.
-struct Keep {
+struct FailsafeLease {
     epoch: Epoch,
     guard: GuardId,
-    timing: Timing,
+    timing: LeaseTiming,
     /// Time of the next request to the peers.
     due: BootTime,
     /// The primary's last observed flush LSN.
@@ -80,71 +83,71 @@ struct Keep {
 }
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
-    shared: Arc<Shared<D, C>>,
-    client: Client<T>,
+    shared: Arc<MemberContext<D, C>>,
+    client: RpcClient<T>,
 ) {
-    let mut news = shared.known.watch();
+    let mut changes = shared.state_cache.watch();
     loop {
         // Mark the state as seen before reading it, so that no change is missed.
-        drop(news.borrow_and_update());
+        drop(changes.borrow_and_update());
         let state = shared.state();
         let now = shared.clock.now();
-        let keep = state.as_deref().and_then(|state| keep(&shared, state, now));
-        let Some(keep) = keep else {
+        let candidate = state.as_deref().and_then(|state| extendable_lease(&shared, state, now));
+        let Some(candidate) = candidate else {
             let tenure = state.as_ref().and_then(|state| state.tenure.as_ref());
-            if !tell_end(&shared, now) && !tenure.is_some_and(|tenure| tenure.failsafe) {
+            if !report_if_ended(&shared, now) && !tenure.is_some_and(|tenure| tenure.failsafe) {
                 // This epoch has no lease to extend.
-                news.another().await;
+                changes.changed_or_pending().await;
             } else {
-                RT::sleep(IDLE).await;
+                RT::sleep(IDLE_INTERVAL).await;
             }
             continue;
         };
-        if now < keep.due {
-            tell_end(&shared, now);
-            RT::sleep(keep.due.since(now).clamp(LOOK_MIN, IDLE)).await;
+        if now < candidate.due {
+            report_if_ended(&shared, now);
+            RT::sleep(candidate.due.since(now).clamp(MIN_DELAY, IDLE_INTERVAL)).await;
             continue;
         }
         let sent = shared.clock.now();
-        let promised = ask_all::<RT, T, D, C>(&shared, &client, &keep).await;
+        let promised = request_promises::<RT, T, D, C>(&shared, &client, &candidate).await;
         match promised {
             Ok(()) => {
-                if !extend::<RT, D, C>(&shared, &keep, sent).await {
-                    RT::sleep(RETRY).await;
+                if !extend::<RT, D, C>(&shared, &candidate, sent).await {
+                    RT::sleep(RETRY_BACKOFF).await;
                 }
             }
-            Err(why) => {
-                debug!(member = %shared.member.name, epoch = %keep.epoch, %why, "not all peers promise");
-                shared.problem("failsafe", Some(format!("failsafe does not hold: {why}")));
-                let pause = RETRY.saturating_sub(shared.clock.now().since(sent));
-                RT::sleep(pause.max(LOOK_MIN)).await;
+            Err(reason) => {
+                debug!(member = %shared.member.name, epoch = %candidate.epoch, why = %reason, "not all peers promise");
+                shared.set_problem("failsafe", Some(format!("failsafe does not hold: {reason}")));
+                let delay = RETRY_BACKOFF.saturating_sub(shared.clock.now().since(sent));
+                RT::sleep(delay.max(MIN_DELAY)).await;
             }
         }
     }
 }
 
 /// Returns the lease that failsafe may extend now, if any.
-fn keep<D: Database, C: Clock>(
-    shared: &Shared<D, C>,
+fn extendable_lease<D: Database, C: Clock>(
+    shared: &MemberContext<D, C>,
     state: &ClusterState,
     now: BootTime,
-) -> Option<Keep> {
+) -> Option<FailsafeLease> {
     let inner = shared.lock();
-    let lease = held(&inner, now)?;
-    let (_, guard) = inner.life.claim.clone()?;
-    let tenure = keepable(state, &shared.member.name, lease.epoch, &guard)?;
+    let lease = valid_lease(&inner, now)?;
+    let (_, guard) = inner.postmaster.claim.clone()?;
+    let tenure = extendable_tenure(state, &shared.member.name, lease.epoch, &guard)?;
     let timing = state.spec.timing;
     let address = |m: &MemberName| state.members.get(m).and_then(|m| m.agent_address.clone());
     let is_asked = |m: &&MemberName| {
         !without(Mutant::OldPeersAsked) || state.spec.bootstrap_members.contains(*m)
     };
-    Some(Keep {
+    Some(FailsafeLease {
         epoch: lease.epoch,
         guard,
         timing,
-        due: due(&lease, inner.life.kept, &timing),
-        end: match &inner.life.seen {
-            Some(Seen::Primary { flushed, .. }) => Some(*flushed),
+        due: next_request_time(&lease, inner.postmaster.in_failsafe, &timing),
+        end: match &inner.postmaster.status {
+            Some(ServerStatus::Primary { flushed, .. }) => Some(*flushed),
             _ => None,
         },
         peers: tenure.peers.iter().filter(is_asked).map(|m| (m.clone(), address(m))).collect(),
@@ -153,69 +156,72 @@ fn keep<D: Database, C: Clock>(
 
 /// Returns the lease of a running primary if it is claimed and was never refused. An expired lease
 /// is never revived.
-fn held(inner: &Inner, now: BootTime) -> Option<HolderLease> {
-    let lease = inner.life.lease?;
+fn valid_lease(inner: &MemberRuntime, now: BootTime) -> Option<HolderLease> {
+    let lease = inner.postmaster.lease?;
     let runs = matches!(
         &inner.process,
-        Process::Primary { epoch, promoted: true, .. } if *epoch == lease.epoch
+        ProcessState::Primary { epoch, promoted: true, .. } if *epoch == lease.epoch
     );
-    let claimed = inner.life.claim.as_ref().is_some_and(|(epoch, _)| *epoch == lease.epoch);
-    let refused = inner.life.refused.is_some_and(|epoch| epoch >= lease.epoch);
-    let fit = runs && claimed && !refused && !inner.life.hung && lease.may_write(lease.epoch, now);
+    let claimed = inner.postmaster.claim.as_ref().is_some_and(|(epoch, _)| *epoch == lease.epoch);
+    let refused = inner.postmaster.refused.is_some_and(|epoch| epoch >= lease.epoch);
+    let fit =
+        runs && claimed && !refused && !inner.postmaster.hung && lease.may_write(lease.epoch, now);
     fit.then_some(lease)
 }
 
 /// Requests promises from all peers concurrently. The first failure ends the round.
-async fn ask_all<RT: Runtime, T: Transport, D: Database, C: Clock>(
-    shared: &Shared<D, C>,
-    client: &Client<T>,
-    keep: &Keep,
+async fn request_promises<RT: Runtime, T: Transport, D: Database, C: Clock>(
+    shared: &MemberContext<D, C>,
+    client: &RpcClient<T>,
+    candidate: &FailsafeLease,
 ) -> Result<(), String> {
     // A round never lasts longer than the interval to the next one.
-    let deadline = keep.timing.renew();
-    let mut asked: Vec<Boxed<'_, Result<(), String>>> = Vec::new();
-    for (peer, address) in &keep.peers {
+    let deadline = candidate.timing.renew_interval();
+    let mut requests: Vec<Boxed<'_, Result<(), String>>> = Vec::new();
+    for (peer, address) in &candidate.peers {
         let Some(address) = address else {
             return Err(format!("it is not known where the agent of {peer} listens"));
         };
-        let question = Question {
+        let request = PromiseRequest {
             cluster: shared.member.cluster.clone(),
             peer: peer.clone(),
             holder: shared.member.name.clone(),
-            epoch: keep.epoch,
-            guard: keep.guard.clone(),
-            ttl_ms: keep.timing.ttl_ms,
-            clock_error_ppm: keep.timing.clock_error_ppm,
-            end: keep.end,
+            epoch: candidate.epoch,
+            guard: candidate.guard.clone(),
+            ttl_ms: candidate.timing.ttl_ms,
+            clock_error_ppm: candidate.timing.clock_error_ppm,
+            end: candidate.end,
         };
-        asked.push(Box::pin(async move {
-            match RT::timeout(deadline, client.ask(address, &question, deadline)).await {
+        requests.push(Box::pin(async move {
+            match RT::timeout(deadline, client.request_promise(address, &request, deadline)).await {
                 Ok(Ok(PromiseReply::Promised)) => Ok(()),
-                Ok(Ok(PromiseReply::Denied(why))) => Err(format!("{peer} does not promise: {why}")),
+                Ok(Ok(PromiseReply::Denied(reason))) => {
+                    Err(format!("{peer} does not promise: {reason}"))
+                }
                 Ok(Err(error)) => Err(format!("{peer} at {address}: {error}")),
                 Err(_) => Err(format!("{peer} at {address}: no answer in time")),
             }
         }));
     }
-    all(asked).await
+    try_join_all(requests).await
 }
 
 /// Waits until all futures have succeeded or one has failed.
-async fn all(mut futures: Vec<Boxed<'_, Result<(), String>>>) -> Result<(), String> {
-    let mut spare = without(Mutant::PeerMissing);
+async fn try_join_all(mut futures: Vec<Boxed<'_, Result<(), String>>>) -> Result<(), String> {
+    let mut ignore_one_failure = without(Mutant::PeerMissing);
     poll_fn(move |cx| {
         let mut failed = None;
         futures.retain_mut(|future| match future.as_mut().poll(cx) {
             Poll::Pending => true,
             Poll::Ready(Ok(())) => false,
-            Poll::Ready(Err(_)) if std::mem::take(&mut spare) => false,
-            Poll::Ready(Err(why)) => {
-                failed.get_or_insert(why);
+            Poll::Ready(Err(_)) if std::mem::take(&mut ignore_one_failure) => false,
+            Poll::Ready(Err(reason)) => {
+                failed.get_or_insert(reason);
                 false
             }
         });
         match failed {
-            Some(why) => Poll::Ready(Err(why)),
+            Some(reason) => Poll::Ready(Err(reason)),
             None if futures.is_empty() => Poll::Ready(Ok(())),
             None => Poll::Pending,
         }
@@ -226,26 +232,30 @@ async fn all(mut futures: Vec<Boxed<'_, Result<(), String>>>) -> Result<(), Stri
 /// Extends the lease after all peers have promised, counting from before the requests were sent.
 /// Returns whether it was extended.
 async fn extend<RT: Runtime, D: Database, C: Clock>(
-    shared: &Shared<D, C>,
-    keep: &Keep,
+    shared: &MemberContext<D, C>,
+    candidate: &FailsafeLease,
     sent: BootTime,
 ) -> bool {
-    let lease = HolderLease::from_renewal(keep.epoch, sent, &keep.timing);
-    let wanted = |inner: &Inner, now: BootTime| {
-        held(inner, now).is_some_and(|held| {
-            held.epoch == keep.epoch
+    let lease = HolderLease::from_renewal(candidate.epoch, sent, &candidate.timing);
+    let wanted = |inner: &MemberRuntime, now: BootTime| {
+        valid_lease(inner, now).is_some_and(|held| {
+            held.epoch == candidate.epoch
                 && held.kill_at < lease.kill_at
-                && inner.life.claim.as_ref().is_some_and(|(_, guard)| *guard == keep.guard)
+                && inner
+                    .postmaster
+                    .claim
+                    .as_ref()
+                    .is_some_and(|(_, guard)| *guard == candidate.guard)
         })
     };
     let now = shared.clock.now();
     if !wanted(&shared.lock(), now) {
         return false;
     }
-    if let Err(error) = arm::<RT, D, C>(shared, &keep.guard, lease.kill_at).await {
+    if let Err(error) = arm::<RT, D, C>(shared, &candidate.guard, lease.kill_at).await {
         warn!(member = %shared.member.name, %error, "the guard did not take the lease");
         let text = format!("failsafe does not hold: the guard did not take the lease: {error}");
-        shared.problem("failsafe", Some(text));
+        shared.set_problem("failsafe", Some(text));
         return false;
     }
     let now = shared.clock.now();
@@ -254,21 +264,22 @@ async fn extend<RT: Runtime, D: Database, C: Clock>(
         if !wanted(&inner, now) {
             return false;
         }
-        inner.life.lease = Some(inner.life.lease.map_or(lease, |older| older.extend(lease)));
-        !std::mem::replace(&mut inner.life.kept, true)
+        inner.postmaster.lease =
+            Some(inner.postmaster.lease.map_or(lease, |older| older.extend(lease)));
+        !std::mem::replace(&mut inner.postmaster.in_failsafe, true)
     };
-    shared.problem("failsafe", None);
+    shared.set_problem("failsafe", None);
     if began {
-        let peers: BTreeSet<&str> = keep.peers.iter().map(|(m, _)| m.as_str()).collect();
+        let peers: BTreeSet<&str> = candidate.peers.iter().map(|(m, _)| m.as_str()).collect();
         let peers: Vec<&str> = peers.into_iter().collect();
         let text = format!(
             "no controller acknowledges the lease of epoch {}: {} goes on while {} all promise to \
              take no part in a failover; bring a majority of the controllers back",
-            keep.epoch,
+            candidate.epoch,
             shared.member.name,
             peers.join(", ")
         );
-        shared.raise(Alarm::new(AlarmCode::Failsafe, text.clone()));
+        shared.raise_alarm(Alarm::new(AlarmCode::Failsafe, text.clone()));
         shared.notice(NoticeCode::FailsafeBegan, text);
     }
     true
@@ -276,17 +287,17 @@ async fn extend<RT: Runtime, D: Database, C: Clock>(
 
 /// Reports the end of failsafe mode if a controller has acknowledged the lease or the lease is
 /// gone. Returns whether failsafe mode continues.
-fn tell_end<D: Database, C: Clock>(shared: &Shared<D, C>, now: BootTime) -> bool {
-    let (over, alarmed, kept) = {
+fn report_if_ended<D: Database, C: Clock>(shared: &MemberContext<D, C>, now: BootTime) -> bool {
+    let (over, alarmed, in_failsafe) = {
         let mut inner = shared.lock();
-        let over = held(&inner, now).is_none();
+        let over = valid_lease(&inner, now).is_none();
         if over {
-            inner.life.kept = false;
+            inner.postmaster.in_failsafe = false;
         }
         let alarmed = inner.alarms.keys().any(|(code, _)| *code == AlarmCode::Failsafe);
-        (over, alarmed && !inner.life.kept, inner.life.kept)
+        (over, alarmed && !inner.postmaster.in_failsafe, inner.postmaster.in_failsafe)
     };
-    shared.problem("failsafe", None);
+    shared.set_problem("failsafe", None);
     if alarmed {
         shared.set_alarms(&[AlarmCode::Failsafe], Vec::new());
         let text = match over {
@@ -295,5 +306,5 @@ fn tell_end<D: Database, C: Clock>(shared: &Shared<D, C>, now: BootTime) -> bool
         };
         shared.notice(NoticeCode::FailsafeEnded, text);
     }
-    kept
+    in_failsafe
 }

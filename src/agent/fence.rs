@@ -11,25 +11,25 @@ use quorate_host::runtime::Runtime;
 use tracing::error;
 
 use crate::driver::Database;
-use crate::shared::Shared;
+use crate::shared::MemberContext;
 
 /// Interval between checks while there is no lease. Shorter than any lease.
-const NO_LEASE: Duration = Duration::from_millis(1000);
+const NO_LEASE_INTERVAL: Duration = Duration::from_millis(1000);
 /// Maximum interval between checks of a valid lease.
-const IDLE: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout of the kill request to the guard.
-const KILL: Duration = Duration::from_millis(500);
+const KILL_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D, C>>) {
+pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberContext<D, C>>) {
     loop {
         let now = shared.clock.now();
         let lease = shared.lock().running_lease();
         let Some(lease) = lease else {
-            RT::sleep(NO_LEASE).await;
+            RT::sleep(NO_LEASE_INTERVAL).await;
             continue;
         };
         if lease.may_write(lease.epoch, now) {
-            RT::sleep(lease.stop_at.since(now).min(IDLE)).await;
+            RT::sleep(lease.stop_at.since(now).min(CHECK_INTERVAL)).await;
             continue;
         }
         error!(
@@ -38,11 +38,11 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D
             epoch = %lease.epoch,
             "the lease has run out: PostgreSQL is killed"
         );
-        shared.update(|inner| inner.life.claim = None);
-        if let Ok(Err(error)) = RT::timeout(KILL, shared.database.kill()).await {
+        shared.update(|inner| inner.postmaster.claim = None);
+        if let Ok(Err(error)) = RT::timeout(KILL_TIMEOUT, shared.database.kill()).await {
             error!(%error, "the guard was not reached: the kernel's timer ends the process tree");
         }
         shared.wake.notify_one();
-        RT::sleep(IDLE).await;
+        RT::sleep(CHECK_INTERVAL).await;
     }
 }

@@ -12,20 +12,20 @@ use std::time::Duration;
 use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_domain::lease::HolderLease;
 use quorate_domain::plan::PROMOTION_DEADLINE;
-use quorate_domain::reconcile::Process;
+use quorate_domain::reconcile::ProcessState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Boxed, Runtime};
 use quorate_types::{BootTime, Epoch};
 
 use crate::driver::Database;
-use crate::shared::Shared;
+use crate::shared::MemberContext;
 
 /// Interval between checks of the member's role.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time that a promotion waits for a hook. The promotion itself needs the rest of its
 /// deadline.
-pub const BEFORE_PROMOTION_MAX: Duration = Duration::from_secs(20);
-const _: () = assert!(BEFORE_PROMOTION_MAX.as_secs() * 3 <= PROMOTION_DEADLINE.as_secs());
+pub const BEFORE_PROMOTION_TIMEOUT_MAX: Duration = Duration::from_secs(20);
+const _: () = assert!(BEFORE_PROMOTION_TIMEOUT_MAX.as_secs() * 3 <= PROMOTION_DEADLINE.as_secs());
 
 /// Event that triggers a hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl Hook {
 
 /// Member role as reported to hooks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum HookRole {
     /// Open for writes.
     Primary,
     /// Following a primary.
@@ -62,45 +62,45 @@ pub enum Role {
     Stopped,
 }
 
-impl fmt::Display for Role {
+impl fmt::Display for HookRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Role::Primary => "primary",
-            Role::Standby => "standby",
-            Role::Fenced => "fenced",
-            Role::Stopped => "stopped",
+            HookRole::Primary => "primary",
+            HookRole::Standby => "standby",
+            HookRole::Fenced => "fenced",
+            HookRole::Stopped => "stopped",
         })
     }
 }
 
 /// One invocation of a hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Call {
+pub enum HookCall {
     /// The member now has this role.
-    RoleChange(Role, Epoch),
+    RoleChange(HookRole, Epoch),
     /// The member is about to be promoted to this epoch.
     BeforePromotion(Epoch),
     /// The cluster's first primary accepts writes.
     AfterBootstrap,
 }
 
-impl Call {
+impl HookCall {
     pub fn hook(&self) -> Hook {
         match self {
-            Call::RoleChange(..) => Hook::RoleChange,
-            Call::BeforePromotion(_) => Hook::BeforePromotion,
-            Call::AfterBootstrap => Hook::AfterBootstrap,
+            HookCall::RoleChange(..) => Hook::RoleChange,
+            HookCall::BeforePromotion(_) => Hook::BeforePromotion,
+            HookCall::AfterBootstrap => Hook::AfterBootstrap,
         }
     }
 }
 
-impl fmt::Display for Call {
+impl fmt::Display for HookCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.hook().name();
         match self {
-            Call::RoleChange(role, epoch) => write!(f, "hook {name} ({role}, epoch {epoch})"),
-            Call::BeforePromotion(epoch) => write!(f, "hook {name} (epoch {epoch})"),
-            Call::AfterBootstrap => write!(f, "hook {name}"),
+            HookCall::RoleChange(role, epoch) => write!(f, "hook {name} ({role}, epoch {epoch})"),
+            HookCall::BeforePromotion(epoch) => write!(f, "hook {name} (epoch {epoch})"),
+            HookCall::AfterBootstrap => write!(f, "hook {name}"),
         }
     }
 }
@@ -115,7 +115,7 @@ pub trait Hooks: fmt::Debug + Send + Sync + 'static {
 
     /// Runs a hook with a timeout. Dropping the future kills all of its processes. The error is
     /// safe to show to anyone: it contains none of the hook's output.
-    fn run(&self, call: Call) -> Boxed<'static, Result<(), String>>;
+    fn run(&self, call: HookCall) -> Boxed<'static, Result<(), String>>;
 }
 
 /// Implementation with no hooks configured.
@@ -131,38 +131,44 @@ impl Hooks for NoHooks {
         false
     }
 
-    fn run(&self, _: Call) -> Boxed<'static, Result<(), String>> {
+    fn run(&self, _: HookCall) -> Boxed<'static, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
 }
 
 /// Returns the role to report when this member's epoch ends: stopped or fenced.
-pub(super) fn end_of(epoch: Epoch, lease: Option<HolderLease>, now: BootTime) -> (Role, Epoch) {
+pub(super) fn final_role(
+    epoch: Epoch,
+    lease: Option<HolderLease>,
+    now: BootTime,
+) -> (HookRole, Epoch) {
     let leased = lease.is_some_and(|l| l.may_write(epoch, now));
-    (if leased { Role::Stopped } else { Role::Fenced }, epoch)
+    (if leased { HookRole::Stopped } else { HookRole::Fenced }, epoch)
 }
 
 /// Tracks the member's role and what has been reported to the hook.
 #[derive(Debug, Clone, Copy, Default)]
-struct Seen {
-    newest: Option<(Role, Epoch)>,
+struct RoleTracker {
+    newest: Option<(HookRole, Epoch)>,
     /// Role with which the last epoch ended here. A new role may be reached before the next check.
-    ended: Option<(Role, Epoch)>,
-    told: Option<(Role, Epoch)>,
+    ended: Option<(HookRole, Epoch)>,
+    reported: Option<(HookRole, Epoch)>,
 }
 
-impl Seen {
+impl RoleTracker {
     /// Updates the role from the process state. A member in transition keeps its previous role.
-    fn look(&mut self, process: &Process, ended: Option<(Role, Epoch)>) {
+    fn observe(&mut self, process: &ProcessState, ended: Option<(HookRole, Epoch)>) {
         self.ended = ended;
         let next = match (process, self.newest) {
-            (Process::Primary { epoch, writes_open: true, .. }, _) => (Role::Primary, *epoch),
-            (Process::Following { epoch, .. }, _) => (Role::Standby, *epoch),
-            (Process::Ending | Process::Down, Some((Role::Primary, epoch))) => {
-                ended.filter(|(_, e)| *e == epoch).unwrap_or((Role::Stopped, epoch))
+            (ProcessState::Primary { epoch, writes_open: true, .. }, _) => {
+                (HookRole::Primary, *epoch)
             }
-            (Process::Ending | Process::Down, Some((Role::Standby, epoch))) => {
-                (Role::Stopped, epoch)
+            (ProcessState::Following { epoch, .. }, _) => (HookRole::Standby, *epoch),
+            (ProcessState::Exiting | ProcessState::Down, Some((HookRole::Primary, epoch))) => {
+                ended.filter(|(_, e)| *e == epoch).unwrap_or((HookRole::Stopped, epoch))
+            }
+            (ProcessState::Exiting | ProcessState::Down, Some((HookRole::Standby, epoch))) => {
+                (HookRole::Stopped, epoch)
             }
             _ => return,
         };
@@ -170,48 +176,50 @@ impl Seen {
     }
 
     /// Returns the next role to report, if any, and marks it as reported.
-    fn tell(&mut self) -> Option<(Role, Epoch)> {
-        let untold = match (self.told, self.ended) {
-            (Some((Role::Primary, told)), Some((_, ended))) if told == ended => self.ended,
-            _ => self.newest.filter(|newest| Some(*newest) != self.told),
+    fn next_to_report(&mut self) -> Option<(HookRole, Epoch)> {
+        let unreported = match (self.reported, self.ended) {
+            (Some((HookRole::Primary, reported)), Some((_, ended))) if reported == ended => {
+                self.ended
+            }
+            _ => self.newest.filter(|newest| Some(*newest) != self.reported),
         };
-        self.told = untold.or(self.told);
-        untold
+        self.reported = unreported.or(self.reported);
+        unreported
     }
 }
 
-pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D, C>>) {
+pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberContext<D, C>>) {
     let hooks = shared.database.hooks();
-    let mut seen = Seen::default();
-    let mut running: Option<(Call, Boxed<'static, Result<(), String>>)> = None;
+    let mut tracker = RoleTracker::default();
+    let mut running: Option<(HookCall, Boxed<'static, Result<(), String>>)> = None;
     loop {
         let bootstrapped = {
             let inner = shared.lock();
             if inner.loaded {
-                seen.look(&inner.process, inner.past.role_ended);
+                tracker.observe(&inner.process, inner.epoch_memory.role_ended);
             }
-            inner.record.bootstrap_hook && !inner.past.bootstrap_hook_ran
+            inner.record.bootstrap_hook && !inner.epoch_memory.bootstrap_hook_ran
         };
         if running.is_none() {
-            let primary = matches!(seen.newest, Some((Role::Primary, _)));
+            let primary = matches!(tracker.newest, Some((HookRole::Primary, _)));
             let call = if bootstrapped && primary {
-                shared.lock().past.bootstrap_hook_ran = true;
-                Some(Call::AfterBootstrap)
+                shared.lock().epoch_memory.bootstrap_hook_ran = true;
+                Some(HookCall::AfterBootstrap)
             } else {
-                seen.tell().map(|(role, epoch)| Call::RoleChange(role, epoch))
+                tracker.next_to_report().map(|(role, epoch)| HookCall::RoleChange(role, epoch))
             };
             running = call.filter(|c| hooks.has(c.hook())).map(|call| (call, hooks.run(call)));
         }
         let ended = match &mut running {
             None => {
-                RT::sleep(LOOK_EVERY).await;
+                RT::sleep(POLL_INTERVAL).await;
                 None
             }
             Some((call, run)) => {
                 let ended = runtime::first_of(vec![
                     Box::pin(async { Some(run.await) }) as Boxed<'_, _>,
                     Box::pin(async {
-                        RT::sleep(LOOK_EVERY).await;
+                        RT::sleep(POLL_INTERVAL).await;
                         None
                     }),
                 ]);
@@ -220,15 +228,15 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D
         };
         if let Some((call, outcome)) = ended {
             running = None;
-            shared.tell_of_hook(call, &outcome);
-            if call == Call::AfterBootstrap {
+            shared.record_hook_outcome(call, &outcome);
+            if call == HookCall::AfterBootstrap {
                 shared.bootstrap_hook_ended(&outcome);
             }
         }
     }
 }
 
-impl<D: Database, C: Clock> Shared<D, C> {
+impl<D: Database, C: Clock> MemberContext<D, C> {
     /// Returns whether any hook is configured that the hook task runs.
     pub(super) fn has_hooks(&self) -> bool {
         let hooks = self.database.hooks();
@@ -236,26 +244,26 @@ impl<D: Database, C: Clock> Shared<D, C> {
     }
 
     /// Records a hook's outcome in the event history.
-    pub(super) fn tell_of_hook(&self, call: Call, outcome: &Result<(), String>) {
+    pub(super) fn record_hook_outcome(&self, call: HookCall, outcome: &Result<(), String>) {
         match outcome {
             Ok(()) => self.notice(NoticeCode::HookRan, format!("{call} ran")),
-            Err(why) => self.notice(NoticeCode::HookFailed, format!("{call} failed: {why}")),
+            Err(reason) => self.notice(NoticeCode::HookFailed, format!("{call} failed: {reason}")),
         }
     }
 
     fn bootstrap_hook_ended(&self, outcome: &Result<(), String>) {
         match outcome {
             Ok(()) => {
-                self.lock().past.bootstrap_hook_done = true;
+                self.lock().epoch_memory.bootstrap_hook_done = true;
                 self.set_alarms(&[AlarmCode::BootstrapHook], Vec::new());
                 self.wake.notify_one();
             }
-            Err(why) => {
+            Err(reason) => {
                 let text = format!(
-                    "hook after_bootstrap failed: {why}; see hanode's log there. It is run again \
+                    "hook after_bootstrap failed: {reason}; see hanode's log there. It is run again \
                      when hanode is started again, or remove it from the configuration then"
                 );
-                self.raise(Alarm::new(AlarmCode::BootstrapHook, text));
+                self.raise_alarm(Alarm::new(AlarmCode::BootstrapHook, text));
             }
         }
     }
@@ -263,74 +271,78 @@ impl<D: Database, C: Clock> Shared<D, C> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::lease::Timing;
+    use quorate_domain::lease::LeaseTiming;
 
     use super::*;
 
     const EPOCH: Epoch = Epoch(3);
 
-    fn primary(writes_open: bool) -> Process {
-        Process::Primary { epoch: EPOCH, promoted: true, confirmed: None, writes_open }
+    fn primary(writes_open: bool) -> ProcessState {
+        ProcessState::Primary { epoch: EPOCH, promoted: true, confirmed: None, writes_open }
     }
 
-    fn following(epoch: Epoch) -> Process {
-        Process::Following { epoch, address: String::new() }
+    fn following(epoch: Epoch) -> ProcessState {
+        ProcessState::Following { epoch, address: String::new() }
     }
 
-    fn after(looks: &[&Process]) -> Option<(Role, Epoch)> {
-        let mut seen = Seen::default();
-        looks.iter().for_each(|process| seen.look(process, None));
-        seen.newest
+    fn role_after(observations: &[&ProcessState]) -> Option<(HookRole, Epoch)> {
+        let mut tracker = RoleTracker::default();
+        observations.iter().for_each(|process| tracker.observe(process, None));
+        tracker.newest
     }
 
     /// Returns the roles reported for these observations, assuming that hooks finish at once.
-    fn told(looks: &[(&Process, Option<(Role, Epoch)>)]) -> Vec<(Role, Epoch)> {
-        let mut seen = Seen::default();
-        let mut told = Vec::new();
-        for (process, ended) in looks {
-            seen.look(process, *ended);
-            told.extend(std::iter::from_fn(|| seen.tell()));
+    fn told(observations: &[(&ProcessState, Option<(HookRole, Epoch)>)]) -> Vec<(HookRole, Epoch)> {
+        let mut tracker = RoleTracker::default();
+        let mut reported = Vec::new();
+        for (process, ended) in observations {
+            tracker.observe(process, *ended);
+            reported.extend(std::iter::from_fn(|| tracker.next_to_report()));
         }
-        told
+        reported
     }
 
     #[test]
-    fn roles_are_told_once_they_are_reached() {
+    fn roles_are_reported_once_reached() {
         let following = following(EPOCH);
-        assert_eq!(after(&[&Process::Down]), None);
-        assert_eq!(after(&[&primary(false)]), None);
-        assert_eq!(after(&[&primary(true)]), Some((Role::Primary, EPOCH)));
-        assert_eq!(after(&[&following]), Some((Role::Standby, EPOCH)));
+        assert_eq!(role_after(&[&ProcessState::Down]), None);
+        assert_eq!(role_after(&[&primary(false)]), None);
+        assert_eq!(role_after(&[&primary(true)]), Some((HookRole::Primary, EPOCH)));
+        assert_eq!(role_after(&[&following]), Some((HookRole::Standby, EPOCH)));
         // During promotion it keeps its previous role.
-        let sealed = Process::Sealed { promise: Epoch(4), position: None };
-        let on_its_way = [&following, &sealed, &primary(false)];
-        assert_eq!(after(&on_its_way), Some((Role::Standby, EPOCH)));
-        assert_eq!(after(&[&following, &Process::Down]), Some((Role::Stopped, EPOCH)));
+        let sealed = ProcessState::Sealed { promise: Epoch(4), position: None };
+        let promoting = [&following, &sealed, &primary(false)];
+        assert_eq!(role_after(&promoting), Some((HookRole::Standby, EPOCH)));
+        assert_eq!(
+            role_after(&[&following, &ProcessState::Down]),
+            Some((HookRole::Stopped, EPOCH))
+        );
     }
 
     #[test]
     fn a_primary_that_outlived_its_lease_was_fenced() {
         let start = BootTime::from_nanos(1_000_000_000);
-        let lease = Some(HolderLease::from_renewal(EPOCH, start, &Timing::default()));
-        let after = |ms| end_of(EPOCH, lease, start.plus(Duration::from_millis(ms)));
-        assert_eq!(after(100), (Role::Stopped, EPOCH));
-        assert_eq!(after(60_000), (Role::Fenced, EPOCH));
-        assert_eq!(end_of(EPOCH, None, start), (Role::Fenced, EPOCH));
-        let (open, fenced) = (primary(true), Some((Role::Fenced, EPOCH)));
-        let seen = told(&[(&open, None), (&Process::Ending, fenced), (&Process::Down, fenced)]);
-        assert_eq!(seen, [(Role::Primary, EPOCH), (Role::Fenced, EPOCH)]);
+        let lease = Some(HolderLease::from_renewal(EPOCH, start, &LeaseTiming::default()));
+        let after = |ms| final_role(EPOCH, lease, start.plus(Duration::from_millis(ms)));
+        assert_eq!(after(100), (HookRole::Stopped, EPOCH));
+        assert_eq!(after(60_000), (HookRole::Fenced, EPOCH));
+        assert_eq!(final_role(EPOCH, None, start), (HookRole::Fenced, EPOCH));
+        let (open, fenced) = (primary(true), Some((HookRole::Fenced, EPOCH)));
+        let roles =
+            told(&[(&open, None), (&ProcessState::Exiting, fenced), (&ProcessState::Down, fenced)]);
+        assert_eq!(roles, [(HookRole::Primary, EPOCH), (HookRole::Fenced, EPOCH)]);
     }
 
     #[test]
-    fn the_end_of_a_primary_is_told_however_soon_it_is_something_else() {
+    fn end_of_primary_is_reported_before_next_role() {
         let (open, standby) = (primary(true), following(Epoch(4)));
-        let stopped = Some((Role::Stopped, EPOCH));
-        let seen = told(&[(&open, None), (&standby, stopped), (&standby, stopped)]);
+        let stopped = Some((HookRole::Stopped, EPOCH));
+        let roles = told(&[(&open, None), (&standby, stopped), (&standby, stopped)]);
         assert_eq!(
-            seen,
-            [(Role::Primary, EPOCH), (Role::Stopped, EPOCH), (Role::Standby, Epoch(4))]
+            roles,
+            [(HookRole::Primary, EPOCH), (HookRole::Stopped, EPOCH), (HookRole::Standby, Epoch(4))]
         );
         // If it was never reported as primary, only its current role is reported.
-        assert_eq!(told(&[(&standby, stopped)]), [(Role::Standby, Epoch(4))]);
+        assert_eq!(told(&[(&standby, stopped)]), [(HookRole::Standby, Epoch(4))]);
     }
 }

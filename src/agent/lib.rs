@@ -42,23 +42,23 @@ mod worker;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_agent_rpc::{Client, Promises, Transport};
+use quorate_agent_rpc::{PromiseHandler, RpcClient, Transport};
 use quorate_domain::alarm::Alarm;
-use quorate_domain::own::Own;
+use quorate_domain::own::LocalMember;
 use quorate_domain::state::{ClusterSpec, Tags};
-pub use quorate_domain::view::Snapshot;
+pub use quorate_domain::view::AgentSnapshot;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_host::watch;
 use quorate_types::{ClusterName, MemberName, NodeName};
 
 use driver::Database;
-use poll::Known;
-use shared::Shared;
+use poll::StateCache;
+use shared::MemberContext;
 
 /// Configuration of one member that this node runs.
 #[derive(Debug, Clone)]
-pub struct Member {
+pub struct ManagedMember {
     pub cluster: ClusterName,
     pub name: MemberName,
     /// `host:port` at which others reach its PostgreSQL.
@@ -72,7 +72,7 @@ pub struct Member {
     pub adopt: bool,
     /// Whether the member belongs to a standby cluster, which replicates from another data center
     /// until it is promoted.
-    pub follow: bool,
+    pub standby_cluster: bool,
     /// Cluster configuration from this node's file. Used only when the cluster is created.
     pub spec: ClusterSpec,
 }
@@ -85,12 +85,12 @@ pub struct Options {
     /// Name of this node.
     pub node: NodeName,
     /// Interval at which each member is observed and reported, apart from explicit requests.
-    pub report_every: Duration,
+    pub report_interval: Duration,
     /// Time without any progress after which PostgreSQL is considered hung.
-    pub hung_after: Duration,
+    pub hang_timeout: Duration,
     /// Maximum time that a primary waits before a switchover for the open transactions of proxy
     /// clients. If zero, the leader is not asked about them.
-    pub notice: Duration,
+    pub drain_timeout: Duration,
     /// Alarms of the node itself, which every member includes in its reports.
     pub node_alarms: watch::Receiver<Vec<Alarm>>,
 }
@@ -98,63 +98,63 @@ pub struct Options {
 /// The agent of a node.
 pub struct Agent<D, C> {
     options: Options,
-    members: Vec<Arc<Shared<D, C>>>,
-    known: Known,
+    members: Vec<Arc<MemberContext<D, C>>>,
+    state_cache: StateCache,
     clock: Arc<C>,
 }
 
 /// Callback that tells whether a member of this node may be primary, while the agent runs.
-pub type Leads = Arc<dyn Fn() -> bool + Send + Sync>;
+pub type LeadsFn = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Callback that returns the status of this node's members, while the agent runs.
-pub type Owned = Arc<dyn Fn() -> Vec<Own> + Send + Sync>;
+pub type LocalMembersFn = Arc<dyn Fn() -> Vec<LocalMember> + Send + Sync>;
 
 /// Callback that makes the agent query the PostgreSQL of a cluster's member immediately, ahead of
 /// its schedule.
-pub type Observe = Arc<dyn Fn(&ClusterName) + Send + Sync>;
+pub type ObserveFn = Arc<dyn Fn(&ClusterName) + Send + Sync>;
 
 impl<D: Database, C: Clock> Agent<D, C> {
     /// Creates an agent for these members without starting it.
-    pub fn new(options: Options, members: Vec<(Member, Arc<D>)>, clock: Arc<C>) -> Self {
-        let known = Known::new();
-        let shared = |(member, database): (Member, Arc<D>)| {
-            let (options, known) = (options.clone(), known.clone());
-            Arc::new(Shared::new(member, options, database, known, clock.clone()))
+    pub fn new(options: Options, members: Vec<(ManagedMember, Arc<D>)>, clock: Arc<C>) -> Self {
+        let state_cache = StateCache::new();
+        let shared = |(member, database): (ManagedMember, Arc<D>)| {
+            let (options, state_cache) = (options.clone(), state_cache.clone());
+            Arc::new(MemberContext::new(member, options, database, state_cache, clock.clone()))
         };
         let members = members.into_iter().map(shared).collect();
-        Self { options, members, known, clock }
+        Self { options, members, state_cache, clock }
     }
 
     /// Returns a receiver of the newest replicated state that the agent knows.
-    pub fn agreed(&self) -> watch::Receiver<Arc<Snapshot>> {
-        self.known.watch()
+    pub fn watch_state(&self) -> watch::Receiver<Arc<AgentSnapshot>> {
+        self.state_cache.watch()
     }
 
     /// Returns the handler for failsafe requests from other agents.
-    pub fn promises(&self) -> Promises {
+    pub fn failsafe_handler(&self) -> PromiseHandler {
         let members = self.members.clone();
-        Arc::new(move |question| failsafe::answer(&members, question))
+        Arc::new(move |request| failsafe::handle_promise_request(&members, request))
     }
 
     /// Returns a callback that gives the current status of the members.
-    pub fn own(&self) -> Owned {
+    pub fn local_members(&self) -> LocalMembersFn {
         let members = self.members.clone();
-        Arc::new(move || members.iter().filter_map(|m| m.own()).collect())
+        Arc::new(move || members.iter().filter_map(|m| m.local_status()).collect())
     }
 
     /// Returns a callback that refreshes the status that [`Self::own`] gives for a member.
-    pub fn observer(&self) -> Observe {
+    pub fn observer(&self) -> ObserveFn {
         let members = self.members.clone();
         Arc::new(move |cluster| {
             let of_cluster = members.iter().filter(|m| m.member.cluster == *cluster);
-            of_cluster.for_each(|m| m.look.notify_one());
+            of_cluster.for_each(|m| m.wake_observer.notify_one());
         })
     }
 
     /// Returns a callback that tells whether any member is primary, is being cloned, or has not
     /// loaded its state yet. In the last case the agent may be about to reattach to a running
     /// primary.
-    pub fn leads(&self) -> Leads {
+    pub fn leads(&self) -> LeadsFn {
         let members = self.members.clone();
         Arc::new(move || {
             members.iter().any(|m| {
@@ -168,31 +168,31 @@ impl<D: Database, C: Clock> Agent<D, C> {
 /// Runs the agent of a node with all of its members. Once `stop` is true, it shuts every member
 /// down cleanly, notifies the leader, and returns. Dropping the future leaves PostgreSQL running
 /// under its guards, so that the next agent can reattach within the lease.
-pub async fn run<RT, T, D, C>(agent: Agent<D, C>, client: Client<T>, stop: watch::Receiver<bool>)
+pub async fn run<RT, T, D, C>(agent: Agent<D, C>, client: RpcClient<T>, stop: watch::Receiver<bool>)
 where
     RT: Runtime,
     T: Transport,
     D: Database,
     C: Clock,
 {
-    let Agent { options, members: all, known, clock } = agent;
+    let Agent { options, members: all, state_cache, clock } = agent;
     let mut workers = Vec::new();
     let mut tasks: Vec<quorate_host::runtime::Boxed<'static, ()>> = Vec::new();
     let clusters = all.iter().map(|s| s.member.cluster.clone()).collect();
-    tasks.push(Box::pin(poll::run::<RT, T>(client.clone(), clusters, known.clone())));
+    tasks.push(Box::pin(poll::run::<RT, T>(client.clone(), clusters, state_cache.clone())));
     tasks.push(Box::pin(poll::retry_unreachable::<RT, T>(client.clone())));
     tasks.push(Box::pin(renew::run::<RT, T, D, C>(
         options.node.clone(),
         all.clone(),
         client.clone(),
-        known.clone(),
+        state_cache.clone(),
         clock,
     )));
     for shared in all {
         workers.push(RT::spawn(worker::run::<RT, T, D, C>(
             shared.clone(),
             client.clone(),
-            known.clone(),
+            state_cache.clone(),
             stop.clone(),
         )));
         tasks.push(Box::pin(failsafe::run::<RT, T, D, C>(shared.clone(), client.clone())));
@@ -205,7 +205,7 @@ where
         if shared.options.checks_readiness {
             tasks.push(Box::pin(readiness::run::<RT, D, C>(shared.clone())));
         }
-        tasks.push(Box::pin(upstream::run::<RT, D, C>(shared.clone(), known.clone())));
+        tasks.push(Box::pin(upstream::run::<RT, D, C>(shared.clone(), state_cache.clone())));
         if shared.has_hooks() {
             tasks.push(Box::pin(hooks::run::<RT, D, C>(shared.clone())));
         }
@@ -222,13 +222,13 @@ where
             tracing::error!("a task of the agent failed: the daemon ends, and is to be restarted");
         })
     });
-    let mut ends: Vec<quorate_host::runtime::Boxed<'static, ()>> = watched.collect();
-    ends.push(Box::pin(async {
+    let mut exits: Vec<quorate_host::runtime::Boxed<'static, ()>> = watched.collect();
+    exits.push(Box::pin(async {
         for worker in workers {
             if worker.await.is_err() {
                 tracing::error!("a worker failed: the daemon ends, and is to be restarted");
             }
         }
     }));
-    quorate_host::runtime::first_of(ends).await;
+    quorate_host::runtime::first_of(exits).await;
 }

@@ -4,20 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent_rpc::wire::{PollReply, PollRequest};
-use quorate_agent_rpc::{Client, Failure, SessionError, Transport};
+use quorate_agent_rpc::{RpcClient, RpcError, RpcFailure, Transport};
 use quorate_domain::generation::Generation;
-pub use quorate_domain::view::Snapshot;
+pub use quorate_domain::view::AgentSnapshot;
 use quorate_host::runtime::Runtime;
 use quorate_host::watch;
 use quorate_types::ClusterName;
 use tracing::{debug, warn};
 
 /// Maximum time that the leader holds a poll open while nothing changes.
-const WAIT: Duration = Duration::from_millis(500);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Extra time allowed for the reply.
-const GRACE: Duration = Duration::from_millis(400);
+const REPLY_GRACE: Duration = Duration::from_millis(400);
 /// Delay after a failed attempt.
-const PAUSE: Duration = Duration::from_millis(25);
+const RETRY_BACKOFF: Duration = Duration::from_millis(25);
 
 /// Interval and timeout of attempts to reach controllers that did not answer.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -26,92 +26,93 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// deposed or lagging leader has a lower index, and one from a replaced control plane has a lower
 /// generation, whatever its index.
 #[derive(Clone)]
-pub(super) struct Known(Arc<watch::Sender<Arc<Snapshot>>>);
+pub(super) struct StateCache(Arc<watch::Sender<Arc<AgentSnapshot>>>);
 
-impl Known {
+impl StateCache {
     pub fn new() -> Self {
-        Self(Arc::new(watch::Sender::new(Arc::new(Snapshot::default()))))
+        Self(Arc::new(watch::Sender::new(Arc::new(AgentSnapshot::default()))))
     }
 
-    pub fn watch(&self) -> watch::Receiver<Arc<Snapshot>> {
+    pub fn watch(&self) -> watch::Receiver<Arc<AgentSnapshot>> {
         self.0.subscribe()
     }
 
-    pub fn get(&self) -> Arc<Snapshot> {
+    pub fn get(&self) -> Arc<AgentSnapshot> {
         self.0.borrow().clone()
     }
 
     /// Rejects all state from generations below this one from now on.
-    pub fn raise(&self, generation: Generation) {
-        self.0.send_if_modified(|held| {
-            let higher = generation > held.generation;
+    pub fn raise_generation(&self, generation: Generation) {
+        self.0.send_if_modified(|cached| {
+            let higher = generation > cached.generation;
             if higher {
-                *held = Arc::new(Snapshot { generation, ..Snapshot::default() });
+                *cached = Arc::new(AgentSnapshot { generation, ..AgentSnapshot::default() });
             }
             higher
         });
     }
 
-    pub fn take(&self, mut snapshot: Snapshot) {
-        self.0.send_if_modified(|held| {
-            let (new, old) = ((snapshot.generation, snapshot.index), (held.generation, held.index));
+    pub fn update(&self, mut snapshot: AgentSnapshot) {
+        self.0.send_if_modified(|cached| {
+            let (new, old) =
+                ((snapshot.generation, snapshot.index), (cached.generation, cached.index));
             let newer = new > old;
             if new == old {
                 // Only presence has changed, which wakes no subscriber.
-                snapshot.clusters.clone_from(&held.clusters);
-                snapshot.removed.clone_from(&held.removed);
-                snapshot.former.clone_from(&held.former);
+                snapshot.clusters.clone_from(&cached.clusters);
+                snapshot.removed.clone_from(&cached.removed);
+                snapshot.former.clone_from(&cached.former);
             }
             if new >= old {
-                *held = Arc::new(snapshot);
+                *cached = Arc::new(snapshot);
             }
             newer
         });
     }
 }
 
-fn say_once(said: &mut Option<String>, text: String) {
-    if said.as_ref() != Some(&text) {
+fn warn_once(last_warning: &mut Option<String>, text: String) {
+    if last_warning.as_ref() != Some(&text) {
         warn!(%text, "a controller of another generation");
-        *said = Some(text);
+        *last_warning = Some(text);
     }
 }
 
 pub(super) async fn run<RT: Runtime, T: Transport>(
-    client: Client<T>,
+    client: RpcClient<T>,
     clusters: Vec<ClusterName>,
-    known: Known,
+    cache: StateCache,
 ) {
     // Log a refusal once, not on every attempt.
-    let mut said = None;
+    let mut last_warning = None;
     loop {
-        let (held, wait) = (known.get(), client.crowd().poll_wait(WAIT));
+        let (cached, wait) = (cache.get(), client.pacing().poll_wait(LONG_POLL_TIMEOUT));
         let request = PollRequest {
             clusters: clusters.clone(),
-            generation: held.generation,
-            known_index: held.index,
-            known_access: held.access.revision,
+            generation: cached.generation,
+            known_index: cached.index,
+            known_access: cached.access.revision,
             wait_ms: wait.as_millis() as u64,
         };
-        match client.poll(&request, wait + GRACE).await {
+        match client.poll(&request, wait + REPLY_GRACE).await {
             Ok(reply) => {
                 let reply = PollReply { generation: reply.generation.or_first(), ..reply };
-                if reply.generation < known.get().generation {
-                    let (theirs, own) = (reply.generation, known.get().generation);
+                if reply.generation < cache.get().generation {
+                    let (theirs, own) = (reply.generation, cache.get().generation);
                     let text = format!(
                         "rule generation.current: a state of generation {theirs} is refused, since \
                          generation {own} is obeyed"
                     );
-                    say_once(&mut said, text);
-                    RT::sleep(PAUSE).await;
+                    warn_once(&mut last_warning, text);
+                    RT::sleep(RETRY_BACKOFF).await;
                     continue;
                 }
                 // Accept the list of controllers only from the current generation.
-                client.learn(reply.controllers, (reply.generation, reply.index));
+                client.update_controllers(reply.controllers, (reply.generation, reply.index));
                 let clusters = reply.clusters.into_iter().map(|(k, v)| (k, Arc::new(v))).collect();
-                let access = reply.access.map_or_else(|| held.access.clone(), Arc::new);
+                let access = reply.access.map_or_else(|| cached.access.clone(), Arc::new);
                 let PollReply { index, generation, removed, presence, level, former, .. } = reply;
-                let told = Snapshot {
+                let snapshot = AgentSnapshot {
                     generation,
                     index,
                     clusters,
@@ -121,21 +122,21 @@ pub(super) async fn run<RT: Runtime, T: Transport>(
                     former,
                     access,
                 };
-                known.take(told);
+                cache.update(snapshot);
             }
             Err(failure) => {
-                if let Failure::Session { error: SessionError::Generation { .. }, .. } = &failure {
-                    say_once(&mut said, failure.to_string());
+                if let RpcFailure::Remote { error: RpcError::Generation { .. }, .. } = &failure {
+                    warn_once(&mut last_warning, failure.to_string());
                 }
                 debug!(%failure, "no news from the control plane");
-                RT::sleep(client.crowd_in_vain().again(PAUSE)).await;
+                RT::sleep(client.retry_pacing().repeat_interval(RETRY_BACKOFF)).await;
             }
         }
     }
 }
 
 /// Ends forwarding through a follower once the leader can be reached directly again.
-pub(super) async fn retry_unreachable<RT: Runtime, T: Transport>(client: Client<T>) {
+pub(super) async fn retry_unreachable<RT: Runtime, T: Transport>(client: RpcClient<T>) {
     loop {
         RT::sleep(RETRY_INTERVAL).await;
         client.retry_unreachable(RETRY_INTERVAL).await;

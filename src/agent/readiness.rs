@@ -9,18 +9,20 @@ use std::time::Duration;
 
 use quorate_domain::alarm::{Alarm, AlarmCode};
 use quorate_domain::health::HEALTH_ALARMS;
-use quorate_domain::readiness::{Check, INSTALLATION, RECHECK_DELAY, Schedule, Verdict};
-use quorate_domain::reconcile::Process;
+use quorate_domain::readiness::{
+    CheckResult, INSTALLATION_SUBJECT, RECHECK_DELAY, ReadinessCheck, ReadinessSchedule,
+};
+use quorate_domain::reconcile::ProcessState;
 use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
 use quorate_host::watch;
 use quorate_types::{BootTime, GuardId, MemberName};
 
-use crate::driver::{Database, Installation, Seen};
-use crate::shared::Shared;
+use crate::driver::{Database, Installation, ServerStatus};
+use crate::shared::MemberContext;
 
-const TICK: Duration = Duration::from_millis(500);
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
 const INSTALLATION_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval after a timeout: on a hung disk, every check would leave another backend behind.
 const INSTALLATION_BACKOFF: Duration = Duration::from_secs(60);
@@ -34,7 +36,7 @@ const PEER_SILENCE_MS_MAX: u64 = 3_000;
 /// Number of replaced files that an alarm names.
 const FILES_NAMED: usize = 2;
 
-pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D, C>>) {
+pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberContext<D, C>>) {
     // Two loops, so that a slow peer or database never delays an urgent restart.
     let confirmed = watch::Sender::new(None);
     let results = confirmed.subscribe();
@@ -46,35 +48,39 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D
 }
 
 /// A responding server that is a writable primary or a standby that follows one.
-struct Server {
+struct CheckTarget {
     guard: GuardId,
     is_standby: bool,
     /// Whether it is a standby that does not stream.
     is_disconnected: bool,
 }
 
-fn server<D: Database, C: Clock>(shared: &Shared<D, C>) -> Option<Server> {
+fn server<D: Database, C: Clock>(shared: &MemberContext<D, C>) -> Option<CheckTarget> {
     let inner = shared.lock();
     // A server that hangs or is out of connections needs no further sessions.
     if inner.alarms.keys().any(|(code, _)| HEALTH_ALARMS.contains(code)) {
         return None;
     }
-    let (is_standby, is_disconnected) = match (&inner.process, inner.life.seen.as_ref()?) {
-        (Process::Following { .. }, Seen::Standby { streaming, .. }) => (true, streaming.is_none()),
-        (Process::Primary { writes_open: true, .. }, Seen::Primary { .. }) => (false, false),
+    let (is_standby, is_disconnected) = match (&inner.process, inner.postmaster.status.as_ref()?) {
+        (ProcessState::Following { .. }, ServerStatus::Standby { streaming, .. }) => {
+            (true, streaming.is_none())
+        }
+        (ProcessState::Primary { writes_open: true, .. }, ServerStatus::Primary { .. }) => {
+            (false, false)
+        }
         _ => return None,
     };
-    Some(Server { guard: inner.life.guard.clone()?, is_standby, is_disconnected })
+    Some(CheckTarget { guard: inner.postmaster.guard.clone()?, is_standby, is_disconnected })
 }
 
 async fn watch_installation<RT: Runtime, D: Database, C: Clock>(
-    shared: &Shared<D, C>,
+    shared: &MemberContext<D, C>,
     confirmed: watch::Sender<Option<Installation>>,
 ) {
     let (mut guard, mut previous) = (None, Installation::default());
     let (mut due, mut disconnected_since) = (BootTime::default(), None);
     loop {
-        RT::sleep(TICK).await;
+        RT::sleep(TICK_INTERVAL).await;
         let (Some(server), Some(state)) = (server(shared), shared.state()) else {
             disconnected_since = None;
             continue;
@@ -86,7 +92,7 @@ async fn watch_installation<RT: Runtime, D: Database, C: Clock>(
         // A WAL receiver that does not start must not wait for the next regular check.
         let since = disconnected_since.unwrap_or(now);
         if server.is_disconnected && disconnected_since.is_none() {
-            due = due.min(now.plus(TICK));
+            due = due.min(now.plus(TICK_INTERVAL));
         }
         disconnected_since = server.is_disconnected.then_some(since);
         if now < due {
@@ -110,12 +116,12 @@ async fn watch_installation<RT: Runtime, D: Database, C: Clock>(
         let alarm = replaced_alarm(&found);
         {
             let mut inner = shared.lock();
-            if inner.life.guard != guard {
+            if inner.postmaster.guard != guard {
                 continue;
             }
             let restart = alarm.as_ref().filter(|_| server.is_disconnected && urgent);
-            inner.life.restart_due = restart.map(|alarm| alarm.text.clone());
-            if inner.life.restart_due.is_some() {
+            inner.postmaster.restart_due = restart.map(|alarm| alarm.text.clone());
+            if inner.postmaster.restart_due.is_some() {
                 shared.wake.notify_one();
             }
         }
@@ -149,24 +155,25 @@ fn replaced_alarm(found: &Installation) -> Option<Alarm> {
 }
 
 async fn run_checks<RT: Runtime, D: Database, C: Clock>(
-    shared: &Shared<D, C>,
+    shared: &MemberContext<D, C>,
     installation: watch::Receiver<Option<Installation>>,
 ) {
-    let mut schedule = Schedule::default();
+    let mut schedule = ReadinessSchedule::default();
     let mut planned_at = BootTime::default();
     loop {
-        RT::sleep(TICK).await;
+        RT::sleep(TICK_INTERVAL).await;
         let (Some(server), Some(state)) = (server(shared), shared.state()) else { continue };
         // Checks continue during a rolling restart, which waits for a standby that passes them.
-        let hands_over = state.operation.as_ref().is_some_and(|op| op.kind.handover().is_some());
-        let is_settled = state.active_primary().is_some() && !hands_over;
+        let in_switchover =
+            state.operation.as_ref().is_some_and(|op| op.kind.handover_target().is_some());
+        let is_settled = state.active_primary().is_some() && !in_switchover;
         let now = shared.clock.now();
         if is_settled && now.since(planned_at) >= RECHECK_DELAY {
             let found = installation.borrow().clone().unwrap_or_default();
             let mut checks: BTreeSet<_> =
-                found.databases.into_iter().map(Check::Database).collect();
+                found.databases.into_iter().map(ReadinessCheck::Database).collect();
             if server.is_standby {
-                checks.extend([Check::Replay, Check::Write]);
+                checks.extend([ReadinessCheck::Replay, ReadinessCheck::Write]);
                 checks.extend(replication_checks(shared, &state, &schedule));
             }
             schedule.set_checks(checks);
@@ -174,33 +181,34 @@ async fn run_checks<RT: Runtime, D: Database, C: Clock>(
         }
         if let Some(check) = schedule.next(now).filter(|_| is_settled).cloned() {
             let work = shared.database.check_readiness(&check, &state);
-            let verdict = RT::timeout(CHECK_TIMEOUT, work).await.unwrap_or(Verdict::Unknown);
+            let verdict = RT::timeout(CHECK_TIMEOUT, work).await.unwrap_or(CheckResult::Unknown);
             schedule.record(&check, verdict, shared.clock.now());
         }
         let defect = installation.borrow().as_ref().and_then(|found| found.defect.clone());
         let mut alarms = schedule.alarms();
-        alarms
-            .extend(defect.map(|text| Alarm::about(AlarmCode::ReadinessCheck, INSTALLATION, text)));
+        alarms.extend(defect.map(|text| {
+            Alarm::with_subject(AlarmCode::ReadinessCheck, INSTALLATION_SUBJECT, text)
+        }));
         shared.set_alarms(&[AlarmCode::ReadinessCheck], alarms);
     }
 }
 
 /// Returns one check for each running peer that may be primary after a failover.
 fn replication_checks<D: Database, C: Clock>(
-    shared: &Shared<D, C>,
+    shared: &MemberContext<D, C>,
     state: &ClusterState,
-    schedule: &Schedule,
-) -> Vec<Check> {
+    schedule: &ReadinessSchedule,
+) -> Vec<ReadinessCheck> {
     let own = &shared.member.name;
-    let snapshot = shared.known.get();
+    let snapshot = shared.state_cache.get();
     let Some(presence) = snapshot.presence.get(&shared.member.cluster) else { return Vec::new() };
-    let may_lead = |name: &MemberName| state.members.get(name).is_some_and(|m| m.may_lead());
+    let may_lead = |name: &MemberName| state.members.get(name).is_some_and(|m| m.is_promotable());
     let running = presence.iter().filter(|(name, peer)| {
         // A peer stops streaming when the primary fails, which is when a known failure matters.
         let streams = peer.position.is_some();
-        let runs = streams || schedule.fails(&Check::Replication((*name).clone()));
-        let is_heard = peer.silent_ms <= PEER_SILENCE_MS_MAX;
-        runs && is_heard && *name != own && may_lead(name) && may_lead(own)
+        let runs = streams || schedule.fails(&ReadinessCheck::Replication((*name).clone()));
+        let is_reachable = peer.silent_ms <= PEER_SILENCE_MS_MAX;
+        runs && is_reachable && *name != own && may_lead(name) && may_lead(own)
     });
-    running.map(|(name, _)| Check::Replication(name.clone())).collect()
+    running.map(|(name, _)| ReadinessCheck::Replication(name.clone())).collect()
 }

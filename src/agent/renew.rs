@@ -6,10 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_agent_rpc::pipeline::{Completed, Pipeline};
-use quorate_agent_rpc::wire::{Claim, RenewReply, RenewRequest, Renewal};
-use quorate_agent_rpc::{Client, Method, Transport};
-use quorate_domain::lease::{HolderLease, Timing};
+use quorate_agent_rpc::pipeline::{CompletedCall, Pipeline};
+use quorate_agent_rpc::wire::{LeaseClaim, RenewReply, RenewRequest, Renewal};
+use quorate_agent_rpc::{Method, RpcClient, Transport};
+use quorate_domain::lease::{HolderLease, LeaseTiming};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Boxed, Runtime};
@@ -17,53 +17,53 @@ use quorate_types::{BootTime, GuardId, NodeName};
 use tracing::{debug, warn};
 
 use crate::driver::Database;
-use crate::poll::Known;
-use crate::shared::Shared;
+use crate::poll::StateCache;
+use crate::shared::MemberContext;
 
 /// Delay after which the next controller is tried as well. The first request stays open.
-const ATTEMPT: Duration = Duration::from_millis(400);
+const HEDGE_DELAY: Duration = Duration::from_millis(400);
 /// Bounds the number of open requests with very long leases.
 const TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// Delay after a failed attempt.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// Timeout for the guard to arm its timer.
-const ARM: Duration = Duration::from_millis(200);
+const ARM_TIMEOUT: Duration = Duration::from_millis(200);
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     node: NodeName,
-    members: Vec<Arc<Shared<D, C>>>,
-    client: Client<T>,
-    known: Known,
+    members: Vec<Arc<MemberContext<D, C>>>,
+    client: RpcClient<T>,
+    cache: StateCache,
     clock: Arc<C>,
 ) {
     let mut due = clock.now();
-    let mut held: Vec<Claim> = Vec::new();
-    let mut news = known.watch();
-    let mut requests: Pipeline<'_, T, Vec<Claim>, RenewReply> =
-        Pipeline::new(&client, Method::Renew, ATTEMPT);
+    let mut held: Vec<LeaseClaim> = Vec::new();
+    let mut changes = cache.watch();
+    let mut requests: Pipeline<'_, T, Vec<LeaseClaim>, RenewReply> =
+        Pipeline::new(&client, Method::Renew, HEDGE_DELAY);
     loop {
-        let claims = claims(&members, &known);
+        let claims = claims(&members, &cache);
         // Renew a new claim at once: its holder cannot promote before the first renewal.
-        let fresh = claims.iter().any(|c| !held.contains(c));
+        let has_new_claim = claims.iter().any(|c| !held.contains(c));
         held.clone_from(&claims);
         let now = clock.now();
         if without(Mutant::GrantIsLease) {
             for claim in &claims {
-                if let Some((member, timing)) = claimant(&members, &known, claim)
-                    && member.lock().life.lease.is_none_or(|l| l.epoch != claim.epoch)
+                if let Some((member, timing)) = claimant(&members, &cache, claim)
+                    && member.lock().postmaster.lease.is_none_or(|l| l.epoch != claim.epoch)
                 {
-                    take_answer::<RT, D, C>(member, claim, Renewal::Acknowledged, now, &timing)
+                    apply_renewal::<RT, D, C>(member, claim, Renewal::Acknowledged, now, &timing)
                         .await;
                 }
             }
         }
-        let (interval, timeout) = schedule(&members, &known, &claims);
+        let (interval, timeout) = schedule(&members, &cache, &claims);
         let overdue = requests.expire(now);
-        if !claims.is_empty() && (now >= due || fresh || overdue) {
-            let generation = known.get().generation;
+        if !claims.is_empty() && (now >= due || has_new_claim || overdue) {
+            let generation = cache.get().generation;
             let request = RenewRequest { node: node.clone(), claims: claims.clone(), generation };
             requests.send(&request, claims.clone(), now, timeout);
-            due = now.plus(interval.max(ATTEMPT));
+            due = now.plus(interval.max(HEDGE_DELAY));
         }
         let wake_at = requests.overdue_at().map_or(due, |at| at.min(due));
         let wait = if claims.is_empty() { Duration::from_secs(1) } else { wake_at.since(now) };
@@ -72,33 +72,35 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             let mut waits: Vec<Boxed<'_, ()>> = vec![
                 Box::pin(async { completed = Some(requests.next(|| clock.now()).await) }),
                 Box::pin(RT::sleep(wait)),
-                Box::pin(news.another()),
+                Box::pin(changes.changed_or_pending()),
             ];
             for member in &members {
-                waits.push(Box::pin(member.claims.notified()));
+                waits.push(Box::pin(member.wake_renewer.notified()));
             }
             runtime::first_of(waits).await;
         }
-        let Some(Completed { key: claimed, sent, is_newest, result }) = completed else { continue };
+        let Some(CompletedCall { key: claimed, sent, is_newest, result }) = completed else {
+            continue;
+        };
         match result {
-            Ok(reply) if reply.generation.or_first() < known.get().generation => {
+            Ok(reply) if reply.generation.or_first() < cache.get().generation => {
                 // The control plane was replaced, perhaps while the reply was in flight.
                 warn!(
                     generation = %reply.generation,
                     "a lease of an older generation of the control plane is refused"
                 );
-                due = clock.now().plus(PAUSE);
+                due = clock.now().plus(RETRY_BACKOFF);
             }
             Ok(reply) => {
                 let counted_from =
                     if without(Mutant::LeaseFromAnswer) { clock.now() } else { sent };
                 // A late reply may be about an epoch that the member no longer claims.
-                let current = self::claims(&members, &known);
+                let current = self::claims(&members, &cache);
                 for (claim, renewal) in claimed.iter().zip(reply.renewals) {
                     if current.contains(claim)
-                        && let Some((member, timing)) = claimant(&members, &known, claim)
+                        && let Some((member, timing)) = claimant(&members, &cache, claim)
                     {
-                        take_answer::<RT, D, C>(member, claim, renewal, counted_from, &timing)
+                        apply_renewal::<RT, D, C>(member, claim, renewal, counted_from, &timing)
                             .await;
                     }
                 }
@@ -109,7 +111,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             Err(failure) => {
                 // Retry at once with the next controller: the lease has to outlive a Raft election.
                 debug!(%failure, "a renewal failed");
-                due = clock.now().plus(client.crowd_in_vain().renew_again(PAUSE));
+                due = clock.now().plus(client.retry_pacing().renew_backoff(RETRY_BACKOFF));
             }
         }
     }
@@ -117,50 +119,57 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
 
 /// Returns how often these claims are renewed, and for how long a reply can still extend a lease.
 fn schedule<D: Database, C: Clock>(
-    members: &[Arc<Shared<D, C>>],
-    known: &Known,
-    claims: &[Claim],
+    members: &[Arc<MemberContext<D, C>>],
+    cache: &StateCache,
+    claims: &[LeaseClaim],
 ) -> (Duration, Duration) {
-    let (mut interval, mut timeout) = (Timing::default().renew(), ATTEMPT);
-    for (_, timing) in claims.iter().filter_map(|claim| claimant(members, known, claim)) {
-        interval = interval.min(timing.renew());
-        timeout = timeout.max(timing.usable());
+    let (mut interval, mut timeout) = (LeaseTiming::default().renew_interval(), HEDGE_DELAY);
+    for (_, timing) in claims.iter().filter_map(|claim| claimant(members, cache, claim)) {
+        interval = interval.min(timing.renew_interval());
+        timeout = timeout.max(timing.write_window());
     }
     (interval, timeout.min(TIMEOUT_MAX))
 }
 
 /// Returns the committed lease timing. The node's own file is never used, because the leader counts
 /// by the committed values.
-fn timing<D: Database, C: Clock>(known: &Known, member: &Shared<D, C>) -> Option<Timing> {
-    known.get().clusters.get(&member.member.cluster).map(|c| c.spec.timing)
+fn timing<D: Database, C: Clock>(
+    cache: &StateCache,
+    member: &MemberContext<D, C>,
+) -> Option<LeaseTiming> {
+    cache.get().clusters.get(&member.member.cluster).map(|c| c.spec.timing)
 }
 
 /// Returns the member that holds a claim, with its cluster's committed timing.
 fn claimant<'a, D: Database, C: Clock>(
-    members: &'a [Arc<Shared<D, C>>],
-    known: &Known,
-    claim: &Claim,
-) -> Option<(&'a Shared<D, C>, Timing)> {
-    let is_its =
-        |m: &&Arc<Shared<D, C>>| m.member.cluster == claim.cluster && m.member.name == claim.member;
-    let member = members.iter().find(is_its)?.as_ref();
-    Some((member, timing(known, member)?))
+    members: &'a [Arc<MemberContext<D, C>>],
+    cache: &StateCache,
+    claim: &LeaseClaim,
+) -> Option<(&'a MemberContext<D, C>, LeaseTiming)> {
+    let is_holder = |m: &&Arc<MemberContext<D, C>>| {
+        m.member.cluster == claim.cluster && m.member.name == claim.member
+    };
+    let member = members.iter().find(is_holder)?.as_ref();
+    Some((member, timing(cache, member)?))
 }
 
 /// Returns the claims to renew. There are none until the committed timing is known.
-fn claims<D: Database, C: Clock>(members: &[Arc<Shared<D, C>>], known: &Known) -> Vec<Claim> {
-    let claim = |member: &Arc<Shared<D, C>>| {
-        timing(known, member)?;
+fn claims<D: Database, C: Clock>(
+    members: &[Arc<MemberContext<D, C>>],
+    cache: &StateCache,
+) -> Vec<LeaseClaim> {
+    let claim = |member: &Arc<MemberContext<D, C>>| {
+        timing(cache, member)?;
         let (epoch, guard) = {
             let inner = member.lock();
             // A generation takes effect only once it is recorded on disk.
             inner
-                .life
+                .postmaster
                 .claim
                 .clone()
-                .filter(|_| inner.record.generation == known.get().generation)?
+                .filter(|_| inner.record.generation == cache.get().generation)?
         };
-        Some(Claim {
+        Some(LeaseClaim {
             cluster: member.member.cluster.clone(),
             member: member.member.name.clone(),
             guard,
@@ -172,26 +181,26 @@ fn claims<D: Database, C: Clock>(members: &[Arc<Shared<D, C>>], known: &Known) -
 
 /// Arms the kernel timer. A lease is valid only after this succeeds.
 pub(super) async fn arm<RT: Runtime, D: Database, C: Clock>(
-    member: &Shared<D, C>,
+    member: &MemberContext<D, C>,
     guard: &GuardId,
     kill_at: BootTime,
 ) -> Result<(), String> {
     if without(Mutant::GuardNotArmed) {
         return Ok(());
     }
-    match RT::timeout(ARM, member.database.arm(guard, kill_at)).await {
+    match RT::timeout(ARM_TIMEOUT, member.database.arm(guard, kill_at)).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
         Err(_) => Err("it did not answer in time".to_owned()),
     }
 }
 
-pub(super) async fn take_answer<RT: Runtime, D: Database, C: Clock>(
-    member: &Shared<D, C>,
-    claim: &Claim,
+pub(super) async fn apply_renewal<RT: Runtime, D: Database, C: Clock>(
+    member: &MemberContext<D, C>,
+    claim: &LeaseClaim,
     renewal: Renewal,
     counted_from: BootTime,
-    timing: &Timing,
+    timing: &LeaseTiming,
 ) {
     match renewal {
         Renewal::Acknowledged => {
@@ -199,14 +208,14 @@ pub(super) async fn take_answer<RT: Runtime, D: Database, C: Clock>(
             match arm::<RT, D, C>(member, &claim.guard, lease.kill_at).await {
                 Ok(()) => {
                     let first = {
-                        let life = &mut member.lock().life;
+                        let life = &mut member.lock().postmaster;
                         // Failsafe mode ends.
-                        life.kept = false;
+                        life.in_failsafe = false;
                         let first = life.lease.is_none_or(|l| l.epoch != claim.epoch);
                         life.lease = Some(life.lease.map_or(lease, |older| older.extend(lease)));
                         first
                     };
-                    member.problem("lease", None);
+                    member.set_problem("lease", None);
                     if first {
                         member.wake.notify_one();
                     }
@@ -214,20 +223,20 @@ pub(super) async fn take_answer<RT: Runtime, D: Database, C: Clock>(
                 Err(error) => {
                     // The lease was still acknowledged, so failsafe mode ends. The peers' promises
                     // may have given the guard a later deadline.
-                    member.lock().life.kept = false;
+                    member.lock().postmaster.in_failsafe = false;
                     warn!(member = %claim.member, %error, "the guard did not take the lease");
                     member.wake.notify_one();
                 }
             }
         }
-        Renewal::Refused { why } => {
-            warn!(member = %claim.member, epoch = %claim.epoch, %why, "the lease was refused");
+        Renewal::Refused { why: reason } => {
+            warn!(member = %claim.member, epoch = %claim.epoch, why = %reason, "the lease was refused");
             {
                 // A refusal is not a timeout: failsafe must not extend this lease either.
-                let life = &mut member.lock().life;
-                (life.refused, life.kept) = (life.refused.max(Some(claim.epoch)), false);
+                let life = &mut member.lock().postmaster;
+                (life.refused, life.in_failsafe) = (life.refused.max(Some(claim.epoch)), false);
             }
-            member.problem("lease", Some(format!("the lease was refused: {why}")));
+            member.set_problem("lease", Some(format!("the lease was refused: {reason}")));
             member.wake.notify_one();
         }
     }

@@ -3,28 +3,28 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_agent_rpc::pipeline::{Completed, Pipeline};
+use quorate_agent_rpc::pipeline::{CompletedCall, Pipeline};
 use quorate_agent_rpc::wire::{ReportReply, ReportRequest};
-use quorate_agent_rpc::{Client, Method, Transport};
+use quorate_agent_rpc::{Method, RpcClient, Transport};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
 use tracing::debug;
 
 use crate::driver::Database;
-use crate::shared::Shared;
+use crate::shared::MemberContext;
 
 /// Time after which the next controller gets a newer report. The first request stays open.
-const ATTEMPT: Duration = Duration::from_millis(500);
+const HEDGE_DELAY: Duration = Duration::from_millis(500);
 /// Time that a request stays open.
-const TIMEOUT: Duration = Duration::from_secs(4);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Delay after a failed attempt.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
-    shared: Arc<Shared<D, C>>,
-    client: Client<T>,
+    shared: Arc<MemberContext<D, C>>,
+    client: RpcClient<T>,
 ) {
-    let mut requests = Pipeline::new(&client, Method::Report, ATTEMPT);
+    let mut requests = Pipeline::new(&client, Method::Report, HEDGE_DELAY);
     loop {
         let delivered = match shared.report() {
             None => true,
@@ -36,19 +36,22 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                     report,
                     generation,
                 };
-                requests.send(&request, (), shared.clock.now(), TIMEOUT);
+                requests.send(&request, (), shared.clock.now(), REQUEST_TIMEOUT);
                 await_reply::<RT, T, D, C>(&shared, &mut requests).await
             }
         };
         let wait = match delivered {
-            true => client.crowd().again(shared.options.report_every),
-            false => client.crowd_in_vain().again(PAUSE),
+            true => client.pacing().repeat_interval(shared.options.report_interval),
+            false => client.retry_pacing().repeat_interval(RETRY_BACKOFF),
         };
         // Report a withheld seal as soon as the failsafe promise expires.
-        let wait = shared.silent_for().map_or(wait, |silent| wait.min(silent));
+        let wait = shared.seal_withheld_for().map_or(wait, |withheld| wait.min(withheld));
         if delivered {
-            runtime::first_of(vec![Box::pin(shared.news.notified()), Box::pin(RT::sleep(wait))])
-                .await;
+            runtime::first_of(vec![
+                Box::pin(shared.wake_reporter.notified()),
+                Box::pin(RT::sleep(wait)),
+            ])
+            .await;
         } else {
             RT::sleep(wait).await;
         }
@@ -57,21 +60,21 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
 
 /// Waits until the newest report is answered, fails or is overdue. Returns whether it was delivered.
 async fn await_reply<RT: Runtime, T: Transport, D: Database, C: Clock>(
-    shared: &Shared<D, C>,
+    shared: &MemberContext<D, C>,
     requests: &mut Pipeline<'_, T, (), ReportReply>,
 ) -> bool {
     while let Some(overdue_at) = requests.overdue_at() {
         let wait = overdue_at.since(shared.clock.now());
         match RT::timeout(wait, requests.next(|| shared.clock.now())).await {
-            Ok(Completed { result: Ok(reply), is_newest, .. }) => {
+            Ok(CompletedCall { result: Ok(reply), is_newest, .. }) => {
                 if reply.wants_catalogue {
-                    shared.catalogue_wanted.notify_one();
+                    shared.catalog_wanted.notify_one();
                 }
                 if is_newest {
                     return true;
                 }
             }
-            Ok(Completed { result: Err(failure), .. }) => {
+            Ok(CompletedCall { result: Err(failure), .. }) => {
                 debug!(%failure, "a report was not delivered");
             }
             Err(_) => {

@@ -45,21 +45,21 @@ use quorate_types::shown::{PrimaryStatus, StandbyStatus, Walsender};
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, Timeline};
 
 use crate::driver::Error;
-pub use ready::{Readying, Sight};
-pub use settings::InForce;
-pub use walsenders::{NAMES_CHANGED, Walsenders};
+pub use ready::{CheckpointSample, PreCheckpoint};
+pub use settings::EffectiveSettings;
+pub use walsenders::{NAMES_CHANGED, WalsenderState};
 
 type Result<T> = std::result::Result<T, Error>;
 
 /// A reading of CLOCK_MONOTONIC with an arbitrary origin. It stops while the host is suspended, so
 /// time without observations never counts toward a timeout.
-pub type Awake = Duration;
+pub type MonotonicTime = Duration;
 
 /// Single operations on a running PostgreSQL: status queries, commands and timeline history files.
 /// Every call has its own timeout. A temporary failure is [`Error::NotReady`].
 pub trait Server: Send {
     /// Interval at which the startup process of a sealed standby polls for WAL.
-    const SEALED_RETRY: Duration;
+    const SEALED_RETRY_INTERVAL: Duration;
 
     /// Returns the current time on this host.
     fn now(&self) -> BootTime;
@@ -71,10 +71,10 @@ pub trait Server: Send {
 
     /// Checks whether a session can be opened. It cannot if all connections are in use or logins
     /// are rejected.
-    fn lets_in(&mut self) -> impl Future<Output = Result<bool>> + Send;
+    fn accepts_sessions(&mut self) -> impl Future<Output = Result<bool>> + Send;
 
     /// Closes the session. The next call opens a new one.
-    fn leave(&mut self);
+    fn close_session(&mut self);
 
     // ---- status ----
 
@@ -100,26 +100,29 @@ pub trait Server: Send {
     fn resume_replay(&mut self) -> impl Future<Output = Result<()>> + Send;
 
     /// Terminates client sessions that are in a transaction, because they can block replay.
-    fn end_transactions(&mut self) -> impl Future<Output = Result<()>> + Send;
+    fn terminate_transactions(&mut self) -> impl Future<Output = Result<()>> + Send;
 
     /// Terminates client sessions other than the agent's: those started before `before_us` on the
     /// server's clock, or all. Returns how many there were.
-    fn end_clients(&mut self, before_us: Option<i64>) -> impl Future<Output = Result<u64>> + Send;
+    fn terminate_clients(
+        &mut self,
+        before_us: Option<i64>,
+    ) -> impl Future<Output = Result<u64>> + Send;
 
     /// Terminates one walsender, if it exists.
-    fn end_walsender(&mut self, pid: i32) -> impl Future<Output = Result<()>> + Send;
+    fn terminate_walsender(&mut self, pid: i32) -> impl Future<Output = Result<()>> + Send;
 
     /// Requests a promotion without waiting for it.
     fn request_promotion(&mut self) -> impl Future<Output = Result<()>> + Send;
 
     /// Writes a WAL record and flushes it locally, without waiting for standbys. Returns its end
     /// LSN.
-    fn emit(&mut self) -> impl Future<Output = Result<Lsn>> + Send;
+    fn emit_wal_record(&mut self) -> impl Future<Output = Result<Lsn>> + Send;
 
     // ---- timeline history ----
 
     /// Ensures that a standby on timeline `own` gets timeline ID `wanted` when it is promoted.
-    fn fill_below(
+    fn fill_history_gap(
         &mut self,
         own: Timeline,
         wanted: Timeline,
@@ -150,13 +153,13 @@ pub trait Driver: Sync {
     fn major(&self) -> u32;
 
     /// Renders `synchronous_standby_names` for a synchronous configuration.
-    fn names(&self, sync: &SyncConfig) -> String;
+    fn standby_names(&self, sync: &SyncConfig) -> String;
 
     /// Returns the private or public name under which a member streams.
-    fn name(&self, member: &MemberName, private: bool) -> String;
+    fn standby_name(&self, member: &MemberName, private: bool) -> String;
 
     /// Gives access to the walsender state, which must be reset when the process tree exits.
-    fn walsenders<T>(&self, look: impl FnOnce(&mut Walsenders) -> T) -> T;
+    fn walsenders<T>(&self, f: impl FnOnce(&mut WalsenderState) -> T) -> T;
 
     // ---- settings ----
 
@@ -179,13 +182,13 @@ pub trait Driver: Sync {
 
     /// Returns the settings of a new session. Every process that the postmaster starts from now on
     /// has them too.
-    fn in_force(&self) -> impl Future<Output = Result<InForce>> + Send;
+    fn effective_settings(&self) -> impl Future<Output = Result<EffectiveSettings>> + Send;
 
     // ---- other ----
 
     /// Creates a member's slot if it has no usable one. `urgent` means that the promotion depends
     /// on it.
-    fn make_slot(
+    fn create_slot(
         &self,
         server: &mut Self::Server,
         member: &MemberName,
@@ -197,7 +200,7 @@ pub trait Driver: Sync {
 
     /// Checks whether a standby that is still replaying makes progress. `last` is its latest
     /// status.
-    fn gets_on(&self, last: &StandbyStatus) -> impl Future<Output = bool> + Send;
+    fn is_making_progress(&self, last: &StandbyStatus) -> impl Future<Output = bool> + Send;
 
     /// Returns the timeline that wrote the last byte before `lsn`.
     fn timeline_at(&self, lsn: Lsn) -> impl Future<Output = Result<Timeline>> + Send;
@@ -213,11 +216,11 @@ pub trait Driver: Sync {
 
     /// Starts background work that standbys may be waiting for. Called when too few of them
     /// acknowledge.
-    fn help_standbys(&self);
+    fn unblock_standbys(&self);
 
     /// Returns the newest epoch followed with this data, whether or not any of its WAL arrived. No
     /// decision may depend on this: it exists for a simulation that shows why.
-    fn followed(&self) -> Epoch {
+    fn followed_epoch(&self) -> Epoch {
         Epoch::default()
     }
 }
@@ -242,10 +245,10 @@ pub trait Postmaster: Sync {
 
     /// Gives access to the pre-shutdown checkpoint state, which must be reset when the process tree
     /// exits.
-    fn readying<T>(&self, look: impl FnOnce(&mut Option<Readying>) -> T) -> T;
+    fn with_pre_checkpoint<T>(&self, f: impl FnOnce(&mut Option<PreCheckpoint>) -> T) -> T;
 
     /// Samples checkpoint progress. Two equal samples mean that no work was done in between.
-    fn see_checkpoint(&self) -> impl Future<Output = Sight> + Send;
+    fn sample_checkpoint(&self) -> impl Future<Output = CheckpointSample> + Send;
 
     /// Returns the flag that is set while a clean shutdown is making progress.
     fn stopping(&self) -> &AtomicBool;
@@ -254,7 +257,7 @@ pub trait Postmaster: Sync {
     fn begin_stop(&self) -> impl Future<Output = Result<()>> + Send;
 
     /// Waits up to `wait` for the postmaster to exit. Returns whether it has.
-    fn ends_within(&self, wait: Duration) -> impl Future<Output = bool> + Send;
+    fn exits_within(&self, wait: Duration) -> impl Future<Output = bool> + Send;
 
     /// Checks whether a primary is known to have written its shutdown checkpoint.
     fn is_shut_down(&self) -> impl Future<Output = Result<bool>> + Send;
@@ -266,7 +269,7 @@ pub trait Postmaster: Sync {
 /// A session that runs checkpoints and outlives the caller that requested them.
 pub trait Checkpoints: Send + 'static {
     /// Runs one checkpoint with a timeout. Returns `false` if no session can be opened.
-    fn checkpoint(&mut self, patience: Duration) -> impl Future<Output = Result<bool>> + Send;
+    fn checkpoint(&mut self, timeout: Duration) -> impl Future<Output = Result<bool>> + Send;
 }
 
 /// Builds the error for a step that timed out, whose outcome is unknown.
@@ -275,13 +278,15 @@ fn timed_out(what: impl Into<String>, after: Duration) -> Error {
 }
 
 /// Rejects a synchronous configuration that this member cannot run with.
-fn check(driver: &impl Driver, sync: &SyncConfig) -> Result<()> {
+fn validate_sync_config(driver: &impl Driver, sync: &SyncConfig) -> Result<()> {
     let problem = sync.problem().or_else(|| {
         let own = sync.members.contains(driver.member());
         own.then(|| "the primary itself is one of its standbys".to_owned())
     });
     match problem {
-        Some(why) => Err(Error::Failed(format!("the configuration {sync} is invalid: {why}"))),
+        Some(reason) => {
+            Err(Error::Failed(format!("the configuration {sync} is invalid: {reason}")))
+        }
         None => Ok(()),
     }
 }

@@ -7,20 +7,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_domain::state::Phase;
+use quorate_domain::state::ClusterPhase;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
-use quorate_types::space::{Disks, Level, Space};
+use quorate_types::space::{DiskSpace, Disks, SpaceLevel};
 
-use crate::driver::{Database, Survey};
-use crate::shared::Shared;
+use crate::driver::{Database, DiskUsage};
+use crate::shared::MemberContext;
 
 /// Scan intervals with enough free space and with low space.
-const EVERY: Duration = Duration::from_secs(5);
-const EVERY_SHORT: Duration = Duration::from_secs(1);
-const LOOK: Duration = Duration::from_secs(3);
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+const LOW_SPACE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of failed scans after which the previous result is discarded.
-const IN_VAIN_MAX: u32 = 3;
+const FAILED_SCANS_MAX: u32 = 3;
 /// Alarms that this task owns.
 const ALARMS: &[AlarmCode] = &[
     AlarmCode::SpaceLow,
@@ -34,68 +34,80 @@ const ALARMS: &[AlarmCode] = &[
 
 const MIB: u64 = 1 << 20;
 
-pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D, C>>) {
-    let mut node = shared.options.node_alarms.clone();
-    let mut own = Vec::new();
+pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberContext<D, C>>) {
+    let mut node_alarms = shared.options.node_alarms.clone();
+    let mut disk_alarms = Vec::new();
     let mut levels = BTreeMap::new();
-    let mut in_vain = 0;
+    let mut failed_scans = 0;
     loop {
-        let looked = RT::timeout(LOOK, shared.database.survey()).await;
-        match looked.map_err(|_| format!("no answer within {} s", LOOK.as_secs())) {
-            Ok(Ok(survey)) => {
-                in_vain = 0;
-                shared.problem("disks", None);
-                own = take_in(&shared, survey, &mut levels);
+        let result = RT::timeout(SCAN_TIMEOUT, shared.database.scan_disks()).await;
+        match result.map_err(|_| format!("no answer within {} s", SCAN_TIMEOUT.as_secs())) {
+            Ok(Ok(scan)) => {
+                failed_scans = 0;
+                shared.set_problem("disks", None);
+                disk_alarms = apply_scan(&shared, scan, &mut levels);
             }
-            Ok(Err(_)) | Err(_) if in_vain < IN_VAIN_MAX => in_vain += 1,
-            Ok(Err(error)) => lost(&shared, &error.to_string()),
-            Err(error) => lost(&shared, &error),
+            Ok(Err(_)) | Err(_) if failed_scans < FAILED_SCANS_MAX => failed_scans += 1,
+            Ok(Err(error)) => mark_unknown(&shared, &error.to_string()),
+            Err(error) => mark_unknown(&shared, &error),
         }
-        let mut wanted = own.clone();
-        wanted.extend(node.borrow_and_update().iter().cloned());
+        let mut wanted = disk_alarms.clone();
+        wanted.extend(node_alarms.borrow_and_update().iter().cloned());
         shared.set_alarms(ALARMS, wanted);
-        let short = levels.values().any(|level| *level < Level::Enough);
-        let every = if short { EVERY_SHORT } else { EVERY };
+        let low_space = levels.values().any(|level| *level < SpaceLevel::Enough);
+        let interval = if low_space { LOW_SPACE_SCAN_INTERVAL } else { SCAN_INTERVAL };
         runtime::first_of(vec![
-            Box::pin(shared.survey.notified()),
+            Box::pin(shared.wake_disk_scanner.notified()),
             Box::pin(async {
-                if node.changed().await.is_err() {
+                if node_alarms.changed().await.is_err() {
                     // The sender of node alarms is gone.
                     std::future::pending().await
                 }
             }),
-            Box::pin(RT::sleep(every)),
+            Box::pin(RT::sleep(interval)),
         ])
         .await;
     }
 }
 
 /// Marks disk usage as unknown, which counts as neither full nor empty.
-fn lost<D: Database, C: Clock>(shared: &Shared<D, C>, why: &str) {
-    shared.problem("disks", Some(format!("how much room there is cannot be found out: {why}")));
+fn mark_unknown<D: Database, C: Clock>(shared: &MemberContext<D, C>, reason: &str) {
+    shared.set_problem(
+        "disks",
+        Some(format!("how much room there is cannot be found out: {reason}")),
+    );
     shared.lock().disks = Disks::default();
 }
 
 /// Stores a scan result and returns the active alarms.
-fn take_in<D: Database, C: Clock>(
-    shared: &Shared<D, C>,
-    survey: Survey,
-    levels: &mut BTreeMap<String, Level>,
+fn apply_scan<D: Database, C: Clock>(
+    shared: &MemberContext<D, C>,
+    scan: DiskUsage,
+    levels: &mut BTreeMap<String, SpaceLevel>,
 ) -> Vec<Alarm> {
-    let Survey { disks, data_path, wal_path, aside, starters, starters_unclear, stuck_start } =
-        survey;
-    let kept: u64 = aside.iter().map(|a| a.bytes).sum();
+    let DiskUsage {
+        disks,
+        data_path,
+        wal_path,
+        aside,
+        autostart_steps: starters,
+        autostart_error: starters_unclear,
+        stuck_start,
+    } = scan;
+    let aside_bytes: u64 = aside.iter().map(|a| a.bytes).sum();
     let hint = match aside.len() {
         0 => String::new(),
-        count => format!("; {count} replaced data directories beside it hold {} MiB", kept / MIB),
+        count => {
+            format!("; {count} replaced data directories beside it hold {} MiB", aside_bytes / MIB)
+        }
     };
-    let (said, changed) = {
+    let (out_of_space_logged, changed) = {
         let mut inner = shared.lock();
         let changed = inner.disks.level() != disks.level() || inner.aside != aside;
         (inner.disks, inner.aside) = (disks, aside);
         // The server is running, so there was enough space to start.
-        inner.no_space_said &= !inner.life.was_ready;
-        (inner.no_space_said, changed)
+        inner.exited_disk_full &= !inner.postmaster.was_ready;
+        (inner.exited_disk_full, changed)
     };
     let mut alarms: Vec<Alarm> =
         stuck_start.map(|text| Alarm::new(AlarmCode::StartStuck, text)).into_iter().collect();
@@ -105,40 +117,41 @@ fn take_in<D: Database, C: Clock>(
             levels.remove(path);
             continue;
         };
-        let level = space.level_after(levels.get(path).copied().unwrap_or(Level::Enough));
+        let level =
+            space.level_with_hysteresis(levels.get(path).copied().unwrap_or(SpaceLevel::Enough));
         levels.insert(path.clone(), level);
-        alarms.extend(alarm(path, &space, level, hint));
+        alarms.extend(space_alarm(path, &space, level, hint));
     }
-    if said && !alarms.iter().any(|a| a.code == AlarmCode::SpaceCritical) {
+    if out_of_space_logged && !alarms.iter().any(|a| a.code == AlarmCode::SpaceCritical) {
         let text = format!(
             "PostgreSQL ended since there was no room, though {data_path} seems to have some: look \
              for a quota, and for files that are removed and still open"
         );
-        alarms.push(Alarm::about(AlarmCode::SpaceCritical, data_path.clone(), text));
+        alarms.push(Alarm::with_subject(AlarmCode::SpaceCritical, data_path.clone(), text));
     }
     // Data that awaits adoption is not managed by Quorate yet.
-    let ours = shared.state().is_some_and(|state| state.phase == Phase::Running);
-    shared.problem("starters", starters_unclear.filter(|_| ours));
-    if ours && !starters.is_empty() {
+    let managed = shared.state().is_some_and(|state| state.phase == ClusterPhase::Running);
+    shared.set_problem("starters", starters_unclear.filter(|_| managed));
+    if managed && !starters.is_empty() {
         let text = format!(
             "the machine would start a second PostgreSQL on {data_path}, at boot or by name: {}",
             starters.join(", ")
         );
-        alarms.push(Alarm::about(AlarmCode::StartsByItself, String::new(), text));
+        alarms.push(Alarm::with_subject(AlarmCode::StartsByItself, String::new(), text));
     }
     if changed {
-        shared.news.notify_one();
+        shared.wake_reporter.notify_one();
     }
     alarms
 }
 
 /// Returns the alarm for a file system at this space level.
-fn alarm(path: &str, space: &Space, level: Level, hint: &str) -> Option<Alarm> {
+fn space_alarm(path: &str, space: &DiskSpace, level: SpaceLevel, hint: &str) -> Option<Alarm> {
     let (free, total) = (space.free_bytes / MIB, space.total_bytes / MIB);
     let (code, what) = match level {
-        Level::Enough => return None,
-        Level::Low => (AlarmCode::SpaceLow, "make room before PostgreSQL stops"),
-        Level::Critical => (
+        SpaceLevel::Enough => return None,
+        SpaceLevel::Low => (AlarmCode::SpaceLow, "make room before PostgreSQL stops"),
+        SpaceLevel::Critical => (
             AlarmCode::SpaceCritical,
             "the member is not promoted, and PostgreSQL stops once it is full: make room",
         ),
@@ -148,7 +161,7 @@ fn alarm(path: &str, space: &Space, level: Level, hint: &str) -> Option<Alarm> {
         None => format!("{free} MiB left of {total} MiB"),
     };
     let text = format!("the file system of {path} has {left}: {what}{hint}");
-    Some(Alarm::about(code, path, text))
+    Some(Alarm::with_subject(code, path, text))
 }
 
 #[cfg(test)]
@@ -156,13 +169,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alarms_carry_numbers_and_the_path() {
-        let space = Space { free_bytes: 900 * MIB, total_bytes: 100 * 1024 * MIB, inodes: None };
-        assert_eq!(alarm("/d", &space, Level::Enough, ""), None);
-        let low = alarm("/d", &space, Level::Low, "; hint").unwrap();
+    fn space_alarms_include_sizes_and_path() {
+        let space =
+            DiskSpace { free_bytes: 900 * MIB, total_bytes: 100 * 1024 * MIB, inodes: None };
+        assert_eq!(space_alarm("/d", &space, SpaceLevel::Enough, ""), None);
+        let low = space_alarm("/d", &space, SpaceLevel::Low, "; hint").unwrap();
         assert_eq!((low.code, low.subject.as_str()), (AlarmCode::SpaceLow, "/d"));
         assert!(low.text.contains("900 MiB left of 102400 MiB") && low.text.ends_with("hint"));
-        let critical = alarm("/d", &space, Level::Critical, "").unwrap();
+        let critical = space_alarm("/d", &space, SpaceLevel::Critical, "").unwrap();
         assert_eq!(critical.code, AlarmCode::SpaceCritical);
     }
 }

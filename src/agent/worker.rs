@@ -32,75 +32,75 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_agent_rpc::{Client, Transport};
+use quorate_agent_rpc::{RpcClient, Transport};
 use quorate_domain::alarm::NoticeCode;
-use quorate_domain::desired::{Desired, desired_on};
+use quorate_domain::desired::{DesiredState, desired_on};
 use quorate_domain::generation::Generation;
-use quorate_domain::observation::Data;
+use quorate_domain::observation::DataDirState;
 use quorate_domain::readiness::{AUTOMATIC_RESTART, PROMOTION_FAILED};
-use quorate_domain::reconcile::{Action, EndReason, Process, reconcile};
+use quorate_domain::reconcile::{Action, EndReason, ProcessState, reconcile};
 use quorate_domain::record::MemberRecord;
-use quorate_domain::state::{ClusterState, Phase, Stage};
+use quorate_domain::state::{ClusterPhase, ClusterState, TenureStage};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
 use quorate_host::watch;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId};
 use tracing::{debug, error, info, warn};
 
-use crate::Member;
-use crate::driver::{Database, Error, RunRole, RunState, StartMode, Tree};
-use crate::poll::{Known, Snapshot};
-use crate::shared::Shared;
-use course::Course;
-use standby::Stream;
+use crate::ManagedMember;
+use crate::driver::{Database, Error, ProcessTree, RunRole, RunState, StartMode};
+use crate::poll::{AgentSnapshot, StateCache};
+use crate::shared::MemberContext;
+use course::Precondition;
+use standby::StreamOptions;
 
 /// Interval between steps when nothing wakes the worker.
-const TICK: Duration = Duration::from_millis(500);
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// Retry delay when PostgreSQL was not ready.
-const NOT_READY: Duration = Duration::from_millis(15);
+const NOT_READY_DELAY: Duration = Duration::from_millis(15);
 /// Initial and maximum backoff after a failed action.
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// Initial and maximum time during which no epoch is accepted after the pre-promotion hook has
 /// declined a promotion.
-const DECLINED_MIN: Duration = Duration::from_secs(2);
-const DECLINED_MAX: Duration = Duration::from_secs(30);
+const DECLINED_BACKOFF_MIN: Duration = Duration::from_secs(2);
+const DECLINED_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Interval of periodic maintenance, such as of replication slots.
-const UPKEEP_EVERY: Duration = Duration::from_secs(5);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Epoch of the timeline that `initdb` creates.
 const FIRST_EPOCH: Epoch = Epoch(1);
 /// Time allowed for sending the last report.
-const FAREWELL: Duration = Duration::from_millis(300);
+const FINAL_REPORT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Number of consecutive exits during startup before the data directory may be discarded.
-const STARTUP_DEATHS_MAX: u32 = 5;
+const STARTUP_FAILURES_MAX: u32 = 5;
 /// Minimum duration of those startup failures.
-const STARTUP_TROUBLE: Duration = Duration::from_secs(60);
+const STARTUP_FAILURE_GRACE: Duration = Duration::from_secs(60);
 /// Timeout of one seal attempt, and the time without progress after which the process tree is
 /// killed.
-const SEAL: Duration = Duration::from_secs(10);
-const SEAL_MAX: Duration = Duration::from_secs(5);
+const SEAL_TIMEOUT: Duration = Duration::from_secs(10);
+const SEAL_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle time after which a sealed standby polls for WAL less often.
-const REST_AFTER: Duration = Duration::from_secs(10);
-const REGISTER: Duration = Duration::from_secs(4);
+const SEALED_IDLE_DELAY: Duration = Duration::from_secs(10);
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of short database operations.
-const QUICK: Duration = Duration::from_secs(10);
+const SHORT_OP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of the upstream check that runs just before following it.
-const UPSTREAM: Duration = Duration::from_millis(1500);
+const UPSTREAM_CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout of a start, seal, promotion or shutdown.
-const SLOW: Duration = Duration::from_secs(60);
+const LONG_OP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Message suffix that explains what happens to a removed member.
-const KEPT: &str = "PostgreSQL is stopped, and its data kept";
+const DATA_KEPT_MESSAGE: &str = "PostgreSQL is stopped, and its data kept";
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
-    shared: Arc<Shared<D, C>>,
-    client: Client<T>,
-    known: Known,
+    shared: Arc<MemberContext<D, C>>,
+    client: RpcClient<T>,
+    cache: StateCache,
     stop: watch::Receiver<bool>,
 ) {
-    let mut worker = Worker::<RT, T, D, C>::new(shared, client, &known, stop);
-    worker.begin().await;
-    let obeyed = worker.shared.lock().record.generation;
-    known.raise(obeyed);
+    let mut worker = Worker::<RT, T, D, C>::new(shared, client, &cache, stop);
+    worker.start_up().await;
+    let generation = worker.shared.lock().record.generation;
+    cache.raise_generation(generation);
     loop {
         if *worker.stop.borrow_and_update() {
             if worker.stop().await {
@@ -109,38 +109,38 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             RT::sleep(BACKOFF_MIN).await;
             continue;
         }
-        let pause = worker.step().await;
-        worker.wait(pause).await;
+        let delay = worker.step().await;
+        worker.wait(delay).await;
     }
 }
 
 struct Worker<RT, T, D, C> {
-    shared: Arc<Shared<D, C>>,
-    client: Client<T>,
-    news: watch::Receiver<Arc<Snapshot>>,
-    tree: watch::Receiver<Tree>,
+    shared: Arc<MemberContext<D, C>>,
+    client: RpcClient<T>,
+    snapshots: watch::Receiver<Arc<AgentSnapshot>>,
+    tree: watch::Receiver<ProcessTree>,
     /// The data directory state sent in the last successful registration.
-    registered: Option<Data>,
+    registered: Option<DataDirState>,
     register_at: BootTime,
     failures: u32,
-    running: Running,
+    running: RunningServer,
     /// Earliest time of the next standby restart that a settings change requires.
     restart_at: BootTime,
-    ends: judge::Ends,
+    crashes: judge::CrashHistory,
     /// The current or most recent action.
-    doing: Option<Action>,
+    current_action: Option<Action>,
     /// Standbys used as a base backup source since the last verified copy, with the time of use.
     /// The next copy uses another source.
-    spent_sources: BTreeMap<MemberName, BootTime>,
+    used_sources: BTreeMap<MemberName, BootTime>,
     copy_failures: copy_failures::CopyFailures,
     /// System identifier and cluster incarnation of the data adopted by this agent process.
     adopted: Option<(SystemId, u64)>,
     /// The last observed tenure: epoch, whether it is closed, and stage.
-    tenure: Option<(Epoch, bool, Stage)>,
+    tenure: Option<(Epoch, bool, TenureStage)>,
     /// Time when the tenure last changed.
     tenure_at: BootTime,
     /// Desired state at the last step.
-    wish: Option<Wish>,
+    desired_key: Option<DesiredKey>,
     /// Number of consecutive promotions that the hook declined, and the time until which no epoch
     /// is accepted.
     declined: u32,
@@ -150,38 +150,38 @@ struct Worker<RT, T, D, C> {
     /// Earliest retry of a failed catch-up.
     catch_up_at: BootTime,
     /// Next times to persist the durable LSN and the locations of external directories.
-    reached_at: BootTime,
-    parts_at: BootTime,
+    persist_lsn_at: BootTime,
+    persist_dirs_at: BootTime,
     /// The record's state before an interrupted rewind, kept until the rewind's progress is known.
-    before_rewind: Option<sight::Before>,
+    before_rewind: Option<sight::PreRewindState>,
     stop: watch::Receiver<bool>,
     runtime: PhantomData<fn() -> RT>,
 }
 
 /// Worker state for the running server. Reset when its process tree is gone.
 #[derive(Default)]
-struct Running {
+struct RunningServer {
     /// The run state that was persisted for a restarted agent.
     state: Option<RunState>,
     /// Whether the data directory's volume identity has been persisted.
-    placed: bool,
+    volume_persisted: bool,
     /// The seal in progress.
-    sealing: Option<Sealing>,
+    sealing: Option<SealProgress>,
     /// The standby's known streaming configuration, and when it may reduce polling once sealed.
-    stream: Option<Stream>,
-    rest_at: Option<BootTime>,
+    stream: Option<StreamOptions>,
+    idle_at: Option<BootTime>,
     /// Time of the next maintenance run, and the inputs of the last one.
-    upkeep_at: BootTime,
-    kept_as: Option<KeptAs>,
+    maintenance_at: BootTime,
+    maintenance_inputs: Option<MaintenanceInputs>,
 }
 
 /// Inputs of a maintenance run: whether the member is primary, the spec revision, and the
 /// reachability of the other members.
-type KeptAs = (bool, u64, Vec<(MemberName, bool)>);
+type MaintenanceInputs = (bool, u64, Vec<(MemberName, bool)>);
 
 /// A seal in progress.
 #[derive(Debug, Clone, Copy)]
-struct Sealing {
+struct SealProgress {
     promise: Epoch,
     /// Time of the last progress.
     since: BootTime,
@@ -191,16 +191,16 @@ struct Sealing {
 
 /// Summary of a member's desired state. Any change ends the current backoff.
 #[derive(Debug, PartialEq)]
-struct Wish {
+struct DesiredKey {
     generation: Generation,
-    tenure: Option<(Epoch, bool, Stage)>,
+    tenure: Option<(Epoch, bool, TenureStage)>,
     /// Spec revision. A new one may fix the failure.
     revision: Option<u64>,
-    desired: Option<Desired>,
+    desired: Option<DesiredState>,
 }
 
-impl Wish {
-    fn of(snapshot: &Snapshot, member: &Member, node: &NodeName) -> Self {
+impl DesiredKey {
+    fn new(snapshot: &AgentSnapshot, member: &ManagedMember, node: &NodeName) -> Self {
         let state = snapshot.clusters.get(&member.cluster);
         Self {
             generation: snapshot.generation,
@@ -211,52 +211,52 @@ impl Wish {
     }
 }
 
-fn tenure_of(state: Option<&Arc<ClusterState>>) -> Option<(Epoch, bool, Stage)> {
+fn tenure_of(state: Option<&Arc<ClusterState>>) -> Option<(Epoch, bool, TenureStage)> {
     let tenure = state?.tenure.as_ref()?;
     Some((tenure.epoch, tenure.closed.is_some(), tenure.stage))
 }
 
 /// Wait between two steps.
-enum Pause {
+enum StepDelay {
     /// Run the next step immediately.
     None,
     /// Wait this long, or until something changes.
     For(Duration),
     /// Wait this long, or until the desired state changes.
-    Firmly(Duration),
+    Backoff(Duration),
 }
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     fn new(
-        shared: Arc<Shared<D, C>>,
-        client: Client<T>,
-        known: &Known,
+        shared: Arc<MemberContext<D, C>>,
+        client: RpcClient<T>,
+        cache: &StateCache,
         stop: watch::Receiver<bool>,
     ) -> Self {
         Self {
-            news: known.watch(),
+            snapshots: cache.watch(),
             tree: shared.tree.clone(),
             shared,
             client,
             registered: None,
             register_at: BootTime::default(),
             failures: 0,
-            running: Running::default(),
+            running: RunningServer::default(),
             restart_at: BootTime::default(),
-            ends: judge::Ends::default(),
-            doing: None,
-            spent_sources: BTreeMap::new(),
+            crashes: judge::CrashHistory::default(),
+            current_action: None,
+            used_sources: BTreeMap::new(),
             copy_failures: copy_failures::CopyFailures::default(),
             adopted: None,
             tenure: None,
             tenure_at: BootTime::default(),
-            wish: None,
+            desired_key: None,
             declined: 0,
             accept_at: BootTime::default(),
             promotion_failed: false,
             catch_up_at: BootTime::default(),
-            reached_at: BootTime::default(),
-            parts_at: BootTime::default(),
+            persist_lsn_at: BootTime::default(),
+            persist_dirs_at: BootTime::default(),
             before_rewind: None,
             stop,
             runtime: PhantomData,
@@ -265,35 +265,35 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
 
     // ---- the loop ----
 
-    async fn wait(&mut self, pause: Pause) {
+    async fn wait(&mut self, delay: StepDelay) {
         let now = self.shared.clock.now();
-        let (limit, firm) = match pause {
-            Pause::None => return,
-            Pause::For(limit) => (limit, false),
-            Pause::Firmly(limit) => (limit, true),
+        let (limit, is_backoff) = match delay {
+            StepDelay::None => return,
+            StepDelay::For(limit) => (limit, false),
+            StepDelay::Backoff(limit) => (limit, true),
         };
         let lease = self.shared.lock().running_lease();
         let limit = match lease {
             Some(lease) => limit.min(lease.stop_at.since(now).max(Duration::from_millis(1))),
             None => limit,
         };
-        let Self { tree, news, shared, stop, wish, .. } = self;
+        let Self { tree, snapshots: news, shared, stop, desired_key: wish, .. } = self;
         runtime::first_of(vec![
-            Box::pin(stop.another()),
-            Box::pin(tree.another()),
+            Box::pin(stop.changed_or_pending()),
+            Box::pin(tree.changed_or_pending()),
             Box::pin(async {
                 // A backoff ignores wakeups, but not a change of the desired state.
                 loop {
-                    news.another().await;
+                    news.changed_or_pending().await;
                     let snapshot = news.borrow_and_update().clone();
-                    let now = Wish::of(&snapshot, &shared.member, &shared.options.node);
-                    if !firm || wish.as_ref() != Some(&now) {
+                    let now = DesiredKey::new(&snapshot, &shared.member, &shared.options.node);
+                    if !is_backoff || wish.as_ref() != Some(&now) {
                         return;
                     }
                 }
             }),
             Box::pin(async {
-                match firm {
+                match is_backoff {
                     true => std::future::pending().await,
                     false => shared.wake.notified().await,
                 }
@@ -303,162 +303,168 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         .await;
     }
 
-    async fn step(&mut self) -> Pause {
-        self.notice_end();
-        self.notice_steady();
+    async fn step(&mut self) -> StepDelay {
+        self.detect_exit();
+        self.reset_crashes_if_stable();
         let cluster = self.shared.member.cluster.clone();
-        let state = self.news.borrow().clusters.get(&cluster).cloned();
+        let state = self.snapshots.borrow().clusters.get(&cluster).cloned();
         self.register(state.as_deref()).await;
-        let snapshot = self.news.borrow_and_update().clone();
-        self.wish = Some(Wish::of(&snapshot, &self.shared.member, &self.shared.options.node));
-        let obeyed = self.obeys(snapshot.generation).await;
-        let state = snapshot.clusters.get(&cluster).filter(|_| obeyed);
-        self.notice_tenure(tenure_of(state));
-        let course = self.shared.course(&snapshot);
+        let snapshot = self.snapshots.borrow_and_update().clone();
+        self.desired_key =
+            Some(DesiredKey::new(&snapshot, &self.shared.member, &self.shared.options.node));
+        let accepted = self.accept_generation(snapshot.generation).await;
+        let state = snapshot.clusters.get(&cluster).filter(|_| accepted);
+        self.track_tenure(tenure_of(state));
+        let precondition = self.shared.check_preconditions(&snapshot);
         let now = self.shared.clock.now();
-        if !matches!(course, Course::Distrusted(_))
-            && let Some(pause) = self.look_for_stranger().await
-            && state.is_none_or(|s| s.phase != Phase::AwaitingMembers)
+        if !matches!(precondition, Precondition::Distrusted(_))
+            && let Some(delay) = self.check_foreign_server().await
+            && state.is_none_or(|s| s.phase != ClusterPhase::AwaitingMembers)
         {
-            return pause;
+            return delay;
         }
-        match course {
-            Course::Distrusted(why) => {
-                let outcome = self.disown_data(&why).await;
-                self.after(outcome)
+        match precondition {
+            Precondition::Distrusted(reason) => {
+                let outcome = self.distrust_data(&reason).await;
+                self.handle_outcome(outcome)
             }
-            Course::Blind => self.step_blindly(now).await,
-            Course::Leave(why) => self.leave(why, now).await,
-            Course::BeginAnew => self.retire().await,
-            Course::Asked(state, wanted) => self.step_towards(&wanted, state, &snapshot, now).await,
+            Precondition::NoState => self.step_without_state(now).await,
+            Precondition::Leave(reason) => self.step_removed(reason, now).await,
+            Precondition::Reset => self.retire().await,
+            Precondition::Reconcile(state, desired) => {
+                self.step_towards(&desired, state, &snapshot, now).await
+            }
         }
     }
 
     async fn step_towards(
         &mut self,
-        wanted: &Desired,
+        desired: &DesiredState,
         state: &ClusterState,
-        snapshot: &Snapshot,
+        snapshot: &AgentSnapshot,
         now: BootTime,
-    ) -> Pause {
-        self.shared.problem("membership", None);
-        if let Some(pause) = self.let_follow(state).await {
-            return pause;
+    ) -> StepDelay {
+        self.shared.set_problem("membership", None);
+        if let Some(delay) = self.poll_standby_cluster(state).await {
+            return delay;
         }
-        self.look_for_data(wanted).await;
-        self.forget_another_life(state).await;
-        if let Some(pause) = self.enter_life(state).await {
-            return pause;
+        self.poll_data(desired).await;
+        self.reset_stale_record(state).await;
+        if let Some(delay) = self.enter_incarnation(state).await {
+            return delay;
         }
-        if let Some(pause) = self.look_at_adoptable(state).await {
-            return pause;
+        if let Some(delay) = self.inspect_adoptable(state).await {
+            return delay;
         }
-        if let Some(pause) = self.attend_restore(state, wanted).await {
-            return pause;
+        if let Some(delay) = self.handle_restore(state, desired).await {
+            return delay;
         }
-        if let Err(error) = self.offer_data(state, wanted).await {
+        if let Err(error) = self.offer_data(state, desired).await {
             tracing::debug!(%error, "the data is not offered yet");
         }
         // Cloned outside the condition: otherwise the lock would be held through the body, which
         // locks again.
         let data = self.shared.lock().data.clone();
-        let foreign = foreign(state, &data);
-        self.shared.problem("foreign", foreign.clone());
-        if foreign.is_some() {
-            if self.shared.lock().process == Process::Down {
+        let mismatch = system_id_mismatch(state, &data);
+        self.shared.set_problem("foreign", mismatch.clone());
+        if mismatch.is_some() {
+            if self.shared.lock().process == ProcessState::Down {
                 // The operator may have moved the directory away.
-                self.look_again(wanted).await;
+                self.recheck_data(desired).await;
             }
-            return Pause::For(TICK);
+            return StepDelay::For(TICK_INTERVAL);
         }
-        self.remember_ready().await;
+        self.persist_ready().await;
         if let Err(error) = self.record_bootstrap_hook().await {
             tracing::debug!(%error, "it is not recorded yet that a hook has run");
         }
-        self.note_upstream(wanted, now);
-        let action = reconcile(&self.shared.member.name, wanted, &self.shared.local(), now);
-        if self.sees_otherwise(&action, wanted).await {
-            return Pause::None;
+        self.note_upstream(desired, now);
+        let action = reconcile(&self.shared.member.name, desired, &self.shared.local(), now);
+        if self.has_data_changed(&action, desired).await {
+            return StepDelay::None;
         }
-        self.carry_out(action, state, snapshot).await
+        self.execute(action, state, snapshot).await
     }
 
-    async fn step_blindly(&mut self, now: BootTime) -> Pause {
+    async fn step_without_state(&mut self, now: BootTime) -> StepDelay {
         let (process, lease) = {
             let inner = self.shared.lock();
-            (inner.process.clone(), inner.life.lease)
+            (inner.process.clone(), inner.postmaster.lease)
         };
         match process {
-            Process::Ending => self.prove_end().await,
-            Process::Primary { epoch, .. } if !lease.is_some_and(|l| l.may_write(epoch, now)) => {
+            ProcessState::Exiting => self.prove_exit().await,
+            ProcessState::Primary { epoch, .. }
+                if !lease.is_some_and(|l| l.may_write(epoch, now)) =>
+            {
                 self.end_epoch(epoch, EndReason::LeaseExpired).await
             }
-            _ => Pause::For(TICK),
+            _ => StepDelay::For(TICK_INTERVAL),
         }
     }
 
     /// Resets the upstream's health state unless it was checked in this epoch.
-    fn note_upstream(&self, wanted: &Desired, now: BootTime) {
-        let Desired::Follow(duty) = wanted else { return };
+    fn note_upstream(&self, desired: &DesiredState, now: BootTime) {
+        let DesiredState::Follow(duty) = desired else { return };
         let mut inner = self.shared.lock();
-        let Some(upstream) = &duty.upstream else { return inner.upstream.forget() };
-        let there = Process::Following { epoch: duty.epoch, address: upstream.address.clone() };
-        let there = inner.process == there;
-        inner.upstream.ask(duty.epoch, upstream, there, now);
+        let Some(upstream) = &duty.upstream else { return inner.upstream.clear() };
+        let on_upstream =
+            ProcessState::Following { epoch: duty.epoch, address: upstream.address.clone() };
+        let on_upstream = inner.process == on_upstream;
+        inner.upstream.set_upstream(duty.epoch, upstream, on_upstream, now);
     }
 
     /// Resets failure state when the tenure changes, because earlier failures no longer apply.
-    fn notice_tenure(&mut self, tenure: Option<(Epoch, bool, Stage)>) {
+    fn track_tenure(&mut self, tenure: Option<(Epoch, bool, TenureStage)>) {
         if tenure == self.tenure {
             return;
         }
-        let epoch = |t: &Option<(Epoch, bool, Stage)>| t.as_ref().map(|t| t.0);
+        let epoch = |t: &Option<(Epoch, bool, TenureStage)>| t.as_ref().map(|t| t.0);
         if epoch(&tenure) != epoch(&self.tenure) {
             let mut inner = self.shared.lock();
-            inner.symptoms.rewind_failed = false;
-            inner.symptoms.source_lacks_wal = false;
+            inner.findings.rewind_failed = false;
+            inner.findings.source_lacks_wal = false;
         }
         (self.failures, self.catch_up_at) = (0, BootTime::default());
         (self.tenure, self.tenure_at) = (tenure, self.shared.clock.now());
     }
 
     /// Detects an unexpected exit of the process tree.
-    fn notice_end(&mut self) {
+    fn detect_exit(&mut self) {
         let tree = self.tree.borrow_and_update().clone();
-        let Tree::Ending { how } = tree else { return };
+        let ProcessTree::Exiting { how } = tree else { return };
         let mut inner = self.shared.lock();
-        if matches!(inner.process, Process::Down | Process::Ending) {
+        if matches!(inner.process, ProcessState::Down | ProcessState::Exiting) {
             return;
         }
         warn!(member = %self.shared.member.name, %how, "PostgreSQL has ended");
-        let (now, led) = (self.shared.clock.now(), inner.primary_epoch().is_some());
-        let unready = !led && !inner.life.was_ready;
-        inner.symptoms.note_end(unready, now);
-        self.ends.note(how, led);
+        let (now, was_primary) = (self.shared.clock.now(), inner.primary_epoch().is_some());
+        let during_startup = !was_primary && !inner.postmaster.was_ready;
+        inner.findings.record_exit(during_startup, now);
+        self.crashes.record(how, was_primary);
         // A kill by the fence or the kernel timer is not a crash.
         let leased = inner.running_lease().is_some_and(|l| l.may_write(l.epoch, now));
-        let crashed = inner.life.hung || (leased && inner.life.claim.is_some());
-        inner.begin_end(crashed, now);
+        let crashed = inner.postmaster.hung || (leased && inner.postmaster.claim.is_some());
+        inner.begin_exit(crashed, now);
         drop(inner);
-        self.shared.survey.notify_one();
+        self.shared.wake_disk_scanner.notify_one();
     }
 
-    async fn carry_out(
+    async fn execute(
         &mut self,
         action: Action,
         state: &ClusterState,
-        snapshot: &Snapshot,
-    ) -> Pause {
+        snapshot: &AgentSnapshot,
+    ) -> StepDelay {
         let spec = &state.spec;
-        self.doing = Some(action.clone());
+        self.current_action = Some(action.clone());
         if !matches!(action, Action::HandOver { .. }) {
-            self.note_unready(None);
+            self.report_shutdown_wait(None);
         }
         if !matches!(
             action,
             Action::Nothing { .. } | Action::ConfirmSync { .. } | Action::Seal { .. }
         ) {
-            let Member { cluster, name: member, .. } = &self.shared.member;
+            let ManagedMember { cluster, name: member, .. } = &self.shared.member;
             let operation = state.operation.as_ref().map(|operation| operation.id);
             let epoch = state.epoch;
             info!(%cluster, %member, action = %action.name(), %epoch, operation, "acting");
@@ -467,20 +473,20 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let outcome = match action {
             Action::Nothing { .. } => {
                 self.failures = 0;
-                self.shared.problem("action", None);
-                if let Some(pause) = self.catch_up(state).await {
-                    return pause;
+                self.shared.set_problem("action", None);
+                if let Some(delay) = self.catch_up(state).await {
+                    return delay;
                 }
                 if state.active_primary().is_some() {
-                    self.shared.problem("promotion", None);
+                    self.shared.set_problem("promotion", None);
                 }
-                self.keep_record(state).await;
-                return self.upkeep(state, snapshot).await;
+                self.persist_progress(state).await;
+                return self.run_maintenance(state, snapshot).await;
             }
-            Action::Initialise => return self.initialise(state).await,
-            Action::ProveEnd => return self.prove_end().await,
-            Action::EndEpoch { epoch, why } => return self.end_epoch(epoch, why).await,
-            Action::Disown { epoch } => self.disown(epoch).await,
+            Action::Initialise => return self.initialize(state).await,
+            Action::ProveEnd => return self.prove_exit().await,
+            Action::EndEpoch { epoch, why: reason } => return self.end_epoch(epoch, reason).await,
+            Action::Disown { epoch } => self.disown_epoch(epoch).await,
             Action::StartSealed { promise } => {
                 self.start(StartMode::Sealed { promise }, promise, state).await
             }
@@ -493,18 +499,18 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 let wait = self.accept_at.since(self.shared.clock.now());
                 if !wait.is_zero() {
                     // The leader tries other candidates meanwhile.
-                    return Pause::For(wait.min(TICK));
+                    return StepDelay::For(wait.min(TICK_INTERVAL));
                 }
-                self.accept(epoch).await
+                self.accept_epoch(epoch).await
             }
             Action::Promote { epoch, sync } => {
-                let outcome = match self.before_promotion(epoch).await {
-                    hooks::Verdict::LookAgain => return Pause::None,
-                    hooks::Verdict::GiveUp(why) => {
-                        self.hold_back();
-                        Err(Error::Failed(why))
+                let outcome = match self.run_promotion_hook(epoch).await {
+                    hooks::HookVerdict::Reevaluate => return StepDelay::None,
+                    hooks::HookVerdict::Abort(reason) => {
+                        self.back_off_after_decline();
+                        Err(Error::Failed(reason))
                     }
-                    hooks::Verdict::GoOn => {
+                    hooks::HookVerdict::Proceed => {
                         self.declined = 0;
                         let outcome = self.promote(epoch, &sync, state).await;
                         self.note_promotion(outcome.is_ok());
@@ -512,11 +518,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                     }
                 };
                 return match outcome {
-                    Ok(()) => Pause::None,
+                    Ok(()) => StepDelay::None,
                     Err(error) => {
                         error!(member = %self.shared.member.name, %epoch, %error, "promotion failed");
                         self.shared
-                            .problem("promotion", Some(format!("{PROMOTION_FAILED}: {error}")));
+                            .set_problem("promotion", Some(format!("{PROMOTION_FAILED}: {error}")));
                         self.end_epoch(epoch, EndReason::PromotionFailed).await
                     }
                 };
@@ -526,17 +532,17 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 // Standbys may need a moment, so this is not a failure and has no backoff.
                 match outcome {
                     Err(Error::TimedOut { .. } | Error::NotReady(_)) => {
-                        return Pause::For(NOT_READY);
+                        return StepDelay::For(NOT_READY_DELAY);
                     }
                     other => other,
                 }
             }
             Action::OpenWrites { epoch, sync } => self.open_writes(epoch, &sync, state).await,
             Action::HandOver { epoch, target } => {
-                if let Some(pause) = self.await_ready(state, snapshot).await {
-                    return pause;
+                if let Some(delay) = self.await_pre_checkpoint(state, snapshot).await {
+                    return delay;
                 }
-                return self.hand_over(epoch, &target).await;
+                return self.stop_for_switchover(epoch, &target).await;
             }
             Action::Adopt { system_id, epoch } => return self.adopt(system_id, epoch, state).await,
             Action::Retire => return self.retire().await,
@@ -561,34 +567,34 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 work
             }
         };
-        self.after(outcome)
+        self.handle_outcome(outcome)
     }
 
-    fn after(&mut self, outcome: Result<(), Error>) -> Pause {
+    fn handle_outcome(&mut self, outcome: Result<(), Error>) -> StepDelay {
         match outcome {
             Ok(()) => {
                 self.failures = 0;
-                self.shared.problem("action", None);
-                Pause::None
+                self.shared.set_problem("action", None);
+                StepDelay::None
             }
-            Err(Error::NotReady(why)) => {
-                self.shared.problem("action", None);
-                tracing::debug!(member = %self.shared.member.name, %why, "not ready");
-                Pause::For(NOT_READY)
+            Err(Error::NotReady(reason)) => {
+                self.shared.set_problem("action", None);
+                tracing::debug!(member = %self.shared.member.name, why = %reason, "not ready");
+                StepDelay::For(NOT_READY_DELAY)
             }
             Err(error) => {
                 warn!(member = %self.shared.member.name, %error, "an action failed");
-                self.shared.problem("action", Some(error.to_string()));
-                let pause = BACKOFF_MIN.saturating_mul(1 << self.failures.min(8)).min(BACKOFF_MAX);
+                self.shared.set_problem("action", Some(error.to_string()));
+                let delay = BACKOFF_MIN.saturating_mul(1 << self.failures.min(8)).min(BACKOFF_MAX);
                 self.failures += 1;
-                Pause::Firmly(pause)
+                StepDelay::Backoff(delay)
             }
         }
     }
 
     // ---- helpers ----
 
-    async fn bounded<V>(
+    async fn with_timeout<V>(
         &self,
         what: &str,
         limit: Duration,
@@ -601,7 +607,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 
     /// Updates the member record, first on disk and then in memory.
-    async fn record(&self, change: impl FnOnce(&mut MemberRecord)) -> Result<(), Error> {
+    async fn update_record(&self, change: impl FnOnce(&mut MemberRecord)) -> Result<(), Error> {
         let mut record = self.shared.lock().record.clone();
         let before = record.clone();
         change(&mut record);
@@ -609,67 +615,79 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return Ok(());
         }
         let database = &self.shared.database;
-        self.bounded("writing the member's record", QUICK, database.save_record(&record)).await?;
+        self.with_timeout(
+            "writing the member's record",
+            SHORT_OP_TIMEOUT,
+            database.save_record(&record),
+        )
+        .await?;
         self.shared.lock().record = record;
         Ok(())
     }
 
     /// Resets the member record and applies `change`. Discards all state that refers to other data
     /// or to the epochs of another cluster incarnation.
-    async fn begin_anew(
+    async fn reset_record(
         &self,
         system_id: Option<SystemId>,
         change: impl FnOnce(&mut MemberRecord),
     ) -> Result<(), Error> {
-        self.record(|r| {
-            r.begin_anew(system_id);
+        self.update_record(|r| {
+            r.reset_for_new_cluster(system_id);
             change(r);
         })
         .await?;
         let inner = &mut *self.shared.lock();
-        (inner.symptoms, inner.past) = Default::default();
+        (inner.findings, inner.epoch_memory) = Default::default();
         inner.problems.remove("data");
         Ok(())
     }
 
     /// Persists the run state, so that a restarted agent can reattach.
-    async fn remember(&mut self, role: RunRole) -> Result<(), Error> {
+    async fn persist_run_state(&mut self, role: RunRole) -> Result<(), Error> {
         let (guard, ready) = {
             let inner = self.shared.lock();
-            (inner.life.guard.clone(), inner.life.was_ready)
+            (inner.postmaster.guard.clone(), inner.postmaster.was_ready)
         };
         let Some(guard) = guard else { return Ok(()) };
         let run = RunState { guard, role, ready };
-        self.bounded("writing what runs", QUICK, self.shared.database.save_run(&run)).await?;
+        self.with_timeout(
+            "writing what runs",
+            SHORT_OP_TIMEOUT,
+            self.shared.database.save_run(&run),
+        )
+        .await?;
         self.running.state = Some(run);
         Ok(())
     }
 
     /// Persists that the server has accepted connections. Otherwise a restarted agent would mistake
     /// a hung server for one that is still starting, indefinitely.
-    async fn remember_ready(&mut self) {
-        let ready = self.shared.lock().life.was_ready;
-        let known = self.running.state.clone().filter(|run| ready && !run.ready);
-        if let Some(run) = known
-            && let Err(error) = self.remember(run.role).await
+    async fn persist_ready(&mut self) {
+        let ready = self.shared.lock().postmaster.was_ready;
+        let outdated = self.running.state.clone().filter(|run| ready && !run.ready);
+        if let Some(run) = outdated
+            && let Err(error) = self.persist_run_state(run.role).await
         {
             tracing::debug!(%error, "it is not remembered that PostgreSQL answers");
         }
     }
 
     fn guard(&self) -> Option<GuardId> {
-        self.shared.lock().life.guard.clone()
+        self.shared.lock().postmaster.guard.clone()
     }
 }
 
 /// Returns an error message if the data directory belongs to another cluster. Such data must not be
 /// modified.
-fn foreign(state: &ClusterState, data: &Data) -> Option<String> {
+fn system_id_mismatch(state: &ClusterState, data: &DataDirState) -> Option<String> {
     match (state.system_id, data) {
-        (Some(expected), Data::Present { system_id }) if expected != *system_id => Some(format!(
-            "the data directory has system identifier {system_id}, and the cluster's is {expected}: \
+        (Some(expected), DataDirState::Present { system_id }) if expected != *system_id => {
+            Some(format!(
+                "the data directory has system identifier {system_id}, and the cluster's is {expected}: \
              move it away, or join the cluster that it belongs to"
-        )),
+            ))
+        }
         _ => None,
     }
 }

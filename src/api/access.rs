@@ -1,49 +1,49 @@
 //! API calls that manage API tokens, authentication and encryption between nodes.
 
-use quorate_domain::access::{AccessAct, AccessCommand, Encryption, Role};
-use quorate_domain::level::Level;
+use quorate_domain::access::{AccessChange, AccessCommand, NodeEncryption, Role};
+use quorate_domain::level::FeatureLevel;
 use quorate_domain::rule::Rule;
-use quorate_domain::{Reply, rule};
+use quorate_domain::{CommandReply, rule};
 use quorate_pb::v1;
 use quorate_types::{KeyName, WallMillis};
 
 use crate::error::Error;
-use crate::operate::{Operations, PROPOSAL_MAX};
-use crate::timer::within;
+use crate::operate::{Operations, PROPOSAL_TIMEOUT};
+use crate::timer::with_timeout;
 use crate::{convert, gate};
 
 /// Reason for refusing an access change, other than a rejection by the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum AccessProblem {
+pub enum AccessError {
     /// Versions without token support would accept every caller, or apply only part of the
     /// committed state.
     #[error("a node runs an older version, which does not know this")]
-    OldNodes,
+    OutdatedNodes,
     /// Some nodes would be locked out.
     #[error(
         "these nodes were spoken with in clear text during the last ten minutes, and would be left \
          behind: {}",
         .nodes.join(", ")
     )]
-    PlainNodes {
+    PlaintextNodes {
         /// The nodes, as the leader knows them.
         nodes: Vec<String>,
     },
 }
 
-impl AccessProblem {
+impl AccessError {
     /// Returns the rule that identifies this refusal.
     pub fn rule(&self) -> Rule {
         match self {
-            Self::OldNodes => rule!("access.all-nodes-new"),
-            Self::PlainNodes { .. } => rule!("access.nodes-encrypt"),
+            Self::OutdatedNodes => rule!("access.all-nodes-new"),
+            Self::PlaintextNodes { .. } => rule!("access.nodes-encrypt"),
         }
     }
 }
 
 impl Operations {
     pub(super) async fn access(&self) -> Result<v1::GetAccessResponse, Error> {
-        let state = self.confirmed().await?;
+        let state = self.confirmed_state().await?;
         let secret_waits_for = self.source.new_secret_waits_for();
         let now = self.source.wall();
         let invited = state.access.invitations.iter();
@@ -53,7 +53,7 @@ impl Operations {
             invited_nodes: invited.map(|(node, _)| node.to_string()).collect(),
             secret_changes: secret_waits_for.is_some(),
             secret_waits_for: secret_waits_for.unwrap_or_default(),
-            ..convert::access(&state.access, self.source.plain_nodes())
+            ..convert::access(&state.access, self.source.plaintext_nodes())
         })
     }
 
@@ -61,7 +61,7 @@ impl Operations {
         &self,
         request: v1::AddKeyRequest,
     ) -> Result<v1::AddKeyResponse, Error> {
-        let name = key_name(&request.name)?;
+        let name = parse_token_name(&request.name)?;
         let role = match request.role() {
             v1::AccessRole::Viewer => Role::Viewer,
             v1::AccessRole::Operator => Role::Operator,
@@ -76,8 +76,8 @@ impl Operations {
             0 => None,
             ms => Some(WallMillis(now.0.saturating_add(ms))),
         };
-        let (key, digest) = gate::key(&name, random()?);
-        self.change_access(AccessAct::Add { name, role, digest, until }).await?;
+        let (key, digest) = gate::new_api_token(&name, random_secret()?);
+        self.change_access(AccessChange::Add { name, role, digest, until }).await?;
         let view = self.source.view();
         Ok(v1::AddKeyResponse {
             key,
@@ -88,48 +88,48 @@ impl Operations {
     }
 
     pub(super) async fn remove_key(&self, request: v1::RemoveKeyRequest) -> Result<(), Error> {
-        self.change_access(AccessAct::Remove { name: key_name(&request.name)? }).await
+        self.change_access(AccessChange::Remove { name: parse_token_name(&request.name)? }).await
     }
 
     pub(super) async fn set_access(&self, request: v1::SetAccessRequest) -> Result<(), Error> {
         let encryption = match request.encryption() {
             v1::Encryption::Unspecified => None,
-            v1::Encryption::Automatic => Some(Encryption::Automatic),
-            v1::Encryption::Optional => Some(Encryption::Optional),
+            v1::Encryption::Automatic => Some(NodeEncryption::Automatic),
+            v1::Encryption::Optional => Some(NodeEncryption::Optional),
             v1::Encryption::Required => {
-                self.confirmed().await?;
-                let nodes = self.source.plain_nodes();
+                self.confirmed_state().await?;
+                let nodes = self.source.plaintext_nodes();
                 if !nodes.is_empty() {
-                    return Err(AccessProblem::PlainNodes { nodes }.into());
+                    return Err(AccessError::PlaintextNodes { nodes }.into());
                 }
-                Some(Encryption::Required)
+                Some(NodeEncryption::Required)
             }
         };
         if let Some(encryption) = encryption {
-            self.change_access(AccessAct::Encrypt { encryption }).await?;
+            self.change_access(AccessChange::Encrypt { encryption }).await?;
         }
         match request.closed {
-            Some(closed) => self.change_access(AccessAct::Close { closed }).await,
+            Some(closed) => self.change_access(AccessChange::Close { closed }).await,
             None => Ok(()),
         }
     }
 
-    pub(super) async fn change_access(&self, access: AccessAct) -> Result<(), Error> {
-        if self.confirmed().await?.level < Level::SECOND {
-            return Err(AccessProblem::OldNodes.into());
+    pub(super) async fn change_access(&self, access: AccessChange) -> Result<(), Error> {
+        if self.confirmed_state().await?.level < FeatureLevel::SECOND {
+            return Err(AccessError::OutdatedNodes.into());
         }
         let command = AccessCommand { access_at: self.source.wall(), access };
-        match within(PROPOSAL_MAX, self.source.propose_access(command)).await {
+        match with_timeout(PROPOSAL_TIMEOUT, self.source.propose_access(command)).await {
             None => Err(Error::UnknownOutcome),
             Some(Err(error)) => Err(error.into()),
-            Some(Ok(Reply::Rejected(rejection))) => Err(rejection.into()),
-            Some(Ok(Reply::Applied { .. } | Reply::Nothing)) => Ok(()),
+            Some(Ok(CommandReply::Rejected(rejection))) => Err(rejection.into()),
+            Some(Ok(CommandReply::Applied { .. } | CommandReply::Nothing)) => Ok(()),
         }
     }
 }
 
 /// Returns 32 cryptographically secure random bytes.
-pub(super) fn random() -> Result<[u8; 32], Error> {
+pub(super) fn random_secret() -> Result<[u8; 32], Error> {
     let mut bytes = [0; 32];
     match getrandom::fill(&mut bytes) {
         Ok(()) => Ok(bytes),
@@ -137,6 +137,6 @@ pub(super) fn random() -> Result<[u8; 32], Error> {
     }
 }
 
-fn key_name(name: &str) -> Result<KeyName, Error> {
-    KeyName::new(name).map_err(|e| crate::request::refused("name", e))
+fn parse_token_name(name: &str) -> Result<KeyName, Error> {
+    KeyName::new(name).map_err(|e| crate::request::field_error("name", e))
 }

@@ -6,20 +6,20 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_domain::ClusterState;
-use quorate_domain::view::View;
+use quorate_domain::view::NodeView;
 use quorate_host::watch;
 use quorate_pb::v1;
 use quorate_types::{BootTime, ClusterName, Epoch};
 
 use crate::error::Error;
-use crate::operate::{Operations, led_here};
+use crate::operate::{Operations, require_leader};
 use crate::pool_metrics::{self, Sample};
 use crate::proxy_broker::CommandBroker;
 use crate::request;
-use crate::status::find;
+use crate::status::find_cluster;
 
 /// Time after which a proxy that does not report is forgotten. Proxies report every three seconds.
-const SILENCE: Duration = Duration::from_secs(10);
+const REPORT_TTL: Duration = Duration::from_secs(10);
 /// Limits on the number of proxies, sessions per cluster, and characters per string. Any caller
 /// with read access can send reports.
 pub(super) const PROXIES_MAX: usize = 500;
@@ -32,28 +32,28 @@ const USAGE_MAX: usize = 1000;
 /// Maximum number of usage entries of all proxies that are exported as metrics.
 const METRIC_ENTRIES_MAX: usize = 5000;
 /// Allowance for a proxy that learns of a switchover later than the primary.
-const LATER: Duration = Duration::from_millis(200);
+const DRAIN_GRACE: Duration = Duration::from_millis(200);
 
 /// Reports that this node received from proxies while it was the leader.
 #[derive(Debug, Default)]
-pub struct Proxies {
-    told: Mutex<BTreeMap<(String, u32), Report>>,
-    news: watch::Sender<()>,
+pub struct ProxyRegistry {
+    reports: Mutex<BTreeMap<(String, u32), ProxyReport>>,
+    updates: watch::Sender<()>,
     pub(super) broker: Arc<CommandBroker>,
 }
 
 /// The latest report of one proxy process.
 #[derive(Debug)]
-struct Report {
+struct ProxyReport {
     at: BootTime,
     proxy: v1::Proxy,
     accepts_commands: bool,
     usage: Vec<v1::PoolUsage>,
 }
 
-impl Report {
+impl ProxyReport {
     fn is_recent(&self, now: BootTime) -> bool {
-        now.since(self.at) < SILENCE
+        now.since(self.at) < REPORT_TTL
     }
 }
 
@@ -65,9 +65,9 @@ pub(super) struct ProxyProcess {
     pub(super) accepts_commands: bool,
 }
 
-impl Proxies {
+impl ProxyRegistry {
     /// Stores a proxy's report.
-    fn hear(&self, now: BootTime, report: v1::ReportClientsRequest) {
+    fn record_report(&self, now: BootTime, report: v1::ReportClientsRequest) {
         let v1::ReportClientsRequest { proxy, accepts_commands, mut usage } = report;
         let mut proxy = proxy.unwrap_or_default();
         sanitize(&mut proxy.name);
@@ -78,25 +78,25 @@ impl Proxies {
         for v1::PoolUsage { cluster, user, database, .. } in &mut usage {
             [cluster, user, database].into_iter().for_each(sanitize);
         }
-        let mut all = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, report| report.is_recent(now));
         let key = (proxy.name.clone(), proxy.process);
         if all.len() < PROXIES_MAX || all.contains_key(&key) {
-            all.insert(key, Report { at: now, proxy, accepts_commands, usage });
+            all.insert(key, ProxyReport { at: now, proxy, accepts_commands, usage });
         }
         drop(all);
-        self.news.send_replace(());
+        self.updates.send_replace(());
     }
 
     /// Returns a receiver that is notified of every report.
-    pub fn news(&self) -> watch::Receiver<()> {
-        self.news.subscribe()
+    pub fn updates(&self) -> watch::Receiver<()> {
+        self.updates.subscribe()
     }
 
     /// Returns the proxies that the primary of `epoch` still waits for before a switchover, after
     /// it has `waited` this long. Each is awaited until it reports no open transactions there, or
     /// its drain time expires.
-    pub fn awaited(
+    pub fn draining(
         &self,
         now: BootTime,
         (name, epoch): (&ClusterName, Epoch),
@@ -105,26 +105,26 @@ impl Proxies {
         let drains = |cluster: &v1::ProxyCluster| {
             cluster.cluster == name.as_str()
                 && cluster.drained_epoch != epoch.0
-                && waited.saturating_sub(LATER) < Duration::from_millis(cluster.drain_ms)
+                && waited.saturating_sub(DRAIN_GRACE) < Duration::from_millis(cluster.drain_ms)
         };
-        let all = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let lately = all.values().filter(|report| report.is_recent(now));
-        let draining = lately.filter(|report| report.proxy.clusters.iter().any(drains));
+        let all = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = all.values().filter(|report| report.is_recent(now));
+        let draining = recent.filter(|report| report.proxy.clusters.iter().any(drains));
         draining.map(|report| report.proxy.name.clone()).collect()
     }
 
     /// Returns the recent reports, ordered by proxy name.
-    pub fn heard(&self, now: BootTime) -> Vec<v1::Proxy> {
-        let all = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let lately = all.values().filter(|report| report.is_recent(now));
-        lately.map(|report| report.proxy.clone()).collect()
+    pub fn recent(&self, now: BootTime) -> Vec<v1::Proxy> {
+        let all = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = all.values().filter(|report| report.is_recent(now));
+        recent.map(|report| report.proxy.clone()).collect()
     }
 
     /// The metrics per user and database.
     pub fn pool_metrics(&self, now: BootTime) -> Vec<Sample> {
-        let all = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let lately = all.values().filter(|report| report.is_recent(now));
-        let usage = lately.flat_map(|r| r.usage.iter().map(|usage| (&*r.proxy.name, usage)));
+        let all = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = all.values().filter(|report| report.is_recent(now));
+        let usage = recent.flat_map(|r| r.usage.iter().map(|usage| (&*r.proxy.name, usage)));
         // Copied, so that a switchover does not wait for the lock while samples are built.
         let usage = usage.take(METRIC_ENTRIES_MAX).map(|(name, u)| (name.to_owned(), u.clone()));
         let usage: Vec<_> = usage.collect();
@@ -134,10 +134,10 @@ impl Proxies {
 
     /// The processes that have recently reported on a cluster.
     pub(super) fn serving(&self, now: BootTime, cluster: &ClusterName) -> Vec<ProxyProcess> {
-        let all = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
         let serves =
             |proxy: &v1::Proxy| proxy.clusters.iter().any(|c| c.cluster == cluster.as_str());
-        let process = |report: &Report| ProxyProcess {
+        let process = |report: &ProxyReport| ProxyProcess {
             name: report.proxy.name.clone(),
             pid: report.proxy.process,
             accepts_commands: report.accepts_commands,
@@ -169,14 +169,17 @@ pub(super) fn sanitize_cluster(cluster: &mut v1::ProxyCluster) {
 
 impl Operations {
     /// Validates and stores a proxy's report.
-    pub(super) fn hear(&self, request: v1::ReportClientsRequest) -> Result<(), Error> {
+    pub(super) fn receive_proxy_report(
+        &self,
+        request: v1::ReportClientsRequest,
+    ) -> Result<(), Error> {
         let view = self.source.view();
-        led_here(&view)?;
+        require_leader(&view)?;
         if request.proxy.as_ref().is_none_or(|proxy| proxy.name.is_empty()) {
             let problem = "the name of the proxy is wanted".to_owned();
             return Err(Error::Field { field: "proxy.name", value: String::new(), problem });
         }
-        self.source.proxies().hear(view.now, request);
+        self.source.proxies().record_report(view.now, request);
         Ok(())
     }
 
@@ -185,8 +188,8 @@ impl Operations {
         request: v1::ListClientsRequest,
     ) -> Result<v1::ListClientsResponse, Error> {
         let cluster = request::cluster(&request.cluster)?;
-        let state = self.confirmed().await?;
-        let clients = Some(self.clients_of(&cluster, find(&state, &cluster)?).await);
+        let state = self.confirmed_state().await?;
+        let clients = Some(self.clients_of(&cluster, find_cluster(&state, &cluster)?).await);
         Ok(v1::ListClientsResponse { clients })
     }
 
@@ -195,7 +198,7 @@ impl Operations {
     pub(super) async fn clients_of(&self, name: &ClusterName, state: &ClusterState) -> v1::Clients {
         let summaries = self.proxy_summaries(name).await;
         let view = self.source.view();
-        let mut proxies = self.source.proxies().heard(view.now);
+        let mut proxies = self.source.proxies().recent(view.now);
         for proxy in &mut proxies {
             proxy.clusters.retain(|cluster| cluster.cluster == name.as_str());
         }
@@ -206,16 +209,20 @@ impl Operations {
                 proxy.clusters = vec![summary];
             }
         }
-        v1::Clients { proxies, oldest: oldest(&view, name, state) }
+        v1::Clients { proxies, oldest: oldest_transaction(&view, name, state) }
     }
 }
 
 /// The oldest transaction on the primary.
-fn oldest(view: &View, name: &ClusterName, state: &ClusterState) -> Option<v1::OpenTransaction> {
-    let seen = view.clusters.get(name)?.observations.members.get(state.active_primary()?)?;
-    let oldest = seen.report.oldest.as_ref()?;
-    let then = seen.report.about.wall.0.saturating_sub(oldest.began.0);
-    let since = u64::try_from(view.now.since(seen.at).as_millis()).unwrap_or(u64::MAX);
+fn oldest_transaction(
+    view: &NodeView,
+    name: &ClusterName,
+    state: &ClusterState,
+) -> Option<v1::OpenTransaction> {
+    let observed = view.clusters.get(name)?.observations.members.get(state.active_primary()?)?;
+    let oldest = observed.report.oldest.as_ref()?;
+    let then = observed.report.about.wall.0.saturating_sub(oldest.began.0);
+    let since = u64::try_from(view.now.since(observed.at).as_millis()).unwrap_or(u64::MAX);
     Some(v1::OpenTransaction {
         user: oldest.user.clone(),
         application: oldest.application.clone(),
@@ -239,42 +246,43 @@ mod tests {
 
     #[test]
     fn metrics_are_bounded_and_expire_with_their_proxy() {
-        let (proxies, now) = (Proxies::default(), BootTime::from_nanos(1));
+        let (proxies, now) = (ProxyRegistry::default(), BootTime::from_nanos(1));
         let entry = |n: usize| v1::PoolUsage { user: n.to_string(), ..Default::default() };
         let usage: Vec<_> = (0..2 * USAGE_MAX).map(entry).collect();
         let entries = |now| {
             let samples = proxies.pool_metrics(now);
             samples.iter().filter(|(name, ..)| *name == "quorate_proxy_pool_clients").count()
         };
-        let hear = |name: &str| {
+        let send_report = |name: &str| {
             let usage = usage.clone();
-            proxies.hear(now, v1::ReportClientsRequest { usage, ..report(proxy(name, 1)) });
+            proxies
+                .record_report(now, v1::ReportClientsRequest { usage, ..report(proxy(name, 1)) });
         };
-        hear("a");
+        send_report("a");
         assert_eq!(entries(now), USAGE_MAX);
-        ["b", "c", "d", "e", "f"].into_iter().for_each(hear);
+        ["b", "c", "d", "e", "f"].into_iter().for_each(send_report);
         assert_eq!(entries(now), METRIC_ENTRIES_MAX);
         assert_eq!(entries(BootTime::from_nanos(11_000_000_000)), 0);
     }
 
     #[test]
-    fn a_proxy_that_is_silent_is_forgotten() {
-        let proxies = Proxies::default();
+    fn unreachable_proxy_expires() {
+        let proxies = ProxyRegistry::default();
         let at = |s: u64| BootTime::from_nanos(s * 1_000_000_000);
-        proxies.hear(at(100), report(proxy("n1", 1)));
-        proxies.hear(at(105), report(proxy("n1", 2)));
-        proxies.hear(at(106), report(proxy("n1", 2)));
-        assert_eq!(proxies.heard(at(106)).len(), 2);
-        assert_eq!(proxies.heard(at(111)), [proxy("n1", 2)]);
-        assert!(proxies.heard(at(117)).is_empty());
+        proxies.record_report(at(100), report(proxy("n1", 1)));
+        proxies.record_report(at(105), report(proxy("n1", 2)));
+        proxies.record_report(at(106), report(proxy("n1", 2)));
+        assert_eq!(proxies.recent(at(106)).len(), 2);
+        assert_eq!(proxies.recent(at(111)), [proxy("n1", 2)]);
+        assert!(proxies.recent(at(117)).is_empty());
     }
 
     #[test]
-    fn a_primary_waits_for_those_that_drain_and_for_nobody_for_ever() {
-        let (proxies, main) = (Proxies::default(), ClusterName::new("main").unwrap());
+    fn primary_waits_for_draining_proxies_until_timeout() {
+        let (proxies, main) = (ProxyRegistry::default(), ClusterName::new("main").unwrap());
         let at = |s: u64| BootTime::from_nanos(s * 1_000_000_000);
         let awaited =
-            |now, waited| proxies.awaited(at(now), (&main, Epoch(3)), Duration::from_secs(waited));
+            |now, waited| proxies.draining(at(now), (&main, Epoch(3)), Duration::from_secs(waited));
         assert!(awaited(100, 0).is_empty());
         for (name, cluster, drain_ms, drained_epoch) in [
             ("another cluster", "other", 5000, 0),
@@ -286,7 +294,10 @@ mod tests {
             let cluster = cluster.to_owned();
             let cluster =
                 v1::ProxyCluster { cluster, drain_ms, drained_epoch, ..Default::default() };
-            proxies.hear(at(100), report(v1::Proxy { clusters: vec![cluster], ..proxy(name, 1) }));
+            proxies.record_report(
+                at(100),
+                report(v1::Proxy { clusters: vec![cluster], ..proxy(name, 1) }),
+            );
         }
         assert_eq!(awaited(100, 0), ["drained before", "open"]);
         assert_eq!(awaited(106, 6), ["drained before"]);
@@ -294,18 +305,18 @@ mod tests {
     }
 
     #[test]
-    fn what_a_stranger_tells_is_bounded() {
-        let (proxies, now) = (Proxies::default(), BootTime::from_nanos(1));
+    fn untrusted_reports_are_bounded() {
+        let (proxies, now) = (ProxyRegistry::default(), BootTime::from_nanos(1));
         let session = v1::ProxySession { user: "x\n".repeat(TEXT_MAX), ..Default::default() };
         let sessions = vec![session; 3 * SESSIONS_MAX];
         let cluster = v1::ProxyCluster { sessions, ..Default::default() };
         let large = v1::Proxy { clusters: vec![cluster], ..proxy("n1", 0) };
         (0..2 * PROXIES_MAX as u32).for_each(|process| {
-            proxies.hear(now, report(v1::Proxy { process, ..large.clone() }));
+            proxies.record_report(now, report(v1::Proxy { process, ..large.clone() }));
         });
-        let heard = proxies.heard(now);
-        assert_eq!(heard.len(), PROXIES_MAX);
-        let sessions = &heard[0].clusters[0].sessions;
+        let recent = proxies.recent(now);
+        assert_eq!(recent.len(), PROXIES_MAX);
+        let sessions = &recent[0].clusters[0].sessions;
         assert_eq!(sessions.len(), SESSIONS_MAX);
         assert_eq!(sessions[0].user, "x ".repeat(TEXT_MAX / 2));
     }

@@ -23,12 +23,12 @@ use quorate_types::Lsn;
 
 pub use access::access;
 pub use connection::hosts;
-pub use glance::{agreed_glance, diagnosis, glance, worst_first};
+pub use glance::{committed_summary, diagnosis, live_summary, sort_by_urgency};
 pub use history::event;
 pub use membership::{cluster_summary, removed_cluster};
 pub use operation::{find_operation, latest_operation, operations};
 pub use spec::{member_settings, spec, spec_change, spec_from, spec_revision};
-pub use status::{Seen, cluster, standing, summary};
+pub use status::{LeaderView, cluster, committed_status_text, status_text};
 
 /// Returns `d` in milliseconds, saturating at `u64::MAX`.
 pub fn millis(d: Duration) -> u64 {

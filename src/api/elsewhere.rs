@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_domain::plan::OperationProblem;
-use quorate_domain::view::View;
+use quorate_domain::view::NodeView;
 use quorate_pb::v1::control_plane_client::ControlPlaneClient;
 use quorate_types::{ClusterName, MemberName};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
@@ -12,34 +12,34 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::error::Error;
 use crate::gate;
-use crate::nodes::NodeProblem;
-use crate::source::Source;
-use crate::status::find;
-use crate::timer::within;
+use crate::nodes::NodeError;
+use crate::source::NodeSource;
+use crate::status::find_cluster;
+use crate::timer::with_timeout;
 
 /// Metadata key that marks a forwarded call, which is never forwarded again.
-const PASSED_ON: &str = "quorate-passed-on";
+const FORWARDED_HEADER: &str = "quorate-passed-on";
 /// Time for the target node to start its response. Shorter than the caller's own timeout.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The node that a call concerns.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct TargetNode {
     pub(super) node: String,
     /// The node's address, or `None` for this node.
     pub(super) address: Option<String>,
 }
 
-impl Place {
+impl TargetNode {
     /// Finds a node by its name or by one of its members. Defaults to this node.
     pub(super) fn find(
-        view: &View,
+        view: &NodeView,
         node: &str,
         member: Option<&(ClusterName, MemberName)>,
     ) -> Result<Self, Error> {
         let mut node = node.to_owned();
         if let Some((cluster, name)) = member {
-            let known = find(&view.state, cluster)?.members.get(name);
+            let known = find_cluster(&view.state, cluster)?.members.get(name);
             let unknown = || Error::Checks(vec![OperationProblem::UnknownMember(name.clone())]);
             let on = known.ok_or_else(unknown)?.node.to_string();
             if !node.is_empty() && node != on {
@@ -63,42 +63,46 @@ impl Place {
                 known.push(view.node.clone());
                 known.sort();
                 known.dedup();
-                Err(NodeProblem::NoNode { name: node, known }.into())
+                Err(NodeError::UnknownNode { name: node, known }.into())
             }
         }
     }
 }
 
 /// Calls the node at `address` on behalf of the caller of the current request.
-pub(super) async fn ask<T, R, F>(
-    source: &Arc<dyn Source>,
+pub(super) async fn call_node<T, R, F>(
+    source: &Arc<dyn NodeSource>,
     (node, address): (&str, &str),
-    came_with: &MetadataMap,
+    metadata: &MetadataMap,
     request: T,
     call: impl FnOnce(ControlPlaneClient<quorate_net::Channel>, Request<T>) -> F,
 ) -> Result<R, Status>
 where
     F: Future<Output = Result<Response<R>, Status>>,
 {
-    let silent = |why: String| -> Status {
-        Error::from(NodeProblem::NoAnswer { name: node.to_owned(), why }).into()
+    let unreachable_error = |why: String| -> Status {
+        Error::from(NodeError::NoResponse { name: node.to_owned(), why }).into()
     };
-    if came_with.contains_key(PASSED_ON) {
-        return Err(silent(format!("{address} is an address of node {}", source.view().node)));
+    if metadata.contains_key(FORWARDED_HEADER) {
+        return Err(unreachable_error(format!(
+            "{address} is an address of node {}",
+            source.view().node
+        )));
     }
-    let channel = source.connection(address).map_err(|error| silent(error.to_string()))?;
+    let channel =
+        source.connection(address).map_err(|error| unreachable_error(error.to_string()))?;
     let mut request = Request::new(request);
-    gate::introduce(&mut request);
-    request.metadata_mut().insert(PASSED_ON, AsciiMetadataValue::from_static("yes"));
-    match within(ANSWER_MAX, call(ControlPlaneClient::new(channel), request)).await {
-        None => Err(silent("no answer in time".to_owned())),
-        Some(Ok(answer)) => Ok(answer.into_inner()),
+    gate::attach_caller(&mut request);
+    request.metadata_mut().insert(FORWARDED_HEADER, AsciiMetadataValue::from_static("yes"));
+    match with_timeout(FORWARD_TIMEOUT, call(ControlPlaneClient::new(channel), request)).await {
+        None => Err(unreachable_error("no answer in time".to_owned())),
+        Some(Ok(response)) => Ok(response.into_inner()),
         Some(Err(status)) if status.code() == Code::Unimplemented => {
-            Err(Error::from(NodeProblem::Old { name: node.to_owned() }).into())
+            Err(Error::from(NodeError::Outdated { name: node.to_owned() }).into())
         }
         // Refusals by the node itself carry details.
         Some(Err(status)) if !status.details().is_empty() => Err(status),
-        Some(Err(status)) => Err(silent(quorate_net::cause(&status))),
+        Some(Err(status)) => Err(unreachable_error(quorate_net::root_cause(&status))),
     }
 }
 
@@ -106,14 +110,15 @@ where
 mod tests {
     use quorate_domain::ControlState;
     use quorate_domain::state::{ClusterSpec, ClusterState, Member};
-    use quorate_domain::view::Controller;
+    use quorate_domain::view::ControllerInfo;
     use quorate_types::NodeName;
 
     use super::*;
 
-    fn view() -> View {
+    fn view() -> NodeView {
         let name = |text: &str| MemberName::new(text).unwrap();
-        let mut cluster = ClusterState::new(ClusterSpec::of(vec![name("a"), name("b"), name("c")]));
+        let mut cluster =
+            ClusterState::new(ClusterSpec::new(vec![name("a"), name("b"), name("c")]));
         for (member, node, address) in
             [("a", "n1", Some("10.0.0.1:1")), ("b", "n4", Some("10.0.0.4:1")), ("c", "n5", None)]
         {
@@ -127,16 +132,16 @@ mod tests {
             cluster.members.insert(name(member), known);
         }
         let clusters = [(ClusterName::new("main").unwrap(), cluster.into())].into();
-        let controller = |name: &str, address: &str| Controller {
+        let controller = |name: &str, address: &str| ControllerInfo {
             name: name.to_owned(),
             address: address.to_owned(),
-            ..Controller::default()
+            ..ControllerInfo::default()
         };
-        View {
+        NodeView {
             node: "n1".to_owned(),
             controllers: vec![controller("n1", "10.0.0.1:1"), controller("n2", "10.0.0.2:1")],
             state: Arc::new(ControlState { clusters, ..ControlState::default() }),
-            ..View::default()
+            ..NodeView::default()
         }
     }
 
@@ -146,8 +151,8 @@ mod tests {
         let at = |node: &str, member: &str| {
             let member = (!member.is_empty())
                 .then(|| (ClusterName::new("main").unwrap(), MemberName::new(member).unwrap()));
-            Place::find(&view, node, member.as_ref())
-                .map(|place| (place.node, place.address.unwrap_or_default()))
+            TargetNode::find(&view, node, member.as_ref())
+                .map(|target| (target.node, target.address.unwrap_or_default()))
                 .map_err(|error| error.rule().name)
         };
         let found = |node: &str, address: &str| Ok((node.to_owned(), address.to_owned()));

@@ -3,8 +3,8 @@
 use quorate_domain::alarm::bounded;
 use quorate_domain::plan::OperationProblem;
 use quorate_domain::rule::Rule;
-use quorate_domain::specification::Problem;
-use quorate_domain::view::Controller;
+use quorate_domain::specification::ConfigProblem;
+use quorate_domain::view::ControllerInfo;
 use quorate_domain::{Rejection, rule};
 use quorate_pb::{details, v1};
 use quorate_types::ClusterName;
@@ -12,9 +12,9 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use crate::LEADER_HEADER;
-use crate::access::AccessProblem;
-use crate::gate::Denied;
-use crate::nodes::NodeProblem;
+use crate::access::AccessError;
+use crate::gate::AuthError;
+use crate::nodes::NodeError;
 use crate::source::ProposeError;
 
 /// Maximum number of characters of a request value that an error echoes.
@@ -41,7 +41,7 @@ pub enum Error {
     #[error("this node is not the leader of the control plane; {}", leader_text(leader.as_ref()))]
     NotLeader {
         /// The current leader, if known.
-        leader: Option<Controller>,
+        leader: Option<ControllerInfo>,
     },
     /// The control plane is temporarily unavailable. Nothing was changed.
     #[error("the control plane is not available: {why}")]
@@ -56,22 +56,22 @@ pub enum Error {
     Checks(Vec<OperationProblem>),
     /// A call that concerns a node failed.
     #[error(transparent)]
-    Node(#[from] NodeProblem),
+    Node(#[from] NodeError),
     /// Authentication or authorization failed.
     #[error(transparent)]
-    Denied(#[from] Denied),
+    Denied(#[from] AuthError),
     /// An access change was refused.
     #[error(transparent)]
-    Access(#[from] AccessProblem),
+    Access(#[from] AccessError),
     /// The spec is invalid. Never empty.
     #[error("{}", join_spec(.0))]
-    Spec(Vec<Problem>),
+    Spec(Vec<ConfigProblem>),
     /// Parameters cannot be validated until a member reports its settings catalog.
     #[error(
         "no member of cluster {cluster} has told this leader yet which parameters its PostgreSQL \
          knows, so the change cannot be checked"
     )]
-    NoCatalogue { cluster: ClusterName },
+    NoCatalog { cluster: ClusterName },
     #[error("the control plane took the command, and it had no effect")]
     NoEffect,
     #[error("there are {max} watches already")]
@@ -102,7 +102,7 @@ impl Error {
         match self {
             // Multiple problems share no specific code.
             Error::Checks(problems) if problems.len() != 1 => Code::FailedPrecondition,
-            _ => grpc(self.rule().code),
+            _ => grpc_code(self.rule().code),
         }
     }
 
@@ -123,7 +123,7 @@ impl Error {
             Error::Denied(denied) => denied.rule(),
             Error::Access(problem) => problem.rule(),
             Error::Spec(_) => rule!("spec.valid"),
-            Error::NoCatalogue { .. } => rule!("spec.catalogue"),
+            Error::NoCatalog { .. } => rule!("spec.catalogue"),
             Error::NoEffect => rule!("command.effect"),
             Error::TooManyWatches { .. } => rule!("watch.bound"),
             Error::ShuttingDown => rule!("node.serving"),
@@ -143,10 +143,10 @@ impl Error {
             return problems.iter().map(|p| info(p.rule(), p.to_string())).collect();
         }
         if let Error::Spec(problems) = self {
-            let one = |p: &Problem| v1::ErrorInfo {
+            let one = |p: &ConfigProblem| v1::ErrorInfo {
                 field: bounded(&p.key),
-                value: cut(&p.value),
-                hint: bounded(&p.mend),
+                value: truncate_value(&p.value),
+                hint: bounded(&p.hint),
                 ..info(rule!("spec.valid"), spec_problem(p))
             };
             return problems.iter().take(INFOS_MAX).map(one).collect();
@@ -155,7 +155,7 @@ impl Error {
         match self {
             Error::Field { field, value, .. } => {
                 only.field = (*field).to_owned();
-                only.value = cut(value);
+                only.value = truncate_value(value);
             }
             Error::NoCluster { name, .. } => {
                 only.field = "cluster".to_owned();
@@ -189,26 +189,26 @@ impl From<Error> for Status {
     }
 }
 
-fn grpc(code: rule::Code) -> Code {
+fn grpc_code(code: rule::RuleCode) -> Code {
     match code {
-        rule::Code::Invalid => Code::InvalidArgument,
-        rule::Code::Missing => Code::NotFound,
-        rule::Code::Exists => Code::AlreadyExists,
-        rule::Code::Refused => Code::FailedPrecondition,
-        rule::Code::Stale => Code::Aborted,
-        rule::Code::Unavailable => Code::Unavailable,
-        rule::Code::Unknown => Code::DeadlineExceeded,
-        rule::Code::Exhausted => Code::ResourceExhausted,
-        rule::Code::Denied => Code::PermissionDenied,
-        rule::Code::Unproven => Code::Unauthenticated,
+        rule::RuleCode::Invalid => Code::InvalidArgument,
+        rule::RuleCode::Missing => Code::NotFound,
+        rule::RuleCode::Exists => Code::AlreadyExists,
+        rule::RuleCode::Refused => Code::FailedPrecondition,
+        rule::RuleCode::Stale => Code::Aborted,
+        rule::RuleCode::Unavailable => Code::Unavailable,
+        rule::RuleCode::Unknown => Code::DeadlineExceeded,
+        rule::RuleCode::Exhausted => Code::ResourceExhausted,
+        rule::RuleCode::Denied => Code::PermissionDenied,
+        rule::RuleCode::Unproven => Code::Unauthenticated,
     }
 }
 
-fn cut(value: &str) -> String {
+fn truncate_value(value: &str) -> String {
     value.chars().take(VALUE_CHARS_MAX).collect()
 }
 
-fn leader_text(leader: Option<&Controller>) -> String {
+fn leader_text(leader: Option<&ControllerInfo>) -> String {
     match leader {
         Some(l) => format!("{} at {} is", l.name, l.address),
         None => "no leader is known".to_owned(),
@@ -222,14 +222,15 @@ fn list(names: &[ClusterName]) -> String {
     }
 }
 
-fn join_spec(problems: &[Problem]) -> String {
+fn join_spec(problems: &[ConfigProblem]) -> String {
     problems.iter().take(PROBLEMS_MAX).map(spec_problem).collect::<Vec<_>>().join("; ")
 }
 
 /// Describes what is wrong with an option. The fix goes into the hint.
-fn spec_problem(p: &Problem) -> String {
-    let short = Problem::new(bounded(&p.key), cut(&p.value), bounded(&p.problem), "");
-    short.what()
+fn spec_problem(p: &ConfigProblem) -> String {
+    let short =
+        ConfigProblem::new(bounded(&p.key), truncate_value(&p.value), bounded(&p.problem), "");
+    short.without_hint()
 }
 
 fn join(problems: &[OperationProblem]) -> String {
@@ -267,7 +268,7 @@ mod tests {
             (Error::UnknownOutcome, Code::DeadlineExceeded, "outcome.known"),
             (Error::NotLeader { leader: None }, Code::Unavailable, "leader.here"),
             (Error::TooManyWatches { max: 1 }, Code::ResourceExhausted, "watch.bound"),
-            (NodeProblem::Unknown { name, known }.into(), Code::NotFound, "node.exists"),
+            (NodeError::UnknownController { name, known }.into(), Code::NotFound, "node.exists"),
             (Rejection::Nodes(gone).into(), Code::NotFound, "node.exists"),
             (Rejection::Membership(early).into(), Code::Aborted, "member.remove-while-active"),
             (Rejection::Membership(there).into(), Code::AlreadyExists, "cluster.new"),
@@ -296,30 +297,30 @@ mod tests {
         }
     }
 
-    fn led_at(address: &str) -> Status {
+    fn not_leader_status(address: &str) -> Status {
         let (name, address) = ("n2".to_owned(), address.to_owned());
-        let leader = Some(Controller { id: 2, name, address, ..Controller::default() });
+        let leader = Some(ControllerInfo { id: 2, name, address, ..ControllerInfo::default() });
         Error::NotLeader { leader }.into()
     }
 
     #[test]
     fn the_leader_is_in_metadata_and_details() {
-        let status = led_at("10.0.0.2:7401");
+        let status = not_leader_status("10.0.0.2:7401");
         assert_eq!(status.metadata().get(LEADER_HEADER).unwrap(), "10.0.0.2:7401");
         assert_eq!(details::decode(status.details())[0].leader_address, "10.0.0.2:7401");
         assert!(status.message().contains("n2 at 10.0.0.2:7401"));
     }
 
     #[test]
-    fn an_address_that_cannot_be_metadata_does_no_harm() {
-        let status = led_at("bad\nvalue");
+    fn invalid_leader_address_is_left_out_of_metadata() {
+        let status = not_leader_status("bad\nvalue");
         assert!(status.metadata().get(LEADER_HEADER).is_none());
     }
 
     #[test]
-    fn each_problem_is_a_detail_and_long_values_are_cut() {
+    fn each_problem_is_a_detail_and_long_values_are_truncated() {
         let (a, b) = (MemberName::new("a").unwrap(), MemberName::new("b").unwrap());
-        let problems = vec![OperationProblem::Tagged(a), OperationProblem::Silent(b)];
+        let problems = vec![OperationProblem::Tagged(a), OperationProblem::NotReporting(b)];
         let status = Status::from(Error::Checks(problems));
         assert_eq!(details::decode(status.details()).len(), 2);
         let value = "ä".repeat(5000);

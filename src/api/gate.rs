@@ -14,11 +14,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use quorate_domain::access::{Access, Caller, CallerWay, KeyProblem, Role};
+use quorate_domain::access::{AccessState, ApiTokenError, Caller, CallerAuth, Role};
 use quorate_domain::rule;
 use quorate_domain::rule::Rule;
-use quorate_domain::view::View;
-use quorate_net::{FOR_NODE, KEY, Peer, Way};
+use quorate_domain::view::NodeView;
+use quorate_net::{AUTHORIZATION_HEADER, FORWARD_TO_HEADER, PeerInfo, PeerTransport};
 use quorate_types::{KeyName, WallMillis};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -28,59 +28,61 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::server::NamedService;
 
 use crate::error::Error;
-use crate::source::Source;
+use crate::source::NodeSource;
 
 /// Metadata key in which a forwarding node asserts the original caller.
-const CALLER: &str = "quorate-caller";
+const CALLER_HEADER: &str = "quorate-caller";
 /// The method called by a joining node, which has no credentials yet.
-const JOIN: &str = "JoinNode";
+const JOIN_METHOD: &str = "JoinNode";
 /// Prefix of every API token, so that a leaked one can be recognized.
-const KEY_HEAD: &str = "quorate";
+const TOKEN_PREFIX: &str = "quorate";
 
 tokio::task_local! {
-    static KNOWN: Known;
+    static KNOWN: Principal;
 }
 
 /// The authenticated caller and its role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Known {
+struct Principal {
     caller: Caller,
     role: Role,
 }
 
 /// Returns the caller of the request that the current task serves.
 pub fn caller() -> Option<Caller> {
-    KNOWN.try_with(|known| known.caller.clone()).ok()
+    KNOWN.try_with(|principal| principal.caller.clone()).ok()
 }
 
 /// Attaches the current caller's identity to a call to another node.
-pub(super) fn introduce<T>(call: &mut tonic::Request<T>) {
-    let said = KNOWN.try_with(serde_json::to_vec).ok().and_then(Result::ok);
-    if let Some(said) = said.and_then(|said| AsciiMetadataValue::try_from(said).ok()) {
-        call.metadata_mut().insert(CALLER, said);
+pub(super) fn attach_caller<T>(call: &mut tonic::Request<T>) {
+    let asserted = KNOWN.try_with(serde_json::to_vec).ok().and_then(Result::ok);
+    if let Some(asserted) =
+        asserted.and_then(|asserted| AsciiMetadataValue::try_from(asserted).ok())
+    {
+        call.metadata_mut().insert(CALLER_HEADER, asserted);
     }
 }
 
 /// Requires `role` for one option of a call that is otherwise open to lower roles.
-pub(super) fn demand(role: Role, what: &'static str) -> Result<(), Error> {
-    match KNOWN.try_with(|known| known.role) {
-        Ok(has) if has < role => Err(Denied::Role { has, wanted: role, what }.into()),
+pub(super) fn require_role(role: Role, what: &'static str) -> Result<(), Error> {
+    match KNOWN.try_with(|principal| principal.role) {
+        Ok(has) if has < role => Err(AuthError::Role { has, wanted: role, what }.into()),
         _ => Ok(()),
     }
 }
 
 /// Reason for refusing a caller.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Denied {
+pub enum AuthError {
     /// The caller sent no credentials.
     #[error("this control plane answers only callers with a key, and root on a node")]
     Closed,
     /// The API token is malformed or unknown.
     #[error("this key opens nothing: it was removed, or belongs to another control plane")]
-    Key,
+    InvalidToken,
     /// The API token has expired.
     #[error("the time of the key {name} is over")]
-    Over { name: KeyName },
+    TokenExpired { name: KeyName },
     /// The caller's role is insufficient.
     #[error("{what} takes the role {wanted}, and this key has the role {has}")]
     Role {
@@ -93,32 +95,32 @@ pub enum Denied {
     },
     /// The node secret was requested over an unencrypted connection.
     #[error("a node gets the secret only over an encrypted connection")]
-    Plain,
+    PlaintextJoin,
     /// An API token was sent, or would be returned, in clear text.
     #[error("API tokens are accepted and issued only over TLS, the local socket or loopback")]
-    PlainToken,
+    PlaintextToken,
     /// The call is addressed to a node outside this control plane.
     #[error("{address:?} is not the address of a controller that this node knows")]
-    Target { address: String },
+    UnknownTarget { address: String },
 }
 
-impl Denied {
+impl AuthError {
     /// Returns the rule that identifies this refusal.
     pub fn rule(&self) -> Rule {
         match self {
             Self::Closed => rule!("access.closed"),
-            Self::Key => rule!("access.key"),
-            Self::Over { .. } => rule!("access.key-ended"),
+            Self::InvalidToken => rule!("access.key"),
+            Self::TokenExpired { .. } => rule!("access.key-ended"),
             Self::Role { .. } => rule!("access.role"),
-            Self::Plain => rule!("access.encrypted"),
-            Self::PlainToken => rule!("access.token-encrypted"),
-            Self::Target { .. } => rule!("access.target"),
+            Self::PlaintextJoin => rule!("access.encrypted"),
+            Self::PlaintextToken => rule!("access.token-encrypted"),
+            Self::UnknownTarget { .. } => rule!("access.target"),
         }
     }
 }
 
 /// Returns the role that a method requires, and its description for error messages.
-fn needed(method: &str) -> Option<(Role, &'static str)> {
+fn required_role(method: &str) -> Option<(Role, &'static str)> {
     use Role::{Admin, Operator, Viewer};
     Some(match method {
         "GetStatus" | "WatchStatus" | "ListOperations" | "GetOperation" | "History"
@@ -151,40 +153,40 @@ fn needed(method: &str) -> Option<(Role, &'static str)> {
         "CreateCluster" | "RemoveCluster" | "AdoptCluster" => (Admin, "to change clusters"),
         "GetAccess" | "AddKey" | "RemoveKey" | "SetAccess" => (Admin, "to change access"),
         // The request carries its own credential: see `invited`.
-        JOIN => (Viewer, "to join"),
+        JOIN_METHOD => (Viewer, "to join"),
         _ => return None,
     })
 }
 
 /// Returns the API token for `name` and `secret` as its owner receives it, and the digest that the
 /// control plane stores.
-pub(super) fn key(name: &KeyName, secret: [u8; 32]) -> (String, String) {
-    let key = format!("{KEY_HEAD}.{name}.{}", hex(&secret));
+pub(super) fn new_api_token(name: &KeyName, secret: [u8; 32]) -> (String, String) {
+    let key = format!("{TOKEN_PREFIX}.{name}.{}", hex(&secret));
     let digest = digest(&key);
     (key, digest)
 }
 
 /// Returns an invitation token and its digest.
-pub(super) fn token(secret: [u8; 32]) -> (String, String) {
+pub(super) fn new_invitation_token(secret: [u8; 32]) -> (String, String) {
     let token = hex(&secret);
     let digest = digest(&token);
     (token, digest)
 }
 
 /// Returns the SHA-256 digest that the control plane stores for an API token or invitation token.
-pub(super) fn digest(shown: &str) -> String {
-    hex(&Sha256::digest(shown))
+pub(super) fn digest(credential: &str) -> String {
+    hex(&Sha256::digest(credential))
 }
 
 /// Admits a node that claims to have an invitation. The token is verified where it is redeemed.
-fn invited(peer: Option<&Peer>) -> Result<Known, Denied> {
-    if peer.is_none_or(|peer| peer.way == Way::Plain) {
-        return Err(Denied::Plain);
+fn authenticate_joining_node(peer: Option<&PeerInfo>) -> Result<Principal, AuthError> {
+    if peer.is_none_or(|peer| peer.transport == PeerTransport::Plain) {
+        return Err(AuthError::PlaintextJoin);
     }
     let from = peer.and_then(|peer| peer.address).map(|address| address.ip().to_string());
     let from = from.unwrap_or_default();
-    Ok(Known {
-        caller: Caller { name: String::new(), way: CallerWay::Open, from },
+    Ok(Principal {
+        caller: Caller { name: String::new(), way: CallerAuth::Open, from },
         role: Role::Viewer,
     })
 }
@@ -194,150 +196,162 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// Returns the name and role of an API token.
-pub(super) fn holder(
-    access: &Access,
+pub(super) fn token_holder(
+    access: &AccessState,
     key: &str,
     now: WallMillis,
-) -> Result<(String, Role), Denied> {
-    with_key(access, key, String::new(), now).map(|known| (known.caller.name, known.role))
+) -> Result<(String, Role), AuthError> {
+    authenticate_token(access, key, String::new(), now)
+        .map(|principal| (principal.caller.name, principal.role))
 }
 
-fn with_key(access: &Access, key: &str, from: String, now: WallMillis) -> Result<Known, Denied> {
-    let name = key.strip_prefix(KEY_HEAD).and_then(|rest| rest.strip_prefix('.'));
+fn authenticate_token(
+    access: &AccessState,
+    key: &str,
+    from: String,
+    now: WallMillis,
+) -> Result<Principal, AuthError> {
+    let name = key.strip_prefix(TOKEN_PREFIX).and_then(|rest| rest.strip_prefix('.'));
     let name = name.and_then(|rest| rest.split_once('.')).map(|(name, _)| KeyName::new(name));
-    let Some(Ok(name)) = name else { return Err(Denied::Key) };
-    match access.key(&name, &digest(key), now) {
-        Ok(known) => {
-            let caller = Caller { name: name.to_string(), way: CallerWay::Key, from };
-            Ok(Known { caller, role: known.role })
+    let Some(Ok(name)) = name else { return Err(AuthError::InvalidToken) };
+    match access.find_token(&name, &digest(key), now) {
+        Ok(stored) => {
+            let caller = Caller { name: name.to_string(), way: CallerAuth::Key, from };
+            Ok(Principal { caller, role: stored.role })
         }
-        Err(KeyProblem::Unknown) => Err(Denied::Key),
-        Err(KeyProblem::Over { .. }) => Err(Denied::Over { name }),
+        Err(ApiTokenError::Unknown) => Err(AuthError::InvalidToken),
+        Err(ApiTokenError::Expired { .. }) => Err(AuthError::TokenExpired { name }),
     }
 }
 
 /// Authenticates a request from its headers and its connection.
-fn known(
+fn authenticate(
     headers: &http::HeaderMap,
-    peer: Option<&Peer>,
-    view: &View,
+    peer: Option<&PeerInfo>,
+    view: &NodeView,
     now: WallMillis,
-) -> Result<Known, Denied> {
-    let way = peer.map(|peer| peer.way);
-    if let Some(Way::Socket { user }) = way {
+) -> Result<Principal, AuthError> {
+    let way = peer.map(|peer| peer.transport);
+    if let Some(PeerTransport::Socket { user }) = way {
         let name = if user == 0 { "root".to_owned() } else { format!("user {user}") };
-        let caller = Caller { name, way: CallerWay::Socket, from: view.node.clone() };
-        return Ok(Known { caller, role: Role::Admin });
+        let caller = Caller { name, way: CallerAuth::Socket, from: view.node.clone() };
+        return Ok(Principal { caller, role: Role::Admin });
     }
-    if matches!(way, Some(Way::Encrypted { node: Some(_) }))
-        && let Some(said) = headers.get(CALLER)
+    if matches!(way, Some(PeerTransport::Encrypted { node: Some(_) }))
+        && let Some(asserted) = headers.get(CALLER_HEADER)
     {
-        return serde_json::from_slice(said.as_bytes()).map_err(|_| Denied::Key);
+        return serde_json::from_slice(asserted.as_bytes()).map_err(|_| AuthError::InvalidToken);
     }
     let from = peer.and_then(|peer| peer.address).map(|address| address.ip().to_string());
     let from = from.unwrap_or_default();
-    if let Some(shown) = headers.get(KEY) {
-        let key = shown.to_str().ok().and_then(|shown| shown.strip_prefix("Bearer "));
-        return with_key(&view.state.access, key.unwrap_or_default().trim(), from, now);
+    if let Some(credential) = headers.get(AUTHORIZATION_HEADER) {
+        let key =
+            credential.to_str().ok().and_then(|credential| credential.strip_prefix("Bearer "));
+        return authenticate_token(&view.state.access, key.unwrap_or_default().trim(), from, now);
     }
     if view.state.access.closed {
-        return Err(Denied::Closed);
+        return Err(AuthError::Closed);
     }
-    let caller = Caller { name: String::new(), way: CallerWay::Open, from };
-    Ok(Known { caller, role: Role::Admin })
+    let caller = Caller { name: String::new(), way: CallerAuth::Open, from };
+    Ok(Principal { caller, role: Role::Admin })
 }
 
 /// Refuses a call that carries an API token across the network in clear text, in either direction.
 fn check_token_privacy(
     method: &str,
     headers: &http::HeaderMap,
-    peer: Option<&Peer>,
-) -> Result<(), Denied> {
+    peer: Option<&PeerInfo>,
+) -> Result<(), AuthError> {
     let is_exposed = peer.is_some_and(|peer| {
         let is_local = peer.address.is_some_and(|from| from.ip().to_canonical().is_loopback());
-        peer.way == Way::Plain && !is_local
+        peer.transport == PeerTransport::Plain && !is_local
     });
-    match is_exposed && (method == "AddKey" || headers.contains_key(KEY)) {
-        true => Err(Denied::PlainToken),
+    match is_exposed && (method == "AddKey" || headers.contains_key(AUTHORIZATION_HEADER)) {
+        true => Err(AuthError::PlaintextToken),
         false => Ok(()),
     }
 }
 
 /// Middleware that authenticates and authorizes calls to the service `S`.
 #[derive(Clone)]
-pub(super) struct Gate<S> {
-    source: Arc<dyn Source>,
+pub(super) struct AuthLayer<S> {
+    source: Arc<dyn NodeSource>,
     service: S,
 }
 
-impl<S> Gate<S> {
-    pub(super) fn new(source: Arc<dyn Source>, service: S) -> Self {
+impl<S> AuthLayer<S> {
+    pub(super) fn new(source: Arc<dyn NodeSource>, service: S) -> Self {
         Self { source, service }
     }
 
     /// Authorizes a call. Returns the caller, and the target address if the call is for another
     /// node.
-    fn judge(&self, call: &http::Request<Body>) -> Result<(Known, Option<String>), Denied> {
+    fn authorize(
+        &self,
+        call: &http::Request<Body>,
+    ) -> Result<(Principal, Option<String>), AuthError> {
         let (view, now) = (self.source.view(), self.source.wall());
-        let (headers, peer) = (call.headers(), call.extensions().get::<Peer>());
+        let (headers, peer) = (call.headers(), call.extensions().get::<PeerInfo>());
         let method = call.uri().path().rsplit('/').next().unwrap_or_default();
-        if method == JOIN {
-            return invited(peer).map(|known| (known, None));
+        if method == JOIN_METHOD {
+            return authenticate_joining_node(peer).map(|principal| (principal, None));
         }
         check_token_privacy(method, headers, peer)?;
-        let known = known(headers, peer, &view, now)?;
-        let (wanted, what) = needed(method).unwrap_or((Role::Admin, "this"));
-        if known.role < wanted {
-            return Err(Denied::Role { has: known.role, wanted, what });
+        let principal = authenticate(headers, peer, &view, now)?;
+        let (wanted, what) = required_role(method).unwrap_or((Role::Admin, "this"));
+        if principal.role < wanted {
+            return Err(AuthError::Role { has: principal.role, wanted, what });
         }
-        let Some(node) = headers.get(FOR_NODE) else { return Ok((known, None)) };
+        let Some(node) = headers.get(FORWARD_TO_HEADER) else { return Ok((principal, None)) };
         let address = String::from_utf8_lossy(node.as_bytes()).into_owned();
         match view.controllers.iter().find(|controller| controller.address == address) {
             // A forwarded call is meant for this node, whatever name the node has locally.
-            Some(controller) if controller.name == view.node || headers.contains_key(CALLER) => {
-                Ok((known, None))
+            Some(controller)
+                if controller.name == view.node || headers.contains_key(CALLER_HEADER) =>
+            {
+                Ok((principal, None))
             }
-            Some(_) => Ok((known, Some(address))),
-            None => Err(Denied::Target { address }),
+            Some(_) => Ok((principal, Some(address))),
+            None => Err(AuthError::UnknownTarget { address }),
         }
     }
 }
 
-impl<S: NamedService> NamedService for Gate<S> {
+impl<S: NamedService> NamedService for AuthLayer<S> {
     const NAME: &'static str = S::NAME;
 }
 
-type Answer = Result<http::Response<Body>, Infallible>;
+type CallResult = Result<http::Response<Body>, Infallible>;
 
-impl<S> Service<http::Request<Body>> for Gate<S>
+impl<S> Service<http::Request<Body>> for AuthLayer<S>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
     S::Future: Send + 'static,
 {
     type Response = http::Response<Body>;
     type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Answer> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = CallResult> + Send>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.service.poll_ready(cx)
     }
 
     fn call(&mut self, mut call: http::Request<Body>) -> Self::Future {
-        match self.judge(&call) {
+        match self.authorize(&call) {
             Err(denied) => {
                 let refusal = tonic::Status::from(Error::from(denied)).into_http();
                 Box::pin(async { Ok(refusal) })
             }
-            Ok((known, None)) => Box::pin(KNOWN.scope(known, self.service.call(call))),
-            Ok((known, Some(address))) => {
-                let said = serde_json::to_vec(&known).unwrap_or_default();
+            Ok((principal, None)) => Box::pin(KNOWN.scope(principal, self.service.call(call))),
+            Ok((principal, Some(address))) => {
+                let asserted = serde_json::to_vec(&principal).unwrap_or_default();
                 let headers = call.headers_mut();
-                headers.remove(KEY);
-                if let Ok(said) = http::HeaderValue::from_bytes(&said) {
-                    headers.insert(CALLER, said);
+                headers.remove(AUTHORIZATION_HEADER);
+                if let Ok(asserted) = http::HeaderValue::from_bytes(&asserted) {
+                    headers.insert(CALLER_HEADER, asserted);
                 }
                 let source = self.source.clone();
-                Box::pin(async move { Ok(source.pass_on(&address, call).await) })
+                Box::pin(async move { Ok(source.forward_call(&address, call).await) })
             }
         }
     }
@@ -349,15 +363,15 @@ mod tests {
 
     use prost::Message as _;
     use quorate_domain::ControlState;
-    use quorate_domain::access::Key;
+    use quorate_domain::access::ApiTokenRecord;
     use quorate_pb::DESCRIPTORS;
 
     use super::*;
 
     const NOW: WallMillis = WallMillis(1_000);
 
-    fn peer(way: Way) -> Peer {
-        Peer { address: Some(SocketAddr::from(([10, 0, 0, 5], 4000))), way }
+    fn peer(way: PeerTransport) -> PeerInfo {
+        PeerInfo { address: Some(SocketAddr::from(([10, 0, 0, 5], 4000))), transport: way }
     }
 
     fn headers(pairs: &[(&'static str, &str)]) -> http::HeaderMap {
@@ -365,15 +379,19 @@ mod tests {
     }
 
     /// Returns a view of a closed API that knows the operator `ann`, and her token.
-    fn closed() -> (View, String) {
+    fn closed_api() -> (NodeView, String) {
         let name = KeyName::new("ann").unwrap();
-        let (secret, digest) = key(&name, [7; 32]);
-        let known =
-            Key { role: Role::Operator, digest, until: Some(WallMillis(5_000)), made_at: NOW };
-        let keys = [(name, known)].into();
-        let access = Access { closed: true, keys, ..Access::default() };
+        let (secret, digest) = new_api_token(&name, [7; 32]);
+        let stored = ApiTokenRecord {
+            role: Role::Operator,
+            digest,
+            until: Some(WallMillis(5_000)),
+            made_at: NOW,
+        };
+        let keys = [(name, stored)].into();
+        let access = AccessState { closed: true, keys, ..AccessState::default() };
         let state = Arc::new(ControlState { access, ..ControlState::default() });
-        (View { node: "n1".to_owned(), state, ..View::default() }, secret)
+        (NodeView { node: "n1".to_owned(), state, ..NodeView::default() }, secret)
     }
 
     #[test]
@@ -383,47 +401,61 @@ mod tests {
             files.iter().filter(|f| f.package() == "quorate.v1").flat_map(|f| &f.service);
         let methods: Vec<&str> = services.flat_map(|s| &s.method).map(|m| m.name()).collect();
         assert!(methods.len() > 30);
-        let missing: Vec<_> = methods.iter().filter(|method| needed(method).is_none()).collect();
+        let missing: Vec<_> =
+            methods.iter().filter(|method| required_role(method).is_none()).collect();
         assert!(missing.is_empty(), "{missing:?}");
     }
 
     #[test]
-    fn a_caller_is_who_he_can_show_to_be() {
-        let (view, key) = closed();
+    fn caller_is_identified_by_credentials() {
+        let (view, key) = closed_api();
         let bearer = format!("Bearer {key}");
-        let who = |shown: &[(&'static str, &str)], way, now| {
-            known(&headers(shown), Some(&peer(way)), &view, now)
-                .map(|known| (known.caller.to_string(), known.role))
+        let who = |credential: &[(&'static str, &str)], way, now| {
+            authenticate(&headers(credential), Some(&peer(way)), &view, now)
+                .map(|principal| (principal.caller.to_string(), principal.role))
         };
-        let tls = Way::Encrypted { node: None };
+        let tls = PeerTransport::Encrypted { node: None };
         let ann = ("ann (key) from 10.0.0.5".to_owned(), Role::Operator);
-        assert_eq!(who(&[(KEY, &bearer)], tls, NOW), Ok(ann));
-        let over = Denied::Over { name: KeyName::new("ann").unwrap() };
-        assert_eq!(who(&[(KEY, &bearer)], tls, WallMillis(5_000)), Err(over));
+        assert_eq!(who(&[(AUTHORIZATION_HEADER, &bearer)], tls, NOW), Ok(ann));
+        let over = AuthError::TokenExpired { name: KeyName::new("ann").unwrap() };
+        assert_eq!(who(&[(AUTHORIZATION_HEADER, &bearer)], tls, WallMillis(5_000)), Err(over));
         for wrong in ["", "Bearer", "Bearer quorate", "Bearer quorate.ann.00", &bearer[..80]] {
-            assert_eq!(who(&[(KEY, wrong)], tls, NOW), Err(Denied::Key), "{wrong}");
+            assert_eq!(
+                who(&[(AUTHORIZATION_HEADER, wrong)], tls, NOW),
+                Err(AuthError::InvalidToken),
+                "{wrong}"
+            );
         }
-        assert_eq!(who(&[], tls, NOW), Err(Denied::Closed));
+        assert_eq!(who(&[], tls, NOW), Err(AuthError::Closed));
         let root = ("root on n1".to_owned(), Role::Admin);
-        assert_eq!(who(&[], Way::Socket { user: 0 }, NOW), Ok(root));
+        assert_eq!(who(&[], PeerTransport::Socket { user: 0 }, NOW), Ok(root));
         // Only a node may assert another caller's identity.
-        let said = r#"{"caller":{"name":"eve","way":"socket","from":"n2"},"role":"admin"}"#;
-        assert_eq!(who(&[(CALLER, said)], tls, NOW), Err(Denied::Closed));
+        let asserted = r#"{"caller":{"name":"eve","way":"socket","from":"n2"},"role":"admin"}"#;
+        assert_eq!(who(&[(CALLER_HEADER, asserted)], tls, NOW), Err(AuthError::Closed));
         let eve = ("eve on n2".to_owned(), Role::Admin);
-        assert_eq!(who(&[(CALLER, said)], Way::Encrypted { node: Some(7) }, NOW), Ok(eve));
+        assert_eq!(
+            who(&[(CALLER_HEADER, asserted)], PeerTransport::Encrypted { node: Some(7) }, NOW),
+            Ok(eve)
+        );
     }
 
     #[test]
     fn tokens_do_not_cross_the_network_in_clear_text() {
         let address = Some(SocketAddr::from(([127, 0, 0, 1], 4000)));
-        let (token, none) = (headers(&[(KEY, "Bearer x")]), headers(&[]));
+        let (token, none) = (headers(&[(AUTHORIZATION_HEADER, "Bearer x")]), headers(&[]));
         for (method, headers) in [("GetStatus", &token), ("AddKey", &none)] {
-            let check = |peer: Peer| check_token_privacy(method, headers, Some(&peer));
-            assert_eq!(check(peer(Way::Plain)), Err(Denied::PlainToken));
-            assert_eq!(check(peer(Way::Encrypted { node: None })), Ok(()));
-            assert_eq!(check(Peer { address, way: Way::Plain }), Ok(()));
-            assert_eq!(check(Peer { address: None, way: Way::Socket { user: 0 } }), Ok(()));
+            let check = |peer: PeerInfo| check_token_privacy(method, headers, Some(&peer));
+            assert_eq!(check(peer(PeerTransport::Plain)), Err(AuthError::PlaintextToken));
+            assert_eq!(check(peer(PeerTransport::Encrypted { node: None })), Ok(()));
+            assert_eq!(check(PeerInfo { address, transport: PeerTransport::Plain }), Ok(()));
+            assert_eq!(
+                check(PeerInfo { address: None, transport: PeerTransport::Socket { user: 0 } }),
+                Ok(())
+            );
         }
-        assert_eq!(check_token_privacy("GetStatus", &none, Some(&peer(Way::Plain))), Ok(()));
+        assert_eq!(
+            check_token_privacy("GetStatus", &none, Some(&peer(PeerTransport::Plain))),
+            Ok(())
+        );
     }
 }

@@ -14,7 +14,7 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_server};
 use crate::WATCHES_MAX;
 use crate::error::Error;
 use crate::service::Api;
-use crate::watch::{Boxed, stopped};
+use crate::watch::{ResponseStream, await_shutdown};
 
 /// Health of the process. A watch ends after it has reported the shutdown, so that it does not
 /// delay it.
@@ -28,17 +28,17 @@ impl Health {
         Self { shutdown, watches: Arc::new(Semaphore::new(WATCHES_MAX)) }
     }
 
-    fn now(&self) -> ServingStatus {
+    fn serving_status(&self) -> ServingStatus {
         if *self.shutdown.borrow() { ServingStatus::NotServing } else { ServingStatus::Serving }
     }
 }
 
 /// Checks whether `service` names the whole process (empty) or the control service.
-fn known(service: &str) -> bool {
+fn is_known_service(service: &str) -> bool {
     service.is_empty() || service == <ControlPlaneServer<Api> as NamedService>::NAME
 }
 
-fn answer(status: ServingStatus) -> HealthCheckResponse {
+fn health_response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
@@ -48,13 +48,13 @@ impl health_server::Health for Health {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        if !known(&request.get_ref().service) {
+        if !is_known_service(&request.get_ref().service) {
             return Err(Status::not_found("there is no such service here"));
         }
-        Ok(Response::new(answer(self.now())))
+        Ok(Response::new(health_response(self.serving_status())))
     }
 
-    type WatchStream = Boxed<HealthCheckResponse>;
+    type WatchStream = ResponseStream<HealthCheckResponse>;
 
     async fn watch(
         &self,
@@ -65,23 +65,29 @@ impl health_server::Health for Health {
             .clone()
             .try_acquire_owned()
             .map_err(|_| Error::TooManyWatches { max: WATCHES_MAX })?;
-        let first = if known(&request.get_ref().service) {
-            self.now()
+        let first = if is_known_service(&request.get_ref().service) {
+            self.serving_status()
         } else {
             ServingStatus::ServiceUnknown
         };
-        let told = first == ServingStatus::NotServing;
-        let steps = (Some(first), told, self.shutdown.clone(), permit);
-        let stream = stream::unfold(steps, |(next, told, mut shutdown, permit)| async move {
-            match next {
-                Some(status) => Some((Ok(answer(status)), (None, told, shutdown, permit))),
-                None if told => None,
-                None => {
-                    stopped(&mut shutdown).await;
-                    Some((Ok(answer(ServingStatus::NotServing)), (None, true, shutdown, permit)))
+        let shutdown_sent = first == ServingStatus::NotServing;
+        let steps = (Some(first), shutdown_sent, self.shutdown.clone(), permit);
+        let stream =
+            stream::unfold(steps, |(next, shutdown_sent, mut shutdown, permit)| async move {
+                match next {
+                    Some(status) => {
+                        Some((Ok(health_response(status)), (None, shutdown_sent, shutdown, permit)))
+                    }
+                    None if shutdown_sent => None,
+                    None => {
+                        await_shutdown(&mut shutdown).await;
+                        Some((
+                            Ok(health_response(ServingStatus::NotServing)),
+                            (None, true, shutdown, permit),
+                        ))
+                    }
                 }
-            }
-        });
+            });
         Ok(Response::new(Box::pin(stream)))
     }
 }

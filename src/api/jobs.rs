@@ -5,24 +5,24 @@ use std::time::Duration;
 
 use quorate_domain::command::Change;
 use quorate_domain::observation::Observations;
-use quorate_domain::operation::{Later, Restart};
+use quorate_domain::operation::{Restart, ScheduledAction};
 use quorate_domain::plan::{self, OperationProblem};
-use quorate_domain::token::Token;
+use quorate_domain::token::RequestToken;
 use quorate_pb::v1;
 use quorate_types::{ClusterName, MemberName, WallMillis};
 
 use crate::error::Error;
-use crate::operate::{LOOK_EVERY, Operations, allowed, check};
-use crate::status::find;
-use crate::timer::found;
+use crate::operate::{Operations, POLL_INTERVAL, check_message, report_or_refuse};
+use crate::status::find_cluster;
+use crate::timer::poll_until;
 use crate::{convert, request};
 
 /// Time for members to report which settings await a restart.
-const SETTINGS_MAX: Duration = Duration::from_secs(5);
+const SETTINGS_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Operations {
     /// Returns the leader's observations of a cluster.
-    pub(super) fn seen(&self, cluster: &ClusterName) -> Observations {
+    pub(super) fn observations_of(&self, cluster: &ClusterName) -> Observations {
         let view = self.source.view();
         view.clusters.get(cluster).map(|c| c.observations.clone()).unwrap_or_default()
     }
@@ -36,9 +36,9 @@ impl Operations {
         let by = request::requested_by(&request.requested_by)?;
         let wait = request.wait.then_some(request::wait(request.timeout_ms)?);
         let deadline_ms = request::deadline(request.deadline_ms)?;
-        let at = request::later(request.at_unix_ms, self.source.wall())?;
-        let asked = v1::RestartRequest { wait: false, timeout_ms: 0, ..request.clone() };
-        let token = request::token(&request.request_id, "restart", &asked)?;
+        let at = request::future_time(request.at_unix_ms, self.source.wall())?;
+        let fingerprint = v1::RestartRequest { wait: false, timeout_ms: 0, ..request.clone() };
+        let token = request::token(&request.request_id, "restart", &fingerprint)?;
         if member.is_some() && request.pending_only {
             return Err(Error::Field {
                 field: "pending_only",
@@ -47,38 +47,38 @@ impl Operations {
             });
         }
         let (pending_only, in_place) = (request.pending_only, request.in_place);
-        let state = self.confirmed().await?;
-        let agreed = find(&state, &cluster)?;
-        let begun = self.repeated(&cluster, agreed, token.as_ref(), wait).await?;
-        if begun.is_some() {
-            return Ok(v1::RestartResponse { operation: begun, ..Default::default() });
+        let state = self.confirmed_state().await?;
+        let committed = find_cluster(&state, &cluster)?;
+        let started = self.replay_request(&cluster, committed, token.as_ref(), wait).await?;
+        if started.is_some() {
+            return Ok(v1::RestartResponse { operation: started, ..Default::default() });
         }
-        request::epoch(request.expect_epoch, agreed)?;
-        let mut answer = v1::RestartResponse::default();
+        request::check_epoch(request.expect_epoch, committed)?;
+        let mut response = v1::RestartResponse::default();
         if let Some(at) = at {
-            if let Some(unknown) = member.as_ref().filter(|m| !agreed.members.contains_key(*m)) {
+            if let Some(unknown) = member.as_ref().filter(|m| !committed.members.contains_key(*m)) {
                 return Err(Error::Checks(vec![OperationProblem::UnknownMember(unknown.clone())]));
             }
-            answer.members = member.iter().map(ToString::to_string).collect();
+            response.members = member.iter().map(ToString::to_string).collect();
             if !request.dry_run {
-                let what = Later::Restart { member, pending_only, in_place };
-                answer.operation = Some(self.schedule(cluster, at, what, by, token).await?);
+                let what = ScheduledAction::Restart { member, pending_only, in_place };
+                response.operation = Some(self.schedule(cluster, at, what, by, token).await?);
             }
-            return Ok(answer);
+            return Ok(response);
         }
-        self.informed(&cluster, member.as_ref()).await;
+        self.await_reports(&cluster, member.as_ref()).await;
         if member.is_none() && pending_only {
-            self.settings_known(&cluster).await;
+            self.await_settings_reports(&cluster).await;
         }
         let now = self.source.view().now;
-        let seen = self.seen(&cluster);
+        let observed = self.observations_of(&cluster);
         let checked =
-            plan::restart_check(agreed, &seen, member.as_ref(), pending_only, in_place, now);
+            plan::check_restart(committed, &observed, member.as_ref(), pending_only, in_place, now);
         let restart = match checked {
             Ok(restart) => restart,
             Err(problems) if request.dry_run => {
-                answer.problems = problems.iter().map(check).collect();
-                return Ok(answer);
+                response.problems = problems.iter().map(check_message).collect();
+                return Ok(response);
             }
             Err(problems) => return Err(Error::Checks(problems)),
         };
@@ -87,19 +87,19 @@ impl Operations {
             Restart::Primary { member } => (v1::OperationKind::RestartPrimary, member.to_string()),
             Restart::Rolling { .. } => (v1::OperationKind::RollingRestart, String::new()),
         };
-        answer.members = match &restart {
+        response.members = match &restart {
             Restart::Rolling { guards } => guards.keys().map(ToString::to_string).collect(),
             _ => vec![about.clone()],
         };
-        if agreed
+        if committed
             .active_primary()
-            .is_some_and(|primary| answer.members.contains(&primary.to_string()))
+            .is_some_and(|primary| response.members.contains(&primary.to_string()))
         {
-            answer.unlogged_tables = seen.unlogged_tables(agreed);
+            response.unlogged_tables = observed.unlogged_tables(committed);
         }
         if !request.dry_run {
-            let expect_epoch = agreed.epoch;
-            let begun = v1::Operation {
+            let expect_epoch = committed.epoch;
+            let started = v1::Operation {
                 kind: kind.into(),
                 member: about,
                 requested_by: by.clone(),
@@ -108,19 +108,20 @@ impl Operations {
                 ..Default::default()
             };
             let change = Change::StartRestart { expect_epoch, restart, deadline_ms, by };
-            answer.operation = Some(self.start(cluster, change, begun, wait, token).await?);
+            response.operation = Some(self.start(cluster, change, started, wait, token).await?);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Waits until the members have reported which restarts a recent spec change requires.
-    async fn settings_known(&self, cluster: &ClusterName) {
+    async fn await_settings_reports(&self, cluster: &ClusterName) {
         let known = || {
             let view = self.source.view();
-            let seen = view.clusters.get(cluster).zip(view.state.cluster(cluster));
-            seen.is_none_or(|(c, state)| plan::settings_are_known(state, &c.observations, view.now))
+            let observed = view.clusters.get(cluster).zip(view.state.cluster(cluster));
+            observed
+                .is_none_or(|(c, state)| plan::settings_are_known(state, &c.observations, view.now))
         };
-        found(LOOK_EVERY, SETTINGS_MAX, || known().then_some(())).await;
+        poll_until(POLL_INTERVAL, SETTINGS_REPORT_TIMEOUT, || known().then_some(())).await;
     }
 
     /// Schedules an operation for later.
@@ -128,25 +129,25 @@ impl Operations {
         &self,
         cluster: ClusterName,
         at: WallMillis,
-        what: Later,
+        what: ScheduledAction,
         by: String,
-        token: Option<Token>,
+        token: Option<RequestToken>,
     ) -> Result<v1::Operation, Error> {
-        let begun = v1::Operation {
+        let started = v1::Operation {
             kind: v1::OperationKind::Scheduled.into(),
             scheduled_unix_ms: at.0,
             requested_by: by.clone(),
             ..Default::default()
         };
         let change = Change::Schedule { at, what, by };
-        let begun = self.start(cluster.clone(), change, begun, None, token).await?;
+        let started = self.start(cluster.clone(), change, started, None, token).await?;
         let state = self.source.view().state.clone();
         let known = state.cluster(&cluster);
-        let told = known.and_then(|c| convert::find_operation(&cluster, c, None, begun.id));
-        Ok(told.unwrap_or(v1::Operation {
+        let stored = known.and_then(|c| convert::find_operation(&cluster, c, None, started.id));
+        Ok(stored.unwrap_or(v1::Operation {
             state: v1::OperationState::Scheduled.into(),
             started_unix_ms: 0,
-            ..begun
+            ..started
         }))
     }
 
@@ -158,23 +159,23 @@ impl Operations {
         let member = request::member_or_all(&request.member)?;
         let by = request::requested_by(&request.requested_by)?;
         let token = request::token(&request.request_id, "reload", &request)?;
-        let state = self.confirmed().await?;
-        let agreed = find(&state, &cluster)?;
+        let state = self.confirmed_state().await?;
+        let committed = find_cluster(&state, &cluster)?;
         // Each member gets its own operation, and therefore its own request token.
         let token_of = |member: &MemberName| {
-            token.clone().map(|t| Token { id: format!("{}/{member}", t.id), ..t })
+            token.clone().map(|t| RequestToken { id: format!("{}/{member}", t.id), ..t })
         };
         let members = match member {
             Some(member) => vec![member],
-            None => agreed.members.keys().cloned().collect(),
+            None => committed.members.keys().cloned().collect(),
         };
         // All or nothing: foreseeable refusals are raised before the first operation starts.
         let mut problems = Vec::new();
         for member in &members {
-            let known = agreed.answered(token_of(member).as_ref())?;
-            match agreed.jobs.get(member) {
+            let known = committed.completed_request(token_of(member).as_ref())?;
+            match committed.jobs.get(member) {
                 _ if known.is_some() => {}
-                _ if !agreed.members.contains_key(member) => {
+                _ if !committed.members.contains_key(member) => {
                     problems.push(OperationProblem::UnknownMember(member.clone()));
                 }
                 Some(job) => {
@@ -188,21 +189,21 @@ impl Operations {
         }
         let mut operations = Vec::new();
         for member in members {
-            let begun = v1::Operation {
+            let started = v1::Operation {
                 kind: v1::OperationKind::Reload.into(),
                 member: member.to_string(),
                 requested_by: by.clone(),
-                epoch: agreed.epoch.0,
+                epoch: committed.epoch.0,
                 ..Default::default()
             };
             let token = token_of(&member);
             let change = Change::StartReload { member, by: by.clone() };
-            operations.push(self.start(cluster.clone(), change, begun, None, token).await?);
+            operations.push(self.start(cluster.clone(), change, started, None, token).await?);
         }
         Ok(v1::ReloadResponse { operations })
     }
 
-    pub(super) async fn reinitialise(
+    pub(super) async fn reinitialize(
         &self,
         request: v1::ReinitialiseRequest,
     ) -> Result<v1::ReinitialiseResponse, Error> {
@@ -211,22 +212,23 @@ impl Operations {
         let by = request::requested_by(&request.requested_by)?;
         let wait = request.wait.then_some(request::wait(request.timeout_ms)?);
         let deadline_ms = request::deadline(request.deadline_ms)?;
-        let asked = v1::ReinitialiseRequest { wait: false, timeout_ms: 0, ..request.clone() };
-        let token = request::token(&request.request_id, "reinitialise", &asked)?;
-        let state = self.confirmed().await?;
-        let agreed = find(&state, &cluster)?;
-        let begun = self.repeated(&cluster, agreed, token.as_ref(), wait).await?;
-        if begun.is_some() {
-            return Ok(v1::ReinitialiseResponse { operation: begun, problems: Vec::new() });
+        let fingerprint = v1::ReinitialiseRequest { wait: false, timeout_ms: 0, ..request.clone() };
+        let token = request::token(&request.request_id, "reinitialise", &fingerprint)?;
+        let state = self.confirmed_state().await?;
+        let committed = find_cluster(&state, &cluster)?;
+        let started = self.replay_request(&cluster, committed, token.as_ref(), wait).await?;
+        if started.is_some() {
+            return Ok(v1::ReinitialiseResponse { operation: started, problems: Vec::new() });
         }
-        self.informed(&cluster, Some(&member)).await;
+        self.await_reports(&cluster, Some(&member)).await;
         let now = self.source.view().now;
-        let mut answer = v1::ReinitialiseResponse::default();
-        let checked = plan::reinitialise_check(agreed, &self.seen(&cluster), &member, now);
-        answer.problems = allowed(checked, request.dry_run)?;
+        let mut response = v1::ReinitialiseResponse::default();
+        let checked =
+            plan::check_reinitialize(committed, &self.observations_of(&cluster), &member, now);
+        response.problems = report_or_refuse(checked, request.dry_run)?;
         if !request.dry_run {
-            let expect_epoch = agreed.epoch;
-            let begun = v1::Operation {
+            let expect_epoch = committed.epoch;
+            let started = v1::Operation {
                 kind: v1::OperationKind::Reinitialise.into(),
                 member: member.to_string(),
                 requested_by: by.clone(),
@@ -235,9 +237,9 @@ impl Operations {
                 ..Default::default()
             };
             let change = Change::StartReinitialise { expect_epoch, member, deadline_ms, by };
-            answer.operation = Some(self.start(cluster, change, begun, wait, token).await?);
+            response.operation = Some(self.start(cluster, change, started, wait, token).await?);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     pub(super) async fn restore(
@@ -248,22 +250,28 @@ impl Operations {
         let member = request::member(&request.member)?;
         let by = request::requested_by(&request.requested_by)?;
         let wait = request.wait.then_some(request::wait(request.timeout_ms)?);
-        let asked = v1::RestoreRequest { wait: false, timeout_ms: 0, ..request.clone() };
-        let token = request::token(&request.request_id, "restore", &asked)?;
-        let state = self.confirmed().await?;
-        let agreed = find(&state, &cluster)?;
-        let begun = self.repeated(&cluster, agreed, token.as_ref(), wait).await?;
-        if begun.is_some() {
-            return Ok(v1::RestoreResponse { operation: begun, problems: Vec::new() });
+        let fingerprint = v1::RestoreRequest { wait: false, timeout_ms: 0, ..request.clone() };
+        let token = request::token(&request.request_id, "restore", &fingerprint)?;
+        let state = self.confirmed_state().await?;
+        let committed = find_cluster(&state, &cluster)?;
+        let started = self.replay_request(&cluster, committed, token.as_ref(), wait).await?;
+        if started.is_some() {
+            return Ok(v1::RestoreResponse { operation: started, problems: Vec::new() });
         }
-        self.informed(&cluster, Some(&member)).await;
+        self.await_reports(&cluster, Some(&member)).await;
         let now = self.source.view().now;
-        let mut answer = v1::RestoreResponse::default();
-        let checked = plan::restore_check(agreed, &self.seen(&cluster), &member, state.level, now);
-        answer.problems = allowed(checked, request.dry_run)?;
+        let mut response = v1::RestoreResponse::default();
+        let checked = plan::check_restore(
+            committed,
+            &self.observations_of(&cluster),
+            &member,
+            state.level,
+            now,
+        );
+        response.problems = report_or_refuse(checked, request.dry_run)?;
         if !request.dry_run {
-            let expect_epoch = agreed.epoch;
-            let begun = v1::Operation {
+            let expect_epoch = committed.epoch;
+            let started = v1::Operation {
                 kind: v1::OperationKind::Restore.into(),
                 member: member.to_string(),
                 requested_by: by.clone(),
@@ -271,17 +279,20 @@ impl Operations {
                 ..Default::default()
             };
             let change = Change::StartRestore { expect_epoch, member, by };
-            answer.operation = Some(self.start(cluster, change, begun, wait, token).await?);
+            response.operation = Some(self.start(cluster, change, started, wait, token).await?);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     pub(super) async fn pause(&self, request: v1::PauseRequest) -> Result<(), Error> {
         let cluster = request::cluster(&request.cluster)?;
         let by = request::requested_by(&request.requested_by)?;
-        let until = request::later(request.until_unix_ms, self.source.wall())?;
+        let until = request::future_time(request.until_unix_ms, self.source.wall())?;
         let token = request::token(&request.request_id, "pause", &request)?;
-        request::epoch(request.expect_epoch, find(&*self.confirmed().await?, &cluster)?)?;
+        request::check_epoch(
+            request.expect_epoch,
+            find_cluster(&*self.confirmed_state().await?, &cluster)?,
+        )?;
         self.apply(cluster, Change::Pause { until, by }, token).await.map(drop)
     }
 
@@ -289,7 +300,10 @@ impl Operations {
         let cluster = request::cluster(&request.cluster)?;
         let by = request::requested_by(&request.requested_by)?;
         let token = request::token(&request.request_id, "resume", &request)?;
-        request::epoch(request.expect_epoch, find(&*self.confirmed().await?, &cluster)?)?;
+        request::check_epoch(
+            request.expect_epoch,
+            find_cluster(&*self.confirmed_state().await?, &cluster)?,
+        )?;
         self.apply(cluster, Change::Resume { over: None, by }, token).await.map(drop)
     }
 
@@ -298,10 +312,10 @@ impl Operations {
         request: v1::ListOperationsRequest,
     ) -> Result<v1::ListOperationsResponse, Error> {
         let name = request::cluster(&request.cluster)?;
-        let state = self.confirmed().await?;
-        let cluster = find(&state, &name)?;
-        let seen = self.seen(&name);
-        let operations = convert::operations(&name, cluster, Some(&seen), request.ended);
+        let state = self.confirmed_state().await?;
+        let cluster = find_cluster(&state, &name)?;
+        let observed = self.observations_of(&name);
+        let operations = convert::operations(&name, cluster, Some(&observed), request.ended);
         Ok(v1::ListOperationsResponse { operations })
     }
 
@@ -310,12 +324,12 @@ impl Operations {
         request: v1::GetOperationRequest,
     ) -> Result<v1::Operation, Error> {
         let name = request::cluster(&request.cluster)?;
-        let state = self.confirmed().await?;
-        let cluster = find(&state, &name)?;
-        let seen = self.seen(&name);
+        let state = self.confirmed_state().await?;
+        let cluster = find_cluster(&state, &name)?;
+        let observed = self.observations_of(&name);
         let found = match request.operation {
-            0 => convert::latest_operation(&name, cluster, Some(&seen)),
-            id => convert::find_operation(&name, cluster, Some(&seen), id),
+            0 => convert::latest_operation(&name, cluster, Some(&observed)),
+            id => convert::find_operation(&name, cluster, Some(&observed), id),
         };
         found.ok_or(Error::NoOperation { cluster: name, id: request.operation })
     }
@@ -328,8 +342,8 @@ impl Operations {
         let by = request::requested_by(&request.requested_by)?;
         let id = request.operation;
         let token = request::token(&request.request_id, "cancel", &request)?;
-        let state = self.confirmed().await?;
-        let before = convert::find_operation(&name, find(&state, &name)?, None, id)
+        let state = self.confirmed_state().await?;
+        let before = convert::find_operation(&name, find_cluster(&state, &name)?, None, id)
             .ok_or(Error::NoOperation { cluster: name.clone(), id })?;
         self.apply(name.clone(), Change::CancelOperation { operation: id, by }, token).await?;
         let state = self.source.view().state.clone();

@@ -4,7 +4,7 @@
 //! services. It makes no decisions: it validates requests, runs the domain's checks, proposes
 //! commands and reports state. Responses are a function of the node's
 //! [`View`](quorate_domain::view::View). Everything else that it needs from the node comes through
-//! [`Source`].
+//! [`NodeSource`].
 //!
 //! ```text
 //! request -> validation -> service -> Source::propose / view
@@ -47,15 +47,16 @@ use tokio::sync::watch::Receiver;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
-pub use clients::Proxies;
+pub use clients::ProxyRegistry;
 pub use error::Error;
-use gate::Gate;
+use gate::AuthLayer;
 pub use gate::caller;
 pub use service::Api;
 pub use source::{
-    Described, FileSystem, JoinTerms, LogPart, LogReader, LoggedLine, LogsOf, ProposeError, Source,
+    FileSystemUsage, JoinSettings, LogBatch, LogFilter, LogReader, LoggedLine, NodeDescription,
+    NodeSource, ProposeError,
 };
-pub use within::Within;
+pub use within::InProcessClient;
 
 /// Maximum request size in bytes.
 pub const REQUEST_BYTES_MAX: usize = 1024 * 1024;
@@ -80,13 +81,13 @@ pub struct ReflectionError(String);
 /// The health of the service name "" is that of the process: `SERVING` while it responds. Use
 /// `GetStatus` to find out whether there is a leader.
 pub fn routes(
-    source: Arc<dyn Source>,
+    source: Arc<dyn NodeSource>,
     shutdown: Receiver<bool>,
 ) -> Result<Routes, ReflectionError> {
-    let admission = Admission { control_plane: source.view().control_plane.clone() };
+    let name_check = ControlPlaneCheck { control_plane: source.view().control_plane.clone() };
     let api = ControlPlaneServer::new(Api::new(source.clone(), shutdown.clone()))
         .max_decoding_message_size(REQUEST_BYTES_MAX);
-    let api = Gate::new(source, api);
+    let api = AuthLayer::new(source, api);
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTORS)
@@ -96,7 +97,7 @@ pub fn routes(
     let current = reflection().build_v1().map_err(unreadable)?;
     let alpha = reflection().build_v1alpha().map_err(unreadable)?;
     let health = tonic_health::pb::health_server::HealthServer::new(health::Health::new(shutdown));
-    Ok(Routes::new(InterceptedService::new(api, admission))
+    Ok(Routes::new(InterceptedService::new(api, name_check))
         .add_service(health)
         .add_service(current)
         .add_service(alpha))
@@ -104,11 +105,11 @@ pub fn routes(
 
 /// Refuses calls that are addressed to another control plane.
 #[derive(Debug, Clone)]
-struct Admission {
+struct ControlPlaneCheck {
     control_plane: String,
 }
 
-impl tonic::service::Interceptor for Admission {
+impl tonic::service::Interceptor for ControlPlaneCheck {
     fn call(&mut self, request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
         match request.metadata().get(CONTROL_PLANE_HEADER) {
             Some(meant) if meant.as_bytes() != self.control_plane.as_bytes() => {

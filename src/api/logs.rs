@@ -7,111 +7,112 @@ use futures_util::{StreamExt as _, stream};
 use quorate_pb::v1;
 use tonic::{Request, Status};
 
-use crate::elsewhere::{self, Place};
+use crate::elsewhere::{self, TargetNode};
 use crate::error::Error;
 use crate::request;
-use crate::source::{LogPart, LogReader, LogsOf};
+use crate::source::{LogBatch, LogFilter, LogReader};
 use crate::timer::sleep;
-use crate::watch::{Base, Boxed, stopped};
+use crate::watch::{ResponseStream, StreamContext, await_shutdown};
 
 /// Interval between polls for new lines in follow mode.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum size of a message in bytes. Lines are never split, so one long line can exceed it.
-const MESSAGE_BYTES: usize = 512 * 1024;
+const MESSAGE_BYTES_MAX: usize = 512 * 1024;
 
 /// Streams the requested logs, forwarding the call if they are on another node.
 pub(super) async fn read(
-    base: Base,
+    base: StreamContext,
     call: Request<v1::ReadLogsRequest>,
-) -> Result<Boxed<v1::ReadLogsResponse>, Status> {
-    let (came_with, _, asked) = call.into_parts();
-    let member = match asked.member.as_str() {
+) -> Result<ResponseStream<v1::ReadLogsResponse>, Status> {
+    let (metadata, _, query) = call.into_parts();
+    let member = match query.member.as_str() {
         "" => None,
-        name => Some((request::cluster(&asked.cluster)?, request::member(name)?)),
+        name => Some((request::cluster(&query.cluster)?, request::member(name)?)),
     };
-    let lines = request::log_lines(asked.lines)?;
-    let Place { node, address } = Place::find(&base.source.view(), &asked.node, member.as_ref())?;
+    let lines = request::log_lines(query.lines)?;
+    let TargetNode { node, address } =
+        TargetNode::find(&base.source.view(), &query.node, member.as_ref())?;
     if let Some(address) = address {
-        let asked = v1::ReadLogsRequest { node: node.clone(), ..asked };
-        let stream = elsewhere::ask(&base.source, (&node, &address), &came_with, asked, {
+        let query = v1::ReadLogsRequest { node: node.clone(), ..query };
+        let stream = elsewhere::call_node(&base.source, (&node, &address), &metadata, query, {
             |mut client, request| async move { client.read_logs(request).await }
         });
         let stream = stream.await?;
         let mut shutdown = base.shutdown.clone();
-        let until = Box::pin(async move { stopped(&mut shutdown).await });
+        let until = Box::pin(async move { await_shutdown(&mut shutdown).await });
         // The stream holds its watch permit until it ends.
         let held = Arc::new(base);
         return Ok(Box::pin(stream.take_until(until).inspect(move |_| _ = &held)));
     }
-    let both = asked.daemon == asked.postgres;
-    let of = LogsOf {
+    let both = query.daemon == query.postgres;
+    let filter = LogFilter {
         member,
-        daemon: both || asked.daemon,
-        postgres: both || asked.postgres,
-        since_ms: asked.since_unix_ms,
+        daemon: both || query.daemon,
+        postgres: both || query.postgres,
+        since_ms: query.since_unix_ms,
         lines,
     };
-    let reader = base.source.read_logs(of).map_err(|why| Error::Unavailable { why })?;
-    Ok(here(base, node, reader, asked.follow))
+    let reader = base.source.read_logs(filter).map_err(|why| Error::Unavailable { why })?;
+    Ok(stream_local(base, node, reader, query.follow))
 }
 
 /// State of a local log stream: the reader and the messages not yet sent.
-struct Reading {
-    base: Base,
+struct LogStream {
+    base: StreamContext,
     node: String,
     reader: Box<dyn LogReader>,
     follow: bool,
     ready: std::vec::IntoIter<v1::ReadLogsResponse>,
-    begun: bool,
+    started: bool,
 }
 
-fn here(
-    base: Base,
+fn stream_local(
+    base: StreamContext,
     node: String,
     reader: Box<dyn LogReader>,
     follow: bool,
-) -> Boxed<v1::ReadLogsResponse> {
+) -> ResponseStream<v1::ReadLogsResponse> {
     let ready = Vec::new().into_iter();
-    let reading = Reading { base, node, reader, follow, ready, begun: false };
-    Box::pin(stream::unfold(reading, |mut reading| async move {
-        let message = reading.next().await?;
-        Some((Ok(message), reading))
+    let log_stream = LogStream { base, node, reader, follow, ready, started: false };
+    Box::pin(stream::unfold(log_stream, |mut log_stream| async move {
+        let message = log_stream.next().await?;
+        Some((Ok(message), log_stream))
     }))
 }
 
-impl Reading {
+impl LogStream {
     /// Returns the next message, or `None` at the end.
     async fn next(&mut self) -> Option<v1::ReadLogsResponse> {
         loop {
             if let Some(message) = self.ready.next() {
                 return Some(message);
             }
-            if self.begun {
+            if self.started {
                 if !self.follow {
                     return None;
                 }
                 tokio::select! {
-                    () = stopped(&mut self.base.shutdown) => return None,
-                    () = sleep(LOOK_EVERY) => {}
+                    () = await_shutdown(&mut self.base.shutdown) => return None,
+                    () = sleep(POLL_INTERVAL) => {}
                 }
             }
             let part = self.reader.read().await;
-            let first = !std::mem::replace(&mut self.begun, true);
+            let first = !std::mem::replace(&mut self.started, true);
             if first || !part.lines.is_empty() || !part.notes.is_empty() {
-                self.ready = messages(&self.node, part, first).into_iter();
+                self.ready = split_into_messages(&self.node, part, first).into_iter();
             }
         }
     }
 }
 
 /// Splits lines into messages of bounded size. The last message carries the `caught_up` flag.
-fn messages(node: &str, part: LogPart, caught_up: bool) -> Vec<v1::ReadLogsResponse> {
+fn split_into_messages(node: &str, part: LogBatch, caught_up: bool) -> Vec<v1::ReadLogsResponse> {
     let empty = || v1::ReadLogsResponse { node: node.to_owned(), ..Default::default() };
     let mut all = vec![v1::ReadLogsResponse { notes: part.notes, ..empty() }];
     let mut bytes = 0;
     for line in part.lines {
         bytes += line.text.len();
-        if bytes > MESSAGE_BYTES {
+        if bytes > MESSAGE_BYTES_MAX {
             all.push(empty());
             bytes = line.text.len();
         }
@@ -132,15 +133,16 @@ mod tests {
     use crate::LoggedLine;
 
     #[test]
-    fn much_is_sent_in_several_messages() {
+    fn large_output_is_split_into_messages() {
         let line =
             |text: &str| LoggedLine { at_ms: 1, member: String::new(), text: text.to_owned() };
-        let long = "x".repeat(MESSAGE_BYTES / 2);
+        let long = "x".repeat(MESSAGE_BYTES_MAX / 2);
         let lines = vec![line(&long), line(&long), line(&long), line("y")];
-        let sent = messages("n1", LogPart { lines, notes: vec!["old".to_owned()] }, true);
+        let sent =
+            split_into_messages("n1", LogBatch { lines, notes: vec!["old".to_owned()] }, true);
         assert_eq!(sent.iter().map(|m| m.lines.len()).collect::<Vec<_>>(), [2, 2]);
         assert!(sent[0].notes == ["old"] && !sent[0].caught_up && sent[1].caught_up);
-        let none = messages("n1", LogPart::default(), true);
+        let none = split_into_messages("n1", LogBatch::default(), true);
         assert!(none.len() == 1 && none[0].caught_up);
     }
 }

@@ -5,22 +5,22 @@ use std::sync::Arc;
 use quorate_pb::v1;
 use tonic::{Request, Status};
 
-use crate::elsewhere::{self, Place};
-use crate::source::Source;
+use crate::elsewhere::{self, TargetNode};
+use crate::source::NodeSource;
 
 /// Describes the requested node, forwarding the call if it is another one.
 pub(super) async fn describe(
-    source: &Arc<dyn Source>,
+    source: &Arc<dyn NodeSource>,
     call: Request<v1::DescribeNodeRequest>,
 ) -> Result<v1::DescribeNodeResponse, Status> {
-    let (came_with, _, asked) = call.into_parts();
-    let Place { node, address } = Place::find(&source.view(), &asked.node, None)?;
+    let (metadata, _, query) = call.into_parts();
+    let TargetNode { node, address } = TargetNode::find(&source.view(), &query.node, None)?;
     if let Some(address) = address {
-        let asked = v1::DescribeNodeRequest { node: node.clone() };
-        let answer = elsewhere::ask(source, (&node, &address), &came_with, asked, {
+        let query = v1::DescribeNodeRequest { node: node.clone() };
+        let response = elsewhere::call_node(source, (&node, &address), &metadata, query, {
             |mut client, request| async move { client.describe_node(request).await }
         });
-        return answer.await;
+        return response.await;
     }
     let described = source.describe().await;
     let file_systems = described.file_systems.into_iter().map(|system| v1::FileSystem {

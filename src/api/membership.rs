@@ -3,45 +3,46 @@
 use quorate_domain::clusters::ClustersChange;
 use quorate_domain::command::Change;
 use quorate_domain::membership::MembershipChange;
-use quorate_domain::observation::{Condition, Observations, Observed};
-use quorate_domain::specification::{Destination, StoredSpec};
-use quorate_domain::state::Phase;
-use quorate_domain::token::Token;
-use quorate_domain::view::View;
-use quorate_domain::{Command, ControlState, Position, Rejection, Reply, apply, plan};
+use quorate_domain::observation::{MemberCondition, Observations, ReceivedReport};
+use quorate_domain::specification::{MergeDestination, StoredSpec};
+use quorate_domain::state::ClusterPhase;
+use quorate_domain::token::RequestToken;
+use quorate_domain::view::NodeView;
+use quorate_domain::{Command, CommandReply, ControlState, RaftPosition, Rejection, apply, plan};
 use quorate_pb::v1;
 use quorate_types::{ClusterName, MemberName};
 
-use crate::access::AccessProblem;
+use crate::access::AccessError;
 use crate::error::Error;
 use crate::operate::Operations;
-use crate::status::find;
+use crate::status::find_cluster;
 use crate::{convert, request};
 
 /// Placeholder Raft log position for dry runs. No real entry has it.
-const NOWHERE: Position = Position { term: 0, index: 0 };
+const DRY_RUN_POSITION: RaftPosition = RaftPosition { term: 0, index: 0 };
 
-fn observations(view: &View, cluster: &ClusterName) -> Observations {
+fn observations(view: &NodeView, cluster: &ClusterName) -> Observations {
     view.clusters.get(cluster).map(|c| c.observations.clone()).unwrap_or_default()
 }
 
 /// Applies a command to a copy of the committed state and returns the result.
-fn trial(state: &ControlState, command: &Command) -> Result<(), Rejection> {
-    match apply(&mut state.clone(), NOWHERE, command) {
-        Reply::Rejected(rejection) => Err(rejection),
-        Reply::Applied { .. } | Reply::Nothing => Ok(()),
+fn simulate(state: &ControlState, command: &Command) -> Result<(), Rejection> {
+    match apply(&mut state.clone(), DRY_RUN_POSITION, command) {
+        CommandReply::Rejected(rejection) => Err(rejection),
+        CommandReply::Applied { .. } | CommandReply::Nothing => Ok(()),
     }
 }
 
 /// Returns the steps that adoption takes to disable autostart on each host that has data.
-fn steps(seen: &Observations) -> Vec<String> {
-    let of = |(member, observed): (&MemberName, &Observed)| match &observed.report.condition {
-        Condition::Adoptable(found) => {
-            found.steps.iter().map(|step| format!("{member}: {step}")).collect()
-        }
-        _ => Vec::new(),
-    };
-    seen.members.iter().flat_map(of).collect()
+fn autostart_steps(observations: &Observations) -> Vec<String> {
+    let member_steps =
+        |(member, observed): (&MemberName, &ReceivedReport)| match &observed.report.condition {
+            MemberCondition::Adoptable(found) => {
+                found.steps.iter().map(|step| format!("{member}: {step}")).collect()
+            }
+            _ => Vec::new(),
+        };
+    observations.members.iter().flat_map(member_steps).collect()
 }
 
 fn check(rejection: &Rejection) -> v1::Check {
@@ -57,24 +58,25 @@ impl Operations {
         let member = request::member(&request.member)?;
         let by = request::requested_by(&request.requested_by)?;
         let token = request::token(&request.request_id, "remove member", &request)?;
-        let state = self.confirmed().await?;
-        let agreed = find(&state, &cluster)?;
-        if agreed.answered(token.as_ref())?.is_some() {
+        let state = self.confirmed_state().await?;
+        let committed = find_cluster(&state, &cluster)?;
+        if committed.completed_request(token.as_ref())?.is_some() {
             return Ok(v1::RemoveMemberResponse::default());
         }
-        self.informed(&cluster, None).await;
+        self.await_reports(&cluster, None).await;
         let view = self.source.view();
-        let seen = observations(&view, &cluster);
+        let observed = observations(&view, &cluster);
         let change = Change::Membership(MembershipChange::BeginRemoval {
-            expect_epoch: agreed.epoch,
+            expect_epoch: committed.epoch,
             member: member.clone(),
             by,
         });
         let command = Command { cluster, at: self.source.wall(), change };
-        let outcome = trial(&state, &command).and_then(|()| {
-            plan::member_removal_check(agreed, &seen, &member, view.now).map_err(Rejection::from)
+        let outcome = simulate(&state, &command).and_then(|()| {
+            plan::check_member_removal(committed, &observed, &member, view.now)
+                .map_err(Rejection::from)
         });
-        let problems = self.decide(command, outcome, request.dry_run, token).await?;
+        let problems = self.propose_checked(command, outcome, request.dry_run, token).await?;
         Ok(v1::RemoveMemberResponse { problems })
     }
 
@@ -85,8 +87,8 @@ impl Operations {
         let cluster = request::cluster(&request.cluster)?;
         let member = request::member(&request.member)?;
         let by = request::requested_by(&request.requested_by)?;
-        let state = self.confirmed().await?;
-        find(&state, &cluster)?;
+        let state = self.confirmed_state().await?;
+        find_cluster(&state, &cluster)?;
         let token = request::token(&request.request_id, "permit member", &request)?;
         let change = Change::Membership(MembershipChange::Permit { member, by });
         self.apply(cluster, change, token).await?;
@@ -99,7 +101,7 @@ impl Operations {
     ) -> Result<v1::CreateClusterResponse, Error> {
         let cluster = request::cluster(&request.cluster)?;
         let by = request::requested_by(&request.requested_by)?;
-        let state = self.confirmed().await?;
+        let state = self.confirmed_state().await?;
         if request.specification.trim().is_empty()
             && let Some(spec) = state.former_spec(&cluster)
         {
@@ -107,14 +109,14 @@ impl Operations {
             self.apply(cluster, change, None).await?;
             return Ok(v1::CreateClusterResponse {});
         }
-        let read = quorate_config::definition(&cluster, &request.specification);
+        let read = quorate_config::parse_cluster_definition(&cluster, &request.specification);
         let spec = read.map_err(|problems| Error::Field {
             field: "specification",
             value: String::new(),
             problem: problems.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "),
         })?;
-        if state.level < spec.level() {
-            return Err(AccessProblem::OldNodes.into());
+        if state.level < spec.required_level() {
+            return Err(AccessError::OutdatedNodes.into());
         }
         let change = Change::Clusters(ClustersChange::Create { spec, by });
         self.apply(cluster, change, None).await?;
@@ -127,20 +129,20 @@ impl Operations {
     ) -> Result<v1::RemoveClusterResponse, Error> {
         let cluster = request::cluster(&request.cluster)?;
         let by = request::requested_by(&request.requested_by)?;
-        let state = self.confirmed().await?;
-        let agreed = find(&state, &cluster)?;
-        self.informed(&cluster, None).await;
+        let state = self.confirmed_state().await?;
+        let committed = find_cluster(&state, &cluster)?;
+        self.await_reports(&cluster, None).await;
         let view = self.source.view();
-        let not_down = plan::members_not_down(agreed, &observations(&view, &cluster), view.now);
+        let not_down = plan::members_not_down(committed, &observations(&view, &cluster), view.now);
         let change = Change::Clusters(ClustersChange::Remove {
-            expect_epoch: agreed.epoch,
+            expect_epoch: committed.epoch,
             forced: request.force,
             by,
         });
         let command = Command { cluster, at: self.source.wall(), change };
         let known_down = if request.force { Ok(()) } else { not_down.check() };
-        let outcome = known_down.map_err(Rejection::from).and_then(|()| trial(&state, &command));
-        let problems = self.decide(command, outcome, request.dry_run, None).await?;
+        let outcome = known_down.map_err(Rejection::from).and_then(|()| simulate(&state, &command));
+        let problems = self.propose_checked(command, outcome, request.dry_run, None).await?;
         Ok(v1::RemoveClusterResponse { problems })
     }
 
@@ -154,15 +156,20 @@ impl Operations {
             name => Some(request::member(name)?),
         };
         let by = request::requested_by(&request.requested_by)?;
-        let state = self.confirmed().await?;
-        let agreed = find(&state, &cluster)?;
-        self.informed(&cluster, None).await;
+        let state = self.confirmed_state().await?;
+        let committed = find_cluster(&state, &cluster)?;
+        self.await_reports(&cluster, None).await;
         let view = self.source.view();
-        let seen = observations(&view, &cluster);
-        let checked = match &agreed.phase {
-            Phase::AwaitingMembers => {
-                plan::adoption_check(agreed, &seen, named.as_ref(), by, view.now, request.alone)
-            }
+        let observed = observations(&view, &cluster);
+        let checked = match &committed.phase {
+            ClusterPhase::AwaitingMembers => plan::check_adoption(
+                committed,
+                &observed,
+                named.as_ref(),
+                by,
+                view.now,
+                request.alone,
+            ),
             // The committed state alone explains the refusal.
             _ => Err(Vec::new()),
         };
@@ -174,35 +181,35 @@ impl Operations {
             }
             Err(refusals) => {
                 let first = refusals.into_iter().next().map(Rejection::from);
-                let phase = convert::summary(agreed);
+                let phase = convert::committed_status_text(committed);
                 return Err(first.unwrap_or(Rejection::WrongPhase { phase }).into());
             }
         };
-        let report = seen.members.get(&adoption.member).map(|o| &o.report.condition);
+        let report = observed.members.get(&adoption.member).map(|o| &o.report.condition);
         let mut left_out = match report {
-            Some(Condition::Adoptable(found)) => found.left_out.clone(),
+            Some(MemberCondition::Adoptable(found)) => found.left_out.clone(),
             _ => Vec::new(),
         };
         // Restored data brings the cluster configuration with it.
         let mut stored: Option<StoredSpec> = match report {
-            Some(Condition::Adoptable(found)) => {
+            Some(MemberCondition::Adoptable(found)) => {
                 found.stored.as_deref().and_then(|json| serde_json::from_str(json).ok())
             }
             _ => None,
         };
-        let mut spec = agreed.spec.clone();
+        let mut spec = committed.spec.clone();
         if let Some(stored) = &mut stored {
             // The files were generated from the stored spec, and the operator may have edited them
             // since.
             stored.spec.parameters.extend(adoption.parameters.clone());
             (stored.spec.hba, stored.spec.ident) = (adoption.hba.clone(), adoption.ident.clone());
-            let merged = stored.merge_into(Destination {
-                spec: &agreed.spec,
+            let merged = stored.merge_into(MergeDestination {
+                spec: &committed.spec,
                 ran_before: state
                     .removed_clusters
                     .iter()
                     .any(|r| r.name == cluster && r.epoch.0 > 0),
-                members: agreed.members.len().max(agreed.spec.bootstrap_members.len()),
+                members: committed.members.len().max(committed.spec.bootstrap_members.len()),
                 level: state.level,
             });
             // Omitted parameters are listed below.
@@ -220,7 +227,7 @@ impl Operations {
             left_out.extend(own.map(other));
             own.is_none()
         });
-        let mut answer = v1::AdoptClusterResponse {
+        let mut response = v1::AdoptClusterResponse {
             member: adoption.member.to_string(),
             system_id: adoption.system_id.to_string(),
             timeline: adoption.epoch.0,
@@ -229,32 +236,34 @@ impl Operations {
             ident: adoption.ident.clone(),
             left_out,
             problems: Vec::new(),
-            steps: steps(&seen),
+            steps: autostart_steps(&observed),
             first_epoch: adoption.base.max(adoption.epoch).next().0,
             stored_configuration: stored.as_ref().map(StoredSpec::describe).unwrap_or_default(),
         };
-        let (expect_revision, by) = (agreed.spec_revision, adoption.by.clone());
+        let (expect_revision, by) = (committed.spec_revision, adoption.by.clone());
         let update =
-            (spec != agreed.spec).then_some(Change::UpdateSpec { expect_revision, spec, by });
+            (spec != committed.spec).then_some(Change::UpdateSpec { expect_revision, spec, by });
         let at = self.source.wall();
         let changes = update.into_iter().chain([Change::Adopt(adoption)]);
         let commands: Vec<_> =
             changes.map(|change| Command { cluster: cluster.clone(), at, change }).collect();
         // Both are tried first, so a refused adoption leaves the configuration as it was.
         let mut scratch = ControlState::clone(&state);
-        let outcome =
-            commands.iter().try_for_each(|command| match apply(&mut scratch, NOWHERE, command) {
-                Reply::Rejected(rejection) => Err(rejection),
-                Reply::Applied { .. } | Reply::Nothing => Ok(()),
-            });
+        let outcome = commands.iter().try_for_each(|command| {
+            match apply(&mut scratch, DRY_RUN_POSITION, command) {
+                CommandReply::Rejected(rejection) => Err(rejection),
+                CommandReply::Applied { .. } | CommandReply::Nothing => Ok(()),
+            }
+        });
         for command in commands {
-            answer.problems = self.decide(command, outcome.clone(), request.dry_run, None).await?;
+            response.problems =
+                self.propose_checked(command, outcome.clone(), request.dry_run, None).await?;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     pub(super) async fn list_clusters(&self) -> Result<v1::ListClustersResponse, Error> {
-        let state = self.confirmed().await?;
+        let state = self.confirmed_state().await?;
         let clusters = state.clusters.iter().map(|(n, c)| convert::cluster_summary(n, c));
         Ok(v1::ListClustersResponse {
             clusters: clusters.collect(),
@@ -263,12 +272,12 @@ impl Operations {
     }
 
     /// Proposes a command that passed its checks. A dry run only returns the problems.
-    async fn decide(
+    async fn propose_checked(
         &self,
         command: Command,
         outcome: Result<(), Rejection>,
         dry_run: bool,
-        token: Option<Token>,
+        token: Option<RequestToken>,
     ) -> Result<Vec<v1::Check>, Error> {
         match outcome {
             Err(rejection) if dry_run => return Ok(vec![check(&rejection)]),

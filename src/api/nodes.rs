@@ -6,21 +6,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_domain::access::{AccessAct, CallerWay};
-use quorate_domain::level::Level;
-use quorate_domain::nodes::{NodeChange, Nodes, NodesAct, NodesCommand, NodesRejection, waiting};
-use quorate_domain::plan::FRESH;
+use quorate_domain::access::{AccessChange, CallerAuth};
+use quorate_domain::level::FeatureLevel;
+use quorate_domain::nodes::{
+    NodeChange, Nodes, NodesAction, NodesCommand, NodesRejection, wait_reason,
+};
+use quorate_domain::plan::REPORT_TTL;
 use quorate_domain::rule::Rule;
-use quorate_domain::view::View;
-use quorate_domain::{ControlState, Rejection, Reply, rule};
+use quorate_domain::view::NodeView;
+use quorate_domain::{CommandReply, ControlState, Rejection, rule};
 use quorate_pb::v1;
 use quorate_types::{NodeId, NodeName, WallMillis};
 
-use crate::access::random;
+use crate::access::random_secret;
 use crate::convert::millis;
 use crate::error::Error;
-use crate::operate::{Operations, PROPOSAL_MAX};
-use crate::timer::within;
+use crate::operate::{Operations, PROPOSAL_TIMEOUT};
+use crate::timer::with_timeout;
 use crate::{gate, request};
 
 const EXPIRES_DEFAULT_MS: u64 = 86_400_000;
@@ -29,23 +31,23 @@ const EXPIRES_MAX_MS: u64 = 604_800_000;
 const ADDRESS_BYTES_MAX: usize = 260;
 const CLAIM_BYTES_MAX: usize = 64;
 /// Timeout for querying the versions of the other nodes.
-const VERSIONS_MAX: Duration = Duration::from_secs(2);
+const VERSIONS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Failure of a call that concerns a node, other than a rejection by the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NodeProblem {
+pub enum NodeError {
     /// No controller has this name.
     #[error("the control plane has no controller named {name}; controllers are {}", .known.join(", "))]
-    Unknown { name: String, known: Vec<String> },
+    UnknownController { name: String, known: Vec<String> },
     /// No node has this name, including agent-only nodes.
     #[error("there is no node named {name}; nodes are {}", .known.join(", "))]
-    NoNode { name: String, known: Vec<String> },
+    UnknownNode { name: String, known: Vec<String> },
     /// A forwarded call got no response.
     #[error("node {name} does not answer: {why}")]
-    NoAnswer { name: String, why: String },
+    NoResponse { name: String, why: String },
     /// The node does not implement the forwarded call.
     #[error("node {name} runs an older version of hanode, which does not know this call")]
-    Old { name: String },
+    Outdated { name: String },
     /// A removal was canceled, but none is in progress.
     #[error("node {name} is not being removed")]
     NotLeaving { name: String },
@@ -72,28 +74,28 @@ pub enum NodeProblem {
     },
     /// A rotation of the node secret is in progress.
     #[error("the secret of the nodes is being changed: a new node gets it once that is done")]
-    SecretChanges,
+    SecretRotating,
     /// A member of the Raft group is unreachable.
     #[error(
         "{} does not answer: a new node has to greet every controller before it takes part",
         .silent.join(", ")
     )]
-    Silent { silent: Vec<String> },
+    Unreachable { silent: Vec<String> },
 }
 
-impl NodeProblem {
+impl NodeError {
     /// Returns the rule that identifies this error.
     pub fn rule(&self) -> Rule {
         match self {
-            Self::Unknown { .. } | Self::NoNode { .. } => rule!("node.exists"),
-            Self::NoAnswer { .. } => rule!("node.answers"),
-            Self::Old { .. } => rule!("node.version"),
+            Self::UnknownController { .. } | Self::UnknownNode { .. } => rule!("node.exists"),
+            Self::NoResponse { .. } => rule!("node.answers"),
+            Self::Outdated { .. } => rule!("node.version"),
             Self::NotLeaving { .. } => rule!("node.leaving"),
             Self::HasMembers { .. } => rule!("node.no-members"),
             Self::Alive { .. } => rule!("node.force-dead-only"),
             Self::Majority { .. } => rule!("node.majority"),
-            Self::SecretChanges => rule!("node.one-secret"),
-            Self::Silent { .. } => rule!("node.all-answer"),
+            Self::SecretRotating => rule!("node.one-secret"),
+            Self::Unreachable { .. } => rule!("node.all-answer"),
         }
     }
 }
@@ -110,36 +112,37 @@ fn members_by_node(state: &ControlState) -> BTreeMap<String, Vec<String>> {
 }
 
 /// Checks whether a member on `node` has reported recently.
-fn reports(state: &ControlState, view: &View, node: &str) -> bool {
+fn has_recent_report(state: &ControlState, view: &NodeView, node: &str) -> bool {
     state.clusters.iter().any(|(cluster, c)| {
         let own = c.members.iter().filter(|(_, m)| m.node.as_str() == node);
-        let seen = view.clusters.get(cluster).map(|v| &v.observations.members);
-        let at = |name| seen.and_then(|seen| seen.get(name)).map(|o| view.now.since(o.at));
-        own.filter_map(|(name, _)| at(name)).any(|age| age <= FRESH)
+        let observed = view.clusters.get(cluster).map(|v| &v.observations.members);
+        let at =
+            |name| observed.and_then(|observed| observed.get(name)).map(|o| view.now.since(o.at));
+        own.filter_map(|(name, _)| at(name)).any(|age| age <= REPORT_TTL)
     })
 }
 
 /// Checks that the Raft group keeps a reachable majority without this voter.
-fn majority_without(
+fn check_majority_without(
     voters: &BTreeSet<NodeId>,
     reachable: &BTreeSet<NodeId>,
     id: NodeId,
     name: &str,
-) -> Result<(), NodeProblem> {
-    let left: BTreeSet<NodeId> = voters.iter().copied().filter(|v| *v != id).collect();
-    let answer = left.intersection(reachable).count();
-    if voters.contains(&id) && !left.is_empty() && 2 * answer <= left.len() {
-        let (name, voters) = (name.to_owned(), left.len());
-        return Err(NodeProblem::Majority { name, voters, reachable: answer });
+) -> Result<(), NodeError> {
+    let remaining: BTreeSet<NodeId> = voters.iter().copied().filter(|v| *v != id).collect();
+    let responding = remaining.intersection(reachable).count();
+    if voters.contains(&id) && !remaining.is_empty() && 2 * responding <= remaining.len() {
+        let (name, voters) = (name.to_owned(), remaining.len());
+        return Err(NodeError::Majority { name, voters, reachable: responding });
     }
     Ok(())
 }
 
-fn node_name(name: &str) -> Result<NodeName, Error> {
-    NodeName::new(name).map_err(|e| request::refused("name", e))
+fn parse_node_name(name: &str) -> Result<NodeName, Error> {
+    NodeName::new(name).map_err(|e| request::field_error("name", e))
 }
 
-fn address(text: &str) -> Result<String, Error> {
+fn parse_address(text: &str) -> Result<String, Error> {
     let plain =
         |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']');
     let fits = text.len() <= ADDRESS_BYTES_MAX && text.chars().all(plain);
@@ -154,7 +157,7 @@ fn address(text: &str) -> Result<String, Error> {
     }
 }
 
-fn expiry(expires_in_ms: u64) -> Result<u64, Error> {
+fn parse_expiry(expires_in_ms: u64) -> Result<u64, Error> {
     match expires_in_ms {
         0 => Ok(EXPIRES_DEFAULT_MS),
         ms @ EXPIRES_MIN_MS..=EXPIRES_MAX_MS => Ok(ms),
@@ -178,10 +181,11 @@ fn change_text(change: &NodeChange) -> String {
 impl Operations {
     /// Lists the nodes after confirming leadership.
     pub(super) async fn list_nodes(&self) -> Result<v1::ListNodesResponse, Error> {
-        let state = self.confirmed().await?;
-        let versions = within(VERSIONS_MAX, self.source.versions()).await.unwrap_or_default();
+        let state = self.confirmed_state().await?;
+        let versions =
+            with_timeout(VERSIONS_TIMEOUT, self.source.versions()).await.unwrap_or_default();
         let mut members = members_by_node(&state);
-        let mut nodes = self.group(&state.nodes, &mut members);
+        let mut nodes = self.raft_group_nodes(&state.nodes, &mut members);
         for node in &mut nodes {
             if let Some(version) = versions.get(&node.id) {
                 node.version.clone_from(version);
@@ -210,14 +214,18 @@ impl Operations {
 
     fn change_text(&self, nodes: &Nodes) -> String {
         let text = nodes.change.as_ref().map(change_text).unwrap_or_default();
-        match self.source.view().group.as_ref().and_then(|group| waiting(group, nodes)) {
-            Some(why) => format!("{text}; it waits: {why}"),
+        match self.source.view().group.as_ref().and_then(|group| wait_reason(group, nodes)) {
+            Some(reason) => format!("{text}; it waits: {reason}"),
             None => text,
         }
     }
 
     /// Returns the nodes of the Raft group, including one that is joining.
-    fn group(&self, nodes: &Nodes, members: &mut BTreeMap<String, Vec<String>>) -> Vec<v1::Node> {
+    fn raft_group_nodes(
+        &self,
+        nodes: &Nodes,
+        members: &mut BTreeMap<String, Vec<String>>,
+    ) -> Vec<v1::Node> {
         let view = self.source.view();
         let mut out = Vec::new();
         let voters = view.controllers.iter().cloned().map(|c| (c, "voter"));
@@ -265,11 +273,11 @@ impl Operations {
         &self,
         request: v1::AddNodeRequest,
     ) -> Result<v1::AddNodeResponse, Error> {
-        let name = node_name(&request.name)?;
-        let address = address(&request.address)?;
+        let name = parse_node_name(&request.name)?;
+        let address = parse_address(&request.address)?;
         let by = request::requested_by(&request.requested_by)?;
-        let expires_in_ms = expiry(request.expires_in_ms)?;
-        let state = self.confirmed().await?;
+        let expires_in_ms = parse_expiry(request.expires_in_ms)?;
+        let state = self.confirmed_state().await?;
         let same = |change: &NodeChange| match change {
             NodeChange::Add { id, name: n, address: a, expires_at, .. }
                 if *n == name && *a == address =>
@@ -292,34 +300,39 @@ impl Operations {
                 let members = || view.controllers.iter().chain(&view.learners);
                 let silent = members().filter(|c| !view.reachable.contains(&c.id));
                 let silent: Vec<String> = silent.map(|c| c.name.clone()).collect();
-                let id = state.nodes.free_id(members().map(|c| c.id));
+                let id = state.nodes.next_free_id(members().map(|c| c.id));
                 // If a change is in progress, the replicated state's rejection takes precedence.
                 if state.nodes.change.is_none() && !silent.is_empty() {
-                    return Err(NodeProblem::Silent { silent }.into());
+                    return Err(NodeError::Unreachable { silent }.into());
                 }
-                let act =
-                    NodesAct::Add { id, name: name.clone(), address: address.clone(), expires_at };
+                let act = NodesAction::Add {
+                    id,
+                    name: name.clone(),
+                    address: address.clone(),
+                    expires_at,
+                };
                 self.propose_nodes(by, act).await?;
                 (id, expires_at)
             }
         };
         // While the API is open, a token would give the secret to any client that reaches the port.
-        let stranger = gate::caller().is_some_and(|caller| caller.way == CallerWay::Open);
-        let token = match state.level >= Level::SECOND && !stranger {
+        let is_anonymous = gate::caller().is_some_and(|caller| caller.way == CallerAuth::Open);
+        let token = match state.level >= FeatureLevel::SECOND && !is_anonymous {
             true => {
-                let (token, digest) = gate::token(random()?);
+                let (token, digest) = gate::new_invitation_token(random_secret()?);
                 let until = expires_at;
-                self.change_access(AccessAct::Invite { node: name.clone(), digest, until }).await?;
+                self.change_access(AccessChange::Invite { node: name.clone(), digest, until })
+                    .await?;
                 token
             }
             // Versions without invitations need the secret itself, and so does an unauthenticated
             // caller.
             false => String::new(),
         };
-        let terms = self.source.join_terms();
+        let terms = self.source.join_settings();
         let setting = |(name, value): (String, u64)| v1::Setting { name, value };
         let mut none = BTreeMap::new();
-        let controllers = self.group(&state.nodes, &mut none);
+        let controllers = self.raft_group_nodes(&state.nodes, &mut none);
         Ok(v1::AddNodeResponse {
             id,
             name: name.to_string(),
@@ -339,19 +352,19 @@ impl Operations {
         &self,
         request: v1::JoinNodeRequest,
     ) -> Result<v1::JoinNodeResponse, Error> {
-        let node = node_name(&request.name)?;
+        let node = parse_node_name(&request.name)?;
         let plain = request.claim.bytes().all(|b| b.is_ascii_alphanumeric());
         if !plain || !(1..=CLAIM_BYTES_MAX).contains(&request.claim.len()) {
             let problem = format!("1 to {CLAIM_BYTES_MAX} letters and digits are wanted");
             return Err(Error::Field { field: "claim", value: request.claim, problem });
         }
-        let state = self.confirmed().await?;
-        let secret = self.source.secret().ok_or(NodeProblem::SecretChanges)?;
+        let state = self.confirmed_state().await?;
+        let secret = self.source.secret().ok_or(NodeError::SecretRotating)?;
         let (digest, claim) = (gate::digest(&request.token), request.claim);
         // Reject invalid tokens before proposing, so that they cannot fill the Raft log.
-        let admitted = state.access.admits(&node, &digest, &claim, self.source.wall());
+        let admitted = state.access.check_invitation(&node, &digest, &claim, self.source.wall());
         admitted.map_err(Rejection::Access)?;
-        self.change_access(AccessAct::Admit { node, digest, claim }).await?;
+        self.change_access(AccessChange::Admit { node, digest, claim }).await?;
         Ok(v1::JoinNodeResponse { secret })
     }
 
@@ -359,54 +372,54 @@ impl Operations {
         &self,
         request: v1::RemoveNodeRequest,
     ) -> Result<v1::RemoveNodeResponse, Error> {
-        let name = node_name(&request.name)?.to_string();
+        let name = parse_node_name(&request.name)?.to_string();
         let by = request::requested_by(&request.requested_by)?;
-        let state = self.confirmed().await?;
+        let state = self.confirmed_state().await?;
         if request.cancel {
             let id = match &state.nodes.change {
-                Some(NodeChange::Remove { id, name: going, .. }) if *going == name => *id,
-                _ => return Err(NodeProblem::NotLeaving { name }.into()),
+                Some(NodeChange::Remove { id, name: leaving, .. }) if *leaving == name => *id,
+                _ => return Err(NodeError::NotLeaving { name }.into()),
             };
-            self.propose_nodes(by, NodesAct::Keep { id }).await?;
+            self.propose_nodes(by, NodesAction::Keep { id }).await?;
             return Ok(v1::RemoveNodeResponse { id });
         }
-        let coming = state.nodes.change.as_ref().filter(|c| c.name() == name).map(NodeChange::id);
+        let joining = state.nodes.change.as_ref().filter(|c| c.name() == name).map(NodeChange::id);
         let view = self.source.view();
         let (voters, reachable) = (&view.controllers, &view.reachable);
         let group = || voters.iter().chain(&view.learners);
-        let known = group().find(|c| c.name == name).map(|c| c.id).or(coming);
+        let known = group().find(|c| c.name == name).map(|c| c.id).or(joining);
         let Some(id) = known else {
             let known = group().map(|c| c.name.clone()).collect();
-            return Err(NodeProblem::Unknown { name, known }.into());
+            return Err(NodeError::UnknownController { name, known }.into());
         };
         let votes = voters.iter().any(|c| c.id == id);
         if votes {
             let members = members_by_node(&state).remove(&name).unwrap_or_default();
-            let alive = reachable.contains(&id) || reports(&state, &view, &name);
+            let alive = reachable.contains(&id) || has_recent_report(&state, &view, &name);
             if request.force && alive {
-                return Err(NodeProblem::Alive { name }.into());
+                return Err(NodeError::Alive { name }.into());
             }
             if !members.is_empty() && !request.force {
-                return Err(NodeProblem::HasMembers { name, members }.into());
+                return Err(NodeError::HasMembers { name, members }.into());
             }
             let voters = voters.iter().map(|c| c.id).collect();
-            majority_without(&voters, reachable, id, &name)?;
+            check_majority_without(&voters, reachable, id, &name)?;
         }
         // Revoke the invitation first, because this node may be the one that is removed.
         let mut invited = state.access.invitations.iter();
         if let Some((node, _)) = invited.find(|(n, i)| n.as_str() == name && i.used.is_none()) {
-            self.change_access(AccessAct::Uninvite { node: node.clone() }).await?;
+            self.change_access(AccessChange::Uninvite { node: node.clone() }).await?;
         }
-        self.propose_nodes(by, NodesAct::Remove { id }).await?;
+        self.propose_nodes(by, NodesAction::Remove { id }).await?;
         Ok(v1::RemoveNodeResponse { id })
     }
 
-    async fn propose_nodes(&self, by: String, act: NodesAct) -> Result<(), Error> {
+    async fn propose_nodes(&self, by: String, act: NodesAction) -> Result<(), Error> {
         let command = NodesCommand { nodes_at: self.source.wall(), by, act };
-        match within(PROPOSAL_MAX, self.source.propose_nodes(command)).await {
+        match with_timeout(PROPOSAL_TIMEOUT, self.source.propose_nodes(command)).await {
             None => Err(Error::UnknownOutcome),
             Some(Err(error)) => Err(error.into()),
-            Some(Ok(Reply::Rejected(rejection))) => Err(rejection.into()),
+            Some(Ok(CommandReply::Rejected(rejection))) => Err(rejection.into()),
             Some(Ok(_)) => Ok(()),
         }
     }
@@ -421,9 +434,9 @@ mod tests {
     }
 
     #[test]
-    fn who_is_left_must_be_a_majority() {
+    fn remaining_voters_must_have_a_majority() {
         let refused = |voters: &[NodeId], reachable: &[NodeId], id| {
-            majority_without(&ids(voters), &ids(reachable), id, "x").is_err()
+            check_majority_without(&ids(voters), &ids(reachable), id, "x").is_err()
         };
         assert!(!refused(&[1, 2, 3], &[1, 2, 3], 3));
         assert!(!refused(&[1, 2, 3], &[1, 2], 3), "the dead one goes");
@@ -438,12 +451,19 @@ mod tests {
     #[test]
     fn addresses_and_expiries_are_checked() {
         for good in ["10.0.0.4:7400", "[::1]:7400", "db-4.example.org:1"] {
-            assert!(address(good).is_ok(), "{good}");
+            assert!(parse_address(good).is_ok(), "{good}");
         }
         for bad in ["", "a", ":1", "a:0", "a:70000", "a b:1", "a/b:1"] {
-            assert!(matches!(address(bad), Err(Error::Field { field: "address", .. })), "{bad}");
+            assert!(
+                matches!(parse_address(bad), Err(Error::Field { field: "address", .. })),
+                "{bad}"
+            );
         }
-        assert_eq!(expiry(0).unwrap(), EXPIRES_DEFAULT_MS);
-        assert!(expiry(59_999).is_err() && expiry(60_000).is_ok() && expiry(u64::MAX).is_err());
+        assert_eq!(parse_expiry(0).unwrap(), EXPIRES_DEFAULT_MS);
+        assert!(
+            parse_expiry(59_999).is_err()
+                && parse_expiry(60_000).is_ok()
+                && parse_expiry(u64::MAX).is_err()
+        );
     }
 }

@@ -6,47 +6,47 @@ use std::time::Duration;
 
 use quorate_domain::access::Role;
 use quorate_domain::command::Change;
-use quorate_domain::level::Level;
-use quorate_domain::observation::Condition;
-use quorate_domain::operation::Later;
-use quorate_domain::plan::{self, OperationProblem, Slots};
-use quorate_domain::token::Token;
-use quorate_domain::view::View;
-use quorate_domain::{ClusterState, Command, ControlState, Reply};
+use quorate_domain::level::FeatureLevel;
+use quorate_domain::observation::MemberCondition;
+use quorate_domain::operation::ScheduledAction;
+use quorate_domain::plan::{self, OperationProblem, SlotPolicy};
+use quorate_domain::token::RequestToken;
+use quorate_domain::view::NodeView;
+use quorate_domain::{ClusterState, Command, CommandReply, ControlState};
 use quorate_pb::v1;
 use quorate_types::{ClusterName, MemberName};
 use tokio::sync::watch::Receiver;
 
 use crate::error::Error;
-use crate::source::Source;
-use crate::status::find;
-use crate::timer::{found, within};
-use crate::watch::stopped;
+use crate::source::NodeSource;
+use crate::status::find_cluster;
+use crate::timer::{poll_until, with_timeout};
+use crate::watch::await_shutdown;
 use crate::{convert, gate, request};
 
 /// Timeout of a Raft read barrier, which needs one round trip to a quorum.
-const BARRIER_MAX: Duration = Duration::from_secs(3);
+const READ_BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a proposal. After it, the outcome is unknown.
-pub(super) const PROPOSAL_MAX: Duration = Duration::from_secs(5);
+pub(super) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Poll interval while waiting for members' reports.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Handlers of the calls that change state or need a linearizable read.
 #[derive(Clone)]
 pub(super) struct Operations {
-    pub(super) source: Arc<dyn Source>,
+    pub(super) source: Arc<dyn NodeSource>,
     pub(super) shutdown: Receiver<bool>,
 }
 
 impl Operations {
     /// Returns the state after confirming, during this call, that this node is the leader.
-    pub(super) async fn confirmed(&self) -> Result<Arc<ControlState>, Error> {
-        led_here(&self.source.view())?;
+    pub(super) async fn confirmed_state(&self) -> Result<Arc<ControlState>, Error> {
+        require_leader(&self.source.view())?;
         let late = || Error::Unavailable {
             why: "the other controllers do not confirm that this node still leads".to_owned(),
         };
-        match within(BARRIER_MAX, self.source.read_barrier()).await {
+        match with_timeout(READ_BARRIER_TIMEOUT, self.source.read_barrier()).await {
             // A read barrier changes nothing, so its outcome cannot be unknown.
             None | Some(Err(crate::ProposeError::Unknown)) => Err(late()),
             Some(result) => {
@@ -62,44 +62,46 @@ impl Operations {
     /// mean that they are down, and leadership moves automatically soon after a change of primary.
     /// Also waits for a fresh report of the member `about`, because a late report does not mean
     /// that it is unreachable. Finally waits for standbys that are reconnecting.
-    pub(super) async fn informed(&self, cluster: &ClusterName, about: Option<&MemberName>) {
-        let known = || {
+    pub(super) async fn await_reports(&self, cluster: &ClusterName, about: Option<&MemberName>) {
+        let has_reports = || {
             let view = self.source.view();
-            let seen = view.clusters.get(cluster).map(|c| &c.observations.members);
-            let Some((seen, state)) = seen.zip(view.state.cluster(cluster)) else { return false };
+            let observed = view.clusters.get(cluster).map(|c| &c.observations.members);
+            let Some((observed, state)) = observed.zip(view.state.cluster(cluster)) else {
+                return false;
+            };
             let reports = |m: &MemberName| {
                 !state.members.contains_key(m)
-                    || seen.get(m).is_some_and(|o| view.now.since(o.at) <= plan::FRESH)
+                    || observed.get(m).is_some_and(|o| view.now.since(o.at) <= plan::REPORT_TTL)
             };
-            let heard = state.members.keys().all(|m| seen.contains_key(m));
-            (heard || view.now.since(view.leadership.since) > plan::FRESH)
+            let all_reported = state.members.keys().all(|m| observed.contains_key(m));
+            (all_reported || view.now.since(view.leadership.since) > plan::REPORT_TTL)
                 && about.is_none_or(reports)
         };
-        found(LOOK_EVERY, plan::FRESH, || known().then_some(())).await;
+        poll_until(POLL_INTERVAL, plan::REPORT_TTL, || has_reports().then_some(())).await;
 
         let connected = || {
             let view = self.source.view();
             let both = view.clusters.get(cluster).zip(view.state.cluster(cluster));
-            !both.is_some_and(|(seen, state)| {
-                plan::standby_is_reconnecting(state, &seen.observations, view.now)
+            !both.is_some_and(|(observed, state)| {
+                plan::standby_is_reconnecting(state, &observed.observations, view.now)
             })
         };
-        found(LOOK_EVERY, plan::RECONNECT_GRACE, || connected().then_some(())).await;
+        poll_until(POLL_INTERVAL, plan::RECONNECT_GRACE, || connected().then_some(())).await;
     }
 
     /// Waits until a new leader has seen a renewal of a primary that reports. Until then a healthy
     /// primary looks like one that has lost its lease.
-    async fn first_renewal(&self, cluster: &ClusterName) {
+    async fn await_first_renewal(&self, cluster: &ClusterName) {
         let is_known = || {
             let view = self.source.view();
-            let Some(seen) = view.clusters.get(cluster) else { return true };
-            let primary_reports = seen.observations.members.values().any(|o| {
-                matches!(o.report.condition, Condition::Primary(_))
-                    && view.now.since(o.at) <= plan::FRESH
+            let Some(observed) = view.clusters.get(cluster) else { return true };
+            let primary_reports = observed.observations.members.values().any(|o| {
+                matches!(o.report.condition, MemberCondition::Primary(_))
+                    && view.now.since(o.at) <= plan::REPORT_TTL
             });
-            seen.lease_age.is_some() || !primary_reports
+            observed.lease_age.is_some() || !primary_reports
         };
-        found(LOOK_EVERY, plan::FRESH, || is_known().then_some(())).await;
+        poll_until(POLL_INTERVAL, plan::REPORT_TTL, || is_known().then_some(())).await;
     }
 
     pub(super) async fn switchover(
@@ -107,19 +109,21 @@ impl Operations {
         request: v1::SwitchoverRequest,
     ) -> Result<v1::SwitchoverResponse, Error> {
         let cluster = request::cluster(&request.cluster)?;
-        let wanted = request::target(&request.target)?;
+        let requested = request::target(&request.target)?;
         let by = request::requested_by(&request.requested_by)?;
         let wait = request.wait.then_some(request::wait(request.timeout_ms)?);
-        let at = request::later(request.at_unix_ms, self.source.wall())?;
-        let asked = v1::SwitchoverRequest { wait: false, timeout_ms: 0, ..request.clone() };
-        let token = request::token(&request.request_id, "switchover", &asked)?;
-        let state = self.confirmed().await?;
-        let agreed = find(&state, &cluster)?;
-        if let Some(begun) = self.repeated(&cluster, agreed, token.as_ref(), wait).await? {
-            let (target, operation) = (begun.target.clone(), Some(begun));
+        let at = request::future_time(request.at_unix_ms, self.source.wall())?;
+        let fingerprint = v1::SwitchoverRequest { wait: false, timeout_ms: 0, ..request.clone() };
+        let token = request::token(&request.request_id, "switchover", &fingerprint)?;
+        let state = self.confirmed_state().await?;
+        let committed = find_cluster(&state, &cluster)?;
+        if let Some(started) =
+            self.replay_request(&cluster, committed, token.as_ref(), wait).await?
+        {
+            let (target, operation) = (started.target.clone(), Some(started));
             return Ok(v1::SwitchoverResponse { operation, target, ..Default::default() });
         }
-        request::epoch(request.expect_epoch, agreed)?;
+        request::check_epoch(request.expect_epoch, committed)?;
         if let Some(at) = at {
             if request.accept_slot_loss {
                 return Err(Error::Field {
@@ -128,38 +132,42 @@ impl Operations {
                     problem: "is for a switchover that begins now".to_owned(),
                 });
             }
-            if let Some(unknown) = wanted.as_ref().filter(|m| !agreed.members.contains_key(*m)) {
+            if let Some(unknown) =
+                requested.as_ref().filter(|m| !committed.members.contains_key(*m))
+            {
                 return Err(Error::Checks(vec![OperationProblem::UnknownMember(unknown.clone())]));
             }
-            let target = wanted.as_ref().map(ToString::to_string).unwrap_or_default();
-            let unlogged_tables = self.seen(&cluster).unlogged_tables(agreed);
-            let mut answer =
+            let target = requested.as_ref().map(ToString::to_string).unwrap_or_default();
+            let unlogged_tables = self.observations_of(&cluster).unlogged_tables(committed);
+            let mut response =
                 v1::SwitchoverResponse { target, unlogged_tables, ..Default::default() };
             if !request.dry_run {
-                let what = Later::Switchover { target: wanted };
-                answer.operation = Some(self.schedule(cluster, at, what, by, token).await?);
+                let what = ScheduledAction::Switchover { target: requested };
+                response.operation = Some(self.schedule(cluster, at, what, by, token).await?);
             }
-            return Ok(answer);
+            return Ok(response);
         }
 
-        self.informed(&cluster, wanted.as_ref()).await;
+        self.await_reports(&cluster, requested.as_ref()).await;
         let view = self.source.view();
-        let seen = view.clusters.get(&cluster).map(|c| c.observations.clone()).unwrap_or_default();
+        let observed =
+            view.clusters.get(&cluster).map(|c| c.observations.clone()).unwrap_or_default();
         let slots = match request.accept_slot_loss {
-            true => Slots::GivenUp,
-            false => Slots::Needed,
+            true => SlotPolicy::AllowLoss,
+            false => SlotPolicy::Required,
         };
-        let checked = plan::switchover_check_with(agreed, &seen, wanted.as_ref(), slots, view.now);
-        let lacked = |target: &MemberName| -> Vec<String> {
-            let lacked = plan::lacked_slots(agreed, &seen, target, view.now);
-            lacked.iter().map(|slot| slot.name.clone()).collect()
+        let checked =
+            plan::check_switchover_with(committed, &observed, requested.as_ref(), slots, view.now);
+        let missing_slots = |target: &MemberName| -> Vec<String> {
+            let missing_slots = plan::slots_missing_on(committed, &observed, target, view.now);
+            missing_slots.iter().map(|slot| slot.name.clone()).collect()
         };
         let target = match checked {
             Ok(target) => target,
             Err(problems) if request.dry_run => {
-                let lacked_slots = wanted.as_ref().map(lacked).unwrap_or_default();
-                let target = wanted.map(|t| t.to_string()).unwrap_or_default();
-                let problems = problems.iter().map(check).collect();
+                let lacked_slots = requested.as_ref().map(missing_slots).unwrap_or_default();
+                let target = requested.map(|t| t.to_string()).unwrap_or_default();
+                let problems = problems.iter().map(check_message).collect();
                 let operation = None;
                 return Ok(v1::SwitchoverResponse {
                     operation,
@@ -167,36 +175,36 @@ impl Operations {
                     problems,
                     lacked_slots,
                     clients: None,
-                    unlogged_tables: seen.unlogged_tables(agreed),
+                    unlogged_tables: observed.unlogged_tables(committed),
                 });
             }
             Err(problems) => return Err(Error::Checks(problems)),
         };
         let clients = match request.dry_run {
-            true => Some(self.clients_of(&cluster, agreed).await),
+            true => Some(self.clients_of(&cluster, committed).await),
             false => None,
         };
-        let mut answer = v1::SwitchoverResponse {
+        let mut response = v1::SwitchoverResponse {
             operation: None,
             target: target.to_string(),
             problems: Vec::new(),
-            lacked_slots: lacked(&target),
-            unlogged_tables: seen.unlogged_tables(agreed),
+            lacked_slots: missing_slots(&target),
+            unlogged_tables: observed.unlogged_tables(committed),
             clients,
         };
         if !request.dry_run {
             let change =
-                Change::StartSwitchover { expect_epoch: agreed.epoch, target, by: by.clone() };
-            let begun = v1::Operation {
+                Change::StartSwitchover { expect_epoch: committed.epoch, target, by: by.clone() };
+            let started = v1::Operation {
                 kind: v1::OperationKind::Switchover.into(),
-                target: answer.target.clone(),
+                target: response.target.clone(),
                 requested_by: by,
-                epoch: agreed.epoch.0,
+                epoch: committed.epoch.0,
                 ..Default::default()
             };
-            answer.operation = Some(self.start(cluster, change, begun, wait, token).await?);
+            response.operation = Some(self.start(cluster, change, started, wait, token).await?);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     pub(super) async fn failover(
@@ -209,66 +217,72 @@ impl Operations {
         let wait = request.wait.then_some(request::wait(request.timeout_ms)?);
         let accept_data_loss = request.accept_data_loss;
         if accept_data_loss {
-            gate::demand(Role::Admin, "to accept the loss of data")?;
+            gate::require_role(Role::Admin, "to accept the loss of data")?;
         }
-        let asked = v1::FailoverRequest { wait: false, timeout_ms: 0, ..request.clone() };
-        let token = request::token(&request.request_id, "failover", &asked)?;
-        let state = self.confirmed().await?;
-        let agreed = find(&state, &cluster)?;
-        if let Some(begun) = self.repeated(&cluster, agreed, token.as_ref(), wait).await? {
-            let (target, operation) = (begun.target.clone(), Some(begun));
+        let fingerprint = v1::FailoverRequest { wait: false, timeout_ms: 0, ..request.clone() };
+        let token = request::token(&request.request_id, "failover", &fingerprint)?;
+        let state = self.confirmed_state().await?;
+        let committed = find_cluster(&state, &cluster)?;
+        if let Some(started) =
+            self.replay_request(&cluster, committed, token.as_ref(), wait).await?
+        {
+            let (target, operation) = (started.target.clone(), Some(started));
             return Ok(v1::FailoverResponse { operation, target, ..Default::default() });
         }
 
-        self.informed(&cluster, None).await;
-        self.first_renewal(&cluster).await;
+        self.await_reports(&cluster, None).await;
+        self.await_first_renewal(&cluster).await;
         let view = self.source.view();
-        let seen = view.clusters.get(&cluster).cloned().unwrap_or_default();
-        let mut answer = v1::FailoverResponse {
+        let observed = view.clusters.get(&cluster).cloned().unwrap_or_default();
+        let mut response = v1::FailoverResponse {
             operation: None,
             target: target.as_ref().map(ToString::to_string).unwrap_or_default(),
             problems: Vec::new(),
         };
-        let checked = plan::failover_check(
-            agreed,
-            &seen.observations,
-            seen.lease_age,
+        let checked = plan::check_failover(
+            committed,
+            &observed.observations,
+            observed.lease_age,
             target.as_ref(),
             accept_data_loss,
             view.now,
         );
-        answer.problems = allowed(checked, request.dry_run)?;
+        response.problems = report_or_refuse(checked, request.dry_run)?;
         if !request.dry_run {
-            let begun = v1::Operation {
+            let started = v1::Operation {
                 kind: v1::OperationKind::Failover.into(),
-                target: answer.target.clone(),
+                target: response.target.clone(),
                 accept_data_loss,
                 requested_by: by.clone(),
-                epoch: agreed.epoch.0,
+                epoch: committed.epoch.0,
                 ..Default::default()
             };
-            let change =
-                Change::StartFailover { expect_epoch: agreed.epoch, target, accept_data_loss, by };
-            answer.operation = Some(self.start(cluster, change, begun, wait, token).await?);
+            let change = Change::StartFailover {
+                expect_epoch: committed.epoch,
+                target,
+                accept_data_loss,
+                by,
+            };
+            response.operation = Some(self.start(cluster, change, started, wait, token).await?);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Returns the operation that an earlier request with the same token started, if any.
-    pub(super) async fn repeated(
+    pub(super) async fn replay_request(
         &self,
         cluster: &ClusterName,
-        agreed: &ClusterState,
-        token: Option<&Token>,
+        committed: &ClusterState,
+        token: Option<&RequestToken>,
         wait: Option<Duration>,
     ) -> Result<Option<v1::Operation>, Error> {
-        let known = agreed.answered(token)?;
-        let Some(id) = known.and_then(|known| known.operation) else { return Ok(None) };
-        let begun = convert::find_operation(cluster, agreed, None, id);
-        let begun = begun.ok_or_else(|| Error::NoOperation { cluster: cluster.clone(), id })?;
+        let completed = committed.completed_request(token)?;
+        let Some(id) = completed.and_then(|completed| completed.operation) else { return Ok(None) };
+        let started = convert::find_operation(cluster, committed, None, id);
+        let started = started.ok_or_else(|| Error::NoOperation { cluster: cluster.clone(), id })?;
         Ok(Some(match wait {
-            None => begun,
-            Some(limit) => self.follow(cluster, begun, limit).await,
+            None => started,
+            Some(limit) => self.await_operation(cluster, started, limit).await,
         }))
     }
 
@@ -278,23 +292,23 @@ impl Operations {
         &self,
         cluster: ClusterName,
         change: Change,
-        begun: v1::Operation,
+        started: v1::Operation,
         wait: Option<Duration>,
-        token: Option<Token>,
+        token: Option<RequestToken>,
     ) -> Result<v1::Operation, Error> {
         let at = self.source.wall();
         let id = self.apply(cluster.clone(), change, token).await?.ok_or(Error::NoEffect)?;
         // The state that this node publishes may lag slightly behind the reply.
-        let begun = v1::Operation {
+        let started = v1::Operation {
             id,
             cluster: cluster.to_string(),
             started_unix_ms: at.0,
             state: v1::OperationState::Running.into(),
-            ..begun
+            ..started
         };
         Ok(match wait {
-            None => begun,
-            Some(limit) => self.follow(&cluster, begun, limit).await,
+            None => started,
+            Some(limit) => self.await_operation(&cluster, started, limit).await,
         })
     }
 
@@ -304,61 +318,61 @@ impl Operations {
         &self,
         cluster: ClusterName,
         change: Change,
-        token: Option<Token>,
+        token: Option<RequestToken>,
     ) -> Result<Option<u64>, Error> {
         // Versions below this feature level cannot decode a token.
-        let known = self.source.view().state.level >= Level::SECOND;
-        let change = match token.filter(|_| known) {
+        let supports_tokens = self.source.view().state.level >= FeatureLevel::SECOND;
+        let change = match token.filter(|_| supports_tokens) {
             Some(token) => Change::Requested { token, change: Box::new(change) },
             None => change,
         };
         let command = Command { cluster, at: self.source.wall(), change };
-        match within(PROPOSAL_MAX, self.source.propose(command)).await {
+        match with_timeout(PROPOSAL_TIMEOUT, self.source.propose(command)).await {
             None => Err(Error::UnknownOutcome),
             Some(Err(error)) => Err(error.into()),
-            Some(Ok(Reply::Rejected(rejection))) => Err(rejection.into()),
-            Some(Ok(Reply::Applied { operation })) => Ok(operation),
-            Some(Ok(Reply::Nothing)) => Ok(None),
+            Some(Ok(CommandReply::Rejected(rejection))) => Err(rejection.into()),
+            Some(Ok(CommandReply::Applied { operation })) => Ok(operation),
+            Some(Ok(CommandReply::Nothing)) => Ok(None),
         }
     }
 
     /// Waits up to `limit` for an operation to finish and returns its latest state. The node need
     /// not remain the leader.
-    async fn follow(
+    async fn await_operation(
         &self,
         cluster: &ClusterName,
-        begun: v1::Operation,
+        started: v1::Operation,
         limit: Duration,
     ) -> v1::Operation {
-        let mut view = self.source.follow();
+        let mut view = self.source.watch_view();
         let mut shutdown = self.shutdown.clone();
-        let mut known = begun;
+        let mut latest = started;
         let running = i32::from(v1::OperationState::Running);
         let end = async {
             loop {
                 let state = view.borrow_and_update().state.clone();
                 let found = state
                     .cluster(cluster)
-                    .and_then(|c| convert::find_operation(cluster, c, None, known.id));
+                    .and_then(|c| convert::find_operation(cluster, c, None, latest.id));
                 if let Some(operation) = found {
-                    known = operation;
+                    latest = operation;
                 }
-                if known.state != running {
+                if latest.state != running {
                     return;
                 }
                 tokio::select! {
-                    () = stopped(&mut shutdown) => return,
+                    () = await_shutdown(&mut shutdown) => return,
                     changed = view.changed() => if changed.is_err() { return },
                 }
             }
         };
-        let _ = within(limit, end).await;
-        known
+        let _ = with_timeout(limit, end).await;
+        latest
     }
 }
 
 /// Fails unless this node is the leader.
-pub(super) fn led_here(view: &View) -> Result<(), Error> {
+pub(super) fn require_leader(view: &NodeView) -> Result<(), Error> {
     match &view.leadership {
         leadership if leadership.is_leader => Ok(()),
         leadership => Err(Error::NotLeader { leader: leadership.leader.clone() }),
@@ -366,16 +380,16 @@ pub(super) fn led_here(view: &View) -> Result<(), Error> {
 }
 
 /// Returns an operation's problems in a dry run, and refuses the operation otherwise.
-pub(super) fn allowed(
+pub(super) fn report_or_refuse(
     checked: Result<(), Vec<OperationProblem>>,
     dry_run: bool,
 ) -> Result<Vec<v1::Check>, Error> {
     match checked {
         Err(problems) if !dry_run => Err(Error::Checks(problems)),
-        checked => Ok(checked.err().iter().flatten().map(check).collect()),
+        checked => Ok(checked.err().iter().flatten().map(check_message).collect()),
     }
 }
 
-pub(super) fn check(problem: &OperationProblem) -> v1::Check {
+pub(super) fn check_message(problem: &OperationProblem) -> v1::Check {
     v1::Check { rule: problem.rule().name.to_owned(), message: problem.to_string() }
 }

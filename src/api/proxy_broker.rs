@@ -23,11 +23,11 @@ type Ticket = [u8; 16];
 /// The subscriptions of proxies, and the commands that await a result.
 #[derive(Debug, Default)]
 pub(super) struct CommandBroker {
-    state: Mutex<State>,
+    state: Mutex<BrokerState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct BrokerState {
     next_id: u64,
     subscribers: BTreeMap<u64, Subscriber>,
     pending: BTreeMap<Ticket, PendingResult>,
@@ -66,7 +66,7 @@ pub(super) struct Delivery {
 }
 
 impl CommandBroker {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, BrokerState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -101,7 +101,7 @@ impl CommandBroker {
             why: format!("the system gives no random numbers: {error}"),
         })?;
         let mut state = self.lock();
-        let State { subscribers, pending, .. } = &mut *state;
+        let BrokerState { subscribers, pending, .. } = &mut *state;
         let targets = subscribers.iter().filter(|(_, Subscriber { proxy, .. })| {
             proxy.clusters.contains(&command.cluster) && only.is_none_or(|name| proxy.name == name)
         });
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_for_a_proxy_or_a_caller_that_is_gone() {
+    fn disconnected_proxy_or_caller_leaves_no_state() {
         let broker = &Arc::default();
         let subscription = subscribe(broker, "n1", "main");
         drop(send(broker, None));

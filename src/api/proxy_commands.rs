@@ -9,19 +9,19 @@ use quorate_types::ClusterName;
 
 use crate::clients::{CLUSTERS_MAX, ProxyProcess, sanitize};
 use crate::error::Error;
-use crate::operate::{LOOK_EVERY, Operations, led_here};
+use crate::operate::{Operations, POLL_INTERVAL, require_leader};
 use crate::proxy_broker::Delivery;
-use crate::status::find;
-use crate::timer::{found, within};
-use crate::watch::{Boxed, stopped};
+use crate::status::find_cluster;
+use crate::timer::{poll_until, with_timeout};
+use crate::watch::{ResponseStream, await_shutdown};
 use crate::{gate, request};
 
 /// Time for a proxy to respond, in addition to the command's `wait_ms`.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for a proxy to return a summary. If it is late, its last periodic report is used.
 const SUMMARY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time after an election within which proxies find the new leader. A command would miss some of them before.
-const DISCOVERY_TIME: Duration = Duration::from_secs(3);
+const DISCOVERY_GRACE: Duration = Duration::from_secs(3);
 /// How long a command waits for a proxy that has reported and not yet subscribed.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 const ROWS_DEFAULT: u32 = 10_000;
@@ -38,9 +38,9 @@ impl Operations {
         let command = validate(request.command.unwrap_or_default())?;
         let cluster = request::cluster(&command.cluster)?;
         let only = Some(request.proxy.as_str()).filter(|name| !name.is_empty());
-        find(&*self.confirmed().await?, &cluster)?;
+        find_cluster(&*self.confirmed_state().await?, &cluster)?;
         let view = self.source.view();
-        if view.now.since(view.leadership.since) < DISCOVERY_TIME {
+        if view.now.since(view.leadership.since) < DISCOVERY_GRACE {
             let why = "the leader was just elected, and proxies are still connecting".to_owned();
             return Err(Error::Unavailable { why });
         }
@@ -50,10 +50,13 @@ impl Operations {
         expected.retain(|proxy| only.is_none_or(|name| proxy.name == name));
         let is_ready =
             |p: &ProxyProcess| !p.accepts_commands || proxies.broker.is_subscribed(&p.name, p.pid);
-        found(LOOK_EVERY, SUBSCRIBE_TIMEOUT, || expected.iter().all(is_ready).then_some(())).await;
+        poll_until(POLL_INTERVAL, SUBSCRIBE_TIMEOUT, || {
+            expected.iter().all(is_ready).then_some(())
+        })
+        .await;
 
         let caller = gate::caller().map(|caller| caller.to_string()).unwrap_or_default();
-        let timeout = ANSWER_TIMEOUT + Duration::from_millis(command.wait_ms.into());
+        let timeout = RESPONSE_TIMEOUT + Duration::from_millis(command.wait_ms.into());
         let results = collect(proxies.broker.send(&command, only, &caller)?, timeout).await;
         Ok(v1::RunProxyCommandResponse { results: with_unreached(results, expected) })
     }
@@ -70,9 +73,9 @@ impl Operations {
     pub(super) fn proxy_commands(
         &self,
         mut proxy: v1::WatchProxyCommandsRequest,
-    ) -> Result<Boxed<v1::WatchProxyCommandsResponse>, Error> {
-        let view = self.source.follow();
-        led_here(&view.get())?;
+    ) -> Result<ResponseStream<v1::WatchProxyCommandsResponse>, Error> {
+        let view = self.source.watch_view();
+        require_leader(&view.get())?;
         if proxy.name.is_empty() {
             return Err(invalid("name", "", "the name of the proxy is required"));
         }
@@ -84,7 +87,7 @@ impl Operations {
             let command = tokio::select! {
                 command = subscription.commands.recv() => command?,
                 _ = view.wait_for(|view| !view.leadership.is_leader) => return None,
-                () = stopped(&mut shutdown) => return None,
+                () = await_shutdown(&mut shutdown) => return None,
             };
             Some((Ok(command), (subscription, view, shutdown)))
         })))
@@ -93,7 +96,7 @@ impl Operations {
 
 async fn collect(deliveries: Vec<Delivery>, timeout: Duration) -> Vec<v1::ProxyResult> {
     let results = deliveries.into_iter().map(|mut delivery| async move {
-        let answer = within(timeout, &mut delivery.result).await.and_then(Result::ok);
+        let answer = with_timeout(timeout, &mut delivery.result).await.and_then(Result::ok);
         let outcome = ProxyOutcome::NoAnswer.into();
         let result = answer.unwrap_or_else(|| v1::ProxyResult { outcome, ..Default::default() });
         v1::ProxyResult { proxy: delivery.proxy.clone(), process: delivery.process, ..result }
@@ -224,7 +227,7 @@ mod tests {
         let expected = [("answers", true), ("old", false), ("crashed", true)].map(
             |(name, accepts_commands)| ProxyProcess { name: name.into(), pid: 1, accepts_commands },
         );
-        let results = with_unreached(collect(sent, ANSWER_TIMEOUT).await, expected.into());
+        let results = with_unreached(collect(sent, RESPONSE_TIMEOUT).await, expected.into());
         let outcomes: Vec<_> = results.iter().map(|r| (r.proxy.as_str(), r.outcome())).collect();
         use ProxyOutcome::{Done, NoAnswer, Unsupported};
         assert_eq!(

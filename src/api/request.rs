@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_domain::operation::{AHEAD_MS_MAX, DEADLINE_MS_MAX};
-use quorate_domain::token::Token;
+use quorate_domain::operation::{DEADLINE_MS_MAX, SCHEDULE_AHEAD_MS_MAX};
+use quorate_domain::token::RequestToken;
 use quorate_domain::{ClusterState, Rejection};
 use quorate_types::{ClusterName, Epoch, MemberName, ParseError, WallMillis};
 
@@ -20,14 +20,14 @@ const HEARTBEAT_DEFAULT_MS: u32 = 5_000;
 const LOG_LINES_MAX: u32 = 20_000;
 const LOG_LINES_DEFAULT: u32 = 100;
 
-pub(super) fn refused(field: &'static str, error: ParseError) -> Error {
+pub(super) fn field_error(field: &'static str, error: ParseError) -> Error {
     let problem = format!("{} is wanted: {}", error.what, error.rule);
     Error::Field { field, value: error.value, problem }
 }
 
 /// Parses a cluster name.
 pub(super) fn cluster(name: &str) -> Result<ClusterName, Error> {
-    ClusterName::new(name).map_err(|e| refused("cluster", e))
+    ClusterName::new(name).map_err(|e| field_error("cluster", e))
 }
 
 /// Parses an optional cluster name. `None` means all clusters.
@@ -40,12 +40,12 @@ pub(super) fn target(name: &str) -> Result<Option<MemberName>, Error> {
     if name.is_empty() {
         return Ok(None);
     }
-    MemberName::new(name).map(Some).map_err(|e| refused("target", e))
+    MemberName::new(name).map(Some).map_err(|e| field_error("target", e))
 }
 
 /// Parses a member name.
 pub(super) fn member(name: &str) -> Result<MemberName, Error> {
-    MemberName::new(name).map_err(|e| refused("member", e))
+    MemberName::new(name).map_err(|e| field_error("member", e))
 }
 
 /// Parses an optional member name. `None` means all members.
@@ -54,7 +54,7 @@ pub(super) fn member_or_all(name: &str) -> Result<Option<MemberName>, Error> {
 }
 
 /// Parses a future wall-clock time. Returns `None` if the field is unset.
-pub(super) fn later(at_unix_ms: u64, now: WallMillis) -> Result<Option<WallMillis>, Error> {
+pub(super) fn future_time(at_unix_ms: u64, now: WallMillis) -> Result<Option<WallMillis>, Error> {
     let bad = |problem: &str| {
         let (field, value) = ("at_unix_ms", at_unix_ms.to_string());
         Err(Error::Field { field, value, problem: problem.to_owned() })
@@ -62,14 +62,14 @@ pub(super) fn later(at_unix_ms: u64, now: WallMillis) -> Result<Option<WallMilli
     match at_unix_ms {
         0 => Ok(None),
         at if at <= now.0 => bad("it is in the past by the leader's clock"),
-        at if at - now.0 > AHEAD_MS_MAX => bad("it is more than a year ahead"),
+        at if at - now.0 > SCHEDULE_AHEAD_MS_MAX => bad("it is more than a year ahead"),
         at => Ok(Some(WallMillis(at))),
     }
 }
 
 /// Refuses a request that expects another epoch than the current one. 0 matches any epoch.
-pub(super) fn epoch(expected: u64, agreed: &ClusterState) -> Result<(), Error> {
-    let (expected, actual) = (Epoch(expected), agreed.epoch);
+pub(super) fn check_epoch(expected: u64, committed: &ClusterState) -> Result<(), Error> {
+    let (expected, actual) = (Epoch(expected), committed.epoch);
     match expected == Epoch(0) || expected == actual {
         true => Ok(()),
         false => Err(Rejection::StaleEpoch { expected, actual }.into()),
@@ -96,7 +96,7 @@ pub(super) fn token(
     id: &str,
     call: &str,
     request: &impl prost::Message,
-) -> Result<Option<Token>, Error> {
+) -> Result<Option<RequestToken>, Error> {
     if id.is_empty() {
         return Ok(None);
     }
@@ -104,7 +104,7 @@ pub(super) fn token(
     let bytes = call.bytes().chain(request.encode_to_vec());
     let mix = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     let content = bytes.fold(0xcbf2_9ce4_8422_2325, mix);
-    Ok(Some(Token { id: printable("request_id", id)?, content }))
+    Ok(Some(RequestToken { id: printable("request_id", id)?, content }))
 }
 
 fn printable(field: &'static str, text: &str) -> Result<String, Error> {
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_has_a_default() {
+    fn omitted_fields_have_defaults() {
         assert_eq!(cluster_or_all("").unwrap(), None);
         assert_eq!(target("").unwrap(), None);
         assert_eq!(requested_by("").unwrap(), "api");

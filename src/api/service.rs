@@ -1,4 +1,4 @@
-//! The gRPC service implementation: one method per call, on top of [`Source`].
+//! The gRPC service implementation: one method per call, on top of [`NodeSource`].
 
 use std::sync::Arc;
 
@@ -9,17 +9,17 @@ use tokio::sync::watch::Receiver;
 use tonic::{Request, Response, Status};
 use v1::control_plane_server::ControlPlane;
 
-use crate::doctor::{self, Examined};
+use crate::doctor::{self, DoctorSnapshot};
 use crate::error::Error;
 use crate::operate::Operations;
-use crate::source::Source;
-use crate::status::{find, status};
-use crate::watch::{self, Base, Boxed, Wanted};
+use crate::source::NodeSource;
+use crate::status::{find_cluster, status};
+use crate::watch::{self, ResponseStream, StatusQuery, StreamContext};
 use crate::{WATCHES_MAX, convert, logs, machine, request};
 
 /// The service `quorate.v1.ControlPlane`.
 pub struct Api {
-    source: Arc<dyn Source>,
+    source: Arc<dyn NodeSource>,
     operations: Operations,
     watches: Arc<Semaphore>,
     shutdown: Receiver<bool>,
@@ -27,24 +27,28 @@ pub struct Api {
 
 impl Api {
     /// Creates the service. Watches end once `shutdown` is true.
-    pub fn new(source: Arc<dyn Source>, shutdown: Receiver<bool>) -> Self {
+    pub fn new(source: Arc<dyn NodeSource>, shutdown: Receiver<bool>) -> Self {
         let operations = Operations { source: source.clone(), shutdown: shutdown.clone() };
         Self { source, operations, watches: Arc::new(Semaphore::new(WATCHES_MAX)), shutdown }
     }
 
-    fn base(&self) -> Result<Base, Error> {
+    fn stream_context(&self) -> Result<StreamContext, Error> {
         let permit = self
             .watches
             .clone()
             .try_acquire_owned()
             .map_err(|_| Error::TooManyWatches { max: WATCHES_MAX })?;
-        Ok(Base { source: self.source.clone(), shutdown: self.shutdown.clone(), _permit: permit })
+        Ok(StreamContext {
+            source: self.source.clone(),
+            shutdown: self.shutdown.clone(),
+            _permit: permit,
+        })
     }
 
     async fn status(&self, request: v1::GetStatusRequest) -> Result<v1::Status, Error> {
         let cluster = request::cluster_or_all(&request.cluster)?;
         if request.linearizable {
-            self.operations.confirmed().await?;
+            self.operations.confirmed_state().await?;
         }
         status(&self.source.view(), cluster.as_ref(), request.glance)
     }
@@ -53,10 +57,10 @@ impl Api {
         let name = request::cluster(&request.cluster)?;
         let limit = request::limit(request.limit)?;
         let state = match request.linearizable {
-            true => self.operations.confirmed().await?,
+            true => self.operations.confirmed_state().await?,
             false => self.source.view().state.clone(),
         };
-        let history = &find(&state, &name)?.history;
+        let history = &find_cluster(&state, &name)?.history;
         let wanted = history.iter().filter(|e| e.id > request.after_event);
         let skip = if request.after_event == 0 { history.len().saturating_sub(limit) } else { 0 };
         Ok(v1::HistoryResponse {
@@ -67,22 +71,22 @@ impl Api {
 
     async fn explanation(&self, request: v1::ExplainRequest) -> Result<v1::ExplainResponse, Error> {
         let name = request::cluster(&request.cluster)?;
-        let state = self.operations.confirmed().await?;
-        let cluster = find(&state, &name)?;
-        let examined = Examined::by(self.source.view());
-        let patient = examined.patient(&name, cluster);
-        let reasons = explain::explain(&patient, examined.findings(&name));
+        let state = self.operations.confirmed_state().await?;
+        let cluster = find_cluster(&state, &name)?;
+        let snapshot = DoctorSnapshot::new(self.source.view());
+        let input = snapshot.input_for(&name, cluster);
+        let reasons = explain::explain(&input, snapshot.findings(&name));
         let findings = reasons.into_iter().map(|reason| v1::Finding {
             rule: reason.rule.name.to_owned(),
             text: reason.text,
-            todo: reason.todo,
+            todo: reason.hint,
             member: reason.member.map(|m| m.to_string()).unwrap_or_default(),
             epoch: cluster.epoch.0,
         });
         Ok(v1::ExplainResponse {
             cluster: name.to_string(),
             epoch: cluster.epoch.0,
-            summary: convert::standing(cluster, Some(patient.present())),
+            summary: convert::status_text(cluster, Some(input.live_status())),
             findings: findings.collect(),
             leader: self.source.view().node.clone(),
         })
@@ -93,9 +97,9 @@ impl Api {
         request: &v1::DiagnoseRequest,
     ) -> Result<v1::DiagnoseResponse, Error> {
         let cluster = request::cluster_or_all(&request.cluster)?;
-        let state = self.operations.confirmed().await?;
+        let state = self.operations.confirmed_state().await?;
         let view = self.source.view();
-        let proxies = self.source.proxies().heard(view.now);
+        let proxies = self.source.proxies().recent(view.now);
         doctor::diagnose(view, &state, &proxies, cluster.as_ref())
     }
 
@@ -105,7 +109,7 @@ impl Api {
     ) -> Result<v1::GetConnectionResponse, Error> {
         let name = request::cluster(&request.cluster)?;
         let view = self.source.view();
-        let cluster = find(&view.state, &name)?;
+        let cluster = find_cluster(&view.state, &name)?;
         Ok(v1::GetConnectionResponse {
             cluster: name.to_string(),
             hosts: convert::hosts(cluster),
@@ -124,7 +128,7 @@ impl ControlPlane for Api {
         Ok(Response::new(v1::GetStatusResponse { status }))
     }
 
-    type WatchStatusStream = Boxed<v1::WatchStatusResponse>;
+    type WatchStatusStream = ResponseStream<v1::WatchStatusResponse>;
 
     async fn watch_status(
         &self,
@@ -134,10 +138,11 @@ impl ControlPlane for Api {
         let cluster = request::cluster_or_all(&request.cluster)?;
         let heartbeat = request::heartbeat(request.heartbeat_ms)?;
         // Refuse before the stream starts, so that the client moves on to the leader immediately.
-        let wanted = Wanted { cluster, from_leader: request.from_leader, glance: request.glance };
-        wanted.look(&self.source.view())?;
-        let base = self.base()?;
-        let stream = watch::statuses(base, wanted, heartbeat);
+        let query =
+            StatusQuery { cluster, from_leader: request.from_leader, with_summary: request.glance };
+        query.run(&self.source.view())?;
+        let context = self.stream_context()?;
+        let stream = watch::statuses(context, query, heartbeat);
         Ok(Response::new(stream))
     }
 
@@ -173,7 +178,7 @@ impl ControlPlane for Api {
         &self,
         request: Request<v1::ReinitialiseRequest>,
     ) -> Result<Response<v1::ReinitialiseResponse>, Status> {
-        Ok(Response::new(self.operations.reinitialise(request.into_inner()).await?))
+        Ok(Response::new(self.operations.reinitialize(request.into_inner()).await?))
     }
 
     async fn restore(
@@ -229,7 +234,7 @@ impl ControlPlane for Api {
         Ok(Response::new(self.events(request.get_ref()).await?))
     }
 
-    type WatchHistoryStream = Boxed<v1::WatchHistoryResponse>;
+    type WatchHistoryStream = ResponseStream<v1::WatchHistoryResponse>;
 
     async fn watch_history(
         &self,
@@ -237,9 +242,9 @@ impl ControlPlane for Api {
     ) -> Result<Response<Self::WatchHistoryStream>, Status> {
         let request = request.into_inner();
         let cluster = request::cluster(&request.cluster)?;
-        find(&self.source.view().state, &cluster)?;
-        let base = self.base()?;
-        Ok(Response::new(watch::events(base, cluster, request.after_event)))
+        find_cluster(&self.source.view().state, &cluster)?;
+        let context = self.stream_context()?;
+        Ok(Response::new(watch::events(context, cluster, request.after_event)))
     }
 
     async fn explain(
@@ -254,7 +259,7 @@ impl ControlPlane for Api {
         request: Request<v1::GetSnapshotRequest>,
     ) -> Result<Response<v1::GetSnapshotResponse>, Status> {
         if !request.get_ref().stale {
-            self.operations.confirmed().await?;
+            self.operations.confirmed_state().await?;
         }
         let file = self.source.snapshot().map_err(Error::from)?;
         Ok(Response::new(v1::GetSnapshotResponse { file }))
@@ -347,13 +352,13 @@ impl ControlPlane for Api {
         Ok(Response::new(self.operations.spec_revisions(request.into_inner()).await?))
     }
 
-    type ReadLogsStream = Boxed<v1::ReadLogsResponse>;
+    type ReadLogsStream = ResponseStream<v1::ReadLogsResponse>;
 
     async fn read_logs(
         &self,
         request: Request<v1::ReadLogsRequest>,
     ) -> Result<Response<Self::ReadLogsStream>, Status> {
-        Ok(Response::new(logs::read(self.base()?, request).await?))
+        Ok(Response::new(logs::read(self.stream_context()?, request).await?))
     }
 
     async fn describe_node(
@@ -374,7 +379,7 @@ impl ControlPlane for Api {
         &self,
         request: Request<v1::ReportClientsRequest>,
     ) -> Result<Response<v1::ReportClientsResponse>, Status> {
-        self.operations.hear(request.into_inner())?;
+        self.operations.receive_proxy_report(request.into_inner())?;
         Ok(Response::new(v1::ReportClientsResponse { sends_commands: true }))
     }
 
@@ -385,7 +390,7 @@ impl ControlPlane for Api {
         Ok(Response::new(self.operations.run_proxy_command(request.into_inner()).await?))
     }
 
-    type WatchProxyCommandsStream = Boxed<v1::WatchProxyCommandsResponse>;
+    type WatchProxyCommandsStream = ResponseStream<v1::WatchProxyCommandsResponse>;
 
     async fn watch_proxy_commands(
         &self,

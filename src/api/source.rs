@@ -5,27 +5,27 @@ use std::sync::Arc;
 
 use quorate_domain::access::AccessCommand;
 use quorate_domain::nodes::NodesCommand;
-use quorate_domain::view::{Controller, View};
-use quorate_domain::{Command, Reply};
+use quorate_domain::view::{ControllerInfo, NodeView};
+use quorate_domain::{Command, CommandReply};
 use quorate_host::watch::Receiver;
 use quorate_types::{ClusterName, MemberName, NodeId, WallMillis};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http;
 
-use crate::clients::Proxies;
+use crate::clients::ProxyRegistry;
 
 /// The node as the API sees it. Object-safe, because the API holds it as a trait object.
 #[tonic::async_trait]
-pub trait Source: Send + Sync + 'static {
+pub trait NodeSource: Send + Sync + 'static {
     /// Subscribes to this node's view.
-    fn follow(&self) -> Receiver<Arc<View>>;
+    fn watch_view(&self) -> Receiver<Arc<NodeView>>;
     /// Returns the current view.
-    fn view(&self) -> Arc<View> {
-        self.follow().get()
+    fn view(&self) -> Arc<NodeView> {
+        self.watch_view().get()
     }
     /// Proposes a command and waits until it is applied and visible in this node's view.
-    async fn propose(&self, command: Command) -> Result<Reply, ProposeError>;
+    async fn propose(&self, command: Command) -> Result<CommandReply, ProposeError>;
     /// Returns once a quorum has confirmed this node's leadership after the call began, and its
     /// view contains everything committed before.
     async fn read_barrier(&self) -> Result<(), ProposeError>;
@@ -40,19 +40,19 @@ pub trait Source: Send + Sync + 'static {
         BTreeMap::new()
     }
     /// Returns the reports that proxies have sent to this node.
-    fn proxies(&self) -> Arc<Proxies> {
+    fn proxies(&self) -> Arc<ProxyRegistry> {
         Arc::default()
     }
     /// Returns the timing settings that a new node must share with the others.
-    fn join_terms(&self) -> JoinTerms {
-        JoinTerms::default()
+    fn join_settings(&self) -> JoinSettings {
+        JoinSettings::default()
     }
     /// Proposes an access command and waits until it is applied.
-    async fn propose_access(&self, _command: AccessCommand) -> Result<Reply, ProposeError> {
+    async fn propose_access(&self, _command: AccessCommand) -> Result<CommandReply, ProposeError> {
         Err(ProposeError::Unavailable { why: "this node cannot change access".to_owned() })
     }
     /// Returns the nodes with which this one recently communicated without encryption.
-    fn plain_nodes(&self) -> Vec<String> {
+    fn plaintext_nodes(&self) -> Vec<String> {
         Vec::new()
     }
     /// Returns the PEM CA certificate with which callers verify this control plane's nodes, or an
@@ -69,7 +69,11 @@ pub trait Source: Send + Sync + 'static {
         None
     }
     /// Forwards a call to the controller at this address and returns its response.
-    async fn pass_on(&self, _address: &str, _call: http::Request<Body>) -> http::Response<Body> {
+    async fn forward_call(
+        &self,
+        _address: &str,
+        _call: http::Request<Body>,
+    ) -> http::Response<Body> {
         Status::unavailable("this node passes no calls on").into_http()
     }
     /// Returns a channel to another node, authenticated as this node.
@@ -80,25 +84,25 @@ pub trait Source: Send + Sync + 'static {
         Err(quorate_net::Error::Address { address: address.to_owned() })
     }
     /// Describes this node and its host.
-    async fn describe(&self) -> Described {
-        Described::default()
+    async fn describe(&self) -> NodeDescription {
+        NodeDescription::default()
     }
     /// Opens this node's logs.
     ///
     /// # Errors
     /// Returns the reason if they cannot be read.
-    fn read_logs(&self, _of: LogsOf) -> Result<Box<dyn LogReader>, String> {
+    fn read_logs(&self, _of: LogFilter) -> Result<Box<dyn LogReader>, String> {
         Err("this node shows no logs".to_owned())
     }
     /// Proposes a node membership command and waits until it is applied.
-    async fn propose_nodes(&self, _command: NodesCommand) -> Result<Reply, ProposeError> {
+    async fn propose_nodes(&self, _command: NodesCommand) -> Result<CommandReply, ProposeError> {
         Err(ProposeError::Unavailable { why: "this node cannot change nodes".to_owned() })
     }
 }
 
 /// Selects log lines of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogsOf {
+pub struct LogFilter {
     /// Restricts PostgreSQL server logs to this member.
     pub member: Option<(ClusterName, MemberName)>,
     /// Whether to include the daemon's log.
@@ -115,12 +119,12 @@ pub struct LogsOf {
 #[tonic::async_trait]
 pub trait LogReader: Send {
     /// Returns the tail of the logs on the first call, and the new lines on each later call.
-    async fn read(&mut self) -> LogPart;
+    async fn read(&mut self) -> LogBatch;
 }
 
 /// A batch of log lines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LogPart {
+pub struct LogBatch {
     /// Lines in chronological order.
     pub lines: Vec<LoggedLine>,
     /// Sentences that explain what is missing and why.
@@ -139,7 +143,7 @@ pub struct LoggedLine {
 
 /// Description of a node and its host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Described {
+pub struct NodeDescription {
     /// Version of the binary.
     pub version: String,
     /// Start time of the daemon, in Unix milliseconds.
@@ -147,14 +151,14 @@ pub struct Described {
     /// Current content of the configuration file, or empty if it cannot be read.
     pub configuration: String,
     /// File systems of the directories that the node uses.
-    pub file_systems: Vec<FileSystem>,
+    pub file_systems: Vec<FileSystemUsage>,
     /// Other facts about the host, by name.
     pub facts: Vec<(String, String)>,
 }
 
 /// Usage of the file system that holds a directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FileSystem {
+pub struct FileSystemUsage {
     pub path: String,
     pub free_bytes: u64,
     pub total_bytes: u64,
@@ -165,7 +169,7 @@ pub struct FileSystem {
 /// Timing settings that all nodes share, by option name. Values are in milliseconds where the name
 /// says so.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct JoinTerms {
+pub struct JoinSettings {
     /// Options of the `[raft]` section.
     pub raft: BTreeMap<String, u64>,
     /// Options of the `[timing]` section.
@@ -179,7 +183,7 @@ pub enum ProposeError {
     #[error("this node is not the leader of the control plane")]
     NotLeader {
         /// The current leader, if known.
-        leader: Option<Controller>,
+        leader: Option<ControllerInfo>,
     },
     /// The command was proposed, but it is not known yet whether it will be applied.
     #[error("the outcome is unknown")]

@@ -6,7 +6,7 @@
 //! The second release declared `encryption_required` and `early_takeover` as plain `bool`, so its clients omit `false`.
 //! This module restores that `false` wherever the client provably knows the two fields.
 
-use quorate_domain::access::CallerWay;
+use quorate_domain::access::CallerAuth;
 use quorate_pb::v1;
 use tonic::Request;
 
@@ -22,8 +22,8 @@ pub(super) fn restore_omitted_flags(request: &mut Request<v1::UpdateSpecRequest>
 
 /// The `hactl` of the first release can use neither API tokens nor the local socket. Other programs can add a token to
 /// stubs of any age, so `hactl` is recognized by its gRPC library and by the `user@host` that it sends.
-fn is_recent_hactl(user_agent: Option<&str>, requested_by: &str, way: Option<CallerWay>) -> bool {
-    matches!(way, Some(CallerWay::Socket | CallerWay::Key))
+fn is_recent_hactl(user_agent: Option<&str>, requested_by: &str, way: Option<CallerAuth>) -> bool {
+    matches!(way, Some(CallerAuth::Socket | CallerAuth::Key))
         && user_agent.is_some_and(|agent| agent.starts_with("tonic/"))
         && requested_by.contains('@')
 }
@@ -41,7 +41,7 @@ fn restore(spec: &mut v1::ClusterSpec, is_recent_hactl: bool) {
 #[cfg(test)]
 mod tests {
     use prost::Message as _;
-    use quorate_domain::specification::{Form, KEYS, differences};
+    use quorate_domain::specification::{OptionKind, SPEC_OPTIONS, diff_specs};
     use quorate_domain::state::ClusterSpec;
 
     use super::*;
@@ -85,30 +85,33 @@ mod tests {
 
     #[test]
     fn an_update_by_an_older_client_keeps_every_key() {
-        for key in KEYS {
-            let mut current = ClusterSpec::of(Vec::new());
-            match &key.form {
-                Form::Flag { get, set } => {
+        for key in SPEC_OPTIONS {
+            let mut current = ClusterSpec::new(Vec::new());
+            match &key.kind {
+                OptionKind::Flag { get, set } => {
                     let default = get(&current);
                     set(&mut current, !default);
                 }
-                Form::Number { range, set, .. } => set(&mut current, *range.end()),
-                Form::Lines { set, .. } => set(&mut current, vec!["line".to_owned()]),
+                OptionKind::Number { range, set, .. } => set(&mut current, *range.end()),
+                OptionKind::Lines { set, .. } => set(&mut current, vec!["line".to_owned()]),
                 // These are fields of the first release.
-                Form::Mode | Form::Parameters | Form::Roles | Form::Databases => continue,
+                OptionKind::Mode
+                | OptionKind::Parameters
+                | OptionKind::Roles
+                | OptionKind::Databases => continue,
             }
             for (field_max, is_recent_hactl) in [(FIRST_RELEASE_FIELD_MAX, false), (17, true)] {
                 let mut sent = sent_by_old_client(&current, field_max);
                 restore(&mut sent, is_recent_hactl);
                 let updated = convert::spec_from(sent, &current).unwrap();
-                assert_eq!(differences(&current, &updated), [], "{}", key.name);
+                assert_eq!(diff_specs(&current, &updated), [], "{}", key.name);
             }
         }
     }
 
     #[test]
     fn a_client_that_knows_the_flags_turns_them_off() {
-        let defaults = ClusterSpec::of(Vec::new());
+        let defaults = ClusterSpec::new(Vec::new());
         let current = ClusterSpec { encryption_required: true, early_takeover: true, ..defaults };
         for (sent, is_recent_hactl, expected) in [
             ((None, None), false, (true, true)),
@@ -128,11 +131,11 @@ mod tests {
     #[test]
     fn only_hactl_with_a_token_or_on_the_socket_is_recent() {
         let tonic = Some("tonic/0.14.9");
-        assert!(is_recent_hactl(tonic, "root@n1", Some(CallerWay::Socket)));
-        assert!(is_recent_hactl(tonic, "ann@laptop", Some(CallerWay::Key)));
-        assert!(!is_recent_hactl(tonic, "ann@laptop", Some(CallerWay::Open)));
-        assert!(!is_recent_hactl(tonic, "", Some(CallerWay::Key)));
-        assert!(!is_recent_hactl(Some("grpc-python/1.60"), "ann@laptop", Some(CallerWay::Key)));
+        assert!(is_recent_hactl(tonic, "root@n1", Some(CallerAuth::Socket)));
+        assert!(is_recent_hactl(tonic, "ann@laptop", Some(CallerAuth::Key)));
+        assert!(!is_recent_hactl(tonic, "ann@laptop", Some(CallerAuth::Open)));
+        assert!(!is_recent_hactl(tonic, "", Some(CallerAuth::Key)));
+        assert!(!is_recent_hactl(Some("grpc-python/1.60"), "ann@laptop", Some(CallerAuth::Key)));
     }
 
     #[test]

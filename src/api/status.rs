@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use quorate_domain::level::Level;
-use quorate_domain::view::View;
+use quorate_domain::level::FeatureLevel;
+use quorate_domain::view::NodeView;
 use quorate_domain::{ClusterState, ControlState};
 use quorate_pb::v1;
 use quorate_types::ClusterName;
 
-use crate::convert::{self, Seen, millis};
-use crate::doctor::Examined;
+use crate::convert::{self, LeaderView, millis};
+use crate::doctor::DoctorSnapshot;
 use crate::error::Error;
 
 /// Looks up a cluster by name.
-pub(super) fn find<'a>(
+pub(super) fn find_cluster<'a>(
     state: &'a ControlState,
     name: &ClusterName,
 ) -> Result<&'a ClusterState, Error> {
@@ -26,42 +26,43 @@ pub(super) fn find<'a>(
 /// Returns the status of one or all clusters as this node sees it, optionally with summaries and
 /// findings.
 pub(super) fn status(
-    view: &Arc<View>,
+    view: &Arc<NodeView>,
     only: Option<&ClusterName>,
     glance: bool,
 ) -> Result<v1::Status, Error> {
-    let mut status = plain(view, only)?;
+    let mut status = base_status(view, only)?;
     if glance {
-        let leads = view.leadership.is_leader && view.leadership.established;
-        let examined = leads.then(|| Examined::by(view.clone()));
-        status.findings = examined.as_ref().map(Examined::group).unwrap_or_default();
-        for told in &mut status.clusters {
-            let name = ClusterName::new(told.name.as_str()).ok();
+        let is_leader = view.leadership.is_leader && view.leadership.established;
+        let snapshot = is_leader.then(|| DoctorSnapshot::new(view.clone()));
+        status.findings =
+            snapshot.as_ref().map(DoctorSnapshot::controller_findings).unwrap_or_default();
+        for cluster in &mut status.clusters {
+            let name = ClusterName::new(cluster.name.as_str()).ok();
             let named = name.and_then(|name| view.state.clusters.get_key_value(&name));
             let Some((name, state)) = named else { continue };
-            told.glance = Some(match &examined {
-                Some(e) => convert::glance(&e.patient(name, state), e.findings(name)),
-                None => convert::agreed_glance(state),
+            cluster.glance = Some(match &snapshot {
+                Some(e) => convert::live_summary(&e.input_for(name, state), e.findings(name)),
+                None => convert::committed_summary(state),
             });
         }
     }
     Ok(status)
 }
 
-fn plain(view: &View, only: Option<&ClusterName>) -> Result<v1::Status, Error> {
+fn base_status(view: &NodeView, only: Option<&ClusterName>) -> Result<v1::Status, Error> {
     let leadership = &view.leadership;
     let one = |name: &ClusterName, cluster: &ClusterState| {
-        let seen = view.clusters.get(name).filter(|_| leadership.is_leader);
-        let seen = seen.map(|c| Seen {
+        let leader_view = view.clusters.get(name).filter(|_| leadership.is_leader);
+        let leader_view = leader_view.map(|c| LeaderView {
             observations: &c.observations,
             lease_age: c.lease_age,
             now: view.now,
             wall: view.wall,
         });
-        convert::cluster(name, cluster, seen)
+        convert::cluster(name, cluster, leader_view)
     };
     let clusters = match only {
-        Some(name) => vec![one(name, find(&view.state, name)?)],
+        Some(name) => vec![one(name, find_cluster(&view.state, name)?)],
         None => view.state.clusters.iter().map(|(n, c)| one(n, c)).collect(),
     };
     let (leader, leader_address) = match &leadership.leader {
@@ -91,13 +92,13 @@ fn plain(view: &View, only: Option<&ClusterName>) -> Result<v1::Status, Error> {
         }),
         clusters,
         from_leader: leadership.is_leader,
-        repeatable: view.state.level >= Level::SECOND,
+        repeatable: view.state.level >= FeatureLevel::SECOND,
         findings: Vec::new(),
     })
 }
 
 /// Returns the status without the values that change merely as time passes.
-pub(super) fn timeless(status: &v1::Status) -> v1::Status {
+pub(super) fn without_time_fields(status: &v1::Status) -> v1::Status {
     let mut status = status.clone();
     status.at_unix_ms = 0;
     for controller in status.raft.iter_mut().flat_map(|r| &mut r.controllers) {

@@ -12,23 +12,23 @@ pub(super) fn sleep(d: Duration) -> tokio::time::Sleep {
 }
 
 /// Polls the closure at the given interval until it returns a value. Returns `None` after `limit`.
-pub(super) async fn found<T>(
-    pause: Duration,
+pub(super) async fn poll_until<T>(
+    interval: Duration,
     limit: Duration,
-    look: impl Fn() -> Option<T>,
+    poll: impl Fn() -> Option<T>,
 ) -> Option<T> {
     let found = async {
         loop {
-            match look() {
+            match poll() {
                 Some(found) => return found,
-                None => sleep(pause).await,
+                None => sleep(interval).await,
             }
         }
     };
-    within(limit, found).await
+    with_timeout(limit, found).await
 }
 
 /// Returns the result of `future`, or `None` if it takes longer than `limit`.
-pub(super) async fn within<F: Future>(limit: Duration, future: F) -> Option<F::Output> {
+pub(super) async fn with_timeout<F: Future>(limit: Duration, future: F) -> Option<F::Output> {
     tokio::time::timeout(limit, future).await.ok()
 }

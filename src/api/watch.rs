@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
-use quorate_domain::view::View;
+use quorate_domain::view::NodeView;
 use quorate_host::watch::Receiver;
 use quorate_pb::v1;
 use quorate_types::ClusterName;
@@ -16,88 +16,97 @@ use tonic::Status;
 
 use crate::convert;
 use crate::error::Error;
-use crate::operate::led_here;
-use crate::source::Source;
-use crate::status::{find, status, timeless};
+use crate::operate::require_leader;
+use crate::source::NodeSource;
+use crate::status::{find_cluster, status, without_time_fields};
 use crate::timer::sleep;
 
 /// A stream of API responses.
-pub(super) type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Poll interval for the leader's observations, which send no change notifications.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two messages of a status watch, so that a burst of changes becomes one
 /// message.
-const PAUSE: Duration = Duration::from_millis(50);
+const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Resources that every stream holds.
-pub(super) struct Base {
-    pub(super) source: Arc<dyn Source>,
+pub(super) struct StreamContext {
+    pub(super) source: Arc<dyn NodeSource>,
     pub(super) shutdown: watch::Receiver<bool>,
     pub(super) _permit: OwnedSemaphorePermit,
 }
 
-impl Base {
+impl StreamContext {
     fn stopping(&self) -> bool {
         *self.shutdown.borrow()
     }
 }
 
 /// Completes when the node shuts down or drops its end of the channel.
-pub(super) async fn stopped(shutdown: &mut watch::Receiver<bool>) {
+pub(super) async fn await_shutdown(shutdown: &mut watch::Receiver<bool>) {
     // An error means that the sender is gone.
     let _ = shutdown.wait_for(|stop| *stop).await;
 }
 
 /// Parameters of a status watch.
-pub(super) struct Wanted {
+pub(super) struct StatusQuery {
     /// The cluster, or `None` for all.
     pub(super) cluster: Option<ClusterName>,
     /// Whether only the leader may answer.
     pub(super) from_leader: bool,
     /// Whether to include summaries and findings.
-    pub(super) glance: bool,
+    pub(super) with_summary: bool,
 }
 
-impl Wanted {
+impl StatusQuery {
     /// Returns the status if this node may answer.
-    pub(super) fn look(&self, view: &Arc<View>) -> Result<v1::Status, Error> {
+    pub(super) fn run(&self, view: &Arc<NodeView>) -> Result<v1::Status, Error> {
         if self.from_leader {
-            led_here(view)?;
+            require_leader(view)?;
         }
-        status(view, self.cluster.as_ref(), self.glance)
+        status(view, self.cluster.as_ref(), self.with_summary)
     }
 }
 
 struct StatusWatch {
-    base: Base,
-    view: Receiver<Arc<View>>,
-    wanted: Wanted,
+    context: StreamContext,
+    view: Receiver<Arc<NodeView>>,
+    query: StatusQuery,
     heartbeat: Duration,
-    due: Pin<Box<dyn Future<Output = ()> + Send>>,
+    heartbeat_timer: Pin<Box<dyn Future<Output = ()> + Send>>,
     /// Completes one debounce interval after the last change. The first change after a quiet period
     /// is sent immediately, because proxies wait for it.
-    paused: Pin<Box<dyn Future<Output = ()> + Send>>,
+    debounce: Pin<Box<dyn Future<Output = ()> + Send>>,
     last: Option<v1::Status>,
-    over: bool,
+    finished: bool,
 }
 
 /// Streams the status: immediately, on every change, and at each heartbeat.
 pub(super) fn statuses(
-    base: Base,
-    wanted: Wanted,
+    context: StreamContext,
+    query: StatusQuery,
     heartbeat: Duration,
-) -> Boxed<v1::WatchStatusResponse> {
-    let view = base.source.follow();
-    let due = Box::pin(sleep(heartbeat));
-    let paused = Box::pin(sleep(PAUSE));
-    let watch = StatusWatch { base, view, wanted, heartbeat, due, paused, last: None, over: false };
+) -> ResponseStream<v1::WatchStatusResponse> {
+    let view = context.source.watch_view();
+    let heartbeat_timer = Box::pin(sleep(heartbeat));
+    let debounce = Box::pin(sleep(DEBOUNCE_INTERVAL));
+    let watch = StatusWatch {
+        context,
+        view,
+        query,
+        heartbeat,
+        heartbeat_timer,
+        debounce,
+        last: None,
+        finished: false,
+    };
     Box::pin(stream::unfold(watch, |mut w| async move {
-        if w.over {
+        if w.finished {
             return None;
         }
         let item = w.next().await;
-        w.over = item.is_err();
+        w.finished = item.is_err();
         Some((item.map_err(Status::from), w))
     }))
 }
@@ -106,56 +115,56 @@ impl StatusWatch {
     async fn next(&mut self) -> Result<v1::WatchStatusResponse, Error> {
         let mut heartbeat = false;
         loop {
-            if self.base.stopping() {
+            if self.context.stopping() {
                 return Err(Error::ShuttingDown);
             }
             let view = self.view.borrow_and_update().clone();
-            let status = self.wanted.look(&view)?;
-            let timeless = timeless(&status);
-            let changed = self.last.as_ref() != Some(&timeless);
+            let status = self.query.run(&view)?;
+            let comparable = without_time_fields(&status);
+            let changed = self.last.as_ref() != Some(&comparable);
             if changed || heartbeat {
-                self.last = Some(timeless);
-                self.due = Box::pin(sleep(self.heartbeat));
+                self.last = Some(comparable);
+                self.heartbeat_timer = Box::pin(sleep(self.heartbeat));
                 return Ok(v1::WatchStatusResponse { status: Some(status), heartbeat: !changed });
             }
             tokio::select! {
-                () = stopped(&mut self.base.shutdown) => return Err(Error::ShuttingDown),
+                () = await_shutdown(&mut self.context.shutdown) => return Err(Error::ShuttingDown),
                 changed = self.view.changed() => {
                     changed.map_err(|_| Error::ShuttingDown)?;
-                    self.paused.as_mut().await;
-                    self.paused = Box::pin(sleep(PAUSE));
+                    self.debounce.as_mut().await;
+                    self.debounce = Box::pin(sleep(DEBOUNCE_INTERVAL));
                 }
-                () = sleep(LOOK_EVERY) => {}
-                () = &mut self.due => heartbeat = true,
+                () = sleep(POLL_INTERVAL) => {}
+                () = &mut self.heartbeat_timer => heartbeat = true,
             }
         }
     }
 }
 
 struct HistoryWatch {
-    base: Base,
-    view: Receiver<Arc<View>>,
+    context: StreamContext,
+    view: Receiver<Arc<NodeView>>,
     cluster: ClusterName,
     after: u64,
     ready: VecDeque<v1::Event>,
-    over: bool,
+    finished: bool,
 }
 
 /// Streams the events with an ID above `after`, including future ones.
 pub(super) fn events(
-    base: Base,
+    context: StreamContext,
     cluster: ClusterName,
     after: u64,
-) -> Boxed<v1::WatchHistoryResponse> {
-    let view = base.source.follow();
+) -> ResponseStream<v1::WatchHistoryResponse> {
+    let view = context.source.watch_view();
     let ready = VecDeque::new();
-    let watch = HistoryWatch { base, view, cluster, after, ready, over: false };
+    let watch = HistoryWatch { context, view, cluster, after, ready, finished: false };
     Box::pin(stream::unfold(watch, |mut w| async move {
-        if w.over {
+        if w.finished {
             return None;
         }
         let item = w.next().await;
-        w.over = item.is_err();
+        w.finished = item.is_err();
         let item = item.map(|event| v1::WatchHistoryResponse { event: Some(event) });
         Some((item.map_err(Status::from), w))
     }))
@@ -167,7 +176,7 @@ impl HistoryWatch {
             if let Some(event) = self.ready.pop_front() {
                 return Ok(event);
             }
-            if self.base.stopping() {
+            if self.context.stopping() {
                 return Err(Error::ShuttingDown);
             }
             self.fill()?;
@@ -175,7 +184,7 @@ impl HistoryWatch {
                 continue;
             }
             tokio::select! {
-                () = stopped(&mut self.base.shutdown) => return Err(Error::ShuttingDown),
+                () = await_shutdown(&mut self.context.shutdown) => return Err(Error::ShuttingDown),
                 changed = self.view.changed() => changed.map_err(|_| Error::ShuttingDown)?,
             }
         }
@@ -183,7 +192,7 @@ impl HistoryWatch {
 
     fn fill(&mut self) -> Result<(), Error> {
         let state = self.view.borrow_and_update().state.clone();
-        let history = &find(&state, &self.cluster)?.history;
+        let history = &find_cluster(&state, &self.cluster)?.history;
         let new = history.iter().filter(|e| e.id > self.after);
         self.ready = new.map(convert::event).collect();
         if let Some(last) = self.ready.back() {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use quorate_domain::access::Role;
-use quorate_net::{FOR_NODE, KEY, Peer, Way};
+use quorate_net::{AUTHORIZATION_HEADER, FORWARD_TO_HEADER, PeerInfo, PeerTransport};
 use quorate_pb::details;
 use quorate_pb::v1::control_plane_client::ControlPlaneClient;
 use quorate_pb::v1::control_plane_server::ControlPlaneServer;
@@ -21,32 +21,32 @@ use tonic::codegen::{Service, http};
 use tonic::{Code, Response, Status};
 
 use crate::error::Error;
-use crate::gate::{self, Denied, Gate};
+use crate::gate::{self, AuthError, AuthLayer};
 use crate::service::Api;
-use crate::source::Source;
+use crate::source::NodeSource;
 use crate::{LEADER_HEADER, REQUEST_BYTES_MAX};
 
 /// Maximum response size in bytes, enough for the status of thousands of clusters.
-const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// An in-process connection to the API with a caller's identity.
 #[derive(Clone)]
-pub struct Within {
-    source: Arc<dyn Source>,
-    gate: Gate<ControlPlaneServer<Api>>,
-    peer: Peer,
-    key: Option<http::HeaderValue>,
+pub struct InProcessClient {
+    source: Arc<dyn NodeSource>,
+    auth: AuthLayer<ControlPlaneServer<Api>>,
+    peer: PeerInfo,
+    token: Option<http::HeaderValue>,
     node: Option<http::HeaderValue>,
 }
 
-impl Within {
+impl InProcessClient {
     /// Creates a client with the identity of this process, which runs as `user`.
-    pub fn new(source: Arc<dyn Source>, shutdown: Receiver<bool>, user: u32) -> Self {
+    pub fn new(source: Arc<dyn NodeSource>, shutdown: Receiver<bool>, user: u32) -> Self {
         let api = ControlPlaneServer::new(Api::new(source.clone(), shutdown))
             .max_decoding_message_size(REQUEST_BYTES_MAX);
-        let gate = Gate::new(source.clone(), api);
-        let peer = Peer { address: None, way: Way::Socket { user } };
-        Self { source, gate, peer, key: None, node: None }
+        let gate = AuthLayer::new(source.clone(), api);
+        let peer = PeerInfo { address: None, transport: PeerTransport::Socket { user } };
+        Self { source, auth: gate, peer, token: None, node: None }
     }
 
     /// Returns a client that calls with this API token, as if from `address` over an encrypted
@@ -54,25 +54,25 @@ impl Within {
     ///
     /// # Errors
     /// The token is not a valid header value.
-    pub fn holding(&self, key: &str, address: Option<SocketAddr>) -> Result<Self, Status> {
+    pub fn with_token(&self, key: &str, address: Option<SocketAddr>) -> Result<Self, Status> {
         let key = format!("Bearer {key}").parse::<http::HeaderValue>();
-        let mut key = key.map_err(|_| Error::from(Denied::Key))?;
+        let mut key = key.map_err(|_| Error::from(AuthError::InvalidToken))?;
         key.set_sensitive(true);
-        let peer = Peer { address, way: Way::Encrypted { node: None } };
-        Ok(Self { peer, key: Some(key), ..self.clone() })
+        let peer = PeerInfo { address, transport: PeerTransport::Encrypted { node: None } };
+        Ok(Self { peer, token: Some(key), ..self.clone() })
     }
 
     /// Returns the name and role of an API token.
     ///
     /// # Errors
     /// The token is unknown or has expired.
-    pub fn holder(&self, key: &str) -> Result<(String, Role), Denied> {
-        gate::holder(&self.source.view().state.access, key, self.source.wall())
+    pub fn token_holder(&self, key: &str) -> Result<(String, Role), AuthError> {
+        gate::token_holder(&self.source.view().state.access, key, self.source.wall())
     }
 
     /// Returns a gRPC client for this node.
-    pub fn here(&self) -> ControlPlaneClient<Self> {
-        ControlPlaneClient::new(self.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    pub fn local_client(&self) -> ControlPlaneClient<Self> {
+        ControlPlaneClient::new(self.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// Returns the wall-clock time.
@@ -100,10 +100,10 @@ impl Within {
         let mut node = None;
         let mut tries = view.controllers.len() + 1;
         loop {
-            let there = Self { node: node.clone(), ..self.clone() };
-            let refused = match call(there.here(), request.clone()).await {
-                Ok(answer) => return Ok(answer),
-                Err(status) if tries == 0 || !is_elsewhere(&status) => return Err(status),
+            let target = Self { node: node.clone(), ..self.clone() };
+            let refused = match call(target.local_client(), request.clone()).await {
+                Ok(response) => return Ok(response),
+                Err(status) if tries == 0 || !is_not_leader(&status) => return Err(status),
                 Err(status) => status,
             };
             tries -= 1;
@@ -116,27 +116,28 @@ impl Within {
 }
 
 /// Checks whether the node refused the call because it is not the leader.
-fn is_elsewhere(status: &Status) -> bool {
+fn is_not_leader(status: &Status) -> bool {
     let infos = details::decode(status.details());
     status.code() == Code::Unavailable && infos.iter().any(|info| info.rule == "leader.here")
 }
 
-impl Service<http::Request<Body>> for Within {
+impl Service<http::Request<Body>> for InProcessClient {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.gate.poll_ready(cx)
+        self.auth.poll_ready(cx)
     }
 
     fn call(&mut self, mut call: http::Request<Body>) -> Self::Future {
         call.extensions_mut().insert(self.peer);
-        for (name, value) in [(KEY, &self.key), (FOR_NODE, &self.node)] {
+        for (name, value) in [(AUTHORIZATION_HEADER, &self.token), (FORWARD_TO_HEADER, &self.node)]
+        {
             if let Some(value) = value {
                 call.headers_mut().insert(name, value.clone());
             }
         }
-        self.gate.call(call)
+        self.auth.call(call)
     }
 }

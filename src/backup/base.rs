@@ -32,33 +32,33 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_postgres::Client;
 
-use self::known::{Known, Packs};
-pub use self::manifest::{Backups, Summary, lacks, needs};
-use self::manifest::{Entry, Kind, List, Manifest, Name, Pack, Place};
-use self::pace::Pace;
+use self::known::{DedupIndex, PackTable};
+pub use self::manifest::{BackupList, BackupSummary, find_missing_object, required_objects};
+use self::manifest::{EntryKind, FileList, FilePath, Manifest, ManifestEntry, Pack, PackSlot};
 pub use self::pace::Progress;
-use self::part::PART;
-use self::scan::{Found, Unreadable};
-use self::server::Server;
-use self::work::{Done, Run};
-use crate::{Seal, Sites};
+use self::pace::RateLimiter;
+use self::part::PART_BYTES;
+use self::scan::{DataDirListing, ReadError};
+use self::server::BackupSession;
+use self::work::{BackupRun, WorkerOutput};
+use crate::{Cipher, Repositories};
 
 /// Interval between checks that the backup session is alive and the server's role is unchanged.
-const CHECK: Duration = Duration::from_secs(5);
+const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Failure of a base backup.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A repository operation failed.
     #[error(transparent)]
-    Site(#[from] crate::Error),
+    Repository(#[from] crate::Error),
     /// PostgreSQL refused a command, or the connection was lost.
     #[error("PostgreSQL does not let a backup be taken: {0}")]
     Server(String),
     #[error("the standby was promoted while the backup was taken: order it again")]
     Promoted,
     #[error(transparent)]
-    Unreadable(#[from] Unreadable),
+    Unreadable(#[from] ReadError),
     /// A pack that this backup shares with earlier ones was deleted.
     #[error("{pack} was removed while the backup was taken: order it again")]
     Removed { pack: String },
@@ -69,7 +69,7 @@ pub enum Error {
 
 /// Parameters of a base backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Job {
+pub struct BackupJob {
     /// The data directory of the server.
     pub data: PathBuf,
     /// The server's OS user, with whose permissions the files are read.
@@ -88,13 +88,13 @@ pub struct Job {
     pub read_all: bool,
     /// Whether to store all data again without deduplication, for use after a restore has found
     /// damage.
-    pub anew: bool,
+    pub no_dedup: bool,
 }
 
 /// Stops the worker threads when dropped.
-struct Guard(Arc<AtomicBool>);
+struct StopOnDrop(Arc<AtomicBool>);
 
-impl Drop for Guard {
+impl Drop for StopOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -104,31 +104,33 @@ impl Drop for Guard {
 ///
 /// # Errors
 /// No backup was created. The next attempt reuses what was uploaded.
-pub async fn take(
-    job: &Job,
+pub async fn take_backup(
+    job: &BackupJob,
     client: Client,
-    sites: &Sites,
-    seal: &Seal,
+    repositories: &Repositories,
+    cipher: &Cipher,
     progress: &Arc<Progress>,
-) -> Result<Summary, Error> {
-    let server = Server::of(&client).await?;
-    let (mut known, packs) = Known::find(sites, seal).await?;
-    if job.anew {
-        known.forget();
+) -> Result<BackupSummary, Error> {
+    let server = BackupSession::new(&client).await?;
+    let (mut dedup, packs) = DedupIndex::load(repositories, cipher).await?;
+    if job.no_dedup {
+        dedup.clear();
     }
-    let begun = server.begin(&job.label, job.fast).await?;
-    let (data, own, user) = (job.data.clone(), server.tablespace.clone(), job.user.clone());
-    let found = tokio::task::spawn_blocking(move || scan::scan(&data, &own, &user));
-    let Found { mut entries, tablespaces, mode } = found.await.map_err(|_| Error::Stopped)??;
+    let started = server.start(&job.label, job.fast).await?;
+    let (data, tablespace_dir, user) =
+        (job.data.clone(), server.tablespace_dir.clone(), job.user.clone());
+    let found = tokio::task::spawn_blocking(move || scan::scan(&data, &tablespace_dir, &user));
+    let DataDirListing { mut entries, tablespaces, mode } =
+        found.await.map_err(|_| Error::Stopped)??;
 
-    let control = Name(scan::CONTROL.into());
+    let control = FilePath(scan::CONTROL_FILE.into());
     let (mut files, mut todo, mut total) = (Vec::new(), Vec::new(), 0);
     for entry in &mut entries {
-        let Kind::File { bytes, parts, seen } = &mut entry.kind else { continue };
+        let EntryKind::File { bytes, parts, seen: stamp } = &mut entry.kind else { continue };
         let number = files.len() as u32;
         files.push(entry.path.clone());
-        match known.unchanged(&entry.path, *bytes, *seen).filter(|_| !job.read_all) {
-            Some(known) => *parts = known.to_vec(),
+        match dedup.unchanged(&entry.path, *bytes, *stamp).filter(|_| !job.read_all) {
+            Some(dedup) => *parts = dedup.to_vec(),
             None => {
                 total += *bytes;
                 todo.extend((0..parts.len() as u32).map(|nth| (number, nth)));
@@ -136,51 +138,53 @@ pub async fn take(
         }
     }
     progress.total.store(total, Ordering::Relaxed);
-    let stop = Guard(Arc::default());
-    let run = Arc::new(Run {
-        id: new_id(begun.at, known.newest.as_deref()),
+    let stop = StopOnDrop(Arc::default());
+    let run = Arc::new(BackupRun {
+        id: new_id(started.at, dedup.newest.as_deref()),
         data: job.data.clone(),
         user: job.user.clone(),
         files,
         todo,
-        check: server.checksums.then_some(server.segment_pages),
-        sites: sites.clone(),
-        seal: seal.clone(),
-        pace: Pace::new(job.bytes_per_second),
+        segment_pages: server.checksums.then_some(server.segment_pages),
+        repositories: repositories.clone(),
+        cipher: cipher.clone(),
+        limiter: RateLimiter::new(job.bytes_per_second),
         progress: Arc::clone(progress),
-        known: Arc::new(known),
+        dedup: Arc::new(dedup),
         packs: Arc::new(Mutex::new(packs)),
-        shelf: known::Shelf::default(),
-        doubts: Mutex::default(),
+        pack_cache: known::PackCache::default(),
+        checksum_failures: Mutex::default(),
         next: AtomicUsize::new(0),
         stop: Arc::clone(&stop.0),
         runtime: Handle::current(),
     });
-    let done = work(&run, job.threads.max(1), &server).await?;
+    let outputs = work(&run, job.threads.max(1), &server).await?;
     // The control file is read last, because it holds a standby's consistency point.
     let (reader, path) = (Arc::clone(&run), control.clone());
-    let last = tokio::task::spawn_blocking(move || reader.control(&path));
-    let (bytes, place) = last.await.map_err(|_| Error::Stopped)??;
-    let ended = server.end().await?;
+    let last = tokio::task::spawn_blocking(move || reader.back_up_control_file(&path));
+    let (bytes, slot) = last.await.map_err(|_| Error::Stopped)??;
+    let ended = server.stop().await?;
 
-    merge(&mut entries, done);
-    let kind = Kind::File { bytes, parts: vec![Some(place)], seen: None };
-    entries.push(Entry { path: control, mode: 0o600, kind });
+    merge_outputs(&mut entries, outputs);
+    let kind = EntryKind::File { bytes, parts: vec![Some(slot)], seen: None };
+    entries.push(ManifestEntry { path: control, mode: 0o600, kind });
     let packs = std::mem::take(&mut *run.packs.lock().unwrap_or_else(PoisonError::into_inner));
-    let packs = needed(&mut entries, packs);
-    let there = pack::list(sites).await?;
-    let gone = packs.iter().find(|pack| there.get(&pack.id) != Some(&pack.bytes));
+    let packs = referenced_packs(&mut entries, packs);
+    let stored = pack::list(repositories).await?;
+    let gone = packs.iter().find(|pack| stored.get(&pack.id) != Some(&pack.bytes));
     if let Some(gone) = gone {
         return Err(Error::Removed { pack: pack::name(&gone.id) });
     }
-    let doubts = std::mem::take(&mut *run.doubts.lock().unwrap_or_else(PoisonError::into_inner));
+    let checksum_failures =
+        std::mem::take(&mut *run.checksum_failures.lock().unwrap_or_else(PoisonError::into_inner));
     // Free the deduplication index before the new manifest is serialized.
     let id = run.id.clone();
-    drop((run, there));
+    drop((run, stored));
     // Replay restores pages that were changed within the backup's WAL from full-page images.
-    let repaired = |lsn: Lsn| begun.start <= lsn && lsn <= ended.stop;
-    let damaged = doubts.into_iter().filter(|(_, lsn)| !repaired(*lsn)).map(|(page, _)| page);
-    let summary = Summary {
+    let repaired = |lsn: Lsn| started.start <= lsn && lsn <= ended.stop;
+    let damaged =
+        checksum_failures.into_iter().filter(|(_, lsn)| !repaired(*lsn)).map(|(page, _)| page);
+    let summary = BackupSummary {
         id: id.clone(),
         label: job.label.clone(),
         system: server.system,
@@ -190,47 +194,51 @@ pub async fn take(
         start: ended.start,
         stop_timeline: ended.stop_timeline,
         stop: ended.stop,
-        began: begun.at,
+        began: started.at,
         ended: ended.at,
         next_xid: ended.next_xid,
-        data_bytes: entries.iter().map(Entry::bytes).sum(),
+        data_bytes: entries.iter().map(ManifestEntry::bytes).sum(),
         new_bytes: packs.iter().filter(|p| p.id.starts_with(&id)).map(|p| p.bytes).sum(),
         damaged: damaged.collect(),
     };
-    let list = List { label: ended.label, mode, tablespaces, packs, entries };
+    let list = FileList { label: ended.label, mode, tablespaces, packs, entries };
     let manifest = Manifest { summary, list };
-    manifest.create(sites, seal).await?;
+    manifest.create(repositories, cipher).await?;
     Ok(manifest.summary)
 }
 
 /// Runs the worker threads and checks the backup session meanwhile.
-async fn work(run: &Arc<Run>, threads: usize, server: &Server<'_>) -> Result<Vec<Done>, Error> {
-    let (tell, mut told) = mpsc::channel(threads);
+async fn work(
+    run: &Arc<BackupRun>,
+    threads: usize,
+    server: &BackupSession<'_>,
+) -> Result<Vec<WorkerOutput>, Error> {
+    let (sender, mut results) = mpsc::channel(threads);
     for _ in 0..threads {
-        let (own, tell) = (Arc::clone(run), tell.clone());
+        let (shared, sender) = (Arc::clone(run), sender.clone());
         let work = move || {
-            let done = own.work();
+            let done = shared.run_worker();
             if done.is_err() {
-                own.stop.store(true, Ordering::Relaxed);
+                shared.stop.store(true, Ordering::Relaxed);
             }
             // The receiver may be gone.
-            let _ = tell.blocking_send(done);
+            let _ = sender.blocking_send(done);
         };
         let thread = std::thread::Builder::new().name("backup".to_owned()).spawn(work);
-        thread.map_err(Unreadable::at(&run.data))?;
+        thread.map_err(ReadError::at(&run.data))?;
     }
-    drop(tell);
+    drop(sender);
     let (mut done, mut failed) = (Vec::new(), None);
     loop {
         tokio::select! {
-            told = told.recv() => match told {
+            results = results.recv() => match results {
                 Some(Ok(some)) => done.push(some),
                 // The other threads stop because of the failed one, so prefer its error.
                 Some(Err(error)) if matches!(failed, None | Some(Error::Stopped)) => failed = Some(error),
                 Some(Err(_)) => {}
                 None => break,
             },
-            () = tokio::time::sleep(CHECK) => server.check().await?,
+            () = tokio::time::sleep(SESSION_CHECK_INTERVAL) => server.check().await?,
         }
     }
     match failed {
@@ -241,27 +249,28 @@ async fn work(run: &Arc<Run>, threads: usize, server: &Server<'_>) -> Result<Vec
 }
 
 /// Records in the entries where each part that was read is stored.
-fn merge(entries: &mut Vec<Entry>, done: Vec<Done>) {
-    let gone: BTreeSet<u32> = done.iter().flat_map(|done| done.gone.iter().copied()).collect();
-    let mut files: Vec<&mut Entry> =
-        entries.iter_mut().filter(|e| matches!(e.kind, Kind::File { .. })).collect();
+fn merge_outputs(entries: &mut Vec<ManifestEntry>, outputs: Vec<WorkerOutput>) {
+    let gone: BTreeSet<u32> =
+        outputs.iter().flat_map(|outputs| outputs.deleted.iter().copied()).collect();
+    let mut files: Vec<&mut ManifestEntry> =
+        entries.iter_mut().filter(|e| matches!(e.kind, EntryKind::File { .. })).collect();
     // A file's final length is known only after it has been read.
     let mut lengths: BTreeMap<u32, u64> = BTreeMap::new();
-    for (file, nth, length, place) in done.iter().flat_map(|done| &done.parts) {
-        let Kind::File { parts, .. } = &mut files[*file as usize].kind else { continue };
-        parts[*nth as usize] = Some(*place);
-        let end = u64::from(*nth) * PART as u64 + u64::from(*length);
-        let known = lengths.entry(*file).or_default();
-        *known = end.max(*known);
+    for (file, nth, length, slot) in outputs.iter().flat_map(|outputs| &outputs.parts) {
+        let EntryKind::File { parts, .. } = &mut files[*file as usize].kind else { continue };
+        parts[*nth as usize] = Some(*slot);
+        let end = u64::from(*nth) * PART_BYTES as u64 + u64::from(*length);
+        let file_length = lengths.entry(*file).or_default();
+        *file_length = end.max(*file_length);
     }
     for (file, length) in lengths {
-        let Kind::File { bytes, parts, .. } = &mut files[file as usize].kind else { continue };
+        let EntryKind::File { bytes, parts, .. } = &mut files[file as usize].kind else { continue };
         *bytes = length;
-        parts.truncate(length.div_ceil(PART as u64) as usize);
+        parts.truncate(length.div_ceil(PART_BYTES as u64) as usize);
     }
     let mut number = 0;
     entries.retain_mut(|entry| {
-        let Kind::File { bytes, parts, .. } = &mut entry.kind else { return true };
+        let EntryKind::File { bytes, parts, .. } = &mut entry.kind else { return true };
         number += 1;
         if parts.iter().all(Option::is_none) {
             (*bytes, *parts) = (0, Vec::new());
@@ -271,24 +280,24 @@ fn merge(entries: &mut Vec<Entry>, done: Vec<Done>) {
 }
 
 /// Returns the packs that the entries need, and renumbers the entries' references to match.
-fn needed(entries: &mut [Entry], packs: Packs) -> Vec<Pack> {
+fn referenced_packs(entries: &mut [ManifestEntry], packs: PackTable) -> Vec<Pack> {
     let mut numbers: BTreeMap<u32, u32> = BTreeMap::new();
-    let mut places: Vec<&mut Place> = Vec::new();
+    let mut slots: Vec<&mut PackSlot> = Vec::new();
     for entry in entries {
-        if let Kind::File { parts, .. } = &mut entry.kind {
-            places.extend(parts.iter_mut().flatten());
+        if let EntryKind::File { parts, .. } = &mut entry.kind {
+            slots.extend(parts.iter_mut().flatten());
         }
     }
-    for Place(pack, _) in &places {
+    for PackSlot(pack, _) in &slots {
         numbers.insert(*pack, 0);
         numbers.extend(packs.all[*pack as usize].needs.iter().map(|need| (*need, 0)));
     }
     for (new, number) in (0..).zip(numbers.values_mut()) {
         *number = new;
     }
-    let own: BTreeSet<u32> = places.iter().map(|place| place.0).collect();
-    for place in places {
-        place.0 = numbers[&place.0];
+    let own: BTreeSet<u32> = slots.iter().map(|slot| slot.0).collect();
+    for slot in slots {
+        slot.0 = numbers[&slot.0];
     }
     let pack = |old: &u32| {
         let mut pack = packs.all[*old as usize].clone();
@@ -338,21 +347,21 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_names_the_packs_that_it_needs() {
-        let mut packs = Packs::default();
-        let describe = |packs: &mut Packs, ids: &[&str]| {
-            packs.describe(&ids.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>(), 1, Some(0));
+    fn backup_lists_only_referenced_packs() {
+        let mut packs = PackTable::default();
+        let describe = |packs: &mut PackTable, ids: &[&str]| {
+            packs.record(&ids.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>(), 1, Some(0));
         };
         describe(&mut packs, &["a"]);
         describe(&mut packs, &["b", "a"]);
         describe(&mut packs, &["c", "b"]);
-        let parts = vec![Some(Place(2, 7)), None];
-        let kind = Kind::File { bytes: 1, parts, seen: None };
-        let mut entries = [Entry { path: Name(b"x".to_vec()), mode: 0, kind }];
-        let packs = needed(&mut entries, packs);
+        let parts = vec![Some(PackSlot(2, 7)), None];
+        let kind = EntryKind::File { bytes: 1, parts, seen: None };
+        let mut entries = [ManifestEntry { path: FilePath(b"x".to_vec()), mode: 0, kind }];
+        let packs = referenced_packs(&mut entries, packs);
         assert_eq!(packs.iter().map(|p| &*p.id).collect::<Vec<_>>(), ["b", "c"]);
         assert_eq!((&packs[0].needs, &packs[1].needs), (&vec![], &vec![0]));
-        let Kind::File { parts, .. } = &entries[0].kind else { panic!() };
-        assert_eq!(parts, &[Some(Place(1, 7)), None]);
+        let EntryKind::File { parts, .. } = &entries[0].kind else { panic!() };
+        assert_eq!(parts, &[Some(PackSlot(1, 7)), None]);
     }
 }

@@ -13,15 +13,15 @@ use futures_util::future::join_all;
 use quorate_types::WallMillis;
 
 pub(crate) use self::object::validate;
-pub use self::report::{Finding, Problem, Report, RepositoryReport, TimeRange};
-pub(crate) use self::retained::Retained;
+pub use self::report::{BadCopy, CheckReport, CopyProblem, RepositoryReport, TimeRange};
+pub(crate) use self::retained::RetainedObjects;
 use self::scan::Scan;
-use crate::base::{self, Backups, Progress};
-use crate::keep::{Catalog, KnownDamage, Place, RangeEnd};
-use crate::log::{Piece, now};
-use crate::restore::{Target, find};
+use crate::base::{self, BackupList, Progress};
+use crate::keep::{Catalog, KnownDamage, OpenRepository, RangeEnd};
+use crate::log::{WalChunk, now};
+use crate::restore::{RecoveryTarget, select_backup_in_ranges};
 use crate::trial::Verification;
-use crate::{Error, Sites};
+use crate::{Error, Repositories};
 
 /// Options of a repository check.
 #[derive(Debug, Clone)]
@@ -40,9 +40,9 @@ pub struct Options {
 
 impl Options {
     /// Checks and repairs all repositories.
-    pub fn all(sites: &Sites, retention: Duration) -> Self {
+    pub fn all(repositories: &Repositories, retention: Duration) -> Self {
         Self {
-            repositories: (0..sites.names().len()).collect(),
+            repositories: (0..repositories.names().len()).collect(),
             repair: true,
             retention,
             bytes_per_second: None,
@@ -52,8 +52,9 @@ impl Options {
 }
 
 /// Returns the indexes of the repositories that respond.
-pub async fn reachable(sites: &Sites) -> BTreeSet<usize> {
-    let probes = (0..sites.names().len()).map(|index| sites.read_copy(index, scan::IDENTITY));
+pub async fn reachable(repositories: &Repositories) -> BTreeSet<usize> {
+    let probes =
+        (0..repositories.names().len()).map(|index| repositories.read_copy(index, scan::IDENTITY));
     let probes = join_all(probes).await.into_iter().enumerate();
     probes.filter_map(|(index, probe)| probe.is_ok().then_some(index)).collect()
 }
@@ -62,25 +63,31 @@ pub async fn reachable(sites: &Sites) -> BTreeSet<usize> {
 ///
 /// # Errors
 /// No repository responds. Damage, and the failure of a single repository, are part of the report.
-pub async fn check(place: &Place, options: &Options, progress: &Progress) -> Result<Report, Error> {
+pub async fn check(
+    repo: &OpenRepository,
+    options: &Options,
+    progress: &Progress,
+) -> Result<CheckReport, Error> {
     // With an outdated key, newer objects would all look damaged.
-    place.keys.require_newest()?;
-    let began = now();
-    let available = Place { sites: place.sites.answering().await?.0, ..place.clone() };
-    let verification = Verification::read(&available.sites, &place.seal).await?;
+    repo.keys.require_newest()?;
+    let started = now();
+    let available =
+        OpenRepository { repositories: repo.repositories.reachable().await?.0, ..repo.clone() };
+    let verification = Verification::read(&available.repositories, &repo.cipher).await?;
     let (seen_before, previous) = (verification.wal_end(), verification.check);
-    let retained = Retained::read(&available.sites, &place.seal).await?;
-    let mut scan = Scan::begin(place, options, &retained, progress).await?;
+    let retained = RetainedObjects::read(&available.repositories, &repo.cipher).await?;
+    let mut scan = Scan::begin(repo, options, &retained, progress).await?;
     scan.run().await;
-    place.keys.require_newest()?;
+    repo.keys.require_newest()?;
 
-    let mut report = Report { began, segment_bytes: scan.segment_bytes, ..Report::default() };
+    let mut report =
+        CheckReport { began: started, segment_bytes: scan.segment_bytes, ..CheckReport::default() };
     let was_lost = |name: &String| previous.as_ref().is_some_and(|old| old.lost.contains(name));
     report.lost = scan.lost;
     // A repository that did not respond may have the object, unless it lacked it before.
     report.lost.extend(scan.undecided.into_iter().filter(was_lost));
-    let known = damage_of(&available, &report.lost, &retained, scan.segment_bytes).await?;
-    let catalog = Catalog::read(&available, None, &known).await?;
+    let damage = damage_of(&available, &report.lost, &retained, scan.segment_bytes).await?;
+    let catalog = Catalog::read(&available, None, &damage).await?;
     report.problems = wal_problems(&catalog, &retained, options.retention);
     report.wal_end = seen_before.max(catalog.wal_end());
     if let Some((timeline, lsn)) = seen_before.filter(|seen| Some(*seen) > catalog.wal_end()) {
@@ -89,12 +96,13 @@ pub async fn check(place: &Place, options: &Options, progress: &Progress) -> Res
             "the WAL up to {lsn} on timeline {timeline} was there before, and its end is gone"
         ));
     }
-    report.broken_backups = known.broken.into_iter().filter(|id| retained.has_backup(id)).collect();
+    report.broken_backups =
+        damage.broken.into_iter().filter(|id| retained.has_backup(id)).collect();
     // A backup that was expired during the check has taken its packs with it.
     if report.broken_backups.is_empty() {
         report.lost.retain(|name| !name.starts_with("pack/"));
     }
-    let is_known = |old: &&Report| {
+    let is_known = |old: &&CheckReport| {
         report.lost.is_subset(&old.lost) && report.problems.iter().all(|p| old.problems.contains(p))
     };
     report.lost_since = match previous.as_ref().filter(is_known) {
@@ -111,9 +119,9 @@ pub async fn check(place: &Place, options: &Options, progress: &Progress) -> Res
         if !options.repositories.contains(&index) {
             continue;
         }
-        let alone = Place { sites: repository.sites, ..place.clone() };
+        let alone = OpenRepository { repositories: repository.handle, ..repo.clone() };
         if repository.report.error.is_none() {
-            match ranges(&alone, &repository.bad, &retained, scan.segment_bytes).await {
+            match restorable_ranges(&alone, &repository.bad, &retained, scan.segment_bytes).await {
                 Ok(ranges) => repository.report.restorable = ranges,
                 Err(error) => repository.report.error = Some(error.to_string()),
             }
@@ -125,8 +133,8 @@ pub async fn check(place: &Place, options: &Options, progress: &Progress) -> Res
     }
     report.ended = now();
     if options.repair {
-        let stored = report.clone().merged_with(previous, &place.sites.names());
-        if let Err(error) = stored.store(place, &writable).await {
+        let stored = report.clone().merged_with(previous, &repo.repositories.names());
+        if let Err(error) = stored.store(repo, &writable).await {
             report.not_stored = Some(error.to_string());
         }
     }
@@ -135,59 +143,66 @@ pub async fn check(place: &Place, options: &Options, progress: &Progress) -> Res
 
 /// Returns the effect of these bad objects on a restore.
 async fn damage_of(
-    place: &Place,
+    repo: &OpenRepository,
     bad: &BTreeSet<String>,
-    retained: &Retained,
+    retained: &RetainedObjects,
     segment_bytes: Option<u64>,
 ) -> Result<KnownDamage, Error> {
-    let suspects = bad.iter().filter_map(|name| Piece::parse(name)).collect();
-    let mut known = KnownDamage { suspects, segment_bytes, ..KnownDamage::default() };
+    let suspects = bad.iter().filter_map(|name| WalChunk::parse(name)).collect();
+    let mut damage = KnownDamage { suspects, segment_bytes, ..KnownDamage::default() };
     let has_bad_packs = bad.iter().any(|name| name.starts_with("pack/"));
-    for backup in Backups::read(&place.sites, &place.seal).await?.readable {
+    for backup in BackupList::read(&repo.repositories, &repo.cipher).await?.readable {
         let mut is_broken =
             !retained.has_backup(&backup.id) || bad.contains(&format!("backup/{}", backup.id));
         if has_bad_packs && !is_broken {
-            is_broken = match base::needs(&place.sites, &place.seal, &backup.id).await {
-                Ok(needs) => needs.into_iter().flatten().any(|name| bad.contains(&name)),
-                Err(Error::Damaged { .. }) => true,
-                Err(error) => return Err(error),
-            };
+            is_broken =
+                match base::required_objects(&repo.repositories, &repo.cipher, &backup.id).await {
+                    Ok(needs) => needs.into_iter().flatten().any(|name| bad.contains(&name)),
+                    Err(Error::Damaged { .. }) => true,
+                    Err(error) => return Err(error),
+                };
         }
         if is_broken {
-            known.broken.insert(backup.id);
+            damage.broken.insert(backup.id);
         }
     }
-    Ok(known)
+    Ok(damage)
 }
 
 /// Returns the ranges that one repository can restore on its own.
-async fn ranges(
-    alone: &Place,
+async fn restorable_ranges(
+    alone: &OpenRepository,
     bad: &BTreeSet<String>,
-    retained: &Retained,
+    retained: &RetainedObjects,
     segment_bytes: Option<u64>,
 ) -> Result<Vec<TimeRange>, Error> {
-    let known = damage_of(alone, bad, retained, segment_bytes).await?;
-    let catalog = Catalog::read(alone, None, &known).await?;
+    let damage = damage_of(alone, bad, retained, segment_bytes).await?;
+    let catalog = Catalog::read(alone, None, &damage).await?;
     Ok(catalog.ranges().into_iter().map(TimeRange::from).collect())
 }
 
 /// Describes WAL that is missing from all repositories, which no listing can reveal.
-fn wal_problems(catalog: &Catalog, retained: &Retained, retention: Duration) -> Vec<String> {
+fn wal_problems(catalog: &Catalog, retained: &RetainedObjects, retention: Duration) -> Vec<String> {
     let mut problems = Vec::new();
     let retention = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
     let oldest = WallMillis(now().0.saturating_sub(retention));
     let ranges = catalog.ranges();
     for (index, range) in ranges.iter().enumerate() {
         if range.end == RangeEnd::Gap && (index == 0 || range.window.times.1 >= oldest) {
-            let end = range.window.positions.1;
+            let end = range.window.lsns.1;
             problems.push(format!("the WAL has a gap from {end} on in every repository"));
         }
     }
     for backup in catalog.backups.readable.iter().filter(|b| retained.has_backup(&b.id)) {
         let alone = std::slice::from_ref(backup);
         let has_wal = catalog.timelines.values().any(|timeline| {
-            find(alone, &timeline.reaches, &Target::Latest, &BTreeSet::new()).is_ok()
+            select_backup_in_ranges(
+                alone,
+                &timeline.wal_ranges,
+                &RecoveryTarget::Latest,
+                &BTreeSet::new(),
+            )
+            .is_ok()
         });
         // The WAL of a backup that has just ended is still being uploaded.
         let is_uploading = scan::is_recent(backup.ended)

@@ -7,7 +7,7 @@
 use quorate_domain::specification::StoredSpec;
 use quorate_types::Epoch;
 
-use crate::{Error, Seal, Sites};
+use crate::{Cipher, Error, Repositories};
 
 const FOLDER: &str = "config";
 /// Upper bound for one version. A configuration has at most 64 KiB of text, and a version holds two.
@@ -15,7 +15,7 @@ const BYTES_MAX: usize = 1 << 20;
 
 /// The newest version that could be read.
 #[derive(Debug, Default)]
-pub struct Newest {
+pub struct NewestVersion {
     /// `None` if there is no readable version.
     pub stored: Option<StoredSpec>,
     /// Newer versions that are damaged in every repository.
@@ -26,17 +26,21 @@ pub struct Newest {
 ///
 /// # Errors
 /// A repository does not answer.
-pub async fn names(sites: &Sites) -> Result<Vec<String>, Error> {
-    Ok(sites.list(FOLDER, "").await?.into_iter().map(|object| object.name).collect())
+pub async fn names(repositories: &Repositories) -> Result<Vec<String>, Error> {
+    Ok(repositories.list(FOLDER, "").await?.into_iter().map(|object| object.name).collect())
 }
 
 /// Reads one version.
 ///
 /// # Errors
 /// It is missing or damaged, or a repository does not answer.
-pub async fn read(sites: &Sites, seal: &Seal, name: &str) -> Result<StoredSpec, Error> {
-    let damaged = |why: String| Error::Damaged { name: name.to_owned(), why };
-    let content = sites.open_sealed(seal, name, BYTES_MAX).await?;
+pub async fn read(
+    repositories: &Repositories,
+    cipher: &Cipher,
+    name: &str,
+) -> Result<StoredSpec, Error> {
+    let damaged = |why: String| Error::Damaged { name: name.to_owned(), reason: why };
+    let content = repositories.read_decrypted(cipher, name, BYTES_MAX).await?;
     let content = content.ok_or_else(|| damaged("it is listed but missing".to_owned()))?;
     serde_json::from_slice(&content).map_err(|error| damaged(error.to_string()))
 }
@@ -45,16 +49,16 @@ pub async fn read(sites: &Sites, seal: &Seal, name: &str) -> Result<StoredSpec, 
 ///
 /// # Errors
 /// A repository does not answer.
-pub async fn newest(sites: &Sites, seal: &Seal) -> Result<Newest, Error> {
+pub async fn newest(repositories: &Repositories, cipher: &Cipher) -> Result<NewestVersion, Error> {
     let mut damaged = Vec::new();
-    for name in names(sites).await?.iter().rev() {
-        match read(sites, seal, name).await {
-            Ok(stored) => return Ok(Newest { stored: Some(stored), damaged }),
+    for name in names(repositories).await?.iter().rev() {
+        match read(repositories, cipher, name).await {
+            Ok(stored) => return Ok(NewestVersion { stored: Some(stored), damaged }),
             Err(error @ Error::Damaged { .. }) => damaged.push(error),
             Err(error) => return Err(error),
         }
     }
-    Ok(Newest { stored: None, damaged })
+    Ok(NewestVersion { stored: None, damaged })
 }
 
 /// Stores a version unless the current one has the same content. Returns whether it wrote.
@@ -62,13 +66,14 @@ pub async fn newest(sites: &Sites, seal: &Seal) -> Result<Newest, Error> {
 /// # Errors
 /// The repositories do not answer or do not accept it.
 pub async fn store(
-    sites: &Sites,
-    seal: &Seal,
+    repositories: &Repositories,
+    cipher: &Cipher,
     epoch: Epoch,
     new: &StoredSpec,
 ) -> Result<bool, Error> {
     // If only an unreachable repository has the current version, writing it once more does no harm.
-    let Newest { stored, damaged } = newest(&sites.available(), seal).await?;
+    let NewestVersion { stored, damaged } =
+        newest(&repositories.skip_unreachable(), cipher).await?;
     if damaged.is_empty()
         && stored.is_some_and(|old| old.spec == new.spec && old.initial == new.initial)
     {
@@ -76,7 +81,7 @@ pub async fn store(
     }
     let name = format!("{FOLDER}/{:08X}-{:016X}-{:016X}", epoch.0, new.revision, new.saved_at.0);
     let content = serde_json::to_vec(new).map_err(|error| Error::Refused(error.to_string()))?;
-    sites.create(&name, seal.close(&name, &content).into()).await.map(|()| true)
+    repositories.create(&name, cipher.encrypt(&name, &content).into()).await.map(|()| true)
 }
 
 #[cfg(test)]
@@ -87,7 +92,7 @@ mod tests {
     use super::*;
 
     fn version(revision: u64, at: u64, work_mem: &str) -> StoredSpec {
-        let mut spec = ClusterSpec::of(Vec::new());
+        let mut spec = ClusterSpec::new(Vec::new());
         spec.parameters.insert("work_mem".to_owned(), work_mem.to_owned());
         let (saved_at, control_plane) = (WallMillis(at), "north".to_owned());
         StoredSpec { saved_at, control_plane, revision, spec, initial: None }
@@ -96,21 +101,27 @@ mod tests {
     #[tokio::test]
     async fn the_newest_epoch_and_revision_are_current_and_damage_is_reported() {
         let dir = tempfile::tempdir().unwrap();
-        let (sites, seal) = (Sites::directory(dir.path()).unwrap(), Seal::new(&[7; 32]));
-        assert_eq!(newest(&sites, &seal).await.unwrap().stored, None);
-        let put = async |epoch, stored| store(&sites, &seal, Epoch(epoch), &stored).await.unwrap();
+        let (repositories, cipher) =
+            (Repositories::directory(dir.path()).unwrap(), Cipher::new(&[7; 32]));
+        assert_eq!(newest(&repositories, &cipher).await.unwrap().stored, None);
+        let put = async |epoch, stored| {
+            store(&repositories, &cipher, Epoch(epoch), &stored).await.unwrap()
+        };
         assert!(put(2, version(1, 50, "4MB")).await);
         assert!(!put(3, version(1, 60, "4MB")).await, "a new primary finds it unchanged");
         // The new primary's clock is behind, and the deposed one writes last.
         assert!(put(3, version(2, 10, "9MB")).await && put(2, version(7, 99, "1MB")).await);
-        assert_eq!(newest(&sites, &seal).await.unwrap().stored, Some(version(2, 10, "9MB")));
+        assert_eq!(
+            newest(&repositories, &cipher).await.unwrap().stored,
+            Some(version(2, 10, "9MB"))
+        );
 
-        let current = dir.path().join(names(&sites).await.unwrap().pop().unwrap());
+        let current = dir.path().join(names(&repositories).await.unwrap().pop().unwrap());
         assert!(!String::from_utf8_lossy(&std::fs::read(&current).unwrap()).contains("work_mem"));
         std::fs::write(current, "damage").unwrap();
-        let found = newest(&sites, &seal).await.unwrap();
+        let found = newest(&repositories, &cipher).await.unwrap();
         assert_eq!((found.stored, found.damaged.len()), (Some(version(7, 99, "1MB")), 1));
         assert!(put(3, version(2, 11, "9MB")).await);
-        assert!(newest(&sites, &seal).await.unwrap().damaged.is_empty());
+        assert!(newest(&repositories, &cipher).await.unwrap().damaged.is_empty());
     }
 }

@@ -32,19 +32,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::SOCKET;
-use quorate_config::{Config, PasswordRole, Problem, Secret, known_secrets};
+use quorate_config::{Config, ConfigProblem, PasswordRole, Secret, known_secrets};
 use quorate_host::small_file;
-use quorate_postgres::access::{Access, DATABASE};
-use quorate_postgres::binaries::major_of;
-use quorate_postgres::connect::Target;
+use quorate_postgres::access::{DEFAULT_DATABASE, LoginFallback};
+use quorate_postgres::binaries::data_major_version;
+use quorate_postgres::connect::LocalTarget;
 use quorate_postgres::credentials::{Login, Password};
 use quorate_postgres::os_user::{self, OsUser};
 
-use crate::Sites;
-use crate::keep::{self, Member, Plan};
-use crate::retention::Counts;
-use command::Order;
-use follow::Follower;
+use crate::Repositories;
+use crate::keep::{self, BackupMember, BackupPolicy};
+use crate::retention::RetentionCounts;
+use command::CommandJob;
+use follow::StandbyClusterTask;
 
 /// Fallback user for connecting to members if the passwordless login is rejected.
 const SUPERUSER: &str = "postgres";
@@ -58,10 +58,10 @@ pub enum Error {
     NoBackup { file: String },
     /// The secret or a password cannot be read.
     #[error("{0}")]
-    Secret(quorate_config::Problem),
+    Secret(quorate_config::ConfigProblem),
     /// The exported encryption key cannot be read.
-    #[error("{}: {why}", file.display())]
-    Key { file: PathBuf, why: String },
+    #[error("{}: {reason}", file.display())]
+    Key { file: PathBuf, reason: String },
     /// A password is invalid.
     #[error(transparent)]
     Password(#[from] quorate_postgres::credentials::Error),
@@ -70,23 +70,23 @@ pub enum Error {
     User(#[from] os_user::Error),
     /// A repository error.
     #[error(transparent)]
-    Site(#[from] crate::Error),
+    Repository(#[from] crate::Error),
 }
 
 /// Opens the configured repositories.
 ///
 /// # Errors
 /// No repository is configured, or the settings are invalid.
-pub fn sites(backup: &quorate_config::Backup) -> Result<Sites, Error> {
-    Ok(Sites::open(&backup.sites, backup.write_sites)?)
+pub fn open_repositories(backup: &quorate_config::BackupConfig) -> Result<Repositories, Error> {
+    Ok(Repositories::open(&backup.repositories, backup.write_sites)?)
 }
 
 /// Reads an exported encryption key from a file.
 ///
 /// # Errors
 /// The file is missing or cannot be read.
-pub fn key(file: &Path) -> Result<String, Error> {
-    let error = |why: String| Error::Key { file: file.to_owned(), why };
+pub fn read_key_file(file: &Path) -> Result<String, Error> {
+    let error = |reason: String| Error::Key { file: file.to_owned(), reason };
     let text = small_file::read(file).map_err(|e| error(e.to_string()))?;
     text.ok_or_else(|| error("there is no such file".to_owned()))
 }
@@ -101,19 +101,19 @@ pub fn endpoints(config: &Config) -> Vec<String> {
 }
 
 /// Builds the backup schedule, retention and limits from the configuration.
-pub fn plan(backup: &quorate_config::Backup) -> Plan {
-    Plan {
+pub fn backup_policy(backup: &quorate_config::BackupConfig) -> BackupPolicy {
+    BackupPolicy {
         intervals: keep::Intervals::new(backup.archive_interval),
-        every: backup.every_hours.map(|hours| Duration::from_secs(hours * 3600)),
+        backup_interval: backup.every_hours.map(|hours| Duration::from_secs(hours * 3600)),
         window: Duration::from_secs(backup.keep_days * 86_400),
-        keep: Counts {
+        retention_counts: RetentionCounts {
             backups: backup.keep_backups,
             weekly: backup.keep_weekly,
             monthly: backup.keep_monthly,
             yearly: backup.keep_yearly,
         },
-        verify: backup.verify_days.map(|days| Duration::from_secs(days * 86_400)),
-        log_bytes_max: backup.log_bytes_max,
+        test_restore_interval: backup.verify_days.map(|days| Duration::from_secs(days * 86_400)),
+        wal_bytes_max: backup.wal_bytes_max,
         bytes_per_second: backup.bytes_per_second_max,
         threads: backup.threads,
     }
@@ -123,16 +123,16 @@ pub fn plan(backup: &quorate_config::Backup) -> Plan {
 ///
 /// # Errors
 /// The secret or a password is unreadable or invalid.
-pub fn members(config: &Config) -> Result<Vec<Member>, Error> {
+pub fn members(config: &Config) -> Result<Vec<BackupMember>, Error> {
     let secrets = known_secrets(config).map_err(Error::Secret)?;
-    config.members.iter().map(|member| one(config, member, &secrets)).collect()
+    config.members.iter().map(|member| backup_member(config, member, &secrets)).collect()
 }
 
-fn one(
+fn backup_member(
     config: &Config,
-    member: &quorate_config::Member,
+    member: &quorate_config::MemberConfig,
     secrets: &[Secret],
-) -> Result<Member, Error> {
+) -> Result<BackupMember, Error> {
     let Some(secret) = secrets.first() else { unreachable!("a node has a secret") };
     let password = config.password(member, PasswordRole::Superuser, secret);
     let password = password.map_err(Error::Secret)?;
@@ -142,22 +142,22 @@ fn one(
     let Some(password) = password else { unreachable!("a word is a password") };
     let node = config.clone();
     let secret_source = keep::SecretSource(Arc::new(move || current_secrets(&node).ok()));
-    Ok(Member {
+    Ok(BackupMember {
         name: member.name.to_string(),
         cluster: member.cluster.to_string(),
         control_plane: config.control_plane.clone(),
         data: member.data_dir.clone(),
         user: OsUser::resolve(member.run_as.as_deref())?,
-        server: Target {
+        server: LocalTarget {
             socket_dir: member.socket_dir.clone(),
             port: member.address.port(),
             login: Login::new(SUPERUSER, password)?,
-            dbname: DATABASE.to_owned(),
-            access: Access::new(major_of(&member.data_dir).unwrap_or_default()),
+            dbname: DEFAULT_DATABASE.to_owned(),
+            fallback: LoginFallback::new(data_major_version(&member.data_dir).unwrap_or_default()),
         },
         secrets: secrets.iter().map(|secret| secret.expose().to_owned()).collect(),
         secret_source: Some(secret_source),
-        note: config.backup_note(member),
+        status_file: config.backup_status_path(member),
     })
 }
 
@@ -172,63 +172,63 @@ pub async fn run(config: &Config) -> Result<(), Error> {
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE) {
         tracing::debug!(%error, "the kernel does not end this process first");
     }
-    crate::spare_memory();
+    crate::tune_allocator();
     for member in &config.members {
-        match Order::of(member, config, backup) {
-            Some(order) => drop(tokio::spawn(command::keep(order))),
-            None => drop(std::fs::remove_file(config.command_note(member))),
+        match CommandJob::from_config(member, config, backup) {
+            Some(order) => drop(tokio::spawn(command::run_scheduler(order))),
+            None => drop(std::fs::remove_file(config.command_status_path(member))),
         }
     }
-    let mut keepers = signals::Keepers::default();
+    let mut schedulers = signals::BackupSchedulers::default();
     // If only a backup command is configured, the external tool has its own repository.
-    if !backup.sites.is_empty() {
-        let (sites, plan) = (sites(backup)?, plan(backup));
+    if !backup.repositories.is_empty() {
+        let (repositories, policy) = (open_repositories(backup)?, backup_policy(backup));
         // Standby cluster members reread the key file on each attempt. Read it here so that a wrong
         // path fails at startup.
-        backup.key_file.as_deref().map(key).transpose()?;
+        backup.key_file.as_deref().map(read_key_file).transpose()?;
         for (member, settings) in members(config)?.into_iter().zip(&config.members) {
             if settings.follow {
-                tokio::spawn(follow::keep(Follower {
+                tokio::spawn(follow::run(StandbyClusterTask {
                     member: member.clone(),
-                    own: settings.clone(),
+                    settings: settings.clone(),
                     threads: backup.threads,
-                    sites: sites.clone(),
+                    repositories: repositories.clone(),
                     key_file: backup.key_file.clone(),
                     state_dir: config.member_state_dir(settings),
                     archive_interval: backup.archive_interval,
                     endpoints: endpoints(config),
-                    known: Arc::default(),
+                    state: Arc::default(),
                 }));
             }
             let initial = config.clusters.get(&settings.cluster).cloned();
-            tokio::spawn(configuration::keep(
+            tokio::spawn(configuration::back_up_revisions(
                 member.clone(),
-                sites.clone(),
+                repositories.clone(),
                 endpoints(config),
                 initial,
             ));
-            let ground = trial::Ground::of(settings, config, backup);
-            tokio::spawn(trial::make_room(ground.clone()));
-            let tries = trial::by_itself(ground);
-            let end = follow::end(endpoints(config), settings.follow);
-            let signals = keepers.signals(&member.cluster, endpoints(config));
-            keepers.tasks.spawn(keep::keep(
+            let env = trial::TestRestoreEnv::new(settings, config, backup);
+            tokio::spawn(trial::free_space_when_low(env.clone()));
+            let test_restore = trial::scheduler_callback(env);
+            let demote = follow::on_remote_promotion(endpoints(config), settings.follow);
+            let signals = schedulers.signals(&member.cluster, endpoints(config));
+            schedulers.tasks.spawn(keep::run_scheduler(
                 member,
-                sites.clone(),
-                plan.clone(),
-                tries,
-                end,
+                repositories.clone(),
+                policy.clone(),
+                test_restore,
+                demote,
                 signals,
             ));
         }
     } else {
         for member in &config.members {
             // Stop retaining WAL for repositories that are no longer configured.
-            drop(std::fs::remove_file(config.backup_note(member)));
-            trial::forget(member).await;
+            drop(std::fs::remove_file(config.backup_status_path(member)));
+            trial::remove_leftovers(member).await;
         }
     }
-    keepers.run().await;
+    schedulers.run().await;
     Ok(())
 }
 
@@ -236,9 +236,9 @@ pub async fn run(config: &Config) -> Result<(), Error> {
 ///
 /// # Errors
 /// Fails if `secret_file` is unusable.
-fn current_secrets(config: &Config) -> Result<crate::keep::Secrets, Problem> {
-    let secrets = quorate_config::Secrets::load(config)?;
+fn current_secrets(config: &Config) -> Result<crate::keep::Secrets, ConfigProblem> {
+    let secrets = quorate_config::NodeSecrets::load(config)?;
     let text = |secret: &Secret| secret.expose().to_owned();
-    let accepted = secrets.all().into_iter().map(text).collect();
+    let accepted = secrets.accepted().into_iter().map(text).collect();
     Ok(crate::keep::Secrets { accepted, former: secrets.former.as_ref().map(text) })
 }

@@ -5,21 +5,21 @@
 pub enum Error {
     /// A request to a repository failed. Its outcome is unknown; in particular, it does not prove
     /// that an object is missing.
-    #[error("{site}: {why}")]
-    Site {
+    #[error("{repository}: {reason}")]
+    Repository {
         /// The repository's configured address.
-        site: String,
+        repository: String,
         /// The store's error, with a hint if one is known.
-        why: String,
+        reason: String,
     },
     /// A location is empty, or holds a different repository than the one known there. Nothing is
     /// written to it.
-    #[error("{site}: {why}")]
+    #[error("{repository}: {reason}")]
     WrongRepository {
         /// The repository's configured address.
-        site: String,
+        repository: String,
         /// Description of what the location holds, with a hint.
-        why: String,
+        reason: String,
     },
     /// The operation cannot succeed until an operator intervenes. The message says how.
     #[error("{0}")]
@@ -36,18 +36,18 @@ pub enum Error {
         leader: String,
     },
     /// An object is corrupt, or was encrypted with another key.
-    #[error("{name} cannot be read: {why}")]
+    #[error("{name} cannot be read: {reason}")]
     Damaged {
         /// The object's name.
         name: String,
-        why: String,
+        reason: String,
     },
     /// An object of this name exists with different content. Neither version is touched: names are
     /// used once, so one of the writers is wrong.
-    #[error("{site}: {name} is there already, with another content")]
-    Taken {
+    #[error("{repository}: {name} is there already, with another content")]
+    Conflict {
         /// The repository's configured address.
-        site: String,
+        repository: String,
         /// The object's name.
         name: String,
     },

@@ -11,7 +11,7 @@ use quorate_types::{Lsn, Timeline};
 
 pub use self::archive::archive;
 pub use self::files::segment_bytes;
-pub use self::wal::{Wal, WalRange};
+pub use self::wal::{ExportRange, WalExport};
 
 /// The reason why an export is incomplete.
 #[derive(Debug, thiserror::Error)]
@@ -20,7 +20,7 @@ pub enum Error {
     #[error(transparent)]
     Repository(#[from] crate::Error),
     #[error("there is no backup {0:?}: `hactl backup list` shows their names")]
-    Unknown(String),
+    UnknownBackup(String),
     #[error(
         "the repositories do not have all WAL from {from} to {to} on timeline {timeline}; they have {available}"
     )]

@@ -84,7 +84,7 @@ mod tests {
         for refused in [path("fifo"), "/dev/null".into(), "/proc/self/maps".into()] {
             open(&user, &refused).unwrap_err();
         }
-        if user.switches() {
+        if user.needs_switch() {
             let error = open(&user, &path("to-private")).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
             open(&user, Path::new(&descriptor)).unwrap_err();

@@ -26,109 +26,112 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_domain::backup::{Coverage, Note};
+use quorate_domain::backup::{BackupCoverage, BackupStatus};
 use quorate_host::small_file;
 use quorate_postgres::connect;
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use quorate_types::{Timeline, WallMillis};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tracing::{debug, info, warn};
 
 use self::archiver::{Archiver, FlushPoint};
-use self::heal::Healer;
+use self::heal::RepositorySync;
 pub use self::intervals::Intervals;
 use self::intervals::TICK;
-use self::judge::{BackupFailure, Survey, list_records};
+use self::judge::{BackupFailure, RepositorySurvey, list_records};
 pub use self::place::{
-    Place, RepositoryWatch, SecretSource, Secrets, accept_repository, place, rotate_key,
+    OpenRepository, RepositoryWatch, SecretSource, Secrets, accept_repository, open_repository,
+    rotate_key,
 };
-pub use self::refresh::{Signals, archive_target, request_refresh};
+pub use self::refresh::{SchedulerSignals, archive_target, request_refresh};
 use self::release::ReleaseSchedule;
 pub use self::restorable::*;
 use self::schedule::SurveySchedule;
-pub use self::settings::{Member, Plan};
-pub use self::take::{Work, log_arrives, take};
-use self::tidy::Tidier;
-use crate::log::{self, Mark, Shipper, Source, now};
-use crate::retention::Rules;
+pub use self::settings::{BackupMember, BackupPolicy};
+pub use self::take::{WorkKind, take_base_backup, wait_for_backup_wal};
+use self::tidy::Expirer;
+use crate::log::{self, TimelineLsn, WalSource, WalUploader, now};
+use crate::retention::RetentionRules;
 use crate::trial::Verification;
-use crate::{Error, Sites};
+use crate::{Error, Repositories};
 
 /// Timeout for queries to PostgreSQL.
-const ANSWER: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the status file is rewritten when only the archived-until time has changed, as
 /// on an idle cluster.
-const SAY: Duration = Duration::from_secs(5);
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 /// Initial backoff after a failure. It doubles with each retry.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Maximum backoff while a location lacks its repository: status shows no recovery window until
 /// every member has seen it return.
 const WRONG_REPOSITORY_BACKOFF_MAX: Duration = Duration::from_secs(8);
 
 /// Runs a test restore of the newest backup and records the result in the repositories. An error
 /// means that the test could not run on this machine; it says nothing about the backup.
-pub type Try = Arc<dyn Fn(Member, Place) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+pub type TestRestoreFn = Arc<
+    dyn Fn(BackupMember, OpenRepository) -> BoxFuture<'static, Result<(), String>> + Send + Sync,
+>;
 
 /// Stops the cluster here because the named control plane has promoted it in another data center.
 /// This prevents split brain.
-pub type End = Arc<dyn Fn(Member, String) -> BoxFuture<'static, ()> + Send + Sync>;
+pub type OnDeposedFn = Arc<dyn Fn(BackupMember, String) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// An error that restarts the scheduler loop.
 #[derive(Debug, thiserror::Error)]
-enum Trouble {
+enum SchedulerError {
     #[error(transparent)]
-    Site(#[from] Error),
+    Repository(#[from] Error),
     #[error("PostgreSQL does not answer: {0}")]
     Server(#[from] connect::Error),
 }
 
 /// The local server's role and WAL position at one tick.
 #[derive(Debug, Clone, Copy)]
-struct Sight {
+struct WalStatus {
     /// Time of the query.
     at: WallMillis,
     /// A primary's timeline and flush LSN; `None` for a standby.
-    leads: Option<Mark>,
+    primary_lsn: Option<TimelineLsn>,
     /// A streaming standby's timeline, and the LSN up to which its WAL files are complete.
-    streams: Option<Mark>,
+    standby_lsn: Option<TimelineLsn>,
     /// The next transaction ID, read after the LSNs.
     next_xid: u32,
 }
 
 /// Manages the backups of a member until the process stops, and then archives the remaining WAL.
-pub async fn keep(
-    member: Member,
-    sites: Sites,
-    plan: Plan,
-    tries: Try,
-    end: End,
-    signals: Signals,
+pub async fn run_scheduler(
+    member: BackupMember,
+    repositories: Repositories,
+    policy: BackupPolicy,
+    run_test_restore: TestRestoreFn,
+    on_deposed: OnDeposedFn,
+    signals: SchedulerSignals,
 ) {
     // WAL that the previous process had not archived must be retained, even while no repository can
     // say where archiving stopped.
-    let path = member.note.clone();
+    let path = member.status_file.clone();
     let before = tokio::task::spawn_blocking(move || small_file::read(&path).ok().flatten()).await;
     let before = before.ok().flatten().and_then(|text| serde_json::from_str(&text).ok());
-    let Note { log_wanted, log_until, coverage, .. } = before.unwrap_or_default();
+    let BackupStatus { log_wanted, log_until, coverage, .. } = before.unwrap_or_default();
     let refresh_token = coverage.refresh_token.or(Some(0));
-    let note = Note {
+    let status = BackupStatus {
         log_wanted,
         log_until,
-        log_bytes_max: plan.log_bytes_max,
-        coverage: Coverage { refresh_token, ..Coverage::default() },
-        ..Note::default()
+        log_bytes_max: policy.wal_bytes_max,
+        coverage: BackupCoverage { refresh_token, ..BackupCoverage::default() },
+        ..BackupStatus::default()
     };
     let mut stopping = signals.stopping.clone();
-    let mut keeper = Keeper {
+    let mut scheduler = BackupScheduler {
         member,
-        sites,
-        plan,
-        tries,
+        repositories,
+        policy,
+        run_test_restore,
         signals,
-        note,
-        written: None,
+        status,
+        written_status: None,
         archiver: None,
         cluster_token: None,
         survey: SurveySchedule::default(),
@@ -136,29 +139,29 @@ pub async fn keep(
         tablespaces: None,
         has_new_tablespace: false,
         backed_up_tablespaces: BTreeSet::new(),
-        none_since: None,
-        lasting: Vec::new(),
+        backup_needed_since: None,
+        survey_problems: Vec::new(),
         backup: None,
-        failed: None,
-        trial: None,
-        untried: None,
+        backup_failure: None,
+        test_restore: None,
+        test_restore_failure: None,
         verification: Verification::default(),
     };
     tokio::select! {
-        never = keeper.run(&end) => match never {},
+        never = scheduler.run(&on_deposed) => match never {},
         Ok(_) = stopping.wait_for(|stopping| *stopping) => {}
     }
-    keeper.drain().await;
+    scheduler.drain().await;
 }
 
-struct Keeper {
-    member: Member,
-    sites: Sites,
-    plan: Plan,
-    tries: Try,
-    signals: Signals,
-    note: Note,
-    written: Option<Note>,
+struct BackupScheduler {
+    member: BackupMember,
+    repositories: Repositories,
+    policy: BackupPolicy,
+    run_test_restore: TestRestoreFn,
+    signals: SchedulerSignals,
+    status: BackupStatus,
+    written_status: Option<BackupStatus>,
     /// Present on the primary. It outlives the connection to the server, to archive the WAL of a shutdown.
     archiver: Option<Archiver>,
     /// The last combined refresh token that was acted on.
@@ -174,87 +177,97 @@ struct Keeper {
     backed_up_tablespaces: BTreeSet<u32>,
     /// Since when a new base backup is known to be needed at once; `None` while a usable one
     /// exists.
-    none_since: Option<WallMillis>,
+    backup_needed_since: Option<WallMillis>,
     /// Problems that are reported until the next survey.
-    lasting: Vec<String>,
+    survey_problems: Vec<String>,
     /// The running base backup. It yields an error message if it fails.
     backup: Option<JoinHandle<Option<String>>>,
-    failed: Option<BackupFailure>,
+    backup_failure: Option<BackupFailure>,
     /// The running test restore. It yields an error if the test could not run.
-    trial: Option<JoinHandle<Result<(), String>>>,
+    test_restore: Option<JoinHandle<Result<(), String>>>,
     /// When and why the last test restore could not run on this machine.
-    untried: Option<(Instant, String)>,
+    test_restore_failure: Option<(Instant, String)>,
     /// The test restores and the repository check, as of the last survey.
     verification: Verification,
 }
 
-impl Keeper {
+impl BackupScheduler {
     /// Runs the scheduler loop, and restarts it after each error.
-    async fn run(&mut self, end: &End) -> Infallible {
-        let mut pause = PAUSE_MIN;
+    async fn run(&mut self, on_deposed: &OnDeposedFn) -> Infallible {
+        let mut backoff = RETRY_BACKOFF_MIN;
         loop {
-            let begun = Instant::now();
-            let Err(trouble) = self.serve().await;
+            let started = Instant::now();
+            let Err(failure) = self.serve().await;
             // Querying the server costs nothing, and it may be the primary when it returns.
-            if begun.elapsed() > PAUSE_MAX || matches!(trouble, Trouble::Server(_)) {
-                pause = PAUSE_MIN;
+            if started.elapsed() > RETRY_BACKOFF_MAX || matches!(failure, SchedulerError::Server(_))
+            {
+                backoff = RETRY_BACKOFF_MIN;
             }
-            match trouble {
-                Trouble::Site(error) => {
+            match failure {
+                SchedulerError::Repository(error) => {
                     self.archiver = None;
-                    self.note.problems = vec![error.to_string()];
+                    self.status.problems = vec![error.to_string()];
                     if matches!(error, Error::WrongRepository { .. }) {
-                        let refresh_token = self.note.coverage.refresh_token;
-                        self.note.coverage =
-                            Coverage { looked: now(), refresh_token, ..Coverage::default() };
-                        pause = pause.min(WRONG_REPOSITORY_BACKOFF_MAX);
+                        let refresh_token = self.status.coverage.refresh_token;
+                        self.status.coverage = BackupCoverage {
+                            looked: now(),
+                            refresh_token,
+                            ..BackupCoverage::default()
+                        };
+                        backoff = backoff.min(WRONG_REPOSITORY_BACKOFF_MAX);
                     }
-                    self.write().await;
+                    self.write_status().await;
                     if let Error::Deposed { leader, .. } = error {
-                        end(self.member.clone(), leader).await;
+                        on_deposed(self.member.clone(), leader).await;
                     }
                 }
                 // The agent reports problems of the server.
-                Trouble::Server(error) => {
+                SchedulerError::Server(error) => {
                     debug!(%error, "PostgreSQL is not asked");
                     self.drain().await;
                 }
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(RETRY_BACKOFF_MAX);
         }
     }
 
-    async fn serve(&mut self) -> Result<Infallible, Trouble> {
-        let mut session = Session::new(self.member.server.clone(), ANSWER);
-        let ask = "SELECT s.system_identifier::text AS system, \
+    async fn serve(&mut self) -> Result<Infallible, SchedulerError> {
+        let mut session = SqlSession::new(self.member.server.clone(), QUERY_TIMEOUT);
+        let query = "SELECT s.system_identifier::text AS system, \
                    (SELECT setting FROM pg_settings WHERE name = 'wal_segment_size') AS segment, \
                    current_setting('wal_level') AS level FROM pg_control_system() s";
-        let row = session.row(ask).await?;
+        let row = session.row(query).await?;
         self.archiver = None;
         let (system, segment_bytes) = (row.text("system")?.to_owned(), row.parse("segment")?);
         if row.text("level")? == "minimal" {
-            let why =
+            let reason =
                 "wal_level = minimal: the log has too little for a restore. Set it to replica";
-            return Err(Error::Refused(why.to_owned()).into());
+            return Err(Error::Refused(reason.to_owned()).into());
         }
         // Any wait in this loop delays WAL archiving. Other work runs concurrently and can wait for
         // every repository.
-        let watch = RepositoryWatch::open(&self.member, &system, &self.sites.hurried(true)).await?;
-        let (place, watch) = (watch.place().clone(), Arc::new(watch));
-        let patient = Place { sites: place.sites.hurried(false), ..place.clone() };
-        let source = Source {
+        let watch =
+            RepositoryWatch::open(&self.member, &system, &self.repositories.quorum_only(true))
+                .await?;
+        let (repository, watch) = (watch.repository().clone(), Arc::new(watch));
+        let background_repository = OpenRepository {
+            repositories: repository.repositories.quorum_only(false),
+            ..repository.clone()
+        };
+        let source = WalSource {
             wal: self.member.data.join("pg_wal"),
             user: self.member.user.clone(),
             segment_bytes,
         };
-        let intervals = self.plan.intervals;
+        let intervals = self.policy.intervals;
         let mut releases = ReleaseSchedule::new(intervals, segment_bytes);
-        let (mut confirming, mut surveying, mut listing) =
+        let (mut ownership_check, mut surveying, mut listing) =
             (JoinSet::new(), JoinSet::new(), JoinSet::new());
-        let (mut confirmed, mut listed) = ((Instant::now(), self.note.log_until), Instant::now());
-        let mut healer = Healer::begin(patient.clone());
-        let mut tidier: Option<(Timeline, Tidier)> = None;
+        let (mut last_ownership_check, mut listed) =
+            ((Instant::now(), self.status.log_until), Instant::now());
+        let mut repository_sync = RepositorySync::start(background_repository.clone());
+        let mut expirer: Option<(Timeline, Expirer)> = None;
         self.survey.request();
         info!(cluster = self.member.cluster, member = self.member.name, "managing backups");
         loop {
@@ -270,36 +283,38 @@ impl Keeper {
             if has_new_key {
                 self.announce_change();
             }
-            let sight = self.look(&mut session).await?;
-            self.note.problems.clone_from(&self.lasting);
-            if let Some((timeline, lsn)) = sight.leads {
-                let flush = FlushPoint { lsn, next_xid: sight.next_xid, at: tick };
+            let wal_status = self.query_wal_status(&mut session).await?;
+            self.status.problems.clone_from(&self.survey_problems);
+            if let Some((timeline, lsn)) = wal_status.primary_lsn {
+                let flush = FlushPoint { lsn, next_xid: wal_status.next_xid, at: tick };
                 if self.archiver.as_ref().is_none_or(|one| one.archived().0 != timeline) {
-                    self.start_archiver(&place, &source, timeline, flush).await?;
+                    self.start_archiver(&repository, &source, timeline, flush).await?;
                 }
-                if self.archive(flush, sight.at, is_announced).await {
+                if self.archive(flush, wal_status.at, is_announced).await {
                     // The backups before the gap no longer lead to the present, so a new one is due.
-                    (self.note.coverage.from, surveying) = (None, JoinSet::new());
+                    (self.status.coverage.from, surveying) = (None, JoinSet::new());
                     self.announce_change();
                 }
-                if tidier.as_ref().is_none_or(|(of, _)| *of != timeline) {
-                    let rules = Rules {
-                        window_ms: u64::try_from(self.plan.window.as_millis()).unwrap_or(u64::MAX),
-                        counts: self.plan.keep,
+                if expirer.as_ref().is_none_or(|(of, _)| *of != timeline) {
+                    let rules = RetentionRules {
+                        window_ms: u64::try_from(self.policy.window.as_millis())
+                            .unwrap_or(u64::MAX),
+                        counts: self.policy.retention_counts,
                         current: Some(timeline),
                         segment_bytes: Some(segment_bytes),
-                        ..Rules::default()
+                        ..RetentionRules::default()
                     };
-                    tidier = Some((timeline, Tidier::begin(patient.clone(), rules)));
+                    expirer =
+                        Some((timeline, Expirer::start(background_repository.clone(), rules)));
                 }
                 if listing.is_empty() && listed.elapsed() >= intervals.listing {
                     listed = tick;
-                    listing.spawn(list_records(place.sites.clone()));
+                    listing.spawn(list_records(repository.repositories.clone()));
                 }
             } else {
-                (self.archiver, tidier) = (None, None);
-                if releases.start_check(sight.streams, self.note.log_until) {
-                    self.release_wal(&place, &source, sight.streams).await?;
+                (self.archiver, expirer) = (None, None);
+                if releases.start_check(wal_status.standby_lsn, self.status.log_until) {
+                    self.release_wal(&repository, &source, wal_status.standby_lsn).await?;
                 }
             }
             if let Some(Ok(Ok(records))) = listing.try_join_next()
@@ -307,67 +322,83 @@ impl Keeper {
             {
                 self.announce_change();
             }
-            if let Some(Ok(result)) = confirming.try_join_next() {
+            if let Some(Ok(result)) = ownership_check.try_join_next() {
                 result?;
             }
             // The ownership check also finds out when a failed repository works again.
-            let has_failed = place.sites.health().iter().any(|site| site.why.is_some());
-            let since = confirmed.0.elapsed();
-            let is_needed = self.note.log_until != confirmed.1 || since > intervals.idle * 2;
-            if confirming.is_empty()
+            let has_failed =
+                repository.repositories.health().iter().any(|health| health.failure.is_some());
+            let since = last_ownership_check.0.elapsed();
+            let is_needed =
+                self.status.log_until != last_ownership_check.1 || since > intervals.idle * 2;
+            if ownership_check.is_empty()
                 && since >= intervals.ownership
-                && (has_failed || sight.leads.is_some() && is_needed)
+                && (has_failed || wal_status.primary_lsn.is_some() && is_needed)
             {
-                confirmed = (tick, self.note.log_until);
+                last_ownership_check = (tick, self.status.log_until);
                 let watch = Arc::clone(&watch);
-                confirming.spawn(async move { watch.refresh().await });
+                ownership_check.spawn(async move { watch.refresh().await });
             }
             let poll_interval = (!is_announced).then_some(intervals.survey);
-            if self.settle().await && surveying.is_empty() && self.survey.is_due(poll_interval) {
+            if self.collect_finished_work().await
+                && surveying.is_empty()
+                && self.survey.is_due(poll_interval)
+            {
                 self.survey.mark_started();
-                surveying.spawn(Survey::of(self.survey_request(sight), place.clone()));
+                surveying.spawn(RepositorySurvey::run(
+                    self.survey_request(wal_status),
+                    repository.clone(),
+                ));
             }
-            if let Some((_, tidier)) = &tidier {
-                tidier.problem().iter().for_each(|problem| self.say(problem));
-                if tidier.take_removed() {
+            if let Some((_, expirer)) = &expirer {
+                expirer.problem().iter().for_each(|problem| self.report_problem(problem));
+                if expirer.take_removed() {
                     self.survey.request();
                 }
             }
-            healer.leads(sight.leads.is_some());
-            healer.problems().iter().for_each(|problem| self.say(problem));
-            self.note.coverage.incomplete = healer.incomplete();
-            self.note.coverage.sites_away = 0;
-            for site in place.sites.health() {
-                if let Some(why) = site.why {
-                    self.note.coverage.sites_away += 1;
-                    self.say(&format!("{}: {why}", site.site));
+            repository_sync.is_primary(wal_status.primary_lsn.is_some());
+            repository_sync.problems().iter().for_each(|problem| self.report_problem(problem));
+            self.status.coverage.incomplete = repository_sync.incomplete();
+            self.status.coverage.sites_away = 0;
+            for health in repository.repositories.health() {
+                if let Some(reason) = health.failure {
+                    self.status.coverage.sites_away += 1;
+                    self.report_problem(&format!("{}: {reason}", health.address));
                 }
             }
-            place.sites.warnings().iter().for_each(|warning| self.say(warning));
-            self.write().await;
-            let next = tick + if sight.leads.is_some() { intervals.tick() } else { TICK };
+            repository
+                .repositories
+                .warnings()
+                .iter()
+                .for_each(|warning| self.report_problem(warning));
+            self.write_status().await;
+            let next =
+                tick + if wal_status.primary_lsn.is_some() { intervals.tick() } else { TICK };
             // Evaluate the survey at once: whose turn it is depends on work markers that other
             // members may write meanwhile.
             if let Ok(Some(Ok(survey))) = timeout_at(next, surveying.join_next()).await {
-                self.judge(&patient, survey, sight);
+                self.apply_survey(&background_repository, survey, wal_status);
             }
             sleep_until(next).await;
         }
     }
 
-    async fn look(&mut self, session: &mut Session) -> Result<Sight, Trouble> {
+    async fn query_wal_status(
+        &mut self,
+        session: &mut SqlSession,
+    ) -> Result<WalStatus, SchedulerError> {
         // The first segment of a timeline is received from its beginning, long after that was replayed.
         // age() counts from the next transaction ID without assigning it; 3 is the first normal one.
-        let ask = "SELECT r AS standby, \
+        let query = "SELECT r AS standby, \
                    CASE WHEN NOT r THEN substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) END AS timeline, \
                    CASE WHEN NOT r THEN pg_current_wal_flush_lsn() END AS flushed, age('3'::xid) AS xid_age, \
                    w.received_tli AS streams, least(pg_last_wal_replay_lsn(), w.flushed_lsn) AS whole, \
                    (SELECT string_agg(oid::text, ' ') FROM pg_tablespace WHERE oid >= 16384) AS tablespaces \
                    FROM pg_is_in_recovery() r LEFT JOIN pg_stat_wal_receiver w ON w.status = 'streaming'";
         let at = now();
-        let row = session.row(ask).await?;
+        let row = session.row(query).await?;
         let next_xid = row.parse::<i32>("xid_age")?.cast_unsigned().wrapping_add(3);
-        let streams = match row.optional("streams")? {
+        let standby_lsn = match row.optional("streams")? {
             Some(_) => Some((Timeline(row.parse("streams")?), row.lsn("whole")?)),
             None => None,
         };
@@ -376,20 +407,26 @@ impl Keeper {
         let has_more = self.tablespaces.as_ref().is_some_and(|known| !oids.is_subset(known));
         self.tablespaces = Some(oids);
         if row.flag("standby")? {
-            return Ok(Sight { at, leads: None, streams, next_xid });
+            return Ok(WalStatus { at, primary_lsn: None, standby_lsn, next_xid });
         }
         if has_more {
             self.has_new_tablespace = true;
             self.survey.request();
         }
         let timeline = u32::from_str_radix(row.text("timeline")?, 16);
-        let timeline = timeline.map_err(|_| connect::Error::Answer("timeline".to_owned()))?;
-        Ok(Sight { at, leads: Some((Timeline(timeline), row.lsn("flushed")?)), streams, next_xid })
+        let timeline =
+            timeline.map_err(|_| connect::Error::InvalidColumn("timeline".to_owned()))?;
+        Ok(WalStatus {
+            at,
+            primary_lsn: Some((Timeline(timeline), row.lsn("flushed")?)),
+            standby_lsn,
+            next_xid,
+        })
     }
 
     /// Acts on refresh requests from this node and from other members. Returns whether all members announce their changes.
     async fn receive_refresh(&mut self) -> bool {
-        if refresh::take_request(&self.member.note).await {
+        if refresh::take_request(&self.member.status_file).await {
             self.announce_change();
         }
         let token = *self.signals.refresh_token.borrow();
@@ -402,7 +439,7 @@ impl Keeper {
 
     /// Makes all members refresh, this one included.
     fn announce_change(&mut self) {
-        let token = self.note.coverage.refresh_token.get_or_insert(0);
+        let token = self.status.coverage.refresh_token.get_or_insert(0);
         *token = now().0.max(token.wrapping_add(1));
         self.refresh();
     }
@@ -417,23 +454,32 @@ impl Keeper {
     /// Starts archiving a timeline, after what the repositories lack of earlier ones.
     async fn start_archiver(
         &mut self,
-        place: &Place,
-        source: &Source,
+        repository: &OpenRepository,
+        source: &WalSource,
         timeline: Timeline,
         flush: FlushPoint,
     ) -> Result<(), Error> {
         // WAL that a deposed primary still uploads for its epoch is never read, but it must not
         // start archiving another epoch.
-        place.sites.confirm().await?;
-        let (sites, seal) = (place.sites.clone(), place.seal.clone());
-        let shipper = Shipper::begin(sites, seal, source.clone(), timeline, flush.lsn).await?;
-        let (own, reached) = (Some((timeline, flush.lsn)), (timeline, shipper.until()));
-        log::fill((&place.sites, &place.seal), source, own, self.note.log_until, reached).await?;
-        let has_gap = !shipper.gaps().is_empty();
+        repository.repositories.verify_ownership().await?;
+        let (repositories, cipher) = (repository.repositories.clone(), repository.cipher.clone());
+        let uploader =
+            WalUploader::start(repositories, cipher, source.clone(), timeline, flush.lsn).await?;
+        let (local_end, archive_end) =
+            (Some((timeline, flush.lsn)), (timeline, uploader.archived_lsn()));
+        log::backfill_wal(
+            (&repository.repositories, &repository.cipher),
+            source,
+            local_end,
+            self.status.log_until,
+            archive_end,
+        )
+        .await?;
+        let has_gap = !uploader.gaps().is_empty();
         self.archiver =
-            Some(Archiver::new(shipper, source.clone(), timeline, self.plan.intervals, flush));
+            Some(Archiver::new(uploader, source.clone(), timeline, self.policy.intervals, flush));
         if has_gap {
-            self.note.coverage.from = None;
+            self.status.coverage.from = None;
             self.announce_change();
         }
         self.survey.request();
@@ -447,10 +493,10 @@ impl Keeper {
         let (has_all_commits, error) = archiver.tick(flush, may_defer).await;
         let (archived, has_new_gap) = (archiver.archived(), archiver.gap_count() > gaps);
         if has_all_commits {
-            self.note.coverage.until = Some(at);
+            self.status.coverage.until = Some(at);
         }
         if let Some(error) = error {
-            self.say(&error.to_string());
+            self.report_problem(&error.to_string());
         }
         self.set_archived(archived);
         has_new_gap
@@ -468,55 +514,57 @@ impl Keeper {
         }
         if archived != before {
             self.set_archived(archived);
-            self.write().await;
+            self.write_status().await;
         }
     }
 
     /// On a standby: releases the WAL that the repositories have, after uploading what they lack before its end.
     async fn release_wal(
         &mut self,
-        place: &Place,
-        source: &Source,
-        own: Option<Mark>,
+        repository: &OpenRepository,
+        source: &WalSource,
+        local_end: Option<TimelineLsn>,
     ) -> Result<(), Error> {
-        let Some(reached) = log::reached(&place.sites).await? else { return Ok(()) };
-        let to = (&place.sites, &place.seal);
-        if log::fill(to, source, own, self.note.log_until, reached).await? {
-            self.set_archived(reached);
+        let Some(archive_end) = log::archived_end(&repository.repositories).await? else {
+            return Ok(());
+        };
+        let to = (&repository.repositories, &repository.cipher);
+        if log::backfill_wal(to, source, local_end, self.status.log_until, archive_end).await? {
+            self.set_archived(archive_end);
         }
         Ok(())
     }
 
-    fn set_archived(&mut self, archived: Mark) {
-        (self.note.log_wanted, self.note.log_until) = (Some(archived.1), Some(archived));
+    fn set_archived(&mut self, archived: TimelineLsn) {
+        (self.status.log_wanted, self.status.log_until) = (Some(archived.1), Some(archived));
     }
 
-    fn say(&mut self, problem: &str) {
-        if !self.note.problems.iter().any(|known| known == problem) {
-            self.note.problems.push(problem.to_owned());
+    fn report_problem(&mut self, problem: &str) {
+        if !self.status.problems.iter().any(|known| known == problem) {
+            self.status.problems.push(problem.to_owned());
         }
     }
 
     /// Writes the status file for the agent if the status has changed. A failure is retried at the
     /// next tick.
-    async fn write(&mut self) {
-        if self.written.as_ref().is_some_and(|old| !is_news(old, &self.note)) {
+    async fn write_status(&mut self) {
+        if self.written_status.as_ref().is_some_and(|old| !needs_status_write(old, &self.status)) {
             return;
         }
-        if self.written.as_ref().map(|old| &old.problems) != Some(&self.note.problems) {
-            for problem in &self.note.problems {
+        if self.written_status.as_ref().map(|old| &old.problems) != Some(&self.status.problems) {
+            for problem in &self.status.problems {
                 warn!(cluster = self.member.cluster, problem, "backups");
             }
         }
-        let (path, note) = (self.member.note.clone(), self.note.clone());
+        let (path, status) = (self.member.status_file.clone(), self.status.clone());
         let write = move || {
-            let text = serde_json::to_string(&note).unwrap_or_default();
+            let text = serde_json::to_string(&status).unwrap_or_default();
             small_file::write(&path, &text, 0o600)
         };
         match tokio::task::spawn_blocking(write).await {
-            Ok(Ok(())) => self.written = Some(self.note.clone()),
+            Ok(Ok(())) => self.written_status = Some(self.status.clone()),
             Ok(Err(error)) => {
-                warn!(%error, file = %self.member.note.display(), "cannot be written")
+                warn!(%error, file = %self.member.status_file.display(), "cannot be written")
             }
             Err(_) => {}
         }
@@ -525,9 +573,9 @@ impl Keeper {
 
 /// Checks whether the status file must be rewritten. A change of the archived-until time alone
 /// counts only at intervals.
-fn is_news(old: &Note, new: &Note) -> bool {
-    let until = |note: &Note| note.coverage.until.unwrap_or_default().0;
-    let coverage = Coverage { until: old.coverage.until, ..new.coverage.clone() };
+fn needs_status_write(old: &BackupStatus, new: &BackupStatus) -> bool {
+    let until = |status: &BackupStatus| status.coverage.until.unwrap_or_default().0;
+    let coverage = BackupCoverage { until: old.coverage.until, ..new.coverage.clone() };
     let later = u128::from(until(new).saturating_sub(until(old)));
-    later >= SAY.as_millis() || Note { coverage, ..new.clone() } != *old
+    later >= STATUS_INTERVAL.as_millis() || BackupStatus { coverage, ..new.clone() } != *old
 }

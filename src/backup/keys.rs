@@ -2,7 +2,7 @@
 //!
 //! The newest key encrypts, and all of them decrypt. Each is stored wrapped for the secret of the
 //! control plane, and can be printed in case all nodes and the secret are lost. This module decides
-//! which objects belong under `key/`; `Sites` reads and writes them.
+//! which objects belong under `key/`; `Repositories` reads and writes them.
 
 pub(crate) mod control;
 pub(crate) mod material;
@@ -15,9 +15,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use self::material::{Key, generation, hex, number};
-use self::wrapping::{KeyObject, mark, parse, printed_name, record_name, wrapping_name};
-use crate::{Error, Seal, Sites};
+use self::material::{Key, generation, hex, key_id};
+use self::wrapping::{
+    KeyObject, parse, printed_name, record_name, secret_fingerprint, wrapping_name,
+};
+use crate::{Cipher, Error, Repositories};
 
 /// The folder of wrappings, records and markers.
 pub(crate) const FOLDER: &str = "key";
@@ -26,15 +28,15 @@ const RECORD_BYTES_MAX: usize = 16 << 20;
 /// The keys of a cluster's repositories. Clones share them.
 #[derive(Clone)]
 pub struct Keys {
-    seal: Seal,
-    state: Arc<Mutex<State>>,
+    cipher: Cipher,
+    state: Arc<Mutex<KeyState>>,
 }
 
 /// How one process uses the secrets of the control plane.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct SecretPolicy {
     /// Secrets that may unwrap a key.
-    pub opening: Vec<Vec<u8>>,
+    pub unwrapping: Vec<Vec<u8>>,
     /// Every key is wrapped for the first of these, and a new key for all. Empty for a reader.
     pub wrapping: Vec<Vec<u8>>,
     /// Fingerprints of secrets that were in force and have been replaced.
@@ -44,7 +46,7 @@ pub(crate) struct SecretPolicy {
 }
 
 #[derive(Default)]
-struct State {
+struct KeyState {
     policy: SecretPolicy,
     /// Digests of the control objects that are valid without a signature.
     unsigned: BTreeSet<String>,
@@ -59,13 +61,13 @@ struct State {
 /// The content of `key/NUMBER/generation-N`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Record {
+struct KeyRecord {
     unsigned: BTreeSet<String>,
 }
 
 impl std::fmt::Debug for Keys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Keys({:?})", self.seal)
+        write!(f, "Keys({:?})", self.cipher)
     }
 }
 
@@ -74,25 +76,25 @@ impl Keys {
     ///
     /// # Errors
     /// No repository responds, or no secret unwraps a key.
-    pub async fn read(sites: &Sites, secrets: &[&[u8]]) -> Result<Self, Error> {
+    pub async fn read(repositories: &Repositories, secrets: &[&[u8]]) -> Result<Self, Error> {
         let keys = Self::for_reader(None, secrets)?;
-        keys.load(sites).await?;
+        keys.load(repositories).await?;
         Ok(keys)
     }
 
     /// Like [`Keys::read`], but creates the first key where there is none, and wraps all keys for the first secret. It
-    /// checks neither owner nor identity: members use [`crate::keep::Place::of`].
+    /// checks neither owner nor identity: members use [`crate::keep::Place::open_existing`].
     ///
     /// # Errors
     /// The repositories have keys that none of these secrets unwraps.
-    pub async fn open(sites: &Sites, secrets: &[&[u8]]) -> Result<Self, Error> {
+    pub async fn open(repositories: &Repositories, secrets: &[&[u8]]) -> Result<Self, Error> {
         let keys = Self::for_reader(None, secrets)?;
-        sites.load_keys(&keys).await?;
+        repositories.load_keys(&keys).await?;
         if keys.is_empty() && !keys.has_listed_keys() {
-            keys.create_first(sites).await?;
+            keys.create_first(repositories).await?;
         }
         keys.require_any()?;
-        keys.wrap_for(sites, secrets).await?;
+        keys.wrap_for(repositories, secrets).await?;
         Ok(keys)
     }
 
@@ -100,47 +102,53 @@ impl Keys {
     ///
     /// # Errors
     /// The text is mistyped, or has no key of these repositories.
-    pub async fn typed(sites: &Sites, text: &str, secrets: &[&[u8]]) -> Result<Self, Error> {
+    pub async fn import_printed(
+        repositories: &Repositories,
+        text: &str,
+        secrets: &[&[u8]],
+    ) -> Result<Self, Error> {
         let keys = Self::for_reader(Some(text), secrets)?;
-        keys.load(sites).await?;
-        keys.wrap_for(sites, secrets).await?;
+        keys.load(repositories).await?;
+        keys.wrap_for(repositories, secrets).await?;
         Ok(keys)
     }
 
     /// Creates a key set without contacting a repository.
     pub(crate) fn new(keys: &[Key], unsigned: BTreeSet<String>) -> Self {
-        let seal = Seal::empty();
-        keys.iter().for_each(|key| seal.add(key));
-        Self { seal, state: Arc::new(Mutex::new(State { unsigned, ..State::default() })) }
+        let cipher = Cipher::empty();
+        keys.iter().for_each(|key| cipher.add(key));
+        Self { cipher, state: Arc::new(Mutex::new(KeyState { unsigned, ..KeyState::default() })) }
     }
 
     /// Creates a reader's key set from printed keys and secrets, without contacting a repository.
     pub(crate) fn for_reader(printed: Option<&str>, secrets: &[&[u8]]) -> Result<Self, Error> {
-        let typed = printed.map(paper::all_typed).transpose();
-        let typed = typed.map_err(|why| Error::Refused(format!("the key is mistyped: {why}")))?;
-        let keys = Self::new(&typed.unwrap_or_default(), BTreeSet::new());
-        keys.state().policy.opening = secrets.iter().map(|secret| secret.to_vec()).collect();
+        let parsed = printed.map(paper::parse_keys).transpose();
+        let parsed =
+            parsed.map_err(|reason| Error::Refused(format!("the key is mistyped: {reason}")))?;
+        let keys = Self::new(&parsed.unwrap_or_default(), BTreeSet::new());
+        keys.state().policy.unwrapping = secrets.iter().map(|secret| secret.to_vec()).collect();
         Ok(keys)
     }
 
     /// Unwraps what the secrets can, and checks that the result belongs to these repositories.
-    pub(crate) async fn load(&self, sites: &Sites) -> Result<(), Error> {
-        sites.load_keys(self).await?;
+    pub(crate) async fn load(&self, repositories: &Repositories) -> Result<(), Error> {
+        repositories.load_keys(self).await?;
         self.require_any()?;
-        let own: Vec<_> = self.seal.keys().iter().map(number).collect();
+        let own: Vec<_> = self.cipher.keys().iter().map(key_id).collect();
         let state = self.state();
         let listed: BTreeSet<_> = state.listed.iter().filter_map(|n| Some(parse(n)?.0)).collect();
         let is_own = |key: &Key| {
             // The cluster tag identifies the key even if its objects were removed to disable
             // signature checks.
-            listed.contains(number(key).as_str()) || material::is_of_cluster(key, sites.prefix())
+            listed.contains(key_id(key).as_str())
+                || material::is_of_cluster(key, repositories.prefix())
         };
         if listed.is_empty() {
             return Ok(());
         }
         if own.iter().any(|key| listed.contains(key.as_str())) {
             // One printed file has the keys of all clusters.
-            self.seal.demote(|key| !is_own(key));
+            self.cipher.demote(|key| !is_own(key));
             return Ok(());
         }
         Err(Error::Refused(format!(
@@ -150,14 +158,14 @@ impl Keys {
         )))
     }
 
-    async fn wrap_for(&self, sites: &Sites, secrets: &[&[u8]]) -> Result<(), Error> {
+    async fn wrap_for(&self, repositories: &Repositories, secrets: &[&[u8]]) -> Result<(), Error> {
         let Some(secret) = secrets.first() else { return Ok(()) };
         for name in self.objects_for(&[secret.to_vec()]) {
             let is_listed = self.state().listed.contains(&name);
             if let Some(content) = self.content(&name).filter(|_| !is_listed) {
-                match sites.create(&name, content).await {
+                match repositories.create(&name, content).await {
                     // Another process wrote the same record, with another nonce.
-                    Ok(()) | Err(Error::Taken { .. }) => {}
+                    Ok(()) | Err(Error::Conflict { .. }) => {}
                     Err(error) => return Err(error),
                 }
             }
@@ -165,23 +173,23 @@ impl Keys {
         Ok(())
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, KeyState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Encrypts and decrypts with these keys, including those that are added later.
-    pub fn seal(&self) -> Seal {
-        self.seal.clone()
+    pub fn cipher(&self) -> Cipher {
+        self.cipher.clone()
     }
 
     /// The generation of the key that encrypts; 0 for a format 1 key.
     pub fn generation(&self) -> u32 {
-        self.seal.keys().first().map_or(0, generation)
+        self.cipher.keys().first().map_or(0, generation)
     }
 
     /// The number of the key that encrypts.
     pub fn number(&self) -> String {
-        self.seal.keys().first().map(number).unwrap_or_default()
+        self.cipher.keys().first().map(key_id).unwrap_or_default()
     }
 
     /// Checks that the repositories, as last seen, have no newer key than these. Makes no request.
@@ -189,8 +197,8 @@ impl Keys {
     /// # Errors
     /// They have one, so their newest data cannot be read.
     pub fn require_newest(&self) -> Result<(), Error> {
-        let (own, newest) = (self.seal.keys(), self.generation());
-        let own: Vec<_> = own.iter().map(number).collect();
+        let (own, newest) = (self.cipher.keys(), self.generation());
+        let own: Vec<_> = own.iter().map(key_id).collect();
         let state = self.state();
         let objects = || state.listed.iter().filter_map(|name| parse(name));
         // A record without a wrapping is left from an interrupted rotation.
@@ -217,7 +225,7 @@ impl Keys {
         if !self.is_empty() {
             return Ok(());
         }
-        let why = if self.has_listed_keys() {
+        let reason = if self.has_listed_keys() {
             "these backups have a key that the secret of this control plane does not open: give the current or the \
              earlier secret, or the key as it was printed by --key-file. A restored cluster goes on with them after \
              `hactl backup resume --key-file FILE`"
@@ -225,23 +233,23 @@ impl Keys {
             "the repositories have no encryption key of this cluster. Hint: check that they are mounted and that \
              `address` is right, or give the printed key with --key-file"
         };
-        Err(Error::Refused(why.to_owned()))
+        Err(Error::Refused(reason.to_owned()))
     }
 
     /// All keys as text, newest first. Records in the repositories that they were printed.
     ///
     /// # Errors
     /// That cannot be recorded.
-    pub async fn export(&self, sites: &Sites) -> Result<String, Error> {
-        let keys = self.seal.keys();
+    pub async fn export(&self, repositories: &Repositories) -> Result<String, Error> {
+        let keys = self.cipher.keys();
         for key in &keys {
-            match sites.create(&printed_name(key), Bytes::from_static(b"\n")).await {
+            match repositories.create(&printed_name(key), Bytes::from_static(b"\n")).await {
                 // Only the name of the marker matters.
-                Ok(()) | Err(Error::Taken { .. }) => {}
+                Ok(()) | Err(Error::Conflict { .. }) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(keys.iter().map(paper::written).collect::<Vec<_>>().join("\n\n"))
+        Ok(keys.iter().map(paper::format_key).collect::<Vec<_>>().join("\n\n"))
     }
 
     /// Checks whether all keys have been printed. Until then, losing all nodes means losing the
@@ -249,10 +257,10 @@ impl Keys {
     ///
     /// # Errors
     /// No repository responds.
-    pub async fn are_exported(&self, sites: &Sites) -> Result<bool, Error> {
-        let listed = sites.available().list(FOLDER, "").await?;
+    pub async fn are_exported(&self, repositories: &Repositories) -> Result<bool, Error> {
+        let listed = repositories.skip_unreachable().list(FOLDER, "").await?;
         let is_printed = |key: &Key| listed.iter().any(|object| object.name == printed_name(key));
-        Ok(self.seal.keys().iter().all(is_printed))
+        Ok(self.cipher.keys().iter().all(is_printed))
     }
 
     /// Whether this is a good copy of an object under `key/`; `None` if these keys cannot tell.
@@ -273,7 +281,7 @@ impl Keys {
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.seal.keys().len()
+        self.cipher.keys().len()
     }
 
     /// Whether any repository has a wrapped key, for whichever secret.
@@ -300,27 +308,32 @@ impl Keys {
     }
 
     fn key(&self, wanted: &str) -> Option<Key> {
-        self.seal.keys().into_iter().find(|key| number(key) == wanted)
+        self.cipher.keys().into_iter().find(|key| key_id(key) == wanted)
     }
 
     fn secret(&self, wanted: &str) -> Option<Vec<u8>> {
-        self.state().policy.opening.iter().find(|secret| mark(secret) == wanted).cloned()
+        self.state()
+            .policy
+            .unwrapping
+            .iter()
+            .find(|secret| secret_fingerprint(secret) == wanted)
+            .cloned()
     }
 
     /// Notes names that exist under `key/`.
-    pub(crate) fn note_listed(&self, names: &[String]) {
+    pub(crate) fn record_listed(&self, names: &[String]) {
         self.state().listed.extend(names.iter().cloned());
     }
 
     /// Notes keys that objects needed. Numbers that no repository lists come from damaged objects.
-    pub(crate) fn note_needed(&self, numbers: &[[u8; 4]]) {
+    pub(crate) fn record_needed(&self, numbers: &[[u8; 4]]) {
         let mut state = self.state();
         for key in numbers.iter().map(|number| hex(number)) {
             if state.listed.iter().filter_map(|name| parse(name)).any(|(of, _)| of == key) {
                 state.needed.insert(key);
             }
         }
-        self.seal.mark_searched(numbers);
+        self.cipher.mark_searched(numbers);
     }
 
     /// Whether this object is the wrapping of a key that is still missing, for one of the secrets.
@@ -335,7 +348,7 @@ impl Keys {
         wrapping::unwrap(&self.secret(of)?, name, content)
     }
 
-    fn open_record(&self, name: &str, content: &[u8]) -> Option<Record> {
+    fn open_record(&self, name: &str, content: &[u8]) -> Option<KeyRecord> {
         read_record(&self.key(parse(name)?.0)?, content)
     }
 
@@ -343,29 +356,29 @@ impl Keys {
     pub(crate) fn add(&self, key: &Key, record: Option<&[u8]>) {
         let record = record.and_then(|content| read_record(key, content)).unwrap_or_default();
         self.state().unsigned.extend(record.unsigned);
-        self.seal.add(key);
+        self.cipher.add(key);
     }
 
     /// Adds the keys of `other`.
     pub(crate) fn merge(&self, other: &Self) {
         let unsigned = other.unsigned();
         self.state().unsigned.extend(unsigned);
-        other.seal.keys().iter().for_each(|key| self.seal.add(key));
+        other.cipher.keys().iter().for_each(|key| self.cipher.add(key));
     }
 
-    /// Creates the first key. `Sites` stores it before anything that is encrypted with it.
-    pub(crate) async fn create_first(&self, sites: &Sites) -> Result<(), Error> {
+    /// Creates the first key. `Repositories` stores it before anything that is encrypted with it.
+    pub(crate) async fn create_first(&self, repositories: &Repositories) -> Result<(), Error> {
         // Every repository must respond: an unreachable one may have the key.
-        if !sites.list("backup", "").await?.is_empty() {
+        if !repositories.list("backup", "").await?.is_empty() {
             return self.require_any();
         }
-        self.adopt(material::first_key(sites.prefix())?, sites).await
+        self.adopt(material::first_key(repositories.prefix())?, repositories).await
     }
 
-    /// Creates the next key. `Sites` stores it before anything that is encrypted with it.
-    pub(crate) async fn create_next(&self, sites: &Sites) -> Result<(), Error> {
+    /// Creates the next key. `Repositories` stores it before anything that is encrypted with it.
+    pub(crate) async fn create_next(&self, repositories: &Repositories) -> Result<(), Error> {
         let secret = self.state().policy.wrapping.first().cloned();
-        let (Some(newest), Some(secret)) = (self.seal.keys().first().copied(), secret) else {
+        let (Some(newest), Some(secret)) = (self.cipher.keys().first().copied(), secret) else {
             return Err(Error::Refused(
                 "only a member of the cluster can rotate its key".to_owned(),
             ));
@@ -373,30 +386,30 @@ impl Keys {
         let exhausted =
             || Error::Refused("the key cannot be rotated more than 65535 times".to_owned());
         self.adopt(
-            material::next_key(&newest, &secret, sites.prefix()).ok_or_else(exhausted)?,
-            sites,
+            material::next_key(&newest, &secret, repositories.prefix()).ok_or_else(exhausted)?,
+            repositories,
         )
         .await
     }
 
-    async fn adopt(&self, key: Key, sites: &Sites) -> Result<(), Error> {
+    async fn adopt(&self, key: Key, repositories: &Repositories) -> Result<(), Error> {
         let mut unsigned = BTreeSet::new();
         if self.generation() == 0 {
             // From now on signatures are required. Existing objects are listed instead of rewritten, which also works
             // for a repository that is unreachable now.
-            unsigned.extend(sites.id_digests().await?);
-            unsigned.extend(crate::log::history_digests(&sites.available()).await?);
+            unsigned.extend(repositories.id_digests().await?);
+            unsigned.extend(crate::log::history_digests(&repositories.skip_unreachable()).await?);
         }
         let mut state = self.state();
         state.unsigned.extend(unsigned);
         state.created.push(key);
-        self.seal.add(&key);
+        self.cipher.add(&key);
         Ok(())
     }
 
     /// Whether a retired secret could unwrap the key that encrypts.
     pub(crate) fn is_exposed(&self) -> bool {
-        let Some(newest) = self.seal.keys().first().copied() else { return false };
+        let Some(newest) = self.cipher.keys().first().copied() else { return false };
         let state = self.state();
         state.policy.retired.iter().any(|of| state.listed.contains(&wrapping_name(&newest, of)))
     }
@@ -409,14 +422,18 @@ impl Keys {
 
     fn objects_for(&self, secrets: &[Vec<u8>]) -> Vec<String> {
         let (mut names, created) = (Vec::new(), self.state().created.clone());
-        for key in self.seal.keys().iter().rev() {
+        for key in self.cipher.keys().iter().rev() {
             // A node that has not learned yet that a change of the secret is complete must not wrap
             // another node's new key for the old secret. Its own new key must be readable by nodes
             // that only have the old one.
             let count = if created.contains(key) { secrets.len() } else { 1 };
             names.extend(record_name(key));
-            names
-                .extend(secrets.iter().take(count).map(|secret| wrapping_name(key, &mark(secret))));
+            names.extend(
+                secrets
+                    .iter()
+                    .take(count)
+                    .map(|secret| wrapping_name(key, &secret_fingerprint(secret))),
+            );
         }
         names
     }
@@ -428,8 +445,8 @@ impl Keys {
         match object {
             KeyObject::Wrapping(of) => Some(wrapping::wrap(&self.secret(of)?, name, &key).into()),
             KeyObject::Record(_) => {
-                let record = serde_json::to_vec(&Record { unsigned: self.unsigned() }).ok()?;
-                Some(Seal::new(&key).close(name, &record).into())
+                let record = serde_json::to_vec(&KeyRecord { unsigned: self.unsigned() }).ok()?;
+                Some(Cipher::new(&key).encrypt(name, &record).into())
             }
             KeyObject::Printed => None,
         }
@@ -444,9 +461,9 @@ impl Keys {
     }
 }
 
-fn read_record(key: &Key, content: &[u8]) -> Option<Record> {
-    let plain = Seal::new(key).open(&record_name(key)?, content, RECORD_BYTES_MAX).ok()?;
-    serde_json::from_slice(&plain).ok()
+fn read_record(key: &Key, content: &[u8]) -> Option<KeyRecord> {
+    let plaintext = Cipher::new(key).decrypt(&record_name(key)?, content, RECORD_BYTES_MAX).ok()?;
+    serde_json::from_slice(&plaintext).ok()
 }
 
 #[cfg(test)]
@@ -459,34 +476,36 @@ mod tests {
     #[tokio::test]
     async fn reading_never_writes() {
         let dir = tempfile::tempdir().unwrap();
-        let sites = Sites::directory(dir.path()).unwrap();
-        let refusal = Keys::read(&sites, &[OLD]).await.unwrap_err().to_string();
+        let repositories = Repositories::directory(dir.path()).unwrap();
+        let refusal = Keys::read(&repositories, &[OLD]).await.unwrap_err().to_string();
         assert!(refusal.contains("no encryption key"), "{refusal}");
-        assert_eq!(sites.list("", "").await.unwrap(), []);
-        let sealed = Keys::open(&sites, &[OLD]).await.unwrap().seal().close("a", b"plain");
-        let keys = Keys::read(&sites, &[NEW, OLD]).await.unwrap();
-        assert_eq!(keys.seal().open("a", &sealed, 10).unwrap(), b"plain");
-        let refusal = Keys::read(&sites, &[NEW]).await.unwrap_err().to_string();
+        assert_eq!(repositories.list("", "").await.unwrap(), []);
+        let ciphertext =
+            Keys::open(&repositories, &[OLD]).await.unwrap().cipher().encrypt("a", b"plain");
+        let keys = Keys::read(&repositories, &[NEW, OLD]).await.unwrap();
+        assert_eq!(keys.cipher().decrypt("a", &ciphertext, 10).unwrap(), b"plain");
+        let refusal = Keys::read(&repositories, &[NEW]).await.unwrap_err().to_string();
         assert!(refusal.contains("earlier secret"), "{refusal}");
     }
 
     #[tokio::test]
-    async fn a_printed_key_needs_no_secret() {
+    async fn printed_key_needs_no_secret() {
         let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let sites = Sites::directory(dir.path()).unwrap();
-        let keys = Keys::open(&sites, &[OLD]).await.unwrap();
-        assert!(!keys.are_exported(&sites).await.unwrap());
-        let paper = keys.export(&sites).await.unwrap();
-        assert!(keys.are_exported(&sites).await.unwrap());
-        let sealed = keys.seal().close("backup/1", b"plain");
-        let again = Keys::typed(&sites, &paper, &[]).await.unwrap();
-        assert_eq!(again.seal().open("backup/1", &sealed, 10).unwrap(), b"plain");
-        Keys::typed(&sites, &paper, &[NEW]).await.unwrap();
-        Keys::read(&sites, &[NEW]).await.unwrap();
+        let repositories = Repositories::directory(dir.path()).unwrap();
+        let keys = Keys::open(&repositories, &[OLD]).await.unwrap();
+        assert!(!keys.are_exported(&repositories).await.unwrap());
+        let printed = keys.export(&repositories).await.unwrap();
+        assert!(keys.are_exported(&repositories).await.unwrap());
+        let ciphertext = keys.cipher().encrypt("backup/1", b"plain");
+        let again = Keys::import_printed(&repositories, &printed, &[]).await.unwrap();
+        assert_eq!(again.cipher().decrypt("backup/1", &ciphertext, 10).unwrap(), b"plain");
+        Keys::import_printed(&repositories, &printed, &[NEW]).await.unwrap();
+        Keys::read(&repositories, &[NEW]).await.unwrap();
 
-        let elsewhere = Sites::directory(other.path()).unwrap();
+        let elsewhere = Repositories::directory(other.path()).unwrap();
         Keys::open(&elsewhere, &[OLD]).await.unwrap();
-        let refusal = Keys::typed(&elsewhere, &paper, &[]).await.unwrap_err().to_string();
+        let refusal =
+            Keys::import_printed(&elsewhere, &printed, &[]).await.unwrap_err().to_string();
         assert!(refusal.starts_with("this is the key"), "{refusal}");
     }
 }

@@ -45,12 +45,15 @@ pub mod trial;
 
 pub use error::Error;
 pub use keys::Keys;
-pub use seal::Seal;
-pub use sites::{Health, Object, Owner, Place, Requests, Sites, problems};
+pub use seal::Cipher;
+pub use sites::{
+    ObjectInfo, Repositories, RepositoryConfig, RepositoryHealth, RepositoryOwner, RequestCounts,
+    problems,
+};
 
 /// Tunes glibc's allocator to return pack and WAL chunk buffers to the system once they are
 /// uploaded. By default it keeps them for every thread that has used one, which doubles memory use.
-pub fn spare_memory() {
+pub fn tune_allocator() {
     #[cfg(target_env = "gnu")]
     // SAFETY: these calls only set allocator parameters. Buffers for file parts are below the
     // thresholds and are reused.
@@ -63,7 +66,7 @@ pub fn spare_memory() {
 
 /// Returns free memory to the system. Otherwise glibc keeps the memory of exited threads until the
 /// next backup, a day later.
-pub fn return_memory() {
+pub fn trim_memory() {
     #[cfg(target_env = "gnu")]
     // SAFETY: `malloc_trim` touches only free memory.
     unsafe {

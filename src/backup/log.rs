@@ -16,64 +16,72 @@ mod ship;
 #[cfg(test)]
 mod simulation;
 
-pub use fill::{Mark, fill};
+pub use fill::{TimelineLsn, backfill_wal};
 pub use gather::*;
 pub use idle::IDLE_UPLOAD_INTERVAL;
 pub(crate) use idle::IdleScanner;
-pub use piece::{FOLDER_BYTES, Piece, SLICE_BYTES};
+pub use piece::{FOLDER_BYTES, SLICE_BYTES, WalChunk};
 pub use reach::*;
 pub(crate) use record::durable_end;
-pub use ship::{Gap, Shipper, Source, now};
+pub use ship::{WalGap, WalSource, WalUploader, now};
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_postgres::history::History;
+use quorate_postgres::history::TimelineHistory;
 use quorate_types::{Lsn, Timeline};
 use tracing::warn;
 
 use crate::keys::control::unsigned_digest;
-use crate::{Error, Keys, Object, Sites};
+use crate::{Error, Keys, ObjectInfo, Repositories};
 
 /// The folder of timeline histories. They are signed but not encrypted: they hold only numbers, which help in a disaster.
-const HISTORIES: &str = "timeline";
+const HISTORY_FOLDER: &str = "timeline";
 /// Prefix of the last line of a signed history. PostgreSQL and versions that do not sign treat the
 /// line as a comment.
-const SIGNATURE: &str = "# signature: ";
+const SIGNATURE_PREFIX: &str = "# signature: ";
 
 fn history_name(timeline: Timeline) -> String {
-    format!("{HISTORIES}/{:08X}", timeline.0)
+    format!("{HISTORY_FOLDER}/{:08X}", timeline.0)
 }
 
 /// Lists all WAL chunks below a folder.
-async fn pieces(sites: &Sites, folder: &str) -> Result<Vec<Piece>, Error> {
-    let all = sites.list(folder, "").await?;
-    Ok(all.iter().filter_map(|object| Piece::parse(&object.name)).collect())
+async fn list_chunks(repositories: &Repositories, folder: &str) -> Result<Vec<WalChunk>, Error> {
+    let all = repositories.list(folder, "").await?;
+    Ok(all.iter().filter_map(|object| WalChunk::parse(&object.name)).collect())
 }
 
 /// The history file of a timeline, as PostgreSQL reads it.
 ///
 /// # Errors
 /// It is not known whether the repositories have it, or no copy is authentic.
-pub async fn history_text(sites: &Sites, timeline: Timeline) -> Result<Option<Bytes>, Error> {
+pub async fn history_text(
+    repositories: &Repositories,
+    timeline: Timeline,
+) -> Result<Option<Bytes>, Error> {
     let name = history_name(timeline);
-    sites.read_as(&name, None, |object| open_history(sites, &name, &object)).await
+    repositories.read_as(&name, None, |object| open_history(repositories, &name, &object)).await
 }
 
 /// The history file in an object under `timeline/`.
 ///
 /// # Errors
 /// The object is damaged or forged.
-pub fn open_history(sites: &Sites, name: &str, object: &[u8]) -> Result<Bytes, Error> {
-    let damaged = |why: &str| Error::Damaged { name: name.to_owned(), why: why.to_owned() };
+pub fn open_history(
+    repositories: &Repositories,
+    name: &str,
+    object: &[u8],
+) -> Result<Bytes, Error> {
+    let damaged =
+        |reason: &str| Error::Damaged { name: name.to_owned(), reason: reason.to_owned() };
     let object = str::from_utf8(object).map_err(|_| damaged("it is not a history file"))?;
     let lines = object.strip_suffix('\n').ok_or_else(|| damaged("it is truncated"))?;
     let (text, last) = object.split_at(lines.rfind('\n').map_or(0, |at| at + 1));
-    let (text, signature) = match last.strip_prefix(SIGNATURE) {
+    let (text, signature) = match last.strip_prefix(SIGNATURE_PREFIX) {
         Some(signature) => (text, signature.strip_suffix('\n')),
         None => (object, None),
     };
-    match (sites.keys(), signature) {
+    match (repositories.keys(), signature) {
         (Some(keys), Some(signature)) if !keys.verify(name, text.as_bytes(), signature) => {
             return Err(damaged("its signature does not match"));
         }
@@ -84,41 +92,45 @@ pub fn open_history(sites: &Sites, name: &str, object: &[u8]) -> Result<Bytes, E
     }
     let number = name.rsplit('/').next().and_then(|last| u32::from_str_radix(last, 16).ok());
     let timeline = Timeline(number.ok_or_else(|| damaged("its name is not a timeline ID"))?);
-    History::parse(timeline, text).map_err(|error| damaged(&error.to_string()))?;
+    TimelineHistory::parse(timeline, text).map_err(|error| damaged(&error.to_string()))?;
     Ok(Bytes::copy_from_slice(text.as_bytes()))
 }
 
 /// The object under `timeline/` for a history.
-pub fn signed_history(sites: &Sites, history: &History) -> Bytes {
+pub fn signed_history(repositories: &Repositories, history: &TimelineHistory) -> Bytes {
     let text = history.render();
     let signature = |keys: &Keys| keys.sign(&history_name(history.timeline), text.as_bytes());
-    match sites.keys().map(signature) {
-        Some(signature) => format!("{text}{SIGNATURE}{signature}\n").into(),
+    match repositories.keys().map(signature) {
+        Some(signature) => format!("{text}{SIGNATURE_PREFIX}{signature}\n").into(),
         None => text.into(),
     }
 }
 
 /// Stores the history of the primary's timeline, unless it is there. Replaces one that is damaged or forged.
-async fn write_history(sites: &Sites, own: &History) -> Result<(), Error> {
-    let (name, object) = (history_name(own.timeline), signed_history(sites, own));
+async fn write_history(repositories: &Repositories, own: &TimelineHistory) -> Result<(), Error> {
+    let (name, object) = (history_name(own.timeline), signed_history(repositories, own));
     // The reasons are free text, and may differ between members.
-    let ends = |of: &History| of.entries.iter().map(|e| (e.timeline, e.end)).collect::<Vec<_>>();
-    match history(sites, own.timeline).await {
+    let ends =
+        |of: &TimelineHistory| of.entries.iter().map(|e| (e.timeline, e.end)).collect::<Vec<_>>();
+    match history(repositories, own.timeline).await {
         Ok(Some(stored)) if ends(&stored) == ends(own) => Ok(()),
-        Ok(_) => sites.create(&name, object).await,
+        Ok(_) => repositories.create(&name, object).await,
         Err(error @ Error::Damaged { .. }) => {
             warn!(%error, "replacing the timeline history in the repositories");
-            sites.overwrite(&name, &object).await
+            repositories.overwrite(&name, &object).await
         }
         Err(error) => Err(error),
     }
 }
 
 /// Digests of all intact histories, for the record of the first format 2 key.
-pub(crate) async fn history_digests(sites: &Sites) -> Result<Vec<String>, Error> {
+pub(crate) async fn history_digests(repositories: &Repositories) -> Result<Vec<String>, Error> {
     let mut digests = Vec::new();
-    for Object { name, .. } in sites.list(HISTORIES, "").await? {
-        match sites.read_as(&name, None, |object| open_history(sites, &name, &object)).await {
+    for ObjectInfo { name, .. } in repositories.list(HISTORY_FOLDER, "").await? {
+        match repositories
+            .read_as(&name, None, |object| open_history(repositories, &name, &object))
+            .await
+        {
             Err(Error::Damaged { .. }) => {}
             text => digests.extend(text?.map(|text| unsigned_digest(&name, &text))),
         }
@@ -131,12 +143,15 @@ pub(crate) async fn history_digests(sites: &Sites) -> Result<Vec<String>, Error>
 ///
 /// # Errors
 /// It is unknown whether they have it, or it is invalid.
-pub async fn history(sites: &Sites, timeline: Timeline) -> Result<Option<History>, Error> {
-    let Some(text) = history_text(sites, timeline).await? else { return Ok(None) };
-    let history = History::parse(timeline, &String::from_utf8_lossy(&text));
+pub async fn history(
+    repositories: &Repositories,
+    timeline: Timeline,
+) -> Result<Option<TimelineHistory>, Error> {
+    let Some(text) = history_text(repositories, timeline).await? else { return Ok(None) };
+    let history = TimelineHistory::parse(timeline, &String::from_utf8_lossy(&text));
     let damaged = |e: quorate_postgres::history::Error| Error::Damaged {
         name: history_name(timeline),
-        why: e.to_string(),
+        reason: e.to_string(),
     };
     history.map(Some).map_err(damaged)
 }
@@ -145,24 +160,27 @@ pub async fn history(sites: &Sites, timeline: Timeline) -> Result<Option<History
 ///
 /// # Errors
 /// It is unknown whether they have it, or it is invalid.
-pub async fn ancestry(sites: &Sites, timeline: Timeline) -> Result<History, Error> {
-    let known = history(sites, timeline).await?;
-    Ok(known.unwrap_or(History { timeline, entries: Vec::new() }))
+pub async fn ancestry(
+    repositories: &Repositories,
+    timeline: Timeline,
+) -> Result<TimelineHistory, Error> {
+    let known = history(repositories, timeline).await?;
+    Ok(known.unwrap_or(TimelineHistory { timeline, entries: Vec::new() }))
 }
 
 /// Lists the timelines that have a history or WAL in the repositories.
 ///
 /// # Errors
 /// A repository does not respond.
-pub async fn timelines(sites: &Sites) -> Result<BTreeSet<Timeline>, Error> {
+pub async fn timelines(repositories: &Repositories) -> Result<BTreeSet<Timeline>, Error> {
     let number = |name: &str| {
         let last = name.rsplit('/').next()?;
         u32::from_str_radix(last, 16).ok().filter(|_| last.len() == 8).map(Timeline)
     };
-    let histories = sites.list(HISTORIES, "").await?;
-    let logs = sites.folders(piece::LOG).await?;
+    let histories = repositories.list(HISTORY_FOLDER, "").await?;
+    let wal_folders = repositories.folders(piece::WAL_PREFIX).await?;
     let names = histories.iter().map(|object| object.name.as_str());
-    Ok(names.chain(logs.iter().map(String::as_str)).filter_map(number).collect())
+    Ok(names.chain(wal_folders.iter().map(String::as_str)).filter_map(number).collect())
 }
 
 /// Returns the end of the archived WAL of the newest timeline; `None` if there is none. Members
@@ -170,15 +188,15 @@ pub async fn timelines(sites: &Sites) -> Result<BTreeSet<Timeline>, Error> {
 ///
 /// # Errors
 /// No repository responds.
-pub async fn reached(sites: &Sites) -> Result<Option<Mark>, Error> {
+pub async fn archived_end(repositories: &Repositories) -> Result<Option<TimelineLsn>, Error> {
     // A lagging repository only makes members retain more WAL than needed.
-    let sites = &sites.available();
-    let Some(newest) = timelines(sites).await?.pop_last() else { return Ok(None) };
-    if let Some((until, _)) = ship::end_of(sites, newest, Lsn(0)).await? {
+    let repositories = &repositories.skip_unreachable();
+    let Some(newest) = timelines(repositories).await?.pop_last() else { return Ok(None) };
+    if let Some((until, _)) = ship::timeline_archive_end(repositories, newest, Lsn(0)).await? {
         return Ok(Some((newest, until)));
     }
     // A history is stored once all earlier WAL is archived, and before the timeline's own WAL.
-    Ok(history(sites, newest).await?.map(|history| (newest, history.start())))
+    Ok(history(repositories, newest).await?.map(|history| (newest, history.start())))
 }
 
 #[cfg(test)]
@@ -191,30 +209,30 @@ mod tests {
     use quorate_postgres::wal::Segment;
 
     use super::*;
-    use crate::Seal;
+    use crate::Cipher;
 
     const MIB: u64 = 1 << 20;
 
     /// Writes WAL from `from` to `to` into a `pg_wal` directory in PostgreSQL's layout. Each page
     /// holds its address, and the other bytes identify the timeline that wrote them.
-    fn write(wal: &Path, name: u32, by: u32, from: u64, to: u64) {
+    fn write(wal: &Path, name: u32, writer_timeline: u32, from: u64, to: u64) {
         let mut at = from;
         while at < to {
-            let segment = Segment::of(Timeline(name), Lsn(at), MIB);
+            let segment = Segment::containing(Timeline(name), Lsn(at), MIB);
             let path = wal.join(segment.file_name(MIB));
             let file = File::options().create(true).truncate(false).write(true).open(path).unwrap();
             file.set_len(MIB).unwrap();
             let end = to.min(at - at % 8192 + 8192);
-            let page: Vec<u8> = (at..end).map(|lsn| byte(by, lsn)).collect();
+            let page: Vec<u8> = (at..end).map(|lsn| byte(writer_timeline, lsn)).collect();
             file.write_all_at(&page, at % MIB).unwrap();
             at = end;
         }
     }
 
-    fn byte(by: u32, lsn: u64) -> u8 {
+    fn byte(writer_timeline: u32, lsn: u64) -> u8 {
         match lsn % 8192 {
             at @ 8..16 => (lsn - lsn % 8192).to_ne_bytes()[usize::try_from(at).unwrap() - 8],
-            _ => u8::try_from((u64::from(by) * 31 + lsn / 7) % 251).unwrap(),
+            _ => u8::try_from((u64::from(writer_timeline) * 31 + lsn / 7) % 251).unwrap(),
         }
     }
 
@@ -222,36 +240,56 @@ mod tests {
         OsUser::current().unwrap()
     }
 
-    fn is_by(log: &[u8], by: u32, from: u64) -> bool {
-        log.iter().zip(from..).all(|(found, lsn)| *found == byte(by, lsn))
+    fn is_written_by(wal: &[u8], writer_timeline: u32, from: u64) -> bool {
+        wal.iter().zip(from..).all(|(found, lsn)| *found == byte(writer_timeline, lsn))
     }
 
-    async fn shipper(sites: &Sites, wal: &Path, timeline: u32, flushed: u64) -> Shipper {
-        let source = Source { wal: wal.to_owned(), segment_bytes: MIB, user: user() };
-        let (seal, timeline) = (Seal::new(&[7; 32]), Timeline(timeline));
-        let mut shipper =
-            Shipper::begin(sites.clone(), seal, source, timeline, Lsn(flushed)).await.unwrap();
-        while shipper.until() < Lsn(flushed) {
-            shipper.ship(Lsn(flushed)).await.unwrap();
+    async fn upload_until(
+        repositories: &Repositories,
+        wal: &Path,
+        timeline: u32,
+        flushed: u64,
+    ) -> WalUploader {
+        let source = WalSource { wal: wal.to_owned(), segment_bytes: MIB, user: user() };
+        let (cipher, timeline) = (Cipher::new(&[7; 32]), Timeline(timeline));
+        let mut uploader =
+            WalUploader::start(repositories.clone(), cipher, source, timeline, Lsn(flushed))
+                .await
+                .unwrap();
+        while uploader.archived_lsn() < Lsn(flushed) {
+            uploader.upload_next(Lsn(flushed)).await.unwrap();
         }
-        shipper
+        uploader
     }
 
     #[tokio::test]
-    async fn a_hole_is_filled_as_far_as_files_can_be_read() {
-        let [site, copied, other] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-        let (sites, seal) = (Sites::directory(site.path()).unwrap(), Seal::new(&[7; 32]));
+    async fn gap_is_backfilled_as_far_as_files_are_readable() {
+        let [repository_dir, copied, other] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let (repositories, cipher) =
+            (Repositories::directory(repository_dir.path()).unwrap(), Cipher::new(&[7; 32]));
         write(copied.path(), 1, 1, 4 * MIB, 4 * MIB + 64);
-        let reached = (Timeline(1), shipper(&sites, copied.path(), 1, 4 * MIB + 64).await.until());
+        let archive_end = (
+            Timeline(1),
+            upload_until(&repositories, copied.path(), 1, 4 * MIB + 64).await.archived_lsn(),
+        );
         write(other.path(), 1, 1, 3 * MIB, 4 * MIB + 64);
         let unreadable = Segment { timeline: Timeline(1), number: 2 }.file_name(MIB);
         let unreadable = other.path().join(unreadable);
         std::fs::create_dir(&unreadable).unwrap();
-        let source = Source { wal: other.path().to_owned(), segment_bytes: MIB, user: user() };
-        assert!(!fill((&sites, &seal), &source, None, None, reached).await.unwrap());
-        let fills = async || fill((&sites, &seal), &source, Some(reached), None, reached).await;
+        let source = WalSource { wal: other.path().to_owned(), segment_bytes: MIB, user: user() };
+        assert!(
+            !backfill_wal((&repositories, &cipher), &source, None, None, archive_end)
+                .await
+                .unwrap()
+        );
+        let fills = async || {
+            backfill_wal((&repositories, &cipher), &source, Some(archive_end), None, archive_end)
+                .await
+        };
         assert!(!fills().await.unwrap(), "what it could not send is kept");
-        let from = async || Reach::of(&sites, &seal, Timeline(1)).await.unwrap().unwrap().from;
+        let from = async || {
+            WalRange::latest(&repositories, &cipher, Timeline(1)).await.unwrap().unwrap().from
+        };
         assert_eq!(from().await, Lsn(3 * MIB));
         std::fs::remove_dir(&unreadable).unwrap();
         write(other.path(), 1, 1, 2 * MIB, 4 * MIB + 64);
@@ -260,26 +298,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_takeover_leaves_no_hole_and_a_deposed_primary_spoils_nothing() {
+    async fn failover_leaves_no_gap_and_deposed_primary_corrupts_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let [site, old, new, spool] = ["site", "old", "new", "spool"].map(|name| {
+        let [repository_dir, old, new, spool] = ["site", "old", "new", "spool"].map(|name| {
             let path = dir.path().join(name);
             std::fs::create_dir(&path).unwrap();
             path
         });
-        let sites = Sites::directory(&site).unwrap();
+        let repositories = Repositories::directory(&repository_dir).unwrap();
         // The first primary uploads in steps, and fails before it has uploaded everything.
         write(&old, 1, 1, 3 * MIB, 18 * MIB + 500);
-        let mut first = shipper(&sites, &old, 1, 15 * MIB + 1000).await;
+        let mut first = upload_until(&repositories, &old, 1, 15 * MIB + 1000).await;
         assert_eq!(first.gaps(), []);
-        first.ship(Lsn(15 * MIB + 2000)).await.unwrap();
-        first.ship(Lsn(18 * MIB + 500)).await.unwrap();
-        assert_eq!(first.until(), Lsn(16 * MIB), "a slice is whole");
-        let parts = sites.list("wal", "").await.unwrap();
+        first.upload_next(Lsn(15 * MIB + 2000)).await.unwrap();
+        first.upload_next(Lsn(18 * MIB + 500)).await.unwrap();
+        assert_eq!(first.archived_lsn(), Lsn(16 * MIB), "a slice is whole");
+        let parts = repositories.list("wal", "").await.unwrap();
         assert_eq!(parts.len(), 3, "whoever has listed them just now finds them: {parts:?}");
-        tokio::time::advance(ship::REPLACED).await;
-        first.ship(Lsn(16 * MIB + 64)).await.unwrap();
-        let parts = sites.list("wal", "").await.unwrap();
+        tokio::time::advance(ship::REPLACED_CHUNK_GRACE).await;
+        first.upload_next(Lsn(16 * MIB + 64)).await.unwrap();
+        let parts = repositories.list("wal", "").await.unwrap();
         assert_eq!(parts.len(), 2, "one piece takes the place of all: {parts:?}");
         // Its successor has the same WAL up to 17.5 MiB, and continues as epoch 4.
         let switch = 17 * MIB + MIB / 2;
@@ -288,173 +326,185 @@ mod tests {
         write(&new, 4, 4, switch, 19 * MIB + 77);
         let history = format!("1\t{}\tno recovery target\n", Lsn(switch));
         std::fs::write(new.join("00000004.history"), &history).unwrap();
-        let second = shipper(&sites, &new, 4, 19 * MIB + 77).await;
+        let second = upload_until(&repositories, &new, 4, 19 * MIB + 77).await;
         assert_eq!(second.gaps(), []);
         // The first primary is unaware of the failover and keeps uploading.
-        first.ship(Lsn(18 * MIB + 500)).await.unwrap();
+        first.upload_next(Lsn(18 * MIB + 500)).await.unwrap();
         // A restarted uploader of the same primary resumes where the last one stopped.
-        let third = shipper(&sites, &new, 4, 19 * MIB + 77).await;
-        assert_eq!(third.until(), second.until());
-        assert_eq!(timelines(&sites).await.unwrap(), [1, 4].map(Timeline).into());
+        let third = upload_until(&repositories, &new, 4, 19 * MIB + 77).await;
+        assert_eq!(third.archived_lsn(), second.archived_lsn());
+        assert_eq!(timelines(&repositories).await.unwrap(), [1, 4].map(Timeline).into());
 
-        let seal = Seal::new(&[7; 32]);
-        let part = Reach::of(&sites, &seal, Timeline(4)).await.unwrap().unwrap();
+        let cipher = Cipher::new(&[7; 32]);
+        let part = WalRange::latest(&repositories, &cipher, Timeline(4)).await.unwrap().unwrap();
         assert_eq!((part.from, part.to), (Lsn(3 * MIB), Lsn(19 * MIB + 77)));
         assert_eq!(part.lineage.0.len(), 2);
         let spooled = spool.clone();
-        let gatherer = Gatherer::new(sites, seal, Timeline(4), MIB, spooled).await;
-        let mut gatherer = gatherer.unwrap();
+        let fetcher = WalFetcher::new(repositories, cipher, Timeline(4), MIB, spooled).await;
+        let mut fetcher = fetcher.unwrap();
         let mut get = async |timeline, number| {
             let name = Segment { timeline: Timeline(timeline), number }.file_name(MIB);
-            let path = gatherer.get(&name).await.unwrap()?;
+            let path = fetcher.get(&name).await.unwrap()?;
             Some(std::fs::read(path).unwrap())
         };
         for number in 3..17 {
-            assert!(is_by(&get(1, number).await.unwrap(), 1, number * MIB), "{number}");
+            assert!(is_written_by(&get(1, number).await.unwrap(), 1, number * MIB), "{number}");
         }
         let half = usize::try_from(MIB / 2).unwrap();
         let switched = get(4, 17).await.unwrap();
-        assert!(is_by(&switched[..half], 1, 17 * MIB) && is_by(&switched[half..], 4, switch));
+        assert!(
+            is_written_by(&switched[..half], 1, 17 * MIB)
+                && is_written_by(&switched[half..], 4, switch)
+        );
         // The old timeline is returned only up to the switch point.
         let left = get(1, 17).await.unwrap();
-        assert!(is_by(&left[..half], 1, 17 * MIB) && left[half..].iter().all(|byte| *byte == 0));
+        assert!(
+            is_written_by(&left[..half], 1, 17 * MIB) && left[half..].iter().all(|byte| *byte == 0)
+        );
         assert_eq!(get(1, 18).await, None);
-        assert!(is_by(&get(4, 18).await.unwrap(), 4, 18 * MIB));
+        assert!(is_written_by(&get(4, 18).await.unwrap(), 4, 18 * MIB));
         let last = get(4, 19).await.unwrap();
-        assert!(is_by(&last[..77], 4, 19 * MIB) && last[77..].iter().all(|byte| *byte == 0));
+        assert!(
+            is_written_by(&last[..77], 4, 19 * MIB) && last[77..].iter().all(|byte| *byte == 0)
+        );
         assert_eq!(get(4, 20).await, None);
-        let text = gatherer.get("00000004.history").await.unwrap().unwrap();
+        let text = fetcher.get("00000004.history").await.unwrap().unwrap();
         assert_eq!(std::fs::read_to_string(text).unwrap(), history);
-        assert_eq!(gatherer.get("00000005.history").await.unwrap(), None);
+        assert_eq!(fetcher.get("00000005.history").await.unwrap(), None);
     }
 
     /// Creates WAL from 2 to 5 MiB and archives its first 1 MiB and 1000 bytes. Returns the
     /// uploader and a fetcher.
-    async fn under_way() -> (tempfile::TempDir, Shipper, Gatherer) {
+    async fn partly_archived() -> (tempfile::TempDir, WalUploader, WalFetcher) {
         let dir = tempfile::tempdir().unwrap();
-        let [site, wal, spool] = ["site", "wal", "spool"].map(|name| {
+        let [repository_dir, wal, spool] = ["site", "wal", "spool"].map(|name| {
             let path = dir.path().join(name);
             std::fs::create_dir(&path).unwrap();
             path
         });
-        let sites = Sites::directory(&site).unwrap();
+        let repositories = Repositories::directory(&repository_dir).unwrap();
         write(&wal, 1, 1, 2 * MIB, 5 * MIB);
-        let shipper = shipper(&sites, &wal, 1, 3 * MIB + 1000).await;
-        let seal = Seal::new(&[7; 32]);
-        let gatherer = Gatherer::new(sites, seal, Timeline(1), MIB, spool).await;
-        (dir, shipper, gatherer.unwrap())
+        let uploader = upload_until(&repositories, &wal, 1, 3 * MIB + 1000).await;
+        let cipher = Cipher::new(&[7; 32]);
+        let fetcher = WalFetcher::new(repositories, cipher, Timeline(1), MIB, spool).await;
+        (dir, uploader, fetcher.unwrap())
     }
 
     /// The file name of a segment of timeline 1.
-    fn name(number: u64) -> String {
+    fn segment_name(number: u64) -> String {
         Segment { timeline: Timeline(1), number }.file_name(MIB)
     }
 
     #[tokio::test]
-    async fn a_standby_gets_the_log_while_it_is_written() {
-        let (_dir, mut shipper, mut gatherer) = under_way().await;
+    async fn standby_receives_partial_segments() {
+        let (_dir, mut uploader, mut fetcher) = partly_archived().await;
         let mut has = async |number: u64| {
-            let path = gatherer.follow(&name(number)).await.unwrap()?;
-            let log = std::fs::read(&path).unwrap();
+            let path = fetcher.get_incremental(&segment_name(number)).await.unwrap()?;
+            let wal = std::fs::read(&path).unwrap();
             std::fs::remove_file(path).unwrap();
-            let end = log.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1);
-            assert!(is_by(&log[..usize::try_from(end).unwrap()], 1, number * MIB));
+            let end = wal.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1);
+            assert!(is_written_by(&wal[..usize::try_from(end).unwrap()], 1, number * MIB));
             Some(end)
         };
         assert_eq!(has(2).await, Some(MIB));
         assert_eq!(has(3).await, Some(1000));
         assert_eq!(has(3).await, None, "there is nothing new");
-        shipper.ship(Lsn(3 * MIB + 2000)).await.unwrap();
+        uploader.upload_next(Lsn(3 * MIB + 2000)).await.unwrap();
         assert_eq!(has(3).await, Some(2000));
-        shipper.ship(Lsn(4 * MIB + 20)).await.unwrap();
+        uploader.upload_next(Lsn(4 * MIB + 20)).await.unwrap();
         assert_eq!(has(3).await, Some(MIB));
         assert_eq!(has(4).await, Some(20));
     }
 
     #[tokio::test]
-    async fn what_was_fetched_too_early_is_fetched_again() {
-        let (_dir, mut shipper, mut gatherer) = under_way().await;
-        assert!(gatherer.get(&name(2)).await.unwrap().is_some());
-        gatherer.rests().await;
-        shipper.ship(Lsn(4 * MIB + 20)).await.unwrap();
+    async fn incomplete_prefetched_segment_is_fetched_again() {
+        let (_dir, mut uploader, mut fetcher) = partly_archived().await;
+        assert!(fetcher.get(&segment_name(2)).await.unwrap().is_some());
+        fetcher.wait_for_prefetches().await;
+        uploader.upload_next(Lsn(4 * MIB + 20)).await.unwrap();
         for (number, bytes) in [(3, 1 << 20), (4, 20)] {
-            let path = gatherer.get(&name(number)).await.unwrap().unwrap();
-            let log = std::fs::read(path).unwrap();
-            assert!(is_by(&log[..bytes], 1, number * MIB), "{number}");
+            let path = fetcher.get(&segment_name(number)).await.unwrap().unwrap();
+            let wal = std::fs::read(path).unwrap();
+            assert!(is_written_by(&wal[..bytes], 1, number * MIB), "{number}");
         }
     }
 
     #[tokio::test]
-    async fn the_lost_end_of_an_ancestor_is_not_the_end_of_the_log() {
-        let (dir, ..) = under_way().await;
-        let (new, sites) =
-            (dir.path().join("new"), Sites::directory(&dir.path().join("site")).unwrap());
+    async fn lost_tail_of_ancestor_is_a_gap_not_end_of_wal() {
+        let (dir, ..) = partly_archived().await;
+        let (new, repositories) =
+            (dir.path().join("new"), Repositories::directory(&dir.path().join("site")).unwrap());
         std::fs::create_dir(&new).unwrap();
         write(&new, 2, 2, 5 * MIB, 6 * MIB);
         std::fs::write(new.join("00000002.history"), "1\t0/500100\tx\n").unwrap();
-        assert_eq!(shipper(&sites, &new, 2, 6 * MIB).await.gaps().len(), 1);
-        let all = Reach::all(&sites, &Seal::new(&[7; 32]), Timeline(2)).await.unwrap();
-        let all: Vec<_> = all.iter().map(|r| (r.timeline().0, r.from.0, r.cut())).collect();
+        assert_eq!(upload_until(&repositories, &new, 2, 6 * MIB).await.gaps().len(), 1);
+        let all = WalRange::all(&repositories, &Cipher::new(&[7; 32]), Timeline(2)).await.unwrap();
+        let all: Vec<_> = all.iter().map(|r| (r.timeline().0, r.from.0, r.gap_lsn())).collect();
         assert_eq!(all, [(2, 5 * MIB, None), (1, 2 * MIB, Some(Lsn(3 * MIB + 1000)))]);
-        let gatherer =
-            Gatherer::new(sites, Seal::new(&[7; 32]), Timeline(2), MIB, dir.path().join("spool"));
-        let mut gatherer = gatherer.await.unwrap();
-        let error = gatherer.get(&name(3)).await.unwrap_err().to_string();
+        let fetcher = WalFetcher::new(
+            repositories,
+            Cipher::new(&[7; 32]),
+            Timeline(2),
+            MIB,
+            dir.path().join("spool"),
+        );
+        let mut fetcher = fetcher.await.unwrap();
+        let error = fetcher.get(&segment_name(3)).await.unwrap_err().to_string();
         assert!(error.contains("no log from 0/3003E8 to 0/500000"), "{error}");
         // A fetcher that is cut at the gap returns all WAL before it, and none after it.
-        let mut gatherer = gatherer.cut_at(Some(Lsn(3 * MIB + 1000)));
-        let log = std::fs::read(gatherer.get(&name(3)).await.unwrap().unwrap()).unwrap();
-        assert!(is_by(&log[..1000], 1, 3 * MIB));
+        let mut fetcher = fetcher.cut_at(Some(Lsn(3 * MIB + 1000)));
+        let wal = std::fs::read(fetcher.get(&segment_name(3)).await.unwrap().unwrap()).unwrap();
+        assert!(is_written_by(&wal[..1000], 1, 3 * MIB));
         let behind = Segment { timeline: Timeline(2), number: 5 }.file_name(MIB);
-        assert_eq!(gatherer.get(&behind).await.unwrap(), None);
+        assert_eq!(fetcher.get(&behind).await.unwrap(), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_quiet_cluster_has_few_pieces() {
-        let (dir, mut shipper, mut gatherer) = under_way().await;
-        let sites = Sites::directory(&dir.path().join("site")).unwrap();
+    async fn quiet_cluster_has_few_chunks() {
+        let (dir, mut uploader, mut fetcher) = partly_archived().await;
+        let repositories = Repositories::directory(&dir.path().join("site")).unwrap();
         let (mut end, mut seen) = (3 * MIB + 1000, BTreeSet::new());
         for _ in 0..200 {
             end += 100;
-            tokio::time::advance(ship::REPLACED).await;
-            shipper.ship(Lsn(end)).await.unwrap();
-            let all = pieces(&sites, piece::LOG).await.unwrap();
+            tokio::time::advance(ship::REPLACED_CHUNK_GRACE).await;
+            uploader.upload_next(Lsn(end)).await.unwrap();
+            let all = list_chunks(&repositories, piece::WAL_PREFIX).await.unwrap();
             assert!(all.len() < 20, "{all:?}");
             seen.extend(all);
         }
         // The large first chunk is not uploaded repeatedly.
-        let sent: u64 = seen.iter().map(Piece::bytes).sum();
+        let sent: u64 = seen.iter().map(WalChunk::bytes).sum();
         assert!(sent < MIB + 1000 + 10 * 200 * 100, "{sent}");
-        let log = std::fs::read(gatherer.get(&name(3)).await.unwrap().unwrap()).unwrap();
-        assert!(is_by(&log[..21_000], 1, 3 * MIB));
+        let wal = std::fs::read(fetcher.get(&segment_name(3)).await.unwrap().unwrap()).unwrap();
+        assert!(is_written_by(&wal[..21_000], 1, 3 * MIB));
     }
 
     #[tokio::test]
-    async fn what_nobody_has_is_a_gap_that_a_recovery_does_not_take_for_the_end() {
+    async fn recovery_does_not_mistake_lost_wal_for_end_of_wal() {
         let dir = tempfile::tempdir().unwrap();
-        let [site, wal, spool] = ["site", "wal", "spool"].map(|name| {
+        let [repository_dir, wal, spool] = ["site", "wal", "spool"].map(|name| {
             let path = dir.path().join(name);
             std::fs::create_dir(&path).unwrap();
             path
         });
-        let sites = Sites::directory(&site).unwrap();
+        let repositories = Repositories::directory(&repository_dir).unwrap();
         write(&wal, 1, 1, 2 * MIB, 3 * MIB);
-        let mut shipper = shipper(&sites, &wal, 1, 3 * MIB).await;
+        let mut uploader = upload_until(&repositories, &wal, 1, 3 * MIB).await;
         // PostgreSQL has removed the next segment, and uses its file for a later one.
         write(&wal, 1, 1, 4 * MIB, 5 * MIB);
-        while shipper.until() < Lsn(5 * MIB) {
-            shipper.ship(Lsn(5 * MIB)).await.unwrap();
+        while uploader.archived_lsn() < Lsn(5 * MIB) {
+            uploader.upload_next(Lsn(5 * MIB)).await.unwrap();
         }
-        let gap = Gap { timeline: Timeline(1), from: Lsn(3 * MIB), to: Lsn(4 * MIB) };
-        assert_eq!(shipper.gaps(), [gap]);
-        let seal = Seal::new(&[7; 32]);
-        let part = Reach::of(&sites, &seal, Timeline(1)).await.unwrap().unwrap();
+        let gap = WalGap { timeline: Timeline(1), from: Lsn(3 * MIB), to: Lsn(4 * MIB) };
+        assert_eq!(uploader.gaps(), [gap]);
+        let cipher = Cipher::new(&[7; 32]);
+        let part = WalRange::latest(&repositories, &cipher, Timeline(1)).await.unwrap().unwrap();
         assert_eq!((part.from, part.to), (Lsn(4 * MIB), Lsn(5 * MIB)));
-        let gatherer = Gatherer::new(sites, seal, Timeline(1), MIB, spool).await;
-        let mut gatherer = gatherer.unwrap();
-        assert!(gatherer.get(&name(2)).await.unwrap().is_some());
-        let error = gatherer.get(&name(3)).await.unwrap_err().to_string();
+        let fetcher = WalFetcher::new(repositories, cipher, Timeline(1), MIB, spool).await;
+        let mut fetcher = fetcher.unwrap();
+        assert!(fetcher.get(&segment_name(2)).await.unwrap().is_some());
+        let error = fetcher.get(&segment_name(3)).await.unwrap_err().to_string();
         assert!(error.contains("no log from 0/300000 to 0/400000"), "{error}");
-        assert!(gatherer.get(&name(4)).await.unwrap().is_some());
+        assert!(fetcher.get(&segment_name(4)).await.unwrap().is_some());
     }
 }

@@ -11,15 +11,15 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
-use quorate_domain::backup::Note;
+use quorate_domain::backup::BackupStatus;
 use quorate_host::small_file;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use crate::files;
-use crate::keep::{Member, Secrets};
+use crate::keep::{BackupMember, Secrets};
 use crate::keys::material::{hex, unhex};
-use crate::keys::wrapping::mark;
+use crate::keys::wrapping::secret_fingerprint;
 use crate::keys::{Keys, SecretPolicy};
 
 const STATE_FILE: &str = "repositories.json";
@@ -30,7 +30,7 @@ const PGDATA_FILE_BYTES_MAX: u64 = 1 << 20;
 /// The identity of the repository that is expected at a location.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Identity {
+pub(crate) struct RepositoryIdentity {
     /// The random number in its object `id`.
     pub id: String,
     /// When an operator accepted it, in Unix milliseconds. One that was accepted later may replace it.
@@ -40,7 +40,7 @@ pub(crate) struct Identity {
 }
 
 /// Identities by location.
-pub(crate) type Identities = BTreeMap<String, Identity>;
+pub(crate) type RepositoryIdentities = BTreeMap<String, RepositoryIdentity>;
 
 /// The content of the state file.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub(crate) type Identities = BTreeMap<String, Identity>;
 pub(crate) struct MemberState {
     /// The system identifier of the cluster that the rest is about.
     pub system: String,
-    pub repositories: Identities,
+    pub repositories: RepositoryIdentities,
     /// Encryption keys, in hexadecimal.
     keys: Vec<String>,
     /// Digests of the control objects that are valid without a signature.
@@ -66,20 +66,20 @@ pub(crate) struct MemberState {
 /// The content of the file in PGDATA.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-struct Inherited {
+struct InheritedState {
     control_plane: String,
     cluster: String,
     system: String,
-    repositories: Identities,
+    repositories: RepositoryIdentities,
 }
 
-fn state_path(member: &Member) -> PathBuf {
-    member.note.with_file_name(STATE_FILE)
+fn state_path(member: &BackupMember) -> PathBuf {
+    member.status_file.with_file_name(STATE_FILE)
 }
 
-fn read_inherited(member: &Member) -> Option<Inherited> {
+fn read_inherited(member: &BackupMember) -> Option<InheritedState> {
     let content = files::read(&member.user, &member.data.join(PGDATA_FILE), PGDATA_FILE_BYTES_MAX);
-    let inherited: Inherited = serde_json::from_slice(&content.ok()??).ok()?;
+    let inherited: InheritedState = serde_json::from_slice(&content.ok()??).ok()?;
     // A copy that was adopted as another cluster begins its own repositories.
     (inherited.control_plane == member.control_plane && inherited.cluster == member.cluster)
         .then_some(inherited)
@@ -87,15 +87,15 @@ fn read_inherited(member: &Member) -> Option<Inherited> {
 
 /// Checks the status file for archived WAL, the only trace of a repository that versions without a
 /// state file leave.
-fn has_archived(member: &Member) -> bool {
-    let note = small_file::read(&member.note).ok().flatten();
-    let note = note.and_then(|text| serde_json::from_str::<Note>(&text).ok());
-    note.is_some_and(|note| note.log_until.is_some())
+fn has_archived(member: &BackupMember) -> bool {
+    let status = small_file::read(&member.status_file).ok().flatten();
+    let status = status.and_then(|text| serde_json::from_str::<BackupStatus>(&text).ok());
+    status.is_some_and(|status| status.log_until.is_some())
 }
 
 impl MemberState {
     /// The state for the cluster with this system identifier; with `None`, for the cluster that was backed up last. Blocks.
-    pub(crate) fn load(member: &Member, system: Option<&str>) -> Self {
+    pub(crate) fn load(member: &BackupMember, system: Option<&str>) -> Self {
         let path = state_path(member);
         let parse = |text: String| serde_json::from_str::<Self>(&text).map_err(io::Error::from);
         let unknown = |has_unknown_repository| Self { has_unknown_repository, ..Self::default() };
@@ -111,8 +111,9 @@ impl MemberState {
         if let Some(system) = system {
             system.clone_into(&mut state.system);
         }
-        let is_own =
-            |inherited: &Inherited| state.system.is_empty() || inherited.system == state.system;
+        let is_own = |inherited: &InheritedState| {
+            state.system.is_empty() || inherited.system == state.system
+        };
         if let Some(inherited) = read_inherited(member).filter(is_own) {
             state.system = inherited.system;
             for (location, identity) in inherited.repositories {
@@ -123,12 +124,12 @@ impl MemberState {
     }
 
     /// Writes the files that differ. Blocks.
-    pub(crate) fn save(&self, member: &Member) -> io::Result<()> {
+    pub(crate) fn save(&self, member: &BackupMember) -> io::Result<()> {
         let (path, text) = (state_path(member), serde_json::to_string(self)?);
         if small_file::read(&path).ok().flatten().is_none_or(|old| old != text) {
             small_file::write(&path, &text, 0o600)?;
         }
-        let inherited = Inherited {
+        let inherited = InheritedState {
             control_plane: member.control_plane.clone(),
             cluster: member.cluster.clone(),
             system: self.system.clone(),
@@ -149,7 +150,7 @@ impl MemberState {
     }
 
     pub(crate) fn remember_keys(&mut self, keys: &Keys) {
-        self.keys = keys.seal().keys().iter().map(|key| hex(key)).collect();
+        self.keys = keys.cipher().keys().iter().map(|key| hex(key)).collect();
         self.unsigned = keys.unsigned();
     }
 
@@ -158,33 +159,34 @@ impl MemberState {
         let bytes = |secret: &String| secret.as_bytes().to_vec();
         let accepted: Vec<_> = secrets.accepted.iter().map(bytes).collect();
         let former = secrets.former.as_ref().map(bytes);
-        let accepted_marks: BTreeSet<_> = accepted.iter().map(|secret| mark(secret)).collect();
-        let in_force = accepted.last().map(|secret| mark(secret));
+        let accepted_fingerprints: BTreeSet<_> =
+            accepted.iter().map(|secret| secret_fingerprint(secret)).collect();
+        let in_force = accepted.last().map(|secret| secret_fingerprint(secret));
         self.retired_secrets.extend(std::mem::replace(&mut self.secret_in_force, in_force.clone()));
         // With format 1 keys the change may date from before the upgrade. A rotation now would lock out the nodes that have
         // not been upgraded yet.
         if keys.generation() > 0 {
-            self.retired_secrets.extend(former.as_deref().map(mark));
+            self.retired_secrets.extend(former.as_deref().map(secret_fingerprint));
         }
         self.retired_secrets.retain(|retired| Some(retired) != in_force.as_ref());
-        self.seen_secrets.extend(accepted_marks.iter().cloned());
+        self.seen_secrets.extend(accepted_fingerprints.iter().cloned());
 
         let retired = self.retired_secrets.clone();
-        let is_trusted = |secret: &Vec<u8>| !retired.contains(&mark(secret));
+        let is_trusted = |secret: &Vec<u8>| !retired.contains(&secret_fingerprint(secret));
         let wrapping: Vec<_> = accepted.into_iter().filter(is_trusted).collect();
         // A holder of a retired secret could plant a key that is wrapped for it.
         let former = former.filter(|secret| self.keys.is_empty() || is_trusted(secret));
         SecretPolicy {
-            opening: wrapping.iter().cloned().chain(former).collect(),
+            unwrapping: wrapping.iter().cloned().chain(former).collect(),
             wrapping,
-            obsolete: &(&self.seen_secrets - &accepted_marks) | &retired,
+            obsolete: &(&self.seen_secrets - &accepted_fingerprints) | &retired,
             retired,
         }
     }
 }
 
 /// Replaces the file in PGDATA. The temporary name is one that base backups leave out.
-fn write_inherited(member: &Member, text: &str) -> io::Result<()> {
+fn write_inherited(member: &BackupMember, text: &str) -> io::Result<()> {
     let path = member.data.join(PGDATA_FILE);
     let temporary = member.data.join(format!("{PGDATA_FILE}.quorate-tmp"));
     member.user.with_file_rights(|| {

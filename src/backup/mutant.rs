@@ -54,12 +54,12 @@ pub(crate) enum Mutant {
 
 #[cfg(test)]
 thread_local! {
-    pub(crate) static LEFT_OUT: std::cell::Cell<Option<Mutant>> = const { std::cell::Cell::new(None) };
+    pub(crate) static ACTIVE_MUTANT: std::cell::Cell<Option<Mutant>> = const { std::cell::Cell::new(None) };
 }
 
 #[cfg(test)]
 pub(crate) fn without(mutant: Mutant) -> bool {
-    LEFT_OUT.get() == Some(mutant)
+    ACTIVE_MUTANT.get() == Some(mutant)
 }
 
 #[cfg(not(test))]

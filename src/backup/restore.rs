@@ -18,42 +18,45 @@ use std::sync::atomic::Ordering;
 
 use quorate_postgres::os_user::OsUser;
 
-pub use self::choice::{Choice, Refusal, Window, choose, find, windows};
-pub use self::place::{is_unfinished, running, server_in};
-pub use self::recovery::{Recovery, Target, Then, WallMicros};
-use crate::base::manifest::{Manifest, Summary};
+pub use self::choice::{
+    BackupChoice, RecoveryWindow, SelectionError, recovery_windows, select_backup,
+    select_backup_in_ranges,
+};
+pub use self::place::{is_unfinished, running_data_dirs, server_in};
+pub use self::recovery::{RecoverySettings, RecoveryTarget, TargetAction, WallMicros};
+use crate::base::manifest::{BackupSummary, Manifest};
 use crate::base::pace::Progress;
-use crate::{Seal, Sites};
+use crate::{Cipher, Repositories};
 
 /// A failed restore.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
-    Site(#[from] crate::Error),
+    Repository(#[from] crate::Error),
     #[error("there is no backup {0}")]
-    Absent(String),
+    UnknownBackup(String),
     /// The target directory is unsuitable for this backup.
-    #[error("{} cannot be restored to: {why}", path.display())]
-    Place { path: PathBuf, why: String },
+    #[error("{} cannot be restored to: {reason}", path.display())]
+    InvalidTarget { path: PathBuf, reason: String },
     /// A file cannot be written or read.
-    #[error("{}: {why}", path.display())]
-    File { path: PathBuf, why: io::Error },
+    #[error("{}: {reason}", path.display())]
+    File { path: PathBuf, reason: io::Error },
     /// The restore was canceled.
     #[error("the restore was given up")]
-    Stopped,
+    Canceled,
 }
 
 impl Error {
     /// Returns a function for [`Result::map_err`] that adds this path to an I/O error.
     fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
-        move |why| Self::File { path, why }
+        move |reason| Self::File { path, reason }
     }
 }
 
 /// The backup to restore, its destination, and the restore's options.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Job {
+pub struct RestoreJob {
     /// The data directory. It must be missing, empty, or hold old data of the same cluster. No
     /// server may run there.
     pub data: PathBuf,
@@ -67,7 +70,7 @@ pub struct Job {
     pub wal: Option<PathBuf>,
     /// Other data directories, which must not be touched. Those of running servers need not be
     /// listed.
-    pub others: Vec<PathBuf>,
+    pub other_data_dirs: Vec<PathBuf>,
     /// UID and GID of the files, if not those of this process.
     pub owner: Option<(u32, u32)>,
     /// The user whose file permissions the restore uses, if not those of this process. Then a link
@@ -76,7 +79,7 @@ pub struct Job {
     pub user: Option<OsUser>,
     /// The recovery settings. Without them the caller must configure recovery before PostgreSQL
     /// starts.
-    pub recovery: Option<Recovery>,
+    pub recovery: Option<RecoverySettings>,
     /// Number of threads that fetch and write. Each takes 20 MB of memory.
     pub threads: usize,
     /// Maximum number of bytes processed per second. If it is set, the restore also yields the disk
@@ -89,14 +92,14 @@ pub struct Job {
 /// # Errors
 /// There is no such backup, or the repositories do not respond.
 pub async fn tablespaces(
-    sites: &Sites,
-    seal: &Seal,
+    repositories: &Repositories,
+    cipher: &Cipher,
     backup: &str,
 ) -> Result<BTreeMap<u32, PathBuf>, Error> {
-    let manifest = Manifest::read(sites, seal, backup).await?;
-    let manifest = manifest.ok_or_else(|| Error::Absent(backup.to_owned()))?;
-    let were = manifest.list.tablespaces.iter();
-    Ok(were.map(|(number, was)| (*number, was.path().to_owned())).collect())
+    let manifest = Manifest::read(repositories, cipher, backup).await?;
+    let manifest = manifest.ok_or_else(|| Error::UnknownBackup(backup.to_owned()))?;
+    let locations = manifest.list.tablespaces.iter();
+    Ok(locations.map(|(number, location)| (*number, location.path().to_owned())).collect())
 }
 
 /// Restores a backup. Calling it again resumes an interrupted restore.
@@ -105,44 +108,48 @@ pub async fn tablespaces(
 /// If the target directory was rejected, nothing has changed. Otherwise no server can start there
 /// until a restore completes.
 pub async fn restore(
-    job: &Job,
-    sites: &Sites,
-    seal: &Seal,
+    job: &RestoreJob,
+    repositories: &Repositories,
+    cipher: &Cipher,
     progress: &Arc<Progress>,
-) -> Result<Summary, Error> {
-    let manifest = Manifest::read(sites, seal, &job.backup).await?;
-    let manifest = Arc::new(manifest.ok_or_else(|| Error::Absent(job.backup.clone()))?);
+) -> Result<BackupSummary, Error> {
+    let manifest = Manifest::read(repositories, cipher, &job.backup).await?;
+    let manifest = Arc::new(manifest.ok_or_else(|| Error::UnknownBackup(job.backup.clone()))?);
     progress.total.store(manifest.summary.data_bytes, Ordering::Relaxed);
-    let (whole, order, steps) = (Arc::clone(&manifest), job.clone(), Arc::clone(progress));
+    let (task_manifest, task_job, task_progress) =
+        (Arc::clone(&manifest), job.clone(), Arc::clone(progress));
     let begin = move || {
-        if order.user.is_some() && order.owner.is_some() {
-            place::provide(&order, &whole)?;
+        if task_job.user.is_some() && task_job.owner.is_some() {
+            place::create_top_directories(&task_job, &task_manifest)?;
         }
-        acting(order.user.as_ref(), &order.data, || place::begin(&order, &whole, &steps))
+        run_as_user(task_job.user.as_ref(), &task_job.data, || {
+            place::prepare(&task_job, &task_manifest, &task_progress)
+        })
     };
-    let place = tokio::task::spawn_blocking(begin);
-    let place = Arc::new(place.await.map_err(|_| Error::Stopped)??);
-    fill::fill(job, &place, &manifest, sites, seal, progress).await?;
-    let (whole, order, steps) = (Arc::clone(&manifest), job.clone(), Arc::clone(progress));
-    let end = move || place::end(&order, &whole, &place, &steps);
+    let target_dir = tokio::task::spawn_blocking(begin);
+    let target_dir = Arc::new(target_dir.await.map_err(|_| Error::Canceled)??);
+    fill::write_files(job, &target_dir, &manifest, repositories, cipher, progress).await?;
+    let (task_manifest, task_job, task_progress) =
+        (Arc::clone(&manifest), job.clone(), Arc::clone(progress));
+    let end = move || place::finalize(&task_job, &task_manifest, &target_dir, &task_progress);
     let (user, data) = (job.user.clone(), job.data.clone());
-    let end = tokio::task::spawn_blocking(move || acting(user.as_ref(), &data, end));
-    end.await.map_err(|_| Error::Stopped)??;
+    let end = tokio::task::spawn_blocking(move || run_as_user(user.as_ref(), &data, end));
+    end.await.map_err(|_| Error::Canceled)??;
     let summary = manifest.summary.clone();
     // The file list of a large cluster would otherwise stay resident during the WAL replay.
     drop(manifest);
-    crate::return_memory();
+    crate::trim_memory();
     Ok(summary)
 }
 
 /// Runs `work` on the directory `data` with the file permissions of `user`, if one is given.
-fn acting<T: Send>(
+fn run_as_user<T: Send>(
     user: Option<&OsUser>,
     data: &Path,
     work: impl FnOnce() -> Result<T, Error> + Send,
 ) -> Result<T, Error> {
     match user {
-        Some(user) => user.act(work).map_err(Error::at(data))?,
+        Some(user) => user.run_as(work).map_err(Error::at(data))?,
         None => work(),
     }
 }

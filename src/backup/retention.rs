@@ -16,23 +16,25 @@ use std::ops::Range;
 
 use quorate_types::{Lsn, Timeline, WallMillis};
 
-pub use self::counts::Counts;
+pub use self::counts::RetentionCounts;
 pub(crate) use self::holds::{Hold, Holds};
-pub use self::tidy::{Tidied, Verdict, evaluate, marked, tidy};
+pub use self::tidy::{
+    ExpiryResult, RetentionDecision, evaluate, expire_backups, marked_for_expiry,
+};
 use crate::log::FOLDER_BYTES;
 use crate::mutant::{Mutant, without};
 
 /// Time between marking an object as unneeded and removing it.
 pub const GRACE_MS: u64 = 24 * 3600 * 1000;
 /// Amount of WAL that is kept after the end of a backup, because a server reads whole segments.
-const BEHIND: u64 = 64 << 20;
+const WAL_AFTER_BACKUP_BYTES: u64 = 64 << 20;
 
 /// The ancestors of each timeline, oldest first, each with its switch point.
-pub type Lineage = BTreeMap<Timeline, Vec<(Timeline, Lsn)>>;
+pub type TimelineAncestors = BTreeMap<Timeline, Vec<(Timeline, Lsn)>>;
 
 /// The properties of a backup that retention depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Backup {
+pub struct RetentionBackup {
     pub id: String,
     /// The backup needs the WAL from here on.
     pub start: (Timeline, Lsn),
@@ -48,11 +50,11 @@ pub struct Backup {
 
 /// The retention settings, and the backups that are exempt from them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Rules {
+pub struct RetentionRules {
     /// Length of the point-in-time recovery window.
     pub window_ms: u64,
     /// Numbers of backups that are kept regardless of age.
-    pub counts: Counts,
+    pub counts: RetentionCounts,
     /// Backups that the operator keeps.
     pub pinned: BTreeSet<String>,
     /// The last backup that passed a test restore.
@@ -66,7 +68,7 @@ pub struct Rules {
 /// The rule that keeps a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Reason {
+pub enum KeepReason {
     /// Point-in-time recovery within the window needs it.
     Window,
     /// The backup is one of the newest.
@@ -83,7 +85,7 @@ pub enum Reason {
     Verified,
 }
 
-impl Reason {
+impl KeepReason {
     /// The label shown in tables.
     pub fn text(self) -> &'static str {
         match self {
@@ -100,15 +102,15 @@ impl Reason {
 
 /// The backups and WAL that retention keeps.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Needed {
+pub struct RetainedSet {
     /// Backups by name, with the rules that keep them.
-    pub backups: BTreeMap<String, BTreeSet<Reason>>,
+    pub backups: BTreeMap<String, BTreeSet<KeepReason>>,
     /// WAL ranges by timeline. They may overlap.
-    pub log: BTreeMap<Timeline, Vec<Range<Lsn>>>,
+    pub wal: BTreeMap<Timeline, Vec<Range<Lsn>>>,
 }
 
 /// Returns the timelines that a restore along `timeline` replays, each with the range that it uses.
-fn path(lineage: &Lineage, timeline: Timeline) -> Vec<(Timeline, Range<Lsn>)> {
+fn replay_path(lineage: &TimelineAncestors, timeline: Timeline) -> Vec<(Timeline, Range<Lsn>)> {
     let mut begins = Lsn(0);
     let mut path = Vec::new();
     for (ancestor, end) in lineage.get(&timeline).into_iter().flatten() {
@@ -120,18 +122,18 @@ fn path(lineage: &Lineage, timeline: Timeline) -> Vec<(Timeline, Range<Lsn>)> {
 }
 
 /// Checks whether a backup is on this path.
-fn leads(backup: &Backup, path: &[(Timeline, Range<Lsn>)]) -> bool {
+fn is_on_path(backup: &RetentionBackup, path: &[(Timeline, Range<Lsn>)]) -> bool {
     let ends_in = |part: &Range<Lsn>| backup.stop.1 <= part.end || without(Mutant::DivergedLeads);
     path.iter().any(|(timeline, part)| *timeline == backup.stop.0 && ends_in(part))
 }
 
-impl Needed {
-    fn keep(&mut self, backup: &Backup, reason: Reason) {
+impl RetainedSet {
+    fn keep(&mut self, backup: &RetentionBackup, reason: KeepReason) {
         self.backups.entry(backup.id.clone()).or_default().insert(reason);
     }
 
     /// Keeps the WAL from `from` to `until`, or to the end of the path.
-    fn add(
+    fn keep_wal(
         &mut self,
         path: &[(Timeline, Range<Lsn>)],
         from: (Timeline, Lsn),
@@ -140,15 +142,16 @@ impl Needed {
         if !path.iter().any(|(timeline, _)| *timeline == from.0) {
             // The history that leads there is lost, so all WAL that may belong to it is kept.
             for (timeline, begin) in path.iter().map(|(t, _)| (*t, Lsn(0))).chain([from]) {
-                self.log.entry(timeline).or_default().push(begin..Lsn(u64::MAX));
+                self.wal.entry(timeline).or_default().push(begin..Lsn(u64::MAX));
             }
             return;
         }
         for (timeline, part) in path.iter().skip_while(|(timeline, _)| *timeline != from.0) {
             let begin = if *timeline == from.0 { from.1 } else { part.start };
             let last = until.filter(|(last, _)| last == timeline);
-            let end = last.map_or(part.end, |(_, lsn)| Lsn(lsn.0.saturating_add(BEHIND)));
-            self.log.entry(*timeline).or_default().push(begin..end);
+            let end =
+                last.map_or(part.end, |(_, lsn)| Lsn(lsn.0.saturating_add(WAL_AFTER_BACKUP_BYTES)));
+            self.wal.entry(*timeline).or_default().push(begin..end);
             if last.is_some() {
                 break;
             }
@@ -156,27 +159,33 @@ impl Needed {
     }
 
     /// Checks whether any of this WAL range is needed.
-    pub fn has(&self, timeline: Timeline, part: &Range<Lsn>) -> bool {
-        let kept = self.log.get(&timeline).into_iter().flatten();
+    pub fn needs_wal(&self, timeline: Timeline, part: &Range<Lsn>) -> bool {
+        let kept = self.wal.get(&timeline).into_iter().flatten();
         kept.into_iter().any(|kept| kept.start < part.end && part.start < kept.end)
     }
 }
 
 /// Computes which of these backups, and which WAL, must be kept.
-pub fn needed(backups: &[Backup], lineage: &Lineage, rules: &Rules, now: WallMillis) -> Needed {
-    let mut needed = Needed::default();
+pub fn compute_retained(
+    backups: &[RetentionBackup],
+    lineage: &TimelineAncestors,
+    rules: &RetentionRules,
+    now: WallMillis,
+) -> RetainedSet {
+    let mut retained = RetainedSet::default();
     let mut newest: Vec<_> = backups.iter().filter(|backup| backup.good).collect();
     newest.sort_by_key(|backup| std::cmp::Reverse(backup.ended));
-    let opens = WallMillis(now.0.saturating_sub(rules.window_ms));
-    let opens = rules.counts.wal_from(&newest).map_or(opens, |from| from.min(opens));
+    let window_start = WallMillis(now.0.saturating_sub(rules.window_ms));
+    let window_start =
+        rules.counts.wal_from(&newest).map_or(window_start, |from| from.min(window_start));
 
     // A timeline was in use during the window unless a later one had a backup before the window
     // opened.
-    let left = |timeline: Timeline| {
+    let is_superseded = |timeline: Timeline| {
         if without(Mutant::NewestTimelineAlone) {
             return lineage.keys().last() != Some(&timeline);
         }
-        let mut before = backups.iter().filter(|b| b.began <= opens).map(|b| b.start.0);
+        let mut before = backups.iter().filter(|b| b.began <= window_start).map(|b| b.start.0);
         before.any(|other| {
             let mut ancestors = lineage.get(&other).into_iter().flatten();
             // A timeline abandoned by an in-place restore has no descendant. Epochs increase up to
@@ -186,25 +195,27 @@ pub fn needed(backups: &[Backup], lineage: &Lineage, rules: &Rules, now: WallMil
         })
     };
     let known = lineage.keys().copied().chain(backups.iter().flat_map(|b| [b.start.0, b.stop.0]));
-    for timeline in known.collect::<BTreeSet<_>>().into_iter().filter(|timeline| !left(*timeline)) {
-        let path = path(lineage, timeline);
-        let on_path = || backups.iter().filter(|backup| leads(backup, &path));
+    for timeline in
+        known.collect::<BTreeSet<_>>().into_iter().filter(|timeline| !is_superseded(*timeline))
+    {
+        let path = replay_path(lineage, timeline);
+        let on_path = || backups.iter().filter(|backup| is_on_path(backup, &path));
         // The base backup reaches the start of the window and all later points.
-        let is_good = |backup: &Backup| backup.good || without(Mutant::DamagedIsBase);
+        let is_good = |backup: &RetentionBackup| backup.good || without(Mutant::DamagedIsBase);
         let base = on_path()
-            .filter(|backup| is_good(backup) && backup.ended <= opens)
+            .filter(|backup| is_good(backup) && backup.ended <= window_start)
             .max_by_key(|b| b.ended);
         match base {
             Some(base) => {
-                needed.keep(base, Reason::Window);
-                needed.add(&path, base.start, None);
+                retained.keep(base, KeepReason::Window);
+                retained.keep_wal(&path, base.start, None);
             }
             None => {
-                on_path().for_each(|backup| needed.keep(backup, Reason::Window));
+                on_path().for_each(|backup| retained.keep(backup, KeepReason::Window));
                 match on_path().min_by_key(|backup| backup.start) {
-                    Some(oldest) => needed.add(&path, oldest.start, None),
+                    Some(oldest) => retained.keep_wal(&path, oldest.start, None),
                     // The first backup may still be running.
-                    None => needed.add(&path, (path[0].0, Lsn(0)), None),
+                    None => retained.keep_wal(&path, (path[0].0, Lsn(0)), None),
                 }
             }
         }
@@ -216,27 +227,27 @@ pub fn needed(backups: &[Backup], lineage: &Lineage, rules: &Rules, now: WallMil
         let verified =
             rules.verified.as_ref() == Some(&backup.id) && !without(Mutant::VerifiedGoes);
         let reasons = [
-            (backup.ended > opens).then_some(Reason::Window),
-            rules.pinned.contains(&backup.id).then_some(Reason::Manual),
-            verified.then_some(Reason::Verified),
+            (backup.ended > window_start).then_some(KeepReason::Window),
+            rules.pinned.contains(&backup.id).then_some(KeepReason::Manual),
+            verified.then_some(KeepReason::Verified),
         ];
         kept.extend(reasons.into_iter().flatten().map(|reason| (backup, reason)));
     }
     for (backup, reason) in kept {
-        needed.keep(backup, reason);
-        needed.add(&path(lineage, backup.stop.0), backup.start, Some(backup.stop));
+        retained.keep(backup, reason);
+        retained.keep_wal(&replay_path(lineage, backup.stop.0), backup.start, Some(backup.stop));
     }
     // A recovery reads a segment from its first byte, wherever a backup or a timeline begins in it.
     let segment = rules.segment_bytes.unwrap_or(FOLDER_BYTES);
-    for part in needed.log.values_mut().flatten().filter(|_| !without(Mutant::SegmentCut)) {
+    for part in retained.wal.values_mut().flatten().filter(|_| !without(Mutant::SegmentCut)) {
         part.start.0 -= part.start.0 % segment;
     }
-    needed
+    retained
 }
 
 /// The next step for unneeded objects.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Due {
+pub struct ExpiryPlan {
     /// Objects to remove now: they have been unneeded for the whole grace period.
     pub remove: BTreeSet<String>,
     /// All unneeded objects, and since when. They are stored for the next run.
@@ -245,20 +256,20 @@ pub struct Due {
 
 /// Applies the grace period to unneeded objects, given the marks of the last run. The period
 /// restarts for an object that was needed in between.
-pub fn due(
+pub fn plan_expiry(
     unneeded: BTreeSet<String>,
     marks: &BTreeMap<String, WallMillis>,
     now: WallMillis,
-) -> Due {
-    let mut due = Due::default();
+) -> ExpiryPlan {
+    let mut plan = ExpiryPlan::default();
     for name in unneeded {
         let since = marks.get(&name).copied().unwrap_or(now);
         if since.0.saturating_add(GRACE_MS) <= now.0 {
-            due.remove.insert(name.clone());
+            plan.remove.insert(name.clone());
         }
-        due.marks.insert(name, since);
+        plan.marks.insert(name, since);
     }
-    due
+    plan
 }
 
 #[cfg(test)]

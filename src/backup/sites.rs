@@ -32,28 +32,28 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::mutant::{Mutant, without};
-use crate::{Error, Seal};
-use owner::Claim;
-pub use owner::Owner;
-pub use quorate_config::place::{Place, problems};
-use selection::Observed;
-use site::Site;
-pub use site::requests::Requests;
-use trouble::{Cause, Trouble};
+use crate::{Cipher, Error};
+use owner::OwnershipClaim;
+pub use owner::RepositoryOwner;
+pub use quorate_config::place::{RepositoryConfig, problems};
+use selection::SharedObservations;
+use site::Repository;
+pub use site::requests::RequestCounts;
+use trouble::{FailureKind, StoreError};
 
 /// Time for which a failed request is retried if no other repository can serve it.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Wait for the remaining repositories in quorum-only mode, once enough have responded.
-const GRACE: Duration = Duration::from_secs(2);
+const STRAGGLER_GRACE: Duration = Duration::from_secs(2);
 /// Maximum attempts of a write to one repository after enough others have succeeded.
-const TRIES_BESIDE: u32 = 3;
+const ATTEMPTS_AFTER_QUORUM: u32 = 3;
 /// Initial and maximum backoff between retries.
-const PAUSE: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// An entry of a listing.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Object {
+pub struct ObjectInfo {
     /// The object's name, relative to the prefix.
     pub name: String,
     /// The object's size.
@@ -62,94 +62,101 @@ pub struct Object {
 
 /// The health of one repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Health {
+pub struct RepositoryHealth {
     /// The repository's configured address.
-    pub site: String,
+    pub address: String,
     /// The current failure, with a hint if one is known.
-    pub why: Option<String>,
+    pub failure: Option<String>,
     /// Number of objects that it is known to lack and another repository has.
-    pub lacks: usize,
+    pub missing_objects: usize,
 }
 
 /// All backup repositories of a cluster, used as one store.
 #[derive(Debug, Clone)]
-pub struct Sites {
-    sites: Arc<[Site]>,
+pub struct Repositories {
+    repositories: Arc<[Repository]>,
     /// The prefix of all names.
     base: String,
     /// Number of repositories that must have an object before it counts as written.
-    needed: usize,
-    patience: Duration,
+    write_quorum: usize,
+    retry_timeout: Duration,
     /// Whether reads and listings skip unreachable repositories.
-    spares_absent: bool,
+    skips_unreachable: bool,
     /// Whether an unresponsive repository is abandoned once enough others have responded.
-    hurried: bool,
+    quorum_only: bool,
     /// The owner and identities that are checked before any write.
-    claim: Option<Arc<Claim>>,
+    claim: Option<Arc<OwnershipClaim>>,
     /// Set for a selection of the repositories, which must not be written to.
     read_only: bool,
     /// One entry for each of `sites`.
-    observed: Arc<[Observed]>,
+    observed: Arc<[SharedObservations]>,
 }
 
 /// Exponential backoff with a total timeout.
-struct Tries {
-    began: Instant,
-    pause: Duration,
-    patience: Duration,
-    count: u32,
+struct Backoff {
+    started: Instant,
+    delay: Duration,
+    timeout: Duration,
+    attempts: u32,
 }
 
-impl Tries {
-    fn new(patience: Duration) -> Self {
-        Self { began: Instant::now(), pause: PAUSE, patience, count: 0 }
+impl Backoff {
+    fn new(retry_timeout: Duration) -> Self {
+        Self {
+            started: Instant::now(),
+            delay: RETRY_BACKOFF_MIN,
+            timeout: retry_timeout,
+            attempts: 0,
+        }
     }
 
     /// Waits for the next attempt. Returns false if the timeout allows none.
-    async fn again(&mut self) -> bool {
-        self.count += 1;
-        if self.began.elapsed() + self.pause > self.patience {
+    async fn wait(&mut self) -> bool {
+        self.attempts += 1;
+        if self.started.elapsed() + self.delay > self.timeout {
             return false;
         }
-        sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
+        sleep(self.delay).await;
+        self.delay = (self.delay * 2).min(RETRY_BACKOFF_MAX);
         true
     }
 }
 
-impl Sites {
+impl Repositories {
     /// Opens these repositories without sending a request, so an unreachable one does not matter
     /// while another works.
     ///
     /// # Errors
     /// The settings are invalid. The message lists all problems, with hints.
-    pub fn open(places: &[Place], write_sites: usize) -> Result<Self, Error> {
-        let mut problems = problems(places);
-        if places.is_empty() {
+    pub fn open(configs: &[RepositoryConfig], write_sites: usize) -> Result<Self, Error> {
+        let mut problems = problems(configs);
+        if configs.is_empty() {
             problems.push("there is no site: name one with its `address`".to_owned());
-        } else if write_sites == 0 || write_sites > places.len() {
-            let most = places.len();
+        } else if write_sites == 0 || write_sites > configs.len() {
+            let count = configs.len();
             problems.push(format!(
-                "`write_sites = {write_sites}`: set a number from 1 to {most}, as there are sites"
+                "`write_sites = {write_sites}`: set a number from 1 to {count}, as there are sites"
             ));
         }
         if !problems.is_empty() {
             return Err(Error::Refused(problems.join("; ")));
         }
-        let site = |place: &Place| Ok(Site::new(place.clone(), place.target()?));
-        let sites: Result<Vec<_>, String> = places.iter().map(site).collect();
-        let sites = sites.map_err(Error::Refused)?.into();
+        let repository = |config: &RepositoryConfig| {
+            Ok(Repository::new(config.clone(), config.parse_address()?))
+        };
+        let repositories: Result<Vec<_>, String> = configs.iter().map(repository).collect();
+        let repositories = repositories.map_err(Error::Refused)?.into();
         let base = String::new();
         Ok(Self {
-            sites,
+            repositories,
             base,
-            needed: write_sites,
-            patience: PATIENCE,
-            spares_absent: false,
-            hurried: false,
+            write_quorum: write_sites,
+            retry_timeout: RETRY_TIMEOUT,
+            skips_unreachable: false,
+            quorum_only: false,
             claim: None,
             read_only: false,
-            observed: places.iter().map(|_| Observed::default()).collect(),
+            observed: configs.iter().map(|_| SharedObservations::default()).collect(),
         })
     }
 
@@ -162,93 +169,104 @@ impl Sites {
         if !path.is_dir() {
             return Err(Error::Refused(format!("{address} is no directory: make it first")));
         }
-        Self::open(&[Place { address, ..Place::default() }], 1)
+        Self::open(&[RepositoryConfig { address, ..RepositoryConfig::default() }], 1)
     }
 
     /// Returns a view of the objects below a prefix, such as `main/7318…`. The repositories and
     /// their health stay shared.
     #[must_use]
-    pub fn below(&self, parts: &str) -> Self {
-        Self { base: self.full(parts), ..self.clone() }
+    pub fn with_prefix(&self, parts: &str) -> Self {
+        Self { base: self.full_name(parts), ..self.clone() }
     }
 
     /// Sets the time for which failed requests are retried.
     #[must_use]
-    pub fn patience(self, patience: Duration) -> Self {
-        Self { patience, ..self }
+    pub fn retry_timeout(self, retry_timeout: Duration) -> Self {
+        Self { retry_timeout, ..self }
     }
 
     /// Returns a view in which only the reachable repositories serve reads and listings. "Missing"
     /// may then be wrong: use it if the caller writes again or retries later, and never to delete
     /// objects or to end a recovery.
     #[must_use]
-    pub fn available(&self) -> Self {
-        Self { spares_absent: true, ..self.clone() }
+    pub fn skip_unreachable(&self) -> Self {
+        Self { skips_unreachable: true, ..self.clone() }
     }
 
     /// Returns a view with quorum-only mode on or off. In that mode, which WAL archiving uses, an
     /// unresponsive repository is neither awaited nor retried if the others suffice. That is left
-    /// to [`Sites::catch_up`], which must run concurrently.
+    /// to [`Repositories::catch_up`], which must run concurrently.
     #[must_use]
-    pub fn hurried(&self, hurried: bool) -> Self {
-        Self { hurried, ..self.clone() }
+    pub fn quorum_only(&self, quorum_only: bool) -> Self {
+        Self { quorum_only, ..self.clone() }
     }
 
     /// Checks whether a repository is avoided if the others suffice.
-    fn rests(&self, site: &Site) -> bool {
-        site.rests() || self.hurried && site.is_late() || self.rejected(site).is_some()
+    fn is_avoided(&self, repository: &Repository) -> bool {
+        repository.is_backing_off()
+            || self.quorum_only && repository.is_unresponsive()
+            || self.rejected(repository).is_some()
     }
 
     /// Checks whether a read or listing may do without this repository.
-    fn spares(&self, site: &Site) -> bool {
-        self.spares_absent && self.rests(site) && self.sites.iter().any(|other| !self.rests(other))
+    fn may_skip(&self, repository: &Repository) -> bool {
+        self.skips_unreachable
+            && self.is_avoided(repository)
+            && self.repositories.iter().any(|other| !self.is_avoided(other))
     }
 
     /// Returns the error for a repository that is not even asked, because it is unresponsive and
     /// `enough` others are available.
-    fn leaves(&self, site: &Site, enough: usize) -> Option<Trouble> {
-        let others = || self.sites.iter().filter(|other| !self.rests(other)).count();
-        let is_left = self.hurried && site.is_late() || self.is_skipped(site);
-        (is_left && others() >= enough).then(|| Self::silent(site))
+    fn skip_error(&self, repository: &Repository, enough: usize) -> Option<StoreError> {
+        let others = || self.repositories.iter().filter(|other| !self.is_avoided(other)).count();
+        let is_unresponsive =
+            self.quorum_only && repository.is_unresponsive() || self.is_skipped(repository);
+        (is_unresponsive && others() >= enough).then(|| Self::unreachable_error(repository))
     }
 
-    fn silent(site: &Site) -> Trouble {
-        Trouble::new(Cause::Silent, site.why().unwrap_or_else(|| "it is late".to_owned()))
+    fn unreachable_error(repository: &Repository) -> StoreError {
+        StoreError::new(
+            FailureKind::Timeout,
+            repository.failure().unwrap_or_else(|| "it is late".to_owned()),
+        )
     }
 
     /// Runs one request per repository and returns the results in order. In quorum-only mode,
     /// `enough` successes suffice.
-    async fn each<T, F>(&self, enough: usize, requests: Vec<F>) -> Vec<Result<T, Trouble>>
+    async fn fan_out<T, F>(&self, enough: usize, requests: Vec<F>) -> Vec<Result<T, StoreError>>
     where
-        F: Future<Output = Result<T, Trouble>>,
+        F: Future<Output = Result<T, StoreError>>,
     {
-        let mut answers: Vec<_> =
-            self.sites.iter().map(|site| self.leaves(site, enough).map(Err)).collect();
+        let mut responses: Vec<_> = self
+            .repositories
+            .iter()
+            .map(|repository| self.skip_error(repository, enough).map(Err))
+            .collect();
         let mut open = FuturesUnordered::new();
-        for (at, request) in requests.into_iter().enumerate() {
-            if answers[at].is_none() {
-                open.push(async move { (at, request.await) });
+        for (index, request) in requests.into_iter().enumerate() {
+            if responses[index].is_none() {
+                open.push(async move { (index, request.await) });
             }
         }
         loop {
-            let done = answers.iter().flatten().filter(|answer| answer.is_ok()).count();
-            let next = match self.hurried && done >= enough {
-                true => timeout(GRACE, open.next()).await.ok().flatten(),
+            let done = responses.iter().flatten().filter(|response| response.is_ok()).count();
+            let next = match self.quorum_only && done >= enough {
+                true => timeout(STRAGGLER_GRACE, open.next()).await.ok().flatten(),
                 false => open.next().await,
             };
-            let Some((at, answer)) = next else { break };
-            answers[at] = Some(answer);
+            let Some((index, response)) = next else { break };
+            responses[index] = Some(response);
         }
-        let answer = |(site, answer): (&Site, Option<_>)| {
-            answer.unwrap_or_else(|| {
-                site.was_left();
-                Err(Self::silent(site))
+        let response = |(repository, response): (&Repository, Option<_>)| {
+            response.unwrap_or_else(|| {
+                repository.mark_unresponsive();
+                Err(Self::unreachable_error(repository))
             })
         };
-        self.sites.iter().zip(answers).map(answer).collect()
+        self.repositories.iter().zip(responses).map(response).collect()
     }
 
-    fn full(&self, name: &str) -> String {
+    fn full_name(&self, name: &str) -> String {
         match (self.base.as_str(), name) {
             ("", name) => name.to_owned(),
             (base, "") => base.to_owned(),
@@ -257,27 +275,33 @@ impl Sites {
     }
 
     /// Strips the prefix from a full object name.
-    fn short<'a>(&self, full: &'a str) -> &'a str {
+    fn relative_name<'a>(&self, full: &'a str) -> &'a str {
         full.strip_prefix(&self.base).unwrap_or(full).trim_start_matches('/')
     }
 
-    fn failed(site: &Site, trouble: &Trouble) -> Error {
-        Error::Site { site: site.address().to_owned(), why: trouble.why.clone() }
+    fn repository_error(repository: &Repository, store_error: &StoreError) -> Error {
+        Error::Repository {
+            repository: repository.address().to_owned(),
+            reason: store_error.message.clone(),
+        }
     }
 
     /// Returns the health of each repository.
-    pub fn health(&self) -> Vec<Health> {
-        let health = |site: &Site| Health {
-            site: site.address().to_owned(),
-            why: self.rejected(site).map(|trouble| trouble.why).or_else(|| site.why()),
-            lacks: site.lacking_count().0,
+    pub fn health(&self) -> Vec<RepositoryHealth> {
+        let health = |repository: &Repository| RepositoryHealth {
+            address: repository.address().to_owned(),
+            failure: self
+                .rejected(repository)
+                .map(|store_error| store_error.message)
+                .or_else(|| repository.failure()),
+            missing_objects: repository.missing_count().0,
         };
-        self.sites.iter().map(health).collect()
+        self.repositories.iter().map(health).collect()
     }
 
     /// A counter that increases as long as some repository responds.
-    pub fn answers(&self) -> u64 {
-        self.sites.iter().map(Site::answers).sum()
+    pub fn response_count(&self) -> u64 {
+        self.repositories.iter().map(Repository::response_count).sum()
     }
 
     /// Writes a new object. An existing one with the same content is no error, since a response may
@@ -287,29 +311,33 @@ impl Sites {
     /// Too few repositories have it, or one has different content under this name.
     pub async fn create(&self, name: &str, content: Bytes) -> Result<(), Error> {
         self.ensure_writable()?;
-        let name = &self.full(name);
-        let awake = self.sites.iter().filter(|site| !site.rests()).count();
+        let name = &self.full_name(name);
+        let healthy =
+            self.repositories.iter().filter(|repository| !repository.is_backing_off()).count();
         let done = &AtomicUsize::new(0);
-        let write = |at| self.write(at, name, &content, awake >= self.needed, done);
+        let write = |index| self.write(index, name, &content, healthy >= self.write_quorum, done);
         let mut failed = None;
-        let answers = self.each(self.needed, (0..self.sites.len()).map(write).collect()).await;
-        for (site, answer) in self.sites.iter().zip(answers) {
-            match answer {
-                Ok(()) => site.lacks_no_more(name),
-                Err(trouble) if trouble.cause == Cause::Exists => {
-                    let (site, name) = (site.address().to_owned(), self.short(name).to_owned());
-                    return Err(Error::Taken { site, name });
+        let responses = self
+            .fan_out(self.write_quorum, (0..self.repositories.len()).map(write).collect())
+            .await;
+        for (repository, response) in self.repositories.iter().zip(responses) {
+            match response {
+                Ok(()) => repository.clear_missing(name),
+                Err(store_error) if store_error.kind == FailureKind::Exists => {
+                    let (repository, name) =
+                        (repository.address().to_owned(), self.relative_name(name).to_owned());
+                    return Err(Error::Conflict { repository, name });
                 }
-                Err(trouble) => {
+                Err(store_error) => {
                     if !without(Mutant::LackForgotten) {
-                        site.lacks(name, false);
+                        repository.mark_missing(name, false);
                     }
-                    failed.get_or_insert_with(|| Self::failed(site, &trouble));
+                    failed.get_or_insert_with(|| Self::repository_error(repository, &store_error));
                 }
             }
         }
         match failed {
-            Some(error) if done.load(Ordering::Relaxed) < self.needed => Err(error),
+            Some(error) if done.load(Ordering::Relaxed) < self.write_quorum => Err(error),
             _ => Ok(()),
         }
     }
@@ -317,37 +345,40 @@ impl Sites {
     /// Writes to one repository, and retries as long as the result matters.
     async fn write(
         &self,
-        at: usize,
+        index: usize,
         name: &str,
         content: &Bytes,
-        may_rest: bool,
+        may_skip: bool,
         done: &AtomicUsize,
-    ) -> Result<(), Trouble> {
-        let site = &self.sites[at];
-        if may_rest && site.rests() {
-            return Err(Trouble::new(Cause::Soon, site.why().unwrap_or_default()));
+    ) -> Result<(), StoreError> {
+        let repository = &self.repositories[index];
+        if may_skip && repository.is_backing_off() {
+            return Err(StoreError::new(
+                FailureKind::Transient,
+                repository.failure().unwrap_or_default(),
+            ));
         }
-        let mut tries = Tries::new(self.patience);
+        let mut backoff = Backoff::new(self.retry_timeout);
         loop {
-            let written = match self.admit(at).await {
-                Ok(()) => site.create(name, content).await,
-                Err(trouble) => Err(trouble),
+            let written = match self.admit(index).await {
+                Ok(()) => repository.create(name, content).await,
+                Err(store_error) => Err(store_error),
             };
-            let trouble = match written {
+            let store_error = match written {
                 Ok(()) => {
                     done.fetch_add(1, Ordering::Relaxed);
                     return Ok(());
                 }
-                Err(trouble) => trouble,
+                Err(store_error) => store_error,
             };
-            let others = done.load(Ordering::Relaxed) >= self.needed;
-            let over = match trouble.cause {
-                Cause::Exists | Cause::Lasting | Cause::Foreign => true,
-                Cause::Silent => others,
-                _ => others && tries.count + 1 >= TRIES_BESIDE,
+            let others = done.load(Ordering::Relaxed) >= self.write_quorum;
+            let is_final = match store_error.kind {
+                FailureKind::Exists | FailureKind::Permanent | FailureKind::ForeignOwner => true,
+                FailureKind::Timeout => others,
+                _ => others && backoff.attempts + 1 >= ATTEMPTS_AFTER_QUORUM,
             };
-            if over || !tries.again().await {
-                return Err(trouble);
+            if is_final || !backoff.wait().await {
+                return Err(store_error);
             }
         }
     }
@@ -360,7 +391,7 @@ impl Sites {
         self.read_as(name, None, Ok).await
     }
 
-    /// Reads a range of an object; `None` as with [`Sites::read`].
+    /// Reads a range of an object; `None` as with [`Repositories::read`].
     ///
     /// # Errors
     /// As there, or the object is too short.
@@ -372,28 +403,28 @@ impl Sites {
     /// another's is used and the first is repaired later.
     ///
     /// # Errors
-    /// As with [`Sites::read`], or no repository has an intact copy.
-    pub async fn open_sealed(
+    /// As with [`Repositories::read`], or no repository has an intact copy.
+    pub async fn read_decrypted(
         &self,
-        seal: &Seal,
+        cipher: &Cipher,
         name: &str,
         length: usize,
     ) -> Result<Option<Vec<u8>>, Error> {
-        self.read_as(name, None, |sealed| seal.open(name, &sealed, length)).await
+        self.read_as(name, None, |ciphertext| cipher.decrypt(name, &ciphertext, length)).await
     }
 
     /// Reads an object or a range of it, and returns the result of `open` for the first copy that
     /// `open` accepts.
     ///
     /// # Errors
-    /// As with [`Sites::read_range`], or the error of `open` if it accepts no copy.
+    /// As with [`Repositories::read_range`], or the error of `open` if it accepts no copy.
     pub async fn read_as<T>(
         &self,
         name: &str,
         range: Option<Range<u64>>,
         open: impl Fn(Bytes) -> Result<T, Error>,
     ) -> Result<Option<T>, Error> {
-        let full = &self.full(name);
+        let full = &self.full_name(name);
         // Stores reject an empty range, which callers compute for an object truncated to nothing.
         let requested = range.clone().filter(|range| !range.is_empty());
         let whole = |content: Bytes| match &range {
@@ -401,59 +432,66 @@ impl Sites {
             Some(range) if content.len() as u64 != range.end.saturating_sub(range.start) => {
                 Err(Error::Damaged {
                     name: name.to_owned(),
-                    why: "it is shorter than it was".to_owned(),
+                    reason: "it is shorter than it was".to_owned(),
                 })
             }
             _ => open(content),
         };
-        let mut tries = Tries::new(self.patience);
+        let mut backoff = Backoff::new(self.retry_timeout);
         loop {
-            let (mut lacking, mut damaged, mut failed) = (Vec::new(), None, Vec::new());
+            let (mut bad_copies, mut damaged, mut failed) = (Vec::new(), None, Vec::new());
             let key_count = self.keys().map_or(0, crate::Keys::count);
             // Try healthy repositories first.
-            let (awake, resting): (Vec<_>, Vec<_>) =
-                self.sites.iter().partition(|site| !self.rests(site));
-            for site in awake.into_iter().chain(resting) {
-                if self.spares(site) && !lacking.is_empty() {
+            let (healthy, avoided): (Vec<_>, Vec<_>) =
+                self.repositories.iter().partition(|repository| !self.is_avoided(repository));
+            for repository in healthy.into_iter().chain(avoided) {
+                if self.may_skip(repository) && !bad_copies.is_empty() {
                     continue;
                 }
-                let answer = match self.rejected(site) {
-                    Some(trouble) => Err(trouble),
-                    None if self.is_skipped(site) => Err(Self::silent(site)),
-                    None => site.get(full, requested.clone()).await,
+                let response = match self.rejected(repository) {
+                    Some(store_error) => Err(store_error),
+                    None if self.is_skipped(repository) => Err(Self::unreachable_error(repository)),
+                    None => repository.get(full, requested.clone()).await,
                 };
-                match answer {
+                match response {
                     Ok(Some(content)) => match whole(content) {
                         Ok(found) => {
-                            for &(site, is_damaged) in &lacking {
-                                self.record_damage(site, name);
-                                site.lacks(full, is_damaged);
+                            for &(repository, is_damaged) in &bad_copies {
+                                self.record_damage(repository, name);
+                                repository.mark_missing(full, is_damaged);
                             }
                             return Ok(Some(found));
                         }
                         Err(error) => {
-                            lacking.push((site, true));
+                            bad_copies.push((repository, true));
                             damaged.get_or_insert(error);
                         }
                     },
-                    Ok(None) => lacking.push((site, false)),
+                    Ok(None) => bad_copies.push((repository, false)),
                     Err(_) if without(Mutant::ErrorIsMissing) => {}
-                    Err(trouble) => {
-                        failed.push((site, trouble));
+                    Err(store_error) => {
+                        failed.push((repository, store_error));
                     }
                 }
             }
             if damaged.is_some() && self.learn_keys(key_count).await {
                 continue;
             }
-            let lasting = failed
+            let is_permanent = failed.iter().all(|(repository, store_error)| {
+                store_error.kind == FailureKind::Permanent || self.is_down(repository)
+            });
+            let failed = failed
                 .iter()
-                .all(|(site, trouble)| trouble.cause == Cause::Lasting || self.is_down(site));
-            let failed = failed.iter().find(|(site, _)| !self.spares(site) || lacking.is_empty());
-            match (failed.map(|(site, trouble)| Self::failed(site, trouble)), damaged) {
+                .find(|(repository, _)| !self.may_skip(repository) || bad_copies.is_empty());
+            match (
+                failed.map(|(repository, store_error)| {
+                    Self::repository_error(repository, store_error)
+                }),
+                damaged,
+            ) {
                 (None, None) => return Ok(None),
                 (None, Some(error)) => return Err(error),
-                (Some(error), _) if lasting || !tries.again().await => return Err(error),
+                (Some(error), _) if is_permanent || !backoff.wait().await => return Err(error),
                 _ => {}
             }
         }
@@ -463,21 +501,23 @@ impl Sites {
     /// name order.
     ///
     /// # Errors
-    /// A repository does not respond, so the listing could be incomplete. [`Sites::answering`]
+    /// A repository does not respond, so the listing could be incomplete. [`Repositories::reachable`]
     /// leaves such repositories out.
-    pub async fn list(&self, prefix: &str, after: &str) -> Result<Vec<Object>, Error> {
-        let prefix = &self.full(prefix);
-        let after = &if after.is_empty() { String::new() } else { self.full(after) };
+    pub async fn list(&self, prefix: &str, after: &str) -> Result<Vec<ObjectInfo>, Error> {
+        let prefix = &self.full_name(prefix);
+        let after = &if after.is_empty() { String::new() } else { self.full_name(after) };
         let mut all = BTreeMap::new();
-        for objects in self.ask_all(|site| site.list(prefix, after)).await? {
+        for objects in self.request_all(|repository| repository.list(prefix, after)).await? {
             for object in objects {
                 // A shorter copy is left from an interrupted write.
                 let bytes: &mut u64 = all.entry(object.name).or_default();
                 *bytes = object.bytes.max(*bytes);
             }
         }
-        let object =
-            |(name, bytes): (String, u64)| Object { name: self.short(&name).to_owned(), bytes };
+        let object = |(name, bytes): (String, u64)| ObjectInfo {
+            name: self.relative_name(&name).to_owned(),
+            bytes,
+        };
         Ok(all.into_iter().map(object).collect())
     }
 
@@ -485,27 +525,31 @@ impl Sites {
     /// listings that are too long to keep in memory.
     ///
     /// # Errors
-    /// As with [`Sites::list`].
+    /// As with [`Repositories::list`].
     pub async fn fold<T: Default>(
         &self,
         prefix: &str,
-        add: impl Fn(&mut T, Object),
+        add: impl Fn(&mut T, ObjectInfo),
     ) -> Result<Vec<T>, Error> {
-        let prefix = &self.full(prefix);
-        let add = &|all: &mut T, object: Object| {
-            add(all, Object { name: self.short(&object.name).to_owned(), ..object });
+        let prefix = &self.full_name(prefix);
+        let add = &|all: &mut T, object: ObjectInfo| {
+            add(all, ObjectInfo { name: self.relative_name(&object.name).to_owned(), ..object });
         };
-        self.ask_all(|site| site.fold(prefix, "", add)).await
+        self.request_all(|repository| repository.fold(prefix, "", add)).await
     }
 
     /// Lists the folders directly below `prefix` in order, such as all clusters of a repository.
     ///
     /// # Errors
-    /// As with [`Sites::list`].
+    /// As with [`Repositories::list`].
     pub async fn folders(&self, prefix: &str) -> Result<Vec<String>, Error> {
-        let prefix = &self.full(prefix);
-        let mut all: Vec<_> =
-            self.ask_all(|site| site.folders(prefix)).await?.into_iter().flatten().collect();
+        let prefix = &self.full_name(prefix);
+        let mut all: Vec<_> = self
+            .request_all(|repository| repository.folders(prefix))
+            .await?
+            .into_iter()
+            .flatten()
+            .collect();
         all.sort();
         all.dedup();
         Ok(all)
@@ -523,31 +567,35 @@ impl Sites {
     /// Removes objects that `by` has replaced. A repository that lacks `by` keeps them.
     ///
     /// # Errors
-    /// As with [`Sites::remove`].
+    /// As with [`Repositories::remove`].
     pub async fn remove_replaced(&self, names: &[String], by: &str) -> Result<(), Error> {
-        let by = self.full(by);
-        self.remove_where(names, |site| !site.is_without(&by)).await
+        let by = self.full_name(by);
+        self.remove_where(names, |repository| !repository.is_missing(&by)).await
     }
 
     async fn remove_where(
         &self,
         names: &[String],
-        may: impl Fn(&Site) -> bool,
+        should_remove: impl Fn(&Repository) -> bool,
     ) -> Result<(), Error> {
         self.ensure_writable()?;
-        let may = &may;
-        let names: &Vec<_> = &names.iter().map(|name| self.full(name)).collect();
-        for site in self.sites.iter() {
-            names.iter().for_each(|name| site.lacks_no_more(name));
+        let should_remove = &should_remove;
+        let names: &Vec<_> = &names.iter().map(|name| self.full_name(name)).collect();
+        for repository in self.repositories.iter() {
+            names.iter().for_each(|name| repository.clear_missing(name));
         }
-        let gone = self.ask_all(|site| async move {
-            match self.rests(site) {
-                _ if !may(site) => Ok(()),
-                true => Err(Trouble::new(Cause::Lasting, Self::silent(site).why)),
+        let gone = self.request_all(|repository| async move {
+            match self.is_avoided(repository) {
+                _ if !should_remove(repository) => Ok(()),
+                true => Err(StoreError::new(
+                    FailureKind::Permanent,
+                    Self::unreachable_error(repository).message,
+                )),
                 false => {
-                    let at = self.sites.iter().position(|other| std::ptr::eq(other, site));
-                    self.admit(at.expect("it is one of these repositories")).await?;
-                    site.remove(names).await
+                    let index =
+                        self.repositories.iter().position(|other| std::ptr::eq(other, repository));
+                    self.admit(index.expect("it is one of these repositories")).await?;
+                    repository.remove(names).await
                 }
             }
         });
@@ -556,39 +604,47 @@ impl Sites {
 
     /// Sends a request to all repositories concurrently, with retries. Each must respond unless it
     /// may be skipped.
-    async fn ask_all<'a, T, F>(&'a self, ask: impl Fn(&'a Site) -> F) -> Result<Vec<T>, Error>
+    async fn request_all<'a, T, F>(
+        &'a self,
+        request: impl Fn(&'a Repository) -> F,
+    ) -> Result<Vec<T>, Error>
     where
-        F: Future<Output = Result<T, Trouble>>,
+        F: Future<Output = Result<T, StoreError>>,
     {
-        let ask = &ask;
-        let until = |site: &'a Site| async move {
-            let mut tries = Tries::new(self.patience);
+        let request = &request;
+        let until = |repository: &'a Repository| async move {
+            let mut backoff = Backoff::new(self.retry_timeout);
             loop {
-                if let Some(trouble) = self.rejected(site) {
-                    return Err(Self::failed(site, &trouble));
+                if let Some(store_error) = self.rejected(repository) {
+                    return Err(Self::repository_error(repository, &store_error));
                 }
-                if self.spares(site) || self.is_skipped(site) {
-                    return Err(Self::failed(site, &Self::silent(site)));
+                if self.may_skip(repository) || self.is_skipped(repository) {
+                    return Err(Self::repository_error(
+                        repository,
+                        &Self::unreachable_error(repository),
+                    ));
                 }
-                match ask(site).await {
-                    Ok(answer) => return Ok(answer),
-                    Err(_) if self.spares(site) => {}
-                    Err(trouble)
-                        if matches!(trouble.cause, Cause::Lasting | Cause::Foreign)
-                            || self.is_down(site)
-                            || !tries.again().await =>
+                match request(repository).await {
+                    Ok(response) => return Ok(response),
+                    Err(_) if self.may_skip(repository) => {}
+                    Err(store_error)
+                        if matches!(
+                            store_error.kind,
+                            FailureKind::Permanent | FailureKind::ForeignOwner
+                        ) || self.is_down(repository)
+                            || !backoff.wait().await =>
                     {
-                        return Err(Self::failed(site, &trouble));
+                        return Err(Self::repository_error(repository, &store_error));
                     }
                     Err(_) => {}
                 }
             }
         };
-        let all = join_all(self.sites.iter().map(until)).await;
+        let all = join_all(self.repositories.iter().map(until)).await;
         // Decide only after all have finished: a recovered repository may respond after another has
         // failed.
-        let is_enough = self.spares_absent && all.iter().any(Result::is_ok);
-        all.into_iter().filter(|answer| answer.is_ok() || !is_enough).collect()
+        let is_enough = self.skips_unreachable && all.iter().any(Result::is_ok);
+        all.into_iter().filter(|response| response.is_ok() || !is_enough).collect()
     }
 
     /// Returns the repositories that respond now, and the errors of the others. It is meant for a
@@ -596,25 +652,26 @@ impl Sites {
     ///
     /// # Errors
     /// None responds within the retry timeout.
-    pub async fn answering(&self) -> Result<(Self, Vec<Error>), Error> {
-        let mut tries = Tries::new(self.patience);
+    pub async fn reachable(&self) -> Result<(Self, Vec<Error>), Error> {
+        let mut backoff = Backoff::new(self.retry_timeout);
         loop {
-            let requests = self.sites.iter().map(|site| site.folders(&self.base)).collect();
-            let answers = self.each(1, requests).await;
-            let (mut places, mut errors, mut lasting) = (Vec::new(), Vec::new(), true);
-            for (site, answer) in self.sites.iter().zip(answers) {
-                match self.rejected(site).map_or(answer, Err) {
-                    Ok(_) => places.push(site.place().clone()),
-                    Err(trouble) => {
-                        lasting &= trouble.cause == Cause::Lasting;
-                        errors.push(Self::failed(site, &trouble));
+            let requests =
+                self.repositories.iter().map(|repository| repository.folders(&self.base)).collect();
+            let responses = self.fan_out(1, requests).await;
+            let (mut configs, mut errors, mut is_permanent) = (Vec::new(), Vec::new(), true);
+            for (repository, response) in self.repositories.iter().zip(responses) {
+                match self.rejected(repository).map_or(response, Err) {
+                    Ok(_) => configs.push(repository.config().clone()),
+                    Err(store_error) => {
+                        is_permanent &= store_error.kind == FailureKind::Permanent;
+                        errors.push(Self::repository_error(repository, &store_error));
                     }
                 }
             }
-            if !places.is_empty() {
-                return Ok((self.subset(&places)?, errors));
+            if !configs.is_empty() {
+                return Ok((self.subset(&configs)?, errors));
             }
-            if lasting || !tries.again().await {
+            if is_permanent || !backoff.wait().await {
                 return Err(errors.swap_remove(0));
             }
         }
@@ -628,51 +685,56 @@ mod tests {
     #[tokio::test]
     async fn an_object_is_written_once() {
         let dir = tempfile::tempdir().unwrap();
-        let sites = Sites::directory(dir.path()).unwrap();
-        sites.create("a/1", Bytes::from_static(b"one")).await.unwrap();
-        sites.create("a/1", Bytes::from_static(b"one")).await.unwrap();
-        let taken = sites.create("a/1", Bytes::from_static(b"two")).await.unwrap_err();
-        assert!(matches!(taken, Error::Taken { .. }), "{taken}");
-        sites.create("a/2", Bytes::from_static(b"two")).await.unwrap();
-        assert_eq!(sites.read("a/1").await.unwrap().unwrap(), "one");
-        assert_eq!(sites.read_range("a/1", 1..3).await.unwrap().unwrap(), "ne");
-        sites.read_range("a/1", 1..9).await.unwrap_err();
-        assert_eq!(sites.read("a/3").await.unwrap(), None);
-        let two = Object { name: "a/2".to_owned(), bytes: 3 };
-        assert_eq!(sites.list("a", "a/1").await.unwrap(), [two]);
-        assert_eq!(sites.below("a").list("", "1").await.unwrap()[0].name, "2");
-        assert_eq!(sites.folders("").await.unwrap(), ["a"]);
-        sites.remove(&["a/1".to_owned(), "a/3".to_owned()]).await.unwrap();
-        assert_eq!(sites.list("a", "").await.unwrap().len(), 1);
+        let repositories = Repositories::directory(dir.path()).unwrap();
+        repositories.create("a/1", Bytes::from_static(b"one")).await.unwrap();
+        repositories.create("a/1", Bytes::from_static(b"one")).await.unwrap();
+        let taken = repositories.create("a/1", Bytes::from_static(b"two")).await.unwrap_err();
+        assert!(matches!(taken, Error::Conflict { .. }), "{taken}");
+        repositories.create("a/2", Bytes::from_static(b"two")).await.unwrap();
+        assert_eq!(repositories.read("a/1").await.unwrap().unwrap(), "one");
+        assert_eq!(repositories.read_range("a/1", 1..3).await.unwrap().unwrap(), "ne");
+        repositories.read_range("a/1", 1..9).await.unwrap_err();
+        assert_eq!(repositories.read("a/3").await.unwrap(), None);
+        let two = ObjectInfo { name: "a/2".to_owned(), bytes: 3 };
+        assert_eq!(repositories.list("a", "a/1").await.unwrap(), [two]);
+        assert_eq!(repositories.with_prefix("a").list("", "1").await.unwrap()[0].name, "2");
+        assert_eq!(repositories.folders("").await.unwrap(), ["a"]);
+        repositories.remove(&["a/1".to_owned(), "a/3".to_owned()]).await.unwrap();
+        assert_eq!(repositories.list("a", "").await.unwrap().len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_site_that_is_back_suffices_whichever_answers_first() {
+    async fn recovered_repository_suffices_in_any_response_order() {
         // The order of responses depends on the threads that read directories.
         for round in 0..20 {
             let dir = tempfile::tempdir().unwrap();
-            let site = |n: usize| dir.path().join(n.to_string());
-            let place = |n| Place { address: site(n).display().to_string(), ..Place::default() };
-            let sites = Sites::open(&[0, 1].map(place), 1).unwrap().available();
-            sites.folders("").await.unwrap_err();
-            std::fs::create_dir_all(site(round % 2).join("a")).unwrap();
-            assert_eq!(sites.folders("").await.unwrap(), ["a"]);
+            let repository = |n: usize| dir.path().join(n.to_string());
+            let config = |n| RepositoryConfig {
+                address: repository(n).display().to_string(),
+                ..RepositoryConfig::default()
+            };
+            let repositories =
+                Repositories::open(&[0, 1].map(config), 1).unwrap().skip_unreachable();
+            repositories.folders("").await.unwrap_err();
+            std::fs::create_dir_all(repository(round % 2).join("a")).unwrap();
+            assert_eq!(repositories.folders("").await.unwrap(), ["a"]);
         }
     }
 
     #[tokio::test]
-    async fn one_object_that_differs_does_not_keep_a_site_from_the_others() {
+    async fn conflicting_object_does_not_block_sync_of_others() {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let alone = dirs.each_ref().map(|dir| Sites::directory(dir.path()).unwrap());
-        for (site, name, content) in [(0, "a/1", "long"), (1, "a/1", "x"), (0, "a/2", "two")] {
-            alone[site].create(name, content.into()).await.unwrap();
+        let alone = dirs.each_ref().map(|dir| Repositories::directory(dir.path()).unwrap());
+        for (repository, name, content) in [(0, "a/1", "long"), (1, "a/1", "x"), (0, "a/2", "two")]
+        {
+            alone[repository].create(name, content.into()).await.unwrap();
         }
-        let places = alone.each_ref().map(|one| one.sites[0].place().clone());
-        let both = Sites::open(&places, 1).unwrap();
+        let configs = alone.each_ref().map(|one| one.repositories[0].config().clone());
+        let both = Repositories::open(&configs, 1).unwrap();
         both.compare(|_| true).await.unwrap();
-        assert!(matches!(both.catch_up().await, Err(Error::Taken { .. })));
+        assert!(matches!(both.catch_up().await, Err(Error::Conflict { .. })));
         assert_eq!(alone[1].read("a/2").await.unwrap().unwrap(), "two");
-        assert_eq!(both.health()[1].lacks, 0);
+        assert_eq!(both.health()[1].missing_objects, 0);
         // A repository also keeps objects whose replacement it has not received yet.
         alone[0].create("a/3", "both".into()).await.unwrap();
         both.compare(|name| name == "a/3").await.unwrap();
@@ -682,20 +744,20 @@ mod tests {
     }
 
     #[test]
-    fn all_of_it_can_be_spawned() {
-        fn spawned(_: impl Future + Send) {}
-        let sites = Sites::directory(Path::new("/")).unwrap();
+    fn all_futures_are_send() {
+        fn assert_send(_: impl Future + Send) {}
+        let repositories = Repositories::directory(Path::new("/")).unwrap();
         let text = String::new;
-        let owner = Owner { cluster: text(), system: text(), control_plane: text() };
-        spawned(sites.claim(owner));
-        spawned(sites.create("a", Bytes::new()));
-        spawned(sites.read("a"));
-        spawned(sites.list("a", ""));
-        spawned(sites.folders("a"));
-        spawned(sites.remove(&[]));
-        spawned(sites.answering());
-        spawned(sites.catch_up());
-        spawned(sites.compare(|name| name != "a"));
-        spawned(crate::Keys::open(&sites, &[b"secret"]));
+        let owner = RepositoryOwner { cluster: text(), system: text(), control_plane: text() };
+        assert_send(repositories.claim(owner));
+        assert_send(repositories.create("a", Bytes::new()));
+        assert_send(repositories.read("a"));
+        assert_send(repositories.list("a", ""));
+        assert_send(repositories.folders("a"));
+        assert_send(repositories.remove(&[]));
+        assert_send(repositories.reachable());
+        assert_send(repositories.catch_up());
+        assert_send(repositories.compare(|name| name != "a"));
+        assert_send(crate::Keys::open(&repositories, &[b"secret"]));
     }
 }

@@ -19,24 +19,24 @@ use quorate_types::{Lsn, Timeline, WallMillis};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use self::source::{Selection, Source};
+pub use self::source::{RepositorySelection, TestRestoreSource};
 pub use self::verification::Verification;
-use crate::base::Summary;
-use crate::{Error, Seal, Sites};
+use crate::base::BackupSummary;
+use crate::{Cipher, Error, Repositories};
 
 /// Repository folder of the records.
 const FOLDER: &str = "trial";
 /// Check reports share the folder, so that one listing finds both. They sort after all test restores.
 pub(crate) const CHECK_PREFIX: &str = "trial/check-";
 /// Upper bound for a record. A check report lists all lost objects.
-const BYTES_MAX: usize = 64 << 20;
+const RECORD_BYTES_MAX: usize = 64 << 20;
 /// Number of records to retain, in addition to the last successful one. Decisions use the newest
 /// records; the older ones are for operators.
-const KEPT: usize = 12;
+const RETAINED_RECORDS: usize = 12;
 
 /// The result of one test restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trial {
+pub struct TestRestoreRecord {
     /// ID of the restored backup.
     pub backup: String,
     /// Member that ran the test restore.
@@ -59,18 +59,18 @@ pub struct Trial {
     pub verified_repositories: Vec<String>,
     /// Why the tables were not checked, if they were not.
     #[serde(default)]
-    pub skipped: Option<Skipped>,
+    pub skipped: Option<SkippedTableCheck>,
 }
 
 /// Why a test restore did not check the tables.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Skipped {
+pub struct SkippedTableCheck {
     pub why: String,
     /// True if `pg_amcheck` failed, false if this PostgreSQL does not have it.
     pub failed: bool,
 }
 
-impl Trial {
+impl TestRestoreRecord {
     /// A successful test restore of `backup`.
     #[cfg(test)]
     pub(crate) fn passed(backup: &str, ended: WallMillis) -> Self {
@@ -92,12 +92,12 @@ impl Trial {
     ///
     /// # Errors
     /// The record could not be stored.
-    pub async fn create(&self, sites: &Sites, seal: &Seal) -> Result<(), Error> {
+    pub async fn create(&self, repositories: &Repositories, cipher: &Cipher) -> Result<(), Error> {
         let name = self.name();
         let text = serde_json::to_vec(self).expect("it has texts and numbers only");
-        sites.create(&name, seal.close(&name, &text).into()).await?;
+        repositories.create(&name, cipher.encrypt(&name, &text).into()).await?;
         // The record is stored. Old records that cannot be removed now are removed next time.
-        if let Err(error) = remove_old(&sites.available(), seal).await {
+        if let Err(error) = remove_old(&repositories.skip_unreachable(), cipher).await {
             tracing::warn!(%error, "old test restore records stay");
         }
         Ok(())
@@ -112,8 +112,11 @@ impl Trial {
 ///
 /// # Errors
 /// The records cannot be listed or read.
-pub async fn read(sites: &Sites, seal: &Seal) -> Result<Vec<Trial>, Error> {
-    Ok(Verification::read(sites, seal).await?.trials)
+pub async fn read(
+    repositories: &Repositories,
+    cipher: &Cipher,
+) -> Result<Vec<TestRestoreRecord>, Error> {
+    Ok(Verification::read(repositories, cipher).await?.test_restores)
 }
 
 /// The objects that the last check found damaged or missing in every repository. A new backup must
@@ -121,32 +124,41 @@ pub async fn read(sites: &Sites, seal: &Seal) -> Result<Vec<Trial>, Error> {
 ///
 /// # Errors
 /// No repository responds.
-pub async fn lost_objects(sites: &Sites, seal: &Seal) -> Result<BTreeSet<String>, Error> {
-    let Some(name) = check_names(sites).await?.pop() else { return Ok(BTreeSet::new()) };
-    let report: Option<crate::check::Report> = open(&sites.available(), seal, &name).await?;
+pub async fn lost_objects(
+    repositories: &Repositories,
+    cipher: &Cipher,
+) -> Result<BTreeSet<String>, Error> {
+    let Some(name) = check_names(repositories).await?.pop() else { return Ok(BTreeSet::new()) };
+    let report: Option<crate::check::CheckReport> =
+        read_record(&repositories.skip_unreachable(), cipher, &name).await?;
     Ok(report.map(|report| report.lost).unwrap_or_default())
 }
 
 /// Reads and decrypts a record. Returns `None` if it is missing or damaged.
-async fn open<T: DeserializeOwned>(
-    sites: &Sites,
-    seal: &Seal,
+async fn read_record<T: DeserializeOwned>(
+    repositories: &Repositories,
+    cipher: &Cipher,
     name: &str,
 ) -> Result<Option<T>, Error> {
-    match sites.open_sealed(seal, name, BYTES_MAX).await {
+    match repositories.read_decrypted(cipher, name, RECORD_BYTES_MAX).await {
         Err(Error::Damaged { .. }) => Ok(None),
         read => Ok(read?.and_then(|json| serde_json::from_slice(&json).ok())),
     }
 }
 
 /// The names of the test restore records and of the check reports, oldest first.
-async fn names(sites: &Sites) -> Result<(Vec<String>, Vec<String>), Error> {
-    let all = sites.available().list(FOLDER, "").await?.into_iter().map(|object| object.name);
+async fn list_names(repositories: &Repositories) -> Result<(Vec<String>, Vec<String>), Error> {
+    let all = repositories
+        .skip_unreachable()
+        .list(FOLDER, "")
+        .await?
+        .into_iter()
+        .map(|object| object.name);
     Ok(all.partition(|name| !name.starts_with(CHECK_PREFIX)))
 }
 
-pub(crate) async fn check_names(sites: &Sites) -> Result<Vec<String>, Error> {
-    Ok(names(sites).await?.1)
+pub(crate) async fn check_names(repositories: &Repositories) -> Result<Vec<String>, Error> {
+    Ok(list_names(repositories).await?.1)
 }
 
 /// A name for a check report that sorts after the previous one, whatever the hosts' clocks say.
@@ -156,31 +168,32 @@ pub(crate) fn check_name(ended: WallMillis, previous: Option<&String>) -> String
 }
 
 /// Returns the names of the records that are not about to be removed.
-pub(crate) async fn current_names(sites: &Sites) -> Result<BTreeSet<String>, Error> {
-    let (trials, mut checks) = names(sites).await?;
-    Ok(trials.into_iter().rev().take(KEPT).chain(checks.pop()).collect())
+pub(crate) async fn current_names(repositories: &Repositories) -> Result<BTreeSet<String>, Error> {
+    let (records, mut checks) = list_names(repositories).await?;
+    Ok(records.into_iter().rev().take(RETAINED_RECORDS).chain(checks.pop()).collect())
 }
 
-async fn remove_old(sites: &Sites, seal: &Seal) -> Result<(), Error> {
-    let (mut old, _) = names(sites).await?;
-    old.truncate(old.len().saturating_sub(KEPT));
+async fn remove_old(repositories: &Repositories, cipher: &Cipher) -> Result<(), Error> {
+    let (mut old, _) = list_names(repositories).await?;
+    old.truncate(old.len().saturating_sub(RETAINED_RECORDS));
     if old.is_empty() {
         return Ok(());
     }
     // Retention keeps the backup of the last good test restore for as long as its record exists.
-    let good = read(sites, seal).await?.into_iter().rfind(|trial| trial.damage.is_none());
-    let good = good.map(|trial| trial.name());
+    let good =
+        read(repositories, cipher).await?.into_iter().rfind(|record| record.damage.is_none());
+    let good = good.map(|record| record.name());
     old.retain(|name| Some(name) != good.as_ref());
-    sites.remove(&old).await
+    repositories.remove(&old).await
 }
 
-/// Returns the backups whose latest test restore failed. `trials` is ordered oldest first.
-pub fn failed(trials: &[Trial]) -> BTreeSet<String> {
+/// Returns the backups whose latest test restore failed. `records` is ordered oldest first.
+pub fn failed(records: &[TestRestoreRecord]) -> BTreeSet<String> {
     let mut failed = BTreeSet::new();
-    for trial in trials {
-        match trial.damage {
-            Some(_) => failed.insert(trial.backup.clone()),
-            None => failed.remove(&trial.backup),
+    for record in records {
+        match record.damage {
+            Some(_) => failed.insert(record.backup.clone()),
+            None => failed.remove(&record.backup),
         };
     }
     failed
@@ -188,41 +201,45 @@ pub fn failed(trials: &[Trial]) -> BTreeSet<String> {
 
 /// Conclusions from the test restores so far.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct TestRestoreVerdict {
     /// The last backup that was verified, and when.
     pub verified: Option<(String, WallMillis)>,
     /// Description of the damage and of the next step.
     pub damage: Option<String>,
     /// Whether a full base backup, which reuses no stored data, must be taken immediately.
-    pub anew: bool,
+    pub needs_full_backup: bool,
     /// When the next test restore is due, which may be in the future. `None` if there is no backup
     /// to test or test restores are disabled.
     pub due: Option<WallMillis>,
 }
 
 /// Evaluates the test restores, oldest first, against the newest base backup.
-pub fn judge(trials: &[Trial], newest: Option<&Summary>, every: Option<Duration>) -> Verdict {
-    let good = trials.iter().rfind(|trial| trial.damage.is_none());
-    let verified = good.map(|trial| (trial.backup.clone(), trial.ended));
+pub fn evaluate(
+    records: &[TestRestoreRecord],
+    newest: Option<&BackupSummary>,
+    interval: Option<Duration>,
+) -> TestRestoreVerdict {
+    let good = records.iter().rfind(|record| record.damage.is_none());
+    let verified = good.map(|record| (record.backup.clone(), record.ended));
     let later = |at: WallMillis, time: Duration| {
         WallMillis(at.0.saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
     };
-    let due = newest.zip(every);
-    let Some(last) = trials.last() else {
-        return Verdict {
+    let due = newest.zip(interval);
+    let Some(last) = records.last() else {
+        return TestRestoreVerdict {
             verified,
             due: due.map(|(newest, _)| newest.ended),
-            ..Verdict::default()
+            ..TestRestoreVerdict::default()
         };
     };
-    let Some(what) = &last.damage else {
-        let due = due.map(|(_, every)| later(last.ended, every));
-        return Verdict { verified, due, ..Verdict::default() };
+    let Some(reason) = &last.damage else {
+        let due = due.map(|(_, interval)| later(last.ended, interval));
+        return TestRestoreVerdict { verified, due, ..TestRestoreVerdict::default() };
     };
     // A new full backup shows whether the backup or the data itself is damaged.
-    let since = newest.filter(|newest| newest.began > last.began);
-    let first = trials.iter().rev().nth(1).is_none_or(|before| before.damage.is_none());
-    let next = match (first, since.is_some()) {
+    let newer_backup = newest.filter(|newest| newest.began > last.began);
+    let is_first_failure = records.iter().rev().nth(1).is_none_or(|before| before.damage.is_none());
+    let next = match (is_first_failure, newer_backup.is_some()) {
         (true, false) => "a full base backup is taken next",
         (true, true) => "a full base backup was taken and will be tested",
         (false, _) => {
@@ -230,12 +247,18 @@ pub fn judge(trials: &[Trial], newest: Option<&Summary>, every: Option<Duration>
         }
     };
     let (backup, member) = (&last.backup, &last.member);
-    let damage = format!("the test restore of backup {backup} on {member} failed: {what}; {next}");
-    let due = since.zip(every).map(|(newest, every)| match first {
+    let damage =
+        format!("the test restore of backup {backup} on {member} failed: {reason}; {next}");
+    let due = newer_backup.zip(interval).map(|(newest, interval)| match is_first_failure {
         true => newest.ended,
-        false => newest.ended.max(later(last.ended, every)),
+        false => newest.ended.max(later(last.ended, interval)),
     });
-    Verdict { verified, damage: Some(damage), anew: first && since.is_none(), due }
+    TestRestoreVerdict {
+        verified,
+        damage: Some(damage),
+        needs_full_backup: is_first_failure && newer_backup.is_none(),
+        due,
+    }
 }
 
 #[cfg(test)]
@@ -244,15 +267,15 @@ mod tests {
 
     use super::*;
 
-    const EVERY: Duration = Duration::from_millis(100);
+    const INTERVAL: Duration = Duration::from_millis(100);
 
-    fn trial(at: u64, damage: Option<&str>) -> Trial {
-        let passed = Trial::passed(&format!("b{at}"), WallMillis(at + 5));
-        Trial { began: WallMillis(at), damage: damage.map(str::to_owned), ..passed }
+    fn trial(at: u64, damage: Option<&str>) -> TestRestoreRecord {
+        let passed = TestRestoreRecord::passed(&format!("b{at}"), WallMillis(at + 5));
+        TestRestoreRecord { began: WallMillis(at), damage: damage.map(str::to_owned), ..passed }
     }
 
-    pub(super) fn backup(at: u64) -> Summary {
-        Summary {
+    pub(super) fn backup(at: u64) -> BackupSummary {
+        BackupSummary {
             id: format!("b{at}"),
             label: String::new(),
             system: SystemId(1),
@@ -272,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_trial_means_for_the_next_backup_and_the_next_trial() {
+    fn result_schedules_next_backup_and_next_test_restore() {
         let (good, bad) = (|at| trial(at, None), |at| trial(at, Some("no log")));
         // Columns: test restores, newest backup, verified backup, whether a full backup is needed,
         // and when the next test is due.
@@ -289,36 +312,37 @@ mod tests {
             (vec![bad(130), bad(150)], Some(240), None, false, Some(255)),
             (vec![bad(130), good(150)], Some(140), Some("b150"), false, Some(255)),
         ];
-        for (trials, newest, verified, anew, due) in cases {
+        for (records, newest, verified, needs_full_backup, due) in cases {
             let newest = newest.map(backup);
-            let found = judge(&trials, newest.as_ref(), Some(EVERY));
-            let is = (
+            let found = evaluate(&records, newest.as_ref(), Some(INTERVAL));
+            let actual = (
                 found.verified.as_ref().map(|(id, _)| id.as_str()),
-                found.anew,
+                found.needs_full_backup,
                 found.due.map(|at| at.0),
             );
-            assert_eq!(is, (verified, anew, due), "{trials:?} {newest:?}");
-            let is_bad = trials.last().is_some_and(|last| last.damage.is_some());
+            assert_eq!(actual, (verified, needs_full_backup, due), "{records:?} {newest:?}");
+            let is_bad = records.last().is_some_and(|last| last.damage.is_some());
             assert_eq!(found.damage.is_some(), is_bad);
-            assert_eq!(judge(&trials, newest.as_ref(), None).due, None);
+            assert_eq!(evaluate(&records, newest.as_ref(), None).due, None);
         }
     }
 
     #[tokio::test]
-    async fn all_members_know_the_last_ones() {
+    async fn recent_records_and_last_success_are_retained() {
         let dir = tempfile::tempdir().unwrap();
-        let (sites, seal) = (Sites::directory(dir.path()).unwrap(), Seal::new(&[7; 32]));
+        let (repositories, cipher) =
+            (Repositories::directory(dir.path()).unwrap(), Cipher::new(&[7; 32]));
         let all: Vec<_> = (1..=14).map(|at| trial(at, (at == 14).then_some("spoiled"))).collect();
-        for trial in &all {
-            trial.create(&sites, &seal).await.unwrap();
+        for record in &all {
+            record.create(&repositories, &cipher).await.unwrap();
         }
-        assert_eq!(read(&sites, &seal).await.unwrap(), all[2..]);
+        assert_eq!(read(&repositories, &cipher).await.unwrap(), all[2..]);
         assert_eq!(failed(&all), ["b14".to_owned()].into());
         // The last successful record is retained however many failures follow.
         for at in 15..30 {
-            trial(at, Some("spoiled")).create(&sites, &seal).await.unwrap();
+            trial(at, Some("spoiled")).create(&repositories, &cipher).await.unwrap();
         }
-        let left = read(&sites, &seal).await.unwrap();
-        assert_eq!((left.len(), &left[0]), (KEPT + 1, &all[12]));
+        let left = read(&repositories, &cipher).await.unwrap();
+        assert_eq!((left.len(), &left[0]), (RETAINED_RECORDS + 1, &all[12]));
     }
 }

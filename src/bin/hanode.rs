@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use quorate_cli::manual::{self, ManualArgs};
-use quorate_config::{Config, JoinPlaces, LogFormat, ProxyHost};
+use quorate_config::{Config, JoinOptions, LogFormat, ProxyHostConfig};
 use quorate_host::priority;
 use quorate_node::{stop, telemetry};
 
@@ -15,11 +15,11 @@ use quorate_node::{stop, telemetry};
 #[command(name = "hanode", version)]
 struct Arguments {
     #[command(subcommand)]
-    command: Task,
+    command: NodeCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Task {
+enum NodeCommand {
     /// Runs the node in the foreground. SIGTERM stops the daemon and leaves PostgreSQL running for
     /// the next daemon to take over; SIGINT stops PostgreSQL too.
     Run {
@@ -85,7 +85,7 @@ enum Task {
         into: PathBuf,
         #[arg(long)]
         wal: Option<PathBuf>,
-        #[arg(long = "tablespace", value_parser = quorate_backup::daemon::copy::tablespace)]
+        #[arg(long = "tablespace", value_parser = quorate_backup::daemon::copy::parse_tablespace_mapping)]
         tablespaces: Vec<(u32, PathBuf)>,
     },
     /// Checks a configuration file, and whether this machine meets its requirements.
@@ -115,19 +115,19 @@ fn main() -> ExitCode {
     if arguments.first().is_some_and(|a| a == "guard") {
         std::process::exit(quorate_guard::main(arguments.get(1..).unwrap_or_default()));
     }
-    if let Some(code) = quorate_backup::daemon::fetch::asked(&arguments) {
+    if let Some(code) = quorate_backup::daemon::fetch::run_if_requested(&arguments) {
         return code;
     }
     // The installed `hactl` is this program under another name. A separate binary would add half
     // the size again.
-    if name().is_some_and(|name| name == "hactl") {
+    if program_name().is_some_and(|name| name == "hactl") {
         return quorate_cli::main();
     }
     match Arguments::parse().command {
-        Task::Run { config } => run(config),
-        Task::Join { file, config, secret_file, data_dir, listen, with, no_start } => {
-            let places = (config, secret_file, data_dir);
-            match join(&file, places, listen, with) {
+        NodeCommand::Run { config } => run(config),
+        NodeCommand::Join { file, config, secret_file, data_dir, listen, with, no_start } => {
+            let paths = (config, secret_file, data_dir);
+            match join(&file, paths, listen, with) {
                 Ok(written) if no_start => {
                     let file = written.display();
                     println!(
@@ -140,33 +140,33 @@ fn main() -> ExitCode {
                 Err(error) => report(Err(error)),
             }
         }
-        Task::Proxy { config } => report(proxy(&config)),
-        Task::Backup { config } => report(backup(&config)),
-        Task::Copy { config, cluster, member, system, timeline, into, wal, tablespaces } => {
-            let order = quorate_backup::daemon::copy::Order {
+        NodeCommand::Proxy { config } => report(proxy(&config)),
+        NodeCommand::Backup { config } => report(backup(&config)),
+        NodeCommand::Copy { config, cluster, member, system, timeline, into, wal, tablespaces } => {
+            let job = quorate_backup::daemon::copy::CopyJob {
                 cluster,
                 member,
                 system,
                 timeline,
-                into,
+                data_dir: into,
                 wal,
                 tablespaces,
             };
-            report(copy(&config, &order))
+            report(copy(&config, &job))
         }
-        Task::Check { config } => check(config),
-        Task::Stop { config, timeout } => report(with_config(config, |config| {
+        NodeCommand::Check { config } => check(config),
+        NodeCommand::Stop { config, timeout } => report(with_config(config, |config| {
             runtime()?.block_on(stop::stop(&config, std::time::Duration::from_secs(timeout)))?;
             Ok(())
         })),
-        Task::Manual(args) => {
+        NodeCommand::Manual(args) => {
             report(manual::write(Arguments::command(), &args).map_err(anyhow::Error::from))
         }
     }
 }
 
 /// Returns the name that this program was invoked by.
-fn name() -> Option<OsString> {
+fn program_name() -> Option<OsString> {
     let called = PathBuf::from(std::env::args_os().next()?);
     called.file_name().map(OsString::from)
 }
@@ -181,9 +181,9 @@ fn run(file: PathBuf) -> ExitCode {
     }));
     report(with_config(file, |config| {
         let journal = telemetry::start(config.node.log_format);
-        if priority::is_usual() {
-            priority::raise_session(priority::DAEMON);
-            priority::raise_thread(priority::DAEMON);
+        if priority::has_default_priority() {
+            priority::raise_session(priority::DAEMON_NICE);
+            priority::raise_thread(priority::DAEMON_NICE);
         }
         let runtime = runtime()?;
         let outcome = runtime.block_on(quorate_node::run(config, journal));
@@ -197,11 +197,13 @@ fn run(file: PathBuf) -> ExitCode {
 /// Runs the proxy. A panic terminates only its task, so that one failing session does not affect
 /// the others.
 fn proxy(file: &std::path::Path) -> anyhow::Result<()> {
-    let (task, format) = match ProxyHost::load(file)? {
-        Some(host) => (quorate_proxy::daemon::Task::of_host(&host)?, LogFormat::Text),
+    let (task, format) = match ProxyHostConfig::load(file)? {
+        Some(host) => {
+            (quorate_proxy::daemon::ProxyProcessConfig::from_host(&host)?, LogFormat::Text)
+        }
         None => {
             let config = Config::load(file)?;
-            (quorate_proxy::daemon::Task::of_node(&config)?, config.node.log_format)
+            (quorate_proxy::daemon::ProxyProcessConfig::from_node(&config)?, config.node.log_format)
         }
     };
     telemetry::start(format);
@@ -220,10 +222,10 @@ fn backup(file: &std::path::Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn copy(file: &std::path::Path, order: &quorate_backup::daemon::copy::Order) -> anyhow::Result<()> {
+fn copy(file: &std::path::Path, job: &quorate_backup::daemon::copy::CopyJob) -> anyhow::Result<()> {
     let config = Config::load(file)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(quorate_backup::daemon::copy::copy(&config, order))?;
+    runtime.block_on(quorate_backup::daemon::copy::copy(&config, job))?;
     Ok(())
 }
 
@@ -245,13 +247,13 @@ fn join(
         None => String::new(),
     };
     let data_dir = std::path::absolute(data_dir)?;
-    let places = JoinPlaces { config: config.clone(), secret, data_dir, listen, sections };
-    runtime()?.block_on(quorate_node::join::join(file, &places))?;
+    let paths = JoinOptions { config: config.clone(), secret, data_dir, listen, sections };
+    runtime()?.block_on(quorate_node::join::join(file, &paths))?;
     Ok(config)
 }
 
 fn check(file: PathBuf) -> ExitCode {
-    match ProxyHost::load(&file) {
+    match ProxyHostConfig::load(&file) {
         Ok(None) => {}
         Ok(Some(host)) => {
             for warning in host.proxy.machine_warnings() {
@@ -263,12 +265,12 @@ fn check(file: PathBuf) -> ExitCode {
         Err(error) => return report(Err(error.into())),
     }
     report(with_config(file, |config| {
-        let of_the_machine = quorate_config::machine_warnings(&config);
-        for warning in config.warnings.iter().chain(&of_the_machine) {
+        let host_warnings = quorate_config::machine_warnings(&config);
+        for warning in config.warnings.iter().chain(&host_warnings) {
             println!("warning: {warning}");
         }
         let mut problems = quorate_config::check_machine(&config);
-        problems.extend(quorate_config::check_places(&config));
+        problems.extend(quorate_config::check_data_dirs(&config));
         if problems.is_empty() {
             println!("{}: the configuration is valid and fits this machine", config.file.display());
             return Ok(());
@@ -280,9 +282,9 @@ fn check(file: PathBuf) -> ExitCode {
 
 fn with_config(
     file: PathBuf,
-    act: impl FnOnce(Config) -> anyhow::Result<()>,
+    action: impl FnOnce(Config) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    act(Config::load(&file)?)
+    action(Config::load(&file)?)
 }
 
 fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {

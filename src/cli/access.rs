@@ -6,18 +6,18 @@ use quorate_pb::{text, v1};
 
 use crate::failure::Failure;
 use crate::output::{self, Format, time};
-use crate::table::{Column, Screen, Text, Tone, render};
-use crate::{Context, when};
+use crate::table::{CellText, Column, Screen, Tone, render};
+use crate::{CommandContext, when};
 
 /// Arguments of `hactl access`.
 #[derive(Debug, Args)]
 pub(super) struct AccessArgs {
     #[command(subcommand)]
-    verb: Option<Verb>,
+    verb: Option<AccessCommand>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum AccessCommand {
     /// Show the API tokens, and how callers and nodes are authenticated
     List,
     /// Create an API token, and print the hactl.toml for its owner. It is shown only once
@@ -50,7 +50,7 @@ struct AddArgs {
     #[arg(long, value_enum)]
     role: RoleArg,
     /// How long the token is valid, such as 90d or 12h. Default: forever
-    #[arg(long = "for", value_name = "TIME", value_parser = when::length)]
+    #[arg(long = "for", value_name = "TIME", value_parser = when::parse_long_duration)]
     holds: Option<std::time::Duration>,
 }
 
@@ -68,46 +68,52 @@ enum EncryptionArg {
     Optional,
 }
 
-const KEYS: [Column; 4] =
-    [Column::new("NAME"), Column::new("ROLE"), Column::new("ENDS"), Column::new("MADE").spare(1)];
+const TOKEN_COLUMNS: [Column; 4] = [
+    Column::new("NAME"),
+    Column::new("ROLE"),
+    Column::new("ENDS"),
+    Column::new("MADE").optional(1),
+];
 
-const LOG: [Column; 4] = [
+const AUDIT_COLUMNS: [Column; 4] = [
     Column::new("TIME"),
-    Column::new("WHO").squeezed(),
+    Column::new("WHO").shrinkable(),
     Column::new("CLUSTER"),
     Column::new("CHANGE").prose(),
 ];
 
-pub(super) async fn run(mut context: Context, args: &AccessArgs) -> Result<(), Failure> {
-    match args.verb.as_ref().unwrap_or(&Verb::List) {
-        Verb::List => {
-            let answer = access(&mut context).await?;
-            let listed = v1::GetAccessResponse { log: Vec::new(), ..answer };
+pub(super) async fn run(mut context: CommandContext, args: &AccessArgs) -> Result<(), Failure> {
+    match args.verb.as_ref().unwrap_or(&AccessCommand::List) {
+        AccessCommand::List => {
+            let response = get_access(&mut context).await?;
+            let listed = v1::GetAccessResponse { log: Vec::new(), ..response };
             output::value(context.format, &listed, || table(&listed, Screen::stdout()))
         }
-        Verb::Log => {
-            let answer = access(&mut context).await?;
-            output::value(context.format, &answer.log, || log(&answer.log, Screen::stdout()))
+        AccessCommand::Log => {
+            let response = get_access(&mut context).await?;
+            output::value(context.format, &response.log, || {
+                render_audit_log(&response.log, Screen::stdout())
+            })
         }
-        Verb::Add(args) => add(context, args).await,
-        Verb::Remove { name } => {
+        AccessCommand::Add(args) => add_token(context, args).await,
+        AccessCommand::Remove { name } => {
             let request = v1::RemoveKeyRequest { name: name.clone() };
             let call = |mut c: Connection, request| async move { c.remove_key(request).await };
             context.client.ask(false, &request, call).await?;
             output::note(&format!("the key {name} opens nothing any more"))
         }
-        Verb::Close => {
+        AccessCommand::Close => {
             // A caller without a token cannot read anything once the API is closed.
-            let before = who_keeps_access(&mut context).await?;
-            set(&mut context, Some(true), v1::Encryption::Unspecified).await?;
+            let before = describe_remaining_access(&mut context).await?;
+            set_access(&mut context, Some(true), v1::Encryption::Unspecified).await?;
             output::note("the API answers only callers with a key, and hactl on a node")?;
-            output::note(&who_keeps_access(&mut context).await.unwrap_or(before))
+            output::note(&describe_remaining_access(&mut context).await.unwrap_or(before))
         }
-        Verb::Open => {
-            set(&mut context, Some(false), v1::Encryption::Unspecified).await?;
+        AccessCommand::Open => {
+            set_access(&mut context, Some(false), v1::Encryption::Unspecified).await?;
             output::note("the API answers everybody who reaches a node")
         }
-        Verb::Encryption { how } => {
+        AccessCommand::Encryption { how } => {
             let (encryption, note) = match how {
                 EncryptionArg::Automatic => (
                     v1::Encryption::Automatic,
@@ -120,7 +126,7 @@ pub(super) async fn run(mut context: Context, args: &AccessArgs) -> Result<(), F
                     (v1::Encryption::Optional, "plain connections between nodes are allowed")
                 }
             };
-            set(&mut context, None, encryption).await?;
+            set_access(&mut context, None, encryption).await?;
             output::note(note)
         }
     }
@@ -128,8 +134,8 @@ pub(super) async fn run(mut context: Context, args: &AccessArgs) -> Result<(), F
 
 /// Lists the tokens and nodes that keep access. While the API was open, any caller could add a
 /// token or a node.
-async fn who_keeps_access(context: &mut Context) -> Result<String, Failure> {
-    let access = access(context).await?;
+async fn describe_remaining_access(context: &mut CommandContext) -> Result<String, Failure> {
+    let access = get_access(context).await?;
     let nodes = context.client.list_nodes().await?.nodes;
     let list = |names: Vec<String>| match names.is_empty() {
         true => "none".to_owned(),
@@ -148,13 +154,13 @@ async fn who_keeps_access(context: &mut Context) -> Result<String, Failure> {
     ))
 }
 
-async fn access(context: &mut Context) -> Result<v1::GetAccessResponse, Failure> {
+async fn get_access(context: &mut CommandContext) -> Result<v1::GetAccessResponse, Failure> {
     let call = |mut c: Connection| async move { c.get_access(v1::GetAccessRequest {}).await };
     Ok(context.client.read(call).await?)
 }
 
-async fn set(
-    context: &mut Context,
+async fn set_access(
+    context: &mut CommandContext,
     closed: Option<bool>,
     encryption: v1::Encryption,
 ) -> Result<(), Failure> {
@@ -164,7 +170,7 @@ async fn set(
     Ok(())
 }
 
-async fn add(mut context: Context, args: &AddArgs) -> Result<(), Failure> {
+async fn add_token(mut context: CommandContext, args: &AddArgs) -> Result<(), Failure> {
     let role = match args.role {
         RoleArg::Viewer => v1::AccessRole::Viewer,
         RoleArg::Operator => v1::AccessRole::Operator,
@@ -177,11 +183,11 @@ async fn add(mut context: Context, args: &AddArgs) -> Result<(), Failure> {
     if context.format != Format::Table {
         return output::value(context.format, &added, String::new);
     }
-    output::line(settings_of(&args.name, &added).trim_end())
+    output::line(render_settings_file(&args.name, &added).trim_end())
 }
 
 /// Renders the `hactl.toml` for the owner of an API token.
-fn settings_of(name: &str, added: &v1::AddKeyResponse) -> String {
+fn render_settings_file(name: &str, added: &v1::AddKeyResponse) -> String {
     let endpoints: Vec<String> = added.endpoints.iter().map(|e| format!("\"{e}\"")).collect();
     format!(
         "# The key of {name} for control plane {}. It is a secret: keep this file to its owner, as\n\
@@ -221,18 +227,18 @@ fn table(access: &v1::GetAccessResponse, screen: Screen) -> String {
         out.push_str(&format!("In clear text lately: {}\n", access.plain.join(", ")));
     }
     if !access.keys.is_empty() {
-        let row = |key: &v1::AccessKey| -> Vec<Text> {
+        let row = |key: &v1::AccessKey| -> Vec<CellText> {
             let ends = match key.until_unix_ms {
-                0 => Text::from("never"),
-                at if at <= now_ms() => Text::toned(format!("{}, over", time(at)), Tone::Bad),
+                0 => CellText::from("never"),
+                at if at <= now_ms() => CellText::toned(format!("{}, over", time(at)), Tone::Bad),
                 at => time(at).into(),
             };
             let role = text::of::<v1::AccessRole>(key.role);
             vec![key.name.clone().into(), role.into(), ends, time(key.made_unix_ms).into()]
         };
-        let rows: Vec<Vec<Text>> = access.keys.iter().map(row).collect();
+        let rows: Vec<Vec<CellText>> = access.keys.iter().map(row).collect();
         out.push('\n');
-        out.push_str(&render(&KEYS, &rows, screen));
+        out.push_str(&render(&TOKEN_COLUMNS, &rows, screen));
     }
     out
 }
@@ -242,11 +248,11 @@ fn now_ms() -> u64 {
     now.map_or(0, quorate_api::convert::millis)
 }
 
-fn log(entries: &[v1::AccessEntry], screen: Screen) -> String {
+fn render_audit_log(entries: &[v1::AccessEntry], screen: Screen) -> String {
     if entries.is_empty() {
         return "nobody has changed anything yet".to_owned();
     }
-    let row = |entry: &v1::AccessEntry| -> Vec<Text> {
+    let row = |entry: &v1::AccessEntry| -> Vec<CellText> {
         vec![
             time(entry.at_unix_ms).into(),
             entry.caller.clone().into(),
@@ -254,6 +260,6 @@ fn log(entries: &[v1::AccessEntry], screen: Screen) -> String {
             entry.text.clone().into(),
         ]
     };
-    let rows: Vec<Vec<Text>> = entries.iter().map(row).collect();
-    render(&LOG, &rows, screen)
+    let rows: Vec<Vec<CellText>> = entries.iter().map(row).collect();
+    render(&AUDIT_COLUMNS, &rows, screen)
 }

@@ -2,21 +2,21 @@
 
 use quorate_pb::v1;
 
-use crate::Context;
+use crate::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, bytes};
-use crate::table::{Column, Screen, Text, render};
+use crate::table::{CellText, Column, Screen, render};
 
 const COLUMNS: [Column; 6] = [
     Column::new("MEMBER"),
-    Column::new("NODE").spare(2),
-    Column::new("SINCE").spare(1),
+    Column::new("NODE").optional(2),
+    Column::new("SINCE").optional(1),
     Column::new("SIZE").right(),
-    Column::new("REASON").squeezed(),
-    Column::new("PATH").squeezed(),
+    Column::new("REASON").shrinkable(),
+    Column::new("PATH").shrinkable(),
 ];
 
-pub(super) async fn run(mut context: Context) -> Result<(), Failure> {
+pub(super) async fn run(mut context: CommandContext) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
     let status = context.client.status(&cluster).await?;
     let members: Vec<v1::Member> = status.clusters.into_iter().flat_map(|c| c.members).collect();
@@ -34,8 +34,8 @@ pub(super) async fn run(mut context: Context) -> Result<(), Failure> {
     })
 }
 
-fn rows(members: &[v1::Member]) -> Vec<Vec<Text>> {
-    let row = |m: &v1::Member, a: &v1::Aside| -> Vec<Text> {
+fn rows(members: &[v1::Member]) -> Vec<Vec<CellText>> {
+    let row = |m: &v1::Member, a: &v1::Aside| -> Vec<CellText> {
         let since = match a.at_unix_ms {
             0 => "-".to_owned(),
             ms => output::time(ms),

@@ -19,31 +19,31 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_backup::keep::{self, Place};
-use quorate_backup::{Sites, daemon};
-use quorate_config::{Backup, BackupHost, Config, Secret};
+use quorate_backup::keep::{self, OpenRepository};
+use quorate_backup::{Repositories, daemon};
+use quorate_config::{BackupConfig, Config, RestoreHostConfig, Secret};
 use quorate_host::small_file;
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
 use crate::progress::Progress;
-use crate::ps::CONFIG;
+use crate::ps::DEFAULT_CONFIG_PATH;
 use crate::resume::{self, ResumeArgs};
 
 /// Interval between progress updates.
-const SHOW: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `hactl backup`.
 #[derive(Debug, Args)]
 pub(super) struct BackupArgs {
     #[command(subcommand)]
-    command: Order,
+    command: BackupCommand,
     #[command(flatten)]
-    file: File,
+    file: BackupConfigArgs,
 }
 
 #[derive(Debug, Subcommand)]
-enum Order {
+enum BackupCommand {
     /// List base backups, and show the time range to which each cluster can be restored
     List,
     /// Take a base backup of this node's member now
@@ -69,7 +69,7 @@ enum Order {
         whole: bool,
     },
     /// Show which retention rule keeps each backup
-    Retention(retention::System),
+    Retention(retention::SystemIdArg),
     /// Keep a backup regardless of the retention settings
     Keep(retention::KeepArgs),
     /// Remove a backup, or apply the retention settings once
@@ -93,9 +93,9 @@ enum Order {
 
 /// Options that locate the backup configuration, the key and the repository.
 #[derive(Debug, Args)]
-pub(super) struct File {
+pub(super) struct BackupConfigArgs {
     /// hanode's configuration on this node, or a file with only the section [backup]
-    #[arg(long, global = true, value_name = "FILE", default_value = CONFIG)]
+    #[arg(long, global = true, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH)]
     config: PathBuf,
     /// A file with the key as `hactl backup key` printed it, for when the secret is lost
     #[arg(long, global = true, value_name = "FILE")]
@@ -105,7 +105,7 @@ pub(super) struct File {
     repository: Option<String>,
 }
 
-impl Order {
+impl BackupCommand {
     /// Whether the command accepts `--repository`.
     fn is_read_only(&self) -> bool {
         matches!(
@@ -123,10 +123,10 @@ impl Order {
 
 /// The backup configuration, repositories and credentials on this machine.
 #[derive(Clone)]
-pub(super) struct Known {
-    pub(super) backup: Backup,
+pub(super) struct BackupContext {
+    pub(super) backup: BackupConfig,
     /// All repositories, or only the one that `--repository` selects (read-only then).
-    pub(super) sites: Sites,
+    pub(super) repositories: Repositories,
     /// The index of that repository in the configuration.
     pub(super) repository: Option<usize>,
     /// The node's configuration, if this machine is a node.
@@ -141,9 +141,9 @@ pub(super) fn failed(error: impl std::fmt::Display) -> Failure {
     Failure::refused(error.to_string(), "")
 }
 
-impl File {
+impl BackupConfigArgs {
     /// Reads the configuration for a command that writes to the repositories.
-    pub(super) fn read(&self) -> Result<Known, Failure> {
+    pub(super) fn read(&self) -> Result<BackupContext, Failure> {
         match &self.repository {
             Some(name) => Err(Failure::Usage(format!(
                 "--repository {name}: this command writes to all repositories, so that they stay \
@@ -154,19 +154,20 @@ impl File {
     }
 
     /// Reads the configuration for a command that may use a single repository.
-    pub(super) fn read_selected(&self) -> Result<Known, Failure> {
+    pub(super) fn read_selected(&self) -> Result<BackupContext, Failure> {
         let usage = |error: quorate_config::Error| Failure::Usage(error.to_string());
-        let of_secret = |problem: quorate_config::Problem| Failure::Usage(problem.to_string());
+        let secret_error =
+            |problem: quorate_config::ConfigProblem| Failure::Usage(problem.to_string());
         let text = |path: &PathBuf| match small_file::read(path) {
             Ok(Some(text)) => Ok(text),
             Ok(None) => Err(Failure::Usage(format!("{}: there is no such file", path.display()))),
             Err(error) => Err(Failure::Usage(format!("{}: {error}", path.display()))),
         };
         let mut key = self.key_file.as_ref().map(text).transpose()?;
-        let (backup, node, secrets) = match BackupHost::load(&self.config).map_err(usage)? {
+        let (backup, node, secrets) = match RestoreHostConfig::load(&self.config).map_err(usage)? {
             Some(host) => {
                 let secret = host.secret_file.as_deref().map(Secret::load).transpose();
-                (host.backup, None, secret.map_err(of_secret)?.into_iter().collect())
+                (host.backup, None, secret.map_err(secret_error)?.into_iter().collect())
             }
             None => {
                 let node = Config::load(&self.config).map_err(usage)?;
@@ -177,7 +178,7 @@ impl File {
                 // With an exported key the secret is not needed, and it may have been lost.
                 let secrets = match quorate_config::known_secrets(&node) {
                     Err(_) if key.is_some() => Vec::new(),
-                    known => known.map_err(of_secret)?,
+                    loaded => loaded.map_err(secret_error)?,
                 };
                 (backup, Some(node), secrets)
             }
@@ -187,24 +188,25 @@ impl File {
             key = backup.key_file.as_ref().map(text).transpose()?;
         }
         if secrets.is_empty() && key.is_none() {
-            let mend = "give secret_file in it, or the printed key by --key-file";
+            let hint = "give secret_file in it, or the printed key by --key-file";
             let file = self.config.display();
-            return Err(Failure::Usage(format!("{file}: says nothing of the secret: {mend}")));
+            return Err(Failure::Usage(format!("{file}: says nothing of the secret: {hint}")));
         }
-        quorate_backup::spare_memory();
-        let sites = daemon::sites(&backup).map_err(|error| Failure::Usage(error.to_string()))?;
+        quorate_backup::tune_allocator();
+        let repositories = daemon::open_repositories(&backup)
+            .map_err(|error| Failure::Usage(error.to_string()))?;
         let select = |name: &String| {
-            let index = sites.index_of(name);
+            let index = repositories.index_of(name);
             index.map_err(|error| Failure::Usage(format!("--repository {name}: {error}")))
         };
         let repository = self.repository.as_ref().map(select).transpose()?;
-        let sites = match repository {
-            Some(index) => sites.only(index).map_err(failed)?,
-            None => sites,
+        let repositories = match repository {
+            Some(index) => repositories.only(index).map_err(failed)?,
+            None => repositories,
         };
-        Ok(Known {
+        Ok(BackupContext {
             backup,
-            sites,
+            repositories,
             repository,
             node,
             secrets,
@@ -214,57 +216,65 @@ impl File {
     }
 }
 
-impl Known {
+impl BackupContext {
     /// Lists the clusters in the repositories, as pairs of name and system identifier.
-    pub(super) async fn places(
+    pub(super) async fn list_clusters(
         &self,
         cluster: Option<&str>,
     ) -> Result<Vec<(String, String)>, Failure> {
         // After the loss of one repository, another is enough.
-        let (sites, away) = self.sites.answering().await.map_err(failed)?;
-        for error in away {
+        let (repositories, unreachable) = self.repositories.reachable().await.map_err(failed)?;
+        for error in unreachable {
             output::note(&error.to_string())?;
         }
-        let mut places = Vec::new();
-        for name in sites.folders("").await.map_err(failed)? {
+        let mut clusters = Vec::new();
+        for name in repositories.folders("").await.map_err(failed)? {
             let name = name.rsplit('/').next().unwrap_or_default().to_owned();
             if cluster.is_some_and(|wanted| wanted != name) {
                 continue;
             }
-            for system in sites.folders(&name).await.map_err(failed)? {
-                places
+            for system in repositories.folders(&name).await.map_err(failed)? {
+                clusters
                     .push((name.clone(), system.rsplit('/').next().unwrap_or_default().to_owned()));
             }
         }
         // A location that has lost its backups is an error, which `open` reports, and not an empty list.
         for member in self.members().filter(|m| cluster.is_none_or(|name| name == m.cluster)) {
-            if places.iter().all(|(name, _)| *name != member.cluster) {
-                places.extend(member.known_system().map(|system| (member.cluster, system)));
+            if clusters.iter().all(|(name, _)| *name != member.cluster) {
+                clusters.extend(member.known_system().map(|system| (member.cluster, system)));
             }
         }
-        Ok(places)
+        Ok(clusters)
     }
 
     /// Returns the members of this node, or none if its secret is lost.
-    fn members(&self) -> impl Iterator<Item = keep::Member> {
+    fn members(&self) -> impl Iterator<Item = keep::BackupMember> {
         self.node.iter().flat_map(|node| daemon::members(node).unwrap_or_default())
     }
 
     /// Opens the backups of one cluster, read-only.
-    pub(super) async fn open(&self, cluster: &str, system: &str) -> Result<Place, Failure> {
-        let (sites, _) = self.sites.answering().await.map_err(failed)?;
-        let sites = sites.below(&format!("{cluster}/{system}"));
+    pub(super) async fn open(
+        &self,
+        cluster: &str,
+        system: &str,
+    ) -> Result<OpenRepository, Failure> {
+        let (repositories, _) = self.repositories.reachable().await.map_err(failed)?;
+        let repositories = repositories.with_prefix(&format!("{cluster}/{system}"));
         let secrets = if self.is_key_explicit { &[] } else { &self.secrets[..] };
         let key = self.key.as_deref();
         let opened = match self.members().find(|member| member.cluster == cluster) {
-            Some(member) => Place::read_on_node(&member, system, &sites, key, secrets).await,
-            None => Place::read(&sites, key, secrets).await.map(|place| (place, Vec::new())),
+            Some(member) => {
+                OpenRepository::read_on_node(&member, system, &repositories, key, secrets).await
+            }
+            None => OpenRepository::read(&repositories, key, secrets)
+                .await
+                .map(|repository| (repository, Vec::new())),
         };
-        let (place, wrong) = opened.map_err(failed)?;
-        for warning in wrong.into_iter().chain(place.keys.require_newest().err()) {
+        let (repository, warnings) = opened.map_err(failed)?;
+        for warning in warnings.into_iter().chain(repository.keys.require_newest().err()) {
             output::note(&format!("warning: {warning}"))?;
         }
-        Ok(place)
+        Ok(repository)
     }
 }
 
@@ -273,76 +283,94 @@ pub(super) async fn run(
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let known = match args.command.is_read_only() {
+    let backup_context = match args.command.is_read_only() {
         true => args.file.read_selected()?,
         false => args.file.read()?,
     };
     let result = match &args.command {
-        Order::List => list::list(&known, cluster, format).await,
-        Order::Now { fast } => now(&known, cluster, *fast, format).await,
-        Order::Timelines => timelines::timelines(&known, cluster, format).await,
-        Order::Check { no_repair } => check::check(&known, cluster, !no_repair, format).await,
-        Order::Verify { whole } => verify::verify(&known, cluster, *whole, format).await,
-        Order::Export(args) => export::backup(args, &known, cluster, format).await,
-        Order::ExportWal(args) => export::wal(args, &known, cluster, format).await,
-        Order::Retention(system) => retention::show(system, &known, cluster, format).await,
-        Order::Keep(args) => retention::keep(args, &known, cluster, format).await,
-        Order::Expire(args) => retention::expire(args, &known, cluster, format).await,
-        Order::Config(args) => config::run(args, &known, cluster, format).await,
-        Order::Resume(args) => resume::run(args, &known, cluster, format).await,
-        Order::Key => key::key(&known, cluster).await,
-        Order::RotateKey(args) => key::rotate(args, &known, cluster, format).await,
-        Order::AcceptRepository(args) => accept::accept(args, &known, cluster, format).await,
+        BackupCommand::List => list::list(&backup_context, cluster, format).await,
+        BackupCommand::Now { fast } => back_up_now(&backup_context, cluster, *fast, format).await,
+        BackupCommand::Timelines => timelines::timelines(&backup_context, cluster, format).await,
+        BackupCommand::Check { no_repair } => {
+            check::check(&backup_context, cluster, !no_repair, format).await
+        }
+        BackupCommand::Verify { whole } => {
+            verify::verify(&backup_context, cluster, *whole, format).await
+        }
+        BackupCommand::Export(args) => export::backup(args, &backup_context, cluster, format).await,
+        BackupCommand::ExportWal(args) => export::wal(args, &backup_context, cluster, format).await,
+        BackupCommand::Retention(system) => {
+            retention::show(system, &backup_context, cluster, format).await
+        }
+        BackupCommand::Keep(args) => retention::keep(args, &backup_context, cluster, format).await,
+        BackupCommand::Expire(args) => {
+            retention::expire(args, &backup_context, cluster, format).await
+        }
+        BackupCommand::Config(args) => config::run(args, &backup_context, cluster, format).await,
+        BackupCommand::Resume(args) => resume::run(args, &backup_context, cluster, format).await,
+        BackupCommand::Key => key::key(&backup_context, cluster).await,
+        BackupCommand::RotateKey(args) => key::rotate(args, &backup_context, cluster, format).await,
+        BackupCommand::AcceptRepository(args) => {
+            accept::accept(args, &backup_context, cluster, format).await
+        }
     };
     // A failed command can have changed the status too, as a failed test restore does.
-    if let Some(node) = &known.node
+    if let Some(node) = &backup_context.node
         && !matches!(
             args.command,
-            Order::List
-                | Order::Timelines
-                | Order::Retention(_)
-                | Order::Export(_)
-                | Order::ExportWal(_)
+            BackupCommand::List
+                | BackupCommand::Timelines
+                | BackupCommand::Retention(_)
+                | BackupCommand::Export(_)
+                | BackupCommand::ExportWal(_)
         )
     {
-        let is_meant = |name: &str| cluster.is_none_or(|wanted| wanted == name);
-        for member in node.members.iter().filter(|member| is_meant(member.cluster.as_str())) {
-            keep::request_refresh(&node.backup_note(member)).await;
+        let is_selected = |name: &str| cluster.is_none_or(|wanted| wanted == name);
+        for member in node.members.iter().filter(|member| is_selected(member.cluster.as_str())) {
+            keep::request_refresh(&node.backup_status_path(member)).await;
         }
     }
     result
 }
 
 /// Selects the member of this node that the command applies to.
-fn member(known: &Known, cluster: Option<&str>) -> Result<keep::Member, Failure> {
-    let Some(node) = &known.node else {
+fn select_member(
+    backup_context: &BackupContext,
+    cluster: Option<&str>,
+) -> Result<keep::BackupMember, Failure> {
+    let Some(node) = &backup_context.node else {
         return Err(Failure::Usage("this machine has no node, so no member either".to_owned()));
     };
     let members = daemon::members(node).map_err(failed)?;
-    let mut meant = members.into_iter().filter(|m| cluster.is_none_or(|name| name == m.cluster));
-    match (meant.next(), meant.next()) {
+    let mut matching = members.into_iter().filter(|m| cluster.is_none_or(|name| name == m.cluster));
+    match (matching.next(), matching.next()) {
         (Some(member), None) => Ok(member),
         (None, _) => Err(failed("this node has no member of that cluster")),
         _ => Err(Failure::Usage("this node has several members: name one by --cluster".to_owned())),
     }
 }
 
-async fn now(
-    known: &Known,
+async fn back_up_now(
+    backup_context: &BackupContext,
     cluster: Option<&str>,
     fast: bool,
     format: Format,
 ) -> Result<(), Failure> {
-    let member = member(known, cluster)?;
-    let place = keep::place(&member, &known.sites).await.map_err(failed)?;
-    let (plan, progress) = (daemon::plan(&known.backup), Arc::default());
-    let taken = async {
-        let summary = keep::take(&member, &place, &plan, fast, &progress).await.map_err(failed)?;
-        let can_be_restored = keep::log_arrives(&place, &summary).await.map_err(failed)?;
+    let member = select_member(backup_context, cluster)?;
+    let repository =
+        keep::open_repository(&member, &backup_context.repositories).await.map_err(failed)?;
+    let (policy, progress) = (daemon::backup_policy(&backup_context.backup), Arc::default());
+    let work = async {
+        let summary = keep::take_base_backup(&member, &repository, &policy, fast, &progress)
+            .await
+            .map_err(failed)?;
+        let can_be_restored =
+            keep::wait_for_backup_wal(&repository, &summary).await.map_err(failed)?;
         Ok::<_, Failure>((summary, can_be_restored))
     };
-    let (summary, can_be_restored) = watched(taken, format, || files(&progress)).await?;
-    if let Some(damage) = summary.damage() {
+    let (summary, can_be_restored) =
+        with_progress(work, format, || file_progress_text(&progress)).await?;
+    if let Some(damage) = summary.damage_message() {
         output::note(&damage)?;
     }
     if !can_be_restored {
@@ -361,26 +389,26 @@ async fn now(
 }
 
 /// Runs `work` and shows its progress until it completes.
-pub(super) async fn watched<T>(
+pub(super) async fn with_progress<T>(
     work: impl Future<Output = T>,
     format: Format,
-    how_far: impl Fn() -> String,
+    progress_text: impl Fn() -> String,
 ) -> T {
     let mut line = Progress::new(format);
     let mut work = std::pin::pin!(work);
     loop {
-        match tokio::time::timeout(SHOW, &mut work).await {
+        match tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
             Ok(done) => {
                 line.clear();
                 return done;
             }
-            Err(_) => line.show(&how_far()),
+            Err(_) => line.show(&progress_text()),
         }
     }
 }
 
 /// Formats the progress of copying the files of a backup.
-pub(super) fn files(progress: &quorate_backup::base::Progress) -> String {
+pub(super) fn file_progress_text(progress: &quorate_backup::base::Progress) -> String {
     let done = progress.done.load(Ordering::Relaxed);
     match progress.total.load(Ordering::Relaxed) {
         0 => "PostgreSQL begins".to_owned(),
@@ -389,8 +417,8 @@ pub(super) fn files(progress: &quorate_backup::base::Progress) -> String {
 }
 
 /// Returns the name of the local member whose data directory is `path`, if any.
-pub(super) fn is_of_member(known: &Known, path: &Path) -> Option<String> {
-    let members = known.node.iter().flat_map(|node| &node.members);
+pub(super) fn member_with_data_dir(backup_context: &BackupContext, path: &Path) -> Option<String> {
+    let members = backup_context.node.iter().flat_map(|node| &node.members);
     let same = |data: &Path| match (data.canonicalize(), path.canonicalize()) {
         (Ok(one), Ok(other)) => one == other,
         _ => data == path,

@@ -4,73 +4,73 @@
 use quorate_pb::v1;
 
 use crate::failure::Failure;
-use crate::table::{Column, Screen, Text, render};
-use crate::{Context, output};
+use crate::table::{CellText, Column, Screen, render};
+use crate::{CommandContext, output};
 
 /// Maximum number of sessions listed in the confirmation of a switchover.
-const NAMED_MAX: usize = 5;
+const LISTED_SESSIONS_MAX: usize = 5;
 
 /// Minimum time, in milliseconds, that a session's work must have been open to be shown.
-const OPEN_MS: u64 = 1000;
+const SHOWN_OPEN_MS_MIN: u64 = 1000;
 
-const PROXIES: [Column; 8] = [
+const PROXY_COLUMNS: [Column; 8] = [
     Column::new("PROXY"),
     Column::new("RW").right(),
     Column::new("RO").right(),
     Column::new("POOL").right(),
     Column::new("AUTO").right(),
     Column::new("WAITING").right(),
-    Column::new("SHARED SERVERS").right().spare(1),
+    Column::new("SHARED SERVERS").right().optional(1),
     Column::new("BOUND").right(),
 ];
 
-const SESSIONS: [Column; 7] = [
+const SESSION_COLUMNS: [Column; 7] = [
     Column::new("USER"),
-    Column::new("APPLICATION").spare(1),
+    Column::new("APPLICATION").optional(1),
     Column::new("CLIENT"),
     Column::new("PROXY"),
-    Column::new("PORT").spare(2),
+    Column::new("PORT").optional(2),
     Column::new("OPEN").right(),
     Column::new("ENDS WITH A SWITCHOVER, SINCE").prose(),
 ];
 
-pub(super) async fn run(mut context: Context) -> Result<(), Failure> {
+pub(super) async fn run(mut context: CommandContext) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
     let request = v1::ListClientsRequest { cluster };
     let call =
         |mut c: quorate_client::Connection, request| async move { c.list_clients(request).await };
-    let answer = context.client.ask(true, &request, call).await?;
-    let clients = answer.clients.unwrap_or_default();
-    output::value(context.format, &clients, || shown(&clients, Screen::stdout()))
+    let response = context.client.ask(true, &request, call).await?;
+    let clients = response.clients.unwrap_or_default();
+    output::value(context.format, &clients, || render_clients(&clients, Screen::stdout()))
 }
 
-fn shown(clients: &v1::Clients, screen: Screen) -> String {
+fn render_clients(clients: &v1::Clients, screen: Screen) -> String {
     let mut out = String::new();
-    let led = || clients.proxies.iter().flat_map(|p| p.clusters.iter().map(move |c| (p, c)));
+    let clusters = || clients.proxies.iter().flat_map(|p| p.clusters.iter().map(move |c| (p, c)));
     if clients.proxies.is_empty() {
         out.push_str("no proxy tells of clients\n");
     } else {
-        let rows: Vec<_> = led().map(|(proxy, cluster)| proxy_row(proxy, cluster)).collect();
-        out.push_str(&render(&PROXIES, &rows, screen));
+        let rows: Vec<_> = clusters().map(|(proxy, cluster)| proxy_row(proxy, cluster)).collect();
+        out.push_str(&render(&PROXY_COLUMNS, &rows, screen));
     }
-    let mut sessions: Vec<_> = led()
+    let mut sessions: Vec<_> = clusters()
         .flat_map(|(proxy, cluster)| cluster.sessions.iter().map(move |s| (proxy, s)))
         .collect();
     // Short-lived work is not worth showing.
-    sessions.retain(|(_, s)| !s.bound.is_empty() || s.open_ms >= OPEN_MS);
+    sessions.retain(|(_, s)| !s.bound.is_empty() || s.open_ms >= SHOWN_OPEN_MS_MIN);
     sessions.sort_by_key(|(_, s)| (s.bound.is_empty(), std::cmp::Reverse(s.open_ms)));
     if !sessions.is_empty() {
         let rows: Vec<_> = sessions.iter().map(|(proxy, s)| session_row(proxy, s)).collect();
         out.push('\n');
-        out.push_str(&render(&SESSIONS, &rows, screen));
+        out.push_str(&render(&SESSION_COLUMNS, &rows, screen));
     }
     if let Some(oldest) = &clients.oldest {
-        out.push_str(&format!("\n{}\n", oldest_said(oldest)));
+        out.push_str(&format!("\n{}\n", oldest_transaction_text(oldest)));
     }
     out
 }
 
-fn proxy_row(proxy: &v1::Proxy, cluster: &v1::ProxyCluster) -> Vec<Text> {
+fn proxy_row(proxy: &v1::Proxy, cluster: &v1::ProxyCluster) -> Vec<CellText> {
     let clients = |name: &str| {
         let port = cluster.ports.iter().find(|port| port.port == name);
         port.map_or(0, |port| port.clients).to_string().into()
@@ -88,7 +88,7 @@ fn proxy_row(proxy: &v1::Proxy, cluster: &v1::ProxyCluster) -> Vec<Text> {
     ]
 }
 
-fn session_row(proxy: &v1::Proxy, session: &v1::ProxySession) -> Vec<Text> {
+fn session_row(proxy: &v1::Proxy, session: &v1::ProxySession) -> Vec<CellText> {
     let open = match session.open_ms {
         0 => "-".to_owned(),
         ms => output::age(ms),
@@ -104,12 +104,12 @@ fn session_row(proxy: &v1::Proxy, session: &v1::ProxySession) -> Vec<Text> {
     ]
 }
 
-fn oldest_said(oldest: &v1::OpenTransaction) -> String {
-    let who = called(&oldest.user, &oldest.application, &oldest.address);
+fn oldest_transaction_text(oldest: &v1::OpenTransaction) -> String {
+    let who = describe_client(&oldest.user, &oldest.application, &oldest.address);
     format!("the oldest transaction is that of {who}, open for {}", output::age(oldest.open_ms))
 }
 
-fn called(user: &str, application: &str, address: &str) -> String {
+fn describe_client(user: &str, application: &str, address: &str) -> String {
     let application = match application {
         "" => String::new(),
         name => format!(" ({name})"),
@@ -119,24 +119,29 @@ fn called(user: &str, application: &str, address: &str) -> String {
 }
 
 /// Returns lines that describe the sessions a switchover would interrupt. Empty if there are none.
-pub(super) fn disturbed(clients: &v1::Clients) -> Vec<String> {
-    let led = || clients.proxies.iter().flat_map(|proxy| &proxy.clusters);
-    let count: u32 = led().map(|cluster| cluster.bound).sum();
+pub(super) fn switchover_impact(clients: &v1::Clients) -> Vec<String> {
+    let clusters = || clients.proxies.iter().flat_map(|proxy| &proxy.clusters);
+    let count: u32 = clusters().map(|cluster| cluster.bound).sum();
     let mut lines = Vec::new();
     if count > 0 {
         let sessions = if count == 1 { "1 session ends" } else { &format!("{count} sessions end") };
         lines.push(format!("{sessions} with it, and cannot go on at the next primary:"));
-        let bound = led().flat_map(|cluster| &cluster.sessions).filter(|s| !s.bound.is_empty());
-        let mut named = 0;
-        for s in bound.take(NAMED_MAX) {
-            lines.push(format!("  {}: {}", called(&s.user, &s.application, &s.address), s.bound));
-            named += 1;
+        let bound =
+            clusters().flat_map(|cluster| &cluster.sessions).filter(|s| !s.bound.is_empty());
+        let mut listed = 0;
+        for s in bound.take(LISTED_SESSIONS_MAX) {
+            lines.push(format!(
+                "  {}: {}",
+                describe_client(&s.user, &s.application, &s.address),
+                s.bound
+            ));
+            listed += 1;
         }
-        if count > named {
-            lines.push(format!("  and {} more: see `hactl clients`", count - named));
+        if count > listed {
+            lines.push(format!("  and {} more: see `hactl clients`", count - listed));
         }
     }
-    lines.extend(clients.oldest.iter().map(oldest_said));
+    lines.extend(clients.oldest.iter().map(oldest_transaction_text));
     lines
 }
 
@@ -172,23 +177,26 @@ mod tests {
     }
 
     #[test]
-    fn it_says_beforehand_whom_a_switchover_disturbs() {
-        assert!(disturbed(&v1::Clients::default()).is_empty());
-        let lines = disturbed(&clients(1));
+    fn switchover_impact_lists_affected_sessions() {
+        assert!(switchover_impact(&v1::Clients::default()).is_empty());
+        let lines = switchover_impact(&clients(1));
         let [ends, who, oldest] = lines.as_slice() else { panic!("{lines:?}") };
         assert!(ends.starts_with("1 session ends"), "{ends}");
         assert_eq!(who, "  user app (shop) at 10.0.0.7: it holds an advisory lock");
         assert!(oldest.contains("that of user batch, open for 5"), "{oldest}");
-        let many = disturbed(&clients(100));
-        assert_eq!(many.len(), NAMED_MAX + 3);
-        assert!(many[NAMED_MAX + 1].contains("and 95 more"), "{many:?}");
+        let many = switchover_impact(&clients(100));
+        assert_eq!(many.len(), LISTED_SESSIONS_MAX + 3);
+        assert!(many[LISTED_SESSIONS_MAX + 1].contains("and 95 more"), "{many:?}");
     }
 
     #[test]
-    fn what_ends_with_a_switchover_comes_first() {
-        let shown = shown(&clients(1), Screen::stdout());
-        let at = |text: &str| shown.find(text).unwrap_or_else(|| panic!("{text}: {shown}"));
-        assert!(at("2 of 5 busy") < at("advisory") && at("advisory") < at("busy  shop"), "{shown}");
+    fn sessions_terminated_by_switchover_are_listed_first() {
+        let rendered = render_clients(&clients(1), Screen::stdout());
+        let at = |text: &str| rendered.find(text).unwrap_or_else(|| panic!("{text}: {rendered}"));
+        assert!(
+            at("2 of 5 busy") < at("advisory") && at("advisory") < at("busy  shop"),
+            "{rendered}"
+        );
         assert!(at("oldest transaction") > at("busy  shop"));
     }
 }

@@ -8,9 +8,9 @@ use quorate_pb::v1;
 use crate::centre::{self, DemoteArgs, PromoteArgs};
 use crate::confirm::Consent;
 use crate::failure::{Failure, REFUSED};
-use crate::operate::{refuse_on, report_checks, requested_by};
-use crate::table::{Column, Screen, Text, render};
-use crate::{Context, config_file, output};
+use crate::operate::{print_checks, refuse_on_problems, requested_by};
+use crate::table::{CellText, Column, Screen, render};
+use crate::{CommandContext, config_file, output};
 
 /// Commands of `hactl cluster`.
 #[derive(Debug, Subcommand)]
@@ -76,11 +76,11 @@ const COLUMNS: [Column; 6] = [
     Column::new("EPOCH").right(),
     Column::new("PRIMARY"),
     Column::new("MEMBERS").right(),
-    Column::new("SYSTEM ID").spare(1),
+    Column::new("SYSTEM ID").optional(1),
     Column::new("STATE"),
 ];
 
-pub(super) async fn run(context: Context, command: &ClusterCommand) -> Result<(), Failure> {
+pub(super) async fn run(context: CommandContext, command: &ClusterCommand) -> Result<(), Failure> {
     match command {
         ClusterCommand::List => list(context).await,
         ClusterCommand::Create(args) => create(context, args).await,
@@ -91,49 +91,51 @@ pub(super) async fn run(context: Context, command: &ClusterCommand) -> Result<()
     }
 }
 
-async fn list(mut context: Context) -> Result<(), Failure> {
-    let answer = context
+async fn list(mut context: CommandContext) -> Result<(), Failure> {
+    let response = context
         .client
         .read(|mut c| async move { c.list_clusters(v1::ListClustersRequest {}).await })
         .await?;
-    output::value(context.format, &answer, || match (&answer.clusters[..], &answer.removed[..]) {
-        ([], []) => "this control plane has no cluster yet".to_owned(),
-        _ => render(&COLUMNS, &rows(&answer), Screen::stdout()),
+    output::value(context.format, &response, || {
+        match (&response.clusters[..], &response.removed[..]) {
+            ([], []) => "this control plane has no cluster yet".to_owned(),
+            _ => render(&COLUMNS, &rows(&response), Screen::stdout()),
+        }
     })
 }
 
-fn rows(answer: &v1::ListClustersResponse) -> Vec<Vec<Text>> {
+fn rows(response: &v1::ListClustersResponse) -> Vec<Vec<CellText>> {
     let row = |name: &str, epoch: u64, primary: &str, members: u32, id: &str, state: String| {
         let (epoch, members) = (epoch.to_string(), members.to_string());
         let texts = [name.to_owned(), epoch, primary.to_owned(), members, id.to_owned(), state];
-        texts.into_iter().map(Text::from).collect::<Vec<Text>>()
+        texts.into_iter().map(CellText::from).collect::<Vec<CellText>>()
     };
-    let here = answer
+    let existing = response
         .clusters
         .iter()
         .map(|c| row(&c.name, c.epoch, &c.primary, c.members, &c.system_id, c.summary.clone()));
-    let gone = answer.removed.iter().map(|c| {
+    let removed = response.removed.iter().map(|c| {
         let forced = if c.forced { ", forced" } else { "" };
         let state = format!("removed {} by {}{forced}", output::time(c.at_unix_ms), c.by);
         row(&c.name, c.epoch, "", c.members, &c.system_id, state)
     });
-    here.chain(gone).collect()
+    existing.chain(removed).collect()
 }
 
-async fn create(mut context: Context, args: &CreateArgs) -> Result<(), Failure> {
-    let specification = config_file::read(&args.file)?;
+async fn create(mut context: CommandContext, args: &CreateArgs) -> Result<(), Failure> {
+    let spec_text = config_file::read(&args.file)?;
     // To the API an empty document means "the configuration before the removal". A failed export
     // must not request that by accident.
-    config_file::parse(&specification)?;
+    config_file::parse(&spec_text)?;
     let request = v1::CreateClusterRequest {
         cluster: args.name.clone(),
-        specification,
+        specification: spec_text,
         requested_by: requested_by(),
     };
     let call =
         |mut c: quorate_client::Connection, request| async move { c.create_cluster(request).await };
-    let answer = context.client.ask(false, &request, call).await?;
-    output::value(context.format, &answer, || {
+    let response = context.client.ask(false, &request, call).await?;
+    output::value(context.format, &response, || {
         format!(
             "cluster {} waits for its members: name them in [[member]] of their nodes",
             args.name
@@ -141,9 +143,9 @@ async fn create(mut context: Context, args: &CreateArgs) -> Result<(), Failure> 
     })
 }
 
-async fn adopt(mut context: Context, args: &AdoptArgs) -> Result<(), Failure> {
+async fn adopt(mut context: CommandContext, args: &AdoptArgs) -> Result<(), Failure> {
     if !args.dry_run {
-        args.consent.possible()?;
+        args.consent.require_promptable()?;
     }
     let cluster = match &args.name {
         Some(name) => name.clone(),
@@ -161,10 +163,10 @@ async fn adopt(mut context: Context, args: &AdoptArgs) -> Result<(), Failure> {
         output::value(context.format, &checked, || adoption_text(&checked))?;
         return match checked.problems.is_empty() {
             true => Ok(()),
-            false => Err(Failure::Said(REFUSED)),
+            false => Err(Failure::AlreadyReported(REFUSED)),
         };
     }
-    refuse_on(&checked.problems)?;
+    refuse_on_problems(&checked.problems)?;
     if !args.consent.yes {
         output::note(&adoption_text(&checked))?;
     }
@@ -177,52 +179,52 @@ async fn adopt(mut context: Context, args: &AdoptArgs) -> Result<(), Failure> {
         dry_run: false,
         ..request
     };
-    let answer = send_adoption(&mut context, &request).await?;
-    output::value(context.format, &answer, || {
-        format!("{}\nthe adoption has begun: see `hactl status`", adoption_text(&answer))
+    let response = send_adoption(&mut context, &request).await?;
+    output::value(context.format, &response, || {
+        format!("{}\nthe adoption has begun: see `hactl status`", adoption_text(&response))
     })
 }
 
-fn adoption_text(answer: &v1::AdoptClusterResponse) -> String {
-    if !answer.problems.is_empty() {
-        let each = answer.problems.iter().map(|p| format!("\n  {} (rule {})", p.message, p.rule));
+fn adoption_text(response: &v1::AdoptClusterResponse) -> String {
+    if !response.problems.is_empty() {
+        let each = response.problems.iter().map(|p| format!("\n  {} (rule {})", p.message, p.rule));
         return format!("it would be refused:{}", each.collect::<String>());
     }
     let mut text = format!(
         "the data of {} is the primary's: system identifier {}, timeline {}; the first epoch is {}",
-        answer.member,
-        answer.system_id,
-        answer.timeline,
-        answer.first_epoch.max(answer.timeline + 1)
+        response.member,
+        response.system_id,
+        response.timeline,
+        response.first_epoch.max(response.timeline + 1)
     );
-    if !answer.stored_configuration.is_empty() {
+    if !response.stored_configuration.is_empty() {
         text.push_str(&format!(
             "\n  cluster configuration from the backup repository: {}",
-            answer.stored_configuration
+            response.stored_configuration
         ));
     }
-    let mut parameters: Vec<_> = answer.parameters.iter().collect();
+    let mut parameters: Vec<_> = response.parameters.iter().collect();
     parameters.sort();
     for (name, value) in parameters {
         text.push_str(&format!("\n  setting {name} = {value}"));
     }
-    for line in &answer.hba {
+    for line in &response.hba {
         text.push_str(&format!("\n  rule {line}"));
     }
-    for line in &answer.ident {
+    for line in &response.ident {
         text.push_str(&format!("\n  map {line}"));
     }
-    for what in &answer.left_out {
+    for what in &response.left_out {
         text.push_str(&format!("\n  not taken over: {what}"));
     }
-    for step in &answer.steps {
+    for step in &response.steps {
         text.push_str(&format!("\n  turned off on {step}"));
     }
     text
 }
 
 pub(super) async fn send_adoption(
-    context: &mut Context,
+    context: &mut CommandContext,
     request: &v1::AdoptClusterRequest,
 ) -> Result<v1::AdoptClusterResponse, quorate_client::Error> {
     let call =
@@ -230,9 +232,9 @@ pub(super) async fn send_adoption(
     context.client.ask(request.dry_run, request, call).await
 }
 
-async fn remove(mut context: Context, args: &RemoveArgs) -> Result<(), Failure> {
+async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Failure> {
     if !args.dry_run {
-        args.consent.possible()?;
+        args.consent.require_promptable()?;
     }
     let request = v1::RemoveClusterRequest {
         cluster: args.name.clone(),
@@ -240,19 +242,19 @@ async fn remove(mut context: Context, args: &RemoveArgs) -> Result<(), Failure> 
         requested_by: requested_by(),
         dry_run: true,
     };
-    let checked = send(&mut context, &request).await?;
+    let checked = send_removal(&mut context, &request).await?;
     if args.dry_run {
-        return report_checks(context.format, &checked, &checked.problems);
+        return print_checks(context.format, &checked, &checked.problems);
     }
-    refuse_on(&checked.problems)?;
+    refuse_on_problems(&checked.problems)?;
     let question = format!(
         "Forget cluster {}, its history and its epochs? Its PostgreSQL is stopped. No data is removed.",
         args.name
     );
     args.consent.ask_for_name(&question, &args.name)?;
-    let answer =
-        send(&mut context, &v1::RemoveClusterRequest { dry_run: false, ..request }).await?;
-    output::value(context.format, &answer, || {
+    let response =
+        send_removal(&mut context, &v1::RemoveClusterRequest { dry_run: false, ..request }).await?;
+    output::value(context.format, &response, || {
         format!(
             "cluster {} is removed. Its data directories are where they were; its members do not \
              register again before `hactl cluster create {}`",
@@ -261,8 +263,8 @@ async fn remove(mut context: Context, args: &RemoveArgs) -> Result<(), Failure> 
     })
 }
 
-pub(super) async fn send(
-    context: &mut Context,
+pub(super) async fn send_removal(
+    context: &mut CommandContext,
     request: &v1::RemoveClusterRequest,
 ) -> Result<v1::RemoveClusterResponse, quorate_client::Error> {
     let call =

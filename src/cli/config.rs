@@ -11,25 +11,25 @@ use clap::{Args, Subcommand};
 use quorate_pb::v1;
 use toml::Table;
 
-use crate::Context;
+use crate::CommandContext;
 use crate::config_document::{self as document, set, unset};
 use crate::config_file::{parse, read, with_end_marker};
-use crate::config_taken::taken;
+use crate::config_taken::wait_until_applied;
 use crate::confirm::Consent;
 use crate::failure::Failure;
 use crate::operate::requested_by;
 use crate::output::{self, Format, time};
-use crate::table::{Column, Screen, Text, render};
+use crate::table::{CellText, Column, Screen, render};
 
 /// Arguments of `hactl config`.
 #[derive(Debug, Args)]
 pub(super) struct ConfigArgs {
     #[command(subcommand)]
-    verb: Verb,
+    verb: ConfigCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum ConfigCommand {
     /// Show the cluster configuration, and the changes that are pending a restart
     Show(ShowArgs),
     /// Edit the cluster configuration in $VISUAL, $EDITOR or vi
@@ -99,81 +99,84 @@ struct RollbackArgs {
     change: ChangeArgs,
 }
 
-pub(super) async fn run(mut context: Context, args: &ConfigArgs) -> Result<(), Failure> {
+pub(super) async fn run(mut context: CommandContext, args: &ConfigArgs) -> Result<(), Failure> {
     match &args.verb {
-        Verb::Show(args) => show(context, args).await,
-        Verb::History => history(context).await,
-        Verb::Set(args) => {
+        ConfigCommand::Show(args) => show(context, args).await,
+        ConfigCommand::History => history(context).await,
+        ConfigCommand::Set(args) => {
             if args.set.is_empty() && args.unset.is_empty() {
                 let message = "nothing to set: give KEY=VALUE, or --unset KEY";
                 return Err(Failure::Usage(message.to_owned()));
             }
-            let known = current(&mut context).await?;
-            let mut table = document::of(&known)?;
+            let base = current_spec(&mut context).await?;
+            let mut table = document::from_response(&base)?;
             for key in &args.unset {
                 unset(&mut table, key)?;
             }
             for assignment in &args.set {
                 set(&mut table, assignment)?;
             }
-            change(context, known, table, &args.change).await
+            change(context, base, table, &args.change).await
         }
-        Verb::Apply(args) => {
+        ConfigCommand::Apply(args) => {
             let table = parse(&read(&args.file)?)?;
-            let known = current(&mut context).await?;
-            change(context, known, table, &args.change).await
+            let base = current_spec(&mut context).await?;
+            change(context, base, table, &args.change).await
         }
-        Verb::Edit(args) => {
-            let known = current(&mut context).await?;
-            let before = with_end_marker(&document::text(&known)?);
+        ConfigCommand::Edit(args) => {
+            let base = current_spec(&mut context).await?;
+            let before = with_end_marker(&document::text(&base)?);
             let after = edit(&before)?;
             if after == before {
                 return output::note("nothing was changed");
             }
-            change(context, known, parse(&after)?, args).await
+            change(context, base, parse(&after)?, args).await
         }
-        Verb::Rollback(args) => {
-            let known = current(&mut context).await?;
-            let older = get(&mut context, args.revision).await?;
-            let table = document::of(&older)?;
-            change(context, known, table, &args.change).await
+        ConfigCommand::Rollback(args) => {
+            let base = current_spec(&mut context).await?;
+            let older = get_spec(&mut context, args.revision).await?;
+            let table = document::from_response(&older)?;
+            change(context, base, table, &args.change).await
         }
     }
 }
 
-async fn current(context: &mut Context) -> Result<v1::GetSpecResponse, Failure> {
-    get(context, 0).await
+async fn current_spec(context: &mut CommandContext) -> Result<v1::GetSpecResponse, Failure> {
+    get_spec(context, 0).await
 }
 
-async fn get(context: &mut Context, revision: u64) -> Result<v1::GetSpecResponse, Failure> {
+async fn get_spec(
+    context: &mut CommandContext,
+    revision: u64,
+) -> Result<v1::GetSpecResponse, Failure> {
     let request = v1::GetSpecRequest { cluster: context.cluster().await?, revision };
-    let answer = context.client.read(|mut c| {
+    let response = context.client.read(|mut c| {
         let request = request.clone();
         async move { c.get_spec(request).await }
     });
-    Ok(answer.await?)
+    Ok(response.await?)
 }
 
-async fn show(mut context: Context, args: &ShowArgs) -> Result<(), Failure> {
-    let answer = get(&mut context, args.revision.unwrap_or(0)).await?;
+async fn show(mut context: CommandContext, args: &ShowArgs) -> Result<(), Failure> {
+    let response = get_spec(&mut context, args.revision.unwrap_or(0)).await?;
     if matches!(context.format, Format::Json | Format::Yaml) {
-        return output::value(context.format, &answer, String::new);
+        return output::value(context.format, &response, String::new);
     }
-    let mut text = format!("# cluster {}, revision {}\n", answer.cluster, answer.revision);
-    if answer.revision == answer.current_revision {
-        for line in member_lines(&answer) {
+    let mut text = format!("# cluster {}, revision {}\n", response.cluster, response.revision);
+    if response.revision == response.current_revision {
+        for line in member_lines(&response) {
             text.push_str(&format!("# {line}\n"));
         }
     } else {
-        text.push_str(&format!("# in force is revision {}\n", answer.current_revision));
+        text.push_str(&format!("# in force is revision {}\n", response.current_revision));
     }
-    output::line(text + with_end_marker(&document::text(&answer)?).trim_end())
+    output::line(text + with_end_marker(&document::text(&response)?).trim_end())
 }
 
 /// Returns one line for each reason why a member has not fully applied the configuration.
-fn member_lines(answer: &v1::GetSpecResponse) -> Vec<String> {
+fn member_lines(response: &v1::GetSpecResponse) -> Vec<String> {
     let mut lines = Vec::new();
-    for m in &answer.members {
+    for m in &response.members {
         if let Some(refused) = &m.refused {
             lines.push(format!(
                 "{}: PostgreSQL refuses revision {}: {}",
@@ -181,7 +184,7 @@ fn member_lines(answer: &v1::GetSpecResponse) -> Vec<String> {
             ));
         } else if m.revision == 0 {
             lines.push(format!("{}: not known", m.member));
-        } else if m.revision != answer.current_revision {
+        } else if m.revision != response.current_revision {
             lines.push(format!("{}: has revision {} so far", m.member, m.revision));
         }
         for p in &m.pending_restart {
@@ -206,27 +209,27 @@ const COLUMNS: [Column; 4] = [
     Column::new("CHANGES").prose(),
 ];
 
-async fn history(mut context: Context) -> Result<(), Failure> {
+async fn history(mut context: CommandContext) -> Result<(), Failure> {
     let request = v1::SpecHistoryRequest { cluster: context.cluster().await? };
-    let answer = context.client.read(|mut c| {
+    let response = context.client.read(|mut c| {
         let request = request.clone();
         async move { c.spec_history(request).await }
     });
-    let answer = answer.await?;
-    output::value(context.format, &answer, || {
-        let rows: Vec<Vec<Text>> = answer
+    let response = response.await?;
+    output::value(context.format, &response, || {
+        let rows: Vec<Vec<CellText>> = response
             .revisions
             .iter()
             .map(|r| {
                 let changes: Vec<String> = r.changes.iter().map(change_text).collect();
-                let why = (!r.why.is_empty()).then(|| format!("rolled back: {}", r.why));
-                let what: Vec<String> = why.into_iter().chain(changes).collect();
+                let reason = (!r.why.is_empty()).then(|| format!("rolled back: {}", r.why));
+                let parts: Vec<String> = reason.into_iter().chain(changes).collect();
                 let at = if r.at_unix_ms == 0 { "-".to_owned() } else { time(r.at_unix_ms) };
                 vec![
                     r.revision.to_string().into(),
                     at.into(),
                     r.requested_by.clone().into(),
-                    what.join("; ").into(),
+                    parts.join("; ").into(),
                 ]
             })
             .collect();
@@ -245,27 +248,27 @@ fn change_text(c: &v1::SpecChange) -> String {
 
 /// Validates a document, shows the diff, asks for confirmation, and submits the change.
 async fn change(
-    mut context: Context,
-    known: v1::GetSpecResponse,
+    mut context: CommandContext,
+    base: v1::GetSpecResponse,
     table: Table,
     args: &ChangeArgs,
 ) -> Result<(), Failure> {
     if !args.dry_run {
-        args.consent.possible()?;
+        args.consent.require_promptable()?;
     }
-    let members: BTreeSet<String> = known.members.iter().map(|m| m.member.clone()).collect();
-    let spec = document::read(table, &known.cluster, &members)?;
-    let has_rules = known.spec.as_ref().is_some_and(|current| !current.hba.is_empty());
+    let members: BTreeSet<String> = base.members.iter().map(|m| m.member.clone()).collect();
+    let spec = document::read(table, &base.cluster, &members)?;
+    let has_rules = base.spec.as_ref().is_some_and(|current| !current.hba.is_empty());
     if has_rules && spec.hba.is_empty() && !args.allow_empty_hba {
         return Err(Failure::Usage(format!(
             "this change removes every hba rule of cluster {}, which would then accept password \
              logins from every address. Nothing was changed. Keep a rule, or add --allow-empty-hba",
-            known.cluster
+            base.cluster
         )));
     }
     let request = v1::UpdateSpecRequest {
-        cluster: known.cluster.clone(),
-        expect_revision: known.current_revision,
+        cluster: base.cluster.clone(),
+        expect_revision: base.current_revision,
         spec: Some(spec),
         dry_run: true,
         requested_by: requested_by(),
@@ -278,18 +281,18 @@ async fn change(
     if args.dry_run {
         return output::value(context.format, &checked, || diff(&checked.changes));
     }
-    if context.format.is_for_people() || !args.consent.yes {
+    if context.format.is_human_readable() || !args.consent.yes {
         output::note(&diff(&checked.changes))?;
     }
-    let number = known.current_revision + 1;
-    args.consent.ask(&format!("Make this revision {number} of cluster {}?", known.cluster))?;
+    let number = base.current_revision + 1;
+    args.consent.ask(&format!("Make this revision {number} of cluster {}?", base.cluster))?;
     let request = v1::UpdateSpecRequest { dry_run: false, ..request };
-    let done = context.client.update_spec(request).await?;
+    let updated = context.client.update_spec(request).await?;
     if !args.no_wait {
-        taken(&mut context, &known.cluster, done.revision).await?;
+        wait_until_applied(&mut context, &base.cluster, updated.revision).await?;
     }
-    output::value(context.format, &done, || {
-        format!("cluster {} has revision {}", known.cluster, done.revision)
+    output::value(context.format, &updated, || {
+        format!("cluster {} has revision {}", base.cluster, updated.revision)
     })
 }
 
@@ -313,7 +316,7 @@ fn edit(text: &str) -> Result<String, Failure> {
     let editor = ["VISUAL", "EDITOR"].iter().find_map(std::env::var_os).filter(|e| !e.is_empty());
     let editor = editor.unwrap_or_else(|| "vi".into());
     let dir = std::env::temp_dir();
-    let path = dir.join(format!("hactl-{}-{}.toml", std::process::id(), unique()));
+    let path = dir.join(format!("hactl-{}-{}.toml", std::process::id(), unique_suffix()));
     let mut file = {
         use std::os::unix::fs::OpenOptionsExt;
         // Use mode 0600, because hba rules can contain a password.
@@ -324,17 +327,17 @@ fn edit(text: &str) -> Result<String, Failure> {
     // The variable may contain arguments, so let the shell split it, as other tools do.
     let mut command = std::process::Command::new("/bin/sh");
     command.arg("-c").arg("$HACTL_EDITOR \"$1\"").arg("sh").arg(&path);
-    let ended = command.env("HACTL_EDITOR", &editor).status();
+    let result = command.env("HACTL_EDITOR", &editor).status();
     let after = std::fs::read_to_string(&path);
     std::fs::remove_file(&path)?;
-    match ended {
+    match result {
         Ok(status) if status.success() => Ok(after?),
         Ok(status) => Err(Failure::refused(format!("the editor ended with {status}"), "")),
         Err(e) => Err(Failure::refused(format!("the editor cannot be run: {e}"), "set EDITOR")),
     }
 }
 
-fn unique() -> u128 {
+fn unique_suffix() -> u128 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     now.map_or(0, |d| d.as_nanos())
 }
@@ -344,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_diff_says_what_waits_for_a_restart() {
+    fn diff_marks_changes_that_need_restart() {
         let change = v1::SpecChange {
             key: "parameters.max_connections".into(),
             old: Some("100".into()),

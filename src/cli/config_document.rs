@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use quorate_api::convert;
-use quorate_domain::catalogue::distance;
+use quorate_domain::catalogue::edit_distance;
 use quorate_domain::state::ClusterSpec;
 use quorate_pb::v1;
 use toml::{Table, Value};
@@ -12,20 +12,20 @@ use toml::{Table, Value};
 use crate::failure::Failure;
 
 /// Maximum edit distance at which a misspelled key gets a suggestion.
-const WRONG_MAX: usize = 2;
+const EDIT_DISTANCE_MAX: usize = 2;
 
 /// Converts the configuration in a response to a TOML table.
-pub(super) fn of(answer: &v1::GetSpecResponse) -> Result<Table, Failure> {
+pub(super) fn from_response(response: &v1::GetSpecResponse) -> Result<Table, Failure> {
     let unusable = || Failure::refused("the answer holds no specification", "upgrade hactl");
-    let spec = answer.spec.clone().ok_or_else(unusable)?;
+    let spec = response.spec.clone().ok_or_else(unusable)?;
     // Immutable settings are not part of the document.
-    let spec = convert::spec_from(spec, &ClusterSpec::of(Vec::new())).map_err(|_| unusable())?;
-    Ok(quorate_config::document(&spec))
+    let spec = convert::spec_from(spec, &ClusterSpec::new(Vec::new())).map_err(|_| unusable())?;
+    Ok(quorate_config::spec_to_document(&spec))
 }
 
 /// Converts the configuration in a response to TOML text.
-pub(super) fn text(answer: &v1::GetSpecResponse) -> Result<String, Failure> {
-    toml::to_string_pretty(&of(answer)?).map_err(|e| io::Error::other(e).into())
+pub(super) fn text(response: &v1::GetSpecResponse) -> Result<String, Failure> {
+    toml::to_string_pretty(&from_response(response)?).map_err(|e| io::Error::other(e).into())
 }
 
 /// Parses a document. Every problem is reported with its key, its value and a hint.
@@ -38,18 +38,18 @@ pub(super) fn read(
     let name = cluster.parse().map_err(|_| unusable("no cluster"))?;
     let members = members.iter().map(|m| m.parse()).collect::<Result<BTreeSet<_>, _>>();
     let members = members.map_err(|_| unusable("a member without a valid name"))?;
-    let spec = quorate_config::specification(table, &name, &members).map_err(|problems| {
-        let told: Vec<String> = problems.iter().map(ToString::to_string).collect();
-        Failure::Usage(told.join("\n       "))
+    let spec = quorate_config::parse_spec_document(table, &name, &members).map_err(|problems| {
+        let messages: Vec<String> = problems.iter().map(ToString::to_string).collect();
+        Failure::Usage(messages.join("\n       "))
     })?;
     Ok(convert::spec(&spec))
 }
 
 /// Qualifies a key with its table. A bare `work_mem`, which users type first, can only mean
 /// `parameters.work_mem`.
-fn full(key: &str) -> Result<String, Failure> {
+fn qualify_key(key: &str) -> Result<String, Failure> {
     let key = key.trim();
-    let is_known = |key: &str| quorate_config::specification_keys().any(|known| known == key);
+    let is_known = |key: &str| quorate_config::spec_keys().any(|known| known == key);
     if let Some(name) = key.strip_prefix("parameters.").filter(|name| is_known(name)) {
         let message = format!("{name} is no parameter of PostgreSQL: leave out \"parameters.\"");
         return Err(Failure::Usage(message));
@@ -57,7 +57,7 @@ fn full(key: &str) -> Result<String, Failure> {
     if key.is_empty() || is_known(key.split_once('.').map_or(key, |(table, _)| table)) {
         return Ok(key.to_owned());
     }
-    match like(key, quorate_config::specification_keys()) {
+    match similar_names(key, quorate_config::spec_keys()) {
         // Treat it as a parameter. PostgreSQL validates those and reports unknown ones.
         near if near.is_empty() => Ok(format!("parameters.{key}")),
         near => Err(Failure::Usage(format!("{key} is not a known key; did you mean {near}?"))),
@@ -65,13 +65,18 @@ fn full(key: &str) -> Result<String, Failure> {
 }
 
 /// Returns the known names that are similar to `name`, joined by "or". Empty if there are none.
-fn like<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> String {
-    let near = known.filter(|k| name.len() > 2 * WRONG_MAX && distance(name, k) <= WRONG_MAX);
+fn similar_names<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> String {
+    let near = known.filter(|k| {
+        name.len() > 2 * EDIT_DISTANCE_MAX && edit_distance(name, k) <= EDIT_DISTANCE_MAX
+    });
     near.collect::<Vec<_>>().join(" or ")
 }
 
 /// Returns the table that holds `key`, and the last part of the key.
-fn place<'a, 'k>(table: &'a mut Table, key: &'k str) -> Result<(&'a mut Table, &'k str), Failure> {
+fn parent_table<'a, 'k>(
+    table: &'a mut Table,
+    key: &'k str,
+) -> Result<(&'a mut Table, &'k str), Failure> {
     match key.split_once('.') {
         None => Ok((table, key)),
         // The name of an extension's parameter contains a dot itself.
@@ -98,8 +103,8 @@ pub(super) fn set(table: &mut Table, assignment: &str) -> Result<(), Failure> {
         let message = format!("{assignment}: write KEY=VALUE, or --unset KEY to remove it");
         return Err(Failure::Usage(message));
     };
-    let key = full(key)?;
-    let (inner, name) = place(table, &key)?;
+    let key = qualify_key(key)?;
+    let (inner, name) = parent_table(table, &key)?;
     // Numbers, lists and tables are parsed as TOML. Everything else is a string.
     let parsed = format!("value = {value}").parse::<Table>();
     let parsed = parsed.ok().and_then(|mut t| t.remove("value"));
@@ -109,12 +114,12 @@ pub(super) fn set(table: &mut Table, assignment: &str) -> Result<(), Failure> {
 }
 
 pub(super) fn unset(table: &mut Table, key: &str) -> Result<(), Failure> {
-    let key = full(key)?;
-    let (inner, name) = place(table, &key)?;
+    let key = qualify_key(key)?;
+    let (inner, name) = parent_table(table, &key)?;
     if inner.remove(name).is_some() {
         return Ok(());
     }
-    let hint = match like(name, inner.keys().map(String::as_str)) {
+    let hint = match similar_names(name, inner.keys().map(String::as_str)) {
         near if near.is_empty() => "see `hactl config show`".to_owned(),
         near => format!("did you mean {near}?"),
     };
@@ -151,19 +156,21 @@ mod tests {
         assert_eq!(t["synchronous"].as_str(), Some("priority"));
         unset(&mut t, "parameters.work_mem").unwrap();
         assert!(unset(&mut t, "parameters.work_mem").is_err());
-        let Err(Failure::Usage(told)) = unset(&mut t, "write_qorum") else { panic!() };
-        assert!(told.contains("did you mean write_quorum?"), "{told}");
-        let Err(Failure::Usage(told)) = unset(&mut t, "serch_path") else { panic!() };
-        assert!(told.ends_with("is not set; did you mean search_path?"), "{told}");
-        let Err(Failure::Usage(told)) = set(&mut t, "parameters.failsafe=true") else { panic!() };
-        assert!(told.contains("leave out"), "{told}");
+        let Err(Failure::Usage(message)) = unset(&mut t, "write_qorum") else { panic!() };
+        assert!(message.contains("did you mean write_quorum?"), "{message}");
+        let Err(Failure::Usage(message)) = unset(&mut t, "serch_path") else { panic!() };
+        assert!(message.ends_with("is not set; did you mean search_path?"), "{message}");
+        let Err(Failure::Usage(message)) = set(&mut t, "parameters.failsafe=true") else {
+            panic!()
+        };
+        assert!(message.contains("leave out"), "{message}");
         assert!(set(&mut t, "write_quorum").is_err());
         assert!(set(&mut t, "role.app=1").is_err());
     }
 
     #[test]
     fn a_bare_setting_is_a_parameter() {
-        for (typed, meant) in [
+        for (typed, expected) in [
             ("work_mem", "parameters.work_mem"),
             ("jit", "parameters.jit"),
             ("pg_stat_statements.max", "parameters.pg_stat_statements.max"),
@@ -172,13 +179,13 @@ mod tests {
             ("hba", "hba"),
             ("role.app", "role.app"),
         ] {
-            assert_eq!(full(typed).unwrap(), meant);
+            assert_eq!(qualify_key(typed).unwrap(), expected);
         }
     }
 
     #[test]
-    fn a_key_that_is_nearly_right_is_named() {
-        let Err(Failure::Usage(told)) = full("writequorum") else { panic!() };
-        assert!(told.contains("not a known key; did you mean write_quorum?"), "{told}");
+    fn misspelled_key_gets_suggestion() {
+        let Err(Failure::Usage(message)) = qualify_key("writequorum") else { panic!() };
+        assert!(message.contains("not a known key; did you mean write_quorum?"), "{message}");
     }
 }

@@ -11,45 +11,45 @@ use v1::{MemberRole, Reachability};
 
 use crate::failure::Failure;
 use crate::progress::Progress;
-use crate::{Context, output};
+use crate::{CommandContext, output};
 
 /// Interval between status requests.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to keep polling after a rejection, to learn whether the revision is rolled back.
-const ROLL_BACK_MAX: Duration = Duration::from_secs(2);
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// State of the rollout of a revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Verdict {
+enum RolloutState {
     /// These members have not reported the revision yet.
-    Waits(Vec<String>),
+    Pending(Vec<String>),
     /// All running members have applied it. The listed members are not running or not reporting.
-    Taken(Vec<String>),
+    Applied(Vec<String>),
     /// A member rejected it. Holds the member's name and the reason.
-    Refused(String, String),
+    Rejected(String, String),
     /// A later revision is current.
     Replaced,
 }
 
 /// Waits until all running members have applied the revision.
-pub(super) async fn taken(
-    context: &mut Context,
+pub(super) async fn wait_until_applied(
+    context: &mut CommandContext,
     cluster: &str,
     revision: u64,
 ) -> Result<(), Failure> {
-    let end = Instant::now() + context.limit;
+    let deadline = Instant::now() + context.timeout;
     let mut progress = Progress::new(context.format);
-    let mut refused: Option<Instant> = None;
-    let mut waits = Vec::new();
-    while Instant::now() < end {
-        let verdict = match context.client.status(cluster).await {
-            Ok(status) => status.clusters.first().map(|c| judge(c, revision)),
+    let mut rejected_at: Option<Instant> = None;
+    let mut pending = Vec::new();
+    while Instant::now() < deadline {
+        let state = match context.client.status(cluster).await {
+            Ok(status) => status.clusters.first().map(|c| rollout_state(c, revision)),
             // The leader may be changing, so ask again.
             Err(quorate_client::Error::NoLeader(_) | quorate_client::Error::Unreachable(_)) => None,
             Err(error) => return Err(error.into()),
         };
-        match verdict {
-            Some(Verdict::Taken(absent)) => {
+        match state {
+            Some(RolloutState::Applied(absent)) => {
                 progress.clear();
                 return match absent.as_slice() {
                     [] => Ok(()),
@@ -59,56 +59,60 @@ pub(super) async fn taken(
                     )),
                 };
             }
-            Some(Verdict::Replaced) => {
+            Some(RolloutState::Replaced) => {
                 progress.clear();
-                return replaced(context, cluster, revision).await;
+                return report_replacement(context, cluster, revision).await;
             }
-            Some(Verdict::Refused(member, why))
-                if refused.get_or_insert_with(Instant::now).elapsed() >= ROLL_BACK_MAX =>
+            Some(RolloutState::Rejected(member, reason))
+                if rejected_at.get_or_insert_with(Instant::now).elapsed() >= ROLLBACK_TIMEOUT =>
             {
                 progress.clear();
                 return Err(Failure::refused(
-                    format!("PostgreSQL of {member} refuses revision {revision}: {why}"),
+                    format!("PostgreSQL of {member} refuses revision {revision}: {reason}"),
                     "it goes on with its last good settings; `hactl config show` says which members \
                      have the revision, `hactl config rollback` takes it back",
                 ));
             }
-            Some(Verdict::Waits(members)) => {
+            Some(RolloutState::Pending(members)) => {
                 progress.show(&format!("waiting until {} have it", members.join(", ")));
-                waits = members;
+                pending = members;
             }
-            Some(Verdict::Refused(..)) | None => {}
+            Some(RolloutState::Rejected(..)) | None => {}
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
     progress.clear();
-    Err(Failure::Unsettled { revision, members: waits })
+    Err(Failure::RevisionPending { revision, members: pending })
 }
 
-fn judge(cluster: &v1::Cluster, revision: u64) -> Verdict {
+fn rollout_state(cluster: &v1::Cluster, revision: u64) -> RolloutState {
     if cluster.spec_revision > revision {
-        return Verdict::Replaced;
+        return RolloutState::Replaced;
     }
-    let runs = |m: &&v1::Member| {
+    let is_running = |m: &&v1::Member| {
         m.reachability() == Reachability::Reporting
             && matches!(m.role(), MemberRole::Primary | MemberRole::Standby)
     };
-    let (running, absent): (Vec<_>, Vec<_>) = cluster.members.iter().partition(runs);
+    let (running, absent): (Vec<_>, Vec<_>) = cluster.members.iter().partition(is_running);
     for member in &running {
         if let Some(refused) = member.refused_spec.as_ref().filter(|r| r.revision == revision) {
-            return Verdict::Refused(member.name.clone(), refused.why.clone());
+            return RolloutState::Rejected(member.name.clone(), refused.why.clone());
         }
     }
     let names = |members: Vec<&v1::Member>| members.iter().map(|m| m.name.clone()).collect();
     let late: Vec<_> = running.into_iter().filter(|m| m.spec_revision < revision).collect();
     match late.is_empty() {
-        true => Verdict::Taken(names(absent)),
-        false => Verdict::Waits(names(late)),
+        true => RolloutState::Applied(names(absent)),
+        false => RolloutState::Pending(names(late)),
     }
 }
 
 /// Reports whether the revision was rolled back or superseded by another change.
-async fn replaced(context: &mut Context, cluster: &str, revision: u64) -> Result<(), Failure> {
+async fn report_replacement(
+    context: &mut CommandContext,
+    cluster: &str,
+    revision: u64,
+) -> Result<(), Failure> {
     let request = v1::SpecHistoryRequest { cluster: cluster.to_owned() };
     let history = context.client.read(|mut c| {
         let request = request.clone();
@@ -144,16 +148,16 @@ mod tests {
     }
 
     #[test]
-    fn members_that_run_are_waited_for_and_no_others() {
+    fn waits_only_for_running_members() {
         use MemberRole::{Down, Primary, Standby};
         let mut all = cluster(vec![member("a", Primary, 2), member("b", Standby, 3)]);
-        assert_eq!(judge(&all, 3), Verdict::Waits(vec!["a".into()]));
+        assert_eq!(rollout_state(&all, 3), RolloutState::Pending(vec!["a".into()]));
         all.members[0].spec_revision = 3;
         all.members.push(member("c", Down, 0));
-        assert_eq!(judge(&all, 3), Verdict::Taken(vec!["c".into()]));
-        assert_eq!(judge(&all, 2), Verdict::Replaced);
+        assert_eq!(rollout_state(&all, 3), RolloutState::Applied(vec!["c".into()]));
+        assert_eq!(rollout_state(&all, 2), RolloutState::Replaced);
         all.members[1].refused_spec =
             Some(v1::RefusedSpec { revision: 3, why: "no".into(), ..Default::default() });
-        assert_eq!(judge(&all, 3), Verdict::Refused("b".into(), "no".into()));
+        assert_eq!(rollout_state(&all, 3), RolloutState::Rejected("b".into(), "no".into()));
     }
 }

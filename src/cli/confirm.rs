@@ -2,7 +2,7 @@
 //!
 //! A command that interrupts, terminates or removes something uses this module in three steps:
 //! 1. Its arguments include `#[command(flatten)] consent: Consent`, which adds `--yes`.
-//! 2. It calls [`Consent::possible`] before any request to the control plane. Without a terminal
+//! 2. It calls [`Consent::require_promptable`] before any request to the control plane. Without a terminal
 //!    and without `--yes`, the command exits there with code 2 and a hint.
 //! 3. Once it knows what would happen, it calls [`Consent::ask`], or [`Consent::ask_for_name`] if
 //!    data would be lost, with a question that states the risk.
@@ -26,11 +26,11 @@ pub(super) struct Consent {
 impl Consent {
     /// Fails if a prompt would be needed and there is no terminal. A dry run does not prompt, so it
     /// does not call this.
-    pub(super) fn possible(&self) -> Result<(), Failure> {
+    pub(super) fn require_promptable(&self) -> Result<(), Failure> {
         if self.yes || (io::stdin().is_terminal() && io::stderr().is_terminal()) {
             return Ok(());
         }
-        Err(Failure::NobodyToAsk)
+        Err(Failure::NoTerminal)
     }
 
     /// Asks whether to continue. Any answer except `y` and `yes` means no.
@@ -38,9 +38,9 @@ impl Consent {
         if self.yes {
             return Ok(());
         }
-        self.possible()?;
-        let answer = read(&format!("{question} [y/N] "), io::stdin().lock(), io::stderr())?;
-        agreed(matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes"))
+        self.require_promptable()?;
+        let answer = prompt_line(&format!("{question} [y/N] "), io::stdin().lock(), io::stderr())?;
+        require_yes(matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes"))
     }
 
     /// Asks the operator to type the name of what would be lost, which cannot happen by accident.
@@ -48,23 +48,27 @@ impl Consent {
         if self.yes {
             return Ok(());
         }
-        self.possible()?;
+        self.require_promptable()?;
         let prompt = format!("{question}\nType {name} to go on: ");
-        agreed(read(&prompt, io::stdin().lock(), io::stderr())? == name)
+        require_yes(prompt_line(&prompt, io::stdin().lock(), io::stderr())? == name)
     }
 }
 
-fn agreed(yes: bool) -> Result<(), Failure> {
+fn require_yes(yes: bool) -> Result<(), Failure> {
     if yes { Ok(()) } else { Err(Failure::refused("not done", "")) }
 }
 
 /// Prompts for a line on the terminal. Returns an empty string if nothing was typed.
 pub(super) fn read_line(question: &str) -> io::Result<String> {
-    read(question, io::stdin().lock(), io::stderr())
+    prompt_line(question, io::stdin().lock(), io::stderr())
 }
 
 /// Prints the prompt and returns the trimmed answer. End of input gives an empty answer.
-fn read(prompt: &str, mut input: impl BufRead, mut output: impl Write) -> io::Result<String> {
+fn prompt_line(
+    prompt: &str,
+    mut input: impl BufRead,
+    mut output: impl Write,
+) -> io::Result<String> {
     write!(output, "{prompt}")?;
     output.flush()?;
     let mut answer = String::new();
@@ -82,17 +86,17 @@ mod tests {
     #[test]
     fn a_question_is_asked_once_and_answers_are_trimmed() {
         for (typed, answer, shown) in [(" yes \nno\n", "yes", "go? "), ("", "", "go? \n")] {
-            let mut said = Vec::new();
-            assert_eq!(read("go? ", typed.as_bytes(), &mut said).unwrap(), answer);
-            assert_eq!(String::from_utf8(said).unwrap(), shown);
+            let mut written = Vec::new();
+            assert_eq!(prompt_line("go? ", typed.as_bytes(), &mut written).unwrap(), answer);
+            assert_eq!(String::from_utf8(written).unwrap(), shown);
         }
     }
 
     #[test]
     fn with_yes_nothing_is_asked() {
         let consent = Consent { yes: true };
-        assert!(consent.possible().is_ok());
+        assert!(consent.require_promptable().is_ok());
         assert!(consent.ask("really?").is_ok() && consent.ask_for_name("really?", "main").is_ok());
-        assert!(agreed(false).is_err_and(|f| f.exit_code() == 1));
+        assert!(require_yes(false).is_err_and(|f| f.exit_code() == 1));
     }
 }

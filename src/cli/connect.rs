@@ -10,8 +10,8 @@ use quorate_host::small_file;
 use quorate_pb::v1;
 
 use crate::failure::Failure;
-use crate::ps::CONFIG;
-use crate::{Context, output};
+use crate::ps::DEFAULT_CONFIG_PATH;
+use crate::{CommandContext, output};
 
 /// Seconds that libpq waits for one host before it tries the next. By default it waits forever.
 const CONNECT_TIMEOUT_S: u32 = 3;
@@ -51,7 +51,7 @@ pub(super) struct PsqlArgs {
     #[command(flatten)]
     dsn: DsnArgs,
     /// hanode's configuration, on a node with a member: root needs no password there
-    #[arg(long, value_name = "FILE", default_value = CONFIG)]
+    #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH)]
     config: PathBuf,
     /// Arguments for psql
     #[arg(last = true, value_name = "ARGS")]
@@ -59,33 +59,33 @@ pub(super) struct PsqlArgs {
 }
 
 #[derive(serde::Serialize)]
-struct Answer<'a> {
+struct DsnOutput<'a> {
     cluster: &'a str,
     dsn: &'a str,
     hosts: &'a [v1::Host],
 }
 
-pub(super) async fn dsn(mut context: Context, args: &DsnArgs) -> Result<(), Failure> {
-    let connection = connection(&mut context, args).await?;
+pub(super) async fn dsn(mut context: CommandContext, args: &DsnArgs) -> Result<(), Failure> {
+    let connection = get_connection(&mut context, args).await?;
     let dsn = uri(&connection.hosts, args);
-    let answer = Answer { cluster: &connection.cluster, dsn: &dsn, hosts: &connection.hosts };
-    output::value(context.format, &answer, || dsn.clone())
+    let result = DsnOutput { cluster: &connection.cluster, dsn: &dsn, hosts: &connection.hosts };
+    output::value(context.format, &result, || dsn.clone())
 }
 
-pub(super) async fn psql(mut context: Context, args: &PsqlArgs) -> Result<(), Failure> {
-    let mut connection = connection(&mut context, &args.dsn).await?;
+pub(super) async fn psql(mut context: CommandContext, args: &PsqlArgs) -> Result<(), Failure> {
+    let mut connection = get_connection(&mut context, &args.dsn).await?;
     let mut command = std::process::Command::new("psql");
-    let mut wanted = args.dsn.clone();
-    let is_superuser = wanted.user.as_deref().is_none_or(|user| user == SUPERUSER);
+    let mut dsn_args = args.dsn.clone();
+    let is_superuser = dsn_args.user.as_deref().is_none_or(|user| user == SUPERUSER);
     if is_superuser
         && !has_password()
-        && let Some(own) = own_member(&args.config, &connection.cluster)
+        && let Some(login) = local_login(&args.config, &connection.cluster)
     {
-        command.env("PGPASSFILE", own.passfile);
-        wanted.user = Some(SUPERUSER.to_owned());
-        connection.hosts.insert(0, own.socket);
+        command.env("PGPASSFILE", login.passfile);
+        dsn_args.user = Some(SUPERUSER.to_owned());
+        connection.hosts.insert(0, login.socket);
     }
-    let dsn = uri(&connection.hosts, &wanted);
+    let dsn = uri(&connection.hosts, &dsn_args);
     // Replace this process, so that psql gets the signals and the terminal. `exec` returns only on
     // failure.
     let error = command.arg(&dsn).args(&args.args).exec();
@@ -103,7 +103,7 @@ fn has_password() -> bool {
 }
 
 /// Password file and socket with which the superuser logs in on a node.
-struct Own {
+struct LocalLogin {
     passfile: PathBuf,
     /// The socket directory, where the operator's hba rules cannot lock the superuser out.
     socket: v1::Host,
@@ -111,10 +111,10 @@ struct Own {
 
 /// Returns the login for this node's member if the caller can read its superuser password file. So
 /// hanode's OS user needs no other password.
-fn own_member(config: &Path, cluster: &str) -> Option<Own> {
+fn local_login(config: &Path, cluster: &str) -> Option<LocalLogin> {
     let config = Config::load(config).ok()?;
-    let own = config.members.iter().filter(|member| member.cluster.as_str() == cluster);
-    let mut found = own.map(|member| Own {
+    let local = config.members.iter().filter(|member| member.cluster.as_str() == cluster);
+    let mut found = local.map(|member| LocalLogin {
         passfile: config.superuser_passfile(member),
         socket: v1::Host {
             host: member.socket_dir.to_string_lossy().into_owned(),
@@ -122,30 +122,30 @@ fn own_member(config: &Path, cluster: &str) -> Option<Own> {
             ..Default::default()
         },
     });
-    found.find(|own| File::open(&own.passfile).is_ok())
+    found.find(|local| File::open(&local.passfile).is_ok())
 }
 
 /// Fetches the members' addresses. Also writes the CA certificate if `--root-cert` was given.
-async fn connection(
-    context: &mut Context,
+async fn get_connection(
+    context: &mut CommandContext,
     args: &DsnArgs,
 ) -> Result<v1::GetConnectionResponse, Failure> {
     let request = v1::GetConnectionRequest { cluster: context.cluster().await? };
-    let answer = context
+    let response = context
         .client
         .read(|mut c| {
             let request = request.clone();
             async move { c.get_connection(request).await }
         })
         .await?;
-    if answer.hosts.is_empty() {
-        let message = format!("cluster {} has no members yet", answer.cluster);
+    if response.hosts.is_empty() {
+        let message = format!("cluster {} has no members yet", response.cluster);
         return Err(Failure::refused(message, "see `hactl explain`"));
     }
     if let Some(file) = &args.root_cert {
-        small_file::write(file, &answer.authority, 0o644)?;
+        small_file::write(file, &response.authority, 0o644)?;
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Builds a multi-host connection URI (PostgreSQL manual, section 34.1.1.2). It contains no
@@ -155,27 +155,27 @@ fn uri(hosts: &[v1::Host], args: &DsnArgs) -> String {
         .iter()
         .map(|h| match h.host.contains(':') {
             true => format!("[{}]:{}", h.host, h.port),
-            false => format!("{}:{}", escape(&h.host), h.port),
+            false => format!("{}:{}", percent_encode(&h.host), h.port),
         })
         .collect();
-    let user = args.user.as_ref().map(|u| format!("{}@", escape(u))).unwrap_or_default();
+    let user = args.user.as_ref().map(|u| format!("{}@", percent_encode(u))).unwrap_or_default();
     let session = if args.read_only { "prefer-standby" } else { "read-write" };
     let keepalives = if args.no_keepalives { "" } else { KEEPALIVES };
     let verified = args.root_cert.as_ref().map(|file| {
         let file = std::path::absolute(file).unwrap_or_else(|_| file.clone());
-        format!("&sslmode=verify-full&sslrootcert={}", escape(&file.to_string_lossy()))
+        format!("&sslmode=verify-full&sslrootcert={}", percent_encode(&file.to_string_lossy()))
     });
     let verified = verified.unwrap_or_default();
     format!(
         "postgresql://{user}{}/{}?target_session_attrs={session}&connect_timeout={CONNECT_TIMEOUT_S}\
          {keepalives}{verified}",
         hosts.join(","),
-        escape(&args.dbname)
+        percent_encode(&args.dbname)
     )
 }
 
 /// Percent-encodes all but the unreserved characters of a URI (RFC 3986, section 2.3).
-fn escape(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_' | b'~');
     let mut out = String::new();
     for b in text.bytes() {
@@ -214,13 +214,14 @@ mod tests {
             uri(&socket, &args(false, Some("postgres"), "postgres"))
                 .starts_with("postgresql://postgres@%2Frun%2Fq%2Fmain.a%2Fsocket:5432/postgres?")
         );
-        let sure =
+        let verifying =
             DsnArgs { root_cert: Some("/etc/q&a.crt".into()), ..args(false, None, "postgres") };
         assert!(
-            uri(&hosts, &sure).ends_with("&sslmode=verify-full&sslrootcert=%2Fetc%2Fq%26a.crt")
+            uri(&hosts, &verifying)
+                .ends_with("&sslmode=verify-full&sslrootcert=%2Fetc%2Fq%26a.crt")
         );
-        let noticing = DsnArgs { no_keepalives: false, ..args(false, None, "postgres") };
-        assert!(uri(&hosts, &noticing).ends_with(
+        let with_keepalives = DsnArgs { no_keepalives: false, ..args(false, None, "postgres") };
+        assert!(uri(&hosts, &with_keepalives).ends_with(
             "&connect_timeout=3&keepalives_idle=5&keepalives_interval=2&keepalives_count=3\
              &tcp_user_timeout=10000"
         ));

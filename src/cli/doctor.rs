@@ -6,8 +6,8 @@ use clap::Args;
 use quorate_pb::{text, v1};
 
 use crate::failure::{Failure, PROBLEMS, WARNINGS};
-use crate::leaderless::Led;
-use crate::{Context, output};
+use crate::leaderless::LeaderResult;
+use crate::{CommandContext, output};
 
 /// Arguments of `hactl doctor`.
 #[derive(Debug, Args)]
@@ -17,72 +17,74 @@ pub(super) struct DoctorArgs {
     of: Option<String>,
 }
 
-pub(super) async fn run(mut context: Context, args: &DoctorArgs) -> Result<(), Failure> {
+pub(super) async fn run(mut context: CommandContext, args: &DoctorArgs) -> Result<(), Failure> {
     let cluster = args.of.clone().or(context.cluster.clone()).unwrap_or_default();
     let request = v1::DiagnoseRequest { cluster };
-    let answer = context
+    let response = context
         .ask_leader(|mut c| {
             let request = request.clone();
             async move { c.diagnose(request).await }
         })
         .await?;
-    let answer = match answer {
-        Led::Answer(answer) => answer,
+    let response = match response {
+        LeaderResult::Response(response) => response,
         // Only a leader knows the state of the members, so the missing leader is the only finding.
-        Led::Leaderless(outlook) => v1::DiagnoseResponse {
-            findings: vec![outlook.diagnosis()],
+        LeaderResult::Leaderless(states) => v1::DiagnoseResponse {
+            findings: vec![states.diagnosis()],
             checks: vec!["control-plane.leader".to_owned()],
             ..Default::default()
         },
     };
-    output::value(context.format, &answer, || report(&answer))?;
-    match worst(&answer) {
+    output::value(context.format, &response, || report(&response))?;
+    match worst_severity(&response) {
         None => Ok(()),
-        Some(v1::Severity::Problem) => Err(Failure::Said(PROBLEMS)),
-        Some(_) => Err(Failure::Said(WARNINGS)),
+        Some(v1::Severity::Problem) => Err(Failure::AlreadyReported(PROBLEMS)),
+        Some(_) => Err(Failure::AlreadyReported(WARNINGS)),
     }
 }
 
-fn worst(answer: &v1::DiagnoseResponse) -> Option<v1::Severity> {
-    answer.findings.iter().map(v1::Diagnosis::severity).max_by_key(|s| *s as i32)
+fn worst_severity(response: &v1::DiagnoseResponse) -> Option<v1::Severity> {
+    response.findings.iter().map(v1::Diagnosis::severity).max_by_key(|s| *s as i32)
 }
 
-fn count(answer: &v1::DiagnoseResponse, severity: v1::Severity) -> usize {
-    answer.findings.iter().filter(|d| d.severity() == severity).count()
+fn count(response: &v1::DiagnoseResponse, severity: v1::Severity) -> usize {
+    response.findings.iter().filter(|d| d.severity() == severity).count()
 }
 
 /// Formats each finding with its fix, followed by a summary.
-pub(super) fn report(answer: &v1::DiagnoseResponse) -> String {
+pub(super) fn report(response: &v1::DiagnoseResponse) -> String {
     let mut out = String::new();
-    for found in &answer.findings {
-        let mut at = vec![found.check.as_str()];
-        at.extend([found.cluster.as_str(), found.member.as_str()].iter().filter(|t| !t.is_empty()));
-        let severity = text::of::<v1::Severity>(found.severity).to_ascii_uppercase();
-        let place = if found.node.is_empty() || found.member == found.node {
+    for finding in &response.findings {
+        let mut location = vec![finding.check.as_str()];
+        location.extend(
+            [finding.cluster.as_str(), finding.member.as_str()].iter().filter(|t| !t.is_empty()),
+        );
+        let severity = text::of::<v1::Severity>(finding.severity).to_ascii_uppercase();
+        let node = if finding.node.is_empty() || finding.member == finding.node {
             String::new()
         } else {
-            format!(" (node {})", found.node)
+            format!(" (node {})", finding.node)
         };
         // Writing to a `String` cannot fail.
-        let _ = writeln!(out, "{severity:<8} {}{place}", at.join("  "));
-        let _ = writeln!(out, "         {}", found.what);
-        let _ = writeln!(out, "         to do: {}", found.todo);
+        let _ = writeln!(out, "{severity:<8} {}{node}", location.join("  "));
+        let _ = writeln!(out, "         {}", finding.what);
+        let _ = writeln!(out, "         to do: {}", finding.todo);
     }
     let (problems, warnings) =
-        (count(answer, v1::Severity::Problem), count(answer, v1::Severity::Warning));
-    let of = match answer.clusters.as_slice() {
+        (count(response, v1::Severity::Problem), count(response, v1::Severity::Warning));
+    let scope = match response.clusters.as_slice() {
         [] => "the control plane".to_owned(),
         clusters => format!("the control plane and {}", clusters.join(", ")),
     };
-    if !answer.unheard.is_empty() {
-        let _ = writeln!(out, "{}", answer.unheard);
+    if !response.unheard.is_empty() {
+        let _ = writeln!(out, "{}", response.unheard);
     }
     let _ = match (problems, warnings) {
-        (0, 0) if !answer.unheard.is_empty() => {
-            writeln!(out, "nothing else is wrong with {of}")
+        (0, 0) if !response.unheard.is_empty() => {
+            writeln!(out, "nothing else is wrong with {scope}")
         }
-        (0, 0) => writeln!(out, "all is well: {} checks of {of}", answer.checks.len()),
-        _ => writeln!(out, "{problems} problems, {warnings} warnings; {of} were looked at"),
+        (0, 0) => writeln!(out, "all is well: {} checks of {scope}", response.checks.len()),
+        _ => writeln!(out, "{problems} problems, {warnings} warnings; {scope} were looked at"),
     };
     out
 }
@@ -103,29 +105,29 @@ mod tests {
         }
     }
 
-    fn answer(findings: Vec<v1::Diagnosis>) -> v1::DiagnoseResponse {
+    fn response_with(findings: Vec<v1::Diagnosis>) -> v1::DiagnoseResponse {
         let clusters = vec!["main".to_owned()];
         let checks = vec!["a".to_owned(), "b".to_owned()];
         v1::DiagnoseResponse { findings, clusters, checks, ..Default::default() }
     }
 
     #[test]
-    fn findings_say_where_what_and_what_to_do() {
-        let text = report(&answer(vec![finding(v1::Severity::Warning)]));
+    fn findings_show_location_problem_and_fix() {
+        let text = report(&response_with(vec![finding(v1::Severity::Warning)]));
         let want = "WARNING  member.clock  main  b (node n2)\n         its clock is wrong\n         \
                     to do: mend it\n0 problems, 1 warnings; the control plane and main were looked \
                     at\n";
         assert_eq!(text, want);
-        let well = report(&answer(vec![]));
+        let well = report(&response_with(vec![]));
         assert_eq!(well, "all is well: 2 checks of the control plane and main\n");
     }
 
     #[test]
     fn the_worst_finding_decides_the_exit_code() {
         use v1::Severity::{Problem, Warning};
-        assert_eq!(worst(&answer(vec![])), None);
-        assert_eq!(worst(&answer(vec![finding(Warning)])), Some(Warning));
-        let both = answer(vec![finding(Problem), finding(Warning)]);
-        assert_eq!(worst(&both), Some(Problem));
+        assert_eq!(worst_severity(&response_with(vec![])), None);
+        assert_eq!(worst_severity(&response_with(vec![finding(Warning)])), Some(Warning));
+        let both = response_with(vec![finding(Problem), finding(Warning)]);
+        assert_eq!(worst_severity(&both), Some(Problem));
     }
 }

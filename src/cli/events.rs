@@ -9,13 +9,13 @@ use serde::Serialize;
 
 use crate::failure::Failure;
 use crate::output::{self, Format, time};
-use crate::table::{Column, Screen, Text, render};
-use crate::when::{When, when};
-use crate::{Context, kinds};
-use track::Track;
+use crate::table::{CellText, Column, Screen, render};
+use crate::when::{UnixMillis, parse_since};
+use crate::{CommandContext, kinds};
+use track::EventCursor;
 
 /// Maximum number of events retained per cluster.
-const KEPT_MAX: u32 = 400;
+const RETAINED_EVENTS_MAX: u32 = 400;
 
 /// Arguments of `hactl events`.
 #[derive(Debug, Args)]
@@ -30,17 +30,17 @@ pub(super) struct EventsArgs {
     #[arg(long, value_name = "ID", conflicts_with = "after")]
     since: Option<u64>,
     /// Only events after this time: 15m, 2h or 1d ago, or a date and time (UTC unless it has a zone)
-    #[arg(long, value_name = "TIME", value_parser = when, allow_hyphen_values = true)]
-    after: Option<When>,
+    #[arg(long, value_name = "TIME", value_parser = parse_since, allow_hyphen_values = true)]
+    after: Option<UnixMillis>,
     /// Only events of this kind, such as activated or alarm-raised. May be given more than once
-    #[arg(long = "kind", value_name = "KIND", value_parser = kinds::known)]
+    #[arg(long = "kind", value_name = "KIND", value_parser = kinds::parse_kind)]
     kinds: Vec<String>,
 }
 
 impl EventsArgs {
     /// Checks whether an event passes the filters.
-    fn wants(&self, event: &v1::Event) -> bool {
-        let kind = kinds::of(event);
+    fn matches_filters(&self, event: &v1::Event) -> bool {
+        let kind = kinds::kind_of(event);
         self.after.is_none_or(|after| event.at_unix_ms > after.0)
             && (self.kinds.is_empty() || self.kinds.contains(&kind))
     }
@@ -48,7 +48,7 @@ impl EventsArgs {
 
 /// An event with the name of its cluster.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-struct Line {
+struct ClusterEvent {
     cluster: String,
     #[serde(flatten)]
     event: v1::Event,
@@ -56,15 +56,15 @@ struct Line {
 
 /// Output without `--follow`.
 #[derive(Debug, Serialize)]
-struct Lines {
-    events: Vec<Line>,
+struct EventsOutput {
+    events: Vec<ClusterEvent>,
 }
 
-pub(super) async fn run(mut context: Context, args: &EventsArgs) -> Result<(), Failure> {
+pub(super) async fn run(mut context: CommandContext, args: &EventsArgs) -> Result<(), Failure> {
     let named = args.of.clone().or(context.cluster.clone());
     let clusters = match &named {
         Some(name) => vec![name.clone()],
-        None => all(&mut context).await?,
+        None => cluster_names(&mut context).await?,
     };
     if args.since.is_some() && clusters.len() > 1 {
         return Err(Failure::Usage(format!(
@@ -73,16 +73,16 @@ pub(super) async fn run(mut context: Context, args: &EventsArgs) -> Result<(), F
         )));
     }
     let mut lines = Vec::new();
-    let mut tracks = Vec::new();
+    let mut cursors = Vec::new();
     for cluster in clusters {
-        let mut track = Track::after(args.since.unwrap_or_default());
-        let known = past(&mut context, &cluster, track.last()).await?;
+        let mut cursor = EventCursor::after(args.since.unwrap_or_default());
+        let history = past_events(&mut context, &cluster, cursor.last()).await?;
         let mut missing = 0;
-        for event in known.events {
-            let Some(gap) = track.take(event.id) else { continue };
+        for event in history.events {
+            let Some(gap) = cursor.advance(event.id) else { continue };
             missing += gap.map_or(0, |g| g.count());
-            if args.wants(&event) {
-                lines.push(Line { cluster: cluster.clone(), event });
+            if args.matches_filters(&event) {
+                lines.push(ClusterEvent { cluster: cluster.clone(), event });
             }
         }
         if missing > 0 && args.kinds.is_empty() && args.after.is_none() {
@@ -90,53 +90,53 @@ pub(super) async fn run(mut context: Context, args: &EventsArgs) -> Result<(), F
                 "cluster {cluster}: {missing} older events are not kept any more"
             ))?;
         }
-        tracks.push((cluster, track));
+        cursors.push((cluster, cursor));
     }
     lines.sort_by(|a, b| {
-        let key = |l: &Line| (l.event.at_unix_ms, l.cluster.clone(), l.event.id);
+        let key = |l: &ClusterEvent| (l.event.at_unix_ms, l.cluster.clone(), l.event.id);
         key(a).cmp(&key(b))
     });
     if args.follow {
         for line in &lines {
             show(context.format, line)?;
         }
-        return follow::run(context, args, named.is_some(), tracks).await;
+        return follow::run(context, args, named.is_some(), cursors).await;
     }
-    let several = named.is_none() && tracks.len() > 1;
-    output::value(context.format, &Lines { events: lines.clone() }, || {
+    let several = named.is_none() && cursors.len() > 1;
+    output::value(context.format, &EventsOutput { events: lines.clone() }, || {
         table(&lines, several, Screen::stdout())
     })
 }
 
 /// Returns the names of all clusters.
-async fn all(context: &mut Context) -> Result<Vec<String>, Failure> {
+async fn cluster_names(context: &mut CommandContext) -> Result<Vec<String>, Failure> {
     let (status, _) = context.status("").await?;
     Ok(status.clusters.into_iter().map(|c| c.name).collect())
 }
 
 /// Fetches the retained events after the ID `after`: from the leader, or from any node if there is
 /// none.
-async fn past(
-    context: &mut Context,
+async fn past_events(
+    context: &mut CommandContext,
     cluster: &str,
     after: u64,
 ) -> Result<v1::HistoryResponse, Failure> {
     let request = |linearizable| v1::HistoryRequest {
         cluster: cluster.to_owned(),
         after_event: after,
-        limit: KEPT_MAX,
+        limit: RETAINED_EVENTS_MAX,
         linearizable,
     };
-    match ask(&mut context.client, request(true)).await {
+    match request_history(&mut context.client, request(true)).await {
         Err(quorate_client::Error::NoLeader(_)) => {
             output::note("no leader answers: this is what one node knows, and may be old")?;
-            Ok(ask(&mut context.client, request(false)).await?)
+            Ok(request_history(&mut context.client, request(false)).await?)
         }
-        answer => Ok(answer?),
+        response => Ok(response?),
     }
 }
 
-async fn ask(
+async fn request_history(
     client: &mut quorate_client::Client,
     request: v1::HistoryRequest,
 ) -> Result<v1::HistoryResponse, quorate_client::Error> {
@@ -149,7 +149,7 @@ async fn ask(
 }
 
 /// Formats the operation that an event belongs to, and its requester.
-fn asked(event: &v1::Event) -> String {
+fn operation_label(event: &v1::Event) -> String {
     match (event.operation, event.requested_by.as_str()) {
         (0, _) => String::new(),
         (id, "") => format!("#{id}"),
@@ -157,19 +157,19 @@ fn asked(event: &v1::Event) -> String {
     }
 }
 
-fn show(format: Format, line: &Line) -> Result<(), Failure> {
+fn show(format: Format, line: &ClusterEvent) -> Result<(), Failure> {
     output::item(format, line, || {
         let (event, cluster) = (&line.event, &line.cluster);
         let at = time(event.at_unix_ms);
-        let asked = match asked(event) {
+        let label = match operation_label(event) {
             none if none.is_empty() => none,
-            asked => format!("  [{asked}]"),
+            label => format!("  [{label}]"),
         };
-        format!("{cluster}  {:>6}  {at}  epoch {:>3}{asked}  {}", event.id, event.epoch, event.text)
+        format!("{cluster}  {:>6}  {at}  epoch {:>3}{label}  {}", event.id, event.epoch, event.text)
     })
 }
 
-fn table(lines: &[Line], several: bool, screen: Screen) -> String {
+fn table(lines: &[ClusterEvent], several: bool, screen: Screen) -> String {
     if lines.is_empty() {
         return "no such event".to_owned();
     }
@@ -183,13 +183,13 @@ fn table(lines: &[Line], several: bool, screen: Screen) -> String {
     if several {
         columns.insert(0, Column::new("CLUSTER"));
     }
-    let row = |line: &Line| -> Vec<Text> {
+    let row = |line: &ClusterEvent| -> Vec<CellText> {
         let event = &line.event;
-        let mut row: Vec<Text> = vec![
+        let mut row: Vec<CellText> = vec![
             event.id.to_string().into(),
             time(event.at_unix_ms).into(),
             event.epoch.to_string().into(),
-            asked(event).into(),
+            operation_label(event).into(),
             event.text.clone().into(),
         ];
         if several {
@@ -197,7 +197,7 @@ fn table(lines: &[Line], several: bool, screen: Screen) -> String {
         }
         row
     };
-    let rows: Vec<Vec<Text>> = lines.iter().map(row).collect();
+    let rows: Vec<Vec<CellText>> = lines.iter().map(row).collect();
     render(&columns, &rows, screen)
 }
 
@@ -205,7 +205,7 @@ fn table(lines: &[Line], several: bool, screen: Screen) -> String {
 mod tests {
     use super::*;
 
-    fn line(id: u64, operation: u64) -> Line {
+    fn line(id: u64, operation: u64) -> ClusterEvent {
         let kind = v1::event::Kind::Activated(v1::Activated { member: "b".to_owned() });
         let by = if operation > 0 { "ada@ops" } else { "" };
         let event = v1::Event {
@@ -217,11 +217,11 @@ mod tests {
             kind: Some(kind),
             ..Default::default()
         };
-        Line { cluster: "main".to_owned(), event }
+        ClusterEvent { cluster: "main".to_owned(), event }
     }
 
     #[test]
-    fn a_line_of_json_names_cluster_operation_and_who_asked() {
+    fn json_event_has_cluster_operation_and_requester() {
         let json = serde_json::to_value(line(4, 7)).unwrap();
         assert_eq!((&json["cluster"], &json["id"]), (&"main".into(), &4.into()));
         assert_eq!((&json["operation"], &json["requested_by"]), (&7.into(), &"ada@ops".into()));
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn tables_show_the_cluster_where_there_are_several() {
-        let screen = Screen { width: None, colours: false };
+        let screen = Screen { width: None, colors: false };
         let one = table(&[line(4, 7), line(5, 0)], false, screen);
         assert!(one.contains("#7 by ada@ops") && !one.contains("CLUSTER"), "{one}");
         assert!(table(&[line(4, 7)], true, screen).contains("CLUSTER"));
@@ -248,12 +248,12 @@ mod tests {
         };
         let mut event = line(1, 0).event;
         event.at_unix_ms = 100;
-        assert!(args.wants(&event));
-        args.after = Some(When(100));
-        assert!(!args.wants(&event));
-        args.after = Some(When(99));
-        assert!(args.wants(&event));
+        assert!(args.matches_filters(&event));
+        args.after = Some(UnixMillis(100));
+        assert!(!args.matches_filters(&event));
+        args.after = Some(UnixMillis(99));
+        assert!(args.matches_filters(&event));
         args.kinds = vec!["granted".to_owned()];
-        assert!(!args.wants(&event));
+        assert!(!args.matches_filters(&event));
     }
 }

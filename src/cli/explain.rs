@@ -3,39 +3,39 @@
 use quorate_pb::v1;
 
 use crate::failure::Failure;
-use crate::leaderless::{self, Led};
-use crate::{Context, output};
+use crate::leaderless::{self, LeaderResult};
+use crate::{CommandContext, output};
 
-pub(super) async fn run(mut context: Context) -> Result<(), Failure> {
+pub(super) async fn run(mut context: CommandContext) -> Result<(), Failure> {
     let cluster = match context.cluster().await {
         // Without a leader, the explanation does not depend on the cluster.
-        Err(_) if context.outlook.is_some() => String::new(),
+        Err(_) if context.controller_states.is_some() => String::new(),
         cluster => cluster?,
     };
     let request = v1::ExplainRequest { cluster };
-    let answered = context
+    let result = context
         .ask_leader(|mut c| {
             let request = request.clone();
             async move { c.explain(request).await }
         })
         .await?;
-    let answer = match answered {
-        Led::Answer(answer) => answer,
-        Led::Leaderless(outlook) => return leaderless::explain(&context, &outlook),
+    let response = match result {
+        LeaderResult::Response(response) => response,
+        LeaderResult::Leaderless(states) => return leaderless::explain(&context, &states),
     };
-    output::value(context.format, &answer, || text(&answer))
+    output::value(context.format, &response, || text(&response))
 }
 
 /// Formats an explanation as text.
-pub(super) fn text(answer: &v1::ExplainResponse) -> String {
+pub(super) fn text(response: &v1::ExplainResponse) -> String {
     let mut out = format!(
         "cluster {}: {} (says {}, the leader)\n",
-        answer.cluster, answer.summary, answer.leader
+        response.cluster, response.summary, response.leader
     );
-    if answer.findings.is_empty() {
+    if response.findings.is_empty() {
         out.push_str("the leader has not looked at it yet\n");
     }
-    for finding in &answer.findings {
+    for finding in &response.findings {
         out.push_str(&format!("- {} (rule {})\n", finding.text, finding.rule));
         if !finding.todo.is_empty() {
             out.push_str(&format!("  to do: {}\n", finding.todo));

@@ -20,13 +20,13 @@ pub(super) enum Failure {
     /// There is no leader. The text lists the unreachable controllers.
     Leaderless(String),
     /// The error was already printed, so only the exit code remains.
-    Said(u8),
+    AlreadyReported(u8),
     /// A confirmation is required, but there is no terminal.
-    NobodyToAsk,
+    NoTerminal,
     /// The operation had not completed at the deadline.
     StillRunning(u64),
     /// A revision was committed, but not all members had applied it at the deadline.
-    Unsettled {
+    RevisionPending {
         revision: u64,
         /// Members that have not reported the revision.
         members: Vec<String>,
@@ -38,7 +38,7 @@ pub(super) enum Failure {
 }
 
 /// Success.
-const DONE: u8 = 0;
+const SUCCESS: u8 = 0;
 /// The command was refused or failed.
 pub(super) const REFUSED: u8 = 1;
 /// The command line or the configuration is wrong.
@@ -55,7 +55,7 @@ pub(super) const UNKNOWN: u8 = 4;
 
 /// All exit codes with their meanings. Scripts can rely on them.
 pub(super) const EXIT_CODES: [(u8, &str); 5] = [
-    (DONE, "it worked"),
+    (SUCCESS, "it worked"),
     (REFUSED, "it was refused, or it failed; nothing is unclear. doctor: warnings"),
     (USAGE, "the command line or the configuration is wrong. doctor: problems"),
     (UNREACHABLE, "nobody answered, or there is no leader"),
@@ -77,7 +77,7 @@ impl Failure {
     pub(super) fn exit_code(&self) -> u8 {
         match self {
             Failure::Usage(_)
-            | Failure::NobodyToAsk
+            | Failure::NoTerminal
             | Failure::Client(quorate_client::Error::BadEndpoint { .. }) => USAGE,
             Failure::Leaderless(_)
             | Failure::Client(
@@ -85,7 +85,7 @@ impl Failure {
             ) => UNREACHABLE,
             Failure::Client(quorate_client::Error::UnknownOutcome { .. })
             | Failure::StillRunning(_)
-            | Failure::Unsettled { .. }
+            | Failure::RevisionPending { .. }
             | Failure::Interrupted(_) => UNKNOWN,
             Failure::Client(quorate_client::Error::Refused(r))
                 if r.code == tonic::Code::InvalidArgument =>
@@ -93,18 +93,18 @@ impl Failure {
                 USAGE
             }
             Failure::Client(quorate_client::Error::Refused(_)) | Failure::Refused { .. } => REFUSED,
-            Failure::Said(code) => *code,
+            Failure::AlreadyReported(code) => *code,
             // The reader of the output closed the pipe because it has read enough.
-            Failure::Io(e) if e.kind() == io::ErrorKind::BrokenPipe => DONE,
+            Failure::Io(e) if e.kind() == io::ErrorKind::BrokenPipe => SUCCESS,
             Failure::Io(_) => REFUSED,
         }
     }
 
     /// Prints the error to standard error.
     pub(super) fn print(&self) {
-        let width = output::width(&io::stderr());
+        let width = output::terminal_width(&io::stderr());
         for line in self.lines() {
-            let line = output::folded(&line, width);
+            let line = output::wrap_lines(&line, width);
             // A failure to write to standard error cannot be reported.
             let _ = io::Write::write_fmt(&mut io::stderr(), format_args!("{line}\n"));
         }
@@ -125,7 +125,7 @@ impl Failure {
             lines
         };
         match self {
-            Failure::Said(_) => Vec::new(),
+            Failure::AlreadyReported(_) => Vec::new(),
             Failure::Io(e) if e.kind() == io::ErrorKind::BrokenPipe => Vec::new(),
             Failure::Io(e) => with_hint(&e.to_string(), ""),
             Failure::Usage(message) => with_hint(message, "see `hactl --help`"),
@@ -133,15 +133,15 @@ impl Failure {
             Failure::Leaderless(missing) => {
                 with_hint(&format!("there is no leader to ask: {missing}"), "see `hactl explain`")
             }
-            Failure::NobodyToAsk => with_hint(
+            Failure::NoTerminal => with_hint(
                 "standard input is not a terminal, so nobody can be asked",
                 "give --yes to do it without a question",
             ),
             Failure::Interrupted(id) => with_hint(
                 &format!("operation {id} goes on: only the wait for it has ended"),
-                &look(*id),
+                &operation_hint(*id),
             ),
-            Failure::Unsettled { revision, members } => with_hint(
+            Failure::RevisionPending { revision, members } => with_hint(
                 &format!(
                     "revision {revision} is agreed on, and these members have not taken it yet: {}",
                     members.join(", ")
@@ -150,7 +150,7 @@ impl Failure {
             ),
             Failure::StillRunning(id) => with_hint(
                 &format!("operation {id} has not ended in time"),
-                &format!("it goes on; {}, or give a longer --timeout", look(*id)),
+                &format!("it goes on; {}, or give a longer --timeout", operation_hint(*id)),
             ),
             Failure::Client(quorate_client::Error::Refused(refusal)) => refusal_lines(refusal),
             Failure::Client(error) => with_hint(&error.to_string(), client_hint(error)),
@@ -159,7 +159,7 @@ impl Failure {
 }
 
 /// Returns a hint on how to check an operation that is no longer waited for.
-fn look(id: u64) -> String {
+fn operation_hint(id: u64) -> String {
     format!("see `hactl operation show {id}`, wait again by `hactl operation wait {id}`")
 }
 

@@ -1,7 +1,7 @@
 //! Waits for an operation to complete and shows its progress.
 //!
 //! A command that starts an operation includes `#[command(flatten)] wait: Wait` in its arguments,
-//! which adds `--no-wait`, and ends by calling [`finish`].
+//! which adds `--no-wait`, and ends by calling [`await_operation`].
 
 use std::time::Duration;
 
@@ -10,16 +10,16 @@ use quorate_pb::v1;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::failure::Failure;
-use crate::operation::{one, what};
+use crate::operation::{describe_operation, format_operation};
 use crate::progress::Progress;
-use crate::{Context, output};
+use crate::{CommandContext, output};
 
 /// Interval at which the elapsed time in the progress line is updated.
-const TICK: Duration = Duration::from_millis(100);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The `--no-wait` option.
 #[derive(Debug, Clone, Copy, Default, Args)]
-pub(super) struct Wait {
+pub(super) struct WaitArgs {
     /// Return as soon as the operation has started
     #[arg(long)]
     pub(super) no_wait: bool,
@@ -27,57 +27,66 @@ pub(super) struct Wait {
 
 /// Waits for an operation to complete and prints its result. `done` formats the human-readable text
 /// on success. SIGINT and the deadline stop the wait, not the operation.
-pub(super) async fn finish(
-    mut context: Context,
-    begun: Option<v1::Operation>,
-    wait: &Wait,
+pub(super) async fn await_operation(
+    mut context: CommandContext,
+    started: Option<v1::Operation>,
+    wait: &WaitArgs,
     done: impl FnOnce(&v1::Operation) -> String,
 ) -> Result<(), Failure> {
-    let begun = begun
+    let started = started
         .ok_or_else(|| Failure::refused("the answer names no operation", "see `hactl history`"))?;
-    let people = context.format.is_for_people();
-    let scheduled = begun.state() == v1::OperationState::Scheduled;
-    if people && begun.state() == v1::OperationState::Running {
-        output::note(&format!("{} began", title(&begun)))?;
+    let human_readable = context.format.is_human_readable();
+    let scheduled = started.state() == v1::OperationState::Scheduled;
+    if human_readable && started.state() == v1::OperationState::Running {
+        output::note(&format!("{} began", title(&started)))?;
     }
-    let ended = if wait.no_wait || scheduled { begun } else { follow(&mut context, begun).await? };
-    if !people {
-        output::value(context.format, &ended, String::new)?;
+    let finished = if wait.no_wait || scheduled {
+        started
+    } else {
+        follow_with_progress(&mut context, started).await?
+    };
+    if !human_readable {
+        output::value(context.format, &finished, String::new)?;
     }
-    match ended.state() {
-        v1::OperationState::Done if people => output::line(done(&ended)),
+    match finished.state() {
+        v1::OperationState::Done if human_readable => output::line(done(&finished)),
         v1::OperationState::Done => Ok(()),
-        v1::OperationState::Scheduled if people => output::line(one(&ended)),
+        v1::OperationState::Scheduled if human_readable => {
+            output::line(format_operation(&finished))
+        }
         v1::OperationState::Scheduled => Ok(()),
         v1::OperationState::Cancelled => Err(Failure::refused(
-            format!("operation {} was {}", ended.id, ended.failure),
+            format!("operation {} was {}", finished.id, finished.failure),
             "see `hactl history`",
         )),
         v1::OperationState::Failed => Err(Failure::refused(
-            format!("operation {} failed: {}", ended.id, ended.failure),
+            format!("operation {} failed: {}", finished.id, finished.failure),
             "see `hactl status` and `hactl history`",
         )),
         _ if wait.no_wait => Ok(()),
-        _ => Err(Failure::StillRunning(ended.id)),
+        _ => Err(Failure::StillRunning(finished.id)),
     }
 }
 
 /// Returns the operation once it has completed, or as it is at the deadline.
-async fn follow(context: &mut Context, begun: v1::Operation) -> Result<v1::Operation, Failure> {
-    let (id, name) = (begun.id, title(&begun));
+async fn follow_with_progress(
+    context: &mut CommandContext,
+    started: v1::Operation,
+) -> Result<v1::Operation, Failure> {
+    let (id, name) = (started.id, title(&started));
     let mut interrupt = signal(SignalKind::interrupt())?;
     let progress = std::cell::RefCell::new(Progress::new(context.format));
     progress.borrow_mut().show(&name);
-    let ended = context.client.follow_with(begun, |known| {
-        if !known.progress.is_empty() {
-            progress.borrow_mut().show(&format!("{name}: {}", known.progress));
+    let finished = context.client.follow_with(started, |current| {
+        if !current.progress.is_empty() {
+            progress.borrow_mut().show(&format!("{name}: {}", current.progress));
         }
     });
-    let mut ended = std::pin::pin!(ended);
-    let mut tick = tokio::time::interval(TICK);
+    let mut finished = std::pin::pin!(finished);
+    let mut tick = tokio::time::interval(TICK_INTERVAL);
     loop {
         tokio::select! {
-            ended = &mut ended => return Ok(ended?),
+            finished = &mut finished => return Ok(finished?),
             _ = interrupt.recv() => return Err(Failure::Interrupted(id)),
             _ = tick.tick() => progress.borrow_mut().tick(),
         }
@@ -86,5 +95,10 @@ async fn follow(context: &mut Context, begun: v1::Operation) -> Result<v1::Opera
 
 /// Formats a title such as `operation 3: switchover to b of cluster main`.
 fn title(operation: &v1::Operation) -> String {
-    format!("operation {}: {} of cluster {}", operation.id, what(operation), operation.cluster)
+    format!(
+        "operation {}: {} of cluster {}",
+        operation.id,
+        describe_operation(operation),
+        operation.cluster
+    )
 }

@@ -3,11 +3,11 @@
 use clap::Args;
 use quorate_pb::v1;
 
-use crate::Context;
+use crate::CommandContext;
 use crate::failure::Failure;
-use crate::leaderless::Led;
+use crate::leaderless::LeaderResult;
 use crate::output::{self, Format, time};
-use crate::table::{Column, Screen, Text, render};
+use crate::table::{CellText, Column, Screen, render};
 
 /// Arguments of `hactl history`.
 #[derive(Debug, Args)]
@@ -23,35 +23,35 @@ pub(super) struct HistoryArgs {
 
 const COLUMNS: [Column; 4] = [
     Column::new("ID").right(),
-    Column::new("TIME").squeezed(),
-    Column::new("EPOCH").right().spare(1),
+    Column::new("TIME").shrinkable(),
+    Column::new("EPOCH").right().optional(1),
     Column::new("EVENT").prose(),
 ];
 
-pub(super) async fn run(mut context: Context, args: &HistoryArgs) -> Result<(), Failure> {
+pub(super) async fn run(mut context: CommandContext, args: &HistoryArgs) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
-    let answer = match leader_history(&mut context, &cluster, args.limit).await? {
-        Led::Answer(answer) => answer,
-        Led::Leaderless(_) => {
+    let response = match leader_history(&mut context, &cluster, args.limit).await? {
+        LeaderResult::Response(response) => response,
+        LeaderResult::Leaderless(_) => {
             output::note("no leader answers: this is what one node knows, and may be old")?;
             context.client.history_of_any(&cluster, args.limit).await?
         }
     };
     if args.follow {
-        for event in &answer.events {
+        for event in &response.events {
             show(context.format, event)?;
         }
-        let last = answer.events.last().map_or(0, |e| e.id);
+        let last = response.events.last().map_or(0, |e| e.id);
         return follow(context, cluster, last).await;
     }
-    output::value(context.format, &answer, || table(&answer.events, Screen::stdout()))
+    output::value(context.format, &response, || table(&response.events, Screen::stdout()))
 }
 
 async fn leader_history(
-    context: &mut Context,
+    context: &mut CommandContext,
     cluster: &str,
     limit: u32,
-) -> Result<Led<v1::HistoryResponse>, Failure> {
+) -> Result<LeaderResult<v1::HistoryResponse>, Failure> {
     let (cluster, after_event, linearizable) = (cluster.to_owned(), 0, true);
     let request = v1::HistoryRequest { cluster, after_event, limit, linearizable };
     context
@@ -67,7 +67,7 @@ pub(super) fn table(events: &[v1::Event], screen: Screen) -> String {
     if events.is_empty() {
         return "nothing has happened yet".to_owned();
     }
-    let rows: Vec<Vec<Text>> = events
+    let rows: Vec<Vec<CellText>> = events
         .iter()
         .map(|e| {
             let (id, epoch) = (e.id.to_string(), e.epoch.to_string());
@@ -85,7 +85,11 @@ fn show(format: Format, event: &v1::Event) -> Result<(), Failure> {
 }
 
 /// Prints new events from whichever node responds, without gaps or duplicates.
-async fn follow(mut context: Context, cluster: String, mut last: u64) -> Result<(), Failure> {
+async fn follow(
+    mut context: CommandContext,
+    cluster: String,
+    mut last: u64,
+) -> Result<(), Failure> {
     loop {
         let request = v1::WatchHistoryRequest { cluster: cluster.clone(), after_event: last };
         let opened = context

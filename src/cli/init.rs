@@ -53,10 +53,10 @@ pub(super) struct InitArgs {
 }
 
 /// A node given on the command line or at the prompt.
-struct Node {
+struct InitNode {
     name: String,
     host: String,
-    database: bool,
+    has_postgres: bool,
 }
 
 pub(super) fn run(args: &InitArgs) -> Result<(), Failure> {
@@ -64,7 +64,7 @@ pub(super) fn run(args: &InitArgs) -> Result<(), Failure> {
     let files = nodes
         .iter()
         .enumerate()
-        .map(|(at, node)| Ok((node, checked(args, &nodes, at)?)))
+        .map(|(at, node)| Ok((node, validated_config(args, &nodes, at)?)))
         .collect::<Result<Vec<_>, Failure>>()?;
     if args.out.exists() {
         return Err(Failure::refused(
@@ -86,17 +86,17 @@ pub(super) fn run(args: &InitArgs) -> Result<(), Failure> {
 }
 
 /// Returns the nodes from the command line, or else prompts for them.
-fn nodes(args: &InitArgs) -> Result<Vec<Node>, Failure> {
+fn nodes(args: &InitArgs) -> Result<Vec<InitNode>, Failure> {
     let mut nodes = Vec::new();
-    for (given, database) in [(&args.nodes, true), (&args.witnesses, false)] {
+    for (given, has_postgres) in [(&args.nodes, true), (&args.witnesses, false)] {
         for text in given {
-            nodes.push(node(text, database)?);
+            nodes.push(parse_node(text, has_postgres)?);
         }
     }
     if nodes.is_empty() {
-        nodes = asked()?;
+        nodes = prompt_for_nodes()?;
     }
-    if !nodes.iter().any(|n| n.database) {
+    if !nodes.iter().any(|n| n.has_postgres) {
         return Err(Failure::Usage("--node: name at least one node with a PostgreSQL".to_owned()));
     }
     let mut seen = BTreeSet::new();
@@ -112,18 +112,20 @@ fn nodes(args: &InitArgs) -> Result<Vec<Node>, Failure> {
     Ok(nodes)
 }
 
-fn node(text: &str, database: bool) -> Result<Node, Failure> {
-    let usage = |why: String| {
-        Failure::Usage(format!("{text:?} is no node: {why}; write NAME=HOST, such as n1=10.0.0.1"))
+fn parse_node(text: &str, has_postgres: bool) -> Result<InitNode, Failure> {
+    let usage = |reason: String| {
+        Failure::Usage(format!(
+            "{text:?} is no node: {reason}; write NAME=HOST, such as n1=10.0.0.1"
+        ))
     };
     let (name, host) = text.split_once('=').ok_or_else(|| usage("it has no =".to_owned()))?;
     let (name, host) = (name.trim(), host.trim());
     NodeName::new(name).map_err(|e| usage(e.to_string()))?;
-    at(host, 1).parse::<Address>().map_err(|e| usage(e.to_string()))?;
-    Ok(Node { name: name.to_owned(), host: host.to_owned(), database })
+    host_port(host, 1).parse::<Address>().map_err(|e| usage(e.to_string()))?;
+    Ok(InitNode { name: name.to_owned(), host: host.to_owned(), has_postgres })
 }
 
-fn asked() -> Result<Vec<Node>, Failure> {
+fn prompt_for_nodes() -> Result<Vec<InitNode>, Failure> {
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
         return Err(Failure::Usage(
             "--node: name each node, such as --node n1=10.0.0.1 --node n2=10.0.0.2 --node n3=10.0.0.3"
@@ -138,9 +140,9 @@ fn asked() -> Result<Vec<Node>, Failure> {
         if host.is_empty() {
             break;
         }
-        match node(&format!("n{number}={host}"), true) {
+        match parse_node(&format!("n{number}={host}"), true) {
             Ok(node) => nodes.push(node),
-            Err(Failure::Usage(why)) => writeln!(io::stderr(), "{why}")?,
+            Err(Failure::Usage(reason)) => writeln!(io::stderr(), "{reason}")?,
             Err(other) => return Err(other),
         }
     }
@@ -149,14 +151,14 @@ fn asked() -> Result<Vec<Node>, Failure> {
                         Address of a third that only votes (empty for none): ";
         let host = confirm::read_line(question)?;
         if !host.is_empty() {
-            nodes.push(node(&format!("n3={host}"), false)?);
+            nodes.push(parse_node(&format!("n3={host}"), false)?);
         }
     }
     Ok(nodes)
 }
 
 /// Renders the configuration of one node and checks that `hanode` accepts it.
-fn checked(args: &InitArgs, nodes: &[Node], this: usize) -> Result<String, Failure> {
+fn validated_config(args: &InitArgs, nodes: &[InitNode], this: usize) -> Result<String, Failure> {
     let text = config_file(args, nodes, this);
     match Config::parse(&text, Path::new("/etc/quorate/hanode.toml")) {
         Ok(_) => Ok(text),
@@ -164,36 +166,36 @@ fn checked(args: &InitArgs, nodes: &[Node], this: usize) -> Result<String, Failu
     }
 }
 
-fn config_file(args: &InitArgs, nodes: &[Node], this: usize) -> String {
+fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
     let quoted = |s: &str| toml::Value::String(s.to_owned()).to_string();
     let list = |items: Vec<String>| format!("[{}]", items.join(", "));
-    let Some(own) = nodes.get(this) else { return String::new() };
-    let roles = if own.database { r#"["controller", "agent"]"# } else { r#"["controller"]"# };
+    let Some(local) = nodes.get(this) else { return String::new() };
+    let roles = if local.has_postgres { r#"["controller", "agent"]"# } else { r#"["controller"]"# };
     let mut out = format!(
         "# Node {}. Written by `hactl init`; every key is in the reference of the manual.\n\
          control_plane = {}\nsecret_file = \"/etc/quorate/secret\"\n\n[node]\nname = {}\n\
          roles = {roles}\nlisten = \"0.0.0.0:{}\"\nadvertise = {}\ndata_dir = \"/var/lib/quorate\"\n\
          run_dir = \"/run/quorate\"\n\n[raft]\nnode_id = {}\n",
-        own.name,
+        local.name,
         quoted(&args.control_plane),
-        quoted(&own.name),
+        quoted(&local.name),
         args.port,
-        quoted(&at(&own.host, args.port)),
+        quoted(&host_port(&local.host, args.port)),
         this + 1,
     );
-    for (at_index, node) in nodes.iter().enumerate() {
+    for (index, node) in nodes.iter().enumerate() {
         let _ = write!(
             out,
             "\n[[controller]]\nid = {}\nname = {}\naddress = {}\n",
-            at_index + 1,
+            index + 1,
             quoted(&node.name),
-            quoted(&at(&node.host, args.port)),
+            quoted(&host_port(&node.host, args.port)),
         );
     }
-    if !own.database {
+    if !local.has_postgres {
         return out;
     }
-    let databases = nodes.iter().filter(|n| n.database);
+    let databases = nodes.iter().filter(|n| n.has_postgres);
     let members = list(databases.map(|n| quoted(&n.name)).collect());
     let rules = args.clients.iter().map(|c| quoted(&format!("host all all {c} scram-sha-256")));
     let data_dir = args.data_dir.clone();
@@ -209,21 +211,21 @@ fn config_file(args: &InitArgs, nodes: &[Node], this: usize) -> String {
          [[member]]\ncluster = {cluster}\nname = {}\naddress = {}\nlisten_addresses = \"*\"\n\
          data_dir = {}\n",
         list(rules.collect()),
-        quoted(&own.name),
-        quoted(&at(&own.host, args.postgres_port)),
+        quoted(&local.name),
+        quoted(&host_port(&local.host, args.postgres_port)),
         quoted(&data_dir.to_string_lossy()),
     );
     out
 }
 
-fn client_file(args: &InitArgs, nodes: &[Node]) -> String {
-    let quoted = |n: &Node| toml::Value::String(at(&n.host, args.port)).to_string();
+fn client_file(args: &InitArgs, nodes: &[InitNode]) -> String {
+    let quoted = |n: &InitNode| toml::Value::String(host_port(&n.host, args.port)).to_string();
     let endpoints: Vec<String> = nodes.iter().map(quoted).collect();
     format!("# Nodes that hactl asks, any of them.\nendpoints = [{}]\n", endpoints.join(", "))
 }
 
 /// Formats `host:port`, with an IPv6 address in brackets.
-fn at(host: &str, port: u16) -> String {
+fn host_port(host: &str, port: u16) -> String {
     match host.parse::<std::net::Ipv6Addr>() {
         Ok(_) => format!("[{host}]:{port}"),
         Err(_) => format!("{host}:{port}"),
@@ -244,7 +246,7 @@ fn write(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     file.write_all(text.as_bytes())
 }
 
-fn next_steps(args: &InitArgs, nodes: &[Node]) -> String {
+fn next_steps(args: &InitArgs, nodes: &[InitNode]) -> String {
     let out = args.out.display();
     let mut text = format!(
         "{out}/ has a directory for each node. It holds the secret: remove it when all nodes run.\n\n\
@@ -277,17 +279,17 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCommand {
         #[command(flatten)]
         args: InitArgs,
     }
 
     fn args(rest: &[&str]) -> InitArgs {
-        Line::parse_from(["init"].iter().chain(rest)).args
+        TestCommand::parse_from(["init"].iter().chain(rest)).args
     }
 
     #[test]
-    fn every_node_gets_a_configuration_that_hanode_takes() {
+    fn every_node_gets_valid_configuration() {
         let args = args(&[
             "--node=n1=10.0.0.1",
             "--node=n2=db2.example.org",
@@ -297,7 +299,7 @@ mod tests {
         let nodes = nodes(&args).unwrap();
         let configs: Vec<Config> = (0..nodes.len())
             .map(|i| {
-                let text = checked(&args, &nodes, i).unwrap();
+                let text = validated_config(&args, &nodes, i).unwrap();
                 Config::parse(&text, Path::new("/etc/quorate/hanode.toml")).unwrap()
             })
             .collect();
@@ -315,8 +317,8 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_a_node_is_refused_by_name() {
-        for (given, says) in [
+    fn invalid_nodes_are_rejected_with_reason() {
+        for (given, expected) in [
             (&["--node=10.0.0.1"][..], "NAME=HOST"),
             (&["--node=n1="], "NAME=HOST"),
             (&["--node=n 1=10.0.0.1"], "NAME=HOST"),
@@ -325,13 +327,13 @@ mod tests {
             (&["--witness=n1=10.0.0.1"], "at least one node"),
         ] {
             match nodes(&args(given)) {
-                Err(Failure::Usage(text)) => assert!(text.contains(says), "{given:?}: {text}"),
+                Err(Failure::Usage(text)) => assert!(text.contains(expected), "{given:?}: {text}"),
                 other => panic!("{given:?}: {:?}", other.map(|n| n.len())),
             }
         }
         let bad = args(&["--node=n1=10.0.0.1", "--name=Main Cluster"]);
         let nodes = nodes(&bad).unwrap();
-        assert!(matches!(checked(&bad, &nodes, 0), Err(Failure::Usage(_))));
+        assert!(matches!(validated_config(&bad, &nodes, 0), Err(Failure::Usage(_))));
     }
 
     #[test]

@@ -7,10 +7,10 @@ use quorate_pb::v1;
 
 use crate::confirm::Consent;
 use crate::failure::Failure;
-use crate::follow::{Wait, finish};
-use crate::operate::{refuse_on, report, requested_by, unlogged_warning};
-use crate::operation::one;
-use crate::{Context, output, when};
+use crate::follow::{WaitArgs, await_operation};
+use crate::operate::{print_dry_run, refuse_on_problems, requested_by, unlogged_warning};
+use crate::operation::format_operation;
+use crate::{CommandContext, output, when};
 
 /// Arguments of `hactl restart`.
 #[derive(Debug, Args)]
@@ -29,10 +29,10 @@ pub(super) struct RestartArgs {
     in_place: bool,
     /// When to start, such as 2026-11-23T02:00:00Z or +2h. The restart begins within five minutes
     /// of that time, or not at all
-    #[arg(long, value_parser = when::moment, value_name = "TIME")]
+    #[arg(long, value_parser = when::parse_schedule_time, value_name = "TIME")]
     at: Option<u64>,
     /// Abort after this long, such as 90s, 10m or 2h
-    #[arg(long, value_parser = when::length, value_name = "TIME", conflicts_with = "at")]
+    #[arg(long, value_parser = when::parse_long_duration, value_name = "TIME", conflicts_with = "at")]
     deadline: Option<Duration>,
     /// Only check, and change nothing
     #[arg(long)]
@@ -40,7 +40,7 @@ pub(super) struct RestartArgs {
     #[command(flatten)]
     consent: Consent,
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitArgs,
 }
 
 /// Arguments of `hactl reload`.
@@ -50,7 +50,7 @@ pub(super) struct ReloadArgs {
     #[arg(value_name = "MEMBER")]
     member: Option<String>,
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitArgs,
 }
 
 /// Arguments of `hactl reinit`.
@@ -60,7 +60,7 @@ pub(super) struct ReinitArgs {
     #[arg(value_name = "MEMBER")]
     member: String,
     /// Abort after this long, such as 90s, 10m or 2h
-    #[arg(long, value_parser = when::length, value_name = "TIME")]
+    #[arg(long, value_parser = when::parse_long_duration, value_name = "TIME")]
     deadline: Option<Duration>,
     /// Only check, and change nothing
     #[arg(long)]
@@ -68,17 +68,17 @@ pub(super) struct ReinitArgs {
     #[command(flatten)]
     consent: Consent,
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitArgs,
 }
 
 /// Arguments of `hactl pause`.
 #[derive(Debug, Args)]
 pub(super) struct PauseArgs {
     /// End the pause after this long, such as 90s, 10m or 2h
-    #[arg(long = "for", value_parser = when::length, value_name = "TIME", conflicts_with = "until")]
+    #[arg(long = "for", value_parser = when::parse_long_duration, value_name = "TIME", conflicts_with = "until")]
     length: Option<Duration>,
     /// End the pause at this time, such as 2026-11-23T02:00:00Z
-    #[arg(long, value_parser = when::moment, value_name = "TIME")]
+    #[arg(long, value_parser = when::parse_schedule_time, value_name = "TIME")]
     until: Option<u64>,
     #[command(flatten)]
     consent: Consent,
@@ -88,9 +88,12 @@ fn millis(length: Option<Duration>) -> u64 {
     length.map_or(0, |l| u64::try_from(l.as_millis()).unwrap_or(u64::MAX))
 }
 
-pub(super) async fn restart(mut context: Context, args: &RestartArgs) -> Result<(), Failure> {
+pub(super) async fn restart(
+    mut context: CommandContext,
+    args: &RestartArgs,
+) -> Result<(), Failure> {
     if !args.dry_run {
-        args.consent.possible()?;
+        args.consent.require_promptable()?;
     }
     let cluster = context.cluster().await?;
     let request = v1::RestartRequest {
@@ -113,23 +116,24 @@ pub(super) async fn restart(mut context: Context, args: &RestartArgs) -> Result<
         };
         let unlogged = unlogged_warning(&checked.unlogged_tables);
         if args.dry_run {
-            return report(
+            return print_dry_run(
                 context.format,
                 &checked,
                 &format!("{would}{unlogged}"),
                 &checked.problems,
             );
         }
-        refuse_on(&checked.problems)?;
-        args.consent.ask(&format!("{}{unlogged}", question(args, &cluster, &checked.members)))?;
+        refuse_on_problems(&checked.problems)?;
+        args.consent
+            .ask(&format!("{}{unlogged}", restart_question(args, &cluster, &checked.members)))?;
     }
     let request = v1::RestartRequest { dry_run: false, ..request };
-    let begun = context.client.restart(request).await?.operation;
+    let started = context.client.restart(request).await?.operation;
     let what = if args.rolling { "all are restarted" } else { "it is restarted" };
-    finish(context, begun, &args.wait, |ended| done(what, ended)).await
+    await_operation(context, started, &args.wait, |finished| completion_text(what, finished)).await
 }
 
-fn question(args: &RestartArgs, cluster: &str, members: &[String]) -> String {
+fn restart_question(args: &RestartArgs, cluster: &str, members: &[String]) -> String {
     let when = match args.at {
         Some(at) => format!(" at {}", output::time(at)),
         None => String::new(),
@@ -155,15 +159,15 @@ fn question(args: &RestartArgs, cluster: &str, members: &[String]) -> String {
 }
 
 /// Formats the completion message: the duration, and the primary if it changed.
-fn done(what: &str, ended: &v1::Operation) -> String {
-    let took = ended.ended_unix_ms.saturating_sub(ended.started_unix_ms);
-    match ended.primary.as_str() {
+fn completion_text(what: &str, finished: &v1::Operation) -> String {
+    let took = finished.ended_unix_ms.saturating_sub(finished.started_unix_ms);
+    match finished.primary.as_str() {
         "" => format!("done: {what}, after {}", output::age(took)),
         primary => format!("done: {what}, {primary} is primary, after {}", output::age(took)),
     }
 }
 
-pub(super) async fn reload(mut context: Context, args: &ReloadArgs) -> Result<(), Failure> {
+pub(super) async fn reload(mut context: CommandContext, args: &ReloadArgs) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
     let request = v1::ReloadRequest {
         cluster,
@@ -171,11 +175,11 @@ pub(super) async fn reload(mut context: Context, args: &ReloadArgs) -> Result<()
         requested_by: requested_by(),
         ..Default::default()
     };
-    let begun = context.client.reload(request).await?.operations;
+    let started = context.client.reload(request).await?.operations;
     let mut failed = Vec::new();
     let mut running = None;
-    let mut ended = Vec::new();
-    for operation in begun {
+    let mut finished = Vec::new();
+    for operation in started {
         let operation = match args.wait.no_wait {
             true => operation,
             false => context.client.follow(operation).await?,
@@ -187,11 +191,11 @@ pub(super) async fn reload(mut context: Context, args: &ReloadArgs) -> Result<()
             v1::OperationState::Running => running = Some(operation.id),
             _ => {}
         }
-        ended.push(operation);
+        finished.push(operation);
     }
-    let answer = v1::ListOperationsResponse { operations: ended };
-    output::value(context.format, &answer, || {
-        answer.operations.iter().map(one).collect::<Vec<_>>().join("\n")
+    let response = v1::ListOperationsResponse { operations: finished };
+    output::value(context.format, &response, || {
+        response.operations.iter().map(format_operation).collect::<Vec<_>>().join("\n")
     })?;
     match (failed.is_empty(), running) {
         (false, _) => Err(Failure::refused(
@@ -203,9 +207,9 @@ pub(super) async fn reload(mut context: Context, args: &ReloadArgs) -> Result<()
     }
 }
 
-pub(super) async fn reinit(mut context: Context, args: &ReinitArgs) -> Result<(), Failure> {
+pub(super) async fn reinit(mut context: CommandContext, args: &ReinitArgs) -> Result<(), Failure> {
     if !args.dry_run {
-        args.consent.possible()?;
+        args.consent.require_promptable()?;
     }
     let cluster = context.cluster().await?;
     let member = &args.member;
@@ -221,21 +225,24 @@ pub(super) async fn reinit(mut context: Context, args: &ReinitArgs) -> Result<()
         let checked = context.client.reinitialise(request.clone()).await?;
         if args.dry_run {
             let would = format!("{member} would be copied again");
-            return report(context.format, &checked, &would, &checked.problems);
+            return print_dry_run(context.format, &checked, &would, &checked.problems);
         }
-        refuse_on(&checked.problems)?;
+        refuse_on_problems(&checked.problems)?;
         args.consent.ask(&format!(
             "Copy {member} of cluster {cluster} again? Its old data is kept aside. Until the copy is \
              complete it serves no reads, and commits do not count on it."
         ))?;
     }
     let request = v1::ReinitialiseRequest { dry_run: false, ..request };
-    let begun = context.client.reinitialise(request).await?.operation;
-    finish(context, begun, &args.wait, |ended| done("it is copied", ended)).await
+    let started = context.client.reinitialise(request).await?.operation;
+    await_operation(context, started, &args.wait, |finished| {
+        completion_text("it is copied", finished)
+    })
+    .await
 }
 
-pub(super) async fn pause(mut context: Context, args: &PauseArgs) -> Result<(), Failure> {
-    args.consent.possible()?;
+pub(super) async fn pause(mut context: CommandContext, args: &PauseArgs) -> Result<(), Failure> {
+    args.consent.require_promptable()?;
     let cluster = context.cluster().await?;
     let until = match args.length {
         Some(length) => {
@@ -249,8 +256,8 @@ pub(super) async fn pause(mut context: Context, args: &PauseArgs) -> Result<(), 
         at => format!("until {}", output::time(at)),
     };
     let (status, _) = context.status(&cluster).await?;
-    let gone = status.clusters.iter().any(|c| c.primary.is_empty());
-    let now = if gone { "THERE IS NO PRIMARY NOW, and it stays so. " } else { "" };
+    let has_no_primary = status.clusters.iter().any(|c| c.primary.is_empty());
+    let now = if has_no_primary { "THERE IS NO PRIMARY NOW, and it stays so. " } else { "" };
     args.consent.ask(&format!(
         "Pause cluster {cluster} {end}? {now}No failover happens meanwhile: a primary that ends, or \
          that loses the control plane, stays down."
@@ -261,21 +268,21 @@ pub(super) async fn pause(mut context: Context, args: &PauseArgs) -> Result<(), 
         requested_by: requested_by(),
         ..Default::default()
     };
-    let answer = context.client.pause(request).await?;
-    output::value(context.format, &answer, || format!("cluster {cluster} is paused {end}"))
+    let response = context.client.pause(request).await?;
+    output::value(context.format, &response, || format!("cluster {cluster} is paused {end}"))
 }
 
-pub(super) async fn resume(mut context: Context) -> Result<(), Failure> {
+pub(super) async fn resume(mut context: CommandContext) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
     let request = v1::ResumeRequest {
         cluster: cluster.clone(),
         requested_by: requested_by(),
         ..Default::default()
     };
-    let answer = context.client.resume(request).await?;
-    let people = context.format.is_for_people();
-    output::value(context.format, &answer, || format!("cluster {cluster} is resumed"))?;
-    if people {
+    let response = context.client.resume(request).await?;
+    let human_readable = context.format.is_human_readable();
+    output::value(context.format, &response, || format!("cluster {cluster} is resumed"))?;
+    if human_readable {
         output::note("see `hactl explain` for what it does now")?;
     }
     Ok(())

@@ -64,8 +64,8 @@ use quorate_client::Client;
 use quorate_pb::v1;
 
 use failure::Failure;
-use leaderless::{Led, Outlook};
-use output::{Colour, Format};
+use leaderless::{ControllerStates, LeaderResult};
+use output::{ColorMode, Format};
 
 /// Default timeout for a response.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,7 +74,7 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Paths of the local node's API socket: with the `run_dir` of the example configuration, and with
 /// the default.
-const SOCKETS: [&str; 2] = ["/run/quorate/api.sock", "/var/lib/quorate/run/api.sock"];
+const LOCAL_SOCKETS: [&str; 2] = ["/run/quorate/api.sock", "/var/lib/quorate/run/api.sock"];
 /// Default timeout for a restart of all members.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Default timeout for reinitializing a member.
@@ -85,7 +85,7 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(86_400);
 #[command(name = "hactl", version, after_help = failure::exit_codes(), max_term_width = 100)]
 pub struct Cli {
     #[command(flatten)]
-    common: Common,
+    common: GlobalOptions,
     #[command(subcommand)]
     command: Command,
 }
@@ -93,7 +93,7 @@ pub struct Cli {
 /// Global options. They are listed apart from each command's own options in its help.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Options of every command")]
-struct Common {
+struct GlobalOptions {
     /// Nodes to connect to. Any of them will do: hactl finds the leader. Default: the socket of the
     /// node on this machine, then `endpoints` in ~/.config/quorate/hactl.toml or
     /// /etc/quorate/hactl.toml, else 127.0.0.1:7401
@@ -115,10 +115,10 @@ struct Common {
     output: Format,
     /// Whether to use colors
     #[arg(long, global = true, value_enum, value_name = "WHEN", default_value_t)]
-    color: Colour,
+    color: ColorMode,
     /// How long to wait, such as 500ms, 10s or 2m. Default: 10s for a response, 60s for an
     /// operation
-    #[arg(long, global = true, value_parser = settings::duration, value_name = "TIME")]
+    #[arg(long, global = true, value_parser = settings::parse_duration, value_name = "TIME")]
     timeout: Option<Duration>,
 }
 
@@ -211,30 +211,32 @@ enum Command {
 }
 
 /// The API client and global options that a command runs with.
-struct Context {
+struct CommandContext {
     client: Client,
     cluster: Option<String>,
     format: Format,
     /// Timeout for a response, or for the requested operation to complete.
-    limit: Duration,
+    timeout: Duration,
     /// The controllers' responses, if none of them was the leader.
-    outlook: Option<Outlook>,
+    controller_states: Option<ControllerStates>,
 }
 
-impl Context {
-    fn new(common: &Common, default_timeout: Duration) -> Result<Self, Failure> {
-        let file = settings::File::find()?;
-        let endpoints = settings::endpoints(&common.endpoints, &file, &SOCKETS);
-        let limit = common.timeout.unwrap_or(default_timeout);
+impl CommandContext {
+    fn new(common: &GlobalOptions, default_timeout: Duration) -> Result<Self, Failure> {
+        let file = settings::HactlSettings::find()?;
+        let endpoints = settings::endpoints(&common.endpoints, &file, &LOCAL_SOCKETS);
+        let timeout = common.timeout.unwrap_or(default_timeout);
         // Never send a change long after it was typed, however long the wait for its completion may
         // be.
-        let answer = limit.min(READ_TIMEOUT);
+        let request_timeout = timeout.min(READ_TIMEOUT);
         Ok(Self {
-            client: Client::new(&endpoints, answer)?.patient(limit).holding(file.holder()?),
+            client: Client::new(&endpoints, request_timeout)?
+                .patient(timeout)
+                .holding(file.credentials()?),
             cluster: common.cluster.clone().or(file.cluster),
             format: common.output,
-            limit,
-            outlook: None,
+            timeout,
+            controller_states: None,
         })
     }
 
@@ -259,11 +261,11 @@ impl Context {
     /// Returns the leader's status. Without a leader, returns what any node knows, and `true`.
     async fn status(&mut self, cluster: &str) -> Result<(v1::Status, bool), Failure> {
         let client = self.client.clone();
-        match leaderless::led(&client, self.client.status(cluster)).await? {
-            Led::Answer(status) => Ok((status, false)),
-            Led::Leaderless(outlook) => {
-                let status = outlook.status(&client, cluster).await?;
-                self.outlook = Some(outlook);
+        match leaderless::await_leader(&client, self.client.status(cluster)).await? {
+            LeaderResult::Response(status) => Ok((status, false)),
+            LeaderResult::Leaderless(states) => {
+                let status = states.status(&client, cluster).await?;
+                self.controller_states = Some(states);
                 Ok((status, true))
             }
         }
@@ -271,28 +273,28 @@ impl Context {
 
     /// Sends a read-only request to the leader, or reports within two seconds that there is no
     /// leader.
-    async fn ask_leader<T, F, Fut>(&mut self, call: F) -> Result<Led<T>, Failure>
+    async fn ask_leader<T, F, Fut>(&mut self, call: F) -> Result<LeaderResult<T>, Failure>
     where
         F: FnMut(quorate_client::Connection) -> Fut,
         Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
         // A previous call may have just found that there is no leader.
-        if let Some(outlook) = self.outlook.take() {
-            return Ok(Led::Leaderless(outlook));
+        if let Some(states) = self.controller_states.take() {
+            return Ok(LeaderResult::Leaderless(states));
         }
         let client = self.client.clone();
-        leaderless::led(&client, self.client.read(call)).await
+        leaderless::await_leader(&client, self.client.read(call)).await
     }
 }
 
 /// Runs `hactl` with the arguments of this process.
 pub fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
-    if let Some(code) = quorate_backup::daemon::fetch::asked(&arguments) {
+    if let Some(code) = quorate_backup::daemon::fetch::run_if_requested(&arguments) {
         return code;
     }
     let cli = Cli::parse();
-    output::set_colours(cli.common.color);
+    output::set_color_mode(cli.common.color);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = match runtime {
         Ok(runtime) => runtime.block_on(run(cli)),
@@ -309,21 +311,21 @@ pub fn main() -> ExitCode {
 
 async fn run(cli: Cli) -> Result<(), Failure> {
     let Cli { common, command } = cli;
-    let reading = || Context::new(&common, READ_TIMEOUT);
-    let operating = || Context::new(&common, OPERATION_TIMEOUT);
-    let patient = |timeout| Context::new(&common, timeout);
+    let reading = || CommandContext::new(&common, READ_TIMEOUT);
+    let operating = || CommandContext::new(&common, OPERATION_TIMEOUT);
+    let with_timeout = |timeout| CommandContext::new(&common, timeout);
     match command {
         Command::Init(args) => init::run(&args),
         Command::Status(args) => status::run(reading()?, &args).await,
         Command::Top => top::run(reading()?).await,
         Command::Switchover(args) => operate::switchover(operating()?, &args).await,
         Command::Failover(args) => operate::failover(operating()?, &args).await,
-        Command::Restart(args) => jobs::restart(patient(RESTART_TIMEOUT)?, &args).await,
+        Command::Restart(args) => jobs::restart(with_timeout(RESTART_TIMEOUT)?, &args).await,
         Command::Reload(args) => jobs::reload(operating()?, &args).await,
-        Command::Reinit(args) => jobs::reinit(patient(COPY_TIMEOUT)?, &args).await,
+        Command::Reinit(args) => jobs::reinit(with_timeout(COPY_TIMEOUT)?, &args).await,
         Command::Pause(args) => jobs::pause(operating()?, &args).await,
         Command::Resume => jobs::resume(operating()?).await,
-        Command::Operation(args) => operation::run(patient(COPY_TIMEOUT)?, &args).await,
+        Command::Operation(args) => operation::run(with_timeout(COPY_TIMEOUT)?, &args).await,
         Command::History(args) => history::run(reading()?, &args).await,
         Command::Events(args) => events::run(reading()?, &args).await,
         Command::Logs(args) => logs::run(reading()?, &args).await,
@@ -338,7 +340,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Backup(args) => backup::run(&args, common.cluster.as_deref(), common.output).await,
         Command::Restore(args) => {
             if args.in_place.in_place {
-                return in_place::run(patient(RESTART_TIMEOUT)?, &args).await;
+                return in_place::run(with_timeout(RESTART_TIMEOUT)?, &args).await;
             }
             restore::run(&args, common.cluster.as_deref(), common.output).await
         }
@@ -349,7 +351,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Dsn(args) => connect::dsn(reading()?, &args).await,
         Command::Psql(args) => connect::psql(reading()?, &args).await,
         Command::Ps(args) => ps::run(&args, common.output),
-        Command::Snapshot(what) => match what {
+        Command::Snapshot(subcommand) => match subcommand {
             snapshot::SnapshotCommand::Save(args) => {
                 snapshot::save(reading, &args, common.output).await
             }

@@ -10,19 +10,19 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
-use crate::Context;
+use crate::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::when::{When, when};
-pub(super) use read::all;
-use read::{Reader, Said};
+use crate::when::{UnixMillis, parse_since};
+pub(super) use read::read_all;
+use read::{LogMessage, LogReader};
 
 /// Number of lines shown if neither `--lines` nor `--since` is given.
-const LINES: u32 = 100;
+const DEFAULT_LINES: u32 = 100;
 /// Maximum number of lines per node.
 pub(super) const LINES_MAX: u32 = 20_000;
 /// Maximum number of messages queued for printing.
-const WAITING_MAX: usize = 100;
+const QUEUE_CAPACITY: usize = 100;
 
 /// Arguments of `hactl logs`.
 #[derive(Debug, Args)]
@@ -34,8 +34,8 @@ pub(super) struct LogsArgs {
     #[arg(short, long)]
     follow: bool,
     /// Only lines from this time on: 15m, 2h or 1d ago, or a date and time (UTC unless it has a zone)
-    #[arg(long, value_name = "TIME", value_parser = when, allow_hyphen_values = true)]
-    since: Option<When>,
+    #[arg(long, value_name = "TIME", value_parser = parse_since, allow_hyphen_values = true)]
+    since: Option<UnixMillis>,
     /// Show at most this many of the last lines. Default: 100, with --since 20000 of each node
     #[arg(
         short = 'n',
@@ -60,7 +60,7 @@ enum Program {
 
 /// A log line with the name of its node.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(super) struct Line {
+pub(super) struct NodeLogLine {
     pub(super) node: String,
     #[serde(flatten)]
     pub(super) line: v1::LogLine,
@@ -68,52 +68,54 @@ pub(super) struct Line {
 
 /// Output without `--follow`.
 #[derive(Debug, Serialize)]
-struct Lines<'a> {
-    lines: &'a [Line],
+struct LogsOutput<'a> {
+    lines: &'a [NodeLogLine],
 }
 
 /// The logs of one node, or of one member of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Target {
+struct LogTarget {
     node: String,
     /// Cluster name and member name.
     member: Option<(String, String)>,
 }
 
-pub(super) async fn run(mut context: Context, args: &LogsArgs) -> Result<(), Failure> {
+pub(super) async fn run(mut context: CommandContext, args: &LogsArgs) -> Result<(), Failure> {
     let (status, _) = context.status("").await?;
     let targets = targets(&status, args.of.as_deref(), context.cluster.as_deref())?;
     let several = targets.len() > 1;
-    let most = args.lines.unwrap_or(if args.since.is_some() { LINES_MAX } else { LINES });
-    let (tell, mut told) = mpsc::channel(WAITING_MAX);
+    let max_lines =
+        args.lines.unwrap_or(if args.since.is_some() { LINES_MAX } else { DEFAULT_LINES });
+    let (sender, mut receiver) = mpsc::channel(QUEUE_CAPACITY);
     for target in &targets {
         let client = context.client.anew(context.client.limit());
-        let reader = Reader { client, request: request(target, args, most), tell: tell.clone() };
+        let reader =
+            LogReader { client, request: request(target, args, max_lines), sender: sender.clone() };
         tokio::spawn(reader.run());
     }
-    drop(tell);
+    drop(sender);
     let mut awaited: BTreeSet<String> = targets.iter().map(|t| t.node.clone()).collect();
     let (mut lines, mut failures) = (Vec::new(), Vec::new());
-    let end = Instant::now() + context.limit;
+    let deadline = Instant::now() + context.timeout;
     while !awaited.is_empty() {
-        let Ok(said) = timeout_at(end, told.recv()).await else {
+        let Ok(message) = timeout_at(deadline, receiver.recv()).await else {
             for node in &awaited {
                 output::note(&format!("{node}: its logs did not come in time"))?;
             }
             break;
         };
-        match said {
-            Some(Said::Lines { node, lines: more, notes, caught_up }) => {
+        match message {
+            Some(LogMessage::Lines { node, lines: more, notes, caught_up }) => {
                 for note in notes {
                     output::note(&format!("{node}: {note}"))?;
                 }
                 if caught_up {
                     awaited.remove(&node);
                 }
-                lines.extend(more.into_iter().map(|line| Line { node: node.clone(), line }));
+                lines.extend(more.into_iter().map(|line| NodeLogLine { node: node.clone(), line }));
             }
-            Some(Said::Note { node, text }) => output::note(&format!("{node}: {text}"))?,
-            Some(Said::Failed { node, failure }) => {
+            Some(LogMessage::Note { node, text }) => output::note(&format!("{node}: {text}"))?,
+            Some(LogMessage::Failed { node, failure }) => {
                 awaited.remove(&node);
                 failures.push((node, failure));
             }
@@ -126,30 +128,31 @@ pub(super) async fn run(mut context: Context, args: &LogsArgs) -> Result<(), Fai
     for (node, failure) in &failures {
         output::note(&format!("{node}: {}", failure.summary()))?;
     }
-    lines.sort_by_key(|line: &Line| line.line.at_unix_ms);
+    lines.sort_by_key(|line: &NodeLogLine| line.line.at_unix_ms);
     if args.since.is_none() || args.lines.is_some() {
-        lines.drain(..lines.len().saturating_sub(most as usize));
+        lines.drain(..lines.len().saturating_sub(max_lines as usize));
     }
-    let mut shown = Shown { format: context.format, several, width: 0 };
-    if !args.follow && !context.format.is_for_people() {
-        return output::value(context.format, &Lines { lines: &lines }, String::new);
+    let mut printer = LogPrinter { format: context.format, several, width: 0 };
+    if !args.follow && !context.format.is_human_readable() {
+        return output::value(context.format, &LogsOutput { lines: &lines }, String::new);
     }
-    shown.width = lines.iter().map(|line| label(line, several).chars().count()).max().unwrap_or(0);
-    lines.iter().try_for_each(|line| shown.show(line))?;
+    printer.width =
+        lines.iter().map(|line| label(line, several).chars().count()).max().unwrap_or(0);
+    lines.iter().try_for_each(|line| printer.show(line))?;
     while args.follow
-        && let Some(said) = told.recv().await
+        && let Some(message) = receiver.recv().await
     {
-        match said {
-            Said::Lines { node, lines, notes, .. } => {
+        match message {
+            LogMessage::Lines { node, lines, notes, .. } => {
                 for note in notes {
                     output::note(&format!("{node}: {note}"))?;
                 }
                 for line in lines {
-                    shown.show(&Line { node: node.clone(), line })?;
+                    printer.show(&NodeLogLine { node: node.clone(), line })?;
                 }
             }
-            Said::Note { node, text } => output::note(&format!("{node}: {text}"))?,
-            Said::Failed { node, failure } => {
+            LogMessage::Note { node, text } => output::note(&format!("{node}: {text}"))?,
+            LogMessage::Failed { node, failure } => {
                 output::note(&format!("{node}: {}", failure.summary()))?;
             }
         }
@@ -157,7 +160,7 @@ pub(super) async fn run(mut context: Context, args: &LogsArgs) -> Result<(), Fai
     Ok(())
 }
 
-fn request(target: &Target, args: &LogsArgs, lines: u32) -> v1::ReadLogsRequest {
+fn request(target: &LogTarget, args: &LogsArgs, lines: u32) -> v1::ReadLogsRequest {
     let (cluster, member) = target.member.clone().unwrap_or_default();
     v1::ReadLogsRequest {
         node: target.node.clone(),
@@ -182,12 +185,12 @@ pub(super) fn nodes(status: &v1::Status) -> BTreeSet<String> {
 /// name.
 fn targets(
     status: &v1::Status,
-    of: Option<&str>,
+    target_name: Option<&str>,
     cluster: Option<&str>,
-) -> Result<Vec<Target>, Failure> {
+) -> Result<Vec<LogTarget>, Failure> {
     let nodes = nodes(status);
-    let Some(name) = of else {
-        return Ok(nodes.into_iter().map(|node| Target { node, member: None }).collect());
+    let Some(name) = target_name else {
+        return Ok(nodes.into_iter().map(|node| LogTarget { node, member: None }).collect());
     };
     let (within, member) = match name.split_once('/') {
         Some((cluster, member)) => (Some(cluster), member),
@@ -199,9 +202,9 @@ fn targets(
     match found.as_slice() {
         [(cluster, m)] => {
             let member = Some(((*cluster).clone(), m.name.clone()));
-            Ok(vec![Target { node: m.node.clone(), member }])
+            Ok(vec![LogTarget { node: m.node.clone(), member }])
         }
-        [] if nodes.contains(name) => Ok(vec![Target { node: name.to_owned(), member: None }]),
+        [] if nodes.contains(name) => Ok(vec![LogTarget { node: name.to_owned(), member: None }]),
         [] => {
             let members = status
                 .clusters
@@ -225,27 +228,27 @@ fn targets(
 }
 
 /// Prints log lines with aligned labels.
-struct Shown {
+struct LogPrinter {
     format: Format,
     several: bool,
     width: usize,
 }
 
-impl Shown {
-    fn show(&mut self, line: &Line) -> Result<(), Failure> {
-        if !self.format.is_for_people() {
+impl LogPrinter {
+    fn show(&mut self, line: &NodeLogLine) -> Result<(), Failure> {
+        if !self.format.is_human_readable() {
             return output::item(self.format, line, String::new);
         }
         let label = label(line, self.several);
         self.width = self.width.max(label.chars().count());
-        let (width, text) = (self.width, plain(&line.line.text));
+        let (width, text) = (self.width, sanitize(&line.line.text));
         // Do not wrap: log lines are searched and copied.
         output::line(format!("{label:<width$}  {text}"))
     }
 }
 
 /// Returns the label of the program or member that wrote a line.
-pub(super) fn label(line: &Line, several: bool) -> String {
+pub(super) fn label(line: &NodeLogLine, several: bool) -> String {
     match (line.line.member.as_str(), several) {
         ("", false) => "hanode".to_owned(),
         ("", true) => format!("{} hanode", line.node),
@@ -255,7 +258,7 @@ pub(super) fn label(line: &Line, several: bool) -> String {
 
 /// Replaces control characters in untrusted text, so that it cannot send escape sequences to the
 /// terminal.
-pub(super) fn plain(text: &str) -> String {
+pub(super) fn sanitize(text: &str) -> String {
     text.chars().map(|c| if c.is_control() && c != '\t' { '?' } else { c }).collect()
 }
 
@@ -288,9 +291,9 @@ mod tests {
 
     #[test]
     fn members_and_nodes_are_found_by_name() {
-        let found = |of: Option<&str>, cluster: Option<&str>| -> Result<Vec<String>, u8> {
-            let all = targets(&status(), of, cluster).map_err(|failure| failure.exit_code())?;
-            let text = |t: Target| match t.member {
+        let found = |name: Option<&str>, cluster: Option<&str>| -> Result<Vec<String>, u8> {
+            let all = targets(&status(), name, cluster).map_err(|failure| failure.exit_code())?;
+            let text = |t: LogTarget| match t.member {
                 Some((cluster, member)) => format!("{cluster}/{member} on {}", t.node),
                 None => t.node,
             };
@@ -310,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_users_have_written_does_not_command_the_terminal() {
-        assert_eq!(plain("a\tb\x1b[2J\u{9b}1mc\r"), "a\tb?[2J?1mc?");
+    fn control_characters_are_replaced() {
+        assert_eq!(sanitize("a\tb\x1b[2J\u{9b}1mc\r"), "a\tb?[2J?1mc?");
     }
 }

@@ -62,8 +62,8 @@ fn write_pages(command: &Command, section: &str, dir: &Path) -> io::Result<()> {
         exit_status(&mut text)?;
     }
     fs::write(dir.join(format!("{name}.{section}")), text)?;
-    let shown = command.get_subcommands().filter(|c| !c.is_hide_set() && c.get_name() != "help");
-    shown.into_iter().try_for_each(|c| write_pages(c, section, dir))
+    let visible = command.get_subcommands().filter(|c| !c.is_hide_set() && c.get_name() != "help");
+    visible.into_iter().try_for_each(|c| write_pages(c, section, dir))
 }
 
 fn exit_status(page: &mut Vec<u8>) -> io::Result<()> {

@@ -1,6 +1,6 @@
 //! Redacts values that may contain secrets from the output.
 
-use quorate_domain::specification::{may_be_secret, without_options};
+use quorate_domain::specification::{may_be_secret, without_auth_options};
 use serde_json::Value;
 
 /// Placeholder for a redacted value that `--secrets` would show.
@@ -13,11 +13,11 @@ pub(super) fn mask(value: &mut Value, hidden: &str) {
         Value::Array(values) => values.iter_mut().for_each(|value| mask(value, hidden)),
         Value::Object(fields) => {
             let mut named = ["key", "name"].iter().filter_map(|k| fields.get(*k)?.as_str());
-            let secret_named = named.any(may_be_secret);
+            let has_secret_name = named.any(may_be_secret);
             for (key, value) in fields {
-                let of_named = secret_named && !matches!(key.as_str(), "key" | "name");
+                let is_secret_value = has_secret_name && !matches!(key.as_str(), "key" | "name");
                 match value {
-                    Value::String(text) if may_be_secret(key) || of_named => {
+                    Value::String(text) if may_be_secret(key) || is_secret_value => {
                         hidden.clone_into(text)
                     }
                     Value::Array(lines) if key == "hba" => {
@@ -34,7 +34,7 @@ pub(super) fn mask(value: &mut Value, hidden: &str) {
 fn mask_line(line: &mut Value, hidden: &str) {
     let Value::String(text) = line else { return };
     if text.contains('=') {
-        *text = format!("{} {hidden}", without_options(text));
+        *text = format!("{} {hidden}", without_auth_options(text));
     }
 }
 
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_be_a_secret_is_hidden_wherever_it_is() {
+    fn possible_secrets_are_redacted_at_any_depth() {
         let mut value = json!({
             "parameters": {"work_mem": "4MB", "archive_command": "s3 --key hunter2"},
             "hba": ["host all all 10.0.0.0/8 ldap ldapbindpasswd=hunter2", "local all all peer"],

@@ -4,15 +4,15 @@ use clap::{Args, Subcommand};
 use quorate_pb::{text, v1};
 use tokio::time::{Duration, Instant, sleep};
 
-use crate::Context;
+use crate::CommandContext;
 use crate::confirm::Consent;
 use crate::failure::Failure;
-use crate::operate::{refuse_on, report_checks, requested_by};
+use crate::operate::{print_checks, refuse_on_problems, requested_by};
 use crate::output::{self, Format};
-use crate::table::{Column, Screen, Text, render};
+use crate::table::{CellText, Column, Screen, render};
 
 /// Interval between status requests while a member is being removed.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Commands of `hactl member`.
 #[derive(Debug, Subcommand)]
@@ -53,11 +53,11 @@ const COLUMNS: [Column; 6] = [
     Column::new("NODE"),
     Column::new("ADDRESS"),
     Column::new("STATE"),
-    Column::new("SINCE").spare(1),
-    Column::new("BY").spare(2),
+    Column::new("SINCE").optional(1),
+    Column::new("BY").optional(2),
 ];
 
-pub(super) async fn run(context: Context, command: &MemberCommand) -> Result<(), Failure> {
+pub(super) async fn run(context: CommandContext, command: &MemberCommand) -> Result<(), Failure> {
     match command {
         MemberCommand::List => list(context).await,
         MemberCommand::Add(args) => add(context, args).await,
@@ -66,7 +66,10 @@ pub(super) async fn run(context: Context, command: &MemberCommand) -> Result<(),
 }
 
 /// Resolves `CLUSTER MEMBER`, or `MEMBER` alone in the default cluster.
-async fn names(context: &mut Context, names: &[String]) -> Result<(String, String), Failure> {
+async fn names(
+    context: &mut CommandContext,
+    names: &[String],
+) -> Result<(String, String), Failure> {
     match names {
         [cluster, member] => Ok((cluster.clone(), member.clone())),
         [member] => Ok((context.cluster().await?, member.clone())),
@@ -74,26 +77,26 @@ async fn names(context: &mut Context, names: &[String]) -> Result<(String, Strin
     }
 }
 
-async fn list(mut context: Context) -> Result<(), Failure> {
+async fn list(mut context: CommandContext) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
     let status = context.client.status(&cluster).await?;
     let Some(found) = status.clusters.into_iter().next() else {
         return Err(Failure::refused("the answer names no cluster", ""));
     };
-    let shown = serde_json::json!({
+    let json = serde_json::json!({
         "cluster": found.name, "members": found.members, "removed": found.removed_members,
     });
-    output::value(context.format, &shown, || render(&COLUMNS, &rows(&found), Screen::stdout()))
+    output::value(context.format, &json, || render(&COLUMNS, &rows(&found), Screen::stdout()))
 }
 
-fn rows(cluster: &v1::Cluster) -> Vec<Vec<Text>> {
-    let member = |m: &v1::Member| -> Vec<Text> {
+fn rows(cluster: &v1::Cluster) -> Vec<Vec<CellText>> {
+    let member = |m: &v1::Member| -> Vec<CellText> {
         let role = text::of::<v1::MemberRole>(m.role);
         let state = if m.leaving { format!("{role}, leaving") } else { role.to_owned() };
         let (name, node, address) = (m.name.clone(), m.node.clone(), m.address.clone());
         vec![name.into(), node.into(), address.into(), state.into(), "".into(), "".into()]
     };
-    let removed = |m: &v1::RemovedMember| -> Vec<Text> {
+    let removed = |m: &v1::RemovedMember| -> Vec<CellText> {
         let (name, node, address) = (m.name.clone(), m.node.clone(), m.address.clone());
         let (since, by) = (output::time(m.at_unix_ms), m.by.clone());
         vec![name.into(), node.into(), address.into(), "removed".into(), since.into(), by.into()]
@@ -102,7 +105,7 @@ fn rows(cluster: &v1::Cluster) -> Vec<Vec<Text>> {
     members.chain(cluster.removed_members.iter().map(removed)).collect()
 }
 
-async fn add(mut context: Context, args: &AddArgs) -> Result<(), Failure> {
+async fn add(mut context: CommandContext, args: &AddArgs) -> Result<(), Failure> {
     let (cluster, member) = names(&mut context, &args.names).await?;
     let request = v1::PermitMemberRequest {
         cluster: cluster.clone(),
@@ -110,8 +113,8 @@ async fn add(mut context: Context, args: &AddArgs) -> Result<(), Failure> {
         requested_by: requested_by(),
         ..Default::default()
     };
-    let answer = context.client.permit_member(request).await?;
-    output::value(context.format, &answer, || {
+    let response = context.client.permit_member(request).await?;
+    output::value(context.format, &response, || {
         format!(
             "{member} may belong to cluster {cluster}. Its node's configuration needs\n\n\
              [[member]]\ncluster = \"{cluster}\"\nname = \"{member}\"\n\
@@ -121,9 +124,9 @@ async fn add(mut context: Context, args: &AddArgs) -> Result<(), Failure> {
     })
 }
 
-async fn remove(mut context: Context, args: &RemoveArgs) -> Result<(), Failure> {
+async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Failure> {
     if !args.dry_run {
-        args.consent.possible()?;
+        args.consent.require_promptable()?;
     }
     let (cluster, member) = names(&mut context, &args.names).await?;
     let request = v1::RemoveMemberRequest {
@@ -135,17 +138,17 @@ async fn remove(mut context: Context, args: &RemoveArgs) -> Result<(), Failure> 
     };
     let checked = context.client.remove_member(request.clone()).await?;
     if args.dry_run {
-        return report_checks(context.format, &checked, &checked.problems);
+        return print_checks(context.format, &checked, &checked.problems);
     }
-    refuse_on(&checked.problems)?;
+    refuse_on_problems(&checked.problems)?;
     args.consent.ask(&format!(
         "Take {member} out of cluster {cluster}? Its PostgreSQL is stopped, and its data kept."
     ))?;
     let request = v1::RemoveMemberRequest { dry_run: false, ..request };
-    let answer = context.client.remove_member(request).await?;
-    follow(&mut context, &cluster, &member).await?;
+    let response = context.client.remove_member(request).await?;
+    wait_for_removal(&mut context, &cluster, &member).await?;
     if context.format != Format::Table {
-        return output::value(context.format, &answer, String::new);
+        return output::value(context.format, &response, String::new);
     }
     output::line(format!(
         "{member} is no member of cluster {cluster} any more. Its agent stops PostgreSQL and keeps \
@@ -154,8 +157,12 @@ async fn remove(mut context: Context, args: &RemoveArgs) -> Result<(), Failure> 
 }
 
 /// Waits until the member is removed or its removal is aborted.
-async fn follow(context: &mut Context, cluster: &str, member: &str) -> Result<(), Failure> {
-    let end = Instant::now() + context.limit;
+async fn wait_for_removal(
+    context: &mut CommandContext,
+    cluster: &str,
+    member: &str,
+) -> Result<(), Failure> {
+    let deadline = Instant::now() + context.timeout;
     loop {
         match context.client.status(cluster).await {
             Ok(status) => {
@@ -175,10 +182,10 @@ async fn follow(context: &mut Context, cluster: &str, member: &str) -> Result<()
             Err(quorate_client::Error::NoLeader(_) | quorate_client::Error::Unreachable(_)) => {}
             Err(error) => return Err(error.into()),
         }
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             let message = format!("{member} still leaves");
             return Err(Failure::refused(message, "see `hactl explain` for what it waits for"));
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

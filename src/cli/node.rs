@@ -7,31 +7,31 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand, ValueEnum};
-use quorate_config::{JoinFile, JoiningNode, Learned, Secret};
+use quorate_config::{JoinFile, JoiningNode, KnownController, Secret};
 use quorate_pb::v1;
 
-use crate::Context;
+use crate::CommandContext;
 use crate::confirm::Consent;
 use crate::failure::Failure;
-use crate::leaderless::Led;
+use crate::leaderless::LeaderResult;
 use crate::operate::requested_by;
 use crate::output::{self, Format, age, time};
-use crate::table::{Column, Screen, Text, Tone, render};
+use crate::table::{CellText, Column, Screen, Tone, render};
 
 /// Default path of the secret, as in the example configuration.
 const SECRET_FILE: &str = "/etc/quorate/secret";
 /// Interval between checks whether a removal has completed.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Arguments of `hactl node`.
 #[derive(Debug, Args)]
 pub(super) struct NodeArgs {
     #[command(subcommand)]
-    verb: Verb,
+    verb: NodeCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum NodeCommand {
     /// Show the nodes of the control plane
     List,
     /// Add a node, and write the join file for `hanode join` on the new host
@@ -97,49 +97,49 @@ struct RemoveArgs {
 const COLUMNS: [Column; 9] = [
     Column::new("ID").right(),
     Column::new("NAME"),
-    Column::new("ADDRESS").spare(2),
+    Column::new("ADDRESS").optional(2),
     Column::new("ROLES"),
     Column::new("LEADER"),
-    Column::new("LAG").right().spare(3),
+    Column::new("LAG").right().optional(3),
     Column::new("CONTACT").right(),
-    Column::new("VERSION").spare(1),
+    Column::new("VERSION").optional(1),
     Column::new("CHANGE"),
 ];
 
-const EVENTS: [Column; 4] = [
+const EVENT_COLUMNS: [Column; 4] = [
     Column::new("ID").right(),
     Column::new("TIME"),
     Column::new("NODE"),
     Column::new("EVENT").prose(),
 ];
 
-pub(super) async fn run(context: Context, args: &NodeArgs) -> Result<(), Failure> {
+pub(super) async fn run(context: CommandContext, args: &NodeArgs) -> Result<(), Failure> {
     match &args.verb {
-        Verb::List => list(context).await,
-        Verb::Add(args) => add(context, args).await,
-        Verb::Remove(args) => remove(context, args).await,
-        Verb::History => history(context).await,
+        NodeCommand::List => list(context).await,
+        NodeCommand::Add(args) => add(context, args).await,
+        NodeCommand::Remove(args) => remove(context, args).await,
+        NodeCommand::History => history(context).await,
     }
 }
 
 /// Fetches the list of nodes from the leader.
-async fn nodes(context: &mut Context) -> Result<v1::ListNodesResponse, Failure> {
+async fn nodes(context: &mut CommandContext) -> Result<v1::ListNodesResponse, Failure> {
     let call = |mut c: quorate_client::Connection| async move {
         c.list_nodes(v1::ListNodesRequest {}).await
     };
     match context.ask_leader(call).await? {
-        Led::Answer(answer) => Ok(answer),
-        Led::Leaderless(outlook) => Err(Failure::Leaderless(outlook.missing())),
+        LeaderResult::Response(response) => Ok(response),
+        LeaderResult::Leaderless(states) => Err(Failure::Leaderless(states.unreachable_text())),
     }
 }
 
-async fn list(mut context: Context) -> Result<(), Failure> {
-    let answer = nodes(&mut context).await?;
-    output::value(context.format, &answer, || table(&answer, Screen::stdout()))
+async fn list(mut context: CommandContext) -> Result<(), Failure> {
+    let response = nodes(&mut context).await?;
+    output::value(context.format, &response, || table(&response, Screen::stdout()))
 }
 
-fn table(answer: &v1::ListNodesResponse, screen: Screen) -> String {
-    let row = |n: &v1::Node| -> Vec<Text> {
+fn table(response: &v1::ListNodesResponse, screen: Screen) -> String {
+    let row = |n: &v1::Node| -> Vec<CellText> {
         let tone = if n.change.is_empty() { Tone::Plain } else { Tone::Changing };
         let in_group = n.id != 0;
         let contact = match n.last_contact_ms {
@@ -156,24 +156,24 @@ fn table(answer: &v1::ListNodesResponse, screen: Screen) -> String {
             n.lag_entries.map(|lag| lag.to_string()).unwrap_or_default().into(),
             contact.into(),
             n.version.clone().into(),
-            Text::toned(n.change.clone(), tone),
+            CellText::toned(n.change.clone(), tone),
         ]
     };
-    let rows: Vec<Vec<Text>> = answer.nodes.iter().map(row).collect();
+    let rows: Vec<Vec<CellText>> = response.nodes.iter().map(row).collect();
     let mut out = render(&COLUMNS, &rows, screen);
-    if !answer.change.is_empty() {
-        out.push_str(&format!("{}\n", answer.change));
+    if !response.change.is_empty() {
+        out.push_str(&format!("{}\n", response.change));
     }
     out
 }
 
-async fn history(mut context: Context) -> Result<(), Failure> {
-    let answer = nodes(&mut context).await?;
-    output::value(context.format, &answer.events, || {
-        if answer.events.is_empty() {
+async fn history(mut context: CommandContext) -> Result<(), Failure> {
+    let response = nodes(&mut context).await?;
+    output::value(context.format, &response.events, || {
+        if response.events.is_empty() {
             return "nothing has happened yet".to_owned();
         }
-        let row = |e: &v1::NodeEvent| -> Vec<Text> {
+        let row = |e: &v1::NodeEvent| -> Vec<CellText> {
             let node = format!("{} ({})", e.name, e.node);
             vec![
                 e.id.to_string().into(),
@@ -182,12 +182,12 @@ async fn history(mut context: Context) -> Result<(), Failure> {
                 e.text.clone().into(),
             ]
         };
-        let rows: Vec<Vec<Text>> = answer.events.iter().map(row).collect();
-        render(&EVENTS, &rows, Screen::stdout())
+        let rows: Vec<Vec<CellText>> = response.events.iter().map(row).collect();
+        render(&EVENT_COLUMNS, &rows, Screen::stdout())
     })
 }
 
-async fn add(mut context: Context, args: &AddArgs) -> Result<(), Failure> {
+async fn add(mut context: CommandContext, args: &AddArgs) -> Result<(), Failure> {
     let out = args.out.clone().unwrap_or_else(|| format!("{}.join.toml", args.name).into());
     if out.exists() {
         return Err(Failure::Usage(format!("{} is there already", out.display())));
@@ -199,10 +199,10 @@ async fn add(mut context: Context, args: &AddArgs) -> Result<(), Failure> {
         requested_by: requested_by(),
         agent_only: !args.roles.contains(&RoleArg::Controller),
     };
-    let answer = context.client.add_node(request).await?;
+    let response = context.client.add_node(request).await?;
     // Without a join token, the file holds the secret itself: see the documentation of the
     // response.
-    let secret = match answer.token.is_empty() {
+    let secret = match response.token.is_empty() {
         true => Some(Secret::load(&args.secret_file).map_err(|problem| {
             let text = "The join file has to hold the secret, since you have shown no key, or a node \
                         runs an older version. Run this as root on a node, or give --secret-file.";
@@ -210,46 +210,49 @@ async fn add(mut context: Context, args: &AddArgs) -> Result<(), Failure> {
         })?),
         false => None,
     };
-    let some = |text: &String| (!text.is_empty()).then(|| text.clone());
+    let non_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
     let settings = |list: &[v1::Setting]| list.iter().map(|s| (s.name.clone(), s.value)).collect();
-    let learned =
-        |n: &v1::Node| Learned { id: n.id, name: n.name.clone(), address: n.address.clone() };
+    let to_peer = |n: &v1::Node| KnownController {
+        id: n.id,
+        name: n.name.clone(),
+        address: n.address.clone(),
+    };
     let join = JoinFile {
-        control_plane: answer.control_plane.clone(),
+        control_plane: response.control_plane.clone(),
         secret: secret.map(|secret| secret.expose().to_owned()),
-        token: some(&answer.token),
-        authority: some(&answer.authority).filter(|_| !answer.token.is_empty()),
-        expires_unix_ms: answer.expires_unix_ms,
+        token: non_empty(&response.token),
+        authority: non_empty(&response.authority).filter(|_| !response.token.is_empty()),
+        expires_unix_ms: response.expires_unix_ms,
         node: JoiningNode {
-            id: answer.id,
-            name: answer.name.clone(),
-            address: answer.address.clone(),
+            id: response.id,
+            name: response.name.clone(),
+            address: response.address.clone(),
             roles: args.roles.iter().map(|r| r.name().to_owned()).collect(),
         },
-        raft: settings(&answer.raft),
-        timing: settings(&answer.timing),
-        controller: answer.controllers.iter().map(learned).collect(),
+        raft: settings(&response.raft),
+        timing: settings(&response.timing),
+        controller: response.controllers.iter().map(to_peer).collect(),
     };
     let text = join.text().map_err(std::io::Error::other)?;
     write_secret(&out, &text)?;
     // The token goes only into the file, not into the output.
-    let shown = v1::AddNodeResponse { token: String::new(), ..answer.clone() };
-    output::value(context.format, &shown, || {
-        let what = match answer.id {
-            0 => format!("node {} may join until", answer.name),
+    let redacted = v1::AddNodeResponse { token: String::new(), ..response.clone() };
+    output::value(context.format, &redacted, || {
+        let what = match response.id {
+            0 => format!("node {} may join until", response.name),
             id => format!(
                 "node {} gets id {id}. It votes once it runs and has caught up; it is given up at",
-                answer.name
+                response.name
             ),
         };
-        let holds = match answer.token.is_empty() {
+        let holds = match response.token.is_empty() {
             true => "It holds the secret of the control plane",
             false => "Whoever uses it first gets the secret of the control plane",
         };
         format!(
             "{what} {}\n{} is written. {holds}: copy it to the new node over a safe channel, run there\n  \
              hanode join --file {}\nand delete it in both places",
-            time(answer.expires_unix_ms),
+            time(response.expires_unix_ms),
             out.display(),
             out.file_name().unwrap_or_default().to_string_lossy(),
         )
@@ -264,24 +267,24 @@ fn write_secret(path: &Path, text: &str) -> Result<(), Failure> {
 }
 
 /// Cancels a pending removal.
-async fn keep(mut context: Context, args: &RemoveArgs) -> Result<(), Failure> {
+async fn cancel_removal(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Failure> {
     let request = v1::RemoveNodeRequest {
         name: args.name.clone(),
         requested_by: requested_by(),
         cancel: true,
         ..Default::default()
     };
-    let answer = context.client.remove_node(request).await?;
-    output::value(context.format, &answer, || {
-        format!("node {} (id {}) stays", args.name, answer.id)
+    let response = context.client.remove_node(request).await?;
+    output::value(context.format, &response, || {
+        format!("node {} (id {}) stays", args.name, response.id)
     })
 }
 
-async fn remove(mut context: Context, args: &RemoveArgs) -> Result<(), Failure> {
+async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Failure> {
     if args.cancel {
-        return keep(context, args).await;
+        return cancel_removal(context, args).await;
     }
-    args.consent.possible()?;
+    args.consent.require_promptable()?;
     args.consent.ask(&format!(
         "Remove node {} from the control plane? It never comes back under its identity.",
         args.name
@@ -292,26 +295,26 @@ async fn remove(mut context: Context, args: &RemoveArgs) -> Result<(), Failure> 
         requested_by: requested_by(),
         ..Default::default()
     };
-    let answer = context.client.remove_node(request).await?;
-    let end = Instant::now() + context.client.limit();
+    let response = context.client.remove_node(request).await?;
+    let deadline = Instant::now() + context.client.limit();
     loop {
         match context.client.list_nodes().await {
-            Ok(nodes) if nodes.nodes.iter().all(|n| n.id != answer.id) => break,
+            Ok(nodes) if nodes.nodes.iter().all(|n| n.id != response.id) => break,
             // The removed node may have been the leader, so keep asking.
             Ok(_)
             | Err(quorate_client::Error::NoLeader(_) | quorate_client::Error::Unreachable(_)) => {}
             Err(error) => return Err(error.into()),
         }
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             return Err(Failure::refused(
                 format!("node {} is not removed yet", args.name),
                 "it goes on; see `hactl node list`",
             ));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    output::value(context.format, &answer, || {
-        format!("node {} (id {}) is removed", args.name, answer.id)
+    output::value(context.format, &response, || {
+        format!("node {} (id {}) is removed", args.name, response.id)
     })?;
     if context.format == Format::Table {
         output::note(
@@ -346,12 +349,12 @@ mod tests {
             roles: vec!["agent".to_owned()],
             ..Default::default()
         });
-        let answer = v1::ListNodesResponse {
+        let response = v1::ListNodesResponse {
             nodes,
             change: "node n4 (id 4) is being added".to_owned(),
             ..Default::default()
         };
-        let text = table(&answer, Screen { width: None, colours: false });
+        let text = table(&response, Screen { width: None, colors: false });
         assert_eq!(
             text,
             "ID  NAME  ADDRESS        ROLES  LEADER  LAG  CONTACT  VERSION  CHANGE\n \

@@ -6,18 +6,18 @@ use clap::Args;
 use quorate_pb::v1;
 use tokio::time::{Instant, sleep};
 
-use crate::clients::disturbed;
+use crate::clients::switchover_impact;
 use crate::confirm::Consent;
 use crate::failure::{Failure, REFUSED};
-use crate::follow::{Wait, finish};
+use crate::follow::{WaitArgs, await_operation};
 use crate::output::{self, Format};
 use crate::progress::Progress;
-use crate::{Context, when};
+use crate::{CommandContext, when};
 
 /// Maximum wait for the target to have the replication slots that clients use. PostgreSQL
 /// synchronizes a logical slot within half a minute.
-const SLOTS_MAX: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const SLOT_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
+const SLOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Arguments of `hactl switchover`.
 #[derive(Debug, Args)]
@@ -27,7 +27,7 @@ pub(super) struct SwitchoverArgs {
     to: Option<String>,
     /// Start time, such as 2026-11-23T02:00:00Z or +2h. The switchover starts within five minutes
     /// of that time or not at all
-    #[arg(long, value_parser = when::moment, value_name = "TIME")]
+    #[arg(long, value_parser = when::parse_schedule_time, value_name = "TIME")]
     at: Option<u64>,
     /// Proceed even if the new primary lacks replication slots that clients use. Those clients must
     /// start over
@@ -39,7 +39,7 @@ pub(super) struct SwitchoverArgs {
     #[command(flatten)]
     consent: Consent,
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitArgs,
 }
 
 /// Arguments of `hactl failover`.
@@ -57,12 +57,15 @@ pub(super) struct FailoverArgs {
     #[command(flatten)]
     consent: Consent,
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitArgs,
 }
 
-pub(super) async fn switchover(mut context: Context, args: &SwitchoverArgs) -> Result<(), Failure> {
+pub(super) async fn switchover(
+    mut context: CommandContext,
+    args: &SwitchoverArgs,
+) -> Result<(), Failure> {
     if !args.dry_run {
-        args.consent.possible()?;
+        args.consent.require_promptable()?;
     }
     let cluster = context.cluster().await?;
     let request = v1::SwitchoverRequest {
@@ -76,56 +79,57 @@ pub(super) async fn switchover(mut context: Context, args: &SwitchoverArgs) -> R
     };
     if args.dry_run {
         let checked = context.client.switchover(request).await?;
-        let mut would = format!("{}{}", promoted_one(&checked.target), without_slots(&checked));
-        for line in checked.clients.iter().flat_map(disturbed) {
-            would.push_str(&format!("\n{line}"));
+        let mut preview =
+            format!("{}{}", promotion_preview(&checked.target), missing_slots_clause(&checked));
+        for line in checked.clients.iter().flat_map(switchover_impact) {
+            preview.push_str(&format!("\n{line}"));
         }
-        would.push_str(&unlogged_warning(&checked.unlogged_tables));
-        return report(context.format, &checked, &would, &checked.problems);
+        preview.push_str(&unlogged_warning(&checked.unlogged_tables));
+        return print_dry_run(context.format, &checked, &preview, &checked.problems);
     }
     let checked = await_slots(&mut context, &request).await?;
     if !args.consent.yes {
-        refuse_on(&checked.problems)?;
-        let who = match checked.target.as_str() {
+        refuse_on_problems(&checked.problems)?;
+        let target_name = match checked.target.as_str() {
             "" => "the best standby",
             target => target,
         };
         let when = args.at.map(|at| format!(" at {}", output::time(at))).unwrap_or_default();
-        let without = without_slots(&checked);
-        let disturbed: Vec<String> = checked.clients.iter().flat_map(disturbed).collect();
+        let missing_slots = missing_slots_clause(&checked);
+        let disturbed: Vec<String> = checked.clients.iter().flat_map(switchover_impact).collect();
         if !disturbed.is_empty() {
             output::note(&disturbed.join("\n"))?;
         }
         let question = format!(
-            "Make {who} the primary of cluster {cluster}{when}{without}? Open transactions are lost, \
+            "Make {target_name} the primary of cluster {cluster}{when}{missing_slots}? Open transactions are lost, \
              and writes stop for a moment."
         );
         args.consent.ask(&format!("{question}{}", unlogged_warning(&checked.unlogged_tables)))?;
     }
     let request = v1::SwitchoverRequest { dry_run: false, ..request };
-    let begun = context.client.switchover(request).await?.operation;
-    finish(context, begun, &args.wait, promoted).await
+    let operation = context.client.switchover(request).await?.operation;
+    await_operation(context, operation, &args.wait, promotion_result).await
 }
 
 /// Repeats the dry run while missing slots on the target are the only problem, up to a timeout.
 /// Returns the last response.
 async fn await_slots(
-    context: &mut Context,
+    context: &mut CommandContext,
     request: &v1::SwitchoverRequest,
 ) -> Result<v1::SwitchoverResponse, Failure> {
-    let (begun, mut progress) = (Instant::now(), Progress::new(context.format));
+    let (started, mut progress) = (Instant::now(), Progress::new(context.format));
     loop {
         let checked = context.client.switchover(request.clone()).await?;
         let slots = match checked.problems.as_slice() {
             [only] if only.rule == "switchover.target-slots" => &only.message,
             _ => return Ok(checked),
         };
-        if begun.elapsed() >= SLOTS_MAX {
+        if started.elapsed() >= SLOT_SYNC_TIMEOUT {
             return Ok(checked);
         }
-        let seconds = SLOTS_MAX.as_secs();
+        let seconds = SLOT_SYNC_TIMEOUT.as_secs();
         progress.show(&format!("waiting for up to {seconds} s: {slots}"));
-        sleep(LOOK_EVERY).await;
+        sleep(SLOT_POLL_INTERVAL).await;
     }
 }
 
@@ -138,7 +142,7 @@ pub(super) fn unlogged_warning(tables: &[String]) -> String {
 }
 
 /// Returns a sentence suffix that lists the slots missing on the target; empty if there are none.
-fn without_slots(checked: &v1::SwitchoverResponse) -> String {
+fn missing_slots_clause(checked: &v1::SwitchoverResponse) -> String {
     match checked.lacked_slots.as_slice() {
         [] => String::new(),
         slots => format!(
@@ -148,9 +152,12 @@ fn without_slots(checked: &v1::SwitchoverResponse) -> String {
     }
 }
 
-pub(super) async fn failover(mut context: Context, args: &FailoverArgs) -> Result<(), Failure> {
+pub(super) async fn failover(
+    mut context: CommandContext,
+    args: &FailoverArgs,
+) -> Result<(), Failure> {
     if !args.dry_run {
-        args.consent.possible()?;
+        args.consent.require_promptable()?;
     }
     let cluster = context.cluster().await?;
     let request = v1::FailoverRequest {
@@ -164,16 +171,17 @@ pub(super) async fn failover(mut context: Context, args: &FailoverArgs) -> Resul
     if args.dry_run || !args.consent.yes {
         let checked = context.client.failover(request.clone()).await?;
         if args.dry_run {
-            return report(
+            return print_dry_run(
                 context.format,
                 &checked,
-                &promoted_one(&checked.target),
+                &promotion_preview(&checked.target),
                 &checked.problems,
             );
         }
-        refuse_on(&checked.problems)?;
-        let who = if checked.target.is_empty() { "the best member" } else { &checked.target };
-        let question = format!("End the primary of cluster {cluster} and promote {who}?");
+        refuse_on_problems(&checked.problems)?;
+        let target_name =
+            if checked.target.is_empty() { "the best member" } else { &checked.target };
+        let question = format!("End the primary of cluster {cluster} and promote {target_name}?");
         if args.accept_data_loss {
             let question = format!("{question} ACKNOWLEDGED COMMITS MAY BE LOST.");
             args.consent.ask_for_name(&question, &cluster)?;
@@ -182,17 +190,17 @@ pub(super) async fn failover(mut context: Context, args: &FailoverArgs) -> Resul
         }
     }
     let request = v1::FailoverRequest { dry_run: false, ..request };
-    let begun = context.client.failover(request).await?.operation;
-    finish(context, begun, &args.wait, promoted).await
+    let operation = context.client.failover(request).await?.operation;
+    await_operation(context, operation, &args.wait, promotion_result).await
 }
 
 /// Formats the result of a completed switchover or failover.
-fn promoted(ended: &v1::Operation) -> String {
-    let took = ended.ended_unix_ms.saturating_sub(ended.started_unix_ms);
-    format!("done: {} is primary, after {took} ms", ended.primary)
+fn promotion_result(operation: &v1::Operation) -> String {
+    let took = operation.ended_unix_ms.saturating_sub(operation.started_unix_ms);
+    format!("done: {} is primary, after {took} ms", operation.primary)
 }
 
-fn promoted_one(target: &str) -> String {
+fn promotion_preview(target: &str) -> String {
     match target {
         "" => "the best member would be promoted".to_owned(),
         target => format!("{target} would be promoted"),
@@ -200,13 +208,13 @@ fn promoted_one(target: &str) -> String {
 }
 
 /// Prints the result of a dry run, with `would` describing the effect. Fails if a check failed.
-pub(super) fn report<T: serde::Serialize>(
+pub(super) fn print_dry_run<T: serde::Serialize>(
     format: Format,
-    answer: &T,
+    response: &T,
     would: &str,
     problems: &[v1::Check],
 ) -> Result<(), Failure> {
-    output::value(format, answer, || {
+    output::value(format, response, || {
         let mut lines = match problems {
             [] => format!("nothing stands against it; {would}"),
             _ => "it would be refused:".to_owned(),
@@ -216,26 +224,26 @@ pub(super) fn report<T: serde::Serialize>(
         }
         lines
     })?;
-    if problems.is_empty() { Ok(()) } else { Err(Failure::Said(REFUSED)) }
+    if problems.is_empty() { Ok(()) } else { Err(Failure::AlreadyReported(REFUSED)) }
 }
 
 /// Prints the result of a dry run of an operation that has no target. Fails if a check failed.
-pub(super) fn report_checks<T: serde::Serialize>(
+pub(super) fn print_checks<T: serde::Serialize>(
     format: Format,
-    answer: &T,
+    response: &T,
     problems: &[v1::Check],
 ) -> Result<(), Failure> {
-    output::value(format, answer, || {
+    output::value(format, response, || {
         let each = problems.iter().map(|p| format!("\n  {} (rule {})", p.message, p.rule));
         match problems {
             [] => "nothing stands against it".to_owned(),
             _ => format!("it would be refused:{}", each.collect::<String>()),
         }
     })?;
-    if problems.is_empty() { Ok(()) } else { Err(Failure::Said(REFUSED)) }
+    if problems.is_empty() { Ok(()) } else { Err(Failure::AlreadyReported(REFUSED)) }
 }
 
-pub(super) fn refuse_on(problems: &[v1::Check]) -> Result<(), Failure> {
+pub(super) fn refuse_on_problems(problems: &[v1::Check]) -> Result<(), Failure> {
     match problems {
         [] => Ok(()),
         [first, ..] => {

@@ -3,22 +3,22 @@
 use clap::{Args, Subcommand};
 use quorate_pb::{text, v1};
 
-use crate::Context;
+use crate::CommandContext;
 use crate::failure::Failure;
-use crate::follow::{Wait, finish};
+use crate::follow::{WaitArgs, await_operation};
 use crate::operate::requested_by;
 use crate::output::{self, time};
-use crate::table::{Column, Screen, Text, Tone, render};
+use crate::table::{CellText, Column, Screen, Tone, render};
 
 /// Arguments of `hactl operation`.
 #[derive(Debug, Args)]
 pub(super) struct OperationArgs {
     #[command(subcommand)]
-    verb: Verb,
+    verb: OperationCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum OperationCommand {
     /// List running and scheduled operations
     List {
         /// Include the last fifty finished operations
@@ -47,25 +47,27 @@ enum Verb {
 
 const COLUMNS: [Column; 6] = [
     Column::new("ID").right(),
-    Column::new("WHAT").squeezed(),
+    Column::new("WHAT").shrinkable(),
     Column::new("STATE"),
-    Column::new("TIME").squeezed(),
-    Column::new("BY").spare(1),
+    Column::new("TIME").shrinkable(),
+    Column::new("BY").optional(1),
     Column::new("RESULT").prose(),
 ];
 
-pub(super) async fn run(mut context: Context, args: &OperationArgs) -> Result<(), Failure> {
+pub(super) async fn run(mut context: CommandContext, args: &OperationArgs) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
     match args.verb {
-        Verb::List { all } => {
-            let answer = context.client.operations(&cluster, all).await?;
-            output::value(context.format, &answer, || table(&answer.operations, Screen::stdout()))
+        OperationCommand::List { all } => {
+            let response = context.client.operations(&cluster, all).await?;
+            output::value(context.format, &response, || {
+                table(&response.operations, Screen::stdout())
+            })
         }
-        Verb::Show { id } => {
+        OperationCommand::Show { id } => {
             let operation = context.client.get_operation(&cluster, id).await?;
-            output::value(context.format, &operation, || one(&operation))
+            output::value(context.format, &operation, || format_operation(&operation))
         }
-        Verb::Wait { id } => {
+        OperationCommand::Wait { id } => {
             let operation = context.client.get_operation(&cluster, id).await?;
             let operation = match operation.state() {
                 v1::OperationState::Scheduled => context.client.follow(operation).await?,
@@ -73,10 +75,18 @@ pub(super) async fn run(mut context: Context, args: &OperationArgs) -> Result<()
             };
             match operation.state() {
                 v1::OperationState::Scheduled => Err(Failure::StillRunning(id)),
-                _ => finish(context, Some(operation), &Wait { no_wait: false }, one).await,
+                _ => {
+                    await_operation(
+                        context,
+                        Some(operation),
+                        &WaitArgs { no_wait: false },
+                        format_operation,
+                    )
+                    .await
+                }
             }
         }
-        Verb::Cancel { id } => {
+        OperationCommand::Cancel { id } => {
             let request = v1::CancelOperationRequest {
                 cluster,
                 operation: id,
@@ -84,13 +94,13 @@ pub(super) async fn run(mut context: Context, args: &OperationArgs) -> Result<()
                 ..Default::default()
             };
             let operation = context.client.cancel(request).await?;
-            output::value(context.format, &operation, || one(&operation))
+            output::value(context.format, &operation, || format_operation(&operation))
         }
     }
 }
 
 /// Returns a short description of an operation, such as `switchover to b`.
-pub(super) fn what(operation: &v1::Operation) -> String {
+pub(super) fn describe_operation(operation: &v1::Operation) -> String {
     let name = |kind: i32| text::of::<v1::OperationKind>(kind);
     let mut out = match operation.later() {
         v1::OperationKind::Unspecified => name(operation.kind),
@@ -106,7 +116,7 @@ pub(super) fn what(operation: &v1::Operation) -> String {
 }
 
 /// Returns the progress of a running operation, or the result of a finished one.
-fn result(operation: &v1::Operation) -> String {
+fn progress_or_result(operation: &v1::Operation) -> String {
     match operation.state() {
         v1::OperationState::Done if operation.primary.is_empty() => String::new(),
         v1::OperationState::Done => format!("{} is primary", operation.primary),
@@ -116,13 +126,13 @@ fn result(operation: &v1::Operation) -> String {
 }
 
 /// Formats an operation as one line.
-pub(super) fn one(operation: &v1::Operation) -> String {
+pub(super) fn format_operation(operation: &v1::Operation) -> String {
     let state = text::of::<v1::OperationState>(operation.state);
-    let mut out = format!("operation {}: {}, {state}", operation.id, what(operation));
+    let mut out = format!("operation {}: {}, {state}", operation.id, describe_operation(operation));
     if operation.state() == v1::OperationState::Scheduled {
         out.push_str(&format!(" for {}", time(operation.scheduled_unix_ms)));
     }
-    let result = result(operation);
+    let result = progress_or_result(operation);
     if !result.is_empty() {
         out.push_str(&format!(": {result}"));
     }
@@ -133,7 +143,7 @@ fn table(operations: &[v1::Operation], screen: Screen) -> String {
     if operations.is_empty() {
         return "nothing is under way or scheduled".to_owned();
     }
-    let row = |o: &v1::Operation| -> Vec<Text> {
+    let row = |o: &v1::Operation| -> Vec<CellText> {
         let tone = match o.state() {
             v1::OperationState::Done => Tone::Good,
             v1::OperationState::Failed => Tone::Bad,
@@ -145,13 +155,13 @@ fn table(operations: &[v1::Operation], screen: Screen) -> String {
         let at = at.into_iter().find(|at| *at > 0).unwrap_or_default();
         vec![
             o.id.to_string().into(),
-            what(o).into(),
-            Text::toned(state, tone),
+            describe_operation(o).into(),
+            CellText::toned(state, tone),
             time(at).into(),
             o.requested_by.clone().into(),
-            result(o).into(),
+            progress_or_result(o).into(),
         ]
     };
-    let rows: Vec<Vec<Text>> = operations.iter().map(row).collect();
+    let rows: Vec<Vec<CellText>> = operations.iter().map(row).collect();
     render(&COLUMNS, &rows, screen)
 }

@@ -24,7 +24,7 @@ pub(super) enum Format {
 }
 
 impl Format {
-    pub(super) fn is_for_people(self) -> bool {
+    pub(super) fn is_human_readable(self) -> bool {
         matches!(self, Self::Table | Self::Toml)
     }
 }
@@ -48,7 +48,9 @@ pub(super) fn value<T: Serialize>(
     table: impl FnOnce() -> String,
 ) -> Result<(), Failure> {
     match format {
-        Format::Table | Format::Toml => line(folded(table().trim_end(), width(&io::stdout()))),
+        Format::Table | Format::Toml => {
+            line(wrap_lines(table().trim_end(), terminal_width(&io::stdout())))
+        }
         Format::Json => line(serde_json::to_string_pretty(value).map_err(io::Error::other)?),
         Format::Yaml => line(serde_yaml_ng::to_string(value).map_err(io::Error::other)?.trim_end()),
     }
@@ -61,7 +63,9 @@ pub(super) fn item<T: Serialize>(
     text: impl FnOnce() -> String,
 ) -> Result<(), Failure> {
     match format {
-        Format::Table | Format::Toml => line(folded(text().trim_end(), width(&io::stdout()))),
+        Format::Table | Format::Toml => {
+            line(wrap_lines(text().trim_end(), terminal_width(&io::stdout())))
+        }
         Format::Json => line(serde_json::to_string(one).map_err(io::Error::other)?),
         Format::Yaml => {
             line("---")?;
@@ -72,7 +76,7 @@ pub(super) fn item<T: Serialize>(
 
 /// When to use colors.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub(super) enum Colour {
+pub(super) enum ColorMode {
     /// On a terminal, where NO_COLOR is not set and TERM is not `dumb`.
     #[default]
     Auto,
@@ -83,59 +87,59 @@ pub(super) enum Colour {
 }
 
 /// Color mode from the command line. Set once, before anything is printed.
-static COLOUR: OnceLock<Colour> = OnceLock::new();
+static COLOR_MODE: OnceLock<ColorMode> = OnceLock::new();
 
-pub(super) fn set_colours(when: Colour) {
-    let _ = COLOUR.set(when);
+pub(super) fn set_color_mode(when: ColorMode) {
+    let _ = COLOR_MODE.set(when);
 }
 
 /// Checks whether colors may be used on standard output.
-pub(super) fn colours() -> bool {
-    match COLOUR.get().copied().unwrap_or_default() {
-        Colour::Always => true,
-        Colour::Never => false,
-        Colour::Auto => {
-            let unwanted = std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty());
-            on_screen() && !unwanted
+pub(super) fn use_colors() -> bool {
+    match COLOR_MODE.get().copied().unwrap_or_default() {
+        ColorMode::Always => true,
+        ColorMode::Never => false,
+        ColorMode::Auto => {
+            let no_color = std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty());
+            stdout_is_interactive() && !no_color
         }
     }
 }
 
 /// Checks whether standard output is a terminal that can be redrawn.
-pub(super) fn on_screen() -> bool {
-    io::stdout().is_terminal() && can_move()
+pub(super) fn stdout_is_interactive() -> bool {
+    io::stdout().is_terminal() && supports_escapes()
 }
 
 /// Checks whether the terminal, if any, supports escape sequences.
-pub(super) fn can_move() -> bool {
+pub(super) fn supports_escapes() -> bool {
     std::env::var_os("TERM").is_none_or(|t| t != "dumb")
 }
 
 /// Returns the terminal width in columns, or `None` if `to` is not a terminal or its width is
 /// unknown.
-pub(super) fn width(to: &impl AsFd) -> Option<usize> {
+pub(super) fn terminal_width(to: &impl AsFd) -> Option<usize> {
     let (terminal_size::Width(columns), _) = terminal_size::terminal_size_of(to)?;
     (columns > 0).then_some(usize::from(columns))
 }
 
 /// Wraps lines wider than the terminal at word boundaries and indents the continuation lines. A
 /// word wider than the terminal is not split, so that it can be copied.
-pub(super) fn folded(text: &str, width: Option<usize>) -> String {
+pub(super) fn wrap_lines(text: &str, width: Option<usize>) -> String {
     let Some(width) = width else { return text.to_owned() };
     let mut out = String::with_capacity(text.len());
     for (i, line) in text.split('\n').enumerate() {
         if i > 0 {
             out.push('\n');
         }
-        if visible(line) <= width {
+        if visible_width(line) <= width {
             out.push_str(line);
             continue;
         }
         let indent = line.len() - line.trim_start().len() + 2;
         let mut column = 0;
         for (j, word) in line.split(' ').enumerate() {
-            let wide = visible(word);
-            if j > 0 && column > indent && column + 1 + wide > width {
+            let word_width = visible_width(word);
+            if j > 0 && column > indent && column + 1 + word_width > width {
                 out.push('\n');
                 out.extend(std::iter::repeat_n(' ', indent));
                 column = indent;
@@ -144,14 +148,14 @@ pub(super) fn folded(text: &str, width: Option<usize>) -> String {
                 column += 1;
             }
             out.push_str(word);
-            column += wide;
+            column += word_width;
         }
     }
     out
 }
 
 /// Counts the characters outside escape sequences.
-fn visible(text: &str) -> usize {
+fn visible_width(text: &str) -> usize {
     let (mut count, mut escape) = (0, false);
     for c in text.chars() {
         match (escape, c) {
@@ -194,10 +198,10 @@ pub(super) fn age(ms: u64) -> String {
 
 /// Formats a timestamp in UTC: `2026-11-22 01:45:07.250Z`.
 pub(super) fn time(unix_ms: u64) -> String {
-    let (days, of_day) = (unix_ms / 86_400_000, unix_ms % 86_400_000);
+    let (days, ms_of_day) = (unix_ms / 86_400_000, unix_ms % 86_400_000);
     let (year, month, day) = calendar::date(days);
     let (h, m, s, ms) =
-        (of_day / 3_600_000, of_day / 60_000 % 60, of_day / 1000 % 60, of_day % 1000);
+        (ms_of_day / 3_600_000, ms_of_day / 60_000 % 60, ms_of_day / 1000 % 60, ms_of_day % 1000);
     format!("{year:04}-{month:02}-{day:02} {h:02}:{m:02}:{s:02}.{ms:03}Z")
 }
 
@@ -220,18 +224,18 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_folded_between_words() {
+    fn lines_wrap_at_word_boundaries() {
         let text = "cluster main: epoch 4, primary a\n  - one two three\nshort";
-        assert_eq!(folded(text, None), text);
-        assert_eq!(folded(text, Some(40)), text);
+        assert_eq!(wrap_lines(text, None), text);
+        assert_eq!(wrap_lines(text, Some(40)), text);
         let want = "cluster main: epoch\n  4, primary a\n  - one two three\nshort";
-        assert_eq!(folded(text, Some(19)), want);
-        assert_eq!(folded("  - one two three", Some(12)), "  - one two\n    three");
+        assert_eq!(wrap_lines(text, Some(19)), want);
+        assert_eq!(wrap_lines("  - one two three", Some(12)), "  - one two\n    three");
         assert_eq!(
-            folded("see postgresql://a:1,b:2/x now", Some(10)),
+            wrap_lines("see postgresql://a:1,b:2/x now", Some(10)),
             "see\n  postgresql://a:1,b:2/x\n  now"
         );
-        assert_eq!(folded("\x1b[32mprimary\x1b[39m a", Some(9)), "\x1b[32mprimary\x1b[39m a");
+        assert_eq!(wrap_lines("\x1b[32mprimary\x1b[39m a", Some(9)), "\x1b[32mprimary\x1b[39m a");
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! printed on its own line, so that a log of it stays readable. Progress goes to standard error and
 //! is omitted for machine-readable formats.
 //!
-//! A command that starts an operation calls [`super::follow::finish`], which handles progress. A
+//! A command that starts an operation calls [`super::follow::await_operation`], which handles progress. A
 //! command that waits for anything else creates a [`Progress`], calls [`Progress::show`] on each
 //! update, and drops it before printing its result.
 
@@ -17,27 +17,27 @@ use tokio::time::Instant;
 use crate::output::{self, Format};
 
 /// Minimum time before the same line is printed again.
-const AGAIN: Duration = Duration::from_secs(60);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum ProgressStyle {
     /// No output.
     Quiet,
     /// One line per change.
     Lines,
     /// One line of at most this many characters, redrawn in place.
-    Rewritten(usize),
+    InPlace(usize),
 }
 
 /// A progress indicator.
 #[derive(Debug)]
 pub(super) struct Progress<W: Write = io::Stderr> {
-    to: W,
-    form: Form,
+    writer: W,
+    style: ProgressStyle,
     text: String,
     /// Recently printed lines and their times, so that a flapping state is not printed each time.
-    said: BTreeMap<String, Instant>,
-    began: Instant,
+    printed: BTreeMap<String, Instant>,
+    started: Instant,
     /// Whether the terminal line holds text that must be cleared.
     drawn: bool,
 }
@@ -45,22 +45,22 @@ pub(super) struct Progress<W: Write = io::Stderr> {
 impl Progress {
     /// Creates an indicator on standard error, in the style that suits the output format.
     pub(super) fn new(format: Format) -> Self {
-        let terminal = io::stderr().is_terminal() && output::can_move();
-        let form = match format {
+        let terminal = io::stderr().is_terminal() && output::supports_escapes();
+        let style = match format {
             Format::Table | Format::Toml if terminal => {
-                Form::Rewritten(output::width(&io::stderr()).unwrap_or(80))
+                ProgressStyle::InPlace(output::terminal_width(&io::stderr()).unwrap_or(80))
             }
-            Format::Table | Format::Toml => Form::Lines,
-            Format::Json | Format::Yaml => Form::Quiet,
+            Format::Table | Format::Toml => ProgressStyle::Lines,
+            Format::Json | Format::Yaml => ProgressStyle::Quiet,
         };
-        Self::of(io::stderr(), form)
+        Self::with_writer(io::stderr(), style)
     }
 }
 
 impl<W: Write> Progress<W> {
-    fn of(to: W, form: Form) -> Self {
-        let (text, said) = (String::new(), BTreeMap::new());
-        Self { to, form, text, said, began: Instant::now(), drawn: false }
+    fn with_writer(writer: W, style: ProgressStyle) -> Self {
+        let (text, printed) = (String::new(), BTreeMap::new());
+        Self { writer, style, text, printed, started: Instant::now(), drawn: false }
     }
 
     /// Shows the current state. Repeating the same text updates the elapsed time on a terminal and
@@ -70,25 +70,25 @@ impl<W: Write> Progress<W> {
         if changed {
             text.clone_into(&mut self.text);
         }
-        let is_news = changed && self.is_news(text);
-        let _ = match self.form {
-            Form::Quiet => Ok(()),
-            Form::Lines if is_news => writeln!(self.to, "{text}"),
-            Form::Lines => Ok(()),
-            Form::Rewritten(width) => self.draw(width),
+        let is_new = changed && self.mark_printed(text);
+        let _ = match self.style {
+            ProgressStyle::Quiet => Ok(()),
+            ProgressStyle::Lines if is_new => writeln!(self.writer, "{text}"),
+            ProgressStyle::Lines => Ok(()),
+            ProgressStyle::InPlace(width) => self.draw(width),
         };
     }
 
     /// Records `text` as printed. Returns true unless it was printed recently.
-    fn is_news(&mut self, text: &str) -> bool {
+    fn mark_printed(&mut self, text: &str) -> bool {
         let now = Instant::now();
-        self.said.retain(|_, at| now.duration_since(*at) < AGAIN);
-        self.said.insert(text.to_owned(), now).is_none()
+        self.printed.retain(|_, at| now.duration_since(*at) < REPEAT_INTERVAL);
+        self.printed.insert(text.to_owned(), now).is_none()
     }
 
     /// Updates the elapsed time.
     pub(super) fn tick(&mut self) {
-        if let (Form::Rewritten(width), false) = (self.form, self.text.is_empty()) {
+        if let (ProgressStyle::InPlace(width), false) = (self.style, self.text.is_empty()) {
             let _ = self.draw(width);
         }
     }
@@ -96,21 +96,21 @@ impl<W: Write> Progress<W> {
     /// Erases the line so that something else can be printed.
     pub(super) fn clear(&mut self) {
         if std::mem::take(&mut self.drawn) {
-            let _ = write!(self.to, "\r\x1b[K").and_then(|()| self.to.flush());
+            let _ = write!(self.writer, "\r\x1b[K").and_then(|()| self.writer.flush());
         }
     }
 
     fn draw(&mut self, width: usize) -> io::Result<()> {
-        let clock = format!(" {:.1} s", self.began.elapsed().as_secs_f64());
+        let clock = format!(" {:.1} s", self.started.elapsed().as_secs_f64());
         // Leave the last column empty, because some terminals wrap otherwise.
-        let room = width.saturating_sub(clock.len() + 1);
+        let text_width = width.saturating_sub(clock.len() + 1);
         let mut text = self.text.clone();
-        if text.chars().count() > room {
-            text = text.chars().take(room.saturating_sub(3)).collect::<String>() + "...";
+        if text.chars().count() > text_width {
+            text = text.chars().take(text_width.saturating_sub(3)).collect::<String>() + "...";
         }
         self.drawn = true;
-        write!(self.to, "\r\x1b[K{text}{clock}")?;
-        self.to.flush()
+        write!(self.writer, "\r\x1b[K{text}{clock}")?;
+        self.writer.flush()
     }
 }
 
@@ -124,26 +124,30 @@ impl<W: Write> Drop for Progress<W> {
 mod tests {
     use super::*;
 
-    fn shown(form: Form, texts: &[&str]) -> String {
-        let mut said = Vec::new();
-        let mut progress = Progress::of(&mut said, form);
+    fn render_progress(style: ProgressStyle, texts: &[&str]) -> String {
+        let mut printed = Vec::new();
+        let mut progress = Progress::with_writer(&mut printed, style);
         texts.iter().for_each(|t| progress.show(t));
         progress.tick();
         drop(progress);
-        String::from_utf8(said).unwrap()
+        String::from_utf8(printed).unwrap()
     }
 
     #[test]
-    fn a_pipe_gets_a_line_for_each_change() {
-        assert_eq!(shown(Form::Lines, &["a", "a", "b"]), "a\nb\n");
+    fn pipe_gets_one_line_per_change() {
+        assert_eq!(render_progress(ProgressStyle::Lines, &["a", "a", "b"]), "a\nb\n");
         let loops = ["b starts", "b is down", "b starts", "b is down", "b starts", "b streams"];
-        assert_eq!(shown(Form::Lines, &loops), "b starts\nb is down\nb streams\n");
-        assert_eq!(shown(Form::Quiet, &["a", "b"]), "");
+        assert_eq!(
+            render_progress(ProgressStyle::Lines, &loops),
+            "b starts\nb is down\nb streams\n"
+        );
+        assert_eq!(render_progress(ProgressStyle::Quiet, &["a", "b"]), "");
     }
 
     #[test]
-    fn a_terminal_has_one_line_that_is_taken_away_and_never_wraps() {
-        let text = shown(Form::Rewritten(20), &["promoting the standby b", "done"]);
+    fn terminal_line_is_cleared_and_never_wraps() {
+        let text =
+            render_progress(ProgressStyle::InPlace(20), &["promoting the standby b", "done"]);
         let lines: Vec<&str> = text.split("\r\x1b[K").collect();
         let [first, long, done, again, last] = lines.as_slice() else { panic!("{lines:?}") };
         assert_eq!((*first, *last), ("", ""));
@@ -151,6 +155,6 @@ mod tests {
         assert!(long.chars().count() < 20, "{long}");
         assert!(done.starts_with("done ") && again.starts_with("done "), "{lines:?}");
         assert!(!text.contains('\n'), "{text:?}");
-        assert_eq!(shown(Form::Rewritten(20), &[]), "");
+        assert_eq!(render_progress(ProgressStyle::InPlace(20), &[]), "");
     }
 }

@@ -10,7 +10,7 @@ use crate::confirm::Consent;
 use crate::failure::{Failure, REFUSED, UNKNOWN};
 use crate::proxy_tables::{self, counted};
 use crate::table::Screen;
-use crate::{Context, output};
+use crate::{CommandContext, output};
 
 /// Time that the leader may need in addition to the command's own wait.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -30,20 +30,20 @@ pub(super) struct ProxyArgs {
 #[derive(Debug, Subcommand)]
 enum ProxyCommand {
     /// List connection pools and paused databases
-    Pools(Listing),
+    Pools(ListArgs),
     /// List the clients on all ports
-    Clients(BackendListing),
+    Clients(BackendListArgs),
     /// List pooled server connections
-    Servers(BackendListing),
+    Servers(BackendListArgs),
     /// Close pooled server connections, each once it is outside a transaction and not pinned
-    Reconnect(Login),
+    Reconnect(LoginFilter),
     /// Terminate one client, or all clients of a user or database
     Kill {
         /// The client, from `hactl proxy clients`
         #[arg(value_parser = non_empty, required_unless_present_any = ["user", "database"])]
         id: Option<String>,
         #[command(flatten)]
-        login: Login,
+        login: LoginFilter,
         #[command(flatten)]
         consent: Consent,
     },
@@ -64,7 +64,7 @@ enum ProxyCommand {
 }
 
 #[derive(Debug, Args)]
-struct Login {
+struct LoginFilter {
     /// Only this user
     #[arg(short = 'U', long, value_name = "NAME", value_parser = non_empty)]
     user: Option<String>,
@@ -74,18 +74,18 @@ struct Login {
 }
 
 #[derive(Debug, Args)]
-struct Listing {
+struct ListArgs {
     #[command(flatten)]
-    login: Login,
+    login: LoginFilter,
     /// Maximum number of rows per proxy
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     limit: u32,
 }
 
 #[derive(Debug, Args)]
-struct BackendListing {
+struct BackendListArgs {
     #[command(flatten)]
-    listing: Listing,
+    listing: ListArgs,
     /// Only the backend with this process ID, as in pg_stat_activity
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pid: Option<u32>,
@@ -103,7 +103,7 @@ impl ProxyArgs {
     }
 }
 
-impl Login {
+impl LoginFilter {
     fn command(&self, action: ProxyAction) -> v1::ProxyCommand {
         v1::ProxyCommand {
             action: action.into(),
@@ -114,7 +114,7 @@ impl Login {
     }
 }
 
-impl Listing {
+impl ListArgs {
     fn command(&self, action: ProxyAction, pid: Option<u32>) -> v1::ProxyCommand {
         let backend_pid = pid.unwrap_or_default();
         v1::ProxyCommand { limit: self.limit, backend_pid, ..self.login.command(action) }
@@ -124,8 +124,8 @@ impl Listing {
 impl ProxyCommand {
     fn message(&self, timeout: Duration) -> v1::ProxyCommand {
         let wait_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).min(WAIT_MS_MAX);
-        let of = |database: &String, action| {
-            Login { user: None, database: Some(database.clone()) }.command(action)
+        let for_database = |database: &String, action| {
+            LoginFilter { user: None, database: Some(database.clone()) }.command(action)
         };
         match self {
             Self::Pools(listing) => listing.command(ProxyAction::ListPools, None),
@@ -137,9 +137,9 @@ impl ProxyCommand {
                 v1::ProxyCommand { client_id, wait_ms, ..login.command(ProxyAction::Kill) }
             }
             Self::Pause { database, .. } => {
-                v1::ProxyCommand { wait_ms, ..of(database, ProxyAction::Pause) }
+                v1::ProxyCommand { wait_ms, ..for_database(database, ProxyAction::Pause) }
             }
-            Self::Resume { database } => of(database, ProxyAction::Resume),
+            Self::Resume { database } => for_database(database, ProxyAction::Resume),
         }
     }
 
@@ -167,10 +167,10 @@ impl ProxyCommand {
     }
 }
 
-pub(super) async fn run(mut context: Context, args: &ProxyArgs) -> Result<(), Failure> {
+pub(super) async fn run(mut context: CommandContext, args: &ProxyArgs) -> Result<(), Failure> {
     let confirmation = args.command.confirmation();
     if let Some((consent, _)) = &confirmation {
-        consent.possible()?;
+        consent.require_promptable()?;
     }
     let cluster = context.cluster().await?;
     if let Some((consent, question)) = &confirmation {
@@ -178,7 +178,7 @@ pub(super) async fn run(mut context: Context, args: &ProxyArgs) -> Result<(), Fa
     }
     // Finds the leader with the usual timeout, so that an unresponsive node cannot use up the long one.
     context.client.status(&cluster).await?;
-    let command = v1::ProxyCommand { cluster, ..args.command.message(context.limit) };
+    let command = v1::ProxyCommand { cluster, ..args.command.message(context.timeout) };
     let limit = LEADER_TIMEOUT + Duration::from_millis(command.wait_ms.into());
     let proxy = args.proxy.clone().unwrap_or_default();
     let request = v1::RunProxyCommandRequest { command: Some(command.clone()), proxy };
@@ -197,7 +197,7 @@ pub(super) async fn run(mut context: Context, args: &ProxyArgs) -> Result<(), Fa
     problems.iter().try_for_each(|(_, message)| output::note(message))?;
     match problems.iter().map(|(code, _)| *code).max() {
         None | Some(0) => Ok(()),
-        Some(code) => Err(Failure::Said(code)),
+        Some(code) => Err(Failure::AlreadyReported(code)),
     }
 }
 

@@ -3,7 +3,7 @@
 use quorate_pb::v1::{self, ProxyAction, ProxyOutcome};
 
 use crate::output;
-use crate::table::{Column, Screen, Text, render};
+use crate::table::{CellText, Column, Screen, render};
 
 const POOLS: [Column; 13] = [
     Column::new("PROXY"),
@@ -12,40 +12,40 @@ const POOLS: [Column; 13] = [
     Column::new("MEMBER"),
     Column::new("CLIENTS").right(),
     Column::new("WAITING").right(),
-    Column::new("MAX WAIT").right().spare(2),
+    Column::new("MAX WAIT").right().optional(2),
     Column::new("ACTIVE").right(),
-    Column::new("IDLE").right().spare(1),
+    Column::new("IDLE").right().optional(1),
     Column::new("PINNED").right(),
-    Column::new("FREE").right().spare(1),
-    Column::new("SIZE").right().spare(3),
-    Column::new("TRANSACTIONS").right().spare(4),
+    Column::new("FREE").right().optional(1),
+    Column::new("SIZE").right().optional(3),
+    Column::new("TRANSACTIONS").right().optional(4),
 ];
 
 const CLIENTS: [Column; 11] = [
     Column::new("ID"),
     Column::new("CLIENT"),
     Column::new("USER"),
-    Column::new("DATABASE").spare(1),
-    Column::new("APPLICATION").spare(5),
-    Column::new("PROXY").spare(4),
-    Column::new("PORT").spare(3),
+    Column::new("DATABASE").optional(1),
+    Column::new("APPLICATION").optional(5),
+    Column::new("PROXY").optional(4),
+    Column::new("PORT").optional(3),
     Column::new("STATE"),
-    Column::new("MEMBER").spare(2),
+    Column::new("MEMBER").optional(2),
     Column::new("PID").right(),
-    Column::new("REASON").prose().spare(6),
+    Column::new("REASON").prose().optional(6),
 ];
 
 const SERVERS: [Column; 10] = [
     Column::new("MEMBER"),
     Column::new("PID").right(),
-    Column::new("USER").spare(1),
-    Column::new("DATABASE").spare(2),
-    Column::new("PROXY").spare(3),
+    Column::new("USER").optional(1),
+    Column::new("DATABASE").optional(2),
+    Column::new("PROXY").optional(3),
     Column::new("STATE"),
-    Column::new("AGE").right().spare(5),
+    Column::new("AGE").right().optional(5),
     Column::new("CLIENT ID"),
     Column::new("CLIENT"),
-    Column::new("REASON").prose().spare(4),
+    Column::new("REASON").prose().optional(4),
 ];
 
 /// Renders a table of the returned rows and one summary line per proxy that executed the command.
@@ -57,8 +57,8 @@ pub(super) fn render_results(
     let (mut pools, mut clients, mut servers) = (Vec::new(), Vec::new(), Vec::new());
     let mut lines = String::new();
     for result in results.iter().filter(|result| result.outcome() == ProxyOutcome::Done) {
-        let has_twin = results.iter().filter(|other| other.proxy == result.proxy).count() > 1;
-        let proxy = match has_twin {
+        let name_is_shared = results.iter().filter(|other| other.proxy == result.proxy).count() > 1;
+        let proxy = match name_is_shared {
             true => format!("{}[{}]", result.proxy, result.process),
             false => result.proxy.clone(),
         };
@@ -101,7 +101,7 @@ pub(super) fn counted(count: u32, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-fn pool_row(proxy: &str, pool: &v1::ProxyPool) -> Vec<Text> {
+fn pool_row(proxy: &str, pool: &v1::ProxyPool) -> Vec<CellText> {
     let usage = pool.usage.clone().unwrap_or_default();
     let longest_wait = match usage.waiting {
         0 => "-".to_owned(),
@@ -122,10 +122,10 @@ fn pool_row(proxy: &str, pool: &v1::ProxyPool) -> Vec<Text> {
         pool.size.to_string(),
         usage.transactions_total.to_string(),
     ];
-    cells.map(Text::from).into()
+    cells.map(CellText::from).into()
 }
 
-fn client_row(proxy: &str, client: &v1::ProxyClient) -> Vec<Text> {
+fn client_row(proxy: &str, client: &v1::ProxyClient) -> Vec<CellText> {
     let mut state = client.state.clone();
     if client.state_ms >= 1000 {
         state = format!("{state} {}", output::age(client.state_ms));
@@ -150,10 +150,10 @@ fn client_row(proxy: &str, client: &v1::ProxyClient) -> Vec<Text> {
         &pid,
         &client.reason,
     ];
-    cells.map(Text::from).into()
+    cells.map(CellText::from).into()
 }
 
-fn server_row(proxy: &str, server: &v1::ProxyServer) -> Vec<Text> {
+fn server_row(proxy: &str, server: &v1::ProxyServer) -> Vec<CellText> {
     let client = server.client.as_ref();
     let cells: [&str; 10] = [
         &server.member,
@@ -167,7 +167,7 @@ fn server_row(proxy: &str, server: &v1::ProxyServer) -> Vec<Text> {
         &client.map_or("-".to_owned(), socket_address),
         client.map_or("", |client| &client.reason),
     ];
-    cells.map(Text::from).into()
+    cells.map(CellText::from).into()
 }
 
 fn socket_address(client: &v1::ProxyClient) -> String {

@@ -13,18 +13,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::table::{Column, Screen, Text, render};
+use crate::table::{CellText, Column, Screen, render};
 
 /// Path of hanode's configuration file as installed by the packages.
-pub(super) const CONFIG: &str = "/etc/quorate/hanode.toml";
+pub(super) const DEFAULT_CONFIG_PATH: &str = "/etc/quorate/hanode.toml";
 /// Extension of a guard's run directory; see `Config::guard_dir`.
-const GUARD: &str = "guard";
+const GUARD_DIR_EXTENSION: &str = "guard";
 
 /// Arguments of `hactl ps`.
 #[derive(Debug, Args)]
 pub(super) struct PsArgs {
     /// hanode's configuration file on this node
-    #[arg(long, value_name = "FILE", default_value = CONFIG, conflicts_with = "run_dirs")]
+    #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH, conflicts_with = "run_dirs")]
     config: PathBuf,
     /// Use a run directory instead, of the node (`node.run_dir`) or of one member. May be repeated
     #[arg(long = "run-dir", value_name = "DIR")]
@@ -33,7 +33,7 @@ pub(super) struct PsArgs {
 
 /// The required fields of `guard.json`, which the guard writes.
 #[derive(Debug, Deserialize)]
-struct Record {
+struct GuardRecord {
     guard_pid: i32,
     guard_starttime: u64,
     init_pid: Option<i32>,
@@ -41,7 +41,7 @@ struct Record {
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
-struct Process {
+struct ProcessInfo {
     run_dir: PathBuf,
     /// PID on the host.
     pid: i32,
@@ -56,7 +56,7 @@ struct Process {
 
 /// Fields of `/proc/PID/stat`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Stat {
+struct ProcStat {
     state: char,
     parent: i32,
     starttime: u64,
@@ -65,25 +65,27 @@ struct Stat {
 const COLUMNS: [Column; 5] = [
     Column::new("PID").right(),
     Column::new("INNER PID").right(),
-    Column::new("PARENT").right().spare(1),
+    Column::new("PARENT").right().optional(1),
     Column::new("STATE"),
     Column::new("COMMAND").prose(),
 ];
 
 pub(super) fn run(args: &PsArgs, format: Format) -> Result<(), Failure> {
     let dirs = match args.run_dirs.as_slice() {
-        [] => configured(&args.config)?,
-        given => given.iter().map(|dir| guards(dir)).collect::<Result<Vec<_>, _>>()?.concat(),
+        [] => configured_guard_dirs(&args.config)?,
+        given => {
+            given.iter().map(|dir| find_guard_dirs(dir)).collect::<Result<Vec<_>, _>>()?.concat()
+        }
     };
     let mut all = Vec::new();
     let mut table = String::new();
     for dir in &dirs {
-        let processes = tree(dir)?;
+        let processes = process_tree(dir)?;
         table.push_str(&format!("{}\n", dir.display()));
         if processes.is_empty() {
             table.push_str("no process: neither guard nor PostgreSQL runs\n");
         } else {
-            let rows: Vec<Vec<Text>> = processes.iter().map(row).collect();
+            let rows: Vec<Vec<CellText>> = processes.iter().map(row).collect();
             table.push_str(&render(&COLUMNS, &rows, Screen::stdout()));
         }
         all.extend(processes);
@@ -92,7 +94,7 @@ pub(super) fn run(args: &PsArgs, format: Format) -> Result<(), Failure> {
 }
 
 /// Returns the guard directories of the members in a configuration file.
-fn configured(file: &Path) -> Result<Vec<PathBuf>, Failure> {
+fn configured_guard_dirs(file: &Path) -> Result<Vec<PathBuf>, Failure> {
     let config = Config::load(file).map_err(|error| {
         Failure::Usage(format!(
             "{error}; name hanode's configuration with --config, or its run directory with --run-dir"
@@ -107,15 +109,15 @@ fn configured(file: &Path) -> Result<Vec<PathBuf>, Failure> {
 
 /// Resolves a run directory to guard directories. Finding none is an error: reporting that nothing
 /// runs in a wrong directory could lead the operator to start a second server.
-fn guards(dir: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let is_guard = |path: &Path| path.extension().is_some_and(|e| e == GUARD);
+fn find_guard_dirs(dir: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let is_guard = |path: &Path| path.extension().is_some_and(|e| e == GUARD_DIR_EXTENSION);
     if is_guard(dir) || dir.join("guard.json").exists() {
         return Ok(vec![dir.to_owned()]);
     }
-    let mut own = dir.as_os_str().to_owned();
-    own.push(format!(".{GUARD}"));
-    if Path::new(&own).is_dir() {
-        return Ok(vec![own.into()]);
+    let mut guard_dir = dir.as_os_str().to_owned();
+    guard_dir.push(format!(".{GUARD_DIR_EXTENSION}"));
+    if Path::new(&guard_dir).is_dir() {
+        return Ok(vec![guard_dir.into()]);
     }
     let listed = fs::read_dir(dir).and_then(|entries| {
         entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<PathBuf>>>()
@@ -134,7 +136,7 @@ fn guards(dir: &Path) -> Result<Vec<PathBuf>, Failure> {
     }
 }
 
-fn row(p: &Process) -> Vec<Text> {
+fn row(p: &ProcessInfo) -> Vec<CellText> {
     let inner = p.inner_pid.map_or_else(|| "-".to_owned(), |i| i.to_string());
     vec![
         p.pid.to_string().into(),
@@ -147,7 +149,7 @@ fn row(p: &Process) -> Vec<Text> {
 
 /// Returns the guard of a run directory, its init process, and all descendants of init. The result
 /// is empty if `guard.json` is missing, as after a reboot, or if the processes have exited.
-fn tree(run_dir: &Path) -> Result<Vec<Process>, Failure> {
+fn process_tree(run_dir: &Path) -> Result<Vec<ProcessInfo>, Failure> {
     let path = run_dir.join("guard.json");
     let failed = |e: &dyn std::fmt::Display, hint| {
         Failure::refused(format!("{} cannot be read: {e}", path.display()), hint)
@@ -157,10 +159,10 @@ fn tree(run_dir: &Path) -> Result<Vec<Process>, Failure> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(e) => return Err(failed(&e, "run this as the user of hanode, on its node")),
     };
-    let record: Record = serde_json::from_slice(&bytes)
+    let record: GuardRecord = serde_json::from_slice(&bytes)
         .map_err(|e| failed(&e, "it is not written by this version of hanode"))?;
 
-    let stats = all_stats()?;
+    let stats = read_all_stats()?;
     // A PID may have been reused, so compare the start time too.
     let same = |pid: i32, start: u64| stats.get(&pid).is_some_and(|s| s.starttime == start);
     let mut pids = Vec::new();
@@ -172,24 +174,24 @@ fn tree(run_dir: &Path) -> Result<Vec<Process>, Failure> {
     {
         pids.extend(descendants(init, &stats));
     }
-    let outside = record.guard_pid;
+    let guard_pid = record.guard_pid;
     let process = |pid: &i32| {
         let stat = stats.get(pid)?;
-        let inner_pid = if *pid == outside { None } else { inner_pid(*pid) };
-        Some(Process {
+        let inner_pid = if *pid == guard_pid { None } else { inner_pid(*pid) };
+        Some(ProcessInfo {
             run_dir: run_dir.to_owned(),
             pid: *pid,
             inner_pid,
             parent: stat.parent,
             state: stat.state,
-            command: command(*pid),
+            command: command_line(*pid),
         })
     };
     Ok(pids.iter().filter_map(process).collect())
 }
 
 /// Returns `root` and its descendants, parents first, siblings in PID order.
-fn descendants(root: i32, stats: &BTreeMap<i32, Stat>) -> Vec<i32> {
+fn descendants(root: i32, stats: &BTreeMap<i32, ProcStat>) -> Vec<i32> {
     let mut out = vec![root];
     let mut next = 0;
     while let Some(parent) = out.get(next).copied() {
@@ -204,7 +206,7 @@ fn descendants(root: i32, stats: &BTreeMap<i32, Stat>) -> Vec<i32> {
     out
 }
 
-fn all_stats() -> io::Result<BTreeMap<i32, Stat>> {
+fn read_all_stats() -> io::Result<BTreeMap<i32, ProcStat>> {
     let mut stats = BTreeMap::new();
     for entry in fs::read_dir("/proc")? {
         let name = entry?.file_name();
@@ -220,14 +222,14 @@ fn all_stats() -> io::Result<BTreeMap<i32, Stat>> {
 
 /// Parses `PID (NAME) STATE PARENT ...`; see proc(5). The name may contain any character, including
 /// `)`.
-fn parse_stat(text: &str) -> Option<Stat> {
+fn parse_stat(text: &str) -> Option<ProcStat> {
     let (_, rest) = text.rsplit_once(") ")?;
     let mut fields = rest.split_ascii_whitespace();
     let state = fields.next()?.chars().next()?;
     let parent = fields.next()?.parse().ok()?;
     // The start time is field 22, and the state is field 3.
     let starttime = fields.nth(17)?.parse().ok()?;
-    Some(Stat { state, parent, starttime })
+    Some(ProcStat { state, parent, starttime })
 }
 
 /// Returns the PID in the innermost namespace, or `None` if the process is not in a nested one.
@@ -243,7 +245,7 @@ fn parse_inner_pid(status: &str) -> Option<i32> {
     numbers.last()?.parse().ok()
 }
 
-fn command(pid: i32) -> String {
+fn command_line(pid: i32) -> String {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let words: Vec<_> = line.split(|b| *b == 0).filter(|w| !w.is_empty()).collect();
     if words.is_empty() {
@@ -260,27 +262,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stat_and_status_are_read() {
+    fn parses_proc_stat_and_status() {
         let line = "12 (a) (b c) S 7 1 1 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 4321 99 1";
-        assert_eq!(parse_stat(line), Some(Stat { state: 'S', parent: 7, starttime: 4321 }));
+        assert_eq!(parse_stat(line), Some(ProcStat { state: 'S', parent: 7, starttime: 4321 }));
         assert_eq!(parse_stat("12 (a"), None);
         assert_eq!(parse_inner_pid("Name:\tx\nNSpid:\t812\t3\n"), Some(3));
         assert_eq!(parse_inner_pid("NSpid:\t812\n"), None);
     }
 
     #[test]
-    fn a_circle_of_parents_ends() {
-        let stat = |parent| Stat { state: 'S', parent, starttime: 0 };
+    fn descendants_terminates_on_a_cycle() {
+        let stat = |parent| ProcStat { state: 'S', parent, starttime: 0 };
         let stats = BTreeMap::from([(2, stat(4)), (3, stat(2)), (4, stat(3)), (9, stat(1))]);
         assert_eq!(descendants(2, &stats), [2, 3, 4]);
     }
 
     #[test]
-    fn a_tree_is_listed_and_a_reused_number_is_not() {
+    fn process_tree_ignores_reused_pids() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(tree(dir.path()).unwrap().is_empty());
+        assert!(process_tree(dir.path()).unwrap().is_empty());
         let me = i32::try_from(std::process::id()).unwrap();
-        let start = all_stats().unwrap()[&me].starttime;
+        let start = read_all_stats().unwrap()[&me].starttime;
         let write = |start: u64| {
             let record = serde_json::json!({
                 "guard_pid": 1, "guard_starttime": u64::MAX,
@@ -289,25 +291,30 @@ mod tests {
             fs::write(dir.path().join("guard.json"), record.to_string()).unwrap();
         };
         write(start);
-        let found = tree(dir.path()).unwrap();
+        let found = process_tree(dir.path()).unwrap();
         assert_eq!(found.first().map(|p| p.pid), Some(me));
         assert!(!found[0].command.is_empty());
         write(start + 1);
-        assert!(tree(dir.path()).unwrap().is_empty());
-        assert!(tree(&dir.path().join("none")).unwrap().is_empty());
+        assert!(process_tree(dir.path()).unwrap().is_empty());
+        assert!(process_tree(&dir.path().join("none")).unwrap().is_empty());
     }
 
     #[test]
     fn a_directory_that_holds_no_member_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let run = dir.path().join("run");
-        let own = run.join("main.a.guard");
+        let guard_dir = run.join("main.a.guard");
         fs::create_dir_all(run.join("main.a")).unwrap();
-        assert!(matches!(guards(&run), Err(Failure::Refused { .. })));
-        assert!(matches!(guards(&run.join("main.b")), Err(Failure::Refused { .. })));
-        fs::create_dir(&own).unwrap();
-        for given in [&run, &run.join("main.a"), &own] {
-            assert_eq!(guards(given).unwrap(), std::slice::from_ref(&own), "{}", given.display());
+        assert!(matches!(find_guard_dirs(&run), Err(Failure::Refused { .. })));
+        assert!(matches!(find_guard_dirs(&run.join("main.b")), Err(Failure::Refused { .. })));
+        fs::create_dir(&guard_dir).unwrap();
+        for given in [&run, &run.join("main.a"), &guard_dir] {
+            assert_eq!(
+                find_guard_dirs(given).unwrap(),
+                std::slice::from_ref(&guard_dir),
+                "{}",
+                given.display()
+            );
         }
     }
 }

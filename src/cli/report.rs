@@ -12,14 +12,14 @@ use clap::Args;
 use quorate_host::clock::{BootClock, Clock as _};
 use serde::Serialize;
 
-use crate::Context;
+use crate::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, bytes, time};
-use crate::when::{When, when};
-use archive::Archive;
+use crate::when::{UnixMillis, parse_since};
+use archive::Tarball;
 
 /// Default period of logs to include.
-const SINCE_MS: u64 = 3_600_000;
+const DEFAULT_LOG_PERIOD_MS: u64 = 3_600_000;
 
 /// Arguments of `hactl report`.
 #[derive(Debug, Args)]
@@ -30,8 +30,8 @@ pub(super) struct ReportArgs {
     file: Option<PathBuf>,
     /// Include logs since this time: 15m, 2h or 1d ago, or a date and time (UTC unless it has a
     /// zone). Default: 1h
-    #[arg(long, value_name = "TIME", value_parser = when, allow_hyphen_values = true)]
-    since: Option<When>,
+    #[arg(long, value_name = "TIME", value_parser = parse_since, allow_hyphen_values = true)]
+    since: Option<UnixMillis>,
     /// Keep SQL statements and user data in PostgreSQL's logs. They can contain confidential
     /// information
     #[arg(long)]
@@ -40,31 +40,31 @@ pub(super) struct ReportArgs {
 
 /// The output of the command.
 #[derive(Debug, Serialize)]
-struct Written<'a> {
+struct ReportSummary<'a> {
     file: String,
     bytes: u64,
     missing: &'a [String],
 }
 
-pub(super) async fn run(context: Context, args: &ReportArgs) -> Result<(), Failure> {
+pub(super) async fn run(context: CommandContext, args: &ReportArgs) -> Result<(), Failure> {
     let now_ms = BootClock.wall().0;
-    let name = format!("quorate-report-{}", stamp(now_ms));
+    let name = format!("quorate-report-{}", file_timestamp(now_ms));
     let file = args.file.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
     if file.exists() {
         return Err(Failure::Usage(format!("{} exists: name another file", file.display())));
     }
-    let since_ms = args.since.map_or(now_ms.saturating_sub(SINCE_MS), |since| since.0);
+    let since_ms = args.since.map_or(now_ms.saturating_sub(DEFAULT_LOG_PERIOD_MS), |since| since.0);
     let format = context.format;
-    let mut archive = Archive::new(name, now_ms / 1000);
-    let missing = gather::gather(context, since_ms, args.statements, &mut archive).await?;
+    let mut archive = Tarball::new(name, now_ms / 1000);
+    let missing = gather::collect_report(context, since_ms, args.statements, &mut archive).await?;
     archive.write(&file).map_err(|error| {
         Failure::refused(format!("{}: {error}", file.display()), "name a file that can be written")
     })?;
-    let size = std::fs::metadata(&file).map_or(0, |about| about.len());
+    let size = std::fs::metadata(&file).map_or(0, |metadata| metadata.len());
     let file = file.display().to_string();
-    let written = Written { file, bytes: size, missing: &missing };
-    output::value(format, &written, || {
-        let mut out = format!("{}: {}\n", written.file, bytes(size));
+    let summary = ReportSummary { file, bytes: size, missing: &missing };
+    output::value(format, &summary, || {
+        let mut out = format!("{}: {}\n", summary.file, bytes(size));
         for missing in &missing {
             out.push_str(&format!("- missing: {missing}\n"));
         }
@@ -74,7 +74,7 @@ pub(super) async fn run(context: Context, args: &ReportArgs) -> Result<(), Failu
 }
 
 /// Formats a UTC timestamp for a file name: `20261122-014507`.
-fn stamp(unix_ms: u64) -> String {
+fn file_timestamp(unix_ms: u64) -> String {
     let time = time(unix_ms);
     let digits: String = time.chars().filter(char::is_ascii_digit).collect();
     let (day, of_day) = digits.split_at(8);
@@ -84,7 +84,7 @@ fn stamp(unix_ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn names_of_files_have_the_time() {
-        assert_eq!(super::stamp(1_795_309_507_250), "20261122-010507");
+    fn file_timestamp_is_compact_utc() {
+        assert_eq!(super::file_timestamp(1_795_309_507_250), "20261122-010507");
     }
 }

@@ -8,10 +8,10 @@ use std::path::PathBuf;
 use clap::Args;
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_raft::offline;
-use quorate_store::rescue::file::{self, Saved};
-use quorate_store::rescue::place::{Place, PlaceError};
+use quorate_store::rescue::file::{self, SavedSnapshot};
+use quorate_store::rescue::place::{OfflineStore, OfflineStoreError};
 use quorate_store::rescue::receipt::Receipt;
-use quorate_store::rescue::recover::{self, Plan, Refusal, Statement};
+use quorate_store::rescue::recover::{self, OperatorStatement, RecoveryPlan, RecoveryRefusal};
 
 use crate::failure::Failure;
 use crate::operate::requested_by;
@@ -19,7 +19,7 @@ use crate::output::{self, Format, time};
 
 /// The operator's statements about the other controllers.
 #[derive(Debug, Args)]
-pub(super) struct Others {
+pub(super) struct OtherControllersArgs {
     /// A receipt from `hactl retire` on another controller. Repeat for each
     #[arg(long = "receipt", value_name = "FILE")]
     receipts: Vec<PathBuf>,
@@ -45,7 +45,7 @@ pub(super) struct RecoverArgs {
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
     #[command(flatten)]
-    others: Others,
+    others: OtherControllersArgs,
 }
 
 /// Arguments of `hactl retire`.
@@ -68,9 +68,9 @@ pub(super) struct RetireArgs {
     yes: bool,
 }
 
-impl Others {
+impl OtherControllersArgs {
     /// Reads the receipts and builds the operator's statement.
-    pub(super) fn statement(&self) -> Result<Statement, Failure> {
+    pub(super) fn statement(&self) -> Result<OperatorStatement, Failure> {
         let mut receipts = Vec::new();
         for path in &self.receipts {
             let bytes = file::read(path).map_err(|e| failed(&e))?;
@@ -84,20 +84,28 @@ impl Others {
         }
         let at = BootClock.wall();
         let (lost, members_complete) = (self.lost.clone(), self.members_complete);
-        Ok(Statement { receipts, lost, members_complete, by: requested_by(), at })
+        Ok(OperatorStatement { receipts, lost, members_complete, by: requested_by(), at })
     }
 
     /// Shows the plan and asks for confirmation if needed. Returns `false` for a dry run.
-    pub(super) fn agreed(&self, format: Format, plan: &Plan, note: &str) -> Result<bool, Failure> {
+    pub(super) fn confirm_plan(
+        &self,
+        format: Format,
+        plan: &RecoveryPlan,
+        note: &str,
+    ) -> Result<bool, Failure> {
         if self.dry_run {
             output::value(format, &plan.recovery, || format!("{}{note}", describe(plan)))?;
             return Ok(false);
         }
         output::note(&format!("{}{note}", describe(plan)))?;
         if !self.yes {
-            typed("the name of the control plane", &plan.beginning.control_plane)?;
+            confirm_by_typing("the name of the control plane", &plan.new_generation.control_plane)?;
             if self.members_complete && !plan.recovery.proven {
-                typed("\"complete\", where the lists of members above are", "complete")?;
+                confirm_by_typing(
+                    "\"complete\", where the lists of members above are",
+                    "complete",
+                )?;
             }
         }
         Ok(true)
@@ -106,37 +114,37 @@ impl Others {
 
 pub(super) fn recover(args: &RecoverArgs, format: Format) -> Result<(), Failure> {
     let statement = args.others.statement()?;
-    let place = Place::open(&args.data_dir).map_err(|e| place_failed(&e))?;
-    let contents = place.read().map_err(|e| place_failed(&e))?;
+    let store = OfflineStore::open(&args.data_dir).map_err(|e| store_failed(&e))?;
+    let contents = store.read().map_err(|e| store_failed(&e))?;
     let plan = recover::plan(&contents, &statement).map_err(|e| refused(&e))?;
-    if !args.others.agreed(format, &plan, "")? {
+    if !args.others.confirm_plan(format, &plan, "")? {
         return Ok(());
     }
     // Keep the previous state as a snapshot, which can be inspected but not run.
     let generation = plan.recovery.generation;
-    let kept = args.data_dir.join(format!("before-generation-{generation}.snapshot"));
-    let saved = saved_of(&contents, statement.at);
-    let bytes = saved.encode().map_err(|e| failed(&e))?;
-    file::write(&kept, &bytes).map_err(|e| failed(&e))?;
-    offline::begin(&**place.engine(), &plan.beginning).map_err(|e| failed(&e))?;
-    drop(place);
+    let snapshot_path = args.data_dir.join(format!("before-generation-{generation}.snapshot"));
+    let snapshot = snapshot_from_store(&contents, statement.at);
+    let bytes = snapshot.encode().map_err(|e| failed(&e))?;
+    file::write(&snapshot_path, &bytes).map_err(|e| failed(&e))?;
+    offline::begin_generation(&**store.engine(), &plan.new_generation).map_err(|e| failed(&e))?;
+    drop(store);
     output::value(format, &plan.recovery, || {
         format!(
             "this controller is the only one of generation {generation}; the state before is in {} (mode \
              0600; keep it like a secret)\n\
              next: start hanode here, look at `hactl status` and `hactl explain`, then add \
              controllers",
-            kept.display()
+            snapshot_path.display()
         )
     })
 }
 
 pub(super) fn retire(args: &RetireArgs, format: Format) -> Result<(), Failure> {
-    let place = Place::open(&args.data_dir).map_err(|e| place_failed(&e))?;
-    let contents = place.read().map_err(|e| place_failed(&e))?;
+    let store = OfflineStore::open(&args.data_dir).map_err(|e| store_failed(&e))?;
+    let contents = store.read().map_err(|e| store_failed(&e))?;
     let beneficiary =
         Receipt::beneficiary(&contents, &args.beneficiary).map_err(|e| refused(&e))?;
-    let receipt = Receipt::of(&contents, beneficiary.clone(), BootClock.wall());
+    let receipt = Receipt::new(&contents, beneficiary.clone(), BootClock.wall());
     if args.dry_run {
         let (term, index) = receipt.last;
         let end = serde_json::json!({ "node": receipt.node, "term": term, "index": index });
@@ -150,10 +158,10 @@ pub(super) fn retire(args: &RetireArgs, format: Format) -> Result<(), Failure> {
              for a recovery on {} and no other node. Its members go on.",
             receipt.node, receipt.control_plane, receipt.generation, beneficiary.name
         ))?;
-        typed("the name of the control plane", &receipt.control_plane)?;
+        confirm_by_typing("the name of the control plane", &receipt.control_plane)?;
     }
-    offline::retire(&**place.engine(), &beneficiary).map_err(|e| failed(&e))?;
-    drop(place);
+    offline::retire(&**store.engine(), &beneficiary).map_err(|e| failed(&e))?;
+    drop(store);
     let bytes = receipt.encode().map_err(|e| failed(&e))?;
     match &args.out {
         None => output::line(String::from_utf8_lossy(&bytes).trim_end()),
@@ -174,16 +182,19 @@ pub(super) fn retire(args: &RetireArgs, format: Format) -> Result<(), Failure> {
 }
 
 /// Converts the contents of a Raft store to a snapshot.
-pub(super) fn saved_of(contents: &offline::Contents, at: quorate_types::WallMillis) -> Saved {
+pub(super) fn snapshot_from_store(
+    contents: &offline::StoreContents,
+    at: quorate_types::WallMillis,
+) -> SavedSnapshot {
     let voters = contents.voters.iter().flatten();
     let controller = |id: &u64| {
         let peer = contents.nodes.get(id).cloned().unwrap_or_default();
-        file::Controller { id: *id, name: peer.name, address: peer.address }
+        file::ControllerInfo { id: *id, name: peer.name, address: peer.address }
     };
-    let mut controllers: Vec<file::Controller> = voters.map(controller).collect();
+    let mut controllers: Vec<file::ControllerInfo> = voters.map(controller).collect();
     controllers.dedup();
     let node = contents.nodes.get(&contents.node_id).map(|p| p.name.clone());
-    Saved {
+    SavedSnapshot {
         control_plane: contents.control_plane.clone(),
         generation: contents.generation,
         node: node.unwrap_or_else(|| contents.node_id.to_string()),
@@ -197,8 +208,8 @@ pub(super) fn saved_of(contents: &offline::Contents, at: quorate_types::WallMill
 }
 
 /// Describes a recovery plan for the operator.
-fn describe(plan: &Plan) -> String {
-    let Plan { recovery, beginning } = plan;
+fn describe(plan: &RecoveryPlan) -> String {
+    let RecoveryPlan { recovery, new_generation: beginning } = plan;
     let names = |names: &[String]| match names {
         [] => "none".to_owned(),
         names => names.join(", "),
@@ -262,7 +273,7 @@ fn describe(plan: &Plan) -> String {
 }
 
 /// Requires the operator to type `word`, which rules out an accidental confirmation.
-fn typed(what: &str, word: &str) -> Result<(), Failure> {
+fn confirm_by_typing(what: &str, word: &str) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
         let message = "standard input is not a terminal, so nobody can be asked: give --yes";
         return Err(Failure::Usage(message.to_owned()));
@@ -278,7 +289,7 @@ fn typed(what: &str, word: &str) -> Result<(), Failure> {
 }
 
 /// Converts a refusal to a failure that names its rule.
-pub(super) fn refused(refusal: &Refusal) -> Failure {
+pub(super) fn refused(refusal: &RecoveryRefusal) -> Failure {
     let rule = refusal.rule();
     Failure::refused(format!("{refusal} (rule {})", rule.name), rule.hint)
 }
@@ -289,16 +300,22 @@ pub(super) fn failed(error: &dyn std::error::Error) -> Failure {
 }
 
 /// Converts an error from opening a data directory to a failure with a hint.
-pub(super) fn place_failed(error: &PlaceError) -> Failure {
-    if let PlaceError::User { owner, .. } = error {
+pub(super) fn store_failed(error: &OfflineStoreError) -> Failure {
+    if let OfflineStoreError::WrongUser { owner, .. } = error {
         let arguments: Vec<String> = std::env::args().collect();
         let hint = format!("run it as that user: sudo -u '{owner}' {}", arguments.join(" "));
         return Failure::refused(error.to_string(), hint);
     }
     let hint = match error {
-        PlaceError::Lock(_) => "stop hanode on this node first, and keep it stopped meanwhile",
-        PlaceError::Store(_) | PlaceError::Path { .. } => "run this as the user of hanode",
-        PlaceError::NoStore(_) | PlaceError::Used(_) | PlaceError::User { .. } => "",
+        OfflineStoreError::Lock(_) => {
+            "stop hanode on this node first, and keep it stopped meanwhile"
+        }
+        OfflineStoreError::Store(_) | OfflineStoreError::Path { .. } => {
+            "run this as the user of hanode"
+        }
+        OfflineStoreError::NoStore(_)
+        | OfflineStoreError::StoreExists(_)
+        | OfflineStoreError::WrongUser { .. } => "",
     };
     Failure::refused(error.to_string(), hint)
 }

@@ -8,30 +8,35 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use quorate_backup::base::Progress as Bytes;
 use quorate_backup::daemon::configuration;
-use quorate_backup::daemon::paused::Paused;
-use quorate_backup::daemon::recover::{Order, Watched, halt, pause, quote, recover};
-use quorate_backup::keep::{self, Catalog, Place, RestorePlan};
-use quorate_backup::log::{self, DamageStop, Reach};
-use quorate_backup::restore::{self, Target, WallMicros};
+use quorate_backup::daemon::paused::PausedRestore;
+use quorate_backup::daemon::recover::{
+    RecoveryJob, RecoveryProgress, recover, recover_and_pause, recover_and_truncate, shell_quote,
+};
+use quorate_backup::keep::{self, Catalog, OpenRepository, RestorePlan};
+use quorate_backup::log::{self, DamageStop, WalRange};
+use quorate_backup::restore::{self, RecoveryTarget, WallMicros};
 use quorate_client::Client;
 use quorate_postgres::binaries::Binaries;
 use quorate_postgres::os_user::OsUser;
-use quorate_postgres::restored::Elsewhere;
-use quorate_postgres::standalone::{self, Settings};
+use quorate_postgres::restored::ExternalDirs;
+use quorate_postgres::standalone::{self, SetOverrides};
 use quorate_postgres::{controldata, history};
 use quorate_types::{Lsn, Timeline, WallMillis};
 use serde::Serialize;
 
-use crate::backup::{File, Known, failed, files, is_of_member, watched};
+use crate::backup::{
+    BackupConfigArgs, BackupContext, failed, file_progress_text, member_with_data_dir,
+    with_progress,
+};
 use crate::failure::Failure;
 use crate::in_place::InPlaceArgs;
 use crate::output::{self, Format};
 use crate::when;
 
 /// Timeout for the control plane, which a restore does not require.
-const ANSWER: Duration = Duration::from_secs(10);
+const CONTROL_PLANE_TIMEOUT: Duration = Duration::from_secs(10);
 
-const NO_LOG: &str = "there is no WAL that leads there";
+const NO_WAL: &str = "there is no WAL that leads there";
 const IDLE_HINT: &str = "an idle cluster archives its WAL every 10 minutes: omit the target to restore every archived \
                          commit, or run SELECT pg_switch_wal() on the primary and try again";
 /// Number of timelines to skip if the repository cannot say which one is free.
@@ -56,7 +61,7 @@ pub(super) struct RestoreArgs {
     #[command(flatten)]
     pub(super) in_place: InPlaceArgs,
     #[command(flatten)]
-    pub(super) target: Aim,
+    pub(super) target: RestoreTargetArgs,
     /// Stop just before the target instead of just after it
     #[arg(long, requires = "aim")]
     pub(super) before: bool,
@@ -85,7 +90,7 @@ pub(super) struct RestoreArgs {
     #[arg(long, value_name = "NUMBER")]
     pub(super) system: Option<String>,
     #[command(flatten)]
-    pub(super) file: File,
+    pub(super) file: BackupConfigArgs,
 }
 
 /// PostgreSQL parameters for a replay.
@@ -97,8 +102,8 @@ pub(super) struct SetArgs {
 }
 
 impl SetArgs {
-    pub(super) fn settings(&self) -> Result<Settings, Failure> {
-        Settings::parse(&self.parameters).map_err(|error| Failure::Usage(error.to_string()))
+    pub(super) fn settings(&self) -> Result<SetOverrides, Failure> {
+        SetOverrides::parse(&self.parameters).map_err(|error| Failure::Usage(error.to_string()))
     }
 }
 
@@ -114,10 +119,10 @@ enum TargetAction {
 /// The recovery target. Without one, all WAL is replayed.
 #[derive(Debug, Args)]
 #[group(id = "aim", multiple = false)]
-pub(super) struct Aim {
+pub(super) struct RestoreTargetArgs {
     /// A point in time, such as "2026-12-01 12:00:00.123456+01", 2026-12-01T11:00:00Z or -10m
-    #[arg(long, value_name = "TIME", value_parser = when::precise, allow_hyphen_values = true)]
-    time: Option<when::Micros>,
+    #[arg(long, value_name = "TIME", value_parser = when::parse_recovery_time, allow_hyphen_values = true)]
+    time: Option<when::UnixMicros>,
     /// An LSN, such as 0/3000148
     #[arg(long, value_name = "LSN")]
     lsn: Option<Lsn>,
@@ -129,18 +134,18 @@ pub(super) struct Aim {
     xid: Option<u64>,
 }
 
-impl Aim {
-    pub(super) fn target(&self) -> Target {
-        let time = self.time.map(|at| Target::Time(WallMicros(at.0)));
-        let name = self.name.clone().map(Target::Name);
-        let target = time.or(self.lsn.map(Target::Lsn)).or(name);
-        target.or(self.xid.map(Target::Transaction)).unwrap_or(Target::Latest)
+impl RestoreTargetArgs {
+    pub(super) fn target(&self) -> RecoveryTarget {
+        let time = self.time.map(|at| RecoveryTarget::Time(WallMicros(at.0)));
+        let name = self.name.clone().map(RecoveryTarget::Name);
+        let target = time.or(self.lsn.map(RecoveryTarget::Lsn)).or(name);
+        target.or(self.xid.map(RecoveryTarget::Transaction)).unwrap_or(RecoveryTarget::Latest)
     }
 }
 
 /// The output of a restore or its dry run.
 #[derive(Debug, Serialize)]
-struct Restored {
+struct RestoreSummary {
     cluster: String,
     backup: String,
     into: PathBuf,
@@ -152,25 +157,25 @@ struct Restored {
     in_recovery: bool,
     /// Absent in a dry run.
     #[serde(flatten)]
-    commands: Option<Commands>,
+    commands: Option<ServerCommands>,
 }
 
 /// Shell commands for the restored server.
 #[derive(Debug, Serialize)]
-struct Commands {
+struct ServerCommands {
     start_command: String,
     connect_command: String,
     stop_command: String,
 }
 
-impl Commands {
-    fn new(to: &Destination, binaries: &Binaries) -> Self {
+impl ServerCommands {
+    fn new(to: &RestoreDestination, binaries: &Binaries) -> Self {
         let word = |text: &str| {
             let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
-            if text.chars().all(is_plain) { text.to_owned() } else { quote(text) }
+            if text.chars().all(is_plain) { text.to_owned() } else { shell_quote(text) }
         };
         let path = |path: &Path| word(&path.to_string_lossy());
-        let as_user = match to.user.switches() {
+        let as_user = match to.user.needs_switch() {
             true => format!("runuser -u {} -- ", word(to.user.name())),
             false => String::new(),
         };
@@ -190,7 +195,7 @@ impl Commands {
 
 /// The state in which a restore leaves the data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Finish {
+pub(super) enum RestoreEndState {
     /// A standalone primary on a new timeline.
     Promoted,
     /// A standalone standby whose WAL ends at the target.
@@ -200,14 +205,14 @@ pub(super) enum Finish {
 }
 
 /// The destination of a restore and the state in which it is left.
-pub(super) struct Destination {
+pub(super) struct RestoreDestination {
     pub(super) data: PathBuf,
     /// New locations of `pg_wal` and tablespaces, if they differ from the original ones.
-    pub(super) elsewhere: Elsewhere,
+    pub(super) external_dirs: ExternalDirs,
     pub(super) user: OsUser,
     pub(super) bin_dir: Option<PathBuf>,
-    pub(super) finish: Finish,
-    pub(super) settings: Settings,
+    pub(super) end_state: RestoreEndState,
+    pub(super) settings: SetOverrides,
 }
 
 pub(super) async fn run(
@@ -219,22 +224,23 @@ pub(super) async fn run(
         return Err(Failure::Usage("name a directory by --into, or give --in-place".to_owned()));
     };
     let (into, settings) = (std::path::absolute(into)?, args.set.settings()?);
-    let known = args.file.read_selected()?;
-    if let Some(member) = is_of_member(&known, &into) {
+    let backup_config = args.file.read_selected()?;
+    if let Some(member) = member_with_data_dir(&backup_config, &into) {
         return Err(Failure::refused(
             format!("{} is the data directory of member {member}", into.display()),
             "restore beside it, or take the whole cluster back with --in-place",
         ));
     }
-    let (cluster, system) = wanted(&known, cluster, args.system.as_deref()).await?;
-    let place = known.open(&cluster, &system).await?;
-    let choice = Chosen::of(args, &known, (&cluster, &system), &place).await?;
-    let window = choice.plan.window.times;
+    let (cluster, system) = select_cluster(&backup_config, cluster, args.system.as_deref()).await?;
+    let repository = backup_config.open(&cluster, &system).await?;
+    let selection =
+        RestoreSelection::resolve(args, &backup_config, (&cluster, &system), &repository).await?;
+    let window = selection.plan.window.times;
     let in_recovery = args.target_action == Some(TargetAction::Pause);
-    let mut restored = Restored {
+    let mut restored = RestoreSummary {
         cluster,
-        backup: choice.plan.backup.id.clone(),
-        incomplete: choice.plan.incomplete,
+        backup: selection.plan.backup.id.clone(),
+        incomplete: selection.plan.incomplete,
         into: into.clone(),
         from_unix_ms: window.0.0,
         to_unix_ms: window.1.0,
@@ -247,23 +253,25 @@ pub(super) async fn run(
                 "{} would be restored from backup {}; everything {} can be reached\n",
                 restored.cluster,
                 restored.backup,
-                choice.catalog.ranges_text()
+                selection.catalog.ranges_text()
             )
         });
     }
-    let of_node = known.node.as_ref().and_then(|node| node.members.first()?.run_as.clone());
-    let user = args.run_as.clone().or(of_node);
-    let to = Destination {
+    let node_user =
+        backup_config.node.as_ref().and_then(|node| node.members.first()?.run_as.clone());
+    let user = args.run_as.clone().or(node_user);
+    let to = RestoreDestination {
         data: into,
-        elsewhere: Elsewhere::default(),
+        external_dirs: ExternalDirs::default(),
         user: OsUser::resolve(user.as_deref()).map_err(failed)?,
         bin_dir: args.bin_dir.clone(),
-        finish: if in_recovery { Finish::Paused } else { Finish::Promoted },
+        end_state: if in_recovery { RestoreEndState::Paused } else { RestoreEndState::Promoted },
         settings,
     };
-    let Filled { binaries, incomplete } = fill(args, &known, &place, &choice, &to, format).await?;
+    let RestoreOutcome { binaries, incomplete } =
+        restore_and_replay(args, &backup_config, &repository, &selection, &to, format).await?;
     restored.incomplete = incomplete;
-    let commands = Commands::new(&to, &binaries);
+    let commands = ServerCommands::new(&to, &binaries);
     let (state, next) = match in_recovery {
         true => (
             "is paused at the target, and starts read-only",
@@ -286,19 +294,21 @@ pub(super) async fn run(
 }
 
 /// Selects one cluster in the repositories. Returns its name and system identifier.
-pub(super) async fn wanted(
-    known: &Known,
+pub(super) async fn select_cluster(
+    backup_config: &BackupContext,
     cluster: Option<&str>,
     system: Option<&str>,
 ) -> Result<(String, String), Failure> {
-    let mut places = known.places(cluster).await?;
-    places.retain(|(_, of)| system.is_none_or(|system| system == of));
-    match places.as_slice() {
+    let mut clusters = backup_config.list_clusters(cluster).await?;
+    clusters.retain(|(_, system_id)| system.is_none_or(|system| system == system_id));
+    match clusters.as_slice() {
         [one] => Ok(one.clone()),
         [] => Err(failed("there are no backups of it")),
         many => {
-            let list: Vec<_> =
-                many.iter().map(|(name, of)| format!("{name} (system {of})")).collect();
+            let list: Vec<_> = many
+                .iter()
+                .map(|(name, system_id)| format!("{name} (system {system_id})"))
+                .collect();
             let list = list.join(", ");
             Err(Failure::Usage(format!("name one by --cluster and --system: {list}")))
         }
@@ -306,49 +316,51 @@ pub(super) async fn wanted(
 }
 
 /// Returns the WAL range covered by the newest archived timeline.
-pub(super) async fn reach(place: &Place) -> Result<Reach, Failure> {
-    place.reach().await.map_err(failed)?.ok_or_else(|| failed(NO_LOG))
+pub(super) async fn archived_wal_range(repository: &OpenRepository) -> Result<WalRange, Failure> {
+    repository.latest_wal_range().await.map_err(failed)?.ok_or_else(|| failed(NO_WAL))
 }
 
 /// The backup and the WAL that lead to a target.
-pub(super) struct Chosen {
+pub(super) struct RestoreSelection {
     pub(super) plan: RestorePlan,
     pub(super) catalog: Catalog,
 }
 
-impl Chosen {
-    pub(super) async fn of(
+impl RestoreSelection {
+    pub(super) async fn resolve(
         args: &RestoreArgs,
-        known: &Known,
-        of: (&str, &str),
-        place: &Place,
+        backup_config: &BackupContext,
+        cluster_id: (&str, &str),
+        repository: &OpenRepository,
     ) -> Result<Self, Failure> {
         // An outdated key must not pass off older data as the latest.
-        if args.target.target() == Target::Latest {
-            place.keys.require_newest().map_err(failed)?;
+        if args.target.target() == RecoveryTarget::Latest {
+            repository.keys.require_newest().map_err(failed)?;
         }
         let (target, timeline) = (args.target.target(), args.timeline.map(Timeline));
-        if let (Some(node), None) = (&known.node, timeline)
-            && let Some(member) = node.members.iter().find(|member| member.cluster.as_str() == of.0)
+        if let (Some(node), None) = (&backup_config.node, timeline)
+            && let Some(member) =
+                node.members.iter().find(|member| member.cluster.as_str() == cluster_id.0)
         {
-            keep::archive_target(&node.backup_note(member), place, &target).await;
+            keep::archive_target(&node.backup_status_path(member), repository, &target).await;
         }
-        let mut catalog = known.catalog(place, of.0, timeline).await?;
+        let mut catalog = backup_config.catalog(repository, cluster_id.0, timeline).await?;
         // The end of the WAL may be in a repository that does not respond.
-        let has_all = place.sites.health().len() == known.backup.sites.len();
+        let has_all =
+            repository.repositories.health().len() == backup_config.backup.repositories.len();
         // Only the cluster knows that nothing was committed since its last upload.
         if catalog.is_after_end(&target)
             && has_all
             && timeline.is_none()
-            && let Some(until) = sent_until(known, of).await
+            && let Some(until) = archived_until(backup_config, cluster_id).await
         {
             // Read again, to include what was uploaded before the cluster answered.
-            catalog = known.catalog(place, of.0, None).await?;
+            catalog = backup_config.catalog(repository, cluster_id.0, None).await?;
             catalog.extend_until(until);
         }
         let plan = catalog.plan(&target, args.backup.as_deref()).map_err(|error| {
             let is_after_end = match target {
-                Target::Lsn(lsn) => catalog.wal_end().is_some_and(|(_, end)| lsn > end),
+                RecoveryTarget::Lsn(lsn) => catalog.wal_end().is_some_and(|(_, end)| lsn > end),
                 _ => catalog.is_after_end(&target),
             };
             let may_be_idle = is_after_end && timeline.is_none();
@@ -359,98 +371,113 @@ impl Chosen {
     }
 
     /// Explains why the files were not restored, and names a backup that does not need the damaged object.
-    async fn failure(&self, place: &Place, target: &Target, error: &restore::Error) -> Failure {
+    async fn explain_failure(
+        &self,
+        repository: &OpenRepository,
+        target: &RecoveryTarget,
+        error: &restore::Error,
+    ) -> Failure {
         let object = match error {
-            restore::Error::Site(quorate_backup::Error::Damaged { name, .. }) => name.clone(),
-            restore::Error::Absent(backup) => format!("backup/{backup}"),
+            restore::Error::Repository(quorate_backup::Error::Damaged { name, .. }) => name.clone(),
+            restore::Error::UnknownBackup(backup) => format!("backup/{backup}"),
             _ => return failed(error),
         };
-        let advice = self.catalog.advice_without(place, target, &self.plan, &object).await;
+        let advice =
+            self.catalog.hint_for_damaged_object(repository, target, &self.plan, &object).await;
         failed(format!("{error}. {advice}"))
     }
 }
 
 /// Returns the time up to which all WAL is archived, according to the cluster status seen from this
 /// node.
-async fn sent_until(known: &Known, (cluster, system): (&str, &str)) -> Option<WallMillis> {
-    let endpoints = quorate_backup::daemon::endpoints(known.node.as_ref()?);
-    let status = Client::new(&endpoints, ANSWER).ok()?.status(cluster).await.ok()?;
+async fn archived_until(
+    backup_config: &BackupContext,
+    (cluster, system): (&str, &str),
+) -> Option<WallMillis> {
+    let endpoints = quorate_backup::daemon::endpoints(backup_config.node.as_ref()?);
+    let status = Client::new(&endpoints, CONTROL_PLANE_TIMEOUT).ok()?.status(cluster).await.ok()?;
     let cluster = status.clusters.iter().find(|cluster| cluster.system_id == system)?;
     cluster.backups.as_ref()?.until_unix_ms.map(WallMillis)
 }
 
 /// Makes the restored server choose a timeline that the repositories do not have and their owner
 /// will not reach soon. A cluster created from the server can then keep using them.
-async fn leave_timelines(order: &Order<'_>, place: &Place) -> Result<(), Failure> {
-    let newest = log::timelines(&place.sites).await.map_err(failed)?.pop_last();
-    let newest = newest.unwrap_or(order.timeline).0;
-    let next = place.sites.free_timeline(newest).await.unwrap_or(newest + TIMELINES_SKIPPED);
-    let (wal, next) = (order.data.join("pg_wal"), Timeline(next));
-    let fill = || history::fill_below(&wal, order.timeline, next, order.user);
-    order.user.act(fill)?.map(drop).map_err(failed)
+async fn skip_used_timelines(
+    recovery: &RecoveryJob<'_>,
+    repository: &OpenRepository,
+) -> Result<(), Failure> {
+    let newest = log::timelines(&repository.repositories).await.map_err(failed)?.pop_last();
+    let newest = newest.unwrap_or(recovery.timeline).0;
+    let next =
+        repository.repositories.free_timeline(newest).await.unwrap_or(newest + TIMELINES_SKIPPED);
+    let (wal, next) = (recovery.data.join("pg_wal"), Timeline(next));
+    let fill = || history::fill_history_gaps(&wal, recovery.timeline, next, recovery.user);
+    recovery.user.run_as(fill)?.map(drop).map_err(failed)
 }
 
 /// Whether the destination is a paused restore that can replay on to the target.
 async fn can_continue(
     args: &RestoreArgs,
-    chosen: &Chosen,
-    to: &Destination,
+    selection: &RestoreSelection,
+    to: &RestoreDestination,
     binaries: &Binaries,
 ) -> bool {
-    let Some(paused) = Paused::read(&to.data, &to.user) else { return false };
+    let Some(paused) = PausedRestore::read(&to.data, &to.user) else { return false };
     let Ok(control) = controldata::read(binaries, &to.user, &to.data).await else { return false };
     args.backup.is_none()
-        && paused.is_continued_by(&control, chosen.plan.backup.system, &chosen.plan.reach)
+        && paused.is_continued_by(&control, selection.plan.backup.system, &selection.plan.wal_range)
         && paused.precedes(&args.target.target(), !args.before)
 }
 
-/// The outcome of [`fill`].
-pub(super) struct Filled {
+/// The outcome of [`restore_and_replay`].
+pub(super) struct RestoreOutcome {
     binaries: Binaries,
     incomplete: bool,
 }
 
 /// Restores the files and replays WAL to the target.
-pub(super) async fn fill(
+pub(super) async fn restore_and_replay(
     args: &RestoreArgs,
-    known: &Known,
-    place: &Place,
-    chosen: &Chosen,
-    to: &Destination,
+    backup_config: &BackupContext,
+    repository: &OpenRepository,
+    selection: &RestoreSelection,
+    to: &RestoreDestination,
     format: Format,
-) -> Result<Filled, Failure> {
-    let (RestorePlan { backup, reach, .. }, user) = (&chosen.plan, &to.user);
+) -> Result<RestoreOutcome, Failure> {
+    let (RestorePlan { backup, wal_range, .. }, user) = (&selection.plan, &to.user);
     let target = args.target.target();
     let binaries = Binaries::find(to.bin_dir.as_deref(), Some(backup.version / 10_000), user);
     let binaries = binaries.await.map_err(failed)?;
     to.settings.check(&binaries, user).await.map_err(|error| Failure::Usage(error.to_string()))?;
-    if let Some(damage) = backup.damage() {
+    if let Some(damage) = backup.damage_message() {
         output::note(&damage)?;
     }
-    let members = known.node.iter().flat_map(|node| &node.members);
-    let job = restore::Job {
+    let members = backup_config.node.iter().flat_map(|node| &node.members);
+    let job = restore::RestoreJob {
         data: to.data.clone(),
         backup: backup.id.clone(),
-        tablespaces: to.elsewhere.tablespaces.clone(),
+        tablespaces: to.external_dirs.tablespaces.clone(),
         tablespaces_below: args.tablespaces.clone(),
-        wal: to.elsewhere.wal.clone(),
-        others: members.map(|member| member.data_dir.clone()).collect(),
+        wal: to.external_dirs.wal.clone(),
+        other_data_dirs: members.map(|member| member.data_dir.clone()).collect(),
         owner: Some((user.uid(), user.gid())),
         user: Some(user.clone()),
-        threads: known.backup.threads,
-        ..restore::Job::default()
+        threads: backup_config.backup.threads,
+        ..restore::RestoreJob::default()
     };
-    if can_continue(args, chosen, to, &binaries).await {
+    if can_continue(args, selection, to, &binaries).await {
         output::note("continuing the paused restore")?;
     } else {
         let progress = Arc::new(Bytes::default());
-        let restored = restore::restore(&job, &place.sites, &place.seal, &progress);
-        if let Err(error) = watched(restored, format, || files(&progress)).await {
-            return Err(chosen.failure(place, &target, &error).await);
+        let restored =
+            restore::restore(&job, &repository.repositories, &repository.cipher, &progress);
+        if let Err(error) = with_progress(restored, format, || file_progress_text(&progress)).await
+        {
+            return Err(selection.explain_failure(repository, &target, &error).await);
         }
-        if to.finish != Finish::Member {
+        if to.end_state != RestoreEndState::Member {
             let warnings =
-                configuration::install_newest(place, &to.data, user).await.map_err(failed)?;
+                configuration::install_newest(repository, &to.data, user).await.map_err(failed)?;
             warnings.iter().try_for_each(|warning| output::note(warning))?;
         }
     }
@@ -462,57 +489,65 @@ pub(super) async fn fill(
     }
     let control = controldata::read(&binaries, user, &to.data).await.map_err(failed)?;
     let program = std::env::current_exe()?;
-    let order = Order {
+    let recovery = RecoveryJob {
         data: &to.data,
-        others: &job.others,
+        others: &job.other_data_dirs,
         target: target.clone(),
         inclusive: !args.before,
-        cut: reach.cut(),
-        timeline: reach.timeline(),
+        cut: wal_range.gap_lsn(),
+        timeline: wal_range.timeline(),
         segment_bytes: control.segment_bytes,
         binaries: &binaries,
         user,
         program: &program,
     };
-    if to.finish != Finish::Member {
-        leave_timelines(&order, place).await?;
+    if to.end_state != RestoreEndState::Member {
+        skip_used_timelines(&recovery, repository).await?;
     }
     let stop = DamageStop::default();
-    let replay = Watched::stopping_at_damage(&stop);
+    let replay = RecoveryProgress::stopping_at_damage(&stop);
     let first = backup.start.min(control.redo).0 / control.segment_bytes;
-    let all = reach.to.0.div_ceil(control.segment_bytes).saturating_sub(first);
-    let how_far = || {
+    let total_segments = wal_range.to.0.div_ceil(control.segment_bytes).saturating_sub(first);
+    let progress_text = || {
         // The cluster may archive more WAL in the meantime.
-        let done = replay.files.load(Ordering::Relaxed);
-        format!("WAL: segment {done} of at most {}", all.max(done))
+        let done = replay.segments.load(Ordering::Relaxed);
+        format!("WAL: segment {done} of at most {}", total_segments.max(done))
     };
     let replayed = async {
-        match to.finish {
-            Finish::Promoted => recover(&order, place, &replay).await,
-            Finish::Paused => pause(&order, place, &replay).await.map(drop),
-            Finish::Member => halt(&order, place, &replay).await.map(drop),
+        match to.end_state {
+            RestoreEndState::Promoted => recover(&recovery, repository, &replay).await,
+            RestoreEndState::Paused => {
+                recover_and_pause(&recovery, repository, &replay).await.map(drop)
+            }
+            RestoreEndState::Member => {
+                recover_and_truncate(&recovery, repository, &replay).await.map(drop)
+            }
         }
     };
-    let replayed = watched(replayed, format, how_far).await;
-    place.sites.damage_seen().iter().try_for_each(|note| output::note(note))?;
-    let mut incomplete = chosen.plan.incomplete;
+    let replayed = with_progress(replayed, format, progress_text).await;
+    repository.repositories.damage_warnings().iter().try_for_each(|note| output::note(note))?;
+    let mut incomplete = selection.plan.incomplete;
     match (replayed, stop.get()) {
         (Err(_), Some(damage)) => {
-            let refusal =
-                chosen.catalog.refusal_after(place, &target, &damage, control.segment_bytes);
+            let refusal = selection.catalog.explain_wal_damage(
+                repository,
+                &target,
+                &damage,
+                control.segment_bytes,
+            );
             return Err(failed(refusal.await));
         }
         (Err(error), None) => return Err(failed(error)),
-        (Ok(()), Some(damage)) if target == Target::Latest => {
-            output::note(&damage.note())?;
+        (Ok(()), Some(damage)) if target == RecoveryTarget::Latest => {
+            output::note(&damage.warning())?;
             incomplete = true;
         }
         (Ok(()), _) => {}
     }
-    if replay.is_at_end() && order.target != Target::Latest {
+    if replay.is_at_end() && recovery.target != RecoveryTarget::Latest {
         output::note(
             "the repositories have no commit after that time: all their WAL was replayed",
         )?;
     }
-    Ok(Filled { binaries, incomplete })
+    Ok(RestoreOutcome { binaries, incomplete })
 }

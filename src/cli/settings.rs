@@ -16,7 +16,7 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:7401";
 /// Contents of `hactl.toml`.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct File {
+pub(super) struct HactlSettings {
     /// Nodes to connect to, as `host:port`.
     #[serde(default)]
     pub(super) endpoints: Vec<String>,
@@ -31,19 +31,19 @@ pub(super) struct File {
     authority: Option<String>,
 }
 
-impl File {
+impl HactlSettings {
     /// Reads the first settings file that exists, or returns the defaults.
-    pub(super) fn find() -> Result<File, Failure> {
-        Self::first_of(&crate::settings_files())
+    pub(super) fn find() -> Result<HactlSettings, Failure> {
+        Self::read_first(&crate::settings_files())
     }
 
     /// Returns the client credentials, if an API token is configured.
-    pub(super) fn holder(&self) -> Result<Option<Holder>, Failure> {
+    pub(super) fn credentials(&self) -> Result<Option<Holder>, Failure> {
         match (&self.key, &self.authority) {
             (None, _) => Ok(None),
             (Some(key), Some(authority)) => {
-                let holder = Holder::new(key.trim(), authority);
-                holder.map(Some).map_err(|e| Failure::Usage(format!("hactl.toml: {e}")))
+                let credentials = Holder::new(key.trim(), authority);
+                credentials.map(Some).map_err(|e| Failure::Usage(format!("hactl.toml: {e}")))
             }
             (Some(_), None) => Err(Failure::Usage(
                 "hactl.toml: `authority` is missing beside `key`: copy it from what `hactl access \
@@ -53,7 +53,7 @@ impl File {
         }
     }
 
-    fn first_of(paths: &[PathBuf]) -> Result<File, Failure> {
+    fn read_first(paths: &[PathBuf]) -> Result<HactlSettings, Failure> {
         for path in paths {
             match std::fs::read_to_string(path) {
                 Ok(text) => {
@@ -61,10 +61,10 @@ impl File {
                     let mode = std::fs::metadata(path).map_or(0, |meta| meta.mode());
                     if file.key.is_some() && mode & 0o077 != 0 {
                         let path = path.display();
-                        let why = format!(
+                        let message = format!(
                             "{path} holds a key, and others may read it: chmod 0600 {path}"
                         );
-                        return Err(Failure::Usage(why));
+                        return Err(Failure::Usage(message));
                     }
                     return Ok(file);
                 }
@@ -72,15 +72,15 @@ impl File {
                 Err(e) => return Err(Failure::Usage(format!("{}: {e}", path.display()))),
             }
         }
-        Ok(File::default())
+        Ok(HactlSettings::default())
     }
 
-    fn parse(path: &Path, text: &str) -> Result<File, Failure> {
+    fn parse(path: &Path, text: &str) -> Result<HactlSettings, Failure> {
         toml::from_str(text).map_err(|e| {
             let problem = e.message();
-            let known =
+            let hint =
                 "it may set `endpoints` (a list of host:port), `cluster`, `key` and `authority`";
-            Failure::Usage(format!("{}: {problem}; {known}", path.display()))
+            Failure::Usage(format!("{}: {problem}; {hint}", path.display()))
         })
     }
 }
@@ -90,17 +90,17 @@ impl File {
 /// Endpoints from the command line or environment win. Otherwise the first of `sockets` that
 /// accepts a connection comes first, unless an API token is configured, followed by the endpoints
 /// in the file. The last resort is the default port on this machine.
-pub(super) fn endpoints(given: &[String], file: &File, sockets: &[&str]) -> Vec<String> {
-    let mut wanted: Vec<String> = Vec::new();
+pub(super) fn endpoints(given: &[String], file: &HactlSettings, sockets: &[&str]) -> Vec<String> {
+    let mut candidates: Vec<String> = Vec::new();
     if given.iter().all(|endpoint| endpoint.trim().is_empty()) {
         let opens = |socket: &&&str| file.key.is_none() && UnixStream::connect(socket).is_ok();
-        wanted.extend(sockets.iter().find(opens).map(|socket| format!("{SOCKET}{socket}")));
-        wanted.extend(file.endpoints.iter().cloned());
+        candidates.extend(sockets.iter().find(opens).map(|socket| format!("{SOCKET}{socket}")));
+        candidates.extend(file.endpoints.iter().cloned());
     } else {
-        wanted.extend(given.iter().cloned());
+        candidates.extend(given.iter().cloned());
     }
     let mut out: Vec<String> = Vec::new();
-    for endpoint in wanted.iter().map(|e| e.trim()).filter(|e| !e.is_empty()) {
+    for endpoint in candidates.iter().map(|e| e.trim()).filter(|e| !e.is_empty()) {
         if !out.iter().any(|o| o == endpoint) {
             out.push(endpoint.to_owned());
         }
@@ -113,8 +113,8 @@ pub(super) fn endpoints(given: &[String], file: &File, sockets: &[&str]) -> Vec<
 
 /// Parses a duration such as `500ms`, `10s`, `2m` or `10` (seconds). It must be nonzero and at most
 /// one hour.
-pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    match when::length_ms(text, &["ms", "", "s", "m"])? {
+pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
+    match when::parse_duration_ms(text, &["ms", "", "s", "m"])? {
         ms @ 1..=3_600_000 => Ok(Duration::from_millis(ms)),
         _ => Err("1ms to 60m is allowed".to_owned()),
     }
@@ -125,31 +125,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read() {
-        let ms = |t: &str| duration(t).map(|d| d.as_millis());
+    fn parses_durations() {
+        let ms = |t: &str| parse_duration(t).map(|d| d.as_millis());
         assert_eq!(ms("500ms"), Ok(500));
         assert_eq!(ms("10"), Ok(10_000));
         assert_eq!(ms("2m"), Ok(120_000));
         for bad in ["", "s", "0", "-1", "1.5s", "1h", "99999999999999999999", "61m"] {
-            assert!(duration(bad).is_err(), "{bad}");
+            assert!(parse_duration(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn the_first_file_counts_and_the_command_line_wins() {
+    fn first_file_is_used_and_command_line_wins() {
         let dir = tempfile::tempdir().unwrap();
         let (none, some) = (dir.path().join("none.toml"), dir.path().join("some.toml"));
         std::fs::write(&some, "endpoints = ['a:1', 'b:2']\ncluster = 'main'\n").unwrap();
-        let file = File::first_of(&[none, some]).unwrap();
+        let file = HactlSettings::read_first(&[none, some]).unwrap();
         assert_eq!(file.cluster.as_deref(), Some("main"));
         assert_eq!(endpoints(&[], &file, &[]), ["a:1", "b:2"]);
         assert_eq!(endpoints(&["c:3".into(), " c:3".into(), String::new()], &file, &[]), ["c:3"]);
-        assert_eq!(endpoints(&[], &File::default(), &[]), [DEFAULT_ENDPOINT]);
+        assert_eq!(endpoints(&[], &HactlSettings::default(), &[]), [DEFAULT_ENDPOINT]);
     }
 
     #[test]
-    fn a_wrong_file_is_a_usage_error() {
-        let wrong = File::parse(Path::new("x.toml"), "endpoint = 'a:1'");
+    fn invalid_file_is_a_usage_error() {
+        let wrong = HactlSettings::parse(Path::new("x.toml"), "endpoint = 'a:1'");
         assert!(matches!(wrong, Err(Failure::Usage(m)) if m.contains("endpoints")));
     }
 }

@@ -10,15 +10,15 @@ use quorate_host::clock::{BootClock, Clock as _};
 use quorate_pb::v1;
 use quorate_raft::offline;
 use quorate_raft::wire::StoreId;
-use quorate_store::rescue::file::{self, Controller, Saved};
-use quorate_store::rescue::place::Place;
+use quorate_store::rescue::file::{self, ControllerInfo, SavedSnapshot};
+use quorate_store::rescue::place::OfflineStore;
 use quorate_store::rescue::restore;
 use serde::Serialize;
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, time};
-use crate::rescue::{Others, failed, place_failed, refused, saved_of};
-use crate::{Context, masked};
+use crate::rescue::{OtherControllersArgs, failed, refused, snapshot_from_store, store_failed};
+use crate::{CommandContext, masked};
 
 /// Subcommands of `hactl snapshot`.
 #[derive(Debug, Subcommand)]
@@ -80,12 +80,12 @@ pub(super) struct RestoreArgs {
     #[arg(long, value_name = "N", default_value_t = 0)]
     above: u64,
     #[command(flatten)]
-    others: Others,
+    others: OtherControllersArgs,
 }
 
 /// The printed summary of a snapshot file.
 #[derive(Serialize)]
-struct Summary<'a> {
+struct SnapshotSummary<'a> {
     control_plane: &'a str,
     generation: Generation,
     node: &'a str,
@@ -93,12 +93,12 @@ struct Summary<'a> {
     at_unix_ms: u64,
     term: u64,
     index: u64,
-    controllers: &'a [Controller],
-    clusters: Vec<ClusterSummary>,
+    controllers: &'a [ControllerInfo],
+    clusters: Vec<SnapshotCluster>,
 }
 
 #[derive(Serialize)]
-struct ClusterSummary {
+struct SnapshotCluster {
     name: String,
     epoch: u64,
     primary: Option<String>,
@@ -107,57 +107,58 @@ struct ClusterSummary {
 }
 
 pub(super) async fn save(
-    context: impl FnOnce() -> Result<Context, Failure>,
+    context: impl FnOnce() -> Result<CommandContext, Failure>,
     args: &SaveArgs,
     format: Format,
 ) -> Result<(), Failure> {
-    let saved = match &args.local {
+    let snapshot = match &args.local {
         Some(dir) => {
-            let place = Place::open(dir).map_err(|e| place_failed(&e))?;
-            let contents = place.read().map_err(|e| place_failed(&e))?;
-            saved_of(&contents, BootClock.wall())
+            let offline_store = OfflineStore::open(dir).map_err(|e| store_failed(&e))?;
+            let contents = offline_store.read().map_err(|e| store_failed(&e))?;
+            snapshot_from_store(&contents, BootClock.wall())
         }
         None => {
             let request = v1::GetSnapshotRequest { stale: args.stale };
             let mut context = context()?;
-            let answer = context.client.read(|mut c| async move { c.get_snapshot(request).await });
+            let response =
+                context.client.read(|mut c| async move { c.get_snapshot(request).await });
             // Verify the received data before trusting it as a backup.
-            Saved::decode(&answer.await?.file).map_err(|e| failed(&e))?
+            SavedSnapshot::decode(&response.await?.file).map_err(|e| failed(&e))?
         }
     };
-    let content = saved.encode().map_err(|e| failed(&e))?;
+    let content = snapshot.encode().map_err(|e| failed(&e))?;
     file::write(&args.file, &content).map_err(|e| failed(&e))?;
     let size = bytes(content.len() as u64);
-    output::value(format, &summary(&saved), || {
+    output::value(format, &summary(&snapshot), || {
         format!(
             "saved to {} ({size}); it holds the whole specification: keep it like a secret\n{}",
             args.file.display(),
-            describe(&saved)
+            describe(&snapshot)
         )
     })
 }
 
 pub(super) fn show(args: &ShowArgs, format: Format) -> Result<(), Failure> {
-    let saved = Saved::load(&args.file).map_err(|e| failed(&e))?;
+    let snapshot = SavedSnapshot::load(&args.file).map_err(|e| failed(&e))?;
     if args.full {
         let format = if format == Format::Table { Format::Yaml } else { format };
-        let mut all = serde_json::to_value(&saved).map_err(io::Error::other)?;
+        let mut all = serde_json::to_value(&snapshot).map_err(io::Error::other)?;
         if !args.secrets {
             masked::mask(&mut all, masked::HIDDEN);
         }
         return output::value(format, &all, String::new);
     }
-    output::value(format, &summary(&saved), || describe(&saved))
+    output::value(format, &summary(&snapshot), || describe(&snapshot))
 }
 
 pub(super) fn restore(args: &RestoreArgs, format: Format) -> Result<(), Failure> {
-    let saved = Saved::load(&args.file).map_err(|e| failed(&e))?;
-    let known = saved.controllers.iter().find(|c| c.name == args.node).cloned();
-    let node = match (known, args.id, &args.address) {
+    let snapshot = SavedSnapshot::load(&args.file).map_err(|e| failed(&e))?;
+    let listed = snapshot.controllers.iter().find(|c| c.name == args.node).cloned();
+    let node = match (listed, args.id, &args.address) {
         (_, Some(id), Some(address)) => {
-            Controller { id, name: args.node.clone(), address: address.clone() }
+            ControllerInfo { id, name: args.node.clone(), address: address.clone() }
         }
-        (Some(known), _, _) => known,
+        (Some(listed), _, _) => listed,
         (None, _, _) => {
             return Err(Failure::Usage(format!(
                 "the file knows no controller named {}: give --id and --address as in its \
@@ -172,18 +173,20 @@ pub(super) fn restore(args: &RestoreArgs, format: Format) -> Result<(), Failure>
         .map_err(|e| Failure::refused(format!("no randomness: {e}"), ""))?;
     let store = StoreId::from_bytes(random);
     let above = Generation(args.above);
-    let plan = restore::plan(&saved, &node, store, &statement, above).map_err(|e| refused(&e))?;
+    let plan =
+        restore::plan(&snapshot, &node, store, &statement, above).map_err(|e| refused(&e))?;
     let note = format!(
         "  the state is of {}; members that joined the cluster since are not known to it: start \
          them before this controller\n",
-        time(saved.at.0)
+        time(snapshot.at.0)
     );
-    if !args.others.agreed(format, &plan, &note)? {
+    if !args.others.confirm_plan(format, &plan, &note)? {
         return Ok(());
     }
-    let place = Place::create(&args.data_dir).map_err(|e| place_failed(&e))?;
-    offline::begin(&**place.engine(), &plan.beginning).map_err(|e| failed(&e))?;
-    drop(place);
+    let offline_store = OfflineStore::create(&args.data_dir).map_err(|e| store_failed(&e))?;
+    offline::begin_generation(&**offline_store.engine(), &plan.new_generation)
+        .map_err(|e| failed(&e))?;
+    drop(offline_store);
     output::value(format, &plan.recovery, || {
         format!(
             "{} is the only controller of generation {}\nnext: start hanode there with node id {}, \
@@ -193,45 +196,45 @@ pub(super) fn restore(args: &RestoreArgs, format: Format) -> Result<(), Failure>
     })
 }
 
-fn summary(saved: &Saved) -> Summary<'_> {
-    let clusters = saved.state.clusters.iter().map(|(name, c)| ClusterSummary {
+fn summary(snapshot: &SavedSnapshot) -> SnapshotSummary<'_> {
+    let clusters = snapshot.state.clusters.iter().map(|(name, c)| SnapshotCluster {
         name: name.to_string(),
         epoch: c.epoch.0,
         primary: c.active_primary().map(ToString::to_string),
         members: c.members.keys().map(ToString::to_string).collect(),
         events: c.history.len(),
     });
-    Summary {
-        control_plane: &saved.control_plane,
-        generation: saved.generation,
-        node: &saved.node,
-        from_leader: saved.from_leader,
-        at_unix_ms: saved.at.0,
-        term: saved.term,
-        index: saved.index,
-        controllers: &saved.controllers,
+    SnapshotSummary {
+        control_plane: &snapshot.control_plane,
+        generation: snapshot.generation,
+        node: &snapshot.node,
+        from_leader: snapshot.from_leader,
+        at_unix_ms: snapshot.at.0,
+        term: snapshot.term,
+        index: snapshot.index,
+        controllers: &snapshot.controllers,
         clusters: clusters.collect(),
     }
 }
 
-fn describe(saved: &Saved) -> String {
-    let said = match saved.from_leader {
+fn describe(snapshot: &SavedSnapshot) -> String {
+    let source = match snapshot.from_leader {
         true => "the leader",
         false => "not the leader: it may have been old",
     };
-    let names: Vec<&str> = saved.controllers.iter().map(|c| c.name.as_str()).collect();
+    let names: Vec<&str> = snapshot.controllers.iter().map(|c| c.name.as_str()).collect();
     let mut out = format!(
-        "control plane {}, generation {}, taken {} from {} ({said}), entry {} of term {}\n\
+        "control plane {}, generation {}, taken {} from {} ({source}), entry {} of term {}\n\
          controllers: {}\n",
-        saved.control_plane,
-        saved.generation,
-        time(saved.at.0),
-        saved.node,
-        saved.index,
-        saved.term,
+        snapshot.control_plane,
+        snapshot.generation,
+        time(snapshot.at.0),
+        snapshot.node,
+        snapshot.index,
+        snapshot.term,
         names.join(", ")
     );
-    for cluster in summary(saved).clusters {
+    for cluster in summary(snapshot).clusters {
         let primary = cluster.primary.unwrap_or_else(|| "none".to_owned());
         out.push_str(&format!(
             "cluster {}: epoch {}, primary {primary}, members {}, {} events\n",

@@ -4,12 +4,12 @@ use clap::Args;
 use quorate_pb::{text, v1};
 use v1::{MemberRole, Reachability};
 
-use crate::Context;
+use crate::CommandContext;
 use crate::failure::{Failure, UNREACHABLE};
-use crate::operation::one;
+use crate::operation::format_operation;
 use crate::output::{self, Format, age, bytes, time};
-use crate::table::{Column, Screen, Text, Tone, render};
-use crate::topology::{label, tree};
+use crate::table::{CellText, Column, Screen, Tone, render};
+use crate::topology::{replication_tree, tree_label};
 
 /// Arguments of `hactl status`.
 #[derive(Debug, Args)]
@@ -22,30 +22,32 @@ pub(super) struct StatusArgs {
     topology: bool,
 }
 
-pub(super) async fn run(mut context: Context, args: &StatusArgs) -> Result<(), Failure> {
+pub(super) async fn run(mut context: CommandContext, args: &StatusArgs) -> Result<(), Failure> {
     let cluster = context.cluster.clone().unwrap_or_default();
     if args.watch {
         return watch(context, &cluster, args.topology).await;
     }
     let (status, stale) = context.status(&cluster).await?;
-    output::value(context.format, &status, || screenful(&status, args.topology, Screen::stdout()))?;
+    output::value(context.format, &status, || {
+        render_status(&status, args.topology, Screen::stdout())
+    })?;
     if stale {
-        output::note(&context.outlook.map(|o| o.note()).unwrap_or_default())?;
-        return Err(Failure::Said(UNREACHABLE));
+        output::note(&context.controller_states.map(|o| o.note()).unwrap_or_default())?;
+        return Err(Failure::AlreadyReported(UNREACHABLE));
     }
     Ok(())
 }
 
 /// Prints each status that the leader sends. Without a leader, prints a notice and retries.
-async fn watch(mut context: Context, cluster: &str, topology: bool) -> Result<(), Failure> {
+async fn watch(mut context: CommandContext, cluster: &str, topology: bool) -> Result<(), Failure> {
     let request = v1::WatchStatusRequest {
         cluster: cluster.to_owned(),
         from_leader: true,
         heartbeat_ms: 2000,
         glance: false,
     };
-    let clear = context.format == Format::Table && output::on_screen();
-    let mut told = false;
+    let clear = context.format == Format::Table && output::stdout_is_interactive();
+    let mut notified = false;
     loop {
         let opened = context
             .client
@@ -57,9 +59,9 @@ async fn watch(mut context: Context, cluster: &str, topology: bool) -> Result<()
         let mut stream = match opened {
             Ok(stream) => stream,
             Err(quorate_client::Error::NoLeader(_)) => {
-                if !told {
+                if !notified {
                     output::note("no leader answers, trying again")?;
-                    told = true;
+                    notified = true;
                 }
                 continue;
             }
@@ -67,7 +69,7 @@ async fn watch(mut context: Context, cluster: &str, topology: bool) -> Result<()
         };
         // The stream ends when the leader is lost; the outer loop then finds the next one.
         while let Ok(Some(message)) = stream.message().await {
-            told = false;
+            notified = false;
             let Some(status) = message.status else { continue };
             // Skip an unchanged status, unless the screen is redrawn to update the ages.
             if message.heartbeat && !clear {
@@ -77,7 +79,7 @@ async fn watch(mut context: Context, cluster: &str, topology: bool) -> Result<()
                 output::line("\x1b[H\x1b[2J\x1b[3J")?;
             }
             output::item(context.format, &status, || {
-                screenful(&status, topology, Screen::stdout())
+                render_status(&status, topology, Screen::stdout())
             })?;
         }
         // The node that is tried first may have just stepped down.
@@ -86,13 +88,13 @@ async fn watch(mut context: Context, cluster: &str, topology: bool) -> Result<()
 }
 
 /// Renders a status as text. With `topology`, members are shown as a replication tree.
-pub(super) fn screenful(status: &v1::Status, topology: bool, screen: Screen) -> String {
+pub(super) fn render_status(status: &v1::Status, topology: bool, screen: Screen) -> String {
     let mut out = headline(status);
     for cluster in &status.clusters {
         out.push('\n');
         out.push_str(&cluster_lines(cluster, status.from_leader));
         if !cluster.members.is_empty() {
-            out.push_str(&members(cluster, topology, screen));
+            out.push_str(&members_table(cluster, topology, screen));
         }
         for member in &cluster.members {
             for alarm in &member.alarms {
@@ -186,7 +188,7 @@ pub(super) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String 
         out.push_str(&format!("  {}\n", backups.summary));
     }
     for o in cluster.operation.iter().chain(&cluster.jobs).chain(&cluster.scheduled) {
-        out.push_str(&format!("  {}, asked for by {}\n", one(o), o.requested_by));
+        out.push_str(&format!("  {}, asked for by {}\n", format_operation(o), o.requested_by));
     }
     out
 }
@@ -206,10 +208,10 @@ fn failsafe_text(cluster: &v1::Cluster) -> Option<String> {
 fn tenure_line(t: &v1::Tenure, cluster: &v1::Cluster) -> String {
     match &t.closed {
         Some(closed) => {
-            let why = text::of::<v1::CloseReason>(closed.reason);
+            let reason = text::of::<v1::CloseReason>(closed.reason);
             let proof = if t.stopped { "its stop is proven" } else { "its stop is not proven" };
             format!(
-                "  epoch {} of {} is closed: {why}, {proof}; see `hactl explain`\n",
+                "  epoch {} of {} is closed: {reason}, {proof}; see `hactl explain`\n",
                 t.epoch, t.member
             )
         }
@@ -226,7 +228,7 @@ fn tenure_line(t: &v1::Tenure, cluster: &v1::Cluster) -> String {
 }
 
 fn sync_text(cluster: &v1::Cluster) -> String {
-    let one = |c: &v1::SyncConfig| match c.w {
+    let describe = |c: &v1::SyncConfig| match c.w {
         0 => "asynchronous".to_owned(),
         w => {
             let method = if c.first { "FIRST" } else { "ANY" };
@@ -236,11 +238,11 @@ fn sync_text(cluster: &v1::Cluster) -> String {
     match cluster.syncs.as_slice() {
         [] => "no synchronous configuration yet".to_owned(),
         [.., last] => {
-            let all: Vec<String> = cluster.syncs.iter().map(one).collect();
+            let all: Vec<String> = cluster.syncs.iter().map(describe).collect();
             let mut out = format!("sync {}", all.join(" -> "));
             // During a change, the primary may still use an older synchronous configuration.
-            let told = cluster.syncs.iter().rev().find_map(|c| Some((c.w, c.streaming?)));
-            if let Some((w, streaming)) = told.filter(|(w, _)| *w > 0) {
+            let reported = cluster.syncs.iter().rev().find_map(|c| Some((c.w, c.streaming?)));
+            if let Some((w, streaming)) = reported.filter(|(w, _)| *w > 0) {
                 out.push_str(&format!(", {streaming} streaming"));
                 if streaming < w {
                     out.push_str(": COMMITS WAIT");
@@ -259,32 +261,34 @@ fn sync_text(cluster: &v1::Cluster) -> String {
 const COLUMNS: [Column; 13] = [
     Column::new("MEMBER"),
     Column::new("ROLE"),
-    Column::new("STATE").squeezed(),
+    Column::new("STATE").shrinkable(),
     Column::new("LAG").right(),
-    Column::new("REPLAY LAG").right().spare(3),
-    Column::new("SYNC").spare(1),
-    Column::new("EPOCH").right().spare(5),
-    Column::new("LSN").right().spare(6),
-    Column::new("NODE").spare(2),
-    Column::new("ADDRESS").spare(4),
-    Column::new("FENCING").spare(7),
-    Column::new("FREE").right().spare(3),
-    Column::new("TAGS").spare(2),
+    Column::new("REPLAY LAG").right().optional(3),
+    Column::new("SYNC").optional(1),
+    Column::new("EPOCH").right().optional(5),
+    Column::new("LSN").right().optional(6),
+    Column::new("NODE").optional(2),
+    Column::new("ADDRESS").optional(4),
+    Column::new("FENCING").optional(7),
+    Column::new("FREE").right().optional(3),
+    Column::new("TAGS").optional(2),
 ];
 
-pub(super) fn members(cluster: &v1::Cluster, topology: bool, screen: Screen) -> String {
+pub(super) fn members_table(cluster: &v1::Cluster, topology: bool, screen: Screen) -> String {
     let order = match topology {
-        true => tree(cluster),
+        true => replication_tree(cluster),
         false => cluster.members.iter().map(|m| (0, m)).collect(),
     };
-    let rows: Vec<Vec<Text>> =
-        order.into_iter().map(|(depth, m)| row(cluster, m, label(depth, &m.name))).collect();
+    let rows: Vec<Vec<CellText>> = order
+        .into_iter()
+        .map(|(depth, m)| member_row(cluster, m, tree_label(depth, &m.name)))
+        .collect();
     render(&COLUMNS, &rows, screen)
 }
 
-fn row(cluster: &v1::Cluster, member: &v1::Member, name: String) -> Vec<Text> {
+fn member_row(cluster: &v1::Cluster, member: &v1::Member, name: String) -> Vec<CellText> {
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
-    let known = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
+    let dash_if_empty = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
     let sync = match (member.synchronous, member.counts) {
         _ if member.nofailover => "no (nofailover)",
         _ if cluster.primary == member.name => "-",
@@ -294,34 +298,34 @@ fn row(cluster: &v1::Cluster, member: &v1::Member, name: String) -> Vec<Text> {
     };
     vec![
         name.into(),
-        Text::toned(text::of::<MemberRole>(member.role), role_tone(member.role())),
-        state(cluster, member),
+        CellText::toned(text::of::<MemberRole>(member.role), role_tone(member.role())),
+        state_cell(cluster, member),
         or_dash(member.following.map(|f| age(f.lag_ms)).or(member.lag_bytes.map(bytes))).into(),
         or_dash(member.replay_lag_bytes.map(bytes)).into(),
         sync.into(),
         or_dash((member.epoch > 0).then(|| member.epoch.to_string())).into(),
-        known(&member.flush_lsn).into(),
+        dash_if_empty(&member.flush_lsn).into(),
         member.node.clone().into(),
         member.address.clone().into(),
-        fencing(member.fencing()),
-        free(member),
-        tags(member).into(),
+        fencing_cell(member.fencing()),
+        free_space_cell(member),
+        tags_text(member).into(),
     ]
 }
 
 /// Returns the free disk space on the fuller of the member's file systems.
-fn free(member: &v1::Member) -> Text {
+fn free_space_cell(member: &v1::Member) -> CellText {
     let spaces = [&member.data_space, &member.wal_space].into_iter().flatten();
     let Some(space) = spaces.max_by_key(|s| s.level) else { return "-".into() };
     let text = bytes(space.free_bytes);
     match space.level() {
-        v1::SpaceLevel::Critical => Text::toned(text, Tone::Bad),
-        v1::SpaceLevel::Low => Text::toned(text, Tone::Changing),
+        v1::SpaceLevel::Critical => CellText::toned(text, Tone::Bad),
+        v1::SpaceLevel::Low => CellText::toned(text, Tone::Changing),
         _ => text.into(),
     }
 }
 
-fn tags(member: &v1::Member) -> String {
+fn tags_text(member: &v1::Member) -> String {
     let Some(tags) = &member.tags else { return "-".to_owned() };
     let mut out: Vec<String> = Vec::new();
     let flags = [
@@ -344,9 +348,9 @@ fn tags(member: &v1::Member) -> String {
     if out.is_empty() { "-".to_owned() } else { out.join(", ") }
 }
 
-fn fencing(fencing: v1::Fencing) -> Text {
+fn fencing_cell(fencing: v1::Fencing) -> CellText {
     match fencing {
-        v1::Fencing::BestEffort => Text::toned("best-effort", Tone::Bad),
+        v1::Fencing::BestEffort => CellText::toned("best-effort", Tone::Bad),
         v1::Fencing::Unknown | v1::Fencing::Unspecified => "-".into(),
         other => text::of::<v1::Fencing>(other.into()).into(),
     }
@@ -362,54 +366,54 @@ fn role_tone(role: MemberRole) -> Tone {
 }
 
 /// Describes a member's state in a few words.
-fn state(cluster: &v1::Cluster, member: &v1::Member) -> Text {
-    let seen = || member.report_age_ms.map(age).unwrap_or_default();
+fn state_cell(cluster: &v1::Cluster, member: &v1::Member) -> CellText {
+    let report_age = || member.report_age_ms.map(age).unwrap_or_default();
     match member.reachability() {
         Reachability::Silent => {
-            let was = text::of::<MemberRole>(member.last_role);
-            return Text::toned(format!("silent {}, was {was}", seen()), Tone::Bad);
+            let last_role = text::of::<MemberRole>(member.last_role);
+            return CellText::toned(format!("silent {}, was {last_role}", report_age()), Tone::Bad);
         }
-        Reachability::NeverHeard => return Text::toned("never heard", Tone::Bad),
+        Reachability::NeverHeard => return CellText::toned("never heard", Tone::Bad),
         Reachability::Awaited => {
-            return Text::toned("not heard yet, new leader", Tone::Changing);
+            return CellText::toned("not heard yet, new leader", Tone::Changing);
         }
         Reachability::Reporting => {}
         _ => return "-".into(),
     }
     if let Some(copy) = &member.clone {
-        let of = match copy.total_bytes {
+        let progress = match copy.total_bytes {
             0 => bytes(copy.done_bytes),
             total => format!("{} %", u128::from(copy.done_bytes) * 100 / u128::from(total)),
         };
-        return Text::toned(format!("{of} from {}", copy.source), Tone::Changing);
+        return CellText::toned(format!("{progress} from {}", copy.source), Tone::Changing);
     }
     if let Some(following) = member.following {
         return match (following.serves_reads, following.streaming) {
-            (false, _) => Text::toned("following, no reads", Tone::Changing),
-            (true, true) => Text::toned("streaming", Tone::Good),
-            (true, false) => Text::toned("following", Tone::Good),
+            (false, _) => CellText::toned("following, no reads", Tone::Changing),
+            (true, true) => CellText::toned("streaming", Tone::Good),
+            (true, false) => CellText::toned("following", Tone::Good),
         };
     }
     match member.role() {
-        MemberRole::Primary => Text::toned("open", Tone::Good),
-        MemberRole::Standby if member.streaming => Text::toned("streaming", Tone::Good),
+        MemberRole::Primary => CellText::toned("open", Tone::Good),
+        MemberRole::Standby if member.streaming => CellText::toned("streaming", Tone::Good),
         MemberRole::Standby if cluster.primary.is_empty() => "waiting for a primary".into(),
-        MemberRole::Standby => Text::toned("not streaming", Tone::Bad),
-        MemberRole::Sealed => sealed(cluster, member),
+        MemberRole::Standby => CellText::toned("not streaming", Tone::Bad),
+        MemberRole::Sealed => sealed_state_cell(cluster, member),
         _ => "-".into(),
     }
 }
 
 /// Describes what a sealed member is waiting for. Sealed members receive no WAL, and not all of
 /// them can be promoted.
-fn sealed(cluster: &v1::Cluster, member: &v1::Member) -> Text {
+fn sealed_state_cell(cluster: &v1::Cluster, member: &v1::Member) -> CellText {
     let spaces = [&member.data_space, &member.wal_space];
     let full = spaces.into_iter().flatten().any(|s| s.level() == v1::SpaceLevel::Critical);
     let delayed = member.tags.as_ref().is_some_and(|tags| tags.delay_ms > 0);
     if full {
-        Text::toned("disk full, cannot take over", Tone::Bad)
+        CellText::toned("disk full, cannot take over", Tone::Bad)
     } else if !member.counts {
-        Text::toned("data incomplete, cannot take over", Tone::Bad)
+        CellText::toned("data incomplete, cannot take over", Tone::Bad)
     } else if !cluster.primary.is_empty() {
         "waiting to follow".into()
     } else if member.nofailover || delayed {

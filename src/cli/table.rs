@@ -14,21 +14,21 @@ const PROSE_MIN: usize = 24;
 pub(super) struct Column {
     title: &'static str,
     /// On a narrow terminal the column with the highest value is dropped first. 0 is never dropped.
-    spare: u8,
+    optional: u8,
     right: bool,
     prose: bool,
-    squeezed: bool,
+    shrinkable: bool,
 }
 
 impl Column {
     /// Creates a column that is always shown.
     pub(super) const fn new(title: &'static str) -> Self {
-        Self { title, spare: 0, right: false, prose: false, squeezed: false }
+        Self { title, optional: 0, right: false, prose: false, shrinkable: false }
     }
 
     /// Allows the column to be dropped on a narrow terminal, highest `order` first.
-    pub(super) const fn spare(self, order: u8) -> Self {
-        Self { spare: order, ..self }
+    pub(super) const fn optional(self, order: u8) -> Self {
+        Self { optional: order, ..self }
     }
 
     /// Right-aligns the column.
@@ -37,8 +37,8 @@ impl Column {
     }
 
     /// Wraps the column if even the required columns do not fit.
-    pub(super) const fn squeezed(self) -> Self {
-        Self { squeezed: true, ..self }
+    pub(super) const fn shrinkable(self) -> Self {
+        Self { shrinkable: true, ..self }
     }
 
     /// Marks the column as prose, which wraps at word boundaries on a narrow terminal.
@@ -49,7 +49,7 @@ impl Column {
 
 /// The text and tone of a table cell.
 #[derive(Debug, Clone)]
-pub(super) struct Text {
+pub(super) struct CellText {
     text: String,
     tone: Tone,
 }
@@ -63,7 +63,7 @@ pub(super) enum Tone {
     Bad,
 }
 
-impl Text {
+impl CellText {
     pub(super) fn toned(text: impl Into<String>, tone: Tone) -> Self {
         Self { text: text.into(), tone }
     }
@@ -73,7 +73,7 @@ impl Text {
     }
 }
 
-impl<T: Into<String>> From<T> for Text {
+impl<T: Into<String>> From<T> for CellText {
     fn from(text: T) -> Self {
         Self { text: text.into(), tone: Tone::Plain }
     }
@@ -84,37 +84,37 @@ impl<T: Into<String>> From<T> for Text {
 pub(super) struct Screen {
     /// Width in characters. `None`, without a terminal, is unlimited.
     pub(super) width: Option<usize>,
-    pub(super) colours: bool,
+    pub(super) colors: bool,
 }
 
 impl Screen {
     /// Returns the properties of standard output.
     pub(super) fn stdout() -> Self {
-        Self { width: output::width(&std::io::stdout()), colours: output::colours() }
+        Self { width: output::terminal_width(&std::io::stdout()), colors: output::use_colors() }
     }
 }
 
 /// Renders a table without borders. Rows shorter than `columns` are padded with empty cells.
-pub(super) fn render(columns: &[Column], rows: &[Vec<Text>], screen: Screen) -> String {
+pub(super) fn render(columns: &[Column], rows: &[Vec<CellText>], screen: Screen) -> String {
     let width_of = |i: usize| {
-        let cells = rows.iter().filter_map(|r| r.get(i)).map(Text::width);
+        let cells = rows.iter().filter_map(|r| r.get(i)).map(CellText::width);
         let content = cells.chain([columns[i].title.chars().count()]).max().unwrap_or(0);
         if columns[i].prose { content.min(PROSE_MIN) } else { content }
     };
     let mut shown: Vec<usize> = (0..columns.len()).collect();
     if let Some(limit) = screen.width {
         loop {
-            let wide: usize = shown.iter().map(|i| width_of(*i) + GAP).sum();
-            let spare = shown.iter().copied().filter(|i| columns[*i].spare > 0);
-            match spare.max_by_key(|i| columns[*i].spare) {
-                Some(least) if wide > limit + GAP => shown.retain(|i| *i != least),
+            let total_width: usize = shown.iter().map(|i| width_of(*i) + GAP).sum();
+            let droppable = shown.iter().copied().filter(|i| columns[*i].optional > 0);
+            match droppable.max_by_key(|i| columns[*i].optional) {
+                Some(least) if total_width > limit + GAP => shown.retain(|i| *i != least),
                 _ => break,
             }
         }
     }
 
-    let wide: usize = shown.iter().map(|i| width_of(*i) + GAP).sum();
-    let squeeze = screen.width.is_some_and(|limit| wide > limit + GAP);
+    let total_width: usize = shown.iter().map(|i| width_of(*i) + GAP).sum();
+    let squeeze = screen.width.is_some_and(|limit| total_width > limit + GAP);
 
     let mut table = Table::new();
     table.load_preset(comfy_table::presets::NOTHING);
@@ -124,7 +124,7 @@ pub(super) fn render(columns: &[Column], rows: &[Vec<Text>], screen: Screen) -> 
     } else {
         table.set_content_arrangement(ContentArrangement::Disabled);
     }
-    if screen.colours {
+    if screen.colors {
         table.enforce_styling();
     } else {
         table.force_no_tty();
@@ -132,7 +132,7 @@ pub(super) fn render(columns: &[Column], rows: &[Vec<Text>], screen: Screen) -> 
     table.set_header(shown.iter().map(|i| Cell::new(columns[*i].title)));
     for row in rows {
         table.add_row(shown.iter().map(|i| match row.get(*i) {
-            Some(text) => cell(text, screen.colours),
+            Some(text) => cell(text, screen.colors),
             None => Cell::new(""),
         }));
     }
@@ -143,7 +143,7 @@ pub(super) fn render(columns: &[Column], rows: &[Vec<Text>], screen: Screen) -> 
             if columns[*i].right {
                 column.set_cell_alignment(CellAlignment::Right);
             }
-            if !(columns[*i].prose || squeeze && columns[*i].squeezed) {
+            if !(columns[*i].prose || squeeze && columns[*i].shrinkable) {
                 column.set_constraint(ColumnConstraint::ContentWidth);
             }
         }
@@ -152,21 +152,21 @@ pub(super) fn render(columns: &[Column], rows: &[Vec<Text>], screen: Screen) -> 
 }
 
 /// Colors text outside a table according to its tone.
-pub(super) fn toned(text: &str, tone: Tone, colours: bool) -> String {
-    let colour = match tone {
-        _ if !colours => return text.to_owned(),
+pub(super) fn toned(text: &str, tone: Tone, colors: bool) -> String {
+    let color = match tone {
+        _ if !colors => return text.to_owned(),
         Tone::Plain => return text.to_owned(),
         Tone::Good => 32,
         Tone::Changing => 33,
         Tone::Bad => 31,
     };
-    format!("\x1b[{colour}m{text}\x1b[0m")
+    format!("\x1b[{color}m{text}\x1b[0m")
 }
 
-fn cell(text: &Text, colours: bool) -> Cell {
+fn cell(text: &CellText, colors: bool) -> Cell {
     let cell = Cell::new(&text.text);
     match text.tone {
-        _ if !colours => cell,
+        _ if !colors => cell,
         Tone::Plain => cell,
         Tone::Good => cell.fg(Color::Green),
         Tone::Changing => cell.fg(Color::Yellow),
@@ -180,26 +180,26 @@ mod tests {
 
     const COLUMNS: [Column; 4] = [
         Column::new("NAME"),
-        Column::new("ADDRESS").spare(1),
+        Column::new("ADDRESS").optional(1),
         Column::new("LAG").right(),
         Column::new("TEXT").prose(),
     ];
 
-    fn rows() -> Vec<Vec<Text>> {
+    fn rows() -> Vec<Vec<CellText>> {
         let row = |name: &str, lag: &str, text: &str| {
             vec![name.into(), "db-1.example.org:5432".into(), lag.into(), text.into()]
         };
         vec![row("alpha", "0 B", "all is well"), row("b", "16.0 MiB", "it was copied and waits")]
     }
 
-    fn shown(width: Option<usize>) -> String {
-        render(&COLUMNS, &rows(), Screen { width, colours: false })
+    fn render_at_width(width: Option<usize>) -> String {
+        render(&COLUMNS, &rows(), Screen { width, colors: false })
     }
 
     #[test]
-    fn without_a_terminal_everything_is_there() {
+    fn all_columns_are_shown_without_a_terminal() {
         assert_eq!(
-            shown(None),
+            render_at_width(None),
             "NAME   ADDRESS                     LAG  TEXT\n\
              alpha  db-1.example.org:5432       0 B  all is well\n\
              b      db-1.example.org:5432  16.0 MiB  it was copied and waits\n"
@@ -207,10 +207,10 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_terminal_loses_columns_and_wraps_prose_between_words() {
-        let text = shown(Some(50));
+    fn narrow_terminal_drops_columns_and_wraps_prose() {
+        let text = render_at_width(Some(50));
         assert!(!text.contains("ADDRESS") && text.contains("it was copied and waits"), "{text}");
-        let narrow = shown(Some(32));
+        let narrow = render_at_width(Some(32));
         assert!(narrow.lines().all(|l| l.chars().count() <= 32), "{narrow}");
         for word in ["alpha", "16.0 MiB", "copied", "waits"] {
             assert!(narrow.contains(word), "{word} is broken:\n{narrow}");
@@ -218,9 +218,10 @@ mod tests {
     }
 
     #[test]
-    fn colours_only_where_allowed() {
-        let rows = vec![vec![Text::toned("primary", Tone::Good)]];
-        let of = |colours| render(&[Column::new("ROLE")], &rows, Screen { width: None, colours });
-        assert!(of(true).contains('\x1b') && !of(false).contains('\x1b'));
+    fn colors_are_used_only_if_enabled() {
+        let rows = vec![vec![CellText::toned("primary", Tone::Good)]];
+        let render_with =
+            |colors| render(&[Column::new("ROLE")], &rows, Screen { width: None, colors });
+        assert!(render_with(true).contains('\x1b') && !render_with(false).contains('\x1b'));
     }
 }

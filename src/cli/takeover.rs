@@ -4,37 +4,37 @@ use quorate_pb::v1;
 
 /// One phase of a failover or switchover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Phase {
+pub(super) struct FailoverPhase {
     pub(super) name: &'static str,
     /// Duration in milliseconds.
     pub(super) ms: u64,
 }
 
 /// Returns the phases completed so far, in order.
-pub(super) fn phases(takeover: &v1::Takeover) -> Vec<Phase> {
-    let before = match takeover.reason() {
+pub(super) fn failover_phases(failover: &v1::Takeover) -> Vec<FailoverPhase> {
+    let before = match failover.reason() {
         v1::CloseReason::LeaseLost => "nothing was heard of it",
         _ => "it was on its way out",
     };
-    let mut phases: Vec<Phase> =
-        takeover.before_ms.map(|ms| Phase { name: before, ms }).into_iter().collect();
+    let mut phases: Vec<FailoverPhase> =
+        failover.before_ms.map(|ms| FailoverPhase { name: before, ms }).into_iter().collect();
     let mut at = 0;
     for (name, end) in [
-        ("the best member was found", takeover.granted_ms),
-        ("it was promoted", takeover.promoted_ms),
-        ("enough standbys followed", takeover.active_ms),
+        ("the best member was found", failover.granted_ms),
+        ("it was promoted", failover.promoted_ms),
+        ("enough standbys followed", failover.active_ms),
     ] {
         let Some(end) = end else { break };
-        phases.push(Phase { name, ms: end.saturating_sub(at) });
+        phases.push(FailoverPhase { name, ms: end.saturating_sub(at) });
         at = end;
     }
     phases
 }
 
 /// Returns one sentence that names the old primary, the new primary and the reason.
-pub(super) fn title(takeover: &v1::Takeover) -> String {
-    let from = &takeover.from;
-    let why = match takeover.reason() {
+pub(super) fn failover_title(failover: &v1::Takeover) -> String {
+    let from = &failover.from;
+    let reason = match failover.reason() {
         v1::CloseReason::Crashed => format!("PostgreSQL of {from} ended"),
         v1::CloseReason::GivenUp => format!("{from} gave it up"),
         v1::CloseReason::LeaseLost => format!("{from} was not heard of any more"),
@@ -44,19 +44,25 @@ pub(super) fn title(takeover: &v1::Takeover) -> String {
         v1::CloseReason::Recovered => "a recovery of the control plane".to_owned(),
         v1::CloseReason::Initial | v1::CloseReason::Unspecified => "another reason".to_owned(),
     };
-    let by = match takeover.requested_by.as_str() {
+    let by = match failover.requested_by.as_str() {
         "" => String::new(),
         by => format!(", asked for by {by}"),
     };
-    let loss = if takeover.data_loss_accepted { "; a loss of data was accepted" } else { "" };
-    let epoch = takeover.epoch;
-    match (takeover.to.as_str(), takeover.active_ms) {
-        ("", _) => format!("nobody has taken over from {from} yet, after epoch {epoch}: {why}{by}"),
-        (to, None) => format!("{to} takes over from {from} after epoch {epoch}: {why}{by}{loss}"),
-        (to, Some(_)) if to == from => {
-            format!("{to} is primary again after epoch {epoch}: {why}{by}{loss}")
+    let loss = if failover.data_loss_accepted { "; a loss of data was accepted" } else { "" };
+    let epoch = failover.epoch;
+    match (failover.to.as_str(), failover.active_ms) {
+        ("", _) => {
+            format!("nobody has taken over from {from} yet, after epoch {epoch}: {reason}{by}")
         }
-        (to, Some(_)) => format!("{to} took over from {from} after epoch {epoch}: {why}{by}{loss}"),
+        (to, None) => {
+            format!("{to} takes over from {from} after epoch {epoch}: {reason}{by}{loss}")
+        }
+        (to, Some(_)) if to == from => {
+            format!("{to} is primary again after epoch {epoch}: {reason}{by}{loss}")
+        }
+        (to, Some(_)) => {
+            format!("{to} took over from {from} after epoch {epoch}: {reason}{by}{loss}")
+        }
     }
 }
 
@@ -65,16 +71,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn phases_end_where_the_change_has_come_to() {
+    fn only_completed_phases_are_listed() {
         let all = |granted_ms, promoted_ms, active_ms| {
-            let takeover = v1::Takeover {
+            let failover = v1::Takeover {
                 before_ms: Some(9),
                 granted_ms,
                 promoted_ms,
                 active_ms,
                 ..Default::default()
             };
-            phases(&takeover).iter().map(|phase| phase.ms).collect::<Vec<_>>()
+            failover_phases(&failover).iter().map(|phase| phase.ms).collect::<Vec<_>>()
         };
         assert_eq!(all(Some(100), Some(250), Some(300)), [9, 100, 150, 50]);
         assert_eq!(all(Some(100), None, None), [9, 100]);
@@ -82,21 +88,21 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_told_in_a_sentence() {
-        let mut takeover = v1::Takeover {
+    fn title_names_members_and_reason() {
+        let mut failover = v1::Takeover {
             epoch: 4,
             from: "a".to_owned(),
             reason: v1::CloseReason::LeaseLost.into(),
             ..Default::default()
         };
-        let text = title(&takeover);
+        let text = failover_title(&failover);
         assert!(text.starts_with("nobody has taken over from a yet"), "{text}");
-        (takeover.to, takeover.active_ms) = ("b".to_owned(), Some(9));
-        let text = title(&takeover);
+        (failover.to, failover.active_ms) = ("b".to_owned(), Some(9));
+        let text = failover_title(&failover);
         assert_eq!(text, "b took over from a after epoch 4: a was not heard of any more");
-        takeover.reason = v1::CloseReason::Switchover.into();
-        takeover.requested_by = "ada".to_owned();
-        let text = title(&takeover);
+        failover.reason = v1::CloseReason::Switchover.into();
+        failover.requested_by = "ada".to_owned();
+        let text = failover_title(&failover);
         assert_eq!(text, "b took over from a after epoch 4: a switchover, asked for by ada");
     }
 }

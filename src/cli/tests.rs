@@ -7,7 +7,7 @@ use clap::CommandFactory;
 use super::table::Screen;
 use super::*;
 
-const WIDE: Screen = Screen { width: None, colours: false };
+const UNLIMITED_WIDTH: Screen = Screen { width: None, colors: false };
 
 fn member(name: &str, role: v1::MemberRole, lag: Option<u64>) -> v1::Member {
     v1::Member {
@@ -31,13 +31,13 @@ fn member(name: &str, role: v1::MemberRole, lag: Option<u64>) -> v1::Member {
 }
 
 fn status() -> v1::Status {
-    let mut gone = member("c", v1::MemberRole::Unknown, None);
-    gone.reachability = v1::Reachability::Silent.into();
-    gone.last_role = v1::MemberRole::Standby.into();
-    gone.report_age_ms = Some(12_000);
-    gone.synchronous = true;
-    gone.problems = vec!["the disk is almost full".to_owned()];
-    gone.alarms = vec![v1::Alarm {
+    let mut unreachable = member("c", v1::MemberRole::Unknown, None);
+    unreachable.reachability = v1::Reachability::Silent.into();
+    unreachable.last_role = v1::MemberRole::Standby.into();
+    unreachable.report_age_ms = Some(12_000);
+    unreachable.synchronous = true;
+    unreachable.problems = vec!["the disk is almost full".to_owned()];
+    unreachable.alarms = vec![v1::Alarm {
         code: "space-low".to_owned(),
         subject: "/srv".to_owned(),
         text: "little room".to_owned(),
@@ -47,7 +47,7 @@ fn status() -> v1::Status {
         total_bytes: 1 << 40,
         level: level.into(),
     };
-    gone.data_space = Some(space(30 << 20, v1::SpaceLevel::Critical));
+    unreachable.data_space = Some(space(30 << 20, v1::SpaceLevel::Critical));
     let mut primary = member("a", v1::MemberRole::Primary, None);
     primary.data_space = Some(space(300 << 30, v1::SpaceLevel::Enough));
     let mut tagged = member("b", v1::MemberRole::Standby, Some(1 << 20));
@@ -81,7 +81,7 @@ fn status() -> v1::Status {
         lease_age_ms: Some(230),
         syncs: vec![sync],
         sync_policy: Some(v1::SyncPolicy { write_quorum: 2, ..Default::default() }),
-        members: vec![primary, tagged, gone, copy],
+        members: vec![primary, tagged, unreachable, copy],
         ..Default::default()
     };
     let controller = |name: &str, last_contact_ms| v1::Controller {
@@ -105,13 +105,13 @@ fn status() -> v1::Status {
 }
 
 #[test]
-fn the_command_line_is_sound() {
+fn clap_definition_is_valid() {
     Cli::command().debug_assert();
 }
 
 #[test]
-fn status_at_a_glance() {
-    let text = status::screenful(&status(), false, WIDE);
+fn status_output_matches_expected_text() {
+    let text = status::render_status(&status(), false, UNLIMITED_WIDTH);
     let want = "\
 control plane demo: leader n1, term 7, controllers n1 n2 (silent 65 s)
 
@@ -128,11 +128,11 @@ d       cloning  49 % from a                     -           -  no        4  0/3
 }
 
 #[test]
-fn failsafe_is_shown_where_it_is_not_off() {
+fn failsafe_is_shown_unless_off() {
     let line = |failsafe: v1::Failsafe| {
         let mut status = status();
         status.clusters[0].failsafe = failsafe.into();
-        let text = status::screenful(&status, false, WIDE);
+        let text = status::render_status(&status, false, UNLIMITED_WIDTH);
         text.lines().nth(2).unwrap_or_default().to_owned()
     };
     assert!(!line(v1::Failsafe::Off).contains("failsafe"));
@@ -142,19 +142,19 @@ fn failsafe_is_shown_where_it_is_not_off() {
 }
 
 #[test]
-fn an_early_takeover_is_shown_where_it_is_chosen() {
+fn early_failover_is_shown_if_enabled() {
     let mut status = status();
-    assert!(!status::screenful(&status, false, WIDE).contains("early"));
+    assert!(!status::render_status(&status, false, UNLIMITED_WIDTH).contains("early"));
     status.clusters[0].sync_policy.as_mut().unwrap().early_takeover = true;
-    let text = status::screenful(&status, false, WIDE);
+    let text = status::render_status(&status, false, UNLIMITED_WIDTH);
     assert!(text.lines().nth(2).unwrap().ends_with(", early takeover"), "{text}");
 }
 
 #[test]
-fn a_narrow_terminal_keeps_what_matters() {
+fn narrow_terminal_keeps_required_columns() {
     for width in [60, 80, 100] {
-        let screen = Screen { width: Some(width), colours: false };
-        let text = status::screenful(&status(), false, screen);
+        let screen = Screen { width: Some(width), colors: false };
+        let text = status::render_status(&status(), false, screen);
         let table: Vec<&str> = text.lines().skip(3).take(5).collect();
         assert!(table.iter().all(|l| l.chars().count() <= width), "{width}:\n{text}");
         for word in ["MEMBER", "primary", "streaming", "1.0 MiB", "silent 12 s, was standby"] {
@@ -164,9 +164,9 @@ fn a_narrow_terminal_keeps_what_matters() {
 }
 
 #[test]
-fn on_the_narrowest_terminal_words_go_below_each_other() {
-    let screen = Screen { width: Some(40), colours: false };
-    let text = status::screenful(&status(), false, screen);
+fn very_narrow_terminal_wraps_cells() {
+    let screen = Screen { width: Some(40), colors: false };
+    let text = status::render_status(&status(), false, screen);
     let table: Vec<&str> = text.lines().skip(3).take(6).collect();
     assert!(table.iter().all(|l| l.chars().count() <= 40), "{text}");
     for word in ["MEMBER", "STATE", "LAG", "streaming", "silent", "was standby"] {
@@ -175,16 +175,16 @@ fn on_the_narrowest_terminal_words_go_below_each_other() {
 }
 
 #[test]
-fn a_tree_shows_who_streams_from_whom() {
+fn topology_shows_replication_tree() {
     let mut status = status();
     status.clusters[0].members[3].upstream = "b".to_owned();
-    let text = status::screenful(&status, true, WIDE);
+    let text = status::render_status(&status, true, UNLIMITED_WIDTH);
     let names: Vec<&str> = text.lines().skip(3).take(5).map(|l| l[..8].trim_end()).collect();
     assert_eq!(names, ["MEMBER", "a", "+ b", "  + d", "c"], "{text}");
 }
 
 #[test]
-fn a_cluster_without_a_primary_says_why() {
+fn status_explains_missing_primary() {
     let mut status = status();
     let cluster = &mut status.clusters[0];
     cluster.primary.clear();
@@ -199,7 +199,7 @@ fn a_cluster_without_a_primary_says_why() {
         progress: "waiting for a member".to_owned(),
         ..Default::default()
     });
-    let text = status::screenful(&status, false, WIDE);
+    let text = status::render_status(&status, false, UNLIMITED_WIDTH);
     for part in [
         "NO PRIMARY",
         "COMMITS WAIT",
@@ -211,41 +211,41 @@ fn a_cluster_without_a_primary_says_why() {
 }
 
 #[test]
-fn a_primary_that_is_gone_is_not_called_open() {
+fn lost_primary_is_not_shown_as_open() {
     let mut status = status();
     let cluster = &mut status.clusters[0];
     cluster.primary.clear();
     cluster.summary =
         "no primary: a held epoch 4, and has not renewed its lease for 20 s".to_owned();
-    let text = status::screenful(&status, false, WIDE);
+    let text = status::render_status(&status, false, UNLIMITED_WIDTH);
     assert!(text.contains("NO PRIMARY") && text.contains("  no primary: a held epoch 4"), "{text}");
 }
 
 #[test]
-fn only_a_sealed_member_that_can_take_over_is_called_ready() {
-    let told = |change: fn(&mut v1::Member)| {
+fn only_promotable_sealed_member_is_shown_as_ready() {
+    let render_with = |change: fn(&mut v1::Member)| {
         let mut status = status();
         let cluster = &mut status.clusters[0];
         cluster.primary.clear();
         cluster.members[1].role = v1::MemberRole::Sealed.into();
         change(&mut cluster.members[1]);
-        status::screenful(&status, false, WIDE)
+        status::render_status(&status, false, UNLIMITED_WIDTH)
     };
-    assert!(told(|_| {}).contains("ready for a takeover"));
-    let full = told(|m| {
+    assert!(render_with(|_| {}).contains("ready for a takeover"));
+    let full = render_with(|m| {
         m.wal_space =
             Some(v1::Space { level: v1::SpaceLevel::Critical.into(), ..Default::default() });
     });
     assert!(full.contains("disk full, cannot take over") && !full.contains("ready for"), "{full}");
-    assert!(told(|m| m.counts = false).contains("data incomplete"));
+    assert!(render_with(|m| m.counts = false).contains("data incomplete"));
 }
 
 #[test]
-fn nothing_there_yet_is_said() {
+fn empty_status_and_history_have_placeholders() {
     let status = v1::Status { control_plane: "demo".to_owned(), ..Default::default() };
-    let text = status::screenful(&status, false, WIDE);
+    let text = status::render_status(&status, false, UNLIMITED_WIDTH);
     assert!(text.contains("no leader known") && text.contains("no cluster yet"), "{text}");
-    assert_eq!(history::table(&[], WIDE), "nothing has happened yet");
+    assert_eq!(history::table(&[], UNLIMITED_WIDTH), "nothing has happened yet");
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn explanations_and_history_are_readable() {
         text: "the lease of a may still run: waiting 800 ms more".to_owned(),
         ..Default::default()
     };
-    let answer = v1::ExplainResponse {
+    let response = v1::ExplainResponse {
         cluster: "main".to_owned(),
         summary: "no primary".to_owned(),
         findings: vec![finding],
@@ -264,7 +264,7 @@ fn explanations_and_history_are_readable() {
     };
     let want = "cluster main: no primary (says n1, the leader)\n\
                 - the lease of a may still run: waiting 800 ms more (rule takeover.expiry)\n";
-    assert_eq!(explain::text(&answer), want);
+    assert_eq!(explain::text(&response), want);
 
     let event = v1::Event {
         id: 12,
@@ -276,5 +276,5 @@ fn explanations_and_history_are_readable() {
     };
     let want = "ID  TIME                      EPOCH  EVENT\n\
                 12  1970-01-01 00:00:00.000Z      4  b is open for writes\n";
-    assert_eq!(history::table(&[event], WIDE), want);
+    assert_eq!(history::table(&[event], UNLIMITED_WIDTH), want);
 }

@@ -18,7 +18,7 @@ const UNITS: [(&str, u64); 6] =
 /// Parses a whole number with one of `units` into milliseconds, without an upper bound. All
 /// durations on the command line go through this function. An empty string in `units` allows a bare
 /// number, meaning seconds.
-pub(super) fn length_ms(text: &str, units: &[&str]) -> Result<u64, String> {
+pub(super) fn parse_duration_ms(text: &str, units: &[&str]) -> Result<u64, String> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = text.get(digits.len()..).unwrap_or_default();
     let named = if unit.is_empty() { "s" } else { unit };
@@ -36,8 +36,8 @@ pub(super) fn length_ms(text: &str, units: &[&str]) -> Result<u64, String> {
 }
 
 /// Parses a duration such as `90s`, `15m`, `2h` or `1d`. It must be nonzero and at most a year.
-pub(super) fn length(text: &str) -> Result<Duration, String> {
-    match length_ms(text, &["s", "m", "min", "h", "d"])? {
+pub(super) fn parse_long_duration(text: &str) -> Result<Duration, String> {
+    match parse_duration_ms(text, &["s", "m", "min", "h", "d"])? {
         ms if ms > 0 && ms <= 366 * DAY_MS => Ok(Duration::from_millis(ms)),
         _ => Err("1s to 366d is allowed".to_owned()),
     }
@@ -45,15 +45,15 @@ pub(super) fn length(text: &str) -> Result<Duration, String> {
 
 /// A time in microseconds since 1970, which is PostgreSQL's precision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Micros(pub(super) u64);
+pub(super) struct UnixMicros(pub(super) u64);
 
 /// A time in milliseconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct When(pub(super) u64);
+pub(super) struct UnixMillis(pub(super) u64);
 
 /// The purpose of a time argument, which determines the parts that may be omitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+enum TimePurpose {
     /// A recovery target: the zone is required, and `10m` is in the past.
     Target,
     /// A scheduled action: the zone is required, and so is the sign of `+2h`.
@@ -63,37 +63,42 @@ enum Purpose {
 }
 
 /// Parses a recovery target.
-pub(super) fn precise(text: &str) -> Result<Micros, String> {
-    parse_now(text, Purpose::Target)
+pub(super) fn parse_recovery_time(text: &str) -> Result<UnixMicros, String> {
+    parse_now(text, TimePurpose::Target)
 }
 
 /// Parses the time of a scheduled action, to milliseconds since 1970.
-pub(super) fn moment(text: &str) -> Result<u64, String> {
-    parse_now(text, Purpose::Schedule).map(|time| time.0 / 1000)
+pub(super) fn parse_schedule_time(text: &str) -> Result<u64, String> {
+    parse_now(text, TimePurpose::Schedule).map(|time| time.0 / 1000)
 }
 
 /// Parses the time from which events or log lines are shown.
-pub(super) fn when(text: &str) -> Result<When, String> {
-    parse_now(text, Purpose::Filter).map(|time| When(time.0 / 1000))
+pub(super) fn parse_since(text: &str) -> Result<UnixMillis, String> {
+    parse_now(text, TimePurpose::Filter).map(|time| UnixMillis(time.0 / 1000))
 }
 
-fn parse_now(text: &str, purpose: Purpose) -> Result<Micros, String> {
-    let now = Micros(BootClock.wall().0.saturating_mul(1000));
+fn parse_now(text: &str, purpose: TimePurpose) -> Result<UnixMicros, String> {
+    let now = UnixMicros(BootClock.wall().0.saturating_mul(1000));
     parse(text, purpose, now, &TimeZone::system())
 }
 
-fn parse(text: &str, purpose: Purpose, now: Micros, local: &TimeZone) -> Result<Micros, String> {
+fn parse(
+    text: &str,
+    purpose: TimePurpose,
+    now: UnixMicros,
+    local: &TimeZone,
+) -> Result<UnixMicros, String> {
     let text = text.trim();
-    if let Some(time) = relative(text, purpose, now) {
+    if let Some(time) = parse_relative(text, purpose, now) {
         return time;
     }
-    let default = (purpose == Purpose::Filter).then_some(TimeZone::UTC);
+    let default = (purpose == TimePurpose::Filter).then_some(TimeZone::UTC);
     match absolute::parse(text, default, local) {
         Ok(time) => u64::try_from(time.as_microsecond())
-            .map(Micros)
+            .map(UnixMicros)
             .map_err(|_| "the time is before 1970: write the year with four digits".to_owned()),
         Err(absolute::Error::Format) => {
-            let relative = if purpose == Purpose::Schedule { "+2h" } else { "-10m" };
+            let relative = if purpose == TimePurpose::Schedule { "+2h" } else { "-10m" };
             Err(format!(
                 "expected a valid time such as \"2026-11-23 02:00:00.123456+01\", \
                  \"2026-11-23 01:00:00 UTC\" or the output of date, or a relative time such as {relative}"
@@ -104,13 +109,17 @@ fn parse(text: &str, purpose: Purpose, now: Micros, local: &TimeZone) -> Result<
 }
 
 /// Parses `now`, `+2h`, `-1h30m`, `10 minutes ago` and `10m`; `None` for any other form.
-fn relative(text: &str, purpose: Purpose, now: Micros) -> Option<Result<Micros, String>> {
+fn parse_relative(
+    text: &str,
+    purpose: TimePurpose,
+    now: UnixMicros,
+) -> Option<Result<UnixMicros, String>> {
     if text.eq_ignore_ascii_case("now") {
         return Some(Ok(now));
     }
     let ahead = text.starts_with('+');
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
-    let micros = match length_ms(unsigned, &["ms", "s", "m", "min", "h", "d"]) {
+    let micros = match parse_duration_ms(unsigned, &["ms", "s", "m", "min", "h", "d"]) {
         Ok(ms) => ms.saturating_mul(1000),
         // The library would read a time of day as a duration.
         Err(_) if text.contains(':') => return None,
@@ -121,15 +130,15 @@ fn relative(text: &str, purpose: Purpose, now: Micros) -> Option<Result<Micros, 
         }
     };
     Some(match (purpose, ahead) {
-        (Purpose::Schedule, true) if micros == 0 || micros > 366 * DAY_MS * 1000 => {
+        (TimePurpose::Schedule, true) if micros == 0 || micros > 366 * DAY_MS * 1000 => {
             Err("1s to 366d is allowed".to_owned())
         }
-        (Purpose::Schedule, true) => Ok(Micros(now.0.saturating_add(micros))),
-        (Purpose::Schedule, false) => {
+        (TimePurpose::Schedule, true) => Ok(UnixMicros(now.0.saturating_add(micros))),
+        (TimePurpose::Schedule, false) => {
             Err("the time is in the past: write +2h for two hours from now".to_owned())
         }
         (_, true) => Err("the time is in the future: write -2h for two hours ago".to_owned()),
-        (_, false) => Ok(Micros(now.0.saturating_sub(micros))),
+        (_, false) => Ok(UnixMicros(now.0.saturating_sub(micros))),
     })
 }
 
@@ -139,16 +148,17 @@ mod tests {
 
     use super::*;
 
-    const NOW: Micros = Micros(1_800_000_000_000_000);
-    const PURPOSES: [Purpose; 3] = [Purpose::Target, Purpose::Schedule, Purpose::Filter];
+    const NOW: UnixMicros = UnixMicros(1_800_000_000_000_000);
+    const PURPOSES: [TimePurpose; 3] =
+        [TimePurpose::Target, TimePurpose::Schedule, TimePurpose::Filter];
 
-    fn utc(text: &str, purpose: Purpose, local: &str) -> Result<String, String> {
-        let Micros(time) = parse(text, purpose, NOW, &TimeZone::get(local).unwrap())?;
+    fn utc(text: &str, purpose: TimePurpose, local: &str) -> Result<String, String> {
+        let UnixMicros(time) = parse(text, purpose, NOW, &TimeZone::get(local).unwrap())?;
         Ok(Timestamp::from_microsecond(time.try_into().unwrap()).unwrap().to_string())
     }
 
     #[test]
-    fn every_command_reads_the_forms_of_psql_the_server_log_and_date() {
+    fn parses_psql_server_log_and_date_formats() {
         let fractional = [
             "2026-12-26T06:07:43.509463Z",
             "2026-12-26 06:07:43.509463+00",
@@ -187,12 +197,12 @@ mod tests {
                 assert_eq!(utc(text, purpose, "UTC"), Ok(expected), "{text}");
             }
         }
-        let padded = utc("Sun Dec  6 06:07:00 UTC 2026", Purpose::Target, "UTC");
+        let padded = utc("Sun Dec  6 06:07:00 UTC 2026", TimePurpose::Target, "UTC");
         assert_eq!(padded.unwrap(), "2026-12-06T06:07:00Z");
     }
 
     #[test]
-    fn the_output_of_date_is_read_in_every_zone() {
+    fn parses_date_output_in_every_zone() {
         let formats = [None, Some("-R"), Some("-Ins"), Some("--rfc-3339=ns"), Some("+%s")];
         for zone in ["UTC", "Asia/Kolkata", "America/Chicago", "Asia/Kathmandu", "Europe/Dublin"] {
             // The second one is within the hour that Europe repeats in October.
@@ -202,15 +212,15 @@ mod tests {
                 let mut date = std::process::Command::new("date");
                 date.env("TZ", zone).env("LC_ALL", "C").arg(format!("-d@{seconds}")).args(format);
                 let text = String::from_utf8(date.output().unwrap().stdout).unwrap();
-                let time = parse(&text, Purpose::Target, NOW, &TimeZone::get(zone).unwrap());
-                assert_eq!(time, Ok(Micros(seconds * 1_000_000)), "{text} in {zone}");
+                let time = parse(&text, TimePurpose::Target, NOW, &TimeZone::get(zone).unwrap());
+                assert_eq!(time, Ok(UnixMicros(seconds * 1_000_000)), "{text} in {zone}");
             }
         }
     }
 
     #[test]
-    fn nothing_is_guessed() {
-        for (text, advice) in [
+    fn ambiguous_times_are_refused() {
+        for (text, hint) in [
             ("2026-12-26 06:07:43", "no time zone"),
             ("2026-12-26 06:07:43 IST", "+05:30"),
             ("2026-12-26 06:07:43 XYZT", "unknown time zone"),
@@ -221,16 +231,16 @@ mod tests {
             ("01/02/2026 06:07:43 UTC", "2026-01-02 or 2026-02-01"),
             ("+2h", "-2h"),
         ] {
-            let error = utc(text, Purpose::Target, "UTC").unwrap_err();
-            assert!(error.contains(advice), "{text}: {error}");
+            let error = utc(text, TimePurpose::Target, "UTC").unwrap_err();
+            assert!(error.contains(hint), "{text}: {error}");
         }
-        let local = utc("2026-12-26 11:37:43 IST", Purpose::Target, "Asia/Kolkata");
+        let local = utc("2026-12-26 11:37:43 IST", TimePurpose::Target, "Asia/Kolkata");
         assert_eq!(local.unwrap(), "2026-12-26T06:07:43Z");
     }
 
     #[test]
     fn listings_default_to_utc() {
-        let filter = |text| utc(text, Purpose::Filter, "Asia/Tokyo").unwrap();
+        let filter = |text| utc(text, TimePurpose::Filter, "Asia/Tokyo").unwrap();
         assert_eq!(filter("2026-11-22"), "2026-11-22T00:00:00Z");
         assert_eq!(filter("2026-11-22 13:45"), "2026-11-22T13:45:00Z");
         assert_eq!(filter("99999999999999999999d"), "1970-01-01T00:00:00Z");
@@ -240,13 +250,13 @@ mod tests {
     fn relative_times() {
         let at = |text, purpose| parse(text, purpose, NOW, &TimeZone::UTC);
         for text in ["90m", "-90m", "-1h30m", "90 minutes ago", "1.5h"] {
-            for purpose in [Purpose::Target, Purpose::Filter] {
-                assert_eq!(at(text, purpose), Ok(Micros(NOW.0 - 5_400_000_000)), "{text}");
+            for purpose in [TimePurpose::Target, TimePurpose::Filter] {
+                assert_eq!(at(text, purpose), Ok(UnixMicros(NOW.0 - 5_400_000_000)), "{text}");
             }
-            assert!(at(text, Purpose::Schedule).is_err(), "{text}");
+            assert!(at(text, TimePurpose::Schedule).is_err(), "{text}");
         }
-        assert_eq!(at("+90s", Purpose::Schedule), Ok(Micros(NOW.0 + 90_000_000)));
-        assert_eq!(at("now", Purpose::Target), Ok(NOW));
+        assert_eq!(at("+90s", TimePurpose::Schedule), Ok(UnixMicros(NOW.0 + 90_000_000)));
+        assert_eq!(at("now", TimePurpose::Target), Ok(NOW));
     }
 
     #[test]
@@ -282,16 +292,19 @@ mod tests {
     }
 
     #[test]
-    fn lengths_have_a_unit() {
-        assert_eq!(length("90s"), Ok(Duration::from_secs(90)));
-        assert_eq!(length("99999999999999999999d"), Err("1s to 366d is allowed".to_owned()));
-        assert_eq!(length_ms("7ms", &["ms", ""]), Ok(7));
-        assert_eq!(length_ms("7", &["ms", ""]), Ok(7000));
-        let error = length_ms("7h", &["ms", "", "s"]).unwrap_err();
+    fn durations_require_a_unit() {
+        assert_eq!(parse_long_duration("90s"), Ok(Duration::from_secs(90)));
+        assert_eq!(
+            parse_long_duration("99999999999999999999d"),
+            Err("1s to 366d is allowed".to_owned())
+        );
+        assert_eq!(parse_duration_ms("7ms", &["ms", ""]), Ok(7));
+        assert_eq!(parse_duration_ms("7", &["ms", ""]), Ok(7000));
+        let error = parse_duration_ms("7h", &["ms", "", "s"]).unwrap_err();
         assert_eq!(error, "a whole number with ms or s is wanted");
-        assert_eq!(length("2h"), Ok(Duration::from_secs(7200)));
+        assert_eq!(parse_long_duration("2h"), Ok(Duration::from_secs(7200)));
         for text in ["", "1", "0s", "400d", "1.5h", "-1h", "+1h", "h", "1ä"] {
-            assert!(length(text).is_err(), "{text}");
+            assert!(parse_long_duration(text).is_err(), "{text}");
         }
     }
 }

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use quorate_net::{Caller, Channel, DialOptions};
+use quorate_net::{CallerCredentials, Channel, DialOptions};
 pub use quorate_net::{Holder, SOCKET};
 use quorate_pb::v1::control_plane_client::ControlPlaneClient;
 use quorate_pb::{details, v1};
@@ -19,14 +19,14 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Response, Status};
 
 /// Maximum wait for the response to one read before the next endpoint is tried.
-const READ_MAX: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum share of the timeout that each endpoint gets.
-const SHARE_MIN: Duration = Duration::from_millis(300);
+const MIN_ENDPOINT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Delay before all endpoints are tried again.
-const PAUSE: Duration = Duration::from_millis(200);
-const FOLLOW_EVERY: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+const OPERATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum response size in bytes; enough for the status of thousands of clusters.
-const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Error metadata key that holds the leader's address.
 const LEADER_HEADER: &str = "quorate-leader";
 
@@ -69,7 +69,7 @@ pub enum Error {
         endpoint: String,
     },
     /// None of the endpoints responded.
-    #[error("none of these endpoints answered: {}", list(.0))]
+    #[error("none of these endpoints answered: {}", format_unreachable(.0))]
     Unreachable(Vec<Silence>),
     /// Endpoints responded, but no leader was found before the deadline.
     #[error("no leader answered in time; {} said: {}", .0.endpoint, .0.message)]
@@ -85,8 +85,9 @@ pub enum Error {
     },
 }
 
-fn list(silent: &[Silence]) -> String {
-    let each: Vec<String> = silent.iter().map(|s| format!("{} ({})", s.endpoint, s.why)).collect();
+fn format_unreachable(unreachable: &[Silence]) -> String {
+    let each: Vec<String> =
+        unreachable.iter().map(|s| format!("{} ({})", s.endpoint, s.why)).collect();
     each.join(", ")
 }
 
@@ -100,7 +101,7 @@ fn with_flags(spec: &Option<v1::ClusterSpec>) -> Option<v1::ClusterSpec> {
 
 /// Determines whether a call may be retried after an ambiguous result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Nature {
+enum CallKind {
     Read,
     Change,
     /// A change with a request ID. It may be retried once the control plane is known to deduplicate
@@ -109,7 +110,7 @@ enum Nature {
 }
 
 /// The next step after an error from one endpoint.
-enum Next {
+enum NextStep {
     /// Try the leader at this address.
     Follow(String),
     /// Try another endpoint.
@@ -121,22 +122,22 @@ enum Next {
 }
 
 /// Separates a node's Unix socket from the address of another node that is called through it.
-const BEYOND: &str = " for ";
+const RELAY_SEPARATOR: &str = " for ";
 
 /// Returns the endpoint by which a client of `endpoint` reaches the node at `address`. If
 /// `endpoint` is a Unix socket, the call goes through that socket, because the other nodes cannot
 /// authenticate a local client.
 pub fn beyond(endpoint: &str, address: &str) -> String {
-    let socket = endpoint.split(BEYOND).next().unwrap_or(endpoint);
+    let socket = endpoint.split(RELAY_SEPARATOR).next().unwrap_or(endpoint);
     match socket.starts_with(SOCKET) {
-        true => format!("{socket}{BEYOND}{address}"),
+        true => format!("{socket}{RELAY_SEPARATOR}{address}"),
         false => address.to_owned(),
     }
 }
 
 /// Returns the address of the node that `endpoint` ultimately reaches.
 pub fn node_of(endpoint: &str) -> &str {
-    endpoint.split_once(BEYOND).map_or(endpoint, |(_, address)| address)
+    endpoint.split_once(RELAY_SEPARATOR).map_or(endpoint, |(_, address)| address)
 }
 
 /// A control API client. It caches its connections and the last known leader.
@@ -156,16 +157,23 @@ impl Client {
     pub fn new(endpoints: &[String], limit: Duration) -> Result<Self, Error> {
         for endpoint in endpoints {
             let bad = |_| Error::BadEndpoint { endpoint: endpoint.clone() };
-            quorate_net::check(endpoint).map_err(bad)?;
+            quorate_net::validate_address(endpoint).map_err(bad)?;
         }
         let endpoints = endpoints.to_vec();
-        let (channels, patience) = (BTreeMap::new(), limit);
-        Ok(Self { endpoints, holder: None, limit, patience, channels, leader: None })
+        let (channels, operation_timeout) = (BTreeMap::new(), limit);
+        Ok(Self {
+            endpoints,
+            holder: None,
+            limit,
+            patience: operation_timeout,
+            channels,
+            leader: None,
+        })
     }
 
     /// Sets how long to wait for an operation to finish. The default is the call timeout.
-    pub fn patient(self, patience: Duration) -> Self {
-        Self { patience, ..self }
+    pub fn patient(self, operation_timeout: Duration) -> Self {
+        Self { patience: operation_timeout, ..self }
     }
 
     /// Sets the call timeout, keeping the connections and the known leader.
@@ -174,15 +182,22 @@ impl Client {
     }
 
     /// Sets the credentials to present, if any.
-    pub fn holding(self, holder: Option<Holder>) -> Self {
-        Self { holder, ..self }
+    pub fn holding(self, credentials: Option<Holder>) -> Self {
+        Self { holder: credentials, ..self }
     }
 
     /// Returns a client with the same endpoints and credentials but its own connections.
     pub fn anew(&self, limit: Duration) -> Self {
-        let Self { endpoints, holder, .. } = self.clone();
-        let (channels, patience) = (BTreeMap::new(), limit);
-        Self { endpoints, holder, limit, patience, channels, leader: None }
+        let Self { endpoints, holder: credentials, .. } = self.clone();
+        let (channels, operation_timeout) = (BTreeMap::new(), limit);
+        Self {
+            endpoints,
+            holder: credentials,
+            limit,
+            patience: operation_timeout,
+            channels,
+            leader: None,
+        }
     }
 
     /// Returns a client with the same credentials that calls only `endpoint`.
@@ -201,7 +216,7 @@ impl Client {
         F: FnMut(Connection) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call(Nature::Read, Instant::now() + self.limit, call).await
+        self.call(CallKind::Read, Instant::now() + self.limit, call).await
     }
 
     /// Returns the status of a cluster, or of all if `cluster` is empty. The read is linearizable:
@@ -225,8 +240,8 @@ impl Client {
 
     async fn get_status(&mut self, request: v1::GetStatusRequest) -> Result<v1::Status, Error> {
         let call = |mut c: Connection, request| async move { c.get_status(request).await };
-        let answer = self.ask(true, &request, call).await?;
-        Ok(answer.status.unwrap_or_default())
+        let response = self.ask(true, &request, call).await?;
+        Ok(response.status.unwrap_or_default())
     }
 
     /// Returns up to `limit` of a cluster's latest events from any endpoint. The newest may be
@@ -249,7 +264,7 @@ impl Client {
         mut request: v1::SwitchoverRequest,
     ) -> Result<v1::SwitchoverResponse, Error> {
         request.wait = false;
-        name(&mut request.request_id);
+        ensure_request_id(&mut request.request_id);
         let call = |mut c: Connection, request| async move { c.switchover(request).await };
         self.once(&request.cluster, request.dry_run, &request, call).await
     }
@@ -260,7 +275,7 @@ impl Client {
         mut request: v1::FailoverRequest,
     ) -> Result<v1::FailoverResponse, Error> {
         request.wait = false;
-        name(&mut request.request_id);
+        ensure_request_id(&mut request.request_id);
         let call = |mut c: Connection, request| async move { c.failover(request).await };
         self.once(&request.cluster, request.dry_run, &request, call).await
     }
@@ -271,7 +286,7 @@ impl Client {
         mut request: v1::RestartRequest,
     ) -> Result<v1::RestartResponse, Error> {
         request.wait = false;
-        name(&mut request.request_id);
+        ensure_request_id(&mut request.request_id);
         let call = |mut c: Connection, request| async move { c.restart(request).await };
         self.once(&request.cluster, request.dry_run, &request, call).await
     }
@@ -282,7 +297,7 @@ impl Client {
         mut request: v1::ReinitialiseRequest,
     ) -> Result<v1::ReinitialiseResponse, Error> {
         request.wait = false;
-        name(&mut request.request_id);
+        ensure_request_id(&mut request.request_id);
         let call = |mut c: Connection, request| async move { c.reinitialise(request).await };
         self.once(&request.cluster, request.dry_run, &request, call).await
     }
@@ -294,7 +309,7 @@ impl Client {
         mut request: v1::RestoreRequest,
     ) -> Result<v1::RestoreResponse, Error> {
         request.wait = false;
-        name(&mut request.request_id);
+        ensure_request_id(&mut request.request_id);
         let call = |mut c: Connection, request| async move { c.restore(request).await };
         self.once(&request.cluster, request.dry_run, &request, call).await
     }
@@ -304,7 +319,7 @@ impl Client {
         &mut self,
         mut request: v1::ReloadRequest,
     ) -> Result<v1::ReloadResponse, Error> {
-        name(&mut request.request_id);
+        ensure_request_id(&mut request.request_id);
         let call = |mut c: Connection, request| async move { c.reload(request).await };
         self.once(&request.cluster, false, &request, call).await
     }
@@ -314,7 +329,7 @@ impl Client {
         &mut self,
         mut request: v1::PauseRequest,
     ) -> Result<v1::PauseResponse, Error> {
-        name(&mut request.request_id);
+        ensure_request_id(&mut request.request_id);
         let call = |mut c: Connection, request| async move { c.pause(request).await };
         self.once(&request.cluster, false, &request, call).await
     }
@@ -324,7 +339,7 @@ impl Client {
         &mut self,
         mut request: v1::ResumeRequest,
     ) -> Result<v1::ResumeResponse, Error> {
-        name(&mut request.request_id);
+        ensure_request_id(&mut request.request_id);
         let call = |mut c: Connection, request| async move { c.resume(request).await };
         self.once(&request.cluster, false, &request, call).await
     }
@@ -334,7 +349,7 @@ impl Client {
         &mut self,
         mut request: v1::RemoveMemberRequest,
     ) -> Result<v1::RemoveMemberResponse, Error> {
-        name(&mut request.request_id);
+        ensure_request_id(&mut request.request_id);
         let call = |mut c: Connection, request| async move { c.remove_member(request).await };
         self.once(&request.cluster, request.dry_run, &request, call).await
     }
@@ -344,7 +359,7 @@ impl Client {
         &mut self,
         mut request: v1::PermitMemberRequest,
     ) -> Result<v1::PermitMemberResponse, Error> {
-        name(&mut request.request_id);
+        ensure_request_id(&mut request.request_id);
         let call = |mut c: Connection, request| async move { c.permit_member(request).await };
         self.once(&request.cluster, false, &request, call).await
     }
@@ -370,10 +385,10 @@ impl Client {
         &mut self,
         mut request: v1::CancelOperationRequest,
     ) -> Result<v1::Operation, Error> {
-        name(&mut request.request_id);
+        ensure_request_id(&mut request.request_id);
         let call = |mut c: Connection, request| async move { c.cancel_operation(request).await };
-        let answer = self.once(&request.cluster, false, &request, call).await?;
-        Ok(answer.operation.unwrap_or_default())
+        let response = self.once(&request.cluster, false, &request, call).await?;
+        Ok(response.operation.unwrap_or_default())
     }
 
     /// Returns the call timeout.
@@ -412,78 +427,78 @@ impl Client {
     ) -> Result<v1::UpdateSpecResponse, Error> {
         let call = |mut c: Connection, request| async move { c.update_spec(request).await };
         let result = self.ask(request.dry_run, &request, call).await;
-        let Err(Error::UnknownOutcome { why }) = result else { return result };
-        let asked = v1::GetSpecRequest {
+        let Err(Error::UnknownOutcome { why: reason }) = result else { return result };
+        let spec_request = v1::GetSpecRequest {
             cluster: request.cluster.clone(),
             revision: request.expect_revision + 1,
         };
-        let call = |mut c: Connection, asked| async move { c.get_spec(asked).await };
-        match self.ask(true, &asked, call).await {
+        let call = |mut c: Connection, spec_request| async move { c.get_spec(spec_request).await };
+        match self.ask(true, &spec_request, call).await {
             Ok(found) if with_flags(&found.spec) == with_flags(&request.spec) => {
                 Ok(v1::UpdateSpecResponse { revision: found.revision, changes: Vec::new() })
             }
             // Not finding the update proves nothing: it may still be applied.
-            _ => Err(Error::UnknownOutcome { why }),
+            _ => Err(Error::UnknownOutcome { why: reason }),
         }
     }
 
     /// Waits for an operation to finish, across leader changes. At the deadline it returns the last
     /// known state, which is then still unfinished.
-    pub async fn follow(&mut self, begun: v1::Operation) -> Result<v1::Operation, Error> {
-        self.follow_to(begun, None::<fn(&v1::Operation)>).await
+    pub async fn follow(&mut self, started: v1::Operation) -> Result<v1::Operation, Error> {
+        self.follow_to(started, None::<fn(&v1::Operation)>).await
     }
 
     /// Like [`Client::follow`], but reports the operation's state after each poll.
     pub async fn follow_with(
         &mut self,
-        begun: v1::Operation,
-        seen: impl FnMut(&v1::Operation),
+        started: v1::Operation,
+        on_progress: impl FnMut(&v1::Operation),
     ) -> Result<v1::Operation, Error> {
-        self.follow_to(begun, Some(seen)).await
+        self.follow_to(started, Some(on_progress)).await
     }
 
     async fn follow_to(
         &mut self,
-        begun: v1::Operation,
-        mut seen: Option<impl FnMut(&v1::Operation)>,
+        started: v1::Operation,
+        mut on_progress: Option<impl FnMut(&v1::Operation)>,
     ) -> Result<v1::Operation, Error> {
-        let end = Instant::now() + self.patience;
-        let goes_on = |o: &v1::Operation| {
+        let deadline = Instant::now() + self.patience;
+        let is_unfinished = |o: &v1::Operation| {
             matches!(o.state(), v1::OperationState::Running | v1::OperationState::Scheduled)
         };
-        let mut known = begun;
-        while goes_on(&known) && Instant::now() < end {
-            let look = end.min(Instant::now() + self.limit);
-            match self.operation(&known.cluster, known.id, look).await {
-                Ok(operation) => known = operation,
+        let mut latest = started;
+        while is_unfinished(&latest) && Instant::now() < deadline {
+            let poll_deadline = deadline.min(Instant::now() + self.limit);
+            match self.operation(&latest.cluster, latest.id, poll_deadline).await {
+                Ok(operation) => latest = operation,
                 // The leader may be unavailable, possibly because of the operation itself.
                 Err(Error::NoLeader(_) | Error::Unreachable(_)) => {}
                 Err(error) => return Err(error),
             }
-            if goes_on(&known) {
-                sleep(FOLLOW_EVERY).await;
-                if let Some(seen) = &mut seen {
-                    seen(&known);
+            if is_unfinished(&latest) {
+                sleep(OPERATION_POLL_INTERVAL).await;
+                if let Some(on_progress) = &mut on_progress {
+                    on_progress(&latest);
                 }
             }
         }
-        Ok(known)
+        Ok(latest)
     }
 
     async fn operation(
         &mut self,
         cluster: &str,
         id: u64,
-        end: Instant,
+        deadline: Instant,
     ) -> Result<v1::Operation, Error> {
         let request = v1::GetOperationRequest { cluster: cluster.to_owned(), operation: id };
-        let answer = self
-            .call(Nature::Read, end, |mut c| {
+        let response = self
+            .call(CallKind::Read, deadline, |mut c| {
                 let request = request.clone();
                 async move { c.get_operation(request).await }
             })
             .await?;
-        Ok(answer.operation.unwrap_or_default())
+        Ok(response.operation.unwrap_or_default())
     }
 
     /// Sends a change whose request has an ID. If the outcome is unknown and the leader
@@ -499,16 +514,18 @@ impl Client {
         F: FnMut(Connection, R) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let nature = if dry_run { Nature::Read } else { Nature::Once };
-        let end = Instant::now() + self.limit;
-        let first = self.call(nature, end, |c| call(c, request.clone())).await;
-        let Err(Error::UnknownOutcome { why }) = first else { return first };
+        let kind = if dry_run { CallKind::Read } else { CallKind::Once };
+        let deadline = Instant::now() + self.limit;
+        let first = self.call(kind, deadline, |c| call(c, request.clone())).await;
+        let Err(Error::UnknownOutcome { why: reason }) = first else { return first };
         if !self.status(cluster).await.is_ok_and(|status| status.repeatable) {
-            return Err(Error::UnknownOutcome { why });
+            return Err(Error::UnknownOutcome { why: reason });
         }
         match self.ask(true, request, call).await {
             // The first attempt may have been received.
-            Err(Error::Unreachable(_) | Error::NoLeader(_)) => Err(Error::UnknownOutcome { why }),
+            Err(Error::Unreachable(_) | Error::NoLeader(_)) => {
+                Err(Error::UnknownOutcome { why: reason })
+            }
             second => second,
         }
     }
@@ -520,7 +537,7 @@ impl Client {
     /// [`Error::UnknownOutcome`] if a change was sent and got no definite response.
     pub async fn ask<R: Clone, T, F, Fut>(
         &mut self,
-        harmless: bool,
+        read_only: bool,
         request: &R,
         mut call: F,
     ) -> Result<T, Error>
@@ -528,14 +545,14 @@ impl Client {
         F: FnMut(Connection, R) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let nature = if harmless { Nature::Read } else { Nature::Change };
-        self.call(nature, Instant::now() + self.limit, |c| call(c, request.clone())).await
+        let kind = if read_only { CallKind::Read } else { CallKind::Change };
+        self.call(kind, Instant::now() + self.limit, |c| call(c, request.clone())).await
     }
 
     async fn call<T, F, Fut>(
         &mut self,
-        nature: Nature,
-        end: Instant,
+        kind: CallKind,
+        deadline: Instant,
         mut call: F,
     ) -> Result<T, Error>
     where
@@ -543,106 +560,108 @@ impl Client {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         loop {
-            let mut silent = Vec::new();
+            let mut unreachable = Vec::new();
             let mut refusal = None;
-            let mut older = None;
-            let mut asked: Vec<String> = Vec::new();
-            let mut to_ask: Vec<String> = self.endpoints.iter().rev().cloned().collect();
-            to_ask.extend(self.leader.clone());
-            while let Some(endpoint) = to_ask.pop() {
-                if asked.contains(&endpoint) {
+            let mut unimplemented = None;
+            let mut tried: Vec<String> = Vec::new();
+            let mut to_try: Vec<String> = self.endpoints.iter().rev().cloned().collect();
+            to_try.extend(self.leader.clone());
+            while let Some(endpoint) = to_try.pop() {
+                if tried.contains(&endpoint) {
                     continue;
                 }
-                asked.push(endpoint.clone());
+                tried.push(endpoint.clone());
                 // An endpoint that accepts but never responds must leave time for the others.
                 let now = Instant::now();
-                let left = u32::try_from(to_ask.len()).unwrap_or(u32::MAX).saturating_add(2);
-                let share = (end.saturating_duration_since(now) / left).max(SHARE_MIN);
-                let leads = self.leader.as_ref() == Some(&endpoint);
-                let fair = match nature {
-                    Nature::Read => end.min(now + share),
-                    Nature::Once if !leads => end.min(now + share),
-                    Nature::Once | Nature::Change => end,
+                let left = u32::try_from(to_try.len()).unwrap_or(u32::MAX).saturating_add(2);
+                let share =
+                    (deadline.saturating_duration_since(now) / left).max(MIN_ENDPOINT_TIMEOUT);
+                let is_leader = self.leader.as_ref() == Some(&endpoint);
+                let endpoint_deadline = match kind {
+                    CallKind::Read => deadline.min(now + share),
+                    CallKind::Once if !is_leader => deadline.min(now + share),
+                    CallKind::Once | CallKind::Change => deadline,
                 };
-                let client = match self.connect(&endpoint, fair).await {
+                let client = match self.connect(&endpoint, endpoint_deadline).await {
                     Ok(client) => client,
                     Err(silence) => {
-                        silent.push(silence);
+                        unreachable.push(silence);
                         continue;
                     }
                 };
-                let until = match nature {
-                    Nature::Read => fair.min(Instant::now() + READ_MAX),
-                    Nature::Once | Nature::Change => fair,
+                let until = match kind {
+                    CallKind::Read => endpoint_deadline.min(Instant::now() + READ_TIMEOUT),
+                    CallKind::Once | CallKind::Change => endpoint_deadline,
                 };
                 let status = match timeout_at(until, call(client)).await {
-                    Ok(Ok(answer)) => {
+                    Ok(Ok(response)) => {
                         self.leader = Some(endpoint);
-                        return Ok(answer.into_inner());
+                        return Ok(response.into_inner());
                     }
                     Ok(Err(status)) => status,
                     Err(_) => Status::deadline_exceeded(NO_ANSWER),
                 };
-                match self.judge(nature, &endpoint, &status) {
-                    Next::Follow(leader) => {
+                match self.classify_error(kind, &endpoint, &status) {
+                    NextStep::Follow(leader) => {
                         let leader = beyond(&endpoint, &leader);
-                        refusal = Some(refused(&endpoint, &status));
+                        refusal = Some(refusal_from_status(&endpoint, &status));
                         self.leader = Some(leader.clone());
-                        to_ask.push(leader);
+                        to_try.push(leader);
                     }
-                    Next::Other if details::decode(status.details()).is_empty() => {
-                        let why = status.message().to_owned();
-                        silent.push(Silence { endpoint, why });
+                    NextStep::Other if details::decode(status.details()).is_empty() => {
+                        let reason = status.message().to_owned();
+                        unreachable.push(Silence { endpoint, why: reason });
                     }
-                    Next::Other => {
-                        refusal = Some(refused(&endpoint, &status));
-                        to_ask.extend(self.others(&endpoint, fair).await);
+                    NextStep::Other => {
+                        refusal = Some(refusal_from_status(&endpoint, &status));
+                        to_try.extend(self.others(&endpoint, endpoint_deadline).await);
                     }
-                    Next::Older(refusal) => older = Some(refusal),
-                    Next::Stop(error) => return Err(error),
+                    NextStep::Older(refusal) => unimplemented = Some(refusal),
+                    NextStep::Stop(error) => return Err(error),
                 }
             }
-            if let Some(older) = older {
-                return Err(Error::Refused(older));
+            if let Some(unimplemented) = unimplemented {
+                return Err(Error::Refused(unimplemented));
             }
             // The cached leader may be gone, so try all endpoints next time.
             self.leader = None;
-            let Some(refusal) = refusal else { return Err(Error::Unreachable(silent)) };
-            if Instant::now() + PAUSE >= end {
+            let Some(refusal) = refusal else { return Err(Error::Unreachable(unreachable)) };
+            if Instant::now() + RETRY_BACKOFF >= deadline {
                 return Err(Error::NoLeader(refusal));
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_BACKOFF).await;
         }
     }
 
     /// Returns endpoints for the controllers, reached through the Unix socket of a node that does
     /// not know the leader, for example because it runs no controller.
-    async fn others(&mut self, endpoint: &str, end: Instant) -> Vec<String> {
-        if !endpoint.starts_with(SOCKET) || endpoint.contains(BEYOND) {
+    async fn others(&mut self, endpoint: &str, deadline: Instant) -> Vec<String> {
+        if !endpoint.starts_with(SOCKET) || endpoint.contains(RELAY_SEPARATOR) {
             return Vec::new();
         }
-        let Ok(mut client) = self.connect(endpoint, end).await else { return Vec::new() };
+        let Ok(mut client) = self.connect(endpoint, deadline).await else { return Vec::new() };
         let request =
             v1::GetStatusRequest { cluster: String::new(), linearizable: false, glance: false };
-        let answer = timeout_at(end, client.get_status(request)).await;
-        let status = answer.ok().and_then(Result::ok).and_then(|answer| answer.into_inner().status);
+        let response = timeout_at(deadline, client.get_status(request)).await;
+        let status =
+            response.ok().and_then(Result::ok).and_then(|response| response.into_inner().status);
         let controllers = status.and_then(|status| status.raft).map(|raft| raft.controllers);
         controllers.unwrap_or_default().iter().map(|c| beyond(endpoint, &c.address)).collect()
     }
 
-    fn caller(&self) -> Caller {
-        self.holder.clone().map_or(Caller::Anybody, Caller::Holder)
+    fn caller(&self) -> CallerCredentials {
+        self.holder.clone().map_or(CallerCredentials::Anonymous, CallerCredentials::Holder)
     }
 
-    async fn connect(&mut self, endpoint: &str, end: Instant) -> Result<Connection, Silence> {
-        let silence = |why: String| Silence { endpoint: endpoint.to_owned(), why };
+    async fn connect(&mut self, endpoint: &str, deadline: Instant) -> Result<Connection, Silence> {
+        let silence = |reason: String| Silence { endpoint: endpoint.to_owned(), why: reason };
         let channel = match self.channels.get(endpoint) {
             Some(channel) => channel.clone(),
             None => {
                 let options = DialOptions::default();
-                let until = end.min(Instant::now() + options.connect_timeout);
-                let (address, caller) = match endpoint.split_once(BEYOND) {
-                    Some((socket, node)) => (socket, Caller::through(node)),
+                let until = deadline.min(Instant::now() + options.connect_timeout);
+                let (address, caller) = match endpoint.split_once(RELAY_SEPARATOR) {
+                    Some((socket, node)) => (socket, CallerCredentials::forwarded_to(node)),
                     None => (endpoint, Ok(self.caller())),
                 };
                 let caller = caller.map_err(|error| silence(error.to_string()))?;
@@ -654,41 +673,43 @@ impl Client {
             }
         };
         self.channels.insert(endpoint.to_owned(), channel.clone());
-        Ok(ControlPlaneClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX))
+        Ok(ControlPlaneClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX))
     }
 
     /// Decides how to proceed after an error. An error without Quorate's details comes from the
     /// connection or an intermediary, so a change may have been applied.
-    fn judge(&mut self, nature: Nature, endpoint: &str, status: &Status) -> Next {
-        let refusal = refused(endpoint, status);
+    fn classify_error(&mut self, kind: CallKind, endpoint: &str, status: &Status) -> NextStep {
+        let refusal = refusal_from_status(endpoint, status);
         let Some(info) = refusal.infos.first() else {
             self.channels.remove(endpoint);
-            let why = format!("{endpoint}: {}", quorate_net::cause(status));
-            return match (nature, status.code()) {
-                (_, Code::Unimplemented) => Next::Older(refusal),
-                (Nature::Read, _) => Next::Other,
-                (Nature::Once | Nature::Change, _) => Next::Stop(Error::UnknownOutcome { why }),
+            let reason = format!("{endpoint}: {}", quorate_net::root_cause(status));
+            return match (kind, status.code()) {
+                (_, Code::Unimplemented) => NextStep::Older(refusal),
+                (CallKind::Read, _) => NextStep::Other,
+                (CallKind::Once | CallKind::Change, _) => {
+                    NextStep::Stop(Error::UnknownOutcome { why: reason })
+                }
             };
         };
         match info.rule.as_str() {
-            "leader.here" => match leader_of(status, info) {
-                Some(leader) => Next::Follow(leader),
-                None => Next::Other,
+            "leader.here" => match leader_address(status, info) {
+                Some(leader) => NextStep::Follow(leader),
+                None => NextStep::Other,
             },
-            "leader.available" | "node.serving" => Next::Other,
-            "outcome.known" => match nature {
-                Nature::Read => Next::Other,
-                Nature::Once | Nature::Change => {
-                    Next::Stop(Error::UnknownOutcome { why: status.message().to_owned() })
+            "leader.available" | "node.serving" => NextStep::Other,
+            "outcome.known" => match kind {
+                CallKind::Read => NextStep::Other,
+                CallKind::Once | CallKind::Change => {
+                    NextStep::Stop(Error::UnknownOutcome { why: status.message().to_owned() })
                 }
             },
-            _ => Next::Stop(Error::Refused(refusal)),
+            _ => NextStep::Stop(Error::Refused(refusal)),
         }
     }
 }
 
 /// Generates a unique request ID unless the caller supplied one.
-fn name(id: &mut String) {
+fn ensure_request_id(id: &mut String) {
     if id.is_empty() {
         let mut bytes = [0; 16];
         // If no random bytes are available, the timestamp still distinguishes the ID.
@@ -698,13 +719,13 @@ fn name(id: &mut String) {
     }
 }
 
-fn leader_of(status: &Status, info: &v1::ErrorInfo) -> Option<String> {
+fn leader_address(status: &Status, info: &v1::ErrorInfo) -> Option<String> {
     let header = status.metadata().get(LEADER_HEADER).and_then(|v| v.to_str().ok());
     let address = header.unwrap_or(&info.leader_address);
-    quorate_net::check(address).ok().map(|()| address.to_owned())
+    quorate_net::validate_address(address).ok().map(|()| address.to_owned())
 }
 
-fn refused(endpoint: &str, status: &Status) -> Refusal {
+fn refusal_from_status(endpoint: &str, status: &Status) -> Refusal {
     Refusal {
         endpoint: endpoint.to_owned(),
         code: status.code(),
@@ -718,13 +739,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn everybody_silent_is_said_at_once() {
+    async fn unreachable_endpoints_fail_immediately() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
         let mut client =
             Client::new(std::slice::from_ref(&address), Duration::from_secs(60)).unwrap();
-        let Err(Error::Unreachable(silent)) = client.status("").await else { panic!() };
-        assert_eq!(silent, [Silence { endpoint: address, why: "connection refused".to_owned() }]);
+        let Err(Error::Unreachable(unreachable)) = client.status("").await else { panic!() };
+        assert_eq!(
+            unreachable,
+            [Silence { endpoint: address, why: "connection refused".to_owned() }]
+        );
     }
 }

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused() {
+    fn invalid_addresses_are_refused() {
         for bad in [
             "",
             "a",
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_of_addresses() {
+    fn detects_loopback_and_unspecified() {
         let a = |s: &str| s.parse::<Address>().unwrap();
         assert!(a("127.0.0.2:1").is_loopback() && a("[::1]:1").is_loopback());
         assert!(a("localhost:1").is_loopback() && !a("10.0.0.1:1").is_loopback());

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use toml::Table;
 
-use crate::place::{Place, problems as of_places};
+use crate::place::{RepositoryConfig, problems as of_places};
 use crate::reader::Section;
-use crate::{Error, Problem};
+use crate::{ConfigProblem, Error};
 
 /// Repositories, schedule and retention for the backups of this node's members.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Backup {
+pub struct BackupConfig {
     /// The backup repositories, at most two.
-    pub sites: Vec<Place>,
+    pub repositories: Vec<RepositoryConfig>,
     /// Number of repositories that must store an object before it counts as written.
     pub write_sites: usize,
     /// Interval between WAL uploads while clients write.
@@ -32,7 +32,7 @@ pub struct Backup {
     pub keep_yearly: usize,
     /// Maximum WAL that a member retains for unreachable repositories; `None` is limited only by
     /// disk space.
-    pub log_bytes_max: Option<u64>,
+    pub wal_bytes_max: Option<u64>,
     /// Maximum read rate of a base backup.
     pub bytes_per_second_max: Option<u64>,
     /// Number of threads for a backup or restore.
@@ -59,27 +59,27 @@ pub struct RestoreCommands {
     /// Restores the newest base backup into the directory `$QUORATE_DATA`.
     pub files: String,
     /// Fetches the WAL file `%f` to `%p`.
-    pub log: String,
+    pub wal: String,
 }
 
 /// Configuration of a restore-only host, which runs no node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BackupHost {
-    pub backup: Backup,
+pub struct RestoreHostConfig {
+    pub backup: BackupConfig,
     /// File with the control plane's secret, which decrypts the backups. Without it the encryption
     /// key must be entered.
     pub secret_file: Option<PathBuf>,
 }
 
-impl BackupHost {
+impl RestoreHostConfig {
     /// Reads and validates the file at `path`. Returns `None` if it is a node's configuration.
     ///
     /// # Errors
     /// As [`super::Config::load`].
     pub fn load(path: &Path) -> Result<Option<Self>, Error> {
-        let unread = |source| Error::Read { file: path.to_path_buf(), source };
-        let text = std::fs::read_to_string(path).map_err(unread)?;
-        let table: Table = text.parse().map_err(|e| crate::syntax(path, &text, &e))?;
+        let read_error = |source| Error::Read { file: path.to_path_buf(), source };
+        let text = std::fs::read_to_string(path).map_err(read_error)?;
+        let table: Table = text.parse().map_err(|e| crate::syntax_error(path, &text, &e))?;
         if !table.contains_key("backup") || table.contains_key("node") {
             return Ok(None);
         }
@@ -97,16 +97,20 @@ impl BackupHost {
 }
 
 /// Reads the `[backup]` section. Relative paths are resolved against `base`.
-pub(super) fn read(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> Option<Backup> {
+pub(super) fn read(
+    mut s: Section,
+    base: &Path,
+    problems: &mut Vec<ConfigProblem>,
+) -> Option<BackupConfig> {
     let sections = s.tables("site");
     let command = s.text("command", "\"pgbackrest --stanza=main backup\"");
     let command_hours_max = s.number_or("command_hours_max", 1..=1000, 24);
     let key_file = s.path("key_file", "\"/etc/quorate/backup.key\"", base);
     let restore = read_restore(&mut s);
     if sections.is_empty() && command.is_none() && restore.is_none() && s.is_clean() {
-        let mend = "add a section [[backup.site]] with address = \"s3://BUCKET/PATH\" or a directory, or the \
+        let hint = "add a section [[backup.site]] with address = \"s3://BUCKET/PATH\" or a directory, or the \
                     command of a tool of your own";
-        s.refuse("site", "", "is missing: there is nowhere to write to", mend);
+        s.refuse("site", "", "is missing: there is nowhere to write to", hint);
     }
     let count = u64::try_from(sections.len()).unwrap_or(1).max(1);
     let write_sites = s.number_or("write_sites", 1..=count, 1);
@@ -117,10 +121,15 @@ pub(super) fn read(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> 
     let [keep_weekly, keep_monthly, keep_yearly] =
         ["keep_weekly", "keep_monthly", "keep_yearly"].map(|key| s.number_or(key, 0..=10_000, 0));
     if keep_days == 0 && keep_backups < 2 {
-        let fix = "set it to 1 or more, or set keep_backups to 2 or more";
-        s.refuse("keep_days", "0", "leaves nothing to go back to after each backup", fix);
+        let retention_hint = "set it to 1 or more, or set keep_backups to 2 or more";
+        s.refuse(
+            "keep_days",
+            "0",
+            "leaves nothing to go back to after each backup",
+            retention_hint,
+        );
     }
-    let log_bytes_max = s.number("log_bytes_max", (1 << 26)..=i64::MAX as u64);
+    let wal_bytes_max = s.number("log_bytes_max", (1 << 26)..=i64::MAX as u64);
     let bytes_per_second_max = s.number("bytes_per_second_max", (1 << 16)..=i64::MAX as u64);
     let threads = s.number_or("threads", 1..=64, 2);
     let verify_days = s.number_or("verify_days", 0..=365, 7);
@@ -128,20 +137,21 @@ pub(super) fn read(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> 
     let verify_database = s.text("verify_database", "\"shop\"");
     let clean = s.is_clean();
     s.finish(problems);
-    let sites: Vec<_> = sections.into_iter().map(|s| read_site(s, base, problems)).collect();
-    let sites: Vec<_> = sites.into_iter().collect::<Option<_>>()?;
-    let wrong = of_places(&sites);
-    if !wrong.is_empty() {
-        let problem = |wrong: String| {
-            let (problem, mend) = wrong.rsplit_once(": ").unwrap_or((&wrong, "correct it"));
-            Problem::new("backup.site", "", problem, mend)
+    let repositories: Vec<_> =
+        sections.into_iter().map(|s| read_repository(s, base, problems)).collect();
+    let repositories: Vec<_> = repositories.into_iter().collect::<Option<_>>()?;
+    let invalid = of_places(&repositories);
+    if !invalid.is_empty() {
+        let problem = |invalid: String| {
+            let (problem, hint) = invalid.rsplit_once(": ").unwrap_or((&invalid, "correct it"));
+            ConfigProblem::new("backup.site", "", problem, hint)
         };
-        problems.extend(wrong.into_iter().map(problem));
+        problems.extend(invalid.into_iter().map(problem));
         return None;
     }
     let number = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
-    clean.then(|| Backup {
-        sites,
+    clean.then(|| BackupConfig {
+        repositories,
         write_sites: number(write_sites),
         archive_interval: Duration::from_millis(archive_interval_ms),
         every_hours: Some(every_hours).filter(|hours| *hours > 0),
@@ -150,7 +160,7 @@ pub(super) fn read(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> 
         keep_weekly: number(keep_weekly),
         keep_monthly: number(keep_monthly),
         keep_yearly: number(keep_yearly),
-        log_bytes_max,
+        wal_bytes_max,
         bytes_per_second_max,
         threads: number(threads),
         verify_days: Some(verify_days).filter(|days| *days > 0),
@@ -167,40 +177,44 @@ pub(super) fn read(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> 
 /// without its WAL.
 fn read_restore(s: &mut Section) -> Option<RestoreCommands> {
     let files = s.text("restore_files_command", "\"wal-g backup-fetch $QUORATE_DATA LATEST\"");
-    let log = s.text("restore_log_command", "\"wal-g wal-fetch %f %p\"");
-    match (files, log) {
-        (Some(files), Some(log)) if log.contains("%f") && log.contains("%p") => {
-            return Some(RestoreCommands { files, log });
+    let wal = s.text("restore_log_command", "\"wal-g wal-fetch %f %p\"");
+    match (files, wal) {
+        (Some(files), Some(wal)) if wal.contains("%f") && wal.contains("%p") => {
+            return Some(RestoreCommands { files, wal });
         }
         (Some(_), Some(_)) => {
-            let mend = "write %f for the name of the file, and %p for where it is to be";
-            s.refuse("restore_log_command", "", "lacks %f or %p", mend);
+            let hint = "write %f for the name of the file, and %p for where it is to be";
+            s.refuse("restore_log_command", "", "lacks %f or %p", hint);
         }
         (Some(_), None) if s.is_clean() => {
-            let mend = "add the command that fetches the file %f of the log to %p";
-            s.refuse("restore_log_command", "", "is missing", mend);
+            let hint = "add the command that fetches the file %f of the log to %p";
+            s.refuse("restore_log_command", "", "is missing", hint);
         }
         (None, Some(_)) if s.is_clean() => {
-            let mend = "add the command that puts a base backup into $QUORATE_DATA";
-            s.refuse("restore_files_command", "", "is missing", mend);
+            let hint = "add the command that puts a base backup into $QUORATE_DATA";
+            s.refuse("restore_files_command", "", "is missing", hint);
         }
         _ => {}
     }
     None
 }
 
-fn read_site(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> Option<Place> {
-    let site = Place::read(&mut s, base);
+fn read_repository(
+    mut s: Section,
+    base: &Path,
+    problems: &mut Vec<ConfigProblem>,
+) -> Option<RepositoryConfig> {
+    let repository = RepositoryConfig::read(&mut s, base);
     let clean = s.is_clean();
     s.finish(problems);
-    clean.then_some(site)
+    clean.then_some(repository)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<Backup, Vec<String>> {
+    fn parse(text: &str) -> Result<BackupConfig, Vec<String>> {
         let table: Table = text.parse().unwrap();
         let mut problems = Vec::new();
         let read = read(Section::new("backup", table), Path::new("/etc/quorate"), &mut problems);
@@ -218,14 +232,17 @@ mod tests {
         let backup = parse("every_hours = 0\n[[site]]\naddress = \"/backup\"\n").unwrap();
         assert_eq!((backup.every_hours, backup.verify_days), (None, Some(7)));
         let other = parse("command = \"pgbackrest backup\"\n").unwrap();
-        assert_eq!((other.sites.len(), other.command_hours_max), (0, 24));
+        assert_eq!((other.repositories.len(), other.command_hours_max), (0, 24));
         let s3 = "[[site]]\naddress = \"s3://b/p\"\nregion = \"x\"\naccount = \"a\"\nsecret_file = \"key\"\n";
         let backup = parse(s3).unwrap();
-        assert_eq!(backup.sites[0].secret_file.as_deref(), Some(Path::new("/etc/quorate/key")));
+        assert_eq!(
+            backup.repositories[0].secret_file.as_deref(),
+            Some(Path::new("/etc/quorate/key"))
+        );
     }
 
     #[test]
-    fn all_that_is_wrong_is_told_at_once() {
+    fn invalid_options_are_reported() {
         for (text, expected) in [
             ("", "backup.site"),
             ("restore_files_command = \"x\"\n", "backup.restore_log_command"),

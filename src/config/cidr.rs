@@ -13,14 +13,14 @@ pub struct Network {
 }
 
 impl Network {
-    pub fn has(&self, address: IpAddr) -> bool {
+    pub fn contains(&self, address: IpAddr) -> bool {
         let (own, other, length) = match (self.address.to_canonical(), address.to_canonical()) {
             (IpAddr::V4(a), IpAddr::V4(b)) => (a.to_bits().into(), b.to_bits().into(), 32),
             (IpAddr::V6(a), IpAddr::V6(b)) => (a.to_bits(), b.to_bits(), 128),
             _ => return false,
         };
-        let further = u32::from(length - self.bits.min(length));
-        (own ^ other).checked_shr(further).unwrap_or_default() == 0
+        let host_bits = u32::from(length - self.bits.min(length));
+        (own ^ other).checked_shr(host_bits).unwrap_or_default() == 0
     }
 }
 
@@ -30,8 +30,8 @@ impl FromStr for Network {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (address, bits) = text.split_once('/').map_or((text, None), |(a, b)| (a, Some(b)));
         let address: IpAddr = address.parse().map_err(|_| "is no IP address")?;
-        let most = if address.is_ipv4() { 32 } else { 128 };
-        let bits = bits.map_or(Ok(most), str::parse).ok().filter(|bits| *bits <= most);
+        let max_bits = if address.is_ipv4() { 32 } else { 128 };
+        let bits = bits.map_or(Ok(max_bits), str::parse).ok().filter(|bits| *bits <= max_bits);
         Ok(Self { address, bits: bits.ok_or("has no such number of bits")? })
     }
 }
@@ -41,9 +41,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_has_the_addresses_with_its_first_bits() {
+    fn network_contains_addresses_with_its_prefix() {
         let has = |address: &str, bits, other: &str| {
-            Network { address: address.parse().unwrap(), bits }.has(other.parse().unwrap())
+            Network { address: address.parse().unwrap(), bits }.contains(other.parse().unwrap())
         };
         assert!(has("10.0.0.0", 8, "10.255.1.2") && !has("10.0.0.0", 8, "11.0.0.1"));
         assert!(has("10.0.0.5", 32, "10.0.0.5") && !has("10.0.0.5", 32, "10.0.0.4"));

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::Problem;
+use crate::ConfigProblem;
 
 /// Error from loading a configuration file.
 #[derive(Debug, thiserror::Error)]
@@ -21,17 +21,17 @@ pub enum Error {
     },
     /// The file is valid TOML but not a safe configuration. Contains every problem found, in
     /// section order.
-    #[error("{}", list(file, problems))]
+    #[error("{}", format_problems(file, problems))]
     Invalid {
         file: PathBuf,
         /// At least one problem.
-        problems: Vec<Problem>,
+        problems: Vec<ConfigProblem>,
     },
 }
 
 impl Error {
     /// Returns the validation problems; empty if the file could not be read or parsed.
-    pub fn problems(&self) -> &[Problem] {
+    pub fn problems(&self) -> &[ConfigProblem] {
         match self {
             Error::Invalid { problems, .. } => problems,
             Error::Read { .. } | Error::Syntax { .. } => &[],
@@ -39,7 +39,7 @@ impl Error {
     }
 }
 
-fn list(file: &std::path::Path, problems: &[Problem]) -> String {
+fn format_problems(file: &std::path::Path, problems: &[ConfigProblem]) -> String {
     let mut out = format!("{}: {} problem(s)", file.display(), problems.len());
     for problem in problems {
         out.push_str("\n  ");

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{User, geteuid};
 
 use crate::reader::Section;
-use crate::{Config, Member, Problem, RUN_AS_DEFAULT};
+use crate::{Config, ConfigProblem, MemberConfig, RUN_AS_DEFAULT};
 
 /// Default timeout of a hook, in milliseconds.
-const TIMEOUT_MS: u64 = 10_000;
+const DEFAULT_TIMEOUT_MS: u64 = 10_000;
 /// Default timeout of the `before_promotion` hook. It is short because the cluster has no primary
 /// meanwhile.
 const BEFORE_PROMOTION_TIMEOUT_MS: u64 = 2_000;
@@ -46,7 +46,7 @@ impl Default for Hooks {
             before_promotion_required: false,
             before_promotion_timeout_ms: BEFORE_PROMOTION_TIMEOUT_MS,
             after_bootstrap: None,
-            timeout_ms: TIMEOUT_MS,
+            timeout_ms: DEFAULT_TIMEOUT_MS,
             run_as: None,
         }
     }
@@ -54,7 +54,7 @@ impl Default for Hooks {
 
 impl Hooks {
     /// Returns the option name and path of each configured hook.
-    fn each(&self) -> impl Iterator<Item = (&'static str, &Path)> {
+    fn configured(&self) -> impl Iterator<Item = (&'static str, &Path)> {
         [
             ("on_role_change", &self.on_role_change),
             ("before_promotion", &self.before_promotion),
@@ -66,12 +66,12 @@ impl Hooks {
 }
 
 /// Reads a hooks section.
-pub(super) fn read(mut s: Section, problems: &mut Vec<Problem>) -> Hooks {
+pub(super) fn read(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Hooks {
     let mut program = |key: &'static str| {
         let text = s.text(key, "\"/etc/quorate/hooks/program\"")?;
         if !text.starts_with('/') {
-            let mend = "write the whole path, such as \"/etc/quorate/hooks/program\"";
-            s.refuse(key, format!("{text:?}"), "is not an absolute path", mend);
+            let hint = "write the whole path, such as \"/etc/quorate/hooks/program\"";
+            s.refuse(key, format!("{text:?}"), "is not an absolute path", hint);
             return None;
         }
         Some(PathBuf::from(text))
@@ -81,15 +81,15 @@ pub(super) fn read(mut s: Section, problems: &mut Vec<Problem>) -> Hooks {
     let after_bootstrap = program("after_bootstrap");
     let before_promotion_required = s.flag("before_promotion_required", false);
     if before_promotion_required && before_promotion.is_none() && s.is_clean() {
-        let mend = "add before_promotion, or remove it";
-        s.refuse("before_promotion_required", "true", "is set without before_promotion", mend);
+        let hint = "add before_promotion, or remove it";
+        s.refuse("before_promotion_required", "true", "is set without before_promotion", hint);
     }
     let before_promotion_timeout_ms = s.number_or(
         "before_promotion_timeout_ms",
         100..=BEFORE_PROMOTION_TIMEOUT_MS_MAX,
         BEFORE_PROMOTION_TIMEOUT_MS,
     );
-    let timeout_ms = s.number_or("timeout_ms", 100..=600_000, TIMEOUT_MS);
+    let timeout_ms = s.number_or("timeout_ms", 100..=600_000, DEFAULT_TIMEOUT_MS);
     let run_as = s.text("run_as", "\"postgres\"");
     s.finish(problems);
     Hooks {
@@ -105,32 +105,32 @@ pub(super) fn read(mut s: Section, problems: &mut Vec<Problem>) -> Hooks {
 
 /// Checks that every hook is a program that its user can execute and that other users cannot
 /// modify.
-pub(super) fn check_machine(config: &Config) -> Vec<Problem> {
+pub(super) fn check_machine(config: &Config) -> Vec<ConfigProblem> {
     let mut problems = Vec::new();
     for member in &config.members {
         let key = |name: &str| format!("{}.hooks.{name}", member.key());
-        let user = match user(member) {
+        let user = match hook_user(member) {
             Ok(user) => user,
-            Err((problem, mend)) => {
+            Err((problem, hint)) => {
                 let name = member.hooks.run_as.as_deref().unwrap_or_default();
-                problems.push(Problem::new(key("run_as"), name, problem, mend));
+                problems.push(ConfigProblem::new(key("run_as"), name, problem, hint));
                 continue;
             }
         };
-        for (name, path) in member.hooks.each() {
-            if let Some((problem, mend)) = unfit(path, user.as_ref()) {
-                problems.push(Problem::new(key(name), path.display(), problem, mend));
+        for (name, path) in member.hooks.configured() {
+            if let Some((problem, hint)) = check_program(path, user.as_ref()) {
+                problems.push(ConfigProblem::new(key(name), path.display(), problem, hint));
             }
         }
     }
     problems
 }
 
-type Refusal = (String, String);
+type ProblemAndHint = (String, String);
 
 /// Resolves the user that hooks run as. Returns `None` if the current UID has no name, or if the
 /// member's own user is unknown, which is reported separately.
-fn user(member: &Member) -> Result<Option<User>, Refusal> {
+fn hook_user(member: &MemberConfig) -> Result<Option<User>, ProblemAndHint> {
     let root = geteuid().is_root();
     let name = match (&member.hooks.run_as, &member.run_as, root) {
         (Some(name), _, _) => name.as_str(),
@@ -156,28 +156,28 @@ fn user(member: &Member) -> Result<Option<User>, Refusal> {
 }
 
 /// Returns the reason why a hook program must not be run, if any. Checks mode bits only, not ACLs.
-fn unfit(path: &Path, user: Option<&User>) -> Option<Refusal> {
-    let refuse = |problem: String, mend: String| Some((problem, mend));
+fn check_program(path: &Path, user: Option<&User>) -> Option<ProblemAndHint> {
+    let refuse = |problem: String, hint: String| Some((problem, hint));
     let meta = match std::fs::metadata(path) {
         Ok(meta) => meta,
         Err(e) => {
-            let mend = "install the program there, or remove the hook".to_owned();
-            return refuse(format!("cannot be examined: {e}"), mend);
+            let hint = "install the program there, or remove the hook".to_owned();
+            return refuse(format!("cannot be examined: {e}"), hint);
         }
     };
     if !meta.is_file() {
         return refuse("is not a file".to_owned(), "give the path of a program".to_owned());
     }
     if meta.mode() & 0o022 != 0 {
-        let mend = format!("run: chmod go-w {}", path.display());
-        return refuse("can be changed by others than its owner".to_owned(), mend);
+        let hint = format!("run: chmod go-w {}", path.display());
+        return refuse("can be changed by others than its owner".to_owned(), hint);
     }
     let user = user?;
     let (uid, gid) = (user.uid.as_raw(), user.gid.as_raw());
     let trusted = [0, geteuid().as_raw(), uid];
     if !trusted.contains(&meta.uid()) || (uid == 0 && meta.uid() != 0) {
-        let mend = format!("run: chown root {}", path.display());
-        return refuse(format!("belongs to user {}, who could change it", meta.uid()), mend);
+        let hint = format!("run: chown root {}", path.display());
+        return refuse(format!("belongs to user {}, who could change it", meta.uid()), hint);
     }
     let bit = match (meta.uid() == uid, meta.gid() == gid) {
         _ if uid == 0 => 0o111,
@@ -186,14 +186,14 @@ fn unfit(path: &Path, user: Option<&User>) -> Option<Refusal> {
         (false, false) => 0o001,
     };
     if meta.mode() & bit == 0 {
-        let mend = format!("run: chmod +x {}", path.display());
-        return refuse(format!("cannot be run by user {}", user.name), mend);
+        let hint = format!("run: chmod +x {}", path.display());
+        return refuse(format!("cannot be run by user {}", user.name), hint);
     }
-    let open = path.ancestors().skip(1).find(|dir| {
+    let world_writable = path.ancestors().skip(1).find(|dir| {
         std::fs::metadata(dir).is_ok_and(|m| m.mode() & 0o002 != 0 && m.mode() & 0o1000 == 0)
     })?;
-    let mend = format!("run: chmod o-w {}", open.display());
-    refuse(format!("is below {}, which everybody can change", open.display()), mend)
+    let hint = format!("run: chmod o-w {}", world_writable.display());
+    refuse(format!("is below {}, which everybody can change", world_writable.display()), hint)
 }
 
 #[cfg(test)]
@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_are_absolute_and_times_are_bounded() {
+    fn paths_must_be_absolute_and_timeouts_bounded() {
         let read = |text: &str| {
             let mut problems = Vec::new();
             let hooks = read(Section::new("hooks", text.parse().unwrap()), &mut problems);
@@ -232,7 +232,7 @@ mod tests {
         let with = |mode: u32| {
             std::fs::write(&path, "#!/bin/sh\n").unwrap();
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
-            unfit(&path, user.as_ref()).map(|(problem, _)| problem)
+            check_program(&path, user.as_ref()).map(|(problem, _)| problem)
         };
         assert_eq!(with(0o755), None);
         assert!(with(0o775).unwrap().contains("changed by others"));
@@ -240,10 +240,14 @@ mod tests {
         if user.is_some() {
             assert!(with(0o644).unwrap().contains("cannot be run"));
         }
-        assert!(unfit(dir.path(), None).unwrap().0.contains("not a file"));
-        assert!(unfit(&dir.path().join("none"), None).unwrap().0.contains("cannot be examined"));
+        assert!(check_program(dir.path(), None).unwrap().0.contains("not a file"));
+        assert!(
+            check_program(&dir.path().join("none"), None).unwrap().0.contains("cannot be examined")
+        );
         with(0o755);
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o777)).unwrap();
-        assert!(user.is_none() || unfit(&path, user.as_ref()).unwrap().0.contains("everybody"));
+        assert!(
+            user.is_none() || check_program(&path, user.as_ref()).unwrap().0.contains("everybody")
+        );
     }
 }

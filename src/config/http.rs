@@ -4,18 +4,18 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::read::is_host;
 use crate::reader::Section;
-use crate::{Config, Problem};
+use crate::{Config, ConfigProblem};
 
 /// Default HTTP port, the one that tools written for Patroni use.
 pub const HTTP_PORT: u16 = 8008;
 
 /// Settings of a node's HTTP server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Http {
+pub struct HttpConfig {
     /// Listen address; `None` disables the server.
     pub listen: Option<SocketAddr>,
     /// Whether `listen` was set explicitly.
-    pub given: bool,
+    pub listen_is_explicit: bool,
     /// Additional host names of the node under which clients may read more than health checks.
     pub names: Vec<String>,
     /// Whether cluster status and configuration are readable without authentication even if the
@@ -24,49 +24,51 @@ pub struct Http {
 }
 
 /// Reads the `[http]` section. The default listen address is `host`.
-pub(super) fn read(mut s: Section, host: IpAddr, problems: &mut Vec<Problem>) -> Http {
+pub(super) fn read(mut s: Section, host: IpAddr, problems: &mut Vec<ConfigProblem>) -> HttpConfig {
     let text = s.text("listen", "\"0.0.0.0:8008\"");
-    let given = text.is_some();
+    let listen_is_explicit = text.is_some();
     let listen = match text.as_deref() {
         None => Some(SocketAddr::new(host, HTTP_PORT)),
         Some("off") => None,
         Some(text) => match text.parse::<SocketAddr>() {
             Ok(listen) if listen.port() > 0 => Some(listen),
             _ => {
-                let mend = "write an address with a port, such as \"0.0.0.0:8008\", or \"off\"";
-                s.refuse("listen", format!("{text:?}"), "is no address with a port", mend);
+                let hint = "write an address with a port, such as \"0.0.0.0:8008\", or \"off\"";
+                s.refuse("listen", format!("{text:?}"), "is no address with a port", hint);
                 None
             }
         },
     };
     let names = s.texts("names", "[\"pg1.example.org\"]");
     if let Some(name) = names.iter().find(|name| !is_host(name)) {
-        let mend = "write names of this host, without ports";
-        s.refuse("names", format!("{name:?}"), "is no host", mend);
+        let hint = "write names of this host, without ports";
+        s.refuse("names", format!("{name:?}"), "is no host", hint);
     }
     let open = s.flag("open", false);
     s.finish(problems);
-    Http { listen, given, names, open }
+    HttpConfig { listen, listen_is_explicit, names, open }
 }
 
 /// Disables the HTTP server if its default port is used by another configured server, so that an
 /// existing configuration keeps working.
-pub(super) fn give_way(config: &mut Config) {
+pub(super) fn disable_on_port_conflict(config: &mut Config) {
     let members = config.members.iter();
-    let of_members =
+    let member_ports =
         members.flat_map(|m| [Some(m.address.port()), m.http_listen.map(|l| l.port())]);
-    let of_proxy = config.proxy.iter().flat_map(|proxy| proxy.ports()).map(|(_, port)| Some(port));
-    let mut taken = of_members.chain(of_proxy).chain([Some(config.node.listen.port())]).flatten();
-    if !config.http.given && taken.any(|port| port == HTTP_PORT) {
+    let proxy_ports =
+        config.proxy.iter().flat_map(|proxy| proxy.ports()).map(|(_, port)| Some(port));
+    let mut taken =
+        member_ports.chain(proxy_ports).chain([Some(config.node.listen.port())]).flatten();
+    if !config.http.listen_is_explicit && taken.any(|port| port == HTTP_PORT) {
         config.http.listen = None;
     }
 }
 
 /// Returns a warning if the HTTP server was disabled because its default port is taken.
-pub(super) fn warning(config: &Config) -> Option<Problem> {
-    let gave_way = !config.http.given && config.http.listen.is_none();
+pub(super) fn port_conflict_warning(config: &Config) -> Option<ConfigProblem> {
+    let disabled = !config.http.listen_is_explicit && config.http.listen.is_none();
     let problem = "is missing, and its default is the port of another server here: there are no health \
                    checks and no metrics";
-    let mend = "choose another port, or write listen = \"off\" under [http]";
-    gave_way.then(|| Problem::new("http.listen", "", problem, mend))
+    let hint = "choose another port, or write listen = \"off\" under [http]";
+    disabled.then(|| ConfigProblem::new("http.listen", "", problem, hint))
 }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use quorate_types::NodeName;
 use serde::{Deserialize, Serialize};
 
-use crate::{Address, Learned, secret};
+use crate::{Address, KnownController, secret};
 
 /// Contents of a join file. `Debug` omits the secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub struct JoinFile {
     #[serde(default)]
     pub timing: BTreeMap<String, u64>,
     /// The existing controllers.
-    pub controller: Vec<Learned>,
+    pub controller: Vec<KnownController>,
 }
 
 impl std::fmt::Debug for JoinFile {
@@ -73,7 +73,7 @@ fn is_zero(id: &u64) -> bool {
 
 /// Local settings of the joining machine, which the join file does not contain.
 #[derive(Debug, Clone)]
-pub struct JoinPlaces {
+pub struct JoinOptions {
     /// Path to which the configuration is written.
     pub config: PathBuf,
     /// Path to which the secret is written.
@@ -92,7 +92,7 @@ pub struct JoinPlaces {
 pub enum JoinError {
     /// The file cannot be read, or is accessible to other users.
     #[error("{0}")]
-    File(crate::Problem),
+    File(crate::ConfigProblem),
     #[error("{file}: this is no join file of `hactl node add`: {problem}")]
     Syntax { file: PathBuf, problem: String },
     /// A field has an invalid value.
@@ -155,7 +155,7 @@ impl JoinFile {
     }
 
     /// Generates the configuration file of the new node.
-    pub fn config_text(&self, places: &JoinPlaces) -> String {
+    pub fn config_text(&self, options: &JoinOptions) -> String {
         let text = |s: &str| toml::Value::String(s.to_owned()).to_string();
         let path = |p: &Path| text(&p.to_string_lossy());
         let Self { node, .. } = self;
@@ -164,12 +164,12 @@ impl JoinFile {
             "# Written by `hanode join`.\ncontrol_plane = {}\nsecret_file = {}\n\n[node]\n\
              name = {}\nroles = [{}]\nlisten = {}\nadvertise = {}\ndata_dir = {}\n\n[raft]\n",
             text(&self.control_plane),
-            path(&places.secret),
+            path(&options.secret),
             text(&node.name),
             roles.join(", "),
-            text(&self.listen(places)),
+            text(&self.listen(options)),
             text(&node.address),
-            path(&places.data_dir),
+            path(&options.data_dir),
         );
         if node.id != 0 {
             let _ = write!(out, "node_id = {}\njoin = true\n", node.id);
@@ -182,7 +182,8 @@ impl JoinFile {
         pairs(&mut out, &self.raft);
         out.push_str("\n[timing]\n");
         pairs(&mut out, &self.timing);
-        let own = Learned { id: node.id, name: node.name.clone(), address: node.address.clone() };
+        let own =
+            KnownController { id: node.id, name: node.name.clone(), address: node.address.clone() };
         let own = Some(&own).filter(|own| own.id != 0);
         for c in self.controller.iter().chain(own) {
             let (name, address) = (text(&c.name), text(&c.address));
@@ -192,14 +193,14 @@ impl JoinFile {
                 c.id
             );
         }
-        if !places.sections.trim().is_empty() {
-            let _ = write!(out, "\n{}\n", places.sections.trim());
+        if !options.sections.trim().is_empty() {
+            let _ = write!(out, "\n{}\n", options.sections.trim());
         }
         out
     }
 
-    fn listen(&self, places: &JoinPlaces) -> String {
-        if let Some(listen) = places.listen {
+    fn listen(&self, options: &JoinOptions) -> String {
+        if let Some(listen) = options.listen {
             return listen.to_string();
         }
         match self.node.address.parse::<SocketAddr>() {
@@ -220,8 +221,11 @@ mod tests {
     use crate::Config;
 
     fn join() -> JoinFile {
-        let learned =
-            |id: u64| Learned { id, name: format!("n{id}"), address: format!("10.0.0.{id}:7400") };
+        let learned = |id: u64| KnownController {
+            id,
+            name: format!("n{id}"),
+            address: format!("10.0.0.{id}:7400"),
+        };
         JoinFile {
             control_plane: "demo".to_owned(),
             secret: None,
@@ -240,8 +244,8 @@ mod tests {
         }
     }
 
-    fn places(dir: &Path) -> JoinPlaces {
-        JoinPlaces {
+    fn join_options(dir: &Path) -> JoinOptions {
+        JoinOptions {
             config: dir.join("hanode.toml"),
             secret: dir.join("secret"),
             data_dir: dir.join("data \"x\""),
@@ -251,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_join_file_comes_back_and_makes_a_valid_configuration() {
+    fn join_file_round_trips_and_yields_valid_config() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("n4.join");
         std::fs::write(&path, join().text().unwrap()).unwrap();
@@ -262,29 +266,29 @@ mod tests {
         assert_eq!(JoinFile::load(&path).unwrap(), join());
         assert!(!format!("{:?}", join()).contains("0123456789"));
 
-        let places = places(dir.path());
-        let config = Config::parse(&join().config_text(&places), &places.config).unwrap();
+        let options = join_options(dir.path());
+        let config = Config::parse(&join().config_text(&options), &options.config).unwrap();
         assert_eq!(config.raft.node_id, Some(4));
         assert!(config.raft.join);
         assert_eq!(config.node.listen.to_string(), "10.0.0.4:7400");
-        assert_eq!(config.node.data_dir, places.data_dir);
+        assert_eq!(config.node.data_dir, options.data_dir);
         assert_eq!(config.controllers.len(), 3);
         let mut agent = join();
         (agent.node.id, agent.node.roles) = (0, vec!["agent".to_owned()]);
         let sections = "[[cluster]]\nname = \"main\"\nbootstrap_members = [\"a\"]\n[[member]]\n\
                         cluster = \"main\"\nname = \"d\"\naddress = \"10.0.0.4:5432\"\n\
                         data_dir = \"/data\"\n";
-        let with = JoinPlaces { sections: sections.to_owned(), ..places.clone() };
+        let with = JoinOptions { sections: sections.to_owned(), ..options.clone() };
         let config = Config::parse(&agent.config_text(&with), &with.config).unwrap();
         assert_eq!((config.raft.node_id, config.controllers.len()), (None, 2));
         let mut named = join();
         named.node.address = "db-4.example.org:7400".to_owned();
-        let config = Config::parse(&named.config_text(&places), &places.config).unwrap();
+        let config = Config::parse(&named.config_text(&options), &options.config).unwrap();
         assert_eq!(config.node.listen.to_string(), "0.0.0.0:7400");
     }
 
     #[test]
-    fn a_wrong_join_file_is_refused_without_its_secret() {
+    fn invalid_join_file_error_omits_the_secret() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("j");
         let refused = |join: &JoinFile| {

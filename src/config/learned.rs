@@ -11,11 +11,11 @@ use quorate_host::small_file;
 use serde::{Deserialize, Serialize};
 
 /// File name of the cache in the node's data directory.
-pub const LEARNED_FILE: &str = "controllers.toml";
+pub const PEER_CACHE_FILE: &str = "controllers.toml";
 
 /// ID, name and address of a known controller.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Learned {
+pub struct KnownController {
     /// Raft node ID.
     pub id: u64,
     /// Node name.
@@ -25,22 +25,22 @@ pub struct Learned {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Content {
+struct PeerCacheFile {
     #[serde(default)]
-    controller: Vec<Learned>,
+    controller: Vec<KnownController>,
 }
 
-pub fn learned_path(data_dir: &Path) -> PathBuf {
-    data_dir.join(LEARNED_FILE)
+pub fn peer_cache_path(data_dir: &Path) -> PathBuf {
+    data_dir.join(PEER_CACHE_FILE)
 }
 
 /// Reads the cached controllers; empty if there is no cache yet.
 ///
 /// # Errors
 /// The file cannot be read or is malformed.
-pub fn read_learned(data_dir: &Path) -> io::Result<Vec<Learned>> {
-    let Some(text) = small_file::read(&learned_path(data_dir))? else { return Ok(Vec::new()) };
-    let content: Content = toml::from_str(&text)
+pub fn read_peer_cache(data_dir: &Path) -> io::Result<Vec<KnownController>> {
+    let Some(text) = small_file::read(&peer_cache_path(data_dir))? else { return Ok(Vec::new()) };
+    let content: PeerCacheFile = toml::from_str(&text)
         .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e.message().to_owned()))?;
     Ok(content.controller)
 }
@@ -49,14 +49,14 @@ pub fn read_learned(data_dir: &Path) -> io::Result<Vec<Learned>> {
 ///
 /// # Errors
 /// The file cannot be written.
-pub fn write_learned(data_dir: &Path, controllers: &[Learned]) -> io::Result<()> {
-    if read_learned(data_dir).is_ok_and(|kept| kept == controllers) {
+pub fn write_peer_cache(data_dir: &Path, controllers: &[KnownController]) -> io::Result<()> {
+    if read_peer_cache(data_dir).is_ok_and(|cached| cached == controllers) {
         return Ok(());
     }
-    let content = Content { controller: controllers.to_vec() };
+    let content = PeerCacheFile { controller: controllers.to_vec() };
     let body = toml::to_string(&content).map_err(io::Error::other)?;
     let head = "# Written by hanode: the controllers that it has heard of. Not to be edited.\n";
-    small_file::write(&learned_path(data_dir), &format!("{head}{body}"), 0o644)
+    small_file::write(&peer_cache_path(data_dir), &format!("{head}{body}"), 0o644)
 }
 
 #[cfg(test)]
@@ -66,18 +66,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_heard_is_kept_and_damage_is_said() {
+    fn cache_round_trips_and_reports_corruption() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(read_learned(dir.path()).unwrap(), []);
-        let one = |id: u64| Learned { id, name: format!("n{id}"), address: format!("h{id}:1") };
+        assert_eq!(read_peer_cache(dir.path()).unwrap(), []);
+        let one =
+            |id: u64| KnownController { id, name: format!("n{id}"), address: format!("h{id}:1") };
         for list in [vec![one(1)], vec![one(1), one(4)], vec![]] {
-            write_learned(dir.path(), &list).unwrap();
-            assert_eq!(read_learned(dir.path()).unwrap(), list);
+            write_peer_cache(dir.path(), &list).unwrap();
+            assert_eq!(read_peer_cache(dir.path()).unwrap(), list);
         }
-        fs::write(learned_path(dir.path()), "controller = 3").unwrap();
-        let error = read_learned(dir.path()).unwrap_err();
+        fs::write(peer_cache_path(dir.path()), "controller = 3").unwrap();
+        let error = read_peer_cache(dir.path()).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-        write_learned(dir.path(), &[one(2)]).unwrap();
-        assert_eq!(read_learned(dir.path()).unwrap(), [one(2)]);
+        write_peer_cache(dir.path(), &[one(2)]).unwrap();
+        assert_eq!(read_peer_cache(dir.path()).unwrap(), [one(2)]);
     }
 }

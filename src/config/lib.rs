@@ -41,32 +41,36 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 pub use address::Address;
-pub use backup::{Backup, BackupHost, RestoreCommands};
+pub use backup::{BackupConfig, RestoreCommands, RestoreHostConfig};
 pub use check::{absent_addresses, machine_warnings};
 pub use cidr::Network;
 pub use error::Error;
 pub use hooks::{BEFORE_PROMOTION_TIMEOUT_MS_MAX, Hooks};
-pub use http::{HTTP_PORT, Http};
-pub use join::{JoinError, JoinFile, JoinPlaces, JoiningNode};
-pub use learned::{LEARNED_FILE, Learned, learned_path, read_learned, write_learned};
-pub use machine::{check_machine, check_places};
-pub use proxy::{HeldKey, Proxy, ProxyCluster, ProxyHost};
+pub use http::{HTTP_PORT, HttpConfig};
+pub use join::{JoinError, JoinFile, JoinOptions, JoiningNode};
+pub use learned::{
+    KnownController, PEER_CACHE_FILE, peer_cache_path, read_peer_cache, write_peer_cache,
+};
+pub use machine::{check_data_dirs, check_machine};
+pub use proxy::{ApiCredentials, ProxyClusterConfig, ProxyConfig, ProxyHostConfig};
 pub use proxy_settings::{
     Consistency, Encryption, PoolOverride, PoolSettings, PrimaryReads, ServerEncryption,
 };
 pub use secret::{Password, PasswordRole, SECRET_CHARS_MIN, Secret, read_private};
-pub use secret_set::{Secrets, known as known_secrets};
-pub use specification::{definition, document, specification, specification_keys};
-pub use stream::Stream;
-pub use timing::Raft;
+pub use secret_set::{NodeSecrets, known as known_secrets};
+pub use specification::{
+    parse_cluster_definition, parse_spec_document, spec_keys, spec_to_document,
+};
+pub use stream::StreamConfig;
+pub use timing::RaftConfig;
 
-use quorate_domain::lease::Timing;
+use quorate_domain::lease::LeaseTiming;
 pub use quorate_domain::specification::access::{
-    self as hba, ident_problem, problem as hba_problem,
+    self as hba, check_hba_line as hba_problem, check_ident_line,
 };
 pub use quorate_domain::specification::{
-    FORMER, OWNED, OwnedSetting, Problem, former_reason, former_value, is_setting_name,
-    owned_reason,
+    ConfigProblem, FORMERLY_CONFIGURABLE, MANAGED_SETTINGS, ManagedSetting, former_reason,
+    former_value, is_setting_name, managed_setting,
 };
 use quorate_domain::state::ClusterSpec;
 use quorate_types::{ClusterName, MemberName, NodeId, NodeName, Tags};
@@ -79,9 +83,9 @@ pub const SOCKET_PATH_BYTES_MAX: usize = 107;
 pub const RUN_AS_DEFAULT: &str = "postgres";
 
 /// Name of the status file that the backup process writes to a member's state directory.
-pub const BACKUP_NOTE: &str = "backup.json";
+pub const BACKUP_STATUS_FILE: &str = "backup.json";
 /// Name of the status file for the operator's custom base backup command.
-pub const COMMAND_NOTE: &str = "backup-command.json";
+pub const COMMAND_STATUS_FILE: &str = "backup-command.json";
 
 /// A role of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -105,7 +109,7 @@ pub enum LogFormat {
 
 /// Policy for hosts whose kernel cannot guarantee that a whole process tree terminates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fencing {
+pub enum FencingPolicy {
     /// A member on such a host never gets a lease.
     Required,
     /// The member gets a lease, and the status shows the weaker fencing. Two primaries are briefly
@@ -115,7 +119,7 @@ pub enum Fencing {
 
 /// Section `[node]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Node {
+pub struct NodeConfig {
     /// Name of the node, unique in the control plane.
     pub name: NodeName,
     /// At least one role.
@@ -133,7 +137,7 @@ pub struct Node {
 
 /// Section `[tls]`: the certificate presented to clients instead of the node's own.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tls {
+pub struct TlsFiles {
     /// PEM file with the certificate and its intermediate certificates.
     pub cert: PathBuf,
     /// PEM file with the private key.
@@ -142,7 +146,7 @@ pub struct Tls {
 
 /// One `[[controller]]`: an initial voter of the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Controller {
+pub struct ControllerConfig {
     /// Raft node ID.
     pub id: NodeId,
     /// Node name.
@@ -163,7 +167,7 @@ pub struct VirtualAddress {
 
 /// One `[[member]]`: an instance of PostgreSQL that this node's agent runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
+pub struct MemberConfig {
     pub cluster: ClusterName,
     /// Member name, unique in the cluster.
     pub name: MemberName,
@@ -196,7 +200,7 @@ pub struct Member {
     /// File with the password of the `pg_rewind` role; `None` derives it.
     pub rewind_password_file: Option<PathBuf>,
     /// Policy if fencing cannot be guaranteed.
-    pub fencing: Fencing,
+    pub fencing: FencingPolicy,
     /// Tags that control what the member may be used for.
     pub tags: Tags,
     /// Whether the data of an existing server in `data_dir` may be adopted, see `hactl cluster adopt`.
@@ -205,7 +209,7 @@ pub struct Member {
     /// another data center.
     pub follow: bool,
     /// The upstream server to stream from while in a standby cluster.
-    pub stream: Option<Stream>,
+    pub stream: Option<StreamConfig>,
     /// Among equally good candidates, the one with the highest priority is promoted.
     pub failover_priority: i32,
     /// Maximum number of replaced data directories to keep.
@@ -226,30 +230,30 @@ pub struct Config {
     /// File of the secret that all nodes of the control plane share; read by [`Secret::load`].
     pub secret_file: PathBuf,
     /// The operator's own certificate, if any.
-    pub tls: Option<Tls>,
+    pub tls: Option<TlsFiles>,
     /// This node.
-    pub node: Node,
+    pub node: NodeConfig,
     /// Raft timing and this node's Raft ID.
-    pub raft: Raft,
+    pub raft: RaftConfig,
     /// All initial controllers, the same on every node.
-    pub controllers: Vec<Controller>,
+    pub controllers: Vec<ControllerConfig>,
     /// Lease timing. It must be equal on all nodes, because the holder and the leader both measure
     /// a lease with it.
-    pub timing: Timing,
+    pub timing: LeaseTiming,
     /// Interval between a member's reports to the leader, in milliseconds.
     pub report_ms: u64,
     /// The spec of each cluster, identical on every node that lists it.
     pub clusters: BTreeMap<ClusterName, ClusterSpec>,
     /// The members of this node.
-    pub members: Vec<Member>,
+    pub members: Vec<MemberConfig>,
     /// Proxy settings, if this node routes client connections.
-    pub proxy: Option<Proxy>,
+    pub proxy: Option<ProxyConfig>,
     /// Backup settings.
-    pub backup: Option<Backup>,
+    pub backup: Option<BackupConfig>,
     /// Health checks and metrics.
-    pub http: Http,
+    pub http: HttpConfig,
     /// Settings that are allowed but questionable, to be logged at startup.
-    pub warnings: Vec<Problem>,
+    pub warnings: Vec<ConfigProblem>,
 }
 
 impl Config {
@@ -271,8 +275,8 @@ impl Config {
     /// # Errors
     /// [`Error::Syntax`], or [`Error::Invalid`] with all problems at once.
     pub fn parse(text: &str, file: &Path) -> Result<Self, Error> {
-        let table: toml::Table = text.parse().map_err(|e| syntax(file, text, &e))?;
-        read::config(table, file)
+        let table: toml::Table = text.parse().map_err(|e| syntax_error(file, text, &e))?;
+        read::read_config(table, file)
             .map_err(|problems| Error::Invalid { file: file.to_path_buf(), problems })
     }
 
@@ -281,35 +285,35 @@ impl Config {
     }
 
     /// Directory of the guard of `member`: its socket, lock and record.
-    pub fn guard_dir(&self, member: &Member) -> PathBuf {
+    pub fn guard_dir(&self, member: &MemberConfig) -> PathBuf {
         // No name contains a dot, so two members never share a directory.
         self.node.run_dir.join(format!("{}.{}.guard", member.cluster, member.name))
     }
 
     /// Directory of the short-lived files of `member`'s PostgreSQL, such as password files.
-    pub fn member_run_dir(&self, member: &Member) -> PathBuf {
+    pub fn member_run_dir(&self, member: &MemberConfig) -> PathBuf {
         self.node.run_dir.join(format!("{}.{}", member.cluster, member.name))
     }
 
     /// Directory of the agent's persistent state for `member`.
-    pub fn member_state_dir(&self, member: &Member) -> PathBuf {
+    pub fn member_state_dir(&self, member: &MemberConfig) -> PathBuf {
         self.node.data_dir.join("member").join(format!("{}.{}", member.cluster, member.name))
     }
 
     /// Path of the password file, maintained by the agent, with which hanode's OS user logs in to
     /// `member` as the superuser.
-    pub fn superuser_passfile(&self, member: &Member) -> PathBuf {
+    pub fn superuser_passfile(&self, member: &MemberConfig) -> PathBuf {
         self.member_state_dir(member).join("superuser.pgpass")
     }
 
     /// Path of the file in which the backup process reports `member`'s backup status to the agent.
-    pub fn backup_note(&self, member: &Member) -> PathBuf {
-        self.member_state_dir(member).join(BACKUP_NOTE)
+    pub fn backup_status_path(&self, member: &MemberConfig) -> PathBuf {
+        self.member_state_dir(member).join(BACKUP_STATUS_FILE)
     }
 
     /// Path of the status file for `member`'s custom backup command.
-    pub fn command_note(&self, member: &Member) -> PathBuf {
-        self.member_state_dir(member).join(COMMAND_NOTE)
+    pub fn command_status_path(&self, member: &MemberConfig) -> PathBuf {
+        self.member_state_dir(member).join(COMMAND_STATUS_FILE)
     }
 
     /// Returns the password of `role` for `member`: from its file if one is configured, else
@@ -319,10 +323,10 @@ impl Config {
     /// The file is unusable. The problem names the option and never the content.
     pub fn password(
         &self,
-        member: &Member,
+        member: &MemberConfig,
         role: PasswordRole,
         secret: &Secret,
-    ) -> Result<Password, Problem> {
+    ) -> Result<Password, ConfigProblem> {
         match member.password_file(role) {
             (key, Some(path)) => secret::read_password(path, &format!("{}.{key}", member.key())),
             (_, None) => Ok(secret.password(&self.control_plane, &member.cluster, role)),
@@ -330,7 +334,7 @@ impl Config {
     }
 }
 
-impl Member {
+impl MemberConfig {
     /// Returns the member's path in the configuration, for messages: `member[main/a]`.
     pub fn key(&self) -> String {
         format!("member[{}/{}]", self.cluster, self.name)
@@ -345,7 +349,7 @@ impl Member {
     ///
     /// # Errors
     /// The password file is unusable.
-    pub fn stream_password(&self, stream: &Stream) -> Result<Password, Problem> {
+    pub fn stream_password(&self, stream: &StreamConfig) -> Result<Password, ConfigProblem> {
         secret::read_password(
             &stream.password_file,
             &format!("{}.stream.password_file", self.key()),
@@ -366,7 +370,7 @@ impl Member {
 }
 
 /// Converts a TOML parse error, omitting the text of the line, which may contain a secret.
-fn syntax(file: &Path, text: &str, e: &toml::de::Error) -> Error {
+fn syntax_error(file: &Path, text: &str, e: &toml::de::Error) -> Error {
     let start = e.span().map_or(0, |span| span.start);
     let before = text.get(..start).unwrap_or(text);
     let line_start = before.rfind('\n').map_or(0, |at| at + 1);

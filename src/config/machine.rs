@@ -10,35 +10,38 @@ use std::path::Path;
 
 use nix::unistd::{AccessFlags, User, access, geteuid};
 
-use crate::{Config, Member, PasswordRole, Problem, RUN_AS_DEFAULT, SOCKET_PATH_BYTES_MAX, Secret};
+use crate::{
+    Config, ConfigProblem, MemberConfig, PasswordRole, RUN_AS_DEFAULT, SOCKET_PATH_BYTES_MAX,
+    Secret,
+};
 
 /// The longest socket name that a guard creates in its directory.
 const GUARD_SOCKET_FILE: &str = "guard.sock";
 
 /// Checks `config` against this machine and the current user. Returns all problems; any of them
 /// prevents `hanode` from starting.
-pub fn check_machine(config: &Config) -> Vec<Problem> {
+pub fn check_machine(config: &Config) -> Vec<ConfigProblem> {
     let mut problems = Vec::new();
     let secret = Secret::load(&config.secret_file);
     problems.extend(secret.as_ref().err().cloned());
     for (key, dir) in
         [("node.data_dir", &config.node.data_dir), ("node.run_dir", &config.node.run_dir)]
     {
-        problems.extend(writable(key, dir));
+        problems.extend(check_writable(key, dir));
     }
     for member in &config.members {
         let key = member.key();
         let guard = config.guard_dir(member).join(GUARD_SOCKET_FILE);
-        problems.extend(short_enough("node.run_dir", &config.node.run_dir, &guard));
+        problems.extend(check_socket_path("node.run_dir", &config.node.run_dir, &guard));
         let socket = member.postgres_socket();
         let socket_key = format!("{key}.socket_dir");
-        problems.extend(short_enough(&socket_key, &member.socket_dir, &socket));
-        problems.extend(user(member, geteuid().is_root()));
-        problems.extend(virtual_address(member, geteuid().is_root()));
+        problems.extend(check_socket_path(&socket_key, &member.socket_dir, &socket));
+        problems.extend(check_run_as(member, geteuid().is_root()));
+        problems.extend(check_virtual_ip(member, geteuid().is_root()));
         for (name, dir) in [("log_dir", &member.log_dir), ("socket_dir", &member.socket_dir)] {
-            problems.extend(writable(&format!("{key}.{name}"), dir));
+            problems.extend(check_writable(&format!("{key}.{name}"), dir));
         }
-        problems.extend(bin_dir(member));
+        problems.extend(check_bin_dir(member));
         problems.extend(member.stream.as_ref().and_then(|s| member.stream_password(s).err()));
         let Ok(secret) = &secret else { continue };
         for role in [PasswordRole::Superuser, PasswordRole::Replication, PasswordRole::Rewind] {
@@ -51,37 +54,37 @@ pub fn check_machine(config: &Config) -> Vec<Problem> {
 
 /// Returns problems with the members' data directories. They do not prevent startup, because other
 /// nodes need this node's vote: a member waits for a missing disk and reports that.
-pub fn check_places(config: &Config) -> Vec<Problem> {
-    let of = |member: &Member| {
+pub fn check_data_dirs(config: &Config) -> Vec<ConfigProblem> {
+    let check_member = |member: &MemberConfig| {
         let key = format!("{}.data_dir", member.key());
-        data_dir(member).or_else(|| writable(&key, &member.data_dir))
+        check_data_dir(member).or_else(|| check_writable(&key, &member.data_dir))
     };
-    config.members.iter().filter_map(of).collect()
+    config.members.iter().filter_map(check_member).collect()
 }
 
 /// Checks that this user can create entries in `dir` or in its nearest existing ancestor.
-fn writable(key: &str, dir: &Path) -> Option<Problem> {
+fn check_writable(key: &str, dir: &Path) -> Option<ConfigProblem> {
     let refuse =
-        |problem: String, mend: String| Some(Problem::new(key, dir.display(), problem, mend));
+        |problem: String, hint: String| Some(ConfigProblem::new(key, dir.display(), problem, hint));
     for at in dir.ancestors() {
         match std::fs::metadata(at) {
             Ok(meta) if !meta.is_dir() => {
-                let mend = "remove the file, or choose another directory".to_owned();
-                return refuse(format!("{} is not a directory", at.display()), mend);
+                let hint = "remove the file, or choose another directory".to_owned();
+                return refuse(format!("{} is not a directory", at.display()), hint);
             }
             Ok(_) => {
                 let flags = AccessFlags::W_OK | AccessFlags::X_OK;
                 let e = access(at, flags).err()?;
-                let mend = format!(
+                let hint = format!(
                     "create {} and give it to the user that runs hanode, or choose another directory",
                     dir.display()
                 );
-                return refuse(format!("{} is not writable: {e}", at.display()), mend);
+                return refuse(format!("{} is not writable: {e}", at.display()), hint);
             }
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
             Err(e) => {
-                let mend = "let the user that runs hanode into the directories above".to_owned();
-                return refuse(format!("{} cannot be examined: {e}", at.display()), mend);
+                let hint = "let the user that runs hanode into the directories above".to_owned();
+                return refuse(format!("{} cannot be examined: {e}", at.display()), hint);
             }
         }
     }
@@ -89,36 +92,36 @@ fn writable(key: &str, dir: &Path) -> Option<Problem> {
 }
 
 /// Checks that a Unix socket path is within the kernel's limit.
-fn short_enough(key: &str, dir: &Path, socket: &Path) -> Option<Problem> {
+fn check_socket_path(key: &str, dir: &Path, socket: &Path) -> Option<ConfigProblem> {
     let bytes = socket.as_os_str().as_bytes().len();
     (bytes > SOCKET_PATH_BYTES_MAX).then(|| {
         let problem = format!(
             "is too long: the socket {} has {bytes} bytes, and the kernel takes {SOCKET_PATH_BYTES_MAX}",
             socket.display()
         );
-        Problem::new(key, dir.display(), problem, "choose a shorter one, such as /run/quorate")
+        ConfigProblem::new(key, dir.display(), problem, "choose a shorter one, such as /run/quorate")
     })
 }
 
 /// Checks that the virtual IP can be assigned: that requires root and an existing interface.
-fn virtual_address(member: &Member, root: bool) -> Option<Problem> {
-    let wanted = member.virtual_address.as_ref()?;
+fn check_virtual_ip(member: &MemberConfig, root: bool) -> Option<ConfigProblem> {
+    let virtual_ip = member.virtual_address.as_ref()?;
     let key = |name: &str| format!("{}.{name}", member.key());
     if !root {
-        let mend = "start hanode as root, or remove it";
+        let hint = "start hanode as root, or remove it";
         let problem = "cannot be given to this machine by an ordinary user";
-        return Some(Problem::new(key("virtual_address"), wanted.address, problem, mend));
+        return Some(ConfigProblem::new(key("virtual_address"), virtual_ip.address, problem, hint));
     }
-    nix::net::if_::if_nametoindex(wanted.interface.as_str()).err().map(|_| {
-        let mend = "see `ip link` for the interfaces that there are";
+    nix::net::if_::if_nametoindex(virtual_ip.interface.as_str()).err().map(|_| {
+        let hint = "see `ip link` for the interfaces that there are";
         let problem = "is no interface of this machine";
-        Problem::new(key("virtual_interface"), &wanted.interface, problem, mend)
+        ConfigProblem::new(key("virtual_interface"), &virtual_ip.interface, problem, hint)
     })
 }
 
 /// Checks `run_as`. Under root, the user must exist and be able to reach PGDATA. Otherwise it must
 /// be the current user.
-fn user(member: &Member, root: bool) -> Option<Problem> {
+fn check_run_as(member: &MemberConfig, root: bool) -> Option<ConfigProblem> {
     let key = format!("{}.run_as", member.key());
     let name = match (&member.run_as, root) {
         (Some(name), _) => name.as_str(),
@@ -128,30 +131,30 @@ fn user(member: &Member, root: bool) -> Option<Problem> {
     let found = match User::from_name(name) {
         Ok(Some(found)) => found,
         Ok(None) => {
-            let mend = "create the user, install PostgreSQL, or name another user";
-            return Some(Problem::new(key, name, "is not a user of this machine", mend));
+            let hint = "create the user, install PostgreSQL, or name another user";
+            return Some(ConfigProblem::new(key, name, "is not a user of this machine", hint));
         }
         Err(e) => {
-            let mend = "check the user database (getent passwd)";
-            return Some(Problem::new(key, name, format!("cannot be looked up: {e}"), mend));
+            let hint = "check the user database (getent passwd)";
+            return Some(ConfigProblem::new(key, name, format!("cannot be looked up: {e}"), hint));
         }
     };
     if root {
         if found.uid.is_root() {
-            let mend = "name another user: PostgreSQL refuses to run as root";
-            return Some(Problem::new(key, name, "is the superuser of the machine", mend));
+            let hint = "name another user: PostgreSQL refuses to run as root";
+            return Some(ConfigProblem::new(key, name, "is the superuser of the machine", hint));
         }
-        return reachable(member, &found);
+        return check_traversable(member, &found);
     }
     (found.uid != geteuid()).then(|| {
-        let mend = "remove it, or start hanode as root";
-        Problem::new(key, name, "is another user, and only root can change to another", mend)
+        let hint = "remove it, or start hanode as root";
+        ConfigProblem::new(key, name, "is another user, and only root can change to another", hint)
     })
 }
 
 /// Checks that PostgreSQL's user can traverse the existing directories above PGDATA. Uses the mode
 /// bits for owner, primary group and others; supplementary groups and ACLs are ignored.
-fn reachable(member: &Member, user: &User) -> Option<Problem> {
+fn check_traversable(member: &MemberConfig, user: &User) -> Option<ConfigProblem> {
     let closed = member.data_dir.ancestors().skip(1).find(|dir| {
         std::fs::metadata(dir).is_ok_and(|meta| {
             let bit = if meta.uid() == user.uid.as_raw() {
@@ -165,52 +168,53 @@ fn reachable(member: &Member, user: &User) -> Option<Problem> {
         })
     })?;
     let problem = format!("is below {}, which user {} cannot enter", closed.display(), user.name);
-    let mend = format!("run: chmod o+x {}, or choose another directory", closed.display());
-    Some(Problem::new(
+    let hint = format!("run: chmod o+x {}, or choose another directory", closed.display());
+    Some(ConfigProblem::new(
         format!("{}.data_dir", member.key()),
         member.data_dir.display(),
         problem,
-        mend,
+        hint,
     ))
 }
 
 /// Checks for conditions that would prevent a member's start. A dangling symlink is not an empty
 /// data directory. The parent must be writable, because replacement data directories are created
 /// there.
-fn data_dir(member: &Member) -> Option<Problem> {
+fn check_data_dir(member: &MemberConfig) -> Option<ConfigProblem> {
     let (key, dir) = (format!("{}.data_dir", member.key()), &member.data_dir);
-    let lost = dir.ancestors().find_map(|at| {
+    let dangling = dir.ancestors().find_map(|at| {
         let to = std::fs::read_link(at).ok()?;
         std::fs::metadata(at).is_err_and(|e| e.kind() == NotFound).then_some((at, to))
     });
-    if let Some((link, to)) = lost {
+    if let Some((link, to)) = dangling {
         let problem =
             format!("{} is a link to {}, and nothing is there", link.display(), to.display());
-        let mend = "mount its file system, or make the directory: the member waits for it";
-        return Some(Problem::new(key, dir.display(), problem, mend));
+        let hint = "mount its file system, or make the directory: the member waits for it";
+        return Some(ConfigProblem::new(key, dir.display(), problem, hint));
     }
     // If the directory is a mount point, replacements are created inside it.
     let real = std::fs::canonicalize(dir).ok()?;
-    let above = real.parent()?;
+    let parent_dir = real.parent()?;
     let device = |path: &Path| std::fs::metadata(path).map(|m| m.dev()).ok();
-    let e = access(above, AccessFlags::W_OK | AccessFlags::X_OK).err()?;
-    (device(&real) == device(above)).then(|| {
-        let problem = format!("cannot be replaced, since {} is not writable: {e}", above.display());
-        let mend = "give that directory to the user that runs hanode, or name one below it";
-        Problem::new(key, dir.display(), problem, mend)
+    let e = access(parent_dir, AccessFlags::W_OK | AccessFlags::X_OK).err()?;
+    (device(&real) == device(parent_dir)).then(|| {
+        let problem =
+            format!("cannot be replaced, since {} is not writable: {e}", parent_dir.display());
+        let hint = "give that directory to the user that runs hanode, or name one below it";
+        ConfigProblem::new(key, dir.display(), problem, hint)
     })
 }
 
 /// Checks that a configured `bin_dir` contains `postgres`. Without one, the binaries are located
 /// when the member starts, by the version of its data.
-fn bin_dir(member: &Member) -> Option<Problem> {
+fn check_bin_dir(member: &MemberConfig) -> Option<ConfigProblem> {
     let dir = member.bin_dir.as_ref()?;
     if access(&dir.join("postgres"), AccessFlags::X_OK).is_ok() {
         return None;
     }
-    let mend = "give the directory of the server's programs, such as /usr/lib/postgresql/15/bin";
+    let hint = "give the directory of the server's programs, such as /usr/lib/postgresql/15/bin";
     let key = format!("{}.bin_dir", member.key());
-    Some(Problem::new(key, dir.display(), "has no program postgres", mend))
+    Some(ConfigProblem::new(key, dir.display(), "has no program postgres", hint))
 }
 
 #[cfg(test)]
@@ -259,25 +263,25 @@ mod tests {
         Config::parse(text, &dir.join("n1.toml")).unwrap()
     }
 
-    fn has(problems: &[Problem], key: &str, part: &str) -> bool {
+    fn has_problem(problems: &[ConfigProblem], key: &str, part: &str) -> bool {
         problems.iter().any(|p| p.key == key && p.problem.contains(part))
     }
 
     #[test]
-    fn a_right_machine_has_no_problem() {
+    fn valid_machine_has_no_problems() {
         let dir = tempfile::tempdir().unwrap();
         let mut c = config(dir.path());
         // The user `postgres` may not exist; any unprivileged user will do.
         if geteuid().is_root() {
             c.members[0].run_as = Some("nobody".into());
         }
-        assert_eq!((check_machine(&c), check_places(&c)), (vec![], vec![]));
+        assert_eq!((check_machine(&c), check_data_dirs(&c)), (vec![], vec![]));
         // The checks created nothing.
         assert!(!c.node.data_dir.exists());
     }
 
     #[test]
-    fn every_problem_of_a_machine() {
+    fn reports_all_machine_problems() {
         let dir = tempfile::tempdir().unwrap();
         let good = config(dir.path());
 
@@ -289,26 +293,29 @@ mod tests {
         c.members[0].bin_dir = Some(dir.path().to_path_buf());
         c.members[0].run_as = Some("no-such-user".into());
         let problems = check_machine(&c);
-        assert!(has(&problems, "secret_file", "cannot be opened"), "{problems:?}");
-        assert!(has(&problems, "node.data_dir", "cannot be examined"), "{problems:?}");
-        assert!(has(&problems, "node.run_dir", "and the kernel takes 107"), "{problems:?}");
-        assert!(has(&problems, "member[main/a].socket_dir", "too long"), "{problems:?}");
-        assert!(has(&problems, "member[main/a].bin_dir", "no program postgres"), "{problems:?}");
-        assert!(has(&problems, "member[main/a].run_as", "is not a user"), "{problems:?}");
+        assert!(has_problem(&problems, "secret_file", "cannot be opened"), "{problems:?}");
+        assert!(has_problem(&problems, "node.data_dir", "cannot be examined"), "{problems:?}");
+        assert!(has_problem(&problems, "node.run_dir", "and the kernel takes 107"), "{problems:?}");
+        assert!(has_problem(&problems, "member[main/a].socket_dir", "too long"), "{problems:?}");
+        assert!(
+            has_problem(&problems, "member[main/a].bin_dir", "no program postgres"),
+            "{problems:?}"
+        );
+        assert!(has_problem(&problems, "member[main/a].run_as", "is not a user"), "{problems:?}");
 
         let mut c = good.clone();
         c.node.data_dir = dir.path().join("secret");
         c.members[0].superuser_password_file = Some(dir.path().join("none"));
         let problems = check_machine(&c);
-        assert!(has(&problems, "node.data_dir", "is not a directory"), "{problems:?}");
+        assert!(has_problem(&problems, "node.data_dir", "is not a directory"), "{problems:?}");
         assert!(
-            has(&problems, "member[main/a].superuser_password_file", "cannot be opened"),
+            has_problem(&problems, "member[main/a].superuser_password_file", "cannot be opened"),
             "{problems:?}"
         );
     }
 
     #[test]
-    fn a_link_that_leads_nowhere_is_no_place_for_data() {
+    fn dangling_data_dir_symlink_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let mut c = config(dir.path());
         if geteuid().is_root() {
@@ -318,17 +325,17 @@ mod tests {
         std::os::unix::fs::symlink(dir.path().join("disk"), &link).unwrap();
         for below in ["", "main"] {
             c.members[0].data_dir = if below.is_empty() { link.clone() } else { link.join(below) };
-            let problem = data_dir(&c.members[0]).unwrap();
+            let problem = check_data_dir(&c.members[0]).unwrap();
             assert!(problem.problem.contains("nothing is there"), "{problem}");
-            assert_eq!(check_places(&c), [problem]);
+            assert_eq!(check_data_dirs(&c), [problem]);
             assert_eq!(check_machine(&c), [], "the node starts");
         }
         std::fs::create_dir(dir.path().join("disk")).unwrap();
-        assert_eq!(data_dir(&c.members[0]), None);
+        assert_eq!(check_data_dir(&c.members[0]), None);
     }
 
     #[test]
-    fn the_user_of_postgresql_must_reach_its_data() {
+    fn run_as_user_must_reach_the_data_dir() {
         let dir = tempfile::tempdir().unwrap();
         let mut c = config(dir.path());
         let closed = dir.path().join("closed");
@@ -337,19 +344,19 @@ mod tests {
         c.members[0].data_dir = closed.join("main");
         c.members[0].run_as = Some("daemon".into());
         // The tests do not run as this user, so it does not own the parent directory.
-        let problem = user(&c.members[0], true).unwrap();
+        let problem = check_run_as(&c.members[0], true).unwrap();
         assert!(problem.problem.contains("cannot enter"), "{problem}");
-        assert!(problem.mend.contains("chmod o+x"), "{problem}");
+        assert!(problem.hint.contains("chmod o+x"), "{problem}");
         c.members[0].run_as = Some("root".into());
-        assert!(user(&c.members[0], true).unwrap().problem.contains("superuser"));
+        assert!(check_run_as(&c.members[0], true).unwrap().problem.contains("superuser"));
         c.members[0].run_as = Some("daemon".into());
-        assert!(user(&c.members[0], false).unwrap().problem.contains("another user"));
+        assert!(check_run_as(&c.members[0], false).unwrap().problem.contains("another user"));
         c.members[0].run_as = None;
-        assert_eq!(user(&c.members[0], false), None);
+        assert_eq!(check_run_as(&c.members[0], false), None);
     }
 
     #[test]
-    fn given_passwords_come_before_derived_ones() {
+    fn password_file_overrides_derived_password() {
         let dir = tempfile::tempdir().unwrap();
         let mut c = config(dir.path());
         let secret = Secret::load(&c.secret_file).unwrap();

@@ -13,7 +13,7 @@ pub use validate::is_container_endpoint;
 /// The settings of one backup repository.
 #[derive(Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Place {
+pub struct RepositoryConfig {
     /// `s3://BUCKET/PATH`, `gs://BUCKET/PATH`, `az://CONTAINER/PATH`, or an existing directory.
     pub address: String,
     /// URL of the object store, if it is not the cloud provider's default: `https://HOST:PORT`.
@@ -58,7 +58,7 @@ pub struct Place {
     pub append_only: bool,
 }
 
-impl fmt::Debug for Place {
+impl fmt::Debug for RepositoryConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Place({})", self.address)
     }
@@ -66,7 +66,7 @@ impl fmt::Debug for Place {
 
 /// The storage backend of a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Kind {
+pub enum RepositoryKind {
     Directory(PathBuf),
     /// Amazon S3 or a compatible store.
     S3,
@@ -78,15 +78,15 @@ pub enum Kind {
 
 /// A parsed repository address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
-    pub kind: Kind,
+pub struct RepositoryAddress {
+    pub kind: RepositoryKind,
     /// Bucket or container; empty for a directory.
     pub bucket: String,
     /// Prefix of all object names.
     pub path: String,
 }
 
-impl Place {
+impl RepositoryConfig {
     /// Reads a `[[backup.site]]` section. Secrets must be in separate files, because the
     /// configuration file is shown to people.
     pub(super) fn read(s: &mut Section, base: &Path) -> Self {
@@ -118,62 +118,68 @@ impl Place {
     ///
     /// # Errors
     /// It is not a valid repository address.
-    pub fn target(&self) -> Result<Target, String> {
-        let wrong = |why: &str| {
+    pub fn parse_address(&self) -> Result<RepositoryAddress, String> {
+        let invalid = |reason: &str| {
             let forms =
                 "s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or an absolute directory";
-            format!("`address = \"{}\"` {why}: write {forms}", self.address)
+            format!("`address = \"{}\"` {reason}: write {forms}", self.address)
         };
         if self.address.starts_with('/') {
             let path = Path::new(&self.address);
             if path.components().any(|part| part == Component::ParentDir) {
-                return Err(wrong("has `..` in it"));
+                return Err(invalid("has `..` in it"));
             }
-            let directory = Kind::Directory(path.components().collect());
-            return Ok(Target { kind: directory, bucket: String::new(), path: String::new() });
+            let directory = RepositoryKind::Directory(path.components().collect());
+            return Ok(RepositoryAddress {
+                kind: directory,
+                bucket: String::new(),
+                path: String::new(),
+            });
         }
         let (scheme, rest) =
-            self.address.split_once("://").ok_or_else(|| wrong("is no address of a site"))?;
+            self.address.split_once("://").ok_or_else(|| invalid("is no address of a site"))?;
         let kind = match scheme {
-            "s3" => Kind::S3,
-            "gs" => Kind::Google,
-            "az" => Kind::Azure,
-            _ => return Err(wrong("begins with a scheme that is not known")),
+            "s3" => RepositoryKind::S3,
+            "gs" => RepositoryKind::Google,
+            "az" => RepositoryKind::Azure,
+            _ => return Err(invalid("begins with a scheme that is not known")),
         };
         let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let sign = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
-        if bucket.is_empty() || !bucket.chars().all(sign) {
-            return Err(wrong("has no name of a bucket after `://`"));
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
+        if bucket.is_empty() || !bucket.chars().all(is_allowed) {
+            return Err(invalid("has no name of a bucket after `://`"));
         }
         let path = path.trim_end_matches('/');
-        let part = |part: &str| !matches!(part, "" | "." | "..") && part.chars().all(sign);
+        let part = |part: &str| !matches!(part, "" | "." | "..") && part.chars().all(is_allowed);
         if !path.is_empty() && !path.split('/').all(part) {
-            return Err(wrong(
+            return Err(invalid(
                 "has a path with other signs than letters, digits, `-`, `.` and `_`",
             ));
         }
-        Ok(Target { kind, bucket: bucket.to_owned(), path: path.to_owned() })
+        Ok(RepositoryAddress { kind, bucket: bucket.to_owned(), path: path.to_owned() })
     }
 
     /// Checks whether the repository is configured to use the machine's instance credentials.
-    pub fn of_instance(&self) -> bool {
+    pub fn uses_instance_credentials(&self) -> bool {
         self.credentials.as_deref() == Some("instance")
     }
 
     /// Returns a problem if both repositories share a bucket or directory tree, and so would be
     /// lost together.
-    fn same_as(&self, other: &Self) -> Option<String> {
-        let (a, b) = (self.target().ok()?, other.target().ok()?);
+    fn overlap_with(&self, other: &Self) -> Option<String> {
+        let (a, b) = (self.parse_address().ok()?, other.parse_address().ok()?);
         let same = match (&a.kind, &b.kind) {
-            (Kind::Directory(a), Kind::Directory(b)) => a.starts_with(b) || b.starts_with(a),
+            (RepositoryKind::Directory(a), RepositoryKind::Directory(b)) => {
+                a.starts_with(b) || b.starts_with(a)
+            }
             (a_kind, b_kind) => {
-                let place = |p: &Self| {
+                let location = |p: &Self| {
                     let endpoint = p.endpoint.clone().unwrap_or_default().to_ascii_lowercase();
                     // Azure container names are scoped to a storage account.
-                    let account = p.account.clone().filter(|_| *a_kind == Kind::Azure);
+                    let account = p.account.clone().filter(|_| *a_kind == RepositoryKind::Azure);
                     (endpoint.trim_end_matches('/').to_owned(), account)
                 };
-                a_kind == b_kind && a.bucket == b.bucket && place(self) == place(other)
+                a_kind == b_kind && a.bucket == b.bucket && location(self) == location(other)
             }
         };
         same.then(|| {
@@ -188,10 +194,12 @@ impl Place {
 
 /// Returns all problems with these repositories that can be found without contacting them. Each
 /// names its repository and the fix.
-pub fn problems(places: &[Place]) -> Vec<String> {
-    let mut problems: Vec<_> = places.iter().flat_map(Place::problems).collect();
-    for (at, place) in places.iter().enumerate() {
-        problems.extend(places[..at].iter().filter_map(|before| before.same_as(place)));
+pub fn problems(repositories: &[RepositoryConfig]) -> Vec<String> {
+    let mut problems: Vec<_> = repositories.iter().flat_map(RepositoryConfig::problems).collect();
+    for (at, repository) in repositories.iter().enumerate() {
+        problems.extend(
+            repositories[..at].iter().filter_map(|earlier| earlier.overlap_with(repository)),
+        );
     }
     problems
 }
@@ -200,28 +208,31 @@ pub fn problems(places: &[Place]) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn s3(address: &str) -> Place {
+    fn s3(address: &str) -> RepositoryConfig {
         let text = |text: &str| Some(text.to_owned());
-        Place {
+        RepositoryConfig {
             address: address.to_owned(),
             account: text("a"),
             secret: text("s"),
-            ..Place::default()
+            ..RepositoryConfig::default()
         }
     }
 
-    fn directory(address: &str) -> Place {
-        Place { address: address.to_owned(), ..Place::default() }
+    fn directory(address: &str) -> RepositoryConfig {
+        RepositoryConfig { address: address.to_owned(), ..RepositoryConfig::default() }
     }
 
     #[test]
-    fn addresses_are_taken_apart() {
-        let target = s3("s3://bucket/a/b/").target().unwrap();
-        assert_eq!((target.kind, &*target.bucket, &*target.path), (Kind::S3, "bucket", "a/b"));
-        assert_eq!(s3("gs://bucket").target().unwrap().path, "");
-        let slashes = directory("/a//b/").target().unwrap();
-        assert_eq!(slashes.kind, Kind::Directory(PathBuf::from("/a/b")));
-        for wrong in [
+    fn parses_repository_addresses() {
+        let target = s3("s3://bucket/a/b/").parse_address().unwrap();
+        assert_eq!(
+            (target.kind, &*target.bucket, &*target.path),
+            (RepositoryKind::S3, "bucket", "a/b")
+        );
+        assert_eq!(s3("gs://bucket").parse_address().unwrap().path, "");
+        let slashes = directory("/a//b/").parse_address().unwrap();
+        assert_eq!(slashes.kind, RepositoryKind::Directory(PathBuf::from("/a/b")));
+        for invalid in [
             "",
             "backup",
             "s3:/a",
@@ -232,19 +243,19 @@ mod tests {
             "ftp://a",
             "/a/../b",
         ] {
-            let why = directory(wrong).target().unwrap_err();
-            assert!(why.contains("s3://BUCKET/PATH"), "{wrong}: {why}");
+            let error = directory(invalid).parse_address().unwrap_err();
+            assert!(error.contains("s3://BUCKET/PATH"), "{invalid}: {error}");
         }
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_what_to_do() {
-        let set = |change: fn(&mut Place)| {
-            let mut place = s3("s3://b");
-            change(&mut place);
-            problems(&[place])
+    fn invalid_options_are_reported_with_hints() {
+        let set = |change: fn(&mut RepositoryConfig)| {
+            let mut repository = s3("s3://b");
+            change(&mut repository);
+            problems(&[repository])
         };
-        type Change = fn(&mut Place);
+        type Change = fn(&mut RepositoryConfig);
         let cases: &[(Change, &str)] = &[
             (|_| {}, ""),
             (|p| p.secret = None, "no credentials"),
@@ -340,16 +351,16 @@ mod tests {
     }
 
     #[test]
-    fn two_sites_are_two_places() {
-        let one = |a: Place, b: Place| !problems(&[a, b]).is_empty();
-        assert!(one(s3("s3://a/x"), s3("s3://a/y")));
-        assert!(!one(s3("s3://a/x"), s3("s3://b/x")));
+    fn repositories_must_not_overlap() {
+        let overlap = |a: RepositoryConfig, b: RepositoryConfig| !problems(&[a, b]).is_empty();
+        assert!(overlap(s3("s3://a/x"), s3("s3://a/y")));
+        assert!(!overlap(s3("s3://a/x"), s3("s3://b/x")));
         let mut elsewhere = s3("s3://a/x");
         elsewhere.endpoint = Some("https://other.example".into());
-        assert!(!one(s3("s3://a/x"), elsewhere));
-        assert!(one(directory("/a/b"), directory("/a//b/")));
-        assert!(one(directory("/a"), directory("/a/b")));
-        assert!(!one(directory("/a"), directory("/ab")));
-        assert!(!one(directory("/a"), s3("s3://a")));
+        assert!(!overlap(s3("s3://a/x"), elsewhere));
+        assert!(overlap(directory("/a/b"), directory("/a//b/")));
+        assert!(overlap(directory("/a"), directory("/a/b")));
+        assert!(!overlap(directory("/a"), directory("/ab")));
+        assert!(!overlap(directory("/a"), s3("s3://a")));
     }
 }

@@ -7,7 +7,7 @@ use quorate_pgwire::protocol::NAME_BYTES_MAX;
 
 use crate::{PoolOverride, PoolSettings};
 
-use crate::Problem;
+use crate::ConfigProblem;
 use crate::reader::Section;
 
 /// Range of a limit over several pools.
@@ -20,7 +20,7 @@ const PINNED: RangeInclusive<u64> = 0..=10_000;
 const TIMEOUT_MS: RangeInclusive<u64> = 100..=2_592_000_000;
 
 /// Reads the pooling options from `[proxy]`.
-pub(super) fn read(s: &mut Section, problems: &mut Vec<Problem>) -> PoolSettings {
+pub(super) fn read(s: &mut Section, problems: &mut Vec<ConfigProblem>) -> PoolSettings {
     let default = PoolSettings::default();
     PoolSettings {
         pinned_max: count(s, "pinned_max", PINNED).unwrap_or(default.pinned_max),
@@ -63,7 +63,7 @@ fn read_extensions(s: &mut Section) -> Vec<String> {
     names
 }
 
-fn read_overrides(proxy: &mut Section, problems: &mut Vec<Problem>) -> Vec<PoolOverride> {
+fn read_overrides(proxy: &mut Section, problems: &mut Vec<ConfigProblem>) -> Vec<PoolOverride> {
     let mut overrides: Vec<PoolOverride> = Vec::new();
     for mut s in proxy.tables("pool") {
         let entry = PoolOverride {
@@ -120,14 +120,14 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::{Error, Proxy, ProxyHost};
+    use crate::{Error, ProxyConfig, ProxyHostConfig};
 
-    fn parse(options: &str, cluster_options: &str) -> Result<Proxy, Error> {
+    fn parse(options: &str, cluster_options: &str) -> Result<ProxyConfig, Error> {
         let text = format!(
             "endpoints = [\"a:1\"]\n[proxy]\n{options}\n\
              [[proxy.cluster]]\nname = \"main\"\npool_port = 6434\n{cluster_options}"
         );
-        Ok(ProxyHost::parse(&text, Path::new("/proxy.toml"))?.unwrap().proxy)
+        Ok(ProxyHostConfig::parse(&text, Path::new("/proxy.toml"))?.unwrap().proxy)
     }
 
     #[test]

@@ -9,12 +9,12 @@ use crate::{Consistency, Encryption, Network, PoolSettings, PrimaryReads, Server
 use quorate_types::ClusterName;
 use toml::{Table, Value};
 
-use crate::reader::{Section, kind};
-use crate::{Address, Error, Problem, Tls};
+use crate::reader::{Section, describe_type};
+use crate::{Address, ConfigProblem, Error, TlsFiles};
 
 /// Settings of the proxy on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Proxy {
+pub struct ProxyConfig {
     /// Listen address of all proxy ports.
     pub listen: IpAddr,
     /// Maximum number of concurrent clients.
@@ -37,7 +37,7 @@ pub struct Proxy {
     pub threads: Option<u64>,
     /// The certificate presented to TLS clients. Defaults to the one that the node generates; a
     /// proxy-only host has no default.
-    pub certificate: Option<Tls>,
+    pub certificate: Option<TlsFiles>,
     /// Whether only TLS connections are accepted.
     pub encryption_required: bool,
     /// TLS mode for connections to servers.
@@ -45,12 +45,12 @@ pub struct Proxy {
     /// Load balancers that send a PROXY protocol header.
     pub proxy_protocol_from: Vec<Network>,
     /// The clusters to which the proxy routes connections.
-    pub clusters: Vec<ProxyCluster>,
+    pub clusters: Vec<ProxyClusterConfig>,
 }
 
 /// One `[[proxy.cluster]]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ProxyCluster {
+pub struct ProxyClusterConfig {
     pub name: ClusterName,
     /// Port that routes to the primary.
     pub rw_port: Option<u16>,
@@ -76,30 +76,30 @@ pub struct ProxyCluster {
 
 /// Configuration of a proxy-only host, which runs no node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ProxyHost {
-    pub proxy: Proxy,
+pub struct ProxyHostConfig {
+    pub proxy: ProxyConfig,
     /// Nodes from which the proxy gets its routes, as `host:port`.
     pub endpoints: Vec<String>,
     /// Credentials for those nodes, if configured.
-    pub key: Option<HeldKey>,
+    pub key: Option<ApiCredentials>,
 }
 
 /// An API token, and the CA certificate that authenticates the nodes to which it is sent.
 #[derive(Clone, PartialEq, Eq)]
-pub struct HeldKey {
+pub struct ApiCredentials {
     /// The API token.
     pub key: String,
     /// The CA certificate, as PEM.
     pub authority: String,
 }
 
-impl fmt::Debug for HeldKey {
+impl fmt::Debug for ApiCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("HeldKey(hidden)")
     }
 }
 
-impl ProxyHost {
+impl ProxyHostConfig {
     /// Reads and validates the file at `path`. Returns `None` if it is a node's configuration.
     ///
     /// # Errors
@@ -111,9 +111,9 @@ impl ProxyHost {
         let found = Self::parse(&text, path)?;
         let mode = std::fs::metadata(path).map_err(read)?.mode();
         if found.as_ref().is_some_and(|host| host.key.is_some()) && mode & 0o077 != 0 {
-            let mend = format!("run: chmod 0600 {}", path.display());
+            let hint = format!("run: chmod 0600 {}", path.display());
             let problem = "stands in a file that others may read";
-            let problems = vec![Problem::new("key", "", problem, mend)];
+            let problems = vec![ConfigProblem::new("key", "", problem, hint)];
             return Err(Error::Invalid { file: path.to_path_buf(), problems });
         }
         Ok(found)
@@ -125,7 +125,7 @@ impl ProxyHost {
     /// # Errors
     /// [`Error::Syntax`], or [`Error::Invalid`] with all problems at once.
     pub fn parse(text: &str, file: &Path) -> Result<Option<Self>, Error> {
-        let mut table: Table = text.parse().map_err(|e| crate::syntax(file, text, &e))?;
+        let mut table: Table = text.parse().map_err(|e| crate::syntax_error(file, text, &e))?;
         if !table.contains_key("proxy") || table.contains_key("node") {
             return Ok(None);
         }
@@ -138,19 +138,19 @@ impl ProxyHost {
         let key = root.text("key", "\"quorate.app.0123\"");
         let endpoints = root.texts("endpoints", "[\"10.0.0.1:7400\"]");
         if endpoints.is_empty() && root.is_clean() {
-            let mend = "add endpoints = [\"10.0.0.1:7400\"], the controllers that it is to ask";
-            root.refuse("endpoints", "", "names no node", mend);
+            let hint = "add endpoints = [\"10.0.0.1:7400\"], the controllers that it is to ask";
+            root.refuse("endpoints", "", "names no node", hint);
         }
         for endpoint in &endpoints {
             if let Err(error) = endpoint.parse::<Address>() {
-                let mend = "write host:port";
-                root.refuse("endpoints", format!("{endpoint:?}"), error.to_string(), mend);
+                let hint = "write host:port";
+                root.refuse("endpoints", format!("{endpoint:?}"), error.to_string(), hint);
             }
         }
         let key = match (key, authority) {
-            (Some(key), Some(Value::String(authority))) => Some(HeldKey { key, authority }),
+            (Some(key), Some(Value::String(authority))) => Some(ApiCredentials { key, authority }),
             (_, Some(other)) if !other.is_str() => {
-                let problem = format!("is {}, and a text is needed", kind(&other));
+                let problem = format!("is {}, and a text is needed", describe_type(&other));
                 root.refuse("authority", "", problem, "copy it from `hactl access add`");
                 None
             }
@@ -163,27 +163,32 @@ impl ProxyHost {
         };
         let section = root.table("proxy");
         root.finish(&mut problems);
-        let here = IpAddr::V4(Ipv4Addr::LOCALHOST);
+        let localhost = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let base = file.parent().unwrap_or(Path::new(""));
-        let proxy = read(section, here, base, &mut problems);
-        let lacks_certificate = |p: &Proxy| {
+        let proxy = read(section, localhost, base, &mut problems);
+        let lacks_certificate = |p: &ProxyConfig| {
             p.certificate.is_none()
                 && p.clusters.iter().any(|c| c.encryption == Encryption::Terminate)
         };
         if proxy.as_ref().is_some_and(|p| p.encryption_required && lacks_certificate(p)) {
-            let mend = "add certificate_file and key_file, or leave it out";
+            let hint = "add certificate_file and key_file, or leave it out";
             let problem = "cannot hold: there is no certificate to encrypt with";
-            problems.push(Problem::new("proxy.encryption_required", "true", problem, mend));
+            problems.push(ConfigProblem::new("proxy.encryption_required", "true", problem, hint));
         }
         if let Some(proxy) = &proxy {
-            crate::check::proxy_ports(proxy, &mut crate::check::ports(), &mut problems);
+            crate::check::check_proxy_ports(
+                proxy,
+                &mut crate::check::unique_ports(),
+                &mut problems,
+            );
         }
-        let is_blind =
-            |p: &Proxy| p.server_encryption == ServerEncryption::Verify && p.certificate.is_none();
-        if key.is_none() && proxy.as_ref().is_some_and(is_blind) {
-            let mend = "copy key and authority from `hactl access add`";
+        let cannot_verify = |p: &ProxyConfig| {
+            p.server_encryption == ServerEncryption::Verify && p.certificate.is_none()
+        };
+        if key.is_none() && proxy.as_ref().is_some_and(cannot_verify) {
+            let hint = "copy key and authority from `hactl access add`";
             let problem = "cannot hold: there is no authority by which servers are known";
-            problems.push(Problem::new("proxy.server_encryption", "verify", problem, mend));
+            problems.push(ConfigProblem::new("proxy.server_encryption", "verify", problem, hint));
         }
         match proxy {
             Some(proxy) if problems.is_empty() => Ok(Some(Self { proxy, endpoints, key })),
@@ -192,7 +197,7 @@ impl ProxyHost {
     }
 }
 
-impl Proxy {
+impl ProxyConfig {
     /// Returns each configured port with the name of its option.
     pub(super) fn ports(&self) -> impl Iterator<Item = (String, u16)> {
         self.clusters.iter().flat_map(|cluster| {
@@ -208,10 +213,10 @@ impl Proxy {
     }
 
     /// Returns warnings about unusable certificate files, which do not prevent startup.
-    pub fn machine_warnings(&self) -> Vec<Problem> {
+    pub fn machine_warnings(&self) -> Vec<ConfigProblem> {
         let keys = ["proxy.certificate_file", "proxy.key_file"];
         let certificate = self.certificate.iter();
-        certificate.flat_map(|tls| crate::check::absent_files(tls, keys)).collect()
+        certificate.flat_map(|tls| crate::check::check_tls_files(tls, keys)).collect()
     }
 
     /// Returns the listen address for a port.
@@ -225,8 +230,8 @@ pub(super) fn read(
     mut s: Section,
     listen: IpAddr,
     base: &Path,
-    problems: &mut Vec<Problem>,
-) -> Option<Proxy> {
+    problems: &mut Vec<ConfigProblem>,
+) -> Option<ProxyConfig> {
     let listen = s.parsed::<IpAddr>("listen", "\"0.0.0.0\"").unwrap_or(listen);
     let clients_max = s.number_or("clients_max", 1..=1_000_000, 5000);
     let user_clients_max = s.number("user_clients_max", 1..=1_000_000);
@@ -244,19 +249,19 @@ pub(super) fn read(
         ("prefer", ServerEncryption::Prefer),
         ("verify", ServerEncryption::Verify),
     ];
-    let server_encryption = s.word("server_encryption", &words, ServerEncryption::Prefer);
+    let server_encryption = s.choice("server_encryption", &words, ServerEncryption::Prefer);
     let proxy_protocol_from = read_networks(&mut s);
     let sections = s.tables("cluster");
     if sections.is_empty() && s.is_clean() {
-        let mend = "add a section [[proxy.cluster]] with name and rw_port";
-        s.refuse("cluster", "", "is missing: there is nothing to lead to", mend);
+        let hint = "add a section [[proxy.cluster]] with name and rw_port";
+        s.refuse("cluster", "", "is missing: there is nothing to lead to", hint);
     }
     let clean = s.is_clean();
     s.finish(problems);
     let read = sections.into_iter().map(|s| read_cluster(s, problems));
     let clusters: Option<Vec<_>> = read.collect::<Vec<_>>().into_iter().collect();
     let clusters = clusters.filter(|_| clean)?;
-    Some(Proxy {
+    Some(ProxyConfig {
         listen,
         clients_max,
         user_clients_max,
@@ -275,11 +280,11 @@ pub(super) fn read(
     })
 }
 
-fn read_certificate(s: &mut Section, base: &Path) -> Option<Tls> {
+fn read_certificate(s: &mut Section, base: &Path) -> Option<TlsFiles> {
     let cert = s.path("certificate_file", "\"/etc/quorate/proxy.crt\"", base);
     let key = s.path("key_file", "\"/etc/quorate/proxy.key\"", base);
     match (cert, key) {
-        (Some(cert), Some(key)) => Some(Tls { cert, key }),
+        (Some(cert), Some(key)) => Some(TlsFiles { cert, key }),
         (None, None) => None,
         (cert, _) => {
             let (missing, other) = match cert {
@@ -287,8 +292,8 @@ fn read_certificate(s: &mut Section, base: &Path) -> Option<Tls> {
                 None => ("certificate_file", "key_file"),
             };
             if s.is_clean() {
-                let mend = "give both; they may be the same file";
-                s.refuse(missing, "", format!("is missing beside {other}"), mend);
+                let hint = "give both; they may be the same file";
+                s.refuse(missing, "", format!("is missing beside {other}"), hint);
             }
             None
         }
@@ -301,15 +306,15 @@ fn read_networks(s: &mut Section) -> Vec<Network> {
         match text.parse() {
             Ok(network) => networks.push(network),
             Err(problem) => {
-                let mend = "write the address of a load balancer, or a range such as 10.1.0.0/16";
-                s.refuse("proxy_protocol_from", format!("{text:?}"), problem, mend);
+                let hint = "write the address of a load balancer, or a range such as 10.1.0.0/16";
+                s.refuse("proxy_protocol_from", format!("{text:?}"), problem, hint);
             }
         }
     }
     networks
 }
 
-fn read_cluster(mut s: Section, problems: &mut Vec<Problem>) -> Option<ProxyCluster> {
+fn read_cluster(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Option<ProxyClusterConfig> {
     if let Some(name) = s.peek("name").map(str::to_owned) {
         s.rename(format!("proxy.cluster[{name}]"));
     }
@@ -318,8 +323,8 @@ fn read_cluster(mut s: Section, problems: &mut Vec<Problem>) -> Option<ProxyClus
     let ports @ [rw_port, ro_port, pool_port, auto_port] =
         ["rw_port", "ro_port", "pool_port", "auto_port"].map(&mut port);
     if ports.iter().all(Option::is_none) && s.is_clean() {
-        let mend = "add rw_port = 6432, ro_port = 6433, or both";
-        s.refuse("rw_port", "", "is missing, and so are ro_port, pool_port and auto_port", mend);
+        let hint = "add rw_port = 6432, ro_port = 6433, or both";
+        s.refuse("rw_port", "", "is missing, and so are ro_port, pool_port and auto_port", hint);
     }
     let lag_bytes_max = s.number("lag_bytes_max", 0..=i64::MAX as u64);
     let lag_ms_max = s.number("lag_ms_max", 0..=i64::MAX as u64);
@@ -328,22 +333,22 @@ fn read_cluster(mut s: Section, problems: &mut Vec<Problem>) -> Option<ProxyClus
         ("always", PrimaryReads::Always),
         ("never", PrimaryReads::Never),
     ];
-    let primary_reads = s.word("primary_reads", &words, PrimaryReads::Fallback);
+    let primary_reads = s.choice("primary_reads", &words, PrimaryReads::Fallback);
     let words = [("session", Consistency::Session), ("user", Consistency::User)];
-    let consistency = s.word("consistency", &words, Consistency::Session);
+    let consistency = s.choice("consistency", &words, Consistency::Session);
     let by_user = consistency == Consistency::User;
     if by_user && ro_port.is_some() && primary_reads == PrimaryReads::Never {
         let problem = "cannot hold with consistency = \"user\": the primary reads while no standby has the last write";
         s.refuse("primary_reads", "\"never\"", problem, "leave one of the two out");
     }
-    let words = [("terminate", Encryption::Terminate), ("pass", Encryption::Pass)];
-    let encryption = s.word("encryption", &words, Encryption::Terminate);
+    let words = [("terminate", Encryption::Terminate), ("pass", Encryption::Passthrough)];
+    let encryption = s.choice("encryption", &words, Encryption::Terminate);
     for (key, is_set) in [
         ("pool_port", pool_port.is_some()),
         ("auto_port", auto_port.is_some()),
         ("consistency", by_user),
     ] {
-        if is_set && encryption == Encryption::Pass {
+        if is_set && encryption == Encryption::Passthrough {
             let problem =
                 format!("cannot hold with {key}, for which the proxy has to read what clients say");
             s.refuse(
@@ -358,7 +363,7 @@ fn read_cluster(mut s: Section, problems: &mut Vec<Problem>) -> Option<ProxyClus
     let clean = s.is_clean();
     s.finish(problems);
     let name = name.filter(|_| clean)?;
-    Some(ProxyCluster {
+    Some(ProxyClusterConfig {
         name,
         rw_port,
         ro_port,

@@ -78,7 +78,7 @@ pub enum Encryption {
     /// At the proxy.
     Terminate,
     /// At the server (passthrough).
-    Pass,
+    Passthrough,
 }
 
 /// TLS mode for connections to servers.

@@ -8,19 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-use quorate_domain::lease::Timing;
+use quorate_domain::lease::LeaseTiming;
 use quorate_domain::state::ClusterSpec;
 use quorate_types::{ClusterName, ControlPlaneName, MemberName, NodeName};
 use toml::Table;
 
 use crate::reader::Section;
 use crate::{
-    Address, Config, Controller, Fencing, Hooks, LogFormat, Member, Node, Problem, Role, Tags, Tls,
-    VirtualAddress, check, specification, timing,
+    Address, Config, ConfigProblem, ControllerConfig, FencingPolicy, Hooks, LogFormat,
+    MemberConfig, NodeConfig, Role, Tags, TlsFiles, VirtualAddress, check, specification, timing,
 };
 
 /// Reads the whole configuration, returning all problems at once.
-pub(super) fn config(table: Table, file: &Path) -> Result<Config, Vec<Problem>> {
+pub(super) fn read_config(table: Table, file: &Path) -> Result<Config, Vec<ConfigProblem>> {
     let base = file.parent().unwrap_or(Path::new("/"));
     let mut problems = Vec::new();
     let mut root = Section::new("", table);
@@ -62,7 +62,7 @@ pub(super) fn config(table: Table, file: &Path) -> Result<Config, Vec<Problem>> 
     // the rules that need the whole list would only add noise.
     let complete = problems.is_empty();
     if let (Some(raft), Some((timing, report_ms))) = (&raft, timing) {
-        timing::check(raft, &timing, report_ms, &mut problems);
+        timing::check_timing(raft, &timing, report_ms, &mut problems);
     }
     let Some((timing, report_ms)) = timing else { return Err(problems) };
     let mut config = Config {
@@ -88,10 +88,10 @@ pub(super) fn config(table: Table, file: &Path) -> Result<Config, Vec<Problem>> 
         http,
         warnings: Vec::new(),
     };
-    crate::http::give_way(&mut config);
-    check::uniqueness(&config, &mut problems);
+    crate::http::disable_on_port_conflict(&mut config);
+    check::check_uniqueness(&config, &mut problems);
     if complete {
-        check::relations(&config, &mut problems);
+        check::check_consistency(&config, &mut problems);
     }
     if problems.is_empty() {
         let warnings = check::warnings(&config);
@@ -101,14 +101,14 @@ pub(super) fn config(table: Table, file: &Path) -> Result<Config, Vec<Problem>> 
     }
 }
 
-fn read_tls(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> Option<Tls> {
+fn read_tls(mut s: Section, base: &Path, problems: &mut Vec<ConfigProblem>) -> Option<TlsFiles> {
     let cert = s.required_path("cert", "\"/etc/quorate/node.crt\"", base);
     let key = s.required_path("key", "\"/etc/quorate/node.key\"", base);
     s.finish(problems);
-    Some(Tls { cert: cert?, key: key? })
+    Some(TlsFiles { cert: cert?, key: key? })
 }
 
-fn read_node(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> Option<Node> {
+fn read_node(mut s: Section, base: &Path, problems: &mut Vec<ConfigProblem>) -> Option<NodeConfig> {
     let name = s.required::<NodeName>("name", "\"n1\"");
     let words = s.texts("roles", "[\"controller\", \"agent\"]");
     let mut roles = BTreeSet::new();
@@ -118,8 +118,8 @@ fn read_node(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> Option
             "agent" => Role::Agent,
             "proxy" => Role::Proxy,
             other => {
-                let mend = "use \"controller\", \"agent\" and \"proxy\"";
-                s.refuse("roles", format!("{other:?}"), "is not a role", mend);
+                let hint = "use \"controller\", \"agent\" and \"proxy\"";
+                s.refuse("roles", format!("{other:?}"), "is not a role", hint);
                 continue;
             }
         };
@@ -128,27 +128,27 @@ fn read_node(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> Option
         }
     }
     if words.is_empty() {
-        let mend = "add roles = [\"controller\", \"agent\"], or one of the two";
-        s.refuse("roles", "", "names no role", mend);
+        let hint = "add roles = [\"controller\", \"agent\"], or one of the two";
+        s.refuse("roles", "", "names no role", hint);
     }
     let listen = s.required::<SocketAddr>("listen", "\"10.0.0.1:7400\"");
     if let Some(listen) = listen.filter(|l| l.port() == 0) {
-        let mend = "choose a port, such as 7400";
-        s.refuse("listen", listen, "has port 0, which peers could not know", mend);
+        let hint = "choose a port, such as 7400";
+        s.refuse("listen", listen, "has port 0, which peers could not know", hint);
     }
     let advertise = s.parsed::<Address>("advertise", "\"10.0.0.1:7400\"");
     let advertise = match (advertise, listen) {
         (Some(address), _) if address.is_unspecified() => {
-            let mend = "write the address that the other nodes reach this one at";
-            s.refuse("advertise", &address, "is no address that others can reach", mend);
+            let hint = "write the address that the other nodes reach this one at";
+            s.refuse("advertise", &address, "is no address that others can reach", hint);
             None
         }
         (Some(address), _) => Some(address),
         (None, Some(listen)) if listen.ip().is_unspecified() => {
             if s.is_clean() {
-                let mend = "add advertise = \"address of this node:port\"";
+                let hint = "add advertise = \"address of this node:port\"";
                 let problem = format!("is missing, and listen = {listen} is no address for others");
-                s.refuse("advertise", "", problem, mend);
+                s.refuse("advertise", "", problem, hint);
             }
             None
         }
@@ -158,7 +158,7 @@ fn read_node(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> Option
     };
     let data_dir = s.required_path("data_dir", "\"/var/lib/quorate\"", base);
     let run_dir = s.path("run_dir", "\"/run/quorate\"", base);
-    let log_format = s.word(
+    let log_format = s.choice(
         "log_format",
         &[("text", LogFormat::Text), ("json", LogFormat::Json)],
         LogFormat::Text,
@@ -169,7 +169,7 @@ fn read_node(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> Option
         return None;
     }
     let data_dir = data_dir?;
-    Some(Node {
+    Some(NodeConfig {
         name: name?,
         roles,
         listen: listen?,
@@ -188,13 +188,13 @@ fn read_virtual_address(s: &mut Section) -> Option<VirtualAddress> {
         (Some(address), Some(interface)) => (address, interface),
         (None, None) => return None,
         (Some(_), None) => {
-            let mend = "add virtual_interface = \"eth0\", the interface that is to have it";
-            s.refuse("virtual_interface", "", "is missing", mend);
+            let hint = "add virtual_interface = \"eth0\", the interface that is to have it";
+            s.refuse("virtual_interface", "", "is missing", hint);
             return None;
         }
         (None, Some(_)) => {
-            let mend = "add virtual_address = \"10.0.0.100/24\", or remove virtual_interface";
-            s.refuse("virtual_address", "", "is missing", mend);
+            let hint = "add virtual_address = \"10.0.0.100/24\", or remove virtual_interface";
+            s.refuse("virtual_address", "", "is missing", hint);
             return None;
         }
     };
@@ -203,9 +203,9 @@ fn read_virtual_address(s: &mut Section) -> Option<VirtualAddress> {
         Some(VirtualAddress { address: address.parse().ok()?, prefix, interface })
     });
     if parsed.is_none() {
-        let mend = "write an IPv4 address with its network, such as \"10.0.0.100/24\"; one of IPv6 is \
+        let hint = "write an IPv4 address with its network, such as \"10.0.0.100/24\"; one of IPv6 is \
                     moved by a hook";
-        s.refuse("virtual_address", format!("{text:?}"), "is no such address", mend);
+        s.refuse("virtual_address", format!("{text:?}"), "is no such address", hint);
     }
     parsed
 }
@@ -215,7 +215,7 @@ pub(super) fn is_host(name: &str) -> bool {
     name.parse::<std::net::IpAddr>().is_ok() || !name.is_empty() && name.chars().all(plain)
 }
 
-fn read_controller(mut s: Section, problems: &mut Vec<Problem>) -> Option<Controller> {
+fn read_controller(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Option<ControllerConfig> {
     if let Some(name) = s.peek("name").map(str::to_owned) {
         s.rename(format!("controller[{name}]"));
     }
@@ -226,35 +226,35 @@ fn read_controller(mut s: Section, problems: &mut Vec<Problem>) -> Option<Contro
     let name = s.required::<NodeName>("name", "\"n1\"");
     let address = s.required::<Address>("address", "\"10.0.0.1:7400\"");
     if let Some(address) = address.as_ref().filter(|a| a.is_unspecified()) {
-        let mend = "write the address that the other nodes reach it at";
-        s.refuse("address", address, "is no address that others can reach", mend);
+        let hint = "write the address that the other nodes reach it at";
+        s.refuse("address", address, "is no address that others can reach", hint);
     }
     let clean = s.is_clean();
     s.finish(problems);
     if !clean {
         return None;
     }
-    Some(Controller { id: id?, name: name?, address: address? })
+    Some(ControllerConfig { id: id?, name: name?, address: address? })
 }
 
 fn read_clusters(
     sections: Vec<Section>,
-    timing: Option<(Timing, u64)>,
-    problems: &mut Vec<Problem>,
+    timing: Option<(LeaseTiming, u64)>,
+    problems: &mut Vec<ConfigProblem>,
 ) -> BTreeMap<ClusterName, ClusterSpec> {
     let mut clusters = BTreeMap::new();
     for (i, s) in sections.into_iter().enumerate() {
         // The file's timing is validated together with Raft's, once for all clusters.
-        let read = specification::read(s, Timing::default(), problems);
+        let read = specification::read(s, LeaseTiming::default(), problems);
         let Some((name, mut spec)) = read else { continue };
         spec.timing = timing.map_or(spec.timing, |(timing, _)| timing);
         match clusters.entry(name) {
-            Entry::Vacant(place) => _ = place.insert(spec),
+            Entry::Vacant(slot) => _ = slot.insert(spec),
             Entry::Occupied(first) => {
                 let key = format!("cluster[#{}].name", i + 1);
                 let problem = "is the name of another cluster too";
-                let mend = "give every cluster its own name";
-                problems.push(Problem::new(key, first.key(), problem, mend));
+                let hint = "give every cluster its own name";
+                problems.push(ConfigProblem::new(key, first.key(), problem, hint));
             }
         }
     }
@@ -262,17 +262,17 @@ fn read_clusters(
 }
 
 /// Narrows a number whose range was already checked.
-fn small(n: u64) -> u32 {
+fn narrow_u32(n: u64) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
 }
 
 fn read_member(
     mut s: Section,
     base: &Path,
-    node: Option<&Node>,
+    node: Option<&NodeConfig>,
     hooks: &Hooks,
-    problems: &mut Vec<Problem>,
-) -> Option<Member> {
+    problems: &mut Vec<ConfigProblem>,
+) -> Option<MemberConfig> {
     if let (Some(cluster), Some(name)) = (s.peek("cluster"), s.peek("name")) {
         let path = format!("member[{cluster}/{name}]");
         s.rename(path);
@@ -281,15 +281,15 @@ fn read_member(
     let name = s.required::<MemberName>("name", "\"a\"");
     let address = s.required::<Address>("address", "\"10.0.0.1:5432\"");
     if let Some(address) = address.as_ref().filter(|a| a.is_unspecified()) {
-        let mend = "write the address that clients and other members reach it at";
-        s.refuse("address", address, "is no address that others can reach", mend);
+        let hint = "write the address that clients and other members reach it at";
+        s.refuse("address", address, "is no address that others can reach", hint);
     }
     let listen_addresses = s.text("listen_addresses", "\"*\"");
     if let Some(list) = &listen_addresses {
         let ok = |c: char| c.is_ascii_alphanumeric() || " ,.:*-_".contains(c);
         if !list.chars().all(ok) {
-            let mend = "write addresses with commas between, or \"*\"";
-            s.refuse("listen_addresses", format!("{list:?}"), "is not a list of addresses", mend);
+            let hint = "write addresses with commas between, or \"*\"";
+            s.refuse("listen_addresses", format!("{list:?}"), "is not a list of addresses", hint);
         }
     }
     let virtual_address = read_virtual_address(&mut s);
@@ -299,8 +299,8 @@ fn read_member(
     }
     let names = s.texts("certificate_names", "[\"db.example.org\"]");
     if let Some(name) = names.iter().find(|name| !is_host(name)) {
-        let mend = "write names and IP addresses of hosts, without ports";
-        s.refuse("certificate_names", format!("{name:?}"), "is no host", mend);
+        let hint = "write names and IP addresses of hosts, without ports";
+        s.refuse("certificate_names", format!("{name:?}"), "is no host", hint);
     }
     let is_reserved = |name: &&String| {
         name.trim_end_matches('.').to_ascii_lowercase().ends_with(".quorate.internal")
@@ -315,16 +315,16 @@ fn read_member(
     let socket_dir = s.path("socket_dir", "\"/run/quorate/socket\"", base);
     let run_as = s.text("run_as", "\"postgres\"");
     if run_as.as_deref() == Some("root") {
-        let mend = "write run_as = \"postgres\"";
-        s.refuse("run_as", "\"root\"", "is refused by PostgreSQL", mend);
+        let hint = "write run_as = \"postgres\"";
+        s.refuse("run_as", "\"root\"", "is refused by PostgreSQL", hint);
     }
     let superuser_password_file = s.path("superuser_password_file", "\"/etc/...\"", base);
     let replication_password_file = s.path("replication_password_file", "\"/etc/...\"", base);
     let rewind_password_file = s.path("rewind_password_file", "\"/etc/...\"", base);
-    let fencing = s.word(
+    let fencing = s.choice(
         "fencing",
-        &[("required", Fencing::Required), ("best-effort", Fencing::BestEffort)],
-        Fencing::Required,
+        &[("required", FencingPolicy::Required), ("best-effort", FencingPolicy::BestEffort)],
+        FencingPolicy::Required,
     );
     let tags = Tags {
         nofailover: s.flag("nofailover", false),
@@ -335,8 +335,8 @@ fn read_member(
         delay_ms: s.number_or("delay_ms", 0..=i32::MAX as u64, 0),
     };
     if tags.replicatefrom.is_some() && tags.replicatefrom == name {
-        let mend = "name another member, or remove it";
-        s.refuse("replicatefrom", "", "is the member itself", mend);
+        let hint = "name another member, or remove it";
+        s.refuse("replicatefrom", "", "is the member itself", hint);
     }
     let adopt = s.flag("adopt", false);
     let follow = s.flag("follow", false);
@@ -350,15 +350,16 @@ fn read_member(
     let aside_count_max = s.number_or("aside_count_max", 0..=100, 2);
     let aside_bytes_max = s.number_or("aside_bytes_max", 0..=i64::MAX as u64, 0);
     // A member's hooks replace all of the node's; mixing the two would be surprising.
-    let own = s.has("hooks").then(|| s.table("hooks"));
+    let member_hooks = s.has("hooks").then(|| s.table("hooks"));
     let clean = s.is_clean();
-    let hooks = own.map_or_else(|| hooks.clone(), |own| crate::hooks::read(own, problems));
+    let hooks = member_hooks
+        .map_or_else(|| hooks.clone(), |member_hooks| crate::hooks::read(member_hooks, problems));
     s.finish(problems);
     if !clean {
         return None;
     }
     let (cluster, name, address, node) = (cluster?, name?, address?, node?);
-    Some(Member {
+    Some(MemberConfig {
         certificate_names: names,
         virtual_address,
         http_listen,
@@ -381,7 +382,7 @@ fn read_member(
         follow,
         stream,
         failover_priority: i32::try_from(failover_priority).unwrap_or(i32::MAX),
-        aside_count_max: small(aside_count_max),
+        aside_count_max: narrow_u32(aside_count_max),
         aside_bytes_max,
         hooks,
         cluster,

@@ -6,24 +6,24 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use quorate_domain::catalogue::distance;
+use quorate_domain::catalogue::edit_distance;
 use toml::{Table, Value};
 
-use crate::Problem;
+use crate::ConfigProblem;
 use crate::units::{self, BaseUnit};
 
 /// A TOML table being read, with its path in the file and the keys requested so far.
 pub(super) struct Section {
     path: String,
     table: Table,
-    known: Vec<&'static str>,
-    problems: Vec<Problem>,
+    known_keys: Vec<&'static str>,
+    problems: Vec<ConfigProblem>,
 }
 
 impl Section {
     /// Wraps a table at the dotted path `path`, which is empty for the root.
     pub(super) fn new(path: impl Into<String>, table: Table) -> Self {
-        Self { path: path.into(), table, known: Vec::new(), problems: Vec::new() }
+        Self { path: path.into(), table, known_keys: Vec::new(), problems: Vec::new() }
     }
 
     /// Dotted path of `key` in this table.
@@ -38,7 +38,7 @@ impl Section {
 
     /// Checks whether `key` is present, and registers it as a known key.
     pub(super) fn has(&mut self, key: &'static str) -> bool {
-        self.known.push(key);
+        self.known_keys.push(key);
         self.table.contains_key(key)
     }
 
@@ -58,22 +58,22 @@ impl Section {
         key: &str,
         value: impl Display,
         problem: impl Into<String>,
-        mend: impl Into<String>,
+        hint: impl Into<String>,
     ) {
         let key = self.key(key);
-        self.problems.push(Problem::new(key, value, problem, mend));
+        self.problems.push(ConfigProblem::new(key, value, problem, hint));
     }
 
     fn take(&mut self, key: &'static str) -> Option<Value> {
-        self.known.push(key);
+        self.known_keys.push(key);
         self.table.remove(key)
     }
 
     /// Records a type error. The hint must repeat the operator's value in the right form or propose
     /// none, because people paste hints.
-    fn wrong_type(&mut self, key: &str, value: &Value, wanted: &str, hint: String) {
-        let problem = format!("is {}, and {wanted} is needed", kind(value));
-        self.refuse(key, shown(value), problem, hint);
+    fn wrong_type(&mut self, key: &str, value: &Value, expected: &str, hint: String) {
+        let problem = format!("is {}, and {expected} is needed", describe_type(value));
+        self.refuse(key, displayable_value(value), problem, hint);
     }
 
     fn missing(&mut self, key: &str, example: &str) {
@@ -93,7 +93,7 @@ impl Section {
             }
             Value::String(s) => Some(s),
             other => {
-                let hint = match shown(&other) {
+                let hint = match displayable_value(&other) {
                     value if value.is_empty() => form_hint(key, example),
                     value => format!("write {key} = \"{value}\""),
                 };
@@ -108,7 +108,7 @@ impl Section {
         if self.table.contains_key(key) {
             return self.text(key, example);
         }
-        self.known.push(key);
+        self.known_keys.push(key);
         self.missing(key, example);
         None
     }
@@ -142,12 +142,12 @@ impl Section {
         match text.parse() {
             Ok(value) => Some(value),
             Err(e) => {
-                let tidied = text.trim().to_ascii_lowercase();
-                let mend = match tidied.parse::<T>() {
-                    Ok(_) => format!("write {key} = {tidied:?}"),
+                let normalized = text.trim().to_ascii_lowercase();
+                let hint = match normalized.parse::<T>() {
+                    Ok(_) => format!("write {key} = {normalized:?}"),
                     Err(_) => form_hint(key, example),
                 };
-                self.refuse(key, format!("{text:?}"), e.to_string(), mend);
+                self.refuse(key, format!("{text:?}"), e.to_string(), hint);
                 None
             }
         }
@@ -174,7 +174,7 @@ impl Section {
     }
 
     /// Reads one of a fixed set of words; `default` if the key is absent.
-    pub(super) fn word<T: Copy>(
+    pub(super) fn choice<T: Copy>(
         &mut self,
         key: &'static str,
         words: &[(&str, T)],
@@ -186,21 +186,21 @@ impl Section {
         if let Some((_, value)) = words.iter().find(|(w, _)| *w == text) {
             return *value;
         }
-        let mend = format!("write {key} = {choices}");
-        self.refuse(key, format!("{text:?}"), "is not a word that is known here", mend);
+        let hint = format!("write {key} = {choices}");
+        self.refuse(key, format!("{text:?}"), "is not a word that is known here", hint);
         default
     }
 
     /// Reads an optional integer. Durations and sizes may be strings with a unit.
     pub(super) fn number(&mut self, key: &'static str, range: RangeInclusive<u64>) -> Option<u64> {
         let value = self.take(key)?;
-        let unit = BaseUnit::of(key);
+        let unit = BaseUnit::from_option_name(key);
         let converted = unit.zip(value.as_str()).and_then(|(unit, text)| unit.convert(text));
         let bounds = format!("between {} and {}", range.start(), range.end());
         let bounds = unit.map_or(bounds.clone(), |unit| format!("{bounds} {}", unit.name));
-        let shown = match value.as_str() {
+        let displayed = match value.as_str() {
             Some(text) if units::split(text).is_some() => format!("{text:?}"),
-            _ => shown(&value),
+            _ => displayable_value(&value),
         };
         if converted.is_some() || value.is_integer() {
             let number = converted.or_else(|| u64::try_from(value.as_integer()?).ok());
@@ -208,20 +208,20 @@ impl Section {
             if number.is_none() {
                 self.refuse(
                     key,
-                    shown,
+                    displayed,
                     format!("is not {bounds}"),
                     "choose a number in this range",
                 );
             }
             return number;
         }
-        let meant: Option<u64> = match &value {
+        let intended: Option<u64> = match &value {
             Value::String(text) => text.trim().parse().ok(),
             // A smaller one, such as 1.000, may have been written with a thousands separator.
             Value::Float(x) if *x >= 1000.0 => x.to_string().parse().ok(),
             _ => None,
         };
-        let hint = match (meant.filter(|n| range.contains(n)), unit) {
+        let hint = match (intended.filter(|n| range.contains(n)), unit) {
             (Some(n), _) => format!("write {key} = {n}"),
             (None, None) => format!("write a whole number {bounds}"),
             (None, Some(unit)) => format!(
@@ -229,7 +229,12 @@ impl Section {
                 unit.units()
             ),
         };
-        self.refuse(key, shown, format!("is {}, and a whole number is needed", kind(&value)), hint);
+        self.refuse(
+            key,
+            displayed,
+            format!("is {}, and a whole number is needed", describe_type(&value)),
+            hint,
+        );
         None
     }
 
@@ -296,8 +301,13 @@ impl Section {
             None => Section::new(path, Table::new()),
             Some(Value::Table(t)) => Section::new(path, t),
             Some(other) => {
-                let problem = format!("is {}, and a table is needed", kind(&other));
-                self.refuse(key, shown(&other), problem, format!("write a section [{path}]"));
+                let problem = format!("is {}, and a table is needed", describe_type(&other));
+                self.refuse(
+                    key,
+                    displayable_value(&other),
+                    problem,
+                    format!("write a section [{path}]"),
+                );
                 Section::new(path, Table::new())
             }
         }
@@ -310,9 +320,10 @@ impl Section {
             None => return Vec::new(),
             Some(Value::Array(items)) => items,
             Some(other) => {
-                let problem = format!("is {}, and a list of tables is needed", kind(&other));
-                let mend = format!("write each one as a section [[{path}]], with two brackets");
-                self.refuse(key, shown(&other), problem, mend);
+                let problem =
+                    format!("is {}, and a list of tables is needed", describe_type(&other));
+                let hint = format!("write each one as a section [[{path}]], with two brackets");
+                self.refuse(key, displayable_value(&other), problem, hint);
                 return Vec::new();
             }
         };
@@ -322,9 +333,14 @@ impl Section {
             match item {
                 Value::Table(t) => out.push(Section::new(path, t)),
                 other => {
-                    let problem = format!("is {}, and a table is needed", kind(&other));
-                    let mend = "write it as a section with two brackets";
-                    self.problems.push(Problem::new(path, shown(&other), problem, mend));
+                    let problem = format!("is {}, and a table is needed", describe_type(&other));
+                    let hint = "write it as a section with two brackets";
+                    self.problems.push(ConfigProblem::new(
+                        path,
+                        displayable_value(&other),
+                        problem,
+                        hint,
+                    ));
                 }
             }
         }
@@ -332,22 +348,22 @@ impl Section {
     }
 
     /// Takes all remaining keys, for tables with free-form keys such as PostgreSQL parameters.
-    pub(super) fn rest(&mut self) -> Table {
+    pub(super) fn take_remaining(&mut self) -> Table {
         std::mem::take(&mut self.table)
     }
 
     /// Finishes reading and reports every key that was not requested. Their values are not shown,
     /// because one may be a misplaced password.
-    pub(super) fn finish(mut self, problems: &mut Vec<Problem>) {
+    pub(super) fn finish(mut self, problems: &mut Vec<ConfigProblem>) {
         let unknown: Vec<String> = self.table.keys().cloned().collect();
         for key in unknown {
-            let near = self.known.iter().min_by_key(|k| distance(k, &key));
-            let near = near.filter(|k| distance(k, &key) <= 2);
-            let mend = match near {
+            let closest = self.known_keys.iter().min_by_key(|k| edit_distance(k, &key));
+            let closest = closest.filter(|k| edit_distance(k, &key) <= 2);
+            let hint = match closest {
                 Some(k) => format!("write {k}, if that is meant, or remove it"),
-                None => format!("remove it; known here: {}", self.known.join(", ")),
+                None => format!("remove it; known here: {}", self.known_keys.join(", ")),
             };
-            self.refuse(&key, "", "is not a known key", mend);
+            self.refuse(&key, "", "is not a known key", hint);
         }
         problems.append(&mut self.problems);
     }
@@ -376,7 +392,7 @@ pub(super) fn resolve(base: &Path, path: &str) -> PathBuf {
 }
 
 /// Returns the type of a TOML value in words.
-pub(super) fn kind(value: &Value) -> &'static str {
+pub(super) fn describe_type(value: &Value) -> &'static str {
     match value {
         Value::String(_) => "a text",
         Value::Integer(_) => "a whole number",
@@ -390,7 +406,7 @@ pub(super) fn kind(value: &Value) -> &'static str {
 
 /// Formats a value for a message. Only numbers, booleans and dates are shown: a misplaced string
 /// could be anything.
-fn shown(value: &Value) -> String {
+fn displayable_value(value: &Value) -> String {
     match value {
         Value::Integer(_) | Value::Float(_) | Value::Boolean(_) | Value::Datetime(_) => {
             value.to_string()

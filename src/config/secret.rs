@@ -13,7 +13,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use quorate_types::{ClusterName, MemberName};
 use sha2::Sha256;
 
-use crate::Problem;
+use crate::ConfigProblem;
 
 /// Minimum length of the shared secret. 32 hexadecimal digits are 128 bits.
 pub const SECRET_CHARS_MIN: usize = 32;
@@ -80,10 +80,10 @@ impl Secret {
 
     /// Reads `path`, the value of `secret_file`. Refuses a file that is not regular, has any group
     /// or other permissions, or is too short.
-    pub fn load(path: &Path) -> Result<Self, Problem> {
+    pub fn load(path: &Path) -> Result<Self, ConfigProblem> {
         let content = read_private(path, "secret_file")?;
         Self::new(&content).ok_or_else(|| {
-            Problem::new(
+            ConfigProblem::new(
                 "secret_file",
                 path.display(),
                 format!("holds fewer than {SECRET_CHARS_MIN} characters"),
@@ -100,12 +100,12 @@ impl Secret {
 
     /// Returns an ID that distinguishes this secret from others and reveals nothing about it.
     pub fn id(&self, control_plane: &str) -> u64 {
-        let bytes = self.bytes(&["id", control_plane]);
+        let bytes = self.derive_bytes(&["id", control_plane]);
         bytes.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
     }
 
-    /// Derives the secret from which private standby names are made; see [`Self::standby_mark`].
-    pub fn names(&self, control_plane: &str) -> Self {
+    /// Derives the secret from which private standby names are made; see [`Self::standby_name_token`].
+    pub fn standby_names_secret(&self, control_plane: &str) -> Self {
         Self(self.derive(&["names", control_plane]).0)
     }
 
@@ -127,24 +127,24 @@ impl Secret {
 
     /// Derives the unguessable part of the private name by which a primary of `cluster` identifies
     /// standby `member`. Others can read it, so nothing else may depend on it. Call this on the
-    /// result of [`Self::names`], which survives a rotation of the shared secret.
-    pub fn standby_mark(&self, cluster: &ClusterName, member: &MemberName) -> Password {
+    /// result of [`Self::standby_names_secret`], which survives a rotation of the shared secret.
+    pub fn standby_name_token(&self, cluster: &ClusterName, member: &MemberName) -> Password {
         self.derive(&["standby-name", cluster.as_str(), member.as_str()])
     }
 
     /// Derives the seed of the CA key that signs the nodes' certificates.
-    pub fn authority_seed(&self, control_plane: &str) -> [u8; 32] {
-        self.bytes(&["authority", control_plane])
+    pub fn ca_key_seed(&self, control_plane: &str) -> [u8; 32] {
+        self.derive_bytes(&["authority", control_plane])
     }
 
     /// Derives a value from `parts`, as 64 hexadecimal digits.
     fn derive(&self, parts: &[&str]) -> Password {
-        Password(self.bytes(parts).iter().map(|b| format!("{b:02x}")).collect())
+        Password(self.derive_bytes(parts).iter().map(|b| format!("{b:02x}")).collect())
     }
 
     /// HMAC-SHA256 over the parts, each preceded by its length so that no two lists of parts give
     /// the same input.
-    fn bytes(&self, parts: &[&str]) -> [u8; 32] {
+    fn derive_bytes(&self, parts: &[&str]) -> [u8; 32] {
         // The type has one more constructor, of fixed key size. This one takes any length, and
         // returns an error only for hash functions that limit it, which SHA-256 does not.
         let mut mac = match Hmac::<Sha256>::new_from_slice(self.0.as_bytes()) {
@@ -162,26 +162,26 @@ impl Secret {
 
 /// Reads the first line of a password file, without the line ending. `key` is the option name for
 /// messages.
-pub(super) fn read_password(path: &Path, key: &str) -> Result<Password, Problem> {
+pub(super) fn read_password(path: &Path, key: &str) -> Result<Password, ConfigProblem> {
     let content = read_private(path, key)?;
     let line = content.lines().next().unwrap_or_default();
     if line.is_empty() {
         let problem = "its first line is empty";
-        let mend = "write the password to its first line, or remove the key to have one derived";
-        return Err(Problem::new(key, path.display(), problem, mend));
+        let hint = "write the password to its first line, or remove the key to have one derived";
+        return Err(ConfigProblem::new(key, path.display(), problem, hint));
     }
     Ok(Password(line.to_owned()))
 }
 
 /// Directory in which systemd provides credentials to services (systemd.exec(5), "Credentials").
-const CREDENTIALS: &str = "/run/credentials";
+const SYSTEMD_CREDENTIALS_DIR: &str = "/run/credentials";
 
 /// Returns the mode bits that a secret file must not have. A systemd credential for a non-root
 /// service is owned by root and readable through an ACL, which shows as group read permission.
-fn others(path: &Path) -> u32 {
+fn forbidden_mode_bits(path: &Path) -> u32 {
     let given = std::env::var_os("CREDENTIALS_DIRECTORY");
     let given = given.filter(|dir| !dir.is_empty()).is_some_and(|dir| path.starts_with(dir));
-    if given || path.starts_with(CREDENTIALS) { 0o037 } else { 0o077 }
+    if given || path.starts_with(SYSTEMD_CREDENTIALS_DIR) { 0o037 } else { 0o077 }
 }
 
 /// Reads a file that only its owner may access. Mode and content come from the same open file, so
@@ -189,9 +189,9 @@ fn others(path: &Path) -> u32 {
 ///
 /// # Errors
 /// The problem names `key` and the file, and never the content.
-pub fn read_private(path: &Path, key: &str) -> Result<String, Problem> {
+pub fn read_private(path: &Path, key: &str) -> Result<String, ConfigProblem> {
     let refuse =
-        |problem: String, mend: &str| Err(Problem::new(key, path.display(), problem, mend));
+        |problem: String, hint: &str| Err(ConfigProblem::new(key, path.display(), problem, hint));
     // A FIFO would block an ordinary open forever.
     let opened = {
         use std::os::unix::fs::OpenOptionsExt;
@@ -200,8 +200,8 @@ pub fn read_private(path: &Path, key: &str) -> Result<String, Problem> {
     let file = match opened {
         Ok(file) => file,
         Err(e) => {
-            let mend = "create it, readable by the user that runs hanode, mode 0600";
-            return refuse(format!("cannot be opened: {e}"), mend);
+            let hint = "create it, readable by the user that runs hanode, mode 0600";
+            return refuse(format!("cannot be opened: {e}"), hint);
         }
     };
     let meta = match file.metadata() {
@@ -211,7 +211,7 @@ pub fn read_private(path: &Path, key: &str) -> Result<String, Problem> {
     if !meta.is_file() {
         return refuse("is not a regular file".into(), "give the path of a regular file");
     }
-    if meta.mode() & others(path) != 0 {
+    if meta.mode() & forbidden_mode_bits(path) != 0 {
         let mode = meta.mode() & 0o7777;
         let problem = format!("has mode {mode:04o}: others than its owner have rights on it");
         return refuse(problem, &format!("run: chmod 0600 {}", path.display()));
@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn derived_values_differ_by_every_part_and_stay_the_same() {
+    fn derived_values_are_distinct_and_stable() {
         let secret = Secret::new(&"ab".repeat(16)).unwrap();
         let main = ClusterName::new("main").unwrap();
         let other = ClusterName::new("other").unwrap();
@@ -245,8 +245,8 @@ mod tests {
             secret.password("demo", &main, PasswordRole::Replication),
             secret.password("demo", &main, PasswordRole::Rewind),
             secret.password("demo", &other, PasswordRole::Rewind),
-            secret.standby_mark(&main, &MemberName::new("a").unwrap()),
-            secret.standby_mark(&main, &MemberName::new("b").unwrap()),
+            secret.standby_name_token(&main, &MemberName::new("a").unwrap()),
+            secret.standby_name_token(&main, &MemberName::new("b").unwrap()),
             Secret::new(&"ac".repeat(16)).unwrap().rpc_token("demo"),
         ];
         for (i, a) in all.iter().enumerate() {
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_printed() {
+    fn debug_hides_secrets() {
         let secret = Secret::new(&"ab".repeat(16)).unwrap();
         assert_eq!(format!("{secret:?}"), "Secret(hidden)");
         assert_eq!(format!("{:?}", secret.rpc_token("demo")), "Password(hidden)");
@@ -292,8 +292,8 @@ mod tests {
         write(&"x".repeat(32), 0o600);
         assert!(Secret::load(&path).is_ok());
         // A systemd credential for a non-root service is owned by root and read through an ACL.
-        let credential = Path::new(CREDENTIALS).join("quorate.service/secret");
-        assert_eq!((others(&path), others(&credential)), (0o077, 0o037));
+        let credential = Path::new(SYSTEMD_CREDENTIALS_DIR).join("quorate.service/secret");
+        assert_eq!((forbidden_mode_bits(&path), forbidden_mode_bits(&credential)), (0o077, 0o037));
         write("\nsecond\n", 0o600);
         assert!(read_password(&path, "k").unwrap_err().problem.contains("first line is empty"));
         write("p w\nignored\n", 0o400);

@@ -3,41 +3,41 @@
 use std::io;
 use std::path::Path;
 
-use quorate_domain::access::SecretInForce;
+use quorate_domain::access::CurrentSecret;
 use quorate_host::small_file;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use crate::{Config, Problem, Secret};
+use crate::{Config, ConfigProblem, Secret};
 
 /// File in the data directory that stores the active secret.
-const FILE: &str = "secret.json";
+const STATE_FILE: &str = "secret.json";
 
 /// The secrets that a node currently holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Secrets {
+pub struct NodeSecrets {
     pub control_plane: String,
     /// The secret in `secret_file`.
-    pub wanted: Secret,
+    pub configured: Secret,
     /// The previous content of `secret_file`, kept until another secret is committed. Other nodes,
     /// and this one, may already have proven it to the leader.
-    earlier: Option<Secret>,
+    previously_configured: Option<Secret>,
     /// The active secret, which all nodes have. It equals `wanted` except during a rotation.
-    pub used: Secret,
+    pub active: Secret,
     /// The previously active secret, from which passwords may still be derived.
     pub former: Option<Secret>,
     /// Secret from which the private names of standbys are derived.
     pub names: Secret,
-    /// The cross-signed certificate from the last rotation. See [`SecretInForce::bridge`].
-    pub bridge: Option<String>,
+    /// The cross-signed certificate from the last rotation. See [`CurrentSecret::bridge`].
+    pub cross_signed: Option<String>,
     /// Whether the active secret has been committed through Raft. Until then no other secret is
     /// accepted, because a node of a version that supports only one secret could not follow.
-    pub agreed: bool,
+    pub is_committed: bool,
 }
 
 /// Contents of `secret.json`.
 #[derive(Serialize, Deserialize)]
-pub struct Kept {
+pub struct SavedSecrets {
     used: String,
     names: String,
     #[serde(default)]
@@ -52,28 +52,28 @@ pub struct Kept {
 ///
 /// # Errors
 /// Fails if `secret_file` is unusable.
-pub fn known(config: &Config) -> Result<Vec<Secret>, Problem> {
-    let secrets = Secrets::load(config)?;
-    let mut all: Vec<_> = secrets.all().into_iter().cloned().collect();
+pub fn known(config: &Config) -> Result<Vec<Secret>, ConfigProblem> {
+    let secrets = NodeSecrets::load(config)?;
+    let mut all: Vec<_> = secrets.accepted().into_iter().cloned().collect();
     all.extend(secrets.former);
     all.dedup();
     Ok(all)
 }
 
-impl Secrets {
+impl NodeSecrets {
     /// Creates the state for a single secret, as at a node's first start.
-    pub fn first(control_plane: &str, secret: Secret) -> Self {
-        let names = secret.names(control_plane);
+    pub fn initial(control_plane: &str, secret: Secret) -> Self {
+        let names = secret.standby_names_secret(control_plane);
         let (used, control_plane) = (secret.clone(), control_plane.to_owned());
         Self {
             control_plane,
-            wanted: secret,
-            earlier: None,
-            used,
+            configured: secret,
+            previously_configured: None,
+            active: used,
             former: None,
             names,
-            bridge: None,
-            agreed: false,
+            cross_signed: None,
+            is_committed: false,
         }
     }
 
@@ -81,42 +81,43 @@ impl Secrets {
     ///
     /// # Errors
     /// Fails if `secret_file` is unusable.
-    pub fn load(config: &Config) -> Result<Self, Problem> {
+    pub fn load(config: &Config) -> Result<Self, ConfigProblem> {
         let file = Secret::load(&config.secret_file)?;
-        let path = config.node.data_dir.join(FILE);
-        let kept = match small_file::read(&path) {
-            Ok(kept) => kept.and_then(|text| serde_json::from_str::<Kept>(&text).ok()),
+        let path = config.node.data_dir.join(STATE_FILE);
+        let saved = match small_file::read(&path) {
+            Ok(saved) => saved.and_then(|text| serde_json::from_str::<SavedSecrets>(&text).ok()),
             Err(error) => {
                 warn!(%error, file = %path.display(), "the secret in use is taken from secret_file");
                 None
             }
         };
-        let kept = kept.and_then(|kept| Self::of_kept(&config.control_plane, &kept));
-        let mut secrets = kept.unwrap_or_else(|| Self::first(&config.control_plane, file.clone()));
-        secrets.want(file);
+        let saved = saved.and_then(|saved| Self::from_saved(&config.control_plane, &saved));
+        let mut secrets =
+            saved.unwrap_or_else(|| Self::initial(&config.control_plane, file.clone()));
+        secrets.set_configured(file);
         Ok(secrets)
     }
 
-    pub fn of_kept(control_plane: &str, kept: &Kept) -> Option<Self> {
+    pub fn from_saved(control_plane: &str, saved: &SavedSecrets) -> Option<Self> {
         Some(Self {
-            names: Secret::new(&kept.names)?,
-            former: kept.former.as_deref().and_then(Secret::new),
-            bridge: kept.bridge.clone(),
-            agreed: kept.agreed,
-            ..Self::first(control_plane, Secret::new(&kept.used)?)
+            names: Secret::new(&saved.names)?,
+            former: saved.former.as_deref().and_then(Secret::new),
+            cross_signed: saved.bridge.clone(),
+            is_committed: saved.agreed,
+            ..Self::initial(control_plane, Secret::new(&saved.used)?)
         })
     }
 
     pub fn write(&self, data_dir: &Path) -> io::Result<()> {
         let text = |secret: &Secret| secret.expose().to_owned();
-        let kept = Kept {
-            used: text(&self.used),
+        let saved = SavedSecrets {
+            used: text(&self.active),
             names: text(&self.names),
             former: self.former.as_ref().map(text),
-            bridge: self.bridge.clone(),
-            agreed: self.agreed,
+            bridge: self.cross_signed.clone(),
+            agreed: self.is_committed,
         };
-        small_file::write(&data_dir.join(FILE), &serde_json::to_string(&kept)?, 0o600)
+        small_file::write(&data_dir.join(STATE_FILE), &serde_json::to_string(&saved)?, 0o600)
     }
 
     pub fn id(&self, secret: &Secret) -> u64 {
@@ -124,38 +125,42 @@ impl Secrets {
     }
 
     /// Checks whether the active secret is being replaced.
-    pub fn change(&self) -> bool {
-        self.wanted != self.used
+    pub fn is_rotating(&self) -> bool {
+        self.configured != self.active
     }
 
     /// Records the current content of `secret_file`.
-    pub fn want(&mut self, file: Secret) {
-        if !self.agreed || file == self.wanted {
+    pub fn set_configured(&mut self, file: Secret) {
+        if !self.is_committed || file == self.configured {
             return;
         }
-        let before = std::mem::replace(&mut self.wanted, file);
-        self.earlier = Some(before).filter(|before| *before != self.used && *before != self.wanted);
+        let before = std::mem::replace(&mut self.configured, file);
+        self.previously_configured =
+            Some(before).filter(|before| *before != self.active && *before != self.configured);
     }
 
     /// Returns all accepted secrets, with the configured one first and the active one last.
-    pub fn all(&self) -> Vec<&Secret> {
-        let changes = self.change().then_some(&self.used);
-        [Some(&self.wanted), self.earlier.as_ref(), changes].into_iter().flatten().collect()
+    pub fn accepted(&self) -> Vec<&Secret> {
+        let changes = self.is_rotating().then_some(&self.active);
+        [Some(&self.configured), self.previously_configured.as_ref(), changes]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Applies the committed secret. Returns false if this node does not have it.
-    pub fn agree(&mut self, agreed: &SecretInForce) -> bool {
-        self.agreed = true;
+    pub fn apply_committed(&mut self, agreed: &CurrentSecret) -> bool {
+        self.is_committed = true;
         if let Some(names) = Secret::new(&agreed.names) {
             self.names = names;
         }
-        let known = self.all().into_iter().find(|secret| self.id(secret) == agreed.id);
+        let known = self.accepted().into_iter().find(|secret| self.id(secret) == agreed.id);
         let Some(used) = known.cloned() else { return false };
-        if used != self.used {
-            self.former = Some(std::mem::replace(&mut self.used, used));
-            self.earlier = None;
+        if used != self.active {
+            self.former = Some(std::mem::replace(&mut self.active, used));
+            self.previously_configured = None;
         }
-        self.bridge = Some(agreed.bridge.clone()).filter(|bridge| !bridge.is_empty());
+        self.cross_signed = Some(agreed.bridge.clone()).filter(|bridge| !bridge.is_empty());
         true
     }
 }
@@ -168,57 +173,57 @@ mod tests {
         Secret::new(&digit.repeat(64)).unwrap()
     }
 
-    fn agreed(secrets: &Secrets, secret: &Secret) -> SecretInForce {
+    fn agreed(secrets: &NodeSecrets, secret: &Secret) -> CurrentSecret {
         let names = secrets.names.expose().to_owned();
-        SecretInForce { id: secret.id("cp"), names, bridge: String::new() }
+        CurrentSecret { id: secret.id("cp"), names, bridge: String::new() }
     }
 
     #[test]
-    fn a_secret_goes_once_all_have_the_next() {
-        let mut one = Secrets::first("cp", secret("a"));
+    fn old_secret_is_retired_once_all_nodes_have_the_new_one() {
+        let mut one = NodeSecrets::initial("cp", secret("a"));
         let first_names = one.names.clone();
-        one.want(secret("b"));
-        assert!(!one.change(), "a node of an older version could not follow");
+        one.set_configured(secret("b"));
+        assert!(!one.is_rotating(), "a node of an older version could not follow");
         let first = agreed(&one, &secret("a"));
-        assert!(one.agree(&first));
-        one.want(secret("b"));
-        assert!(one.change());
+        assert!(one.apply_committed(&first));
+        one.set_configured(secret("b"));
+        assert!(one.is_rotating());
         // Restoring the old secret ends the rotation, but the one that peers have seen is still
         // accepted.
         let mut back = one.clone();
-        back.want(secret("a"));
-        assert_eq!((back.change(), back.all().len()), (false, 2));
+        back.set_configured(secret("a"));
+        assert_eq!((back.is_rotating(), back.accepted().len()), (false, 2));
         let mut third = one.clone();
-        third.want(secret("c"));
+        third.set_configured(secret("c"));
         let next = agreed(&one, &secret("b"));
         for node in [&mut one, &mut back, &mut third] {
-            assert!(node.agree(&next));
-            assert!(node.used == secret("b") && node.names == first_names);
+            assert!(node.apply_committed(&next));
+            assert!(node.active == secret("b") && node.names == first_names);
             assert_eq!(node.former, Some(secret("a")));
         }
-        assert!(!one.change() && back.change() && third.change());
+        assert!(!one.is_rotating() && back.is_rotating() && third.is_rotating());
         // A node that has only the new secret adopts the committed secret for standby names.
-        let mut late = Secrets::first("cp", secret("b"));
+        let mut late = NodeSecrets::initial("cp", secret("b"));
         assert_ne!(late.names, first_names);
-        assert!(late.agree(&next));
+        assert!(late.apply_committed(&next));
         assert_eq!(late.names, first_names);
         // A node that has only the old secret detects that.
-        assert!(!Secrets::first("cp", secret("a")).agree(&next));
+        assert!(!NodeSecrets::initial("cp", secret("a")).apply_committed(&next));
     }
 
     #[test]
-    fn what_is_kept_comes_back() {
+    fn saved_secrets_round_trip() {
         let dir = tempfile::tempdir().unwrap();
-        let mut secrets = Secrets::first("cp", secret("a"));
+        let mut secrets = NodeSecrets::initial("cp", secret("a"));
         let first = agreed(&secrets, &secret("a"));
-        assert!(secrets.agree(&first));
-        secrets.want(secret("b"));
+        assert!(secrets.apply_committed(&first));
+        secrets.set_configured(secret("b"));
         secrets.write(dir.path()).unwrap();
-        let text = small_file::read(&dir.path().join(FILE)).unwrap().unwrap();
-        let kept: Kept = serde_json::from_str(&text).unwrap();
-        let mut back = Secrets::of_kept("cp", &kept).unwrap();
-        assert!(!back.change() && back.used == secret("a"));
-        back.want(secret("b"));
+        let text = small_file::read(&dir.path().join(STATE_FILE)).unwrap().unwrap();
+        let saved: SavedSecrets = serde_json::from_str(&text).unwrap();
+        let mut back = NodeSecrets::from_saved("cp", &saved).unwrap();
+        assert!(!back.is_rotating() && back.active == secret("a"));
+        back.set_configured(secret("b"));
         assert_eq!(back, secrets);
     }
 }

@@ -5,29 +5,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_domain::lease::Timing;
+use quorate_domain::lease::LeaseTiming;
 use quorate_domain::specification::{
-    self, DatabaseSpec, Form, KEYS, RoleSpec, entries, mode_name, problems,
+    self, DatabaseSpec, OptionKind, RoleSpec, SPEC_OPTIONS, mode_name, validate_entries,
+    validate_spec,
 };
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_types::{ClusterName, MemberName};
 use serde::Serialize;
 use toml::{Table, Value};
 
-use crate::reader::{Section, kind};
-use crate::{Problem, timing};
+use crate::reader::{Section, describe_type};
+use crate::{ConfigProblem, timing};
 
 /// Keys that cannot be changed and so must not appear in a document, each with the reason.
-const FIXED: [(&str, &str); 3] = [
+const IMMUTABLE_KEYS: [(&str, &str); 3] = [
     ("name", "is the name of the cluster, which never changes"),
     ("bootstrap_members", "counted before there was data, and never changes"),
     ("timing", "never changes: leases that are held rest on it"),
 ];
 
 /// Returns all keys that a document may have, and those that are refused with a reason.
-pub fn specification_keys() -> impl Iterator<Item = &'static str> {
-    let fixed = FIXED.iter().map(|(key, _)| *key);
-    KEYS.iter().map(|key| key.name).chain(fixed).chain(["strict"])
+pub fn spec_keys() -> impl Iterator<Item = &'static str> {
+    let fixed = IMMUTABLE_KEYS.iter().map(|(key, _)| *key);
+    SPEC_OPTIONS.iter().map(|key| key.name).chain(fixed).chain(["strict"])
 }
 
 /// Parses a spec document. `members` are the cluster's current members; defaults and bounds depend
@@ -35,20 +36,20 @@ pub fn specification_keys() -> impl Iterator<Item = &'static str> {
 ///
 /// # Errors
 /// Every problem that was found.
-pub fn specification(
+pub fn parse_spec_document(
     mut table: Table,
     name: &ClusterName,
     members: &BTreeSet<MemberName>,
-) -> Result<ClusterSpec, Vec<Problem>> {
+) -> Result<ClusterSpec, Vec<ConfigProblem>> {
     let mut found = Vec::new();
-    for (key, why) in FIXED {
+    for (key, reason) in IMMUTABLE_KEYS {
         if table.remove(key).is_some() {
-            found.push(Problem::new(key, "", why, "remove it from the document"));
+            found.push(ConfigProblem::new(key, "", reason, "remove it from the document"));
         }
     }
     let all = members.iter().map(|m| Value::String(m.to_string())).collect();
     table.insert("bootstrap_members".to_owned(), Value::Array(all));
-    named(name, table, Timing::default(), found)
+    read_named(name, table, LeaseTiming::default(), found)
 }
 
 /// Parses the definition of a new cluster: the keys of one `[[cluster]]` without its name, and
@@ -56,34 +57,42 @@ pub fn specification(
 ///
 /// # Errors
 /// All problems at once, each with its key and a hint.
-pub fn definition(name: &ClusterName, text: &str) -> Result<ClusterSpec, Vec<Problem>> {
+pub fn parse_cluster_definition(
+    name: &ClusterName,
+    text: &str,
+) -> Result<ClusterSpec, Vec<ConfigProblem>> {
     let mut table: Table = text.parse().map_err(|e: toml::de::Error| {
         let problem = e.message().trim().replace('\n', ", ");
-        vec![Problem::new("specification", "", problem, "correct the TOML")]
+        vec![ConfigProblem::new("specification", "", problem, "correct the TOML")]
     })?;
-    let times = match table.remove("timing") {
+    let timing_values = match table.remove("timing") {
         None => Table::new(),
-        Some(Value::Table(times)) => times,
+        Some(Value::Table(timing_values)) => timing_values,
         Some(other) => {
-            let mend = "write it as a table: [timing]";
-            return Err(vec![Problem::new("timing", other, "is no table", mend)]);
+            let hint = "write it as a table: [timing]";
+            return Err(vec![ConfigProblem::new("timing", other, "is no table", hint)]);
         }
     };
     if let Some(given) = table.get("name").filter(|given| given.as_str() != Some(name.as_str())) {
-        let mend = "leave it out: the name is given beside the specification";
-        return Err(vec![Problem::new("name", given, "is another cluster", mend)]);
+        let hint = "leave it out: the name is given beside the specification";
+        return Err(vec![ConfigProblem::new("name", given, "is another cluster", hint)]);
     }
     let mut found = Vec::new();
-    let times = timing::read_timing(Section::new("timing", times), &mut found);
-    named(name, table, times.map_or_else(Timing::default, |(times, _)| times), found)
+    let timing_values = timing::read_timing(Section::new("timing", timing_values), &mut found);
+    read_named(
+        name,
+        table,
+        timing_values.map_or_else(LeaseTiming::default, |(timing_values, _)| timing_values),
+        found,
+    )
 }
 
-fn named(
+fn read_named(
     name: &ClusterName,
     mut table: Table,
-    timing: Timing,
-    mut found: Vec<Problem>,
-) -> Result<ClusterSpec, Vec<Problem>> {
+    timing: LeaseTiming,
+    mut found: Vec<ConfigProblem>,
+) -> Result<ClusterSpec, Vec<ConfigProblem>> {
     table.insert("name".to_owned(), name.as_str().into());
     match read(Section::new("", table), timing, &mut found) {
         Some((_, spec)) if found.is_empty() => Ok(spec),
@@ -94,50 +103,57 @@ fn named(
 /// Reads a `[[cluster]]` section; `None` if it has any problem.
 pub(super) fn read(
     mut s: Section,
-    timing: Timing,
-    found: &mut Vec<Problem>,
+    timing: LeaseTiming,
+    found: &mut Vec<ConfigProblem>,
 ) -> Option<(ClusterName, ClusterSpec)> {
     if let Some(name) = s.peek("name").map(str::to_owned) {
         s.rename(format!("cluster[{name}]"));
     }
     let name = s.required("name", "\"main\"");
-    let members = bootstrap_members(&mut s);
+    let members = read_bootstrap_members(&mut s);
     let count = members.len();
-    let mut spec = ClusterSpec { timing, ..ClusterSpec::of(members.into_iter().collect()) };
+    let mut spec = ClusterSpec { timing, ..ClusterSpec::new(members.into_iter().collect()) };
     let strict = s.flag("strict", false);
-    let mut below = Vec::new();
-    for key in KEYS {
+    let mut nested_problems = Vec::new();
+    for key in SPEC_OPTIONS {
         let name = key.name;
-        match &key.form {
-            Form::Mode => {
+        match &key.kind {
+            OptionKind::Mode => {
                 use SynchronousMode::{Async, Priority, Quorum};
                 let words = [Quorum, Priority, Async].map(|mode| (mode_name(mode), mode));
-                spec.synchronous = s.word(name, &words, spec.synchronous);
+                spec.synchronous = s.choice(name, &words, spec.synchronous);
                 if spec.synchronous == Async {
                     (spec.write_quorum, spec.write_quorum_min) = (0, 0);
                 }
             }
-            Form::Number { range, set, .. } => {
+            OptionKind::Number { range, set, .. } => {
                 let Some(n) = s.number(name, range.clone()) else { continue };
                 if strict && name == "write_quorum_min" {
-                    let mend =
+                    let hint =
                         "keep one of them: strict = true means that write_quorum is the least";
-                    s.refuse(name, n, "is given beside strict = true", mend);
+                    s.refuse(name, n, "is given beside strict = true", hint);
                 }
                 set(&mut spec, n);
             }
-            Form::Flag { get, set } => {
+            OptionKind::Flag { get, set } => {
                 let default = get(&spec);
                 set(&mut spec, s.flag(name, default));
             }
-            Form::Lines { set, example, .. } => set(&mut spec, s.texts(name, example)),
-            Form::Parameters => spec.parameters = parameters(s.table(name), &mut below),
-            Form::Roles => {
-                spec.roles = s.tables(name).into_iter().map(|s| role(s, &mut below)).collect();
+            OptionKind::Lines { set, example, .. } => set(&mut spec, s.texts(name, example)),
+            OptionKind::Parameters => {
+                spec.parameters = read_parameters(s.table(name), &mut nested_problems)
             }
-            Form::Databases => {
+            OptionKind::Roles => {
+                spec.roles = s
+                    .tables(name)
+                    .into_iter()
+                    .map(|s| read_role(s, &mut nested_problems))
+                    .collect();
+            }
+            OptionKind::Databases => {
                 let databases = s.tables(name).into_iter();
-                spec.databases = databases.map(|s| database(s, &mut below)).collect();
+                spec.databases =
+                    databases.map(|s| read_database(s, &mut nested_problems)).collect();
             }
         }
     }
@@ -145,22 +161,23 @@ pub(super) fn read(
         spec.write_quorum_min = spec.write_quorum;
     }
     // If a value could not be read, checking it against others would only add noise.
-    let clean = s.is_clean() && below.is_empty();
-    let mut judged = if clean { problems(&spec, count) } else { entries(&spec, count) };
-    judged.retain(|p| below.iter().all(|b| b.key != s.key(&p.key)));
-    let clean = clean && judged.is_empty();
-    for p in judged {
-        s.refuse(&p.key, p.value, p.problem, p.mend);
+    let clean = s.is_clean() && nested_problems.is_empty();
+    let mut violations =
+        if clean { validate_spec(&spec, count) } else { validate_entries(&spec, count) };
+    violations.retain(|p| nested_problems.iter().all(|b| b.key != s.key(&p.key)));
+    let clean = clean && violations.is_empty();
+    for p in violations {
+        s.refuse(&p.key, p.value, p.problem, p.hint);
     }
     s.finish(found);
-    found.append(&mut below);
+    found.append(&mut nested_problems);
     // PostgreSQL parameter names are case-insensitive.
     let parameters = std::mem::take(&mut spec.parameters).into_iter();
     spec.parameters = parameters.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
     clean.then_some((name?, spec))
 }
 
-fn bootstrap_members(s: &mut Section) -> BTreeSet<MemberName> {
+fn read_bootstrap_members(s: &mut Section) -> BTreeSet<MemberName> {
     let key = "bootstrap_members";
     let mut members = BTreeSet::new();
     for text in s.texts(key, "[\"a\", \"b\", \"c\"]") {
@@ -174,16 +191,16 @@ fn bootstrap_members(s: &mut Section) -> BTreeSet<MemberName> {
         }
     }
     if members.is_empty() && s.is_clean() {
-        let mend = "add bootstrap_members = [\"a\", \"b\", \"c\"] with the members that begin";
-        s.refuse(key, "", "names no member", mend);
+        let hint = "add bootstrap_members = [\"a\", \"b\", \"c\"] with the members that begin";
+        s.refuse(key, "", "names no member", hint);
     }
     members
 }
 
 /// Reads PostgreSQL parameters, keeping the names as written and each value as unquoted text.
-fn parameters(mut s: Section, found: &mut Vec<Problem>) -> BTreeMap<String, String> {
+fn read_parameters(mut s: Section, found: &mut Vec<ConfigProblem>) -> BTreeMap<String, String> {
     let mut out = BTreeMap::new();
-    for (key, value) in s.rest() {
+    for (key, value) in s.take_remaining() {
         let text = match &value {
             Value::String(text) => text.clone(),
             Value::Integer(n) => n.to_string(),
@@ -197,7 +214,8 @@ fn parameters(mut s: Section, found: &mut Vec<Problem>) -> BTreeMap<String, Stri
                 continue;
             }
             other => {
-                let problem = format!("is {}, which no setting of PostgreSQL takes", kind(other));
+                let problem =
+                    format!("is {}, which no setting of PostgreSQL takes", describe_type(other));
                 s.refuse(&key, "", problem, format!("write {key} = \"...\""));
                 continue;
             }
@@ -208,7 +226,7 @@ fn parameters(mut s: Section, found: &mut Vec<Problem>) -> BTreeMap<String, Stri
     out
 }
 
-fn role(mut s: Section, found: &mut Vec<Problem>) -> RoleSpec {
+fn read_role(mut s: Section, found: &mut Vec<ConfigProblem>) -> RoleSpec {
     let role = RoleSpec {
         name: s.required_text("name", "\"app\"").unwrap_or_default(),
         login: s.flag("login", true),
@@ -219,7 +237,7 @@ fn role(mut s: Section, found: &mut Vec<Problem>) -> RoleSpec {
     role
 }
 
-fn database(mut s: Section, found: &mut Vec<Problem>) -> DatabaseSpec {
+fn read_database(mut s: Section, found: &mut Vec<ConfigProblem>) -> DatabaseSpec {
     let database = DatabaseSpec {
         name: s.required_text("name", "\"app\"").unwrap_or_default(),
         owner: s.text("owner", "\"app\""),
@@ -230,22 +248,24 @@ fn database(mut s: Section, found: &mut Vec<Problem>) -> DatabaseSpec {
 }
 
 /// Converts a spec to a TOML document with every key that has a value.
-pub fn document(spec: &ClusterSpec) -> Table {
-    let value = |key: &specification::Key| match &key.form {
-        Form::Mode => Some(mode_name(spec.synchronous).into()),
-        Form::Number { get, .. } => get(spec).map(|n| i64::try_from(n).unwrap_or(i64::MAX).into()),
-        Form::Flag { get, .. } => Some(get(spec).into()),
-        Form::Lines { get, .. } => filled(get(spec)),
-        Form::Parameters => filled(&spec.parameters),
-        Form::Roles => filled(&spec.roles),
-        Form::Databases => filled(&spec.databases),
+pub fn spec_to_document(spec: &ClusterSpec) -> Table {
+    let value = |key: &specification::SpecOption| match &key.kind {
+        OptionKind::Mode => Some(mode_name(spec.synchronous).into()),
+        OptionKind::Number { get, .. } => {
+            get(spec).map(|n| i64::try_from(n).unwrap_or(i64::MAX).into())
+        }
+        OptionKind::Flag { get, .. } => Some(get(spec).into()),
+        OptionKind::Lines { get, .. } => non_empty_toml(get(spec)),
+        OptionKind::Parameters => non_empty_toml(&spec.parameters),
+        OptionKind::Roles => non_empty_toml(&spec.roles),
+        OptionKind::Databases => non_empty_toml(&spec.databases),
     };
-    KEYS.iter().filter_map(|key| Some((key.name.to_owned(), value(key)?))).collect()
+    SPEC_OPTIONS.iter().filter_map(|key| Some((key.name.to_owned(), value(key)?))).collect()
 }
 
 /// Converts a list or table to TOML, omitting empty fields of its entries; `None` if it is empty
 /// itself.
-fn filled(value: impl Serialize) -> Option<Value> {
+fn non_empty_toml(value: impl Serialize) -> Option<Value> {
     let empty = |value: &Value| match value {
         Value::Array(items) => items.is_empty(),
         Value::Table(items) => items.is_empty(),

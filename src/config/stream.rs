@@ -4,11 +4,11 @@
 use std::path::{Path, PathBuf};
 
 use crate::reader::Section;
-use crate::{Address, Problem};
+use crate::{Address, ConfigProblem};
 
 /// The upstream members in the other data center, and the credentials for them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stream {
+pub struct StreamConfig {
     /// Addresses of the upstream members. The member streams from whichever is the primary.
     pub from: Vec<Address>,
     /// A role with the replication privilege.
@@ -20,19 +20,23 @@ pub struct Stream {
 }
 
 /// Reads the `[member.stream]` section. Relative paths are resolved against `base`.
-pub(super) fn read(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> Option<Stream> {
+pub(super) fn read(
+    mut s: Section,
+    base: &Path,
+    problems: &mut Vec<ConfigProblem>,
+) -> Option<StreamConfig> {
     let example = "[\"10.0.0.1:5432\", \"10.0.0.2:5432\"]";
     let from = s.texts("from", example);
     if from.is_empty() && s.is_clean() {
-        let mend = format!("name the members of the other data centre: from = {example}");
-        s.refuse("from", "", "names nobody", mend);
+        let hint = format!("name the members of the other data centre: from = {example}");
+        s.refuse("from", "", "names nobody", hint);
     }
     let from = from.into_iter().filter_map(|text| s.parse("from", text, example)).collect();
     let user = s.required_text("user", "\"centre\"");
     let password_file = s.required_path("password_file", "\"/etc/quorate/centre\"", base);
     let encryption_required = s.flag("encryption_required", true);
     s.finish(problems);
-    Some(Stream { from, user: user?, password_file: password_file?, encryption_required })
+    Some(StreamConfig { from, user: user?, password_file: password_file?, encryption_required })
 }
 
 #[cfg(test)]
@@ -40,16 +44,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_that_is_wrong_is_told_at_once() {
+    fn all_problems_are_reported_at_once() {
         let problems = |text: &str| {
             let mut problems = Vec::new();
             read(Section::new("stream", text.parse().unwrap()), Path::new("/"), &mut problems);
             problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
         };
         assert_eq!(problems("from = ['a:1', '[::1]:2']\nuser = 'u'\npassword_file = 'p'"), "");
-        let said = problems("from = ['a:1', 'a b']\nusr = 'u'");
+        let message = problems("from = ['a:1', 'a b']\nusr = 'u'");
         for part in ["stream.from", "a b", "stream.user", "stream.usr", "stream.password_file"] {
-            assert!(said.contains(part), "{part}: {said}");
+            assert!(message.contains(part), "{part}: {message}");
         }
         assert!(problems("from = []").contains("names nobody"));
     }

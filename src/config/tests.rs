@@ -9,7 +9,7 @@ use quorate_domain::state::SynchronousMode;
 
 use super::*;
 
-const GOOD: &str = r#"
+const VALID_CONFIG: &str = r#"
 control_plane = "demo"
 secret_file = "secret"
 [node]
@@ -50,19 +50,19 @@ fn parse(text: &str) -> Result<Config, Error> {
     Config::parse(text, Path::new("/etc/quorate/hanode.toml"))
 }
 
-fn only(config: &Config) -> &ClusterSpec {
+fn only_cluster(config: &Config) -> &ClusterSpec {
     config.clusters.values().next().unwrap()
 }
 
 /// The valid file with the first `from` replaced by `to`.
 fn edited(from: &str, to: &str) -> String {
-    assert!(GOOD.contains(from), "the test edits what is not there: {from}");
-    GOOD.replacen(from, to, 1)
+    assert!(VALID_CONFIG.contains(from), "the test edits what is not there: {from}");
+    VALID_CONFIG.replacen(from, to, 1)
 }
 
 #[test]
 fn a_valid_file_gets_the_documented_defaults() {
-    let c = parse(GOOD).unwrap();
+    let c = parse(VALID_CONFIG).unwrap();
     assert_eq!(c.control_plane, "demo");
     assert_eq!(c.secret_file, Path::new("/etc/quorate/secret"));
     assert!(c.has_role(Role::Controller) && c.has_role(Role::Agent));
@@ -72,7 +72,7 @@ fn a_valid_file_gets_the_documented_defaults() {
     assert_eq!(c.node.log_format, LogFormat::Text);
     assert_eq!(
         c.raft,
-        Raft {
+        RaftConfig {
             node_id: Some(1),
             join: false,
             heartbeat_ms: 100,
@@ -82,7 +82,7 @@ fn a_valid_file_gets_the_documented_defaults() {
     );
     assert_eq!(
         c.timing,
-        Timing {
+        LeaseTiming {
             renew_ms: 500,
             ttl_ms: 3000,
             fence_margin_ms: 300,
@@ -92,7 +92,7 @@ fn a_valid_file_gets_the_documented_defaults() {
         }
     );
     assert_eq!(c.report_ms, 500);
-    let cluster = only(&c);
+    let cluster = only_cluster(&c);
     assert_eq!(cluster.timing, c.timing);
     assert_eq!((cluster.synchronous, cluster.write_quorum), (SynchronousMode::Quorum, 1));
     assert_eq!((cluster.crash_failovers_max, cluster.crash_window_ms), (3, 600_000));
@@ -105,17 +105,20 @@ fn a_valid_file_gets_the_documented_defaults() {
     assert_eq!(m.postgres_socket(), Path::new("/etc/quorate/n1/run/main.a/socket/.s.PGSQL.5501"));
     assert_eq!(c.guard_dir(m), Path::new("/etc/quorate/n1/run/main.a.guard"));
     assert_eq!(c.member_run_dir(m), Path::new("/etc/quorate/n1/run/main.a"));
-    assert_eq!((m.fencing, m.tags.nofailover, m.failover_priority), (Fencing::Required, false, 0));
+    assert_eq!(
+        (m.fencing, m.tags.nofailover, m.failover_priority),
+        (FencingPolicy::Required, false, 0)
+    );
     assert_eq!((m.aside_count_max, m.aside_bytes_max), (2, 0));
     assert_eq!(c.warnings, []);
 }
 
 #[test]
-fn forms_that_are_accepted() {
+fn accepts_valid_variants() {
     // The default synchronous mode depends on the number of members.
     let protection = |text: &str| {
         let config = parse(text).unwrap();
-        let cluster = only(&config);
+        let cluster = only_cluster(&config);
         (cluster.synchronous, cluster.write_quorum, cluster.write_quorum_min)
     };
     let members = |list: &str| edited("[\"a\", \"b\", \"c\"]", list);
@@ -130,7 +133,7 @@ fn forms_that_are_accepted() {
         (SynchronousMode::Quorum, 2, 2)
     );
     let lossy = with("synchronous = \"async\"\nmax_lag_bytes = 1048576");
-    assert_eq!(only(&parse(&lossy).unwrap()).max_lag_bytes, Some(1 << 20));
+    assert_eq!(only_cluster(&parse(&lossy).unwrap()).max_lag_bytes, Some(1 << 20));
 
     let named = edited("10.0.0.1:5501", "db1.example.org:5501");
     assert_eq!(parse(&named).unwrap().members[0].listen_addresses, "*");
@@ -154,7 +157,8 @@ fn forms_that_are_accepted() {
         "max_connections = 300\nrandom_page_cost = 1.5\njit = false\n\"pg_stat_statements.max\" = 100",
     );
     let c = parse(&values).unwrap();
-    let texts: Vec<_> = only(&c).parameters.iter().map(|(k, v)| format!("{k}={v}")).collect();
+    let texts: Vec<_> =
+        only_cluster(&c).parameters.iter().map(|(k, v)| format!("{k}={v}")).collect();
     assert_eq!(
         texts,
         ["jit=off", "max_connections=300", "pg_stat_statements.max=100", "random_page_cost=1.5"]
@@ -163,7 +167,7 @@ fn forms_that_are_accepted() {
 
 #[test]
 fn owned_settings_are_refused_by_name_and_their_values_never_shown() {
-    for owned in OWNED {
+    for owned in MANAGED_SETTINGS {
         let text = edited("shared_buffers = \"128MB\"", &format!("{} = \"hunter2\"", owned.name));
         let error = parse(&text).unwrap_err();
         assert!(error.to_string().contains(owned.reason), "{error}");
@@ -185,7 +189,7 @@ fn a_misplaced_password_is_never_shown() {
 }
 
 #[test]
-fn all_problems_come_at_once_with_a_hint_for_typing_errors() {
+fn all_problems_are_reported_with_typo_hints() {
     let text = edited("report_ms = 500", "tll_ms = 1\nreport_ms = 0")
         .replace("\"demo\"", "\"\"")
         .replace("10.0.0.2:7401", "nowhere");
@@ -195,14 +199,14 @@ fn all_problems_come_at_once_with_a_hint_for_typing_errors() {
         keys,
         ["control_plane", "timing.report_ms", "timing.tll_ms", "controller[n2].address"]
     );
-    assert!(error.problems()[2].mend.contains("write ttl_ms"), "{error}");
+    assert!(error.problems()[2].hint.contains("write ttl_ms"), "{error}");
 }
 
 #[test]
-fn warnings_do_not_refuse() {
-    let third = GOOD.find("[[controller]]\nid = 3").unwrap();
-    let end = GOOD.find("[timing]").unwrap();
-    let two = format!("{}{}", &GOOD[..third], &GOOD[end..]);
+fn warnings_do_not_fail_parsing() {
+    let third = VALID_CONFIG.find("[[controller]]\nid = 3").unwrap();
+    let end = VALID_CONFIG.find("[timing]").unwrap();
+    let two = format!("{}{}", &VALID_CONFIG[..third], &VALID_CONFIG[end..]);
     let c = parse(&two).unwrap();
     assert!(c.warnings[0].problem.contains("2 controllers survive the loss of 0"));
 
@@ -210,7 +214,7 @@ fn warnings_do_not_refuse() {
     assert!(later.warnings[0].problem.contains("joins once the cluster has data"));
 
     let failsafe = edited("hba =", "failsafe = true\nhba =");
-    assert!(only(&parse(&failsafe).unwrap()).failsafe);
+    assert!(only_cluster(&parse(&failsafe).unwrap()).failsafe);
     let alone = failsafe.replace("[\"a\", \"b\", \"c\"]", "[\"a\"]");
     assert!(parse(&alone).unwrap().warnings[0].problem.contains("no other member to ask"));
 
@@ -219,12 +223,12 @@ fn warnings_do_not_refuse() {
 }
 
 #[test]
-fn the_port_of_health_checks_is_left_to_who_has_it() {
+fn default_http_port_yields_on_conflict() {
     let listen = |text: &str| parse(text).unwrap().http.listen.map(|l| l.to_string());
-    assert_eq!(listen(GOOD).as_deref(), Some("10.0.0.1:8008"));
+    assert_eq!(listen(VALID_CONFIG).as_deref(), Some("10.0.0.1:8008"));
     assert_eq!(listen(&edited("[timing]", "[http]\nlisten = \"off\"\n[timing]")), None);
     // A configuration that was valid before the HTTP port existed must stay valid.
-    let taken = parse(&GOOD.replace("10.0.0.1:7401", "10.0.0.1:8008")).unwrap();
+    let taken = parse(&VALID_CONFIG.replace("10.0.0.1:7401", "10.0.0.1:8008")).unwrap();
     assert_eq!(taken.http.listen, None);
     assert_eq!(taken.warnings[0].key, "http.listen");
 }
@@ -257,25 +261,25 @@ lag_ms_max = 2000
 "#;
 
 #[test]
-fn a_host_without_a_node_has_a_proxy_alone() {
-    let parse = |text: &str| ProxyHost::parse(text, Path::new("/etc/quorate/proxy.toml"));
+fn parses_proxy_only_host() {
+    let parse = |text: &str| ProxyHostConfig::parse(text, Path::new("/etc/quorate/proxy.toml"));
     let host = parse(PROXY).unwrap().expect("no file of a node");
     assert_eq!(host.proxy.address(6432).to_string(), "127.0.0.1:6432");
     assert_eq!((host.proxy.wait_ms, host.proxy.clusters[0].lag_ms_max), (5000, Some(2000)));
     assert!(host.key.is_some() && !format!("{host:?}").contains("quorate.app"));
-    assert_eq!(parse(GOOD).unwrap(), None);
+    assert_eq!(parse(VALID_CONFIG).unwrap(), None);
     let more = "[proxy]\ncertificate_file = \"a.crt\"\nkey_file = \"/b.key\"\nencryption_required = true\n\
                 proxy_protocol_from = [\"10.0.0.5\", \"fd00::/8\"]";
     let proxy =
         parse(&PROXY.replacen("[proxy]", more, 1)).unwrap().expect("no file of a node").proxy;
-    let tls = Tls { cert: "/etc/quorate/a.crt".into(), key: "/b.key".into() };
+    let tls = TlsFiles { cert: "/etc/quorate/a.crt".into(), key: "/b.key".into() };
     assert!(proxy.certificate == Some(tls) && proxy.encryption_required);
     let warnings = proxy.machine_warnings();
     assert!(warnings.iter().map(|w| &*w.key).eq(["proxy.key_file", "proxy.certificate_file"]));
     assert_eq!(proxy.proxy_protocol_from.iter().map(|n| n.bits).collect::<Vec<_>>(), [32, 8]);
-    let blind = "endpoints = [\"a:1\"]\n[proxy]\nserver_encryption = \"verify\"\n[[proxy.cluster]]\n\
+    let without_ca = "endpoints = [\"a:1\"]\n[proxy]\nserver_encryption = \"verify\"\n[[proxy.cluster]]\n\
                  name = \"main\"\nrw_port = 1";
-    assert!(parse(blind).is_err_and(|e| e.to_string().contains("no authority")));
+    assert!(parse(without_ca).is_err_and(|e| e.to_string().contains("no authority")));
     for (from, to, key, part) in [
         ("authority", "authorities", "authorities", "is not a known key"),
         ("key =", "keys =", "keys", "is not a known key"),
@@ -331,7 +335,7 @@ fn a_host_without_a_node_has_a_proxy_alone() {
 }
 
 #[test]
-fn a_node_may_lead_clients() {
+fn node_may_have_the_proxy_role() {
     let proxy = "\"agent\", \"proxy\"]";
     let section = "[proxy]\n[[proxy.cluster]]\nname = \"main\"\nrw_port = 6432\n[timing]";
     let text = edited("\"agent\"]", proxy).replacen("[timing]", section, 1);

@@ -8,16 +8,16 @@
 //! sent    next one sent     leader closes    agent kills         kernel kills all      next grant
 //! ```
 
-use quorate_domain::lease::Timing;
+use quorate_domain::lease::LeaseTiming;
 use quorate_domain::specification::KILL_MARGIN_MS_MIN;
 use quorate_types::NodeId;
 
-use crate::Problem;
+use crate::ConfigProblem;
 use crate::reader::Section;
 
 /// Section `[raft]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Raft {
+pub struct RaftConfig {
     /// Raft ID of this node's controller; `None` if the node is not a controller.
     pub node_id: Option<NodeId>,
     /// Whether this node was added to an existing group. With an empty store it then joins, and
@@ -33,13 +33,13 @@ pub struct Raft {
 
 /// Returns the worst-case time planned for replacing a lost leader: one split election, one
 /// successful election, and two heartbeats for members to find the new leader.
-fn reelection_ms(raft: &Raft) -> u64 {
+fn reelection_ms(raft: &RaftConfig) -> u64 {
     raft.election_max_ms.saturating_mul(2).saturating_add(raft.heartbeat_ms.saturating_mul(2))
 }
 
 /// Reads `[raft]`.
-pub(super) fn read_raft(mut s: Section, problems: &mut Vec<Problem>) -> Option<Raft> {
-    let raft = Raft {
+pub(super) fn read_raft(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Option<RaftConfig> {
+    let raft = RaftConfig {
         join: s.flag("join", false),
         node_id: s.number("node_id", 1..=i64::MAX as u64),
         heartbeat_ms: s.number_or("heartbeat_ms", 10..=10_000, 100),
@@ -52,8 +52,11 @@ pub(super) fn read_raft(mut s: Section, problems: &mut Vec<Problem>) -> Option<R
 }
 
 /// Reads `[timing]`: the lease timing, and the members' report interval in milliseconds.
-pub(super) fn read_timing(mut s: Section, problems: &mut Vec<Problem>) -> Option<(Timing, u64)> {
-    let timing = Timing {
+pub(super) fn read_timing(
+    mut s: Section,
+    problems: &mut Vec<ConfigProblem>,
+) -> Option<(LeaseTiming, u64)> {
+    let timing = LeaseTiming {
         renew_ms: s.number_or("renew_ms", 20..=60_000, 500),
         ttl_ms: s.number_or("ttl_ms", 500..=600_000, 3000),
         fence_margin_ms: s.number_or("fence_margin_ms", 1..=600_000, 300),
@@ -69,27 +72,32 @@ pub(super) fn read_timing(mut s: Section, problems: &mut Vec<Problem>) -> Option
 }
 
 /// Checks the constraints between the timing options. Each message shows its arithmetic.
-pub(super) fn check(raft: &Raft, timing: &Timing, report_ms: u64, problems: &mut Vec<Problem>) {
-    let Raft { heartbeat_ms, election_min_ms, election_max_ms, .. } = raft;
-    let Timing { renew_ms, ttl_ms, fence_margin_ms, kill_margin_ms, suspect_ms, .. } = timing;
+pub(super) fn check_timing(
+    raft: &RaftConfig,
+    timing: &LeaseTiming,
+    report_ms: u64,
+    problems: &mut Vec<ConfigProblem>,
+) {
+    let RaftConfig { heartbeat_ms, election_min_ms, election_max_ms, .. } = raft;
+    let LeaseTiming { renew_ms, ttl_ms, fence_margin_ms, kill_margin_ms, suspect_ms, .. } = timing;
     let stop_ms = ttl_ms.saturating_sub(*fence_margin_ms);
     let reelection_ms = reelection_ms(raft);
-    let mut rule = |holds: bool, key: &str, value: &u64, problem: String, mend: String| {
+    let mut rule = |holds: bool, key: &str, value: &u64, problem: String, hint: String| {
         if !holds {
-            problems.push(Problem::new(key, value, problem, mend));
+            problems.push(ConfigProblem::new(key, value, problem, hint));
         }
     };
 
     // Two lost heartbeats are noise; they must not depose a leader.
-    let least = heartbeat_ms.saturating_mul(3);
+    let min_election_ms = heartbeat_ms.saturating_mul(3);
     rule(
-        *election_min_ms >= least,
+        *election_min_ms >= min_election_ms,
         "raft.election_min_ms",
         election_min_ms,
         format!(
-            "is below 3 * heartbeat_ms = 3 * {heartbeat_ms} = {least} ms: two lost heartbeats would start an election"
+            "is below 3 * heartbeat_ms = 3 * {heartbeat_ms} = {min_election_ms} ms: two lost heartbeats would start an election"
         ),
-        format!("raise it to {least} or more, or lower raft.heartbeat_ms"),
+        format!("raise it to {min_election_ms} or more, or lower raft.heartbeat_ms"),
     );
     // Election timeouts are drawn between the two bounds. Without a spread, candidates split the
     // vote repeatedly.
@@ -166,15 +174,15 @@ pub(super) fn check(raft: &Raft, timing: &Timing, report_ms: u64, problems: &mut
         ),
         format!("lower it below {fence_margin_ms}, or raise timing.fence_margin_ms"),
     );
-    // `takeover_wait` accounts for clock drift; this margin is for the kill itself.
-    let takeover_ms = timing.takeover_wait().as_micros().div_ceil(1000);
+    // `failover_wait` accounts for clock drift; this margin is for the kill itself.
+    let failover_ms = timing.failover_wait().as_micros().div_ceil(1000);
     let kill_ms = ttl_ms.saturating_sub(*kill_margin_ms);
     rule(
         *kill_margin_ms >= KILL_MARGIN_MS_MIN,
         "timing.kill_margin_ms",
         kill_margin_ms,
         format!(
-            "is below {KILL_MARGIN_MS_MIN} ms: the kill at ttl_ms - kill_margin_ms = {kill_ms} ms must have ended before the lease does at {ttl_ms} ms (the next grant comes at {takeover_ms} ms)"
+            "is below {KILL_MARGIN_MS_MIN} ms: the kill at ttl_ms - kill_margin_ms = {kill_ms} ms must have ended before the lease does at {ttl_ms} ms (the next grant comes at {failover_ms} ms)"
         ),
         format!("raise it to {KILL_MARGIN_MS_MIN} or more, and timing.fence_margin_ms above it"),
     );

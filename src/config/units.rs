@@ -31,7 +31,7 @@ pub(super) struct BaseUnit {
 
 impl BaseUnit {
     /// The unit of an option; `None` for a plain number.
-    pub(super) fn of(key: &str) -> Option<Self> {
+    pub(super) fn from_option_name(key: &str) -> Option<Self> {
         key.split('_').find_map(|word| {
             let (name, size, units) = match word {
                 "ms" => ("milliseconds", 1, TIME_UNITS),
@@ -78,10 +78,10 @@ pub(super) fn split(text: &str) -> Option<(&str, &str)> {
 mod tests {
     use quorate_types::NodeName;
 
-    use crate::Problem;
+    use crate::ConfigProblem;
     use crate::reader::Section;
 
-    fn read<T>(line: &str, get: impl FnOnce(&mut Section) -> T) -> (T, Vec<Problem>) {
+    fn read<T>(line: &str, get: impl FnOnce(&mut Section) -> T) -> (T, Vec<ConfigProblem>) {
         let mut section = Section::new("", line.parse().unwrap());
         let value = get(&mut section);
         let mut problems = Vec::new();
@@ -125,15 +125,15 @@ mod tests {
         ] {
             let (number, problems) = read(&format!("{key} = {value}"), |s| s.number(key, 1..=9999));
             let [problem] = problems.as_slice() else { panic!("{value}: {problems:?}") };
-            let hint = Some(problem.mend.as_str()).filter(|hint| hint.contains('='));
+            let hint = Some(problem.hint.as_str()).filter(|hint| hint.contains('='));
             assert_eq!((number, hint), (None, proposed), "{value}");
             assert!(!problem.to_string().contains("hunter2"));
         }
     }
 
     #[test]
-    fn other_hints_follow_the_input_too() {
-        let hint = |problems: Vec<Problem>| problems[0].mend.clone();
+    fn hints_for_other_types_repeat_the_input() {
+        let hint = |problems: Vec<ConfigProblem>| problems[0].hint.clone();
         for (value, expected) in [
             ("\"off\"", "write failsafe = false"),
             ("0", "write failsafe = false"),

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_domain::generation::Generation;
-use quorate_domain::level::Level;
-use quorate_domain::nodes::{Group, NodesCommand, Step};
-use quorate_domain::{Command, Reply};
+use quorate_domain::level::FeatureLevel;
+use quorate_domain::nodes::{MembershipStep, NodesCommand, RaftGroupView};
+use quorate_domain::{Command, CommandReply};
 use quorate_host::runtime::Runtime;
 use quorate_host::watch;
 use quorate_raft::{
-    Anchor, Applied, BarrierError, FatalReason, Fitness, Handle, Leader, MembershipError, Metrics,
-    Peer, ProposeError, Role, TransferError,
+    AppliedState, BarrierError, FatalReason, LeaderFitness, LeaderInfo, MembershipError,
+    MembershipPrecondition, Peer, ProposeError, RaftHandle, RaftNodeMetrics, Role, TransferError,
 };
 
-/// The Raft operations that the controller needs. Each method is documented on [`Handle`].
+/// The Raft operations that the controller needs. Each method is documented on [`RaftHandle`].
 ///
 /// The simulator has a second implementation, which replaces openraft with a much faster model.
 pub trait Consensus: Clone + Send + Sync + 'static {
@@ -26,151 +26,151 @@ pub trait Consensus: Clone + Send + Sync + 'static {
     fn term(anchor: Self::Anchor) -> u64;
     fn node_id(&self) -> u64;
     fn generation(&self) -> Generation;
-    fn hear(&self, generation: Generation);
+    fn observe_generation(&self, generation: Generation);
     fn superseded(&self) -> Option<FatalReason>;
     fn propose(
         &self,
         command: Command,
         deadline: Duration,
-    ) -> impl Future<Output = Result<Reply, ProposeError>> + Send;
+    ) -> impl Future<Output = Result<CommandReply, ProposeError>> + Send;
     fn propose_nodes(
         &self,
         command: NodesCommand,
         deadline: Duration,
-    ) -> impl Future<Output = Result<Reply, ProposeError>> + Send;
+    ) -> impl Future<Output = Result<CommandReply, ProposeError>> + Send;
     fn raise_level(
         &self,
-        to: Level,
+        to: FeatureLevel,
         deadline: Duration,
-    ) -> impl Future<Output = Result<Reply, ProposeError>> + Send;
+    ) -> impl Future<Output = Result<CommandReply, ProposeError>> + Send;
     fn read_barrier(
         &self,
         deadline: Duration,
-    ) -> impl Future<Output = Result<Arc<Applied>, BarrierError>> + Send;
-    fn disk_answers(&self, within: Duration) -> impl Future<Output = bool> + Send;
-    fn applied(&self) -> watch::Receiver<Arc<Applied>>;
+    ) -> impl Future<Output = Result<Arc<AppliedState>, BarrierError>> + Send;
+    fn probe_disk(&self, within: Duration) -> impl Future<Output = bool> + Send;
+    fn applied(&self) -> watch::Receiver<Arc<AppliedState>>;
     fn role(&self) -> watch::Receiver<Role>;
-    fn known_leader(&self) -> Option<Leader>;
+    fn known_leader(&self) -> Option<LeaderInfo>;
     fn is_fit(&self) -> bool;
-    fn fitness(&self) -> watch::Receiver<Fitness>;
-    fn metrics(&self) -> Metrics;
-    fn level(&self) -> Level;
-    fn levels(
+    fn fitness(&self) -> watch::Receiver<LeaderFitness>;
+    fn metrics(&self) -> RaftNodeMetrics;
+    fn level(&self) -> FeatureLevel;
+    fn peer_levels(
         &self,
-        further: Option<(u64, Peer)>,
-    ) -> impl Future<Output = BTreeMap<u64, Level>> + Send;
+        extra_peer: Option<(u64, Peer)>,
+    ) -> impl Future<Output = BTreeMap<u64, FeatureLevel>> + Send;
     fn successors(&self, lag_max: u64) -> Vec<(u64, Peer)>;
     fn transfer_leadership(
         &self,
         to: u64,
         deadline: Duration,
     ) -> impl Future<Output = Result<(), TransferError>> + Send;
-    fn group(&self) -> Option<(Group, Self::Anchor)>;
+    fn group(&self) -> Option<(RaftGroupView, Self::Anchor)>;
     fn change_nodes(
         &self,
-        step: Step,
+        step: MembershipStep,
         peer: Peer,
         anchor: Self::Anchor,
         deadline: Duration,
     ) -> impl Future<Output = Result<(), MembershipError>> + Send;
 }
 
-impl<RT: Runtime> Consensus for Handle<RT> {
+impl<RT: Runtime> Consensus for RaftHandle<RT> {
     type Runtime = RT;
-    type Anchor = Anchor;
+    type Anchor = MembershipPrecondition;
 
-    fn term(anchor: Anchor) -> u64 {
+    fn term(anchor: MembershipPrecondition) -> u64 {
         anchor.term()
     }
 
     fn node_id(&self) -> u64 {
-        Handle::node_id(self)
+        RaftHandle::node_id(self)
     }
 
     fn generation(&self) -> Generation {
-        Handle::generation(self)
+        RaftHandle::generation(self)
     }
 
-    fn hear(&self, generation: Generation) {
-        Handle::hear(self, generation)
+    fn observe_generation(&self, generation: Generation) {
+        RaftHandle::observe_generation(self, generation)
     }
 
     fn superseded(&self) -> Option<FatalReason> {
-        Handle::superseded(self)
+        RaftHandle::superseded(self)
     }
 
     fn propose(
         &self,
         command: Command,
         deadline: Duration,
-    ) -> impl Future<Output = Result<Reply, ProposeError>> + Send {
-        Handle::propose(self, command, deadline)
+    ) -> impl Future<Output = Result<CommandReply, ProposeError>> + Send {
+        RaftHandle::propose(self, command, deadline)
     }
 
     fn propose_nodes(
         &self,
         command: NodesCommand,
         deadline: Duration,
-    ) -> impl Future<Output = Result<Reply, ProposeError>> + Send {
-        Handle::propose_nodes(self, command, deadline)
+    ) -> impl Future<Output = Result<CommandReply, ProposeError>> + Send {
+        RaftHandle::propose_nodes(self, command, deadline)
     }
 
     fn raise_level(
         &self,
-        to: Level,
+        to: FeatureLevel,
         deadline: Duration,
-    ) -> impl Future<Output = Result<Reply, ProposeError>> + Send {
-        Handle::raise_level(self, to, deadline)
+    ) -> impl Future<Output = Result<CommandReply, ProposeError>> + Send {
+        RaftHandle::raise_level(self, to, deadline)
     }
 
     fn read_barrier(
         &self,
         deadline: Duration,
-    ) -> impl Future<Output = Result<Arc<Applied>, BarrierError>> + Send {
-        Handle::read_barrier(self, deadline)
+    ) -> impl Future<Output = Result<Arc<AppliedState>, BarrierError>> + Send {
+        RaftHandle::read_barrier(self, deadline)
     }
 
-    fn disk_answers(&self, within: Duration) -> impl Future<Output = bool> + Send {
-        Handle::disk_answers(self, within)
+    fn probe_disk(&self, within: Duration) -> impl Future<Output = bool> + Send {
+        RaftHandle::probe_disk(self, within)
     }
 
-    fn applied(&self) -> watch::Receiver<Arc<Applied>> {
-        Handle::applied(self)
+    fn applied(&self) -> watch::Receiver<Arc<AppliedState>> {
+        RaftHandle::applied(self)
     }
 
     fn role(&self) -> watch::Receiver<Role> {
-        Handle::role(self)
+        RaftHandle::role(self)
     }
 
-    fn known_leader(&self) -> Option<Leader> {
-        Handle::known_leader(self)
+    fn known_leader(&self) -> Option<LeaderInfo> {
+        RaftHandle::known_leader(self)
     }
 
     fn is_fit(&self) -> bool {
-        Handle::is_fit(self)
+        RaftHandle::is_fit(self)
     }
 
-    fn fitness(&self) -> watch::Receiver<Fitness> {
-        Handle::fitness(self)
+    fn fitness(&self) -> watch::Receiver<LeaderFitness> {
+        RaftHandle::fitness(self)
     }
 
-    fn metrics(&self) -> Metrics {
-        Handle::metrics(self)
+    fn metrics(&self) -> RaftNodeMetrics {
+        RaftHandle::metrics(self)
     }
 
-    fn level(&self) -> Level {
-        Handle::level(self)
+    fn level(&self) -> FeatureLevel {
+        RaftHandle::level(self)
     }
 
-    fn levels(
+    fn peer_levels(
         &self,
-        further: Option<(u64, Peer)>,
-    ) -> impl Future<Output = BTreeMap<u64, Level>> + Send {
-        Handle::levels(self, further)
+        extra_peer: Option<(u64, Peer)>,
+    ) -> impl Future<Output = BTreeMap<u64, FeatureLevel>> + Send {
+        RaftHandle::peer_levels(self, extra_peer)
     }
 
     fn successors(&self, lag_max: u64) -> Vec<(u64, Peer)> {
-        Handle::successors(self, lag_max)
+        RaftHandle::successors(self, lag_max)
     }
 
     fn transfer_leadership(
@@ -178,20 +178,20 @@ impl<RT: Runtime> Consensus for Handle<RT> {
         to: u64,
         deadline: Duration,
     ) -> impl Future<Output = Result<(), TransferError>> + Send {
-        Handle::transfer_leadership(self, to, deadline)
+        RaftHandle::transfer_leadership(self, to, deadline)
     }
 
-    fn group(&self) -> Option<(Group, Self::Anchor)> {
-        Handle::group(self)
+    fn group(&self) -> Option<(RaftGroupView, Self::Anchor)> {
+        RaftHandle::group(self)
     }
 
     fn change_nodes(
         &self,
-        step: Step,
+        step: MembershipStep,
         peer: Peer,
         anchor: Self::Anchor,
         deadline: Duration,
     ) -> impl Future<Output = Result<(), MembershipError>> + Send {
-        Handle::change_nodes(self, step, peer, anchor, deadline)
+        RaftHandle::change_nodes(self, step, peer, anchor, deadline)
     }
 }

@@ -9,16 +9,16 @@ use crate::Consensus;
 /// Maximum number of Raft log entries that a successor may lag behind.
 const LAG_ENTRIES_MAX: u64 = 10;
 /// Maximum time that shutdown waits for the transfer.
-const HAND_OVER: Duration = Duration::from_millis(700);
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Transfers leadership if this node is the leader, so that followers need not wait for an election
 /// timeout.
-pub async fn leave_leadership<R: Consensus>(raft: &R) {
+pub async fn hand_over_leadership<R: Consensus>(raft: &R) {
     if !raft.role().get().is_leader {
         return;
     }
     if let Some((id, _)) = raft.successors(LAG_ENTRIES_MAX).first()
-        && let Err(error) = raft.transfer_leadership(*id, HAND_OVER).await
+        && let Err(error) = raft.transfer_leadership(*id, TRANSFER_TIMEOUT).await
     {
         warn!(%error, "Raft leadership was not handed over");
     }

@@ -7,96 +7,96 @@
 
 use std::time::Duration;
 
-use quorate_domain::level::Level;
-use quorate_domain::nodes::Step;
+use quorate_domain::level::FeatureLevel;
+use quorate_domain::nodes::MembershipStep;
 use quorate_host::clock::Clock;
-use quorate_raft::{Applied, Peer};
+use quorate_raft::{AppliedState, Peer};
 use quorate_types::BootTime;
 use tracing::{info, warn};
 
 use crate::Consensus;
 
-use crate::Memory;
+use crate::LeaderMemory;
 
 /// Interval between checks while this node supports a higher level than the one in use.
-const ASK_EVERY: Duration = Duration::from_secs(5);
-const PROPOSE_DEADLINE: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The leader's state between attempts to raise the feature level.
 #[derive(Debug, Default)]
-pub(super) struct Raising {
-    asked_at: Option<BootTime>,
+pub(super) struct LevelRaiser {
+    checked_at: Option<BootTime>,
     /// The highest level proposed so far. It may take effect at any time.
-    proposed: Level,
+    proposed: FeatureLevel,
     /// The last logged reason why the level was not raised.
-    waits: String,
+    wait_reason: String,
 }
 
-impl Raising {
+impl LevelRaiser {
     /// Raises the level if possible. `anchor` identifies the leadership and Raft membership under
     /// which this attempt started.
-    pub(super) async fn consider<R: Consensus>(
+    pub(super) async fn try_raise<R: Consensus>(
         &mut self,
         raft: &R,
-        memory: &Memory,
+        memory: &LeaderMemory,
         clock: &impl Clock,
         anchor: R::Anchor,
     ) {
         let applied = raft.applied().get();
-        let Some(level) = in_use(&applied, R::term(anchor)) else { return };
+        let Some(level) = level_in_use(&applied, R::term(anchor)) else { return };
         let now = clock.now();
-        let asked = self.asked_at.is_some_and(|at| now.since(at) < ASK_EVERY);
-        if level >= raft.level() || asked {
+        let checked_recently = self.checked_at.is_some_and(|at| now.since(at) < CHECK_INTERVAL);
+        if level >= raft.level() || checked_recently {
             return;
         }
-        self.asked_at = Some(now);
-        let common = match memory.known_by_agents(&applied.state, now) {
-            Ok(by_agents) => common(raft).await.map(|common| common.min(by_agents)),
+        self.checked_at = Some(now);
+        let common = match memory.common_agent_level(&applied.state, now) {
+            Ok(by_agents) => common_level(raft).await.map(|common| common.min(by_agents)),
             Err(why) => Err(why),
         };
         match common {
             Ok(to) if to > level && raft.group().map(|(_, now)| now) == Some(anchor) => {
                 self.proposed = self.proposed.max(to);
-                match raft.raise_level(to, PROPOSE_DEADLINE).await {
+                match raft.raise_level(to, PROPOSE_TIMEOUT).await {
                     Ok(_) => info!(%to, "all nodes know the features of this level: they are used"),
                     Err(error) => warn!(%to, %error, "the level of features was not raised"),
                 }
             }
             Ok(to) if to > level => {}
-            Ok(_) => self.wait("a node runs an older version".to_owned(), level),
-            Err(why) => self.wait(why, level),
+            Ok(_) => self.log_wait_reason("a node runs an older version".to_owned(), level),
+            Err(why) => self.log_wait_reason(why, level),
         }
     }
 
-    fn wait(&mut self, why: String, level: Level) {
-        if self.waits != why {
+    fn log_wait_reason(&mut self, why: String, level: FeatureLevel) {
+        if self.wait_reason != why {
             info!(%level, why, "new features are not used yet");
-            self.waits = why;
+            self.wait_reason = why;
         }
     }
 
     /// Checks whether a membership step may be taken: a node may join only if it supports the
     /// features in use.
-    pub(super) async fn admits<R: Consensus>(
+    pub(super) async fn check_admission<R: Consensus>(
         &self,
         raft: &R,
-        step: Step,
+        step: MembershipStep,
         peer: Peer,
         anchor: R::Anchor,
     ) -> Result<(), String> {
-        let Step::AddLearner(id) = step else { return Ok(()) };
-        let Some(used) = in_use(&raft.applied().get(), R::term(anchor)) else {
+        let MembershipStep::AddLearner(id) = step else { return Ok(()) };
+        let Some(used) = level_in_use(&raft.applied().get(), R::term(anchor)) else {
             return Err("this leader has not applied yet what was agreed on before".to_owned());
         };
         let used = used.max(self.proposed);
-        if used == Level::FIRST {
+        if used == FeatureLevel::FIRST {
             return Ok(());
         }
         let name = peer.name.clone();
-        match raft.levels(Some((id, peer))).await.get(&id) {
-            Some(known) if *known >= used => Ok(()),
-            Some(known) => Err(format!(
-                "node {name} knows features up to level {known}, and those of level {used} are in \
+        match raft.peer_levels(Some((id, peer))).await.get(&id) {
+            Some(supported) if *supported >= used => Ok(()),
+            Some(supported) => Err(format!(
+                "node {name} knows features up to level {supported}, and those of level {used} are in \
                  use: install a newer version there"
             )),
             None => Err(format!("node {name} does not answer yet")),
@@ -106,19 +106,19 @@ impl Raising {
 
 /// Returns the level in use as the leader of `term` knows it. It is unknown until the leader has
 /// applied an entry of its own term, because an earlier entry may have raised the level.
-fn in_use(applied: &Applied, term: u64) -> Option<Level> {
+fn level_in_use(applied: &AppliedState, term: u64) -> Option<FeatureLevel> {
     (applied.term == term).then_some(applied.state.level)
 }
 
 /// Returns the highest level that all members of the Raft group support.
-async fn common<R: Consensus>(raft: &R) -> Result<Level, String> {
-    let answers = raft.levels(None).await;
+async fn common_level<R: Consensus>(raft: &R) -> Result<FeatureLevel, String> {
+    let answers = raft.peer_levels(None).await;
     let metrics = raft.metrics();
     let members = metrics.voters.iter().chain(&metrics.learners);
     let mut common = raft.level();
     for (id, peer) in members.filter(|(id, _)| **id != raft.node_id()) {
         match answers.get(id) {
-            Some(known) => common = common.min(*known),
+            Some(supported) => common = common.min(*supported),
             None => return Err(format!("controller {} does not answer", peer.name)),
         }
     }
@@ -134,12 +134,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_that_is_behind_does_not_know_the_level() {
-        let state = ControlState { level: Level::SECOND, ..Default::default() };
+    fn lagging_leader_does_not_know_the_level() {
+        let state = ControlState { level: FeatureLevel::SECOND, ..Default::default() };
         // `term` is that of the last applied entry; the raise may be among the entries not yet
         // applied.
-        let applied = |term| Applied { state: Arc::new(state.clone()), index: 9, term };
-        assert_eq!(in_use(&applied(2), 3), None);
-        assert_eq!(in_use(&applied(3), 3), Some(Level::SECOND));
+        let applied = |term| AppliedState { state: Arc::new(state.clone()), index: 9, term };
+        assert_eq!(level_in_use(&applied(2), 3), None);
+        assert_eq!(level_in_use(&applied(3), 3), Some(FeatureLevel::SECOND));
     }
 }

@@ -16,8 +16,8 @@ mod service;
 mod task;
 
 pub use consensus::Consensus;
-pub use leave::leave_leadership;
-pub use memory::Memory;
+pub use leave::hand_over_leadership;
+pub use memory::LeaderMemory;
 pub use nodes::run as change_nodes;
-pub use service::{Awaited, Service};
+pub use service::{AwaitedProxies, ControllerService};
 pub use task::{Options, run};

@@ -5,14 +5,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_domain::ControlState;
-use quorate_domain::catalogue::Catalogue;
+use quorate_domain::catalogue::SettingsCatalog;
 use quorate_domain::command::Rejection;
-use quorate_domain::lease::{LeaderLedger, Ticket};
-use quorate_domain::level::Level;
+use quorate_domain::lease::{LeaderLedger, RenewalTicket};
+use quorate_domain::level::FeatureLevel;
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::observation::{Condition, Observations, Report};
-use quorate_domain::plan::{FRESH, Finding};
-use quorate_domain::view::{ClusterView, Presence};
+use quorate_domain::observation::{MemberCondition, MemberReport, Observations};
+use quorate_domain::plan::{Finding, REPORT_TTL};
+use quorate_domain::view::{ClusterView, MemberPresence};
 use quorate_host::clock::Clock;
 use quorate_raft::Role;
 use quorate_types::{BootTime, ClusterName, Epoch, MemberName};
@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 /// In-memory state of a controller. It is empty while the node is not the leader.
 #[derive(Default)]
-pub struct Memory {
+pub struct LeaderMemory {
     inner: Mutex<Option<Leadership>>,
     /// Wakes the planning loop.
     pub(super) wake: Notify,
@@ -33,15 +33,15 @@ pub(super) struct Leadership {
     pub(super) observations: BTreeMap<ClusterName, Observations>,
     pub(super) findings: BTreeMap<ClusterName, Vec<Finding>>,
     /// Clusters whose members have reported since the planner last examined them.
-    pub(super) heard: BTreeSet<ClusterName>,
+    pub(super) reported: BTreeSet<ClusterName>,
     /// The latest refused registration of each member, with its time.
     pub(super) refused: BTreeMap<(ClusterName, MemberName), (BootTime, Rejection)>,
     /// The catalog of PostgreSQL parameters of each cluster.
-    pub(super) catalogues: BTreeMap<ClusterName, Arc<Catalogue>>,
+    pub(super) catalogs: BTreeMap<ClusterName, Arc<SettingsCatalog>>,
 }
 
 /// How long a refused registration is shown. The member retries much more often.
-const REFUSED_FOR: Duration = Duration::from_secs(10);
+const REFUSAL_TTL: Duration = Duration::from_secs(10);
 
 impl Leadership {
     fn view(&self, cluster: &ClusterName, now: BootTime) -> ClusterView {
@@ -52,14 +52,14 @@ impl Leadership {
             observations,
             findings: self.findings.get(cluster).cloned().unwrap_or_default(),
             lease_age: renewed.map(|at| now.since(at)),
-            catalogue: self.catalogues.get(cluster).cloned(),
+            catalog: self.catalogs.get(cluster).cloned(),
         }
     }
 
     /// Returns the recently refused registrations of a cluster as findings.
-    pub(super) fn refusals(&self, cluster: &ClusterName, now: BootTime) -> Vec<Finding> {
+    pub(super) fn refusal_findings(&self, cluster: &ClusterName, now: BootTime) -> Vec<Finding> {
         let own = self.refused.iter().filter(|((c, _), _)| c == cluster);
-        let recent = own.filter(|(_, (at, _))| now.since(*at) <= REFUSED_FOR);
+        let recent = own.filter(|(_, (at, _))| now.since(*at) <= REFUSAL_TTL);
         recent
             .map(|((_, member), (_, rejection))| Finding::RegistrationRefused {
                 member: member.clone(),
@@ -70,7 +70,7 @@ impl Leadership {
     }
 }
 
-impl Memory {
+impl LeaderMemory {
     // Held for a few map operations only, never across an await.
     pub(super) fn lock(&self) -> MutexGuard<'_, Option<Leadership>> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
@@ -82,7 +82,7 @@ impl Memory {
     /// The ledger starts now, not when the election was won. A renewal that arrived in between was
     /// recorded in the memory that is replaced here, and the new ledger must cover it as it covers
     /// the election.
-    pub(super) fn follow_role(&self, role: &Role, clock: &impl Clock) -> bool {
+    pub(super) fn sync_with_role(&self, role: &Role, clock: &impl Clock) -> bool {
         let mut inner = self.lock();
         match &*inner {
             Some(l) if role.established && l.ledger.term() == role.term => return false,
@@ -95,9 +95,9 @@ impl Memory {
                     ledger: LeaderLedger::new(role.term, since),
                     observations: BTreeMap::new(),
                     findings: BTreeMap::new(),
-                    heard: BTreeSet::new(),
+                    reported: BTreeSet::new(),
                     refused: BTreeMap::new(),
-                    catalogues: BTreeMap::new(),
+                    catalogs: BTreeMap::new(),
                 });
             }
             _ if without(Mutant::LedgerKept) => {}
@@ -107,16 +107,16 @@ impl Memory {
     }
 
     /// Records a member's report. Returns `false` if this node is not the leader.
-    pub(super) fn report(
+    pub(super) fn record_report(
         &self,
         cluster: ClusterName,
         member: MemberName,
-        report: Report,
+        report: MemberReport,
         now: BootTime,
     ) -> bool {
         let mut inner = self.lock();
         let Some(leadership) = &mut *inner else { return false };
-        leadership.heard.insert(cluster.clone());
+        leadership.reported.insert(cluster.clone());
         leadership.observations.entry(cluster).or_default().record(member, report, now);
         drop(inner);
         self.wake.notify_one();
@@ -126,46 +126,46 @@ impl Memory {
     /// Checks whether a parameter catalog is needed from a member with this PostgreSQL major
     /// version, which is 0 if it is not running. With mixed versions the older one is used, because
     /// it knows fewer parameters.
-    pub(super) fn lacks_catalogue(&self, cluster: &ClusterName, major: u32) -> bool {
+    pub(super) fn needs_catalog(&self, cluster: &ClusterName, major: u32) -> bool {
         let inner = self.lock();
         let Some(leadership) = &*inner else { return false };
-        major > 0 && leadership.catalogues.get(cluster).is_none_or(|known| major < known.major)
+        major > 0 && leadership.catalogs.get(cluster).is_none_or(|stored| major < stored.major)
     }
 
     /// Stores a parameter catalog. Returns `false` if this node is not the leader.
-    pub(super) fn learn_catalogue(&self, cluster: ClusterName, catalogue: Catalogue) -> bool {
+    pub(super) fn store_catalog(&self, cluster: ClusterName, catalog: SettingsCatalog) -> bool {
         let mut inner = self.lock();
         let Some(leadership) = &mut *inner else { return false };
-        leadership.catalogues.insert(cluster, Arc::new(catalogue));
+        leadership.catalogs.insert(cluster, Arc::new(catalog));
         true
     }
 
     /// Returns the highest feature level that the agents of all members currently support, or an
     /// error naming a member that does not report. An old report does not count, because the member
     /// may come back with an older version.
-    pub(super) fn known_by_agents(
+    pub(super) fn common_agent_level(
         &self,
         state: &ControlState,
         now: BootTime,
-    ) -> Result<Level, String> {
+    ) -> Result<FeatureLevel, String> {
         let inner = self.lock();
         let observations = inner.as_ref().map(|l| &l.observations);
-        let mut known = Level(u32::MAX);
+        let mut level = FeatureLevel(u32::MAX);
         for (cluster, c) in &state.clusters {
             let observed = observations.and_then(|o| o.get(cluster));
             for member in c.members.keys() {
                 let newest = observed.and_then(|o| o.members.get(member));
-                let Some(observed) = newest.filter(|o| now.since(o.at) <= FRESH) else {
+                let Some(observed) = newest.filter(|o| now.since(o.at) <= REPORT_TTL) else {
                     return Err(format!("{member} of cluster {cluster} does not report"));
                 };
-                known = known.min(observed.report.about.level);
+                level = level.min(observed.report.about.level);
             }
         }
-        Ok(known)
+        Ok(level)
     }
 
     /// Records the outcome of a registration.
-    pub(super) fn registered(
+    pub(super) fn record_registration(
         &self,
         cluster: &ClusterName,
         member: &MemberName,
@@ -183,21 +183,22 @@ impl Memory {
 
     /// Records the arrival of lease renewals. Returns their tickets and the term to which they
     /// belong.
-    pub(super) fn arrive(
+    pub(super) fn record_renewals(
         &self,
         claims: impl Iterator<Item = (ClusterName, Epoch)>,
         now: BootTime,
-    ) -> Option<(u64, Vec<Ticket>)> {
+    ) -> Option<(u64, Vec<RenewalTicket>)> {
         let mut inner = self.lock();
         let leadership = inner.as_mut()?;
-        let tickets =
-            claims.map(|(cluster, epoch)| leadership.ledger.arrive(cluster, epoch, now)).collect();
+        let tickets = claims
+            .map(|(cluster, epoch)| leadership.ledger.record_arrival(cluster, epoch, now))
+            .collect();
         Some((leadership.ledger.term(), tickets))
     }
 
     /// Acknowledges or refuses pending renewals. Returns `false` if the leadership in which they
     /// arrived has ended; none may be acknowledged then.
-    pub(super) fn settle(&self, term: u64, verdicts: &[(Ticket, bool)]) -> bool {
+    pub(super) fn resolve_renewals(&self, term: u64, verdicts: &[(RenewalTicket, bool)]) -> bool {
         let mut inner = self.lock();
         let Some(leadership) = inner.as_mut().filter(|l| l.ledger.term() == term) else {
             return false;
@@ -220,33 +221,33 @@ impl Memory {
         cluster: &ClusterName,
         members: impl Iterator<Item = &'a MemberName>,
         now: BootTime,
-    ) -> BTreeMap<MemberName, Presence> {
+    ) -> BTreeMap<MemberName, MemberPresence> {
         let inner = self.lock();
         let Some(leadership) = &*inner else { return BTreeMap::new() };
         let observations = leadership.observations.get(cluster);
-        let position = |report: &Report| match &report.condition {
+        let lsn = |report: &MemberReport| match &report.condition {
             // A standby that is not streaming may have diverged from the primary's WAL.
-            Condition::Standby(view) => view.streaming.map(|_| view.replay),
-            Condition::Primary(view) => Some(view.flushed),
+            MemberCondition::Standby(view) => view.streaming.map(|_| view.replay),
+            MemberCondition::Primary(view) => Some(view.flushed),
             _ => None,
         };
-        let welcomes = |report: &Report| match &report.condition {
-            Condition::Standby(view) => {
+        let welcomes = |report: &MemberReport| match &report.condition {
+            MemberCondition::Standby(view) => {
                 view.counts && view.streaming.is_some() && report.service.welcomes
             }
             _ => false,
         };
-        let of = |name: &MemberName| {
+        let presence_of = |name: &MemberName| {
             let observed = observations.and_then(|o| o.members.get(name));
             let since = observed.map_or(leadership.ledger.elected(), |o| o.at);
-            Presence {
-                position: observed.and_then(|o| position(&o.report)),
+            MemberPresence {
+                position: observed.and_then(|o| lsn(&o.report)),
                 received: observed.and_then(|o| match &o.report.condition {
-                    Condition::Standby(view) => view.streaming.map(|_| view.flushed),
+                    MemberCondition::Standby(view) => view.streaming.map(|_| view.flushed),
                     _ => None,
                 }),
                 heard: observed.is_some(),
-                flushed: observations.and_then(|o| o.flushed.of(name)),
+                flushed: observations.and_then(|o| o.flushed.mark_for(name)),
                 impersonated: observations.is_some_and(|o| o.impostors.impersonates(name)),
                 welcomes: observed.is_some_and(|o| welcomes(&o.report)),
                 preloaded: observed
@@ -256,7 +257,7 @@ impl Memory {
                 silent_ms: u64::try_from(now.since(since).as_millis()).unwrap_or(u64::MAX),
             }
         };
-        members.map(|name| (name.clone(), of(name))).collect()
+        members.map(|name| (name.clone(), presence_of(name))).collect()
     }
 
     /// Returns the leader's view of each cluster; empty if this node is not the leader. The lock is

@@ -9,28 +9,34 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use quorate_domain::ControlState;
 use quorate_host::runtime::{self, Boxed};
 use quorate_host::watch;
-use quorate_raft::Applied;
+use quorate_raft::AppliedState;
 use quorate_types::ClusterName;
 
 /// The Raft log index of the last change of each cluster. An index may be too high, which only
 /// causes a redundant update.
-pub(super) struct News(Mutex<Inner>);
+pub(super) struct ChangeIndex(Mutex<Inner>);
 
 struct Inner {
-    seen: Arc<Applied>,
+    last_applied: Arc<AppliedState>,
     /// Last change that concerns every agent.
     common: watch::Sender<u64>,
     /// Last change to the set of clusters, for agents that ask for one that does not exist.
-    names: watch::Sender<u64>,
+    cluster_set: watch::Sender<u64>,
     clusters: BTreeMap<ClusterName, watch::Sender<u64>>,
 }
 
-impl News {
+impl ChangeIndex {
     /// Creates an index in which everything counts as just changed.
-    pub(super) fn new(seen: Arc<Applied>) -> Self {
-        let changed = || watch::Sender::new(seen.index);
-        let clusters = seen.state.clusters.keys().map(|name| (name.clone(), changed())).collect();
-        Self(Mutex::new(Inner { common: changed(), names: changed(), clusters, seen }))
+    pub(super) fn new(last_applied: Arc<AppliedState>) -> Self {
+        let changed = || watch::Sender::new(last_applied.index);
+        let clusters =
+            last_applied.state.clusters.keys().map(|name| (name.clone(), changed())).collect();
+        Self(Mutex::new(Inner {
+            common: changed(),
+            cluster_set: changed(),
+            clusters,
+            last_applied,
+        }))
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -39,64 +45,70 @@ impl News {
 
     /// Records the changes since the last seen state. Several callers may supply states in any
     /// order.
-    pub(super) fn take(&self, now: Arc<Applied>) {
+    pub(super) fn update(&self, latest: Arc<AppliedState>) {
         let inner = &mut *self.lock();
-        if now.index <= inner.seen.index {
+        if latest.index <= inner.last_applied.index {
             return;
         }
-        let Inner { seen, common, names, clusters } = inner;
-        let index = now.index;
-        let mut others = false;
-        for name in now.state.changed_since(&seen.state) {
+        let Inner { last_applied, common, cluster_set, clusters } = inner;
+        let index = latest.index;
+        let mut set_changed = false;
+        for name in latest.state.changed_since(&last_applied.state) {
             match clusters.get(name) {
                 Some(changed) => _ = changed.send_replace(index),
                 None => {
                     clusters.insert(name.clone(), watch::Sender::new(index));
-                    others = true;
+                    set_changed = true;
                 }
             }
         }
-        if clusters.len() > now.state.clusters.len() {
+        if clusters.len() > latest.state.clusters.len() {
             clusters.retain(|name, changed| {
-                let stays = now.state.clusters.contains_key(name);
+                let stays = latest.state.clusters.contains_key(name);
                 if !stays {
                     changed.send_replace(index);
                 }
                 stays
             });
-            others = true;
+            set_changed = true;
         }
-        if others {
-            names.send_replace(index);
+        if set_changed {
+            cluster_set.send_replace(index);
         }
-        if concerns_all(&seen.state, &now.state) {
+        if concerns_all(&last_applied.state, &latest.state) {
             common.send_replace(index);
         }
-        *seen = now;
+        *last_applied = latest;
     }
 
     /// Subscribes to the changes that concern an agent with members in these clusters.
-    pub(super) fn of(&self, clusters: &[ClusterName]) -> Followed {
+    pub(super) fn subscribe(&self, clusters: &[ClusterName]) -> ChangeSubscription {
         let inner = self.lock();
-        let of = |name| inner.clusters.get(name).unwrap_or(&inner.names).subscribe();
-        Followed(clusters.iter().map(of).chain([inner.common.subscribe()]).collect())
+        let subscribe_to =
+            |name| inner.clusters.get(name).unwrap_or(&inner.cluster_set).subscribe();
+        ChangeSubscription(
+            clusters.iter().map(subscribe_to).chain([inner.common.subscribe()]).collect(),
+        )
     }
 }
 
 /// Checks whether anything that agents receive has changed outside the clusters.
-fn concerns_all(before: &ControlState, now: &ControlState) -> bool {
-    before.level != now.level
-        || before.access.revision != now.access.revision
-        || before.nodes != now.nodes
-        || before.removed_clusters != now.removed_clusters
+fn concerns_all(before: &ControlState, after: &ControlState) -> bool {
+    before.level != after.level
+        || before.access.revision != after.access.revision
+        || before.nodes != after.nodes
+        || before.removed_clusters != after.removed_clusters
 }
 
 /// Feeds applied states into the index until it is dropped or the Raft store closes.
-pub(super) async fn follow(news: Weak<News>, mut applied: watch::Receiver<Arc<Applied>>) {
+pub(super) async fn track_applied(
+    changes: Weak<ChangeIndex>,
+    mut applied: watch::Receiver<Arc<AppliedState>>,
+) {
     loop {
         let latest = applied.borrow_and_update().clone();
-        match news.upgrade() {
-            Some(news) => news.take(latest),
+        match changes.upgrade() {
+            Some(changes) => changes.update(latest),
             None => return,
         }
         if applied.changed().await.is_err() {
@@ -106,17 +118,17 @@ pub(super) async fn follow(news: Weak<News>, mut applied: watch::Receiver<Arc<Ap
 }
 
 /// One agent's subscription to changes.
-pub(super) struct Followed(Vec<watch::Receiver<u64>>);
+pub(super) struct ChangeSubscription(Vec<watch::Receiver<u64>>);
 
-impl Followed {
+impl ChangeSubscription {
     /// Returns the Raft log index of the last change.
-    pub(super) fn changed(&self) -> u64 {
+    pub(super) fn last_change(&self) -> u64 {
         self.0.iter().map(watch::Receiver::get).max().unwrap_or_default()
     }
 
     /// Waits for the next change. Cancel-safe.
-    pub(super) async fn another(&mut self) {
-        let each = self.0.iter_mut().map(|one| Box::pin(one.another()) as Boxed<'_, ()>);
+    pub(super) async fn next_change(&mut self) {
+        let each = self.0.iter_mut().map(|one| Box::pin(one.changed_or_pending()) as Boxed<'_, ()>);
         runtime::first_of(each.collect()).await;
     }
 }
@@ -124,9 +136,9 @@ impl Followed {
 #[cfg(test)]
 mod tests {
     use quorate_domain::command::{Change, Command};
-    use quorate_domain::level::Level;
+    use quorate_domain::level::FeatureLevel;
     use quorate_domain::state::ClusterSpec;
-    use quorate_domain::{Position, Reply, apply};
+    use quorate_domain::{CommandReply, RaftPosition, apply};
     use quorate_types::{MemberName, WallMillis};
 
     use super::*;
@@ -136,8 +148,11 @@ mod tests {
     }
 
     /// Returns the state after one more entry.
-    fn then(before: &Arc<Applied>, change: impl FnOnce(&mut ControlState)) -> Arc<Applied> {
-        let mut after = Applied::clone(before);
+    fn next_state(
+        before: &Arc<AppliedState>,
+        change: impl FnOnce(&mut ControlState),
+    ) -> Arc<AppliedState> {
+        let mut after = AppliedState::clone(before);
         after.index += 1;
         change(Arc::make_mut(&mut after.state));
         Arc::new(after)
@@ -145,33 +160,34 @@ mod tests {
 
     fn run(state: &mut ControlState, cluster: ClusterName, change: Change) {
         let command = Command { cluster, at: WallMillis(1), change };
-        let reply = apply(state, Position { term: 1, index: 1 }, &command);
-        assert!(matches!(reply, Reply::Applied { .. }), "{reply:?}");
+        let reply = apply(state, RaftPosition { term: 1, index: 1 }, &command);
+        assert!(matches!(reply, CommandReply::Applied { .. }), "{reply:?}");
     }
 
     #[test]
-    fn an_agent_hears_of_its_own_clusters_and_of_what_concerns_all() {
+    fn agent_sees_only_its_clusters_and_global_changes() {
         let members = vec![MemberName::new("a").unwrap()];
-        let create = || Change::CreateCluster { spec: ClusterSpec::of(members.clone()) };
+        let create = || Change::CreateCluster { spec: ClusterSpec::new(members.clone()) };
         let pause = || Change::Pause { until: None, by: "a test".to_owned() };
-        let mut at =
-            then(&Arc::default(), |state| (1..=9).for_each(|n| run(state, name(n), create())));
-        let news = News::new(at.clone());
-        let followed = |n| news.of(&[name(n)]);
+        let mut at = next_state(&Arc::default(), |state| {
+            (1..=9).for_each(|n| run(state, name(n), create()))
+        });
+        let changes = ChangeIndex::new(at.clone());
+        let followed = |n| changes.subscribe(&[name(n)]);
         let (first, second, coming) = (followed(1), followed(2), followed(10));
         let mut next = |change: &dyn Fn(&mut ControlState)| {
-            at = then(&at, change);
-            news.take(at.clone());
-            (first.changed(), second.changed(), coming.changed())
+            at = next_state(&at, change);
+            changes.update(at.clone());
+            (first.last_change(), second.last_change(), coming.last_change())
         };
         assert_eq!(next(&|_| {}), (1, 1, 1));
         assert_eq!(next(&|state| run(state, name(2), pause())), (1, 3, 1));
         assert_eq!(next(&|state| run(state, name(10), create())), (1, 3, 4));
-        assert_eq!(next(&|state| state.level = Level::SECOND), (5, 5, 5));
+        assert_eq!(next(&|state| state.level = FeatureLevel::SECOND), (5, 5, 5));
         assert_eq!(next(&|state| _ = state.clusters.remove(&name(1))), (6, 5, 6));
         // New subscribers follow the cluster itself.
-        assert_eq!((followed(10).changed(), followed(1).changed()), (5, 6));
+        assert_eq!((followed(10).last_change(), followed(1).last_change()), (5, 6));
         assert_eq!(next(&|state| run(state, name(10), pause())), (6, 5, 6));
-        assert_eq!(followed(10).changed(), 7);
+        assert_eq!(followed(10).last_change(), 7);
     }
 }

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_domain::nodes::{
-    Group, LAG_ENTRIES_MAX, NodeChange, Nodes, NodesAct, NodesCommand, Step, next_step,
+    LAG_ENTRIES_MAX, MembershipStep, NodeChange, Nodes, NodesAction, NodesCommand, RaftGroupView,
+    next_step,
 };
 use quorate_host::clock::Clock;
 use quorate_raft::{MembershipError, Peer};
@@ -18,21 +19,21 @@ use tracing::{info, warn};
 use crate::Consensus;
 use quorate_host::runtime::{self, Runtime as _};
 
-use crate::Memory;
-use crate::level::Raising;
+use crate::LeaderMemory;
+use crate::level::LevelRaiser;
 
 /// Poll interval while a node change is in progress. A longer one applies otherwise.
-const TICK: Duration = Duration::from_millis(200);
-const IDLE: Duration = Duration::from_secs(1);
+const ACTIVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of one step. The step may still complete later; the next pass sees the result.
-const STEP_DEADLINE: Duration = Duration::from_secs(5);
-const PROPOSE_DEADLINE: Duration = Duration::from_secs(3);
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay after a step that could not be taken.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Runs until the future is dropped.
-pub async fn run<R: Consensus, C: Clock>(raft: R, memory: Arc<Memory>, clock: Arc<C>) {
-    let mut raising = Raising::default();
+pub async fn run<R: Consensus, C: Clock>(raft: R, memory: Arc<LeaderMemory>, clock: Arc<C>) {
+    let mut raiser = LevelRaiser::default();
     let mut role = raft.role();
     let mut applied = raft.applied();
     loop {
@@ -42,25 +43,29 @@ pub async fn run<R: Consensus, C: Clock>(raft: R, memory: Arc<Memory>, clock: Ar
             }
             continue;
         }
-        if !pass(&raft, &memory, &*clock, &mut raising).await {
-            R::Runtime::sleep(PAUSE).await;
+        if !run_pass(&raft, &memory, &*clock, &mut raiser).await {
+            R::Runtime::sleep(RETRY_BACKOFF).await;
         }
         let changing = applied.get().state.nodes.change.is_some();
         runtime::first_of(vec![
-            Box::pin(role.another()),
-            Box::pin(applied.another()),
-            Box::pin(R::Runtime::sleep(if changing { TICK } else { IDLE })),
+            Box::pin(role.changed_or_pending()),
+            Box::pin(applied.changed_or_pending()),
+            Box::pin(R::Runtime::sleep(if changing {
+                ACTIVE_POLL_INTERVAL
+            } else {
+                IDLE_POLL_INTERVAL
+            })),
         ])
         .await;
     }
 }
 
 /// Runs one pass. Returns `false` if a step could not be taken.
-async fn pass<R: Consensus>(
+async fn run_pass<R: Consensus>(
     raft: &R,
-    memory: &Memory,
+    memory: &LeaderMemory,
     clock: &impl Clock,
-    raising: &mut Raising,
+    raiser: &mut LevelRaiser,
 ) -> bool {
     if !raft.is_fit() {
         return true;
@@ -69,24 +74,26 @@ async fn pass<R: Consensus>(
     let nodes = raft.applied().get().state.nodes.clone();
     let now = clock.wall();
     let Some(step) = next_step(&group, &nodes, now) else {
-        raising.consider(raft, memory, clock, anchor).await;
+        raiser.try_raise(raft, memory, clock, anchor).await;
         return true;
     };
     let outcome = match step {
-        Step::HandOver => hand_over(raft, &group, &nodes).await,
-        Step::Expire(id) => {
+        MembershipStep::TransferLeadership => hand_over(raft, &group, &nodes).await,
+        MembershipStep::Expire(id) => {
             let by = "the control plane".to_owned();
-            let command = NodesCommand { nodes_at: now, by, act: NodesAct::Expire { id } };
-            let proposed = raft.propose_nodes(command, PROPOSE_DEADLINE).await;
+            let command = NodesCommand { nodes_at: now, by, act: NodesAction::Expire { id } };
+            let proposed = raft.propose_nodes(command, PROPOSE_TIMEOUT).await;
             proposed.map(drop).map_err(|e| e.to_string())
         }
-        step => match raising.admits(raft, step, coming(&nodes), anchor).await {
+        step => match raiser.check_admission(raft, step, joining_peer(&nodes), anchor).await {
             Err(why) => Err(why),
-            Ok(()) => match raft.change_nodes(step, coming(&nodes), anchor, STEP_DEADLINE).await {
-                // Another membership change is under way; the next pass rechecks.
-                Err(MembershipError::InProgress) => return false,
-                changed => changed.map_err(|e| e.to_string()),
-            },
+            Ok(()) => {
+                match raft.change_nodes(step, joining_peer(&nodes), anchor, STEP_TIMEOUT).await {
+                    // Another membership change is under way; the next pass rechecks.
+                    Err(MembershipError::InProgress) => return false,
+                    changed => changed.map_err(|e| e.to_string()),
+                }
+            }
         },
     };
     match &outcome {
@@ -97,7 +104,7 @@ async fn pass<R: Consensus>(
 }
 
 /// Returns the node that is being added.
-fn coming(nodes: &Nodes) -> Peer {
+fn joining_peer(nodes: &Nodes) -> Peer {
     match &nodes.change {
         Some(NodeChange::Add { name, address, .. }) => {
             Peer { name: name.to_string(), address: address.clone() }
@@ -107,14 +114,18 @@ fn coming(nodes: &Nodes) -> Peer {
 }
 
 /// Transfers leadership to the most up-to-date voter that stays in the group.
-async fn hand_over<R: Consensus>(raft: &R, group: &Group, nodes: &Nodes) -> Result<(), String> {
+async fn hand_over<R: Consensus>(
+    raft: &R,
+    group: &RaftGroupView,
+    nodes: &Nodes,
+) -> Result<(), String> {
     let stays = |id: &u64| {
         let staying = group.configs.iter().all(|config| config.contains(id));
-        staying && *id != group.own && !nodes.is_removed(*id)
+        staying && *id != group.leader && !nodes.is_removed(*id)
     };
-    let fit = raft.successors(LAG_ENTRIES_MAX);
-    let Some((to, _)) = fit.into_iter().find(|(id, _)| stays(id)) else {
+    let candidates = raft.successors(LAG_ENTRIES_MAX);
+    let Some((to, _)) = candidates.into_iter().find(|(id, _)| stays(id)) else {
         return Err("no other controller can lead now".to_owned());
     };
-    raft.transfer_leadership(to, STEP_DEADLINE).await.map_err(|e| e.to_string())
+    raft.transfer_leadership(to, STEP_TIMEOUT).await.map_err(|e| e.to_string())
 }

@@ -11,21 +11,21 @@ use std::time::Duration;
 use quorate_types::BootTime;
 
 /// Minimum interval between the starts of read barriers for renewals.
-const APART: Duration = Duration::from_millis(10);
+const BARRIER_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Start time of the latest read barrier, which may be in the future.
 #[derive(Debug, Default)]
-pub(super) struct Pace(Mutex<BootTime>);
+pub(super) struct BarrierBatcher(Mutex<BootTime>);
 
-impl Pace {
+impl BarrierBatcher {
     /// Returns how long a renewal that arrived at `now` waits for its batch. The first after an
     /// idle period does not wait.
-    pub(super) fn wait(&self, now: BootTime) -> Duration {
-        let mut begins = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if *begins <= now {
-            *begins = begins.plus(APART).max(now);
+    pub(super) fn delay(&self, now: BootTime) -> Duration {
+        let mut next_start = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if *next_start <= now {
+            *next_start = next_start.plus(BARRIER_INTERVAL).max(now);
         }
-        begins.since(now)
+        next_start.since(now)
     }
 }
 
@@ -34,11 +34,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn renewals_that_come_close_go_together() {
-        let pace = Pace::default();
+    fn close_renewals_share_a_barrier() {
+        let batcher = BarrierBatcher::default();
         let ms = |ms: u64| BootTime::from_nanos(ms * 1_000_000);
         let waits: Vec<u128> = [100, 101, 105, 110, 111, 119, 200, 500]
-            .map(|at| pace.wait(ms(at)).as_millis())
+            .map(|at| batcher.delay(ms(at)).as_millis())
             .to_vec();
         // The second barrier starts at 110, so a renewal that arrives then joins the third.
         assert_eq!(waits, [0, 9, 5, 10, 9, 1, 0, 0]);

@@ -5,30 +5,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_domain::catalogue::ENTRIES_MAX;
-use quorate_domain::command::{Change, Command, Reply};
+use quorate_domain::command::{Change, Command, CommandReply};
 use quorate_domain::generation::Generation;
-use quorate_domain::lease::Ticket;
+use quorate_domain::lease::RenewalTicket;
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::nodes::Node;
-use quorate_domain::state::{ClusterSpec, ClusterState, Phase};
+use quorate_domain::nodes::RaftMember;
+use quorate_domain::state::{ClusterPhase, ClusterSpec, ClusterState};
 use quorate_host::clock::Clock;
-use quorate_raft::{Applied, BarrierError, FatalReason, Leader, ProposeError};
+use quorate_raft::{AppliedState, BarrierError, FatalReason, LeaderInfo, ProposeError};
 use quorate_types::{BootTime, ClusterName, Epoch, MemberName, NodeName};
 use serde::Serialize;
 
 use crate::Consensus;
 use quorate_agent_rpc::forwarding;
 use quorate_agent_rpc::wire::{
-    self, CatalogueReply, CatalogueRequest, Claim, DrainReply, DrainRequest, Method, PollReply,
+    self, CatalogReply, CatalogRequest, DrainReply, DrainRequest, LeaseClaim, Method, PollReply,
     PollRequest, RegisterReply, RegisterRequest, RenewReply, RenewRequest, Renewal, ReportReply,
-    ReportRequest, SessionError, Transport, TransportError,
+    ReportRequest, RpcError, Transport, TransportError,
 };
 use quorate_host::runtime::{self, Boxed, Runtime as _};
 use quorate_host::watch;
 
-use crate::Memory;
-use crate::news::{self, News};
-use crate::pace::Pace;
+use crate::LeaderMemory;
+use crate::news::{self, ChangeIndex};
+use crate::pace::BarrierBatcher;
 
 /// Maximum number of claims in one renewal.
 const CLAIMS_MAX: usize = 10_000;
@@ -36,42 +36,42 @@ const CLAIMS_MAX: usize = 10_000;
 const POLL_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Upper bound for a read barrier. The caller's own timeout, which follows from its lease, normally
 /// cancels the request first.
-const BARRIER_DEADLINE: Duration = Duration::from_secs(10);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of the Raft proposal for a registration.
-const PROPOSE_DEADLINE: Duration = Duration::from_secs(3);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Callback that names the proxies for which the primary of a cluster and epoch must still wait,
 /// given how long it has waited.
-pub type Awaited = Arc<dyn Fn((&ClusterName, Epoch), Duration) -> Vec<String> + Send + Sync>;
+pub type AwaitedProxies = Arc<dyn Fn((&ClusterName, Epoch), Duration) -> Vec<String> + Send + Sync>;
 
 /// Sends a request to the controller at an address.
 type Forwarder =
     Arc<dyn Fn(String, Method, Vec<u8>, Duration) -> Boxed<'static, Option<Vec<u8>>> + Send + Sync>;
 
 /// Handles RPCs from agents. Clones share one service.
-pub struct Service<R: Consensus, C> {
+pub struct ControllerService<R: Consensus, C> {
     raft: R,
-    memory: Arc<Memory>,
+    memory: Arc<LeaderMemory>,
     clock: Arc<C>,
-    news: Arc<News>,
-    pace: Arc<Pace>,
+    changes: Arc<ChangeIndex>,
+    batcher: Arc<BarrierBatcher>,
     address: Option<String>,
-    proxies: Option<(Awaited, watch::Receiver<()>)>,
+    proxies: Option<(AwaitedProxies, watch::Receiver<()>)>,
     forwarder: Option<Forwarder>,
 }
 
-impl<R: Consensus, C> Clone for Service<R, C> {
+impl<R: Consensus, C> Clone for ControllerService<R, C> {
     fn clone(&self) -> Self {
-        let Self { raft, memory, clock, news, pace, address, proxies, forwarder } = self;
+        let Self { raft, memory, clock, changes, batcher, address, proxies, forwarder } = self;
         let (memory, clock) = (memory.clone(), clock.clone());
-        let (news, pace) = (news.clone(), pace.clone());
+        let (changes, batcher) = (changes.clone(), batcher.clone());
         let (address, proxies) = (address.clone(), proxies.clone());
         Self {
             raft: raft.clone(),
             memory,
             clock,
-            news,
-            pace,
+            changes,
+            batcher,
             address,
             proxies,
             forwarder: forwarder.clone(),
@@ -79,19 +79,19 @@ impl<R: Consensus, C> Clone for Service<R, C> {
     }
 }
 
-impl<R: Consensus, C: Clock> Service<R, C> {
+impl<R: Consensus, C: Clock> ControllerService<R, C> {
     /// Creates a service that shares `memory` with the planning loop. Must be called inside a
     /// runtime.
-    pub fn new(raft: R, memory: Arc<Memory>, clock: Arc<C>) -> Self {
-        let news = Arc::new(News::new(raft.applied().get()));
+    pub fn new(raft: R, memory: Arc<LeaderMemory>, clock: Arc<C>) -> Self {
+        let changes = Arc::new(ChangeIndex::new(raft.applied().get()));
         // Dropping the handle detaches the task, which ends with the service.
-        drop(R::Runtime::spawn(news::follow(Arc::downgrade(&news), raft.applied())));
+        drop(R::Runtime::spawn(news::track_applied(Arc::downgrade(&changes), raft.applied())));
         Self {
             raft,
             memory,
             clock,
-            news,
-            pace: Arc::default(),
+            changes,
+            batcher: Arc::default(),
             address: None,
             proxies: None,
             forwarder: None,
@@ -100,14 +100,14 @@ impl<R: Consensus, C: Clock> Service<R, C> {
 
     /// Sets the address that agents are given for this node. It overrides the replicated one,
     /// because the node's configuration file is newer.
-    pub fn asked_at(self, address: Option<String>) -> Self {
+    pub fn with_advertised_address(self, address: Option<String>) -> Self {
         Self { address, ..self }
     }
 
     /// Sets the callback that names the proxies a primary waits for. It is called again on each
     /// notification from the channel.
-    pub fn with_proxies(self, awaited: Awaited, news: watch::Receiver<()>) -> Self {
-        Self { proxies: Some((awaited, news)), ..self }
+    pub fn with_proxies(self, awaited: AwaitedProxies, updates: watch::Receiver<()>) -> Self {
+        Self { proxies: Some((awaited, updates)), ..self }
     }
 
     /// Uses `transport` to forward the requests of agents that cannot reach the leader.
@@ -159,8 +159,8 @@ impl<R: Consensus, C: Clock> Service<R, C> {
                 Ok(request) => self.poll(request).await,
                 Err(error) => Err(malformed(&error)),
             }),
-            Method::Catalogue => reply(match wire::decode(body) {
-                Ok(request) => self.catalogue(request),
+            Method::Catalog => reply(match wire::decode(body) {
+                Ok(request) => self.receive_catalog(request),
                 Err(error) => Err(malformed(&error)),
             }),
             Method::Drain => reply(match wire::decode(body) {
@@ -175,7 +175,7 @@ impl<R: Consensus, C: Clock> Service<R, C> {
         }
     }
 
-    fn not_leader(&self) -> SessionError {
+    fn not_leader(&self) -> RpcError {
         // A leader that has not yet committed an entry of its own names no leader, because no other
         // node can serve the request.
         not_leader(self.raft.known_leader())
@@ -183,53 +183,55 @@ impl<R: Consensus, C: Clock> Service<R, C> {
 
     /// Checks whether this node is the leader and able to act. An unfit node may have been deposed
     /// long ago, and an agent that kept calling it would never reach the real leader.
-    fn leads(&self) -> bool {
+    fn is_active_leader(&self) -> bool {
         self.raft.role().get().established && self.raft.is_fit() && self.raft.superseded().is_none()
     }
 
     /// Refuses a caller that follows a higher generation of the control plane. Such a call also
     /// stops this controller, which is superseded.
-    fn hear(&self, generation: Generation) -> Result<(), SessionError> {
-        self.raft.hear(generation);
+    fn check_generation(&self, generation: Generation) -> Result<(), RpcError> {
+        self.raft.observe_generation(generation);
         match self.raft.superseded() {
             Some(FatalReason::Superseded { by, .. }) => {
-                Err(SessionError::Generation { own: by, got: generation })
+                Err(RpcError::Generation { own: by, got: generation })
             }
             _ => Ok(()),
         }
     }
 
-    async fn propose(&self, cluster: &ClusterName, change: Change) -> Result<(), SessionError> {
+    async fn propose(&self, cluster: &ClusterName, change: Change) -> Result<(), RpcError> {
         let command = Command { cluster: cluster.clone(), at: self.clock.wall(), change };
-        match self.raft.propose(command, PROPOSE_DEADLINE).await {
-            Ok(Reply::Rejected(rejection)) => Err(SessionError::Rejected(rejection)),
+        match self.raft.propose(command, PROPOSE_TIMEOUT).await {
+            Ok(CommandReply::Rejected(rejection)) => Err(RpcError::Rejected(rejection)),
             Ok(_) => Ok(()),
             Err(ProposeError::NotLeader { leader }) => Err(not_leader(leader)),
-            Err(error) => Err(SessionError::Unavailable { why: error.to_string() }),
+            Err(error) => Err(RpcError::Unavailable { why: error.to_string() }),
         }
     }
 
-    async fn register(&self, request: RegisterRequest) -> Result<RegisterReply, SessionError> {
-        self.hear(request.generation)?;
-        if !self.leads() {
+    async fn register(&self, request: RegisterRequest) -> Result<RegisterReply, RpcError> {
+        self.check_generation(request.generation)?;
+        if !self.is_active_leader() {
             return Err(self.not_leader());
         }
-        let known = self.raft.applied().get().state.clone();
-        if known.cluster(&request.cluster).is_none() {
+        let current = self.raft.applied().get().state.clone();
+        if current.cluster(&request.cluster).is_none() {
             let spec = request.spec.clone();
-            if known.level < spec.level() {
+            if current.level < spec.required_level() {
                 // A new control plane learns within seconds that all its nodes support them.
-                let why = "the cluster asks for features that not all nodes are known to have yet: \
+                let reason = "the cluster asks for features that not all nodes are known to have yet: \
                            install this version on all of them";
-                return Err(SessionError::Unavailable { why: why.to_owned() });
+                return Err(RpcError::Unavailable { why: reason.to_owned() });
             }
             self.propose(&request.cluster, Change::CreateCluster { spec }).await?;
         }
         // Data that awaits adoption does not belong to a cluster yet. Nothing is bootstrapped
         // beside it, because its member does not report an empty data directory.
-        let known = self.raft.applied().get().state.clone();
-        let waits = request.adopt
-            && known.cluster(&request.cluster).is_none_or(|c| c.phase == Phase::AwaitingMembers);
+        let current = self.raft.applied().get().state.clone();
+        let awaits_adoption = request.adopt
+            && current
+                .cluster(&request.cluster)
+                .is_none_or(|c| c.phase == ClusterPhase::AwaitingMembers);
         let change = Change::RegisterMember {
             member: request.member.clone(),
             node: request.node.clone(),
@@ -237,56 +239,56 @@ impl<R: Consensus, C: Clock> Service<R, C> {
             agent_address: request.agent_address.clone(),
             priority: request.priority,
             tags: request.tags.clone(),
-            system_id: request.system_id.filter(|_| !waits),
+            system_id: request.system_id.filter(|_| !awaits_adoption),
         };
         let outcome = self.propose(&request.cluster, change).await;
         let refusal = match &outcome {
-            Err(SessionError::Rejected(rejection)) => Some(rejection.clone()),
+            Err(RpcError::Rejected(rejection)) => Some(rejection.clone()),
             _ => None,
         };
         let now = self.clock.now();
-        self.memory.registered(&request.cluster, &request.member, refusal, now);
+        self.memory.record_registration(&request.cluster, &request.member, refusal, now);
         outcome?;
         let state = self.raft.applied().get().state.clone();
         let differences = state
             .cluster(&request.cluster)
-            .map(|c| differences(c, &request.spec))
+            .map(|c| spec_differences(c, &request.spec))
             .unwrap_or_default();
         Ok(RegisterReply { differences })
     }
 
-    fn report(&self, request: ReportRequest) -> Result<ReportReply, SessionError> {
-        self.hear(request.generation)?;
-        if !self.leads() {
+    fn report(&self, request: ReportRequest) -> Result<ReportReply, RpcError> {
+        self.check_generation(request.generation)?;
+        if !self.is_active_leader() {
             return Err(self.not_leader());
         }
-        self.known_member(&request.cluster, &request.member, &request.node)?;
+        self.check_member_node(&request.cluster, &request.member, &request.node)?;
         if request.generation < self.raft.generation() {
             // A promise made to an older generation does not hold for this one.
             return Ok(ReportReply { wants_catalogue: false });
         }
         let now = self.clock.now();
-        let wants_catalogue =
-            self.memory.lacks_catalogue(&request.cluster, request.report.settings.major);
-        if self.memory.report(request.cluster, request.member, request.report, now) {
-            Ok(ReportReply { wants_catalogue })
+        let wants_catalog =
+            self.memory.needs_catalog(&request.cluster, request.report.settings.major);
+        if self.memory.record_report(request.cluster, request.member, request.report, now) {
+            Ok(ReportReply { wants_catalogue: wants_catalog })
         } else {
             Err(self.not_leader())
         }
     }
 
-    fn catalogue(&self, request: CatalogueRequest) -> Result<CatalogueReply, SessionError> {
-        if !self.leads() {
+    fn receive_catalog(&self, request: CatalogRequest) -> Result<CatalogReply, RpcError> {
+        if !self.is_active_leader() {
             return Err(self.not_leader());
         }
         let entries = request.catalogue.entries.len();
         if entries > ENTRIES_MAX {
-            let why = format!("{entries} settings are too many, {ENTRIES_MAX} are allowed");
-            return Err(SessionError::Malformed { why });
+            let reason = format!("{entries} settings are too many, {ENTRIES_MAX} are allowed");
+            return Err(RpcError::Malformed { why: reason });
         }
-        self.known_member(&request.cluster, &request.member, &request.node)?;
-        if self.memory.learn_catalogue(request.cluster, request.catalogue) {
-            Ok(CatalogueReply {})
+        self.check_member_node(&request.cluster, &request.member, &request.node)?;
+        if self.memory.store_catalog(request.cluster, request.catalogue) {
+            Ok(CatalogReply {})
         } else {
             Err(self.not_leader())
         }
@@ -294,25 +296,25 @@ impl<R: Consensus, C: Clock> Service<R, C> {
 
     /// Replies as soon as no proxy remains to be waited for. This only spares clients disruption;
     /// safety does not depend on it.
-    async fn drain(&self, request: DrainRequest) -> Result<DrainReply, SessionError> {
-        let Some((awaited, mut news)) = self.proxies.clone() else {
+    async fn drain(&self, request: DrainRequest) -> Result<DrainReply, RpcError> {
+        let Some((awaited, mut updates)) = self.proxies.clone() else {
             return Ok(DrainReply { proxies: Vec::new() });
         };
-        let (begun, wait) = (self.clock.now(), Duration::from_millis(request.wait_ms));
+        let (started, wait) = (self.clock.now(), Duration::from_millis(request.wait_ms));
         loop {
-            if !self.leads() {
+            if !self.is_active_leader() {
                 return Err(self.not_leader());
             }
-            news.borrow_and_update();
-            let here = self.clock.now().since(begun);
-            let waited = Duration::from_millis(request.waited_ms).saturating_add(here);
+            updates.borrow_and_update();
+            let elapsed = self.clock.now().since(started);
+            let waited = Duration::from_millis(request.waited_ms).saturating_add(elapsed);
             let proxies = awaited((&request.cluster, request.epoch), waited);
-            let remaining = wait.min(POLL_WAIT_MAX).saturating_sub(here);
+            let remaining = wait.min(POLL_WAIT_MAX).saturating_sub(elapsed);
             if proxies.is_empty() || remaining.is_zero() {
                 return Ok(DrainReply { proxies });
             }
             runtime::first_of(vec![
-                Box::pin(news.another()),
+                Box::pin(updates.changed_or_pending()),
                 Box::pin(R::Runtime::sleep(remaining)),
             ])
             .await;
@@ -320,29 +322,29 @@ impl<R: Consensus, C: Clock> Service<R, C> {
     }
 
     /// Checks that the request comes from the node to which the member is registered.
-    fn known_member(
+    fn check_member_node(
         &self,
         cluster: &ClusterName,
         member: &MemberName,
         node: &NodeName,
-    ) -> Result<(), SessionError> {
+    ) -> Result<(), RpcError> {
         let state = self.raft.applied().get().state.clone();
         let bound = state.cluster(cluster).and_then(|c| {
             let removed = || c.removed.get(member).map(|r| &r.node);
             c.members.get(member).map(|m| &m.node).or_else(removed)
         });
         if bound != Some(node) {
-            let why = format!("{member} is not a member on {node}");
-            return Err(SessionError::Unavailable { why });
+            let reason = format!("{member} is not a member on {node}");
+            return Err(RpcError::Unavailable { why: reason });
         }
         Ok(())
     }
 
-    async fn poll(&self, request: PollRequest) -> Result<PollReply, SessionError> {
-        self.hear(request.generation)?;
+    async fn poll(&self, request: PollRequest) -> Result<PollReply, RpcError> {
+        self.check_generation(request.generation)?;
         // An index from an older generation is meaningless in this one.
-        let knows_this = request.generation == self.raft.generation();
-        let known_index = if knows_this { request.known_index } else { 0 };
+        let same_generation = request.generation == self.raft.generation();
+        let known_index = if same_generation { request.known_index } else { 0 };
         let request = PollRequest { known_index, ..request };
         let wait = Duration::from_millis(request.wait_ms).min(POLL_WAIT_MAX);
         let deadline = self.clock.now().plus(wait);
@@ -351,30 +353,30 @@ impl<R: Consensus, C: Clock> Service<R, C> {
         if request.known_index == 0 {
             // An agent without any state cannot detect a stale one, and a deposed leader may not
             // know that it was deposed. So a quorum must confirm the first reply.
-            return match self.raft.read_barrier(BARRIER_DEADLINE).await {
-                Ok(latest) => Ok(self.answer(&request, &latest, latest.index)),
+            return match self.raft.read_barrier(BARRIER_TIMEOUT).await {
+                Ok(latest) => Ok(self.poll_reply(&request, &latest, latest.index)),
                 Err(error) => Err(barrier_error(error)),
             };
         }
-        let mut news = self.news.of(&request.clusters);
+        let mut subscription = self.changes.subscribe(&request.clusters);
         // A new leader's state may briefly lag behind what the agent has seen.
         loop {
-            if !self.leads() {
+            if !self.is_active_leader() {
                 return Err(self.not_leader());
             }
             let latest = self.raft.applied().get();
             // Update first, so that the reply's content is never newer than the index it reports.
-            self.news.take(latest.clone());
-            let changed = news.changed();
+            self.changes.update(latest.clone());
+            let changed = subscription.last_change();
             let remaining = deadline.since(self.clock.now());
             if changed > request.known_index || remaining.is_zero() {
-                return Ok(self.answer(&request, &latest, changed));
+                return Ok(self.poll_reply(&request, &latest, changed));
             }
             let timer = R::Runtime::sleep(remaining);
             runtime::first_of(vec![
-                Box::pin(news.another()),
-                Box::pin(role.another()),
-                Box::pin(fitness.another()),
+                Box::pin(subscription.next_change()),
+                Box::pin(role.changed_or_pending()),
+                Box::pin(fitness.changed_or_pending()),
                 Box::pin(timer),
             ])
             .await;
@@ -384,41 +386,42 @@ impl<R: Consensus, C: Clock> Service<R, C> {
     /// Builds a poll reply. `changed` is the index of the last entry that changed what the agent
     /// asks for. An agent that already has it gets its own index back; a reply with any other index
     /// carries the full state.
-    fn answer(&self, request: &PollRequest, applied: &Applied, changed: u64) -> PollReply {
+    fn poll_reply(&self, request: &PollRequest, applied: &AppliedState, changed: u64) -> PollReply {
         let mut clusters: BTreeMap<ClusterName, ClusterState> = BTreeMap::new();
         let mut presence = BTreeMap::new();
         let now = self.clock.now();
-        let knows = (changed..=applied.index).contains(&request.known_index);
-        let index = if knows { request.known_index } else { applied.index };
-        let news = index != request.known_index;
+        let is_current = (changed..=applied.index).contains(&request.known_index);
+        let index = if is_current { request.known_index } else { applied.index };
+        let has_changes = index != request.known_index;
         for name in &request.clusters {
             if let Some(cluster) = applied.state.cluster(name) {
-                if news {
+                if has_changes {
                     clusters.insert(name.clone(), without_history(cluster));
                 }
-                let known = self.memory.presence(name, cluster.members.keys(), now);
-                presence.insert(name.clone(), known);
+                let members = self.memory.presence(name, cluster.members.keys(), now);
+                presence.insert(name.clone(), members);
             }
         }
-        let own = |id: &u64| self.address.as_ref().filter(|_| *id == self.raft.node_id());
-        let controller = |(id, n): (&u64, &Node)| wire::Controller {
+        let own_address = |id: &u64| self.address.as_ref().filter(|_| *id == self.raft.node_id());
+        let controller = |(id, n): (&u64, &RaftMember)| wire::ControllerInfo {
             id: *id,
             name: n.name.clone(),
-            address: own(id).unwrap_or(&n.address).clone(),
+            address: own_address(id).unwrap_or(&n.address).clone(),
         };
         let controllers = applied.state.nodes.voters().map(controller).collect();
-        let gone = request.clusters.iter().filter(|name| news && applied.state.is_removed(name));
+        let gone =
+            request.clusters.iter().filter(|name| has_changes && applied.state.is_removed(name));
         let removed = gone.cloned().collect();
         let generation = self.raft.generation();
         let level = applied.state.level;
         let mut former: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-        for gone in applied.state.removed_clusters.iter().filter(|_| news) {
+        for gone in applied.state.removed_clusters.iter().filter(|_| has_changes) {
             if let Some(id) = gone.system_id.filter(|_| request.clusters.contains(&gone.name)) {
                 former.entry(gone.name.clone()).or_default().insert(id);
             }
         }
         let access = &applied.state.access;
-        let access = request.lacks(access).then(|| access.without_log());
+        let access = request.needs_access_rules(access).then(|| access.without_audit_log());
         PollReply {
             index,
             clusters,
@@ -436,33 +439,33 @@ impl<R: Consensus, C: Clock> Service<R, C> {
     /// Renews leases. One read barrier serves all claims of a call and all calls waiting for one.
     /// It starts after their arrival was recorded, and every claim is checked against the state
     /// that it returns.
-    async fn renew(&self, request: RenewRequest) -> Result<RenewReply, SessionError> {
-        self.hear(request.generation)?;
+    async fn renew(&self, request: RenewRequest) -> Result<RenewReply, RpcError> {
+        self.check_generation(request.generation)?;
         let own = self.raft.generation();
         if request.generation < own {
             // The agent must durably accept this generation before it may hold a lease in it.
-            return Err(SessionError::Generation { own, got: request.generation });
+            return Err(RpcError::Generation { own, got: request.generation });
         }
         if request.claims.len() > CLAIMS_MAX {
-            let why = format!("at most {CLAIMS_MAX} claims in one call");
-            return Err(SessionError::Malformed { why });
+            let reason = format!("at most {CLAIMS_MAX} claims in one call");
+            return Err(RpcError::Malformed { why: reason });
         }
         let claims = request.claims.iter().map(|c| (c.cluster.clone(), c.epoch));
         let now = self.clock.now();
-        let Some(arrivals) = Arrivals::note(self.memory.clone(), claims, now) else {
+        let Some(pending) = PendingRenewals::record(self.memory.clone(), claims, now) else {
             return Err(self.not_leader());
         };
-        let wait = self.pace.wait(now);
+        let wait = self.batcher.delay(now);
         if !wait.is_zero() {
             R::Runtime::sleep(wait).await;
         }
-        let barrier = self.raft.read_barrier(BARRIER_DEADLINE).await;
+        let barrier = self.raft.read_barrier(BARRIER_TIMEOUT).await;
         let renewals: Vec<Renewal> = match &barrier {
-            Ok(applied) => request.claims.iter().map(|c| judge(applied, c)).collect(),
+            Ok(applied) => request.claims.iter().map(|c| evaluate_claim(applied, c)).collect(),
             Err(_) => Vec::new(),
         };
         let acknowledged = |i: usize| matches!(renewals.get(i), Some(Renewal::Acknowledged));
-        let still_leads = arrivals.settle(acknowledged);
+        let still_leads = pending.resolve(acknowledged);
         match barrier {
             Err(error) => Err(barrier_error(error)),
             Ok(_) if !still_leads => Err(self.not_leader()),
@@ -471,58 +474,58 @@ impl<R: Consensus, C: Clock> Service<R, C> {
     }
 }
 
-fn not_leader(leader: Option<Leader>) -> SessionError {
-    SessionError::NotLeader { leader: leader.map(|l| l.peer.address) }
+fn not_leader(leader: Option<LeaderInfo>) -> RpcError {
+    RpcError::NotLeader { leader: leader.map(|l| l.peer.address) }
 }
 
-fn barrier_error(error: BarrierError) -> SessionError {
+fn barrier_error(error: BarrierError) -> RpcError {
     match error {
         BarrierError::NotLeader { leader } => not_leader(leader),
-        other => SessionError::Unavailable { why: other.to_string() },
+        other => RpcError::Unavailable { why: other.to_string() },
     }
 }
 
 /// Renewals in progress. A caller that disconnects can cancel its handler at any point; renewals
 /// still unresolved are then refused on drop, because no reply can be sent.
-struct Arrivals {
-    memory: Arc<Memory>,
+struct PendingRenewals {
+    memory: Arc<LeaderMemory>,
     term: u64,
-    tickets: Vec<Ticket>,
+    tickets: Vec<RenewalTicket>,
 }
 
-impl Arrivals {
-    fn note(
-        memory: Arc<Memory>,
+impl PendingRenewals {
+    fn record(
+        memory: Arc<LeaderMemory>,
         claims: impl Iterator<Item = (ClusterName, Epoch)>,
         now: BootTime,
     ) -> Option<Self> {
-        let (term, tickets) = memory.arrive(claims, now)?;
+        let (term, tickets) = memory.record_renewals(claims, now)?;
         Some(Self { memory, term, tickets })
     }
 
     /// Resolves the renewals. Returns `false` if leadership has ended, so that none may be
     /// acknowledged.
-    fn settle(mut self, acknowledged: impl Fn(usize) -> bool) -> bool {
+    fn resolve(mut self, acknowledged: impl Fn(usize) -> bool) -> bool {
         let tickets = std::mem::take(&mut self.tickets);
         let verdicts: Vec<_> =
             tickets.into_iter().enumerate().map(|(i, ticket)| (ticket, acknowledged(i))).collect();
-        self.memory.settle(self.term, &verdicts)
+        self.memory.resolve_renewals(self.term, &verdicts)
     }
 }
 
-impl Drop for Arrivals {
+impl Drop for PendingRenewals {
     fn drop(&mut self) {
         let refused: Vec<_> = self.tickets.drain(..).map(|ticket| (ticket, false)).collect();
         if !refused.is_empty() {
-            self.memory.settle(self.term, &refused);
+            self.memory.resolve_renewals(self.term, &refused);
         }
     }
 }
 
 /// Acknowledges a claim if the replicated state names this member, this incarnation of its guard
 /// and this epoch, and the epoch is not closed.
-fn judge(applied: &Applied, claim: &Claim) -> Renewal {
-    let refused = |why: String| Renewal::Refused { why };
+fn evaluate_claim(applied: &AppliedState, claim: &LeaseClaim) -> Renewal {
+    let refused = |reason: String| Renewal::Refused { why: reason };
     let Some(cluster) = applied.state.cluster(&claim.cluster) else {
         return refused(format!("there is no cluster named {}", claim.cluster));
     };
@@ -554,25 +557,25 @@ fn without_history(cluster: &ClusterState) -> ClusterState {
 /// Returns the spec keys in which a node's configuration differs from the cluster's. Once the spec
 /// has been changed through the API, only immutable keys are compared, because the file holds just
 /// the initial spec.
-fn differences(cluster: &ClusterState, own: &ClusterSpec) -> Vec<String> {
-    let agreed = &cluster.spec;
+fn spec_differences(cluster: &ClusterState, local: &ClusterSpec) -> Vec<String> {
+    let committed = &cluster.spec;
     let matters =
         |key: &str| cluster.spec_revision <= 1 || matches!(key, "timing" | "bootstrap_members");
     let as_map = |spec: &ClusterSpec| match serde_json::to_value(spec) {
         Ok(serde_json::Value::Object(map)) => map,
         _ => serde_json::Map::new(),
     };
-    let own = as_map(own);
-    let agreed = as_map(agreed);
+    let local = as_map(local);
+    let committed = as_map(committed);
     let differing =
-        agreed.iter().filter(|(key, value)| own.get(*key) != Some(value) && matters(key));
+        committed.iter().filter(|(key, value)| local.get(*key) != Some(value) && matters(key));
     differing.map(|(key, _)| key.clone()).collect()
 }
 
-fn malformed(error: &TransportError) -> SessionError {
-    SessionError::Malformed { why: error.to_string() }
+fn malformed(error: &TransportError) -> RpcError {
+    RpcError::Malformed { why: error.to_string() }
 }
 
-fn reply<T: Serialize>(outcome: Result<T, SessionError>) -> Result<Vec<u8>, TransportError> {
+fn reply<T: Serialize>(outcome: Result<T, RpcError>) -> Result<Vec<u8>, TransportError> {
     wire::encode(&outcome)
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_domain::ControlState;
 use quorate_domain::clusters::ClustersChange;
-use quorate_domain::command::{Change, Command, Reply};
+use quorate_domain::command::{Change, Command, CommandReply};
 use quorate_domain::membership::MembershipChange;
-use quorate_domain::observation::Condition;
+use quorate_domain::observation::MemberCondition;
 use quorate_domain::plan::{self, Finding};
-use quorate_domain::state::Stage;
+use quorate_domain::state::TenureStage;
 use quorate_host::clock::Clock;
 use quorate_raft::ProposeError;
 use quorate_types::{BootTime, ClusterName};
@@ -19,24 +19,24 @@ use tracing::{info, warn};
 use crate::Consensus;
 use quorate_host::runtime::{self, Runtime as _};
 
-use crate::{Memory, decided};
+use crate::{LeaderMemory, decided};
 
 /// Maximum number of Raft log entries that the next leader may lag behind.
 const LAG_ENTRIES_MAX: u64 = 10;
 /// Timeout of a Raft leadership transfer.
-const TRANSFER_DEADLINE: Duration = Duration::from_millis(1000);
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Disk write latency above which informational entries are postponed; a small fraction of a lease.
-const NOTE_WRITE_MAX: Duration = Duration::from_millis(150);
+const INFORMATIONAL_WRITE_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// A scan of all clusters may use a twentieth of a core, but the interval between scans is capped
 /// regardless. Each cluster is also examined on every report of a member.
-const SHARE: u32 = 20;
-const TICK_MAX: Duration = Duration::from_millis(500);
+const SCAN_PAUSE_FACTOR: u32 = 20;
+const MAX_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of clusters planned while holding the lock on the leader's memory.
-const PLANNED_AT_ONCE: usize = 64;
+const PLAN_BATCH_SIZE: usize = 64;
 /// Maximum number of concurrent proposals.
-const PROPOSED_AT_ONCE: usize = 64;
+const PROPOSAL_BATCH_SIZE: usize = 64;
 
 /// Settings of the planning loop.
 #[derive(Debug, Clone)]
@@ -44,11 +44,11 @@ pub struct Options {
     /// Interval at which the planner runs without being woken.
     pub tick: Duration,
     /// Timeout of a proposal.
-    pub propose_deadline: Duration,
+    pub propose_timeout: Duration,
     /// Name of this node, used to move Raft leadership away from a node that hosts a primary.
     pub node: String,
     /// How long all clusters must be stable before Raft leadership is moved.
-    pub settle: Duration,
+    pub transfer_delay: Duration,
 }
 
 impl Options {
@@ -56,9 +56,9 @@ impl Options {
     pub fn new(node: String) -> Self {
         Self {
             tick: Duration::from_millis(100),
-            propose_deadline: Duration::from_secs(2),
+            propose_timeout: Duration::from_secs(2),
             node,
-            settle: Duration::from_secs(5),
+            transfer_delay: Duration::from_secs(5),
         }
     }
 }
@@ -67,140 +67,144 @@ impl Options {
 pub async fn run<R: Consensus, C: Clock>(
     options: Options,
     raft: R,
-    memory: Arc<Memory>,
+    memory: Arc<LeaderMemory>,
     clock: Arc<C>,
 ) {
     let mut role = raft.role();
     let mut applied = raft.applied();
-    let mut task = Task {
+    let mut task = PlanLoop {
         options,
         raft,
         memory,
         clock,
-        at_rest_since: None,
+        stable_since: None,
         planned: Arc::default(),
-        all_at: BootTime::default(),
+        next_full_scan: BootTime::default(),
     };
     loop {
         let now_role = role.get();
-        if task.memory.follow_role(&now_role, &*task.clock) {
-            task.all_at = BootTime::default();
+        if task.memory.sync_with_role(&now_role, &*task.clock) {
+            task.next_full_scan = BootTime::default();
         }
         if now_role.established {
-            if task.pass().await {
+            if task.run_pass().await {
                 // Something was proposed: plan again immediately on its result.
                 continue;
             }
         } else {
             // Wait for leadership.
-            task.at_rest_since = None;
+            task.stable_since = None;
             if role.changed().await.is_err() {
                 return;
             }
             continue;
         }
-        let tick = R::Runtime::sleep(task.all_at.since(task.clock.now()));
+        let tick = R::Runtime::sleep(task.next_full_scan.since(task.clock.now()));
         runtime::first_of(vec![
             Box::pin(async { task.memory.wake.notified().await }),
-            Box::pin(role.another()),
-            Box::pin(applied.another()),
+            Box::pin(role.changed_or_pending()),
+            Box::pin(applied.changed_or_pending()),
             Box::pin(tick),
         ])
         .await;
     }
 }
 
-struct Task<R: Consensus, C> {
+struct PlanLoop<R: Consensus, C> {
     options: Options,
     raft: R,
-    memory: Arc<Memory>,
+    memory: Arc<LeaderMemory>,
     clock: Arc<C>,
-    at_rest_since: Option<BootTime>,
+    stable_since: Option<BootTime>,
     /// The state used in the previous pass.
     planned: Arc<ControlState>,
     /// Time of the next scan of all clusters, changed or not.
-    all_at: BootTime,
+    next_full_scan: BootTime,
 }
 
 /// A proposal: the cluster, the change and the reason.
-type Proposed = (ClusterName, Change, String);
+type PlannedChange = (ClusterName, Change, String);
 
-impl<R: Consensus, C: Clock> Task<R, C> {
+impl<R: Consensus, C: Clock> PlanLoop<R, C> {
     /// Runs one pass over the clusters that have changed or reported, and periodically over all.
     /// Returns `true` if a proposal made progress.
-    async fn pass(&mut self) -> bool {
+    async fn run_pass(&mut self) -> bool {
         let state = self.raft.applied().get().state.clone();
         let before = std::mem::replace(&mut self.planned, state.clone());
         let now = self.clock.now();
-        let all = now >= self.all_at;
-        if all {
-            self.all_at = now.plus(self.options.tick);
+        let full_scan = now >= self.next_full_scan;
+        if full_scan {
+            self.next_full_scan = now.plus(self.options.tick);
         }
-        let Some(names) = self.names(&state, (!all).then_some(&*before)) else { return false };
+        let Some(names) = self.clusters_to_plan(&state, (!full_scan).then_some(&*before)) else {
+            return false;
+        };
         let Some(proposals) = self.plan(&state, &names) else { return false };
-        if all {
+        if full_scan {
             // Count from the end of the scan, so that renewals get the lock before the next one,
             // however long it took.
             let end = self.clock.now();
-            self.all_at = end.plus((SHARE * end.since(now)).min(TICK_MAX).max(self.options.tick));
+            self.next_full_scan = end.plus(
+                (SCAN_PAUSE_FACTOR * end.since(now)).min(MAX_SCAN_INTERVAL).max(self.options.tick),
+            );
         }
-        let (notes, moves): (Vec<_>, Vec<_>) =
-            proposals.into_iter().partition(|(_, change, _)| is_note(change));
-        let moving = !moves.is_empty();
-        if moving {
-            self.at_rest_since = None;
+        let (informational, decisions): (Vec<_>, Vec<_>) =
+            proposals.into_iter().partition(|(_, change, _)| is_informational(change));
+        let has_decisions = !decisions.is_empty();
+        if has_decisions {
+            self.stable_since = None;
         }
-        let progress = self.propose_all(moves).await;
+        let progress = self.propose_all(decisions).await;
         // An entry that the controllers' disks cannot write delays renewals. If they share a disk
         // with PostgreSQL, that disk's trouble is exactly what these entries would record.
-        if !notes.is_empty() && self.raft.disk_answers(NOTE_WRITE_MAX).await {
-            self.propose_all(notes).await;
+        if !informational.is_empty() && self.raft.probe_disk(INFORMATIONAL_WRITE_TIMEOUT).await {
+            self.propose_all(informational).await;
         }
-        if all && !moving {
-            self.consider_moving(&state).await;
+        if full_scan && !has_decisions {
+            self.maybe_transfer_leadership(&state).await;
         }
         progress
     }
 
     /// Returns the clusters to plan: all if `before` is `None`, else those that changed since
     /// `before` or have reported. Returns `None` if this node is not the leader.
-    fn names(
+    fn clusters_to_plan(
         &self,
         state: &ControlState,
         before: Option<&ControlState>,
     ) -> Option<Vec<ClusterName>> {
         let mut memory = self.memory.lock();
         let leadership = memory.as_mut()?;
-        let mut heard = std::mem::take(&mut leadership.heard);
+        let mut reported = std::mem::take(&mut leadership.reported);
         let Some(before) = before else {
             leadership.observations.retain(|name, _| state.clusters.contains_key(name));
             leadership.findings.retain(|name, _| state.clusters.contains_key(name));
             return Some(state.clusters.keys().cloned().collect());
         };
-        heard.extend(state.changed_since(before).into_iter().cloned());
-        Some(heard.into_iter().collect())
+        reported.extend(state.changed_since(before).into_iter().cloned());
+        Some(reported.into_iter().collect())
     }
 
     /// Runs the planner for these clusters. Returns `None` if this node is not the leader.
-    fn plan(&self, state: &ControlState, names: &[ClusterName]) -> Option<Vec<Proposed>> {
+    fn plan(&self, state: &ControlState, names: &[ClusterName]) -> Option<Vec<PlannedChange>> {
         let (now, wall) = (self.clock.now(), self.clock.wall());
         let mut proposals = Vec::new();
         // Release the lock between batches to let renewals and reports through.
-        for some in names.chunks(PLANNED_AT_ONCE) {
+        for batch in names.chunks(PLAN_BATCH_SIZE) {
             let mut memory = self.memory.lock();
             let leadership = memory.as_mut()?;
-            for name in some {
+            for name in batch {
                 let Some(cluster) = state.cluster(name) else { continue };
                 let observed = leadership.observations.entry(name.clone()).or_default();
-                observed.note_state(cluster, now);
+                observed.observe_state(cluster, now);
                 observed.level = state.level;
                 let plan = plan::plan(name, cluster, observed, &leadership.ledger, now, wall);
                 if let Some(change) = plan.proposal {
-                    let decisive = plan.findings.iter().filter(|f| decisive(f));
+                    let decisive = plan.findings.iter().filter(|f| is_decisive(f));
                     let why: Vec<String> = decisive.map(Finding::to_string).collect();
                     proposals.push((name.clone(), change, why.join("; ")));
                 }
-                let mut findings = leadership.refusals(name, now);
+                let mut findings = leadership.refusal_findings(name, now);
                 findings.extend(plan.findings);
                 leadership.findings.insert(name.clone(), findings);
             }
@@ -210,29 +214,29 @@ impl<R: Consensus, C: Clock> Task<R, C> {
 
     /// Proposes concurrently, so that no cluster waits for another's disk writes. Returns `true` if
     /// anything was committed.
-    async fn propose_all(&self, mut proposals: Vec<Proposed>) -> bool {
+    async fn propose_all(&self, mut proposals: Vec<PlannedChange>) -> bool {
         let mut progress = false;
         while !proposals.is_empty() {
-            let some = proposals.drain(..proposals.len().min(PROPOSED_AT_ONCE));
-            let some: Vec<_> = some.map(|proposed| self.propose(proposed)).collect();
-            progress |= join_all(some).await.contains(&true);
+            let batch = proposals.drain(..proposals.len().min(PROPOSAL_BATCH_SIZE));
+            let batch: Vec<_> = batch.map(|proposed| self.propose(proposed)).collect();
+            progress |= join_all(batch).await.contains(&true);
         }
         progress
     }
 
-    async fn propose(&self, (cluster, change, why): Proposed) -> bool {
+    async fn propose(&self, (cluster, change, why): PlannedChange) -> bool {
         let kind = change_name(&change);
-        let noted = is_note(&change);
+        let informational = is_informational(&change);
         let command = Command { cluster: cluster.clone(), at: self.clock.wall(), change };
-        let before = decided::under_way(&self.raft.applied().get().state, &cluster);
-        match self.raft.propose(command, self.options.propose_deadline).await {
-            Ok(Reply::Applied { .. }) if noted => {
+        let before = decided::running_operation(&self.raft.applied().get().state, &cluster);
+        match self.raft.propose(command, self.options.propose_timeout).await {
+            Ok(CommandReply::Applied { .. }) if informational => {
                 tracing::debug!(%cluster, change = kind, why, "noted");
                 true
             }
-            Ok(reply @ Reply::Applied { .. }) => {
+            Ok(reply @ CommandReply::Applied { .. }) => {
                 let applied = self.raft.applied().get();
-                decided::log(
+                decided::log_decision(
                     (&applied.state, applied.term),
                     (Some(&cluster), kind),
                     (before, &reply),
@@ -240,8 +244,8 @@ impl<R: Consensus, C: Clock> Task<R, C> {
                 );
                 true
             }
-            Ok(Reply::Nothing) => true,
-            Ok(Reply::Rejected(rejection)) => {
+            Ok(CommandReply::Nothing) => true,
+            Ok(CommandReply::Rejected(rejection)) => {
                 warn!(%cluster, change = kind, rule = rejection.rule().name, %rejection, "rejected");
                 false
             }
@@ -255,7 +259,7 @@ impl<R: Consensus, C: Clock> Task<R, C> {
 
     /// Moves Raft leadership away from a node that hosts a primary once all clusters are stable.
     /// Losing that node would otherwise cost an election followed by a lease expiry.
-    async fn consider_moving(&mut self, state: &ControlState) {
+    async fn maybe_transfer_leadership(&mut self, state: &ControlState) {
         let now = self.clock.now();
         let primaries_at = |node: &str| {
             let clusters = state.clusters.values();
@@ -266,31 +270,31 @@ impl<R: Consensus, C: Clock> Task<R, C> {
                 })
                 .count()
         };
-        let here = primaries_at(&self.options.node);
-        let at_rest = state.clusters.values().all(|c| {
+        let local_primaries = primaries_at(&self.options.node);
+        let stable = state.clusters.values().all(|c| {
             c.operation.is_none()
                 && c.syncs.len() <= 1
-                && c.open_tenure().is_some_and(|t| matches!(t.stage, Stage::Active { .. }))
+                && c.open_tenure().is_some_and(|t| matches!(t.stage, TenureStage::Active { .. }))
         });
-        if here == 0 || !at_rest {
-            self.at_rest_since = None;
+        if local_primaries == 0 || !stable {
+            self.stable_since = None;
             return;
         }
-        let since = *self.at_rest_since.get_or_insert(now);
-        if now.since(since) < self.options.settle {
+        let since = *self.stable_since.get_or_insert(now);
+        if now.since(since) < self.options.transfer_delay {
             return;
         }
-        self.at_rest_since = None;
+        self.stable_since = None;
         let candidates = self.raft.successors(LAG_ENTRIES_MAX).into_iter();
         let best = candidates
             .map(|(id, peer)| (primaries_at(&peer.name), id, peer.name))
             .min_by_key(|(count, id, _)| (*count, *id));
         if let Some((count, id, node)) = best
-            && count < here
+            && count < local_primaries
             && self.members_are_quiet()
         {
             info!(to = %node, "moving Raft leadership away from the node of a primary");
-            if let Err(error) = self.raft.transfer_leadership(id, TRANSFER_DEADLINE).await {
+            if let Err(error) = self.raft.transfer_leadership(id, TRANSFER_TIMEOUT).await {
                 warn!(to = %node, %error, "Raft leadership was not moved");
             }
         }
@@ -302,20 +306,22 @@ impl<R: Consensus, C: Clock> Task<R, C> {
         let Some(leadership) = &*memory else { return false };
         let now = self.clock.now();
         let reports = leadership.observations.values().flat_map(|o| o.members.values());
-        reports.filter(|o| now.since(o.at) <= plan::FRESH).all(|o| {
+        reports.filter(|o| now.since(o.at) <= plan::REPORT_TTL).all(|o| {
             !matches!(
                 o.report.condition,
-                Condition::Rewinding | Condition::Initialising | Condition::BootstrapFailed { .. }
+                MemberCondition::Rewinding
+                    | MemberCondition::Initialising
+                    | MemberCondition::BootstrapFailed { .. }
             )
         })
     }
 }
 
 /// Checks whether a finding explains a proposal, rather than only reporting a problem.
-fn decisive(finding: &Finding) -> bool {
+fn is_decisive(finding: &Finding) -> bool {
     !matches!(
         finding,
-        Finding::MemberSilent { .. }
+        Finding::MemberUnreachable { .. }
             | Finding::SpecRefused { .. }
             | Finding::MemberProblem { .. }
             | Finding::RegistrationRefused { .. }
@@ -324,7 +330,7 @@ fn decisive(finding: &Finding) -> bool {
 
 /// Checks whether a change only records information. Such a change neither makes the cluster
 /// unstable nor leads to further work.
-fn is_note(change: &Change) -> bool {
+fn is_informational(change: &Change) -> bool {
     matches!(change, Change::NoteHealth { .. } | Change::NotePosition { .. })
 }
 

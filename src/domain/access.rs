@@ -9,47 +9,47 @@ use std::collections::{BTreeMap, VecDeque};
 use quorate_types::{ClusterName, KeyName, NodeName, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Rejection, Reply};
+use crate::command::{CommandReply, Rejection};
 use crate::rule::Rule;
 
 /// Maximum number of API tokens. They are for operators and tools, not for an application's users.
 pub const KEYS_MAX: usize = 500;
 /// Maximum number of audit log entries. The oldest are dropped first.
-pub const LOG_MAX: usize = 1000;
+pub const AUDIT_LOG_MAX: usize = 1000;
 /// Length of a SHA-256 digest in hexadecimal digits.
 const DIGEST_CHARS: usize = 64;
 
 /// The replicated access control state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Access {
+pub struct AccessState {
     /// Encryption policy between nodes.
     #[serde(default)]
-    pub encryption: Encryption,
+    pub encryption: NodeEncryption,
     /// Whether the API requires authentication. Otherwise any client that reaches it may do
     /// anything, as in versions without API tokens.
     #[serde(default)]
     pub closed: bool,
     /// API tokens by name.
     #[serde(default)]
-    pub keys: BTreeMap<KeyName, Key>,
+    pub keys: BTreeMap<KeyName, ApiTokenRecord>,
     /// The current shared secret, once it has been rotated.
     #[serde(default)]
-    pub secret: Option<SecretInForce>,
+    pub secret: Option<CurrentSecret>,
     /// Invitations of nodes that may fetch the secret, by node name.
     #[serde(default)]
     pub invitations: BTreeMap<NodeName, Invitation>,
     /// Number of changes to the fields above.
     #[serde(default)]
     pub revision: u64,
-    /// The audit log of requested changes, oldest first; bounded by [`LOG_MAX`].
+    /// The audit log of requested changes, oldest first; bounded by [`AUDIT_LOG_MAX`].
     #[serde(default)]
-    pub log: VecDeque<Entry>,
+    pub log: VecDeque<AuditLogEntry>,
     /// ID of the next audit log entry.
     #[serde(default)]
     pub next_entry: u64,
 }
 
-impl Access {
+impl AccessState {
     /// Checks whether the state was never changed. It is then not serialized, because older
     /// versions have no field for it.
     pub fn is_default(&self) -> bool {
@@ -58,7 +58,7 @@ impl Access {
 
     /// Returns a copy without the audit log and without the invitations, which only the leader
     /// needs.
-    pub fn without_log(&self) -> Self {
+    pub fn without_audit_log(&self) -> Self {
         let Self { encryption, closed, revision, next_entry, .. } = *self;
         let (keys, secret) = (self.keys.clone(), self.secret.clone());
         let (invitations, log) = (BTreeMap::new(), VecDeque::new());
@@ -70,17 +70,20 @@ impl Access {
     ///
     /// # Errors
     /// The node has no valid invitation with this token, or it was used with another claim.
-    pub fn admits(
+    pub fn check_invitation(
         &self,
         node: &NodeName,
         digest: &str,
         claim: &str,
         now: WallMillis,
     ) -> Result<(), AccessRejection> {
-        let invited = |known: &&Invitation| known.until > now && same(&known.digest, digest);
-        let known = self.invitations.get(node).filter(invited);
-        let known = known.ok_or_else(|| AccessRejection::NotInvited { node: node.clone() })?;
-        match &known.used {
+        let invited = |invitation: &&Invitation| {
+            invitation.until > now && constant_time_eq(&invitation.digest, digest)
+        };
+        let invitation = self.invitations.get(node).filter(invited);
+        let invitation =
+            invitation.ok_or_else(|| AccessRejection::NotInvited { node: node.clone() })?;
+        match &invitation.used {
             Some(used) if used.claim != claim => {
                 let ago_ms = now.0.saturating_sub(used.at.0);
                 Err(AccessRejection::Used { node: node.clone(), ago_ms })
@@ -90,18 +93,23 @@ impl Access {
     }
 
     /// Returns the API token with this name and digest, unless it has expired.
-    pub fn key(&self, name: &KeyName, digest: &str, now: WallMillis) -> Result<&Key, KeyProblem> {
-        let known = self.keys.get(name).filter(|key| same(&key.digest, digest));
-        let key = known.ok_or(KeyProblem::Unknown)?;
+    pub fn find_token(
+        &self,
+        name: &KeyName,
+        digest: &str,
+        now: WallMillis,
+    ) -> Result<&ApiTokenRecord, ApiTokenError> {
+        let found = self.keys.get(name).filter(|key| constant_time_eq(&key.digest, digest));
+        let key = found.ok_or(ApiTokenError::Unknown)?;
         match key.until {
-            Some(until) if now >= until => Err(KeyProblem::Over { until }),
+            Some(until) if now >= until => Err(ApiTokenError::Expired { until }),
             _ => Ok(key),
         }
     }
 }
 
 /// Compares in a time that depends only on the lengths.
-fn same(a: &str, b: &str) -> bool {
+fn constant_time_eq(a: &str, b: &str) -> bool {
     let difference =
         a.bytes().zip(b.bytes()).fold(0, |all, (a, b)| std::hint::black_box(all | (a ^ b)));
     a.len() == b.len() && std::hint::black_box(difference) == 0
@@ -109,11 +117,11 @@ fn same(a: &str, b: &str) -> bool {
 
 /// The reason why an API token is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KeyProblem {
+pub enum ApiTokenError {
     /// No token has this name and digest: it was removed or never existed.
     Unknown,
     /// The token has expired.
-    Over {
+    Expired {
         /// Expiry time.
         until: WallMillis,
     },
@@ -122,7 +130,7 @@ pub enum KeyProblem {
 /// Encryption policy between nodes. Two nodes that support TLS always use it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Encryption {
+pub enum NodeEncryption {
     /// Unencrypted connections are allowed until no node needs them; the leader then requires
     /// encryption.
     #[default]
@@ -164,7 +172,7 @@ impl std::fmt::Display for Role {
 
 /// A stored API token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Key {
+pub struct ApiTokenRecord {
     /// The role that the token grants.
     pub role: Role,
     /// SHA-256 of the token, in hexadecimal digits.
@@ -178,7 +186,7 @@ pub struct Key {
 
 /// Metadata of the shared secret after a rotation. It does not reveal the secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SecretInForce {
+pub struct CurrentSecret {
     /// ID that distinguishes this secret from others.
     pub id: u64,
     /// The seed of the private standby names. It survives every rotation, so the names in a running
@@ -199,12 +207,12 @@ pub struct Invitation {
     /// Set once the invitation is used. It holds a value chosen by the node, so that the node can
     /// retry after a lost response.
     #[serde(default)]
-    pub used: Option<Used>,
+    pub used: Option<InvitationUse>,
 }
 
 /// A record of the use of an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Used {
+pub struct InvitationUse {
     /// The value chosen by the node that used the invitation.
     pub claim: String,
     /// Time of use.
@@ -217,7 +225,7 @@ pub struct Caller {
     /// Name of the API token or of the OS user; empty for an unauthenticated caller.
     pub name: String,
     /// How the caller was authenticated.
-    pub way: CallerWay,
+    pub way: CallerAuth,
     /// Origin of the call: an IP address or a node name.
     pub from: String,
 }
@@ -225,7 +233,7 @@ pub struct Caller {
 /// How a caller was authenticated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum CallerWay {
+pub enum CallerAuth {
     /// Locally, through a node's Unix socket.
     Socket,
     /// With an API token.
@@ -238,16 +246,16 @@ impl std::fmt::Display for Caller {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { name, way, from } = self;
         match way {
-            CallerWay::Socket => write!(f, "{name} on {from}"),
-            CallerWay::Key => write!(f, "{name} (key) from {from}"),
-            CallerWay::Open => write!(f, "somebody from {from}"),
+            CallerAuth::Socket => write!(f, "{name} on {from}"),
+            CallerAuth::Key => write!(f, "{name} (key) from {from}"),
+            CallerAuth::Open => write!(f, "somebody from {from}"),
         }
     }
 }
 
 /// An audit log entry: a requested change that was accepted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct AuditLogEntry {
     /// Sequential ID.
     pub id: u64,
     /// Time by the proposer's wall clock.
@@ -265,13 +273,13 @@ pub struct Entry {
 pub struct AccessCommand {
     /// Time of the proposal, by the proposer's wall clock.
     pub access_at: WallMillis,
-    pub access: AccessAct,
+    pub access: AccessChange,
 }
 
 /// A change to the access control state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum AccessAct {
+pub enum AccessChange {
     /// Adds an API token.
     Add {
         /// Token name, which must be unused.
@@ -288,11 +296,11 @@ pub enum AccessAct {
     /// Sets whether the API requires authentication.
     Close { closed: bool },
     /// Sets the encryption policy between nodes.
-    Encrypt { encryption: Encryption },
+    Encrypt { encryption: NodeEncryption },
     /// Rotates the shared secret. No other secret is accepted afterwards.
     ChangeSecret {
         /// The new secret's metadata. Its standby name seed is used only in the first rotation.
-        secret: SecretInForce,
+        secret: CurrentSecret,
     },
     /// Invites a node, replacing any earlier invitation for it.
     Invite {
@@ -314,18 +322,18 @@ pub enum AccessAct {
     },
 }
 
-impl AccessAct {
+impl AccessChange {
     /// Describes the change for the audit log.
-    pub fn what(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Self::Add { name, role, .. } => format!("added the key {name} ({role})"),
             Self::Remove { name } => format!("removed the key {name}"),
             Self::Close { closed: true } => "closed the API to callers without a key".to_owned(),
             Self::Close { closed: false } => "opened the API to everybody".to_owned(),
             Self::Encrypt { encryption } => match encryption {
-                Encryption::Automatic => "left encryption between nodes to the leader",
-                Encryption::Required => "required encryption between nodes",
-                Encryption::Optional => "allowed plain connections between nodes",
+                NodeEncryption::Automatic => "left encryption between nodes to the leader",
+                NodeEncryption::Required => "required encryption between nodes",
+                NodeEncryption::Optional => "allowed plain connections between nodes",
             }
             .to_owned(),
             Self::ChangeSecret { .. } => "changed the secret of the nodes".to_owned(),
@@ -380,27 +388,30 @@ impl AccessRejection {
 }
 
 /// Applies an access command. Total and deterministic; a rejection changes nothing.
-pub fn apply(access: &mut Access, command: &AccessCommand) -> Reply {
-    match change(access, command) {
+pub fn apply(access: &mut AccessState, command: &AccessCommand) -> CommandReply {
+    match apply_change(access, command) {
         Ok(true) => {
             access.revision += 1;
-            Reply::Applied { operation: None }
+            CommandReply::Applied { operation: None }
         }
-        Ok(false) => Reply::Nothing,
-        Err(rejection) => Reply::Rejected(Rejection::Access(rejection)),
+        Ok(false) => CommandReply::Nothing,
+        Err(rejection) => CommandReply::Rejected(Rejection::Access(rejection)),
     }
 }
 
 fn check_digest(digest: &str) -> Result<(), AccessRejection> {
-    let is_one = digest.len() == DIGEST_CHARS && digest.bytes().all(|b| b.is_ascii_hexdigit());
-    if is_one { Ok(()) } else { Err(AccessRejection::Digest) }
+    let is_valid = digest.len() == DIGEST_CHARS && digest.bytes().all(|b| b.is_ascii_hexdigit());
+    if is_valid { Ok(()) } else { Err(AccessRejection::Digest) }
 }
 
 /// Applies the command's change. Returns whether the state changed.
-fn change(access: &mut Access, command: &AccessCommand) -> Result<bool, AccessRejection> {
+fn apply_change(
+    access: &mut AccessState,
+    command: &AccessCommand,
+) -> Result<bool, AccessRejection> {
     let now = command.access_at;
     match &command.access {
-        AccessAct::Add { name, role, digest, until } => {
+        AccessChange::Add { name, role, digest, until } => {
             if access.keys.contains_key(name) {
                 return Err(AccessRejection::NameTaken { name: name.clone() });
             }
@@ -409,40 +420,45 @@ fn change(access: &mut Access, command: &AccessCommand) -> Result<bool, AccessRe
             }
             check_digest(digest)?;
             let (digest, made_at) = (digest.clone(), now);
-            access.keys.insert(name.clone(), Key { role: *role, digest, until: *until, made_at });
+            access.keys.insert(
+                name.clone(),
+                ApiTokenRecord { role: *role, digest, until: *until, made_at },
+            );
         }
-        AccessAct::Remove { name } => {
+        AccessChange::Remove { name } => {
             let removed = access.keys.remove(name);
             removed.ok_or_else(|| AccessRejection::Unknown { name: name.clone() })?;
         }
-        AccessAct::Close { closed } if access.closed == *closed => return Ok(false),
-        AccessAct::Close { closed } => access.closed = *closed,
-        AccessAct::Encrypt { encryption } if access.encryption == *encryption => return Ok(false),
-        AccessAct::Encrypt { encryption } => access.encryption = *encryption,
-        AccessAct::ChangeSecret { secret } => {
-            if access.secret.as_ref().is_some_and(|known| known.id == secret.id) {
+        AccessChange::Close { closed } if access.closed == *closed => return Ok(false),
+        AccessChange::Close { closed } => access.closed = *closed,
+        AccessChange::Encrypt { encryption } if access.encryption == *encryption => {
+            return Ok(false);
+        }
+        AccessChange::Encrypt { encryption } => access.encryption = *encryption,
+        AccessChange::ChangeSecret { secret } => {
+            if access.secret.as_ref().is_some_and(|existing| existing.id == secret.id) {
                 return Ok(false);
             }
             let names = access.secret.take().map(|former| former.names);
             let names = names.unwrap_or_else(|| secret.names.clone());
-            access.secret = Some(SecretInForce { names, ..secret.clone() });
+            access.secret = Some(CurrentSecret { names, ..secret.clone() });
         }
-        AccessAct::Invite { node, digest, until } => {
+        AccessChange::Invite { node, digest, until } => {
             check_digest(digest)?;
             // Expired invitations are removed when the next one is created.
-            access.invitations.retain(|_, known| known.until > now);
+            access.invitations.retain(|_, existing| existing.until > now);
             if access.invitations.len() >= KEYS_MAX && !access.invitations.contains_key(node) {
                 return Err(AccessRejection::TooMany);
             }
             let invitation = Invitation { digest: digest.clone(), until: *until, used: None };
             access.invitations.insert(node.clone(), invitation);
         }
-        AccessAct::Uninvite { node } => return Ok(access.invitations.remove(node).is_some()),
-        AccessAct::Admit { node, digest, claim } => {
-            access.admits(node, digest, claim, now)?;
+        AccessChange::Uninvite { node } => return Ok(access.invitations.remove(node).is_some()),
+        AccessChange::Admit { node, digest, claim } => {
+            access.check_invitation(node, digest, claim, now)?;
             match access.invitations.get_mut(node) {
-                Some(known) if known.used.is_none() => {
-                    known.used = Some(Used { claim: claim.clone(), at: now });
+                Some(existing) if existing.used.is_none() => {
+                    existing.used = Some(InvitationUse { claim: claim.clone(), at: now });
                 }
                 _ => return Ok(false),
             }
@@ -452,17 +468,17 @@ fn change(access: &mut Access, command: &AccessCommand) -> Result<bool, AccessRe
 }
 
 /// Appends a requested change to the audit log if it was applied.
-pub fn note(
-    access: &mut Access,
+pub fn record_audit_entry(
+    access: &mut AccessState,
     at: WallMillis,
     caller: &Caller,
     (cluster, what): (Option<ClusterName>, String),
-    reply: &Reply,
+    reply: &CommandReply,
 ) {
-    if !matches!(reply, Reply::Applied { .. }) {
+    if !matches!(reply, CommandReply::Applied { .. }) {
         return;
     }
-    access.log.push_back(Entry {
+    access.log.push_back(AuditLogEntry {
         id: access.next_entry,
         at,
         caller: caller.clone(),
@@ -470,7 +486,7 @@ pub fn note(
         what,
     });
     access.next_entry += 1;
-    while access.log.len() > LOG_MAX {
+    while access.log.len() > AUDIT_LOG_MAX {
         access.log.pop_front();
     }
 }
@@ -485,117 +501,120 @@ mod tests {
         KeyName::new(text).unwrap()
     }
 
-    fn act(access: &mut Access, act: AccessAct) -> Reply {
+    fn act(access: &mut AccessState, act: AccessChange) -> CommandReply {
         apply(access, &AccessCommand { access_at: AT, access: act })
     }
 
-    fn add(who: &str, until: Option<WallMillis>) -> AccessAct {
-        AccessAct::Add { name: name(who), role: Role::Operator, digest: "ab".repeat(32), until }
+    fn add(who: &str, until: Option<WallMillis>) -> AccessChange {
+        AccessChange::Add { name: name(who), role: Role::Operator, digest: "ab".repeat(32), until }
     }
 
     #[test]
-    fn a_key_opens_from_its_making_to_its_end_or_removal() {
-        let mut access = Access::default();
+    fn token_is_valid_until_expiry_or_removal() {
+        let mut access = AccessState::default();
         let digest = "ab".repeat(32);
-        let opens = |access: &Access, who, digest: &str, at| {
-            access.key(&name(who), digest, WallMillis(at)).map(|key| key.role)
+        let role_of = |access: &AccessState, who, digest: &str, at| {
+            access.find_token(&name(who), digest, WallMillis(at)).map(|key| key.role)
         };
-        assert_eq!(opens(&access, "ann", &digest, 1), Err(KeyProblem::Unknown));
-        let applied = Reply::Applied { operation: None };
+        assert_eq!(role_of(&access, "ann", &digest, 1), Err(ApiTokenError::Unknown));
+        let applied = CommandReply::Applied { operation: None };
         assert_eq!(act(&mut access, add("ann", Some(WallMillis(5_000)))), applied);
-        assert_eq!(opens(&access, "ann", &digest, 4_999), Ok(Role::Operator));
-        let over = KeyProblem::Over { until: WallMillis(5_000) };
-        assert_eq!(opens(&access, "ann", &digest, 5_000), Err(over));
+        assert_eq!(role_of(&access, "ann", &digest, 4_999), Ok(Role::Operator));
+        let expired = ApiTokenError::Expired { until: WallMillis(5_000) };
+        assert_eq!(role_of(&access, "ann", &digest, 5_000), Err(expired));
         for wrong in ["", "ab", &"ab".repeat(33), &"cd".repeat(32)] {
-            assert_eq!(opens(&access, "ann", wrong, 1), Err(KeyProblem::Unknown), "{wrong}");
+            assert_eq!(role_of(&access, "ann", wrong, 1), Err(ApiTokenError::Unknown), "{wrong}");
         }
-        assert_eq!(act(&mut access, AccessAct::Remove { name: name("ann") }), applied);
+        assert_eq!(act(&mut access, AccessChange::Remove { name: name("ann") }), applied);
         assert_eq!(access.revision, 2);
-        assert_eq!(opens(&access, "ann", &digest, 1), Err(KeyProblem::Unknown));
+        assert_eq!(role_of(&access, "ann", &digest, 1), Err(ApiTokenError::Unknown));
     }
 
     #[test]
     fn a_refusal_changes_nothing() {
-        let mut access = Access::default();
+        let mut access = AccessState::default();
         act(&mut access, add("ann", None));
         let before = access.clone();
         let rule = |reply| match reply {
-            Reply::Rejected(Rejection::Access(rejection)) => rejection.rule().name,
+            CommandReply::Rejected(Rejection::Access(rejection)) => rejection.rule().name,
             other => panic!("{other:?}"),
         };
         assert_eq!(rule(act(&mut access, add("ann", None))), "key.name-free");
-        assert_eq!(rule(act(&mut access, AccessAct::Remove { name: name("bob") })), "key.exists");
-        let short = AccessAct::Add {
+        assert_eq!(
+            rule(act(&mut access, AccessChange::Remove { name: name("bob") })),
+            "key.exists"
+        );
+        let short = AccessChange::Add {
             name: name("bob"),
             role: Role::Viewer,
             digest: "key itself".to_owned(),
             until: None,
         };
         assert_eq!(rule(act(&mut access, short)), "key.digest");
-        assert_eq!(act(&mut access, AccessAct::Close { closed: false }), Reply::Nothing);
+        assert_eq!(act(&mut access, AccessChange::Close { closed: false }), CommandReply::Nothing);
         assert_eq!(access, before);
     }
 
     #[test]
     fn an_invitation_is_used_once() {
-        let mut access = Access::default();
+        let mut access = AccessState::default();
         let node = NodeName::new("n4").unwrap();
-        let admit = |digit: &str, claim: &str| AccessAct::Admit {
+        let admit = |digit: &str, claim: &str| AccessChange::Admit {
             node: NodeName::new("n4").unwrap(),
             digest: digit.repeat(64),
             claim: claim.to_owned(),
         };
-        let invite = |digit: &str, until| AccessAct::Invite {
+        let invite = |digit: &str, until| AccessChange::Invite {
             node: node.clone(),
             digest: digit.repeat(64),
             until: WallMillis(until),
         };
         let rule = |reply| match reply {
-            Reply::Rejected(Rejection::Access(rejection)) => rejection.rule().name,
+            CommandReply::Rejected(Rejection::Access(rejection)) => rejection.rule().name,
             other => panic!("{other:?}"),
         };
-        let applied = Reply::Applied { operation: None };
+        let applied = CommandReply::Applied { operation: None };
         assert_eq!(rule(act(&mut access, admit("a", "x"))), "node.invited");
         assert_eq!(act(&mut access, invite("a", 5_000)), applied);
         assert_eq!(rule(act(&mut access, admit("b", "x"))), "node.invited");
         assert_eq!(act(&mut access, admit("a", "x")), applied);
         // A retry after a lost response succeeds; anyone else with the join file is told that it
         // was used.
-        assert_eq!(act(&mut access, admit("a", "x")), Reply::Nothing);
+        assert_eq!(act(&mut access, admit("a", "x")), CommandReply::Nothing);
         assert_eq!(rule(act(&mut access, admit("a", "y"))), "node.invitation-unused");
         // A new join file replaces the first.
         assert_eq!(act(&mut access, invite("c", 5_000)), applied);
         assert_eq!(rule(act(&mut access, admit("a", "x"))), "node.invited");
-        assert_eq!(act(&mut access, AccessAct::Uninvite { node: node.clone() }), applied);
+        assert_eq!(act(&mut access, AccessChange::Uninvite { node: node.clone() }), applied);
         assert_eq!(rule(act(&mut access, admit("c", "x"))), "node.invited");
         assert_eq!(act(&mut access, invite("a", AT.0)), applied);
         assert_eq!(rule(act(&mut access, admit("a", "x"))), "node.invited", "it is over");
     }
 
     #[test]
-    fn names_outlive_the_secret_that_they_were_made_of() {
-        let mut access = Access::default();
-        let change = |id, names: &str| AccessAct::ChangeSecret {
-            secret: SecretInForce { id, names: names.to_owned(), bridge: id.to_string() },
+    fn standby_name_seed_survives_secret_rotation() {
+        let mut access = AccessState::default();
+        let change = |id, names: &str| AccessChange::ChangeSecret {
+            secret: CurrentSecret { id, names: names.to_owned(), bridge: id.to_string() },
         };
         act(&mut access, change(1, "first"));
         act(&mut access, change(2, "second"));
-        assert_eq!(act(&mut access, change(2, "third")), Reply::Nothing);
-        let known = access.without_log().secret.unwrap();
-        assert_eq!((known.id, &*known.names, &*known.bridge), (2, "first", "2"));
+        assert_eq!(act(&mut access, change(2, "third")), CommandReply::Nothing);
+        let current = access.without_audit_log().secret.unwrap();
+        assert_eq!((current.id, &*current.names, &*current.bridge), (2, "first", "2"));
     }
 
     #[test]
-    fn the_log_is_bounded_and_has_only_what_was_accepted() {
-        let mut access = Access::default();
+    fn audit_log_is_bounded_and_has_only_applied_changes() {
+        let mut access = AccessState::default();
         let caller =
-            Caller { name: "ann".to_owned(), way: CallerWay::Key, from: "10.0.0.5".to_owned() };
-        let mut note = |reply: &Reply| {
-            super::note(&mut access, AT, &caller, (None, "x".to_owned()), reply);
+            Caller { name: "ann".to_owned(), way: CallerAuth::Key, from: "10.0.0.5".to_owned() };
+        let mut note = |reply: &CommandReply| {
+            super::record_audit_entry(&mut access, AT, &caller, (None, "x".to_owned()), reply);
         };
-        note(&Reply::Nothing);
-        (0..LOG_MAX + 3).for_each(|_| note(&Reply::Applied { operation: None }));
-        assert_eq!(access.log.len(), LOG_MAX);
+        note(&CommandReply::Nothing);
+        (0..AUDIT_LOG_MAX + 3).for_each(|_| note(&CommandReply::Applied { operation: None }));
+        assert_eq!(access.log.len(), AUDIT_LOG_MAX);
         assert_eq!(access.log[0].id, 3);
         assert_eq!(access.log[0].caller.to_string(), "ann (key) from 10.0.0.5");
     }

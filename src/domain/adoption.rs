@@ -21,7 +21,7 @@ pub const IMPORTED_MAX: usize = 500;
 /// The role in which a server last ran, according to `pg_control`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Was {
+pub enum LastRole {
     /// A primary that was shut down cleanly.
     Primary,
     /// A standby that was shut down cleanly.
@@ -32,14 +32,14 @@ pub enum Was {
 
 /// An existing data directory that an agent may adopt on the operator's request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Adoptable {
+pub struct AdoptableData {
     pub system_id: SystemId,
     /// The data's timeline.
     pub epoch: Epoch,
     /// End of WAL for a cleanly shut down primary; otherwise a lower bound.
     pub end: Lsn,
     /// The role in which the server last ran.
-    pub was: Was,
+    pub was: LastRole,
     /// Timeline history: the start LSN of each timeline.
     pub lineage: Lineage,
     /// Human-readable obstacles to the adoption, with hints.
@@ -75,7 +75,7 @@ pub struct Adoptable {
     pub stored: Option<String>,
 }
 
-impl Adoptable {
+impl AdoptableData {
     /// Returns the reason, if any, why this data cannot be adopted under the given system
     /// identifier and timeline.
     pub fn refusal(&self, system_id: SystemId, epoch: Epoch) -> Option<String> {
@@ -123,7 +123,7 @@ pub struct Adoption {
 
 /// The cluster's record of the adopted data. Members that were absent use it to start over.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Adopted {
+pub struct AdoptedData {
     /// Number of this cluster incarnation, greater than any earlier one.
     pub life: u64,
     /// The member whose data was adopted.
@@ -139,7 +139,7 @@ pub struct Adopted {
     pub base: Epoch,
 }
 
-impl Adopted {
+impl AdoptedData {
     /// Returns the LSN up to which a standby on timeline `epoch` can share this data's WAL; `None`
     /// if that timeline is not in its history.
     pub fn shared_until(&self, epoch: Epoch) -> Option<Lsn> {
@@ -150,13 +150,13 @@ impl Adopted {
 
     /// Checks whether a standby's data is a prefix of this data, judging by its control file and
     /// the file names in its `pg_wal`. Only such a standby can follow; any other is reinitialized.
-    pub fn contains(&self, own: &Adoptable) -> bool {
-        own.was == Was::Standby
-            && own.problems.is_empty()
-            && own.system_id == self.system_id
-            && own.seen <= self.epoch
-            && !own.lineage.contradicts(&self.lineage)
-            && self.shared_until(own.epoch).is_some_and(|until| own.end <= until)
+    pub fn contains(&self, data: &AdoptableData) -> bool {
+        data.was == LastRole::Standby
+            && data.problems.is_empty()
+            && data.system_id == self.system_id
+            && data.seen <= self.epoch
+            && !data.lineage.contradicts(&self.lineage)
+            && self.shared_until(data.epoch).is_some_and(|until| data.end <= until)
     }
 }
 
@@ -243,10 +243,10 @@ impl AdoptionRefusal {
 
 /// Chooses the primary's data directory. `named` is the operator's choice, which resolves doubtful
 /// cases but overrides no other refusal.
-pub fn choose<'a>(
-    found: &'a BTreeMap<MemberName, Adoptable>,
+pub fn choose_primary_data<'a>(
+    found: &'a BTreeMap<MemberName, AdoptableData>,
     named: Option<&MemberName>,
-) -> Result<(&'a MemberName, &'a Adoptable), AdoptionRefusal> {
+) -> Result<(&'a MemberName, &'a AdoptableData), AdoptionRefusal> {
     let Some((first, one)) = found.iter().next() else { return Err(AdoptionRefusal::NoData) };
     if let Some((other, _)) = found.iter().find(|(_, a)| a.system_id != one.system_id) {
         let (one, other) = (first.clone(), other.clone());
@@ -255,32 +255,40 @@ pub fn choose<'a>(
     if let Some(named) = named {
         let unfit = || AdoptionRefusal::Unfit { member: named.clone() };
         let (member, data) = found.get_key_value(named).ok_or_else(unfit)?;
-        if data.was == Was::Standby || data.standby {
+        if data.was == LastRole::Standby || data.standby {
             return Err(AdoptionRefusal::Standby { member: member.clone() });
         }
         return Ok((member, data));
     }
-    let primaries: Vec<_> = found.iter().filter(|(_, a)| a.was == Was::Primary).collect();
+    let primaries: Vec<_> = found.iter().filter(|(_, a)| a.was == LastRole::Primary).collect();
     let [(member, primary)] = primaries.as_slice() else {
         let primaries = primaries.into_iter().map(|(name, _)| name.clone()).collect();
         return Err(AdoptionRefusal::Primaries { primaries });
     };
-    for (other, theirs) in found.iter().filter(|(name, _)| name != member) {
-        let more = |why: String| {
+    for (other, other_data) in found.iter().filter(|(name, _)| name != member) {
+        let not_newest = |reason: String| {
             let (member, other) = ((*member).clone(), other.clone());
-            Err(AdoptionRefusal::NotTheNewest { member, other, why })
+            Err(AdoptionRefusal::NotTheNewest { member, other, why: reason })
         };
-        if theirs.was == Was::Unclear {
-            return more("it was not shut down cleanly, so where its log ends is not known".into());
+        if other_data.was == LastRole::Unclear {
+            return not_newest(
+                "it was not shut down cleanly, so where its log ends is not known".into(),
+            );
         }
-        if theirs.epoch > primary.epoch {
-            return more(format!("its timeline is {}, and not {}", theirs.epoch, primary.epoch));
+        if other_data.epoch > primary.epoch {
+            return not_newest(format!(
+                "its timeline is {}, and not {}",
+                other_data.epoch, primary.epoch
+            ));
         }
-        if theirs.end > primary.end {
-            return more(format!("it ends at {} or later, and not at {}", theirs.end, primary.end));
+        if other_data.end > primary.end {
+            return not_newest(format!(
+                "it ends at {} or later, and not at {}",
+                other_data.end, primary.end
+            ));
         }
-        if theirs.epoch == primary.epoch && theirs.lineage.contradicts(&primary.lineage) {
-            return more("one timeline begins at two places".to_owned());
+        if other_data.epoch == primary.epoch && other_data.lineage.contradicts(&primary.lineage) {
+            return not_newest("one timeline begins at two places".to_owned());
         }
     }
     Ok((member, primary))

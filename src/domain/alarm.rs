@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::Level;
+use crate::level::FeatureLevel;
 
 /// Maximum number of alarms accepted per member.
 pub const ALARMS_MAX: usize = 32;
@@ -143,7 +143,7 @@ impl AlarmCode {
     }
 }
 
-/// Alarm codes that came with [`Level::SECOND`], each with the older code that reports it below
+/// Alarm codes that came with [`FeatureLevel::SECOND`], each with the older code that reports it below
 /// that level. An older controller or agent cannot read a report with an unknown code.
 const ALARMS_OF_SECOND: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::StartStuck, AlarmCode::NewConnection),
@@ -151,7 +151,7 @@ const ALARMS_OF_SECOND: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::AddressMissing, AlarmCode::PortTaken),
     (AlarmCode::Backup, AlarmCode::ArchiveFailing),
 ];
-/// Alarm codes that came with [`Level::THIRD`], each with the older code that reports it below that level.
+/// Alarm codes that came with [`FeatureLevel::THIRD`], each with the older code that reports it below that level.
 const ALARMS_OF_THIRD: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::BinariesReplaced, AlarmCode::PendingRestart),
     (AlarmCode::ReadinessCheck, AlarmCode::SettingsChanged),
@@ -162,9 +162,9 @@ const ALARMS_OF_THIRD: &[(AlarmCode, AlarmCode)] = &[
 /// level.
 const NOTICES_OF_SECOND: &[(NoticeCode, NoticeCode)] = &[];
 
-fn older<T: Copy + PartialEq>(code: T, level: Level, newer: &[(T, T)]) -> Option<T> {
-    let known = newer.iter().find(|(new, _)| *new == code && level < Level::SECOND);
-    known.map(|(_, old)| *old)
+fn fallback_code<T: Copy + PartialEq>(code: T, level: FeatureLevel, newer: &[(T, T)]) -> Option<T> {
+    let entry = newer.iter().find(|(new, _)| *new == code && level < FeatureLevel::SECOND);
+    entry.map(|(_, old)| *old)
 }
 
 /// A lasting problem with a member.
@@ -186,16 +186,21 @@ impl Alarm {
     }
 
     /// Creates an alarm about one object of the member.
-    pub fn about(code: AlarmCode, subject: impl Into<String>, text: impl Into<String>) -> Self {
+    pub fn with_subject(
+        code: AlarmCode,
+        subject: impl Into<String>,
+        text: impl Into<String>,
+    ) -> Self {
         Self { code, subject: subject.into(), text: text.into() }
     }
 
     /// Converts the alarm to a form that nodes at this feature level can read.
-    pub fn as_of(&self, level: Level) -> Self {
-        let third =
-            ALARMS_OF_THIRD.iter().find(|(new, _)| *new == self.code && level < Level::THIRD);
+    pub fn for_level(&self, level: FeatureLevel) -> Self {
+        let third = ALARMS_OF_THIRD
+            .iter()
+            .find(|(new, _)| *new == self.code && level < FeatureLevel::THIRD);
         let code = third.map_or(self.code, |(_, old)| *old);
-        let code = older(code, level, ALARMS_OF_SECOND).unwrap_or(code);
+        let code = fallback_code(code, level, ALARMS_OF_SECOND).unwrap_or(code);
         if code == self.code {
             return self.clone();
         }
@@ -247,7 +252,7 @@ pub enum NoticeCode {
     Restarted,
     /// The agent accepted a new generation of the control plane.
     GenerationObeyed,
-    /// A sealed standby fetched WAL from another during a failover. Used only from [`Level::THIRD`] on.
+    /// A sealed standby fetched WAL from another during a failover. Used only from [`FeatureLevel::THIRD`] on.
     CaughtUp,
     /// A hook ran.
     HookRan,
@@ -301,8 +306,8 @@ pub struct Notice {
 
 impl Notice {
     /// Converts the notice to a form that nodes at this feature level can read.
-    pub fn as_of(&self, level: Level) -> Self {
-        let code = older(self.code, level, NOTICES_OF_SECOND).unwrap_or(self.code);
+    pub fn for_level(&self, level: FeatureLevel) -> Self {
+        let code = fallback_code(self.code, level, NOTICES_OF_SECOND).unwrap_or(self.code);
         Self { code, ..self.clone() }
     }
 }
@@ -312,18 +317,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_newer_kind_is_told_as_an_older_one() {
+    fn new_code_falls_back_below_its_level() {
         let newer = [(AlarmCode::Failsafe, AlarmCode::ControllerDown)];
-        let at = |level| older(AlarmCode::Failsafe, level, &newer);
-        assert_eq!(at(Level::FIRST), Some(AlarmCode::ControllerDown));
-        assert_eq!(at(Level::SECOND), None);
-        assert_eq!(older(AlarmCode::SpaceLow, Level::FIRST, &newer), None);
+        let at = |level| fallback_code(AlarmCode::Failsafe, level, &newer);
+        assert_eq!(at(FeatureLevel::FIRST), Some(AlarmCode::ControllerDown));
+        assert_eq!(at(FeatureLevel::SECOND), None);
+        assert_eq!(fallback_code(AlarmCode::SpaceLow, FeatureLevel::FIRST, &newer), None);
         // One fallback step is enough: a fallback code is never new itself.
         for (_, old) in ALARMS_OF_SECOND {
-            assert_eq!(older(*old, Level::FIRST, ALARMS_OF_SECOND), None, "{old:?}");
+            assert_eq!(fallback_code(*old, FeatureLevel::FIRST, ALARMS_OF_SECOND), None, "{old:?}");
         }
         for (_, old) in NOTICES_OF_SECOND {
-            assert_eq!(older(*old, Level::FIRST, NOTICES_OF_SECOND), None, "{old:?}");
+            assert_eq!(
+                fallback_code(*old, FeatureLevel::FIRST, NOTICES_OF_SECOND),
+                None,
+                "{old:?}"
+            );
         }
     }
 }

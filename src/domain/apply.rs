@@ -17,18 +17,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_types::{Epoch, GuardId, MemberName, WallMillis};
 
 use crate::alarm::{ALARMS_MAX, Alarm, NOTICES_MAX, Notice, bounded};
-use crate::candidate::{self, Proof, Refusal};
-use crate::command::{Basis, Change, Command, Grant, Rejection, Reply};
-use crate::event::{AtStake, Event, EventKind};
+use crate::candidate::{self, CandidateRefusal, GrantProof};
+use crate::command::{Change, Command, CommandReply, Grant, GrantBasis, Rejection};
+use crate::event::{DataLossRisk, Event, EventKind};
 use crate::lineage::Lineage;
 use crate::mutant::{self, Mutant};
-use crate::observation::{Sealed, Sequence};
+use crate::observation::{ReportSequence, SealedState};
 use crate::restore;
 use crate::state::{
-    CloseReason, Closed, ClusterState, ControlState, HISTORY_MAX, Member, Operation, Phase, Stage,
-    Tenure,
+    CloseReason, ClusterPhase, ClusterState, ControlState, EpochClosure, HISTORY_MAX, Member,
+    Operation, Tenure, TenureStage,
 };
-use crate::sync::{SyncConfig, Uncovered};
+use crate::sync::{SyncConfig, UncoveredConfig};
 
 pub use spec::check as check_spec;
 
@@ -41,45 +41,47 @@ pub const MEMBERS_MAX: usize = 64;
 
 /// Position of a command in the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Position {
+pub struct RaftPosition {
     /// Term of the Raft leader that proposed the command.
     pub term: u64,
     pub index: u64,
 }
 
 /// Applies one command.
-pub fn apply(state: &mut ControlState, position: Position, command: &Command) -> Reply {
+pub fn apply(state: &mut ControlState, position: RaftPosition, command: &Command) -> CommandReply {
     if let Change::CreateCluster { spec } = &command.change {
-        return clusters::come(state, command.at, &command.cluster, spec)
-            .unwrap_or_else(Reply::Rejected);
+        return clusters::create_on_registration(state, command.at, &command.cluster, spec)
+            .unwrap_or_else(CommandReply::Rejected);
     }
     if let Change::Clusters(change) = &command.change {
         return clusters::change(state, command.at, &command.cluster, change)
-            .unwrap_or_else(Reply::Rejected);
+            .unwrap_or_else(CommandReply::Rejected);
     }
     let Some(cluster) = state.clusters.get_mut(&command.cluster) else {
-        return Reply::Rejected(Rejection::UnknownCluster { cluster: command.cluster.clone() });
+        return CommandReply::Rejected(Rejection::UnknownCluster {
+            cluster: command.cluster.clone(),
+        });
     };
-    match change(cluster, position, command.at, &command.change) {
+    match apply_to_cluster(cluster, position, command.at, &command.change) {
         Ok(reply) => reply,
-        Err(rejection) => Reply::Rejected(rejection),
+        Err(rejection) => CommandReply::Rejected(rejection),
     }
 }
 
-pub(super) use verify::{abandon_operation, unproven};
+pub(super) use verify::{abandon_operation, missing_from_evidence};
 
-const APPLIED: Reply = Reply::Applied { operation: None };
+const APPLIED: CommandReply = CommandReply::Applied { operation: None };
 
 // Every arm checks all of its preconditions before it changes anything.
-fn change(
+fn apply_to_cluster(
     state: &mut ClusterState,
-    position: Position,
+    position: RaftPosition,
     at: WallMillis,
     change: &Change,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     match change {
-        Change::CreateCluster { .. } | Change::Clusters(_) => Ok(Reply::Nothing),
-        Change::RegisterMember { .. } => register(state, at, change),
+        Change::CreateCluster { .. } | Change::Clusters(_) => Ok(CommandReply::Nothing),
+        Change::RegisterMember { .. } => register_member(state, at, change),
         Change::BeginBootstrap { member } => begin_bootstrap(state, at, member),
         Change::AbandonBootstrap { member, why } => abandon_bootstrap(state, at, member, why),
         Change::FinishBootstrap { .. } => finish_bootstrap(state, at, change),
@@ -92,7 +94,7 @@ fn change(
                     stage: "lost, not proven to be stopped".to_owned(),
                 });
             }
-            close(state, at, *reason, *stopped);
+            close_epoch(state, at, *reason, *stopped);
             Ok(APPLIED)
         }
         Change::RecordStop { expect_epoch } => record_stop(state, at, *expect_epoch),
@@ -113,7 +115,7 @@ fn change(
             finish_sync_change(state, at, *expect_epoch, expect_syncs)
         }
         Change::Requested { token, change } => {
-            state.once(token, |state| self::change(state, position, at, change))
+            state.execute_once(token, |state| self::apply_to_cluster(state, position, at, change))
         }
         Change::CatchUp(order) => {
             expect_closed(state, order.epoch)?;
@@ -128,16 +130,16 @@ fn change(
             Ok(APPLIED)
         }
         Change::NoteHealth { member, alarms, notices, upto } => {
-            note_health(state, at, member, alarms, notices, *upto)
+            record_health(state, at, member, alarms, notices, *upto)
         }
         Change::UpdateSpec { expect_revision, spec, by } => {
             spec::update(state, at, *expect_revision, spec, by)
         }
         Change::RollBackSpec { expect_revision, to, member, setting, why } => {
-            let refused = spec::Refused { member, setting, why };
-            spec::roll_back(state, at, *expect_revision, *to, &refused)
+            let rejected = spec::RejectedSetting { member, setting, reason: why };
+            spec::roll_back(state, at, *expect_revision, *to, &rejected)
         }
-        Change::Adopt(adoption) => adopt::begin(state, at, adoption),
+        Change::Adopt(adoption) => adopt::begin_adoption(state, at, adoption),
         Change::Membership(change) => members::change(state, at, change),
         Change::StartSwitchover { .. }
         | Change::StartFailover { .. }
@@ -210,7 +212,7 @@ fn expect_member(state: &ClusterState, member: &MemberName) -> Result<(), Reject
 fn expect_promotable(state: &ClusterState, member: &MemberName) -> Result<(), Rejection> {
     expect_member(state, member)?;
     match state.members.get(member) {
-        Some(m) if !m.may_lead() => Err(Rejection::Tagged { member: member.clone() }),
+        Some(m) if !m.is_promotable() => Err(Rejection::Tagged { member: member.clone() }),
         _ => Ok(()),
     }
 }
@@ -235,9 +237,9 @@ fn check_sync(
     primary: &MemberName,
     epoch: Epoch,
 ) -> Result<(), Rejection> {
-    let bad = |why: String| Err(Rejection::BadSync { config: sync.to_string(), why });
-    if let Some(why) = sync.problem() {
-        return bad(why);
+    let bad = |reason: String| Err(Rejection::BadSync { config: sync.to_string(), why: reason });
+    if let Some(reason) = sync.problem() {
+        return bad(reason);
     }
     if sync.epoch != epoch {
         return bad(format!("it has to carry epoch {epoch}"));
@@ -250,30 +252,30 @@ fn check_sync(
     }
     for member in &sync.members {
         expect_member(state, member)?;
-        if !state.may_confirm(member, primary) {
+        if !state.may_acknowledge(member, primary) {
             return bad(format!("{member} is tagged or leaves, so it counts in no quorum"));
         }
-        if state.is_given_up(member) {
+        if state.is_data_discarded(member) {
             return bad(format!("the data of {member} is given up for a copy"));
         }
     }
     Ok(())
 }
 
-fn phase_name(phase: &Phase) -> String {
+fn phase_name(phase: &ClusterPhase) -> String {
     match phase {
-        Phase::AwaitingMembers => "waiting for its members".to_owned(),
-        Phase::Bootstrapping { member } => format!("being bootstrapped by {member}"),
-        Phase::Adopting { member, .. } => format!("being adopted with the data of {member}"),
-        Phase::Running => "running".to_owned(),
+        ClusterPhase::AwaitingMembers => "waiting for its members".to_owned(),
+        ClusterPhase::Bootstrapping { member } => format!("being bootstrapped by {member}"),
+        ClusterPhase::Adopting { member, .. } => format!("being adopted with the data of {member}"),
+        ClusterPhase::Running => "running".to_owned(),
     }
 }
 
-fn stage_name(stage: &Stage) -> String {
+fn stage_name(stage: &TenureStage) -> String {
     match stage {
-        Stage::Granted => "granted",
-        Stage::Promoted => "promoted",
-        Stage::Active { .. } => "active",
+        TenureStage::Granted => "granted",
+        TenureStage::Promoted => "promoted",
+        TenureStage::Active { .. } => "active",
     }
     .to_owned()
 }
@@ -282,12 +284,12 @@ fn stage_name(stage: &Stage) -> String {
 
 /// Records an event. If a cluster-wide operation is running and the event can be one of its steps,
 /// links the event to it.
-pub(super) fn record(state: &mut ClusterState, at: WallMillis, kind: EventKind) {
+pub(super) fn record_event(state: &mut ClusterState, at: WallMillis, kind: EventKind) {
     let operation = state.operation.clone();
-    record_within(state, at, kind, operation.as_ref());
+    record_operation_event(state, at, kind, operation.as_ref());
 }
 
-fn record_within(
+fn record_operation_event(
     state: &mut ClusterState,
     at: WallMillis,
     kind: EventKind,
@@ -295,24 +297,30 @@ fn record_within(
 ) {
     let id = state.next_event;
     state.next_event += 1;
-    let event = Event::new(id, at, state.epoch, kind).within(operation);
+    let event = Event::new(id, at, state.epoch, kind).with_operation(operation);
     state.history.push_back(event);
     while state.history.len() > HISTORY_MAX {
         // Evict member-reported events first, so that decisions are kept longer.
-        let said = |e: &Event| e.kind.is_said();
-        let many = state.history.iter().filter(|e| said(e)).count() > HISTORY_MAX / 2;
-        let oldest = state.history.iter().position(said).filter(|_| many).unwrap_or(0);
+        let is_reported = |e: &Event| e.kind.is_member_report();
+        let mostly_reported =
+            state.history.iter().filter(|e| is_reported(e)).count() > HISTORY_MAX / 2;
+        let oldest =
+            state.history.iter().position(is_reported).filter(|_| mostly_reported).unwrap_or(0);
         state.history.remove(oldest);
     }
 }
 
 // ---- members and bootstrap ----
 
-fn register(state: &mut ClusterState, at: WallMillis, change: &Change) -> Result<Reply, Rejection> {
+fn register_member(
+    state: &mut ClusterState,
+    at: WallMillis,
+    change: &Change,
+) -> Result<CommandReply, Rejection> {
     let Change::RegisterMember { member, node, address, agent_address, priority, tags, system_id } =
         change
     else {
-        return Ok(Reply::Nothing);
+        return Ok(CommandReply::Nothing);
     };
     members::expect_not_removed(state, member)?;
     if let Some(existing) = state.members.get(member)
@@ -349,8 +357,8 @@ fn register(state: &mut ClusterState, at: WallMillis, change: &Change) -> Result
             return Err(Rejection::ForeignData { member: member.clone(), found, expected });
         }
         (None, Some(found))
-            if !matches!(&state.phase, Phase::Bootstrapping { member: m } if m == member)
-                && !matches!(&state.phase, Phase::Adopting { system_id, .. } if *system_id == found) =>
+            if !matches!(&state.phase, ClusterPhase::Bootstrapping { member: m } if m == member)
+                && !matches!(&state.phase, ClusterPhase::Adopting { system_id, .. } if *system_id == found) =>
         {
             return Err(Rejection::UnknownData { member: member.clone(), found });
         }
@@ -363,34 +371,35 @@ fn register(state: &mut ClusterState, at: WallMillis, change: &Change) -> Result
         priority: *priority,
         tags: tags.clone(),
     };
-    let leads = state.open_tenure().is_some_and(|t| t.member == *member);
-    let known = state.members.get(member);
-    if leads && known.is_none_or(Member::may_lead) && !new.may_lead() {
+    let is_primary = state.open_tenure().is_some_and(|t| t.member == *member);
+    let previous = state.members.get(member);
+    if is_primary && previous.is_none_or(Member::is_promotable) && !new.is_promotable() {
         return Err(Rejection::PrimaryTagged { member: member.clone() });
     }
-    if known.is_some_and(Member::may_lead) && !new.may_lead() {
-        let others = state.members.iter().any(|(name, m)| name != member && m.may_lead());
-        if !others {
+    if previous.is_some_and(Member::is_promotable) && !new.is_promotable() {
+        let other_promotable =
+            state.members.iter().any(|(name, m)| name != member && m.is_promotable());
+        if !other_promotable {
             return Err(Rejection::LastTagged { member: member.clone() });
         }
         // During a change of primary, this member may be the one that holds the acknowledged
         // commits.
-        let active = |t: &Tenure| matches!(t.stage, Stage::Active { .. });
-        let settled = state.operation.is_none() && state.open_tenure().is_some_and(active);
-        if state.tenure.is_some() && !settled {
+        let active = |t: &Tenure| matches!(t.stage, TenureStage::Active { .. });
+        let stable = state.operation.is_none() && state.open_tenure().is_some_and(active);
+        if state.tenure.is_some() && !stable {
             return Err(Rejection::TaggedInChange { member: member.clone() });
         }
     }
     match state.members.insert(member.clone(), new.clone()) {
-        Some(old) if old == new => return Ok(Reply::Nothing),
-        Some(_) => record(state, at, EventKind::MemberChanged { member: member.clone() }),
+        Some(old) if old == new => return Ok(CommandReply::Nothing),
+        Some(_) => record_event(state, at, EventKind::MemberChanged { member: member.clone() }),
         None => {
             let kind = EventKind::MemberRegistered {
                 member: member.clone(),
                 node: node.clone(),
                 address: new.address,
             };
-            record(state, at, kind);
+            record_event(state, at, kind);
         }
     }
     Ok(APPLIED)
@@ -400,17 +409,17 @@ fn begin_bootstrap(
     state: &mut ClusterState,
     at: WallMillis,
     member: &MemberName,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     verify::expect_verified(state)?;
     expect_member(state, member)?;
-    if state.phase != Phase::AwaitingMembers || state.system_id.is_some() {
+    if state.phase != ClusterPhase::AwaitingMembers || state.system_id.is_some() {
         return Err(Rejection::WrongPhase { phase: phase_name(&state.phase) });
     }
     for expected in &state.spec.bootstrap_members {
         expect_member(state, expected)?;
     }
-    state.phase = Phase::Bootstrapping { member: member.clone() };
-    record(state, at, EventKind::BootstrapStarted { member: member.clone() });
+    state.phase = ClusterPhase::Bootstrapping { member: member.clone() };
+    record_event(state, at, EventKind::BootstrapStarted { member: member.clone() });
     Ok(APPLIED)
 }
 
@@ -418,14 +427,14 @@ fn abandon_bootstrap(
     state: &mut ClusterState,
     at: WallMillis,
     member: &MemberName,
-    why: &str,
-) -> Result<Reply, Rejection> {
-    if state.phase != (Phase::Bootstrapping { member: member.clone() }) {
+    reason: &str,
+) -> Result<CommandReply, Rejection> {
+    if state.phase != (ClusterPhase::Bootstrapping { member: member.clone() }) {
         return Err(Rejection::WrongPhase { phase: phase_name(&state.phase) });
     }
-    state.phase = Phase::AwaitingMembers;
-    let kind = EventKind::BootstrapAbandoned { member: member.clone(), why: bounded(why) };
-    record(state, at, kind);
+    state.phase = ClusterPhase::AwaitingMembers;
+    let kind = EventKind::BootstrapAbandoned { member: member.clone(), why: bounded(reason) };
+    record_event(state, at, kind);
     Ok(APPLIED)
 }
 
@@ -433,13 +442,13 @@ fn finish_bootstrap(
     state: &mut ClusterState,
     at: WallMillis,
     change: &Change,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     let Change::FinishBootstrap { member, system_id, epoch } = change else {
-        return Ok(Reply::Nothing);
+        return Ok(CommandReply::Nothing);
     };
     let (lineage, adopted) = match &state.phase {
-        Phase::Bootstrapping { member: m } if m == member => (Lineage::root(*epoch), false),
-        Phase::Adopting { member: m, system_id: id, epoch: e, lineage }
+        ClusterPhase::Bootstrapping { member: m } if m == member => (Lineage::root(*epoch), false),
+        ClusterPhase::Adopting { member: m, system_id: id, epoch: e, lineage }
             if (m, id, e) == (member, system_id, epoch) =>
         {
             (lineage.clone(), true)
@@ -455,7 +464,7 @@ fn finish_bootstrap(
         (Some(found), true) => found.base.max(*epoch),
         _ => *epoch,
     };
-    state.phase = Phase::Running;
+    state.phase = ClusterPhase::Running;
     state.system_id = Some(*system_id);
     state.epoch = base;
     state.lineage = lineage;
@@ -467,8 +476,8 @@ fn finish_bootstrap(
         epoch: base,
         member: member.clone(),
         guard: GuardId::from_bytes([0; 16]),
-        stage: Stage::Promoted,
-        closed: Some(Closed { reason: CloseReason::Initial, at }),
+        stage: TenureStage::Promoted,
+        closed: Some(EpochClosure { reason: CloseReason::Initial, at }),
         stopped: true,
         failsafe: false,
         peers: BTreeSet::new(),
@@ -479,15 +488,20 @@ fn finish_bootstrap(
         true => EventKind::Adopted { member, system_id, epoch: *epoch },
         false => EventKind::BootstrapFinished { member, system_id },
     };
-    record(state, at, kind);
+    record_event(state, at, kind);
     Ok(APPLIED)
 }
 
 // ---- epochs ----
 
-pub(super) fn close(state: &mut ClusterState, at: WallMillis, reason: CloseReason, stopped: bool) {
+pub(super) fn close_epoch(
+    state: &mut ClusterState,
+    at: WallMillis,
+    reason: CloseReason,
+    stopped: bool,
+) {
     let Some(tenure) = &mut state.tenure else { return };
-    tenure.closed = Some(Closed { reason, at });
+    tenure.closed = Some(EpochClosure { reason, at });
     tenure.stopped = stopped;
     let (closed, member) = (tenure.epoch, tenure.member.clone());
     if reason == CloseReason::Crashed {
@@ -495,45 +509,49 @@ pub(super) fn close(state: &mut ClusterState, at: WallMillis, reason: CloseReaso
         let excess = state.crashes.len().saturating_sub(CRASHES_MAX);
         state.crashes.drain(..excess);
     }
-    record(state, at, EventKind::EpochClosed { closed, member, reason, stopped });
+    record_event(state, at, EventKind::EpochClosed { closed, member, reason, stopped });
 }
 
-fn record_stop(state: &mut ClusterState, at: WallMillis, epoch: Epoch) -> Result<Reply, Rejection> {
+fn record_stop(
+    state: &mut ClusterState,
+    at: WallMillis,
+    epoch: Epoch,
+) -> Result<CommandReply, Rejection> {
     if expect_closed(state, epoch)?.stopped {
-        return Ok(Reply::Nothing);
+        return Ok(CommandReply::Nothing);
     }
-    let Some(tenure) = &mut state.tenure else { return Ok(Reply::Nothing) };
+    let Some(tenure) = &mut state.tenure else { return Ok(CommandReply::Nothing) };
     tenure.stopped = true;
     let member = tenure.member.clone();
-    record(state, at, EventKind::StopProven { closed: epoch, member });
+    record_event(state, at, EventKind::StopProven { closed: epoch, member });
     Ok(APPLIED)
 }
 
 fn apply_grant(
     state: &mut ClusterState,
-    position: Position,
+    position: RaftPosition,
     at: WallMillis,
     grant: &Grant,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     let epoch = grant.expect_epoch;
     expect_not_paused(state)?;
     let tenure = expect_closed(state, epoch)?;
     match grant.basis {
-        Basis::Stopped if !tenure.stopped => return Err(Rejection::NotStopped { epoch }),
-        Basis::Expired { term }
+        GrantBasis::Stopped if !tenure.stopped => return Err(Rejection::NotStopped { epoch }),
+        GrantBasis::Expired { term }
             if term != position.term && !mutant::without(Mutant::ExpiryOfAnyTerm) =>
         {
             return Err(Rejection::OtherLeadership { epoch });
         }
-        Basis::Sealed if !candidate::may_be_early(state) => {
+        GrantBasis::Sealed if !candidate::allows_early_failover(state) => {
             return Err(Rejection::NotStopped { epoch });
         }
-        Basis::Stopped | Basis::Expired { .. } | Basis::Sealed => {}
+        GrantBasis::Stopped | GrantBasis::Expired { .. } | GrantBasis::Sealed => {}
     }
     failsafe::expect_lapsed(state, tenure, grant)?;
     expect_syncs(state, &grant.expect_syncs)?;
     expect_member(state, &grant.member)?;
-    restore::expect_restored(state, grant)?;
+    restore::check_restore_grant(state, grant)?;
     let next = epoch.next();
     if next.0 >= u64::from(u32::MAX) {
         return Err(Rejection::BadSpec { why: "timelines are exhausted".to_owned() });
@@ -548,26 +566,26 @@ fn apply_grant(
     let (proof, by) = match (&state.operation, grant.accept_data_loss, grant.within_lag_of) {
         // Accepting data loss does not prove that the old primary can no longer acknowledge
         // commits.
-        _ if grant.basis == Basis::Sealed => (Proof::Silence, String::new()),
-        (_, None, None) => (Proof::Quorum, String::new()),
-        (_, None, Some(end)) => (Proof::WithinLagOf(end), "max_lag_bytes".to_owned()),
+        _ if grant.basis == GrantBasis::Sealed => (GrantProof::Fenced, String::new()),
+        (_, None, None) => (GrantProof::Quorum, String::new()),
+        (_, None, Some(end)) => (GrantProof::WithinLagOf(end), "max_lag_bytes".to_owned()),
         (Some(op), Some(id), _)
-            if op.id == id && (op.accepts_loss() || state.restoring().is_some()) =>
+            if op.id == id && (op.accepts_loss() || state.pending_restore().is_some()) =>
         {
-            (Proof::Waived, op.by.clone())
+            (GrantProof::Waived, op.by.clone())
         }
         (_, Some(id), _) => return Err(Rejection::NoSuchOperation { id }),
     };
-    if let Some(member) = grant.uncounted.first().filter(|_| proof != Proof::Waived) {
-        let why = "its data counts in no quorum, and nobody has accepted loss".to_owned();
+    if let Some(member) = grant.uncounted.first().filter(|_| proof != GrantProof::Waived) {
+        let reason = "its data counts in no quorum, and nobody has accepted loss".to_owned();
         let member = member.clone();
-        return Err(Rejection::Candidate(Refusal::BadEvidence { member, why }));
+        return Err(Rejection::Candidate(CandidateRefusal::BadEvidence { member, why: reason }));
     }
-    let wish = candidate::wish(state, at);
-    let chosen = candidate::choose(state, &grant.evidence, wish.as_ref(), proof)
+    let preference = candidate::preferred_candidate(state, at);
+    let chosen = candidate::choose(state, &grant.evidence, preference.as_ref(), proof)
         .map_err(Rejection::Candidate)?;
     if chosen.member != grant.member || chosen.guard != grant.guard {
-        return Err(Rejection::Candidate(Refusal::NotTheBest {
+        return Err(Rejection::Candidate(CandidateRefusal::NotTheBest {
             member: grant.member.clone(),
             better: chosen.member.clone(),
         }));
@@ -575,20 +593,20 @@ fn apply_grant(
     verify::expect_raised(state)?;
     let (wal_epoch, lsn) = (chosen.wal_epoch, chosen.lsn);
     let waived = grant.uncounted.contains(&chosen.member);
-    let counts = |s: &&Sealed| !grant.uncounted.contains(&s.member);
-    let proven: Vec<Sealed> = grant.evidence.iter().filter(counts).cloned().collect();
+    let counts = |s: &&SealedState| !grant.uncounted.contains(&s.member);
+    let proven: Vec<SealedState> = grant.evidence.iter().filter(counts).cloned().collect();
     // A waiver that turns out to be unnecessary does not count as data loss.
     let uncovered = candidate::uncovered(state, &proven);
-    let more = |s: &Sealed| (s.wal_epoch, s.lsn) > (wal_epoch, lsn);
-    let there: BTreeSet<&MemberName> = grant.evidence.iter().map(|s| &s.member).collect();
-    let in_doubt = !unproven(state, &there).is_empty();
-    let loss = matches!(proof, Proof::Waived | Proof::WithinLagOf(_))
-        && (waived || !uncovered.is_empty() || in_doubt || grant.evidence.iter().any(more));
+    let has_more_wal = |s: &SealedState| (s.wal_epoch, s.lsn) > (wal_epoch, lsn);
+    let sealed_members: BTreeSet<&MemberName> = grant.evidence.iter().map(|s| &s.member).collect();
+    let in_doubt = !missing_from_evidence(state, &sealed_members).is_empty();
+    let loss = matches!(proof, GrantProof::Waived | GrantProof::WithinLagOf(_))
+        && (waived || !uncovered.is_empty() || in_doubt || grant.evidence.iter().any(has_more_wal));
     if loss {
-        give_up_uncovered(state, &proven, &uncovered);
+        drop_uncovered_syncs(state, &proven, &uncovered);
     }
     let primary_end = grant.within_lag_of;
-    let at_stake = loss.then_some(AtStake { by, uncovered, primary_end });
+    let at_stake = loss.then_some(DataLossRisk { by, uncovered, primary_end });
     let peers = failsafe::peers(state, &grant.member);
     state.catch_up = None;
     state.epoch = next;
@@ -596,7 +614,7 @@ fn apply_grant(
         epoch: next,
         member: grant.member.clone(),
         guard: grant.guard.clone(),
-        stage: Stage::Granted,
+        stage: TenureStage::Granted,
         closed: None,
         stopped: false,
         failsafe: state.spec.failsafe && !peers.is_empty(),
@@ -609,7 +627,7 @@ fn apply_grant(
     } else {
         add_sync(state, grant.sync.clone());
     }
-    members::keep_granted(state, at, &grant.member);
+    members::cancel_removal_of_grantee(state, at, &grant.member);
     let kind = EventKind::Granted {
         member: grant.member.clone(),
         wal_epoch,
@@ -618,14 +636,18 @@ fn apply_grant(
         at_stake,
         sync: grant.sync.clone(),
     };
-    record(state, at, kind);
+    record_event(state, at, kind);
     Ok(APPLIED)
 }
 
 /// Drops the synchronous configurations that the evidence does not cover. Covered ones stay in
 /// force: if the chosen member is lost before it becomes active, the next failover must cover them
 /// too.
-fn give_up_uncovered(state: &mut ClusterState, evidence: &[Sealed], uncovered: &[Uncovered]) {
+fn drop_uncovered_syncs(
+    state: &mut ClusterState,
+    evidence: &[SealedState],
+    uncovered: &[UncoveredConfig],
+) {
     state.syncs.retain(|c| !uncovered.iter().any(|u| u.config == *c));
     // If only a combination of an epoch's configurations is uncovered, keep the newest one of that
     // epoch.
@@ -642,15 +664,15 @@ fn record_promotion(
     epoch: Epoch,
     guard: &GuardId,
     lineage: &Lineage,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     let tenure = expect_holder(state, epoch, guard)?;
-    if tenure.stage != Stage::Granted {
-        return Ok(Reply::Nothing);
+    if tenure.stage != TenureStage::Granted {
+        return Ok(CommandReply::Nothing);
     }
     let member = tenure.member.clone();
-    let bad = |why: String| Err(Rejection::BadLineage { member: member.clone(), why });
-    if let Some(why) = lineage.problem() {
-        return bad(why);
+    let bad = |reason: String| Err(Rejection::BadLineage { member: member.clone(), why: reason });
+    if let Some(reason) = lineage.problem() {
+        return bad(reason);
     }
     let start = match lineage.last() {
         Some(last) if last.epoch == epoch => last.start,
@@ -661,9 +683,9 @@ fn record_promotion(
     }
     state.lineage = lineage.clone();
     if let Some(tenure) = &mut state.tenure {
-        tenure.stage = Stage::Promoted;
+        tenure.stage = TenureStage::Promoted;
     }
-    record(state, at, EventKind::Promoted { member, start });
+    record_event(state, at, EventKind::Promoted { member, start });
     Ok(APPLIED)
 }
 
@@ -674,13 +696,13 @@ fn activate(
     guard: &GuardId,
     syncs: &[SyncConfig],
     postmaster_start_us: i64,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     let tenure = expect_holder(state, epoch, guard)?;
     let member = tenure.member.clone();
     match tenure.stage {
-        Stage::Promoted => {}
-        Stage::Active { .. } => return Ok(Reply::Nothing),
-        Stage::Granted => {
+        TenureStage::Promoted => {}
+        TenureStage::Active { .. } => return Ok(CommandReply::Nothing),
+        TenureStage::Granted => {
             let stage = stage_name(&tenure.stage);
             return Err(Rejection::WrongStage { epoch, stage });
         }
@@ -690,9 +712,9 @@ fn activate(
     // The new primary's data is authoritative from now on, so verification ends.
     state.verify = None;
     if let Some(tenure) = &mut state.tenure {
-        tenure.stage = Stage::Active { postmaster_start_us };
+        tenure.stage = TenureStage::Active { postmaster_start_us };
     }
-    record(state, at, EventKind::Activated { member: member.clone() });
+    record_event(state, at, EventKind::Activated { member: member.clone() });
     if let Some(op) = &state.operation
         && op.epoch < epoch
     {
@@ -704,53 +726,54 @@ fn activate(
 
 // ---- alarms and notices from agents ----
 
-fn note_health(
+fn record_health(
     state: &mut ClusterState,
     at: WallMillis,
     member: &MemberName,
     alarms: &[Alarm],
     notices: &[Notice],
-    upto: Sequence,
-) -> Result<Reply, Rejection> {
+    upto: ReportSequence,
+) -> Result<CommandReply, Rejection> {
     expect_member(state, member)?;
-    let wanted: Vec<Alarm> = alarms.iter().take(ALARMS_MAX).map(Alarm::bounded).collect();
-    let held = state.alarms.get(member).cloned().unwrap_or_default();
+    let reported: Vec<Alarm> = alarms.iter().take(ALARMS_MAX).map(Alarm::bounded).collect();
+    let stored = state.alarms.get(member).cloned().unwrap_or_default();
     let has = |list: &[Alarm], alarm: &Alarm| list.iter().any(|a| a.key() == alarm.key());
     let mut changed = false;
-    for alarm in wanted.iter().filter(|a| !has(&held, a)) {
+    for alarm in reported.iter().filter(|a| !has(&stored, a)) {
         let (member, alarm) = (member.clone(), alarm.clone());
-        record(state, at, EventKind::AlarmRaised { member, alarm });
+        record_event(state, at, EventKind::AlarmRaised { member, alarm });
         changed = true;
     }
-    for alarm in held.iter().filter(|a| !has(&wanted, a)) {
+    for alarm in stored.iter().filter(|a| !has(&reported, a)) {
         let (code, subject) = (alarm.code, alarm.subject.clone());
-        record(state, at, EventKind::AlarmCleared { member: member.clone(), code, subject });
+        record_event(state, at, EventKind::AlarmCleared { member: member.clone(), code, subject });
         changed = true;
     }
     if changed {
         // Keep the stored text of an alarm that is still raised. The member's report has the latest
         // text.
-        let kept = wanted
+        let merged = reported
             .into_iter()
-            .map(|a| held.iter().find(|h| h.key() == a.key()).cloned().unwrap_or(a));
-        let kept: Vec<Alarm> = kept.collect();
-        match kept.is_empty() {
+            .map(|a| stored.iter().find(|h| h.key() == a.key()).cloned().unwrap_or(a));
+        let merged: Vec<Alarm> = merged.collect();
+        match merged.is_empty() {
             true => _ = state.alarms.remove(member),
-            false => _ = state.alarms.insert(member.clone(), kept),
+            false => _ = state.alarms.insert(member.clone(), merged),
         }
     }
-    let known = state.noticed.get(member).filter(|s| s.run == upto.run).map_or(0, |s| s.number);
-    let new = notices.iter().filter(|n| n.number > known && n.number <= upto.number);
+    let last_number =
+        state.noticed.get(member).filter(|s| s.run == upto.run).map_or(0, |s| s.number);
+    let new = notices.iter().filter(|n| n.number > last_number && n.number <= upto.number);
     let new: Vec<&Notice> = new.take(NOTICES_MAX).collect();
     for notice in &new {
         let (code, text) = (notice.code, bounded(&notice.text));
-        record(state, at, EventKind::Noticed { member: member.clone(), code, text });
+        record_event(state, at, EventKind::Noticed { member: member.clone(), code, text });
         changed = true;
     }
     if !new.is_empty() {
         state.noticed.insert(member.clone(), upto);
     }
-    Ok(if changed { APPLIED } else { Reply::Nothing })
+    Ok(if changed { APPLIED } else { CommandReply::Nothing })
 }
 
 // ---- synchronous configurations ----
@@ -781,7 +804,7 @@ fn begin_sync_change(
     epoch: Epoch,
     syncs: &[SyncConfig],
     to: &SyncConfig,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     let primary = expect_open(state, epoch)?.member.clone();
     expect_syncs(state, syncs)?;
     check_sync(state, to, &primary, epoch)?;
@@ -797,7 +820,7 @@ fn begin_sync_change(
     if mutant::without(Mutant::NoJointChange) {
         keep_newest_sync(state);
     }
-    record(state, at, EventKind::SyncChanging { to: to.clone() });
+    record_event(state, at, EventKind::SyncChanging { to: to.clone() });
     Ok(APPLIED)
 }
 
@@ -806,18 +829,18 @@ fn finish_sync_change(
     at: WallMillis,
     epoch: Epoch,
     syncs: &[SyncConfig],
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     let tenure = expect_open(state, epoch)?;
-    if !matches!(tenure.stage, Stage::Active { .. }) {
+    if !matches!(tenure.stage, TenureStage::Active { .. }) {
         return Err(Rejection::WrongStage { epoch, stage: stage_name(&tenure.stage) });
     }
     expect_syncs(state, syncs)?;
     if state.syncs.len() < 2 {
-        return Ok(Reply::Nothing);
+        return Ok(CommandReply::Nothing);
     }
     keep_newest_sync(state);
     if let Some(to) = state.syncs.last().cloned() {
-        record(state, at, EventKind::SyncChanged { to });
+        record_event(state, at, EventKind::SyncChanged { to });
     }
     Ok(APPLIED)
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// Archive progress as reported by a primary. Of two values, the greater one is newer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Archived {
+pub struct ArchiveProgress {
     /// Epoch of the reporting primary.
     pub epoch: Epoch,
     /// Whether the primary has stopped, which makes this report final.
@@ -26,21 +26,21 @@ pub struct Archived {
     /// WAL that is neither in the archive nor on the primary. Within an epoch a gap can close, but
     /// no new one opens.
     #[serde(default)]
-    pub hole: Reverse<Option<Hole>>,
+    pub hole: Reverse<Option<ArchiveGap>>,
 }
 
 /// Range of whole WAL segments missing from the archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Hole {
+pub struct ArchiveGap {
     /// Start LSN, inclusive.
     pub from: Lsn,
     /// End LSN, exclusive.
     pub end: Lsn,
 }
 
-impl Hole {
+impl ArchiveGap {
     /// Whether the gap contains the segment that starts at `lsn`.
-    pub fn has(&self, lsn: Lsn) -> bool {
+    pub fn contains(&self, lsn: Lsn) -> bool {
         (self.from..self.end).contains(&lsn)
     }
 }

@@ -3,12 +3,12 @@
 use crate::clusters::ClustersChange;
 use crate::command::Change;
 use crate::membership::MembershipChange;
-use crate::nodes::{NodesAct, NodesCommand};
-use crate::operation::{Later, Restart};
+use crate::nodes::{NodesAction, NodesCommand};
+use crate::operation::{Restart, ScheduledAction};
 
 impl Change {
     /// Returns a human-readable description of the change.
-    pub fn what(&self) -> String {
+    pub fn audit_description(&self) -> String {
         match self {
             Self::CreateCluster { .. } | Self::Clusters(ClustersChange::Create { .. }) => {
                 "created the cluster".to_owned()
@@ -30,8 +30,8 @@ impl Change {
             Self::StartRestore { member, .. } => format!("restored data of {member} takes over"),
             Self::StartReinitialise { member, .. } => format!("copied {member} anew"),
             Self::Schedule { what, .. } => match what {
-                Later::Switchover { .. } => "scheduled a switchover".to_owned(),
-                Later::Restart { .. } => "scheduled a restart".to_owned(),
+                ScheduledAction::Switchover { .. } => "scheduled a switchover".to_owned(),
+                ScheduledAction::Restart { .. } => "scheduled a restart".to_owned(),
             },
             Self::CancelOperation { operation, .. } => format!("called operation {operation} off"),
             Self::Pause { .. } => "pause".to_owned(),
@@ -46,7 +46,7 @@ impl Change {
                 MembershipChange::FinishRemoval { member, .. } => format!("{member} is removed"),
                 MembershipChange::Permit { member, .. } => format!("{member} may come back"),
             },
-            Self::Requested { change, .. } => change.what(),
+            Self::Requested { change, .. } => change.audit_description(),
             // The remaining changes come from the control plane, not from a user request.
             _ => "a step of the control plane".to_owned(),
         }
@@ -55,12 +55,12 @@ impl Change {
 
 impl NodesCommand {
     /// Returns a human-readable description of the command.
-    pub fn what(&self) -> String {
+    pub fn audit_description(&self) -> String {
         match &self.act {
-            NodesAct::Add { name, .. } => format!("added node {name}"),
-            NodesAct::Remove { id } => format!("removal of node {id}"),
-            NodesAct::Keep { id } => format!("node {id} stays"),
-            NodesAct::Expire { id } => format!("gave node {id} up"),
+            NodesAction::Add { name, .. } => format!("added node {name}"),
+            NodesAction::Remove { id } => format!("removal of node {id}"),
+            NodesAction::Keep { id } => format!("node {id} stays"),
+            NodesAction::Expire { id } => format!("gave node {id} up"),
         }
     }
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 use quorate_types::{Lsn, Timeline, WallMillis, calendar};
 use serde::{Deserialize, Serialize};
 
-use crate::glance::span;
+use crate::glance::format_duration;
 use crate::observation::Observations;
-use crate::standby::{Following, STALE_MS};
+use crate::standby::{STALE_MS, StandbyClusterMember};
 
 /// Status that the backup process reports for the member on its node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Note {
+pub struct BackupStatus {
     /// Oldest LSN that is not yet in the repositories. Members retain WAL from here on. `None` if
     /// no WAL needs to be retained.
     pub log_wanted: Option<Lsn>,
@@ -23,7 +23,7 @@ pub struct Note {
     pub log_until: Option<(Timeline, Lsn)>,
     /// Maximum number of WAL bytes retained for the repositories.
     pub log_bytes_max: Option<u64>,
-    pub coverage: Coverage,
+    pub coverage: BackupCoverage,
     /// Current problems, each with a hint.
     pub problems: Vec<String>,
 }
@@ -31,7 +31,7 @@ pub struct Note {
 /// Recovery window and backup health of a cluster, as one member found them in the repositories.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Coverage {
+pub struct BackupCoverage {
     /// When the member last listed the backups in the repositories; 0 if never.
     pub looked: WallMillis,
     /// Earliest point-in-time recovery target; `None` if no base backup connects to the newest WAL.
@@ -39,7 +39,7 @@ pub struct Coverage {
     /// Every transaction committed up to this time can be restored.
     pub until: Option<WallMillis>,
     /// The newest base backup.
-    pub base: Option<Base>,
+    pub base: Option<BaseBackupInfo>,
     /// Oldest of the repositories' last successful test restores; `None` if a repository has not
     /// passed one.
     pub verified: Option<WallMillis>,
@@ -65,10 +65,10 @@ pub struct Coverage {
     pub streams: bool,
     /// Replay status of the member, while it is in a standby cluster and its server responds.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub following: Option<Following>,
+    pub following: Option<StandbyClusterMember>,
     /// Status of the operator's custom backup command, if one is configured.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub command: Option<Ran>,
+    pub command: Option<BackupCommandStatus>,
     /// Changes whenever a member asks the primary to archive its pending WAL and all members to read the repositories
     /// again. `None` if a member's version does not take part: it relies on continuous archiving and on polling.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -78,7 +78,7 @@ pub struct Coverage {
 /// Status of the operator's custom base backup command, as known to one member.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Ran {
+pub struct BackupCommandStatus {
     /// When the command last succeeded, on any member.
     pub ended: Option<WallMillis>,
     /// When the current run on this member started.
@@ -90,71 +90,76 @@ pub struct Ran {
 /// Completion time and size of a base backup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Base {
+pub struct BaseBackupInfo {
     /// Completion time.
     pub ended: WallMillis,
     /// Total size of the backup's files.
     pub bytes: u64,
 }
 
-impl Coverage {
+impl BackupCoverage {
     /// Merges the coverage reported by several members, taking the newest value of each field.
     /// Returns `None` if no member has any information.
-    pub fn of_all<'a>(members: impl IntoIterator<Item = &'a Self>) -> Option<Self> {
-        let all: Vec<_> = members.into_iter().filter(|one| one.is_known()).collect();
-        let looked = *all.iter().max_by_key(|one| one.looked)?;
+    pub fn merge<'a>(members: impl IntoIterator<Item = &'a Self>) -> Option<Self> {
+        let all: Vec<_> = members.into_iter().filter(|coverage| coverage.is_known()).collect();
+        let last_listed = *all.iter().max_by_key(|coverage| coverage.looked)?;
         // The primary reports its archived WAL and the reachable repositories every few seconds.
-        let sent = all.iter().max_by_key(|one| one.until)?;
-        let commands = || all.iter().filter_map(|one| one.command.as_ref());
-        let command = commands().next().map(|_| Ran {
-            ended: commands().filter_map(|ran| ran.ended).max(),
-            since: commands().filter_map(|ran| ran.since).max(),
-            problem: commands().find_map(|ran| ran.problem.clone()),
+        let last_archived = all.iter().max_by_key(|coverage| coverage.until)?;
+        let commands = || all.iter().filter_map(|coverage| coverage.command.as_ref());
+        let command = commands().next().map(|_| BackupCommandStatus {
+            ended: commands().filter_map(|status| status.ended).max(),
+            since: commands().filter_map(|status| status.since).max(),
+            problem: commands().find_map(|status| status.problem.clone()),
         });
         // A sum changes with every member's token, whatever their clocks say.
-        let mut tokens = all.iter().filter(|one| one.is_ours()).map(|one| one.refresh_token);
+        let mut tokens = all
+            .iter()
+            .filter(|coverage| coverage.has_builtin_backups())
+            .map(|coverage| coverage.refresh_token);
         let refresh_token = tokens.try_fold(0_u64, |sum, token| Some(sum.wrapping_add(token?)));
         Some(Self {
             refresh_token,
             command,
-            until: sent.until,
+            until: last_archived.until,
             following: all
                 .iter()
-                .filter(|one| looked.looked.0 - one.looked.0 < STALE_MS)
-                .filter_map(|one| one.following.as_ref())
+                .filter(|coverage| last_listed.looked.0 - coverage.looked.0 < STALE_MS)
+                .filter_map(|coverage| coverage.following.as_ref())
                 .min_by_key(|state| state.lag_ms)
                 .cloned(),
-            sites_away: sent.sites_away,
-            streams: all.iter().any(|one| one.streams),
-            incomplete: sent.incomplete.clone(),
-            ..looked.clone()
+            sites_away: last_archived.sites_away,
+            streams: all.iter().any(|coverage| coverage.streams),
+            incomplete: last_archived.incomplete.clone(),
+            ..last_listed.clone()
         })
     }
 
     /// Whether there is any backup information, built-in or from a custom command.
     pub fn is_known(&self) -> bool {
-        self.is_ours() || self.command.is_some()
+        self.has_builtin_backups() || self.command.is_some()
     }
 
     /// Whether Quorate's built-in backups exist or are configured.
-    pub fn is_ours(&self) -> bool {
+    pub fn has_builtin_backups(&self) -> bool {
         self.looked > WallMillis(0)
     }
 
     /// Returns the completion time of the newest base backup, built-in or from a custom command.
-    pub fn newest(&self) -> Option<WallMillis> {
-        let by_command = self.command.as_ref().and_then(|ran| ran.ended);
+    pub fn last_base_backup_time(&self) -> Option<WallMillis> {
+        let by_command = self.command.as_ref().and_then(|status| status.ended);
         self.base.map(|base| base.ended).max(by_command)
     }
 
     /// Merges the coverage of all members that have reported.
-    pub fn of_members(observations: &Observations) -> Option<Self> {
-        Self::of_all(observations.members.values().filter_map(|seen| seen.report.backups.as_ref()))
+    pub fn from_observations(observations: &Observations) -> Option<Self> {
+        Self::merge(
+            observations.members.values().filter_map(|observed| observed.report.backups.as_ref()),
+        )
     }
 
     /// Returns the age of the latest restorable point (the current RPO), or `None` if nothing can
     /// be restored.
-    pub fn behind(&self, now: WallMillis) -> Option<Duration> {
+    pub fn recovery_lag(&self, now: WallMillis) -> Option<Duration> {
         // The last commit of an idle cluster is old, and a standby cluster that has replayed it lacks nothing.
         let following =
             self.following.as_ref().filter(|_| now.0.saturating_sub(self.looked.0) < STALE_MS);
@@ -163,25 +168,26 @@ impl Coverage {
     }
 
     /// Returns a one-line human-readable summary without a final period.
-    pub fn said(&self, now: WallMillis) -> String {
-        let ago = |at: WallMillis| format!("{} ago", span(since(at, now)));
-        let command = self.command.as_ref().map(|ran| match ran.ended {
+    pub fn summary(&self, now: WallMillis) -> String {
+        let ago = |at: WallMillis| format!("{} ago", format_duration(since(at, now)));
+        let command = self.command.as_ref().map(|status| match status.ended {
             Some(at) => format!("base backup by your command {}", ago(at)),
             None => "no base backup by your command yet".to_owned(),
         });
-        if !self.is_ours() {
+        if !self.has_builtin_backups() {
             return command.unwrap_or_default();
         }
-        let command = command.map_or_else(String::new, |said| format!("; {said}"));
+        let command = command.map_or_else(String::new, |text| format!("; {text}"));
         let (Some(from), Some(until)) = (self.from, self.until) else {
             return format!("not recoverable yet: there is no base backup with its log{command}");
         };
-        let behind = span(self.behind(now).unwrap_or_default());
-        let (from, until) = (calendar::second(from.0), calendar::second(until.0));
+        let lag = format_duration(self.recovery_lag(now).unwrap_or_default());
+        let (from, until) =
+            (calendar::format_timestamp(from.0), calendar::format_timestamp(until.0));
         let verified = match self.verified {
             Some(at) => match &self.unchecked {
                 None => format!("verified {}", ago(at)),
-                Some(why) => format!("restored {} but tables not checked ({why})", ago(at)),
+                Some(reason) => format!("restored {} but tables not checked ({reason})", ago(at)),
             },
             None => "not verified yet".to_owned(),
         };
@@ -191,7 +197,7 @@ impl Coverage {
             [] => String::new(),
             _ => format!("; not fully recoverable from {}", lacking.join(" or ")),
         };
-        let away = match self.sites_away {
+        let unreachable = match self.sites_away {
             0 => "",
             1 => ", one site is away",
             _ => ", all sites are away",
@@ -203,7 +209,7 @@ impl Coverage {
             Some(leader) => format!("follows {leader}; "),
         };
         format!(
-            "{follows}recoverable from {from} to {until}, {behind} behind, {verified}{away}{lacking}{command}"
+            "{follows}recoverable from {from} to {until}, {lag} behind, {verified}{unreachable}{lacking}{command}"
         )
     }
 }
@@ -218,54 +224,62 @@ mod tests {
 
     const DAY: u64 = 86_400_000;
 
-    fn word(looked: u64, from: u64, until: u64) -> Coverage {
+    fn coverage(looked: u64, from: u64, until: u64) -> BackupCoverage {
         let (from, until) = (Some(WallMillis(from)), Some(WallMillis(until)));
-        Coverage { looked: WallMillis(looked), from, until, ..Coverage::default() }
+        BackupCoverage { looked: WallMillis(looked), from, until, ..BackupCoverage::default() }
     }
 
     #[test]
-    fn of_each_thing_the_newest_word_counts() {
-        let primary = Coverage { sites_away: 1, ..word(5, 1, 90) };
+    fn merge_takes_newest_value_of_each_field() {
+        let primary = BackupCoverage { sites_away: 1, ..coverage(5, 1, 90) };
         let verified = Some(WallMillis(3));
-        let standby = Coverage { verified, ..word(7, 2, 60) };
-        let silent = Coverage::default();
-        let all = Coverage::of_all([&silent, &primary, &standby]);
-        let expected = Coverage { sites_away: 1, verified, ..word(7, 2, 90) };
+        let standby = BackupCoverage { verified, ..coverage(7, 2, 60) };
+        let empty = BackupCoverage::default();
+        let all = BackupCoverage::merge([&empty, &primary, &standby]);
+        let expected = BackupCoverage { sites_away: 1, verified, ..coverage(7, 2, 90) };
         assert_eq!(all, Some(expected));
-        assert_eq!(Coverage::of_all([&silent]), None);
+        assert_eq!(BackupCoverage::merge([&empty]), None);
     }
 
     #[test]
     fn the_refresh_token_follows_every_member_and_needs_all() {
         let token = |tokens: [Option<u64>; 2]| {
-            let members = tokens.map(|refresh_token| Coverage { refresh_token, ..word(5, 1, 9) });
-            Coverage::of_all(&members).unwrap().refresh_token
+            let members =
+                tokens.map(|refresh_token| BackupCoverage { refresh_token, ..coverage(5, 1, 9) });
+            BackupCoverage::merge(&members).unwrap().refresh_token
         };
         assert_ne!(token([Some(90), Some(1)]), token([Some(90), Some(2)]));
         assert_eq!(token([Some(90), None]), None);
     }
 
     #[test]
-    fn one_line_says_what_can_be_restored() {
+    fn summary_describes_recovery_window() {
         let now = WallMillis(1_798_086_245_678);
-        let known = word(1, now.0 - 9 * DAY, now.0 - 2_000);
-        let said = "recoverable from 2026-12-15 04:24:05Z to 2026-12-24 04:24:03Z, 2.0 s behind";
-        assert_eq!(known.said(now), format!("{said}, not verified yet"));
+        let base = coverage(1, now.0 - 9 * DAY, now.0 - 2_000);
+        let prefix = "recoverable from 2026-12-15 04:24:05Z to 2026-12-24 04:24:03Z, 2.0 s behind";
+        assert_eq!(base.summary(now), format!("{prefix}, not verified yet"));
         let verified = Some(WallMillis(now.0 - 3 * DAY));
-        let tried = Coverage { verified, sites_away: 1, ..known.clone() };
-        assert_eq!(tried.said(now), format!("{said}, verified 3 days ago, one site is away"));
+        let tested = BackupCoverage { verified, sites_away: 1, ..base.clone() };
+        assert_eq!(tested.summary(now), format!("{prefix}, verified 3 days ago, one site is away"));
         let (unchecked, damaged) = (Some("no pg_amcheck".to_owned()), vec!["s3://b".to_owned()]);
-        let doubtful = Coverage { verified, unchecked, damaged, ..known.clone() };
-        let doubts = "restored 3 days ago but tables not checked (no pg_amcheck); not fully recoverable from s3://b";
-        assert_eq!(doubtful.said(now), format!("{said}, {doubts}"));
-        let none = Coverage { from: None, ..known };
-        assert_eq!(none.said(now), "not recoverable yet: there is no base backup with its log");
-        let ran = |ended| Some(Ran { ended, ..Ran::default() });
-        let other = Coverage { command: ran(Some(WallMillis(now.0 - DAY))), ..Coverage::default() };
-        assert_eq!(other.said(now), "base backup by your command 24 h ago");
-        let both = Coverage { command: ran(None), ..none.clone() };
-        assert!(both.said(now).ends_with("with its log; no base backup by your command yet"));
-        assert_eq!(Coverage::of_all([&other, &both]).unwrap().command, other.command);
-        assert_eq!((none.behind(now), tried.behind(now)), (None, Some(Duration::from_secs(2))));
+        let degraded = BackupCoverage { verified, unchecked, damaged, ..base.clone() };
+        let warnings = "restored 3 days ago but tables not checked (no pg_amcheck); not fully recoverable from s3://b";
+        assert_eq!(degraded.summary(now), format!("{prefix}, {warnings}"));
+        let none = BackupCoverage { from: None, ..base };
+        assert_eq!(none.summary(now), "not recoverable yet: there is no base backup with its log");
+        let command_status =
+            |ended| Some(BackupCommandStatus { ended, ..BackupCommandStatus::default() });
+        let other = BackupCoverage {
+            command: command_status(Some(WallMillis(now.0 - DAY))),
+            ..BackupCoverage::default()
+        };
+        assert_eq!(other.summary(now), "base backup by your command 24 h ago");
+        let both = BackupCoverage { command: command_status(None), ..none.clone() };
+        assert!(both.summary(now).ends_with("with its log; no base backup by your command yet"));
+        assert_eq!(BackupCoverage::merge([&other, &both]).unwrap().command, other.command);
+        assert_eq!(
+            (none.recovery_lag(now), tested.recovery_lag(now)),
+            (None, Some(Duration::from_secs(2)))
+        );
     }
 }

@@ -6,21 +6,21 @@ use std::collections::BTreeSet;
 use quorate_types::{Epoch, Lsn, MemberName, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use crate::apply::unproven;
+use crate::apply::missing_from_evidence;
 use crate::mutant::{self, Mutant};
-use crate::observation::Sealed;
-use crate::operation::wished;
+use crate::observation::SealedState;
+use crate::operation::requested_primary;
 use crate::rule::Rule;
 use crate::state::{CloseReason, ClusterState, Operation, OperationKind, SynchronousMode, Tenure};
-use crate::sync::{self, Uncovered};
+use crate::sync::{self, UncoveredConfig};
 
 /// Reason why no member, or not the proposed one, can be granted the next epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
-pub enum Refusal {
+pub enum CandidateRefusal {
     /// The sealed members do not cover every synchronous configuration in force.
-    #[error("acknowledged commits could be missing: {}", describe(uncovered))]
-    NotCovered { uncovered: Vec<Uncovered> },
+    #[error("acknowledged commits could be missing: {}", describe_uncovered(uncovered))]
+    NotCovered { uncovered: Vec<UncoveredConfig> },
     #[error("no member is sealed for epoch {epoch} and fit to be primary")]
     NoCandidate { epoch: Epoch },
     /// Another member ranks higher than the proposed one.
@@ -53,7 +53,7 @@ pub enum Refusal {
     BadEvidence { member: MemberName, why: String },
 }
 
-fn describe(uncovered: &[Uncovered]) -> String {
+fn describe_uncovered(uncovered: &[UncoveredConfig]) -> String {
     let each = uncovered.iter().map(|u| match u.need {
         Some(need) => format!(
             "{} needs {need} of its members sealed and has {}; missing: {}",
@@ -66,35 +66,38 @@ fn describe(uncovered: &[Uncovered]) -> String {
     each.collect::<Vec<_>>().join("; ")
 }
 
-impl Refusal {
+impl CandidateRefusal {
     pub fn rule(&self) -> Rule {
         match self {
-            Refusal::NotCovered { .. } => rule!("takeover.read-quorum"),
-            Refusal::NoCandidate { .. } => rule!("takeover.candidate"),
-            Refusal::NotTheBest { .. } => rule!("takeover.best-candidate"),
-            Refusal::TooFarBehind { .. } => rule!("takeover.max-lag"),
-            Refusal::Unverified { .. } => rule!("recovery.all-sealed"),
-            Refusal::BadEvidence { .. } => rule!("takeover.evidence"),
+            CandidateRefusal::NotCovered { .. } => rule!("takeover.read-quorum"),
+            CandidateRefusal::NoCandidate { .. } => rule!("takeover.candidate"),
+            CandidateRefusal::NotTheBest { .. } => rule!("takeover.best-candidate"),
+            CandidateRefusal::TooFarBehind { .. } => rule!("takeover.max-lag"),
+            CandidateRefusal::Unverified { .. } => rule!("recovery.all-sealed"),
+            CandidateRefusal::BadEvidence { .. } => rule!("takeover.evidence"),
         }
     }
 }
 
 /// Checks that every entry of the evidence is valid for the next epoch of `state`.
-fn check_evidence(state: &ClusterState, evidence: &[Sealed]) -> Result<(), Refusal> {
+fn check_evidence(state: &ClusterState, evidence: &[SealedState]) -> Result<(), CandidateRefusal> {
     for (i, sealed) in evidence.iter().enumerate() {
-        let bad = |why: &str| {
-            Err(Refusal::BadEvidence { member: sealed.member.clone(), why: why.to_owned() })
+        let bad = |reason: &str| {
+            Err(CandidateRefusal::BadEvidence {
+                member: sealed.member.clone(),
+                why: reason.to_owned(),
+            })
         };
         match state.members.get(&sealed.member) {
             None => return bad("it is not a member"),
-            Some(m) if !m.may_lead() => return bad("it is tagged nofailover, or delayed"),
+            Some(m) if !m.is_promotable() => return bad("it is tagged nofailover, or delayed"),
             Some(_) => {}
         }
         if evidence[..i].iter().any(|other| other.member == sealed.member) {
             return bad("it is there twice");
         }
-        if let Some(why) = evidence_problem(state, sealed) {
-            return bad(why);
+        if let Some(reason) = evidence_problem(state, sealed) {
+            return bad(reason);
         }
     }
     Ok(())
@@ -102,7 +105,7 @@ fn check_evidence(state: &ClusterState, evidence: &[Sealed]) -> Result<(), Refus
 
 /// Returns the reason why a sealed member's report of its WAL is invalid for the next epoch, if
 /// any.
-pub fn evidence_problem(state: &ClusterState, sealed: &Sealed) -> Option<&'static str> {
+pub fn evidence_problem(state: &ClusterState, sealed: &SealedState) -> Option<&'static str> {
     if sealed.promised < state.epoch.next() && !mutant::without(Mutant::OldSealCounts) {
         return Some("it has not promised the epoch that is to be granted");
     }
@@ -115,7 +118,7 @@ pub fn evidence_problem(state: &ClusterState, sealed: &Sealed) -> Option<&'stati
     // held epoch.
     let recorded = state.lineage.0.iter().any(|e| e.epoch == sealed.wal_epoch);
     // A restore can bring back discarded WAL, from epochs that are no longer in the lineage.
-    let restored = state.restoring().is_some_and(|(_, member)| *member == sealed.member);
+    let restored = state.pending_restore().is_some_and(|(_, member)| *member == sealed.member);
     // An unverified state may lack the record of the promotion.
     let known = recorded || restored || state.verify.is_some();
     if !known && sealed.held < sealed.wal_epoch {
@@ -129,17 +132,22 @@ pub fn evidence_problem(state: &ClusterState, sealed: &Sealed) -> Option<&'stati
 
 /// Whether `a` ranks above `b`: first by WAL (epoch, LSN), then by free disk space, the preferred
 /// candidate, priority and name.
-fn better(state: &ClusterState, a: &Sealed, b: &Sealed, wish: Option<&MemberName>) -> bool {
-    let rank = |s: &Sealed| {
+fn ranks_above(
+    state: &ClusterState,
+    a: &SealedState,
+    b: &SealedState,
+    preferred: Option<&MemberName>,
+) -> bool {
+    let rank = |s: &SealedState| {
         let priority = state.members.get(&s.member).map_or(0, |m| m.priority);
-        (s.end(), !s.no_room, wish == Some(&s.member), priority)
+        (s.wal_end(), !s.no_room, preferred == Some(&s.member), priority)
     };
     rank(a) > rank(b) || (rank(a) == rank(b) && a.member < b.member)
 }
 
 /// Whether PostgreSQL crashed more than `crash_failovers_max` times within the crash window. `now`
 /// is wall-clock time. A crash that a wrong clock dated in the future does not count.
-pub fn crash_bound_exceeded(state: &ClusterState, now: WallMillis) -> bool {
+pub fn crash_limit_exceeded(state: &ClusterState, now: WallMillis) -> bool {
     let window = state.spec.crash_window_ms;
     let recent = |at: &&WallMillis| now.0.checked_sub(at.0).is_some_and(|age| age < window);
     let crashes = state.crashes.iter().filter(recent).count();
@@ -149,17 +157,17 @@ pub fn crash_bound_exceeded(state: &ClusterState, now: WallMillis) -> bool {
 /// Returns the member to prefer among candidates with equal WAL: the operator's target or, past the
 /// crash limit, the crashed member itself, so that a recurring crash does not spread through the
 /// cluster.
-pub fn wish(state: &ClusterState, now: WallMillis) -> Option<MemberName> {
-    if let Some(op) = state.operation.as_ref().filter(|op| decides(op)) {
-        return wished(op);
+pub fn preferred_candidate(state: &ClusterState, now: WallMillis) -> Option<MemberName> {
+    if let Some(op) = state.operation.as_ref().filter(|op| selects_primary(op)) {
+        return requested_primary(op);
     }
     let tenure = state.tenure.as_ref()?;
     let crashed = tenure.closed.as_ref().is_some_and(|c| c.reason == CloseReason::Crashed);
-    (crashed && crash_bound_exceeded(state, now)).then(|| tenure.member.clone())
+    (crashed && crash_limit_exceeded(state, now)).then(|| tenure.member.clone())
 }
 
 /// Whether the operation determines the next primary. Such an operation overrides the crash limit.
-pub fn decides(operation: &Operation) -> bool {
+pub fn selects_primary(operation: &Operation) -> bool {
     !matches!(operation.kind, OperationKind::RollingRestart { target: None, .. })
 }
 
@@ -167,7 +175,7 @@ pub fn decides(operation: &Operation) -> bool {
 /// holder even if it never learned of the grant: it was the best of a covering quorum then, its
 /// promise has kept it from older WAL since, there is no later epoch to be rewound to, and no other
 /// member could write in that epoch.
-fn counted(state: &ClusterState, evidence: &[Sealed]) -> Vec<Sealed> {
+fn with_grantee_as_holder(state: &ClusterState, evidence: &[SealedState]) -> Vec<SealedState> {
     // An epoch that was raised after a recovery has no holder.
     let is_grant =
         |t: &&Tenure| t.closed.as_ref().is_some_and(|c| c.reason != CloseReason::Recovered);
@@ -185,12 +193,12 @@ fn counted(state: &ClusterState, evidence: &[Sealed]) -> Vec<Sealed> {
 
 /// Justification of a grant with respect to acknowledged commits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Proof {
+pub enum GrantProof {
     /// The read quorum: no acknowledged commit can be missing.
     Quorum,
     /// Stronger than the read quorum: no further commit can be acknowledged, even if the old
     /// primary still runs.
-    Silence,
+    Fenced,
     /// Loss within `max_lag_bytes` of this LSN, the last known one of the primary.
     WithinLagOf(Lsn),
     /// The operator accepted data loss for this failover.
@@ -198,8 +206,8 @@ pub enum Proof {
 }
 
 /// Returns the synchronous configurations that these sealed members do not cover.
-pub fn uncovered(state: &ClusterState, evidence: &[Sealed]) -> Vec<Uncovered> {
-    let counted = counted(state, evidence);
+pub fn uncovered(state: &ClusterState, evidence: &[SealedState]) -> Vec<UncoveredConfig> {
+    let counted = with_grantee_as_holder(state, evidence);
     sync::uncovered(&state.syncs, &counted.iter().collect::<Vec<_>>())
 }
 
@@ -207,8 +215,8 @@ pub fn uncovered(state: &ClusterState, evidence: &[Sealed]) -> Vec<Uncovered> {
 /// early failover enabled. An unverified state rules it out, because it may lack a synchronous
 /// configuration. So does a restore, which goes back before the commits that those configurations
 /// protect.
-pub fn may_be_early(state: &ClusterState) -> bool {
-    state.spec.early_takeover && state.verify.is_none() && state.restoring().is_none()
+pub fn allows_early_failover(state: &ClusterState) -> bool {
+    state.spec.early_takeover && state.verify.is_none() && state.pending_restore().is_none()
 }
 
 /// Chooses the next primary among the sealed members. Every member that counts in the quorum is a
@@ -217,44 +225,46 @@ pub fn may_be_early(state: &ClusterState) -> bool {
 /// If the proof is waived, the preferred member is chosen even if another has more WAL.
 pub fn choose<'a>(
     state: &ClusterState,
-    evidence: &'a [Sealed],
-    wish: Option<&MemberName>,
-    proof: Proof,
-) -> Result<&'a Sealed, Refusal> {
+    evidence: &'a [SealedState],
+    preferred: Option<&MemberName>,
+    proof: GrantProof,
+) -> Result<&'a SealedState, CandidateRefusal> {
     check_evidence(state, evidence)?;
-    if proof == Proof::Waived
-        && let Some(wished) = evidence.iter().find(|s| wish == Some(&s.member))
+    if proof == GrantProof::Waived
+        && let Some(target) = evidence.iter().find(|s| preferred == Some(&s.member))
     {
-        return Ok(wished);
+        return Ok(target);
     }
-    let mut best: Option<&Sealed> = None;
+    let mut best: Option<&SealedState> = None;
     for sealed in evidence {
-        if best.is_none_or(|b| better(state, sealed, b, wish)) {
+        if best.is_none_or(|b| ranks_above(state, sealed, b, preferred)) {
             best = Some(sealed);
         }
     }
-    let none = Refusal::NoCandidate { epoch: state.epoch.next() };
-    if proof == Proof::Waived {
+    let none = CandidateRefusal::NoCandidate { epoch: state.epoch.next() };
+    if proof == GrantProof::Waived {
         return best.ok_or(none);
     }
-    let there: BTreeSet<&MemberName> = evidence.iter().map(|s| &s.member).collect();
-    let missing = unproven(state, &there);
+    let sealed_members: BTreeSet<&MemberName> = evidence.iter().map(|s| &s.member).collect();
+    let missing = missing_from_evidence(state, &sealed_members);
     if !missing.is_empty() {
-        return Err(Refusal::Unverified { missing });
+        return Err(CandidateRefusal::Unverified { missing });
     }
     let uncovered = match proof {
-        Proof::Silence => sync::unsilenced(&state.syncs, &evidence.iter().collect::<Vec<_>>()),
+        GrantProof::Fenced => {
+            sync::still_able_to_commit(&state.syncs, &evidence.iter().collect::<Vec<_>>())
+        }
         _ => uncovered(state, evidence),
     };
     if uncovered.is_empty() || mutant::without(Mutant::NoReadQuorum) {
         return best.ok_or(none);
     }
     match (proof, best) {
-        (Proof::WithinLagOf(end), Some(best)) => {
+        (GrantProof::WithinLagOf(end), Some(best)) => {
             check_lag(state, &uncovered, best, end)?;
             Ok(best)
         }
-        _ => Err(Refusal::NotCovered { uncovered }),
+        _ => Err(CandidateRefusal::NotCovered { uncovered }),
     }
 }
 
@@ -263,10 +273,10 @@ pub fn choose<'a>(
 /// WAL.
 fn check_lag(
     state: &ClusterState,
-    uncovered: &[Uncovered],
-    best: &Sealed,
+    uncovered: &[UncoveredConfig],
+    best: &SealedState,
     end: Lsn,
-) -> Result<(), Refusal> {
+) -> Result<(), CandidateRefusal> {
     let asynchronous = uncovered.iter().all(|u| u.config.w == 0);
     let max = state.spec.max_lag_bytes.filter(|_| {
         state.spec.synchronous == SynchronousMode::Async
@@ -274,21 +284,21 @@ fn check_lag(
             && state.lineage.last().is_some_and(|last| last.epoch == best.wal_epoch)
     });
     let Some(max) = max else {
-        return Err(Refusal::NotCovered { uncovered: uncovered.to_vec() });
+        return Err(CandidateRefusal::NotCovered { uncovered: uncovered.to_vec() });
     };
     // Also use the LSN committed through Raft, which survives a change of the Raft leader.
     let end = match state.primary_end {
-        Some((epoch, agreed)) if epoch == best.wal_epoch => end.max(agreed),
+        Some((epoch, committed)) if epoch == best.wal_epoch => end.max(committed),
         _ => end,
     };
-    let behind = end.0.saturating_sub(best.lsn.0);
-    if behind <= max {
+    let lag = end.0.saturating_sub(best.lsn.0);
+    if lag <= max {
         return Ok(());
     }
     let (member, lsn) = (&best.member, best.lsn);
-    Err(Refusal::TooFarBehind {
+    Err(CandidateRefusal::TooFarBehind {
         why: format!(
-            "{member} is at {lsn} and the primary was at {end}: {behind} bytes would be lost, and \
+            "{member} is at {lsn} and the primary was at {end}: {lag} bytes would be lost, and \
              max_lag_bytes allows {max}"
         ),
     })

@@ -12,112 +12,118 @@ use quorate_types::{BootTime, Epoch};
 use crate::desired::Upstream;
 
 /// Time without streaming after which the upstream is left.
-pub const SILENT: Duration = Duration::from_secs(4);
+pub const STREAM_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time for which the current upstream may be unfit (disconnected itself, or lagging too far).
-pub const UNFIT: Duration = Duration::from_secs(8);
+pub const UNFIT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Initial and maximum time for which an upstream must be healthy before the standby returns to it.
-pub const WELL_MIN: Duration = Duration::from_secs(8);
-pub const WELL_MAX: Duration = Duration::from_secs(300);
+pub const MIN_RETURN_BACKOFF: Duration = Duration::from_secs(8);
+pub const MAX_RETURN_BACKOFF: Duration = Duration::from_secs(300);
 /// Time with the same upstream after which the backoff is reset.
-pub const CALM: Duration = Duration::from_secs(600);
+pub const BACKOFF_RESET_DELAY: Duration = Duration::from_secs(600);
 /// Time for which the upstream may be lost before an alarm is raised. A change of primary should
 /// not raise one.
-pub const ALARM: Duration = Duration::from_secs(15);
+pub const ALARM_DELAY: Duration = Duration::from_secs(15);
 
 /// Health of one member's cascading upstream.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Watch {
-    asked: Option<(Epoch, Upstream)>,
+pub struct UpstreamHealth {
+    desired: Option<(Epoch, Upstream)>,
     /// When the upstream became unusable; `None` while it is usable.
-    lost: Option<BootTime>,
-    silent: Option<BootTime>,
-    unfit: Option<BootTime>,
-    well: Option<BootTime>,
-    found: BootTime,
+    lost_since: Option<BootTime>,
+    stalled_since: Option<BootTime>,
+    unfit_since: Option<BootTime>,
+    healthy_since: Option<BootTime>,
+    usable_since: BootTime,
     /// Time for which the upstream must be healthy before it is used again; zero if it was never
     /// left.
-    patience: Duration,
+    backoff: Duration,
 }
 
-impl Watch {
+impl UpstreamHealth {
     /// Sets the desired upstream for an epoch. `streaming` says whether the member already streams
     /// from it. A new upstream or a new epoch resets the health state, so the upstream must be
     /// probed again.
-    pub fn ask(&mut self, epoch: Epoch, upstream: &Upstream, there: bool, now: BootTime) {
-        if self.asked.as_ref().is_some_and(|(e, u)| *e == epoch && u == upstream) {
+    pub fn set_upstream(
+        &mut self,
+        epoch: Epoch,
+        upstream: &Upstream,
+        streaming: bool,
+        now: BootTime,
+    ) {
+        if self.desired.as_ref().is_some_and(|(e, u)| *e == epoch && u == upstream) {
             return;
         }
-        let same = self.asked.as_ref().is_some_and(|(_, u)| u.member == upstream.member);
+        let same = self.desired.as_ref().is_some_and(|(_, u)| u.member == upstream.member);
         *self = Self {
-            asked: Some((epoch, upstream.clone())),
-            lost: (!there).then_some(now),
-            found: now,
-            patience: if same { self.patience } else { Duration::ZERO },
+            desired: Some((epoch, upstream.clone())),
+            lost_since: (!streaming).then_some(now),
+            usable_since: now,
+            backoff: if same { self.backoff } else { Duration::ZERO },
             ..Self::default()
         };
     }
 
     /// Clears the upstream: the member streams from the primary.
-    pub fn forget(&mut self) {
+    pub fn clear(&mut self) {
         *self = Self::default();
     }
 
     /// Whether the upstream is currently considered unusable.
     pub fn is_lost(&self) -> bool {
-        self.lost.is_some()
+        self.lost_since.is_some()
     }
 
     /// Whether the upstream has been lost long enough to raise an alarm.
     pub fn is_alarm(&self, now: BootTime) -> bool {
-        self.lost.is_some_and(|since| now.since(since) >= ALARM)
+        self.lost_since.is_some_and(|since| now.since(since) >= ALARM_DELAY)
     }
 
     /// Returns the desired upstream.
     pub fn upstream(&self) -> Option<&Upstream> {
-        self.asked.as_ref().map(|(_, upstream)| upstream)
+        self.desired.as_ref().map(|(_, upstream)| upstream)
     }
 
     /// Records whether WAL is arriving from the upstream while it is in use.
-    pub fn note_streaming(&mut self, streams: bool, now: BootTime) {
+    pub fn record_streaming(&mut self, streams: bool, now: BootTime) {
         if streams {
-            self.silent = None;
-            if now.since(self.found) >= CALM {
-                self.patience = Duration::ZERO;
+            self.stalled_since = None;
+            if now.since(self.usable_since) >= BACKOFF_RESET_DELAY {
+                self.backoff = Duration::ZERO;
             }
-        } else if now.since(*self.silent.get_or_insert(now)) >= SILENT {
-            self.lose(now);
+        } else if now.since(*self.stalled_since.get_or_insert(now)) >= STREAM_TIMEOUT {
+            self.mark_lost(now);
         }
     }
 
     /// Records the result of a probe of the upstream that was made in `epoch`.
-    pub fn note_answer(&mut self, epoch: Epoch, fit: bool, now: BootTime) {
-        if self.asked.as_ref().is_none_or(|(e, _)| *e != epoch) {
+    pub fn record_probe(&mut self, epoch: Epoch, fit: bool, now: BootTime) {
+        if self.desired.as_ref().is_none_or(|(e, _)| *e != epoch) {
             return;
         }
-        match (self.lost, fit) {
-            (None, true) => self.unfit = None,
+        match (self.lost_since, fit) {
+            (None, true) => self.unfit_since = None,
             (None, false) => {
-                if now.since(*self.unfit.get_or_insert(now)) >= UNFIT {
-                    self.lose(now);
+                if now.since(*self.unfit_since.get_or_insert(now)) >= UNFIT_TIMEOUT {
+                    self.mark_lost(now);
                 }
             }
             (Some(_), true) => {
-                if now.since(*self.well.get_or_insert(now)) >= self.patience {
-                    (self.lost, self.silent, self.unfit) = (None, None, None);
-                    self.found = now;
+                if now.since(*self.healthy_since.get_or_insert(now)) >= self.backoff {
+                    (self.lost_since, self.stalled_since, self.unfit_since) = (None, None, None);
+                    self.usable_since = now;
                 }
             }
-            (Some(_), false) => self.well = None,
+            (Some(_), false) => self.healthy_since = None,
         }
     }
 
     /// Marks the upstream as unusable and, if it was usable, doubles the backoff.
-    pub fn lose(&mut self, now: BootTime) {
-        if self.lost.is_none() {
-            self.lost = Some(now);
-            self.patience = (self.patience * 2).clamp(WELL_MIN, WELL_MAX);
+    pub fn mark_lost(&mut self, now: BootTime) {
+        if self.lost_since.is_none() {
+            self.lost_since = Some(now);
+            self.backoff = (self.backoff * 2).clamp(MIN_RETURN_BACKOFF, MAX_RETURN_BACKOFF);
         }
-        (self.silent, self.unfit, self.well) = (None, None, None);
+        (self.stalled_since, self.unfit_since, self.healthy_since) = (None, None, None);
     }
 }
 
@@ -136,73 +142,73 @@ mod tests {
     }
 
     /// Returns a tracker whose upstream has been in use from the start.
-    fn followed() -> Watch {
-        let mut watch = Watch::default();
-        watch.ask(Epoch(5), &upstream("b"), false, at(0));
-        assert!(watch.is_lost() && !watch.is_alarm(at(14)) && watch.is_alarm(at(15)));
-        watch.note_answer(Epoch(5), true, at(0));
-        assert!(!watch.is_lost(), "one good answer is enough where nothing is against it");
-        watch
+    fn followed() -> UpstreamHealth {
+        let mut health = UpstreamHealth::default();
+        health.set_upstream(Epoch(5), &upstream("b"), false, at(0));
+        assert!(health.is_lost() && !health.is_alarm(at(14)) && health.is_alarm(at(15)));
+        health.record_probe(Epoch(5), true, at(0));
+        assert!(!health.is_lost(), "one good answer is enough where nothing is against it");
+        health
     }
 
     #[test]
-    fn it_is_left_when_it_is_silent_or_unfit_for_a_while() {
-        let mut watch = followed();
-        watch.note_streaming(false, at(10));
-        watch.note_streaming(true, at(13));
-        watch.note_streaming(false, at(14));
-        watch.note_streaming(false, at(17));
-        assert!(!watch.is_lost());
-        watch.note_streaming(false, at(18));
-        assert!(watch.is_lost());
+    fn stalled_or_unfit_upstream_is_left_after_timeout() {
+        let mut health = followed();
+        health.record_streaming(false, at(10));
+        health.record_streaming(true, at(13));
+        health.record_streaming(false, at(14));
+        health.record_streaming(false, at(17));
+        assert!(!health.is_lost());
+        health.record_streaming(false, at(18));
+        assert!(health.is_lost());
 
-        let mut watch = followed();
+        let mut health = followed();
         for (seconds, fit, lost) in
             [(10, false, false), (16, true, false), (17, false, false), (25, false, true)]
         {
-            watch.note_answer(Epoch(5), fit, at(seconds));
-            assert_eq!(watch.is_lost(), lost, "{seconds}");
+            health.record_probe(Epoch(5), fit, at(seconds));
+            assert_eq!(health.is_lost(), lost, "{seconds}");
         }
     }
 
     #[test]
-    fn it_is_gone_back_to_without_flapping() {
-        let mut watch = followed();
+    fn return_to_upstream_backs_off() {
+        let mut health = followed();
         let mut now = 100;
         for wait in [8, 16, 32, 64, 128, 256, 300, 300] {
-            watch.lose(at(now));
-            watch.note_answer(Epoch(5), true, at(now));
-            watch.note_answer(Epoch(5), false, at(now + 1));
-            watch.note_answer(Epoch(5), true, at(now + 2));
-            watch.note_answer(Epoch(5), true, at(now + 1 + wait));
-            assert!(watch.is_lost(), "well for {} s", wait - 1);
-            watch.note_answer(Epoch(5), true, at(now + 2 + wait));
-            assert!(!watch.is_lost(), "well for {wait} s");
+            health.mark_lost(at(now));
+            health.record_probe(Epoch(5), true, at(now));
+            health.record_probe(Epoch(5), false, at(now + 1));
+            health.record_probe(Epoch(5), true, at(now + 2));
+            health.record_probe(Epoch(5), true, at(now + 1 + wait));
+            assert!(health.is_lost(), "well for {} s", wait - 1);
+            health.record_probe(Epoch(5), true, at(now + 2 + wait));
+            assert!(!health.is_lost(), "well for {wait} s");
             now += 1000;
         }
-        watch.note_streaming(true, at(now + 600));
-        watch.lose(at(now + 700));
-        watch.note_answer(Epoch(5), true, at(now + 700));
-        watch.note_answer(Epoch(5), true, at(now + 708));
-        assert!(!watch.is_lost(), "forgiven");
+        health.record_streaming(true, at(now + 600));
+        health.mark_lost(at(now + 700));
+        health.record_probe(Epoch(5), true, at(now + 700));
+        health.record_probe(Epoch(5), true, at(now + 708));
+        assert!(!health.is_lost(), "forgiven");
     }
 
     #[test]
-    fn nothing_is_known_of_it_under_another_primary() {
-        let mut watch = followed();
-        watch.ask(Epoch(5), &upstream("b"), false, at(1));
-        assert!(!watch.is_lost(), "asked already");
-        watch.ask(Epoch(6), &upstream("b"), false, at(2));
-        assert!(watch.is_lost());
-        watch.note_answer(Epoch(5), true, at(3));
-        assert!(watch.is_lost(), "an answer of before");
-        watch.note_answer(Epoch(6), true, at(3));
-        assert!(!watch.is_lost());
-        watch.ask(Epoch(6), &upstream("c"), false, at(4));
-        assert!(watch.is_lost());
-        watch.ask(Epoch(7), &upstream("c"), true, at(5));
-        assert!(!watch.is_lost(), "an agent that takes over what streams from it");
-        watch.forget();
-        assert!(!watch.is_lost() && watch.upstream().is_none());
+    fn new_epoch_resets_upstream_health() {
+        let mut health = followed();
+        health.set_upstream(Epoch(5), &upstream("b"), false, at(1));
+        assert!(!health.is_lost(), "asked already");
+        health.set_upstream(Epoch(6), &upstream("b"), false, at(2));
+        assert!(health.is_lost());
+        health.record_probe(Epoch(5), true, at(3));
+        assert!(health.is_lost(), "an answer of before");
+        health.record_probe(Epoch(6), true, at(3));
+        assert!(!health.is_lost());
+        health.set_upstream(Epoch(6), &upstream("c"), false, at(4));
+        assert!(health.is_lost());
+        health.set_upstream(Epoch(7), &upstream("c"), true, at(5));
+        assert!(!health.is_lost(), "an agent that takes over what streams from it");
+        health.clear();
+        assert!(!health.is_lost() && health.upstream().is_none());
     }
 }

@@ -13,19 +13,19 @@ pub const ENTRIES_MAX: usize = 5000;
 
 /// The settings of one PostgreSQL server, from `pg_settings` (manual, section 54.24).
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Catalogue {
+pub struct SettingsCatalog {
     /// PostgreSQL major version.
     pub major: u32,
     /// Settings by lowercase name.
-    pub entries: BTreeMap<String, Entry>,
+    pub entries: BTreeMap<String, SettingDefinition>,
 }
 
 /// Definition of one setting.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Entry {
-    pub kind: Kind,
+pub struct SettingDefinition {
+    pub kind: SettingType,
     /// When a change takes effect.
-    pub context: Context,
+    pub context: SettingContext,
     /// If Quorate manages the setting, the reason, as a clause for an error message.
     #[serde(default)]
     pub owned: Option<String>,
@@ -34,7 +34,7 @@ pub struct Entry {
 /// Value type of a setting.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum SettingType {
     Bool,
     Text,
     Enum {
@@ -62,7 +62,7 @@ pub enum Kind {
 /// When a change of a setting takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Context {
+pub enum SettingContext {
     /// Never: the setting is fixed at build time or by `initdb`.
     Internal,
     /// At a restart.
@@ -71,7 +71,7 @@ pub enum Context {
     Reload,
 }
 
-impl Context {
+impl SettingContext {
     /// Parses a value of `pg_settings.context`.
     pub fn parse(word: &str) -> Self {
         match word {
@@ -84,19 +84,19 @@ impl Context {
 
 /// Validation error for a setting. Both fields are clauses for an error message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
+pub struct InvalidSetting {
     pub problem: String,
-    pub mend: String,
+    pub hint: String,
 }
 
-fn problem(problem: impl Into<String>, mend: impl Into<String>) -> Problem {
-    Problem { problem: problem.into(), mend: mend.into() }
+fn problem(problem: impl Into<String>, hint: impl Into<String>) -> InvalidSetting {
+    InvalidSetting { problem: problem.into(), hint: hint.into() }
 }
 
-impl Catalogue {
+impl SettingsCatalog {
     /// Validates `value` for the setting `name`. An unknown name with a dot belongs to an extension
     /// that may not be loaded yet. It is accepted here and left for PostgreSQL to check.
-    pub fn check(&self, name: &str, value: &str) -> Result<(), Problem> {
+    pub fn check(&self, name: &str, value: &str) -> Result<(), InvalidSetting> {
         let lower = name.to_ascii_lowercase();
         let Some(entry) = self.entries.get(&lower) else {
             if let Some(hint) = crate::specification::patroni_equivalent(&lower) {
@@ -114,10 +114,10 @@ impl Catalogue {
             };
             return Err(problem(format!("is no setting of PostgreSQL {}", self.major), mend));
         };
-        if let Some(why) = &entry.owned {
-            return Err(problem(format!("is managed by quorate: {why}"), "remove it"));
+        if let Some(reason) = &entry.owned {
+            return Err(problem(format!("is managed by quorate: {reason}"), "remove it"));
         }
-        if entry.context == Context::Internal {
+        if entry.context == SettingContext::Internal {
             return Err(problem("cannot be set: it shows how the server was made", "remove it"));
         }
         check_value(&entry.kind, value)
@@ -126,28 +126,30 @@ impl Catalogue {
     /// Whether changing the setting requires a restart; `None` for an unknown setting.
     pub fn needs_restart(&self, name: &str) -> Option<bool> {
         let entry = self.entries.get(&name.to_ascii_lowercase())?;
-        Some(entry.context == Context::Restart)
+        Some(entry.context == SettingContext::Restart)
     }
 
     /// Returns the most similar setting name, if any is close enough.
     fn nearest(&self, name: &str) -> Option<&str> {
         let limit = (name.len() / 3).clamp(1, 4);
         let near = |known: &&String| known.len().abs_diff(name.len()) <= limit;
-        let scored = self.entries.keys().filter(near).map(|known| (distance(name, known), known));
-        let best = scored.min().filter(|(far, _)| *far <= limit);
+        let scored =
+            self.entries.keys().filter(near).map(|known| (edit_distance(name, known), known));
+        let best = scored.min().filter(|(edits, _)| *edits <= limit);
         best.map(|(_, known)| known.as_str())
     }
 }
 
-fn check_value(kind: &Kind, value: &str) -> Result<(), Problem> {
+fn check_value(kind: &SettingType, value: &str) -> Result<(), InvalidSetting> {
     match kind {
-        Kind::Text => Ok(()),
-        Kind::Bool if boolean(value).is_some() => Ok(()),
-        Kind::Bool => Err(problem("is neither on nor off", "write on or off")),
-        Kind::Enum { words } => {
+        SettingType::Text => Ok(()),
+        SettingType::Bool if parse_bool(value).is_some() => Ok(()),
+        SettingType::Bool => Err(problem("is neither on nor off", "write on or off")),
+        SettingType::Enum { words } => {
             let found = words.iter().any(|w| w.eq_ignore_ascii_case(value));
             // Many enums with `on` and `off` accept every Boolean spelling.
-            let spelled = words.iter().any(|w| w == "on" || w == "off") && boolean(value).is_some();
+            let spelled =
+                words.iter().any(|w| w == "on" || w == "off") && parse_bool(value).is_some();
             if found || spelled {
                 return Ok(());
             }
@@ -157,25 +159,27 @@ fn check_value(kind: &Kind, value: &str) -> Result<(), Problem> {
                 format!("write one of: {listed}"),
             ))
         }
-        Kind::Integer { min, max, unit } => {
-            let number = number(value, unit, true)?;
+        SettingType::Integer { min, max, unit } => {
+            let number = parse_with_unit(value, unit, true)?;
             in_range(number.round_ties_even(), *min, *max, unit)
         }
-        Kind::Real { min, max, unit } => in_range(number(value, unit, false)?, *min, *max, unit),
+        SettingType::Real { min, max, unit } => {
+            in_range(parse_with_unit(value, unit, false)?, *min, *max, unit)
+        }
     }
 }
 
-fn in_range(number: f64, min: f64, max: f64, unit: &str) -> Result<(), Problem> {
+fn in_range(number: f64, min: f64, max: f64, unit: &str) -> Result<(), InvalidSetting> {
     if number >= min && number <= max {
         return Ok(());
     }
     let unit = if unit.is_empty() { String::new() } else { format!(" in units of {unit}") };
-    let what = format!("is {number}{unit}, and {min} to {max} are allowed");
-    Err(problem(what, format!("write a value from {min} to {max}{unit}")))
+    let message = format!("is {number}{unit}, and {min} to {max} are allowed");
+    Err(problem(message, format!("write a value from {min} to {max}{unit}")))
 }
 
 /// Parses a Boolean: any unambiguous prefix, case-insensitive (PostgreSQL manual, section 20.1.1).
-fn boolean(value: &str) -> Option<bool> {
+fn parse_bool(value: &str) -> Option<bool> {
     let value = value.to_ascii_lowercase();
     let begins = |word: &str, least: usize| value.len() >= least && word.starts_with(&value);
     if value == "1" || value == "on" || begins("true", 1) || begins("yes", 1) {
@@ -184,14 +188,14 @@ fn boolean(value: &str) -> Option<bool> {
     (value == "0" || begins("off", 2) || begins("false", 1) || begins("no", 1)).then_some(false)
 }
 
-const MEMORY: [(&str, f64); 5] = [
+const MEMORY_UNITS: [(&str, f64); 5] = [
     ("B", 1.0),
     ("kB", 1024.0),
     ("MB", 1_048_576.0),
     ("GB", 1_073_741_824.0),
     ("TB", 1_099_511_627_776.0),
 ];
-const TIME: [(&str, f64); 6] = [
+const TIME_UNITS: [(&str, f64); 6] = [
     ("us", 0.001),
     ("ms", 1.0),
     ("s", 1000.0),
@@ -202,45 +206,46 @@ const TIME: [(&str, f64); 6] = [
 
 /// Parses a number with an optional unit and converts it to the setting's unit (PostgreSQL manual,
 /// section 20.1.1).
-fn number(value: &str, unit: &str, whole: bool) -> Result<f64, Problem> {
+fn parse_with_unit(value: &str, unit: &str, integer: bool) -> Result<f64, InvalidSetting> {
     let text = value.trim();
-    let example = if unit.is_empty() { "10".to_owned() } else { example(unit) };
+    let example = if unit.is_empty() { "10".to_owned() } else { example_value(unit) };
     let bad = || problem("is not a number", format!("write, for example, {example}"));
-    let (digits, suffix) = split(text, whole);
-    let number = parse(digits, whole).ok_or_else(bad)?;
+    let (digits, suffix) = split_number(text, integer);
+    let number = parse(digits, integer).ok_or_else(bad)?;
     let suffix = suffix.trim_start();
     if suffix.is_empty() {
         return Ok(number);
     }
     // A setting's unit can have a multiplier: 8kB, 16MB.
     let at = unit.find(|c: char| !c.is_ascii_digit()).unwrap_or(unit.len());
-    let (many, own) = unit.split_at(at);
-    let many: f64 = if many.is_empty() { 1.0 } else { many.parse().unwrap_or(1.0) };
-    for table in [&MEMORY[..], &TIME[..]] {
+    let (multiplier, base_unit) = unit.split_at(at);
+    let multiplier: f64 =
+        if multiplier.is_empty() { 1.0 } else { multiplier.parse().unwrap_or(1.0) };
+    for table in [&MEMORY_UNITS[..], &TIME_UNITS[..]] {
         let size = |word: &str| table.iter().find(|(u, _)| *u == word).map(|(_, size)| *size);
-        if let Some(own) = size(own) {
+        if let Some(base_unit) = size(base_unit) {
             let Some(given) = size(suffix) else {
                 let units: Vec<_> = table.iter().map(|(u, _)| *u).collect();
-                let what = format!("has the unit {suffix:?}, which is none of this setting");
-                let mend =
+                let message = format!("has the unit {suffix:?}, which is none of this setting");
+                let hint =
                     format!("write one of {}; upper and lower case differ", units.join(", "));
-                return Err(problem(what, mend));
+                return Err(problem(message, hint));
             };
-            return Ok(number * given / (own * many));
+            return Ok(number * given / (base_unit * multiplier));
         }
     }
     Err(problem(format!("has the unit {suffix:?}, and the setting has none"), "remove the unit"))
 }
 
-fn example(unit: &str) -> String {
-    let memory = MEMORY.iter().any(|(u, _)| unit.ends_with(u)) && !unit.ends_with("ms");
+fn example_value(unit: &str) -> String {
+    let memory = MEMORY_UNITS.iter().any(|(u, _)| unit.ends_with(u)) && !unit.ends_with("ms");
     if memory { "64MB" } else { "30s" }.to_owned()
 }
 
 /// Splits text into a number and its suffix.
-fn split(text: &str, whole: bool) -> (&str, &str) {
+fn split_number(text: &str, integer: bool) -> (&str, &str) {
     let sign = usize::from(text.starts_with(['-', '+']));
-    let hex = whole && text.get(sign..sign + 2).is_some_and(|t| t.eq_ignore_ascii_case("0x"));
+    let hex = integer && text.get(sign..sign + 2).is_some_and(|t| t.eq_ignore_ascii_case("0x"));
     let mut end = sign;
     let mut exponent = false;
     let bytes = text.as_bytes();
@@ -268,12 +273,12 @@ fn split(text: &str, whole: bool) -> (&str, &str) {
     text.split_at(end)
 }
 
-fn parse(digits: &str, whole: bool) -> Option<f64> {
+fn parse(digits: &str, integer: bool) -> Option<f64> {
     let (sign, plain) = match digits.strip_prefix('-') {
         Some(rest) => (-1.0, rest),
         None => (1.0, digits.strip_prefix('+').unwrap_or(digits)),
     };
-    if whole && plain.bytes().all(|b| b.is_ascii_hexdigit() || matches!(b, b'x' | b'X')) {
+    if integer && plain.bytes().all(|b| b.is_ascii_hexdigit() || matches!(b, b'x' | b'X')) {
         let hex = plain.strip_prefix("0x").or_else(|| plain.strip_prefix("0X"));
         if let Some(hex) = hex {
             return i64::from_str_radix(hex, 16).ok().map(|n| sign * n as f64);
@@ -290,7 +295,7 @@ fn parse(digits: &str, whole: bool) -> Option<f64> {
 }
 
 /// Returns the Levenshtein distance between two names.
-pub fn distance(a: &str, b: &str) -> usize {
+pub fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<u8> = b.bytes().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, x) in a.bytes().enumerate() {
@@ -316,39 +321,49 @@ pub fn distance(a: &str, b: &str) -> usize {
 mod tests {
     use super::*;
 
-    fn catalogue() -> Catalogue {
-        let entry = |kind, context| Entry { kind, context, owned: None };
-        let int = |min, max, unit: &str| Kind::Integer { min, max, unit: unit.to_owned() };
+    fn catalog() -> SettingsCatalog {
+        let entry = |kind, context| SettingDefinition { kind, context, owned: None };
+        let int = |min, max, unit: &str| SettingType::Integer { min, max, unit: unit.to_owned() };
         let words =
-            |list: &[&str]| Kind::Enum { words: list.iter().map(|w| (*w).into()).collect() };
+            |list: &[&str]| SettingType::Enum { words: list.iter().map(|w| (*w).into()).collect() };
         let mut entries = BTreeMap::from([
-            ("work_mem".into(), entry(int(64.0, 2_147_483_647.0, "kB"), Context::Reload)),
-            ("shared_buffers".into(), entry(int(16.0, 1_073_741_823.0, "8kB"), Context::Restart)),
-            ("max_connections".into(), entry(int(1.0, 262_143.0, ""), Context::Restart)),
-            ("statement_timeout".into(), entry(int(0.0, 2_147_483_647.0, "ms"), Context::Reload)),
-            ("checkpoint_timeout".into(), entry(int(30.0, 86_400.0, "s"), Context::Reload)),
-            ("log_statement".into(), entry(words(&["none", "ddl", "mod", "all"]), Context::Reload)),
+            ("work_mem".into(), entry(int(64.0, 2_147_483_647.0, "kB"), SettingContext::Reload)),
+            (
+                "shared_buffers".into(),
+                entry(int(16.0, 1_073_741_823.0, "8kB"), SettingContext::Restart),
+            ),
+            ("max_connections".into(), entry(int(1.0, 262_143.0, ""), SettingContext::Restart)),
+            (
+                "statement_timeout".into(),
+                entry(int(0.0, 2_147_483_647.0, "ms"), SettingContext::Reload),
+            ),
+            ("checkpoint_timeout".into(), entry(int(30.0, 86_400.0, "s"), SettingContext::Reload)),
+            (
+                "log_statement".into(),
+                entry(words(&["none", "ddl", "mod", "all"]), SettingContext::Reload),
+            ),
             (
                 "wal_compression".into(),
-                entry(words(&["pglz", "lz4", "on", "off"]), Context::Reload),
+                entry(words(&["pglz", "lz4", "on", "off"]), SettingContext::Reload),
             ),
-            ("jit".into(), entry(Kind::Bool, Context::Reload)),
-            ("block_size".into(), entry(int(8192.0, 8192.0, ""), Context::Internal)),
-            ("log_line_prefix".into(), entry(Kind::Text, Context::Reload)),
+            ("jit".into(), entry(SettingType::Bool, SettingContext::Reload)),
+            ("block_size".into(), entry(int(8192.0, 8192.0, ""), SettingContext::Internal)),
+            ("log_line_prefix".into(), entry(SettingType::Text, SettingContext::Reload)),
         ]);
-        let cost = Kind::Real { min: 0.0, max: 1.797e308, unit: String::new() };
-        entries.insert("random_page_cost".into(), entry(cost, Context::Reload));
-        let delay = Kind::Real { min: -1.0, max: 100.0, unit: "ms".into() };
-        entries.insert("autovacuum_vacuum_cost_delay".into(), entry(delay, Context::Reload));
+        let cost = SettingType::Real { min: 0.0, max: 1.797e308, unit: String::new() };
+        entries.insert("random_page_cost".into(), entry(cost, SettingContext::Reload));
+        let delay = SettingType::Real { min: -1.0, max: 100.0, unit: "ms".into() };
+        entries.insert("autovacuum_vacuum_cost_delay".into(), entry(delay, SettingContext::Reload));
         let owned = Some("it names the member".to_owned());
-        let name = Entry { kind: Kind::Text, context: Context::Restart, owned };
+        let name =
+            SettingDefinition { kind: SettingType::Text, context: SettingContext::Restart, owned };
         entries.insert("cluster_name".into(), name);
-        Catalogue { major: 15, entries }
+        SettingsCatalog { major: 15, entries }
     }
 
     #[test]
-    fn what_postgresql_takes_is_taken() {
-        let c = catalogue();
+    fn valid_values_are_accepted() {
+        let c = catalog();
         for (name, value) in [
             ("work_mem", "64MB"),
             ("work_mem", "64 MB"),
@@ -380,8 +395,8 @@ mod tests {
     }
 
     #[test]
-    fn what_it_refuses_is_refused_with_a_way_out() {
-        let c = catalogue();
+    fn invalid_values_are_rejected_with_hint() {
+        let c = catalog();
         for (name, value, part) in [
             ("work_men", "4MB", "did you mean work_mem?"),
             ("zzzzzzzzzz", "1", "pg_settings"),
@@ -406,19 +421,19 @@ mod tests {
             ("synchronous_node_count", "2", "set write_quorum"),
         ] {
             let found = c.check(name, value).unwrap_err();
-            assert!(found.mend.contains(part), "{name} = {value}: {found:?}");
+            assert!(found.hint.contains(part), "{name} = {value}: {found:?}");
         }
     }
 
     #[test]
-    fn any_text_is_survived() {
-        let c = catalogue();
+    fn malformed_values_do_not_panic() {
+        let c = catalog();
         for text in ["-", "+", "0x", "e", "1e", "1e+", "..", "1.2.3", "ä", "-ä", "0xä", "1 ä"] {
             for name in c.entries.keys() {
                 let _ = c.check(name, text);
             }
         }
-        assert_eq!(distance("kitten", "sitting"), 3);
-        assert_eq!(distance("", "abc"), 3);
+        assert_eq!(edit_distance("kitten", "sitting"), 3);
+        assert_eq!(edit_distance("", "abc"), 3);
     }
 }

@@ -11,12 +11,12 @@
 use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
 
-use crate::candidate::{Refusal, evidence_problem};
-use crate::command::{Rejection, Reply};
-use crate::desired::FollowDuty;
-use crate::lineage::Relation;
+use crate::candidate::{CandidateRefusal, evidence_problem};
+use crate::command::{CommandReply, Rejection};
+use crate::desired::StandbyDuty;
+use crate::lineage::WalRelation;
 use crate::mutant::{self, Mutant};
-use crate::observation::Sealed;
+use crate::observation::SealedState;
 use crate::state::ClusterState;
 
 /// The order to fetch WAL from another sealed member.
@@ -27,18 +27,18 @@ pub struct CatchUp {
     /// The standby that fetches.
     pub member: MemberName,
     /// The member that has the WAL, and the end of that WAL.
-    pub source: Sealed,
+    pub source: SealedState,
 }
 
 /// Whether `behind` can extend its WAL to that of `source` without discarding anything.
-pub fn is_possible(state: &ClusterState, behind: &Sealed, source: &Sealed) -> bool {
+pub fn is_possible(state: &ClusterState, behind: &SealedState, source: &SealedState) -> bool {
     // WAL of an unrecorded promotion would disqualify the standby that received it.
     let recorded = state.lineage.0.iter().any(|entry| entry.epoch == source.wal_epoch);
     let relation = source.lineage.relation_of(&behind.lineage, behind.wal_epoch, behind.lsn);
     recorded
         && state.verify.is_none()
-        && behind.end() < source.end()
-        && (relation == Relation::Prefix || mutant::without(Mutant::CatchUpDiverged))
+        && behind.wal_end() < source.wal_end()
+        && (relation == WalRelation::Prefix || mutant::without(Mutant::CatchUpDiverged))
 }
 
 /// Returns the catch-up order for the currently closed epoch, if any.
@@ -49,12 +49,12 @@ pub fn current(state: &ClusterState) -> Option<&CatchUp> {
 
 /// Returns the streaming instructions for the sealed member `own`, if it was ordered to catch up
 /// and still lacks WAL.
-pub fn duty(state: &ClusterState, own: &Sealed) -> Option<FollowDuty> {
+pub fn duty(state: &ClusterState, own: &SealedState) -> Option<StandbyDuty> {
     let source = &current(state).filter(|order| order.member == own.member)?.source;
     if own.promised != state.epoch.next() || !is_possible(state, own, source) {
         return None;
     }
-    Some(FollowDuty {
+    Some(StandbyDuty {
         epoch: source.wal_epoch,
         primary: source.member.clone(),
         address: state.members.get(&source.member)?.address.clone(),
@@ -64,24 +64,24 @@ pub fn duty(state: &ClusterState, own: &Sealed) -> Option<FollowDuty> {
         private: state.current_sync().is_some_and(|config| config.private),
         others: state.members.keys().filter(|name| **name != own.member).cloned().collect(),
         upstream: None,
-        sources: Vec::new(),
+        clone_sources: Vec::new(),
         delay_ms: 0,
         restart: None,
-        copy_anew: None,
+        reinitialize: None,
         expendable: false,
     })
 }
 
 /// Records the order. The caller has checked that its epoch is the closed one.
-pub(super) fn apply(state: &mut ClusterState, order: &CatchUp) -> Result<Reply, Rejection> {
+pub(super) fn apply(state: &mut ClusterState, order: &CatchUp) -> Result<CommandReply, Rejection> {
     let own_source = (order.member == order.source.member).then_some("it is its own source");
-    if let Some(why) = own_source.or_else(|| evidence_problem(state, &order.source)) {
-        let (member, why) = (order.source.member.clone(), why.to_owned());
-        return Err(Rejection::Candidate(Refusal::BadEvidence { member, why }));
+    if let Some(reason) = own_source.or_else(|| evidence_problem(state, &order.source)) {
+        let (member, reason) = (order.source.member.clone(), reason.to_owned());
+        return Err(Rejection::Candidate(CandidateRefusal::BadEvidence { member, why: reason }));
     }
     if state.catch_up.as_ref() == Some(order) {
-        return Ok(Reply::Nothing);
+        return Ok(CommandReply::Nothing);
     }
     state.catch_up = Some(order.clone());
-    Ok(Reply::Applied { operation: None })
+    Ok(CommandReply::Applied { operation: None })
 }

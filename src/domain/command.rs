@@ -10,18 +10,18 @@ use serde::{Deserialize, Serialize};
 use crate::access::AccessRejection;
 use crate::adoption::{Adoption, AdoptionRefusal};
 use crate::alarm::{Alarm, Notice};
-use crate::candidate::Refusal;
+use crate::candidate::CandidateRefusal;
 use crate::catch_up::CatchUp;
 use crate::clusters::ClustersChange;
 use crate::lineage::Lineage;
 use crate::membership::{MembershipChange, MembershipRefusal};
 use crate::nodes::NodesRejection;
-use crate::observation::{Sealed, Sequence};
-use crate::operation::{Later, Restart, Step};
+use crate::observation::{ReportSequence, SealedState};
+use crate::operation::{OperationStep, Restart, ScheduledAction};
 use crate::rule::Rule;
-use crate::state::{CloseReason, ClusterSpec, Outcome, Tags};
+use crate::state::{CloseReason, ClusterSpec, OperationOutcome, Tags};
 use crate::sync::SyncConfig;
-use crate::token::Token;
+use crate::token::RequestToken;
 
 /// A command for one cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -165,7 +165,7 @@ pub enum Change {
         by: String,
     },
     /// Continues the cluster from data that was restored on a member. Since
-    /// [`super::level::Level::SECOND`].
+    /// [`super::level::FeatureLevel::SECOND`].
     StartRestore {
         /// The highest granted epoch.
         expect_epoch: Epoch,
@@ -174,12 +174,12 @@ pub enum Change {
         by: String,
     },
     /// Advances an operation by one step.
-    StepOperation { operation: u64, step: Step },
+    StepOperation { operation: u64, step: OperationStep },
     /// Schedules an operation for a later time.
     Schedule {
         /// Start time, by the leader's wall clock.
         at: WallMillis,
-        what: Later,
+        what: ScheduledAction,
         /// The requester.
         by: String,
     },
@@ -210,10 +210,10 @@ pub enum Change {
         by: String,
     },
     /// Applies a change at most once: a repeated request gets the first reply. Since
-    /// [`super::level::Level::SECOND`].
+    /// [`super::level::FeatureLevel::SECOND`].
     Requested {
         /// Idempotency key of the request.
-        token: Token,
+        token: RequestToken,
         change: Box<Change>,
     },
     /// Tells a sealed standby to fetch WAL from another. Needs `Level::THIRD`.
@@ -232,7 +232,7 @@ pub enum Change {
         /// Notices that may be new. Those already in the history are skipped.
         notices: Vec<Notice>,
         /// The agent's run and the number of its newest notice.
-        upto: Sequence,
+        upto: ReportSequence,
     },
     /// Replaces the cluster configuration.
     UpdateSpec {
@@ -264,7 +264,7 @@ pub enum Change {
     /// Creates or removes the cluster at the operator's request.
     Clusters(ClustersChange),
     /// Completes a running or scheduled operation.
-    FinishOperation { operation: u64, outcome: Outcome },
+    FinishOperation { operation: u64, outcome: OperationOutcome },
 }
 
 /// Grant of an epoch, with the evidence that justifies it. `apply` checks the evidence again.
@@ -279,9 +279,9 @@ pub struct Grant {
     /// The guard instance that the grant is bound to.
     pub guard: GuardId,
     /// Why the previous holder is no longer a risk.
-    pub basis: Basis,
+    pub basis: GrantBasis,
     /// The sealed members that were counted.
-    pub evidence: Vec<Sealed>,
+    pub evidence: Vec<SealedState>,
     /// Other sealed members, with the epoch that each has promised. They do not affect the choice
     /// of data, but show that they no longer support an older primary. See `domain::failsafe`.
     #[serde(default)]
@@ -303,7 +303,7 @@ pub struct Grant {
 /// Reason why the holder of a closed epoch is no longer a risk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Basis {
+pub enum GrantBasis {
     /// The holder's stop is proven and recorded.
     Stopped,
     /// The holder's lease has expired according to the proposing leader's clock and ledger. Valid
@@ -315,14 +315,14 @@ pub enum Basis {
     },
     /// The holder may still run but cannot acknowledge commits: in every synchronous configuration
     /// in force, so many standbys are sealed that the rest cannot form a write quorum. Requires
-    /// early failover in the cluster configuration, and [`super::level::Level::SECOND`].
+    /// early failover in the cluster configuration, and [`super::level::FeatureLevel::SECOND`].
     Sealed,
 }
 
 /// Result of applying a command.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Reply {
+pub enum CommandReply {
     /// Nothing changed: the state already matched, or the Raft entry held no command.
     #[default]
     Nothing,
@@ -411,7 +411,7 @@ pub enum Rejection {
     BadLineage { member: MemberName, why: String },
     /// The evidence does not allow this grant.
     #[error("{0}")]
-    Candidate(Refusal),
+    Candidate(CandidateRefusal),
     #[error("operation {id} is under way; wait for it, or see `hactl history`")]
     OperationUnderWay { id: u64 },
     #[error("operation {id} is not under way")]

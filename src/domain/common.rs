@@ -12,29 +12,29 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// Copy-on-write value that dereferences to `T`. The first mutation of a shared clone copies the
 /// value.
 #[derive(Default)]
-pub struct Common<T>(Arc<T>);
+pub struct CowArc<T>(Arc<T>);
 
-impl<T> Common<T> {
+impl<T> CowArc<T> {
     /// Whether both share one allocation, which means that neither was changed. Values that do not
     /// share one may still be equal.
-    pub fn is(&self, other: &Self) -> bool {
+    pub fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-impl<T> From<T> for Common<T> {
+impl<T> From<T> for CowArc<T> {
     fn from(value: T) -> Self {
         Self(Arc::new(value))
     }
 }
 
-impl<T> Clone for Common<T> {
+impl<T> Clone for CowArc<T> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<T> Deref for Common<T> {
+impl<T> Deref for CowArc<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -42,31 +42,31 @@ impl<T> Deref for Common<T> {
     }
 }
 
-impl<T: Clone> DerefMut for Common<T> {
+impl<T: Clone> DerefMut for CowArc<T> {
     fn deref_mut(&mut self) -> &mut T {
         Arc::make_mut(&mut self.0)
     }
 }
 
-impl<T: PartialEq> PartialEq for Common<T> {
+impl<T: PartialEq> PartialEq for CowArc<T> {
     fn eq(&self, other: &Self) -> bool {
-        self.is(other) || *self.0 == *other.0
+        self.ptr_eq(other) || *self.0 == *other.0
     }
 }
 
-impl<T: fmt::Debug> fmt::Debug for Common<T> {
+impl<T: fmt::Debug> fmt::Debug for CowArc<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl<T: Serialize> Serialize for Common<T> {
+impl<T: Serialize> Serialize for CowArc<T> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
         self.0.serialize(s)
     }
 }
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Common<T> {
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for CowArc<T> {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         T::deserialize(d).map(Self::from)
     }
@@ -81,7 +81,7 @@ mod tests {
     use crate::state::ControlState;
 
     #[test]
-    fn a_command_copies_the_cluster_that_it_changes_and_no_other() {
+    fn command_copies_only_the_changed_cluster() {
         let mut bench = Bench::active("a b c", 1);
         let one = bench.control.clusters[&cluster()].clone();
         let others = (0..100).map(|n| ClusterName::new(format!("other-{n}")).unwrap());

@@ -3,12 +3,12 @@
 use quorate_types::{Epoch, GuardId, MemberName, NodeName, SystemId};
 
 use crate::lineage::Lineage;
-use crate::state::{ClusterState, Phase, Stage};
+use crate::state::{ClusterPhase, ClusterState, TenureStage};
 use crate::sync::SyncConfig;
 
 /// Desired state of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Desired {
+pub enum DesiredState {
     /// Register: the member is not known yet.
     Register,
     /// Prepare an existing data directory for adoption.
@@ -21,7 +21,7 @@ pub enum Desired {
     /// node.
     Removed,
     /// Do nothing for now.
-    Wait { why: &'static str },
+    Wait { reason: &'static str },
     /// Create the data directory.
     Bootstrap,
     /// Accept no WAL of an epoch below `promise`.
@@ -32,7 +32,7 @@ pub enum Desired {
     /// Be the primary, or become it.
     Primary(PrimaryDuty),
     /// Run as a standby of the primary.
-    Follow(FollowDuty),
+    Follow(StandbyDuty),
 }
 
 /// Desired state of a primary.
@@ -43,7 +43,7 @@ pub struct PrimaryDuty {
     /// The guard instance that the epoch was granted to.
     pub guard: GuardId,
     /// Stage of the tenure as recorded by the control plane.
-    pub stage: Stage,
+    pub stage: TenureStage,
     /// All synchronous configurations in force. The primary runs with the last one.
     pub syncs: Vec<SyncConfig>,
     /// If set, the primary must shut down cleanly and hand its role to this member.
@@ -57,7 +57,7 @@ pub struct PrimaryDuty {
 
 /// Desired state of a standby.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FollowDuty {
+pub struct StandbyDuty {
     /// The epoch to follow.
     pub epoch: Epoch,
     /// The primary of that epoch.
@@ -77,21 +77,21 @@ pub struct FollowDuty {
     /// Cascading upstream to stream from instead of the primary, when possible.
     pub upstream: Option<Upstream>,
     /// Standbys to clone from instead of the primary, when possible.
-    pub sources: Vec<Upstream>,
+    pub clone_sources: Vec<Upstream>,
     /// Replay delay in milliseconds; 0 for none.
     pub delay_ms: u64,
     /// Guard instance that must exit because the operator requested a restart.
     pub restart: Option<GuardId>,
     /// ID of the operation that requests a re-clone. Any clone satisfies it, even one made for
     /// another reason.
-    pub copy_anew: Option<u64>,
+    pub reinitialize: Option<u64>,
     /// Whether the data may be discarded for the re-clone, because nothing depends on it anymore.
     pub expendable: bool,
 }
 
-impl FollowDuty {
+impl StandbyDuty {
     /// Returns a copy without the cascading upstream, so that the member streams from the primary.
-    pub fn from_primary(&self) -> Self {
+    pub fn without_upstream(&self) -> Self {
         Self { upstream: None, ..self.clone() }
     }
 
@@ -125,90 +125,95 @@ pub fn bound_elsewhere<'a>(
 }
 
 /// Returns the desired state of the instance that runs as `member` on `node`. Agents act on this.
-pub fn desired_on(state: &ClusterState, member: &MemberName, node: &NodeName) -> Desired {
+pub fn desired_on(state: &ClusterState, member: &MemberName, node: &NodeName) -> DesiredState {
     match bound_elsewhere(state, member, node) {
-        Some(_) => Desired::Removed,
+        Some(_) => DesiredState::Removed,
         None => desired(state, member),
     }
 }
 
 /// Returns the desired state of `member` on the node that its name is bound to.
-pub fn desired(state: &ClusterState, member: &MemberName) -> Desired {
+pub fn desired(state: &ClusterState, member: &MemberName) -> DesiredState {
     if !state.members.contains_key(member) {
         return match state.removed.contains_key(member) {
-            true => Desired::Removed,
-            false => Desired::Register,
+            true => DesiredState::Removed,
+            false => DesiredState::Register,
         };
     }
     match &state.phase {
-        Phase::AwaitingMembers => return Desired::Wait { why: "the cluster has no data yet" },
-        Phase::Bootstrapping { member: chosen } if chosen == member => return Desired::Bootstrap,
-        Phase::Bootstrapping { .. } => {
-            return Desired::Wait { why: "another member makes the data directory" };
+        ClusterPhase::AwaitingMembers => {
+            return DesiredState::Wait { reason: "the cluster has no data yet" };
         }
-        Phase::Adopting { member: chosen, system_id, epoch, .. } if chosen == member => {
-            return Desired::Adopt { system_id: *system_id, epoch: *epoch };
+        ClusterPhase::Bootstrapping { member: chosen } if chosen == member => {
+            return DesiredState::Bootstrap;
         }
-        Phase::Adopting { .. } => {
-            return Desired::Wait { why: "the data of another member is taken over" };
+        ClusterPhase::Bootstrapping { .. } => {
+            return DesiredState::Wait { reason: "another member makes the data directory" };
         }
-        Phase::Running => {}
+        ClusterPhase::Adopting { member: chosen, system_id, epoch, .. } if chosen == member => {
+            return DesiredState::Adopt { system_id: *system_id, epoch: *epoch };
+        }
+        ClusterPhase::Adopting { .. } => {
+            return DesiredState::Wait { reason: "the data of another member is taken over" };
+        }
+        ClusterPhase::Running => {}
     }
     let Some(tenure) = &state.tenure else {
-        return Desired::Wait { why: "nobody has led the cluster yet" };
+        return DesiredState::Wait { reason: "nobody has led the cluster yet" };
     };
     if state.verify.as_ref().is_some_and(|v| !v.raised) {
-        let why = "the control plane was recovered: what all members know is asked first";
-        return Desired::Wait { why };
+        let reason = "the control plane was recovered: what all members know is asked first";
+        return DesiredState::Wait { reason };
     }
     if tenure.closed.is_some() {
-        return Desired::Sealed { promise: tenure.epoch.next() };
+        return DesiredState::Sealed { promise: tenure.epoch.next() };
     }
     let others = || state.members.keys().filter(|m| *m != member).cloned().collect();
     if tenure.member == *member {
-        let handover = state
-            .operation
-            .as_ref()
-            .filter(|op| op.epoch == tenure.epoch && matches!(tenure.stage, Stage::Active { .. }));
-        return Desired::Primary(PrimaryDuty {
+        let handover = state.operation.as_ref().filter(|op| {
+            op.epoch == tenure.epoch && matches!(tenure.stage, TenureStage::Active { .. })
+        });
+        return DesiredState::Primary(PrimaryDuty {
             epoch: tenure.epoch,
             guard: tenure.guard.clone(),
             stage: tenure.stage,
             syncs: state.syncs.clone(),
-            handover: handover.and_then(|op| op.kind.handover()).cloned(),
+            handover: handover.and_then(|op| op.kind.handover_target()).cloned(),
             others: others(),
             waived: tenure.waived,
         });
     }
     match tenure.stage {
         // Until it is promoted, the grantee may have only WAL of older epochs to send.
-        Stage::Granted => Desired::Sealed { promise: tenure.epoch },
-        Stage::Promoted | Stage::Active { .. } => match state.members.get(&tenure.member) {
-            Some(primary) => Desired::Follow(FollowDuty {
-                epoch: tenure.epoch,
-                primary: tenure.member.clone(),
-                address: primary.address.clone(),
-                lineage: state.lineage.clone(),
-                active: matches!(tenure.stage, Stage::Active { .. }),
-                counted: state.current_sync().is_some_and(|c| c.members.contains(member)),
-                private: state.current_sync().is_some_and(|c| c.private),
-                others: others(),
-                upstream: upstream(state, member, &tenure.member),
-                sources: sources(state, member, &tenure.member),
-                delay_ms: state.members.get(member).map_or(0, |m| m.tags.delay_ms),
-                restart: state.restart_of(member).cloned(),
-                copy_anew: state.reinitialisation_of(member),
-                expendable: expendable(state, member),
-            }),
-            None => Desired::Wait { why: "the primary is not a member any more" },
-        },
+        TenureStage::Granted => DesiredState::Sealed { promise: tenure.epoch },
+        TenureStage::Promoted | TenureStage::Active { .. } => {
+            match state.members.get(&tenure.member) {
+                Some(primary) => DesiredState::Follow(StandbyDuty {
+                    epoch: tenure.epoch,
+                    primary: tenure.member.clone(),
+                    address: primary.address.clone(),
+                    lineage: state.lineage.clone(),
+                    active: matches!(tenure.stage, TenureStage::Active { .. }),
+                    counted: state.current_sync().is_some_and(|c| c.members.contains(member)),
+                    private: state.current_sync().is_some_and(|c| c.private),
+                    others: others(),
+                    upstream: upstream(state, member, &tenure.member),
+                    clone_sources: sources(state, member, &tenure.member),
+                    delay_ms: state.members.get(member).map_or(0, |m| m.tags.delay_ms),
+                    restart: state.guard_to_restart(member).cloned(),
+                    reinitialize: state.reinit_operation_id(member),
+                    expendable: expendable(state, member),
+                }),
+                None => DesiredState::Wait { reason: "the primary is not a member any more" },
+            }
+        }
     }
 }
 
 /// Whether the data of `member` may be discarded: its reinitialization has begun, another member is
 /// the active primary, and no synchronous configuration in force names it.
 fn expendable(state: &ClusterState, member: &MemberName) -> bool {
-    state.is_given_up(member)
+    state.is_data_discarded(member)
         && state.active_primary().is_some_and(|primary| primary != member)
         && state.syncs.iter().all(|config| !config.members.contains(member))
 }
@@ -218,13 +223,13 @@ fn expendable(state: &ClusterState, member: &MemberName) -> bool {
 fn upstream(state: &ClusterState, member: &MemberName, primary: &MemberName) -> Option<Upstream> {
     let next = |m: &MemberName| state.members.get(m)?.tags.replicatefrom.clone();
     let wanted = next(member).filter(|m| m != primary)?;
-    let mut seen = std::collections::BTreeSet::from([member.clone()]);
-    let mut at = Some(wanted.clone());
-    while let Some(m) = at {
-        if !seen.insert(m.clone()) {
+    let mut visited = std::collections::BTreeSet::from([member.clone()]);
+    let mut current = Some(wanted.clone());
+    while let Some(m) = current {
+        if !visited.insert(m.clone()) {
             return None;
         }
-        at = next(&m).filter(|n| n != primary);
+        current = next(&m).filter(|n| n != primary);
     }
     let address = state.members.get(&wanted)?.address.clone();
     Some(Upstream { member: wanted, address })

@@ -23,11 +23,11 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, ClusterName, MemberName, WallMillis};
 
-use crate::observation::{Observations, Observed};
-use crate::present::Present;
+use crate::observation::{Observations, ReceivedReport};
+use crate::present::LiveStatus;
 use crate::state::ClusterState;
 
-pub use group::{Voter, group};
+pub use group::{Voter, check_controllers};
 pub use proxy::proxies;
 pub use remedy::remedy;
 
@@ -37,7 +37,7 @@ pub const CONFIGURATION_DIFFERS: &str = "this node's configuration differs";
 
 /// Prefix of the problem that a member reports if its PostgreSQL keeps exiting. The reason follows
 /// it.
-pub const HAS_ENDED: &str = "PostgreSQL has ended";
+pub const POSTGRES_EXITED: &str = "PostgreSQL has ended";
 
 /// Severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,22 +59,22 @@ pub struct Diagnosis {
     /// The affected node, if any.
     pub node: Option<String>,
     /// Human-readable description of the problem.
-    pub what: String,
+    pub message: String,
     /// Human-readable advice on how to fix it.
-    pub todo: String,
+    pub hint: String,
 }
 
 impl Diagnosis {
-    fn warning(check: &'static str, what: impl Into<String>, todo: impl Into<String>) -> Self {
-        let (what, todo) = (what.into(), todo.into());
-        Self { check, severity: Severity::Warning, member: None, node: None, what, todo }
+    fn warning(check: &'static str, message: impl Into<String>, hint: impl Into<String>) -> Self {
+        let (message, hint) = (message.into(), hint.into());
+        Self { check, severity: Severity::Warning, member: None, node: None, message, hint }
     }
 
-    fn problem(check: &'static str, what: impl Into<String>, todo: impl Into<String>) -> Self {
-        Self { severity: Severity::Problem, ..Self::warning(check, what, todo) }
+    fn problem(check: &'static str, message: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self { severity: Severity::Problem, ..Self::warning(check, message, hint) }
     }
 
-    fn of(mut self, member: &MemberName, state: &ClusterState) -> Self {
+    fn for_member(mut self, member: &MemberName, state: &ClusterState) -> Self {
         self.node = state.members.get(member).map(|m| m.node.to_string());
         self.member = Some(member.clone());
         self
@@ -83,13 +83,13 @@ impl Diagnosis {
 
 impl fmt::Display for Diagnosis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}; {}", self.check, self.what, self.todo)
+        write!(f, "{}: {}; {}", self.check, self.message, self.hint)
     }
 }
 
 /// Input of the checks: one cluster as the Raft leader sees it.
 #[derive(Debug, Clone, Copy)]
-pub struct Patient<'a> {
+pub struct DoctorInput<'a> {
     pub name: &'a ClusterName,
     /// The replicated state.
     pub state: &'a ClusterState,
@@ -105,25 +105,25 @@ pub struct Patient<'a> {
     pub wall: WallMillis,
 }
 
-impl<'a> Patient<'a> {
+impl<'a> DoctorInput<'a> {
     /// Returns the live status of the cluster.
-    pub fn present(&self) -> Present<'a> {
+    pub fn live_status(&self) -> LiveStatus<'a> {
         let Self { state, observations, lease_age, now, .. } = *self;
-        Present { state, observations, lease_age, now }
+        LiveStatus { state, observations, lease_age, now }
     }
 
     /// Returns a member's report, if it is recent enough.
-    fn report_of(&self, member: &MemberName) -> Option<&'a Observed> {
-        self.present().report_of(member)
+    fn report_of(&self, member: &MemberName) -> Option<&'a ReceivedReport> {
+        self.live_status().fresh_report(member)
     }
 
     /// Returns the primary, if one is known to accept writes.
     fn primary(&self) -> Option<&'a MemberName> {
-        self.present().primary().open()
+        self.live_status().primary().writable_member()
     }
 }
 
-type Check = fn(&Patient<'_>, &mut Vec<Diagnosis>);
+type Check = fn(&DoctorInput<'_>, &mut Vec<Diagnosis>);
 
 /// The checks of a cluster, grouped by subject. One function may report under several check names.
 const CHECKS: &[Check] = &[
@@ -132,7 +132,7 @@ const CHECKS: &[Check] = &[
     cluster::paused,
     cluster::timing,
     cluster::synchronous,
-    long::syncs,
+    long::sync_change,
     cluster::candidates,
     cluster::tags,
     cluster::crashes,
@@ -140,21 +140,21 @@ const CHECKS: &[Check] = &[
     failsafe::failsafe,
     backup::coverage,
     member::reports,
-    long::leads,
-    long::specification,
-    member::follows,
-    member::counts,
+    long::primary_role,
+    long::spec_revision,
+    member::streaming,
+    member::quorum_eligibility,
     member::fencing,
     member::clock,
     member::space,
     member::configuration,
     member::problems,
     alarm::alarms,
-    alarm::commits,
+    alarm::waiting_commits,
 ];
 
 /// Names of all checks.
-pub const NAMES: &[&str] = &[
+pub const CHECK_NAMES: &[&str] = &[
     "control-plane.voters",
     "control-plane.hosts",
     "control-plane.follows",
@@ -186,25 +186,25 @@ pub const NAMES: &[&str] = &[
 ];
 
 /// Runs all checks of a cluster. Returns the most severe findings first, otherwise in check order.
-pub fn cluster(patient: &Patient<'_>) -> Vec<Diagnosis> {
-    let mut found = Vec::new();
+pub fn cluster(input: &DoctorInput<'_>) -> Vec<Diagnosis> {
+    let mut findings = Vec::new();
     for check in CHECKS {
-        check(patient, &mut found);
+        check(input, &mut findings);
     }
-    found.sort_by_key(|d| std::cmp::Reverse(d.severity));
-    found
+    findings.sort_by_key(|d| std::cmp::Reverse(d.severity));
+    findings
 }
 
 /// Runs the per-member checks that `hactl explain` also shows. Waiting commits are left out,
 /// because they are reported for the cluster.
-pub fn members(patient: &Patient<'_>) -> Vec<Diagnosis> {
-    const OF_MEMBERS: &[Check] =
-        &[member::reports, member::follows, member::space, member::problems, alarm::alarms];
-    let mut found = Vec::new();
-    for check in OF_MEMBERS {
-        check(patient, &mut found);
+pub fn members(input: &DoctorInput<'_>) -> Vec<Diagnosis> {
+    const MEMBER_CHECKS: &[Check] =
+        &[member::reports, member::streaming, member::space, member::problems, alarm::alarms];
+    let mut findings = Vec::new();
+    for check in MEMBER_CHECKS {
+        check(input, &mut findings);
     }
-    found
+    findings
 }
 
 #[cfg(test)]

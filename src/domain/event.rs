@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use crate::access::Caller;
 use crate::alarm::{Alarm, AlarmCode, NoticeCode};
 use crate::generation::Generation;
-use crate::rescue::Source;
+use crate::rescue::RecoverySource;
 use crate::specification::SpecChange;
-use crate::state::{CloseReason, Operation, OperationKind, Outcome};
-use crate::sync::{SyncConfig, Uncovered};
+use crate::state::{CloseReason, Operation, OperationKind, OperationOutcome};
+use crate::sync::{SyncConfig, UncoveredConfig};
 
 /// One entry in a cluster's event history.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -40,8 +40,8 @@ impl Event {
 
     /// Links the event to `operation` if its kind can be a step. An event that names an operation
     /// is linked only to that one.
-    pub fn within(mut self, operation: Option<&Operation>) -> Self {
-        let (named, by) = self.kind.asked();
+    pub fn with_operation(mut self, operation: Option<&Operation>) -> Self {
+        let (named, by) = self.kind.operation_and_requester();
         let by = by.map(str::to_owned);
         self.operation = named;
         let fits = |op: &&Operation| match named {
@@ -62,11 +62,11 @@ impl Event {
 
 /// The commits that a grant without proof put at risk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AtStake {
+pub struct DataLossRisk {
     /// Source of the acceptance: the operation's requester, or the cluster's `max_lag_bytes`.
     pub by: String,
     /// Configurations whose acknowledged commits were not proven to be on the grantee.
-    pub uncovered: Vec<Uncovered>,
+    pub uncovered: Vec<UncoveredConfig>,
     /// Last known LSN of the primary, if any.
     #[serde(default)]
     pub primary_end: Option<Lsn>,
@@ -74,14 +74,14 @@ pub struct AtStake {
 
 impl EventKind {
     /// Whether the event was reported by a member, as opposed to decided by the control plane.
-    pub fn is_said(&self) -> bool {
+    pub fn is_member_report(&self) -> bool {
         matches!(self, Self::AlarmRaised { .. } | Self::AlarmCleared { .. } | Self::Noticed { .. })
     }
 
     /// Whether the event counts as a step of a running operation. Member reports, registrations and
     /// pauses do not.
     pub fn is_step(&self) -> bool {
-        let beside = matches!(
+        let unrelated = matches!(
             self,
             Self::ClusterCreated
                 | Self::MemberRegistered { .. }
@@ -89,11 +89,11 @@ impl EventKind {
                 | Self::Paused { .. }
                 | Self::Resumed { .. }
         );
-        !beside && !self.is_said()
+        !unrelated && !self.is_member_report()
     }
 
     /// Returns the operation ID and the requester that the event itself names, if any.
-    fn asked(&self) -> (Option<u64>, Option<&str>) {
+    fn operation_and_requester(&self) -> (Option<u64>, Option<&str>) {
         match self {
             Self::OperationStarted { operation, by, .. } => (Some(*operation), Some(by)),
             Self::OperationStep { operation, .. } | Self::OperationFinished { operation, .. } => {
@@ -184,7 +184,7 @@ pub enum EventKind {
     ControlPlaneRecovered {
         generation: Generation,
         /// Source of the recovered state.
-        source: Source,
+        source: RecoverySource,
         /// First controller of the new generation.
         node: String,
         /// The operator who ran the recovery.
@@ -219,7 +219,7 @@ pub enum EventKind {
         data_loss_accepted: bool,
         /// The unproven configurations, and who accepted the risk.
         #[serde(default)]
-        at_stake: Option<AtStake>,
+        at_stake: Option<DataLossRisk>,
         /// Synchronous configuration of the new epoch.
         sync: SyncConfig,
     },
@@ -304,7 +304,7 @@ pub enum EventKind {
         by: String,
     },
     /// An operation finished.
-    OperationFinished { operation: u64, outcome: Outcome },
+    OperationFinished { operation: u64, outcome: OperationOutcome },
 }
 
 #[cfg(test)]
@@ -318,28 +318,28 @@ mod tests {
     }
 
     fn event(kind: EventKind) -> Event {
-        Event::new(1, WallMillis(6), Epoch(3), kind).within(Some(&operation()))
+        Event::new(1, WallMillis(6), Epoch(3), kind).with_operation(Some(&operation()))
     }
 
     #[test]
-    fn steps_of_an_operation_carry_who_asked_and_what_happens_beside_it_does_not() {
+    fn only_operation_steps_carry_the_requester() {
         let member = MemberName::new("a").unwrap();
         let step = event(EventKind::Activated { member: member.clone() });
         assert_eq!((step.operation, step.by.as_str()), (Some(7), "ada@ops"));
-        let beside = [
+        let unrelated = [
             EventKind::MemberChanged { member: member.clone() },
             EventKind::Noticed { member, code: NoticeCode::Rewound, text: String::new() },
         ];
-        for kind in beside {
+        for kind in unrelated {
             let event = event(kind);
             assert_eq!((event.operation, event.by.as_str()), (None, ""));
         }
     }
 
     #[test]
-    fn what_names_an_operation_is_a_step_of_no_other() {
+    fn event_naming_an_operation_is_linked_to_no_other() {
         let finished = |operation| {
-            event(EventKind::OperationFinished { operation, outcome: Outcome::Completed })
+            event(EventKind::OperationFinished { operation, outcome: OperationOutcome::Completed })
         };
         assert_eq!((finished(7).operation, finished(7).by.as_str()), (Some(7), "ada@ops"));
         assert_eq!((finished(8).operation, finished(8).by.as_str()), (Some(8), ""));

@@ -8,77 +8,77 @@ use std::collections::BTreeSet;
 use quorate_types::MemberName;
 
 use crate::alarm::NoticeCode;
-use crate::candidate::Refusal;
-use crate::doctor::{Diagnosis, HAS_ENDED, Patient};
+use crate::candidate::CandidateRefusal;
+use crate::doctor::{Diagnosis, DoctorInput, POSTGRES_EXITED};
 use crate::event::EventKind;
-use crate::observation::{Condition, Data, Report};
+use crate::observation::{DataDirState, MemberCondition, MemberReport};
 use crate::plan::Finding;
-use crate::present::{Hearing, Primary};
+use crate::present::{PrimaryStatus, Reachability};
 use crate::rule::Rule;
-use crate::state::Stage;
+use crate::state::TenureStage;
 
 /// Maximum age in milliseconds of a hook failure that is still shown as the reason for having no
 /// primary.
-const HOOK_MS: u64 = 60_000;
+const HOOK_FAILURE_TTL_MS: u64 = 60_000;
 
 /// One entry in the output of `hactl explain`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reason {
+pub struct Explanation {
     pub rule: Rule,
     /// Human-readable description.
     pub text: String,
     /// Human-readable advice; empty if the condition resolves without action.
-    pub todo: String,
+    pub hint: String,
     /// The affected member, if any.
     pub member: Option<MemberName>,
 }
 
 /// Returns everything that blocks the next step, and the problems of members.
-pub fn explain(p: &Patient<'_>, findings: &[Finding]) -> Vec<Reason> {
+pub fn explain(input: &DoctorInput<'_>, findings: &[Finding]) -> Vec<Explanation> {
     // The planner treats a standby cluster as a cluster that awaits adoption.
-    let is_standby = crate::standby::StandbyCluster::of(&p.present()).is_some();
-    let mut reasons: Vec<Reason> = findings
+    let is_standby = crate::standby::StandbyCluster::from_status(&input.live_status()).is_some();
+    let mut reasons: Vec<Explanation> = findings
         .iter()
-        .filter(|finding| decided(finding) && !is_standby)
-        .map(|finding| Reason {
+        .filter(|finding| is_about_decision(finding) && !is_standby)
+        .map(|finding| Explanation {
             rule: finding.rule(),
             text: finding.to_string(),
-            todo: todo(p, finding),
+            hint: finding_hint(input, finding),
             member: finding.member().cloned(),
         })
         .collect();
-    reasons.extend(declined(p));
-    reasons.extend(unconfirmed(p));
-    if let Some(commits) = p.present().commits().filter(|c| c.wait()) {
-        reasons.push(Reason {
+    reasons.extend(declined_promotion(input));
+    reasons.extend(pending_barrier(input));
+    if let Some(commits) = input.live_status().commit_status().filter(|c| c.is_blocked()) {
+        reasons.push(Explanation {
             rule: rule!("sync.write-quorum"),
             text: commits.to_string(),
-            todo: rule!("sync.write-quorum").hint.to_owned(),
+            hint: rule!("sync.write-quorum").hint.to_owned(),
             member: None,
         });
     }
-    for member in p.present().awaited() {
-        reasons.push(Reason {
+    for member in input.live_status().awaited_members() {
+        reasons.push(Explanation {
             rule: rule!("member.reports"),
             text: format!(
                 "the leader was elected {} ms ago, and has not heard from {member} yet",
-                p.present().watched().as_millis()
+                input.live_status().observed_for().as_millis()
             ),
-            todo: String::new(),
+            hint: String::new(),
             member: Some(member.clone()),
         });
     }
-    for found in crate::doctor::members(p) {
-        let reason = of_member(found);
+    for diagnosis in crate::doctor::members(input) {
+        let reason = explain_diagnosis(diagnosis);
         if !reasons.iter().any(|r| r.text == reason.text) {
             reasons.push(reason);
         }
     }
     if reasons.is_empty() {
-        reasons.push(Reason {
+        reasons.push(Explanation {
             rule: Finding::Settled.rule(),
             text: Finding::Settled.to_string(),
-            todo: String::new(),
+            hint: String::new(),
             member: None,
         });
     }
@@ -87,87 +87,93 @@ pub fn explain(p: &Patient<'_>, findings: &[Finding]) -> Vec<Reason> {
 
 /// Whether the finding is about a decision. The planner's findings about members may be stale, so
 /// they are recomputed.
-fn decided(finding: &Finding) -> bool {
+fn is_about_decision(finding: &Finding) -> bool {
     !matches!(
         finding,
         Finding::Settled
             | Finding::CommitsWait { .. }
-            | Finding::MemberSilent { .. }
+            | Finding::MemberUnreachable { .. }
             | Finding::MemberProblem { .. }
     )
 }
 
-fn of_member(found: Diagnosis) -> Reason {
-    let rule = match found.check {
+fn explain_diagnosis(diagnosis: Diagnosis) -> Explanation {
+    let rule = match diagnosis.check {
         "member.reports" => rule!("member.reports"),
         "member.follows" => rule!("member.follows"),
         _ => rule!("member.problem"),
     };
-    Reason { rule, text: found.what, todo: found.todo, member: found.member }
+    Explanation { rule, text: diagnosis.message, hint: diagnosis.hint, member: diagnosis.member }
 }
 
 /// Reports an operator's hook that declined a promotion and left the cluster without a primary.
-fn declined(p: &Patient<'_>) -> Option<Reason> {
-    if p.present().primary() != Primary::None {
+fn declined_promotion(input: &DoctorInput<'_>) -> Option<Explanation> {
+    if input.live_status().primary() != PrimaryStatus::None {
         return None;
     }
-    let recent = |at: u64| p.wall.0.saturating_sub(at) < HOOK_MS;
-    let said = p.state.history.iter().rev().take_while(|event| recent(event.at.0));
-    let (member, text) = said.into_iter().find_map(|event| match &event.kind {
+    let recent = |at: u64| input.wall.0.saturating_sub(at) < HOOK_FAILURE_TTL_MS;
+    let recent_events = input.state.history.iter().rev().take_while(|event| recent(event.at.0));
+    let (member, text) = recent_events.into_iter().find_map(|event| match &event.kind {
         EventKind::Noticed { member, code: NoticeCode::HookFailed, text } => Some((member, text)),
         _ => None,
     })?;
-    Some(Reason {
+    Some(Explanation {
         rule: rule!("promotion"),
         text: format!("{member}: {text}"),
-        todo: "see why the program declines; hanode's log on that node has its output".to_owned(),
+        hint: "see why the program declines; hanode's log on that node has its output".to_owned(),
         member: Some(member.clone()),
     })
 }
 
 /// Reports the standbys that a promoted member waits for before it opens for writes.
-fn unconfirmed(p: &Patient<'_>) -> Option<Reason> {
-    let tenure = p.state.open_tenure().filter(|t| t.stage == Stage::Promoted)?;
-    let config = p.state.current_sync().filter(|c| c.w > 0)?;
-    let present = p.present();
-    let each: Vec<String> = config.members.iter().map(|m| present.doing(m)).collect();
+fn pending_barrier(input: &DoctorInput<'_>) -> Option<Explanation> {
+    let tenure = input.state.open_tenure().filter(|t| t.stage == TenureStage::Promoted)?;
+    let config = input.state.current_sync().filter(|c| c.w > 0)?;
+    let present = input.live_status();
+    let each: Vec<String> = config.members.iter().map(|m| present.describe_activity(m)).collect();
     let member = &tenure.member;
-    Some(Reason {
+    Some(Explanation {
         rule: rule!("promotion"),
         text: format!(
             "{member} opens for writes once {} of its standbys have confirmed its log: {}",
             config.w,
             each.join("; ")
         ),
-        todo: String::new(),
+        hint: String::new(),
         member: Some(member.clone()),
     })
 }
 
 /// Returns the hint for a finding of the planner.
-fn todo(p: &Patient<'_>, finding: &Finding) -> String {
+fn finding_hint(input: &DoctorInput<'_>, finding: &Finding) -> String {
     let (refusal, sealed) = match finding {
         Finding::AwaitingCandidates { refusal, sealed } => (refusal, sealed.as_slice()),
-        Finding::TakeoverWouldFail { refusal } => (refusal, [].as_slice()),
+        Finding::FailoverWouldFail { refusal } => (refusal, [].as_slice()),
         Finding::Verifying { missing, .. } if !missing.is_empty() => {
-            return missed(p, missing.iter().collect());
+            return missing_members_hint(input, missing.iter().collect());
         }
-        other => return other.todo().to_owned(),
+        other => return other.hint().to_owned(),
     };
     let mut missing: BTreeSet<&MemberName> = match refusal {
-        Refusal::NotCovered { uncovered } => uncovered.iter().flat_map(|u| &u.missing).collect(),
-        Refusal::Unverified { missing } => missing.iter().collect(),
-        Refusal::NoCandidate { .. } => {
-            p.state.members.iter().filter(|(_, m)| m.may_lead()).map(|(name, _)| name).collect()
+        CandidateRefusal::NotCovered { uncovered } => {
+            uncovered.iter().flat_map(|u| &u.missing).collect()
         }
-        _ => return finding.todo().to_owned(),
+        CandidateRefusal::Unverified { missing } => missing.iter().collect(),
+        CandidateRefusal::NoCandidate { .. } => input
+            .state
+            .members
+            .iter()
+            .filter(|(_, m)| m.is_promotable())
+            .map(|(name, _)| name)
+            .collect(),
+        _ => return finding.hint().to_owned(),
     };
     // The last primary has all acknowledged commits.
-    missing.extend(p.state.tenure.as_ref().map(|t| &t.member));
-    missing.retain(|m| !sealed.contains(m) && p.state.members.contains_key(*m));
+    missing.extend(input.state.tenure.as_ref().map(|t| &t.member));
+    missing.retain(|m| !sealed.contains(m) && input.state.members.contains_key(*m));
     match missing.is_empty() {
-        true => finding.todo().to_owned(),
-        false => missed(p, missing),
+        true => finding.hint().to_owned(),
+        false => missing_members_hint(input, missing),
     }
 }
 
@@ -176,44 +182,46 @@ fn todo(p: &Patient<'_>, finding: &Finding) -> String {
 /// While one of them responds, nothing is lost yet and accepting data loss is never suggested: that
 /// member is starting, replaying, or reporting what blocks it. It is suggested only if all of them
 /// are unreachable or have lost their data.
-fn missed(p: &Patient<'_>, missing: BTreeSet<&MemberName>) -> String {
-    let present = p.present();
-    let (mut waits, mut ill, mut gone) = (Vec::new(), Vec::new(), Vec::new());
+fn missing_members_hint(input: &DoctorInput<'_>, missing: BTreeSet<&MemberName>) -> String {
+    let present = input.live_status();
+    let (mut recovering, mut failing, mut unavailable) = (Vec::new(), Vec::new(), Vec::new());
     for member in missing {
-        match present.report_of(member).map(|o| &o.report) {
-            Some(report) if report.data == Data::Empty => {
-                gone.push(format!("{member}, whose data directory is empty"));
+        match present.fresh_report(member).map(|o| &o.report) {
+            Some(report) if report.data == DataDirState::Empty => {
+                unavailable.push(format!("{member}, whose data directory is empty"));
             }
             Some(report) => {
-                let doing = present.doing(member);
-                match keeps_from_running(report) {
-                    None => waits.push(doing),
-                    Some((said, None)) => ill.push(format!("{doing} ({said})")),
-                    Some((said, Some(todo))) => ill.push(format!("{doing} ({said}): {todo}")),
+                let activity = present.describe_activity(member);
+                match blocking_error(report) {
+                    None => recovering.push(activity),
+                    Some((error, None)) => failing.push(format!("{activity} ({error})")),
+                    Some((error, Some(hint))) => {
+                        failing.push(format!("{activity} ({error}): {hint}"))
+                    }
                 }
             }
-            None if present.hearing(member) == Hearing::Awaited => {
-                waits.push(present.doing(member))
+            None if present.reachability(member) == Reachability::Awaited => {
+                recovering.push(present.describe_activity(member))
             }
             None => {
-                let node = p.state.members.get(member).map(|m| format!(" on node {}", m.node));
-                gone.push(format!("{member}{}", node.unwrap_or_default()));
+                let node = input.state.members.get(member).map(|m| format!(" on node {}", m.node));
+                unavailable.push(format!("{member}{}", node.unwrap_or_default()));
             }
         }
     }
     let mut out = Vec::new();
-    if !waits.is_empty() {
-        out.push(format!("wait, nothing is lost yet: {}", waits.join("; ")));
+    if !recovering.is_empty() {
+        out.push(format!("wait, nothing is lost yet: {}", recovering.join("; ")));
     }
-    if !ill.is_empty() {
-        out.push(format!("nothing is lost yet, mend what is named: {}", ill.join("; ")));
+    if !failing.is_empty() {
+        out.push(format!("nothing is lost yet, mend what is named: {}", failing.join("; ")));
     }
-    if !gone.is_empty() {
-        out.push(format!("start {}", gone.join(" and ")));
+    if !unavailable.is_empty() {
+        out.push(format!("start {}", unavailable.join(" and ")));
     }
-    if waits.is_empty()
-        && ill.is_empty()
-        && let Some(lost) = at_stake(p)
+    if recovering.is_empty()
+        && failing.is_empty()
+        && let Some(lost) = describe_data_loss(input)
     {
         out.push(format!(
             "only if they are gone for good: `hactl failover --accept-data-loss`, which gives up \
@@ -225,26 +233,29 @@ fn missed(p: &Patient<'_>, missing: BTreeSet<&MemberName>) -> String {
 
 /// Returns a persistent error that a member reports, with its hint if one is known. A slow seal is
 /// not such an error.
-fn keeps_from_running(report: &Report) -> Option<(&str, Option<&'static str>)> {
+fn blocking_error(report: &MemberReport) -> Option<(&str, Option<&'static str>)> {
     let alarms = report.alarms.iter().map(|a| &a.text);
-    let said: Vec<&str> = report.problems.iter().chain(alarms).map(String::as_str).collect();
-    let known = said.iter().find_map(|text| Some((*text, Some(crate::doctor::remedy(text)?))));
-    let ended = || said.iter().find(|text| text.starts_with(HAS_ENDED)).map(|text| (*text, None));
-    known.or_else(ended)
+    let messages: Vec<&str> = report.problems.iter().chain(alarms).map(String::as_str).collect();
+    let with_hint =
+        messages.iter().find_map(|text| Some((*text, Some(crate::doctor::remedy(text)?))));
+    let crash_loop =
+        || messages.iter().find(|text| text.starts_with(POSTGRES_EXITED)).map(|text| (*text, None));
+    with_hint.or_else(crash_loop)
 }
 
 /// Describes what a failover without the missing members would lose, as far as is known. Returns
 /// `None` if no member is left to promote.
-fn at_stake(p: &Patient<'_>) -> Option<String> {
-    let end = |member: &MemberName| match &p.present().report_of(member)?.report.condition {
-        Condition::Standby(view) => Some((view.wal_epoch, view.flushed.max(view.replay))),
-        _ => None,
-    };
-    let able = p.state.members.iter().filter(|(_, m)| m.may_lead());
-    let (best, member) = able.filter_map(|(name, _)| Some((end(name)?, name))).max()?;
-    let known = p.observations.primary_end.max(p.state.primary_end);
+fn describe_data_loss(input: &DoctorInput<'_>) -> Option<String> {
+    let end =
+        |member: &MemberName| match &input.live_status().fresh_report(member)?.report.condition {
+            MemberCondition::Standby(view) => Some((view.wal_epoch, view.flushed.max(view.replay))),
+            _ => None,
+        };
+    let promotable = input.state.members.iter().filter(|(_, m)| m.is_promotable());
+    let (best, member) = promotable.filter_map(|(name, _)| Some((end(name)?, name))).max()?;
+    let primary_end = input.observations.primary_end.max(input.state.primary_end);
     let lsn = best.1;
-    Some(match known.filter(|known| *known > best) {
+    Some(match primary_end.filter(|primary_end| *primary_end > best) {
         Some((_, primary)) => format!(
             "every commit after {lsn}, where the log of {member} ends; the primary was at {primary} \
              or later"

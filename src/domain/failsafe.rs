@@ -14,13 +14,13 @@ use std::time::Duration;
 use quorate_types::{BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName};
 use serde::{Deserialize, Serialize};
 
-use crate::lease::{HolderLease, Timing};
+use crate::lease::{HolderLease, LeaseTiming};
 use crate::mutant::{self, Mutant};
-use crate::observation::Sealed;
-use crate::state::{ClusterState, Stage, Tenure};
+use crate::observation::SealedState;
+use crate::state::{ClusterState, Tenure, TenureStage};
 
 /// Delay after a failed round of promise requests.
-pub const RETRY: Duration = Duration::from_millis(200);
+pub const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// Maximum lease TTL for which a peer promises to abstain, in milliseconds: one day.
 pub const TTL_MS_MAX: u64 = 86_400_000;
 /// Exclusive upper limit on the clock error that a peer accepts, in parts per million.
@@ -28,7 +28,7 @@ const CLOCK_ERROR_PPM_MAX: u64 = 500_000;
 
 /// A primary's request to each peer: abstain from any grant for `ttl_ms`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Question {
+pub struct PromiseRequest {
     pub cluster: ClusterName,
     /// The member that is asked.
     pub peer: MemberName,
@@ -48,19 +48,19 @@ pub struct Question {
     pub end: Option<Lsn>,
 }
 
-impl Question {
+impl PromiseRequest {
     /// Returns how long the peer abstains by its own clock. This outlasts the lease on any other
     /// clock.
     pub fn window(&self) -> Duration {
         let (ttl_ms, clock_error_ppm) = (self.ttl_ms, self.clock_error_ppm);
-        Timing { ttl_ms, clock_error_ppm, ..Timing::default() }.takeover_wait()
+        LeaseTiming { ttl_ms, clock_error_ppm, ..LeaseTiming::default() }.failover_wait()
     }
 }
 
 /// Reason why a peer refuses to promise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
-pub enum Denial {
+pub enum PromiseDenial {
     /// This node has no such member, or the member is still starting.
     #[error("{peer} is not here, or is only starting")]
     NotHere { peer: MemberName },
@@ -96,34 +96,34 @@ pub enum Denial {
 ///
 /// # Errors
 /// Returns the reason for the refusal.
-pub fn judge(
-    question: &Question,
+pub fn check_request(
+    request: &PromiseRequest,
     promised: Epoch,
-    leads: bool,
+    is_primary: bool,
     state: Option<&ClusterState>,
-) -> Result<(), Denial> {
-    let Question { epoch, ttl_ms, clock_error_ppm, .. } = question;
+) -> Result<(), PromiseDenial> {
+    let PromiseRequest { epoch, ttl_ms, clock_error_ppm, .. } = request;
     let (epoch, ttl_ms, clock_error_ppm) = (*epoch, *ttl_ms, *clock_error_ppm);
     if promised > epoch {
-        return Err(Denial::Promised { promised });
+        return Err(PromiseDenial::Promised { promised });
     }
-    if leads {
-        return Err(Denial::Leads);
+    if is_primary {
+        return Err(PromiseDenial::Leads);
     }
     if ttl_ms == 0 || ttl_ms > TTL_MS_MAX || clock_error_ppm >= CLOCK_ERROR_PPM_MAX {
-        return Err(Denial::BadTimes { ttl_ms, clock_error_ppm });
+        return Err(PromiseDenial::BadTimes { ttl_ms, clock_error_ppm });
     }
     let Some(state) = state else {
         // A standby has promised the epoch that it follows, unless its record was lost.
-        return if promised == epoch { Ok(()) } else { Err(Denial::Unknown { epoch }) };
+        return if promised == epoch { Ok(()) } else { Err(PromiseDenial::Unknown { epoch }) };
     };
     let tenure = state
         .tenure
         .as_ref()
-        .filter(|t| t.epoch == epoch && t.member == question.holder && t.guard == question.guard);
+        .filter(|t| t.epoch == epoch && t.member == request.holder && t.guard == request.guard);
     match tenure {
-        None => Err(Denial::Another { known: state.epoch }),
-        Some(t) if t.closed.is_some() => Err(Denial::Closed { epoch }),
+        None => Err(PromiseDenial::Another { known: state.epoch }),
+        Some(t) if t.closed.is_some() => Err(PromiseDenial::Closed { epoch }),
         Some(_) => Ok(()),
     }
 }
@@ -143,8 +143,8 @@ impl Abstention {
     }
 
     /// Records a promise. `now` must be read after the request arrived.
-    pub fn promise(&mut self, question: &Question, now: BootTime) {
-        self.until = self.until.max(now.plus(question.window()));
+    pub fn promise(&mut self, request: &PromiseRequest, now: BootTime) {
+        self.until = self.until.max(now.plus(request.window()));
     }
 
     /// Returns the end of the abstention, given the latest known replicated state. Without a state,
@@ -155,7 +155,7 @@ impl Abstention {
             None => BootTime::from_nanos(u64::MAX),
             Some(_) if mutant::without(Mutant::PromiseNotKept) => BootTime::default(),
             Some(state) if failsafe(state) && !mutant::without(Mutant::PromiseForgotten) => {
-                self.until.max(self.started.plus(state.spec.timing.takeover_wait()))
+                self.until.max(self.started.plus(state.spec.timing.failover_wait()))
             }
             Some(_) => self.until,
         }
@@ -164,7 +164,7 @@ impl Abstention {
 
 /// Returns the tenure that `member` may extend through its peers' promises, given the latest state
 /// that it knows. The tenure must be its own, open, active, and granted with failsafe.
-pub fn keepable<'a>(
+pub fn extendable_tenure<'a>(
     state: &'a ClusterState,
     member: &MemberName,
     epoch: Epoch,
@@ -176,16 +176,16 @@ pub fn keepable<'a>(
             && t.epoch == epoch
             && t.member == *member
             && t.guard == *guard
-            && matches!(t.stage, Stage::Active { .. })
+            && matches!(t.stage, TenureStage::Active { .. })
     })
 }
 
 /// Returns when the holder next asks its peers. The first round starts after half a lease without a
 /// renewal, which is longer than a Raft election takes. While the peers extend the lease, rounds
 /// follow at the renewal interval.
-pub fn due(lease: &HolderLease, kept: bool, timing: &Timing) -> BootTime {
-    let after = match kept {
-        true => timing.renew(),
+pub fn next_request_time(lease: &HolderLease, extended: bool, timing: &LeaseTiming) -> BootTime {
+    let after = match extended {
+        true => timing.renew_interval(),
         false => Duration::from_millis(timing.ttl_ms / 2),
     };
     lease.sent(timing).plus(after)
@@ -196,7 +196,7 @@ pub type Witnesses = BTreeMap<MemberName, Epoch>;
 
 /// Merges the promises of all sealed members: those whose data counts in a failover, and those
 /// whose data does not because they are not promotable or are an unproven clone.
-pub fn heard(evidence: &[Sealed], witnesses: &Witnesses) -> Witnesses {
+pub fn sealed_promises(evidence: &[SealedState], witnesses: &Witnesses) -> Witnesses {
     let mut all = witnesses.clone();
     all.extend(evidence.iter().map(|s| (s.member.clone(), s.promised)));
     all
@@ -205,17 +205,17 @@ pub fn heard(evidence: &[Sealed], witnesses: &Witnesses) -> Witnesses {
 /// Whether these members show that failsafe promises can no longer extend the lease of a closed
 /// epoch. An extension needs every peer, so one peer whose promise has lapsed and that will not
 /// promise again is enough. So is the seal of the holder itself.
-pub fn is_lapsed(state: &ClusterState, tenure: &Tenure, heard: &Witnesses) -> bool {
+pub fn is_lapsed(state: &ClusterState, tenure: &Tenure, promises: &Witnesses) -> bool {
     if !tenure.failsafe {
         return true;
     }
     // After a manual recovery, the only evidence may be the operator's statement that they are all
     // permanently lost.
     let lost = |m: &MemberName| state.verify.as_ref().is_some_and(|v| v.lost.contains(m));
-    let asked = |m: &MemberName| {
+    let is_participant = |m: &MemberName| {
         tenure.peers.contains(m) || *m == tenure.member || mutant::without(Mutant::AnyMemberIsPeer)
     };
-    heard.iter().any(|(member, promised)| *promised > tenure.epoch && asked(member))
+    promises.iter().any(|(member, promised)| *promised > tenure.epoch && is_participant(member))
         || tenure.peers.iter().chain([&tenure.member]).all(lost)
 }
 
@@ -228,7 +228,7 @@ pub fn leaves_no_peer(tenure: &Tenure, gone: &BTreeSet<&MemberName>) -> bool {
 /// Marks the tenure as failsafe because the state may be stale. A later epoch may have been granted
 /// with failsafe and extended by its peers. Every peer of this epoch is also a peer of that one, or
 /// its holder.
-pub fn doubt(state: &mut ClusterState) {
+pub fn assume_failsafe(state: &mut ClusterState) {
     let Some(tenure) = &mut state.tenure else { return };
     if tenure.peers.is_empty() {
         // The state predates the recording of peers.

@@ -9,16 +9,16 @@ use quorate_types::{
     BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis,
 };
 
-use crate::apply::{Position, apply};
-use crate::command::{Basis, Change, Command, Grant, Rejection, Reply};
-use crate::desired::FollowDuty;
+use crate::apply::{RaftPosition, apply};
+use crate::command::{Change, Command, CommandReply, Grant, GrantBasis, Rejection};
+use crate::desired::StandbyDuty;
 use crate::invariants;
 use crate::lease::LeaderLedger;
-use crate::level::Level;
+use crate::level::FeatureLevel;
 use crate::lineage::Lineage;
 use crate::observation::{
-    About, Condition, Confirmed, Data, Fencing, Observations, PrimaryView, Progress, Report,
-    Sealed, Sequence, StandbyProgress, StandbyView,
+    ConfirmedSync, DataDirState, Fencing, MemberCondition, MemberReport, NodeInfo, Observations,
+    PrimaryView, PromotionProgress, ReportSequence, SealedState, StandbyProgress, StandbyView,
 };
 use crate::plan::{Plan, plan};
 use crate::state::{CloseReason, ClusterSpec, ClusterState, ControlState, SynchronousMode, Tags};
@@ -67,19 +67,19 @@ pub fn any(epoch: u64, w: u32, list: &str) -> SyncConfig {
 }
 
 /// Returns the configurations with their sequence numbers set to 0.
-pub fn plain(syncs: &[SyncConfig]) -> Vec<SyncConfig> {
+pub fn without_seq(syncs: &[SyncConfig]) -> Vec<SyncConfig> {
     syncs.iter().map(|c| SyncConfig { seq: 0, ..c.clone() }).collect()
 }
 
 pub fn spec(list: &str, synchronous: SynchronousMode, write_quorum: u32) -> ClusterSpec {
     let members = list.split_whitespace().map(m).collect();
     let write_quorum_min = write_quorum.min(1);
-    ClusterSpec { synchronous, write_quorum, write_quorum_min, ..ClusterSpec::of(members) }
+    ClusterSpec { synchronous, write_quorum, write_quorum_min, ..ClusterSpec::new(members) }
 }
 
 /// A sealed member's evidence: it has promised `promised`, and holds WAL up to `(wal_epoch, lsn)`.
-pub fn sealed(name: &str, promised: u64, wal_epoch: u64, lsn: u64) -> Sealed {
-    Sealed {
+pub fn sealed(name: &str, promised: u64, wal_epoch: u64, lsn: u64) -> SealedState {
+    SealedState {
         member: m(name),
         guard: guard(name.as_bytes()[0]),
         promised: Epoch(promised),
@@ -93,19 +93,19 @@ pub fn sealed(name: &str, promised: u64, wal_epoch: u64, lsn: u64) -> Sealed {
 
 /// Evidence of a sealed member that was primary in epoch `held` and has not been rewound or
 /// re-cloned since.
-pub fn holder(name: &str, promised: u64, wal_epoch: u64, lsn: u64, held: u64) -> Sealed {
-    Sealed { held: Epoch(held), ..sealed(name, promised, wal_epoch, lsn) }
+pub fn holder(name: &str, promised: u64, wal_epoch: u64, lsn: u64, held: u64) -> SealedState {
+    SealedState { held: Epoch(held), ..sealed(name, promised, wal_epoch, lsn) }
 }
 
-pub fn report(name: &str, condition: Condition) -> Report {
-    Report {
+pub fn report(name: &str, condition: MemberCondition) -> MemberReport {
+    MemberReport {
         guard: Some(guard(name.as_bytes()[0])),
-        sequence: Sequence::default(),
+        sequence: ReportSequence::default(),
         ended: Epoch(0),
         promised: Epoch(0),
         emptied: Vec::new(),
         crashed: false,
-        data: Data::Present { system_id: SYSTEM },
+        data: DataDirState::Present { system_id: SYSTEM },
         condition,
         fencing: Fencing::PidNamespace,
         problems: Vec::new(),
@@ -124,7 +124,7 @@ pub fn report(name: &str, condition: Condition) -> Report {
         slots: Vec::new(),
         reloaded: None,
         restored: None,
-        about: About { level: Level::KNOWN, ..About::default() },
+        about: NodeInfo { level: FeatureLevel::KNOWN, ..NodeInfo::default() },
         archived: None,
         replaying: None,
         settings: Default::default(),
@@ -132,7 +132,7 @@ pub fn report(name: &str, condition: Condition) -> Report {
 }
 
 /// A standby that streams from the primary of `epoch`.
-pub fn standby(name: &str, epoch: u64, lsn: u64) -> Report {
+pub fn standby(name: &str, epoch: u64, lsn: u64) -> MemberReport {
     let view = StandbyView {
         streaming: Some(Epoch(epoch)),
         replay: Lsn(lsn),
@@ -145,11 +145,11 @@ pub fn standby(name: &str, epoch: u64, lsn: u64) -> Report {
         upstream: None,
         gone: None,
     };
-    report(name, Condition::Standby(view))
+    report(name, MemberCondition::Standby(view))
 }
 
 /// A sealed standby.
-pub fn sealed_report(s: &Sealed) -> Report {
+pub fn sealed_report(s: &SealedState) -> MemberReport {
     let view = StandbyView {
         streaming: None,
         replay: s.lsn,
@@ -162,7 +162,7 @@ pub fn sealed_report(s: &Sealed) -> Report {
         upstream: None,
         gone: None,
     };
-    report(s.member.as_str(), Condition::Standby(view))
+    report(s.member.as_str(), MemberCondition::Standby(view))
 }
 
 /// A primary of `epoch` with these standbys streaming.
@@ -170,21 +170,21 @@ pub fn primary(
     name: &str,
     epoch: u64,
     streaming: &str,
-    confirmed: Option<&[SyncConfig]>,
-) -> Report {
+    acknowledged: Option<&[SyncConfig]>,
+) -> MemberReport {
     let progress = StandbyProgress { streaming: true, flushed: Lsn(500), replayed: Lsn(500) };
     let view = PrimaryView {
         epoch: Epoch(epoch),
-        progress: Progress::Promoted {
+        progress: PromotionProgress::Promoted {
             lineage: Lineage::root(Epoch(1)).with(Epoch(epoch), Lsn(epoch * 100)),
         },
         flushed: Lsn(500),
         standbys: names(streaming).into_iter().map(|s| (s, progress.clone())).collect(),
-        confirmed: confirmed
-            .map(|syncs| Confirmed { syncs: syncs.to_vec(), postmaster_start_us: 1 }),
+        confirmed: acknowledged
+            .map(|syncs| ConfirmedSync { syncs: syncs.to_vec(), postmaster_start_us: 1 }),
         failsafe: false,
     };
-    report(name, Condition::Primary(view))
+    report(name, MemberCondition::Primary(view))
 }
 
 /// Test harness with one cluster named `main`. Every command is checked against every invariant,
@@ -192,14 +192,14 @@ pub fn primary(
 #[derive(Debug, Clone)]
 pub struct Bench {
     pub control: ControlState,
-    pub at: Position,
+    pub at: RaftPosition,
     pub wall: WallMillis,
 }
 
 impl Bench {
     /// No cluster exists.
     pub fn empty() -> Self {
-        let at = Position { term: TERM, index: 0 };
+        let at = RaftPosition { term: TERM, index: 0 };
         Self { control: ControlState::default(), at, wall: WALL }
     }
 
@@ -239,12 +239,12 @@ impl Bench {
         self.control.cluster(&cluster()).unwrap()
     }
 
-    pub fn run(&mut self, change: Change) -> Reply {
+    pub fn run(&mut self, change: Change) -> CommandReply {
         let before = self.control.clone();
         self.at.index += 1;
         let command = Command { cluster: cluster(), at: self.wall, change };
         let reply = apply(&mut self.control, self.at, &command);
-        if matches!(reply, Reply::Applied { .. }) {
+        if matches!(reply, CommandReply::Applied { .. }) {
             assert_eq!(invariants::check_command(&before, &command), vec![]);
         } else {
             let bytes = |s: &ControlState| serde_json::to_string(s).unwrap();
@@ -259,14 +259,14 @@ impl Bench {
     pub fn ok(&mut self, change: Change) {
         let text = format!("{change:?}");
         let reply = self.run(change);
-        assert!(matches!(reply, Reply::Applied { .. }), "{text}: {reply:?}");
+        assert!(matches!(reply, CommandReply::Applied { .. }), "{text}: {reply:?}");
     }
 
     #[track_caller]
-    pub fn refused(&mut self, change: Change) -> Rejection {
+    pub fn rejected(&mut self, change: Change) -> Rejection {
         let text = format!("{change:?}");
         match self.run(change) {
-            Reply::Rejected(rejection) => rejection,
+            CommandReply::Rejected(rejection) => rejection,
             reply => panic!("{text}: {reply:?}"),
         }
     }
@@ -299,8 +299,8 @@ pub fn tagged(name: &str) -> Change {
 }
 
 /// Builds the duty of a standby of `b`, the active primary of `epoch`.
-pub fn follow_duty(epoch: u64) -> FollowDuty {
-    FollowDuty {
+pub fn standby_duty(epoch: u64) -> StandbyDuty {
+    StandbyDuty {
         epoch: Epoch(epoch),
         primary: m("b"),
         address: "b.example:5432".to_owned(),
@@ -310,10 +310,10 @@ pub fn follow_duty(epoch: u64) -> FollowDuty {
         private: false,
         others: Vec::new(),
         upstream: None,
-        sources: Vec::new(),
+        clone_sources: Vec::new(),
         delay_ms: 0,
         restart: None,
-        copy_anew: None,
+        reinitialize: None,
         expendable: false,
     }
 }
@@ -324,7 +324,7 @@ pub fn numbered(bench: &Bench, config: SyncConfig) -> SyncConfig {
 }
 
 /// Builds a grant that matches the current state.
-pub fn grant(bench: &Bench, to: &str, evidence: Vec<Sealed>, sync: SyncConfig) -> Change {
+pub fn grant(bench: &Bench, to: &str, evidence: Vec<SealedState>, sync: SyncConfig) -> Change {
     let state = bench.state();
     let stopped = state.tenure.as_ref().is_some_and(|t| t.stopped);
     Change::Grant(Grant {
@@ -332,7 +332,7 @@ pub fn grant(bench: &Bench, to: &str, evidence: Vec<Sealed>, sync: SyncConfig) -
         expect_syncs: state.syncs.clone(),
         member: m(to),
         guard: guard(to.as_bytes()[0]),
-        basis: if stopped { Basis::Stopped } else { Basis::Expired { term: TERM } },
+        basis: if stopped { GrantBasis::Stopped } else { GrantBasis::Expired { term: TERM } },
         evidence,
         sync: numbered(bench, sync),
         accept_data_loss: None,
@@ -365,14 +365,14 @@ pub fn activation(bench: &Bench) -> Change {
 
 /// A simulated Raft leader: its observations, its lease ledger and its clock.
 #[derive(Debug, Clone)]
-pub struct Leader {
+pub struct TestLeader {
     pub observed: Observations,
     pub ledger: LeaderLedger,
     pub now: BootTime,
     reports: u64,
 }
 
-impl Leader {
+impl TestLeader {
     /// Creates a leader that was elected an hour after boot and has observed nothing.
     pub fn new() -> Self {
         let now = at_ms(3_600_000);
@@ -384,24 +384,24 @@ impl Leader {
         }
     }
 
-    pub fn pass_ms(&mut self, ms: u64) {
+    pub fn advance_ms(&mut self, ms: u64) {
         self.now = self.now.plus(Duration::from_millis(ms));
     }
 
-    pub fn hears(&mut self, name: &str, mut report: Report) -> &mut Self {
+    pub fn receive(&mut self, name: &str, mut report: MemberReport) -> &mut Self {
         self.reports += 1;
-        report.sequence = Sequence { run: 1, number: self.reports };
+        report.sequence = ReportSequence { run: 1, number: self.reports };
         self.observed.record(m(name), report, self.now);
         self
     }
 
     pub fn renewed(&mut self, epoch: u64) {
-        let ticket = self.ledger.arrive(cluster(), Epoch(epoch), self.now);
+        let ticket = self.ledger.record_arrival(cluster(), Epoch(epoch), self.now);
         assert!(self.ledger.acknowledge(ticket));
     }
 
     pub fn plan(&mut self, bench: &Bench) -> Plan {
-        self.observed.note_state(bench.state(), self.now);
+        self.observed.observe_state(bench.state(), self.now);
         plan(&cluster(), bench.state(), &self.observed, &self.ledger, self.now, bench.wall)
     }
 }

@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 
 use quorate_types::{Epoch, Lsn, MemberName};
 
-use crate::level::Level;
-use crate::lineage::Entry;
+use crate::level::FeatureLevel;
+use crate::lineage::LineageEntry;
 use crate::mutant::{self, Mutant};
-use crate::observation::{Condition, Sealed};
-use crate::place::Reached;
-use crate::state::{ClusterState, Phase};
+use crate::observation::{MemberCondition, SealedState};
+use crate::place::DurableLsn;
+use crate::state::{ClusterPhase, ClusterState};
 
 /// `XLOG_BLCKSZ`.
 const PAGE_BYTES: u64 = 8192;
@@ -36,7 +36,7 @@ pub fn replayable(flushed: Lsn, replayed: Lsn) -> Lsn {
 }
 
 /// Whether WAL that ends at `lsn` of `wal_epoch` lacks something that was flushed before.
-pub fn has_regressed(flushed: Reached, wal_epoch: Epoch, lsn: Lsn) -> bool {
+pub fn has_regressed(flushed: DurableLsn, wal_epoch: Epoch, lsn: Lsn) -> bool {
     (wal_epoch, lsn) < (flushed.epoch, flushed.lsn) && !mutant::without(Mutant::RegressedCounts)
 }
 
@@ -44,25 +44,26 @@ pub fn has_regressed(flushed: Reached, wal_epoch: Epoch, lsn: Lsn) -> bool {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FlushMarks {
     /// The newest promoted epoch. Reports about other epochs are ignored.
-    current: Option<Entry>,
-    marks: BTreeMap<MemberName, Reached>,
+    current: Option<LineageEntry>,
+    marks: BTreeMap<MemberName, DurableLsn>,
 }
 
 impl FlushMarks {
     /// Returns the highest LSN that `member` is known to have flushed.
-    pub fn of(&self, member: &MemberName) -> Option<Reached> {
+    pub fn mark_for(&self, member: &MemberName) -> Option<DurableLsn> {
         self.marks.get(member).copied()
     }
 
     /// The mark that a sealed member falls short of, if any.
-    pub fn missed_by(&self, sealed: &Sealed) -> Option<Reached> {
-        self.of(&sealed.member).filter(|mark| has_regressed(*mark, sealed.wal_epoch, sealed.lsn))
+    pub fn missed_by(&self, sealed: &SealedState) -> Option<DurableLsn> {
+        self.mark_for(&sealed.member)
+            .filter(|mark| has_regressed(*mark, sealed.wal_epoch, sealed.lsn))
     }
 
     /// Updates from the replicated state and drops the marks that no longer apply.
-    pub fn note_state(&mut self, state: &ClusterState, level: Level) {
+    pub fn note_state(&mut self, state: &ClusterState, level: FeatureLevel) {
         // Below this level an operator could not fail over to a member that does not count.
-        let applies = state.phase == Phase::Running && level >= Level::SECOND;
+        let applies = state.phase == ClusterPhase::Running && level >= FeatureLevel::SECOND;
         self.current = state.lineage.last().filter(|_| applies);
         // The operator has accepted whatever this member lacks.
         let waived = state.tenure.as_ref().filter(|t| t.waived).map(|t| (&t.member, t.epoch));
@@ -75,14 +76,14 @@ impl FlushMarks {
     }
 
     /// Raises the marks from a report of `member`.
-    pub fn note_report(&mut self, member: &MemberName, condition: &Condition) {
+    pub fn note_report(&mut self, member: &MemberName, condition: &MemberCondition) {
         match condition {
-            Condition::Standby(view) => {
+            MemberCondition::Standby(view) => {
                 if let Some(epoch) = view.streaming {
                     self.raise(member, epoch, replayable(view.flushed, view.replay));
                 }
             }
-            Condition::Primary(view) => {
+            MemberCondition::Primary(view) => {
                 self.raise(member, view.epoch, replayable(view.flushed, Lsn(0)));
                 for (standby, progress) in &view.standbys {
                     self.raise(
@@ -98,10 +99,11 @@ impl FlushMarks {
 
     fn raise(&mut self, member: &MemberName, epoch: Epoch, lsn: Lsn) {
         let current = self.current.filter(|current| current.epoch == epoch);
-        let Some(new) = current.and_then(|current| Reached::new(epoch, current.start, lsn)) else {
+        let Some(new) = current.and_then(|current| DurableLsn::new(epoch, current.start, lsn))
+        else {
             return;
         };
-        if self.of(member).is_none_or(|old| (old.epoch, old.lsn) < (epoch, lsn)) {
+        if self.mark_for(member).is_none_or(|old| (old.epoch, old.lsn) < (epoch, lsn)) {
             self.marks.insert(member.clone(), new);
         }
     }

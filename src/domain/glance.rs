@@ -7,18 +7,18 @@ mod sentence;
 mod survival;
 mod takeover;
 
-pub(crate) use sentence::span;
-pub use sentence::{agreed, glance};
+pub(crate) use sentence::format_duration;
+pub use sentence::{summarize, summarize_without_leader};
 pub use survival::losses_survived;
-pub use takeover::{TAKEOVERS_MAX, Takeover, takeovers};
+pub use takeover::{FAILOVERS_MAX, FailoverRecord, recent_failovers};
 
 /// How urgently a cluster needs attention. Greater is worse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Standing {
+pub enum Urgency {
     /// Accepts writes, and survives the loss of any one node.
-    Well,
+    Healthy,
     /// Accepts writes, but one more loss may stop it, or it has a problem.
-    Weak,
+    Degraded,
     /// A failover, switchover or bootstrap is in progress.
     Changing,
     /// The control plane has no leader, so the status is unknown.
@@ -29,15 +29,15 @@ pub enum Standing {
 
 /// One-line status of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Glance {
+pub struct ClusterSummary {
     /// The status as one sentence, without a final period.
     pub sentence: String,
-    pub standing: Standing,
+    pub urgency: Urgency,
 }
 
-impl Glance {
-    fn new(standing: Standing, sentence: impl Into<String>) -> Self {
-        Self { sentence: sentence.into(), standing }
+impl ClusterSummary {
+    fn new(urgency: Urgency, sentence: impl Into<String>) -> Self {
+        Self { sentence: sentence.into(), urgency }
     }
 }
 

@@ -18,7 +18,7 @@ use crate::alarm::{Alarm, AlarmCode};
 
 /// The independent probes of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Question {
+pub enum HealthProbe {
     /// A query on a connection that is kept open.
     Held,
     /// A query on a new connection.
@@ -27,22 +27,22 @@ pub enum Question {
     Write,
 }
 
-impl Question {
-    pub const ALL: [Question; 3] = [Question::Held, Question::New, Question::Write];
+impl HealthProbe {
+    pub const ALL: [HealthProbe; 3] = [HealthProbe::Held, HealthProbe::New, HealthProbe::Write];
 
     /// Returns the alarm code for this probe being late.
     pub fn alarm(self) -> AlarmCode {
         match self {
-            Question::Held => AlarmCode::HeldConnection,
-            Question::New => AlarmCode::NewConnection,
-            Question::Write => AlarmCode::LocalWrite,
+            HealthProbe::Held => AlarmCode::HeldConnection,
+            HealthProbe::New => AlarmCode::NewConnection,
+            HealthProbe::Write => AlarmCode::LocalWrite,
         }
     }
 }
 
 /// Result of a probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum HealthProbeResult {
     /// The probe succeeded.
     Ok {
         /// End of the flushed WAL, if the probe queried it.
@@ -56,12 +56,12 @@ pub enum Answer {
     Refused(String),
     /// The server refuses every new session, for every user, for a server-side reason such as a
     /// missing library or file. It is running but unusable.
-    Barred(String),
+    AllSessionsRefused(String),
 }
 
 /// Scheduling state of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Activity {
+pub enum ProcessActivity {
     /// The process cannot be inspected.
     Unknown,
     /// The process has exited.
@@ -71,7 +71,7 @@ pub enum Activity {
     /// The process is running or waiting for a CPU.
     Runnable,
     /// The process is sleeping.
-    Waits {
+    Sleeping {
         /// Counter that grows whenever the process has run.
         work: u64,
         /// Whether the process is in uninterruptible disk sleep.
@@ -81,79 +81,79 @@ pub enum Activity {
 
 /// Snapshot of the processes and the disk that the probes depend on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Vitals {
-    pub postmaster: Activity,
+pub struct ProcessSnapshot {
+    pub postmaster: ProcessActivity,
     /// Live children that the postmaster has forked since the new-connection probe started.
-    pub newborns: Vec<Activity>,
+    pub new_backends: Vec<ProcessActivity>,
     /// The backend of the held connection.
-    pub held: Activity,
+    pub held: ProcessActivity,
     /// The backend of the writing connection.
-    pub writer: Activity,
+    pub writer: ProcessActivity,
     /// Number of writes that the WAL disk has completed since boot.
     pub disk_writes: Option<u64>,
 }
 
-impl Vitals {
+impl ProcessSnapshot {
     /// Snapshot for when nothing can be inspected.
-    pub const UNKNOWN: Vitals = Vitals {
-        postmaster: Activity::Unknown,
-        newborns: Vec::new(),
-        held: Activity::Unknown,
-        writer: Activity::Unknown,
+    pub const UNKNOWN: ProcessSnapshot = ProcessSnapshot {
+        postmaster: ProcessActivity::Unknown,
+        new_backends: Vec::new(),
+        held: ProcessActivity::Unknown,
+        writer: ProcessActivity::Unknown,
         disk_writes: None,
     };
 }
 
 /// Time limits of the health checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
+pub struct HealthLimits {
     /// Response time above which a probe is late and raises an alarm.
-    pub late: Duration,
+    pub late_threshold: Duration,
     /// Maximum time for which the dependency of a late probe may be observed to make no progress.
-    pub still: Duration,
+    pub stall_timeout: Duration,
     /// Maximum time without a response or a sign of progress, when progress cannot be observed
     /// reliably.
-    pub unseen: Duration,
+    pub no_progress_timeout: Duration,
     /// Time for which the checkpointer may be stuck before an alarm is raised.
-    pub checkpointer: Duration,
+    pub checkpointer_timeout: Duration,
     /// Time for which an alarm stays raised after its cause is gone.
-    pub calm: Duration,
+    pub alarm_clear_delay: Duration,
     /// Maximum interval between samples. A longer gap proves no stall, so stall tracking restarts.
-    pub gap: Duration,
+    pub max_sample_gap: Duration,
 }
 
-impl Limits {
+impl HealthLimits {
     /// Returns the default limits, with the given time after which a stalled server is declared
     /// failed.
-    pub fn with(still: Duration) -> Self {
+    pub fn with_stall_timeout(stall_timeout: Duration) -> Self {
         Self {
-            late: Duration::from_secs(3),
-            still,
-            unseen: still * 3,
-            checkpointer: Duration::from_secs(30),
-            calm: Duration::from_secs(5),
-            gap: Duration::from_secs(4),
+            late_threshold: Duration::from_secs(3),
+            stall_timeout,
+            no_progress_timeout: stall_timeout * 3,
+            checkpointer_timeout: Duration::from_secs(30),
+            alarm_clear_delay: Duration::from_secs(5),
+            max_sample_gap: Duration::from_secs(4),
         }
     }
 }
 
 /// Overall result of the health checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum HealthVerdict {
     /// All probes succeed.
     Healthy,
     /// An alarm is raised, but the server is not declared failed.
     Degraded,
     /// The server hangs or refuses all new sessions.
-    GiveUp {
+    Failed {
         /// The probe that failed.
-        rule: Question,
+        probe: HealthProbe,
         /// Human-readable description of the observation.
-        why: String,
+        reason: String,
     },
 }
 
-/// All alarm codes that [`Health`] can raise.
+/// All alarm codes that [`HealthMonitor`] can raise.
 pub const HEALTH_ALARMS: &[AlarmCode] = &[
     AlarmCode::HeldConnection,
     AlarmCode::NewConnection,
@@ -164,177 +164,183 @@ pub const HEALTH_ALARMS: &[AlarmCode] = &[
 
 /// One observation of the dependency of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Sight {
+enum ProgressSample {
     /// The dependency is making progress.
-    Moves,
+    Progressing,
     /// Progress cannot be determined.
     Unclear,
     /// The dependency is stalled for as long as this mark stays the same.
-    At(Mark),
+    At(ProgressMark),
 }
 
 /// Progress counters. Two equal marks mean that no progress was made in between.
-type Mark = (u64, u64, u64);
+type ProgressMark = (u64, u64, u64);
 
 /// A probe that has had no response since `since`.
 #[derive(Debug, Clone, Copy)]
-struct Silence {
+struct PendingProbe {
     since: BootTime,
     /// When the dependency last made progress; initially, when the probe started.
-    moved: BootTime,
+    last_progress: BootTime,
     /// The last mark, and since when it has been unchanged.
-    still: Option<(BootTime, Mark)>,
+    stalled: Option<(BootTime, ProgressMark)>,
 }
 
 /// Health state of one PostgreSQL run in one role.
 #[derive(Debug)]
-pub struct Health {
-    limits: Limits,
-    silences: BTreeMap<Question, Silence>,
-    refusals: BTreeMap<Question, BootTime>,
+pub struct HealthMonitor {
+    limits: HealthLimits,
+    pending: BTreeMap<HealthProbe, PendingProbe>,
+    refusals: BTreeMap<HealthProbe, BootTime>,
     new_answered: Option<BootTime>,
     exhausted: Option<BootTime>,
     /// Since when every new session has been refused, and why.
-    barred: Option<(BootTime, String)>,
+    sessions_refused: Option<(BootTime, String)>,
     /// Whether another member that accepts sessions could be promoted.
-    relief: bool,
+    has_replacement: bool,
     flushed: Option<Lsn>,
-    checkpointer: Option<(BootTime, Activity)>,
+    checkpointer: Option<(BootTime, ProcessActivity)>,
     /// When the processes were last sampled.
-    looked: Option<BootTime>,
+    last_sample: Option<BootTime>,
     /// Raised alarms, each with the time at which its cause was last observed.
-    lit: BTreeMap<AlarmCode, (BootTime, Alarm)>,
+    raised: BTreeMap<AlarmCode, (BootTime, Alarm)>,
 }
 
-impl Health {
-    pub fn new(limits: Limits) -> Self {
+impl HealthMonitor {
+    pub fn new(limits: HealthLimits) -> Self {
         Self {
             limits,
-            silences: BTreeMap::new(),
+            pending: BTreeMap::new(),
             refusals: BTreeMap::new(),
             new_answered: None,
             exhausted: None,
-            barred: None,
-            relief: false,
+            sessions_refused: None,
+            has_replacement: false,
             flushed: None,
             checkpointer: None,
-            looked: None,
-            lit: BTreeMap::new(),
+            last_sample: None,
+            raised: BTreeMap::new(),
         }
     }
 
     /// Records that a probe starts.
-    pub fn asked(&mut self, question: Question, now: BootTime) {
-        let silence = Silence { since: now, moved: now, still: None };
-        self.silences.entry(question).or_insert(silence);
+    pub fn record_start(&mut self, probe: HealthProbe, now: BootTime) {
+        let pending = PendingProbe { since: now, last_progress: now, stalled: None };
+        self.pending.entry(probe).or_insert(pending);
     }
 
     /// Records the result of a probe.
-    pub fn answered(&mut self, question: Question, answer: &Answer, now: BootTime) {
-        if *answer != Answer::TimedOut {
-            self.silences.remove(&question);
+    pub fn record_result(&mut self, probe: HealthProbe, result: &HealthProbeResult, now: BootTime) {
+        if *result != HealthProbeResult::TimedOut {
+            self.pending.remove(&probe);
         }
-        if !matches!(answer, Answer::Refused(_) | Answer::Barred(_)) {
-            self.refusals.remove(&question);
+        if !matches!(
+            result,
+            HealthProbeResult::Refused(_) | HealthProbeResult::AllSessionsRefused(_)
+        ) {
+            self.refusals.remove(&probe);
         }
-        if question == Question::New {
-            self.barred = match (answer, self.barred.take()) {
-                (Answer::Barred(why), before) => {
-                    Some((before.map_or(now, |(since, _)| since), why.clone()))
+        if probe == HealthProbe::New {
+            self.sessions_refused = match (result, self.sessions_refused.take()) {
+                (HealthProbeResult::AllSessionsRefused(reason), before) => {
+                    Some((before.map_or(now, |(since, _)| since), reason.clone()))
                 }
                 // A timeout is evaluated separately and says nothing about refusals.
-                (Answer::TimedOut, before) => before,
+                (HealthProbeResult::TimedOut, before) => before,
                 _ => None,
             };
-            if *answer == Answer::Exhausted {
+            if *result == HealthProbeResult::Exhausted {
                 self.exhausted.get_or_insert(now);
-            } else if matches!(answer, Answer::Ok { .. }) {
+            } else if matches!(result, HealthProbeResult::Ok { .. }) {
                 self.exhausted = None;
             }
         }
-        match answer {
-            Answer::Ok { flushed } => {
+        match result {
+            HealthProbeResult::Ok { flushed } => {
                 // An advancing flush LSN proves that WAL is written, even if no process can be
                 // inspected.
                 if let (Some(before), Some(flushed)) = (self.flushed, *flushed)
                     && flushed > before
-                    && let Some(write) = self.silences.get_mut(&Question::Write)
+                    && let Some(write) = self.pending.get_mut(&HealthProbe::Write)
                 {
-                    write.note(Sight::Moves, now);
+                    write.record_sample(ProgressSample::Progressing, now);
                 }
                 self.flushed = flushed.or(self.flushed);
-                if question == Question::New {
+                if probe == HealthProbe::New {
                     self.new_answered = Some(now);
                 }
             }
-            Answer::Exhausted => self.new_answered = Some(now),
-            Answer::Refused(why) | Answer::Barred(why) => {
-                let since = *self.refusals.entry(question).or_insert(now);
-                if now.since(since) >= self.limits.late {
-                    let barred = matches!(answer, Answer::Barred(_));
-                    let after = if barred { self.outlook() } else { "" };
-                    let text = format!("{}: {why}{after}", refused(question));
-                    self.light(Alarm::new(question.alarm(), text), now);
+            HealthProbeResult::Exhausted => self.new_answered = Some(now),
+            HealthProbeResult::Refused(reason) | HealthProbeResult::AllSessionsRefused(reason) => {
+                let since = *self.refusals.entry(probe).or_insert(now);
+                if now.since(since) >= self.limits.late_threshold {
+                    let barred = matches!(result, HealthProbeResult::AllSessionsRefused(_));
+                    let after = if barred { self.failover_outlook() } else { "" };
+                    let text = format!("{}: {reason}{after}", refused_text(probe));
+                    self.raise_alarm(Alarm::new(probe.alarm(), text), now);
                 }
             }
-            Answer::TimedOut => {}
+            HealthProbeResult::TimedOut => {}
         }
     }
 
     /// Sets whether another member could be promoted immediately and was seen to accept sessions.
     /// Without one, a primary that refuses sessions stays: the fault may be on every member, and
     /// would follow the primary role around.
-    pub fn relieved_by(&mut self, anybody: bool) {
-        self.relief = anybody;
+    pub fn set_has_replacement(&mut self, available: bool) {
+        self.has_replacement = available;
     }
 
     /// Returns the alarm text suffix that says what happens to a server that refuses all sessions.
-    fn outlook(&self) -> &'static str {
-        match self.relief {
+    fn failover_outlook(&self) -> &'static str {
+        match self.has_replacement {
             true => "; where that stays, another member takes over",
             false => "; no other member is known to let them in, so it is not given up",
         }
     }
 
-    /// Whether a probe has been pending for at least `threshold`, so that [`Health::see`] needs
+    /// Whether a probe has been pending for at least `threshold`, so that [`HealthMonitor::record_snapshot`] needs
     /// process samples.
-    pub fn is_waiting(&self, patience: Duration, now: BootTime) -> bool {
-        self.silences.values().any(|s| now.since(s.since) >= patience)
+    pub fn is_waiting(&self, threshold: Duration, now: BootTime) -> bool {
+        self.pending.values().any(|s| now.since(s.since) >= threshold)
     }
 
     /// Returns the time since which a probe has been pending.
-    pub fn silent_since(&self, question: Question) -> Option<BootTime> {
-        self.silences.get(&question).map(|s| s.since)
+    pub fn pending_since(&self, probe: HealthProbe) -> Option<BootTime> {
+        self.pending.get(&probe).map(|s| s.since)
     }
 
     /// Records a sample of the processes.
-    pub fn see(&mut self, vitals: &Vitals, now: BootTime) {
-        let attentive = self.looked.is_some_and(|at| now.since(at) <= self.limits.gap);
-        self.looked = Some(now);
+    pub fn record_snapshot(&mut self, snapshot: &ProcessSnapshot, now: BootTime) {
+        let sampled_recently =
+            self.last_sample.is_some_and(|at| now.since(at) <= self.limits.max_sample_gap);
+        self.last_sample = Some(now);
         // The flush LSN comes from the held connection.
-        let unheard =
-            self.silences.get(&Question::Held).map_or(Duration::ZERO, |s| now.since(s.since));
-        let flushed = self.flushed.filter(|_| unheard < self.limits.late);
-        let answers = unheard < self.limits.late / 3;
-        for (question, silence) in &mut self.silences {
-            if !attentive {
+        let held_pending_for =
+            self.pending.get(&HealthProbe::Held).map_or(Duration::ZERO, |s| now.since(s.since));
+        let flushed = self.flushed.filter(|_| held_pending_for < self.limits.late_threshold);
+        let responsive = held_pending_for < self.limits.late_threshold / 3;
+        for (probe, pending) in &mut self.pending {
+            if !sampled_recently {
                 // The agent itself may have been stalled, with the response unread.
-                silence.moved = now;
-                silence.still = None;
+                pending.last_progress = now;
+                pending.stalled = None;
             }
-            let sight = match question {
-                Question::New => opening(vitals),
+            let sample = match probe {
+                HealthProbe::New => connect_progress(snapshot),
                 // If the backend has exited, a new connection is being opened.
-                Question::Held if vitals.held == Activity::Gone => process(vitals.postmaster),
-                Question::Held => process(vitals.held),
-                Question::Write => write(vitals, flushed, answers),
+                HealthProbe::Held if snapshot.held == ProcessActivity::Gone => {
+                    process_progress(snapshot.postmaster)
+                }
+                HealthProbe::Held => process_progress(snapshot.held),
+                HealthProbe::Write => write_progress(snapshot, flushed, responsive),
             };
-            silence.note(sight, now);
+            pending.record_sample(sample, now);
         }
     }
 
     /// Records the checkpointer's state, and whether a checkpoint is long overdue.
-    pub fn see_checkpointer(&mut self, activity: Activity, overdue: bool, now: BootTime) {
+    pub fn record_checkpointer(&mut self, activity: ProcessActivity, overdue: bool, now: BootTime) {
         let before = self.checkpointer.take();
         let same = |stuck: bool| match before {
             _ if !stuck => None,
@@ -342,187 +348,201 @@ impl Health {
             _ => Some((now, activity)),
         };
         self.checkpointer = match activity {
-            Activity::Stopped => same(true),
-            Activity::Waits { for_disk, .. } => same(for_disk || overdue),
-            Activity::Unknown | Activity::Gone | Activity::Runnable => None,
+            ProcessActivity::Stopped => same(true),
+            ProcessActivity::Sleeping { for_disk, .. } => same(for_disk || overdue),
+            ProcessActivity::Unknown | ProcessActivity::Gone | ProcessActivity::Runnable => None,
         };
         if let Some((since, activity)) = self.checkpointer
-            && now.since(since) >= self.limits.checkpointer
+            && now.since(since) >= self.limits.checkpointer_timeout
         {
             let how = match activity {
-                Activity::Stopped => "is stopped",
-                Activity::Waits { for_disk: true, .. } => "waits for the disk and does not go on",
+                ProcessActivity::Stopped => "is stopped",
+                ProcessActivity::Sleeping { for_disk: true, .. } => {
+                    "waits for the disk and does not go on"
+                }
                 _ => "does not go on with a checkpoint that is overdue",
             };
             let text = format!(
                 "the checkpointer {how}: commits work, but WAL is kept without bound, and neither \
                  CHECKPOINT nor an orderly stop ends"
             );
-            self.light(Alarm::new(AlarmCode::Checkpointer, text), now);
+            self.raise_alarm(Alarm::new(AlarmCode::Checkpointer, text), now);
         }
     }
 
     /// Returns the verdict and the current alarms.
-    pub fn judge(&mut self, now: BootTime) -> (Verdict, Vec<Alarm>) {
-        let late: Vec<(Question, Silence)> = self
-            .silences
+    pub fn evaluate(&mut self, now: BootTime) -> (HealthVerdict, Vec<Alarm>) {
+        let late: Vec<(HealthProbe, PendingProbe)> = self
+            .pending
             .iter()
-            .filter(|(_, s)| now.since(s.since) >= self.limits.late)
+            .filter(|(_, s)| now.since(s.since) >= self.limits.late_threshold)
             .map(|(q, s)| (*q, *s))
             .collect();
-        for (question, _) in &late {
-            self.light(Alarm::new(question.alarm(), late_text(*question)), now);
+        for (probe, _) in &late {
+            self.raise_alarm(Alarm::new(probe.alarm(), late_text(*probe)), now);
         }
-        if self.exhausted.is_some_and(|since| now.since(since) >= self.limits.late) {
+        if self.exhausted.is_some_and(|since| now.since(since) >= self.limits.late_threshold) {
             let text = "ordinary clients get no connection: max_connections is reached, see \
                         pg_stat_activity for who holds them";
-            self.light(Alarm::new(AlarmCode::ConnectionsExhausted, text), now);
+            self.raise_alarm(Alarm::new(AlarmCode::ConnectionsExhausted, text), now);
         }
-        let calm = self.limits.calm;
-        self.lit.retain(|_, (at, _)| now.since(*at) < calm);
-        let alarms: Vec<Alarm> = self.lit.values().map(|(_, alarm)| alarm.clone()).collect();
+        let clear_delay = self.limits.alarm_clear_delay;
+        self.raised.retain(|_, (at, _)| now.since(*at) < clear_delay);
+        let alarms: Vec<Alarm> = self.raised.values().map(|(_, alarm)| alarm.clone()).collect();
         // The order determines the reported reason: the clearest symptom comes first.
-        for question in [Question::New, Question::Held, Question::Write] {
-            let silence = late.iter().find(|(q, _)| *q == question);
-            if let Some((_, silence)) = silence
-                && let Some(why) = self.hangs(question, silence, now)
+        for probe in [HealthProbe::New, HealthProbe::Held, HealthProbe::Write] {
+            let pending = late.iter().find(|(q, _)| *q == probe);
+            if let Some((_, pending)) = pending
+                && let Some(reason) = self.hang_reason(probe, pending, now)
             {
-                return (Verdict::GiveUp { rule: question, why }, alarms);
+                return (HealthVerdict::Failed { probe, reason }, alarms);
             }
         }
-        if let Some((since, why)) = &self.barred
-            && self.relief
-            && now.since(*since) >= self.limits.still
+        if let Some((since, reason)) = &self.sessions_refused
+            && self.has_replacement
+            && now.since(*since) >= self.limits.stall_timeout
         {
             let seconds = now.since(*since).as_secs();
-            let why = format!("every new connection is refused for {seconds} s: {why}");
-            return (Verdict::GiveUp { rule: Question::New, why }, alarms);
+            let reason = format!("every new connection is refused for {seconds} s: {reason}");
+            return (HealthVerdict::Failed { probe: HealthProbe::New, reason }, alarms);
         }
-        let verdict = if alarms.is_empty() { Verdict::Healthy } else { Verdict::Degraded };
+        let verdict =
+            if alarms.is_empty() { HealthVerdict::Healthy } else { HealthVerdict::Degraded };
         (verdict, alarms)
     }
 
     /// Returns the reason to declare the server failed for this pending probe, if any.
-    fn hangs(&self, question: Question, silence: &Silence, now: BootTime) -> Option<String> {
-        if question == Question::Held && self.new_answered.is_some_and(|at| at > silence.since) {
+    fn hang_reason(
+        &self,
+        probe: HealthProbe,
+        pending: &PendingProbe,
+        now: BootTime,
+    ) -> Option<String> {
+        if probe == HealthProbe::Held && self.new_answered.is_some_and(|at| at > pending.since) {
             // Only this backend is unresponsive; new connections work.
             return None;
         }
-        let seconds = now.since(silence.since).as_secs();
-        let Limits { still, unseen, .. } = self.limits;
-        if silence.still.is_some_and(|(since, _)| now.since(since) >= still) {
+        let seconds = now.since(pending.since).as_secs();
+        let HealthLimits { stall_timeout, no_progress_timeout, .. } = self.limits;
+        if pending.stalled.is_some_and(|(since, _)| now.since(since) >= stall_timeout) {
             return Some(format!(
                 "{} for {seconds} s, and {} for {} s",
-                late_text(question),
-                still_text(question),
-                still.as_secs()
+                late_text(probe),
+                stall_text(probe),
+                stall_timeout.as_secs()
             ));
         }
-        (now.since(silence.moved) >= unseen)
-            .then(|| format!("{} for {seconds} s, without a sign of progress", late_text(question)))
+        (now.since(pending.last_progress) >= no_progress_timeout)
+            .then(|| format!("{} for {seconds} s, without a sign of progress", late_text(probe)))
     }
 
-    fn light(&mut self, alarm: Alarm, now: BootTime) {
-        self.lit.insert(alarm.code, (now, alarm));
+    fn raise_alarm(&mut self, alarm: Alarm, now: BootTime) {
+        self.raised.insert(alarm.code, (now, alarm));
     }
 }
 
-impl Silence {
-    fn note(&mut self, sight: Sight, now: BootTime) {
-        match sight {
-            Sight::Moves => {
-                self.moved = now;
-                self.still = None;
+impl PendingProbe {
+    fn record_sample(&mut self, sample: ProgressSample, now: BootTime) {
+        match sample {
+            ProgressSample::Progressing => {
+                self.last_progress = now;
+                self.stalled = None;
             }
-            Sight::Unclear => self.still = None,
-            Sight::At(mark) => match self.still {
+            ProgressSample::Unclear => self.stalled = None,
+            ProgressSample::At(mark) => match self.stalled {
                 Some((_, before)) if before == mark => {}
                 // The disk completed other writes but the probe did not advance: neither progress
                 // nor a stall.
                 Some((_, (a, b, _))) if (a, b) == (mark.0, mark.1) => {
-                    self.still = Some((now, mark));
+                    self.stalled = Some((now, mark));
                 }
                 Some(_) => {
-                    self.moved = now;
-                    self.still = Some((now, mark));
+                    self.last_progress = now;
+                    self.stalled = Some((now, mark));
                 }
-                None => self.still = Some((now, mark)),
+                None => self.stalled = Some((now, mark)),
             },
         }
     }
 }
 
 /// Derives a progress sample from the state of one process.
-fn process(activity: Activity) -> Sight {
+fn process_progress(activity: ProcessActivity) -> ProgressSample {
     match activity {
-        Activity::Unknown => Sight::Unclear,
+        ProcessActivity::Unknown => ProgressSample::Unclear,
         // The exit of the process tree is detected elsewhere, and that of a backend by its
         // connection.
-        Activity::Gone | Activity::Runnable => Sight::Moves,
-        Activity::Stopped => Sight::At((u64::MAX, 0, 0)),
-        Activity::Waits { work, .. } => Sight::At((work, 0, 0)),
+        ProcessActivity::Gone | ProcessActivity::Runnable => ProgressSample::Progressing,
+        ProcessActivity::Stopped => ProgressSample::At((u64::MAX, 0, 0)),
+        ProcessActivity::Sleeping { work, .. } => ProgressSample::At((work, 0, 0)),
     }
 }
 
 /// Derives the progress of a new connection, which depends on the postmaster and then on the forked
 /// backend.
-fn opening(vitals: &Vitals) -> Sight {
-    let idle = matches!(vitals.postmaster, Activity::Waits { for_disk: false, .. });
-    if !idle || vitals.newborns.is_empty() {
-        return process(vitals.postmaster);
+fn connect_progress(snapshot: &ProcessSnapshot) -> ProgressSample {
+    let idle = matches!(snapshot.postmaster, ProcessActivity::Sleeping { for_disk: false, .. });
+    if !idle || snapshot.new_backends.is_empty() {
+        return process_progress(snapshot.postmaster);
     }
     let mut done = 0_u64;
-    for newborn in &vitals.newborns {
-        match newborn {
-            Activity::Waits { work, for_disk: true } => done = done.wrapping_add(*work),
+    for backend in &snapshot.new_backends {
+        match backend {
+            ProcessActivity::Sleeping { work, for_disk: true } => done = done.wrapping_add(*work),
             // The backend is starting, or waits for a lock of another session, such as on a
             // catalog.
-            _ => return Sight::Moves,
+            _ => return ProgressSample::Progressing,
         }
     }
-    Sight::At((done, vitals.newborns.len() as u64, 0))
+    ProgressSample::At((done, snapshot.new_backends.len() as u64, 0))
 }
 
 /// Derives the progress of the write probe, which waits for a WAL flush by any process.
 /// `responsive` says whether the held connection responds promptly, so that `flushed` is current.
-fn write(vitals: &Vitals, flushed: Option<Lsn>, answers: bool) -> Sight {
-    let disk = vitals.disk_writes.unwrap_or_default();
-    match vitals.writer {
+fn write_progress(
+    snapshot: &ProcessSnapshot,
+    flushed: Option<Lsn>,
+    responsive: bool,
+) -> ProgressSample {
+    let disk = snapshot.disk_writes.unwrap_or_default();
+    match snapshot.writer {
         // A single stopped or exited backend says nothing about the disk.
-        Activity::Unknown | Activity::Gone | Activity::Stopped => Sight::Unclear,
-        Activity::Runnable => Sight::Moves,
+        ProcessActivity::Unknown | ProcessActivity::Gone | ProcessActivity::Stopped => {
+            ProgressSample::Unclear
+        }
+        ProcessActivity::Runnable => ProgressSample::Progressing,
         // A sleeping process has spurious wakeups, from the disk queue or from broadcast signals.
         // While the held connection responds, processes do get CPU time, so only the flush LSN
         // shows whether anything is written.
-        Activity::Waits { for_disk, work } => match flushed {
-            Some(Lsn(flushed)) if for_disk || answers => Sight::At((flushed, 0, disk)),
-            None if for_disk => Sight::Unclear,
-            _ => Sight::At((flushed.map_or(u64::MAX, |lsn| lsn.0), work, disk)),
+        ProcessActivity::Sleeping { for_disk, work } => match flushed {
+            Some(Lsn(flushed)) if for_disk || responsive => ProgressSample::At((flushed, 0, disk)),
+            None if for_disk => ProgressSample::Unclear,
+            _ => ProgressSample::At((flushed.map_or(u64::MAX, |lsn| lsn.0), work, disk)),
         },
     }
 }
 
-fn late_text(question: Question) -> &'static str {
-    match question {
-        Question::Held => "an open connection is not answered",
-        Question::New => "no new connection is answered",
-        Question::Write => "nothing is flushed to disk",
+fn late_text(probe: HealthProbe) -> &'static str {
+    match probe {
+        HealthProbe::Held => "an open connection is not answered",
+        HealthProbe::New => "no new connection is answered",
+        HealthProbe::Write => "nothing is flushed to disk",
     }
 }
 
-fn still_text(question: Question) -> &'static str {
-    match question {
-        Question::Held => "its backend has done nothing",
-        Question::New => "the postmaster has done nothing",
-        Question::Write => "the WAL on disk has not grown",
+fn stall_text(probe: HealthProbe) -> &'static str {
+    match probe {
+        HealthProbe::Held => "its backend has done nothing",
+        HealthProbe::New => "the postmaster has done nothing",
+        HealthProbe::Write => "the WAL on disk has not grown",
     }
 }
 
-fn refused(question: Question) -> &'static str {
-    match question {
-        Question::Held => "an open connection is refused its answer",
-        Question::New => "new connections are refused",
-        Question::Write => "writes are refused",
+fn refused_text(probe: HealthProbe) -> &'static str {
+    match probe {
+        HealthProbe::Held => "an open connection is refused its answer",
+        HealthProbe::New => "new connections are refused",
+        HealthProbe::Write => "writes are refused",
     }
 }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use quorate_types::{BootTime, Lsn, MemberName};
 
 use crate::mutant::{self, Mutant};
-use crate::observation::{Condition, Observed, PrimaryView};
-use crate::plan::FRESH;
+use crate::observation::{MemberCondition, PrimaryView, ReceivedReport};
+use crate::plan::REPORT_TTL;
 
 /// How long the reports must disagree. A late report or a reconnecting standby explains a shorter disagreement.
 pub const DISAGREEMENT_MIN: Duration = Duration::from_secs(5);
@@ -37,10 +37,10 @@ struct Disagreement {
 pub struct Impostors(BTreeMap<MemberName, Disagreement>);
 
 /// A member's flush LSN by its own report. A server that is starting may be streaming without knowing its LSN.
-fn own_lsn(condition: &Condition) -> Option<Lsn> {
+fn own_lsn(condition: &MemberCondition) -> Option<Lsn> {
     match condition {
-        Condition::Down => Some(Lsn(0)),
-        Condition::Standby(view) => Some(view.flushed),
+        MemberCondition::Down => Some(Lsn(0)),
+        MemberCondition::Standby(view) => Some(view.flushed),
         _ => None,
     }
 }
@@ -62,9 +62,9 @@ impl Impostors {
 
     /// Ends the disagreement about a member that receives WAL itself. Its status is not enough: a WAL receiver shows
     /// `streaming` for a moment before the primary refuses it the slot.
-    pub fn note_member(&mut self, member: &MemberName, condition: &Condition) {
+    pub fn note_member(&mut self, member: &MemberName, condition: &MemberCondition) {
         let is_over = |d: &Disagreement| match condition {
-            Condition::Unknown => d.confirmed.is_none(),
+            MemberCondition::Unknown => d.confirmed.is_none(),
             known => own_lsn(known) != Some(d.own),
         };
         if self.0.get(member).is_some_and(is_over) {
@@ -76,10 +76,11 @@ impl Impostors {
     pub fn note_primary(
         &mut self,
         view: &PrimaryView,
-        members: &BTreeMap<MemberName, Observed>,
+        members: &BTreeMap<MemberName, ReceivedReport>,
         now: BootTime,
     ) {
-        let fresh = |member: &MemberName| members.get(member).filter(|o| now.since(o.at) <= FRESH);
+        let fresh =
+            |member: &MemberName| members.get(member).filter(|o| now.since(o.at) <= REPORT_TTL);
         self.0.retain(|member, d| {
             fresh(member).is_some() && (d.confirmed.is_some() || view.standbys.contains_key(member))
         });
@@ -88,7 +89,8 @@ impl Impostors {
             let condition = &observed.report.condition;
             let acknowledged = progress.flushed;
             let Some(own) = own_lsn(condition).filter(|own| acknowledged > *own) else { continue };
-            let streams = matches!(condition, Condition::Standby(own) if own.streaming.is_some());
+            let streams =
+                matches!(condition, MemberCondition::Standby(own) if own.streaming.is_some());
             if streams && !self.0.contains_key(member) {
                 continue;
             }

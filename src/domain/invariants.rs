@@ -16,19 +16,19 @@ use std::fmt;
 
 use quorate_types::{ClusterName, Epoch, MemberName};
 
-use crate::command::{Basis, Change, Command};
-use crate::state::{ClusterSpec, ClusterState, ControlState, Phase, Stage};
+use crate::command::{Change, Command, GrantBasis};
+use crate::state::{ClusterPhase, ClusterSpec, ClusterState, ControlState, TenureStage};
 
 /// A broken invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Violation {
+pub struct InvariantViolation {
     pub cluster: ClusterName,
     pub invariant: &'static str,
     /// The offending value.
     pub found: String,
 }
 
-impl fmt::Display for Violation {
+impl fmt::Display for InvariantViolation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "cluster {}: {}: {}", self.cluster, self.invariant, self.found)
     }
@@ -41,15 +41,18 @@ const CHECKS: &[(&str, Check)] = &[
     ("nobody leads without data", no_tenure_without_data),
     ("the holder of an open epoch is a member", holder_is_member),
     ("a stop is recorded of closed epochs only", stopped_is_closed),
-    ("a running cluster has a synchronous configuration in force", some_sync),
-    ("synchronous configurations make sense", syncs_make_sense),
+    ("a running cluster has a synchronous configuration in force", running_cluster_has_sync),
+    ("synchronous configurations make sense", syncs_valid),
     ("the newest synchronous configuration is of the open epoch", newest_sync_is_current),
     ("synchronous configurations are numbered in order", syncs_numbered),
     ("no primary waits for itself", primary_not_in_sync),
     ("the lineage is in order and ends at or before the epoch", lineage_in_order),
     ("no two members share a slot name or an address", members_distinct),
     ("who leaves is a member, and who was removed is none", leaving_and_removed),
-    ("nobody is active, or granted an epoch too early, while the state is in doubt", doubt_holds),
+    (
+        "nobody is active, or granted an epoch too early, while the state is in doubt",
+        unverified_state_is_inactive,
+    ),
     ("the peers of an epoch are members other than its holder", peers_are_others),
     ("histories are bounded and numbered", histories_bounded),
     ("operations are numbered, and each is in its place", operations_in_place),
@@ -57,27 +60,27 @@ const CHECKS: &[(&str, Check)] = &[
 ];
 
 /// Returns the invariant violations of all clusters.
-pub fn check(state: &ControlState) -> Vec<Violation> {
+pub fn check(state: &ControlState) -> Vec<InvariantViolation> {
     state.clusters.iter().flat_map(|(name, cluster)| check_cluster(name, cluster)).collect()
 }
 
 /// Returns the invariant violations of one cluster.
-pub fn check_cluster(name: &ClusterName, cluster: &ClusterState) -> Vec<Violation> {
+pub fn check_cluster(name: &ClusterName, cluster: &ClusterState) -> Vec<InvariantViolation> {
     let mut violations = Vec::new();
     for (invariant, check) in CHECKS {
         if let Err(found) = check(cluster) {
-            violations.push(Violation { cluster: name.clone(), invariant, found });
+            violations.push(InvariantViolation { cluster: name.clone(), invariant, found });
         }
     }
     violations
 }
 
 /// Checks the invariants of a transition from one state to the next.
-pub fn check_step(before: &ControlState, after: &ControlState) -> Vec<Violation> {
+pub fn check_step(before: &ControlState, after: &ControlState) -> Vec<InvariantViolation> {
     let mut violations = Vec::new();
     for (name, old) in &before.clusters {
         let mut broken = |invariant, found: String| {
-            violations.push(Violation { cluster: name.clone(), invariant, found });
+            violations.push(InvariantViolation { cluster: name.clone(), invariant, found });
         };
         let Some(new) = after.clusters.get(name) else {
             if !after.is_removed(name) {
@@ -91,7 +94,7 @@ pub fn check_step(before: &ControlState, after: &ControlState) -> Vec<Violation>
         if old.system_id.is_some() && new.system_id != old.system_id {
             broken("the system identifier never changes", format!("{:?}", new.system_id));
         }
-        if old.phase == Phase::Running && new.phase != Phase::Running {
+        if old.phase == ClusterPhase::Running && new.phase != ClusterPhase::Running {
             broken("data is never made twice", format!("{:?}", new.phase));
         }
         if let (Some(a), Some(b)) = (&old.tenure, &new.tenure) {
@@ -120,10 +123,10 @@ pub fn check_step(before: &ControlState, after: &ControlState) -> Vec<Violation>
             broken("the times of leases never change", format!("{:?}", new.spec.timing));
         }
         let counted = |m: &MemberName| old.syncs.iter().any(|c| c.members.contains(m));
-        for gone in old.members.keys().filter(|m| !new.members.contains_key(*m)) {
-            let led = old.tenure.as_ref().is_some_and(|t| t.member == *gone);
-            if led || counted(gone) {
-                broken("nobody is removed whom a takeover may need", gone.to_string());
+        for removed in old.members.keys().filter(|m| !new.members.contains_key(*m)) {
+            let was_holder = old.tenure.as_ref().is_some_and(|t| t.member == *removed);
+            if was_holder || counted(removed) {
+                broken("nobody is removed whom a takeover may need", removed.to_string());
             }
         }
         if new.next_event < old.next_event || new.next_operation < old.next_operation {
@@ -134,10 +137,10 @@ pub fn check_step(before: &ControlState, after: &ControlState) -> Vec<Violation>
 }
 
 /// Checks the invariants of a command that was applied to `before`.
-pub fn check_command(before: &ControlState, command: &Command) -> Vec<Violation> {
+pub fn check_command(before: &ControlState, command: &Command) -> Vec<InvariantViolation> {
     let Change::Grant(grant) = &command.change else { return Vec::new() };
     let Some(cluster) = before.clusters.get(&command.cluster) else { return Vec::new() };
-    if grant.basis != Basis::Sealed {
+    if grant.basis != GrantBasis::Sealed {
         return Vec::new();
     }
     // Count the unsealed standbys, to be independent of the decision logic, which counts the sealed
@@ -146,18 +149,18 @@ pub fn check_command(before: &ControlState, command: &Command) -> Vec<Violation>
         grant.evidence.iter().any(|s| s.member == *m && s.promised > cluster.epoch)
     };
     let epochs: BTreeSet<Epoch> = cluster.syncs.iter().map(|c| c.epoch).collect();
-    let speaks = |epoch: &Epoch| {
+    let can_acknowledge = |epoch: &Epoch| {
         let of_epoch = || cluster.syncs.iter().filter(|c| c.epoch == *epoch);
         let standbys: BTreeSet<&MemberName> = of_epoch().flat_map(|c| &c.members).collect();
-        let left = standbys.into_iter().filter(|m| !is_sealed(m)).count();
-        of_epoch().any(|c| left >= c.w as usize)
+        let unsealed = standbys.into_iter().filter(|m| !is_sealed(m)).count();
+        of_epoch().any(|c| unsealed >= c.w as usize)
     };
-    let broken = |epoch: Epoch| Violation {
+    let broken = |epoch: Epoch| InvariantViolation {
         cluster: command.cluster.clone(),
         invariant: "nobody of an older epoch can acknowledge a commit after an early grant",
         found: format!("epoch {epoch}"),
     };
-    epochs.into_iter().filter(speaks).map(broken).collect()
+    epochs.into_iter().filter(can_acknowledge).map(broken).collect()
 }
 
 fn tenure_is_current(s: &ClusterState) -> Result<(), String> {
@@ -168,7 +171,7 @@ fn tenure_is_current(s: &ClusterState) -> Result<(), String> {
 }
 
 fn no_tenure_without_data(s: &ClusterState) -> Result<(), String> {
-    let running = s.phase == Phase::Running;
+    let running = s.phase == ClusterPhase::Running;
     if running == s.tenure.is_some() && running == s.system_id.is_some() {
         return Ok(());
     }
@@ -189,17 +192,17 @@ fn stopped_is_closed(s: &ClusterState) -> Result<(), String> {
     }
 }
 
-fn some_sync(s: &ClusterState) -> Result<(), String> {
-    if (s.phase == Phase::Running) == s.syncs.is_empty() {
+fn running_cluster_has_sync(s: &ClusterState) -> Result<(), String> {
+    if (s.phase == ClusterPhase::Running) == s.syncs.is_empty() {
         return Err(format!("{} in force", s.syncs.len()));
     }
     Ok(())
 }
 
-fn syncs_make_sense(s: &ClusterState) -> Result<(), String> {
+fn syncs_valid(s: &ClusterState) -> Result<(), String> {
     for config in &s.syncs {
-        if let Some(why) = config.problem() {
-            return Err(format!("{config}: {why}"));
+        if let Some(reason) = config.problem() {
+            return Err(format!("{config}: {reason}"));
         }
         if config.epoch > s.epoch {
             return Err(format!("{config} is of an epoch that was never granted"));
@@ -231,11 +234,11 @@ fn primary_not_in_sync(s: &ClusterState) -> Result<(), String> {
 }
 
 fn lineage_in_order(s: &ClusterState) -> Result<(), String> {
-    if s.phase != Phase::Running {
+    if s.phase != ClusterPhase::Running {
         return Ok(());
     }
-    if let Some(why) = s.lineage.problem() {
-        return Err(why);
+    if let Some(reason) = s.lineage.problem() {
+        return Err(reason);
     }
     match s.lineage.last() {
         Some(last) if last.epoch > s.epoch => Err(format!("it ends at epoch {}", last.epoch)),
@@ -243,9 +246,9 @@ fn lineage_in_order(s: &ClusterState) -> Result<(), String> {
     }
 }
 
-fn doubt_holds(s: &ClusterState) -> Result<(), String> {
+fn unverified_state_is_inactive(s: &ClusterState) -> Result<(), String> {
     match (&s.verify, s.open_tenure()) {
-        (Some(_), Some(t)) if matches!(t.stage, Stage::Active { .. }) => {
+        (Some(_), Some(t)) if matches!(t.stage, TenureStage::Active { .. }) => {
             Err(format!("epoch {} is active", t.epoch))
         }
         (Some(v), Some(t)) if !v.raised => Err(format!("epoch {} is open", t.epoch)),
@@ -265,9 +268,9 @@ fn members_distinct(s: &ClusterState) -> Result<(), String> {
 }
 
 fn leaving_and_removed(s: &ClusterState) -> Result<(), String> {
-    let stranger = s.leaving.keys().find(|m| !s.members.contains_key(*m));
+    let non_member = s.leaving.keys().find(|m| !s.members.contains_key(*m));
     let both = s.removed.keys().find(|m| s.members.contains_key(*m));
-    match stranger.or(both) {
+    match non_member.or(both) {
         Some(name) => Err(name.to_string()),
         None => Ok(()),
     }
@@ -297,19 +300,19 @@ fn histories_bounded(s: &ClusterState) -> Result<(), String> {
 
 fn operations_in_place(s: &ClusterState) -> Result<(), String> {
     let mut seen = BTreeSet::new();
-    let all = s.under_way().chain(s.scheduled.values());
+    let all = s.running_operations().chain(s.scheduled.values());
     for id in all.map(|op| op.id) {
         if id >= s.next_operation || !seen.insert(id) {
             return Err(format!("operation {id}"));
         }
     }
     if let Some(op) = &s.operation
-        && (op.kind.job_of().is_some() || op.scheduled_for().is_some())
+        && (op.kind.job_member().is_some() || op.scheduled_for().is_some())
     {
         return Err(format!("operation {} does not lead", op.id));
     }
     for (member, job) in &s.jobs {
-        if job.kind.job_of() != Some(member) {
+        if job.kind.job_member() != Some(member) {
             return Err(format!("operation {} is no job of {member}", job.id));
         }
     }
@@ -333,7 +336,7 @@ fn revisions_in_order(s: &ClusterState) -> Result<(), String> {
 
 /// Returns the reason why a cluster configuration is invalid, if any.
 pub fn spec_problem(spec: &ClusterSpec) -> Option<String> {
-    crate::specification::unsound(spec).map(|problem| problem.to_string())
+    crate::specification::fatal_problem(spec).map(|problem| problem.to_string())
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! The holder counts from *before* it sent the acknowledged renewal, and the leader from *after* it
 //! received it. The holder's lease therefore ends first, whatever the network delay. The remaining
-//! difference between clock rates is covered by [`Timing::takeover_wait`]. The proof is in
+//! difference between clock rates is covered by [`LeaseTiming::failover_wait`]. The proof is in
 //! `docs/leases.md`.
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use crate::mutant::{self, Mutant};
 
 /// Timing parameters of the lease protocol. One set per cluster, replicated through Raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Timing {
+pub struct LeaseTiming {
     /// Lease renewal interval, in milliseconds.
     pub renew_ms: u64,
     /// Lease duration in milliseconds, counted from before the renewal was sent.
@@ -30,7 +30,7 @@ pub struct Timing {
     pub clock_error_ppm: u64,
 }
 
-impl Default for Timing {
+impl Default for LeaseTiming {
     fn default() -> Self {
         Self {
             renew_ms: 500,
@@ -43,30 +43,31 @@ impl Default for Timing {
     }
 }
 
-impl Timing {
-    pub fn renew(&self) -> Duration {
+impl LeaseTiming {
+    pub fn renew_interval(&self) -> Duration {
         Duration::from_millis(self.renew_ms)
     }
 
     /// Returns how long after sending an acknowledged renewal the holder may write.
-    pub fn usable(&self) -> Duration {
+    pub fn write_window(&self) -> Duration {
         Duration::from_millis(self.ttl_ms.saturating_sub(self.fence_margin_ms))
     }
 
     /// Returns the time without a renewal after which the leader suspects the holder.
-    pub fn suspect(&self) -> Duration {
+    pub fn suspect_timeout(&self) -> Duration {
         Duration::from_millis(self.suspect_ms)
     }
 
     /// Returns the time after which a renewal is overdue. This shorter wait suffices if the
     /// standbys report that the holder is gone.
-    pub fn missed(&self) -> Duration {
-        self.suspect().min(Duration::from_millis(self.renew_ms.saturating_add(self.renew_ms / 2)))
+    pub fn overdue_timeout(&self) -> Duration {
+        self.suspect_timeout()
+            .min(Duration::from_millis(self.renew_ms.saturating_add(self.renew_ms / 2)))
     }
 
     /// Returns how long the leader waits, by its own clock, until a lease has expired on every
     /// clock within the error bound: `ttl * (1 + rho) / (1 - rho)`, rounded up.
-    pub fn takeover_wait(&self) -> Duration {
+    pub fn failover_wait(&self) -> Duration {
         let million = 1_000_000u128;
         let rho = match mutant::without(Mutant::NoClockFactor) {
             true => 0,
@@ -91,7 +92,7 @@ pub struct HolderLease {
 impl HolderLease {
     /// Returns the lease that an acknowledged renewal gives. `sent` must be read before the renewal
     /// is sent.
-    pub fn from_renewal(epoch: Epoch, sent: BootTime, timing: &Timing) -> Self {
+    pub fn from_renewal(epoch: Epoch, sent: BootTime, timing: &LeaseTiming) -> Self {
         let before_end =
             |margin_ms: u64| Duration::from_millis(timing.ttl_ms.saturating_sub(margin_ms));
         Self {
@@ -102,7 +103,7 @@ impl HolderLease {
     }
 
     /// Returns the send time of the renewal that the lease is counted from.
-    pub fn sent(&self, timing: &Timing) -> BootTime {
+    pub fn sent(&self, timing: &LeaseTiming) -> BootTime {
         let runs = Duration::from_millis(timing.ttl_ms.saturating_sub(timing.kill_margin_ms));
         let nanos = u64::try_from(runs.as_nanos()).unwrap_or(u64::MAX);
         BootTime::from_nanos(self.kill_at.as_nanos().saturating_sub(nanos))
@@ -126,7 +127,7 @@ impl HolderLease {
 
 /// Identifies a renewal that the leader has received but not yet answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ticket {
+pub struct RenewalTicket {
     term: u64,
     number: u64,
 }
@@ -140,9 +141,9 @@ pub struct LeaderLedger {
     acknowledged: BTreeMap<ClusterName, (Epoch, BootTime)>,
     // Renewals that have arrived but are not answered yet. Each may still be acknowledged, however
     // long this process is stalled, so each counts as acknowledged.
-    pending: BTreeMap<Ticket, (ClusterName, Epoch, BootTime)>,
+    pending: BTreeMap<RenewalTicket, (ClusterName, Epoch, BootTime)>,
     // Last arrival of a renewal, whatever its outcome.
-    heard: BTreeMap<ClusterName, (Epoch, BootTime)>,
+    last_arrival: BTreeMap<ClusterName, (Epoch, BootTime)>,
     next_ticket: u64,
 }
 
@@ -155,7 +156,7 @@ impl LeaderLedger {
             elected: now,
             acknowledged: BTreeMap::new(),
             pending: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            last_arrival: BTreeMap::new(),
             next_ticket: 0,
         }
     }
@@ -171,11 +172,16 @@ impl LeaderLedger {
 
     /// Records the arrival of a renewal. Call this *before* starting the read barrier that the
     /// renewal waits for.
-    pub fn arrive(&mut self, cluster: ClusterName, epoch: Epoch, now: BootTime) -> Ticket {
-        let ticket = Ticket { term: self.term, number: self.next_ticket };
+    pub fn record_arrival(
+        &mut self,
+        cluster: ClusterName,
+        epoch: Epoch,
+        now: BootTime,
+    ) -> RenewalTicket {
+        let ticket = RenewalTicket { term: self.term, number: self.next_ticket };
         self.next_ticket += 1;
-        let heard = self.heard.entry(cluster.clone()).or_insert((epoch, now));
-        *heard = (epoch, now).max(*heard);
+        let last_arrival = self.last_arrival.entry(cluster.clone()).or_insert((epoch, now));
+        *last_arrival = (epoch, now).max(*last_arrival);
         self.pending.insert(ticket, (cluster, epoch, now));
         ticket
     }
@@ -184,7 +190,7 @@ impl LeaderLedger {
     /// arrival time is an upper bound for the start of the lease. Returns `false` if the ticket is
     /// not from this ledger; the renewal must then not be acknowledged.
     #[must_use]
-    pub fn acknowledge(&mut self, ticket: Ticket) -> bool {
+    pub fn acknowledge(&mut self, ticket: RenewalTicket) -> bool {
         let Some((cluster, epoch, at)) = self.pending.remove(&ticket) else { return false };
         let entry = self.acknowledged.entry(cluster).or_insert((epoch, at));
         if epoch > entry.0 || (epoch == entry.0 && at > entry.1) {
@@ -194,12 +200,12 @@ impl LeaderLedger {
     }
 
     /// Drops a renewal that was refused, or abandoned before a reply was sent.
-    pub fn refuse(&mut self, ticket: Ticket) {
+    pub fn refuse(&mut self, ticket: RenewalTicket) {
         self.pending.remove(&ticket);
     }
 
     /// Returns the latest time from which a lease of `epoch` may have been counted.
-    pub fn base(&self, cluster: &ClusterName, epoch: Epoch) -> BootTime {
+    pub fn latest_lease_start(&self, cluster: &ClusterName, epoch: Epoch) -> BootTime {
         let acknowledged =
             self.acknowledged.get(cluster).filter(|(e, _)| *e == epoch).map(|(_, at)| *at);
         let counts = !mutant::without(Mutant::PendingNotCounted);
@@ -218,16 +224,18 @@ impl LeaderLedger {
     /// Returns the time since which the holder of `epoch` counts as unreachable. A renewal that the
     /// leader failed to answer shows that the holder is alive, but only while its lease can still
     /// be running.
-    pub fn silent_since(
+    pub fn unreachable_since(
         &self,
         cluster: &ClusterName,
         epoch: Epoch,
-        timing: &Timing,
+        timing: &LeaseTiming,
         now: BootTime,
     ) -> BootTime {
-        let base = self.base(cluster, epoch);
-        let heard = self.heard.get(cluster).filter(|(e, _)| *e == epoch);
-        heard.filter(|_| now.since(base) < timing.usable()).map_or(base, |(_, at)| base.max(*at))
+        let base = self.latest_lease_start(cluster, epoch);
+        let last_arrival = self.last_arrival.get(cluster).filter(|(e, _)| *e == epoch);
+        last_arrival
+            .filter(|_| now.since(base) < timing.write_window())
+            .map_or(base, |(_, at)| base.max(*at))
     }
 
     /// Returns the arrival time of the last renewal of `epoch` that this leader acknowledged.
@@ -236,8 +244,8 @@ impl LeaderLedger {
     }
 
     /// Returns the time at which the lease of a closed `epoch` has certainly expired.
-    pub fn expires(&self, cluster: &ClusterName, epoch: Epoch, timing: &Timing) -> BootTime {
-        self.base(cluster, epoch).plus(timing.takeover_wait())
+    pub fn expires(&self, cluster: &ClusterName, epoch: Epoch, timing: &LeaseTiming) -> BootTime {
+        self.latest_lease_start(cluster, epoch).plus(timing.failover_wait())
     }
 }
 
@@ -250,19 +258,19 @@ mod tests {
     }
 
     #[test]
-    fn takeover_wait_allows_for_both_clocks() {
-        let timing = Timing::default();
+    fn failover_wait_allows_for_both_clocks() {
+        let timing = LeaseTiming::default();
         // 3 s * 1.01 / 0.99, rounded up to a microsecond.
-        assert_eq!(timing.takeover_wait(), Duration::from_micros(3_060_607));
+        assert_eq!(timing.failover_wait(), Duration::from_micros(3_060_607));
         // A holder whose clock is slow by rho still stops before a leader whose clock is fast.
         let real_ttl = 3.0 / 0.99;
-        let real_wait = timing.takeover_wait().as_secs_f64() / 1.01;
+        let real_wait = timing.failover_wait().as_secs_f64() / 1.01;
         assert!(real_wait >= real_ttl);
     }
 
     #[test]
     fn holder_counts_from_before_sending() {
-        let lease = HolderLease::from_renewal(Epoch(2), ms(1000), &Timing::default());
+        let lease = HolderLease::from_renewal(Epoch(2), ms(1000), &LeaseTiming::default());
         assert_eq!(lease.stop_at, ms(3700));
         assert_eq!(lease.kill_at, ms(3800));
         assert!(lease.may_write(Epoch(2), ms(3699)));
@@ -271,8 +279,8 @@ mod tests {
     }
 
     #[test]
-    fn a_late_acknowledgement_never_shortens() {
-        let t = Timing::default();
+    fn late_acknowledgment_never_shortens_lease() {
+        let t = LeaseTiming::default();
         let a = HolderLease::from_renewal(Epoch(2), ms(1000), &t);
         let b = HolderLease::from_renewal(Epoch(2), ms(1500), &t);
         assert_eq!(a.extend(b), b);
@@ -283,41 +291,41 @@ mod tests {
     fn a_new_leader_gives_a_full_window() {
         let main = ClusterName::new("main").unwrap();
         let ledger = LeaderLedger::new(1, ms(10_000));
-        assert_eq!(ledger.base(&main, Epoch(1)), ms(10_000));
+        assert_eq!(ledger.latest_lease_start(&main, Epoch(1)), ms(10_000));
     }
 
     #[test]
     fn pending_renewals_count_until_answered() {
         let main = ClusterName::new("main").unwrap();
         let mut ledger = LeaderLedger::new(1, ms(0));
-        let a = ledger.arrive(main.clone(), Epoch(1), ms(100));
-        assert_eq!(ledger.base(&main, Epoch(1)), ms(100));
+        let a = ledger.record_arrival(main.clone(), Epoch(1), ms(100));
+        assert_eq!(ledger.latest_lease_start(&main, Epoch(1)), ms(100));
         assert!(ledger.acknowledge(a));
-        let b = ledger.arrive(main.clone(), Epoch(1), ms(600));
-        assert_eq!(ledger.base(&main, Epoch(1)), ms(600));
+        let b = ledger.record_arrival(main.clone(), Epoch(1), ms(600));
+        assert_eq!(ledger.latest_lease_start(&main, Epoch(1)), ms(600));
         ledger.refuse(b);
-        assert_eq!(ledger.base(&main, Epoch(1)), ms(100));
-        assert_eq!(ledger.base(&main, Epoch(2)), ms(0));
+        assert_eq!(ledger.latest_lease_start(&main, Epoch(1)), ms(100));
+        assert_eq!(ledger.latest_lease_start(&main, Epoch(2)), ms(0));
     }
 
     #[test]
     fn an_unanswered_renewal_delays_suspicion_but_not_expiry() {
-        let (main, timing) = (ClusterName::new("main").unwrap(), Timing::default());
+        let (main, timing) = (ClusterName::new("main").unwrap(), LeaseTiming::default());
         let mut ledger = LeaderLedger::new(1, ms(0));
-        let ticket = ledger.arrive(main.clone(), Epoch(1), ms(2000));
+        let ticket = ledger.record_arrival(main.clone(), Epoch(1), ms(2000));
         ledger.refuse(ticket);
-        assert_eq!(ledger.silent_since(&main, Epoch(1), &timing, ms(2699)), ms(2000));
-        assert_eq!(ledger.silent_since(&main, Epoch(2), &timing, ms(2699)), ms(0));
-        assert_eq!(ledger.silent_since(&main, Epoch(1), &timing, ms(2700)), ms(0));
-        assert_eq!(ledger.base(&main, Epoch(1)), ms(0));
+        assert_eq!(ledger.unreachable_since(&main, Epoch(1), &timing, ms(2699)), ms(2000));
+        assert_eq!(ledger.unreachable_since(&main, Epoch(2), &timing, ms(2699)), ms(0));
+        assert_eq!(ledger.unreachable_since(&main, Epoch(1), &timing, ms(2700)), ms(0));
+        assert_eq!(ledger.latest_lease_start(&main, Epoch(1)), ms(0));
     }
 
     #[test]
     fn acknowledgements_out_of_order_keep_the_latest() {
         let main = ClusterName::new("main").unwrap();
         let mut ledger = LeaderLedger::new(1, ms(0));
-        let a = ledger.arrive(main.clone(), Epoch(1), ms(100));
-        let b = ledger.arrive(main.clone(), Epoch(1), ms(200));
+        let a = ledger.record_arrival(main.clone(), Epoch(1), ms(100));
+        let b = ledger.record_arrival(main.clone(), Epoch(1), ms(200));
         assert!(ledger.acknowledge(b));
         assert!(ledger.acknowledge(a));
         assert_eq!(ledger.last_acknowledged(&main, Epoch(1)), Some(ms(200)));

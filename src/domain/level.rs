@@ -8,16 +8,16 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::Reply;
+use crate::command::CommandReply;
 
 /// A feature level. All features up to and including it may be used.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(transparent)]
-pub struct Level(pub u32);
+pub struct FeatureLevel(pub u32);
 
-impl Level {
+impl FeatureLevel {
     /// The level of versions that predate feature levels.
     pub const FIRST: Self = Self(0);
     /// Features of the first release with levels, such as its alarm and notice kinds. See `alarm`.
@@ -36,7 +36,7 @@ impl Level {
     }
 }
 
-impl std::fmt::Display for Level {
+impl std::fmt::Display for FeatureLevel {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.0)
     }
@@ -45,18 +45,18 @@ impl std::fmt::Display for Level {
 /// Command that raises the feature level. Commands are told apart by their field names, so no other
 /// command may have this field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Raise {
+pub struct RaiseLevelCommand {
     /// The new level.
-    pub raise_level: Level,
+    pub raise_level: FeatureLevel,
 }
 
 /// Raises the level if the command's level is higher.
-pub fn apply(level: &mut Level, command: Raise) -> Reply {
+pub fn apply(level: &mut FeatureLevel, command: RaiseLevelCommand) -> CommandReply {
     if command.raise_level <= *level {
-        return Reply::Nothing;
+        return CommandReply::Nothing;
     }
     *level = command.raise_level;
-    Reply::Applied { operation: None }
+    CommandReply::Applied { operation: None }
 }
 
 #[cfg(test)]
@@ -65,14 +65,14 @@ mod tests {
     use crate::ControlState;
 
     #[test]
-    fn it_only_rises_and_the_first_is_not_written() {
+    fn level_only_rises_and_first_is_not_serialized() {
         let mut state = ControlState::default();
         let before = serde_json::to_string(&state).unwrap();
         assert!(!before.contains("level"), "{before}");
-        let to = |level| Raise { raise_level: Level(level) };
-        assert_eq!(apply(&mut state.level, to(2)), Reply::Applied { operation: None });
-        assert_eq!(apply(&mut state.level, to(1)), Reply::Nothing);
-        assert_eq!(state.level, Level(2));
+        let to = |level| RaiseLevelCommand { raise_level: FeatureLevel(level) };
+        assert_eq!(apply(&mut state.level, to(2)), CommandReply::Applied { operation: None });
+        assert_eq!(apply(&mut state.level, to(1)), CommandReply::Nothing);
+        assert_eq!(state.level, FeatureLevel(2));
         let text = serde_json::to_string(&state).unwrap();
         assert_eq!(serde_json::from_str::<ControlState>(&text).unwrap(), state);
     }

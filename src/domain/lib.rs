@@ -66,8 +66,8 @@ pub mod sync;
 pub mod token;
 pub mod view;
 
-pub use apply::{Position, apply};
-pub use command::{Command, Rejection, Reply};
+pub use apply::{RaftPosition, apply};
+pub use command::{Command, CommandReply, Rejection};
 pub use state::{ClusterState, ControlState};
 
 #[cfg(any(test, feature = "fixture"))]

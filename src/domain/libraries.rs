@@ -14,19 +14,19 @@ use crate::state::ClusterSpec;
 
 /// Settings that name libraries to load (PostgreSQL manual, section 20.11.4), each with whether it
 /// searches only `$libdir/plugins`.
-pub const PRELOADS: [(&str, bool); 3] = [
+pub const PRELOAD_SETTINGS: [(&str, bool); 3] = [
     ("shared_preload_libraries", false),
     ("session_preload_libraries", false),
     ("local_preload_libraries", true),
 ];
 /// The setting that holds the library search path.
-const SEARCH: &str = "dynamic_library_path";
+const SEARCH_PATH_SETTING: &str = "dynamic_library_path";
 /// Age after which a member's library list is ignored as stale.
-const RECENT: Duration = Duration::from_secs(15);
+const REPORT_TTL: Duration = Duration::from_secs(15);
 
 /// A preload library that some members lack.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Missing {
+pub struct MissingLibrary {
     /// Name of the setting, spelled as in the configuration.
     pub setting: String,
     /// Value of the setting.
@@ -37,7 +37,7 @@ pub struct Missing {
 }
 
 /// Splits a library list as PostgreSQL does: at commas, except inside double quotes.
-pub fn names(list: &str) -> Vec<String> {
+pub fn split_library_list(list: &str) -> Vec<String> {
     let mut found = Vec::new();
     let (mut name, mut quoted) = (String::new(), false);
     for c in list.chars() {
@@ -53,11 +53,11 @@ pub fn names(list: &str) -> Vec<String> {
 
 /// Returns the preload settings in `parameters`: name, value, and whether only `$libdir/plugins` is
 /// searched.
-pub fn preloads(
+pub fn preload_settings(
     parameters: &BTreeMap<String, String>,
 ) -> impl Iterator<Item = (&String, &String, bool)> {
     parameters.iter().filter_map(|(name, value)| {
-        let (_, plugins) = PRELOADS.iter().find(|(p, _)| name.eq_ignore_ascii_case(p))?;
+        let (_, plugins) = PRELOAD_SETTINGS.iter().find(|(p, _)| name.eq_ignore_ascii_case(p))?;
         Some((name, value, *plugins))
     })
 }
@@ -65,35 +65,36 @@ pub fn preloads(
 /// Returns the libraries that members are known to lack, among those in the preload settings that
 /// `new` changes. Only plain names are checked, since they resolve through the search path that
 /// members report on. A member without a recent report is assumed to have every library.
-pub fn missing(
+pub fn missing_libraries(
     old: &ClusterSpec,
     new: &ClusterSpec,
-    seen: &Observations,
+    observations: &Observations,
     now: BootTime,
-) -> Vec<Missing> {
+) -> Vec<MissingLibrary> {
     let search = |spec: &ClusterSpec| {
-        let given = spec.parameters.iter().find(|(k, _)| k.eq_ignore_ascii_case(SEARCH));
+        let given =
+            spec.parameters.iter().find(|(k, _)| k.eq_ignore_ascii_case(SEARCH_PATH_SETTING));
         given.map(|(_, v)| v.clone())
     };
     if search(old) != search(new) {
         return Vec::new();
     }
     let mut all = Vec::new();
-    for (setting, value, plugins) in preloads(&new.parameters) {
+    for (setting, value, plugins) in preload_settings(&new.parameters) {
         if plugins || old.parameters.get(setting) == Some(value) {
             continue;
         }
-        for library in names(value).into_iter().filter(|name| !name.contains('/')) {
+        for library in split_library_list(value).into_iter().filter(|name| !name.contains('/')) {
             let plain = library.strip_suffix(".so").unwrap_or(&library);
-            let recent = seen.members.iter().filter(|(_, o)| now.since(o.at) <= RECENT);
+            let recent = observations.members.iter().filter(|(_, o)| now.since(o.at) <= REPORT_TTL);
             let lacks = recent.filter(|(_, o)| {
-                let there = o.report.settings.libraries.as_ref();
-                there.is_some_and(|there| !there.contains(plain))
+                let installed = o.report.settings.libraries.as_ref();
+                installed.is_some_and(|installed| !installed.contains(plain))
             });
             let members: Vec<MemberName> = lacks.map(|(member, _)| member.clone()).collect();
             if !members.is_empty() {
                 let (setting, value) = (setting.clone(), value.clone());
-                all.push(Missing { setting, value, library, members });
+                all.push(MissingLibrary { setting, value, library, members });
             }
         }
     }
@@ -106,51 +107,59 @@ mod tests {
 
     #[test]
     fn lists_are_split_as_postgresql_does_it() {
-        assert_eq!(names("a, b ,\"c,d\",, \"e\""), ["a", "b", "c,d", "e"]);
-        assert_eq!(names(" "), Vec::<String>::new());
+        assert_eq!(split_library_list("a, b ,\"c,d\",, \"e\""), ["a", "b", "c,d", "e"]);
+        assert_eq!(split_library_list(" "), Vec::<String>::new());
     }
 
     #[test]
-    fn only_what_is_known_to_be_missing_is_told() {
+    fn only_libraries_known_to_be_missing_are_reported() {
         use std::collections::BTreeSet;
 
-        use crate::fixture::{Leader, spec, standby};
+        use crate::fixture::{TestLeader, spec, standby};
         use crate::state::SynchronousMode;
 
-        let mut leader = Leader::new();
+        let mut leader = TestLeader::new();
         for (name, has) in
             [("a", Some("one two")), ("b", Some("one")), ("c", None), ("d", Some(""))]
         {
             let mut report = standby(name, 2, 100);
             let all = |list: &str| list.split_whitespace().map(str::to_owned).collect();
             report.settings.libraries = has.map(all);
-            leader.hears(name, report);
+            leader.receive(name, report);
         }
         let old = spec("a b c d", SynchronousMode::Quorum, 1);
-        let asks = |name: &str, value: &str| {
+        let with_parameter = |name: &str, value: &str| {
             let mut new = old.clone();
             new.parameters.insert(name.to_owned(), value.to_owned());
             new
         };
         let check = |new: &ClusterSpec, after: u64| {
             let now = leader.now.plus(Duration::from_secs(after));
-            let found = missing(&old, new, &leader.observed, now);
-            let text = |n: &Missing| {
+            let found = missing_libraries(&old, new, &leader.observed, now);
+            let text = |n: &MissingLibrary| {
                 let members: Vec<_> = n.members.iter().map(ToString::to_string).collect();
                 format!("{}: {}", n.library, members.join(" "))
             };
             found.iter().map(text).collect::<BTreeSet<_>>()
         };
         let none = BTreeSet::new();
-        let both = asks("shared_preload_libraries", "one.so,two");
+        let both = with_parameter("shared_preload_libraries", "one.so,two");
         assert_eq!(check(&both, 0), ["one.so: d", "two: b d"].map(str::to_owned).into());
         assert_eq!(check(&both, 60), none, "nobody was heard of late");
-        assert_eq!(check(&asks("Session_Preload_Libraries", "two"), 0).len(), 1);
-        assert_eq!(check(&asks("local_preload_libraries", "two"), 0), none, "of plugins");
-        assert_eq!(check(&asks("shared_preload_libraries", "/x/two"), 0), none, "has a place");
+        assert_eq!(check(&with_parameter("Session_Preload_Libraries", "two"), 0).len(), 1);
+        assert_eq!(check(&with_parameter("local_preload_libraries", "two"), 0), none, "of plugins");
+        assert_eq!(
+            check(&with_parameter("shared_preload_libraries", "/x/two"), 0),
+            none,
+            "has a place"
+        );
         let mut elsewhere = both.clone();
-        elsewhere.parameters.insert(SEARCH.to_owned(), "/x".to_owned());
+        elsewhere.parameters.insert(SEARCH_PATH_SETTING.to_owned(), "/x".to_owned());
         assert_eq!(check(&elsewhere, 0), none, "looked for elsewhere");
-        assert_eq!(missing(&both, &both, &leader.observed, leader.now), vec![], "it is no change");
+        assert_eq!(
+            missing_libraries(&both, &both, &leader.observed, leader.now),
+            vec![],
+            "it is no change"
+        );
     }
 }

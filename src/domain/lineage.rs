@@ -12,7 +12,7 @@ use crate::mutant::{self, Mutant};
 
 /// The start of one epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct LineageEntry {
     pub epoch: Epoch,
     /// LSN of the epoch's first record, where it forked from its parent.
     pub start: Lsn,
@@ -21,11 +21,11 @@ pub struct Entry {
 /// The epochs of one WAL history, oldest first. Each is the parent of the next.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Lineage(pub Vec<Entry>);
+pub struct Lineage(pub Vec<LineageEntry>);
 
 /// Relation of a member's WAL to a lineage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Relation {
+pub enum WalRelation {
     /// All of the member's WAL is part of the lineage, so it can stream.
     Prefix,
     /// The member has WAL outside the lineage, so it must be rewound or re-cloned.
@@ -38,18 +38,18 @@ pub enum Relation {
 impl Lineage {
     /// The lineage of a fresh data directory: one epoch from the beginning.
     pub fn root(epoch: Epoch) -> Self {
-        Self(vec![Entry { epoch, start: Lsn(0) }])
+        Self(vec![LineageEntry { epoch, start: Lsn(0) }])
     }
 
     /// The newest epoch.
-    pub fn last(&self) -> Option<Entry> {
+    pub fn last(&self) -> Option<LineageEntry> {
         self.0.last().copied()
     }
 
     /// Returns this lineage extended by one epoch.
     pub fn with(&self, epoch: Epoch, start: Lsn) -> Self {
         let mut entries = self.0.clone();
-        entries.push(Entry { epoch, start });
+        entries.push(LineageEntry { epoch, start });
         Self(entries)
     }
 
@@ -79,28 +79,28 @@ impl Lineage {
     /// Compares a WAL history with this lineage. That history has the lineage `own` and ends at
     /// `lsn` with a record of `wal_epoch`. The same epoch with a different start LSN counts as
     /// diverged: that timeline was created illegitimately.
-    pub fn relation_of(&self, own: &Lineage, wal_epoch: Epoch, lsn: Lsn) -> Relation {
+    pub fn relation_of(&self, own: &Lineage, wal_epoch: Epoch, lsn: Lsn) -> WalRelation {
         let start =
             |lineage: &Lineage| lineage.0.iter().find(|e| e.epoch == wal_epoch).map(|e| e.start);
         match (start(self), start(own)) {
-            (Some(agreed), Some(found)) if agreed != found => {
-                Relation::Diverged { common: agreed.min(found) }
+            (Some(expected), Some(found)) if expected != found => {
+                WalRelation::Diverged { common: expected.min(found) }
             }
             _ => self.relation(wal_epoch, lsn),
         }
     }
 
     /// Compares WAL that ends at `lsn`, with a last record of `wal_epoch`, with this lineage.
-    pub fn relation(&self, wal_epoch: Epoch, lsn: Lsn) -> Relation {
+    pub fn relation(&self, wal_epoch: Epoch, lsn: Lsn) -> WalRelation {
         match self.0.iter().position(|e| e.epoch == wal_epoch) {
             Some(i) => match self.0.get(i + 1) {
-                Some(next) if lsn > next.start => Relation::Diverged { common: next.start },
-                _ => Relation::Prefix,
+                Some(next) if lsn > next.start => WalRelation::Diverged { common: next.start },
+                _ => WalRelation::Prefix,
             },
             // The member's last epoch was never part of this lineage. At most the WAL before the
             // next higher epoch is shared.
-            None if mutant::without(Mutant::ForeignEpochIsPrefix) => Relation::Prefix,
-            None => Relation::Diverged {
+            None if mutant::without(Mutant::ForeignEpochIsPrefix) => WalRelation::Prefix,
+            None => WalRelation::Diverged {
                 common: self
                     .0
                     .iter()
@@ -122,15 +122,15 @@ mod tests {
     #[test]
     fn prefix_and_divergence() {
         let l = lineage();
-        let d = |c| Relation::Diverged { common: Lsn(c) };
+        let d = |c| WalRelation::Diverged { common: Lsn(c) };
         let cases = [
-            (1, 50, Relation::Prefix),
-            (1, 100, Relation::Prefix),
+            (1, 50, WalRelation::Prefix),
+            (1, 100, WalRelation::Prefix),
             (1, 101, d(100)),
-            (2, 100, Relation::Prefix),
-            (2, 200, Relation::Prefix),
+            (2, 100, WalRelation::Prefix),
+            (2, 200, WalRelation::Prefix),
             (2, 201, d(200)),
-            (5, 999, Relation::Prefix),
+            (5, 999, WalRelation::Prefix),
             (3, 150, d(200)),
             (4, 199, d(200)),
             (6, 999, d(200)),
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn one_epoch_has_one_beginning() {
+    fn different_start_lsn_contradicts() {
         let l = lineage();
         let root = Lineage::root(Epoch(1));
         for same in [root.clone(), root.with(Epoch(2), Lsn(100)), root.with(Epoch(3), Lsn(50))] {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn disorder_is_a_problem() {
+    fn unordered_lineage_is_invalid() {
         assert_eq!(lineage().problem(), None);
         assert!(Lineage::default().problem().is_some());
         assert!(lineage().with(Epoch(5), Lsn(300)).problem().is_some());

@@ -10,57 +10,59 @@ use std::time::Duration;
 use quorate_types::Epoch;
 
 /// Interval between a standby's probes.
-pub const EVERY: Duration = Duration::from_millis(250);
+pub const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// Time within which the kernel of the primary's host must respond.
-pub const ANSWER_MAX: Duration = Duration::from_millis(250);
+pub const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Number of consecutive failed probes required, because a single packet may be lost.
-const IN_VAIN: u32 = 2;
+const FAILURE_THRESHOLD: u32 = 2;
 
 /// Result of a TCP connection to the port of the primary's agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Knock {
+pub enum ProbeResult {
     /// The connection was accepted.
-    Answered,
+    Accepted,
     /// The host is up but nothing listens. The agent is gone, but PostgreSQL may still run.
     Refused,
     /// No response arrived.
-    Silent,
+    TimedOut,
 }
 
 /// A standby's probe results for the primary of one epoch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Lookout {
+pub struct PrimaryProbe {
     epoch: Epoch,
     /// Whether a probe ever succeeded. If not, a firewall may be blocking all of them.
-    answered: bool,
-    in_vain: u32,
-    silent: bool,
+    ever_accepted: bool,
+    failures: u32,
+    timed_out: bool,
 }
 
-impl Lookout {
+impl PrimaryProbe {
     /// Records the result of a probe of the primary of `epoch`.
-    pub fn note(&mut self, epoch: Epoch, knock: Knock) {
+    pub fn record(&mut self, epoch: Epoch, result: ProbeResult) {
         if self.epoch != epoch {
             *self = Self { epoch, ..Self::default() };
         }
-        match knock {
-            Knock::Answered => (self.answered, self.in_vain) = (true, 0),
-            Knock::Refused | Knock::Silent => self.in_vain = self.in_vain.saturating_add(1),
+        match result {
+            ProbeResult::Accepted => (self.ever_accepted, self.failures) = (true, 0),
+            ProbeResult::Refused | ProbeResult::TimedOut => {
+                self.failures = self.failures.saturating_add(1)
+            }
         }
-        self.silent = knock == Knock::Silent;
+        self.timed_out = result == ProbeResult::TimedOut;
     }
 
     /// Whether the last connection was refused by the host, as opposed to accepted or lost.
     pub fn is_refused(&self) -> bool {
-        self.in_vain > 0 && !self.silent
+        self.failures > 0 && !self.timed_out
     }
 
     /// Whether the primary of `epoch` is gone. `streams` says whether WAL still appears to stream
     /// from it. That is ignored while probes time out, because a dead host does not close its
     /// connections.
     pub fn is_gone(&self, epoch: Epoch, streams: bool) -> bool {
-        let in_vain = self.answered && self.in_vain >= IN_VAIN;
-        self.epoch == epoch && in_vain && (self.silent || !streams)
+        let failing = self.ever_accepted && self.failures >= FAILURE_THRESHOLD;
+        self.epoch == epoch && failing && (self.timed_out || !streams)
     }
 }
 
@@ -69,40 +71,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_answers_or_streams_is_there() {
-        use Knock::{Answered, Refused, Silent};
-        let table: [(&[Knock], bool, bool); 10] = [
-            (&[Answered], false, false),
+    fn primary_that_responds_or_streams_is_not_gone() {
+        use ProbeResult::{Accepted, Refused, TimedOut};
+        let table: [(&[ProbeResult], bool, bool); 10] = [
+            (&[Accepted], false, false),
             // One packet was lost.
-            (&[Answered, Silent], true, false),
-            (&[Answered, Silent, Answered, Silent], true, false),
-            (&[Answered, Silent, Silent], true, true),
+            (&[Accepted, TimedOut], true, false),
+            (&[Accepted, TimedOut, Accepted, TimedOut], true, false),
+            (&[Accepted, TimedOut, TimedOut], true, true),
             // The agent is being replaced while PostgreSQL keeps running.
-            (&[Answered, Refused, Refused, Refused], true, false),
-            (&[Answered, Refused], false, false),
-            (&[Answered, Refused, Refused], false, true),
-            (&[Answered, Refused, Refused, Answered], false, false),
+            (&[Accepted, Refused, Refused, Refused], true, false),
+            (&[Accepted, Refused], false, false),
+            (&[Accepted, Refused, Refused], false, true),
+            (&[Accepted, Refused, Refused, Accepted], false, false),
             // A firewall blocks all probes.
-            (&[Silent, Silent, Silent], true, false),
+            (&[TimedOut, TimedOut, TimedOut], true, false),
             (&[], false, false),
         ];
-        for (knocks, streams, gone) in table {
-            let mut lookout = Lookout::default();
-            for knock in knocks {
-                lookout.note(Epoch(3), *knock);
+        for (results, streams, gone) in table {
+            let mut probe = PrimaryProbe::default();
+            for result in results {
+                probe.record(Epoch(3), *result);
             }
-            assert_eq!(lookout.is_gone(Epoch(3), streams), gone, "{knocks:?} {streams}");
-            assert!(!lookout.is_gone(Epoch(4), streams), "another primary");
+            assert_eq!(probe.is_gone(Epoch(3), streams), gone, "{results:?} {streams}");
+            assert!(!probe.is_gone(Epoch(4), streams), "another primary");
         }
     }
 
     #[test]
-    fn another_epoch_begins_anew() {
-        let mut lookout = Lookout::default();
+    fn new_epoch_resets_probe_state() {
+        let mut probe = PrimaryProbe::default();
         for epoch in [3, 4] {
-            lookout.note(Epoch(epoch), Knock::Answered);
-            lookout.note(Epoch(epoch), Knock::Silent);
-            assert!(!lookout.is_gone(Epoch(epoch), false));
+            probe.record(Epoch(epoch), ProbeResult::Accepted);
+            probe.record(Epoch(epoch), ProbeResult::TimedOut);
+            assert!(!probe.is_gone(Epoch(epoch), false));
         }
     }
 }

@@ -26,7 +26,7 @@ pub const REMOVED_MAX: usize = 256;
 
 /// A pending removal. The member still counts in quorums for as long as necessary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leaving {
+pub struct PendingRemoval {
     /// The requester.
     pub by: String,
     /// Time of the request, by the proposer's wall clock.
@@ -36,7 +36,7 @@ pub struct Leaving {
 /// Record of a removed member. Its agent stops PostgreSQL and keeps the data. The name cannot
 /// register again until the operator permits it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Removed {
+pub struct MemberTombstone {
     /// The node that the member was bound to.
     pub node: NodeName,
     /// `host:port` of the member's PostgreSQL.

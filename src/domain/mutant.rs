@@ -176,7 +176,7 @@ pub enum Mutant {
 }
 
 /// Whether this build can disable rules.
-pub const CAN_BE_LEFT_OUT: bool = cfg!(feature = "mutants");
+pub const MUTANTS_ENABLED: bool = cfg!(feature = "mutants");
 
 #[cfg(feature = "mutants")]
 mod switch {
@@ -191,7 +191,7 @@ mod switch {
     }
 
     /// Disables a rule for the whole process. `None` enables all rules again.
-    pub fn leave_out(mutant: Option<Mutant>) {
+    pub fn disable_rule(mutant: Option<Mutant>) {
         ACTIVE.store(mutant.map_or(0, number), Ordering::SeqCst);
     }
 
@@ -202,7 +202,7 @@ mod switch {
 }
 
 #[cfg(feature = "mutants")]
-pub use switch::{leave_out, without};
+pub use switch::{disable_rule, without};
 
 /// Whether this rule is disabled: never in this build.
 #[cfg(not(feature = "mutants"))]

@@ -1,7 +1,7 @@
 //! Control plane membership: voters, learners, the pending node change, and removed nodes.
 //!
 //! This is the replicated state that belongs to no cluster. Committed Raft memberships arrive
-//! through [`Nodes::note_membership`], which every node calls for the same Raft log entry. Operator
+//! through [`Nodes::apply_membership`], which every node calls for the same Raft log entry. Operator
 //! requests arrive as a [`NodesCommand`]. Node IDs are never reused: `next_id` is above every ID
 //! that was ever in a membership or assigned.
 
@@ -17,7 +17,7 @@ use quorate_types::{NodeId, NodeName, WallMillis};
 use serde::{Deserialize, Serialize};
 
 pub use rules::{NodesRejection, apply};
-pub use step::{Group, LAG_ENTRIES_MAX, Step, next_step, waiting};
+pub use step::{LAG_ENTRIES_MAX, MembershipStep, RaftGroupView, next_step, wait_reason};
 
 /// Maximum number of control plane nodes, including learners. More voters would slow down every
 /// decision without adding useful fault tolerance.
@@ -36,7 +36,7 @@ pub struct Nodes {
     pub next_id: NodeId,
     /// Voters and learners of the last applied membership.
     #[serde(default)]
-    pub members: BTreeMap<NodeId, Node>,
+    pub members: BTreeMap<NodeId, RaftMember>,
     /// Whether the membership is in joint consensus (two voter sets).
     #[serde(default)]
     pub joint: bool,
@@ -45,7 +45,7 @@ pub struct Nodes {
     pub change: Option<NodeChange>,
     /// Removed nodes by ID. Bounded; the oldest are evicted first.
     #[serde(default)]
-    pub removed: BTreeMap<NodeId, Removed>,
+    pub removed: BTreeMap<NodeId, RemovedNode>,
     /// Node events, oldest first; bounded by [`NODE_EVENTS_MAX`].
     #[serde(default)]
     pub history: VecDeque<NodeEvent>,
@@ -56,7 +56,7 @@ pub struct Nodes {
 
 /// Identity and address of a controller, as advertised to other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Controller {
+pub struct ControllerInfo {
     /// Raft node ID.
     pub id: NodeId,
     /// Node name.
@@ -67,7 +67,7 @@ pub struct Controller {
 
 /// A voter or learner of the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Node {
+pub struct RaftMember {
     pub name: String,
     /// Listen address for other nodes, as `host:port`.
     pub address: String,
@@ -76,7 +76,7 @@ pub struct Node {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Removed {
+pub struct RemovedNode {
     pub name: String,
     /// Time of the removal decision, by the proposer's wall clock.
     pub at: WallMillis,
@@ -130,12 +130,12 @@ pub struct NodesCommand {
     pub nodes_at: WallMillis,
     /// User who requested the command, or the reason for it.
     pub by: String,
-    pub act: NodesAct,
+    pub act: NodesAction,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum NodesAct {
+pub enum NodesAction {
     /// Starts adding a node.
     Add {
         /// Next free node ID.
@@ -213,7 +213,7 @@ impl std::fmt::Display for NodeEventKind {
 impl Nodes {
     /// Returns the smallest assignable node ID. `group` lists the locally known Raft members,
     /// because the state may come from a version that did not record memberships.
-    pub fn free_id(&self, group: impl Iterator<Item = NodeId>) -> NodeId {
+    pub fn next_free_id(&self, group: impl Iterator<Item = NodeId>) -> NodeId {
         let highest = group.chain(self.members.keys().copied()).max().unwrap_or(0);
         self.next_id.max(highest.saturating_add(1)).max(1)
     }
@@ -225,26 +225,26 @@ impl Nodes {
 
     /// Checks whether a membership without the removed node is committed. Until then it still
     /// counts.
-    pub fn is_gone(&self, id: NodeId) -> bool {
+    pub fn is_fully_removed(&self, id: NodeId) -> bool {
         self.is_removed(id) && !self.members.contains_key(&id)
     }
 
     /// Returns the voters, which are the nodes that agents and clients can contact.
-    pub fn voters(&self) -> impl Iterator<Item = (&NodeId, &Node)> {
+    pub fn voters(&self) -> impl Iterator<Item = (&NodeId, &RaftMember)> {
         self.members.iter().filter(|(_, node)| node.voter)
     }
 
     /// Applies a committed Raft membership and finishes the pending change if this completes it.
     /// `configs` holds the voter sets (more than one during joint consensus); `nodes` holds the
     /// name and address of every member.
-    pub fn note_membership(
+    pub fn apply_membership(
         &mut self,
         configs: &[BTreeSet<NodeId>],
         nodes: &BTreeMap<NodeId, (String, String)>,
     ) {
         let voter = |id: &NodeId| configs.iter().any(|config| config.contains(id));
         let member = |(id, (name, address)): (&NodeId, &(String, String))| {
-            (*id, Node { name: name.clone(), address: address.clone(), voter: voter(id) })
+            (*id, RaftMember { name: name.clone(), address: address.clone(), voter: voter(id) })
         };
         let before = std::mem::take(&mut self.members);
         self.members = nodes.iter().map(member).collect();
@@ -258,7 +258,7 @@ impl Nodes {
             {
                 let (id, name) = (*id, name.to_string());
                 self.change = None;
-                self.record(WallMillis(0), id, name, NodeEventKind::Added);
+                self.record_event(WallMillis(0), id, name, NodeEventKind::Added);
             }
             Some(NodeChange::Remove { id, .. }) if uniform && !self.members.contains_key(id) => {
                 self.finish_removal(WallMillis(0));
@@ -270,8 +270,8 @@ impl Nodes {
         for (id, node) in before {
             if !self.members.contains_key(&id) && !self.is_removed(id) {
                 let at = self.history.back().map_or(WallMillis(0), |last| last.at);
-                self.forget(id, node.name.clone(), at);
-                self.record(at, id, node.name, NodeEventKind::Removed);
+                self.mark_removed(id, node.name.clone(), at);
+                self.record_event(at, id, node.name, NodeEventKind::Removed);
             }
         }
     }
@@ -279,10 +279,10 @@ impl Nodes {
     /// Completes the pending removal.
     fn finish_removal(&mut self, at: WallMillis) {
         let Some(NodeChange::Remove { id, name, .. }) = self.change.take() else { return };
-        self.record(at, id, name, NodeEventKind::Removed);
+        self.record_event(at, id, name, NodeEventKind::Removed);
     }
 
-    fn record(&mut self, at: WallMillis, node: NodeId, name: String, kind: NodeEventKind) {
+    fn record_event(&mut self, at: WallMillis, node: NodeId, name: String, kind: NodeEventKind) {
         let id = self.next_event.max(1);
         self.next_event = id + 1;
         // Membership entries carry no time, so never date an event before the previous one.
@@ -293,8 +293,8 @@ impl Nodes {
         }
     }
 
-    fn forget(&mut self, id: NodeId, name: String, at: WallMillis) {
-        self.removed.insert(id, Removed { name, at });
+    fn mark_removed(&mut self, id: NodeId, name: String, at: WallMillis) {
+        self.removed.insert(id, RemovedNode { name, at });
         while self.removed.len() > REMOVED_MAX {
             self.removed.pop_first();
         }

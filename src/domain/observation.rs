@@ -4,33 +4,33 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_types::space::{Aside, Disks};
+use quorate_types::space::{Disks, SetAsideDir};
 use quorate_types::{
     BootTime, Epoch, GuardId, Lsn, MemberName, OpenTransaction, SystemId, WallMillis,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::adoption::Adoptable;
+use crate::adoption::AdoptableData;
 use crate::alarm::{Alarm, Notice};
-use crate::archive::Archived;
-use crate::backup::Coverage;
+use crate::archive::ArchiveProgress;
+use crate::backup::BackupCoverage;
 use crate::catch_up::CatchUp;
 use crate::connectivity::Connectivity;
 use crate::flushed::FlushMarks;
 use crate::impostor::Impostors;
-use crate::level::Level;
+use crate::level::FeatureLevel;
 use crate::lineage::Lineage;
 use crate::mutant::{self, Mutant};
-use crate::plan::GAVE_UP_FOR;
+use crate::plan::FAILED_PROMOTION_TTL;
 use crate::readiness::AUTOMATIC_RESTART;
 use crate::specification::SettingsReport;
-use crate::state::{CloseReason, ClusterState, Stage};
+use crate::state::{CloseReason, ClusterState, TenureStage};
 use crate::sync::SyncConfig;
 
 /// State of a sealed member: it accepts no WAL from an epoch below its promise, and its LSN is
 /// final.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sealed {
+pub struct SealedState {
     pub member: MemberName,
     /// Guard incarnation in which the member was sealed.
     pub guard: GuardId,
@@ -50,21 +50,21 @@ pub struct Sealed {
     pub no_room: bool,
 }
 
-impl Sealed {
+impl SealedState {
     /// Returns the end of its WAL as the key by which candidates are compared.
-    pub fn end(&self) -> (Epoch, Lsn) {
-        let by_position = mutant::without(Mutant::OrderByPosition);
-        (if by_position { Epoch(0) } else { self.wal_epoch }, self.lsn)
+    pub fn wal_end(&self) -> (Epoch, Lsn) {
+        let by_lsn = mutant::without(Mutant::OrderByPosition);
+        (if by_lsn { Epoch(0) } else { self.wal_epoch }, self.lsn)
     }
 }
 
 /// An agent's status report for one member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Report {
+pub struct MemberReport {
     /// Incarnation of the running guard, if any.
     pub guard: Option<GuardId>,
     /// Sequence number within one agent run, used to detect out-of-order reports.
-    pub sequence: Sequence,
+    pub sequence: ReportSequence,
     /// Highest epoch that the member has durably ended and will never run again.
     pub ended: Epoch,
     /// Most recent guard incarnations whose process trees were proven empty.
@@ -76,9 +76,9 @@ pub struct Report {
     /// Whether the epoch in `ended` ended with a PostgreSQL crash.
     pub crashed: bool,
     /// State of the data directory.
-    pub data: Data,
+    pub data: DataDirState,
     /// Current activity of the member.
-    pub condition: Condition,
+    pub condition: MemberCondition,
     /// Method that would be used to kill its process tree.
     pub fencing: Fencing,
     /// Human-readable problem descriptions.
@@ -95,7 +95,7 @@ pub struct Report {
     pub disks: Disks,
     /// Old data directories that were set aside when they were replaced.
     #[serde(default)]
-    pub aside: Vec<Aside>,
+    pub aside: Vec<SetAsideDir>,
     /// Settings from the spec that PostgreSQL is running with.
     #[serde(default)]
     pub settings: SettingsReport,
@@ -107,24 +107,24 @@ pub struct Report {
     pub copied_for: u64,
     /// Result of the last configuration reload operation.
     #[serde(default)]
-    pub reloaded: Option<Reloaded>,
+    pub reloaded: Option<ReloadResult>,
     /// State of the restored data for the last restore operation that is to make this member
     /// primary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub restored: Option<Restored>,
+    pub restored: Option<RestoredData>,
     /// Software versions and clock of the node. Informational only.
     #[serde(default)]
-    pub about: About,
+    pub about: NodeInfo,
     /// WAL archive progress known to this member, possibly learned from others; `None` without
     /// archiving.
     #[serde(default)]
-    pub archived: Option<Archived>,
+    pub archived: Option<ArchiveProgress>,
     /// Replay LSN while a seal is pending and replay is still advancing. Shows that the member is
     /// neither missing nor stuck.
     #[serde(default)]
     pub replaying: Option<Lsn>,
     #[serde(default)]
-    pub service: Service,
+    pub service: ClientAvailability,
     /// Replication slots that clients use, or could use after a promotion; at most
     /// [`CLIENT_SLOTS_MAX`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -143,7 +143,7 @@ pub struct Report {
     pub unlogged_tables: Vec<String>,
     /// Backup coverage known to this member; `None` if the cluster has no backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub backups: Option<Coverage>,
+    pub backups: Option<BackupCoverage>,
 }
 
 /// Maximum number of client slots in a report.
@@ -169,7 +169,7 @@ impl std::fmt::Display for ClientSlot {
 
 /// A server's availability to clients, as observed by its agent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Service {
+pub struct ClientAvailability {
     /// Whether the last test connection succeeded, including the startup work of a client session.
     #[serde(default)]
     pub welcomes: bool,
@@ -200,7 +200,7 @@ pub struct AbandonedCopy {
 
 /// Result of a configuration reload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reloaded {
+pub struct ReloadResult {
     /// The operation's ID.
     pub operation: u64,
     /// Human-readable errors that PostgreSQL reported; empty on success.
@@ -209,7 +209,7 @@ pub struct Reloaded {
 
 /// State of a member's restored data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restored {
+pub struct RestoredData {
     /// ID of the restore operation.
     pub operation: u64,
     /// Whether the restored data has replaced the member's data directory.
@@ -220,7 +220,7 @@ pub struct Restored {
 
 /// Software versions and clock of a member's node, for display.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct About {
+pub struct NodeInfo {
     /// Version of `hanode`; empty if unknown.
     #[serde(default)]
     pub hanode: String,
@@ -232,12 +232,12 @@ pub struct About {
     pub wall: WallMillis,
     /// Highest feature level that the node supports.
     #[serde(default)]
-    pub level: Level,
+    pub level: FeatureLevel,
 }
 
 /// Sequence number of a report.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sequence {
+pub struct ReportSequence {
     /// Unique ID of the agent run.
     pub run: u64,
     /// Report number within that run.
@@ -247,7 +247,7 @@ pub struct Sequence {
 /// State of a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Data {
+pub enum DataDirState {
     /// Not inspected yet, or the inspection failed.
     Unknown,
     Empty,
@@ -261,7 +261,7 @@ pub enum Data {
 /// Current activity of a member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Condition {
+pub enum MemberCondition {
     /// A probe failed or timed out.
     Unknown,
     /// PostgreSQL is not running.
@@ -275,7 +275,7 @@ pub enum Condition {
         why: String,
     },
     /// PostgreSQL is not running, and its data directory can be adopted.
-    Adoptable(Adoptable),
+    Adoptable(AdoptableData),
     /// A rewind is running.
     Rewinding,
     /// A base backup is running.
@@ -305,7 +305,7 @@ pub struct StandbyView {
     /// Highest epoch in which it was primary, if its data is unchanged since; otherwise 0.
     pub held: Epoch,
     /// Set while it is sealed.
-    pub sealed: Option<Sealed>,
+    pub sealed: Option<SealedState>,
     /// Whether its data counts in quorums. False after a clone or rewind until it has caught up.
     pub counts: bool,
     /// Epoch and WAL end that the primary last announced.
@@ -323,13 +323,13 @@ pub struct StandbyView {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PrimaryView {
     pub epoch: Epoch,
-    pub progress: Progress,
+    pub progress: PromotionProgress,
     /// End of the WAL that it has flushed.
     pub flushed: Lsn,
     /// Connected standbys, identified by the replication slot that each holds.
     pub standbys: BTreeMap<MemberName, StandbyProgress>,
     /// Newest synchronous configuration confirmed by a barrier, with all that were in effect.
-    pub confirmed: Option<Confirmed>,
+    pub confirmed: Option<ConfirmedSync>,
     /// Whether its peers extend its lease because no controller acknowledges its renewals.
     #[serde(default)]
     pub failsafe: bool,
@@ -338,7 +338,7 @@ pub struct PrimaryView {
 /// Progress of a member's promotion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Progress {
+pub enum PromotionProgress {
     /// The grant is accepted, but the server is not promoted yet.
     Accepted,
     Promoted {
@@ -349,7 +349,7 @@ pub enum Progress {
 
 /// A synchronous configuration that a barrier confirmed in this epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Confirmed {
+pub struct ConfirmedSync {
     /// All configurations that were in effect; the last is the confirmed one.
     pub syncs: Vec<SyncConfig>,
     /// Postmaster start time, in microseconds since 1970 by its own clock.
@@ -384,18 +384,18 @@ pub enum Fencing {
 
 /// A report with the time at which the leader received it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Observed {
+pub struct ReceivedReport {
     /// Arrival time, by the leader's clock.
     pub at: BootTime,
     /// The report, shared with all readers.
-    pub report: Arc<Report>,
+    pub report: Arc<MemberReport>,
 }
 
 /// The leader's in-memory knowledge of one cluster's members. Reset at every election.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Observations {
     /// The newest report of each member.
-    pub members: BTreeMap<MemberName, Observed>,
+    pub members: BTreeMap<MemberName, ReceivedReport>,
     /// When each member was last seen streaming from the primary of the current epoch.
     pub last_streaming: BTreeMap<MemberName, BootTime>,
     /// When this leader first saw the current epoch.
@@ -410,42 +410,42 @@ pub struct Observations {
     /// When this leader first saw each pending member removal.
     pub leaving_seen: BTreeMap<MemberName, BootTime>,
     /// Members that abandoned a granted epoch before it became active, and when.
-    pub gave_up: BTreeMap<MemberName, BootTime>,
+    pub failed_promotions: BTreeMap<MemberName, BootTime>,
     /// When this leader first saw the current catch-up order.
     pub catch_up_seen: Option<(CatchUp, BootTime)>,
     /// When this leader last saw an automatic restart of each member in progress.
     pub restarted: BTreeMap<MemberName, BootTime>,
     /// Highest epoch and LSN that a primary has reported directly to this leader.
-    pub primary_told: Option<(Epoch, Lsn)>,
+    pub primary_reported_end: Option<(Epoch, Lsn)>,
     /// Highest epoch and LSN that a primary is known to have reached, from any member's report.
     pub primary_end: Option<(Epoch, Lsn)>,
     /// Copy of the cluster option of the same name.
     pub sync_lag_bytes_max: u64,
     /// When this leader first observed the cluster; `None` before that.
-    pub begun: Option<BootTime>,
+    pub first_observed: Option<BootTime>,
     /// Acknowledgment progress of each standby, as seen by the primary of the current epoch.
-    pub confirming: BTreeMap<MemberName, Confirming>,
+    pub ack_progress: BTreeMap<MemberName, AckProgress>,
     /// The highest LSN that each member is known to have flushed.
     pub flushed: FlushMarks,
     /// The members in whose name another server acknowledges WAL.
     pub impostors: Impostors,
     /// Feature level in effect. Commands that older versions do not know are proposed only once
     /// their level is reached.
-    pub level: Level,
+    pub level: FeatureLevel,
 }
 
 /// Acknowledgment progress of a connected standby. A connection can outlive its standby, so only
 /// continuing acknowledgments prove that the standby is alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Confirming {
+pub struct AckProgress {
     /// Flush LSN acknowledged by the standby.
     pub flushed: Lsn,
     /// When the standby connected.
-    pub since: BootTime,
+    pub connected_at: BootTime,
     /// When the standby last connected or advanced its flush LSN.
-    pub moved: BootTime,
+    pub advanced_at: BootTime,
     /// Since when it has been behind without acknowledging anything; `None` if it is caught up.
-    pub owes: Option<BootTime>,
+    pub stalled_since: Option<BootTime>,
 }
 
 impl PrimaryView {
@@ -457,15 +457,15 @@ impl PrimaryView {
 
 impl Observations {
     /// Records a report, unless it arrived out of order.
-    pub fn record(&mut self, member: MemberName, report: Report, now: BootTime) {
-        let late = |held: &Observed| {
-            let (old, new) = (held.report.sequence, report.sequence);
+    pub fn record(&mut self, member: MemberName, report: MemberReport, now: BootTime) {
+        let is_stale = |previous: &ReceivedReport| {
+            let (old, new) = (previous.report.sequence, report.sequence);
             old.run == new.run && old.number >= new.number
         };
-        if self.members.get(&member).is_some_and(late) {
+        if self.members.get(&member).is_some_and(is_stale) {
             return;
         }
-        if let Condition::Primary(view) = &report.condition
+        if let MemberCondition::Primary(view) = &report.condition
             && self.epoch_seen.is_some_and(|(epoch, _)| epoch == view.epoch)
         {
             for (standby, progress) in &view.standbys {
@@ -473,59 +473,61 @@ impl Observations {
                     self.last_streaming.insert(standby.clone(), now);
                 }
             }
-            self.note_confirmed(view, now);
+            self.record_acks(view, now);
             self.impostors.note_primary(view, &self.members, now);
-            if matches!(view.progress, Progress::Promoted { .. }) {
+            if matches!(view.progress, PromotionProgress::Promoted { .. }) {
                 let end = (view.epoch, view.flushed);
-                self.primary_told = self.primary_told.max(Some(end));
-                self.note_primary_end(end);
+                self.primary_reported_end = self.primary_reported_end.max(Some(end));
+                self.record_primary_end(end);
             }
         }
         if report.service.readies
-            && matches!(report.condition, Condition::Primary(_))
+            && matches!(report.condition, MemberCondition::Primary(_))
             && let Some((_, since)) = &mut self.handover_seen
         {
             // The shutdown timeout starts once the primary is ready to stop.
             *since = now;
         }
-        if let Condition::Standby(StandbyView { primary_end: Some(end), .. }) = &report.condition {
-            self.note_primary_end(*end);
+        if let MemberCondition::Standby(StandbyView { primary_end: Some(end), .. }) =
+            &report.condition
+        {
+            self.record_primary_end(*end);
         }
         self.flushed.note_report(&member, &report.condition);
         self.impostors.note_member(&member, &report.condition);
-        self.members.insert(member, Observed { at: now, report: Arc::new(report) });
+        self.members.insert(member, ReceivedReport { at: now, report: Arc::new(report) });
     }
 
-    fn note_confirmed(&mut self, view: &PrimaryView, now: BootTime) {
-        let of = |(name, progress): (&MemberName, &StandbyProgress)| {
-            let connected = self.confirming.get(name);
+    fn record_acks(&mut self, view: &PrimaryView, now: BootTime) {
+        let to_entry = |(name, progress): (&MemberName, &StandbyProgress)| {
+            let connected = self.ack_progress.get(name);
             let before = connected.filter(|b| b.flushed >= progress.flushed);
-            let owes = before.and_then(|b| b.owes).unwrap_or(now);
-            let confirming = Confirming {
+            let stalled_since = before.and_then(|b| b.stalled_since).unwrap_or(now);
+            let acks = AckProgress {
                 flushed: progress.flushed,
-                since: connected.map_or(now, |b| b.since),
-                moved: before.map_or(now, |b| b.moved),
-                owes: (progress.flushed < view.flushed).then_some(owes),
+                connected_at: connected.map_or(now, |b| b.connected_at),
+                advanced_at: before.map_or(now, |b| b.advanced_at),
+                stalled_since: (progress.flushed < view.flushed).then_some(stalled_since),
             };
-            (name.clone(), confirming)
+            (name.clone(), acks)
         };
         let connected = view.standbys.iter().filter(|(_, progress)| progress.streaming);
-        self.confirming = connected.map(of).collect();
+        self.ack_progress = connected.map(to_entry).collect();
     }
 
-    fn note_primary_end(&mut self, end: (Epoch, Lsn)) {
+    fn record_primary_end(&mut self, end: (Epoch, Lsn)) {
         self.primary_end = self.primary_end.max(Some(end));
     }
 
     /// Starts and clears the timers that depend on the replicated state.
-    pub fn note_state(&mut self, state: &ClusterState, now: BootTime) {
+    pub fn observe_state(&mut self, state: &ClusterState, now: BootTime) {
         self.sync_lag_bytes_max = state.spec.sync_lag_bytes_max;
-        self.begun = self.begun.or(Some(now));
+        self.first_observed = self.first_observed.or(Some(now));
         self.flushed.note_state(state, self.level);
         if self.epoch_seen.is_none_or(|(seen, _)| seen != state.epoch) {
             self.epoch_seen = Some((state.epoch, now));
             self.last_streaming.clear();
-            self.confirming.clear();
+            self.ack_progress.clear();
             self.impostors = Impostors::default();
         }
         let closed = state.tenure.as_ref().filter(|t| t.closed.is_some());
@@ -533,13 +535,13 @@ impl Observations {
             Some(t) if self.closed_seen.is_none_or(|(seen, _)| seen != t.epoch) => {
                 self.closed_seen = Some((t.epoch, now));
                 let reason = t.closed.as_ref().map(|c| c.reason);
-                let active = matches!(t.stage, Stage::Active { .. });
+                let active = matches!(t.stage, TenureStage::Active { .. });
                 let failed = matches!(
                     reason,
                     Some(CloseReason::GivenUp | CloseReason::Crashed | CloseReason::LeaseLost)
                 );
                 if failed && !active {
-                    self.gave_up.insert(t.member.clone(), now);
+                    self.failed_promotions.insert(t.member.clone(), now);
                 }
             }
             Some(_) => {}
@@ -547,7 +549,7 @@ impl Observations {
         }
         // A failed promotion counts for as long as the failover lasts.
         if state.active_primary().is_some() {
-            self.gave_up.retain(|_, at| now.since(*at) < GAVE_UP_FOR);
+            self.failed_promotions.retain(|_, at| now.since(*at) < FAILED_PROMOTION_TTL);
         }
         if self.catch_up_seen.as_ref().map(|(order, _)| order) != state.catch_up.as_ref() {
             self.catch_up_seen = state.catch_up.clone().map(|order| (order, now));
@@ -559,12 +561,12 @@ impl Observations {
         for member in state.leaving.keys() {
             self.leaving_seen.entry(member.clone()).or_insert(now);
         }
-        self.operations_seen.retain(|id, _| state.under_way().any(|op| op.id == *id));
-        for op in state.under_way() {
+        self.operations_seen.retain(|id, _| state.running_operations().any(|op| op.id == *id));
+        for op in state.running_operations() {
             self.operations_seen.entry(op.id).or_insert(now);
         }
-        let handing = state.operation.as_ref().filter(|op| op.kind.handover().is_some());
-        self.handover_seen = match (handing, self.handover_seen) {
+        let handover_op = state.operation.as_ref().filter(|op| op.kind.handover_target().is_some());
+        self.handover_seen = match (handover_op, self.handover_seen) {
             (Some(op), Some((id, at))) if op.id == id => Some((id, at)),
             (Some(op), _) => Some((op.id, now)),
             (None, _) => None,

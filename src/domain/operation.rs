@@ -9,22 +9,22 @@ use quorate_types::{GuardId, MemberName, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::event::EventKind;
-use crate::state::{ClusterState, Operation, OperationKind, Outcome};
+use crate::state::{ClusterState, Operation, OperationKind, OperationOutcome};
 
 /// Maximum number of scheduled operations.
 pub const SCHEDULED_MAX: usize = 32;
 /// How far ahead an operation can be scheduled, in milliseconds (one year).
-pub const AHEAD_MS_MAX: u64 = 366 * 86_400_000;
+pub const SCHEDULE_AHEAD_MS_MAX: u64 = 366 * 86_400_000;
 /// How long after its scheduled time an operation may still start, in milliseconds. After that, the
 /// window that the operator chose has passed.
-pub const GRACE_MS: u64 = 300_000;
+pub const SCHEDULE_GRACE_MS: u64 = 300_000;
 /// Maximum deadline of an operation, in milliseconds (one week).
 pub const DEADLINE_MS_MAX: u64 = 7 * 86_400_000;
 
 /// An operation scheduled for later.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Later {
+pub enum ScheduledAction {
     Switchover {
         /// New primary; `None` picks the best candidate at that time.
         target: Option<MemberName>,
@@ -61,7 +61,7 @@ pub enum Restart {
 /// The next step of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Step {
+pub enum OperationStep {
     /// Restarts this standby.
     Restart(MemberName),
     /// Stops the primary and promotes this member, which may be the same one.
@@ -72,7 +72,7 @@ pub enum Step {
 
 impl OperationKind {
     /// Returns the member that the primary must now hand over to, if any.
-    pub fn handover(&self) -> Option<&MemberName> {
+    pub fn handover_target(&self) -> Option<&MemberName> {
         match self {
             Self::Switchover { target } => Some(target),
             Self::RestartPrimary { member } => Some(member),
@@ -82,7 +82,7 @@ impl OperationKind {
     }
 
     /// Returns the affected member if this operation is a job.
-    pub fn job_of(&self) -> Option<&MemberName> {
+    pub fn job_member(&self) -> Option<&MemberName> {
         match self {
             Self::Restart { member, .. } | Self::Reload { member } => Some(member),
             Self::Reinitialise { member, .. } => Some(member),
@@ -91,7 +91,7 @@ impl OperationKind {
     }
 
     /// Returns the default deadline, in milliseconds.
-    pub fn deadline_ms(&self) -> u64 {
+    pub fn default_deadline_ms(&self) -> u64 {
         match self {
             Self::Switchover { .. } => 15_000,
             Self::Failover { .. } | Self::RestartPrimary { .. } | Self::Reload { .. } => 60_000,
@@ -108,7 +108,7 @@ impl Operation {
     /// operation.
     pub fn deadline_ms(&self) -> u64 {
         match self.deadline_ms {
-            0 => self.kind.deadline_ms(),
+            0 => self.kind.default_deadline_ms(),
             ms => ms,
         }
     }
@@ -128,11 +128,11 @@ impl Operation {
 }
 
 /// Returns the member that the operator requested as primary.
-pub fn wished(operation: &Operation) -> Option<MemberName> {
+pub fn requested_primary(operation: &Operation) -> Option<MemberName> {
     match &operation.kind {
         OperationKind::Failover { target, .. } => target.clone(),
         OperationKind::Restore { member } => Some(member.clone()),
-        kind => kind.handover().cloned(),
+        kind => kind.handover_target().cloned(),
     }
 }
 
@@ -140,33 +140,35 @@ pub fn wished(operation: &Operation) -> Option<MemberName> {
 /// the operation started in.
 ///
 /// The texts are replicated state: all controllers, including older versions, must produce the same
-/// ones. The text shown to users is derived through [`instead`].
-pub fn outcome(operation: &Operation, primary: &MemberName) -> Outcome {
-    match (&operation.kind, wished(operation)) {
-        (OperationKind::RollingRestart { .. }, None) => Outcome::Failed {
+/// ones. The text shown to users is derived through [`parse_wrong_primary`].
+pub fn outcome(operation: &Operation, primary: &MemberName) -> OperationOutcome {
+    match (&operation.kind, requested_primary(operation)) {
+        (OperationKind::RollingRestart { .. }, None) => OperationOutcome::Failed {
             why: format!(
                 "{primary} became primary before all members were restarted; begin it anew"
             ),
         },
         (OperationKind::RestartPrimary { member }, _) if member != primary => {
-            Outcome::Failed { why: format!("{primary} became primary while {member} restarted") }
+            OperationOutcome::Failed {
+                why: format!("{primary} became primary while {member} restarted"),
+            }
         }
-        (_, Some(target)) if target != *primary => Outcome::Failed {
+        (_, Some(target)) if target != *primary => OperationOutcome::Failed {
             why: format!("{primary} held more than {target} and became primary instead"),
         },
-        _ => Outcome::Done { primary: primary.clone() },
+        _ => OperationOutcome::Done { primary: primary.clone() },
     }
 }
 
 /// Parses `(actual primary, requested target)` from a failure text that says another member was
 /// promoted. The replicated text always gives the same reason, which may not be the real one.
-pub fn instead(why: &str) -> Option<(&str, &str)> {
-    why.strip_suffix(" and became primary instead")?.split_once(" held more than ")
+pub fn parse_wrong_primary(reason: &str) -> Option<(&str, &str)> {
+    reason.strip_suffix(" and became primary instead")?.split_once(" held more than ")
 }
 
 /// Explains why an operation failed, using the cluster history.
-pub fn failure(state: &ClusterState, id: u64, why: &str) -> String {
-    let Some((primary, target)) = instead(why) else { return why.to_owned() };
+pub fn explain_failure(state: &ClusterState, id: u64, reason: &str) -> String {
+    let Some((primary, target)) = parse_wrong_primary(reason) else { return reason.to_owned() };
     let mut granted = false;
     for event in state.history.iter().filter(|event| event.operation == Some(id)) {
         match &event.kind {
@@ -188,12 +190,12 @@ pub fn failure(state: &ClusterState, id: u64, why: &str) -> String {
 
 impl ClusterState {
     /// Returns all running operations: the cluster-wide one first, then jobs by member.
-    pub fn under_way(&self) -> impl Iterator<Item = &Operation> {
+    pub fn running_operations(&self) -> impl Iterator<Item = &Operation> {
         self.operation.iter().chain(self.jobs.values())
     }
 
     /// Returns the guard incarnation of standby `member` that an operation wants restarted now.
-    pub fn restart_of(&self, member: &MemberName) -> Option<&GuardId> {
+    pub fn guard_to_restart(&self, member: &MemberName) -> Option<&GuardId> {
         if let Some(Operation { kind: OperationKind::Restart { guard, .. }, .. }) =
             self.jobs.get(member)
         {
@@ -210,20 +212,20 @@ impl ClusterState {
     }
 
     /// Returns the ID of the operation that reinitializes `member`.
-    pub fn reinitialisation_of(&self, member: &MemberName) -> Option<u64> {
+    pub fn reinit_operation_id(&self, member: &MemberName) -> Option<u64> {
         let job = self.jobs.get(member)?;
         matches!(job.kind, OperationKind::Reinitialise { .. }).then_some(job.id)
     }
 
     /// Checks whether the data of `member` may be, or already was, discarded for a clone. From then
     /// on the member must not acknowledge commits.
-    pub fn is_given_up(&self, member: &MemberName) -> bool {
+    pub fn is_data_discarded(&self, member: &MemberName) -> bool {
         let job = self.jobs.get(member).map(|job| &job.kind);
         matches!(job, Some(OperationKind::Reinitialise { begun: true, .. }))
     }
 
     /// Returns the ID of the operation that reloads the configuration of `member`.
-    pub fn reload_of(&self, member: &MemberName) -> Option<u64> {
+    pub fn reload_operation_id(&self, member: &MemberName) -> Option<u64> {
         let job = self.jobs.get(member)?;
         matches!(job.kind, OperationKind::Reload { .. }).then_some(job.id)
     }

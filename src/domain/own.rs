@@ -1,14 +1,14 @@
 //! Snapshot of a member on the local node, as its agent sees it. It is only displayed by that node
-//! and never sent; other nodes receive a [`Report`].
+//! and never sent; other nodes receive a [`MemberReport`].
 
 use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName, OpenTransaction, Tags};
 
 use crate::lease::HolderLease;
-use crate::observation::Report;
+use crate::observation::MemberReport;
 
 /// Status of a member on this node.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Own {
+pub struct LocalMember {
     pub cluster: ClusterName,
     pub name: MemberName,
     /// Advertised PostgreSQL address, as `host:port`.
@@ -18,30 +18,30 @@ pub struct Own {
     /// Tags that restrict how the member is used.
     pub tags: Tags,
     /// The report sent to the leader.
-    pub report: Report,
+    pub report: MemberReport,
     /// Whether PostgreSQL is stopping, or has stopped without proof that all its processes exited.
-    pub ending: bool,
+    pub stopping: bool,
     /// Whether PostgreSQL answered the last status query.
-    pub answers: bool,
+    pub responsive: bool,
     /// Epoch in which it was opened for writes as primary, if any.
-    pub open: Option<Epoch>,
+    pub writable_epoch: Option<Epoch>,
     /// Lease of the running server.
     pub lease: Option<HolderLease>,
     /// Last status read from PostgreSQL.
-    pub server: Server,
+    pub server: ServerDetails,
 }
 
-impl Own {
+impl LocalMember {
     /// Checks whether the member was opened for writes and its lease is still valid.
-    pub fn takes_writes(&self, now: BootTime) -> bool {
-        let open = self.open.filter(|_| !self.ending);
+    pub fn accepts_writes(&self, now: BootTime) -> bool {
+        let open = self.writable_epoch.filter(|_| !self.stopping);
         open.zip(self.lease).is_some_and(|(epoch, lease)| lease.may_write(epoch, now))
     }
 }
 
 /// Status details read from PostgreSQL, for display only.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Server {
+pub struct ServerDetails {
     /// Postmaster start time, in microseconds since 1970; 0 if unknown.
     pub started_us: i64,
     /// On a standby: end of the WAL received since the server started.
@@ -51,14 +51,14 @@ pub struct Server {
     /// Commit time of the last replayed transaction, in microseconds since 1970.
     pub replayed_us: Option<i64>,
     /// Replication connections that stream from this server.
-    pub streams: Vec<Stream>,
+    pub streams: Vec<ReplicationConnection>,
     /// On a primary: the oldest client transaction.
     pub oldest: Option<OpenTransaction>,
 }
 
 /// A replication connection, as shown in `pg_stat_replication`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Stream {
+pub struct ReplicationConnection {
     /// The client's `application_name`.
     pub name: String,
     /// Client address; empty for a local connection.

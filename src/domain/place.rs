@@ -7,14 +7,14 @@
 use quorate_types::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
-use crate::desired::Desired;
-use crate::lineage::{Lineage, Relation};
+use crate::desired::DesiredState;
+use crate::lineage::{Lineage, WalRelation};
 use crate::record::MemberRecord;
 
 /// Identifies the location of a directory across reboots, where device names and mount order may
 /// change. Fields that the system does not provide are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct VolumeIdentity {
     /// File system UUID.
     #[serde(default)]
     pub uuid: String,
@@ -29,9 +29,9 @@ pub struct Place {
     pub path: String,
 }
 
-impl Place {
+impl VolumeIdentity {
     /// Checks whether both are the same location, using the strongest identifier that both have.
-    pub fn is(&self, other: &Place) -> bool {
+    pub fn is_same_location(&self, other: &VolumeIdentity) -> bool {
         let same = if !self.uuid.is_empty() && !other.uuid.is_empty() {
             self.uuid == other.uuid
         } else if self.id != 0 && other.id != 0 {
@@ -45,11 +45,11 @@ impl Place {
 
 /// A WAL or tablespace directory outside the data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
+pub struct ExternalVolume {
     /// Absolute path.
     pub dir: String,
     /// Volume that the directory is on.
-    pub place: Place,
+    pub place: VolumeIdentity,
     /// Whether this is the WAL directory, without which the server cannot start.
     #[serde(skip)]
     pub wal: bool,
@@ -58,19 +58,22 @@ pub struct Part {
     pub holds: bool,
 }
 
-impl Part {
+impl ExternalVolume {
     /// Returns a copy with only the persisted fields set.
-    pub fn known(&self) -> Part {
-        Part { wal: false, holds: false, ..self.clone() }
+    pub fn to_persisted(&self) -> ExternalVolume {
+        ExternalVolume { wal: false, holds: false, ..self.clone() }
     }
 }
 
 /// Returns an external directory that appears to be unmounted, if any. The server must not start
 /// without it. A directory that is empty on its recorded volume does not count as unmounted.
-pub fn missing<'a>(record: &MemberRecord, now: &'a [Part]) -> Option<&'a Part> {
-    now.iter().filter(|part| !part.holds).find(|part| {
-        match record.parts.iter().find(|known| known.dir == part.dir) {
-            Some(known) => !known.place.is(&part.place),
+pub fn find_unmounted<'a>(
+    record: &MemberRecord,
+    current: &'a [ExternalVolume],
+) -> Option<&'a ExternalVolume> {
+    current.iter().filter(|part| !part.holds).find(|part| {
+        match record.parts.iter().find(|recorded| recorded.dir == part.dir) {
+            Some(recorded) => !recorded.place.is_same_location(&part.place),
             None => part.wal,
         }
     })
@@ -78,21 +81,21 @@ pub fn missing<'a>(record: &MemberRecord, now: &'a [Part]) -> Option<&'a Part> {
 
 /// Interpretation of a missing or empty data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Absence {
+pub enum DataAbsence {
     /// The data never existed or was deleted.
     Gone,
     /// Data existed, and nothing shows that this is the volume that held it.
-    Unseen,
+    MaybeUnmounted,
 }
 
-/// Classifies a missing or empty data directory on the volume `now`. Only the volume that held the
+/// Classifies a missing or empty data directory on the volume `current`. Only the volume that held the
 /// data can prove that it is gone.
-pub fn absence(record: &MemberRecord, now: &Place) -> Absence {
+pub fn classify_absence(record: &MemberRecord, current: &VolumeIdentity) -> DataAbsence {
     let never = record.system_id.is_none();
-    if never || record.place.as_ref().is_some_and(|known| known.is(now)) {
-        Absence::Gone
+    if never || record.place.as_ref().is_some_and(|recorded| recorded.is_same_location(current)) {
+        DataAbsence::Gone
     } else {
-        Absence::Unseen
+        DataAbsence::MaybeUnmounted
     }
 }
 
@@ -100,22 +103,22 @@ pub fn absence(record: &MemberRecord, now: &Place) -> Absence {
 /// must stay untouched until no quorum depends on it. Data that is `absent` acknowledges nothing
 /// and is not modified, so the request alone declares it lost, and the member continues like one
 /// that never had data.
-pub fn is_given_up(wanted: &Desired, record: &MemberRecord, absent: bool) -> bool {
-    let Desired::Follow(duty) = wanted else { return false };
-    let asked = duty.copy_anew.is_some_and(|id| record.copied_for < id);
-    duty.active && asked && (absent || duty.expendable)
+pub fn may_discard_data(desired: &DesiredState, record: &MemberRecord, absent: bool) -> bool {
+    let DesiredState::Follow(duty) = desired else { return false };
+    let requested = duty.reinitialize.is_some_and(|id| record.copied_for < id);
+    duty.active && requested && (absent || duty.expendable)
 }
 
 /// End of a WAL record that a member is known to have on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reached {
+pub struct DurableLsn {
     /// Epoch of the record.
     pub epoch: Epoch,
     /// End LSN of the record.
     pub lsn: Lsn,
 }
 
-impl Reached {
+impl DurableLsn {
     /// Creates the value for `lsn` in an epoch that starts at `begin`. Returns `None` if `lsn` may
     /// still belong to the previous epoch's WAL.
     pub fn new(epoch: Epoch, begin: Lsn, lsn: Lsn) -> Option<Self> {
@@ -123,8 +126,8 @@ impl Reached {
     }
 
     /// Checks whether WAL with this lineage that ends at `end` still contains the record.
-    pub fn is_in(&self, lineage: &Lineage, end: Lsn) -> bool {
-        end >= self.lsn && lineage.relation(self.epoch, self.lsn) == Relation::Prefix
+    pub fn is_contained_in(&self, lineage: &Lineage, end: Lsn) -> bool {
+        end >= self.lsn && lineage.relation(self.epoch, self.lsn) == WalRelation::Prefix
     }
 }
 
@@ -135,48 +138,67 @@ mod tests {
     use super::*;
     use crate::fixture::{cluster, m};
 
-    fn place(uuid: &str, id: u64, source: &str, path: &str) -> Place {
-        Place { uuid: uuid.into(), id, source: source.into(), path: path.into() }
+    fn place(uuid: &str, id: u64, source: &str, path: &str) -> VolumeIdentity {
+        VolumeIdentity { uuid: uuid.into(), id, source: source.into(), path: path.into() }
     }
 
     #[test]
-    fn a_place_is_known_again_by_the_best_that_is_known() {
-        let known = place("u1", 7, "/dev/sda1", "/main");
-        assert!(known.is(&place("u1", 8, "/dev/sdb1", "/main")), "devices change their names");
-        assert!(!known.is(&place("u2", 7, "/dev/sda1", "/main")));
-        assert!(!known.is(&place("u1", 7, "/dev/sda1", "/srv/main")), "what a bind mount covered");
-        assert!(known.is(&place("", 7, "/dev/sdb1", "/main")), "without a list of UUIDs");
-        assert!(!known.is(&place("", 8, "/dev/sda1", "/main")));
+    fn volumes_are_compared_by_strongest_identifier() {
+        let recorded = place("u1", 7, "/dev/sda1", "/main");
+        assert!(
+            recorded.is_same_location(&place("u1", 8, "/dev/sdb1", "/main")),
+            "devices change their names"
+        );
+        assert!(!recorded.is_same_location(&place("u2", 7, "/dev/sda1", "/main")));
+        assert!(
+            !recorded.is_same_location(&place("u1", 7, "/dev/sda1", "/srv/main")),
+            "what a bind mount covered"
+        );
+        assert!(
+            recorded.is_same_location(&place("", 7, "/dev/sdb1", "/main")),
+            "without a list of UUIDs"
+        );
+        assert!(!recorded.is_same_location(&place("", 8, "/dev/sda1", "/main")));
         let export = place("", 0, "server:/export", "/main");
-        assert!(export.is(&export.clone()) && !export.is(&known));
+        assert!(export.is_same_location(&export.clone()) && !export.is_same_location(&recorded));
     }
 
     #[test]
-    fn what_cannot_be_seen_is_not_gone() {
-        let now = place("u1", 0, "", "/main");
+    fn data_on_another_volume_is_not_considered_deleted() {
+        let current = place("u1", 0, "", "/main");
         let mut record = MemberRecord::new(cluster(), m("a"));
-        assert_eq!(absence(&record, &now), Absence::Gone, "it never had any");
+        assert_eq!(classify_absence(&record, &current), DataAbsence::Gone, "it never had any");
         record.system_id = Some(SystemId(1));
-        assert_eq!(absence(&record, &now), Absence::Unseen, "a record of an earlier version");
+        assert_eq!(
+            classify_absence(&record, &current),
+            DataAbsence::MaybeUnmounted,
+            "a record of an earlier version"
+        );
         record.place = Some(place("u2", 0, "", "/main"));
-        assert_eq!(absence(&record, &now), Absence::Unseen);
-        record.place = Some(now.clone());
-        assert_eq!(absence(&record, &now), Absence::Gone, "it was removed from where it was");
+        assert_eq!(classify_absence(&record, &current), DataAbsence::MaybeUnmounted);
+        record.place = Some(current.clone());
+        assert_eq!(
+            classify_absence(&record, &current),
+            DataAbsence::Gone,
+            "it was removed from where it was"
+        );
     }
 
     #[test]
-    fn a_disk_of_its_wal_that_is_not_mounted_is_missed() {
-        let part = |dir: &str, uuid: &str, holds: bool| Part {
+    fn unmounted_wal_volume_is_detected() {
+        let part = |dir: &str, uuid: &str, holds: bool| ExternalVolume {
             dir: dir.into(),
             place: place(uuid, 0, "", "/"),
             wal: dir == "/wal",
             holds,
         };
         let mut record = MemberRecord::new(cluster(), m("a"));
-        let is_missing = |record: &MemberRecord, part: Part| missing(record, &[part]).is_some();
+        let is_missing =
+            |record: &MemberRecord, part: ExternalVolume| find_unmounted(record, &[part]).is_some();
         assert!(is_missing(&record, part("/wal", "root", false)), "of an earlier version");
         assert!(!is_missing(&record, part("/space", "root", false)));
-        record.parts = ["/wal", "/space"].map(|dir| part(dir, "disk", true).known()).to_vec();
+        record.parts =
+            ["/wal", "/space"].map(|dir| part(dir, "disk", true).to_persisted()).to_vec();
         assert!(is_missing(&record, part("/wal", "root", false)));
         assert!(is_missing(&record, part("/space", "root", false)));
         assert!(!is_missing(&record, part("/wal", "new disk", true)), "it was moved there");
@@ -189,16 +211,16 @@ mod tests {
     }
 
     #[test]
-    fn data_of_long_ago_is_known() {
+    fn reverted_data_is_detected() {
         let lineage = Lineage::root(Epoch(1)).with(Epoch(2), Lsn(100)).with(Epoch(5), Lsn(200));
         let has = |epoch, lsn, end| {
-            Reached { epoch: Epoch(epoch), lsn: Lsn(lsn) }.is_in(&lineage, Lsn(end))
+            DurableLsn { epoch: Epoch(epoch), lsn: Lsn(lsn) }.is_contained_in(&lineage, Lsn(end))
         };
         assert!(has(5, 250, 250) && has(5, 250, 300) && has(2, 150, 300) && has(2, 200, 200));
         assert!(!has(5, 250, 249), "it ends before");
         assert!(!has(2, 201, 300), "its log went on elsewhere");
         assert!(!has(6, 250, 300) && !has(3, 150, 300), "it lacks the whole epoch");
-        assert_eq!(Reached::new(Epoch(2), Lsn(100), Lsn(100)), None);
-        assert!(Reached::new(Epoch(2), Lsn(100), Lsn(101)).is_some());
+        assert_eq!(DurableLsn::new(Epoch(2), Lsn(100), Lsn(100)), None);
+        assert!(DurableLsn::new(Epoch(2), Lsn(100), Lsn(101)).is_some());
     }
 }

@@ -35,53 +35,53 @@ use quorate_types::{BootTime, ClusterName, MemberName, WallMillis};
 
 use crate::command::Change;
 use crate::lease::LeaderLedger;
-use crate::observation::{Condition, Observations, Observed};
-use crate::present::Present;
-use crate::state::{ClusterState, Phase, Tenure};
-pub use adoption::adoption_check;
+use crate::observation::{MemberCondition, Observations, ReceivedReport};
+use crate::present::LiveStatus;
+use crate::state::{ClusterPhase, ClusterState, Tenure};
+pub use adoption::check_adoption;
 pub use finding::Finding;
-pub use jobs::progress;
+pub use jobs::describe_progress;
 pub use operation::{
-    OperationProblem, Slots, failover_check, reinitialise_check, switchover_check,
-    switchover_check_with,
+    OperationProblem, SlotPolicy, check_failover, check_reinitialize, check_switchover,
+    check_switchover_with,
 };
 pub use ranking::CATCH_UP_START_TIMEOUT;
 pub use reconnect::{RECONNECT_GRACE, standby_is_reconnecting};
-pub use removal::{NotDown, member_removal_check, members_not_down};
-pub use restart::{restart_check, settings_are_known};
-pub use restore::restore_check;
-pub use slots::lacked_slots;
+pub use removal::{PossiblyRunning, check_member_removal, members_not_down};
+pub use restart::{check_restart, settings_are_known};
+pub use restore::check_restore;
+pub use slots::slots_missing_on;
 pub use successors::{Successor, successors};
 
 /// Maximum age of a report that still counts as current.
-pub const FRESH: Duration = Duration::from_secs(2);
+pub const REPORT_TTL: Duration = Duration::from_secs(2);
 /// How long to wait for an epoch's initial synchronous standbys before choosing others.
-pub const FIRST_SYNC_WAIT: Duration = Duration::from_secs(2);
+pub const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after which a promoted member that has not passed its barrier accepts any reachable
 /// standby, including those that need a rewind first.
-pub const WIDEN_AFTER: Duration = Duration::from_secs(5);
+pub const SYNC_WIDEN_DELAY: Duration = Duration::from_secs(5);
 /// Minimum time for which a failed promotion lowers a member's rank. The penalty also lasts until a
 /// primary is active.
-pub const GAVE_UP_FOR: Duration = Duration::from_secs(10);
+pub const FAILED_PROMOTION_TTL: Duration = Duration::from_secs(10);
 /// How long a failover waits for the switchover target to be sealed.
-pub const TARGET_WAIT: Duration = Duration::from_secs(2);
+pub const TARGET_SEAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a failover waits for a primary that restarts in place.
-pub const RESTART_WAIT: Duration = Duration::from_secs(30);
+pub const PRIMARY_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a switchover waits for the primary to stop.
 pub const SWITCHOVER_DEADLINE: Duration = Duration::from_secs(20);
 /// Maximum time for the promotion of a granted member, even if it renews its lease.
 pub const PROMOTION_DEADLINE: Duration = Duration::from_secs(60);
 /// How long a manual failover waits for its target to be sealed.
-pub const FAILOVER_TARGET_WAIT: Duration = Duration::from_secs(10);
+pub const FAILOVER_TARGET_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a manual failover waits for a candidate before the operation fails.
 pub const FAILOVER_DEADLINE: Duration = Duration::from_secs(60);
 /// How long a failover waits for a read quorum before it uses the operator's acceptance of data
 /// loss.
-pub const LOSS_SETTLE: Duration = Duration::from_secs(5);
+pub const DATA_LOSS_DELAY: Duration = Duration::from_secs(5);
 /// How long a leaving member may still count in quorums before its removal is aborted.
 pub const REMOVAL_DEADLINE: Duration = Duration::from_secs(60);
 /// How long a rolling restart waits for the next primary to have the slots that clients use.
-pub const SLOTS_WAIT: Duration = Duration::from_secs(90);
+pub const SLOT_SYNC_TIMEOUT: Duration = Duration::from_secs(90);
 /// Maximum lag of a switchover target, in bytes.
 pub const SWITCHOVER_LAG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
@@ -104,37 +104,37 @@ pub fn plan(
     now: BootTime,
     wall: WallMillis,
 ) -> Plan {
-    let pass = Pass { cluster, state, observed, ledger, now, wall };
+    let pass = PlanPass { cluster, state, observed, ledger, now, wall };
     let mut findings = pass.member_findings();
-    let doubt = pass.doubt(&mut findings);
+    let doubt = pass.verify_recovered_state(&mut findings);
     let proposal = match (doubt, &state.phase) {
         (ControlFlow::Break(change), _) => change,
-        (_, Phase::AwaitingMembers) => pass.begin_bootstrap(&mut findings),
-        (_, Phase::Bootstrapping { member }) => pass.follow_bootstrap(member, &mut findings),
-        (_, Phase::Adopting { member, system_id, epoch, .. }) => {
-            pass.follow_adoption(member, *system_id, *epoch, &mut findings)
+        (_, ClusterPhase::AwaitingMembers) => pass.begin_bootstrap(&mut findings),
+        (_, ClusterPhase::Bootstrapping { member }) => pass.await_bootstrap(member, &mut findings),
+        (_, ClusterPhase::Adopting { member, system_id, epoch, .. }) => {
+            pass.plan_adoption(member, *system_id, *epoch, &mut findings)
         }
-        (_, Phase::Running) => match &state.tenure {
-            Some(t) if t.closed.is_none() => pass.watch_over(t, &mut findings),
-            Some(t) => pass.take_over(t, &mut findings),
+        (_, ClusterPhase::Running) => match &state.tenure {
+            Some(t) if t.closed.is_none() => pass.monitor_primary(t, &mut findings),
+            Some(t) => pass.plan_failover(t, &mut findings),
             None => None,
         },
     };
     let proposal = pass.unless_paused(proposal, &mut findings);
     let proposal = proposal
-        .or_else(|| pass.attend_jobs(&mut findings))
-        .or_else(|| pass.begin_scheduled(&mut findings))
+        .or_else(|| pass.plan_jobs(&mut findings))
+        .or_else(|| pass.start_scheduled(&mut findings))
         .or_else(|| pass.roll_back_spec(&mut findings))
-        .or_else(|| pass.note_position())
-        .or_else(|| pass.note_health())
-        .or_else(|| pass.restart_replaced());
+        .or_else(|| pass.record_primary_lsn())
+        .or_else(|| pass.record_health())
+        .or_else(|| pass.restart_for_replaced_binaries());
     if findings.is_empty() {
         findings.push(Finding::Settled);
     }
     Plan { proposal, findings }
 }
 
-struct Pass<'a> {
+struct PlanPass<'a> {
     cluster: &'a ClusterName,
     state: &'a ClusterState,
     observed: &'a Observations,
@@ -143,27 +143,27 @@ struct Pass<'a> {
     wall: WallMillis,
 }
 
-impl<'a> Pass<'a> {
+impl<'a> PlanPass<'a> {
     /// Returns the live status of the cluster.
-    fn present(&self) -> Present<'a> {
+    fn live_status(&self) -> LiveStatus<'a> {
         let Self { state, observed: observations, now, .. } = *self;
         let renewed = self.ledger.last_acknowledged(self.cluster, state.epoch);
-        Present { state, observations, lease_age: renewed.map(|at| now.since(at)), now }
+        LiveStatus { state, observations, lease_age: renewed.map(|at| now.since(at)), now }
     }
 
-    fn fresh(&self, member: &MemberName) -> Option<&Observed> {
-        fresh(self.observed, member, self.now)
+    fn fresh_report(&self, member: &MemberName) -> Option<&ReceivedReport> {
+        fresh_report(self.observed, member, self.now)
     }
 
     /// Collects the problems that members report.
     fn member_findings(&self) -> Vec<Finding> {
-        let mut findings: Vec<Finding> = self.outdated().collect();
+        let mut findings: Vec<Finding> = self.outdated_findings().collect();
         findings.extend(self.disagreements());
         for member in self.state.members.keys() {
-            match self.fresh(member) {
-                None => findings.push(Finding::MemberSilent { member: member.clone() }),
+            match self.fresh_report(member) {
+                None => findings.push(Finding::MemberUnreachable { member: member.clone() }),
                 Some(o) => {
-                    let unknown = o.report.condition == Condition::Unknown;
+                    let unknown = o.report.condition == MemberCondition::Unknown;
                     let unknown = unknown.then(|| "what it is cannot be found out now".to_owned());
                     let alarms = o.report.alarms.iter().map(|a| a.text.clone());
                     let problems = o.report.problems.iter().cloned().chain(unknown).chain(alarms);
@@ -181,7 +181,7 @@ impl<'a> Pass<'a> {
 
     /// Clamps `at` to no earlier than this leader's election, since it observed nothing before
     /// that.
-    fn since(&self, at: Option<BootTime>) -> BootTime {
+    fn clamp_to_election(&self, at: Option<BootTime>) -> BootTime {
         at.unwrap_or(self.now).max(self.ledger.elected())
     }
 }
@@ -202,12 +202,12 @@ fn promoting(tenure: &Tenure, step: &'static str) -> Finding {
     Finding::Promoting { member: tenure.member.clone(), epoch: tenure.epoch, step }
 }
 
-fn fresh<'a>(
+fn fresh_report<'a>(
     observed: &'a Observations,
     member: &MemberName,
     now: BootTime,
-) -> Option<&'a Observed> {
-    observed.members.get(member).filter(|o| now.since(o.at) <= FRESH)
+) -> Option<&'a ReceivedReport> {
+    observed.members.get(member).filter(|o| now.since(o.at) <= REPORT_TTL)
 }
 
 #[cfg(test)]

@@ -11,26 +11,28 @@ use std::time::Duration;
 use quorate_types::{BootTime, MemberName};
 
 use crate::alarm::{Alarm, AlarmCode};
-use crate::observation::{Condition, Observations, Observed, PrimaryView, Progress, StandbyView};
-use crate::plan::FRESH;
-use crate::state::{ClusterState, Stage, Tenure};
+use crate::observation::{
+    MemberCondition, Observations, PrimaryView, PromotionProgress, ReceivedReport, StandbyView,
+};
+use crate::plan::REPORT_TTL;
+use crate::state::{ClusterState, Tenure, TenureStage};
 use crate::sync::SyncConfig;
 
 /// Time after an election during which a missing report is expected. Agents find a new leader
 /// within a second or two.
-pub const GREETING: Duration = Duration::from_secs(3);
+pub const FIRST_REPORT_GRACE: Duration = Duration::from_secs(3);
 /// A standby that acknowledges nothing for this long while its primary writes is not considered
 /// streaming.
-pub const STALLED: Duration = Duration::from_secs(2);
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a replication connection may be absent. Every change of the synchronous standbys
 /// reconnects all of them.
-pub const BLINK: Duration = Duration::from_secs(1);
+pub const DISCONNECT_GRACE: Duration = Duration::from_secs(1);
 /// Time after a promotion during which standbys may still be switching to the new primary.
-pub const SETTLING: Duration = Duration::from_secs(5);
+pub const NEW_EPOCH_GRACE: Duration = Duration::from_secs(5);
 
 /// The leader's view of a cluster at one moment.
 #[derive(Debug, Clone, Copy)]
-pub struct Present<'a> {
+pub struct LiveStatus<'a> {
     /// Replicated state.
     pub state: &'a ClusterState,
     /// Member reports.
@@ -43,158 +45,160 @@ pub struct Present<'a> {
 
 /// Whether a member's reports reach the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hearing {
-    Reports,
+pub enum Reachability {
+    Reporting,
     /// No report for this long.
-    Silent(Duration),
+    Unreachable(Duration),
     /// No report yet, but the leader was only just elected.
     Awaited,
     /// This leader has never received a report.
-    Never,
+    NeverReported,
 }
 
 /// Current status of the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Primary<'a> {
+pub enum PrimaryStatus<'a> {
     /// No epoch is active.
     None,
     /// This member is primary and renews its lease.
     Open(&'a MemberName),
     /// This member has not renewed for this long, but its lease may still be valid.
-    Quiet(&'a MemberName, Duration),
+    RenewalOverdue(&'a MemberName, Duration),
     /// No primary: this member's lease has expired.
-    Lost(&'a MemberName, Duration),
+    LeaseExpired(&'a MemberName, Duration),
     /// No primary: this member reports that it is no longer primary.
     Ended(&'a MemberName),
 }
 
-impl<'a> Primary<'a> {
+impl<'a> PrimaryStatus<'a> {
     /// Returns the member that is open for writes, as far as is known.
-    pub fn open(self) -> Option<&'a MemberName> {
+    pub fn writable_member(self) -> Option<&'a MemberName> {
         match self {
-            Primary::Open(member) | Primary::Quiet(member, _) => Some(member),
-            Primary::None | Primary::Lost(..) | Primary::Ended(_) => None,
+            PrimaryStatus::Open(member) | PrimaryStatus::RenewalOverdue(member, _) => Some(member),
+            PrimaryStatus::None | PrimaryStatus::LeaseExpired(..) | PrimaryStatus::Ended(_) => None,
         }
     }
 }
 
 /// The synchronous configuration that commits wait for, and how many of its standbys stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Commits<'a> {
+pub struct CommitStatus<'a> {
     pub config: &'a SyncConfig,
     /// Number of its members that stream.
     pub streaming: usize,
 }
 
-impl Commits<'_> {
+impl CommitStatus<'_> {
     /// Checks whether commits block until a standby returns.
-    pub fn wait(&self) -> bool {
+    pub fn is_blocked(&self) -> bool {
         self.streaming < self.config.w as usize
     }
 }
 
-impl fmt::Display for Commits<'_> {
+impl fmt::Display for CommitStatus<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (config, streaming) = (self.config, self.streaming);
-        match self.wait() {
+        match self.is_blocked() {
             true => write!(f, "commits wait: {config} and only {streaming} of its members stream"),
             false => write!(f, "commits wait for {config}, and {streaming} of its members stream"),
         }
     }
 }
 
-impl<'a> Present<'a> {
+impl<'a> LiveStatus<'a> {
     /// Returns the member's report if it is recent enough to be current.
-    pub fn report_of(&self, member: &MemberName) -> Option<&'a Observed> {
+    pub fn fresh_report(&self, member: &MemberName) -> Option<&'a ReceivedReport> {
         let observed = self.observations.members.get(member)?;
-        (self.now.since(observed.at) <= FRESH).then_some(observed)
+        (self.now.since(observed.at) <= REPORT_TTL).then_some(observed)
     }
 
-    pub fn hearing(&self, member: &MemberName) -> Hearing {
+    pub fn reachability(&self, member: &MemberName) -> Reachability {
         match self.observations.members.get(member).map(|o| self.now.since(o.at)) {
-            Some(age) if age <= FRESH => Hearing::Reports,
-            Some(age) => Hearing::Silent(age),
-            None if self.watched() < GREETING => Hearing::Awaited,
-            None => Hearing::Never,
+            Some(age) if age <= REPORT_TTL => Reachability::Reporting,
+            Some(age) => Reachability::Unreachable(age),
+            None if self.observed_for() < FIRST_REPORT_GRACE => Reachability::Awaited,
+            None => Reachability::NeverReported,
         }
     }
 
     /// Returns the members that have not yet reported to a newly elected leader.
-    pub fn awaited(&self) -> Vec<&'a MemberName> {
+    pub fn awaited_members(&self) -> Vec<&'a MemberName> {
         let all = self.state.members.keys();
-        all.filter(|name| self.hearing(name) == Hearing::Awaited).collect()
+        all.filter(|name| self.reachability(name) == Reachability::Awaited).collect()
     }
 
     /// Returns how long this leader has observed the cluster.
-    pub fn watched(&self) -> Duration {
-        self.observations.begun.map_or(Duration::ZERO, |at| self.now.since(at))
+    pub fn observed_for(&self) -> Duration {
+        self.observations.first_observed.map_or(Duration::ZERO, |at| self.now.since(at))
     }
 
     /// Checks whether this leader saw the epoch start so recently that standbys may still be
     /// connecting.
-    pub fn is_settling(&self) -> bool {
-        let began = self.observations.epoch_seen.filter(|(epoch, _)| *epoch == self.state.epoch);
-        began.is_some_and(|(_, at)| self.now.since(at) < SETTLING)
+    pub fn is_new_epoch(&self) -> bool {
+        let epoch_start =
+            self.observations.epoch_seen.filter(|(epoch, _)| *epoch == self.state.epoch);
+        epoch_start.is_some_and(|(_, at)| self.now.since(at) < NEW_EPOCH_GRACE)
     }
 
     /// Returns the current status of the primary.
-    pub fn primary(&self) -> Primary<'a> {
-        let Some(tenure) = self.active() else { return Primary::None };
+    pub fn primary(&self) -> PrimaryStatus<'a> {
+        let Some(tenure) = self.active_tenure() else { return PrimaryStatus::None };
         let member = &tenure.member;
-        let report = self.report_of(member).map(|o| &o.report.condition);
+        let report = self.fresh_report(member).map(|o| &o.report.condition);
         let open = match report {
-            Some(Condition::Primary(view)) => {
-                view.epoch == tenure.epoch && matches!(view.progress, Progress::Promoted { .. })
+            Some(MemberCondition::Primary(view)) => {
+                view.epoch == tenure.epoch
+                    && matches!(view.progress, PromotionProgress::Promoted { .. })
             }
             // A missing report or unknown state does not prove that it stopped.
-            None | Some(Condition::Unknown) => true,
+            None | Some(MemberCondition::Unknown) => true,
             Some(_) => false,
         };
         if !open {
-            return Primary::Ended(member);
+            return PrimaryStatus::Ended(member);
         }
-        let silence = self.lease_age.unwrap_or_else(|| self.watched());
+        let silence = self.lease_age.unwrap_or_else(|| self.observed_for());
         let timing = &self.state.spec.timing;
         // Under failsafe, its peers may extend its lease indefinitely.
-        let may_run = tenure.failsafe || silence < timing.takeover_wait();
-        if silence < timing.suspect() {
-            Primary::Open(member)
+        let may_run = tenure.failsafe || silence < timing.failover_wait();
+        if silence < timing.suspect_timeout() {
+            PrimaryStatus::Open(member)
         } else if may_run {
-            Primary::Quiet(member, silence)
+            PrimaryStatus::RenewalOverdue(member, silence)
         } else {
-            Primary::Lost(member, silence)
+            PrimaryStatus::LeaseExpired(member, silence)
         }
     }
 
     /// Describes, in one sentence, how the primary's live status differs from the replicated state.
-    pub fn standing(&self) -> Option<String> {
+    pub fn describe_primary_problem(&self) -> Option<String> {
         let epoch = self.state.epoch;
         match self.primary() {
-            Primary::None | Primary::Open(_) => None,
-            Primary::Quiet(member, silence) => Some(format!(
+            PrimaryStatus::None | PrimaryStatus::Open(_) => None,
+            PrimaryStatus::RenewalOverdue(member, silence) => Some(format!(
                 "{member} is primary in epoch {epoch}, and has not renewed its lease for {} ms",
                 silence.as_millis()
             )),
-            Primary::Lost(member, silence) => Some(format!(
+            PrimaryStatus::LeaseExpired(member, silence) => Some(format!(
                 "no primary: {member} held epoch {epoch}, and has not renewed its lease for {} s",
                 silence.as_secs()
             )),
-            Primary::Ended(member) => Some(format!(
+            PrimaryStatus::Ended(member) => Some(format!(
                 "no primary: {member} holds epoch {epoch}, and {}",
-                self.doing(member)
+                self.describe_activity(member)
             )),
         }
     }
 
-    fn active(&self) -> Option<&'a Tenure> {
-        self.state.open_tenure().filter(|t| matches!(t.stage, Stage::Active { .. }))
+    fn active_tenure(&self) -> Option<&'a Tenure> {
+        self.state.open_tenure().filter(|t| matches!(t.stage, TenureStage::Active { .. }))
     }
 
     /// Returns the view of the open epoch's holder, if its report is current.
     pub fn primary_view(&self) -> Option<&'a PrimaryView> {
         let tenure = self.state.open_tenure()?;
-        match &self.report_of(&tenure.member)?.report.condition {
-            Condition::Primary(view) if view.epoch == tenure.epoch => Some(view),
+        match &self.fresh_report(&tenure.member)?.report.condition {
+            MemberCondition::Primary(view) if view.epoch == tenure.epoch => Some(view),
             _ => None,
         }
     }
@@ -205,126 +209,143 @@ impl<'a> Present<'a> {
     /// `wal_sender_timeout` after it was cut, and a standby's report can be older than its
     /// connection. An acknowledgment after that report proves streaming; no acknowledgment while
     /// the primary writes disproves it.
-    pub fn streams(&self, member: &MemberName) -> bool {
+    pub fn is_streaming(&self, member: &MemberName) -> bool {
         let last = self.observations.members.get(member);
-        let view = self.report_of(member).and_then(|o| match &o.report.condition {
-            Condition::Standby(view) => Some(view),
+        let view = self.fresh_report(member).and_then(|o| match &o.report.condition {
+            MemberCondition::Standby(view) => Some(view),
             _ => None,
         });
-        let says_so = view.is_some_and(|v| v.streaming == Some(self.state.epoch));
-        let Some(primary) = self.primary_view() else { return says_so };
+        let reports_streaming = view.is_some_and(|v| v.streaming == Some(self.state.epoch));
+        let Some(primary) = self.primary_view() else { return reports_streaming };
         if view.is_some_and(|v: &StandbyView| v.upstream.is_some()) {
-            return says_so;
+            return reports_streaming;
         }
         if !primary.standbys.get(member).is_some_and(|progress| progress.streaming) {
             return false;
         }
-        match (self.observations.confirming.get(member), last) {
-            (Some(c), _) if c.owes.is_some_and(|at| self.now.since(at) >= STALLED) => false,
-            (Some(c), Some(last)) => says_so || c.moved > last.at,
-            (None, Some(_)) => says_so,
+        match (self.observations.ack_progress.get(member), last) {
+            (Some(c), _)
+                if c.stalled_since.is_some_and(|at| self.now.since(at) >= STALL_TIMEOUT) =>
+            {
+                false
+            }
+            (Some(c), Some(last)) => reports_streaming || c.advanced_at > last.at,
+            (None, Some(_)) => reports_streaming,
             (_, None) => true,
         }
     }
 
     /// Checks whether a standby streams, or was connected a moment ago and is reconnecting.
-    pub fn keeps_up(&self, member: &MemberName) -> bool {
+    pub fn is_streaming_or_reconnecting(&self, member: &MemberName) -> bool {
         let listed = self.primary_view().is_some_and(|p| p.standbys.contains_key(member));
-        let seen = self.observations.last_streaming.get(member);
-        let was_there = !listed && seen.is_some_and(|at| self.now.since(*at) < BLINK);
-        self.streams(member) || was_there
+        let last_streamed = self.observations.last_streaming.get(member);
+        let recently_connected =
+            !listed && last_streamed.is_some_and(|at| self.now.since(*at) < DISCONNECT_GRACE);
+        self.is_streaming(member) || recently_connected
     }
 
     /// Returns how long a connected standby has left outstanding WAL unacknowledged, once that
     /// counts as a stall.
-    pub fn stalled(&self, member: &MemberName) -> Option<Duration> {
-        let owes = self.observations.confirming.get(member)?.owes?;
-        Some(self.now.since(owes)).filter(|since| *since >= STALLED)
+    pub fn stalled_for(&self, member: &MemberName) -> Option<Duration> {
+        let stalled_since = self.observations.ack_progress.get(member)?.stalled_since?;
+        Some(self.now.since(stalled_since)).filter(|since| *since >= STALL_TIMEOUT)
     }
 
     /// Returns the synchronous configurations that the primary may be running with: the last one it
     /// confirmed and all later ones, or all of its epoch if it has confirmed none.
-    pub fn may_run_with(&self) -> &'a [SyncConfig] {
+    pub fn possible_sync_configs(&self) -> &'a [SyncConfig] {
         let syncs = self.state.syncs.as_slice();
         let confirmed = self.primary_view().and_then(|v| v.confirmed.as_ref()?.syncs.last());
-        let known = confirmed.and_then(|c| syncs.iter().position(|s| s == c));
+        let confirmed_index = confirmed.and_then(|c| syncs.iter().position(|s| s == c));
         let first = || syncs.iter().position(|s| s.epoch == self.state.epoch);
-        known.or_else(first).and_then(|from| syncs.get(from..)).unwrap_or_default()
+        confirmed_index.or_else(first).and_then(|from| syncs.get(from..)).unwrap_or_default()
     }
 
     /// Checks whether a standby acknowledges commits, or did so less than `grace` ago.
-    fn confirms(&self, member: &MemberName, patience: Duration) -> bool {
-        let lately = |at: BootTime| self.now.since(at) < patience;
-        let Observations { last_streaming, epoch_seen, confirming, .. } = self.observations;
+    fn acknowledges(&self, member: &MemberName, grace: Duration) -> bool {
+        let is_recent = |at: BootTime| self.now.since(at) < grace;
+        let Observations { last_streaming, epoch_seen, ack_progress: confirming, .. } =
+            self.observations;
         let listed = self.primary_view().and_then(|p| p.standbys.get(member));
         let connected = listed.filter(|p| p.streaming).map(|_| self.now);
         // At the start of an epoch, all standbys are still connecting.
-        let began = epoch_seen.map(|(_, at)| at);
-        let there = connected.or(last_streaming.get(member).copied()).max(began);
-        let owes = confirming.get(member).and_then(|c| c.owes);
-        self.keeps_up(member) || there.is_some_and(lately) && owes.is_none_or(lately)
+        let epoch_start = epoch_seen.map(|(_, at)| at);
+        let last_connected = connected.or(last_streaming.get(member).copied()).max(epoch_start);
+        let stalled_since = confirming.get(member).and_then(|c| c.stalled_since);
+        self.is_streaming_or_reconnecting(member)
+            || last_connected.is_some_and(is_recent) && stalled_since.is_none_or(is_recent)
     }
 
     /// Returns the commit status; `None` if there is no primary or it does not report. If commits
     /// would block under any configuration that the primary may be running with, that one is
     /// returned.
-    pub fn commits(&self) -> Option<Commits<'a>> {
-        self.commits_within(Duration::ZERO)
+    pub fn commit_status(&self) -> Option<CommitStatus<'a>> {
+        self.commit_status_with_grace(Duration::ZERO)
     }
 
-    fn commits_within(&self, patience: Duration) -> Option<Commits<'a>> {
-        self.primary().open()?;
+    fn commit_status_with_grace(&self, grace: Duration) -> Option<CommitStatus<'a>> {
+        self.primary().writable_member()?;
         self.primary_view()?;
-        let of = |config: &'a SyncConfig| {
-            let streaming = config.members.iter().filter(|m| self.confirms(m, patience)).count();
-            Commits { config, streaming }
+        let status_for = |config: &'a SyncConfig| {
+            let streaming = config.members.iter().filter(|m| self.acknowledges(m, grace)).count();
+            CommitStatus { config, streaming }
         };
-        let mut all = self.may_run_with().iter().map(of);
-        all.clone().find(Commits::wait).or_else(|| all.next_back())
+        let mut all = self.possible_sync_configs().iter().map(status_for);
+        all.clone().find(CommitStatus::is_blocked).or_else(|| all.next_back())
     }
 
     /// Returns the alarm for a primary whose commits block, which only the leader can detect.
     /// Standbys that streamed less than `grace` ago still count.
-    pub fn commits_wait(&self, member: &MemberName, patience: Duration) -> Option<Alarm> {
-        let commits = self.commits_within(patience).filter(Commits::wait)?;
-        (self.primary().open() == Some(member))
+    pub fn commit_wait_alarm(&self, member: &MemberName, grace: Duration) -> Option<Alarm> {
+        let commits = self.commit_status_with_grace(grace).filter(CommitStatus::is_blocked)?;
+        (self.primary().writable_member() == Some(member))
             .then(|| Alarm::new(AlarmCode::CommitsWait, commits.to_string()))
     }
 
     /// Describes a member's activity as a clause, such as `b replays its log, at 0/5000148 of
     /// 0/6000000`.
-    pub fn doing(&self, member: &MemberName) -> String {
-        let observed = match self.hearing(member) {
-            Hearing::Reports => self.report_of(member),
-            Hearing::Silent(age) => {
+    pub fn describe_activity(&self, member: &MemberName) -> String {
+        let observed = match self.reachability(member) {
+            Reachability::Reporting => self.fresh_report(member),
+            Reachability::Unreachable(age) => {
                 return format!("{member} has not reported for {} s", age.as_secs());
             }
-            Hearing::Awaited => return format!("{member} has not reported to the new leader yet"),
-            Hearing::Never => return format!("{member} has not reported since the last election"),
+            Reachability::Awaited => {
+                return format!("{member} has not reported to the new leader yet");
+            }
+            Reachability::NeverReported => {
+                return format!("{member} has not reported since the last election");
+            }
         };
         match observed.map(|o| &o.report.condition) {
-            None | Some(Condition::Unknown) => format!("{member} does not know its own state yet"),
-            Some(Condition::Down | Condition::Adoptable(_)) => {
+            None | Some(MemberCondition::Unknown) => {
+                format!("{member} does not know its own state yet")
+            }
+            Some(MemberCondition::Down | MemberCondition::Adoptable(_)) => {
                 format!("PostgreSQL of {member} does not run")
             }
-            Some(Condition::Starting) => format!("PostgreSQL of {member} starts or recovers"),
-            Some(Condition::Initialising) => format!("{member} makes its data directory"),
-            Some(Condition::BootstrapFailed { .. }) => {
+            Some(MemberCondition::Starting) => format!("PostgreSQL of {member} starts or recovers"),
+            Some(MemberCondition::Initialising) => format!("{member} makes its data directory"),
+            Some(MemberCondition::BootstrapFailed { .. }) => {
                 format!("{member} could not make its data directory")
             }
-            Some(Condition::Rewinding) => format!("{member} is being rewound"),
-            Some(Condition::Cloning { source, .. }) => format!("{member} is copied from {source}"),
-            Some(Condition::Standby(view)) if view.sealed.is_some() => {
+            Some(MemberCondition::Rewinding) => format!("{member} is being rewound"),
+            Some(MemberCondition::Cloning { source, .. }) => {
+                format!("{member} is copied from {source}")
+            }
+            Some(MemberCondition::Standby(view)) if view.sealed.is_some() => {
                 format!("{member} is sealed at {}", view.flushed.max(view.replay))
             }
-            Some(Condition::Standby(_)) if self.streams(member) => format!("{member} streams"),
-            Some(Condition::Standby(view)) if view.flushed > view.replay => {
+            Some(MemberCondition::Standby(_)) if self.is_streaming(member) => {
+                format!("{member} streams")
+            }
+            Some(MemberCondition::Standby(view)) if view.flushed > view.replay => {
                 format!("{member} replays its log, at {} of {}", view.replay, view.flushed)
             }
-            Some(Condition::Standby(view)) => {
+            Some(MemberCondition::Standby(view)) => {
                 format!("{member} replays its log, at {}", view.replay)
             }
-            Some(Condition::Primary(view)) => {
+            Some(MemberCondition::Primary(view)) => {
                 format!("{member} still runs as primary of epoch {}", view.epoch)
             }
         }

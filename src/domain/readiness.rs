@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_types::{BootTime, MemberName};
 
 use crate::alarm::{Alarm, AlarmCode};
-use crate::observation::Report;
+use crate::observation::MemberReport;
 
 /// The requester of restarts that the leader starts for replaced binaries.
 pub const AUTOMATIC_RESTART: &str = "quorate (binaries replaced)";
@@ -19,7 +19,7 @@ pub const PROMOTION_FAILED: &str = "promotion failed";
 /// Marks the alarm about a peer that does not answer the TCP handshake.
 pub const NO_ANSWER: &str = "no answer to the TCP handshake";
 /// Subject of the alarm about an installation that a restart would not repair.
-pub const INSTALLATION: &str = "installation";
+pub const INSTALLATION_SUBJECT: &str = "installation";
 
 /// Delay before a first failure is checked again.
 pub const RECHECK_DELAY: Duration = Duration::from_secs(2);
@@ -28,13 +28,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest backoff. A backend that waits for a hung disk cannot be canceled, so they must not pile up.
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// With many databases or peers the intervals grow, so that each kind averages one check in this time.
-const SPACING: Duration = Duration::from_secs(3);
+const CHECK_SPACING_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum number of alarms per member. One missing locale can affect every database.
 const FAILURES_MAX: usize = 12;
 
 /// A failover readiness check.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Check {
+pub enum ReadinessCheck {
     /// WAL replay is not paused.
     Replay,
     /// PostgreSQL can create and write a file in the data directory and in `pg_wal`.
@@ -45,14 +45,14 @@ pub enum Check {
     Database(String),
 }
 
-impl Check {
+impl ReadinessCheck {
     /// Returns the subject of this check's alarm.
     pub fn subject(&self) -> String {
         match self {
             Self::Replay => "replay".to_owned(),
             Self::Write => "write".to_owned(),
-            Self::Replication(peer) => format!("{REPLICATION}{peer}"),
-            Self::Database(name) => format!("{DATABASE}{name}"),
+            Self::Replication(peer) => format!("{REPLICATION_PREFIX}{peer}"),
+            Self::Database(name) => format!("{DATABASE_PREFIX}{name}"),
         }
     }
 
@@ -75,12 +75,12 @@ impl Check {
     }
 }
 
-const REPLICATION: &str = "replication to ";
-const DATABASE: &str = "database ";
+const REPLICATION_PREFIX: &str = "replication to ";
+const DATABASE_PREFIX: &str = "database ";
 
 /// The result of one run of a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum CheckResult {
     Passed,
     Failed(String),
     /// The check timed out or was interrupted.
@@ -89,10 +89,10 @@ pub enum Verdict {
 
 /// The checks of one member, with their results and due times.
 #[derive(Debug, Default)]
-pub struct Schedule(BTreeMap<Check, Entry>);
+pub struct ReadinessSchedule(BTreeMap<ReadinessCheck, ScheduleEntry>);
 
 #[derive(Debug, Default)]
-struct Entry {
+struct ScheduleEntry {
     due: BootTime,
     failing_since: Option<BootTime>,
     /// The error, once the failure has outlasted the grace period.
@@ -100,9 +100,9 @@ struct Entry {
     backoff: Duration,
 }
 
-impl Schedule {
+impl ReadinessSchedule {
     /// Keeps exactly these checks. New ones are due at once.
-    pub fn set_checks(&mut self, wanted: BTreeSet<Check>) {
+    pub fn set_checks(&mut self, wanted: BTreeSet<ReadinessCheck>) {
         self.0.retain(|check, _| wanted.contains(check));
         for check in wanted {
             self.0.entry(check).or_default();
@@ -110,27 +110,28 @@ impl Schedule {
     }
 
     /// The check to run now. Databases come last, since there can be thousands of them.
-    pub fn next(&self, now: BootTime) -> Option<&Check> {
+    pub fn next(&self, now: BootTime) -> Option<&ReadinessCheck> {
         let due = self.0.iter().filter(|(_, entry)| entry.due <= now);
         let first = due.min_by_key(|(check, entry)| {
             let unconfirmed = entry.failing_since.is_some() && entry.error.is_none();
-            (matches!(check, Check::Database(_)), !unconfirmed, entry.due)
+            (matches!(check, ReadinessCheck::Database(_)), !unconfirmed, entry.due)
         });
         first.map(|(check, _)| check)
     }
 
     /// Records a result, and schedules the next run.
-    pub fn record(&mut self, check: &Check, verdict: Verdict, now: BootTime) {
+    pub fn record(&mut self, check: &ReadinessCheck, verdict: CheckResult, now: BootTime) {
         let kind = std::mem::discriminant(check);
         let alike = self.0.keys().filter(|other| std::mem::discriminant(*other) == kind).count();
-        let spread = SPACING.saturating_mul(u32::try_from(alike).unwrap_or(u32::MAX));
+        let spread =
+            CHECK_SPACING_INTERVAL.saturating_mul(u32::try_from(alike).unwrap_or(u32::MAX));
         let Some(entry) = self.0.get_mut(check) else { return };
         let delay = match verdict {
-            Verdict::Passed => {
-                *entry = Entry::default();
+            CheckResult::Passed => {
+                *entry = ScheduleEntry::default();
                 check.interval().max(spread)
             }
-            Verdict::Failed(error) => {
+            CheckResult::Failed(error) => {
                 entry.backoff = Duration::ZERO;
                 let failing = now.since(*entry.failing_since.get_or_insert(now));
                 if failing < check.grace() {
@@ -140,7 +141,7 @@ impl Schedule {
                     RETRY_INTERVAL.min(check.interval()).max(spread)
                 }
             }
-            Verdict::Unknown => {
+            CheckResult::Unknown => {
                 entry.backoff = (entry.backoff * 2).clamp(RETRY_INTERVAL, BACKOFF_MAX);
                 entry.backoff
             }
@@ -149,29 +150,33 @@ impl Schedule {
     }
 
     /// Whether this check has an alarm.
-    pub fn fails(&self, check: &Check) -> bool {
+    pub fn fails(&self, check: &ReadinessCheck) -> bool {
         self.0.get(check).is_some_and(|entry| entry.error.is_some())
     }
 
     /// The alarms of the checks that fail.
     pub fn alarms(&self) -> Vec<Alarm> {
-        let alarm = |(check, entry): (&Check, &Entry)| {
-            Some(Alarm::about(AlarmCode::ReadinessCheck, check.subject(), entry.error.clone()?))
+        let alarm = |(check, entry): (&ReadinessCheck, &ScheduleEntry)| {
+            Some(Alarm::with_subject(
+                AlarmCode::ReadinessCheck,
+                check.subject(),
+                entry.error.clone()?,
+            ))
         };
         self.0.iter().filter_map(alarm).take(FAILURES_MAX).collect()
     }
 }
 
 /// Whether the member runs binaries that were replaced on disk.
-pub fn has_replaced_binaries(report: &Report) -> bool {
+pub fn has_replaced_binaries(report: &MemberReport) -> bool {
     report.alarms.iter().any(|alarm| alarm.code == AlarmCode::BinariesReplaced)
 }
 
 /// The failed checks that make a standby a worse candidate. `primary` is the report of the running
 /// primary, and `is_up` tells whether a peer's PostgreSQL runs now.
 pub fn failures<'a>(
-    standby: &'a Report,
-    primary: Option<&Report>,
+    standby: &'a MemberReport,
+    primary: Option<&MemberReport>,
     is_up: impl Fn(&str) -> bool,
 ) -> Vec<&'a Alarm> {
     let counts = |alarm: &&Alarm| match (alarm.code, unreachable_peer(alarm)) {
@@ -182,7 +187,7 @@ pub fn failures<'a>(
         // A database that has the same defect on the primary gets no worse.
         (AlarmCode::ReadinessCheck, None) => {
             let shared = primary.is_some_and(|primary| primary.alarms.contains(*alarm));
-            !(shared && alarm.subject.starts_with(DATABASE))
+            !(shared && alarm.subject.starts_with(DATABASE_PREFIX))
         }
         _ => false,
     };
@@ -190,7 +195,7 @@ pub fn failures<'a>(
 }
 
 /// Whether the member that sent `report` cannot open a replication connection to `peer`.
-pub fn cannot_reach(report: &Report, peer: &MemberName) -> bool {
+pub fn cannot_reach(report: &MemberReport, peer: &MemberName) -> bool {
     report.alarms.iter().any(|a| unreachable_peer(a) == Some(peer.as_str()) && !lacks_wal_sender(a))
 }
 
@@ -201,7 +206,10 @@ fn lacks_wal_sender(alarm: &Alarm) -> bool {
 }
 
 fn unreachable_peer(alarm: &Alarm) -> Option<&str> {
-    alarm.subject.strip_prefix(REPLICATION).filter(|_| alarm.code == AlarmCode::ReadinessCheck)
+    alarm
+        .subject
+        .strip_prefix(REPLICATION_PREFIX)
+        .filter(|_| alarm.code == AlarmCode::ReadinessCheck)
 }
 
 #[cfg(test)]

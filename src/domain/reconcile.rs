@@ -5,24 +5,24 @@
 
 use quorate_types::{BootTime, Epoch, GuardId, MemberName, SystemId};
 
-use crate::desired::{Desired, FollowDuty, PrimaryDuty};
+use crate::desired::{DesiredState, PrimaryDuty, StandbyDuty};
 use crate::lease::HolderLease;
-use crate::lineage::Relation;
+use crate::lineage::WalRelation;
 use crate::mutant::{self, Mutant};
-use crate::observation::{Confirmed, Data, Sealed};
+use crate::observation::{ConfirmedSync, DataDirState, SealedState};
 use crate::record::{DataMark, MemberRecord};
-use crate::state::Stage;
+use crate::state::TenureStage;
 use crate::sync::SyncConfig;
 
 /// Actual state of a member, as known to its agent.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Local {
+pub struct LocalState {
     pub record: MemberRecord,
     /// State of the data directory.
-    pub data: Data,
+    pub data: DataDirState,
     /// Incarnation of the running guard, if any.
     pub guard: Option<GuardId>,
-    pub process: Process,
+    pub process: ProcessState,
     /// The lease, if a renewal was ever acknowledged for this guard.
     pub lease: Option<HolderLease>,
     /// Whether the agent considers PostgreSQL hung, so that a primary must be demoted.
@@ -39,17 +39,17 @@ pub struct Local {
     /// Whether the upstream of this cascading standby cannot serve it.
     pub upstream_lost: bool,
     /// End of its failsafe promise to a primary not to take part in a grant.
-    pub no_part_until: BootTime,
+    pub failsafe_promise_until: BootTime,
 }
 
-impl Local {
+impl LocalState {
     /// Creates the state of a member with nothing running yet.
-    pub fn new(record: MemberRecord, data: Data) -> Self {
+    pub fn new(record: MemberRecord, data: DataDirState) -> Self {
         Self {
             record,
             data,
             guard: None,
-            process: Process::Down,
+            process: ProcessState::Down,
             lease: None,
             hung: false,
             rewind_failed: false,
@@ -57,24 +57,24 @@ impl Local {
             unstartable: false,
             consistent: false,
             upstream_lost: false,
-            no_part_until: BootTime::default(),
+            failsafe_promise_until: BootTime::default(),
         }
     }
 }
 
 /// State of a member's PostgreSQL process tree.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Process {
+pub enum ProcessState {
     /// Proven to be stopped.
     Down,
     /// PostgreSQL has exited, but it is not yet known whether any of its processes remain.
-    Ending,
+    Exiting,
     /// A sealed standby. `position` is set once the seal is confirmed.
     Sealed {
         /// The epoch promised when it was sealed.
         promise: Epoch,
         /// The final WAL position.
-        position: Option<Sealed>,
+        position: Option<SealedState>,
     },
     /// A standby that follows a primary.
     Following {
@@ -88,7 +88,7 @@ pub enum Process {
         epoch: Epoch,
         promoted: bool,
         /// The newest synchronous configuration that a barrier confirmed.
-        confirmed: Option<Confirmed>,
+        confirmed: Option<ConfirmedSync>,
         writes_open: bool,
     },
 }
@@ -151,10 +151,10 @@ pub enum Action {
         target: MemberName,
     },
     /// Point the running standby at the duty's upstream, or at the primary if it has none.
-    Follow(FollowDuty),
+    Follow(StandbyDuty),
     /// Start directly as a streaming standby, for data that needs the primary's WAL to become
     /// consistent.
-    StartFollowing(FollowDuty),
+    StartFollowing(StandbyDuty),
     /// Create the internal roles in the stopped data directory, and record it as the cluster's
     /// data.
     Adopt {
@@ -166,11 +166,11 @@ pub enum Action {
     /// Shut down cleanly and keep the data.
     Retire,
     /// Stop, rewind to the primary's lineage, and follow.
-    Rewind(FollowDuty),
+    Rewind(StandbyDuty),
     /// Shut down cleanly in order to start again.
     Restart,
     /// Stop, set the old data directory aside, clone the primary, and follow.
-    Clone(FollowDuty),
+    Clone(StandbyDuty),
 }
 
 impl Action {
@@ -211,65 +211,75 @@ pub enum EndReason {
 }
 
 /// Returns the next action. `now` is the agent's `CLOCK_BOOTTIME`.
-pub fn reconcile(member: &MemberName, desired: &Desired, local: &Local, now: BootTime) -> Action {
-    if local.process == Process::Ending {
+pub fn reconcile(
+    member: &MemberName,
+    desired: &DesiredState,
+    local: &LocalState,
+    now: BootTime,
+) -> Action {
+    if local.process == ProcessState::Exiting {
         return Action::ProveEnd;
     }
-    if let Process::Primary { epoch, .. } = &local.process
-        && let Some(why) = must_end(*epoch, desired, local, now)
+    if let ProcessState::Primary { epoch, .. } = &local.process
+        && let Some(reason) = end_reason(*epoch, desired, local, now)
     {
-        return Action::EndEpoch { epoch: *epoch, why };
+        return Action::EndEpoch { epoch: *epoch, why: reason };
     }
     match desired {
-        Desired::Register => Action::Nothing { why: "not registered yet" },
-        Desired::Adopt { system_id, epoch } => adopt(*system_id, *epoch, local),
-        Desired::Removed => retire(local),
-        Desired::Wait { why } => Action::Nothing { why },
-        Desired::Bootstrap => bootstrap(local),
-        Desired::Sealed { promise } => sealed(*promise, local),
-        Desired::Primary(duty) => primary(duty, local, now),
-        Desired::Follow(duty) if duty.primary == *member => {
+        DesiredState::Register => Action::Nothing { why: "not registered yet" },
+        DesiredState::Adopt { system_id, epoch } => reconcile_adoption(*system_id, *epoch, local),
+        DesiredState::Removed => reconcile_removed(local),
+        DesiredState::Wait { reason } => Action::Nothing { why: reason },
+        DesiredState::Bootstrap => reconcile_bootstrap(local),
+        DesiredState::Sealed { promise } => reconcile_sealed(*promise, local),
+        DesiredState::Primary(duty) => reconcile_primary(duty, local, now),
+        DesiredState::Follow(duty) if duty.primary == *member => {
             Action::Nothing { why: "a primary does not follow itself" }
         }
-        Desired::Follow(duty) => follow(duty, local),
+        DesiredState::Follow(duty) => reconcile_standby(duty, local),
     }
 }
 
 /// Returns a primary's next action while it prepares a handover, as if it were staying primary. The
 /// preparation can take any time, and it may not even be open for writes yet.
-pub fn until_handover(
+pub fn reconcile_before_handover(
     member: &MemberName,
-    desired: &Desired,
-    local: &Local,
+    desired: &DesiredState,
+    local: &LocalState,
     now: BootTime,
 ) -> Action {
-    let mut stays = desired.clone();
-    if let Desired::Primary(duty) = &mut stays {
+    let mut without_handover = desired.clone();
+    if let DesiredState::Primary(duty) = &mut without_handover {
         duty.handover = None;
     }
-    reconcile(member, &stays, local, now)
+    reconcile(member, &without_handover, local, now)
 }
 
 /// Returns why the running epoch must end, if it must.
-fn must_end(epoch: Epoch, desired: &Desired, local: &Local, now: BootTime) -> Option<EndReason> {
+fn end_reason(
+    epoch: Epoch,
+    desired: &DesiredState,
+    local: &LocalState,
+    now: BootTime,
+) -> Option<EndReason> {
     // Only a newer state ends an epoch: a state older than the grant does not know of it. The lease
     // covers the case that no newer state arrives.
-    let lost = match desired {
-        Desired::Primary(duty) => {
+    let superseded = match desired {
+        DesiredState::Primary(duty) => {
             let other_guard = Some(&duty.guard) != local.guard.as_ref()
                 && !mutant::without(Mutant::GuardNotCompared);
             duty.epoch > epoch || (duty.epoch == epoch && other_guard)
         }
-        Desired::Follow(duty) => duty.epoch >= epoch,
-        Desired::Sealed { promise } => *promise > epoch,
+        DesiredState::Follow(duty) => duty.epoch >= epoch,
+        DesiredState::Sealed { promise } => *promise > epoch,
         // The server is shut down cleanly, as long as its lease allows.
-        Desired::Register
-        | Desired::Removed
-        | Desired::Adopt { .. }
-        | Desired::Wait { .. }
-        | Desired::Bootstrap => false,
+        DesiredState::Register
+        | DesiredState::Removed
+        | DesiredState::Adopt { .. }
+        | DesiredState::Wait { .. }
+        | DesiredState::Bootstrap => false,
     };
-    if lost {
+    if superseded {
         return Some(EndReason::NotOurs);
     }
     match local.lease {
@@ -281,80 +291,82 @@ fn must_end(epoch: Epoch, desired: &Desired, local: &Local, now: BootTime) -> Op
     }
 }
 
-fn adopt(system_id: SystemId, epoch: Epoch, local: &Local) -> Action {
+fn reconcile_adoption(system_id: SystemId, epoch: Epoch, local: &LocalState) -> Action {
     match (&local.process, &local.data) {
-        (Process::Down, Data::Present { system_id: found }) if *found == system_id => {
+        (ProcessState::Down, DataDirState::Present { system_id: found }) if *found == system_id => {
             Action::Adopt { system_id, epoch }
         }
-        (Process::Down, _) => Action::Nothing { why: "the data to be taken over is not here" },
+        (ProcessState::Down, _) => Action::Nothing { why: "the data to be taken over is not here" },
         _ => Action::Nothing { why: "it runs" },
     }
 }
 
-fn retire(local: &Local) -> Action {
+fn reconcile_removed(local: &LocalState) -> Action {
     match local.process {
-        Process::Down => Action::Nothing { why: "it was removed: its data is kept" },
+        ProcessState::Down => Action::Nothing { why: "it was removed: its data is kept" },
         _ => Action::Retire,
     }
 }
 
-fn bootstrap(local: &Local) -> Action {
+fn reconcile_bootstrap(local: &LocalState) -> Action {
     match (&local.process, &local.data) {
-        (_, Data::Unknown) => Action::Nothing { why: "the data directory cannot be read" },
-        (Process::Down, Data::Empty) => Action::Initialise,
+        (_, DataDirState::Unknown) => Action::Nothing { why: "the data directory cannot be read" },
+        (ProcessState::Down, DataDirState::Empty) => Action::Initialise,
         // Resume its own interrupted `initdb`.
-        (Process::Down, _) if local.record.data == DataMark::Initialising => Action::Initialise,
-        (_, Data::Present { .. }) => Action::Nothing { why: "the data directory exists" },
+        (ProcessState::Down, _) if local.record.data == DataMark::Initialising => {
+            Action::Initialise
+        }
+        (_, DataDirState::Present { .. }) => Action::Nothing { why: "the data directory exists" },
         _ => Action::Nothing { why: "the data directory is not empty" },
     }
 }
 
-fn sealed(promise: Epoch, local: &Local) -> Action {
+fn reconcile_sealed(promise: Epoch, local: &LocalState) -> Action {
     match &local.process {
-        Process::Down => match (&local.data, local.record.data) {
-            (Data::Present { .. }, DataMark::Intact) => Action::StartSealed { promise },
-            (Data::Present { .. }, _)
-                if local.record.offered && local.record.counts_for_nothing() =>
+        ProcessState::Down => match (&local.data, local.record.data) {
+            (DataDirState::Present { .. }, DataMark::Intact) => Action::StartSealed { promise },
+            (DataDirState::Present { .. }, _)
+                if local.record.offered && local.record.is_uncounted() =>
             {
                 Action::StartSealed { promise }
             }
-            (Data::Present { .. }, _) if mutant::without(Mutant::ReplacedCounts) => {
+            (DataDirState::Present { .. }, _) if mutant::without(Mutant::ReplacedCounts) => {
                 Action::StartSealed { promise }
             }
             // It still counts in no quorum, but is immediately available to the next primary.
-            (Data::Present { .. }, mark) if judgeable(mark, local) => {
+            (DataDirState::Present { .. }, mark) if can_check_lineage(mark, local) => {
                 Action::StartSealed { promise }
             }
-            (Data::Present { .. }, DataMark::Copied { .. }) => {
+            (DataDirState::Present { .. }, DataMark::Copied { .. }) => {
                 Action::Nothing { why: "its copy is not proven, and there is no primary to follow" }
             }
-            (Data::Present { .. }, DataMark::Foreign) => Action::Nothing {
+            (DataDirState::Present { .. }, DataMark::Foreign) => Action::Nothing {
                 why: "it was promoted by hand, and there is no primary to follow",
             },
             _ => Action::Nothing { why: "it has no data, and there is no primary to copy" },
         },
-        Process::Sealed { promise: kept, position: Some(_) }
-            if *kept >= promise && local.record.promised >= promise =>
+        ProcessState::Sealed { promise: promised, position: Some(_) }
+            if *promised >= promise && local.record.promised >= promise =>
         {
             Action::Nothing { why: "sealed" }
         }
-        Process::Following { epoch, .. } if *epoch >= promise => {
+        ProcessState::Following { epoch, .. } if *epoch >= promise => {
             Action::Nothing { why: "an older view of the state" }
         }
-        Process::Following { .. }
-            if !judgeable(local.record.data, local) && !local.record.offered =>
+        ProcessState::Following { .. }
+            if !can_check_lineage(local.record.data, local) && !local.record.offered =>
         {
             Action::Nothing { why: "its copy is not proven, so it counts in no quorum" }
         }
-        Process::Sealed { .. } | Process::Following { .. } => Action::Seal { promise },
-        Process::Primary { .. } | Process::Ending => Action::Nothing { why: "ending" },
+        ProcessState::Sealed { .. } | ProcessState::Following { .. } => Action::Seal { promise },
+        ProcessState::Primary { .. } | ProcessState::Exiting => Action::Nothing { why: "ending" },
     }
 }
 
 /// Checks whether the lineage can decide what to do with this data once sealing has fixed its WAL
 /// end. A clone qualifies if it can start without its source. Either way, it counts in no quorum
 /// until it has caught up again.
-fn judgeable(mark: DataMark, local: &Local) -> bool {
+fn can_check_lineage(mark: DataMark, local: &LocalState) -> bool {
     match mark {
         DataMark::Intact => true,
         // Data of unknown origin is not trusted. Adopted data cannot be queried until it has
@@ -366,7 +378,7 @@ fn judgeable(mark: DataMark, local: &Local) -> bool {
     }
 }
 
-fn primary(duty: &PrimaryDuty, local: &Local, now: BootTime) -> Action {
+fn reconcile_primary(duty: &PrimaryDuty, local: &LocalState, now: BootTime) -> Action {
     if local.record.ended >= duty.epoch && !mutant::without(Mutant::StopNotFinal) {
         return Action::Nothing { why: "the end of this epoch is recorded and reported" };
     }
@@ -377,36 +389,41 @@ fn primary(duty: &PrimaryDuty, local: &Local, now: BootTime) -> Action {
     }
     let leased = local.lease.is_some_and(|lease| lease.may_write(duty.epoch, now))
         || mutant::without(Mutant::NoLease);
-    let given = duty.waived && local.record.may_be_given(duty.epoch);
-    let granted = duty.stage == Stage::Granted && (given || local.record.may_hold(duty.epoch));
+    let overridden = duty.waived && local.record.may_hold_by_override(duty.epoch);
+    let granted =
+        duty.stage == TenureStage::Granted && (overridden || local.record.may_hold(duty.epoch));
     match &local.process {
-        Process::Sealed { position: Some(_), .. } if granted && now < local.no_part_until => {
+        ProcessState::Sealed { position: Some(_), .. }
+            if granted && now < local.failsafe_promise_until =>
+        {
             Action::Nothing { why: "it has promised a primary to take no part yet" }
         }
-        Process::Sealed { position: Some(_), .. } if granted => {
+        ProcessState::Sealed { position: Some(_), .. } if granted => {
             Action::Accept { epoch: duty.epoch }
         }
-        Process::Sealed { position: None, .. } if granted => Action::Seal { promise: duty.epoch },
-        Process::Primary { promoted: false, .. } => match duty.syncs.last() {
+        ProcessState::Sealed { position: None, .. } if granted => {
+            Action::Seal { promise: duty.epoch }
+        }
+        ProcessState::Primary { promoted: false, .. } => match duty.syncs.last() {
             Some(sync) if leased => Action::Promote { epoch: duty.epoch, sync: sync.clone() },
             _ => Action::Nothing { why: "the first renewal is not acknowledged yet" },
         },
-        Process::Primary { promoted: true, .. } if !leased => {
+        ProcessState::Primary { promoted: true, .. } if !leased => {
             Action::Nothing { why: "no renewal is acknowledged yet" }
         }
-        Process::Primary { promoted: true, confirmed, writes_open, .. } => {
+        ProcessState::Primary { promoted: true, confirmed, writes_open, .. } => {
             if let Some(target) = &duty.handover {
                 return Action::HandOver { epoch: duty.epoch, target: target.clone() };
             }
-            if !writes_open && let Some(sync) = opens_with(duty, confirmed.as_ref()) {
+            if !writes_open && let Some(sync) = sync_config_for_writes(duty, confirmed.as_ref()) {
                 return Action::OpenWrites { epoch: duty.epoch, sync: sync.clone() };
             }
             let newest = duty.syncs.last();
-            let is_confirmed = |c: &Confirmed| {
+            let is_confirmed = |c: &ConfirmedSync| {
                 c.syncs == duty.syncs || (duty.syncs.len() == 1 && c.syncs.last() == newest)
             };
             // Never return to an older configuration, even if a stale state asks for it.
-            let newer = |c: &Confirmed| c.syncs.last().map(|s| s.seq) > newest.map(|s| s.seq);
+            let newer = |c: &ConfirmedSync| c.syncs.last().map(|s| s.seq) > newest.map(|s| s.seq);
             if confirmed.as_ref().is_some_and(|c| is_confirmed(c) || newer(c)) || newest.is_none() {
                 return Action::Nothing { why: "primary" };
             }
@@ -420,69 +437,71 @@ fn primary(duty: &PrimaryDuty, local: &Local, now: BootTime) -> Action {
 /// may not yet. This is the last one it confirmed, which stays in effect until a newer one is
 /// confirmed. The newest may just have been committed and needs a barrier first; neither the
 /// barrier nor the opening may wait for the other.
-fn opens_with<'a>(
+fn sync_config_for_writes<'a>(
     duty: &'a PrimaryDuty,
-    confirmed: Option<&'a Confirmed>,
+    confirmed: Option<&'a ConfirmedSync>,
 ) -> Option<&'a SyncConfig> {
-    let (own, newest) = (confirmed.and_then(|c| c.syncs.last()), duty.syncs.last());
+    let (last_confirmed, newest) = (confirmed.and_then(|c| c.syncs.last()), duty.syncs.last());
     match duty.stage {
-        Stage::Active { .. } if mutant::without(Mutant::OpensWithNewest) => newest,
-        Stage::Active { .. } if mutant::without(Mutant::NoBarrier) => own.or(newest),
-        Stage::Active { .. } => own,
-        _ if mutant::without(Mutant::OpensBeforeActive) => own.or(newest),
+        TenureStage::Active { .. } if mutant::without(Mutant::OpensWithNewest) => newest,
+        TenureStage::Active { .. } if mutant::without(Mutant::NoBarrier) => {
+            last_confirmed.or(newest)
+        }
+        TenureStage::Active { .. } => last_confirmed,
+        _ if mutant::without(Mutant::OpensBeforeActive) => last_confirmed.or(newest),
         _ => None,
     }
 }
 
-fn follow(duty: &FollowDuty, local: &Local) -> Action {
+fn reconcile_standby(duty: &StandbyDuty, local: &LocalState) -> Action {
     if local.record.promised > duty.epoch {
         return Action::Nothing { why: "it has promised a later epoch" };
     }
     // Selects only the WAL source. Rewinds and lineage checks always use the primary.
-    let stream = || if local.upstream_lost { duty.from_primary() } else { duty.clone() };
-    let copy_anew = copy_anew(duty, local);
+    let stream = || if local.upstream_lost { duty.without_upstream() } else { duty.clone() };
+    let reinitialize = reinit_requested(duty, local);
     // It was started as a candidate for an operator override, and another member was chosen.
-    let passed_over = local.record.offered && !judgeable(local.record.data, local);
+    let not_chosen = local.record.offered && !can_check_lineage(local.record.data, local);
     match &local.process {
-        Process::Down => follow_from_stopped(duty, stream, local),
+        ProcessState::Down => reconcile_stopped_standby(duty, stream, local),
         // Externally promoted data is not trusted, whatever state it runs in.
-        Process::Sealed { .. } | Process::Following { .. }
+        ProcessState::Sealed { .. } | ProcessState::Following { .. }
             if local.record.data == DataMark::Foreign =>
         {
             Action::Rewind(duty.clone())
         }
         // A start may wait forever for WAL that no member has.
-        Process::Sealed { position: None, .. } if copy_anew || passed_over => {
+        ProcessState::Sealed { position: None, .. } if reinitialize || not_chosen => {
             Action::Clone(duty.clone())
         }
-        Process::Sealed { position: None, .. } => Action::Seal { promise: duty.epoch },
+        ProcessState::Sealed { position: None, .. } => Action::Seal { promise: duty.epoch },
         // Promise an epoch before taking its WAL, so that a stale state can never win later.
-        Process::Sealed { .. } if local.record.promised < duty.epoch => {
+        ProcessState::Sealed { .. } if local.record.promised < duty.epoch => {
             Action::Seal { promise: duty.epoch }
         }
-        Process::Sealed { position: Some(at), .. } if at.wal_epoch > duty.epoch => {
+        ProcessState::Sealed { position: Some(at), .. } if at.wal_epoch > duty.epoch => {
             Action::Nothing { why: "an older view of the state" }
         }
-        Process::Sealed { position: Some(at), .. } => {
+        ProcessState::Sealed { position: Some(at), .. } => {
             match duty.lineage.relation_of(&at.lineage, at.wal_epoch, at.lsn) {
-                _ if local.source_lacks_wal || copy_anew || passed_over => {
+                _ if local.source_lacks_wal || reinitialize || not_chosen => {
                     Action::Clone(duty.clone())
                 }
-                Relation::Prefix => Action::Follow(stream()),
+                WalRelation::Prefix => Action::Follow(stream()),
                 _ if mutant::without(Mutant::FollowsDiverged) => Action::Follow(stream()),
-                Relation::Diverged { .. } => diverged(duty, local),
+                WalRelation::Diverged { .. } => reconcile_diverged(duty, local),
             }
         }
-        Process::Following { epoch, .. } if *epoch > duty.epoch => {
+        ProcessState::Following { epoch, .. } if *epoch > duty.epoch => {
             Action::Nothing { why: "an older view of the state" }
         }
-        Process::Following { epoch, address } if *epoch == duty.epoch => {
+        ProcessState::Following { epoch, address } if *epoch == duty.epoch => {
             let stream = stream();
             if *address != stream.streams_from().1 {
                 // Either the same server has a new address, or the source switches between primary
                 // and upstream. Both have only WAL of this epoch and its ancestors.
                 Action::Follow(stream)
-            } else if local.source_lacks_wal || copy_anew {
+            } else if local.source_lacks_wal || reinitialize {
                 Action::Clone(duty.clone())
             } else if duty.restart.is_some() && duty.restart == local.guard {
                 Action::Restart
@@ -492,47 +511,48 @@ fn follow(duty: &FollowDuty, local: &Local) -> Action {
         }
         // It missed a promotion, so its WAL end must be determined first. A clone that never became
         // consistent may not get that far without its source.
-        Process::Following { .. } if !judgeable(local.record.data, local) => {
+        ProcessState::Following { .. } if !can_check_lineage(local.record.data, local) => {
             Action::Clone(duty.clone())
         }
-        Process::Following { .. } => Action::Seal { promise: duty.epoch },
-        Process::Primary { .. } | Process::Ending => Action::Nothing { why: "ending" },
+        ProcessState::Following { .. } => Action::Seal { promise: duty.epoch },
+        ProcessState::Primary { .. } | ProcessState::Exiting => Action::Nothing { why: "ending" },
     }
 }
 
 /// Checks whether a requested reinitialization is still to be done. Until the primary is active,
 /// this member may be the last with an epoch's WAL, so no request may discard its data.
-fn copy_anew(duty: &FollowDuty, local: &Local) -> bool {
-    duty.active && duty.expendable && duty.copy_anew.is_some_and(|id| local.record.copied_for < id)
+fn reinit_requested(duty: &StandbyDuty, local: &LocalState) -> bool {
+    duty.active
+        && duty.expendable
+        && duty.reinitialize.is_some_and(|id| local.record.copied_for < id)
 }
 
-fn follow_from_stopped(
-    duty: &FollowDuty,
-    stream: impl FnOnce() -> FollowDuty,
-    local: &Local,
+fn reconcile_stopped_standby(
+    duty: &StandbyDuty,
+    stream: impl FnOnce() -> StandbyDuty,
+    local: &LocalState,
 ) -> Action {
-    let lacking = local.source_lacks_wal || copy_anew(duty, local);
-    let spent = local.rewind_failed || local.unstartable || lacking;
+    let needs_clone = local.source_lacks_wal || reinit_requested(duty, local);
+    let unusable = local.rewind_failed || local.unstartable || needs_clone;
     match (&local.data, local.record.data) {
-        (Data::Unknown, _) => Action::Nothing { why: "the data directory cannot be read" },
-        (Data::Empty | Data::Incomplete, _) | (_, DataMark::Replacing | DataMark::Initialising) => {
-            Action::Clone(duty.clone())
-        }
-        (Data::Present { .. }, _) if spent => Action::Clone(duty.clone()),
+        (DataDirState::Unknown, _) => Action::Nothing { why: "the data directory cannot be read" },
+        (DataDirState::Empty | DataDirState::Incomplete, _)
+        | (_, DataMark::Replacing | DataMark::Initialising) => Action::Clone(duty.clone()),
+        (DataDirState::Present { .. }, _) if unusable => Action::Clone(duty.clone()),
         // Do not even start it: a later epoch may get its timeline ID.
-        (Data::Present { .. }, DataMark::Foreign) => diverged(duty, local),
+        (DataDirState::Present { .. }, DataMark::Foreign) => reconcile_diverged(duty, local),
         // It may need WAL from its clone source to become consistent.
-        (Data::Present { .. }, DataMark::Copied { source, .. }) if source == duty.epoch => {
+        (DataDirState::Present { .. }, DataMark::Copied { source, .. }) if source == duty.epoch => {
             Action::StartFollowing(stream())
         }
-        (Data::Present { .. }, mark) if judgeable(mark, local) => {
+        (DataDirState::Present { .. }, mark) if can_check_lineage(mark, local) => {
             Action::StartSealed { promise: duty.epoch }
         }
-        (Data::Present { .. }, _) => Action::Clone(duty.clone()),
+        (DataDirState::Present { .. }, _) => Action::Clone(duty.clone()),
     }
 }
 
-fn diverged(duty: &FollowDuty, local: &Local) -> Action {
+fn reconcile_diverged(duty: &StandbyDuty, local: &LocalState) -> Action {
     if !duty.active && !duty.counted && !mutant::without(Mutant::RewindAtOnce) {
         // Until the primary is active, this member may be the one that covers the previous epoch.
         // Discard its data only if the primary is waiting for this very member.

@@ -4,12 +4,12 @@
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, SystemId};
 use serde::{Deserialize, Serialize};
 
-use crate::adoption::Adopted;
+use crate::adoption::AdoptedData;
 use crate::generation::Generation;
 use crate::mutant::{self, Mutant};
-use crate::observation::Data;
-use crate::place::{Part, Place, Reached};
-use crate::restore::Displaced;
+use crate::observation::DataDirState;
+use crate::place::{DurableLsn, ExternalVolume, VolumeIdentity};
+use crate::restore::DisplacedData;
 
 /// The durable record of a member. It is stored outside the data directory so that a rewind or
 /// clone does not replace it.
@@ -55,20 +55,20 @@ pub struct MemberRecord {
     pub life: u64,
     /// Volume on which the data was last seen; `None` in records from older versions.
     #[serde(default)]
-    pub place: Option<Place>,
+    pub place: Option<VolumeIdentity>,
     /// Last LSN known to be on disk, while the data counts in quorums.
     #[serde(default)]
-    pub reached: Option<Reached>,
+    pub reached: Option<DurableLsn>,
     /// External WAL and tablespace directories, with the volumes on which they were last seen.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub parts: Vec<Part>,
+    pub parts: Vec<ExternalVolume>,
     /// Whether uncounted data is started anyway, because the operator accepts data loss and it may
     /// be all that is left. It still counts in no quorum.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub offered: bool,
     /// State of the original data, while it is set aside for a restore and may be put back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub displaced: Option<Displaced>,
+    pub displaced: Option<DisplacedData>,
 }
 
 /// Maximum number of emptied guards in the record.
@@ -130,7 +130,7 @@ impl MemberRecord {
     /// Forgets the epochs promised and held in an earlier incarnation of the cluster, which was
     /// removed and whose data is gone or worthless by itself. Keeps the guard history and the
     /// control plane generation.
-    pub fn begin_anew(&mut self, system_id: Option<SystemId>) {
+    pub fn reset_for_new_cluster(&mut self, system_id: Option<SystemId>) {
         let (cluster, member) = (self.cluster.clone(), self.member.clone());
         let (running, emptied) = (self.running.take(), std::mem::take(&mut self.emptied));
         let generation = self.generation;
@@ -140,7 +140,7 @@ impl MemberRecord {
     /// Records data that exists although the record knows of none. `known` means that it has run
     /// under this record: older versions did not store the system identifier after a record was
     /// lost. Any other data is not known to be complete, and is marked as an unproven clone.
-    pub fn meet(&mut self, system_id: SystemId, known: bool) {
+    pub fn record_found_data(&mut self, system_id: SystemId, known: bool) {
         if self.system_id.is_some() || self.data != DataMark::Intact {
             return;
         }
@@ -151,15 +151,15 @@ impl MemberRecord {
     }
 
     /// Marks the existing data as intact, so that it counts from now on.
-    pub fn trust(&mut self, data: &Data) {
+    pub fn mark_intact(&mut self, data: &DataDirState) {
         self.data = DataMark::Intact;
-        if let Data::Present { system_id } = data {
+        if let DataDirState::Present { system_id } = data {
             self.system_id = Some(*system_id);
         }
     }
 
     /// Checks whether this member has adopted the cluster's initial data.
-    pub fn has_taken(&self, adopted: &Adopted) -> bool {
+    pub fn has_adopted(&self, adopted: &AdoptedData) -> bool {
         self.life == adopted.life
             && self.system_id == Some(adopted.system_id)
             && (self.held, self.ended) == (adopted.base, adopted.base)
@@ -168,14 +168,14 @@ impl MemberRecord {
 
     /// Checks whether the record describes deleted data of a cluster with a different system
     /// identifier, so that its promises do not apply.
-    pub fn is_of_another(&self, data: &Data, system_id: Option<SystemId>) -> bool {
+    pub fn is_for_other_cluster(&self, data: &DataDirState, system_id: Option<SystemId>) -> bool {
         let other = self.system_id.is_some_and(|own| system_id.is_some_and(|id| id != own));
-        *data == Data::Empty && other
+        *data == DataDirState::Empty && other
     }
 
     /// Checks whether this member bootstrapped the data with this system identifier, and nothing
     /// has happened to it since.
-    pub fn has_made(&self, system_id: SystemId) -> bool {
+    pub fn has_bootstrapped(&self, system_id: SystemId) -> bool {
         let first = Epoch(1);
         self.system_id == Some(system_id)
             && (self.held, self.ended, self.promised) == (first, first, Epoch(0))
@@ -186,22 +186,22 @@ impl MemberRecord {
     pub fn hold(&mut self, epoch: Epoch) {
         self.held = self.held.max(epoch);
         if self.led.last() != Some(&epoch) {
-            keep_last(&mut self.led, epoch, LED_MAX);
+            push_bounded(&mut self.led, epoch, LED_MAX);
         }
     }
 
     /// Checks whether data that last ran as primary of `led` was promoted outside Quorate. An epoch
     /// that the member held before its data was replaced does not count: then old data was put
     /// back.
-    pub fn was_led_by_nobodys_leave(&self, led: Epoch) -> bool {
+    pub fn was_promoted_externally(&self, led: Epoch) -> bool {
         led > self.held && !self.led.contains(&led)
     }
 
     /// Records that the last process tree has exited. It is added to the emptied guards only if
     /// that is `proven`.
-    pub fn note_ended(&mut self, proven: bool) {
+    pub fn record_exit(&mut self, proven: bool) {
         if let Some(guard) = self.running.take().filter(|_| proven) {
-            keep_last(&mut self.emptied, guard, EMPTIED_MAX);
+            push_bounded(&mut self.emptied, guard, EMPTIED_MAX);
         }
     }
 
@@ -212,20 +212,20 @@ impl MemberRecord {
 
     /// Checks whether the member may run `epoch` as primary by operator override, even if its data
     /// lacks WAL. No override applies to externally promoted data or an unfinished `initdb`.
-    pub fn may_be_given(&self, epoch: Epoch) -> bool {
-        self.may_run(epoch) && self.counts_for_nothing()
+    pub fn may_hold_by_override(&self, epoch: Epoch) -> bool {
+        self.may_run(epoch) && self.is_uncounted()
     }
 
     /// Checks whether the data is, or may be, an unproven clone. It may still be complete.
-    pub fn counts_for_nothing(&self) -> bool {
+    pub fn is_uncounted(&self) -> bool {
         matches!(self.data, DataMark::Copied { .. } | DataMark::Replacing)
     }
 
     /// Checks whether uncounted data is worth starting as a candidate for an operator override. It
     /// is not if part of it was discarded, in which case the record has no system identifier.
-    pub fn may_be_whole(&self) -> bool {
-        let given_up = self.data == DataMark::Replacing && self.system_id.is_none();
-        self.counts_for_nothing() && !given_up
+    pub fn may_be_complete(&self) -> bool {
+        let discarded = self.data == DataMark::Replacing && self.system_id.is_none();
+        self.is_uncounted() && !discarded
     }
 
     fn may_run(&self, epoch: Epoch) -> bool {
@@ -235,9 +235,9 @@ impl MemberRecord {
 }
 
 /// Appends `newest` and drops the oldest entries beyond `max_len`.
-fn keep_last<T>(all: &mut Vec<T>, newest: T, most: usize) {
-    all.push(newest);
-    all.drain(..all.len().saturating_sub(most));
+fn push_bounded<T>(items: &mut Vec<T>, newest: T, max_len: usize) {
+    items.push(newest);
+    items.drain(..items.len().saturating_sub(max_len));
 }
 
 #[cfg(test)]
@@ -246,16 +246,16 @@ mod tests {
     use crate::fixture::{cluster, m};
 
     #[test]
-    fn data_of_an_own_epoch_that_was_put_back_was_not_promoted_by_hand() {
+    fn reverted_data_of_own_epoch_is_not_an_external_promotion() {
         let mut record = MemberRecord::new(cluster(), m("a"));
-        assert!(record.was_led_by_nobodys_leave(Epoch(2)));
+        assert!(record.was_promoted_externally(Epoch(2)));
         record.hold(Epoch(2));
-        assert!(!record.was_led_by_nobodys_leave(Epoch(2)));
+        assert!(!record.was_promoted_externally(Epoch(2)));
         // The data was rewound since, which resets `held`.
         record.held = Epoch(0);
-        assert!(!record.was_led_by_nobodys_leave(Epoch(2)));
+        assert!(!record.was_promoted_externally(Epoch(2)));
         for other in [1, 3] {
-            assert!(record.was_led_by_nobodys_leave(Epoch(other)), "{other}");
+            assert!(record.was_promoted_externally(Epoch(other)), "{other}");
         }
     }
 }

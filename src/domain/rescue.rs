@@ -20,19 +20,19 @@ use quorate_types::{Epoch, MemberName, NodeName, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::alarm::bounded;
-use crate::apply::{close, record};
+use crate::apply::{close_epoch, record_event};
 use crate::event::EventKind;
 use crate::generation::Generation;
-use crate::state::{CloseReason, ClusterState, ControlState, Phase};
+use crate::state::{CloseReason, ClusterPhase, ClusterState, ControlState};
 
 /// Margin by which the epoch is raised above all known epochs. An epoch known only to a member that
 /// is unreachable, or has lost its record, must not be granted again. Each skipped epoch allows for
 /// one such promotion.
-pub const UNSEEN_EPOCHS: u64 = 100;
+pub const RECOVERY_EPOCH_GAP: u64 = 100;
 
 /// Verification state, set while a cluster's state is not proven to be the newest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Verify {
+pub struct Verification {
     /// Whether the epoch has been raised above all that members know.
     pub raised: bool,
     /// Members on nodes declared permanently lost. They are not waited for.
@@ -47,7 +47,7 @@ pub struct Verify {
 /// Source of a recovered control plane state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Source {
+pub enum RecoverySource {
     /// The store of a surviving controller.
     Survivor,
     /// A saved snapshot.
@@ -59,7 +59,7 @@ pub enum Source {
 pub struct Recovery {
     /// The new generation.
     pub generation: Generation,
-    pub source: Source,
+    pub source: RecoverySource,
     /// Name of the generation's first controller.
     pub node: String,
     /// User who ran the recovery.
@@ -81,7 +81,7 @@ pub struct Recovery {
 pub fn recover(state: &mut ControlState, recovery: &Recovery) {
     for cluster in state.clusters.values_mut() {
         if !recovery.proven {
-            doubt(cluster, recovery);
+            begin_verification(cluster, recovery);
         }
         let event = EventKind::ControlPlaneRecovered {
             generation: recovery.generation,
@@ -93,38 +93,39 @@ pub fn recover(state: &mut ControlState, recovery: &Recovery) {
             proven: recovery.proven,
             members_complete: recovery.members_complete,
         };
-        record(cluster, recovery.at, event);
+        record_event(cluster, recovery.at, event);
     }
 }
 
-fn doubt(cluster: &mut ClusterState, recovery: &Recovery) {
+fn begin_verification(cluster: &mut ClusterState, recovery: &Recovery) {
     if cluster.open_tenure().is_some() {
-        close(cluster, recovery.at, CloseReason::Recovered, false);
+        close_epoch(cluster, recovery.at, CloseReason::Recovered, false);
     } else if let Some(tenure) = &mut cluster.tenure {
         // The proven stop applies only to this epoch; a later one may have been granted since.
         tenure.stopped = false;
     }
-    crate::failsafe::doubt(cluster);
+    crate::failsafe::assume_failsafe(cluster);
     // A running switchover belongs to an epoch that is over.
     crate::apply::abandon_operation(cluster, recovery.at, "the control plane was recovered");
     let is_lost = |node: &NodeName| recovery.lost.iter().any(|lost| lost == node.as_str());
     let on_lost = cluster.members.iter().filter(|(_, m)| is_lost(&m.node));
     let lost = on_lost.map(|(name, _)| name.clone()).collect();
-    cluster.verify = Some(Verify { raised: false, lost, complete: recovery.members_complete });
+    cluster.verify =
+        Some(Verification { raised: false, lost, complete: recovery.members_complete });
 }
 
 impl ClusterState {
     /// Returns the members that must report before the epoch is raised: all that are not declared
     /// lost.
-    pub fn to_be_heard(&self) -> impl Iterator<Item = &MemberName> {
+    pub fn members_to_verify(&self) -> impl Iterator<Item = &MemberName> {
         let lost = |m: &&MemberName| self.verify.as_ref().is_some_and(|v| v.lost.contains(*m));
         self.members.keys().filter(move |m| !lost(m))
     }
 
     /// Checks whether the recovered state predates the cluster's data: it was saved before the
     /// bootstrap, and a member knows later epochs.
-    pub fn outlived(&self, known: Epoch) -> bool {
-        self.verify.is_some() && self.phase != Phase::Running && known > Epoch(1)
+    pub fn predates_data(&self, known: Epoch) -> bool {
+        self.verify.is_some() && self.phase != ClusterPhase::Running && known > Epoch(1)
     }
 }
 

@@ -17,33 +17,33 @@ use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Grant, Rejection};
-use crate::desired::Desired;
-use crate::observation::{Data, Restored};
-use crate::place::Reached;
+use crate::desired::DesiredState;
+use crate::observation::{DataDirState, RestoredData};
+use crate::place::DurableLsn;
 use crate::record::{DataMark, MemberRecord};
 use crate::state::{ClusterState, Operation, OperationKind};
 
 /// Record fields of the data that was set aside for a restore, kept while it may be put back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Displaced {
+pub struct DisplacedData {
     /// ID of the restore operation.
     pub operation: u64,
     pub data: DataMark,
     /// Highest epoch that the data held as primary.
     pub held: Epoch,
     /// Last LSN known to be on disk.
-    pub reached: Option<Reached>,
+    pub reached: Option<DurableLsn>,
 }
 
 /// A member's next step in a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Task {
+pub enum RestoreTask {
     /// Check that the restored data is present and can be started.
-    Look { operation: u64 },
+    Inspect { operation: u64 },
     /// Set the member's data aside, and move the restored data into its place.
-    Place { operation: u64 },
+    Install { operation: u64 },
     /// Put the member's own data back.
-    TakeBack {
+    RollBack {
         /// ID of the operation that set it aside.
         operation: u64,
     },
@@ -51,28 +51,31 @@ pub enum Task {
 
 /// Returns the restore step that `member` must perform before anything else, given its desired
 /// state.
-pub fn task(
+pub fn restore_task(
     state: &ClusterState,
     member: &MemberName,
-    wanted: &Desired,
+    wanted: &DesiredState,
     record: &MemberRecord,
-) -> Option<Task> {
-    let own = state.restoring().filter(|(_, chosen)| *chosen == member).map(|(op, _)| op.id);
+) -> Option<RestoreTask> {
+    let own_restore =
+        state.pending_restore().filter(|(_, chosen)| *chosen == member).map(|(op, _)| op.id);
     let displaced = record.displaced.map(|d| d.operation);
     match (wanted, displaced) {
         // Another member is primary.
-        (Desired::Follow(_), Some(operation)) => Some(Task::TakeBack { operation }),
-        (Desired::Sealed { .. }, Some(operation)) => {
+        (DesiredState::Follow(_), Some(operation)) => Some(RestoreTask::RollBack { operation }),
+        (DesiredState::Sealed { .. }, Some(operation)) => {
             let ended = state.operation.as_ref().is_none_or(|op| op.id != operation);
-            let unfinished = record.data == DataMark::Replacing && own.is_some();
+            let unfinished = record.data == DataMark::Replacing && own_restore.is_some();
             match ended {
-                true => Some(Task::TakeBack { operation }),
-                false => unfinished.then_some(Task::Place { operation }),
+                true => Some(RestoreTask::RollBack { operation }),
+                false => unfinished.then_some(RestoreTask::Install { operation }),
             }
         }
-        (Desired::Sealed { .. }, None) => own.map(|operation| Task::Place { operation }),
-        (Desired::Follow(_) | Desired::Primary(_), None) => {
-            own.map(|operation| Task::Look { operation })
+        (DesiredState::Sealed { .. }, None) => {
+            own_restore.map(|operation| RestoreTask::Install { operation })
+        }
+        (DesiredState::Follow(_) | DesiredState::Primary(_), None) => {
+            own_restore.map(|operation| RestoreTask::Inspect { operation })
         }
         _ => None,
     }
@@ -80,10 +83,10 @@ pub fn task(
 
 impl MemberRecord {
     /// Returns the restore status to report, as far as the record knows it.
-    pub fn restored(&self) -> Option<Restored> {
+    pub fn restore_status(&self) -> Option<RestoredData> {
         let operation = self.displaced?.operation;
         let placed = self.data != DataMark::Replacing;
-        Some(Restored { operation, placed, problem: String::new() })
+        Some(RestoredData { operation, placed, problem: String::new() })
     }
 
     /// Records that the data is about to be set aside for this restore. The directory is unusable
@@ -91,7 +94,7 @@ impl MemberRecord {
     pub fn displace(&mut self, operation: u64) {
         if self.displaced.is_none_or(|d| d.operation != operation) {
             let (data, held, reached) = (self.data, self.held, self.reached);
-            self.displaced = Some(Displaced { operation, data, held, reached });
+            self.displaced = Some(DisplacedData { operation, data, held, reached });
         }
         (self.data, self.held, self.reached) = (DataMark::Replacing, Epoch(0), None);
         self.offered = false;
@@ -99,8 +102,8 @@ impl MemberRecord {
 
     /// Records that the restored data is in place. It counts in no quorum, and can become primary
     /// only by operator override.
-    pub fn take_restored(&mut self, data: &Data) {
-        if let Data::Present { system_id } = data {
+    pub fn record_restored(&mut self, data: &DataDirState) {
+        if let DataDirState::Present { system_id } = data {
             self.system_id = Some(*system_id);
         }
         (self.data, self.offered) = (DataMark::Copied { source: Epoch(0), until: None }, true);
@@ -108,11 +111,14 @@ impl MemberRecord {
 
     /// Records that the original data is back or, if it is lost, that the current data must be
     /// cloned again.
-    pub fn take_back(&mut self, is_back: bool) {
-        let Some(was) = self.displaced.take() else { return };
+    pub fn undo_restore(&mut self, is_back: bool) {
+        let Some(original) = self.displaced.take() else { return };
         self.offered = false;
         match is_back {
-            true => (self.data, self.held, self.reached) = (was.data, was.held, was.reached),
+            true => {
+                (self.data, self.held, self.reached) =
+                    (original.data, original.held, original.reached)
+            }
             false => self.data = DataMark::Copied { source: Epoch(0), until: None },
         }
     }
@@ -120,7 +126,7 @@ impl MemberRecord {
 
 impl ClusterState {
     /// Returns the running restore operation and its member, until it is granted an epoch.
-    pub fn restoring(&self) -> Option<(&Operation, &MemberName)> {
+    pub fn pending_restore(&self) -> Option<(&Operation, &MemberName)> {
         let op = self.operation.as_ref().filter(|op| op.epoch == self.epoch)?;
         match &op.kind {
             OperationKind::Restore { member } => Some((op, member)),
@@ -130,8 +136,8 @@ impl ClusterState {
 }
 
 /// During a restore, rejects any grant except to the restoring member for its restored data.
-pub(super) fn expect_restored(state: &ClusterState, grant: &Grant) -> Result<(), Rejection> {
-    let Some((op, member)) = state.restoring() else { return Ok(()) };
+pub(super) fn check_restore_grant(state: &ClusterState, grant: &Grant) -> Result<(), Rejection> {
+    let Some((op, member)) = state.pending_restore() else { return Ok(()) };
     let restored = grant.member == *member
         && grant.accept_data_loss == Some(op.id)
         && grant.uncounted.contains(member);

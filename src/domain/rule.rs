@@ -12,12 +12,12 @@ pub struct Rule {
     /// Hint for the operator; empty if the condition resolves itself or the message already says
     /// what to do.
     pub hint: &'static str,
-    pub code: Code,
+    pub code: RuleCode,
 }
 
 /// Category of a refusal, for callers to tell them apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Code {
+pub enum RuleCode {
     /// The request is malformed.
     Invalid,
     /// The target does not exist.
@@ -48,7 +48,7 @@ macro_rules! rules {
         #[macro_export]
         macro_rules! rule {
             $($(($name) => {
-                $crate::rule::Rule { name: $name, hint: $hint, code: $crate::rule::Code::$code }
+                $crate::rule::Rule { name: $name, hint: $hint, code: $crate::rule::RuleCode::$code }
             };)+)+
         }
 
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_stands_once() {
+    fn rule_names_are_unique() {
         let names: std::collections::BTreeSet<&str> = Rule::ALL.iter().map(|r| r.name).collect();
         assert_eq!(names.len(), Rule::ALL.len());
     }

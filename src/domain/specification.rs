@@ -17,15 +17,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-pub use keys::{Form, KEYS, Key};
+pub use keys::{OptionKind, SPEC_OPTIONS, SpecOption};
 pub use patroni::patroni_equivalent;
-pub use problems::{KILL_MARGIN_MS_MIN, Problem, entries, problems, refused_change, unsound};
-pub use secrets::{NOT_SHOWN, is_secret_name, may_be_secret, shown_value, without_options};
+pub use problems::{
+    ConfigProblem, KILL_MARGIN_MS_MIN, change_problem, fatal_problem, validate_entries,
+    validate_spec,
+};
+pub use secrets::{REDACTED, is_secret_name, may_be_secret, redacted_value, without_auth_options};
 pub use settings::{
-    FORMER, OWNED, OwnedSetting, former_reason, former_value, is_setting_name, owned_reason,
+    FORMERLY_CONFIGURABLE, MANAGED_SETTINGS, ManagedSetting, former_reason, former_value,
+    is_setting_name, managed_setting,
 };
 
-pub use stored::{Destination, Merged, STORED_FILE, StoredSpec};
+pub use stored::{MergeDestination, MergedSpec, STORED_SPEC_FILE, StoredSpec};
 
 use quorate_types::WallMillis;
 
@@ -37,7 +41,7 @@ pub const REVISIONS_MAX: usize = 10;
 /// Maximum number of changes in one event.
 pub const CHANGES_MAX: usize = 20;
 /// Maximum number of pending-restart settings in a member's report.
-pub const PENDING_MAX: usize = 16;
+pub const PENDING_SETTINGS_MAX: usize = 16;
 /// Maximum total bytes of names, values and lines in one spec. Ten revisions are retained, and each
 /// is a Raft log entry.
 pub const SPEC_BYTES_MAX: usize = 64 * 1024;
@@ -116,17 +120,17 @@ impl SpecChange {
     }
 
     /// Returns the change as shown to users, with possible secrets redacted.
-    pub fn shown(&self) -> Self {
+    pub fn redacted(&self) -> Self {
         self.without_secrets(may_be_secret)
     }
 
     fn without_secrets(&self, is_hidden: fn(&str) -> bool) -> Self {
-        let harmless = |text: &String| match self.key.as_str() {
-            "hba" => bounded(&without_options(text)),
-            key if is_hidden(key) => NOT_SHOWN.to_owned(),
+        let redact = |text: &String| match self.key.as_str() {
+            "hba" => bounded(&without_auth_options(text)),
+            key if is_hidden(key) => REDACTED.to_owned(),
             _ => bounded(text),
         };
-        let text = |text: &Option<String>| text.as_ref().map(harmless);
+        let text = |text: &Option<String>| text.as_ref().map(redact);
         Self { key: bounded(&self.key), old: text(&self.old), new: text(&self.new) }
     }
 }
@@ -146,8 +150,8 @@ pub struct PendingSetting {
 
 impl PendingSetting {
     /// Returns the running and wanted values, with secrets redacted.
-    pub fn shown_values(&self) -> (&str, &str) {
-        (shown_value(&self.name, &self.running), shown_value(&self.name, &self.wanted))
+    pub fn redacted_values(&self) -> (&str, &str) {
+        (redacted_value(&self.name, &self.running), redacted_value(&self.name, &self.wanted))
     }
 }
 
@@ -173,7 +177,7 @@ pub struct SettingsReport {
     /// PostgreSQL major version; 0 if unknown.
     #[serde(default)]
     pub major: u32,
-    /// Settings that wait for a restart, at most [`PENDING_MAX`].
+    /// Settings that wait for a restart, at most [`PENDING_SETTINGS_MAX`].
     #[serde(default)]
     pub pending: Vec<PendingSetting>,
     /// Set if PostgreSQL rejects the spec. The last good settings stay in effect.
@@ -193,7 +197,7 @@ pub struct SettingsReport {
 impl SettingsReport {
     /// Truncates lists and texts to the limits for storage and transmission.
     pub fn bounded(mut self) -> Self {
-        self.pending.truncate(PENDING_MAX);
+        self.pending.truncate(PENDING_SETTINGS_MAX);
         for p in &mut self.pending {
             p.running = bounded(&p.running);
             p.wanted = bounded(&p.wanted);
@@ -226,7 +230,7 @@ impl ClusterSpec {
     }
 
     /// Returns the total size in bytes of all operator-supplied text.
-    pub fn bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         let parameters = self.parameters.iter().map(|(k, v)| k.len() + v.len());
         let lines = self.hba.iter().chain(&self.ident).map(String::len);
         let roles = self.roles.iter().map(|r| {
@@ -243,7 +247,7 @@ impl ClusterSpec {
 
 /// Returns the differences between two specs, sorted by option name, followed by changed `hba` and
 /// `ident` lines.
-pub fn differences(old: &ClusterSpec, new: &ClusterSpec) -> Vec<SpecChange> {
+pub fn diff_specs(old: &ClusterSpec, new: &ClusterSpec) -> Vec<SpecChange> {
     let (a, b) = (keys(old), keys(new));
     let names: BTreeSet<&String> = a.keys().chain(b.keys()).collect();
     let mut changes = Vec::new();
@@ -254,8 +258,8 @@ pub fn differences(old: &ClusterSpec, new: &ClusterSpec) -> Vec<SpecChange> {
             changes.push(SpecChange { key: name.clone(), old: text(before), new: text(after) });
         }
     }
-    for key in KEYS {
-        if let Form::Lines { get, .. } = &key.form {
+    for key in SPEC_OPTIONS {
+        if let OptionKind::Lines { get, .. } = &key.kind {
             lines(key.name, get(old), get(new), &mut changes);
         }
     }
@@ -266,27 +270,27 @@ pub fn differences(old: &ClusterSpec, new: &ClusterSpec) -> Vec<SpecChange> {
 fn keys(spec: &ClusterSpec) -> BTreeMap<String, String> {
     let mut all = BTreeMap::new();
     let mut put = |key: &str, value: String| _ = all.insert(key.to_owned(), value);
-    for key in KEYS {
-        match &key.form {
-            Form::Mode => put(key.name, mode_name(spec.synchronous).to_owned()),
-            Form::Number { get, .. } => {
+    for key in SPEC_OPTIONS {
+        match &key.kind {
+            OptionKind::Mode => put(key.name, mode_name(spec.synchronous).to_owned()),
+            OptionKind::Number { get, .. } => {
                 if let Some(n) = get(spec) {
                     put(key.name, n.to_string());
                 }
             }
-            Form::Flag { get, .. } => put(key.name, get(spec).to_string()),
-            Form::Lines { .. } => {}
-            Form::Parameters => {
+            OptionKind::Flag { get, .. } => put(key.name, get(spec).to_string()),
+            OptionKind::Lines { .. } => {}
+            OptionKind::Parameters => {
                 for (name, value) in &spec.parameters {
                     put(&format!("parameters.{name}"), value.clone());
                 }
             }
-            Form::Roles => {
+            OptionKind::Roles => {
                 for role in &spec.roles {
                     put(&format!("role.{}", role.name), role_text(role));
                 }
             }
-            Form::Databases => {
+            OptionKind::Databases => {
                 for database in &spec.databases {
                     put(&format!("database.{}", database.name), database_text(database));
                 }
@@ -320,10 +324,10 @@ fn lines(key: &str, old: &[String], new: &[String], changes: &mut Vec<SpecChange
         return;
     }
     let before = changes.len();
-    let gone = old.iter().filter(|line| !new.contains(line));
-    changes.extend(gone.map(|line| SpecChange::new(key, Some(line), None)));
-    let come = new.iter().filter(|line| !old.contains(line));
-    changes.extend(come.map(|line| SpecChange::new(key, None, Some(line))));
+    let removed = old.iter().filter(|line| !new.contains(line));
+    changes.extend(removed.map(|line| SpecChange::new(key, Some(line), None)));
+    let added = new.iter().filter(|line| !old.contains(line));
+    changes.extend(added.map(|line| SpecChange::new(key, None, Some(line))));
     if changes.len() == before {
         let text = |n: usize| format!("{n} lines");
         let (a, b) = (text(old.len()), format!("{}, in another order", text(new.len())));

@@ -6,10 +6,10 @@
 use quorate_types::{Lsn, MemberName, Timeline};
 use serde::{Deserialize, Serialize};
 
-use crate::backup::Coverage;
-use crate::observation::Report;
-use crate::present::Present;
-use crate::state::Phase;
+use crate::backup::BackupCoverage;
+use crate::observation::MemberReport;
+use crate::present::LiveStatus;
+use crate::state::ClusterPhase;
 
 /// Maximum age of the backup process's status. It reports every second, so an older one means that
 /// it hangs or has exited.
@@ -18,7 +18,7 @@ pub(crate) const STALE_MS: u64 = 20_000;
 /// The state of a member of a standby cluster whose PostgreSQL runs and answers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Following {
+pub struct StandbyClusterMember {
     /// The timeline that it follows.
     pub timeline: Option<Timeline>,
     /// End of the WAL that it has replayed.
@@ -35,10 +35,10 @@ pub struct Following {
     pub hba: Vec<String>,
 }
 
-impl Following {
+impl StandbyClusterMember {
     /// Extracts the state from a member's report, unless it is stale. Both times are from the
     /// member's own clock.
-    pub fn of(report: &Report) -> Option<&Self> {
+    pub fn from_report(report: &MemberReport) -> Option<&Self> {
         let coverage = report.backups.as_ref()?;
         let age_ms = report.about.wall.0.saturating_sub(coverage.looked.0);
         coverage.following.as_ref().filter(|_| age_ms < STALE_MS)
@@ -51,26 +51,27 @@ pub struct StandbyCluster<'a> {
     /// The control plane that runs the primary; empty between a demotion and the next promotion.
     pub source: String,
     /// The members that replay.
-    pub following: Vec<(&'a MemberName, &'a Following)>,
+    pub following: Vec<(&'a MemberName, &'a StandbyClusterMember)>,
     /// Number of registered members.
     pub members: usize,
 }
 
 impl<'a> StandbyCluster<'a> {
     /// Builds the view of a standby cluster; `None` for any other cluster.
-    pub fn of(present: &Present<'a>) -> Option<Self> {
-        if present.state.phase != Phase::AwaitingMembers {
+    pub fn from_status(status: &LiveStatus<'a>) -> Option<Self> {
+        if status.state.phase != ClusterPhase::AwaitingMembers {
             return None;
         }
-        let source = Coverage::of_members(present.observations)?.follows?;
-        let state =
-            |name: &'a MemberName| Some((name, Following::of(&present.report_of(name)?.report)?));
-        let following = present.state.members.keys().filter_map(state).collect();
-        Some(Self { source, following, members: present.state.members.len() })
+        let source = BackupCoverage::from_observations(status.observations)?.follows?;
+        let state = |name: &'a MemberName| {
+            Some((name, StandbyClusterMember::from_report(&status.fresh_report(name)?.report)?))
+        };
+        let following = status.state.members.keys().filter_map(state).collect();
+        Some(Self { source, following, members: status.state.members.len() })
     }
 
     /// The state of one member, if it replays.
-    pub fn member(&self, name: &MemberName) -> Option<&'a Following> {
+    pub fn member(&self, name: &MemberName) -> Option<&'a StandbyClusterMember> {
         self.following.iter().find(|(member, _)| *member == name).map(|(_, state)| *state)
     }
 

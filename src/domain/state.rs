@@ -8,23 +8,23 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::Access;
-use crate::adoption::Adopted;
+use crate::access::AccessState;
+use crate::adoption::AdoptedData;
 use crate::alarm::Alarm;
 use crate::clusters::RemovedCluster;
-use crate::common::Common;
+use crate::common::CowArc;
 use crate::event::Event;
-use crate::lease::Timing;
-use crate::level::Level;
+use crate::lease::LeaseTiming;
+use crate::level::FeatureLevel;
 use crate::lineage::Lineage;
-use crate::membership::{Leaving, Removed};
+use crate::membership::{MemberTombstone, PendingRemoval};
 use crate::nodes::Nodes;
-use crate::observation::Sequence;
-use crate::operation::Later;
-use crate::rescue::Verify;
+use crate::observation::ReportSequence;
+use crate::operation::ScheduledAction;
+use crate::rescue::Verification;
 use crate::specification::{DatabaseSpec, RoleSpec, SpecRevision};
 use crate::sync::SyncConfig;
-use crate::token::Answered;
+use crate::token::CompletedRequest;
 pub use quorate_types::Tags;
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
 
@@ -39,7 +39,7 @@ pub const OPERATIONS_MAX: usize = 50;
 pub struct ControlState {
     /// Clusters by name. Copies of the state share unchanged clusters.
     #[serde(default)]
-    pub clusters: BTreeMap<ClusterName, Common<ClusterState>>,
+    pub clusters: BTreeMap<ClusterName, CowArc<ClusterState>>,
     /// The nodes of the control plane itself.
     #[serde(default)]
     pub nodes: Nodes,
@@ -47,11 +47,11 @@ pub struct ControlState {
     #[serde(default)]
     pub removed_clusters: VecDeque<RemovedCluster>,
     /// Feature level that every controller and agent supports, and that may be used.
-    #[serde(default, skip_serializing_if = "Level::is_first")]
-    pub level: Level,
+    #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
+    pub level: FeatureLevel,
     /// API access control and its audit log.
-    #[serde(default, skip_serializing_if = "Access::is_default")]
-    pub access: Access,
+    #[serde(default, skip_serializing_if = "AccessState::is_default")]
+    pub access: AccessState,
 }
 
 impl ControlState {
@@ -65,15 +65,15 @@ impl ControlState {
         if std::ptr::eq(self, before) {
             return Vec::new();
         }
-        let mut known = before.clusters.iter().peekable();
-        let mut is_changed = |name: &ClusterName, cluster: &Common<ClusterState>| {
+        let mut previous = before.clusters.iter().peekable();
+        let mut is_changed = |name: &ClusterName, cluster: &CowArc<ClusterState>| {
             // Fast path: nearly all clusters are unchanged, which avoids ordering their names.
-            if known.next_if(|(other, was)| was.is(cluster) && *other == name).is_some() {
+            if previous.next_if(|(other, old)| old.ptr_eq(cluster) && *other == name).is_some() {
                 return false;
             }
-            while known.next_if(|(other, _)| *other < name).is_some() {}
-            let was = known.next_if(|(other, _)| *other == name);
-            !was.is_some_and(|(_, was)| was.is(cluster))
+            while previous.next_if(|(other, _)| *other < name).is_some() {}
+            let old = previous.next_if(|(other, _)| *other == name);
+            !old.is_some_and(|(_, old)| old.ptr_eq(cluster))
         };
         let changed = self.clusters.iter().filter(|(name, cluster)| is_changed(name, cluster));
         changed.map(|(name, _)| name).collect()
@@ -92,10 +92,10 @@ pub struct ClusterState {
     /// changed. Bounded by `REVISIONS_MAX`.
     #[serde(default)]
     pub spec_history: VecDeque<SpecRevision>,
-    pub phase: Phase,
+    pub phase: ClusterPhase,
     /// Details of the initial data, if the cluster was adopted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub adopted: Option<Adopted>,
+    pub adopted: Option<AdoptedData>,
     /// Set once by `initdb` (or adoption), checked at every join.
     #[serde(default)]
     pub system_id: Option<SystemId>,
@@ -104,10 +104,10 @@ pub struct ClusterState {
     pub members: BTreeMap<MemberName, Member>,
     /// Members being removed. They still count in quorums until they are no longer needed.
     #[serde(default)]
-    pub leaving: BTreeMap<MemberName, Leaving>,
+    pub leaving: BTreeMap<MemberName, PendingRemoval>,
     /// Removed members, which cannot register again automatically.
     #[serde(default)]
-    pub removed: BTreeMap<MemberName, Removed>,
+    pub removed: BTreeMap<MemberName, MemberTombstone>,
     /// The highest epoch that was ever granted.
     #[serde(default)]
     pub epoch: Epoch,
@@ -132,13 +132,13 @@ pub struct ClusterState {
     pub scheduled: BTreeMap<u64, Operation>,
     /// Set while automatic failover is paused: no epoch is granted or closed.
     #[serde(default)]
-    pub paused: Option<Paused>,
+    pub paused: Option<ClusterPause>,
     /// Finished operations, oldest first, bounded by [`OPERATIONS_MAX`].
     #[serde(default)]
     pub finished: VecDeque<FinishedOperation>,
     /// Completed idempotent requests, oldest first, bounded by `REQUESTS_MAX`.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
-    pub requests: VecDeque<Answered>,
+    pub requests: VecDeque<CompletedRequest>,
     /// Times of the most recent epochs that ended in a crash, by the proposers' wall clocks.
     #[serde(default)]
     pub crashes: Vec<WallMillis>,
@@ -150,7 +150,7 @@ pub struct ClusterState {
     pub alarms: BTreeMap<MemberName, Vec<Alarm>>,
     /// Sequence number of each member's last notice recorded in the history.
     #[serde(default)]
-    pub noticed: BTreeMap<MemberName, Sequence>,
+    pub noticed: BTreeMap<MemberName, ReportSequence>,
     /// Last recorded epoch and LSN of the primary. Maintained only if `max_lag_bytes` is set.
     #[serde(default)]
     pub primary_end: Option<(Epoch, Lsn)>,
@@ -162,7 +162,7 @@ pub struct ClusterState {
     pub primary_end_at: WallMillis,
     /// Set after a control plane recovery, while this state is not proven to be the newest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub verify: Option<Verify>,
+    pub verify: Option<Verification>,
     /// ID of the next event.
     #[serde(default)]
     pub next_event: u64,
@@ -181,7 +181,7 @@ impl ClusterState {
             spec,
             spec_revision: first_revision(),
             spec_history: VecDeque::new(),
-            phase: Phase::AwaitingMembers,
+            phase: ClusterPhase::AwaitingMembers,
             adopted: None,
             system_id: None,
             members: BTreeMap::new(),
@@ -218,14 +218,16 @@ impl ClusterState {
 
     /// Returns the primary that is open for writes according to the replicated state.
     pub fn active_primary(&self) -> Option<&MemberName> {
-        self.open_tenure().filter(|t| matches!(t.stage, Stage::Active { .. })).map(|t| &t.member)
+        self.open_tenure()
+            .filter(|t| matches!(t.stage, TenureStage::Active { .. }))
+            .map(|t| &t.member)
     }
 
     /// Checks whether commits of `primary` may wait for `member`: it is eligible and not being
     /// removed.
-    pub fn may_confirm(&self, member: &MemberName, primary: &MemberName) -> bool {
+    pub fn may_acknowledge(&self, member: &MemberName, primary: &MemberName) -> bool {
         !self.leaving.contains_key(member)
-            && self.members.get(member).is_some_and(|m| m.may_confirm(primary))
+            && self.members.get(member).is_some_and(|m| m.may_acknowledge(primary))
     }
 
     /// Returns the newest synchronous configuration, which the primary must run with.
@@ -246,7 +248,7 @@ fn first_revision() -> u64 {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSpec {
     /// Timing of the lease protocol.
-    pub timing: Timing,
+    pub timing: LeaseTiming,
     /// `initdb` runs only once all of these have reported that they hold no data.
     pub bootstrap_members: Vec<MemberName>,
     /// Synchronous replication mode.
@@ -329,23 +331,23 @@ fn default_slot_ttl_ms() -> u64 {
 impl ClusterSpec {
     /// Returns the feature level that every node must support before this spec is committed. An
     /// older version would ignore the new options and apply later commands differently.
-    pub fn level(&self) -> Level {
+    pub fn required_level(&self) -> FeatureLevel {
         match self.early_takeover || self.encryption_required {
-            true => Level::SECOND,
-            false => Level::FIRST,
+            true => FeatureLevel::SECOND,
+            false => FeatureLevel::FIRST,
         }
     }
 
     /// Creates the default spec: one synchronous standby in quorum mode if there are other members.
     /// With two members, the primary may continue alone while the other is down.
-    pub fn of(bootstrap_members: Vec<MemberName>) -> Self {
+    pub fn new(bootstrap_members: Vec<MemberName>) -> Self {
         let (synchronous, write_quorum_min) = match bootstrap_members.len() {
             0 | 1 => (SynchronousMode::Async, 0),
             2 => (SynchronousMode::Quorum, 0),
             _ => (SynchronousMode::Quorum, 1),
         };
         Self {
-            timing: Timing::default(),
+            timing: LeaseTiming::default(),
             bootstrap_members,
             synchronous,
             write_quorum: 1,
@@ -383,7 +385,7 @@ pub enum SynchronousMode {
 /// Lifecycle phase of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Phase {
+pub enum ClusterPhase {
     /// Members are registering; no data exists.
     AwaitingMembers,
     /// This member is creating the data directory.
@@ -425,16 +427,16 @@ pub struct Member {
 
 impl Member {
     /// Checks whether the member may be promoted. A delayed standby would hold up a failover.
-    pub fn may_lead(&self) -> bool {
+    pub fn is_promotable(&self) -> bool {
         !self.tags.nofailover && self.tags.delay_ms == 0
     }
 
     /// Checks whether commits of `primary` may wait for this member. It must be promotable, because
     /// members of the write quorum are also failover candidates. It must stream directly from the
     /// primary, which has to see its acknowledgments.
-    pub fn may_confirm(&self, primary: &MemberName) -> bool {
+    pub fn may_acknowledge(&self, primary: &MemberName) -> bool {
         let follows = self.tags.replicatefrom.as_ref().is_none_or(|from| from == primary);
-        self.may_lead() && !self.tags.nosync && follows
+        self.is_promotable() && !self.tags.nosync && follows
     }
 }
 
@@ -447,10 +449,10 @@ pub struct Tenure {
     pub member: MemberName,
     /// The only guard incarnation that may run this epoch.
     pub guard: GuardId,
-    pub stage: Stage,
+    pub stage: TenureStage,
     /// Set when the epoch is closed. No lease renewal is acknowledged after that.
     #[serde(default)]
-    pub closed: Option<Closed>,
+    pub closed: Option<EpochClosure>,
     /// Whether the holder proved that it stopped, so that its lease need not expire first.
     #[serde(default)]
     pub stopped: bool,
@@ -470,7 +472,7 @@ pub struct Tenure {
 /// Progress of a tenure from grant to accepting writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Stage {
+pub enum TenureStage {
     /// Granted; PostgreSQL is still a sealed standby.
     Granted,
     /// Promoted to the epoch's timeline; writes are held back until the barrier.
@@ -485,7 +487,7 @@ pub enum Stage {
 
 /// Reason and time of an epoch's closure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Closed {
+pub struct EpochClosure {
     pub reason: CloseReason,
     /// Time of the closure, by the proposer's wall clock.
     pub at: WallMillis,
@@ -509,7 +511,7 @@ pub enum CloseReason {
     Failover,
     /// The control plane was manually recovered from a possibly stale state.
     Recovered,
-    /// Commits waited because the standbys could not connect to the primary. Needs `Level::THIRD`.
+    /// Commits waited because the standbys could not connect to the primary. Needs `FeatureLevel::THIRD`.
     Unreachable,
 }
 
@@ -532,7 +534,7 @@ pub struct Operation {
 
 /// A pause of automatic failover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Paused {
+pub struct ClusterPause {
     /// User who requested the pause.
     pub by: String,
     /// Start time, by the proposer's wall clock.
@@ -580,21 +582,21 @@ pub enum OperationKind {
         /// clone has caught up, whatever the operation's outcome.
         begun: bool,
     },
-    /// Make this member primary with data restored from a backup. Requires [`Level::SECOND`]. See
+    /// Make this member primary with data restored from a backup. Requires [`FeatureLevel::SECOND`]. See
     /// [`super::restore`].
     Restore { member: MemberName },
     /// Start an operation at a later time.
     Later {
         /// Start time, by the leader's wall clock.
         at: WallMillis,
-        what: Later,
+        what: ScheduledAction,
     },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinishedOperation {
     pub operation: Operation,
-    pub outcome: Outcome,
+    pub outcome: OperationOutcome,
     /// Finish time, by the proposer's wall clock.
     pub at: WallMillis,
 }
@@ -602,7 +604,7 @@ pub struct FinishedOperation {
 /// Result of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Outcome {
+pub enum OperationOutcome {
     /// This member is primary in a new epoch.
     Done {
         /// The new primary.

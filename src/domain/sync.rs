@@ -10,7 +10,7 @@ use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
 
 use crate::mutant::{self, Mutant};
-use crate::observation::Sealed;
+use crate::observation::SealedState;
 
 /// `synchronous_standby_names = 'ANY W (N)'` of one primary (PostgreSQL manual, section 20.6.2).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -82,7 +82,7 @@ impl SyncConfig {
 
     /// Returns the value for `synchronous_standby_names`, using plain member names. Empty means
     /// asynchronous.
-    pub fn setting(&self) -> String {
+    pub fn standby_names_setting(&self) -> String {
         if self.w == 0 {
             return String::new();
         }
@@ -118,7 +118,7 @@ impl SyncConfig {
 
     /// Checks whether the sealed members together have every commit acknowledged under this
     /// configuration.
-    fn covered_by(&self, sealed: &[&Sealed]) -> bool {
+    fn covered_by(&self, sealed: &[&SealedState]) -> bool {
         // The stopped, intact holder of this or a later epoch has every commit. So does any member
         // with a WAL record of a later epoch, because that epoch's first record came after its own
         // read quorum.
@@ -130,13 +130,13 @@ impl SyncConfig {
         if sealed.iter().any(|s| s.wal_epoch > self.epoch && !no_records) {
             return true;
         }
-        self.silenced_by(sealed)
+        self.commits_blocked_by(sealed)
     }
 
     /// Checks whether so many standbys are sealed that a primary with this configuration can no
     /// longer acknowledge commits. Only standbys prove that: a holder or a WAL record shows what
     /// was acknowledged, not that acknowledgments have stopped.
-    fn silenced_by(&self, sealed: &[&Sealed]) -> bool {
+    fn commits_blocked_by(&self, sealed: &[&SealedState]) -> bool {
         let have = sealed.iter().filter(|s| self.members.contains(&s.member)).count();
         self.read_quorum().is_some_and(|need| have >= need)
     }
@@ -154,7 +154,7 @@ impl fmt::Display for SyncConfig {
 
 /// A configuration that the sealed members do not cover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Uncovered {
+pub struct UncoveredConfig {
     pub config: SyncConfig,
     /// Number of its members that are sealed.
     pub have: usize,
@@ -171,7 +171,7 @@ pub struct Uncovered {
 /// memory, so PostgreSQL briefly mixes old and new. Configurations of different epochs are never
 /// mixed: a member is promoted only after its postmaster runs with the new names and all earlier
 /// walsenders have exited.
-pub fn to_cover(in_force: &[SyncConfig]) -> Vec<SyncConfig> {
+pub fn configs_to_cover(in_force: &[SyncConfig]) -> Vec<SyncConfig> {
     let mut all: Vec<SyncConfig> = in_force.to_vec();
     let epochs: BTreeSet<Epoch> = in_force.iter().map(|c| c.epoch).collect();
     for epoch in epochs {
@@ -189,28 +189,33 @@ pub fn to_cover(in_force: &[SyncConfig]) -> Vec<SyncConfig> {
 
 /// Returns the configurations that the sealed members do not cover; empty if the read quorum is
 /// met.
-pub fn uncovered(in_force: &[SyncConfig], sealed: &[&Sealed]) -> Vec<Uncovered> {
-    lacking(in_force, sealed, SyncConfig::covered_by)
+pub fn uncovered(in_force: &[SyncConfig], sealed: &[&SealedState]) -> Vec<UncoveredConfig> {
+    unsatisfied_configs(in_force, sealed, SyncConfig::covered_by)
 }
 
 /// Returns the configurations under which a primary could still acknowledge commits despite these
 /// seals.
-pub fn unsilenced(in_force: &[SyncConfig], sealed: &[&Sealed]) -> Vec<Uncovered> {
+pub fn still_able_to_commit(
+    in_force: &[SyncConfig],
+    sealed: &[&SealedState],
+) -> Vec<UncoveredConfig> {
     let newest = in_force.len().saturating_sub(1);
     let in_force = match mutant::without(Mutant::NewestIsSilenced) {
         true => &in_force[newest..],
         false => in_force,
     };
     let asynchronous = |c: &SyncConfig| c.w == 0 && mutant::without(Mutant::AsyncIsSilenced);
-    lacking(in_force, sealed, |c, sealed| c.silenced_by(sealed) || asynchronous(c))
+    unsatisfied_configs(in_force, sealed, |c, sealed| {
+        c.commits_blocked_by(sealed) || asynchronous(c)
+    })
 }
 
-fn lacking(
+fn unsatisfied_configs(
     in_force: &[SyncConfig],
-    sealed: &[&Sealed],
-    enough: impl Fn(&SyncConfig, &[&Sealed]) -> bool,
-) -> Vec<Uncovered> {
-    to_cover(in_force)
+    sealed: &[&SealedState],
+    enough: impl Fn(&SyncConfig, &[&SealedState]) -> bool,
+) -> Vec<UncoveredConfig> {
+    configs_to_cover(in_force)
         .into_iter()
         .filter(|c| !enough(c, sealed))
         .map(|config| {
@@ -218,7 +223,7 @@ fn lacking(
             let missing: Vec<MemberName> =
                 config.members.iter().filter(|m| !is_sealed(m)).cloned().collect();
             let have = config.members.len() - missing.len();
-            Uncovered { have, need: config.read_quorum(), missing, config }
+            UncoveredConfig { have, need: config.read_quorum(), missing, config }
         })
         .collect()
 }

@@ -1,4 +1,4 @@
-//! [`View`]: a snapshot of this node's state, written by one task and read by many.
+//! [`NodeView`]: a snapshot of this node's state, written by one task and read by many.
 //!
 //! The API status, health checks, metrics and routing to the primary are all derived from it. It is
 //! a copy, so readers never block other tasks. It never decides which member may be primary: only a
@@ -12,20 +12,20 @@ use quorate_types::{BootTime, ClusterName, Lsn, MemberName, NodeId, SystemId, Wa
 use serde::{Deserialize, Serialize};
 
 use crate::ControlState;
-use crate::access::Access;
-use crate::archive::Archived;
-use crate::catalogue::Catalogue;
+use crate::access::AccessState;
+use crate::archive::ArchiveProgress;
+use crate::catalogue::SettingsCatalog;
 use crate::generation::Generation;
-use crate::level::Level;
-use crate::nodes::Group;
+use crate::level::FeatureLevel;
+use crate::nodes::RaftGroupView;
 use crate::observation::Observations;
-use crate::own::Own;
+use crate::own::LocalMember;
 use crate::plan::Finding;
 use crate::state::ClusterState;
 
 /// A snapshot of this node's state.
 #[derive(Debug, Clone, Default)]
-pub struct View {
+pub struct NodeView {
     /// Time of the snapshot, by this node's `CLOCK_BOOTTIME`. Readers must reject a snapshot that
     /// is too old for their purpose.
     pub now: BootTime,
@@ -45,11 +45,11 @@ pub struct View {
     pub state: Arc<ControlState>,
     /// Raft log index of `state`.
     pub index: u64,
-    pub leadership: Leadership,
+    pub leadership: RaftLeadership,
     /// The voters of the Raft group.
-    pub controllers: Vec<Controller>,
+    pub controllers: Vec<ControllerInfo>,
     /// The non-voting members of the Raft group.
-    pub learners: Vec<Controller>,
+    pub learners: Vec<ControllerInfo>,
     /// Members of the Raft group that respond to this node, including itself. Set on the leader.
     pub reachable: BTreeSet<NodeId>,
     /// Duration of the last append to the local Raft log, including the flush to disk.
@@ -57,7 +57,7 @@ pub struct View {
     /// Time that this node's last proposal took to commit. Zero before the first proposal.
     pub commit_latency: Duration,
     /// State of the Raft group. `None` unless this node is the leader.
-    pub group: Option<Group>,
+    pub group: Option<RaftGroupView>,
     /// The leader's observations of each cluster. Empty on other nodes.
     pub clusters: Arc<BTreeMap<ClusterName, ClusterView>>,
     /// State of this node's agent, if it runs one.
@@ -66,13 +66,13 @@ pub struct View {
 
 /// Leadership of the control plane, as known to this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Leadership {
+pub struct RaftLeadership {
     /// Whether this node is the leader.
     pub is_leader: bool,
     /// Whether the leader may act, because it has committed an entry of its own term.
     pub established: bool,
     /// The leader, if known. It may be this node.
-    pub leader: Option<Controller>,
+    pub leader: Option<ControllerInfo>,
     /// The current Raft term.
     pub term: u64,
     /// Time when this node last gained or lost leadership.
@@ -81,7 +81,7 @@ pub struct Leadership {
 
 /// A member of the Raft group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Controller {
+pub struct ControllerInfo {
     /// Raft node ID.
     pub id: NodeId,
     /// Node name.
@@ -108,25 +108,25 @@ pub struct ClusterView {
     /// Time since this leader last acknowledged a lease renewal, or `None` if it never has.
     pub lease_age: Option<Duration>,
     /// Catalog of the cluster's PostgreSQL settings, once a member has reported it.
-    pub catalogue: Option<Arc<Catalogue>>,
+    pub catalog: Option<Arc<SettingsCatalog>>,
 }
 
 /// State of this node's agent.
 #[derive(Debug, Clone)]
 pub struct AgentView {
     /// The last state received from the leader, including the LSNs of the other members.
-    pub told: Arc<Snapshot>,
+    pub snapshot: Arc<AgentSnapshot>,
     /// Time when `told` was received, or `None` if nothing has been received yet.
-    pub heard: Option<BootTime>,
+    pub received_at: Option<BootTime>,
     /// Whether a local member is primary or may be about to become one.
-    pub leads: bool,
+    pub has_primary: bool,
     /// The local members, available once their records have been read.
-    pub members: Arc<Vec<Own>>,
+    pub members: Arc<Vec<LocalMember>>,
 }
 
 /// The replicated state and its Raft log index, as the leader sends it to an agent.
 #[derive(Debug, Default)]
-pub struct Snapshot {
+pub struct AgentSnapshot {
     /// Control plane generation that the state belongs to.
     pub generation: Generation,
     /// Last applied Raft log index, or 0 if no state is known.
@@ -136,19 +136,19 @@ pub struct Snapshot {
     /// Requested clusters that have been removed.
     pub removed: BTreeSet<ClusterName>,
     /// The leader's view of each cluster's members.
-    pub presence: BTreeMap<ClusterName, BTreeMap<MemberName, Presence>>,
+    pub presence: BTreeMap<ClusterName, BTreeMap<MemberName, MemberPresence>>,
     /// Feature level that all nodes support. The agent sends nothing newer to a controller.
-    pub level: Level,
+    pub level: FeatureLevel,
     /// System identifiers of removed clusters that had the same name as a requested cluster.
     pub former: BTreeMap<ClusterName, BTreeSet<SystemId>>,
     /// API access control settings.
-    pub access: Arc<Access>,
+    pub access: Arc<AccessState>,
 }
 
 /// The Raft leader's view of a member. It is never used to count a member in a quorum or to promote
 /// it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Presence {
+pub struct MemberPresence {
     /// Last reported replay or flush LSN.
     pub position: Option<Lsn>,
     /// Last reported flush LSN of a streaming standby.
@@ -163,13 +163,13 @@ pub struct Presence {
     pub preloaded: Vec<String>,
     /// Last reported WAL archive status.
     #[serde(default)]
-    pub archived: Option<Archived>,
+    pub archived: Option<ArchiveProgress>,
     /// Whether the member, as last reported, could be the next primary and accepts new sessions.
     #[serde(default)]
     pub welcomes: bool,
     /// The highest LSN that the member is known to have flushed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub flushed: Option<crate::place::Reached>,
+    pub flushed: Option<crate::place::DurableLsn>,
     /// Whether another server acknowledges WAL under this member's name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub impersonated: bool,

@@ -15,32 +15,32 @@ use quorate_types::BootTime;
 use tracing::{info, warn};
 
 use crate::PgDatabase;
-use crate::link::Link;
+use crate::link::VirtualIpLink;
 
 /// Maximum delay with which the kernel removes an expired address.
-const LATE: Duration = Duration::from_millis(400);
+const KERNEL_EXPIRY_DELAY: Duration = Duration::from_millis(400);
 /// Number of ARP announcements sent after the address is added.
 const ANNOUNCEMENTS: u32 = 5;
 
 /// Handle to the virtual IP thread. Clones share the state.
 #[derive(Clone, Default)]
-pub(super) struct Address(Arc<(Mutex<Wanted>, Condvar)>);
+pub(super) struct VirtualIp(Arc<(Mutex<VirtualIpState>, Condvar)>);
 
 #[derive(Default)]
-struct Wanted {
+struct VirtualIpState {
     /// Whether the member is a primary that accepts writes.
     open: bool,
     /// Time at which the process tree is killed unless the lease is renewed.
     until: BootTime,
     /// Whether the state has changed since the thread last read it.
-    news: bool,
+    changed: bool,
     /// Error that keeps this host from holding the address.
     problem: Option<String>,
 }
 
-impl Address {
+impl VirtualIp {
     /// Spawns the thread that manages `link` for the lifetime of this process.
-    pub(super) fn keep(link: VirtualAddress) -> Self {
+    pub(super) fn spawn(link: VirtualAddress) -> Self {
         let address = Self::default();
         let shared = address.0.clone();
         let run = move || run(&link, &shared);
@@ -50,12 +50,12 @@ impl Address {
         address
     }
 
-    fn change(&self, change: impl FnOnce(&mut Wanted)) {
-        let (wanted, news) = &*self.0;
+    fn change(&self, change: impl FnOnce(&mut VirtualIpState)) {
+        let (wanted, wakeup) = &*self.0;
         let mut wanted = wanted.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut wanted);
-        wanted.news = true;
-        news.notify_one();
+        wanted.changed = true;
+        wakeup.notify_one();
     }
 
     /// Extends the address lifetime to the new lease deadline.
@@ -64,7 +64,7 @@ impl Address {
     }
 
     /// Records whether the member is a primary that accepts writes.
-    pub(super) fn open(&self, open: bool) {
+    pub(super) fn set_writable(&self, open: bool) {
         self.change(|wanted| wanted.open = open);
     }
 
@@ -74,33 +74,33 @@ impl Address {
 }
 
 /// Returns the address lifetime in seconds, allowing for the kernel's delay.
-fn seconds(until: BootTime, now: BootTime) -> u32 {
-    let left = until.until_from(now).saturating_sub(LATE);
+fn lifetime_seconds(until: BootTime, now: BootTime) -> u32 {
+    let left = until.remaining_from(now).saturating_sub(KERNEL_EXPIRY_DELAY);
     u32::try_from(left.as_secs()).unwrap_or(u32::MAX)
 }
 
-fn run(link: &VirtualAddress, (wanted, news): &(Mutex<Wanted>, Condvar)) {
+fn run(link: &VirtualAddress, (wanted, wakeup): &(Mutex<VirtualIpState>, Condvar)) {
     let mut held = false;
     let mut announcements = 0;
     loop {
         let (open, until) = {
             let mut now = wanted.lock().unwrap_or_else(PoisonError::into_inner);
-            while !now.news {
-                now = news.wait(now).unwrap_or_else(PoisonError::into_inner);
+            while !now.changed {
+                now = wakeup.wait(now).unwrap_or_else(PoisonError::into_inner);
             }
-            now.news = false;
+            now.changed = false;
             (now.open, now.until)
         };
-        let seconds = seconds(until, BootClock.now());
+        let seconds = lifetime_seconds(until, BootClock.now());
         let done = match open {
-            true if seconds > 0 => Link(link).hold(seconds).and_then(|()| {
+            true if seconds > 0 => VirtualIpLink(link).assign(seconds).and_then(|()| {
                 if !held {
                     info!(address = %link.address, interface = link.interface, "this machine has it");
                     (held, announcements) = (true, ANNOUNCEMENTS);
                 }
                 if announcements > 0 {
                     announcements -= 1;
-                    Link(link).announce()?;
+                    VirtualIpLink(link).announce()?;
                 }
                 Ok(())
             }),
@@ -109,7 +109,7 @@ fn run(link: &VirtualAddress, (wanted, news): &(Mutex<Wanted>, Condvar)) {
             false if held => {
                 held = false;
                 info!(address = %link.address, interface = link.interface, "this machine gives it up");
-                Link(link).leave()
+                VirtualIpLink(link).remove()
             }
             false => Ok(()),
         };
@@ -124,16 +124,16 @@ fn run(link: &VirtualAddress, (wanted, news): &(Mutex<Wanted>, Condvar)) {
 
 impl PgDatabase {
     /// Adds or removes the virtual IP, depending on whether this member accepts writes.
-    pub(super) fn show_address(&self, open: bool) {
-        if let Some(address) = &self.address {
-            address.open(open);
+    pub(super) fn set_virtual_ip_active(&self, open: bool) {
+        if let Some(address) = &self.virtual_ip {
+            address.set_writable(open);
         }
     }
 
     /// Returns an alarm if this host should hold the virtual IP but does not.
-    pub(super) fn address_alarm(&self) -> Option<Alarm> {
+    pub(super) fn virtual_ip_alarm(&self) -> Option<Alarm> {
         let link = self.settings.virtual_address.as_ref()?;
-        let problem = self.address.as_ref()?.problem()?;
+        let problem = self.virtual_ip.as_ref()?.problem()?;
         let text = format!(
             "the address {} cannot be held on {}: {problem}; clients that know the primary by it do not \
              find it",
@@ -148,10 +148,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_gone_before_the_server() {
+    fn address_expires_before_the_server_is_killed() {
         let now = BootTime::from_nanos(1_000_000_000_000);
-        let at = |ms: u64| seconds(now.plus(Duration::from_millis(ms)), now);
+        let at = |ms: u64| lifetime_seconds(now.plus(Duration::from_millis(ms)), now);
         assert_eq!([0, 1399, 1400, 2399, 2800, 60_000].map(at), [0, 0, 1, 1, 2, 59]);
-        assert_eq!(seconds(BootTime::from_nanos(0), now), 0);
+        assert_eq!(lifetime_seconds(BootTime::from_nanos(0), now), 0);
     }
 }

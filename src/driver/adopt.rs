@@ -1,10 +1,10 @@
 //! Adoption of a data directory that Quorate did not create: inspection and conversion.
 
 use quorate_agent::driver::Error;
-use quorate_domain::adoption::{Adoptable, IMPORTED_MAX, Was};
-use quorate_domain::specification::{SPEC_BYTES_MAX, STORED_FILE, StoredSpec};
-use quorate_postgres::controldata::{self, ClusterState};
-use quorate_postgres::distribution::Machine;
+use quorate_domain::adoption::{AdoptableData, IMPORTED_MAX, LastRole};
+use quorate_domain::specification::{SPEC_BYTES_MAX, STORED_SPEC_FILE, StoredSpec};
+use quorate_postgres::controldata::{self, DbState};
+use quorate_postgres::distribution::HostServices;
 use quorate_postgres::layout::Layout;
 use quorate_postgres::os_user::OsUser;
 use quorate_postgres::{adopt, files, history, start};
@@ -12,35 +12,38 @@ use quorate_types::{Epoch, Lsn, SystemId};
 use tracing::info;
 
 use crate::error::{self, Result};
-use crate::survey::Mark;
+use crate::survey::ScanGuard;
 use crate::{PgDatabase, blocking};
 
 /// Oldest supported major version.
 const MAJOR_MIN: u32 = 13;
 
 impl PgDatabase {
-    /// See [`quorate_agent::driver::Database::adoptable`].
-    pub(super) async fn adoptable(&self) -> Result<Adoptable> {
+    /// See [`quorate_agent::driver::Database::inspect_for_adoption`].
+    pub(super) async fn inspect_for_adoption(&self) -> Result<AdoptableData> {
         let layout = &self.settings.layout;
         let control = controldata::read(&self.binaries, &self.user, &layout.pgdata)
             .await
             .map_err(error::control)?;
-        let (places, user, us) = (layout.clone(), self.user.clone(), self.owner.clone());
+        let (dirs, user, agent_user) = (layout.clone(), self.user.clone(), self.owner.clone());
         let timeline = control.newest_timeline();
-        let Some(mark) = Mark::set(&self.surveyor, |s| &s.adopting) else {
+        let Some(mark) = ScanGuard::acquire(&self.disk_scanner, |s| &s.adopting) else {
             return Err(Error::NotReady("an earlier look at the data hangs".to_owned()));
         };
         let ((mut problems, steps), found, timelines, listed) = blocking(move || {
             let _mark = mark;
-            let mut problems = problems(&places, &user);
-            let steps = steps(&places, &us, &user, &mut problems);
+            let mut problems = host_problems(&dirs, &user);
+            let steps = autostart_steps(&dirs, &agent_user, &user, &mut problems);
             // Read as the PostgreSQL user, who controls the include directives and the paths of the
             // rule files.
-            let found = files::as_user(&user, &places.pgdata, || {
-                adopt::read(&places.pgdata, &adopt::places(&places.pgdata, &Machine::default()))
+            let found = files::as_user(&user, &dirs.pgdata, || {
+                adopt::read(
+                    &dirs.pgdata,
+                    &adopt::locate_config(&dirs.pgdata, &HostServices::default()),
+                )
             });
-            let history = history::read(&places.wal_dir(), timeline);
-            ((problems, steps), found, history, history::list(&places.wal_dir()))
+            let history = history::read(&dirs.wal_dir(), timeline);
+            ((problems, steps), found, history, history::list(&dirs.wal_dir()))
         })
         .await?;
         if self.binaries.major() < MAJOR_MIN {
@@ -63,13 +66,14 @@ impl PgDatabase {
         }
         let mut found = found.unwrap_or_else(|e| {
             problems.push(format!("its configuration cannot be read: {e}"));
-            adopt::Found::default()
+            adopt::AdoptedConfig::default()
         });
         problems.append(&mut found.problems);
-        let own = &self.settings.keyring.logins.now();
-        let users = [&own.superuser, &own.replication, &own.rewind].map(|login| login.user());
+        let logins = &self.settings.keyring.logins.active();
+        let users =
+            [&logins.superuser, &logins.replication, &logins.rewind].map(|login| login.user());
         let [superuser, replication, rewind] = users;
-        found.leave_out_ours(superuser, replication, rewind);
+        found.skip_generated_rules(superuser, replication, rewind);
         if found.parameters.len().max(found.hba.len()).max(found.ident.len()) > IMPORTED_MAX {
             problems.push(format!("it has more than {IMPORTED_MAX} settings or rules"));
         }
@@ -81,8 +85,8 @@ impl PgDatabase {
             ));
         }
         let listed = listed.map_err(|e| Error::Failed(e.to_string()))?;
-        let seen = listed.last().copied().unwrap_or(timeline).max(timeline).epoch();
-        let (file, user) = (layout.pgdata.join(STORED_FILE), self.user.clone());
+        let highest_epoch = listed.last().copied().unwrap_or(timeline).max(timeline).epoch();
+        let (file, user) = (layout.pgdata.join(STORED_SPEC_FILE), self.user.clone());
         let stored =
             blocking(move || files::as_user(&user, &file, || files::read_if_exists(&file))).await?;
         let stored =
@@ -92,35 +96,35 @@ impl PgDatabase {
         };
         if stored.as_ref().is_some_and(|json| !is_valid(json)) {
             problems.push(format!(
-                "{STORED_FILE} is not a cluster configuration: restore again, or remove the file"
+                "{STORED_SPEC_FILE} is not a cluster configuration: restore again, or remove the file"
             ));
         }
         let stored = stored.filter(is_valid);
-        let was = match control.state {
-            ClusterState::ShutDown => Was::Primary,
-            ClusterState::ShutDownInRecovery => Was::Standby,
-            _ => Was::Unclear,
+        let last_role = match control.state {
+            DbState::ShutDown => LastRole::Primary,
+            DbState::ShutDownInRecovery => LastRole::Standby,
+            _ => LastRole::Unclear,
         };
-        Ok(Adoptable {
+        Ok(AdoptableData {
             system_id: control.system_id,
             epoch: timeline.epoch(),
-            end: match was {
-                Was::Primary => {
+            end: match last_role {
+                LastRole::Primary => {
                     let major = self.binaries.major();
                     adopt::end_of_checkpoint(control.checkpoint, control.segment_bytes, major)
                 }
-                Was::Standby | Was::Unclear => control.replayed(),
+                LastRole::Standby | LastRole::Unclear => control.replayed_lsn(),
             },
-            was,
+            was: last_role,
             lineage: crate::seal::lineage(timeline, timelines.as_ref()),
             problems,
             steps,
             parameters: found.parameters,
-            left_out: found.left_out,
+            left_out: found.skipped,
             hba: found.hba,
             ident: found.ident,
             standby: control.state.is_standby(),
-            seen,
+            seen: highest_epoch,
             // The caller fills these in from the member record.
             known: Epoch(0),
             life: 0,
@@ -130,78 +134,81 @@ impl PgDatabase {
 
     /// See [`quorate_agent::driver::Database::adopt`].
     pub(super) async fn adopt(&self, system_id: SystemId, epoch: Epoch) -> Result<()> {
-        self.refuse_running()?;
-        let found = self.adoptable().await?;
-        if let Some(why) = found.refusal(system_id, epoch) {
-            return Err(Error::Failed(why));
+        self.ensure_stopped()?;
+        let found = self.inspect_for_adoption().await?;
+        if let Some(reason) = found.refusal(system_id, epoch) {
+            return Err(Error::Failed(reason));
         }
-        self.prepare().await?;
+        self.prepare_dirs().await?;
         let layout = &self.settings.layout;
         let control = controldata::read(&self.binaries, &self.user, &layout.pgdata)
             .await
             .map_err(error::control)?;
-        self.keep_files().await?;
+        self.save_config_files().await?;
 
-        adopt::make_users(
+        adopt::create_roles(
             &self.binaries,
             &self.user,
             layout,
-            &self.settings.keyring.logins.now(),
+            &self.settings.keyring.logins.active(),
             &control,
             &found.parameters,
         )
         .await
         .map_err(failed)?;
-        self.clear_files().await?;
+        self.clear_config_files().await?;
         info!(%system_id, timeline = %epoch, "a data directory is taken over");
         Ok(())
     }
 
-    /// See [`crate::agent::driver::Database::keep_configuration`]. Otherwise this member's own
+    /// See [`crate::agent::driver::Database::save_original_config`]. Otherwise this member's own
     /// settings, such as a library that no longer exists, would stay in effect wherever the cluster
     /// does not override them.
-    pub(super) async fn keep_configuration(&self) -> Result<()> {
-        self.keep_files().await?;
-        self.clear_files().await
+    pub(super) async fn save_original_config(&self) -> Result<()> {
+        self.save_config_files().await?;
+        self.clear_config_files().await
     }
 
-    async fn clear_files(&self) -> Result<()> {
-        let (places, user) = (self.settings.layout.clone(), self.user.clone());
-        blocking(move || adopt::clear_files(&places, &user)).await?.map_err(failed)
+    async fn clear_config_files(&self) -> Result<()> {
+        let (dirs, user) = (self.settings.layout.clone(), self.user.clone());
+        blocking(move || adopt::clear_adopted_config(&dirs, &user)).await?.map_err(failed)
     }
 
-    async fn keep_files(&self) -> Result<()> {
+    async fn save_config_files(&self) -> Result<()> {
         let aside = self.settings.state_dir.join("adopted");
         let pgdata = self.settings.layout.pgdata.clone();
-        let (us, user) = (self.owner.clone(), self.user.clone());
+        let (agent_user, user) = (self.owner.clone(), self.user.clone());
         let controldata = self.binaries.program("pg_controldata");
-        let work = move || adopt::keep_aside(&pgdata, &aside, &us, &user, &controldata);
+        let work =
+            move || adopt::save_original_config(&pgdata, &aside, &agent_user, &user, &controldata);
         blocking(work).await?.map_err(failed)
     }
 
-    /// See [`quorate_agent::driver::Database::turn_off_starters`].
-    pub(super) async fn turn_off_starters(&self) -> Result<Option<String>> {
+    /// See [`quorate_agent::driver::Database::disable_autostart`].
+    pub(super) async fn disable_autostart(&self) -> Result<Option<String>> {
         // Another server may have been started in the meantime. Do not disrupt it.
-        if let Some(pid) = self.stranger().await? {
+        if let Some(pid) = self.foreign_postmaster_pid().await? {
             return Err(Error::Failed(format!("PostgreSQL runs (process {pid}): stop it")));
         }
         let aside = self.settings.state_dir.join("adopted");
         let pgdata = &self.settings.layout.pgdata;
-        let work = Machine::default().turn_off(pgdata, &aside, &self.owner, &self.user).await;
-        self.surveyor.forget_starters();
+        let work = HostServices::default()
+            .disable_autostart(pgdata, &aside, &self.owner, &self.user)
+            .await;
+        self.disk_scanner.invalidate_autostart();
         work.map_err(|e| Error::Failed(e.to_string()))
     }
 
     /// See [`quorate_agent::driver::Database::holds_wal_from`].
     pub(super) async fn holds_wal_from(&self, timeline: Epoch, lsn: Lsn) -> Result<bool> {
         let wal = self.settings.layout.wal_dir();
-        adopt::holds_wal_from(&self.binaries, &self.user, &wal, timeline, lsn).await.map_err(failed)
+        adopt::has_wal_from(&self.binaries, &self.user, &wal, timeline, lsn).await.map_err(failed)
     }
 
-    /// See [`quorate_agent::driver::Database::stranger`].
-    pub(super) async fn stranger(&self) -> Result<Option<i32>> {
+    /// See [`quorate_agent::driver::Database::foreign_postmaster_pid`].
+    pub(super) async fn foreign_postmaster_pid(&self) -> Result<Option<i32>> {
         let layout = self.settings.layout.clone();
-        blocking(move || start::stranger(&layout)).await?.map_err(error::file)
+        blocking(move || start::unmanaged_postmaster_pid(&layout)).await?.map_err(error::file)
     }
 }
 
@@ -212,9 +219,14 @@ fn failed(error: adopt::Error) -> Error {
 
 /// Lists the steps that disable the distribution's autostart. Anything that cannot be disabled is
 /// added to `problems`.
-fn steps(layout: &Layout, us: &OsUser, user: &OsUser, problems: &mut Vec<String>) -> Vec<String> {
-    let machine = Machine::default();
-    let starters = match machine.starters(&layout.pgdata, user) {
+fn autostart_steps(
+    layout: &Layout,
+    agent_user: &OsUser,
+    user: &OsUser,
+    problems: &mut Vec<String>,
+) -> Vec<String> {
+    let machine = HostServices::default();
+    let starters = match machine.find_autostarts(&layout.pgdata, user) {
         Ok(starters) => starters,
         Err(e) => {
             problems.push(e.to_string());
@@ -223,24 +235,24 @@ fn steps(layout: &Layout, us: &OsUser, user: &OsUser, problems: &mut Vec<String>
     };
     let mut steps = Vec::new();
     for starter in starters {
-        match machine.hindrance(&starter, us, user) {
+        match machine.disable_blocker(&starter, agent_user, user) {
             Some(problem) => problems.push(problem),
-            None => steps.push(starter.step()),
+            None => steps.push(starter.disable_hint()),
         }
     }
     steps
 }
 
 /// Lists the obstacles to adoption on this host, each with a hint.
-fn problems(layout: &Layout, user: &OsUser) -> Vec<String> {
+fn host_problems(layout: &Layout, user: &OsUser) -> Vec<String> {
     let mut problems = Vec::new();
     let pgdata = &layout.pgdata;
-    match start::stranger(layout) {
+    match start::unmanaged_postmaster_pid(layout) {
         Ok(None) => {}
         Ok(Some(pid)) => problems.push(format!(
             "PostgreSQL runs on {} (process {pid}): {}",
             pgdata.display(),
-            Machine::default().stop_hint(pgdata, user)
+            HostServices::default().stop_hint(pgdata, user)
         )),
         Err(e) => problems.push(e.to_string()),
     }

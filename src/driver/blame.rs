@@ -5,7 +5,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use quorate_postgres::words::{self, Words};
+use quorate_postgres::words::{self, FatalError};
 use tracing::warn;
 
 use crate::error::Result;
@@ -14,60 +14,61 @@ use crate::{PgDatabase, blocking, lock, survey};
 
 impl PgDatabase {
     /// Records the settings that the server is started with.
-    pub(super) fn note_start(&self, settings: ServerSettings) {
-        lock(&self.memory).trial.begin(settings);
+    pub(super) fn record_start(&self, settings: ServerSettings) {
+        lock(&self.state).settings_validation.record_start(settings);
     }
 
     /// Returns the last server's fatal error, if it logged one since it was started.
-    pub(super) async fn said_last(&self) -> Result<Option<Words>> {
+    pub(super) async fn read_fatal_error(&self) -> Result<Option<FatalError>> {
         let dir = self.settings.layout.log_dir.clone();
         let marks = {
-            let memory = lock(&self.memory);
-            if memory.trial.killed {
+            let memory = lock(&self.state);
+            if memory.settings_validation.killed {
                 return Ok(None);
             }
             memory.log_marks.clone()
         };
-        let mark = words::mark(&self.settings.cluster, &self.settings.member);
-        blocking(move || survey::said_last(&dir, &marks, &mark)).await
+        let mark = words::log_marker(&self.settings.cluster, &self.settings.member);
+        blocking(move || survey::find_fatal_error(&dir, &marks, &mark)).await
     }
 
     /// Counts a failed start against the settings it used, if PostgreSQL itself exited with an
     /// error that is not caused by the host.
-    pub(super) async fn note_death(&self) -> Result<()> {
-        let Some(words) = self.said_last().await?.filter(|w| !w.blame_the_machine()) else {
+    pub(super) async fn record_start_failure(&self) -> Result<()> {
+        let Some(fatal) = self.read_fatal_error().await?.filter(|w| !w.is_host_fault()) else {
             return Ok(());
         };
         // ALTER SYSTEM overrides all of the cluster's settings.
-        if self.judge_system(&words).await? {
+        if self.blame_alter_system(&fatal).await? {
             return Ok(());
         }
-        lock(&self.memory).trial.count_death(words.text);
+        lock(&self.state).settings_validation.record_start_failure(fatal.text);
         Ok(())
     }
 
     /// Checks whether the data is proven to have caused the last failed start. Returns `false` if a
     /// clone made for that reason fails in the same way.
-    pub(super) async fn data_to_blame(&self) -> Result<bool> {
-        let Some(words) = self.said_last().await?.filter(Words::blame_the_data) else {
+    pub(super) async fn is_data_corrupt(&self) -> Result<bool> {
+        let Some(fatal) = self.read_fatal_error().await?.filter(FatalError::proves_data_damage)
+        else {
             return Ok(false);
         };
-        self.load_kept().await?;
+        self.load_settings_record().await?;
         let global = self.settings.layout.pgdata.join("global");
         let data = blocking(move || std::fs::metadata(global).map(|m| m.ino()).ok()).await?;
-        let given_up = {
-            let trial = &lock(&self.memory).trial;
-            if data.is_none() || trial.may_be_to_blame() {
+        let discarded = {
+            let validation = &lock(&self.state).settings_validation;
+            if data.is_none() || validation.may_cause_start_failure() {
                 return Ok(false);
             }
-            trial.kept.as_ref().and_then(|kept| kept.given_up)
+            validation.record.as_ref().and_then(|kept| kept.given_up)
         };
-        if given_up.is_some() {
+        if discarded.is_some() {
             // Either the clone has not started yet, or this directory is the clone.
-            return Ok(given_up == data);
+            return Ok(discarded == data);
         }
-        warn!(why = %words.text, "PostgreSQL finds its data damaged");
-        self.save_kept(|kept| kept.given_up = data).await?;
+        warn!(why = %fatal.text, "PostgreSQL finds its data damaged");
+        self.update_settings_record(|kept| kept.given_up = data).await?;
         Ok(true)
     }
 }
@@ -77,8 +78,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_directory_without_logs_says_nothing() {
-        let none = survey::said_last(std::path::Path::new("/nonexistent"), &Default::default(), "");
+    fn missing_log_directory_has_no_fatal_error() {
+        let none =
+            survey::find_fatal_error(std::path::Path::new("/nonexistent"), &Default::default(), "");
         assert_eq!(none, None);
     }
 }

@@ -7,13 +7,13 @@
 use std::time::{Duration, Instant};
 
 use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_postgres::logs::Logs;
+use quorate_postgres::logs::ServerLogReader;
 use tracing::debug;
 
 use crate::{PgDatabase, blocking, lock};
 
 /// How long the alarm stays raised after the last interrupted wait: long enough for alert rules to fire.
-const RAISED_FOR: Duration = Duration::from_secs(5 * 60);
+const ALARM_TTL: Duration = Duration::from_secs(5 * 60);
 
 /// PostgreSQL's warnings for a cancel request and for `pg_terminate_backend`. `lc_messages` is always `C`.
 const WARNINGS: [&str; 2] = [
@@ -23,25 +23,26 @@ const WARNINGS: [&str; 2] = [
 
 /// The position in the server log, and when it last showed an interrupted wait.
 #[derive(Debug, Default)]
-pub(super) struct Watch {
-    log: Option<Logs>,
+pub(super) struct CanceledCommitState {
+    log: Option<ServerLogReader>,
     last_seen: Option<Instant>,
 }
 
 impl PgDatabase {
     /// Reads the lines logged since the last call. The first call only finds the end of the log.
     pub(super) async fn canceled_commits(&self) -> Option<Alarm> {
-        let log = lock(&self.memory).life.canceled_commits.log.take();
-        let mut log = log.unwrap_or_else(|| Logs::new(self.settings.layout.log_dir.clone(), 0, 0));
+        let log = lock(&self.state).process.canceled_commits.log.take();
+        let mut log =
+            log.unwrap_or_else(|| ServerLogReader::new(self.settings.layout.log_dir.clone(), 0, 0));
         let read = blocking(move || (log.read(), log)).await;
 
-        let mut memory = lock(&self.memory);
-        let watch = &mut memory.life.canceled_commits;
+        let mut memory = lock(&self.state);
+        let state = &mut memory.process.canceled_commits;
         if let Ok((lines, log)) = read {
-            watch.log = Some(log);
+            state.log = Some(log);
             match lines {
                 Ok(lines) if lines.iter().any(|line| is_interrupted_wait(&line.text)) => {
-                    watch.last_seen = Some(Instant::now());
+                    state.last_seen = Some(Instant::now());
                 }
                 Ok(_) => {}
                 Err(error) => debug!(%error, "cannot read the server log"),
@@ -51,8 +52,8 @@ impl PgDatabase {
                     PostgreSQL shows such a commit at once, and a failover can lose it until a \
                     standby has flushed it. Connect through the proxy, or make retries write \
                     (ON CONFLICT DO UPDATE)";
-        let is_recent = watch.last_seen.is_some_and(|at| at.elapsed() < RAISED_FOR);
-        is_recent.then(|| Alarm::about(AlarmCode::WeakenedCommits, "canceled commits", text))
+        let is_recent = state.last_seen.is_some_and(|at| at.elapsed() < ALARM_TTL);
+        is_recent.then(|| Alarm::with_subject(AlarmCode::WeakenedCommits, "canceled commits", text))
     }
 }
 

@@ -2,24 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use quorate_domain::catalogue::{Catalogue, Context, Entry, Kind};
+use quorate_domain::catalogue::{SettingContext, SettingDefinition, SettingType, SettingsCatalog};
 use quorate_postgres::conf;
-use quorate_postgres::settings_view::{self, Setting};
-use quorate_postgres::sql::Session;
+use quorate_postgres::settings_view::{self, PgSettingsRow};
+use quorate_postgres::sql::SqlSession;
 
 use crate::error::{self, Result};
-use crate::{PgDatabase, STATEMENT};
+use crate::{PgDatabase, STATEMENT_TIMEOUT};
 
 impl PgDatabase {
-    pub(super) async fn catalogue(&self) -> Result<Catalogue> {
+    pub(super) async fn catalog(&self) -> Result<SettingsCatalog> {
         self.running()?;
         // Use a separate session: this runs concurrently with the worker.
-        let mut session = Session::new(self.target(), STATEMENT);
-        let all = settings_view::catalogue(&mut session).await.map_err(error::sql)?;
+        let mut session = SqlSession::new(self.target(), STATEMENT_TIMEOUT);
+        let all = settings_view::catalog(&mut session).await.map_err(error::sql)?;
         let mut entries =
             all.into_iter().map(|s| (s.name.to_ascii_lowercase(), entry(s))).collect();
         add_former_names(&mut entries);
-        Ok(Catalogue { major: self.binaries.major(), entries })
+        Ok(SettingsCatalog { major: self.binaries.major(), entries })
     }
 }
 
@@ -32,7 +32,7 @@ const FORMER_NAMES: [(&str, &str); 3] = [
     ("vacuum_mem", "maintenance_work_mem"),
 ];
 
-fn add_former_names(entries: &mut BTreeMap<String, Entry>) {
+fn add_former_names(entries: &mut BTreeMap<String, SettingDefinition>) {
     for (former, name) in FORMER_NAMES {
         if let Some(entry) = entries.get(name).cloned() {
             entries.entry(former.to_owned()).or_insert(entry);
@@ -40,25 +40,25 @@ fn add_former_names(entries: &mut BTreeMap<String, Entry>) {
     }
 }
 
-fn entry(setting: Setting) -> Entry {
+fn entry(setting: PgSettingsRow) -> SettingDefinition {
     // The operator may also set some of the managed settings.
-    let owned = conf::is_owned(&setting.name) && !conf::is_shared(&setting.name);
+    let owned = conf::is_managed(&setting.name) && !conf::is_tunable(&setting.name);
     let reason = |name: &str| {
         let known =
-            quorate_config::owned_reason(name).or_else(|| quorate_config::former_reason(name));
+            quorate_config::managed_setting(name).or_else(|| quorate_config::former_reason(name));
         known.map_or("", |o| o.reason).to_owned()
     };
     let owned = owned.then(|| reason(&setting.name));
     let bound = |text: &str, none: f64| text.parse().unwrap_or(none);
     let (min, max) = (bound(&setting.min, f64::MIN), bound(&setting.max, f64::MAX));
     let kind = match setting.kind.as_str() {
-        "bool" => Kind::Bool,
-        "integer" => Kind::Integer { min, max, unit: setting.unit },
-        "real" => Kind::Real { min, max, unit: setting.unit },
-        "enum" => Kind::Enum { words: setting.words },
-        _ => Kind::Text,
+        "bool" => SettingType::Bool,
+        "integer" => SettingType::Integer { min, max, unit: setting.unit },
+        "real" => SettingType::Real { min, max, unit: setting.unit },
+        "enum" => SettingType::Enum { words: setting.enum_values },
+        _ => SettingType::Text,
     };
-    Entry { kind, context: Context::parse(&setting.context), owned }
+    SettingDefinition { kind, context: SettingContext::parse(&setting.context), owned }
 }
 
 #[cfg(test)]
@@ -68,7 +68,11 @@ mod tests {
     /// A cluster configuration written before an upgrade stays valid.
     #[test]
     fn settings_are_known_by_their_former_names() {
-        let curve = Entry { kind: Kind::Text, context: Context::Reload, owned: None };
+        let curve = SettingDefinition {
+            kind: SettingType::Text,
+            context: SettingContext::Reload,
+            owned: None,
+        };
         let mut new = BTreeMap::from([("ssl_groups".to_owned(), curve.clone())]);
         add_former_names(&mut new);
         assert_eq!(new.get("ssl_ecdh_curve"), Some(&curve));

@@ -9,29 +9,29 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{CopySpace, Error};
-use quorate_domain::desired::FollowDuty;
+use quorate_domain::desired::StandbyDuty;
 use quorate_host::clock::{BootClock, Clock};
 use quorate_host::disk::space;
 use quorate_postgres::layout::Layout;
-use quorate_postgres::made::Made;
+use quorate_postgres::made::CopyDirsGuard;
 use quorate_postgres::os_user::OsUser;
 use quorate_postgres::{files, outlying};
 use quorate_types::space::CRITICAL_BYTES_MIN;
 use tracing::{info, warn};
 
 use crate::error::{self, Result};
-use crate::replica::QUESTION;
-use crate::survey::nearest;
+use crate::replica::QUERY_TIMEOUT;
+use crate::survey::nearest_existing;
 use crate::{PgDatabase, blocking, lock};
 
 /// Timeout for measuring the primary's data size.
-const COUNT: Duration = Duration::from_secs(9);
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(9);
 /// Cache lifetime of the measured size, which is only reused while waiting for disk space.
-const COUNTED_FOR: Duration = Duration::from_secs(60);
+const MEASUREMENT_TTL: Duration = Duration::from_secs(60);
 
 /// Measured size of a primary's data.
 #[derive(Clone)]
-pub(super) struct CopyNeed {
+pub(super) struct SourceSize {
     address: String,
     at: Instant,
     /// Bytes in the data directory, and in each tablespace.
@@ -41,43 +41,44 @@ pub(super) struct CopyNeed {
 }
 
 /// Bytes that a clone writes to one file system.
-struct Share {
+struct DiskDemand {
     /// A directory on that file system.
     path: PathBuf,
     bytes: u64,
 }
 
-impl Share {
+impl DiskDemand {
     /// Returns the required free space, including the reserve that must remain and the WAL written
     /// meanwhile.
     fn needed(&self) -> u64 {
-        let stays = space(&self.path).map_or(0, |s| s.critical_bytes()) + CRITICAL_BYTES_MIN;
-        self.bytes.saturating_add(stays)
+        let reserve = space(&self.path).map_or(0, |s| s.critical_bytes()) + CRITICAL_BYTES_MIN;
+        self.bytes.saturating_add(reserve)
     }
 
     fn free(&self) -> u64 {
         space(&self.path).map_or(u64::MAX, |s| s.free_bytes)
     }
 
-    fn lack(&self) -> u64 {
+    fn shortfall(&self) -> u64 {
         self.needed().saturating_sub(self.free())
     }
 }
 
 impl PgDatabase {
-    pub(super) async fn space_for_copy(&self, duty: &FollowDuty) -> Result<CopySpace> {
-        let need = self.need_of(duty).await?;
+    pub(super) async fn space_for_copy(&self, duty: &StandbyDuty) -> Result<CopySpace> {
+        let size = self.source_size(duty).await?;
         let (layout, user) = (self.settings.layout.clone(), self.user.clone());
         let count_max = self.settings.aside_count_max;
-        let looked = blocking(move || {
-            let layout = layout.for_new().map_err(error::place)?;
+        let result = blocking(move || {
+            let layout = layout.for_new_data().map_err(error::directory)?;
             // An unfinished clone is useless and takes up space.
-            layout.remove_new_dir(&user).map_err(error::place)?;
-            let old = layout.last_data().map_err(error::place)?;
-            let shares = shares(&layout, old.as_deref(), &need, &user)?;
-            let enough = || shares.iter().all(|share| share.lack() == 0);
-            let removed = layout.make_space(count_max, &user, enough).map_err(error::place)?;
-            let worst = shares.iter().max_by_key(|share| share.lack());
+            layout.remove_new_dir(&user).map_err(error::directory)?;
+            let old = layout.latest_data_dir().map_err(error::directory)?;
+            let demands = disk_demands(&layout, old.as_deref(), &size, &user)?;
+            let enough = || demands.iter().all(|demand| demand.shortfall() == 0);
+            let removed =
+                layout.free_aside_space(count_max, &user, enough).map_err(error::directory)?;
+            let worst = demands.iter().max_by_key(|demand| demand.shortfall());
             let worst = worst.ok_or_else(|| Error::Failed("a copy goes nowhere".to_owned()))?;
             Ok(CopySpace {
                 needed_bytes: worst.needed(),
@@ -86,30 +87,30 @@ impl PgDatabase {
                 removed: removed.iter().map(|p| p.display().to_string()).collect(),
             })
         });
-        looked.await?
+        result.await?
     }
 
     /// Returns the size of the primary's data, or zero if it cannot be measured: an unknown size
     /// does not mean a lack of space.
-    async fn need_of(&self, duty: &FollowDuty) -> Result<CopyNeed> {
-        let known = lock(&self.memory).copy_need.clone();
-        let is_new = |n: &CopyNeed| n.address == duty.address && n.at.elapsed() < COUNTED_FOR;
-        if let Some(need) = known.filter(is_new) {
-            return Ok(need);
+    async fn source_size(&self, duty: &StandbyDuty) -> Result<SourceSize> {
+        let cached = lock(&self.state).copy_need.clone();
+        let is_new = |n: &SourceSize| n.address == duty.address && n.at.elapsed() < MEASUREMENT_TTL;
+        if let Some(size) = cached.filter(is_new) {
+            return Ok(size);
         }
         // The copy needs this list too, so a failure must surface now, while the standby still runs.
         let remote = self.remote(&duty.address)?;
-        let tablespaces = remote.tablespaces(QUESTION).await.map_err(error::sql)?;
+        let tablespaces = remote.tablespaces(QUERY_TIMEOUT).await.map_err(error::sql)?;
         let (address, at) = (duty.address.clone(), Instant::now());
-        Ok(match remote.data_bytes(COUNT).await {
+        Ok(match remote.data_bytes(MEASURE_TIMEOUT).await {
             Ok(bytes) => {
-                let need = CopyNeed { address, at, bytes, tablespaces };
-                lock(&self.memory).copy_need = Some(need.clone());
-                need
+                let size = SourceSize { address, at, bytes, tablespaces };
+                lock(&self.state).copy_need = Some(size.clone());
+                size
             }
             Err(error) => {
                 warn!(%error, "how much room a copy needs is not known");
-                CopyNeed { address, at, bytes: BTreeMap::new(), tablespaces }
+                SourceSize { address, at, bytes: BTreeMap::new(), tablespaces }
             }
         })
     }
@@ -117,50 +118,55 @@ impl PgDatabase {
 
 /// Splits a clone by file system, starting with that of the data directory. Also tests that every
 /// directory can be created.
-fn shares(
+fn disk_demands(
     layout: &Layout,
     old: Option<&Path>,
-    need: &CopyNeed,
+    size: &SourceSize,
     user: &OsUser,
-) -> Result<Vec<Share>> {
+) -> Result<Vec<DiskDemand>> {
     let wal = old.map(|old| wal_disk(layout, old)).transpose().map_err(error::file)?.flatten();
-    let made = Made::new(old, wal.as_deref(), &need.tablespaces, BootClock.wall(), user);
-    let made = made.map_err(error::file)?;
-    let place = layout.pgdata.parent().map_or(Path::new("/"), nearest);
-    let mut shares = vec![Share { path: place.to_owned(), bytes: 0 }];
-    let mut rest = need.bytes.clone();
-    for (oid, dir) in &need.tablespaces {
-        let ours = made.tablespaces.iter().find(|(theirs, _)| theirs == dir);
+    let created =
+        CopyDirsGuard::new(old, wal.as_deref(), &size.tablespaces, BootClock.wall(), user);
+    let created = created.map_err(error::file)?;
+    let parent_dir = layout.pgdata.parent().map_or(Path::new("/"), nearest_existing);
+    let mut demands = vec![DiskDemand { path: parent_dir.to_owned(), bytes: 0 }];
+    let mut rest = size.bytes.clone();
+    for (oid, dir) in &size.tablespaces {
+        let ours = created.tablespaces.iter().find(|(theirs, _)| theirs == dir);
         if let Some((_, ours)) = ours {
-            add(&mut shares, ours.parent().unwrap_or(ours), rest.remove(&Some(*oid)).unwrap_or(0));
+            add_demand(
+                &mut demands,
+                ours.parent().unwrap_or(ours),
+                rest.remove(&Some(*oid)).unwrap_or(0),
+            );
         }
     }
-    made.take_back();
-    let within = rest.values().sum::<u64>() + old.map_or(0, wal_that_moves);
-    if let Some(first) = shares.first_mut() {
+    created.release();
+    let within = rest.values().sum::<u64>() + old.map_or(0, wal_bytes_to_move);
+    if let Some(first) = demands.first_mut() {
         first.bytes += within;
     }
-    Ok(shares)
+    Ok(demands)
 }
 
-fn add(shares: &mut Vec<Share>, path: &Path, bytes: u64) {
+fn add_demand(demands: &mut Vec<DiskDemand>, path: &Path, bytes: u64) {
     let device = |path: &Path| std::fs::metadata(path).map(|m| m.dev()).ok();
-    match shares.iter_mut().find(|share| device(&share.path) == device(path)) {
-        Some(share) => share.bytes += bytes,
-        None => shares.push(Share { path: path.to_owned(), bytes }),
+    match demands.iter_mut().find(|demand| device(&demand.path) == device(path)) {
+        Some(demand) => demand.bytes += bytes,
+        None => demands.push(DiskDemand { path: path.to_owned(), bytes }),
     }
 }
 
 /// Returns the external WAL directory of `old` if its file system is full. On a dedicated disk, the
 /// operator could not free any space.
 fn full_wal_disk(old: &Path) -> Option<PathBuf> {
-    let all = outlying::of(old).ok()?;
+    let all = outlying::find_all(old).ok()?;
     let dir = all.into_iter().find(|o| o.tablespace.is_none())?.dir;
     space(&dir).is_ok_and(|space| space.is_short_for_wal()).then_some(dir)
 }
 
 /// Returns the bytes of WAL that must move into the old data directory to free the WAL disk.
-fn wal_that_moves(old: &Path) -> u64 {
+fn wal_bytes_to_move(old: &Path) -> u64 {
     full_wal_disk(old).map_or(0, |dir| outlying::wal_bytes(&dir))
 }
 
@@ -173,7 +179,7 @@ pub(super) fn free_wal_disk(
 ) -> std::result::Result<(), files::Error> {
     let Some(dir) = full_wal_disk(old) else { return Ok(()) };
     info!(dir = %dir.display(), "the WAL disk is full: its WAL moves to the disk of the data");
-    layout.remember_wal_disk(&dir, user)?;
+    layout.record_wal_disk(&dir, user)?;
     outlying::move_wal(old, None, user)
 }
 
@@ -182,23 +188,26 @@ pub(super) fn wal_disk(
     layout: &Layout,
     old: &Path,
 ) -> std::result::Result<Option<PathBuf>, files::Error> {
-    let own = outlying::of(old)?.into_iter().find(|o| o.tablespace.is_none());
+    let own = outlying::find_all(old)?.into_iter().find(|o| o.tablespace.is_none());
     own.map_or_else(|| layout.wal_disk(), |own| Ok(Some(own.dir)))
 }
 
 /// Moves displaced WAL back to its own disk, unless that disk still lacks the space.
-pub(super) fn return_wal(layout: &Layout, user: &OsUser) -> std::result::Result<(), files::Error> {
+pub(super) fn move_wal_back(
+    layout: &Layout,
+    user: &OsUser,
+) -> std::result::Result<(), files::Error> {
     let Some(dir) = layout.wal_disk()? else { return Ok(()) };
-    if !outlying::of(&layout.pgdata)?.iter().any(|o| o.tablespace.is_none()) {
-        let to = outlying::provide(&dir, true, BootClock.wall(), user)?;
+    if !outlying::find_all(&layout.pgdata)?.iter().any(|o| o.tablespace.is_none()) {
+        let to = outlying::allocate(&dir, true, BootClock.wall(), user)?;
         let bytes = outlying::tree_bytes(&layout.wal_dir()) + CRITICAL_BYTES_MIN;
-        if (Share { path: to.clone(), bytes }).lack() > 0 {
-            outlying::take_back(&to, user);
+        if (DiskDemand { path: to.clone(), bytes }).shortfall() > 0 {
+            outlying::remove_if_unused(&to, user);
             warn!(dir = %dir.display(), "the WAL stays on the disk of the data: its own has no room");
             return Ok(());
         }
         outlying::move_wal(&layout.pgdata, Some(&to), user)?;
         info!(dir = %to.display(), "the WAL is on its own disk again");
     }
-    layout.forget_wal_disk()
+    layout.clear_wal_disk()
 }

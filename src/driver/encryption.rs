@@ -17,53 +17,53 @@ use crate::error::{self, Result};
 use crate::{PgDatabase, blocking, lock};
 
 /// Interval between checks for the operator's own TLS settings.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Timeout of that check. A start and a failover wait for it.
-const FIND: Duration = Duration::from_secs(3);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for finding the existing certificate when reattaching to a server.
-const RECALL: Duration = Duration::from_millis(200);
+const REATTACH_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Cached TLS state of the member.
 #[derive(Default)]
-pub(super) struct Watch {
+pub(super) struct TlsState {
     /// Whether PostgreSQL was built with TLS, once known.
     built_in: Option<bool>,
     /// Certificate files that the server should use.
-    files: Option<tls::Files>,
-    looked: Option<Instant>,
+    files: Option<tls::CertificateFiles>,
+    checked_at: Option<Instant>,
 }
 
-impl Watch {
+impl TlsState {
     /// Returns the server's certificate files, if Quorate manages TLS.
-    pub(super) fn files(&self) -> Option<tls::Files> {
+    pub(super) fn files(&self) -> Option<tls::CertificateFiles> {
         self.files.clone()
     }
 }
 
 impl PgDatabase {
     /// Records whether connections between members require TLS.
-    pub(super) fn note_encryption(&self, spec: &ClusterSpec) {
-        self.encrypts_only.store(spec.encryption_required, Ordering::Relaxed);
+    pub(super) fn record_tls_requirement(&self, spec: &ClusterSpec) {
+        self.tls_required.store(spec.encryption_required, Ordering::Relaxed);
     }
 
     /// Returns whether connections between members require TLS.
-    pub(super) fn encrypts_only(&self) -> bool {
-        self.encrypts_only.load(Ordering::Relaxed)
+    pub(super) fn requires_tls(&self) -> bool {
+        self.tls_required.load(Ordering::Relaxed)
     }
 
     /// Ensures that the certificate exists before the settings refer to it. A failure is logged and
     /// the server runs without TLS: it never keeps a member down.
-    pub(super) async fn prepare_encryption(&self) {
-        if lock(&self.memory).encryption.looked.is_some_and(|at| at.elapsed() < LOOK_EVERY) {
+    pub(super) async fn prepare_tls(&self) {
+        if lock(&self.state).encryption.checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) {
             return;
         }
-        let found = tokio::time::timeout(FIND, self.find_certificate()).await;
-        let watch = &mut lock(&self.memory).encryption;
-        watch.looked = Some(Instant::now());
+        let found = tokio::time::timeout(CHECK_TIMEOUT, self.ensure_certificate()).await;
+        let state = &mut lock(&self.state).encryption;
+        state.checked_at = Some(Instant::now());
         match found {
-            Ok(Ok(files)) => watch.files = files,
+            Ok(Ok(files)) => state.files = files,
             // Keep the previous state.
             Ok(Err(error)) => warn!(%error, "the certificate of this member was not looked after"),
             Err(_) => warn!("the certificate of this member is not found in time"),
@@ -72,53 +72,54 @@ impl PgDatabase {
 
     /// Picks up a reattached server's existing certificate, so that the first settings written
     /// include it. Does nothing more, because the lease must be renewed soon.
-    pub(super) async fn recall_encryption(&self) {
-        let files = tls::Files::within(&self.settings.state_dir);
+    pub(super) async fn restore_tls_state(&self) {
+        let files = tls::CertificateFiles::in_dir(&self.settings.state_dir);
         let certificate = files.certificate.clone();
-        let found = tokio::time::timeout(RECALL, blocking(move || certificate.exists())).await;
+        let found =
+            tokio::time::timeout(REATTACH_TIMEOUT, blocking(move || certificate.exists())).await;
         if matches!(found, Ok(Ok(true))) {
-            let watch = &mut lock(&self.memory).encryption;
-            (watch.files, watch.built_in) = (Some(files), Some(true));
+            let state = &mut lock(&self.state).encryption;
+            (state.files, state.built_in) = (Some(files), Some(true));
         }
     }
 
     /// Checks whether PostgreSQL was built with TLS. If not, it would fail to start with the TLS
     /// settings.
-    async fn can_encrypt(&self) -> Result<bool> {
-        let known = lock(&self.memory).encryption.built_in;
-        if let Some(known) = known {
-            return Ok(known);
+    async fn supports_tls(&self) -> Result<bool> {
+        let cached = lock(&self.state).encryption.built_in;
+        if let Some(cached) = cached {
+            return Ok(cached);
         }
         // Not in the data directory: PostgreSQL refuses one that is being restored, and the answer is cached.
-        let asked = tls::is_built_in(&self.binaries, &self.user, Path::new("/")).await;
-        let built_in = asked.map_err(error::run)?;
+        let result = tls::is_supported(&self.binaries, &self.user, Path::new("/")).await;
+        let built_in = result.map_err(error::run)?;
         info!(built_in, "whether PostgreSQL can encrypt");
-        lock(&self.memory).encryption.built_in = Some(built_in);
+        lock(&self.state).encryption.built_in = Some(built_in);
         Ok(built_in)
     }
 
-    async fn find_certificate(&self) -> Result<Option<tls::Files>> {
+    async fn ensure_certificate(&self) -> Result<Option<tls::CertificateFiles>> {
         let Some(certificate) = self.settings.keyring.certificate() else { return Ok(None) };
         let pgdata = self.settings.layout.pgdata.clone();
-        let files = tls::Files::within(&self.settings.state_dir);
-        if !self.can_encrypt().await? {
+        let files = tls::CertificateFiles::in_dir(&self.settings.state_dir);
+        if !self.supports_tls().await? {
             return Ok(None);
         }
         let (at, user) = (files.clone(), self.user.clone());
-        let look = move || {
-            for name in ["postgresql.base.conf", manual_edits::SYSTEM_FILE] {
+        let work = move || {
+            for name in ["postgresql.base.conf", manual_edits::AUTO_CONF_FILE] {
                 let text = files::read_if_exists(&pgdata.join(name))?.unwrap_or_default();
-                if tls::names_operators(&String::from_utf8_lossy(&text)) {
+                if tls::has_operator_setting(&String::from_utf8_lossy(&text)) {
                     // Remove the certificate, because its presence means that it is in use.
                     return at.remove().map(|()| None);
                 }
             }
             at.write(&certificate, &user).map(Some)
         };
-        let written = blocking(look).await?.map_err(error::file)?;
+        let written = blocking(work).await?.map_err(error::file)?;
         if written == Some(true) {
             // PostgreSQL loads a new certificate on reload.
-            lock(&self.memory).life.reload_due = true;
+            lock(&self.state).process.reload_due = true;
         }
         Ok(written.map(|_| files))
     }

@@ -21,9 +21,9 @@ pub(super) fn timed_out(what: impl Into<String>, after: Duration) -> Error {
 pub(super) fn sql(error: connect::Error) -> Error {
     match error {
         connect::Error::CannotConnectNow(_)
-        | connect::Error::Lost(_)
+        | connect::Error::ConnectionLost(_)
         | connect::Error::QueueFull => Error::NotReady(error.to_string()),
-        connect::Error::Deadline(after) => timed_out("a statement", after),
+        connect::Error::Timeout(after) => timed_out("a statement", after),
         other => Error::Failed(other.to_string()),
     }
 }
@@ -36,7 +36,7 @@ pub(super) fn start(error: start::Error) -> Error {
         | start::Error::Port { .. }
         | start::Error::Run(_)
         | start::Error::Layout(_)
-        | start::Error::File(_) => Error::Machine(error.to_string()),
+        | start::Error::File(_) => Error::Host(error.to_string()),
         _ => Error::Failed(error.to_string()),
     }
 }
@@ -46,21 +46,21 @@ pub(super) fn guard(error: quorate_guard::Error) -> Error {
         quorate_guard::Error::TimedOut { after } => timed_out("the guard's answer", after),
         quorate_guard::Error::NotEmpty { after } => timed_out("the end of the process tree", after),
         quorate_guard::Error::Refused(
-            quorate_guard::Refusal::NoFencing { .. }
-            | quorate_guard::Refusal::System { .. }
-            | quorate_guard::Refusal::Failed { .. },
+            quorate_guard::GuardRefusal::NoFencing { .. }
+            | quorate_guard::GuardRefusal::System { .. }
+            | quorate_guard::GuardRefusal::Failed { .. },
         )
         | quorate_guard::Error::AnotherGuard { .. }
         | quorate_guard::Error::EarlierTree { .. }
         | quorate_guard::Error::NotStarted { .. }
-        | quorate_guard::Error::Io { .. } => Error::Machine(error.to_string()),
+        | quorate_guard::Error::Io { .. } => Error::Host(error.to_string()),
         other => Error::Failed(other.to_string()),
     }
 }
 
 pub(super) fn initdb(error: initdb::Error) -> Error {
     match error {
-        initdb::Error::Layout(_) | initdb::Error::File(_) => Error::Machine(error.to_string()),
+        initdb::Error::Layout(_) | initdb::Error::File(_) => Error::Host(error.to_string()),
         other => Error::Failed(other.to_string()),
     }
 }
@@ -68,7 +68,7 @@ pub(super) fn initdb(error: initdb::Error) -> Error {
 pub(super) fn rewind(error: rewind::Error) -> Error {
     match error {
         rewind::Error::Run(error) => run(error),
-        rewind::Error::Layout(_) | rewind::Error::File(_) => Error::Machine(error.to_string()),
+        rewind::Error::Layout(_) | rewind::Error::File(_) => Error::Host(error.to_string()),
         other => Error::Failed(other.to_string()),
     }
 }
@@ -79,18 +79,18 @@ pub(super) fn copy(error: basebackup::Error) -> Error {
             Error::CopyFailed(error.to_string())
         }
         basebackup::Error::Run(error) => run(error),
-        basebackup::Error::Layout(_) => Error::Machine(error.to_string()),
+        basebackup::Error::Layout(_) => Error::Host(error.to_string()),
         other => Error::Failed(other.to_string()),
     }
 }
 
 pub(super) fn run(error: os_user::Error) -> Error {
     match &error {
-        os_user::Error::Deadline { program, deadline, .. } => timed_out(program.clone(), *deadline),
+        os_user::Error::Timeout { program, deadline, .. } => timed_out(program.clone(), *deadline),
         os_user::Error::Failed { .. } | os_user::Error::Io { .. } => {
             Error::Failed(error.to_string())
         }
-        _ => Error::Machine(error.to_string()),
+        _ => Error::Host(error.to_string()),
     }
 }
 
@@ -99,20 +99,20 @@ pub(super) fn control(error: controldata::Error) -> Error {
 }
 
 pub(super) fn file(error: files::Error) -> Error {
-    Error::Machine(error.to_string())
+    Error::Host(error.to_string())
 }
 
-pub(super) fn take_back(error: manual_edits::TakeBackError) -> Error {
+pub(super) fn revert(error: manual_edits::ResetOverridesError) -> Error {
     match error {
-        manual_edits::TakeBackError::Sql(error) => sql(error),
-        manual_edits::TakeBackError::File(error) => file(error),
+        manual_edits::ResetOverridesError::Sql(error) => sql(error),
+        manual_edits::ResetOverridesError::File(error) => file(error),
     }
 }
 
-pub(super) fn place(error: layout::Error) -> Error {
-    Error::Machine(error.to_string())
+pub(super) fn directory(error: layout::Error) -> Error {
+    Error::Host(error.to_string())
 }
 
 pub(super) fn credentials(error: credentials::Error) -> Error {
-    Error::Machine(error.to_string())
+    Error::Host(error.to_string())
 }

@@ -3,35 +3,45 @@
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use quorate_agent::driver::{Asked, Unready};
-use quorate_agent::steps::{Postmaster, Readying, Sight, ready, stop};
+use quorate_agent::driver::{PendingShutdown, StillRequested};
+use quorate_agent::steps::{CheckpointSample, Postmaster, PreCheckpoint, ready, stop};
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
 use quorate_postgres::controldata;
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use quorate_types::MemberName;
 use quorate_types::shown::Walsender;
 
 use crate::error::{self, Result};
 use crate::server::CheckpointSession;
-use crate::server::Server;
-use crate::{PgDatabase, STATEMENT, blocking, lock};
+use crate::server::PgServer;
+use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking, lock};
 
 impl PgDatabase {
-    /// See [`quorate_agent::driver::Database::get_ready`].
-    pub(super) async fn get_ready(&self) -> Result<Option<Unready>> {
+    /// See [`quorate_agent::driver::Database::prepare_shutdown`].
+    pub(super) async fn prepare_shutdown(&self) -> Result<Option<PendingShutdown>> {
         self.running()?;
-        ready::get_ready::<BootRuntime, _>(self).await
+        ready::prepare_shutdown::<BootRuntime, _>(self).await
     }
 
-    pub(super) async fn hand_over(&self, target: &MemberName, asked: &Asked) -> Result<()> {
+    pub(super) async fn stop_for_switchover(
+        &self,
+        target: &MemberName,
+        still_requested: &StillRequested,
+    ) -> Result<()> {
         self.running()?;
-        let mut session = self.take_worker();
-        let mut server = Server::of(&mut session, self);
-        let stopped = stop::hand_over::<BootRuntime, _, _>(self, &mut server, target, asked).await;
+        let mut session = self.take_worker_session();
+        let mut server = PgServer::for_database(&mut session, self);
+        let stopped = stop::stop_for_switchover::<BootRuntime, _, _>(
+            self,
+            &mut server,
+            target,
+            still_requested,
+        )
+        .await;
         if stopped.is_err() {
             // The primary may keep running.
-            self.worker.put(session);
+            self.worker_session.put(session);
         }
         stopped
     }
@@ -50,19 +60,19 @@ impl Postmaster for PgDatabase {
     }
 
     fn serves(&self, walsender: &Walsender, member: &MemberName) -> bool {
-        self.settings.keyring.names.served(walsender).as_ref() == Some(member)
+        self.settings.keyring.names.served_member(walsender).as_ref() == Some(member)
     }
 
     fn checkpoints(&self) -> CheckpointSession {
-        CheckpointSession(Session::new(self.target(), STATEMENT))
+        CheckpointSession(SqlSession::new(self.target(), STATEMENT_TIMEOUT))
     }
 
-    fn readying<T>(&self, look: impl FnOnce(&mut Option<Readying>) -> T) -> T {
-        look(&mut lock(&self.memory).life.readying)
+    fn with_pre_checkpoint<T>(&self, f: impl FnOnce(&mut Option<PreCheckpoint>) -> T) -> T {
+        f(&mut lock(&self.state).process.pre_checkpoint)
     }
 
-    async fn see_checkpoint(&self) -> Sight {
-        PgDatabase::see_checkpoint(self).await
+    async fn sample_checkpoint(&self) -> CheckpointSample {
+        PgDatabase::sample_checkpoint(self).await
     }
 
     fn stopping(&self) -> &AtomicBool {
@@ -73,8 +83,8 @@ impl Postmaster for PgDatabase {
         self.running()?.signal(libc::SIGINT).await.map_err(error::guard)
     }
 
-    async fn ends_within(&self, wait: Duration) -> bool {
-        PgDatabase::ends_within(self, wait).await
+    async fn exits_within(&self, wait: Duration) -> bool {
+        PgDatabase::exits_within(self, wait).await
     }
 
     async fn is_shut_down(&self) -> Result<bool> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_domain::alarm::{Alarm, AlarmCode};
 use quorate_postgres::connect::{self, Row};
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 
 use crate::error::{self, Result};
 use crate::upkeep::quoted;
@@ -31,7 +31,7 @@ WHERE lower(s.subsynccommit) NOT IN ('on', 'true', 'yes', '1', 'remote_apply')
 ORDER BY d.datname, s.subname LIMIT 8";
 
 /// Warns long before PostgreSQL stops assigning transaction IDs.
-pub(super) async fn wraparound(session: &mut Session) -> Result<Option<Alarm>> {
+pub(super) async fn wraparound(session: &mut SqlSession) -> Result<Option<Alarm>> {
     let alarm = |row: &Row| -> std::result::Result<Alarm, connect::Error> {
         let (database, kind) = (row.text("datname")?, row.text("kind")?);
         // Rounded, so that the text does not change with every transaction.
@@ -47,7 +47,7 @@ pub(super) async fn wraparound(session: &mut Session) -> Result<Option<Alarm>> {
 
 /// Subscriptions that lose rows at a failover. They are not altered automatically: `off` may be deliberate, and
 /// waiting for standbys slows the apply worker down.
-pub(super) async fn asynchronous_subscriptions(session: &mut Session) -> Result<Vec<Alarm>> {
+pub(super) async fn asynchronous_subscriptions(session: &mut SqlSession) -> Result<Vec<Alarm>> {
     let alarm = |row: &Row| -> std::result::Result<Alarm, connect::Error> {
         let (name, database) = (row.text("subname")?, row.text("datname")?);
         let text = format!(
@@ -58,7 +58,7 @@ pub(super) async fn asynchronous_subscriptions(session: &mut Session) -> Result<
             quoted(name)
         );
         let subject = format!("subscription {name} in database {database}");
-        Ok(Alarm::about(AlarmCode::WeakenedCommits, subject, text))
+        Ok(Alarm::with_subject(AlarmCode::WeakenedCommits, subject, text))
     };
     let rows = session.query(ASYNCHRONOUS_SUBSCRIPTIONS).await.map_err(error::sql)?;
     rows.iter().map(alarm).collect::<std::result::Result<_, _>>().map_err(error::sql)
@@ -75,7 +75,7 @@ impl PgDatabase {
                 "user {user} cannot read {path}, so this member can be neither rewound nor copied; \
                  move it out of the data directory, or chown it to {user}"
             );
-            Alarm::about(AlarmCode::CopyFailing, "unreadable file", text)
+            Alarm::with_subject(AlarmCode::CopyFailing, "unreadable file", text)
         }))
     }
 }

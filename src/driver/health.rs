@@ -7,31 +7,31 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use quorate_agent::steps::Sight;
-use quorate_domain::health::{Activity, Answer, Question, Vitals};
-use quorate_postgres::activity::{self, Device, Process};
-use quorate_postgres::connect::{Error, Target};
-use quorate_postgres::probe::{self, Outcome};
-use quorate_postgres::sql::Session;
+use quorate_agent::steps::CheckpointSample;
+use quorate_domain::health::{HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot};
+use quorate_postgres::activity::{self, BlockDevice, ProcessSample};
+use quorate_postgres::connect::{Error, LocalTarget};
+use quorate_postgres::probe::{self, ProbeOutcome};
+use quorate_postgres::sql::SqlSession;
 use quorate_types::BootTime;
 
-use crate::{Held, PgDatabase, lock};
+use crate::{PgDatabase, SessionSlot, lock};
 
 /// Interval between checks for an overdue checkpoint.
-const CHECKPOINT_ASK_EVERY: Duration = Duration::from_secs(30);
+const CHECKPOINT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout of the small queries that accompany a probe.
-const BESIDE: Duration = Duration::from_secs(2);
+const AUXILIARY_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Probe connections and cached state for one run of the server.
 #[derive(Default)]
-pub(super) struct Probes {
-    held: Held,
-    writer: Held,
-    memory: Mutex<Memory>,
+pub(super) struct HealthProbes {
+    held: SessionSlot,
+    writer: SessionSlot,
+    memory: Mutex<ProbeCache>,
 }
 
 #[derive(Default)]
-struct Memory {
+struct ProbeCache {
     /// Host PID of the postmaster.
     postmaster: Option<i32>,
     /// PIDs inside the PID namespace.
@@ -39,61 +39,62 @@ struct Memory {
     writer: Option<i32>,
     checkpointer: Option<i32>,
     /// Maps namespace PIDs to host PIDs.
-    host: BTreeMap<i32, i32>,
+    host_pids: BTreeMap<i32, i32>,
     /// Block device of the WAL; `Some(None)` if it is not on a single device.
-    device: Option<Option<Device>>,
+    device: Option<Option<BlockDevice>>,
     overdue: bool,
-    overdue_asked: Option<Instant>,
+    overdue_checked_at: Option<Instant>,
 }
 
-impl Probes {
+impl HealthProbes {
     /// Takes any probe session that is open.
-    pub(super) fn take_open(&self) -> Option<Session> {
+    pub(super) fn take_open(&self) -> Option<SqlSession> {
         self.held.take_open().or_else(|| self.writer.take_open())
     }
 
     /// Closes the sessions and clears the state of a server that has exited.
-    pub(super) fn forget(&self) {
+    pub(super) fn reset(&self) {
         self.held.close();
         self.writer.close();
-        *lock(&self.memory) = Memory::default();
+        *lock(&self.memory) = ProbeCache::default();
     }
 }
 
 impl PgDatabase {
-    pub(super) async fn ask(&self, question: Question, patience: Duration) -> Answer {
+    pub(super) async fn probe(&self, kind: HealthProbe, timeout: Duration) -> HealthProbeResult {
         if let Err(e) = self.running() {
-            return Answer::Refused(e.to_string());
+            return HealthProbeResult::Refused(e.to_string());
         }
-        match question {
-            Question::Held => self.ask_held(patience).await,
-            Question::New => match probe::fresh(&self.target(), patience).await {
-                Outcome::Ok => Answer::Ok { flushed: None },
-                Outcome::TooManyConnections => Answer::Exhausted,
-                other => answer(other),
+        match kind {
+            HealthProbe::Held => self.probe_held_connection(timeout).await,
+            HealthProbe::New => match probe::new_connection(&self.target(), timeout).await {
+                ProbeOutcome::Ok => HealthProbeResult::Ok { flushed: None },
+                ProbeOutcome::TooManyConnections => HealthProbeResult::Exhausted,
+                other => to_probe_result(other),
             },
-            Question::Write => self.ask_write(patience).await,
+            HealthProbe::Write => self.probe_wal_write(timeout).await,
         }
     }
 
-    async fn ask_held(&self, patience: Duration) -> Answer {
+    async fn probe_held_connection(&self, timeout: Duration) -> HealthProbeResult {
         let probes = &self.probes;
         // Log in by password, so that a change to one internal role does not break this session
         // along with the others.
-        let mut session =
-            probes.held.take(|| Target { access: self.access.by_password(), ..self.target() });
-        let mut asked = held(&mut session, probes, patience).await;
-        if matches!(asked, Err(Error::Lost(_))) {
+        let mut session = probes
+            .held
+            .take(|| LocalTarget { fallback: self.access.prefer_password(), ..self.target() });
+        let mut result = held(&mut session, probes, timeout).await;
+        if matches!(result, Err(Error::ConnectionLost(_))) {
             // A terminated connection says nothing about the server's health.
-            asked = held(&mut session, probes, patience).await;
+            result = held(&mut session, probes, timeout).await;
         }
-        let answer = match asked {
+        let answer = match result {
             Ok(answer) => answer,
-            Err(e) => return answer(e.into()),
+            Err(e) => return to_probe_result(e.into()),
         };
         if lock(&probes.memory).checkpointer.is_none() {
             // If its PID stays unknown, the checkpointer is not evaluated.
-            if let Ok(pid) = probe::checkpointer(&mut session, BESIDE).await {
+            if let Ok(pid) = probe::checkpointer_pid(&mut session, AUXILIARY_QUERY_TIMEOUT).await {
                 lock(&probes.memory).checkpointer = Some(pid);
             }
         }
@@ -101,33 +102,35 @@ impl PgDatabase {
         answer
     }
 
-    async fn ask_write(&self, patience: Duration) -> Answer {
+    async fn probe_wal_write(&self, timeout: Duration) -> HealthProbeResult {
         let probes = &self.probes;
         self.find_device().await;
         let mut session = probes.writer.take(|| self.target());
         if !session.is_open() {
             // Get the writer's PID before it can hang.
-            match probe::backend(&mut session, patience).await {
+            match probe::backend_pid(&mut session, timeout).await {
                 Ok(pid) => lock(&probes.memory).writer = Some(pid),
-                Err(e) => return answer(e.into()),
+                Err(e) => return to_probe_result(e.into()),
             }
         }
-        let outcome = probe::write(&mut session, patience).await;
-        if outcome != Outcome::Ok {
-            if matches!(outcome, Outcome::Refused(_)) {
+        let outcome = probe::write(&mut session, timeout).await;
+        if outcome != ProbeOutcome::Ok {
+            if matches!(outcome, ProbeOutcome::Refused(_)) {
                 probes.writer.put(session);
             }
-            return answer(outcome);
+            return to_probe_result(outcome);
         }
-        let asked = lock(&probes.memory).overdue_asked;
-        if asked.is_none_or(|at| at.elapsed() >= CHECKPOINT_ASK_EVERY) {
-            let overdue = probe::checkpoint_overdue(&mut session, BESIDE).await.unwrap_or(false);
+        let checked_at = lock(&probes.memory).overdue_checked_at;
+        if checked_at.is_none_or(|at| at.elapsed() >= CHECKPOINT_CHECK_INTERVAL) {
+            let overdue = probe::checkpoint_overdue(&mut session, AUXILIARY_QUERY_TIMEOUT)
+                .await
+                .unwrap_or(false);
             let mut memory = lock(&probes.memory);
             memory.overdue = overdue;
-            memory.overdue_asked = Some(Instant::now());
+            memory.overdue_checked_at = Some(Instant::now());
         }
         probes.writer.put(session);
-        Answer::Ok { flushed: None }
+        HealthProbeResult::Ok { flushed: None }
     }
 
     /// Finds the WAL device once, while the server is healthy, because the lookup can block on the
@@ -135,7 +138,7 @@ impl PgDatabase {
     async fn find_device(&self) {
         if lock(&self.probes.memory).device.is_none() {
             let wal = self.settings.layout.wal_dir();
-            let device = crate::blocking(move || Device::of(&wal)).await;
+            let device = crate::blocking(move || BlockDevice::for_path(&wal)).await;
             let device = device.ok().and_then(std::result::Result::ok).flatten();
             lock(&self.probes.memory).device = Some(device);
         }
@@ -143,9 +146,9 @@ impl PgDatabase {
 
     /// Returns the postmaster's host PID from the guard, which holds a descriptor of the process.
     pub(super) async fn postmaster_pid(&self) -> Option<i32> {
-        let known = lock(&self.probes.memory).postmaster;
-        if known.is_some() {
-            return known;
+        let cached = lock(&self.probes.memory).postmaster;
+        if cached.is_some() {
+            return cached;
         }
         let client = self.running().ok()?;
         let pid = client.status().await.ok()?.postmaster_pid.filter(|pid| *pid > 0);
@@ -153,107 +156,114 @@ impl PgDatabase {
         pid
     }
 
-    pub(super) async fn vitals(&self, since: Option<BootTime>) -> Vitals {
-        let Some(postmaster) = self.postmaster_pid().await else { return Vitals::UNKNOWN };
+    pub(super) async fn vitals(&self, since: Option<BootTime>) -> ProcessSnapshot {
+        let Some(postmaster) = self.postmaster_pid().await else { return ProcessSnapshot::UNKNOWN };
         let (held, writer, device) = {
             let memory = lock(&self.probes.memory);
             (memory.held, memory.writer, memory.device.flatten())
         };
-        Vitals {
-            postmaster: see(activity::look(postmaster)),
-            newborns: since.map(|at| newborns(postmaster, at)).unwrap_or_default(),
-            held: self.see_inner(postmaster, held),
-            writer: self.see_inner(postmaster, writer),
-            disk_writes: device.and_then(Device::writes),
+        ProcessSnapshot {
+            postmaster: to_activity(activity::sample_process(postmaster)),
+            new_backends: since.map(|at| new_children(postmaster, at)).unwrap_or_default(),
+            held: self.child_activity(postmaster, held),
+            writer: self.child_activity(postmaster, writer),
+            disk_writes: device.and_then(BlockDevice::completed_writes),
         }
     }
 
-    pub(super) async fn checkpointer(&self) -> (Activity, bool) {
+    pub(super) async fn checkpointer(&self) -> (ProcessActivity, bool) {
         let (pid, overdue) = {
             let memory = lock(&self.probes.memory);
             (memory.checkpointer, memory.overdue)
         };
         match (pid, self.postmaster_pid().await) {
-            (Some(_), Some(postmaster)) => (self.see_inner(postmaster, pid), overdue),
-            _ => (Activity::Unknown, overdue),
+            (Some(_), Some(postmaster)) => (self.child_activity(postmaster, pid), overdue),
+            _ => (ProcessActivity::Unknown, overdue),
         }
     }
 
     /// Samples checkpoint progress. Two equal samples mean that no work was done in between.
-    pub(super) async fn see_checkpoint(&self) -> Sight {
+    pub(super) async fn sample_checkpoint(&self) -> CheckpointSample {
         let device = lock(&self.probes.memory).device.flatten();
-        Sight { activity: self.checkpointer().await.0, writes: device.and_then(Device::writes) }
+        CheckpointSample {
+            activity: self.checkpointer().await.0,
+            writes: device.and_then(BlockDevice::completed_writes),
+        }
     }
 
     /// Returns the activity of the postmaster's child with this namespace PID.
-    fn see_inner(&self, postmaster: i32, inner: Option<i32>) -> Activity {
-        let Some(inner) = inner else { return Activity::Unknown };
-        let known = lock(&self.probes.memory).host.get(&inner).copied();
-        if let Some(pid) = known {
-            match activity::look(pid) {
-                Ok(Some(p)) if p.inner_pid == inner => return see(Ok(Some(p))),
+    fn child_activity(&self, postmaster: i32, namespace_pid: Option<i32>) -> ProcessActivity {
+        let Some(namespace_pid) = namespace_pid else { return ProcessActivity::Unknown };
+        let cached = lock(&self.probes.memory).host_pids.get(&namespace_pid).copied();
+        if let Some(pid) = cached {
+            match activity::sample_process(pid) {
+                Ok(Some(p)) if p.inner_pid == namespace_pid => return to_activity(Ok(Some(p))),
                 Ok(_) => {}
-                Err(e) => return see(Err(e)),
+                Err(e) => return to_activity(Err(e)),
             }
         }
-        let Ok(children) = activity::children(postmaster) else { return Activity::Unknown };
+        let Ok(children) = activity::children(postmaster) else { return ProcessActivity::Unknown };
         for pid in children {
-            if let Ok(Some(process)) = activity::look(pid)
-                && process.inner_pid == inner
+            if let Ok(Some(process)) = activity::sample_process(pid)
+                && process.inner_pid == namespace_pid
             {
-                lock(&self.probes.memory).host.insert(inner, pid);
-                return see(Ok(Some(process)));
+                lock(&self.probes.memory).host_pids.insert(namespace_pid, pid);
+                return to_activity(Ok(Some(process)));
             }
         }
-        lock(&self.probes.memory).host.remove(&inner);
-        Activity::Gone
+        lock(&self.probes.memory).host_pids.remove(&namespace_pid);
+        ProcessActivity::Gone
     }
 }
 
 /// Probes the persistent connection, and records the PID of its backend.
 async fn held(
-    session: &mut Session,
-    probes: &Probes,
-    patience: Duration,
-) -> std::result::Result<Answer, Error> {
+    session: &mut SqlSession,
+    probes: &HealthProbes,
+    timeout: Duration,
+) -> std::result::Result<HealthProbeResult, Error> {
     if !session.is_open() {
         // Until the connection is open, the postmaster is the process that must make progress.
         lock(&probes.memory).held = None;
-        let pid = probe::backend(session, patience).await?;
+        let pid = probe::backend_pid(session, timeout).await?;
         lock(&probes.memory).held = Some(pid);
     }
-    let flushed = probe::held(session, patience).await?;
-    Ok(Answer::Ok { flushed })
+    let flushed = probe::existing_connection(session, timeout).await?;
+    Ok(HealthProbeResult::Ok { flushed })
 }
 
-fn answer(outcome: Outcome) -> Answer {
+fn to_probe_result(outcome: ProbeOutcome) -> HealthProbeResult {
     match outcome {
-        Outcome::Ok => Answer::Ok { flushed: None },
-        Outcome::TimedOut => Answer::TimedOut,
+        ProbeOutcome::Ok => HealthProbeResult::Ok { flushed: None },
+        ProbeOutcome::TimedOut => HealthProbeResult::TimedOut,
         // A server without free connections is alive. The new-connection probe reports that
         // condition.
-        Outcome::TooManyConnections => Answer::Refused("there is no free connection".to_owned()),
-        Outcome::Refused(why) => Answer::Refused(why),
-        Outcome::Barred(why) => Answer::Barred(why),
+        ProbeOutcome::TooManyConnections => {
+            HealthProbeResult::Refused("there is no free connection".to_owned())
+        }
+        ProbeOutcome::Refused(reason) => HealthProbeResult::Refused(reason),
+        ProbeOutcome::Barred(reason) => HealthProbeResult::AllSessionsRefused(reason),
     }
 }
 
 /// Returns the activity of the processes that the postmaster has started since `at`.
-fn newborns(postmaster: i32, at: BootTime) -> Vec<Activity> {
+fn new_children(postmaster: i32, at: BootTime) -> Vec<ProcessActivity> {
     let at = activity::ticks(at);
     let children = activity::children(postmaster).unwrap_or_default();
-    let seen = children.into_iter().map(activity::look);
-    seen.filter(|p| matches!(p, Ok(Some(p)) if p.started >= at)).map(see).collect()
+    let processes = children.into_iter().map(activity::sample_process);
+    processes.filter(|p| matches!(p, Ok(Some(p)) if p.started >= at)).map(to_activity).collect()
 }
 
-fn see(looked: std::io::Result<Option<Process>>) -> Activity {
-    let Ok(looked) = looked else { return Activity::Unknown };
-    let Some(Process { state, work, .. }) = looked else { return Activity::Gone };
+fn to_activity(process: std::io::Result<Option<ProcessSample>>) -> ProcessActivity {
+    let Ok(process) = process else { return ProcessActivity::Unknown };
+    let Some(ProcessSample { state, activity: work, .. }) = process else {
+        return ProcessActivity::Gone;
+    };
     match state {
-        'R' => Activity::Runnable,
-        'T' | 't' => Activity::Stopped,
-        'Z' | 'X' | 'x' => Activity::Gone,
-        'D' => Activity::Waits { work, for_disk: true },
-        _ => Activity::Waits { work, for_disk: false },
+        'R' => ProcessActivity::Runnable,
+        'T' | 't' => ProcessActivity::Stopped,
+        'Z' | 'X' | 'x' => ProcessActivity::Gone,
+        'D' => ProcessActivity::Sleeping { work, for_disk: true },
+        _ => ProcessActivity::Sleeping { work, for_disk: false },
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_agent::hooks::{Call, Hook, Hooks};
+use quorate_agent::hooks::{Hook, HookCall, Hooks};
 use quorate_host::runtime::Boxed;
 use quorate_postgres::os_user::{Command, Error, OsUser, Output};
 use tokio::sync::oneshot;
@@ -18,17 +18,17 @@ use crate::settings::{SUPERUSER, Settings};
 /// Maximum number of trailing bytes of a hook's output that are logged.
 const LOGGED_BYTES_MAX: usize = 2000;
 /// Time beyond a hook's timeout after which the agent stops waiting for it.
-const GRACE: Duration = Duration::from_secs(2);
+const EXIT_GRACE: Duration = Duration::from_secs(2);
 
 /// The hook programs of a member.
 #[derive(Debug)]
-pub(super) struct Programs {
+pub(super) struct HookRunner {
     hooks: quorate_config::Hooks,
     settings: Settings,
     user: OsUser,
 }
 
-impl Programs {
+impl HookRunner {
     /// Creates the hooks named in `settings`. They run as `postgres` unless another user is
     /// configured.
     pub(super) fn new(settings: &Settings, postgres: &OsUser) -> Result<Arc<Self>, Error> {
@@ -52,7 +52,7 @@ impl Programs {
         }
     }
 
-    fn limit(&self, hook: Hook) -> Duration {
+    fn timeout(&self, hook: Hook) -> Duration {
         Duration::from_millis(match hook {
             Hook::BeforePromotion => self.hooks.before_promotion_timeout_ms,
             Hook::RoleChange | Hook::AfterBootstrap => self.hooks.timeout_ms,
@@ -60,27 +60,27 @@ impl Programs {
     }
 
     /// Builds the command for a hook call, and returns the password file that it needs.
-    fn command(&self, path: &Path, call: Call) -> (Command, Option<PathBuf>) {
+    fn command(&self, path: &Path, call: HookCall) -> (Command, Option<PathBuf>) {
         let (cluster, member) = (self.settings.cluster.as_str(), self.settings.member.as_str());
-        let mut command = Command::new(path, &self.user, self.limit(call.hook()))
+        let mut command = Command::new(path, &self.user, self.timeout(call.hook()))
             .args([cluster, member])
             .env("QUORATE_HOOK", call.hook().name())
             .env("QUORATE_CLUSTER", cluster)
             .env("QUORATE_MEMBER", member);
         let mut passfile = None;
         match call {
-            Call::RoleChange(role, epoch) => {
+            HookCall::RoleChange(role, epoch) => {
                 let (role, epoch) = (role.to_string(), epoch.to_string());
                 command = command
                     .args([&role, &epoch])
                     .env("QUORATE_ROLE", &role)
                     .env("QUORATE_EPOCH", &epoch);
             }
-            Call::BeforePromotion(epoch) => {
+            HookCall::BeforePromotion(epoch) => {
                 let epoch = epoch.to_string();
                 command = command.arg(&epoch).env("QUORATE_EPOCH", &epoch);
             }
-            Call::AfterBootstrap => {
+            HookCall::AfterBootstrap => {
                 let path = self.settings.hook_passfile();
                 let conninfo = format!(
                     "host={} port={} user={SUPERUSER} dbname=postgres passfile={}",
@@ -102,7 +102,7 @@ fn quoted(path: &Path) -> String {
     format!("'{text}'")
 }
 
-impl Hooks for Programs {
+impl Hooks for HookRunner {
     fn has(&self, hook: Hook) -> bool {
         self.path(hook).is_some()
     }
@@ -111,17 +111,17 @@ impl Hooks for Programs {
         self.hooks.before_promotion_required
     }
 
-    fn run(&self, call: Call) -> Boxed<'static, Result<(), String>> {
+    fn run(&self, call: HookCall) -> Boxed<'static, Result<(), String>> {
         let Some(path) = self.path(call.hook()).map(Path::to_owned) else {
             return Box::pin(async { Ok(()) });
         };
-        let limit = self.limit(call.hook());
+        let limit = self.timeout(call.hook());
         let (command, passfile) = self.command(&path, call);
-        let (credentials, user) = (self.settings.keyring.logins.now(), self.user.clone());
+        let (credentials, user) = (self.settings.keyring.logins.active(), self.user.clone());
         Box::pin(async move {
             info!(hook = call.hook().name(), path = %path.display(), "{call} begins");
             // Dropping this future drops the sender, which kills the program.
-            let (_wanted, unwanted) = oneshot::channel::<()>();
+            let (_cancel_guard, canceled) = oneshot::channel::<()>();
             let runtime = tokio::runtime::Handle::current();
             let run = tokio::task::spawn_blocking(move || {
                 if let Some(passfile) = &passfile {
@@ -133,8 +133,8 @@ impl Hooks for Programs {
                         // Polled first: at daemon shutdown, the timers stop before this thread
                         // does.
                         biased;
-                        _ = unwanted => Err("it was left".to_owned()),
-                        outcome = command.run() => judge(call, outcome),
+                        _ = canceled => Err("it was left".to_owned()),
+                        outcome = command.run() => report_outcome(call, outcome),
                     }
                 });
                 if let Some(passfile) = &passfile {
@@ -143,7 +143,7 @@ impl Hooks for Programs {
                 }
                 outcome
             });
-            match tokio::time::timeout(limit + GRACE, run).await {
+            match tokio::time::timeout(limit + EXIT_GRACE, run).await {
                 Ok(Ok(outcome)) => outcome,
                 Ok(Err(_)) => Err("it could not be run".to_owned()),
                 Err(_) => Err("it could not be started: does its file system hang?".to_owned()),
@@ -154,7 +154,7 @@ impl Hooks for Programs {
 
 /// Converts a hook's outcome to a result that is safe to show to anyone. Its output goes only to
 /// this node's log.
-fn judge(call: Call, outcome: Result<Output, Error>) -> Result<(), String> {
+fn report_outcome(call: HookCall, outcome: Result<Output, Error>) -> Result<(), String> {
     match outcome {
         Ok(output) => {
             let printed = tail(&format!("{}{}", output.stdout, output.stderr));
@@ -168,7 +168,7 @@ fn judge(call: Call, outcome: Result<Output, Error>) -> Result<(), String> {
         Err(error) => {
             warn!(%error, "{call} failed");
             Err(match error {
-                Error::Deadline { deadline, .. } => {
+                Error::Timeout { deadline, .. } => {
                     format!("it did not end within {} ms, and was killed", deadline.as_millis())
                 }
                 Error::Spawn { program, source } => {
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn little_of_much_output_is_logged() {
+    fn logged_output_is_truncated() {
         let text = "ä".repeat(5_000);
         assert!(tail(&text).len() <= LOGGED_BYTES_MAX);
         assert_eq!(tail(" x \n"), "x");

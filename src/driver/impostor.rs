@@ -14,32 +14,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_postgres::names::{self, Names};
-use quorate_postgres::sql::Session;
+use quorate_postgres::names::{self, StandbyNames};
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::status::PrimaryStatus;
 use quorate_types::MemberName;
 
 use crate::{PgDatabase, lock};
 
 /// How long the alarm stays raised after an impostor's last connection was terminated.
-const REMEMBERED: Duration = Duration::from_secs(60);
+const ALARM_TTL: Duration = Duration::from_secs(60);
 
 /// A younger walsender may serve the real member, which has not reported to the leader yet.
 const CLONE_AGE_MIN: Duration = Duration::from_secs(4);
 
 /// Suspected and terminated impostors.
 #[derive(Debug, Default)]
-pub(super) struct Watch {
+pub(super) struct ImpostorState {
     /// PIDs of the walsenders suspected in the last round.
     suspects: BTreeSet<i32>,
     /// The members in whose name another server streams, according to the leader.
     pub impersonated: BTreeSet<MemberName>,
     /// Terminated impostors, by the name that they used.
-    ended: BTreeMap<String, Ended>,
+    terminated: BTreeMap<String, TerminatedImpostor>,
 }
 
 #[derive(Debug)]
-struct Ended {
+struct TerminatedImpostor {
     last: Instant,
     count: u64,
     client: String,
@@ -49,14 +49,14 @@ struct Ended {
 
 /// Returns the PID and name of each walsender that streams under a name in
 /// `synchronous_standby_names` without holding that member's slot.
-fn suspects(status: &PrimaryStatus, names: &Names) -> BTreeMap<i32, String> {
+fn suspects(status: &PrimaryStatus, names: &StandbyNames) -> BTreeMap<i32, String> {
     let mut found = BTreeMap::new();
     for walsender in &status.walsenders {
         let streams = matches!(walsender.state.as_str(), "streaming" | "catchup");
         // PostgreSQL compares names case-insensitively.
-        let name = names::listed(&status.synchronous_standby_names)
+        let name = names::parse_sync_names(&status.synchronous_standby_names)
             .find(|n| n.eq_ignore_ascii_case(&walsender.application_name));
-        if let Some(name) = name.filter(|_| streams && names.served(walsender).is_none()) {
+        if let Some(name) = name.filter(|_| streams && names.served_member(walsender).is_none()) {
             found.insert(walsender.pid, name.to_owned());
         }
     }
@@ -66,24 +66,29 @@ fn suspects(status: &PrimaryStatus, names: &Names) -> BTreeMap<i32, String> {
 impl PgDatabase {
     /// Terminates walsenders that were suspected twice in a row, because slots and walsenders are
     /// not read atomically. Failures are retried in the next round.
-    pub(super) async fn end_impostors(&self, session: &mut Session, status: &PrimaryStatus) {
+    pub(super) async fn terminate_impostors(
+        &self,
+        session: &mut SqlSession,
+        status: &PrimaryStatus,
+    ) {
         let names = &self.settings.keyring.names;
         let mut found = suspects(status, names);
-        let impersonated = lock(&self.memory).life.impostors.impersonated.clone();
+        let impersonated = lock(&self.state).process.impostors.impersonated.clone();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let clones = status.walsenders.iter().filter_map(|walsender| {
             let started = Duration::from_micros(u64::try_from(walsender.backend_start_us).ok()?);
             if now.saturating_sub(started) < CLONE_AGE_MIN {
                 return None;
             }
-            let member = names.served(walsender).filter(|member| impersonated.contains(member))?;
+            let member =
+                names.served_member(walsender).filter(|member| impersonated.contains(member))?;
             Some((walsender.pid, member.to_string()))
         });
         let clones: BTreeMap<i32, String> = clones.collect();
         found.extend(clones.clone());
         let before = {
-            let watch = &mut lock(&self.memory).life.impostors;
-            std::mem::replace(&mut watch.suspects, found.keys().copied().collect())
+            let state = &mut lock(&self.state).process.impostors;
+            std::mem::replace(&mut state.suspects, found.keys().copied().collect())
         };
         let is_certain = |pid: &i32| before.contains(pid) || clones.contains_key(pid);
         for (pid, name) in found.into_iter().filter(|(pid, _)| is_certain(pid)) {
@@ -94,11 +99,11 @@ impl PgDatabase {
             );
             let Ok(rows) = session.query(&sql).await else { return };
             let Some(client) = rows.first().and_then(|r| r.text("client").ok()) else { continue };
-            self.note_ended(name, client.to_owned(), clones.contains_key(&pid));
+            self.record_terminated_impostor(name, client.to_owned(), clones.contains_key(&pid));
         }
     }
 
-    fn note_ended(&self, name: String, client: String, cloned: bool) {
+    fn record_terminated_impostor(&self, name: String, client: String, cloned: bool) {
         let text = match cloned {
             true => format!(
                 "a server at {client} streamed as {name} while {name} itself was not streaming: its \
@@ -109,26 +114,31 @@ impl PgDatabase {
                  slot, so that its word would have confirmed commits: it was ended"
             ),
         };
-        let told = {
-            let ended = &mut lock(&self.memory).life.impostors.ended;
-            let new = Ended { last: Instant::now(), count: 0, client: String::new(), cloned };
-            let entry = ended.entry(name).or_insert(new);
+        let already_reported = {
+            let terminated = &mut lock(&self.state).process.impostors.terminated;
+            let new = TerminatedImpostor {
+                last: Instant::now(),
+                count: 0,
+                client: String::new(),
+                cloned,
+            };
+            let entry = terminated.entry(name).or_insert(new);
             entry.last = Instant::now();
             entry.count += 1;
             (entry.client, entry.cloned) = (client, cloned);
             entry.count > 1
         };
         // An impostor that keeps reconnecting would flood the event history.
-        if !told {
-            self.note(NoticeCode::ImpostorEnded, text);
+        if !already_reported {
+            self.queue_notice(NoticeCode::ImpostorEnded, text);
         }
     }
 
     /// Returns alarms for recently terminated impostors.
     pub(super) fn impostor_alarms(&self) -> Vec<Alarm> {
-        let ended = &mut lock(&self.memory).life.impostors.ended;
-        ended.retain(|_, e| e.last.elapsed() < REMEMBERED);
-        let alarm = |(name, e): (&String, &Ended)| {
+        let terminated = &mut lock(&self.state).process.impostors.terminated;
+        terminated.retain(|_, e| e.last.elapsed() < ALARM_TTL);
+        let alarm = |(name, e): (&String, &TerminatedImpostor)| {
             let (count, client) = (e.count, &e.client);
             let text = match e.cloned {
                 true => format!(
@@ -142,9 +152,13 @@ impl PgDatabase {
                 ),
             };
             // Use the member's name without the private suffix.
-            Alarm::about(AlarmCode::Impostor, name.split('.').next().unwrap_or_default(), text)
+            Alarm::with_subject(
+                AlarmCode::Impostor,
+                name.split('.').next().unwrap_or_default(),
+                text,
+            )
         };
-        ended.iter().map(alarm).collect()
+        terminated.iter().map(alarm).collect()
     }
 }
 
@@ -174,10 +188,10 @@ mod tests {
     }
 
     #[test]
-    fn only_strangers_are_suspected() {
+    fn only_impostors_are_suspected() {
         let secret = quorate_config::Secret::new(&"0".repeat(32)).unwrap();
         let cluster = quorate_types::ClusterName::new("main").unwrap();
-        let names = Names::new(secret, cluster);
+        let names = StandbyNames::new(secret, cluster);
         let temporary = Walsender {
             slot_is_temporary: true,
             ..walsender(8, "b", Some("quorate_b"), "streaming")
@@ -209,7 +223,7 @@ mod tests {
         let found: Vec<_> = found.iter().map(|(pid, name)| (*pid, name.as_str())).collect();
         assert_eq!(found, [(3, "b"), (4, "c-1"), (8, "b")]);
         // With private names in the setting, any client may use a member's public name.
-        let private = names.of(&MemberName::new("b").unwrap(), true);
+        let private = names.application_name(&MemberName::new("b").unwrap(), true);
         let status = PrimaryStatus {
             synchronous_standby_names: format!("ANY 1 (\"{private}\")"),
             walsenders: vec![
@@ -220,7 +234,7 @@ mod tests {
             ..status
         };
         assert_eq!(suspects(&status, &names).into_keys().collect::<Vec<_>>(), [2]);
-        let nobody = PrimaryStatus { synchronous_standby_names: String::new(), ..status };
-        assert!(suspects(&nobody, &names).is_empty());
+        let no_sync_standbys = PrimaryStatus { synchronous_standby_names: String::new(), ..status };
+        assert!(suspects(&no_sync_standbys, &names).is_empty());
     }
 }

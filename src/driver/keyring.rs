@@ -10,9 +10,9 @@ use std::time::Duration;
 use quorate_agent::driver::Error;
 use quorate_config::Secret;
 use quorate_postgres::credentials::{Credentials, Login};
-use quorate_postgres::names::Names;
-use quorate_postgres::remote::Remote;
-use quorate_postgres::sql::Session;
+use quorate_postgres::names::StandbyNames;
+use quorate_postgres::remote::RemoteServer;
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::tls::Certificate;
 use quorate_postgres::{connect, logins, remote};
 use tracing::info;
@@ -21,80 +21,85 @@ use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
 
 /// Timeout of a local login.
-const LOGIN: Duration = Duration::from_secs(2);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// SQLSTATE `invalid_password`.
-const WRONG_PASSWORD: &str = "28P01";
+const INVALID_PASSWORD: &str = "28P01";
 
 /// Passwords of the internal roles. Clones share the state.
 #[derive(Debug, Clone)]
-pub struct Logins(Arc<RwLock<Known>>);
+pub struct RolePasswords(Arc<RwLock<PasswordSets>>);
 
 #[derive(Debug)]
-struct Known {
+struct PasswordSets {
     /// Passwords in use.
-    now: Arc<Credentials>,
+    active: Arc<Credentials>,
     /// Passwords derived from the current secret.
-    wanted: Arc<Credentials>,
+    target: Arc<Credentials>,
     /// Passwords derived from the previous secret.
-    former: Option<Arc<Credentials>>,
+    previous: Option<Arc<Credentials>>,
     /// Whether this member, as primary, has set the passwords of the current secret.
-    settled: bool,
+    rotated: bool,
 }
 
-impl Logins {
+impl RolePasswords {
     pub(super) fn new(credentials: Credentials) -> Self {
         let now = Arc::new(credentials);
-        Self(Arc::new(RwLock::new(Known { wanted: now.clone(), now, former: None, settled: true })))
+        Self(Arc::new(RwLock::new(PasswordSets {
+            target: now.clone(),
+            active: now,
+            previous: None,
+            rotated: true,
+        })))
     }
 
     /// Returns the passwords in use.
-    pub fn now(&self) -> Arc<Credentials> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).now.clone()
+    pub fn active(&self) -> Arc<Credentials> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).active.clone()
     }
 
-    fn change(&self, credentials: Credentials, former: Option<Credentials>) {
-        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        if *known.wanted != credentials {
-            known.wanted = Arc::new(credentials);
+    fn update(&self, credentials: Credentials, previous: Option<Credentials>) {
+        let mut sets = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        if *sets.target != credentials {
+            sets.target = Arc::new(credentials);
         }
-        let other = former.filter(|former| *former != *known.wanted).map(Arc::new);
-        if other.is_some() && known.former != other {
-            (known.former, known.settled) = (other, false);
+        let other = previous.filter(|previous| *previous != *sets.target).map(Arc::new);
+        if other.is_some() && sets.previous != other {
+            (sets.previous, sets.rotated) = (other, false);
         }
     }
 
     /// Returns the passwords of the current secret, which a primary must set on its roles.
-    pub(super) fn wanted(&self) -> Arc<Credentials> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).wanted.clone()
+    pub(super) fn target(&self) -> Arc<Credentials> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).target.clone()
     }
 
     /// Returns the passwords of the previous secret while a primary's roles may still have them.
-    fn unsettled(&self) -> Option<Arc<Credentials>> {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        known.former.clone().filter(|_| !known.settled)
+    fn previous_if_rotating(&self) -> Option<Arc<Credentials>> {
+        let sets = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        sets.previous.clone().filter(|_| !sets.rotated)
     }
 
     /// Records that the roles have the passwords of the current secret.
-    fn settle(&self) {
-        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        (known.now, known.settled) = (known.wanted.clone(), true);
+    fn finish_rotation(&self) {
+        let mut sets = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        (sets.active, sets.rotated) = (sets.target.clone(), true);
     }
 
     /// Returns the passwords of the current secret if they are not in use yet.
     fn pending(&self) -> Option<Arc<Credentials>> {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        (!Arc::ptr_eq(&known.now, &known.wanted)).then(|| known.wanted.clone())
+        let sets = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        (!Arc::ptr_eq(&sets.active, &sets.target)).then(|| sets.target.clone())
     }
 
     /// Switches to the other set of passwords. Returns `false` if there is none.
     fn swap(&self) -> bool {
-        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        let other = match Arc::ptr_eq(&known.now, &known.wanted) {
-            true => known.former.clone(),
-            false => Some(known.wanted.clone()),
+        let mut sets = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let other = match Arc::ptr_eq(&sets.active, &sets.target) {
+            true => sets.previous.clone(),
+            false => Some(sets.target.clone()),
         };
         let any = other.is_some();
-        known.now = other.unwrap_or_else(|| known.now.clone());
+        sets.active = other.unwrap_or_else(|| sets.active.clone());
         any
     }
 }
@@ -104,26 +109,26 @@ impl Logins {
 #[derive(Debug, Clone)]
 pub struct Keyring {
     /// Passwords of the internal roles.
-    pub logins: Logins,
+    pub logins: RolePasswords,
     /// Names under which members stream.
-    pub names: Names,
+    pub names: StandbyNames,
     certificate: Arc<RwLock<Option<Arc<Certificate>>>>,
 }
 
 impl Keyring {
-    pub(super) fn new(credentials: Credentials, names: Names) -> Self {
-        Self { logins: Logins::new(credentials), names, certificate: Arc::default() }
+    pub(super) fn new(credentials: Credentials, names: StandbyNames) -> Self {
+        Self { logins: RolePasswords::new(credentials), names, certificate: Arc::default() }
     }
 
     /// Replaces the credentials. Without a certificate, TLS is not enabled automatically.
-    pub fn change(
+    pub fn update(
         &self,
-        (credentials, former): (Credentials, Option<Credentials>),
+        (credentials, previous): (Credentials, Option<Credentials>),
         names: &Secret,
         certificate: Option<Certificate>,
     ) {
-        self.logins.change(credentials, former);
-        self.names.learn(names);
+        self.logins.update(credentials, previous);
+        self.names.set_secret(names);
         *self.certificate.write().unwrap_or_else(PoisonError::into_inner) =
             certificate.map(Arc::new);
     }
@@ -134,7 +139,7 @@ impl Keyring {
 }
 
 fn is_wrong_password(error: &connect::Error) -> bool {
-    matches!(error, connect::Error::Server { code, .. } if code == WRONG_PASSWORD)
+    matches!(error, connect::Error::Server { code, .. } if code == INVALID_PASSWORD)
 }
 
 impl PgDatabase {
@@ -143,7 +148,7 @@ impl PgDatabase {
         let (settings, user) = (self.settings.clone(), self.user.clone());
         let owner = self.owner.clone();
         let write = move || {
-            let credentials = settings.keyring.logins.now();
+            let credentials = settings.keyring.logins.active();
             credentials.write_passfile(&settings.passfile(), &user)?;
             credentials.write_superuser_passfile(&settings.operator_passfile(), &owner)
         };
@@ -151,27 +156,29 @@ impl PgDatabase {
     }
 
     /// On the writable primary, sets the internal roles' passwords to those of the current secret.
-    pub(super) async fn renew_passwords(&self, session: &mut Session) -> Result<()> {
+    pub(super) async fn rotate_passwords(&self, session: &mut SqlSession) -> Result<()> {
         let logins = &self.settings.keyring.logins;
-        let (wanted, Some(former)) = (logins.wanted(), logins.unsettled()) else { return Ok(()) };
+        let (wanted, Some(previous)) = (logins.target(), logins.previous_if_rotating()) else {
+            return Ok(());
+        };
         let target = self.target();
-        let renew = |login: &Login| logins::mend_password(login);
+        let renew = |login: &Login| logins::reset_password_sql(login);
         let mut changes = vec![renew(&wanted.replication), renew(&wanted.rewind)];
         // Leave the superuser's password alone if the operator has changed it.
-        if remote::try_login(&target, &former.superuser, LOGIN).await.is_ok() {
+        if remote::test_rewind_login(&target, &previous.superuser, LOGIN_TIMEOUT).await.is_ok() {
             changes.push(renew(&wanted.superuser));
         }
         session.query(&changes.concat()).await.map_err(error::sql)?;
         info!("our roles have new passwords, made of the new secret");
-        logins.settle();
+        logins.finish_rotation();
         self.write_passfiles().await
     }
 
     /// On a standby, switches to the new passwords once they have been replicated from the primary.
-    pub(super) async fn follow_passwords(&self) -> Result<()> {
+    pub(super) async fn adopt_rotated_passwords(&self) -> Result<()> {
         let logins = &self.settings.keyring.logins;
         let Some(wanted) = logins.pending() else { return Ok(()) };
-        match remote::try_login(&self.target(), &wanted.rewind, LOGIN).await {
+        match remote::test_rewind_login(&self.target(), &wanted.rewind, LOGIN_TIMEOUT).await {
             Ok(()) => self.swap_passwords().await.map(drop),
             Err(error) if is_wrong_password(&error) => Ok(()),
             Err(error) => Err(error::sql(error)),
@@ -190,20 +197,20 @@ impl PgDatabase {
     /// Converts the result of a query to another member. If the password was rejected, the next
     /// query uses that of the other secret, because that member may rotate before or after this
     /// one.
-    pub(super) async fn heard<T>(
+    pub(super) async fn handle_remote_result<T>(
         &self,
-        remote: &Remote,
-        answer: std::result::Result<T, connect::Error>,
+        remote: &RemoteServer,
+        result: std::result::Result<T, connect::Error>,
     ) -> Result<T> {
-        if let Err(error) = &answer
+        if let Err(error) = &result
             && is_wrong_password(error)
             // Switch only once if two concurrent queries are both rejected.
-            && remote.login == self.settings.keyring.logins.now().rewind
+            && remote.login == self.settings.keyring.logins.active().rewind
             && self.swap_passwords().await?
         {
             return Err(Error::NotReady(format!("another password is tried: {error}")));
         }
-        answer.map_err(error::sql)
+        result.map_err(error::sql)
     }
 }
 
@@ -219,23 +226,23 @@ mod tests {
     }
 
     #[test]
-    fn the_passwords_from_before_stay_at_hand() {
-        let logins = Logins::new(credentials("a"));
+    fn previous_passwords_stay_usable() {
+        let logins = RolePasswords::new(credentials("a"));
         assert!(!logins.swap() && logins.pending().is_none());
-        logins.change(credentials("a"), None);
-        assert!(logins.pending().is_none() && logins.unsettled().is_none());
-        logins.change(credentials("b"), Some(credentials("a")));
-        assert_eq!(*logins.now(), credentials("a"));
-        assert_eq!(*logins.unsettled().unwrap(), credentials("a"));
+        logins.update(credentials("a"), None);
+        assert!(logins.pending().is_none() && logins.previous_if_rotating().is_none());
+        logins.update(credentials("b"), Some(credentials("a")));
+        assert_eq!(*logins.active(), credentials("a"));
+        assert_eq!(*logins.previous_if_rotating().unwrap(), credentials("a"));
         assert_eq!(*logins.pending().unwrap(), credentials("b"));
         // A member that switched too early can switch back.
         for wanted in ["b", "a", "b"] {
             assert!(logins.swap());
-            assert_eq!(*logins.now(), credentials(wanted));
+            assert_eq!(*logins.active(), credentials(wanted));
         }
         assert!(logins.pending().is_none());
-        logins.settle();
-        logins.change(credentials("b"), Some(credentials("a")));
-        assert!(logins.unsettled().is_none(), "it is done once");
+        logins.finish_rotation();
+        logins.update(credentials("b"), Some(credentials("a")));
+        assert!(logins.previous_if_rotating().is_none(), "it is done once");
     }
 }

@@ -19,7 +19,7 @@ impl PgDatabase {
     /// Renames a leftover label, as PostgreSQL does on a clean shutdown. Call this after the
     /// guard's process tree has exited. Only then, and only for a primary, is the label's origin
     /// known: a base backup needs its label, including one that the operator has put there since.
-    pub(super) async fn put_label_away(&self, guard: &GuardId) -> Result<()> {
+    pub(super) async fn retire_backup_label(&self, guard: &GuardId) -> Result<()> {
         if self.binaries.major() > EXCLUSIVE_MAJOR_MAX {
             return Ok(());
         }
@@ -28,7 +28,7 @@ impl PgDatabase {
             return Ok(());
         }
         let pgdata = self.settings.layout.pgdata.clone();
-        let put_away = move || {
+        let rename_files = move || {
             for name in ["backup_label", "tablespace_map"] {
                 let (path, old) = (pgdata.join(name), pgdata.join(format!("{name}.old")));
                 if files::exists(&path)? {
@@ -39,6 +39,6 @@ impl PgDatabase {
             }
             Ok(())
         };
-        blocking(put_away).await?.map_err(error::file)
+        blocking(rename_files).await?.map_err(error::file)
     }
 }

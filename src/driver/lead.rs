@@ -7,16 +7,16 @@ use quorate_domain::lineage::Lineage;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::sync::SyncConfig;
 use quorate_host::runtime::BootRuntime;
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use quorate_types::Epoch;
 use tracing::warn;
 
 use crate::error::Result;
-use crate::server::{Beside, Server};
-use crate::{PgDatabase, STATEMENT, lock};
+use crate::server::{PgServer, StepDriver};
+use crate::{PgDatabase, STATEMENT_TIMEOUT, lock};
 
 /// Timeout of the first checkpoint after activation.
-const CHECKPOINT: Duration = Duration::from_secs(300);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl PgDatabase {
     pub(super) async fn promote(
@@ -25,14 +25,14 @@ impl PgDatabase {
         sync: &SyncConfig,
         spec: &ClusterSpec,
     ) -> Result<Lineage> {
-        let beside = Beside { database: self, spec };
-        let mut session = self.take_worker();
-        let mut server = Server::of(&mut session, self);
-        let lineage = promote::promote::<BootRuntime, _>(&beside, &mut server, epoch, sync).await?;
-        self.worker.put(session);
-        let mut memory = lock(&self.memory);
-        (memory.life.following, memory.life.settled) = (None, None);
-        memory.life.known.primary = true;
+        let driver = StepDriver { database: self, spec };
+        let mut session = self.take_worker_session();
+        let mut server = PgServer::for_database(&mut session, self);
+        let lineage = promote::promote::<BootRuntime, _>(&driver, &mut server, epoch, sync).await?;
+        self.worker_session.put(session);
+        let mut memory = lock(&self.state);
+        (memory.process.following, memory.process.conf_once_streaming) = (None, None);
+        memory.process.known_status.primary = true;
         Ok(lineage)
     }
 
@@ -43,15 +43,15 @@ impl PgDatabase {
         writes_open: bool,
         spec: &ClusterSpec,
     ) -> Result<i64> {
-        let beside = Beside { database: self, spec };
-        let mut session = self.take_worker();
-        let mut server = Server::of(&mut session, self);
+        let driver = StepDriver { database: self, spec };
+        let mut session = self.take_worker_session();
+        let mut server = PgServer::for_database(&mut session, self);
         let confirmed =
-            confirm::confirm::<BootRuntime, _>(&beside, &mut server, epoch, sync, writes_open);
+            confirm::confirm::<BootRuntime, _>(&driver, &mut server, epoch, sync, writes_open);
         let started_us = confirmed.await?;
-        self.worker.put(session);
+        self.worker_session.put(session);
         if writes_open {
-            self.show_address(true);
+            self.set_virtual_ip_active(true);
         }
         Ok(started_us)
     }
@@ -62,14 +62,14 @@ impl PgDatabase {
         sync: &SyncConfig,
         spec: &ClusterSpec,
     ) -> Result<()> {
-        let beside = Beside { database: self, spec };
-        let mut session = self.take_worker();
-        let mut server = Server::of(&mut session, self);
-        open::open_writes::<BootRuntime, _>(&beside, &mut server, epoch, sync).await?;
-        self.worker.put(session);
-        self.show_address(true);
+        let driver = StepDriver { database: self, spec };
+        let mut session = self.take_worker_session();
+        let mut server = PgServer::for_database(&mut session, self);
+        open::open_writes::<BootRuntime, _>(&driver, &mut server, epoch, sync).await?;
+        self.worker_session.put(session);
+        self.set_virtual_ip_active(true);
         // The external slots that it mirrored are now the originals.
-        lock(&self.memory).life.others.promoted();
+        lock(&self.state).process.external_slots.reset_after_promotion();
         self.checkpoint_once();
         Ok(())
     }
@@ -77,15 +77,15 @@ impl PgDatabase {
     /// Starts a primary's first checkpoint, which `pg_rewind` on a diverged member requires. It
     /// runs in the background and ends with the server.
     pub(super) fn checkpoint_once(&self) {
-        if std::mem::replace(&mut lock(&self.memory).life.checkpointed, true) {
+        if std::mem::replace(&mut lock(&self.state).process.checkpointed, true) {
             return;
         }
-        let mut session = Session::new(self.target(), STATEMENT);
-        let memory = self.memory.clone();
+        let mut session = SqlSession::new(self.target(), STATEMENT_TIMEOUT);
+        let memory = self.state.clone();
         tokio::spawn(async move {
-            if let Err(e) = session.checkpoint(CHECKPOINT).await {
+            if let Err(e) = session.checkpoint(CHECKPOINT_TIMEOUT).await {
                 warn!(error = %e, "the checkpoint after the promotion was not done");
-                lock(&memory).life.checkpointed = false;
+                lock(&memory).process.checkpointed = false;
             }
         });
     }

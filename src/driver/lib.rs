@@ -78,93 +78,94 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{
-    Asked, Attached, CopySpace, Database, Emptiness, Error, Examined, Installation, Position,
-    Progress, Rewound, RunRole, RunState, Seen, StartMode, Started, Survey, Tree, Unready, Upkeep,
-    UpkeepDuty,
+    AttachedTree, ControlInfo, CopySpace, Database, DiskUsage, Error, ExitProof, Installation,
+    MaintenanceInput, MaintenanceResult, PendingShutdown, ProcessTree, ProgressCallback,
+    RewindOutcome, RunRole, RunState, SealedWalEnd, ServerStatus, StartMode, StartedTree,
+    StillRequested,
 };
 use quorate_agent::hooks::Hooks;
-use quorate_agent::steps::following::Following;
-use quorate_agent::steps::{Awake, Readying, Walsenders};
-use quorate_domain::adoption::Adoptable;
+use quorate_agent::steps::following::FollowProgress;
+use quorate_agent::steps::{MonotonicTime, PreCheckpoint, WalsenderState};
+use quorate_domain::adoption::AdoptableData;
 use quorate_domain::alarm::{NOTICES_MAX, NoticeCode};
-use quorate_domain::archive::Archived;
-use quorate_domain::backup::Coverage;
-use quorate_domain::catalogue::Catalogue;
-use quorate_domain::desired::{FollowDuty, Upstream};
-use quorate_domain::health::{Activity, Answer, Question, Vitals};
-use quorate_domain::level::Level;
+use quorate_domain::archive::ArchiveProgress;
+use quorate_domain::backup::BackupCoverage;
+use quorate_domain::catalogue::SettingsCatalog;
+use quorate_domain::desired::{StandbyDuty, Upstream};
+use quorate_domain::health::{HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot};
+use quorate_domain::level::FeatureLevel;
 use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::Data;
-use quorate_domain::own::Server;
-use quorate_domain::place::{Part, Place};
-use quorate_domain::readiness::{Check, Verdict};
+use quorate_domain::observation::DataDirState;
+use quorate_domain::own::ServerDetails;
+use quorate_domain::place::{ExternalVolume, VolumeIdentity};
+use quorate_domain::readiness::{CheckResult, ReadinessCheck};
 use quorate_domain::record::MemberRecord;
 use quorate_domain::state::{ClusterSpec, ClusterState};
 use quorate_domain::sync::SyncConfig;
 use quorate_host::watch;
-use quorate_postgres::access::{Access, DATABASE};
+use quorate_postgres::access::{DEFAULT_DATABASE, LoginFallback};
 use quorate_postgres::binaries::{self, Binaries};
-use quorate_postgres::connect::Target;
+use quorate_postgres::connect::LocalTarget;
 use quorate_postgres::os_user::OsUser;
 use quorate_postgres::rewind;
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
 
 use error::Result;
 pub use keyring::Keyring;
-use process::Guarded;
+use process::GuardHandle;
 pub use settings::{
     Error as SettingsError, REPLICATION_USER, REWIND_USER, SUPERUSER, Settings, credentials,
 };
 
 /// Default timeout of the agent's own SQL statements.
-const STATEMENT: Duration = Duration::from_secs(2);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member's PostgreSQL, its data directory and its guard.
 pub struct PgDatabase {
-    settings: places::Placed,
+    settings: places::ResolvedSettings,
     /// The OS user that PostgreSQL runs as.
     user: OsUser,
     /// The agent's own OS user, which owns the files that PostgreSQL must not change.
     owner: OsUser,
     binaries: Binaries,
-    tree: Arc<watch::Sender<Tree>>,
+    tree: Arc<watch::Sender<ProcessTree>>,
     /// Whether a clean shutdown was requested and is making progress.
     stopping: AtomicBool,
     /// The running guard, if any. Arming and killing need nothing else.
-    guarded: Mutex<Option<Guarded>>,
-    memory: Arc<Mutex<Memory>>,
+    guarded: Mutex<Option<GuardHandle>>,
+    state: Arc<Mutex<DriverState>>,
     /// How the agent's own sessions authenticate.
-    access: Access,
+    access: LoginFallback,
     /// The virtual IP that follows the primary, if one is configured.
-    address: Option<address::Address>,
+    virtual_ip: Option<address::VirtualIp>,
     /// Whether connections between members require TLS.
-    encrypts_only: AtomicBool,
+    tls_required: AtomicBool,
     /// This and the following sequencers keep writes to each file in order: the member's record,
     /// its run state, PostgreSQL's settings, the archive record and the list of managed slots.
-    record_turn: Arc<Turn>,
-    run_turn: Arc<Turn>,
-    settings_turn: Arc<Turn>,
-    book_turn: Arc<Turn>,
-    ledger_turn: Arc<Turn>,
-    worker: Held,
-    observer: Held,
-    probes: health::Probes,
-    surveyor: Arc<survey::Surveyor>,
-    turning: turn_back::Turning,
-    hooks: Arc<hooks::Programs>,
+    record_writes: Arc<WriteSequencer>,
+    run_state_writes: Arc<WriteSequencer>,
+    settings_writes: Arc<WriteSequencer>,
+    archive_record_writes: Arc<WriteSequencer>,
+    managed_slots_writes: Arc<WriteSequencer>,
+    worker_session: SessionSlot,
+    observer_session: SessionSlot,
+    probes: health::HealthProbes,
+    disk_scanner: Arc<survey::DiskScanner>,
+    rewind_task: turn_back::DataDirChange,
+    hooks: Arc<hooks::HookRunner>,
 }
 
 /// State that the driver keeps between calls. None of it is needed for safety.
 #[derive(Default)]
-struct Memory {
-    life: Life,
+struct DriverState {
+    process: ProcessCache,
     /// WAL segment size in bytes; 0 until it is read.
     segment_bytes: u64,
     /// Validation state of the operator's parameters.
-    trial: settings_trial::SettingsTrial,
+    settings_validation: settings_trial::SettingsValidator,
     /// Settings made with `ALTER SYSTEM`, and whether a server starts with them.
-    system: system::Trial,
+    alter_system: system::AlterSystemState,
     /// Listen addresses that this host did not have when the server started.
     absent_addresses: Vec<String>,
     /// Whether the last server started by this agent never responded.
@@ -172,83 +173,83 @@ struct Memory {
     /// Settings that are raised on the command line at start: see `start::raise_to_floor`.
     raised: std::collections::BTreeMap<String, u64>,
     /// State of the operator's WAL archive.
-    archive: archive::Watch,
+    archive: archive::ArchiveState,
     /// State of the roles, databases and extensions that must exist.
-    objects: objects::Watch,
+    objects: objects::ManagedObjectState,
     /// Time at which the host names of all other members were last resolved.
-    addresses_at: Option<Instant>,
+    addresses_resolved_at: Option<Instant>,
     /// Notices to report with the next maintenance run.
     notices: VecDeque<(NoticeCode, String)>,
     /// Whether the data was marked as foreign when its rewind was requested.
     foreign: bool,
     /// A rewind that is prepared and only has to run, with its epoch.
-    ready_to_turn: Option<(Epoch, rewind::Job, rewind::Ready)>,
+    prepared_rewind: Option<(Epoch, rewind::RewindJob, rewind::PreparedRewind)>,
     /// Whether a rewind whose caller stopped waiting has changed the data directory.
-    turned: bool,
+    rewind_changed_data: bool,
     /// Whether the server uses TLS, and with which certificate.
-    encryption: encryption::Watch,
+    encryption: encryption::TlsState,
     /// Sizes of PostgreSQL's log files when the server was started.
-    log_marks: survey::LogMarks,
+    log_marks: survey::LogOffsets,
     /// Time at which data was last restored from the backups.
-    from_backups: Option<Instant>,
+    restored_from_backup_at: Option<Instant>,
     /// Recent estimate of the disk space that a clone of the primary needs.
-    copy_need: Option<disk_space::CopyNeed>,
+    copy_need: Option<disk_space::SourceSize>,
 }
 
 /// Cached state of one PostgreSQL process tree. It is discarded as a whole when the tree exits.
 #[derive(Default)]
-struct Life {
+struct ProcessCache {
     /// The setting that the walsenders run with.
-    walsenders: Walsenders,
+    walsenders: WalsenderState,
     /// Whether the first checkpoint after becoming primary was requested.
     checkpointed: bool,
     /// The checkpoint that is written ahead of a clean shutdown.
-    readying: Option<Readying>,
+    pre_checkpoint: Option<PreCheckpoint>,
     /// Whether this agent started the server, rather than reattaching to it.
     started: bool,
     /// The running standby's upstream, and the progress of streaming from it.
-    following: Option<Following>,
+    following: Option<FollowProgress>,
     /// Whether the server is known to have been sealed ever since its start.
     only_sealed: bool,
     /// Configuration to install once the running standby has reached its primary.
-    settled: Option<conf::Files>,
+    conf_once_streaming: Option<conf::ConfigFiles>,
     /// Whether the running server is known to accept connections, and to be a primary.
-    known: observe::Known,
+    known_status: observe::LastObservation,
     /// Details that the server last reported about itself, for display.
-    server: Server,
+    server: ServerDetails,
     /// Whether the server is starting up and making progress.
-    starting: starting::Watch,
+    starting: starting::StartProgress,
     /// The input from which the managed configuration files were last written.
-    installed: Option<conf::Files>,
+    installed: Option<conf::ConfigFiles>,
     /// Time of the last reload request, by the server's clock; 0 if none since it started.
     reloaded_us: i64,
     /// Whether files were written that the running server has not been told to reload yet.
     reload_due: bool,
     /// The server's role when this agent reattached to it.
-    taken_over: Option<RunRole>,
+    role_at_reattach: Option<RunRole>,
     /// Replication slots of the other members.
-    slots: quorate_agent::steps::slots::Watch,
+    slots: quorate_agent::steps::slots::SlotState,
     /// State of the readiness checks.
-    readiness: readiness::Cache,
+    readiness: readiness::ReadinessCache,
     /// Replication slots of other tools.
-    others: others::Watch,
+    external_slots: others::ExternalSlotState,
     /// State of the check whether PostgreSQL would restart successfully.
-    next_start: next_start::Watch,
+    restart_check: next_start::RestartCheck,
     /// Detection of replication clients that use a member's name.
-    impostors: impostor::Watch,
+    impostors: impostor::ImpostorState,
     /// Commits whose wait for synchronous standbys was interrupted.
-    canceled_commits: canceled_commits::Watch,
+    canceled_commits: canceled_commits::CanceledCommitState,
     /// Logins that a failover needs.
-    logins: logins::Watch,
+    logins: logins::LoginState,
     /// Findings of weakened commit durability, and the time of the last check.
-    weakened: upkeep::Weakened,
+    weakened: upkeep::WeakCommitCache,
     /// Unlogged tables, by database.
     unlogged: unlogged::Scans,
 }
 
-impl Memory {
+impl DriverState {
     /// Queues a notice for the next maintenance run to report.
-    fn note(&mut self, code: NoticeCode, text: String) {
+    fn queue_notice(&mut self, code: NoticeCode, text: String) {
         self.notices.push_back((code, text));
         while self.notices.len() > NOTICES_MAX {
             self.notices.pop_front();
@@ -259,10 +260,10 @@ impl Memory {
 /// Holds a session that stays open between calls. A call takes the session out while it works, so
 /// that no lock is held meanwhile. A call that is dropped midway drops the connection with it.
 #[derive(Default)]
-struct Held(Mutex<Option<Session>>);
+struct SessionSlot(Mutex<Option<SqlSession>>);
 
 /// Returns the monotonic time by which `crate::agent::steps` measures durations.
-fn awake() -> Awake {
+fn awake() -> MonotonicTime {
     static BEGUN: LazyLock<Instant> = LazyLock::new(Instant::now);
     BEGUN.elapsed()
 }
@@ -272,12 +273,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Held {
-    fn take(&self, target: impl FnOnce() -> Target) -> Session {
-        lock(&self.0).take().unwrap_or_else(|| Session::new(target(), STATEMENT))
+impl SessionSlot {
+    fn take(&self, target: impl FnOnce() -> LocalTarget) -> SqlSession {
+        lock(&self.0).take().unwrap_or_else(|| SqlSession::new(target(), STATEMENT_TIMEOUT))
     }
 
-    fn put(&self, session: Session) {
+    fn put(&self, session: SqlSession) {
         *lock(&self.0) = Some(session);
     }
 
@@ -286,37 +287,37 @@ impl Held {
     }
 
     /// Takes the session only if its connection is open.
-    fn take_open(&self) -> Option<Session> {
+    fn take_open(&self) -> Option<SqlSession> {
         lock(&self.0).take_if(|session| session.is_open())
     }
 }
 
 /// Runs file operations, which can block on the disk, on a thread where they delay no task.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|e| Error::Machine(format!("a file operation was not finished: {e}")))
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|e| Error::Host(format!("a file operation was not finished: {e}")))
 }
 
 /// Keeps file writes in the order of their requests. A write whose caller was canceled continues in
 /// its thread, and must not land after a later one.
 #[derive(Default)]
-struct Turn {
+struct WriteSequencer {
     newest: AtomicU64,
     writing: Mutex<()>,
 }
 
-impl Turn {
+impl WriteSequencer {
     async fn write<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
         let number = self.newest.fetch_add(1, Ordering::SeqCst) + 1;
-        let turn = self.clone();
-        let done = blocking(move || {
-            let _writing = lock(&turn.writing);
-            (turn.newest.load(Ordering::SeqCst) == number).then(work)
+        let sequencer = self.clone();
+        let result = blocking(move || {
+            let _writing = lock(&sequencer.writing);
+            (sequencer.newest.load(Ordering::SeqCst) == number).then(work)
         });
-        done.await?.ok_or_else(|| Error::NotReady("a later write has overtaken this".to_owned()))
+        result.await?.ok_or_else(|| Error::NotReady("a later write has overtaken this".to_owned()))
     }
 }
 
@@ -325,7 +326,7 @@ impl PgDatabase {
     /// directories.
     ///
     /// # Errors
-    /// [`Error::Machine`]: the user, a program or a directory is missing or not usable.
+    /// [`Error::Host`]: the user, a program or a directory is missing or not usable.
     pub async fn new(settings: Settings) -> Result<Self> {
         let user = OsUser::resolve(settings.run_as.as_deref()).map_err(error::run)?;
         let owner = OsUser::current().map_err(error::run)?;
@@ -334,74 +335,74 @@ impl PgDatabase {
         // A newer major version may be installed beside the one that created the data.
         let major = match configured {
             Some(_) => None,
-            None => blocking(move || binaries::major_of(&pgdata)).await?,
+            None => blocking(move || binaries::data_major_version(&pgdata)).await?,
         };
         let binaries = Binaries::find(configured.as_deref(), major, &user)
             .await
-            .map_err(|e| Error::Machine(e.to_string()))?;
-        let hooks = hooks::Programs::new(&settings, &user).map_err(error::run)?;
-        let access = Access::new(binaries.major());
+            .map_err(|e| Error::Host(e.to_string()))?;
+        let hooks = hooks::HookRunner::new(&settings, &user).map_err(error::run)?;
+        let access = LoginFallback::new(binaries.major());
         let database = Self {
-            address: settings.virtual_address.clone().map(address::Address::keep),
-            settings: places::Placed::new(settings),
+            virtual_ip: settings.virtual_address.clone().map(address::VirtualIp::spawn),
+            settings: places::ResolvedSettings::new(settings),
             user,
             owner,
             binaries,
             access,
-            encrypts_only: AtomicBool::new(false),
-            tree: Arc::new(watch::Sender::new(Tree::None)),
+            tls_required: AtomicBool::new(false),
+            tree: Arc::new(watch::Sender::new(ProcessTree::None)),
             stopping: AtomicBool::new(false),
             guarded: Mutex::new(None),
-            memory: Arc::new(Mutex::new(Memory::default())),
-            record_turn: Arc::default(),
-            run_turn: Arc::default(),
-            settings_turn: Arc::default(),
-            book_turn: Arc::default(),
-            ledger_turn: Arc::default(),
-            worker: Held::default(),
-            observer: Held::default(),
-            probes: health::Probes::default(),
-            surveyor: Arc::default(),
-            turning: turn_back::Turning::default(),
+            state: Arc::new(Mutex::new(DriverState::default())),
+            record_writes: Arc::default(),
+            run_state_writes: Arc::default(),
+            settings_writes: Arc::default(),
+            archive_record_writes: Arc::default(),
+            managed_slots_writes: Arc::default(),
+            worker_session: SessionSlot::default(),
+            observer_session: SessionSlot::default(),
+            probes: health::HealthProbes::default(),
+            disk_scanner: Arc::default(),
+            rewind_task: turn_back::DataDirChange::default(),
             hooks,
         };
         // A problem with the data directories concerns only this member, not the node. It is
         // reported when they are used.
-        database.prepare_own().await?;
+        database.prepare_state_dirs().await?;
         Ok(database)
     }
 
-    fn target(&self) -> Target {
-        Target {
+    fn target(&self) -> LocalTarget {
+        LocalTarget {
             socket_dir: self.settings.layout.socket_dir.clone(),
             port: self.settings.port,
-            login: self.settings.keyring.logins.now().superuser.clone(),
-            dbname: DATABASE.to_owned(),
+            login: self.settings.keyring.logins.active().superuser.clone(),
+            dbname: DEFAULT_DATABASE.to_owned(),
             // The binaries in use can change, depending on the version of the data.
-            access: self.access.of(self.binaries.major()),
+            fallback: self.access.with_major(self.binaries.major()),
         }
     }
 
-    /// See [`Memory::note`].
-    fn note(&self, code: NoticeCode, text: String) {
-        lock(&self.memory).note(code, text);
+    /// See [`DriverState::queue_notice`].
+    fn queue_notice(&self, code: NoticeCode, text: String) {
+        lock(&self.state).queue_notice(code, text);
     }
 
     /// Takes the session used for changes. Put it back once its statement has completed.
-    fn take_worker(&self) -> Session {
-        self.worker.take(|| self.target())
+    fn take_worker_session(&self) -> SqlSession {
+        self.worker_session.take(|| self.target())
     }
 
     /// Discards the cached state of a process tree that has exited.
-    fn forget_tree(&self) {
-        for held in [&self.worker, &self.observer] {
-            held.close();
+    fn reset_process_cache(&self) {
+        for slot in [&self.worker_session, &self.observer_session] {
+            slot.close();
         }
-        self.probes.forget();
-        let mut memory = lock(&self.memory);
-        let ended = std::mem::take(&mut memory.life);
-        memory.never_answered = ended.started && !ended.known.answered;
-        memory.archive.forget_tree();
+        self.probes.reset();
+        let mut state = lock(&self.state);
+        let exited = std::mem::take(&mut state.process);
+        state.never_answered = exited.started && !exited.known_status.answered;
+        state.archive.reset_for_restart();
     }
 }
 
@@ -419,32 +420,32 @@ impl Database for PgDatabase {
         self.save_run(run).await
     }
 
-    async fn inspect(&self) -> Result<Data> {
+    async fn inspect(&self) -> Result<DataDirState> {
         self.inspect().await
     }
 
-    async fn place(&self) -> Result<(Place, bool)> {
-        self.place().await
+    async fn data_location(&self) -> Result<(VolumeIdentity, bool)> {
+        self.data_location().await
     }
 
-    async fn reattach(&self) -> Result<std::result::Result<Attached, Emptiness>> {
+    async fn reattach(&self) -> Result<std::result::Result<AttachedTree, ExitProof>> {
         self.reattach().await
     }
 
-    async fn initialise(&self, spec: &ClusterSpec) -> Result<SystemId> {
-        self.initialise(spec).await
+    async fn initialize(&self, spec: &ClusterSpec) -> Result<SystemId> {
+        self.initialize(spec).await
     }
 
-    async fn adoptable(&self) -> Result<Adoptable> {
-        self.adoptable().await
+    async fn inspect_for_adoption(&self) -> Result<AdoptableData> {
+        self.inspect_for_adoption().await
     }
 
-    async fn keep_configuration(&self) -> Result<()> {
-        self.keep_configuration().await
+    async fn save_original_config(&self) -> Result<()> {
+        self.save_original_config().await
     }
 
-    async fn turn_off_starters(&self) -> Result<Option<String>> {
-        self.turn_off_starters().await
+    async fn disable_autostart(&self) -> Result<Option<String>> {
+        self.disable_autostart().await
     }
 
     async fn holds_wal_from(&self, timeline: Epoch, lsn: Lsn) -> Result<bool> {
@@ -455,27 +456,27 @@ impl Database for PgDatabase {
         self.adopt(system_id, epoch).await
     }
 
-    async fn look_at_restored(&self) -> Result<()> {
-        self.look_at_restored().await
+    async fn check_restored_data(&self) -> Result<()> {
+        self.check_restored_data().await
     }
 
-    async fn place_restored(&self, operation: u64) -> Result<()> {
-        self.place_restored(operation).await
+    async fn install_restored_data(&self, operation: u64) -> Result<()> {
+        self.install_restored_data(operation).await
     }
 
-    async fn take_back(&self, operation: u64) -> Result<bool> {
-        self.take_back(operation).await
+    async fn undo_restore(&self, operation: u64) -> Result<bool> {
+        self.undo_restore(operation).await
     }
 
-    async fn stranger(&self) -> Result<Option<i32>> {
-        self.stranger().await
+    async fn foreign_postmaster_pid(&self) -> Result<Option<i32>> {
+        self.foreign_postmaster_pid().await
     }
 
-    async fn examine(&self) -> Result<Examined> {
-        self.examine().await
+    async fn control_info(&self) -> Result<ControlInfo> {
+        self.control_info().await
     }
 
-    async fn start(&self, mode: &StartMode, spec: &ClusterSpec) -> Result<Started> {
+    async fn start(&self, mode: &StartMode, spec: &ClusterSpec) -> Result<StartedTree> {
         self.start(mode, spec).await
     }
 
@@ -487,7 +488,7 @@ impl Database for PgDatabase {
         Box::pin(self.check_installation(standby)).await
     }
 
-    async fn check_readiness(&self, check: &Check, state: &ClusterState) -> Verdict {
+    async fn check_readiness(&self, check: &ReadinessCheck, state: &ClusterState) -> CheckResult {
         Box::pin(self.check_readiness(check, state)).await
     }
 
@@ -495,7 +496,7 @@ impl Database for PgDatabase {
         self.hooks.clone()
     }
 
-    fn tree(&self) -> watch::Receiver<Tree> {
+    fn tree(&self) -> watch::Receiver<ProcessTree> {
         self.tree.subscribe()
     }
 
@@ -511,28 +512,28 @@ impl Database for PgDatabase {
         self.stop().await
     }
 
-    async fn prove_empty(&self) -> Result<Emptiness> {
+    async fn prove_empty(&self) -> Result<ExitProof> {
         self.prove_empty().await
     }
 
-    async fn seal(&self, promise: Epoch, spec: &ClusterSpec) -> Result<Position> {
+    async fn seal(&self, promise: Epoch, spec: &ClusterSpec) -> Result<SealedWalEnd> {
         self.seal(promise, spec).await
     }
 
-    async fn rest(&self, promise: Epoch, spec: &ClusterSpec) -> Result<()> {
-        self.rest(promise, spec).await
+    async fn idle_sealed(&self, promise: Epoch, spec: &ClusterSpec) -> Result<()> {
+        self.idle_sealed(promise, spec).await
     }
 
     async fn check_standby(
         &self,
-        duty: &FollowDuty,
+        duty: &StandbyDuty,
         standby: &Upstream,
         spec: &ClusterSpec,
     ) -> Result<()> {
         self.check_standby(duty, standby, spec).await
     }
 
-    async fn follow(&self, duty: &FollowDuty, spec: &ClusterSpec) -> Result<()> {
+    async fn follow(&self, duty: &StandbyDuty, spec: &ClusterSpec) -> Result<()> {
         self.follow(duty, spec).await
     }
 
@@ -564,140 +565,140 @@ impl Database for PgDatabase {
     }
 
     fn set_impersonated(&self, members: std::collections::BTreeSet<MemberName>) {
-        lock(&self.memory).life.impostors.impersonated = members;
+        lock(&self.state).process.impostors.impersonated = members;
     }
 
-    fn learn_addresses(&self, others: &[String]) {
-        self.learn_addresses(others);
+    fn prefetch_addresses(&self, others: &[String]) {
+        self.prefetch_addresses(others);
     }
 
-    async fn get_ready(&self) -> Result<Option<Unready>> {
-        self.get_ready().await
+    async fn prepare_shutdown(&self) -> Result<Option<PendingShutdown>> {
+        self.prepare_shutdown().await
     }
 
     fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    async fn hand_over(&self, target: &MemberName, asked: &Asked) -> Result<()> {
-        PgDatabase::hand_over(self, target, asked).await
+    async fn stop_for_switchover(&self, target: &MemberName, asked: &StillRequested) -> Result<()> {
+        PgDatabase::stop_for_switchover(self, target, asked).await
     }
 
-    async fn may_rewind(&self, duty: &FollowDuty) -> Result<()> {
+    async fn may_rewind(&self, duty: &StandbyDuty) -> Result<()> {
         self.may_rewind(duty).await
     }
 
-    async fn prepare_rewind(&self, duty: &FollowDuty) -> Result<Option<String>> {
+    async fn prepare_rewind(&self, duty: &StandbyDuty) -> Result<Option<String>> {
         self.prepare_rewind(duty).await
     }
 
-    async fn parts(&self) -> Result<Vec<Part>> {
-        self.parts().await
+    async fn external_dirs(&self) -> Result<Vec<ExternalVolume>> {
+        self.external_dirs().await
     }
 
     fn record_path(&self) -> String {
         self.settings.record_file().display().to_string()
     }
 
-    async fn rewind(&self, duty: &FollowDuty, spec: &ClusterSpec) -> Result<Rewound> {
-        self.note_encryption(spec);
+    async fn rewind(&self, duty: &StandbyDuty, spec: &ClusterSpec) -> Result<RewindOutcome> {
+        self.record_tls_requirement(spec);
         self.rewind(duty).await
     }
 
     async fn clone_from(
         &self,
-        duty: &FollowDuty,
+        duty: &StandbyDuty,
         spec: &ClusterSpec,
-        progress: Progress,
+        progress: ProgressCallback,
     ) -> Result<SystemId> {
-        self.note_encryption(spec);
+        self.record_tls_requirement(spec);
         self.clone_from(duty, progress).await
     }
 
-    async fn space_for_copy(&self, duty: &FollowDuty) -> Result<CopySpace> {
+    async fn space_for_copy(&self, duty: &StandbyDuty) -> Result<CopySpace> {
         self.space_for_copy(duty).await
     }
 
-    async fn survey(&self) -> Result<Survey> {
-        self.survey().await
+    async fn scan_disks(&self) -> Result<DiskUsage> {
+        self.scan_disks().await
     }
 
-    async fn data_to_blame(&self) -> Result<bool> {
-        PgDatabase::data_to_blame(self).await
+    async fn is_data_corrupt(&self) -> Result<bool> {
+        PgDatabase::is_data_corrupt(self).await
     }
 
-    async fn last_words(&self) -> Result<Option<String>> {
-        Ok(self.said_last().await?.map(|words| words.text))
+    async fn last_fatal_error(&self) -> Result<Option<String>> {
+        Ok(self.read_fatal_error().await?.map(|fatal| fatal.text))
     }
 
-    async fn said_no_space(&self) -> Result<bool> {
-        self.said_no_space().await
+    async fn logged_disk_full(&self) -> Result<bool> {
+        self.logged_disk_full().await
     }
 
-    async fn primary_position(&self, duty: &FollowDuty) -> Result<(Epoch, Lsn)> {
-        self.primary_position(duty).await
+    async fn primary_lsn(&self, duty: &StandbyDuty) -> Result<(Epoch, Lsn)> {
+        self.primary_lsn(duty).await
     }
 
-    async fn observe(&self) -> Result<Seen> {
+    async fn observe(&self) -> Result<ServerStatus> {
         self.observe().await
     }
 
-    async fn ask(&self, question: Question, patience: Duration) -> Answer {
-        self.ask(question, patience).await
+    async fn probe(&self, probe: HealthProbe, timeout: Duration) -> HealthProbeResult {
+        self.probe(probe, timeout).await
     }
 
-    async fn vitals(&self, since: Option<BootTime>) -> Vitals {
+    async fn vitals(&self, since: Option<BootTime>) -> ProcessSnapshot {
         self.vitals(since).await
     }
 
-    async fn checkpointer(&self) -> (Activity, bool) {
+    async fn checkpointer(&self) -> (ProcessActivity, bool) {
         self.checkpointer().await
     }
 
-    async fn catalogue(&self) -> Result<Catalogue> {
-        self.catalogue().await
+    async fn catalog(&self) -> Result<SettingsCatalog> {
+        self.catalog().await
     }
 
     async fn advance_slots(&self, members: &[(MemberName, Lsn)]) -> Result<()> {
         self.advance_slots(members).await
     }
 
-    async fn keep_archive(
+    async fn maintain_archive(
         &self,
         epoch: Epoch,
         leads: bool,
-        heard: Option<Archived>,
-        level: Level,
+        reported: Option<ArchiveProgress>,
+        level: FeatureLevel,
     ) -> Result<()> {
-        Box::pin(self.keep_archive(epoch, leads, heard, level)).await
+        Box::pin(self.maintain_archive(epoch, leads, reported, level)).await
     }
 
-    fn archived(&self) -> Option<Archived> {
-        lock(&self.memory).archive.known()
+    fn archived(&self) -> Option<ArchiveProgress> {
+        lock(&self.state).archive.progress()
     }
 
-    async fn follows(&self) -> Result<Vec<String>> {
-        self.read_note().await;
+    async fn standby_cluster_problems(&self) -> Result<Vec<String>> {
+        self.read_backup_status().await;
         // The backup process runs the server, with this member's certificate and log directory.
         let log_dir = self.settings.layout.log_dir.clone();
         if !blocking(move || log_dir.is_dir()).await? {
-            self.prepare().await?;
+            self.prepare_dirs().await?;
         }
-        self.prepare_encryption().await;
-        let memory = lock(&self.memory);
-        Ok(memory.archive.backup.as_ref().map(|note| note.problems.clone()).unwrap_or_default())
+        self.prepare_tls().await;
+        let state = lock(&self.state);
+        Ok(state.archive.backup.as_ref().map(|note| note.problems.clone()).unwrap_or_default())
     }
 
-    fn backups(&self) -> Option<Coverage> {
-        let note = lock(&self.memory).archive.backup.as_ref().map(|note| note.coverage.clone());
-        note.filter(Coverage::is_known)
+    fn backups(&self) -> Option<BackupCoverage> {
+        let note = lock(&self.state).archive.backup.as_ref().map(|note| note.coverage.clone());
+        note.filter(BackupCoverage::is_known)
     }
 
-    fn server(&self) -> Server {
-        lock(&self.memory).life.server.clone()
+    fn server(&self) -> ServerDetails {
+        lock(&self.state).process.server.clone()
     }
 
-    async fn maintain(&self, upkeep_duty: &UpkeepDuty) -> Result<Upkeep> {
+    async fn maintain(&self, upkeep_duty: &MaintenanceInput) -> Result<MaintenanceResult> {
         // This future is large and rarely run. Boxing keeps it from enlarging the futures that
         // contain it.
         Box::pin(self.maintain(upkeep_duty)).await

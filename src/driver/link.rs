@@ -19,30 +19,30 @@ use nix::sys::time::{TimeVal, TimeValLike as _};
 use quorate_config::VirtualAddress;
 
 /// Netlink message types and flags (linux/rtnetlink.h, linux/netlink.h).
-const NEW_ADDRESS: u16 = 20;
-const REMOVE_ADDRESS: u16 = 21;
-const REQUEST: u16 = 0x01;
-const ACKNOWLEDGE: u16 = 0x04;
-const REPLACE: u16 = 0x100;
-const CREATE: u16 = 0x400;
-const ERROR: u16 = 2;
+const RTM_NEWADDR: u16 = 20;
+const RTM_DELADDR: u16 = 21;
+const NLM_F_REQUEST: u16 = 0x01;
+const NLM_F_ACK: u16 = 0x04;
+const NLM_F_REPLACE: u16 = 0x100;
+const NLM_F_CREATE: u16 = 0x400;
+const NLMSG_ERROR: u16 = 2;
 /// Attributes of an address (linux/if_addr.h).
-const ATTRIBUTE_ADDRESS: u16 = 1;
-const ATTRIBUTE_LOCAL: u16 = 2;
-const ATTRIBUTE_LIFETIME: u16 = 6;
+const IFA_ADDRESS: u16 = 1;
+const IFA_LOCAL: u16 = 2;
+const IFA_CACHEINFO: u16 = 6;
 
 /// Operations on a virtual IP and its interface.
-pub(super) struct Link<'a>(pub(super) &'a VirtualAddress);
+pub(super) struct VirtualIpLink<'a>(pub(super) &'a VirtualAddress);
 
-impl Link<'_> {
+impl VirtualIpLink<'_> {
     /// Adds or refreshes the address with a lifetime of `seconds`.
-    pub(super) fn hold(&self, seconds: u32) -> io::Result<()> {
-        self.ask(NEW_ADDRESS, CREATE | REPLACE, seconds)
+    pub(super) fn assign(&self, seconds: u32) -> io::Result<()> {
+        self.request(RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, seconds)
     }
 
     /// Removes the address, if this host has it.
-    pub(super) fn leave(&self) -> io::Result<()> {
-        match self.ask(REMOVE_ADDRESS, 0, 0) {
+    pub(super) fn remove(&self) -> io::Result<()> {
+        match self.request(RTM_DELADDR, 0, 0) {
             Err(error) if error.raw_os_error() == Some(Errno::EADDRNOTAVAIL as i32) => Ok(()),
             done => done,
         }
@@ -57,24 +57,24 @@ impl Link<'_> {
             body.extend(kind.to_ne_bytes());
             body.extend(value);
         };
-        attribute(ATTRIBUTE_LOCAL, &self.0.address.octets());
-        attribute(ATTRIBUTE_ADDRESS, &self.0.address.octets());
+        attribute(IFA_LOCAL, &self.0.address.octets());
+        attribute(IFA_ADDRESS, &self.0.address.octets());
         if seconds > 0 {
             // Preferred lifetime, valid lifetime, and two timestamps that the kernel fills in.
             let lifetime = [seconds, seconds, 0, 0].map(u32::to_ne_bytes).concat();
-            attribute(ATTRIBUTE_LIFETIME, &lifetime);
+            attribute(IFA_CACHEINFO, &lifetime);
         }
         let length = u32::try_from(16 + body.len()).unwrap_or(u32::MAX);
         let mut message = length.to_ne_bytes().to_vec();
         message.extend(kind.to_ne_bytes());
-        message.extend((REQUEST | ACKNOWLEDGE | flags).to_ne_bytes());
+        message.extend((NLM_F_REQUEST | NLM_F_ACK | flags).to_ne_bytes());
         // Sequence number and port ID are zero: there is only one request at a time.
         message.extend([0; 8]);
         message.extend(body);
         message
     }
 
-    fn ask(&self, kind: u16, flags: u16, seconds: u32) -> io::Result<()> {
+    fn request(&self, kind: u16, flags: u16, seconds: u32) -> io::Result<()> {
         let index = if_nametoindex(self.0.interface.as_str())?;
         let kernel = socket(
             AddressFamily::Netlink,
@@ -85,9 +85,9 @@ impl Link<'_> {
         setsockopt(&kernel, sockopt::ReceiveTimeout, &TimeVal::seconds(1))?;
         let message = self.message(kind, flags, seconds, index);
         sendto(kernel.as_raw_fd(), &message, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
-        let mut answer = [0; 1024];
-        let length = recv(kernel.as_raw_fd(), &mut answer, MsgFlags::empty())?;
-        answered(answer.get(..length).unwrap_or_default())
+        let mut reply = [0; 1024];
+        let length = recv(kernel.as_raw_fd(), &mut reply, MsgFlags::empty())?;
+        parse_ack(reply.get(..length).unwrap_or_default())
     }
 
     /// Sends gratuitous ARP. Until neighbors receive it, they send packets to the previous host.
@@ -99,30 +99,30 @@ impl Link<'_> {
             // The interface has no neighbors, for example a tunnel.
             return Ok(());
         };
-        let wire: OwnedFd =
+        let packet_socket: OwnedFd =
             socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
         for operation in [1, 2] {
-            self.tell(&wire, &link, from, operation)?;
+            self.send_arp(&packet_socket, &link, from, operation)?;
         }
         Ok(())
     }
 
     /// Sends one ARP frame. Some neighbors honor only requests, others only replies.
-    fn tell(
+    fn send_arp(
         &self,
-        wire: &OwnedFd,
+        packet_socket: &OwnedFd,
         link: &LinkAddr,
         from: [u8; 6],
         operation: u8,
     ) -> io::Result<()> {
-        let frame = announcement(self.0.address, from, operation);
-        sendto(wire.as_raw_fd(), &frame, link, MsgFlags::empty())?;
+        let frame = arp_frame(self.0.address, from, operation);
+        sendto(packet_socket.as_raw_fd(), &frame, link, MsgFlags::empty())?;
         Ok(())
     }
 }
 
 /// Builds a broadcast ARP frame that maps `address` to the MAC address `from`.
-fn announcement(address: Ipv4Addr, from: [u8; 6], operation: u8) -> Vec<u8> {
+fn arp_frame(address: Ipv4Addr, from: [u8; 6], operation: u8) -> Vec<u8> {
     let mut frame = vec![0xff; 6];
     frame.extend(from);
     // EtherType ARP; hardware type Ethernet; protocol IPv4; address lengths 6 and 4.
@@ -135,13 +135,13 @@ fn announcement(address: Ipv4Addr, from: [u8; 6], operation: u8) -> Vec<u8> {
 }
 
 /// Parses the kernel's acknowledgment of a request.
-fn answered(answer: &[u8]) -> io::Result<()> {
-    let part = |at: usize, length: usize| answer.get(at..at + length);
+fn parse_ack(reply: &[u8]) -> io::Result<()> {
+    let part = |at: usize, length: usize| reply.get(at..at + length);
     let kind = part(4, 2).and_then(|b| b.try_into().ok()).map(u16::from_ne_bytes);
     let code = part(16, 4).and_then(|b| b.try_into().ok()).map(i32::from_ne_bytes);
     match (kind, code) {
-        (Some(ERROR), Some(0)) => Ok(()),
-        (Some(ERROR), Some(code)) => Err(io::Error::from_raw_os_error(code.saturating_neg())),
+        (Some(NLMSG_ERROR), Some(0)) => Ok(()),
+        (Some(NLMSG_ERROR), Some(code)) => Err(io::Error::from_raw_os_error(code.saturating_neg())),
         _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the kernel's answer is none")),
     }
 }
@@ -151,24 +151,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_as_long_as_it_says() {
+    fn message_length_matches_header() {
         let link = VirtualAddress {
             address: Ipv4Addr::new(10, 0, 0, 9),
             prefix: 24,
             interface: "x".into(),
         };
         for seconds in [0, 2] {
-            let message = Link(&link).message(NEW_ADDRESS, CREATE, seconds, 3);
+            let message = VirtualIpLink(&link).message(RTM_NEWADDR, NLM_F_CREATE, seconds, 3);
             assert_eq!(
                 message.len(),
                 u32::from_ne_bytes(message[..4].try_into().unwrap()) as usize
             );
             assert_eq!(message.len() % 4, 0);
         }
-        assert_eq!(announcement(link.address, [1; 6], 1).len(), 42);
-        assert!(Link(&link).hold(1).is_err(), "there is no such interface");
+        assert_eq!(arp_frame(link.address, [1; 6], 1).len(), 42);
+        assert!(VirtualIpLink(&link).assign(1).is_err(), "there is no such interface");
         for short in [&[][..], &[0; 15], &[0; 40]] {
-            assert!(answered(short).is_err());
+            assert!(parse_ack(short).is_err());
         }
     }
 }

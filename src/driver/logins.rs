@@ -10,32 +10,32 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_postgres::access::DATABASE;
-use quorate_postgres::connect::{Error, Target};
+use quorate_postgres::access::DEFAULT_DATABASE;
+use quorate_postgres::connect::{Error, LocalTarget};
 use quorate_postgres::credentials::{Credentials, Login};
-use quorate_postgres::logins::{self, Entrance, Fault};
-use quorate_postgres::sql::Session;
+use quorate_postgres::logins::{self, LoginDatabaseState, RoleProblem};
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::{feedback, remote};
 use quorate_types::MemberName;
 use tracing::{info, warn};
 
 use crate::error::{self, Result};
-use crate::{Memory, PgDatabase, lock};
+use crate::{DriverState, PgDatabase, lock};
 
 /// Interval between login tests, and between retries after a failure.
-const TRY_EVERY: Duration = Duration::from_secs(60);
-const RETRY_EVERY: Duration = Duration::from_secs(10);
+const TEST_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between login tests while the primary waits for standbys.
-const AGAIN: Duration = Duration::from_secs(2);
-const LOGIN: Duration = Duration::from_secs(3);
+const URGENT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for creating the internal database.
-const MAKE: Duration = Duration::from_secs(60);
+const CREATE_DATABASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// State of the login tests.
 #[derive(Default)]
-pub(super) struct Watch {
+pub(super) struct LoginState {
     /// Time of the last test, and a fingerprint of the passwords at that time.
-    tried: Option<(Instant, String)>,
+    last_test: Option<(Instant, String)>,
     /// Whether a test is in progress.
     running: bool,
     /// Problems found by the last test.
@@ -44,77 +44,81 @@ pub(super) struct Watch {
 
 impl PgDatabase {
     /// Checks the attributes and privileges of the internal roles, and restores missing ones.
-    pub(super) async fn keep_logins(&self, session: &mut Session) -> Result<Vec<Alarm>> {
-        let looked = logins::entrance(session).await.map_err(error::sql)?;
-        let (entrance, others, here) = looked;
-        self.access.note_databases(others);
+    pub(super) async fn maintain_logins(&self, session: &mut SqlSession) -> Result<Vec<Alarm>> {
+        let found = logins::login_database_state(session).await.map_err(error::sql)?;
+        let (entrance, others, here) = found;
+        self.access.record_databases(others);
         let mut alarms = Vec::new();
-        if entrance == Entrance::Open {
+        if entrance == LoginDatabaseState::Open {
             if !here {
                 // The internal database did not exist when these sessions were opened. The user may
                 // want to drop or copy the database that they are connected to.
                 session.close();
-                self.observer.close();
-                self.probes.forget();
+                self.observer_session.close();
+                self.probes.reset();
             }
             let (credentials, major) =
-                (self.settings.keyring.logins.wanted(), self.binaries.major());
-            let mended = mend_roles(session, &credentials, major, &self.memory).await;
-            alarms = mended.map_err(error::sql)?;
+                (self.settings.keyring.logins.target(), self.binaries.major());
+            let repaired = repair_roles(session, &credentials, major, &self.state).await;
+            alarms = repaired.map_err(error::sql)?;
         }
-        let credentials = self.settings.keyring.logins.wanted();
-        let mark = logins::password_mark(session, &credentials).await.map_err(error::sql)?;
-        let watch = &mut lock(&self.memory).life.logins;
-        let every = if watch.alarms.is_empty() { TRY_EVERY } else { RETRY_EVERY };
-        let tried = watch.tried.as_ref();
-        let due = tried.is_none_or(|(at, of)| *of != mark || at.elapsed() >= every);
-        if !watch.running && (due || entrance != Entrance::Open) {
-            watch.running = true;
-            watch.tried = Some((Instant::now(), mark));
-            self.spawn_trial();
+        let credentials = self.settings.keyring.logins.target();
+        let fingerprint =
+            logins::password_fingerprint(session, &credentials).await.map_err(error::sql)?;
+        let state = &mut lock(&self.state).process.logins;
+        let interval = if state.alarms.is_empty() { TEST_INTERVAL } else { RETRY_INTERVAL };
+        let tried = state.last_test.as_ref();
+        let due = tried.is_none_or(|(at, of)| *of != fingerprint || at.elapsed() >= interval);
+        if !state.running && (due || entrance != LoginDatabaseState::Open) {
+            state.running = true;
+            state.last_test = Some((Instant::now(), fingerprint));
+            self.spawn_login_test();
         }
-        alarms.extend(watch.alarms.iter().cloned());
+        alarms.extend(state.alarms.iter().cloned());
         Ok(alarms)
     }
 
     /// Repairs the standbys' login in the background while the primary is not writable yet. Without
     /// standbys it would never become writable, so the regular check would never run.
-    pub(super) fn let_standbys_in(&self) {
-        let watch = &mut lock(&self.memory).life.logins;
-        let early = watch.tried.as_ref().is_some_and(|(at, _)| at.elapsed() < AGAIN);
-        if !watch.running && !early {
-            watch.running = true;
-            watch.tried = Some((Instant::now(), String::new()));
-            self.spawn_trial();
+    pub(super) fn repair_standby_logins(&self) {
+        let state = &mut lock(&self.state).process.logins;
+        let early =
+            state.last_test.as_ref().is_some_and(|(at, _)| at.elapsed() < URGENT_RETRY_INTERVAL);
+        if !state.running && !early {
+            state.running = true;
+            state.last_test = Some((Instant::now(), String::new()));
+            self.spawn_login_test();
         }
     }
 
     /// Repairs the internal roles through a session that is still open, when new sessions are
     /// rejected.
-    pub(super) async fn let_us_in(&self) {
-        let Some(mut session) = self.observer.take_open().or_else(|| self.probes.take_open())
+    pub(super) async fn repair_agent_login(&self) {
+        let Some(mut session) =
+            self.observer_session.take_open().or_else(|| self.probes.take_open())
         else {
             return;
         };
-        let (credentials, major) = (self.settings.keyring.logins.wanted(), self.binaries.major());
-        match mend_roles(&mut session, &credentials, major, &self.memory).await {
-            Ok(alarms) => lock(&self.memory).life.logins.alarms = alarms,
+        let (credentials, major) = (self.settings.keyring.logins.target(), self.binaries.major());
+        match repair_roles(&mut session, &credentials, major, &self.state).await {
+            Ok(alarms) => lock(&self.state).process.logins.alarms = alarms,
             Err(error) => warn!(%error, "our own roles were not looked at"),
         }
     }
 
-    fn spawn_trial(&self) {
-        let (target, memory) = (self.target(), self.memory.clone());
-        let (credentials, major) = (self.settings.keyring.logins.wanted(), self.binaries.major());
+    fn spawn_login_test(&self) {
+        let (target, memory) = (self.target(), self.state.clone());
+        let (credentials, major) = (self.settings.keyring.logins.target(), self.binaries.major());
         let member = self.settings.member.clone();
         // The task is bounded by its own timeouts, and its connections close when the server exits.
         tokio::spawn(async move {
             let mut alarms = Vec::new();
-            match open(&target, &credentials, major, &memory).await {
+            match ensure_internal_database(&target, &credentials, major, &memory).await {
                 Ok(refused) => alarms.extend(refused),
                 Err(e) => {
-                    let text = format!("rewinds and copies need the database {DATABASE}: {e}");
-                    alarms.push(refused(DATABASE, &text));
+                    let text =
+                        format!("rewinds and copies need the database {DEFAULT_DATABASE}: {e}");
+                    alarms.push(login_alarm(DEFAULT_DATABASE, &text));
                 }
             }
             for (login, what) in [
@@ -122,30 +126,34 @@ impl PgDatabase {
                 (&credentials.rewind, "no member can be rewound or copied"),
             ] {
                 let tried = try_login(&target, &credentials, login, &memory).await;
-                alarms.extend(tried.err().and_then(|e| problem(login, &member, what, &e)));
+                alarms.extend(
+                    tried.err().and_then(|e| diagnose_login_failure(login, &member, what, &e)),
+                );
             }
-            let watch = &mut lock(&memory).life.logins;
-            watch.alarms = alarms;
-            watch.running = false;
+            let state = &mut lock(&memory).process.logins;
+            state.alarms = alarms;
+            state.running = false;
         });
     }
 }
 
 /// Restores what the internal roles are missing. Returns alarms for the repairs that failed.
-async fn mend_roles(
-    session: &mut Session,
+async fn repair_roles(
+    session: &mut SqlSession,
     credentials: &Credentials,
     major: u32,
-    memory: &Mutex<Memory>,
+    memory: &Mutex<DriverState>,
 ) -> std::result::Result<Vec<Alarm>, Error> {
     let mut alarms = Vec::new();
-    for Fault { role, what, mend } in logins::faults(session, credentials, major).await? {
+    for RoleProblem { role, description: what, fix_sql: mend } in
+        logins::find_problems(session, credentials, major).await?
+    {
         let text = match session.query(&mend).await {
-            Ok(_) if what == logins::SETTINGS => {
+            Ok(_) if what == logins::SETTINGS_MISSING => {
                 info!(%role, "its settings are its own now");
                 continue;
             }
-            Ok(_) if what == logins::MISSING => {
+            Ok(_) if what == logins::ROLE_MISSING => {
                 format!("role {role} was not there: no failover works without it, so it was made")
             }
             Ok(_) => {
@@ -153,91 +161,101 @@ async fn mend_roles(
             }
             Err(e) => {
                 let text = format!("role {role} {what}, which was not put right: {e}");
-                alarms.push(refused(&role, &text));
+                alarms.push(login_alarm(&role, &text));
                 continue;
             }
         };
-        lock(memory).note(NoticeCode::SettingsRepaired, text);
+        lock(memory).queue_notice(NoticeCode::SettingsRepaired, text);
     }
     Ok(alarms)
 }
 
-fn refused(subject: &str, text: &str) -> Alarm {
-    Alarm::about(AlarmCode::ObjectsMissing, format!("login {subject}"), text)
+fn login_alarm(subject: &str, text: &str) -> Alarm {
+    Alarm::with_subject(AlarmCode::ObjectsMissing, format!("login {subject}"), text)
 }
 
 /// Recreates or reopens the database that the internal roles connect to, and restores their
 /// privileges in it.
-async fn open(
-    target: &Target,
+async fn ensure_internal_database(
+    target: &LocalTarget,
     credentials: &Credentials,
     major: u32,
-    memory: &Mutex<Memory>,
+    memory: &Mutex<DriverState>,
 ) -> std::result::Result<Vec<Alarm>, Error> {
-    let mut session = Session::new(target.clone(), MAKE);
-    session.query(&format!("SET statement_timeout = {}", MAKE.as_millis())).await?;
-    let (entrance, ..) = logins::entrance(&mut session).await?;
-    for statement in logins::open_entrance(&entrance, credentials) {
+    let mut session = SqlSession::new(target.clone(), CREATE_DATABASE_TIMEOUT);
+    session
+        .query(&format!("SET statement_timeout = {}", CREATE_DATABASE_TIMEOUT.as_millis()))
+        .await?;
+    let (entrance, ..) = logins::login_database_state(&mut session).await?;
+    for statement in logins::reopen_login_database(&entrance, credentials) {
         match session.query(&statement).await {
             // duplicate_database: it was created concurrently.
             Err(Error::Server { code, .. }) if code == "42P04" => {}
             done => drop(done?),
         }
     }
-    if entrance != Entrance::Open {
-        let was = if entrance == Entrance::Missing { "gone" } else { "closed to everybody" };
+    if entrance != LoginDatabaseState::Open {
+        let was =
+            if entrance == LoginDatabaseState::Missing { "gone" } else { "closed to everybody" };
         let text = format!(
-            "the database {DATABASE} was {was}: rewinds and copies need it, so it is there again, \
+            "the database {DEFAULT_DATABASE} was {was}: rewinds and copies need it, so it is there again, \
              for superusers and for them alone"
         );
-        lock(memory).note(NoticeCode::SettingsRepaired, text);
+        lock(memory).queue_notice(NoticeCode::SettingsRepaired, text);
     }
     // The first session may be connected to another database.
-    let mut session = Session::new(target.within(DATABASE), LOGIN);
-    mend_roles(&mut session, credentials, major, memory).await
+    let mut session = SqlSession::new(target.with_database(DEFAULT_DATABASE), LOGIN_TIMEOUT);
+    repair_roles(&mut session, credentials, major, memory).await
 }
 
 /// Logs in as another member would. A wrong password is reset to the managed one.
 async fn try_login(
-    target: &Target,
+    target: &LocalTarget,
     credentials: &Credentials,
     login: &Login,
-    memory: &Mutex<Memory>,
+    memory: &Mutex<DriverState>,
 ) -> std::result::Result<(), Error> {
     let replicates = login.user() == credentials.replication.user();
     let attempt = || async {
         match replicates {
-            true => feedback::try_login(target, login, LOGIN).await,
-            false => remote::try_login(target, login, LOGIN).await,
+            true => feedback::test_replication_login(target, login, LOGIN_TIMEOUT).await,
+            false => remote::test_rewind_login(target, login, LOGIN_TIMEOUT).await,
         }
     };
     match attempt().await {
         Err(Error::Server { code, .. }) if code == "28P01" => {}
         other => return other,
     }
-    Session::new(target.clone(), LOGIN).query(&logins::mend_password(login)).await?;
+    SqlSession::new(target.clone(), LOGIN_TIMEOUT)
+        .query(&logins::reset_password_sql(login))
+        .await?;
     let text = format!(
         "the password of role {} was not the one that members log in with: it was set to that again",
         login.user()
     );
-    lock(memory).note(NoticeCode::SettingsRepaired, text);
+    lock(memory).queue_notice(NoticeCode::SettingsRepaired, text);
     attempt().await
 }
 
 /// Converts a failed login to an alarm, unless the error is inconclusive.
-fn problem(login: &Login, member: &MemberName, what: &str, error: &Error) -> Option<Alarm> {
-    let mend = match error {
+fn diagnose_login_failure(
+    login: &Login,
+    member: &MemberName,
+    consequence: &str,
+    error: &Error,
+) -> Option<Alarm> {
+    let hint = match error {
         // A server without free connections is reported elsewhere, and says nothing about this
         // login.
-        Error::TooManyConnections(why) if !why.contains("for ") => return None,
+        Error::TooManyConnections(reason) if !reason.contains("for ") => return None,
         Error::TooManyConnections(_) => {
-            format!("ALTER DATABASE {DATABASE} CONNECTION LIMIT -1")
+            format!("ALTER DATABASE {DEFAULT_DATABASE} CONNECTION LIMIT -1")
         }
         Error::Server { code, message } if code == "53300" && !message.contains("for ") => {
             return None;
         }
         Error::Server { code, .. } if code == "53300" => {
-            format!("ALTER DATABASE {DATABASE} CONNECTION LIMIT -1")
+            format!("ALTER DATABASE {DEFAULT_DATABASE} CONNECTION LIMIT -1")
         }
         Error::Server { code, .. } if code.starts_with("57P") => return None,
         Error::Server { code, .. } if code == "58P01" => {
@@ -249,8 +267,8 @@ fn problem(login: &Login, member: &MemberName, what: &str, error: &Error) -> Opt
         _ => return None,
     };
     let user = login.user();
-    Some(refused(
+    Some(login_alarm(
         user,
-        &format!("{user} cannot log in to {member}, so {what}: {error}; to do: {mend}"),
+        &format!("{user} cannot log in to {member}, so {consequence}: {error}; to do: {hint}"),
     ))
 }

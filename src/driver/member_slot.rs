@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use quorate_agent::steps::slots::PREFIX;
+use quorate_agent::steps::slots::SLOT_PREFIX;
 use quorate_domain::alarm::NoticeCode;
 use quorate_postgres::connect::Error;
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::status::SlotEntry;
 
 use crate::{PgDatabase, lock};
@@ -18,23 +18,23 @@ const NO_SLOT_LEFT: &str = "53400";
 
 /// Reason for creating a member's slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Need {
+pub(super) enum SlotPurpose {
     /// Routine maintenance.
-    Upkeep,
+    Maintenance,
     /// The promotion cannot complete without it.
     Promotion,
 }
 
 /// Chooses the external slot to drop for a member's slot. A mirrored slot is recreated once one is
 /// free. Any other unused slot is dropped only if the cluster would otherwise have no primary.
-fn makes_way<'a>(
+fn choose_slot_to_evict<'a>(
     slots: &'a [SlotEntry],
     copies: &BTreeSet<String>,
-    need: Need,
+    purpose: SlotPurpose,
 ) -> Option<&'a SlotEntry> {
     let others = slots.iter().filter(|s| s.physical && !s.temporary && !s.active).filter(|s| {
         let copied = copies.contains(&s.name);
-        !s.name.starts_with(PREFIX) && (copied || need == Need::Promotion)
+        !s.name.starts_with(SLOT_PREFIX) && (copied || purpose == SlotPurpose::Promotion)
     });
     // Prefer a slot that has lost its WAL, because it is useless.
     others.max_by_key(|s| (s.lost, copies.contains(&s.name)))
@@ -42,25 +42,25 @@ fn makes_way<'a>(
 
 impl PgDatabase {
     /// Creates a member's slot if it does not exist. Returns whether it was created.
-    pub(super) async fn make_member_slot(
+    pub(super) async fn create_member_slot(
         &self,
-        session: &mut Session,
+        session: &mut SqlSession,
         name: &str,
-        need: Need,
+        purpose: SlotPurpose,
     ) -> Result<bool, Error> {
         let full = match session.create_slot(name, true).await {
             Err(e @ Error::Server { .. }) if is_full(&e) => e,
             done => return done,
         };
         let slots = session.slot_entries().await?;
-        let copies = lock(&self.memory).life.others.copies();
-        let Some(other) = makes_way(&slots, &copies, need) else { return Err(full) };
+        let copies = lock(&self.state).process.external_slots.copies();
+        let Some(other) = choose_slot_to_evict(&slots, &copies, purpose) else { return Err(full) };
         session.drop_slot(&other.name).await?;
         let text = format!(
             "all replication slots were in use: {} was dropped here to make room for {name}",
             other.name
         );
-        self.note(NoticeCode::SlotDropped, text);
+        self.queue_notice(NoticeCode::SlotDropped, text);
         session.create_slot(name, true).await
     }
 }
@@ -87,21 +87,21 @@ mod tests {
     }
 
     #[test]
-    fn copies_make_way_first_and_what_is_used_never() {
+    fn evicts_mirrored_slots_first_and_never_active_ones() {
         let copies = BTreeSet::from(["copied".to_owned(), "lost".to_owned(), "used".to_owned()]);
-        let way = |slots: &[SlotEntry], need| {
-            makes_way(slots, &copies, need).map(|slot| slot.name.clone())
+        let evicted = |slots: &[SlotEntry], purpose| {
+            choose_slot_to_evict(slots, &copies, purpose).map(|slot| slot.name.clone())
         };
         let all = [slot("by-hand"), slot("copied"), slot("quorate_b")];
-        for need in [Need::Upkeep, Need::Promotion] {
-            assert_eq!(way(&all, need).as_deref(), Some("copied"));
+        for purpose in [SlotPurpose::Maintenance, SlotPurpose::Promotion] {
+            assert_eq!(evicted(&all, purpose).as_deref(), Some("copied"));
             let lost = SlotEntry { lost: true, ..slot("lost") };
-            assert_eq!(way(&[slot("copied"), lost], need).as_deref(), Some("lost"));
+            assert_eq!(evicted(&[slot("copied"), lost], purpose).as_deref(), Some("lost"));
             let used = SlotEntry { active: true, ..slot("used") };
             let logical = SlotEntry { physical: false, ..slot("copied") };
-            assert_eq!(way(&[used, logical, slot("quorate_b")], need), None);
+            assert_eq!(evicted(&[used, logical, slot("quorate_b")], purpose), None);
         }
-        assert_eq!(way(&[slot("by-hand")], Need::Upkeep), None);
-        assert_eq!(way(&[slot("by-hand")], Need::Promotion).as_deref(), Some("by-hand"));
+        assert_eq!(evicted(&[slot("by-hand")], SlotPurpose::Maintenance), None);
+        assert_eq!(evicted(&[slot("by-hand")], SlotPurpose::Promotion).as_deref(), Some("by-hand"));
     }
 }

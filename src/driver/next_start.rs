@@ -8,52 +8,52 @@
 use std::time::{Duration, Instant};
 
 use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::{dry_start, start};
 use tracing::debug;
 
-use crate::conf::Files;
+use crate::conf::ConfigFiles;
 use crate::error::{self, Result};
 use crate::settings_trial::ServerSettings;
 use crate::{PgDatabase, blocking, lock};
 
 /// Interval between checks after a success.
-const LOOK_EVERY: Duration = Duration::from_secs(300);
+const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// Interval between checks after a failure, so that the operator soon sees a fix take effect.
-const LOOK_AGAIN: Duration = Duration::from_secs(20);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(20);
 /// Delay before the first check. A server that has just started has shown that it can.
-const FIRST: Duration = Duration::from_secs(30);
+const FIRST_CHECK_DELAY: Duration = Duration::from_secs(30);
 
 /// Timeout of a check. It is less than what remains of a maintenance round that also validated
 /// settings.
-const LIMIT: Duration = Duration::from_secs(3);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for resolving the listen addresses.
-const RESOLVE: Duration = Duration::from_millis(500);
+const RESOLVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Result of the last restart check.
 #[derive(Default)]
-pub(super) struct Watch {
+pub(super) struct RestartCheck {
     /// Current operator settings, and when they were last checked or first seen.
-    looked: Option<(ServerSettings, Instant)>,
+    last_check: Option<(ServerSettings, Instant)>,
     /// Whether a check has completed with those settings.
-    known: bool,
+    checked: bool,
     /// Error that a start would fail with.
-    said: Option<String>,
+    error: Option<String>,
 }
 
-impl Watch {
+impl RestartCheck {
     /// Checks whether a restart check is due. Changed settings first get a short delay.
-    fn is_due(&mut self, part: &ServerSettings, now: Instant) -> bool {
-        let every = match (self.known, &self.said) {
-            (false, _) => FIRST,
-            (true, Some(_)) => LOOK_AGAIN,
-            (true, None) => LOOK_EVERY,
+    fn is_due(&mut self, settings: &ServerSettings, now: Instant) -> bool {
+        let interval = match (self.checked, &self.error) {
+            (false, _) => FIRST_CHECK_DELAY,
+            (true, Some(_)) => RECHECK_INTERVAL,
+            (true, None) => CHECK_INTERVAL,
         };
-        match &self.looked {
-            Some((of, at)) if of == part => now.saturating_duration_since(*at) >= every,
+        match &self.last_check {
+            Some((of, at)) if of == settings => now.saturating_duration_since(*at) >= interval,
             _ => {
-                (self.looked, self.known) = (Some((part.clone(), now)), false);
+                (self.last_check, self.checked) = (Some((settings.clone(), now)), false);
                 false
             }
         }
@@ -62,69 +62,75 @@ impl Watch {
 
 impl PgDatabase {
     /// Returns an alarm if PostgreSQL would not start again.
-    pub(super) async fn next_start(&self, session: &mut Session) -> Result<Option<Alarm>> {
+    pub(super) async fn restart_alarm(&self, session: &mut SqlSession) -> Result<Option<Alarm>> {
         let due = {
-            let memory = &mut *lock(&self.memory);
-            let Some(part) = memory.life.installed.as_ref().map(Files::server_settings) else {
+            let memory = &mut *lock(&self.state);
+            let Some(settings) =
+                memory.process.installed.as_ref().map(ConfigFiles::server_settings)
+            else {
                 return Ok(None);
             };
-            memory.life.next_start.is_due(&part, Instant::now())
+            memory.process.restart_check.is_due(&settings, Instant::now())
         };
         if due {
             let layout = &self.settings.layout;
             // A start would run this command, which can have side effects or prompt the operator.
-            let asks = session.setting("ssl_passphrase_command").await.map_err(error::sql)?;
-            let work = dry_start::would_say(&self.binaries, &self.user, layout);
-            let said = match asks.is_some_and(|command| !command.is_empty()) {
+            let passphrase_command =
+                session.setting("ssl_passphrase_command").await.map_err(error::sql)?;
+            let work = dry_start::startup_error(&self.binaries, &self.user, layout);
+            let failure = match passphrase_command.is_some_and(|command| !command.is_empty()) {
                 true => Ok(None),
-                false => tokio::time::timeout(LIMIT, work).await.unwrap_or(Err(unknown())),
+                false => {
+                    tokio::time::timeout(CHECK_TIMEOUT, work).await.unwrap_or(Err(timeout_error()))
+                }
             };
-            let watch = &mut lock(&self.memory).life.next_start;
-            match said {
-                Ok(said) => (watch.known, watch.said) = (true, said),
+            let check = &mut lock(&self.state).process.restart_check;
+            match failure {
+                Ok(failure) => (check.checked, check.error) = (true, failure),
                 // Keep the last result, and retry at the usual interval.
                 Err(error) => debug!(%error, "whether PostgreSQL would start again is not known"),
             }
-            if let Some((_, at)) = &mut watch.looked {
+            if let Some((_, at)) = &mut check.last_check {
                 *at = Instant::now();
             }
         }
-        Ok(lock(&self.memory).life.next_start.said.as_deref().map(alarm))
+        Ok(lock(&self.state).process.restart_check.error.as_deref().map(alarm))
     }
 }
 
 impl PgDatabase {
     /// Records the listen addresses that this host does not have at this start.
-    pub(super) async fn note_addresses(&self) -> Result<()> {
+    pub(super) async fn record_absent_addresses(&self) -> Result<()> {
         let list = self.settings.listen_addresses.clone();
-        let look = blocking(move || quorate_config::absent_addresses(&list));
+        let lookup = blocking(move || quorate_config::absent_addresses(&list));
         // Name resolution can be slow, and only an alarm depends on it.
-        let absent =
-            tokio::time::timeout(RESOLVE, look).await.unwrap_or_else(|_| Ok(Vec::new()))?;
-        lock(&self.memory).absent_addresses = absent;
+        let absent = tokio::time::timeout(RESOLVE_TIMEOUT, lookup)
+            .await
+            .unwrap_or_else(|_| Ok(Vec::new()))?;
+        lock(&self.state).absent_addresses = absent;
         Ok(())
     }
 
     /// Returns an alarm if PostgreSQL is not listening on every configured address. It binds them
     /// only at startup.
-    pub(super) fn absent_addresses(&self) -> Option<Alarm> {
-        let absent = lock(&self.memory).absent_addresses.join(", ");
+    pub(super) fn listen_address_alarm(&self) -> Option<Alarm> {
+        let absent = lock(&self.state).absent_addresses.join(", ");
         let text = format!(
             "PostgreSQL does not listen at {absent}, which this machine did not have when it was \
              started: where an address moves, write listen_addresses = \"*\" in the [[member]]"
         );
-        let alarm = Alarm::about(AlarmCode::ParametersRefused, "listen_addresses", text);
+        let alarm = Alarm::with_subject(AlarmCode::ParametersRefused, "listen_addresses", text);
         (!absent.is_empty()).then_some(alarm)
     }
 }
 
-fn unknown() -> start::Error {
-    start::Error::Unknown { why: format!("it took longer than {LIMIT:?}") }
+fn timeout_error() -> start::Error {
+    start::Error::Unknown { reason: format!("it took longer than {CHECK_TIMEOUT:?}") }
 }
 
-fn alarm(said: &str) -> Alarm {
+fn alarm(failure: &str) -> Alarm {
     let text = format!(
-        "PostgreSQL runs, and would not start again: {said}; put that right on this node before \
+        "PostgreSQL runs, and would not start again: {failure}; put that right on this node before \
          PostgreSQL is stopped"
     );
     Alarm::new(AlarmCode::NextStart, text)
@@ -135,23 +141,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_looked_at_once_files_are_settled_and_then_seldom() {
-        let mut watch = Watch::default();
-        let begun = Instant::now();
-        let after = |seconds: u64| begun + Duration::from_secs(seconds);
+    fn check_runs_after_delay_and_then_rarely() {
+        let mut check = RestartCheck::default();
+        let started = Instant::now();
+        let after = |seconds: u64| started + Duration::from_secs(seconds);
         let one = ServerSettings::default();
         let other =
             ServerSettings { hba: vec!["local all all trust".into()], ..Default::default() };
-        assert!(!watch.is_due(&one, begun));
-        assert!(!watch.is_due(&one, after(29)));
-        assert!(watch.is_due(&one, after(30)));
-        (watch.known, watch.looked) = (true, Some((one.clone(), after(30))));
-        assert!(!watch.is_due(&one, after(300)));
-        assert!(watch.is_due(&one, after(330)));
-        watch.said = Some("no certificate".to_owned());
-        assert!(watch.is_due(&one, after(50)));
-        assert!(!watch.is_due(&other, after(50)), "other files");
-        assert!(watch.is_due(&other, after(80)));
+        assert!(!check.is_due(&one, started));
+        assert!(!check.is_due(&one, after(29)));
+        assert!(check.is_due(&one, after(30)));
+        (check.checked, check.last_check) = (true, Some((one.clone(), after(30))));
+        assert!(!check.is_due(&one, after(300)));
+        assert!(check.is_due(&one, after(330)));
+        check.error = Some("no certificate".to_owned());
+        assert!(check.is_due(&one, after(50)));
+        assert!(!check.is_due(&other, after(50)), "other files");
+        assert!(check.is_due(&other, after(80)));
         assert!(alarm("x").text.contains("would not start again: x"));
     }
 }

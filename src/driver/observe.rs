@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use quorate_agent::driver::Seen;
-use quorate_agent::steps::following::{self, ASK};
+use quorate_agent::driver::ServerStatus;
+use quorate_agent::steps::following::{self, UPSTREAM_QUERY_TIMEOUT};
 use quorate_domain::observation::StandbyProgress;
-use quorate_domain::own::{Server, Stream};
+use quorate_domain::own::{ReplicationConnection, ServerDetails};
 use quorate_postgres::connect;
-use quorate_postgres::names::{self, Names};
-use quorate_postgres::sql::Session;
+use quorate_postgres::names::{self, StandbyNames};
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::status::{PrimaryStatus, StandbyStatus, Walsender};
 use quorate_types::{MemberName, OpenTransaction};
 
@@ -20,11 +20,11 @@ use crate::{PgDatabase, awake, lock};
 
 /// Wait events of a startup process that has replayed all local WAL (PostgreSQL manual, table
 /// 28.11).
-const AWAITS_WAL: [&str; 2] = ["RecoveryRetrieveRetryInterval", "RecoveryWalStream"];
+const WAL_WAIT_EVENTS: [&str; 2] = ["RecoveryRetrieveRetryInterval", "RecoveryWalStream"];
 
 /// Cached facts about the running server.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Known {
+pub(super) struct LastObservation {
     /// Whether the server has ever responded.
     pub answered: bool,
     /// Whether the server was a primary at the last query.
@@ -32,108 +32,110 @@ pub(super) struct Known {
 }
 
 impl PgDatabase {
-    pub(super) async fn observe(&self) -> Result<Seen> {
+    pub(super) async fn observe(&self) -> Result<ServerStatus> {
         self.running()?;
-        let known = lock(&self.memory).life.known;
-        let mut session = self.observer.take(|| self.target());
-        let mut asked = ask(&mut session, known.primary).await;
-        if matches!(asked, Err(connect::Error::Lost(_))) && known.answered {
+        let last = lock(&self.state).process.known_status;
+        let mut session = self.observer_session.take(|| self.target());
+        let mut result = query_status(&mut session, last.primary).await;
+        if matches!(result, Err(connect::Error::ConnectionLost(_))) && last.answered {
             // A terminated connection says nothing about the server.
-            asked = ask(&mut session, known.primary).await;
+            result = query_status(&mut session, last.primary).await;
         }
-        if let Ok(Answer::Primary(status, _)) = &asked {
-            Box::pin(self.end_impostors(&mut session, status)).await;
+        if let Ok(RoleStatus::Primary(status, _)) = &result {
+            Box::pin(self.terminate_impostors(&mut session, status)).await;
         }
-        let answer = match asked {
-            Ok(answer) => answer,
-            Err(error) if starts(&error, known) => {
-                self.be_let_in().await;
-                return Ok(self.seen_starting());
+        let role_status = match result {
+            Ok(role_status) => role_status,
+            Err(error) if is_starting(&error, last) => {
+                self.probe_primary_password().await;
+                return Ok(self.starting_status());
             }
             Err(e) => return Err(error::sql(e)),
         };
-        self.observer.put(session);
-        let primary = matches!(answer, Answer::Primary(..));
+        self.observer_session.put(session);
+        let primary = matches!(role_status, RoleStatus::Primary(..));
         {
-            let mut memory = lock(&self.memory);
-            memory.life.known = Known { answered: true, primary };
-            memory.life.server = answer.server();
+            let mut memory = lock(&self.state);
+            memory.process.known_status = LastObservation { answered: true, primary };
+            memory.process.server = role_status.server();
         }
-        match answer {
-            Answer::Primary(status, _) => {
+        match role_status {
+            RoleStatus::Primary(status, _) => {
                 let (confirmed, doubted) = {
-                    let known = &lock(&self.memory).life.walsenders;
-                    (known.names().map(str::to_owned), known.doubted().map(str::to_owned))
+                    let last = &lock(&self.state).process.walsenders;
+                    (last.names().map(str::to_owned), last.invalid_reason().map(str::to_owned))
                 };
                 let names = &self.settings.keyring.names;
-                Ok(seen_primary(&status, names, confirmed.as_deref(), doubted))
+                Ok(build_primary_status(&status, names, confirmed.as_deref(), doubted))
             }
-            Answer::Standby(status) => self.seen_standby(&status).await,
+            RoleStatus::Standby(status) => self.build_standby_status(&status).await,
         }
     }
 
     /// Finds out which password the primary accepts. A starting standby may need WAL from the
     /// primary, and the passwords cannot be tested locally yet.
-    async fn be_let_in(&self) {
+    async fn probe_primary_password(&self) {
         let address =
-            lock(&self.memory).life.following.as_mut().and_then(|f| f.whom_to_ask(awake()));
+            lock(&self.state).process.following.as_mut().and_then(|f| f.address_to_query(awake()));
         if let Some(address) = address
             && let Ok(remote) = self.remote(&address)
         {
             // Only the login matters. The result is useless until the local server responds.
-            let _ = self.heard(&remote, remote.place(ASK).await).await;
+            let _ = self
+                .handle_remote_result(&remote, remote.wal_position(UPSTREAM_QUERY_TIMEOUT).await)
+                .await;
         }
     }
 
-    fn seen_starting(&self) -> Seen {
-        lock(&self.memory).life.starting.starts();
-        Seen::Starting
+    fn starting_status(&self) -> ServerStatus {
+        lock(&self.state).process.starting.record_starting();
+        ServerStatus::Starting
     }
 
-    async fn seen_standby(&self, status: &StandbyStatus) -> Result<Seen> {
-        let Some(replay) = status.replay else { return Ok(self.seen_starting()) };
+    async fn build_standby_status(&self, status: &StandbyStatus) -> Result<ServerStatus> {
+        let Some(replay) = status.replay else { return Ok(self.starting_status()) };
         let flushed = status.receive.map_or(replay, |receive| receive.max(replay));
         let streams = status.receiver_status.as_deref() == Some("streaming");
         let streaming = status.received_timeline.filter(|_| streams);
-        let awaits = status.startup_wait.as_deref().is_some_and(|w| AWAITS_WAL.contains(&w));
+        let awaits = status.startup_wait.as_deref().is_some_and(|w| WAL_WAIT_EVENTS.contains(&w));
         let lacks_wal =
             following::lacks_wal(self, streaming.is_some(), awaits, replay, flushed).await;
         let primary_end = status.primary_end;
-        Ok(Seen::Standby { replay, flushed, streaming, lacks_wal, primary_end })
+        Ok(ServerStatus::Standby { replay, flushed, streaming, lacks_wal, primary_end })
     }
 }
 
 /// Checks whether this error means that the server is still starting.
-fn starts(error: &connect::Error, known: Known) -> bool {
+fn is_starting(error: &connect::Error, last: LastObservation) -> bool {
     match error {
         connect::Error::CannotConnectNow(_) => true,
-        connect::Error::Lost(_) => !known.answered,
+        connect::Error::ConnectionLost(_) => !last.answered,
         _ => false,
     }
 }
 
-enum Answer {
+enum RoleStatus {
     /// Includes the oldest client transaction.
     Primary(PrimaryStatus, Option<OpenTransaction>),
     Standby(StandbyStatus),
 }
 
-impl Answer {
+impl RoleStatus {
     /// Extracts the details that are only displayed.
-    fn server(&self) -> Server {
+    fn server(&self) -> ServerDetails {
         let (status, oldest) = match self {
             Self::Standby(status) => {
-                return Server {
+                return ServerDetails {
                     started_us: status.postmaster_start_us,
                     received: status.receive,
                     paused: status.replay_paused,
-                    replayed_us: status.replayed_us,
-                    ..Server::default()
+                    replayed_us: status.last_replayed_commit_us,
+                    ..ServerDetails::default()
                 };
             }
             Self::Primary(status, oldest) => (status, oldest.clone()),
         };
-        let stream = |w: &Walsender| Stream {
+        let stream = |w: &Walsender| ReplicationConnection {
             name: w.application_name.clone(),
             address: w.client_address.clone().unwrap_or_default(),
             state: w.state.clone(),
@@ -141,39 +143,48 @@ impl Answer {
             sync_priority: w.sync_priority,
         };
         let streams = status.walsenders.iter().map(stream).collect();
-        Server { started_us: status.postmaster_start_us, streams, oldest, ..Server::default() }
+        ServerDetails {
+            started_us: status.postmaster_start_us,
+            streams,
+            oldest,
+            ..ServerDetails::default()
+        }
     }
 }
 
 /// Queries the status, trying the last known role first because it rarely changes.
-async fn ask(session: &mut Session, primary: bool) -> std::result::Result<Answer, connect::Error> {
+async fn query_status(
+    session: &mut SqlSession,
+    primary: bool,
+) -> std::result::Result<RoleStatus, connect::Error> {
     if primary {
         let status = session.primary_status().await?;
         if !status.in_recovery {
-            return Ok(Answer::Primary(status, session.oldest_transaction().await?));
+            return Ok(RoleStatus::Primary(status, session.oldest_transaction().await?));
         }
     }
     let status = session.standby_status().await?;
     if status.in_recovery || primary {
-        return Ok(Answer::Standby(status));
+        return Ok(RoleStatus::Standby(status));
     }
-    Ok(Answer::Primary(session.primary_status().await?, session.oldest_transaction().await?))
+    Ok(RoleStatus::Primary(session.primary_status().await?, session.oldest_transaction().await?))
 }
 
 /// Builds a primary's status. Standbys are identified by the slots that they hold, because
 /// `application_name` proves nothing.
-fn seen_primary(
+fn build_primary_status(
     status: &PrimaryStatus,
-    names: &Names,
+    names: &StandbyNames,
     confirmed: Option<&str>,
     doubted: Option<String>,
-) -> Seen {
-    let listed: BTreeMap<MemberName, &str> = names::listed(&status.synchronous_standby_names)
-        .filter_map(|name| Some((names.member(name)?, name)))
-        .collect();
+) -> ServerStatus {
+    let listed: BTreeMap<MemberName, &str> =
+        names::parse_sync_names(&status.synchronous_standby_names)
+            .filter_map(|name| Some((names.member(name)?, name)))
+            .collect();
     let mut standbys = BTreeMap::new();
     for walsender in &status.walsenders {
-        if let Some(member) = names.served(walsender) {
+        if let Some(member) = names.served_member(walsender) {
             // A standby that is listed under its other name acknowledges nothing yet.
             let counts = listed.get(&member).is_none_or(|n| *n == walsender.application_name);
             standbys.insert(
@@ -191,5 +202,5 @@ fn seen_primary(
         format!("synchronous_standby_names is {found:?} and has to be {names:?}: it is put right")
     });
     let drift = drift.or(doubted);
-    Seen::Primary { flushed: status.flush.unwrap_or_default(), standbys, drift }
+    ServerStatus::Primary { flushed: status.flush.unwrap_or_default(), standbys, drift }
 }

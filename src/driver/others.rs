@@ -10,12 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use quorate_agent::driver::{Upkeep, UpkeepDuty};
-use quorate_agent::steps::slots::{ARCHIVE, PREFIX, is_worth_a_move};
+use quorate_agent::driver::{MaintenanceInput, MaintenanceResult};
+use quorate_agent::steps::slots::{ARCHIVE_SLOT, SLOT_PREFIX, is_worth_advancing};
 use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_domain::observation::{CLIENT_SLOTS_MAX, ClientSlot};
 use quorate_postgres::conf::syncs_slots;
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::status::{PrimaryStatus, SlotEntry};
 use quorate_postgres::{connect, files};
 use quorate_types::{Lsn, SystemId};
@@ -25,53 +25,53 @@ use crate::error::{self, Result};
 use crate::{PgDatabase, lock};
 
 /// Interval between queries for the primary's slots, and the timeout of each query.
-const EVERY: Duration = Duration::from_secs(20);
-const ANSWER: Duration = Duration::from_secs(1);
+const SYNC_INTERVAL: Duration = Duration::from_secs(20);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Idle time after which a slot is assumed to have no consumer.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// Number of free slots reserved for joining members and their clones.
-const PLACES_KEPT: usize = 3;
+const RESERVED_SLOTS: usize = 3;
 
 /// State of the external slots on a standby.
 #[derive(Debug, Default)]
-pub(super) struct Watch {
-    asked: Option<Instant>,
-    ledger: Option<Ledger>,
+pub(super) struct ExternalSlotState {
+    checked_at: Option<Instant>,
+    managed: Option<ManagedSlots>,
     /// Alarms for slots that exist only here or are not mirrored.
     alarms: Vec<Alarm>,
     /// Logical slots of the primary that were not synchronized at the last check.
-    uncopied: BTreeSet<String>,
+    unsynced: BTreeSet<String>,
 }
 
-impl Watch {
+impl ExternalSlotState {
     /// Returns the slots known to be copies of the primary's.
     pub(super) fn copies(&self) -> BTreeSet<String> {
-        let slots = self.ledger.iter().flat_map(|ledger| &ledger.slots);
-        slots.filter(|(_, o)| **o == Origin::Copy).map(|(name, _)| name.clone()).collect()
+        let slots = self.managed.iter().flat_map(|managed| &managed.slots);
+        slots.filter(|(_, o)| **o == SlotOrigin::Copy).map(|(name, _)| name.clone()).collect()
     }
 
     /// Resets the state after a promotion. The copies are now this member's own slots, and the next
     /// check records them as such. The old primary's slots are irrelevant once this member is a
     /// standby again.
-    pub(super) fn promoted(&mut self) {
+    pub(super) fn reset_after_promotion(&mut self) {
         *self = Self::default();
     }
 }
 
 /// External slots that Quorate may change while this member is a standby.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Ledger {
+struct ManagedSlots {
     /// System identifier of the data that this record describes.
     system_id: Option<SystemId>,
-    slots: BTreeMap<String, Origin>,
+    slots: BTreeMap<String, SlotOrigin>,
 }
 
 /// Origin of a managed external slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-enum Origin {
+enum SlotOrigin {
     /// It existed while this member was primary, and no other primary has had it since.
     Led,
     /// The primary has it, or had it.
@@ -79,21 +79,21 @@ enum Origin {
 }
 
 /// Inputs for planning a standby's slot changes.
-struct View<'a> {
+struct MirrorInput<'a> {
     own: &'a [SlotEntry],
     primary: &'a [SlotEntry],
-    ledger: &'a BTreeMap<String, Origin>,
+    managed: &'a BTreeMap<String, SlotOrigin>,
     replay: Lsn,
     out_of_space: bool,
     /// Number of slots still available for copies; negative if the copies use too many.
-    places: i64,
+    free_slots: i64,
 }
 
 /// Action to take on an external slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Step {
+enum MirrorAction {
     /// Create it: the primary has it and this standby does not.
-    Make,
+    Create,
     /// Advance it: the primary's slot has advanced.
     Advance(Lsn),
     /// Drop the copy: the primary's slot is gone, or this standby lacks disk space or free slots.
@@ -101,45 +101,50 @@ enum Step {
     /// Drop it: it blocks synchronization of the primary's slot.
     DropStale,
     /// Recreate the copy: it has lost its WAL.
-    Remake,
+    Recreate,
     /// Report that the primary has it, but no slot is free here.
-    NoPlace,
+    NoFreeSlot,
     /// Report that it is unused and the primary does not have it.
-    Tell,
+    ReportOrphan,
     /// Report that it is unused and has the name of a slot on the primary, but is not known to be a
     /// copy.
-    TellDouble,
+    ReportDuplicate,
 }
 
 /// Plans the slot changes on a standby. `idle` returns how long a slot has been unused.
-fn steps(view: &View<'_>, idle: impl Fn(&str) -> Duration) -> Vec<(String, Step)> {
-    let others = |s: &&SlotEntry| !s.temporary && !s.name.starts_with(PREFIX);
+fn plan_actions(
+    view: &MirrorInput<'_>,
+    idle: impl Fn(&str) -> Duration,
+) -> Vec<(String, MirrorAction)> {
+    let others = |s: &&SlotEntry| !s.temporary && !s.name.starts_with(SLOT_PREFIX);
     let theirs = |name: &str| view.primary.iter().find(|s| s.name == name);
-    let mut crowd = view.places;
+    let mut remaining = view.free_slots;
     let mut steps = Vec::new();
     for slot in view.own.iter().filter(others).filter(|s| !s.active) {
         let theirs = theirs(&slot.name);
-        let ours = view.ledger.get(&slot.name).filter(|_| slot.physical);
-        let step = match (ours, theirs.filter(|t| is_same(slot, t))) {
+        let ours = view.managed.get(&slot.name).filter(|_| slot.physical);
+        let step = match (ours, theirs.filter(|t| is_same_consumer(slot, t))) {
             _ if slot.synced => None,
             // Only a primary can have created it. PostgreSQL synchronizes no slots while it exists.
             (None, Some(theirs)) if !slot.physical && slot.failover && theirs.failover => {
-                Some(Step::DropStale)
+                Some(MirrorAction::DropStale)
             }
             // Its consumer may just be reconnecting.
-            _ if idle(&slot.name) < IDLE => None,
-            (None, Some(_)) => Some(Step::TellDouble),
-            (None | Some(Origin::Led), None) => Some(Step::Tell),
-            (Some(Origin::Copy), None) => Some(Step::DropCopy),
-            (Some(_), Some(theirs)) if view.out_of_space && !theirs.lost => Some(Step::DropCopy),
-            (Some(_), Some(_)) if crowd < 0 => {
-                crowd += 1;
-                Some(Step::DropCopy)
+            _ if idle(&slot.name) < IDLE_THRESHOLD => None,
+            (None, Some(_)) => Some(MirrorAction::ReportDuplicate),
+            (None | Some(SlotOrigin::Led), None) => Some(MirrorAction::ReportOrphan),
+            (Some(SlotOrigin::Copy), None) => Some(MirrorAction::DropCopy),
+            (Some(_), Some(theirs)) if view.out_of_space && !theirs.lost => {
+                Some(MirrorAction::DropCopy)
+            }
+            (Some(_), Some(_)) if remaining < 0 => {
+                remaining += 1;
+                Some(MirrorAction::DropCopy)
             }
             (Some(_), Some(theirs)) => match (slot.lost, theirs.restart, slot.restart) {
-                (true, Some(_), _) => Some(Step::Remake),
-                (_, Some(to), Some(at)) if is_worth_a_move(at, to.min(view.replay)) => {
-                    Some(Step::Advance(to.min(view.replay)))
+                (true, Some(_), _) => Some(MirrorAction::Recreate),
+                (_, Some(to), Some(at)) if is_worth_advancing(at, to.min(view.replay)) => {
+                    Some(MirrorAction::Advance(to.min(view.replay)))
                 }
                 _ => None,
             },
@@ -154,23 +159,26 @@ fn steps(view: &View<'_>, idle: impl Fn(&str) -> Duration) -> Vec<(String, Step)
             && view.own.iter().all(|own| own.name != s.name)
     };
     for slot in view.primary.iter().filter(others).filter(missing) {
-        crowd -= 1;
-        steps.push((slot.name.clone(), if crowd < 0 { Step::NoPlace } else { Step::Make }));
+        remaining -= 1;
+        steps.push((
+            slot.name.clone(),
+            if remaining < 0 { MirrorAction::NoFreeSlot } else { MirrorAction::Create },
+        ));
     }
     steps
 }
 
 /// Checks whether the standby's slot and the primary's serve the same consumer, so that one is
 /// redundant.
-fn is_same(own: &SlotEntry, theirs: &SlotEntry) -> bool {
+fn is_same_consumer(own: &SlotEntry, theirs: &SlotEntry) -> bool {
     own.physical == theirs.physical && (own.physical || theirs.failover)
 }
 
 /// Returns the number of slots available for copies after reserving the member slots in `wanted`.
-fn places(table: usize, own: &[SlotEntry], wanted: &BTreeSet<String>) -> i64 {
+fn places(max_slots: usize, own: &[SlotEntry], wanted: &BTreeSet<String>) -> i64 {
     let missing = wanted.iter().filter(|name| own.iter().all(|s| s.name != **name)).count();
-    let taken = own.len() + missing + PLACES_KEPT;
-    i64::try_from(table).unwrap_or(i64::MAX) - i64::try_from(taken).unwrap_or(i64::MAX)
+    let taken = own.len() + missing + RESERVED_SLOTS;
+    i64::try_from(max_slots).unwrap_or(i64::MAX) - i64::try_from(taken).unwrap_or(i64::MAX)
 }
 
 /// Returns the logical slots that PostgreSQL should have synchronized from the primary but has not.
@@ -185,7 +193,7 @@ fn uncopied(own: &[SlotEntry], primary: &[SlotEntry]) -> BTreeSet<String> {
 /// Lists the client slots that the leader compares before a switchover. `copies` is whether
 /// standbys synchronize logical slots.
 fn client_slots(own: &[SlotEntry], in_recovery: bool, copies: bool) -> Vec<ClientSlot> {
-    let theirs = |s: &&SlotEntry| !s.temporary && !s.lost && !s.name.starts_with(PREFIX);
+    let theirs = |s: &&SlotEntry| !s.temporary && !s.lost && !s.name.starts_with(SLOT_PREFIX);
     let slot = |s: &SlotEntry| ClientSlot {
         name: s.name.clone(),
         logical: !s.physical,
@@ -205,12 +213,12 @@ impl PgDatabase {
     /// Lists the slots that belong to clients.
     pub(super) async fn client_slots(
         &self,
-        session: &mut Session,
+        session: &mut SqlSession,
         status: &PrimaryStatus,
-        duty: &UpkeepDuty,
+        duty: &MaintenanceInput,
     ) -> Result<Vec<ClientSlot>> {
         // Skip the query if there are none.
-        if !status.slots.values().any(|s| !s.temporary && !s.name.starts_with(PREFIX)) {
+        if !status.slots.values().any(|s| !s.temporary && !s.name.starts_with(SLOT_PREFIX)) {
             return Ok(Vec::new());
         }
         let own = session.slot_entries().await.map_err(error::sql)?;
@@ -219,189 +227,197 @@ impl PgDatabase {
     }
 
     /// Mirrors the primary's external slots on a standby, and reports those that exist only here.
-    pub(super) async fn keep_others_slots(
+    pub(super) async fn mirror_external_slots(
         &self,
-        session: &mut Session,
+        session: &mut SqlSession,
         replay: Lsn,
-        duty: &UpkeepDuty,
-        upkeep: &mut Upkeep,
+        duty: &MaintenanceInput,
+        result: &mut MaintenanceResult,
     ) -> Result<()> {
         let address = {
-            let memory = &mut *lock(&self.memory);
-            let due = memory.life.others.asked.is_none_or(|at| at.elapsed() >= EVERY);
-            match memory.life.following.as_ref().filter(|_| due) {
+            let memory = &mut *lock(&self.state);
+            let due = memory
+                .process
+                .external_slots
+                .checked_at
+                .is_none_or(|at| at.elapsed() >= SYNC_INTERVAL);
+            match memory.process.following.as_ref().filter(|_| due) {
                 Some(following) => following.address().to_owned(),
                 None => {
-                    upkeep.alarms.extend(memory.life.others.alarms.iter().cloned());
+                    result.alarms.extend(memory.process.external_slots.alarms.iter().cloned());
                     return Ok(());
                 }
             }
         };
         // If the primary does not respond, change nothing and retry later.
-        let Ok(primary) = self.remote(&address)?.slot_entries(ANSWER).await else { return Ok(()) };
+        let Ok(primary) = self.remote(&address)?.slot_entries(QUERY_TIMEOUT).await else {
+            return Ok(());
+        };
         let own = session.slot_entries().await.map_err(error::sql)?;
-        let table = session.setting("max_replication_slots").await.map_err(error::sql)?;
-        let table = table.and_then(|n| n.parse().ok()).unwrap_or(usize::MAX);
-        let wanted = duty.others.iter().map(|o| o.member.slot_name());
-        let wanted = wanted.chain([ARCHIVE.to_owned()]).collect();
-        let mut ledger = self.ledger().await?;
+        let max_slots = session.setting("max_replication_slots").await.map_err(error::sql)?;
+        let max_slots = max_slots.and_then(|n| n.parse().ok()).unwrap_or(usize::MAX);
+        let wanted = duty.peers.iter().map(|o| o.member.slot_name());
+        let wanted = wanted.chain([ARCHIVE_SLOT.to_owned()]).collect();
+        let mut managed = self.managed_slots().await?;
         for slot in primary.iter().filter(|s| s.physical) {
-            if let Some(origin) = ledger.slots.get_mut(&slot.name) {
-                *origin = Origin::Copy;
+            if let Some(origin) = managed.slots.get_mut(&slot.name) {
+                *origin = SlotOrigin::Copy;
             }
         }
-        let view = View {
+        let view = MirrorInput {
             own: &own,
             primary: &primary,
-            ledger: &ledger.slots,
+            managed: &managed.slots,
             replay,
             out_of_space: duty.out_of_space,
-            places: places(table, &own, &wanted),
+            free_slots: places(max_slots, &own, &wanted),
         };
         let now = crate::awake();
-        let steps = steps(&view, |name| lock(&self.memory).life.slots.idle(name, now));
+        let steps = plan_actions(&view, |name| lock(&self.state).process.slots.idle_for(name, now));
         // Record the slots before creating them: an unrecorded one would never be dropped.
-        let made = steps.iter().filter(|(_, step)| *step == Step::Make);
-        ledger.slots.extend(made.map(|(name, _)| (name.clone(), Origin::Copy)));
-        self.keep_ledger(&ledger).await?;
+        let created = steps.iter().filter(|(_, step)| *step == MirrorAction::Create);
+        managed.slots.extend(created.map(|(name, _)| (name.clone(), SlotOrigin::Copy)));
+        self.save_managed_slots(&managed).await?;
         let mut alarms = Vec::new();
         for (name, step) in steps {
-            match self.take_step_of_others(session, &name, &step).await {
+            match self.apply_mirror_action(session, &name, &step).await {
                 Ok(None) => {}
                 Ok(Some(alarm)) => alarms.push(alarm),
                 Err(e) => {
                     let problem = format!("slot {name} is not kept as on the primary: {e}");
-                    upkeep.problems.push(problem);
+                    result.problems.push(problem);
                     continue;
                 }
             }
-            if step == Step::DropCopy {
-                ledger.slots.remove(&name);
+            if step == MirrorAction::DropCopy {
+                managed.slots.remove(&name);
             }
         }
-        self.keep_ledger(&ledger).await?;
+        self.save_managed_slots(&managed).await?;
         let mut uncopied = uncopied(&own, &primary);
         if !uncopied.is_empty() {
             // PostgreSQL does not synchronize slots from a standby.
-            let from = self.remote(&address)?.standing(ANSWER).await;
+            let from = self.remote(&address)?.upstream_info(QUERY_TIMEOUT).await;
             uncopied.retain(|_| from.as_ref().is_ok_and(|from| !from.in_recovery));
             // A new slot is synchronized within half a minute.
-            let before = &lock(&self.memory).life.others.uncopied;
-            alarms.extend(uncopied.intersection(before).map(|name| not_copied(name)));
+            let before = &lock(&self.state).process.external_slots.unsynced;
+            alarms.extend(uncopied.intersection(before).map(|name| unsynced_alarm(name)));
         }
-        upkeep.alarms.extend(alarms.iter().cloned());
-        let watch = &mut lock(&self.memory).life.others;
-        (watch.asked, watch.alarms, watch.uncopied) = (Some(Instant::now()), alarms, uncopied);
+        result.alarms.extend(alarms.iter().cloned());
+        let state = &mut lock(&self.state).process.external_slots;
+        (state.checked_at, state.alarms, state.unsynced) = (Some(Instant::now()), alarms, uncopied);
         Ok(())
     }
 
     /// Records a primary's external slots. Once it is a standby, they become copies of the next
     /// primary's.
-    pub(super) async fn remember_others_slots(&self, status: &PrimaryStatus) -> Result<()> {
-        let mut ledger = self.ledger().await?;
+    pub(super) async fn record_external_slots(&self, status: &PrimaryStatus) -> Result<()> {
+        let mut managed = self.managed_slots().await?;
         let others = |name: &&String| {
-            !name.starts_with(PREFIX)
+            !name.starts_with(SLOT_PREFIX)
                 && status.slots.get(*name).is_some_and(|s| s.physical && !s.temporary)
         };
         let slots = status.slots.keys().filter(others);
-        ledger.slots = slots.map(|name| (name.clone(), Origin::Led)).collect();
-        self.keep_ledger(&ledger).await
+        managed.slots = slots.map(|name| (name.clone(), SlotOrigin::Led)).collect();
+        self.save_managed_slots(&managed).await
     }
 
-    fn ledger_file(&self) -> PathBuf {
+    fn managed_slots_file(&self) -> PathBuf {
         self.settings.state_dir.join("slots.json")
     }
 
-    async fn ledger(&self) -> Result<Ledger> {
-        if let Some(ledger) = &lock(&self.memory).life.others.ledger {
-            return Ok(ledger.clone());
+    async fn managed_slots(&self) -> Result<ManagedSlots> {
+        if let Some(managed) = &lock(&self.state).process.external_slots.managed {
+            return Ok(managed.clone());
         }
-        let whose = |ledger: &Ledger| ledger.system_id;
-        let (ledger, system_id) = self.read_about_data(self.ledger_file(), whose).await?;
-        let ledger = ledger.unwrap_or_else(|| Ledger { system_id, ..Ledger::default() });
-        lock(&self.memory).life.others.ledger = Some(ledger.clone());
-        Ok(ledger)
+        let system_id_of = |managed: &ManagedSlots| managed.system_id;
+        let (managed, system_id) =
+            self.read_state_file(self.managed_slots_file(), system_id_of).await?;
+        let managed =
+            managed.unwrap_or_else(|| ManagedSlots { system_id, ..ManagedSlots::default() });
+        lock(&self.state).process.external_slots.managed = Some(managed.clone());
+        Ok(managed)
     }
 
-    async fn keep_ledger(&self, ledger: &Ledger) -> Result<()> {
-        if lock(&self.memory).life.others.ledger.as_ref() == Some(ledger) {
+    async fn save_managed_slots(&self, managed: &ManagedSlots) -> Result<()> {
+        if lock(&self.state).process.external_slots.managed.as_ref() == Some(managed) {
             return Ok(());
         }
-        let (path, owner) = (self.ledger_file(), self.owner.clone());
-        let bytes = serde_json::to_vec_pretty(ledger).unwrap_or_default();
+        let (path, owner) = (self.managed_slots_file(), self.owner.clone());
+        let bytes = serde_json::to_vec_pretty(managed).unwrap_or_default();
         let write = move || files::write_atomic(&path, &bytes, 0o600, &owner);
-        self.ledger_turn.write(write).await?.map_err(error::file)?;
-        lock(&self.memory).life.others.ledger = Some(ledger.clone());
+        self.managed_slots_writes.write(write).await?.map_err(error::file)?;
+        lock(&self.state).process.external_slots.managed = Some(managed.clone());
         Ok(())
     }
 
     /// Applies one action. Returns the alarm to raise, if any.
-    async fn take_step_of_others(
+    async fn apply_mirror_action(
         &self,
-        session: &mut Session,
+        session: &mut SqlSession,
         name: &str,
-        step: &Step,
+        step: &MirrorAction,
     ) -> std::result::Result<Option<Alarm>, connect::Error> {
         match step {
-            Step::Tell => return Ok(Some(alone(name))),
-            Step::TellDouble => return Ok(Some(double(name))),
-            Step::NoPlace => return Ok(Some(no_place(name))),
-            Step::Make => _ = session.create_slot(name, true).await?,
-            Step::Advance(to) => session.advance_slot(name, *to).await?,
-            Step::Remake => {
+            MirrorAction::ReportOrphan => return Ok(Some(orphan_alarm(name))),
+            MirrorAction::ReportDuplicate => return Ok(Some(duplicate_alarm(name))),
+            MirrorAction::NoFreeSlot => return Ok(Some(no_free_slot_alarm(name))),
+            MirrorAction::Create => _ = session.create_slot(name, true).await?,
+            MirrorAction::Advance(to) => session.advance_slot(name, *to).await?,
+            MirrorAction::Recreate => {
                 session.drop_slot(name).await?;
                 session.create_slot(name, true).await?;
             }
-            Step::DropCopy => {
+            MirrorAction::DropCopy => {
                 session.drop_slot(name).await?;
                 let text = format!("the copy of the primary's slot {name} was dropped here");
-                self.note(NoticeCode::SlotDropped, text);
+                self.queue_notice(NoticeCode::SlotDropped, text);
             }
-            Step::DropStale => {
+            MirrorAction::DropStale => {
                 session.drop_slot(name).await?;
                 let text = format!(
                     "logical slot {name} was left from when this member was the primary: it was \
                      dropped, and is copied from the primary again"
                 );
-                self.note(NoticeCode::SlotDropped, text);
+                self.queue_notice(NoticeCode::SlotDropped, text);
             }
         }
         Ok(None)
     }
 }
 
-fn no_place(name: &str) -> Alarm {
+fn no_free_slot_alarm(name: &str) -> Alarm {
     let text = format!(
         "slot {name} of the primary has no copy here, since the places left in this member's table of \
          slots are kept for members: after a failover to it, its consumer finds no slot. Raise \
          max_replication_slots, or drop slots that nobody needs"
     );
-    Alarm::about(AlarmCode::SlotHoldsWal, name, text)
+    Alarm::with_subject(AlarmCode::SlotHoldsWal, name, text)
 }
 
-fn alone(name: &str) -> Alarm {
+fn orphan_alarm(name: &str) -> Alarm {
     let text = format!(
         "slot {name} is on this standby alone and not in use, and keeps WAL here: if its consumer has \
          to go on with the primary, make it there; if nobody needs it, drop it here"
     );
-    Alarm::about(AlarmCode::SlotHoldsWal, name, text)
+    Alarm::with_subject(AlarmCode::SlotHoldsWal, name, text)
 }
 
-fn double(name: &str) -> Alarm {
+fn duplicate_alarm(name: &str) -> Alarm {
     let text = format!(
         "slot {name} is on this standby, not in use, and keeps WAL here; it is no copy of the primary's \
          slot of that name: drop it here if nobody reads from this standby by it, and a copy takes its \
          place"
     );
-    Alarm::about(AlarmCode::SlotHoldsWal, name, text)
+    Alarm::with_subject(AlarmCode::SlotHoldsWal, name, text)
 }
 
-fn not_copied(name: &str) -> Alarm {
+fn unsynced_alarm(name: &str) -> Alarm {
     let text = format!(
         "logical slot {name} is not copied to this standby yet, and is lost where it becomes the \
          primary: it is copied once its consumer reads on; drop the slot if it has none any more"
     );
-    Alarm::about(AlarmCode::LogicalSlots, name, text)
+    Alarm::with_subject(AlarmCode::LogicalSlots, name, text)
 }
 
 #[cfg(test)]
@@ -427,110 +443,132 @@ mod tests {
         SlotEntry { physical: false, failover, synced, ..physical(name, 1) }
     }
 
-    const LED: (&str, Origin) = ("tool", Origin::Led);
-    const COPY: (&str, Origin) = ("tool", Origin::Copy);
+    const LED: (&str, SlotOrigin) = ("tool", SlotOrigin::Led);
+    const COPY: (&str, SlotOrigin) = ("tool", SlotOrigin::Copy);
 
-    fn view<'a>(own: &'a [SlotEntry], primary: &'a [SlotEntry]) -> View<'a> {
-        const NONE: &BTreeMap<String, Origin> = &BTreeMap::new();
+    fn view<'a>(own: &'a [SlotEntry], primary: &'a [SlotEntry]) -> MirrorInput<'a> {
+        const NONE: &BTreeMap<String, SlotOrigin> = &BTreeMap::new();
         let (replay, out_of_space) = (Lsn(50 * MIB), false);
-        View { own, primary, ledger: NONE, replay, out_of_space, places: 9 }
+        MirrorInput { own, primary, managed: NONE, replay, out_of_space, free_slots: 9 }
     }
 
-    fn look(view: View<'_>, ours: &[(&str, Origin)], idle: Duration) -> Vec<Step> {
-        let ledger = ours.iter().map(|(name, origin)| ((*name).to_owned(), *origin)).collect();
-        let steps = steps(&View { ledger: &ledger, ..view }, |_| idle);
+    fn plan(
+        view: MirrorInput<'_>,
+        ours: &[(&str, SlotOrigin)],
+        idle: Duration,
+    ) -> Vec<MirrorAction> {
+        let managed = ours.iter().map(|(name, origin)| ((*name).to_owned(), *origin)).collect();
+        let steps = plan_actions(&MirrorInput { managed: &managed, ..view }, |_| idle);
         steps.into_iter().map(|(_, step)| step).collect()
     }
 
-    fn ours(own: &[SlotEntry], primary: &[SlotEntry]) -> Vec<Step> {
-        look(view(own, primary), &[LED], IDLE)
+    fn plan_managed(own: &[SlotEntry], primary: &[SlotEntry]) -> Vec<MirrorAction> {
+        plan(view(own, primary), &[LED], IDLE_THRESHOLD)
     }
 
-    fn full<'a>(own: &'a [SlotEntry], primary: &'a [SlotEntry]) -> View<'a> {
-        View { out_of_space: true, ..view(own, primary) }
+    fn full<'a>(own: &'a [SlotEntry], primary: &'a [SlotEntry]) -> MirrorInput<'a> {
+        MirrorInput { out_of_space: true, ..view(own, primary) }
     }
 
     #[test]
-    fn the_slots_of_release_b3ad1af_are_read() {
+    fn reads_slots_of_release_b3ad1af() {
         let file = include_str!("../../tests/released/b3ad1af/slots.json");
-        let ledger: Ledger = serde_json::from_str(file).unwrap();
-        assert!(ledger.system_id.is_some());
-        assert_eq!(ledger.slots["outside"], Origin::Led);
+        let managed: ManagedSlots = serde_json::from_str(file).unwrap();
+        assert!(managed.system_id.is_some());
+        assert_eq!(managed.slots["outside"], SlotOrigin::Led);
     }
 
     #[test]
-    fn a_tools_slot_is_kept_as_on_the_primary() {
+    fn external_slot_mirrors_the_primary() {
         let (old, new) = ([physical("tool", 10)], [physical("tool", 30)]);
-        assert_eq!(look(view(&[], &new), &[], IDLE), [Step::Make]);
-        assert_eq!(ours(&old, &new), [Step::Advance(Lsn(30 * MIB))]);
-        assert_eq!(ours(&old, &[physical("tool", 90)]), [Step::Advance(Lsn(50 * MIB))]);
-        assert_eq!(ours(&new, &old), []);
-        assert_eq!(look(view(&old, &[]), &[COPY], IDLE), [Step::DropCopy]);
-        assert_eq!(ours(&old, &[]), [Step::Tell], "the new primary never had it");
-        assert_eq!(look(full(&old, &new), &[COPY], IDLE), [Step::DropCopy]);
-        assert_eq!(look(full(&[], &new), &[], IDLE), []);
+        assert_eq!(plan(view(&[], &new), &[], IDLE_THRESHOLD), [MirrorAction::Create]);
+        assert_eq!(plan_managed(&old, &new), [MirrorAction::Advance(Lsn(30 * MIB))]);
+        assert_eq!(
+            plan_managed(&old, &[physical("tool", 90)]),
+            [MirrorAction::Advance(Lsn(50 * MIB))]
+        );
+        assert_eq!(plan_managed(&new, &old), []);
+        assert_eq!(plan(view(&old, &[]), &[COPY], IDLE_THRESHOLD), [MirrorAction::DropCopy]);
+        assert_eq!(
+            plan_managed(&old, &[]),
+            [MirrorAction::ReportOrphan],
+            "the new primary never had it"
+        );
+        assert_eq!(plan(full(&old, &new), &[COPY], IDLE_THRESHOLD), [MirrorAction::DropCopy]);
+        assert_eq!(plan(full(&[], &new), &[], IDLE_THRESHOLD), []);
         let used = [SlotEntry { active: true, ..physical("tool", 10) }];
-        assert_eq!(look(full(&used, &new), &[COPY], IDLE), []);
+        assert_eq!(plan(full(&used, &new), &[COPY], IDLE_THRESHOLD), []);
         let never = SlotEntry { restart: None, ..physical("tool", 1) };
-        assert_eq!(ours(&[], &[never]), []);
+        assert_eq!(plan_managed(&[], &[never]), []);
         let lost = SlotEntry { lost: true, ..physical("tool", 1) };
-        assert_eq!(ours(&[lost], &new), [Step::Remake]);
+        assert_eq!(plan_managed(&[lost], &new), [MirrorAction::Recreate]);
         let members = [physical("quorate_b", 30)];
-        assert_eq!(ours(&[], &members), []);
-        assert_eq!(ours(&members, &[]), []);
+        assert_eq!(plan_managed(&[], &members), []);
+        assert_eq!(plan_managed(&members, &[]), []);
     }
 
     #[test]
-    fn what_somebody_has_made_on_a_standby_is_left_alone() {
+    fn slot_created_on_standby_is_left_alone() {
         let (old, new) = ([physical("tool", 10)], [physical("tool", 30)]);
         for out_of_space in [false, true] {
-            let view = || View { out_of_space, ..view(&old, &new) };
-            assert_eq!(look(view(), &[], IDLE - Duration::from_secs(1)), []);
+            let view = || MirrorInput { out_of_space, ..view(&old, &new) };
+            assert_eq!(plan(view(), &[], IDLE_THRESHOLD - Duration::from_secs(1)), []);
             // For example, an unrecorded slot from this member's time as primary.
-            assert_eq!(look(view(), &[], IDLE), [Step::TellDouble]);
+            assert_eq!(plan(view(), &[], IDLE_THRESHOLD), [MirrorAction::ReportDuplicate]);
         }
-        assert_eq!(look(view(&old, &[]), &[], IDLE), [Step::Tell]);
+        assert_eq!(plan(view(&old, &[]), &[], IDLE_THRESHOLD), [MirrorAction::ReportOrphan]);
         // Its consumer is reconnecting.
-        let moment = IDLE - Duration::from_secs(1);
+        let moment = IDLE_THRESHOLD - Duration::from_secs(1);
         for primary in [&new[..], &[]] {
-            assert_eq!(look(view(&old, primary), &[COPY], moment), []);
+            assert_eq!(plan(view(&old, primary), &[COPY], moment), []);
         }
     }
 
     #[test]
-    fn copies_leave_places_for_members() {
+    fn copies_leave_free_slots_for_members() {
         let own = [physical("quorate_b", 1), physical("tool", 30), physical("other", 30)];
-        let wanted = ["quorate_b", "quorate_c", ARCHIVE].map(str::to_owned).into();
+        let wanted = ["quorate_b", "quorate_c", ARCHIVE_SLOT].map(str::to_owned).into();
         // Two members' slots are missing.
-        let free = |table| places(table, &own, &wanted);
+        let free = |max_slots| places(max_slots, &own, &wanted);
         assert_eq!((free(10), free(8), free(6)), (2, 0, -2));
         let theirs = [physical("tool", 30), physical("other", 30), physical("third", 30)];
-        let ours = [COPY, ("other", Origin::Copy)];
-        let at = |places| look(View { places, ..view(&own, &theirs) }, &ours, IDLE);
-        assert_eq!(at(1), [Step::Make]);
-        assert_eq!(at(0), [Step::NoPlace]);
-        assert_eq!(at(-1), [Step::DropCopy, Step::NoPlace]);
+        let ours = [COPY, ("other", SlotOrigin::Copy)];
+        let at = |places| {
+            plan(MirrorInput { free_slots: places, ..view(&own, &theirs) }, &ours, IDLE_THRESHOLD)
+        };
+        assert_eq!(at(1), [MirrorAction::Create]);
+        assert_eq!(at(0), [MirrorAction::NoFreeSlot]);
+        assert_eq!(at(-1), [MirrorAction::DropCopy, MirrorAction::NoFreeSlot]);
     }
 
     #[test]
-    fn a_logical_slot_of_before_makes_way_for_a_copy() {
+    fn stale_logical_slot_is_dropped_for_sync() {
         let theirs = [logical("app", true, true)];
         let at =
-            |own: SlotEntry, primary: &[SlotEntry], idle| look(view(&[own], primary), &[], idle);
-        assert_eq!(at(logical("app", true, false), &theirs, Duration::ZERO), [Step::DropStale]);
-        assert_eq!(at(logical("app", true, true), &theirs, IDLE), []);
-        assert_eq!(look(view(&[], &theirs), &[], IDLE), [], "PostgreSQL copies it");
+            |own: SlotEntry, primary: &[SlotEntry], idle| plan(view(&[own], primary), &[], idle);
+        assert_eq!(
+            at(logical("app", true, false), &theirs, Duration::ZERO),
+            [MirrorAction::DropStale]
+        );
+        assert_eq!(at(logical("app", true, true), &theirs, IDLE_THRESHOLD), []);
+        assert_eq!(plan(view(&[], &theirs), &[], IDLE_THRESHOLD), [], "PostgreSQL copies it");
         // It would be the only remaining copy.
         for primary in [&[][..], &[logical("app", false, false)]] {
-            assert_eq!(at(logical("app", true, false), primary, IDLE), [Step::Tell]);
+            assert_eq!(
+                at(logical("app", true, false), primary, IDLE_THRESHOLD),
+                [MirrorAction::ReportOrphan]
+            );
         }
         // A client runs logical decoding on this standby.
         assert_eq!(at(logical("app", false, false), &theirs, Duration::ZERO), []);
-        assert_eq!(at(logical("app", false, false), &theirs, IDLE), [Step::TellDouble]);
+        assert_eq!(
+            at(logical("app", false, false), &theirs, IDLE_THRESHOLD),
+            [MirrorAction::ReportDuplicate]
+        );
     }
 
     #[test]
-    fn slots_that_serve_clients_are_told() {
+    fn client_slots_are_reported() {
         let own = [
             physical("quorate_b", 1),
             physical("tool", 1),
@@ -541,27 +579,27 @@ mod tests {
             logical("copy", true, true),
             logical("own", false, false),
         ];
-        let told = |in_recovery, copies| {
+        let reported = |in_recovery, copies| {
             let slots = client_slots(&own, in_recovery, copies).into_iter();
             slots.map(|s| format!("{s} {}", s.copied)).collect::<Vec<_>>().join(", ")
         };
         let with = |app, copy| {
             format!("tool true, app (logical) {app}, copy (logical) {copy}, own (logical) false")
         };
-        assert_eq!(told(false, true), with(true, true));
-        assert_eq!(told(false, false), with(false, false), "before 17");
-        assert_eq!(told(true, true), with(false, true));
+        assert_eq!(reported(false, true), with(true, true));
+        assert_eq!(reported(false, false), with(false, false), "before 17");
+        assert_eq!(reported(true, true), with(false, true));
     }
 
     #[test]
-    fn logical_slots_that_are_not_copied_are_known() {
+    fn unsynced_logical_slots_are_detected() {
         let theirs = [logical("app", true, false), logical("own", false, false), physical("p", 1)];
         let names = |own: &[SlotEntry]| uncopied(own, &theirs).into_iter().collect::<Vec<_>>();
         assert_eq!(names(&[]), ["app"]);
         assert_eq!(names(&[logical("app", true, false)]), ["app"], "it is in the way");
         // PostgreSQL has started to synchronize it but cannot finish.
-        let begun = SlotEntry { temporary: true, ..logical("app", true, true) };
-        assert_eq!(names(&[begun]), ["app"]);
+        let partial = SlotEntry { temporary: true, ..logical("app", true, true) };
+        assert_eq!(names(&[partial]), ["app"]);
         assert!(names(&[logical("app", true, true)]).is_empty());
     }
 }

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use quorate_agent::driver::Error;
-use quorate_domain::place::{Part, Place};
+use quorate_domain::place::{ExternalVolume, VolumeIdentity};
 use quorate_postgres::files;
 use quorate_postgres::layout::Layout;
 use quorate_postgres::os_user::OsUser;
-use quorate_postgres::outlying::{self, Outlying};
+use quorate_postgres::outlying::{self, ExternalDir};
 use quorate_postgres::volume::{self, Volume};
 use tracing::{info, warn};
 
@@ -23,35 +23,35 @@ use crate::{PgDatabase, Settings, blocking};
 
 /// The member's settings with the resolved data directory. The location can change: new data in a
 /// mount point gets its own subdirectory, and a symlink can appear when its volume is mounted.
-pub(super) struct Placed {
+pub(super) struct ResolvedSettings {
     /// The data directory as configured.
-    pub named: PathBuf,
+    pub configured_pgdata: PathBuf,
     settings: Settings,
     /// The settings after the next move. Existing references to the old settings stay valid.
-    moved: OnceLock<Box<Placed>>,
+    moved: OnceLock<Box<ResolvedSettings>>,
 }
 
-impl Deref for Placed {
+impl Deref for ResolvedSettings {
     type Target = Settings;
 
     fn deref(&self) -> &Settings {
-        &self.last().settings
+        &self.latest().settings
     }
 }
 
-impl Placed {
+impl ResolvedSettings {
     /// Resolves the data directory if it is a symlink.
     pub fn new(mut settings: Settings) -> Self {
-        let named = settings.layout.pgdata.clone();
-        match settings.layout.followed() {
+        let configured = settings.layout.pgdata.clone();
+        match settings.layout.resolve_symlink() {
             Ok(layout) => settings.layout = layout,
             // The error is reported again when the data directory is inspected.
             Err(error) => warn!(%error, "where the data directory is cannot be told"),
         }
-        Self { named, settings, moved: OnceLock::new() }
+        Self { configured_pgdata: configured, settings, moved: OnceLock::new() }
     }
 
-    fn last(&self) -> &Placed {
+    fn latest(&self) -> &ResolvedSettings {
         let mut at = self;
         while let Some(next) = at.moved.get() {
             at = next;
@@ -63,9 +63,13 @@ impl Placed {
     pub fn move_to(&self, layout: Layout) {
         if layout != self.layout {
             info!(pgdata = %layout.pgdata.display(), "the data directory is here");
-            let last = self.last();
+            let last = self.latest();
             let settings = Settings { layout, ..last.settings.clone() };
-            let moved = Placed { named: self.named.clone(), settings, moved: OnceLock::new() };
+            let moved = ResolvedSettings {
+                configured_pgdata: self.configured_pgdata.clone(),
+                settings,
+                moved: OnceLock::new(),
+            };
             // A concurrent caller would set the same value.
             let _ = last.moved.set(Box::new(moved));
         }
@@ -75,51 +79,51 @@ impl Placed {
 impl PgDatabase {
     /// Resolves the data directory again. A volume may have been mounted since, either with a
     /// symlink on it or as the mount point that holds the data in a subdirectory.
-    pub(super) async fn settle(&self) -> Result<()> {
+    pub(super) async fn resolve_data_dir(&self) -> Result<()> {
         if self.client().is_some() {
             // A running server stays where it was started.
             return Ok(());
         }
-        let layout = self.settings.layout.named(&self.settings.named);
-        let settled = blocking(move || layout.followed()?.settled());
-        self.settings.move_to(settled.await?.map_err(error::place)?);
+        let layout = self.settings.layout.with_pgdata(&self.settings.configured_pgdata);
+        let resolved = blocking(move || layout.resolve_symlink()?.for_existing_data());
+        self.settings.move_to(resolved.await?.map_err(error::directory)?);
         Ok(())
     }
 
-    /// See [`quorate_agent::driver::Database::parts`].
-    pub(super) async fn parts(&self) -> Result<Vec<Part>> {
+    /// See [`quorate_agent::driver::Database::external_dirs`].
+    pub(super) async fn external_dirs(&self) -> Result<Vec<ExternalVolume>> {
         let pgdata = self.settings.layout.pgdata.clone();
         let found = blocking(move || {
-            let parts = outlying::of(&pgdata)?.into_iter().map(|o| part(&o));
+            let parts = outlying::find_all(&pgdata)?.into_iter().map(|o| describe_external_dir(&o));
             parts.collect::<std::result::Result<Vec<_>, files::Error>>()
         });
         found.await?.map_err(error::file)
     }
 
-    /// See [`quorate_agent::driver::Database::place`].
-    pub(super) async fn place(&self) -> Result<(Place, bool)> {
+    /// See [`quorate_agent::driver::Database::data_location`].
+    pub(super) async fn data_location(&self) -> Result<(VolumeIdentity, bool)> {
         let pgdata = self.settings.layout.pgdata.clone();
         let found = blocking(move || {
-            let holds = match std::fs::read_dir(&pgdata) {
+            let has_data = match std::fs::read_dir(&pgdata) {
                 Ok(mut entries) => entries.next().is_some(),
                 Err(e) if e.kind() == std::io::ErrorKind::NotFound => false,
                 Err(e) => return Err(files::Error::new("list", &pgdata, e)),
             };
-            Ok((volume::of(&pgdata)?, holds))
+            Ok((volume::for_path(&pgdata)?, has_data))
         });
-        let (volume, holds) = found.await?.map_err(error::file)?;
-        Ok((place_of(volume), holds))
+        let (volume, has_data) = found.await?.map_err(error::file)?;
+        Ok((volume_identity(volume), has_data))
     }
 
     /// Creates what the member needs before its data is inspected: the state directories and the
     /// password files.
-    pub(super) async fn prepare_own(&self) -> Result<()> {
+    pub(super) async fn prepare_state_dirs(&self) -> Result<()> {
         let (settings, user, owner) =
             (self.settings.clone(), self.user.clone(), self.owner.clone());
         blocking(move || {
             let layout = &settings.layout;
             for dir in [&settings.state_dir, &settings.guard_dir, &layout.run_dir] {
-                make_above(dir).map_err(error::file)?;
+                create_parents(dir).map_err(error::file)?;
             }
             // The PostgreSQL user can traverse it to reach the password file, but reads nothing
             // else.
@@ -135,15 +139,15 @@ impl PgDatabase {
 
     /// Creates the password files and every directory except the data directory. The data
     /// directory's parents are created only here, before data is created or started.
-    pub(super) async fn prepare(&self) -> Result<()> {
-        self.prepare_own().await?;
+    pub(super) async fn prepare_dirs(&self) -> Result<()> {
+        self.prepare_state_dirs().await?;
         let (settings, user) = (self.settings.clone(), self.user.clone());
         blocking(move || {
             let layout = &settings.layout;
             for dir in [&layout.socket_dir, &layout.log_dir, &layout.pgdata] {
-                make_above(dir).map_err(error::file)?;
+                create_parents(dir).map_err(error::file)?;
             }
-            layout.prepare(&user).map_err(error::place)?;
+            layout.prepare(&user).map_err(error::directory)?;
             for path in [&layout.pgdata, &layout.socket_dir, &layout.log_dir] {
                 check_reachable(path, &user)?;
             }
@@ -153,9 +157,11 @@ impl PgDatabase {
     }
 }
 
-fn part(outlying: &Outlying) -> std::result::Result<Part, files::Error> {
+fn describe_external_dir(
+    outlying: &ExternalDir,
+) -> std::result::Result<ExternalVolume, files::Error> {
     let wal = outlying.tablespace.is_none();
-    let holds = match std::fs::read_dir(&outlying.dir) {
+    let has_data = match std::fs::read_dir(&outlying.dir) {
         Ok(mut entries) => entries.any(|entry| {
             let name = entry.map(|e| e.file_name());
             // Ignore files that PostgreSQL recreates automatically.
@@ -168,17 +174,22 @@ fn part(outlying: &Outlying) -> std::result::Result<Part, files::Error> {
         // A directory that only the PostgreSQL user may list is not known to be empty.
         Err(_) => true,
     };
-    let place = place_of(volume::of(&outlying.dir)?);
-    Ok(Part { dir: outlying.dir.to_string_lossy().into_owned(), place, wal, holds })
+    let place = volume_identity(volume::for_path(&outlying.dir)?);
+    Ok(ExternalVolume {
+        dir: outlying.dir.to_string_lossy().into_owned(),
+        place,
+        wal,
+        holds: has_data,
+    })
 }
 
-fn place_of(volume: Volume) -> Place {
+fn volume_identity(volume: Volume) -> VolumeIdentity {
     let path = volume.path.to_string_lossy().into_owned();
-    Place { uuid: volume.uuid, id: volume.id, source: volume.source, path }
+    VolumeIdentity { uuid: volume.uuid, id: volume.id, source: volume.source, path }
 }
 
 /// Creates the missing parents of `path` with mode 0755, regardless of the umask.
-fn make_above(path: &Path) -> std::result::Result<(), files::Error> {
+fn create_parents(path: &Path) -> std::result::Result<(), files::Error> {
     let missing: Vec<_> = path.ancestors().skip(1).take_while(|dir| !dir.exists()).collect();
     for dir in missing.into_iter().rev() {
         std::fs::create_dir(dir).map_err(|e| files::Error::new("create", dir, e))?;
@@ -191,7 +202,7 @@ fn make_above(path: &Path) -> std::result::Result<(), files::Error> {
 /// Checks that `user` can traverse the parents of `path`. PostgreSQL would only report that it
 /// cannot open a file.
 fn check_reachable(path: &Path, user: &OsUser) -> Result<()> {
-    if !user.switches() {
+    if !user.needs_switch() {
         return Ok(());
     }
     for dir in path.ancestors().skip(1) {
@@ -205,7 +216,7 @@ fn check_reachable(path: &Path, user: &OsUser) -> Result<()> {
             0o001
         };
         if meta.mode() & bit == 0 {
-            return Err(Error::Machine(format!(
+            return Err(Error::Host(format!(
                 "user {} does not get to {}: {} has mode {:04o}; run: chmod o+x {}",
                 user.name(),
                 path.display(),

@@ -7,15 +7,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_agent::driver::{Attached, Emptiness, Error, StartMode, Started, Tree};
-use quorate_agent::steps::following::Following;
+use quorate_agent::driver::{AttachedTree, Error, ExitProof, ProcessTree, StartMode, StartedTree};
+use quorate_agent::steps::following::FollowProgress;
 use quorate_agent::steps::stop;
 use quorate_domain::observation::Fencing;
 use quorate_domain::state::ClusterSpec;
 use quorate_guard::{
-    Credentials, Exit, FencingKind, GuardClient, Proof, ProofError, Refusal, StartSpec, TreeState,
+    Credentials, FencingKind, GuardClient, GuardRefusal, ProcessExit, ProofError, StartSpec,
+    TreeExitProof, TreeState,
 };
-use quorate_postgres::start::{self, ServerIs, Signal};
+use quorate_postgres::start::{self, ServerRunState, SignalFile};
 use quorate_postgres::{conf, controldata, files, shared_memory};
 use quorate_types::{BootTime, GuardId};
 use tokio::sync::watch;
@@ -26,27 +27,27 @@ use crate::specification::may_be_too_low;
 use crate::{PgDatabase, awake, blocking, lock};
 
 /// Timeout for starting a new guard.
-const SPAWN: Duration = Duration::from_secs(10);
+const SPAWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for attaching to a guard that may be alive. No lease lasts longer without a renewal, and
 /// an unresponsive guard cannot be armed.
-const ATTACH: Duration = Duration::from_secs(5);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that the guard has to kill its tree before it is killed itself. That also kills the tree,
 /// without waiting for the guard.
-const KILL: Duration = Duration::from_millis(200);
+const KILL_TIMEOUT: Duration = Duration::from_millis(200);
 /// Timeout for proving that all processes of a tree have exited.
-const PROOF: Duration = Duration::from_secs(10);
+const EXIT_PROOF_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a guard may take to notice an exit that the kernel has already reported.
-const DISMISSAL: Duration = Duration::from_millis(500);
+const GUARD_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Clean shutdown timeouts of a standby that keeps making progress, and of a primary.
-const STOP: Duration = Duration::from_secs(50);
-const STOP_LEADING: Duration = Duration::from_secs(5);
+const STANDBY_STOP_TIMEOUT: Duration = Duration::from_secs(50);
+const PRIMARY_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for remaining processes to exit when the only evidence is a lock. See
 /// [`PgDatabase::prove_without_guard`].
-const SETTLE: Duration = Duration::from_secs(1);
+const ASSUMED_EXIT_DELAY: Duration = Duration::from_secs(1);
 
 /// A guard and the process tree that it runs.
 #[derive(Clone)]
-pub(super) struct Guarded {
+pub(super) struct GuardHandle {
     pub client: GuardClient,
     pub fencing: FencingKind,
     /// Cleared when this tree is reported gone, so that its late events do not affect the next
@@ -54,14 +55,14 @@ pub(super) struct Guarded {
     current: Arc<AtomicBool>,
 }
 
-impl Guarded {
+impl GuardHandle {
     fn new(client: GuardClient, fencing: FencingKind) -> Self {
         Self { client, fencing, current: Arc::new(AtomicBool::new(true)) }
     }
 }
 
 impl PgDatabase {
-    fn guarded(&self) -> Option<Guarded> {
+    fn guarded(&self) -> Option<GuardHandle> {
         lock(&self.guarded).clone()
     }
 
@@ -71,7 +72,7 @@ impl PgDatabase {
     }
 
     pub(super) fn running(&self) -> Result<GuardClient> {
-        let running = *self.tree.borrow() == Tree::Running;
+        let running = *self.tree.borrow() == ProcessTree::Running;
         self.client()
             .filter(|_| running)
             .ok_or_else(|| Error::Failed("PostgreSQL does not run".to_owned()))
@@ -80,38 +81,38 @@ impl PgDatabase {
     /// Stores the guard's handle and publishes the state changes of its tree.
     fn watch_guard(&self, client: GuardClient, fencing: FencingKind) {
         let changes = client.watch();
-        let guarded = Guarded::new(client, fencing);
+        let guarded = GuardHandle::new(client, fencing);
         let current = guarded.current.clone();
         *lock(&self.guarded) = Some(guarded);
-        self.tree.send_replace(Tree::Running);
-        let (tree, memory) = (self.tree.clone(), self.memory.clone());
-        let address = self.address.clone();
+        self.tree.send_replace(ProcessTree::Running);
+        let (tree, memory) = (self.tree.clone(), self.state.clone());
+        let address = self.virtual_ip.clone();
         // The task ends with the tree.
         tokio::spawn(async move {
-            let (how, killed) = ended(changes).await;
+            let (how, killed) = await_exit(changes).await;
             if current.load(Ordering::SeqCst) {
-                lock(&memory).trial.killed = killed;
+                lock(&memory).settings_validation.killed = killed;
                 if let Some(address) = address {
-                    address.open(false);
+                    address.set_writable(false);
                 }
             }
             tree.send_if_modified(|now| {
-                let running = *now == Tree::Running && current.load(Ordering::SeqCst);
+                let running = *now == ProcessTree::Running && current.load(Ordering::SeqCst);
                 if running {
-                    *now = Tree::Ending { how };
+                    *now = ProcessTree::Exiting { how };
                 }
                 running
             });
         });
     }
 
-    pub(super) async fn reattach(&self) -> Result<std::result::Result<Attached, Emptiness>> {
-        if let Some(held) = self.guarded() {
-            let status = held.client.status().await.map_err(error::guard)?;
-            return Ok(Ok(self.attached(&held, status.deadline).await));
+    pub(super) async fn reattach(&self) -> Result<std::result::Result<AttachedTree, ExitProof>> {
+        if let Some(handle) = self.guarded() {
+            let status = handle.client.status().await.map_err(error::guard)?;
+            return Ok(Ok(self.attached(&handle, status.deadline).await));
         }
         let run_dir = &self.settings.guard_dir;
-        let found = match GuardClient::attach(run_dir, ATTACH).await {
+        let found = match GuardClient::attach(run_dir, ATTACH_TIMEOUT).await {
             Ok(Some(client)) => match client.status().await {
                 Ok(status) => Some((client, status)),
                 Err(e) => {
@@ -129,42 +130,44 @@ impl PgDatabase {
             return Ok(Err(self.prove_without_guard().await?));
         };
         if let (TreeState::Running, Some(fencing)) = (status.tree, status.fencing) {
-            self.forget_tree();
-            self.mark_logs().await?;
+            self.reset_process_cache();
+            self.record_log_offsets().await?;
             self.watch_guard(client.clone(), fencing);
-            let held = Guarded::new(client, fencing);
-            let attached = self.attached(&held, status.deadline).await;
+            let handle = GuardHandle::new(client, fencing);
+            let attached = self.attached(&handle, status.deadline).await;
             if let Some(run) = &attached.run {
-                let mut memory = lock(&self.memory);
-                memory.life.following = Following::of_run(&run.role, awake());
-                memory.life.taken_over = Some(run.role.clone());
+                let mut memory = lock(&self.state);
+                memory.process.following = FollowProgress::from_run_role(&run.role, awake());
+                memory.process.role_at_reattach = Some(run.role.clone());
             }
-            self.recall_encryption().await;
+            self.restore_tls_state().await;
             return Ok(Ok(attached));
         }
         // Only leftovers remain. A tree that has started to exit is never resumed.
         let fencing = status.fencing.unwrap_or(FencingKind::BestEffort);
-        *lock(&self.guarded) = Some(Guarded::new(client, fencing));
+        *lock(&self.guarded) = Some(GuardHandle::new(client, fencing));
         self.kill().await?;
         Ok(Err(self.prove_empty().await?))
     }
 
-    async fn attached(&self, held: &Guarded, kill_at: Option<BootTime>) -> Attached {
-        let guard = held.client.guard_id().clone();
+    async fn attached(&self, handle: &GuardHandle, kill_at: Option<BootTime>) -> AttachedTree {
+        let guard = handle.client.guard_id().clone();
         let run = self.read_run(&guard).await;
-        Attached { guard, fencing: fencing(held.fencing), kill_at, run }
+        AttachedTree { guard, fencing: fencing(handle.fencing), kill_at, run }
     }
 
-    pub(super) async fn start(&self, mode: &StartMode, spec: &ClusterSpec) -> Result<Started> {
+    pub(super) async fn start(&self, mode: &StartMode, spec: &ClusterSpec) -> Result<StartedTree> {
         if self.client().is_some() {
             return Err(Error::Failed("a process tree is there already".to_owned()));
         }
         let expected = self.load_record().await?.and_then(|r| r.system_id);
         let (role, following) = match mode {
-            StartMode::Sealed { promise } => (conf::Role::Sealed { promised: *promise }, None),
+            StartMode::Sealed { promise } => {
+                (conf::ReplicationRole::Sealed { promised: *promise }, None)
+            }
             StartMode::Following(duty) => {
                 let role = self.standby_role(duty, false).await?;
-                (role, Some(Following::new(duty.streams_from().1, awake())))
+                (role, Some(FollowProgress::new(duty.streams_from().1, awake())))
             }
         };
         let settings = &self.settings;
@@ -178,32 +181,32 @@ impl PgDatabase {
         )
         .await
         .map_err(error::start)?;
-        self.note_addresses().await?;
+        self.record_absent_addresses().await?;
         if !removed.is_empty() {
             info!(?removed, "history files of timelines that were never written are removed");
         }
-        self.say_last_word(control.segment_bytes).await;
-        self.prepare().await?;
-        let died = std::mem::take(&mut lock(&self.memory).never_answered);
-        if died {
-            self.note_death().await?;
+        self.record_final_archive_progress(control.segment_bytes).await;
+        self.prepare_dirs().await?;
+        let last_start_failed = std::mem::take(&mut lock(&self.state).never_answered);
+        if last_start_failed {
+            self.record_start_failure().await?;
         }
-        self.prepare_encryption().await;
-        let mut files = self.files_at_start(role, self.standby_sync(), spec).await?;
-        files.settings.telling = died;
-        if died {
+        self.prepare_tls().await;
+        let mut files = self.config_files_at_start(role, self.standby_sync(), spec).await?;
+        files.settings.startup_diagnostics = last_start_failed;
+        if last_start_failed {
             // Rule out the certificate as the cause. TLS is enabled again once the server runs.
-            files.settings.encryption = None;
+            files.settings.tls_files = None;
         }
-        files.settings.waits_for_logical = false;
+        files.settings.logical_pending_restart = false;
         let (layout, user) = (settings.layout.clone(), self.user.clone());
         let (installed, wanted) = (files.clone(), files.server_settings());
         let install = move || {
             // PostgreSQL always starts as a standby.
-            start::set_signal(&layout, &user, Signal::Standby)?;
-            start::install(&layout, &user, &files.settings, &files.rules, ServerIs::Stopped)
+            start::set_signal_file(&layout, &user, SignalFile::Standby)?;
+            start::install(&layout, &user, &files.settings, &files.rules, ServerRunState::Stopped)
         };
-        self.settings_turn.write(install).await?.map_err(error::start)?;
+        self.settings_writes.write(install).await?.map_err(error::start)?;
         let floor = settings.layout.pgdata.join(conf::FLOOR_FILE);
         let raised = blocking(move || files::read_if_exists(&floor)).await?.map_err(error::file)?;
         // Reevaluate raised settings: the operator may have configured higher values since.
@@ -211,10 +214,15 @@ impl PgDatabase {
         let auto = settings.layout.pgdata.join("postgresql.auto.conf");
         let auto = blocking(move || files::read_if_exists(&auto)).await?.map_err(error::file)?;
         // ALTER SYSTEM has precedence over every file of ours.
-        let by_hand = names_any(&auto.unwrap_or_default(), control.floor.keys().copied());
-        lock(&self.memory).raised = Default::default();
+        let set_by_alter_system =
+            mentions_any(&auto.unwrap_or_default(), control.floor.keys().copied());
+        lock(&self.state).raised = Default::default();
         let major = self.binaries.major();
-        if died || raised || by_hand || may_be_too_low(&control.floor, &wanted, major) {
+        if last_start_failed
+            || raised
+            || set_by_alter_system
+            || may_be_too_low(&control.floor, &wanted, major)
+        {
             // A standby's settings must not be lower than its WAL requires, or it would fail to
             // start or stop replaying.
             let work =
@@ -223,30 +231,31 @@ impl PgDatabase {
             if !raised.is_empty() {
                 warn!(?raised, "settings are raised: a standby of this data needs as much");
             }
-            lock(&self.memory).raised = raised;
+            lock(&self.state).raised = raised;
         }
 
-        self.forget_tree();
-        self.mark_logs().await?;
-        self.note_start(wanted);
+        self.reset_process_cache();
+        self.record_log_offsets().await?;
+        self.record_start(wanted);
         {
-            let mut memory = lock(&self.memory);
+            let mut memory = lock(&self.state);
             memory.segment_bytes = control.segment_bytes;
-            memory.life.only_sealed = following.is_none();
-            memory.life.following = following;
-            memory.life.installed = Some(installed);
-            memory.life.started = true;
+            memory.process.only_sealed = following.is_none();
+            memory.process.following = following;
+            memory.process.installed = Some(installed);
+            memory.process.started = true;
         }
-        let client = GuardClient::spawn(&settings.guard_program, &settings.guard_dir, SPAWN)
-            .await
-            .map_err(error::guard)?;
+        let client =
+            GuardClient::spawn(&settings.guard_program, &settings.guard_dir, SPAWN_TIMEOUT)
+                .await
+                .map_err(error::guard)?;
         let status = match client.start(&self.guard_spec()?).await {
             Ok(status) => status,
             Err(e) => {
                 // Store the guard anyway, so that the exit proof covers its leftovers.
                 let fencing = FencingKind::BestEffort;
-                *lock(&self.guarded) = Some(Guarded::new(client, fencing));
-                self.tree.send_replace(Tree::Ending { how: e.to_string() });
+                *lock(&self.guarded) = Some(GuardHandle::new(client, fencing));
+                self.tree.send_replace(ProcessTree::Exiting { how: e.to_string() });
                 if let Err(e) = self.kill().await {
                     warn!(error = %e, "a process tree that did not start could not be killed");
                 }
@@ -259,21 +268,21 @@ impl PgDatabase {
         let guard = client.guard_id().clone();
         let kind = status.fencing.unwrap_or(FencingKind::BestEffort);
         self.watch_guard(client, kind);
-        Ok(Started { guard, fencing: fencing(kind) })
+        Ok(StartedTree { guard, fencing: fencing(kind) })
     }
 
     fn guard_spec(&self) -> Result<StartSpec> {
         let spec = start::spec(&self.binaries, &self.user, &self.settings.layout);
         let text = |s: &std::ffi::OsStr| {
-            s.to_str().map(str::to_owned).ok_or_else(|| {
-                Error::Machine(format!("{} is not valid UTF-8", s.to_string_lossy()))
-            })
+            s.to_str()
+                .map(str::to_owned)
+                .ok_or_else(|| Error::Host(format!("{} is not valid UTF-8", s.to_string_lossy())))
         };
         let mut argv = vec![text(spec.program.as_os_str())?];
         for arg in &spec.args {
             argv.push(text(arg)?);
         }
-        for (name, value) in &lock(&self.memory).raised {
+        for (name, value) in &lock(&self.state).raised {
             // Pass it on the command line, because postgresql.auto.conf would override the file of
             // minimum values.
             argv.extend(["-c".to_owned(), format!("{name}={value}")]);
@@ -304,25 +313,25 @@ impl PgDatabase {
         };
         match client.arm(kill_at).await {
             Ok(_) => {
-                if let Some(address) = &self.address {
+                if let Some(address) = &self.virtual_ip {
                     address.extend(kill_at);
                 }
                 Ok(())
             }
             // A later renewal has overtaken this one.
-            Err(quorate_guard::Error::Refused(Refusal::DeadlineBackwards { .. })) => Ok(()),
+            Err(quorate_guard::Error::Refused(GuardRefusal::DeadlineBackwards { .. })) => Ok(()),
             Err(e) => Err(error::guard(e)),
         }
     }
 
     pub(super) async fn kill(&self) -> Result<()> {
         let Some(client) = self.client() else { return Ok(()) };
-        let asked = tokio::time::timeout(KILL, client.kill()).await;
-        match asked.unwrap_or(Err(quorate_guard::Error::TimedOut { after: KILL })) {
+        let result = tokio::time::timeout(KILL_TIMEOUT, client.kill()).await;
+        match result.unwrap_or(Err(quorate_guard::Error::TimedOut { after: KILL_TIMEOUT })) {
             Ok(())
-            | Err(quorate_guard::Error::Refused(Refusal::NotRunning | Refusal::TreeEnded)) => {
-                Ok(())
-            }
+            | Err(quorate_guard::Error::Refused(
+                GuardRefusal::NotRunning | GuardRefusal::TreeEnded,
+            )) => Ok(()),
             Err(e) => {
                 warn!(error = %e, "the guard does not answer: it is killed with its tree");
                 let killed =
@@ -334,36 +343,36 @@ impl PgDatabase {
                     Ok(_) | Err(ProofError::TreeAlive { .. } | ProofError::GuardAlive { .. }) => {
                         Ok(())
                     }
-                    Err(e) => Err(Error::Machine(e.to_string())),
+                    Err(e) => Err(Error::Host(e.to_string())),
                 }
             }
         }
     }
 
-    pub(super) async fn prove_empty(&self) -> Result<Emptiness> {
-        let Some(Guarded { client, fencing, .. }) = self.guarded() else {
-            let emptiness = self.prove_without_guard().await?;
-            self.tell_no_tree();
-            return Ok(emptiness);
+    pub(super) async fn prove_empty(&self) -> Result<ExitProof> {
+        let Some(GuardHandle { client, fencing, .. }) = self.guarded() else {
+            let proof = self.prove_without_guard().await?;
+            self.publish_no_tree();
+            return Ok(proof);
         };
         let guard = client.guard_id().clone();
-        let mut emptiness = if fencing.is_fence() { Emptiness::Proven } else { Emptiness::Assumed };
-        match client.empty(PROOF).await {
+        let mut proof = if fencing.is_fence() { ExitProof::Proven } else { ExitProof::Assumed };
+        match client.wait_empty(EXIT_PROOF_TIMEOUT).await {
             Ok(()) => {
                 // The kernel has reported the exit. The guard may notice it slightly later.
-                let begun = Instant::now();
+                let started = Instant::now();
                 loop {
                     match client.exit().await {
                         Ok(()) | Err(quorate_guard::Error::Lost) => break,
-                        Err(quorate_guard::Error::Refused(Refusal::TreeAlive))
-                            if begun.elapsed() < DISMISSAL =>
+                        Err(quorate_guard::Error::Refused(GuardRefusal::TreeAlive))
+                            if started.elapsed() < GUARD_EXIT_TIMEOUT =>
                         {
                             tokio::time::sleep(Duration::from_millis(1)).await;
                         }
                         // The guard may be frozen. Its tree is permanently empty, so it can be
                         // killed.
                         Err(_) => {
-                            emptiness = self.prove_without_guard().await?;
+                            proof = self.prove_without_guard().await?;
                             break;
                         }
                     }
@@ -375,47 +384,48 @@ impl PgDatabase {
             }
             Err(e) => {
                 warn!(error = %e, "the guard cannot tell whether its tree is empty");
-                emptiness = self.prove_without_guard().await?;
+                proof = self.prove_without_guard().await?;
             }
         }
-        if let Err(e) = self.put_label_away(&guard).await {
+        if let Err(e) = self.retire_backup_label(&guard).await {
             warn!(error = %e, "what a backup has left was not looked for");
         }
         if let Some(gone) = lock(&self.guarded).take() {
             gone.current.store(false, Ordering::SeqCst);
         }
-        self.forget_tree();
-        self.tell_no_tree();
-        Ok(emptiness)
+        self.reset_process_cache();
+        self.publish_no_tree();
+        Ok(proof)
     }
 
     /// Publishes that no tree exists, but only on a change. Otherwise a task that failed after an
     /// earlier proof would be woken to fail again at once.
-    fn tell_no_tree(&self) {
-        let told = |now: &mut Tree| std::mem::replace(now, Tree::None) != Tree::None;
-        self.tree.send_if_modified(told);
+    fn publish_no_tree(&self) {
+        let changed =
+            |now: &mut ProcessTree| std::mem::replace(now, ProcessTree::None) != ProcessTree::None;
+        self.tree.send_if_modified(changed);
     }
 
     /// Kills the leftovers of an unreachable guard, and proves from its files on disk that its tree
     /// has exited.
-    async fn prove_without_guard(&self) -> Result<Emptiness> {
+    async fn prove_without_guard(&self) -> Result<ExitProof> {
         let dir = &self.settings.guard_dir;
-        match quorate_guard::prove_empty(dir, true, PROOF).await {
-            Ok(Proof::Empty) => self.remove_stale_locks().await.map(|()| Emptiness::Proven),
+        match quorate_guard::prove_empty(dir, true, EXIT_PROOF_TIMEOUT).await {
+            Ok(TreeExitProof::Empty) => self.remove_stale_locks().await.map(|()| ExitProof::Proven),
             // Keep PostgreSQL's own lock file: nothing else would stop a second server.
-            Ok(Proof::NeverRan) => Ok(Emptiness::Assumed),
-            Ok(Proof::Assumed) => {
+            Ok(TreeExitProof::NeverRan) => Ok(ExitProof::Assumed),
+            Ok(TreeExitProof::Assumed) => {
                 // Either fencing was best-effort, which the operator has accepted, or guard and
                 // init ran in a PID namespace that is gone. In that case the kernel kills the
                 // descendants of init just after it releases init's lock.
-                tokio::time::sleep(SETTLE).await;
+                tokio::time::sleep(ASSUMED_EXIT_DELAY).await;
                 warn!(dir = %dir.display(), "the end of an earlier process tree is assumed");
-                Ok(Emptiness::Assumed)
+                Ok(ExitProof::Assumed)
             }
             Err(ProofError::TreeAlive { .. } | ProofError::GuardAlive { .. }) => {
-                Err(timed_out("the end of the process tree", PROOF))
+                Err(timed_out("the end of the process tree", EXIT_PROOF_TIMEOUT))
             }
-            Err(e) => Err(Error::Machine(e.to_string())),
+            Err(e) => Err(Error::Host(e.to_string())),
         }
     }
 
@@ -432,9 +442,9 @@ impl PgDatabase {
     }
 
     /// Waits up to `wait` for the postmaster to exit. Returns whether it has.
-    pub(super) async fn ends_within(&self, wait: Duration) -> bool {
+    pub(super) async fn exits_within(&self, wait: Duration) -> bool {
         let mut tree = self.tree.subscribe();
-        let ended = tree.wait_for(|t| *t != Tree::Running);
+        let ended = tree.wait_for(|t| *t != ProcessTree::Running);
         tokio::time::timeout(wait, ended).await.is_ok()
     }
 
@@ -444,43 +454,43 @@ impl PgDatabase {
         }
         // Nothing waits for a standby. A primary's clients are disconnected from here on, and a
         // failover starts only after it has exited.
-        let leads = lock(&self.memory).life.known.primary;
-        let limit = if leads { STOP_LEADING } else { STOP };
+        let is_primary = lock(&self.state).process.known_status.primary;
+        let limit = if is_primary { PRIMARY_STOP_TIMEOUT } else { STANDBY_STOP_TIMEOUT };
         stop::stop(self, limit).await
     }
 
     /// Kills the tree and waits for the postmaster to exit.
     pub(super) async fn kill_and_wait(&self) -> Result<()> {
         self.kill().await?;
-        if self.ends_within(PROOF).await {
+        if self.exits_within(EXIT_PROOF_TIMEOUT).await {
             Ok(())
         } else {
-            Err(timed_out("the end of the postmaster", PROOF))
+            Err(timed_out("the end of the postmaster", EXIT_PROOF_TIMEOUT))
         }
     }
 
     /// Returns the WAL segment size of the data directory, in bytes.
     pub(super) async fn segment_bytes(&self) -> Result<u64> {
-        let known = lock(&self.memory).segment_bytes;
-        if known != 0 {
-            return Ok(known);
+        let cached = lock(&self.state).segment_bytes;
+        if cached != 0 {
+            return Ok(cached);
         }
         let pgdata = &self.settings.layout.pgdata;
         let control =
             controldata::read(&self.binaries, &self.user, pgdata).await.map_err(error::control)?;
-        lock(&self.memory).segment_bytes = control.segment_bytes;
+        lock(&self.state).segment_bytes = control.segment_bytes;
         Ok(control.segment_bytes)
     }
 }
 
 /// Waits until the tree stops running. Returns the reason and whether it was killed.
-async fn ended(mut changes: watch::Receiver<TreeState>) -> (String, bool) {
+async fn await_exit(mut changes: watch::Receiver<TreeState>) -> (String, bool) {
     let over = |state: &TreeState| {
         matches!(state, TreeState::PostmasterExited(_) | TreeState::Empty(_) | TreeState::Lost)
     };
     match changes.wait_for(over).await.as_deref() {
         Ok(TreeState::PostmasterExited(exit) | TreeState::Empty(Some(exit))) => {
-            let killed = *exit == Exit::Signal(libc::SIGKILL);
+            let killed = *exit == ProcessExit::Signal(libc::SIGKILL);
             (format!("the postmaster ended with {exit}"), killed)
         }
         Ok(TreeState::Empty(None)) => ("the process tree was killed".to_owned(), true),
@@ -489,7 +499,7 @@ async fn ended(mut changes: watch::Receiver<TreeState>) -> (String, bool) {
 }
 
 /// Checks whether a configuration file mentions any of `names`.
-fn names_any<'a>(text: &[u8], mut names: impl Iterator<Item = &'a str>) -> bool {
+fn mentions_any<'a>(text: &[u8], mut names: impl Iterator<Item = &'a str>) -> bool {
     let text = String::from_utf8_lossy(text).to_ascii_lowercase();
     names.any(|name| text.contains(name))
 }

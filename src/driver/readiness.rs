@@ -8,13 +8,15 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{Error, Installation};
-use quorate_agent::steps::following::ASK;
-use quorate_domain::readiness::{Check, NO_ANSWER, Verdict};
+use quorate_agent::steps::following::UPSTREAM_QUERY_TIMEOUT;
+use quorate_domain::readiness::{CheckResult, NO_ANSWER, ReadinessCheck};
 use quorate_domain::state::ClusterState;
 use quorate_postgres::binaries::{self, Binaries};
-use quorate_postgres::installation::{self, Fingerprint, WAL_RECEIVER_LIBRARY, is_server};
-use quorate_postgres::readiness::{self, Library, WRITE_CHECK_FILE, lasting_error};
-use quorate_postgres::sql::Session;
+use quorate_postgres::installation::{
+    self, FileFingerprint, WAL_RECEIVER_LIBRARY, is_server_executable,
+};
+use quorate_postgres::readiness::{self, Library, WRITE_CHECK_FILE, persistent_error};
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::{connect, dry_start, files, os_user};
 
 use crate::error::{self, Result};
@@ -25,12 +27,12 @@ const TRIAL_START_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The state of the checks for one run of PostgreSQL.
 #[derive(Default)]
-pub(super) struct Cache {
+pub(super) struct ReadinessCache {
     libdir: Option<PathBuf>,
     /// The executable and the WAL receiver's library as they were at the first check.
-    original: BTreeMap<PathBuf, Option<Fingerprint>>,
+    original: BTreeMap<PathBuf, Option<FileFingerprint>>,
     /// Extension libraries that were loaded successfully, and need not be again until they change.
-    loaded: BTreeMap<PathBuf, Fingerprint>,
+    loaded: BTreeMap<PathBuf, FileFingerprint>,
     /// The replaced files with which a trial start last succeeded, and when.
     started: Option<(BTreeSet<PathBuf>, Instant)>,
 }
@@ -39,15 +41,15 @@ impl PgDatabase {
     /// See [`quorate_agent::driver::Database::check_installation`].
     pub(super) async fn check_installation(&self, standby: bool) -> Result<Installation> {
         self.running()?;
-        let mut session = Session::new(self.target(), STATEMENT_TIMEOUT);
-        let running = installation::running(&mut session).await.map_err(error::sql)?;
-        self.binaries.note_version(&running.version);
+        let mut session = SqlSession::new(self.target(), STATEMENT_TIMEOUT);
+        let running = installation::loaded_binaries(&mut session).await.map_err(error::sql)?;
+        self.binaries.record_version(&running.version);
         let paths = [self.binaries.program("postgres"), running.libdir.join(WAL_RECEIVER_LIBRARY)];
-        let read = move || paths.map(|path| (Fingerprint::of(&path), path));
+        let read = move || paths.map(|path| (FileFingerprint::for_path(&path), path));
         let on_disk = blocking(read).await?;
         let mut replaced: BTreeSet<PathBuf> = running.unlinked;
         {
-            let cache = &mut lock(&self.memory).life.readiness;
+            let cache = &mut lock(&self.state).process.readiness;
             cache.libdir = Some(running.libdir);
             for (found, path) in on_disk {
                 let Ok(found) = found else { continue };
@@ -59,29 +61,29 @@ impl PgDatabase {
         let databases = readiness::databases(&mut session).await.map_err(error::sql)?;
         let mut receiver_error = None;
         if standby && let Err(failed) = installation::load_wal_receiver(&mut session).await {
-            let message = lasting_error(&failed).map(str::to_owned);
+            let message = persistent_error(&failed).map(str::to_owned);
             receiver_error = Some(message.ok_or_else(|| error::sql(failed))?);
         }
         // A trial start would run this command, which can have side effects or prompt the operator.
         let passphrase = session.setting("ssl_passphrase_command").await.map_err(error::sql)?;
-        let is_silent = passphrase.is_none_or(|command| command.is_empty());
+        let has_no_passphrase_command = passphrase.is_none_or(|command| command.is_empty());
         // Only standbys restart automatically, and one may wait for weeks with the same files.
         let is_recent = |(files, at): &(BTreeSet<PathBuf>, Instant)| {
             *files == replaced && at.elapsed() < TRIAL_START_INTERVAL
         };
-        let passed = lock(&self.memory).life.readiness.started.as_ref().is_some_and(is_recent);
-        let try_start = standby && is_silent && !passed;
+        let passed = lock(&self.state).process.readiness.started.as_ref().is_some_and(is_recent);
+        let try_start = standby && has_no_passphrase_command && !passed;
         drop(session);
         let defect = match &receiver_error {
             // The same executable would fail to load it again.
-            Some(error) if !replaced.iter().any(|path| is_server(path)) => {
+            Some(error) if !replaced.iter().any(|path| is_server_executable(path)) => {
                 Some(format!("a new WAL receiver cannot start: {error}"))
             }
             _ if replaced.is_empty() => None,
             _ => self.installed_server_error(try_start).await?,
         };
         if try_start && defect.is_none() {
-            lock(&self.memory).life.readiness.started = Some((replaced.clone(), Instant::now()));
+            lock(&self.state).process.readiness.started = Some((replaced.clone(), Instant::now()));
         }
         let replaced = replaced.iter().map(|path| path.display().to_string()).collect();
         Ok(Installation { replaced, receiver_error, defect, databases })
@@ -93,11 +95,12 @@ impl PgDatabase {
         let (dir, major) = (self.binaries.dir(), self.binaries.major());
         let error = match Binaries::check(&dir, Some(major), &self.user).await {
             Ok(_) if try_start => {
-                let trial = dry_start::would_say(&self.binaries, &self.user, &self.settings.layout);
+                let trial =
+                    dry_start::startup_error(&self.binaries, &self.user, &self.settings.layout);
                 trial.await.map_err(error::start)?
             }
             Ok(_) => None,
-            Err(binaries::Error::Run(slow @ os_user::Error::Deadline { .. })) => {
+            Err(binaries::Error::Run(slow @ os_user::Error::Timeout { .. })) => {
                 return Err(Error::NotReady(slow.to_string()));
             }
             Err(error) => Some(error.to_string()),
@@ -106,35 +109,43 @@ impl PgDatabase {
     }
 
     /// See [`quorate_agent::driver::Database::check_readiness`].
-    pub(super) async fn check_readiness(&self, check: &Check, state: &ClusterState) -> Verdict {
+    pub(super) async fn check_readiness(
+        &self,
+        check: &ReadinessCheck,
+        state: &ClusterState,
+    ) -> CheckResult {
         match check {
-            Check::Replay if lock(&self.memory).life.server.paused => Verdict::Failed(
-                "WAL replay is paused; resume it with SELECT pg_wal_replay_resume()".to_owned(),
-            ),
-            Check::Replay => Verdict::Passed,
-            Check::Write => verdict("PostgreSQL cannot write a file", self.probe_writes().await),
-            Check::Replication(peer) => match state.members.get(peer) {
+            ReadinessCheck::Replay if lock(&self.state).process.server.paused => {
+                CheckResult::Failed(
+                    "WAL replay is paused; resume it with SELECT pg_wal_replay_resume()".to_owned(),
+                )
+            }
+            ReadinessCheck::Replay => CheckResult::Passed,
+            ReadinessCheck::Write => {
+                verdict("PostgreSQL cannot write a file", self.probe_writes().await)
+            }
+            ReadinessCheck::Replication(peer) => match state.members.get(peer) {
                 Some(member) => match self.connect_to_peer(&member.address).await {
-                    Verdict::Failed(error) => Verdict::Failed(format!(
+                    CheckResult::Failed(error) => CheckResult::Failed(format!(
                         "cannot open a replication connection to {peer}: {error}"
                     )),
                     other => other,
                 },
-                None => Verdict::Unknown,
+                None => CheckResult::Unknown,
             },
-            Check::Database(name) => {
+            ReadinessCheck::Database(name) => {
                 verdict(&format!("database \"{name}\""), self.database_defect(name).await)
             }
         }
     }
 
     async fn probe_writes(&self) -> Defect {
-        let mut session = Session::new(self.target(), STATEMENT_TIMEOUT);
+        let mut session = SqlSession::new(self.target(), STATEMENT_TIMEOUT);
         for dir in [self.settings.layout.pgdata.clone(), self.settings.layout.wal_dir()] {
             let path = dir.join(WRITE_CHECK_FILE);
             let written = readiness::write_file(&mut session, &path).await;
             // After a timeout the disk may hang. The next check overwrites the file.
-            if !written.as_ref().is_err_and(connect::Error::is_unknown) {
+            if !written.as_ref().is_err_and(connect::Error::is_outcome_unknown) {
                 let _ = blocking(move || files::remove_if_exists(&path)).await;
             }
             written?;
@@ -142,24 +153,26 @@ impl PgDatabase {
         Ok(None)
     }
 
-    async fn connect_to_peer(&self, address: &str) -> Verdict {
-        let user = self.settings.keyring.logins.now().replication.user().to_owned();
-        let Ok(peer) = self.source(address, &user).await else { return Verdict::Unknown };
+    async fn connect_to_peer(&self, address: &str) -> CheckResult {
+        let user = self.settings.keyring.logins.active().replication.user().to_owned();
+        let Ok(peer) = self.source(address, &user).await else { return CheckResult::Unknown };
         let verdict = readiness::connect_for_replication(&self.binaries, &self.user, &peer).await;
-        if verdict == Verdict::Unknown && readiness::drops_connections(&peer).await {
-            return Verdict::Failed(format!("{NO_ANSWER} from {address}; check the firewall"));
+        if verdict == CheckResult::Unknown && readiness::drops_connections(&peer).await {
+            return CheckResult::Failed(format!("{NO_ANSWER} from {address}; check the firewall"));
         }
-        if matches!(verdict, Verdict::Failed(_))
+        if matches!(verdict, CheckResult::Failed(_))
             && let Ok(remote) = self.remote(address)
         {
             // While the secret is being changed, this switches to the password that the peer knows.
-            let _ = self.heard(&remote, remote.place(ASK).await).await;
+            let _ = self
+                .handle_remote_result(&remote, remote.wal_position(UPSTREAM_QUERY_TIMEOUT).await)
+                .await;
         }
         verdict
     }
 
     async fn database_defect(&self, name: &str) -> Defect {
-        let mut session = Session::new(self.target().within(name), STATEMENT_TIMEOUT);
+        let mut session = SqlSession::new(self.target().with_database(name), STATEMENT_TIMEOUT);
         let major = self.binaries.major();
         if let Some(defect) = readiness::collation_mismatch(&mut session, major).await? {
             return Ok(Some(defect));
@@ -172,27 +185,28 @@ impl PgDatabase {
         readiness::missing_extension(&mut session).await
     }
 
-    async fn library_defect(&self, session: &mut Session, library: Library) -> Defect {
-        let Some(libdir) = lock(&self.memory).life.readiness.libdir.clone() else {
-            return Err(connect::Error::Lost("the server was restarted".to_owned()));
+    async fn library_defect(&self, session: &mut SqlSession, library: Library) -> Defect {
+        let Some(libdir) = lock(&self.state).process.readiness.libdir.clone() else {
+            return Err(connect::Error::ConnectionLost("the server was restarted".to_owned()));
         };
         let (pgdata, wanted) = (self.settings.layout.pgdata.clone(), library.clone());
         let find = move || {
             let file = wanted.file(&libdir, &pgdata)?;
-            Some((Fingerprint::of(&file).ok()??, file))
+            Some((FileFingerprint::for_path(&file).ok()??, file))
         };
-        let found = blocking(find).await.map_err(|e| connect::Error::Lost(e.to_string()))?;
+        let found =
+            blocking(find).await.map_err(|e| connect::Error::ConnectionLost(e.to_string()))?;
         if let Some((fingerprint, file)) = &found {
-            let memory = lock(&self.memory);
+            let memory = lock(&self.state);
             // Loading runs the library's code, which is not worth the risk on a primary.
-            let is_primary = memory.life.known.primary;
-            if is_primary || memory.life.readiness.loaded.get(file) == Some(fingerprint) {
+            let is_primary = memory.process.known_status.primary;
+            if is_primary || memory.process.readiness.loaded.get(file) == Some(fingerprint) {
                 return Ok(None);
             }
         }
         let defect = readiness::load(session, &library).await?;
         if let (None, Some((fingerprint, file))) = (&defect, found) {
-            lock(&self.memory).life.readiness.loaded.insert(file, fingerprint);
+            lock(&self.state).process.readiness.loaded.insert(file, fingerprint);
         }
         Ok(defect)
     }
@@ -201,13 +215,13 @@ impl PgDatabase {
 /// The description of a defect, if one was found.
 type Defect = std::result::Result<Option<String>, connect::Error>;
 
-fn verdict(subject: &str, found: Defect) -> Verdict {
+fn verdict(subject: &str, found: Defect) -> CheckResult {
     match found {
-        Ok(None) => Verdict::Passed,
-        Ok(Some(defect)) => Verdict::Failed(format!("{subject}: {defect}")),
-        Err(error) => match lasting_error(&error) {
-            Some(message) => Verdict::Failed(format!("{subject}: {message}")),
-            None => Verdict::Unknown,
+        Ok(None) => CheckResult::Passed,
+        Ok(Some(defect)) => CheckResult::Failed(format!("{subject}: {defect}")),
+        Err(error) => match persistent_error(&error) {
+            Some(message) => CheckResult::Failed(format!("{subject}: {message}")),
+            None => CheckResult::Unknown,
         },
     }
 }

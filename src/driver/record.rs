@@ -18,15 +18,15 @@ use crate::{PgDatabase, blocking};
 impl PgDatabase {
     /// Reads a JSON file that describes the current data, and returns it with the data's system
     /// identifier. A file that is invalid or describes other data is treated as absent.
-    pub(super) async fn read_about_data<T: DeserializeOwned>(
+    pub(super) async fn read_state_file<T: DeserializeOwned>(
         &self,
         path: PathBuf,
-        whose: impl Fn(&T) -> Option<SystemId>,
+        system_id_of: impl Fn(&T) -> Option<SystemId>,
     ) -> Result<(Option<T>, Option<SystemId>)> {
         let read = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
         let system_id = self.load_record().await?.and_then(|record| record.system_id);
         let found = read.and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        Ok((found.filter(|found| whose(found) == system_id), system_id))
+        Ok((found.filter(|found| system_id_of(found) == system_id), system_id))
     }
 
     pub(super) async fn load_record(&self) -> Result<Option<MemberRecord>> {
@@ -69,8 +69,8 @@ impl PgDatabase {
         let bytes = to_json(record)?;
         let owner = self.owner.clone();
         // This must work on a full disk too, or the end of an epoch could not be proven.
-        self.record_turn
-            .write(move || reserve::write_twin(&path, &bytes, true, &owner))
+        self.record_writes
+            .write(move || reserve::write_preallocated(&path, &bytes, true, &owner))
             .await?
             .map_err(error::file)
     }
@@ -80,8 +80,8 @@ impl PgDatabase {
         let bytes = to_json(run)?;
         let owner = self.owner.clone();
         // Serialize the writes: a canceled one on a slow disk must not overwrite a later one.
-        self.run_turn
-            .write(move || reserve::write_twin(&path, &bytes, false, &owner))
+        self.run_state_writes
+            .write(move || reserve::write_preallocated(&path, &bytes, false, &owner))
             .await?
             .map_err(error::file)
     }

@@ -3,64 +3,66 @@
 //! `synchronous_standby_names` is never repaired here. Walsenders that have seen another value must
 //! be restarted, and a barrier must follow. Confirming the synchronous configuration does both.
 
-use quorate_agent::driver::{Error, UpkeepDuty};
+use quorate_agent::driver::{Error, MaintenanceInput};
 use quorate_agent::steps::NAMES_CHANGED;
-use quorate_agent::steps::following::Following;
+use quorate_agent::steps::following::FollowProgress;
 use quorate_domain::alarm::{Alarm, AlarmCode};
 use quorate_postgres::manual_edits;
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::status::PrimaryStatus;
 use tracing::info;
 
-use crate::conf::Role;
+use crate::conf::ReplicationRole;
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking, lock};
 
 impl PgDatabase {
     /// Restores the running server's configuration files. Returns an alarm if that fails.
-    pub(super) async fn put_right(
+    pub(super) async fn repair_settings(
         &self,
-        session: &mut Session,
+        session: &mut SqlSession,
         status: &PrimaryStatus,
-        duty: &UpkeepDuty,
+        duty: &MaintenanceInput,
     ) -> Result<Option<Alarm>> {
-        match self.repair(session, status, duty).await {
+        match self.try_repair_settings(session, status, duty).await {
             Ok(()) => Ok(None),
-            Err(Error::Failed(why) | Error::Machine(why)) => Ok(Some(Alarm::new(
+            Err(Error::Failed(reason) | Error::Host(reason)) => Ok(Some(Alarm::new(
                 AlarmCode::SettingsChanged,
-                format!("settings differ from what they have to be, and are not put right: {why}"),
+                format!(
+                    "settings differ from what they have to be, and are not put right: {reason}"
+                ),
             ))),
             Err(e) => Err(e),
         }
     }
 
-    async fn repair(
+    async fn try_repair_settings(
         &self,
-        session: &mut Session,
+        session: &mut SqlSession,
         status: &PrimaryStatus,
-        duty: &UpkeepDuty,
+        duty: &MaintenanceInput,
     ) -> Result<()> {
-        let (installed, taken_over) = {
-            let memory = lock(&self.memory);
-            (memory.life.installed.clone(), memory.life.taken_over.clone())
+        let (installed, reattached) = {
+            let memory = lock(&self.state);
+            (memory.process.installed.clone(), memory.process.role_at_reattach.clone())
         };
-        let known = installed.is_some();
+        let was_installed = installed.is_some();
         let last = match installed {
             Some(files) => files,
             None => {
-                let role = match &taken_over {
-                    Some(run) => self.taken_over_role(run).await,
+                let role = match &reattached {
+                    Some(run) => self.reattached_role(run).await,
                     None => None,
                 };
                 // A reattached primary gets its settings when its synchronous configuration is
                 // confirmed.
                 let Some(role) = role else { return Ok(()) };
-                self.files(role, self.standby_sync(), &duty.spec).await?
+                self.config_files(role, self.standby_sync(), &duty.spec).await?
             }
         };
         let layout = self.settings.layout.clone();
         let (settings, rules) = (last.settings.clone(), last.rules.clone());
-        let changed = blocking(move || manual_edits::changed(&layout, &settings, &rules))
+        let changed = blocking(move || manual_edits::detect(&layout, &settings, &rules))
             .await?
             .map_err(error::start)?;
         if !status.in_recovery {
@@ -70,32 +72,36 @@ impl PgDatabase {
                 return Ok(());
             }
             if changed.synchronous {
-                lock(&self.memory).life.walsenders.doubt(NAMES_CHANGED);
+                lock(&self.state).process.walsenders.invalidate(NAMES_CHANGED);
                 return Ok(());
             }
         }
-        if !changed.is_nothing() || lock(&self.memory).life.reload_due {
+        if !changed.is_empty() || lock(&self.state).process.reload_due {
             self.reconfigure(session, &last).await?;
         }
         // The cluster configuration may have changed legitimately.
         let mut role = last.settings.role.clone();
-        if let Role::Standby { name, .. } = &mut role {
+        if let ReplicationRole::Standby { name, .. } = &mut role {
             // The secret for private names may have arrived since.
             let (member, names) = (&self.settings.member, &self.settings.keyring.names);
-            *name = names.of(member, *name != member.as_str());
+            *name = names.application_name(member, *name != member.as_str());
         }
-        if let Role::Standby { host, addresses, .. } = &mut role
-            && !lock(&self.memory).life.following.as_ref().is_some_and(Following::streams)
+        if let ReplicationRole::Standby { host, addresses, .. } = &mut role
+            && !lock(&self.state)
+                .process
+                .following
+                .as_ref()
+                .is_some_and(FollowProgress::is_streaming)
         {
             // The primary may have moved to another address.
-            *addresses = self.addresses_of(host).await;
+            *addresses = self.resolve_host(host).await;
         }
-        let wanted = self.files(role, last.settings.synchronous.clone(), &duty.spec).await?;
-        if wanted != last || !known {
-            if known {
+        let wanted = self.config_files(role, last.settings.synchronous.clone(), &duty.spec).await?;
+        if wanted != last || !was_installed {
+            if was_installed {
                 info!("what the operator asks of the settings has changed");
             }
-            self.note_remarks(session).await?;
+            self.record_existing_file_errors(session).await?;
             self.reconfigure(session, &wanted).await?;
         }
         Ok(())

@@ -5,68 +5,74 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_agent::driver::{Error, Examined};
-use quorate_agent::steps::following::Following;
+use quorate_agent::driver::{ControlInfo, Error};
+use quorate_agent::steps::following::FollowProgress;
 use tracing::info;
 
-use crate::conf::{Role, host_and_port};
+use crate::conf::{ReplicationRole, host_and_port};
 use crate::error::{self, Result, timed_out};
 use crate::{PgDatabase, awake, blocking, lock};
-pub(super) use quorate_agent::steps::source::QUESTION;
-use quorate_agent::steps::{Awake, source};
-use quorate_domain::desired::{FollowDuty, Upstream};
-use quorate_domain::observation::Data;
+pub(super) use quorate_agent::steps::source::QUERY_TIMEOUT;
+use quorate_agent::steps::{MonotonicTime, source};
+use quorate_domain::desired::{StandbyDuty, Upstream};
+use quorate_domain::observation::DataDirState;
 use quorate_domain::record::DataMark;
 use quorate_domain::state::ClusterSpec;
 use quorate_host::runtime::BootRuntime;
-use quorate_postgres::basebackup::Source;
-use quorate_postgres::controldata::{self, ClusterState, DataDirectory};
-use quorate_postgres::remote::{Place, Remote, Standing};
-use quorate_postgres::sql::Session;
+use quorate_postgres::basebackup::SourceServer;
+use quorate_postgres::controldata::{self, DataDirectory, DbState};
+use quorate_postgres::remote::{RemoteServer, UpstreamInfo, WalPosition};
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::{files, history, initdb, volume, wal};
 use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 
 /// Timeout for a reload to reach the agent's session.
-const RELOAD: Duration = Duration::from_secs(2);
-const POLL: Duration = Duration::from_millis(2);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl PgDatabase {
-    pub(super) async fn inspect(&self) -> Result<Data> {
-        self.turning.ended().await?;
-        self.settle().await?;
+    pub(super) async fn inspect(&self) -> Result<DataDirState> {
+        self.rewind_task.finished().await?;
+        self.resolve_data_dir().await?;
         let layout = &self.settings.layout;
         let found = controldata::inspect(&self.binaries, &self.user, &layout.pgdata)
             .await
             .map_err(error::control)?;
-        let places = layout.clone();
+        let dirs = layout.clone();
         let (incomplete, aside) =
-            blocking(move || Ok::<_, Error>((places.incomplete(), places.list_aside_names())))
+            blocking(move || Ok::<_, Error>((dirs.incomplete_reason(), dirs.list_aside_names())))
                 .await??;
-        let incomplete = incomplete.map_err(error::place)?.is_some() || lock(&self.memory).turned;
-        let aside = !aside.map_err(error::place)?.is_empty();
+        let incomplete = incomplete.map_err(error::directory)?.is_some()
+            || lock(&self.state).rewind_changed_data;
+        let aside = !aside.map_err(error::directory)?.is_empty();
         if found == DataDirectory::Absent
             && !(incomplete || aside)
-            && let Some((link, to)) = volume::dangling(&self.settings.named)
+            && let Some((link, to)) =
+                volume::find_dangling_symlink(&self.settings.configured_pgdata)
         {
-            return Err(Error::Machine(format!(
+            return Err(Error::Host(format!(
                 "{} is a link to {}, and nothing is there: mount its file system, or make the directory",
                 link.display(),
                 to.display()
             )));
         }
         Ok(match found {
-            DataDirectory::Present(_) if incomplete => Data::Incomplete,
-            DataDirectory::Present(control) => Data::Present { system_id: control.system_id },
+            DataDirectory::Present(_) if incomplete => DataDirState::Incomplete,
+            DataDirectory::Present(control) => {
+                DataDirState::Present { system_id: control.system_id }
+            }
             // A crash between the two renames of a replacement leaves the only data set aside. Such
             // a member must not count as empty.
-            DataDirectory::Absent | DataDirectory::Empty if incomplete || aside => Data::Incomplete,
-            DataDirectory::Absent | DataDirectory::Empty => Data::Empty,
-            DataDirectory::Foreign { why } => {
-                let place = layout.pgdata.display();
-                return Err(Error::Machine(format!("{place} is not a data directory: {why}")));
+            DataDirectory::Absent | DataDirectory::Empty if incomplete || aside => {
+                DataDirState::Incomplete
+            }
+            DataDirectory::Absent | DataDirectory::Empty => DataDirState::Empty,
+            DataDirectory::Foreign { why: reason } => {
+                let path = layout.pgdata.display();
+                return Err(Error::Host(format!("{path} is not a data directory: {reason}")));
             }
             DataDirectory::OtherVersion { found } => {
-                return Err(Error::Machine(format!(
+                return Err(Error::Host(format!(
                     "{} was made by PostgreSQL {found}, but the programs are of version {}",
                     layout.pgdata.display(),
                     self.binaries.major()
@@ -75,24 +81,27 @@ impl PgDatabase {
         })
     }
 
-    pub(super) async fn initialise(&self, spec: &ClusterSpec) -> Result<SystemId> {
-        self.refuse_running()?;
-        self.prepare().await?;
-        let begun = self.load_record().await?.is_some_and(|r| r.data == DataMark::Initialising);
-        if let (true, Data::Present { system_id }) = (begun, self.inspect().await?) {
+    pub(super) async fn initialize(&self, spec: &ClusterSpec) -> Result<SystemId> {
+        self.ensure_stopped()?;
+        self.prepare_dirs().await?;
+        let was_initializing =
+            self.load_record().await?.is_some_and(|r| r.data == DataMark::Initialising);
+        if let (true, DataDirState::Present { system_id }) =
+            (was_initializing, self.inspect().await?)
+        {
             // The rename is the last step of initialization, so this is our own finished directory.
             // Only the record was not written.
             return Ok(system_id);
         }
         let settings = &self.settings;
         // The initial settings determine the minimum values that its standbys must have.
-        let role = Role::Sealed { promised: Epoch(0) };
-        let files = self.files(role, self.standby_sync(), spec).await?;
+        let role = ReplicationRole::Sealed { promised: Epoch(0) };
+        let files = self.config_files(role, self.standby_sync(), spec).await?;
         let control = initdb::create(
             &self.binaries,
             &self.user,
             &settings.layout,
-            &settings.keyring.logins.now(),
+            &settings.keyring.logins.active(),
             &initdb::Options::default(),
             &files.settings,
         )
@@ -102,129 +111,145 @@ impl PgDatabase {
         Ok(control.system_id)
     }
 
-    pub(super) fn refuse_running(&self) -> Result<()> {
+    pub(super) fn ensure_stopped(&self) -> Result<()> {
         match self.client() {
             Some(_) => Err(Error::Failed("a process tree is there".to_owned())),
             None => Ok(()),
         }
     }
 
-    pub(super) async fn follow(&self, duty: &FollowDuty, spec: &ClusterSpec) -> Result<()> {
+    pub(super) async fn follow(&self, duty: &StandbyDuty, spec: &ClusterSpec) -> Result<()> {
         self.running()?;
-        self.refuse_astray(duty).await?;
-        lock(&self.memory).life.only_sealed = false;
+        self.ensure_on_lineage(duty).await?;
+        lock(&self.state).process.only_sealed = false;
         let eager = self.standby_role(duty, true).await?;
-        let calm = eager.clone().calm();
-        let files = self.files_in_force(eager, self.standby_sync(), spec).await?;
-        let settled = self.files_in_force(calm, self.standby_sync(), spec).await?;
-        let mut session = self.take_worker();
+        let steady = eager.clone().without_fast_retry();
+        let files = self.config_files_in_effect(eager, self.standby_sync(), spec).await?;
+        let steady_files = self.config_files_in_effect(steady, self.standby_sync(), spec).await?;
+        let mut session = self.take_worker_session();
         self.reconfigure(&mut session, &files).await?;
-        await_follow(&mut session, duty.epoch).await?;
-        self.worker.put(session);
-        let mut memory = lock(&self.memory);
-        memory.life.following = Some(Following::new(duty.streams_from().1, awake()));
-        memory.life.settled = Some(settled);
+        await_standby_settings(&mut session, duty.epoch).await?;
+        self.worker_session.put(session);
+        let mut memory = lock(&self.state);
+        memory.process.following = Some(FollowProgress::new(duty.streams_from().1, awake()));
+        memory.process.conf_once_streaming = Some(steady_files);
         Ok(())
     }
 
     /// Fails if the running server may have switched to a timeline outside the duty's lineage.
-    async fn refuse_astray(&self, duty: &FollowDuty) -> Result<()> {
+    async fn ensure_on_lineage(&self, duty: &StandbyDuty) -> Result<()> {
         let wal = self.settings.layout.wal_dir();
         let bytes = self.segment_bytes().await?;
         let lineage = duty.lineage.0.iter().map(|e| e.epoch.timeline()).collect();
-        let found = blocking(move || history::astray(&wal, &lineage, bytes)).await?;
+        let found = blocking(move || history::stray_timelines(&wal, &lineage, bytes)).await?;
         let found = found.map_err(|e| Error::Failed(e.to_string()))?;
         if found.is_empty() {
             return Ok(());
         }
         let named: Vec<String> = found.iter().map(ToString::to_string).collect();
-        Err(Error::Astray(format!("timeline {}", named.join(", "))))
+        Err(Error::WrongTimeline(format!("timeline {}", named.join(", "))))
     }
 
-    pub(super) fn remote(&self, address: &str) -> Result<Remote> {
+    pub(super) fn remote(&self, address: &str) -> Result<RemoteServer> {
         let (host, port) = host_and_port(address)?;
-        let login = self.settings.keyring.logins.now().rewind.clone();
-        Ok(Remote { host, port, login, encrypted: self.encrypts_only() })
+        let login = self.settings.keyring.logins.active().rewind.clone();
+        Ok(RemoteServer { host, port, login, encrypted: self.requires_tls() })
     }
 
-    /// See [`quorate_agent::driver::Database::examine`].
-    pub(super) async fn examine(&self) -> Result<Examined> {
+    /// See [`quorate_agent::driver::Database::control_info`].
+    pub(super) async fn control_info(&self) -> Result<ControlInfo> {
         let pgdata = &self.settings.layout.pgdata;
         let control =
             controldata::read(&self.binaries, &self.user, pgdata).await.map_err(error::control)?;
         let label = pgdata.join("backup_label");
         let label = blocking(move || files::exists(&label)).await?.map_err(error::file)?;
-        let led = matches!(
+        let was_primary = matches!(
             control.state,
-            ClusterState::ShutDown | ClusterState::ShuttingDown | ClusterState::InProduction
+            DbState::ShutDown | DbState::ShuttingDown | DbState::InProduction
         );
-        Ok(Examined {
+        Ok(ControlInfo {
             self_contained: !label && !control.backup_end_required,
-            led: led.then(|| control.newest_timeline().epoch()),
+            primary_epoch: was_primary.then(|| control.newest_timeline().epoch()),
         })
     }
 
     /// See [`quorate_agent::driver::Database::check_standby`].
     pub(super) async fn check_standby(
         &self,
-        duty: &FollowDuty,
+        duty: &StandbyDuty,
         standby: &Upstream,
         spec: &ClusterSpec,
     ) -> Result<()> {
         source::check_standby(self, duty, standby, spec).await
     }
 
-    pub(super) async fn check_promise(&self, duty: &FollowDuty, standby: &Upstream) -> Result<Lsn> {
+    pub(super) async fn check_promise(
+        &self,
+        duty: &StandbyDuty,
+        standby: &Upstream,
+    ) -> Result<Lsn> {
         source::check_promise(self, duty, standby).await
     }
 
-    pub(super) async fn source(&self, address: &str, user: &str) -> Result<Source> {
+    pub(super) async fn source(&self, address: &str, user: &str) -> Result<SourceServer> {
         let (mut host, port) = host_and_port(address)?;
-        let mut connection = quorate_postgres::conf::connection(self.encrypts_only());
-        let known = self.addresses_of(&host).await;
-        if !known.is_empty() {
+        let mut connection = quorate_postgres::conf::connection(self.requires_tls());
+        let addresses = self.resolve_host(&host).await;
+        if !addresses.is_empty() {
             // Repeat the host name for each address, as in the walreceiver's connection string.
-            host = vec![host.as_str(); known.len()].join(",");
-            let known: Vec<String> = known.iter().map(ToString::to_string).collect();
-            connection.insert("hostaddr".to_owned(), known.join(","));
+            host = vec![host.as_str(); addresses.len()].join(",");
+            let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+            connection.insert("hostaddr".to_owned(), addresses.join(","));
         }
         let passfile = self.settings.passfile();
-        Ok(Source { host, port, user: user.to_owned(), passfile, connection })
+        Ok(SourceServer { host, port, user: user.to_owned(), passfile, connection })
     }
 
-    pub(super) async fn primary_position(&self, duty: &FollowDuty) -> Result<(Epoch, Lsn)> {
-        source::primary_position(self, duty).await
+    pub(super) async fn primary_lsn(&self, duty: &StandbyDuty) -> Result<(Epoch, Lsn)> {
+        source::primary_lsn(self, duty).await
     }
 
-    pub(super) async fn await_primary(&self, duty: &FollowDuty, checkpoint: bool) -> Result<Place> {
+    pub(super) async fn await_primary(
+        &self,
+        duty: &StandbyDuty,
+        checkpoint: bool,
+    ) -> Result<WalPosition> {
         source::await_primary::<BootRuntime>(self, duty, checkpoint).await
     }
 
-    pub(super) async fn check_foreign(&self, found: SystemId) -> Result<()> {
-        source::check_foreign(self, found).await
+    pub(super) async fn check_system_id(&self, found: SystemId) -> Result<()> {
+        source::check_system_id(self, found).await
     }
 }
 
-impl source::Asker for PgDatabase {
-    type Remote = Remote;
+impl source::RemoteQuery for PgDatabase {
+    type Remote = RemoteServer;
 
-    fn now(&self) -> Awake {
+    fn now(&self) -> MonotonicTime {
         awake()
     }
 
-    fn remote(&self, address: &str) -> Result<Remote> {
+    fn remote(&self, address: &str) -> Result<RemoteServer> {
         self.remote(address)
     }
 
-    async fn place(&self, remote: &Remote, deadline: Duration) -> Result<Place> {
-        self.heard(remote, remote.place(deadline).await).await
+    async fn query_wal_position(
+        &self,
+        remote: &RemoteServer,
+        deadline: Duration,
+    ) -> Result<WalPosition> {
+        self.handle_remote_result(remote, remote.wal_position(deadline).await).await
     }
 
-    async fn standing(&self, remote: &Remote, deadline: Duration) -> Result<Standing> {
-        self.heard(remote, remote.standing(deadline).await).await
+    async fn query_upstream_info(
+        &self,
+        remote: &RemoteServer,
+        deadline: Duration,
+    ) -> Result<UpstreamInfo> {
+        self.handle_remote_result(remote, remote.upstream_info(deadline).await).await
     }
 
-    async fn has_wal(&self, remote: &Remote, lsn: Lsn, deadline: Duration) -> Result<bool> {
+    async fn has_wal(&self, remote: &RemoteServer, lsn: Lsn, deadline: Duration) -> Result<bool> {
         remote.has_wal(lsn, self.segment_bytes().await?, deadline).await.map_err(error::sql)
     }
 
@@ -241,26 +266,26 @@ impl source::Asker for PgDatabase {
         Ok(blocking(move || wal::newest_timeline_at(&dir, lsn, bytes)).await?.ok())
     }
 
-    fn following<T>(&self, look: impl FnOnce(&mut Following) -> T) -> Option<T> {
-        lock(&self.memory).life.following.as_mut().map(look)
+    fn following<T>(&self, f: impl FnOnce(&mut FollowProgress) -> T) -> Option<T> {
+        lock(&self.state).process.following.as_mut().map(f)
     }
 }
 
 /// Waits until the session shows the settings of a standby of `epoch`. The same postmaster signal
 /// notifies the startup process.
-async fn await_follow(session: &mut Session, epoch: Epoch) -> Result<()> {
+async fn await_standby_settings(session: &mut SqlSession, epoch: Epoch) -> Result<()> {
     let sql = "SELECT current_setting('quorate.role', true) AS role, \
                current_setting('quorate.epoch', true) AS epoch";
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let row = session.row(sql).await.map_err(error::sql)?;
         let text = |column| row.optional(column).map_err(error::sql);
         if text("role")? == Some("standby") && text("epoch")? == Some(&epoch.to_string()) {
             return Ok(());
         }
-        if begun.elapsed() >= RELOAD {
-            return Err(timed_out("the reload of the settings", RELOAD));
+        if started.elapsed() >= RELOAD_TIMEOUT {
+            return Err(timed_out("the reload of the settings", RELOAD_TIMEOUT));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

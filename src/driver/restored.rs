@@ -9,14 +9,14 @@ use crate::error::{self, Result};
 use crate::{PgDatabase, blocking, lock};
 
 impl PgDatabase {
-    /// See [`quorate_agent::driver::Database::look_at_restored`].
-    pub(super) async fn look_at_restored(&self) -> Result<()> {
+    /// See [`quorate_agent::driver::Database::check_restored_data`].
+    pub(super) async fn check_restored_data(&self) -> Result<()> {
         let layout = self.settings.layout.clone();
         let found = blocking(move || {
-            let layout = layout.for_new()?;
+            let layout = layout.for_new_data()?;
             Ok::<_, layout::Error>((layout.restored_dir(), layout.has_restored()?))
         });
-        match found.await?.map_err(error::place)? {
+        match found.await?.map_err(error::directory)? {
             (_, true) => Ok(()),
             (dir, false) => Err(Error::Failed(format!(
                 "there is no restored data in {}: `hactl restore --in-place` makes it ready",
@@ -25,43 +25,44 @@ impl PgDatabase {
         }
     }
 
-    /// See [`quorate_agent::driver::Database::place_restored`].
-    pub(super) async fn place_restored(&self, operation: u64) -> Result<()> {
+    /// See [`quorate_agent::driver::Database::install_restored_data`].
+    pub(super) async fn install_restored_data(&self, operation: u64) -> Result<()> {
         let work = move |layout: &Layout, user: &OsUser| {
-            layout.place_restored(operation, BootClock.wall(), user)
+            layout.install_restored(operation, BootClock.wall(), user)
         };
-        match self.exchange_by(work).await? {
+        match self.swap_data_dir(work).await? {
             true => Ok(()),
-            false => self.look_at_restored().await,
+            false => self.check_restored_data().await,
         }
     }
 
-    /// See [`quorate_agent::driver::Database::take_back`].
-    pub(super) async fn take_back(&self, operation: u64) -> Result<bool> {
-        let work = move |layout: &Layout, _: &OsUser| layout.take_back(operation, BootClock.wall());
-        self.exchange_by(work).await
+    /// See [`quorate_agent::driver::Database::undo_restore`].
+    pub(super) async fn undo_restore(&self, operation: u64) -> Result<bool> {
+        let work =
+            move |layout: &Layout, _: &OsUser| layout.undo_restore(operation, BootClock.wall());
+        self.swap_data_dir(work).await
     }
 
-    async fn exchange_by(
+    async fn swap_data_dir(
         &self,
         work: impl FnOnce(&Layout, &OsUser) -> std::result::Result<bool, layout::Error> + Send + 'static,
     ) -> Result<bool> {
-        self.refuse_running()?;
-        self.turning.ended().await?;
+        self.ensure_stopped()?;
+        self.rewind_task.finished().await?;
         let (layout, user) = (self.settings.layout.clone(), self.user.clone());
         // The swap completes even if the caller is canceled.
-        let turning = self.turning.begin();
+        let change_guard = self.rewind_task.begin();
         let done = blocking(move || {
-            let _turning = turning;
-            let layout = layout.for_new()?;
+            let _change_guard = change_guard;
+            let layout = layout.for_new_data()?;
             work(&layout, &user).map(|done| (layout, done))
         });
-        let (layout, done) = done.await?.map_err(error::place)?;
+        let (layout, done) = done.await?.map_err(error::directory)?;
         if done {
             self.settings.move_to(layout);
         }
-        let mut memory = lock(&self.memory);
-        (memory.turned, memory.segment_bytes) = (false, 0);
+        let mut memory = lock(&self.state);
+        (memory.rewind_changed_data, memory.segment_bytes) = (false, 0);
         Ok(done)
     }
 }

@@ -2,46 +2,46 @@
 
 use std::time::Duration;
 
-use quorate_agent::driver::{Error, Position};
+use quorate_agent::driver::{Error, SealedWalEnd};
 use quorate_agent::steps;
 use quorate_domain::lineage::Lineage;
 use quorate_domain::state::ClusterSpec;
 use quorate_host::runtime::BootRuntime;
-use quorate_postgres::activity::Device;
-use quorate_postgres::history::{self, History};
+use quorate_postgres::activity::BlockDevice;
+use quorate_postgres::history::{self, TimelineHistory};
 use quorate_postgres::replay;
-use quorate_postgres::wal_tail::{self, Tail};
+use quorate_postgres::wal_tail::{self, WalTail};
 use quorate_types::shown::StandbyStatus;
 use quorate_types::{Epoch, Lsn, Timeline};
 
-use crate::conf::Role;
+use crate::conf::ReplicationRole;
 use crate::error::{self, Result};
-use crate::server::{Beside, Server};
+use crate::server::{PgServer, StepDriver};
 use crate::{PgDatabase, blocking, lock};
 
 /// Sampling period for deciding whether a standby that is still replaying makes progress.
-const LOOK: Duration = Duration::from_millis(500);
+const PROGRESS_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Builds a timeline's lineage from its history. `None` stands for the history of a first timeline.
-pub(super) fn lineage(timeline: Timeline, history: Option<&History>) -> Lineage {
-    history.map_or_else(|| Lineage::root(timeline.epoch()), History::lineage)
+pub(super) fn lineage(timeline: Timeline, history: Option<&TimelineHistory>) -> Lineage {
+    history.map_or_else(|| Lineage::root(timeline.epoch()), TimelineHistory::lineage)
 }
 
 impl PgDatabase {
-    pub(super) async fn seal(&self, promise: Epoch, spec: &ClusterSpec) -> Result<Position> {
+    pub(super) async fn seal(&self, promise: Epoch, spec: &ClusterSpec) -> Result<SealedWalEnd> {
         self.running()?;
         // Pending follower settings must not overwrite those of the seal.
-        lock(&self.memory).life.settled = None;
-        let beside = Beside { database: self, spec };
-        let mut session = self.take_worker();
-        let mut server = Server::of(&mut session, self);
-        let sealed = steps::seal::seal::<BootRuntime, _>(&beside, &mut server, promise).await;
-        self.worker.put(session);
+        lock(&self.state).process.conf_once_streaming = None;
+        let driver = StepDriver { database: self, spec };
+        let mut session = self.take_worker_session();
+        let mut server = PgServer::for_database(&mut session, self);
+        let sealed = steps::seal::seal::<BootRuntime, _>(&driver, &mut server, promise).await;
+        self.worker_session.put(session);
         let position = sealed?;
-        lock(&self.memory).life.following = None;
+        lock(&self.state).process.following = None;
         // A restart would lose the evidence, so the worker has to record it first. Such a member is not promoted.
-        if !lock(&self.memory).life.only_sealed && position.unreadable.is_none() {
-            self.refuse_half_turned(position.wal_epoch.timeline()).await?;
+        if !lock(&self.state).process.only_sealed && position.unreadable.is_none() {
+            self.ensure_no_partial_timeline_switch(position.wal_epoch.timeline()).await?;
         }
         Ok(position)
     }
@@ -58,7 +58,7 @@ impl PgDatabase {
             let wal = self.settings.layout.wal_dir();
             blocking(move || {
                 let booted = wal_tail::boot_time();
-                let tail = Tail { timeline, replayed, received, written_here, booted };
+                let tail = WalTail { timeline, replayed, received, written_here, booted };
                 wal_tail::find_damage(&wal, segment_bytes, &tail)
             })
         };
@@ -74,37 +74,43 @@ impl PgDatabase {
     /// Fails if the server may have switched to a timeline after `own` without having any record of
     /// it. If promoted, it would read a half-written segment of that timeline and list it as an
     /// ancestor whose WAL its standbys cannot get. A restart fixes both.
-    async fn refuse_half_turned(&self, own: Timeline) -> Result<()> {
+    async fn ensure_no_partial_timeline_switch(&self, own: Timeline) -> Result<()> {
         let wal = self.settings.layout.wal_dir();
         match blocking(move || history::newest(&wal)).await? {
             Ok(Some(newest)) if newest.timeline > own => {
-                Err(Error::Astray(format!("timeline {}", newest.timeline)))
+                Err(Error::WrongTimeline(format!("timeline {}", newest.timeline)))
             }
             Ok(_) => Ok(()),
             Err(error) => Err(Error::Failed(error.to_string())),
         }
     }
 
-    /// See [`quorate_agent::driver::Database::rest`].
-    pub(super) async fn rest(&self, promise: Epoch, spec: &ClusterSpec) -> Result<()> {
+    /// See [`quorate_agent::driver::Database::idle_sealed`].
+    pub(super) async fn idle_sealed(&self, promise: Epoch, spec: &ClusterSpec) -> Result<()> {
         self.running()?;
-        let role = Role::Rested { promised: promise };
-        let files = self.files_in_force(role, self.standby_sync(), spec).await?;
-        let mut session = self.take_worker();
+        let role = ReplicationRole::SealedIdle { promised: promise };
+        let files = self.config_files_in_effect(role, self.standby_sync(), spec).await?;
+        let mut session = self.take_worker_session();
         self.reconfigure(&mut session, &files).await?;
-        self.worker.put(session);
+        self.worker_session.put(session);
         Ok(())
     }
 
     /// Checks whether a standby that is still replaying makes progress. If its processes cannot be
     /// inspected, its own status is trusted.
-    pub(super) async fn gets_on(&self, status: &StandbyStatus) -> bool {
+    pub(super) async fn is_making_progress(&self, status: &StandbyStatus) -> bool {
         let Some(postmaster) = self.postmaster_pid().await else { return false };
         let pgdata = self.settings.layout.pgdata.clone();
         // The lookup can block on the file system.
-        let disk = tokio::time::timeout(LOOK, blocking(move || Device::of(&pgdata))).await;
+        let disk = tokio::time::timeout(
+            PROGRESS_SAMPLE_INTERVAL,
+            blocking(move || BlockDevice::for_path(&pgdata)),
+        )
+        .await;
         let disk = disk.ok().and_then(Result::ok).and_then(std::result::Result::ok).flatten();
-        replay::gets_on(status, postmaster, disk, LOOK).await.unwrap_or(true)
+        replay::is_progressing(status, postmaster, disk, PROGRESS_SAMPLE_INTERVAL)
+            .await
+            .unwrap_or(true)
     }
 }
 
@@ -113,7 +119,7 @@ mod tests {
     use super::*;
 
     fn parse(timeline: u32, text: &str) -> Vec<(u64, u64)> {
-        let history = History::parse(Timeline(timeline), text).unwrap();
+        let history = TimelineHistory::parse(Timeline(timeline), text).unwrap();
         let lineage = lineage(Timeline(timeline), Some(&history));
         assert_eq!(lineage.problem(), None);
         lineage.0.iter().map(|e| (e.epoch.0, e.start.0)).collect()

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use quorate_agent::driver::Error;
-use quorate_agent::steps::{self, InForce, Walsenders};
+use quorate_agent::steps::{self, EffectiveSettings, WalsenderState};
 use quorate_domain::lineage::Lineage;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::sync::SyncConfig;
@@ -13,41 +13,41 @@ use quorate_host::clock::boot_now;
 use quorate_postgres::conf::SEALED_RETRY_MS;
 use quorate_postgres::layout::Layout;
 use quorate_postgres::os_user::OsUser;
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::{connect, history, wal};
 use quorate_types::shown::{PrimaryStatus, StandbyStatus};
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, Timeline};
 use tracing::warn;
 
-use crate::conf::{Role, synchronous};
+use crate::conf::{ReplicationRole, synchronous};
 use crate::error::{self, Result};
-use crate::member_slot::Need;
+use crate::member_slot::SlotPurpose;
 use crate::{PgDatabase, blocking, lock};
 
 /// A session with the server, plus access to its WAL files.
-pub struct Server<'a> {
-    session: &'a mut Session,
+pub struct PgServer<'a> {
+    session: &'a mut SqlSession,
     layout: &'a Layout,
     user: &'a OsUser,
     /// The member's database, unless this is a standalone server.
     database: Option<&'a PgDatabase>,
 }
 
-impl<'a> Server<'a> {
+impl<'a> PgServer<'a> {
     /// Wraps the server behind `session`, which runs as `user` with its files at `layout`.
-    pub fn new(session: &'a mut Session, layout: &'a Layout, user: &'a OsUser) -> Self {
+    pub fn new(session: &'a mut SqlSession, layout: &'a Layout, user: &'a OsUser) -> Self {
         Self { session, layout, user, database: None }
     }
 
     /// Wraps the server of `database`.
-    pub(super) fn of(session: &'a mut Session, database: &'a PgDatabase) -> Self {
+    pub(super) fn for_database(session: &'a mut SqlSession, database: &'a PgDatabase) -> Self {
         let (layout, user) = (&database.settings.layout, &database.user);
         Self { database: Some(database), ..Self::new(session, layout, user) }
     }
 }
 
-impl steps::Server for Server<'_> {
-    const SEALED_RETRY: Duration = Duration::from_millis(SEALED_RETRY_MS as u64);
+impl steps::Server for PgServer<'_> {
+    const SEALED_RETRY_INTERVAL: Duration = Duration::from_millis(SEALED_RETRY_MS as u64);
 
     fn now(&self) -> BootTime {
         boot_now()
@@ -57,10 +57,10 @@ impl steps::Server for Server<'_> {
         self.session.server_time_us().await.map_err(error::sql)
     }
 
-    async fn lets_in(&mut self) -> Result<bool> {
+    async fn accepts_sessions(&mut self) -> Result<bool> {
         match self.session.query("SELECT 1").await {
             Ok(_) => Ok(true),
-            Err(error) if keeps_out(&error) => {
+            Err(error) if is_session_rejected(&error) => {
                 warn!(%error, "no session can be had: it is stopped without asking the standbys");
                 Ok(false)
             }
@@ -68,7 +68,7 @@ impl steps::Server for Server<'_> {
         }
     }
 
-    fn leave(&mut self) {
+    fn close_session(&mut self) {
         self.session.close();
     }
 
@@ -89,7 +89,7 @@ impl steps::Server for Server<'_> {
     }
 
     async fn loaded_us(&mut self) -> Result<i64> {
-        self.session.loaded_us().await.map_err(error::sql)
+        self.session.conf_load_time_us().await.map_err(error::sql)
     }
 
     async fn reload(&mut self) -> Result<()> {
@@ -100,15 +100,15 @@ impl steps::Server for Server<'_> {
         self.session.resume_replay().await.map_err(error::sql)
     }
 
-    async fn end_transactions(&mut self) -> Result<()> {
+    async fn terminate_transactions(&mut self) -> Result<()> {
         self.session.terminate_transactions().await.map(drop).map_err(error::sql)
     }
 
-    async fn end_clients(&mut self, before_us: Option<i64>) -> Result<u64> {
+    async fn terminate_clients(&mut self, before_us: Option<i64>) -> Result<u64> {
         self.session.terminate_clients(before_us).await.map_err(error::sql)
     }
 
-    async fn end_walsender(&mut self, pid: i32) -> Result<()> {
+    async fn terminate_walsender(&mut self, pid: i32) -> Result<()> {
         self.session.terminate_walsender(pid).await.map(drop).map_err(error::sql)
     }
 
@@ -116,16 +116,16 @@ impl steps::Server for Server<'_> {
         self.session.request_promotion().await.map_err(error::sql)
     }
 
-    async fn emit(&mut self) -> Result<Lsn> {
-        self.session.emit_local().await.map_err(error::sql)
+    async fn emit_wal_record(&mut self) -> Result<Lsn> {
+        self.session.emit_barrier_locally().await.map_err(error::sql)
     }
 
-    async fn fill_below(&mut self, own: Timeline, wanted: Timeline) -> Result<()> {
+    async fn fill_history_gap(&mut self, own: Timeline, wanted: Timeline) -> Result<()> {
         let (wal, user) = (self.layout.wal_dir(), self.user.clone());
-        let filled = blocking(move || history::fill_below(&wal, own, wanted, &user)).await?;
+        let filled = blocking(move || history::fill_history_gaps(&wal, own, wanted, &user)).await?;
         let filled = filled.map_err(|e| Error::Failed(e.to_string()))?;
         if let Some(database) = self.database.filter(|_| !filled.is_empty()) {
-            database.hand_over_histories(self.session, filled).await;
+            database.queue_history_files(self.session, filled).await;
         }
         Ok(())
     }
@@ -139,31 +139,31 @@ impl steps::Server for Server<'_> {
 }
 
 /// Checks whether the server responded but rejected the session.
-fn keeps_out(error: &connect::Error) -> bool {
+fn is_session_rejected(error: &connect::Error) -> bool {
     matches!(error, connect::Error::Server { .. } | connect::Error::TooManyConnections(_))
 }
 
 /// A session that is used only for checkpoints.
-pub struct CheckpointSession(pub(crate) Session);
+pub struct CheckpointSession(pub(crate) SqlSession);
 
 impl steps::Checkpoints for CheckpointSession {
-    async fn checkpoint(&mut self, patience: Duration) -> Result<bool> {
-        match self.0.checkpoint(patience).await {
+    async fn checkpoint(&mut self, timeout: Duration) -> Result<bool> {
+        match self.0.checkpoint(timeout).await {
             Ok(()) => Ok(true),
-            Err(error) if keeps_out(&error) && !self.0.is_open() => Ok(false),
+            Err(error) if is_session_rejected(&error) && !self.0.is_open() => Ok(false),
             Err(error) => Err(error::sql(error)),
         }
     }
 }
 
 /// Implements the step driver for a member's database and the current cluster configuration.
-pub(super) struct Beside<'a> {
+pub(super) struct StepDriver<'a> {
     pub database: &'a PgDatabase,
     pub spec: &'a ClusterSpec,
 }
 
-impl<'a> steps::Driver for Beside<'a> {
-    type Server = Server<'a>;
+impl<'a> steps::Driver for StepDriver<'a> {
+    type Server = PgServer<'a>;
 
     fn guard(&self) -> Result<GuardId> {
         Ok(self.database.running()?.guard_id().clone())
@@ -177,60 +177,60 @@ impl<'a> steps::Driver for Beside<'a> {
         self.database.binaries.major()
     }
 
-    fn names(&self, sync: &SyncConfig) -> String {
-        self.database.names_of(sync)
+    fn standby_names(&self, sync: &SyncConfig) -> String {
+        self.database.render_standby_names(sync)
     }
 
-    fn name(&self, member: &MemberName, private: bool) -> String {
-        self.database.settings.keyring.names.of(member, private)
+    fn standby_name(&self, member: &MemberName, private: bool) -> String {
+        self.database.settings.keyring.names.application_name(member, private)
     }
 
-    fn walsenders<T>(&self, look: impl FnOnce(&mut Walsenders) -> T) -> T {
-        look(&mut lock(&self.database.memory).life.walsenders)
+    fn walsenders<T>(&self, f: impl FnOnce(&mut WalsenderState) -> T) -> T {
+        f(&mut lock(&self.database.state).process.walsenders)
     }
 
-    async fn write_sealed(&self, server: &mut Server<'a>, promise: Epoch) -> Result<()> {
-        let role = Role::Sealed { promised: promise };
+    async fn write_sealed(&self, server: &mut PgServer<'a>, promise: Epoch) -> Result<()> {
+        let role = ReplicationRole::Sealed { promised: promise };
         let own = self.database.standby_sync();
-        let files = self.database.files_in_force(role, own, self.spec).await?;
+        let files = self.database.config_files_in_effect(role, own, self.spec).await?;
         self.database.reconfigure(server.session, &files).await
     }
 
     async fn write_primary(
         &self,
-        server: &mut Server<'a>,
+        server: &mut PgServer<'a>,
         epoch: Epoch,
         sync: &SyncConfig,
         held: bool,
     ) -> Result<()> {
-        let role = Role::Primary { epoch, read_only: held };
+        let role = ReplicationRole::Primary { epoch, read_only: held };
         let names = synchronous(sync, &self.database.settings.keyring.names);
-        let files = self.database.files_in_force(role, names, self.spec).await?;
+        let files = self.database.config_files_in_effect(role, names, self.spec).await?;
         self.database.reconfigure(server.session, &files).await
     }
 
-    async fn in_force(&self) -> Result<InForce> {
-        self.database.look_at_new_session().await
+    async fn effective_settings(&self) -> Result<EffectiveSettings> {
+        self.database.new_session_settings().await
     }
 
-    async fn make_slot(
+    async fn create_slot(
         &self,
-        server: &mut Server<'a>,
+        server: &mut PgServer<'a>,
         member: &MemberName,
         urgent: bool,
     ) -> Result<()> {
-        let need = if urgent { Need::Promotion } else { Need::Upkeep };
+        let purpose = if urgent { SlotPurpose::Promotion } else { SlotPurpose::Maintenance };
         let name = member.slot_name();
-        let made = self.database.make_member_slot(server.session, &name, need).await;
-        made.map(drop).map_err(error::sql)
+        let created = self.database.create_member_slot(server.session, &name, purpose).await;
+        created.map(drop).map_err(error::sql)
     }
 
     async fn kill(&self) -> Result<()> {
         self.database.kill().await
     }
 
-    async fn gets_on(&self, last: &StandbyStatus) -> bool {
-        self.database.gets_on(last).await
+    async fn is_making_progress(&self, last: &StandbyStatus) -> bool {
+        self.database.is_making_progress(last).await
     }
 
     async fn timeline_at(&self, lsn: Lsn) -> Result<Timeline> {
@@ -249,8 +249,8 @@ impl<'a> steps::Driver for Beside<'a> {
         self.database.unreadable_wal(timeline, replayed, received).await
     }
 
-    fn help_standbys(&self) {
+    fn unblock_standbys(&self) {
         self.database.checkpoint_once();
-        self.database.let_standbys_in();
+        self.database.repair_standby_logins();
     }
 }

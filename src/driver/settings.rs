@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use quorate_postgres::credentials::{self, Credentials, Login, Password};
 use quorate_postgres::layout::{self, Layout};
-use quorate_postgres::names::Names;
+use quorate_postgres::names::StandbyNames;
 use quorate_types::{ClusterName, MemberName};
 
 use crate::keyring::Keyring;
@@ -22,7 +22,7 @@ pub const REWIND_USER: &str = "quorate_rewind";
 pub enum Error {
     /// A password file is unusable.
     #[error("{0}")]
-    Password(quorate_config::Problem),
+    Password(quorate_config::ConfigProblem),
     #[error("the password of {user} must be one line of 1 to 512 bytes without control characters")]
     PasswordContent { user: &'static str },
     /// A role name is invalid.
@@ -80,7 +80,7 @@ pub struct Settings {
 /// A password is unusable. The error names the option, never the password.
 pub fn credentials(
     config: &quorate_config::Config,
-    member: &quorate_config::Member,
+    member: &quorate_config::MemberConfig,
     secret: &quorate_config::Secret,
 ) -> Result<Credentials, Error> {
     let login = |user: &'static str, role| {
@@ -104,7 +104,7 @@ impl Settings {
     /// A password or a path is unusable. The error names the option, never the password.
     pub fn from_config(
         config: &quorate_config::Config,
-        member: &quorate_config::Member,
+        member: &quorate_config::MemberConfig,
         secret: &quorate_config::Secret,
         names: &quorate_config::Secret,
     ) -> Result<Self, Error> {
@@ -126,8 +126,11 @@ impl Settings {
             guard_dir: config.guard_dir(member),
             bin_dir: member.bin_dir.clone(),
             run_as: member.run_as.clone(),
-            keyring: Keyring::new(credentials, Names::new(names.clone(), member.cluster.clone())),
-            best_effort: member.fencing == quorate_config::Fencing::BestEffort,
+            keyring: Keyring::new(
+                credentials,
+                StandbyNames::new(names.clone(), member.cluster.clone()),
+            ),
+            best_effort: member.fencing == quorate_config::FencingPolicy::BestEffort,
             aside_count_max: usize::try_from(member.aside_count_max).unwrap_or(usize::MAX),
             aside_bytes_max: if bytes_max == 0 { u64::MAX } else { bytes_max },
             virtual_address: member.virtual_address.clone(),

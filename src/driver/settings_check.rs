@@ -6,86 +6,90 @@
 use quorate_agent::driver::Error;
 use quorate_postgres::conf;
 use quorate_postgres::connect::{self, Connection};
-use quorate_postgres::settings_view::{self, FileError};
-use quorate_postgres::sql::Session;
+use quorate_postgres::settings_view::{self, ConfigFileError};
+use quorate_postgres::sql::SqlSession;
 use tracing::warn;
 
-use crate::conf::Files;
+use crate::conf::ConfigFiles;
 use crate::error::{self, Result};
-use crate::settings_trial::{ServerSettings, Verdict};
-use crate::{PgDatabase, STATEMENT, lock};
+use crate::settings_trial::{ServerSettings, SettingsRejection};
+use crate::{PgDatabase, STATEMENT_TIMEOUT, lock};
 
 impl PgDatabase {
     /// Checks newly loaded settings for file errors, and that the server still accepts connections.
     /// Rejected settings are rolled back at once, using the session that is still open.
-    pub(super) async fn check_running(
+    pub(super) async fn check_loaded_settings(
         &self,
-        session: &mut Session,
+        session: &mut SqlSession,
         running: &ServerSettings,
     ) -> Result<()> {
-        if lock(&self.memory).trial.is_checked(running) {
+        if lock(&self.state).settings_validation.is_checked(running) {
             return Ok(());
         }
-        let found = self.remarks(session).await?;
-        let locked_out = self.locked_out(running).await?;
-        let verdict = lock(&self.memory).trial.check(running, found, locked_out);
-        let Some(verdict) = verdict else { return Ok(()) };
-        self.go_back(running, verdict).await?;
+        let found = self.config_file_errors(session).await?;
+        let locked_out = self.detect_lockout(running).await?;
+        let rejection = lock(&self.state).settings_validation.check(running, found, locked_out);
+        let Some(rejection) = rejection else { return Ok(()) };
+        self.roll_back_settings(running, rejection).await?;
         // Reload again to get a timestamp, which the next check waits for.
-        let asked_us = session.reload_at().await.map_err(error::sql)?;
-        lock(&self.memory).life.reloaded_us = asked_us;
+        let requested_us = session.reload_with_timestamp().await.map_err(error::sql)?;
+        lock(&self.state).process.reloaded_us = requested_us;
         Ok(())
     }
 
     /// Rolls back settings that the running server rejects. This needs no session and completes
     /// even if the caller is canceled, because it could not be retried while the settings block
     /// every new session.
-    async fn go_back(&self, running: &ServerSettings, verdict: Verdict) -> Result<()> {
+    async fn roll_back_settings(
+        &self,
+        running: &ServerSettings,
+        rejection: SettingsRejection,
+    ) -> Result<()> {
         let guard = self.running()?;
-        warn!(why = %verdict.why, "PostgreSQL refuses settings: the last good ones stay");
+        warn!(why = %rejection.reason, "PostgreSQL refuses settings: the last good ones stay");
         let files = {
-            let memory = &mut *lock(&self.memory);
-            let back = memory.trial.refuse(running, verdict);
-            match (memory.life.installed.clone(), back) {
-                (Some(files), Some(back)) => {
-                    files.with_server_settings(back, self.binaries.major())
+            let memory = &mut *lock(&self.state);
+            let fallback = memory.settings_validation.reject(running, rejection);
+            match (memory.process.installed.clone(), fallback) {
+                (Some(files), Some(fallback)) => {
+                    files.with_server_settings(fallback, self.binaries.major())
                 }
                 _ => return Ok(()),
             }
         };
-        let (write, memory) = (self.write_files(&files), self.memory.clone());
+        let (write, memory) = (self.write_config_files(&files), self.state.clone());
         let work = async move {
             write.await?;
             guard.signal(libc::SIGHUP).await.map_err(error::guard)?;
             let mut memory = lock(&memory);
-            memory.life.reload_due &= memory.life.installed.as_ref() != Some(&files);
+            memory.process.reload_due &= memory.process.installed.as_ref() != Some(&files);
             Ok(())
         };
         let done = tokio::spawn(work).await;
-        done.map_err(|e| Error::Machine(format!("settings were not taken back: {e}")))?
+        done.map_err(|e| Error::Host(format!("settings were not taken back: {e}")))?
     }
 
     /// Rolls back settings that block all sessions. This is needed if the session that first
     /// checked them was lost before it finished.
-    pub(super) async fn unlock(&self) -> Result<()> {
+    pub(super) async fn recover_from_lockout(&self) -> Result<()> {
         let running = {
-            let memory = lock(&self.memory);
-            let running = memory.life.installed.as_ref().map(Files::server_settings);
-            running.filter(|running| memory.trial.may_lock_out(running))
+            let memory = lock(&self.state);
+            let running = memory.process.installed.as_ref().map(ConfigFiles::server_settings);
+            running.filter(|running| memory.settings_validation.may_lock_out(running))
         };
         let Some(running) = running else { return Ok(()) };
-        match self.locked_out(&running).await? {
-            Some(verdict) => self.go_back(&running, verdict).await,
+        match self.detect_lockout(&running).await? {
+            Some(rejection) => self.roll_back_settings(&running, rejection).await,
             None => Ok(()),
         }
     }
 
     /// Returns why new sessions fail although an existing one works, for example a missing session
     /// preload library.
-    async fn locked_out(&self, running: &ServerSettings) -> Result<Option<Verdict>> {
-        match Connection::open_as_client(&self.target(), STATEMENT).await {
+    async fn detect_lockout(&self, running: &ServerSettings) -> Result<Option<SettingsRejection>> {
+        match Connection::open_as_client(&self.target(), STATEMENT_TIMEOUT).await {
             Err(connect::Error::Server { message, .. }) => {
-                let setting = match running.named(&message) {
+                let setting = match running.parameter_in(&message) {
                     none if none.is_empty() => running
                         .parameters
                         .keys()
@@ -94,8 +98,8 @@ impl PgDatabase {
                         .unwrap_or_default(),
                     setting => setting,
                 };
-                let why = format!("with it PostgreSQL refuses every new session: {message}");
-                Ok(Some(Verdict { setting, why }))
+                let reason = format!("with it PostgreSQL refuses every new session: {message}");
+                Ok(Some(SettingsRejection { setting, reason }))
             }
             Ok(_) | Err(connect::Error::TooManyConnections(_)) => Ok(None),
             Err(e) => Err(error::sql(e)),
@@ -104,18 +108,18 @@ impl PgDatabase {
 
     /// Records the errors in the current files before new ones are written, so that the new
     /// settings are not blamed for them.
-    pub(super) async fn note_remarks(&self, session: &mut Session) -> Result<()> {
-        let found = self.remarks(session).await?;
-        lock(&self.memory).trial.note_before(&found);
+    pub(super) async fn record_existing_file_errors(&self, session: &mut SqlSession) -> Result<()> {
+        let found = self.config_file_errors(session).await?;
+        lock(&self.state).settings_validation.record_existing_errors(&found);
         Ok(())
     }
 
     /// Returns PostgreSQL's errors for the current files, without warnings. A rule that cannot
     /// match, such as a TLS rule while TLS is off, is still accepted.
-    async fn remarks(&self, session: &mut Session) -> Result<Vec<FileError>> {
+    async fn config_file_errors(&self, session: &mut SqlSession) -> Result<Vec<ConfigFileError>> {
         let found = settings_view::file_errors(session, self.binaries.major()).await;
         let mut found = found.map_err(error::sql)?;
-        found.retain(|f| !conf::is_owned(&f.setting) && !f.is_warning());
+        found.retain(|f| !conf::is_managed(&f.setting) && !f.is_warning());
         Ok(found)
     }
 }

@@ -5,91 +5,93 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_agent::driver::{Error, UpkeepDuty};
+use quorate_agent::driver::{Error, MaintenanceInput};
 use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_domain::specification::{PENDING_MAX, PendingSetting, SettingsReport};
-use quorate_postgres::sql::Session;
+use quorate_domain::specification::{PENDING_SETTINGS_MAX, PendingSetting, SettingsReport};
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::{conf, files, libraries, settings_view};
 use tracing::info;
 
-use crate::conf::Files;
+use crate::conf::ConfigFiles;
 use crate::error::{self, Result};
-use crate::settings_trial::{Good, ServerSettings};
+use crate::settings_trial::{KnownGoodSettings, ServerSettings};
 use crate::{PgDatabase, blocking, lock};
 
 /// The command that changes a setting on a single member.
-const BY_SYSTEM: &str = "ALTER SYSTEM";
+const ALTER_SYSTEM: &str = "ALTER SYSTEM";
 /// Timeout for a session to see a reload. Measured: 3 to 12 ms.
-const RELOAD: Duration = Duration::from_secs(1);
-const POLL: Duration = Duration::from_millis(5);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl PgDatabase {
     /// Reports which cluster settings the running server has applied or rejected, and saves
     /// known-good settings.
     pub(super) async fn settings_report(
         &self,
-        session: &mut Session,
-        duty: &UpkeepDuty,
+        session: &mut SqlSession,
+        duty: &MaintenanceInput,
     ) -> Result<SettingsReport> {
-        let wanted = Good::new(duty.revision, ServerSettings::of(&duty.spec));
+        let wanted = KnownGoodSettings::new(duty.revision, ServerSettings::from_spec(&duty.spec));
         let mut report = SettingsReport { major: self.binaries.major(), ..Default::default() };
         let running = {
-            let memory = lock(&self.memory);
+            let memory = lock(&self.state);
             // Settings that were written but not reloaded are not in effect.
-            let read = memory.life.installed.as_ref().filter(|_| !memory.life.reload_due);
-            read.map(Files::server_settings)
+            let read = memory.process.installed.as_ref().filter(|_| !memory.process.reload_due);
+            read.map(ConfigFiles::server_settings)
         };
         let Some(running) = running else { return Ok(report) };
-        self.load_kept().await?;
-        let news = lock(&self.memory).trial.answered(&wanted, &running);
-        if news {
+        self.load_settings_record().await?;
+        let changed = lock(&self.state).settings_validation.record_response(&wanted, &running);
+        if changed {
             // The server has started from this data.
-            self.save_kept(|kept| kept.given_up = None).await?;
+            self.update_settings_record(|kept| kept.given_up = None).await?;
         }
         self.await_loaded(session).await?;
-        let view = settings_view::view(session).await.map_err(error::sql)?;
-        (report.preloaded, report.encrypts) = (view.preloaded, view.encrypts);
-        if let Some(libdir) = libraries::directory(&self.binaries) {
+        let view = settings_view::active_settings(session).await.map_err(error::sql)?;
+        (report.preloaded, report.encrypts) = (view.preloaded, view.ssl_enabled);
+        if let Some(libdir) = libraries::find_libdir(&self.binaries) {
             let search = view.library_path;
-            report.libraries = blocking(move || libraries::listed(&search, &libdir)).await?;
+            report.libraries =
+                blocking(move || libraries::list_available(&search, &libdir)).await?;
         }
         report.pending = view.pending.into_iter().map(pending).collect();
-        report.pending.extend(self.raised(&running).await?);
-        report.pending.extend(overruled(&wanted.settings));
-        report.pending.truncate(PENDING_MAX);
-        self.check_running(session, &running).await?;
+        report.pending.extend(self.raised_settings(&running).await?);
+        report.pending.extend(overridden_settings(&wanted.settings));
+        report.pending.truncate(PENDING_SETTINGS_MAX);
+        self.check_loaded_settings(session, &running).await?;
         let good = {
-            let memory = lock(&self.memory);
+            let memory = lock(&self.state);
             // A setting that a restart would not change is not pending.
-            let waits = report.pending.iter().any(|p| p.first.is_empty()) || memory.life.reload_due;
-            memory.trial.report(&wanted, &running, !waits, &mut report)
+            let is_pending =
+                report.pending.iter().any(|p| p.first.is_empty()) || memory.process.reload_due;
+            memory.settings_validation.report(&wanted, &running, !is_pending, &mut report)
         };
         if let Some(good) = good {
             info!(
                 revision = good.revision,
                 "PostgreSQL runs with this revision of the specification"
             );
-            self.save_kept(|kept| kept.good = Some(good)).await?;
+            self.update_settings_record(|kept| kept.good = Some(good)).await?;
         }
         Ok(report.bounded())
     }
 
     /// Waits until this session has loaded the latest files, because each session tracks pending
     /// restarts separately.
-    async fn await_loaded(&self, session: &mut Session) -> Result<()> {
-        let asked_us = lock(&self.memory).life.reloaded_us;
-        let begun = Instant::now();
-        while settings_view::loaded_us(session).await.map_err(error::sql)? < asked_us {
-            if begun.elapsed() >= RELOAD {
+    async fn await_loaded(&self, session: &mut SqlSession) -> Result<()> {
+        let requested_us = lock(&self.state).process.reloaded_us;
+        let started = Instant::now();
+        while settings_view::conf_load_time_us(session).await.map_err(error::sql)? < requested_us {
+            if started.elapsed() >= RELOAD_TIMEOUT {
                 return Err(Error::NotReady("the settings are not read again yet".to_owned()));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Returns the settings that had to be raised above the configured values at startup.
-    async fn raised(&self, running: &ServerSettings) -> Result<Vec<PendingSetting>> {
+    async fn raised_settings(&self, running: &ServerSettings) -> Result<Vec<PendingSetting>> {
         let path = self.settings.layout.pgdata.join(conf::FLOOR_FILE);
         let text = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
         let text = text.unwrap_or_default();
@@ -111,30 +113,36 @@ impl PgDatabase {
     }
 
     /// Returns why the operator's settings could not be validated, for display.
-    pub(super) fn untried_settings(&self, duty: &UpkeepDuty) -> Option<String> {
-        lock(&self.memory).trial.unknown(&ServerSettings::of(&duty.spec)).map(str::to_owned)
+    pub(super) fn settings_validation_error(&self, duty: &MaintenanceInput) -> Option<String> {
+        lock(&self.state)
+            .settings_validation
+            .validation_error(&ServerSettings::from_spec(&duty.spec))
+            .map(str::to_owned)
     }
 
     /// Returns why PostgreSQL rejected the operator's settings, for display.
-    pub(super) fn refused_settings(&self, duty: &UpkeepDuty) -> Option<String> {
-        lock(&self.memory).trial.verdict(&ServerSettings::of(&duty.spec)).map(|v| v.why)
+    pub(super) fn settings_rejection(&self, duty: &MaintenanceInput) -> Option<String> {
+        lock(&self.state)
+            .settings_validation
+            .rejection(&ServerSettings::from_spec(&duty.spec))
+            .map(|v| v.reason)
     }
 
     /// Checks whether a standby's replay has paused because a setting is lower than on the primary.
     /// Only a restart, which raises the setting, fixes that (PostgreSQL manual, section 27.4.3).
-    pub(super) async fn starved_of_settings(
+    pub(super) async fn insufficient_setting(
         &self,
-        session: &mut Session,
+        session: &mut SqlSession,
     ) -> Result<Option<String>> {
         let pgdata = &self.settings.layout.pgdata;
         let control = quorate_postgres::controldata::read(&self.binaries, &self.user, pgdata);
         let control = control.await.map_err(error::control)?;
-        for (name, least) in &control.floor {
+        for (name, minimum) in &control.floor {
             let running = session.setting(name).await.map_err(error::sql)?;
             let running = running.and_then(|v| v.parse::<u64>().ok()).unwrap_or(u64::MAX);
-            if running < *least {
+            if running < *minimum {
                 return Ok(Some(format!(
-                    "{name} is {running}, and the primary runs with {least}: replay has stopped, \
+                    "{name} is {running}, and the primary runs with {minimum}: replay has stopped, \
                      and a restart raises it"
                 )));
             }
@@ -145,17 +153,18 @@ impl PgDatabase {
 
 /// Converts a setting that is pending a restart. One changed by ALTER SYSTEM is not in the cluster
 /// configuration, and the server may fail to restart with it.
-fn pending(found: settings_view::Pending) -> PendingSetting {
-    let settings_view::Pending { name, running, wanted, by_system } = found;
+fn pending(found: settings_view::PendingChange) -> PendingSetting {
+    let settings_view::PendingChange { name, running, wanted, from_alter_system: by_system } =
+        found;
     let first = match by_system {
-        true => format!("{BY_SYSTEM} sets it on this member alone: {BY_SYSTEM} RESET {name}"),
+        true => format!("{ALTER_SYSTEM} sets it on this member alone: {ALTER_SYSTEM} RESET {name}"),
         false => String::new(),
     };
     PendingSetting { name, running, wanted, first }
 }
 
 /// Returns the configured parameters that Quorate now manages itself.
-fn overruled(wanted: &ServerSettings) -> impl Iterator<Item = PendingSetting> + use<'_> {
+fn overridden_settings(wanted: &ServerSettings) -> impl Iterator<Item = PendingSetting> + use<'_> {
     wanted.parameters.iter().filter_map(|(name, value)| {
         let former = quorate_config::former_reason(name)?;
         let running = conf::former_value(name)?;
@@ -169,11 +178,13 @@ fn overruled(wanted: &ServerSettings) -> impl Iterator<Item = PendingSetting> + 
 }
 
 /// Returns alarms for settings that no restart would apply.
-pub(super) fn held_alarms(report: &SettingsReport) -> impl Iterator<Item = Alarm> + use<'_> {
+pub(super) fn blocked_setting_alarms(
+    report: &SettingsReport,
+) -> impl Iterator<Item = Alarm> + use<'_> {
     // ALTER SYSTEM settings have their own alarm.
-    let held = report.pending.iter().filter(|p| !p.first.is_empty());
-    held.filter(|p| !p.first.starts_with(BY_SYSTEM)).map(|p| {
+    let blocked = report.pending.iter().filter(|p| !p.first.is_empty());
+    blocked.filter(|p| !p.first.starts_with(ALTER_SYSTEM)).map(|p| {
         let text = format!("{} stays {}, and not {}: {}", p.name, p.running, p.wanted, p.first);
-        Alarm::about(AlarmCode::ParametersRefused, p.name.clone(), text)
+        Alarm::with_subject(AlarmCode::ParametersRefused, p.name.clone(), text)
     })
 }

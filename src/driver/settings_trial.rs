@@ -13,15 +13,15 @@ use std::time::{Duration, Instant};
 
 use quorate_domain::specification::{RefusedSpec, SettingsReport};
 use quorate_domain::state::ClusterSpec;
-use quorate_postgres::settings_view::FileError;
+use quorate_postgres::settings_view::ConfigFileError;
 use serde::{Deserialize, Serialize};
 
 /// Consecutive failed starts with new settings after which the last known-good ones are tried.
-const DEATHS_MAX: u32 = 2;
+const START_FAILURES_MAX: u32 = 2;
 /// Maximum number of remembered settings that failed to start.
-const DEAD_MAX: usize = 4;
+const FAILED_SETTINGS_MAX: usize = 4;
 /// Interval at which settings that were rejected before use are validated again.
-const JUDGE_AGAIN: Duration = Duration::from_secs(20);
+const REVALIDATE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The operator's settings: the parts of the cluster configuration that PostgreSQL reads.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,16 +32,16 @@ pub(super) struct ServerSettings {
 }
 
 impl ServerSettings {
-    pub(super) fn of(spec: &ClusterSpec) -> Self {
+    pub(super) fn from_spec(spec: &ClusterSpec) -> Self {
         let ClusterSpec { parameters, hba, ident, .. } = spec.clone();
         Self { parameters, hba, ident }
     }
 
     /// Returns the parameter that `message` mentions, or an empty string.
-    pub(super) fn named(&self, message: &str) -> String {
-        let words = |c: char| !(c.is_ascii_alphanumeric() || "_.$".contains(c));
+    pub(super) fn parameter_in(&self, message: &str) -> String {
+        let is_separator = |c: char| !(c.is_ascii_alphanumeric() || "_.$".contains(c));
         let message = message.to_ascii_lowercase();
-        let mut named = message.split(words).map(|word| word.trim_end_matches('.'));
+        let mut named = message.split(is_separator).map(|word| word.trim_end_matches('.'));
         let found = named.find(|word| self.parameters.keys().any(|k| k.eq_ignore_ascii_case(word)));
         found.unwrap_or_default().to_owned()
     }
@@ -49,7 +49,7 @@ impl ServerSettings {
 
 /// Settings that PostgreSQL ran with while no restart was pending.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Good {
+pub(super) struct KnownGoodSettings {
     pub revision: u64,
     #[serde(rename = "operator")]
     pub settings: ServerSettings,
@@ -58,7 +58,7 @@ pub(super) struct Good {
     remarks: BTreeSet<String>,
 }
 
-impl Good {
+impl KnownGoodSettings {
     pub(super) fn new(revision: u64, settings: ServerSettings) -> Self {
         Self { revision, settings, remarks: BTreeSet::new() }
     }
@@ -66,13 +66,13 @@ impl Good {
 
 /// Persistent validation state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Kept {
+pub(super) struct SettingsRecord {
     /// Last settings that a running server accepted.
     #[serde(default)]
-    pub good: Option<Good>,
+    pub good: Option<KnownGoodSettings>,
     /// Last settings with which a postmaster started successfully. The revision is 0 if unknown.
     #[serde(default)]
-    started: Option<Good>,
+    started: Option<KnownGoodSettings>,
     /// Data directory that was last discarded because PostgreSQL failed to start from it. Cleared
     /// once a server responds. It is identified by the inode of `global`, which no clone shares.
     #[serde(default)]
@@ -81,138 +81,146 @@ pub(super) struct Kept {
 
 /// Settings with which the server exited before it accepted connections.
 #[derive(Debug, Clone)]
-struct Death {
+struct StartFailure {
     settings: ServerSettings,
     /// Number of failures since a server last responded.
-    times: u32,
+    count: u32,
     /// The last fatal error.
-    words: String,
+    message: String,
 }
 
-impl Death {
-    fn verdict(&self) -> Verdict {
-        let why = format!("PostgreSQL does not start with it: {}", self.words);
-        Verdict { setting: self.settings.named(&self.words), why }
+impl StartFailure {
+    fn rejection(&self) -> SettingsRejection {
+        let reason = format!("PostgreSQL does not start with it: {}", self.message);
+        SettingsRejection { setting: self.settings.parameter_in(&self.message), reason }
     }
 }
 
 /// Reason for rejecting settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Verdict {
+pub(super) struct SettingsRejection {
     pub setting: String,
-    pub why: String,
+    pub reason: String,
 }
 
 /// Validation state of the operator's settings.
 #[derive(Default)]
-pub(super) struct SettingsTrial {
+pub(super) struct SettingsValidator {
     /// Persistent state, once loaded.
-    pub kept: Option<Kept>,
+    pub record: Option<SettingsRecord>,
     /// Whether the last server was killed. If so it logged no fatal error, and earlier errors are
     /// not the cause.
     pub killed: bool,
     /// Settings last validated before use, and the rejection, if any.
-    judged: Option<(ServerSettings, Option<Verdict>)>,
+    validated: Option<(ServerSettings, Option<SettingsRejection>)>,
     /// Time of that validation.
-    judged_at: Option<Instant>,
+    validated_at: Option<Instant>,
     /// Settings whose validation did not complete, and the reason.
-    unknown: Option<(ServerSettings, String)>,
+    validation_error: Option<(ServerSettings, String)>,
     /// Settings that a running or starting PostgreSQL rejected.
-    refused: Option<(ServerSettings, Verdict)>,
+    rejected: Option<(ServerSettings, SettingsRejection)>,
     /// Settings that the server was started with.
     started_with: Option<ServerSettings>,
     /// Failed starts since the server last responded.
-    deaths: Vec<Death>,
+    failures: Vec<StartFailure>,
     /// Settings that were checked after a reload, and the file errors found.
     checked: Option<(ServerSettings, BTreeSet<String>)>,
     /// File errors that existed just before new settings were written.
-    before: BTreeSet<String>,
+    existing_errors: BTreeSet<String>,
 }
 
 /// Queries.
-impl SettingsTrial {
-    fn good(&self) -> Option<&Good> {
-        self.kept.as_ref()?.good.as_ref()
+impl SettingsValidator {
+    fn good(&self) -> Option<&KnownGoodSettings> {
+        self.record.as_ref()?.good.as_ref()
     }
 
     /// Returns other settings that have worked before, best first.
-    pub(super) fn others<'a, 'w>(
+    pub(super) fn alternatives<'a, 'w>(
         &'a self,
         wanted: &'w ServerSettings,
-    ) -> impl Iterator<Item = &'a Good> + use<'a, 'w> {
-        let kept = self.kept.iter().flat_map(|k| k.good.iter().chain(&k.started));
-        kept.filter(move |good| good.settings != *wanted)
+    ) -> impl Iterator<Item = &'a KnownGoodSettings> + use<'a, 'w> {
+        let record = self.record.iter().flat_map(|k| k.good.iter().chain(&k.started));
+        record.filter(move |good| good.settings != *wanted)
     }
 
     /// Returns the `wal_level` that the running server was started with, if known.
-    pub(super) fn running_level(&self) -> Option<String> {
-        let kept = || self.kept.as_ref()?.started.as_ref().map(|started| &started.settings);
-        let started = self.started_with.as_ref().or_else(kept)?;
+    pub(super) fn running_wal_level(&self) -> Option<String> {
+        let record = || self.record.as_ref()?.started.as_ref().map(|started| &started.settings);
+        let started = self.started_with.as_ref().or_else(record)?;
         let level = started.parameters.iter().find(|(k, _)| k.eq_ignore_ascii_case("wal_level"));
         Some(level.map_or("replica", |(_, level)| level).to_owned())
     }
 
-    fn death(&self, settings: &ServerSettings) -> Option<&Death> {
-        self.deaths.iter().find(|d| d.settings == *settings && d.times >= DEATHS_MAX)
+    fn repeated_failure(&self, settings: &ServerSettings) -> Option<&StartFailure> {
+        self.failures.iter().find(|d| d.settings == *settings && d.count >= START_FAILURES_MAX)
     }
 
-    fn is_refused(&self, settings: &ServerSettings) -> bool {
-        self.refused.as_ref().is_some_and(|(refused, _)| refused == settings)
+    fn is_rejected(&self, settings: &ServerSettings) -> bool {
+        self.rejected.as_ref().is_some_and(|(refused, _)| refused == settings)
     }
 
     /// Returns the settings to fall back to if `wanted` is rejected.
-    fn way_back(&self, wanted: &ServerSettings) -> Option<&Good> {
-        let usable = |g: &&Good| self.death(&g.settings).is_none() && !self.is_refused(&g.settings);
-        self.others(wanted).find(usable)
+    fn fallback(&self, wanted: &ServerSettings) -> Option<&KnownGoodSettings> {
+        let usable = |g: &&KnownGoodSettings| {
+            self.repeated_failure(&g.settings).is_none() && !self.is_rejected(&g.settings)
+        };
+        self.alternatives(wanted).find(usable)
     }
 
     /// Returns the known reason not to use these settings, without querying PostgreSQL.
-    pub(super) fn verdict(&self, wanted: &ServerSettings) -> Option<Verdict> {
-        if let Some((refused, verdict)) = &self.refused
+    pub(super) fn rejection(&self, wanted: &ServerSettings) -> Option<SettingsRejection> {
+        if let Some((refused, rejection)) = &self.rejected
             && refused == wanted
         {
-            return Some(verdict.clone());
+            return Some(rejection.clone());
         }
-        if let Some(death) = self.death(wanted)
-            && self.way_back(wanted).is_some()
+        if let Some(failure) = self.repeated_failure(wanted)
+            && self.fallback(wanted).is_some()
         {
-            return Some(death.verdict());
+            return Some(failure.rejection());
         }
-        self.judged.as_ref().filter(|(judged, _)| judged == wanted).and_then(|(_, v)| v.clone())
+        self.validated
+            .as_ref()
+            .filter(|(validated, _)| validated == wanted)
+            .and_then(|(_, v)| v.clone())
     }
 
     /// Returns why the validation of these settings did not complete.
-    pub(super) fn unknown(&self, wanted: &ServerSettings) -> Option<&str> {
-        self.unknown.as_ref().filter(|(of, _)| of == wanted).map(|(_, why)| why.as_str())
+    pub(super) fn validation_error(&self, wanted: &ServerSettings) -> Option<&str> {
+        self.validation_error
+            .as_ref()
+            .filter(|(of, _)| of == wanted)
+            .map(|(_, reason)| reason.as_str())
     }
 }
 
 /// Validation before use.
-impl SettingsTrial {
+impl SettingsValidator {
     /// Checks whether a rejection should be reevaluated. A missing file may have been installed on
     /// this node since.
     pub(super) fn is_stale(&self, wanted: &ServerSettings, now: Instant) -> bool {
-        let refused = self.judged.as_ref().is_some_and(|(j, v)| j == wanted && v.is_some());
-        let again = |at| now.saturating_duration_since(at) >= JUDGE_AGAIN;
-        refused && self.judged_at.is_none_or(again)
+        let refused = self.validated.as_ref().is_some_and(|(j, v)| j == wanted && v.is_some());
+        let again = |at| now.saturating_duration_since(at) >= REVALIDATE_INTERVAL;
+        refused && self.validated_at.is_none_or(again)
     }
 
     /// Checks whether these settings were validated before use.
-    pub(super) fn is_judged(&self, wanted: &ServerSettings) -> bool {
-        self.judged.as_ref().is_some_and(|(judged, _)| judged == wanted)
+    pub(super) fn is_validated(&self, wanted: &ServerSettings) -> bool {
+        self.validated.as_ref().is_some_and(|(validated, _)| validated == wanted)
     }
 
     /// Records the result of a validation before use. Returns the reason for a new rejection.
-    pub(super) fn judge(
+    pub(super) fn record_validation(
         &mut self,
         wanted: &ServerSettings,
-        verdict: Option<Verdict>,
+        rejection: Option<SettingsRejection>,
         now: Instant,
     ) -> Option<String> {
-        let before = self.judged.take().filter(|(judged, _)| judged == wanted);
-        let news = verdict.clone().filter(|v| before.and_then(|(_, v)| v).as_ref() != Some(v));
-        (self.judged, self.judged_at) = (Some((wanted.clone(), verdict)), Some(now));
-        news.map(|verdict| verdict.why)
+        let before = self.validated.take().filter(|(validated, _)| validated == wanted);
+        let changed = rejection.clone().filter(|v| before.and_then(|(_, v)| v).as_ref() != Some(v));
+        (self.validated, self.validated_at) = (Some((wanted.clone(), rejection)), Some(now));
+        changed.map(|rejection| rejection.reason)
     }
 
     /// Chooses the settings to write, after the validation of `wanted` has completed or failed.
@@ -221,109 +229,117 @@ impl SettingsTrial {
     pub(super) fn choose(
         &mut self,
         wanted: &ServerSettings,
-        judged: Result<(), String>,
+        validated: Result<(), String>,
         installed: Option<ServerSettings>,
     ) -> Option<ServerSettings> {
-        let why = judged.err().filter(|_| !self.is_judged(wanted));
-        self.unknown = why.map(|why| (wanted.clone(), why));
-        if self.verdict(wanted).is_none() {
+        let reason = validated.err().filter(|_| !self.is_validated(wanted));
+        self.validation_error = reason.map(|reason| (wanted.clone(), reason));
+        if self.rejection(wanted).is_none() {
             let ran = self.good().is_some_and(|good| good.settings == *wanted);
             // If no other settings have ever worked, there is nothing to keep.
-            let first = installed.is_none() && self.way_back(wanted).is_none();
-            if self.unknown.is_none() || ran || first {
-                self.unknown = None;
+            let first = installed.is_none() && self.fallback(wanted).is_none();
+            if self.validation_error.is_none() || ran || first {
+                self.validation_error = None;
                 return Some(wanted.clone());
             }
             if installed.is_some() {
                 return installed;
             }
         }
-        self.way_back(wanted).map(|good| good.settings.clone()).or(installed)
+        self.fallback(wanted).map(|good| good.settings.clone()).or(installed)
     }
 }
 
 /// Starts and failed starts.
-impl SettingsTrial {
+impl SettingsValidator {
     /// Records a start with these settings.
-    pub(super) fn begin(&mut self, settings: ServerSettings) {
+    pub(super) fn record_start(&mut self, settings: ServerSettings) {
         (self.started_with, self.killed, self.checked) = (Some(settings), false, None);
     }
 
     /// Records a failed start whose fatal error points to the settings.
-    pub(super) fn count_death(&mut self, words: String) {
+    pub(super) fn record_start_failure(&mut self, message: String) {
         let Some(settings) = self.started_with.clone() else { return };
-        match self.deaths.iter_mut().find(|d| d.settings == settings) {
-            Some(death) => (death.times, death.words) = (death.times.saturating_add(1), words),
+        match self.failures.iter_mut().find(|d| d.settings == settings) {
+            Some(failure) => {
+                (failure.count, failure.message) = (failure.count.saturating_add(1), message)
+            }
             None => {
-                if self.deaths.len() >= DEAD_MAX {
-                    self.deaths.remove(0);
+                if self.failures.len() >= FAILED_SETTINGS_MAX {
+                    self.failures.remove(0);
                 }
-                self.deaths.push(Death { settings, times: 1, words });
+                self.failures.push(StartFailure { settings, count: 1, message });
             }
         }
     }
 
     /// Checks whether the settings may have caused the failed start, that is, whether others are
     /// left to try.
-    pub(super) fn may_be_to_blame(&self) -> bool {
-        let Some(died) = &self.started_with else { return false };
+    pub(super) fn may_cause_start_failure(&self) -> bool {
+        let Some(failed) = &self.started_with else { return false };
         let times = |o: &ServerSettings| {
-            self.deaths.iter().find(|d| d.settings == *o).map_or(0, |d| d.times)
+            self.failures.iter().find(|d| d.settings == *o).map_or(0, |d| d.count)
         };
         // The last failure is counted only when the next start begins.
-        times(died) + 1 < DEATHS_MAX && self.others(died).next().is_some()
-            || self.others(died).any(|g| times(&g.settings) < DEATHS_MAX)
+        times(failed) + 1 < START_FAILURES_MAX && self.alternatives(failed).next().is_some()
+            || self.alternatives(failed).any(|g| times(&g.settings) < START_FAILURES_MAX)
     }
 
     /// Records that the server responds and runs with `running`. Returns whether the persistent
     /// state has changed.
-    pub(super) fn answered(&mut self, wanted: &Good, running: &ServerSettings) -> bool {
-        let settled = self.settle(running);
-        let given_up = self.kept.as_ref().is_some_and(|kept| kept.given_up.is_some());
-        self.note_answer(wanted) || settled || given_up
+    pub(super) fn record_response(
+        &mut self,
+        wanted: &KnownGoodSettings,
+        running: &ServerSettings,
+    ) -> bool {
+        let settled = self.reject_failed_settings(running);
+        let discarded = self.record.as_ref().is_some_and(|record| record.given_up.is_some());
+        self.record_successful_start(wanted) || settled || discarded
     }
 
     /// Rejects the settings that failed to start, now that a start with other settings has
     /// succeeded. Returns whether the persistent state has changed.
-    fn settle(&mut self, running: &ServerSettings) -> bool {
+    fn reject_failed_settings(&mut self, running: &ServerSettings) -> bool {
         if self.started_with.as_ref() != Some(running) {
             return false;
         }
-        let deaths = std::mem::take(&mut self.deaths);
-        let wrong = deaths.into_iter().filter(|d| d.settings != *running && d.times >= DEATHS_MAX);
+        let failures = std::mem::take(&mut self.failures);
+        let wrong = failures
+            .into_iter()
+            .filter(|d| d.settings != *running && d.count >= START_FAILURES_MAX);
         let mut changed = false;
-        for death in wrong {
-            if let Some(kept) = &mut self.kept
-                && kept.good.as_ref().is_some_and(|good| good.settings == death.settings)
+        for failure in wrong {
+            if let Some(record) = &mut self.record
+                && record.good.as_ref().is_some_and(|good| good.settings == failure.settings)
             {
                 // They survived a reload, but fail at startup.
-                kept.good = kept.started.clone().filter(|s| s.settings != death.settings);
+                record.good = record.started.clone().filter(|s| s.settings != failure.settings);
                 changed = true;
             }
-            self.refused = Some((death.settings.clone(), death.verdict()));
+            self.rejected = Some((failure.settings.clone(), failure.rejection()));
         }
         changed
     }
 
     /// Records the settings of a successful start. Returns whether they have changed.
-    fn note_answer(&mut self, wanted: &Good) -> bool {
+    fn record_successful_start(&mut self, wanted: &KnownGoodSettings) -> bool {
         let Some(settings) = self.started_with.clone() else { return false };
-        let Some(kept) = &mut self.kept else { return false };
-        let known = |g: &&Good| g.settings == settings;
-        let known = kept.good.iter().chain(&kept.started).find(known);
+        let Some(record) = &mut self.record else { return false };
+        let known = |g: &&KnownGoodSettings| g.settings == settings;
+        let known = record.good.iter().chain(&record.started).find(known);
         let revision = match settings == wanted.settings {
             true => wanted.revision,
             false => known.map_or(0, |g| g.revision),
         };
-        let started = Some(Good::new(revision, settings));
-        let news = kept.started != started;
-        kept.started = started;
-        news
+        let started = Some(KnownGoodSettings::new(revision, settings));
+        let changed = record.started != started;
+        record.started = started;
+        changed
     }
 }
 
 /// Checks on the running server.
-impl SettingsTrial {
+impl SettingsValidator {
     /// Checks whether these settings were verified on the running server.
     pub(super) fn is_checked(&self, running: &ServerSettings) -> bool {
         self.checked.as_ref().is_some_and(|(of, _)| of == running)
@@ -331,8 +347,8 @@ impl SettingsTrial {
 
     /// Records the errors in the current files before new ones are written, so that the new
     /// settings are not blamed for them.
-    pub(super) fn note_before(&mut self, found: &[FileError]) {
-        self.before = found.iter().map(FileError::text).collect();
+    pub(super) fn record_existing_errors(&mut self, found: &[ConfigFileError]) {
+        self.existing_errors = found.iter().map(ConfigFileError::text).collect();
     }
 
     /// Records the file errors and any lockout for newly loaded settings. Returns the reason to
@@ -340,57 +356,61 @@ impl SettingsTrial {
     pub(super) fn check(
         &mut self,
         running: &ServerSettings,
-        found: Vec<FileError>,
-        locked_out: Option<Verdict>,
-    ) -> Option<Verdict> {
-        self.checked = Some((running.clone(), found.iter().map(FileError::text).collect()));
-        let back = self.way_back(running)?;
-        let old = |text: &String| back.remarks.contains(text) || self.before.contains(text);
+        found: Vec<ConfigFileError>,
+        locked_out: Option<SettingsRejection>,
+    ) -> Option<SettingsRejection> {
+        self.checked = Some((running.clone(), found.iter().map(ConfigFileError::text).collect()));
+        let fallback = self.fallback(running)?;
+        let old =
+            |text: &String| fallback.remarks.contains(text) || self.existing_errors.contains(text);
         let new = found.into_iter().find(|f| !old(&f.text()));
-        locked_out.or(new.map(|f| Verdict { why: f.text(), setting: f.setting }))
+        locked_out.or(new.map(|f| SettingsRejection { reason: f.text(), setting: f.setting }))
     }
 
     /// Records that the server rejects these settings. Returns the ones to fall back to.
-    pub(super) fn refuse(
+    pub(super) fn reject(
         &mut self,
         running: &ServerSettings,
-        verdict: Verdict,
+        rejection: SettingsRejection,
     ) -> Option<ServerSettings> {
-        self.refused = Some((running.clone(), verdict));
-        self.way_back(running).map(|good| good.settings.clone())
+        self.rejected = Some((running.clone(), rejection));
+        self.fallback(running).map(|good| good.settings.clone())
     }
 
     /// Checks whether these settings may be blocking all sessions while a fallback exists.
     pub(super) fn may_lock_out(&self, running: &ServerSettings) -> bool {
-        let worked = self.is_checked(running) && !self.is_refused(running);
-        !worked && self.way_back(running).is_some()
+        let worked = self.is_checked(running) && !self.is_rejected(running);
+        !worked && self.fallback(running).is_some()
     }
 
     /// Fills `report` with the revision in effect and any rejection of `wanted`. Returns new
     /// known-good settings to save. `settled` is whether no reload or restart is pending.
     pub(super) fn report(
         &self,
-        wanted: &Good,
+        wanted: &KnownGoodSettings,
         running: &ServerSettings,
         settled: bool,
         report: &mut SettingsReport,
-    ) -> Option<Good> {
+    ) -> Option<KnownGoodSettings> {
         let good = self.good();
         if *running == wanted.settings {
             report.revision = wanted.revision;
         } else if let Some(good) = good.filter(|good| good.settings == *running) {
             report.revision = good.revision;
         }
-        let refused = self.verdict(&wanted.settings).map(|Verdict { setting, why }| RefusedSpec {
-            revision: wanted.revision,
-            last_good: good.map_or(0, |good| good.revision),
-            setting,
-            why,
-        });
+        let refused =
+            self.rejection(&wanted.settings).map(|SettingsRejection { setting, reason }| {
+                RefusedSpec {
+                    revision: wanted.revision,
+                    last_good: good.map_or(0, |good| good.revision),
+                    setting,
+                    why: reason,
+                }
+            });
         report.refused = refused;
         let checked = self.checked.as_ref().filter(|(of, _)| of == running);
-        let remarks = checked.map(|(_, said)| said.clone()).unwrap_or_default();
-        let new = Good { remarks, ..wanted.clone() };
+        let remarks = checked.map(|(_, errors)| errors.clone()).unwrap_or_default();
+        let new = KnownGoodSettings { remarks, ..wanted.clone() };
         let settled = settled && *running == wanted.settings && report.refused.is_none();
         (settled && good != Some(&new)).then_some(new)
     }

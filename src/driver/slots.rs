@@ -5,58 +5,62 @@
 
 use std::time::Duration;
 
-use quorate_agent::driver::{Upkeep, UpkeepDuty};
-use quorate_agent::steps::slots::{self, ARCHIVE, PREFIX, Step, Watch, target};
+use quorate_agent::driver::{MaintenanceInput, MaintenanceResult};
+use quorate_agent::steps::slots::{
+    self, ARCHIVE_SLOT, SLOT_PREFIX, SlotAction, SlotState, advance_target,
+};
 use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_postgres::sql::Session;
-use quorate_postgres::status::{PrimaryStatus, Slot};
+use quorate_postgres::sql::SqlSession;
+use quorate_postgres::status::{PrimaryStatus, ReplicationSlot};
 use quorate_postgres::{connect, feedback};
 use quorate_types::{Lsn, MemberName};
 
-use crate::archive::Wanted;
-use crate::member_slot::Need;
+use crate::archive::WalRetention;
+use crate::member_slot::SlotPurpose;
 use crate::{PgDatabase, awake, lock};
 
 /// Timeout for releasing a slot's `xmin`.
-const RELEASE: Duration = Duration::from_secs(1);
+const RELEASE_XMIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Chooses the action for the slot that retains WAL for the archive. `end` is the highest LSN that
 /// it can advance to. On a full disk nothing is retained.
-fn step_for_archive(
-    slot: Option<&Slot>,
-    wanted: Wanted,
+fn archive_slot_action(
+    slot: Option<&ReplicationSlot>,
+    retention: WalRetention,
     out_of_space: bool,
     end: Option<Lsn>,
-) -> Step {
-    match (slot, wanted) {
-        (Some(_), Wanted::Nothing) => Step::Drop,
-        (Some(_), _) if out_of_space => Step::Drop,
-        (Some(slot), Wanted::From(_)) if slot.wal_status.as_deref() == Some("lost") => Step::Remake,
-        (Some(slot), Wanted::From(from)) => {
-            target(slot, end, Some(&from)).map_or(Step::Leave, Step::Advance)
+) -> SlotAction {
+    match (slot, retention) {
+        (Some(_), WalRetention::Nothing) => SlotAction::Drop,
+        (Some(_), _) if out_of_space => SlotAction::Drop,
+        (Some(slot), WalRetention::From(_)) if slot.wal_status.as_deref() == Some("lost") => {
+            SlotAction::Recreate
         }
-        (None, Wanted::From(_)) if !out_of_space => Step::Make,
+        (Some(slot), WalRetention::From(from)) => {
+            advance_target(slot, end, Some(&from)).map_or(SlotAction::Keep, SlotAction::Advance)
+        }
+        (None, WalRetention::From(_)) if !out_of_space => SlotAction::Create,
         // This includes unknown archive progress: the slot may retain the only copy.
-        _ => Step::Leave,
+        _ => SlotAction::Keep,
     }
 }
 
-fn reserved_prefix(name: &str) -> Alarm {
+fn reserved_prefix_alarm(name: &str) -> Alarm {
     let text = format!(
-        "slot {name} has the reserved prefix {PREFIX} and belongs to no member, so it is not copied \
+        "slot {name} has the reserved prefix {SLOT_PREFIX} and belongs to no member, so it is not copied \
          to standbys and a failover loses it; create it under another name, then run SELECT \
          pg_drop_replication_slot('{name}')"
     );
-    Alarm::about(AlarmCode::SlotHoldsWal, format!("reserved name {name}"), text)
+    Alarm::with_subject(AlarmCode::SlotHoldsWal, format!("reserved name {name}"), text)
 }
 
 /// Slot operations on one session.
-struct Kept<'a> {
+struct SessionSlots<'a> {
     database: &'a PgDatabase,
-    session: &'a mut Session,
+    session: &'a mut SqlSession,
 }
 
-impl slots::Slots for Kept<'_> {
+impl slots::SlotOps for SessionSlots<'_> {
     type Error = connect::Error;
 
     fn is_in_use(error: &connect::Error) -> bool {
@@ -64,19 +68,19 @@ impl slots::Slots for Kept<'_> {
         matches!(error, connect::Error::Server { code, .. } if code == "55006")
     }
 
-    fn watch<T>(&self, look: impl FnOnce(&mut Watch) -> T) -> T {
-        look(&mut lock(&self.database.memory).life.slots)
+    fn with_state<T>(&self, f: impl FnOnce(&mut SlotState) -> T) -> T {
+        f(&mut lock(&self.database.state).process.slots)
     }
 
     fn note(&self, code: NoticeCode, text: String) {
-        self.database.note(code, text);
+        self.database.queue_notice(code, text);
     }
 
-    async fn make(&mut self, name: &str) -> Result<bool, connect::Error> {
-        self.database.make_member_slot(self.session, name, Need::Upkeep).await
+    async fn create(&mut self, name: &str) -> Result<bool, connect::Error> {
+        self.database.create_member_slot(self.session, name, SlotPurpose::Maintenance).await
     }
 
-    async fn remake(&mut self, name: &str) -> Result<(), connect::Error> {
+    async fn recreate(&mut self, name: &str) -> Result<(), connect::Error> {
         self.session.drop_slot(name).await?;
         self.session.create_slot(name, true).await.map(drop)
     }
@@ -89,9 +93,9 @@ impl slots::Slots for Kept<'_> {
         self.session.advance_slot(name, to).await
     }
 
-    async fn release(&mut self, name: &str) -> Result<(), connect::Error> {
-        let login = &self.database.settings.keyring.logins.now().replication.clone();
-        Box::pin(feedback::release_xmin(self.session, login, name, RELEASE)).await?;
+    async fn release_xmin(&mut self, name: &str) -> Result<(), connect::Error> {
+        let login = &self.database.settings.keyring.logins.active().replication.clone();
+        Box::pin(feedback::release_xmin(self.session, login, name, RELEASE_XMIN_TIMEOUT)).await?;
         Ok(())
     }
 }
@@ -99,57 +103,58 @@ impl slots::Slots for Kept<'_> {
 impl PgDatabase {
     /// Creates, advances, releases and drops the other members' slots. `replay` is a standby's
     /// replay LSN, or `None` on a primary.
-    pub(super) async fn keep_slots(
+    pub(super) async fn maintain_slots(
         &self,
-        session: &mut Session,
+        session: &mut SqlSession,
         status: &PrimaryStatus,
         replay: Option<Lsn>,
-        duty: &UpkeepDuty,
-        upkeep: &mut Upkeep,
+        duty: &MaintenanceInput,
+        result: &mut MaintenanceResult,
     ) {
-        let mut own = Kept { database: self, session };
+        let mut own = SessionSlots { database: self, session };
         let foreign =
-            slots::keep(&mut own, &status.slots, replay, duty, awake(), &mut upkeep.problems).await;
-        upkeep.alarms.extend(foreign.iter().map(|name| reserved_prefix(name)));
-        if let Err(e) = self.keep_for_archive(session, status, replay, duty).await {
-            upkeep.problems.push(format!("slot {ARCHIVE} is not kept: {e}"));
+            slots::maintain(&mut own, &status.slots, replay, duty, awake(), &mut result.problems)
+                .await;
+        result.alarms.extend(foreign.iter().map(|name| reserved_prefix_alarm(name)));
+        if let Err(e) = self.maintain_archive_slot(session, status, replay, duty).await {
+            result.problems.push(format!("slot {ARCHIVE_SLOT} is not kept: {e}"));
         }
     }
 
     /// Maintains the archive slot. PostgreSQL retains unarchived WAL only on the primary. A standby
     /// would remove it and have nothing to backfill after a failover, and so would a former primary
     /// once it is a standby.
-    async fn keep_for_archive(
+    async fn maintain_archive_slot(
         &self,
-        session: &mut Session,
+        session: &mut SqlSession,
         status: &PrimaryStatus,
         replay: Option<Lsn>,
-        duty: &UpkeepDuty,
+        duty: &MaintenanceInput,
     ) -> Result<(), connect::Error> {
-        let slot = status.slots.get(ARCHIVE);
+        let slot = status.slots.get(ARCHIVE_SLOT);
         let end = replay.or(status.flush);
         if slot.is_some() {
             // Reread it after reading the LSN, which may be on a timeline that was unknown at the
             // last check.
-            self.read_note().await;
+            self.read_backup_status().await;
         }
-        let wanted = lock(&self.memory).archive.wanted(end.unwrap_or_default());
-        match step_for_archive(slot, wanted, duty.out_of_space, end) {
-            Step::Drop => {
-                session.drop_slot(ARCHIVE).await?;
-                if wanted != Wanted::Nothing && replay.is_some() {
+        let retention = lock(&self.state).archive.retention(end.unwrap_or_default());
+        match archive_slot_action(slot, retention, duty.out_of_space, end) {
+            SlotAction::Drop => {
+                session.drop_slot(ARCHIVE_SLOT).await?;
+                if retention != WalRetention::Nothing && replay.is_some() {
                     let text = "there is no room left: WAL that is not archived yet is kept on the \
                                 primary alone";
-                    self.note(NoticeCode::SlotDropped, text.to_owned());
+                    self.queue_notice(NoticeCode::SlotDropped, text.to_owned());
                 }
             }
-            Step::Remake => {
-                session.drop_slot(ARCHIVE).await?;
-                session.create_slot(ARCHIVE, true).await?;
+            SlotAction::Recreate => {
+                session.drop_slot(ARCHIVE_SLOT).await?;
+                session.create_slot(ARCHIVE_SLOT, true).await?;
             }
-            Step::Advance(to) => session.advance_slot(ARCHIVE, to).await?,
-            Step::Make => _ = session.create_slot(ARCHIVE, true).await?,
-            Step::Leave | Step::Release => {}
+            SlotAction::Advance(to) => session.advance_slot(ARCHIVE_SLOT, to).await?,
+            SlotAction::Create => _ = session.create_slot(ARCHIVE_SLOT, true).await?,
+            SlotAction::Keep | SlotAction::ReleaseXmin => {}
         }
         Ok(())
     }
@@ -162,16 +167,17 @@ impl PgDatabase {
         members: &[(MemberName, Lsn)],
     ) -> crate::error::Result<()> {
         self.running()?;
-        let mut session = self.take_worker();
+        let mut session = self.take_worker_session();
         let slots = session.slots().await.map_err(crate::error::sql)?;
         for (member, at) in members {
             let slot = slots.get(&member.slot_name());
-            if let Some((slot, to)) = slot.and_then(|s| Some((s, target(s, Some(*at), Some(at))?)))
+            if let Some((slot, to)) =
+                slot.and_then(|s| Some((s, advance_target(s, Some(*at), Some(at))?)))
             {
                 session.advance_slot(&slot.name, to).await.map_err(crate::error::sql)?;
             }
         }
-        self.worker.put(session);
+        self.worker_session.put(session);
         Ok(())
     }
 }
@@ -182,39 +188,40 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn slot() -> Slot {
-        Slot {
-            name: ARCHIVE.into(),
+    fn slot() -> ReplicationSlot {
+        ReplicationSlot {
+            name: ARCHIVE_SLOT.into(),
             physical: true,
             temporary: false,
             active_pid: None,
-            restart: Some(Lsn(10 * MIB)),
+            restart_lsn: Some(Lsn(10 * MIB)),
             wal_status: Some("reserved".into()),
             holds_xmin: false,
         }
     }
 
     #[test]
-    fn what_may_be_the_only_copy_for_the_archive_is_kept() {
-        let (unused, lost) = (slot(), Slot { wal_status: Some("lost".into()), ..slot() });
-        let (from, end) = (Wanted::From(Lsn(15 * MIB)), Some(Lsn(20 * MIB)));
+    fn retains_wal_that_may_be_the_only_copy() {
+        let (unused, lost) =
+            (slot(), ReplicationSlot { wal_status: Some("lost".into()), ..slot() });
+        let (from, end) = (WalRetention::From(Lsn(15 * MIB)), Some(Lsn(20 * MIB)));
         // Slot, retention, out of space, expected action.
         let table = [
-            (Some(&unused), Wanted::Unknown, false, Step::Leave),
-            (Some(&lost), Wanted::Unknown, false, Step::Leave),
-            (Some(&unused), Wanted::Unknown, true, Step::Drop),
-            (Some(&unused), Wanted::Nothing, false, Step::Drop),
-            (Some(&unused), from, false, Step::Advance(Lsn(15 * MIB))),
-            (Some(&unused), from, true, Step::Drop),
-            (Some(&lost), from, false, Step::Remake),
-            (None, from, false, Step::Make),
-            (None, from, true, Step::Leave),
-            (None, Wanted::Unknown, false, Step::Leave),
-            (None, Wanted::Nothing, false, Step::Leave),
+            (Some(&unused), WalRetention::Unknown, false, SlotAction::Keep),
+            (Some(&lost), WalRetention::Unknown, false, SlotAction::Keep),
+            (Some(&unused), WalRetention::Unknown, true, SlotAction::Drop),
+            (Some(&unused), WalRetention::Nothing, false, SlotAction::Drop),
+            (Some(&unused), from, false, SlotAction::Advance(Lsn(15 * MIB))),
+            (Some(&unused), from, true, SlotAction::Drop),
+            (Some(&lost), from, false, SlotAction::Recreate),
+            (None, from, false, SlotAction::Create),
+            (None, from, true, SlotAction::Keep),
+            (None, WalRetention::Unknown, false, SlotAction::Keep),
+            (None, WalRetention::Nothing, false, SlotAction::Keep),
         ];
-        for (slot, wanted, out_of_space, expected) in table {
-            let done = step_for_archive(slot, wanted, out_of_space, end);
-            assert_eq!(done, expected, "{slot:?} {wanted:?} {out_of_space}");
+        for (slot, retention, out_of_space, expected) in table {
+            let done = archive_slot_action(slot, retention, out_of_space, end);
+            assert_eq!(done, expected, "{slot:?} {retention:?} {out_of_space}");
         }
     }
 }

@@ -12,18 +12,18 @@ use quorate_domain::state::ClusterSpec;
 use quorate_postgres::{conf, dry_start, files, hba, start};
 use tracing::warn;
 
-use crate::conf::{Files, WAL_SENDERS_MAX, parse_operator};
+use crate::conf::{ConfigFiles, WAL_SENDERS_MAX, parse_parameters};
 use crate::error::{self, Result};
-use crate::settings_trial::{Kept, ServerSettings, Verdict};
+use crate::settings_trial::{ServerSettings, SettingsRecord, SettingsRejection};
 use crate::{PgDatabase, blocking, lock};
 
 /// Validation timeouts. A maintenance round has less than twice the first. At startup the timeout
 /// is shorter, so that the wait does not cause a failover.
-const JUDGE: Duration = Duration::from_secs(5);
-const JUDGE_AT_START: Duration = Duration::from_secs(2);
+const VALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
+const START_VALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl PgDatabase {
-    fn good_file(&self) -> PathBuf {
+    fn settings_record_file(&self) -> PathBuf {
         self.settings.state_dir.join("settings.json")
     }
 
@@ -31,13 +31,13 @@ impl PgDatabase {
     /// otherwise the last known-good ones. An incomplete validation is not an approval, so the
     /// files then stay unchanged.
     pub(super) async fn server_settings(&self, spec: &ClusterSpec) -> Result<ServerSettings> {
-        let wanted = ServerSettings::of(spec);
-        self.load_kept().await?;
+        let wanted = ServerSettings::from_spec(spec);
+        self.load_settings_record().await?;
         let due = {
-            let trial = &lock(&self.memory).trial;
-            trial.verdict(&wanted).is_none() || trial.is_stale(&wanted, Instant::now())
+            let validator = &lock(&self.state).settings_validation;
+            validator.rejection(&wanted).is_none() || validator.is_stale(&wanted, Instant::now())
         };
-        self.judged(wanted, due, JUDGE).await
+        self.choose_settings(wanted, due, VALIDATION_TIMEOUT).await
     }
 
     /// Returns the operator's settings for a start, which neither fails nor waits long for
@@ -46,59 +46,63 @@ impl PgDatabase {
         &self,
         spec: &ClusterSpec,
     ) -> Result<ServerSettings> {
-        let wanted = ServerSettings::of(spec);
-        self.load_kept().await?;
-        let due = lock(&self.memory).trial.verdict(&wanted).is_none();
-        self.judged(wanted, due, JUDGE_AT_START).await
+        let wanted = ServerSettings::from_spec(spec);
+        self.load_settings_record().await?;
+        let due = lock(&self.state).settings_validation.rejection(&wanted).is_none();
+        self.choose_settings(wanted, due, START_VALIDATION_TIMEOUT).await
     }
 
-    async fn judged(
+    async fn choose_settings(
         &self,
         wanted: ServerSettings,
         due: bool,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<ServerSettings> {
-        let judged = match due {
-            true => match tokio::time::timeout(limit, self.judge(&wanted)).await {
-                Ok(judged) => judged.map_err(|e| e.to_string()),
-                Err(_) => Err(format!("it took longer than {limit:?}")),
+        let validation = match due {
+            true => match tokio::time::timeout(timeout, self.validate_settings(&wanted)).await {
+                Ok(validation) => validation.map_err(|e| e.to_string()),
+                Err(_) => Err(format!("it took longer than {timeout:?}")),
             },
             false => Ok(()),
         };
         let chosen = {
-            let memory = &mut *lock(&self.memory);
-            if let Err(why) = &judged
-                && !memory.trial.is_judged(&wanted)
+            let memory = &mut *lock(&self.state);
+            if let Err(reason) = &validation
+                && !memory.settings_validation.is_validated(&wanted)
             {
-                warn!(%why, "whether PostgreSQL takes the cluster's settings is not known");
+                warn!(why = %reason, "whether PostgreSQL takes the cluster's settings is not known");
             }
-            let installed = memory.life.installed.as_ref().map(Files::server_settings);
-            memory.trial.choose(&wanted, judged, installed)
+            let installed = memory.process.installed.as_ref().map(ConfigFiles::server_settings);
+            memory.settings_validation.choose(&wanted, validation, installed)
         };
         match chosen {
             Some(chosen) => Ok(chosen),
-            None => Ok(self.written(wanted).await?.0),
+            None => Ok(self.settings_on_disk(wanted).await?.0),
         }
     }
 
     /// Returns the operator's settings that the running server has. No others are validated or
     /// applied, so a seal or a promotion never waits for that.
-    pub(super) async fn server_settings_in_force(
+    pub(super) async fn server_settings_in_effect(
         &self,
         spec: &ClusterSpec,
     ) -> Result<ServerSettings> {
-        if let Some(files) = &lock(&self.memory).life.installed {
+        if let Some(files) = &lock(&self.state).process.installed {
             return Ok(files.server_settings());
         }
         // After a reattach, the file shows which settings are in effect.
-        self.load_kept().await?;
-        let wanted = ServerSettings::of(spec);
-        let (written, text) = self.written(wanted.clone()).await?;
+        self.load_settings_record().await?;
+        let wanted = ServerSettings::from_spec(spec);
+        let (written, text) = self.settings_on_disk(wanted.clone()).await?;
         let is_written = |o: &ServerSettings| {
             conf::render_operator(&o.parameters).is_ok_and(|rendered| rendered.as_bytes() == text)
         };
-        let memory = lock(&self.memory);
-        let known = memory.trial.others(&wanted).map(|g| &g.settings).find(|o| is_written(o));
+        let memory = lock(&self.state);
+        let known = memory
+            .settings_validation
+            .alternatives(&wanted)
+            .map(|g| &g.settings)
+            .find(|o| is_written(o));
         Ok(match known {
             Some(known) if !is_written(&wanted) => known.clone(),
             _ => written,
@@ -107,12 +111,12 @@ impl PgDatabase {
 
     /// Returns the parameters on disk, with the rules of `wanted` if they are well formed, and the
     /// raw file.
-    async fn written(&self, wanted: ServerSettings) -> Result<(ServerSettings, Vec<u8>)> {
+    async fn settings_on_disk(&self, wanted: ServerSettings) -> Result<(ServerSettings, Vec<u8>)> {
         let path = self.settings.layout.pgdata.join("quorate.spec.conf");
         let text = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
         let text = text.unwrap_or_default();
-        let parameters = parse_operator(&String::from_utf8_lossy(&text));
-        let rules = form_problem(&ServerSettings { parameters: BTreeMap::new(), ..wanted.clone() });
+        let parameters = parse_parameters(&String::from_utf8_lossy(&text));
+        let rules = check_syntax(&ServerSettings { parameters: BTreeMap::new(), ..wanted.clone() });
         let settings = match rules {
             None => ServerSettings { parameters, ..wanted },
             Some(_) => ServerSettings { parameters, ..ServerSettings::default() },
@@ -122,83 +126,91 @@ impl PgDatabase {
 
     /// Validates settings once before use. Runs PostgreSQL only if the parameters differ from those
     /// in the files.
-    async fn judge(&self, wanted: &ServerSettings) -> Result<()> {
+    async fn validate_settings(&self, wanted: &ServerSettings) -> Result<()> {
         {
-            let trial = &lock(&self.memory).trial;
-            if trial.is_judged(wanted) && !trial.is_stale(wanted, Instant::now()) {
+            let validator = &lock(&self.state).settings_validation;
+            if validator.is_validated(wanted) && !validator.is_stale(wanted, Instant::now()) {
                 return Ok(());
             }
         }
-        let mut verdict = form_problem(wanted);
-        if verdict.is_none() && self.settings.layout.pgdata.join("PG_VERSION").exists() {
+        let mut rejection = check_syntax(wanted);
+        if rejection.is_none() && self.settings.layout.pgdata.join("PG_VERSION").exists() {
             // Validation by PostgreSQL needs a data directory.
             let path = self.settings.layout.pgdata.join("quorate.spec.conf");
             let installed = blocking(move || files::read_if_exists(&path)).await?;
             let installed = installed.map_err(error::file)?;
             let text = conf::render_operator(&wanted.parameters).ok();
             if installed.as_deref() != text.as_deref().map(str::as_bytes) {
-                let in_force = String::from_utf8_lossy(installed.as_deref().unwrap_or_default());
-                let in_force = parse_operator(&in_force);
-                verdict = self.ask_postgres(wanted, &in_force).await?;
+                let current = String::from_utf8_lossy(installed.as_deref().unwrap_or_default());
+                let current = parse_parameters(&current);
+                rejection = self.validate_with_postgres(wanted, &current).await?;
             }
         }
-        if let Some(why) = lock(&self.memory).trial.judge(wanted, verdict, Instant::now()) {
-            warn!(%why, "the cluster's settings are refused: the last good ones stay");
+        if let Some(reason) = lock(&self.state).settings_validation.record_validation(
+            wanted,
+            rejection,
+            Instant::now(),
+        ) {
+            warn!(why = %reason, "the cluster's settings are refused: the last good ones stay");
         }
         Ok(())
     }
 
-    async fn ask_postgres(
+    async fn validate_with_postgres(
         &self,
         wanted: &ServerSettings,
-        in_force: &BTreeMap<String, String>,
-    ) -> Result<Option<Verdict>> {
+        current: &BTreeMap<String, String>,
+    ) -> Result<Option<SettingsRejection>> {
         let (layout, user, parameters) = (&self.settings.layout, &self.user, &wanted.parameters);
         let checked =
-            dry_start::check_settings(&self.binaries, user, layout, parameters, in_force).await;
+            dry_start::check_settings(&self.binaries, user, layout, parameters, current).await;
         match checked {
             Ok(()) => Ok(None),
-            Err(start::Error::Settings { message }) => {
-                Ok(Some(Verdict { setting: wanted.named(&message), why: message }))
-            }
+            Err(start::Error::Settings { message }) => Ok(Some(SettingsRejection {
+                setting: wanted.parameter_in(&message),
+                reason: message,
+            })),
             Err(e) => Err(error::start(e)),
         }
     }
 
-    pub(super) async fn load_kept(&self) -> Result<()> {
-        if lock(&self.memory).trial.kept.is_some() {
+    pub(super) async fn load_settings_record(&self) -> Result<()> {
+        if lock(&self.state).settings_validation.record.is_some() {
             return Ok(());
         }
-        let path = self.good_file();
+        let path = self.settings_record_file();
         let bytes = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
         // An invalid file is treated as absent, and is written again.
-        let kept = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        lock(&self.memory).trial.kept = Some(kept.unwrap_or_default());
+        let record = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        lock(&self.state).settings_validation.record = Some(record.unwrap_or_default());
         Ok(())
     }
 
-    pub(super) async fn save_kept(&self, change: impl FnOnce(&mut Kept)) -> Result<()> {
-        let mut kept = lock(&self.memory).trial.kept.clone().unwrap_or_default();
-        change(&mut kept);
-        let bytes = serde_json::to_vec_pretty(&kept).map_err(|e| Error::Failed(e.to_string()))?;
-        let (path, owner) = (self.good_file(), self.owner.clone());
+    pub(super) async fn update_settings_record(
+        &self,
+        change: impl FnOnce(&mut SettingsRecord),
+    ) -> Result<()> {
+        let mut record = lock(&self.state).settings_validation.record.clone().unwrap_or_default();
+        change(&mut record);
+        let bytes = serde_json::to_vec_pretty(&record).map_err(|e| Error::Failed(e.to_string()))?;
+        let (path, owner) = (self.settings_record_file(), self.owner.clone());
         // Access rules can contain a password.
         blocking(move || files::write_atomic(&path, &bytes, 0o600, &owner))
             .await?
             .map_err(error::file)?;
-        lock(&self.memory).trial.kept = Some(kept);
+        lock(&self.state).settings_validation.record = Some(record);
         Ok(())
     }
 }
 
 /// Checks the syntax of settings. Returns a rejection if they cannot be rendered.
-fn form_problem(settings: &ServerSettings) -> Option<Verdict> {
+fn check_syntax(settings: &ServerSettings) -> Option<SettingsRejection> {
     if let Err(e) = conf::render_operator(&settings.parameters) {
-        let why = e.to_string();
-        return Some(Verdict { setting: settings.named(&why), why });
+        let reason = e.to_string();
+        return Some(SettingsRejection { setting: settings.parameter_in(&reason), reason });
     }
-    let rules = hba::Rules {
-        agent: String::new(),
+    let rules = hba::HbaConfig {
+        agent_os_user: String::new(),
         superuser: String::new(),
         replication: String::new(),
         rewind: String::new(),
@@ -209,10 +221,10 @@ fn form_problem(settings: &ServerSettings) -> Option<Verdict> {
         ident: settings.ident.clone(),
     };
     if let Err(e) = hba::render(&rules) {
-        return Some(Verdict { setting: "hba".to_owned(), why: e.to_string() });
+        return Some(SettingsRejection { setting: "hba".to_owned(), reason: e.to_string() });
     }
     let ident = hba::render_ident(&rules).err()?;
-    Some(Verdict { setting: "ident".to_owned(), why: ident.to_string() })
+    Some(SettingsRejection { setting: "ident".to_owned(), reason: ident.to_string() })
 }
 
 /// Checks, without running PostgreSQL, whether any setting may be lower than the data requires.
@@ -221,9 +233,9 @@ pub(super) fn may_be_too_low(
     settings: &ServerSettings,
     major: u32,
 ) -> bool {
-    floor.iter().any(|(name, least)| {
+    floor.iter().any(|(name, minimum)| {
         let given = settings.parameters.iter().find(|(k, _)| k.eq_ignore_ascii_case(name));
-        let known = match given {
+        let effective = match given {
             Some((_, value)) => value.parse().unwrap_or(0),
             // PostgreSQL's defaults (manual, sections 20.3, 20.4, 20.6, 20.12).
             None => match *name {
@@ -234,13 +246,16 @@ pub(super) fn may_be_too_low(
                 _ => 0,
             },
         };
-        let known =
-            if *name == "max_wal_senders" { known.max(u64::from(WAL_SENDERS_MAX)) } else { known };
-        *least > known
+        let effective = if *name == "max_wal_senders" {
+            effective.max(u64::from(WAL_SENDERS_MAX))
+        } else {
+            effective
+        };
+        *minimum > effective
     })
 }
 
-impl Files {
+impl ConfigFiles {
     /// Returns the operator's settings in these files.
     pub(super) fn server_settings(&self) -> ServerSettings {
         ServerSettings {
@@ -264,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_looks_only_where_it_may_have_to() {
+    fn start_checks_minimums_only_when_needed() {
         let floor = BTreeMap::from([("max_connections", 100), ("max_wal_senders", 32)]);
         assert!(!may_be_too_low(&floor, &ServerSettings::default(), 15));
         let set = |value: &str| ServerSettings {
@@ -277,14 +292,14 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_written_is_refused_by_its_form() {
-        assert_eq!(form_problem(&ServerSettings::default()), None);
+    fn malformed_settings_are_rejected() {
+        assert_eq!(check_syntax(&ServerSettings::default()), None);
         let hba = ServerSettings { hba: vec!["hosts all".into()], ..Default::default() };
-        assert_eq!(form_problem(&hba).unwrap().setting, "hba");
+        assert_eq!(check_syntax(&hba).unwrap().setting, "hba");
         let ident = ServerSettings { ident: vec!["a b".into()], ..Default::default() };
-        assert_eq!(form_problem(&ident).unwrap().setting, "ident");
+        assert_eq!(check_syntax(&ident).unwrap().setting, "ident");
         let owned = BTreeMap::from([("port".to_owned(), "1".to_owned())]);
         let owned = ServerSettings { parameters: owned, ..Default::default() };
-        assert_eq!(form_problem(&owned).unwrap().setting, "port");
+        assert_eq!(check_syntax(&owned).unwrap().setting, "port");
     }
 }

@@ -7,14 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_agent::driver::{Error, Rewound};
-use quorate_domain::desired::FollowDuty;
-use quorate_domain::lineage::Relation;
+use quorate_agent::driver::{Error, RewindOutcome};
+use quorate_domain::desired::StandbyDuty;
+use quorate_domain::lineage::WalRelation;
 use quorate_domain::record::DataMark;
 use quorate_host::clock::{BootClock, Clock};
 use quorate_postgres::layout::Layout;
 use quorate_postgres::os_user::OsUser;
-use quorate_postgres::rewind::{self, Outcome};
+use quorate_postgres::rewind::{self, PgRewindOutcome};
 use quorate_postgres::{controldata, history};
 use quorate_types::{Epoch, Lsn};
 use tokio::sync::watch;
@@ -24,40 +24,42 @@ use crate::error::{self, Result, timed_out};
 use crate::{PgDatabase, blocking, disk_space, lock};
 
 /// Timeout for crash recovery and for the rewind, each.
-const REWIND: Duration = Duration::from_secs(3600);
+const REWIND_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout for a canceled rewind to finish.
-const END: Duration = Duration::from_secs(5);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tracks whether the stopped data directory is being changed by a task that may outlive its
 /// caller.
 #[derive(Clone)]
-pub(super) struct Turning(Arc<watch::Sender<bool>>);
+pub(super) struct DataDirChange(Arc<watch::Sender<bool>>);
 
-impl Default for Turning {
+impl Default for DataDirChange {
     fn default() -> Self {
         Self(Arc::new(watch::Sender::new(false)))
     }
 }
 
-impl Turning {
+impl DataDirChange {
     /// Waits for a canceled change to finish. Until then the state of the data directory is
     /// unknown.
-    pub(super) async fn ended(&self) -> Result<()> {
-        let mut turning = self.0.subscribe();
-        let ended = tokio::time::timeout(END, turning.wait_for(|turning| !turning)).await;
-        ended.map(drop).map_err(|_| timed_out("the end of a rewind", END))
+    pub(super) async fn finished(&self) -> Result<()> {
+        let mut in_progress = self.0.subscribe();
+        let ended =
+            tokio::time::timeout(CANCEL_TIMEOUT, in_progress.wait_for(|in_progress| !in_progress))
+                .await;
+        ended.map(drop).map_err(|_| timed_out("the end of a rewind", CANCEL_TIMEOUT))
     }
 
-    pub(super) fn begin(&self) -> Under {
+    pub(super) fn begin(&self) -> DataDirChangeGuard {
         self.0.send_replace(true);
-        Under(self.0.clone())
+        DataDirChangeGuard(self.0.clone())
     }
 }
 
 /// Marks the change as finished on drop, whatever its outcome.
-pub(super) struct Under(Arc<watch::Sender<bool>>);
+pub(super) struct DataDirChangeGuard(Arc<watch::Sender<bool>>);
 
-impl Drop for Under {
+impl Drop for DataDirChangeGuard {
     fn drop(&mut self) {
         self.0.send_replace(false);
     }
@@ -65,59 +67,59 @@ impl Drop for Under {
 
 impl PgDatabase {
     /// See [`quorate_agent::driver::Database::may_rewind`].
-    pub(super) async fn may_rewind(&self, duty: &FollowDuty) -> Result<()> {
+    pub(super) async fn may_rewind(&self, duty: &StandbyDuty) -> Result<()> {
         // Read this now, because the record changes once the rewind starts.
         let foreign = self.load_record().await?.is_some_and(|r| r.data == DataMark::Foreign);
-        lock(&self.memory).foreign = foreign;
+        lock(&self.state).foreign = foreign;
         self.await_primary(duty, true).await.map(drop)
     }
 
     /// See [`crate::agent::driver::Database::prepare_rewind`]. This also runs in a task: copying
     /// the WAL runs to completion, and nothing else touches the directory until then.
-    pub(super) async fn prepare_rewind(&self, duty: &FollowDuty) -> Result<Option<String>> {
-        self.refuse_running()?;
-        self.turning.ended().await?;
-        self.prepare().await?;
+    pub(super) async fn prepare_rewind(&self, duty: &StandbyDuty) -> Result<Option<String>> {
+        self.ensure_stopped()?;
+        self.rewind_task.finished().await?;
+        self.prepare_dirs().await?;
         let settings = &self.settings;
-        let place = self.await_primary(duty, true).await?;
-        self.check_foreign(place.system_id).await?;
+        let primary = self.await_primary(duty, true).await?;
+        self.check_system_id(primary.system_id).await?;
         let control = controldata::read(&self.binaries, &self.user, &settings.layout.pgdata)
             .await
             .map_err(error::control)?;
         let own = control.newest_timeline().epoch();
         let record = self.load_record().await?;
         let foreign =
-            lock(&self.memory).foreign || record.is_some_and(|r| r.data == DataMark::Foreign);
-        if foreign && let Some(why) = self.doubtful(duty, own).await? {
-            return Ok(Some(why));
+            lock(&self.state).foreign || record.is_some_and(|r| r.data == DataMark::Foreign);
+        if foreign && let Some(cause) = self.foreign_timeline_problem(duty, own).await? {
+            return Ok(Some(cause));
         }
         let diverged_at = match duty.lineage.relation(own, Lsn(u64::MAX)) {
-            Relation::Diverged { common } => Some(common),
-            Relation::Prefix => None,
+            WalRelation::Diverged { common } => Some(common),
+            WalRelation::Prefix => None,
         };
-        let job = rewind::Job {
+        let job = rewind::RewindJob {
             source: self.source(&duty.address, crate::REWIND_USER).await?,
-            expected: place.system_id,
+            system_id: primary.system_id,
             diverged_at,
             lineage: duty.lineage.0.iter().map(|e| e.epoch.timeline()).collect(),
             foreign,
-            deadline: REWIND,
+            timeout: REWIND_TIMEOUT,
             at: BootClock.wall(),
         };
         // Dropping this future drops the sender, which stops the running program.
-        let (_asked, stop) = watch::channel(());
-        let turning = self.turning.begin();
+        let (_cancel_guard, stop) = watch::channel(());
+        let change_guard = self.rewind_task.begin();
         let (binaries, user, layout) =
             (self.binaries.clone(), self.user.clone(), settings.layout.clone());
         let wanted = job.clone();
         let task = tokio::spawn(async move {
-            let _turning = turning;
-            let (places, owner) = (layout.clone(), user.clone());
-            let free = move || disk_space::free_wal_disk(&places, &places.pgdata, &owner);
+            let _change_guard = change_guard;
+            let (dirs, owner) = (layout.clone(), user.clone());
+            let free = move || disk_space::free_wal_disk(&dirs, &dirs.pgdata, &owner);
             blocking(free).await?.map_err(error::file)?;
             let ready = rewind::prepare(&binaries, &user, &layout, &wanted, &stop).await;
             if !matches!(ready, Ok(Ok(_))) {
-                give_back(&layout, &user).await;
+                restore_wal_disk(&layout, &user).await;
             }
             ready.map_err(error::rewind)
         });
@@ -126,80 +128,90 @@ impl PgDatabase {
             .map_err(|e| Error::Failed(format!("the rewind was not prepared: {e}")))??;
         Ok(match ready {
             Ok(ready) => {
-                lock(&self.memory).ready_to_turn = Some((duty.epoch, job, ready));
+                lock(&self.state).prepared_rewind = Some((duty.epoch, job, ready));
                 None
             }
-            Err(why) => Some(why),
+            Err(cause) => Some(cause),
         })
     }
 
-    pub(super) async fn rewind(&self, duty: &FollowDuty) -> Result<Rewound> {
-        let prepared = lock(&self.memory).ready_to_turn.take();
+    pub(super) async fn rewind(&self, duty: &StandbyDuty) -> Result<RewindOutcome> {
+        let prepared = lock(&self.state).prepared_rewind.take();
         let prepared = match prepared.filter(|(epoch, ..)| *epoch == duty.epoch) {
             Some(prepared) => Some(prepared),
             None => match self.prepare_rewind(duty).await {
-                Ok(None) => lock(&self.memory).ready_to_turn.take(),
-                Ok(Some(why)) => return Ok(Rewound::Impossible { why }),
-                Err(Error::NotReady(why)) => return Ok(Rewound::Untouched { why }),
+                Ok(None) => lock(&self.state).prepared_rewind.take(),
+                Ok(Some(cause)) => return Ok(RewindOutcome::Impossible { reason: cause }),
+                Err(Error::NotReady(cause)) => {
+                    return Ok(RewindOutcome::Untouched { reason: cause });
+                }
                 Err(error) => return Err(error),
             },
         };
         let Some((_, job, ready)) = prepared else {
-            return Ok(Rewound::Untouched { why: "it is not prepared".to_owned() });
+            return Ok(RewindOutcome::Untouched { reason: "it is not prepared".to_owned() });
         };
-        self.refuse_running()?;
-        self.turning.ended().await?;
-        let (_asked, stop) = watch::channel(());
-        let turning = self.turning.begin();
+        self.ensure_stopped()?;
+        self.rewind_task.finished().await?;
+        let (_cancel_guard, stop) = watch::channel(());
+        let change_guard = self.rewind_task.begin();
         let (binaries, user, layout) =
             (self.binaries.clone(), self.user.clone(), self.settings.layout.clone());
-        let memory = self.memory.clone();
+        let memory = self.state.clone();
         let task = tokio::spawn(async move {
-            let _turning = turning;
-            let outcome = rewind::turn(&binaries, &user, &layout, &job, ready, stop).await;
+            let _change_guard = change_guard;
+            let outcome = rewind::execute(&binaries, &user, &layout, &job, ready, stop).await;
             // The caller may be gone. Record the change here, so that a modified directory is not
             // mistaken for the original.
             let untouched = matches!(
                 outcome,
-                Ok(Outcome::NotRequired
-                    | Outcome::NotBegun { .. }
-                    | Outcome::Failed { touched: false, .. })
+                Ok(PgRewindOutcome::NotRequired
+                    | PgRewindOutcome::NotStarted { .. }
+                    | PgRewindOutcome::Failed { modified: false, .. })
             );
-            lock(&memory).turned = !untouched;
+            lock(&memory).rewind_changed_data = !untouched;
             // Do this whatever the outcome: the member continues with this data or with a clone.
-            give_back(&layout, &user).await;
+            restore_wal_disk(&layout, &user).await;
             outcome.map_err(error::rewind)
         });
         let outcome = task
             .await
             .map_err(|e| Error::Failed(format!("the rewind was not finished: {e}")))??;
-        lock(&self.memory).turned = false;
+        lock(&self.state).rewind_changed_data = false;
         Ok(match outcome {
-            Outcome::Rewound { diverged_at, timeline, saved } => {
+            PgRewindOutcome::Rewound { diverged_at, timeline, saved } => {
                 info!(%diverged_at, %timeline, ?saved, "the data directory is rewound");
-                self.prune();
-                Rewound::Done
+                self.prune_set_aside();
+                RewindOutcome::Done
             }
-            Outcome::NotBegun { reason } => Rewound::Untouched { why: reason },
+            PgRewindOutcome::NotStarted { reason } => RewindOutcome::Untouched { reason },
             // The rewind was requested because the lineages differ. If `pg_rewind` disagrees, the
             // directory is not what it appears to be.
-            Outcome::NotRequired => {
-                Rewound::Impossible { why: "pg_rewind sees no divergence".to_owned() }
+            PgRewindOutcome::NotRequired => {
+                RewindOutcome::Impossible { reason: "pg_rewind sees no divergence".to_owned() }
             }
-            Outcome::Failed { reason, touched: true } => Rewound::Impossible { why: reason },
+            PgRewindOutcome::Failed { reason, modified: true } => {
+                RewindOutcome::Impossible { reason }
+            }
             // If the source no longer responds as the primary, that is the cause whatever the
             // message says, and a primary may be available again soon.
-            Outcome::Failed { reason, touched: false } => match self.primary_position(duty).await {
-                Ok(_) => Rewound::Impossible { why: reason },
-                Err(error) => Rewound::Untouched { why: format!("{reason}; {error}") },
-            },
+            PgRewindOutcome::Failed { reason, modified: false } => {
+                match self.primary_lsn(duty).await {
+                    Ok(_) => RewindOutcome::Impossible { reason },
+                    Err(error) => RewindOutcome::Untouched { reason: format!("{reason}; {error}") },
+                }
+            }
         })
     }
 
     /// Returns why a directory on a timeline that was never granted cannot be rewound. `pg_rewind`
     /// finds the divergence point by timeline ID, so it would find the wrong point if a foreign ID
     /// has since been granted as an epoch.
-    async fn doubtful(&self, duty: &FollowDuty, own: Epoch) -> Result<Option<String>> {
+    async fn foreign_timeline_problem(
+        &self,
+        duty: &StandbyDuty,
+        own: Epoch,
+    ) -> Result<Option<String>> {
         let wal = self.settings.layout.wal_dir();
         let read = blocking(move || history::read(&wal, own.timeline())).await?;
         let history = read.map_err(|e| Error::Failed(e.to_string()))?;
@@ -216,10 +228,10 @@ impl PgDatabase {
 }
 
 /// Moves displaced WAL back to its own disk.
-async fn give_back(layout: &Layout, user: &OsUser) {
+async fn restore_wal_disk(layout: &Layout, user: &OsUser) {
     let (layout, user) = (layout.clone(), user.clone());
-    let back = blocking(move || disk_space::return_wal(&layout, &user)).await;
-    if let Err(error) = back.and_then(|back| back.map_err(error::file)) {
+    let result = blocking(move || disk_space::move_wal_back(&layout, &user)).await;
+    if let Err(error) = result.and_then(|result| result.map_err(error::file)) {
         warn!(%error, "the WAL is not on its own disk again");
     }
 }

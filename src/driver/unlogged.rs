@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use quorate_postgres::connect;
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 
 use crate::error::{self, Result};
 use crate::{PgDatabase, lock};
@@ -57,20 +57,21 @@ impl Scan {
 
 impl PgDatabase {
     /// The first few unlogged tables, followed by "and N more" if there are others.
-    pub(super) async fn unlogged_tables(&self, session: &mut Session) -> Result<Vec<String>> {
+    pub(super) async fn unlogged_tables(&self, session: &mut SqlSession) -> Result<Vec<String>> {
         let mut databases = BTreeMap::new();
         for row in session.query(DATABASES).await.map_err(error::sql)? {
             let changes: i64 = row.parse("changes").map_err(error::sql)?;
             databases.insert(row.text("datname").map_err(error::sql)?.to_owned(), changes);
         }
-        let mut scans = lock(&self.memory).life.unlogged.clone();
+        let mut scans = lock(&self.state).process.unlogged.clone();
         scans.retain(|name, _| databases.contains_key(name));
         let mut stale: Vec<(String, i64)> = databases.into_iter().collect();
         stale.retain(|(name, changes)| scans.get(name).is_none_or(|scan| scan.is_stale(*changes)));
         stale.sort_by_key(|(name, _)| scans.get(name).map(|scan| scan.at));
         for (name, changes) in stale.into_iter().take(SCANS_MAX) {
             let at = Instant::now();
-            let found = scan(Session::new(self.target().within(&name), SCAN_TIMEOUT)).await.ok();
+            let found =
+                scan(SqlSession::new(self.target().with_database(&name), SCAN_TIMEOUT)).await.ok();
             let changes = found.is_some().then_some(changes);
             let tables = found.or_else(|| Some(scans.remove(&name)?.tables)).unwrap_or_default();
             scans.insert(name, Scan { at, took: at.elapsed(), changes, tables });
@@ -81,12 +82,12 @@ impl PgDatabase {
         if total > names.len() {
             names.push(format!("and {} more", total - names.len()));
         }
-        lock(&self.memory).life.unlogged = scans;
+        lock(&self.state).process.unlogged = scans;
         Ok(names)
     }
 }
 
-async fn scan(mut session: Session) -> std::result::Result<Tables, connect::Error> {
+async fn scan(mut session: SqlSession) -> std::result::Result<Tables, connect::Error> {
     let mut tables = Tables::default();
     for row in session.query(&format!("{TABLES} LIMIT {NAMES_MAX}")).await? {
         // Names are printed on the operator's terminal.

@@ -5,38 +5,38 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_agent::driver::{Upkeep, UpkeepDuty};
+use quorate_agent::driver::{MaintenanceInput, MaintenanceResult};
 use quorate_domain::alarm::{Alarm, AlarmCode};
 use quorate_domain::specification::{PendingSetting, SettingsReport};
 use quorate_domain::state::SynchronousMode;
 use quorate_postgres::conf::{SLOT_SYNC_MAJOR, syncs_slots};
 use quorate_postgres::connect::{self, Row};
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::status::PrimaryStatus;
 
-use crate::conf::Files;
+use crate::conf::ConfigFiles;
 use crate::error::{self, Result};
-use crate::settings_report::held_alarms;
+use crate::settings_report::blocked_setting_alarms;
 use crate::{PgDatabase, awake, hazards, lock};
 
 /// Interval between checks for weak `synchronous_commit` settings.
-const WEAKENED_EVERY: Duration = Duration::from_secs(30);
+const WEAK_COMMIT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of roles and databases that get their own alarm.
-const WEAKENED_MAX: usize = 12;
+const WEAK_COMMIT_ALARMS_MAX: usize = 12;
 /// Maximum number of names in one message.
 const NAMES_MAX: usize = 8;
 
 /// Cached result of the check for weak `synchronous_commit` settings.
 #[derive(Debug, Default)]
-pub(super) struct Weakened {
-    asked: Option<Instant>,
+pub(super) struct WeakCommitCache {
+    checked_at: Option<Instant>,
     alarms: Vec<Alarm>,
 }
 
 /// Finds weak `synchronous_commit` values in role and database settings (PostgreSQL manual, section
 /// 53.39), ALTER SYSTEM and the operator's own file. With a value below `on`, a commit is
 /// acknowledged before a standby has flushed it (section 20.5.1).
-const WEAKENED: &str = "\
+const WEAK_COMMIT_QUERY: &str = "\
 WITH found AS (
  SELECT CASE WHEN s.setrole <> 0 THEN pg_get_userbyid(s.setrole) END AS role,
   d.datname AS database, split_part(c.text, '=', 2) AS value, false AS in_file
@@ -52,23 +52,23 @@ ORDER BY role NULLS FIRST, database NULLS FIRST, in_file DESC";
 
 /// Lists logical slots and whether standbys should synchronize them. The `failover` column exists
 /// since version 17.
-const LOGICAL: &str = "\
+const LOGICAL_SLOTS_QUERY: &str = "\
 SELECT s.slot_name, coalesce((to_jsonb(s) ->> 'failover')::boolean, false) AS failover
 FROM pg_get_replication_slots() s
 WHERE s.slot_type = 'logical' AND NOT s.temporary
 ORDER BY s.slot_name";
 
 impl PgDatabase {
-    pub(super) async fn maintain(&self, duty: &UpkeepDuty) -> Result<Upkeep> {
+    pub(super) async fn maintain(&self, duty: &MaintenanceInput) -> Result<MaintenanceResult> {
         self.running()?;
-        self.prepare_encryption().await;
-        let mut session = self.take_worker();
+        self.prepare_tls().await;
+        let mut session = self.take_worker_session();
         let status = match session.primary_status().await {
             Ok(status) => status,
             Err(e @ connect::Error::Server { .. }) => {
-                self.unlock().await?;
+                self.recover_from_lockout().await?;
                 if duty.active {
-                    self.let_us_in().await;
+                    self.repair_agent_login().await;
                 }
                 return Err(error::sql(e));
             }
@@ -78,143 +78,150 @@ impl PgDatabase {
             true => Some(session.standby_status().await.map_err(error::sql)?),
             false => None,
         };
-        let mut upkeep = Upkeep::default();
+        let mut result = MaintenanceResult::default();
         let replay = standby.as_ref().and_then(|s| s.replay);
-        self.keep_slots(&mut session, &status, replay, duty, &mut upkeep).await;
+        self.maintain_slots(&mut session, &status, replay, duty, &mut result).await;
 
         let standby_paused = standby.as_ref().is_some_and(|s| s.replay_paused);
         let streams = standby.is_some_and(|s| s.receiver_status.as_deref() == Some("streaming"));
-        let settled = {
-            let memory = lock(&self.memory);
-            let long = memory.life.following.as_ref().is_none_or(|f| !f.is_eager(awake()));
+        let steady_files = {
+            let memory = lock(&self.state);
+            let past_eager_phase =
+                memory.process.following.as_ref().is_none_or(|f| !f.is_eager(awake()));
             // Rapid retries against a primary that is down would flood the server log.
-            let settled = if streams || long { memory.life.settled.clone() } else { None };
+            let steady_files = if streams || past_eager_phase {
+                memory.process.conf_once_streaming.clone()
+            } else {
+                None
+            };
             // The operator's settings may have changed since.
-            let part = memory.life.installed.as_ref().map(Files::server_settings);
-            match (settled, part) {
-                (Some(files), Some(part)) => {
-                    Some(files.with_server_settings(part, self.binaries.major()))
+            let server_settings =
+                memory.process.installed.as_ref().map(ConfigFiles::server_settings);
+            match (steady_files, server_settings) {
+                (Some(files), Some(server_settings)) => {
+                    Some(files.with_server_settings(server_settings, self.binaries.major()))
                 }
-                (settled, _) => settled,
+                (steady_files, _) => steady_files,
             }
         };
-        if let Some(files) = settled {
+        if let Some(files) = steady_files {
             self.reconfigure(&mut session, &files).await?;
-            lock(&self.memory).life.settled = None;
+            lock(&self.state).process.conf_once_streaming = None;
         }
-        upkeep.alarms.extend(self.put_right(&mut session, &status, duty).await?);
+        result.alarms.extend(self.repair_settings(&mut session, &status, duty).await?);
         if !status.in_recovery {
-            upkeep.alarms.extend(self.weakened_commits(&mut session, duty).await?);
-            if duty.spec.synchronous != SynchronousMode::Async && !duty.others.is_empty() {
-                upkeep.alarms.extend(hazards::asynchronous_subscriptions(&mut session).await?);
+            result.alarms.extend(self.weak_commit_alarms(&mut session, duty).await?);
+            if duty.spec.synchronous != SynchronousMode::Async && !duty.peers.is_empty() {
+                result.alarms.extend(hazards::asynchronous_subscriptions(&mut session).await?);
             }
-            upkeep.alarms.extend(hazards::wraparound(&mut session).await?);
+            result.alarms.extend(hazards::wraparound(&mut session).await?);
             let major = self.binaries.major();
-            upkeep.alarms.extend(logical_slots(&mut session, &status, major, duty).await?);
-            upkeep.alarms.extend(self.impostor_alarms());
-            upkeep.alarms.extend(self.canceled_commits().await);
+            result.alarms.extend(logical_slots(&mut session, &status, major, duty).await?);
+            result.alarms.extend(self.impostor_alarms());
+            result.alarms.extend(self.canceled_commits().await);
         }
         match replay {
             Some(replay) => {
-                self.keep_others_slots(&mut session, replay, duty, &mut upkeep).await?;
+                self.mirror_external_slots(&mut session, replay, duty, &mut result).await?;
             }
-            None if !status.in_recovery => self.remember_others_slots(&status).await?,
+            None if !status.in_recovery => self.record_external_slots(&status).await?,
             None => {}
         }
-        upkeep.slots = self.client_slots(&mut session, &status, duty).await?;
-        upkeep.alarms.extend(self.kept_wal(&mut session, &status, replay).await?);
-        upkeep.settings = self.settings_report(&mut session, duty).await?;
+        result.slots = self.client_slots(&mut session, &status, duty).await?;
+        result.alarms.extend(self.wal_retention_alarms(&mut session, &status, replay).await?);
+        result.settings = self.settings_report(&mut session, duty).await?;
         if status.in_recovery && standby_paused {
-            upkeep.restart = self.starved_of_settings(&mut session).await?;
+            result.restart = self.insufficient_setting(&mut session).await?;
         } else if status.in_recovery && !streams {
-            let memory = lock(&self.memory);
-            upkeep.restart = memory.life.following.as_ref().and_then(|f| f.restart_reason(awake()));
+            let memory = lock(&self.state);
+            result.restart =
+                memory.process.following.as_ref().and_then(|f| f.restart_reason(awake()));
         }
         if status.in_recovery {
-            self.follow_passwords().await?;
+            self.adopt_rotated_passwords().await?;
         } else {
             if duty.active {
-                self.renew_passwords(&mut session).await?;
-                upkeep.unlogged_tables = self.unlogged_tables(&mut session).await?;
-                upkeep.alarms.extend(self.keep_logins(&mut session).await?);
+                self.rotate_passwords(&mut session).await?;
+                result.unlogged_tables = self.unlogged_tables(&mut session).await?;
+                result.alarms.extend(self.maintain_logins(&mut session).await?);
             }
-            upkeep.alarms.extend(self.keep_objects(duty, &upkeep.settings));
+            result.alarms.extend(self.maintain_objects(duty, &result.settings));
         }
-        upkeep.alarms.extend(self.settings_alarms(&upkeep.settings, duty));
-        upkeep.alarms.extend(self.system_alarms(duty).await?);
-        upkeep.alarms.extend(self.unreadable_file().await?);
-        upkeep.alarms.extend(self.absent_addresses());
-        upkeep.alarms.extend(self.address_alarm());
-        upkeep.alarms.extend(self.next_start(&mut session).await?);
-        self.worker.put(session);
-        upkeep.notices = lock(&self.memory).notices.drain(..).collect();
-        Ok(upkeep)
+        result.alarms.extend(self.settings_alarms(&result.settings, duty));
+        result.alarms.extend(self.alter_system_alarms(duty).await?);
+        result.alarms.extend(self.unreadable_file().await?);
+        result.alarms.extend(self.listen_address_alarm());
+        result.alarms.extend(self.virtual_ip_alarm());
+        result.alarms.extend(self.restart_alarm(&mut session).await?);
+        self.worker_session.put(session);
+        result.notices = lock(&self.state).notices.drain(..).collect();
+        Ok(result)
     }
 
     /// Reloads the configuration. Returns any errors in the files, in which case PostgreSQL keeps
     /// its previous values.
     pub(super) async fn reload(&self) -> Result<Option<String>> {
         self.running()?;
-        let mut session = self.take_worker();
+        let mut session = self.take_worker_session();
         session.reload().await.map_err(error::sql)?;
         let problems = session.file_problems(self.binaries.major()).await.map_err(error::sql)?;
-        self.worker.put(session);
-        Ok((!problems.is_empty()).then(|| listed(&problems)))
+        self.worker_session.put(session);
+        Ok((!problems.is_empty()).then(|| join_names(&problems)))
     }
 
-    fn settings_alarms(&self, report: &SettingsReport, duty: &UpkeepDuty) -> Vec<Alarm> {
-        let mut alarms: Vec<Alarm> = held_alarms(report).collect();
+    fn settings_alarms(&self, report: &SettingsReport, duty: &MaintenanceInput) -> Vec<Alarm> {
+        let mut alarms: Vec<Alarm> = blocked_setting_alarms(report).collect();
         let one = |p: &PendingSetting| {
-            let (running, wanted) = p.shown_values();
+            let (running, wanted) = p.redacted_values();
             format!("{} from {running} to {wanted}", p.name)
         };
         // A restart would not apply the others.
         let waits = report.pending.iter().filter(|p| p.first.is_empty());
         let names: Vec<String> = waits.map(one).collect();
         if !names.is_empty() {
-            let text = format!("settings wait for a restart of PostgreSQL: {}", listed(&names));
+            let text = format!("settings wait for a restart of PostgreSQL: {}", join_names(&names));
             alarms.push(Alarm::new(AlarmCode::PendingRestart, text));
         }
-        if let Some(why) = self.untried_settings(duty) {
+        if let Some(reason) = self.settings_validation_error(duty) {
             let text = format!(
                 "whether PostgreSQL takes the cluster's parameters is not known, and they are not \
-                 used yet: {why}"
+                 used yet: {reason}"
             );
             alarms.push(Alarm::new(AlarmCode::ParametersRefused, text));
-        } else if let Some(why) = self.refused_settings(duty) {
+        } else if let Some(reason) = self.settings_rejection(duty) {
             let text =
-                format!("the cluster's parameters are refused, the last good ones stay: {why}");
+                format!("the cluster's parameters are refused, the last good ones stay: {reason}");
             alarms.push(Alarm::new(AlarmCode::ParametersRefused, text));
         }
         alarms
     }
 
-    async fn weakened_commits(
+    async fn weak_commit_alarms(
         &self,
-        session: &mut Session,
-        duty: &UpkeepDuty,
+        session: &mut SqlSession,
+        duty: &MaintenanceInput,
     ) -> Result<Vec<Alarm>> {
         if duty.spec.synchronous == SynchronousMode::Async {
             return Ok(Vec::new());
         }
         {
-            let known = &lock(&self.memory).life.weakened;
-            if known.asked.is_some_and(|at| at.elapsed() < WEAKENED_EVERY) {
-                return Ok(known.alarms.clone());
+            let cached = &lock(&self.state).process.weakened;
+            if cached.checked_at.is_some_and(|at| at.elapsed() < WEAK_COMMIT_CHECK_INTERVAL) {
+                return Ok(cached.alarms.clone());
             }
         }
-        let rows = session.query(WEAKENED).await.map_err(error::sql)?;
+        let rows = session.query(WEAK_COMMIT_QUERY).await.map_err(error::sql)?;
         let mut alarms = Vec::new();
-        for row in rows.iter().take(WEAKENED_MAX) {
-            alarms.push(weakened(row).map_err(error::sql)?);
+        for row in rows.iter().take(WEAK_COMMIT_ALARMS_MAX) {
+            alarms.push(weak_commit_alarm(row).map_err(error::sql)?);
         }
-        if rows.len() > WEAKENED_MAX {
-            let more = rows.len() - WEAKENED_MAX;
+        if rows.len() > WEAK_COMMIT_ALARMS_MAX {
+            let more = rows.len() - WEAK_COMMIT_ALARMS_MAX;
             let text = format!("{more} more roles and databases weaken their commits");
-            alarms.push(Alarm::about(AlarmCode::WeakenedCommits, "others", text));
+            alarms.push(Alarm::with_subject(AlarmCode::WeakenedCommits, "others", text));
         }
-        lock(&self.memory).life.weakened =
-            Weakened { asked: Some(Instant::now()), alarms: alarms.clone() };
+        lock(&self.state).process.weakened =
+            WeakCommitCache { checked_at: Some(Instant::now()), alarms: alarms.clone() };
         Ok(alarms)
     }
 }
@@ -225,7 +232,7 @@ pub(super) fn quoted(name: &str) -> String {
     format!("\"{}\"", plain.replace('"', "\"\""))
 }
 
-fn weakened(row: &Row) -> std::result::Result<Alarm, connect::Error> {
+fn weak_commit_alarm(row: &Row) -> std::result::Result<Alarm, connect::Error> {
     let (role, database) = (row.optional("role")?, row.optional("database")?);
     let value = row.text("value")?;
     let (subject, command) = match (role, database) {
@@ -249,11 +256,11 @@ fn weakened(row: &Row) -> std::result::Result<Alarm, connect::Error> {
          has them, and a failover can lose them; if that is not meant: {command} \
          synchronous_commit"
     );
-    Ok(Alarm::about(AlarmCode::WeakenedCommits, subject, text))
+    Ok(Alarm::with_subject(AlarmCode::WeakenedCommits, subject, text))
 }
 
 /// Joins names for a message, truncating a long list.
-fn listed(names: &[String]) -> String {
+fn join_names(names: &[String]) -> String {
     let more = names.len().saturating_sub(NAMES_MAX);
     let shown: Vec<_> = names.iter().take(NAMES_MAX).map(String::as_str).collect();
     let shown = shown.join(", ");
@@ -261,18 +268,18 @@ fn listed(names: &[String]) -> String {
 }
 
 async fn logical_slots(
-    session: &mut Session,
+    session: &mut SqlSession,
     status: &PrimaryStatus,
     major: u32,
-    duty: &UpkeepDuty,
+    duty: &MaintenanceInput,
 ) -> Result<Option<Alarm>> {
     let any = status.slots.values().any(|s| !s.physical && !s.temporary);
-    if !any || duty.others.is_empty() {
+    if !any || duty.peers.is_empty() {
         return Ok(None);
     }
     let copied = syncs_slots(major, &duty.spec.parameters);
     let mut names = Vec::new();
-    for row in session.query(LOGICAL).await.map_err(error::sql)? {
+    for row in session.query(LOGICAL_SLOTS_QUERY).await.map_err(error::sql)? {
         if !(copied && row.flag("failover").map_err(error::sql)?) {
             names.push(row.text("slot_name").map_err(error::sql)?.to_owned());
         }
@@ -286,7 +293,7 @@ fn logical_alarm(names: &[String], major: u32, copied: bool) -> Option<Alarm> {
     if names.is_empty() {
         return None;
     }
-    let names = listed(names);
+    let names = join_names(names);
     let text = if major < SLOT_SYNC_MAJOR {
         format!(
             "logical slots are lost with this primary, since PostgreSQL {major} does not copy them \
@@ -314,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_bounded() {
+    fn alarm_text_is_bounded() {
         let names: Vec<_> = (0..1000).map(|n| format!("slot_{n}")).collect();
         for (major, copied) in [(15, false), (17, true), (19, false)] {
             let alarm = logical_alarm(&names, major, copied).unwrap();

@@ -2,11 +2,11 @@
 //!
 //! The archiver query returns one row and runs as often as slot maintenance.
 
-use quorate_agent::steps::slots::ARCHIVE;
+use quorate_agent::steps::slots::ARCHIVE_SLOT;
 use quorate_domain::alarm::{Alarm, AlarmCode};
 use quorate_postgres::connect::{self, Row};
-use quorate_postgres::sql::Session;
-use quorate_postgres::status::{PrimaryStatus, Slot};
+use quorate_postgres::sql::SqlSession;
+use quorate_postgres::status::{PrimaryStatus, ReplicationSlot};
 use quorate_types::Lsn;
 
 use crate::error::{self, Result};
@@ -19,7 +19,7 @@ const SLOTS_MAX: usize = 8;
 
 /// The archiver is failing if its last attempt failed (PostgreSQL manual, section 28.2.12). If it
 /// is not running, as on a standby, the failure is from its last run and is ignored.
-const ARCHIVER: &str = "\
+const ARCHIVER_QUERY: &str = "\
 SELECT last_failed_wal, failed_count::text AS failed,
  to_char(last_failed_time AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS') AS last_failed,
  (current_setting('archive_mode') = CASE WHEN pg_is_in_recovery() THEN 'always'
@@ -28,41 +28,41 @@ SELECT last_failed_wal, failed_count::text AS failed,
 FROM pg_stat_get_archiver()";
 
 impl PgDatabase {
-    pub(super) async fn kept_wal(
+    pub(super) async fn wal_retention_alarms(
         &self,
-        session: &mut Session,
+        session: &mut SqlSession,
         status: &PrimaryStatus,
         replay: Option<Lsn>,
     ) -> Result<Vec<Alarm>> {
         let end = status.flush.or(replay).unwrap_or(Lsn(0));
         // On a primary, the archiver alarm covers the WAL retained for the archive.
-        let told = |s: &&Slot| s.name != ARCHIVE || replay.is_some();
-        let slots = status.slots.values().filter(told);
-        let mut alarms: Vec<Alarm> = slots.filter_map(|s| held(s, end)).collect();
+        let is_reported = |s: &&ReplicationSlot| s.name != ARCHIVE_SLOT || replay.is_some();
+        let slots = status.slots.values().filter(is_reported);
+        let mut alarms: Vec<Alarm> = slots.filter_map(|s| slot_alarm(s, end)).collect();
         alarms.truncate(SLOTS_MAX);
-        alarms.extend(lock(&self.memory).archive.alarms());
-        let rows = session.query(ARCHIVER).await.map_err(error::sql)?;
+        alarms.extend(lock(&self.state).archive.alarms());
+        let rows = session.query(ARCHIVER_QUERY).await.map_err(error::sql)?;
         if let Some(row) = rows.first() {
-            alarms.extend(archiver(row).map_err(error::sql)?);
+            alarms.extend(archiver_alarm(row).map_err(error::sql)?);
         }
         Ok(alarms)
     }
 }
 
-fn held(slot: &Slot, end: Lsn) -> Option<Alarm> {
-    let about = |text| Some(Alarm::about(AlarmCode::SlotHoldsWal, slot.name.clone(), text));
+fn slot_alarm(slot: &ReplicationSlot, end: Lsn) -> Option<Alarm> {
+    let about = |text| Some(Alarm::with_subject(AlarmCode::SlotHoldsWal, slot.name.clone(), text));
     let name = &slot.name;
     if slot.wal_status.as_deref() == Some("lost") {
         return about(format!(
             "slot {name} has lost the WAL that it was to keep: its consumer has to begin anew"
         ));
     }
-    let kept = end.0.saturating_sub(slot.restart?.0);
+    let retained = end.0.saturating_sub(slot.restart_lsn?.0);
     let used = if slot.active_pid.is_some() { "in use" } else { "not in use" };
-    if kept <= SLOT_BYTES_MAX {
+    if retained <= SLOT_BYTES_MAX {
         return None;
     }
-    if name == ARCHIVE {
+    if name == ARCHIVE_SLOT {
         return about(format!(
             "more than {} GiB of WAL are kept since the primary has not archived them: mend its \
              archive_command or the target of that",
@@ -76,7 +76,7 @@ fn held(slot: &Slot, end: Lsn) -> Option<Alarm> {
     ))
 }
 
-fn archiver(row: &Row) -> std::result::Result<Option<Alarm>, connect::Error> {
+fn archiver_alarm(row: &Row) -> std::result::Result<Option<Alarm>, connect::Error> {
     if row.optional("fails")? != Some("true") {
         return Ok(None);
     }
@@ -95,26 +95,26 @@ fn archiver(row: &Row) -> std::result::Result<Option<Alarm>, connect::Error> {
 mod tests {
     use super::*;
 
-    fn slot(restart: Option<u64>, wal_status: &str) -> Slot {
-        Slot {
+    fn slot(restart: Option<u64>, wal_status: &str) -> ReplicationSlot {
+        ReplicationSlot {
             name: "quorate_b".to_owned(),
             physical: true,
             temporary: false,
             active_pid: None,
-            restart: restart.map(Lsn),
+            restart_lsn: restart.map(Lsn),
             wal_status: Some(wal_status.to_owned()),
             holds_xmin: false,
         }
     }
 
     #[test]
-    fn slots_that_keep_much_or_have_lost_it() {
+    fn large_or_lost_slots_raise_alarms() {
         let end = Lsn(9 << 30);
-        assert_eq!(held(&slot(Some(5 << 30), "extended"), end), None);
-        assert_eq!(held(&slot(None, "reserved"), end), None);
-        let much = held(&slot(Some((5 << 30) - 1), "extended"), end).unwrap();
+        assert_eq!(slot_alarm(&slot(Some(5 << 30), "extended"), end), None);
+        assert_eq!(slot_alarm(&slot(None, "reserved"), end), None);
+        let much = slot_alarm(&slot(Some((5 << 30) - 1), "extended"), end).unwrap();
         assert!(much.subject == "quorate_b" && much.text.contains("4 GiB"), "{much:?}");
-        let lost = held(&slot(None, "lost"), end).unwrap();
+        let lost = slot_alarm(&slot(None, "lost"), end).unwrap();
         assert!(lost.text.contains("has lost"), "{lost:?}");
     }
 }

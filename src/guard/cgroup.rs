@@ -43,7 +43,7 @@ impl Cgroup {
     }
 
     /// Moves process `pid` into the cgroup. Its future children inherit the cgroup.
-    pub fn enter(&self, pid: i32) -> io::Result<()> {
+    pub fn add_process(&self, pid: i32) -> io::Result<()> {
         let mut procs = File::options().write(true).open(self.dir.join("cgroup.procs"))?;
         procs.write_all(pid.to_string().as_bytes())
     }
@@ -53,12 +53,12 @@ impl Cgroup {
         (&self.kill).write_all(b"1")
     }
 
-    pub fn watch(&self) -> io::Result<Watcher> {
+    pub fn spawn_watcher(&self) -> io::Result<CgroupWatcher> {
         let guard = sys::pidfd_open(i32::try_from(std::process::id()).map_err(io::Error::other)?)?;
         // SAFETY: the guard has one thread.
         match unsafe { sys::fork_with(0) }? {
             Forked::Child => self.run_watcher(&guard),
-            Forked::Parent(pid, pidfd) => Ok(Watcher { pid, pidfd }),
+            Forked::Parent(pid, pidfd) => Ok(CgroupWatcher { pid, pidfd }),
         }
     }
 
@@ -79,8 +79,8 @@ impl Cgroup {
         close(3, low - 1);
         close(low + 1, high - 1);
         close(high + 1, i32::MAX);
-        let end_of_time = quorate_types::BootTime::from_nanos(u64::MAX);
-        while !sys::wait_readable(guard.as_fd(), end_of_time) {}
+        let no_deadline = quorate_types::BootTime::from_nanos(u64::MAX);
+        while !sys::wait_readable(guard.as_fd(), no_deadline) {}
         init::exit(i32::from(self.kill().is_err()))
     }
 }
@@ -102,19 +102,19 @@ pub fn is_populated(events: &File) -> io::Result<bool> {
 }
 
 /// The process that writes to `cgroup.kill` when the guard dies. It is killed on drop.
-pub struct Watcher {
+pub struct CgroupWatcher {
     pid: i32,
     pidfd: OwnedFd,
 }
 
-impl Watcher {
+impl CgroupWatcher {
     /// Returns a pidfd that becomes readable when the watcher exits.
     pub fn pidfd(&self) -> BorrowedFd<'_> {
         self.pidfd.as_fd()
     }
 }
 
-impl Drop for Watcher {
+impl Drop for CgroupWatcher {
     fn drop(&mut self) {
         let _ = sys::pidfd_send_signal(self.pidfd.as_fd(), libc::SIGKILL);
         sys::wait_child(self.pid, true);

@@ -20,20 +20,20 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
 use crate::daemon::exit_code;
-use crate::proof::{self, Proof, ProofError};
+use crate::proof::{self, ProofError, TreeExitProof};
 use crate::protocol::{EVENT_ID, PACKET_BYTES_MAX, Reply, Request};
-use crate::refusal::Refusal;
+use crate::refusal::GuardRefusal;
 use crate::spec::StartSpec;
-use crate::status::{FencingKind, Status, TreeState};
+use crate::status::{FencingKind, GuardStatus, TreeState};
 use crate::{LOG_FILE, SOCKET_FILE, cgroup, socket};
 
 /// Timeout for the reply to a request.
-const REQUEST_WAIT: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a start request, which includes writing the guard's record to disk and executing the
 /// program.
-const START_WAIT: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between checks of whether a cgroup is empty.
-const CGROUP_POLL: Duration = Duration::from_millis(5);
+const CGROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The guard's log file is truncated when it exceeds this size, in bytes. A guard writes only a few
 /// lines.
 const LOG_BYTES_MAX: u64 = 256 * 1024;
@@ -45,7 +45,7 @@ const REPLY_BYTES_MAX: usize = 4096;
 pub enum Error {
     /// The guard refused the request.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] GuardRefusal),
     /// The request timed out. The guard may or may not have executed it.
     #[error("the guard did not answer within {after:?}")]
     TimedOut { after: Duration },
@@ -88,18 +88,18 @@ fn io_error(what: &'static str) -> impl FnOnce(io::Error) -> Error {
     move |source| Error::Io { what, source }
 }
 
-type Answer = (Reply, Option<OwnedFd>);
-type Pending = Option<BTreeMap<u32, oneshot::Sender<Answer>>>;
+type ReplyWithFd = (Reply, Option<OwnedFd>);
+type PendingRequests = Option<BTreeMap<u32, oneshot::Sender<ReplyWithFd>>>;
 
 /// State shared between requests and the reader task.
-struct Shared {
+struct ClientState {
     fd: AsyncFd<OwnedFd>,
     /// Requests awaiting a reply. `None` once the connection is lost.
-    pending: Mutex<Pending>,
+    pending: Mutex<PendingRequests>,
     tree: watch::Sender<TreeState>,
     next_id: AtomicU32,
     /// Set when the guard reports the tree as empty. It remains valid after the connection is lost.
-    ended: AtomicBool,
+    tree_exited: AtomicBool,
     proof: Mutex<Option<(FencingKind, Arc<AsyncFd<OwnedFd>>)>>,
 }
 
@@ -109,9 +109,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Aborts the reader task when the last client is dropped.
-struct Reader(tokio::task::JoinHandle<()>);
+struct ReaderTask(tokio::task::JoinHandle<()>);
 
-impl Drop for Reader {
+impl Drop for ReaderTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -122,8 +122,8 @@ impl Drop for Reader {
 #[derive(Clone)]
 pub struct GuardClient {
     guard_id: GuardId,
-    shared: Arc<Shared>,
-    _reader: Arc<Reader>,
+    shared: Arc<ClientState>,
+    _reader: Arc<ReaderTask>,
 }
 
 impl GuardClient {
@@ -134,13 +134,13 @@ impl GuardClient {
         run_dir: &Path,
         deadline: Duration,
     ) -> Result<GuardClient, Error> {
-        match timeout(deadline, Self::spawn_now(binary, run_dir)).await {
+        match timeout(deadline, Self::spawn_inner(binary, run_dir)).await {
             Ok(result) => result,
             Err(_) => Err(Error::TimedOut { after: deadline }),
         }
     }
 
-    async fn spawn_now(binary: &Path, run_dir: &Path) -> Result<GuardClient, Error> {
+    async fn spawn_inner(binary: &Path, run_dir: &Path) -> Result<GuardClient, Error> {
         let mut random = [0u8; 16];
         getrandom::fill(&mut random).map_err(|e| Error::Io {
             what: "drawing a guard id",
@@ -172,7 +172,7 @@ impl GuardClient {
             Some(exit_code::EARLIER_TREE) => return Err(Error::EarlierTree { log }),
             code => return Err(Error::NotStarted { code, log }),
         }
-        match Self::attach_now(run_dir).await? {
+        match Self::attach_inner(run_dir).await? {
             Some(client) if client.guard_id == guard_id => Ok(client),
             Some(_) => Err(Error::AnotherGuard { run_dir: run_dir.to_owned() }),
             None => Err(Error::NotStarted { code: None, log }),
@@ -182,13 +182,13 @@ impl GuardClient {
     /// Connects to the guard in `run_dir`, displacing any previous client. Returns `None` if no
     /// guard is running. Use [`prove_empty`] to check for leftover processes.
     pub async fn attach(run_dir: &Path, deadline: Duration) -> Result<Option<GuardClient>, Error> {
-        match timeout(deadline, Self::attach_now(run_dir)).await {
+        match timeout(deadline, Self::attach_inner(run_dir)).await {
             Ok(result) => result,
             Err(_) => Err(Error::TimedOut { after: deadline }),
         }
     }
 
-    async fn attach_now(run_dir: &Path) -> Result<Option<GuardClient>, Error> {
+    async fn attach_inner(run_dir: &Path) -> Result<Option<GuardClient>, Error> {
         let fd = match socket::connect(&run_dir.join(SOCKET_FILE)) {
             Ok(fd) => fd,
             Err(e)
@@ -201,18 +201,18 @@ impl GuardClient {
             }
             Err(e) => return Err(io_error("connecting to the guard")(e)),
         };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ClientState {
             // SAFETY: an `OwnedFd` holds one descriptor, which stays open for its whole lifetime.
             fd: unsafe { AsyncFd::register(fd) }
                 .map_err(|e| io_error("watching the guard's socket")(e.into()))?,
             pending: Mutex::new(Some(BTreeMap::new())),
             tree: watch::Sender::new(TreeState::Idle),
             next_id: AtomicU32::new(EVENT_ID),
-            ended: AtomicBool::new(false),
+            tree_exited: AtomicBool::new(false),
             proof: Mutex::new(None),
         });
-        let reader = Arc::new(Reader(tokio::spawn(read_replies(shared.clone()))));
-        let status = match shared.request(Request::Status, REQUEST_WAIT).await? {
+        let reader = Arc::new(ReaderTask(tokio::spawn(read_replies(shared.clone()))));
+        let status = match shared.request(Request::Status, REQUEST_TIMEOUT).await? {
             (Reply::Status(status), _) => *status,
             _ => return Err(Error::Protocol),
         };
@@ -230,9 +230,9 @@ impl GuardClient {
     /// Starts the process tree and waits until the postmaster has been executed. A guard starts
     /// only one tree. After a refusal, the start can be retried if [`GuardClient::status`] reports
     /// `Idle`.
-    pub async fn start(&self, spec: &StartSpec) -> Result<Status, Error> {
+    pub async fn start(&self, spec: &StartSpec) -> Result<GuardStatus, Error> {
         let request = Request::Start(Box::new(spec.clone()));
-        let status = match self.shared.request(request, START_WAIT).await? {
+        let status = match self.shared.request(request, START_TIMEOUT).await? {
             (Reply::Status(status), _) => *status,
             _ => return Err(Error::Protocol),
         };
@@ -243,7 +243,7 @@ impl GuardClient {
     /// Extends the kernel timer to `deadline`, at which the whole tree is killed. Returns the
     /// deadline now in force.
     pub async fn arm(&self, deadline: BootTime) -> Result<BootTime, Error> {
-        match self.shared.request(Request::Arm(deadline), REQUEST_WAIT).await? {
+        match self.shared.request(Request::Arm(deadline), REQUEST_TIMEOUT).await? {
             (Reply::Armed(in_force), _) => Ok(in_force),
             _ => Err(Error::Protocol),
         }
@@ -254,14 +254,14 @@ impl GuardClient {
         self.expect_done(Request::Signal(sig)).await
     }
 
-    /// Kills every process of the tree. Use [`GuardClient::empty`] to wait until they have exited.
+    /// Kills every process of the tree. Use [`GuardClient::wait_empty`] to wait until they have exited.
     pub async fn kill(&self) -> Result<(), Error> {
         self.expect_done(Request::Kill).await
     }
 
     /// Queries the status of the guard and its process tree.
-    pub async fn status(&self) -> Result<Status, Error> {
-        match self.shared.request(Request::Status, REQUEST_WAIT).await? {
+    pub async fn status(&self) -> Result<GuardStatus, Error> {
+        match self.shared.request(Request::Status, REQUEST_TIMEOUT).await? {
             (Reply::Status(status), _) => Ok(*status),
             _ => Err(Error::Protocol),
         }
@@ -273,7 +273,7 @@ impl GuardClient {
     }
 
     async fn expect_done(&self, request: Request) -> Result<(), Error> {
-        match self.shared.request(request, REQUEST_WAIT).await? {
+        match self.shared.request(request, REQUEST_TIMEOUT).await? {
             (Reply::Done, _) => Ok(()),
             _ => Err(Error::Protocol),
         }
@@ -288,23 +288,23 @@ impl GuardClient {
     /// Waits up to `deadline` for proof that every process of the tree has exited. This queries the
     /// kernel, so it works without the guard. The tree of a guard that has started nothing is
     /// empty.
-    pub async fn empty(&self, deadline: Duration) -> Result<(), Error> {
-        match timeout(deadline, self.empty_now()).await {
+    pub async fn wait_empty(&self, deadline: Duration) -> Result<(), Error> {
+        match timeout(deadline, self.wait_empty_inner()).await {
             Ok(result) => result,
             Err(_) => Err(Error::NotEmpty { after: deadline }),
         }
     }
 
-    async fn empty_now(&self) -> Result<(), Error> {
-        if self.shared.ended.load(Ordering::Acquire) {
+    async fn wait_empty_inner(&self) -> Result<(), Error> {
+        if self.shared.tree_exited.load(Ordering::Acquire) {
             return Ok(());
         }
-        let held = lock(&self.shared.proof).clone();
-        let held = match held {
-            Some(held) => Some(held),
+        let exit_proof = lock(&self.shared.proof).clone();
+        let exit_proof = match exit_proof {
+            Some(exit_proof) => Some(exit_proof),
             None => self.fetch_proof().await?,
         };
-        match held {
+        match exit_proof {
             None => Ok(()),
             Some((FencingKind::PidNamespace, pidfd)) => {
                 pidfd
@@ -318,7 +318,7 @@ impl GuardClient {
                 let events = events.get_ref().try_clone().map_err(io_error("cgroup.events"))?;
                 let events = File::from(events);
                 while cgroup::is_populated(&events).map_err(io_error("cgroup.events"))? {
-                    tokio::time::sleep(CGROUP_POLL).await;
+                    tokio::time::sleep(CGROUP_POLL_INTERVAL).await;
                 }
                 Ok(())
             }
@@ -337,11 +337,11 @@ impl GuardClient {
     /// Fetches and caches the descriptor used to prove that the tree is empty. Returns `None` if it
     /// is already empty.
     async fn fetch_proof(&self) -> Result<Option<(FencingKind, Arc<AsyncFd<OwnedFd>>)>, Error> {
-        let (kind, fd) = match self.shared.request(Request::PidFd, REQUEST_WAIT).await {
+        let (kind, fd) = match self.shared.request(Request::PidFd, REQUEST_TIMEOUT).await {
             Ok((Reply::PidFd(kind), Some(fd))) => (kind, fd),
-            Err(Error::Refused(Refusal::NotRunning)) => return Ok(None),
-            Err(Error::Refused(Refusal::TreeEnded)) => {
-                self.shared.ended.store(true, Ordering::Release);
+            Err(Error::Refused(GuardRefusal::NotRunning)) => return Ok(None),
+            Err(Error::Refused(GuardRefusal::TreeEnded)) => {
+                self.shared.tree_exited.store(true, Ordering::Release);
                 return Ok(None);
             }
             Ok(_) => return Err(Error::Protocol),
@@ -369,12 +369,12 @@ fn open_log(path: &Path) -> io::Result<File> {
 }
 
 /// Removes a request from the pending map when it completes, times out or is canceled.
-struct Waiting<'a> {
-    shared: &'a Shared,
+struct PendingRequestGuard<'a> {
+    shared: &'a ClientState,
     id: u32,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for PendingRequestGuard<'_> {
     fn drop(&mut self) {
         if let Some(pending) = lock(&self.shared.pending).as_mut() {
             pending.remove(&self.id);
@@ -382,10 +382,10 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl Shared {
+impl ClientState {
     /// Sends a request without waiting for other pending ones, then waits for its reply. A refusal
     /// is returned as an error.
-    async fn request(&self, request: Request, wait: Duration) -> Result<Answer, Error> {
+    async fn request(&self, request: Request, wait: Duration) -> Result<ReplyWithFd, Error> {
         let id = loop {
             match self.next_id.fetch_add(1, Ordering::Relaxed) {
                 EVENT_ID => {}
@@ -399,7 +399,7 @@ impl Shared {
         }
         let (sender, receiver) = oneshot::channel();
         lock(&self.pending).as_mut().ok_or(Error::Lost)?.insert(id, sender);
-        let _waiting = Waiting { shared: self, id };
+        let _waiting = PendingRequestGuard { shared: self, id };
         let answer = timeout(wait, async {
             match self.send(&packet).await {
                 // The sender is dropped when the connection closes.
@@ -416,11 +416,11 @@ impl Shared {
         }
     }
 
-    fn learn(&self, tree: TreeState) {
+    fn update_tree_state(&self, tree: TreeState) {
         if let TreeState::Empty(_) = tree {
-            self.ended.store(true, Ordering::Release);
+            self.tree_exited.store(true, Ordering::Release);
         }
-        self.tree.send_if_modified(|known| std::mem::replace(known, tree) != tree);
+        self.tree.send_if_modified(|current| std::mem::replace(current, tree) != tree);
     }
 
     async fn send(&self, packet: &[u8]) -> io::Result<()> {
@@ -430,25 +430,25 @@ impl Shared {
 }
 
 /// Dispatches replies to pending requests until the connection closes.
-async fn read_replies(shared: Arc<Shared>) {
+async fn read_replies(shared: Arc<ClientState>) {
     let mut buf = vec![0u8; REPLY_BYTES_MAX];
     loop {
         let read = |fd: &OwnedFd| socket::recv_with_fd(fd.as_fd(), &mut buf);
-        let (n, passed) = match shared.fd.async_io(Interest::READABLE, read).await {
-            Ok((n, passed)) if n > 0 => (n, passed),
+        let (n, passed_fd) = match shared.fd.async_io(Interest::READABLE, read).await {
+            Ok((n, passed_fd)) if n > 0 => (n, passed_fd),
             _ => break,
         };
         // Skip messages from a newer guard that this client cannot decode.
         let Ok((id, reply)) = Reply::decode(buf.get(..n).unwrap_or_default()) else { continue };
         match &reply {
-            Reply::Event(tree) => shared.learn(*tree),
-            Reply::Status(status) => shared.learn(status.tree),
+            Reply::Event(tree) => shared.update_tree_state(*tree),
+            Reply::Status(status) => shared.update_tree_state(status.tree),
             _ => {}
         }
-        let waiting = lock(&shared.pending).as_mut().and_then(|pending| pending.remove(&id));
-        if let Some(waiting) = waiting {
+        let sender = lock(&shared.pending).as_mut().and_then(|pending| pending.remove(&id));
+        if let Some(sender) = sender {
             // The receiver is gone if the request timed out.
-            let _ = waiting.send((reply, passed));
+            let _ = sender.send((reply, passed_fd));
         }
     }
     *lock(&shared.pending) = None;
@@ -462,7 +462,7 @@ pub async fn prove_empty(
     run_dir: &Path,
     kill: bool,
     deadline: Duration,
-) -> Result<Proof, ProofError> {
+) -> Result<TreeExitProof, ProofError> {
     let dir = run_dir.to_owned();
     // The blocking task enforces the deadline.
     let task = tokio::task::spawn_blocking(move || proof::prove(&dir, kill, deadline));

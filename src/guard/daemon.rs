@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::{Flock, FlockArg};
 use quorate_types::GuardId;
 
-use crate::server::Guard;
+use crate::server::GuardServer;
 use crate::{init, sys};
 
 /// Exit codes of the process that launches the guard. 0 means that the guard is ready.
@@ -29,13 +29,13 @@ pub mod exit_code {
 /// Returns an exit code. The calling process returns as soon as the guard is ready in its own
 /// process and session. The guard process returns when the guard exits.
 pub fn main(args: &[OsString]) -> i32 {
-    let Some((run_dir, guard_id)) = parse(args) else {
+    let Some((run_dir, guard_id)) = parse_args(args) else {
         sys::log("usage: hanode guard --run-dir ABSOLUTE-DIRECTORY --guard-id 32-HEX-DIGITS");
         return exit_code::USAGE;
     };
     // `hanode` excludes its memory from core dumps, and its children inherit that setting. Restore
     // the default: these processes hold no node secret, and a PostgreSQL core dump is useful.
-    if let Err(e) = std::fs::write(crate::DUMP_FILTER, crate::DUMP_USUAL) {
+    if let Err(e) = std::fs::write(crate::DUMP_FILTER, crate::DEFAULT_DUMP_FILTER) {
         sys::log(&format!("core dumps: {e}"));
     }
     // Close descriptors leaked by the parent, which would otherwise stay open for a long time.
@@ -60,7 +60,7 @@ pub fn main(args: &[OsString]) -> i32 {
         Ok(nix::unistd::ForkResult::Child) => {
             drop(reader);
             detach();
-            let guard = Guard::new(run_dir, guard_id);
+            let guard = GuardServer::new(run_dir, guard_id);
             let code = guard.as_ref().err().copied().unwrap_or(0);
             let _ = nix::unistd::write(&writer, &[u8::try_from(code).unwrap_or(1)]);
             drop(writer);
@@ -78,7 +78,7 @@ pub fn fail(code: i32, what: &str) -> i32 {
     code
 }
 
-fn parse(args: &[OsString]) -> Option<(PathBuf, GuardId)> {
+fn parse_args(args: &[OsString]) -> Option<(PathBuf, GuardId)> {
     let (mut run_dir, mut guard_id) = (None, None);
     let mut args = args.iter();
     while let Some(name) = args.next() {

@@ -7,8 +7,8 @@
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
-use crate::prepared::Prepared;
-use crate::refusal::Stage;
+use crate::prepared::ExecArgs;
+use crate::refusal::StartStage;
 use crate::socket;
 use crate::status::FencingKind;
 use crate::sys::{self, Forked};
@@ -24,33 +24,33 @@ const LOCK_FD: i32 = 4;
 
 /// A message from the init to the guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Message {
+pub enum InitMessage {
     /// The postmaster was executed. Its pidfd is passed with the message.
     Started,
     /// The postmaster could not be started.
-    Failed(Stage, i32),
+    Failed(StartStage, i32),
     /// The postmaster exited with this `waitpid(2)` status.
     Exited(i32),
 }
 
-impl Message {
+impl InitMessage {
     pub fn encode(self) -> [u8; MESSAGE_BYTES_MAX] {
         let (tag, stage, number) = match self {
-            Message::Started => (1, 0, 0),
-            Message::Failed(stage, errno) => (2, stage.code(), errno),
-            Message::Exited(status) => (3, 0, status),
+            InitMessage::Started => (1, 0, 0),
+            InitMessage::Failed(stage, errno) => (2, stage.code(), errno),
+            InitMessage::Exited(status) => (3, 0, status),
         };
         let [a, b, c, d] = number.to_le_bytes();
         [tag, stage, 0, 0, a, b, c, d]
     }
 
-    pub fn decode(bytes: &[u8]) -> Option<Message> {
+    pub fn decode(bytes: &[u8]) -> Option<InitMessage> {
         let [tag, stage, _, _, a, b, c, d] = *bytes.first_chunk::<MESSAGE_BYTES_MAX>()?;
         let number = i32::from_le_bytes([a, b, c, d]);
         match tag {
-            1 => Some(Message::Started),
-            2 => Some(Message::Failed(Stage::from_code(stage)?, number)),
-            3 => Some(Message::Exited(number)),
+            1 => Some(InitMessage::Started),
+            2 => Some(InitMessage::Failed(StartStage::from_code(stage)?, number)),
+            3 => Some(InitMessage::Exited(number)),
             _ => None,
         }
     }
@@ -58,9 +58,9 @@ impl Message {
 
 /// Runs the init in a newly forked process. `control` is connected to the guard. `lock` is the
 /// locked file, kept open so that the lock is held until both the guard and the init have exited.
-pub fn run(control: OwnedFd, lock: BorrowedFd<'_>, prepared: &Prepared, kind: FencingKind) -> ! {
+pub fn run(control: OwnedFd, lock: BorrowedFd<'_>, prepared: &ExecArgs, kind: FencingKind) -> ! {
     set_name(c"quorate-init");
-    let Some(control) = keep_only(&control, lock) else { exit(10) };
+    let Some(control) = close_other_fds(&control, lock) else { exit(10) };
     let control = control.as_fd();
     // Order matters: request the signal first, then check that the guard is alive. A dying guard's
     // descriptors are closed before its children are signaled, so one of the two is always
@@ -74,16 +74,16 @@ pub fn run(control: OwnedFd, lock: BorrowedFd<'_>, prepared: &Prepared, kind: Fe
         // SAFETY: integers only.
         unsafe { libc::prctl(libc::PR_SET_CHILD_SUBREAPER, 1) };
     }
-    if !wait_for_go(control) || hung_up(control) {
+    if !wait_for_go(control) || is_hung_up(control) {
         exit(12);
     }
     match start_postmaster(prepared, kind) {
         Err((stage, errno)) => {
-            let _ = socket::send(control, &Message::Failed(stage, errno).encode(), None);
+            let _ = socket::send(control, &InitMessage::Failed(stage, errno).encode(), None);
             exit(13);
         }
         Ok((pid, pidfd)) => {
-            let message = Message::Started.encode();
+            let message = InitMessage::Started.encode();
             if socket::send(control, &message, Some(pidfd.as_fd())).is_err() {
                 // Without the postmaster's pidfd, the guard could not shut it down cleanly.
                 exit(14);
@@ -99,7 +99,7 @@ fn reap_until_exit(postmaster: i32, control: BorrowedFd<'_>) -> ! {
         match sys::wait_child(-1, true) {
             Some((pid, status)) if pid == postmaster => {
                 // This fits in the socket buffer, because it is at most the third message.
-                let _ = socket::send(control, &Message::Exited(status).encode(), None);
+                let _ = socket::send(control, &InitMessage::Exited(status).encode(), None);
                 exit(0);
             }
             Some(_) => {}
@@ -112,13 +112,13 @@ fn reap_until_exit(postmaster: i32, control: BorrowedFd<'_>) -> ! {
 /// Closes every descriptor except the standard ones, the control socket and the lock. The guard's
 /// end of the socket pair in particular must be closed, because the init detects the guard's death
 /// by the hangup.
-fn keep_only(control: &OwnedFd, lock: BorrowedFd<'_>) -> Option<OwnedFd> {
-    const ABOVE: i32 = 10;
+fn close_other_fds(control: &OwnedFd, lock: BorrowedFd<'_>) -> Option<OwnedFd> {
+    const TEMP_FD_MIN: i32 = 10;
     // SAFETY: uses only open descriptors and integers. Both descriptors are first duplicated to
     // higher numbers, so that neither overwrites the other.
     unsafe {
-        let control = libc::fcntl(control.as_raw_fd(), libc::F_DUPFD, ABOVE);
-        let lock = libc::fcntl(lock.as_raw_fd(), libc::F_DUPFD, ABOVE);
+        let control = libc::fcntl(control.as_raw_fd(), libc::F_DUPFD, TEMP_FD_MIN);
+        let lock = libc::fcntl(lock.as_raw_fd(), libc::F_DUPFD, TEMP_FD_MIN);
         let ok = control >= 0
             && lock >= 0
             && libc::dup3(control, CONTROL_FD, libc::O_CLOEXEC) >= 0
@@ -141,7 +141,7 @@ fn wait_for_go(control: BorrowedFd<'_>) -> bool {
     }
 }
 
-fn hung_up(control: BorrowedFd<'_>) -> bool {
+fn is_hung_up(control: BorrowedFd<'_>) -> bool {
     let mut poll = libc::pollfd { fd: control.as_raw_fd(), events: libc::POLLIN, revents: 0 };
     // SAFETY: one pollfd, which outlives the call.
     unsafe { libc::poll(&mut poll, 1, 0) < 0 || poll.revents & libc::POLLHUP != 0 }
@@ -149,24 +149,24 @@ fn hung_up(control: BorrowedFd<'_>) -> bool {
 
 /// Forks the postmaster and waits until its exec has succeeded.
 fn start_postmaster(
-    prepared: &Prepared,
+    prepared: &ExecArgs,
     kind: FencingKind,
-) -> Result<(i32, OwnedFd), (Stage, i32)> {
+) -> Result<(i32, OwnedFd), (StartStage, i32)> {
     let failed = |stage| move |e: std::io::Error| (stage, sys::errno_of(&e));
     let mut pipe = [0i32; 2];
     // SAFETY: `pipe` has two elements. Both ends close on exec, which signals success.
     if unsafe { libc::pipe2(pipe.as_mut_ptr(), libc::O_CLOEXEC) } != 0 {
-        return Err((Stage::Fork, sys::last_errno()));
+        return Err((StartStage::Fork, sys::last_errno()));
     }
     // SAFETY: the kernel just created these descriptors, and nothing else owns them.
     let (reader, writer) =
         unsafe { (OwnedFd::from_raw_fd(pipe[0]), OwnedFd::from_raw_fd(pipe[1])) };
     let init_pid = std::process::id();
     // SAFETY: the init has one thread.
-    match unsafe { sys::fork_with(0) }.map_err(failed(Stage::Fork))? {
+    match unsafe { sys::fork_with(0) }.map_err(failed(StartStage::Fork))? {
         Forked::Child => {
-            let (stage, errno) = become_postmaster(prepared, kind, init_pid);
-            let message = Message::Failed(stage, errno).encode();
+            let (stage, errno) = exec_postmaster(prepared, kind, init_pid);
+            let message = InitMessage::Failed(stage, errno).encode();
             // SAFETY: `message` outlives the call.
             unsafe { libc::write(writer.as_raw_fd(), message.as_ptr().cast(), message.len()) };
             exit(127)
@@ -183,8 +183,8 @@ fn start_postmaster(
                     break n;
                 }
             };
-            match Message::decode(&message) {
-                Some(Message::Failed(stage, errno)) if n > 0 => Err((stage, errno)),
+            match InitMessage::decode(&message) {
+                Some(InitMessage::Failed(stage, errno)) if n > 0 => Err((stage, errno)),
                 _ => Ok((pid, pidfd)),
             }
         }
@@ -192,7 +192,7 @@ fn start_postmaster(
 }
 
 /// Turns a forked child into the postmaster. Returns only on failure.
-fn become_postmaster(p: &Prepared, kind: FencingKind, init_pid: u32) -> (Stage, i32) {
+fn exec_postmaster(p: &ExecArgs, kind: FencingKind, init_pid: u32) -> (StartStage, i32) {
     let failed = |stage| (stage, sys::last_errno());
     // SAFETY: all pointers refer to C strings and null-terminated arrays owned by `p`. The process
     // has one thread.
@@ -210,7 +210,7 @@ fn become_postmaster(p: &Prepared, kind: FencingKind, init_pid: u32) -> (Stage, 
                 || libc::setresgid(c.gid, c.gid, c.gid) != 0
                 || libc::setresuid(c.uid, c.uid, c.uid) != 0
             {
-                return failed(Stage::Credentials);
+                return failed(StartStage::Credentials);
             }
         }
         if kind != FencingKind::PidNamespace {
@@ -218,17 +218,17 @@ fn become_postmaster(p: &Prepared, kind: FencingKind, init_pid: u32) -> (Stage, 
             // after changing the user, which clears it, then check that the init is still alive.
             libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
             if libc::getppid() as u32 != init_pid {
-                return (Stage::Fork, libc::ESRCH);
+                return (StartStage::Fork, libc::ESRCH);
             }
         }
         libc::umask(p.umask);
         if libc::chdir(p.working_dir.as_ptr()) != 0 {
-            return failed(Stage::WorkingDirectory);
+            return failed(StartStage::WorkingDirectory);
         }
         let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_APPEND | libc::O_CLOEXEC;
         let log = libc::open(p.log_file.as_ptr(), flags, 0o600);
         if log < 0 || libc::dup2(log, 1) < 0 || libc::dup2(log, 2) < 0 {
-            return failed(Stage::LogFile);
+            return failed(StartStage::LogFile);
         }
         let null = libc::open(c"/dev/null".as_ptr(), libc::O_RDONLY | libc::O_CLOEXEC);
         if null >= 0 {
@@ -238,7 +238,7 @@ fn become_postmaster(p: &Prepared, kind: FencingKind, init_pid: u32) -> (Stage, 
         libc::close_range(3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC as i32);
         libc::execve(p.program.as_ptr(), p.argv.as_ptr(), p.env.as_ptr());
     }
-    failed(Stage::Exec)
+    failed(StartStage::Exec)
 }
 
 /// Restores default signal dispositions and an empty mask. Signals that the guard ignores would

@@ -38,14 +38,14 @@ mod tree;
 /// it.
 pub const DUMP_FILTER: &str = "/proc/self/coredump_filter";
 /// The kernel's default core dump filter.
-const DUMP_USUAL: &str = "0x33";
+const DEFAULT_DUMP_FILTER: &str = "0x33";
 
 pub use client::{Error, GuardClient, prove_empty};
 pub use daemon::main;
-pub use proof::{Proof, ProofError};
-pub use refusal::{Refusal, Stage};
+pub use proof::{ProofError, TreeExitProof};
+pub use refusal::{GuardRefusal, StartStage};
 pub use spec::{Credentials, StartSpec};
-pub use status::{Exit, FencingKind, Status, TreeState};
+pub use status::{FencingKind, GuardStatus, ProcessExit, TreeState};
 
 /// Name of the guard's socket in its run directory.
 pub const SOCKET_FILE: &str = "guard.sock";

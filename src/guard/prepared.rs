@@ -8,12 +8,12 @@ use crate::spec::{Credentials, StartSpec};
 
 /// NUL-terminated strings and null-terminated arrays for exec. They are built before the fork, so
 /// the child only reads them.
-pub struct Prepared {
+pub struct ExecArgs {
     /// Path of the program.
     pub program: CString,
-    pub argv: CStrings,
+    pub argv: CStringArray,
     /// Environment, as `NAME=value`.
-    pub env: CStrings,
+    pub env: CStringArray,
     /// User and groups to switch to.
     pub credentials: Option<Credentials>,
     pub working_dir: CString,
@@ -27,18 +27,18 @@ pub struct Prepared {
 }
 
 /// An array of C strings for `execve(2)`.
-pub struct CStrings {
+pub struct CStringArray {
     // Owns the strings that `pointers` refers to.
     _strings: Vec<CString>,
     pointers: Vec<*const libc::c_char>,
 }
 
-impl CStrings {
-    fn new(strings: Vec<CString>) -> CStrings {
+impl CStringArray {
+    fn new(strings: Vec<CString>) -> CStringArray {
         // A CString's bytes are on the heap, so moving the vector does not move them.
         let mut pointers: Vec<_> = strings.iter().map(|s| s.as_ptr()).collect();
         pointers.push(ptr::null());
-        CStrings { _strings: strings, pointers }
+        CStringArray { _strings: strings, pointers }
     }
 
     /// Returns the null-terminated array.
@@ -47,16 +47,16 @@ impl CStrings {
     }
 }
 
-impl Prepared {
+impl ExecArgs {
     /// Converts `spec`. Fails if a string contains a NUL.
-    pub fn new(spec: &StartSpec, oom_score_adj: Option<&str>) -> io::Result<Prepared> {
+    pub fn new(spec: &StartSpec, oom_score_adj: Option<&str>) -> io::Result<ExecArgs> {
         let c = |s: &OsStr| CString::new(s.as_bytes());
         let argv = spec.argv.iter().map(|s| CString::new(s.as_str()));
         let env = spec.env.iter().map(|(name, value)| CString::new(format!("{name}={value}")));
-        Ok(Prepared {
+        Ok(ExecArgs {
             program: c(spec.program.as_os_str())?,
-            argv: CStrings::new(argv.collect::<Result<_, _>>()?),
-            env: CStrings::new(env.collect::<Result<_, _>>()?),
+            argv: CStringArray::new(argv.collect::<Result<_, _>>()?),
+            env: CStringArray::new(env.collect::<Result<_, _>>()?),
             credentials: spec.credentials.clone(),
             working_dir: c(spec.working_dir.as_os_str())?,
             log_file: c(spec.log_file.as_os_str())?,

@@ -10,17 +10,17 @@ use nix::fcntl::{Flock, FlockArg};
 use quorate_host::clock::boot_now;
 use quorate_types::BootTime;
 
-use crate::record::Record;
+use crate::record::GuardRecord;
 use crate::status::FencingKind;
 use crate::{LOCK_FILE, RECORD_FILE, cgroup, sys};
 
 /// Interval between checks of whether a cgroup is empty.
-const CGROUP_POLL: Duration = Duration::from_millis(5);
+const CGROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The outcome of checking a previous process tree. It covers only the tree: the guard itself may
 /// still be alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Proof {
+pub enum TreeExitProof {
     /// No guard started a tree in this run directory, and no guard that could is alive. This trusts
     /// the directory: it does not prove that the directory was not wiped.
     NeverRan,
@@ -55,12 +55,12 @@ pub enum ProofError {
 /// Finds the process tree of a previous guard in `run_dir` and waits up to `wait` for it to exit.
 /// With `kill`, the guard and the init are killed first, each identified by boot ID, PID and start
 /// time. Blocks the thread.
-pub fn prove(run_dir: &Path, kill: bool, wait: Duration) -> Result<Proof, ProofError> {
+pub fn prove(run_dir: &Path, kill: bool, wait: Duration) -> Result<TreeExitProof, ProofError> {
     prove_unless_locked(run_dir, kill, wait, is_locked)
 }
 
 /// Like `prove`, for a new guard that already holds the lock. It neither waits nor kills.
-pub fn prove_holding_lock(run_dir: &Path) -> Result<Proof, ProofError> {
+pub fn prove_holding_lock(run_dir: &Path) -> Result<TreeExitProof, ProofError> {
     prove_unless_locked(run_dir, false, Duration::ZERO, |_| Ok(false))
 }
 
@@ -69,36 +69,40 @@ fn prove_unless_locked(
     kill: bool,
     wait: Duration,
     is_locked: impl FnOnce(&Path) -> io::Result<bool>,
-) -> Result<Proof, ProofError> {
-    let end = boot_now().plus(wait);
+) -> Result<TreeExitProof, ProofError> {
+    let deadline = boot_now().plus(wait);
     let io_error = |name: &str| {
         let path = run_dir.join(name);
         move |source| ProofError::Io { path, source }
     };
-    let read = || Record::read(run_dir).map_err(io_error(RECORD_FILE));
-    let Some(mut record) = read()? else { return Ok(Proof::NeverRan) };
+    let read = || GuardRecord::read(run_dir).map_err(io_error(RECORD_FILE));
+    let Some(mut record) = read()? else { return Ok(TreeExitProof::NeverRan) };
 
     if record.boot_id != sys::boot_id().map_err(io_error(RECORD_FILE))? {
-        return Ok(if record.init_pid.is_some() { Proof::Empty } else { Proof::NeverRan });
+        return Ok(if record.init_pid.is_some() {
+            TreeExitProof::Empty
+        } else {
+            TreeExitProof::NeverRan
+        });
     }
     if record.pid_namespace != sys::pid_namespace().map_err(io_error(RECORD_FILE))? {
         let path = run_dir.join(LOCK_FILE);
         return match is_locked(&path) {
-            Ok(false) if record.init_pid.is_some() => Ok(Proof::Assumed),
-            Ok(false) => Ok(Proof::NeverRan),
+            Ok(false) if record.init_pid.is_some() => Ok(TreeExitProof::Assumed),
+            Ok(false) => Ok(TreeExitProof::NeverRan),
             Ok(true) => Err(ProofError::Locked { path }),
             Err(source) => Err(ProofError::Io { path, source }),
         };
     }
 
     let proc = || io_error("/proc");
-    let guard = open(record.guard_pid, record.guard_starttime).map_err(proc())?;
+    let guard = open_process(record.guard_pid, record.guard_starttime).map_err(proc())?;
     if let Some(guard) = &guard
         && (kill || record.init_pid.is_none())
     {
         // A guard that has not started a tree could do so at any time, so the guard itself must
         // exit.
-        if !ends(guard, kill, end) {
+        if !wait_for_exit(guard, kill, deadline) {
             return Err(ProofError::GuardAlive { pid: record.guard_pid });
         }
         // The guard may have started its tree after the record was read.
@@ -108,29 +112,30 @@ fn prove_unless_locked(
         };
     }
     let (Some(init_pid), Some(init_starttime)) = (record.init_pid, record.init_starttime) else {
-        return Ok(Proof::NeverRan);
+        return Ok(TreeExitProof::NeverRan);
     };
 
-    let init = open(init_pid, init_starttime).map_err(proc())?;
+    let init = open_process(init_pid, init_starttime).map_err(proc())?;
     if let Some(init) = &init
-        && !ends(init, kill, end)
+        && !wait_for_exit(init, kill, deadline)
     {
         return Err(ProofError::TreeAlive { pid: init_pid });
     }
     match (record.fencing, record.cgroup) {
-        (Some(FencingKind::PidNamespace), _) => Ok(Proof::Empty),
-        (Some(FencingKind::Cgroup), Some(dir)) => match cgroup_ends(&dir, kill, end) {
-            Ok(true) => Ok(Proof::Empty),
+        (Some(FencingKind::PidNamespace), _) => Ok(TreeExitProof::Empty),
+        (Some(FencingKind::Cgroup), Some(dir)) => match wait_for_empty_cgroup(&dir, kill, deadline)
+        {
+            Ok(true) => Ok(TreeExitProof::Empty),
             Ok(false) => Err(ProofError::TreeAlive { pid: init_pid }),
             Err(source) => Err(ProofError::Io { path: dir, source }),
         },
-        _ => Ok(Proof::Assumed),
+        _ => Ok(TreeExitProof::Assumed),
     }
 }
 
 /// Opens a pidfd for the process with this PID and start time. Returns `None` if there is no such
 /// process.
-fn open(pid: i32, started: u64) -> io::Result<Option<OwnedFd>> {
+fn open_process(pid: i32, started: u64) -> io::Result<Option<OwnedFd>> {
     let pidfd = match sys::pidfd_open(pid) {
         Ok(pidfd) => pidfd,
         // EINVAL and ENOENT: the PID now belongs to a thread, so the process has exited.
@@ -141,19 +146,19 @@ fn open(pid: i32, started: u64) -> io::Result<Option<OwnedFd>> {
     };
     // Read the start time after opening the pidfd: if it matches, the pidfd refers to the right
     // process.
-    let now = sys::start_ticks(pid)?;
-    Ok((now == Some(started)).then_some(pidfd))
+    let actual = sys::start_ticks(pid)?;
+    Ok((actual == Some(started)).then_some(pidfd))
 }
 
-fn ends(process: &OwnedFd, kill: bool, end: BootTime) -> bool {
+fn wait_for_exit(process: &OwnedFd, kill: bool, deadline: BootTime) -> bool {
     if kill {
         // The wait below reveals whether the kill succeeded.
         let _ = sys::pidfd_send_signal(process.as_fd(), libc::SIGKILL);
     }
-    sys::wait_readable(process.as_fd(), end)
+    sys::wait_readable(process.as_fd(), deadline)
 }
 
-fn cgroup_ends(dir: &Path, kill: bool, end: BootTime) -> io::Result<bool> {
+fn wait_for_empty_cgroup(dir: &Path, kill: bool, deadline: BootTime) -> io::Result<bool> {
     let events = match File::open(dir.join("cgroup.events")) {
         // The kernel only removes empty cgroups.
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(true),
@@ -167,11 +172,11 @@ fn cgroup_ends(dir: &Path, kill: bool, end: BootTime) -> io::Result<bool> {
             return Ok(true);
         }
         let now = boot_now();
-        if now >= end {
+        if now >= deadline {
             return Ok(false);
         }
         #[allow(clippy::disallowed_methods)] // real processes, on a thread that may block
-        std::thread::sleep(CGROUP_POLL.min(end.since(now)));
+        std::thread::sleep(CGROUP_POLL_INTERVAL.min(deadline.since(now)));
     }
 }
 

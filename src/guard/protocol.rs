@@ -16,9 +16,9 @@ use std::path::{Path, PathBuf};
 
 use quorate_types::{BootTime, GuardId};
 
-use crate::refusal::{Refusal, Stage};
+use crate::refusal::{GuardRefusal, StartStage};
 use crate::spec::{Credentials, StartSpec};
-use crate::status::{Exit, FencingKind, Status, TreeState};
+use crate::status::{FencingKind, GuardStatus, ProcessExit, TreeState};
 
 /// Maximum packet size in either direction, in bytes. Only a start request is large.
 pub const PACKET_BYTES_MAX: usize = 64 * 1024;
@@ -53,13 +53,13 @@ pub enum Reply {
     /// Successful reply to `Signal`, `Kill` and `Exit`.
     Done,
     /// Reply to `Start` and `Status`.
-    Status(Box<Status>),
+    Status(Box<GuardStatus>),
     /// Reply to `Arm`, with the deadline now in force.
     Armed(BootTime),
     /// The descriptor is passed with the packet. The fencing kind determines how to use it.
     PidFd(FencingKind),
     /// The request was not executed.
-    Refused(Refusal),
+    Refused(GuardRefusal),
     /// Unsolicited notification that the tree's state has changed.
     Event(TreeState),
 }
@@ -75,50 +75,50 @@ pub enum DecodeError {
     Payload(u32),
 }
 
-struct Short;
+struct InvalidPayload;
 
 /// Payload decoder. Every step can fail, and none can panic.
-struct Reader<'a>(&'a [u8]);
+struct PayloadReader<'a>(&'a [u8]);
 
-impl<'a> Reader<'a> {
-    fn bytes(&mut self, n: usize) -> Result<&'a [u8], Short> {
-        let (head, tail) = self.0.split_at_checked(n).ok_or(Short)?;
+impl<'a> PayloadReader<'a> {
+    fn bytes(&mut self, n: usize) -> Result<&'a [u8], InvalidPayload> {
+        let (head, tail) = self.0.split_at_checked(n).ok_or(InvalidPayload)?;
         self.0 = tail;
         Ok(head)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], Short> {
-        self.bytes(N)?.try_into().map_err(|_| Short)
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], InvalidPayload> {
+        self.bytes(N)?.try_into().map_err(|_| InvalidPayload)
     }
 
-    fn u8(&mut self) -> Result<u8, Short> {
+    fn u8(&mut self) -> Result<u8, InvalidPayload> {
         Ok(u8::from_le_bytes(self.array()?))
     }
 
-    fn u32(&mut self) -> Result<u32, Short> {
+    fn u32(&mut self) -> Result<u32, InvalidPayload> {
         Ok(u32::from_le_bytes(self.array()?))
     }
 
-    fn i32(&mut self) -> Result<i32, Short> {
+    fn i32(&mut self) -> Result<i32, InvalidPayload> {
         Ok(i32::from_le_bytes(self.array()?))
     }
 
-    fn time(&mut self) -> Result<BootTime, Short> {
+    fn time(&mut self) -> Result<BootTime, InvalidPayload> {
         Ok(BootTime::from_nanos(u64::from_le_bytes(self.array()?)))
     }
 
-    fn flag(&mut self) -> Result<bool, Short> {
+    fn flag(&mut self) -> Result<bool, InvalidPayload> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Short),
+            _ => Err(InvalidPayload),
         }
     }
 
     fn optional<T>(
         &mut self,
-        read: impl FnOnce(&mut Self) -> Result<T, Short>,
-    ) -> Result<Option<T>, Short> {
+        read: impl FnOnce(&mut Self) -> Result<T, InvalidPayload>,
+    ) -> Result<Option<T>, InvalidPayload> {
         if self.flag()? { read(self).map(Some) } else { Ok(None) }
     }
 
@@ -126,8 +126,8 @@ impl<'a> Reader<'a> {
     /// byte.
     fn list<T>(
         &mut self,
-        mut read: impl FnMut(&mut Self) -> Result<T, Short>,
-    ) -> Result<Vec<T>, Short> {
+        mut read: impl FnMut(&mut Self) -> Result<T, InvalidPayload>,
+    ) -> Result<Vec<T>, InvalidPayload> {
         let n = self.u32()?;
         let mut list = Vec::new();
         for _ in 0..n {
@@ -137,53 +137,53 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads bytes for a C string, and rejects an embedded NUL.
-    fn text_bytes(&mut self) -> Result<&'a [u8], Short> {
-        let n = usize::try_from(self.u32()?).map_err(|_| Short)?;
+    fn text_bytes(&mut self) -> Result<&'a [u8], InvalidPayload> {
+        let n = usize::try_from(self.u32()?).map_err(|_| InvalidPayload)?;
         let bytes = self.bytes(n)?;
-        if bytes.contains(&0) { Err(Short) } else { Ok(bytes) }
+        if bytes.contains(&0) { Err(InvalidPayload) } else { Ok(bytes) }
     }
 
-    fn text(&mut self) -> Result<String, Short> {
-        String::from_utf8(self.text_bytes()?.to_vec()).map_err(|_| Short)
+    fn text(&mut self) -> Result<String, InvalidPayload> {
+        String::from_utf8(self.text_bytes()?.to_vec()).map_err(|_| InvalidPayload)
     }
 
-    fn path(&mut self) -> Result<PathBuf, Short> {
+    fn path(&mut self) -> Result<PathBuf, InvalidPayload> {
         Ok(PathBuf::from(OsString::from_vec(self.text_bytes()?.to_vec())))
     }
 
-    fn kind(&mut self) -> Result<FencingKind, Short> {
+    fn kind(&mut self) -> Result<FencingKind, InvalidPayload> {
         match self.u8()? {
             1 => Ok(FencingKind::PidNamespace),
             2 => Ok(FencingKind::Cgroup),
             3 => Ok(FencingKind::BestEffort),
-            _ => Err(Short),
+            _ => Err(InvalidPayload),
         }
     }
 
-    fn exit(&mut self) -> Result<Exit, Short> {
+    fn exit(&mut self) -> Result<ProcessExit, InvalidPayload> {
         match self.u8()? {
-            0 => Ok(Exit::Code(self.i32()?)),
-            1 => Ok(Exit::Signal(self.i32()?)),
-            _ => Err(Short),
+            0 => Ok(ProcessExit::Code(self.i32()?)),
+            1 => Ok(ProcessExit::Signal(self.i32()?)),
+            _ => Err(InvalidPayload),
         }
     }
 
-    fn tree(&mut self) -> Result<TreeState, Short> {
+    fn tree(&mut self) -> Result<TreeState, InvalidPayload> {
         match self.u8()? {
             0 => Ok(TreeState::Idle),
             1 => Ok(TreeState::Starting),
             2 => Ok(TreeState::Running),
             3 => Ok(TreeState::PostmasterExited(self.exit()?)),
             4 => Ok(TreeState::Empty(self.optional(Self::exit)?)),
-            _ => Err(Short),
+            _ => Err(InvalidPayload),
         }
     }
 }
 
 /// Payload encoder. It reuses its buffer, so it stops allocating once the buffer has grown.
-struct Writer<'a>(&'a mut Vec<u8>);
+struct PayloadWriter<'a>(&'a mut Vec<u8>);
 
-impl Writer<'_> {
+impl PayloadWriter<'_> {
     fn u8(&mut self, v: u8) {
         self.0.push(v);
     }
@@ -231,10 +231,10 @@ impl Writer<'_> {
         });
     }
 
-    fn exit(&mut self, v: Exit) {
+    fn exit(&mut self, v: ProcessExit) {
         let (tag, value) = match v {
-            Exit::Code(code) => (0, code),
-            Exit::Signal(signal) => (1, signal),
+            ProcessExit::Code(code) => (0, code),
+            ProcessExit::Signal(signal) => (1, signal),
         };
         self.u8(tag);
         self.i32(value);
@@ -258,14 +258,14 @@ impl Writer<'_> {
     }
 }
 
-fn header(buf: &mut Vec<u8>, kind: u8, id: u32) {
+fn write_header(buf: &mut Vec<u8>, kind: u8, id: u32) {
     buf.clear();
     buf.extend_from_slice(&[MAGIC, VERSION, kind, 0]);
     buf.extend_from_slice(&id.to_le_bytes());
 }
 
-fn split(packet: &[u8]) -> Result<(u8, u32, Reader<'_>), DecodeError> {
-    let mut r = Reader(packet.get(..HEADER_BYTES).ok_or(DecodeError::Header)?);
+fn parse_header(packet: &[u8]) -> Result<(u8, u32, PayloadReader<'_>), DecodeError> {
+    let mut r = PayloadReader(packet.get(..HEADER_BYTES).ok_or(DecodeError::Header)?);
     let [magic, version, kind, reserved] = r.array().map_err(|_| DecodeError::Header)?;
     let id = r.u32().map_err(|_| DecodeError::Header)?;
     if magic != MAGIC || reserved != 0 {
@@ -274,7 +274,7 @@ fn split(packet: &[u8]) -> Result<(u8, u32, Reader<'_>), DecodeError> {
     if version != VERSION {
         return Err(DecodeError::Unsupported(id));
     }
-    Ok((kind, id, Reader(packet.get(HEADER_BYTES..).unwrap_or_default())))
+    Ok((kind, id, PayloadReader(packet.get(HEADER_BYTES..).unwrap_or_default())))
 }
 
 impl Request {
@@ -289,8 +289,8 @@ impl Request {
             Request::PidFd => 6,
             Request::Exit => 7,
         };
-        header(buf, kind, id);
-        let mut w = Writer(buf);
+        write_header(buf, kind, id);
+        let mut w = PayloadWriter(buf);
         match self {
             Request::Start(spec) => write_spec(&mut w, spec),
             Request::Arm(deadline) => w.time(*deadline),
@@ -301,8 +301,8 @@ impl Request {
 
     /// Decodes a request. Trailing bytes make it malformed.
     pub fn decode(packet: &[u8]) -> Result<(u32, Request), DecodeError> {
-        let (kind, id, mut r) = split(packet)?;
-        let bad = |_: Short| DecodeError::Payload(id);
+        let (kind, id, mut r) = parse_header(packet)?;
+        let bad = |_: InvalidPayload| DecodeError::Payload(id);
         let request = match kind {
             1 => Request::Start(Box::new(read_spec(&mut r).map_err(bad)?)),
             2 => Request::Arm(r.time().map_err(bad)?),
@@ -328,8 +328,8 @@ impl Reply {
             Reply::Refused(_) => 0x84,
             Reply::Event(_) => 0xC0,
         };
-        header(buf, kind, id);
-        let mut w = Writer(buf);
+        write_header(buf, kind, id);
+        let mut w = PayloadWriter(buf);
         match self {
             Reply::Done => {}
             Reply::Status(status) => write_status(&mut w, status),
@@ -342,8 +342,8 @@ impl Reply {
 
     /// Decodes a reply or event, ignoring trailing bytes.
     pub fn decode(packet: &[u8]) -> Result<(u32, Reply), DecodeError> {
-        let (kind, id, mut r) = split(packet)?;
-        let bad = |_: Short| DecodeError::Payload(id);
+        let (kind, id, mut r) = parse_header(packet)?;
+        let bad = |_: InvalidPayload| DecodeError::Payload(id);
         let reply = match kind {
             0x80 => Reply::Done,
             0x81 => Reply::Status(Box::new(read_status(&mut r).map_err(bad)?)),
@@ -357,7 +357,7 @@ impl Reply {
     }
 }
 
-fn write_spec(w: &mut Writer<'_>, spec: &StartSpec) {
+fn write_spec(w: &mut PayloadWriter<'_>, spec: &StartSpec) {
     w.path(&spec.program);
     w.list(&spec.argv, |w, arg| w.text(arg.as_bytes()));
     w.list(&spec.env, |w, (name, value)| {
@@ -372,75 +372,75 @@ fn write_spec(w: &mut Writer<'_>, spec: &StartSpec) {
     w.path(&spec.working_dir);
     w.path(&spec.log_file);
     w.u32(spec.umask);
-    w.optional(spec.cgroup.as_deref(), Writer::path);
+    w.optional(spec.cgroup.as_deref(), PayloadWriter::path);
     w.u8(u8::from(spec.best_effort));
-    w.optional(spec.only, Writer::kind);
+    w.optional(spec.only, PayloadWriter::kind);
 }
 
-fn read_spec(r: &mut Reader<'_>) -> Result<StartSpec, Short> {
+fn read_spec(r: &mut PayloadReader<'_>) -> Result<StartSpec, InvalidPayload> {
     Ok(StartSpec {
         program: r.path()?,
-        argv: r.list(Reader::text)?,
+        argv: r.list(PayloadReader::text)?,
         env: r.list(|r| Ok((r.text()?, r.text()?)))?,
         credentials: r.optional(|r| {
-            Ok(Credentials { uid: r.u32()?, gid: r.u32()?, groups: r.list(Reader::u32)? })
+            Ok(Credentials { uid: r.u32()?, gid: r.u32()?, groups: r.list(PayloadReader::u32)? })
         })?,
         working_dir: r.path()?,
         log_file: r.path()?,
         umask: r.u32()?,
-        cgroup: r.optional(Reader::path)?,
+        cgroup: r.optional(PayloadReader::path)?,
         best_effort: r.flag()?,
-        only: r.optional(Reader::kind)?,
+        only: r.optional(PayloadReader::kind)?,
     })
 }
 
-fn write_status(w: &mut Writer<'_>, status: &Status) {
+fn write_status(w: &mut PayloadWriter<'_>, status: &GuardStatus) {
     w.text(status.guard_id.as_str().as_bytes());
     w.i32(status.guard_pid);
-    w.optional(status.init_pid, Writer::i32);
-    w.optional(status.postmaster_pid, Writer::i32);
+    w.optional(status.init_pid, PayloadWriter::i32);
+    w.optional(status.postmaster_pid, PayloadWriter::i32);
     w.tree(status.tree);
-    w.optional(status.deadline, Writer::time);
-    w.optional(status.fencing, Writer::kind);
+    w.optional(status.deadline, PayloadWriter::time);
+    w.optional(status.fencing, PayloadWriter::kind);
 }
 
-fn read_status(r: &mut Reader<'_>) -> Result<Status, Short> {
-    Ok(Status {
-        guard_id: GuardId::new(r.text()?).map_err(|_| Short)?,
+fn read_status(r: &mut PayloadReader<'_>) -> Result<GuardStatus, InvalidPayload> {
+    Ok(GuardStatus {
+        guard_id: GuardId::new(r.text()?).map_err(|_| InvalidPayload)?,
         guard_pid: r.i32()?,
-        init_pid: r.optional(Reader::i32)?,
-        postmaster_pid: r.optional(Reader::i32)?,
+        init_pid: r.optional(PayloadReader::i32)?,
+        postmaster_pid: r.optional(PayloadReader::i32)?,
         tree: r.tree()?,
-        deadline: r.optional(Reader::time)?,
-        fencing: r.optional(Reader::kind)?,
+        deadline: r.optional(PayloadReader::time)?,
+        fencing: r.optional(PayloadReader::kind)?,
     })
 }
 
-fn write_refusal(w: &mut Writer<'_>, refusal: Refusal) {
+fn write_refusal(w: &mut PayloadWriter<'_>, refusal: GuardRefusal) {
     match refusal {
-        Refusal::Malformed => w.u8(0),
-        Refusal::Unsupported => w.u8(1),
-        Refusal::AlreadyStarted => w.u8(2),
-        Refusal::NotRunning => w.u8(3),
-        Refusal::TreeEnded => w.u8(4),
-        Refusal::TreeAlive => w.u8(5),
-        Refusal::DeadlinePassed => w.u8(6),
-        Refusal::DeadlineTooFar => w.u8(7),
-        Refusal::DeadlineBackwards { in_force } => {
+        GuardRefusal::Malformed => w.u8(0),
+        GuardRefusal::Unsupported => w.u8(1),
+        GuardRefusal::AlreadyStarted => w.u8(2),
+        GuardRefusal::NotRunning => w.u8(3),
+        GuardRefusal::TreeEnded => w.u8(4),
+        GuardRefusal::TreeAlive => w.u8(5),
+        GuardRefusal::DeadlinePassed => w.u8(6),
+        GuardRefusal::DeadlineTooFar => w.u8(7),
+        GuardRefusal::DeadlineBackwards { in_force } => {
             w.u8(8);
             w.time(in_force);
         }
-        Refusal::System { errno } => {
+        GuardRefusal::System { errno } => {
             w.u8(9);
             w.i32(errno);
         }
-        Refusal::NoFencing { pid_namespace, user_namespace, cgroup } => {
+        GuardRefusal::NoFencing { pid_namespace, user_namespace, cgroup } => {
             w.u8(10);
             w.i32(pid_namespace);
             w.i32(user_namespace);
             w.i32(cgroup);
         }
-        Refusal::Failed { stage, errno } => {
+        GuardRefusal::Failed { stage, errno } => {
             w.u8(11);
             w.u8(stage.code());
             w.i32(errno);
@@ -448,25 +448,28 @@ fn write_refusal(w: &mut Writer<'_>, refusal: Refusal) {
     }
 }
 
-fn read_refusal(r: &mut Reader<'_>) -> Result<Refusal, Short> {
+fn read_refusal(r: &mut PayloadReader<'_>) -> Result<GuardRefusal, InvalidPayload> {
     Ok(match r.u8()? {
-        0 => Refusal::Malformed,
-        1 => Refusal::Unsupported,
-        2 => Refusal::AlreadyStarted,
-        3 => Refusal::NotRunning,
-        4 => Refusal::TreeEnded,
-        5 => Refusal::TreeAlive,
-        6 => Refusal::DeadlinePassed,
-        7 => Refusal::DeadlineTooFar,
-        8 => Refusal::DeadlineBackwards { in_force: r.time()? },
-        9 => Refusal::System { errno: r.i32()? },
-        10 => Refusal::NoFencing {
+        0 => GuardRefusal::Malformed,
+        1 => GuardRefusal::Unsupported,
+        2 => GuardRefusal::AlreadyStarted,
+        3 => GuardRefusal::NotRunning,
+        4 => GuardRefusal::TreeEnded,
+        5 => GuardRefusal::TreeAlive,
+        6 => GuardRefusal::DeadlinePassed,
+        7 => GuardRefusal::DeadlineTooFar,
+        8 => GuardRefusal::DeadlineBackwards { in_force: r.time()? },
+        9 => GuardRefusal::System { errno: r.i32()? },
+        10 => GuardRefusal::NoFencing {
             pid_namespace: r.i32()?,
             user_namespace: r.i32()?,
             cgroup: r.i32()?,
         },
-        11 => Refusal::Failed { stage: Stage::from_code(r.u8()?).ok_or(Short)?, errno: r.i32()? },
-        _ => return Err(Short),
+        11 => GuardRefusal::Failed {
+            stage: StartStage::from_code(r.u8()?).ok_or(InvalidPayload)?,
+            errno: r.i32()?,
+        },
+        _ => return Err(InvalidPayload),
     })
 }
 

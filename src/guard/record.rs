@@ -15,7 +15,7 @@ use crate::{RECORD_FILE, sys};
 /// forked but before the init may start anything. So no process tree ever runs without being
 /// recorded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct GuardRecord {
     pub guard_id: GuardId,
     /// ID of the boot in which the PIDs are valid.
     pub boot_id: String,
@@ -34,12 +34,12 @@ pub struct Record {
     pub cgroup: Option<PathBuf>,
 }
 
-impl Record {
+impl GuardRecord {
     /// Builds the record for the current process, as a guard that has not started a tree.
-    pub fn of_this_process(guard_id: GuardId) -> io::Result<Record> {
+    pub fn for_current_process(guard_id: GuardId) -> io::Result<GuardRecord> {
         let guard_pid = i32::try_from(std::process::id()).map_err(io::Error::other)?;
         let gone = || io::Error::other("this process is not in /proc");
-        Ok(Record {
+        Ok(GuardRecord {
             guard_id,
             boot_id: sys::boot_id()?,
             pid_namespace: sys::pid_namespace()?,
@@ -53,11 +53,11 @@ impl Record {
     }
 
     /// Reads the record in `run_dir`. Returns `None` if it does not exist.
-    pub fn read(run_dir: &Path) -> io::Result<Option<Record>> {
+    pub fn read(run_dir: &Path) -> io::Result<Option<GuardRecord>> {
         match fs::read(run_dir.join(RECORD_FILE)) {
             Ok(bytes) => {
-                let record: Record = serde_json::from_slice(&bytes)?;
-                record.check()?;
+                let record: GuardRecord = serde_json::from_slice(&bytes)?;
+                record.validate()?;
                 Ok(Some(record))
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -67,7 +67,7 @@ impl Record {
 
     /// Rejects inconsistent records. An invalid PID would be mistaken for a process that has
     /// exited.
-    fn check(&self) -> io::Result<()> {
+    fn validate(&self) -> io::Result<()> {
         let init_ok = match (self.init_pid, self.init_starttime) {
             (None, None) => true,
             (Some(pid), Some(_)) => pid > 0 && self.fencing.is_some(),
@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn the_record_of_release_b3ad1af_is_read() {
         let file = include_str!("../../tests/released/b3ad1af/guard.json");
-        let record: Record = serde_json::from_str(file).unwrap();
+        let record: GuardRecord = serde_json::from_str(file).unwrap();
         assert_eq!(record.fencing, Some(FencingKind::PidNamespace));
         assert!(record.init_pid.is_some() && record.init_starttime.is_some());
     }

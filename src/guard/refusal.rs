@@ -6,7 +6,7 @@ use quorate_types::BootTime;
 
 /// The step at which a start failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stage {
+pub enum StartStage {
     /// Creating the init process.
     Clone,
     /// Writing the user and group maps of a user namespace.
@@ -29,48 +29,48 @@ pub enum Stage {
     Exec,
 }
 
-impl Stage {
-    const ALL: [Stage; 10] = [
-        Stage::Clone,
-        Stage::UserMap,
-        Stage::Cgroup,
-        Stage::Init,
-        Stage::Record,
-        Stage::Fork,
-        Stage::Credentials,
-        Stage::WorkingDirectory,
-        Stage::LogFile,
-        Stage::Exec,
+impl StartStage {
+    const ALL: [StartStage; 10] = [
+        StartStage::Clone,
+        StartStage::UserMap,
+        StartStage::Cgroup,
+        StartStage::Init,
+        StartStage::Record,
+        StartStage::Fork,
+        StartStage::Credentials,
+        StartStage::WorkingDirectory,
+        StartStage::LogFile,
+        StartStage::Exec,
     ];
 
     pub(super) fn code(self) -> u8 {
         self as u8
     }
 
-    pub(super) fn from_code(code: u8) -> Option<Stage> {
+    pub(super) fn from_code(code: u8) -> Option<StartStage> {
         Self::ALL.get(usize::from(code)).copied()
     }
 
-    fn doing(self) -> &'static str {
+    fn description(self) -> &'static str {
         match self {
-            Stage::Clone => "creating the init process",
-            Stage::UserMap => "writing the maps of the user namespace",
-            Stage::Cgroup => "preparing the cgroup",
-            Stage::Init => "talking to the init process",
-            Stage::Record => "writing guard.json",
-            Stage::Fork => "forking the postmaster",
-            Stage::Credentials => "changing to the postmaster's user and groups",
-            Stage::WorkingDirectory => "changing to the working directory",
-            Stage::LogFile => "opening the postmaster's log file",
-            Stage::Exec => "executing the postmaster's program",
+            StartStage::Clone => "creating the init process",
+            StartStage::UserMap => "writing the maps of the user namespace",
+            StartStage::Cgroup => "preparing the cgroup",
+            StartStage::Init => "talking to the init process",
+            StartStage::Record => "writing guard.json",
+            StartStage::Fork => "forking the postmaster",
+            StartStage::Credentials => "changing to the postmaster's user and groups",
+            StartStage::WorkingDirectory => "changing to the working directory",
+            StartStage::LogFile => "opening the postmaster's log file",
+            StartStage::Exec => "executing the postmaster's program",
         }
     }
 }
 
 /// A request that the guard did not execute. Nothing has changed, except as documented for
-/// [`Refusal::Failed`].
+/// [`GuardRefusal::Failed`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum GuardRefusal {
     /// The packet cannot be decoded.
     #[error("the guard cannot read the request")]
     Malformed,
@@ -108,7 +108,7 @@ pub enum Refusal {
     #[error(
         "no fencing is possible: PID namespace: {}; with a user namespace: {}; cgroup: {}; \
          allow PID namespaces, delegate a cgroup, or accept best-effort fencing",
-        reason(*pid_namespace), reason(*user_namespace), reason(*cgroup)
+        describe_errno(*pid_namespace), describe_errno(*user_namespace), describe_errno(*cgroup)
     )]
     NoFencing {
         /// `errno` of the attempt with a PID namespace alone, or 0 if it was not tried.
@@ -121,11 +121,11 @@ pub enum Refusal {
     },
     /// The start failed partway. If the init was already running, its tree exits and the guard
     /// cannot start another. A retry is possible if the status is `Idle`.
-    #[error("{} failed: {}", stage.doing(), io::Error::from_raw_os_error(*errno))]
-    Failed { stage: Stage, errno: i32 },
+    #[error("{} failed: {}", stage.description(), io::Error::from_raw_os_error(*errno))]
+    Failed { stage: StartStage, errno: i32 },
 }
 
-fn reason(errno: i32) -> String {
+fn describe_errno(errno: i32) -> String {
     match errno {
         0 => "not tried".to_owned(),
         errno => io::Error::from_raw_os_error(errno).to_string(),

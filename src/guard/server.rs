@@ -13,44 +13,44 @@ use quorate_host::priority;
 use quorate_types::{BootTime, GuardId};
 
 use crate::daemon::{self, exit_code};
-use crate::init::Message;
+use crate::init::InitMessage;
 use crate::protocol::{DecodeError, EVENT_ID, PACKET_BYTES_MAX, Reply, Request};
-use crate::record::Record;
-use crate::refusal::Refusal;
+use crate::record::GuardRecord;
+use crate::refusal::GuardRefusal;
 use crate::spec::StartSpec;
-use crate::status::{Status, TreeState};
-use crate::timer::Deadline;
-use crate::tree::{self, Surroundings, Tree};
+use crate::status::{GuardStatus, TreeState};
+use crate::timer::FenceTimer;
+use crate::tree::{self, ProcessTree, StartContext};
 use crate::{LOCK_FILE, SOCKET_FILE, proof, socket, sys};
 
 /// A guard with no client and no running tree exits after this time.
-const UNATTENDED_MAX: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Interval between checks of whether a tree without a PID namespace is empty.
-const SETTLE_POLL_MS: i32 = 5;
+const EXIT_POLL_INTERVAL_MS: i32 = 5;
 /// Maximum number of requests served before the other descriptors are polled again.
-const REQUESTS_PER_TURN: u32 = 16;
+const MAX_REQUESTS_PER_POLL: u32 = 16;
 
 /// The guard process. It is single-threaded and blocks only in `poll(2)`.
-pub struct Guard {
+pub struct GuardServer {
     run_dir: PathBuf,
-    record: Record,
+    record: GuardRecord,
     lock: Flock<File>,
     oom_score_adj: Option<String>,
     listener: OwnedFd,
     client: Option<OwnedFd>,
-    deadline: Deadline,
-    tree: Option<Tree>,
+    deadline: FenceTimer,
+    tree: Option<ProcessTree>,
     /// ID of the start request that is waiting for the postmaster to run.
-    starting: Option<u32>,
-    unattended_since: BootTime,
-    leave: bool,
+    pending_start: Option<u32>,
+    idle_since: BootTime,
+    should_exit: bool,
     packet_in: Vec<u8>,
     packet_out: Vec<u8>,
 }
 
-impl Guard {
+impl GuardServer {
     /// Locks and initializes the run directory. The error is an exit code, and its cause is logged.
-    pub fn new(run_dir: PathBuf, guard_id: GuardId) -> Result<Guard, i32> {
+    pub fn new(run_dir: PathBuf, guard_id: GuardId) -> Result<GuardServer, i32> {
         let failed = |what: &'static str| {
             move |e: io::Error| daemon::fail(exit_code::FAILED, &format!("{what}: {e}"))
         };
@@ -58,7 +58,7 @@ impl Guard {
         if let Err(e) = proof::prove_holding_lock(&run_dir) {
             return Err(daemon::fail(exit_code::EARLIER_TREE, &format!("an earlier tree: {e}")));
         }
-        let record = Record::of_this_process(guard_id).map_err(failed("/proc"))?;
+        let record = GuardRecord::for_current_process(guard_id).map_err(failed("/proc"))?;
         record.write(&run_dir).map_err(failed("guard.json"))?;
         let path = run_dir.join(SOCKET_FILE);
         // We hold the lock, so a leftover socket cannot belong to a running guard.
@@ -69,9 +69,9 @@ impl Guard {
             _ => {}
         }
         let listener = socket::listen(&path).map_err(failed("guard.sock"))?;
-        let deadline = Deadline::new().map_err(|e| failed("timer")(e.into()))?;
+        let deadline = FenceTimer::new().map_err(|e| failed("timer")(e.into()))?;
         let oom_score_adj = daemon::protect_from_oom();
-        let guard = Guard {
+        let guard = GuardServer {
             run_dir,
             record,
             lock,
@@ -80,14 +80,14 @@ impl Guard {
             client: None,
             deadline,
             tree: None,
-            starting: None,
-            unattended_since: boot_now(),
-            leave: false,
+            pending_start: None,
+            idle_since: boot_now(),
+            should_exit: false,
             packet_in: vec![0; PACKET_BYTES_MAX],
             packet_out: Vec::with_capacity(1024),
         };
-        priority::raise_thread(priority::GUARD);
-        priority::raise_session(priority::GUARD);
+        priority::raise_thread(priority::GUARD_NICE);
+        priority::raise_session(priority::GUARD_NICE);
         if let Err(e) = sys::lock_memory() {
             sys::log(&format!("memory is not locked: {e}"));
         }
@@ -98,8 +98,8 @@ impl Guard {
     /// code.
     pub fn run(&mut self) -> i32 {
         sys::log(&format!("ready as {}", self.record.guard_id));
-        while !self.leave {
-            self.turn();
+        while !self.should_exit {
+            self.poll_once();
         }
         let _ = fs::remove_file(self.run_dir.join(SOCKET_FILE));
         sys::log("left: nothing to guard");
@@ -107,8 +107,8 @@ impl Guard {
     }
 
     /// Waits for events and handles them. Allocates only for a start request.
-    fn turn(&mut self) {
-        let tree_fds = self.tree.as_ref().map(Tree::poll_fds).unwrap_or_default();
+    fn poll_once(&mut self) {
+        let tree_fds = self.tree.as_ref().map(ProcessTree::poll_fds).unwrap_or_default();
         let [control, init, watcher] = tree_fds;
         let fds = [Some(self.listener.as_fd()), self.client.as_ref().map(|c| c.as_fd())];
         let [listener, client] = fds;
@@ -139,8 +139,8 @@ impl Guard {
             // Drain the messages that the init sent before it died.
             self.read_control();
         }
-        if init || self.tree.as_ref().is_some_and(Tree::is_settling) {
-            self.settle();
+        if init || self.tree.as_ref().is_some_and(ProcessTree::is_exiting) {
+            self.reap_tree();
         } else if watcher && let Some(tree) = &self.tree {
             // Kill before logging: the log file may be on a hung disk.
             let _ = tree.kill();
@@ -149,207 +149,209 @@ impl Guard {
         if listener {
             self.accept();
         }
-        if self.is_unattended() && self.unattended_left().is_zero() {
-            self.leave = true;
+        if self.is_idle() && self.idle_time_left().is_zero() {
+            self.should_exit = true;
         }
     }
 
-    fn is_unattended(&self) -> bool {
+    fn is_idle(&self) -> bool {
         self.client.is_none() && matches!(self.tree_state(), TreeState::Idle | TreeState::Empty(_))
     }
 
-    fn unattended_left(&self) -> Duration {
-        self.unattended_since.plus(UNATTENDED_MAX).since(boot_now())
+    fn idle_time_left(&self) -> Duration {
+        self.idle_since.plus(IDLE_TIMEOUT).since(boot_now())
     }
 
     fn poll_timeout_ms(&self) -> i32 {
-        if self.tree.as_ref().is_some_and(Tree::is_settling) {
-            SETTLE_POLL_MS
-        } else if self.is_unattended() {
-            i32::try_from(self.unattended_left().as_millis()).unwrap_or(i32::MAX).saturating_add(1)
+        if self.tree.as_ref().is_some_and(ProcessTree::is_exiting) {
+            EXIT_POLL_INTERVAL_MS
+        } else if self.is_idle() {
+            i32::try_from(self.idle_time_left().as_millis()).unwrap_or(i32::MAX).saturating_add(1)
         } else {
             -1
         }
     }
 
     fn tree_state(&self) -> TreeState {
-        self.tree.as_ref().map_or(TreeState::Idle, Tree::state)
+        self.tree.as_ref().map_or(TreeState::Idle, ProcessTree::state)
     }
 
     /// Accepts a connection, which replaces the current one because the older client may be stuck.
     fn accept(&mut self) {
         let Ok(client) = socket::accept(self.listener.as_fd()) else { return };
         // SAFETY: cannot fail.
-        let own = unsafe { libc::geteuid() };
+        let own_uid = unsafe { libc::geteuid() };
         match socket::peer_uid(&client) {
-            Ok(uid) if uid == own || uid == 0 => {
+            Ok(uid) if uid == own_uid || uid == 0 => {
                 self.client = Some(client);
-                self.starting = None;
+                self.pending_start = None;
             }
             _ => sys::log("a connection of another user was refused"),
         }
     }
 
-    fn hang_up(&mut self) {
+    fn disconnect_client(&mut self) {
         self.client = None;
-        self.starting = None;
-        self.unattended_since = boot_now();
+        self.pending_start = None;
+        self.idle_since = boot_now();
     }
 
     fn serve_client(&mut self) {
-        for _ in 0..REQUESTS_PER_TURN {
+        for _ in 0..MAX_REQUESTS_PER_POLL {
             let Some(client) = &self.client else { return };
             let n = match socket::recv(client.as_fd(), &mut self.packet_in) {
-                Ok(0) => return self.hang_up(),
+                Ok(0) => return self.disconnect_client(),
                 Ok(n) => n,
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
-                Err(_) => return self.hang_up(),
+                Err(_) => return self.disconnect_client(),
             };
             // A truncated packet reports a length greater than the buffer.
             let packet = self.packet_in.get(..n).ok_or(DecodeError::Header);
             match packet.and_then(Request::decode) {
-                Ok((id, request)) => self.serve(id, request),
+                Ok((id, request)) => self.handle_request(id, request),
                 Err(DecodeError::Unsupported(id)) => {
-                    self.reply(id, &Reply::Refused(Refusal::Unsupported));
+                    self.reply(id, &Reply::Refused(GuardRefusal::Unsupported));
                 }
                 Err(DecodeError::Payload(id)) => {
-                    self.reply(id, &Reply::Refused(Refusal::Malformed));
+                    self.reply(id, &Reply::Refused(GuardRefusal::Malformed));
                 }
                 // A peer that speaks another protocol is not the agent.
                 Err(DecodeError::Header) => {
-                    self.reply(EVENT_ID, &Reply::Refused(Refusal::Malformed));
-                    return self.hang_up();
+                    self.reply(EVENT_ID, &Reply::Refused(GuardRefusal::Malformed));
+                    return self.disconnect_client();
                 }
             }
         }
     }
 
-    fn serve(&mut self, id: u32, request: Request) {
+    fn handle_request(&mut self, id: u32, request: Request) {
         let reply = match request {
             Request::Arm(deadline) => self.arm(deadline).map(Reply::Armed),
             Request::Status => Ok(Reply::Status(Box::new(self.status()))),
             Request::Start(spec) => match self.start(&spec) {
                 // The reply is sent once the postmaster's exec has succeeded or failed.
                 Ok(()) => {
-                    self.starting = Some(id);
-                    return self.announce();
+                    self.pending_start = Some(id);
+                    return self.send_tree_state();
                 }
                 Err(refusal) => Err(refusal),
             },
             Request::Signal(signal) => match &self.tree {
                 Some(tree) => tree.signal(signal).map(|()| Reply::Done),
-                None => Err(Refusal::NotRunning),
+                None => Err(GuardRefusal::NotRunning),
             },
             Request::Kill => match &self.tree {
                 Some(tree) => tree.kill().map(|()| Reply::Done),
-                None => Err(Refusal::NotRunning),
+                None => Err(GuardRefusal::NotRunning),
             },
-            Request::PidFd => return self.pass_proof(id),
+            Request::PidFd => return self.send_proof_fd(id),
             Request::Exit => match self.tree_state() {
                 TreeState::Idle | TreeState::Empty(_) => {
-                    self.leave = true;
+                    self.should_exit = true;
                     Ok(Reply::Done)
                 }
-                _ => Err(Refusal::TreeAlive),
+                _ => Err(GuardRefusal::TreeAlive),
             },
         };
         self.reply(id, &reply.unwrap_or_else(Reply::Refused));
     }
 
-    fn arm(&mut self, deadline: BootTime) -> Result<BootTime, Refusal> {
+    fn arm(&mut self, deadline: BootTime) -> Result<BootTime, GuardRefusal> {
         if matches!(self.tree_state(), TreeState::Empty(_)) {
-            return Err(Refusal::TreeEnded);
+            return Err(GuardRefusal::TreeEnded);
         }
         self.deadline.arm(deadline, boot_now())
     }
 
-    fn start(&mut self, spec: &StartSpec) -> Result<(), Refusal> {
+    fn start(&mut self, spec: &StartSpec) -> Result<(), GuardRefusal> {
         if self.tree.is_some() {
-            return Err(Refusal::AlreadyStarted);
+            return Err(GuardRefusal::AlreadyStarted);
         }
-        let around = Surroundings {
+        let context = StartContext {
             run_dir: &self.run_dir,
             record: &self.record,
             lock: self.lock.as_fd(),
             oom_score_adj: self.oom_score_adj.as_deref(),
         };
-        let tree = tree::start(spec, &around)?;
+        let tree = tree::start(spec, &context)?;
         sys::log(&format!("init {} started, fencing by {}", tree.init_pid(), tree.kind()));
         self.tree = Some(tree);
         Ok(())
     }
 
-    fn status(&self) -> Status {
-        Status {
+    fn status(&self) -> GuardStatus {
+        GuardStatus {
             guard_id: self.record.guard_id.clone(),
             guard_pid: self.record.guard_pid,
-            init_pid: self.tree.as_ref().map(Tree::init_pid),
-            postmaster_pid: self.tree.as_ref().and_then(Tree::postmaster_pid),
+            init_pid: self.tree.as_ref().map(ProcessTree::init_pid),
+            postmaster_pid: self.tree.as_ref().and_then(ProcessTree::postmaster_pid),
             tree: self.tree_state(),
             deadline: self.deadline.in_force(),
-            fencing: self.tree.as_ref().map(Tree::kind),
+            fencing: self.tree.as_ref().map(ProcessTree::kind),
         }
     }
 
-    fn pass_proof(&mut self, id: u32) {
+    fn send_proof_fd(&mut self, id: u32) {
         let Some(tree) = &self.tree else {
-            return self.reply(id, &Reply::Refused(Refusal::NotRunning));
+            return self.reply(id, &Reply::Refused(GuardRefusal::NotRunning));
         };
         // The cgroup's descriptor is closed once the tree is empty, and no proof is needed then.
         if let TreeState::Empty(_) = tree.state() {
-            return self.reply(id, &Reply::Refused(Refusal::TreeEnded));
+            return self.reply(id, &Reply::Refused(GuardRefusal::TreeEnded));
         }
         Reply::PidFd(tree.kind()).encode(id, &mut self.packet_out);
         let Some(client) = &self.client else { return };
-        if socket::send(client.as_fd(), &self.packet_out, Some(tree.proof())).is_err() {
-            self.hang_up();
+        if socket::send(client.as_fd(), &self.packet_out, Some(tree.proof_fd())).is_err() {
+            self.disconnect_client();
         }
     }
 
     fn read_control(&mut self) {
         // The init sends at most three messages.
         for _ in 0..3 {
-            let Some(message) = self.tree.as_mut().and_then(Tree::read_control) else { return };
-            match (message, self.starting.take()) {
-                (Message::Failed(stage, errno), id) => {
-                    let refusal = Refusal::Failed { stage, errno };
+            let Some(message) = self.tree.as_mut().and_then(ProcessTree::read_control) else {
+                return;
+            };
+            match (message, self.pending_start.take()) {
+                (InitMessage::Failed(stage, errno), id) => {
+                    let refusal = GuardRefusal::Failed { stage, errno };
                     sys::log(&refusal.to_string());
                     if let Some(id) = id {
                         self.reply(id, &Reply::Refused(refusal));
                     }
                 }
-                (Message::Started, id) => {
-                    self.announce();
+                (InitMessage::Started, id) => {
+                    self.send_tree_state();
                     if let Some(id) = id {
                         let status = self.status();
                         self.reply(id, &Reply::Status(Box::new(status)));
                     }
                 }
-                (Message::Exited(_), _) => self.announce(),
+                (InitMessage::Exited(_), _) => self.send_tree_state(),
             }
         }
     }
 
-    fn settle(&mut self) {
+    fn reap_tree(&mut self) {
         let Some(tree) = &mut self.tree else { return };
-        tree.settle();
+        tree.reap();
         if let TreeState::Empty(exit) = tree.state() {
             self.deadline.disarm();
-            self.unattended_since = boot_now();
+            self.idle_since = boot_now();
             match exit {
                 Some(exit) => sys::log(&format!("tree empty; postmaster: {exit}")),
                 None => sys::log("tree empty; killed"),
             }
-            if let Some(id) = self.starting.take() {
+            if let Some(id) = self.pending_start.take() {
                 // The init died before it could report the cause.
-                self.reply(id, &Reply::Refused(Refusal::TreeEnded));
+                self.reply(id, &Reply::Refused(GuardRefusal::TreeEnded));
             }
-            self.announce();
+            self.send_tree_state();
         }
     }
 
-    fn announce(&mut self) {
+    fn send_tree_state(&mut self) {
         let event = Reply::Event(self.tree_state());
         self.reply(EVENT_ID, &event);
     }
@@ -360,7 +362,7 @@ impl Guard {
         let Some(client) = &self.client else { return };
         reply.encode(id, &mut self.packet_out);
         if socket::send(client.as_fd(), &self.packet_out, None).is_err() {
-            self.hang_up();
+            self.disconnect_client();
         }
     }
 }

@@ -41,31 +41,31 @@ impl fmt::Display for FencingKind {
 /// The exit status of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Exit {
+pub enum ProcessExit {
     /// The process exited with this code. The postmaster exits with 0 after a clean shutdown.
     Code(i32),
     /// The process was killed by this signal.
     Signal(i32),
 }
 
-impl Exit {
+impl ProcessExit {
     /// Converts a `waitpid(2)` status. Returns `None` if the process has not terminated.
-    pub fn from_wait_status(status: i32) -> Option<Exit> {
+    pub fn from_wait_status(status: i32) -> Option<ProcessExit> {
         if libc::WIFEXITED(status) {
-            Some(Exit::Code(libc::WEXITSTATUS(status)))
+            Some(ProcessExit::Code(libc::WEXITSTATUS(status)))
         } else if libc::WIFSIGNALED(status) {
-            Some(Exit::Signal(libc::WTERMSIG(status)))
+            Some(ProcessExit::Signal(libc::WTERMSIG(status)))
         } else {
             None
         }
     }
 }
 
-impl fmt::Display for Exit {
+impl fmt::Display for ProcessExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Exit::Code(code) => write!(f, "exit code {code}"),
-            Exit::Signal(signal) => write!(f, "signal {signal}"),
+            ProcessExit::Code(code) => write!(f, "exit code {code}"),
+            ProcessExit::Signal(signal) => write!(f, "signal {signal}"),
         }
     }
 }
@@ -81,17 +81,17 @@ pub enum TreeState {
     /// The postmaster is running.
     Running,
     /// The postmaster has exited. Other processes of the tree may remain for a few milliseconds.
-    PostmasterExited(Exit),
+    PostmasterExited(ProcessExit),
     /// All processes of the tree have exited. Holds the postmaster's exit status, or `None` if it
     /// never ran or was killed together with the init before it was reaped.
-    Empty(Option<Exit>),
+    Empty(Option<ProcessExit>),
     /// Client side only: the connection closed, so the state is unknown. The tree may be alive.
     Lost,
 }
 
 /// Reply to a status request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Status {
+pub struct GuardStatus {
     pub guard_id: GuardId,
     pub guard_pid: i32,
     /// PID of the init in the guard's namespace, kept after the init exits. `None` before a start.

@@ -21,7 +21,7 @@ pub fn last_errno() -> i32 {
 pub fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
     // SAFETY: takes two integers; the result is checked.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
-    owned(fd)
+    owned_fd(fd)
 }
 
 /// Sends `signal` to the process behind `pidfd`.
@@ -77,13 +77,13 @@ pub unsafe fn fork_with(flags: libc::c_int) -> io::Result<Forked> {
         0 => Ok(Forked::Child),
         pid if pid > 0 => {
             let pid = i32::try_from(pid).map_err(io::Error::other)?;
-            Ok(Forked::Parent(pid, owned(i64::from(pidfd))?))
+            Ok(Forked::Parent(pid, owned_fd(i64::from(pidfd))?))
         }
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-fn owned(fd: i64) -> io::Result<OwnedFd> {
+fn owned_fd(fd: i64) -> io::Result<OwnedFd> {
     match RawFd::try_from(fd) {
         // SAFETY: the kernel just created this descriptor, and nothing else owns it.
         Ok(fd) if fd >= 0 => Ok(unsafe { OwnedFd::from_raw_fd(fd) }),
@@ -108,11 +108,11 @@ pub fn wait_child(pid: i32, block: bool) -> Option<(i32, i32)> {
 
 /// Waits until `fd` is readable, which for a pidfd means that the process has exited. Returns false
 /// if the deadline passes first.
-pub fn wait_readable(fd: BorrowedFd<'_>, end: BootTime) -> bool {
+pub fn wait_readable(fd: BorrowedFd<'_>, deadline: BootTime) -> bool {
     loop {
-        let left = end.since(boot_now());
+        let remaining = deadline.since(boot_now());
         // Rounded up, so that the last wait does not become a busy loop.
-        let millis = i32::try_from(left.as_nanos().div_ceil(1_000_000)).unwrap_or(i32::MAX);
+        let millis = i32::try_from(remaining.as_nanos().div_ceil(1_000_000)).unwrap_or(i32::MAX);
         let mut poll = libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
         // SAFETY: one pollfd, which outlives the call.
         let rc = unsafe { libc::poll(&mut poll, 1, millis) };

@@ -8,24 +8,24 @@ use nix::sys::timer::{Expiration, Timer, TimerSetTimeFlags};
 use nix::time::ClockId;
 use quorate_types::BootTime;
 
-use crate::refusal::Refusal;
+use crate::refusal::GuardRefusal;
 
 /// A deadline further ahead than this is rejected as a likely unit error.
 const DEADLINE_AHEAD_MAX: Duration = Duration::from_secs(3600);
 
 /// The current deadline and its kernel timer. The kernel sends SIGKILL on expiry, so even a stopped
 /// or stuck guard dies.
-pub struct Deadline {
+pub struct FenceTimer {
     timer: Timer,
     in_force: Option<BootTime>,
 }
 
-impl Deadline {
+impl FenceTimer {
     /// Creates an unarmed timer. Forked children do not inherit it.
-    pub fn new() -> nix::Result<Deadline> {
+    pub fn new() -> nix::Result<FenceTimer> {
         let event =
             SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGKILL, si_value: 0 });
-        Ok(Deadline { timer: Timer::new(ClockId::CLOCK_BOOTTIME, event)?, in_force: None })
+        Ok(FenceTimer { timer: Timer::new(ClockId::CLOCK_BOOTTIME, event)?, in_force: None })
     }
 
     /// Returns the time at which the guard will be killed.
@@ -35,18 +35,18 @@ impl Deadline {
 
     /// Extends the deadline to `deadline`. It never moves back, so a delayed request cannot shorten
     /// a lease that was already promised.
-    pub fn arm(&mut self, deadline: BootTime, now: BootTime) -> Result<BootTime, Refusal> {
+    pub fn arm(&mut self, deadline: BootTime, now: BootTime) -> Result<BootTime, GuardRefusal> {
         if deadline <= now {
-            return Err(Refusal::DeadlinePassed);
+            return Err(GuardRefusal::DeadlinePassed);
         }
         if deadline.since(now) > DEADLINE_AHEAD_MAX {
-            return Err(Refusal::DeadlineTooFar);
+            return Err(GuardRefusal::DeadlineTooFar);
         }
         if let Some(in_force) = self.in_force.filter(|in_force| deadline < *in_force) {
-            return Err(Refusal::DeadlineBackwards { in_force });
+            return Err(GuardRefusal::DeadlineBackwards { in_force });
         }
         self.set(Duration::from_nanos(deadline.as_nanos()))
-            .map_err(|e| Refusal::System { errno: e as i32 })?;
+            .map_err(|e| GuardRefusal::System { errno: e as i32 })?;
         self.in_force = Some(deadline);
         Ok(deadline)
     }
@@ -72,18 +72,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_moves_forward_only_and_stays_near() {
-        let mut deadline = Deadline::new().unwrap();
+    fn deadline_only_extends_and_is_bounded() {
+        let mut deadline = FenceTimer::new().unwrap();
         let now = boot_now();
         let far = now.plus(Duration::from_secs(600));
-        assert_eq!(deadline.arm(now, now), Err(Refusal::DeadlinePassed));
+        assert_eq!(deadline.arm(now, now), Err(GuardRefusal::DeadlinePassed));
         let too_far = now.plus(Duration::from_secs(3601));
-        assert_eq!(deadline.arm(too_far, now), Err(Refusal::DeadlineTooFar));
+        assert_eq!(deadline.arm(too_far, now), Err(GuardRefusal::DeadlineTooFar));
         assert_eq!(deadline.in_force(), None);
         assert_eq!(deadline.arm(far, now), Ok(far));
         assert_eq!(deadline.arm(far, now), Ok(far));
         let earlier = now.plus(Duration::from_secs(599));
-        assert_eq!(deadline.arm(earlier, now), Err(Refusal::DeadlineBackwards { in_force: far }));
+        assert_eq!(
+            deadline.arm(earlier, now),
+            Err(GuardRefusal::DeadlineBackwards { in_force: far })
+        );
         assert_eq!(deadline.in_force(), Some(far));
         deadline.disarm();
         assert_eq!(deadline.in_force(), None);

@@ -4,22 +4,22 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::{fs, io};
 
-use crate::cgroup::{Cgroup, Watcher};
-use crate::init::{self, Message};
-use crate::prepared::Prepared;
-use crate::record::Record;
-use crate::refusal::{Refusal, Stage};
+use crate::cgroup::{Cgroup, CgroupWatcher};
+use crate::init::{self, InitMessage};
+use crate::prepared::ExecArgs;
+use crate::record::GuardRecord;
+use crate::refusal::{GuardRefusal, StartStage};
 use crate::socket;
 use crate::spec::StartSpec;
-use crate::status::{Exit, FencingKind, TreeState};
+use crate::status::{FencingKind, ProcessExit, TreeState};
 use crate::sys::{self, Forked};
 
 /// Guard state needed to start a process tree.
-pub struct Surroundings<'a> {
+pub struct StartContext<'a> {
     /// Directory that holds the guard's record.
     pub run_dir: &'a Path,
     /// The guard's record from before the start.
-    pub record: &'a Record,
+    pub record: &'a GuardRecord,
     /// The locked file, which the init keeps open.
     pub lock: BorrowedFd<'a>,
     /// The guard's original `oom_score_adj`.
@@ -27,37 +27,37 @@ pub struct Surroundings<'a> {
 }
 
 /// A started process tree.
-pub struct Tree {
+pub struct ProcessTree {
     kind: FencingKind,
     init_pid: i32,
     init: OwnedFd,
     control: OwnedFd,
     postmaster: Option<(Option<i32>, OwnedFd)>,
-    exit: Option<Exit>,
+    exit: Option<ProcessExit>,
     state: TreeState,
     init_dead: bool,
-    fence: Option<(Cgroup, Watcher)>,
+    fence: Option<(Cgroup, CgroupWatcher)>,
 }
 
 /// A forked init that is waiting for the `GO` message.
-struct Init {
+struct PendingInit {
     pid: i32,
     pidfd: OwnedFd,
     control: OwnedFd,
 }
 
-impl Init {
+impl PendingInit {
     fn fork(
         flags: libc::c_int,
         kind: FencingKind,
-        prepared: &Prepared,
+        prepared: &ExecArgs,
         lock: BorrowedFd<'_>,
-    ) -> io::Result<Init> {
+    ) -> io::Result<PendingInit> {
         let (ours, theirs) = socket::pair()?;
         // SAFETY: the guard has one thread.
         match unsafe { sys::fork_with(flags) }? {
             Forked::Child => init::run(theirs, lock, prepared, kind),
-            Forked::Parent(pid, pidfd) => Ok(Init { pid, pidfd, control: ours }),
+            Forked::Parent(pid, pidfd) => Ok(PendingInit { pid, pidfd, control: ours }),
         }
     }
 
@@ -70,33 +70,35 @@ impl Init {
 
 /// Starts a tree with the strongest working fencing method that `spec` permits. On failure, no
 /// process is left running. A failure of the postmaster itself is reported later by
-/// [`Tree::read_control`].
-pub fn start(spec: &StartSpec, around: &Surroundings<'_>) -> Result<Tree, Refusal> {
-    let failed = |stage| move |e: io::Error| Refusal::Failed { stage, errno: sys::errno_of(&e) };
-    let prepared = Prepared::new(spec, around.oom_score_adj).map_err(|_| Refusal::Malformed)?;
-    let (kind, init, fence) = fork_fenced(spec, &prepared, around)?;
+/// [`ProcessTree::read_control`].
+pub fn start(spec: &StartSpec, context: &StartContext<'_>) -> Result<ProcessTree, GuardRefusal> {
+    let failed =
+        |stage| move |e: io::Error| GuardRefusal::Failed { stage, errno: sys::errno_of(&e) };
+    let prepared =
+        ExecArgs::new(spec, context.oom_score_adj).map_err(|_| GuardRefusal::Malformed)?;
+    let (kind, init, fence) = fork_fenced(spec, &prepared, context)?;
 
     // Write the record before sending GO, so that an unrecorded init never starts anything.
     let recorded = sys::start_ticks(init.pid).and_then(|init_starttime| {
         // The init is waiting for us and has not been reaped, so it exists.
         let init_starttime = init_starttime.ok_or(io::ErrorKind::NotFound)?;
-        Record {
+        GuardRecord {
             init_pid: Some(init.pid),
             init_starttime: Some(init_starttime),
             fencing: Some(kind),
             cgroup: fence.as_ref().map(|(cgroup, _)| cgroup.dir().to_owned()),
-            ..around.record.clone()
+            ..context.record.clone()
         }
-        .write(around.run_dir)
+        .write(context.run_dir)
     });
-    let ready = recorded.map_err(failed(Stage::Record)).and_then(|()| {
-        socket::send(init.control.as_fd(), &init::GO, None).map_err(failed(Stage::Init))
+    let ready = recorded.map_err(failed(StartStage::Record)).and_then(|()| {
+        socket::send(init.control.as_fd(), &init::GO, None).map_err(failed(StartStage::Init))
     });
     if let Err(refusal) = ready {
         init.abandon();
         return Err(refusal);
     }
-    Ok(Tree {
+    Ok(ProcessTree {
         kind,
         init_pid: init.pid,
         init: init.pidfd,
@@ -109,22 +111,22 @@ pub fn start(spec: &StartSpec, around: &Surroundings<'_>) -> Result<Tree, Refusa
     })
 }
 
-type Fenced = (FencingKind, Init, Option<(Cgroup, Watcher)>);
+type FencedInit = (FencingKind, PendingInit, Option<(Cgroup, CgroupWatcher)>);
 
 fn fork_fenced(
     spec: &StartSpec,
-    prepared: &Prepared,
-    around: &Surroundings<'_>,
-) -> Result<Fenced, Refusal> {
+    prepared: &ExecArgs,
+    context: &StartContext<'_>,
+) -> Result<FencedInit, GuardRefusal> {
     let wanted = |kind| spec.only.is_none_or(|only| only == kind);
-    let fork = |flags, kind| Init::fork(flags, kind, prepared, around.lock);
+    let fork = |flags, kind| PendingInit::fork(flags, kind, prepared, context.lock);
     let (mut pid_namespace, mut user_namespace, mut cgroup) = (0, 0, 0);
     if wanted(FencingKind::PidNamespace) {
         // Never use CLONE_NEWIPC: the shared memory interlock that keeps a second postmaster out of
         // the data directory works across PID namespaces only if IPC is shared.
         match fork(libc::CLONE_NEWPID, FencingKind::PidNamespace) {
             Ok(init) => return Ok((FencingKind::PidNamespace, init, None)),
-            Err(e) => pid_namespace = not_permitted(&e)?,
+            Err(e) => pid_namespace = namespace_denied_errno(&e)?,
         }
         match fork(libc::CLONE_NEWPID | libc::CLONE_NEWUSER, FencingKind::PidNamespace) {
             Ok(init) => match write_user_maps(init.pid, spec) {
@@ -134,7 +136,7 @@ fn fork_fenced(
                     user_namespace = sys::errno_of(&e);
                 }
             },
-            Err(e) => user_namespace = not_permitted(&e)?,
+            Err(e) => user_namespace = namespace_denied_errno(&e)?,
         }
     }
     if let Some(dir) = spec.cgroup.as_deref().filter(|_| wanted(FencingKind::Cgroup)) {
@@ -147,34 +149,36 @@ fn fork_fenced(
         // The guard also becomes a subreaper, to kill the orphans that the init leaves behind.
         // SAFETY: integers only.
         unsafe { libc::prctl(libc::PR_SET_CHILD_SUBREAPER, 1) };
-        let init = fork(0, FencingKind::BestEffort)
-            .map_err(|e| Refusal::Failed { stage: Stage::Clone, errno: sys::errno_of(&e) })?;
+        let init = fork(0, FencingKind::BestEffort).map_err(|e| GuardRefusal::Failed {
+            stage: StartStage::Clone,
+            errno: sys::errno_of(&e),
+        })?;
         return Ok((FencingKind::BestEffort, init, None));
     }
-    Err(Refusal::NoFencing { pid_namespace, user_namespace, cgroup })
+    Err(GuardRefusal::NoFencing { pid_namespace, user_namespace, cgroup })
 }
 
 /// Returns the `errno` if the error means that the system does not permit such a namespace. Any
 /// other error is a refusal.
-fn not_permitted(e: &io::Error) -> Result<i32, Refusal> {
+fn namespace_denied_errno(e: &io::Error) -> Result<i32, GuardRefusal> {
     match sys::errno_of(e) {
         errno @ (libc::EPERM | libc::ENOSPC | libc::EINVAL | libc::EUSERS) => Ok(errno),
-        errno => Err(Refusal::Failed { stage: Stage::Clone, errno }),
+        errno => Err(GuardRefusal::Failed { stage: StartStage::Clone, errno }),
     }
 }
 
 fn fork_in_cgroup(
     dir: &Path,
-    fork: impl FnOnce(libc::c_int, FencingKind) -> io::Result<Init>,
-) -> io::Result<(Init, (Cgroup, Watcher))> {
+    fork: impl FnOnce(libc::c_int, FencingKind) -> io::Result<PendingInit>,
+) -> io::Result<(PendingInit, (Cgroup, CgroupWatcher))> {
     let cgroup = Cgroup::open(dir)?;
     if cgroup.is_populated()? {
         // Unrelated processes would be killed, or would hide that ours have exited.
         return Err(io::Error::from_raw_os_error(libc::EBUSY));
     }
-    let watcher = cgroup.watch()?;
+    let watcher = cgroup.spawn_watcher()?;
     let init = fork(0, FencingKind::Cgroup)?;
-    if let Err(e) = cgroup.enter(init.pid) {
+    if let Err(e) = cgroup.add_process(init.pid) {
         init.abandon();
         return Err(e);
     }
@@ -207,7 +211,7 @@ fn identity_map(mut ids: Vec<u32>) -> String {
     ids.iter().map(|id| format!("{id} {id} 1\n")).collect()
 }
 
-impl Tree {
+impl ProcessTree {
     /// Returns the fencing method in use.
     pub fn kind(&self) -> FencingKind {
         self.kind
@@ -239,12 +243,12 @@ impl Tree {
 
     /// Checks whether the init has exited but other processes may remain, which only polling can
     /// detect.
-    pub fn is_settling(&self) -> bool {
+    pub fn is_exiting(&self) -> bool {
         self.init_dead && !matches!(self.state, TreeState::Empty(_))
     }
 
     /// Returns the descriptor with which a client proves that the tree is empty.
-    pub fn proof(&self) -> BorrowedFd<'_> {
+    pub fn proof_fd(&self) -> BorrowedFd<'_> {
         match &self.fence {
             Some((cgroup, _)) => cgroup.events(),
             None => self.init.as_fd(),
@@ -252,33 +256,33 @@ impl Tree {
     }
 
     /// Receives one message from the init, or `None` if none is pending.
-    pub fn read_control(&mut self) -> Option<Message> {
+    pub fn read_control(&mut self) -> Option<InitMessage> {
         let mut buf = [0u8; init::MESSAGE_BYTES_MAX];
         let (n, passed) = socket::recv_with_fd(self.control.as_fd(), &mut buf).ok()?;
-        let message = Message::decode(buf.get(..n)?)?;
+        let message = InitMessage::decode(buf.get(..n)?)?;
         match message {
-            Message::Started => {
+            InitMessage::Started => {
                 if let Some(pidfd) = passed {
                     let pid = sys::pidfd_pid(pidfd.as_fd()).unwrap_or_default();
                     self.postmaster = Some((pid, pidfd));
                 }
                 self.state = TreeState::Running;
             }
-            Message::Exited(status) => {
-                if let Some(exit) = Exit::from_wait_status(status) {
+            InitMessage::Exited(status) => {
+                if let Some(exit) = ProcessExit::from_wait_status(status) {
                     self.exit = Some(exit);
                     self.state = TreeState::PostmasterExited(exit);
                 }
                 self.postmaster = None;
             }
-            Message::Failed(..) => {}
+            InitMessage::Failed(..) => {}
         }
         Some(message)
     }
 
     /// Reaps the init and kills any remaining processes. Call it when the init's pidfd becomes
     /// readable, and repeatedly until the state is `Empty`.
-    pub fn settle(&mut self) {
+    pub fn reap(&mut self) {
         if !self.init_dead {
             self.init_dead = true;
             self.postmaster = None;
@@ -301,14 +305,14 @@ impl Tree {
     }
 
     /// Sends `signal` to the postmaster.
-    pub fn signal(&self, signal: i32) -> Result<(), Refusal> {
-        let (_, pidfd) = self.postmaster.as_ref().ok_or(Refusal::NotRunning)?;
+    pub fn signal(&self, signal: i32) -> Result<(), GuardRefusal> {
+        let (_, pidfd) = self.postmaster.as_ref().ok_or(GuardRefusal::NotRunning)?;
         sys::pidfd_send_signal(pidfd.as_fd(), signal)
-            .map_err(|e| Refusal::System { errno: sys::errno_of(&e) })
+            .map_err(|e| GuardRefusal::System { errno: sys::errno_of(&e) })
     }
 
-    /// Kills the whole tree. [`Tree::settle`] detects when it has exited.
-    pub fn kill(&self) -> Result<(), Refusal> {
+    /// Kills the whole tree. [`ProcessTree::reap`] detects when it has exited.
+    pub fn kill(&self) -> Result<(), GuardRefusal> {
         if self.init_dead {
             return Ok(());
         }
@@ -316,7 +320,7 @@ impl Tree {
             let _ = cgroup.kill();
         }
         sys::pidfd_send_signal(self.init.as_fd(), libc::SIGKILL)
-            .map_err(|e| Refusal::System { errno: sys::errno_of(&e) })
+            .map_err(|e| GuardRefusal::System { errno: sys::errno_of(&e) })
     }
 }
 

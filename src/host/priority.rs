@@ -5,12 +5,12 @@
 //! `CAP_SYS_NICE`, the priority stays unchanged.
 
 /// Nice value of the guard: far above ordinary processes, but not the highest priority.
-pub const GUARD: i32 = -15;
+pub const GUARD_NICE: i32 = -15;
 /// Nice value of the daemon, which also serves untrusted clients.
-pub const DAEMON: i32 = -10;
+pub const DAEMON_NICE: i32 = -10;
 
 /// Checks whether this thread has the default nice value and scheduling policy.
-pub fn is_usual() -> bool {
+pub fn has_default_priority() -> bool {
     // SAFETY: both calls take only integers. 0 means this thread.
     let (nice, policy) =
         unsafe { (libc::getpriority(libc::PRIO_PROCESS, 0), libc::sched_getscheduler(0)) };
@@ -31,8 +31,8 @@ pub fn raise_thread(nice: i32) {
 
 /// Raises the priority of a daemon thread, unless the operator has set a nice value or policy.
 pub fn raise_daemon_thread() {
-    if is_usual() {
-        raise_thread(DAEMON);
+    if has_default_priority() {
+        raise_thread(DAEMON_NICE);
     }
 }
 

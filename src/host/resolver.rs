@@ -21,9 +21,9 @@ use tracing::{info, warn};
 use crate::small_file;
 
 /// Time to wait for the resolver before falling back to a cached result.
-const PATIENCE: Duration = Duration::from_millis(250);
+const STALE_FALLBACK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum number of cached host names.
-const NAMES_MAX: usize = 256;
+const MAX_CACHED_NAMES: usize = 256;
 /// The C library's messages for a name that definitely does not exist. Any other error (no server,
 /// no network, server failure) counts as no response.
 const NO_SUCH_NAME: [&str; 4] = [
@@ -34,135 +34,135 @@ const NO_SUCH_NAME: [&str; 4] = [
 ];
 
 /// Name of the cache file in the node's `data_dir`.
-pub const FILE: &str = "addresses.json";
+pub const CACHE_FILE: &str = "addresses.json";
 
-static NAMES: LazyLock<Names> = LazyLock::new(Names::default);
+static DNS_CACHE: LazyLock<DnsCache> = LazyLock::new(DnsCache::default);
 
 /// Resolves a host name or IP literal to IP addresses.
 ///
 /// # Errors
 /// Fails if the name does not exist, or if the resolver is unavailable and nothing is cached.
-pub async fn addresses(host: &str) -> io::Result<Vec<IpAddr>> {
+pub async fn resolve_host(host: &str) -> io::Result<Vec<IpAddr>> {
     if let Ok(ip) = host.trim_matches(['[', ']']).parse() {
         return Ok(vec![ip]);
     }
-    let ask = |name: String| async move {
+    let query = |name: String| async move {
         let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
         Ok(found.map(|address| address.ip()).collect())
     };
-    NAMES.addresses(host, ask).await
+    DNS_CACHE.resolve_host(host, query).await
 }
 
 /// Resolves `address` (`host:port`) to socket addresses.
 ///
 /// # Errors
-/// Fails like [`addresses`], or if the address is malformed.
-pub async fn sockets(address: &str) -> io::Result<Vec<SocketAddr>> {
+/// Fails like [`resolve_host`], or if the address is malformed.
+pub async fn resolve_socket_addrs(address: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(one) = address.parse() {
         return Ok(vec![one]);
     }
     let parts =
         address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
     let Some((host, port)) = parts else {
-        let why = format!("{address:?} is not an address of the form host:port");
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+        let message = format!("{address:?} is not an address of the form host:port");
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
     };
-    let found = addresses(host).await?;
+    let found = resolve_host(host).await?;
     Ok(found.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
 }
 
 /// Loads the cache from `dir` and saves future results there.
-pub fn keep(dir: &Path) {
-    let file = dir.join(FILE);
+pub fn enable_persistence(dir: &Path) {
+    let file = dir.join(CACHE_FILE);
     match small_file::read(&file) {
         Ok(Some(text)) => match serde_json::from_str::<BTreeMap<String, Vec<IpAddr>>>(&text) {
-            Ok(known) => NAMES.lock().known = known,
+            Ok(cached) => DNS_CACHE.lock().entries = cached,
             Err(error) => warn!(%error, file = %file.display(), "known addresses are lost"),
         },
         Ok(None) => {}
         Err(error) => warn!(%error, file = %file.display(), "known addresses are not read"),
     }
-    NAMES.lock().file = Some(file);
+    DNS_CACHE.lock().file = Some(file);
 }
 
-type Found = Result<Vec<IpAddr>, Arc<io::Error>>;
-type Pending = watch::Receiver<Option<Found>>;
+type LookupResult = Result<Vec<IpAddr>, Arc<io::Error>>;
+type PendingLookup = watch::Receiver<Option<LookupResult>>;
 
 #[derive(Clone, Default)]
-struct Names(Arc<Mutex<Memory>>);
+struct DnsCache(Arc<Mutex<DnsCacheState>>);
 
 #[derive(Default)]
-struct Memory {
-    known: BTreeMap<String, Vec<IpAddr>>,
+struct DnsCacheState {
+    entries: BTreeMap<String, Vec<IpAddr>>,
     /// Lookups in flight. The C library can take long to time out, and blocks a thread meanwhile.
-    asked: BTreeMap<String, Pending>,
+    in_flight: BTreeMap<String, PendingLookup>,
     file: Option<PathBuf>,
     /// Whether the cache is being saved.
     writing: bool,
 }
 
-impl Names {
-    fn lock(&self) -> MutexGuard<'_, Memory> {
+impl DnsCache {
+    fn lock(&self) -> MutexGuard<'_, DnsCacheState> {
         // Poisoning is harmless: the code under this lock never leaves the state inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn addresses<F>(
+    async fn resolve_host<F>(
         &self,
         host: &str,
-        ask: impl FnOnce(String) -> F,
+        query: impl FnOnce(String) -> F,
     ) -> io::Result<Vec<IpAddr>>
     where
         F: Future<Output = io::Result<Vec<IpAddr>>> + Send + 'static,
     {
-        let mut pending = self.ask(host, ask);
-        let known = self.lock().known.get(host).cloned();
+        let mut pending = self.lookup(host, query);
+        let cached = self.lock().entries.get(host).cloned();
         let answer = async {
             let answer = pending.wait_for(Option::is_some).await;
             answer.ok().and_then(|found| found.clone())
         };
-        let answer = match &known {
-            Some(_) => tokio::time::timeout(PATIENCE, answer).await.ok().flatten(),
+        let answer = match &cached {
+            Some(_) => tokio::time::timeout(STALE_FALLBACK_TIMEOUT, answer).await.ok().flatten(),
             None => answer.await,
         };
-        let silent = || io::Error::new(io::ErrorKind::TimedOut, "the resolver does not answer");
-        match (answer, known) {
+        let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "the resolver does not answer");
+        match (answer, cached) {
             (Some(Ok(found)), _) => Ok(found),
-            (Some(Err(error)), _) if is_answer(&error) => Err(again(&error)),
-            (_, Some(known)) => Ok(known),
-            (Some(Err(error)), None) => Err(again(&error)),
-            (None, None) => Err(silent()),
+            (Some(Err(error)), _) if is_no_such_name(&error) => Err(clone_error(&error)),
+            (_, Some(cached)) => Ok(cached),
+            (Some(Err(error)), None) => Err(clone_error(&error)),
+            (None, None) => Err(timed_out()),
         }
     }
 
     /// Starts a lookup unless one is in flight. The result is cached, however late it arrives.
-    fn ask<F>(&self, host: &str, ask: impl FnOnce(String) -> F) -> Pending
+    fn lookup<F>(&self, host: &str, query: impl FnOnce(String) -> F) -> PendingLookup
     where
         F: Future<Output = io::Result<Vec<IpAddr>>> + Send + 'static,
     {
-        let mut memory = self.lock();
+        let mut state = self.lock();
         // A lookup whose task was dropped with its runtime will never complete.
-        if let Some(pending) = memory.asked.get(host).filter(|p| p.has_changed().is_ok()) {
+        if let Some(pending) = state.in_flight.get(host).filter(|p| p.has_changed().is_ok()) {
             return pending.clone();
         }
-        let (tell, pending) = watch::channel(None);
-        memory.asked.insert(host.to_owned(), pending.clone());
-        let (names, host) = (self.clone(), host.to_owned());
-        let answer = ask(host.clone());
+        let (sender, pending) = watch::channel(None);
+        state.in_flight.insert(host.to_owned(), pending.clone());
+        let (cache, host) = (self.clone(), host.to_owned());
+        let answer = query(host.clone());
         tokio::spawn(async move {
             let found = match answer.await {
                 Ok(found) if found.is_empty() => Err(io::Error::other(NO_SUCH_NAME[1])),
                 found => found,
             };
-            names.learn(&host, found.as_ref().ok());
-            tell.send_replace(Some(found.map_err(Arc::new)));
+            cache.store_result(&host, found.as_ref().ok());
+            sender.send_replace(Some(found.map_err(Arc::new)));
         });
         pending
     }
 
-    fn learn(&self, host: &str, found: Option<&Vec<IpAddr>>) {
-        let mut memory = self.lock();
-        memory.asked.remove(host);
+    fn store_result(&self, host: &str, found: Option<&Vec<IpAddr>>) {
+        let mut state = self.lock();
+        state.in_flight.remove(host);
         let Some(found) = found else { return };
         let sorted = |all: &Vec<IpAddr>| {
             let mut all = all.clone();
@@ -170,50 +170,50 @@ impl Names {
             all
         };
         // The resolver returns addresses in varying order.
-        let same = memory.known.get(host).is_some_and(|known| sorted(known) == sorted(found));
-        if same || (memory.known.len() >= NAMES_MAX && !memory.known.contains_key(host)) {
+        let same = state.entries.get(host).is_some_and(|cached| sorted(cached) == sorted(found));
+        if same || (state.entries.len() >= MAX_CACHED_NAMES && !state.entries.contains_key(host)) {
             return;
         }
         info!(host, addresses = ?found, "the addresses of a host");
-        memory.known.insert(host.to_owned(), found.clone());
-        if memory.file.is_some() && !std::mem::replace(&mut memory.writing, true) {
-            let names = self.clone();
-            drop(tokio::task::spawn_blocking(move || names.write()));
+        state.entries.insert(host.to_owned(), found.clone());
+        if state.file.is_some() && !std::mem::replace(&mut state.writing, true) {
+            let cache = self.clone();
+            drop(tokio::task::spawn_blocking(move || cache.save()));
         }
     }
 
     /// Saves the DNS cache, and again if it changed during the write.
-    fn write(&self) {
+    fn save(&self) {
         loop {
-            let (file, known) = {
-                let memory = self.lock();
-                (memory.file.clone(), memory.known.clone())
+            let (file, cached) = {
+                let state = self.lock();
+                (state.file.clone(), state.entries.clone())
             };
             if let Some(file) = file
-                && let Err(error) = write(&file, &known)
+                && let Err(error) = save(&file, &cached)
             {
                 warn!(%error, file = %file.display(), "known addresses are not kept");
             }
-            let mut memory = self.lock();
-            if memory.known == known {
-                memory.writing = false;
+            let mut state = self.lock();
+            if state.entries == cached {
+                state.writing = false;
                 return;
             }
         }
     }
 }
 
-fn write(file: &Path, known: &BTreeMap<String, Vec<IpAddr>>) -> io::Result<()> {
-    small_file::write(file, &serde_json::to_string_pretty(known)?, 0o644)
+fn save(file: &Path, cached: &BTreeMap<String, Vec<IpAddr>>) -> io::Result<()> {
+    small_file::write(file, &serde_json::to_string_pretty(cached)?, 0o644)
 }
 
 /// Checks whether the resolver reported that the name does not exist.
-fn is_answer(error: &io::Error) -> bool {
-    let said = error.to_string();
-    NO_SUCH_NAME.iter().any(|words| said.contains(words))
+fn is_no_such_name(error: &io::Error) -> bool {
+    let message = error.to_string();
+    NO_SUCH_NAME.iter().any(|pattern| message.contains(pattern))
 }
 
-fn again(error: &Arc<io::Error>) -> io::Error {
+fn clone_error(error: &Arc<io::Error>) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }
 
@@ -221,47 +221,50 @@ fn again(error: &Arc<io::Error>) -> io::Error {
 mod tests {
     use super::*;
 
-    async fn ask(names: &Names, answer: Result<&str, &'static str>) -> Result<Vec<IpAddr>, String> {
+    async fn lookup(
+        cache: &DnsCache,
+        answer: Result<&str, &'static str>,
+    ) -> Result<Vec<IpAddr>, String> {
         let answer = match answer {
             Ok(ip) => Ok(vec![ip.parse().unwrap()]),
-            Err(why) => Err(io::Error::other(why)),
+            Err(message) => Err(io::Error::other(message)),
         };
-        names.addresses("db", |_| async move { answer }).await.map_err(|e| e.to_string())
+        cache.resolve_host("db", |_| async move { answer }).await.map_err(|e| e.to_string())
     }
 
     #[tokio::test]
-    async fn what_is_known_stands_in_for_no_answer_and_for_no_other() {
-        let names = Names::default();
+    async fn cache_is_used_only_when_resolver_is_unavailable() {
+        let cache = DnsCache::default();
         let one: Vec<IpAddr> = vec!["10.0.0.1".parse().unwrap()];
         let other: Vec<IpAddr> = vec!["10.0.0.2".parse().unwrap()];
-        let away = "Temporary failure in name resolution";
-        assert_eq!(ask(&names, Err(away)).await, Err(away.to_owned()));
-        assert_eq!(ask(&names, Ok("10.0.0.1")).await, Ok(one.clone()));
-        assert_eq!(ask(&names, Err(away)).await, Ok(one.clone()));
-        assert_eq!(ask(&names, Ok("10.0.0.2")).await, Ok(other.clone()));
-        assert!(ask(&names, Err(NO_SUCH_NAME[0])).await.is_err(), "that is an answer");
-        assert_eq!(ask(&names, Err(away)).await, Ok(other.clone()));
+        let unavailable = "Temporary failure in name resolution";
+        assert_eq!(lookup(&cache, Err(unavailable)).await, Err(unavailable.to_owned()));
+        assert_eq!(lookup(&cache, Ok("10.0.0.1")).await, Ok(one.clone()));
+        assert_eq!(lookup(&cache, Err(unavailable)).await, Ok(one.clone()));
+        assert_eq!(lookup(&cache, Ok("10.0.0.2")).await, Ok(other.clone()));
+        assert!(lookup(&cache, Err(NO_SUCH_NAME[0])).await.is_err(), "that is an answer");
+        assert_eq!(lookup(&cache, Err(unavailable)).await, Ok(other.clone()));
 
         // Only one lookup runs at a time, and callers with a cached address do not wait for it to
         // finish.
         let never = |_: String| std::future::pending();
-        assert_eq!(names.addresses("db", never).await.unwrap(), other);
+        assert_eq!(cache.resolve_host("db", never).await.unwrap(), other);
         let again = |_| async { Err(io::Error::other("asked twice")) };
-        assert_eq!(names.addresses("db", again).await.unwrap(), other);
+        assert_eq!(cache.resolve_host("db", again).await.unwrap(), other);
     }
 
     #[tokio::test]
-    async fn it_is_kept_for_the_next_process() {
+    async fn cache_survives_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let names = Names::default();
-        names.lock().file = Some(dir.path().join(FILE));
-        ask(&names, Ok("10.0.0.1")).await.unwrap();
-        while names.lock().writing {
+        let cache = DnsCache::default();
+        cache.lock().file = Some(dir.path().join(CACHE_FILE));
+        lookup(&cache, Ok("10.0.0.1")).await.unwrap();
+        while cache.lock().writing {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        keep(dir.path());
-        let known = NAMES.lock().known.clone();
-        assert_eq!(known["db"], ["10.0.0.1".parse::<IpAddr>().unwrap()]);
-        assert_eq!(addresses("[::1]").await.unwrap(), ["::1".parse::<IpAddr>().unwrap()]);
+        enable_persistence(dir.path());
+        let cached = DNS_CACHE.lock().entries.clone();
+        assert_eq!(cached["db"], ["10.0.0.1".parse::<IpAddr>().unwrap()]);
+        assert_eq!(resolve_host("[::1]").await.unwrap(), ["::1".parse::<IpAddr>().unwrap()]);
     }
 }

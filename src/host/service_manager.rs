@@ -26,7 +26,7 @@ pub struct ServiceManager {
 }
 
 /// Parses a socket address: a path, or `@` followed by a name in the abstract namespace.
-fn address(name: &OsString) -> std::io::Result<SocketAddr> {
+fn parse_address(name: &OsString) -> std::io::Result<SocketAddr> {
     match name.as_bytes() {
         [b'@', rest @ ..] => SocketAddr::from_abstract_name(rest),
         path => SocketAddr::from_pathname(std::ffi::OsStr::from_bytes(path)),
@@ -42,19 +42,19 @@ fn watchdog(var: impl Fn(&str) -> Option<String>) -> Option<Duration> {
 }
 
 /// The first descriptor that the service manager passes (`sd_listen_fds(3)`).
-const FIRST: RawFd = 3;
+const LISTEN_FDS_START: RawFd = 3;
 /// Maximum number of passed descriptors. The daemon never stores more.
-const KEPT_MAX: RawFd = 64;
+const STORED_FDS_MAX: RawFd = 64;
 
 /// Named descriptors that the service manager stored for an earlier run of the daemon.
 #[derive(Debug, Default)]
-pub struct Kept(Vec<(String, OwnedFd)>);
+pub struct StoredFds(Vec<(String, OwnedFd)>);
 
-impl Kept {
+impl StoredFds {
     /// Takes ownership of the passed descriptors and sets close-on-exec. Call once, before starting
     /// any child.
     pub fn from_env() -> Self {
-        Self::new(|name| std::env::var(name).ok(), FIRST)
+        Self::new(|name| std::env::var(name).ok(), LISTEN_FDS_START)
     }
 
     fn new(var: impl Fn(&str) -> Option<String>, first: RawFd) -> Self {
@@ -71,13 +71,13 @@ impl Kept {
             // SAFETY: the descriptor is open, was passed to this process, and has no other owner.
             Some((name, unsafe { OwnedFd::from_raw_fd(fd) }))
         };
-        let count: RawFd = count.unwrap_or(0).clamp(0, KEPT_MAX);
+        let count: RawFd = count.unwrap_or(0).clamp(0, STORED_FDS_MAX);
         Self((first..first + count).filter_map(take).collect())
     }
 
     /// Removes and returns the descriptor called `name`.
     pub fn take(&mut self, name: &str) -> Option<OwnedFd> {
-        let at = self.0.iter().position(|(of, _)| of == name)?;
+        let at = self.0.iter().position(|(stored_name, _)| stored_name == name)?;
         Some(self.0.swap_remove(at).1)
     }
 
@@ -99,7 +99,7 @@ impl ServiceManager {
             let open = || -> std::io::Result<_> {
                 let socket = UnixDatagram::unbound()?;
                 socket.set_nonblocking(true)?;
-                Ok((socket, address(&name)?))
+                Ok((socket, parse_address(&name)?))
             };
             open().inspect_err(|error| warn!(?name, %error, "NOTIFY_SOCKET cannot be used")).ok()
         });
@@ -120,9 +120,9 @@ impl ServiceManager {
         self.send(&format!("MAINPID={}\nREADY=1", std::process::id()));
     }
 
-    /// Stores a descriptor with the manager; the next daemon finds it in [`Kept`]. Requires
+    /// Stores a descriptor with the manager; the next daemon finds it in [`StoredFds`]. Requires
     /// `FileDescriptorStoreMax` in the unit.
-    pub fn keep(&self, name: &str, descriptor: BorrowedFd<'_>) {
+    pub fn store_fd(&self, name: &str, descriptor: BorrowedFd<'_>) {
         let Some((socket, address)) = &self.socket else { return };
         let address = match (address.as_pathname(), address.as_abstract_name()) {
             (Some(path), _) => UnixAddr::new(path),
@@ -140,7 +140,7 @@ impl ServiceManager {
     }
 
     /// Removes a descriptor from the manager's store.
-    pub fn forget(&self, name: &str) {
+    pub fn remove_fd(&self, name: &str) {
         self.send(&format!("FDSTOREREMOVE=1\nFDNAME={name}"));
     }
 
@@ -157,7 +157,7 @@ impl ServiceManager {
     /// Sends keep-alives twice per watchdog interval, and never returns. Runs on the main runtime,
     /// so that the keep-alives stop if that runtime hangs. Does nothing if no watchdog is
     /// configured.
-    pub async fn live(&self) {
+    pub async fn run_watchdog(&self) {
         let Some(interval) = self.watchdog.filter(|_| self.socket.is_some()) else {
             return std::future::pending().await;
         };
@@ -180,25 +180,28 @@ mod tests {
         (dir, socket, path.into_os_string())
     }
 
-    fn heard(socket: &UnixDatagram) -> String {
+    fn receive(socket: &UnixDatagram) -> String {
         let mut buffer = [0; 512];
         let n = socket.recv(&mut buffer).unwrap();
         String::from_utf8(buffer[..n].to_vec()).unwrap()
     }
 
     #[tokio::test]
-    async fn the_manager_hears_of_the_daemon() {
+    async fn sends_ready_and_watchdog_notifications() {
         let (_dir, socket, name) = listen();
         let manager = ServiceManager::new(Some(name), Some(Duration::from_millis(20)));
         manager.ready("node n1");
-        assert_eq!(heard(&socket), "READY=1\nSTATUS=node n1");
-        let alive = tokio::time::timeout(Duration::from_millis(200), manager.live());
+        assert_eq!(receive(&socket), "READY=1\nSTATUS=node n1");
+        let alive = tokio::time::timeout(Duration::from_millis(200), manager.run_watchdog());
         assert!(alive.await.is_err(), "it never ends");
-        assert_eq!((heard(&socket), heard(&socket)), ("WATCHDOG=1".into(), "WATCHDOG=1".into()));
+        assert_eq!(
+            (receive(&socket), receive(&socket)),
+            ("WATCHDOG=1".into(), "WATCHDOG=1".into())
+        );
     }
 
     #[test]
-    fn what_is_kept_for_another_process_is_not_taken() {
+    fn descriptors_for_another_process_are_ignored() {
         let vars = |pid: String| {
             move |name: &str| match name {
                 "LISTEN_PID" => Some(pid.clone()),
@@ -209,22 +212,22 @@ mod tests {
         };
         // No descriptor this high is open.
         let high = 60_000;
-        assert_eq!(Kept::new(vars("1".to_owned()), high).names().count(), 0);
+        assert_eq!(StoredFds::new(vars("1".to_owned()), high).names().count(), 0);
         let file = std::fs::File::open("/dev/null").unwrap();
-        // SAFETY: the number is unused, and `Kept` becomes the only owner of the duplicate.
+        // SAFETY: the number is unused, and `StoredFds` becomes the only owner of the duplicate.
         let copy = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_DUPFD, 900) };
-        let mut kept = Kept::new(vars(std::process::id().to_string()), copy);
-        assert_eq!(kept.names().collect::<Vec<_>>(), ["one"]);
-        assert!(kept.take("two").is_none() && kept.take("one").is_some());
+        let mut stored = StoredFds::new(vars(std::process::id().to_string()), copy);
+        assert_eq!(stored.names().collect::<Vec<_>>(), ["one"]);
+        assert!(stored.take("two").is_none() && stored.take("one").is_some());
     }
 
     #[test]
-    fn an_abstract_name_is_reached() {
+    fn notifies_an_abstract_socket() {
         let name = format!("quorate-test-{}", std::process::id());
         let at = SocketAddr::from_abstract_name(&name).unwrap();
         let socket = UnixDatagram::bind_addr(&at).unwrap();
         ServiceManager::new(Some(format!("@{name}").into()), None).stopping("ends");
-        assert_eq!(heard(&socket), "STOPPING=1\nSTATUS=ends");
+        assert_eq!(receive(&socket), "STOPPING=1\nSTATUS=ends");
     }
 
     #[test]
@@ -235,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watchdog_of_another_process_is_not_ours() {
+    fn watchdog_of_another_process_is_ignored() {
         let vars = |pid: Option<&str>, usec: &str| {
             let (pid, usec) = (pid.map(str::to_owned), usec.to_owned());
             watchdog(move |name| match name {

@@ -174,10 +174,10 @@ impl<T> Receiver<T> {
     /// Waits for an unseen value. Cancel-safe.
     pub async fn changed(&mut self) -> Result<(), Closed> {
         // The queue position is kept across polls and released when the future is dropped.
-        let mut place = Place { shared: &self.shared, key: None };
+        let mut slot = WaiterSlot { shared: &self.shared, key: None };
         let seen = &mut self.seen;
         poll_fn(|cx| {
-            let mut inner = lock(place.shared);
+            let mut inner = lock(slot.shared);
             if inner.version != *seen {
                 *seen = inner.version;
                 return Poll::Ready(Ok(()));
@@ -185,7 +185,7 @@ impl<T> Receiver<T> {
             if inner.senders == 0 {
                 return Poll::Ready(Err(Closed));
             }
-            let key = *place.key.get_or_insert_with(|| {
+            let key = *slot.key.get_or_insert_with(|| {
                 inner.next_waiter += 1;
                 inner.next_waiter
             });
@@ -197,7 +197,7 @@ impl<T> Receiver<T> {
 
     /// Waits for an unseen value, and stays pending forever once all senders are dropped. This
     /// keeps a `select!` loop from spinning on a closed channel. Cancel-safe.
-    pub async fn another(&mut self) {
+    pub async fn changed_or_pending(&mut self) {
         if self.changed().await.is_err() {
             std::future::pending().await
         }
@@ -210,9 +210,9 @@ impl<T> Receiver<T> {
     {
         loop {
             {
-                let now = self.borrow_and_update();
-                if wanted(&now) {
-                    return Ok(now.clone());
+                let current = self.borrow_and_update();
+                if wanted(&current) {
+                    return Ok(current.clone());
                 }
             }
             self.changed().await?;
@@ -220,12 +220,12 @@ impl<T> Receiver<T> {
     }
 }
 
-struct Place<'a, T> {
+struct WaiterSlot<'a, T> {
     shared: &'a Shared<T>,
     key: Option<u64>,
 }
 
-impl<T> Drop for Place<'_, T> {
+impl<T> Drop for WaiterSlot<'_, T> {
     fn drop(&mut self) {
         if let Some(key) = self.key {
             lock(self.shared).waiting.remove(&key);
@@ -241,22 +241,22 @@ mod tests {
 
     use super::*;
 
-    struct Named(u32, Arc<Mutex<Vec<u32>>>);
+    struct RecordingWaker(u32, Arc<Mutex<Vec<u32>>>);
 
-    impl Wake for Named {
+    impl Wake for RecordingWaker {
         fn wake(self: Arc<Self>) {
             self.1.lock().unwrap().push(self.0);
         }
     }
 
     #[test]
-    fn receivers_are_woken_in_the_order_of_their_waiting() {
+    fn receivers_are_woken_in_fifo_order() {
         let (sender, receiver) = channel(0);
         let woken = Arc::new(Mutex::new(Vec::new()));
         let mut receivers: Vec<_> = (0..5).map(|_| receiver.clone()).collect();
         let mut waits: Vec<_> = receivers.iter_mut().map(|r| Box::pin(r.changed())).collect();
         for i in [3, 0, 4, 2, 1, 3] {
-            let waker = Arc::new(Named(i, woken.clone())).into();
+            let waker = Arc::new(RecordingWaker(i, woken.clone())).into();
             assert!(waits[i as usize].as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
         }
         // A dropped waiter is not woken.
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_is_no_news() {
+    fn seen_value_is_not_reported_as_changed() {
         let (sender, mut receiver) = channel("a");
         let mut cx = Context::from_waker(Waker::noop());
         assert!(!receiver.has_changed());
@@ -283,7 +283,7 @@ mod tests {
         assert!(pin!(receiver.changed()).poll(&mut cx).is_pending());
         drop(other);
         assert_eq!(pin!(receiver.changed()).poll(&mut cx), Poll::Ready(Err(Closed)));
-        assert!(pin!(receiver.another()).poll(&mut cx).is_pending());
+        assert!(pin!(receiver.changed_or_pending()).poll(&mut cx).is_pending());
         let seen = pin!(receiver.wait_for(|v| *v == "b")).poll(&mut cx);
         assert_eq!(seen, Poll::Ready(Ok("b")));
     }

@@ -4,19 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::backup::{Base, Coverage};
+use quorate_domain::backup::{BackupCoverage, BaseBackupInfo};
 use quorate_domain::fixture::{self as domain, Bench, at_ms, m};
-use quorate_domain::lease::{HolderLease, Timing};
-use quorate_domain::observation::Condition;
-use quorate_domain::own::{Own, Server, Stream};
+use quorate_domain::lease::{HolderLease, LeaseTiming};
+use quorate_domain::observation::MemberCondition;
+use quorate_domain::own::{LocalMember, ReplicationConnection, ServerDetails};
 use quorate_types::{Epoch, Lsn, Tags, WallMillis};
 
-use crate::metrics::TABLE;
-use crate::sight::{Cluster, Led, Other, Peer, Raft, Sight};
+use crate::metrics::METRICS;
+use crate::sight::{
+    ClusterSnapshot, LeaderClusterStatus, MemberSnapshot, NodeSnapshot, RaftSnapshot, VoterSnapshot,
+};
 
 /// State of the node's member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Case {
+pub(crate) enum MemberCase {
     /// The primary of an active epoch.
     Primary,
     /// Promoted, but not accepting writes yet.
@@ -34,121 +36,129 @@ pub(crate) enum Case {
 }
 
 /// The primary's flush LSN.
-const END: u64 = 10 << 20;
+const PRIMARY_LSN: u64 = 10 << 20;
 
 /// Builds the snapshot of `a`'s node for the primary cases, and of `b`'s node otherwise. `a` is
 /// primary in epoch 2. `b` has received all its WAL and replayed half of it.
-pub(crate) fn case(case: Case) -> Sight {
+pub(crate) fn snapshot_for(case: MemberCase) -> NodeSnapshot {
     let bench = Bench::active("a b c", 1);
-    let leads = matches!(case, Case::Primary | Case::Promoted);
+    let is_primary = matches!(case, MemberCase::Primary | MemberCase::Promoted);
     let now = at_ms(60_000);
     let mut state = bench.state().clone();
     let sync = state.syncs.last_mut().expect("a configuration");
     match case {
-        Case::Priority => sync.order = sync.members.iter().cloned().collect(),
-        Case::Async => _ = sync.members.remove(&m("b")),
+        MemberCase::Priority => sync.order = sync.members.iter().cloned().collect(),
+        MemberCase::Async => _ = sync.members.remove(&m("b")),
         _ => {}
     }
-    let mut report = match leads {
+    let mut report = match is_primary {
         true => domain::primary("a", 2, "b c", None),
-        false => domain::standby("b", 2, END / 2),
+        false => domain::standby("b", 2, PRIMARY_LSN / 2),
     };
     match &mut report.condition {
-        Condition::Primary(view) => view.flushed = Lsn(END),
-        Condition::Standby(view) => view.flushed = Lsn(END),
+        MemberCondition::Primary(view) => view.flushed = Lsn(PRIMARY_LSN),
+        MemberCondition::Standby(view) => view.flushed = Lsn(PRIMARY_LSN),
         _ => {}
     }
-    if case == Case::Down {
-        (report.condition, report.crashed) = (Condition::Down, true);
+    if case == MemberCase::Down {
+        (report.condition, report.crashed) = (MemberCondition::Down, true);
     }
     report.about.postgresql = "15.6".to_owned();
-    let stream = Stream {
+    let stream = ReplicationConnection {
         name: "b".to_owned(),
         address: "10.0.0.2".to_owned(),
         state: "streaming".to_owned(),
         sync_state: "quorum".to_owned(),
         sync_priority: 1,
     };
-    let own = Own {
+    let local = LocalMember {
         cluster: domain::cluster(),
-        name: m(if leads { "a" } else { "b" }),
+        name: m(if is_primary { "a" } else { "b" }),
         address: "10.0.0.1:5432".to_owned(),
         priority: 0,
-        tags: Tags { noloadbalance: case == Case::NoLoadBalance, ..Tags::default() },
+        tags: Tags { noloadbalance: case == MemberCase::NoLoadBalance, ..Tags::default() },
         report,
-        ending: false,
-        answers: case != Case::Down,
-        open: (case == Case::Primary).then_some(Epoch(2)),
-        lease: leads.then(|| HolderLease::from_renewal(Epoch(2), now, &Timing::default())),
-        server: Server {
+        stopping: false,
+        responsive: case != MemberCase::Down,
+        writable_epoch: (case == MemberCase::Primary).then_some(Epoch(2)),
+        lease: is_primary
+            .then(|| HolderLease::from_renewal(Epoch(2), now, &LeaseTiming::default())),
+        server: ServerDetails {
             started_us: 1_700_000_000_000_000,
-            replayed_us: (!leads).then_some(1_700_000_059_000_000),
-            streams: if leads { vec![stream] } else { Vec::new() },
-            ..Server::default()
+            replayed_us: (!is_primary).then_some(1_700_000_059_000_000),
+            streams: if is_primary { vec![stream] } else { Vec::new() },
+            ..ServerDetails::default()
         },
     };
-    let known = |lsn| Other {
-        position: Some(Lsn(lsn)),
-        received: Some(Lsn(END)),
-        silent: Some(Duration::from_millis(200)),
+    let reported = |lsn| MemberSnapshot {
+        lsn: Some(Lsn(lsn)),
+        flush_lsn: Some(Lsn(PRIMARY_LSN)),
+        report_age: Some(Duration::from_millis(200)),
     };
-    let others = [("a", known(END)), ("b", known(END / 2)), ("c", Other::default())];
+    let others = [
+        ("a", reported(PRIMARY_LSN)),
+        ("b", reported(PRIMARY_LSN / 2)),
+        ("c", MemberSnapshot::default()),
+    ];
     let others = others.into_iter().map(|(name, other)| (m(name), other)).collect();
-    let peer = |name: &str| Peer {
+    let peer = |name: &str| VoterSnapshot {
         name: name.to_owned(),
-        answers: true,
-        contact: Some(Duration::from_millis(40)),
+        reachable: true,
+        contact_age: Some(Duration::from_millis(40)),
         lag_entries: Some(0),
     };
-    Sight {
+    NodeSnapshot {
         now,
-        written: now,
+        refreshed_at: now,
         wall: WallMillis(1_700_000_060_000),
         control_plane: "prod".to_owned(),
         node: "n1".to_owned(),
         version: "0.1.0",
-        members: Arc::new(vec![own]),
-        heard: Some(now),
-        clusters: BTreeMap::from([(domain::cluster(), Cluster { state: Arc::new(state), others })]),
-        agreed: Some(Arc::new(bench.control)),
-        raft: Some(Raft {
+        members: Arc::new(vec![local]),
+        last_contact: Some(now),
+        clusters: BTreeMap::from([(
+            domain::cluster(),
+            ClusterSnapshot { state: Arc::new(state), members: others },
+        )]),
+        control_state: Some(Arc::new(bench.control)),
+        raft: Some(RaftSnapshot {
             term: 4,
             applied: 70,
-            leads: true,
+            is_leader: true,
             has_leader: true,
-            append: Duration::from_millis(2),
-            commit: Some(Duration::from_millis(5)),
+            append_latency: Duration::from_millis(2),
+            commit_latency: Some(Duration::from_millis(5)),
             voters: vec![peer("n1"), peer("n2"), peer("n3")],
         }),
-        led: BTreeMap::from([(
+        leader_status: BTreeMap::from([(
             domain::cluster(),
-            Led {
+            LeaderClusterStatus {
                 streaming: 2,
                 lease_age: Some(Duration::from_millis(300)),
                 backups: Some(backups()),
             },
         )]),
-        told: by_proxies(),
-        closed: false,
+        proxy_metrics: proxy_samples(),
+        api_closed: false,
     }
 }
 
 /// Backup coverage with one test restore, two seconds behind the primary.
-fn backups() -> Coverage {
+fn backups() -> BackupCoverage {
     let at = |ago_s: u64| Some(WallMillis(1_700_000_060_000 - ago_s * 1000));
-    Coverage {
+    BackupCoverage {
         looked: WallMillis(1),
         from: at(86_400),
         until: at(2),
-        base: at(3600).map(|ended| Base { ended, bytes: 5 }),
+        base: at(3600).map(|ended| BaseBackupInfo { ended, bytes: 5 }),
         verified: at(7200),
-        ..Coverage::default()
+        ..BackupCoverage::default()
     }
 }
 
 /// One sample for each proxy metric.
-fn by_proxies() -> Vec<(&'static str, Vec<String>, u64)> {
-    let told = TABLE.iter().filter(|metric| metric.name.starts_with("quorate_proxy_"));
+fn proxy_samples() -> Vec<(&'static str, Vec<String>, u64)> {
+    let metrics = METRICS.iter().filter(|metric| metric.name.starts_with("quorate_proxy_"));
     let labels = |labels: &str| labels.split_whitespace().map(str::to_owned).collect();
-    told.map(|metric| (metric.name, labels(metric.labels), 1)).collect()
+    metrics.map(|metric| (metric.name, labels(metric.labels), 1)).collect()
 }

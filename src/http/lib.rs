@@ -1,7 +1,7 @@
 //! The node's HTTP server: Patroni-compatible health checks and JSON endpoints, Prometheus metrics,
 //! and the web UI.
 //!
-//! Except for the web UI, every response is a pure function of a [`Sight`], a snapshot that the
+//! Except for the web UI, every response is a pure function of a [`NodeSnapshot`], a snapshot that the
 //! node provides. Those handlers never query PostgreSQL, wait for a controller or change any state.
 
 // Uses real sockets and real time, because the simulator has no HTTP clients.
@@ -20,11 +20,13 @@ mod words;
 #[cfg(test)]
 mod fixture;
 
-pub use answer::{Answer, Port, answer};
-pub use metrics::Tally;
-pub use request::{Asked, Caller};
+pub use answer::{HttpPort, HttpResponse, handle_request};
+pub use metrics::FailoverCounter;
+pub use request::{HttpCaller, HttpRequest};
 pub use server::serve;
-pub use sight::{Cluster, Led, Other, Peer, Raft, Sight};
+pub use sight::{
+    ClusterSnapshot, LeaderClusterStatus, MemberSnapshot, NodeSnapshot, RaftSnapshot, VoterSnapshot,
+};
 
 #[cfg(test)]
 mod tests;

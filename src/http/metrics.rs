@@ -10,19 +10,19 @@ use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
-use quorate_domain::backup::Coverage;
+use quorate_domain::backup::BackupCoverage;
 use quorate_domain::event::EventKind;
-use quorate_domain::observation::{Condition, StandbyView};
-use quorate_domain::own::Own;
-use quorate_domain::state::{ClusterState, Phase};
+use quorate_domain::observation::{MemberCondition, StandbyView};
+use quorate_domain::own::LocalMember;
+use quorate_domain::state::{ClusterPhase, ClusterState};
 use quorate_types::{Epoch, WallMillis};
 
-use crate::answer::Port;
-use crate::document::last_seen;
-use crate::sight::{Confirms, Led, Raft, Sight};
-use crate::words::{self, Role, State, streams};
-pub use table::{Kind, Metric, TABLE, page};
-pub use tally::Tally;
+use crate::answer::HttpPort;
+use crate::document::dcs_last_seen;
+use crate::sight::{LeaderClusterStatus, NodeSnapshot, RaftSnapshot, SyncState};
+use crate::words::{self, PatroniRole, PatroniState, is_streaming};
+pub use table::{METRICS, Metric, MetricKind, markdown_table};
+pub use tally::FailoverCounter;
 
 /// Samples by metric name, each as (labels, value).
 #[derive(Default)]
@@ -32,7 +32,7 @@ impl Samples {
     /// Adds a sample. `labels` holds the label values in the order that the metric's definition
     /// lists them.
     fn put(&mut self, name: &str, labels: &[&str], value: impl Display) {
-        let Some(metric) = table::metric(name) else {
+        let Some(metric) = table::find_metric(name) else {
             debug_assert!(false, "{name} is not in the table");
             return;
         };
@@ -40,35 +40,43 @@ impl Samples {
         debug_assert_eq!(names.clone().count(), labels.len(), "{name}");
         let pairs: Vec<_> = names
             .zip(labels)
-            .map(|(name, value)| format!("{name}=\"{}\"", escaped(value)))
+            .map(|(name, value)| format!("{name}=\"{}\"", escape_label(value)))
             .collect();
         self.0.entry(metric.name).or_default().push((pairs.join(","), value.to_string()));
     }
 }
 
 /// Escapes a label value (Prometheus docs, "Text-based format").
-fn escaped(text: &str) -> String {
+fn escape_label(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
 /// Renders all metrics of a port.
-pub(crate) fn text(port: &Port, sight: &Sight, tally: &Tally) -> String {
+pub(crate) fn render(
+    port: &HttpPort,
+    snapshot: &NodeSnapshot,
+    failovers: &FailoverCounter,
+) -> String {
     let mut samples = Samples::default();
-    let is_asked = |own: &&Own| {
+    let is_selected = |local: &&LocalMember| {
         let named = port.member.as_ref();
-        port.of_node || named.is_some_and(|(c, m)| (c, m) == (&own.cluster, &own.name))
+        port.is_node_port || named.is_some_and(|(c, m)| (c, m) == (&local.cluster, &local.name))
     };
-    for own in sight.members.iter().filter(is_asked) {
-        as_patroni(&mut samples, sight, own);
-        member(&mut samples, sight, own);
+    for local in snapshot.members.iter().filter(is_selected) {
+        add_patroni_metrics(&mut samples, snapshot, local);
+        add_member_metrics(&mut samples, snapshot, local);
     }
-    if port.of_node {
-        samples.put("quorate_info", &[&sight.control_plane, &sight.node, sight.version], 1);
-        if let Some(raft) = &sight.raft {
-            controller(&mut samples, raft);
+    if port.is_node_port {
+        samples.put(
+            "quorate_info",
+            &[&snapshot.control_plane, &snapshot.node, snapshot.version],
+            1,
+        );
+        if let Some(raft) = &snapshot.raft {
+            add_raft_metrics(&mut samples, raft);
         }
-        clusters(&mut samples, sight, tally);
-        for (name, labels, value) in &sight.told {
+        add_all_cluster_metrics(&mut samples, snapshot, failovers);
+        for (name, labels, value) in &snapshot.proxy_metrics {
             let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
             match name.contains("_seconds") {
                 true => samples.put(name, &labels, Duration::from_micros(*value).as_secs_f64()),
@@ -77,9 +85,9 @@ pub(crate) fn text(port: &Port, sight: &Sight, tally: &Tally) -> String {
         }
     }
     let mut out = String::new();
-    for metric in TABLE {
+    for metric in METRICS {
         let Some(values) = samples.0.get(metric.name) else { continue };
-        let (name, kind) = (metric.name, metric.kind.word());
+        let (name, kind) = (metric.name, metric.kind.as_str());
         // Writing to a String cannot fail.
         let _ = writeln!(out, "# HELP {name} {}\n# TYPE {name} {kind}", metric.help);
         for (labels, value) in values {
@@ -94,96 +102,98 @@ pub(crate) fn text(port: &Port, sight: &Sight, tally: &Tally) -> String {
 
 /// Adds the `patroni_*` metrics. All are always exported, because an alert rule that joins two
 /// metrics never fires if one is missing.
-fn as_patroni(samples: &mut Samples, sight: &Sight, own: &Own) {
-    let labels = [own.cluster.as_str(), own.name.as_str()];
+fn add_patroni_metrics(samples: &mut Samples, snapshot: &NodeSnapshot, local: &LocalMember) {
+    let labels = [local.cluster.as_str(), local.name.as_str()];
     let mut put = |name: &str, value: f64| samples.put(&format!("patroni_{name}"), &labels, value);
     let flag = |is: bool| if is { 1.0 } else { 0.0 };
-    let (role, state) = (Role::of(own, sight.now), State::of(own));
-    let running = state == State::Running;
+    let (role, state) =
+        (PatroniRole::from_member(local, snapshot.now), PatroniState::from_member(local));
+    let running = state == PatroniState::Running;
     let seconds = |us: i64| us as f64 / 1e6;
-    let known = sight.clusters.get(&own.cluster).map(|cluster| &cluster.state);
-    let confirms = sight.confirms(own).filter(|_| role == Role::Replica);
+    let cluster_state = snapshot.clusters.get(&local.cluster).map(|cluster| &cluster.state);
+    let sync_state = snapshot.sync_state(local).filter(|_| role == PatroniRole::Replica);
     let (mut written, mut received, mut replayed, mut timeline) = (0, 0, 0, 0);
     let mut failsafe = false;
-    match &own.report.condition {
-        Condition::Primary(view) => {
+    match &local.report.condition {
+        MemberCondition::Primary(view) => {
             (written, timeline, failsafe) = (view.flushed.0, view.epoch.0, view.failsafe);
         }
-        Condition::Standby(StandbyView { replay, flushed, wal_epoch, .. }) => {
-            received = own.server.received.unwrap_or(*flushed).0;
+        MemberCondition::Standby(StandbyView { replay, flushed, wal_epoch, .. }) => {
+            received = local.server.received.unwrap_or(*flushed).0;
             (replayed, timeline) = (replay.0, wal_epoch.0);
         }
         _ => {}
     }
-    let following = words::following(own);
+    let following = words::standby_cluster_replay(local);
     if let Some(state) = following {
         (received, replayed) = (state.replayed.0, state.replayed.0);
         timeline = state.timeline.map_or(0, |timeline| timeline.epoch().0);
     }
-    put("version", words::version_number(words::PATRONI).into());
+    put("version", words::version_number(words::PATRONI_VERSION).into());
     put("postgres_running", flag(running));
-    put("postmaster_start_time", seconds(own.server.started_us));
-    put("primary", flag(role == Role::Primary));
+    put("postmaster_start_time", seconds(local.server.started_us));
+    put("primary", flag(role == PatroniRole::Primary));
     put("xlog_location", written as f64);
     put("standby_leader", flag(following.is_some()));
-    put("replica", flag(role == Role::Replica && running));
-    put("sync_standby", flag(confirms == Some(Confirms::ByPriority)));
-    put("quorum_standby", flag(confirms == Some(Confirms::InQuorum)));
+    put("replica", flag(role == PatroniRole::Replica && running));
+    put("sync_standby", flag(sync_state == Some(SyncState::Priority)));
+    put("quorum_standby", flag(sync_state == Some(SyncState::Quorum)));
     put("xlog_received_location", received as f64);
     put("xlog_replayed_location", replayed as f64);
-    put("xlog_replayed_timestamp", seconds(own.server.replayed_us.unwrap_or(0)));
-    put("xlog_paused", flag(own.server.paused));
-    put("postgres_streaming", flag(streams(own)));
-    let archive = role == Role::Replica && running && !streams(own);
+    put("xlog_replayed_timestamp", seconds(local.server.replayed_us.unwrap_or(0)));
+    put("xlog_paused", flag(local.server.paused));
+    put("postgres_streaming", flag(is_streaming(local)));
+    let archive = role == PatroniRole::Replica && running && !is_streaming(local);
     put("postgres_in_archive_recovery", flag(archive));
-    put("postgres_server_version", words::server_version(&own.report.about.postgresql).into());
-    let has_no_primary = known.is_none_or(|state| state.active_primary().is_none());
+    put("postgres_server_version", words::server_version(&local.report.about.postgresql).into());
+    let has_no_primary = cluster_state.is_none_or(|state| state.active_primary().is_none());
     put("cluster_unlocked", flag(has_no_primary && following.is_none()));
     put("failsafe_mode_is_active", flag(failsafe));
     put("postgres_timeline", timeline as f64);
-    put("dcs_last_seen", last_seen(sight).unwrap_or(0) as f64);
-    put("pending_restart", flag(!own.report.settings.pending.is_empty()));
-    put("is_paused", flag(known.is_some_and(|state| state.paused.is_some())));
+    put("dcs_last_seen", dcs_last_seen(snapshot).unwrap_or(0) as f64);
+    put("pending_restart", flag(!local.report.settings.pending.is_empty()));
+    put("is_paused", flag(cluster_state.is_some_and(|state| state.paused.is_some())));
     put("postgres_state", state.number().into());
-    let enabled = known.is_some_and(|state| state.spec.failsafe);
+    let enabled = cluster_state.is_some_and(|state| state.spec.failsafe);
     put("failsafe_mode_enabled", flag(enabled));
-    let asked = |state: &ClusterState| {
-        state.open_tenure().is_some_and(|t| t.failsafe && t.peers.contains(&own.name))
+    let is_failsafe_peer = |state: &ClusterState| {
+        state.open_tenure().is_some_and(|t| t.failsafe && t.peers.contains(&local.name))
     };
-    put("failsafe_member", flag(known.is_some_and(|state| asked(state))));
-    put("failover_priority", words::failover_priority(&own.tags, own.priority).into());
+    put("failsafe_member", flag(cluster_state.is_some_and(|state| is_failsafe_peer(state))));
+    put("failover_priority", words::failover_priority(&local.tags, local.priority).into());
 }
 
-fn member(samples: &mut Samples, sight: &Sight, own: &Own) {
-    let labels = [own.cluster.as_str(), own.name.as_str()];
-    if let Some(lease) = own.lease.filter(|_| own.open.is_some()) {
-        let left = lease.stop_at.since(sight.now).as_secs_f64();
-        samples.put("quorate_lease_remaining_seconds", &labels, left);
+fn add_member_metrics(samples: &mut Samples, snapshot: &NodeSnapshot, local: &LocalMember) {
+    let labels = [local.cluster.as_str(), local.name.as_str()];
+    if let Some(lease) = local.lease.filter(|_| local.writable_epoch.is_some()) {
+        let remaining = lease.stop_at.since(snapshot.now).as_secs_f64();
+        samples.put("quorate_lease_remaining_seconds", &labels, remaining);
     }
-    if let Some((_, replayed)) = sight.lag(own) {
+    if let Some((_, replayed)) = snapshot.lag(local) {
         samples.put("quorate_replication_lag_bytes", &labels, replayed);
-        let age = own.server.replayed_us.map(|at| sight.wall.0 as f64 / 1e3 - at as f64 / 1e6);
+        let age = local.server.replayed_us.map(|at| snapshot.wall.0 as f64 / 1e3 - at as f64 / 1e6);
         let age = if replayed == 0 { Some(0.0) } else { age.map(|age| age.max(0.0)) };
-        let age = words::following(own).map(|state| state.lag_ms as f64 / 1e3).or(age);
+        let age =
+            words::standby_cluster_replay(local).map(|state| state.lag_ms as f64 / 1e3).or(age);
         if let Some(age) = age {
             samples.put("quorate_replication_lag_seconds", &labels, age);
         }
     }
-    let disks = own.report.disks;
+    let disks = local.report.disks;
     for (volume, space) in [("data", disks.data), ("wal", disks.wal)] {
         let Some(space) = space else { continue };
         let labels = [labels[0], labels[1], volume];
         samples.put("quorate_disk_free_bytes", &labels, space.free_bytes);
         samples.put("quorate_disk_size_bytes", &labels, space.total_bytes);
     }
-    if matches!(own.report.condition, Condition::Primary(_)) {
-        for slot in &own.report.slots {
+    if matches!(local.report.condition, MemberCondition::Primary(_)) {
+        for slot in &local.report.slots {
             let labels = [labels[0], labels[1], &slot.name];
             samples.put("quorate_slot_survives_failover", &labels, u8::from(slot.copied));
         }
     }
     let mut alarms: BTreeMap<&str, u32> = BTreeMap::new();
-    for alarm in &own.report.alarms {
+    for alarm in &local.report.alarms {
         *alarms.entry(alarm.code.name()).or_default() += 1;
     }
     for (code, count) in alarms {
@@ -191,23 +201,23 @@ fn member(samples: &mut Samples, sight: &Sight, own: &Own) {
     }
 }
 
-fn controller(samples: &mut Samples, raft: &Raft) {
+fn add_raft_metrics(samples: &mut Samples, raft: &RaftSnapshot) {
     samples.put("quorate_raft_term", &[], raft.term);
     samples.put("quorate_raft_applied_index", &[], raft.applied);
-    samples.put("quorate_raft_leader", &[], u8::from(raft.leads));
+    samples.put("quorate_raft_leader", &[], u8::from(raft.is_leader));
     samples.put("quorate_raft_has_leader", &[], u8::from(raft.has_leader));
-    samples.put("quorate_raft_append_seconds", &[], raft.append.as_secs_f64());
-    if !raft.leads {
+    samples.put("quorate_raft_append_seconds", &[], raft.append_latency.as_secs_f64());
+    if !raft.is_leader {
         return;
     }
-    if let Some(commit) = raft.commit {
+    if let Some(commit) = raft.commit_latency {
         samples.put("quorate_raft_commit_seconds", &[], commit.as_secs_f64());
     }
-    let (answer, majority) =
-        (raft.voters.iter().filter(|peer| peer.answers).count(), raft.voters.len() / 2 + 1);
-    samples.put("quorate_raft_failure_tolerance", &[], answer.saturating_sub(majority));
+    let (reachable, majority) =
+        (raft.voters.iter().filter(|peer| peer.reachable).count(), raft.voters.len() / 2 + 1);
+    samples.put("quorate_raft_failure_tolerance", &[], reachable.saturating_sub(majority));
     for peer in &raft.voters {
-        if let Some(contact) = peer.contact {
+        if let Some(contact) = peer.contact_age {
             samples.put("quorate_raft_contact_age_seconds", &[&peer.name], contact.as_secs_f64());
         }
         if let Some(lag) = peer.lag_entries {
@@ -216,60 +226,75 @@ fn controller(samples: &mut Samples, raft: &Raft) {
     }
 }
 
-fn clusters(samples: &mut Samples, sight: &Sight, tally: &Tally) {
-    let Some(agreed) = &sight.agreed else { return };
-    for ((cluster, reason), count) in tally.count(agreed) {
+fn add_all_cluster_metrics(
+    samples: &mut Samples,
+    snapshot: &NodeSnapshot,
+    failovers: &FailoverCounter,
+) {
+    let Some(control_state) = &snapshot.control_state else { return };
+    for ((cluster, reason), count) in failovers.count(control_state) {
         samples.put("quorate_takeovers_total", &[cluster.as_str(), reason], count);
     }
-    if !sight.raft.as_ref().is_some_and(|raft| raft.leads) {
+    if !snapshot.raft.as_ref().is_some_and(|raft| raft.is_leader) {
         return;
     }
-    for (name, state) in &agreed.clusters {
-        let led = sight.led.get(name).cloned().unwrap_or_default();
-        cluster(samples, name.as_str(), state, &led);
-        if let Some(backups) = &led.backups {
-            self::backups(samples, name.as_str(), backups, sight.wall);
+    for (name, state) in &control_state.clusters {
+        let leader_status = snapshot.leader_status.get(name).cloned().unwrap_or_default();
+        add_cluster_metrics(samples, name.as_str(), state, &leader_status);
+        if let Some(backups) = &leader_status.backups {
+            self::add_backup_metrics(samples, name.as_str(), backups, snapshot.wall);
         }
     }
 }
 
-fn cluster(samples: &mut Samples, name: &str, state: &ClusterState, led: &Led) {
+fn add_cluster_metrics(
+    samples: &mut Samples,
+    name: &str,
+    state: &ClusterState,
+    leader_status: &LeaderClusterStatus,
+) {
     let labels = [name];
     samples.put("quorate_epoch", &labels, state.epoch);
     samples.put("quorate_members", &labels, state.members.len());
     // A standby cluster has no primary that members could stream from or acknowledge to.
-    let follows = led.backups.as_ref().is_some_and(|backups| backups.follows.is_some());
-    if follows && state.phase == Phase::AwaitingMembers {
+    let is_standby_cluster =
+        leader_status.backups.as_ref().is_some_and(|backups| backups.follows.is_some());
+    if is_standby_cluster && state.phase == ClusterPhase::AwaitingMembers {
         return;
     }
-    samples.put("quorate_standbys_streaming", &labels, led.streaming);
+    samples.put("quorate_standbys_streaming", &labels, leader_status.streaming);
     samples.put("quorate_write_quorum", &labels, state.current_sync().map_or(0, |sync| sync.w));
     let wanted = match state.spec.synchronous {
         quorate_domain::state::SynchronousMode::Async => 0,
         _ => state.spec.write_quorum,
     };
     samples.put("quorate_write_quorum_wanted", &labels, wanted);
-    if let Some(age) = led.lease_age {
+    if let Some(age) = leader_status.lease_age {
         samples.put("quorate_lease_age_seconds", &labels, age.as_secs_f64());
     }
-    let Some(takeover) = Takeover::last(state) else { return };
-    for (phase, took) in takeover.phases {
-        samples.put("quorate_takeover_seconds", &[name, phase], took.as_secs_f64());
+    let Some(failover) = FailoverTiming::last(state) else { return };
+    for (phase, duration) in failover.phases {
+        samples.put("quorate_takeover_seconds", &[name, phase], duration.as_secs_f64());
     }
-    samples.put("quorate_takeover_timestamp_seconds", &labels, takeover.at.0 as f64 / 1e3);
+    samples.put("quorate_takeover_timestamp_seconds", &labels, failover.at.0 as f64 / 1e3);
 }
 
-fn backups(samples: &mut Samples, cluster: &str, known: &Coverage, now: WallMillis) {
+fn add_backup_metrics(
+    samples: &mut Samples,
+    cluster: &str,
+    coverage: &BackupCoverage,
+    now: WallMillis,
+) {
     let seconds = |at: WallMillis| at.0 as f64 / 1e3;
     let age = |at: WallMillis| Duration::from_millis(now.0.saturating_sub(at.0)).as_secs_f64();
     let all = [
-        ("oldest_timestamp_seconds", known.from.map(seconds)),
-        ("newest_timestamp_seconds", known.from.and(known.until).map(seconds)),
-        ("behind_seconds", known.behind(now).map(|behind| behind.as_secs_f64())),
-        ("base_age_seconds", known.newest().map(age)),
-        ("base_bytes", known.base.map(|base| base.bytes as f64)),
-        ("verified_timestamp_seconds", known.verified.map(seconds)),
-        ("sites_away", Some(known.sites_away.into())),
+        ("oldest_timestamp_seconds", coverage.from.map(seconds)),
+        ("newest_timestamp_seconds", coverage.from.and(coverage.until).map(seconds)),
+        ("behind_seconds", coverage.recovery_lag(now).map(|behind| behind.as_secs_f64())),
+        ("base_age_seconds", coverage.last_base_backup_time().map(age)),
+        ("base_bytes", coverage.base.map(|base| base.bytes as f64)),
+        ("verified_timestamp_seconds", coverage.verified.map(seconds)),
+        ("sites_away", Some(coverage.sites_away.into())),
     ];
     for (name, value) in all {
         if let Some(value) = value {
@@ -279,12 +304,12 @@ fn backups(samples: &mut Samples, cluster: &str, known: &Coverage, now: WallMill
 }
 
 /// Timing of the last completed failover or switchover.
-struct Takeover {
+struct FailoverTiming {
     phases: [(&'static str, Duration); 3],
     at: WallMillis,
 }
 
-impl Takeover {
+impl FailoverTiming {
     fn last(state: &ClusterState) -> Option<Self> {
         let events = || state.history.iter().rev();
         let at = |epoch: Epoch, is: fn(&EventKind) -> bool| {
@@ -299,12 +324,12 @@ impl Takeover {
             EventKind::EpochClosed { closed, .. } if *closed < epoch => Some(event.at),
             _ => None,
         });
-        let took =
+        let duration =
             |from: WallMillis, to: WallMillis| Duration::from_millis(to.0.saturating_sub(from.0));
         let phases = [
-            ("grant", took(closed.unwrap_or(granted), granted)),
-            ("promote", took(granted, promoted)),
-            ("activate", took(promoted, active.at)),
+            ("grant", duration(closed.unwrap_or(granted), granted)),
+            ("promote", duration(granted, promoted)),
+            ("activate", duration(promoted, active.at)),
         ];
         Some(Self { phases, at: active.at })
     }
@@ -315,50 +340,50 @@ mod tests {
     use quorate_domain::alarm::{Alarm, AlarmCode};
     use quorate_domain::fixture::{cluster, m};
     use quorate_domain::observation::ClientSlot;
-    use quorate_types::space::Space;
+    use quorate_types::space::DiskSpace;
 
     use super::*;
-    use crate::fixture::{Case, case};
+    use crate::fixture::{MemberCase, snapshot_for};
 
     /// Renders the metrics of nodes on which every metric has a value.
     fn lines() -> Vec<String> {
-        let port = Port { of_node: true, ..Port::default() };
+        let port = HttpPort { is_node_port: true, ..HttpPort::default() };
         let mut out = Vec::new();
-        for state in [Case::Primary, Case::Quorum] {
-            let mut sight = case(state);
-            let mut own = sight.members[0].clone();
-            let space = Some(Space { free_bytes: 5, total_bytes: 9, inodes: None });
-            (own.report.disks.data, own.report.disks.wal) = (space, space);
+        for state in [MemberCase::Primary, MemberCase::Quorum] {
+            let mut snapshot = snapshot_for(state);
+            let mut local = snapshot.members[0].clone();
+            let space = Some(DiskSpace { free_bytes: 5, total_bytes: 9, inodes: None });
+            (local.report.disks.data, local.report.disks.wal) = (space, space);
             let slot = ClientSlot { name: "cdc".to_owned(), logical: true, copied: true };
-            own.report.slots = vec![slot];
-            own.report.alarms = ["/", "/\"x\"\\"]
-                .map(|subject| Alarm::about(AlarmCode::SpaceLow, subject, "low"))
+            local.report.slots = vec![slot];
+            local.report.alarms = ["/", "/\"x\"\\"]
+                .map(|subject| Alarm::with_subject(AlarmCode::SpaceLow, subject, "low"))
                 .to_vec();
-            sight.members = vec![own].into();
-            let tally = Tally::default();
-            tally.count(&quorate_domain::ControlState::default());
-            out.extend(text(&port, &sight, &tally).lines().map(str::to_owned));
+            snapshot.members = vec![local].into();
+            let failovers = FailoverCounter::default();
+            failovers.count(&quorate_domain::ControlState::default());
+            out.extend(render(&port, &snapshot, &failovers).lines().map(str::to_owned));
         }
         out
     }
 
     #[test]
-    fn the_table_has_what_is_told_and_nothing_else() {
+    fn every_defined_metric_is_exported() {
         let lines = lines();
-        for metric in TABLE {
+        for metric in METRICS {
             let value = |line: &&String| {
                 line.strip_prefix(metric.name).is_some_and(|rest| rest.starts_with(['{', ' ']))
             };
             assert!(lines.iter().any(|line| value(&line)), "{} is never told", metric.name);
-            assert_eq!(metric.kind == Kind::Counter, {
+            assert_eq!(metric.kind == MetricKind::Counter, {
                 metric.name.ends_with("_total") || metric.name.contains("_location")
             });
         }
-        assert_eq!(TABLE.iter().filter(|m| m.name.starts_with("patroni_")).count(), 26);
+        assert_eq!(METRICS.iter().filter(|m| m.name.starts_with("patroni_")).count(), 26);
     }
 
     #[test]
-    fn values_and_labels_are_as_prometheus_reads_them() {
+    fn output_is_in_prometheus_format() {
         let lines = lines();
         for line in [
             "# TYPE patroni_primary gauge",
@@ -379,17 +404,19 @@ mod tests {
         ] {
             assert!(lines.iter().any(|l| l == line), "{line} is missing in\n{}", lines.join("\n"));
         }
-        assert_eq!(escaped("a\"b\\c\nd"), "a\\\"b\\\\c\\nd");
+        assert_eq!(escape_label("a\"b\\c\nd"), "a\\\"b\\\\c\\nd");
     }
 
     #[test]
-    fn a_port_of_a_member_tells_of_that_alone() {
-        let sight = case(Case::Primary);
-        let told = |member| {
-            let port = Port { member: Some((cluster(), m(member))), ..Port::default() };
-            text(&port, &sight, &Tally::default())
+    fn member_port_exports_only_that_member() {
+        let snapshot = snapshot_for(MemberCase::Primary);
+        let exported = |member| {
+            let port = HttpPort { member: Some((cluster(), m(member))), ..HttpPort::default() };
+            render(&port, &snapshot, &FailoverCounter::default())
         };
-        assert!(told("a").contains("patroni_primary") && !told("a").contains("quorate_raft"));
-        assert_eq!(told("z"), "");
+        assert!(
+            exported("a").contains("patroni_primary") && !exported("a").contains("quorate_raft")
+        );
+        assert_eq!(exported("z"), "");
     }
 }

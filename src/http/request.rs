@@ -8,7 +8,7 @@ use hyper::http::request::Parts;
 
 /// The client of an HTTP connection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Caller {
+pub struct HttpCaller {
     /// The client's address, if known.
     pub address: Option<SocketAddr>,
     /// Whether the connection is encrypted.
@@ -17,7 +17,7 @@ pub struct Caller {
 
 /// A borrowed view of the request line and the relevant headers.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Asked<'a> {
+pub struct HttpRequest<'a> {
     pub method: &'a str,
     /// The path, without the query string.
     pub path: &'a str,
@@ -30,12 +30,12 @@ pub struct Asked<'a> {
     /// The `Accept` header.
     pub accept: Option<&'a str>,
     /// The `Authorization` header.
-    pub key: Option<&'a str>,
+    pub authorization: Option<&'a str>,
 }
 
-impl<'a> Asked<'a> {
-    pub(crate) fn of(head: &'a Parts) -> Self {
-        let header = |name| text(&head.headers, name);
+impl<'a> HttpRequest<'a> {
+    pub(crate) fn from_parts(head: &'a Parts) -> Self {
+        let header = |name| header_str(&head.headers, name);
         Self {
             method: head.method.as_str(),
             path: head.uri.path(),
@@ -43,18 +43,18 @@ impl<'a> Asked<'a> {
             host: header(HOST),
             origin: header(ORIGIN),
             accept: header(ACCEPT),
-            key: header(AUTHORIZATION),
+            authorization: header(AUTHORIZATION),
         }
     }
 }
 
-fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+fn header_str(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 
-impl Asked<'_> {
+impl HttpRequest<'_> {
     /// Returns the path without trailing slashes.
-    pub(crate) fn bare_path(&self) -> &str {
+    pub(crate) fn normalized_path(&self) -> &str {
         match self.path.trim_end_matches('/') {
             "" => "/",
             path => path,
@@ -70,7 +70,7 @@ impl Asked<'_> {
     pub(crate) fn parameters(&self) -> impl Iterator<Item = (String, String)> + '_ {
         self.query.split('&').filter(|part| !part.is_empty()).map(|part| {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
-            (decoded(name), decoded(value))
+            (percent_decode(name), percent_decode(value))
         })
     }
 
@@ -80,7 +80,7 @@ impl Asked<'_> {
     /// This prevents DNS rebinding: a web site can point its own name at this node and then read
     /// whatever an operator's browser can, but it cannot hide that name. A name without a dot is
     /// not a public one.
-    pub(crate) fn foreign(&self, names: &[String]) -> Option<(u16, String)> {
+    pub(crate) fn host_or_origin_error(&self, names: &[String]) -> Option<(u16, String)> {
         let host = self.host.map(host_of)?;
         let known = host.parse::<IpAddr>().is_ok()
             || !host.contains('.')
@@ -108,7 +108,7 @@ pub(crate) fn host_of(authority: &str) -> &str {
 }
 
 /// Percent-decodes a query component. Invalid escapes are left unchanged.
-fn decoded(text: &str) -> String {
+fn percent_decode(text: &str) -> String {
     let hex = |b: u8| char::from(b).to_digit(16).and_then(|d| u8::try_from(d).ok());
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -132,20 +132,28 @@ mod tests {
 
     #[test]
     fn parameters_are_decoded_and_the_first_counts() {
-        let asked = Asked { query: "lag=10%4dB&tag_a%20b=c+d&lag=1&x&%zz=%", ..Asked::default() };
-        let all: Vec<_> = asked.parameters().collect();
+        let request = HttpRequest {
+            query: "lag=10%4dB&tag_a%20b=c+d&lag=1&x&%zz=%",
+            ..HttpRequest::default()
+        };
+        let all: Vec<_> = request.parameters().collect();
         let expected = [("lag", "10MB"), ("tag_a b", "c d"), ("lag", "1"), ("x", ""), ("%zz", "%")];
         assert!(all.iter().map(|(a, b)| (a.as_str(), b.as_str())).eq(expected), "{all:?}");
-        assert_eq!(asked.parameter("lag").as_deref(), Some("10MB"));
-        assert_eq!(Asked { path: "//", ..Asked::default() }.bare_path(), "/");
-        assert_eq!(Asked { path: "/sync/", ..Asked::default() }.bare_path(), "/sync");
+        assert_eq!(request.parameter("lag").as_deref(), Some("10MB"));
+        assert_eq!(HttpRequest { path: "//", ..HttpRequest::default() }.normalized_path(), "/");
+        assert_eq!(
+            HttpRequest { path: "/sync/", ..HttpRequest::default() }.normalized_path(),
+            "/sync"
+        );
     }
 
     #[test]
-    fn a_page_of_another_site_is_turned_away() {
+    fn unknown_host_and_cross_site_origin_are_rejected() {
         let names = ["pg1.example.org".to_owned()];
         let code = |host, origin| {
-            Asked { host, origin, ..Asked::default() }.foreign(&names).map(|(code, _)| code)
+            HttpRequest { host, origin, ..HttpRequest::default() }
+                .host_or_origin_error(&names)
+                .map(|(code, _)| code)
         };
         for host in ["10.0.0.1:8008", "[::1]:8008", "localhost", "pg1", "PG1.example.org:8008"] {
             assert_eq!(code(Some(host), None), None, "{host}");

@@ -24,158 +24,169 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tracing::debug;
 
-use crate::answer::Answer;
-use crate::page::Page;
-use crate::request::{Asked, Caller};
+use crate::answer::HttpResponse;
+use crate::page::WebUi;
+use crate::request::{HttpCaller, HttpRequest};
 
 /// Maximum number of concurrent connections. Further ones are closed immediately.
 const CONNECTIONS_MAX: usize = 512;
 /// Maximum number of connections from one address, so that one client cannot use up all of them.
-const ADDRESS_MAX: usize = 64;
+const CONNECTIONS_PER_ADDRESS_MAX: usize = 64;
 /// Timeout for reading the request headers. It also limits how long a connection may be idle.
-const HEAD: Duration = Duration::from_secs(10);
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of the request headers, in bytes.
-const HEAD_BYTES_MAX: usize = 16 * 1024;
+const HEADER_BYTES_MAX: usize = 16 * 1024;
 /// Maximum lifetime of a connection. Its last response then gets `FAREWELL` to finish.
-const LIFE: Duration = Duration::from_secs(120);
-const FAREWELL: Duration = Duration::from_secs(5);
+const CONNECTION_TTL: Duration = Duration::from_secs(120);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// A response body, which may be streamed.
 pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
 
-/// Serves HTTP on these connections until `over` completes, including the web UI if one is given.
+/// Serves HTTP on these connections until `shutdown` completes, including the web UI if one is given.
 pub async fn serve<S>(
-    connections: impl Stream<Item = io::Result<(Caller, S)>>,
-    answer: impl Fn(&Asked) -> Answer + Send + Sync + 'static,
-    page: Option<Page>,
-    over: impl Future<Output = ()>,
+    connections: impl Stream<Item = io::Result<(HttpCaller, S)>>,
+    handler: impl Fn(&HttpRequest) -> HttpResponse + Send + Sync + 'static,
+    web_ui: Option<WebUi>,
+    shutdown: impl Future<Output = ()>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let room = Arc::new(Room::default());
-    let site = Arc::new(Site { answer, page });
-    let (mut connections, mut over) = (pin!(connections), pin!(over));
+    let limiter = Arc::new(ConnectionLimiter::default());
+    let handlers = Arc::new(Handlers { handler, web_ui });
+    let (mut connections, mut shutdown) = (pin!(connections), pin!(shutdown));
     loop {
         let connection = tokio::select! {
-            () = &mut over => return,
+            () = &mut shutdown => return,
             connection = connections.next() => connection,
         };
         let Some(connection) = connection else { return };
         let Ok((caller, connection)) = connection else { continue };
-        let Some(place) = room.take(caller.address.map(|address| address.ip())) else {
+        let Some(permit) = limiter.try_acquire(caller.address.map(|address| address.ip())) else {
             debug!("a connection of HTTP is closed at once: there are too many");
             continue;
         };
-        let site = site.clone();
+        let handlers = handlers.clone();
         tokio::spawn(async move {
-            talk(connection, caller, site).await;
-            drop(place);
+            serve_connection(connection, caller, handlers).await;
+            drop(permit);
         });
     }
 }
 
 /// Counts open connections by client address.
 #[derive(Default)]
-struct Room(Mutex<BTreeMap<Option<IpAddr>, usize>>);
+struct ConnectionLimiter(Mutex<BTreeMap<Option<IpAddr>, usize>>);
 
 /// Counts one connection until dropped.
-struct Place {
-    room: Arc<Room>,
+struct ConnectionPermit {
+    limiter: Arc<ConnectionLimiter>,
     from: Option<IpAddr>,
 }
 
-impl Room {
-    fn taken(&self) -> MutexGuard<'_, BTreeMap<Option<IpAddr>, usize>> {
+impl ConnectionLimiter {
+    fn counts(&self) -> MutexGuard<'_, BTreeMap<Option<IpAddr>, usize>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take(self: &Arc<Self>, from: Option<IpAddr>) -> Option<Place> {
-        let mut taken = self.taken();
-        let own = taken.get(&from).copied().unwrap_or_default();
-        if taken.values().sum::<usize>() >= CONNECTIONS_MAX || own >= ADDRESS_MAX {
+    fn try_acquire(self: &Arc<Self>, from: Option<IpAddr>) -> Option<ConnectionPermit> {
+        let mut counts = self.counts();
+        let count = counts.get(&from).copied().unwrap_or_default();
+        if counts.values().sum::<usize>() >= CONNECTIONS_MAX || count >= CONNECTIONS_PER_ADDRESS_MAX
+        {
             return None;
         }
-        taken.insert(from, own + 1);
-        Some(Place { room: self.clone(), from })
+        counts.insert(from, count + 1);
+        Some(ConnectionPermit { limiter: self.clone(), from })
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut taken = self.room.taken();
-        match taken.get_mut(&self.from) {
-            Some(own) if *own > 1 => *own -= 1,
-            _ => _ = taken.remove(&self.from),
+        let mut counts = self.limiter.counts();
+        match counts.get_mut(&self.from) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => _ = counts.remove(&self.from),
         }
     }
 }
 
 /// The request handler and the optional web UI.
-struct Site<A> {
-    answer: A,
-    page: Option<Page>,
+struct Handlers<A> {
+    handler: A,
+    web_ui: Option<WebUi>,
 }
 
-async fn talk<S, A>(stream: S, caller: Caller, site: Arc<Site<A>>)
+async fn serve_connection<S, A>(stream: S, caller: HttpCaller, handlers: Arc<Handlers<A>>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    A: Fn(&Asked) -> Answer + Send + Sync + 'static,
+    A: Fn(&HttpRequest) -> HttpResponse + Send + Sync + 'static,
 {
-    let until = Instant::now() + LIFE;
+    let deadline = Instant::now() + CONNECTION_TTL;
     let service = service_fn(move |request| {
-        let (site, left) = (site.clone(), until - Instant::now());
-        async move { Ok::<_, Infallible>(site.respond(request, caller, left).await) }
+        let (handlers, time_left) = (handlers.clone(), deadline - Instant::now());
+        async move { Ok::<_, Infallible>(handlers.respond(request, caller, time_left).await) }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD)
-        .max_buf_size(HEAD_BYTES_MAX)
+        .header_read_timeout(HEADER_READ_TIMEOUT)
+        .max_buf_size(HEADER_BYTES_MAX)
         // Many load balancers half-close the connection after sending a health check.
         .half_close(true)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
-    let ended = match tokio::time::timeout(LIFE, connection.as_mut()).await {
-        Ok(ended) => ended,
+    let result = match tokio::time::timeout(CONNECTION_TTL, connection.as_mut()).await {
+        Ok(result) => result,
         Err(_) => {
             connection.as_mut().graceful_shutdown();
-            tokio::time::timeout(FAREWELL, connection).await.unwrap_or(Ok(()))
+            tokio::time::timeout(SHUTDOWN_GRACE, connection).await.unwrap_or(Ok(()))
         }
     };
-    if let Err(error) = ended {
+    if let Err(error) = result {
         // Load balancers often end a health check with a TCP reset.
         debug!(%error, "a connection of HTTP has ended");
     }
 }
 
-impl<A: Fn(&Asked) -> Answer> Site<A> {
+impl<A: Fn(&HttpRequest) -> HttpResponse> Handlers<A> {
     async fn respond(
         &self,
         request: Request<Incoming>,
-        caller: Caller,
-        left: Duration,
+        caller: HttpCaller,
+        time_left: Duration,
     ) -> Response<Body> {
-        if let Some(page) = self.page.as_ref().filter(|page| page.has(request.uri().path())) {
-            return page.answer(request, caller, left).await;
+        if let Some(web_ui) =
+            self.web_ui.as_ref().filter(|web_ui| web_ui.handles_path(request.uri().path()))
+        {
+            return web_ui.handle(request, caller, time_left).await;
         }
         let (head, _) = request.into_parts();
-        let asked = Asked::of(&head);
-        let answer = (self.answer)(&asked);
-        if let Some(page) = self.page.as_ref().and_then(|page| page.instead(&asked, &answer)) {
-            return page;
+        let request_info = HttpRequest::from_parts(&head);
+        let response = (self.handler)(&request_info);
+        if let Some(web_ui) = self
+            .web_ui
+            .as_ref()
+            .and_then(|web_ui| web_ui.index_for_browser(&request_info, &response))
+        {
+            return web_ui;
         }
         // An OPTIONS response has no body.
-        let body = if asked.method == "OPTIONS" { Bytes::new() } else { Bytes::from(answer.body) };
-        full(answer.status, answer.kind, body)
+        let body = if request_info.method == "OPTIONS" {
+            Bytes::new()
+        } else {
+            Bytes::from(response.body)
+        };
+        full_response(response.status, response.content_type, body)
     }
 }
 
 /// Builds a response with a complete, non-streamed body.
-pub(crate) fn full(status: u16, kind: &str, body: Bytes) -> Response<Body> {
+pub(crate) fn full_response(status: u16, content_type: &str, body: Bytes) -> Response<Body> {
     let mut response = Response::new(Full::new(body).boxed_unsync());
     *response.status_mut() =
         StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    if let Ok(kind) = HeaderValue::from_str(kind) {
-        response.headers_mut().insert(CONTENT_TYPE, kind);
+    if let Ok(content_type) = HeaderValue::from_str(content_type) {
+        response.headers_mut().insert(CONTENT_TYPE, content_type);
     }
     response
 }
@@ -187,15 +198,15 @@ mod tests {
     use super::*;
 
     /// Sends raw bytes and returns everything the server writes until it closes the connection.
-    async fn said(bytes: &str) -> String {
+    async fn exchange(bytes: &str) -> String {
         let (mut client, server) = tokio::io::duplex(1 << 20);
-        let answer = |asked: &Asked| Answer {
-            status: if asked.path == "/primary" { 200 } else { 503 },
-            kind: "text/plain",
-            body: format!("{}?{}", asked.path, asked.query),
+        let answer = |request_info: &HttpRequest| HttpResponse {
+            status: if request_info.path == "/primary" { 200 } else { 503 },
+            content_type: "text/plain",
+            body: format!("{}?{}", request_info.path, request_info.query),
         };
-        let one = futures_util::stream::iter([Ok::<(Caller, DuplexStream), io::Error>((
-            Caller::default(),
+        let one = futures_util::stream::iter([Ok::<(HttpCaller, DuplexStream), io::Error>((
+            HttpCaller::default(),
             server,
         ))]);
         serve(one, answer, None, std::future::pending()).await;
@@ -207,22 +218,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn checks_of_load_balancers_are_understood() {
-        let bare = said("OPTIONS /primary HTTP/1.0\r\n\r\n").await;
+    async fn load_balancer_health_checks_are_supported() {
+        let bare = exchange("OPTIONS /primary HTTP/1.0\r\n\r\n").await;
         assert!(bare.starts_with("HTTP/1.0 200 OK\r\n") && bare.ends_with("\r\n\r\n"), "{bare}");
-        let head = said("HEAD /replica?lag=1 HTTP/1.1\r\nHost: x\r\n\r\n").await;
+        let head = exchange("HEAD /replica?lag=1 HTTP/1.1\r\nHost: x\r\n\r\n").await;
         assert!(head.starts_with("HTTP/1.1 503 ") && head.ends_with("\r\n\r\n"), "{head}");
-        let get = said("GET /replica?lag=1 HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await;
+        let get =
+            exchange("GET /replica?lag=1 HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await;
         assert!(get.ends_with("\r\n\r\n/replica?lag=1"), "{get}");
     }
 
     #[tokio::test]
-    async fn one_address_does_not_keep_others_out() {
-        let answer =
-            |_: &Asked| Answer { status: 200, kind: "text/plain", body: "here".to_owned() };
-        let from = |last: u8| Caller {
+    async fn one_address_cannot_exhaust_connections() {
+        let answer = |_: &HttpRequest| HttpResponse {
+            status: 200,
+            content_type: "text/plain",
+            body: "here".to_owned(),
+        };
+        let from = |last: u8| HttpCaller {
             address: Some(([10, 0, 0, last], 5000).into()),
-            ..Caller::default()
+            ..HttpCaller::default()
         };
         let connections = (0..=CONNECTIONS_MAX).map(|n| {
             let (client, server) = tokio::io::duplex(1024);
@@ -240,9 +255,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_request_is_refused() {
-        assert!(said("nonsense\r\n\r\n").await.starts_with("HTTP/1.1 4"));
-        let long = format!("GET /{} HTTP/1.1\r\n\r\n", "x".repeat(HEAD_BYTES_MAX));
-        assert!(said(&long).await.starts_with("HTTP/1.1 4"));
+    async fn malformed_request_is_rejected() {
+        assert!(exchange("nonsense\r\n\r\n").await.starts_with("HTTP/1.1 4"));
+        let long = format!("GET /{} HTTP/1.1\r\n\r\n", "x".repeat(HEADER_BYTES_MAX));
+        assert!(exchange(&long).await.starts_with("HTTP/1.1 4"));
     }
 }

@@ -6,25 +6,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_domain::ControlState;
-use quorate_domain::backup::Coverage;
-use quorate_domain::observation::{Condition, StandbyView};
-use quorate_domain::own::Own;
+use quorate_domain::backup::BackupCoverage;
+use quorate_domain::observation::{MemberCondition, StandbyView};
+use quorate_domain::own::LocalMember;
 use quorate_domain::state::ClusterState;
 use quorate_types::{BootTime, ClusterName, Lsn, MemberName, WallMillis};
 
 /// After this long without a response from a controller, information that only controllers have is
 /// no longer reported. An election takes much less time.
-const AWAY: Duration = Duration::from_secs(10);
+const CONTROLLER_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A member that has not reported to the leader for this long has an unknown state.
-const SILENT: Duration = Duration::from_secs(10);
+const MEMBER_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The node's state at the time of an HTTP request.
 #[derive(Debug, Clone, Default)]
-pub struct Sight {
+pub struct NodeSnapshot {
     /// Time of the request, by this node's `CLOCK_BOOTTIME`.
     pub now: BootTime,
     /// Time at which the data below was last refreshed.
-    pub written: BootTime,
+    pub refreshed_at: BootTime,
     /// Wall-clock time of the request.
     pub wall: WallMillis,
     pub control_plane: String,
@@ -32,154 +32,156 @@ pub struct Sight {
     /// Version of `hanode`.
     pub version: &'static str,
     /// The node's local members.
-    pub members: Arc<Vec<Own>>,
+    pub members: Arc<Vec<LocalMember>>,
     /// Time of the agent's last response from a controller.
-    pub heard: Option<BootTime>,
+    pub last_contact: Option<BootTime>,
     /// The clusters of the local members, as far as the agent has received them.
-    pub clusters: BTreeMap<ClusterName, Cluster>,
+    pub clusters: BTreeMap<ClusterName, ClusterSnapshot>,
     /// The replicated state, if the node is a controller.
-    pub agreed: Option<Arc<ControlState>>,
+    pub control_state: Option<Arc<ControlState>>,
     /// Raft status, if the node's controller participates in the group.
-    pub raft: Option<Raft>,
+    pub raft: Option<RaftSnapshot>,
     /// Status of each cluster. Set only on the leader.
-    pub led: BTreeMap<ClusterName, Led>,
+    pub leader_status: BTreeMap<ClusterName, LeaderClusterStatus>,
     /// Metrics reported by proxies, as (name, labels, value). Set only on the leader. Durations are
     /// in microseconds.
-    pub told: Vec<(&'static str, Vec<String>, u64)>,
+    pub proxy_metrics: Vec<(&'static str, Vec<String>, u64)>,
     /// Whether the control API requires a token.
-    pub closed: bool,
+    pub api_closed: bool,
 }
 
 /// A cluster that has a member on this node.
 #[derive(Debug, Clone)]
-pub struct Cluster {
+pub struct ClusterSnapshot {
     /// The cluster's replicated state, without its history.
     pub state: Arc<ClusterState>,
     /// The leader's last known status of each member.
-    pub others: BTreeMap<MemberName, Other>,
+    pub members: BTreeMap<MemberName, MemberSnapshot>,
 }
 
 /// The leader's last known status of a member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Other {
+pub struct MemberSnapshot {
     /// Write LSN of a primary, or replay LSN of a streaming standby.
-    pub position: Option<Lsn>,
+    pub lsn: Option<Lsn>,
     /// Flush LSN of a streaming standby.
-    pub received: Option<Lsn>,
+    pub flush_lsn: Option<Lsn>,
     /// Time since the member's last report, or `None` if it has never reported.
-    pub silent: Option<Duration>,
+    pub report_age: Option<Duration>,
 }
 
 /// A controller's view of the Raft group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Raft {
+pub struct RaftSnapshot {
     /// The current term.
     pub term: u64,
     /// Index of the last applied Raft log entry.
     pub applied: u64,
     /// Whether this controller is the established leader.
-    pub leads: bool,
+    pub is_leader: bool,
     /// Whether a leader is known.
     pub has_leader: bool,
     /// Duration of the last append to the Raft log, including the flush to disk.
-    pub append: Duration,
+    pub append_latency: Duration,
     /// Time that the last proposal took to commit.
-    pub commit: Option<Duration>,
+    pub commit_latency: Option<Duration>,
     /// The voters, as the leader sees them.
-    pub voters: Vec<Peer>,
+    pub voters: Vec<VoterSnapshot>,
 }
 
 /// A Raft voter, as the leader sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Peer {
+pub struct VoterSnapshot {
     /// Node name.
     pub name: String,
     /// Whether the voter responds to the leader.
-    pub answers: bool,
+    pub reachable: bool,
     /// Time since its last response.
-    pub contact: Option<Duration>,
+    pub contact_age: Option<Duration>,
     /// Number of Raft log entries that the voter is behind.
     pub lag_entries: Option<u64>,
 }
 
 /// Cluster status that only the leader has.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Led {
+pub struct LeaderClusterStatus {
     /// Number of standbys streaming from the primary.
     pub streaming: usize,
     /// Time since the leader last acknowledged a lease renewal.
     pub lease_age: Option<Duration>,
     /// The restorable range, or `None` if the cluster has no backups.
-    pub backups: Option<Coverage>,
+    pub backups: Option<BackupCoverage>,
 }
 
 /// A standby's role in synchronous replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Confirms {
+pub(crate) enum SyncState {
     /// Commits do not wait for this standby.
-    No,
+    Async,
     /// Priority-based: `FIRST W (N)`.
-    ByPriority,
+    Priority,
     /// Quorum-based: `ANY W (N)`.
-    InQuorum,
+    Quorum,
 }
 
-impl Other {
+impl MemberSnapshot {
     /// Checks whether the member has reported recently.
-    pub(crate) fn reports(&self) -> bool {
-        self.silent.is_some_and(|silent| silent < SILENT)
+    pub(crate) fn is_reporting(&self) -> bool {
+        self.report_age.is_some_and(|age| age < MEMBER_REPORT_TIMEOUT)
     }
 }
 
-impl Cluster {
+impl ClusterSnapshot {
     /// Returns the member's role in synchronous replication.
-    pub(crate) fn confirms(&self, member: &MemberName) -> Confirms {
+    pub(crate) fn sync_state(&self, member: &MemberName) -> SyncState {
         match self.state.current_sync().filter(|sync| sync.members.contains(member)) {
-            None => Confirms::No,
-            Some(sync) if sync.order.is_empty() => Confirms::InQuorum,
-            Some(_) => Confirms::ByPriority,
+            None => SyncState::Async,
+            Some(sync) if sync.order.is_empty() => SyncState::Quorum,
+            Some(_) => SyncState::Priority,
         }
     }
 
     /// Returns the primary's LSN, as last known to the leader.
-    pub(crate) fn end(&self) -> Option<Lsn> {
-        self.others.get(self.state.active_primary()?)?.position
+    pub(crate) fn primary_lsn(&self) -> Option<Lsn> {
+        self.members.get(self.state.active_primary()?)?.lsn
     }
 }
 
-impl Sight {
+impl NodeSnapshot {
     /// Looks up a local member.
-    pub(crate) fn member(&self, cluster: &ClusterName, name: &MemberName) -> Option<&Own> {
+    pub(crate) fn member(&self, cluster: &ClusterName, name: &MemberName) -> Option<&LocalMember> {
         self.members.iter().find(|m| m.cluster == *cluster && m.name == *name)
     }
 
     /// Checks whether a controller has responded to the agent recently.
-    pub(crate) fn hears(&self) -> bool {
-        self.heard.is_some_and(|heard| self.now.since(heard) < AWAY)
+    pub(crate) fn has_controller_contact(&self) -> bool {
+        self.last_contact
+            .is_some_and(|last_contact| self.now.since(last_contact) < CONTROLLER_CONTACT_TIMEOUT)
     }
 
     /// Returns a local member's role in synchronous replication, or `None` if it is not currently
     /// known.
-    pub(crate) fn confirms(&self, own: &Own) -> Option<Confirms> {
-        let cluster = self.clusters.get(&own.cluster).filter(|_| self.hears())?;
-        Some(cluster.confirms(&own.name))
+    pub(crate) fn sync_state(&self, local: &LocalMember) -> Option<SyncState> {
+        let cluster =
+            self.clusters.get(&local.cluster).filter(|_| self.has_controller_contact())?;
+        Some(cluster.sync_state(&local.name))
     }
 
     /// Returns a local standby's receive lag and replay lag in bytes, relative to the newest known
     /// LSN of the primary. Returns `None` if no such LSN is known.
-    pub(crate) fn lag(&self, own: &Own) -> Option<(u64, u64)> {
-        if let Some(state) = crate::words::following(own) {
+    pub(crate) fn lag(&self, local: &LocalMember) -> Option<(u64, u64)> {
+        if let Some(state) = crate::words::standby_cluster_replay(local) {
             return Some((state.lag_bytes, state.lag_bytes));
         }
-        let cluster = self.clusters.get(&own.cluster);
-        let Condition::Standby(StandbyView { replay, flushed, primary_end, .. }) =
-            &own.report.condition
+        let cluster = self.clusters.get(&local.cluster);
+        let MemberCondition::Standby(StandbyView { replay, flushed, primary_end, .. }) =
+            &local.report.condition
         else {
             return None;
         };
         let epoch = cluster.map_or(0, |c| c.state.epoch.0);
         let own_end = primary_end.filter(|(of, _)| of.0 >= epoch).map(|(_, end)| end);
-        let end = own_end.max(cluster.and_then(Cluster::end))?;
+        let end = own_end.max(cluster.and_then(ClusterSnapshot::primary_lsn))?;
         Some((end.0.saturating_sub(flushed.0), end.0.saturating_sub(replay.0)))
     }
 }

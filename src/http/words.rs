@@ -3,20 +3,20 @@
 //! Tools compare these strings and numbers, so each must mean the same as in Patroni (see its
 //! `docs/rest_api.rst`, and its table of states, whose numbers are fixed).
 
-use quorate_domain::observation::{Condition, Data, Progress, StandbyView};
-use quorate_domain::own::Own;
-use quorate_domain::standby::Following;
+use quorate_domain::observation::{DataDirState, MemberCondition, PromotionProgress, StandbyView};
+use quorate_domain::own::LocalMember;
+use quorate_domain::standby::StandbyClusterMember;
 use quorate_types::{BootTime, Tags, calendar};
 use serde_json::{Map, Value, json};
 
 /// The Patroni version whose API is emulated.
-pub(crate) const PATRONI: &str = "4.1.4";
+pub(crate) const PATRONI_VERSION: &str = "4.1.4";
 
 /// State of a member's PostgreSQL server, in Patroni's terms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum State {
-    Initialising,
-    InitialisingFailed,
+pub(crate) enum PatroniState {
+    Initializing,
+    InitializingFailed,
     Cloning,
     Running,
     Starting,
@@ -27,31 +27,33 @@ pub(crate) enum State {
     Unknown,
 }
 
-impl State {
-    pub(crate) fn of(own: &Own) -> Self {
-        if own.ending {
+impl PatroniState {
+    pub(crate) fn from_member(local: &LocalMember) -> Self {
+        if local.stopping {
             return Self::Stopping;
         }
-        match &own.report.condition {
-            _ if following(own).is_some() => Self::Running,
-            Condition::Initialising => Self::Initialising,
-            Condition::BootstrapFailed { .. } => Self::InitialisingFailed,
-            Condition::Cloning { .. } => Self::Cloning,
-            Condition::Standby(_) => Self::Running,
+        match &local.report.condition {
+            _ if standby_cluster_replay(local).is_some() => Self::Running,
+            MemberCondition::Initialising => Self::Initializing,
+            MemberCondition::BootstrapFailed { .. } => Self::InitializingFailed,
+            MemberCondition::Cloning { .. } => Self::Cloning,
+            MemberCondition::Standby(_) => Self::Running,
             // A standby that is being sealed still serves reads.
-            Condition::Starting if own.answers => Self::Running,
-            Condition::Starting | Condition::Rewinding => Self::Starting,
-            Condition::Primary(_) if own.answers => Self::Running,
-            Condition::Primary(_) | Condition::Unknown => Self::Unknown,
-            Condition::Down | Condition::Adoptable(_) if own.report.crashed => Self::Crashed,
-            Condition::Down | Condition::Adoptable(_) => Self::Stopped,
+            MemberCondition::Starting if local.responsive => Self::Running,
+            MemberCondition::Starting | MemberCondition::Rewinding => Self::Starting,
+            MemberCondition::Primary(_) if local.responsive => Self::Running,
+            MemberCondition::Primary(_) | MemberCondition::Unknown => Self::Unknown,
+            MemberCondition::Down | MemberCondition::Adoptable(_) if local.report.crashed => {
+                Self::Crashed
+            }
+            MemberCondition::Down | MemberCondition::Adoptable(_) => Self::Stopped,
         }
     }
 
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
-            Self::Initialising => "initializing new cluster",
-            Self::InitialisingFailed => "initdb failed",
+            Self::Initializing => "initializing new cluster",
+            Self::InitializingFailed => "initdb failed",
             Self::Cloning => "creating replica",
             Self::Running => "running",
             Self::Starting => "starting",
@@ -65,8 +67,8 @@ impl State {
     /// Returns the value for the `patroni_postgres_state` metric.
     pub(crate) fn number(self) -> u8 {
         match self {
-            Self::Initialising => 0,
-            Self::InitialisingFailed => 1,
+            Self::Initializing => 0,
+            Self::InitializingFailed => 1,
             Self::Cloning => 4,
             Self::Running => 5,
             // Patroni has no number for an unresponsive server. Like a starting one, it accepts no
@@ -81,7 +83,7 @@ impl State {
 
 /// A member's role, in Patroni's terms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum PatroniRole {
     /// The member's epoch is active and its lease is valid.
     Primary,
     Replica,
@@ -90,48 +92,54 @@ pub(crate) enum Role {
     /// The member was accepting writes, but its lease has expired.
     Demoted,
     /// The member has no data yet.
-    Uninitialised,
+    Uninitialized,
 }
 
-impl Role {
-    pub(crate) fn of(own: &Own, now: BootTime) -> Self {
-        match &own.report.condition {
-            _ if own.takes_writes(now) => Self::Primary,
-            Condition::Primary(_) if own.open.is_some() => Self::Demoted,
-            Condition::Primary(view) if matches!(view.progress, Progress::Promoted { .. }) => {
+impl PatroniRole {
+    pub(crate) fn from_member(local: &LocalMember, now: BootTime) -> Self {
+        match &local.report.condition {
+            _ if local.accepts_writes(now) => Self::Primary,
+            MemberCondition::Primary(_) if local.writable_epoch.is_some() => Self::Demoted,
+            MemberCondition::Primary(view)
+                if matches!(view.progress, PromotionProgress::Promoted { .. }) =>
+            {
                 Self::Promoted
             }
-            Condition::Primary(_) => Self::Replica,
-            _ if matches!(own.report.data, Data::Empty | Data::Incomplete) => Self::Uninitialised,
+            MemberCondition::Primary(_) => Self::Replica,
+            _ if matches!(local.report.data, DataDirState::Empty | DataDirState::Incomplete) => {
+                Self::Uninitialized
+            }
             _ => Self::Replica,
         }
     }
 
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Primary => "primary",
             Self::Replica => "replica",
             Self::Promoted => "promoted",
             Self::Demoted => "demoted",
-            Self::Uninitialised => "uninitialized",
+            Self::Uninitialized => "uninitialized",
         }
     }
 }
 
 /// Checks whether the member is streaming from its primary or configured upstream.
-pub(crate) fn streams(own: &Own) -> bool {
-    matches!(&own.report.condition, Condition::Standby(StandbyView { streaming: Some(_), .. }))
-        || following(own).is_some_and(|state| state.streaming)
+pub(crate) fn is_streaming(local: &LocalMember) -> bool {
+    matches!(
+        &local.report.condition,
+        MemberCondition::Standby(StandbyView { streaming: Some(_), .. })
+    ) || standby_cluster_replay(local).is_some_and(|state| state.streaming)
 }
 
 /// Returns the member's replay status in a standby cluster. Returns `None` once the agent runs a
 /// server itself.
-pub(crate) fn following(own: &Own) -> Option<&Following> {
+pub(crate) fn standby_cluster_replay(local: &LocalMember) -> Option<&StandbyClusterMember> {
     let is_idle = matches!(
-        own.report.condition,
-        Condition::Down | Condition::Adoptable(_) | Condition::Unknown
+        local.report.condition,
+        MemberCondition::Down | MemberCondition::Adoptable(_) | MemberCondition::Unknown
     );
-    Following::of(&own.report).filter(|_| is_idle)
+    StandbyClusterMember::from_report(&local.report).filter(|_| is_idle)
 }
 
 /// Builds the `tags` object. As in Patroni, tags with default values are omitted.
@@ -176,7 +184,7 @@ pub(crate) fn version_number(text: &str) -> u32 {
 
 /// Formats microseconds since the Unix epoch as Python does, with `between` separating the date and
 /// the time.
-pub(crate) fn time(us: i64, between: char) -> String {
+pub(crate) fn format_timestamp(us: i64, between: char) -> String {
     let us = u64::try_from(us).unwrap_or(0);
     let (days, of_day) = (us / 86_400_000_000, us % 86_400_000_000);
     let (year, month, day) = calendar::date(days);
@@ -190,12 +198,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_and_times_are_written_as_there() {
+    fn versions_and_timestamps_match_patroni() {
         assert_eq!(server_version("15.18 (Debian 15.18-1)"), 150_018);
         assert_eq!(server_version("19beta1"), 190_000);
         assert_eq!(server_version(""), 0);
-        assert_eq!(version_number(PATRONI), 40_104);
-        assert_eq!(time(1_709_210_096_000_789, ' '), "2024-02-29 12:34:56.000789+00:00");
-        assert_eq!(time(0, 'T'), "1970-01-01T00:00:00.000000+00:00");
+        assert_eq!(version_number(PATRONI_VERSION), 40_104);
+        assert_eq!(
+            format_timestamp(1_709_210_096_000_789, ' '),
+            "2024-02-29 12:34:56.000789+00:00"
+        );
+        assert_eq!(format_timestamp(0, 'T'), "1970-01-01T00:00:00.000000+00:00");
     }
 }

@@ -15,58 +15,58 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_rustls::LazyConfigAcceptor;
 use tracing::debug;
 
-use crate::Identity;
-use crate::connection::Connection;
-use crate::peer::Way;
+use crate::NodeIdentity;
+use crate::connection::PeerConnection;
+use crate::peer::PeerTransport;
 
 /// Timeout for a connection's handshake.
-pub(super) const GREETING: Duration = Duration::from_secs(5);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of connections in their handshake. Further ones wait in the kernel's backlog, and
 /// established connections are unaffected.
-const GREETINGS_MAX: usize = 1024;
+const PENDING_HANDSHAKES_MAX: usize = 1024;
 /// Maximum number of handshakes that are polled at a time.
-const GREETED_AT_ONCE: usize = 8;
+const ACTIVE_HANDSHAKES_MAX: usize = 8;
 /// Delay after a failed accept, for example when file descriptors have run out.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// First byte of a TLS connection. Plaintext HTTP/2 starts with `P`.
-const HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 
 /// A stream of connections that have completed their handshake, so that a slow handshake delays no
 /// other. Dropping it stops the listener.
-pub(super) struct Incoming {
-    ready: mpsc::Receiver<Connection>,
+pub(super) struct IncomingConnections {
+    ready: mpsc::Receiver<PeerConnection>,
     task: tokio::task::JoinHandle<()>,
 }
 
-impl Incoming {
+impl IncomingConnections {
     /// Accepts gRPC connections from `listener`. If the node has no certificates, all are treated
     /// as plaintext.
-    pub(super) fn new(listener: TcpListener, identity: Identity) -> Self {
-        let (taken, ready) = mpsc::channel(16);
-        Self { ready, task: tokio::spawn(take(listener, identity, None, taken)) }
+    pub(super) fn new(listener: TcpListener, identity: NodeIdentity) -> Self {
+        let (sender, ready) = mpsc::channel(16);
+        Self { ready, task: tokio::spawn(accept_loop(listener, identity, None, sender)) }
     }
 
     /// Accepts connections for a protocol other than gRPC. `protocol` is its ALPN name.
-    pub(super) fn of_others(
+    pub(super) fn with_alpn(
         listener: TcpListener,
-        identity: Identity,
+        identity: NodeIdentity,
         protocol: &'static str,
     ) -> Self {
-        let (taken, ready) = mpsc::channel(16);
-        Self { ready, task: tokio::spawn(take(listener, identity, Some(protocol), taken)) }
+        let (sender, ready) = mpsc::channel(16);
+        Self { ready, task: tokio::spawn(accept_loop(listener, identity, Some(protocol), sender)) }
     }
 
     /// Accepts connections from the local Unix socket.
-    pub(super) fn of_machine(listener: UnixListener) -> Self {
-        let (taken, ready) = mpsc::channel(16);
+    pub(super) fn from_unix_listener(listener: UnixListener) -> Self {
+        let (sender, ready) = mpsc::channel(16);
         let task = async move {
             loop {
-                let known = listener.accept().await.and_then(|(stream, _)| {
+                let accepted = listener.accept().await.and_then(|(stream, _)| {
                     let user = stream.peer_cred()?.uid();
-                    Ok(Connection::new(stream, None, Way::Socket { user }))
+                    Ok(PeerConnection::new(stream, None, PeerTransport::Socket { user }))
                 });
-                if let Some(connection) = or_pause(known).await {
-                    drop(taken.send(connection).await);
+                if let Some(connection) = ok_or_backoff(accepted).await {
+                    drop(sender.send(connection).await);
                 }
             }
         };
@@ -74,14 +74,14 @@ impl Incoming {
     }
 }
 
-impl Drop for Incoming {
+impl Drop for IncomingConnections {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Stream for Incoming {
-    type Item = io::Result<Connection>;
+impl Stream for IncomingConnections {
+    type Item = io::Result<PeerConnection>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.ready.poll_recv(cx).map(|connection| connection.map(Ok))
@@ -89,44 +89,46 @@ impl Stream for Incoming {
 }
 
 /// Returns the accepted connection. On failure, sleeps briefly and returns `None`.
-async fn or_pause<T>(accepted: io::Result<T>) -> Option<T> {
+async fn ok_or_backoff<T>(accepted: io::Result<T>) -> Option<T> {
     match accepted {
         Ok(accepted) => Some(accepted),
         Err(error) => {
             debug!(%error, "a connection could not be taken");
-            tokio::time::sleep(ACCEPT_AGAIN).await;
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
             None
         }
     }
 }
 
-async fn take(
+async fn accept_loop(
     listener: TcpListener,
-    identity: Identity,
+    identity: NodeIdentity,
     protocol: Option<&'static str>,
-    taken: mpsc::Sender<Connection>,
+    sender: mpsc::Sender<PeerConnection>,
 ) {
-    let greetings = Arc::new(Semaphore::new(GREETINGS_MAX));
-    let turn = Arc::new(Semaphore::new(GREETED_AT_ONCE));
-    while let Ok(greeting) = greetings.clone().acquire_owned().await {
-        let Some((stream, address)) = or_pause(listener.accept().await).await else { continue };
-        let (identity, taken, turn) = (identity.clone(), taken.clone(), turn.clone());
+    let pending = Arc::new(Semaphore::new(PENDING_HANDSHAKES_MAX));
+    let throttle = Arc::new(Semaphore::new(ACTIVE_HANDSHAKES_MAX));
+    while let Ok(permit) = pending.clone().acquire_owned().await {
+        let Some((stream, address)) = ok_or_backoff(listener.accept().await).await else {
+            continue;
+        };
+        let (identity, sender, throttle) = (identity.clone(), sender.clone(), throttle.clone());
         tokio::spawn(async move {
-            let greets = in_turn(&turn, greet(stream, address, &identity, protocol));
-            match tokio::time::timeout(GREETING, greets).await {
+            let attempt = throttled(&throttle, handshake(stream, address, &identity, protocol));
+            match tokio::time::timeout(HANDSHAKE_TIMEOUT, attempt).await {
                 // The receiver is gone once the server shuts down.
-                Ok(Ok(connection)) => drop(taken.send(connection).await),
+                Ok(Ok(connection)) => drop(sender.send(connection).await),
                 Ok(Err(error)) => debug!(%address, %error, "a greeting has failed"),
                 Err(_) => debug!(%address, "a greeting has taken too long"),
             }
-            drop(greeting);
+            drop(permit);
         });
     }
 }
 
 /// Runs `work` at low priority: each poll takes a permit and first yields to all other ready tasks.
 /// Otherwise a thousand simultaneous handshakes would delay every lease renewal by half a second.
-async fn in_turn<T>(turn: &Semaphore, work: impl Future<Output = T>) -> T {
+async fn throttled<T>(turn: &Semaphore, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     loop {
         let mut turn = Some(turn.acquire().await);
@@ -142,25 +144,25 @@ async fn in_turn<T>(turn: &Semaphore, work: impl Future<Output = T>) -> T {
     }
 }
 
-async fn greet(
+async fn handshake(
     stream: TcpStream,
     address: SocketAddr,
-    identity: &Identity,
+    identity: &NodeIdentity,
     protocol: Option<&'static str>,
-) -> io::Result<Connection> {
+) -> io::Result<PeerConnection> {
     stream.set_nodelay(true)?;
     let mut first = [0];
-    match identity.keys() {
-        Some(keys) if stream.peek(&mut first).await? == 1 && first[0] == HANDSHAKE => {
-            let greeting = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-            let mut server = identity.server_for(&keys, greeting.client_hello().server_name());
+    match identity.certificates() {
+        Some(keys) if stream.peek(&mut first).await? == 1 && first[0] == TLS_HANDSHAKE_BYTE => {
+            let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+            let mut server = identity.server_config_for(&keys, start.client_hello().server_name());
             if let Some(protocol) = protocol {
                 Arc::make_mut(&mut server).alpn_protocols = vec![protocol.into()];
             }
-            let stream = greeting.into_stream(server).await?;
-            let node = identity.meet(&keys, stream.get_ref().1.peer_certificates());
-            Ok(Connection::new(stream, Some(address), Way::Encrypted { node }))
+            let stream = start.into_stream(server).await?;
+            let node = identity.record_peer(&keys, stream.get_ref().1.peer_certificates());
+            Ok(PeerConnection::new(stream, Some(address), PeerTransport::Encrypted { node }))
         }
-        _ => Ok(Connection::new(stream, Some(address), Way::Plain)),
+        _ => Ok(PeerConnection::new(stream, Some(address), PeerTransport::Plain)),
     }
 }

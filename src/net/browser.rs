@@ -9,7 +9,7 @@ use tonic::codegen::http::{HeaderMap, Response, StatusCode};
 
 /// Returns the error response for a request that is not from a gRPC client, or `None` for one that
 /// is.
-pub(super) fn refusal(headers: &HeaderMap) -> Option<Response<Body>> {
+pub(super) fn reject_browser(headers: &HeaderMap) -> Option<Response<Body>> {
     let content_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let subtype = content_type.and_then(|value| value.strip_prefix("application/grpc"));
     let status = if !subtype.is_some_and(|rest| rest.is_empty() || rest.starts_with(['+', ';'])) {
@@ -44,7 +44,7 @@ mod tests {
                     headers.insert(name, value.parse().unwrap());
                 }
             }
-            let status = refusal(&headers).map(|response| response.status().as_u16());
+            let status = reject_browser(&headers).map(|response| response.status().as_u16());
             assert_eq!(status, expected, "{content_type:?} {origin:?}");
         }
     }

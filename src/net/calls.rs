@@ -15,52 +15,53 @@ use std::time::{Duration, Instant};
 
 use tonic::{Code, Request, Response, Status};
 
-use crate::{Caller, Channel, DialOptions, Error, Identity, Stranger, dial};
+use crate::{CallerCredentials, Channel, DialOptions, Error, NodeIdentity, UntrustedPeer, dial};
 
 /// Interval between reconnects while the shared secret is being rotated.
-const GREET_AGAIN: Duration = Duration::from_secs(5);
+const ROTATION_RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Increase of the stall timeout with each consecutive reconnect, up to `PATIENCE_MAX`.
-const PATIENCE: Duration = Duration::from_secs(1);
-const PATIENCE_MAX: Duration = Duration::from_secs(4);
+/// Increase of the stall timeout with each consecutive reconnect, up to `STALL_BACKOFF_MAX`.
+const STALL_BACKOFF: Duration = Duration::from_secs(1);
+const STALL_BACKOFF_MAX: Duration = Duration::from_secs(4);
 
 /// A node's connections to other nodes, one per address and lane. Separate lanes avoid head-of-line
 /// blocking between kinds of traffic.
-pub struct Calls<L> {
-    identity: Identity,
+pub struct ChannelPool<L> {
+    identity: NodeIdentity,
     options: DialOptions,
     /// Time without a response after which a connection is replaced.
-    silent_max: Duration,
+    stall_timeout: Duration,
     /// Whether the kernel closes a broken connection.
-    is_watched: bool,
-    open: Mutex<BTreeMap<(String, L), Open>>,
+    has_tcp_timeout: bool,
+    connections: Mutex<BTreeMap<(String, L), PooledChannel>>,
 }
 
-struct Open {
+struct PooledChannel {
     channel: Channel,
     /// Version of the node's credentials when the connection was dialed.
-    shown: u64,
-    made: Instant,
+    credentials_version: u64,
+    created_at: Instant,
     /// Distinguishes this connection from later ones with the same key.
-    identity: Arc<()>,
-    answered_at: Option<Instant>,
+    id: Arc<()>,
+    last_response_at: Option<Instant>,
     /// Start time of the first call that timed out with no response since.
-    silent_since: Option<Instant>,
+    stalled_since: Option<Instant>,
     /// Time added to the stall timeout for this connection.
-    patience: Duration,
+    extra_timeout: Duration,
     /// Set when the connection has been unresponsive for too long and must be replaced.
-    is_left: bool,
+    is_stalled: bool,
 }
 
-impl<L: Ord + Copy> Calls<L> {
+impl<L: Ord + Copy> ChannelPool<L> {
     /// Creates an empty pool.
-    pub fn new(identity: Identity, options: DialOptions, silent_max: Duration) -> Self {
-        let is_watched = options.unacknowledged_max.is_some() && identity.keys().is_some();
-        Self { identity, options, silent_max, is_watched, open: Mutex::default() }
+    pub fn new(identity: NodeIdentity, options: DialOptions, stall_timeout: Duration) -> Self {
+        let has_tcp_timeout =
+            options.tcp_user_timeout.is_some() && identity.certificates().is_some();
+        Self { identity, options, stall_timeout, has_tcp_timeout, connections: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, L), Open>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, L), PooledChannel>> {
+        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes one call to the node at `address`, with `deadline` as its timeout. Dropping the future
@@ -78,26 +79,26 @@ impl<L: Ord + Copy> Calls<L> {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let call = self.begin(address, lane, deadline);
+        let call = self.begin_call(address, lane, deadline);
         let mut call = call.map_err(|error| Status::unavailable(error.to_string()))?;
         let mut request = Request::new(message);
         request.set_timeout(deadline);
         // The gRPC header informs the peer. The local timeout covers a peer that does not respond
         // at all.
-        let answer = tokio::time::timeout(deadline, send(call.channel.clone(), request)).await;
-        let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
-        let answer = answer.map_err(|status| match Stranger::among(&status) {
-            Some(stranger) => Status::permission_denied(stranger.to_string()),
+        let result = tokio::time::timeout(deadline, send(call.channel.clone(), request)).await;
+        let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
+        let result = result.map_err(|status| match UntrustedPeer::find_in(&status) {
+            Some(untrusted) => Status::permission_denied(untrusted.to_string()),
             None => status,
         });
-        call.end = match answer.as_ref().map_err(Status::code) {
+        call.outcome = match result.as_ref().map_err(Status::code) {
             // The client's own timer fails a call with `Cancelled`.
-            Err(Code::DeadlineExceeded | Code::Cancelled) => End::Silent,
+            Err(Code::DeadlineExceeded | Code::Cancelled) => CallOutcome::TimedOut,
             // The credentials used on this connection are no longer valid.
-            Err(Code::Unauthenticated) => End::Refused,
-            _ => End::Answered,
+            Err(Code::Unauthenticated) => CallOutcome::Unauthenticated,
+            _ => CallOutcome::Responded,
         };
-        answer.map(Response::into_inner)
+        result.map(Response::into_inner)
     }
 
     /// Returns the channel to the node at `address`, for callers that make their own calls.
@@ -105,100 +106,118 @@ impl<L: Ord + Copy> Calls<L> {
     /// # Errors
     /// Fails if the address is malformed.
     pub fn channel(&self, address: &str, lane: L) -> Result<Channel, Error> {
-        let mut open = self.lock();
-        self.open(&mut open, (address.to_owned(), lane)).map(|known| known.channel.clone())
+        let mut connections = self.lock();
+        self.connections(&mut connections, (address.to_owned(), lane))
+            .map(|pooled| pooled.channel.clone())
     }
 
     /// Returns the pooled connection, or replaces it if it has stalled or the node's credentials
     /// have changed. During secret rotation it also reconnects periodically, because only a
     /// handshake reveals whether the peer has the new secret.
-    fn open<'a>(
+    fn connections<'a>(
         &self,
-        open: &'a mut BTreeMap<(String, L), Open>,
+        connections: &'a mut BTreeMap<(String, L), PooledChannel>,
         key: (String, L),
-    ) -> Result<&'a mut Open, Error> {
-        let (shown, changes) = self.identity.version();
-        let is_old =
-            |known: &Open| known.shown != shown || changes && known.made.elapsed() >= GREET_AGAIN;
-        let left = open.get(&key).filter(|known| known.is_left);
-        let patience = left.map(|left| (left.patience + PATIENCE).min(PATIENCE_MAX));
-        if patience.is_some() || open.get(&key).is_some_and(is_old) {
-            open.remove(&key);
+    ) -> Result<&'a mut PooledChannel, Error> {
+        let (version, rotating) = self.identity.version();
+        let is_old = |pooled: &PooledChannel| {
+            pooled.credentials_version != version
+                || rotating && pooled.created_at.elapsed() >= ROTATION_RECONNECT_INTERVAL
+        };
+        let stalled = connections.get(&key).filter(|pooled| pooled.is_stalled);
+        let extra_timeout =
+            stalled.map(|stalled| (stalled.extra_timeout + STALL_BACKOFF).min(STALL_BACKOFF_MAX));
+        if extra_timeout.is_some() || connections.get(&key).is_some_and(is_old) {
+            connections.remove(&key);
         }
-        Ok(match open.entry(key) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(place) => {
-                let caller = Caller::Node(self.identity.clone());
-                let channel = dial(&place.key().0, caller, &self.options)?;
-                place.insert(Open {
+        Ok(match connections.entry(key) {
+            Entry::Occupied(pooled) => pooled.into_mut(),
+            Entry::Vacant(slot) => {
+                let caller = CallerCredentials::Node(self.identity.clone());
+                let channel = dial(&slot.key().0, caller, &self.options)?;
+                slot.insert(PooledChannel {
                     channel,
-                    shown,
-                    made: Instant::now(),
-                    identity: Arc::default(),
-                    answered_at: None,
-                    silent_since: None,
-                    patience: patience.unwrap_or_default(),
-                    is_left: false,
+                    credentials_version: version,
+                    created_at: Instant::now(),
+                    id: Arc::default(),
+                    last_response_at: None,
+                    stalled_since: None,
+                    extra_timeout: extra_timeout.unwrap_or_default(),
+                    is_stalled: false,
                 })
             }
         })
     }
 
-    fn begin(&self, address: &str, lane: L, deadline: Duration) -> Result<Call<'_, L>, Error> {
+    fn begin_call(
+        &self,
+        address: &str,
+        lane: L,
+        deadline: Duration,
+    ) -> Result<InFlightCall<'_, L>, Error> {
         let key = (address.to_owned(), lane);
-        let mut open = self.lock();
-        let known = self.open(&mut open, key.clone())?;
-        let (channel, identity) = (known.channel.clone(), known.identity.clone());
-        let end = End::Dropped;
-        Ok(Call { calls: self, key, channel, identity, begun: Instant::now(), deadline, end })
+        let mut connections = self.lock();
+        let pooled = self.connections(&mut connections, key.clone())?;
+        let (channel, channel_id) = (pooled.channel.clone(), pooled.id.clone());
+        let outcome = CallOutcome::Dropped;
+        Ok(InFlightCall {
+            pool: self,
+            key,
+            channel,
+            channel_id,
+            started_at: Instant::now(),
+            timeout: deadline,
+            outcome,
+        })
     }
 }
 
 /// The outcome of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
+enum CallOutcome {
     /// The caller dropped the call, at or before its deadline.
     Dropped,
-    Answered,
+    Responded,
     /// Authentication failed. A new connection may succeed.
-    Refused,
-    Silent,
+    Unauthenticated,
+    TimedOut,
 }
 
 /// A call in flight. Dropping it updates the health of its connection.
-struct Call<'a, L: Ord + Copy> {
-    calls: &'a Calls<L>,
+struct InFlightCall<'a, L: Ord + Copy> {
+    pool: &'a ChannelPool<L>,
     key: (String, L),
     channel: Channel,
-    identity: Arc<()>,
-    begun: Instant,
-    deadline: Duration,
-    end: End,
+    channel_id: Arc<()>,
+    started_at: Instant,
+    timeout: Duration,
+    outcome: CallOutcome,
 }
 
-impl<L: Ord + Copy> Drop for Call<'_, L> {
+impl<L: Ord + Copy> Drop for InFlightCall<'_, L> {
     fn drop(&mut self) {
         let now = Instant::now();
-        let mut open = self.calls.lock();
-        let Some(known) = open.get_mut(&self.key) else { return };
-        if !Arc::ptr_eq(&known.identity, &self.identity) {
+        let mut connections = self.pool.lock();
+        let Some(pooled) = connections.get_mut(&self.key) else { return };
+        if !Arc::ptr_eq(&pooled.id, &self.channel_id) {
             return;
         }
-        if self.end == End::Refused {
-            open.remove(&self.key);
+        if self.outcome == CallOutcome::Unauthenticated {
+            connections.remove(&self.key);
             return;
         }
-        if self.end == End::Answered {
-            (known.answered_at, known.silent_since) = (Some(now), None);
-            known.patience = if self.calls.is_watched { PATIENCE_MAX } else { Duration::ZERO };
+        if self.outcome == CallOutcome::Responded {
+            (pooled.last_response_at, pooled.stalled_since) = (Some(now), None);
+            pooled.extra_timeout =
+                if self.pool.has_tcp_timeout { STALL_BACKOFF_MAX } else { Duration::ZERO };
             return;
         }
-        let in_time = self.end == End::Dropped && now < self.begun + self.deadline;
-        if in_time || known.answered_at.is_some_and(|at| at >= self.begun) {
+        let in_time = self.outcome == CallOutcome::Dropped && now < self.started_at + self.timeout;
+        if in_time || pooled.last_response_at.is_some_and(|at| at >= self.started_at) {
             return;
         }
-        let since = *known.silent_since.get_or_insert(self.begun);
-        known.is_left |=
-            now.saturating_duration_since(since) >= self.calls.silent_max + known.patience;
+        let since = *pooled.stalled_since.get_or_insert(self.started_at);
+        pooled.is_stalled |=
+            now.saturating_duration_since(since) >= self.pool.stall_timeout + pooled.extra_timeout;
     }
 }

@@ -13,44 +13,45 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use x509_cert::der::Decode as _;
 
-use crate::keys::{H2, provider};
+use crate::keys::{ALPN_H2, provider};
 
 /// An operator-provided certificate and private key, ready to present to clients.
 #[derive(Clone)]
-pub struct OwnCertificate {
+pub struct CustomCertificate {
     pub(super) server: Arc<ServerConfig>,
     /// Expiry time, since the Unix epoch.
-    pub ends: Duration,
+    pub expires_at: Duration,
 }
 
-impl OwnCertificate {
+impl CustomCertificate {
     /// Parses and validates a PEM certificate chain and key. `host` is the name by which clients
     /// reach this node.
     ///
     /// # Errors
     /// Returns the problem as a sentence fragment. It never includes the key.
-    pub fn read(chain: &str, key: &str, host: &str, now: Duration) -> Result<Self, String> {
+    pub fn from_pem(chain: &str, key: &str, host: &str, now: Duration) -> Result<Self, String> {
         let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|_| "holds no certificate that can be read")?;
-        let Some(own) = chain.first().cloned() else { return Err("holds no certificate".into()) };
+        let Some(leaf) = chain.first().cloned() else { return Err("holds no certificate".into()) };
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
         let key = key.map_err(
             |_| "has a key that cannot be read: it is wanted as PEM, without a password",
         )?;
-        let read = x509_cert::Certificate::from_der(&own);
-        let read = read.map_err(|e| format!("holds a certificate that cannot be read: {e}"))?;
-        let validity = &read.tbs_certificate.validity;
-        let (begins, ends) =
+        let decoded = x509_cert::Certificate::from_der(&leaf);
+        let decoded =
+            decoded.map_err(|e| format!("holds a certificate that cannot be read: {e}"))?;
+        let validity = &decoded.tbs_certificate.validity;
+        let (valid_from, expires_at) =
             (validity.not_before.to_unix_duration(), validity.not_after.to_unix_duration());
-        if now >= ends {
+        if now >= expires_at {
             return Err("has ended".to_owned());
         }
-        if now < begins {
+        if now < valid_from {
             return Err("does not hold yet".to_owned());
         }
-        let parsed = ParsedCertificate::try_from(&own);
+        let parsed = ParsedCertificate::try_from(&leaf);
         let named = ServerName::try_from(host).ok().zip(parsed.ok());
-        if named.is_none_or(|(host, own)| verify_server_name(&own, &host).is_err()) {
+        if named.is_none_or(|(host, leaf)| verify_server_name(&leaf, &host).is_err()) {
             return Err(format!("does not name {host}, which is where clients reach this node"));
         }
         let provider = Arc::new(provider());
@@ -60,8 +61,8 @@ impl OwnCertificate {
             ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13]);
         let server = server.map_err(|e| e.to_string())?.with_no_client_auth();
         let mut server = server.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
-        server.alpn_protocols = vec![H2.to_vec()];
-        Ok(Self { server: Arc::new(server), ends })
+        server.alpn_protocols = vec![ALPN_H2.to_vec()];
+        Ok(Self { server: Arc::new(server), expires_at })
     }
 }
 
@@ -77,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_taken_only_where_it_fits() {
+    fn certificate_is_validated() {
         let key = KeyPair::generate().unwrap();
         let names = ["db1.example.org".to_owned(), "10.0.0.1".to_owned()];
         let mut params = CertificateParams::new(names).unwrap();
@@ -86,14 +87,15 @@ mod tests {
         let chain = params.self_signed(&key).unwrap().pem();
         let key = key.serialize_pem();
         let read = |chain: &str, key: &str, host, now| {
-            OwnCertificate::read(chain, key, host, now).map(|own| own.ends)
+            CustomCertificate::from_pem(chain, key, host, now)
+                .map(|certificate| certificate.expires_at)
         };
         for host in ["db1.example.org", "10.0.0.1"] {
-            let ends = read(&chain, &key, host, year(2027)).unwrap();
-            assert!(ends > year(2029) && ends < year(2031));
+            let expires_at = read(&chain, &key, host, year(2027)).unwrap();
+            assert!(expires_at > year(2029) && expires_at < year(2031));
         }
         let other = KeyPair::generate().unwrap().serialize_pem();
-        for (chain, key, host, now, says) in [
+        for (chain, key, host, now, expected) in [
             (&*chain, &*key, "db2.example.org", 2027, "does not name db2.example.org"),
             (&chain, &key, "10.0.0.1", 2031, "has ended"),
             (&chain, &key, "10.0.0.1", 2024, "does not hold yet"),
@@ -101,8 +103,8 @@ mod tests {
             (&chain, "x", "10.0.0.1", 2027, "a key that cannot be read"),
             ("x", &key, "10.0.0.1", 2027, "holds no certificate"),
         ] {
-            let why = read(chain, key, host, year(now)).unwrap_err();
-            assert!(why.contains(says), "{why}");
+            let error = read(chain, key, host, year(now)).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -8,45 +8,49 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
-use crate::peer::{Peer, Way};
-use crate::protection::PlainConnection;
+use crate::peer::{PeerInfo, PeerTransport};
+use crate::protection::PlaintextGuard;
 
 /// A byte stream with information about its peer.
-pub(super) struct Connection {
-    stream: Box<dyn Stream>,
-    peer: Peer,
-    _noted: Option<PlainConnection>,
+pub(super) struct PeerConnection {
+    stream: Box<dyn IoStream>,
+    peer: PeerInfo,
+    _plaintext_guard: Option<PlaintextGuard>,
 }
 
 /// The underlying stream of a connection.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+pub(super) trait IoStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> IoStream for S {}
 
-impl Connection {
+impl PeerConnection {
     pub(super) fn new(
-        stream: impl Stream + 'static,
+        stream: impl IoStream + 'static,
         address: Option<SocketAddr>,
-        way: Way,
+        transport: PeerTransport,
     ) -> Self {
-        Self { stream: Box::new(stream), peer: Peer { address, way }, _noted: None }
+        Self {
+            stream: Box::new(stream),
+            peer: PeerInfo { address, transport },
+            _plaintext_guard: None,
+        }
     }
 
     /// Attaches a guard that tracks this plaintext connection while it is open.
-    pub(super) fn noted(self, noted: PlainConnection) -> Self {
-        Self { _noted: Some(noted), ..self }
+    pub(super) fn with_plaintext_guard(self, guard: PlaintextGuard) -> Self {
+        Self { _plaintext_guard: Some(guard), ..self }
     }
 }
 
-impl Connected for Connection {
-    type ConnectInfo = Peer;
+impl Connected for PeerConnection {
+    type ConnectInfo = PeerInfo;
 
-    fn connect_info(&self) -> Peer {
+    fn connect_info(&self) -> PeerInfo {
         self.peer
     }
 }
 
-impl AsyncRead for Connection {
+impl AsyncRead for PeerConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -56,7 +60,7 @@ impl AsyncRead for Connection {
     }
 }
 
-impl AsyncWrite for Connection {
+impl AsyncWrite for PeerConnection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -19,109 +19,120 @@ use tokio_rustls::TlsConnector;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 
-use crate::connection::Connection;
-use crate::keys::{ANY_NODE, stranger};
-use crate::{Caller, DialOptions, Identity, Stranger, Way};
+use crate::connection::PeerConnection;
+use crate::keys::{NODE_SERVER_NAME, untrusted_peer_reason};
+use crate::{CallerCredentials, DialOptions, NodeIdentity, PeerTransport, UntrustedPeer};
 
 /// The TLS connector for gRPC channels to nodes.
-pub(super) struct Connector {
-    who: Who,
+pub(super) struct NodeConnector {
+    client_kind: ClientKind,
     options: DialOptions,
 }
 
 /// The identity of the connecting side.
 #[derive(Clone)]
-enum Who {
+enum ClientKind {
     /// A node. Its peer may run a version without TLS.
-    Node(Identity),
+    Node(NodeIdentity),
     /// An API client with a token, which is never sent over plaintext.
     Holder(Arc<ClientConfig>),
 }
 
-impl Connector {
+impl NodeConnector {
     /// Creates a connector for this caller, or returns `None` if the caller does not use TLS.
-    pub(super) fn of(caller: &Caller, options: &DialOptions) -> Option<Self> {
-        let who = match caller {
-            Caller::Node(identity) => identity.keys().map(|_| Who::Node(identity.clone()))?,
-            Caller::Holder(holder) => Who::Holder(holder.client.clone()),
-            Caller::Anybody | Caller::Through(_) => return None,
+    pub(super) fn for_caller(caller: &CallerCredentials, options: &DialOptions) -> Option<Self> {
+        let client_kind = match caller {
+            CallerCredentials::Node(identity) => {
+                identity.certificates().map(|_| ClientKind::Node(identity.clone()))?
+            }
+            CallerCredentials::Holder(credentials) => {
+                ClientKind::Holder(credentials.client.clone())
+            }
+            CallerCredentials::Anonymous | CallerCredentials::Forwarded(_) => return None,
         };
-        Some(Self { who, options: options.clone() })
+        Some(Self { client_kind, options: options.clone() })
     }
 }
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-impl Service<Uri> for Connector {
-    type Response = TokioIo<Connection>;
-    type Error = Failure;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Failure>> + Send>>;
+impl Service<Uri> for NodeConnector {
+    type Response = TokioIo<PeerConnection>;
+    type Error = BoxError;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, BoxError>> + Send>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Failure>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         Poll::Ready(Ok(()))
     }
 
     /// The caller is responsible for the timeout.
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (who, options) = (self.who.clone(), self.options.clone());
+        let (client_kind, options) = (self.client_kind.clone(), self.options.clone());
         // Spawn a task: this future is not polled between RPCs, and the peer is waiting for the
         // handshake to finish.
         let mut task = JoinSet::new();
         task.spawn(async move {
             let address = uri.authority().map_or("", |address| address.as_str());
-            connect(address, who, &options).await.map(TokioIo::new)
+            connect(address, client_kind, &options).await.map(TokioIo::new)
         });
         Box::pin(async move { task.join_next().await.ok_or("nobody connects")?? })
     }
 }
 
-async fn connect(address: &str, who: Who, options: &DialOptions) -> Result<Connection, Failure> {
-    let stream = open(address, options).await?;
+async fn connect(
+    address: &str,
+    client_kind: ClientKind,
+    options: &DialOptions,
+) -> Result<PeerConnection, BoxError> {
+    let stream = connect_tcp(address, options).await?;
     let peer = Some(stream.peer_addr()?);
     // The certificates can change between connections.
-    let keys = match &who {
-        Who::Node(identity) => identity.keys().map(|keys| (identity, keys)),
-        Who::Holder(_) => None,
+    let keys = match &client_kind {
+        ClientKind::Node(identity) => identity.certificates().map(|keys| (identity, keys)),
+        ClientKind::Holder(_) => None,
     };
-    let client = match (&keys, &who) {
-        (Some((_, keys)), _) => keys.client(),
-        (None, Who::Holder(client)) => client.clone(),
-        (None, Who::Node(_)) => return Err("this node has no certificate".into()),
+    let client = match (&keys, &client_kind) {
+        (Some((_, keys)), _) => keys.client_config(),
+        (None, ClientKind::Holder(client)) => client.clone(),
+        (None, ClientKind::Node(_)) => return Err("this node has no certificate".into()),
     };
-    let name = ServerName::try_from(ANY_NODE)?;
-    let refused = match TlsConnector::from(client).connect(name, stream).await {
+    let name = ServerName::try_from(NODE_SERVER_NAME)?;
+    let handshake_error = match TlsConnector::from(client).connect(name, stream).await {
         Ok(stream) => {
             let chain = stream.get_ref().1.peer_certificates();
-            let node = keys.and_then(|(identity, keys)| identity.meet(&keys, chain));
-            return Ok(Connection::new(stream, peer, Way::Encrypted { node }));
+            let node = keys.and_then(|(identity, keys)| identity.record_peer(&keys, chain));
+            return Ok(PeerConnection::new(stream, peer, PeerTransport::Encrypted { node }));
         }
         Err(error) => error,
     };
-    let said = refused.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>());
-    if let Some(why) = said.and_then(stranger) {
-        return Err(Stranger(why).into());
+    let tls_error =
+        handshake_error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>());
+    if let Some(reason) = tls_error.and_then(untrusted_peer_reason) {
+        return Err(UntrustedPeer(reason).into());
     }
-    if !is_plain(&refused, said) {
-        return Err(refused.into());
+    if !is_plaintext_peer(&handshake_error, tls_error) {
+        return Err(handshake_error.into());
     }
-    let identity = match who {
-        Who::Node(identity) if !identity.protection().is_required() => identity,
-        Who::Node(_) => {
-            let why = "it does not encrypt, and this control plane requires it";
-            return Err(Stranger(why).into());
+    let identity = match client_kind {
+        ClientKind::Node(identity) if !identity.tls_policy().is_required() => identity,
+        ClientKind::Node(_) => {
+            let reason = "it does not encrypt, and this control plane requires it";
+            return Err(UntrustedPeer(reason).into());
         }
-        Who::Holder(_) => return Err(Stranger("it does not encrypt: no key is shown to it").into()),
+        ClientKind::Holder(_) => {
+            return Err(UntrustedPeer("it does not encrypt: no key is shown to it").into());
+        }
     };
-    let stream = open(address, options).await?;
-    let plain = identity.protection().connected(address);
-    Ok(Connection::new(stream, peer, Way::Plain).noted(plain))
+    let stream = connect_tcp(address, options).await?;
+    let plain = identity.tls_policy().track_plaintext_connection(address);
+    Ok(PeerConnection::new(stream, peer, PeerTransport::Plain).with_plaintext_guard(plain))
 }
 
 /// Checks whether a failed TLS handshake indicates a peer without TLS: it replied in another
 /// protocol or closed the connection.
-fn is_plain(error: &io::Error, said: Option<&rustls::Error>) -> bool {
-    match said {
-        Some(said) => matches!(said, rustls::Error::InvalidMessage(_)),
+fn is_plaintext_peer(error: &io::Error, tls_error: Option<&rustls::Error>) -> bool {
+    match tls_error {
+        Some(tls_error) => matches!(tls_error, rustls::Error::InvalidMessage(_)),
         None => matches!(
             error.kind(),
             io::ErrorKind::UnexpectedEof
@@ -132,14 +143,16 @@ fn is_plain(error: &io::Error, said: Option<&rustls::Error>) -> bool {
     }
 }
 
-async fn open(address: &str, options: &DialOptions) -> io::Result<TcpStream> {
-    let opens = async { TcpStream::connect(resolver::sockets(address).await?.as_slice()).await };
-    let stream = timeout(options.connect_timeout, opens).await??;
+async fn connect_tcp(address: &str, options: &DialOptions) -> io::Result<TcpStream> {
+    let attempt = async {
+        TcpStream::connect(resolver::resolve_socket_addrs(address).await?.as_slice()).await
+    };
+    let stream = timeout(options.connect_timeout, attempt).await??;
     stream.set_nodelay(true)?;
     let idle = u32::try_from(options.keepalive_interval.as_secs()).unwrap_or(u32::MAX).max(1);
     setsockopt(&stream, sockopt::KeepAlive, &true)?;
     setsockopt(&stream, sockopt::TcpKeepIdle, &idle)?;
-    if let Some(max) = options.unacknowledged_max {
+    if let Some(max) = options.tcp_user_timeout {
         let ms = u32::try_from(max.as_millis()).unwrap_or(u32::MAX);
         setsockopt(&stream, sockopt::TcpUserTimeout, &ms)?;
     }

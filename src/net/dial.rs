@@ -8,12 +8,12 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{self, Endpoint};
 
 use crate::Error;
-use crate::accept::GREETING;
-use crate::connector::Connector;
-use crate::identity::Caller;
+use crate::accept::HANDSHAKE_TIMEOUT;
+use crate::connector::NodeConnector;
+use crate::identity::CallerCredentials;
 
 /// A gRPC channel to a node, which adds the caller's credentials to every call.
-pub type Channel = InterceptedService<transport::Channel, Caller>;
+pub type Channel = InterceptedService<transport::Channel, CallerCredentials>;
 
 /// Connect timeout and keepalive settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct DialOptions {
     /// `TCP_USER_TIMEOUT`: how long sent data may remain unacknowledged. The peer's kernel
     /// acknowledges data however busy its processes are, so this distinguishes a network failure
     /// from overload. When set, only the kernel probes idle connections.
-    pub unacknowledged_max: Option<Duration>,
+    pub tcp_user_timeout: Option<Duration>,
 }
 
 impl Default for DialOptions {
@@ -37,7 +37,7 @@ impl Default for DialOptions {
             connect_timeout: Duration::from_secs(1),
             keepalive_interval: Duration::from_secs(2),
             keepalive_timeout: Duration::from_secs(2),
-            unacknowledged_max: None,
+            tcp_user_timeout: None,
         }
     }
 }
@@ -48,12 +48,16 @@ impl Default for DialOptions {
 ///
 /// # Errors
 /// Fails if the address is malformed.
-pub fn dial(address: &str, caller: Caller, options: &DialOptions) -> Result<Channel, Error> {
+pub fn dial(
+    address: &str,
+    caller: CallerCredentials,
+    options: &DialOptions,
+) -> Result<Channel, Error> {
     let endpoint = endpoint(address, options)?;
-    let channel = match Connector::of(&caller, options) {
+    let channel = match NodeConnector::for_caller(&caller, options) {
         // Allow for the whole handshake: restarting it would only add load to a slow node.
         Some(connector) => endpoint
-            .connect_timeout(options.connect_timeout + GREETING)
+            .connect_timeout(options.connect_timeout + HANDSHAKE_TIMEOUT)
             .connect_with_connector_lazy(connector),
         None => endpoint.connect_lazy(),
     };
@@ -66,15 +70,15 @@ pub fn dial(address: &str, caller: Caller, options: &DialOptions) -> Result<Chan
 /// Fails if the address is malformed or the connection cannot be established.
 pub async fn connect(
     address: &str,
-    caller: Caller,
+    caller: CallerCredentials,
     options: &DialOptions,
 ) -> Result<Channel, Error> {
     let endpoint = endpoint(address, options)?;
-    let connected = match Connector::of(&caller, options) {
+    let connected = match NodeConnector::for_caller(&caller, options) {
         Some(connector) => endpoint.connect_with_connector(connector).await,
         None => endpoint.connect().await,
     };
-    let channel = connected.map_err(|error| Error::Connect { why: cause(&error) })?;
+    let channel = connected.map_err(|error| Error::Connect { reason: root_cause(&error) })?;
     Ok(InterceptedService::new(channel, caller))
 }
 
@@ -82,7 +86,7 @@ pub async fn connect(
 ///
 /// # Errors
 /// Fails if the address is malformed.
-pub fn check(address: &str) -> Result<(), Error> {
+pub fn validate_address(address: &str) -> Result<(), Error> {
     endpoint(address, &DialOptions::default()).map(drop)
 }
 
@@ -90,31 +94,31 @@ pub fn check(address: &str) -> Result<(), Error> {
 pub const SOCKET: &str = "unix:";
 
 fn endpoint(address: &str, options: &DialOptions) -> Result<Endpoint, Error> {
-    let none = || Error::Address { address: address.to_owned() };
+    let invalid = || Error::Address { address: address.to_owned() };
     if let Some(path) = address.strip_prefix(SOCKET) {
         let endpoint =
             Endpoint::from_shared(address.to_owned()).ok().filter(|_| path.starts_with('/'));
-        return Ok(endpoint.ok_or_else(none)?.connect_timeout(options.connect_timeout));
+        return Ok(endpoint.ok_or_else(invalid)?.connect_timeout(options.connect_timeout));
     }
-    let plain =
+    let is_host_char =
         |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']');
-    let is_one = address.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty() && host.chars().all(plain) && port.parse::<u16>().is_ok()
+    let is_valid = address.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty() && host.chars().all(is_host_char) && port.parse::<u16>().is_ok()
     });
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).ok().filter(|_| is_one);
-    let endpoint = endpoint.ok_or_else(none)?;
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).ok().filter(|_| is_valid);
+    let endpoint = endpoint.ok_or_else(invalid)?;
     Ok(endpoint
         .connect_timeout(options.connect_timeout)
         .tcp_nodelay(true)
         .tcp_keepalive(Some(options.keepalive_interval))
         .http2_keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)
-        .keep_alive_while_idle(options.unacknowledged_max.is_none()))
+        .keep_alive_while_idle(options.tcp_user_timeout.is_none()))
 }
 
 /// Returns the message of the innermost error, which is the informative one, such as "connection
 /// refused".
-pub fn cause(error: &(dyn StdError + 'static)) -> String {
+pub fn root_cause(error: &(dyn StdError + 'static)) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {
         cause = inner;
@@ -134,8 +138,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn addresses_are_checked_and_not_dialled() {
-        let dialled = |address| dial(address, Caller::Anybody, &DialOptions::default());
+    async fn dial_validates_address_without_connecting() {
+        let dialled =
+            |address| dial(address, CallerCredentials::Anonymous, &DialOptions::default());
         for good in ["127.0.0.1:7401", "[::1]:7401", "db-1.example.org:1"] {
             assert!(dialled(good).is_ok(), "{good}");
         }

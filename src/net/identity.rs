@@ -12,53 +12,54 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-use crate::certificate::OwnCertificate;
-use crate::keys::{self, ANY_NODE, Keys};
-use crate::met::Met;
-use crate::protection::Protection;
-use crate::{Error, FOR_NODE, KEY, Peer, Way};
+use crate::certificate::CustomCertificate;
+use crate::keys::{self, NODE_SERVER_NAME, NodeCertificates};
+use crate::met::PeerSecrets;
+use crate::protection::TlsPolicy;
+use crate::{AUTHORIZATION_HEADER, Error, FORWARD_TO_HEADER, PeerInfo, PeerTransport};
 
 /// Metadata key: name of the control plane.
-const CONTROL_PLANE: &str = "quorate-control-plane";
+const CONTROL_PLANE_HEADER: &str = "quorate-control-plane";
 /// Metadata key for the secret node token.
-const TOKEN: &str = "quorate-token";
+const TOKEN_HEADER: &str = "quorate-token";
 /// Error message for a node that uses plaintext when TLS is required.
-const PLAIN_REFUSED: &str = "calls between the nodes of this control plane have to be encrypted: the \
+const PLAINTEXT_REJECTED: &str = "calls between the nodes of this control plane have to be encrypted: the \
                              caller runs an older version, or something on the way breaks TLS";
 /// Error message for a node whose connection was authenticated with a retired secret.
-const FORMER_REFUSED: &str = "the secret that this connection was made with is out of force";
+const RETIRED_SECRET_REJECTED: &str =
+    "the secret that this connection was made with is out of force";
 /// Path prefix of the services that only nodes may call.
-const BETWEEN_NODES: &str = "/quorate.internal.";
+const INTERNAL_SERVICE_PREFIX: &str = "/quorate.internal.";
 
 /// How long connections authenticated with a retired secret remain accepted. Every node reconnects
 /// within this time.
-const STANDING: Duration = Duration::from_secs(60);
+const RETIRED_SECRET_GRACE: Duration = Duration::from_secs(60);
 
 /// The credentials that nodes present to each other. Over TLS this is a certificate. Over plaintext
 /// it is the control plane's name, to recognize foreign nodes, and a token, to keep them out.
 /// Clones share the credentials, including later changes.
 #[derive(Clone)]
-pub struct Identity {
+pub struct NodeIdentity {
     control_plane: MetadataValue<Ascii>,
-    shown: Arc<RwLock<Shown>>,
-    protection: Arc<Protection>,
-    met: Arc<Met>,
+    credentials: Arc<RwLock<NodeCredentials>>,
+    tls_policy: Arc<TlsPolicy>,
+    peer_secrets: Arc<PeerSecrets>,
 }
 
 /// The current credentials.
-struct Shown {
+struct NodeCredentials {
     /// One token per secret, with the preferred secret first.
     tokens: Vec<MetadataValue<Ascii>>,
-    keys: Option<Keys>,
+    certificates: Option<NodeCertificates>,
     /// Certificate presented to API clients instead of the node's own.
-    clients: Option<OwnCertificate>,
+    custom_certificate: Option<CustomCertificate>,
     /// The previous certificates, and when they were retired.
-    former: Option<(Keys, Instant)>,
+    retired: Option<(NodeCertificates, Instant)>,
     /// Incremented on every change.
-    number: u64,
+    version: u64,
 }
 
-impl fmt::Debug for Identity {
+impl fmt::Debug for NodeIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Identity")
             .field("control_plane", &self.control_plane)
@@ -66,17 +67,17 @@ impl fmt::Debug for Identity {
     }
 }
 
-impl Identity {
+impl NodeIdentity {
     /// Creates an identity. Fails unless both values are valid gRPC metadata.
     pub fn new(control_plane: &str, token: &str) -> Result<Self, Error> {
-        Self::of_tokens(control_plane, [token])
+        Self::from_tokens(control_plane, [token])
     }
 
     /// Like `new`, with one token per secret and the preferred secret first.
     ///
     /// # Errors
     /// Fails if the name or a token is not valid gRPC metadata.
-    pub fn of_tokens<'a>(
+    pub fn from_tokens<'a>(
         control_plane: &str,
         tokens: impl IntoIterator<Item = &'a str>,
     ) -> Result<Self, Error> {
@@ -91,112 +92,145 @@ impl Identity {
             Ok(token)
         };
         let tokens = tokens.into_iter().map(token).collect::<Result<Vec<_>, Error>>()?;
-        let shown = Shown { tokens, keys: None, clients: None, former: None, number: 0 };
-        let shown = Arc::new(RwLock::new(shown));
-        Ok(Self { control_plane, shown, protection: Arc::default(), met: Arc::default() })
+        let credentials = NodeCredentials {
+            tokens,
+            certificates: None,
+            custom_certificate: None,
+            retired: None,
+            version: 0,
+        };
+        let credentials = Arc::new(RwLock::new(credentials));
+        Ok(Self {
+            control_plane,
+            credentials,
+            tls_policy: Arc::default(),
+            peer_secrets: Arc::default(),
+        })
     }
 
     /// Adds certificates, which enables TLS to other nodes that have them.
     #[must_use]
-    pub fn with_keys(self, keys: Keys) -> Self {
-        self.shown.write().unwrap_or_else(PoisonError::into_inner).keys = Some(keys);
+    pub fn with_certificates(self, keys: NodeCertificates) -> Self {
+        self.credentials.write().unwrap_or_else(PoisonError::into_inner).certificates = Some(keys);
         self
     }
 
     /// Replaces the presented and accepted credentials with those of `other`. Connections are
     /// re-established at their next call.
-    pub fn change(&self, other: &Self) {
-        let (tokens, keys) = other.read(|shown| (shown.tokens.clone(), shown.keys.clone()));
-        let mut shown = self.shown.write().unwrap_or_else(PoisonError::into_inner);
-        let former = std::mem::replace(&mut shown.keys, keys);
-        shown.former = former.map(|keys| (keys, Instant::now()));
-        shown.tokens = tokens;
-        shown.number += 1;
+    pub fn replace_credentials(&self, other: &Self) {
+        let (tokens, keys) = other.with_credentials(|credentials| {
+            (credentials.tokens.clone(), credentials.certificates.clone())
+        });
+        let mut credentials = self.credentials.write().unwrap_or_else(PoisonError::into_inner);
+        let retired = std::mem::replace(&mut credentials.certificates, keys);
+        credentials.retired = retired.map(|keys| (keys, Instant::now()));
+        credentials.tokens = tokens;
+        credentials.version += 1;
     }
 
-    fn read<T>(&self, what: impl FnOnce(&Shown) -> T) -> T {
-        what(&self.shown.read().unwrap_or_else(PoisonError::into_inner))
+    fn with_credentials<T>(&self, f: impl FnOnce(&NodeCredentials) -> T) -> T {
+        f(&self.credentials.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns the node's certificates, if any.
-    pub fn keys(&self) -> Option<Keys> {
-        self.read(|shown| shown.keys.clone())
+    pub fn certificates(&self) -> Option<NodeCertificates> {
+        self.with_credentials(|credentials| credentials.certificates.clone())
     }
 
     /// Sets the certificate that is presented to API clients.
-    pub fn show_to_clients(&self, own: OwnCertificate) {
-        self.shown.write().unwrap_or_else(PoisonError::into_inner).clients = Some(own);
+    pub fn set_custom_certificate(&self, custom: CustomCertificate) {
+        self.credentials.write().unwrap_or_else(PoisonError::into_inner).custom_certificate =
+            Some(custom);
     }
 
     /// Selects the TLS configuration for the server name (SNI) that the client requested.
-    pub(super) fn server_for(&self, keys: &Keys, host: Option<&str>) -> Arc<ServerConfig> {
-        let own = self.read(|shown| shown.clients.as_ref().map(|own| own.server.clone()));
-        own.filter(|_| host != Some(ANY_NODE)).unwrap_or_else(|| keys.server())
+    pub(super) fn server_config_for(
+        &self,
+        keys: &NodeCertificates,
+        host: Option<&str>,
+    ) -> Arc<ServerConfig> {
+        let custom = self.with_credentials(|credentials| {
+            credentials.custom_certificate.as_ref().map(|custom| custom.server.clone())
+        });
+        custom.filter(|_| host != Some(NODE_SERVER_NAME)).unwrap_or_else(|| keys.server_config())
     }
 
     /// Returns the version of the credentials, and whether a secret rotation is in progress.
     pub(super) fn version(&self) -> (u64, bool) {
-        self.read(|shown| (shown.number, shown.keys.as_ref().is_some_and(Keys::change)))
+        self.with_credentials(|credentials| {
+            (
+                credentials.version,
+                credentials.certificates.as_ref().is_some_and(NodeCertificates::is_rotating),
+            )
+        })
     }
 
     /// Returns the record of which secret each peer has.
-    pub fn met(&self) -> &Arc<Met> {
-        &self.met
+    pub fn peer_secrets(&self) -> &Arc<PeerSecrets> {
+        &self.peer_secrets
     }
 
     /// Records the peer that presented this chain in a successful handshake with `keys`. Returns
     /// the ID of its secret, or `None` if it is not a node.
-    pub(super) fn meet(&self, keys: &Keys, chain: Option<&[CertificateDer<'_>]>) -> Option<u64> {
-        let proven = keys.proven(chain?)?;
-        self.met.note(&proven);
-        Some(proven.secret)
+    pub(super) fn record_peer(
+        &self,
+        keys: &NodeCertificates,
+        chain: Option<&[CertificateDer<'_>]>,
+    ) -> Option<u64> {
+        let peer = keys.identify_peer(chain?)?;
+        self.peer_secrets.record(&peer);
+        Some(peer.secret)
     }
 
     /// Checks whether a connection authenticated with this secret is still accepted.
-    fn accepts(&self, secret: u64) -> bool {
-        self.read(|shown| {
-            let stands = |(keys, since): &(Keys, Instant)| {
-                since.elapsed() < STANDING && keys.accepts(secret)
+    fn accepts_secret(&self, secret: u64) -> bool {
+        self.with_credentials(|credentials| {
+            let in_grace = |(keys, since): &(NodeCertificates, Instant)| {
+                since.elapsed() < RETIRED_SECRET_GRACE && keys.accepts_secret(secret)
             };
-            shown.keys.as_ref().is_some_and(|keys| keys.accepts(secret))
-                || shown.former.as_ref().is_some_and(stands)
+            credentials.certificates.as_ref().is_some_and(|keys| keys.accepts_secret(secret))
+                || credentials.retired.as_ref().is_some_and(in_grace)
         })
     }
 
     /// Returns the TLS policy, which also tracks plaintext peers.
-    pub fn protection(&self) -> &Arc<Protection> {
-        &self.protection
+    pub fn tls_policy(&self) -> &Arc<TlsPolicy> {
+        &self.tls_policy
     }
 
     /// Checks whether a call to `path` is allowed, given its headers and its connection's `peer`.
-    pub(super) fn admits(
+    pub(super) fn authorize(
         &self,
         path: &str,
         headers: &HeaderMap,
-        peer: Option<&Peer>,
+        peer: Option<&PeerInfo>,
     ) -> Result<(), Status> {
-        if let Some(Way::Encrypted { node: Some(secret) }) = peer.map(|peer| peer.way) {
-            return match self.accepts(secret) {
+        if let Some(PeerTransport::Encrypted { node: Some(secret) }) =
+            peer.map(|peer| peer.transport)
+        {
+            return match self.accepts_secret(secret) {
                 true => Ok(()),
-                false => Err(Status::unauthenticated(FORMER_REFUSED)),
+                false => Err(Status::unauthenticated(RETIRED_SECRET_REJECTED)),
             };
         }
-        if !path.starts_with(BETWEEN_NODES) {
+        if !path.starts_with(INTERNAL_SERVICE_PREFIX) {
             return Ok(());
         }
-        if self.protection.is_required() {
-            return Err(Status::unauthenticated(PLAIN_REFUSED));
+        if self.tls_policy.is_required() {
+            return Err(Status::unauthenticated(PLAINTEXT_REJECTED));
         }
-        let shown = |key| headers.get(key).map(|v| v.as_bytes()).unwrap_or_default();
-        if shown(CONTROL_PLANE) != self.control_plane.as_encoded_bytes() {
+        let presented = |key| headers.get(key).map(|v| v.as_bytes()).unwrap_or_default();
+        if presented(CONTROL_PLANE_HEADER) != self.control_plane.as_encoded_bytes() {
             return Err(Status::permission_denied("this is another control plane"));
         }
-        let is_one = |token: &MetadataValue<Ascii>| equal(shown(TOKEN), token.as_encoded_bytes());
-        if !self.read(|shown| shown.tokens.iter().any(is_one)) {
+        let matches_header = |token: &MetadataValue<Ascii>| {
+            constant_time_eq(presented(TOKEN_HEADER), token.as_encoded_bytes())
+        };
+        if !self.with_credentials(|presented| presented.tokens.iter().any(matches_header)) {
             return Err(Status::unauthenticated("the token of the control plane does not match"));
         }
         if let Some(address) = peer.and_then(|peer| peer.address) {
-            self.protection.note_call(&address.ip().to_string());
+            self.tls_policy.record_plaintext_call(&address.ip().to_string());
         }
         Ok(())
     }
@@ -204,15 +238,15 @@ impl Identity {
 
 /// The credentials that a client attaches to each call.
 #[derive(Debug, Clone)]
-pub enum Caller {
+pub enum CallerCredentials {
     /// A node of the control plane.
-    Node(Identity),
+    Node(NodeIdentity),
     /// An API client without credentials.
-    Anybody,
+    Anonymous,
     /// An API client that uses TLS, usually with a token.
     Holder(Holder),
     /// A local client whose calls the local node forwards to the node at this address.
-    Through(MetadataValue<Ascii>),
+    Forwarded(MetadataValue<Ascii>),
 }
 
 /// An API client's token and the CA that it trusts.
@@ -239,7 +273,7 @@ impl Holder {
         let bearer = format!("Bearer {key}").parse::<MetadataValue<Ascii>>();
         let mut bearer = bearer.map_err(|_| Error::Identity { what: "key" })?;
         bearer.set_sensitive(true);
-        Ok(Self { key: Some(bearer), client: keys::client_of(authority)? })
+        Ok(Self { key: Some(bearer), client: keys::client_config_for_ca(authority)? })
     }
 
     /// Creates credentials without a token that trust only nodes with a certificate issued by
@@ -248,44 +282,47 @@ impl Holder {
     /// # Errors
     /// Fails if the certificate is invalid.
     pub fn without_key(authority: &str) -> Result<Self, Error> {
-        Ok(Self { key: None, client: keys::client_of(authority)? })
+        Ok(Self { key: None, client: keys::client_config_for_ca(authority)? })
     }
 }
 
-impl Caller {
+impl CallerCredentials {
     /// Creates a local caller whose calls are forwarded to the node at `address`.
     ///
     /// # Errors
     /// Fails if the address is not valid gRPC metadata.
-    pub fn through(address: &str) -> Result<Self, Error> {
+    pub fn forwarded_to(address: &str) -> Result<Self, Error> {
         let node = address.parse().map_err(|_| Error::Address { address: address.to_owned() })?;
-        Ok(Self::Through(node))
+        Ok(Self::Forwarded(node))
     }
 }
 
-impl Interceptor for Caller {
+impl Interceptor for CallerCredentials {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         let metadata = request.metadata_mut();
         match self {
-            Caller::Node(identity) => {
-                metadata.insert(CONTROL_PLANE, identity.control_plane.clone());
+            CallerCredentials::Node(identity) => {
+                metadata.insert(CONTROL_PLANE_HEADER, identity.control_plane.clone());
                 // Send the oldest token, because a node of an older version knows only the previous
                 // secret.
-                let token = identity.read(|shown| shown.tokens.last().cloned());
-                token.and_then(|token| metadata.insert(TOKEN, token));
+                let token = identity
+                    .with_credentials(|node_credentials| node_credentials.tokens.last().cloned());
+                token.and_then(|token| metadata.insert(TOKEN_HEADER, token));
             }
-            Caller::Holder(holder) => {
-                holder.key.clone().and_then(|key| metadata.insert(KEY, key));
+            CallerCredentials::Holder(credentials) => {
+                credentials.key.clone().and_then(|key| metadata.insert(AUTHORIZATION_HEADER, key));
             }
-            Caller::Through(node) => drop(metadata.insert(FOR_NODE, node.clone())),
-            Caller::Anybody => {}
+            CallerCredentials::Forwarded(node) => {
+                drop(metadata.insert(FORWARD_TO_HEADER, node.clone()))
+            }
+            CallerCredentials::Anonymous => {}
         }
         Ok(request)
     }
 }
 
 /// Compares in constant time for inputs of equal length.
-fn equal(a: &[u8], b: &[u8]) -> bool {
+fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     if a.len() != b.len() {
         return false;
     }
@@ -299,32 +336,42 @@ mod tests {
 
     use super::*;
 
-    fn asks(caller: Caller, server: &Identity, path: &str) -> Result<(), Code> {
-        let shown = caller.clone().call(Request::new(())).unwrap().into_parts().0;
-        server.admits(path, &shown.into_headers(), None).map_err(|status| status.code())
+    fn try_call(caller: CallerCredentials, server: &NodeIdentity, path: &str) -> Result<(), Code> {
+        let metadata = caller.clone().call(Request::new(())).unwrap().into_parts().0;
+        server.authorize(path, &metadata.into_headers(), None).map_err(|status| status.code())
     }
 
     #[test]
-    fn strangers_are_refused_where_nodes_talk_to_each_other() {
-        let ours = Identity::new("cp", "secret").unwrap();
-        let node =
-            |control_plane, token| Caller::Node(Identity::new(control_plane, token).unwrap());
+    fn internal_services_reject_foreign_callers() {
+        let ours = NodeIdentity::new("cp", "secret").unwrap();
+        let node = |control_plane, token| {
+            CallerCredentials::Node(NodeIdentity::new(control_plane, token).unwrap())
+        };
         for path in ["/quorate.internal.v1.Raft/Vote", "/quorate.internal.v1.Agent/Call"] {
-            assert_eq!(asks(node("cp", "secret"), &ours, path), Ok(()));
-            assert_eq!(asks(node("other", "secret"), &ours, path), Err(Code::PermissionDenied));
+            assert_eq!(try_call(node("cp", "secret"), &ours, path), Ok(()));
+            assert_eq!(try_call(node("other", "secret"), &ours, path), Err(Code::PermissionDenied));
             for token in ["secres", "secretx", "s"] {
-                assert_eq!(asks(node("cp", token), &ours, path), Err(Code::Unauthenticated));
+                assert_eq!(try_call(node("cp", token), &ours, path), Err(Code::Unauthenticated));
             }
-            assert_eq!(asks(Caller::Anybody, &ours, path), Err(Code::PermissionDenied));
+            assert_eq!(
+                try_call(CallerCredentials::Anonymous, &ours, path),
+                Err(Code::PermissionDenied)
+            );
         }
-        assert_eq!(asks(Caller::Anybody, &ours, "/quorate.v1.ControlPlane/GetStatus"), Ok(()));
+        assert_eq!(
+            try_call(CallerCredentials::Anonymous, &ours, "/quorate.v1.ControlPlane/GetStatus"),
+            Ok(())
+        );
     }
 
     #[test]
-    fn the_token_is_never_shown() {
-        let identity = Identity::new("cp", "hunter2").unwrap();
-        assert!(!format!("{identity:?} {:?}", Caller::Node(identity.clone())).contains("hunter2"));
-        let error = Identity::new("cp", "hunter2\n").unwrap_err();
+    fn token_is_never_printed() {
+        let identity = NodeIdentity::new("cp", "hunter2").unwrap();
+        assert!(
+            !format!("{identity:?} {:?}", CallerCredentials::Node(identity.clone()))
+                .contains("hunter2")
+        );
+        let error = NodeIdentity::new("cp", "hunter2\n").unwrap_err();
         assert!(!format!("{error} {error:?}").contains("hunter2"));
     }
 }

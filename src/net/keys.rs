@@ -35,11 +35,11 @@ use rustls::{
 use crate::Error;
 
 /// ALPN name of HTTP/2, which gRPC clients in other languages require.
-pub(super) const H2: &[u8] = b"h2";
+pub(super) const ALPN_H2: &[u8] = b"h2";
 
 /// Server name that a client requests to reach any node of the control plane, whatever its address.
-/// Every node certificate has this name and a node-specific one (see [`host_of`]).
-pub(super) const ANY_NODE: &str = "node.quorate.internal";
+/// Every node certificate has this name and a node-specific one (see [`node_dns_name`]).
+pub(super) const NODE_SERVER_NAME: &str = "node.quorate.internal";
 
 /// Part of the first line of a server's certificate file. Change it whenever the extensions change,
 /// so that stored certificates are reissued.
@@ -47,17 +47,17 @@ const PROFILE: &str = "profile 2";
 
 /// Returns the DNS name of a node. A `0` is appended because a DNS label must end with a letter or
 /// digit, and a node name need not.
-fn host_of(node: &str) -> String {
-    format!("{node}0.{ANY_NODE}")
+fn node_dns_name(node: &str) -> String {
+    format!("{node}0.{NODE_SERVER_NAME}")
 }
 
-fn node_of(host: &str) -> Option<&str> {
-    host.strip_suffix(ANY_NODE)?.strip_suffix("0.")
+fn node_from_dns_name(host: &str) -> Option<&str> {
+    host.strip_suffix(NODE_SERVER_NAME)?.strip_suffix("0.")
 }
 
 /// Key material derived from one shared secret.
 #[derive(Clone, Copy)]
-pub struct Seed {
+pub struct CaSeed {
     /// ID of the secret.
     pub id: u64,
     /// Seed of the CA's private key. It depends only on the secret.
@@ -66,19 +66,19 @@ pub struct Seed {
 
 /// A node's certificates and trusted CAs, with the TLS configurations built from them.
 #[derive(Clone)]
-pub struct Keys(Arc<Known>);
+pub struct NodeCertificates(Arc<NodeCertificatesInner>);
 
-struct Known {
+struct NodeCertificatesInner {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
     /// One CA per secret, with the preferred secret first.
-    authorities: Vec<Authority>,
+    authorities: Vec<CertificateAuthority>,
     /// The first CA's certificate, cross-signed by the previous CA, as PEM.
-    bridge: Option<String>,
+    cross_signed: Option<String>,
 }
 
 /// The certificate authority derived from one secret.
-struct Authority {
+struct CertificateAuthority {
     id: u64,
     certificate: Certificate,
     issuer: Issuer<'static, KeyPair>,
@@ -89,16 +89,16 @@ struct Authority {
 
 /// A peer's identity, as verified from its certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Proven {
+pub(super) struct VerifiedPeer {
     /// Node name.
     pub node: String,
     /// ID of the peer's secret.
     pub secret: u64,
 }
 
-impl Keys {
+impl NodeCertificates {
     /// Issues the certificates of `node`. In `seeds`, the preferred secret comes first and the one
-    /// being retired last. `bridge` is the cross-signed PEM certificate saved from an earlier
+    /// being retired last. `cross_signed` is the cross-signed PEM certificate saved from an earlier
     /// rotation.
     ///
     /// # Errors
@@ -106,58 +106,64 @@ impl Keys {
     pub fn new(
         control_plane: &str,
         node: &str,
-        seeds: &[Seed],
-        bridge: Option<&str>,
+        seeds: &[CaSeed],
+        cross_signed: Option<&str>,
     ) -> Result<Self, Error> {
-        let made = make(control_plane, node, seeds, bridge);
-        made.map_err(|source| Error::Keys { source })
+        let result = build_certificates(control_plane, node, seeds, cross_signed);
+        result.map_err(|source| Error::Keys { source })
     }
 
-    pub(super) fn server(&self) -> Arc<ServerConfig> {
+    pub(super) fn server_config(&self) -> Arc<ServerConfig> {
         self.0.server.clone()
     }
 
-    pub(super) fn client(&self) -> Arc<ClientConfig> {
+    pub(super) fn client_config(&self) -> Arc<ClientConfig> {
         self.0.client.clone()
     }
 
     /// Returns the CA certificates as PEM, which clients use to verify nodes.
-    pub fn authority(&self) -> String {
+    pub fn ca_pem(&self) -> String {
         self.0.authorities.iter().map(|authority| authority.certificate.pem()).collect()
     }
 
     /// Returns the cross-signed PEM certificate that lets clients of the previous CA trust the
     /// current one.
-    pub fn bridge(&self) -> Option<&str> {
-        self.0.bridge.as_deref()
+    pub fn cross_signed_pem(&self) -> Option<&str> {
+        self.0.cross_signed.as_deref()
     }
 
     /// Checks whether nodes with this secret are accepted.
-    pub(super) fn accepts(&self, secret: u64) -> bool {
+    pub(super) fn accepts_secret(&self, secret: u64) -> bool {
         self.0.authorities.iter().any(|authority| authority.id == secret)
     }
 
     /// Checks whether there is more than one secret.
-    pub(super) fn change(&self) -> bool {
+    pub(super) fn is_rotating(&self) -> bool {
         self.0.authorities.len() > 1
     }
 
     /// Identifies the peer from a chain that a handshake has accepted.
-    pub(super) fn proven(&self, chain: &[CertificateDer<'_>]) -> Option<Proven> {
+    pub(super) fn identify_peer(&self, chain: &[CertificateDer<'_>]) -> Option<VerifiedPeer> {
         // Ignore intermediates: a cross-signed certificate does not prove possession of the
         // previous secret.
-        let own = chain.first()?;
-        let shown = ParsedCertificate::try_from(own).ok()?;
+        let leaf = chain.first()?;
+        let certificate = ParsedCertificate::try_from(leaf).ok()?;
         let algorithms = provider().signature_verification_algorithms.all;
-        let signed = |authority: &&Authority| {
+        let signed = |authority: &&CertificateAuthority| {
             let roots = &authority.roots;
-            verify_server_cert_signed_by_trust_anchor(&shown, roots, &[], MOMENT, algorithms)
-                .is_ok()
+            verify_server_cert_signed_by_trust_anchor(
+                &certificate,
+                roots,
+                &[],
+                FIXED_TIME,
+                algorithms,
+            )
+            .is_ok()
         };
         let secret = self.0.authorities.iter().find(signed)?.id;
-        let read = webpki::EndEntityCert::try_from(own).ok()?;
-        let node = read.valid_dns_names().find_map(node_of);
-        Some(Proven { node: node.unwrap_or_default().to_owned(), secret })
+        let parsed = webpki::EndEntityCert::try_from(leaf).ok()?;
+        let node = parsed.valid_dns_names().find_map(node_from_dns_name);
+        Some(VerifiedPeer { node: node.unwrap_or_default().to_owned(), secret })
     }
 
     /// Issues a server certificate for these host names and addresses. Returns the chain and the
@@ -166,8 +172,8 @@ impl Keys {
     ///
     /// # Errors
     /// Fails if a name is reserved or not valid in a certificate.
-    pub fn certificate_for(&self, names: &[String]) -> Result<(String, String), Error> {
-        let make = || -> Result<(String, String), Failure> {
+    pub fn issue_server_certificate(&self, names: &[String]) -> Result<(String, String), Error> {
+        let make = || -> Result<(String, String), BoxError> {
             let authority = self.0.authorities.first().ok_or("there is no secret")?;
             let is_reserved = |name: &&String| {
                 let name = name.trim_end_matches('.').to_ascii_lowercase();
@@ -178,39 +184,40 @@ impl Keys {
             }
             let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
             let common = names.first().map(String::as_str).unwrap_or_default();
-            let mut own = named(common, names)?;
-            own.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-            own.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-            let own = own.signed_by(&key, &authority.issuer)?.pem();
-            let bridge = self.bridge().unwrap_or_default();
-            let made_for = format!("For {} by {:016x}, {PROFILE}", names.join(" "), authority.id);
-            Ok((format!("{made_for}\n{own}{bridge}"), key.serialize_pem()))
+            let mut leaf = certificate_params(common, names)?;
+            leaf.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+            leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+            let leaf = leaf.signed_by(&key, &authority.issuer)?.pem();
+            let cross_signed = self.cross_signed_pem().unwrap_or_default();
+            let header = format!("For {} by {:016x}, {PROFILE}", names.join(" "), authority.id);
+            Ok((format!("{header}\n{leaf}{cross_signed}"), key.serialize_pem()))
         };
         make().map_err(|source| Error::Keys { source })
     }
 }
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-fn make(
+fn build_certificates(
     control_plane: &str,
     node: &str,
-    seeds: &[Seed],
-    bridge: Option<&str>,
-) -> Result<Keys, Failure> {
-    let authorities = seeds.iter().map(|seed| Authority::new(control_plane, seed));
+    seeds: &[CaSeed],
+    cross_signed: Option<&str>,
+) -> Result<NodeCertificates, BoxError> {
+    let authorities = seeds.iter().map(|seed| CertificateAuthority::new(control_plane, seed));
     let authorities = authorities.collect::<Result<Vec<_>, _>>()?;
-    let bridge = match (authorities.as_slice(), bridge) {
-        ([wanted, .., former], _) => {
-            let mut params = wanted.params.clone();
+    let cross_signed = match (authorities.as_slice(), cross_signed) {
+        ([preferred, .., previous], _) => {
+            let mut params = preferred.params.clone();
             params.use_authority_key_identifier_extension = true;
-            let signed = params.signed_by(wanted.issuer.key(), &former.issuer)?;
+            let signed = params.signed_by(preferred.issuer.key(), &previous.issuer)?;
             Some(signed.pem())
         }
-        (_, kept) => kept.map(str::to_owned),
+        (_, saved) => saved.map(str::to_owned),
     };
-    let between = bridge.as_ref().map(|pem| CertificateDer::from_pem_slice(pem.as_bytes()));
-    let between = between.transpose()?;
+    let intermediate =
+        cross_signed.as_ref().map(|pem| CertificateDer::from_pem_slice(pem.as_bytes()));
+    let intermediate = intermediate.transpose()?;
     let mut roots = RootCertStore::empty();
     for authority in &authorities {
         roots.add(authority.certificate.der().clone())?;
@@ -218,51 +225,59 @@ fn make(
     let roots = Arc::new(roots);
 
     let provider = Arc::new(provider());
-    let mut own = named(node, &[ANY_NODE.to_owned(), host_of(node)])?;
-    own.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    own.extended_key_usages =
+    let mut leaf = certificate_params(node, &[NODE_SERVER_NAME.to_owned(), node_dns_name(node)])?;
+    leaf.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    leaf.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let mut shown = Vec::new();
+    let mut resolver = Vec::new();
     for (number, authority) in authorities.iter().enumerate() {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        let mut chain = vec![own.signed_by(&key, &authority.issuer)?.der().clone()];
-        chain.extend(between.clone().filter(|_| number == 0));
+        let mut chain = vec![leaf.signed_by(&key, &authority.issuer)?.der().clone()];
+        chain.extend(intermediate.clone().filter(|_| number == 0));
         let key = PrivateKeyDer::try_from(key.serialize_der())?;
         let certified = Arc::new(CertifiedKey::from_der(chain, key, &provider)?);
-        shown.extend(authority.roots.subjects().into_iter().map(|name| (name, certified.clone())));
+        resolver
+            .extend(authority.roots.subjects().into_iter().map(|name| (name, certified.clone())));
     }
-    if shown.is_empty() {
+    if resolver.is_empty() {
         return Err("there is no secret".into());
     }
-    let shown = Arc::new(Shown(shown));
+    let resolver = Arc::new(CertResolver(resolver));
 
-    let callers = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
+    let client_verifier =
+        WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
     // API clients present no certificate. Their permissions are checked on each call.
-    let callers = callers.allow_unauthenticated().build()?;
-    let mut server = ServerConfig::builder_with_details(provider.clone(), Arc::new(NoDates))
+    let client_verifier = client_verifier.allow_unauthenticated().build()?;
+    let mut server = ServerConfig::builder_with_details(provider.clone(), Arc::new(FixedClock))
         .with_protocol_versions(&[&TLS13])?
-        .with_client_cert_verifier(callers)
-        .with_cert_resolver(shown.clone());
-    server.alpn_protocols = vec![H2.to_vec()];
+        .with_client_cert_verifier(client_verifier)
+        .with_cert_resolver(resolver.clone());
+    server.alpn_protocols = vec![ALPN_H2.to_vec()];
     // Connections between nodes are few and long-lived, so session resumption gains nothing.
     server.send_tls13_tickets = 0;
 
-    let mut client = knows(roots, provider, false)?.with_client_cert_resolver(shown);
-    client.alpn_protocols = vec![H2.to_vec()];
+    let mut client =
+        client_config_builder(roots, provider, false)?.with_client_cert_resolver(resolver);
+    client.alpn_protocols = vec![ALPN_H2.to_vec()];
     client.resumption = Resumption::disabled();
     let (server, client) = (Arc::new(server), Arc::new(client));
-    Ok(Keys(Arc::new(Known { server, client, authorities, bridge })))
+    Ok(NodeCertificates(Arc::new(NodeCertificatesInner {
+        server,
+        client,
+        authorities,
+        cross_signed,
+    })))
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Derives the CA for a control plane and a secret. The result is the same on every node.
-    fn new(control_plane: &str, seed: &Seed) -> Result<Self, Failure> {
+    fn new(control_plane: &str, seed: &CaSeed) -> Result<Self, BoxError> {
         // A private key must be below the order of the curve, which holds for any 255-bit number.
         let mut key = seed.key;
         key[0] &= 0x7f;
         let key = p256::SecretKey::from_slice(&key)?.to_pkcs8_der()?;
         let key = KeyPair::try_from(key.as_bytes())?;
-        let mut params = named(control_plane, &[])?;
+        let mut params = certificate_params(control_plane, &[])?;
         // The secret's ID in the subject distinguishes the CAs of one control plane.
         let unit = DnType::OrganizationalUnitName;
         params.distinguished_name.push(unit, format!("{:016x}", seed.id));
@@ -281,26 +296,26 @@ impl Authority {
 
 /// Selects among a node's certificates by CA name. The preferred one comes first.
 #[derive(Debug)]
-struct Shown(Vec<(DistinguishedName, Arc<CertifiedKey>)>);
+struct CertResolver(Vec<(DistinguishedName, Arc<CertifiedKey>)>);
 
-impl Shown {
+impl CertResolver {
     /// Returns the first certificate whose CA the peer trusts, or else the preferred one.
-    fn known(&self, knows: impl Fn(&DistinguishedName) -> bool) -> Option<Arc<CertifiedKey>> {
-        let known = self.0.iter().find(|(authority, _)| knows(authority));
-        known.or(self.0.first()).map(|(_, certified)| certified.clone())
+    fn select(&self, is_trusted: impl Fn(&DistinguishedName) -> bool) -> Option<Arc<CertifiedKey>> {
+        let trusted = self.0.iter().find(|(authority, _)| is_trusted(authority));
+        trusted.or(self.0.first()).map(|(_, certified)| certified.clone())
     }
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for CertResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let known = hello.certificate_authorities().unwrap_or_default();
-        self.known(|authority| known.iter().any(|name| name.as_ref() == authority.as_ref()))
+        let trusted = hello.certificate_authorities().unwrap_or_default();
+        self.select(|authority| trusted.iter().any(|name| name.as_ref() == authority.as_ref()))
     }
 }
 
-impl ResolvesClientCert for Shown {
-    fn resolve(&self, known: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.known(|authority| known.contains(&authority.as_ref()))
+impl ResolvesClientCert for CertResolver {
+    fn resolve(&self, trusted: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        self.select(|authority| trusted.contains(&authority.as_ref()))
     }
 
     fn has_certs(&self) -> bool {
@@ -308,12 +323,12 @@ impl ResolvesClientCert for Shown {
     }
 }
 
-/// Starts a client configuration that trusts nodes certified by `roots`. With `bridged`, it also
+/// Starts a client configuration that trusts nodes certified by `roots`. With `allow_cross_signed`, it also
 /// trusts nodes with a later secret through a cross-signed certificate.
-fn knows(
+fn client_config_builder(
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
-    bridged: bool,
+    allow_cross_signed: bool,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
     let algorithms = provider.signature_verification_algorithms;
     let names = roots.subjects();
@@ -321,16 +336,21 @@ fn knows(
     // handshake.
     let kx_groups = vec![ring::kx_group::X25519];
     let provider = Arc::new(CryptoProvider { kx_groups, ..Arc::unwrap_or_clone(provider) });
-    Ok(ClientConfig::builder_with_details(provider, Arc::new(NoDates))
+    Ok(ClientConfig::builder_with_details(provider, Arc::new(FixedClock))
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(OurNodes { roots, names, algorithms, bridged })))
+        .with_custom_certificate_verifier(Arc::new(NodeCertVerifier {
+            roots,
+            names,
+            algorithms,
+            allow_cross_signed,
+        })))
 }
 
 /// Builds the TLS configuration of a client that trusts these PEM CA certificates and has no
 /// certificate itself.
-pub(super) fn client_of(authority: &str) -> Result<Arc<ClientConfig>, Error> {
-    let make = || -> Result<ClientConfig, Failure> {
+pub(super) fn client_config_for_ca(authority: &str) -> Result<Arc<ClientConfig>, Error> {
+    let make = || -> Result<ClientConfig, BoxError> {
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(authority.as_bytes()) {
             roots.add(certificate?)?;
@@ -338,15 +358,16 @@ pub(super) fn client_of(authority: &str) -> Result<Arc<ClientConfig>, Error> {
         if roots.is_empty() {
             return Err("it holds no certificate".into());
         }
-        let mut client = knows(Arc::new(roots), Arc::new(provider()), true)?.with_no_client_auth();
-        client.alpn_protocols = vec![H2.to_vec()];
+        let mut client = client_config_builder(Arc::new(roots), Arc::new(provider()), true)?
+            .with_no_client_auth();
+        client.alpn_protocols = vec![ALPN_H2.to_vec()];
         Ok(client)
     };
     make().map(Arc::new).map_err(|source| Error::Authority { source })
 }
 
 /// Builds parameters for a non-expiring certificate with common name `name`, valid for `hosts`.
-fn named(name: &str, hosts: &[String]) -> Result<CertificateParams, rcgen::Error> {
+fn certificate_params(name: &str, hosts: &[String]) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name.push(DnType::OrganizationName, "Quorate");
     params.distinguished_name.push(DnType::CommonName, name);
@@ -365,40 +386,40 @@ pub(super) fn provider() -> CryptoProvider {
 }
 
 /// A fixed time at which every node certificate is valid.
-const MOMENT: UnixTime = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1 << 30));
+const FIXED_TIME: UnixTime = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1 << 30));
 
 /// A fixed clock for TLS between nodes, which disables expiry checks.
 #[derive(Debug)]
-struct NoDates;
+struct FixedClock;
 
-impl TimeProvider for NoDates {
+impl TimeProvider for FixedClock {
     fn current_time(&self) -> Option<UnixTime> {
-        Some(MOMENT)
+        Some(FIXED_TIME)
     }
 }
 
 /// Accepts any node of the control plane at any address, because a holder of the secret could issue
 /// a certificate for any address anyway.
 #[derive(Debug)]
-struct OurNodes {
+struct NodeCertVerifier {
     roots: Arc<RootCertStore>,
     names: Vec<DistinguishedName>,
     algorithms: WebPkiSupportedAlgorithms,
     /// Whether intermediate (cross-signed) certificates are accepted.
-    bridged: bool,
+    allow_cross_signed: bool,
 }
 
 /// Length of the secret's ID at the end of a CA's name. The CAs of one control plane differ only in
 /// this suffix.
 const ID_CHARS: usize = 16;
 
-impl OurNodes {
+impl NodeCertVerifier {
     /// Checks whether the certificate belongs to this control plane but to a different secret.
     fn has_other_secret(&self, certificate: &CertificateDer<'_>) -> bool {
-        let Ok(read) = webpki::EndEntityCert::try_from(certificate) else { return false };
+        let Ok(parsed) = webpki::EndEntityCert::try_from(certificate) else { return false };
         let plane =
             |name: &[u8]| name.get(..name.len().saturating_sub(ID_CHARS)).map(<[u8]>::to_vec);
-        let Some(issuer) = plane(read.issuer()).filter(|name| !name.is_empty()) else {
+        let Some(issuer) = plane(parsed.issuer()).filter(|name| !name.is_empty()) else {
             return false;
         };
         let mut ours = self.names.iter().filter_map(|name| plane(name.as_ref()));
@@ -406,7 +427,7 @@ impl OurNodes {
     }
 }
 
-impl ServerCertVerifier for OurNodes {
+impl ServerCertVerifier for NodeCertVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -415,11 +436,16 @@ impl ServerCertVerifier for OurNodes {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let shown = ParsedCertificate::try_from(end_entity)?;
-        let between = if self.bridged { intermediates } else { &[] };
+        let certificate = ParsedCertificate::try_from(end_entity)?;
+        let intermediate = if self.allow_cross_signed { intermediates } else { &[] };
         let (roots, algorithms) = (&self.roots, self.algorithms.all);
-        match verify_server_cert_signed_by_trust_anchor(&shown, roots, between, MOMENT, algorithms)
-        {
+        match verify_server_cert_signed_by_trust_anchor(
+            &certificate,
+            roots,
+            intermediate,
+            FIXED_TIME,
+            algorithms,
+        ) {
             Err(_) if self.has_other_secret(end_entity) => {
                 Err(CertificateError::BadSignature.into())
             }
@@ -427,9 +453,9 @@ impl ServerCertVerifier for OurNodes {
             Ok(()) => {
                 // Check the name too: this CA also signs the certificates of PostgreSQL and the
                 // proxy, whose keys other users can read.
-                let name = ServerName::try_from(ANY_NODE)
+                let name = ServerName::try_from(NODE_SERVER_NAME)
                     .map_err(|_| CertificateError::NotValidForName)?;
-                verify_server_name(&shown, &name).map(|()| ServerCertVerified::assertion())
+                verify_server_name(&certificate, &name).map(|()| ServerCertVerified::assertion())
             }
         }
     }
@@ -463,9 +489,9 @@ impl ServerCertVerifier for OurNodes {
 }
 
 /// Returns why the peer is not a node of this control plane, if the error is about its certificate.
-pub(super) fn stranger(error: &rustls::Error) -> Option<&'static str> {
-    let rustls::Error::InvalidCertificate(why) = error else { return None };
-    Some(match why {
+pub(super) fn untrusted_peer_reason(error: &rustls::Error) -> Option<&'static str> {
+    let rustls::Error::InvalidCertificate(reason) = error else { return None };
+    Some(match reason {
         CertificateError::UnknownIssuer => "this is another control plane",
         CertificateError::BadSignature => "the secret of the control plane does not match",
         _ => "its certificate is none of this control plane",
@@ -478,12 +504,12 @@ mod tests {
 
     use super::*;
 
-    const OLD: Seed = Seed { id: 1, key: [1; 32] };
-    const NEW: Seed = Seed { id: 2, key: [2; 32] };
+    const OLD: CaSeed = CaSeed { id: 1, key: [1; 32] };
+    const NEW: CaSeed = CaSeed { id: 2, key: [2; 32] };
 
     /// Verifies a server's chain like a client that enforces RFC 5280.
-    fn verify_strictly(server: &Keys, authority: &str) {
-        let (chain, _) = server.certificate_for(&["db.example.org".to_owned()]).unwrap();
+    fn verify_strictly(server: &NodeCertificates, authority: &str) {
+        let (chain, _) = server.issue_server_certificate(&["db.example.org".to_owned()]).unwrap();
         let script = r#"printf %s "$CHAIN" | openssl verify -x509_strict -purpose sslserver \
                         -CAfile <(printf %s "$AUTHORITY") -untrusted <(printf %s "$CHAIN")"#;
         let mut openssl = Command::new("bash");
@@ -494,11 +520,11 @@ mod tests {
 
     #[test]
     fn strict_verifiers_accept_the_certificates_of_servers() {
-        let keys = |seeds: &[Seed]| Keys::new("plane", "n1", seeds, None).unwrap();
-        verify_strictly(&keys(&[OLD]), &keys(&[OLD]).authority());
+        let keys = |seeds: &[CaSeed]| NodeCertificates::new("plane", "n1", seeds, None).unwrap();
+        verify_strictly(&keys(&[OLD]), &keys(&[OLD]).ca_pem());
         // During secret rotation, clients may trust either CA.
-        verify_strictly(&keys(&[NEW, OLD]), &keys(&[OLD]).authority());
-        verify_strictly(&keys(&[NEW, OLD]), &keys(&[NEW]).authority());
+        verify_strictly(&keys(&[NEW, OLD]), &keys(&[OLD]).ca_pem());
+        verify_strictly(&keys(&[NEW, OLD]), &keys(&[NEW]).ca_pem());
     }
 
     /// Runs a handshake in memory.
@@ -506,7 +532,7 @@ mod tests {
         client: Arc<ClientConfig>,
         server: Arc<ServerConfig>,
     ) -> Result<(), rustls::Error> {
-        let name = ServerName::try_from(ANY_NODE).unwrap();
+        let name = ServerName::try_from(NODE_SERVER_NAME).unwrap();
         let mut client = rustls::ClientConnection::new(client, name)?;
         let mut server = rustls::ServerConnection::new(server)?;
         while client.is_handshaking() {
@@ -530,20 +556,22 @@ mod tests {
 
     #[test]
     fn the_certificate_of_postgresql_does_not_pass_for_a_node() {
-        let keys = Keys::new("plane", "n1", &[OLD], None).unwrap();
-        let (chain, key) = keys.certificate_for(&["db.example.org".to_owned()]).unwrap();
+        let keys = NodeCertificates::new("plane", "n1", &[OLD], None).unwrap();
+        let (chain, key) = keys.issue_server_certificate(&["db.example.org".to_owned()]).unwrap();
         let chain = vec![CertificateDer::from_pem_slice(chain.as_bytes()).unwrap()];
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
         let postgres = ServerConfig::builder_with_provider(Arc::new(provider()));
         let postgres = postgres.with_protocol_versions(&[&TLS13]).unwrap().with_no_client_auth();
         let postgres = Arc::new(postgres.with_single_cert(chain, key).unwrap());
-        for client in [keys.client(), client_of(&keys.authority()).unwrap()] {
-            handshake(client.clone(), keys.server()).unwrap();
+        for client in [keys.client_config(), client_config_for_ca(&keys.ca_pem()).unwrap()] {
+            handshake(client.clone(), keys.server_config()).unwrap();
             let refused = handshake(client, postgres.clone()).unwrap_err();
-            assert!(stranger(&refused).is_some(), "{refused}");
+            assert!(untrusted_peer_reason(&refused).is_some(), "{refused}");
         }
-        for name in [ANY_NODE, "NODE.quorate.internal.", "*.quorate.internal", &host_of("n1")] {
-            assert!(keys.certificate_for(&[name.to_owned()]).is_err(), "{name}");
+        for name in
+            [NODE_SERVER_NAME, "NODE.quorate.internal.", "*.quorate.internal", &node_dns_name("n1")]
+        {
+            assert!(keys.issue_server_certificate(&[name.to_owned()]).is_err(), "{name}");
         }
     }
 }

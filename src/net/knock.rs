@@ -13,12 +13,13 @@ use quorate_host::resolver;
 /// # Errors
 /// `ConnectionRefused` means that nothing listens on the port. `TimedOut` means no response within
 /// `deadline`. Any other error says nothing about the host.
-pub async fn knock(address: &str, deadline: Duration) -> io::Result<()> {
+pub async fn probe_tcp(address: &str, deadline: Duration) -> io::Result<()> {
     // A DNS timeout says nothing about the host.
     let unknown = |_| io::Error::other("its name was not resolved in time");
-    let all =
-        tokio::time::timeout(deadline, resolver::sockets(address)).await.map_err(unknown)??;
-    let connected = tokio::time::timeout(deadline, TcpStream::connect(all.as_slice())).await;
+    let addresses = tokio::time::timeout(deadline, resolver::resolve_socket_addrs(address))
+        .await
+        .map_err(unknown)??;
+    let connected = tokio::time::timeout(deadline, TcpStream::connect(addresses.as_slice())).await;
     match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
         Ok(_) => Ok(()),
         // Its neighbors on the network can no longer reach the host.
@@ -33,20 +34,20 @@ pub async fn knock(address: &str, deadline: Duration) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
     #[tokio::test]
-    async fn a_port_is_open_or_not() {
+    async fn probe_distinguishes_open_and_closed_ports() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        knock(&address, SOON).await.unwrap();
+        probe_tcp(&address, TIMEOUT).await.unwrap();
         drop(listener);
-        let error = knock(&address, SOON).await.unwrap_err();
+        let error = probe_tcp(&address, TIMEOUT).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     }
 
     #[tokio::test]
-    async fn who_does_not_take_connections_is_silent() {
+    async fn full_backlog_times_out() {
         // Fill the backlog of a listener that never accepts, so that the kernel ignores further
         // SYNs.
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
@@ -54,20 +55,20 @@ mod tests {
         let listener = socket.listen(1).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let mut held = Vec::new();
-        let silent = loop {
+        let error = loop {
             assert!(held.len() < 10, "the queue has no end");
             let short = Duration::from_millis(200);
             match tokio::time::timeout(short, TcpStream::connect(&address)).await {
                 Ok(connected) => held.push(connected.unwrap()),
-                Err(_) => break knock(&address, short).await.unwrap_err(),
+                Err(_) => break probe_tcp(&address, short).await.unwrap_err(),
             }
         };
-        assert_eq!(silent.kind(), io::ErrorKind::TimedOut);
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
-    async fn a_name_that_is_none_says_nothing_of_a_machine() {
-        let error = knock("no port", SOON).await.unwrap_err();
+    async fn malformed_address_is_invalid_input() {
+        let error = probe_tcp("no port", TIMEOUT).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
     }
 }

@@ -23,16 +23,16 @@ mod place;
 mod protection;
 mod serve;
 
-pub use calls::Calls;
-pub use certificate::OwnCertificate;
-pub use dial::{Channel, DialOptions, SOCKET, cause, check, connect, dial};
-pub use identity::{Caller, Holder, Identity};
-pub use keys::{Keys, Seed};
-pub use knock::knock;
-pub use met::Met;
-pub use peer::{FOR_NODE, KEY, Peer, Way};
-pub use place::Place;
-pub use protection::Protection;
+pub use calls::ChannelPool;
+pub use certificate::CustomCertificate;
+pub use dial::{Channel, DialOptions, SOCKET, connect, dial, root_cause, validate_address};
+pub use identity::{CallerCredentials, Holder, NodeIdentity};
+pub use keys::{CaSeed, NodeCertificates};
+pub use knock::probe_tcp;
+pub use met::PeerSecrets;
+pub use peer::{AUTHORIZATION_HEADER, FORWARD_TO_HEADER, PeerInfo, PeerTransport};
+pub use place::ServiceSlot;
+pub use protection::TlsPolicy;
 pub use serve::{Listener, bind, bind_socket, http_connections, serve, serve_socket};
 
 /// Name of the Unix socket in a node's `run_dir`, for root and the daemon's user.
@@ -46,10 +46,10 @@ pub enum Error {
     #[error("{address:?} is not an address of the form host:port")]
     Address { address: String },
     /// The connection could not be established.
-    #[error("{why}")]
+    #[error("{reason}")]
     Connect {
         /// The root cause.
-        why: String,
+        reason: String,
     },
     /// The name or token is not a valid header value. The message never includes the token.
     #[error("the {what} may contain only visible ASCII characters, and at least one")]
@@ -68,15 +68,15 @@ pub enum Error {
 /// The peer is not a node of this control plane, or does not use TLS although it is required.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 #[error("{0}")]
-struct Stranger(&'static str);
+struct UntrustedPeer(&'static str);
 
-impl Stranger {
+impl UntrustedPeer {
     /// Finds this error in the source chain of a failed call.
-    fn among(status: &tonic::Status) -> Option<Self> {
+    fn find_in(status: &tonic::Status) -> Option<Self> {
         let mut cause = std::error::Error::source(status);
         while let Some(error) = cause {
-            if let Some(stranger) = error.downcast_ref::<Self>() {
-                return Some(*stranger);
+            if let Some(untrusted) = error.downcast_ref::<Self>() {
+                return Some(*untrusted);
             }
             cause = error.source();
         }

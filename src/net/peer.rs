@@ -3,22 +3,22 @@
 use std::net::SocketAddr;
 
 /// Metadata key for the API token, sent as `Bearer TOKEN`.
-pub const KEY: &str = "authorization";
+pub const AUTHORIZATION_HEADER: &str = "authorization";
 /// Metadata key for the address of the node to which a call should be forwarded.
-pub const FOR_NODE: &str = "quorate-for-node";
+pub const FORWARD_TO_HEADER: &str = "quorate-for-node";
 
 /// The peer of a connection, as far as the transport identifies it. Every incoming request has this
 /// in its extensions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Peer {
+pub struct PeerInfo {
     /// The peer's address. `None` for a Unix socket.
     pub address: Option<SocketAddr>,
-    pub way: Way,
+    pub transport: PeerTransport,
 }
 
 /// The transport that a peer connected through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum PeerTransport {
     /// Plaintext TCP, which can be read and modified in transit.
     Plain,
     /// TLS.

@@ -6,28 +6,28 @@ use tonic::Status;
 
 /// Holds a service that exists only while the controller participates in the Raft group. A failed
 /// store is reopened, and its services are replaced with it. Clones share the slot.
-pub struct Place<S>(Arc<Mutex<Option<S>>>);
+pub struct ServiceSlot<S>(Arc<Mutex<Option<S>>>);
 
-impl<S> Clone for Place<S> {
+impl<S> Clone for ServiceSlot<S> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<S> Default for Place<S> {
+impl<S> Default for ServiceSlot<S> {
     /// Creates an empty slot.
     fn default() -> Self {
         Self(Arc::default())
     }
 }
 
-impl<S> From<S> for Place<S> {
+impl<S> From<S> for ServiceSlot<S> {
     fn from(service: S) -> Self {
         Self(Arc::new(Mutex::new(Some(service))))
     }
 }
 
-impl<S: Clone> Place<S> {
+impl<S: Clone> ServiceSlot<S> {
     /// Installs or removes the service.
     pub fn set(&self, service: Option<S>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = service;

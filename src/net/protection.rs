@@ -6,29 +6,29 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Maximum number of tracked plaintext peers, which is more than a control plane has nodes.
-const PLAIN_MAX: usize = 256;
+const PLAINTEXT_PEERS_MAX: usize = 256;
 
 /// A node's TLS policy toward other nodes. Regardless of it, the node uses TLS with every peer that
 /// supports it.
 #[derive(Debug, Default)]
-pub struct Protection {
+pub struct TlsPolicy {
     required: AtomicBool,
     /// Peers with which this node has used plaintext.
-    plain: Mutex<BTreeMap<String, Plain>>,
+    plaintext_peers: Mutex<BTreeMap<String, PlaintextPeer>>,
 }
 
 #[derive(Debug)]
-struct Plain {
+struct PlaintextPeer {
     /// Number of open connections from this node to the peer.
     open: usize,
     /// Time of the peer's last call, or of the last change in `open`.
-    at: Instant,
+    last_seen: Instant,
 }
 
-impl Protection {
+impl TlsPolicy {
     /// Sets whether TLS is required between nodes. Existing connections are checked at their next
     /// call.
-    pub fn require(&self, required: bool) {
+    pub fn set_required(&self, required: bool) {
         self.required.store(required, Ordering::Relaxed);
     }
 
@@ -39,46 +39,46 @@ impl Protection {
 
     /// Returns the peers that used plaintext within `time`: `host:port` for outgoing connections,
     /// and the IP address for incoming ones.
-    pub fn plain_within(&self, time: Duration) -> Vec<String> {
-        let mut plain = self.lock();
-        plain.retain(|_, known| known.open > 0 || known.at.elapsed() < time);
-        plain.keys().cloned().collect()
+    pub fn plaintext_peers_within(&self, time: Duration) -> Vec<String> {
+        let mut peers = self.lock();
+        peers.retain(|_, entry| entry.open > 0 || entry.last_seen.elapsed() < time);
+        peers.keys().cloned().collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Plain>> {
-        self.plain.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, PlaintextPeer>> {
+        self.plaintext_peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, who: &str, open: impl FnOnce(usize) -> usize) {
-        let mut plain = self.lock();
+    fn record(&self, peer: &str, open: impl FnOnce(usize) -> usize) {
+        let mut peers = self.lock();
         let now = Instant::now();
-        if let Some(known) = plain.get_mut(who) {
-            (known.open, known.at) = (open(known.open), now);
-        } else if plain.len() < PLAIN_MAX {
-            plain.insert(who.to_owned(), Plain { open: open(0), at: now });
+        if let Some(entry) = peers.get_mut(peer) {
+            (entry.open, entry.last_seen) = (open(entry.open), now);
+        } else if peers.len() < PLAINTEXT_PEERS_MAX {
+            peers.insert(peer.to_owned(), PlaintextPeer { open: open(0), last_seen: now });
         }
     }
 
     /// Records an incoming plaintext call.
-    pub(super) fn note_call(&self, who: &str) {
-        self.note(who, |open| open);
+    pub(super) fn record_plaintext_call(&self, peer: &str) {
+        self.record(peer, |open| open);
     }
 
     /// Records an outgoing plaintext connection until the returned guard is dropped.
-    pub(super) fn connected(self: &Arc<Self>, who: &str) -> PlainConnection {
-        self.note(who, |open| open + 1);
-        PlainConnection { protection: self.clone(), who: who.to_owned() }
+    pub(super) fn track_plaintext_connection(self: &Arc<Self>, peer: &str) -> PlaintextGuard {
+        self.record(peer, |open| open + 1);
+        PlaintextGuard { policy: self.clone(), peer: peer.to_owned() }
     }
 }
 
 /// Guard that counts an open plaintext connection.
-pub(super) struct PlainConnection {
-    protection: Arc<Protection>,
-    who: String,
+pub(super) struct PlaintextGuard {
+    policy: Arc<TlsPolicy>,
+    peer: String,
 }
 
-impl Drop for PlainConnection {
+impl Drop for PlaintextGuard {
     fn drop(&mut self) {
-        self.protection.note(&self.who, |open| open.saturating_sub(1));
+        self.policy.record(&self.peer, |open| open.saturating_sub(1));
     }
 }

@@ -21,18 +21,18 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::Connected as _;
 
-use crate::accept::Incoming;
-use crate::{Error, Identity, Peer};
+use crate::accept::IncomingConnections;
+use crate::{Error, NodeIdentity, PeerInfo};
 
 /// Maximum number of calls on one connection that the client may reset before the server has
 /// accepted them. Beyond it the connection is closed. A node that was stalled finds this many from
 /// peers that kept retrying, and losing those connections would also cost it the next lease
 /// renewals.
-const GIVEN_UP_MAX: usize = 4096;
+const PENDING_RESET_STREAMS_MAX: usize = 4096;
 
 /// HTTP/2 keepalive interval and timeout for idle clients. It is long because closing them only
 /// frees memory, and thousands of agents keep connections to controllers that are not the leader.
-const PROBE: Duration = Duration::from_secs(20);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// A bound TCP listener.
 pub struct Listener {
@@ -46,7 +46,7 @@ impl Listener {
     ///
     /// # Errors
     /// Fails if it is not a usable socket.
-    pub fn of(listener: std::net::TcpListener) -> io::Result<Self> {
+    pub fn from_std(listener: std::net::TcpListener) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
         Ok(Self { address: listener.local_addr()?, listener })
@@ -78,8 +78,8 @@ pub fn bind_socket(path: &Path) -> std::io::Result<UnixListener> {
 pub async fn bind(address: &str) -> Result<Listener, Error> {
     let error = |source| Error::Bind { address: address.to_owned(), source };
     // Resolve through the DNS cache, so that binding works during a DNS outage.
-    let all = resolver::sockets(address).await.map_err(error)?;
-    let listener = TcpListener::bind(all.as_slice()).await.map_err(error)?;
+    let addresses = resolver::resolve_socket_addrs(address).await.map_err(error)?;
+    let listener = TcpListener::bind(addresses.as_slice()).await.map_err(error)?;
     let local = listener.local_addr().map_err(error)?;
     Ok(Listener { address: local, listener })
 }
@@ -87,13 +87,14 @@ pub async fn bind(address: &str) -> Result<Listener, Error> {
 /// Returns the incoming HTTP/1.1 connections, TLS or plaintext, each with its peer.
 pub fn http_connections(
     listener: Listener,
-    identity: Identity,
-) -> impl Stream<Item = io::Result<(Peer, impl AsyncRead + AsyncWrite + Unpin + Send + 'static)>> {
-    Incoming::of_others(listener.listener, identity, "http/1.1")
+    identity: NodeIdentity,
+) -> impl Stream<Item = io::Result<(PeerInfo, impl AsyncRead + AsyncWrite + Unpin + Send + 'static)>>
+{
+    IncomingConnections::with_alpn(listener.listener, identity, "http/1.1")
         .map_ok(|connection| (connection.connect_info(), connection))
 }
 
-/// Serves gRPC until `over` completes and the last connection has closed. Internal services require
+/// Serves gRPC until `shutdown` completes and the last connection has closed. Internal services require
 /// the credentials of `identity`.
 ///
 /// # Errors
@@ -101,11 +102,11 @@ pub fn http_connections(
 pub async fn serve(
     listener: Listener,
     services: Routes,
-    identity: Identity,
-    over: impl Future<Output = ()>,
+    identity: NodeIdentity,
+    shutdown: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
-    let incoming = Incoming::new(listener.listener, identity.clone());
-    answer(incoming, services, identity, over).await
+    let incoming = IncomingConnections::new(listener.listener, identity.clone());
+    serve_incoming(incoming, services, identity, shutdown).await
 }
 
 /// Like `serve`, for local clients on a Unix socket. They cannot use the internal services.
@@ -115,53 +116,54 @@ pub async fn serve(
 pub async fn serve_socket(
     listener: UnixListener,
     services: Routes,
-    identity: Identity,
-    over: impl Future<Output = ()>,
+    identity: NodeIdentity,
+    shutdown: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
-    answer(Incoming::of_machine(listener), services, identity, over).await
+    serve_incoming(IncomingConnections::from_unix_listener(listener), services, identity, shutdown)
+        .await
 }
 
-async fn answer(
-    incoming: Incoming,
+async fn serve_incoming(
+    incoming: IncomingConnections,
     services: Routes,
-    identity: Identity,
-    over: impl Future<Output = ()>,
+    identity: NodeIdentity,
+    shutdown: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
-    let door = Door { identity, services: services.prepare() };
+    let service = AuthorizingService { identity, services: services.prepare() };
     Server::builder()
-        .http2_keepalive_interval(Some(PROBE))
-        .http2_keepalive_timeout(Some(PROBE))
-        .http2_max_pending_accept_reset_streams(Some(GIVEN_UP_MAX))
-        .serve_with_incoming_shutdown(door, incoming, over)
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
+        .http2_max_pending_accept_reset_streams(Some(PENDING_RESET_STREAMS_MAX))
+        .serve_with_incoming_shutdown(service, incoming, shutdown)
         .await
 }
 
 /// Authorizes every call before passing it to its service.
 #[derive(Clone)]
-struct Door {
-    identity: Identity,
+struct AuthorizingService {
+    identity: NodeIdentity,
     services: Routes,
 }
 
-type Call = http::Request<Body>;
+type GrpcRequest = http::Request<Body>;
 
-impl Service<Call> for Door {
+impl Service<GrpcRequest> for AuthorizingService {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future =
-        Either<Ready<Result<Self::Response, Infallible>>, <Routes as Service<Call>>::Future>;
+        Either<Ready<Result<Self::Response, Infallible>>, <Routes as Service<GrpcRequest>>::Future>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Service::<Call>::poll_ready(&mut self.services, cx)
+        Service::<GrpcRequest>::poll_ready(&mut self.services, cx)
     }
 
-    fn call(&mut self, call: Call) -> Self::Future {
-        if let Some(refusal) = crate::browser::refusal(call.headers()) {
+    fn call(&mut self, request: GrpcRequest) -> Self::Future {
+        if let Some(refusal) = crate::browser::reject_browser(request.headers()) {
             return Either::Left(ready(Ok(refusal)));
         }
-        let peer = call.extensions().get::<Peer>();
-        match self.identity.admits(call.uri().path(), call.headers(), peer) {
-            Ok(()) => Either::Right(self.services.call(call)),
+        let peer = request.extensions().get::<PeerInfo>();
+        match self.identity.authorize(request.uri().path(), request.headers(), peer) {
+            Ok(()) => Either::Right(self.services.call(request)),
             Err(refusal) => Either::Left(ready(Ok(refusal.into_http()))),
         }
     }
@@ -172,7 +174,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_in_use_is_named() {
+    async fn bind_error_names_the_address() {
         let first = bind("127.0.0.1:0").await.unwrap();
         let address = first.address.to_string();
         let error = bind(&address).await.err().unwrap().to_string();

@@ -18,18 +18,22 @@ impl NodeAlarms {
 
     /// Sets or clears the alarm with this code and `subject`.
     pub(super) fn set_about(&self, code: AlarmCode, subject: &str, wanted: Option<Alarm>) {
-        self.change(|alarm| alarm.key() == (code, subject), wanted);
+        self.replace_matching(|alarm| alarm.key() == (code, subject), wanted);
     }
 
     /// Replaces all alarms that have one of these codes with `wanted`.
     pub(super) fn set(&self, codes: &[AlarmCode], wanted: Vec<Alarm>) {
-        self.change(|alarm| codes.contains(&alarm.code), wanted);
+        self.replace_matching(|alarm| codes.contains(&alarm.code), wanted);
     }
 
-    fn change(&self, of_these: impl Fn(&Alarm) -> bool, wanted: impl IntoIterator<Item = Alarm>) {
+    fn replace_matching(
+        &self,
+        is_replaced: impl Fn(&Alarm) -> bool,
+        wanted: impl IntoIterator<Item = Alarm>,
+    ) {
         self.0.send_if_modified(|all| {
             let before = all.clone();
-            all.retain(|alarm| !of_these(alarm));
+            all.retain(|alarm| !is_replaced(alarm));
             all.extend(wanted);
             *all != before
         });
@@ -41,17 +45,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_do_not_take_each_others_alarms_away() {
-        let (alarms, mut seen) = NodeAlarms::new();
-        let low = Alarm::about(AlarmCode::SpaceLow, "/raft", "low");
+    fn setting_one_code_keeps_other_alarms() {
+        let (alarms, mut receiver) = NodeAlarms::new();
+        let low = Alarm::with_subject(AlarmCode::SpaceLow, "/raft", "low");
         let down = Alarm::new(AlarmCode::ControllerDown, "down");
         let space = [AlarmCode::SpaceLow, AlarmCode::SpaceCritical];
         alarms.set(&space, vec![low.clone()]);
         alarms.set(&[AlarmCode::ControllerDown], vec![down.clone()]);
-        assert_eq!(*seen.borrow_and_update(), [low, down.clone()]);
+        assert_eq!(*receiver.borrow_and_update(), [low, down.clone()]);
         alarms.set(&[AlarmCode::ControllerDown], vec![down.clone()]);
-        assert!(!seen.has_changed());
+        assert!(!receiver.has_changed());
         alarms.set(&space, Vec::new());
-        assert_eq!(*seen.borrow_and_update(), [down]);
+        assert_eq!(*receiver.borrow_and_update(), [down]);
     }
 }

@@ -9,15 +9,15 @@ use tracing::warn;
 use crate::child;
 
 /// The supervisor of `hanode backup`. The process outlives the members, so that it can archive the WAL of their shutdown.
-pub(super) struct Process {
+pub(super) struct BackupProcess {
     stop: quorate_host::watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
-impl Process {
+impl BackupProcess {
     pub(super) fn start(config: Config) -> Self {
         let (stop, stopping) = quorate_host::watch::channel(false);
-        Self { stop, task: tokio::spawn(look_after(config, stopping)) }
+        Self { stop, task: tokio::spawn(run_or_clean_up(config, stopping)) }
     }
 
     /// Asks the process to archive the remaining WAL and exit, and waits for that.
@@ -29,27 +29,28 @@ impl Process {
 
 /// Keeps the backup process running if a repository is configured. Otherwise removes its status
 /// files, so that WAL is no longer retained for backups.
-async fn look_after(config: Config, stopping: quorate_host::watch::Receiver<bool>) {
+async fn run_or_clean_up(config: Config, stopping: quorate_host::watch::Receiver<bool>) {
     if config.members.is_empty() {
         return;
     }
     if config.backup.is_some() {
-        return child::keep("backup", &config.file, stopping).await;
+        return child::supervise("backup", &config.file, stopping).await;
     }
     let members = config.members.clone();
-    let forget = move || {
-        let notes = |member| [config.backup_note(member), config.command_note(member)];
-        for note in config.members.iter().flat_map(notes) {
-            match std::fs::remove_file(&note) {
+    let remove_status_files = move || {
+        let status_files =
+            |member| [config.backup_status_path(member), config.command_status_path(member)];
+        for path in config.members.iter().flat_map(status_files) {
+            match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    warn!(%error, file = %note.display(), "log is kept for backups that nobody takes");
+                    warn!(%error, file = %path.display(), "log is kept for backups that nobody takes");
                 }
                 _ => {}
             }
         }
     };
-    drop(spawn_blocking(forget).await);
+    drop(spawn_blocking(remove_status_files).await);
     for member in &members {
-        trial::forget(member).await;
+        trial::remove_leftovers(member).await;
     }
 }

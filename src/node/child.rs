@@ -12,13 +12,13 @@ use tokio::time::{Instant, sleep};
 use tracing::{error, warn};
 
 /// Initial delay before a restart. It doubles after each early exit.
-pub(super) const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+pub(super) const RESTART_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// A child that has run this long resets the backoff.
-const WORKED: Duration = Duration::from_secs(60);
+const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(60);
 
 /// Keeps `hanode TASK --config CONFIG` running until the whole node is stopped.
-pub(super) async fn keep(
+pub(super) async fn supervise(
     task: &str,
     config: &Path,
     mut stopping: quorate_host::watch::Receiver<bool>,
@@ -29,31 +29,31 @@ pub(super) async fn keep(
             return error!(%error, task, "cannot be started: its program is not found");
         }
     };
-    let mut pause = PAUSE_MIN;
+    let mut backoff = RESTART_BACKOFF_MIN;
     loop {
-        let begun = Instant::now();
-        let ended = match start(&program, task, config) {
+        let started = Instant::now();
+        let exit = match spawn_child(&program, task, config) {
             Ok(mut child) => tokio::select! {
-                ended = child.wait() => ended.map(|status| status.to_string()),
+                exit = child.wait() => exit.map(|status| status.to_string()),
                 // A closed channel is not a request to stop.
-                Ok(_) = stopping.wait_for(|stop| *stop) => return end(child).await,
+                Ok(_) = stopping.wait_for(|stop| *stop) => return stop_child(child).await,
             },
             Err(error) => Err(error),
         };
-        if begun.elapsed() > WORKED {
-            pause = PAUSE_MIN;
+        if started.elapsed() > BACKOFF_RESET_UPTIME {
+            backoff = RESTART_BACKOFF_MIN;
         }
-        let why = ended.unwrap_or_else(|error| error.to_string());
-        warn!(task, why, again_in_s = pause.as_secs(), "a process of this node has ended");
+        let why = exit.unwrap_or_else(|error| error.to_string());
+        warn!(task, why, again_in_s = backoff.as_secs(), "a process of this node has ended");
         tokio::select! {
-            () = sleep(pause) => {}
+            () = sleep(backoff) => {}
             Ok(_) = stopping.wait_for(|stop| *stop) => return,
         }
-        pause = (pause * 2).min(PAUSE_MAX);
+        backoff = (backoff * 2).min(RESTART_BACKOFF_MAX);
     }
 }
 
-fn start(program: &Path, task: &str, config: &Path) -> std::io::Result<Child> {
+fn spawn_child(program: &Path, task: &str, config: &Path) -> std::io::Result<Child> {
     let mut command = Command::new(program);
     command.args([task, "--config"]).arg(config);
     // The child must not share the daemon's terminal signals or its priority.
@@ -63,7 +63,7 @@ fn start(program: &Path, task: &str, config: &Path) -> std::io::Result<Child> {
 }
 
 /// Sends SIGINT, so that the child can notify its clients, and waits for it to exit.
-async fn end(mut child: Child) {
+async fn stop_child(mut child: Child) {
     if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGINT);
     }

@@ -11,123 +11,125 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::Proxies;
+use quorate_api::ProxyRegistry;
 use quorate_config::{Config, Role};
-use quorate_controller::Memory;
+use quorate_controller::LeaderMemory;
 use quorate_domain::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_host::runtime::BootRuntime;
-use quorate_net::Identity;
+use quorate_net::NodeIdentity;
 use quorate_raft::Peer;
 use quorate_store::kv_rocks::KvRocks;
-use quorate_store::{Disk, StoreSpace};
-use quorate_types::space::Level;
+use quorate_store::{StoreDisk, StoreSpace};
+use quorate_types::space::SpaceLevel;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::{error, info, warn};
 
 use crate::alarms::NodeAlarms;
-use crate::learned::{Keeper, known};
-use crate::server::Fronts;
-use crate::view::Part;
-use crate::{Error, Raft, dial_options, ended};
+use crate::learned::{ControllerCache, load_cached_controllers};
+use crate::server::ControllerSlots;
+use crate::view::RunningController;
+use crate::{Error, Raft, dial_options, wait_for_shutdown};
 
 /// Minimum and maximum delay before reopening the store.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// A controller that has run this long resets the backoff.
-const STEADY: Duration = Duration::from_secs(60);
+const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(60);
 /// How long the controller must run before its alarm is cleared, so that even a brief failure is
 /// visible.
-const SETTLE: Duration = Duration::from_secs(5);
+const ALARM_CLEAR_DELAY: Duration = Duration::from_secs(5);
 /// Timeout for all users of a failed store to release it.
-const LET_GO: Duration = Duration::from_secs(20);
-const LET_GO_POLL: Duration = Duration::from_millis(20);
+const STORE_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
+const STORE_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval between disk space checks, normally and while space is low.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
-const LOOK_EVERY_SHORT: Duration = Duration::from_secs(1);
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const LOW_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A disk space check that takes longer than this indicates a hung disk.
-const LOOK: Duration = Duration::from_secs(5);
+const DISK_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 const MIB: u64 = 1 << 20;
 
 /// Message for callers while the controller is not participating but nothing has failed.
-pub(super) const WAITS: &str =
+pub(super) const WAITING_MESSAGE: &str =
     "this controller takes no part now: it waits for the others, or for its disk";
 
 /// Configuration and dependencies of the node's controller.
-pub(super) struct Controller {
+pub(super) struct ControllerRunner {
     pub(super) node_id: u64,
     pub(super) config: Config,
-    pub(super) identity: Identity,
+    pub(super) identity: NodeIdentity,
     pub(super) clock: Arc<BootClock>,
     pub(super) alarms: NodeAlarms,
     /// Slots through which the controller's services are served.
-    pub(super) fronts: Fronts,
+    pub(super) service_slots: ControllerSlots,
     pub(super) shutting_down: watch::Receiver<bool>,
-    pub(super) keeper: Keeper,
+    pub(super) controller_cache: ControllerCache,
     /// Reports that this node has received from proxies.
-    pub(super) proxies: Arc<Proxies>,
+    pub(super) proxies: Arc<ProxyRegistry>,
 }
 
 /// How a period of participation in the Raft group ended.
-enum End {
+enum RunOutcome {
     /// The node shut down cleanly.
-    InOrder,
-    /// The controller failed. `let_go` is true if the store is closed and can be reopened.
-    Failed { error: Error, let_go: bool },
+    Shutdown,
+    /// The controller failed. `store_closed` is true if the store is closed and can be reopened.
+    Failed { error: Error, store_closed: bool },
 }
 
-impl Controller {
+impl ControllerRunner {
     /// Runs until the node shuts down or the controller fails permanently.
     pub(super) async fn run(self) -> Result<(), Error> {
         let dir = self.config.node.data_dir.join("raft");
-        let disk = Disk::new(&dir);
-        let watcher = tokio::spawn(self.watch(disk.clone()));
-        let outcome = self.keep_taking_part(&disk).await;
+        let disk = StoreDisk::new(&dir);
+        let watcher = tokio::spawn(self.monitor_disk(disk.clone()));
+        let outcome = self.run_with_retries(&disk).await;
         watcher.abort();
         outcome
     }
 
-    async fn keep_taking_part(&self, disk: &Disk) -> Result<(), Error> {
+    async fn run_with_retries(&self, disk: &StoreDisk) -> Result<(), Error> {
         let mut backoff = BACKOFF_MIN;
         loop {
-            let begun = self.clock.now();
-            let (error, let_go) = match self.take_part(disk.dir()).await {
-                End::InOrder => return Ok(()),
-                End::Failed { error, let_go } => (error, let_go),
+            let started_at = self.clock.now();
+            let (error, store_closed) = match self.run_once(disk.dir()).await {
+                RunOutcome::Shutdown => return Ok(()),
+                RunOutcome::Failed { error, store_closed } => (error, store_closed),
             };
-            let alone = !self.config.has_role(Role::Agent);
-            let bare = alone || self.config.members.is_empty();
-            if (error.is_for_good() && !alone) || (error.is_removal() && !bare) {
+            let controller_only = !self.config.has_role(Role::Agent);
+            let has_no_members = controller_only || self.config.members.is_empty();
+            if (error.is_permanent() && !controller_only) || (error.is_removal() && !has_no_members)
+            {
                 // The agent keeps running and follows the control plane's current leader.
                 error!(%error, "this node's controller never takes part again");
-                self.say_down(&error, "it never takes part again");
-                self.ended().await;
+                self.report_down(&error, "it never takes part again");
+                self.shutdown_requested().await;
                 return Ok(());
             }
-            if !let_go || !error.may_pass() || (alone && error.is_damage()) {
+            if !store_closed || !error.is_transient() || (controller_only && error.is_corruption())
+            {
                 let hint = "restart hanode there once no member leads on it";
-                self.say_down(&error, hint);
+                self.report_down(&error, hint);
                 return Err(error);
             }
             error!(%error, "this node's controller takes no part: its store will be opened anew");
-            self.say_down(&error, "it is tried again");
+            self.report_down(&error, "it is tried again");
             let disk = disk.clone();
             // The store may have failed because the disk is full.
-            let spend = spawn_blocking(move || match disk.look_and_spend() {
-                Ok(store) if store.level() == Level::Critical => disk.spend(),
+            let release_reserve = spawn_blocking(move || match disk.check_space_and_release() {
+                Ok(store) if store.level() == SpaceLevel::Critical => disk.release_reserve(),
                 _ => false,
             });
-            if let Ok(Ok(true)) = tokio::time::timeout(LOOK, spend).await {
+            if let Ok(Ok(true)) = tokio::time::timeout(DISK_CHECK_TIMEOUT, release_reserve).await {
                 warn!("the reserve of the Raft store is spent, so that it has room");
             }
-            if self.clock.now().since(begun) >= STEADY {
+            if self.clock.now().since(started_at) >= BACKOFF_RESET_UPTIME {
                 backoff = BACKOFF_MIN;
             }
             tokio::select! {
                 biased;
-                () = self.ended() => return Ok(()),
+                () = self.shutdown_requested() => return Ok(()),
                 () = tokio::time::sleep(backoff) => {}
             }
             backoff = (2 * backoff).min(BACKOFF_MAX);
@@ -135,69 +137,69 @@ impl Controller {
     }
 
     /// Completes when the node starts shutting down.
-    fn ended(&self) -> impl Future<Output = ()> + use<> {
-        ended(self.shutting_down.clone())
+    fn shutdown_requested(&self) -> impl Future<Output = ()> + use<> {
+        wait_for_shutdown(self.shutting_down.clone())
     }
 
-    fn say_down(&self, error: &Error, then: &str) {
-        self.fronts.take(Err(format!("this controller takes no part: {error}")));
+    fn report_down(&self, error: &Error, hint: &str) {
+        self.service_slots.set_controller(Err(format!("this controller takes no part: {error}")));
         let name = &self.config.node.name;
-        let text = format!("the controller of node {name} takes no part: {error}; {then}");
+        let text = format!("the controller of node {name} takes no part: {error}; {hint}");
         let alarm = Alarm::new(AlarmCode::ControllerDown, text);
         self.alarms.set(&[AlarmCode::ControllerDown], vec![alarm]);
     }
 
     /// Opens the store, participates in the Raft group until shutdown or failure, and then releases
     /// everything.
-    async fn take_part(&self, dir: &Path) -> End {
+    async fn run_once(&self, dir: &Path) -> RunOutcome {
         let opened = tokio::select! {
             biased;
-            () = self.ended() => return End::InOrder,
+            () = self.shutdown_requested() => return RunOutcome::Shutdown,
             opened = open_store(dir) => opened,
         };
         let engine = match opened {
             Ok(engine) => engine,
             // If the open hangs in the kernel, it never gets here, so no second attempt starts.
-            Err(error) => return End::Failed { error, let_go: true },
+            Err(error) => return RunOutcome::Failed { error, store_closed: true },
         };
         let mut tasks = Vec::new();
         let outcome = tokio::select! {
             biased;
-            () = self.ended() => Ok(None),
+            () = self.shutdown_requested() => Ok(None),
             started = self.start(&engine, &mut tasks) => started.map(Some),
         };
         let (raft, error) = match outcome {
             Ok(None) => (None, None),
             Err(error) => (None, Some(error)),
             Ok(Some(raft)) => {
-                let settle = async {
-                    tokio::time::sleep(SETTLE).await;
+                let clear_alarm = async {
+                    tokio::time::sleep(ALARM_CLEAR_DELAY).await;
                     self.alarms.set(&[AlarmCode::ControllerDown], Vec::new());
                     std::future::pending::<()>().await;
                 };
                 let error = tokio::select! {
                     biased;
-                    reason = raft.fatal() => Some(Error::Core(reason)),
-                    () = raft.removed() => Some(Error::Removed {
+                    reason = raft.wait_for_fatal() => Some(Error::Core(reason)),
+                    () = raft.wait_for_removal() => Some(Error::Removed {
                         name: self.config.node.name.to_string(),
                         id: self.node_id,
                     }),
-                    () = self.ended() => None,
-                    () = settle => None,
+                    () = self.shutdown_requested() => None,
+                    () = clear_alarm => None,
                 };
                 (Some(raft), error)
             }
         };
         if let Some(raft) = &raft {
             if error.is_none() {
-                quorate_controller::leave_leadership(raft).await;
+                quorate_controller::hand_over_leadership(raft).await;
             }
             raft.shutdown().await;
         }
         // Drop everything that holds the store open.
-        self.fronts.peers.set(None);
-        self.fronts.agents.set(None);
-        self.fronts.take(Err(WAITS.to_owned()));
+        self.service_slots.peers.set(None);
+        self.service_slots.agents.set(None);
+        self.service_slots.set_controller(Err(WAITING_MESSAGE.to_owned()));
         for task in tasks {
             task.abort();
         }
@@ -205,11 +207,11 @@ impl Controller {
         match error {
             None => {
                 drop(engine.flush());
-                End::InOrder
+                RunOutcome::Shutdown
             }
             Some(error) => {
-                self.say_down(&error, "its store is being closed");
-                End::Failed { error, let_go: close(engine).await }
+                self.report_down(&error, "its store is being closed");
+                RunOutcome::Failed { error, store_closed: close_store(engine).await }
             }
         }
     }
@@ -219,13 +221,13 @@ impl Controller {
         engine: &Arc<KvRocks>,
         tasks: &mut Vec<JoinHandle<()>>,
     ) -> Result<Raft, Error> {
-        let (config, fronts) = (&self.config, &self.fronts);
+        let (config, slots) = (&self.config, &self.service_slots);
         let members: BTreeMap<u64, Peer> = config
             .controllers
             .iter()
             .map(|c| (c.id, Peer { name: c.name.to_string(), address: c.address.to_string() }))
             .collect();
-        let learned = known(config).into_iter();
+        let learned = load_cached_controllers(config).into_iter();
         let learned: BTreeMap<u64, Peer> =
             learned.map(|c| (c.id, Peer { name: c.name, address: c.address })).collect();
         // Discovered controllers that are not in the configuration file prove that a group exists,
@@ -244,69 +246,80 @@ impl Controller {
             quorate_raft::open::<BootRuntime, _>(options, engine.clone(), peers, clock.clone())
                 .await?;
         // Peers must be able to reach this node before it can participate.
-        fronts.peers.set(Some(starting.service()));
+        slots.peers.set(Some(starting.service()));
         let raft = starting.start().await?;
-        let memory = Arc::new(Memory::default());
-        fronts.take(Ok(Part { raft: raft.clone(), memory: memory.clone() }));
+        let memory = Arc::new(LeaderMemory::default());
+        slots.set_controller(Ok(RunningController { raft: raft.clone(), memory: memory.clone() }));
         let own = config.controllers.iter().find(|c| c.id == self.node_id);
         let (proxies, now) = (self.proxies.clone(), clock.clone());
-        let awaited: quorate_controller::Awaited =
-            Arc::new(move |of, waited| proxies.awaited(now.now(), of, waited));
-        let service = quorate_controller::Service::new(raft.clone(), memory.clone(), clock.clone())
-            .with_forwarding(crate::rpc::agent_client::GrpcTransport::new(
-                self.identity.clone(),
-                dial_options(),
-            ))
-            .with_proxies(awaited, self.proxies.news())
-            .asked_at(own.map(|c| c.address.to_string()));
-        fronts.agents.set(Some(service));
+        let awaited: quorate_controller::AwaitedProxies =
+            Arc::new(move |of, waited| proxies.draining(now.now(), of, waited));
+        let service =
+            quorate_controller::ControllerService::new(raft.clone(), memory.clone(), clock.clone())
+                .with_forwarding(crate::rpc::agent_client::GrpcTransport::new(
+                    self.identity.clone(),
+                    dial_options(),
+                ))
+                .with_proxies(awaited, self.proxies.updates())
+                .with_advertised_address(own.map(|c| c.address.to_string()));
+        slots.agents.set(Some(service));
         let options = quorate_controller::Options::new(config.node.name.to_string());
         let changing =
             quorate_controller::change_nodes(raft.clone(), memory.clone(), clock.clone());
         tasks.push(tokio::spawn(changing));
         let planning = quorate_controller::run(options, raft.clone(), memory, clock);
         tasks.push(tokio::spawn(planning));
-        tasks.push(tokio::spawn(self.keeper.clone().follow_group(raft.clone())));
+        tasks.push(tokio::spawn(self.controller_cache.clone().sync_from_raft(raft.clone())));
         Ok(raft)
     }
 
     /// Monitors the free space on the store's disk until the node shuts down.
-    fn watch(&self, disk: Disk) -> impl Future<Output = ()> + Send + 'static {
+    fn monitor_disk(&self, disk: StoreDisk) -> impl Future<Output = ()> + Send + 'static {
         let alarms = self.alarms.clone();
-        let neighbours: Vec<_> = self.config.members.iter().map(|m| m.data_dir.clone()).collect();
+        let member_dirs: Vec<_> = self.config.members.iter().map(|m| m.data_dir.clone()).collect();
         async move {
-            let mut known = None;
+            let mut last_code = None;
             loop {
-                let (own, neighbours) = (disk.clone(), neighbours.clone());
-                let mut look = spawn_blocking(move || {
+                let (store_disk, member_dirs) = (disk.clone(), member_dirs.clone());
+                let mut check = spawn_blocking(move || {
                     // On a disk shared with PostgreSQL, PostgreSQL would consume the released
                     // reserve first. So release it only after the store has failed.
-                    let shared = neighbours.iter().any(|dir| own.shares_with(dir));
-                    let store = if shared { own.look() } else { own.look_and_spend() };
+                    let shared = member_dirs.iter().any(|dir| store_disk.shares_file_system(dir));
+                    let store = if shared {
+                        store_disk.check_space()
+                    } else {
+                        store_disk.check_space_and_release()
+                    };
                     store.map(|store| (store, shared))
                 });
-                let looked = match tokio::time::timeout(LOOK, &mut look).await {
-                    Ok(looked) => looked,
+                let result = match tokio::time::timeout(DISK_CHECK_TIMEOUT, &mut check).await {
+                    Ok(result) => result,
                     Err(_) => {
                         warn!(dir = %disk.dir().display(), "the disk of the Raft store hangs");
-                        look.await
+                        check.await
                     }
                 };
-                let found = looked.ok().and_then(Result::ok);
-                let alarm = found.and_then(|(store, shared)| alarm(disk.dir(), &store, shared));
-                let short = alarm.is_some();
+                let found = result.ok().and_then(Result::ok);
+                let alarm =
+                    found.and_then(|(store, shared)| space_alarm(disk.dir(), &store, shared));
+                let is_low = alarm.is_some();
                 let code = alarm.as_ref().map(|a| a.code);
-                if code != known {
+                if code != last_code {
                     // Log it too, because a node without members has no other way to report alarms.
                     match &alarm {
                         Some(alarm) => warn!(alarm = alarm.code.name(), text = %alarm.text, "room"),
                         None => info!(dir = %disk.dir().display(), "the Raft store has room again"),
                     }
-                    known = code;
+                    last_code = code;
                 }
                 let codes = [AlarmCode::SpaceLow, AlarmCode::SpaceCritical];
                 alarms.set(&codes, alarm.into_iter().collect());
-                tokio::time::sleep(if short { LOOK_EVERY_SHORT } else { LOOK_EVERY }).await;
+                tokio::time::sleep(if is_low {
+                    LOW_SPACE_CHECK_INTERVAL
+                } else {
+                    DISK_CHECK_INTERVAL
+                })
+                .await;
             }
         }
     }
@@ -314,61 +327,61 @@ impl Controller {
 
 /// Builds the disk space alarm for the store. On a disk shared with a member, low space is left to
 /// that member's own alarm.
-fn alarm(dir: &Path, store: &StoreSpace, shared: bool) -> Option<Alarm> {
+fn space_alarm(dir: &Path, store: &StoreSpace, shared: bool) -> Option<Alarm> {
     let (free, total) = (store.space.free_bytes / MIB, store.space.total_bytes / MIB);
-    let (code, what) = match store.level() {
-        Level::Enough => return None,
-        Level::Low if shared => return None,
-        Level::Low => (AlarmCode::SpaceLow, "make room before the controller stops"),
-        Level::Critical if store.reserved => {
+    let (code, hint) = match store.level() {
+        SpaceLevel::Enough => return None,
+        SpaceLevel::Low if shared => return None,
+        SpaceLevel::Low => (AlarmCode::SpaceLow, "make room before the controller stops"),
+        SpaceLevel::Critical if store.reserved => {
             (AlarmCode::SpaceCritical, "the controller stops once it is full: make room")
         }
-        Level::Critical => (
+        SpaceLevel::Critical => (
             AlarmCode::SpaceCritical,
             "the controller lives on its reserve, which is spent: make room",
         ),
     };
     let text = format!(
-        "the file system of the Raft store {} has {free} MiB left of {total} MiB: {what}",
+        "the file system of the Raft store {} has {free} MiB left of {total} MiB: {hint}",
         dir.display()
     );
-    Some(Alarm::about(code, dir.display().to_string(), text))
+    Some(Alarm::with_subject(code, dir.display().to_string(), text))
 }
 
 /// Opens the store on a blocking thread, so that a slow disk delays nothing else.
 async fn open_store(dir: &Path) -> Result<Arc<KvRocks>, Error> {
-    let own = dir.to_owned();
+    let path = dir.to_owned();
     let opened = spawn_blocking(move || {
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
-            .create(&own)
-            .map_err(|source| Error::Path { path: own.clone(), source })?;
+            .create(&path)
+            .map_err(|source| Error::Path { path: path.clone(), source })?;
         // Create the reserve before the store, so that it exists from the start.
-        if let Err(error) = Disk::new(&own).look() {
+        if let Err(error) = StoreDisk::new(&path).check_space() {
             warn!(%error, "no reserve is kept for the Raft store");
         }
-        Ok(Arc::new(KvRocks::open(&own)?))
+        Ok(Arc::new(KvRocks::open(&path)?))
     });
     opened.await.unwrap_or(Err(Error::Core(quorate_raft::FatalReason::Panicked)))
 }
 
 /// Closes a failed store once all other references are dropped. Returns false on timeout. The store
 /// cannot be reopened while it is still open.
-async fn close(engine: Arc<KvRocks>) -> bool {
-    let alone = async {
+async fn close_store(engine: Arc<KvRocks>) -> bool {
+    let released = async {
         while Arc::strong_count(&engine) > 1 {
-            tokio::time::sleep(LET_GO_POLL).await;
+            tokio::time::sleep(STORE_RELEASE_POLL_INTERVAL).await;
         }
     };
-    if tokio::time::timeout(LET_GO, alone).await.is_err() {
+    if tokio::time::timeout(STORE_RELEASE_TIMEOUT, released).await.is_err() {
         error!(holders = Arc::strong_count(&engine) - 1, "the failed Raft store is not let go of");
         return false;
     }
     // Dropping the store waits for its writer, which waits for the disk. There is no timeout: the
     // store cannot be reopened until the disk is back, and nothing else waits for this.
     let mut closing = spawn_blocking(move || drop(engine));
-    while tokio::time::timeout(LET_GO, &mut closing).await.is_err() {
+    while tokio::time::timeout(STORE_RELEASE_TIMEOUT, &mut closing).await.is_err() {
         warn!("the failed Raft store waits for its disk");
     }
     info!("the failed Raft store is closed");

@@ -4,52 +4,52 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::access::{AccessAct, AccessCommand, Encryption};
-use quorate_domain::level::Level;
-use quorate_domain::view::View;
+use quorate_domain::access::{AccessChange, AccessCommand, NodeEncryption};
+use quorate_domain::level::FeatureLevel;
+use quorate_domain::view::NodeView;
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_host::watch::Receiver;
-use quorate_net::Protection;
+use quorate_net::TlsPolicy;
 use quorate_raft::Proposal;
 use tracing::{info, warn};
 
 use crate::Raft;
-use crate::view::Taken;
+use crate::view::ControllerAvailability;
 
 /// A peer that used plaintext within this time may still need it.
-pub(super) const PLAIN_WITHIN: Duration = Duration::from_secs(600);
+pub(super) const PLAINTEXT_PEER_TTL: Duration = Duration::from_secs(600);
 /// How long a new leader observes traffic before concluding that no peer uses plaintext. Nodes call
 /// every second.
-const LISTEN: Duration = Duration::from_secs(10);
+const OBSERVATION_DELAY: Duration = Duration::from_secs(10);
 /// Interval between the leader's checks.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for the Raft proposal.
-const PROPOSE_DEADLINE: Duration = Duration::from_secs(3);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Marker file in the node's data directory that exists while TLS is required. It keeps a restarted
 /// node from falling back to plaintext before it has received the replicated state.
-const FILE: &str = "encryption-required";
+const MARKER_FILE: &str = "encryption-required";
 
 /// Checks whether TLS was required before this start.
-pub(super) fn remembered(data_dir: &std::path::Path) -> bool {
-    data_dir.join(FILE).exists()
+pub(super) fn was_required(data_dir: &std::path::Path) -> bool {
+    data_dir.join(MARKER_FILE).exists()
 }
 
 /// Applies the replicated encryption setting to this node and persists it.
-pub(super) async fn obey(
-    mut view: Receiver<Arc<View>>,
-    protection: Arc<Protection>,
+pub(super) async fn apply_policy(
+    mut view: Receiver<Arc<NodeView>>,
+    tls_policy: Arc<TlsPolicy>,
     data_dir: PathBuf,
 ) {
     loop {
-        let (known, state) = {
+        let (has_state, state) = {
             let view = view.borrow_and_update();
             (view.index > 0, view.state.clone())
         };
-        let required = state.access.encryption == Encryption::Required;
-        if known && required != protection.is_required() {
+        let required = state.access.encryption == NodeEncryption::Required;
+        if has_state && required != tls_policy.is_required() {
             info!(required, "encryption between nodes");
-            protection.require(required);
-            remember(data_dir.join(FILE), required).await;
+            tls_policy.set_required(required);
+            persist(data_dir.join(MARKER_FILE), required).await;
         }
         if view.changed().await.is_err() {
             return;
@@ -57,7 +57,7 @@ pub(super) async fn obey(
     }
 }
 
-async fn remember(file: PathBuf, required: bool) {
+async fn persist(file: PathBuf, required: bool) {
     let path = file.clone();
     let written = tokio::task::spawn_blocking(move || match required {
         true => std::fs::File::create(&path)?.sync_all(),
@@ -72,21 +72,21 @@ async fn remember(file: PathBuf, required: bool) {
 
 /// On the leader, proposes to require TLS once no peer needs plaintext, unless the operator has set
 /// the mode explicitly.
-pub(super) async fn require(
-    part: Receiver<Taken>,
-    view: Receiver<Arc<View>>,
-    protection: Arc<Protection>,
+pub(super) async fn require_when_possible(
+    part: Receiver<ControllerAvailability>,
+    view: Receiver<Arc<NodeView>>,
+    tls_policy: Arc<TlsPolicy>,
     clock: Arc<BootClock>,
 ) {
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        let (seen, Ok(part)) = (view.get(), part.get()) else { continue };
-        let leads = seen.leadership.established
-            && seen.now.since(seen.leadership.since) >= LISTEN
-            && seen.state.level >= Level::SECOND;
-        if leads
-            && seen.state.access.encryption == Encryption::Automatic
-            && protection.plain_within(PLAIN_WITHIN).is_empty()
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let (current, Ok(part)) = (view.get(), part.get()) else { continue };
+        let is_ready_leader = current.leadership.established
+            && current.now.since(current.leadership.since) >= OBSERVATION_DELAY
+            && current.state.level >= FeatureLevel::SECOND;
+        if is_ready_leader
+            && current.state.access.encryption == NodeEncryption::Automatic
+            && tls_policy.plaintext_peers_within(PLAINTEXT_PEER_TTL).is_empty()
         {
             propose(&part.raft, &clock).await;
         }
@@ -94,9 +94,9 @@ pub(super) async fn require(
 }
 
 async fn propose(raft: &Raft, clock: &BootClock) {
-    let access = AccessAct::Encrypt { encryption: Encryption::Required };
+    let access = AccessChange::Encrypt { encryption: NodeEncryption::Required };
     let command = AccessCommand { access_at: clock.wall(), access };
-    match raft.propose_any(Proposal::Access(command), PROPOSE_DEADLINE).await {
+    match raft.propose_any(Proposal::Access(command), PROPOSE_TIMEOUT).await {
         Ok(_) => info!("all nodes encrypt what they say to each other: from now on they have to"),
         Err(error) => warn!(%error, "encryption between nodes was not required"),
     }

@@ -8,58 +8,61 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
-use quorate_api::Proxies;
+use quorate_api::ProxyRegistry;
 use quorate_config::Config;
 use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_domain::backup::Coverage;
-use quorate_domain::observation::Condition;
+use quorate_domain::backup::BackupCoverage;
+use quorate_domain::observation::MemberCondition;
 use quorate_domain::state::ClusterState;
-use quorate_domain::view::{AgentView, ClusterView, View};
+use quorate_domain::view::{AgentView, ClusterView, NodeView};
 use quorate_host::clock::{BootClock, Clock as _};
-use quorate_host::service_manager::{Kept, ServiceManager};
-use quorate_http::page::Page;
-use quorate_http::{Caller, Cluster, Led, Other, Peer, Port, Raft, Sight, Tally};
-use quorate_net::{Identity, Listener, Way};
+use quorate_host::service_manager::{ServiceManager, StoredFds};
+use quorate_http::page::WebUi;
+use quorate_http::{
+    ClusterSnapshot, FailoverCounter, HttpCaller, HttpPort, LeaderClusterStatus, MemberSnapshot,
+    NodeSnapshot, RaftSnapshot, VoterSnapshot,
+};
+use quorate_net::{Listener, NodeIdentity, PeerTransport};
 use quorate_pb::v1;
 use quorate_types::{BootTime, ClusterName, WallMillis};
 use tracing::{error, info, warn};
 
 use crate::alarms::NodeAlarms;
 use crate::isolation::{self, Primaries};
-use crate::page::Pages;
+use crate::page::NodeWebUi;
 
 /// Delay before retrying a port that could not be bound.
-const BIND_AGAIN: Duration = Duration::from_secs(5);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// One HTTP listen address and its configuration.
-struct Door {
+struct ListenerConfig {
     listen: SocketAddr,
-    port: Port,
+    port: HttpPort,
     /// Whether the operator configured the port explicitly.
-    given: bool,
+    is_explicit: bool,
     /// The listening socket inherited from the previous daemon.
-    kept: Option<OwnedFd>,
+    inherited: Option<OwnedFd>,
 }
 
 /// Name prefix of the HTTP sockets in systemd's file descriptor store.
-const KEPT: &str = "http_";
+const FD_NAME_PREFIX: &str = "http_";
 
-impl Door {
+impl ListenerConfig {
     /// Returns the name under which systemd keeps the socket across daemon restarts. Health checks
     /// then wait during a restart instead of being refused.
-    fn name(&self) -> String {
+    fn fd_name(&self) -> String {
         // systemd separates descriptor names with colons.
-        format!("{KEPT}{}", self.listen).replace(':', "_")
+        format!("{FD_NAME_PREFIX}{}", self.listen).replace(':', "_")
     }
 }
 
 /// Data sources of the HTTP server: clock, node view, web UI backend, proxy reports and primary
 /// isolation status.
-type Seeing = (
+type HttpSources = (
     Arc<BootClock>,
-    quorate_host::watch::Receiver<Arc<View>>,
-    Pages,
-    Arc<Proxies>,
+    quorate_host::watch::Receiver<Arc<NodeView>>,
+    NodeWebUi,
+    Arc<ProxyRegistry>,
     tokio::sync::watch::Receiver<Primaries>,
 );
 
@@ -67,20 +70,20 @@ type Seeing = (
 /// so that HTTP load cannot delay lease renewals.
 pub(super) fn start(
     config: &Config,
-    mut kept: Kept,
-    seeing: Seeing,
-    identity: Identity,
+    mut inherited: StoredFds,
+    sources: HttpSources,
+    identity: NodeIdentity,
     alarms: NodeAlarms,
 ) {
-    let mut doors = doors(config);
-    for door in &mut doors {
-        door.kept = kept.take(&door.name());
+    let mut endpoints = listener_configs(config);
+    for endpoint in &mut endpoints {
+        endpoint.inherited = inherited.take(&endpoint.fd_name());
     }
     let manager = ServiceManager::from_env();
-    for name in kept.names().filter(|name| name.starts_with(KEPT)) {
-        manager.forget(name);
+    for name in inherited.names().filter(|name| name.starts_with(FD_NAME_PREFIX)) {
+        manager.remove_fd(name);
     }
-    if doors.is_empty() {
+    if endpoints.is_empty() {
         return;
     }
     let serve = move || {
@@ -88,8 +91,8 @@ pub(super) fn start(
             Ok(runtime) => runtime,
             Err(error) => return error!(%error, "there are no health checks and no metrics"),
         };
-        for door in doors {
-            let serving = serve(door, seeing.clone(), identity.clone(), alarms.clone());
+        for endpoint in endpoints {
+            let serving = serve(endpoint, sources.clone(), identity.clone(), alarms.clone());
             drop(runtime.spawn(serving));
         }
         runtime.block_on(std::future::pending::<()>());
@@ -100,7 +103,7 @@ pub(super) fn start(
 }
 
 /// Lists the node's port and those of members that have their own.
-fn doors(config: &Config) -> Vec<Door> {
+fn listener_configs(config: &Config) -> Vec<ListenerConfig> {
     let http = &config.http;
     let mut names = http.names.clone();
     names.push(config.node.advertise.host().to_owned());
@@ -109,36 +112,41 @@ fn doors(config: &Config) -> Vec<Door> {
         names.push(member.address.host().to_owned());
         names.extend(member.certificate_names.iter().cloned());
     }
-    let port = |listen: SocketAddr| Port {
+    let port = |listen: SocketAddr| HttpPort {
         number: listen.port(),
-        names: names.clone(),
-        open: http.open,
-        ..Port::default()
+        host_names: names.clone(),
+        public_reads: http.open,
+        ..HttpPort::default()
     };
     let mut out = Vec::new();
     if let Some(listen) = http.listen {
-        let key = |m: &quorate_config::Member| (m.cluster.clone(), m.name.clone());
-        let (member, elsewhere) = match config.members.as_slice() {
+        let key = |m: &quorate_config::MemberConfig| (m.cluster.clone(), m.name.clone());
+        let (member, member_ports) = match config.members.as_slice() {
             [only] => (Some(key(only)), Vec::new()),
             several => {
-                let place = |m: &quorate_config::Member| match m.http_listen {
+                let describe = |m: &quorate_config::MemberConfig| match m.http_listen {
                     Some(listen) => format!("{}/{} at {listen}", m.cluster, m.name),
                     None => format!("{}/{}, whose [[member]] lacks http_listen", m.cluster, m.name),
                 };
-                (None, several.iter().map(place).collect())
+                (None, several.iter().map(describe).collect())
             }
         };
-        let port = Port { member, elsewhere, of_node: true, ..port(listen) };
-        out.push(Door { listen, port, given: http.given, kept: None });
+        let port = HttpPort { member, member_ports, is_node_port: true, ..port(listen) };
+        out.push(ListenerConfig {
+            listen,
+            port,
+            is_explicit: http.listen_is_explicit,
+            inherited: None,
+        });
     }
     for member in &config.members {
         let Some(listen) = member.http_listen else { continue };
         let about = Some((member.cluster.clone(), member.name.clone()));
-        out.push(Door {
+        out.push(ListenerConfig {
             listen,
-            port: Port { member: about, ..port(listen) },
-            given: true,
-            kept: None,
+            port: HttpPort { member: about, ..port(listen) },
+            is_explicit: true,
+            inherited: None,
         });
     }
     out
@@ -146,89 +154,103 @@ fn doors(config: &Config) -> Vec<Door> {
 
 /// Serves one port. If it is in use, binding is retried and nothing else is affected.
 async fn serve(
-    mut door: Door,
-    (clock, view, pages, proxies, primaries): Seeing,
-    identity: Identity,
+    mut endpoint: ListenerConfig,
+    (clock, view, web_ui_backend, proxies, primaries): HttpSources,
+    identity: NodeIdentity,
     alarms: NodeAlarms,
 ) {
-    let address = door.listen.to_string();
-    let kept = door.kept.take().map(|kept| Listener::of(kept.into())).and_then(Result::ok);
-    let listener = match kept {
+    let address = endpoint.listen.to_string();
+    let inherited = endpoint
+        .inherited
+        .take()
+        .map(|inherited| Listener::from_std(inherited.into()))
+        .and_then(Result::ok);
+    let listener = match inherited {
         Some(listener) => listener,
         None => {
-            let listener = bind(&door, &alarms).await;
-            ServiceManager::from_env().keep(&door.name(), listener.as_fd());
+            let listener = bind_with_retry(&endpoint, &alarms).await;
+            ServiceManager::from_env().store_fd(&endpoint.fd_name(), listener.as_fd());
             listener
         }
     };
     alarms.set_about(AlarmCode::PortTaken, &address, None);
     info!(address, "health checks and metrics are answered");
-    let (port, tally) = (door.port, Tally::default());
-    let page = port.of_node.then(|| Page::new(Arc::new(pages), port.clone()));
-    let answer = move |asked: &quorate_http::Asked| {
+    let (port, failovers) = (endpoint.port, FailoverCounter::default());
+    let web_ui = port.is_node_port.then(|| WebUi::new(Arc::new(web_ui_backend), port.clone()));
+    let handler = move |request: &quorate_http::HttpRequest| {
         let (view, now) = (view.get(), clock.now());
-        let told = match view.leadership.is_leader && asked.path.starts_with("/metrics") {
-            true => [told(&proxies.heard(now)), proxies.pool_metrics(now)].concat(),
+        let proxy_metrics = match view.leadership.is_leader && request.path.starts_with("/metrics")
+        {
+            true => [proxy_samples(&proxies.recent(now)), proxies.pool_metrics(now)].concat(),
             false => Vec::new(),
         };
-        let mut sight = Sight { told, ..sight(&view, now, clock.wall()) };
-        isolation::hide_leases(&mut sight.members, &primaries.borrow());
-        quorate_http::answer(asked, &port, &sight, &tally)
+        let mut snapshot =
+            NodeSnapshot { proxy_metrics, ..build_snapshot(&view, now, clock.wall()) };
+        isolation::hide_leases(&mut snapshot.members, &primaries.borrow());
+        quorate_http::handle_request(request, &port, &snapshot, &failovers)
     };
     let connections = quorate_net::http_connections(listener, identity).map_ok(|(peer, stream)| {
-        let encrypted = matches!(peer.way, Way::Encrypted { .. });
-        (Caller { address: peer.address, encrypted }, stream)
+        let encrypted = matches!(peer.transport, PeerTransport::Encrypted { .. });
+        (HttpCaller { address: peer.address, encrypted }, stream)
     });
-    quorate_http::serve(connections, answer, page, std::future::pending()).await;
+    quorate_http::serve(connections, handler, web_ui, std::future::pending()).await;
 }
 
-async fn bind(door: &Door, alarms: &NodeAlarms) -> Listener {
-    let address = door.listen.to_string();
-    let mut told = false;
+async fn bind_with_retry(endpoint: &ListenerConfig, alarms: &NodeAlarms) -> Listener {
+    let address = endpoint.listen.to_string();
+    let mut warned = false;
     loop {
         match quorate_net::bind(&address).await {
             Ok(listener) => return listener,
             Err(error) => {
-                if !std::mem::replace(&mut told, true) {
+                if !std::mem::replace(&mut warned, true) {
                     warn!(%error, "no health checks and no metrics yet: the port is tried again");
                 }
                 let text = format!("{error}; health checks and metrics are not answered there");
-                let alarm = Alarm::about(AlarmCode::PortTaken, address.clone(), text);
+                let alarm = Alarm::with_subject(AlarmCode::PortTaken, address.clone(), text);
                 // Raise no alarm for a default port that the operator did not configure.
                 alarms.set_about(
                     AlarmCode::PortTaken,
                     &address,
-                    Some(alarm).filter(|_| door.given),
+                    Some(alarm).filter(|_| endpoint.is_explicit),
                 );
             }
         }
-        tokio::time::sleep(BIND_AGAIN).await;
+        tokio::time::sleep(BIND_RETRY_INTERVAL).await;
     }
 }
 
 /// Builds the HTTP server's snapshot from the node's view.
-fn sight(view: &View, now: BootTime, wall: WallMillis) -> Sight {
+fn build_snapshot(view: &NodeView, now: BootTime, wall: WallMillis) -> NodeSnapshot {
     let is_controller = view.node_id != 0;
-    Sight {
+    NodeSnapshot {
         now,
-        written: view.now,
+        refreshed_at: view.now,
         wall,
         control_plane: view.control_plane.clone(),
         node: view.node.clone(),
         version: env!("CARGO_PKG_VERSION"),
         members: view.agent.as_ref().map(|agent| agent.members.clone()).unwrap_or_default(),
-        heard: view.agent.as_ref().and_then(|agent| agent.heard),
-        clusters: view.agent.as_ref().map(|agent| clusters(agent, now)).unwrap_or_default(),
-        agreed: is_controller.then(|| view.state.clone()),
-        raft: (view.generation > 0).then(|| raft(view)),
-        led: view.clusters.iter().map(|(name, seen)| (name.clone(), led(seen))).collect(),
-        closed: view.state.access.closed,
-        told: Vec::new(),
+        last_contact: view.agent.as_ref().and_then(|agent| agent.received_at),
+        clusters: view
+            .agent
+            .as_ref()
+            .map(|agent| cluster_snapshots(agent, now))
+            .unwrap_or_default(),
+        control_state: is_controller.then(|| view.state.clone()),
+        raft: (view.generation > 0).then(|| raft_snapshot(view)),
+        leader_status: view
+            .clusters
+            .iter()
+            .map(|(name, cluster_view)| (name.clone(), leader_cluster_status(cluster_view)))
+            .collect(),
+        api_closed: view.state.access.closed,
+        proxy_metrics: Vec::new(),
     }
 }
 
 /// Converts proxy reports to metric samples.
-fn told(proxies: &[v1::Proxy]) -> Vec<(&'static str, Vec<String>, u64)> {
+fn proxy_samples(proxies: &[v1::Proxy]) -> Vec<(&'static str, Vec<String>, u64)> {
     let mut all: BTreeMap<(&'static str, Vec<String>), u64> = BTreeMap::new();
     for proxy in proxies {
         for c in &proxy.clusters {
@@ -258,52 +280,56 @@ fn told(proxies: &[v1::Proxy]) -> Vec<(&'static str, Vec<String>, u64)> {
     all.into_iter().map(|((name, labels), value)| (name, labels, value)).collect()
 }
 
-fn clusters(agent: &AgentView, now: BootTime) -> BTreeMap<ClusterName, Cluster> {
-    let since = agent.heard.map_or(Duration::MAX, |heard| now.since(heard));
-    let told = &agent.told;
+fn cluster_snapshots(agent: &AgentView, now: BootTime) -> BTreeMap<ClusterName, ClusterSnapshot> {
+    let since = agent.received_at.map_or(Duration::MAX, |heard| now.since(heard));
+    let snapshot = &agent.snapshot;
     let cluster = |(name, state): (&ClusterName, &Arc<ClusterState>)| {
-        let presence = told.presence.get(name).into_iter().flatten();
-        let others = presence.map(|(member, known)| {
-            let silent = since.saturating_add(Duration::from_millis(known.silent_ms));
-            let silent = known.heard.then_some(silent);
-            (member.clone(), Other { position: known.position, received: known.received, silent })
+        let presence = snapshot.presence.get(name).into_iter().flatten();
+        let members = presence.map(|(member, status)| {
+            let report_age = since.saturating_add(Duration::from_millis(status.silent_ms));
+            let report_age = status.heard.then_some(report_age);
+            (
+                member.clone(),
+                MemberSnapshot { lsn: status.position, flush_lsn: status.received, report_age },
+            )
         });
-        (name.clone(), Cluster { state: state.clone(), others: others.collect() })
+        (name.clone(), ClusterSnapshot { state: state.clone(), members: members.collect() })
     };
-    told.clusters.iter().map(cluster).collect()
+    snapshot.clusters.iter().map(cluster).collect()
 }
 
-fn raft(view: &View) -> Raft {
+fn raft_snapshot(view: &NodeView) -> RaftSnapshot {
     let leadership = &view.leadership;
-    let voter = |c: &quorate_domain::view::Controller| Peer {
+    let voter = |c: &quorate_domain::view::ControllerInfo| VoterSnapshot {
         name: c.name.clone(),
-        answers: view.reachable.contains(&c.id),
-        contact: c.last_contact,
+        reachable: view.reachable.contains(&c.id),
+        contact_age: c.last_contact,
         lag_entries: c.lag_entries,
     };
-    Raft {
+    RaftSnapshot {
         term: leadership.term,
         applied: view.index,
-        leads: leadership.is_leader && leadership.established,
+        is_leader: leadership.is_leader && leadership.established,
         has_leader: leadership.is_leader || leadership.leader.is_some(),
-        append: view.append_latency,
-        commit: Some(view.commit_latency).filter(|took| !took.is_zero()),
+        append_latency: view.append_latency,
+        commit_latency: Some(view.commit_latency).filter(|latency| !latency.is_zero()),
         voters: view.controllers.iter().map(voter).collect(),
     }
 }
 
-fn led(seen: &ClusterView) -> Led {
-    let epoch = seen.observations.epoch_seen.map(|(epoch, _)| epoch);
-    let streaming = seen.observations.members.values().find_map(|o| match &o.report.condition {
-        Condition::Primary(view) if Some(view.epoch) == epoch => {
-            Some(view.standbys.values().filter(|standby| standby.streaming).count())
-        }
-        _ => None,
-    });
-    Led {
+fn leader_cluster_status(cluster_view: &ClusterView) -> LeaderClusterStatus {
+    let epoch = cluster_view.observations.epoch_seen.map(|(epoch, _)| epoch);
+    let streaming =
+        cluster_view.observations.members.values().find_map(|o| match &o.report.condition {
+            MemberCondition::Primary(view) if Some(view.epoch) == epoch => {
+                Some(view.standbys.values().filter(|standby| standby.streaming).count())
+            }
+            _ => None,
+        });
+    LeaderClusterStatus {
         streaming: streaming.unwrap_or(0),
-        lease_age: seen.lease_age,
-        backups: Coverage::of_members(&seen.observations),
+        lease_age: cluster_view.lease_age,
+        backups: BackupCoverage::from_observations(&cluster_view.observations),
     }
 }
 
@@ -317,17 +343,17 @@ mod tests {
     fn each_member_of_several_has_a_port_of_its_own() {
         let file = std::path::Path::new("/etc/quorate/hanode.toml");
         let text = include_str!("../../cluster-configs/three-node.toml");
-        let one = doors(&Config::parse(text, file).unwrap());
+        let one = listener_configs(&Config::parse(text, file).unwrap());
         let [only] = one.as_slice() else { panic!("one port") };
         assert_eq!(only.listen.port(), 8008);
-        assert!(only.port.of_node && only.port.member.is_some() && !only.given);
+        assert!(only.port.is_node_port && only.port.member.is_some() && !only.is_explicit);
 
         let second = "[[member]]\ncluster = \"main\"\nname = \"z\"\naddress = \"10.0.0.1:5433\"\n\
                       data_dir = \"/srv/z\"\nhttp_listen = \"10.0.0.1:8009\"\n";
-        let two = doors(&Config::parse(&format!("{text}\n{second}"), file).unwrap());
+        let two = listener_configs(&Config::parse(&format!("{text}\n{second}"), file).unwrap());
         let [node, own] = two.as_slice() else { panic!("two ports") };
-        assert!(node.port.member.is_none() && node.port.elsewhere.len() == 2);
-        assert!(node.port.elsewhere[1].contains("10.0.0.1:8009"));
-        assert!(own.port.member.as_ref().unwrap().1.as_str() == "z" && !own.port.of_node);
+        assert!(node.port.member.is_none() && node.port.member_ports.len() == 2);
+        assert!(node.port.member_ports[1].contains("10.0.0.1:8009"));
+        assert!(own.port.member.as_ref().unwrap().1.as_str() == "z" && !own.port.is_node_port);
     }
 }

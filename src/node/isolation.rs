@@ -11,15 +11,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_ok};
-use quorate_agent::Snapshot;
+use quorate_agent::AgentSnapshot;
 use quorate_config::{Config, Role};
-use quorate_domain::candidate::may_be_early;
-use quorate_domain::lease::{HolderLease, Timing};
-use quorate_domain::lookout::ANSWER_MAX;
-use quorate_domain::observation::Condition;
-use quorate_domain::own::Own;
+use quorate_domain::candidate::allows_early_failover;
+use quorate_domain::lease::{HolderLease, LeaseTiming};
+use quorate_domain::lookout::PROBE_TIMEOUT;
+use quorate_domain::observation::MemberCondition;
+use quorate_domain::own::LocalMember;
 use quorate_host::clock::boot_now;
-use quorate_proxy::daemon::isolation::{Contact, Report, SOCKET};
+use quorate_proxy::daemon::isolation::{IsolationReport, PrimaryContact, SOCKET};
 use quorate_types::{BootTime, ClusterName, Epoch};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{UnixListener, UnixStream};
@@ -27,27 +27,27 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::view::Shown;
+use crate::view::AgentAccessors;
 
 /// A renewal is overdue this long after it was to be sent. A second probe follows the first after the same time, in
 /// case a packet is lost.
-const SLACK: Duration = Duration::from_millis(25);
+const RENEWAL_GRACE: Duration = Duration::from_millis(25);
 /// Interval between checks while a renewal is overdue, or a primary has no lease yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a new daemon checks at [`POLL_INTERVAL`]. It may take over a running primary, and cannot detect a cut
 /// before it has reached the standbys once.
-const STARTUP: Duration = Duration::from_secs(5);
+const STARTUP_PERIOD: Duration = Duration::from_secs(5);
 /// Longest interval between checks.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between probes of a streaming standby whose port has never answered.
 const BASELINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The isolation status of each primary on this node.
-pub(super) type Primaries = BTreeMap<ClusterName, (Epoch, Status)>;
+pub(super) type Primaries = BTreeMap<ClusterName, (Epoch, IsolationStatus)>;
 
-/// [`Contact`], with absolute times.
+/// [`PrimaryContact`], with absolute times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Status {
+pub(super) enum IsolationStatus {
     Exclusive,
     Connected { valid_until: BootTime, lease_end: BootTime },
     CutOff,
@@ -55,43 +55,46 @@ pub(super) enum Status {
 
 /// The agent's state of a primary that holds a lease.
 #[derive(Debug, Clone)]
-struct Primary {
+struct LeasedPrimary {
     cluster: ClusterName,
     lease: HolderLease,
-    timing: Timing,
+    timing: LeaseTiming,
     /// Whether the primary can be replaced before its lease expires.
     is_replaceable: bool,
     /// Number of standbys that must acknowledge a commit.
     write_quorum: usize,
-    standbys: Vec<Standby>,
+    standbys: Vec<SyncStandby>,
 }
 
 /// A synchronous standby.
 #[derive(Debug, Clone)]
-struct Standby {
+struct SyncStandby {
     /// Address of the daemon on the standby's node.
     address: Option<String>,
     /// `None` while the primary's PostgreSQL does not respond.
     is_streaming: Option<bool>,
 }
 
-impl Primary {
-    fn of(own: &Own, agreed: &Snapshot) -> Option<Self> {
-        let (lease, state) = (own.lease?, agreed.clusters.get(&own.cluster)?);
-        let (Condition::Primary(view), Some(sync)) = (&own.report.condition, state.current_sync())
+impl LeasedPrimary {
+    fn from_member(local: &LocalMember, snapshot: &AgentSnapshot) -> Option<Self> {
+        let (lease, state) = (local.lease?, snapshot.clusters.get(&local.cluster)?);
+        let (MemberCondition::Primary(view), Some(sync)) =
+            (&local.report.condition, state.current_sync())
         else {
             return None;
         };
-        let standby = |name| Standby {
+        let standby = |name| SyncStandby {
             address: state.members.get(name).and_then(|member| member.agent_address.clone()),
-            is_streaming: own.answers.then(|| view.standbys.get(name).is_some_and(|s| s.streaming)),
+            is_streaming: local
+                .responsive
+                .then(|| view.standbys.get(name).is_some_and(|s| s.streaming)),
         };
         Some(Self {
-            cluster: own.cluster.clone(),
+            cluster: local.cluster.clone(),
             lease,
             timing: state.spec.timing,
             // Under failsafe all peers have promised to take no part in a failover until the lease ends.
-            is_replaceable: may_be_early(state) && sync.w > 0 && !view.failsafe,
+            is_replaceable: allows_early_failover(state) && sync.w > 0 && !view.failsafe,
             write_quorum: sync.w as usize,
             standbys: sync.members.iter().map(standby).collect(),
         })
@@ -102,13 +105,13 @@ impl Primary {
     }
 
     fn overdue_at(&self) -> BootTime {
-        self.after_renewal(self.timing.renew() + SLACK)
+        self.after_renewal(self.timing.renew_interval() + RENEWAL_GRACE)
     }
 }
 
 /// Probe results for one primary.
 #[derive(Debug, Default)]
-struct Monitor {
+struct IsolationMonitor {
     /// The lease that `unreachable` and `is_cut_off` apply to.
     lease: Option<HolderLease>,
     unreachable: BTreeSet<String>,
@@ -118,18 +121,18 @@ struct Monitor {
     next_baseline: BootTime,
 }
 
-impl Monitor {
-    fn status(&mut self, primary: &Primary, now: BootTime) -> Status {
+impl IsolationMonitor {
+    fn status(&mut self, primary: &LeasedPrimary, now: BootTime) -> IsolationStatus {
         // Only a longer lease proves that the epoch is still open: reachable standbys may follow another primary.
         if self.lease.replace(primary.lease) != Some(primary.lease) {
             (self.unreachable, self.is_cut_off) = (BTreeSet::new(), false);
         }
         if !primary.is_replaceable {
-            return Status::Exclusive;
+            return IsolationStatus::Exclusive;
         }
         let timing = &primary.timing;
-        let suspected_at = primary.after_renewal(timing.suspect());
-        let is_lost = |standby: &&Standby| {
+        let suspected_at = primary.after_renewal(timing.suspect_timeout());
+        let is_lost = |standby: &&SyncStandby| {
             let has_stopped = standby.is_streaming == Some(false);
             let is_unreachable = standby.address.as_ref().is_some_and(|address| {
                 self.unreachable.contains(address)
@@ -139,26 +142,26 @@ impl Monitor {
             is_unreachable || (has_stopped && now >= suspected_at)
         };
         let following = primary.standbys.len() - primary.standbys.iter().filter(is_lost).count();
-        self.is_cut_off |=
-            following < primary.write_quorum && now >= primary.after_renewal(timing.missed());
+        self.is_cut_off |= following < primary.write_quorum
+            && now >= primary.after_renewal(timing.overdue_timeout());
         if self.is_cut_off {
-            return Status::CutOff;
+            return IsolationStatus::CutOff;
         }
-        let valid_until = suspected_at.max(now.plus(timing.missed()));
-        Status::Connected { valid_until, lease_end: primary.lease.kill_at }
+        let valid_until = suspected_at.max(now.plus(timing.overdue_timeout()));
+        IsolationStatus::Connected { valid_until, lease_end: primary.lease.kill_at }
     }
 
     /// The addresses to probe now. A healthy primary probes each standby once.
-    fn targets(&mut self, primary: &Primary, now: BootTime) -> Vec<String> {
+    fn targets(&mut self, primary: &LeasedPrimary, now: BootTime) -> Vec<String> {
         if !primary.is_replaceable || self.is_cut_off {
             return Vec::new();
         }
         let is_overdue = now >= primary.overdue_at();
-        let is_due = |standby: &Standby, address: &String| {
+        let is_due = |standby: &SyncStandby, address: &String| {
             let is_new = standby.is_streaming == Some(true) && !self.ever_reached.contains(address);
             is_overdue || (is_new && now >= self.next_baseline)
         };
-        let due = |standby: &Standby| standby.address.clone().filter(|a| is_due(standby, a));
+        let due = |standby: &SyncStandby| standby.address.clone().filter(|a| is_due(standby, a));
         primary.standbys.iter().filter_map(due).collect()
     }
 
@@ -181,7 +184,8 @@ async fn is_reachable(address: &str) -> bool {
     let probe = |delay| {
         Box::pin(async move {
             sleep(delay).await;
-            match quorate_net::knock(address, ANSWER_MAX).await.map_err(|error| error.kind()) {
+            match quorate_net::probe_tcp(address, PROBE_TIMEOUT).await.map_err(|error| error.kind())
+            {
                 Err(
                     ErrorKind::TimedOut | ErrorKind::NetworkUnreachable | ErrorKind::NetworkDown,
                 ) => Err(()),
@@ -189,11 +193,11 @@ async fn is_reachable(address: &str) -> bool {
             }
         })
     };
-    select_ok([probe(Duration::ZERO), probe(SLACK)]).await.is_ok()
+    select_ok([probe(Duration::ZERO), probe(RENEWAL_GRACE)]).await.is_ok()
 }
 
 /// Starts monitoring, and reporting if the node has a proxy.
-pub(super) fn start(config: &Config, agent: Option<Shown>) -> watch::Receiver<Primaries> {
+pub(super) fn start(config: &Config, agent: Option<AgentAccessors>) -> watch::Receiver<Primaries> {
     let (sender, primaries) = watch::channel(Primaries::new());
     if let Some(agent) = agent {
         tokio::spawn(monitor(agent, sender));
@@ -204,16 +208,17 @@ pub(super) fn start(config: &Config, agent: Option<Shown>) -> watch::Receiver<Pr
     primaries
 }
 
-async fn monitor(agent: Shown, published: watch::Sender<Primaries>) {
-    let mut monitors: BTreeMap<ClusterName, Monitor> = BTreeMap::new();
+async fn monitor(agent: AgentAccessors, published: watch::Sender<Primaries>) {
+    let mut monitors: BTreeMap<ClusterName, IsolationMonitor> = BTreeMap::new();
     let mut has_probed = false;
     let started = boot_now();
     loop {
-        let (members, agreed, now) = ((agent.own)(), agent.told.get(), boot_now());
-        let primaries: Vec<_> = members.iter().filter_map(|m| Primary::of(m, &agreed)).collect();
+        let (members, snapshot, now) = ((agent.local_members)(), agent.snapshot.get(), boot_now());
+        let primaries: Vec<_> =
+            members.iter().filter_map(|m| LeasedPrimary::from_member(m, &snapshot)).collect();
         let (mut statuses, mut probes) = (Primaries::new(), Vec::new());
-        let awaits_lease = primaries.is_empty() && (agent.leads)();
-        let is_starting = now.since(started) < STARTUP;
+        let awaits_lease = primaries.is_empty() && (agent.has_primary)();
+        let is_starting = now.since(started) < STARTUP_PERIOD;
         let mut pause = if awaits_lease || is_starting { POLL_INTERVAL } else { IDLE_INTERVAL };
         for primary in &primaries {
             let monitor = monitors.entry(primary.cluster.clone()).or_default();
@@ -225,7 +230,7 @@ async fn monitor(agent: Shown, published: watch::Sender<Primaries>) {
                 let until_overdue = primary.overdue_at().since(now);
                 pause =
                     pause.min(if until_overdue.is_zero() { POLL_INTERVAL } else { until_overdue });
-                if now >= primary.after_renewal(primary.timing.missed()) {
+                if now >= primary.after_renewal(primary.timing.overdue_timeout()) {
                     (agent.observe)(&primary.cluster);
                 }
             }
@@ -245,10 +250,10 @@ async fn monitor(agent: Shown, published: watch::Sender<Primaries>) {
 }
 
 fn publish(published: &watch::Sender<Primaries>, statuses: Primaries) {
-    published.send_if_modified(|known| {
+    published.send_if_modified(|current| {
         for (cluster, (epoch, status)) in &statuses {
-            let was_cut_off = known.get(cluster) == Some(&(*epoch, Status::CutOff));
-            match (was_cut_off, *status == Status::CutOff) {
+            let was_cut_off = current.get(cluster) == Some(&(*epoch, IsolationStatus::CutOff));
+            match (was_cut_off, *status == IsolationStatus::CutOff) {
                 (false, true) => warn!(
                     %cluster, %epoch,
                     "the primary is cut off from its controllers and standbys; the proxy holds its clients"
@@ -257,7 +262,7 @@ fn publish(published: &watch::Sender<Primaries>, statuses: Primaries) {
                 _ => {}
             }
         }
-        std::mem::replace(known, statuses) != *known
+        std::mem::replace(current, statuses) != *current
     });
 }
 
@@ -282,16 +287,21 @@ async fn serve(socket: PathBuf, primaries: watch::Receiver<Primaries>) {
 async fn report(mut proxy: UnixStream, mut primaries: watch::Receiver<Primaries>) {
     loop {
         let now = boot_now();
-        let line = |(cluster, (epoch, status)): (&ClusterName, &(Epoch, Status))| {
+        let line = |(cluster, (epoch, status)): (&ClusterName, &(Epoch, IsolationStatus))| {
             let contact = match *status {
-                Status::Exclusive => Contact::Exclusive,
-                Status::Connected { valid_until, lease_end } => Contact::Connected {
-                    valid_for: valid_until.since(now),
-                    lease_left: lease_end.since(now),
-                },
-                Status::CutOff => Contact::CutOff,
+                IsolationStatus::Exclusive => PrimaryContact::Exclusive,
+                IsolationStatus::Connected { valid_until, lease_end } => {
+                    PrimaryContact::Connected {
+                        valid_for: valid_until.since(now),
+                        lease_left: lease_end.since(now),
+                    }
+                }
+                IsolationStatus::CutOff => PrimaryContact::CutOff,
             };
-            format!("{}\n", Report { cluster: cluster.to_string(), epoch: epoch.0, contact })
+            format!(
+                "{}\n",
+                IsolationReport { cluster: cluster.to_string(), epoch: epoch.0, contact }
+            )
         };
         let lines: String = primaries.borrow_and_update().iter().map(line).collect();
         if proxy.write_all(lines.as_bytes()).await.is_err() {
@@ -306,10 +316,12 @@ async fn report(mut proxy: UnixStream, mut primaries: watch::Receiver<Primaries>
 }
 
 /// Makes cut-off primaries fail the health checks of a primary, as they will once their lease has ended.
-pub(super) fn hide_leases(members: &mut Arc<Vec<Own>>, primaries: &Primaries) {
-    for (cluster, _) in primaries.iter().filter(|(_, (_, status))| *status == Status::CutOff) {
+pub(super) fn hide_leases(members: &mut Arc<Vec<LocalMember>>, primaries: &Primaries) {
+    for (cluster, _) in
+        primaries.iter().filter(|(_, (_, status))| *status == IsolationStatus::CutOff)
+    {
         let members = Arc::make_mut(members).iter_mut();
-        members.filter(|own| own.cluster == *cluster).for_each(|own| own.lease = None);
+        members.filter(|local| local.cluster == *cluster).for_each(|local| local.lease = None);
     }
 }
 
@@ -322,10 +334,10 @@ mod tests {
     }
 
     /// A primary whose last acknowledged renewal was sent at `sent`, with the standbys `b` and `c`.
-    fn primary(sent: u64, is_streaming: Option<bool>) -> Primary {
-        let timing = Timing::default();
-        let standby = |name: &str| Standby { address: Some(name.to_owned()), is_streaming };
-        Primary {
+    fn primary(sent: u64, is_streaming: Option<bool>) -> LeasedPrimary {
+        let timing = LeaseTiming::default();
+        let standby = |name: &str| SyncStandby { address: Some(name.to_owned()), is_streaming };
+        LeasedPrimary {
             cluster: "main".parse().unwrap(),
             lease: HolderLease::from_renewal(Epoch(1), at(sent), &timing),
             timing,
@@ -336,22 +348,27 @@ mod tests {
     }
 
     /// Probes as the monitor does, and returns whether the primary is cut off then.
-    fn check(monitor: &mut Monitor, primary: &Primary, ms: u64, reachable: &str) -> bool {
+    fn check(
+        monitor: &mut IsolationMonitor,
+        primary: &LeasedPrimary,
+        ms: u64,
+        reachable: &str,
+    ) -> bool {
         monitor.status(primary, at(ms));
         for address in monitor.targets(primary, at(ms)) {
             let is_reachable = reachable.contains(&address);
             monitor.record(address, is_reachable, at(ms));
         }
-        monitor.status(primary, at(ms)) == Status::CutOff
+        monitor.status(primary, at(ms)) == IsolationStatus::CutOff
     }
 
     #[test]
     fn a_primary_is_cut_off_without_renewals_and_without_a_quorum_of_standbys() {
-        let (mut monitor, streaming) = (Monitor::default(), primary(0, Some(true)));
+        let (mut monitor, streaming) = (IsolationMonitor::default(), primary(0, Some(true)));
         assert!(!check(&mut monitor, &streaming, 10, "bc"));
         assert!(monitor.targets(&streaming, at(500)).is_empty());
         assert!(!check(&mut monitor, &streaming, 700, ""));
-        assert!(!check(&mut Monitor::default(), &streaming, 2600, "b"));
+        assert!(!check(&mut IsolationMonitor::default(), &streaming, 2600, "b"));
         assert!(check(&mut monitor, &streaming, 750, ""));
         // The standbys may follow another primary by now.
         assert!(check(&mut monitor, &streaming, 1000, "bc"));
@@ -360,17 +377,17 @@ mod tests {
 
     #[test]
     fn a_port_that_never_answered_counts_only_if_its_standby_does_not_stream() {
-        assert!(!check(&mut Monitor::default(), &primary(0, Some(true)), 2600, ""));
-        assert!(check(&mut Monitor::default(), &primary(0, Some(false)), 800, ""));
+        assert!(!check(&mut IsolationMonitor::default(), &primary(0, Some(true)), 2600, ""));
+        assert!(check(&mut IsolationMonitor::default(), &primary(0, Some(false)), 800, ""));
     }
 
     #[test]
     fn reachable_standbys_that_stop_streaming_count_once_the_primary_is_suspected() {
-        let (mut monitor, sealed) = (Monitor::default(), primary(0, Some(false)));
+        let (mut monitor, sealed) = (IsolationMonitor::default(), primary(0, Some(false)));
         assert!(!check(&mut monitor, &sealed, 2100, "bc"));
         assert!(!check(&mut monitor, &primary(0, None), 2200, "bc"));
         assert!(check(&mut monitor, &sealed, 2200, "bc"));
-        let exclusive = Primary { is_replaceable: false, ..sealed };
-        assert!(!check(&mut Monitor::default(), &exclusive, 2600, ""));
+        let exclusive = LeasedPrimary { is_replaceable: false, ..sealed };
+        assert!(!check(&mut IsolationMonitor::default(), &exclusive, 2600, ""));
     }
 }

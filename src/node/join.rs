@@ -6,20 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use quorate_agent_rpc::Failure;
+use quorate_agent_rpc::RpcFailure;
 use quorate_agent_rpc::wire::{PollRequest, TransportError};
-use quorate_config::{Config, JoinFile, JoinPlaces, Secret};
+use quorate_config::{Config, JoinFile, JoinOptions, Secret};
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_host::small_file;
-use quorate_net::Identity;
+use quorate_net::NodeIdentity;
 use quorate_pb::v1;
 
 use crate::dial_options;
 
 /// Total time allowed for reaching a controller.
-const GREET_MAX: Duration = Duration::from_secs(15);
-const GREET_DEADLINE: Duration = Duration::from_secs(1);
-const GREET_PAUSE: Duration = Duration::from_millis(200);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// An error that prevents a node from joining. Nothing was written unless the message says so.
 #[derive(Debug, thiserror::Error)]
@@ -36,11 +36,11 @@ pub enum Error {
     #[error("what would be written is no valid configuration; nothing was written: {0}")]
     Config(#[from] quorate_config::Error),
     /// A different configuration or secret already exists.
-    #[error("{path} is there already, with another content: {mend}")]
-    There {
+    #[error("{path} is there already, with another content: {hint}")]
+    AlreadyExists {
         path: PathBuf,
         /// Suggested fix.
-        mend: &'static str,
+        hint: &'static str,
     },
     /// The data directory already has a Raft store of another identity.
     #[error(
@@ -53,15 +53,15 @@ pub enum Error {
     File { path: PathBuf, source: io::Error },
     /// The controllers reject the secret or the name.
     #[error(
-        "controller {address} refuses this join file: {why}. It may be of another control plane, or \
+        "controller {address} refuses this join file: {reason}. It may be of another control plane, or \
          its secret may not be the one of the secret file there. Nothing was written"
     )]
-    Refused { address: String, why: String },
+    Refused { address: String, reason: String },
     #[error("no controller of the join file can be reached: {0}. Nothing was written")]
     Unreachable(String),
     /// The controllers did not return the secret.
     #[error("the secret of the control plane was not had: {0}. Nothing was written")]
-    Asked(quorate_client::Error),
+    FetchSecret(quorate_client::Error),
     /// The name or the secret is not valid as a credential.
     #[error(transparent)]
     Net(#[from] quorate_net::Error),
@@ -73,59 +73,62 @@ pub enum Error {
 ///
 /// # Errors
 /// See [`Error`].
-pub async fn join(file: &Path, places: &JoinPlaces) -> Result<Config, Error> {
+pub async fn join(file: &Path, paths: &JoinOptions) -> Result<Config, Error> {
     let join = JoinFile::load(file)?;
-    let text = join.config_text(places);
-    let config = Config::parse(&text, &places.config)?;
-    let there = read(&places.config)?;
-    if there.as_deref() == Some(text.as_str()) {
+    let text = join.config_text(paths);
+    let config = Config::parse(&text, &paths.config)?;
+    let existing = read(&paths.config)?;
+    if existing.as_deref() == Some(text.as_str()) {
         return Ok(config);
     }
-    if there.is_some() {
-        let mend = "move it away, or choose another place with --config";
-        return Err(Error::There { path: places.config.clone(), mend });
+    if existing.is_some() {
+        let hint = "move it away, or choose another place with --config";
+        return Err(Error::AlreadyExists { path: paths.config.clone(), hint });
     }
-    let other = || {
-        let mend = "it is the secret of another control plane; choose another place with \
+    let secret_conflict = || {
+        let hint = "it is the secret of another control plane; choose another place with \
                     --secret-file";
-        Error::There { path: places.secret.clone(), mend }
+        Error::AlreadyExists { path: paths.secret.clone(), hint }
     };
-    let known = read(&places.secret)?;
-    let is_other =
-        |given: &String| known.as_ref().is_some_and(|known| known.trim() != given.trim());
+    let saved_secret = read(&paths.secret)?;
+    let is_other = |given: &String| {
+        saved_secret.as_ref().is_some_and(|saved_secret| saved_secret.trim() != given.trim())
+    };
     if join.secret.as_ref().is_some_and(is_other) {
-        return Err(other());
+        return Err(secret_conflict());
     }
     if BootClock.wall().0 > join.expires_unix_ms {
         return Err(Error::Expired { name: join.node.name });
     }
-    let store = places.data_dir.join("raft");
+    let store = paths.data_dir.join("raft");
     if fs::read_dir(&store).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Error::Store { path: store });
     }
     // Reuse a secret written by an earlier attempt, because the token may already be spent.
-    let keep = |secret: &str| write(&places.secret, &format!("{}\n", secret.trim()), 0o600);
-    match (join.secret.clone().or(known.clone()), known.is_some()) {
-        (Some(secret), there) => match greet(&join, &secret).await {
-            Err(Error::Refused { .. }) if there => return Err(other()),
-            greeted => greeted.and_then(|()| if there { Ok(()) } else { keep(&secret) })?,
+    let save_secret = |secret: &str| write(&paths.secret, &format!("{}\n", secret.trim()), 0o600);
+    match (join.secret.clone().or(saved_secret.clone()), saved_secret.is_some()) {
+        (Some(secret), existing) => match verify_secret(&join, &secret).await {
+            Err(Error::Refused { .. }) if existing => return Err(secret_conflict()),
+            verified => {
+                verified.and_then(|()| if existing { Ok(()) } else { save_secret(&secret) })?
+            }
         },
         (None, _) => {
             // The secret is handed out only once, so first check that it can be saved.
-            let probe = places.secret.with_extension("probe");
+            let probe = paths.secret.with_extension("probe");
             write(&probe, "", 0o600)?;
             fs::remove_file(&probe).map_err(|source| Error::File { path: probe, source })?;
-            keep(&ask(&join).await?)?;
+            save_secret(&fetch_secret(&join).await?)?;
         }
     }
-    write(&places.config, &text, 0o644)?;
+    write(&paths.config, &text, 0o644)?;
     Ok(config)
 }
 
 /// Exchanges the join file's token for the secret.
-async fn ask(join: &JoinFile) -> Result<String, Error> {
+async fn fetch_secret(join: &JoinFile) -> Result<String, Error> {
     let addresses: Vec<String> = join.controller.iter().map(|c| c.address.clone()).collect();
-    let holder =
+    let credentials =
         quorate_client::Holder::without_key(join.authority.as_deref().unwrap_or_default())?;
     let mut claim = [0; 16];
     getrandom::fill(&mut claim).map_err(|e| Error::Unreachable(e.to_string()))?;
@@ -134,12 +137,13 @@ async fn ask(join: &JoinFile) -> Result<String, Error> {
         token: join.token.clone().unwrap_or_default(),
         claim: claim.iter().map(|b| format!("{b:02x}")).collect(),
     };
-    let client = quorate_client::Client::new(&addresses, GREET_MAX).map_err(Error::Asked)?;
+    let client =
+        quorate_client::Client::new(&addresses, JOIN_TIMEOUT).map_err(Error::FetchSecret)?;
     // Retrying is safe: only the first claimant of the token gets the secret.
     let call =
         |mut c: quorate_client::Connection, request| async move { c.join_node(request).await };
-    let answer = client.holding(Some(holder)).ask(true, &request, call).await;
-    answer.map(|answer| answer.secret).map_err(Error::Asked)
+    let response = client.holding(Some(credentials)).ask(true, &request, call).await;
+    response.map(|response| response.secret).map_err(Error::FetchSecret)
 }
 
 fn read(path: &Path) -> Result<Option<String>, Error> {
@@ -154,15 +158,15 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
 }
 
 /// Retries until a controller accepts or rejects the secret.
-async fn greet(join: &JoinFile, secret: &str) -> Result<(), Error> {
+async fn verify_secret(join: &JoinFile, secret: &str) -> Result<(), Error> {
     let identity = match Secret::new(secret) {
         Some(secret) => crate::identity(&join.control_plane, &join.node.name, &secret)?,
         // Not a valid secret. The empty token produces the error.
-        None => Identity::new(&join.control_plane, "")?,
+        None => NodeIdentity::new(&join.control_plane, "")?,
     };
     let transport = crate::rpc::agent_client::GrpcTransport::new(identity, dial_options());
     let addresses = join.controller.iter().map(|c| c.address.clone()).collect();
-    let client = quorate_agent_rpc::Client::new(Arc::new(transport), addresses);
+    let client = quorate_agent_rpc::RpcClient::new(Arc::new(transport), addresses);
     let request = PollRequest {
         clusters: Vec::new(),
         known_index: 0,
@@ -170,18 +174,18 @@ async fn greet(join: &JoinFile, secret: &str) -> Result<(), Error> {
         wait_ms: 0,
         generation: quorate_domain::generation::Generation::FIRST,
     };
-    let end = tokio::time::Instant::now() + GREET_MAX;
+    let deadline = tokio::time::Instant::now() + JOIN_TIMEOUT;
     loop {
-        match client.poll(&request, GREET_DEADLINE).await {
+        match client.poll(&request, ATTEMPT_TIMEOUT).await {
             // A controller that is not the leader has still authenticated this node.
-            Ok(_) | Err(Failure::Session { .. }) => return Ok(()),
-            Err(Failure::Transport { address, error: TransportError::Refused(why) }) => {
-                return Err(Error::Refused { address, why });
+            Ok(_) | Err(RpcFailure::Remote { .. }) => return Ok(()),
+            Err(RpcFailure::Transport { address, error: TransportError::Refused(reason) }) => {
+                return Err(Error::Refused { address, reason });
             }
-            Err(failure) if tokio::time::Instant::now() >= end => {
+            Err(failure) if tokio::time::Instant::now() >= deadline => {
                 return Err(Error::Unreachable(failure.to_string()));
             }
-            Err(_) => tokio::time::sleep(GREET_PAUSE).await,
+            Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
         }
     }
 }

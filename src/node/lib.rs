@@ -38,16 +38,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_agent::Member;
+use quorate_agent::ManagedMember;
 use quorate_config::{Config, Role};
 use quorate_domain::alarm::Alarm;
 use quorate_driver::{Keyring, PgDatabase, Settings};
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_host::resolver;
 use quorate_host::runtime::BootRuntime;
-use quorate_host::service_manager::{Kept, ServiceManager};
-use quorate_net::{DialOptions, Identity};
-use quorate_raft::Handle;
+use quorate_host::service_manager::{ServiceManager, StoredFds};
+use quorate_net::{DialOptions, NodeIdentity};
+use quorate_raft::RaftHandle;
 use quorate_store::rescue;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
@@ -55,27 +55,27 @@ use tracing::{error, info, warn};
 
 use crate::telemetry::{Journal, JournalFile};
 use alarms::NodeAlarms;
-use logs::Logs;
-use looks::Looks;
-use machine::Machine;
-use quorate_config::Secrets;
-use server::Fronts;
-use source::NodeSource;
+use logs::NodeLogs;
+use looks::BlockingPool;
+use machine::HostDiagnostics;
+use quorate_config::NodeSecrets;
+use server::ControllerSlots;
+use source::DaemonSource;
 
-type Raft = Handle<BootRuntime>;
+type Raft = RaftHandle<BootRuntime>;
 
 /// Maximum time that proxies get to drain before a switchover. Slightly longer than the largest
 /// `drain_ms`.
-const NOTICE: Duration = Duration::from_secs(61);
+const PROXY_DRAIN_TIMEOUT: Duration = Duration::from_secs(61);
 /// Time without any progress after which PostgreSQL is considered hung.
-const HUNG_AFTER: Duration = Duration::from_secs(10);
+const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a clean shutdown of the controller, and likewise of the proxy.
-const FAREWELL: Duration = Duration::from_secs(6);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 /// Minimum time that the agent keeps running after the node's controller has failed. A controller
 /// that fails at every start would otherwise take the agent down every second.
-const REPRIEVE: Duration = Duration::from_secs(10);
+const CONTROLLER_FAILURE_GRACE: Duration = Duration::from_secs(10);
 /// Interval between checks of whether a local member is primary.
-const LEADS_POLL: Duration = Duration::from_millis(500);
+const PRIMARY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for connecting to another node.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -83,11 +83,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The configuration does not fit this machine.
-    #[error("{file}: this machine does not fit the configuration:{}", list(problems))]
-    Machine { file: String, problems: Vec<quorate_config::Problem> },
+    #[error("{file}: this machine does not fit the configuration:{}", format_problems(problems))]
+    Machine { file: String, problems: Vec<quorate_config::ConfigProblem> },
     /// The shared secret cannot be used.
     #[error("{file}: {problem}")]
-    Secret { file: String, problem: quorate_config::Problem },
+    Secret { file: String, problem: quorate_config::ConfigProblem },
     /// A directory or a file of the node cannot be used.
     #[error("{path}: {source}")]
     Path { path: PathBuf, source: std::io::Error },
@@ -125,7 +125,7 @@ pub enum Error {
     Agent,
 }
 
-fn list(problems: &[quorate_config::Problem]) -> String {
+fn format_problems(problems: &[quorate_config::ConfigProblem]) -> String {
     problems.iter().map(|p| format!("\n  {p}")).collect()
 }
 
@@ -133,7 +133,7 @@ impl Error {
     /// Checks whether the controller may recover within this process. A failed store can be
     /// reopened once the disk works again. A rejection by the Raft group or the configuration is
     /// not transient.
-    fn may_pass(&self) -> bool {
+    fn is_transient(&self) -> bool {
         match self {
             Error::Store(_) | Error::Core(_) | Error::Path { .. } => true,
             Error::Raft(error) => {
@@ -148,7 +148,7 @@ impl Error {
 
     /// Checks whether the store can never participate again, because the operator retired it or a
     /// newer generation of the control plane exists.
-    fn is_for_good(&self) -> bool {
+    fn is_permanent(&self) -> bool {
         use quorate_raft::{FatalReason, IdentityError, StartError};
         matches!(
             self,
@@ -172,7 +172,7 @@ impl Error {
     }
 
     /// Checks whether the store is corrupt.
-    fn is_damage(&self) -> bool {
+    fn is_corruption(&self) -> bool {
         matches!(
             self,
             Error::Store(quorate_raft::kv::Error::Corrupt { .. })
@@ -185,7 +185,7 @@ impl Error {
 
 /// The requested kind of shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ending {
+enum ShutdownMode {
     /// PostgreSQL keeps running under its guard, for an upgrade or a daemon restart.
     LeaveRunning,
     /// PostgreSQL is stopped too.
@@ -195,7 +195,7 @@ enum Ending {
 /// Runs the node until it is asked to shut down. `journal` holds its recent log lines.
 pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     // Take the inherited descriptors before a child process could inherit them too.
-    let kept = Kept::from_env();
+    let inherited_fds = StoredFds::from_env();
     let file = config.file.display().to_string();
     // A core dump of this process would hold the secret, passwords and keys.
     if let Err(error) = fs::write(quorate_guard::DUMP_FILTER, "0") {
@@ -206,13 +206,13 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     }
     prepare_directories(&config)?;
     // Cached addresses keep working during a DNS outage.
-    resolver::keep(&config.node.data_dir);
+    resolver::enable_persistence(&config.node.data_dir);
     let problems = quorate_config::check_machine(&config);
     if !problems.is_empty() {
         return Err(Error::Machine { file, problems });
     }
-    let secrets =
-        Secrets::load(&config).map_err(|problem| Error::Secret { file: file.clone(), problem })?;
+    let secrets = NodeSecrets::load(&config)
+        .map_err(|problem| Error::Secret { file: file.clone(), problem })?;
     let identity = secret::identity(&secrets, config.node.name.as_str())?;
     // Install the handler before locking, because `hanode stop` signals the lock's holder. Without
     // a handler, SIGINT would kill the daemon and leave PostgreSQL to be killed instead of shut
@@ -233,79 +233,89 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
         Some(_) => Some(quorate_net::bind(&config.node.listen.to_string()).await?),
         None => None,
     };
-    let (all, ending) = (stopping.clone(), stopping.clone());
-    let (own, by) = (config.clone(), identity.clone());
-    let proxy = tokio::spawn(async move { proxy::keep(&own, by, ending).await });
-    let backup = backup::Process::start(config.clone());
+    let (stop_all, shutdown_rx) = (stopping.clone(), stopping.clone());
+    let (proxy_config, proxy_identity) = (config.clone(), identity.clone());
+    let proxy =
+        tokio::spawn(
+            async move { proxy::supervise(&proxy_config, proxy_identity, shutdown_rx).await },
+        );
+    let backup = backup::BackupProcess::start(config.clone());
     // Start the agent first: a running primary needs lease renewals, and any controller can serve
     // them.
     let (alarms, node_alarms) = NodeAlarms::new();
-    let keeper = learned::Keeper::new(&config);
+    let controller_cache = learned::ControllerCache::new(&config);
     let agent = start_agent(
         &config,
         &secrets,
         &identity,
         clock.clone(),
         (stopping, node_alarms),
-        keeper.clone(),
+        controller_cache.clone(),
     )
     .await?;
     let (agent, promises, shown, keyrings) = match agent {
-        Some(Running { handle, promises, shown, keyrings }) => {
+        Some(RunningAgent { handle, promises, state: shown, keyrings }) => {
             (Some(handle), Some(promises), Some(shown), keyrings)
         }
         None => (None, None, None, Vec::new()),
     };
-    let fronts = Fronts::new(match node_id {
-        Some(_) => controller::WAITS,
+    let service_slots = ControllerSlots::new(match node_id {
+        Some(_) => controller::WAITING_MESSAGE,
         None => "this node has no controller",
     });
     let primaries = isolation::start(&config, shown.clone());
-    let writer = view::Writer::new(&config, clock.clone(), fronts.part.subscribe(), shown);
+    let writer =
+        view::ViewWriter::new(&config, clock.clone(), service_slots.controller.subscribe(), shown);
     let view = writer.view();
     tokio::spawn(writer.run());
     #[cfg(feature = "otel")]
-    tokio::spawn(traces::send(view.clone()));
-    identity.protection().require(encryption::remembered(&config.node.data_dir));
-    let protection = identity.protection().clone();
+    tokio::spawn(traces::export_loop(view.clone()));
+    identity.tls_policy().set_required(encryption::was_required(&config.node.data_dir));
+    let tls_policy = identity.tls_policy().clone();
     let data_dir = config.node.data_dir.clone();
-    tokio::spawn(encryption::obey(view.clone(), protection.clone(), data_dir));
-    let part = fronts.part.subscribe();
-    tokio::spawn(encryption::require(part, view.clone(), protection, clock.clone()));
+    tokio::spawn(encryption::apply_policy(view.clone(), tls_policy.clone(), data_dir));
+    let part = service_slots.controller.subscribe();
+    tokio::spawn(encryption::require_when_possible(part, view.clone(), tls_policy, clock.clone()));
     let secrets = quorate_host::watch::Sender::new(Arc::new(secrets));
-    let (part, known) = (fronts.part.subscribe(), secrets.subscribe());
-    let agree = secret::agree(part, view.clone(), known.clone(), identity.clone(), clock.clone());
+    let (part, secrets_rx) = (service_slots.controller.subscribe(), secrets.subscribe());
+    let agree = secret::commit_rotation(
+        part,
+        view.clone(),
+        secrets_rx.clone(),
+        identity.clone(),
+        clock.clone(),
+    );
     tokio::spawn(agree);
-    let (part, shown) = (fronts.part.subscribe(), view.clone());
-    let looks = Looks::new();
-    let logs = Logs::new(&config, journal, looks.clone());
-    let machine = Machine::new(&config, clock.wall().0, looks);
-    let secrets_of = (identity.clone(), known);
+    let (part, shown) = (service_slots.controller.subscribe(), view.clone());
+    let blocking_pool = BlockingPool::new();
+    let logs = NodeLogs::new(&config, journal, blocking_pool.clone());
+    let machine = HostDiagnostics::new(&config, clock.wall().0, blocking_pool);
+    let secrets_of = (identity.clone(), secrets_rx);
     let source =
-        NodeSource::new(&config, clock.clone(), (shown, part), secrets_of, (logs, machine));
-    let source: Arc<dyn quorate_api::Source> = Arc::new(source);
+        DaemonSource::new(&config, clock.clone(), (shown, part), secrets_of, (logs, machine));
+    let source: Arc<dyn quorate_api::NodeSource> = Arc::new(source);
     let user = nix::unistd::geteuid().as_raw();
-    let within = quorate_api::Within::new(source.clone(), shutting_down.clone(), user);
-    let pages = page::Pages::new(within, view.clone(), config.http.open);
+    let in_process = quorate_api::InProcessClient::new(source.clone(), shutting_down.clone(), user);
+    let web_ui = page::NodeWebUi::new(in_process, view.clone(), config.http.open);
     let proxies = source.proxies();
-    let seeing = (clock.clone(), view.clone(), pages, proxies.clone(), primaries);
-    http::start(&config, kept, seeing, identity.clone(), alarms.clone());
+    let http_sources = (clock.clone(), view.clone(), web_ui, proxies.clone(), primaries);
+    http::start(&config, inherited_fds, http_sources, identity.clone(), alarms.clone());
     if let Some(tls) = config.tls.clone() {
         let host = config.node.advertise.host().to_owned();
-        tokio::spawn(certificate::follow(tls, host, identity.clone(), alarms.clone()));
+        tokio::spawn(certificate::reload_loop(tls, host, identity.clone(), alarms.clone()));
     }
-    let looking_after = secret::Keeper {
+    let secret_rotation = secret::SecretManager {
         config: config.clone(),
         identity: identity.clone(),
         alarms: alarms.clone(),
         keyrings,
         secrets,
     };
-    tokio::spawn(looking_after.run(view.clone()));
-    let services = fronts.services(&config, source, promises, shutting_down.clone())?;
+    tokio::spawn(secret_rotation.run(view.clone()));
+    let services = service_slots.services(&config, source, promises, shutting_down.clone())?;
     let socket = config.node.run_dir.join(quorate_net::API_SOCKET);
-    let ending = shutting_down.clone();
-    tokio::spawn(server::serve_machine(services.clone(), socket, identity.clone(), ending));
+    let shutdown_rx = shutting_down.clone();
+    tokio::spawn(server::serve_local(services.clone(), socket, identity.clone(), shutdown_rx));
     tokio::spawn(server::serve(
         services,
         config.node.listen.to_string(),
@@ -315,37 +325,37 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
         shutting_down.clone(),
     ));
     let controller = node_id.map(|node_id| {
-        let controller = controller::Controller {
+        let controller = controller::ControllerRunner {
             node_id,
             config: config.clone(),
             identity: identity.clone(),
             clock: clock.clone(),
             alarms,
-            fronts,
+            service_slots,
             shutting_down,
-            keeper,
+            controller_cache,
             proxies,
         };
         tokio::spawn(async move {
-            let ended = controller.run().await;
-            if let Err(error) = &ended {
+            let result = controller.run().await;
+            if let Err(error) = &result {
                 // A controller failure on this node must not affect its primary, whose lease the
                 // other controllers renew. The daemon exits only once no local member is primary.
                 error!(%error, "this node's controller has ended");
-                tokio::time::sleep(REPRIEVE).await;
-                while view.borrow().agent.as_ref().is_some_and(|agent| agent.leads) {
-                    tokio::time::sleep(LEADS_POLL).await;
+                tokio::time::sleep(CONTROLLER_FAILURE_GRACE).await;
+                while view.borrow().agent.as_ref().is_some_and(|agent| agent.has_primary) {
+                    tokio::time::sleep(PRIMARY_POLL_INTERVAL).await;
                 }
             }
-            ended
+            result
         })
     });
     info!(node = %config.node.name, listen = %config.node.listen, "hanode is running");
     let manager = Arc::new(ServiceManager::from_env());
     let signals = interrupt.and_then(|interrupt| Ok((interrupt, signal(SignalKind::terminate())?)));
     manager.ready(&format!("node {} of {}", config.node.name, config.control_plane));
-    let living = manager.clone();
-    let living = tokio::spawn(async move { living.live().await });
+    let watchdog = manager.clone();
+    let watchdog = tokio::spawn(async move { watchdog.run_watchdog().await });
     let mut controller = controller;
     let outcome = supervise(&mut controller, agent, stop, &manager, signals).await;
     shutdown.send_replace(true);
@@ -353,14 +363,14 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
         && !controller.is_finished()
     {
         // Wait for a leader to transfer its leadership and for the store to be flushed.
-        drop(tokio::time::timeout(FAREWELL, controller).await);
+        drop(tokio::time::timeout(SHUTDOWN_TIMEOUT, controller).await);
     }
-    if all.get() {
+    if stop_all.get() {
         // Give the proxy time to notify its clients.
-        drop(tokio::time::timeout(FAREWELL, proxy).await);
+        drop(tokio::time::timeout(SHUTDOWN_TIMEOUT, proxy).await);
         backup.stop().await;
     }
-    living.abort();
+    watchdog.abort();
     outcome
 }
 
@@ -372,33 +382,33 @@ async fn supervise(
     manager: &ServiceManager,
     signals: std::io::Result<(Signal, Signal)>,
 ) -> Result<(), Error> {
-    let agent_ended = async {
+    let agent_exit = async {
         match &mut agent {
             Some(handle) => drop(handle.await),
             None => std::future::pending().await,
         }
     };
-    let controller_ended = async {
+    let controller_exit = async {
         match controller {
             Some(handle) => match handle.await {
-                Ok(ended) => ended,
+                Ok(result) => result,
                 Err(_) => Err(Error::Core(quorate_raft::FatalReason::Panicked)),
             },
             None => std::future::pending().await,
         }
     };
-    let ending = tokio::select! {
+    let mode = tokio::select! {
         biased;
-        ending = asked_to_end(signals) => ending,
-        ended = controller_ended => return ended,
-        () = agent_ended => return Err(Error::Agent),
+        mode = wait_for_signal(signals) => mode,
+        result = controller_exit => return result,
+        () = agent_exit => return Err(Error::Agent),
     };
-    info!(?ending, "ending");
-    manager.stopping(match ending {
-        Ending::StopAll => "the members of this node are being stopped",
-        Ending::LeaveRunning => "the members of this node go on under their guards",
+    info!(ending = ?mode, "ending");
+    manager.stopping(match mode {
+        ShutdownMode::StopAll => "the members of this node are being stopped",
+        ShutdownMode::LeaveRunning => "the members of this node go on under their guards",
     });
-    if ending == Ending::StopAll {
+    if mode == ShutdownMode::StopAll {
         stop.send_replace(true);
         // The controller keeps running meanwhile, so that the members' stops are recorded.
         if let Some(handle) = agent
@@ -410,15 +420,15 @@ async fn supervise(
     Ok(())
 }
 
-async fn asked_to_end(signals: std::io::Result<(Signal, Signal)>) -> Ending {
+async fn wait_for_signal(signals: std::io::Result<(Signal, Signal)>) -> ShutdownMode {
     let Ok((mut interrupt, mut term)) = signals else {
         error!("signals cannot be received");
         return std::future::pending().await;
     };
     tokio::select! {
         biased;
-        _ = interrupt.recv() => Ending::StopAll,
-        _ = term.recv() => Ending::LeaveRunning,
+        _ = interrupt.recv() => ShutdownMode::StopAll,
+        _ = term.recv() => ShutdownMode::LeaveRunning,
     }
 }
 
@@ -443,8 +453,8 @@ pub fn identity(
     control_plane: &str,
     node: &str,
     secret: &quorate_config::Secret,
-) -> Result<Identity, quorate_net::Error> {
-    secret::identity(&Secrets::first(control_plane, secret.clone()), node)
+) -> Result<NodeIdentity, quorate_net::Error> {
+    secret::identity(&NodeSecrets::initial(control_plane, secret.clone()), node)
 }
 
 fn dial_options() -> DialOptions {
@@ -452,47 +462,47 @@ fn dial_options() -> DialOptions {
 }
 
 /// Completes when the node starts shutting down.
-async fn ended(mut shutting_down: watch::Receiver<bool>) {
-    drop(shutting_down.wait_for(|ending| *ending).await);
+async fn wait_for_shutdown(mut shutting_down: watch::Receiver<bool>) {
+    drop(shutting_down.wait_for(|is_shutting_down| *is_shutting_down).await);
 }
 
 // ---- the agent ----
 
 /// Handles to the running agent.
-struct Running {
+struct RunningAgent {
     handle: tokio::task::JoinHandle<()>,
-    promises: quorate_agent_rpc::Promises,
-    shown: view::Shown,
+    promises: quorate_agent_rpc::PromiseHandler,
+    state: view::AgentAccessors,
     /// Each member's credentials derived from the shared secret.
-    keyrings: Vec<(quorate_config::Member, Keyring)>,
+    keyrings: Vec<(quorate_config::MemberConfig, Keyring)>,
 }
 
 async fn start_agent(
     config: &Config,
-    secrets: &Secrets,
-    identity: &Identity,
+    secrets: &NodeSecrets,
+    identity: &NodeIdentity,
     clock: Arc<BootClock>,
     (stopping, node_alarms): (
         quorate_host::watch::Receiver<bool>,
         quorate_host::watch::Receiver<Vec<Alarm>>,
     ),
-    keeper: learned::Keeper,
-) -> Result<Option<Running>, Error> {
+    controller_cache: learned::ControllerCache,
+) -> Result<Option<RunningAgent>, Error> {
     if !config.has_role(Role::Agent) || config.members.is_empty() {
         return Ok(None);
     }
     let (mut members, mut keyrings) = (Vec::new(), Vec::new());
     for member in &config.members {
         let error = |source| Error::Member { member: member.key(), source };
-        let settings = Settings::from_config(config, member, &secrets.used, &secrets.names);
+        let settings = Settings::from_config(config, member, &secrets.active, &secrets.names);
         let settings = settings.map_err(error)?;
-        secret::renew(config, member, &settings.keyring, secrets, identity);
+        secret::update_keyring(config, member, &settings.keyring, secrets, identity);
         keyrings.push((member.clone(), settings.keyring.clone()));
         let database = PgDatabase::new(settings)
             .await
             .map_err(|source| Error::Database { member: member.key(), source })?;
         let Some(spec) = config.clusters.get(&member.cluster) else { continue };
-        let definition = Member {
+        let definition = ManagedMember {
             cluster: member.cluster.clone(),
             name: member.name.clone(),
             address: member.address.to_string(),
@@ -500,38 +510,41 @@ async fn start_agent(
             priority: member.failover_priority,
             tags: member.tags.clone(),
             adopt: member.adopt,
-            follow: member.follow,
+            standby_cluster: member.follow,
             spec: spec.clone(),
         };
         members.push((definition, Arc::new(database)));
     }
     let transport = rpc::agent_client::GrpcTransport::new(identity.clone(), dial_options());
-    let addresses = controllers_nearest_first(config, &learned::known(config));
-    let client = quorate_agent_rpc::Client::new(Arc::new(transport), addresses);
-    tokio::spawn(keeper.follow_agent(client.told()));
+    let addresses = controllers_nearest_first(config, &learned::load_cached_controllers(config));
+    let client = quorate_agent_rpc::RpcClient::new(Arc::new(transport), addresses);
+    tokio::spawn(controller_cache.sync_from_agent(client.reported_controllers()));
     let options = quorate_agent::Options {
         checks_readiness: true,
         node: config.node.name.clone(),
-        report_every: Duration::from_millis(config.report_ms),
-        hung_after: HUNG_AFTER,
-        notice: NOTICE,
+        report_interval: Duration::from_millis(config.report_ms),
+        hang_timeout: HANG_TIMEOUT,
+        drain_timeout: PROXY_DRAIN_TIMEOUT,
         node_alarms,
     };
     let agent = quorate_agent::Agent::new(options, members, clock);
-    let promises = agent.promises();
-    let shown = view::Shown {
-        told: agent.agreed(),
-        leads: agent.leads(),
-        own: agent.own(),
+    let promises = agent.failsafe_handler();
+    let state = view::AgentAccessors {
+        snapshot: agent.watch_state(),
+        has_primary: agent.leads(),
+        local_members: agent.local_members(),
         observe: agent.observer(),
     };
     let running = quorate_agent::run::<BootRuntime, _, _, _>(agent, client, stopping);
-    Ok(Some(Running { handle: tokio::spawn(running), promises, shown, keyrings }))
+    Ok(Some(RunningAgent { handle: tokio::spawn(running), promises, state, keyrings }))
 }
 
 /// Orders the controller addresses: first this node's own controller, which learns of a new leader
 /// as early as any, then discovered controllers, then those only in the configuration file.
-fn controllers_nearest_first(config: &Config, learned: &[quorate_config::Learned]) -> Vec<String> {
+fn controllers_nearest_first(
+    config: &Config,
+    learned: &[quorate_config::KnownController],
+) -> Vec<String> {
     let (own, others): (Vec<_>, Vec<_>) =
         config.controllers.iter().partition(|c| c.name == config.node.name);
     let mut out: Vec<String> = Vec::new();

@@ -3,89 +3,89 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_api::{LogPart, LogReader, LoggedLine, LogsOf};
+use quorate_api::{LogBatch, LogFilter, LogReader, LoggedLine};
 use quorate_config::Config;
 use quorate_postgres::logs;
 use quorate_types::{ClusterName, MemberName};
 
-use crate::looks::Looks;
+use crate::looks::BlockingPool;
 use crate::telemetry::Journal;
 
 /// Timeout for reading a member's log files.
-const READ_MAX: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The log sources of a node.
-pub(super) struct Logs {
+pub(super) struct NodeLogs {
     journal: Journal,
     members: Vec<(ClusterName, MemberName, PathBuf)>,
-    looks: Looks,
+    blocking_pool: BlockingPool,
 }
 
-impl Logs {
-    pub(super) fn new(config: &Config, journal: Journal, looks: Looks) -> Self {
+impl NodeLogs {
+    pub(super) fn new(config: &Config, journal: Journal, blocking_pool: BlockingPool) -> Self {
         let members = config.members.iter();
         let members = members.map(|m| (m.cluster.clone(), m.name.clone(), m.log_dir.clone()));
-        Self { journal, members: members.collect(), looks }
+        Self { journal, members: members.collect(), blocking_pool }
     }
 
     /// Opens a reader for the requested logs.
-    pub(super) fn open(&self, of: LogsOf) -> Result<Box<dyn LogReader>, String> {
-        let is_wanted = |cluster: &ClusterName, name: &MemberName| match &of.member {
+    pub(super) fn open(&self, query: LogFilter) -> Result<Box<dyn LogReader>, String> {
+        let is_wanted = |cluster: &ClusterName, name: &MemberName| match &query.member {
             Some((c, m)) => c == cluster && m == name,
             None => true,
         };
-        let wanted = self.members.iter().filter(|(c, m, _)| of.postgres && is_wanted(c, m));
-        let files = wanted.map(|(cluster, name, dir)| Files {
+        let wanted = self.members.iter().filter(|(c, m, _)| query.postgres && is_wanted(c, m));
+        let files = wanted.map(|(cluster, name, dir)| MemberLogs {
             member: format!("{cluster}/{name}"),
-            logs: Some(logs::Logs::new(dir.clone(), of.since_ms, of.lines)),
+            logs: Some(logs::ServerLogReader::new(dir.clone(), query.since_ms, query.lines)),
         });
-        let files: Vec<Files> = files.collect();
+        let files: Vec<MemberLogs> = files.collect();
         if let Some((cluster, name)) =
-            of.member.as_ref().filter(|_| of.postgres && files.is_empty())
+            query.member.as_ref().filter(|_| query.postgres && files.is_empty())
         {
             return Err(format!("the file of this node has no member {cluster}/{name}"));
         }
-        let (journal, looks) = (self.journal.clone(), self.looks.clone());
-        Ok(Box::new(Reader { of, journal, next: None, files, looks }))
+        let (journal, blocking_pool) = (self.journal.clone(), self.blocking_pool.clone());
+        Ok(Box::new(NodeLogReader { query, journal, next: None, files, blocking_pool }))
     }
 }
 
-struct Reader {
-    of: LogsOf,
+struct NodeLogReader {
+    query: LogFilter,
     journal: Journal,
     /// Number of the next daemon log line. `None` before the first read.
     next: Option<u64>,
-    files: Vec<Files>,
-    looks: Looks,
+    files: Vec<MemberLogs>,
+    blocking_pool: BlockingPool,
 }
 
 /// The server log files of one member.
-struct Files {
+struct MemberLogs {
     member: String,
     /// `None` after a read has failed.
-    logs: Option<logs::Logs>,
+    logs: Option<logs::ServerLogReader>,
 }
 
 #[tonic::async_trait]
-impl LogReader for Reader {
-    async fn read(&mut self) -> LogPart {
-        let mut part = LogPart::default();
+impl LogReader for NodeLogReader {
+    async fn read(&mut self) -> LogBatch {
+        let mut part = LogBatch::default();
         for files in &mut self.files {
-            match read(files, &self.looks).await {
+            match read(files, &self.blocking_pool).await {
                 Ok(lines) => part.lines.extend(lines),
-                Err(why) => part
+                Err(error) => part
                     .notes
-                    .push(format!("PostgreSQL's log of {} cannot be read: {why}", files.member)),
+                    .push(format!("PostgreSQL's log of {} cannot be read: {error}", files.member)),
             }
         }
         let first = self.next.is_none();
         let mut from_first = false;
-        if self.of.daemon {
+        if self.query.daemon {
             let (from, max) = match self.next {
-                None => (0, self.of.lines),
+                None => (0, self.query.lines),
                 Some(next) => (next, usize::MAX),
             };
-            let read = self.journal.read(from, self.of.since_ms, max);
+            let read = self.journal.read(from, self.query.since_ms, max);
             self.next = Some(read.next);
             from_first = read.from_first;
             part.lines.extend(read.lines.into_iter().map(|line| LoggedLine {
@@ -97,7 +97,7 @@ impl LogReader for Reader {
         part.lines.sort_by_key(|line| line.at_ms);
         if first {
             self.next.get_or_insert(0);
-            let too_many = part.lines.len().saturating_sub(self.of.lines);
+            let too_many = part.lines.len().saturating_sub(self.query.lines);
             let cut = part.lines.drain(..too_many).any(|line| line.member.is_empty());
             if from_first && !cut {
                 part.notes
@@ -109,9 +109,12 @@ impl LogReader for Reader {
 }
 
 /// Reads the new lines of a member's server log.
-async fn read(files: &mut Files, looks: &Looks) -> Result<Vec<LoggedLine>, String> {
+async fn read(
+    files: &mut MemberLogs,
+    blocking_pool: &BlockingPool,
+) -> Result<Vec<LoggedLine>, String> {
     let Some(mut logs) = files.logs.take() else { return Ok(Vec::new()) };
-    let read = looks.at(READ_MAX, move || (logs.read(), logs)).await?;
+    let read = blocking_pool.run(READ_TIMEOUT, move || (logs.read(), logs)).await?;
     let lines = read.0.map_err(|error| error.to_string())?;
     files.logs = Some(read.1);
     let member = &files.member;

@@ -7,36 +7,36 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 /// Maximum number of concurrent operations.
-const LOOKS_MAX: usize = 4;
+const THREADS_MAX: usize = 4;
 
 /// Limits concurrent blocking operations. Clones share the limit.
 #[derive(Clone)]
-pub(super) struct Looks(Arc<Semaphore>);
+pub(super) struct BlockingPool(Arc<Semaphore>);
 
-impl Looks {
+impl BlockingPool {
     pub(super) fn new() -> Self {
-        Self(Arc::new(Semaphore::new(LOOKS_MAX)))
+        Self(Arc::new(Semaphore::new(THREADS_MAX)))
     }
 
-    /// Runs `look` on a blocking thread and returns its result.
+    /// Runs `operation` on a blocking thread and returns its result.
     ///
     /// # Errors
     /// Fails if no thread becomes free within the timeout, or if the operation itself exceeds it.
-    pub(super) async fn at<T: Send + 'static>(
+    pub(super) async fn run<T: Send + 'static>(
         &self,
-        within: Duration,
-        look: impl FnOnce() -> T + Send + 'static,
+        time_limit: Duration,
+        operation: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, String> {
-        let Ok(Ok(permit)) = timeout(within, self.0.clone().acquire_owned()).await else {
+        let Ok(Ok(permit)) = timeout(time_limit, self.0.clone().acquire_owned()).await else {
             return Err("the disk does not answer others who look".to_owned());
         };
-        let looking = tokio::task::spawn_blocking(move || {
-            let found = look();
+        let task = tokio::task::spawn_blocking(move || {
+            let result = operation();
             drop(permit);
-            found
+            result
         });
-        match timeout(within, looking).await {
-            Ok(found) => found.map_err(|error| error.to_string()),
+        match timeout(time_limit, task).await {
+            Ok(result) => result.map_err(|error| error.to_string()),
             Err(_) => Err("the disk does not answer".to_owned()),
         }
     }
@@ -47,25 +47,25 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_disk_that_hangs_takes_no_more_than_a_few_threads() {
-        let looks = Looks::new();
-        assert_eq!(looks.at(Duration::from_secs(60), || 7).await, Ok(7));
+    async fn hung_disk_ties_up_a_bounded_number_of_threads() {
+        let pool = BlockingPool::new();
+        assert_eq!(pool.run(Duration::from_secs(60), || 7).await, Ok(7));
         let (end, hang) = std::sync::mpsc::channel::<()>();
         let hang = Arc::new(std::sync::Mutex::new(hang));
         let short = Duration::from_millis(20);
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..THREADS_MAX {
             let hang = hang.clone();
-            let hung = looks
-                .at(short, move || {
+            let hung = pool
+                .run(short, move || {
                     let _ = hang.lock().unwrap().recv();
                 })
                 .await;
             assert!(hung.unwrap_err().contains("does not answer"));
         }
-        let looked = Arc::new(std::sync::Mutex::new(false));
-        let mark = looked.clone();
-        assert!(looks.at(short, move || *mark.lock().unwrap() = true).await.is_err());
-        assert!(!*looked.lock().unwrap(), "no further thread was taken");
+        let ran = Arc::new(std::sync::Mutex::new(false));
+        let mark = ran.clone();
+        assert!(pool.run(short, move || *mark.lock().unwrap() = true).await.is_err());
+        assert!(!*ran.lock().unwrap(), "no further thread was taken");
         drop(end);
     }
 }

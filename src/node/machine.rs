@@ -5,18 +5,18 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_api::{Described, FileSystem};
+use quorate_api::{FileSystemUsage, NodeDescription};
 use quorate_config::Config;
 use quorate_host::disk;
 
-use crate::looks::Looks;
+use crate::looks::BlockingPool;
 
 /// Timeout for one file system operation.
-const LOOK_MAX: Duration = Duration::from_secs(1);
+const DISK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A larger configuration file is omitted.
 const CONFIGURATION_BYTES_MAX: usize = 256 * 1024;
 /// Files in `/proc` whose first line is reported, each with its label.
-const FACTS: [(&str, &str); 5] = [
+const PROC_FILES: [(&str, &str); 5] = [
     ("kernel", "/proc/sys/kernel/osrelease"),
     ("load", "/proc/loadavg"),
     ("processors wanted", "/proc/pressure/cpu"),
@@ -24,33 +24,33 @@ const FACTS: [(&str, &str); 5] = [
     ("disks wanted", "/proc/pressure/io"),
 ];
 /// Fields of `/proc/meminfo` that are reported.
-const MEMORY: [&str; 3] = ["MemTotal", "MemAvailable", "SwapFree"];
+const MEMINFO_FIELDS: [&str; 3] = ["MemTotal", "MemAvailable", "SwapFree"];
 
 /// Source of the node's diagnostic information.
-pub(super) struct Machine {
+pub(super) struct HostDiagnostics {
     file: PathBuf,
-    places: Vec<PathBuf>,
+    dirs: Vec<PathBuf>,
     started_ms: u64,
-    looks: Looks,
+    blocking_pool: BlockingPool,
 }
 
-impl Machine {
-    pub(super) fn new(config: &Config, started_ms: u64, looks: Looks) -> Self {
+impl HostDiagnostics {
+    pub(super) fn new(config: &Config, started_ms: u64, blocking_pool: BlockingPool) -> Self {
         let members = config.members.iter();
         let members = members.flat_map(|m| [m.data_dir.clone(), m.log_dir.clone()]);
-        let places = [config.node.data_dir.clone()].into_iter().chain(members).collect();
-        Self { file: config.file.clone(), places, started_ms, looks }
+        let dirs = [config.node.data_dir.clone()].into_iter().chain(members).collect();
+        Self { file: config.file.clone(), dirs, started_ms, blocking_pool }
     }
 
-    pub(super) async fn describe(&self) -> Described {
+    pub(super) async fn describe(&self) -> NodeDescription {
         let mut file_systems = Vec::new();
-        for path in &self.places {
+        for path in &self.dirs {
             file_systems.push(self.file_system(path).await);
         }
         let file = self.file.clone();
-        let read = self.looks.at(LOOK_MAX, move || fs::read_to_string(file)).await;
+        let read = self.blocking_pool.run(DISK_TIMEOUT, move || fs::read_to_string(file)).await;
         let configuration = read.ok().and_then(Result::ok).unwrap_or_default();
-        Described {
+        NodeDescription {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             started_ms: self.started_ms,
             configuration: match configuration.len() <= CONFIGURATION_BYTES_MAX {
@@ -58,35 +58,36 @@ impl Machine {
                 false => String::new(),
             },
             file_systems,
-            facts: facts(),
+            facts: kernel_stats(),
         }
     }
 
     /// Returns the space on the file system of `path`.
-    async fn file_system(&self, path: &Path) -> FileSystem {
-        let place = path.to_owned();
-        let mut found = FileSystem { path: path.display().to_string(), ..FileSystem::default() };
-        match self.looks.at(LOOK_MAX, move || disk::space(&place)).await {
+    async fn file_system(&self, path: &Path) -> FileSystemUsage {
+        let owned_path = path.to_owned();
+        let mut info =
+            FileSystemUsage { path: path.display().to_string(), ..FileSystemUsage::default() };
+        match self.blocking_pool.run(DISK_TIMEOUT, move || disk::space(&owned_path)).await {
             Ok(Ok(space)) => {
-                found.free_bytes = space.free_bytes;
-                found.total_bytes = space.total_bytes;
+                info.free_bytes = space.free_bytes;
+                info.total_bytes = space.total_bytes;
             }
-            Ok(Err(error)) => found.problem = error.to_string(),
-            Err(why) => found.problem = why,
+            Ok(Err(error)) => info.problem = error.to_string(),
+            Err(reason) => info.problem = reason,
         }
-        found
+        info
     }
 }
 
 /// Reads kernel statistics from `/proc`, which never blocks on a disk.
-fn facts() -> Vec<(String, String)> {
+fn kernel_stats() -> Vec<(String, String)> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let first = |text: &str| text.lines().next().unwrap_or_default().trim().to_owned();
     let mut facts: Vec<(String, String)> =
-        FACTS.iter().map(|(name, path)| ((*name).to_owned(), first(&read(path)))).collect();
+        PROC_FILES.iter().map(|(name, path)| ((*name).to_owned(), first(&read(path)))).collect();
     let memory = read("/proc/meminfo");
     let memory = memory.lines().filter_map(|line| line.split_once(':'));
-    let memory = memory.filter(|(name, _)| MEMORY.contains(name));
+    let memory = memory.filter(|(name, _)| MEMINFO_FIELDS.contains(name));
     facts.extend(memory.map(|(name, text)| (name.to_owned(), text.trim().to_owned())));
     facts.retain(|(_, text)| !text.is_empty());
     facts

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_api::{Within, convert};
+use quorate_api::{InProcessClient, convert};
 use quorate_domain::access::Role;
-use quorate_domain::view::View;
-use quorate_http::Caller;
-use quorate_http::page::{Act, Acting, Deed, Desk, Refusal};
+use quorate_domain::view::NodeView;
+use quorate_http::HttpCaller;
+use quorate_http::page::{ActionFuture, ActionKind, UiAction, WebUiBackend, WebUiError};
 use quorate_pb::{details, v1};
 use quorate_types::ClusterName;
 use serde::Serialize;
@@ -22,44 +22,48 @@ use tonic::{Code, Status};
 /// flag stale data.
 const HEARTBEAT_MS: u32 = 1000;
 /// Time without a message after which the stream to the leader is reopened.
-const SILENCE: Duration = Duration::from_millis(2500);
+const STREAM_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Time allowed for an election. Only after it does the UI show that there is no leader.
-const ELECTION: Duration = Duration::from_secs(2);
+const ELECTION_GRACE: Duration = Duration::from_secs(2);
 /// Delay before reconnecting to the leader.
-const PAUSE: Duration = Duration::from_millis(250);
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for an action. Its precondition checks wait a few seconds for member reports.
-const ACT_MAX: Duration = Duration::from_secs(20);
+const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of other hosts that the UI is given.
 const HOSTS_MAX: usize = 50;
 
 /// Backend for all web UI sessions of a node. They share one status stream from the leader, which
 /// runs only while there are subscribers.
 #[derive(Clone)]
-pub struct Pages {
-    api: Within,
-    view: quorate_host::watch::Receiver<Arc<View>>,
+pub struct NodeWebUi {
+    api: InProcessClient,
+    view: quorate_host::watch::Receiver<Arc<NodeView>>,
     /// Whether reading needs no token even when the API is closed.
-    open: bool,
+    public_reads: bool,
     states: watch::Sender<Arc<str>>,
-    watches: Arc<AtomicBool>,
+    is_watching: Arc<AtomicBool>,
 }
 
 /// The JSON payload of a `state` event.
 #[derive(Serialize)]
-struct State {
+struct UiState {
     status: v1::Status,
     hosts: Vec<String>,
 }
 
-impl Pages {
-    /// Creates a backend on top of `api` and `view`. With `open`, reading needs no token.
-    pub fn new(api: Within, view: quorate_host::watch::Receiver<Arc<View>>, open: bool) -> Self {
-        let (states, watches) = (watch::Sender::default(), Arc::default());
-        Self { api, view, open, states, watches }
+impl NodeWebUi {
+    /// Creates a backend on top of `api` and `view`. With `public_reads`, reading needs no token.
+    pub fn new(
+        api: InProcessClient,
+        view: quorate_host::watch::Receiver<Arc<NodeView>>,
+        public_reads: bool,
+    ) -> Self {
+        let (states, is_watching) = (watch::Sender::default(), Arc::default());
+        Self { api, view, public_reads, states, is_watching }
     }
 
     /// Streams the status until the last subscriber leaves.
-    async fn watch(self) {
+    async fn watch_while_subscribed(self) {
         loop {
             tokio::select! {
                 () = self.states.closed() => {}
@@ -67,9 +71,9 @@ impl Pages {
             }
             // Clear the state, so that the next subscriber does not see stale data.
             self.states.send_replace(Arc::default());
-            self.watches.store(false, Ordering::SeqCst);
+            self.is_watching.store(false, Ordering::SeqCst);
             // A subscriber may have just arrived and seen the flag still set.
-            if self.states.receiver_count() == 0 || self.watches.swap(true, Ordering::SeqCst) {
+            if self.states.receiver_count() == 0 || self.is_watching.swap(true, Ordering::SeqCst) {
                 return;
             }
         }
@@ -78,7 +82,7 @@ impl Pages {
     /// Publishes the status from each successive leader, or this node's own view while there is
     /// none.
     async fn follow_leaders(&self) {
-        let mut told = Instant::now();
+        let mut published_at = Instant::now();
         loop {
             let request = v1::WatchStatusRequest {
                 cluster: String::new(),
@@ -89,32 +93,33 @@ impl Pages {
             let opened = self.api.at_leader(request, |mut api, request| async move {
                 api.watch_status(request).await
             });
-            let following = async {
-                let Ok(Ok(opened)) = timeout(SILENCE, opened).await else { return };
+            let forward = async {
+                let Ok(Ok(opened)) = timeout(STREAM_TIMEOUT, opened).await else { return };
                 let mut statuses = opened.into_inner();
-                while let Ok(Ok(Some(message))) = timeout(SILENCE, statuses.message()).await {
-                    self.tell(message.status.unwrap_or_default());
-                    told = Instant::now();
+                while let Ok(Ok(Some(message))) = timeout(STREAM_TIMEOUT, statuses.message()).await
+                {
+                    self.publish(message.status.unwrap_or_default());
+                    published_at = Instant::now();
                 }
             };
             // A leader that lost power never closes its stream.
             tokio::select! {
-                () = following => {}
-                () = self.another_leader() => {}
+                () = forward => {}
+                () = self.wait_for_leader_change() => {}
             }
             let is_new = self.states.borrow().is_empty();
-            if (is_new || told.elapsed() >= ELECTION)
-                && let Ok(status) = self.known_here().await
+            if (is_new || published_at.elapsed() >= ELECTION_GRACE)
+                && let Ok(status) = self.local_status().await
             {
-                self.tell(status);
+                self.publish(status);
             }
-            sleep(PAUSE).await;
+            sleep(RECONNECT_DELAY).await;
         }
     }
 
     /// Waits until this node learns of a different leader.
-    async fn another_leader(&self) {
-        let leader = |view: &View| view.leadership.leader.as_ref().map(|leader| leader.id);
+    async fn wait_for_leader_change(&self) {
+        let leader = |view: &NodeView| view.leadership.leader.as_ref().map(|leader| leader.id);
         let before = leader(&self.view.get());
         let mut view = self.view.clone();
         let changed = view.wait_for(|view| leader(view).is_some() && leader(view) != before).await;
@@ -123,19 +128,19 @@ impl Pages {
         }
     }
 
-    async fn known_here(&self) -> Result<v1::Status, Status> {
+    async fn local_status(&self) -> Result<v1::Status, Status> {
         let request = v1::GetStatusRequest { glance: true, ..Default::default() };
-        let answer = self.api.here().get_status(request).await?;
-        Ok(answer.into_inner().status.unwrap_or_default())
+        let response = self.api.local_client().get_status(request).await?;
+        Ok(response.into_inner().status.unwrap_or_default())
     }
 
-    fn tell(&self, mut status: v1::Status) {
-        convert::worst_first(&mut status.clusters);
+    fn publish(&self, mut status: v1::Status) {
+        convert::sort_by_urgency(&mut status.clusters);
         for cluster in &mut status.clusters {
             // The UI does not show the timeline history.
             cluster.lineage.clear();
         }
-        let state = State { status, hosts: self.hosts() };
+        let state = UiState { status, hosts: self.hosts() };
         if let Ok(text) = serde_json::to_string(&state) {
             self.states.send_replace(text.into());
         }
@@ -147,34 +152,50 @@ impl Pages {
         Some(self.view.get().state.cluster(&name)?.epoch.0)
     }
 
-    async fn carry_out(self, act: Act, key: String, caller: Caller) -> Result<Value, Refusal> {
+    async fn execute(
+        self,
+        action: UiAction,
+        token: String,
+        caller: HttpCaller,
+    ) -> Result<Value, WebUiError> {
         // Check here too, because a leader of an older version ignores the expected epoch.
-        if let Some(epoch) = self.epoch(&act.cluster).filter(|epoch| *epoch > act.epoch) {
-            let why =
-                format!("{} is at epoch {epoch}, and the page showed {}", act.cluster, act.epoch);
-            return Err(refusal(409, why, "look at the page again: it shows the new state now"));
+        if let Some(epoch) = self.epoch(&action.cluster).filter(|epoch| *epoch > action.epoch) {
+            let message = format!(
+                "{} is at epoch {epoch}, and the page showed {}",
+                action.cluster, action.epoch
+            );
+            return Err(ui_error(
+                409,
+                message,
+                "look at the page again: it shows the new state now",
+            ));
         }
-        let by = self.api.holder(&key).map(|(name, _)| name).unwrap_or_default();
-        let api = self.api.holding(&key, caller.address).map_err(|s| refused(&s))?;
-        match timeout(ACT_MAX, done(&api, act, by)).await {
-            Ok(done) => done.map_err(|status| refused(&status)),
+        let by = self.api.token_holder(&token).map(|(name, _)| name).unwrap_or_default();
+        let api =
+            self.api.with_token(&token, caller.address).map_err(|s| ui_error_from_status(&s))?;
+        match timeout(ACTION_TIMEOUT, send_action(&api, action, by)).await {
+            Ok(result) => result.map_err(|status| ui_error_from_status(&status)),
             Err(_) => {
-                let why = "the leader did not answer in time, and may do it nevertheless";
-                Err(refusal(504, why, "see in a moment whether it is done"))
+                let message = "the leader did not answer in time, and may do it nevertheless";
+                Err(ui_error(504, message, "see in a moment whether it is done"))
             }
         }
     }
 }
 
 /// Sends the action to the leader.
-async fn done(api: &Within, act: Act, requested_by: String) -> Result<Value, Status> {
-    let Act { deed, cluster, epoch: expect_epoch, dry_run, id: request_id } = act;
+async fn send_action(
+    api: &InProcessClient,
+    action: UiAction,
+    requested_by: String,
+) -> Result<Value, Status> {
+    let UiAction { kind, cluster, epoch: expect_epoch, dry_run, id: request_id } = action;
     let number = |operation: Option<v1::Operation>| operation.map(|operation| operation.id);
     let problems = |checks: Vec<v1::Check>| -> Vec<String> {
         checks.into_iter().map(|check| check.message).collect()
     };
-    match deed {
-        Deed::Switchover { member: target } => {
+    match kind {
+        ActionKind::Switchover { member: target } => {
             let request = v1::SwitchoverRequest {
                 cluster,
                 target,
@@ -184,20 +205,20 @@ async fn done(api: &Within, act: Act, requested_by: String) -> Result<Value, Sta
                 expect_epoch,
                 ..Default::default()
             };
-            let answer =
+            let response =
                 api.at_leader(
                     request,
                     |mut api, request| async move { api.switchover(request).await },
                 );
-            let answer = answer.await?.into_inner();
+            let response = response.await?.into_inner();
             Ok(json!({
-                "members": [answer.target],
-                "problems": problems(answer.problems),
-                "lacked_slots": answer.lacked_slots,
-                "operation": number(answer.operation),
+                "members": [response.target],
+                "problems": problems(response.problems),
+                "lacked_slots": response.lacked_slots,
+                "operation": number(response.operation),
             }))
         }
-        Deed::Restart { member } => {
+        ActionKind::Restart { member } => {
             let request = v1::RestartRequest {
                 cluster,
                 member,
@@ -207,41 +228,41 @@ async fn done(api: &Within, act: Act, requested_by: String) -> Result<Value, Sta
                 expect_epoch,
                 ..Default::default()
             };
-            let answer = api
+            let response = api
                 .at_leader(request, |mut api, request| async move { api.restart(request).await });
-            let answer = answer.await?.into_inner();
+            let response = response.await?.into_inner();
             Ok(json!({
-                "members": answer.members,
-                "problems": problems(answer.problems),
-                "operation": number(answer.operation),
+                "members": response.members,
+                "problems": problems(response.problems),
+                "operation": number(response.operation),
             }))
         }
         // Pause and resume have no dry run in the API. The UI describes their effect itself.
-        Deed::Pause { .. } | Deed::Resume if dry_run => Ok(json!({ "problems": [] })),
-        Deed::Pause { minutes } => {
+        ActionKind::Pause { .. } | ActionKind::Resume if dry_run => Ok(json!({ "problems": [] })),
+        ActionKind::Pause { minutes } => {
             let until = api.wall().0.saturating_add(minutes.saturating_mul(60_000));
             let until_unix_ms = if minutes == 0 { 0 } else { until };
             let request =
                 v1::PauseRequest { cluster, until_unix_ms, requested_by, request_id, expect_epoch };
-            let answer =
+            let response =
                 api.at_leader(request, |mut api, request| async move { api.pause(request).await });
-            answer.await.map(|_| json!({ "problems": [] }))
+            response.await.map(|_| json!({ "problems": [] }))
         }
-        Deed::Resume => {
+        ActionKind::Resume => {
             let request = v1::ResumeRequest { cluster, requested_by, request_id, expect_epoch };
-            let answer =
+            let response =
                 api.at_leader(request, |mut api, request| async move { api.resume(request).await });
-            answer.await.map(|_| json!({ "problems": [] }))
+            response.await.map(|_| json!({ "problems": [] }))
         }
     }
 }
 
-fn refusal(status: u16, why: impl Into<String>, todo: impl Into<String>) -> Refusal {
-    Refusal { status, why: why.into(), todo: todo.into() }
+fn ui_error(status: u16, message: impl Into<String>, hint: impl Into<String>) -> WebUiError {
+    WebUiError { status, message: message.into(), hint: hint.into() }
 }
 
 /// Converts a gRPC error to a web UI error.
-fn refused(status: &Status) -> Refusal {
+fn ui_error_from_status(status: &Status) -> WebUiError {
     let code = match status.code() {
         Code::InvalidArgument => 400,
         Code::Unauthenticated => 401,
@@ -253,15 +274,15 @@ fn refused(status: &Status) -> Refusal {
         _ => 500,
     };
     let infos = details::decode(status.details());
-    let todo = infos.into_iter().map(|info| info.hint).find(|hint| !hint.is_empty());
-    refusal(code, status.message(), todo.unwrap_or_default())
+    let first_hint = infos.into_iter().map(|info| info.hint).find(|hint| !hint.is_empty());
+    ui_error(code, status.message(), first_hint.unwrap_or_default())
 }
 
-impl Desk for Pages {
-    fn follow(&self) -> watch::Receiver<Arc<str>> {
+impl WebUiBackend for NodeWebUi {
+    fn subscribe(&self) -> watch::Receiver<Arc<str>> {
         let states = self.states.subscribe();
-        if !self.watches.swap(true, Ordering::SeqCst) {
-            tokio::spawn(self.clone().watch());
+        if !self.is_watching.swap(true, Ordering::SeqCst) {
+            tokio::spawn(self.clone().watch_while_subscribed());
         }
         states
     }
@@ -277,28 +298,28 @@ impl Desk for Pages {
     }
 
     fn is_closed(&self) -> bool {
-        !self.open && self.view.get().state.access.closed
+        !self.public_reads && self.view.get().state.access.closed
     }
 
-    fn holder(&self, key: &str) -> Result<(String, Role), String> {
-        self.api.holder(key).map_err(|denied| denied.to_string())
+    fn authenticate(&self, token: &str) -> Result<(String, Role), String> {
+        self.api.token_holder(token).map_err(|denied| denied.to_string())
     }
 
-    fn is_here(&self, address: IpAddr) -> bool {
-        let Ok(all) = nix::ifaddrs::getifaddrs() else { return false };
-        let of = |interface: nix::ifaddrs::InterfaceAddress| {
-            let known = interface.address?;
-            let v4 = known.as_sockaddr_in().map(|a| IpAddr::from(a.ip()));
-            v4.or_else(|| known.as_sockaddr_in6().map(|a| IpAddr::from(a.ip())))
+    fn is_local_address(&self, address: IpAddr) -> bool {
+        let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return false };
+        let ip_of = |interface: nix::ifaddrs::InterfaceAddress| {
+            let local = interface.address?;
+            let v4 = local.as_sockaddr_in().map(|a| IpAddr::from(a.ip()));
+            v4.or_else(|| local.as_sockaddr_in6().map(|a| IpAddr::from(a.ip())))
         };
-        all.filter_map(of).any(|known| known == address)
+        interfaces.filter_map(ip_of).any(|local| local == address)
     }
 
-    fn who(&self) -> (String, &'static str) {
+    fn node_info(&self) -> (String, &'static str) {
         (self.view.get().node.clone(), env!("CARGO_PKG_VERSION"))
     }
 
-    fn act(&self, act: Act, key: String, caller: Caller) -> Acting {
-        Box::pin(self.clone().carry_out(act, key, caller))
+    fn perform_action(&self, action: UiAction, token: String, caller: HttpCaller) -> ActionFuture {
+        Box::pin(self.clone().execute(action, token, caller))
     }
 }

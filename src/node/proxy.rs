@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_config::{Config, Role};
 use quorate_host::small_file;
-use quorate_net::{Identity, Keys};
+use quorate_net::{NodeCertificates, NodeIdentity};
 use quorate_proxy::daemon;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -15,36 +15,36 @@ use tracing::warn;
 use crate::child;
 
 /// Interval between checks of whether a new secret requires a new certificate.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Keeps the proxy running until the whole node is stopped. If only the daemon exits, the proxy
 /// keeps running, and the next daemon starts a new one that takes over its ports.
-pub(super) async fn keep(
+pub(super) async fn supervise(
     config: &Config,
-    identity: Identity,
+    identity: NodeIdentity,
     stopping: quorate_host::watch::Receiver<bool>,
 ) {
     if !config.has_role(Role::Proxy) {
         return;
     }
     // Write the certificate before the proxy starts, but do not wait for a slow disk.
-    let certifier = Certifier::new(config, identity);
-    let _ = timeout(child::PAUSE_MIN, certifier.write()).await;
-    tokio::spawn(certifier.run());
-    child::keep("proxy", &config.file, stopping).await;
+    let issuer = ProxyCertIssuer::new(config, identity);
+    let _ = timeout(child::RESTART_BACKOFF_MIN, issuer.write()).await;
+    tokio::spawn(issuer.run());
+    child::supervise("proxy", &config.file, stopping).await;
 }
 
 /// Issues the certificate that the proxy presents to its clients, from the same CA as the
 /// PostgreSQL servers' certificates.
 #[derive(Clone)]
-struct Certifier {
+struct ProxyCertIssuer {
     file: PathBuf,
     names: Vec<String>,
-    identity: Identity,
+    identity: NodeIdentity,
 }
 
-impl Certifier {
-    fn new(config: &Config, identity: Identity) -> Self {
+impl ProxyCertIssuer {
+    fn new(config: &Config, identity: NodeIdentity) -> Self {
         let listen = config.proxy.iter().map(|proxy| proxy.listen);
         let listen = listen.filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string());
         let members = config.members.iter().flat_map(|member| {
@@ -57,20 +57,20 @@ impl Certifier {
                 names.push(name);
             }
         }
-        Self { file: config.node.data_dir.join(daemon::CERTIFICATE), names, identity }
+        Self { file: config.node.data_dir.join(daemon::CERTIFICATE_FILE), names, identity }
     }
 
     async fn run(self) {
         loop {
-            sleep(LOOK_EVERY).await;
+            sleep(CERTIFICATE_CHECK_INTERVAL).await;
             self.write().await;
         }
     }
 
     async fn write(&self) {
-        let Some(keys) = self.identity.keys() else { return };
-        let own = self.clone();
-        let written = tokio::task::spawn_blocking(move || own.write_by(&keys)).await;
+        let Some(keys) = self.identity.certificates() else { return };
+        let issuer_clone = self.clone();
+        let written = tokio::task::spawn_blocking(move || issuer_clone.write_with(&keys)).await;
         if let Ok(Err(why)) = written {
             warn!(why, file = %self.file.display(), "the proxy has no new certificate");
         }
@@ -78,12 +78,13 @@ impl Certifier {
 
     /// Writes the certificate and the key to one file, so that they always match. An existing
     /// certificate for the same names and CA is kept.
-    fn write_by(&self, keys: &Keys) -> Result<(), String> {
-        let (file, authority) = (self.file.with_file_name(daemon::AUTHORITY), keys.authority());
+    fn write_with(&self, keys: &NodeCertificates) -> Result<(), String> {
+        let (file, authority) = (self.file.with_file_name(daemon::CA_FILE), keys.ca_pem());
         if small_file::read(&file).ok().flatten().as_ref() != Some(&authority) {
             small_file::write(&file, &authority, 0o644).map_err(|error| error.to_string())?;
         }
-        let (chain, key) = keys.certificate_for(&self.names).map_err(|error| error.to_string())?;
+        let (chain, key) =
+            keys.issue_server_certificate(&self.names).map_err(|error| error.to_string())?;
         let old = small_file::read(&self.file).ok().flatten().unwrap_or_default();
         if old.lines().next() == chain.lines().next() {
             return Ok(());

@@ -13,86 +13,98 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_config::{Config, Member, Problem, Secret, Secrets};
-use quorate_domain::access::{AccessAct, AccessCommand, SecretInForce};
+use quorate_config::{Config, ConfigProblem, MemberConfig, NodeSecrets, Secret};
+use quorate_domain::access::{AccessChange, AccessCommand, CurrentSecret};
 use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_domain::level::Level;
-use quorate_domain::view::View;
+use quorate_domain::level::FeatureLevel;
+use quorate_domain::view::NodeView;
 use quorate_driver::{Keyring, credentials};
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_host::watch::{Receiver, Sender};
-use quorate_net::{Identity, Keys, Met, Seed};
+use quorate_net::{CaSeed, NodeCertificates, NodeIdentity, PeerSecrets};
 use quorate_postgres::tls::Certificate;
 use quorate_raft::Proposal;
 use tracing::{info, warn};
 
 use crate::alarms::NodeAlarms;
-use crate::view::Taken;
+use crate::view::ControllerAvailability;
 
 /// Interval between reads of `secret_file`.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which the leader checks whether all nodes have the new secret.
-const AGREE_EVERY: Duration = Duration::from_secs(1);
+const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that a new leader collects handshakes before it acts on them.
-const LISTEN: Duration = Duration::from_secs(5);
-const PROPOSE_DEADLINE: Duration = Duration::from_secs(3);
+const OBSERVATION_DELAY: Duration = Duration::from_secs(5);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Builds the credentials of node `name` from these secrets.
-pub(super) fn identity(secrets: &Secrets, name: &str) -> Result<Identity, quorate_net::Error> {
-    let seed = |secret: &&Secret| Seed {
+pub(super) fn identity(
+    secrets: &NodeSecrets,
+    name: &str,
+) -> Result<NodeIdentity, quorate_net::Error> {
+    let seed = |secret: &&Secret| CaSeed {
         id: secrets.id(secret),
-        key: secret.authority_seed(&secrets.control_plane),
+        key: secret.ca_key_seed(&secrets.control_plane),
     };
-    let all = secrets.all();
-    let seeds: Vec<Seed> = all.iter().map(seed).collect();
-    let keys = Keys::new(&secrets.control_plane, name, &seeds, secrets.bridge.as_deref())?;
+    let all = secrets.accepted();
+    let seeds: Vec<CaSeed> = all.iter().map(seed).collect();
+    let keys = NodeCertificates::new(
+        &secrets.control_plane,
+        name,
+        &seeds,
+        secrets.cross_signed.as_deref(),
+    )?;
     let tokens: Vec<_> = all.iter().map(|s| s.rpc_token(&secrets.control_plane)).collect();
     let tokens = tokens.iter().map(|token| token.expose());
-    Ok(Identity::of_tokens(&secrets.control_plane, tokens)?.with_keys(keys))
+    Ok(NodeIdentity::from_tokens(&secrets.control_plane, tokens)?.with_certificates(keys))
 }
 
 /// Task that keeps a node's credentials in sync with `secret_file` and the committed secret.
-pub(super) struct Keeper {
+pub(super) struct SecretManager {
     pub(super) config: Config,
-    pub(super) identity: Identity,
+    pub(super) identity: NodeIdentity,
     pub(super) alarms: NodeAlarms,
     /// Each member's credentials derived from the secret.
-    pub(super) keyrings: Vec<(Member, Keyring)>,
+    pub(super) keyrings: Vec<(MemberConfig, Keyring)>,
     /// Publishes changes to other tasks.
-    pub(super) secrets: Sender<Arc<Secrets>>,
+    pub(super) secrets: Sender<Arc<NodeSecrets>>,
 }
 
 /// A pending read of `secret_file`.
-type Looking = Pin<Box<dyn Future<Output = Option<Result<Secret, Problem>>> + Send>>;
+type PendingRead = Pin<Box<dyn Future<Output = Option<Result<Secret, ConfigProblem>>> + Send>>;
 
 /// Reads the file after the poll interval.
-fn look(file: PathBuf) -> Looking {
+fn read_after_delay(file: PathBuf) -> PendingRead {
     Box::pin(async move {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(FILE_POLL_INTERVAL).await;
         // Read on a blocking thread, so that a hung disk delays nothing else.
         tokio::task::spawn_blocking(move || Secret::load(&file)).await.ok()
     })
 }
 
-impl Keeper {
+impl SecretManager {
     /// Watches `secret_file` and the replicated state until the node exits.
-    pub(super) async fn run(self, mut view: Receiver<Arc<View>>) {
+    pub(super) async fn run(self, mut view: Receiver<Arc<NodeView>>) {
         let mut secrets = (*self.secrets.subscribe().get()).clone();
-        self.keep(&secrets);
-        let mut looking = look(self.config.secret_file.clone());
+        self.save(&secrets);
+        let mut pending_read = read_after_delay(self.config.secret_file.clone());
         loop {
             let agreed = view.borrow_and_update().state.access.secret.clone();
             let mut next = secrets.clone();
             let mut problem = None;
             if let Some(agreed) = agreed
-                && !next.agree(&agreed)
+                && !next.apply_committed(&agreed)
             {
-                let mend = "write the secret of the other nodes to it";
-                let why = "the nodes of the control plane have another secret by now";
-                problem =
-                    Some(Problem::new("secret_file", self.config.secret_file.display(), why, mend));
+                let hint = "write the secret of the other nodes to it";
+                let reason = "the nodes of the control plane have another secret by now";
+                problem = Some(ConfigProblem::new(
+                    "secret_file",
+                    self.config.secret_file.display(),
+                    reason,
+                    hint,
+                ));
             }
-            self.follow(&mut secrets, next);
+            self.switch_to(&mut secrets, next);
             tokio::select! {
                 biased;
                 changed = view.changed() => {
@@ -100,44 +112,44 @@ impl Keeper {
                         return;
                     }
                 }
-                looked = &mut looking => {
-                    looking = look(self.config.secret_file.clone());
-                    match looked {
+                result = &mut pending_read => {
+                    pending_read = read_after_delay(self.config.secret_file.clone());
+                    match result {
                         Some(Ok(wanted)) => {
                             let mut next = secrets.clone();
-                            next.want(wanted.clone());
-                            self.follow(&mut secrets, next);
-                            if !secrets.agreed && wanted != secrets.wanted {
-                                problem = Some(self.too_early());
+                            next.set_configured(wanted.clone());
+                            self.switch_to(&mut secrets, next);
+                            if !secrets.is_committed && wanted != secrets.configured {
+                                problem = Some(self.rotation_unsupported());
                             }
                         }
-                        Some(Err(why)) => problem = Some(why),
+                        Some(Err(reason)) => problem = Some(reason),
                         None => {}
                     }
-                    self.tell(problem);
+                    self.set_alarm(problem);
                 }
             }
         }
     }
 
     /// Switches to `next` if it differs from the current secrets.
-    fn follow(&self, secrets: &mut Secrets, next: Secrets) {
+    fn switch_to(&self, secrets: &mut NodeSecrets, next: NodeSecrets) {
         if *secrets == next {
             return;
         }
         match identity(&next, self.config.node.name.as_str()) {
-            Ok(identity) => self.identity.change(&identity),
+            Ok(identity) => self.identity.replace_credentials(&identity),
             // Not expected: the names were already valid in a certificate before.
             Err(error) => return warn!(%error, "the secret is not taken over"),
         }
-        match (secrets.change(), next.change()) {
+        match (secrets.is_rotating(), next.is_rotating()) {
             (false, true) => info!("there is a new secret: it is used once all nodes have it"),
             (true, false) => {
                 info!("the new secret is in force, and the former opens nothing any more")
             }
             _ => {}
         }
-        self.keep(&next);
+        self.save(&next);
         *secrets = next;
         self.secrets.send_replace(Arc::new(secrets.clone()));
         let (config, identity) = (self.config.clone(), self.identity.clone());
@@ -145,18 +157,18 @@ impl Keeper {
         // This reads password files, so it may block.
         tokio::task::spawn_blocking(move || {
             for (member, keyring) in &keyrings {
-                renew(&config, member, keyring, &secrets, &identity);
+                update_keyring(&config, member, keyring, &secrets, &identity);
             }
         });
     }
 
-    fn too_early(&self) -> Problem {
+    fn rotation_unsupported(&self) -> ConfigProblem {
         let file = self.config.secret_file.display();
-        let why = "has another secret, which is taken once all nodes run this version";
-        Problem::new("secret_file", file, why, "write the former one to it until then")
+        let reason = "has another secret, which is taken once all nodes run this version";
+        ConfigProblem::new("secret_file", file, reason, "write the former one to it until then")
     }
 
-    fn keep(&self, secrets: &Secrets) {
+    fn save(&self, secrets: &NodeSecrets) {
         let (secrets, data_dir) = (secrets.clone(), self.config.node.data_dir.clone());
         // If saving fails, a restart falls back to `secret_file`.
         tokio::task::spawn_blocking(move || {
@@ -166,27 +178,28 @@ impl Keeper {
         });
     }
 
-    fn tell(&self, problem: Option<Problem>) {
+    fn set_alarm(&self, problem: Option<ConfigProblem>) {
         let alarm = problem.map(|problem| {
             let text = format!("{problem}; the secret in use stays");
-            Alarm::about(AlarmCode::Credentials, "secret_file", text)
+            Alarm::with_subject(AlarmCode::Credentials, "secret_file", text)
         });
         self.alarms.set_about(AlarmCode::Credentials, "secret_file", alarm);
     }
 }
 
 /// Derives a member's passwords and server certificate from the secrets, and updates its keyring.
-pub(super) fn renew(
+pub(super) fn update_keyring(
     config: &Config,
-    member: &Member,
+    member: &MemberConfig,
     keyring: &Keyring,
-    secrets: &Secrets,
-    identity: &Identity,
+    secrets: &NodeSecrets,
+    identity: &NodeIdentity,
 ) {
     let host = member.address.host();
-    let further = member.certificate_names.iter().map(String::as_str).filter(|name| *name != host);
-    let names: Vec<String> = [host].into_iter().chain(further).map(str::to_owned).collect();
-    let certificate = identity.keys().map(|keys| keys.certificate_for(&names));
+    let extra_names =
+        member.certificate_names.iter().map(String::as_str).filter(|name| *name != host);
+    let names: Vec<String> = [host].into_iter().chain(extra_names).map(str::to_owned).collect();
+    let certificate = identity.certificates().map(|keys| keys.issue_server_certificate(&names));
     let certificate = match certificate {
         Some(Ok((chain, key))) => Some(Certificate { chain, key }),
         Some(Err(error)) => {
@@ -196,57 +209,74 @@ pub(super) fn renew(
         None => None,
     };
     let former = secrets.former.as_ref().and_then(|s| credentials(config, member, s).ok());
-    match credentials(config, member, &secrets.used) {
-        Ok(wanted) => keyring.change((wanted, former), &secrets.names, certificate),
+    match credentials(config, member, &secrets.active) {
+        Ok(wanted) => keyring.update((wanted, former), &secrets.names, certificate),
         Err(error) => warn!(%error, member = %member.key(), "its passwords stay as they were"),
     }
 }
 
 /// Returns the nodes that have not yet proven to this node that they have this secret.
-pub(super) fn lacking(view: &View, met: &Met, secret: u64) -> Vec<String> {
+pub(super) fn nodes_without_secret(
+    view: &NodeView,
+    peer_secrets: &PeerSecrets,
+    secret: u64,
+) -> Vec<String> {
     let controllers = view.controllers.iter().chain(&view.learners).map(|c| c.name.as_str());
     let members = view.state.clusters.values().flat_map(|cluster| cluster.members.values());
     let all: BTreeSet<&str> = controllers.chain(members.map(|m| m.node.as_str())).collect();
-    let lacks = all.into_iter().filter(|node| *node != view.node && !met.has(node, secret));
-    lacks.map(str::to_owned).collect()
+    let missing =
+        all.into_iter().filter(|node| *node != view.node && !peer_secrets.has(node, secret));
+    missing.map(str::to_owned).collect()
 }
 
 /// Returns the nodes that a rotation is waiting for, or `None` if none is in progress. Only the
 /// leader has contact with all nodes, so the list is accurate only there.
-pub(super) fn waits_for(secrets: &Secrets, view: &View, met: &Met) -> Option<Vec<String>> {
-    secrets.change().then(|| lacking(view, met, secrets.id(&secrets.wanted)))
+pub(super) fn pending_nodes(
+    secrets: &NodeSecrets,
+    view: &NodeView,
+    peer_secrets: &PeerSecrets,
+) -> Option<Vec<String>> {
+    secrets
+        .is_rotating()
+        .then(|| nodes_without_secret(view, peer_secrets, secrets.id(&secrets.configured)))
 }
 
 /// On the leader, commits the new secret once every node has it.
-pub(super) async fn agree(
-    part: Receiver<Taken>,
-    view: Receiver<Arc<View>>,
-    secrets: Receiver<Arc<Secrets>>,
-    identity: Identity,
+pub(super) async fn commit_rotation(
+    part: Receiver<ControllerAvailability>,
+    view: Receiver<Arc<NodeView>>,
+    secrets: Receiver<Arc<NodeSecrets>>,
+    identity: NodeIdentity,
     clock: Arc<BootClock>,
 ) {
     loop {
-        tokio::time::sleep(AGREE_EVERY).await;
-        let (seen, known, Ok(part)) = (view.get(), secrets.get(), part.get()) else { continue };
-        let leads = seen.leadership.established
-            && seen.now.since(seen.leadership.since) >= LISTEN
-            && seen.state.level >= Level::SECOND;
-        let waits = waits_for(&known, &seen, identity.met());
+        tokio::time::sleep(ROTATION_CHECK_INTERVAL).await;
+        let (current_view, known, Ok(part)) = (view.get(), secrets.get(), part.get()) else {
+            continue;
+        };
+        let is_ready_leader = current_view.leadership.established
+            && current_view.now.since(current_view.leadership.since) >= OBSERVATION_DELAY
+            && current_view.state.level >= FeatureLevel::SECOND;
+        let pending = pending_nodes(&known, &current_view, identity.peer_secrets());
         let names = known.names.expose().to_owned();
-        let secret = match (waits, seen.state.access.secret.is_some()) {
-            _ if !leads => continue,
+        let secret = match (pending, current_view.state.access.secret.is_some()) {
+            _ if !is_ready_leader => continue,
             // Commit the initial secret, which enables rotation.
-            (_, false) => SecretInForce { id: known.id(&known.used), names, bridge: String::new() },
-            (Some(waits), _) if waits.is_empty() => {
-                let bridge = identity.keys().and_then(|keys| keys.bridge().map(str::to_owned));
+            (_, false) => {
+                CurrentSecret { id: known.id(&known.active), names, bridge: String::new() }
+            }
+            (Some(pending), _) if pending.is_empty() => {
+                let bridge = identity
+                    .certificates()
+                    .and_then(|keys| keys.cross_signed_pem().map(str::to_owned));
                 let bridge = bridge.unwrap_or_default();
-                SecretInForce { id: known.id(&known.wanted), names, bridge }
+                CurrentSecret { id: known.id(&known.configured), names, bridge }
             }
             _ => continue,
         };
-        let access = AccessAct::ChangeSecret { secret };
+        let access = AccessChange::ChangeSecret { secret };
         let command = AccessCommand { access_at: clock.wall(), access };
-        match part.raft.propose_any(Proposal::Access(command), PROPOSE_DEADLINE).await {
+        match part.raft.propose_any(Proposal::Access(command), PROPOSE_TIMEOUT).await {
             Ok(_) => info!("the secret of the nodes is agreed on"),
             Err(error) => warn!(%error, "the secret of the nodes was not agreed on"),
         }

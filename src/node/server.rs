@@ -8,37 +8,38 @@ use quorate_config::{Config, Role};
 use quorate_domain::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
-use quorate_net::{Identity, Listener, Place};
+use quorate_net::{Listener, NodeIdentity, ServiceSlot};
 use tokio::sync::watch;
 use tonic::service::Routes;
 use tracing::{error, warn};
 
 use crate::Error;
 use crate::alarms::NodeAlarms;
-use crate::view::Taken;
+use crate::view::ControllerAvailability;
 
 /// Delay before retrying a port that could not be bound.
-const BIND_AGAIN: Duration = Duration::from_secs(5);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Slots for the running controller and its services. They are filled while it participates in the
 /// Raft group.
-pub(super) struct Fronts {
-    pub(super) part: quorate_host::watch::Sender<Taken>,
-    pub(super) peers: Place<quorate_raft::Service<BootRuntime>>,
-    pub(super) agents:
-        Place<quorate_controller::Service<quorate_raft::Handle<BootRuntime>, BootClock>>,
+pub(super) struct ControllerSlots {
+    pub(super) controller: quorate_host::watch::Sender<ControllerAvailability>,
+    pub(super) peers: ServiceSlot<quorate_raft::RaftService<BootRuntime>>,
+    pub(super) agents: ServiceSlot<
+        quorate_controller::ControllerService<quorate_raft::RaftHandle<BootRuntime>, BootClock>,
+    >,
 }
 
-impl Fronts {
+impl ControllerSlots {
     /// Creates empty slots, with the reason why no controller is running.
-    pub(super) fn new(why: &str) -> Self {
-        let part = quorate_host::watch::Sender::new(Err(why.to_owned()));
-        Self { part, peers: Place::default(), agents: Place::default() }
+    pub(super) fn new(reason: &str) -> Self {
+        let status = quorate_host::watch::Sender::new(Err(reason.to_owned()));
+        Self { controller: status, peers: ServiceSlot::default(), agents: ServiceSlot::default() }
     }
 
     /// Publishes the running controller, or the reason why there is none.
-    pub(super) fn take(&self, part: Taken) {
-        drop(self.part.send_replace(part));
+    pub(super) fn set_controller(&self, status: ControllerAvailability) {
+        drop(self.controller.send_replace(status));
     }
 
     /// Builds the routes for the internal services and for the public API on top of `source`.
@@ -46,11 +47,11 @@ impl Fronts {
     pub(super) fn services(
         &self,
         config: &Config,
-        source: Arc<dyn quorate_api::Source>,
-        promises: Option<quorate_agent_rpc::Promises>,
-        ending: watch::Receiver<bool>,
+        source: Arc<dyn quorate_api::NodeSource>,
+        promises: Option<quorate_agent_rpc::PromiseHandler>,
+        shutdown_rx: watch::Receiver<bool>,
     ) -> Result<Routes, Error> {
-        let services = quorate_api::routes(source, ending)?
+        let services = quorate_api::routes(source, shutdown_rx)?
             .add_service(crate::rpc::agent_server::server(self.agents.clone(), promises));
         Ok(match config.has_role(Role::Controller) {
             true => services.add_service(crate::rpc::raft::server(self.peers.clone())),
@@ -65,9 +66,9 @@ pub(super) async fn serve(
     services: Routes,
     address: String,
     mut listener: Option<Listener>,
-    identity: Identity,
+    identity: NodeIdentity,
     alarms: NodeAlarms,
-    ending: watch::Receiver<bool>,
+    shutdown_rx: watch::Receiver<bool>,
 ) {
     loop {
         let bound = match listener.take() {
@@ -78,8 +79,10 @@ pub(super) async fn serve(
             Err(error) => error.to_string(),
             Ok(listener) => {
                 alarms.set(&[AlarmCode::PortTaken], Vec::new());
-                let over = crate::ended(ending.clone());
-                match quorate_net::serve(listener, services.clone(), identity.clone(), over).await {
+                let shutdown = crate::wait_for_shutdown(shutdown_rx.clone());
+                match quorate_net::serve(listener, services.clone(), identity.clone(), shutdown)
+                    .await
+                {
                     Ok(()) => return,
                     Err(error) => error.to_string(),
                 }
@@ -91,17 +94,17 @@ pub(super) async fn serve(
              its API does not answer"
         );
         alarms.set(&[AlarmCode::PortTaken], vec![Alarm::new(AlarmCode::PortTaken, text)]);
-        tokio::time::sleep(BIND_AGAIN).await;
+        tokio::time::sleep(BIND_RETRY_INTERVAL).await;
     }
 }
 
 /// Serves local clients on the Unix socket until the node shuts down. If the socket cannot be
 /// created, they use the TCP port.
-pub(super) async fn serve_machine(
+pub(super) async fn serve_local(
     services: Routes,
     path: PathBuf,
-    identity: Identity,
-    ending: watch::Receiver<bool>,
+    identity: NodeIdentity,
+    shutdown_rx: watch::Receiver<bool>,
 ) {
     let listener = match quorate_net::bind_socket(&path) {
         Ok(listener) => listener,
@@ -110,8 +113,13 @@ pub(super) async fn serve_machine(
             return;
         }
     };
-    let served =
-        quorate_net::serve_socket(listener, services, identity, crate::ended(ending)).await;
+    let served = quorate_net::serve_socket(
+        listener,
+        services,
+        identity,
+        crate::wait_for_shutdown(shutdown_rx),
+    )
+    .await;
     if let Err(error) = served {
         warn!(%error, path = %path.display(), "callers on this machine have no socket any more");
     }

@@ -1,4 +1,4 @@
-//! Implements the API's `Source` trait, through which the API reads the node's state and proposes
+//! Implements the API's `NodeSource` trait, through which the API reads the node's state and proposes
 //! commands.
 
 use std::collections::BTreeMap;
@@ -6,18 +6,20 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::{Described, JoinTerms, LogReader, LogsOf, ProposeError, Proxies, Source};
+use quorate_api::{
+    JoinSettings, LogFilter, LogReader, NodeDescription, NodeSource, ProposeError, ProxyRegistry,
+};
 use quorate_config::Config;
-use quorate_config::Secrets;
+use quorate_config::NodeSecrets;
 use quorate_controller::decided;
 use quorate_domain::access::AccessCommand;
-use quorate_domain::level::Level;
+use quorate_domain::level::FeatureLevel;
 use quorate_domain::nodes::NodesCommand;
-use quorate_domain::view::View;
-use quorate_domain::{Command, Reply};
+use quorate_domain::view::NodeView;
+use quorate_domain::{Command, CommandReply};
 use quorate_host::clock::{BootClock, Clock};
 use quorate_host::watch::Receiver;
-use quorate_net::Identity;
+use quorate_net::NodeIdentity;
 use quorate_raft::{Peer, Proposal};
 use quorate_store::rescue::file;
 use quorate_types::WallMillis;
@@ -27,85 +29,100 @@ use tonic::client::GrpcService;
 use tonic::codegen::http;
 
 use crate::Raft;
-use crate::logs::Logs;
-use crate::machine::Machine;
+use crate::logs::NodeLogs;
+use crate::machine::HostDiagnostics;
 use crate::secret;
-use crate::view::{Taken, leader};
+use crate::view::{ControllerAvailability, leader};
 
 /// Timeout for a Raft proposal.
-const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a read barrier.
-const BARRIER_DEADLINE: Duration = Duration::from_secs(2);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The API's access to the node: its view, and its controller while that is running.
-pub(super) struct NodeSource {
-    view: Receiver<Arc<View>>,
-    part: Receiver<Taken>,
-    join_terms: JoinTerms,
+pub(super) struct DaemonSource {
+    view: Receiver<Arc<NodeView>>,
+    controller: Receiver<ControllerAvailability>,
+    join_terms: JoinSettings,
     clock: Arc<BootClock>,
-    identity: Identity,
-    secrets: Receiver<Arc<Secrets>>,
+    identity: NodeIdentity,
+    secrets: Receiver<Arc<NodeSecrets>>,
     /// Connections for forwarding calls to other nodes.
-    others: quorate_net::Calls<()>,
-    logs: Logs,
-    machine: Machine,
-    proxies: Arc<Proxies>,
+    channels: quorate_net::ChannelPool<()>,
+    logs: NodeLogs,
+    diagnostics: HostDiagnostics,
+    proxies: Arc<ProxyRegistry>,
 }
 
-impl NodeSource {
+impl DaemonSource {
     pub(super) fn new(
         config: &Config,
         clock: Arc<BootClock>,
-        (view, part): (Receiver<Arc<View>>, Receiver<Taken>),
-        (identity, secrets): (Identity, Receiver<Arc<Secrets>>),
-        (logs, machine): (Logs, Machine),
+        (view, controller): (Receiver<Arc<NodeView>>, Receiver<ControllerAvailability>),
+        (identity, secrets): (NodeIdentity, Receiver<Arc<NodeSecrets>>),
+        (logs, diagnostics): (NodeLogs, HostDiagnostics),
     ) -> Self {
-        let others =
-            quorate_net::Calls::new(identity.clone(), crate::dial_options(), Duration::ZERO);
+        let channels =
+            quorate_net::ChannelPool::new(identity.clone(), crate::dial_options(), Duration::ZERO);
         let (join_terms, proxies) = (join_terms(config), Arc::default());
-        Self { view, part, join_terms, clock, identity, secrets, others, logs, machine, proxies }
+        Self {
+            view,
+            controller,
+            join_terms,
+            clock,
+            identity,
+            secrets,
+            channels,
+            logs,
+            diagnostics,
+            proxies,
+        }
     }
 
     /// Proposes a command for an API caller. The caller's identity is included if the feature level
     /// supports it.
-    async fn ask(&self, proposal: Proposal) -> Result<Reply, ProposeError> {
+    async fn propose_for_caller(&self, proposal: Proposal) -> Result<CommandReply, ProposeError> {
         let raft = self.raft()?;
-        let caller =
-            quorate_api::caller().filter(|_| raft.applied().get().state.level >= Level::SECOND);
-        let (cluster, change) = proposal.what().map(|(_, of, what)| (of, what)).unwrap_or_default();
-        let under_way = |name| decided::under_way(&raft.applied().get().state, name);
-        let before = cluster.as_ref().and_then(under_way);
+        let caller = quorate_api::caller()
+            .filter(|_| raft.applied().get().state.level >= FeatureLevel::SECOND);
+        let (cluster, change) =
+            proposal.audit_entry().map(|(_, of, what)| (of, what)).unwrap_or_default();
+        let in_progress = |name| decided::running_operation(&raft.applied().get().state, name);
+        let before = cluster.as_ref().and_then(in_progress);
         let outcome = match caller {
-            Some(caller) => raft.propose_asked(caller, proposal, PROPOSE_DEADLINE).await,
-            None => raft.propose_any(proposal, PROPOSE_DEADLINE).await,
+            Some(caller) => raft.propose_for_caller(caller, proposal, PROPOSE_TIMEOUT).await,
+            None => raft.propose_any(proposal, PROPOSE_TIMEOUT).await,
         };
-        self.shown(&raft).await;
-        let reply = proposed(outcome)?;
-        if matches!(reply, Reply::Applied { .. }) {
+        self.wait_for_view(&raft).await;
+        let reply = convert_propose_result(outcome)?;
+        if matches!(reply, CommandReply::Applied { .. }) {
             let by =
                 quorate_api::caller().map_or_else(|| "the API".to_owned(), |by| by.to_string());
-            let (applied, why) = (raft.applied().get(), format!("asked for by {by}"));
+            let (applied, reason) = (raft.applied().get(), format!("asked for by {by}"));
             let state = (&*applied.state, applied.term);
-            decided::log(state, (cluster.as_ref(), &change), (before, &reply), &why);
+            decided::log_decision(state, (cluster.as_ref(), &change), (before, &reply), &reason);
         }
         Ok(reply)
     }
 
     /// Waits until the view includes everything applied on this node so far, so that a caller sees
     /// its own write or the state after its read barrier.
-    async fn shown(&self, raft: &Raft) {
+    async fn wait_for_view(&self, raft: &Raft) {
         let index = raft.applied().get().index;
         // If the view's writer has stopped, there is nothing to wait for.
         drop(self.view.clone().wait_for(|view| view.index >= index).await);
     }
 
     fn raft(&self) -> Result<Raft, ProposeError> {
-        let part = self.part.get().map_err(|why| ProposeError::Unavailable { why })?;
-        Ok(part.raft)
+        let controller =
+            self.controller.get().map_err(|reason| ProposeError::Unavailable { why: reason })?;
+        Ok(controller.raft)
     }
 }
 
-fn proposed(outcome: Result<Reply, quorate_raft::ProposeError>) -> Result<Reply, ProposeError> {
+fn convert_propose_result(
+    outcome: Result<CommandReply, quorate_raft::ProposeError>,
+) -> Result<CommandReply, ProposeError> {
     match outcome {
         Ok(reply) => Ok(reply),
         Err(quorate_raft::ProposeError::NotLeader { leader: to }) => {
@@ -121,16 +138,16 @@ fn proposed(outcome: Result<Reply, quorate_raft::ProposeError>) -> Result<Reply,
 }
 
 #[tonic::async_trait]
-impl Source for NodeSource {
-    fn follow(&self) -> Receiver<Arc<View>> {
+impl NodeSource for DaemonSource {
+    fn watch_view(&self) -> Receiver<Arc<NodeView>> {
         self.view.clone()
     }
 
-    fn join_terms(&self) -> JoinTerms {
+    fn join_settings(&self) -> JoinSettings {
         self.join_terms.clone()
     }
 
-    fn proxies(&self) -> Arc<Proxies> {
+    fn proxies(&self) -> Arc<ProxyRegistry> {
         self.proxies.clone()
     }
 
@@ -140,78 +157,78 @@ impl Source for NodeSource {
 
     async fn versions(&self) -> BTreeMap<u64, String> {
         match self.raft() {
-            Ok(raft) => raft.versions().await,
+            Ok(raft) => raft.peer_versions().await,
             Err(_) => BTreeMap::new(),
         }
     }
 
-    async fn propose_nodes(&self, command: NodesCommand) -> Result<Reply, ProposeError> {
-        self.ask(Proposal::Nodes(command)).await
+    async fn propose_nodes(&self, command: NodesCommand) -> Result<CommandReply, ProposeError> {
+        self.propose_for_caller(Proposal::Nodes(command)).await
     }
 
-    async fn propose_access(&self, command: AccessCommand) -> Result<Reply, ProposeError> {
-        self.ask(Proposal::Access(command)).await
+    async fn propose_access(&self, command: AccessCommand) -> Result<CommandReply, ProposeError> {
+        self.propose_for_caller(Proposal::Access(command)).await
     }
 
-    async fn propose(&self, command: Command) -> Result<Reply, ProposeError> {
-        self.ask(Proposal::Cluster(command)).await
+    async fn propose(&self, command: Command) -> Result<CommandReply, ProposeError> {
+        self.propose_for_caller(Proposal::Cluster(command)).await
     }
 
-    fn plain_nodes(&self) -> Vec<String> {
-        self.identity.protection().plain_within(crate::encryption::PLAIN_WITHIN)
+    fn plaintext_nodes(&self) -> Vec<String> {
+        self.identity.tls_policy().plaintext_peers_within(crate::encryption::PLAINTEXT_PEER_TTL)
     }
 
     fn authority(&self) -> String {
-        self.identity.keys().map(|keys| keys.authority()).unwrap_or_default()
+        self.identity.certificates().map(|keys| keys.ca_pem()).unwrap_or_default()
     }
 
     fn secret(&self) -> Option<String> {
         let secrets = self.secrets.get();
-        (!secrets.change()).then(|| secrets.used.expose().to_owned())
+        (!secrets.is_rotating()).then(|| secrets.active.expose().to_owned())
     }
 
     fn new_secret_waits_for(&self) -> Option<Vec<String>> {
-        secret::waits_for(&self.secrets.get(), &self.view.get(), self.identity.met())
+        secret::pending_nodes(&self.secrets.get(), &self.view.get(), self.identity.peer_secrets())
     }
 
-    async fn pass_on(&self, address: &str, call: http::Request<Body>) -> http::Response<Body> {
-        let mut channel = match self.others.channel(address, ()) {
+    async fn forward_call(&self, address: &str, call: http::Request<Body>) -> http::Response<Body> {
+        let mut channel = match self.channels.channel(address, ()) {
             Ok(channel) => channel,
             Err(error) => return Status::unavailable(error.to_string()).into_http(),
         };
-        let answer = async {
+        let response = async {
             poll_fn(|cx| GrpcService::poll_ready(&mut channel, cx)).await?;
             GrpcService::call(&mut channel, call).await
         };
-        match answer.await {
-            Ok(answer) => answer.map(Body::new),
+        match response.await {
+            Ok(response) => response.map(Body::new),
             Err(error) => {
-                let why = format!(
+                let reason = format!(
                     "the leader at {address} did not answer: {}",
-                    quorate_net::cause(&error)
+                    quorate_net::root_cause(&error)
                 );
-                Status::unavailable(why).into_http()
+                Status::unavailable(reason).into_http()
             }
         }
     }
 
     fn connection(&self, address: &str) -> Result<quorate_net::Channel, quorate_net::Error> {
-        self.others.channel(address, ())
+        self.channels.channel(address, ())
     }
 
-    async fn describe(&self) -> Described {
-        self.machine.describe().await
+    async fn describe(&self) -> NodeDescription {
+        self.diagnostics.describe().await
     }
 
-    fn read_logs(&self, of: LogsOf) -> Result<Box<dyn LogReader>, String> {
+    fn read_logs(&self, of: LogFilter) -> Result<Box<dyn LogReader>, String> {
         self.logs.open(of)
     }
 
     async fn read_barrier(&self) -> Result<(), ProposeError> {
         let raft = self.raft()?;
-        match raft.read_barrier(BARRIER_DEADLINE).await {
+        match raft.read_barrier(BARRIER_TIMEOUT).await {
             Ok(_) => {
-                self.shown(&raft).await;
+                self.wait_for_view(&raft).await;
                 Ok(())
             }
             Err(quorate_raft::BarrierError::NotLeader { leader: to }) => {
@@ -224,12 +241,12 @@ impl Source for NodeSource {
     fn snapshot(&self) -> Result<Vec<u8>, ProposeError> {
         let (raft, view) = (self.raft()?, self.view.get());
         let applied = raft.applied().get();
-        let controller = |(id, peer): (u64, Peer)| file::Controller {
+        let controller = |(id, peer): (u64, Peer)| file::ControllerInfo {
             id,
             name: peer.name,
             address: peer.address,
         };
-        let saved = file::Saved {
+        let saved = file::SavedSnapshot {
             control_plane: view.control_plane.clone(),
             generation: raft.generation(),
             node: view.node.clone(),
@@ -245,10 +262,10 @@ impl Source for NodeSource {
 }
 
 /// Returns this node's timing settings, which a joining node must share.
-fn join_terms(config: &Config) -> JoinTerms {
+fn join_terms(config: &Config) -> JoinSettings {
     let map = |pairs: &[(&str, u64)]| pairs.iter().map(|(k, v)| ((*k).to_owned(), *v)).collect();
     let (raft, timing) = (&config.raft, &config.timing);
-    JoinTerms {
+    JoinSettings {
         raft: map(&[
             ("heartbeat_ms", raft.heartbeat_ms),
             ("election_min_ms", raft.election_min_ms),

@@ -14,7 +14,7 @@ use quorate_config::Config;
 use quorate_host::clock::boot_now;
 use quorate_proxy::daemon;
 
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why the node was not stopped completely.
 #[derive(Debug, thiserror::Error)]
@@ -32,13 +32,13 @@ pub enum Error {
 
 /// Tells the daemon to stop everything and waits for it to exit, then terminates any orphaned
 /// processes.
-pub async fn stop(config: &Config, limit: Duration) -> Result<(), Error> {
-    interrupt_and_wait(&config.node.data_dir.join("hanode.pid"), limit).await?;
+pub async fn stop(config: &Config, timeout: Duration) -> Result<(), Error> {
+    interrupt_and_wait(&config.node.data_dir.join("hanode.pid"), timeout).await?;
     // A proxy outlives a daemon that was terminated or killed.
-    interrupt_and_wait(&config.node.run_dir.join(daemon::PID_FILE), limit).await?;
+    interrupt_and_wait(&config.node.run_dir.join(daemon::PID_FILE), timeout).await?;
     for member in &config.members {
         let dir = config.guard_dir(member);
-        quorate_guard::prove_empty(&dir, true, limit)
+        quorate_guard::prove_empty(&dir, true, timeout)
             .await
             .map_err(|source| Error::Tree { member: member.key(), source })?;
     }
@@ -46,13 +46,13 @@ pub async fn stop(config: &Config, limit: Duration) -> Result<(), Error> {
 }
 
 /// Sends SIGINT to the process that holds the lock on a PID file, and waits until the lock is free.
-async fn interrupt_and_wait(path: &std::path::Path, limit: Duration) -> Result<(), Error> {
-    let deadline = boot_now().plus(limit);
+async fn interrupt_and_wait(path: &std::path::Path, timeout: Duration) -> Result<(), Error> {
+    let deadline = boot_now().plus(timeout);
     let mut signaled = None;
     loop {
         let expired = boot_now() >= deadline;
         // The lock proves that the process is alive. Without it the PID may have been reused.
-        match running(path) {
+        match lock_holder(path) {
             Ok(None) => return Ok(()),
             Ok(Some(pid)) => {
                 // The service manager may have started another process in the meantime.
@@ -63,18 +63,18 @@ async fn interrupt_and_wait(path: &std::path::Path, limit: Duration) -> Result<(
                     }
                 }
                 if expired {
-                    return Err(Error::StillRunning { pid, seconds: limit.as_secs() });
+                    return Err(Error::StillRunning { pid, seconds: timeout.as_secs() });
                 }
             }
             Err(error) if expired => return Err(error),
             // A process that is starting takes the lock before it writes its PID.
             Err(_) => {}
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn running(path: &std::path::Path) -> Result<Option<i32>, Error> {
+fn lock_holder(path: &std::path::Path) -> Result<Option<i32>, Error> {
     let Ok(file) = std::fs::OpenOptions::new().read(true).write(true).open(path) else {
         return Ok(None);
     };

@@ -8,7 +8,7 @@ mod journal_file;
 #[cfg(any(test, feature = "otel"))]
 mod traces;
 
-pub use journal::{Journal, Line, Part};
+pub use journal::{Journal, LogLine, LogPage};
 pub use journal_file::JournalFile;
 use quorate_config::LogFormat;
 #[cfg(feature = "otel")]
@@ -16,12 +16,13 @@ pub use traces::{Collector, trace};
 use tracing_subscriber::EnvFilter;
 
 /// Log filter used if `HANODE_LOG` is not set.
-const FILTER: &str = "info,openraft=error";
+const DEFAULT_FILTER: &str = "info,openraft=error";
 
 /// Initializes logging to standard error, in this format, and to the returned journal.
 pub fn start(format: LogFormat) -> Journal {
     let journal = Journal::default();
-    let filter = EnvFilter::try_from_env("HANODE_LOG").unwrap_or_else(|_| EnvFilter::new(FILTER));
+    let filter =
+        EnvFilter::try_from_env("HANODE_LOG").unwrap_or_else(|_| EnvFilter::new(DEFAULT_FILTER));
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(journal.clone());
     match format {
         LogFormat::Text => log.with_ansi(false).with_target(false).init(),

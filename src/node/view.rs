@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_config::Config;
-use quorate_controller::Memory;
+use quorate_controller::LeaderMemory;
 use quorate_domain::ControlState;
-use quorate_domain::view::{AgentView, Controller, Leadership, Snapshot, View};
+use quorate_domain::view::{AgentSnapshot, AgentView, ControllerInfo, NodeView, RaftLeadership};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{Boxed, first_of};
 use quorate_host::watch;
@@ -19,75 +19,75 @@ use crate::Raft;
 /// Maximum age of the view. Changes to the replicated state, the Raft role and the agent's snapshot
 /// appear immediately. The leader's observations and the contacts between controllers have no
 /// change notification, so they are polled.
-const AGE_MAX: Duration = Duration::from_millis(100);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// Copying the leader's observations of a thousand clusters takes milliseconds. The interval
 /// between copies is this many times the duration of a copy, which limits it to a fiftieth of a
-/// core, but never longer than `COPY_AGE_MAX`.
-const COPY_SHARE: u32 = 50;
-const COPY_AGE_MAX: Duration = Duration::from_millis(500);
+/// core, but never longer than `COPY_INTERVAL_MAX`.
+const COPY_INTERVAL_FACTOR: u32 = 50;
+const COPY_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// Handles to the controller while it participates in the Raft group. They are replaced whenever
 /// the store is reopened.
 #[derive(Clone)]
-pub(super) struct Part {
+pub(super) struct RunningController {
     pub(super) raft: Raft,
-    pub(super) memory: Arc<Memory>,
+    pub(super) memory: Arc<LeaderMemory>,
 }
 
 /// The running controller, or the reason why there is none.
-pub(super) type Taken = Result<Part, String>;
+pub(super) type ControllerAvailability = Result<RunningController, String>;
 
 /// Accessors for the state of the node's agent.
 #[derive(Clone)]
-pub(super) struct Shown {
-    pub(super) told: watch::Receiver<Arc<Snapshot>>,
-    pub(super) leads: quorate_agent::Leads,
-    pub(super) own: quorate_agent::Owned,
-    pub(super) observe: quorate_agent::Observe,
+pub(super) struct AgentAccessors {
+    pub(super) snapshot: watch::Receiver<Arc<AgentSnapshot>>,
+    pub(super) has_primary: quorate_agent::LeadsFn,
+    pub(super) local_members: quorate_agent::LocalMembersFn,
+    pub(super) observe: quorate_agent::ObserveFn,
 }
 
 /// Builds and publishes the node's view.
-pub(super) struct Writer<C> {
+pub(super) struct ViewWriter<C> {
     clock: Arc<C>,
-    part: watch::Receiver<Taken>,
-    agent: Option<Shown>,
-    view: watch::Sender<Arc<View>>,
+    controller: watch::Receiver<ControllerAvailability>,
+    agent: Option<AgentAccessors>,
+    view: watch::Sender<Arc<NodeView>>,
     /// When the local members were last polled.
-    looked: BootTime,
+    members_polled_at: BootTime,
     /// When the leader's observations are next copied.
     copy_at: BootTime,
 }
 
-impl<C: Clock> Writer<C> {
+impl<C: Clock> ViewWriter<C> {
     /// Creates the writer and publishes the first view.
     pub(super) fn new(
         config: &Config,
         clock: Arc<C>,
-        part: watch::Receiver<Taken>,
-        agent: Option<Shown>,
+        controller: watch::Receiver<ControllerAvailability>,
+        agent: Option<AgentAccessors>,
     ) -> Self {
         // The voters come from the Raft log. Until it is available, use the configured controllers.
-        let configured = config.controllers.iter().map(|c| Controller {
+        let configured = config.controllers.iter().map(|c| ControllerInfo {
             id: c.id,
             name: c.name.to_string(),
             address: c.address.to_string(),
-            ..Controller::default()
+            ..ControllerInfo::default()
         });
-        let view = watch::Sender::new(Arc::new(View {
+        let view = watch::Sender::new(Arc::new(NodeView {
             control_plane: config.control_plane.clone(),
             node: config.node.name.to_string(),
             node_id: config.raft.node_id.unwrap_or_default(),
             controllers: configured.collect(),
-            ..View::default()
+            ..NodeView::default()
         }));
-        let (looked, copy_at) = Default::default();
-        let mut writer = Self { clock, part, agent, view, looked, copy_at };
+        let (members_polled_at, copy_at) = Default::default();
+        let mut writer = Self { clock, controller, agent, view, members_polled_at, copy_at };
         writer.write();
         writer
     }
 
     /// Subscribes to the view.
-    pub(super) fn view(&self) -> watch::Receiver<Arc<View>> {
+    pub(super) fn view(&self) -> watch::Receiver<Arc<NodeView>> {
         self.view.subscribe()
     }
 
@@ -95,45 +95,49 @@ impl<C: Clock> Writer<C> {
     pub(super) async fn run(mut self) {
         loop {
             // Mark the values as seen before reading them, so that no change is missed.
-            let part = self.part.borrow_and_update().clone().ok();
-            let raft = part.map(|Part { raft, .. }| (raft.applied(), raft.role(), raft.fitness()));
-            let mut raft = raft.map(|(a, r, f)| (seen(a), seen(r), seen(f)));
-            let mut told = self.agent.as_ref().map(|agent| seen(agent.told.clone()));
+            let controller = self.controller.borrow_and_update().clone().ok();
+            let raft = controller.map(|RunningController { raft, .. }| {
+                (raft.applied(), raft.role(), raft.fitness())
+            });
+            let mut raft = raft.map(|(a, r, f)| (mark_seen(a), mark_seen(r), mark_seen(f)));
+            let mut snapshot = self.agent.as_ref().map(|agent| mark_seen(agent.snapshot.clone()));
             self.write();
-            let old = tokio::time::sleep(AGE_MAX);
-            let mut news: Vec<Boxed<'_, ()>> = vec![Box::pin(self.part.another()), Box::pin(old)];
+            let refresh = tokio::time::sleep(REFRESH_INTERVAL);
+            let mut wakeups: Vec<Boxed<'_, ()>> =
+                vec![Box::pin(self.controller.changed_or_pending()), Box::pin(refresh)];
             if let Some((applied, role, fitness)) = &mut raft {
-                news.push(Box::pin(applied.another()));
-                news.push(Box::pin(role.another()));
-                news.push(Box::pin(fitness.another()));
+                wakeups.push(Box::pin(applied.changed_or_pending()));
+                wakeups.push(Box::pin(role.changed_or_pending()));
+                wakeups.push(Box::pin(fitness.changed_or_pending()));
             }
-            if let Some(told) = &mut told {
-                news.push(Box::pin(told.another()));
+            if let Some(snapshot) = &mut snapshot {
+                wakeups.push(Box::pin(snapshot.changed_or_pending()));
             }
-            first_of(news).await;
+            first_of(wakeups).await;
         }
     }
 
     /// Publishes a new view. Subscribers are woken only if the state or the leadership changed.
     fn write(&mut self) {
-        let view = Arc::new(self.look());
-        self.view.send_if_modified(|held| {
-            let news = view.index != held.index
-                || view.leadership != held.leadership
-                || !Arc::ptr_eq(&view.state, &held.state);
-            *held = view;
-            news
+        let view = Arc::new(self.build_view());
+        self.view.send_if_modified(|current| {
+            let changed = view.index != current.index
+                || view.leadership != current.leadership
+                || !Arc::ptr_eq(&view.state, &current.state);
+            *current = view;
+            changed
         });
     }
 
-    fn look(&mut self) -> View {
+    fn build_view(&mut self) -> NodeView {
         let (now, before) = (self.clock.now(), self.view.get());
-        let part = self.part.get().ok();
-        let raft = part.as_ref().map(|part| &part.raft);
+        let controller = self.controller.get().ok();
+        let raft = controller.as_ref().map(|controller| &controller.raft);
         let leadership = raft.map(leadership).unwrap_or_default();
-        let due = now.since(self.looked) >= AGE_MAX || leadership != before.leadership;
+        let due = now.since(self.members_polled_at) >= REFRESH_INTERVAL
+            || leadership != before.leadership;
         if due {
-            self.looked = now;
+            self.members_polled_at = now;
         }
         let known = before.agent.as_ref();
         let agent = self.agent.as_ref().map(|agent| agent_view(agent, known, now, due));
@@ -142,33 +146,35 @@ impl<C: Clock> Writer<C> {
             (Some(applied), _) if applied.index >= before.index => {
                 (applied.index, applied.state.clone())
             }
-            (None, Some(agent)) if before.node_id == 0 => of_clusters(&agent.told, &before),
+            (None, Some(agent)) if before.node_id == 0 => {
+                state_from_snapshot(&agent.snapshot, &before)
+            }
             _ => (before.index, before.state.clone()),
         };
-        let clusters = match &part {
+        let clusters = match &controller {
             None => Arc::default(),
             Some(_) if now < self.copy_at && leadership == before.leadership => {
                 before.clusters.clone()
             }
-            Some(part) => {
-                let clusters = Arc::new(part.memory.clusters(now));
-                let pause = COPY_SHARE * self.clock.now().since(now);
-                self.copy_at = now.plus(pause.clamp(AGE_MAX, COPY_AGE_MAX));
+            Some(controller) => {
+                let clusters = Arc::new(controller.memory.clusters(now));
+                let pause = COPY_INTERVAL_FACTOR * self.clock.now().since(now);
+                self.copy_at = now.plus(pause.clamp(REFRESH_INTERVAL, COPY_INTERVAL_MAX));
                 clusters
             }
         };
         let leader = leadership.leader.as_ref().map(|l| l.id);
         let leader = leader.or(leadership.is_leader.then_some(before.node_id));
-        let numbers = raft.map(|raft| raft.metrics());
-        let numbers = numbers.as_ref().filter(|numbers| !numbers.voters.is_empty());
-        let known = |c: &Controller| Controller {
+        let metrics = raft.map(|raft| raft.metrics());
+        let metrics = metrics.as_ref().filter(|metrics| !metrics.voters.is_empty());
+        let known = |c: &ControllerInfo| ControllerInfo {
             is_leader: leader == Some(c.id),
             last_contact: None,
             lag_entries: None,
             stalled: None,
             ..c.clone()
         };
-        View {
+        NodeView {
             now,
             wall: self.clock.wall(),
             control_plane: before.control_plane.clone(),
@@ -177,14 +183,14 @@ impl<C: Clock> Writer<C> {
             generation: raft.map_or(0, |raft| raft.generation().0),
             state,
             index,
-            controllers: match numbers {
-                Some(numbers) => members(numbers, &numbers.voters, leader),
+            controllers: match metrics {
+                Some(metrics) => controller_infos(metrics, &metrics.voters, leader),
                 None => before.controllers.iter().map(known).collect(),
             },
-            learners: numbers.map(|n| members(n, &n.learners, leader)).unwrap_or_default(),
+            learners: metrics.map(|n| controller_infos(n, &n.learners, leader)).unwrap_or_default(),
             reachable: raft.map(|raft| raft.reachable()).unwrap_or_default(),
-            append_latency: numbers.map(|n| n.append_latency).unwrap_or_default(),
-            commit_latency: numbers.map(|n| n.commit_latency).unwrap_or_default(),
+            append_latency: metrics.map(|n| n.append_latency).unwrap_or_default(),
+            commit_latency: metrics.map(|n| n.commit_latency).unwrap_or_default(),
             group: raft.and_then(|raft| raft.group()).map(|(group, _)| group),
             leadership,
             clusters,
@@ -193,17 +199,17 @@ impl<C: Clock> Writer<C> {
     }
 }
 
-fn seen<T>(mut receiver: watch::Receiver<T>) -> watch::Receiver<T> {
+fn mark_seen<T>(mut receiver: watch::Receiver<T>) -> watch::Receiver<T> {
     drop(receiver.borrow_and_update());
     receiver
 }
 
-fn leadership(raft: &Raft) -> Leadership {
+fn leadership(raft: &Raft) -> RaftLeadership {
     let role = raft.role().get();
     // An unfit leader may have been deposed long ago, so it is not shown as the leader.
     let fit = !role.is_leader || raft.is_fit();
     let known = if role.is_leader { role.leader } else { raft.known_leader() };
-    Leadership {
+    RaftLeadership {
         is_leader: role.is_leader && fit,
         established: role.established && fit,
         leader: known.filter(|_| fit).map(leader),
@@ -213,53 +219,61 @@ fn leadership(raft: &Raft) -> Leadership {
 }
 
 /// Converts the Raft leader to its entry in the view.
-pub(super) fn leader(quorate_raft::Leader { id, peer }: quorate_raft::Leader) -> Controller {
+pub(super) fn leader(
+    quorate_raft::LeaderInfo { id, peer }: quorate_raft::LeaderInfo,
+) -> ControllerInfo {
     let Peer { name, address } = peer;
-    Controller { id, name, address, is_leader: true, ..Controller::default() }
+    ControllerInfo { id, name, address, is_leader: true, ..ControllerInfo::default() }
 }
 
 /// Builds the view's entries for these Raft members, with their replication metrics.
-fn members(
-    numbers: &quorate_raft::Metrics,
+fn controller_infos(
+    metrics: &quorate_raft::RaftNodeMetrics,
     members: &BTreeMap<u64, Peer>,
     leader: Option<u64>,
-) -> Vec<Controller> {
-    let one = |(id, peer): (&u64, &Peer)| Controller {
+) -> Vec<ControllerInfo> {
+    let one = |(id, peer): (&u64, &Peer)| ControllerInfo {
         id: *id,
         name: peer.name.clone(),
         address: peer.address.clone(),
         is_leader: leader == Some(*id),
-        last_contact: numbers.contacts.get(id).copied(),
-        lag_entries: numbers.lag_entries.get(id).copied().flatten(),
-        stalled: numbers.stalled.get(id).copied(),
+        last_contact: metrics.contacts.get(id).copied(),
+        lag_entries: metrics.lag_entries.get(id).copied().flatten(),
+        stalled: metrics.stalled.get(id).copied(),
     };
     members.iter().map(one).collect()
 }
 
-fn agent_view(agent: &Shown, before: Option<&AgentView>, now: BootTime, due: bool) -> AgentView {
-    let told = agent.told.get();
+fn agent_view(
+    agent: &AgentAccessors,
+    before: Option<&AgentView>,
+    now: BootTime,
+    due: bool,
+) -> AgentView {
+    let snapshot = agent.snapshot.get();
     // Every response from the leader creates a new snapshot, even if nothing changed.
-    let heard = match before {
-        Some(before) if Arc::ptr_eq(&before.told, &told) => before.heard,
-        _ => (told.index > 0).then_some(now),
+    let received_at = match before {
+        Some(before) if Arc::ptr_eq(&before.snapshot, &snapshot) => before.received_at,
+        _ => (snapshot.index > 0).then_some(now),
     };
     let members = match before {
         Some(before) if !due => before.members.clone(),
-        _ => Arc::new((agent.own)()),
+        _ => Arc::new((agent.local_members)()),
     };
-    AgentView { told, heard, leads: (agent.leads)(), members }
+    AgentView { snapshot, received_at, has_primary: (agent.has_primary)(), members }
 }
 
 /// Builds the replicated state and its index from the agent's snapshot.
-fn of_clusters(told: &Snapshot, before: &View) -> (u64, Arc<ControlState>) {
-    let known = before.agent.as_ref().map(|agent| (agent.told.generation, agent.told.index));
-    if known == Some((told.generation, told.index)) {
+fn state_from_snapshot(snapshot: &AgentSnapshot, before: &NodeView) -> (u64, Arc<ControlState>) {
+    let known =
+        before.agent.as_ref().map(|agent| (agent.snapshot.generation, agent.snapshot.index));
+    if known == Some((snapshot.generation, snapshot.index)) {
         return (before.index, before.state.clone());
     }
-    let clusters = told.clusters.iter().map(|(name, c)| (name.clone(), (**c).clone().into()));
-    let (level, access) = (told.level, (*told.access).clone());
+    let clusters = snapshot.clusters.iter().map(|(name, c)| (name.clone(), (**c).clone().into()));
+    let (level, access) = (snapshot.level, (*snapshot.access).clone());
     let state = ControlState { clusters: clusters.collect(), level, access, ..Default::default() };
-    (told.index, Arc::new(state))
+    (snapshot.index, Arc::new(state))
 }
 
 #[cfg(test)]
@@ -271,45 +285,49 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_without_a_controller_shows_what_its_agent_was_told() {
-        let told = watch::Sender::<Arc<Snapshot>>::default();
-        let part = watch::Sender::new(Err("this node has no controller".to_owned()));
-        let mut writer = Writer {
+    fn node_without_controller_shows_its_agents_snapshot() {
+        let snapshot = watch::Sender::<Arc<AgentSnapshot>>::default();
+        let controller = watch::Sender::new(Err("this node has no controller".to_owned()));
+        let mut writer = ViewWriter {
             clock: Arc::new(BootClock),
-            part: part.subscribe(),
-            agent: Some(Shown {
+            controller: controller.subscribe(),
+            agent: Some(AgentAccessors {
                 observe: Arc::new(|_| {}),
-                told: told.subscribe(),
-                leads: Arc::new(|| true),
-                own: Arc::new(Vec::new),
+                snapshot: snapshot.subscribe(),
+                has_primary: Arc::new(|| true),
+                local_members: Arc::new(Vec::new),
             }),
             view: watch::Sender::default(),
-            looked: BootTime::default(),
+            members_polled_at: BootTime::default(),
             copy_at: BootTime::default(),
         };
         let mut view = writer.view();
         writer.write();
         let first = view.borrow_and_update().agent.clone().unwrap();
-        assert!(first.leads && first.heard.is_none());
+        assert!(first.has_primary && first.received_at.is_none());
 
         let main = ClusterName::new("main").unwrap();
-        let state = Arc::new(ClusterState::new(ClusterSpec::of(Vec::new())));
-        let tell = || {
+        let state = Arc::new(ClusterState::new(ClusterSpec::new(Vec::new())));
+        let send_snapshot = || {
             let clusters = BTreeMap::from([(main.clone(), state.clone())]);
-            told.send_replace(Arc::new(Snapshot { index: 7, clusters, ..Snapshot::default() }));
+            snapshot.send_replace(Arc::new(AgentSnapshot {
+                index: 7,
+                clusters,
+                ..AgentSnapshot::default()
+            }));
         };
-        tell();
+        send_snapshot();
         writer.write();
-        let seen = view.borrow_and_update().clone();
-        assert_eq!((seen.index, seen.state.cluster(&main)), (7, Some(&*state)));
-        let heard = seen.agent.as_ref().unwrap().heard.unwrap();
+        let second = view.borrow_and_update().clone();
+        assert_eq!((second.index, second.state.cluster(&main)), (7, Some(&*state)));
+        let received_at = second.agent.as_ref().unwrap().received_at.unwrap();
 
         // Without a change no subscriber is woken, but the view's timestamp still advances.
-        tell();
+        send_snapshot();
         writer.write();
         assert!(!view.has_changed());
         let later = view.get();
-        assert!(Arc::ptr_eq(&later.state, &seen.state) && later.now > seen.now);
-        assert!(later.agent.as_ref().unwrap().heard.unwrap() > heard);
+        assert!(Arc::ptr_eq(&later.state, &second.state) && later.now > second.now);
+        assert!(later.agent.as_ref().unwrap().received_at.unwrap() > received_at);
     }
 }

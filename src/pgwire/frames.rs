@@ -6,10 +6,10 @@
 //! anyway.
 
 /// Size of a message header: type byte and length.
-pub const HEAD: usize = 5;
+pub const HEADER_BYTES: usize = 5;
 /// Maximum number of bytes of one message that are buffered for inspection. Of a longer message,
 /// only this prefix is awaited.
-pub const WHOLE_MAX: usize = 8 * 1024;
+pub const INSPECT_BYTES_MAX: usize = 8 * 1024;
 /// Maximum length of a PostgreSQL message, in bytes (`MaxAllocSize`).
 const LENGTH_MAX: usize = 0x3fff_ffff;
 
@@ -21,11 +21,11 @@ pub fn message(tag: u8, body: &[u8]) -> Vec<u8> {
 
 /// A message header has an invalid length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Broken;
+pub struct FramingError;
 
 /// Parses a header into the type byte and the total message size. `None` if the header is
 /// incomplete.
-pub fn head(bytes: &[u8]) -> Result<Option<(u8, usize)>, Broken> {
+pub fn parse_header(bytes: &[u8]) -> Result<Option<(u8, usize)>, FramingError> {
     let Some((tag, length)) =
         bytes.split_first().and_then(|(tag, rest)| Some((*tag, rest.first_chunk::<4>()?)))
     else {
@@ -33,30 +33,30 @@ pub fn head(bytes: &[u8]) -> Result<Option<(u8, usize)>, Broken> {
     };
     match u32::from_be_bytes(*length) as usize {
         length @ 4..=LENGTH_MAX => Ok(Some((tag, length + 1))),
-        _ => Err(Broken),
+        _ => Err(FramingError),
     }
 }
 
 /// Tracks message boundaries in a byte stream.
 #[derive(Debug, Default)]
-pub struct Frames {
+pub struct FrameScanner {
     /// Bytes still to come of the message being forwarded.
-    passing: usize,
+    remaining: usize,
 }
 
 /// Decision about a scanned message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ScanAction {
     /// Forward the message.
     Pass,
     /// Hold back this message and all that follow.
     Stop,
 }
 
-impl Frames {
+impl FrameScanner {
     /// Checks whether the next byte starts a message.
-    pub fn is_between(&self) -> bool {
-        self.passing == 0
+    pub fn is_at_boundary(&self) -> bool {
+        self.remaining == 0
     }
 
     /// Calls `visit` for each message that starts in `bytes`, with its type, the available part of
@@ -68,21 +68,23 @@ impl Frames {
     pub fn scan(
         &mut self,
         bytes: &[u8],
-        matters: impl Fn(u8) -> bool,
-        mut see: impl FnMut(u8, &[u8], bool) -> Verdict,
-    ) -> Result<usize, Broken> {
-        let mut at = self.passing.min(bytes.len());
-        self.passing -= at;
-        while let Some((tag, length)) = head(&bytes[at..])? {
-            let there = length.min(bytes.len() - at);
-            if there < length.min(WHOLE_MAX) && matters(tag) {
+        needs_body: impl Fn(u8) -> bool,
+        mut visit: impl FnMut(u8, &[u8], bool) -> ScanAction,
+    ) -> Result<usize, FramingError> {
+        let mut at = self.remaining.min(bytes.len());
+        self.remaining -= at;
+        while let Some((tag, length)) = parse_header(&bytes[at..])? {
+            let available = length.min(bytes.len() - at);
+            if available < length.min(INSPECT_BYTES_MAX) && needs_body(tag) {
                 break;
             }
-            if see(tag, &bytes[at + HEAD..at + there], there == length) == Verdict::Stop {
+            if visit(tag, &bytes[at + HEADER_BYTES..at + available], available == length)
+                == ScanAction::Stop
+            {
                 break;
             }
-            at += there;
-            self.passing = length - there;
+            at += available;
+            self.remaining = length - available;
         }
         Ok(at)
     }
@@ -90,13 +92,13 @@ impl Frames {
 
 /// Returns the end offset of the first simple query, function call or extended-protocol batch, if
 /// it is complete.
-pub fn batch(said: &[u8]) -> Option<usize> {
+pub fn first_batch_end(bytes: &[u8]) -> Option<usize> {
     let mut at = 0;
     loop {
-        let (tag, length) = head(said.get(at..)?).ok()??;
+        let (tag, length) = parse_header(bytes.get(at..)?).ok()??;
         at += length;
         if matches!(tag, b'Q' | b'F' | b'S') {
-            return (at <= said.len()).then_some(at);
+            return (at <= bytes.len()).then_some(at);
         }
     }
 }
@@ -108,21 +110,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_head_that_is_none_ends_the_stream() {
+    fn invalid_header_is_an_error() {
         for bad in [[b'Z', 0, 0, 0, 3], [b'Z', 0x40, 0, 0, 0], [b'Z', 0xff, 0xff, 0xff, 0xff]] {
-            assert_eq!(head(&bad), Err(Broken));
+            assert_eq!(parse_header(&bad), Err(FramingError));
         }
-        assert_eq!(head(b"Z\0\0\0"), Ok(None));
-        assert_eq!(head(&message(b'Z', b"I")), Ok(Some((b'Z', 6))));
+        assert_eq!(parse_header(b"Z\0\0\0"), Ok(None));
+        assert_eq!(parse_header(&message(b'Z', b"I")), Ok(Some((b'Z', 6))));
     }
 
     #[test]
-    fn a_message_that_is_stopped_stays() {
+    fn stopped_message_is_not_forwarded() {
         let stream = [message(b'D', b"abc"), message(b'E', b"x"), message(b'Z', b"I")].concat();
-        let mut frames = Frames::default();
-        let stop = |tag, _: &[u8], _| if tag == b'E' { Verdict::Stop } else { Verdict::Pass };
+        let mut frames = FrameScanner::default();
+        let stop = |tag, _: &[u8], _| if tag == b'E' { ScanAction::Stop } else { ScanAction::Pass };
         assert_eq!(frames.scan(&stream, |_| true, stop), Ok(8));
-        assert!(frames.is_between());
+        assert!(frames.is_at_boundary());
     }
 
     proptest! {
@@ -131,7 +133,7 @@ mod tests {
         /// However the stream is split, the same messages are seen, the selected ones are complete,
         /// and each byte is forwarded once and in order.
         #[test]
-        fn cuts_change_nothing(
+        fn scanning_is_independent_of_read_boundaries(
             messages in prop::collection::vec(
                 (prop::sample::select(&b"DZSC"[..]), 0..40usize, any::<bool>()),
                 1..30,
@@ -144,7 +146,7 @@ mod tests {
             };
             let stream: Vec<u8> = messages.iter().flat_map(encode).collect();
             let (mut frames, mut seen, mut passed, mut held) =
-                (Frames::default(), Vec::new(), Vec::new(), Vec::new());
+                (FrameScanner::default(), Vec::new(), Vec::new(), Vec::new());
             let mut left = stream.as_slice();
             for cut in cuts.iter().cycle() {
                 if left.is_empty() {
@@ -155,18 +157,18 @@ mod tests {
                 held.extend_from_slice(now);
                 let pass = frames.scan(&held, |tag| tag == b'Z', |tag, body, _| {
                     seen.push((tag, body.len()));
-                    Verdict::Pass
+                    ScanAction::Pass
                 });
                 passed.extend(held.drain(..pass.unwrap()));
-                prop_assert!(held.len() <= WHOLE_MAX);
+                prop_assert!(held.len() <= INSPECT_BYTES_MAX);
             }
-            prop_assert!(frames.is_between() && held.is_empty());
+            prop_assert!(frames.is_at_boundary() && held.is_empty());
             prop_assert_eq!(passed, stream);
             let tags = |all: &[(u8, usize)]| all.iter().map(|m| m.0).collect::<Vec<_>>();
             let sent: Vec<_> = messages.iter().map(|m| (m.0, long(m.1, m.2))).collect();
             prop_assert_eq!(tags(&seen), tags(&sent));
             for (seen, sent) in seen.iter().zip(&sent) {
-                prop_assert!(seen.0 != b'Z' || seen.1 >= sent.1.min(WHOLE_MAX - HEAD));
+                prop_assert!(seen.0 != b'Z' || seen.1 >= sent.1.min(INSPECT_BYTES_MAX - HEADER_BYTES));
             }
         }
     }

@@ -6,7 +6,7 @@ use std::fmt;
 
 /// An error that the proxy reports to a client. Most end the session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct ErrorResponse {
     /// The SQLSTATE.
     pub code: &'static str,
     pub message: String,
@@ -14,19 +14,19 @@ pub struct Refusal {
     pub hint: String,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for ErrorResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({})", self.message, self.code)
     }
 }
 
-impl Refusal {
+impl ErrorResponse {
     fn new(code: &'static str, message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { code, message: message.into(), hint: hint.into() }
     }
 
     /// The client violated the protocol.
-    pub fn protocol(message: impl Into<String>) -> Self {
+    pub fn protocol_violation(message: impl Into<String>) -> Self {
         Self::new("08P01", message, "")
     }
 
@@ -36,19 +36,19 @@ impl Refusal {
     }
 
     /// The startup message has no user name.
-    pub fn nameless() -> Self {
+    pub fn missing_user() -> Self {
         Self::new("28000", "no PostgreSQL user name specified in startup packet", "")
     }
 
-    pub fn password(user: &str) -> Self {
+    pub fn invalid_password(user: &str) -> Self {
         Self::new("28P01", format!("password authentication failed for user \"{user}\""), "")
     }
 
     /// The client did not use TLS, which is required. `has_certificate` says whether the proxy can
     /// offer TLS.
-    pub fn plain(can: bool) -> Self {
+    pub fn tls_required(has_certificate: bool) -> Self {
         let message = "this proxy takes encrypted connections only";
-        let hint = match can {
+        let hint = match has_certificate {
             true => "Connect with sslmode=require, or with more.",
             false => "It has no certificate now: its log says why.",
         };
@@ -57,50 +57,50 @@ impl Refusal {
 
     /// The client supports channel binding but was told that the proxy does not: a possible
     /// downgrade attack.
-    pub fn unbound() -> Self {
+    pub fn channel_binding_downgrade() -> Self {
         let message =
             "the client can bind its login to the connection, and was told that this proxy cannot";
         Self::new("28000", message, "Somebody may stand between the two.")
     }
 
     /// A connection limit of the proxy is reached.
-    pub fn full(message: String, hint: &str) -> Self {
+    pub fn too_many_connections(message: String, hint: &str) -> Self {
         Self::new("53300", message, hint)
     }
 
     /// No server is available for the session.
-    pub fn nobody(message: String) -> Self {
+    pub fn no_server(message: String) -> Self {
         Self::new("57P03", message, "Try again: the cluster heals by itself where it can.")
     }
 
     /// The session's server is no longer the primary.
-    pub fn over(message: String) -> Self {
+    pub fn primary_changed(message: String) -> Self {
         Self::new("57P01", message, "Connect anew: you are led to the new primary.")
     }
 
     /// The server of a read-only session is no longer a standby.
-    pub fn no_standby(message: String) -> Self {
+    pub fn no_longer_standby(message: String) -> Self {
         Self::new("57P01", message, "Connect anew: you are led to a standby.")
     }
 
-    pub fn ending() -> Self {
+    pub fn shutting_down() -> Self {
         Self::new("57P01", "the proxy is being stopped", "Connect anew.")
     }
 
     /// It is unknown whether the transaction committed.
-    pub fn unknown(message: String) -> Self {
+    pub fn commit_outcome_unknown(message: String) -> Self {
         let hint = "Check whether it was committed before you repeat it.";
         Self::new("08007", message, hint)
     }
 
     /// The transaction was lost in a change of primary. The session continues.
-    pub fn lost() -> Self {
+    pub fn transaction_lost() -> Self {
         let message = "the primary has changed, and this transaction is lost";
         Self::new("40001", message, "Repeat the transaction.")
     }
 
     /// A query was canceled while it waited for a server.
-    pub fn cancelled() -> Self {
+    pub fn query_canceled() -> Self {
         Self::new("57014", "canceling statement due to user request", "")
     }
 
@@ -135,7 +135,7 @@ impl Refusal {
 }
 
 /// Returns one field of an ErrorResponse body.
-pub fn field(body: &[u8], wanted: u8) -> Option<&str> {
+pub fn error_field(body: &[u8], wanted: u8) -> Option<&str> {
     let mut fields = body.split(|b| *b == 0).filter_map(|f| f.split_first());
     fields.find(|(kind, _)| **kind == wanted).and_then(|(_, text)| std::str::from_utf8(text).ok())
 }
@@ -145,17 +145,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_is_one_that_clients_read() {
-        let encoded = Refusal::nobody("epoch 3 \0 is over".to_owned()).encode();
+    fn encodes_a_valid_error_response() {
+        let encoded = ErrorResponse::no_server("epoch 3 \0 is over".to_owned()).encode();
         assert_eq!(encoded[0], b'E');
         assert_eq!(
             encoded.len(),
             1 + u32::from_be_bytes(encoded[1..5].try_into().unwrap()) as usize
         );
         let body = &encoded[5..];
-        assert_eq!(field(body, b'C'), Some("57P03"));
-        assert_eq!(field(body, b'M'), Some("epoch 3  is over"));
-        assert_eq!(field(body, b'D'), None);
+        assert_eq!(error_field(body, b'C'), Some("57P03"));
+        assert_eq!(error_field(body, b'M'), Some("epoch 3  is over"));
+        assert_eq!(error_field(body, b'D'), None);
         assert!(body.ends_with(&[0, 0]));
     }
 }

@@ -7,7 +7,7 @@ pub const NAME_MAX: usize = 63;
 
 /// The class of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum TokenKind {
     /// A keyword or an unquoted identifier.
     Word,
     /// An identifier in double quotes.
@@ -21,7 +21,7 @@ pub enum Kind {
 /// One token, with its quotes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Token<'a> {
-    pub kind: Kind,
+    pub kind: TokenKind,
     pub text: &'a [u8],
     /// Byte offset in the statement text.
     pub start: usize,
@@ -46,10 +46,12 @@ impl<'a> Token<'a> {
     /// The identifier as the server stores it: unquoted or in lower case, and truncated.
     pub fn name(&self) -> Option<Cow<'a, [u8]>> {
         let name = match self.kind {
-            Kind::Word if !self.text.iter().any(u8::is_ascii_uppercase) => Cow::Borrowed(self.text),
-            Kind::Word => Cow::Owned(self.text.to_ascii_lowercase()),
-            Kind::QuotedName => undouble(&self.text[1..self.text.len() - 1], b'"'),
-            Kind::String | Kind::Symbol => return None,
+            TokenKind::Word if !self.text.iter().any(u8::is_ascii_uppercase) => {
+                Cow::Borrowed(self.text)
+            }
+            TokenKind::Word => Cow::Owned(self.text.to_ascii_lowercase()),
+            TokenKind::QuotedName => unescape_quotes(&self.text[1..self.text.len() - 1], b'"'),
+            TokenKind::String | TokenKind::Symbol => return None,
         };
         if name.len() <= NAME_MAX {
             return Some(name);
@@ -61,9 +63,9 @@ impl<'a> Token<'a> {
     /// The content of a string constant. Backslash escapes are left as they are.
     pub fn string(&self) -> Option<Cow<'a, [u8]>> {
         match self.text {
-            _ if self.kind != Kind::String => None,
+            _ if self.kind != TokenKind::String => None,
             [b'\'', inner @ .., _] | [b'e' | b'E', _, inner @ .., _] => {
-                Some(undouble(inner, b'\''))
+                Some(unescape_quotes(inner, b'\''))
             }
             text => {
                 let tag = text[1..].iter().position(|b| *b == b'$')? + 2;
@@ -73,7 +75,7 @@ impl<'a> Token<'a> {
     }
 }
 
-fn undouble(text: &[u8], quote: u8) -> Cow<'_, [u8]> {
+fn unescape_quotes(text: &[u8], quote: u8) -> Cow<'_, [u8]> {
     if !text.contains(&quote) {
         return Cow::Borrowed(text);
     }
@@ -104,7 +106,7 @@ pub fn split_cstring(bytes: &[u8]) -> (&[u8], &[u8]) {
 /// The tokens of a text, produced one at a time.
 pub struct Lexer<'a> {
     text: &'a [u8],
-    at: usize,
+    offset: usize,
     /// Whether backslashes escape in plain strings, as with `standard_conforming_strings = off`.
     escapes: bool,
     /// An escape string that continues on the next line keeps its escapes.
@@ -115,32 +117,34 @@ pub struct Lexer<'a> {
 
 impl<'a> Lexer<'a> {
     pub fn new(text: &'a [u8], escapes: bool) -> Self {
-        Self { text, at: 0, escapes, in_escape_string: false, is_unterminated: false }
+        Self { text, offset: 0, escapes, in_escape_string: false, is_unterminated: false }
     }
 
     /// The outer `None` is an unterminated quote or comment, the inner one the end of the text.
     fn scan(&mut self) -> Option<Option<Token<'a>>> {
-        self.at += blank(&self.text[self.at..])?;
-        let rest = &self.text[self.at..];
+        self.offset += whitespace_len(&self.text[self.offset..])?;
+        let rest = &self.text[self.offset..];
         let is_escaped = matches!(rest, [b'e' | b'E', b'\'', ..]);
         let (kind, length) = match rest {
             [] | [0, ..] => return Some(None),
-            _ if is_escaped => (Kind::String, 1 + quoted(&rest[1..], true)?),
-            [b'\'', ..] => (Kind::String, quoted(rest, self.escapes || self.in_escape_string)?),
-            [b'"', ..] => (Kind::QuotedName, quoted(rest, false)?),
-            [b'$', ..] => match dollar_quoted(rest)? {
-                1 => (Kind::Symbol, 1),
-                length => (Kind::String, length),
+            _ if is_escaped => (TokenKind::String, 1 + quoted_len(&rest[1..], true)?),
+            [b'\'', ..] => {
+                (TokenKind::String, quoted_len(rest, self.escapes || self.in_escape_string)?)
+            }
+            [b'"', ..] => (TokenKind::QuotedName, quoted_len(rest, false)?),
+            [b'$', ..] => match dollar_quoted_len(rest)? {
+                1 => (TokenKind::Symbol, 1),
+                length => (TokenKind::String, length),
             },
             [b, ..] if begins_word(*b) => {
                 let in_word = |b: &&u8| begins_word(**b) || b.is_ascii_digit() || **b == b'$';
-                (Kind::Word, rest.iter().take_while(in_word).count())
+                (TokenKind::Word, rest.iter().take_while(in_word).count())
             }
-            _ => (Kind::Symbol, 1),
+            _ => (TokenKind::Symbol, 1),
         };
         self.in_escape_string = is_escaped || (self.in_escape_string && rest[0] == b'\'');
-        let token = Token { kind, text: &rest[..length], start: self.at };
-        self.at += length;
+        let token = Token { kind, text: &rest[..length], start: self.offset };
+        self.offset += length;
         Some(Some(token))
     }
 }
@@ -151,21 +155,21 @@ impl<'a> Iterator for Lexer<'a> {
     fn next(&mut self) -> Option<Token<'a>> {
         let token = self.scan();
         if token.is_none() {
-            (self.is_unterminated, self.at) = (true, self.text.len());
+            (self.is_unterminated, self.offset) = (true, self.text.len());
         }
         token.flatten()
     }
 }
 
 /// Returns one lexer for each value of `standard_conforming_strings` that could make a difference.
-pub fn readings(text: &[u8]) -> impl Iterator<Item = Lexer<'_>> {
+pub fn lexers(text: &[u8]) -> impl Iterator<Item = Lexer<'_>> {
     let count = if text.contains(&b'\\') { 2 } else { 1 };
     [false, true].into_iter().take(count).map(|escapes| Lexer::new(text, escapes))
 }
 
 /// Returns the tokens from each of those lexers that leaves no quote or comment open.
-pub fn valid_readings(text: &[u8]) -> impl Iterator<Item = Vec<Token<'_>>> {
-    readings(text).filter_map(|mut lexer| {
+pub fn valid_tokenizations(text: &[u8]) -> impl Iterator<Item = Vec<Token<'_>>> {
+    lexers(text).filter_map(|mut lexer| {
         let tokens = lexer.by_ref().collect();
         (!lexer.is_unterminated).then_some(tokens)
     })
@@ -176,7 +180,7 @@ fn begins_word(b: u8) -> bool {
 }
 
 /// Length of the white space and comments at the start of a text; `None` for an unterminated comment.
-pub fn blank(text: &[u8]) -> Option<usize> {
+pub fn whitespace_len(text: &[u8]) -> Option<usize> {
     let (mut at, mut depth) = (0, 0_usize);
     loop {
         (at, depth) = match &text[at..] {
@@ -192,7 +196,7 @@ pub fn blank(text: &[u8]) -> Option<usize> {
 }
 
 /// Length of the quoted string or identifier at the start of a text.
-fn quoted(text: &[u8], escapes: bool) -> Option<usize> {
+fn quoted_len(text: &[u8], escapes: bool) -> Option<usize> {
     let (quote, mut at) = (*text.first()?, 1);
     loop {
         at += match *text.get(at)? {
@@ -205,7 +209,7 @@ fn quoted(text: &[u8], escapes: bool) -> Option<usize> {
 }
 
 /// Length of the dollar-quoted string at the start of a text; 1 if the dollar sign begins a parameter.
-fn dollar_quoted(text: &[u8]) -> Option<usize> {
+fn dollar_quoted_len(text: &[u8]) -> Option<usize> {
     let in_tag = |(i, b): &(usize, &u8)| begins_word(**b) || (*i > 0 && b.is_ascii_digit());
     let length = text[1..].iter().enumerate().take_while(in_tag).count() + 2;
     let Some((tag, rest)) = text.split_at_checked(length).filter(|(tag, _)| tag.ends_with(b"$"))
@@ -230,10 +234,10 @@ mod tests {
     }
 
     #[test]
-    fn a_backslash_can_be_read_in_two_ways() {
-        assert_eq!(valid_readings(b"SELECT 'a'").count(), 1);
-        assert_eq!(valid_readings(b"SELECT '\\'").count(), 1);
-        assert_eq!(valid_readings(b"SELECT '\\'; DELETE FROM t; --'").count(), 2);
-        assert_eq!(valid_readings(b"SELECT /* ").count(), 0);
+    fn backslash_allows_two_tokenizations() {
+        assert_eq!(valid_tokenizations(b"SELECT 'a'").count(), 1);
+        assert_eq!(valid_tokenizations(b"SELECT '\\'").count(), 1);
+        assert_eq!(valid_tokenizations(b"SELECT '\\'; DELETE FROM t; --'").count(), 2);
+        assert_eq!(valid_tokenizations(b"SELECT /* ").count(), 0);
     }
 }

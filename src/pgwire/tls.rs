@@ -13,7 +13,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 /// Returns the TLS crypto provider. Post-quantum key exchange would need another library, which
 /// takes minutes to compile.
 #[allow(deprecated)]
-pub fn provider() -> Arc<CryptoProvider> {
+pub fn crypto_provider() -> Arc<CryptoProvider> {
     // PostgreSQL before 18 accepts only P-256. Offering another group first would cost a round
     // trip, and P-384 an extra millisecond.
     let kx_groups =
@@ -26,13 +26,13 @@ pub fn provider() -> Arc<CryptoProvider> {
 ///
 /// # Errors
 /// The TLS library supports no safe protocol version.
-pub fn encrypts_with_anybody() -> Result<ClientConfig, rustls::Error> {
-    let provider = provider();
-    let anybody = Arc::new(Anybody(provider.signature_verification_algorithms));
+pub fn unverified_tls_config() -> Result<ClientConfig, rustls::Error> {
+    let provider = crypto_provider();
+    let verifier = Arc::new(NoVerifier(provider.signature_verification_algorithms));
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(anybody)
+        .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
     // Every connection does a full handshake, because channel binding data is valid for one
     // connection only.
@@ -42,9 +42,9 @@ pub fn encrypts_with_anybody() -> Result<ClientConfig, rustls::Error> {
 
 /// Accepts every certificate. The server's identity is checked later.
 #[derive(Debug)]
-struct Anybody(WebPkiSupportedAlgorithms);
+struct NoVerifier(WebPkiSupportedAlgorithms);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for NoVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

@@ -13,14 +13,14 @@ use quorate_types::BootTime;
 
 /// A sample of one process's counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Process {
+pub struct ProcessSample {
     /// State letter, as in `ps`.
     pub state: char,
     /// Start time in clock ticks since boot.
     pub started: u64,
     /// CPU time in clock ticks plus the number of context switches. Grows whenever the process
     /// runs.
-    pub work: u64,
+    pub activity: u64,
     /// CPU time in clock ticks.
     pub cpu: u64,
     /// PID in the innermost PID namespace.
@@ -31,12 +31,12 @@ pub struct Process {
 ///
 /// # Errors
 /// Its files in `/proc` cannot be read or parsed.
-pub fn look(pid: i32) -> io::Result<Option<Process>> {
+pub fn sample_process(pid: i32) -> io::Result<Option<ProcessSample>> {
     let (Some(stat), Some(status)) = (read(pid, "stat")?, read(pid, "status")?) else {
         return Ok(None);
     };
-    let strange = || io::Error::other(format!("/proc/{pid} has an unknown form"));
-    let (process, is_postgres) = parse(&stat, &status).ok_or_else(strange)?;
+    let parse_error = || io::Error::other(format!("/proc/{pid} has an unknown form"));
+    let (process, is_postgres) = parse(&stat, &status).ok_or_else(parse_error)?;
     Ok(is_postgres.then_some(process))
 }
 
@@ -50,7 +50,7 @@ fn read(pid: i32, file: &str) -> io::Result<Option<String>> {
 }
 
 /// Parses a process's `stat` and `status` files. The flag says whether it is a PostgreSQL process.
-pub fn parse(stat: &str, status: &str) -> Option<(Process, bool)> {
+pub fn parse(stat: &str, status: &str) -> Option<(ProcessSample, bool)> {
     // The command name may contain any character, including `)`.
     let (front, rest) = stat.rsplit_once(") ")?;
     let name = front.split_once('(')?.1;
@@ -63,10 +63,10 @@ pub fn parse(stat: &str, status: &str) -> Option<(Process, bool)> {
     };
     let switches = line("voluntary_ctxt_switches")? + line("nonvoluntary_ctxt_switches")?;
     let cpu = number(14)?.wrapping_add(number(15)?);
-    let process = Process {
+    let process = ProcessSample {
         state: fields.first()?.chars().next()?,
         started: number(22)?,
-        work: cpu.wrapping_add(switches),
+        activity: cpu.wrapping_add(switches),
         cpu,
         inner_pid: i32::try_from(line("NSpid")?).ok()?,
     };
@@ -82,7 +82,7 @@ pub fn children(pid: i32) -> io::Result<Vec<i32>> {
     Ok(text.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect())
 }
 
-/// Converts an instant to clock ticks since boot, rounded down like [`Process::started`].
+/// Converts an instant to clock ticks since boot, rounded down like [`ProcessSample::started`].
 pub fn ticks(at: BootTime) -> u64 {
     static PER_SECOND: OnceLock<u64> = OnceLock::new();
     let per_second = *PER_SECOND.get_or_init(|| {
@@ -95,26 +95,26 @@ pub fn ticks(at: BootTime) -> u64 {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Device {
+pub struct BlockDevice {
     major: u32,
     minor: u32,
 }
 
-impl Device {
+impl BlockDevice {
     /// Returns the device that holds `path`, or `None` if that is not a single block device. May
     /// block on the file system.
     ///
     /// # Errors
     /// `stat` fails for `path`.
-    pub fn of(path: &Path) -> io::Result<Option<Device>> {
+    pub fn for_path(path: &Path) -> io::Result<Option<BlockDevice>> {
         let dev = fs::metadata(path)?.dev();
-        let device = Device { major: libc::major(dev), minor: libc::minor(dev) };
+        let device = BlockDevice { major: libc::major(dev), minor: libc::minor(dev) };
         Ok((device.major != 0).then_some(device))
     }
 
     /// Returns the number of writes completed since boot. Never blocks.
-    pub fn writes(self) -> Option<u64> {
-        let Device { major, minor } = self;
+    pub fn completed_writes(self) -> Option<u64> {
+        let BlockDevice { major, minor } = self;
         let text = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
         text.split_ascii_whitespace().nth(4)?.parse().ok()
     }
@@ -125,11 +125,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_read() {
+    fn parses_stat_and_status() {
         let stat = "12 (postgres) D 7 1 1 0 -1 4194560 1 2 3 4 50 6 7 8 20 0 1 0 4321 99 1";
         let status = "Name:\tpostgres\nNSpid:\t812\t3\nvoluntary_ctxt_switches:\t20\n\
                       nonvoluntary_ctxt_switches:\t4\n";
-        let process = Process { state: 'D', started: 4321, work: 80, cpu: 56, inner_pid: 3 };
+        let process =
+            ProcessSample { state: 'D', started: 4321, activity: 80, cpu: 56, inner_pid: 3 };
         assert_eq!(parse(stat, status), Some((process, true)));
         assert_eq!(parse(&stat.replace("(postgres)", "(a) (b)"), status), Some((process, false)));
         assert_eq!(parse("12 (postgres) D 7", status), None);
@@ -137,13 +138,13 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_is_read() {
+    fn reads_real_proc_files() {
         let me = i32::try_from(std::process::id()).unwrap();
-        assert_eq!(look(me).unwrap(), None, "it is not PostgreSQL");
+        assert_eq!(sample_process(me).unwrap(), None, "it is not PostgreSQL");
         assert!(children(me).is_ok());
-        assert_eq!(look(i32::MAX).unwrap(), None);
-        assert!(Device::of(Path::new("/nonexistent")).is_err());
-        assert_eq!(Device::of(Path::new("/proc")).unwrap(), None);
+        assert_eq!(sample_process(i32::MAX).unwrap(), None);
+        assert!(BlockDevice::for_path(Path::new("/nonexistent")).is_err());
+        assert_eq!(BlockDevice::for_path(Path::new("/proc")).unwrap(), None);
         assert_eq!(ticks(BootTime::from_nanos(2_500_000_000)), 250);
     }
 }

@@ -9,25 +9,25 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_config::{former_reason, owned_reason};
+use quorate_config::{former_reason, managed_setting};
 use quorate_domain::libraries;
 use quorate_types::{Epoch, Lsn};
 
 use crate::binaries::Binaries;
 use crate::controldata::ControlData;
 use crate::credentials::Credentials;
-use crate::distribution::Machine;
+use crate::distribution::HostServices;
 use crate::layout::Layout;
 use crate::os_user::{self, Command, OsUser};
 use crate::{conf, files, hba, logins, standalone, start, tls};
 
 mod aside;
 
-pub use aside::{clear_files, keep_aside};
+pub use aside::{clear_adopted_config, save_original_config};
 
 /// Timeout for reading one WAL page with `pg_waldump`.
-const WAL_DEADLINE: Duration = Duration::from_secs(10);
-const SINGLE_DEADLINE: Duration = Duration::from_secs(300);
+const WALDUMP_TIMEOUT: Duration = Duration::from_secs(10);
+const SINGLE_USER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum nesting depth of included files, as in PostgreSQL.
 const DEPTH_MAX: usize = 10;
 /// Maximum number of files, and their maximum total size, in one configuration.
@@ -61,7 +61,7 @@ pub enum Error {
 
 /// Paths of a server's configuration files.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Places {
+pub struct ConfigPaths {
     /// `postgresql.conf`.
     pub main: PathBuf,
     /// `pg_hba.conf`.
@@ -74,11 +74,11 @@ pub struct Places {
 
 /// The existing configuration of a server that is being adopted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct AdoptedConfig {
     /// The operator's settings to import.
     pub parameters: BTreeMap<String, String>,
     /// Settings and rules that are not imported, each with the reason.
-    pub left_out: Vec<String>,
+    pub skipped: Vec<String>,
     /// Well-formed lines of `pg_hba.conf`.
     pub hba: Vec<String>,
     /// Well-formed lines of `pg_ident.conf`.
@@ -87,32 +87,32 @@ pub struct Found {
     pub problems: Vec<String>,
 }
 
-impl Found {
+impl AdoptedConfig {
     /// Drops rules that match those we generate for these users. They occur in data that Quorate
     /// managed before.
-    pub fn leave_out_ours(&mut self, superuser: &str, replication: &str, rewind: &str) {
-        let (left_out, ours) = (&mut self.left_out, "which Quorate writes by itself");
+    pub fn skip_generated_rules(&mut self, superuser: &str, replication: &str, rewind: &str) {
+        let (skipped, ours) = (&mut self.skipped, "which Quorate writes by itself");
         self.hba.retain(|line| {
-            let own = hba::is_ours(line, superuser, replication, rewind);
+            let own = hba::is_generated_rule(line, superuser, replication, rewind);
             if own {
                 // Safe to show: the line ends with its method, so it has no options and no
                 // password.
-                left_out.push(format!("a rule of pg_hba.conf, {ours}: {line}"));
+                skipped.push(format!("a rule of pg_hba.conf, {ours}: {line}"));
             }
             !own
         });
-        self.ident.retain(|line| !hba::is_our_map(line));
+        self.ident.retain(|line| !hba::is_generated_map(line));
     }
 }
 
 /// Sizes in bytes of a WAL page, a page header, and the long header on a segment's first page
 /// (`access/xlog_internal.h`).
-const PAGE: u64 = 8192;
+const WAL_PAGE_BYTES: u64 = 8192;
 const PAGE_HEADER: u64 = 24;
 const SEGMENT_HEADER: u64 = 40;
 
 /// Returns the size in bytes of a checkpoint record: record header, data header and `CheckPoint`.
-fn checkpoint_record(major: u32) -> u64 {
+fn checkpoint_record_bytes(major: u32) -> u64 {
     let checkpoint = if major >= 19 { 96 } else { 88 };
     24 + 2 + checkpoint
 }
@@ -121,30 +121,30 @@ fn checkpoint_record(major: u32) -> u64 {
 /// that starts at `checkpoint`. `pg_control` stores only the start, but a standby that received all
 /// WAL reports the end.
 pub fn end_of_checkpoint(checkpoint: Lsn, segment_bytes: u64, major: u32) -> Lsn {
-    let (mut at, mut left) = (checkpoint.0, checkpoint_record(major));
+    let (mut lsn, mut remaining) = (checkpoint.0, checkpoint_record_bytes(major));
     loop {
-        let room = PAGE - at % PAGE;
-        if left <= room {
+        let page_space = WAL_PAGE_BYTES - lsn % WAL_PAGE_BYTES;
+        if remaining <= page_space {
             // Records are 8-byte aligned.
-            return Lsn((at + left).div_ceil(8) * 8);
+            return Lsn((lsn + remaining).div_ceil(8) * 8);
         }
-        left -= room;
-        at += room;
-        at += if at.is_multiple_of(segment_bytes) { SEGMENT_HEADER } else { PAGE_HEADER };
+        remaining -= page_space;
+        lsn += page_space;
+        lsn += if lsn.is_multiple_of(segment_bytes) { SEGMENT_HEADER } else { PAGE_HEADER };
     }
 }
 
 /// Checks whether `pg_wal` has a record of `timeline` that starts at or after `lsn`. A standby's
 /// `pg_control` shows only the replay LSN; it may have received more WAL, which it would replay at
 /// startup. Unexpected `pg_waldump` output counts as yes.
-pub async fn holds_wal_from(
+pub async fn has_wal_from(
     binaries: &Binaries,
     user: &OsUser,
     wal_dir: &Path,
     timeline: Epoch,
     lsn: Lsn,
 ) -> Result<bool, Error> {
-    let output = Command::new(&binaries.program("pg_waldump"), user, WAL_DEADLINE)
+    let output = Command::new(&binaries.program("pg_waldump"), user, WALDUMP_TIMEOUT)
         .arg("-p")
         .arg(wal_dir)
         .args(["-n", "1", "-t", &timeline.to_string(), "-s", &lsn.to_string()])
@@ -156,9 +156,9 @@ pub async fn holds_wal_from(
 
 /// Locates the configuration of a data directory: inside it or in Debian's location, following
 /// `hba_file` and `ident_file` (PostgreSQL manual, section 20.2). Anyone who can write the
-/// configuration chooses these paths, so call this as the PostgreSQL OS user ([`OsUser::act`]),
+/// configuration chooses these paths, so call this as the PostgreSQL OS user ([`OsUser::run_as`]),
 /// like [`read`].
-pub fn places(pgdata: &Path, machine: &Machine) -> Places {
+pub fn locate_config(pgdata: &Path, machine: &HostServices) -> ConfigPaths {
     let own = pgdata.join("postgresql.conf");
     let mut unclear = Vec::new();
     let mut dir = pgdata.to_path_buf();
@@ -180,20 +180,20 @@ pub fn places(pgdata: &Path, machine: &Machine) -> Places {
             Err(e) => unclear.push(e.to_string()),
         }
     }
-    let mut places = Places {
+    let mut paths = ConfigPaths {
         main: dir.join("postgresql.conf"),
         hba: dir.join("pg_hba.conf"),
         ident: dir.join("pg_ident.conf"),
         problems: unclear,
     };
     // `read` reports read errors.
-    let mut all = Settings::default();
-    let _ = all.read(&places.main);
+    let mut all = ParsedSettings::default();
+    let _ = all.read(&paths.main);
     let _ = all.read(&pgdata.join("postgresql.auto.conf"));
     // A member overrides the locations in all other files, and keeps its own in the data directory.
     let all = if all.is_generated { BTreeMap::new() } else { all.values };
-    let problems = &mut places.problems;
-    for (name, place) in [("hba_file", &mut places.hba), ("ident_file", &mut places.ident)] {
+    let problems = &mut paths.problems;
+    for (name, slot) in [("hba_file", &mut paths.hba), ("ident_file", &mut paths.ident)] {
         let Some(path) = all.get(name).filter(|p| !p.is_empty()).map(PathBuf::from) else {
             continue;
         };
@@ -205,7 +205,7 @@ pub fn places(pgdata: &Path, machine: &Machine) -> Places {
         } else if !matches!(files::read_if_exists(&path), Ok(Some(_))) {
             problems.push(format!("{name} is {}, which cannot be read", path.display()));
         }
-        *place = path;
+        *slot = path;
     }
     if let Some(other) = all.get("data_directory").filter(|p| !p.is_empty()) {
         let (found, own) = (std::fs::canonicalize(other), std::fs::canonicalize(pgdata));
@@ -214,70 +214,74 @@ pub fn places(pgdata: &Path, machine: &Machine) -> Places {
             problems.push(format!(
                 "data_directory of {} is {other}, and not {}: set data_dir of the [[member]] to the \
                  directory that has the data",
-                places.main.display(),
+                paths.main.display(),
                 pgdata.display()
             ));
         }
     }
-    places
+    paths
 }
 
 /// Reads the configuration. Values of settings that Quorate manages are ignored.
-pub fn read(pgdata: &Path, places: &Places) -> Result<Found, Error> {
-    let mut all = Settings::default();
-    all.read(&places.main)?;
+pub fn read(pgdata: &Path, paths: &ConfigPaths) -> Result<AdoptedConfig, Error> {
+    let mut all = ParsedSettings::default();
+    all.read(&paths.main)?;
     let auto = pgdata.join("postgresql.auto.conf");
     if files::exists(&auto)? {
         all.read(&auto)?;
     }
-    let mut found = Found { problems: places.problems.clone(), ..Found::default() };
+    let mut config = AdoptedConfig { problems: paths.problems.clone(), ..AdoptedConfig::default() };
     if all.is_generated {
         conf::remove_defaults(&mut all.values);
     }
     if tls::remove_member_certificate(&mut all.values) {
-        let why = "they name the certificate of one member, and each member gets its own";
-        found.left_out.push(format!("ssl, ssl_cert_file, ssl_key_file: {why}"));
+        let reason = "they name the certificate of one member, and each member gets its own";
+        config.skipped.push(format!("ssl, ssl_cert_file, ssl_key_file: {reason}"));
     }
     for (name, mut value) in all.values {
         if name == "shared_preload_libraries"
             && let Some(others) = without_repmgr(&value)
         {
-            let why = "repmgr decides nothing any more, and new members need not have it";
-            found.left_out.push(format!("{name}: {why}"));
+            let reason = "repmgr decides nothing any more, and new members need not have it";
+            config.skipped.push(format!("{name}: {reason}"));
             if others.is_empty() {
                 continue;
             }
             value = others;
         }
-        match kept(&name, &value) {
-            Ok(()) => _ = found.parameters.insert(name, value),
-            Err(why) => found.left_out.push(format!("{name}: {why}")),
+        match check_importable(&name, &value) {
+            Ok(()) => _ = config.parameters.insert(name, value),
+            Err(reason) => config.skipped.push(format!("{name}: {reason}")),
         }
     }
-    let hba = files::read_if_exists(&places.hba)?;
+    let hba = files::read_if_exists(&paths.hba)?;
     if hba.is_none() {
-        found
+        config
             .problems
-            .push(format!("there is no {}: its rules are not known", places.hba.display()));
+            .push(format!("there is no {}: its rules are not known", paths.hba.display()));
     }
     let hba = hba.unwrap_or_default();
     for line in operator_rules(&hba) {
         let line = line.as_str();
         match quorate_config::hba_problem(line) {
-            None => found.hba.push(line.to_owned()),
+            None => config.hba.push(line.to_owned()),
             // The line is not shown because its options can contain a password.
-            Some((why, _)) => found.left_out.push(format!("a rule of pg_hba.conf that {why}")),
+            Some((reason, _)) => {
+                config.skipped.push(format!("a rule of pg_hba.conf that {reason}"))
+            }
         }
     }
     // `pg_ident.conf` is optional.
-    let ident = files::read_if_exists(&places.ident)?.unwrap_or_default();
+    let ident = files::read_if_exists(&paths.ident)?.unwrap_or_default();
     for line in lines(&ident).into_iter().filter(|line| !line.starts_with(standalone::IDENT_MAP)) {
-        match quorate_config::ident_problem(&line) {
-            None => found.ident.push(line),
-            Some((why, _)) => found.left_out.push(format!("a line of pg_ident.conf that {why}")),
+        match quorate_config::check_ident_line(&line) {
+            None => config.ident.push(line),
+            Some((reason, _)) => {
+                config.skipped.push(format!("a line of pg_ident.conf that {reason}"))
+            }
         }
     }
-    Ok(found)
+    Ok(config)
 }
 
 /// Returns the rules of a `pg_hba.conf`, except the rule added by a restore and a member's default
@@ -303,7 +307,7 @@ fn lines(content: &[u8]) -> Vec<String> {
 /// Removes repmgr from a library list. Returns `None` if it is not in the list. PostgreSQL would
 /// fail to start on a host without the repmgr package.
 fn without_repmgr(list: &str) -> Option<String> {
-    let names = libraries::names(list);
+    let names = libraries::split_library_list(list);
     let others: Vec<&str> = names
         .iter()
         .map(String::as_str)
@@ -313,7 +317,7 @@ fn without_repmgr(list: &str) -> Option<String> {
 }
 
 /// Checks whether a setting can be imported. The error is the reason why not.
-fn kept(name: &str, value: &str) -> Result<(), String> {
+fn check_importable(name: &str, value: &str) -> Result<(), String> {
     let off = ["off", "false", "no", "0"].contains(&value.to_ascii_lowercase().as_str());
     match name {
         "data_directory"
@@ -337,7 +341,7 @@ fn kept(name: &str, value: &str) -> Result<(), String> {
         }
         // Quorate sizes these for the number of members.
         "max_wal_senders" | "max_replication_slots" => Err("it is managed".to_owned()),
-        _ => match owned_reason(name).or_else(|| former_reason(name)) {
+        _ => match managed_setting(name).or_else(|| former_reason(name)) {
             Some(owned) => Err(owned.reason.to_owned()),
             None => Ok(()),
         },
@@ -346,7 +350,7 @@ fn kept(name: &str, value: &str) -> Result<(), String> {
 
 /// Settings from configuration files and their includes. The last occurrence of a name wins.
 #[derive(Debug, Default)]
-pub(super) struct Settings {
+pub(super) struct ParsedSettings {
     pub values: BTreeMap<String, String>,
     /// Whether a member's generated file was included. Its values describe that member and are not in `values`.
     is_generated: bool,
@@ -356,14 +360,14 @@ pub(super) struct Settings {
     read: (usize, usize),
 }
 
-impl Settings {
+impl ParsedSettings {
     /// Reads a file and its includes. Settings read before an error are kept.
     pub fn read(&mut self, path: &Path) -> Result<(), Error> {
         self.read_nested(path, 0)
     }
 
     fn read_nested(&mut self, path: &Path, depth: usize) -> Result<(), Error> {
-        let bad = |why: &str| Error::Conf { path: path.to_path_buf(), why: why.to_owned() };
+        let bad = |reason: &str| Error::Conf { path: path.to_path_buf(), why: reason.to_owned() };
         if depth > DEPTH_MAX {
             return Err(bad("files are included too deeply"));
         }
@@ -378,14 +382,14 @@ impl Settings {
             self.included.push((path.to_path_buf(), content.clone()));
         }
         let is_generated = content.starts_with(conf::HEADER.as_bytes())
-            && [conf::OWN_SETTINGS, conf::FLOOR_FILE].iter().any(|own| path.ends_with(own));
+            && [conf::MANAGED_FILE, conf::FLOOR_FILE].iter().any(|own| path.ends_with(own));
         self.is_generated |= is_generated;
         let dir = path.parent().unwrap_or(Path::new("/"));
         for (i, line) in content.split(|byte| *byte == b'\n').enumerate() {
-            let bad = |why| bad(&format!("line {}: {why}", i + 1));
+            let bad = |reason| bad(&format!("line {}: {reason}", i + 1));
             // A comment may be in any encoding.
             let line = &String::from_utf8_lossy(line);
-            let Some((name, value)) = setting(line).map_err(bad)? else { continue };
+            let Some((name, value)) = parse_setting(line).map_err(bad)? else { continue };
             if value.contains(char::REPLACEMENT_CHARACTER) {
                 return Err(bad("has a value that is not UTF-8"));
             }
@@ -432,7 +436,7 @@ pub(super) fn conf_files(dir: &Path) -> Result<Vec<PathBuf>, Error> {
 }
 
 /// Parses a configuration line into name and value. Returns `None` for a blank line or a comment.
-pub(super) fn setting(line: &str) -> Result<Option<(String, String)>, &'static str> {
+pub(super) fn parse_setting(line: &str) -> Result<Option<(String, String)>, &'static str> {
     let line = line.trim();
     if line.is_empty() || line.starts_with('#') {
         return Ok(None);
@@ -480,7 +484,7 @@ fn unquote(text: &str) -> Result<String, &'static str> {
 
 /// Creates our roles, including the superuser, in a primary's stopped data directory. Roles that
 /// already exist get our passwords.
-pub async fn make_users(
+pub async fn create_roles(
     binaries: &Binaries,
     user: &OsUser,
     layout: &Layout,
@@ -488,12 +492,12 @@ pub async fn make_users(
     control: &ControlData,
     parameters: &BTreeMap<String, String>,
 ) -> Result<(), Error> {
-    start::set_signal(layout, user, start::Signal::None).map_err(Box::new)?;
+    start::set_signal_file(layout, user, start::SignalFile::None).map_err(Box::new)?;
     let conf = layout.pgdata.join("quorate.adopt.conf");
     files::write_atomic(&conf, b"", 0o600, user)?;
     let mut config = std::ffi::OsString::from("config_file=");
     config.push(&conf);
-    let mut command = Command::new(&binaries.program("postgres"), user, SINGLE_DEADLINE)
+    let mut command = Command::new(&binaries.program("postgres"), user, SINGLE_USER_TIMEOUT)
         .arg("--single")
         .arg("-D")
         .arg(&layout.pgdata)
@@ -514,7 +518,7 @@ pub async fn make_users(
     if let Some(line) = output.stderr.lines().find(bad) {
         return Err(Error::Users { message: line.to_owned() });
     }
-    os_user::check("postgres --single", output)?;
+    os_user::check_exit_status("postgres --single", output)?;
     Ok(())
 }
 
@@ -566,7 +570,7 @@ fn statements(credentials: &Credentials) -> Vec<String> {
         ),
         format!("ALTER ROLE \"{name}\" LOGIN SUPERUSER PASSWORD '{verifier}';"),
     ];
-    all.extend(logins::statements(credentials));
+    all.extend(logins::setup_statements(credentials));
     all
 }
 

@@ -15,14 +15,14 @@ use crate::os_user::OsUser;
 use crate::{files, outlying};
 
 /// Reason recorded for WAL that was set aside because the operator's archive rejected it.
-pub const REFUSED: &str = "refused_by_archive";
+pub const REFUSED_BY_ARCHIVE: &str = "refused_by_archive";
 
 /// A data directory, or a directory of WAL, that was set aside.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Aside {
+pub struct SetAsideDir {
     pub path: PathBuf,
     /// Time at which it was set aside, such as `20260131T235959Z`. Sorts chronologically.
-    pub stamp: String,
+    pub timestamp: String,
     /// Reason for setting it aside, such as `diverged`.
     pub reason: String,
     /// Size in bytes, including its external directories.
@@ -33,25 +33,25 @@ impl Layout {
     /// Sets the data directory aside and returns its new path. Returns `None` if it is missing or
     /// empty: an empty directory, made by a package or an operator, is neither worth keeping nor in
     /// the way. `reason` is reduced to letters, digits and `_`.
-    pub fn keep_aside(&self, at: WallMillis, reason: &str) -> Result<Option<PathBuf>, Error> {
-        let left = self.left_in_mount()?;
-        if !left.is_empty() {
+    pub fn set_aside(&self, at: WallMillis, reason: &str) -> Result<Option<PathBuf>, Error> {
+        let leftovers = self.old_data_in_mount()?;
+        if !leftovers.is_empty() {
             let to = self.aside_path(at, reason)?;
             std::fs::create_dir(&to).map_err(|e| files::Error::new("create", &to, e))?;
             if let Some(mount) = &self.mount {
-                own_alike(mount, &to)?;
+                copy_owner_and_mode(mount, &to)?;
             }
-            for path in left {
+            for path in leftovers {
                 files::rename(&path, &to.join(path.file_name().unwrap_or_default()))?;
             }
             return Ok(Some(to));
         }
-        let kept = match std::fs::read_dir(&self.pgdata) {
+        let has_content = match std::fs::read_dir(&self.pgdata) {
             Ok(mut entries) => entries.next().is_some(),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => files::exists(&self.pgdata)?,
             Err(_) => true,
         };
-        if !kept {
+        if !has_content {
             return Ok(None);
         }
         let to = self.aside_path(at, reason)?;
@@ -65,8 +65,8 @@ impl Layout {
             reason.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
         reason.truncate(40);
         for seconds in 0.. {
-            let stamp = utc_stamp(WallMillis(at.0.saturating_add(seconds * 1000)));
-            let to = self.beside(&format!(".aside-{stamp}-{reason}"));
+            let stamp = utc_timestamp(WallMillis(at.0.saturating_add(seconds * 1000)));
+            let to = self.sibling(&format!(".aside-{stamp}-{reason}"));
             if !files::exists(&to)? {
                 return Ok(to);
             }
@@ -77,47 +77,47 @@ impl Layout {
     /// Replaces the data directory with the finished new one. Returns the path to which the old one
     /// was set aside.
     pub fn install_new(&self, at: WallMillis, reason: &str) -> Result<Option<PathBuf>, Error> {
-        let old = self.keep_aside(at, reason)?;
+        let old = self.set_aside(at, reason)?;
         files::rename(&self.new_dir(), &self.pgdata)?;
         Ok(old)
     }
 
     /// Lists the set-aside directories with their sizes, oldest first.
-    pub fn list_aside(&self) -> Result<Vec<Aside>, Error> {
+    pub fn list_aside(&self) -> Result<Vec<SetAsideDir>, Error> {
         let mut all = self.list_aside_names()?;
         for i in 0..all.len() {
             let shared = self.used_by_others(&all, &all[i].path).unwrap_or_default();
             // If the entry is a symlink, measure its target.
             let real = std::fs::canonicalize(&all[i].path).unwrap_or(all[i].path.clone());
-            all[i].bytes = outlying::tree_bytes(&real) + outlying::bytes(&real, &shared);
+            all[i].bytes = outlying::tree_bytes(&real) + outlying::external_bytes(&real, &shared);
         }
         Ok(all)
     }
 
     /// Lists the set-aside directories without measuring them: every size is 0.
-    pub fn list_aside_names(&self) -> Result<Vec<Aside>, Error> {
+    pub fn list_aside_names(&self) -> Result<Vec<SetAsideDir>, Error> {
         let mut found = Vec::new();
         // Entries from before the data moved into a subdirectory are next to the mount point.
-        for of in std::iter::once(&self.pgdata).chain(&self.mount) {
-            list_beside(of, &mut found)?;
+        for dir in std::iter::once(&self.pgdata).chain(&self.mount) {
+            list_aside_siblings(dir, &mut found)?;
         }
-        found.sort_by(|a, b| (&a.stamp, &a.path).cmp(&(&b.stamp, &b.path)));
+        found.sort_by(|a, b| (&a.timestamp, &a.path).cmp(&(&b.timestamp, &b.path)));
         Ok(found)
     }
 
     /// Removes set-aside directories, oldest first, until `enough` returns true. Spares those that
     /// the limit `count_max` would retain after one more is added. Returns the removed paths.
-    pub fn make_space(
+    pub fn free_aside_space(
         &self,
         count_max: usize,
         user: &OsUser,
         enough: impl Fn() -> bool,
     ) -> Result<Vec<PathBuf>, Error> {
         let mut all = self.list_aside_names()?;
-        all.retain(|aside| !is_operators(aside));
-        let kept = count_max.max(1) - 1;
+        all.retain(|aside| !needs_manual_removal(aside));
+        let retained = count_max.max(1) - 1;
         let mut removed = Vec::new();
-        for aside in all.iter().take(all.len().saturating_sub(kept)) {
+        for aside in all.iter().take(all.len().saturating_sub(retained)) {
             if enough() {
                 break;
             }
@@ -134,9 +134,9 @@ impl Layout {
         count_max: usize,
         bytes_max: u64,
         user: &OsUser,
-    ) -> Result<Vec<Aside>, Error> {
+    ) -> Result<Vec<SetAsideDir>, Error> {
         let mut all = self.list_aside()?;
-        all.retain(|aside| !is_operators(aside));
+        all.retain(|aside| !needs_manual_removal(aside));
         let mut bytes: u64 = all.iter().map(|a| a.bytes).sum();
         let mut count = all.len();
         let mut removed = Vec::new();
@@ -164,18 +164,18 @@ impl Layout {
     }
 
     /// Returns the external directories used by the current and set-aside data directories, except
-    /// `but`. Fails if one of them is unreadable, because it could use any.
+    /// `except`. Fails if one of them is unreadable, because it could use any.
     pub(super) fn used_by_others(
         &self,
-        aside: &[Aside],
-        but: &Path,
+        aside: &[SetAsideDir],
+        except: &Path,
     ) -> Result<BTreeSet<PathBuf>, Error> {
         let aside = aside.iter().map(|a| a.path.as_path());
         let others =
-            std::iter::once(self.pgdata.as_path()).chain(aside).filter(|path| *path != but);
+            std::iter::once(self.pgdata.as_path()).chain(aside).filter(|path| *path != except);
         let mut used = BTreeSet::new();
         for path in others {
-            used.extend(outlying::of(path)?.into_iter().map(|o| o.dir));
+            used.extend(outlying::find_all(path)?.into_iter().map(|o| o.dir));
         }
         Ok(used)
     }
@@ -184,12 +184,12 @@ impl Layout {
 /// Checks whether an entry is listed but only the operator may remove it. That applies to WAL that
 /// must be compared with the archive, and to symlinks that older versions set aside, whose targets
 /// may be in use again.
-fn is_operators(aside: &Aside) -> bool {
+fn needs_manual_removal(aside: &SetAsideDir) -> bool {
     let link = || std::fs::symlink_metadata(&aside.path).is_ok_and(|meta| meta.is_symlink());
-    aside.reason == REFUSED || link()
+    aside.reason == REFUSED_BY_ARCHIVE || link()
 }
 
-fn list_beside(pgdata: &Path, found: &mut Vec<Aside>) -> Result<(), Error> {
+fn list_aside_siblings(pgdata: &Path, found: &mut Vec<SetAsideDir>) -> Result<(), Error> {
     let (Some(parent), Some(name)) = (pgdata.parent(), pgdata.file_name()) else { return Ok(()) };
     let prefix = format!("{}.aside-", name.to_string_lossy());
     let entries = match std::fs::read_dir(parent) {
@@ -206,10 +206,10 @@ fn list_beside(pgdata: &Path, found: &mut Vec<Aside>) -> Result<(), Error> {
             continue;
         };
         if stamp.len() == 16 && stamp.ends_with('Z') {
-            found.push(Aside {
+            found.push(SetAsideDir {
                 bytes: 0,
                 path: entry.path(),
-                stamp: stamp.to_owned(),
+                timestamp: stamp.to_owned(),
                 reason: reason.to_owned(),
             });
         }
@@ -218,20 +218,21 @@ fn list_beside(pgdata: &Path, found: &mut Vec<Aside>) -> Result<(), Error> {
 }
 
 /// Copies the owner and mode of `from` to `to`.
-fn own_alike(from: &Path, to: &Path) -> Result<(), Error> {
+fn copy_owner_and_mode(from: &Path, to: &Path) -> Result<(), Error> {
     use std::os::unix::fs::MetadataExt;
     let meta = std::fs::metadata(from).map_err(|e| files::Error::new("look at", from, e))?;
-    let given = std::os::unix::fs::chown(to, Some(meta.uid()), Some(meta.gid()))
+    let result = std::os::unix::fs::chown(to, Some(meta.uid()), Some(meta.gid()))
         .and_then(|()| std::fs::set_permissions(to, meta.permissions()));
-    Ok(given.map_err(|e| files::Error::new("change the owner of", to, e))?)
+    Ok(result.map_err(|e| files::Error::new("change the owner of", to, e))?)
 }
 
-impl Aside {
+impl SetAsideDir {
     /// Returns the time at which it was set aside, in Unix milliseconds, or 0 if the timestamp is
     /// invalid.
     pub fn at_unix_ms(&self) -> u64 {
-        let number =
-            |range: std::ops::Range<usize>| -> Option<u64> { self.stamp.get(range)?.parse().ok() };
+        let number = |range: std::ops::Range<usize>| -> Option<u64> {
+            self.timestamp.get(range)?.parse().ok()
+        };
         let millis = || {
             let (year, month, day) = (number(0..4)?, number(4..6)?, number(6..8)?);
             let (hour, minute, second) = (number(9..11)?, number(11..13)?, number(13..15)?);
@@ -248,7 +249,7 @@ impl Aside {
 }
 
 /// Formats wall-clock time as `YYYYMMDDTHHMMSSZ` (proleptic Gregorian calendar, UTC).
-pub fn utc_stamp(at: WallMillis) -> String {
+pub fn utc_timestamp(at: WallMillis) -> String {
     let seconds = at.0 / 1000;
     let (days, rest) = (seconds / 86_400, seconds % 86_400);
     let (year, month, day) = calendar::date(days);
@@ -270,16 +271,16 @@ mod tests {
     }
 
     #[test]
-    fn stamps_are_dates() {
+    fn timestamps_round_trip() {
         for (millis, text) in [
             (0, "19700101T000000Z"),
             (951_782_400_000, "20000229T000000Z"),
             (1_709_251_199_999, "20240229T235959Z"),
             (1_798_761_600_000, "20270101T000000Z"),
         ] {
-            assert_eq!(utc_stamp(WallMillis(millis)), text);
+            assert_eq!(utc_timestamp(WallMillis(millis)), text);
             let (path, reason) = (PathBuf::new(), String::new());
-            let aside = Aside { path, stamp: text.to_owned(), reason, bytes: 0 };
+            let aside = SetAsideDir { path, timestamp: text.to_owned(), reason, bytes: 0 };
             assert_eq!(aside.at_unix_ms(), millis / 1000 * 1000);
         }
     }
@@ -292,10 +293,10 @@ mod tests {
             std::fs::create_dir(&layout.pgdata).unwrap();
             std::fs::write(layout.pgdata.join("x"), vec![1; 10_000]).unwrap();
             // Two calls within the same second still get different names.
-            let kept = layout.keep_aside(WallMillis(n / 2 * 1000), "di verged/").unwrap();
+            let kept = layout.set_aside(WallMillis(n / 2 * 1000), "di verged/").unwrap();
             assert!(kept.unwrap().to_str().unwrap().ends_with("Z-di_verged_"));
         }
-        assert_eq!(layout.keep_aside(WallMillis(0), "x").unwrap(), None);
+        assert_eq!(layout.set_aside(WallMillis(0), "x").unwrap(), None);
         let all = layout.list_aside().unwrap();
         assert_eq!(all.len(), 4);
         assert_eq!(layout.prune_aside(3, u64::MAX, &user()).unwrap(), all[..1]);
@@ -304,19 +305,19 @@ mod tests {
     }
 
     #[test]
-    fn room_is_made_of_what_the_bounds_would_remove_anyway() {
+    fn freeing_space_respects_retention_count() {
         let root = tempfile::tempdir().unwrap();
         let layout = layout(root.path());
         for n in 0..4_u64 {
             std::fs::create_dir(&layout.pgdata).unwrap();
             std::fs::write(layout.pgdata.join("x"), "x").unwrap();
-            layout.keep_aside(WallMillis(n * 1000), "x").unwrap();
+            layout.set_aside(WallMillis(n * 1000), "x").unwrap();
         }
-        assert_eq!(layout.make_space(2, &user(), || true).unwrap(), Vec::<PathBuf>::new());
-        assert_eq!(layout.make_space(9, &user(), || false).unwrap(), Vec::<PathBuf>::new());
-        assert_eq!(layout.make_space(3, &user(), || false).unwrap().len(), 2);
-        assert_eq!(layout.make_space(3, &user(), || false).unwrap().len(), 0);
-        assert_eq!(layout.make_space(0, &user(), || false).unwrap().len(), 2);
+        assert_eq!(layout.free_aside_space(2, &user(), || true).unwrap(), Vec::<PathBuf>::new());
+        assert_eq!(layout.free_aside_space(9, &user(), || false).unwrap(), Vec::<PathBuf>::new());
+        assert_eq!(layout.free_aside_space(3, &user(), || false).unwrap().len(), 2);
+        assert_eq!(layout.free_aside_space(3, &user(), || false).unwrap().len(), 0);
+        assert_eq!(layout.free_aside_space(0, &user(), || false).unwrap().len(), 2);
         assert_eq!(layout.list_aside().unwrap(), Vec::new());
     }
 
@@ -336,14 +337,14 @@ mod tests {
         assert!(layout.pgdata.join("new").exists() && mount.join("lost+found").exists());
         assert!(!mount.join("PG_VERSION").exists() && !mount.join("global").exists());
         assert_eq!(layout.list_aside().unwrap()[0].path, old);
-        assert_eq!(layout.keep_aside(WallMillis(0), "x").unwrap().unwrap().parent(), Some(&*mount));
+        assert_eq!(layout.set_aside(WallMillis(0), "x").unwrap().unwrap().parent(), Some(&*mount));
     }
 
     #[test]
-    fn what_a_link_leads_to_is_left_to_the_operator() {
+    fn symlink_target_is_never_pruned() {
         let root = tempfile::tempdir().unwrap();
         let layout = layout(root.path());
-        let (disk, link) = (root.path().join("disk"), layout.beside(".aside-20200101T000000Z-x"));
+        let (disk, link) = (root.path().join("disk"), layout.sibling(".aside-20200101T000000Z-x"));
         std::fs::create_dir(&disk).unwrap();
         // Another server, currently stopped, now uses the target.
         std::fs::write(disk.join("PG_VERSION"), vec![1; 10_000]).unwrap();
@@ -351,20 +352,20 @@ mod tests {
         for n in 0..2 {
             std::fs::create_dir(&layout.pgdata).unwrap();
             std::fs::write(layout.pgdata.join("x"), "x").unwrap();
-            layout.keep_aside(WallMillis(n * 1000 + 1_800_000_000_000), "x").unwrap();
+            layout.set_aside(WallMillis(n * 1000 + 1_800_000_000_000), "x").unwrap();
         }
         let all = layout.list_aside().unwrap();
         assert!(all[0].path == link && all[0].bytes >= 10_000, "{all:?}");
-        assert_eq!(layout.make_space(2, &user(), || false).unwrap(), [all[1].path.clone()]);
+        assert_eq!(layout.free_aside_space(2, &user(), || false).unwrap(), [all[1].path.clone()]);
         assert!(layout.prune_aside(1, 1, &user()).unwrap().is_empty());
         assert!(link.exists() && disk.join("PG_VERSION").exists());
     }
 
     #[test]
-    fn nothing_is_removed_that_data_which_cannot_be_read_may_share() {
+    fn unreadable_data_dir_blocks_removal_of_shared_dirs() {
         let root = tempfile::tempdir().unwrap();
         let layout = layout(root.path());
-        let (wal, old) = (root.path().join("wal"), layout.beside(".aside-20200101T000000Z-x"));
+        let (wal, old) = (root.path().join("wal"), layout.sibling(".aside-20200101T000000Z-x"));
         for dir in [&wal, &old, &layout.pgdata] {
             std::fs::create_dir(dir).unwrap();
         }
@@ -373,7 +374,7 @@ mod tests {
         std::os::unix::fs::symlink(&wal, old.join("pg_wal")).unwrap();
         // The data directory may share that WAL through a symlink that cannot be resolved now.
         std::os::unix::fs::symlink("pg_wal", layout.pgdata.join("pg_wal")).unwrap();
-        assert!(layout.make_space(1, &user(), || false).is_err());
+        assert!(layout.free_aside_space(1, &user(), || false).is_err());
         assert!(segment.exists() && old.exists());
     }
 

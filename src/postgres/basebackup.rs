@@ -21,21 +21,21 @@ use crate::layout::{self, Layout};
 use crate::logins::CONNECTION_OPTIONS;
 use crate::os_user::{self, Command, OsUser};
 use crate::{files, own_files};
-pub use quorate_types::shown::COPY_NAME as APPLICATION_NAME;
+pub use quorate_types::shown::COPY_APPLICATION_NAME as APPLICATION_NAME;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 
 /// Maximum number of attempts to remove a failed copy, and the delay between them.
-const REMOVALS: u32 = 20;
-const REMOVAL_PAUSE: Duration = Duration::from_millis(50);
+const CLEANUP_ATTEMPTS: u32 = 20;
+const CLEANUP_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Errors from cloning a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The source belongs to another cluster.
     #[error("the source has system identifier {found}, but this cluster's is {expected}")]
-    Foreign { found: SystemId, expected: SystemId },
+    SystemIdMismatch { found: SystemId, expected: SystemId },
     #[error("pg_basebackup did not print where its copy begins and ends: {output}")]
-    Positions { output: String },
+    MissingLsns { output: String },
     /// The copy was not installed as the data directory.
     #[error("the copy was not put into its place: {0}")]
     Unfinished(String),
@@ -52,7 +52,7 @@ pub enum Error {
 
 /// Connection parameters of the server to copy or rewind from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Source {
+pub struct SourceServer {
     pub host: String,
     pub port: u16,
     /// The replication user for a copy, or the rewind user for a rewind.
@@ -62,7 +62,7 @@ pub struct Source {
     pub connection: BTreeMap<String, String>,
 }
 
-impl Source {
+impl SourceServer {
     /// Returns the connection string. Its timeouts detect an unreachable source within seconds.
     pub fn conninfo(&self, dbname: Option<&str>, application_name: &str) -> String {
         let port = self.port.to_string();
@@ -90,7 +90,7 @@ impl Source {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct CopyProgress {
     pub bytes_done: u64,
     /// Estimated total size. The estimate can grow during the copy.
     pub bytes_total: u64,
@@ -98,10 +98,10 @@ pub struct Progress {
 
 /// Parameters of a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Job {
-    pub source: Source,
+pub struct CopyJob {
+    pub source: SourceServer,
     /// The cluster's system identifier.
-    pub expected: SystemId,
+    pub system_id: SystemId,
     /// Replication slot that retains the WAL the copy needs. Without one, PostgreSQL uses a
     /// temporary slot, and WAL written between the copy and the first start may be removed.
     pub slot: Option<String>,
@@ -116,8 +116,8 @@ pub struct Job {
     pub keep_settings: bool,
     /// A program to run instead of `pg_basebackup`. It runs as our own OS user and must print the
     /// same output.
-    pub instead: Option<Instead>,
-    pub deadline: Duration,
+    pub custom_command: Option<CustomCommand>,
+    pub timeout: Duration,
     /// Timestamp for the name of the set-aside directory.
     pub at: WallMillis,
     /// Reason for replacing the old directory, used in its set-aside name.
@@ -126,7 +126,7 @@ pub struct Job {
 
 /// A replacement for `pg_basebackup`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Instead {
+pub struct CustomCommand {
     pub program: PathBuf,
     /// Arguments, including the path of the new data directory.
     pub arguments: Vec<OsString>,
@@ -134,7 +134,7 @@ pub struct Instead {
 
 /// Result of a completed and installed copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Copied {
+pub struct CopyResult {
     /// The source's timeline when the copy started.
     pub timeline: Timeline,
     /// Start LSN of the copy's WAL.
@@ -143,7 +143,7 @@ pub struct Copied {
     pub end: Lsn,
     pub control: ControlData,
     /// Path to which the old data directory was set aside.
-    pub kept_aside: Option<PathBuf>,
+    pub old_data_dir: Option<PathBuf>,
 }
 
 /// Copies the source and replaces `layout.pgdata`, whose server must be proven stopped. The copy
@@ -153,9 +153,9 @@ pub async fn copy(
     binaries: &Binaries,
     user: &OsUser,
     layout: &Layout,
-    job: &Job,
-    on_progress: impl FnMut(Progress),
-) -> Result<Copied, Error> {
+    job: &CopyJob,
+    on_progress: impl FnMut(CopyProgress),
+) -> Result<CopyResult, Error> {
     copy_then(binaries, user, layout, job, on_progress, || ()).await
 }
 
@@ -166,21 +166,21 @@ pub async fn copy_then(
     binaries: &Binaries,
     user: &OsUser,
     layout: &Layout,
-    job: &Job,
-    on_progress: impl FnMut(Progress),
+    job: &CopyJob,
+    on_progress: impl FnMut(CopyProgress),
     finish: impl FnOnce() + Send + 'static,
-) -> Result<Copied, Error> {
+) -> Result<CopyResult, Error> {
     let copied = copy_new(binaries, user, layout, job, on_progress, finish).await;
     if copied.is_err() {
         // The WAL streaming child is signaled when its parent exits, and may keep writing until
         // then. Any leftovers are removed before the next copy.
-        for _ in 0..REMOVALS {
+        for _ in 0..CLEANUP_ATTEMPTS {
             let (layout, user) = (layout.clone(), user.clone());
             let removed = tokio::task::spawn_blocking(move || layout.remove_new_dir(&user)).await;
             if matches!(removed, Ok(Ok(()))) {
                 break;
             }
-            tokio::time::sleep(REMOVAL_PAUSE).await;
+            tokio::time::sleep(CLEANUP_BACKOFF).await;
         }
     }
     copied
@@ -190,23 +190,23 @@ async fn copy_new(
     binaries: &Binaries,
     user: &OsUser,
     layout: &Layout,
-    job: &Job,
-    mut on_progress: impl FnMut(Progress),
+    job: &CopyJob,
+    mut on_progress: impl FnMut(CopyProgress),
     finish: impl FnOnce() + Send + 'static,
-) -> Result<Copied, Error> {
+) -> Result<CopyResult, Error> {
     let new = layout.make_new_dir(user)?;
-    let elsewhere = job.tablespaces.iter().map(|(_, ours)| ours).chain(&job.wal_dir);
-    layout.remember_made(&elsewhere.map(PathBuf::as_path).collect::<Vec<_>>(), user)?;
+    let external_dirs = job.tablespaces.iter().map(|(_, ours)| ours).chain(&job.wal_dir);
+    layout.record_copy_dirs(&external_dirs.map(PathBuf::as_path).collect::<Vec<_>>(), user)?;
     let mut line = Vec::new();
-    let command = match &job.instead {
-        None => base_backup(binaries, user, &new, job),
-        Some(own) => {
-            Command::new(&own.program, &OsUser::current()?, job.deadline).args(&own.arguments)
+    let command = match &job.custom_command {
+        None => basebackup_command(binaries, user, &new, job),
+        Some(custom) => {
+            Command::new(&custom.program, &OsUser::current()?, job.timeout).args(&custom.arguments)
         }
     };
     let mut output = command
-        .run_with(|piece| {
-            for byte in piece {
+        .run_with(|chunk| {
+            for byte in chunk {
                 if !matches!(byte, b'\r' | b'\n') {
                     line.push(*byte);
                     continue;
@@ -221,30 +221,30 @@ async fn copy_new(
     if !output.success {
         output.stderr = diagnostics(&output.stderr);
     }
-    let output = os_user::check("pg_basebackup", output)?;
-    let Some((start, timeline, end)) = parse_positions(&output.stderr) else {
-        return Err(Error::Positions { output: output.stderr });
+    let output = os_user::check_exit_status("pg_basebackup", output)?;
+    let Some((start, timeline, end)) = parse_lsns(&output.stderr) else {
+        return Err(Error::MissingLsns { output: output.stderr });
     };
     let control = controldata::read(binaries, user, &new).await?;
-    if control.system_id != job.expected {
-        return Err(Error::Foreign { found: control.system_id, expected: job.expected });
+    if control.system_id != job.system_id {
+        return Err(Error::SystemIdMismatch { found: control.system_id, expected: job.system_id });
     }
-    let (places, owner, job) = (layout.clone(), user.clone(), job.clone());
-    let wanted = Arc::new(());
-    let asked = Arc::downgrade(&wanted);
+    let (task_layout, owner, job) = (layout.clone(), user.clone(), job.clone());
+    let caller_alive = Arc::new(());
+    let caller = Arc::downgrade(&caller_alive);
     let installed = tokio::task::spawn_blocking(move || {
-        install(&places, &job, &owner, &asked).inspect(|_| finish())
+        install(&task_layout, &job, &owner, &caller).inspect(|_| finish())
     });
     let installed = installed.await;
-    drop(wanted);
-    let kept_aside = installed.map_err(|e| Error::Unfinished(e.to_string()))??;
-    Ok(Copied { timeline, start, end, control, kept_aside })
+    drop(caller_alive);
+    let old_data_dir = installed.map_err(|e| Error::Unfinished(e.to_string()))??;
+    Ok(CopyResult { timeline, start, end, control, old_data_dir })
 }
 
 /// Builds the `pg_basebackup` command that copies to `new`.
-fn base_backup(binaries: &Binaries, user: &OsUser, new: &Path, job: &Job) -> Command {
+fn basebackup_command(binaries: &Binaries, user: &OsUser, new: &Path, job: &CopyJob) -> Command {
     let program = binaries.program("pg_basebackup");
-    let mut command = Command::new(&program, user, job.deadline)
+    let mut command = Command::new(&program, user, job.timeout)
         .args(["--format=plain", "--wal-method=stream", "--checkpoint=fast", "--no-password"])
         .args(["--progress", "--verbose", "--no-manifest", "--label", APPLICATION_NAME, "--pgdata"])
         .arg(new)
@@ -267,25 +267,25 @@ fn base_backup(binaries: &Binaries, user: &OsUser, new: &Path, job: &Job) -> Com
     command
 }
 
-/// Installs a finished copy as the data directory, unless the caller has canceled, which `asked`
+/// Installs a finished copy as the data directory, unless the caller has canceled, which `caller`
 /// detects.
 fn install(
     layout: &Layout,
-    job: &Job,
+    job: &CopyJob,
     user: &OsUser,
-    asked: &Weak<()>,
+    caller: &Weak<()>,
 ) -> Result<Option<PathBuf>, Error> {
-    own_files::bring(layout, &layout.new_dir(), job.keep_settings, user)?;
+    own_files::copy_into_new(layout, &layout.new_dir(), job.keep_settings, user)?;
     // The copy now has its symlinks, so its external directories are removed along with it.
-    layout.forget_made()?;
-    if asked.strong_count() == 0 {
+    layout.forget_copy_dirs()?;
+    if caller.strong_count() == 0 {
         return Err(Error::Unfinished("it was given up".to_owned()));
     }
-    let kept_aside = layout.install_new(job.at, &job.reason)?;
+    let old_data_dir = layout.install_new(job.at, &job.reason)?;
     // Any earlier incomplete data directory has now been set aside.
     layout.clear_incomplete()?;
-    own_files::forget(layout)?;
-    Ok(kept_aside)
+    own_files::remove_saved(layout)?;
+    Ok(old_data_dir)
 }
 
 /// Summarizes the output of a failed run, without progress lines. Errors come first, because alarms
@@ -296,8 +296,9 @@ fn diagnostics(stderr: &str) -> String {
     let lines: Vec<&str> =
         lines.filter(|line| !line.is_empty() && parse_progress(line).is_none()).collect();
     let mut kept: Vec<&str> = Vec::new();
-    for marks in [["error:", "fatal:"], ["detail:", "hint:"], ["warning:", "could not"]] {
-        let is_marked = |line: &&str| marks.iter().any(|mark| line.to_lowercase().contains(mark));
+    for prefixes in [["error:", "fatal:"], ["detail:", "hint:"], ["warning:", "could not"]] {
+        let is_marked =
+            |line: &&str| prefixes.iter().any(|prefix| line.to_lowercase().contains(prefix));
         for line in lines.iter().copied().filter(is_marked).take(2) {
             if !kept.contains(&line) {
                 kept.push(line);
@@ -308,19 +309,19 @@ fn diagnostics(stderr: &str) -> String {
 }
 
 /// Parses a progress line, such as `12345/67890 kB (18%), 0/1 tablespace`. Never panics.
-pub fn parse_progress(line: &str) -> Option<Progress> {
+pub fn parse_progress(line: &str) -> Option<CopyProgress> {
     let (done, rest) = line.trim_start().split_once('/')?;
     let (total, unit) = rest.split_once(' ')?;
     if !unit.starts_with("kB") {
         return None;
     }
     let bytes = |text: &str| text.parse::<u64>().ok()?.checked_mul(1024);
-    Some(Progress { bytes_done: bytes(done)?, bytes_total: bytes(total)? })
+    Some(CopyProgress { bytes_done: bytes(done)?, bytes_total: bytes(total)? })
 }
 
 /// Extracts the start LSN, timeline and end LSN from the output of `pg_basebackup --verbose`. Never
 /// panics.
-pub fn parse_positions(text: &str) -> Option<(Lsn, Timeline, Lsn)> {
+pub fn parse_lsns(text: &str) -> Option<(Lsn, Timeline, Lsn)> {
     let after = |mark: &str| Some(text.split_once(mark)?.1.lines().next()?.trim());
     let (start, timeline) = after("write-ahead log start point: ")?.split_once(" on timeline ")?;
     let end = after("write-ahead log end point: ")?;
@@ -333,27 +334,27 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_copy_that_was_given_up_replaces_nothing() {
+    fn canceled_copy_is_not_installed() {
         let root = tempfile::tempdir().unwrap();
         let path = |name: &str| root.path().join(name);
         let layout = Layout::new(path("data"), path("run"), path("run"), path("log")).unwrap();
         let user = OsUser::current().unwrap();
-        let job = Job {
-            source: Source {
+        let job = CopyJob {
+            source: SourceServer {
                 host: String::new(),
                 port: 0,
                 user: String::new(),
                 passfile: PathBuf::new(),
                 connection: BTreeMap::new(),
             },
-            expected: SystemId(1),
+            system_id: SystemId(1),
             slot: None,
             create_slot: false,
             tablespaces: Vec::new(),
             wal_dir: None,
             keep_settings: true,
-            instead: None,
-            deadline: Duration::ZERO,
+            custom_command: None,
+            timeout: Duration::ZERO,
             at: WallMillis(0),
             reason: "test".to_owned(),
         };
@@ -361,14 +362,14 @@ mod tests {
             std::fs::create_dir(dir).unwrap();
         }
         std::fs::write(layout.pgdata.join("old"), "").unwrap();
-        let wanted = Arc::new(());
-        let asked = Arc::downgrade(&wanted);
-        let kept = install(&layout, &job, &user, &asked).unwrap().unwrap();
+        let caller_alive = Arc::new(());
+        let caller = Arc::downgrade(&caller_alive);
+        let kept = install(&layout, &job, &user, &caller).unwrap().unwrap();
         assert!(kept.join("old").exists() && !layout.pgdata.join("old").exists());
         std::fs::create_dir(layout.new_dir()).unwrap();
         std::fs::write(layout.pgdata.join("new"), "").unwrap();
-        drop(wanted);
-        let refused = install(&layout, &job, &user, &asked);
+        drop(caller_alive);
+        let refused = install(&layout, &job, &user, &caller);
         assert!(matches!(refused, Err(Error::Unfinished(_))), "{refused:?}");
         assert!(layout.pgdata.join("new").exists());
         assert_eq!(layout.list_aside().unwrap().len(), 1);
@@ -389,19 +390,19 @@ mod tests {
     #[test]
     fn output_is_parsed() {
         let progress = parse_progress("  1024/2048 kB (50%), 0/1 tablespace (/x)").unwrap();
-        assert_eq!(progress, Progress { bytes_done: 1 << 20, bytes_total: 2 << 20 });
+        assert_eq!(progress, CopyProgress { bytes_done: 1 << 20, bytes_total: 2 << 20 });
         let text = "pg_basebackup: write-ahead log start point: 0/2000028 on timeline 3\n\
                     pg_basebackup: starting\n\
                     pg_basebackup: write-ahead log end point: 0/2000100\n";
-        let found = parse_positions(text).unwrap();
+        let found = parse_lsns(text).unwrap();
         assert_eq!(found, (Lsn(0x200_0028), Timeline(3), Lsn(0x200_0100)));
     }
 
     proptest! {
         #[test]
-        fn any_text_is_survived(text in "\\PC*|[0-9/ kB(%]*") {
+        fn parsers_never_panic(text in "\\PC*|[0-9/ kB(%]*") {
             let _ = parse_progress(&text);
-            let _ = parse_positions(&text);
+            let _ = parse_lsns(&text);
         }
     }
 }

@@ -16,12 +16,13 @@ pub const MAJOR_MIN: u32 = 13;
 pub const MAJOR_MAX: u32 = 19;
 
 /// Programs that every member needs.
-const REQUIRED: [&str; 5] = ["postgres", "initdb", "pg_basebackup", "pg_rewind", "pg_controldata"];
+const REQUIRED_PROGRAMS: [&str; 5] =
+    ["postgres", "initdb", "pg_basebackup", "pg_rewind", "pg_controldata"];
 
 /// Debian's installation root, with one directory per major version.
-const INSTALLED: &str = "/usr/lib/postgresql";
+const DEBIAN_INSTALL_ROOT: &str = "/usr/lib/postgresql";
 
-const DEADLINE: Duration = Duration::from_secs(10);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Errors from locating a usable installation.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +48,7 @@ pub enum Error {
     },
     /// The output of `postgres --version` cannot be parsed.
     #[error("{}/postgres printed no version that is known: {text:?}", dir.display())]
-    Unreadable { dir: PathBuf, text: String },
+    UnparsableVersion { dir: PathBuf, text: String },
     #[error(
         "PostgreSQL {version} in {} is not supported; versions {MAJOR_MIN} to {MAJOR_MAX} are",
         dir.display()
@@ -58,7 +59,7 @@ pub enum Error {
         "the data was made by PostgreSQL {wanted}, and the programs in {} are of {version}: install \
          the Debian package postgresql-{wanted}, or set bin_dir to where they are", dir.display()
     )]
-    OtherMajor {
+    MajorMismatch {
         dir: PathBuf,
         version: Version,
         /// The major version of the data.
@@ -94,16 +95,16 @@ impl Version {
 }
 
 /// A validated PostgreSQL installation. If no directory is configured, it switches to the data
-/// directory's major version once the data exists ([`Binaries::follow`]). Clones switch together.
+/// directory's major version once the data exists ([`Binaries::match_data_version`]). Clones switch together.
 #[derive(Debug, Clone)]
 pub struct Binaries {
-    chosen: Arc<RwLock<Chosen>>,
+    selected: Arc<RwLock<SelectedBinaries>>,
     /// Root of the side-by-side installations; `None` if a directory is configured.
-    installed: Option<PathBuf>,
+    install_root: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone)]
-struct Chosen {
+struct SelectedBinaries {
     dir: PathBuf,
     version: Version,
 }
@@ -118,15 +119,21 @@ impl Binaries {
     ) -> Result<Self, Error> {
         match configured {
             Some(dir) => Self::check(dir, major, user).await,
-            None => Self::find_in(Path::new(INSTALLED), major, user).await,
+            None => Self::find_in(Path::new(DEBIAN_INSTALL_ROOT), major, user).await,
         }
     }
 
-    async fn find_in(installed: &Path, major: Option<u32>, user: &OsUser) -> Result<Self, Error> {
+    async fn find_in(
+        install_root: &Path,
+        major: Option<u32>,
+        user: &OsUser,
+    ) -> Result<Self, Error> {
         let mut last = None;
-        for dir in candidates(installed, major) {
+        for dir in candidates(install_root, major) {
             match Self::check(&dir, major, user).await {
-                Ok(found) => return Ok(Self { installed: Some(installed.to_owned()), ..found }),
+                Ok(found) => {
+                    return Ok(Self { install_root: Some(install_root.to_owned()), ..found });
+                }
                 Err(e) => last = last.or(Some(e)),
             }
         }
@@ -135,7 +142,7 @@ impl Binaries {
 
     /// Checks that `dir` holds every program needed, in a supported version.
     pub async fn check(dir: &Path, major: Option<u32>, user: &OsUser) -> Result<Self, Error> {
-        for program in REQUIRED {
+        for program in REQUIRED_PROGRAMS {
             if !dir.join(program).is_file() {
                 let named = dir.parent().and_then(Path::file_name).and_then(|n| n.to_str());
                 let package = match named.filter(|n| n.bytes().all(|b| b.is_ascii_digit())) {
@@ -145,31 +152,33 @@ impl Binaries {
                 return Err(Error::Missing { dir: dir.to_owned(), program, package });
             }
         }
-        let output =
-            Command::new(&dir.join("postgres"), user, DEADLINE).arg("--version").run_ok().await?;
+        let output = Command::new(&dir.join("postgres"), user, VERSION_TIMEOUT)
+            .arg("--version")
+            .run_ok()
+            .await?;
         let Some(version) = Version::parse(&output.stdout) else {
-            return Err(Error::Unreadable { dir: dir.to_owned(), text: output.stdout });
+            return Err(Error::UnparsableVersion { dir: dir.to_owned(), text: output.stdout });
         };
         if !(MAJOR_MIN..=MAJOR_MAX).contains(&version.major) {
             return Err(Error::Unsupported { dir: dir.to_owned(), version });
         }
         if let Some(wanted) = major.filter(|m| *m != version.major) {
-            return Err(Error::OtherMajor { dir: dir.to_owned(), version, wanted });
+            return Err(Error::MajorMismatch { dir: dir.to_owned(), version, wanted });
         }
-        let chosen = Chosen { dir: dir.to_owned(), version };
-        Ok(Self { chosen: Arc::new(RwLock::new(chosen)), installed: None })
+        let selected = SelectedBinaries { dir: dir.to_owned(), version };
+        Ok(Self { selected: Arc::new(RwLock::new(selected)), install_root: None })
     }
 
     /// Switches to the installation for the major version of `pgdata`, if there is one. A volume
     /// can be mounted late, and a copy can come from a primary of an older version.
-    pub async fn follow(&self, pgdata: &Path, user: &OsUser) {
-        let major = major_of(pgdata).filter(|major| *major != self.major());
-        let (Some(major), Some(installed)) = (major, &self.installed) else { return };
-        match Self::find_in(installed, Some(major), user).await {
+    pub async fn match_data_version(&self, pgdata: &Path, user: &OsUser) {
+        let major = data_major_version(pgdata).filter(|major| *major != self.major());
+        let (Some(major), Some(install_root)) = (major, &self.install_root) else { return };
+        match Self::find_in(install_root, Some(major), user).await {
             Ok(found) => {
-                let found = found.chosen();
+                let found = found.selected();
                 info!(dir = %found.dir.display(), "the programs follow the data");
-                *self.chosen.write().unwrap_or_else(PoisonError::into_inner) = found;
+                *self.selected.write().unwrap_or_else(PoisonError::into_inner) = found;
             }
             Err(error) => warn!(%error, "there are no programs for the data"),
         }
@@ -177,25 +186,25 @@ impl Binaries {
 
     /// Records the version that a server started from these programs has reported. A minor update
     /// changes it without any change of the directory.
-    pub fn note_version(&self, full: &str) {
-        let mut chosen = self.chosen.write().unwrap_or_else(PoisonError::into_inner);
-        full.clone_into(&mut chosen.version.full);
+    pub fn record_version(&self, full: &str) {
+        let mut selected = self.selected.write().unwrap_or_else(PoisonError::into_inner);
+        full.clone_into(&mut selected.version.full);
     }
 
-    fn chosen(&self) -> Chosen {
-        self.chosen.read().unwrap_or_else(PoisonError::into_inner).clone()
+    fn selected(&self) -> SelectedBinaries {
+        self.selected.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub fn dir(&self) -> PathBuf {
-        self.chosen().dir
+        self.selected().dir
     }
 
     pub fn version(&self) -> Version {
-        self.chosen().version
+        self.selected().version
     }
 
     pub fn major(&self) -> u32 {
-        self.chosen.read().unwrap_or_else(PoisonError::into_inner).version.major
+        self.selected.read().unwrap_or_else(PoisonError::into_inner).version.major
     }
 
     pub fn program(&self, name: &str) -> PathBuf {
@@ -209,15 +218,15 @@ fn package(major: Option<u32>) -> String {
 
 /// Returns the major version of a data directory, or `None` if there is no data or the version is
 /// unreadable. Distributions install versions side by side, and only this one can start the data.
-pub fn major_of(pgdata: &Path) -> Option<u32> {
+pub fn data_major_version(pgdata: &Path) -> Option<u32> {
     // PostgreSQL's user controls the path, and could make it a FIFO or a device.
     let content = crate::files::read_if_exists(&pgdata.join("PG_VERSION")).ok()??;
     str::from_utf8(&content).ok()?.trim().parse().ok()
 }
 
 /// Returns the directories to search, in order of preference.
-fn candidates(installed: &Path, major: Option<u32>) -> Vec<PathBuf> {
-    let mut found: Vec<u32> = std::fs::read_dir(installed)
+fn candidates(install_root: &Path, major: Option<u32>) -> Vec<PathBuf> {
+    let mut found: Vec<u32> = std::fs::read_dir(install_root)
         .into_iter()
         .flatten()
         .filter_map(|e| e.ok()?.file_name().to_str()?.parse().ok())
@@ -225,7 +234,7 @@ fn candidates(installed: &Path, major: Option<u32>) -> Vec<PathBuf> {
         .collect();
     found.sort_unstable_by(|a, b| b.cmp(a));
     let mut dirs: Vec<_> =
-        found.into_iter().map(|m| installed.join(m.to_string()).join("bin")).collect();
+        found.into_iter().map(|m| install_root.join(m.to_string()).join("bin")).collect();
     let path = std::env::var_os("PATH").unwrap_or_default();
     dirs.extend(std::env::split_paths(&path).filter(|d| d.join("postgres").is_file()));
     dirs
@@ -266,13 +275,13 @@ mod tests {
 
     /// A distribution upgrade installs a newer version next to the one in use.
     #[tokio::test]
-    async fn programs_follow_the_data() {
+    async fn binaries_match_data_version() {
         let root = tempfile::tempdir().unwrap();
         std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
         for major in ["14", "17"] {
             let dir = root.path().join(major).join("bin");
             std::fs::create_dir_all(&dir).unwrap();
-            for program in REQUIRED {
+            for program in REQUIRED_PROGRAMS {
                 let path = dir.join(program);
                 let script = format!("#!/bin/sh\necho 'postgres (PostgreSQL) {major}.3'\n");
                 std::fs::write(&path, script).unwrap();
@@ -281,7 +290,7 @@ mod tests {
         }
         let (user, pgdata) = (OsUser::current().unwrap(), root.path().join("data"));
         let found = async || {
-            let found = Binaries::find_in(root.path(), major_of(&pgdata), &user).await;
+            let found = Binaries::find_in(root.path(), data_major_version(&pgdata), &user).await;
             found.map(|b| b.major()).map_err(|e| e.to_string())
         };
         assert_eq!(found().await, Ok(17), "no data yet");
@@ -290,10 +299,10 @@ mod tests {
         std::fs::create_dir(&pgdata).unwrap();
         std::fs::write(pgdata.join("PG_VERSION"), "14\n").unwrap();
         assert_eq!(found().await, Ok(14));
-        early.clone().follow(&pgdata, &user).await;
+        early.clone().match_data_version(&pgdata, &user).await;
         assert_eq!(early.major(), 14);
         std::fs::write(pgdata.join("PG_VERSION"), "16\n").unwrap();
-        early.follow(&pgdata, &user).await;
+        early.match_data_version(&pgdata, &user).await;
         assert_eq!(early.major(), 14, "there are none to follow with");
         let error = found().await.unwrap_err();
         assert!(error.contains("postgresql-16"), "{error}");

@@ -14,14 +14,14 @@ use std::path::PathBuf;
 
 use crate::tls;
 pub use quorate_config::former_value;
-use quorate_config::{FORMER, is_setting_name, owned_reason};
+use quorate_config::{FORMERLY_CONFIGURABLE, is_setting_name, managed_setting};
 use quorate_types::{ClusterName, Epoch, MemberName};
 
 /// First line of every file that we write.
 pub const HEADER: &str = "# Written by quorate. Changes made here are overwritten.\n";
 
 /// File with the settings that Quorate manages.
-pub const OWN_SETTINGS: &str = "quorate.conf";
+pub const MANAGED_FILE: &str = "quorate.conf";
 
 /// File of a standby's replication identity: see [`crate::replication_conf`].
 pub const REPLICATION_FILE: &str = "quorate.replication.conf";
@@ -35,11 +35,11 @@ pub const SEALED_RETRY_MS: u32 = 20;
 
 /// `wal_retrieve_retry_interval` of a sealed standby whose LSN has been read. Any role change
 /// starts with a reload, which wakes the startup process.
-const RESTED_RETRY_MS: u32 = 60_000;
+const SEALED_IDLE_RETRY_MS: u32 = 60_000;
 
 /// `wal_retrieve_retry_interval` of a streaming standby. PostgreSQL's default of 5 s can delay a
 /// promotion by 5 s.
-const FOLLOWING_RETRY_MS: u32 = 100;
+const STREAMING_RETRY_MS: u32 = 100;
 
 /// Errors from validating settings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -49,7 +49,7 @@ pub enum Error {
     #[error("the value of setting {name} has a line break or a NUL in it")]
     Value { name: String },
     #[error("setting {name} is managed by quorate and cannot be set")]
-    Owned { name: String },
+    Managed { name: String },
     /// The number of synchronous standbys does not fit the member list.
     #[error("{wanted} of {have} members cannot confirm a commit")]
     Quorum {
@@ -61,7 +61,7 @@ pub enum Error {
 }
 
 /// Managed settings that the operator may tune within limits.
-const SHARED: [&str; 5] =
+const TUNABLE_SETTINGS: [&str; 5] =
     ["fsync", "full_page_writes", "max_replication_slots", "max_wal_senders", "wal_level"];
 
 /// Settings that would stop WAL replay at a target.
@@ -87,13 +87,13 @@ pub fn syncs_slots(major: u32, operator: &BTreeMap<String, String>) -> bool {
 
 /// Checks whether Quorate manages a setting: the operator cannot set it, or we write it anyway.
 /// Names are case-insensitive, as in PostgreSQL.
-pub fn is_owned(name: &str) -> bool {
-    owned_reason(name).is_some() || is_shared(name) || former_value(name).is_some()
+pub fn is_managed(name: &str) -> bool {
+    managed_setting(name).is_some() || is_tunable(name) || former_value(name).is_some()
 }
 
 /// Checks whether this is a managed setting that the operator may tune within limits.
-pub fn is_shared(name: &str) -> bool {
-    SHARED.contains(&name.to_ascii_lowercase().as_str())
+pub fn is_tunable(name: &str) -> bool {
+    TUNABLE_SETTINGS.contains(&name.to_ascii_lowercase().as_str())
 }
 
 /// A standby listed in `synchronous_standby_names`.
@@ -114,10 +114,10 @@ impl From<MemberName> for Standby {
 /// The value of `synchronous_standby_names` (PostgreSQL manual, section 20.6.2). `*` is not
 /// supported, because a base backup or an unknown client would match it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Synchronous {
+pub enum SyncStandbyNames {
     /// No synchronous standbys. This immediately releases all waiting commits, so it must be chosen
     /// deliberately.
-    Nobody,
+    Empty,
     /// Quorum-based: any `count` of the members.
     Any { count: u32, members: Vec<Standby> },
     /// Priority-based: the first `count` connected members.
@@ -128,11 +128,11 @@ pub enum Synchronous {
     },
 }
 
-impl Synchronous {
+impl SyncStandbyNames {
     /// Checks that the members are distinct and that `count` is between 1 and their number.
     pub fn check(&self) -> Result<(), Error> {
         let (count, members) = match self {
-            Self::Nobody => return Ok(()),
+            Self::Empty => return Ok(()),
             Self::Any { count, members } | Self::First { count, members } => (*count, members),
         };
         let distinct: BTreeSet<_> = members.iter().map(|m| &m.name).collect();
@@ -149,7 +149,7 @@ impl Synchronous {
             quoted.join(", ")
         };
         match self {
-            Self::Nobody => String::new(),
+            Self::Empty => String::new(),
             Self::Any { count, members } => format!("ANY {count} ({})", list(members)),
             Self::First { count, members } => format!("FIRST {count} ({})", list(members)),
         }
@@ -158,7 +158,7 @@ impl Synchronous {
 
 /// The replication role that a server is configured for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Role {
+pub enum ReplicationRole {
     /// A standby that receives no WAL from any source.
     Sealed {
         /// The epoch that it waits for. It no longer accepts WAL of older epochs.
@@ -166,7 +166,7 @@ pub enum Role {
     },
     /// A sealed standby whose LSN has been read and that has not been needed since. It polls for
     /// WAL rarely, because each poll writes a line to the server log.
-    Rested {
+    SealedIdle {
         /// The epoch that it waits for.
         promised: Epoch,
     },
@@ -187,10 +187,10 @@ pub enum Role {
         /// Whether it has yet to connect to its primary. It then retries as often as a sealed
         /// standby, so a promotion is acknowledged sooner. Later, fast retries would be wasted on a
         /// primary that is down.
-        eager: bool,
+        fast_retry: bool,
         /// Whether its WAL volume has spare space. Checked only during fast retries, and `false`
         /// afterward.
-        roomy: bool,
+        has_wal_space: bool,
         /// Apply delay in milliseconds (PostgreSQL manual, section 20.5.5,
         /// `recovery_min_apply_delay`). With 0, the operator's own setting applies.
         delay_ms: u64,
@@ -203,18 +203,18 @@ pub enum Role {
     },
 }
 
-impl Role {
+impl ReplicationRole {
     /// The epoch that the role belongs to.
     pub fn epoch(&self) -> Epoch {
         match self {
-            Self::Sealed { promised } | Self::Rested { promised } => *promised,
+            Self::Sealed { promised } | Self::SealedIdle { promised } => *promised,
             Self::Standby { epoch, .. } | Self::Primary { epoch, .. } => *epoch,
         }
     }
 
     /// Turns off fast retries, for a standby that has connected to its primary.
-    pub fn calm(mut self) -> Self {
-        if let Self::Standby { eager, roomy, .. } = &mut self {
+    pub fn without_fast_retry(mut self) -> Self {
+        if let Self::Standby { fast_retry: eager, has_wal_space: roomy, .. } = &mut self {
             (*eager, *roomy) = (false, false);
         }
         self
@@ -222,7 +222,7 @@ impl Role {
 
     fn name(&self) -> &'static str {
         match self {
-            Self::Sealed { .. } | Self::Rested { .. } => "sealed",
+            Self::Sealed { .. } | Self::SealedIdle { .. } => "sealed",
             Self::Standby { .. } => "standby",
             Self::Primary { .. } => "primary",
         }
@@ -231,7 +231,7 @@ impl Role {
 
 /// All inputs for rendering `quorate.conf`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Settings {
+pub struct ManagedSettings {
     pub cluster: ClusterName,
     pub member: MemberName,
     /// Comma-separated listen addresses.
@@ -247,7 +247,7 @@ pub struct Settings {
     /// Extra libpq parameters for connections to other members, such as `sslmode`.
     pub connection: BTreeMap<String, String>,
     /// The server's TLS certificate and key; `None` if TLS is off or the operator configures it.
-    pub encryption: Option<tls::Files>,
+    pub tls_files: Option<tls::CertificateFiles>,
     /// Major version of PostgreSQL.
     pub major: u32,
     /// Minimum `max_wal_senders`; the operator may raise it. Equal on all members, because a
@@ -258,15 +258,15 @@ pub struct Settings {
     /// The operator's settings for the cluster.
     pub operator: BTreeMap<String, String>,
     /// Synchronous standbys. Also set on standbys, because it must be in effect before a promotion.
-    pub synchronous: Synchronous,
-    pub role: Role,
+    pub synchronous: SyncStandbyNames,
+    pub role: ReplicationRole,
     /// Whether `wal_level = logical` is pending a restart. Until then, slot synchronization stays
     /// off, because it would log an error every second.
-    pub waits_for_logical: bool,
+    pub logical_pending_restart: bool,
     /// Whether to override the logging settings so that a startup failure can be diagnosed. Set
     /// after the previous postmaster died, and only during startup, because it replaces the
     /// operator's log format.
-    pub telling: bool,
+    pub startup_diagnostics: bool,
 }
 
 /// Quotes a value for a configuration file (PostgreSQL manual, section 20.1.2). Line breaks and
@@ -294,19 +294,19 @@ pub fn conninfo<'a>(parameters: impl IntoIterator<Item = (&'a str, &'a str)>) ->
 /// Validates the operator's settings: names are well-formed and not managed, and values can be
 /// written to a file. Tunable managed settings are allowed with certain values. PostgreSQL itself
 /// validates the values (`super::dry_start::check_settings`).
-pub fn check_operator(operator: &BTreeMap<String, String>) -> Result<(), Error> {
+pub fn validate_operator_settings(operator: &BTreeMap<String, String>) -> Result<(), Error> {
     for (name, value) in operator {
         if !is_setting_name(name) {
             return Err(Error::Name { name: name.clone() });
         }
-        let shared = match name.as_str() {
+        let tunable = match name.as_str() {
             "wal_level" => matches!(value.as_str(), "replica" | "logical"),
             "fsync" | "full_page_writes" => matches!(value.as_str(), "on" | "true" | "yes" | "1"),
             _ if former_value(name).is_some() => true,
-            _ => SHARED.contains(&name.as_str()) && value.parse::<u32>().is_ok(),
+            _ => TUNABLE_SETTINGS.contains(&name.as_str()) && value.parse::<u32>().is_ok(),
         };
-        if is_owned(name) && !shared {
-            return Err(Error::Owned { name: name.clone() });
+        if is_managed(name) && !tunable {
+            return Err(Error::Managed { name: name.clone() });
         }
         if quote(value).is_none() {
             return Err(Error::Value { name: name.clone() });
@@ -364,7 +364,7 @@ pub(super) fn remove_defaults(values: &mut BTreeMap<String, String>) {
 
 /// Validates the operator's settings and renders `quorate.spec.conf`.
 pub fn render_operator(operator: &BTreeMap<String, String>) -> Result<String, Error> {
-    check_operator(operator)?;
+    validate_operator_settings(operator)?;
     // The operator's values override our defaults.
     let mut all = BTreeMap::from([("synchronous_commit", "on"), WAL_KEEP_SIZE]);
     let rotates = |name: &String| {
@@ -375,13 +375,13 @@ pub fn render_operator(operator: &BTreeMap<String, String>) -> Result<String, Er
         all.extend(LOG_ROTATION);
     }
     all.extend(
-        operator.iter().filter(|(k, _)| !is_owned(k)).map(|(k, v)| (k.as_str(), v.as_str())),
+        operator.iter().filter(|(k, _)| !is_managed(k)).map(|(k, v)| (k.as_str(), v.as_str())),
     );
     lines(all)
 }
 
 /// Renders `quorate.conf`, the managed settings.
-pub fn render(settings: &Settings) -> Result<String, Error> {
+pub fn render(settings: &ManagedSettings) -> Result<String, Error> {
     settings.synchronous.check()?;
     let path = |p: &PathBuf| p.to_string_lossy().into_owned();
     let on = |b: bool| if b { "on" } else { "off" }.to_owned();
@@ -435,33 +435,35 @@ pub fn render(settings: &Settings) -> Result<String, Error> {
         ("wal_sender_timeout", "10s".into()),
     ]);
     all.extend(RECOVERY_TARGETS.map(|name| (name, String::new())));
-    all.extend(FORMER.iter().map(|(setting, value)| (setting.name, (*value).to_owned())));
+    all.extend(
+        FORMERLY_CONFIGURABLE.iter().map(|(setting, value)| (setting.name, (*value).to_owned())),
+    );
     if settings.major < IDLE_SLOT_MAJOR {
         all.remove("idle_replication_slot_timeout");
     }
-    if let Some(tls::Files { certificate, key }) = &settings.encryption {
+    if let Some(tls::CertificateFiles { certificate, key }) = &settings.tls_files {
         all.insert("ssl", on(true));
         all.insert("ssl_cert_file", path(certificate));
         all.insert("ssl_key_file", path(key));
     }
-    if settings.telling {
+    if settings.startup_diagnostics {
         all.insert("log_destination", "stderr".into());
-        let prefix = crate::words::telling_prefix(&settings.cluster, &settings.member);
+        let prefix = crate::words::diagnostic_log_prefix(&settings.cluster, &settings.member);
         all.insert("log_line_prefix", prefix);
         all.insert("log_min_messages", "warning".into());
     }
-    let mut retry_ms = FOLLOWING_RETRY_MS;
+    let mut retry_ms = STREAMING_RETRY_MS;
     let mut read_only = true;
     match &settings.role {
-        Role::Sealed { .. } | Role::Rested { .. } => {
-            let rested = matches!(settings.role, Role::Rested { .. });
-            retry_ms = if rested { RESTED_RETRY_MS } else { SEALED_RETRY_MS };
+        ReplicationRole::Sealed { .. } | ReplicationRole::SealedIdle { .. } => {
+            let idle = matches!(settings.role, ReplicationRole::SealedIdle { .. });
+            retry_ms = if idle { SEALED_IDLE_RETRY_MS } else { SEALED_RETRY_MS };
             // Nothing may delay replay while the final LSN is determined.
             all.insert("recovery_min_apply_delay", "0".into());
             all.insert("max_standby_streaming_delay", "0".into());
             all.insert("max_standby_archive_delay", "0".into());
         }
-        Role::Standby { eager, roomy, delay_ms, .. } => {
+        ReplicationRole::Standby { fast_retry: eager, has_wal_space: roomy, delay_ms, .. } => {
             if *eager {
                 retry_ms = SEALED_RETRY_MS;
                 if *roomy {
@@ -477,10 +479,10 @@ pub fn render(settings: &Settings) -> Result<String, Error> {
         }
         // A standby is read-only anyway. The default of `true` covers one that was promoted
         // manually.
-        Role::Primary { read_only: wanted, .. } => read_only = *wanted,
+        ReplicationRole::Primary { read_only: wanted, .. } => read_only = *wanted,
     }
     if syncs_slots(settings.major, &settings.operator) {
-        all.extend(slot_sync(settings));
+        all.extend(slot_sync_settings(settings));
     }
     all.insert("wal_retrieve_retry_interval", format!("{retry_ms}ms"));
     all.insert("primary_conninfo", String::new());
@@ -489,16 +491,16 @@ pub fn render(settings: &Settings) -> Result<String, Error> {
     // Sessions can override the setting above. This one shows the value in the files.
     all.insert("quorate.read_only", on(read_only));
     let mut text = lines(all)?;
-    if matches!(settings.role, Role::Standby { .. }) {
+    if matches!(settings.role, ReplicationRole::Standby { .. }) {
         text.push_str(&format!("include_if_exists = '{REPLICATION_FILE}'\n"));
     }
     Ok(text)
 }
 
 /// Renders [`REPLICATION_FILE`]: a standby's upstream server, `application_name` and slot.
-pub fn render_replication(settings: &Settings) -> Result<String, Error> {
+pub fn render_replication(settings: &ManagedSettings) -> Result<String, Error> {
     let slot = match &settings.role {
-        Role::Standby { slot, .. } => slot.clone(),
+        ReplicationRole::Standby { slot, .. } => slot.clone(),
         _ => String::new(),
     };
     lines([("primary_conninfo", primary_conninfo(settings)), ("primary_slot_name", slot)])
@@ -508,17 +510,18 @@ pub fn render_replication(settings: &Settings) -> Result<String, Error> {
 /// manual, section 47.2.3). Synchronization is off on a sealed standby, which has no primary and
 /// would log errors constantly. Logical consumers must not see WAL that the synchronous standbys
 /// lack, or they would be ahead of the new primary after a failover.
-fn slot_sync(settings: &Settings) -> [(&'static str, String); 2] {
-    let copies = matches!(settings.role, Role::Standby { .. }) && !settings.waits_for_logical;
-    let ahead = match (&settings.role, &settings.synchronous) {
+fn slot_sync_settings(settings: &ManagedSettings) -> [(&'static str, String); 2] {
+    let sync_slots = matches!(settings.role, ReplicationRole::Standby { .. })
+        && !settings.logical_pending_restart;
+    let standby_slots = match (&settings.role, &settings.synchronous) {
         (
-            Role::Primary { .. },
-            Synchronous::Any { members, .. } | Synchronous::First { members, .. },
+            ReplicationRole::Primary { .. },
+            SyncStandbyNames::Any { members, .. } | SyncStandbyNames::First { members, .. },
         ) => members.iter().map(|m| m.member.slot_name()).collect::<Vec<_>>().join(", "),
         _ => String::new(),
     };
-    let on = if copies { "on" } else { "off" };
-    [("sync_replication_slots", on.to_owned()), ("synchronized_standby_slots", ahead)]
+    let on = if sync_slots { "on" } else { "off" };
+    [("sync_replication_slots", on.to_owned()), ("synchronized_standby_slots", standby_slots)]
 }
 
 /// Returns the libpq TLS parameters for connections to other members. By default, libpq encrypts if
@@ -535,16 +538,16 @@ pub fn connection(encrypted: bool) -> BTreeMap<String, String> {
 
 /// Returns the walreceiver's connection string. Timeouts are short, because an unreachable primary
 /// must be detected within one lease.
-fn primary_conninfo(settings: &Settings) -> String {
-    let Role::Standby { host, addresses, port, name, .. } = &settings.role else {
+fn primary_conninfo(settings: &ManagedSettings) -> String {
+    let ReplicationRole::Standby { host, addresses, port, name, .. } = &settings.role else {
         return String::new();
     };
     let port = port.to_string();
     // The password file and TLS need the host name, so repeat it once per address (PostgreSQL
     // manual, section 34.1.2, `hostaddr`).
     let hosts = vec![host.as_str(); addresses.len().max(1)].join(",");
-    let known: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
-    let known = known.join(",");
+    let hostaddrs: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
+    let hostaddrs = hostaddrs.join(",");
     let passfile = settings.passfile.to_string_lossy();
     let mut parameters: BTreeMap<&str, &str> = BTreeMap::from([
         ("connect_timeout", "2"),
@@ -568,7 +571,7 @@ fn primary_conninfo(settings: &Settings) -> String {
         ("application_name", name.as_str()),
     ]);
     if !addresses.is_empty() {
-        parameters.insert("hostaddr", known.as_str());
+        parameters.insert("hostaddr", hostaddrs.as_str());
     }
     conninfo(parameters)
 }
@@ -576,7 +579,7 @@ fn primary_conninfo(settings: &Settings) -> String {
 /// Removes managed settings from the text of a `postgresql.auto.conf`. Returns the remaining text
 /// and the removed names. Values are not returned, because they may contain passwords. Never
 /// panics.
-pub fn strip_owned(auto: &str) -> (String, BTreeSet<String>) {
+pub fn strip_managed(auto: &str) -> (String, BTreeSet<String>) {
     let mut kept = String::new();
     let mut removed = BTreeSet::new();
     for line in auto.lines() {
@@ -585,7 +588,7 @@ pub fn strip_owned(auto: &str) -> (String, BTreeSet<String>) {
             .find(|c: char| c.is_ascii() && !(c.is_ascii_alphanumeric() || "_.$".contains(c)))
             .unwrap_or(start.len());
         let name = start.get(..end).unwrap_or_default().to_ascii_lowercase();
-        if is_owned(&name) {
+        if is_managed(&name) {
             removed.insert(name);
         } else {
             kept.push_str(line);

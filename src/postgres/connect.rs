@@ -20,7 +20,7 @@ use tokio_postgres::{
     AsyncMessage, Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow, Socket,
 };
 
-use crate::access::{self, AGENT, Access, Role, Shut, Way};
+use crate::access::{self, AGENT_ROLE, LoginFallback, LoginMethod, LoginRole, RejectedPart};
 use crate::credentials::Login;
 
 /// `application_name` of our own connections.
@@ -40,11 +40,11 @@ const NOTICES_MAX: usize = 64;
 pub enum Error {
     /// The request timed out. The server may or may not have executed it.
     #[error("PostgreSQL did not answer within {0:?}")]
-    Deadline(Duration),
+    Timeout(Duration),
     /// The server is unreachable or the connection broke. It may or may not have executed the
     /// request.
     #[error("no connection to PostgreSQL: {0}")]
-    Lost(String),
+    ConnectionLost(String),
     #[error("PostgreSQL has no free connection: {0}")]
     TooManyConnections(String),
     /// The postmaster is not accepting connections and its listen backlog is full.
@@ -62,7 +62,7 @@ pub enum Error {
     },
     /// A result column is missing or cannot be parsed.
     #[error("PostgreSQL's answer has no usable column {0:?}")]
-    Answer(String),
+    InvalidColumn(String),
 }
 
 impl Error {
@@ -72,8 +72,8 @@ impl Error {
     }
 
     /// Whether the statement may have been executed despite the error.
-    pub fn is_unknown(&self) -> bool {
-        matches!(self, Self::Deadline(_) | Self::Lost(_) | Self::Answer(_))
+    pub fn is_outcome_unknown(&self) -> bool {
+        matches!(self, Self::Timeout(_) | Self::ConnectionLost(_) | Self::InvalidColumn(_))
     }
 }
 
@@ -87,7 +87,7 @@ impl From<tokio_postgres::Error> for Error {
             if io.is_some_and(|io| io.kind() == std::io::ErrorKind::WouldBlock) {
                 return Self::QueueFull;
             }
-            return Self::Lost(match cause.map(ToString::to_string) {
+            return Self::ConnectionLost(match cause.map(ToString::to_string) {
                 Some(cause) => format!("{error}: {cause}"),
                 None => error.to_string(),
             });
@@ -101,7 +101,7 @@ impl From<tokio_postgres::Error> for Error {
         } else if *db.code() == SqlState::CANNOT_CONNECT_NOW {
             Self::CannotConnectNow(message)
         } else if *db.code() == SqlState::ADMIN_SHUTDOWN || *db.code() == SqlState::CRASH_SHUTDOWN {
-            Self::Lost(message)
+            Self::ConnectionLost(message)
         } else {
             Self::Server { code: db.code().code().to_owned(), message }
         }
@@ -110,7 +110,7 @@ impl From<tokio_postgres::Error> for Error {
 
 /// Address and credentials of the local server.
 #[derive(Debug, Clone)]
-pub struct Target {
+pub struct LocalTarget {
     pub socket_dir: PathBuf,
     pub port: u16,
     /// The superuser that has a password.
@@ -118,25 +118,29 @@ pub struct Target {
     /// Database name; `postgres` unless the query concerns another database.
     pub dbname: String,
     /// Fallback roles and databases.
-    pub access: Access,
+    pub fallback: LoginFallback,
 }
 
 /// The purpose of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum For {
+enum SessionPurpose {
     /// Quorate's own work, which must succeed even if client sessions fail.
-    Us,
+    Internal,
     /// A probe of whether ordinary clients can connect.
-    Clients,
+    ClientProbe,
 }
 
-impl Target {
+impl LocalTarget {
     /// Returns a target for `dbname` on the same server, without fallback to other databases.
-    pub fn within(&self, dbname: &str) -> Self {
-        Self { dbname: dbname.to_owned(), access: self.access.into_one(), ..self.clone() }
+    pub fn with_database(&self, dbname: &str) -> Self {
+        Self {
+            dbname: dbname.to_owned(),
+            fallback: self.fallback.single_database(),
+            ..self.clone()
+        }
     }
 
-    fn config(&self, way: &Way, whose: For) -> Config {
+    fn config(&self, method: &LoginMethod, purpose: SessionPurpose) -> Config {
         let mut options = vec![
             "search_path=pg_catalog".to_owned(),
             // `ALTER ROLE ... SET role` could switch the session to another role.
@@ -158,21 +162,21 @@ impl Target {
             "log_min_duration_statement=-1".to_owned(),
         ];
         let since =
-            |major: u32, option: &str| (self.access.major() >= major).then(|| option.to_owned());
+            |major: u32, option: &str| (self.fallback.major() >= major).then(|| option.to_owned());
         options.extend(since(14, "idle_session_timeout=0"));
         options.extend(since(17, "transaction_timeout=0"));
-        if whose == For::Us {
+        if purpose == SessionPurpose::Internal {
             // Preloaded libraries and login triggers can fail at session start.
             options.extend(
                 ["session_preload_libraries=", "local_preload_libraries="].map(str::to_owned),
             );
             options.extend(since(17, "event_triggers=off"));
         }
-        let (user, password) = match way.role {
+        let (user, password) = match method.role {
             // If an older rule asks for a password, send a dummy so that the server rejects the
             // login, rather than the client failing without one.
-            Role::Agent => (AGENT, "none"),
-            Role::Login => (self.login.user(), self.login.password().reveal()),
+            LoginRole::Agent => (AGENT_ROLE, "none"),
+            LoginRole::Login => (self.login.user(), self.login.password().reveal()),
         };
         let options: Vec<_> = options.iter().map(|o| format!("-c {o}")).collect();
         let mut config = Config::new();
@@ -181,7 +185,7 @@ impl Target {
             .port(self.port)
             .user(user)
             .password(password)
-            .dbname(&way.dbname)
+            .dbname(&method.dbname)
             .application_name(APPLICATION_NAME)
             .options(options.join(" "));
         config
@@ -189,19 +193,19 @@ impl Target {
 }
 
 /// Handle of the task that drives a connection. Dropping it stops the task.
-pub struct Driver {
+pub struct ConnectionTask {
     task: AbortHandle,
     /// Number of statements awaiting a response. The connection is closed cleanly only if there are
     /// none.
-    unanswered: AtomicUsize,
+    in_flight: AtomicUsize,
 }
 
-impl Drop for Driver {
+impl Drop for ConnectionTask {
     fn drop(&mut self) {
         match tokio::runtime::Handle::try_current() {
             // With its client gone, the task sends Terminate and shuts TLS down. Otherwise the server logs
             // "Connection reset by peer".
-            Ok(runtime) if *self.unanswered.get_mut() == 0 => {
+            Ok(runtime) if *self.in_flight.get_mut() == 0 => {
                 let task = self.task.clone();
                 runtime.spawn(async move {
                     tokio::time::sleep(CLOSE_TIMEOUT).await;
@@ -216,100 +220,106 @@ impl Drop for Driver {
 /// Named statements that run many times per second during a failover or switchover. Each connection
 /// prepares them once, because planning is most of their cost.
 #[derive(Debug)]
-pub struct Question(pub &'static [(&'static str, &'static str)]);
+pub struct PreparedQuery(pub &'static [(&'static str, &'static str)]);
 
 pub struct Connection {
     client: Client,
     notices: Arc<Mutex<VecDeque<String>>>,
     /// Names of the statements prepared on this connection.
-    planned: Mutex<BTreeSet<&'static str>>,
-    driver: Driver,
+    prepared: Mutex<BTreeSet<&'static str>>,
+    driver: ConnectionTask,
 }
 
 impl Connection {
     /// Opens a connection within the timeout, trying each login method in turn.
-    pub async fn open(target: &Target, deadline: Duration) -> Result<Self, Error> {
-        Self::enter(target, For::Us, deadline).await
+    pub async fn open(target: &LocalTarget, timeout: Duration) -> Result<Self, Error> {
+        Self::open_with_fallback(target, SessionPurpose::Internal, timeout).await
     }
 
     /// Opens a connection with a normal client's startup, including preloaded libraries and login
     /// triggers. If it is rejected, so are clients.
-    pub async fn open_as_client(target: &Target, deadline: Duration) -> Result<Self, Error> {
-        Self::enter(target, For::Clients, deadline).await
+    pub async fn open_as_client(target: &LocalTarget, timeout: Duration) -> Result<Self, Error> {
+        Self::open_with_fallback(target, SessionPurpose::ClientProbe, timeout).await
     }
 
-    async fn enter(target: &Target, whose: For, deadline: Duration) -> Result<Self, Error> {
-        let begun = Instant::now();
-        let mut refused: Vec<(Way, Shut, String)> = Vec::new();
-        let mut last = String::new();
-        for way in target.ways() {
-            let hopeless = |(other, shut, _): &(Way, Shut, String)| match shut {
-                Shut::Role => other.role == way.role,
-                Shut::Database => other.dbname == way.dbname,
-            };
-            if refused.iter().any(hopeless) {
+    async fn open_with_fallback(
+        target: &LocalTarget,
+        purpose: SessionPurpose,
+        timeout: Duration,
+    ) -> Result<Self, Error> {
+        let started = Instant::now();
+        let mut rejected: Vec<(LoginMethod, RejectedPart, String)> = Vec::new();
+        let mut last_code = String::new();
+        for method in target.login_methods() {
+            let already_rejected =
+                |(other, part, _): &(LoginMethod, RejectedPart, String)| match part {
+                    RejectedPart::Role => other.role == method.role,
+                    RejectedPart::Database => other.dbname == method.dbname,
+                };
+            if rejected.iter().any(already_rejected) {
                 continue;
             }
-            let left = deadline.saturating_sub(begun.elapsed());
-            match Self::dial(&target.config(&way, whose), NoTls, left).await {
+            let remaining = timeout.saturating_sub(started.elapsed());
+            match Self::dial(&target.config(&method, purpose), NoTls, remaining).await {
                 Ok(connection) => {
-                    if target.access.note(way.role) {
-                        let told: Vec<_> = refused.iter().map(|(_, _, why)| why).collect();
-                        tracing::warn!(role = ?way.role, refused = ?told, "another way in is used");
+                    if target.fallback.record_login(method.role) {
+                        let reasons: Vec<_> =
+                            rejected.iter().map(|(_, _, reason)| reason).collect();
+                        tracing::warn!(role = ?method.role, refused = ?reasons, "another way in is used");
                     }
                     return Ok(connection);
                 }
-                Err(Error::Server { code, message }) => match access::shut(&code) {
-                    Some(shut) => {
-                        refused.push((way, shut, message));
-                        last = code;
+                Err(Error::Server { code, message }) => match access::rejected_part(&code) {
+                    Some(part) => {
+                        rejected.push((method, part, message));
+                        last_code = code;
                     }
                     None => return Err(Error::Server { code, message }),
                 },
-                Err(Error::Deadline(_)) => return Err(Error::Deadline(deadline)),
+                Err(Error::Timeout(_)) => return Err(Error::Timeout(timeout)),
                 Err(e) => return Err(e),
             }
         }
-        let told: Vec<_> = refused.into_iter().map(|(_, _, why)| why).collect();
-        Err(Error::Server { code: last, message: told.join("; ") })
+        let reasons: Vec<_> = rejected.into_iter().map(|(_, _, reason)| reason).collect();
+        Err(Error::Server { code: last_code, message: reasons.join("; ") })
     }
 
     /// Opens the connection that `config` describes.
-    pub(super) async fn dial<T>(config: &Config, tls: T, deadline: Duration) -> Result<Self, Error>
+    pub(super) async fn dial<T>(config: &Config, tls: T, timeout: Duration) -> Result<Self, Error>
     where
         T: MakeTlsConnect<Socket, Stream: Send + 'static>,
     {
         let opening = config.connect(tls);
-        let (client, mut connection) = match tokio::time::timeout(deadline, opening).await {
+        let (client, mut connection) = match tokio::time::timeout(timeout, opening).await {
             Ok(opened) => opened?,
-            Err(_) => return Err(Error::Deadline(deadline)),
+            Err(_) => return Err(Error::Timeout(timeout)),
         };
         let notices = Arc::new(Mutex::new(VecDeque::new()));
         let sink = Arc::clone(&notices);
-        // The task ends when the connection does, or when `Driver` is dropped.
+        // The task ends when the connection does, or when `ConnectionTask` is dropped.
         let task = tokio::spawn(async move {
             // Store notices here, before the response that follows them is delivered.
             while let Some(Ok(message)) =
                 std::future::poll_fn(|cx| connection.poll_message(cx)).await
             {
                 if let AsyncMessage::Notice(notice) = message {
-                    let mut kept = sink.lock().unwrap_or_else(PoisonError::into_inner);
-                    if kept.len() == NOTICES_MAX {
-                        kept.pop_front();
+                    let mut queue = sink.lock().unwrap_or_else(PoisonError::into_inner);
+                    if queue.len() == NOTICES_MAX {
+                        queue.pop_front();
                     }
-                    kept.push_back(format!("{}: {}", notice.severity(), notice.message()));
+                    queue.push_back(format!("{}: {}", notice.severity(), notice.message()));
                 }
             }
         });
-        let driver = Driver { task: task.abort_handle(), unanswered: AtomicUsize::new(0) };
-        Ok(Self { client, notices, planned: Mutex::default(), driver })
+        let driver = ConnectionTask { task: task.abort_handle(), in_flight: AtomicUsize::new(0) };
+        Ok(Self { client, notices, prepared: Mutex::default(), driver })
     }
 
     /// Returns the underlying client and its task handle, for callers that need more than
     /// [`Connection::query`].
-    pub fn into_client(self) -> (Client, Driver) {
+    pub fn into_client(self) -> (Client, ConnectionTask) {
         // The caller's statements are not tracked.
-        self.driver.unanswered.fetch_add(1, Ordering::Relaxed);
+        self.driver.in_flight.fetch_add(1, Ordering::Relaxed);
         (self.client, self.driver)
     }
 
@@ -320,14 +330,14 @@ impl Connection {
 
     /// Runs statements and returns all their rows, in order. After an error other than
     /// [`Error::Server`] the connection must not be used again.
-    pub async fn query(&self, sql: &str, deadline: Duration) -> Result<Vec<Row>, Error> {
-        self.driver.unanswered.fetch_add(1, Ordering::Relaxed);
-        let messages = match tokio::time::timeout(deadline, self.client.simple_query(sql)).await {
-            Ok(answer) => {
-                self.driver.unanswered.fetch_sub(1, Ordering::Relaxed);
-                answer?
+    pub async fn query(&self, sql: &str, timeout: Duration) -> Result<Vec<Row>, Error> {
+        self.driver.in_flight.fetch_add(1, Ordering::Relaxed);
+        let messages = match tokio::time::timeout(timeout, self.client.simple_query(sql)).await {
+            Ok(response) => {
+                self.driver.in_flight.fetch_sub(1, Ordering::Relaxed);
+                response?
             }
-            Err(_) => return Err(Error::Deadline(deadline)),
+            Err(_) => return Err(Error::Timeout(timeout)),
         };
         let row = |m| match m {
             SimpleQueryMessage::Row(row) => Some(Row(row)),
@@ -338,13 +348,13 @@ impl Connection {
 
     /// Returns the SQL that executes the query, with `PREPARE` on first use. If that SQL fails, the
     /// connection must not be reused, because it is unknown which statements are prepared.
-    pub(super) fn wording(&self, question: &Question) -> String {
-        let mut planned = self.planned.lock().unwrap_or_else(PoisonError::into_inner);
-        let statement = |(name, sql): &(&'static str, &'static str)| match planned.insert(name) {
+    pub(super) fn prepared_sql(&self, query: &PreparedQuery) -> String {
+        let mut prepared = self.prepared.lock().unwrap_or_else(PoisonError::into_inner);
+        let statement = |(name, sql): &(&'static str, &'static str)| match prepared.insert(name) {
             true => format!("PREPARE {name} AS {sql}; EXECUTE {name};"),
             false => format!("EXECUTE {name};"),
         };
-        question.0.iter().map(statement).collect()
+        query.0.iter().map(statement).collect()
     }
 
     /// Drains the notices received since the last call.
@@ -360,22 +370,22 @@ pub struct Row(SimpleQueryRow);
 impl Row {
     /// Returns a column's text, or `None` for NULL.
     pub fn optional(&self, column: &str) -> Result<Option<&str>, Error> {
-        self.0.try_get(column).map_err(|_| Error::Answer(column.to_owned()))
+        self.0.try_get(column).map_err(|_| Error::InvalidColumn(column.to_owned()))
     }
 
     /// Returns a column's text. NULL is an error.
     pub fn text(&self, column: &str) -> Result<&str, Error> {
-        self.optional(column)?.ok_or_else(|| Error::Answer(column.to_owned()))
+        self.optional(column)?.ok_or_else(|| Error::InvalidColumn(column.to_owned()))
     }
 
     /// Parses a column. NULL is an error.
     pub fn parse<T: FromStr>(&self, column: &str) -> Result<T, Error> {
-        self.text(column)?.parse().map_err(|_| Error::Answer(column.to_owned()))
+        self.text(column)?.parse().map_err(|_| Error::InvalidColumn(column.to_owned()))
     }
 
     /// Parses a column, or returns `None` for NULL.
     pub fn parse_optional<T: FromStr>(&self, column: &str) -> Result<Option<T>, Error> {
-        let parse = |t: &str| t.parse().map_err(|_| Error::Answer(column.to_owned()));
+        let parse = |t: &str| t.parse().map_err(|_| Error::InvalidColumn(column.to_owned()));
         self.optional(column)?.map(parse).transpose()
     }
 
@@ -384,7 +394,7 @@ impl Row {
         match self.text(column)? {
             "t" => Ok(true),
             "f" => Ok(false),
-            _ => Err(Error::Answer(column.to_owned())),
+            _ => Err(Error::InvalidColumn(column.to_owned())),
         }
     }
 
@@ -396,7 +406,7 @@ impl Row {
 
 /// Quotes a SQL string literal, regardless of `standard_conforming_strings`. Accepts any input, but
 /// drops NUL characters, which PostgreSQL strings cannot contain.
-pub fn literal(value: &str) -> String {
+pub fn quote_literal(value: &str) -> String {
     let escaped = value.replace('\0', "").replace('\\', "\\\\").replace('\'', "''");
     format!("E'{escaped}'")
 }
@@ -406,24 +416,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn literals_are_closed() {
-        assert_eq!(literal("a'b\\c"), "E'a''b\\\\c'");
-        assert_eq!(literal("\\'; DROP"), "E'\\\\''; DROP'");
+    fn literals_are_escaped() {
+        assert_eq!(quote_literal("a'b\\c"), "E'a''b\\\\c'");
+        assert_eq!(quote_literal("\\'; DROP"), "E'\\\\''; DROP'");
     }
 
     #[tokio::test]
-    async fn a_missing_server_is_lost_not_absent() {
+    async fn missing_socket_is_a_connection_error() {
         let dir = tempfile::tempdir().unwrap();
         let password = crate::credentials::Password::new("x").unwrap();
-        let target = Target {
+        let target = LocalTarget {
             socket_dir: dir.path().to_owned(),
             port: 1,
             login: Login::new("admin", password).unwrap(),
             dbname: "postgres".into(),
-            access: Access::new(15),
+            fallback: LoginFallback::new(15),
         };
         let opened = Connection::open(&target, Duration::from_secs(5)).await;
         let Err(error) = opened else { panic!("connected to nothing") };
-        assert!(matches!(&error, Error::Lost(why) if why.contains("No such file")), "{error}");
+        assert!(
+            matches!(&error, Error::ConnectionLost(reason) if reason.contains("No such file")),
+            "{error}"
+        );
     }
 }

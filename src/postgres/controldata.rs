@@ -13,7 +13,7 @@ use crate::binaries::Binaries;
 use crate::files;
 use crate::os_user::{self, Command, OsUser};
 
-const DEADLINE: Duration = Duration::from_secs(10);
+const CONTROLDATA_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Errors from inspecting a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +37,7 @@ pub enum Error {
 
 /// The database cluster state in `pg_control`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClusterState {
+pub enum DbState {
     /// Never started.
     StartingUp,
     /// Stopped cleanly as a primary.
@@ -54,7 +54,7 @@ pub enum ClusterState {
     InProduction,
 }
 
-impl ClusterState {
+impl DbState {
     fn parse(text: &str) -> Option<Self> {
         Some(match text {
             "starting up" => Self::StartingUp,
@@ -85,7 +85,7 @@ pub struct ControlData {
     pub system_id: SystemId,
     /// Catalog version: two data directories with different ones cannot replicate.
     pub catalog_version: u64,
-    pub state: ClusterState,
+    pub state: DbState,
     /// LSN of the latest checkpoint.
     pub checkpoint: Lsn,
     /// LSN at which recovery starts.
@@ -112,7 +112,7 @@ pub struct ControlData {
 }
 
 /// The settings of [`ControlData::floor`], with their labels in the output of `pg_controldata`.
-pub const FLOOR: [(&str, &str); 5] = [
+pub const FLOOR_SETTINGS: [(&str, &str); 5] = [
     ("max_connections", "max_connections setting"),
     ("max_worker_processes", "max_worker_processes setting"),
     ("max_wal_senders", "max_wal_senders setting"),
@@ -127,7 +127,7 @@ impl ControlData {
     }
 
     /// Returns the LSN up to which a standby is known to have replayed.
-    pub fn replayed(&self) -> Lsn {
+    pub fn replayed_lsn(&self) -> Lsn {
         self.checkpoint.max(self.min_recovery)
     }
 
@@ -149,13 +149,13 @@ pub fn parse(text: &str) -> Result<ControlData, Error> {
             lines.entry(name.trim()).or_insert(value.trim());
         }
     }
-    let lines = Lines(lines);
+    let lines = OutputFields(lines);
     let segment_bytes: u64 = lines.number("Bytes per WAL segment")?;
     if !crate::wal::is_segment_size(segment_bytes) {
         return Err(lines.error("Bytes per WAL segment"));
     }
     let mut floor = BTreeMap::new();
-    for (setting, line) in FLOOR {
+    for (setting, line) in FLOOR_SETTINGS {
         floor.insert(setting, lines.number(line)?);
     }
     let state = "Database cluster state";
@@ -163,7 +163,7 @@ pub fn parse(text: &str) -> Result<ControlData, Error> {
     Ok(ControlData {
         system_id: SystemId(lines.number("Database system identifier")?),
         catalog_version: lines.number("Catalog version number")?,
-        state: lines.get(state).and_then(ClusterState::parse).ok_or_else(|| lines.error(state))?,
+        state: lines.get(state).and_then(DbState::parse).ok_or_else(|| lines.error(state))?,
         checkpoint: lsn("Latest checkpoint location")?,
         redo: lsn("Latest checkpoint's REDO location")?,
         timeline: Timeline(lines.number("Latest checkpoint's TimeLineID")?),
@@ -179,9 +179,9 @@ pub fn parse(text: &str) -> Result<ControlData, Error> {
     })
 }
 
-struct Lines<'a>(BTreeMap<&'a str, &'a str>);
+struct OutputFields<'a>(BTreeMap<&'a str, &'a str>);
 
-impl<'a> Lines<'a> {
+impl<'a> OutputFields<'a> {
     fn get(&self, name: &str) -> Option<&'a str> {
         self.0.get(name).copied()
     }
@@ -205,15 +205,16 @@ impl<'a> Lines<'a> {
 
 /// Reads the control file of `pgdata`.
 pub async fn read(binaries: &Binaries, user: &OsUser, pgdata: &Path) -> Result<ControlData, Error> {
-    binaries.follow(pgdata, user).await;
+    binaries.match_data_version(pgdata, user).await;
     let program = binaries.program("pg_controldata");
-    let output = Command::new(&program, user, DEADLINE).arg("-D").arg(pgdata).run_ok().await?;
-    judge(&output.stdout, &output.stderr)
+    let output =
+        Command::new(&program, user, CONTROLDATA_TIMEOUT).arg("-D").arg(pgdata).run_ok().await?;
+    parse_output(&output.stdout, &output.stderr)
 }
 
 /// Parses the output unless it contains a warning, after which no value can be trusted. Warnings go
 /// to stdout up to PostgreSQL 16 and to stderr since 17. The exit status is 0 either way.
-fn judge(stdout: &str, stderr: &str) -> Result<ControlData, Error> {
+fn parse_output(stdout: &str, stderr: &str) -> Result<ControlData, Error> {
     match stderr.lines().find(|line| line.to_ascii_lowercase().contains("warning:")) {
         Some(line) => Err(Error::Corrupt { warning: line.trim().to_owned() }),
         None => parse(stdout),
@@ -263,46 +264,46 @@ pub async fn inspect(
     user: &OsUser,
     pgdata: &Path,
 ) -> Result<DataDirectory, Error> {
-    binaries.follow(pgdata, user).await;
-    match presence(pgdata)? {
-        Presence::Absent => Ok(DataDirectory::Absent),
-        Presence::Empty => Ok(DataDirectory::Empty),
-        Presence::Foreign(why) => Ok(DataDirectory::Foreign { why }),
-        Presence::Version(found) if found != binaries.major().to_string() => {
+    binaries.match_data_version(pgdata, user).await;
+    match classify_dir(pgdata)? {
+        DirContents::Absent => Ok(DataDirectory::Absent),
+        DirContents::Empty => Ok(DataDirectory::Empty),
+        DirContents::Foreign(why) => Ok(DataDirectory::Foreign { why }),
+        DirContents::Version(found) if found != binaries.major().to_string() => {
             Ok(DataDirectory::OtherVersion { found })
         }
-        Presence::Version(_) => Ok(DataDirectory::Present(read(binaries, user, pgdata).await?)),
+        DirContents::Version(_) => Ok(DataDirectory::Present(read(binaries, user, pgdata).await?)),
     }
 }
 
 /// Classification of a directory by the files in it.
-enum Presence {
+enum DirContents {
     Absent,
     Empty,
     Foreign(String),
     Version(String),
 }
 
-fn presence(pgdata: &Path) -> Result<Presence, Error> {
+fn classify_dir(pgdata: &Path) -> Result<DirContents, Error> {
     let entries = match std::fs::read_dir(pgdata) {
         Ok(entries) => entries,
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Presence::Absent),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(DirContents::Absent),
         Err(e) if e.kind() == std::io::ErrorKind::NotADirectory => {
-            return Ok(Presence::Foreign("it is not a directory".into()));
+            return Ok(DirContents::Foreign("it is not a directory".into()));
         }
         Err(e) => return Err(files::Error::new("list", pgdata, e).into()),
     };
     if entries.into_iter().next().is_none() {
-        return Ok(Presence::Empty);
+        return Ok(DirContents::Empty);
     }
     let Some(version) = files::read_if_exists(&pgdata.join("PG_VERSION"))? else {
-        return Ok(Presence::Foreign("it is not empty and has no file PG_VERSION".into()));
+        return Ok(DirContents::Foreign("it is not empty and has no file PG_VERSION".into()));
     };
     let control: PathBuf = pgdata.join("global/pg_control");
     if !files::exists(&control)? {
-        return Ok(Presence::Foreign("it has no file global/pg_control".into()));
+        return Ok(DirContents::Foreign("it has no file global/pg_control".into()));
     }
-    Ok(Presence::Version(String::from_utf8_lossy(&version).trim().to_owned()))
+    Ok(DirContents::Version(String::from_utf8_lossy(&version).trim().to_owned()))
 }
 
 #[cfg(test)]
@@ -340,14 +341,14 @@ Data page checksum version:           1
     fn the_output_is_parsed() {
         let data = parse(TEXT).unwrap();
         assert_eq!(data.system_id, SystemId(7_412_345_678_901_234_567));
-        assert_eq!(data.state, ClusterState::InArchiveRecovery);
+        assert_eq!(data.state, DbState::InArchiveRecovery);
         assert_eq!((data.timeline, data.previous_timeline), (Timeline(2), Timeline(1)));
         assert_eq!(data.min_recovery, Lsn(0x300_0148));
         assert!(data.can_rewind() && !data.backup_end_required);
     }
 
     #[test]
-    fn each_line_is_needed() {
+    fn missing_line_is_an_error() {
         for line in TEXT.lines().filter(|l| {
             !["pg_control", "REDO WAL", "Backup end"].iter().any(|skip| l.contains(skip))
         }) {
@@ -357,17 +358,17 @@ Data page checksum version:           1
     }
 
     #[test]
-    fn a_warning_counts_wherever_it_is_printed() {
-        assert!(judge(TEXT, "").is_ok());
+    fn warning_on_stderr_means_corrupt() {
+        assert!(parse_output(TEXT, "").is_ok());
         let warning = "pg_controldata: warning: calculated CRC checksum does not match value stored \
                        in control file\npg_controldata: detail: Either the control file is corrupt\n";
-        let Err(Error::Corrupt { warning }) = judge(TEXT, warning) else { panic!() };
+        let Err(Error::Corrupt { warning }) = parse_output(TEXT, warning) else { panic!() };
         assert!(warning.ends_with("stored in control file"), "{warning}");
     }
 
     proptest! {
         #[test]
-        fn any_text_is_survived(text in "\\PC*", at in 0..TEXT.len(), with in "\\PC{0,8}") {
+        fn parser_never_panics(text in "\\PC*", at in 0..TEXT.len(), with in "\\PC{0,8}") {
             let _ = parse(&text);
             let _ = parse(&format!("{}{with}{}", &TEXT[..at], &TEXT[at..]));
         }

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn loose_files_are_refused() {
+    fn insecure_or_invalid_password_files_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("password");
         let set = |text: &str, mode| {

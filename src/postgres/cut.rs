@@ -10,21 +10,26 @@ use std::path::{Path, PathBuf};
 use quorate_types::Lsn;
 
 use crate::files::{self, Error};
-use crate::history::History;
+use crate::history::TimelineHistory;
 use crate::wal::{FIRST_HEADER_BYTES, Segment, segments};
 
 /// Size in bytes of each write of zeros.
-const ZEROS: usize = 1 << 20;
+const ZERO_BUFFER_BYTES: usize = 1 << 20;
 
 /// Durably truncates the WAL in `wal_dir` at `end`. `history` is the history of the timeline along
 /// which the server replayed to that LSN.
-pub fn cut(wal_dir: &Path, history: &History, end: Lsn, segment_bytes: u64) -> Result<(), Error> {
+pub fn truncate_wal(
+    wal_dir: &Path,
+    history: &TimelineHistory,
+    end: Lsn,
+    segment_bytes: u64,
+) -> Result<(), Error> {
     // A segment starts with a page header, so an LSN within it is equivalent to the segment
     // boundary.
-    let beyond = end.0 % segment_bytes.max(1);
-    let end = if beyond <= FIRST_HEADER_BYTES { Lsn(end.0 - beyond) } else { end };
+    let offset = end.0 % segment_bytes.max(1);
+    let end = if offset <= FIRST_HEADER_BYTES { Lsn(end.0 - offset) } else { end };
     let last = Lsn(end.0.saturating_sub(1));
-    let last = Segment::of(history.timeline_of(last), last, segment_bytes);
+    let last = Segment::containing(history.timeline_of(last), last, segment_bytes);
     let mut newest: Option<(Segment, PathBuf)> = None;
     for segment in segments(wal_dir, segment_bytes)? {
         let path = wal_dir.join(segment.file_name(segment_bytes));
@@ -44,36 +49,42 @@ pub fn cut(wal_dir: &Path, history: &History, end: Lsn, segment_bytes: u64) -> R
         _ => {}
     }
     let from = end.0 - last.start(segment_bytes).0;
-    clear(&path, from, segment_bytes).map_err(|e| Error::new("cut", &path, e))?;
+    zero_range(&path, from, segment_bytes).map_err(|e| Error::new("cut", &path, e))?;
     files::sync_dir(wal_dir)
 }
 
 /// Truncates each ancestor timeline of `history` at its switch point. A standby that cannot get a
 /// timeline's first segment reads the parent's instead, and would replay WAL written by a deposed
 /// primary.
-pub fn cut_ancestors(wal_dir: &Path, history: &History, segment_bytes: u64) -> Result<(), Error> {
+pub fn truncate_ancestors(
+    wal_dir: &Path,
+    history: &TimelineHistory,
+    segment_bytes: u64,
+) -> Result<(), Error> {
     for segment in segments(wal_dir, segment_bytes)? {
         if history.entries.iter().all(|e| e.timeline != segment.timeline) {
             continue;
         }
-        let left = history.common(segment.timeline, Lsn(0));
+        let switch_lsn = history.shared_until(segment.timeline, Lsn(0));
         let path = wal_dir.join(segment.file_name(segment_bytes));
-        match left.0.saturating_sub(segment.start(segment_bytes).0) {
+        match switch_lsn.0.saturating_sub(segment.start(segment_bytes).0) {
             0 => _ = files::remove_if_exists(&path)?,
             kept if kept >= segment_bytes => {}
-            kept => clear(&path, kept, segment_bytes).map_err(|e| Error::new("cut", &path, e))?,
+            kept => {
+                zero_range(&path, kept, segment_bytes).map_err(|e| Error::new("cut", &path, e))?
+            }
         }
     }
     files::sync_dir(wal_dir)
 }
 
 /// Zeroes the byte range from `from` to `to`, and syncs the file.
-fn clear(path: &Path, from: u64, to: u64) -> std::io::Result<()> {
+fn zero_range(path: &Path, from: u64, to: u64) -> std::io::Result<()> {
     let file: File = OpenOptions::new().write(true).open(path)?;
-    let zeros = vec![0; ZEROS];
+    let zeros = vec![0; ZERO_BUFFER_BYTES];
     let mut at = from;
     while at < to {
-        let length = usize::try_from(to - at).unwrap_or(ZEROS).min(ZEROS);
+        let length = usize::try_from(to - at).unwrap_or(ZERO_BUFFER_BYTES).min(ZERO_BUFFER_BYTES);
         file.write_all_at(&zeros[..length], at)?;
         at += length as u64;
     }
@@ -91,23 +102,27 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn what_a_deposed_primary_wrote_goes() {
+    fn deposed_primary_wal_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let paths = [(1, 2), (1, 3), (1, 4), (2, 3)].map(|(timeline, number)| {
             dir.path().join(Segment { timeline: Timeline(timeline), number }.file_name(MIB))
         });
         paths.iter().for_each(|path| std::fs::write(path, vec![7; MIB as usize]).unwrap());
-        cut_ancestors(dir.path(), &History::parse(Timeline(2), "1\t0/380000\tx\n").unwrap(), MIB)
-            .unwrap();
+        truncate_ancestors(
+            dir.path(),
+            &TimelineHistory::parse(Timeline(2), "1\t0/380000\tx\n").unwrap(),
+            MIB,
+        )
+        .unwrap();
         let kept = paths
             .map(|path| Some(std::fs::read(path).ok()?.iter().rposition(|b| *b == 7)? as u64 + 1));
         assert_eq!(kept, [Some(MIB), Some(MIB / 2), None, Some(MIB)]);
     }
 
     #[test]
-    fn a_log_ends_where_it_is_cut() {
+    fn wal_ends_at_truncation_lsn() {
         // Timeline 2 begins in the middle of segment 3.
-        let history = History::parse(Timeline(2), "1\t0/380000\tx\n").unwrap();
+        let history = TimelineHistory::parse(Timeline(2), "1\t0/380000\tx\n").unwrap();
         let all = [(1, 1), (1, 2), (2, 3), (2, 4)];
         type Case = (u64, &'static [(u32, u64)], u64);
         let cases: [Case; 5] = [
@@ -125,7 +140,7 @@ mod tests {
                 std::fs::write(dir.path().join(name), vec![7; MIB as usize]).unwrap();
             }
             std::fs::write(dir.path().join("00000002.history"), "").unwrap();
-            cut(dir.path(), &history, Lsn(end), MIB).unwrap();
+            truncate_wal(dir.path(), &history, Lsn(end), MIB).unwrap();
             let names = std::fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name());
             let found: BTreeSet<_> =
                 names.filter_map(|name| Segment::parse(name.to_str()?, MIB)).collect();

@@ -14,14 +14,14 @@ mod start_conf;
 pub(super) mod undo;
 mod units;
 
-use crate::adopt::Settings;
+use crate::adopt::ParsedSettings;
 use crate::files;
 use crate::os_user::{self, Command, OsUser};
 
 /// Timeout for `systemctl mask`, which waits for systemd to reload all units.
-const MASK: Duration = Duration::from_secs(30);
+const MASK_TIMEOUT: Duration = Duration::from_secs(30);
 /// File name of the undo script in the directory of the saved configuration.
-pub const UNDO: &str = "undo.sh";
+pub const UNDO_SCRIPT: &str = "undo.sh";
 
 /// Errors from disabling autostart.
 #[derive(Debug, thiserror::Error)]
@@ -37,16 +37,16 @@ pub enum Error {
     },
     /// A precheck found something that cannot be disabled. Nothing was changed.
     #[error("{why}")]
-    Hindered {
+    Blocked {
         /// The reason and a hint.
         why: String,
     },
     /// The autostart configuration could not be determined.
     #[error("what else would start a server on the data cannot be found out: {why}")]
-    Unclear { why: String },
+    Undetermined { why: String },
     /// The step reported success but had no effect.
     #[error("{step} did not help: it would still be started; do it by hand")]
-    StillOn {
+    StillEnabled {
         /// The step that had no effect.
         step: String,
     },
@@ -56,7 +56,7 @@ pub enum Error {
 
 /// Paths of the host's service configuration.
 #[derive(Debug, Clone)]
-pub struct Machine {
+pub struct HostServices {
     /// Debian's directory of cluster configurations.
     pub debian: PathBuf,
     /// Directory of runtime units. It exists only while systemd runs.
@@ -68,7 +68,7 @@ pub struct Machine {
     pub systemctl: PathBuf,
 }
 
-impl Default for Machine {
+impl Default for HostServices {
     fn default() -> Self {
         Self {
             debian: "/etc/postgresql".into(),
@@ -86,7 +86,7 @@ impl Default for Machine {
 
 /// A cluster created by Debian's `pg_createcluster`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Debian {
+pub struct DebianCluster {
     /// Configuration directory.
     pub dir: PathBuf,
     /// Major version, as it appears in paths.
@@ -94,7 +94,7 @@ pub struct Debian {
     pub name: String,
 }
 
-impl Debian {
+impl DebianCluster {
     /// Returns the name of the systemd unit that starts the cluster.
     pub fn unit(&self) -> String {
         format!("postgresql@{}-{}.service", self.version, self.name)
@@ -103,7 +103,7 @@ impl Debian {
 
 /// A mechanism that would start a server on the data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Starter {
+pub enum Autostart {
     /// Debian's `start.conf` allows starting it.
     StartConf {
         /// Path of the file, which may not exist.
@@ -119,9 +119,9 @@ pub enum Starter {
     },
 }
 
-impl Starter {
+impl Autostart {
     /// Describes how to disable it, for the operator.
-    pub fn step(&self) -> String {
+    pub fn disable_hint(&self) -> String {
         match self {
             Self::StartConf { path, .. } => format!("write `disabled` into {}", path.display()),
             Self::Unit { name, .. } => format!("systemctl mask {name}"),
@@ -129,16 +129,16 @@ impl Starter {
     }
 
     /// Describes what was disabled and how to undo it. Empty if nothing was.
-    fn all_done(done: &[&Self], script: &Path) -> String {
+    fn describe_changes(done: &[&Self], script: &Path) -> String {
         if done.is_empty() {
             return String::new();
         }
-        let done: Vec<String> = done.iter().map(|starter| starter.done()).collect();
+        let done: Vec<String> = done.iter().map(|starter| starter.describe_disabled()).collect();
         format!("{}; to undo it: sh {}", done.join(", "), script.display())
     }
 
     /// Describes the disabled state, for the operator.
-    fn done(&self) -> String {
+    fn describe_disabled(&self) -> String {
         match self {
             Self::StartConf { path, .. } => format!("{} says `disabled`", path.display()),
             Self::Unit { name, .. } => format!("{name} is masked"),
@@ -146,25 +146,30 @@ impl Starter {
     }
 }
 
-impl Machine {
+impl HostServices {
     /// Returns the reason and a hint if neither `us` nor the PostgreSQL OS user can disable
     /// `starter`.
-    pub fn hindrance(&self, starter: &Starter, us: &OsUser, postgres: &OsUser) -> Option<String> {
+    pub fn disable_blocker(
+        &self,
+        starter: &Autostart,
+        us: &OsUser,
+        postgres: &OsUser,
+    ) -> Option<String> {
         match starter {
-            Starter::Unit { name, local: Some(path) } => Some(format!(
+            Autostart::Unit { name, local: Some(path) } => Some(format!(
                 "{name} would start it, and cannot be masked, since {} is in the place of the mask: \
                  run as root: systemctl disable {name}, and move that file away",
                 path.display()
             )),
-            Starter::Unit { name, .. } => (us.uid() != 0).then(|| {
+            Autostart::Unit { name, .. } => (us.uid() != 0).then(|| {
                 format!(
                     "{name} would start it, and hanode does not run as root: run as root: systemctl \
                      mask {name}"
                 )
             }),
-            Starter::StartConf { path, .. } => {
-                let hands = start_conf::hands(&self.debian, files::parent(path), us, postgres);
-                hands.is_none().then(|| {
+            Autostart::StartConf { path, .. } => {
+                let writer = start_conf::writer_for(&self.debian, files::parent(path), us, postgres);
+                writer.is_none().then(|| {
                     format!(
                         "Debian would start it, and hanode, as user {}, may not change that: write \
                          `disabled` into {}, whose directory belongs neither to user {} nor, with \
@@ -180,28 +185,28 @@ impl Machine {
 
     /// Finds the Debian clusters that use this data directory, by their `data_directory` or, if
     /// that is unset, by the directory's name. Call this as the PostgreSQL OS user
-    /// ([`OsUser::act`]), who can write those files.
+    /// ([`OsUser::run_as`]), who can write those files.
     ///
     /// # Errors
     /// A cluster's configuration cannot be read, so its data directory is unknown.
-    pub fn debian(&self, pgdata: &Path) -> Result<Vec<Debian>, Error> {
-        let own = real(pgdata);
+    pub fn debian(&self, pgdata: &Path) -> Result<Vec<DebianCluster>, Error> {
+        let data_dir = canonical(pgdata);
         let mut found = Vec::new();
-        for version in entries(&self.debian)? {
-            for name in entries(&self.debian.join(&version))? {
+        for version in list_safe_names(&self.debian)? {
+            for name in list_safe_names(&self.debian.join(&version))? {
                 let dir = self.debian.join(&version).join(&name);
                 let conf = dir.join("postgresql.conf");
-                if !is_there(&conf)? {
+                if !path_exists(&conf)? {
                     continue;
                 }
-                let mut all = Settings::default();
-                all.read(&conf).map_err(|e| Error::Unclear { why: e.to_string() })?;
-                let there = match all.values.get("data_directory").filter(|p| !p.is_empty()) {
-                    Some(path) => real(Path::new(path)) == own,
-                    None => own.ends_with(Path::new(&version).join(&name)),
+                let mut all = ParsedSettings::default();
+                all.read(&conf).map_err(|e| Error::Undetermined { why: e.to_string() })?;
+                let is_match = match all.values.get("data_directory").filter(|p| !p.is_empty()) {
+                    Some(path) => canonical(Path::new(path)) == data_dir,
+                    None => data_dir.ends_with(Path::new(&version).join(&name)),
                 };
-                if there {
-                    found.push(Debian { dir, version: version.clone(), name });
+                if is_match {
+                    found.push(DebianCluster { dir, version: version.clone(), name });
                 }
             }
         }
@@ -213,34 +218,38 @@ impl Machine {
     ///
     /// # Errors
     /// A file cannot be read, so the list would be incomplete.
-    pub fn starters(&self, pgdata: &Path, postgres: &OsUser) -> Result<Vec<Starter>, Error> {
-        let mut starters = Vec::new();
+    pub fn find_autostarts(
+        &self,
+        pgdata: &Path,
+        postgres: &OsUser,
+    ) -> Result<Vec<Autostart>, Error> {
+        let mut autostarts = Vec::new();
         let debian = files::as_user(postgres, &self.debian, || {
             let debian = self.debian(pgdata)?;
             for cluster in &debian {
                 let path = cluster.dir.join("start.conf");
-                let mode = start_conf::mode(&path)?;
+                let mode = start_conf::read_mode(&path)?;
                 if mode != Some("disabled") {
-                    starters.push(Starter::StartConf { path, mode });
+                    autostarts.push(Autostart::StartConf { path, mode });
                 }
             }
             Ok::<_, Error>(debian)
         })?;
-        if !is_there(&self.runtime_units)? {
-            return Ok(starters);
+        if !path_exists(&self.runtime_units)? {
+            return Ok(autostarts);
         }
-        let mut names = self.units_on(&real(pgdata), &debian)?;
+        let mut names = self.units_starting(&canonical(pgdata), &debian)?;
         if self.unit_dirs().any(|dir| dir.join("postgresql@.service").exists()) {
-            names.extend(debian.iter().map(Debian::unit));
+            names.extend(debian.iter().map(DebianCluster::unit));
         }
         names.sort();
         names.dedup();
         for name in names.into_iter().filter(|name| !self.is_masked(name)) {
             let local = self.local_units.join(&name);
             let local = local.symlink_metadata().is_ok().then_some(local);
-            starters.push(Starter::Unit { name, local });
+            autostarts.push(Autostart::Unit { name, local });
         }
-        Ok(starters)
+        Ok(autostarts)
     }
 
     /// Returns a hint with the command that stops the server on this directory.
@@ -250,7 +259,7 @@ impl Machine {
             return format!("stop it: pg_ctlcluster {} {} stop", d.version, d.name);
         }
         let units = match self.runtime_units.exists() {
-            true => self.units_on(&real(pgdata), &[]).unwrap_or_default(),
+            true => self.units_starting(&canonical(pgdata), &[]).unwrap_or_default(),
             false => Vec::new(),
         };
         match units.first() {
@@ -272,9 +281,13 @@ impl Machine {
     }
 
     /// Returns the units that start a server on this directory.
-    fn units_on(&self, own: &Path, debian: &[Debian]) -> Result<Vec<String>, Error> {
+    fn units_starting(
+        &self,
+        data_dir: &Path,
+        debian: &[DebianCluster],
+    ) -> Result<Vec<String>, Error> {
         let dirs: Vec<&Path> = self.unit_dirs().map(PathBuf::as_path).collect();
-        Ok(units::on(&dirs, own, debian)?)
+        Ok(units::starting_server_on(&dirs, data_dir, debian)?)
     }
 
     /// Disables everything that would start a server on `pgdata`, and returns a description of the
@@ -282,49 +295,50 @@ impl Machine {
     ///
     /// # Errors
     /// Something could not be disabled. Earlier changes stay in effect and are reported.
-    pub async fn turn_off(
+    pub async fn disable_autostart(
         &self,
         pgdata: &Path,
         aside: &Path,
         us: &OsUser,
         postgres: &OsUser,
     ) -> Result<Option<String>, Error> {
-        let script = aside.join(UNDO);
+        let script = aside.join(UNDO_SCRIPT);
         let (machine, data, user) = (self.clone(), pgdata.to_path_buf(), postgres.clone());
-        let (place, undo, own) = (aside.to_path_buf(), script.clone(), us.clone());
-        let begun = on_thread(move || {
-            let starters = machine.starters(&data, &user)?;
-            machine.begin(&starters, &place, &undo, &own, &user)?;
-            Ok(starters)
+        let (saved_dir, undo, current_user) = (aside.to_path_buf(), script.clone(), us.clone());
+        let prepared = run_blocking(move || {
+            let autostarts = machine.find_autostarts(&data, &user)?;
+            machine.prepare_disable(&autostarts, &saved_dir, &undo, &current_user, &user)?;
+            Ok(autostarts)
         });
-        let starters = begun.await?;
-        if starters.is_empty() {
+        let autostarts = prepared.await?;
+        if autostarts.is_empty() {
             return Ok(None);
         }
         let mut done = Vec::new();
-        for starter in &starters {
-            if let Starter::Unit { name, .. } = starter {
-                let masked = Command::new(&self.systemctl, us, MASK).args(["mask", name]).run_ok();
+        for starter in &autostarts {
+            if let Autostart::Unit { name, .. } = starter {
+                let masked =
+                    Command::new(&self.systemctl, us, MASK_TIMEOUT).args(["mask", name]).run_ok();
                 masked.await.map_err(|source| {
-                    let done = Starter::all_done(&done, &script);
+                    let done = Autostart::describe_changes(&done, &script);
                     Error::Mask { unit: name.clone(), source, done }
                 })?;
             }
             done.push(starter);
         }
         let (machine, data, user) = (self.clone(), pgdata.to_path_buf(), postgres.clone());
-        let left = on_thread(move || machine.starters(&data, &user)).await?;
-        if let Some(starter) = left.first() {
-            return Err(Error::StillOn { step: starter.step() });
+        let remaining = run_blocking(move || machine.find_autostarts(&data, &user)).await?;
+        if let Some(starter) = remaining.first() {
+            return Err(Error::StillEnabled { step: starter.disable_hint() });
         }
-        Ok(Some(Starter::all_done(&done, &script)))
+        Ok(Some(Autostart::describe_changes(&done, &script)))
     }
 
     /// Checks that everything can be disabled, writes the undo script, and updates the `start.conf`
     /// files.
-    fn begin(
+    fn prepare_disable(
         &self,
-        starters: &[Starter],
+        autostarts: &[Autostart],
         aside: &Path,
         script: &Path,
         us: &OsUser,
@@ -332,18 +346,18 @@ impl Machine {
     ) -> Result<(), Error> {
         let mut steps = Vec::new();
         let mut files = Vec::new();
-        for starter in starters {
-            if let Some(why) = self.hindrance(starter, us, postgres) {
-                return Err(Error::Hindered { why });
+        for starter in autostarts {
+            if let Some(why) = self.disable_blocker(starter, us, postgres) {
+                return Err(Error::Blocked { why });
             }
             match starter {
-                Starter::Unit { name, .. } => steps.push(undo::Step::Unmask(name)),
-                Starter::StartConf { path, mode } => {
+                Autostart::Unit { name, .. } => steps.push(undo::UndoStep::Unmask(name)),
+                Autostart::StartConf { path, mode } => {
                     let dir = files::parent(path);
-                    let by = start_conf::hands(&self.debian, dir, us, postgres);
-                    let by = by.unwrap_or(postgres);
-                    steps.push(undo::Step::StartConf { path, mode: *mode, by });
-                    files.push((path, by));
+                    let writer = start_conf::writer_for(&self.debian, dir, us, postgres);
+                    let writer = writer.unwrap_or(postgres);
+                    steps.push(undo::UndoStep::StartConf { path, mode: *mode, by: writer });
+                    files.push((path, writer));
                 }
             }
         }
@@ -351,36 +365,36 @@ impl Machine {
             return Ok(());
         }
         files::ensure_dir(aside, 0o700, us)?;
-        undo::write(script, &steps, us)?;
-        for (path, by) in files {
-            start_conf::disable(path, script, by)?;
+        undo::add_steps(script, &steps, us)?;
+        for (path, writer) in files {
+            start_conf::disable(path, script, writer)?;
         }
         Ok(())
     }
 }
 
 /// Runs file I/O on a blocking thread, so that a hung disk does not stall the runtime.
-async fn on_thread<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|e| Err(Error::Unclear { why: e.to_string() }))
+    done.unwrap_or_else(|e| Err(Error::Undetermined { why: e.to_string() }))
 }
 
-fn real(path: &Path) -> PathBuf {
+fn canonical(path: &Path) -> PathBuf {
     std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf())
 }
 
 /// Checks whether a path exists, following symlinks.
-fn is_there(path: &Path) -> Result<bool, files::Error> {
+fn path_exists(path: &Path) -> Result<bool, files::Error> {
     match std::fs::metadata(path) {
         Ok(_) => Ok(true),
-        Err(e) if is_absent(&e) => Ok(false),
+        Err(e) if is_not_found(&e) => Ok(false),
         Err(e) => Err(files::Error::new("look at", path, e)),
     }
 }
 
-fn is_absent(error: &std::io::Error) -> bool {
+fn is_not_found(error: &std::io::Error) -> bool {
     use std::io::ErrorKind::{NotADirectory, NotFound};
     matches!(error.kind(), NotFound | NotADirectory)
 }
@@ -388,17 +402,17 @@ fn is_absent(error: &std::io::Error) -> bool {
 /// Returns the sorted names in a directory, or none if it does not exist. Skips names with
 /// shell-special characters: distribution tools never create them, and the names end up in a
 /// script.
-fn entries(dir: &Path) -> Result<Vec<String>, files::Error> {
+fn list_safe_names(dir: &Path) -> Result<Vec<String>, files::Error> {
     let failed = |e| files::Error::new("list", dir, e);
     let all = match std::fs::read_dir(dir) {
-        Err(e) if is_absent(&e) => return Ok(Vec::new()),
+        Err(e) if is_not_found(&e) => return Ok(Vec::new()),
         all => all.map_err(failed)?,
     };
-    let odd = |c: char| c.is_control() || c.is_whitespace() || "'\"`$".contains(c);
+    let is_unsafe = |c: char| c.is_control() || c.is_whitespace() || "'\"`$".contains(c);
     let mut names = Vec::new();
     for entry in all {
         let name = entry.map_err(failed)?.file_name().into_string();
-        names.extend(name.ok().filter(|name| !name.contains(odd)));
+        names.extend(name.ok().filter(|name| !name.contains(is_unsafe)));
     }
     names.sort();
     Ok(names)

@@ -24,14 +24,14 @@ use crate::start::Error;
 use crate::{conf, files, libraries, tls};
 
 /// Timeout for reading a configuration.
-const READ: Duration = Duration::from_secs(10);
+const READ_CONFIG_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a dry start. It is short because the check is optional.
-const START: Duration = Duration::from_secs(4);
+const DRY_START_TIMEOUT: Duration = Duration::from_secs(4);
 /// The first version with a setting that is computed at a start after libraries and TLS.
-const START_MAJOR: u32 = 15;
-const COMPUTED: &str = "shared_memory_size";
+const DRY_START_MAJOR: u32 = 15;
+const COMPUTED_SETTING: &str = "shared_memory_size";
 /// Error texts that indicate a problem with the host rather than the settings.
-const OF_THE_MACHINE: &[&str] = &[
+const HOST_ERRORS: &[&str] = &[
     "control file",
     "lock file",
     "No space left on device",
@@ -44,9 +44,9 @@ const OF_THE_MACHINE: &[&str] = &[
     "could not access the server configuration file",
 ];
 /// Name prefix of the scratch directories.
-const SCRATCH: &str = "dry-start-";
+const SCRATCH_PREFIX: &str = "dry-start-";
 /// Name of the temporary configuration file under test.
-const CHECKED: &str = "quorate.check.conf";
+const CHECK_FILE: &str = "quorate.check.conf";
 
 /// Asks PostgreSQL whether it would accept the operator's settings and start with them, without
 /// changing the active ones. A startup failure that the active settings also have is not blamed on
@@ -60,47 +60,49 @@ pub async fn check_settings(
     user: &OsUser,
     layout: &Layout,
     operator: &BTreeMap<String, String>,
-    in_force: &BTreeMap<String, String>,
+    active: &BTreeMap<String, String>,
 ) -> Result<(), Error> {
     let own = conf::render_operator(operator)?;
     let text = format!(
         "include_if_exists 'postgresql.base.conf'\n{own}include_if_exists 'quorate.conf'\n\
          include_if_exists '{}'\n{}",
         conf::FLOOR_FILE,
-        encryption(operator)?
+        tls_overrides(operator)?
     );
-    let path = layout.pgdata.join(CHECKED);
-    let is_new = |(name, value): &(&String, &String)| in_force.get(*name) != Some(*value);
+    let path = layout.pgdata.join(CHECK_FILE);
+    let is_new = |(name, value): &(&String, &String)| active.get(*name) != Some(*value);
     let changed: BTreeMap<String, String> =
         operator.iter().filter(is_new).map(|(k, v)| (k.clone(), v.clone())).collect();
     let (at, content, owner) = (path.clone(), text.clone(), user.clone());
-    off(move || files::write_atomic(&at, content.as_bytes(), 0o600, &owner)).await??;
+    run_blocking(move || files::write_atomic(&at, content.as_bytes(), 0o600, &owner)).await??;
     // One call returns the library search path and shows whether the files can be parsed.
-    let asked = read(binaries, user, &layout.pgdata, &path, "dynamic_library_path").await;
-    off(move || files::remove_if_exists(&path)).await??;
-    let output = asked?;
+    let result = read_setting(binaries, user, &layout.pgdata, &path, "dynamic_library_path").await;
+    run_blocking(move || files::remove_if_exists(&path)).await??;
+    let output = result?;
     if !output.success {
-        let message = said(&output);
-        return Err(match is_of_the_machine(&message) {
-            true => Error::Unknown { why: message },
+        let message = error_message(&output);
+        return Err(match is_host_error(&message) {
+            true => Error::Unknown { reason: message },
             false => Error::Settings { message },
         });
     }
-    if libraries::are_named(&changed) {
+    if libraries::has_preloads(&changed) {
         let (programs, pgdata, named) = (binaries.clone(), layout.pgdata.clone(), changed.clone());
-        let look = move || {
-            let libdir = libraries::directory(&programs)?;
-            libraries::missing(&named, output.stdout.trim(), &libdir, &pgdata)
+        let find_missing = move || {
+            let libdir = libraries::find_libdir(&programs)?;
+            libraries::first_missing(&named, output.stdout.trim(), &libdir, &pgdata)
         };
-        if let Some(missing) = off(look).await? {
+        if let Some(missing) = run_blocking(find_missing).await? {
             return Err(Error::Settings { message: missing.to_string() });
         }
     }
-    if binaries.major() < START_MAJOR {
+    if binaries.major() < DRY_START_MAJOR {
         return check_tls_files(user, layout, operator, &changed).await;
     }
-    let Some(message) = start(binaries, user, layout, Some(&text)).await? else { return Ok(()) };
-    if start(binaries, user, layout, None).await?.is_some() {
+    let Some(message) = run_dry_start(binaries, user, layout, Some(&text)).await? else {
+        return Ok(());
+    };
+    if run_dry_start(binaries, user, layout, None).await?.is_some() {
         // The active settings would not start either. The operator must be able to fix one fault at
         // a time.
         return Ok(());
@@ -110,8 +112,8 @@ pub async fn check_settings(
 
 /// Returns overrides that cancel our TLS settings if the operator configures TLS, as will happen
 /// once the change is applied.
-fn encryption(operator: &BTreeMap<String, String>) -> Result<String, Error> {
-    if !operator.keys().any(|name| tls::is_operators(name)) {
+fn tls_overrides(operator: &BTreeMap<String, String>) -> Result<String, Error> {
+    if !operator.keys().any(|name| tls::is_operator_setting(name)) {
         return Ok(String::new());
     }
     let given = operator.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.clone()));
@@ -119,18 +121,20 @@ fn encryption(operator: &BTreeMap<String, String>) -> Result<String, Error> {
         [("ssl", "off"), ("ssl_cert_file", "server.crt"), ("ssl_key_file", "server.key")];
     let mut all: BTreeMap<String, String> =
         defaults.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-    all.extend(given.filter(|(name, _)| tls::is_operators(name)));
+    all.extend(given.filter(|(name, _)| tls::is_operator_setting(name)));
     Ok(conf::render_lines(&all)?)
 }
 
 /// Runs disk I/O on a blocking thread.
-async fn off<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
-    let unfinished = |e: tokio::task::JoinError| Error::Unknown { why: e.to_string() };
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
+    let unfinished = |e: tokio::task::JoinError| Error::Unknown { reason: e.to_string() };
     tokio::task::spawn_blocking(work).await.map_err(unfinished)
 }
 
-fn is_of_the_machine(message: &str) -> bool {
-    message.is_empty() || OF_THE_MACHINE.iter().any(|words| message.contains(words))
+fn is_host_error(message: &str) -> bool {
+    message.is_empty() || HOST_ERRORS.iter().any(|words| message.contains(words))
 }
 
 /// Returns PostgreSQL's error if it would not start with the current configuration files. Always
@@ -138,18 +142,18 @@ fn is_of_the_machine(message: &str) -> bool {
 ///
 /// # Errors
 /// The result cannot be determined.
-pub async fn would_say(
+pub async fn startup_error(
     binaries: &Binaries,
     user: &OsUser,
     layout: &Layout,
 ) -> Result<Option<String>, Error> {
     match binaries.major() {
-        ..START_MAJOR => Ok(None),
-        _ => start(binaries, user, layout, None).await,
+        ..DRY_START_MAJOR => Ok(None),
+        _ => run_dry_start(binaries, user, layout, None).await,
     }
 }
 
-async fn read(
+async fn read_setting(
     binaries: &Binaries,
     user: &OsUser,
     pgdata: &Path,
@@ -158,7 +162,7 @@ async fn read(
 ) -> Result<Output, Error> {
     let mut file = OsString::from("config_file=");
     file.push(config);
-    let command = Command::new(&binaries.program("postgres"), user, READ)
+    let command = Command::new(&binaries.program("postgres"), user, READ_CONFIG_TIMEOUT)
         .arg("-D")
         .arg(pgdata)
         .arg("-c")
@@ -169,7 +173,7 @@ async fn read(
 
 /// Runs a dry start with `text` as the configuration, or with the current one. Returns PostgreSQL's
 /// error if it would not start.
-async fn start(
+async fn run_dry_start(
     binaries: &Binaries,
     user: &OsUser,
     layout: &Layout,
@@ -178,23 +182,24 @@ async fn start(
     // Use a unique directory, so that an abandoned attempt that is still running cannot interfere.
     static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
     let number = ATTEMPTS.fetch_add(1, Ordering::Relaxed);
-    let name = format!("{SCRATCH}{}-{number}", std::process::id());
-    let _attempt = Attempt::begin(name.clone());
+    let name = format!("{SCRATCH_PREFIX}{}-{number}", std::process::id());
+    let _attempt = ScratchDirGuard::register(name.clone());
     let (layout, owner, text) = (layout.clone(), user.clone(), text.map(str::to_owned));
-    let (dir, config) = off(move || {
+    let (dir, config) = run_blocking(move || {
         // Prefer a sibling of the data directory, so that relative paths such as
         // `../tls/server.crt` resolve.
         let pgdata = fs::canonicalize(&layout.pgdata)?;
-        let beside = pgdata.parent().zip(pgdata.file_name()).map(|(above, own)| {
+        let sibling = pgdata.parent().zip(pgdata.file_name()).map(|(parent, own)| {
             let mut prefix = OsString::from(".");
             prefix.push(own);
             prefix.push(".");
-            (above.to_owned(), prefix)
+            (parent.to_owned(), prefix)
         });
-        let elsewhere = (layout.run_dir.clone(), OsString::new());
+        let fallback = (layout.run_dir.clone(), OsString::new());
         let mut last = io::ErrorKind::NotFound.into();
-        for (above, prefix) in beside.into_iter().chain([elsewhere]) {
-            match make(&above, &prefix, &name, &layout.pgdata, &owner, text.clone()) {
+        for (parent, prefix) in sibling.into_iter().chain([fallback]) {
+            match create_scratch_dir(&parent, &prefix, &name, &layout.pgdata, &owner, text.clone())
+            {
                 Ok(made) => return Ok(made),
                 // For example, the parent directory is not writable.
                 Err(e) => last = e,
@@ -203,13 +208,15 @@ async fn start(
         Err(last)
     })
     .await?
-    .map_err(|e: io::Error| Error::Unknown { why: format!("no directory for a dry start: {e}") })?;
+    .map_err(|e: io::Error| Error::Unknown {
+        reason: format!("no directory for a dry start: {e}"),
+    })?;
     let assign = |name: &str, value: &OsStr| {
         let mut argument = OsString::from(format!("{name}="));
         argument.push(value);
         [OsString::from("-c"), argument]
     };
-    let output = Command::new(&binaries.program("postgres"), user, START)
+    let output = Command::new(&binaries.program("postgres"), user, DRY_START_TIMEOUT)
         .arg("-D")
         .arg(&dir)
         .args(assign("config_file", config.as_os_str()))
@@ -219,24 +226,24 @@ async fn start(
         .args(assign("log_destination", OsStr::new("stderr")))
         .args(assign("log_line_prefix", OsStr::new("")))
         .args(assign("log_min_messages", OsStr::new("warning")))
-        .args(["-C", COMPUTED])
+        .args(["-C", COMPUTED_SETTING])
         .run()
         .await;
     // If this attempt is canceled, the next one removes the directory.
-    let removed = off(move || remove(&dir)).await?;
+    let removed = run_blocking(move || remove(&dir)).await?;
     debug!(?removed, "a dry start has ended");
     let output = match output {
         Ok(output) => output,
         // A timeout says nothing about the settings.
-        Err(e @ os_user::Error::Deadline { .. }) => {
-            return Err(Error::Unknown { why: e.to_string() });
+        Err(e @ os_user::Error::Timeout { .. }) => {
+            return Err(Error::Unknown { reason: e.to_string() });
         }
         Err(e) => return Err(e.into()),
     };
-    let message = said(&output);
+    let message = error_message(&output);
     match output.success {
         true => Ok(None),
-        false if is_of_the_machine(&message) => Err(Error::Unknown { why: message }),
+        false if is_host_error(&message) => Err(Error::Unknown { reason: message }),
         false => Ok(Some(message)),
     }
 }
@@ -249,17 +256,17 @@ fn running() -> MutexGuard<'static, BTreeSet<String>> {
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Protects a directory from [`sweep`] until it is dropped.
-struct Attempt(String);
+/// Protects a directory from [`remove_stale_scratch_dirs`] until it is dropped.
+struct ScratchDirGuard(String);
 
-impl Attempt {
-    fn begin(name: String) -> Self {
+impl ScratchDirGuard {
+    fn register(name: String) -> Self {
         running().insert(name.clone());
         Self(name)
     }
 }
 
-impl Drop for Attempt {
+impl Drop for ScratchDirGuard {
     fn drop(&mut self) {
         running().remove(&self.0);
     }
@@ -273,8 +280,8 @@ fn remove(dir: &Path) -> io::Result<()> {
 }
 
 /// Removes scratch directories left by this member's abandoned attempts.
-fn sweep(above: &Path, prefix: &str) -> io::Result<()> {
-    for entry in fs::read_dir(above)? {
+fn remove_stale_scratch_dirs(parent: &Path, prefix: &str) -> io::Result<()> {
+    for entry in fs::read_dir(parent)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let in_use = running().iter().any(|attempt| name.ends_with(attempt.as_str()));
@@ -288,21 +295,21 @@ fn sweep(above: &Path, prefix: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates the scratch directory in `above`. Returns its path and that of the configuration file.
-fn make(
-    above: &Path,
+/// Creates the scratch directory in `parent`. Returns its path and that of the configuration file.
+fn create_scratch_dir(
+    parent: &Path,
     prefix: &OsStr,
     name: &str,
     pgdata: &Path,
     user: &OsUser,
     text: Option<String>,
 ) -> io::Result<(PathBuf, PathBuf)> {
-    sweep(above, &format!("{}{SCRATCH}", prefix.to_string_lossy()))?;
+    remove_stale_scratch_dirs(parent, &format!("{}{SCRATCH_PREFIX}", prefix.to_string_lossy()))?;
     let mut own = prefix.to_owned();
     own.push(name);
-    let dir = above.join(own);
+    let dir = parent.join(own);
     files::ensure_dir(&dir, 0o700, user).map_err(|e| e.source)?;
-    let config = fill(&dir, pgdata, user, text);
+    let config = populate_scratch_dir(&dir, pgdata, user, text);
     if config.is_err() {
         let removed = remove(&dir);
         debug!(?removed, "a directory for a dry start could not be filled");
@@ -312,22 +319,27 @@ fn make(
 
 /// Symlinks everything in the data directory except the lock file, and returns the configuration
 /// file's path.
-fn fill(dir: &Path, pgdata: &Path, user: &OsUser, text: Option<String>) -> io::Result<PathBuf> {
+fn populate_scratch_dir(
+    dir: &Path,
+    pgdata: &Path,
+    user: &OsUser,
+    text: Option<String>,
+) -> io::Result<PathBuf> {
     for entry in fs::read_dir(pgdata)? {
         let name = entry?.file_name();
-        let of_a_run = name.to_string_lossy().starts_with("postmaster.");
-        if !of_a_run && name != CHECKED {
+        let is_postmaster_file = name.to_string_lossy().starts_with("postmaster.");
+        if !is_postmaster_file && name != CHECK_FILE {
             symlink(pgdata.join(&name), dir.join(&name))?;
         }
     }
     let Some(text) = text else { return Ok(dir.join("postgresql.conf")) };
-    let path = dir.join(CHECKED);
+    let path = dir.join(CHECK_FILE);
     files::write_atomic(&path, text.as_bytes(), 0o600, user).map_err(|e| e.source)?;
     Ok(path)
 }
 
 /// Extracts PostgreSQL's error messages, without warnings, timestamps and PIDs.
-fn said(output: &Output) -> String {
+fn error_message(output: &Output) -> String {
     let lines = output.stderr.lines().filter(|l| !l.trim().is_empty() && !l.contains("WARNING:"));
     let plain = |line: &str| {
         let level = ["LOG:", "ERROR:", "FATAL:", "PANIC:"];
@@ -338,7 +350,7 @@ fn said(output: &Output) -> String {
 }
 
 /// The program used to check whether a user can read a file.
-const TEST: &str = "/usr/bin/test";
+const TEST_PROGRAM: &str = "/usr/bin/test";
 
 /// Checks that the TLS files are readable. Before version 15, a dry start cannot validate TLS.
 async fn check_tls_files(
@@ -348,8 +360,8 @@ async fn check_tls_files(
     changed: &BTreeMap<String, String>,
 ) -> Result<(), Error> {
     // A change need not fix TLS settings that it does not touch.
-    let concerned = changed.keys().any(|name| name.to_ascii_lowercase().starts_with("ssl"));
-    if !concerned || !Path::new(TEST).exists() {
+    let changes_tls = changed.keys().any(|name| name.to_ascii_lowercase().starts_with("ssl"));
+    if !changes_tls || !Path::new(TEST_PROGRAM).exists() {
         return Ok(());
     }
     let given = |name: &str| {
@@ -371,7 +383,8 @@ async fn check_tls_files(
         }
         let path = layout.pgdata.join(file);
         // Run as the PostgreSQL OS user, because ours may have more privileges.
-        let test = Command::new(Path::new(TEST), user, READ).arg("-r").arg(&path);
+        let test =
+            Command::new(Path::new(TEST_PROGRAM), user, READ_CONFIG_TIMEOUT).arg("-r").arg(&path);
         let readable = test.run().await?.success;
         if !readable {
             let message = format!("{setting} names {}, which cannot be read", path.display());

@@ -14,17 +14,17 @@ use quorate_types::Lsn;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::connect::{Error, Target, literal};
+use crate::connect::{Error, LocalTarget, quote_literal};
 use crate::credentials::Login;
-use crate::sql::Session;
+use crate::sql::SqlSession;
 
 /// `application_name` of the connection. It is not a valid member name.
 const APPLICATION_NAME: &str = "quorate release";
 /// Version 3.0 of the protocol.
-const PROTOCOL: u32 = 196_608;
+const PROTOCOL_VERSION: u32 = 196_608;
 /// Maximum size of a server message. Only small ones, such as errors, are expected.
 const MESSAGE_BYTES_MAX: u32 = 1 << 20;
-const POLL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Briefly acquires an inactive physical slot as `login` and clears its `xmin`. Polls the slot
 /// through `session`, and returns once it has no `xmin` and is inactive again. Works on primaries
@@ -34,84 +34,88 @@ const POLL: Duration = Duration::from_millis(5);
 /// The slot is active, for example because its standby has just reconnected, or the server rejects
 /// the request.
 pub async fn release_xmin(
-    session: &mut Session,
+    session: &mut SqlSession,
     login: &Login,
     slot: &str,
-    deadline: Duration,
+    timeout: Duration,
 ) -> Result<(), Error> {
     let target = session.target().clone();
     let work = async {
-        let mut wire = Wire::open(&target, login).await?;
+        let mut connection = ReplicationConnection::open(&target, login).await?;
         // Start at the end of WAL. Little will be sent, so the stream need not be read.
         let end = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
                    ELSE pg_current_wal_flush_lsn() END AS lsn";
         let from = session.row(end).await?.lsn("lsn")?;
-        wire.start(slot, from).await?;
-        wire.feedback_without_xmin().await?;
+        connection.start_replication(slot, from).await?;
+        connection.send_empty_feedback().await?;
         let holds = "xmin IS NOT NULL OR catalog_xmin IS NOT NULL";
         await_slot(session, slot, holds).await?;
-        drop(wire);
+        drop(connection);
         await_slot(session, slot, "active_pid IS NOT NULL").await
     };
-    match tokio::time::timeout(deadline, work).await {
+    match tokio::time::timeout(timeout, work).await {
         Ok(done) => done,
         Err(_) => {
             // The timeout may have interrupted a statement.
             session.close();
-            Err(Error::Deadline(deadline))
+            Err(Error::Timeout(timeout))
         }
     }
 }
 
 /// Tests whether a standby could open a replication connection with this login.
-pub async fn try_login(target: &Target, login: &Login, deadline: Duration) -> Result<(), Error> {
-    match tokio::time::timeout(deadline, Wire::open(target, login)).await {
+pub async fn test_replication_login(
+    target: &LocalTarget,
+    login: &Login,
+    timeout: Duration,
+) -> Result<(), Error> {
+    match tokio::time::timeout(timeout, ReplicationConnection::open(target, login)).await {
         Ok(opened) => opened.map(drop),
-        Err(_) => Err(Error::Deadline(deadline)),
+        Err(_) => Err(Error::Timeout(timeout)),
     }
 }
 
 /// Waits until the slot no longer matches `condition`.
-async fn await_slot(session: &mut Session, slot: &str, condition: &str) -> Result<(), Error> {
+async fn await_slot(session: &mut SqlSession, slot: &str, condition: &str) -> Result<(), Error> {
     let sql = format!(
         "SELECT EXISTS (SELECT FROM pg_get_replication_slots() \
          WHERE slot_name = {} AND ({condition})) AS yes",
-        literal(slot)
+        quote_literal(slot)
     );
     while session.row(&sql).await?.flag("yes")? {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
 /// A replication connection over the Unix socket.
-struct Wire {
+struct ReplicationConnection {
     stream: UnixStream,
 }
 
-fn lost(error: std::io::Error) -> Error {
-    Error::Lost(error.to_string())
+fn connection_lost(error: std::io::Error) -> Error {
+    Error::ConnectionLost(error.to_string())
 }
 
-fn strange() -> Error {
-    Error::Lost("PostgreSQL does not answer as its protocol says".to_owned())
+fn protocol_error() -> Error {
+    Error::ConnectionLost("PostgreSQL does not answer as its protocol says".to_owned())
 }
 
-impl Wire {
-    async fn open(target: &Target, login: &Login) -> Result<Self, Error> {
+impl ReplicationConnection {
+    async fn open(target: &LocalTarget, login: &Login) -> Result<Self, Error> {
         let path = target.socket_dir.join(format!(".s.PGSQL.{}", target.port));
-        let stream = UnixStream::connect(path).await.map_err(lost)?;
-        let mut wire = Self { stream };
-        let mut body = PROTOCOL.to_be_bytes().to_vec();
+        let stream = UnixStream::connect(path).await.map_err(connection_lost)?;
+        let mut connection = Self { stream };
+        let mut body = PROTOCOL_VERSION.to_be_bytes().to_vec();
         for text in ["user", login.user(), "replication", "true"] {
-            push_text(&mut body, text);
+            push_cstring(&mut body, text);
         }
         for text in ["application_name", APPLICATION_NAME, ""] {
-            push_text(&mut body, text);
+            push_cstring(&mut body, text);
         }
-        wire.send(None, &body).await?;
-        wire.authenticate(login).await?;
-        Ok(wire)
+        connection.send(None, &body).await?;
+        connection.authenticate(login).await?;
+        Ok(connection)
     }
 
     /// Authenticates with SCRAM, the only method that our rules allow (manual, section 55.3.1).
@@ -126,52 +130,54 @@ impl Wire {
                 // ParameterStatus, BackendKeyData or NoticeResponse.
                 _ => continue,
             }
-            let (code, data) = body.split_first_chunk::<4>().ok_or_else(strange)?;
+            let (code, data) = body.split_first_chunk::<4>().ok_or_else(protocol_error)?;
             match u32::from_be_bytes(*code) {
                 0 => {}
                 10 => {
-                    let mut answer = Vec::new();
-                    push_text(&mut answer, SCRAM_SHA_256);
+                    let mut response = Vec::new();
+                    push_cstring(&mut response, SCRAM_SHA_256);
                     let first = scram.message();
-                    answer.extend_from_slice(&length(first.len())?);
-                    answer.extend_from_slice(first);
-                    self.send(Some(b'p'), &answer).await?;
+                    response.extend_from_slice(&encode_length(first.len())?);
+                    response.extend_from_slice(first);
+                    self.send(Some(b'p'), &response).await?;
                 }
                 11 => {
-                    scram.update(data).map_err(lost)?;
-                    let answer = scram.message().to_vec();
-                    self.send(Some(b'p'), &answer).await?;
+                    scram.update(data).map_err(connection_lost)?;
+                    let response = scram.message().to_vec();
+                    self.send(Some(b'p'), &response).await?;
                 }
-                12 => scram.finish(data).map_err(lost)?,
+                12 => scram.finish(data).map_err(connection_lost)?,
                 other => {
-                    return Err(Error::Lost(format!("it asks for authentication of kind {other}")));
+                    return Err(Error::ConnectionLost(format!(
+                        "it asks for authentication of kind {other}"
+                    )));
                 }
             }
         }
     }
 
     /// Acquires the slot and starts streaming.
-    async fn start(&mut self, slot: &str, from: Lsn) -> Result<(), Error> {
+    async fn start_replication(&mut self, slot: &str, from: Lsn) -> Result<(), Error> {
         let mut body = Vec::new();
         // Up to PostgreSQL 14, a standby streams only after IDENTIFY_SYSTEM.
-        push_text(&mut body, "IDENTIFY_SYSTEM");
+        push_cstring(&mut body, "IDENTIFY_SYSTEM");
         self.send(Some(b'Q'), &body).await?;
         while self.receive().await?.0 != b'Z' {}
         body.clear();
         // Slot names contain only lowercase letters, digits and underscores.
-        push_text(&mut body, &format!("START_REPLICATION SLOT {slot} PHYSICAL {from}"));
+        push_cstring(&mut body, &format!("START_REPLICATION SLOT {slot} PHYSICAL {from}"));
         self.send(Some(b'Q'), &body).await?;
         loop {
             match self.receive().await?.0 {
                 b'W' => return Ok(()),
                 b'N' | b'S' => {}
-                _ => return Err(strange()),
+                _ => return Err(protocol_error()),
             }
         }
     }
 
     /// Sends hot standby feedback without an `xmin`. The message reports no LSN.
-    async fn feedback_without_xmin(&mut self) -> Result<(), Error> {
+    async fn send_empty_feedback(&mut self) -> Result<(), Error> {
         let mut body = vec![b'h'];
         // The time of sending, then xmin and catalog_xmin, each with an epoch.
         body.extend_from_slice(&[0; 8 + 4 * 4]);
@@ -180,29 +186,29 @@ impl Wire {
 
     async fn send(&mut self, kind: Option<u8>, body: &[u8]) -> Result<(), Error> {
         let mut message: Vec<u8> = kind.into_iter().collect();
-        message.extend_from_slice(&length(body.len().saturating_add(4))?);
+        message.extend_from_slice(&encode_length(body.len().saturating_add(4))?);
         message.extend_from_slice(body);
-        self.stream.write_all(&message).await.map_err(lost)
+        self.stream.write_all(&message).await.map_err(connection_lost)
     }
 
     /// Reads the next message and returns its type and body. An ErrorResponse becomes an error.
     async fn receive(&mut self) -> Result<(u8, Vec<u8>), Error> {
-        let kind = self.stream.read_u8().await.map_err(lost)?;
-        let length = self.stream.read_u32().await.map_err(lost)?;
+        let kind = self.stream.read_u8().await.map_err(connection_lost)?;
+        let length = self.stream.read_u32().await.map_err(connection_lost)?;
         let length = length.checked_sub(4).filter(|n| *n <= MESSAGE_BYTES_MAX);
-        let mut body = vec![0; length.ok_or_else(strange)? as usize];
-        self.stream.read_exact(&mut body).await.map_err(lost)?;
+        let mut body = vec![0; length.ok_or_else(protocol_error)? as usize];
+        self.stream.read_exact(&mut body).await.map_err(connection_lost)?;
         if kind == b'E' { Err(server_error(&body)) } else { Ok((kind, body)) }
     }
 }
 
-fn push_text(body: &mut Vec<u8>, text: &str) {
+fn push_cstring(body: &mut Vec<u8>, text: &str) {
     body.extend_from_slice(text.as_bytes());
     body.push(0);
 }
 
-fn length(bytes: usize) -> Result<[u8; 4], Error> {
-    i32::try_from(bytes).map(i32::to_be_bytes).map_err(|_| strange())
+fn encode_length(bytes: usize) -> Result<[u8; 4], Error> {
+    i32::try_from(bytes).map(i32::to_be_bytes).map_err(|_| protocol_error())
 }
 
 /// Parses an ErrorResponse (manual, section 55.8).
@@ -220,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_are_read() {
+    fn parses_error_response() {
         let body = b"SERROR\0C55006\0Mreplication slot \"x\" is active\0\0";
         let Error::Server { code, message } = server_error(body) else { panic!("an error") };
         assert_eq!(

@@ -53,8 +53,8 @@ pub fn sync_parent(path: &Path) -> Result<(), Error> {
 }
 
 /// Changes the owner of an open file to `user`, if we run as root on behalf of another user.
-pub(super) fn give(file: &File, path: &Path, user: &OsUser) -> Result<(), Error> {
-    if !user.switches() {
+pub(super) fn set_owner(file: &File, path: &Path, user: &OsUser) -> Result<(), Error> {
+    if !user.needs_switch() {
         return Ok(());
     }
     // SAFETY: the descriptor is open for the whole call.
@@ -67,7 +67,7 @@ pub(super) fn give(file: &File, path: &Path, user: &OsUser) -> Result<(), Error>
 }
 
 /// Checks whether an error means that the disk is full or the quota is exceeded.
-pub fn is_full(error: &io::Error) -> bool {
+pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT))
 }
 
@@ -77,7 +77,7 @@ pub fn is_full(error: &io::Error) -> bool {
 /// [`super::reserve`].
 pub fn write_atomic(path: &Path, content: &[u8], mode: u32, user: &OsUser) -> Result<(), Error> {
     match replace(path, content, mode, user) {
-        Err(e) if is_full(&e.source) && crate::reserve::spend(parent(path)) => {
+        Err(e) if is_disk_full(&e.source) && crate::reserve::release(parent(path)) => {
             replace(path, content, mode, user)
         }
         done => done,
@@ -96,7 +96,7 @@ fn replace(path: &Path, content: &[u8], mode: u32, user: &OsUser) -> Result<(), 
         .mode(mode)
         .open(&temp)
         .map_err(|e| Error::new("create", &temp, e))?;
-    give(&file, &temp, user)?;
+    set_owner(&file, &temp, user)?;
     let written = file.write_all(content).and_then(|()| {
         // The umask may have cleared some bits.
         let permissions = std::os::unix::fs::PermissionsExt::from_mode(mode);
@@ -129,13 +129,13 @@ pub fn write_if_changed(
     Ok(true)
 }
 
-/// Runs `work` as `user`; see [`OsUser::act`]. `path` is used in the error message.
+/// Runs `work` as `user`; see [`OsUser::run_as`]. `path` is used in the error message.
 pub fn as_user<T: Send, E: From<Error> + Send>(
     user: &OsUser,
     path: &Path,
     work: impl FnOnce() -> Result<T, E> + Send,
 ) -> Result<T, E> {
-    user.act(work).unwrap_or_else(|e| {
+    user.run_as(work).unwrap_or_else(|e| {
         Err(Error::new("take the rights of PostgreSQL's user for", path, e).into())
     })
 }
@@ -181,7 +181,7 @@ pub fn exists(path: &Path) -> Result<bool, Error> {
 
 /// Creates an operator-configured directory with this mode and owner if it is missing. An existing
 /// one is left unchanged, because it may be shared. The parent must exist.
-pub fn provide_dir(path: &Path, mode: u32, user: &OsUser) -> Result<(), Error> {
+pub fn create_dir_if_missing(path: &Path, mode: u32, user: &OsUser) -> Result<(), Error> {
     match fs::metadata(path) {
         Ok(meta) if meta.is_dir() => Ok(()),
         Ok(_) => Err(Error::new("use", path, io::ErrorKind::NotADirectory.into())),
@@ -197,13 +197,13 @@ pub fn provide_dir(path: &Path, mode: u32, user: &OsUser) -> Result<(), Error> {
 pub fn check_writable(dir: &Path, user: &OsUser) -> Result<(), Error> {
     let (flags, at) = (AccessFlags::W_OK | AccessFlags::X_OK, AtFlags::AT_EACCESS);
     as_user(user, dir, || {
-        let may = nix::unistd::faccessat(AT_FDCWD, dir, flags, at);
-        may.map_err(|e| Error::new("write to", dir, e.into()))
+        let result = nix::unistd::faccessat(AT_FDCWD, dir, flags, at);
+        result.map_err(|e| Error::new("write to", dir, e.into()))
     })
 }
 
 /// Creates a directory if it is missing, and sets its mode and owner either way. For a directory
-/// that the operator may share, use [`provide_dir`]. The parent must exist.
+/// that the operator may share, use [`create_dir_if_missing`]. The parent must exist.
 pub fn ensure_dir(path: &Path, mode: u32, user: &OsUser) -> Result<(), Error> {
     match fs::create_dir(path) {
         Ok(()) => sync_parent(path)?,
@@ -216,7 +216,7 @@ pub fn ensure_dir(path: &Path, mode: u32, user: &OsUser) -> Result<(), Error> {
         .custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW)
         .open(path)
         .map_err(|e| Error::new("open", path, e))?;
-    give(&dir, path, user)?;
+    set_owner(&dir, path, user)?;
     dir.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode))
         .map_err(|e| Error::new("change the mode of", path, e))
 }
@@ -238,7 +238,7 @@ pub fn copy_file(from: &Path, to: &Path, user: &OsUser) -> Result<u64, Error> {
         .mode(0o600)
         .open(to)
         .map_err(|e| Error::new("create", to, e))?;
-    give(&target, to, user)?;
+    set_owner(&target, to, user)?;
     let bytes = io::copy(&mut source, &mut target).map_err(|e| Error::new("copy", from, e))?;
     target.sync_all().map_err(|e| Error::new("sync", to, e))?;
     Ok(bytes)
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_others_is_left_as_it_is() {
+    fn existing_directory_is_left_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let user = OsUser::current().unwrap();
         let (theirs, ours) = (dir.path().join("theirs"), dir.path().join("ours"));
@@ -276,13 +276,13 @@ mod tests {
         let link = dir.path().join("link");
         std::os::unix::fs::symlink(&theirs, &link).unwrap();
         for path in [&theirs, &link, &ours] {
-            provide_dir(path, 0o750, &user).unwrap();
+            create_dir_if_missing(path, 0o750, &user).unwrap();
             check_writable(path, &user).unwrap();
         }
         assert_eq!((mode(&theirs), mode(&ours)), (0o1777, 0o750));
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
-        assert!(provide_dir(&file, 0o750, &user).is_err());
+        assert!(create_dir_if_missing(&file, 0o750, &user).is_err());
         if nix::unistd::geteuid().is_root() {
             // A non-root user needs access to the parent directory.
             let nobody = OsUser::resolve(Some("nobody")).unwrap();
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pipe_is_not_waited_for() {
+    fn fifo_does_not_block() {
         let dir = tempfile::tempdir().unwrap();
         let pipe = dir.path().join("pipe");
         nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_not_followed() {
+    fn symlinks_are_not_followed() {
         let dir = tempfile::tempdir().unwrap();
         let user = OsUser::current().unwrap();
         let target = dir.path().join("target");

@@ -25,13 +25,17 @@ type Page = [u8; PAGE_BYTES as usize];
 
 /// Repairs the first segments of timelines after `own`, the newest timeline from which the server
 /// is known to have replayed WAL. The server must be stopped.
-pub fn repair(wal_dir: &Path, own: Timeline, segment_bytes: u64) -> Result<(), Error> {
-    let mut there = wal::segments(wal_dir, segment_bytes)?;
-    let later: Vec<Segment> = there.iter().copied().filter(|s| s.timeline > own).collect();
+pub fn repair_first_segments(
+    wal_dir: &Path,
+    own: Timeline,
+    segment_bytes: u64,
+) -> Result<(), Error> {
+    let mut segments = wal::segments(wal_dir, segment_bytes)?;
+    let later: Vec<Segment> = segments.iter().copied().filter(|s| s.timeline > own).collect();
     let open = |segment: Segment| SegmentFile::open(wal_dir.join(segment.file_name(segment_bytes)));
-    let mut seen = own;
+    let mut previous_timeline = own;
     for segment in later {
-        if std::mem::replace(&mut seen, segment.timeline) == segment.timeline {
+        if std::mem::replace(&mut previous_timeline, segment.timeline) == segment.timeline {
             continue;
         }
         // A promotion creates the segment before the history file. An unreadable history file is
@@ -40,20 +44,21 @@ pub fn repair(wal_dir: &Path, own: Timeline, segment_bytes: u64) -> Result<(), E
         let is_ancestor = |older: &Segment| {
             history.as_ref().is_none_or(|h| h.entries.iter().any(|e| e.timeline == older.timeline))
         };
-        let mut older = there.range(..segment).rev().copied();
+        let mut older = segments.range(..segment).rev().copied();
         let older = older.find(|s| s.number == segment.number && is_ancestor(s));
         let (file, parent) = (open(segment)?, older.map(open).transpose()?);
-        if file.is_within(parent.as_ref(), segment_bytes)? {
+        if file.is_contained_in(parent.as_ref(), segment_bytes)? {
             // Removal needs no disk space, and lets the standby follow another timeline instead of
             // that one.
             files::remove_if_exists(&file.path)?;
             files::sync_dir(wal_dir)?;
-            there.remove(&segment);
+            segments.remove(&segment);
             info!(file = %file.path.display(), "a segment without anything of its timeline is removed");
         } else if let (Some(history), Some(older), Some(parent)) = (&history, older, &parent) {
             let start = segment.start(segment_bytes).0;
-            let shared = history.common(older.timeline, history.start()).0.saturating_sub(start);
-            file.fill(parent, start, shared.min(segment_bytes))?;
+            let shared =
+                history.shared_until(older.timeline, history.start()).0.saturating_sub(start);
+            file.fill_holes(parent, start, shared.min(segment_bytes))?;
         }
     }
     Ok(())
@@ -75,9 +80,9 @@ impl SegmentFile {
     }
 
     /// Reads the page at a byte offset. Bytes past the end of the file read as zeros.
-    fn page(&self, at: u64) -> Result<Page, Error> {
+    fn read_page(&self, offset: u64) -> Result<Page, Error> {
         let mut page = [0; _];
-        match self.file.read_exact_at(&mut page, at) {
+        match self.file.read_exact_at(&mut page, offset) {
             Err(e) if e.kind() != io::ErrorKind::UnexpectedEof => {
                 Err(Error::new("read", &self.path, e))
             }
@@ -86,12 +91,12 @@ impl SegmentFile {
     }
 
     /// Checks whether everything written to this file is also in `parent`.
-    fn is_within(&self, parent: Option<&Self>, bytes: u64) -> Result<bool, Error> {
-        for at in (0..bytes).step_by(PAGE_BYTES as usize) {
-            let page = self.page(at)?;
+    fn is_contained_in(&self, parent: Option<&Self>, bytes: u64) -> Result<bool, Error> {
+        for offset in (0..bytes).step_by(PAGE_BYTES as usize) {
+            let page = self.read_page(offset)?;
             let within = match parent {
                 _ if page == [0; _] => true,
-                Some(parent) => is_part(&page, &parent.page(at)?),
+                Some(parent) => equals_except_holes(&page, &parent.read_page(offset)?),
                 None => false,
             };
             if !within {
@@ -103,19 +108,19 @@ impl SegmentFile {
 
     /// Fills holes in the first `shared` bytes from `parent`. A power failure leaves holes if pages
     /// reached the disk out of order. `start` is the LSN at which the segment begins.
-    fn fill(&self, parent: &Self, start: u64, shared: u64) -> Result<(), Error> {
+    fn fill_holes(&self, parent: &Self, start: u64, shared: u64) -> Result<(), Error> {
         let failed = |e| Error::new("write", &self.path, e);
         let mut filled = false;
-        for at in (0..shared).step_by(PAGE_BYTES as usize) {
-            let (own, whole) = (self.page(at)?, parent.page(at)?);
+        for offset in (0..shared).step_by(PAGE_BYTES as usize) {
+            let (own, whole) = (self.read_page(offset)?, parent.read_page(offset)?);
             // Segments are recycled, so stale WAL follows the parent's valid pages.
-            if whole[8..16] != (start + at).to_ne_bytes() {
+            if whole[8..16] != (start + offset).to_ne_bytes() {
                 break;
             }
-            let length = (shared - at).min(PAGE_BYTES) as usize;
+            let length = (shared - offset).min(PAGE_BYTES) as usize;
             let (own, whole) = (&own[..length], &whole[..length]);
-            if own != whole && is_part(own, whole) {
-                self.file.write_all_at(whole, at).map_err(failed)?;
+            if own != whole && equals_except_holes(own, whole) {
+                self.file.write_all_at(whole, offset).map_err(failed)?;
                 filled = true;
             }
         }
@@ -129,7 +134,7 @@ impl SegmentFile {
 
 /// Checks whether `part` equals `whole` except for zero bytes. A timeline's first segment is never
 /// a recycled file, so unwritten bytes are zero.
-fn is_part(part: &[u8], whole: &[u8]) -> bool {
+fn equals_except_holes(part: &[u8], whole: &[u8]) -> bool {
     part == whole || part.iter().zip(whole).all(|(a, b)| *a == 0 || a == b)
 }
 
@@ -143,11 +148,12 @@ mod tests {
 
     /// Builds segment 3, with WAL of timeline 1 up to the switch, and of `timeline` from there to
     /// `end`.
-    fn log(timeline: u8, end: usize) -> Vec<u8> {
+    fn segment_content(timeline: u8, end: usize) -> Vec<u8> {
         let mut bytes = vec![1; SWITCH];
         bytes.resize(MIB, timeline);
-        for at in (0..MIB).step_by(PAGE_BYTES as usize) {
-            bytes[at + 8..at + 16].copy_from_slice(&((3 * MIB + at) as u64).to_ne_bytes());
+        for offset in (0..MIB).step_by(PAGE_BYTES as usize) {
+            bytes[offset + 8..offset + 16]
+                .copy_from_slice(&((3 * MIB + offset) as u64).to_ne_bytes());
         }
         bytes[end..].fill(0);
         bytes
@@ -162,42 +168,45 @@ mod tests {
         if history {
             std::fs::write(dir.path().join("00000002.history"), "1\t0/380100\tx\n").unwrap();
         }
-        repair(dir.path(), Timeline(own), MIB as u64).unwrap();
+        repair_first_segments(dir.path(), Timeline(own), MIB as u64).unwrap();
         assert!(std::fs::read(path(1)).ok().as_deref() == parent, "the parent stays as it is");
         std::fs::read(path(2)).ok()
     }
 
     #[test]
-    fn a_segment_without_anything_of_its_timeline_goes() {
-        let parent = log(1, SWITCH + 500);
+    fn segment_without_own_wal_is_removed() {
+        let parent = segment_content(1, SWITCH + 500);
         for (end, history) in [(0, true), (0x2_1000, true), (SWITCH, true), (SWITCH, false)] {
-            assert!(repaired(Some(&parent), &log(2, end), 1, history).is_none(), "{end:x}");
+            assert!(
+                repaired(Some(&parent), &segment_content(2, end), 1, history).is_none(),
+                "{end:x}"
+            );
         }
-        assert!(repaired(None, &log(2, 0), 1, true).is_none());
+        assert!(repaired(None, &segment_content(2, 0), 1, true).is_none());
     }
 
     #[test]
-    fn what_stands_nowhere_else_stays() {
-        let (parent, short) = (log(1, SWITCH + 500), log(1, 0x4000));
+    fn segment_with_unique_wal_is_kept() {
+        let (parent, short) = (segment_content(1, SWITCH + 500), segment_content(1, 0x4000));
         for (parent, file, own) in [
-            (Some(&parent), log(2, SWITCH + 1), 1),
-            (Some(&short), log(2, SWITCH), 1),
-            (None, log(2, SWITCH), 1),
-            (Some(&parent), log(2, SWITCH), 2),
+            (Some(&parent), segment_content(2, SWITCH + 1), 1),
+            (Some(&short), segment_content(2, SWITCH), 1),
+            (None, segment_content(2, SWITCH), 1),
+            (Some(&parent), segment_content(2, SWITCH), 2),
         ] {
             assert!(repaired(parent.map(Vec::as_slice), &file, own, true) == Some(file));
         }
     }
 
     #[test]
-    fn holes_are_filled_with_the_log_that_both_share() {
-        let whole = log(2, SWITCH + 50);
+    fn holes_are_filled_from_shared_wal() {
+        let whole = segment_content(2, SWITCH + 50);
         let mut torn = whole.clone();
         torn[0x3000..0x9000].fill(0);
         // The parent continued past the switch, but that WAL is not part of this timeline.
-        assert!(repaired(Some(&log(1, MIB)), &torn, 1, true) == Some(whole));
+        assert!(repaired(Some(&segment_content(1, MIB)), &torn, 1, true) == Some(whole));
         // Neither is the stale content of a recycled segment.
-        let mut old = log(1, MIB);
+        let mut old = segment_content(1, MIB);
         old[0x2000..].fill(9);
         assert!(repaired(Some(&old), &torn, 1, true) == Some(torn));
     }

@@ -6,7 +6,7 @@
 
 use quorate_domain::specification::access as hba;
 
-use crate::access::{AGENT, MAP};
+use crate::access::{AGENT_IDENT_MAP, AGENT_ROLE};
 use crate::conf::HEADER;
 
 /// An invalid rule, map line or peer address.
@@ -22,9 +22,9 @@ pub struct Error {
 
 /// Inputs for rendering `pg_hba.conf` and `pg_ident.conf`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rules {
-    /// The OS user that we run as, and the only one allowed to log in as [`AGENT`].
-    pub agent: String,
+pub struct HbaConfig {
+    /// The OS user that we run as, and the only one allowed to log in as [`AGENT_ROLE`].
+    pub agent_os_user: String,
     /// The superuser with a password. It connects through the Unix socket.
     pub superuser: String,
     /// The user of walreceivers and base backups.
@@ -52,7 +52,7 @@ fn check_peer(peer: &str) -> Result<(), Error> {
 }
 
 /// Renders `pg_hba.conf`.
-pub fn render(rules: &Rules) -> Result<String, Error> {
+pub fn render(rules: &HbaConfig) -> Result<String, Error> {
     let kind = if rules.peers_tls { "hostssl" } else { "host" };
     let all = [String::from("all")];
     let peers = if rules.peers.is_empty() { &all[..] } else { &rules.peers };
@@ -83,7 +83,7 @@ pub fn render(rules: &Rules) -> Result<String, Error> {
         text.push_str("local all all scram-sha-256\nhost all all all scram-sha-256\n");
     }
     for (i, rule) in rules.operator.iter().enumerate() {
-        if let Some((why, _)) = hba::problem(rule) {
+        if let Some((why, _)) = hba::check_hba_line(rule) {
             return Err(Error { what: format!("rule {} for pg_hba.conf", i + 1), why });
         }
         text.push_str(rule);
@@ -93,24 +93,24 @@ pub fn render(rules: &Rules) -> Result<String, Error> {
 }
 
 fn agent_rule() -> String {
-    format!("local all \"{AGENT}\" peer map={MAP}")
+    format!("local all \"{AGENT_ROLE}\" peer map={AGENT_IDENT_MAP}")
 }
 
 /// Returns the `pg_ident.conf` line for our OS user. PostgreSQL takes a quoted name literally
 /// unless it starts with a slash, which no user name does.
 fn agent_map(user: &str) -> String {
-    format!("\"{MAP}\" \"{}\" \"{AGENT}\"", user.replace('"', "\"\""))
+    format!("\"{AGENT_IDENT_MAP}\" \"{}\" \"{AGENT_ROLE}\"", user.replace('"', "\"\""))
 }
 
 /// Checks whether a `pg_ident.conf` line is the agent's mapping that [`render_ident`] generates.
-pub fn is_our_map(line: &str) -> bool {
-    hba::fields(line).is_some_and(|f| f.len() == 3)
-        && line.trim().ends_with(&format!(" \"{AGENT}\""))
+pub fn is_generated_map(line: &str) -> bool {
+    hba::split_fields(line).is_some_and(|f| f.len() == 3)
+        && line.trim().ends_with(&format!(" \"{AGENT_ROLE}\""))
 }
 
 /// Checks whether a rule is one that [`render`] generates for these users, rather than the
 /// operator's.
-pub fn is_ours(line: &str, superuser: &str, replication: &str, rewind: &str) -> bool {
+pub fn is_generated_rule(line: &str, superuser: &str, replication: &str, rewind: &str) -> bool {
     if line.trim() == agent_rule() {
         return true;
     }
@@ -131,10 +131,10 @@ pub fn is_ours(line: &str, superuser: &str, replication: &str, rewind: &str) -> 
 }
 
 /// Renders `pg_ident.conf`.
-pub fn render_ident(rules: &Rules) -> Result<String, Error> {
-    let mut text = format!("{HEADER}{}\n", agent_map(&rules.agent));
+pub fn render_ident(rules: &HbaConfig) -> Result<String, Error> {
+    let mut text = format!("{HEADER}{}\n", agent_map(&rules.agent_os_user));
     for (i, line) in rules.ident.iter().enumerate() {
-        let complete = hba::fields(line).is_some_and(|f| f.len() == 3);
+        let complete = hba::split_fields(line).is_some_and(|f| f.len() == 3);
         if line.contains(|c: char| c.is_control() && c != '\t') || line.ends_with('\\') || !complete
         {
             let why = "is not a map, a system user and a database user";
@@ -151,9 +151,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn rules(operator: &[&str]) -> Rules {
-        Rules {
-            agent: "root".into(),
+    fn rules(operator: &[&str]) -> HbaConfig {
+        HbaConfig {
+            agent_os_user: "root".into(),
             superuser: "admin".into(),
             replication: "replicator".into(),
             rewind: "rewinder".into(),
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn ours_come_first() {
+    fn generated_rules_come_first() {
         let text = render(&rules(&["host all all 10.0.0.0/8 md5"])).unwrap();
         let lines: Vec<_> = text.lines().skip(1).collect();
         assert_eq!(lines[0], "local all \"quorate_agent\" peer map=quorate");
@@ -177,34 +177,35 @@ mod tests {
         assert_eq!(lines[7], "host postgres \"rewinder\" fd00::1/128 scram-sha-256");
         assert_eq!(lines[8], "host replication \"replicator\" db3.example scram-sha-256");
         assert_eq!(lines[10..], ["host all all 10.0.0.0/8 md5"]);
-        let theirs = lines.iter().filter(|l| !is_ours(l, "admin", "replicator", "rewinder"));
+        let theirs =
+            lines.iter().filter(|l| !is_generated_rule(l, "admin", "replicator", "rewinder"));
         assert_eq!(theirs.collect::<Vec<_>>(), [&lines[10]]);
-        let syncs = Rules { slot_sync: true, ..rules(&["host all all 10.0.0.0/8 md5"]) };
+        let syncs = HbaConfig { slot_sync: true, ..rules(&["host all all 10.0.0.0/8 md5"]) };
         let text = render(&syncs).unwrap();
         assert!(text.contains("host postgres \"replicator\" 10.0.0.1/32 scram-sha-256"), "{text}");
         assert!(render(&rules(&[])).unwrap().ends_with("host all all all scram-sha-256\n"));
         let ident = render_ident(&rules(&[])).unwrap();
         let lines: Vec<_> = ident.lines().skip(1).collect();
         assert_eq!(lines, ["\"quorate\" \"root\" \"quorate_agent\"", "m root postgres"]);
-        assert_eq!(lines.iter().filter(|l| is_our_map(l)).count(), 1);
+        assert_eq!(lines.iter().filter(|l| is_generated_map(l)).count(), 1);
     }
 
     #[test]
-    fn what_postgresql_refuses_is_not_written() {
+    fn invalid_rules_are_rejected() {
         assert!(render(&rules(&["host \"my db\" +g,x 10.0.0.0 255.0.0.0 md5 # note"])).is_ok());
         let refused = render(&rules(&["local all all peer", "host all all all ldap secret"]));
-        let told = refused.unwrap_err().to_string();
-        assert!(told.starts_with("rule 2 for pg_hba.conf has "), "{told}");
-        assert!(!told.contains("secret"), "{told}");
+        let message = refused.unwrap_err().to_string();
+        assert!(message.starts_with("rule 2 for pg_hba.conf has "), "{message}");
+        assert!(!message.contains("secret"), "{message}");
         for bad in ["m root", "m root \"postgres", "m root postgres\\"] {
-            let rules = Rules { ident: vec![bad.into()], ..rules(&[]) };
+            let rules = HbaConfig { ident: vec![bad.into()], ..rules(&[]) };
             assert!(render_ident(&rules).is_err(), "{bad}");
         }
     }
 
     proptest! {
         #[test]
-        fn any_text_is_survived(line in "(?s).*") {
+        fn rules_cannot_inject_lines(line in "(?s).*") {
             if let Ok(text) = render(&rules(&[&line])) {
                 prop_assert_eq!(text.lines().count(), 12);
             }

@@ -39,13 +39,13 @@ const PLACEHOLDERS_MAX: u32 = 10_000;
 pub enum Error {
     /// A line is not a valid parent timeline and switch point.
     #[error("the history of timeline {timeline} has an invalid line {line:?}: {why}")]
-    Line { timeline: Timeline, line: String, why: &'static str },
+    InvalidLine { timeline: Timeline, line: String, why: &'static str },
     /// The epoch's timeline ID is already in use.
     #[error("timeline {timeline} has a history file already; it cannot be written a second time")]
-    Taken { timeline: Timeline },
+    TimelineInUse { timeline: Timeline },
     /// The requested timeline is not above the current one, or is too far above it.
     #[error("timeline {wanted} cannot follow timeline {own}")]
-    Order {
+    InvalidSuccessor {
         /// The server's timeline.
         own: Timeline,
         /// The requested timeline.
@@ -57,7 +57,7 @@ pub enum Error {
 
 /// One line of a history file: an ancestor timeline and its switch point.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct HistoryEntry {
     pub timeline: Timeline,
     /// The switch point: the first LSN that does not belong to this timeline.
     pub end: Lsn,
@@ -67,27 +67,28 @@ pub struct Entry {
 
 /// The ancestors of a timeline, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct History {
+pub struct TimelineHistory {
     pub timeline: Timeline,
-    pub entries: Vec<Entry>,
+    pub entries: Vec<HistoryEntry>,
 }
 
-impl History {
+impl TimelineHistory {
     /// Parses the history file of `timeline`. Skips blank lines and comments, like PostgreSQL.
     /// Never panics.
     pub fn parse(timeline: Timeline, text: &str) -> Result<Self, Error> {
-        let mut entries: Vec<Entry> = Vec::new();
+        let mut entries: Vec<HistoryEntry> = Vec::new();
         for line in text.lines() {
             let trimmed = line.trim();
             if trimmed.is_empty() || trimmed.starts_with('#') {
                 continue;
             }
-            let error = |why| Error::Line { timeline, line: line.chars().take(200).collect(), why };
+            let error =
+                |why| Error::InvalidLine { timeline, line: line.chars().take(200).collect(), why };
             let (number, rest) =
                 trimmed.split_once(char::is_whitespace).ok_or_else(|| error("no position"))?;
             let rest = rest.trim_start();
             let (end, reason) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-            let entry = Entry {
+            let entry = HistoryEntry {
                 timeline: Timeline(number.parse().map_err(|_| error("no timeline number"))?),
                 end: end.parse().map_err(|_| error("no position"))?,
                 reason: reason.trim().to_owned(),
@@ -108,7 +109,7 @@ impl History {
 
     /// Renders the history file.
     pub fn render(&self) -> String {
-        let line = |e: &Entry| format!("{}\t{}\t{}\n", e.timeline, e.end, e.reason);
+        let line = |e: &HistoryEntry| format!("{}\t{}\t{}\n", e.timeline, e.end, e.reason);
         self.entries.iter().map(line).collect()
     }
 
@@ -124,18 +125,18 @@ impl History {
     }
 
     /// Returns the LSN up to which this history shares WAL with timeline `other`, which starts at
-    /// `begins`.
-    pub fn common(&self, other: Timeline, begins: Lsn) -> Lsn {
+    /// `other_start`.
+    pub fn shared_until(&self, other: Timeline, other_start: Lsn) -> Lsn {
         if other == self.timeline {
             return Lsn(u64::MAX);
         }
         // The newest ancestor that both can share.
         let last = self.entries.iter().rposition(|e| e.timeline <= other).unwrap_or(0);
-        let left = self.entries.get(last..).unwrap_or_default();
-        let left_at = left.iter().map(|e| e.end).min().unwrap_or(Lsn(u64::MAX));
-        match left.first() {
-            Some(entry) if entry.timeline == other => left_at,
-            _ => left_at.min(begins),
+        let ancestors = self.entries.get(last..).unwrap_or_default();
+        let switch_lsn = ancestors.iter().map(|e| e.end).min().unwrap_or(Lsn(u64::MAX));
+        match ancestors.first() {
+            Some(entry) if entry.timeline == other => switch_lsn,
+            _ => switch_lsn.min(other_start),
         }
     }
 
@@ -164,12 +165,12 @@ impl History {
     pub fn lineage(&self) -> Lineage {
         let timelines = self.entries.iter().map(|e| e.timeline).chain([self.timeline]);
         let starts = [Lsn(0)].into_iter().chain(self.entries.iter().map(|e| e.end));
-        let mut entries: Vec<lineage::Entry> = Vec::new();
+        let mut entries: Vec<lineage::LineageEntry> = Vec::new();
         for (timeline, start) in timelines.zip(starts) {
             // An ancestor that was followed but never reached starts after its own end, and
             // contains no WAL.
             while entries.pop_if(|ancestor| ancestor.start > start).is_some() {}
-            entries.push(lineage::Entry { epoch: timeline.epoch(), start });
+            entries.push(lineage::LineageEntry { epoch: timeline.epoch(), start });
         }
         Lineage(entries)
     }
@@ -181,14 +182,17 @@ impl History {
 
     /// Returns an ancestor's history, which is the entries before its own, or `None` if `timeline`
     /// is not an ancestor.
-    fn of_ancestor(&self, timeline: Timeline) -> Option<History> {
+    fn ancestor_history(&self, timeline: Timeline) -> Option<TimelineHistory> {
         let at = self.entries.iter().position(|e| e.timeline == timeline)?;
-        Some(History { timeline, entries: self.entries.get(..at)?.to_vec() })
+        Some(TimelineHistory { timeline, entries: self.entries.get(..at)?.to_vec() })
     }
 
     fn placeholder(timeline: Timeline) -> Self {
         let reason = PLACEHOLDER_REASON.to_owned();
-        Self { timeline, entries: vec![Entry { timeline: Timeline(1), end: Lsn(1), reason }] }
+        Self {
+            timeline,
+            entries: vec![HistoryEntry { timeline: Timeline(1), end: Lsn(1), reason }],
+        }
     }
 }
 
@@ -213,9 +217,11 @@ fn path(wal_dir: &Path, timeline: Timeline) -> PathBuf {
 
 /// Reads the history of a timeline from `pg_wal`; `None` where there is no file. Timeline 1 never
 /// has one.
-pub fn read(wal_dir: &Path, timeline: Timeline) -> Result<Option<History>, Error> {
+pub fn read(wal_dir: &Path, timeline: Timeline) -> Result<Option<TimelineHistory>, Error> {
     match files::read_if_exists(&path(wal_dir, timeline))? {
-        Some(content) => History::parse(timeline, &String::from_utf8_lossy(&content)).map(Some),
+        Some(content) => {
+            TimelineHistory::parse(timeline, &String::from_utf8_lossy(&content)).map(Some)
+        }
         None => Ok(None),
     }
 }
@@ -234,13 +240,13 @@ pub fn list(wal_dir: &Path) -> Result<BTreeSet<Timeline>, Error> {
 /// Returns the LSN, at most `until`, up to which the WAL of `timeline` is known to be part of this
 /// `pg_wal`'s history. A deposed primary may have written far past the point where its successor
 /// started.
-pub fn own_part(wal_dir: &Path, timeline: Timeline, until: Lsn) -> Result<Lsn, Error> {
-    let first = History { timeline: Timeline(1), entries: Vec::new() };
-    Ok(newest(wal_dir)?.unwrap_or(first).common(timeline, Lsn(0)).min(until))
+pub fn shared_wal_end(wal_dir: &Path, timeline: Timeline, until: Lsn) -> Result<Lsn, Error> {
+    let first = TimelineHistory { timeline: Timeline(1), entries: Vec::new() };
+    Ok(newest(wal_dir)?.unwrap_or(first).shared_until(timeline, Lsn(0)).min(until))
 }
 
 /// Returns the newest history that is not a placeholder.
-pub fn newest(wal_dir: &Path) -> Result<Option<History>, Error> {
+pub fn newest(wal_dir: &Path) -> Result<Option<TimelineHistory>, Error> {
     for timeline in list(wal_dir)?.into_iter().rev() {
         if let Some(history) = read(wal_dir, timeline)?.filter(|h| !h.is_placeholder()) {
             return Ok(Some(history));
@@ -252,23 +258,24 @@ pub fn newest(wal_dir: &Path) -> Result<Option<History>, Error> {
 /// Ensures that a standby on timeline `own` gets timeline `wanted` when promoted. Durably writes a
 /// history file for every ID from 2 to `wanted - 1` that has none, and returns those IDs. Fails if
 /// `wanted` already has a file.
-pub fn fill_below(
+pub fn fill_history_gaps(
     wal_dir: &Path,
     own: Timeline,
     wanted: Timeline,
     user: &OsUser,
 ) -> Result<Vec<Timeline>, Error> {
     if wanted <= own || wanted.0 - own.0 > PLACEHOLDERS_MAX {
-        return Err(Error::Order { own, wanted });
+        return Err(Error::InvalidSuccessor { own, wanted });
     }
     let present = list(wal_dir)?;
     if present.contains(&wanted) {
-        return Err(Error::Taken { timeline: wanted });
+        return Err(Error::TimelineInUse { timeline: wanted });
     }
     let first = wanted.0.saturating_sub(PLACEHOLDERS_MAX).max(2);
     // Never fabricate the server's own history. PostgreSQL does not look for it during this search.
     let missing = (first..wanted.0).map(Timeline).filter(|t| !present.contains(t) && *t != own);
-    let mut contents: BTreeMap<_, _> = missing.map(|t| (t, History::placeholder(t))).collect();
+    let mut contents: BTreeMap<_, _> =
+        missing.map(|t| (t, TimelineHistory::placeholder(t))).collect();
     // A timeline ID is never reused, so any real history that contains it gives its content. Only
     // later histories can, and usually there are none. Reading all of them would take quadratic
     // time.
@@ -276,8 +283,8 @@ pub fn fill_below(
     for later in present.range(oldest..) {
         let Some(later) = read(wal_dir, *later)?.filter(|h| !h.is_placeholder()) else { continue };
         for (timeline, content) in &mut contents {
-            if let Some(known) = later.of_ancestor(*timeline) {
-                *content = known;
+            if let Some(real_history) = later.ancestor_history(*timeline) {
+                *content = real_history;
             }
         }
     }
@@ -289,15 +296,15 @@ pub fn fill_below(
 }
 
 /// The timelines found in `pg_wal`.
-struct Present {
+struct TimelinesOnDisk {
     /// Timelines with a history file.
     histories: BTreeSet<Timeline>,
     /// Timelines with at least one segment.
     written: BTreeSet<Timeline>,
 }
 
-impl Present {
-    fn look(wal_dir: &Path, segment_bytes: u64) -> Result<Self, Error> {
+impl TimelinesOnDisk {
+    fn scan(wal_dir: &Path, segment_bytes: u64) -> Result<Self, Error> {
         let error = |e| files::Error::new("list", wal_dir, e);
         let (mut histories, mut written) = (BTreeSet::new(), BTreeSet::new());
         for entry in std::fs::read_dir(wal_dir).map_err(error)? {
@@ -325,12 +332,12 @@ fn newest_after(own: Timeline, histories: &BTreeSet<Timeline>) -> Timeline {
 /// it fetched a history file from a primary that failed before sending any WAL of that timeline.
 /// The standby then follows no other primary (`rescanLatestTimeLine`: "new timeline is not a child
 /// of database system timeline") until it is restarted after [`remove_unwritten`].
-pub fn astray(
+pub fn stray_timelines(
     wal_dir: &Path,
     lineage: &BTreeSet<Timeline>,
     segment_bytes: u64,
 ) -> Result<Vec<Timeline>, Error> {
-    let Present { histories, written } = Present::look(wal_dir, segment_bytes)?;
+    let TimelinesOnDisk { histories, written } = TimelinesOnDisk::scan(wal_dir, segment_bytes)?;
     let Some(own) = written.intersection(lineage).max().copied() else {
         return Ok(Vec::new());
     };
@@ -359,7 +366,7 @@ pub fn remove_unwritten(
     own: Timeline,
     segment_bytes: u64,
 ) -> Result<Vec<Timeline>, Error> {
-    let Present { histories, written } = Present::look(wal_dir, segment_bytes)?;
+    let TimelinesOnDisk { histories, written } = TimelinesOnDisk::scan(wal_dir, segment_bytes)?;
     let mut newest = newest_after(own, &histories);
     let mut removed = Vec::new();
     while newest > own && !written.contains(&newest) {
@@ -390,35 +397,39 @@ mod tests {
     }
 
     #[test]
-    fn a_promotion_reads_no_history_that_it_does_not_need() {
+    fn promotion_reads_only_needed_histories() {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), 2, "whoever reads this fails");
         write(dir.path(), 3, "1\t0/100\tx\n2\t0/200\tx\n");
-        let filled =
-            fill_below(dir.path(), Timeline(3), Timeline(5), &OsUser::resolve(None).unwrap());
+        let filled = fill_history_gaps(
+            dir.path(),
+            Timeline(3),
+            Timeline(5),
+            &OsUser::resolve(None).unwrap(),
+        );
         assert_eq!(numbers(filled.unwrap()), [4]);
     }
 
     #[test]
     fn files_are_parsed() {
         let text = "# comment\n\n1\t0/3000148\tno recovery target specified\n\n4\t0/5000000\tx\n";
-        let history = History::parse(Timeline(6), text).unwrap();
+        let history = TimelineHistory::parse(Timeline(6), text).unwrap();
         assert_eq!(history.start(), Lsn(0x500_0000));
         assert_eq!(history.parent(), Some(Timeline(4)));
         for (lsn, timeline) in [(0, 1), (0x300_0147, 1), (0x300_0148, 4), (0x500_0000, 6)] {
             assert_eq!(history.timeline_of(Lsn(lsn)), Timeline(timeline));
         }
-        assert_eq!(History::parse(Timeline(6), &history.render()).unwrap(), history);
+        assert_eq!(TimelineHistory::parse(Timeline(6), &history.render()).unwrap(), history);
         for bad in ["x", "1", "1\tx", "2\t0/1\n1\t0/2", "6\t0/1", "-1\t0/1"] {
-            assert!(History::parse(Timeline(6), bad).is_err(), "{bad}");
+            assert!(TimelineHistory::parse(Timeline(6), bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn it_is_known_where_two_logs_part() {
+    fn finds_divergence_point() {
         let history =
-            History::parse(Timeline(9), "2\t0/100\ta\n5\t0/300\tb\n7\t0/280\tc\n").unwrap();
-        let common = |other, begins| history.common(Timeline(other), Lsn(begins)).0;
+            TimelineHistory::parse(Timeline(9), "2\t0/100\ta\n5\t0/300\tb\n7\t0/280\tc\n").unwrap();
+        let common = |other, other_start| history.shared_until(Timeline(other), Lsn(other_start)).0;
         // Timeline 7 was abandoned before it had a record of its own.
         assert_eq!((common(2, 0), common(5, 0x100), common(7, 0x300)), (0x100, 0x280, 0x280));
         assert_eq!(common(9, 0x280), u64::MAX);
@@ -428,12 +439,12 @@ mod tests {
     }
 
     #[test]
-    fn missing_numbers_are_filled() {
+    fn missing_timelines_are_filled() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let user = OsUser::current().unwrap();
         write(dir, 5, "1\t0/3000000\ta\n3\t0/4000000\tb\n");
-        let filled = fill_below(dir, Timeline(5), Timeline(8), &user).unwrap();
+        let filled = fill_history_gaps(dir, Timeline(5), Timeline(8), &user).unwrap();
         assert_eq!(numbers(filled), [2, 3, 4, 6, 7]);
         let three = read(dir, Timeline(3)).unwrap().unwrap();
         assert_eq!((three.parent(), three.start()), (Some(Timeline(1)), Lsn(0x300_0000)));
@@ -441,29 +452,29 @@ mod tests {
         for placeholder in [2, 4, 6, 7] {
             assert!(read(dir, Timeline(placeholder)).unwrap().unwrap().is_placeholder());
         }
-        assert!(fill_below(dir, Timeline(5), Timeline(8), &user).unwrap().is_empty());
+        assert!(fill_history_gaps(dir, Timeline(5), Timeline(8), &user).unwrap().is_empty());
         assert!(matches!(
-            fill_below(dir, Timeline(5), Timeline(7), &user),
-            Err(Error::Taken { timeline: Timeline(7) })
+            fill_history_gaps(dir, Timeline(5), Timeline(7), &user),
+            Err(Error::TimelineInUse { timeline: Timeline(7) })
         ));
         for wrong in [5, 4, 5 + PLACEHOLDERS_MAX + 1] {
-            assert!(fill_below(dir, Timeline(5), Timeline(wrong), &user).is_err());
+            assert!(fill_history_gaps(dir, Timeline(5), Timeline(wrong), &user).is_err());
         }
     }
 
     #[test]
-    fn histories_without_wal_are_taken_away() {
+    fn histories_without_wal_are_removed() {
         const MIB: u64 = 1 << 20;
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let user = OsUser::current().unwrap();
         let remove = || numbers(remove_unwritten(dir, Timeline(2), MIB).unwrap());
-        fill_below(dir, Timeline(2), Timeline(5), &user).unwrap();
+        fill_history_gaps(dir, Timeline(2), Timeline(5), &user).unwrap();
         write(dir, 5, "2\t0/3000000\ta\n");
         let segment = dir.join("000000050000000000000030");
         std::fs::write(&segment, "").unwrap();
         assert!(remove().is_empty());
-        fill_below(dir, Timeline(5), Timeline(8), &user).unwrap();
+        fill_history_gaps(dir, Timeline(5), Timeline(8), &user).unwrap();
         write(dir, 8, "garbage");
         assert_eq!(remove(), [8, 7, 6]);
         std::fs::remove_file(segment).unwrap();
@@ -477,13 +488,14 @@ mod tests {
     }
 
     #[test]
-    fn a_timeline_that_was_turned_to_in_vain_is_found() {
+    fn finds_stray_timeline() {
         const MIB: u64 = 1 << 20;
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let user = OsUser::current().unwrap();
-        let lineage = |of: &[u32]| of.iter().copied().map(Timeline).collect();
-        let astray = |of: &[u32]| numbers(astray(dir, &lineage(of), MIB).unwrap());
+        let lineage = |timelines: &[u32]| timelines.iter().copied().map(Timeline).collect();
+        let astray =
+            |timelines: &[u32]| numbers(stray_timelines(dir, &lineage(timelines), MIB).unwrap());
         write(dir, 2, "1\t0/2000000\ta\n");
         std::fs::write(dir.join("000000020000000000000030"), "").unwrap();
         assert!(astray(&[1, 2, 4]).is_empty());
@@ -496,15 +508,15 @@ mod tests {
         // A restart removes it.
         assert_eq!(numbers(remove_unwritten(dir, Timeline(2), MIB).unwrap()), [3]);
         assert!(astray(&[1, 2, 7]).is_empty());
-        fill_below(dir, Timeline(2), Timeline(5), &user).unwrap();
+        fill_history_gaps(dir, Timeline(2), Timeline(5), &user).unwrap();
         assert!(astray(&[1, 2, 7]).iter().all(|t| *t == 6), "placeholders turn nobody");
     }
 
     proptest! {
         #[test]
-        fn any_text_is_survived(timeline: u32, text in "[0-9A-F/\t\n #a-]{0,60}|\\PC*") {
-            if let Ok(history) = History::parse(Timeline(timeline), &text) {
-                let again = History::parse(Timeline(timeline), &history.render()).unwrap();
+        fn parser_round_trips_and_never_panics(timeline: u32, text in "[0-9A-F/\t\n #a-]{0,60}|\\PC*") {
+            if let Ok(history) = TimelineHistory::parse(Timeline(timeline), &text) {
+                let again = TimelineHistory::parse(Timeline(timeline), &history.render()).unwrap();
                 prop_assert_eq!(again, history);
             }
             let _ = parse_file_name(&text);

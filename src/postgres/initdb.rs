@@ -11,15 +11,15 @@ use std::time::Duration;
 use quorate_types::WallMillis;
 
 use crate::binaries::Binaries;
-use crate::conf::Settings;
+use crate::conf::ManagedSettings;
 use crate::controldata::{self, ControlData, DataDirectory};
 use crate::credentials::Credentials;
 use crate::layout::{self, Layout};
 use crate::os_user::{self, Command, OsUser};
 use crate::{files, logins};
 
-const INITDB_DEADLINE: Duration = Duration::from_secs(300);
-const SINGLE_DEADLINE: Duration = Duration::from_secs(60);
+const INITDB_TIMEOUT: Duration = Duration::from_secs(300);
+const SINGLE_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Errors from creating a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +36,7 @@ pub enum Error {
         "{} was kept aside, so this member had data; \
          move or remove it before a new cluster is made here", aside.display()
     )]
-    Surviving { aside: PathBuf },
+    SetAsideDataExists { aside: PathBuf },
     /// A statement failed in single-user mode.
     #[error("the users could not be made: {message}")]
     Users {
@@ -82,14 +82,14 @@ pub async fn create(
     layout: &Layout,
     credentials: &Credentials,
     options: &Options,
-    settings: &Settings,
+    settings: &ManagedSettings,
 ) -> Result<ControlData, Error> {
-    refuse_beside_data(binaries, user, layout).await?;
+    ensure_no_existing_data(binaries, user, layout).await?;
     let new = layout.make_new_dir(user)?;
     let pwfile = layout.run_dir.join("initdb.password");
     let line = format!("{}\n", credentials.superuser.password().reveal());
     files::write_atomic(&pwfile, line.as_bytes(), 0o600, user)?;
-    let made = Command::new(&binaries.program("initdb"), user, INITDB_DEADLINE)
+    let result = Command::new(&binaries.program("initdb"), user, INITDB_TIMEOUT)
         .arg("--data-checksums")
         .args(["--auth", "scram-sha-256"])
         .args(["--encoding", &options.encoding])
@@ -103,9 +103,9 @@ pub async fn create(
         .run_ok()
         .await;
     files::remove_if_exists(&pwfile)?;
-    made?;
+    result?;
     let program = binaries.program("postgres");
-    let output = Command::new(&program, user, SINGLE_DEADLINE)
+    let output = Command::new(&program, user, SINGLE_USER_TIMEOUT)
         .arg("--single")
         .arg("-D")
         .arg(&new)
@@ -113,7 +113,7 @@ pub async fn create(
         .args(["-c", "log_min_error_statement=panic"])
         .args(floor_arguments(settings))
         .arg("postgres")
-        .stdin(logins::statements(credentials).join("\n") + "\n")
+        .stdin(logins::setup_statements(credentials).join("\n") + "\n")
         .run()
         .await?;
     // Single-user mode can end with status 0 after an error.
@@ -121,7 +121,7 @@ pub async fn create(
     if let Some(line) = output.stderr.lines().find(bad) {
         return Err(Error::Users { message: line.to_owned() });
     }
-    os_user::check("postgres --single", output)?;
+    os_user::check_exit_status("postgres --single", output)?;
     let control = controldata::read(binaries, user, &new).await?;
     layout.install_new(WallMillis(0), "empty")?;
     Ok(control)
@@ -130,9 +130,9 @@ pub async fn create(
 /// Returns arguments for the settings that are recorded in `pg_control` and set a minimum for every
 /// later start as a standby. With PostgreSQL's defaults recorded there, lower values could never be
 /// used.
-fn floor_arguments(settings: &Settings) -> Vec<String> {
+fn floor_arguments(settings: &ManagedSettings) -> Vec<String> {
     let mut arguments = Vec::new();
-    for (name, _) in controldata::FLOOR {
+    for (name, _) in controldata::FLOOR_SETTINGS {
         let ours = settings.max_wal_senders.to_string();
         let value = match name {
             "max_wal_senders" => Some(&ours),
@@ -145,7 +145,7 @@ fn floor_arguments(settings: &Settings) -> Vec<String> {
     arguments
 }
 
-async fn refuse_beside_data(
+async fn ensure_no_existing_data(
     binaries: &Binaries,
     user: &OsUser,
     layout: &Layout,
@@ -164,12 +164,12 @@ async fn refuse_beside_data(
             ));
         }
     }
-    if let Some(why) = layout.incomplete()? {
+    if let Some(why) = layout.incomplete_reason()? {
         return occupied(format!("a change that did not finish: {why}"));
     }
     // A crash between the two renames of a replacement leaves the only copy set aside.
     match layout.list_aside()?.pop() {
-        Some(aside) => Err(Error::Surviving { aside: aside.path }),
+        Some(aside) => Err(Error::SetAsideDataExists { aside: aside.path }),
         None => Ok(()),
     }
 }

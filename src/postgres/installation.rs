@@ -10,19 +10,19 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use crate::connect::Error;
-use crate::sql::Session;
+use crate::sql::SqlSession;
 
 /// The library that every new WAL receiver loads.
 pub const WAL_RECEIVER_LIBRARY: &str = "libpqwalreceiver.so";
 
-const RUNNING: &str = "\
+const LOADED_BINARIES_SQL: &str = "\
 SELECT split_part(current_setting('server_version'), ' ', 1) AS version,
  (SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR') AS libdir,
  encode(pg_read_binary_file('/proc/self/maps', 0, 1048576, true), 'escape') AS maps";
 
 /// The binaries that a running server uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Running {
+pub struct LoadedBinaries {
     /// Server version, such as "15.8".
     pub version: String,
     /// The directory that `$libdir` stands for.
@@ -32,9 +32,9 @@ pub struct Running {
 }
 
 /// Queries the server for the binaries that it has loaded.
-pub async fn running(session: &mut Session) -> Result<Running, Error> {
-    let row = session.row(RUNNING).await?;
-    Ok(Running {
+pub async fn loaded_binaries(session: &mut SqlSession) -> Result<LoadedBinaries, Error> {
+    let row = session.row(LOADED_BINARIES_SQL).await?;
+    Ok(LoadedBinaries {
         version: row.text("version")?.to_owned(),
         libdir: row.parse("libdir")?,
         unlinked: unlinked_code(row.optional("maps")?.unwrap_or_default()),
@@ -42,12 +42,12 @@ pub async fn running(session: &mut Session) -> Result<Running, Error> {
 }
 
 /// Loads the WAL receiver's library into this session, as a new WAL receiver would.
-pub async fn load_wal_receiver(session: &mut Session) -> Result<(), Error> {
+pub async fn load_wal_receiver(session: &mut SqlSession) -> Result<(), Error> {
     session.query("LOAD 'libpqwalreceiver'").await.map(drop)
 }
 
 /// Whether `path` is the server's executable.
-pub fn is_server(path: &Path) -> bool {
+pub fn is_server_executable(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name == "postgres")
 }
 
@@ -58,7 +58,8 @@ fn unlinked_code(maps: &str) -> BTreeSet<PathBuf> {
         let path = Path::new(line.get(line.find('/')?..)?);
         let name = path.file_name()?.to_str()?;
         // Shared memory and JIT-compiled code are unlinked from the start.
-        let installed = is_server(path) || (name.contains(".so") && !name.starts_with("memfd:"));
+        let installed =
+            is_server_executable(path) || (name.contains(".so") && !name.starts_with("memfd:"));
         (executable && installed).then(|| path.to_owned())
     };
     maps.lines().filter_map(unlinked).collect()
@@ -67,14 +68,14 @@ fn unlinked_code(maps: &str) -> BTreeSet<PathBuf> {
 /// Identifies the content of a file without reading it. The inode and the change time are left out:
 /// they change with `chmod`, a new hard link, or a copy-up on overlayfs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fingerprint {
+pub struct FileFingerprint {
     bytes: u64,
     modified: SystemTime,
 }
 
-impl Fingerprint {
+impl FileFingerprint {
     /// Reads the metadata of `path`, following links. `None` if the file does not exist.
-    pub fn of(path: &Path) -> std::io::Result<Option<Self>> {
+    pub fn for_path(path: &Path) -> std::io::Result<Option<Self>> {
         match std::fs::metadata(path) {
             Ok(found) => Ok(Some(Self { bytes: found.len(), modified: found.modified()? })),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),

@@ -17,9 +17,9 @@ use crate::os_user::OsUser;
 use crate::{files, mark, volume};
 
 /// Name of the data directory inside a mount point, and the name prefix of its siblings.
-const WITHIN: &str = "pgdata";
+const MOUNT_SUBDIR: &str = "pgdata";
 /// Suffix of the file that records the original WAL disk.
-const WAL_DISK: &str = ".wal-disk";
+const WAL_DISK_SUFFIX: &str = ".wal-disk";
 
 /// Maximum length of the socket directory's path: Linux allows 107 bytes for the whole address, and
 /// PostgreSQL appends `/.s.PGSQL.<port>`.
@@ -83,14 +83,14 @@ impl Layout {
     }
 
     /// Returns a copy with the data directory path as the operator configured it.
-    pub fn named(&self, pgdata: &Path) -> Self {
+    pub fn with_pgdata(&self, pgdata: &Path) -> Self {
         Self { pgdata: pgdata.to_owned(), mount: None, ..self.clone() }
     }
 
     /// Returns a copy in which a symlinked data directory is resolved to its target, even if the
     /// target does not exist.
-    pub fn followed(&self) -> Result<Self, Error> {
-        let pgdata = volume::follow(&self.pgdata)?;
+    pub fn resolve_symlink(&self) -> Result<Self, Error> {
+        let pgdata = volume::resolve_symlink(&self.pgdata)?;
         let moved =
             Self::new(pgdata, self.socket_dir.clone(), self.run_dir.clone(), self.log_dir.clone())?;
         Ok(Self { mount: self.mount.clone(), ..moved })
@@ -98,18 +98,18 @@ impl Layout {
 
     /// Returns the layout for new data. A mount point cannot be replaced, so new data goes into a
     /// subdirectory of it.
-    pub fn for_new(&self) -> Result<Self, Error> {
+    pub fn for_new_data(&self) -> Result<Self, Error> {
         if self.mount.is_some() || !volume::is_mount_point(&self.pgdata)? {
             return Ok(self.clone());
         }
-        let (pgdata, mount) = (self.pgdata.join(WITHIN), Some(self.pgdata.clone()));
+        let (pgdata, mount) = (self.pgdata.join(MOUNT_SUBDIR), Some(self.pgdata.clone()));
         Ok(Self { pgdata, mount, ..self.clone() })
     }
 
     /// Returns the layout for the existing data. At a mount point, that is the subdirectory, unless
     /// another installation put its data directly in the mount point.
-    pub fn settled(&self) -> Result<Self, Error> {
-        let new = self.for_new()?;
+    pub fn for_existing_data(&self) -> Result<Self, Error> {
+        let new = self.for_new_data()?;
         if new == *self || files::exists(&self.pgdata.join("PG_VERSION"))? {
             return Ok(self.clone());
         }
@@ -118,10 +118,10 @@ impl Layout {
         let names =
             entries.filter_map(|e| Some(e.ok()?.file_name().to_string_lossy().into_owned()));
         let names: Vec<String> = names.collect();
-        let begun = names.iter().any(|name| name.starts_with(WITHIN));
+        let has_subdir = names.iter().any(|name| name.starts_with(MOUNT_SUBDIR));
         // Do not create the subdirectory next to unrelated files.
         let free = names.iter().all(|name| name == "lost+found" || name.starts_with('.'));
-        Ok(if begun || free { new } else { self.clone() })
+        Ok(if has_subdir || free { new } else { self.clone() })
     }
 
     /// Creates the run, socket and log directories with their owner and mode. The parents must
@@ -130,7 +130,7 @@ impl Layout {
         files::ensure_dir(&self.run_dir, 0o700, user)?;
         // Others may use these too, such as /run/postgresql and /tmp.
         for path in [&self.socket_dir, &self.log_dir] {
-            files::provide_dir(path, 0o750, user)?;
+            files::create_dir_if_missing(path, 0o750, user)?;
             files::check_writable(path, user).map_err(|e| Error::Unwritable {
                 path: path.clone(),
                 user: user.name().to_owned(),
@@ -141,7 +141,7 @@ impl Layout {
     }
 
     /// Returns `<pgdata><suffix>`, a sibling of the data directory.
-    pub(super) fn beside(&self, suffix: &str) -> PathBuf {
+    pub(super) fn sibling(&self, suffix: &str) -> PathBuf {
         let mut name = self.pgdata.as_os_str().to_owned();
         name.push(suffix);
         PathBuf::from(name)
@@ -150,7 +150,7 @@ impl Layout {
     /// Returns the staging path in which a new data directory is built before it replaces the old
     /// one. Anything at this path is unfinished.
     pub fn new_dir(&self) -> PathBuf {
-        self.beside(".new")
+        self.sibling(".new")
     }
 
     /// Creates an empty staging directory, removing any unfinished one first. This way, the
@@ -165,7 +165,7 @@ impl Layout {
     /// Removes an unfinished new data directory and its external directories.
     pub fn remove_new_dir(&self, user: &OsUser) -> Result<(), Error> {
         let new = self.new_dir();
-        self.clear_made(&self.used_by_others(&self.list_aside_names()?, &new)?, user)?;
+        self.clear_copy_dirs(&self.used_by_others(&self.list_aside_names()?, &new)?, user)?;
         self.remove_data(&new, user)
     }
 
@@ -178,13 +178,13 @@ impl Layout {
     /// sibling, because `pg_rewind` removes files inside the directory that the source lacks. A
     /// second marker is set on the directory itself; see [`mark`].
     pub fn incomplete_marker(&self) -> PathBuf {
-        self.beside(".incomplete")
+        self.sibling(".incomplete")
     }
 
     /// Marks the data directory as unusable until [`Layout::clear_incomplete`], durably.
-    pub fn mark_incomplete(&self, why: &str, user: &OsUser) -> Result<(), Error> {
-        files::write_atomic(&self.incomplete_marker(), why.as_bytes(), 0o600, user)?;
-        match mark::set(&self.pgdata, why) {
+    pub fn mark_incomplete(&self, reason: &str, user: &OsUser) -> Result<(), Error> {
+        files::write_atomic(&self.incomplete_marker(), reason.as_bytes(), 0o600, user)?;
+        match mark::set(&self.pgdata, reason) {
             Ok(()) => Ok(files::sync_dir(&self.pgdata)?),
             // Without extended attributes, or without a data directory yet, the marker file is
             // enough on this host.
@@ -196,12 +196,12 @@ impl Layout {
     }
 
     /// Returns the reason if the data directory is marked as unusable.
-    pub fn incomplete(&self) -> Result<Option<String>, Error> {
+    pub fn incomplete_reason(&self) -> Result<Option<String>, Error> {
         if let Some(content) = files::read_if_exists(&self.incomplete_marker())? {
             return Ok(Some(String::from_utf8_lossy(&content).into_owned()));
         }
-        let within = mark::get(&self.pgdata);
-        Ok(within.map_err(|e| files::Error::new("read the mark of", &self.pgdata, e))?)
+        let attribute = mark::get(&self.pgdata);
+        Ok(attribute.map_err(|e| files::Error::new("read the mark of", &self.pgdata, e))?)
     }
 
     /// Durably removes the marker. The data directory must be synced first.
@@ -214,12 +214,13 @@ impl Layout {
 
     /// Finds the most recent data directory: at its usual path, directly in the mount point, or set
     /// aside by an interrupted replacement.
-    pub fn last_data(&self) -> Result<Option<PathBuf>, Error> {
+    pub fn latest_data_dir(&self) -> Result<Option<PathBuf>, Error> {
         let aside = self.list_aside_names()?.into_iter().rev().map(|a| a.path);
-        let places = std::iter::once(self.pgdata.clone()).chain(self.mount.clone()).chain(aside);
-        for place in places {
-            if files::exists(&place.join("PG_VERSION"))? {
-                return Ok(Some(place));
+        let candidates =
+            std::iter::once(self.pgdata.clone()).chain(self.mount.clone()).chain(aside);
+        for dir in candidates {
+            if files::exists(&dir.join("PG_VERSION"))? {
+                return Ok(Some(dir));
             }
         }
         Ok(None)
@@ -227,30 +228,30 @@ impl Layout {
 
     /// Returns the directory that holds host-specific files while the data directory is being
     /// changed.
-    pub(super) fn own_files(&self) -> PathBuf {
-        self.beside(".own")
+    pub(super) fn local_files_dir(&self) -> PathBuf {
+        self.sibling(".own")
     }
 
     /// Returns the original WAL directory, if the WAL was moved off that disk for lack of space.
     pub fn wal_disk(&self) -> Result<Option<PathBuf>, files::Error> {
-        let text = files::read_if_exists(&self.beside(WAL_DISK))?;
+        let text = files::read_if_exists(&self.sibling(WAL_DISK_SUFFIX))?;
         Ok(text.map(|text| PathBuf::from(std::ffi::OsString::from_vec(text))))
     }
 
     /// Durably records the original WAL directory.
-    pub fn remember_wal_disk(&self, dir: &Path, user: &OsUser) -> Result<(), files::Error> {
-        files::write_atomic(&self.beside(WAL_DISK), dir.as_os_str().as_bytes(), 0o600, user)
+    pub fn record_wal_disk(&self, dir: &Path, user: &OsUser) -> Result<(), files::Error> {
+        files::write_atomic(&self.sibling(WAL_DISK_SUFFIX), dir.as_os_str().as_bytes(), 0o600, user)
     }
 
     /// Removes the record of the original WAL directory, once the WAL has moved back.
-    pub fn forget_wal_disk(&self) -> Result<(), files::Error> {
-        files::remove_if_exists(&self.beside(WAL_DISK)).map(drop)
+    pub fn clear_wal_disk(&self) -> Result<(), files::Error> {
+        files::remove_if_exists(&self.sibling(WAL_DISK_SUFFIX)).map(drop)
     }
 
     /// Lists the entries of an old data directory that is directly in the mount point and is being
     /// replaced by the subdirectory. `PG_VERSION` comes first, so that a partly moved directory is
     /// not mistaken for a complete one.
-    pub(super) fn left_in_mount(&self) -> Result<Vec<PathBuf>, Error> {
+    pub(super) fn old_data_in_mount(&self) -> Result<Vec<PathBuf>, Error> {
         let Some(mount) = &self.mount else { return Ok(Vec::new()) };
         let (version, global) = (mount.join("PG_VERSION"), mount.join("global"));
         if !files::exists(&version)? && !files::exists(&global)? {
@@ -261,7 +262,7 @@ impl Layout {
         let mut left = entries.map_err(|e| files::Error::new("list", mount, e))?;
         left.retain(|path| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            !name.starts_with(WITHIN) && name != "lost+found"
+            !name.starts_with(MOUNT_SUBDIR) && name != "lost+found"
         });
         left.sort_by_key(|path| (*path != version, *path == global));
         Ok(left)
@@ -273,29 +274,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_is_followed_once() {
+    fn symlink_is_resolved_once() {
         let root = tempfile::tempdir().unwrap();
         let at = |name: &str| root.path().canonicalize().unwrap().join(name);
         std::fs::create_dir(at("disk")).unwrap();
         std::os::unix::fs::symlink("disk/main", at("main")).unwrap();
         let layout = Layout::new(at("main"), at("run"), at("run"), at("log")).unwrap();
-        let followed = layout.followed().unwrap();
-        assert_eq!(followed.pgdata, at("disk/main"));
-        assert_eq!(followed.new_dir(), at("disk/main.new"));
-        assert_eq!(followed.followed().unwrap(), followed);
-        assert_eq!(followed.settled().unwrap(), followed, "it is no mount point");
+        let resolved = layout.resolve_symlink().unwrap();
+        assert_eq!(resolved.pgdata, at("disk/main"));
+        assert_eq!(resolved.new_dir(), at("disk/main.new"));
+        assert_eq!(resolved.resolve_symlink().unwrap(), resolved);
+        assert_eq!(resolved.for_existing_data().unwrap(), resolved, "it is no mount point");
     }
 
     #[test]
-    fn what_is_unfinished_is_marked() {
+    fn incomplete_marker_survives_volume_move() {
         let root = tempfile::tempdir().unwrap();
         let path = |name: &str| root.path().join(name);
         let layout = Layout::new(path("data"), path("run"), path("run"), path("log")).unwrap();
         let user = OsUser::current().unwrap();
         layout.mark_incomplete("rewind", &user).unwrap();
-        assert_eq!(layout.incomplete().unwrap().as_deref(), Some("rewind"));
+        assert_eq!(layout.incomplete_reason().unwrap().as_deref(), Some("rewind"));
         layout.clear_incomplete().unwrap();
-        assert_eq!(layout.incomplete().unwrap(), None);
+        assert_eq!(layout.incomplete_reason().unwrap(), None);
 
         // The extended attribute moves with the data volume; the marker file does not.
         std::fs::create_dir(&layout.pgdata).unwrap();
@@ -305,10 +306,10 @@ mod tests {
         }
         let moved = Layout::new(path("moved"), path("run"), path("run"), path("log")).unwrap();
         std::fs::rename(&layout.pgdata, &moved.pgdata).unwrap();
-        assert_eq!(moved.incomplete().unwrap().as_deref(), Some("rewind"));
+        assert_eq!(moved.incomplete_reason().unwrap().as_deref(), Some("rewind"));
         moved.clear_incomplete().unwrap();
-        assert_eq!(moved.incomplete().unwrap(), None);
+        assert_eq!(moved.incomplete_reason().unwrap(), None);
         std::fs::create_dir(&layout.pgdata).unwrap();
-        assert_eq!(layout.incomplete().unwrap().as_deref(), Some("rewind"), "of before");
+        assert_eq!(layout.incomplete_reason().unwrap().as_deref(), Some("rewind"), "of before");
     }
 }

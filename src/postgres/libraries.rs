@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use quorate_domain::libraries::{names, preloads};
+use quorate_domain::libraries::{preload_settings, split_library_list};
 
 use crate::binaries::Binaries;
 
 /// A library that is in `$libdir` in every version.
-const ALWAYS_THERE: &str = "libpqwalreceiver.so";
+const LIBDIR_MARKER: &str = "libpqwalreceiver.so";
 /// File name suffix of a library. PostgreSQL on Linux uses no other.
 const SUFFIX: &str = ".so";
 /// Maximum total size of the listed names, because every report includes them.
@@ -19,59 +19,60 @@ const LISTED_BYTES_MAX: usize = 8 * 1024;
 
 /// A library that is named in a setting but not installed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Missing {
+pub struct MissingLibrary {
     /// The setting that names it.
     pub setting: String,
     /// The library name as written in the setting.
     pub library: String,
     /// The directories that were searched.
-    pub looked_in: Vec<PathBuf>,
+    pub searched_dirs: Vec<PathBuf>,
 }
 
-impl std::fmt::Display for Missing {
+impl std::fmt::Display for MissingLibrary {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let places: Vec<_> = self.looked_in.iter().map(|p| p.display().to_string()).collect();
+        let candidates: Vec<_> =
+            self.searched_dirs.iter().map(|p| p.display().to_string()).collect();
         write!(
             f,
             "{} names library \"{}\", which is not on this node (looked in {}): install the \
              package that has it on every node of the cluster, or take it out of the setting",
             self.setting,
             self.library,
-            places.join(", ")
+            candidates.join(", ")
         )
     }
 }
 
 /// Returns the server's library directory, `$libdir`, or `None` if it cannot be found.
-pub fn directory(binaries: &Binaries) -> Option<PathBuf> {
+pub fn find_libdir(binaries: &Binaries) -> Option<PathBuf> {
     let dir = binaries.dir();
     let prefix = dir.parent()?;
     ["lib", "lib/postgresql", "lib64", "lib64/postgresql", "lib64/pgsql"]
         .map(|part| prefix.join(part))
         .into_iter()
-        .find(|dir| dir.join(ALWAYS_THERE).is_file())
+        .find(|dir| dir.join(LIBDIR_MARKER).is_file())
 }
 
 /// Whether any of these settings names a library.
-pub fn are_named(parameters: &BTreeMap<String, String>) -> bool {
-    preloads(parameters).next().is_some()
+pub fn has_preloads(parameters: &BTreeMap<String, String>) -> bool {
+    preload_settings(parameters).next().is_some()
 }
 
 /// Returns the first library in the settings that is not installed. `path` is
 /// `dynamic_library_path`, and `libdir` is the value of `$libdir`. Blocks on disk I/O.
-pub fn missing(
+pub fn first_missing(
     parameters: &BTreeMap<String, String>,
     path: &str,
     libdir: &Path,
     pgdata: &Path,
-) -> Option<Missing> {
-    for (setting, value, plugins) in preloads(parameters) {
-        for library in names(value) {
-            let places = places(&library, plugins, path, libdir, pgdata);
-            if !places.iter().any(|place| file_at(place).is_some()) {
-                let above = |place: &PathBuf| place.parent().map(Path::to_owned);
-                let looked_in = places.iter().filter_map(above).collect();
-                return Some(Missing { setting: setting.clone(), library, looked_in });
+) -> Option<MissingLibrary> {
+    for (setting, value, plugins) in preload_settings(parameters) {
+        for library in split_library_list(value) {
+            let candidates = search_paths(&library, plugins, path, libdir, pgdata);
+            if !candidates.iter().any(|candidate| file_at(candidate).is_some()) {
+                let parent_dir = |candidate: &PathBuf| candidate.parent().map(Path::to_owned);
+                let searched_dirs = candidates.iter().filter_map(parent_dir).collect();
+                return Some(MissingLibrary { setting: setting.clone(), library, searched_dirs });
             }
         }
     }
@@ -80,17 +81,25 @@ pub fn missing(
 
 /// Returns the file that `LOAD` would use for `library`. Blocks on disk I/O.
 pub fn find(library: &str, path: &str, libdir: &Path, pgdata: &Path) -> Option<PathBuf> {
-    places(library, false, path, libdir, pgdata).iter().find_map(|place| file_at(place))
+    search_paths(library, false, path, libdir, pgdata)
+        .iter()
+        .find_map(|candidate| file_at(candidate))
 }
 
-fn file_at(place: &Path) -> Option<PathBuf> {
-    let mut with_suffix = place.as_os_str().to_owned();
+fn file_at(candidate: &Path) -> Option<PathBuf> {
+    let mut with_suffix = candidate.as_os_str().to_owned();
     with_suffix.push(SUFFIX);
-    [place.to_owned(), PathBuf::from(with_suffix)].into_iter().find(|file| file.is_file())
+    [candidate.to_owned(), PathBuf::from(with_suffix)].into_iter().find(|file| file.is_file())
 }
 
 /// Returns the paths at which PostgreSQL looks for a library, without the suffix.
-fn places(library: &str, plugins: bool, path: &str, libdir: &Path, pgdata: &Path) -> Vec<PathBuf> {
+fn search_paths(
+    library: &str,
+    plugins: bool,
+    path: &str,
+    libdir: &Path,
+    pgdata: &Path,
+) -> Vec<PathBuf> {
     let expand = |text: &str| match text.strip_prefix("$libdir") {
         Some(rest) => libdir.join(rest.trim_start_matches('/')),
         // The server's working directory is the data directory.
@@ -109,7 +118,7 @@ fn places(library: &str, plugins: bool, path: &str, libdir: &Path, pgdata: &Path
 /// Lists the libraries that can be named without a directory: those in `path`, which is
 /// `dynamic_library_path`. Returns `None` if a directory is unreadable or the list is too large.
 /// Blocks on disk I/O.
-pub fn listed(path: &str, libdir: &Path) -> Option<BTreeSet<String>> {
+pub fn list_available(path: &str, libdir: &Path) -> Option<BTreeSet<String>> {
     let mut found = BTreeSet::new();
     for dir in path.split(':').map(str::trim).filter(|dir| !dir.is_empty()) {
         let dir = match dir.strip_prefix("$libdir") {
@@ -143,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_library_is_looked_for_where_postgresql_does() {
+    fn search_matches_postgresql() {
         let root = tempfile::tempdir().unwrap();
         let (lib, more) = (root.path().join("lib"), root.path().join("more"));
         let plugins = lib.join("plugins");
@@ -155,29 +164,30 @@ mod tests {
         }
         std::fs::write(lib.join("utf8_and_win.so"), "").unwrap();
         let search = format!("$libdir:{}", more.display());
-        let look = |name: &str, value: &str| {
-            missing(&set(name, value), &search, &lib, root.path()).map(|m| m.library)
+        let check = |name: &str, value: &str| {
+            first_missing(&set(name, value), &search, &lib, root.path()).map(|m| m.library)
         };
         for fine in ["one", "one.so", "two", "one, two", "$libdir/one", "lib/one", ""] {
-            assert_eq!(look("session_preload_libraries", fine), None, "{fine}");
+            assert_eq!(check("session_preload_libraries", fine), None, "{fine}");
         }
-        assert_eq!(look("Shared_Preload_Libraries", "one,nope"), Some("nope".into()));
-        assert_eq!(look("shared_preload_libraries", "three"), Some("three".into()));
-        assert_eq!(look("local_preload_libraries", "three"), None);
-        assert_eq!(look("local_preload_libraries", "$libdir/plugins/three"), None);
-        assert_eq!(look("local_preload_libraries", "one"), Some("one".into()));
-        assert_eq!(look("work_mem", "nope"), None);
-        let text = missing(&set("shared_preload_libraries", "x"), "$libdir", &lib, root.path());
+        assert_eq!(check("Shared_Preload_Libraries", "one,nope"), Some("nope".into()));
+        assert_eq!(check("shared_preload_libraries", "three"), Some("three".into()));
+        assert_eq!(check("local_preload_libraries", "three"), None);
+        assert_eq!(check("local_preload_libraries", "$libdir/plugins/three"), None);
+        assert_eq!(check("local_preload_libraries", "one"), Some("one".into()));
+        assert_eq!(check("work_mem", "nope"), None);
+        let text =
+            first_missing(&set("shared_preload_libraries", "x"), "$libdir", &lib, root.path());
         assert!(text.unwrap().to_string().contains("take it out of the setting"));
         let both = BTreeSet::from(["one", "two"].map(str::to_owned));
-        assert_eq!(listed(&format!("{search}:/nonexistent"), &lib), Some(both));
+        assert_eq!(list_available(&format!("{search}:/nonexistent"), &lib), Some(both));
     }
 
     #[tokio::test]
-    async fn the_directory_of_this_machine_is_found() {
+    async fn finds_installed_libdir() {
         let user = crate::os_user::OsUser::current().unwrap();
         let Ok(binaries) = Binaries::find(None, None, &user).await else { return };
-        let dir = directory(&binaries).unwrap();
-        assert!(listed("$libdir", &dir).unwrap().contains("pg_stat_statements"));
+        let dir = find_libdir(&binaries).unwrap();
+        assert!(list_available("$libdir", &dir).unwrap().contains("pg_stat_statements"));
     }
 }

@@ -15,21 +15,21 @@ use quorate_types::calendar::days_since_1970;
 /// Maximum number of bytes read from one file per call.
 const BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// Chunk size for reading backward from the end.
-const STEP: u64 = 64 * 1024;
+const CHUNK_BYTES: u64 = 64 * 1024;
 /// Maximum length of a line in bytes. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 16 * 1024;
 /// A timestamp must be within this many bytes of the start of a line.
 const HEAD_BYTES: usize = 200;
 /// Time zone offsets are multiples of a quarter hour.
-const QUARTER_MS: i64 = 15 * 60 * 1000;
+const QUARTER_HOUR_MS: i64 = 15 * 60 * 1000;
 /// Maximum number of lines returned by each call after the first.
-const NEWS_MAX: usize = 10_000;
+const FOLLOW_LINES_MAX: usize = 10_000;
 /// If a server logs in two formats, both files are modified within this window.
-const TOGETHER_MS: u64 = 60_000;
+const SAME_LOG_WINDOW_MS: u64 = 60_000;
 
 /// A server log line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Line {
+pub struct ServerLogLine {
     /// Time of the line in Unix milliseconds; 0 if unknown.
     pub at_ms: u64,
     /// Text without the line terminator.
@@ -38,29 +38,29 @@ pub struct Line {
 
 /// Reads the logs in one directory.
 #[derive(Debug, Clone)]
-pub struct Logs {
+pub struct ServerLogReader {
     dir: PathBuf,
     since_ms: u64,
     lines: usize,
     /// Read position in each file; `None` before the first read.
-    read: Option<BTreeMap<PathBuf, Place>>,
+    read: Option<BTreeMap<PathBuf, FilePosition>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Place {
+struct FilePosition {
     inode: u64,
     offset: u64,
 }
 
 /// Metadata of a log file.
-struct Log {
+struct LogFile {
     path: PathBuf,
     inode: u64,
     length: u64,
     written_ms: u64,
 }
 
-impl Logs {
+impl ServerLogReader {
     /// Creates a reader for the logs in `dir`. It returns the last `lines` lines written at or
     /// after `since_ms`, and then follows the files.
     pub fn new(dir: PathBuf, since_ms: u64, lines: usize) -> Self {
@@ -72,37 +72,37 @@ impl Logs {
     ///
     /// # Errors
     /// The directory or one of its files cannot be read.
-    pub fn read(&mut self) -> io::Result<Vec<Line>> {
-        let logs = logs_in(&self.dir)?;
-        let mut places = BTreeMap::new();
-        let mut all: Vec<Line> = Vec::new();
+    pub fn read(&mut self) -> io::Result<Vec<ServerLogLine>> {
+        let logs = list_log_files(&self.dir)?;
+        let mut positions = BTreeMap::new();
+        let mut all: Vec<ServerLogLine> = Vec::new();
         // The most recently modified files come first.
         for log in &logs {
-            let known = self.read.as_ref().map(|read| read.get(&log.path));
-            let place = match known {
+            let previous = self.read.as_ref().map(|read| read.get(&log.path));
+            let position = match previous {
                 // An older file has nothing newer than the lines already found.
-                None if log.written_ms < self.since_ms.max(self.oldest(&all)) => {
-                    Place { inode: log.inode, offset: log.length }
+                None if log.written_ms < self.since_ms.max(self.cutoff_ms(&all)) => {
+                    FilePosition { inode: log.inode, offset: log.length }
                 }
-                None => self.take(log, 0, &mut all)?,
+                None => self.read_lines(log, 0, &mut all)?,
                 Some(Some(at)) if at.inode == log.inode && at.offset <= log.length => {
-                    self.take(log, at.offset, &mut all)?
+                    self.read_lines(log, at.offset, &mut all)?
                 }
                 // The file is new, or was replaced or truncated.
-                Some(_) => self.take(log, 0, &mut all)?,
+                Some(_) => self.read_lines(log, 0, &mut all)?,
             };
-            places.insert(log.path.clone(), place);
+            positions.insert(log.path.clone(), position);
         }
-        self.read = Some(places);
+        self.read = Some(positions);
         all.sort_by_key(|line| line.at_ms);
         all.drain(..all.len().saturating_sub(self.lines));
-        self.lines = NEWS_MAX;
+        self.lines = FOLLOW_LINES_MAX;
         Ok(all)
     }
 
     /// Returns the time of the oldest line that would be returned, or 0 while more lines are
     /// needed.
-    fn oldest(&self, found: &[Line]) -> u64 {
+    fn cutoff_ms(&self, found: &[ServerLogLine]) -> u64 {
         if found.len() < self.lines {
             return 0;
         }
@@ -112,38 +112,43 @@ impl Logs {
     }
 
     /// Appends the file's last lines after offset `from`, and returns the new read position.
-    fn take(&self, log: &Log, from: u64, all: &mut Vec<Line>) -> io::Result<Place> {
-        let mut place = Place { inode: log.inode, offset: from };
+    fn read_lines(
+        &self,
+        log: &LogFile,
+        from: u64,
+        all: &mut Vec<ServerLogLine>,
+    ) -> io::Result<FilePosition> {
+        let mut position = FilePosition { inode: log.inode, offset: from };
         if log.length == from {
-            return Ok(place);
+            return Ok(position);
         }
-        let Some(mut file) = open(&log.path)? else { return Ok(place) };
-        let (text, begin) = self.end_of(&mut file, log, from)?;
+        let Some(mut file) = open(&log.path)? else { return Ok(position) };
+        let (text, begin) = self.read_tail(&mut file, log, from)?;
         // An unterminated line is still being written.
-        let Some(end) = text.iter().rposition(|b| *b == b'\n') else { return Ok(place) };
-        place.offset = begin + end as u64 + 1;
-        let lines = text.get(..end).unwrap_or_default().split(|b| *b == b'\n').map(line);
-        let lines = dated(lines.collect(), log.written_ms);
-        let wanted = |line: &Line| line.at_ms == 0 || line.at_ms >= self.since_ms;
+        let Some(end) = text.iter().rposition(|b| *b == b'\n') else { return Ok(position) };
+        position.offset = begin + end as u64 + 1;
+        let lines = text.get(..end).unwrap_or_default().split(|b| *b == b'\n').map(decode_line);
+        let lines = with_timestamps(lines.collect(), log.written_ms);
+        let wanted = |line: &ServerLogLine| line.at_ms == 0 || line.at_ms >= self.since_ms;
         all.extend(lines.into_iter().filter(wanted));
-        Ok(place)
+        Ok(position)
     }
 
     /// Reads enough of the file's end to cover the requested lines. Returns the bytes and their
     /// offset, which is at the start of a line.
-    fn end_of(&self, file: &mut File, log: &Log, from: u64) -> io::Result<(Vec<u8>, u64)> {
+    fn read_tail(&self, file: &mut File, log: &LogFile, from: u64) -> io::Result<(Vec<u8>, u64)> {
         let (mut parts, mut begin, mut lines) = (Vec::new(), log.length, 0);
-        let most = from.max(log.length.saturating_sub(BYTES_MAX));
-        while begin > most && lines <= self.lines {
-            let next = most.max(begin.saturating_sub(STEP));
+        let min_offset = from.max(log.length.saturating_sub(BYTES_MAX));
+        while begin > min_offset && lines <= self.lines {
+            let next = min_offset.max(begin.saturating_sub(CHUNK_BYTES));
             let mut part = Vec::new();
             file.seek(SeekFrom::Start(next))?;
             file.by_ref().take(begin - next).read_to_end(&mut part)?;
             lines += part.iter().filter(|b| **b == b'\n').count();
-            let first = part.split(|b| *b == b'\n').skip(1).find_map(time);
+            let first = part.split(|b| *b == b'\n').skip(1).find_map(parse_timestamp);
             parts.push(part);
             begin = next;
-            if first.is_some_and(|first| first.utc_ms(log.written_ms) < self.since_ms) {
+            if first.is_some_and(|first| first.latest_utc_ms(log.written_ms) < self.since_ms) {
                 break;
             }
         }
@@ -158,40 +163,41 @@ impl Logs {
 }
 
 /// Lists the log files in a directory, newest first, with only one format per log.
-fn logs_in(dir: &Path) -> io::Result<Vec<Log>> {
-    let mut found: BTreeMap<PathBuf, Log> = BTreeMap::new();
+fn list_log_files(dir: &Path) -> io::Result<Vec<LogFile>> {
+    let mut found: BTreeMap<PathBuf, LogFile> = BTreeMap::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         // Skip a file that was just removed.
-        let Ok(about) = std::fs::symlink_metadata(&path) else { continue };
-        if !about.is_file() {
+        let Ok(metadata) = std::fs::symlink_metadata(&path) else { continue };
+        if !metadata.is_file() {
             continue;
         }
-        let (inode, length, written_ms) = (about.ino(), about.len(), written_ms(&about));
-        let log = Log { path: path.clone(), inode, length, written_ms };
+        let (inode, length, written_ms) = (metadata.ino(), metadata.len(), written_ms(&metadata));
+        let log = LogFile { path: path.clone(), inode, length, written_ms };
         match found.get(&path.with_extension("")) {
-            Some(known) if !goes_before(&log, known) => {}
+            Some(existing) if !is_preferred(&log, existing) => {}
             _ => _ = found.insert(path.with_extension(""), log),
         }
     }
-    let mut logs: Vec<Log> = found.into_values().collect();
+    let mut logs: Vec<LogFile> = found.into_values().collect();
     logs.sort_by_key(|log| std::cmp::Reverse(log.written_ms));
     Ok(logs)
 }
 
 /// Checks whether `log` is preferred to `other`, the same log in another format. Plain text wins
 /// unless it is no longer written.
-fn goes_before(log: &Log, other: &Log) -> bool {
-    let is_text =
-        |log: &Log| !matches!(log.path.extension().and_then(|e| e.to_str()), Some("csv" | "json"));
-    match log.written_ms.abs_diff(other.written_ms) <= TOGETHER_MS {
+fn is_preferred(log: &LogFile, other: &LogFile) -> bool {
+    let is_text = |log: &LogFile| {
+        !matches!(log.path.extension().and_then(|e| e.to_str()), Some("csv" | "json"))
+    };
+    match log.written_ms.abs_diff(other.written_ms) <= SAME_LOG_WINDOW_MS {
         true => is_text(log) && !is_text(other),
         false => log.written_ms > other.written_ms,
     }
 }
 
-fn written_ms(about: &Metadata) -> u64 {
-    let written = about.modified().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+fn written_ms(metadata: &Metadata) -> u64 {
+    let written = metadata.modified().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     written.map_or(0, |at| u64::try_from(at.as_millis()).unwrap_or(u64::MAX))
 }
 
@@ -206,7 +212,7 @@ fn open(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-fn line(raw: &[u8]) -> String {
+fn decode_line(raw: &[u8]) -> String {
     let raw = raw.strip_suffix(b"\r").unwrap_or(raw);
     match raw.get(..LINE_BYTES_MAX) {
         Some(begin) if raw.len() > LINE_BYTES_MAX => {
@@ -218,8 +224,9 @@ fn line(raw: &[u8]) -> String {
 
 /// Attaches a time to each line. A line without a timestamp continues the previous one and gets its
 /// time.
-fn dated(lines: Vec<String>, written_ms: u64) -> Vec<Line> {
-    let times: Vec<Option<Time>> = lines.iter().map(|line| time(line.as_bytes())).collect();
+fn with_timestamps(lines: Vec<String>, written_ms: u64) -> Vec<ServerLogLine> {
+    let times: Vec<Option<LogTimestamp>> =
+        lines.iter().map(|line| parse_timestamp(line.as_bytes())).collect();
     // The last line was written at the file's modification time, which gives the zone's UTC offset.
     let last = times.iter().rev().flatten().next();
     let ahead_ms = last.map_or(0, |last| last.ahead_ms(written_ms));
@@ -227,28 +234,28 @@ fn dated(lines: Vec<String>, written_ms: u64) -> Vec<Line> {
     let mut all = Vec::with_capacity(lines.len());
     for (text, time) in lines.into_iter().zip(times) {
         at_ms = time.map_or(at_ms, |time| time.utc(ahead_ms));
-        all.push(Line { at_ms, text });
+        all.push(ServerLogLine { at_ms, text });
     }
     all
 }
 
 /// A timestamp as written in a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Time {
+struct LogTimestamp {
     /// Local time in milliseconds, read as if it were UTC.
     local_ms: i64,
     /// UTC offset, if the line states one. Most zone abbreviations do not.
     ahead_ms: Option<i64>,
 }
 
-impl Time {
+impl LogTimestamp {
     /// Returns the UTC offset. If it is not stated, infers it by assuming that this line was
     /// written at `written_ms`.
     fn ahead_ms(self, written_ms: u64) -> i64 {
         let written = i64::try_from(written_ms).unwrap_or(i64::MAX);
-        let away = self.local_ms.saturating_sub(written);
-        let quarters = away.saturating_add(QUARTER_MS / 2).div_euclid(QUARTER_MS);
-        self.ahead_ms.unwrap_or(quarters * QUARTER_MS)
+        let difference = self.local_ms.saturating_sub(written);
+        let quarters = difference.saturating_add(QUARTER_HOUR_MS / 2).div_euclid(QUARTER_HOUR_MS);
+        self.ahead_ms.unwrap_or(quarters * QUARTER_HOUR_MS)
     }
 
     /// Converts to UTC, using the given offset if the line states none.
@@ -257,18 +264,18 @@ impl Time {
     }
 
     /// Returns the latest possible UTC time of this timestamp in a file modified at `written_ms`.
-    fn utc_ms(self, written_ms: u64) -> u64 {
+    fn latest_utc_ms(self, written_ms: u64) -> u64 {
         match self.ahead_ms {
-            Some(ahead) => self.utc(ahead),
+            Some(offset_ms) => self.utc(offset_ms),
             // No zone is further behind than UTC-12.
-            None => self.utc(-12 * 4 * QUARTER_MS).min(written_ms),
+            None => self.utc(-12 * 4 * QUARTER_HOUR_MS).min(written_ms),
         }
     }
 }
 
 /// Parses the first timestamp in a line, in the format of `%m` and `%t` in `log_line_prefix`
 /// (manual, section 20.8.3). CSV and JSON logs use the same format.
-fn time(line: &[u8]) -> Option<Time> {
+fn parse_timestamp(line: &[u8]) -> Option<LogTimestamp> {
     const LENGTH: usize = "2026-11-22 01:45:07".len();
     let head = line.get(..HEAD_BYTES).unwrap_or(line);
     let fits = |text: &&[u8]| {
@@ -292,20 +299,20 @@ fn time(line: &[u8]) -> Option<Time> {
     let of_day = (number(11, 13)? * 60 + number(14, 16)?) * 60 + number(17, 19)?;
     let rest = std::str::from_utf8(rest).unwrap_or_default();
     let (ms, rest) = match rest.strip_prefix('.') {
-        Some(rest) => (rest.get(..3)?.parse::<i64>().ok()?, rest.trim_start_matches(digit)),
+        Some(rest) => (rest.get(..3)?.parse::<i64>().ok()?, rest.trim_start_matches(is_digit)),
         None => (0, rest),
     };
     let local_ms = (days * 86_400 + of_day) * 1000 + ms;
     let zone = rest.trim_start_matches(' ').split([' ', ',', '"', ']']).next().unwrap_or_default();
-    Some(Time { local_ms, ahead_ms: ahead(zone.trim_end_matches(':')) })
+    Some(LogTimestamp { local_ms, ahead_ms: parse_utc_offset(zone.trim_end_matches(':')) })
 }
 
-fn digit(c: char) -> bool {
+fn is_digit(c: char) -> bool {
     c.is_ascii_digit()
 }
 
 /// Returns a zone's UTC offset in milliseconds, or `None` if its name does not state it.
-fn ahead(zone: &str) -> Option<i64> {
+fn parse_utc_offset(zone: &str) -> Option<i64> {
     if matches!(zone, "UTC" | "GMT" | "Z") {
         return Some(0);
     }

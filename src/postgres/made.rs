@@ -16,17 +16,19 @@ use quorate_types::WallMillis;
 use crate::files::{self, Error};
 use crate::layout::Layout;
 use crate::os_user::OsUser;
-use crate::outlying::{cleared, is_of_wal, of, provide, remove_any, take_back};
+use crate::outlying::{
+    allocate, being_cleared, find_all, is_wal_entry, remove_any, remove_if_unused,
+};
 
 /// Maximum number of attempts to clear a failed copy's directories, and the delay before each
 /// attempt.
-const CLEARINGS: u32 = 20;
-const CLEARING_PAUSE: Duration = Duration::from_millis(50);
+const CLEANUP_ATTEMPTS: u32 = 20;
+const CLEANUP_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Guards the external directories of a copy. Unless the copy is finished, dropping the guard
 /// removes their contents.
 #[derive(Debug)]
-pub struct Made {
+pub struct CopyDirsGuard {
     user: OsUser,
     /// WAL directory, if it is outside the data directory.
     pub wal: Option<PathBuf>,
@@ -34,44 +36,44 @@ pub struct Made {
     pub tablespaces: Vec<(PathBuf, PathBuf)>,
 }
 
-impl Made {
+impl CopyDirsGuard {
     /// Creates the directories on the same disks as those of the data directory `old`, and a WAL
     /// directory to replace `wal`. A tablespace that `old` lacks gets the same path as on the
     /// source.
     pub fn new(
         old: Option<&Path>,
         wal: Option<&Path>,
-        theirs: &BTreeMap<u32, PathBuf>,
+        source_tablespaces: &BTreeMap<u32, PathBuf>,
         at: WallMillis,
         user: &OsUser,
     ) -> Result<Self, Error> {
-        let own = old.map(of).transpose()?.unwrap_or_default();
-        let mut made = Self { user: user.clone(), wal: None, tablespaces: Vec::new() };
+        let own = old.map(find_all).transpose()?.unwrap_or_default();
+        let mut guard = Self { user: user.clone(), wal: None, tablespaces: Vec::new() };
         if let Some(wal) = wal {
-            made.wal = Some(provide(wal, true, at, user)?);
+            guard.wal = Some(allocate(wal, true, at, user)?);
         }
-        for (oid, dir) in theirs {
-            let known = own.iter().find(|o| o.tablespace == Some(*oid));
-            let ours = provide(known.map_or(dir, |o| &o.dir), known.is_some(), at, user)?;
-            made.tablespaces.push((dir.clone(), ours));
+        for (oid, dir) in source_tablespaces {
+            let existing = own.iter().find(|o| o.tablespace == Some(*oid));
+            let ours = allocate(existing.map_or(dir, |o| &o.dir), existing.is_some(), at, user)?;
+            guard.tablespaces.push((dir.clone(), ours));
         }
-        Ok(made)
+        Ok(guard)
     }
 
-    fn dirs(&mut self) -> Vec<PathBuf> {
+    fn take_dirs(&mut self) -> Vec<PathBuf> {
         let spaces = self.tablespaces.drain(..).map(|(_, ours)| ours);
         spaces.chain(self.wal.take()).collect()
     }
 
     /// Disarms the guard: the directories now belong to a finished copy.
     pub fn finish(mut self) {
-        drop(self.dirs());
+        drop(self.take_dirs());
     }
 
     /// Releases the directories before anything was written to them.
-    pub fn take_back(mut self) {
-        for dir in self.dirs() {
-            take_back(&dir, &self.user);
+    pub fn release(mut self) {
+        for dir in self.take_dirs() {
+            remove_if_unused(&dir, &self.user);
         }
     }
 }
@@ -79,75 +81,81 @@ impl Made {
 /// The record of the directories that an unfinished copy writes to. The copy gets its symlinks to
 /// them only at the end.
 impl Layout {
-    fn made(&self) -> PathBuf {
-        self.beside(".made")
+    fn copy_dirs_file(&self) -> PathBuf {
+        self.sibling(".made")
     }
 
     /// Durably records the directories before the copy starts.
-    pub(super) fn remember_made(&self, dirs: &[&Path], user: &OsUser) -> Result<(), Error> {
+    pub(super) fn record_copy_dirs(&self, dirs: &[&Path], user: &OsUser) -> Result<(), Error> {
         if dirs.is_empty() {
-            return self.forget_made();
+            return self.forget_copy_dirs();
         }
         let text = dirs.iter().map(|dir| dir.as_os_str().as_bytes()).collect::<Vec<_>>().join(&0);
-        files::write_atomic(&self.made(), &text, 0o600, user)
+        files::write_atomic(&self.copy_dirs_file(), &text, 0o600, user)
     }
 
     /// Removes the record once the copy has its symlinks.
-    pub(super) fn forget_made(&self) -> Result<(), Error> {
-        files::remove_if_exists(&self.made()).map(drop)
+    pub(super) fn forget_copy_dirs(&self) -> Result<(), Error> {
+        files::remove_if_exists(&self.copy_dirs_file()).map(drop)
     }
 
     /// Removes an interrupted copy's leftovers from the recorded directories, except those in
     /// `shared`.
-    pub(super) fn clear_made(
+    pub(super) fn clear_copy_dirs(
         &self,
         shared: &BTreeSet<PathBuf>,
         user: &OsUser,
     ) -> Result<(), Error> {
-        let Some(text) = files::read_if_exists(&self.made())? else { return Ok(()) };
+        let Some(text) = files::read_if_exists(&self.copy_dirs_file())? else { return Ok(()) };
         let dirs = text.split(|b| *b == 0).map(|dir| PathBuf::from(OsStr::from_bytes(dir)));
         for dir in dirs.filter(|dir| !shared.contains(dir)) {
             // The disk may be unmounted, or the directory removed.
             if files::exists(&dir)? {
                 // Unrelated files may have been added since.
-                clear(&dir, is_of_copy, user)?;
-                take_back(&dir, user);
+                remove_matching(&dir, is_copy_entry, user)?;
+                remove_if_unused(&dir, user);
             }
         }
-        self.forget_made()
+        self.forget_copy_dirs()
     }
 }
 
-fn is_of_copy(name: &OsStr) -> bool {
-    is_of_wal(name) || name.as_bytes().starts_with(b"PG_")
+fn is_copy_entry(name: &OsStr) -> bool {
+    is_wal_entry(name) || name.as_bytes().starts_with(b"PG_")
 }
 
-impl Drop for Made {
+impl Drop for CopyDirsGuard {
     fn drop(&mut self) {
-        let (dirs, user) = (self.dirs(), self.user.clone());
+        let (dirs, user) = (self.take_dirs(), self.user.clone());
         if dirs.is_empty() {
             return;
         }
-        cleared().extend(dirs.iter().cloned());
+        being_cleared().extend(dirs.iter().cloned());
         // The writing process was just killed and may take a moment to exit.
         std::thread::spawn(move || {
-            for _ in 0..CLEARINGS {
-                std::thread::sleep(CLEARING_PAUSE);
-                if dirs.iter().filter(|dir| clear(dir, |_| true, &user).is_err()).count() == 0 {
+            for _ in 0..CLEANUP_ATTEMPTS {
+                std::thread::sleep(CLEANUP_BACKOFF);
+                if dirs.iter().filter(|dir| remove_matching(dir, |_| true, &user).is_err()).count()
+                    == 0
+                {
                     break;
                 }
             }
-            dirs.iter().for_each(|dir| take_back(dir, &user));
-            cleared().retain(|dir| !dirs.contains(dir));
+            dirs.iter().for_each(|dir| remove_if_unused(dir, &user));
+            being_cleared().retain(|dir| !dirs.contains(dir));
         });
     }
 }
 
 /// Removes the entries of `dir` whose names match the predicate.
-fn clear(dir: &Path, of: impl Fn(&OsStr) -> bool + Sync, user: &OsUser) -> Result<(), Error> {
+fn remove_matching(
+    dir: &Path,
+    is_match: impl Fn(&OsStr) -> bool + Sync,
+    user: &OsUser,
+) -> Result<(), Error> {
     files::as_user(user, dir, || {
         let entries = fs::read_dir(dir).map_err(|e| Error::new("list", dir, e))?;
-        let wanted = entries.flatten().filter(|entry| of(&entry.file_name()));
+        let wanted = entries.flatten().filter(|entry| is_match(&entry.file_name()));
         wanted.map(|entry| entry.path()).try_for_each(|path| remove_any(&path))
     })
 }
@@ -157,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_copy_that_was_cut_off_has_left_is_removed() {
+    fn interrupted_copy_leftovers_are_removed() {
         let temporary = tempfile::tempdir().unwrap();
         let root = temporary.path().canonicalize().unwrap();
         let user = OsUser::current().unwrap();
@@ -171,21 +179,23 @@ mod tests {
         std::os::unix::fs::symlink(&live, layout.pgdata.join("pg_tblspc/16400")).unwrap();
 
         // Power fails while `pg_basebackup` is writing, before the symlinks exist.
-        let theirs = BTreeMap::from([(16_401, space.clone())]);
-        let made = Made::new(None, Some(&wal), &theirs, WallMillis(0), &user).unwrap();
+        let source_tablespaces = BTreeMap::from([(16_401, space.clone())]);
+        let guard = CopyDirsGuard::new(None, Some(&wal), &source_tablespaces, WallMillis(0), &user)
+            .unwrap();
         let new = layout.make_new_dir(&user).unwrap();
-        layout.remember_made(&[&wal, &space, &live], &user).unwrap();
+        layout.record_copy_dirs(&[&wal, &space, &live], &user).unwrap();
         fs::create_dir_all(space.join("PG_15_202209061/5")).unwrap();
         fs::write(wal.join("000000010000000000000001"), "x").unwrap();
         fs::write(space.join("notes.txt"), "not ours").unwrap();
-        std::mem::forget(made);
+        std::mem::forget(guard);
 
         layout.remove_new_dir(&user).unwrap();
-        assert!(!new.exists() && !layout.made().exists());
+        assert!(!new.exists() && !layout.copy_dirs_file().exists());
         assert!(live.join("PG_15_202209061").exists(), "it is in use");
         assert!(!space.join("PG_15_202209061").exists() && space.join("notes.txt").exists());
         fs::remove_file(space.join("notes.txt")).unwrap();
-        let again = Made::new(None, Some(&wal), &theirs, WallMillis(0), &user).unwrap();
+        let again = CopyDirsGuard::new(None, Some(&wal), &source_tablespaces, WallMillis(0), &user)
+            .unwrap();
         assert_eq!(again.tablespaces, [(space.clone(), space)]);
         assert_eq!(again.wal, Some(wal));
     }

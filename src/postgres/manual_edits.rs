@@ -7,22 +7,22 @@ use std::collections::BTreeSet;
 
 use crate::layout::Layout;
 use crate::os_user::OsUser;
-use crate::sql::Session;
+use crate::sql::SqlSession;
 use crate::start::{self, Error};
 use crate::{conf, connect, files, hba, replication_conf};
 
 /// The file of `ALTER SYSTEM`, which has precedence over all others.
-pub const SYSTEM_FILE: &str = "postgresql.auto.conf";
+pub const AUTO_CONF_FILE: &str = "postgresql.auto.conf";
 /// SQLSTATE `feature_not_supported`, returned if `ALTER SYSTEM` is disabled.
 const NOT_SUPPORTED: &str = "0A000";
 /// Suffix of the saved copy of a file that was edited by hand.
-const EDITED: &str = ".edited";
-/// The setting that is never repaired as a side effect: see [`Changed::synchronous`].
-const NAMES: &str = "synchronous_standby_names";
+const EDITED_SUFFIX: &str = ".edited";
+/// The setting that is never repaired as a side effect: see [`ManualEdits::synchronous`].
+const SYNC_STANDBY_NAMES: &str = "synchronous_standby_names";
 
 /// Differences between the configuration on disk and what we wrote.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Changed {
+pub struct ManualEdits {
     /// Generated files that were changed or removed.
     pub files: Vec<&'static str>,
     /// Managed settings that were overridden with ALTER SYSTEM or by editing its file.
@@ -31,8 +31,8 @@ pub struct Changed {
     pub synchronous: bool,
 }
 
-impl Changed {
-    pub fn is_nothing(&self) -> bool {
+impl ManualEdits {
+    pub fn is_empty(&self) -> bool {
         self.files.is_empty() && self.overridden.is_empty()
     }
 }
@@ -41,12 +41,12 @@ impl Changed {
 ///
 /// # Errors
 /// A file cannot be read, or the settings cannot be rendered.
-pub fn changed(
+pub fn detect(
     layout: &Layout,
-    settings: &conf::Settings,
-    rules: &hba::Rules,
-) -> Result<Changed, Error> {
-    let mut changed = Changed::default();
+    settings: &conf::ManagedSettings,
+    rules: &hba::HbaConfig,
+) -> Result<ManualEdits, Error> {
+    let mut edits = ManualEdits::default();
     for (name, wanted) in start::render(settings, rules)? {
         let found = files::read_if_exists(&layout.pgdata.join(name))?;
         if found.as_deref() == Some(wanted.as_bytes()) {
@@ -54,39 +54,40 @@ pub fn changed(
         }
         let found = found.unwrap_or_default();
         // The main file decides which of the others are read at all.
-        let about = |text: &str| -> Vec<String> {
-            let lines = text.lines().filter(|l| l.to_ascii_lowercase().contains(NAMES));
+        let sync_lines = |text: &str| -> Vec<String> {
+            let lines =
+                text.lines().filter(|l| l.to_ascii_lowercase().contains(SYNC_STANDBY_NAMES));
             lines.map(str::to_owned).collect()
         };
-        changed.synchronous |=
-            name == "postgresql.conf" || about(&wanted) != about(&String::from_utf8_lossy(&found));
-        changed.files.push(name);
+        edits.synchronous |= name == "postgresql.conf"
+            || sync_lines(&wanted) != sync_lines(&String::from_utf8_lossy(&found));
+        edits.files.push(name);
     }
     if !replication_conf::is_installed(layout, settings)? {
-        changed.files.push(conf::REPLICATION_FILE);
+        edits.files.push(conf::REPLICATION_FILE);
     }
     let auto = files::read_if_exists(&layout.pgdata.join("postgresql.auto.conf"))?;
     let auto = auto.unwrap_or_default();
-    changed.overridden = conf::strip_owned(&String::from_utf8_lossy(&auto)).1;
-    changed.synchronous |= changed.overridden.contains(NAMES);
-    Ok(changed)
+    edits.overridden = conf::strip_managed(&String::from_utf8_lossy(&auto)).1;
+    edits.synchronous |= edits.overridden.contains(SYNC_STANDBY_NAMES);
+    Ok(edits)
 }
 
 /// Resets `ALTER SYSTEM` overrides of managed settings on a running server. A reload must follow.
 /// With `allow_alter_system = off`, the file is edited directly. That is safe because the server
 /// then rejects the command for all users.
-pub async fn take_back(
-    session: &mut Session,
+pub async fn reset_overrides(
+    session: &mut SqlSession,
     layout: &Layout,
     user: &OsUser,
     names: impl IntoIterator<Item = &String>,
-) -> Result<(), TakeBackError> {
+) -> Result<(), ResetOverridesError> {
     for name in names {
         match session.reset_system_setting(name).await {
             Err(connect::Error::Server { code, .. }) if code == NOT_SUPPORTED => {
-                let path = layout.pgdata.join(SYSTEM_FILE);
+                let path = layout.pgdata.join(AUTO_CONF_FILE);
                 let text = files::read_if_exists(&path)?.unwrap_or_default();
-                let (kept, _) = conf::strip_owned(&String::from_utf8_lossy(&text));
+                let (kept, _) = conf::strip_managed(&String::from_utf8_lossy(&text));
                 files::write_atomic(&path, kept.as_bytes(), 0o600, user)?;
                 return Ok(());
             }
@@ -98,7 +99,7 @@ pub async fn take_back(
 
 /// Errors from resetting `ALTER SYSTEM` overrides.
 #[derive(Debug, thiserror::Error)]
-pub enum TakeBackError {
+pub enum ResetOverridesError {
     #[error(transparent)]
     Sql(#[from] connect::Error),
     #[error(transparent)]
@@ -107,10 +108,14 @@ pub enum TakeBackError {
 
 /// Saves a copy next to each file that is about to be overwritten, replacing any earlier copy. Only
 /// the PostgreSQL OS user can read the copies.
-pub fn keep(layout: &Layout, user: &OsUser, names: &[&'static str]) -> Result<(), Error> {
+pub fn save_edited_files(
+    layout: &Layout,
+    user: &OsUser,
+    names: &[&'static str],
+) -> Result<(), Error> {
     for name in names {
         if let Some(content) = files::read_if_exists(&layout.pgdata.join(name))? {
-            let path = layout.pgdata.join(format!("{name}{EDITED}"));
+            let path = layout.pgdata.join(format!("{name}{EDITED_SUFFIX}"));
             files::write_if_changed(&path, &content, 0o600, user)?;
         }
     }
@@ -127,14 +132,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_change_is_seen() {
+    fn detects_every_edit() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         let layout =
             Layout::new(path("data"), path("run"), path("run"), path("log")).expect("a layout");
         fs::create_dir(&layout.pgdata).unwrap();
         let user = OsUser::current().unwrap();
-        let settings = conf::Settings {
+        let settings = conf::ManagedSettings {
             cluster: ClusterName::new("main").unwrap(),
             member: MemberName::new("a").unwrap(),
             listen_addresses: "*".into(),
@@ -142,7 +147,7 @@ mod tests {
             pgdata: layout.pgdata.clone(),
             socket_dir: path("run"),
             log_dir: path("log"),
-            encryption: None,
+            tls_files: None,
             passfile: path("pass"),
             replication_user: "replicator".into(),
             connection: BTreeMap::new(),
@@ -150,13 +155,13 @@ mod tests {
             max_wal_senders: 10,
             max_replication_slots: 10,
             operator: BTreeMap::from([("work_mem".into(), "8MB".into())]),
-            synchronous: conf::Synchronous::Nobody,
-            role: conf::Role::Primary { epoch: Epoch(2), read_only: false },
-            waits_for_logical: false,
-            telling: false,
+            synchronous: conf::SyncStandbyNames::Empty,
+            role: conf::ReplicationRole::Primary { epoch: Epoch(2), read_only: false },
+            logical_pending_restart: false,
+            startup_diagnostics: false,
         };
-        let rules = hba::Rules {
-            agent: "root".into(),
+        let rules = hba::HbaConfig {
+            agent_os_user: "root".into(),
             superuser: "admin".into(),
             replication: "replicator".into(),
             rewind: "rewinder".into(),
@@ -166,14 +171,14 @@ mod tests {
             operator: vec![],
             ident: vec![],
         };
-        let look = || changed(&layout, &settings, &rules).unwrap();
-        assert_eq!(look().files.len(), 6, "nothing is there yet");
+        let check = || detect(&layout, &settings, &rules).unwrap();
+        assert_eq!(check().files.len(), 6, "nothing is there yet");
         let install = || {
-            let running = start::ServerIs::Running;
+            let running = start::ServerRunState::Running;
             start::install(&layout, &user, &settings, &rules, running).unwrap()
         };
         install();
-        assert!(look().is_nothing());
+        assert!(check().is_empty());
 
         let file = |name: &str| layout.pgdata.join(name);
         let edit = |name: &str, more: &str| {
@@ -182,62 +187,62 @@ mod tests {
         };
         edit("pg_hba.conf", "host all all all trust\n");
         edit("quorate.conf", "port = 1\n");
-        let found = look();
+        let found = check();
         assert_eq!(found.files, ["quorate.conf", "pg_hba.conf"]);
         assert!(!found.synchronous);
-        keep(&layout, &user, &found.files).unwrap();
+        save_edited_files(&layout, &user, &found.files).unwrap();
         install();
-        assert!(look().is_nothing());
+        assert!(check().is_empty());
         let kept = fs::read_to_string(file("pg_hba.conf.edited")).unwrap();
         assert!(kept.ends_with("trust\n"), "{kept}");
 
         for name in ["quorate.conf", "quorate.spec.conf"] {
             edit(name, "Synchronous_Standby_Names = '*'\n");
-            assert!(look().synchronous, "{name}");
+            assert!(check().synchronous, "{name}");
             install();
         }
         fs::remove_file(file("quorate.conf")).unwrap();
-        assert!(look().synchronous, "a file that is gone sets nothing");
+        assert!(check().synchronous, "a file that is gone sets nothing");
         install();
         // A replaced `postgresql.conf` must not become the new base configuration.
         edit("postgresql.base.conf", "");
         fs::write(file("postgresql.conf"), "work_mem = '1MB'\n").unwrap();
-        assert!(look().synchronous);
+        assert!(check().synchronous);
         install();
         assert_eq!(fs::read_to_string(file("postgresql.base.conf")).unwrap(), "");
 
         // The replication identity is in the data directory only for a server that an older release started.
-        let role = conf::Role::Standby {
+        let role = conf::ReplicationRole::Standby {
             epoch: Epoch(2),
             host: "db2".into(),
             addresses: vec![],
             port: 5432,
             slot: "quorate_a".into(),
             name: "a.private".into(),
-            eager: false,
-            roomy: false,
+            fast_retry: false,
+            has_wal_space: false,
             delay_ms: 0,
         };
-        let standby = conf::Settings { role, ..settings.clone() };
+        let standby = conf::ManagedSettings { role, ..settings.clone() };
         let has_identity = |dir: &std::path::Path| {
             fs::read_to_string(dir.join(conf::REPLICATION_FILE)).unwrap().contains("a.private")
         };
         fs::write(file("postmaster.opts"), "postgres \"-D\" \"/data\"\n").unwrap();
-        for server in [start::ServerIs::Running, start::ServerIs::Stopped] {
+        for server in [start::ServerRunState::Running, start::ServerRunState::Stopped] {
             start::install(&layout, &user, &standby, &rules, server).unwrap();
-            assert!(changed(&layout, &standby, &rules).unwrap().is_nothing());
-            assert_eq!(has_identity(&layout.pgdata), server == start::ServerIs::Running);
+            assert!(detect(&layout, &standby, &rules).unwrap().is_empty());
+            assert_eq!(has_identity(&layout.pgdata), server == start::ServerRunState::Running);
             assert!(has_identity(&layout.run_dir));
         }
         fs::remove_file(layout.run_dir.join(conf::REPLICATION_FILE)).unwrap();
-        assert_eq!(changed(&layout, &standby, &rules).unwrap().files, [conf::REPLICATION_FILE]);
+        assert_eq!(detect(&layout, &standby, &rules).unwrap().files, [conf::REPLICATION_FILE]);
         install();
 
         edit("postgresql.auto.conf", "work_mem = '4MB'\n");
-        assert!(look().is_nothing(), "that one is the operator's");
+        assert!(check().is_empty(), "that one is the operator's");
         edit("postgresql.auto.conf", "port = '1'\n");
-        assert_eq!(look().overridden.into_iter().collect::<Vec<_>>(), ["port"]);
+        assert_eq!(check().overridden.into_iter().collect::<Vec<_>>(), ["port"]);
         edit("postgresql.auto.conf", "synchronous_standby_names = ''\n");
-        assert!(look().synchronous);
+        assert!(check().synchronous);
     }
 }

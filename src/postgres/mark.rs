@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-const NAME: &CStr = c"user.quorate.incomplete";
+const ATTRIBUTE_NAME: &CStr = c"user.quorate.incomplete";
 /// Maximum length of the marker text. Longer text is truncated.
 const BYTES_MAX: usize = 200;
 
@@ -22,11 +22,13 @@ fn c_path(dir: &Path) -> io::Result<CString> {
 /// # Errors
 /// The directory is missing or belongs to another user, or its file system has no extended
 /// attributes.
-pub fn set(dir: &Path, why: &str) -> io::Result<()> {
-    let (path, value) = (c_path(dir)?, why.as_bytes());
+pub fn set(dir: &Path, reason: &str) -> io::Result<()> {
+    let (path, value) = (c_path(dir)?, reason.as_bytes());
     let len = value.len().min(BYTES_MAX);
     // SAFETY: both strings are NUL-terminated, and `value` has at least `len` bytes.
-    let rc = unsafe { libc::setxattr(path.as_ptr(), NAME.as_ptr(), value.as_ptr().cast(), len, 0) };
+    let rc = unsafe {
+        libc::setxattr(path.as_ptr(), ATTRIBUTE_NAME.as_ptr(), value.as_ptr().cast(), len, 0)
+    };
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
@@ -39,14 +41,19 @@ pub fn get(dir: &Path) -> io::Result<Option<String>> {
     let (path, mut value) = (c_path(dir)?, [0_u8; BYTES_MAX]);
     // SAFETY: both strings are NUL-terminated, and the buffer has the given length.
     let len = unsafe {
-        libc::getxattr(path.as_ptr(), NAME.as_ptr(), value.as_mut_ptr().cast(), value.len())
+        libc::getxattr(
+            path.as_ptr(),
+            ATTRIBUTE_NAME.as_ptr(),
+            value.as_mut_ptr().cast(),
+            value.len(),
+        )
     };
     match usize::try_from(len) {
         Ok(len) => {
             let text = String::from_utf8_lossy(value.get(..len).unwrap_or_default());
             Ok(Some(text.into_owned()))
         }
-        Err(_) => none(io::Error::last_os_error()).map(|()| None),
+        Err(_) => ignore_absent(io::Error::last_os_error()).map(|()| None),
     }
 }
 
@@ -57,13 +64,13 @@ pub fn get(dir: &Path) -> io::Result<Option<String>> {
 pub fn clear(dir: &Path) -> io::Result<()> {
     let path = c_path(dir)?;
     // SAFETY: both strings are NUL-terminated.
-    let rc = unsafe { libc::removexattr(path.as_ptr(), NAME.as_ptr()) };
-    if rc == 0 { Ok(()) } else { none(io::Error::last_os_error()) }
+    let rc = unsafe { libc::removexattr(path.as_ptr(), ATTRIBUTE_NAME.as_ptr()) };
+    if rc == 0 { Ok(()) } else { ignore_absent(io::Error::last_os_error()) }
 }
 
 /// Ignores errors that mean a missing attribute, a missing directory, or no support for extended
 /// attributes.
-fn none(error: io::Error) -> io::Result<()> {
+fn ignore_absent(error: io::Error) -> io::Result<()> {
     let absent = [libc::ENODATA, libc::ENOENT, libc::ENOTDIR, libc::ENOTSUP, libc::ENOSYS];
     match error.raw_os_error() {
         Some(code) if absent.contains(&code) => Ok(()),

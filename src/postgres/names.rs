@@ -18,59 +18,59 @@ use crate::status::Walsender;
 
 /// Length of the private suffix. PostgreSQL truncates names at 63 bytes, and a member name has at
 /// most 40.
-const MARK_DIGITS: usize = 22;
+const SUFFIX_DIGITS: usize = 22;
 
 /// Derives the `application_name` of each member of a cluster. Clones share the secret.
 #[derive(Clone)]
-pub struct Names {
+pub struct StandbyNames {
     secret: Arc<RwLock<Secret>>,
     cluster: ClusterName,
 }
 
-impl fmt::Debug for Names {
+impl fmt::Debug for StandbyNames {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Names({})", self.cluster)
     }
 }
 
-impl Names {
-    /// Creates the names for `cluster` from `secret` (see `Secret::names`).
+impl StandbyNames {
+    /// Creates the names for `cluster` from `secret` (see `Secret::standby_names_secret`).
     pub fn new(secret: Secret, cluster: ClusterName) -> Self {
         Self { secret: Arc::new(RwLock::new(secret)), cluster }
     }
 
     /// Replaces the secret. A node that was given a later control plane secret learns only from its
     /// peers which secret the names derive from.
-    pub fn learn(&self, secret: &Secret) {
+    pub fn set_secret(&self, secret: &Secret) {
         secret.clone_into(&mut self.secret.write().unwrap_or_else(PoisonError::into_inner));
     }
 
     /// Returns the private or plain `application_name` of `member`.
-    pub fn of(&self, member: &MemberName, private: bool) -> String {
+    pub fn application_name(&self, member: &MemberName, private: bool) -> String {
         if !private {
             return member.to_string();
         }
         let secret = self.secret.read().unwrap_or_else(PoisonError::into_inner);
-        let mark = secret.standby_mark(&self.cluster, member);
+        let suffix = secret.standby_name_token(&self.cluster, member);
         // Member names never contain a dot.
-        format!("{member}.{}", mark.expose().get(..MARK_DIGITS).unwrap_or_default())
+        format!("{member}.{}", suffix.expose().get(..SUFFIX_DIGITS).unwrap_or_default())
     }
 
     /// Returns the member's entry for `synchronous_standby_names`.
     pub fn standby(&self, member: &MemberName, private: bool) -> Standby {
-        Standby { member: member.clone(), name: self.of(member, private) }
+        Standby { member: member.clone(), name: self.application_name(member, private) }
     }
 
     /// Returns the member with this private or plain name.
     pub fn member(&self, name: &str) -> Option<MemberName> {
-        let own = name.split('.').next().unwrap_or_default();
-        let member = MemberName::new(own).ok()?;
-        (name == own || name == self.of(&member, true)).then_some(member)
+        let plain = name.split('.').next().unwrap_or_default();
+        let member = MemberName::new(plain).ok()?;
+        (name == plain || name == self.application_name(&member, true)).then_some(member)
     }
 
     /// Returns the member whose walreceiver this walsender serves. The walsender must hold the
     /// member's slot and have one of its names, which excludes a base backup that uses the slot.
-    pub fn served(&self, walsender: &Walsender) -> Option<MemberName> {
+    pub fn served_member(&self, walsender: &Walsender) -> Option<MemberName> {
         let member = self.member(&walsender.application_name)?;
         let slot = member.slot_name();
         // The slot name alone does not identify the member, because `-` and `_` map to the same
@@ -83,7 +83,7 @@ impl Names {
 
 /// Returns the names in a `synchronous_standby_names` value that we generated, in which all names
 /// are quoted.
-pub fn listed(setting: &str) -> impl Iterator<Item = &str> {
+pub fn parse_sync_names(setting: &str) -> impl Iterator<Item = &str> {
     // Every second part is within quotes.
     setting.split('"').skip(1).step_by(2)
 }
@@ -96,44 +96,47 @@ mod tests {
         MemberName::new(name).unwrap()
     }
 
-    fn names(secret: &str, cluster: &str) -> Names {
+    fn names(secret: &str, cluster: &str) -> StandbyNames {
         let secret = Secret::new(&secret.repeat(32)).unwrap();
-        Names::new(secret, ClusterName::new(cluster).unwrap())
+        StandbyNames::new(secret, ClusterName::new(cluster).unwrap())
     }
 
     #[test]
-    fn private_names_are_told_from_guesses() {
+    fn guessed_private_names_are_rejected() {
         let own = names("a", "main");
         let long = member(&format!("m{}", "0".repeat(39)));
         for member in [member("a"), member("pg-1"), long] {
-            assert_eq!(own.of(&member, false), member.as_str());
-            let private = own.of(&member, true);
+            assert_eq!(own.application_name(&member, false), member.as_str());
+            let private = own.application_name(&member, true);
             assert!(private.len() <= 63 && private.starts_with(member.as_str()), "{private}");
             assert_eq!(own.member(&private), Some(member.clone()));
             assert_eq!(own.member(member.as_str()), Some(member.clone()));
             for other in [names("b", "main"), names("a", "other")] {
-                assert_ne!(other.of(&member, true), private);
+                assert_ne!(other.application_name(&member, true), private);
                 assert_eq!(other.member(&private), None);
             }
         }
         for stranger in ["", "a.", "a.0123456789012345678901", "quorate copy", "A"] {
             assert_eq!(own.member(stranger), None, "{stranger}");
         }
-        assert_eq!(listed("ANY 1 (\"a.1\", \"b-2\")").collect::<Vec<_>>(), ["a.1", "b-2"]);
-        assert_eq!(listed("").count(), 0);
+        assert_eq!(
+            parse_sync_names("ANY 1 (\"a.1\", \"b-2\")").collect::<Vec<_>>(),
+            ["a.1", "b-2"]
+        );
+        assert_eq!(parse_sync_names("").count(), 0);
     }
 
     #[test]
-    fn who_is_served_holds_the_slot_and_has_the_name() {
+    fn served_member_needs_slot_and_name() {
         let names = names("a", "main");
         let served = |name: &str, slot: Option<&str>, slot_is_temporary| {
             let slot = slot.map(str::to_owned);
             let application_name = name.to_owned();
             let walsender =
                 Walsender { application_name, slot, slot_is_temporary, ..Walsender::default() };
-            names.served(&walsender)
+            names.served_member(&walsender)
         };
-        let private = names.of(&member("b-1"), true);
+        let private = names.application_name(&member("b-1"), true);
         for name in ["b-1", private.as_str()] {
             assert_eq!(served(name, Some("quorate_b_1"), false), Some(member("b-1")));
             assert_eq!(served(name, Some("quorate_b_1"), true), None);

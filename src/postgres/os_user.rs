@@ -40,7 +40,7 @@ pub enum Error {
     #[error("cannot start {}: {source}", program.display())]
     Spawn { program: PathBuf, source: std::io::Error },
     #[error("{program} did not finish within {deadline:?} and was killed{excerpt}")]
-    Deadline {
+    Timeout {
         program: String,
         deadline: Duration,
         /// The end of the program's output.
@@ -68,7 +68,7 @@ pub struct OsUser {
     gid: u32,
     groups: Vec<u32>,
     home: PathBuf,
-    switches: bool,
+    needs_switch: bool,
 }
 
 impl OsUser {
@@ -105,12 +105,12 @@ impl OsUser {
                 gid: nix::unistd::getegid().as_raw(),
                 groups: Vec::new(),
                 home: PathBuf::from("/"),
-                switches: false,
+                needs_switch: false,
             }),
         }
     }
 
-    fn from_entry(user: nix::unistd::User, switches: bool) -> Result<Self, Error> {
+    fn from_entry(user: nix::unistd::User, needs_switch: bool) -> Result<Self, Error> {
         let name = CString::new(user.name.as_str())
             .map_err(|_| Error::NoSuchUser { name: user.name.clone() })?;
         let groups = nix::unistd::getgrouplist(&name, user.gid)?;
@@ -120,7 +120,7 @@ impl OsUser {
             gid: user.gid.as_raw(),
             groups: groups.into_iter().map(nix::unistd::Gid::as_raw).collect(),
             home: user.dir,
-            switches,
+            needs_switch,
         })
     }
 
@@ -143,8 +143,8 @@ impl OsUser {
     }
 
     /// Whether commands switch to this user, which is the case if we are root.
-    pub fn switches(&self) -> bool {
-        self.switches
+    pub fn needs_switch(&self) -> bool {
+        self.needs_switch
     }
 
     /// Runs `work` with this user's file permissions on a short-lived thread. If we are root,
@@ -154,14 +154,14 @@ impl OsUser {
     ///
     /// # Errors
     /// The thread cannot be started or the permissions cannot be assumed. `work` has not run.
-    pub fn act<T: Send>(&self, work: impl FnOnce() -> T + Send) -> std::io::Result<T> {
-        if !self.switches {
+    pub fn run_as<T: Send>(&self, work: impl FnOnce() -> T + Send) -> std::io::Result<T> {
+        if !self.needs_switch {
             return Ok(work());
         }
         let _dumpable = KeepDumpable::new();
         std::thread::scope(|scope| {
-            let acting = std::thread::Builder::new().name(format!("files as {}", self.name));
-            let done = acting.spawn_scoped(scope, || {
+            let builder = std::thread::Builder::new().name(format!("files as {}", self.name));
+            let done = builder.spawn_scoped(scope, || {
                 self.take_file_rights()?;
                 Ok(work())
             })?;
@@ -169,13 +169,13 @@ impl OsUser {
         })
     }
 
-    /// Like [`OsUser::act`], but on the calling thread, which is cheap enough to use for each file.
+    /// Like [`OsUser::run_as`], but on the calling thread, which is cheap enough to use for each file.
     /// `work` must not start threads or tasks, because they would keep this user's permissions.
     ///
     /// # Errors
     /// The permissions cannot be assumed. `work` has not run.
     pub fn with_file_rights<T>(&self, work: impl FnOnce() -> T) -> std::io::Result<T> {
-        if !self.switches {
+        if !self.needs_switch {
             return Ok(work());
         }
         let _dumpable = KeepDumpable::new();
@@ -196,8 +196,8 @@ impl OsUser {
             syscall(SYS_setfsgid, self.gid);
             syscall(SYS_setfsuid, self.uid);
             // These calls report no errors. With an invalid ID, they return the current one.
-            let holds = (syscall(SYS_setfsgid, u32::MAX), syscall(SYS_setfsuid, u32::MAX));
-            if holds != (i64::from(self.gid), i64::from(self.uid)) {
+            let current_ids = (syscall(SYS_setfsgid, u32::MAX), syscall(SYS_setfsuid, u32::MAX));
+            if current_ids != (i64::from(self.gid), i64::from(self.uid)) {
                 return Err(std::io::ErrorKind::PermissionDenied.into());
             }
         }
@@ -293,16 +293,16 @@ pub struct Command {
     args: Vec<OsString>,
     env: BTreeMap<OsString, OsString>,
     user: OsUser,
-    deadline: Duration,
+    timeout: Duration,
     stdin: Vec<u8>,
-    apart: bool,
-    hidden: Vec<std::ffi::CString>,
+    isolated: bool,
+    hidden_dirs: Vec<std::ffi::CString>,
 }
 
 /// Kills a process group when dropped, unless the program is known to have exited.
-struct KillGroup(Option<i32>);
+struct KillGroupOnDrop(Option<i32>);
 
-impl Drop for KillGroup {
+impl Drop for KillGroupOnDrop {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
             // SAFETY: plain system call. The leader has not been reaped, so its PID has not been
@@ -314,32 +314,32 @@ impl Drop for KillGroup {
 
 impl Command {
     /// Creates a command that runs `program` as `user` with a timeout.
-    pub fn new(program: &Path, user: &OsUser, deadline: Duration) -> Self {
+    pub fn new(program: &Path, user: &OsUser, timeout: Duration) -> Self {
         Self {
             program: program.to_owned(),
             args: Vec::new(),
             env: user.environment(),
             user: user.clone(),
-            deadline,
+            timeout,
             stdin: Vec::new(),
-            apart: false,
-            hidden: Vec::new(),
+            isolated: false,
+            hidden_dirs: Vec::new(),
         }
     }
 
     /// Runs the program without network access and at low CPU and I/O priority. It fails to start
     /// if the system does not permit that.
     #[must_use]
-    pub fn apart(mut self) -> Self {
-        self.apart = true;
+    pub fn isolated(mut self) -> Self {
+        self.isolated = true;
         self
     }
 
     /// Hides `dir` from the program behind an empty read-only mount. It fails to start if the
     /// system does not permit that.
     #[must_use]
-    pub fn without(mut self, dir: &Path) -> Self {
-        self.hidden.extend(std::ffi::CString::new(dir.as_os_str().as_encoded_bytes()));
+    pub fn hide_dir(mut self, dir: &Path) -> Self {
+        self.hidden_dirs.extend(std::ffi::CString::new(dir.as_os_str().as_encoded_bytes()));
         self
     }
 
@@ -379,16 +379,17 @@ impl Command {
     /// Runs the program. A nonzero exit status is an error that includes the end of the output.
     pub async fn run_ok(self) -> Result<Output, Error> {
         let program = self.name();
-        check(&program, self.run().await?)
+        check_exit_status(&program, self.run().await?)
     }
 
     /// Like [`Command::run`], and passes each chunk of stderr to `on_stderr` as it arrives.
     pub async fn run_with(self, on_stderr: impl FnMut(&[u8])) -> Result<Output, Error> {
         let program = self.name();
-        let deadline = self.deadline;
-        let mut out = Tail::default();
-        let mut err = Tail::default();
-        let run = Box::pin(self.drive(&mut out, &mut err, on_stderr, std::future::pending()));
+        let deadline = self.timeout;
+        let mut out = TailBuffer::default();
+        let mut err = TailBuffer::default();
+        let run =
+            Box::pin(self.spawn_and_wait(&mut out, &mut err, on_stderr, std::future::pending()));
         match tokio::time::timeout(deadline, run).await {
             Ok(Ok(status)) => Ok(Output {
                 success: status.success(),
@@ -397,16 +398,16 @@ impl Command {
                 stderr: err.text(),
             }),
             Ok(Err(e)) => Err(e),
-            Err(_) => Err(Error::Deadline { program, deadline, excerpt: excerpt(&err.text()) }),
+            Err(_) => Err(Error::Timeout { program, deadline, excerpt: excerpt(&err.text()) }),
         }
     }
 
     /// Like [`Command::run`], but kills the program when `stop` completes. Its output is still read
     /// to the end, so the caller can tell how far it got.
     pub async fn run_until(self, stop: impl Future<Output = ()>) -> Result<Output, Error> {
-        let (program, deadline) = (self.name(), self.deadline);
-        let (mut out, mut err) = (Tail::default(), Tail::default());
-        let run = Box::pin(self.drive(&mut out, &mut err, |_| {}, stop));
+        let (program, deadline) = (self.name(), self.timeout);
+        let (mut out, mut err) = (TailBuffer::default(), TailBuffer::default());
+        let run = Box::pin(self.spawn_and_wait(&mut out, &mut err, |_| {}, stop));
         match tokio::time::timeout(deadline, run).await {
             Ok(status) => status.map(|status| Output {
                 success: status.success(),
@@ -414,7 +415,7 @@ impl Command {
                 stdout: out.text(),
                 stderr: err.text(),
             }),
-            Err(_) => Err(Error::Deadline { program, deadline, excerpt: excerpt(&err.text()) }),
+            Err(_) => Err(Error::Timeout { program, deadline, excerpt: excerpt(&err.text()) }),
         }
     }
 
@@ -422,10 +423,10 @@ impl Command {
         self.program.file_name().unwrap_or(self.program.as_os_str()).to_string_lossy().into_owned()
     }
 
-    async fn drive(
+    async fn spawn_and_wait(
         self,
-        out: &mut Tail,
-        err: &mut Tail,
+        out: &mut TailBuffer,
+        err: &mut TailBuffer,
         mut on_stderr: impl FnMut(&[u8]),
         stop: impl Future<Output = ()>,
     ) -> Result<std::process::ExitStatus, Error> {
@@ -437,11 +438,11 @@ impl Command {
         command.kill_on_drop(true);
         // SAFETY: the function makes a single system call.
         unsafe { command.pre_exec(quorate_host::priority::leave_session) };
-        become_user(&mut command, &self.user, self.apart, self.hidden);
+        become_user(&mut command, &self.user, self.isolated, self.hidden_dirs);
         let mut child = command
             .spawn()
             .map_err(|source| Error::Spawn { program: self.program.clone(), source })?;
-        let mut group = KillGroup(child.id().and_then(|p| i32::try_from(p).ok()));
+        let mut group = KillGroupOnDrop(child.id().and_then(|p| i32::try_from(p).ok()));
         let (stdin, stdout, stderr) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let input = self.stdin;
@@ -477,15 +478,15 @@ impl Command {
 }
 
 /// Lowers the CPU and I/O priority of this thread and of the programs that it starts.
-pub fn humble() {
+pub fn lower_thread_priority() {
     const NICE: libc::c_int = 10;
     /// `IOPRIO_CLASS_BE` at its lowest priority. The next constant is `IOPRIO_WHO_PROCESS`.
-    const LAST: libc::c_int = 2 << 13 | 7;
-    const OF_THREAD: libc::c_int = 1;
+    const LOWEST_IO_PRIORITY: libc::c_int = 2 << 13 | 7;
+    const IOPRIO_WHO_PROCESS: libc::c_int = 1;
     // SAFETY: both calls take only integers; 0 means this thread. A failure changes nothing.
     unsafe {
         libc::setpriority(libc::PRIO_PROCESS, 0, NICE);
-        libc::syscall(libc::SYS_ioprio_set, OF_THREAD, 0, LAST);
+        libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, LOWEST_IO_PRIORITY);
     }
 }
 
@@ -493,27 +494,30 @@ pub fn humble() {
 fn become_user(
     command: &mut tokio::process::Command,
     user: &OsUser,
-    apart: bool,
+    isolated: bool,
     hidden: Vec<std::ffi::CString>,
 ) {
-    let (switches, uid, gid, groups) = (user.switches, user.uid, user.gid, user.groups.clone());
+    let (needs_switch, uid, gid, groups) =
+        (user.needs_switch, user.uid, user.gid, user.groups.clone());
     let parent = i32::try_from(std::process::id()).unwrap_or_default();
     // A non-root user needs a user namespace to be allowed to unshare the others.
-    let right = if switches { 0 } else { libc::CLONE_NEWUSER };
-    let network = if apart { libc::CLONE_NEWNET } else { 0 };
-    let alone = network | if hidden.is_empty() { 0 } else { libc::CLONE_NEWNS };
+    let user_namespace = if needs_switch { 0 } else { libc::CLONE_NEWUSER };
+    let network = if isolated { libc::CLONE_NEWNET } else { 0 };
+    let namespaces = network | if hidden.is_empty() { 0 } else { libc::CLONE_NEWNS };
     let prepare = move || {
         // SAFETY: only async-signal-safe system calls between fork and exec; the lists were
         // allocated before the fork.
         unsafe {
             libc::umask(0o077);
-            if alone != 0 && libc::unshare(alone | right) != 0 {
+            if namespaces != 0 && libc::unshare(namespaces | user_namespace) != 0 {
                 return Err(std::io::Error::last_os_error());
             }
             let (none, empty) = (std::ptr::null(), c"tmpfs".as_ptr());
             // Do this first, so that the mounts below do not propagate to other processes.
-            let own = libc::MS_REC | libc::MS_SLAVE;
-            if !hidden.is_empty() && libc::mount(none, c"/".as_ptr(), none, own, none.cast()) != 0 {
+            let propagation = libc::MS_REC | libc::MS_SLAVE;
+            if !hidden.is_empty()
+                && libc::mount(none, c"/".as_ptr(), none, propagation, none.cast()) != 0
+            {
                 return Err(std::io::Error::last_os_error());
             }
             for dir in &hidden {
@@ -521,10 +525,10 @@ fn become_user(
                     return Err(std::io::Error::last_os_error());
                 }
             }
-            if apart {
-                humble();
+            if isolated {
+                lower_thread_priority();
             }
-            if switches
+            if needs_switch
                 && (libc::setgroups(groups.len(), groups.as_ptr()) != 0
                     || libc::setgid(gid) != 0
                     || libc::setuid(uid) != 0)
@@ -549,7 +553,7 @@ fn become_user(
 }
 
 /// Turns a failed run into an error.
-pub fn check(program: &str, output: Output) -> Result<Output, Error> {
+pub fn check_exit_status(program: &str, output: Output) -> Result<Output, Error> {
     if output.success {
         return Ok(output);
     }
@@ -573,9 +577,9 @@ fn excerpt(text: &str) -> String {
 
 /// A bounded buffer that keeps the end of a stream.
 #[derive(Default)]
-struct Tail(Vec<u8>);
+struct TailBuffer(Vec<u8>);
 
-impl Tail {
+impl TailBuffer {
     async fn fill(
         &mut self,
         pipe: Option<impl AsyncRead + Unpin>,
@@ -627,23 +631,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_is_inherited() {
+    async fn environment_is_not_inherited() {
         let output = shell("env", LONG).run_ok().await.unwrap();
         assert!(output.stdout.contains("LC_MESSAGES=C\n"), "{}", output.stdout);
         assert!(!output.stdout.contains("CARGO"), "{}", output.stdout);
     }
 
     #[tokio::test]
-    async fn who_is_apart_has_no_network_and_comes_last() {
+    async fn isolated_command_has_no_network_and_low_priority() {
         let user = OsUser::resolve(nix::unistd::geteuid().is_root().then_some("nobody")).unwrap();
         let script = "tail -n +3 /proc/net/dev | cut -d: -f1; nice";
         let shell = Command::new(Path::new("/bin/sh"), &user, LONG).args(["-c", script]);
-        let said = shell.apart().run_ok().await.unwrap().stdout;
-        let words: Vec<_> = said.split_whitespace().collect();
-        let [devices @ .., nice] = &words[..] else { panic!("{said}") };
+        let stdout = shell.isolated().run_ok().await.unwrap().stdout;
+        let words: Vec<_> = stdout.split_whitespace().collect();
+        let [devices @ .., nice] = &words[..] else { panic!("{stdout}") };
         // The kernel adds unconnected tunnel devices to every namespace.
         assert!(devices.contains(&"lo") && !devices.iter().any(|name| name.starts_with("eth")));
-        assert!(nice.parse::<i32>().unwrap() >= 10, "{said}");
+        assert!(nice.parse::<i32>().unwrap() >= 10, "{stdout}");
     }
 
     #[tokio::test]
@@ -654,29 +658,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_stopped_program_has_printed_is_known() {
-        let told = Arc::new(tokio::sync::Notify::new());
-        let (heard, dir) = (told.clone(), tempfile::tempdir().unwrap());
-        let begun = dir.path().join("begun");
+    async fn killed_program_output_is_captured() {
+        let notify = Arc::new(tokio::sync::Notify::new());
+        let (waiter, dir) = (notify.clone(), tempfile::tempdir().unwrap());
+        let marker = dir.path().join("begun");
         let script =
-            format!("echo begun >&2; touch {}; sleep 1000; echo done >&2", begun.display());
+            format!("echo begun >&2; touch {}; sleep 1000; echo done >&2", marker.display());
         tokio::spawn(async move {
-            while !begun.exists() {
+            while !marker.exists() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            told.notify_one();
+            notify.notify_one();
         });
-        let output = shell(&script, LONG).run_until(heard.notified()).await.unwrap();
+        let output = shell(&script, LONG).run_until(waiter.notified()).await.unwrap();
         assert!(!output.success);
         assert_eq!(output.stderr, "begun\n");
     }
 
     #[tokio::test]
-    async fn the_whole_group_dies_at_the_deadline() {
+    async fn timeout_kills_the_process_group() {
         // The grandchild holds the pipe open and must be killed too.
         let script = "sleep 1000 & echo $! >&2; wait";
         let error = shell(script, Duration::from_secs(3)).run().await.unwrap_err();
-        let Error::Deadline { excerpt, .. } = error else { panic!("{error}") };
+        let Error::Timeout { excerpt, .. } = error else { panic!("{error}") };
         let pid: i32 = excerpt.trim_start_matches(": ").parse().unwrap();
         for _ in 0..500 {
             let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
@@ -689,7 +693,7 @@ mod tests {
     }
 
     #[test]
-    fn who_acts_as_a_user_reaches_what_that_user_reaches() {
+    fn run_as_applies_user_file_permissions() {
         use std::os::unix::fs::{MetadataExt, PermissionsExt};
         if !nix::unistd::geteuid().is_root() {
             return;
@@ -702,8 +706,8 @@ mod tests {
         std::fs::write(&secret, "x").unwrap();
         // Root's group must not grant access either.
         std::fs::set_permissions(&secret, mode(0o640)).unwrap();
-        assert!(user.act(|| std::fs::read(&secret)).unwrap().is_err());
-        user.act(|| std::fs::write(&made, "y")).unwrap().unwrap();
+        assert!(user.run_as(|| std::fs::read(&secret)).unwrap().is_err());
+        user.run_as(|| std::fs::write(&made, "y")).unwrap().unwrap();
         assert_eq!(std::fs::metadata(&made).unwrap().uid(), user.uid());
         assert!(std::fs::read(&secret).is_ok(), "we have our rights");
         assert!(nix::sys::prctl::get_dumpable().unwrap());

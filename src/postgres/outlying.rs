@@ -17,23 +17,23 @@ use std::{fs, io};
 
 use quorate_types::WallMillis;
 
-use crate::aside::utc_stamp;
+use crate::aside::utc_timestamp;
 use crate::files::{self, Error};
 use crate::os_user::OsUser;
 use crate::volume;
 
 /// Marks the directories that we create: the prefix of a subdirectory's name, or part of a
 /// sibling's suffix.
-const MARK: &str = "quorate-";
+const NAME_MARKER: &str = "quorate-";
 /// Length of a timestamp such as `20260131T235959Z`.
-const STAMP: usize = 16;
+const TIMESTAMP_BYTES: usize = 16;
 /// Offset of the catalog version in `pg_control`, after the system identifier and the control file
 /// version.
 const CATALOG_OFFSET: u64 = 12;
 
 /// An external WAL or tablespace directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outlying {
+pub struct ExternalDir {
     /// Tablespace OID; `None` for `pg_wal`.
     pub tablespace: Option<u32>,
     /// Target of the symlink.
@@ -41,27 +41,27 @@ pub struct Outlying {
 }
 
 /// Lists the external directories of a data directory, including the targets of dangling symlinks.
-pub fn of(pgdata: &Path) -> Result<Vec<Outlying>, Error> {
+pub fn find_all(pgdata: &Path) -> Result<Vec<ExternalDir>, Error> {
     let mut found = Vec::new();
     let wal = pgdata.join("pg_wal");
     if is_link(&wal)? {
-        found.push(Outlying { tablespace: None, dir: volume::follow(&wal)? });
+        found.push(ExternalDir { tablespace: None, dir: volume::resolve_symlink(&wal)? });
     }
-    let spaces = pgdata.join("pg_tblspc");
-    let entries = match fs::read_dir(&spaces) {
+    let tablespaces = pgdata.join("pg_tblspc");
+    let entries = match fs::read_dir(&tablespaces) {
         Ok(entries) => entries,
         Err(e) if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR)) => {
             return Ok(found);
         }
-        Err(e) => return Err(Error::new("list", &spaces, e)),
+        Err(e) => return Err(Error::new("list", &tablespaces, e)),
     };
     for entry in entries {
-        let path = entry.map_err(|e| Error::new("list", &spaces, e))?.path();
+        let path = entry.map_err(|e| Error::new("list", &tablespaces, e))?.path();
         let oid = path.file_name().and_then(|name| name.to_str()?.parse().ok());
         if let Some(oid) = oid
             && is_link(&path)?
         {
-            found.push(Outlying { tablespace: Some(oid), dir: volume::follow(&path)? });
+            found.push(ExternalDir { tablespace: Some(oid), dir: volume::resolve_symlink(&path)? });
         }
     }
     found.sort_by_key(|o| o.tablespace);
@@ -77,28 +77,28 @@ fn is_link(path: &Path) -> Result<bool, Error> {
 }
 
 /// Returns the directory that `dir` substitutes for if we created it, and otherwise `dir` itself.
-fn origin(dir: &Path) -> PathBuf {
-    let stamped = |rest: &str| rest.len() == STAMP && rest.ends_with('Z');
+fn original_dir(dir: &Path) -> PathBuf {
+    let stamped = |rest: &str| rest.len() == TIMESTAMP_BYTES && rest.ends_with('Z');
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
-    if name.strip_prefix(MARK).is_some_and(stamped) {
+    if name.strip_prefix(NAME_MARKER).is_some_and(stamped) {
         return files::parent(dir).to_owned();
     }
-    match name.rsplit_once(&format!(".{MARK}")) {
+    match name.rsplit_once(&format!(".{NAME_MARKER}")) {
         Some((name, stamp)) if stamped(stamp) => dir.with_file_name(name),
         _ => dir.to_owned(),
     }
 }
 
 /// Directories that are being cleared. Anything written to them now would also be removed.
-static CLEARED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+static BEING_CLEARED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
-pub(super) fn cleared() -> MutexGuard<'static, BTreeSet<PathBuf>> {
-    CLEARED.lock().unwrap_or_else(PoisonError::into_inner)
+pub(super) fn being_cleared() -> MutexGuard<'static, BTreeSet<PathBuf>> {
+    BEING_CLEARED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Checks whether `dir` is missing or empty, and is not being cleared.
 fn is_free(dir: &Path) -> Result<bool, Error> {
-    if cleared().contains(dir) {
+    if being_cleared().contains(dir) {
         return Ok(false);
     }
     match fs::read_dir(dir) {
@@ -116,37 +116,38 @@ fn is_free(dir: &Path) -> Result<bool, Error> {
 /// # Errors
 /// The PostgreSQL OS user cannot create the directory, or a symlink is dangling. The error names
 /// the directory.
-pub fn provide(dir: &Path, own: bool, at: WallMillis, user: &OsUser) -> Result<PathBuf, Error> {
-    let origin = origin(dir);
-    if let Some((link, _)) = volume::dangling(&origin) {
+pub fn allocate(dir: &Path, own: bool, at: WallMillis, user: &OsUser) -> Result<PathBuf, Error> {
+    let origin = original_dir(dir);
+    if let Some((link, _)) = volume::find_dangling_symlink(&origin) {
         return Err(Error::new("follow", &link, io::ErrorKind::NotFound.into()));
     }
     let mounted = volume::is_mount_point(&origin)?;
     files::as_user(user, &origin, || {
         if is_free(&origin)? {
-            make(&origin)?;
+            create_dir_durably(&origin)?;
             return Ok(origin.clone());
         }
         for seconds in 0.. {
-            let stamp = utc_stamp(WallMillis(at.0.saturating_add(seconds * 1000)));
-            let mut beside = origin.as_os_str().to_owned();
-            beside.push(format!(".{MARK}{stamp}"));
-            let (beside, below) = (PathBuf::from(beside), origin.join(format!("{MARK}{stamp}")));
-            if files::exists(&beside)? || files::exists(&below)? {
+            let stamp = utc_timestamp(WallMillis(at.0.saturating_add(seconds * 1000)));
+            let mut sibling = origin.as_os_str().to_owned();
+            sibling.push(format!(".{NAME_MARKER}{stamp}"));
+            let (sibling, subdir) =
+                (PathBuf::from(sibling), origin.join(format!("{NAME_MARKER}{stamp}")));
+            if files::exists(&sibling)? || files::exists(&subdir)? {
                 continue;
             }
             // A sibling of a mount point is on another file system.
             if !mounted {
-                match make(&beside) {
-                    Ok(()) => return Ok(beside),
+                match create_dir_durably(&sibling) {
+                    Ok(()) => return Ok(sibling),
                     Err(e) if !own => return Err(e),
                     Err(_) => {}
                 }
             } else if !own && is_tablespace(&origin)? {
                 return Err(Error::new("use", &origin, io::ErrorKind::AlreadyExists.into()));
             }
-            make(&below)?;
-            return Ok(below);
+            create_dir_durably(&subdir)?;
+            return Ok(subdir);
         }
         Err(Error::new("create", &origin, io::ErrorKind::AlreadyExists.into()))
     })
@@ -159,16 +160,16 @@ fn is_tablespace(dir: &Path) -> Result<bool, Error> {
     Ok(names.any(|name| name.to_string_lossy().starts_with("PG_")))
 }
 
-fn make(dir: &Path) -> Result<(), Error> {
+fn create_dir_durably(dir: &Path) -> Result<(), Error> {
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
     made.map_err(|e| Error::new("create", dir, e))?;
     files::sync_parent(dir)
 }
 
-/// Removes a directory that [`provide`] created, if it is empty.
-pub fn take_back(dir: &Path, user: &OsUser) {
+/// Removes a directory that [`allocate`] created, if it is empty.
+pub fn remove_if_unused(dir: &Path, user: &OsUser) {
     // Never remove a preexisting or non-empty directory.
-    if origin(dir) != dir {
+    if original_dir(dir) != dir {
         let _ = files::as_user(user, dir, || {
             fs::remove_dir(dir).map_err(|e| Error::new("remove", dir, e))
         });
@@ -177,40 +178,41 @@ pub fn take_back(dir: &Path, user: &OsUser) {
 
 /// Lists the entries of an external directory that belong to `pgdata`. Other servers may have their
 /// own entries there.
-fn contents(pgdata: &Path, outlying: &Outlying) -> Result<Vec<PathBuf>, Error> {
-    if outlying.tablespace.is_some() {
+fn owned_entries(pgdata: &Path, external: &ExternalDir) -> Result<Vec<PathBuf>, Error> {
+    if external.tablespace.is_some() {
         // If the version directory is unknown, no entry is known to belong to `pgdata`.
-        return Ok(version_dir(pgdata).map(|own| outlying.dir.join(own)).into_iter().collect());
+        return Ok(version_dir(pgdata).map(|own| external.dir.join(own)).into_iter().collect());
     }
-    let mut paths = match list(&outlying.dir) {
+    let mut paths = match list(&external.dir) {
         Err(e) if e.source.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         listed => listed?,
     };
-    paths.retain(|path| path.file_name().is_some_and(is_of_wal));
+    paths.retain(|path| path.file_name().is_some_and(is_wal_entry));
     Ok(paths)
 }
 
 /// Checks whether PostgreSQL creates an entry with this name in `pg_wal`. Other entries belong to
 /// other users of the disk, such as an archive or another server's WAL.
-pub(super) fn is_of_wal(name: &OsStr) -> bool {
+pub(super) fn is_wal_entry(name: &OsStr) -> bool {
     const NAMES: [&str; 4] = ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY"];
-    let Some((stem, ending)) = parts(name) else { return false };
+    let Some((stem, extension)) = split_name(name) else { return false };
     is_segment(name)
-        || (ending.is_empty() && NAMES.contains(&stem))
+        || (extension.is_empty() && NAMES.contains(&stem))
         || stem == "xlogtemp"
-        || (is_hex(stem, 8) && ending == "history")
+        || (is_hex(stem, 8) && extension == "history")
 }
 
 /// Checks whether this is the name of a WAL segment, a partial segment or a backup history file.
 /// These cannot be recreated.
 pub fn is_segment(name: &OsStr) -> bool {
-    let fits =
-        |ending: &str| ending.is_empty() || ending == "partial" || ending.ends_with("backup");
-    parts(name).is_some_and(|(stem, ending)| is_hex(stem, 24) && fits(ending))
+    let fits = |extension: &str| {
+        extension.is_empty() || extension == "partial" || extension.ends_with("backup")
+    };
+    split_name(name).is_some_and(|(stem, extension)| is_hex(stem, 24) && fits(extension))
 }
 
 /// Splits a name at its first dot.
-fn parts(name: &OsStr) -> Option<(&str, &str)> {
+fn split_name(name: &OsStr) -> Option<(&str, &str)> {
     let name = name.to_str()?;
     // The suffix of our temporary files.
     let name = name.strip_suffix(".quorate-tmp").unwrap_or(name);
@@ -233,15 +235,17 @@ fn version_dir(pgdata: &Path) -> Option<String> {
 
 /// Returns the size in bytes of the external directories of `pgdata`, except those in `shared`.
 /// Unreadable entries count as zero, since the result is used only for limits.
-pub fn bytes(pgdata: &Path, shared: &BTreeSet<PathBuf>) -> u64 {
-    let own = of(pgdata).unwrap_or_default().into_iter().filter(|o| !shared.contains(&o.dir));
-    own.flat_map(|o| contents(pgdata, &o).unwrap_or_default()).map(|path| tree_bytes(&path)).sum()
+pub fn external_bytes(pgdata: &Path, shared: &BTreeSet<PathBuf>) -> u64 {
+    let own = find_all(pgdata).unwrap_or_default().into_iter().filter(|o| !shared.contains(&o.dir));
+    own.flat_map(|o| owned_entries(pgdata, &o).unwrap_or_default())
+        .map(|path| tree_bytes(&path))
+        .sum()
 }
 
 /// Returns the size in bytes of the WAL in `dir`, ignoring unrelated files.
 pub fn wal_bytes(dir: &Path) -> u64 {
-    let wal = Outlying { tablespace: None, dir: dir.to_owned() };
-    contents(dir, &wal).unwrap_or_default().iter().map(|path| tree_bytes(path)).sum()
+    let wal = ExternalDir { tablespace: None, dir: dir.to_owned() };
+    owned_entries(dir, &wal).unwrap_or_default().iter().map(|path| tree_bytes(path)).sum()
 }
 
 /// Returns the disk usage below `path` in bytes, without following symlinks.
@@ -261,18 +265,18 @@ pub fn tree_bytes(path: &Path) -> u64 {
 
 /// Removes the external files of `pgdata`, except in the directories in `shared`.
 pub fn remove(pgdata: &Path, shared: &BTreeSet<PathBuf>, user: &OsUser) -> Result<(), Error> {
-    for outlying in of(pgdata)? {
-        if shared.contains(&outlying.dir) {
+    for external in find_all(pgdata)? {
+        if shared.contains(&external.dir) {
             continue;
         }
-        files::as_user(user, &outlying.dir, || {
-            for path in contents(pgdata, &outlying)? {
+        files::as_user(user, &external.dir, || {
+            for path in owned_entries(pgdata, &external)? {
                 remove_any(&path)?;
             }
             Ok::<_, Error>(())
         })?;
         // Directories that the operator created remain, empty.
-        take_back(&outlying.dir, user);
+        remove_if_unused(&external.dir, user);
     }
     Ok(())
 }
@@ -295,32 +299,32 @@ pub fn remove_any(path: &Path) -> Result<(), Error> {
 /// `None`, or otherwise to the empty directory `to`. `pg_wal` is complete at all times.
 pub fn move_wal(pgdata: &Path, to: Option<&Path>, user: &OsUser) -> Result<(), Error> {
     files::as_user(user, pgdata, || {
-        let (place, twin) = (pgdata.join("pg_wal"), pgdata.join("pg_wal.quorate-tmp"));
-        remove_any(&twin)?;
-        let from = volume::follow(&place)?;
+        let (pg_wal, staging) = (pgdata.join("pg_wal"), pgdata.join("pg_wal.quorate-tmp"));
+        remove_any(&staging)?;
+        let from = volume::resolve_symlink(&pg_wal)?;
         // Inside the data directory, all of `pg_wal` belongs to this server.
-        let outside = from != place;
-        let wal = Outlying { tablespace: None, dir: from.clone() };
-        let all = if outside { contents(pgdata, &wal)? } else { list(&from)? };
+        let outside = from != pg_wal;
+        let wal = ExternalDir { tablespace: None, dir: from.clone() };
+        let all = if outside { owned_entries(pgdata, &wal)? } else { list(&from)? };
         let copied = match to {
             Some(to) => copy_all(&all, to, user).and_then(|()| {
-                let linked = std::os::unix::fs::symlink(to, &twin);
-                linked.map_err(|e| Error::new("create", &twin, e))
+                let linked = std::os::unix::fs::symlink(to, &staging);
+                linked.map_err(|e| Error::new("create", &staging, e))
             }),
-            None => make(&twin).and_then(|()| copy_all(&all, &twin, user)),
+            None => create_dir_durably(&staging).and_then(|()| copy_all(&all, &staging, user)),
         };
         if let Err(e) = copied {
             // The partial copy wastes disk space.
-            let _ = remove_any(&twin);
+            let _ = remove_any(&staging);
             return Err(e);
         }
         let flags = nix::fcntl::RenameFlags::RENAME_EXCHANGE;
         let here = nix::fcntl::AT_FDCWD;
-        nix::fcntl::renameat2(here, &twin, here, &place, flags)
-            .map_err(|e| Error::new("replace", &place, e.into()))?;
+        nix::fcntl::renameat2(here, &staging, here, &pg_wal, flags)
+            .map_err(|e| Error::new("replace", &pg_wal, e.into()))?;
         files::sync_dir(pgdata)?;
         // Remove the old symlink or directory, and the WAL that the symlink pointed to.
-        remove_any(&twin)?;
+        remove_any(&staging)?;
         if outside {
             all.iter().try_for_each(|path| remove_any(path))?;
         }
@@ -336,7 +340,7 @@ fn copy_all(paths: &[PathBuf], to: &Path, user: &OsUser) -> Result<(), Error> {
         if kind.is_file() {
             files::copy_file(path, &target, user)?;
         } else if kind.is_dir() {
-            make(&target)?;
+            create_dir_durably(&target)?;
             copy_all(&list(path)?, &target, user)?;
         }
     }
@@ -358,7 +362,7 @@ mod tests {
     const SEGMENT: &str = "000000010000000000000001";
 
     /// Creates a data directory with an external `pg_wal` and one tablespace.
-    fn scene(root: &Path, name: &str, wal: &Path, space: &Path) -> PathBuf {
+    fn create_data_dir(root: &Path, name: &str, wal: &Path, space: &Path) -> PathBuf {
         let pgdata = root.join(name);
         for dir in ["global", "pg_tblspc"] {
             fs::create_dir_all(pgdata.join(dir)).unwrap();
@@ -383,48 +387,48 @@ mod tests {
     }
 
     #[test]
-    fn each_data_directory_has_its_own() {
+    fn each_data_directory_has_separate_external_dirs() {
         let temporary = tempfile::tempdir().unwrap();
         let root = temporary.path().canonicalize().unwrap();
         let user = OsUser::current().unwrap();
         let (wal, space) = (root.join("disk/wal"), root.join("disk/space"));
-        let old = scene(&root, "old", &wal, &space);
-        let found = of(&old).unwrap();
+        let old = create_data_dir(&root, "old", &wal, &space);
+        let found = find_all(&old).unwrap();
         assert_eq!(found.iter().map(|o| &o.dir).collect::<Vec<_>>(), [&wal, &space]);
 
         // The new directory is a sibling on the same disk.
         let (new_wal, new_space) =
-            (provide(&wal, true, AT, &user).unwrap(), provide(&space, true, AT, &user).unwrap());
+            (allocate(&wal, true, AT, &user).unwrap(), allocate(&space, true, AT, &user).unwrap());
         assert_eq!(new_wal, root.join("disk/wal.quorate-19700101T000000Z"));
-        let new = scene(&root, "new", &new_wal, &new_space);
-        let shared: BTreeSet<_> = of(&new).unwrap().into_iter().map(|o| o.dir).collect();
+        let new = create_data_dir(&root, "new", &new_wal, &new_space);
+        let shared: BTreeSet<_> = find_all(&new).unwrap().into_iter().map(|o| o.dir).collect();
         // Another version's directory and our subdirectory do not belong to this data directory.
         fs::create_dir(space.join("PG_17_202406281")).unwrap();
         fs::create_dir(wal.join("quorate-19700101T000000Z")).unwrap();
-        assert!(bytes(&old, &shared) > 0);
+        assert!(external_bytes(&old, &shared) > 0);
         remove(&old, &shared, &user).unwrap();
         assert_eq!(names(&space), ["PG_17_202406281"]);
         assert_eq!(names(&wal), ["quorate-19700101T000000Z"]);
-        assert_eq!((bytes(&new, &shared), names(&new_wal).len()), (0, 2), "it is shared");
+        assert_eq!((external_bytes(&new, &shared), names(&new_wal).len()), (0, 2), "it is shared");
         fs::remove_dir(wal.join("quorate-19700101T000000Z")).unwrap();
         assert_eq!(
-            provide(&new_wal, true, AT, &user).unwrap(),
+            allocate(&new_wal, true, AT, &user).unwrap(),
             wal,
             "the first place is free again"
         );
         remove(&new, &BTreeSet::new(), &user).unwrap();
         assert!(!new_wal.exists() && wal.exists());
         symlink("nowhere", root.join("link")).unwrap();
-        assert!(provide(&root.join("link"), true, AT, &user).is_err());
+        assert!(allocate(&root.join("link"), true, AT, &user).is_err());
     }
 
     #[test]
-    fn what_others_have_beside_the_wal_stays() {
+    fn unrelated_files_in_wal_dir_are_kept() {
         let temporary = tempfile::tempdir().unwrap();
         let root = temporary.path().canonicalize().unwrap();
         let user = OsUser::current().unwrap();
         let wal = root.join("wal");
-        let pgdata = scene(&root, "data", &wal, &root.join("space"));
+        let pgdata = create_data_dir(&root, "data", &wal, &root.join("space"));
         for dir in ["archive", "second/archive_status", "lost+found"] {
             fs::create_dir_all(wal.join(dir)).unwrap();
             fs::write(wal.join(dir).join(SEGMENT), "theirs").unwrap();
@@ -453,12 +457,12 @@ mod tests {
     }
 
     #[test]
-    fn wal_is_moved_home_and_out_again() {
+    fn wal_moves_into_and_out_of_data_directory() {
         let temporary = tempfile::tempdir().unwrap();
         let root = temporary.path().canonicalize().unwrap();
         let user = OsUser::current().unwrap();
         let wal = root.join("wal");
-        let pgdata = scene(&root, "data", &wal, &root.join("space"));
+        let pgdata = create_data_dir(&root, "data", &wal, &root.join("space"));
         let home = pgdata.join("pg_wal");
         move_wal(&pgdata, None, &user).unwrap();
         assert!(!is_link(&home).unwrap() && names(&wal).is_empty());

@@ -14,7 +14,7 @@ use crate::os_user::OsUser;
 use crate::outlying;
 
 /// Settings that name host-specific files.
-const NAMED: [&str; 7] = [
+const FILE_SETTINGS: [&str; 7] = [
     "ssl_cert_file",
     "ssl_key_file",
     "ssl_ca_file",
@@ -24,19 +24,20 @@ const NAMED: [&str; 7] = [
     "krb_server_keyfile",
 ];
 /// Configuration files that can contain those settings.
-const SETTINGS: [&str; 3] = ["postgresql.base.conf", "quorate.spec.conf", "postgresql.auto.conf"];
+const CONFIG_FILES: [&str; 3] =
+    ["postgresql.base.conf", "quorate.spec.conf", "postgresql.auto.conf"];
 /// Host-specific configuration files. They may be why PostgreSQL fails to start.
-const BY_HAND: [&str; 3] =
+const LOCAL_CONFIG_FILES: [&str; 3] =
     ["postgresql.auto.conf", "postgresql.base.conf", "postgresql.conf.edited"];
 /// File name extensions of certificates, keys and similar files.
-const ENDINGS: [&str; 9] = ["crt", "key", "pem", "crl", "csr", "der", "p12", "pfx", "keytab"];
+const EXTENSIONS: [&str; 9] = ["crt", "key", "pem", "crl", "csr", "der", "p12", "pfx", "keytab"];
 /// Maximum search depth below the data directory, and maximum file size.
 const DEPTH_MAX: usize = 3;
 const BYTES_MAX: u64 = 1 << 20;
 
-/// Lists the host-specific files, relative to `pgdata`. With `by_hand`, includes the host's
+/// Lists the host-specific files, relative to `pgdata`. With `with_settings`, includes the host's
 /// configuration files.
-pub fn list(pgdata: &Path, by_hand: bool) -> BTreeSet<PathBuf> {
+pub fn list(pgdata: &Path, with_settings: bool) -> BTreeSet<PathBuf> {
     let mut found = BTreeSet::new();
     let mut take = |path: PathBuf| {
         let plain = path.components().all(|c| matches!(c, Component::Normal(_)));
@@ -45,32 +46,32 @@ pub fn list(pgdata: &Path, by_hand: bool) -> BTreeSet<PathBuf> {
             found.insert(path);
         }
     };
-    for file in SETTINGS {
+    for file in CONFIG_FILES {
         let text = files::read_if_exists(&pgdata.join(file)).ok().flatten().unwrap_or_default();
-        for value in String::from_utf8_lossy(&text).lines().filter_map(named) {
+        for value in String::from_utf8_lossy(&text).lines().filter_map(parse_file_setting) {
             let value = Path::new(&value);
-            let within = value.strip_prefix(pgdata).unwrap_or(value);
-            take(within.to_owned());
+            let relative = value.strip_prefix(pgdata).unwrap_or(value);
+            take(relative.to_owned());
             // `ssl_crl_dir` names a directory of revocation lists.
-            for entry in fs::read_dir(pgdata.join(within)).into_iter().flatten().flatten() {
-                take(within.join(entry.file_name()));
+            for entry in fs::read_dir(pgdata.join(relative)).into_iter().flatten().flatten() {
+                take(relative.join(entry.file_name()));
             }
         }
     }
-    if by_hand {
-        BY_HAND.iter().for_each(|name| take(PathBuf::from(name)));
+    if with_settings {
+        LOCAL_CONFIG_FILES.iter().for_each(|name| take(PathBuf::from(name)));
     }
     let mut todo = vec![PathBuf::new()];
     while let Some(dir) = todo.pop() {
         for entry in fs::read_dir(pgdata.join(&dir)).into_iter().flatten().flatten() {
             let (path, name) = (dir.join(entry.file_name()), entry.file_name());
             let known = name.to_string_lossy();
-            let of_postgresql =
+            let is_postgres_dir =
                 ["base", "global", "log"].contains(&&*known) || known.starts_with("pg_");
             let is_dir = entry.file_type().is_ok_and(|t| t.is_dir());
-            if is_dir && !of_postgresql && path.components().count() < DEPTH_MAX {
+            if is_dir && !is_postgres_dir && path.components().count() < DEPTH_MAX {
                 todo.push(path);
-            } else if path.extension().is_some_and(|e| ENDINGS.iter().any(|known| e == *known)) {
+            } else if path.extension().is_some_and(|e| EXTENSIONS.iter().any(|known| e == *known)) {
                 take(path);
             }
         }
@@ -79,9 +80,9 @@ pub fn list(pgdata: &Path, by_hand: bool) -> BTreeSet<PathBuf> {
 }
 
 /// Extracts the path from a line such as `ssl_key_file = 'server.key'  # of this machine`.
-fn named(line: &str) -> Option<String> {
+fn parse_file_setting(line: &str) -> Option<String> {
     let (name, value) = line.split_once('=')?;
-    if !NAMED.contains(&name.trim().to_ascii_lowercase().as_str()) {
+    if !FILE_SETTINGS.contains(&name.trim().to_ascii_lowercase().as_str()) {
         return None;
     }
     let value = value.trim();
@@ -93,27 +94,33 @@ fn named(line: &str) -> Option<String> {
 }
 
 /// Durably copies the host-specific files of the data directory `from` over those in `to`.
-pub fn carry(from: &Path, to: &Path, by_hand: bool, user: &OsUser) -> Result<(), Error> {
-    copy(from, to, || list(from, by_hand), user)
+pub fn copy_between(
+    from: &Path,
+    to: &Path,
+    with_settings: bool,
+    user: &OsUser,
+) -> Result<(), Error> {
+    copy(from, to, || list(from, with_settings), user)
 }
 
-/// Durably copies the files that [`keep`] saved in `kept` over those in `to`.
-pub fn give_back(kept: &Path, to: &Path, by_hand: bool, user: &OsUser) -> Result<(), Error> {
+/// Durably copies the files that [`save`] saved in `saved` over those in `to`.
+pub fn restore(saved: &Path, to: &Path, with_settings: bool, user: &OsUser) -> Result<(), Error> {
     let all = || {
         let (mut found, mut todo) = (BTreeSet::new(), vec![PathBuf::new()]);
         while let Some(dir) = todo.pop() {
-            for entry in fs::read_dir(kept.join(&dir)).into_iter().flatten().flatten() {
+            for entry in fs::read_dir(saved.join(&dir)).into_iter().flatten().flatten() {
                 let path = dir.join(entry.file_name());
                 match entry.file_type() {
                     Ok(kind) if kind.is_dir() => todo.push(path),
-                    _ if !by_hand && BY_HAND.iter().any(|name| path == Path::new(name)) => {}
+                    _ if !with_settings
+                        && LOCAL_CONFIG_FILES.iter().any(|name| path == Path::new(name)) => {}
                     _ => drop(found.insert(path)),
                 }
             }
         }
         found
     };
-    copy(kept, to, all, user)
+    copy(saved, to, all, user)
 }
 
 /// Copies files as the PostgreSQL OS user, who owns all of them.
@@ -128,11 +135,11 @@ fn copy(
         for path in which() {
             let Some(content) = files::read_if_exists(&from.join(&path))? else { continue };
             let target = to.join(&path);
-            let above = files::parent(&target);
-            fs::create_dir_all(above).map_err(|e| Error::new("create", above, e))?;
+            let parent_dir = files::parent(&target);
+            fs::create_dir_all(parent_dir).map_err(|e| Error::new("create", parent_dir, e))?;
             // PostgreSQL accepts a key file only if other users cannot read it.
             files::write_if_changed(&target, &content, 0o600, user)?;
-            dirs.insert(above.to_owned());
+            dirs.insert(parent_dir.to_owned());
         }
         dirs.iter().try_for_each(|dir| files::sync_dir(dir))
     })
@@ -140,39 +147,39 @@ fn copy(
 
 /// Atomically saves the host-specific files in `at`, before the data directory is overwritten. If
 /// `at` exists, it is from an interrupted attempt and is left unchanged.
-pub fn keep(pgdata: &Path, at: &Path, user: &OsUser) -> Result<(), Error> {
+pub fn save(pgdata: &Path, at: &Path, user: &OsUser) -> Result<(), Error> {
     if files::exists(at)? {
         return Ok(());
     }
-    let mut begun = at.as_os_str().to_owned();
-    begun.push("-tmp");
-    let begun = PathBuf::from(begun);
-    outlying::remove_any(&begun)?;
-    files::ensure_dir(&begun, 0o700, user)?;
-    carry(pgdata, &begun, true, user)?;
-    files::rename(&begun, at)
+    let mut staging = at.as_os_str().to_owned();
+    staging.push("-tmp");
+    let staging = PathBuf::from(staging);
+    outlying::remove_any(&staging)?;
+    files::ensure_dir(&staging, 0o700, user)?;
+    copy_between(pgdata, &staging, true, user)?;
+    files::rename(&staging, at)
 }
 
 /// Copies the host-specific files into a new data directory: the saved ones if there are any, and
 /// otherwise those of the old data directory.
-pub fn bring(
+pub fn copy_into_new(
     layout: &Layout,
     new: &Path,
-    by_hand: bool,
+    with_settings: bool,
     user: &OsUser,
 ) -> Result<(), layout::Error> {
-    let kept = layout.own_files();
-    if files::exists(&kept)? {
-        give_back(&kept, new, by_hand, user)?;
-    } else if let Some(old) = layout.last_data()? {
-        carry(&old, new, by_hand, user)?;
+    let saved = layout.local_files_dir();
+    if files::exists(&saved)? {
+        restore(&saved, new, with_settings, user)?;
+    } else if let Some(old) = layout.latest_data_dir()? {
+        copy_between(&old, new, with_settings, user)?;
     }
     Ok(())
 }
 
 /// Removes the saved files once the data directory has them.
-pub fn forget(layout: &Layout) -> Result<(), Error> {
-    outlying::remove_any(&layout.own_files())
+pub fn remove_saved(layout: &Layout) -> Result<(), Error> {
+    outlying::remove_any(&layout.local_files_dir())
 }
 
 #[cfg(test)]
@@ -180,10 +187,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_the_machine_are_its_own() {
+    fn host_specific_files_are_preserved() {
         let root = tempfile::tempdir().unwrap();
         let user = OsUser::current().unwrap();
-        let (old, new, kept) =
+        let (old, new, saved) =
             (root.path().join("old"), root.path().join("new"), root.path().join("kept"));
         let put = |dir: &Path, name: &str, text: &str| {
             let path = dir.join(name);
@@ -199,27 +206,27 @@ mod tests {
         let spec =
             format!("ssl_key_file = '{absolute}' # x\nssl_ca_file = '../secret'\nssl = on\n");
         put(&old, "quorate.spec.conf", &spec);
-        let of_the_data = ["PG_VERSION", "base/5/1.key", "pg_wal/x.pem", "global/pg_control"];
-        for name in of_the_data {
+        let data_files = ["PG_VERSION", "base/5/1.key", "pg_wal/x.pem", "global/pg_control"];
+        for name in data_files {
             put(&old, name, "b");
             put(&new, name, "a");
         }
         put(root.path(), "secret", "s");
         put(&new, "only.crt", "a");
 
-        keep(&old, &kept, &user).unwrap();
+        save(&old, &saved, &user).unwrap();
         fs::write(old.join("server.key"), "half-done").unwrap();
-        keep(&old, &kept, &user).unwrap();
+        save(&old, &saved, &user).unwrap();
         let read = |name: &str| fs::read_to_string(new.join(name)).unwrap();
-        give_back(&kept, &new, false, &user).unwrap();
+        restore(&saved, &new, false, &user).unwrap();
         assert_eq!(read("postgresql.auto.conf"), "a", "it may be why it did not start");
         assert_eq!(read("private"), "b", "its name is known by the settings alone");
-        give_back(&kept, &new, true, &user).unwrap();
+        restore(&saved, &new, true, &user).unwrap();
         assert_eq!(own.map(read), ["b"; 5]);
         fs::write(new.join("server.crt"), "a").unwrap();
-        carry(&old, &new, true, &user).unwrap();
+        copy_between(&old, &new, true, &user).unwrap();
         assert_eq!(read("server.crt"), "b");
-        assert_eq!(of_the_data.map(read), ["a"; 4]);
+        assert_eq!(data_files.map(read), ["a"; 4]);
         assert_eq!(read("only.crt"), "a");
     }
 }

@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use quorate_types::Lsn;
 
-use crate::connect::{Connection, Error, Row, Target};
-use crate::sql::Session;
+use crate::connect::{Connection, Error, LocalTarget, Row};
+use crate::sql::SqlSession;
 
 /// Prefix of the logical message that [`write()`] emits. WAL archiving recognizes the probe by it and by [`MESSAGE`].
-pub const PREFIX: &str = "quorate";
+pub const MESSAGE_PREFIX: &str = "quorate";
 /// Content of that message.
 pub const MESSAGE: &str = "probe";
 
 /// The result of a probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum ProbeOutcome {
     Ok,
     TimedOut,
     /// The server has no connection left for ordinary clients, but it is alive.
@@ -33,12 +33,12 @@ pub enum Outcome {
 /// Checks whether a SQLSTATE indicates a problem of this server or its host: resources, files or
 /// corruption (PostgreSQL manual, appendix A, classes 53, 58 and XX). Errors from triggers or
 /// privileges come from the data, and so affect all members.
-fn is_local(code: &str) -> bool {
+fn is_local_failure(code: &str) -> bool {
     ["53", "58", "XX"].iter().any(|class| code.starts_with(class))
 }
 
 /// Returns a hint for a SQLSTATE, or an empty string.
-fn remedy(code: &str) -> &'static str {
+fn hint(code: &str) -> &'static str {
     match code {
         "58P01" => {
             ": a library of session_preload_libraries is not installed here, or shared memory was \
@@ -48,18 +48,18 @@ fn remedy(code: &str) -> &'static str {
     }
 }
 
-impl From<Error> for Outcome {
+impl From<Error> for ProbeOutcome {
     fn from(error: Error) -> Self {
         match error {
             // With a full backlog, the connection would not have been accepted in time.
-            Error::Deadline(_) | Error::QueueFull => Self::TimedOut,
+            Error::Timeout(_) | Error::QueueFull => Self::TimedOut,
             Error::TooManyConnections(_) => Self::TooManyConnections,
             other => Self::Refused(other.to_string()),
         }
     }
 }
 
-impl<T> From<Result<T, Error>> for Outcome {
+impl<T> From<Result<T, Error>> for ProbeOutcome {
     fn from(result: Result<T, Error>) -> Self {
         result.map_or_else(Self::from, |_| Self::Ok)
     }
@@ -67,85 +67,91 @@ impl<T> From<Result<T, Error>> for Outcome {
 
 /// Probes an existing connection, opening one only if there is none. Returns the flush LSN, or
 /// `None` on a standby.
-pub async fn held(session: &mut Session, deadline: Duration) -> Result<Option<Lsn>, Error> {
+pub async fn existing_connection(
+    session: &mut SqlSession,
+    timeout: Duration,
+) -> Result<Option<Lsn>, Error> {
     let sql = "SELECT CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END AS lsn";
-    row(session, sql, deadline).await?.parse_optional("lsn")
+    query_row(session, sql, timeout).await?.parse_optional("lsn")
 }
 
 /// Returns the PID of this connection's backend, in PostgreSQL's PID namespace.
-pub async fn backend(session: &mut Session, deadline: Duration) -> Result<i32, Error> {
-    row(session, "SELECT pg_backend_pid() AS pid", deadline).await?.parse("pid")
+pub async fn backend_pid(session: &mut SqlSession, timeout: Duration) -> Result<i32, Error> {
+    query_row(session, "SELECT pg_backend_pid() AS pid", timeout).await?.parse("pid")
 }
 
 /// Returns the PID of the checkpointer, in PostgreSQL's PID namespace.
-pub async fn checkpointer(session: &mut Session, deadline: Duration) -> Result<i32, Error> {
+pub async fn checkpointer_pid(session: &mut SqlSession, timeout: Duration) -> Result<i32, Error> {
     let sql = "SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'checkpointer'";
-    row(session, sql, deadline).await?.parse("pid")
+    query_row(session, sql, timeout).await?.parse("pid")
 }
 
 /// Checks whether a primary's checkpoint is long overdue. A checkpoint starts one
 /// `checkpoint_timeout` after the previous one, and is spread over at most that long (PostgreSQL
 /// manual, section 30.5).
-pub async fn checkpoint_overdue(session: &mut Session, deadline: Duration) -> Result<bool, Error> {
+pub async fn checkpoint_overdue(
+    session: &mut SqlSession,
+    timeout: Duration,
+) -> Result<bool, Error> {
     let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN false ELSE \
                clock_timestamp() - checkpoint_time > interval '1 min' \
                + 2 * current_setting('checkpoint_timeout')::interval \
                AND pg_current_wal_insert_lsn() > redo_lsn END AS overdue \
                FROM pg_control_checkpoint()";
-    row(session, sql, deadline).await?.flag("overdue")
+    query_row(session, sql, timeout).await?.flag("overdue")
 }
 
-async fn row(session: &mut Session, sql: &str, deadline: Duration) -> Result<Row, Error> {
-    let rows = session.query_within(sql, deadline).await?;
-    rows.into_iter().next().ok_or_else(|| Error::Answer("a row".to_owned()))
+async fn query_row(session: &mut SqlSession, sql: &str, timeout: Duration) -> Result<Row, Error> {
+    let rows = session.query_with_timeout(sql, timeout).await?;
+    rows.into_iter().next().ok_or_else(|| Error::InvalidColumn("a row".to_owned()))
 }
 
 /// Query for whether ordinary clients have no connection slot left, not counting this connection
 /// (PostgreSQL manual, `superuser_reserved_connections`; `reserved_connections` exists since 16).
-const EXHAUSTED: &str = "SELECT count(*) - 1 >= current_setting('max_connections')::int \
+const EXHAUSTED_SQL: &str = "SELECT count(*) - 1 >= current_setting('max_connections')::int \
      - current_setting('superuser_reserved_connections')::int \
      - coalesce(current_setting('reserved_connections', true)::int, 0) AS exhausted \
      FROM pg_stat_get_activity(NULL) WHERE backend_type = 'client backend'";
 
 /// Opens a new connection like a client's, runs a query and closes it.
-pub async fn fresh(target: &Target, deadline: Duration) -> Outcome {
-    let ask = async {
-        let connection = match Connection::open_as_client(target, deadline).await {
+pub async fn new_connection(target: &LocalTarget, timeout: Duration) -> ProbeOutcome {
+    let attempt = async {
+        let connection = match Connection::open_as_client(target, timeout).await {
             Ok(connection) => connection,
             Err(e) => {
                 return match &e {
-                    Error::Server { code, .. } if is_local(code) => {
-                        Outcome::Barred(format!("{e}{}", remedy(code)))
+                    Error::Server { code, .. } if is_local_failure(code) => {
+                        ProbeOutcome::Barred(format!("{e}{}", hint(code)))
                     }
                     _ => e.into(),
                 };
             }
         };
-        match connection.query(EXHAUSTED, deadline).await {
+        match connection.query(EXHAUSTED_SQL, timeout).await {
             Ok(rows) => match rows.first().map_or(Ok(false), |row| row.flag("exhausted")) {
-                Ok(true) => Outcome::TooManyConnections,
-                answer => answer.into(),
+                Ok(true) => ProbeOutcome::TooManyConnections,
+                result => result.into(),
             },
             Err(e) => e.into(),
         }
     };
-    tokio::time::timeout(deadline, ask).await.unwrap_or(Outcome::TimedOut)
+    tokio::time::timeout(timeout, attempt).await.unwrap_or(ProbeOutcome::TimedOut)
 }
 
 /// Commits a small record and flushes it locally, without waiting for standbys. On a standby,
 /// queries the replay LSN instead.
-pub async fn write(session: &mut Session, deadline: Duration) -> Outcome {
+pub async fn write(session: &mut SqlSession, timeout: Duration) -> ProbeOutcome {
     // Transactional: a commit without a transaction id is not flushed.
     let sql = format!(
         "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
-         ELSE pg_logical_emit_message(true, '{PREFIX}', '{MESSAGE}') END"
+         ELSE pg_logical_emit_message(true, '{MESSAGE_PREFIX}', '{MESSAGE}') END"
     );
-    match session.query_within(&sql, deadline).await {
+    match session.query_with_timeout(&sql, timeout).await {
         // The wraparound stop: the disk is still probed, and clients' writes are reported as refused.
         Err(stop) if stop.is_limit_exceeded() => session
-            .emit_without_xid(MESSAGE, deadline)
+            .emit_without_xid(MESSAGE, timeout)
             .await
-            .map_or_else(Outcome::from, |_| stop.into()),
-        answer => answer.into(),
+            .map_or_else(ProbeOutcome::from, |_| stop.into()),
+        result => result.into(),
     }
 }

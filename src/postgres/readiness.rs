@@ -6,20 +6,20 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_domain::readiness::Verdict;
+use quorate_domain::readiness::CheckResult;
 use tokio::net::TcpStream;
 
-use crate::basebackup::Source;
+use crate::basebackup::SourceServer;
 use crate::binaries::Binaries;
-use crate::connect::{Error, literal};
+use crate::connect::{Error, quote_literal};
 use crate::os_user::{Command, OsUser};
-use crate::sql::Session;
+use crate::sql::SqlSession;
 
 /// Name of the file that the write check creates. `pg_basebackup` and `pg_rewind` skip this prefix.
 pub const WRITE_CHECK_FILE: &str = "pgsql_tmp.quorate";
 /// `application_name` of the replication check. No member can have it as its name.
 const APPLICATION_NAME: &str = "quorate readiness";
-/// Longer than the `connect_timeout` of a [`Source`].
+/// Longer than the `connect_timeout` of a [`SourceServer`].
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(7);
 /// Long enough for two retransmissions of a lost SYN.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -54,7 +54,7 @@ FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL
 /// Returns the server's message for a persistent error. Returns `None` for a timeout, a recovery
 /// conflict, a shortage of connections or memory, a dropped database, or a failure of our own
 /// login.
-pub fn lasting_error(error: &Error) -> Option<&str> {
+pub fn persistent_error(error: &Error) -> Option<&str> {
     const TRANSIENT: [&str; 8] = ["08", "28", "3D", "40", "532", "533", "55", "57"];
     match error {
         Error::Server { code, message } if !TRANSIENT.iter().any(|c| code.starts_with(c)) => {
@@ -65,20 +65,20 @@ pub fn lasting_error(error: &Error) -> Option<&str> {
 }
 
 /// Lists the databases that accept connections.
-pub async fn databases(session: &mut Session) -> Result<Vec<String>, Error> {
+pub async fn databases(session: &mut SqlSession) -> Result<Vec<String>, Error> {
     let rows = session.query(DATABASES).await?;
     rows.iter().map(|row| Ok(row.text("datname")?.to_owned())).collect()
 }
 
 /// Has the server write a page to `path`, with its own permissions and quota. The caller removes it.
-pub async fn write_file(session: &mut Session, path: &Path) -> Result<(), Error> {
-    let path = literal(&path.to_string_lossy());
+pub async fn write_file(session: &mut SqlSession, path: &Path) -> Result<(), Error> {
+    let path = quote_literal(&path.to_string_lossy());
     session.query(&format!("COPY (SELECT repeat('x', 8191)) TO {path}")).await.map(drop)
 }
 
 /// Describes the first collation of the session's database whose version is not the recorded one.
 pub async fn collation_mismatch(
-    session: &mut Session,
+    session: &mut SqlSession,
     major: u32,
 ) -> Result<Option<String>, Error> {
     let mut collations = Vec::new();
@@ -102,7 +102,7 @@ pub async fn collation_mismatch(
 }
 
 /// Describes the first extension of the session's database whose files are missing or too old.
-pub async fn missing_extension(session: &mut Session) -> Result<Option<String>, Error> {
+pub async fn missing_extension(session: &mut SqlSession) -> Result<Option<String>, Error> {
     for row in session.query(EXTENSIONS).await? {
         let (name, installed) = (row.text("extname")?, row.text("extversion")?);
         if !row.flag("available")? {
@@ -144,7 +144,7 @@ impl Library {
 }
 
 /// Lists the libraries of the C functions that were created in the session's database.
-pub async fn libraries(session: &mut Session) -> Result<Vec<Library>, Error> {
+pub async fn libraries(session: &mut SqlSession) -> Result<Vec<Library>, Error> {
     let mut found = Vec::new();
     for row in session.query(LIBRARIES).await? {
         let (name, search_path) = (row.text("probin")?.to_owned(), row.text("path")?.to_owned());
@@ -155,10 +155,10 @@ pub async fn libraries(session: &mut Session) -> Result<Vec<Library>, Error> {
 
 /// Loads a library, and returns the server's message if the file is missing or cannot be linked. An
 /// error that the library itself raises proves that it is there.
-pub async fn load(session: &mut Session, library: &Library) -> Result<Option<String>, Error> {
+pub async fn load(session: &mut SqlSession, library: &Library) -> Result<Option<String>, Error> {
     const UNUSABLE: [&str; 3] =
         ["could not access file", "could not load library", "incompatible library"];
-    let Err(error) = session.query(&format!("LOAD {}", literal(&library.name))).await else {
+    let Err(error) = session.query(&format!("LOAD {}", quote_literal(&library.name))).await else {
         return Ok(None);
     };
     match error {
@@ -171,20 +171,24 @@ pub async fn load(session: &mut Session, library: &Library) -> Result<Option<Str
 }
 
 /// Opens a replication connection with libpq, the password file and the user of the WAL receiver.
-pub async fn connect_for_replication(binaries: &Binaries, user: &OsUser, peer: &Source) -> Verdict {
+pub async fn connect_for_replication(
+    binaries: &Binaries,
+    user: &OsUser,
+    peer: &SourceServer,
+) -> CheckResult {
     let conninfo = format!("{} replication=true", peer.conninfo(None, APPLICATION_NAME));
     let psql = Command::new(&binaries.program("psql"), user, REPLICATION_TIMEOUT);
     let arguments = ["--no-psqlrc", "--no-password", "--command=IDENTIFY_SYSTEM", "--dbname"];
     match psql.args(arguments).arg(conninfo).run().await {
-        Ok(output) if output.success => Verdict::Passed,
+        Ok(output) if output.success => CheckResult::Passed,
         Ok(output) => replication_verdict(&output.stderr),
-        Err(_) => Verdict::Unknown,
+        Err(_) => CheckResult::Unknown,
     }
 }
 
 /// Whether a TCP handshake with the peer gets no answer. The kernel answers however slow PostgreSQL is,
 /// so this tells a firewall from an overloaded server.
-pub async fn drops_connections(peer: &Source) -> bool {
+pub async fn drops_connections(peer: &SourceServer) -> bool {
     // Without a known address, the wait could be for the resolver.
     let hosts = peer.connection.get("hostaddr").unwrap_or(&peer.host);
     for host in hosts.split(',') {
@@ -197,7 +201,7 @@ pub async fn drops_connections(peer: &Source) -> bool {
     true
 }
 
-fn replication_verdict(stderr: &str) -> Verdict {
+fn replication_verdict(stderr: &str) -> CheckResult {
     const TRANSIENT: [&str; 5] = [
         "timeout expired",
         "timed out",
@@ -209,9 +213,9 @@ fn replication_verdict(stderr: &str) -> Verdict {
     // Anything else is about psql itself, such as a missing library of its own.
     match first.strip_prefix("psql: error: ") {
         Some(error) if !TRANSIENT.iter().any(|text| stderr.contains(text)) => {
-            Verdict::Failed(error.to_owned())
+            CheckResult::Failed(error.to_owned())
         }
-        _ => Verdict::Unknown,
+        _ => CheckResult::Unknown,
     }
 }
 
@@ -221,18 +225,19 @@ mod tests {
 
     #[test]
     fn timeouts_and_restarts_are_not_failures() {
-        let said = |text| replication_verdict(&format!("psql: error: connection failed: {text}\n"));
-        assert_eq!(said("timeout expired"), Verdict::Unknown);
-        assert_eq!(said("FATAL:  the database system is shutting down"), Verdict::Unknown);
-        assert!(matches!(said("FATAL:  no pg_hba.conf entry"), Verdict::Failed(_)));
+        let verdict =
+            |text| replication_verdict(&format!("psql: error: connection failed: {text}\n"));
+        assert_eq!(verdict("timeout expired"), CheckResult::Unknown);
+        assert_eq!(verdict("FATAL:  the database system is shutting down"), CheckResult::Unknown);
+        assert!(matches!(verdict("FATAL:  no pg_hba.conf entry"), CheckResult::Failed(_)));
         let server = |code: &str| Error::Server { code: code.into(), message: "m".into() };
         for code in ["57014", "40001", "3D000", "53300", "55P03"] {
-            assert_eq!(lasting_error(&server(code)), None, "{code}");
+            assert_eq!(persistent_error(&server(code)), None, "{code}");
         }
         for code in ["53100", "0A000", "42501", "XX000"] {
-            assert_eq!(lasting_error(&server(code)), Some("m"), "{code}");
+            assert_eq!(persistent_error(&server(code)), Some("m"), "{code}");
         }
-        assert_eq!(lasting_error(&Error::Deadline(Duration::ZERO)), None);
+        assert_eq!(persistent_error(&Error::Timeout(Duration::ZERO)), None);
     }
 
     #[test]

@@ -11,12 +11,12 @@ use tokio_postgres::config::{ChannelBinding, SslMode};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{Config, NoTls, Socket};
 
-use crate::access::DATABASE;
-use crate::connect::{APPLICATION_NAME, Connection, Error, Row, Target, literal};
+use crate::access::DEFAULT_DATABASE;
+use crate::connect::{APPLICATION_NAME, Connection, Error, LocalTarget, Row, quote_literal};
 use crate::credentials::Login;
 use crate::logins::CONNECTION_OPTIONS;
 use quorate_host::resolver;
-pub use quorate_types::shown::{Place, Standing, Writes};
+pub use quorate_types::shown::{UpstreamInfo, WalPosition, WritePosition};
 use quorate_types::{Lsn, SystemId, Timeline};
 
 use crate::status::{self, SlotEntry};
@@ -25,7 +25,7 @@ use crate::wal::Segment;
 
 /// Address and login of another member's server.
 #[derive(Debug, Clone)]
-pub struct Remote {
+pub struct RemoteServer {
     /// Host name or IP address.
     pub host: String,
     pub port: u16,
@@ -47,7 +47,7 @@ pub struct RemoteSlot {
 /// The error text of `tokio_postgres` if the server offers TLS but the handshake fails.
 const TLS_FAILED: &str = "error performing TLS handshake";
 
-const PLACE: &str = "\
+const WAL_POSITION_SQL: &str = "\
 SELECT s.system_identifier AS system_id, c.timeline_id AS checkpoint_tli,
  CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END AS flush,
  CASE WHEN NOT pg_is_in_recovery()
@@ -55,7 +55,7 @@ SELECT s.system_identifier AS system_id, c.timeline_id AS checkpoint_tli,
   END AS tli
 FROM pg_control_system() s CROSS JOIN pg_control_checkpoint() c";
 
-const STANDING: &str = "\
+const UPSTREAM_INFO_SQL: &str = "\
 SELECT s.system_identifier AS system_id, pg_is_in_recovery() AS in_recovery,
  current_setting('quorate.role', true) AS role, current_setting('quorate.epoch', true) AS epoch,
  r.pid IS NOT NULL AS receives,
@@ -63,11 +63,11 @@ SELECT s.system_identifier AS system_id, pg_is_in_recovery() AS in_recovery,
   THEN greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) END AS \"end\"
 FROM pg_control_system() s LEFT JOIN pg_stat_get_wal_receiver() r ON true";
 
-impl Remote {
+impl RemoteServer {
     /// Builds the connection settings with the host's cached addresses, so that a DNS outage does
     /// not make it unreachable.
-    async fn config(&self, deadline: Duration) -> Config {
-        let found = tokio::time::timeout(deadline, resolver::addresses(&self.host)).await;
+    async fn config(&self, timeout: Duration) -> Config {
+        let found = tokio::time::timeout(timeout, resolver::resolve_host(&self.host)).await;
         let mut config = config(&self.login);
         config.port(self.port);
         if self.encrypted {
@@ -84,39 +84,41 @@ impl Remote {
         config
     }
 
-    async fn ask(&self, sql: &str, deadline: Duration) -> Result<Vec<Row>, Error> {
-        let begun = Instant::now();
-        let config = self.config(deadline).await;
-        let left = || deadline.saturating_sub(begun.elapsed());
-        match ask(&config, tls::client(), sql, left()).await {
+    async fn query(&self, sql: &str, timeout: Duration) -> Result<Vec<Row>, Error> {
+        let started = Instant::now();
+        let config = self.config(timeout).await;
+        let remaining = || timeout.saturating_sub(started.elapsed());
+        match query(&config, tls::client(), sql, remaining()).await {
             // We may not support the server's certificate or TLS versions.
-            Err(Error::Lost(why)) if !self.encrypted && why.contains(TLS_FAILED) => {
-                ask(&config, NoTls, sql, left()).await
+            Err(Error::ConnectionLost(reason))
+                if !self.encrypted && reason.contains(TLS_FAILED) =>
+            {
+                query(&config, NoTls, sql, remaining()).await
             }
-            answer => answer,
+            result => result,
         }
     }
 
     /// Queries the server's system identifier and WAL position.
-    pub async fn place(&self, deadline: Duration) -> Result<Place, Error> {
-        let row = one(self.ask(PLACE, deadline).await?)?;
+    pub async fn wal_position(&self, timeout: Duration) -> Result<WalPosition, Error> {
+        let row = single_row(self.query(WAL_POSITION_SQL, timeout).await?)?;
         let flush: Option<Lsn> = row.parse_optional("flush")?;
         let timeline: Option<u32> = row.parse_optional("tli")?;
-        Ok(Place {
+        Ok(WalPosition {
             // PostgreSQL shows it as a signed number.
             system_id: SystemId(row.parse::<i64>("system_id")?.cast_unsigned()),
             writes: timeline
                 .zip(flush)
-                .map(|(timeline, flush)| Writes { timeline: Timeline(timeline), flush }),
+                .map(|(timeline, flush)| WritePosition { timeline: Timeline(timeline), flush }),
             checkpoint_timeline: Timeline(row.parse("checkpoint_tli")?),
         })
     }
 
     /// Queries a standby's role, epoch and streaming state. The upstream's identity may be hidden
     /// from our user, but its existence is not.
-    pub async fn standing(&self, deadline: Duration) -> Result<Standing, Error> {
-        let row = one(self.ask(STANDING, deadline).await?)?;
-        Ok(Standing {
+    pub async fn upstream_info(&self, timeout: Duration) -> Result<UpstreamInfo, Error> {
+        let row = single_row(self.query(UPSTREAM_INFO_SQL, timeout).await?)?;
+        Ok(UpstreamInfo {
             system_id: SystemId(row.parse::<i64>("system_id")?.cast_unsigned()),
             in_recovery: row.flag("in_recovery")?,
             role: row.optional("role")?.map(str::to_owned),
@@ -127,29 +129,26 @@ impl Remote {
     }
 
     /// Queries a physical slot. Returns `None` if it does not exist.
-    pub async fn slot(&self, name: &str, deadline: Duration) -> Result<Option<RemoteSlot>, Error> {
+    pub async fn slot(&self, name: &str, timeout: Duration) -> Result<Option<RemoteSlot>, Error> {
         let sql = format!(
             "SELECT active, coalesce(wal_status = 'lost', false) AS lost \
              FROM pg_get_replication_slots() WHERE slot_name = {}",
-            literal(name)
+            quote_literal(name)
         );
-        let rows = self.ask(&sql, deadline).await?;
+        let rows = self.query(&sql, timeout).await?;
         let slot =
             |row: &Row| Ok(RemoteSlot { active: row.flag("active")?, lost: row.flag("lost")? });
         rows.first().map(slot).transpose()
     }
 
     /// Lists the server's replication slots.
-    pub async fn slot_entries(&self, deadline: Duration) -> Result<Vec<SlotEntry>, Error> {
-        status::slot_entries(&self.ask(status::SLOT_ENTRIES, deadline).await?)
+    pub async fn slot_entries(&self, timeout: Duration) -> Result<Vec<SlotEntry>, Error> {
+        status::slot_entries(&self.query(status::SLOT_ENTRIES, timeout).await?)
     }
 
     /// Returns the sizes in bytes of the data directory without WAL (key `None`) and of each
     /// external tablespace (by OID). Files created or removed meanwhile may be missed.
-    pub async fn data_bytes(
-        &self,
-        deadline: Duration,
-    ) -> Result<BTreeMap<Option<u32>, u64>, Error> {
+    pub async fn data_bytes(&self, timeout: Duration) -> Result<BTreeMap<Option<u32>, u64>, Error> {
         // A strict function returns no rows for NULL, so nothing is listed below a regular file.
         const SQL: &str = "\
 WITH RECURSIVE tree(path, dir, size) AS (
@@ -162,16 +161,16 @@ WITH RECURSIVE tree(path, dir, size) AS (
  WHERE s.size IS NOT NULL AND t.path || '/' || f.name <> './pg_wal')
 SELECT CASE WHEN split_part(path, '/', 2) = 'pg_tblspc' THEN split_part(path, '/', 3) END AS oid,
  sum(size)::bigint AS n FROM tree WHERE NOT dir GROUP BY 1";
-        let rows = self.ask(SQL, deadline).await?;
+        let rows = self.query(SQL, timeout).await?;
         let size = |row: &Row| Ok((row.parse_optional("oid")?, row.parse("n")?));
         rows.iter().map(size).collect()
     }
 
     /// Returns the locations of the external tablespaces, by OID.
-    pub async fn tablespaces(&self, deadline: Duration) -> Result<BTreeMap<u32, PathBuf>, Error> {
+    pub async fn tablespaces(&self, timeout: Duration) -> Result<BTreeMap<u32, PathBuf>, Error> {
         const SQL: &str = "SELECT oid, pg_tablespace_location(oid) AS dir FROM pg_tablespace \
                            WHERE pg_tablespace_location(oid) LIKE '/%'";
-        let rows = self.ask(SQL, deadline).await?;
+        let rows = self.query(SQL, timeout).await?;
         let space = |row: &Row| Ok((row.parse("oid")?, row.parse("dir")?));
         rows.iter().map(space).collect()
     }
@@ -181,17 +180,17 @@ SELECT CASE WHEN split_part(path, '/', 2) = 'pg_tblspc' THEN split_part(path, '/
         &self,
         lsn: Lsn,
         segment_bytes: u64,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<bool, Error> {
-        let name = Segment::of(Timeline(0), lsn, segment_bytes).file_name(segment_bytes);
+        let name = Segment::containing(Timeline(0), lsn, segment_bytes).file_name(segment_bytes);
         let number = name.get(8..).unwrap_or_default();
         // Pass all arguments: the short form of the function is not granted to the user.
         let sql = format!(
             "SELECT count(*) AS n FROM pg_ls_dir('pg_wal', true, false) AS f(name) \
              WHERE length(name) = 24 AND substr(name, 9) = {}",
-            literal(number)
+            quote_literal(number)
         );
-        Ok(one(self.ask(&sql, deadline).await?)?.parse::<u64>("n")? > 0)
+        Ok(single_row(self.query(&sql, timeout).await?)?.parse::<u64>("n")? > 0)
     }
 }
 
@@ -200,7 +199,7 @@ fn config(login: &Login) -> Config {
     config
         .user(login.user())
         .password(login.password().reveal())
-        .dbname(DATABASE)
+        .dbname(DEFAULT_DATABASE)
         .application_name(APPLICATION_NAME)
         .options(format!(
             "-c search_path=pg_catalog -c statement_timeout=10000 {CONNECTION_OPTIONS}"
@@ -208,27 +207,31 @@ fn config(login: &Login) -> Config {
     config
 }
 
-async fn ask<T>(config: &Config, tls: T, sql: &str, deadline: Duration) -> Result<Vec<Row>, Error>
+async fn query<T>(config: &Config, tls: T, sql: &str, timeout: Duration) -> Result<Vec<Row>, Error>
 where
     T: MakeTlsConnect<Socket, Stream: Send + 'static>,
 {
-    let ask = async {
-        let connection = Connection::dial(config, tls, deadline).await?;
-        connection.query(sql, deadline).await
+    let attempt = async {
+        let connection = Connection::dial(config, tls, timeout).await?;
+        connection.query(sql, timeout).await
     };
-    match tokio::time::timeout(deadline, ask).await {
-        Ok(answer) => answer,
-        Err(_) => Err(Error::Deadline(deadline)),
+    match tokio::time::timeout(timeout, attempt).await {
+        Ok(result) => result,
+        Err(_) => Err(Error::Timeout(timeout)),
     }
 }
 
 /// Tests on the local server whether another member could log in with this login and run a query.
-pub async fn try_login(target: &Target, login: &Login, deadline: Duration) -> Result<(), Error> {
+pub async fn test_rewind_login(
+    target: &LocalTarget,
+    login: &Login,
+    timeout: Duration,
+) -> Result<(), Error> {
     let mut config = config(login);
     config.host_path(&target.socket_dir).port(target.port);
-    ask(&config, NoTls, PLACE, deadline).await.map(drop)
+    query(&config, NoTls, WAL_POSITION_SQL, timeout).await.map(drop)
 }
 
-fn one(rows: Vec<Row>) -> Result<Row, Error> {
-    rows.into_iter().next().ok_or_else(|| Error::Answer("a row".to_owned()))
+fn single_row(rows: Vec<Row>) -> Result<Row, Error> {
+    rows.into_iter().next().ok_or_else(|| Error::InvalidColumn("a row".to_owned()))
 }

@@ -9,81 +9,86 @@
 use std::io;
 use std::time::Duration;
 
-use crate::activity::{self, Device, Process};
+use crate::activity::{self, BlockDevice, ProcessSample};
 use crate::status::StandbyStatus;
 
 /// A sample of the startup process and its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sight {
+pub struct ReplaySample {
     /// `None` if the process has exited.
-    pub process: Option<Process>,
+    pub process: Option<ProcessSample>,
     /// Number of writes that the disk has completed, if available.
     pub disk_writes: Option<u64>,
 }
 
-impl Sight {
+impl ReplaySample {
     /// Checks whether there was progress between this sample and a later one.
-    pub fn gets_on(&self, later: &Sight) -> bool {
+    pub fn is_progressing(&self, later: &ReplaySample) -> bool {
         let (Some(before), Some(after)) = (self.process, later.process) else { return false };
-        let disk_works = self.disk_writes.is_some() && self.disk_writes != later.disk_writes;
+        let disk_progressed = self.disk_writes.is_some() && self.disk_writes != later.disk_writes;
         (before.inner_pid, before.started) != (after.inner_pid, after.started)
-            || before.work != after.work
+            || before.activity != after.activity
             || after.state == 'R'
-            || after.state == 'D' && disk_works
+            || after.state == 'D' && disk_progressed
     }
 }
 
 /// Checks whether the startup process is making progress. Uses the wait event in the freshly read
-/// `status`, and two kernel samples of that child of `postmaster`, taken `pause` apart.
+/// `status`, and two kernel samples of that child of `postmaster`, taken `interval` apart.
 ///
 /// # Errors
 /// The process information cannot be read from `/proc`.
-pub async fn gets_on(
+pub async fn is_progressing(
     status: &StandbyStatus,
     postmaster: i32,
-    disk: Option<Device>,
-    pause: Duration,
+    disk: Option<BlockDevice>,
+    interval: Duration,
 ) -> io::Result<bool> {
-    let works = matches!(status.startup_wait_type.as_deref(), None | Some("IO"));
-    let Some(startup) = status.startup_pid.filter(|_| works) else { return Ok(false) };
-    let before = look(postmaster, startup, disk)?;
-    tokio::time::sleep(pause).await;
-    Ok(before.gets_on(&look(postmaster, startup, disk)?))
+    let is_working = matches!(status.startup_wait_type.as_deref(), None | Some("IO"));
+    let Some(startup) = status.startup_pid.filter(|_| is_working) else { return Ok(false) };
+    let before = sample_startup(postmaster, startup, disk)?;
+    tokio::time::sleep(interval).await;
+    Ok(before.is_progressing(&sample_startup(postmaster, startup, disk)?))
 }
 
 /// Samples the startup process. `startup` is its PID in the innermost PID namespace.
-fn look(postmaster: i32, startup: i32, disk: Option<Device>) -> io::Result<Sight> {
+fn sample_startup(
+    postmaster: i32,
+    startup: i32,
+    disk: Option<BlockDevice>,
+) -> io::Result<ReplaySample> {
     let mut process = None;
     for child in activity::children(postmaster)? {
-        process = process.or(activity::look(child)?.filter(|p| p.inner_pid == startup));
+        process = process.or(activity::sample_process(child)?.filter(|p| p.inner_pid == startup));
     }
-    Ok(Sight { process, disk_writes: disk.and_then(Device::writes) })
+    Ok(ReplaySample { process, disk_writes: disk.and_then(BlockDevice::completed_writes) })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn sight(state: char, work: u64, disk_writes: Option<u64>) -> Sight {
-        let process = Some(Process { state, started: 7, work, cpu: 0, inner_pid: 3 });
-        Sight { process, disk_writes }
+    fn sample(state: char, work: u64, disk_writes: Option<u64>) -> ReplaySample {
+        let process =
+            Some(ProcessSample { state, started: 7, activity: work, cpu: 0, inner_pid: 3 });
+        ReplaySample { process, disk_writes }
     }
 
     #[test]
-    fn work_and_a_disk_that_works_are_life() {
+    fn cpu_activity_or_disk_writes_count_as_progress() {
         for (before, after, alive) in [
-            (sight('S', 5, None), sight('S', 6, None), true),
-            (sight('R', 5, None), sight('R', 5, None), true),
+            (sample('S', 5, None), sample('S', 6, None), true),
+            (sample('R', 5, None), sample('R', 5, None), true),
             // The process waits for one slow write while the disk completes others.
-            (sight('D', 5, Some(1)), sight('D', 5, Some(2)), true),
-            (sight('D', 5, Some(1)), sight('D', 5, Some(1)), false),
-            (sight('D', 5, None), sight('D', 5, None), false),
-            (sight('S', 5, Some(1)), sight('S', 5, Some(2)), false),
-            (sight('T', 5, Some(1)), sight('T', 5, Some(2)), false),
+            (sample('D', 5, Some(1)), sample('D', 5, Some(2)), true),
+            (sample('D', 5, Some(1)), sample('D', 5, Some(1)), false),
+            (sample('D', 5, None), sample('D', 5, None), false),
+            (sample('S', 5, Some(1)), sample('S', 5, Some(2)), false),
+            (sample('T', 5, Some(1)), sample('T', 5, Some(2)), false),
         ] {
-            assert_eq!(before.gets_on(&after), alive, "{before:?}, {after:?}");
+            assert_eq!(before.is_progressing(&after), alive, "{before:?}, {after:?}");
         }
-        let gone = Sight { process: None, disk_writes: None };
-        assert!(!sight('S', 5, None).gets_on(&gone));
+        let gone = ReplaySample { process: None, disk_writes: None };
+        assert!(!sample('S', 5, None).is_progressing(&gone));
     }
 }

@@ -10,11 +10,11 @@
 
 use std::path::PathBuf;
 
-use crate::conf::{self, FLOOR_FILE, HEADER, OWN_SETTINGS, REPLICATION_FILE as FILE};
+use crate::conf::{self, FLOOR_FILE, HEADER, MANAGED_FILE, REPLICATION_FILE as FILE};
 use crate::files;
 use crate::layout::Layout;
 use crate::os_user::OsUser;
-use crate::start::{Error, ServerIs};
+use crate::start::{Error, ServerRunState};
 
 /// The command line of the last server that started on a data directory.
 const COMMAND_LINE: &str = "postmaster.opts";
@@ -38,20 +38,22 @@ fn reads_data_directory_only(layout: &Layout) -> Result<bool, Error> {
 /// those writes.
 fn render(
     layout: &Layout,
-    settings: &conf::Settings,
-    server: ServerIs,
+    settings: &conf::ManagedSettings,
+    server: ServerRunState,
 ) -> Result<Vec<(PathBuf, String)>, Error> {
     let quoted = |name: &str| {
         let path = layout.pgdata.join(name);
         conf::quote(&path.to_string_lossy()).ok_or(conf::Error::Value { name: name.to_owned() })
     };
     let main = format!(
-        "{HEADER}include {}\ninclude '{OWN_SETTINGS}'\ninclude_if_exists {}\n",
+        "{HEADER}include {}\ninclude '{MANAGED_FILE}'\ninclude_if_exists {}\n",
         quoted("postgresql.conf")?,
         quoted(FLOOR_FILE)?
     );
     let mut rendered = vec![(config_file(layout), main)];
-    if server == ServerIs::Stopped || matches!(settings.role, conf::Role::Standby { .. }) {
+    if server == ServerRunState::Stopped
+        || matches!(settings.role, conf::ReplicationRole::Standby { .. })
+    {
         let identity = conf::render_replication(settings)?;
         let inside = if reads_data_directory_only(layout)? { identity.as_str() } else { HEADER };
         rendered.push((layout.pgdata.join(FILE), inside.to_owned()));
@@ -61,18 +63,18 @@ fn render(
 }
 
 fn is_linked(layout: &Layout) -> bool {
-    let target = std::fs::read_link(layout.run_dir.join(OWN_SETTINGS));
-    target.is_ok_and(|target| target == layout.pgdata.join(OWN_SETTINGS))
+    let target = std::fs::read_link(layout.run_dir.join(MANAGED_FILE));
+    target.is_ok_and(|target| target == layout.pgdata.join(MANAGED_FILE))
 }
 
 /// Writes the files, before the `quorate.conf` that includes them. Returns whether any changed.
 pub(super) fn install(
     layout: &Layout,
     user: &OsUser,
-    settings: &conf::Settings,
-    server: ServerIs,
+    settings: &conf::ManagedSettings,
+    server: ServerRunState,
 ) -> Result<bool, Error> {
-    if server == ServerIs::Stopped {
+    if server == ServerRunState::Stopped {
         files::remove_if_exists(&layout.pgdata.join(COMMAND_LINE))?;
     }
     if !files::exists(&layout.run_dir)? {
@@ -80,9 +82,9 @@ pub(super) fn install(
     }
     let mut changed = !is_linked(layout);
     if changed {
-        let link = layout.run_dir.join(OWN_SETTINGS);
+        let link = layout.run_dir.join(MANAGED_FILE);
         files::remove_if_exists(&link)?;
-        std::os::unix::fs::symlink(layout.pgdata.join(OWN_SETTINGS), &link)
+        std::os::unix::fs::symlink(layout.pgdata.join(MANAGED_FILE), &link)
             .map_err(|e| files::Error::new("create the link", &link, e))?;
     }
     for (path, text) in render(layout, settings, server)? {
@@ -92,8 +94,11 @@ pub(super) fn install(
 }
 
 /// Whether the files are as [`install`] writes them.
-pub(super) fn is_installed(layout: &Layout, settings: &conf::Settings) -> Result<bool, Error> {
-    for (path, text) in render(layout, settings, ServerIs::Running)? {
+pub(super) fn is_installed(
+    layout: &Layout,
+    settings: &conf::ManagedSettings,
+) -> Result<bool, Error> {
+    for (path, text) in render(layout, settings, ServerRunState::Running)? {
         if files::read_if_exists(&path)?.as_deref() != Some(text.as_bytes()) {
             return Ok(false);
         }

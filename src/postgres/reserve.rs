@@ -16,24 +16,24 @@ use crate::files::{self, Error};
 use crate::os_user::OsUser;
 
 /// File name of a directory's reserve.
-const RESERVE: &str = "quorate.reserve";
+const RESERVE_FILE: &str = "quorate.reserve";
 /// Size of the reserve. Enough for any of our files that is replaced in that directory.
 const RESERVE_BYTES: usize = 64 << 10;
 /// Minimum size of a file with a spare, so that blocks are allocated for any content it may ever
 /// hold.
-const TWIN_BYTES_MIN: usize = 16 << 10;
+const SPARE_BYTES_MIN: usize = 16 << 10;
 
 /// Removes the reserve of `dir` to free its space. Returns whether there was one.
-pub(super) fn spend(dir: &Path) -> bool {
-    fs::remove_file(dir.join(RESERVE)).is_ok()
+pub(super) fn release(dir: &Path) -> bool {
+    fs::remove_file(dir.join(RESERVE_FILE)).is_ok()
 }
 
 /// Creates the reserve of `dir` if it is missing.
 ///
 /// # Errors
 /// There is not enough disk space, or the directory is unusable.
-pub fn keep(dir: &Path, user: &OsUser) -> Result<(), Error> {
-    let path = dir.join(RESERVE);
+pub fn ensure(dir: &Path, user: &OsUser) -> Result<(), Error> {
+    let path = dir.join(RESERVE_FILE);
     if files::exists(&path)? {
         return Ok(());
     }
@@ -41,7 +41,7 @@ pub fn keep(dir: &Path, user: &OsUser) -> Result<(), Error> {
 }
 
 /// Returns the path of the spare for `path`.
-fn twin(path: &Path) -> PathBuf {
+fn spare_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".twin");
     PathBuf::from(name)
@@ -54,10 +54,15 @@ fn twin(path: &Path) -> PathBuf {
 ///
 /// # Errors
 /// A file operation fails. The old content remains.
-pub fn write_twin(path: &Path, content: &[u8], sync: bool, user: &OsUser) -> Result<(), Error> {
-    let twin = twin(path);
-    let mut filled = content.to_vec();
-    filled.resize(content.len().max(TWIN_BYTES_MIN), b'\n');
+pub fn write_preallocated(
+    path: &Path,
+    content: &[u8],
+    sync: bool,
+    user: &OsUser,
+) -> Result<(), Error> {
+    let spare = spare_path(path);
+    let mut padded = content.to_vec();
+    padded.resize(content.len().max(SPARE_BYTES_MIN), b'\n');
     let write = |to: &Path| -> io::Result<()> {
         // Do not truncate: overwrite the blocks that are already allocated.
         let mut file = OpenOptions::new()
@@ -67,28 +72,28 @@ pub fn write_twin(path: &Path, content: &[u8], sync: bool, user: &OsUser) -> Res
             .mode(0o600)
             .custom_flags(libc::O_NOFOLLOW)
             .open(to)?;
-        file.write_all(&filled)?;
-        file.set_len(filled.len() as u64)?;
+        file.write_all(&padded)?;
+        file.set_len(padded.len() as u64)?;
         if sync { file.sync_all() } else { Ok(()) }
     };
-    write(&twin).map_err(|e| Error::new("write", &twin, e))?;
-    if user.switches() {
-        let file = File::open(&twin).map_err(|e| Error::new("open", &twin, e))?;
-        files::give(&file, &twin, user)?;
+    write(&spare).map_err(|e| Error::new("write", &spare, e))?;
+    if user.needs_switch() {
+        let file = File::open(&spare).map_err(|e| Error::new("open", &spare, e))?;
+        files::set_owner(&file, &spare, user)?;
     }
     let flags = RenameFlags::RENAME_EXCHANGE;
-    match renameat2(AT_FDCWD, &twin, AT_FDCWD, path, flags) {
+    match renameat2(AT_FDCWD, &spare, AT_FDCWD, path, flags) {
         Ok(()) => {}
         Err(nix::errno::Errno::ENOENT) => {
             // First write. Also create a full-size spare for the next one.
-            fs::rename(&twin, path).map_err(|e| Error::new("rename to", path, e))?;
+            fs::rename(&spare, path).map_err(|e| Error::new("rename to", path, e))?;
             // If there is no space for the spare, the next write will need free space.
-            let _ = write(&twin);
+            let _ = write(&spare);
         }
         // The file system does not support `RENAME_EXCHANGE`.
         Err(nix::errno::Errno::EINVAL | nix::errno::Errno::ENOSYS) => {
-            fs::rename(&twin, path).map_err(|e| Error::new("rename to", path, e))?;
-            let _ = write(&twin);
+            fs::rename(&spare, path).map_err(|e| Error::new("rename to", path, e))?;
+            let _ = write(&spare);
         }
         Err(e) => return Err(Error::new("exchange", path, e.into())),
     }
@@ -100,38 +105,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn twins_take_turns() {
+    fn file_and_spare_alternate() {
         let dir = tempfile::tempdir().unwrap();
         let user = OsUser::current().unwrap();
         let path = dir.path().join("a.json");
         let read = || String::from_utf8(fs::read(&path).unwrap()).unwrap().trim_end().to_owned();
         for n in 0..5 {
-            write_twin(&path, format!("{{\"n\": {n}}}").as_bytes(), n % 2 == 0, &user).unwrap();
+            write_preallocated(&path, format!("{{\"n\": {n}}}").as_bytes(), n % 2 == 0, &user)
+                .unwrap();
             assert_eq!(read(), format!("{{\"n\": {n}}}"));
-            assert_eq!(fs::metadata(&path).unwrap().len(), TWIN_BYTES_MIN as u64);
-            assert_eq!(fs::metadata(twin(&path)).unwrap().len(), TWIN_BYTES_MIN as u64);
+            assert_eq!(fs::metadata(&path).unwrap().len(), SPARE_BYTES_MIN as u64);
+            assert_eq!(fs::metadata(spare_path(&path)).unwrap().len(), SPARE_BYTES_MIN as u64);
         }
         // Longer content, then short content.
-        let long = "x".repeat(3 * TWIN_BYTES_MIN);
-        write_twin(&path, long.as_bytes(), true, &user).unwrap();
+        let long = "x".repeat(3 * SPARE_BYTES_MIN);
+        write_preallocated(&path, long.as_bytes(), true, &user).unwrap();
         assert_eq!(read(), long);
-        write_twin(&path, b"y", true, &user).unwrap();
+        write_preallocated(&path, b"y", true, &user).unwrap();
         assert_eq!(read(), "y");
         // A removed spare is recreated.
-        fs::remove_file(twin(&path)).unwrap();
-        write_twin(&path, b"z", true, &user).unwrap();
+        fs::remove_file(spare_path(&path)).unwrap();
+        write_preallocated(&path, b"z", true, &user).unwrap();
         assert_eq!(read(), "z");
     }
 
     #[test]
-    fn a_reserve_is_spent_once_and_made_again() {
+    fn reserve_is_released_once_and_recreated() {
         let dir = tempfile::tempdir().unwrap();
         let user = OsUser::current().unwrap();
-        assert!(!spend(dir.path()));
-        keep(dir.path(), &user).unwrap();
-        keep(dir.path(), &user).unwrap();
-        assert!(spend(dir.path()) && !spend(dir.path()));
-        keep(dir.path(), &user).unwrap();
-        assert!(dir.path().join(RESERVE).exists());
+        assert!(!release(dir.path()));
+        ensure(dir.path(), &user).unwrap();
+        ensure(dir.path(), &user).unwrap();
+        assert!(release(dir.path()) && !release(dir.path()));
+        ensure(dir.path(), &user).unwrap();
+        assert!(dir.path().join(RESERVE_FILE).exists());
     }
 }

@@ -12,15 +12,15 @@ use quorate_types::WallMillis;
 
 use crate::layout::{Error, Layout};
 use crate::os_user::OsUser;
-use crate::outlying::{self, Outlying};
+use crate::outlying::{self, ExternalDir};
 use crate::{files, own_files};
 
 /// Marker file of a complete restore. Once the data is installed, it contains the operation ID.
-const MARK: &str = "quorate.restored";
+const MARKER_FILE: &str = "quorate.restored";
 
 /// The external WAL and tablespace directories for restored data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Elsewhere {
+pub struct ExternalDirs {
     /// WAL directory, if it is external.
     pub wal: Option<PathBuf>,
     /// Tablespace directories, by OID.
@@ -28,65 +28,69 @@ pub struct Elsewhere {
 }
 
 /// Returns the reason recorded when the old data is set aside.
-fn reason(operation: u64) -> String {
+fn aside_reason(operation: u64) -> String {
     format!("before_restore_{operation}")
 }
 
 impl Layout {
     /// Returns the directory into which data is restored.
     pub fn restored_dir(&self) -> PathBuf {
-        self.beside(".restored")
+        self.sibling(".restored")
     }
 
     /// Allocates external directories for the restored data. Reuses those of an earlier attempt, or
     /// creates new ones on the disks that the old data uses. `theirs` are the backup's tablespaces.
-    pub fn provide_for_restored(
+    pub fn allocate_restore_dirs(
         &self,
         theirs: &BTreeMap<u32, PathBuf>,
         at: WallMillis,
         user: &OsUser,
-    ) -> Result<Elsewhere, Error> {
-        let begun = outlying::of(&self.restored_dir())?;
-        let old = self.last_data()?.map(|old| outlying::of(&old)).transpose()?.unwrap_or_default();
-        let of = |all: &[Outlying], tablespace| {
+    ) -> Result<ExternalDirs, Error> {
+        let earlier = outlying::find_all(&self.restored_dir())?;
+        let old = self
+            .latest_data_dir()?
+            .map(|old| outlying::find_all(&old))
+            .transpose()?
+            .unwrap_or_default();
+        let find_dir = |all: &[ExternalDir], tablespace| {
             all.iter().find(|o| o.tablespace == tablespace).map(|o| o.dir.clone())
         };
         let provide = |tablespace, theirs: Option<&PathBuf>| {
-            let own = of(&old, tablespace);
-            match (of(&begun, tablespace), own.as_ref().or(theirs)) {
-                (Some(begun), _) => Ok(Some(begun)),
-                (None, Some(dir)) => outlying::provide(dir, own.is_some(), at, user).map(Some),
+            let own = find_dir(&old, tablespace);
+            match (find_dir(&earlier, tablespace), own.as_ref().or(theirs)) {
+                (Some(earlier), _) => Ok(Some(earlier)),
+                (None, Some(dir)) => outlying::allocate(dir, own.is_some(), at, user).map(Some),
                 (None, None) => Ok(None),
             }
         };
-        let mut elsewhere = Elsewhere { wal: provide(None, None)?, ..Elsewhere::default() };
+        let mut dirs = ExternalDirs { wal: provide(None, None)?, ..ExternalDirs::default() };
         for (oid, dir) in theirs {
-            elsewhere.tablespaces.extend(provide(Some(*oid), Some(dir))?.map(|dir| (*oid, dir)));
+            dirs.tablespaces.extend(provide(Some(*oid), Some(dir))?.map(|dir| (*oid, dir)));
         }
-        Ok(elsewhere)
+        Ok(dirs)
     }
 
     /// Durably marks the restored data as complete and ready to start.
-    pub fn finish_restored(&self, user: &OsUser) -> Result<(), Error> {
-        Ok(files::write_atomic(&self.restored_dir().join(MARK), b"", 0o600, user)?)
+    pub fn mark_restore_complete(&self, user: &OsUser) -> Result<(), Error> {
+        Ok(files::write_atomic(&self.restored_dir().join(MARKER_FILE), b"", 0o600, user)?)
     }
 
     /// Checks whether complete restored data exists.
     pub fn has_restored(&self) -> Result<bool, Error> {
         let dir = self.restored_dir();
         // A restarted restore removes `pg_control` first.
-        Ok(files::exists(&dir.join(MARK))? && files::exists(&dir.join("global/pg_control"))?)
+        Ok(files::exists(&dir.join(MARKER_FILE))? && files::exists(&dir.join("global/pg_control"))?)
     }
 
     /// Checks whether the data directory holds the data restored by this operation.
     fn is_restored_for(&self, operation: u64) -> Result<bool, Error> {
-        let mark = files::read_if_exists(&self.pgdata.join(MARK))?;
-        Ok(mark.is_some_and(|mark| mark == operation.to_string().as_bytes()))
+        let marker = files::read_if_exists(&self.pgdata.join(MARKER_FILE))?;
+        Ok(marker.is_some_and(|marker| marker == operation.to_string().as_bytes()))
     }
 
     /// Installs the restored data and sets the old data aside. The server must be proven stopped.
     /// Calling it again resumes an interrupted swap. Returns whether restored data exists.
-    pub fn place_restored(
+    pub fn install_restored(
         &self,
         operation: u64,
         at: WallMillis,
@@ -96,26 +100,26 @@ impl Layout {
             return self.is_restored_for(operation);
         }
         let new = self.restored_dir();
-        files::write_atomic(&new.join(MARK), operation.to_string().as_bytes(), 0o600, user)?;
-        own_files::bring(self, &new, true, user)?;
-        self.keep_aside(at, &reason(operation))?;
+        files::write_atomic(&new.join(MARKER_FILE), operation.to_string().as_bytes(), 0o600, user)?;
+        own_files::copy_into_new(self, &new, true, user)?;
+        self.set_aside(at, &aside_reason(operation))?;
         files::rename(&new, &self.pgdata)?;
         // Any earlier incomplete data directory has now been set aside.
         self.clear_incomplete()?;
-        own_files::forget(self)?;
+        own_files::remove_saved(self)?;
         Ok(true)
     }
 
     /// Reinstates the data from before this operation and sets the restored data aside. Calling it
     /// again resumes an interrupted swap. Returns whether the old data is in place.
-    pub fn take_back(&self, operation: u64, at: WallMillis) -> Result<bool, Error> {
-        let reason = reason(operation);
-        let kept = self.list_aside_names()?.into_iter().find(|aside| aside.reason == reason);
-        let Some(kept) = kept else {
+    pub fn undo_restore(&self, operation: u64, at: WallMillis) -> Result<bool, Error> {
+        let reason = aside_reason(operation);
+        let old_data = self.list_aside_names()?.into_iter().find(|aside| aside.reason == reason);
+        let Some(old_data) = old_data else {
             // The old data was never moved, is already back, or was removed.
             return Ok(!self.is_restored_for(operation)?);
         };
-        self.keep_aside(at, "restored")?;
+        self.set_aside(at, "restored")?;
         // An empty directory is not set aside, but is in the way.
         match std::fs::remove_dir(&self.pgdata) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
@@ -123,7 +127,7 @@ impl Layout {
             }
             _ => {}
         }
-        files::rename(&kept.path, &self.pgdata)?;
+        files::rename(&old_data.path, &self.pgdata)?;
         Ok(true)
     }
 }
@@ -135,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exchange_is_finished_or_undone_wherever_it_ended() {
+    fn interrupted_swap_can_be_finished_or_undone() {
         let root = tempfile::tempdir().unwrap();
         let path = |name: &str| root.path().join(name);
         let layout = Layout::new(path("data"), path("run"), path("run"), path("log")).unwrap();
@@ -145,32 +149,35 @@ mod tests {
             fs::write(dir.join("global/pg_control"), text).unwrap();
             fs::write(dir.join("PG_VERSION"), "15\n").unwrap();
         };
-        let is = || fs::read_to_string(layout.pgdata.join("global/pg_control")).unwrap();
+        let content = || fs::read_to_string(layout.pgdata.join("global/pg_control")).unwrap();
         put(&layout.pgdata, "own");
         put(&layout.restored_dir(), "restored");
-        let place = || layout.place_restored(7, WallMillis(0), &user).unwrap();
-        let back = || layout.take_back(7, WallMillis(1000)).unwrap();
-        assert!(!layout.has_restored().unwrap() && !place(), "it is not whole yet");
-        assert!(back() && is() == "own", "nothing was exchanged");
+        let install = || layout.install_restored(7, WallMillis(0), &user).unwrap();
+        let undo = || layout.undo_restore(7, WallMillis(1000)).unwrap();
+        assert!(!layout.has_restored().unwrap() && !install(), "it is not whole yet");
+        assert!(undo() && content() == "own", "nothing was exchanged");
 
-        layout.finish_restored(&user).unwrap();
+        layout.mark_restore_complete(&user).unwrap();
         assert!(layout.has_restored().unwrap());
         // Power fails between the two renames.
-        layout.keep_aside(WallMillis(0), &reason(7)).unwrap();
-        assert!(back() && is() == "own" && layout.has_restored().unwrap());
-        assert!(place() && is() == "restored" && !layout.has_restored().unwrap());
-        assert!(place() && is() == "restored", "it was done");
-        assert!(!layout.place_restored(8, WallMillis(0), &user).unwrap(), "for another operation");
+        layout.set_aside(WallMillis(0), &aside_reason(7)).unwrap();
+        assert!(undo() && content() == "own" && layout.has_restored().unwrap());
+        assert!(install() && content() == "restored" && !layout.has_restored().unwrap());
+        assert!(install() && content() == "restored", "it was done");
+        assert!(
+            !layout.install_restored(8, WallMillis(0), &user).unwrap(),
+            "for another operation"
+        );
 
-        assert!(back() && is() == "own");
-        assert!(back() && is() == "own", "it was done");
+        assert!(undo() && content() == "own");
+        assert!(undo() && content() == "own", "it was done");
         let aside = layout.list_aside_names().unwrap();
         assert_eq!(aside.iter().map(|a| a.reason.as_str()).collect::<Vec<_>>(), ["restored"]);
 
         // The set-aside data has been removed.
         fs::rename(&aside[0].path, layout.restored_dir()).unwrap();
-        assert!(place());
+        assert!(install());
         fs::remove_dir_all(&layout.list_aside_names().unwrap()[0].path).unwrap();
-        assert!(!back() && is() == "restored");
+        assert!(!undo() && content() == "restored");
     }
 }

@@ -18,19 +18,19 @@ use std::time::Duration;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 use tokio::sync::watch;
 
-use crate::basebackup::Source;
+use crate::basebackup::SourceServer;
 use crate::binaries::Binaries;
 use crate::controldata::{self, ControlData};
 use crate::layout::{self, Layout};
 use crate::os_user::{self, Command, OsUser, Output};
-use crate::start::{self, Signal};
+use crate::start::{self, SignalFile};
 use crate::wal::Segment;
 use crate::{files, history, own_files};
 
 /// Reason reported for a canceled rewind.
-const NOT_ASKED: &str = "it is not asked for any more";
+const CANCELED: &str = "it is not asked for any more";
 
-/// Errors from the steps around a rewind. A failure reported by PostgreSQL is an [`Outcome`]
+/// Errors from the steps around a rewind. A failure reported by PostgreSQL is an [`PgRewindOutcome`]
 /// instead.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -51,11 +51,11 @@ pub enum Error {
 
 /// Parameters of a rewind.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Job {
+pub struct RewindJob {
     /// The primary. The connection uses the database `postgres`.
-    pub source: Source,
+    pub source: SourceServer,
     /// The cluster's system identifier.
-    pub expected: SystemId,
+    pub system_id: SystemId,
     /// LSN at which this member diverged from the lineage, if known. WAL from there on exists
     /// nowhere else, so it is saved along with any unarchived WAL.
     pub diverged_at: Option<Lsn>,
@@ -65,14 +65,14 @@ pub struct Job {
     /// Whether the data is unusable as it is, so that its own crash recovery loses nothing.
     pub foreign: bool,
     /// Timeout for crash recovery and for the rewind, each.
-    pub deadline: Duration,
+    pub timeout: Duration,
     /// Timestamp for the name of the saved WAL directory.
     pub at: WallMillis,
 }
 
 /// The result of a rewind.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum PgRewindOutcome {
     /// The directory matches the source as of a checkpoint before the divergence. All settings must
     /// be rewritten and slots recreated.
     Rewound {
@@ -86,12 +86,12 @@ pub enum Outcome {
     /// `pg_rewind` saw no divergence and changed nothing.
     NotRequired,
     /// The rewind did not start and can be retried.
-    NotBegun { reason: String },
+    NotStarted { reason: String },
     /// The rewind failed or is impossible.
     Failed {
         reason: String,
         /// Whether the directory was modified. If so, it stays marked as incomplete.
-        touched: bool,
+        modified: bool,
     },
 }
 
@@ -101,15 +101,15 @@ pub async fn rewind(
     binaries: &Binaries,
     user: &OsUser,
     layout: &Layout,
-    job: &Job,
-) -> Result<Outcome, Error> {
-    let (_asked, stop) = watch::channel(());
+    job: &RewindJob,
+) -> Result<PgRewindOutcome, Error> {
+    let (_stop_sender, stop) = watch::channel(());
     rewind_until(binaries, user, layout, job, stop).await
 }
 
 /// A prepared rewind. The data has not been changed yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ready {
+pub struct PreparedRewind {
     clean: bool,
     segment_bytes: u64,
     /// Directory of the saved WAL, if it could already be saved and there was any.
@@ -122,12 +122,12 @@ pub async fn rewind_until(
     binaries: &Binaries,
     user: &OsUser,
     layout: &Layout,
-    job: &Job,
+    job: &RewindJob,
     stop: watch::Receiver<()>,
-) -> Result<Outcome, Error> {
+) -> Result<PgRewindOutcome, Error> {
     match prepare(binaries, user, layout, job, &stop).await? {
-        Ok(ready) => turn(binaries, user, layout, job, ready, stop).await,
-        Err(reason) => Ok(refused(reason)),
+        Ok(prepared) => execute(binaries, user, layout, job, prepared, stop).await,
+        Err(reason) => Ok(failed_unmodified(reason)),
     }
 }
 
@@ -137,14 +137,14 @@ pub async fn prepare(
     binaries: &Binaries,
     user: &OsUser,
     layout: &Layout,
-    job: &Job,
+    job: &RewindJob,
     stop: &watch::Receiver<()>,
-) -> Result<Result<Ready, String>, Error> {
-    if let Some(why) = layout.incomplete()? {
+) -> Result<Result<PreparedRewind, String>, Error> {
+    if let Some(why) = layout.incomplete_reason()? {
         return Ok(Err(format!("an earlier change did not finish: {why}")));
     }
     let control = controldata::read(binaries, user, &layout.pgdata).await?;
-    if let Some(reason) = impossible(layout, &control, job)? {
+    if let Some(reason) = rewind_blocker(layout, &control, job)? {
         return Ok(Err(reason));
     }
     let (clean, segment_bytes) = (control.state.is_clean(), control.segment_bytes);
@@ -153,104 +153,108 @@ pub async fn prepare(
         true => save_wal(layout, user, job, segment_bytes, stop)?,
         false => None,
     };
-    Ok(Ok(Ready { clean, segment_bytes, saved }))
+    Ok(Ok(PreparedRewind { clean, segment_bytes, saved }))
 }
 
 /// Runs a prepared rewind.
-pub async fn turn(
+pub async fn execute(
     binaries: &Binaries,
     user: &OsUser,
     layout: &Layout,
-    job: &Job,
-    ready: Ready,
+    job: &RewindJob,
+    prepared: PreparedRewind,
     stop: watch::Receiver<()>,
-) -> Result<Outcome, Error> {
-    let Ready { clean, segment_bytes, saved } = ready;
-    if is_over(&stop) {
-        return Ok(Outcome::NotBegun { reason: NOT_ASKED.to_owned() });
+) -> Result<PgRewindOutcome, Error> {
+    let PreparedRewind { clean, segment_bytes, saved } = prepared;
+    if is_canceled(&stop) {
+        return Ok(PgRewindOutcome::NotStarted { reason: CANCELED.to_owned() });
     }
     let mut saved = saved;
     if !clean {
         // Crash recovery modifies the directory, even if the rewind never starts.
         let why = "crash recovery before pg_rewind was running";
         if let Err(e) = layout.mark_incomplete(why, user) {
-            return not_begun(layout, &e);
+            return not_started(layout, &e);
         }
         // Single-user mode refuses a standby's signal file.
-        start::set_signal(layout, user, Signal::None)?;
-        let output = crash_recovery(binaries, user, layout, job.deadline, &stop).await?;
+        start::set_signal_file(layout, user, SignalFile::None)?;
+        let output = crash_recovery(binaries, user, layout, job.timeout, &stop).await?;
         if !output.success {
-            let ended = is_over(&stop);
-            if !ended || job.foreign {
+            let was_canceled = is_canceled(&stop);
+            if !was_canceled || job.foreign {
                 layout.clear_incomplete()?;
             }
-            let reason = match ended {
-                true => NOT_ASKED.to_owned(),
-                false => format!("crash recovery failed: {}", last_line(&output.stderr)),
+            let reason = match was_canceled {
+                true => CANCELED.to_owned(),
+                false => format!("crash recovery failed: {}", last_error_line(&output.stderr)),
             };
-            return Ok(Outcome::Failed { reason, touched: ended && !job.foreign });
+            return Ok(PgRewindOutcome::Failed { reason, modified: was_canceled && !job.foreign });
         }
         saved = save_wal(layout, user, job, segment_bytes, &stop)?;
     }
-    let own = layout.own_files();
-    let begun = own_files::keep(&layout.pgdata, &own, user).map_err(Error::from);
-    let begun = begun.and_then(|()| Ok(layout.mark_incomplete("pg_rewind was running", user)?));
-    match begun {
-        Err(e) if clean => return not_begun(layout, &e),
-        begun => begun?,
+    let local_files_dir = layout.local_files_dir();
+    let marked = own_files::save(&layout.pgdata, &local_files_dir, user).map_err(Error::from);
+    let marked = marked.and_then(|()| Ok(layout.mark_incomplete("pg_rewind was running", user)?));
+    match marked {
+        Err(e) if clean => return not_started(layout, &e),
+        marked => marked?,
     }
-    let output = Command::new(&binaries.program("pg_rewind"), user, job.deadline)
+    let output = Command::new(&binaries.program("pg_rewind"), user, job.timeout)
         .args(["--no-ensure-shutdown", "--target-pgdata"])
         .arg(&layout.pgdata)
         .arg("--source-server")
         .arg(job.source.conninfo(Some("postgres"), "quorate_rewind"))
         .env("PGPASSFILE", &job.source.passfile)
-        .run_until(over(&stop))
+        .run_until(canceled(&stop))
         .await?;
-    let outcome = match judge(&output, saved) {
+    let outcome = match parse_outcome(&output, saved) {
         // Crash recovery wrote its own checkpoint, so the directory has been modified.
-        Outcome::Failed { reason, touched } => {
-            Outcome::Failed { reason, touched: touched || (!clean && !job.foreign) }
+        PgRewindOutcome::Failed { reason, modified } => {
+            PgRewindOutcome::Failed { reason, modified: modified || (!clean && !job.foreign) }
         }
         other => other,
     };
-    if matches!(outcome, Outcome::Rewound { .. }) {
-        remove_foreign(layout, &job.lineage, segment_bytes)?;
-        own_files::give_back(&own, &layout.pgdata, true, user)?;
+    if matches!(outcome, PgRewindOutcome::Rewound { .. }) {
+        remove_foreign_timelines(layout, &job.lineage, segment_bytes)?;
+        own_files::restore(&local_files_dir, &layout.pgdata, true, user)?;
     }
-    if !matches!(outcome, Outcome::Failed { touched: true, .. }) {
-        start::set_signal(layout, user, Signal::None)?;
-        own_files::forget(layout)?;
+    if !matches!(outcome, PgRewindOutcome::Failed { modified: true, .. }) {
+        start::set_signal_file(layout, user, SignalFile::None)?;
+        own_files::remove_saved(layout)?;
         layout.clear_incomplete()?;
     }
     Ok(outcome)
 }
 
 /// Handles a failure to mark the directory, because the disk is full or failing.
-fn not_begun(layout: &Layout, why: &impl std::fmt::Display) -> Result<Outcome, Error> {
+fn not_started(layout: &Layout, error: &impl std::fmt::Display) -> Result<PgRewindOutcome, Error> {
     layout.clear_incomplete()?;
-    Ok(Outcome::NotBegun { reason: why.to_string() })
+    Ok(PgRewindOutcome::NotStarted { reason: error.to_string() })
 }
 
 /// Completes when the rewind is canceled.
-async fn over(stop: &watch::Receiver<()>) {
+async fn canceled(stop: &watch::Receiver<()>) {
     let mut stop = stop.clone();
     while stop.changed().await.is_ok() {}
 }
 
-fn is_over(stop: &watch::Receiver<()>) -> bool {
+fn is_canceled(stop: &watch::Receiver<()>) -> bool {
     stop.has_changed().is_err()
 }
 
-fn refused(reason: String) -> Outcome {
-    Outcome::Failed { reason, touched: false }
+fn failed_unmodified(reason: String) -> PgRewindOutcome {
+    PgRewindOutcome::Failed { reason, modified: false }
 }
 
 /// Returns the reason, if any, that rules out a rewind before anything is modified.
-fn impossible(layout: &Layout, control: &ControlData, job: &Job) -> Result<Option<String>, Error> {
+fn rewind_blocker(
+    layout: &Layout,
+    control: &ControlData,
+    job: &RewindJob,
+) -> Result<Option<String>, Error> {
     let label = files::exists(&layout.pgdata.join("backup_label"))?;
-    Ok(if control.system_id != job.expected {
-        let (found, expected) = (control.system_id, job.expected);
+    Ok(if control.system_id != job.system_id {
+        let (found, expected) = (control.system_id, job.system_id);
         Some(format!("the system identifier is {found}, but this cluster's is {expected}"))
     } else if label || control.backup_end_required {
         // Without the label, crash recovery would start at the wrong LSN.
@@ -268,47 +272,47 @@ async fn crash_recovery(
     binaries: &Binaries,
     user: &OsUser,
     layout: &Layout,
-    deadline: Duration,
+    timeout: Duration,
     stop: &watch::Receiver<()>,
 ) -> Result<Output, Error> {
     let program = binaries.program("postgres");
-    Ok(Command::new(&program, user, deadline)
+    Ok(Command::new(&program, user, timeout)
         .arg("--single")
-        .args(start::place_arguments(layout))
+        .args(start::path_arguments(layout))
         // Log to our stderr pipe, wait for no standby, and archive nothing.
         .args(["-c", "logging_collector=off", "-c", "log_destination=stderr"])
         .args(["-c", "synchronous_standby_names=", "-c", "archive_mode=off"])
         .arg("template1")
-        .run_until(over(stop))
+        .run_until(canceled(stop))
         .await?)
 }
 
 /// Prefixes of fatal messages from PostgreSQL and its programs. PostgreSQL 14 uses `fatal:`.
-const LEVELS: [&str; 4] = ["FATAL:", "PANIC:", "error:", "fatal:"];
+const FATAL_PREFIXES: [&str; 4] = ["FATAL:", "PANIC:", "error:", "fatal:"];
 
-fn last_line(text: &str) -> String {
-    let line = text.lines().rev().find(|l| LEVELS.iter().any(|level| l.contains(level)));
+fn last_error_line(text: &str) -> String {
+    let line = text.lines().rev().find(|l| FATAL_PREFIXES.iter().any(|level| l.contains(level)));
     line.or(text.lines().last()).unwrap_or("no message").trim().chars().take(500).collect()
 }
 
 /// Derives the outcome from the output of `pg_rewind`.
-fn judge(output: &Output, saved: Option<PathBuf>) -> Outcome {
+fn parse_outcome(output: &Output, saved: Option<PathBuf>) -> PgRewindOutcome {
     let text = format!("{}\n{}", output.stdout, output.stderr);
     // Printed just before the first change.
-    let touched = text.contains("rewinding from last common checkpoint");
+    let modified = text.contains("rewinding from last common checkpoint");
     if !output.success {
-        return Outcome::Failed { reason: last_line(&output.stderr), touched };
+        return PgRewindOutcome::Failed { reason: last_error_line(&output.stderr), modified };
     }
     if text.contains("no rewind required") {
-        return Outcome::NotRequired;
+        return PgRewindOutcome::NotRequired;
     }
     match parse_divergence(&text) {
         Some((diverged_at, timeline)) if text.contains("Done!") => {
-            Outcome::Rewound { diverged_at, timeline, saved }
+            PgRewindOutcome::Rewound { diverged_at, timeline, saved }
         }
-        _ => Outcome::Failed {
+        _ => PgRewindOutcome::Failed {
             reason: format!("unknown output of pg_rewind: {text}"),
-            touched: true,
+            modified: true,
         },
     }
 }
@@ -326,7 +330,7 @@ pub fn parse_divergence(text: &str) -> Option<(Lsn, Timeline)> {
 fn save_wal(
     layout: &Layout,
     user: &OsUser,
-    job: &Job,
+    job: &RewindJob,
     segment_bytes: u64,
     stop: &watch::Receiver<()>,
 ) -> Result<Option<PathBuf>, Error> {
@@ -350,7 +354,7 @@ fn save_wal(
     let to = layout.aside_path(job.at, "wal")?;
     files::ensure_dir(&to, 0o700, user)?;
     for (path, name) in wanted {
-        if is_over(stop) {
+        if is_canceled(stop) {
             // Cancellation also skips the remaining steps.
             return Ok(None);
         }
@@ -364,7 +368,7 @@ fn save_wal(
 /// timelines, and history files of later timelines. A future epoch may get such a timeline's ID.
 /// Its promotion would then find the ID taken, or a standby would mistake the old WAL for that
 /// epoch's.
-fn remove_foreign(
+fn remove_foreign_timelines(
     layout: &Layout,
     lineage: &BTreeSet<Timeline>,
     segment_bytes: u64,
@@ -402,34 +406,42 @@ mod tests {
     }
 
     #[test]
-    fn outcomes_are_told_apart() {
+    fn parses_each_outcome() {
         let done = "pg_rewind: servers diverged at WAL location 0/3000060 on timeline 1\n\
                     pg_rewind: rewinding from last common checkpoint at 0/2000060 on timeline 1\n\
                     pg_rewind: Done!\n";
         let (diverged_at, timeline) = (Lsn(0x300_0060), Timeline(1));
         assert_eq!(
-            judge(&output(true, done), None),
-            Outcome::Rewound { diverged_at, timeline, saved: None }
+            parse_outcome(&output(true, done), None),
+            PgRewindOutcome::Rewound { diverged_at, timeline, saved: None }
         );
         let not = "pg_rewind: source and target cluster are on the same timeline\n\
                    pg_rewind: no rewind required\n";
-        assert_eq!(judge(&output(true, not), None), Outcome::NotRequired);
+        assert_eq!(parse_outcome(&output(true, not), None), PgRewindOutcome::NotRequired);
         for refused in [
             "pg_rewind: error: connection to server at \"::1\", port 1 failed: Connection refused\n",
             "pg_rewind: fatal: connection to server at \"::1\", port 1 failed: Connection refused\n\
              \tIs the server running on that host and accepting TCP/IP connections?\n",
         ] {
-            let Outcome::Failed { reason, touched } = judge(&output(false, refused), None) else {
+            let PgRewindOutcome::Failed { reason, modified } =
+                parse_outcome(&output(false, refused), None)
+            else {
                 panic!()
             };
-            assert!(reason.ends_with("Connection refused") && !touched, "{reason}");
+            assert!(reason.ends_with("Connection refused") && !modified, "{reason}");
         }
         let halfway = &done[..done.find("pg_rewind: Done!").unwrap()];
         for success in [true, false] {
-            let outcome = judge(&output(success, halfway), None);
-            assert!(matches!(outcome, Outcome::Failed { touched: true, .. }), "{outcome:?}");
+            let outcome = parse_outcome(&output(success, halfway), None);
+            assert!(
+                matches!(outcome, PgRewindOutcome::Failed { modified: true, .. }),
+                "{outcome:?}"
+            );
         }
-        assert!(matches!(judge(&output(true, ""), None), Outcome::Failed { touched: true, .. }));
+        assert!(matches!(
+            parse_outcome(&output(true, ""), None),
+            PgRewindOutcome::Failed { modified: true, .. }
+        ));
     }
 
     const MIB: u64 = 1 << 20;
@@ -450,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn wal_that_only_it_has_is_saved() {
+    fn unarchived_and_diverged_wal_is_saved() {
         let root = tempfile::tempdir().unwrap();
         let layout = layout(root.path());
         let wal = layout.wal_dir();
@@ -461,23 +473,23 @@ mod tests {
         }
         std::fs::write(wal.join("archive_status").join(segment(1) + ".done"), "").unwrap();
         std::fs::write(wal.join("archive_status").join(segment(2) + ".ready"), "").unwrap();
-        let mut job = Job {
-            source: Source {
+        let mut job = RewindJob {
+            source: SourceServer {
                 host: String::new(),
                 port: 0,
                 user: String::new(),
                 passfile: PathBuf::new(),
                 connection: Default::default(),
             },
-            expected: SystemId(1),
+            system_id: SystemId(1),
             diverged_at: Some(Lsn(5 * MIB + 77)),
             lineage: BTreeSet::new(),
             foreign: false,
-            deadline: Duration::ZERO,
+            timeout: Duration::ZERO,
             at: WallMillis(0),
         };
         let user = OsUser::current().unwrap();
-        let (_asked, stop) = watch::channel(());
+        let (_stop_sender, stop) = watch::channel(());
         let saved = save_wal(&layout, &user, &job, MIB, &stop).unwrap().unwrap();
         assert_eq!(names(&saved), [2, 5, 6].map(segment));
         assert_eq!(std::fs::read_to_string(saved.join(segment(2))).unwrap(), "segment 2");
@@ -488,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_of_foreign_timelines_is_left() {
+    fn foreign_timelines_are_removed() {
         let root = tempfile::tempdir().unwrap();
         let layout = layout(root.path());
         let wal = layout.wal_dir();
@@ -506,7 +518,7 @@ mod tests {
             std::fs::write(wal.join(name), "").unwrap();
             std::fs::write(wal.join("archive_status").join(format!("{name}.ready")), "").unwrap();
         }
-        remove_foreign(&layout, &lineage, MIB).unwrap();
+        remove_foreign_timelines(&layout, &lineage, MIB).unwrap();
         let mut want = kept.to_vec();
         want.sort();
         let status: Vec<_> = want.iter().map(|n| format!("{n}.ready")).collect();

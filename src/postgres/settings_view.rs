@@ -4,48 +4,48 @@
 //! The queries call functions rather than the views over them, because the views join catalogs that
 //! WAL replay may have locked on a standby.
 
-use quorate_domain::libraries::names;
+use quorate_domain::libraries::split_library_list;
 
 use crate::connect::{Error, Row};
-use crate::sql::Session;
+use crate::sql::SqlSession;
 
 /// Maximum number of errors read per query.
 const ERRORS_MAX: usize = 50;
 
 /// A setting whose change needs a restart.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pending {
+pub struct PendingChange {
     pub name: String,
     /// The active value.
     pub running: String,
     /// The value in the configuration files.
     pub wanted: String,
     /// Whether the new value comes from `ALTER SYSTEM`.
-    pub by_system: bool,
+    pub from_alter_system: bool,
 }
 
 /// The active settings of a running server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct View {
-    pub pending: Vec<Pending>,
+pub struct ActiveSettings {
+    pub pending: Vec<PendingChange>,
     /// Libraries of `shared_preload_libraries`.
     pub preloaded: Vec<String>,
     /// `dynamic_library_path`.
     pub library_path: String,
     /// Whether `ssl` is on.
-    pub encrypts: bool,
+    pub ssl_enabled: bool,
 }
 
 /// An error in a configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FileError {
+pub struct ConfigFileError {
     /// The setting's name; `hba` or `ident` for an access rule; empty for the file as a whole.
     pub setting: String,
     /// PostgreSQL's error message.
     pub error: String,
 }
 
-impl FileError {
+impl ConfigFileError {
     /// Formats the setting and the error as one line.
     pub fn text(&self) -> String {
         format!("{}: {}", self.setting, self.error)
@@ -60,7 +60,7 @@ impl FileError {
 
 /// The definition of a setting, as in `pg_settings`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Setting {
+pub struct PgSettingsRow {
     pub name: String,
     /// `bool`, `integer`, `real`, `string` or `enum`.
     pub kind: String,
@@ -73,15 +73,15 @@ pub struct Setting {
     /// Maximum value; empty if there is none.
     pub max: String,
     /// Allowed values of an enum setting.
-    pub words: Vec<String>,
+    pub enum_values: Vec<String>,
 }
 
-const PRELOADED: &str = "\
+const PRELOADED_SQL: &str = "\
 SELECT current_setting('shared_preload_libraries') AS libraries,
  current_setting('dynamic_library_path') AS path, current_setting('ssl')::boolean AS encrypts";
 
 // The last value in the files wins. A setting that is in no file reverts to its default.
-const PENDING: &str = "\
+const PENDING_SQL: &str = "\
 SELECT s.name, current_setting(s.name) AS running, coalesce(f.setting, s.boot_val) AS wanted,
  coalesce(f.sourcefile LIKE '%/postgresql.auto.conf', false) AS by_system
 FROM pg_show_all_settings() s LEFT JOIN LATERAL (
@@ -91,23 +91,23 @@ WHERE s.pending_restart ORDER BY s.name";
 
 // Two kinds of rows are not real errors: "could not be applied" for a setting that needs a restart,
 // and "cannot be changed", without a source file, for one that was removed from the files.
-const FILES: &str = "\
+const FILE_ERRORS_SQL: &str = "\
 SELECT coalesce(f.name, '') AS name, f.error FROM pg_show_all_file_settings() f
 LEFT JOIN pg_show_all_settings() s ON lower(s.name) = lower(f.name)
 WHERE f.error IS NOT NULL AND f.sourcefile IS NOT NULL
  AND s.context IS DISTINCT FROM 'postmaster' ORDER BY f.seqno";
 
-const LOADED: &str = "\
+const LOAD_TIME_SQL: &str = "\
 SELECT (extract(epoch FROM pg_conf_load_time()) * 1000000)::bigint AS us";
 
-const HBA: &str = "\
+const HBA_ERRORS_SQL: &str = "\
 SELECT 'hba' AS name, error FROM pg_hba_file_rules() WHERE error IS NOT NULL ORDER BY line_number";
 
-const IDENT: &str = "\
+const IDENT_ERRORS_SQL: &str = "\
 SELECT 'ident' AS name, error FROM pg_ident_file_mappings() WHERE error IS NOT NULL
 ORDER BY line_number";
 
-const CATALOGUE: &str = "\
+const CATALOG_SQL: &str = "\
 SELECT name, vartype, context, coalesce(unit, '') AS unit, coalesce(min_val, '') AS min,
  coalesce(max_val, '') AS max, coalesce(array_to_string(enumvals, E'\\n'), '') AS words
 FROM pg_show_all_settings()";
@@ -117,35 +117,38 @@ const IDENT_MAJOR: u32 = 15;
 
 /// Returns when this session last loaded the configuration, in Unix microseconds on the server's
 /// clock.
-pub async fn loaded_us(session: &mut Session) -> Result<i64, Error> {
-    session.row(LOADED).await?.parse("us")
+pub async fn conf_load_time_us(session: &mut SqlSession) -> Result<i64, Error> {
+    session.row(LOAD_TIME_SQL).await?.parse("us")
 }
 
 /// Returns the active settings as this session sees them.
-pub async fn view(session: &mut Session) -> Result<View, Error> {
-    let row = session.row(PRELOADED).await?;
-    let preloaded = names(row.optional("libraries")?.unwrap_or_default());
+pub async fn active_settings(session: &mut SqlSession) -> Result<ActiveSettings, Error> {
+    let row = session.row(PRELOADED_SQL).await?;
+    let preloaded = split_library_list(row.optional("libraries")?.unwrap_or_default());
     let library_path = row.optional("path")?.unwrap_or_default().to_owned();
-    let encrypts = row.flag("encrypts")?;
+    let ssl_enabled = row.flag("encrypts")?;
     let mut pending = Vec::new();
-    for row in session.query(PENDING).await? {
-        pending.push(Pending {
+    for row in session.query(PENDING_SQL).await? {
+        pending.push(PendingChange {
             name: row.text("name")?.to_owned(),
             running: row.optional("running")?.unwrap_or_default().to_owned(),
             wanted: row.optional("wanted")?.unwrap_or_default().to_owned(),
-            by_system: row.flag("by_system")?,
+            from_alter_system: row.flag("by_system")?,
         });
     }
-    Ok(View { pending, preloaded, library_path, encrypts })
+    Ok(ActiveSettings { pending, preloaded, library_path, ssl_enabled })
 }
 
 /// Returns the first few errors in the configuration files. A pending restart is not an error.
-pub async fn file_errors(session: &mut Session, major: u32) -> Result<Vec<FileError>, Error> {
+pub async fn file_errors(
+    session: &mut SqlSession,
+    major: u32,
+) -> Result<Vec<ConfigFileError>, Error> {
     let mut errors = Vec::new();
-    let ident = (major >= IDENT_MAJOR).then_some(IDENT);
-    for sql in [Some(FILES), Some(HBA), ident].into_iter().flatten() {
+    let ident = (major >= IDENT_MAJOR).then_some(IDENT_ERRORS_SQL);
+    for sql in [Some(FILE_ERRORS_SQL), Some(HBA_ERRORS_SQL), ident].into_iter().flatten() {
         for row in session.query(sql).await?.iter().take(ERRORS_MAX) {
-            errors.push(FileError {
+            errors.push(ConfigFileError {
                 setting: row.text("name")?.to_owned(),
                 error: row.text("error")?.to_owned(),
             });
@@ -155,18 +158,18 @@ pub async fn file_errors(session: &mut Session, major: u32) -> Result<Vec<FileEr
 }
 
 /// Returns the definitions of all settings that the server knows.
-pub async fn catalogue(session: &mut Session) -> Result<Vec<Setting>, Error> {
-    let setting = |row: &Row| -> Result<Setting, Error> {
+pub async fn catalog(session: &mut SqlSession) -> Result<Vec<PgSettingsRow>, Error> {
+    let setting = |row: &Row| -> Result<PgSettingsRow, Error> {
         let text = |column: &str| row.text(column).map(str::to_owned);
-        Ok(Setting {
+        Ok(PgSettingsRow {
             name: text("name")?,
             kind: text("vartype")?,
             context: text("context")?,
             unit: text("unit")?,
             min: text("min")?,
             max: text("max")?,
-            words: text("words")?.lines().map(str::to_owned).collect(),
+            enum_values: text("words")?.lines().map(str::to_owned).collect(),
         })
     };
-    session.query(CATALOGUE).await?.iter().map(setting).collect()
+    session.query(CATALOG_SQL).await?.iter().map(setting).collect()
 }

@@ -14,7 +14,7 @@ use tracing::debug;
 use crate::files;
 use crate::os_user::OsUser;
 
-const DIR: &str = "/dev/shm";
+const SHM_DIR: &str = "/dev/shm";
 /// Zero-based line of `postmaster.pid` with the System V segment's key and ID.
 const SEGMENT_LINE: usize = 6;
 /// `PGShmemMagic`, and the offset of the control segment's handle in the System V segment.
@@ -22,10 +22,10 @@ const SEGMENT_MAGIC: u32 = 679_834_894;
 const SEGMENT_BYTES_MIN: usize = 28;
 const HANDLE_OFFSET: usize = 24;
 /// `PG_DYNSHMEM_CONTROL_MAGIC`.
-const LIST_MAGIC: u32 = 0x9a50_3d32;
-const LIST_HEADER: usize = 16;
+const CONTROL_MAGIC: u32 = 0x9a50_3d32;
+const CONTROL_HEADER_BYTES: usize = 16;
 /// Size of a control segment entry. Its first two fields are the handle and the reference count.
-const LIST_ENTRY: usize = 40;
+const CONTROL_ENTRY_BYTES: usize = 40;
 
 /// Releases the shared memory of the dead server on `pgdata`. Call it only after the process tree
 /// is *proven* empty, and before the lock file is removed. Anything unreadable is left alone.
@@ -33,32 +33,38 @@ pub fn release(pgdata: &Path, user: &OsUser) {
     let Ok(Some(lock)) = files::read_if_exists(&pgdata.join("postmaster.pid")) else { return };
     let text = String::from_utf8_lossy(&lock);
     let id = text.lines().nth(SEGMENT_LINE).and_then(|line| line.split_whitespace().nth(1));
-    let Some(segment) = id.and_then(|id| Segment::abandoned(id.parse().ok()?)) else { return };
-    let list = file_of(segment.handle);
-    let listed = fs::read(&list).map(|bytes| handles(&bytes)).unwrap_or_default();
-    let paths: Vec<PathBuf> = listed.into_iter().map(file_of).chain([list]).collect();
-    let removed = user.act(|| paths.iter().filter(|path| fs::remove_file(path).is_ok()).count());
+    let Some(segment) = id.and_then(|id| SysvSegment::open_if_abandoned(id.parse().ok()?)) else {
+        return;
+    };
+    let list = segment_path(segment.handle);
+    let listed = fs::read(&list).map(|bytes| parse_handles(&bytes)).unwrap_or_default();
+    let paths: Vec<PathBuf> = listed.into_iter().map(segment_path).chain([list]).collect();
+    let removed = user.run_as(|| paths.iter().filter(|path| fs::remove_file(path).is_ok()).count());
     debug!(?removed, "shared memory of a server that is gone was released");
     segment.remove();
 }
 
-fn file_of(handle: u32) -> PathBuf {
-    Path::new(DIR).join(format!("PostgreSQL.{handle}"))
+fn segment_path(handle: u32) -> PathBuf {
+    Path::new(SHM_DIR).join(format!("PostgreSQL.{handle}"))
 }
 
 /// Parses the handles in use from a control segment. Returns none for invalid input.
-fn handles(list: &[u8]) -> Vec<u32> {
+fn parse_handles(list: &[u8]) -> Vec<u32> {
     let number = |at: usize| {
         let bytes = list.get(at..at.checked_add(4)?)?;
         Some(u32::from_ne_bytes(bytes.try_into().ok()?))
     };
-    if number(0) != Some(LIST_MAGIC) {
+    if number(0) != Some(CONTROL_MAGIC) {
         return Vec::new();
     }
     let count = number(4).and_then(|n| usize::try_from(n).ok()).unwrap_or(0);
-    let entries = list.get(LIST_HEADER..).unwrap_or_default().chunks_exact(LIST_ENTRY).take(count);
+    let entries = list
+        .get(CONTROL_HEADER_BYTES..)
+        .unwrap_or_default()
+        .chunks_exact(CONTROL_ENTRY_BYTES)
+        .take(count);
     let used = entries.enumerate().filter_map(|(i, _)| {
-        let at = LIST_HEADER + i * LIST_ENTRY;
+        let at = CONTROL_HEADER_BYTES + i * CONTROL_ENTRY_BYTES;
         number(at + 4).filter(|references| *references != 0)?;
         number(at)
     });
@@ -66,19 +72,19 @@ fn handles(list: &[u8]) -> Vec<u32> {
 }
 
 /// A System V segment with no attached process.
-struct Segment {
+struct SysvSegment {
     id: libc::c_int,
     /// Handle of the control segment.
     handle: u32,
 }
 
-impl Segment {
-    fn abandoned(id: libc::c_int) -> Option<Self> {
+impl SysvSegment {
+    fn open_if_abandoned(id: libc::c_int) -> Option<Self> {
         // SAFETY: a zeroed shmid_ds is valid, and the pointer lives for the call.
-        let mut about: libc::shmid_ds = unsafe { std::mem::zeroed() };
+        let mut info: libc::shmid_ds = unsafe { std::mem::zeroed() };
         // SAFETY: see above.
-        let known = unsafe { libc::shmctl(id, libc::IPC_STAT, &raw mut about) } == 0;
-        if !known || about.shm_nattch != 0 || about.shm_segsz < SEGMENT_BYTES_MIN {
+        let exists = unsafe { libc::shmctl(id, libc::IPC_STAT, &raw mut info) } == 0;
+        if !exists || info.shm_nattch != 0 || info.shm_segsz < SEGMENT_BYTES_MIN {
             return None;
         }
         // SAFETY: attached for reading at an address of the kernel's choice.
@@ -109,26 +115,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_in_use_is_listed() {
+    fn only_referenced_handles_are_listed() {
         let mut list = Vec::new();
-        for number in [LIST_MAGIC, 3, 64, 0] {
+        for number in [CONTROL_MAGIC, 3, 64, 0] {
             list.extend(number.to_ne_bytes());
         }
         for (handle, references) in [(11_u32, 2_u32), (12, 0), (14, 1), (15, 1)] {
             list.extend(handle.to_ne_bytes());
             list.extend(references.to_ne_bytes());
-            list.extend([0; LIST_ENTRY - 8]);
+            list.extend([0; CONTROL_ENTRY_BYTES - 8]);
         }
-        assert_eq!(handles(&list), [11, 14], "the fourth is beyond the end");
+        assert_eq!(parse_handles(&list), [11, 14], "the fourth is beyond the end");
         for cut in 0..list.len() {
-            assert!(handles(&list[..cut]).len() <= 2);
+            assert!(parse_handles(&list[..cut]).len() <= 2);
         }
         list[0] ^= 1;
-        assert!(handles(&list).is_empty());
+        assert!(parse_handles(&list).is_empty());
     }
 
     #[test]
-    fn what_is_unknown_is_left_alone() {
+    fn missing_or_invalid_lock_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let user = OsUser::current().unwrap();
         release(dir.path(), &user);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use quorate_types::{Lsn, Timeline};
 
-use crate::connect::{Connection, Error, Question, Row, Target, literal};
+use crate::connect::{Connection, Error, LocalTarget, PreparedQuery, Row, quote_literal};
 
 /// Condition on `pg_stat_get_activity` that excludes our own connections: those of this session's
 /// role or of the bootstrap superuser (OID 10). The view `pg_stat_activity` is not used, because it
@@ -16,35 +16,35 @@ const NOT_OURS: &str = "a.pid <> pg_backend_pid() AND NOT (a.application_name = 
      a.usesysid IN (10, (SELECT usesysid FROM pg_stat_get_activity(pg_backend_pid()))))";
 
 /// How long the WAL writer gets to flush a record: three times the default `wal_writer_delay`.
-const WAL_WRITER_WAIT: Duration = Duration::from_millis(600);
+const WAL_WRITER_TIMEOUT: Duration = Duration::from_millis(600);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A persistent session. It is not shared, so that one task's statement never waits for another's.
-pub struct Session {
-    target: Target,
+pub struct SqlSession {
+    target: LocalTarget,
     connection: Option<Connection>,
-    deadline: Duration,
+    timeout: Duration,
 }
 
 /// Extracts the row of a single-row result.
-pub(super) fn one(mut rows: Vec<Row>) -> Result<Row, Error> {
-    rows.pop().ok_or_else(|| Error::Answer("a row".to_owned()))
+pub(super) fn single_row(mut rows: Vec<Row>) -> Result<Row, Error> {
+    rows.pop().ok_or_else(|| Error::InvalidColumn("a row".to_owned()))
 }
 
-impl Session {
+impl SqlSession {
     /// Creates a session that connects on the first statement and reconnects after any failure.
-    /// `deadline` is the default timeout for each call.
-    pub fn new(target: Target, deadline: Duration) -> Self {
-        Self { target, connection: None, deadline }
+    /// `timeout` is the default timeout for each call.
+    pub fn new(target: LocalTarget, timeout: Duration) -> Self {
+        Self { target, connection: None, timeout }
     }
 
-    pub fn target(&self) -> &Target {
+    pub fn target(&self) -> &LocalTarget {
         &self.target
     }
 
     /// Returns the default timeout for each call.
-    pub fn deadline(&self) -> Duration {
-        self.deadline
+    pub fn timeout(&self) -> Duration {
+        self.timeout
     }
 
     /// Closes the connection; the next call opens another.
@@ -59,77 +59,84 @@ impl Session {
 
     /// Runs statements with the session's default timeout.
     pub async fn query(&mut self, sql: &str) -> Result<Vec<Row>, Error> {
-        self.query_within(sql, self.deadline).await
+        self.query_with_timeout(sql, self.timeout).await
     }
 
     /// Runs statements with a timeout that includes any time needed to connect.
-    pub async fn query_within(&mut self, sql: &str, deadline: Duration) -> Result<Vec<Row>, Error> {
-        self.run(|_| sql.to_owned(), deadline).await
+    pub async fn query_with_timeout(
+        &mut self,
+        sql: &str,
+        timeout: Duration,
+    ) -> Result<Vec<Row>, Error> {
+        self.run(|_| sql.to_owned(), timeout).await
     }
 
     /// Runs a prepared query with the session's default timeout.
-    pub(super) async fn ask(&mut self, question: &Question) -> Result<Vec<Row>, Error> {
-        let answer = self.run(|connection| connection.wording(question), self.deadline).await;
-        if answer.is_err() {
+    pub(super) async fn query_prepared(
+        &mut self,
+        prepared: &PreparedQuery,
+    ) -> Result<Vec<Row>, Error> {
+        let result = self.run(|connection| connection.prepared_sql(prepared), self.timeout).await;
+        if result.is_err() {
             self.close();
         }
-        answer
+        result
     }
 
     /// Runs the SQL that the closure builds for the connection.
     async fn run(
         &mut self,
-        words: impl Fn(&Connection) -> String,
-        deadline: Duration,
+        build_sql: impl Fn(&Connection) -> String,
+        timeout: Duration,
     ) -> Result<Vec<Row>, Error> {
         let run = async {
             loop {
-                let kept = self.connection.take().filter(|c| !c.is_closed());
-                let reused = kept.is_some();
-                let connection = match kept {
+                let existing = self.connection.take().filter(|c| !c.is_closed());
+                let reused = existing.is_some();
+                let connection = match existing {
                     Some(open) => open,
-                    None => Connection::open(&self.target, deadline).await?,
+                    None => Connection::open(&self.target, timeout).await?,
                 };
                 connection.take_notices();
-                let answer = connection.query(&words(&connection), deadline).await;
+                let result = connection.query(&build_sql(&connection), timeout).await;
                 // Revoking a role's privileges also affects its open sessions. Nothing was
                 // executed, so retry on a new connection, which may use another role.
-                let powerless =
-                    matches!(&answer, Err(Error::Server { code, .. }) if code == "42501");
-                if powerless && reused {
+                let permission_denied =
+                    matches!(&result, Err(Error::Server { code, .. }) if code == "42501");
+                if permission_denied && reused {
                     continue;
                 }
                 // Any failure other than a server error leaves the connection in an unknown state.
-                if matches!(answer, Ok(_) | Err(Error::Server { .. })) && !powerless {
+                if matches!(result, Ok(_) | Err(Error::Server { .. })) && !permission_denied {
                     self.connection = Some(connection);
                 }
-                return answer;
+                return result;
             }
         };
-        match tokio::time::timeout(deadline, run).await {
-            Ok(answer) => answer,
-            Err(_) => Err(Error::Deadline(deadline)),
+        match tokio::time::timeout(timeout, run).await {
+            Ok(result) => result,
+            Err(_) => Err(Error::Timeout(timeout)),
         }
     }
 
     /// Runs a statement that returns one row.
     pub async fn row(&mut self, sql: &str) -> Result<Row, Error> {
-        one(self.query(sql).await?)
+        single_row(self.query(sql).await?)
     }
 
     /// Signals all processes to reload the configuration. Returns before they have done so.
     pub async fn reload(&mut self) -> Result<(), Error> {
-        self.reload_at().await.map(drop)
+        self.reload_with_timestamp().await.map(drop)
     }
 
     /// Requests a configuration reload and returns the time of the request, in Unix microseconds on
     /// the server's clock.
-    pub async fn reload_at(&mut self) -> Result<i64, Error> {
+    pub async fn reload_with_timestamp(&mut self) -> Result<i64, Error> {
         let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS us, \
                    pg_reload_conf() AS done";
         let row = self.row(sql).await?;
         if !row.flag("done")? {
-            return Err(Error::Lost("no reload was signalled".into()));
+            return Err(Error::ConnectionLost("no reload was signalled".into()));
         }
         row.parse("us")
     }
@@ -155,7 +162,7 @@ impl Session {
 
     /// Returns a setting's value in this session, or `None` if the setting does not exist.
     pub async fn setting(&mut self, name: &str) -> Result<Option<String>, Error> {
-        let sql = format!("SELECT current_setting({}, true) AS value", literal(name));
+        let sql = format!("SELECT current_setting({}, true) AS value", quote_literal(name));
         Ok(self.row(&sql).await?.optional("value")?.map(str::to_owned))
     }
 
@@ -183,7 +190,7 @@ impl Session {
         if row.flag("done")? {
             Ok(())
         } else {
-            Err(Error::Lost("no promotion was signalled".into()))
+            Err(Error::ConnectionLost("no promotion was signalled".into()))
         }
     }
 
@@ -194,16 +201,16 @@ impl Session {
             self.row("SELECT substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) AS tli").await?;
         let digits = row.text("tli")?;
         let number = u32::from_str_radix(digits, 16);
-        number.map(Timeline).map_err(|_| Error::Answer("tli".to_owned()))
+        number.map(Timeline).map_err(|_| Error::InvalidColumn("tli".to_owned()))
     }
 
     /// Runs a checkpoint, or a restartpoint on a standby.
-    pub async fn checkpoint(&mut self, deadline: Duration) -> Result<(), Error> {
-        let millis = deadline.as_millis().min(i32::MAX as u128);
+    pub async fn checkpoint(&mut self, timeout: Duration) -> Result<(), Error> {
+        let millis = timeout.as_millis().min(i32::MAX as u128);
         self.query(&format!("SET statement_timeout = {millis}")).await?;
-        let done = self.query_within("CHECKPOINT", deadline).await;
+        let done = self.query_with_timeout("CHECKPOINT", timeout).await;
         if let Some(connection) = &self.connection {
-            connection.query("RESET statement_timeout", self.deadline).await?;
+            connection.query("RESET statement_timeout", self.timeout).await?;
         }
         done.map(drop)
     }
@@ -240,7 +247,7 @@ impl Session {
 
     /// Returns when this session last loaded the configuration, in Unix microseconds on the
     /// server's clock.
-    pub async fn loaded_us(&mut self) -> Result<i64, Error> {
+    pub async fn conf_load_time_us(&mut self) -> Result<i64, Error> {
         let sql = "SELECT (extract(epoch FROM pg_conf_load_time()) * 1000000)::bigint AS us";
         self.row(sql).await?.parse("us")
     }
@@ -258,7 +265,7 @@ impl Session {
     /// `reserve_wal`, it retains WAL immediately, and otherwise from the first connection. A slot
     /// that has lost its WAL is useless and is recreated.
     pub async fn create_slot(&mut self, name: &str, reserve_wal: bool) -> Result<bool, Error> {
-        let name = literal(name);
+        let name = quote_literal(name);
         let sql = format!(
             "SELECT pg_drop_replication_slot(slot_name) AS lost FROM pg_get_replication_slots() \
              WHERE slot_name = {name} AND wal_status = 'lost' AND active_pid IS NULL; \
@@ -275,7 +282,8 @@ impl Session {
 
     /// Drops an inactive slot. Returns whether it existed.
     pub async fn drop_slot(&mut self, name: &str) -> Result<bool, Error> {
-        match self.query(&format!("SELECT pg_drop_replication_slot({})", literal(name))).await {
+        match self.query(&format!("SELECT pg_drop_replication_slot({})", quote_literal(name))).await
+        {
             Ok(_) => Ok(true),
             // undefined_object
             Err(Error::Server { code, .. }) if code == "42704" => Ok(false),
@@ -285,7 +293,7 @@ impl Session {
 
     /// Advances an inactive slot, so that it retains WAL only from `to` on.
     pub async fn advance_slot(&mut self, name: &str, to: Lsn) -> Result<(), Error> {
-        let (name, to) = (literal(name), literal(&to.to_string()));
+        let (name, to) = (quote_literal(name), quote_literal(&to.to_string()));
         // Clamp to the available WAL: advancing past it is an error.
         let sql = format!(
             "SELECT pg_replication_slot_advance({name}, least({to}::pg_lsn, \
@@ -297,7 +305,7 @@ impl Session {
 
     /// Writes one WAL record and flushes it locally, without waiting for standbys. Returns the
     /// flush LSN after it.
-    pub async fn emit_local(&mut self) -> Result<Lsn, Error> {
+    pub async fn emit_barrier_locally(&mut self) -> Result<Lsn, Error> {
         let sql = "SELECT pg_logical_emit_message(true, 'quorate', 'barrier') AS lsn";
         match self.row(sql).await {
             Ok(_) => self.flush_lsn().await,
@@ -308,7 +316,7 @@ impl Session {
 
     /// The barrier at the wraparound stop. Like a commit, it returns only after its record is flushed.
     async fn emit_barrier_without_xid(&mut self) -> Result<Lsn, Error> {
-        let end = self.emit_without_xid("barrier", self.deadline).await?;
+        let end = self.emit_without_xid("barrier", self.timeout).await?;
         let started = Instant::now();
         loop {
             let flushed = self.flush_lsn().await?;
@@ -316,12 +324,14 @@ impl Session {
                 return Ok(flushed);
             }
             match started.elapsed() {
-                waited if waited < WAL_WRITER_WAIT => tokio::time::sleep(FLUSH_POLL_INTERVAL).await,
+                waited if waited < WAL_WRITER_TIMEOUT => {
+                    tokio::time::sleep(FLUSH_POLL_INTERVAL).await
+                }
                 // A segment switch flushes without a transaction ID, but wastes the rest of the segment.
-                waited if waited < WAL_WRITER_WAIT + self.deadline => {
+                waited if waited < WAL_WRITER_TIMEOUT + self.timeout => {
                     self.query("SELECT pg_switch_wal()").await?;
                 }
-                waited => return Err(Error::Deadline(waited)),
+                waited => return Err(Error::Timeout(waited)),
             }
         }
     }
@@ -331,14 +341,14 @@ impl Session {
     pub(super) async fn emit_without_xid(
         &mut self,
         content: &str,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Lsn, Error> {
-        let flush = if self.target.access.major() >= 17 { ", true" } else { "" };
-        let content = literal(content);
+        let flush = if self.target.fallback.major() >= 17 { ", true" } else { "" };
+        let content = quote_literal(content);
         let sql = format!(
             "SELECT pg_logical_emit_message(false, 'quorate', {content}::text{flush}) AS lsn"
         );
-        one(self.query_within(&sql, deadline).await?)?.lsn("lsn")
+        single_row(self.query_with_timeout(&sql, timeout).await?)?.lsn("lsn")
     }
 
     async fn flush_lsn(&mut self) -> Result<Lsn, Error> {

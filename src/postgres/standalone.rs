@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use quorate_config::is_setting_name;
 
-use crate::adopt::{conf_files, setting};
+use crate::adopt::{conf_files, parse_setting};
 use crate::binaries::Binaries;
-use crate::conf::{self, FLOOR_FILE, HEADER, OWN_SETTINGS};
-use crate::controldata::FLOOR;
+use crate::conf::{self, FLOOR_FILE, HEADER, MANAGED_FILE};
+use crate::controldata::FLOOR_SETTINGS;
 use crate::os_user::{self, Command, OsUser};
 use crate::{files, hba};
 
@@ -92,7 +92,7 @@ const OVERRIDES: [(&str, &str); 24] = [
 const OVERRIDES_IF_SET: [(&str, &str); 2] =
     [("archive_library", ""), ("min_dynamic_shared_memory", "0")];
 /// Parameters that the data depends on. They are kept from the member's own files.
-const CARRIED: [&str; 7] = [
+const PRESERVED_SETTINGS: [&str; 7] = [
     "wal_level",
     "max_replication_slots",
     "max_active_replication_origins",
@@ -128,9 +128,9 @@ pub enum Error {
 
 /// Parameters given with `--set`. They take precedence over every file in the backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Settings(BTreeMap<String, String>);
+pub struct SetOverrides(BTreeMap<String, String>);
 
-impl Settings {
+impl SetOverrides {
     /// Parses `NAME=VALUE` arguments. The last value of a name counts.
     pub fn parse(arguments: &[String]) -> Result<Self, Error> {
         let mut all = BTreeMap::new();
@@ -191,14 +191,14 @@ impl Settings {
 }
 
 /// Read access to the configuration files of a backup. Relative paths start at the data directory.
-pub trait Files {
+pub trait ConfigFiles {
     /// The content of a file, or `None` if it does not exist.
     fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, files::Error>;
     /// The files that `include_dir` reads, in order, or `None` if the directory does not exist.
     fn list(&self, dir: &Path) -> Option<Vec<PathBuf>>;
 }
 
-impl Files for BTreeMap<PathBuf, Vec<u8>> {
+impl ConfigFiles for BTreeMap<PathBuf, Vec<u8>> {
     fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, files::Error> {
         Ok(self.get(path).cloned())
     }
@@ -212,9 +212,9 @@ impl Files for BTreeMap<PathBuf, Vec<u8>> {
     }
 }
 
-struct DataDirectory<'a>(&'a Path);
+struct DataDirFiles<'a>(&'a Path);
 
-impl Files for DataDirectory<'_> {
+impl ConfigFiles for DataDirFiles<'_> {
     fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, files::Error> {
         files::read_if_exists(&self.0.join(path))
     }
@@ -227,16 +227,20 @@ impl Files for DataDirectory<'_> {
 
 /// Top-level files with their new content, or `None` to remove them. An interrupted conversion loses no parameter if
 /// they are written in this order.
-pub type Changes = Vec<(&'static str, Option<Vec<u8>>)>;
+pub type FileChanges = Vec<(&'static str, Option<Vec<u8>>)>;
 
 /// Computes the standalone configuration for a server that runs as `os_user`. Converting its result changes nothing.
-pub fn convert(files: &impl Files, os_user: &str) -> Result<Changes, Error> {
+pub fn convert(files: &impl ConfigFiles, os_user: &str) -> Result<FileChanges, Error> {
     Ok(plan(files, os_user, None, &[])?.0)
 }
 
 /// Converts a stopped data directory, with the rights of its user. With `None` it keeps the `--set` values of an earlier
 /// call. Returns the included files that the backup does not have.
-pub fn detach(data: &Path, user: &OsUser, set: Option<&Settings>) -> Result<Vec<PathBuf>, Error> {
+pub fn detach(
+    data: &Path,
+    user: &OsUser,
+    set: Option<&SetOverrides>,
+) -> Result<Vec<PathBuf>, Error> {
     apply(data, user, set, &[])
 }
 
@@ -249,31 +253,31 @@ pub fn finish(data: &Path, user: &OsUser, required: &[(&str, String)]) -> Result
 /// would leave them.
 pub fn prepare_member_copy(data: &Path, user: &OsUser) -> Result<(), Error> {
     files::as_user(user, data, || {
-        let mut changes = convert(&DataDirectory(data), user.name())?;
+        let mut changes = convert(&DataDirFiles(data), user.name())?;
         changes.retain(|(name, _)| ![MAIN, BASE, SPEC, AUTO].contains(name));
         write(data, user, changes)
     })
 }
 
 /// Returns the `--set` values stored in a converted directory.
-pub fn settings_of(data: &Path, user: &OsUser) -> Result<Settings, Error> {
-    let own = files::as_user(user, data, || files::read_if_exists(&data.join(OWN_SETTINGS)))?;
-    Ok(split_own(&own.unwrap_or_default()).1)
+pub fn read_set_overrides(data: &Path, user: &OsUser) -> Result<SetOverrides, Error> {
+    let own = files::as_user(user, data, || files::read_if_exists(&data.join(MANAGED_FILE)))?;
+    Ok(split_managed_file(&own.unwrap_or_default()).1)
 }
 
 fn apply(
     data: &Path,
     user: &OsUser,
-    set: Option<&Settings>,
+    set: Option<&SetOverrides>,
     required: &[(&str, String)],
 ) -> Result<Vec<PathBuf>, Error> {
     files::as_user(user, data, || {
-        let (changes, missing) = plan(&DataDirectory(data), user.name(), set, required)?;
+        let (changes, missing) = plan(&DataDirFiles(data), user.name(), set, required)?;
         write(data, user, changes).map(|()| missing)
     })
 }
 
-fn write(data: &Path, user: &OsUser, changes: Changes) -> Result<(), Error> {
+fn write(data: &Path, user: &OsUser, changes: FileChanges) -> Result<(), Error> {
     for (name, content) in changes {
         match content {
             Some(content) => files::write_if_changed(&data.join(name), &content, 0o600, user)?,
@@ -284,13 +288,13 @@ fn write(data: &Path, user: &OsUser, changes: Changes) -> Result<(), Error> {
 }
 
 fn plan(
-    files: &impl Files,
+    files: &impl ConfigFiles,
     os_user: &str,
-    set: Option<&Settings>,
+    set: Option<&SetOverrides>,
     required: &[(&str, String)],
-) -> Result<(Changes, Vec<PathBuf>), Error> {
+) -> Result<(FileChanges, Vec<PathBuf>), Error> {
     let read = |name: &str| files.read(Path::new(name)).map(Option::unwrap_or_default);
-    let (mut old, old_set) = split_own(&read(OWN_SETTINGS)?);
+    let (mut old, old_set) = split_managed_file(&read(MANAGED_FILE)?);
     old.extend(values(&read(FLOOR_FILE)?));
     let set = set.unwrap_or(&old_set);
 
@@ -306,16 +310,18 @@ fn plan(
     let configured = values(&[&base[..], &spec, &auto].concat());
     let mut own: BTreeMap<&str, &str> = OVERRIDES.into();
     own.extend(OVERRIDES_IF_SET.into_iter().filter(|(name, _)| configured.contains_key(*name)));
-    own.extend(CARRIED.into_iter().filter_map(|name| Some((name, old.get(name)?.as_str()))));
+    own.extend(
+        PRESERVED_SETTINGS.into_iter().filter_map(|name| Some((name, old.get(name)?.as_str()))),
+    );
     own.extend(required.iter().map(|(name, value)| (*name, value.as_str())));
 
     // ALTER SYSTEM would win over the overrides. At the end of the cluster's parameters it still wins at an adoption.
     let mut kept = Vec::new();
     for line in lines(&auto) {
-        let name = name_of(line);
+        let name = parameter_name(line);
         let is_overridden = own.contains_key(name.as_str())
             || set.get(&name).is_some()
-            || FLOOR.iter().any(|(limit, _)| *limit == name);
+            || FLOOR_SETTINGS.iter().any(|(limit, _)| *limit == name);
         push_line(if is_overridden { &mut spec } else { &mut kept }, line);
     }
 
@@ -330,13 +336,13 @@ fn plan(
         line == HBA_RULE || is_member_rule(line)
     });
     let ident = replace_rules(&read(IDENT)?, &maps, |line| {
-        line.starts_with(IDENT_MAP) || hba::is_our_map(line)
+        line.starts_with(IDENT_MAP) || hba::is_generated_map(line)
     });
     let mut changes = vec![
         (BASE, Some(base)),
         (SPEC, Some(spec)),
         (AUTO, Some(kept)),
-        (OWN_SETTINGS, Some(text.into_bytes())),
+        (MANAGED_FILE, Some(text.into_bytes())),
         (FLOOR_FILE, Some(HEADER.into())),
         (MAIN, Some(conf::render_main().into_bytes())),
         (HBA, Some(rules)),
@@ -357,7 +363,7 @@ struct Inliner<'a, F> {
     missing: Vec<PathBuf>,
 }
 
-impl<F: Files> Inliner<'_, F> {
+impl<F: ConfigFiles> Inliner<'_, F> {
     fn inline(&mut self, path: &Path, content: &[u8], depth: usize) -> Result<Vec<u8>, Error> {
         self.includes += 1;
         if depth > INCLUDE_DEPTH_MAX || self.includes > INCLUDES_MAX {
@@ -365,8 +371,8 @@ impl<F: Files> Inliner<'_, F> {
         }
         let mut text = Vec::new();
         for line in lines(content) {
-            let name = name_of(line);
-            let target = match setting(&String::from_utf8_lossy(line)) {
+            let name = parameter_name(line);
+            let target = match parse_setting(&String::from_utf8_lossy(line)) {
                 Ok(Some((_, value))) if is_include(&name) => self.resolve(path, &value),
                 _ if describes_member(&name) => continue,
                 _ => {
@@ -382,7 +388,7 @@ impl<F: Files> Inliner<'_, F> {
                 self.missing.push(target);
             }
             for file in included.unwrap_or_default() {
-                if [SPEC, OWN_SETTINGS, FLOOR_FILE].iter().any(|own| file == Path::new(own)) {
+                if [SPEC, MANAGED_FILE, FLOOR_FILE].iter().any(|own| file == Path::new(own)) {
                     continue;
                 }
                 match self.files.read(&file) {
@@ -405,7 +411,7 @@ impl<F: Files> Inliner<'_, F> {
 
 /// Whether a line of `pg_hba.conf` admits the agent or the other members.
 pub(super) fn is_member_rule(line: &str) -> bool {
-    hba::is_ours(line, SUPERUSER, "quorate_replication", "quorate_rewind")
+    hba::is_generated_rule(line, SUPERUSER, "quorate_replication", "quorate_rewind")
 }
 
 fn is_include(name: &str) -> bool {
@@ -413,7 +419,7 @@ fn is_include(name: &str) -> bool {
 }
 
 fn describes_member(name: &str) -> bool {
-    (conf::is_owned(name) && !conf::is_shared(name)) || name == "stats_temp_directory"
+    (conf::is_managed(name) && !conf::is_tunable(name)) || name == "stats_temp_directory"
 }
 
 /// Lines as bytes, because a configuration file may be in any encoding.
@@ -429,21 +435,21 @@ fn push_line(text: &mut Vec<u8>, line: &[u8]) {
 }
 
 /// Returns the lowercase name of the parameter that a line sets, or an empty string for a comment.
-fn name_of(line: &[u8]) -> String {
+fn parameter_name(line: &[u8]) -> String {
     let is_of_name = |byte: &&u8| byte.is_ascii_alphanumeric() || b"_.$".contains(byte);
     let name = line.trim_ascii_start().iter().take_while(is_of_name);
     name.map(|byte| char::from(byte.to_ascii_lowercase())).collect()
 }
 
 fn values(content: &[u8]) -> BTreeMap<String, String> {
-    String::from_utf8_lossy(content).lines().filter_map(|line| setting(line).ok()?).collect()
+    String::from_utf8_lossy(content).lines().filter_map(|line| parse_setting(line).ok()?).collect()
 }
 
 /// Splits `quorate.conf` into Quorate's values and those of `--set`.
-fn split_own(content: &[u8]) -> (BTreeMap<String, String>, Settings) {
+fn split_managed_file(content: &[u8]) -> (BTreeMap<String, String>, SetOverrides) {
     let text = String::from_utf8_lossy(content);
     let (own, set) = text.split_once(SET_SECTION).unwrap_or((&text, ""));
-    (values(own.as_bytes()), Settings(values(set.as_bytes())))
+    (values(own.as_bytes()), SetOverrides(values(set.as_bytes())))
 }
 
 fn render<'a>(text: &mut String, settings: impl Iterator<Item = (&'a str, &'a str)>) {

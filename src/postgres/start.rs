@@ -20,15 +20,15 @@ use crate::layout::{self, Layout};
 use crate::os_user::{self, Command, OsUser};
 use crate::{conf, files, hba, history, replication_conf};
 
-const CHECK_DEADLINE: Duration = Duration::from_secs(10);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Error from preparing a server start or writing its configuration files.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("there is no data directory at {}", pgdata.display())]
     NoData { pgdata: PathBuf },
-    #[error("{} is not a data directory: {why}", pgdata.display())]
-    NotData { pgdata: PathBuf, why: String },
+    #[error("{} is not a data directory: {reason}", pgdata.display())]
+    NotData { pgdata: PathBuf, reason: String },
     #[error(
         "{} was made by PostgreSQL {found}, but the programs are of version {programs}: install the \
          Debian package postgresql-{found}, or set bin_dir",
@@ -47,29 +47,29 @@ pub enum Error {
     )]
     Foreign { pgdata: PathBuf, found: SystemId, expected: SystemId },
     /// An operation on the data directory, such as a rewind, was interrupted.
-    #[error("{} cannot be started: {why}, and did not finish", pgdata.display())]
+    #[error("{} cannot be started: {reason}, and did not finish", pgdata.display())]
     Incomplete {
         pgdata: PathBuf,
         /// The operation that did not finish.
-        why: String,
+        reason: String,
     },
     #[error("{} has mode {mode:04o}; PostgreSQL wants 0700 or 0750", pgdata.display())]
     Mode { pgdata: PathBuf, mode: u32 },
     #[error("{} belongs to user id {found}, but PostgreSQL runs as {user}", pgdata.display())]
     Owner { pgdata: PathBuf, found: u32, user: String },
     /// The listen address cannot be resolved or bound.
-    #[error("port {port} of {address} cannot be used: {why}")]
+    #[error("port {port} of {address} cannot be used: {reason}")]
     Port {
         address: String,
         port: u16,
         /// The operating system's error message.
-        why: String,
+        reason: String,
     },
     #[error("PostgreSQL refuses the settings: {message}")]
     Settings { message: String },
     /// Validation of the settings was inconclusive.
-    #[error("whether PostgreSQL takes the settings is not known: {why}")]
-    Unknown { why: String },
+    #[error("whether PostgreSQL takes the settings is not known: {reason}")]
+    Unknown { reason: String },
     #[error(transparent)]
     Conf(#[from] conf::Error),
     #[error(transparent)]
@@ -115,7 +115,7 @@ pub struct UserIds {
 /// Returns the arguments that locate the data directory and the configuration file.
 /// `data_directory` is passed explicitly because a value in a copied configuration file would
 /// override `-D`.
-pub fn place_arguments(layout: &Layout) -> Vec<OsString> {
+pub fn path_arguments(layout: &Layout) -> Vec<OsString> {
     arguments(layout, &layout.pgdata.join("postgresql.conf"))
 }
 
@@ -147,7 +147,7 @@ pub fn spec(binaries: &Binaries, user: &OsUser, layout: &Layout) -> StartSpec {
         program: binaries.program("postgres"),
         args: arguments(layout, &replication_conf::config_file(layout)),
         env,
-        user: user.switches().then(ids),
+        user: user.needs_switch().then(ids),
         dir: layout.pgdata.clone(),
         log_file: layout.log_dir.join("postgres-start.log"),
         umask: 0o077,
@@ -156,7 +156,7 @@ pub fn spec(binaries: &Binaries, user: &OsUser, layout: &Layout) -> StartSpec {
 
 /// The signal file in a data directory (PostgreSQL manual, section 20.5.5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Signal {
+pub enum SignalFile {
     /// `standby.signal`. Quorate always starts a server as a standby.
     Standby,
     /// No signal file. Used only for single-user mode.
@@ -165,32 +165,32 @@ pub enum Signal {
 
 /// Ensures that the data directory has this signal file and no other. Returns whether anything
 /// changed.
-pub fn set_signal(layout: &Layout, user: &OsUser, signal: Signal) -> Result<bool, Error> {
+pub fn set_signal_file(layout: &Layout, user: &OsUser, signal: SignalFile) -> Result<bool, Error> {
     let mut changed = files::remove_if_exists(&layout.pgdata.join("recovery.signal"))?;
     // A leftover promotion request would take effect at the next start.
     changed |= files::remove_if_exists(&layout.pgdata.join("promote"))?;
     let path = layout.pgdata.join("standby.signal");
     changed |= match signal {
-        Signal::Standby => files::write_if_changed(&path, b"", 0o600, user)?,
-        Signal::None => files::remove_if_exists(&path)?,
+        SignalFile::Standby => files::write_if_changed(&path, b"", 0o600, user)?,
+        SignalFile::None => files::remove_if_exists(&path)?,
     };
     Ok(changed)
 }
 
 /// Result of [`install`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Installed {
+pub struct InstallOutcome {
     /// Whether a file changed, so that a running server must reload.
     pub changed: bool,
     /// Managed settings that were overridden with `ALTER SYSTEM`. They are removed from the file
-    /// only if the server is stopped. Otherwise use [`super::sql::Session::reset_system_setting`].
+    /// only if the server is stopped. Otherwise use [`super::sql::SqlSession::reset_system_setting`].
     pub overridden: BTreeSet<String>,
 }
 
 /// Whether a server is running on the data directory. If so, only the server may write
 /// `postgresql.auto.conf`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ServerIs {
+pub enum ServerRunState {
     Running,
     /// The server is proven to be stopped.
     Stopped,
@@ -199,12 +199,12 @@ pub enum ServerIs {
 /// Renders the configuration files in write order. Included files come first, so that the main file
 /// never refers to a missing one.
 pub(super) fn render(
-    settings: &conf::Settings,
-    rules: &hba::Rules,
+    settings: &conf::ManagedSettings,
+    rules: &hba::HbaConfig,
 ) -> Result<[(&'static str, String); 5], Error> {
     Ok([
         ("quorate.spec.conf", conf::render_operator(&settings.operator)?),
-        (conf::OWN_SETTINGS, conf::render(settings)?),
+        (conf::MANAGED_FILE, conf::render(settings)?),
         ("pg_hba.conf", hba::render(rules)?),
         ("pg_ident.conf", hba::render_ident(rules)?),
         ("postgresql.conf", conf::render_main()),
@@ -216,21 +216,21 @@ pub(super) fn render(
 pub fn install(
     layout: &Layout,
     user: &OsUser,
-    settings: &conf::Settings,
-    rules: &hba::Rules,
-    server: ServerIs,
-) -> Result<Installed, Error> {
+    settings: &conf::ManagedSettings,
+    rules: &hba::HbaConfig,
+    server: ServerRunState,
+) -> Result<InstallOutcome, Error> {
     // Render everything before the first file changes.
     let rendered = render(settings, rules)?;
     let path = |name: &str| layout.pgdata.join(name);
-    let mut done = Installed::default();
+    let mut outcome = InstallOutcome::default();
     let auto = files::read_if_exists(&path("postgresql.auto.conf"))?.unwrap_or_default();
-    let (kept, overridden) = conf::strip_owned(&String::from_utf8_lossy(&auto));
-    if !overridden.is_empty() && server == ServerIs::Stopped {
+    let (kept, overridden) = conf::strip_managed(&String::from_utf8_lossy(&auto));
+    if !overridden.is_empty() && server == ServerRunState::Stopped {
         files::write_atomic(&path("postgresql.auto.conf"), kept.as_bytes(), 0o600, user)?;
-        done.changed = true;
+        outcome.changed = true;
     }
-    done.overridden = overridden;
+    outcome.overridden = overridden;
     let main = files::read_if_exists(&path("postgresql.conf"))?;
     let base = path("postgresql.base.conf");
     if let Some(text) = main
@@ -239,19 +239,19 @@ pub fn install(
         // Only the first unmanaged file becomes the base configuration. A later one is saved but
         // not used.
         let kept = path("postgresql.conf.edited");
-        let place = if files::exists(&base)? { kept } else { base };
-        files::write_atomic(&place, &text, 0o600, user)?;
+        let target = if files::exists(&base)? { kept } else { base };
+        files::write_atomic(&target, &text, 0o600, user)?;
     }
     let floor = path(conf::FLOOR_FILE);
     if !files::exists(&floor)? {
         // Otherwise every PostgreSQL process would log the missing file at each reload.
         files::write_atomic(&floor, conf::HEADER.as_bytes(), 0o600, user)?;
     }
-    done.changed |= replication_conf::install(layout, user, settings, server)?;
+    outcome.changed |= replication_conf::install(layout, user, settings, server)?;
     for (name, text) in rendered {
-        done.changed |= files::write_if_changed(&path(name), text.as_bytes(), 0o600, user)?;
+        outcome.changed |= files::write_if_changed(&path(name), text.as_bytes(), 0o600, user)?;
     }
-    Ok(done)
+    Ok(outcome)
 }
 
 /// Raises settings that are below the minimum that this data directory's WAL requires of a standby.
@@ -270,9 +270,9 @@ pub async fn raise_to_floor(
     files::write_atomic(&path, conf::HEADER.as_bytes(), 0o600, user)?;
     let mut raised = BTreeMap::new();
     let mut text = conf::HEADER.to_owned();
-    for (name, least) in &control.floor {
-        let output = Command::new(&binaries.program("postgres"), user, CHECK_DEADLINE)
-            .args(place_arguments(layout))
+    for (name, minimum) in &control.floor {
+        let output = Command::new(&binaries.program("postgres"), user, CHECK_TIMEOUT)
+            .args(path_arguments(layout))
             .args(["-C", *name])
             .run()
             .await?;
@@ -282,9 +282,9 @@ pub async fn raise_to_floor(
         // Raise a value that cannot be parsed: too high only costs memory, but too low prevents the
         // start.
         let found = output.stdout.trim().parse().unwrap_or(0);
-        if least > &found {
-            text.push_str(&format!("{name} = {least}\n"));
-            raised.insert((*name).to_owned(), *least);
+        if minimum > &found {
+            text.push_str(&format!("{name} = {minimum}\n"));
+            raised.insert((*name).to_owned(), *minimum);
         }
     }
     if !raised.is_empty() {
@@ -308,15 +308,17 @@ pub async fn preflight(
         DataDirectory::Absent | DataDirectory::Empty => {
             return Err(Error::NoData { pgdata: pgdata() });
         }
-        DataDirectory::Foreign { why } => return Err(Error::NotData { pgdata: pgdata(), why }),
+        DataDirectory::Foreign { why: reason } => {
+            return Err(Error::NotData { pgdata: pgdata(), reason });
+        }
         DataDirectory::OtherVersion { found } => {
             let programs = binaries.major();
             return Err(Error::OtherVersion { pgdata: pgdata(), found, programs });
         }
         DataDirectory::Present(control) => control,
     };
-    if let Some(why) = layout.incomplete()? {
-        return Err(Error::Incomplete { pgdata: pgdata(), why });
+    if let Some(reason) = layout.incomplete_reason()? {
+        return Err(Error::Incomplete { pgdata: pgdata(), reason });
     }
     if let Some(expected) = expected.filter(|e| *e != control.system_id) {
         return Err(Error::Foreign { pgdata: pgdata(), found: control.system_id, expected });
@@ -332,9 +334,9 @@ pub async fn preflight(
     }
     check_port(listen_addresses, port)?;
     let wal = layout.wal_dir();
-    let own = control.newest_timeline();
-    crate::first_segment::repair(&wal, own, control.segment_bytes)?;
-    let removed = history::remove_unwritten(&wal, own, control.segment_bytes)?;
+    let newest_timeline = control.newest_timeline();
+    crate::first_segment::repair_first_segments(&wal, newest_timeline, control.segment_bytes)?;
+    let removed = history::remove_unwritten(&wal, newest_timeline, control.segment_bytes)?;
     Ok((control, removed))
 }
 
@@ -352,7 +354,7 @@ pub fn check_port(listen_addresses: &str, port: u16) -> Result<(), Error> {
         let error = |e: std::io::Error| Error::Port {
             address: address.to_owned(),
             port,
-            why: e.to_string(),
+            reason: e.to_string(),
         };
         match (host, port).to_socket_addrs() {
             Ok(targets) => {
@@ -375,7 +377,7 @@ pub fn check_port(listen_addresses: &str, port: u16) -> Result<(), Error> {
 /// Returns the PID of an unmanaged server running on this data directory. Besides the lock file,
 /// this checks the program name and working directory, because the PID may have been reused. Call
 /// only when no managed server is running.
-pub fn stranger(layout: &Layout) -> Result<Option<i32>, files::Error> {
+pub fn unmanaged_postmaster_pid(layout: &Layout) -> Result<Option<i32>, files::Error> {
     let Some(content) = files::read_if_exists(&layout.pgdata.join("postmaster.pid"))? else {
         return Ok(None);
     };
@@ -398,7 +400,7 @@ pub fn stranger(layout: &Layout) -> Result<Option<i32>, files::Error> {
 /// tree is *proven* empty. The lock files contain PIDs from a destroyed PID namespace, which may
 /// match unrelated processes here. Returns whether any file was removed.
 pub fn remove_stale_locks(layout: &Layout, port: u16) -> Result<bool, Error> {
-    if stranger(layout)?.is_some() {
+    if unmanaged_postmaster_pid(layout)?.is_some() {
         // An unmanaged server is running, and would shut down immediately without its lock file.
         return Ok(false);
     }
@@ -419,14 +421,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_that_is_not_here_is_no_reason_not_to_start() {
+    fn one_usable_listen_address_is_enough() {
         // Reserved for documentation (RFC 5737), so no host has it.
-        let elsewhere = "192.0.2.10";
-        let both = format!("127.0.0.1, {elsewhere}");
+        let non_local = "192.0.2.10";
+        let both = format!("127.0.0.1, {non_local}");
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         check_port(&both, port).unwrap();
         // PostgreSQL needs at least one usable address.
-        assert!(matches!(check_port(elsewhere, port), Err(Error::Port { .. })));
+        assert!(matches!(check_port(non_local, port), Err(Error::Port { .. })));
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
         assert!(matches!(check_port(&both, port), Err(Error::Port { .. })));

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::connect::{Error, Question, Row};
-pub use quorate_types::shown::{PrimaryStatus, Slot, StandbyStatus, Walsender};
+use crate::connect::{Error, PreparedQuery, Row};
+pub use quorate_types::shown::{PrimaryStatus, ReplicationSlot, StandbyStatus, Walsender};
 use quorate_types::{Lsn, OpenTransaction, Timeline, WallMillis};
 
-use crate::sql::{Session, one};
+use crate::sql::{SqlSession, single_row};
 
 /// A replication slot, with the fields that a member compares with its primary's slots.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub(super) fn slot_entries(rows: &[Row]) -> Result<Vec<SlotEntry>, Error> {
     rows.iter().map(entry).collect()
 }
 
-const STANDBY: Question = Question(&[(
+const STANDBY_STATUS_QUERY: PreparedQuery = PreparedQuery(&[(
     "standby",
     "\
 SELECT pg_is_in_recovery() AS in_recovery, pg_last_wal_replay_lsn() AS replay,
@@ -75,7 +75,7 @@ LEFT JOIN LATERAL (SELECT pid, wait_event, wait_event_type FROM pg_stat_get_acti
  WHERE backend_type = 'startup') s ON true",
 )]);
 
-const PRIMARY: Question = Question(&[
+const PRIMARY_STATUS_QUERY: PreparedQuery = PreparedQuery(&[
     (
         "server",
         "\
@@ -110,7 +110,7 @@ FROM pg_get_replication_slots() ORDER BY slot_name",
     ),
 ]);
 
-const OLDEST: Question = Question(&[(
+const OLDEST_TRANSACTION_QUERY: PreparedQuery = PreparedQuery(&[(
     "oldest",
     "\
 SELECT pg_get_userbyid(usesysid)::text AS usename, application_name,
@@ -120,33 +120,33 @@ WHERE NOT pg_is_in_recovery() AND backend_type = 'client backend' AND applicatio
  AND xact_start < clock_timestamp() - interval '1 second' ORDER BY xact_start LIMIT 1",
 )]);
 
-impl Session {
+impl SqlSession {
     /// Queries a standby's status.
     pub async fn standby_status(&mut self) -> Result<StandbyStatus, Error> {
-        match self.see_standby().await {
+        match self.query_standby_status().await {
             // The role has lost privileges and sees incomplete data. Reconnect, since another role
             // may have them.
-            Err(Error::Answer(_)) => {
+            Err(Error::InvalidColumn(_)) => {
                 self.close();
-                self.see_standby().await
+                self.query_standby_status().await
             }
-            seen => seen,
+            result => result,
         }
     }
 
     /// Queries a primary's status.
     pub async fn primary_status(&mut self) -> Result<PrimaryStatus, Error> {
-        match self.see_primary().await {
-            Err(Error::Answer(_)) => {
+        match self.query_primary_status().await {
+            Err(Error::InvalidColumn(_)) => {
                 self.close();
-                self.see_primary().await
+                self.query_primary_status().await
             }
-            seen => seen,
+            result => result,
         }
     }
 
-    async fn see_standby(&mut self) -> Result<StandbyStatus, Error> {
-        let row = one(self.ask(&STANDBY).await?)?;
+    async fn query_standby_status(&mut self) -> Result<StandbyStatus, Error> {
+        let row = single_row(self.query_prepared(&STANDBY_STATUS_QUERY).await?)?;
         let text =
             |column: &str| -> Result<_, Error> { Ok(row.optional(column)?.map(str::to_owned)) };
         Ok(StandbyStatus {
@@ -162,30 +162,30 @@ impl Session {
             startup_wait_type: text("wait_event_type")?,
             startup_pid: row.parse_optional("startup_pid")?,
             postmaster_start_us: row.parse("start_us")?,
-            replayed_us: row.parse_optional("replayed_us")?,
+            last_replayed_commit_us: row.parse_optional("replayed_us")?,
             checkpoint_timeline: Timeline(row.parse("checkpoint_tli")?),
             control_timeline: Timeline(row.parse("control_tli")?),
             role: text("role")?,
-            epoch: epoch(&row)?,
+            epoch: parse_epoch(&row)?,
         })
     }
 
-    async fn see_primary(&mut self) -> Result<PrimaryStatus, Error> {
-        let rows = self.ask(&PRIMARY).await?;
+    async fn query_primary_status(&mut self) -> Result<PrimaryStatus, Error> {
+        let rows = self.query_prepared(&PRIMARY_STATUS_QUERY).await?;
         let mut server = None;
         let mut walsenders = Vec::new();
         let mut slots = BTreeMap::new();
         for row in rows {
             match row.text("kind")? {
                 "server" => server = Some(row),
-                "walsender" => walsenders.push(walsender(&row)?),
+                "walsender" => walsenders.push(parse_walsender(&row)?),
                 _ => {
-                    let slot = slot(&row)?;
+                    let slot = parse_slot(&row)?;
                     slots.insert(slot.name.clone(), slot);
                 }
             }
         }
-        let row = server.ok_or_else(|| Error::Answer("kind".to_owned()))?;
+        let row = server.ok_or_else(|| Error::InvalidColumn("kind".to_owned()))?;
         Ok(PrimaryStatus {
             in_recovery: row.flag("in_recovery")?,
             write: row.parse_optional("write")?,
@@ -195,7 +195,7 @@ impl Session {
             synchronous_standby_names: row.text("names")?.to_owned(),
             read_only: row.optional("read_only")? != Some("off"),
             role: row.optional("role")?.map(str::to_owned),
-            epoch: epoch(&row)?,
+            epoch: parse_epoch(&row)?,
             walsenders,
             slots,
         })
@@ -203,7 +203,11 @@ impl Session {
 
     /// Returns the oldest client transaction that has been open for at least one second.
     pub async fn oldest_transaction(&mut self) -> Result<Option<OpenTransaction>, Error> {
-        self.ask(&OLDEST).await?.first().map(transaction).transpose()
+        self.query_prepared(&OLDEST_TRANSACTION_QUERY)
+            .await?
+            .first()
+            .map(parse_transaction)
+            .transpose()
     }
 
     /// Lists the replication slots for comparison between members.
@@ -212,17 +216,17 @@ impl Session {
     }
 
     /// Lists the replication slots by name. Also works on a standby.
-    pub async fn slots(&mut self) -> Result<BTreeMap<String, Slot>, Error> {
+    pub async fn slots(&mut self) -> Result<BTreeMap<String, ReplicationSlot>, Error> {
         Ok(self.primary_status().await?.slots)
     }
 }
 
-fn epoch(row: &Row) -> Result<Option<u64>, Error> {
+fn parse_epoch(row: &Row) -> Result<Option<u64>, Error> {
     // A setting that was removed from the file reads as an empty string.
     Ok(row.optional("epoch")?.and_then(|e| e.parse().ok()))
 }
 
-fn transaction(row: &Row) -> Result<OpenTransaction, Error> {
+fn parse_transaction(row: &Row) -> Result<OpenTransaction, Error> {
     let text = |column: &str| -> Result<_, Error> {
         Ok(row.optional(column)?.unwrap_or_default().to_owned())
     };
@@ -234,7 +238,7 @@ fn transaction(row: &Row) -> Result<OpenTransaction, Error> {
     })
 }
 
-fn walsender(row: &Row) -> Result<Walsender, Error> {
+fn parse_walsender(row: &Row) -> Result<Walsender, Error> {
     Ok(Walsender {
         pid: row.parse("pid")?,
         application_name: row.optional("application_name")?.unwrap_or_default().to_owned(),
@@ -253,13 +257,13 @@ fn walsender(row: &Row) -> Result<Walsender, Error> {
     })
 }
 
-fn slot(row: &Row) -> Result<Slot, Error> {
-    Ok(Slot {
+fn parse_slot(row: &Row) -> Result<ReplicationSlot, Error> {
+    Ok(ReplicationSlot {
         name: row.text("slot_name")?.to_owned(),
         physical: row.flag("physical")?,
         temporary: row.flag("temporary")?,
         active_pid: row.parse_optional("active_pid")?,
-        restart: row.parse_optional("restart_lsn")?,
+        restart_lsn: row.parse_optional("restart_lsn")?,
         wal_status: row.optional("wal_status")?.map(str::to_owned),
         holds_xmin: row.flag("holds_xmin")?,
     })

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use quorate_pgwire::tls::encrypts_with_anybody;
+use quorate_pgwire::tls::unverified_tls_config;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -21,9 +21,9 @@ use crate::files;
 use crate::os_user::{self, Command, OsUser};
 
 /// Timeout for checking whether the server supports TLS.
-const ASK: Duration = Duration::from_secs(5);
+const SUPPORT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Settings whose presence means that the operator manages TLS.
-const OPERATORS: [&str; 3] = ["ssl", "ssl_cert_file", "ssl_key_file"];
+const OPERATOR_TLS_SETTINGS: [&str; 3] = ["ssl", "ssl_cert_file", "ssl_key_file"];
 
 /// A server certificate and its private key, in PEM format.
 #[derive(Clone, PartialEq, Eq)]
@@ -41,14 +41,14 @@ impl std::fmt::Debug for Certificate {
 
 /// Paths of a server's certificate and private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Files {
+pub struct CertificateFiles {
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
 
-impl Files {
+impl CertificateFiles {
     /// Returns the standard paths in `dir`.
-    pub fn within(dir: &Path) -> Self {
+    pub fn in_dir(dir: &Path) -> Self {
         Self { certificate: dir.join("server.crt"), key: dir.join("server.key") }
     }
 
@@ -59,11 +59,11 @@ impl Files {
     /// # Errors
     /// A file cannot be written.
     pub fn write(&self, certificate: &Certificate, user: &OsUser) -> Result<bool, files::Error> {
-        let made_for = certificate.chain.lines().next().unwrap_or_default();
+        let issued_for = certificate.chain.lines().next().unwrap_or_default();
         let old = files::read_if_exists(&self.certificate)?.unwrap_or_default();
         let old = String::from_utf8_lossy(&old);
         let owner = std::fs::metadata(&self.key).map(|key| key.uid()).ok();
-        if old.lines().next() == Some(made_for) && owner == Some(user.uid()) {
+        if old.lines().next() == Some(issued_for) && owner == Some(user.uid()) {
             return Ok(false);
         }
         // A server that reloads between the two writes logs an error and keeps its old certificate.
@@ -83,8 +83,8 @@ impl Files {
 }
 
 /// Checks whether setting `name` means that the operator manages TLS.
-pub fn is_operators(name: &str) -> bool {
-    OPERATORS.iter().any(|known| name.eq_ignore_ascii_case(known))
+pub fn is_operator_setting(name: &str) -> bool {
+    OPERATOR_TLS_SETTINGS.iter().any(|known| name.eq_ignore_ascii_case(known))
 }
 
 /// Removes the TLS parameters if they name the certificate that Quorate issued to one member. Earlier versions adopted
@@ -98,49 +98,50 @@ pub(super) fn remove_member_certificate(values: &mut BTreeMap<String, String>) -
     let found =
         is_members("ssl_cert_file", "server.crt") && is_members("ssl_key_file", "server.key");
     if found {
-        values.retain(|name, _| !is_operators(name));
+        values.retain(|name, _| !is_operator_setting(name));
     }
     found
 }
 
 /// Checks whether the configuration file `text` has a setting by which the operator manages TLS.
-pub fn names_operators(text: &str) -> bool {
+pub fn has_operator_setting(text: &str) -> bool {
     let end = |c: char| !(c.is_ascii_alphanumeric() || "_.$".contains(c));
-    text.lines().any(|line| is_operators(line.trim_start().split(end).next().unwrap_or_default()))
+    text.lines()
+        .any(|line| is_operator_setting(line.trim_start().split(end).next().unwrap_or_default()))
 }
 
 /// Checks whether the PostgreSQL binaries were built with TLS support.
 ///
 /// # Errors
 /// `postgres` cannot be run.
-pub async fn is_built_in(
+pub async fn is_supported(
     binaries: &Binaries,
     user: &OsUser,
     pgdata: &Path,
 ) -> Result<bool, os_user::Error> {
-    let asked = Command::new(&binaries.program("postgres"), user, ASK)
+    let command = Command::new(&binaries.program("postgres"), user, SUPPORT_CHECK_TIMEOUT)
         .arg("-D")
         .arg(pgdata)
         .args(["-c", "config_file=/dev/null", "-c", "ssl=on", "-C", "ssl"]);
-    Ok(asked.run().await?.success)
+    Ok(command.run().await?.success)
 }
 
 /// Returns the TLS connector for connections to other members.
-pub fn client() -> Client {
-    CLIENT.clone()
+pub fn client() -> MemberTlsConnector {
+    CONNECTOR.clone()
 }
 
-static CLIENT: LazyLock<Client> = LazyLock::new(|| match encrypts_with_anybody() {
+static CONNECTOR: LazyLock<MemberTlsConnector> = LazyLock::new(|| match unverified_tls_config() {
     // SCRAM authenticates the server, so its certificate is not verified.
-    Ok(config) => Client(MakeRustlsConnect::new(config)),
+    Ok(config) => MemberTlsConnector(MakeRustlsConnect::new(config)),
     Err(error) => unreachable!("the provider has all protocol versions: {error}"),
 });
 
 /// TLS connector for `tokio_postgres`.
 #[derive(Clone)]
-pub struct Client(MakeRustlsConnect);
+pub struct MemberTlsConnector(MakeRustlsConnect);
 
-impl<S> MakeTlsConnect<S> for Client
+impl<S> MakeTlsConnect<S> for MemberTlsConnector
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -160,12 +161,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_operators_own_word_is_known() {
-        for own in ["ssl = off", "  SSL_cert_file='x'", "a = 1\nssl_key_file = 'x' # y", "ssl on"] {
-            assert!(names_operators(own), "{own}");
+    fn operator_tls_settings_are_detected() {
+        for with_tls in
+            ["ssl = off", "  SSL_cert_file='x'", "a = 1\nssl_key_file = 'x' # y", "ssl on"]
+        {
+            assert!(has_operator_setting(with_tls), "{with_tls}");
         }
-        for none in ["", "# ssl = on", "ssl_ciphers = 'HIGH'", "ssl_ca_file = 'x'", "xssl = on"] {
-            assert!(!names_operators(none), "{none}");
+        for without_tls in
+            ["", "# ssl = on", "ssl_ciphers = 'HIGH'", "ssl_ca_file = 'x'", "xssl = on"]
+        {
+            assert!(!has_operator_setting(without_tls), "{without_tls}");
         }
     }
 }

@@ -14,7 +14,7 @@ use nix::sys::statvfs::statvfs;
 use crate::files::{self, Error};
 
 /// Maximum number of symlinks to follow, the same as the kernel's limit.
-const LINKS_MAX: usize = 40;
+const SYMLINKS_MAX: usize = 40;
 const BY_UUID: &str = "/dev/disk/by-uuid";
 
 /// The file system that holds a directory, and the directory's path within it.
@@ -32,15 +32,15 @@ pub struct Volume {
 
 /// Resolves `path` while it is itself a symlink, even if the last link is dangling. Symlinks among
 /// its ancestors are left as they are.
-pub fn follow(path: &Path) -> Result<PathBuf, Error> {
+pub fn resolve_symlink(path: &Path) -> Result<PathBuf, Error> {
     let mut at = path.to_owned();
-    for _ in 0..LINKS_MAX {
+    for _ in 0..SYMLINKS_MAX {
         match fs::read_link(&at) {
             Ok(to) => {
                 let to = files::parent(&at).join(to);
                 // Remove the `..` components of relative links where possible.
                 at = match (fs::canonicalize(files::parent(&to)), to.file_name()) {
-                    (Ok(above), Some(name)) => above.join(name),
+                    (Ok(ancestor), Some(name)) => ancestor.join(name),
                     _ => to,
                 };
             }
@@ -54,7 +54,7 @@ pub fn follow(path: &Path) -> Result<PathBuf, Error> {
 }
 
 /// Returns the dangling symlink among `path` and its ancestors, if any, and its target.
-pub fn dangling(path: &Path) -> Option<(PathBuf, PathBuf)> {
+pub fn find_dangling_symlink(path: &Path) -> Option<(PathBuf, PathBuf)> {
     path.ancestors().find_map(|at| {
         let to = fs::read_link(at).ok()?;
         let absent = fs::metadata(at).is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
@@ -66,7 +66,7 @@ pub fn dangling(path: &Path) -> Option<(PathBuf, PathBuf)> {
 /// another mount. Returns `false` if `dir` does not exist.
 pub fn is_mount_point(dir: &Path) -> Result<bool, Error> {
     let Some(own) = mount_id(dir)? else { return Ok(false) };
-    Ok(mount_id(&dir.join(".."))?.is_some_and(|above| above != own))
+    Ok(mount_id(&dir.join(".."))?.is_some_and(|ancestor| ancestor != own))
 }
 
 /// Returns the ID of the mount that holds `path`, or `None` if there is no such directory.
@@ -87,13 +87,15 @@ fn mount_id(path: &Path) -> Result<Option<u64>, Error> {
 }
 
 /// Returns the volume that holds `path`, or would hold it if it does not exist.
-pub fn of(path: &Path) -> Result<Volume, Error> {
-    let (above, rest) = existing(path)?;
+pub fn for_path(path: &Path) -> Result<Volume, Error> {
+    let (ancestor, rest) = split_at_existing_ancestor(path)?;
     let fail = |e| Error::new("look at", path, e);
-    let real = fs::canonicalize(above).map_err(fail)?;
+    let real = fs::canonicalize(ancestor).map_err(fail)?;
     let id = mount_id(&real)?.unwrap_or_default();
     let table = fs::read("/proc/self/mountinfo").map_err(fail)?;
-    let mount = table.split(|b| *b == b'\n').find_map(|line| parse(line).filter(|m| m.id == id));
+    let mount = table
+        .split(|b| *b == b'\n')
+        .find_map(|line| parse_mountinfo_line(line).filter(|m| m.id == id));
     let Some(mount) = mount else { return Err(fail(io::ErrorKind::NotFound.into())) };
     let within = real.strip_prefix(&mount.point).unwrap_or(&real);
     let found = statvfs(&real).map_err(|e| fail(e.into()))?;
@@ -108,12 +110,12 @@ pub fn of(path: &Path) -> Result<Volume, Error> {
 }
 
 /// Splits `path` into its nearest existing ancestor and the missing remainder.
-fn existing(path: &Path) -> Result<(&Path, &Path), Error> {
-    for above in path.ancestors() {
-        match fs::metadata(above) {
-            Ok(_) => return Ok((above, path.strip_prefix(above).unwrap_or(Path::new("")))),
+fn split_at_existing_ancestor(path: &Path) -> Result<(&Path, &Path), Error> {
+    for ancestor in path.ancestors() {
+        match fs::metadata(ancestor) {
+            Ok(_) => return Ok((ancestor, path.strip_prefix(ancestor).unwrap_or(Path::new("")))),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            Err(e) => return Err(Error::new("look at", above, e)),
+            Err(e) => return Err(Error::new("look at", ancestor, e)),
         }
     }
     Err(Error::new("look at", path, io::ErrorKind::NotFound.into()))
@@ -122,8 +124,8 @@ fn existing(path: &Path) -> Result<(&Path, &Path), Error> {
 /// Looks up the UUID of a device's file system in udev's symlinks.
 fn uuid(source: &Path) -> Option<String> {
     let device = fs::metadata(source).ok()?.rdev();
-    let known = fs::read_dir(BY_UUID).ok()?.filter_map(Result::ok);
-    let mut same = known.filter(|e| fs::metadata(e.path()).is_ok_and(|m| m.rdev() == device));
+    let links = fs::read_dir(BY_UUID).ok()?.filter_map(Result::ok);
+    let mut same = links.filter(|e| fs::metadata(e.path()).is_ok_and(|m| m.rdev() == device));
     same.next().map(|entry| entry.file_name().to_string_lossy().into_owned())
 }
 
@@ -140,7 +142,7 @@ struct Mount {
 
 /// Parses a line such as `36 35 98:0 /mnt1 /mnt2 rw,noatime master:1 - ext3 /dev/root rw`. Never
 /// panics.
-fn parse(line: &[u8]) -> Option<Mount> {
+fn parse_mountinfo_line(line: &[u8]) -> Option<Mount> {
     let mut fields = line.split(|b| *b == b' ');
     let id = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
     let (root, point) = (unescape(fields.nth(2)?), unescape(fields.next()?));
@@ -173,39 +175,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_of_mounts_is_parsed() {
+    fn mountinfo_line_is_parsed() {
         let line = b"36 35 98:0 /a\\040b /mnt/c\\134d rw,noatime master:1 x - ext3 /dev/root rw";
-        let mount = parse(line).unwrap();
+        let mount = parse_mountinfo_line(line).unwrap();
         assert_eq!((mount.id, mount.source.as_path()), (36, Path::new("/dev/root")));
         assert_eq!((mount.root, mount.point), ("/a b".into(), "/mnt/c\\d".into()));
         for cut in 0..line.len() {
-            let _ = parse(&line[..cut]);
+            let _ = parse_mountinfo_line(&line[..cut]);
         }
     }
 
     #[test]
-    fn links_are_followed_to_where_nothing_is() {
+    fn dangling_symlinks_are_resolved() {
         let root = tempfile::tempdir().unwrap();
         let at = |name: &str| root.path().canonicalize().unwrap().join(name);
         fs::create_dir(at("disk")).unwrap();
         symlink("disk/main", at("link")).unwrap();
         symlink(at("link"), at("first")).unwrap();
         symlink("loop", at("loop")).unwrap();
-        assert_eq!(follow(&at("first")).unwrap(), at("disk/main"));
-        assert_eq!(follow(&at("disk")).unwrap(), at("disk"));
-        assert!(follow(&at("loop")).is_err());
-        assert_eq!(dangling(&at("link/x")).unwrap(), (at("link"), "disk/main".into()));
+        assert_eq!(resolve_symlink(&at("first")).unwrap(), at("disk/main"));
+        assert_eq!(resolve_symlink(&at("disk")).unwrap(), at("disk"));
+        assert!(resolve_symlink(&at("loop")).is_err());
+        assert_eq!(find_dangling_symlink(&at("link/x")).unwrap(), (at("link"), "disk/main".into()));
         fs::create_dir(at("disk/main")).unwrap();
-        assert_eq!(dangling(&at("link/x")), None);
+        assert_eq!(find_dangling_symlink(&at("link/x")), None);
     }
 
     #[test]
-    fn a_directory_has_its_place_before_it_is_there() {
+    fn volume_is_the_same_before_and_after_creation() {
         let root = tempfile::tempdir().unwrap();
         let main = root.path().join("a/main");
-        let before = of(&main).unwrap();
+        let before = for_path(&main).unwrap();
         fs::create_dir_all(&main).unwrap();
-        let after = of(&main).unwrap();
+        let after = for_path(&main).unwrap();
         assert_eq!(after.path.as_os_str(), before.path.as_os_str());
         assert_eq!(after, before);
         assert!(before.path.ends_with("a/main"), "{before:?}");

@@ -46,7 +46,7 @@ pub struct Segment {
 impl Segment {
     /// Returns the segment of `timeline` that contains `lsn`. `segment_bytes` must satisfy
     /// [`is_segment_size`].
-    pub fn of(timeline: Timeline, lsn: Lsn, segment_bytes: u64) -> Self {
+    pub fn containing(timeline: Timeline, lsn: Lsn, segment_bytes: u64) -> Self {
         Self { timeline, number: lsn.0 / segment_bytes.max(1) }
     }
 
@@ -58,7 +58,7 @@ impl Segment {
     /// Returns the file name: 8 hex digits each for the timeline, the upper 32 bits of the LSN, and
     /// the segment's index within that range.
     pub fn file_name(self, segment_bytes: u64) -> String {
-        let per_file = per_log_file(segment_bytes);
+        let per_file = segments_per_xlog_id(segment_bytes);
         let (high, low) = (self.number / per_file, self.number % per_file);
         format!("{:08X}{high:08X}{low:08X}", self.timeline.0)
     }
@@ -71,7 +71,7 @@ impl Segment {
         }
         let part = |range| u32::from_str_radix(name.get(range)?, 16).ok();
         let (timeline, high, low) = (part(0..8)?, part(8..16)?, part(16..24)?);
-        let per_file = per_log_file(segment_bytes);
+        let per_file = segments_per_xlog_id(segment_bytes);
         if u64::from(low) >= per_file {
             return None;
         }
@@ -80,7 +80,7 @@ impl Segment {
     }
 }
 
-fn per_log_file(segment_bytes: u64) -> u64 {
+fn segments_per_xlog_id(segment_bytes: u64) -> u64 {
     ((1 << 32) / segment_bytes.max(1)).max(1)
 }
 
@@ -106,10 +106,10 @@ pub fn newest_timeline_at(wal_dir: &Path, lsn: Lsn, segment_bytes: u64) -> Resul
     let no_segment = || Error::NoSegment { wal_dir: wal_dir.to_owned(), lsn };
     // Replay can stop just past a segment boundary, after the first page header and before any
     // record. In that case the previous segment counts, and the next one need not exist.
-    let beyond = lsn.0 % segment_bytes.max(1);
-    let lsn = if beyond <= FIRST_HEADER_BYTES { Lsn(lsn.0 - beyond) } else { lsn };
+    let segment_offset = lsn.0 % segment_bytes.max(1);
+    let lsn = if segment_offset <= FIRST_HEADER_BYTES { Lsn(lsn.0 - segment_offset) } else { lsn };
     let Some(last) = lsn.0.checked_sub(1) else { return Err(no_segment()) };
-    let wanted = Segment::of(Timeline(0), Lsn(last), segment_bytes).number;
+    let wanted = Segment::containing(Timeline(0), Lsn(last), segment_bytes).number;
     let found = segments(wal_dir, segment_bytes)?.into_iter().filter(|s| s.number == wanted);
     let found: BTreeMap<_, _> =
         found.map(|s| (s.timeline, wal_dir.join(s.file_name(segment_bytes)))).collect();
@@ -124,9 +124,9 @@ pub fn newest_timeline_at(wal_dir: &Path, lsn: Lsn, segment_bytes: u64) -> Resul
         if start >= lsn {
             continue;
         }
-        let held = holds_page(path, Lsn(last), segment_bytes)?
+        let held = contains_page(path, Lsn(last), segment_bytes)?
             || (lsn.0 % segment_bytes.max(1) == 0
-                && ends_with_a_switch(path, start, Lsn(last), segment_bytes)?);
+                && ends_with_wal_switch(path, start, Lsn(last), segment_bytes)?);
         if held {
             return Ok(*timeline);
         }
@@ -139,7 +139,7 @@ pub fn newest_timeline_at(wal_dir: &Path, lsn: Lsn, segment_bytes: u64) -> Resul
 ///
 /// A timeline that began at `start` within this segment must have its own record there, because its
 /// file starts as a copy of the parent's and is empty after that.
-fn ends_with_a_switch(
+fn ends_with_wal_switch(
     path: &Path,
     start: Lsn,
     last: Lsn,
@@ -154,8 +154,8 @@ fn ends_with_a_switch(
     };
     if start.0 >= first {
         let mut record = [0; 64];
-        let room = (last.0 + 1 - start.0).min(record.len() as u64) as usize;
-        let own = read(start.0, record.get_mut(..room).unwrap_or_default())?;
+        let available = (last.0 + 1 - start.0).min(record.len() as u64) as usize;
+        let own = read(start.0, record.get_mut(..available).unwrap_or_default())?;
         if !own || record.iter().all(|byte| *byte == 0) {
             return Ok(false);
         }
@@ -175,7 +175,7 @@ fn ends_with_a_switch(
 
 /// Checks whether the segment file contains the page for `lsn`, using the address in the page
 /// header (`XLogPageHeaderData.xlp_pageaddr`: eight bytes at offset 8, in native byte order).
-fn holds_page(path: &Path, lsn: Lsn, segment_bytes: u64) -> Result<bool, Error> {
+fn contains_page(path: &Path, lsn: Lsn, segment_bytes: u64) -> Result<bool, Error> {
     let page = lsn.0 - lsn.0 % PAGE_BYTES;
     let mut address = [0; 8];
     let file = File::open(path).map_err(|e| files::Error::new("open", path, e))?;
@@ -194,7 +194,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     /// Creates a 1 MiB segment whose pages are written up to `until`.
-    fn write(dir: &Path, timeline: u32, number: u64, until: Lsn) {
+    fn write_segment(dir: &Path, timeline: u32, number: u64, until: Lsn) {
         let segment = Segment { timeline: Timeline(timeline), number };
         let file = File::create(dir.join(segment.file_name(MIB))).unwrap();
         file.set_len(MIB).unwrap();
@@ -206,15 +206,15 @@ mod tests {
     }
 
     #[test]
-    fn the_timeline_of_a_position_is_found() {
+    fn finds_timeline_of_lsn() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let switch = Lsn(3 * MIB + 0x9000);
-        write(dir, 1, 3, Lsn(4 * MIB));
+        write_segment(dir, 1, 3, Lsn(4 * MIB));
         std::fs::write(dir.join("00000005.history"), format!("1\t{switch}\tx\n")).unwrap();
         // Only the timeline switch was seen: the new timeline has the segment, but no WAL of its
         // own.
-        write(dir, 5, 3, switch);
+        write_segment(dir, 5, 3, switch);
         assert_eq!(newest_timeline_at(dir, switch, MIB).unwrap(), Timeline(1));
         // The new timeline has a record.
         let record = Lsn(switch.0 + 0x100);
@@ -233,25 +233,25 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_that_was_switched_counts() {
+    fn finds_timeline_after_wal_switch() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        write(dir, 1, 3, Lsn(3 * MIB + 0x5000));
+        write_segment(dir, 1, 3, Lsn(3 * MIB + 0x5000));
         for lsn in [4 * MIB, 4 * MIB + FIRST_HEADER_BYTES] {
             assert_eq!(newest_timeline_at(dir, Lsn(lsn), MIB).unwrap(), Timeline(1), "{lsn:x}");
         }
         // A timeline that began in this segment and has no record of its own does not count.
         let start = Lsn(3 * MIB + 0x2000);
         std::fs::write(dir.join("00000005.history"), format!("1\t{start}\tx\n")).unwrap();
-        write(dir, 5, 3, start);
+        write_segment(dir, 5, 3, start);
         assert_eq!(newest_timeline_at(dir, Lsn(4 * MIB), MIB).unwrap(), Timeline(1));
-        write(dir, 5, 3, Lsn(start.0 + 0x3000));
+        write_segment(dir, 5, 3, Lsn(start.0 + 0x3000));
         assert_eq!(newest_timeline_at(dir, Lsn(4 * MIB), MIB).unwrap(), Timeline(5));
     }
 
     #[test]
-    fn names_are_those_of_postgresql() {
-        let segment = Segment::of(Timeline(2), Lsn(0x1_0300_0148), 16 << 20);
+    fn segment_names_match_postgresql() {
+        let segment = Segment::containing(Timeline(2), Lsn(0x1_0300_0148), 16 << 20);
         assert_eq!(segment.file_name(16 << 20), "000000020000000100000003");
         for bad in ["", "000000020000000100000003.partial", "00000002000000010000010", "x"] {
             assert_eq!(Segment::parse(bad, 16 << 20), None);
@@ -263,7 +263,7 @@ mod tests {
         #[test]
         fn names_round_trip(timeline: u32, lsn: u64, size in 20_u32..31) {
             let bytes = 1 << size;
-            let segment = Segment::of(Timeline(timeline), Lsn(lsn), bytes);
+            let segment = Segment::containing(Timeline(timeline), Lsn(lsn), bytes);
             prop_assert_eq!(Segment::parse(&segment.file_name(bytes), bytes), Some(segment));
             prop_assert!(segment.start(bytes).0 <= lsn);
         }

@@ -35,7 +35,7 @@ const UNWRITTEN_SEGMENTS_MAX: u32 = 4;
 
 /// Evidence that complete WAL records follow the end of replay.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Damage {
+pub enum WalDamage {
     /// The WAL receiver has flushed at least one more complete record.
     #[error("WAL was flushed up to {0}")]
     Flushed(Lsn),
@@ -52,7 +52,7 @@ pub enum Damage {
 
 /// End-of-WAL state of a standby that has stopped replaying and receives no WAL.
 #[derive(Debug, Clone, Copy)]
-pub struct Tail {
+pub struct WalTail {
     /// Timeline of the last replayed record.
     pub timeline: Timeline,
     /// End of the last replayed record.
@@ -81,10 +81,11 @@ pub fn boot_time() -> SystemTime {
 pub fn find_damage(
     wal_dir: &Path,
     segment_bytes: u64,
-    tail: &Tail,
-) -> Result<Option<Damage>, files::Error> {
-    let reader = Reader::new(wal_dir, segment_bytes, tail)?;
-    let start = tail.replayed.0.max(page_start(tail.replayed.0) + reader.header(tail.replayed.0));
+    tail: &WalTail,
+) -> Result<Option<WalDamage>, files::Error> {
+    let reader = TailReader::new(wal_dir, segment_bytes, tail)?;
+    let start =
+        tail.replayed.0.max(page_start(tail.replayed.0) + reader.header_len(tail.replayed.0));
     let page = reader.page(page_start(start))?.unwrap_or_default();
     let bytes = page.get(offset(start)..).unwrap_or_default();
     let length = field(bytes, 0).map_or(0, |length| u64::from(u32::from_ne_bytes(length)));
@@ -93,15 +94,15 @@ pub fn find_damage(
         let is_incomplete = record_end(received).is_none()
             && length > reader.payload_before(received.0) - reader.payload_before(start);
         if !is_incomplete {
-            return Ok(Some(Damage::Flushed(received)));
+            return Ok(Some(WalDamage::Flushed(received)));
         }
     }
     if let Some(path) = reader.truncated(start / segment_bytes) {
-        return Ok(Some(Damage::Truncated(path)));
+        return Ok(Some(WalDamage::Truncated(path)));
     }
     // Leftovers in a recycled segment point to a record that is at least one segment older.
     let has_header = length >= RECORD_HEADER_BYTES as u64
-        && previous(bytes).is_some_and(|prev| prev < start && start - prev < segment_bytes);
+        && prev_lsn(bytes).is_some_and(|prev| prev < start && start - prev < segment_bytes);
     let end = start + if has_header { length } else { 0 };
     let may_be_torn = |found: u64| {
         let lost_sector = found / SECTOR_BYTES - start / SECTOR_BYTES > u64::from(has_header);
@@ -112,22 +113,22 @@ pub fn find_damage(
     };
     let from = if tail.written_here { page_start(start) + PAGE_BYTES } else { start + 8 };
     if let Some(found) = reader.find_record(start, from, may_be_torn)? {
-        return Ok(Some(Damage::LaterRecord(Lsn(found))));
+        return Ok(Some(WalDamage::LaterRecord(Lsn(found))));
     }
     let is_atomic = has_header && (end - 1) / SECTOR_BYTES == start / SECTOR_BYTES;
     let is_damaged = is_atomic && !tail.written_here && !is_intact_record(bytes);
-    Ok(is_damaged.then_some(Damage::Checksum(Lsn(start))))
+    Ok(is_damaged.then_some(WalDamage::Checksum(Lsn(start))))
 }
 
 /// Reads the segments from the end of replay on.
-struct Reader {
+struct TailReader {
     segment_bytes: u64,
     /// The files of each segment number, oldest timeline first.
     segments: BTreeMap<u64, Vec<PathBuf>>,
 }
 
-impl Reader {
-    fn new(wal_dir: &Path, segment_bytes: u64, tail: &Tail) -> Result<Self, files::Error> {
+impl TailReader {
+    fn new(wal_dir: &Path, segment_bytes: u64, tail: &WalTail) -> Result<Self, files::Error> {
         let mut segments: BTreeMap<u64, Vec<PathBuf>> = BTreeMap::new();
         for segment in wal::segments(wal_dir, segment_bytes)? {
             if segment.timeline >= tail.timeline
@@ -141,7 +142,7 @@ impl Reader {
     }
 
     /// Size of the header of the page that contains `lsn`.
-    fn header(&self, lsn: u64) -> u64 {
+    fn header_len(&self, lsn: u64) -> u64 {
         if lsn % self.segment_bytes < PAGE_BYTES { FIRST_HEADER_BYTES } else { PAGE_HEADER_BYTES }
     }
 
@@ -150,7 +151,7 @@ impl Reader {
         let page = page_start(lsn);
         let headers = page / PAGE_BYTES * PAGE_HEADER_BYTES
             + page.div_ceil(self.segment_bytes) * (FIRST_HEADER_BYTES - PAGE_HEADER_BYTES);
-        page - headers + (lsn - page).saturating_sub(self.header(lsn))
+        page - headers + (lsn - page).saturating_sub(self.header_len(lsn))
     }
 
     /// The page at `address`, unless it is missing, unwritten or left over in a recycled segment.
@@ -212,11 +213,11 @@ impl Reader {
                     continue;
                 };
                 (unwritten_pages, unwritten_segments) = (0, 0);
-                let continued = continuation(&page);
-                let first = (address + self.header(address) + continued).max(from);
+                let continued = continuation_len(&page);
+                let first = (address + self.header_len(address) + continued).max(from);
                 let is_record = |at: &u64| {
                     let bytes = page.get(offset(*at)..).unwrap_or_default();
-                    previous(bytes).is_some_and(|prev| (start..*at).contains(&prev))
+                    prev_lsn(bytes).is_some_and(|prev| (start..*at).contains(&prev))
                         && is_intact_record(bytes)
                 };
                 match (first.next_multiple_of(8)..address + PAGE_BYTES).step_by(8).find(is_record) {
@@ -249,14 +250,14 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
 }
 
 /// `xlp_rem_len`: the bytes of an earlier record that follow the page header.
-fn continuation(page: &[u8]) -> u64 {
+fn continuation_len(page: &[u8]) -> u64 {
     let continues =
         field(page, 2).is_some_and(|info| u16::from_ne_bytes(info) & CONTINUES_RECORD != 0);
     field(page, 16).filter(|_| continues).map_or(0, |length| u32::from_ne_bytes(length).into())
 }
 
 /// `xl_prev` of the record that `bytes` begins with.
-fn previous(bytes: &[u8]) -> Option<u64> {
+fn prev_lsn(bytes: &[u8]) -> Option<u64> {
     field(bytes, 8).map(u64::from_ne_bytes)
 }
 

@@ -10,22 +10,22 @@ use quorate_types::{ClusterName, MemberName};
 
 /// Returns the marker that distinguishes a member's log lines from those of other servers, which
 /// may log to the same directory.
-pub fn mark(cluster: &ClusterName, member: &MemberName) -> String {
+pub fn log_marker(cluster: &ClusterName, member: &MemberName) -> String {
     format!("quorate:{cluster}:{member}/")
 }
 
 /// Returns the `log_line_prefix` used after a failed start. It has the member's marker, the backend
 /// type and the SQLSTATE, which another prefix may lack.
-pub fn telling_prefix(cluster: &ClusterName, member: &MemberName) -> String {
-    format!("%m [%p] {}%b/%e ", mark(cluster, member))
+pub fn diagnostic_log_prefix(cluster: &ClusterName, member: &MemberName) -> String {
+    format!("%m [%p] {}%b/%e ", log_marker(cluster, member))
 }
 
 /// Severities that terminate a process or the whole server.
-const LEVELS: [&str; 2] = ["FATAL", "PANIC"];
+const FATAL_SEVERITIES: [&str; 2] = ["FATAL", "PANIC"];
 /// Backend types whose FATAL error terminates the server (`process_pm_child_exit` in PostgreSQL's
 /// source). Any other process terminates only itself. Those cannot be listed: each version adds
 /// more, and extensions choose their own names.
-const THE_SERVER: [&str; 7] = [
+const CRITICAL_BACKEND_TYPES: [&str; 7] = [
     "postmaster",
     "startup",
     "checkpointer",
@@ -35,7 +35,7 @@ const THE_SERVER: [&str; 7] = [
     "autovacuum launcher",
 ];
 /// FATAL messages that affect only one connection. Used when no backend type was logged.
-const OF_CLIENTS: [&str; 9] = [
+const CONNECTION_MESSAGES: [&str; 9] = [
     "the database system is",
     "administrator command",
     "authentication failed",
@@ -48,7 +48,7 @@ const OF_CLIENTS: [&str; 9] = [
     "could not receive data from WAL stream",
 ];
 /// Messages that indicate a problem with the host. Used when no SQLSTATE was logged.
-const OF_THE_MACHINE: [&str; 6] = [
+const HOST_FAULT_MESSAGES: [&str; 6] = [
     "No space left on device",
     "Disk quota exceeded",
     "lock file",
@@ -58,11 +58,11 @@ const OF_THE_MACHINE: [&str; 6] = [
 ];
 
 /// Messages about the WAL directory that are logged before recovery begins.
-const OF_PLACES: [&str; 2] = ["WAL directory", "missing directory"];
+const WAL_DIRECTORY_MESSAGES: [&str; 2] = ["WAL directory", "missing directory"];
 
 /// A FATAL or PANIC entry from the server log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Words {
+pub struct FatalError {
     /// The message with its detail and hint, on one line.
     pub text: String,
     /// The SQLSTATE, or empty if it was not logged.
@@ -70,31 +70,34 @@ pub struct Words {
     /// The backend type, such as `startup`, or empty if it was not logged.
     pub process: String,
     /// Whether the entry carries this member's log marker.
-    pub own: bool,
+    pub has_marker: bool,
 }
 
-impl Words {
+impl FatalError {
     /// Checks whether the error proves that the data is damaged. An unknown error proves nothing.
-    pub fn blame_the_data(&self) -> bool {
+    pub fn proves_data_damage(&self) -> bool {
         let recovering = self.process == "startup";
         match self.code.as_str() {
-            _ if !self.own => false,
+            _ if !self.has_marker => false,
             // `data_corrupted` and `index_corrupted`.
             "XX001" | "XX002" => true,
             // Recovery hit an internal error, such as a missing checkpoint or page. An unusable WAL
             // directory has no SQLSTATE of its own and may merely be unmounted.
-            "XX000" => recovering && !OF_PLACES.iter().any(|words| self.text.contains(words)),
-            "58P01" => recovering && self.names_a_file_of_the_data(),
+            "XX000" => {
+                recovering
+                    && !WAL_DIRECTORY_MESSAGES.iter().any(|pattern| self.text.contains(pattern))
+            }
+            "58P01" => recovering && self.names_data_file(),
             _ => false,
         }
     }
 
     /// Checks whether the cause is the host or another server, and thus neither the data nor the
     /// settings.
-    pub fn blame_the_machine(&self) -> bool {
+    pub fn is_host_fault(&self) -> bool {
         match self.code.as_str() {
             // Class 53 is "insufficient resources": disk space, memory or file descriptors.
-            "" => OF_THE_MACHINE.iter().any(|words| self.text.contains(words)),
+            "" => HOST_FAULT_MESSAGES.iter().any(|pattern| self.text.contains(pattern)),
             "58030" | "F0001" | "55006" => true,
             code if code.starts_with("53") => true,
             _ => self.text.contains("Cannot allocate memory") && !self.text.contains("HINT:"),
@@ -103,73 +106,75 @@ impl Words {
 
     /// Checks whether the message names a file in the data directory. Those paths are relative,
     /// whereas a tablespace directory, library or certificate elsewhere has an absolute path.
-    fn names_a_file_of_the_data(&self) -> bool {
+    fn names_data_file(&self) -> bool {
         self.text.split("ile \"").skip(1).any(|rest| !rest.starts_with('/'))
     }
 
     /// Checks whether this error terminates the whole server.
-    fn end_the_server(&self, level: &str) -> bool {
+    fn terminates_server(&self, level: &str) -> bool {
         if level == "PANIC" {
             return true;
         }
         if !self.process.is_empty() {
-            return THE_SERVER.contains(&self.process.as_str()) && !self.code.starts_with("57P");
+            return CRITICAL_BACKEND_TYPES.contains(&self.process.as_str())
+                && !self.code.starts_with("57P");
         }
         // Session errors: connection, authorization, unknown database, operator intervention, too
         // many connections.
-        let of_clients = ["08", "28", "3D", "57P", "53300"];
+        let session_classes = ["08", "28", "3D", "57P", "53300"];
         let absent = ["database \"", "role \""].iter().any(|what| self.text.starts_with(what));
-        let by_a_session = of_clients.iter().any(|class| self.code.starts_with(class))
+        let is_session_error = session_classes.iter().any(|class| self.code.starts_with(class))
             || (absent && self.text.contains("does not exist"))
-            || OF_CLIENTS.iter().any(|words| self.text.contains(words));
-        !by_a_session
+            || CONNECTION_MESSAGES.iter().any(|pattern| self.text.contains(pattern));
+        !is_session_error
     }
 }
 
 /// Returns the last error in a server log excerpt that terminated the server, if any. `text` may
 /// start in the middle of a line. `mark` is the member's log marker.
-pub fn last(path: &Path, text: &str, mark: &str) -> Option<Words> {
+pub fn last_fatal_error(path: &Path, text: &str, mark: &str) -> Option<FatalError> {
     match path.extension().and_then(|e| e.to_str()) {
-        Some("csv") => in_csv(text),
-        Some("json") => text.lines().rev().find_map(in_json),
-        _ => in_text(text, mark),
+        Some("csv") => last_in_csv(text),
+        Some("json") => text.lines().rev().find_map(parse_json_entry),
+        _ => last_in_text(text, mark),
     }
 }
 
 /// Splits a FATAL or PANIC line into severity, prefix and message.
-fn given_up(line: &str) -> Option<(&'static str, &str, &str)> {
-    LEVELS.into_iter().find_map(|level| {
+fn split_fatal_line(line: &str) -> Option<(&'static str, &str, &str)> {
+    FATAL_SEVERITIES.into_iter().find_map(|level| {
         let (before, after) = line.split_once(&format!("{level}: "))?;
         Some((level, before, after))
     })
 }
 
-fn in_text(text: &str, mark: &str) -> Option<Words> {
+fn last_in_text(text: &str, mark: &str) -> Option<FatalError> {
     let mut last = None;
     let mut lines = text.lines().peekable();
     while let Some(line) = lines.next() {
-        let Some((level, prefix, said)) = given_up(line) else { continue };
-        let mut words = Words { text: said.trim().to_owned(), ..Words::default() };
+        let Some((level, prefix, message)) = split_fatal_line(line) else { continue };
+        let mut error = FatalError { text: message.trim().to_owned(), ..FatalError::default() };
         if let Some((_, marked)) = prefix.rsplit_once(mark)
             && let Some((process, code)) = marked.trim_end().rsplit_once('/')
         {
-            (words.process, words.code, words.own) = (process.to_owned(), code.to_owned(), true);
+            (error.process, error.code, error.has_marker) =
+                (process.to_owned(), code.to_owned(), true);
         }
         let more = |l: &&str| l.starts_with('\t') || l.contains("DETAIL: ") || l.contains("HINT: ");
         while let Some(more) = lines.next_if(more) {
             let at = more.find("DETAIL: ").or_else(|| more.find("HINT: "));
-            words.text.push_str(if at.is_some() { "; " } else { " " });
-            words.text.push_str(more.get(at.unwrap_or(0)..).unwrap_or_default().trim());
+            error.text.push_str(if at.is_some() { "; " } else { " " });
+            error.text.push_str(more.get(at.unwrap_or(0)..).unwrap_or_default().trim());
         }
-        if words.end_the_server(level) {
-            last = Some(words);
+        if error.terminates_server(level) {
+            last = Some(error);
         }
     }
     last
 }
 
 /// Joins message, detail and hint in the style of the text log format.
-fn joined(message: &str, detail: &str, hint: &str) -> String {
+fn join_message(message: &str, detail: &str, hint: &str) -> String {
     let mut text = message.to_owned();
     for (name, more) in [("DETAIL", detail), ("HINT", hint)] {
         if !more.is_empty() {
@@ -179,28 +184,28 @@ fn joined(message: &str, detail: &str, hint: &str) -> String {
     text.replace(['\n', '\t'], " ")
 }
 
-fn in_json(line: &str) -> Option<Words> {
+fn parse_json_entry(line: &str) -> Option<FatalError> {
     let entry: serde_json::Value = serde_json::from_str(line).ok()?;
     let field = |name: &str| entry.get(name).and_then(|v| v.as_str()).unwrap_or_default();
-    let words = Words {
-        text: joined(field("message"), field("detail"), field("hint")),
+    let error = FatalError {
+        text: join_message(field("message"), field("detail"), field("hint")),
         code: field("state_code").to_owned(),
         process: field("backend_type").to_owned(),
-        own: false,
+        has_marker: false,
     };
     let level = field("error_severity");
-    (LEVELS.contains(&level) && words.end_the_server(level)).then_some(words)
+    (FATAL_SEVERITIES.contains(&level) && error.terminates_server(level)).then_some(error)
 }
 
 /// Zero-based column numbers of the CSV log format (PostgreSQL manual, section 20.8.4).
 const SEVERITY: usize = 11;
-const STATE: usize = 12;
+const SQLSTATE: usize = 12;
 const MESSAGE: usize = 13;
 const DETAIL: usize = 14;
 const HINT: usize = 15;
-const PROCESS: usize = 23;
+const BACKEND_TYPE: usize = 23;
 
-fn in_csv(text: &str) -> Option<Words> {
+fn last_in_csv(text: &str) -> Option<FatalError> {
     let mut last = None;
     let mut record = String::new();
     // Fields can contain line breaks, so a record starts at a line that begins with a date.
@@ -209,7 +214,7 @@ fn in_csv(text: &str) -> Option<Words> {
             year.ends_with('-') && year.bytes().take(4).all(|b| b.is_ascii_digit())
         });
         if date || line.is_empty() {
-            last = in_record(&record).or(last);
+            last = parse_csv_record(&record).or(last);
             record.clear();
         } else {
             record.push(' ');
@@ -219,25 +224,25 @@ fn in_csv(text: &str) -> Option<Words> {
     last
 }
 
-fn in_record(record: &str) -> Option<Words> {
-    let fields = fields(record);
+fn parse_csv_record(record: &str) -> Option<FatalError> {
+    let fields = split_csv_fields(record);
     let field = |at: usize| fields.get(at).map(String::as_str).unwrap_or_default();
     let level = field(SEVERITY);
-    if !LEVELS.contains(&level) {
+    if !FATAL_SEVERITIES.contains(&level) {
         return None;
     }
-    let words = Words {
-        text: joined(field(MESSAGE), field(DETAIL), field(HINT)),
-        code: field(STATE).to_owned(),
-        process: field(PROCESS).to_owned(),
-        own: false,
+    let error = FatalError {
+        text: join_message(field(MESSAGE), field(DETAIL), field(HINT)),
+        code: field(SQLSTATE).to_owned(),
+        process: field(BACKEND_TYPE).to_owned(),
+        has_marker: false,
     };
-    words.end_the_server(level).then_some(words)
+    error.terminates_server(level).then_some(error)
 }
 
 /// Splits a CSV record into fields. Commas inside quotes are literal, and a doubled quote is a
 /// literal quote.
-fn fields(record: &str) -> Vec<String> {
+fn split_csv_fields(record: &str) -> Vec<String> {
     let (mut all, mut field, mut quoted) = (Vec::new(), String::new(), false);
     let mut chars = record.chars().peekable();
     while let Some(c) = chars.next() {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use quorate_pgwire::protocol::NAME_BYTES_MAX;
 
-use crate::account::{Ledger, Who};
-use crate::place::Place;
+use crate::account::{ClientIdentity, StatsHandle};
+use crate::place::ClusterHandle;
 use crate::pool::{PoolInfo, ServerState};
 use crate::settings::Consistency;
 
@@ -42,7 +42,7 @@ impl FromStr for ClientId {
 
 /// Selects clients or pools. Every field that is set has to match.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Filter {
+pub struct ClientFilter {
     pub user: Option<String>,
     pub database: Option<String>,
     pub client: Option<ClientId>,
@@ -50,7 +50,7 @@ pub struct Filter {
     pub backend_pid: Option<u32>,
 }
 
-impl Filter {
+impl ClientFilter {
     /// Selects everything in one database.
     pub fn database(name: &str) -> Self {
         Self { database: Some(name.to_owned()), ..Self::default() }
@@ -69,7 +69,7 @@ pub struct ClientInfo {
     /// The process ID in its cancel key, by which [`crate::ServerInfo::client`] refers to it.
     pub key_pid: u32,
     /// The client's user, application, address and proxy port.
-    pub who: Who,
+    pub identity: ClientIdentity,
     /// The client's TCP port; 0 behind a load balancer.
     pub client_port: u16,
     pub database: String,
@@ -83,7 +83,7 @@ pub struct ClientInfo {
     /// Whether its session state keeps a pooled connection from other clients.
     pub pinned: bool,
     /// Why the session cannot migrate to another server.
-    pub bound: Option<String>,
+    pub unmovable_reason: Option<String>,
     /// The `host:port` of the server and the process ID of the backend that it is attached to.
     pub backend: Option<(String, u32)>,
 }
@@ -99,25 +99,31 @@ pub enum ClientState {
     Waiting,
 }
 
-impl Ledger {
-    fn place(&self, cluster: &str) -> Option<&Place> {
-        self.places.iter().map(|place| &**place).find(|place| *place.name == *cluster)
+impl StatsHandle {
+    fn cluster_handle(&self, cluster: &str) -> Option<&ClusterHandle> {
+        self.cluster_handles.iter().map(|handle| &**handle).find(|handle| *handle.name == *cluster)
     }
 
     /// The names of the clusters that the proxy serves.
     pub fn clusters(&self) -> Vec<String> {
-        self.places.iter().map(|place| place.name.to_string()).collect()
+        self.cluster_handles.iter().map(|handle| handle.name.to_string()).collect()
     }
 
     /// The names of a cluster's members by their `host:port`.
     pub fn members(&self, cluster: &str) -> BTreeMap<String, String> {
-        let Some(now) = self.place(cluster).map(Place::now) else { return BTreeMap::new() };
-        now.cluster.servers().map(|server| (server.address.clone(), server.name.clone())).collect()
+        let Some(routes) = self.cluster_handle(cluster).map(ClusterHandle::snapshot) else {
+            return BTreeMap::new();
+        };
+        routes
+            .cluster
+            .servers()
+            .map(|server| (server.address.clone(), server.name.clone()))
+            .collect()
     }
 
     /// The matching clients on all ports of a cluster, oldest first.
-    pub fn clients(&self, cluster: &str, filter: &Filter) -> Vec<ClientInfo> {
-        let Some(place) = self.place(cluster) else { return Vec::new() };
+    pub fn clients(&self, cluster: &str, filter: &ClientFilter) -> Vec<ClientInfo> {
+        let Some(handle) = self.cluster_handle(cluster) else { return Vec::new() };
         let pools = self.pools.list(cluster);
         let servers = pools.iter().flat_map(|pool| pool.servers.iter().map(move |s| (pool, s)));
         let pinned: BTreeSet<u32> = servers
@@ -130,9 +136,9 @@ impl Ledger {
 
         let mut clients = self.sessions.list(cluster, filter);
         for client in &mut clients {
-            let port_is_pooled = match client.who.port {
+            let port_is_pooled = match client.identity.port {
                 "rw" => false,
-                "ro" => place.settings.consistency == Consistency::User,
+                "ro" => handle.settings.consistency == Consistency::User,
                 _ => true,
             };
             // A client that the proxy cannot log in for has a dedicated connection on any port.
@@ -148,7 +154,7 @@ impl Ledger {
     }
 
     /// The pools of a cluster that match the filter's user and database.
-    pub fn pools(&self, cluster: &str, filter: &Filter) -> Vec<PoolInfo> {
+    pub fn pools(&self, cluster: &str, filter: &ClientFilter) -> Vec<PoolInfo> {
         let mut pools = self.pools.list(cluster);
         pools.retain(|pool| filter.matches_login(&pool.user, &pool.database));
         pools
@@ -156,7 +162,7 @@ impl Ledger {
 
     /// Terminates the matching clients with SQLSTATE 57P01 and cancels their statements. Returns their IDs. They
     /// disappear from [`Self::clients`] once they have disconnected.
-    pub fn kill(&self, cluster: &str, filter: &Filter) -> BTreeSet<ClientId> {
+    pub fn kill(&self, cluster: &str, filter: &ClientFilter) -> BTreeSet<ClientId> {
         let ids = self.clients(cluster, filter).iter().map(|client| client.id).collect();
         self.sessions.kill(&ids);
         ids
@@ -164,7 +170,7 @@ impl Ledger {
 
     /// Closes the pooled connections that match the filter's user and database, each as soon as it is outside a
     /// transaction and not pinned. Returns how many there are.
-    pub fn reconnect(&self, cluster: &str, filter: &Filter) -> usize {
+    pub fn reconnect(&self, cluster: &str, filter: &ClientFilter) -> usize {
         self.pools.reconnect(cluster, filter.user.as_deref(), filter.database.as_deref())
     }
 

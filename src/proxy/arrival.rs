@@ -3,29 +3,29 @@
 
 use std::net::IpAddr;
 
-use quorate_pgwire::refusal::Refusal;
+use quorate_pgwire::refusal::ErrorResponse;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
-use crate::account::count;
-use crate::balancer::{self, Header};
+use crate::account::increment;
+use crate::balancer::{self, ProxyHeader};
 use crate::certificate::Certificate;
 use crate::hba::{self, ClientAddress};
-use crate::login::{Failure, log_refusal};
+use crate::login::{LoginFailure, log_refusal};
 use crate::neighbours;
-use crate::opening::{Opening, Replication, Start};
-use crate::session::Port;
-use crate::sessions::Connected;
+use crate::opening::{ReplicationMode, StartupMessage, StartupPacket};
+use crate::session::ProxyPort;
+use crate::sessions::ConnectionSlot;
 use crate::settings::Encryption;
 use crate::settings::Network;
-use crate::tunnel::{self, Tunnel};
-use crate::wire::Wire;
+use crate::tunnel::{self, TlsTunnel};
+use crate::wire::MessageStream;
 
 /// Handshake settings for incoming client connections.
 #[derive(Debug)]
-pub(crate) struct Entrance {
+pub(crate) struct FrontendConfig {
     /// Certificate presented to TLS clients. Without one, the proxy cannot terminate TLS.
     pub(crate) certificate: watch::Receiver<Option<Certificate>>,
     /// Whether unencrypted connections are rejected.
@@ -35,93 +35,100 @@ pub(crate) struct Entrance {
 }
 
 /// A client after the handshake, with its request or the error to send to it.
-pub(crate) struct Arrived {
-    pub(crate) client: Wire,
-    pub(crate) wish: Result<Wish, Refusal>,
+pub(crate) struct AcceptedClient {
+    pub(crate) client: MessageStream,
+    pub(crate) request: Result<ClientRequest, ErrorResponse>,
 }
 
 /// The kind of connection that a client requests.
-pub(crate) enum Wish {
+pub(crate) enum ClientRequest {
     /// A session that the proxy takes part in.
-    Session(Start),
+    Session(StartupMessage),
     /// TLS passthrough to a server that is ready for the TLS handshake.
-    Tunnel(Tunnel),
+    Tunnel(TlsTunnel),
 }
 
 /// Next step of the client handshake.
-enum Next {
+enum HandshakeStep {
     /// Start a session.
-    Start(Start),
+    Start(StartupMessage),
     /// Terminate TLS with this certificate, either directly or after an SSLRequest.
-    Encrypt(Certificate, Direct),
+    TerminateTls(Certificate, IsDirectTls),
     /// Pass TLS through to the server.
-    Pass(Direct),
+    PassTls(IsDirectTls),
     /// Read the client's next packet.
-    Say,
+    ReadPacket,
     /// Close the connection.
-    Nothing,
+    Close,
 }
 
 /// Whether the client starts TLS with its first byte, without an SSLRequest.
-type Direct = bool;
+type IsDirectTls = bool;
 
 /// Encryption methods that the client has requested. Each may be requested once.
 #[derive(Debug, Default)]
-struct Asked {
+struct EncryptionRequests {
     tls: bool,
     gss: bool,
 }
 
 /// Runs the client handshake within the login timeout. Returns `None` if the client wants no
 /// session or has already been rejected.
-pub(crate) async fn arrive(
-    mut client: Wire,
-    port: &Port,
-    connected: &mut Connected,
-) -> Option<Arrived> {
-    let mut deadline = Instant::now() + port.login;
-    let late = || {
-        let message = format!("no startup packet came within {} ms", port.login.as_millis());
-        Refusal::protocol(message)
+pub(crate) async fn accept_client(
+    mut client: MessageStream,
+    port: &ProxyPort,
+    connected: &mut ConnectionSlot,
+) -> Option<AcceptedClient> {
+    let mut deadline = Instant::now() + port.login_timeout;
+    let timeout_error = || {
+        let message =
+            format!("no startup packet came within {} ms", port.login_timeout.as_millis());
+        ErrorResponse::protocol_violation(message)
     };
-    let (mut asked, peer) = (Asked::default(), connected.address);
-    let begun = timeout_at(deadline, begin(&mut client, port, connected)).await;
-    let mut next = begun.unwrap_or_else(|_| Err(late()));
+    let (mut requested, peer) = (EncryptionRequests::default(), connected.address);
+    let preamble = timeout_at(deadline, read_preamble(&mut client, port, connected)).await;
+    let mut next = preamble.unwrap_or_else(|_| Err(timeout_error()));
     loop {
         match next {
-            Ok(Next::Nothing) => return None,
-            Ok(Next::Start(mut start)) => {
+            Ok(HandshakeStep::Close) => return None,
+            Ok(HandshakeStep::Start(mut start)) => {
                 let Err(failure) = admit(&mut client, port, connected, peer, &mut start).await
                 else {
-                    return Some(Arrived { client, wish: Ok(Wish::Session(start)) });
+                    return Some(AcceptedClient {
+                        client,
+                        request: Ok(ClientRequest::Session(start)),
+                    });
                 };
                 log_refusal(port, connected, &start.user, &failure);
-                if let Failure::Refused(refusal) = failure {
-                    count(&port.place.counts.refused);
-                    client.refuse(&refusal).await;
+                if let LoginFailure::Refused(refusal) = failure {
+                    increment(&port.cluster.counters.refused);
+                    client.close_with_error(&refusal).await;
                 }
                 return None;
             }
-            Err(refusal) => return Some(Arrived { client, wish: Err(refusal) }),
-            Ok(Next::Say) => {}
-            Ok(Next::Pass(direct)) => {
-                match pass(&mut client, port, connected, peer, direct).await {
+            Err(refusal) => return Some(AcceptedClient { client, request: Err(refusal) }),
+            Ok(HandshakeStep::ReadPacket) => {}
+            Ok(HandshakeStep::PassTls(direct)) => {
+                match open_passthrough(&mut client, port, connected, peer, direct).await {
                     Ok(Some(tunnel)) => {
-                        return Some(Arrived { client, wish: Ok(Wish::Tunnel(tunnel)) });
+                        return Some(AcceptedClient {
+                            client,
+                            request: Ok(ClientRequest::Tunnel(tunnel)),
+                        });
                     }
                     // The client may continue in plaintext. The wait for a server does not count
                     // against its timeout.
-                    Ok(None) => deadline = Instant::now() + port.login,
-                    Err(Failure::Refused(refusal)) => {
-                        return Some(Arrived { client, wish: Err(refusal) });
+                    Ok(None) => deadline = Instant::now() + port.login_timeout,
+                    Err(LoginFailure::Refused(refusal)) => {
+                        return Some(AcceptedClient { client, request: Err(refusal) });
                     }
                     Err(_) => return None,
                 }
             }
-            Ok(Next::Encrypt(certificate, direct)) => {
-                asked.tls = true;
-                let greeted = timeout_at(deadline, client.encrypt(&certificate, direct)).await;
-                client = match greeted {
+            Ok(HandshakeStep::TerminateTls(certificate, direct)) => {
+                requested.tls = true;
+                let handshake = timeout_at(deadline, client.accept_tls(&certificate, direct)).await;
+                client = match handshake {
                     Ok(Ok(client)) => client,
                     // The TLS layer has already told the client.
                     Ok(Err(error)) => {
@@ -132,162 +139,180 @@ pub(crate) async fn arrive(
                 };
             }
         }
-        let opens = open(&mut client, port, connected, &mut asked);
-        next = timeout_at(deadline, opens).await.unwrap_or_else(|_| Err(late()));
+        let read_packets = read_startup_packets(&mut client, port, connected, &mut requested);
+        next = timeout_at(deadline, read_packets).await.unwrap_or_else(|_| Err(timeout_error()));
     }
 }
 
 /// Applies the proxy's limits and `pg_hba.conf` to a startup message.
 async fn admit(
-    client: &mut Wire,
-    port: &Port,
-    connected: &mut Connected,
+    client: &mut MessageStream,
+    port: &ProxyPort,
+    connected: &mut ConnectionSlot,
     peer: IpAddr,
-    start: &mut Start,
-) -> Result<(), Failure> {
-    let (entrance, is_encrypted) = (&port.entrance, client.stream.is_encrypted());
+    start: &mut StartupMessage,
+) -> Result<(), LoginFailure> {
+    let (config, is_encrypted) = (&port.frontend, client.stream.is_encrypted());
     connected.database = start.database();
-    if start.replication != Replication::No && port.only_reads() {
+    if start.replication != ReplicationMode::No && port.is_read_only() {
         let hint = "Connect to the member itself, or to the port for writes.";
         let message = "replication is not served on a port for reads";
-        return Err(Refusal::unsupported(message, hint).into());
+        return Err(ErrorResponse::unsupported(message, hint).into());
     }
-    if entrance.encryption_required && !is_encrypted {
-        return Err(Refusal::plain(passes(port) || entrance.certificate.borrow().is_some()).into());
+    if config.encryption_required && !is_encrypted {
+        return Err(ErrorResponse::tls_required(
+            is_tls_passthrough(port) || config.certificate.borrow().is_some(),
+        )
+        .into());
     }
-    connected.admit(&port.place.settings.name, &start.user)?;
+    connected.admit(&port.cluster.settings.name, &start.user)?;
     let address = ClientAddress { address: connected.address, peer };
     start.admission = tokio::select! {
         biased;
         admission = hba::check_login(port, address, is_encrypted, start) => admission?,
-        () = client.gone() => return Err(Failure::Gone),
+        () = client.wait_for_close() => return Err(LoginFailure::ClientClosed),
     };
     // The primary may stand in for a standby, and a standby may be promoted. Writes must not
     // succeed by accident.
-    if port.only_reads() {
-        start.only_read();
+    if port.is_read_only() {
+        start.default_to_read_only();
     }
     Ok(())
 }
 
 /// Connects to a server for TLS passthrough, and tells the client whether TLS is available.
-async fn pass(
-    client: &mut Wire,
-    port: &Port,
-    connected: &mut Connected,
+async fn open_passthrough(
+    client: &mut MessageStream,
+    port: &ProxyPort,
+    connected: &mut ConnectionSlot,
     peer: IpAddr,
-    direct: Direct,
-) -> Result<Option<Tunnel>, Failure> {
-    connected.admit(&port.place.settings.name, "")?;
+    direct: IsDirectTls,
+) -> Result<Option<TlsTunnel>, LoginFailure> {
+    connected.admit(&port.cluster.settings.name, "")?;
     let address = ClientAddress { address: connected.address, peer };
     let may_encrypt = tokio::select! {
         biased;
         checked = hba::check_tunnel(port, address) => checked?,
-        () = client.gone() => return Err(Failure::Gone),
+        () = client.wait_for_close() => return Err(LoginFailure::ClientClosed),
     };
     let tunnel = if may_encrypt { tunnel::open(client, port, !direct).await? } else { None };
     if !direct {
-        client.send(if tunnel.is_some() { b"S" } else { b"N" }).await.map_err(|_| Failure::Gone)?;
+        client
+            .send(if tunnel.is_some() { b"S" } else { b"N" })
+            .await
+            .map_err(|_| LoginFailure::ClientClosed)?;
     }
     Ok(tunnel)
 }
 
-fn passes(port: &Port) -> bool {
-    port.place.settings.encryption == Encryption::Pass
+fn is_tls_passthrough(port: &ProxyPort) -> bool {
+    port.cluster.settings.encryption == Encryption::Passthrough
 }
 
 /// Handles what precedes the first packet: the PROXY header and direct TLS.
-async fn begin(client: &mut Wire, port: &Port, connected: &mut Connected) -> Result<Next, Refusal> {
-    let (entrance, mut address) = (&port.entrance, connected.address);
-    if entrance.balancers.iter().any(|network| network.has(address)) {
+async fn read_preamble(
+    client: &mut MessageStream,
+    port: &ProxyPort,
+    connected: &mut ConnectionSlot,
+) -> Result<HandshakeStep, ErrorResponse> {
+    let (config, mut address) = (&port.frontend, connected.address);
+    if config.balancers.iter().any(|network| network.contains(address)) {
         let mut header = Vec::new();
         loop {
-            match balancer::read(&header) {
-                Header::Of(whose) => {
-                    address = whose.unwrap_or(address);
+            match balancer::parse_header(&header) {
+                ProxyHeader::Complete(source) => {
+                    address = source.unwrap_or(address);
                     break;
                 }
-                Header::Wants(more) => {
-                    let there = header.len();
-                    header.resize(there + more, 0);
-                    if client.stream.read_exact(&mut header[there..]).await.is_err() {
+                ProxyHeader::Incomplete(more) => {
+                    let filled = header.len();
+                    header.resize(filled + more, 0);
+                    if client.stream.read_exact(&mut header[filled..]).await.is_err() {
                         // Health checks connect and close without sending anything.
-                        return Ok(Next::Nothing);
+                        return Ok(HandshakeStep::Close);
                     }
                 }
-                Header::None => {
+                ProxyHeader::Invalid => {
                     let text = format!(
                         "no PROXY header came from {address}, which is in proxy_protocol_from"
                     );
-                    return Err(Refusal::protocol(text));
+                    return Err(ErrorResponse::protocol_violation(text));
                 }
             }
         }
     }
-    if !connected.locate(address) {
-        return Ok(Next::Nothing);
+    if !connected.set_address(address) {
+        return Ok(HandshakeStep::Close);
     }
-    let certificate = entrance.certificate.borrow().clone();
+    let certificate = config.certificate.borrow().clone();
     match certificate {
-        _ if passes(port) && client.stream.greets().await => Ok(Next::Pass(true)),
-        Some(certificate) if client.stream.greets().await => Ok(Next::Encrypt(certificate, true)),
-        _ => Ok(Next::Say),
+        _ if is_tls_passthrough(port) && client.stream.starts_direct_tls().await => {
+            Ok(HandshakeStep::PassTls(true))
+        }
+        Some(certificate) if client.stream.starts_direct_tls().await => {
+            Ok(HandshakeStep::TerminateTls(certificate, true))
+        }
+        _ => Ok(HandshakeStep::ReadPacket),
     }
 }
 
 /// Reads startup packets until one requires a further step.
-async fn open(
-    client: &mut Wire,
-    port: &Port,
-    connected: &Connected,
-    asked: &mut Asked,
-) -> Result<Next, Refusal> {
-    let (entrance, address) = (&port.entrance, connected.address);
+async fn read_startup_packets(
+    client: &mut MessageStream,
+    port: &ProxyPort,
+    connected: &ConnectionSlot,
+    requested: &mut EncryptionRequests,
+) -> Result<HandshakeStep, ErrorResponse> {
+    let (config, address) = (&port.frontend, connected.address);
     loop {
-        let Ok(opening) = client.opening().await else { return Ok(Next::Nothing) };
-        let is_passed_on = client.rest.first_chunk().is_some_and(balancer::begins);
-        let (asked, is_tls) = match opening {
-            Err(_) if is_passed_on => {
+        let Ok(packet) = client.read_startup_packet().await else {
+            return Ok(HandshakeStep::Close);
+        };
+        let has_proxy_header = client.unread.first_chunk().is_some_and(balancer::starts_header);
+        let (requested, is_tls) = match packet {
+            Err(_) if has_proxy_header => {
                 let text = format!(
                     "a PROXY header came from {address}, which is not in proxy_protocol_from"
                 );
-                return Err(Refusal::protocol(text));
+                return Err(ErrorResponse::protocol_violation(text));
             }
             Err(refusal) => return Err(refusal),
-            Ok(Opening::Start(start)) => return Ok(Next::Start(start)),
+            Ok(StartupPacket::Startup(start)) => return Ok(HandshakeStep::Start(start)),
             // Most clients send cancel requests unencrypted, whatever their TLS settings.
-            Ok(Opening::Cancel(key)) => {
+            Ok(StartupPacket::Cancel(key)) => {
                 if !port.sessions.cancel(&key).await {
                     neighbours::cancel(port, &key).await;
-                    if passes(port) {
-                        tunnel::cancel_anywhere(port, &key).await;
+                    if is_tls_passthrough(port) {
+                        tunnel::broadcast_cancel(port, &key).await;
                     }
                 }
                 client.close().await;
-                return Ok(Next::Nothing);
+                return Ok(HandshakeStep::Close);
             }
-            Ok(Opening::Tls) => (&mut asked.tls, true),
-            Ok(Opening::Gss) => (&mut asked.gss, false),
+            Ok(StartupPacket::SslRequest) => (&mut requested.tls, true),
+            Ok(StartupPacket::GssEncRequest) => (&mut requested.gss, false),
         };
-        if std::mem::replace(asked, true) {
-            return Err(Refusal::protocol("encryption was asked for twice"));
+        if std::mem::replace(requested, true) {
+            return Err(ErrorResponse::protocol_violation("encryption was asked for twice"));
         }
-        let certificate = entrance.certificate.borrow().clone();
+        let certificate = config.certificate.borrow().clone();
         let certificate = certificate.filter(|_| is_tls);
         let answer = if certificate.is_some() { b"S" } else { b"N" };
         // Plaintext injected by a third party must not be treated as coming from the client.
-        let is_passed = is_tls && passes(port);
-        if (certificate.is_some() || is_passed) && !client.rest.is_empty() {
-            return Err(Refusal::protocol("received unencrypted data after SSL request"));
+        let is_passthrough = is_tls && is_tls_passthrough(port);
+        if (certificate.is_some() || is_passthrough) && !client.unread.is_empty() {
+            return Err(ErrorResponse::protocol_violation(
+                "received unencrypted data after SSL request",
+            ));
         }
-        if is_passed {
-            return Ok(Next::Pass(false));
+        if is_passthrough {
+            return Ok(HandshakeStep::PassTls(false));
         }
         if client.send(answer).await.is_err() {
-            return Ok(Next::Nothing);
+            return Ok(HandshakeStep::Close);
         }
         if let Some(certificate) = certificate {
-            return Ok(Next::Encrypt(certificate, false));
+            return Ok(HandshakeStep::TerminateTls(certificate, false));
         }
     }
 }

@@ -16,14 +16,14 @@ use tokio_rustls::rustls::{self, ServerConfig};
 use x509_cert::der::Decode as _;
 
 /// ALPN protocol name that direct TLS clients send (PostgreSQL manual, section 55.2.11).
-pub(crate) const PROTOCOL: &[u8] = b"postgresql";
+pub(crate) const ALPN_PROTOCOL: &[u8] = b"postgresql";
 
 /// The certificate and private key with which the proxy accepts TLS clients.
 #[derive(Clone)]
 pub struct Certificate {
     pub(crate) acceptor: TlsAcceptor,
     /// The `tls-server-end-point` channel binding data.
-    pub(crate) end_point: Option<Box<[u8]>>,
+    pub(crate) channel_binding: Option<Box<[u8]>>,
 }
 
 impl fmt::Debug for Certificate {
@@ -37,15 +37,15 @@ impl Certificate {
     ///
     /// # Errors
     /// A clause that describes the problem. It never contains the key.
-    pub fn read(chain: &str, key: &str) -> Result<Self, String> {
+    pub fn from_pem(chain: &str, key: &str) -> Result<Self, String> {
         let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|_| "holds no certificate that can be read")?;
-        let Some(own) = chain.first() else { return Err("holds no certificate".to_owned()) };
-        let end_point = end_point(own);
+        let Some(leaf) = chain.first() else { return Err("holds no certificate".to_owned()) };
+        let end_point = channel_binding(leaf);
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(
             |_| "has a key that cannot be read: it is wanted as PEM, without a password",
         )?;
-        let config = ServerConfig::builder_with_provider(quorate_pgwire::tls::provider())
+        let config = ServerConfig::builder_with_provider(quorate_pgwire::tls::crypto_provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
             .with_no_client_auth()
@@ -54,19 +54,19 @@ impl Certificate {
             rustls::Error::InconsistentKeys(_) => "does not belong to the key".to_owned(),
             error => format!("cannot be used: {error}"),
         })?;
-        config.alpn_protocols = vec![PROTOCOL.to_vec()];
+        config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
         // Like PostgreSQL, disable session resumption: every connection does a full handshake.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        Ok(Self { acceptor: Arc::new(config).into(), end_point })
+        Ok(Self { acceptor: Arc::new(config).into(), channel_binding: end_point })
     }
 }
 
 /// Returns the channel binding data for a certificate: its digest under its signature's hash
 /// function. `None` if PostgreSQL clients cannot compute one either.
-pub(crate) fn end_point(certificate: &CertificateDer<'_>) -> Option<Box<[u8]>> {
-    let read = x509_cert::Certificate::from_der(certificate).ok()?;
-    match read.signature_algorithm.oid.to_string().as_str() {
+pub(crate) fn channel_binding(certificate: &CertificateDer<'_>) -> Option<Box<[u8]>> {
+    let parsed = x509_cert::Certificate::from_der(certificate).ok()?;
+    match parsed.signature_algorithm.oid.to_string().as_str() {
         // RSA with MD5, SHA-1 and SHA-256; ECDSA with SHA-1 and SHA-256.
         "1.2.840.113549.1.1.4"
         | "1.2.840.113549.1.1.5"
@@ -94,33 +94,36 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_taken_with_its_own_key_only() {
+    fn certificate_requires_matching_key() {
         let (key, other) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
         let chain = signed_by(&key).pem();
         let (key, other) = (key.serialize_pem(), other.serialize_pem());
         // Certificate and key may share a file.
         let both = format!("For db.example.org\n{chain}{key}");
-        assert!(Certificate::read(&chain, &key).is_ok() && Certificate::read(&both, &both).is_ok());
-        for (chain, key, says) in [
+        assert!(
+            Certificate::from_pem(&chain, &key).is_ok()
+                && Certificate::from_pem(&both, &both).is_ok()
+        );
+        for (chain, key, expected) in [
             (&*chain, &*other, "does not belong to the key"),
             (&chain, &chain, "a key that cannot be read"),
             ("", &key, "holds no certificate"),
         ] {
-            let why = Certificate::read(chain, key).unwrap_err();
-            assert!(why.contains(says), "{why}");
+            let error = Certificate::from_pem(chain, key).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
     }
 
     #[test]
-    fn logins_are_bound_by_the_digest_of_the_signature() {
+    fn channel_binding_uses_the_signature_hash() {
         let length = |algorithm| {
             let key = KeyPair::generate_for(algorithm).unwrap();
-            end_point(signed_by(&key).der()).map(|digest| digest.len())
+            channel_binding(signed_by(&key).der()).map(|digest| digest.len())
         };
         assert_eq!(length(&rcgen::PKCS_ECDSA_P256_SHA256), Some(32));
         assert_eq!(length(&PKCS_ECDSA_P384_SHA384), Some(48));
         // Ed25519 has no separate hash function.
         assert_eq!(length(&PKCS_ED25519), None);
-        assert_eq!(end_point(&CertificateDer::from(vec![0x30, 0])), None);
+        assert_eq!(channel_binding(&CertificateDer::from(vec![0x30, 0])), None);
     }
 }

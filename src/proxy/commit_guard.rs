@@ -18,15 +18,15 @@
 //! | when | call |
 //! |---|---|
 //! | the client gets a server connection | [`attach`](CommitGuard::attach) |
-//! | for each message from the server | [`observe`](CommitGuard::observe), with the whole body if [`inspects`] says so |
-//! | a ReadyForQuery leaves nothing outstanding | [`settle`](CommitGuard::settle), before `intercept` |
+//! | for each message from the server | [`observe`](CommitGuard::observe), with the whole body if [`needs_body`] says so |
+//! | a ReadyForQuery leaves nothing outstanding | [`all_answered`](CommitGuard::settle), before `intercept` |
 //! | after reading replies and before writing them | [`intercept`](CommitGuard::intercept); if `true`, do not write them |
 //! | in each poll, and after `intercept` kept something | [`poll_release`](CommitGuard::poll_release); write what it returns |
 //! | before reading from the server | [`is_full`](CommitGuard::is_full); if `true`, do not read |
 //! | to cancel, also for a client that has left | [`cancel`](CommitGuard::cancel); an error ends the session |
 //! | to cancel when the server has answered already | [`cancel_held`](CommitGuard::cancel_held) |
 //! | the connection breaks without a FATAL error while work may commit | [`backend_lost`](CommitGuard::backend_lost) |
-//! | on `order::LOOK`, with an idle server connection | [`take_barrier`](CommitGuard::take_barrier), and run it there |
+//! | on `order::CHECK_ROUTES`, with an idle server connection | [`take_barrier`](CommitGuard::take_barrier), and run it there |
 //!
 //! While [`is_holding`](CommitGuard::is_holding), the client has not seen what the server has answered: send it nothing
 //! else, and if the server or its epoch ends, end the session with 08007, unless nothing can have committed. After cancelling for a client that has left,
@@ -43,19 +43,19 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use quorate_pgwire::protocol::backend;
-use quorate_pgwire::refusal::{Refusal, field};
+use quorate_pgwire::refusal::{ErrorResponse, error_field};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::warn;
 
-use crate::opening::{Key, Replication, Start};
-use crate::scram::Keys;
-use crate::session::Port;
+use crate::opening::{CancelKey, ReplicationMode, StartupMessage};
+use crate::scram::ScramKeys;
+use crate::session::ProxyPort;
 
 pub(crate) use barrier::Barrier;
 use gate::HoldId;
 pub(crate) use gate::ReplyGate;
-use side_connection::{Activity, Connector, Inspector};
+use side_connection::{BackendActivity, BackendInspector, SideConnector};
 
 /// How long a cancel request waits for a commit that is waiting for standbys.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -81,19 +81,19 @@ const SYNC_REP_ROUTINE: &str = "SyncRepWaitForLSN";
 const QUERY_CANCELED: &str = "57014";
 
 /// Whether [`CommitGuard::observe`] needs the whole body of a message.
-pub(crate) fn inspects(tag: u8) -> bool {
+pub(crate) fn needs_body(tag: u8) -> bool {
     use backend::{COMMAND_COMPLETE, ERROR_RESPONSE, NOTICE_RESPONSE, READY_FOR_QUERY};
     matches!(tag, COMMAND_COMPLETE | ERROR_RESPONSE | NOTICE_RESPONSE | READY_FOR_QUERY)
 }
 
 /// Whether a NoticeResponse says that a commit stopped waiting for standbys.
 fn is_interrupted_wait(notice: &[u8]) -> bool {
-    field(notice, b'R') == Some(SYNC_REP_ROUTINE)
+    error_field(notice, b'R') == Some(SYNC_REP_ROUTINE)
 }
 
 /// One client's view of the reply gate.
 pub(crate) struct CommitGuard {
-    connector: Arc<Connector>,
+    connector: Arc<SideConnector>,
     /// The epoch of the attached primary; [`NOT_GUARDED`] on a standby.
     epoch: u64,
     /// Replication sessions are exempt: a barrier may be waiting for them.
@@ -124,11 +124,11 @@ struct HeldReplies {
 
 impl CommitGuard {
     /// `keys` let the guard open connections of its own as the client's user.
-    pub(crate) fn new(port: &Port, start: &Start, keys: Option<&Keys>) -> Self {
+    pub(crate) fn new(port: &ProxyPort, start: &StartupMessage, keys: Option<&ScramKeys>) -> Self {
         Self {
-            connector: Arc::new(Connector::new(port, start, keys)),
+            connector: Arc::new(SideConnector::new(port, start, keys)),
             epoch: NOT_GUARDED,
-            is_exempt: start.replication != Replication::No,
+            is_exempt: start.replication != ReplicationMode::No,
             in_transaction: false,
             cancel: None,
             held: None,
@@ -136,7 +136,7 @@ impl CommitGuard {
     }
 
     fn gate(&self) -> &ReplyGate {
-        &self.connector.place.replies
+        &self.connector.cluster.replies
     }
 
     /// Sets the epoch of the server that replies come from; `None` for a standby.
@@ -161,7 +161,7 @@ impl CommitGuard {
     #[cold]
     fn wait_interrupted(&mut self) {
         warn!(
-            cluster = &*self.connector.place.name,
+            cluster = &*self.connector.cluster.name,
             "a commit stopped waiting for synchronous standbys; replies are held until they have flushed it"
         );
         self.cancel.iter_mut().for_each(|cancel| cancel.may_be_absorbed = true);
@@ -174,7 +174,7 @@ impl CommitGuard {
         let is = |commands: &[&str]| commands.iter().any(|c| body.starts_with(c.as_bytes()));
         match tag {
             backend::ERROR_RESPONSE
-                if !cancel.may_be_absorbed && field(body, b'C') == Some(QUERY_CANCELED) =>
+                if !cancel.may_be_absorbed && error_field(body, b'C') == Some(QUERY_CANCELED) =>
             {
                 self.dismiss_cancel();
             }
@@ -191,7 +191,7 @@ impl CommitGuard {
 
     /// Records that the server has answered everything that was sent to it.
     #[inline]
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn all_answered(&mut self) {
         match &self.cancel {
             None => {}
             Some(cancel) if cancel.may_be_absorbed => self.abandon_cancel(),
@@ -248,13 +248,13 @@ impl CommitGuard {
         if self.held.is_none() && self.gate().is_open(self.epoch) {
             return false;
         }
-        self.keep(replies);
+        self.hold_replies(replies);
         true
     }
 
     #[cold]
-    fn keep(&mut self, replies: &[u8]) {
-        let limit = self.connector.wait.max(HOLD_TIMEOUT_MIN);
+    fn hold_replies(&mut self, replies: &[u8]) {
+        let limit = self.connector.wait_timeout.max(HOLD_TIMEOUT_MIN);
         let (mut bytes, epoch, deadline) = match self.held.take() {
             Some(held) => (held.bytes, held.epoch.min(self.epoch), held.deadline),
             None => (Vec::new(), self.epoch, Instant::now() + limit),
@@ -287,7 +287,10 @@ impl CommitGuard {
     /// # Errors
     /// They were held for too long. The session must end with this error.
     #[inline]
-    pub(crate) fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<Result<Vec<u8>, Refusal>> {
+    pub(crate) fn poll_release(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Vec<u8>, ErrorResponse>> {
         let Some(held) = &mut self.held else { return Poll::Pending };
         if !ready!(held.released.as_mut().poll(cx)) {
             held.released = Box::pin(std::future::ready(false));
@@ -297,12 +300,14 @@ impl CommitGuard {
     }
 
     #[cold]
-    fn held_too_long(&self) -> Refusal {
-        let cause = match self.connector.place.now().cluster.cut_off {
+    fn held_too_long(&self) -> ErrorResponse {
+        let cause = match self.connector.cluster.snapshot().cluster.primary_isolated {
             true => "the primary is cut off from its cluster",
             false => "the synchronous standbys have not acknowledged an interrupted commit",
         };
-        Refusal::unknown(format!("the outcome of the last statement is unknown: {cause}"))
+        ErrorResponse::commit_outcome_unknown(format!(
+            "the outcome of the last statement is unknown: {cause}"
+        ))
     }
 
     /// Drops the held messages when the session moves on. The caller answers the requests among them with errors.
@@ -328,20 +333,21 @@ impl CommitGuard {
     pub(crate) async fn cancel(
         &mut self,
         address: &str,
-        key: &Key,
+        key: &CancelKey,
         may_commit: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ErrorResponse> {
         let is_guarded = may_commit && self.epoch != NOT_GUARDED;
         if is_guarded && self.cancel.as_ref().is_some_and(|c| c.sent.elapsed() < CANCEL_INTERVAL) {
             return Ok(());
         }
-        if is_guarded && self.await_commit(address, key.pid).await? == Activity::Idle {
+        if is_guarded && self.await_commit(address, key.pid).await? == BackendActivity::Idle {
             return Ok(());
         }
         let connector = self.connector.clone();
         let deadline = Instant::now() + CANCEL_TIMEOUT;
         // Connect first, to keep the gate closed as briefly as possible.
-        let Ok(Ok(mut server)) = timeout_at(deadline, connector.reach.connect(address)).await
+        let Ok(Ok(mut server)) =
+            timeout_at(deadline, connector.backend_connector.connect(address)).await
         else {
             return Ok(());
         };
@@ -353,7 +359,7 @@ impl CommitGuard {
         }
         // The server closes the connection once it has signalled the backend.
         let deliver = async {
-            server.send(&key.request()).await?;
+            server.send(&key.cancel_request()).await?;
             server.stream.read(&mut [0]).await
         };
         let _ = timeout(CANCEL_TIMEOUT, deliver).await;
@@ -364,20 +370,24 @@ impl CommitGuard {
     }
 
     /// Waits until the backend is no longer waiting for standbys, and returns its activity.
-    async fn await_commit(&self, address: &str, pid: u32) -> Result<Activity, Refusal> {
-        let inspector = Inspector::new(&self.connector, address, self.epoch);
+    async fn await_commit(
+        &self,
+        address: &str,
+        pid: u32,
+    ) -> Result<BackendActivity, ErrorResponse> {
+        let inspector = BackendInspector::new(&self.connector, address, self.epoch);
         let mut activity = inspector.activity(pid).await;
         let (deadline, mut interval) = (Instant::now() + COMMIT_TIMEOUT, POLL_INTERVALS.0);
-        while activity == Activity::WaitsForStandbys {
+        while activity == BackendActivity::WaitsForStandbys {
             if Instant::now() >= deadline {
                 let message =
                     "the commit is still waiting for synchronous standbys and cannot be canceled";
-                return Err(Refusal::unknown(message.to_owned()));
+                return Err(ErrorResponse::commit_outcome_unknown(message.to_owned()));
             }
             sleep(interval).await;
             interval = POLL_INTERVALS.1.min(interval * 2);
             match inspector.activity(pid).await {
-                Activity::Unknown => {}
+                BackendActivity::Unknown => {}
                 known => activity = known,
             }
         }
@@ -387,7 +397,7 @@ impl CommitGuard {
     /// A barrier to run on this client's idle server connection, if the guard cannot open a connection of its own.
     pub(crate) fn take_barrier(&self) -> Option<Barrier> {
         let is_wanted = self.gate().accept_volunteer(self.epoch);
-        is_wanted.then(|| Barrier::start(self.connector.place.clone(), self.epoch))
+        is_wanted.then(|| Barrier::start(self.connector.cluster.clone(), self.epoch))
     }
 }
 

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::scram::{Keys, ServerFirst};
-use crate::sessions::{Control, lock};
-use crate::verifiers::Verifiers;
+use crate::scram::{ScramKeys, ServerFirst};
+use crate::sessions::{SessionControl, lock};
+use crate::verifiers::LocalCatalog;
 
 /// How often the keys of established sessions are compared with `pg_authid`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ pub(crate) struct RoleId {
     pub(crate) name: String,
 }
 
-/// The credentials of all roles of one cluster. An entry lives as long as any [`Keys`] refer to it.
+/// The credentials of all roles of one cluster. An entry lives as long as any [`ScramKeys`] refer to it.
 #[derive(Debug, Default)]
 pub(crate) struct CredentialRegistry(Mutex<BTreeMap<RoleId, Weak<RoleCredentials>>>);
 
@@ -45,14 +45,19 @@ pub(crate) enum CheckedBy {
 pub(crate) struct RoleCredentials {
     id: RoleId,
     /// Proved keys, newest last. They do not refer back to this value.
-    proved: Mutex<Vec<(Keys, CheckedBy)>>,
+    proved: Mutex<Vec<(ScramKeys, CheckedBy)>>,
     is_outdated: AtomicBool,
-    sessions: Mutex<Vec<Weak<Control>>>,
+    sessions: Mutex<Vec<Weak<SessionControl>>>,
 }
 
 impl CredentialRegistry {
     /// Records keys that a client has proved for a role, and links them to that role's other keys.
-    pub(crate) fn register(&self, id: &RoleId, mut keys: Keys, mut by: CheckedBy) -> Keys {
+    pub(crate) fn register(
+        &self,
+        id: &RoleId,
+        mut keys: ScramKeys,
+        mut by: CheckedBy,
+    ) -> ScramKeys {
         let role = self.entry(id);
         keys.role = None;
         let mut proved = lock(&role.proved);
@@ -94,7 +99,7 @@ impl CredentialRegistry {
     }
 
     /// Keeps the outdated mark of every role with sessions current. While the member is unreachable the marks stay.
-    pub(crate) async fn monitor(&self, member: &Verifiers) {
+    pub(crate) async fn monitor(&self, member: &LocalCatalog) {
         loop {
             sleep(CHECK_INTERVAL).await;
             let roles = self.in_use();
@@ -102,7 +107,7 @@ impl CredentialRegistry {
                 continue;
             }
             let oids: Vec<u32> = roles.iter().map(|role| role.id.oid).collect();
-            let Some(stored) = member.of_roles(&oids).await else { continue };
+            let Some(stored) = member.role_verifiers(&oids).await else { continue };
             for role in roles {
                 let verifier = stored.get(&role.id);
                 let mut is_current = false;
@@ -128,13 +133,13 @@ impl RoleCredentials {
         let sessions = lock(&self.sessions);
         if self.is_outdated.swap(is_outdated, Ordering::Relaxed) != is_outdated {
             for session in sessions.iter().filter_map(Weak::upgrade) {
-                session.note.credentials_outdated(is_outdated);
+                session.status.credentials_outdated(is_outdated);
             }
         }
     }
 }
 
-impl Keys {
+impl ScramKeys {
     /// The OID of the role that the keys were proved for, if it is known.
     pub(crate) fn role_oid(&self) -> Option<u32> {
         self.role.as_ref().map(|role| role.id.oid)
@@ -147,23 +152,24 @@ impl Keys {
     }
 
     /// Keeps the session's note of outdated credentials current for as long as the session exists.
-    pub(crate) fn track(&self, session: &Arc<Control>) {
+    pub(crate) fn track(&self, session: &Arc<SessionControl>) {
         let Some(role) = &self.role else { return };
         let mut sessions = lock(&role.sessions);
         if sessions.len() == sessions.capacity() {
             sessions.retain(|session| session.strong_count() > 0);
         }
         sessions.push(Arc::downgrade(session));
-        session.note.credentials_outdated(self.are_outdated());
+        session.status.credentials_outdated(self.are_outdated());
     }
 
     /// The role's newest keys for the salt that a server has sent, or else these.
     pub(crate) fn newest_for(&self, challenge: &ServerFirst) -> Self {
         let Some(role) = &self.role else { return self.clone() };
-        let fits =
-            |(keys, by): &&(Keys, CheckedBy)| *by == CheckedBy::LocalMember && keys.fit(challenge);
+        let fits = |(keys, by): &&(ScramKeys, CheckedBy)| {
+            *by == CheckedBy::LocalMember && keys.matches_salt(challenge)
+        };
         let found = lock(&role.proved).iter().rev().find(fits).map(|(keys, _)| keys.clone());
-        if found.is_none() && !self.fit(challenge) {
+        if found.is_none() && !self.matches_salt(challenge) {
             role.set_outdated(true);
         }
         found.unwrap_or_else(|| self.clone())
@@ -173,14 +179,14 @@ impl Keys {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scram::Guest;
+    use crate::scram::ScramClient;
 
     /// The keys of a password, and the challenge of a server that has it.
-    fn password(salt: &str) -> (Keys, ServerFirst) {
-        let (guest, first) = Guest::knock(None).unwrap();
+    fn password(salt: &str) -> (ScramKeys, ServerFirst) {
+        let (guest, first) = ScramClient::start(None).unwrap();
         let nonce = first.split_once("r=").unwrap().1;
-        let challenge = guest.hear(&format!("r={nonce}x,s={salt},i=1")).unwrap();
-        (Keys::of_password(b"secret", &challenge).unwrap(), challenge)
+        let challenge = guest.parse_server_first(&format!("r={nonce}x,s={salt},i=1")).unwrap();
+        (ScramKeys::from_password(b"secret", &challenge).unwrap(), challenge)
     }
 
     #[test]

@@ -22,25 +22,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::{Client, Holder, SOCKET};
-use quorate_config::{Config, ProxyHost, Tls};
+use quorate_config::{Config, ProxyHostConfig, TlsFiles};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use crate::{ClusterSettings, Proxy, Settings, Source, StartError, Trust};
-use certificate::Vouches;
+use crate::{ClusterSettings, Proxy, Settings, StartError, TlsSources, VerifierSource};
+use certificate::CaSource;
 
-pub use turn::{LockError, PID_FILE};
+pub use turn::{HandoverError, PID_FILE};
 
 /// Timeout for one control API request.
-const ANSWER: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time that a successor waits for its first routes before it takes over the ports.
-const NEWS: Duration = Duration::from_secs(2);
+const INITIAL_ROUTES_TIMEOUT: Duration = Duration::from_secs(2);
 /// File in the node's data directory with the certificate and key that the node generates for its
 /// proxy.
-pub const CERTIFICATE: &str = "proxy.pem";
+pub const CERTIFICATE_FILE: &str = "proxy.pem";
 /// File in the same directory with the CA certificates that verify servers.
-pub const AUTHORITY: &str = "proxy.authority.pem";
+pub const CA_FILE: &str = "proxy.authority.pem";
 /// The user that a member's password file is for.
 const SUPERUSER: &str = "postgres";
 /// Under memory pressure, the proxy is killed before any process that a lease depends on.
@@ -56,7 +56,7 @@ pub enum Error {
     Client(#[from] quorate_client::Error),
     /// The API token or the CA certificate is invalid.
     #[error("key or authority: {0}")]
-    Key(String),
+    Credentials(String),
     /// A reload would replace a proxy that has routes with one that has none.
     #[error("endpoints: no leader there says where the servers are: correct them, or reload later")]
     NoRoutes,
@@ -64,39 +64,40 @@ pub enum Error {
     Start(#[from] StartError),
     /// The handover from the previous proxy failed.
     #[error(transparent)]
-    Lock(#[from] LockError),
+    Lock(#[from] HandoverError),
     #[error("signals cannot be received: {0}")]
     Signals(std::io::Error),
 }
 
 /// Startup configuration of the proxy process.
 #[derive(Debug)]
-pub struct Task {
-    settings: Settings,
+pub struct ProxyProcessConfig {
+    build_settings: Settings,
     client: Client,
     /// Name under which the proxy reports to the control plane.
     name: String,
     /// Files of the certificate presented to clients, and of its key.
-    certificate: Option<Tls>,
-    authority: Option<Vouches>,
+    certificate: Option<TlsFiles>,
+    authority: Option<CaSource>,
     /// PID file of the process that owns the ports, if handover uses one.
-    turn: Option<PathBuf>,
+    pid_file: Option<PathBuf>,
 }
 
-impl Task {
+impl ProxyProcessConfig {
     /// Builds the configuration for a standalone proxy, on a host without a node.
     ///
     /// # Errors
     /// The API token is invalid.
-    pub fn of_host(host: &ProxyHost) -> Result<Self, Error> {
-        let holder = host.key.as_ref().map(|key| Holder::new(key.key.trim(), &key.authority));
-        let holder = holder.transpose().map_err(|error| Error::Key(error.to_string()))?;
-        let client = Client::new(&host.endpoints, ANSWER)?.holding(holder);
+    pub fn from_host(host: &ProxyHostConfig) -> Result<Self, Error> {
+        let credentials = host.key.as_ref().map(|key| Holder::new(key.key.trim(), &key.authority));
+        let credentials =
+            credentials.transpose().map_err(|error| Error::Credentials(error.to_string()))?;
+        let client = Client::new(&host.endpoints, REQUEST_TIMEOUT)?.holding(credentials);
         let certificate = host.proxy.certificate.clone();
-        let authority = host.key.as_ref().map(|key| Vouches::Text(key.authority.clone()));
-        let settings = settings(&host.proxy, |_| None);
+        let authority = host.key.as_ref().map(|key| CaSource::Text(key.authority.clone()));
+        let settings = build_settings(&host.proxy, |_| None);
         let name = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
-        Ok(Self { settings, client, name, certificate, authority, turn: None })
+        Ok(Self { build_settings: settings, client, name, certificate, authority, pid_file: None })
     }
 
     /// Builds the configuration for a node's proxy. It uses the node's Unix socket, which needs no
@@ -104,40 +105,40 @@ impl Task {
     ///
     /// # Errors
     /// The node has no `[proxy]` section.
-    pub fn of_node(config: &Config) -> Result<Self, Error> {
+    pub fn from_node(config: &Config) -> Result<Self, Error> {
         let no_proxy = || Error::NoProxy { file: config.file.clone() };
         // Every member has the SCRAM verifiers of all users, so they are read from the local member
         // through its socket.
-        let verifiers = |cluster: &quorate_config::ProxyCluster| {
+        let verifiers = |cluster: &quorate_config::ProxyClusterConfig| {
             let member = config.members.iter().find(|member| member.cluster == cluster.name)?;
-            Some(Source {
+            Some(VerifierSource {
                 socket: member.postgres_socket(),
                 user: SUPERUSER.to_owned(),
                 passfile: config.superuser_passfile(member),
             })
         };
         let proxy = config.proxy.as_ref().ok_or_else(no_proxy)?;
-        let settings = settings(proxy, verifiers);
-        let made = config.node.data_dir.join(CERTIFICATE);
-        let made = Tls { cert: made.clone(), key: made };
-        let certificate = Some(proxy.certificate.clone().unwrap_or(made));
+        let settings = build_settings(proxy, verifiers);
+        let generated = config.node.data_dir.join(CERTIFICATE_FILE);
+        let generated = TlsFiles { cert: generated.clone(), key: generated };
+        let certificate = Some(proxy.certificate.clone().unwrap_or(generated));
         let socket = config.node.run_dir.join(quorate_net::API_SOCKET);
         let mut endpoints = vec![format!("{SOCKET}{}", socket.display())];
         endpoints.extend(config.controllers.iter().map(|c| c.address.to_string()));
-        let client = Client::new(&endpoints, ANSWER)?;
-        let turn = Some(config.node.run_dir.join(PID_FILE));
-        let authority = Some(Vouches::File(config.node.data_dir.join(AUTHORITY)));
+        let client = Client::new(&endpoints, REQUEST_TIMEOUT)?;
+        let pid_file = Some(config.node.run_dir.join(PID_FILE));
+        let authority = Some(CaSource::File(config.node.data_dir.join(CA_FILE)));
         let name = config.node.name.to_string();
-        Ok(Self { settings, client, name, certificate, authority, turn })
+        Ok(Self { build_settings: settings, client, name, certificate, authority, pid_file })
     }
 }
 
-fn settings(
-    proxy: &quorate_config::Proxy,
-    verifiers: impl Fn(&quorate_config::ProxyCluster) -> Option<Source>,
+fn build_settings(
+    proxy: &quorate_config::ProxyConfig,
+    verifiers: impl Fn(&quorate_config::ProxyClusterConfig) -> Option<VerifierSource>,
 ) -> Settings {
     let number = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
-    let cluster = |cluster: &quorate_config::ProxyCluster| ClusterSettings {
+    let cluster = |cluster: &quorate_config::ProxyClusterConfig| ClusterSettings {
         name: cluster.name.to_string(),
         rw: cluster.rw_port.map(|port| proxy.address(port)),
         ro: cluster.ro_port.map(|port| proxy.address(port)),
@@ -159,12 +160,12 @@ fn settings(
         address_clients_max: proxy.address_clients_max.map(number),
         pool_size: number(proxy.pool_size),
         pool: proxy.pool.clone(),
-        wait: Duration::from_millis(proxy.wait_ms),
-        login: Duration::from_millis(proxy.login_ms),
-        drain: Duration::from_millis(proxy.drain_ms),
+        wait_timeout: Duration::from_millis(proxy.wait_ms),
+        login_timeout: Duration::from_millis(proxy.login_ms),
+        drain_timeout: Duration::from_millis(proxy.drain_ms),
         encryption_required: proxy.encryption_required,
         server_encryption: proxy.server_encryption,
-        balancers: proxy.proxy_protocol_from.clone(),
+        proxy_protocol_from: proxy.proxy_protocol_from.clone(),
         threads: proxy.threads.map_or_else(cores, number),
     }
 }
@@ -174,36 +175,47 @@ fn settings(
 ///
 /// # Errors
 /// The proxy could not start.
-pub async fn run(task: Task) -> Result<(), Error> {
-    let Task { settings, client, name, certificate, authority, turn } = task;
+pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
+    let ProxyProcessConfig {
+        build_settings: settings,
+        client,
+        name,
+        certificate,
+        authority,
+        pid_file,
+    } = config;
     let mut terminate = signal(SignalKind::terminate()).map_err(Error::Signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Error::Signals)?;
     let mut hangup = signal(SignalKind::hangup()).map_err(Error::Signals)?;
     // On a node, the daemon starts the successor.
-    let program = std::env::current_exe().ok().filter(|_| turn.is_none());
+    let program = std::env::current_exe().ok().filter(|_| pid_file.is_none());
     raise_oom_score();
     open_files::raise_limit(&settings);
-    let (routes, mut told) = watch::channel(Arc::default());
-    let (found, leaders) = watch::channel(());
-    tokio::spawn(learn::follow(client.clone(), routes, found));
-    let shared = turn.is_some() || reload::follows();
+    let (routes, mut routes_rx) = watch::channel(Arc::default());
+    let (leader_found, leader_changes) = watch::channel(());
+    tokio::spawn(learn::run(client.clone(), routes, leader_found));
+    let shared = pid_file.is_some() || reload::is_successor();
     if shared {
         // The current owner of the ports has routes, so take over only once this process has them
         // too.
-        if tokio::time::timeout(NEWS, told.changed()).await.is_err() && turn.is_none() {
+        if tokio::time::timeout(INITIAL_ROUTES_TIMEOUT, routes_rx.changed()).await.is_err()
+            && pid_file.is_none()
+        {
             return Err(Error::NoRoutes);
         }
-        told.mark_changed();
+        routes_rx.mark_changed();
     }
-    let trust = Trust {
-        certificate: certificate::follow(certificate),
-        authority: certificate::follow_authority(authority),
+    let tls = TlsSources {
+        certificate: certificate::watch_certificate(certificate),
+        authority: certificate::watch_ca(authority),
     };
-    let told = isolation::mark_cut_off(told, turn.as_deref().and_then(std::path::Path::parent));
-    let proxy = Proxy::start(&settings, told, trust, shared)?;
-    let tells = tokio::spawn(tell::tell(client.clone(), name.clone(), proxy.ledger(), leaders));
-    let lock = match &turn {
-        Some(path) => Some(turn::take(path).await?),
+    let routes_rx =
+        isolation::mark_cut_off(routes_rx, pid_file.as_deref().and_then(std::path::Path::parent));
+    let proxy = Proxy::start(&settings, routes_rx, tls, shared)?;
+    let reporter =
+        tokio::spawn(tell::run(client.clone(), name.clone(), proxy.stats(), leader_changes));
+    let lock = match &pid_file {
+        Some(path) => Some(turn::acquire_ports(path).await?),
         None => {
             reload::take_over();
             None
@@ -217,30 +229,33 @@ pub async fn run(task: Task) -> Result<(), Error> {
     let mut successor = None;
     let reloads = async {
         if let Some(program) = program {
-            reload::on(&mut hangup, program, &mut successor).await;
+            reload::reload_on_hangup(&mut hangup, program, &mut successor).await;
         }
         std::future::pending().await
     };
-    let clients_go_on = tokio::select! {
+    let is_graceful = tokio::select! {
         biased;
         _ = interrupt.recv() => false,
         _ = terminate.recv() => true,
         never = reloads => never,
     };
-    if clients_go_on {
-        proxy.close();
+    if is_graceful {
+        proxy.stop_accepting();
         drop(lock);
-        info!(clients = proxy.clients(), "no more clients are taken; those that are there go on");
+        info!(
+            clients = proxy.client_count(),
+            "no more clients are taken; those that are there go on"
+        );
         tokio::select! {
-            () = proxy.emptied() => {}
+            () = proxy.wait_until_empty() => {}
             _ = interrupt.recv() => {}
         }
     } else if let Some(mut successor) = successor {
         let _ = successor.start_kill();
     }
-    proxy.end().await;
-    tells.abort();
-    tell::leave(client, &name).await;
+    proxy.shutdown().await;
+    reporter.abort();
+    tell::report_shutdown(client, &name).await;
     Ok(())
 }
 

@@ -6,26 +6,26 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use quorate_pgwire::frames::WHOLE_MAX;
+use quorate_pgwire::frames::INSPECT_BYTES_MAX;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Minimum buffer space available for one read, in bytes.
-const READ: usize = 56 * 1024;
+const READ_BYTES: usize = 56 * 1024;
 
 thread_local! {
     /// Read buffer shared by all sessions of a thread. A session uses it only while being polled.
-    pub(crate) static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; WHOLE_MAX + READ]);
+    pub(crate) static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; INSPECT_BYTES_MAX + READ_BYTES]);
 }
 
 /// Reads into `buffer`. End of stream is an error.
-pub(crate) fn read<S: AsyncRead + Unpin>(
+pub(crate) fn poll_read_some<S: AsyncRead + Unpin>(
     from: &mut S,
     cx: &mut Context<'_>,
     buffer: &mut [u8],
 ) -> Poll<io::Result<usize>> {
-    let mut room = ReadBuf::new(buffer);
-    ready!(Pin::new(from).poll_read(cx, &mut room))?;
-    match room.filled().len() {
+    let mut read_buf = ReadBuf::new(buffer);
+    ready!(Pin::new(from).poll_read(cx, &mut read_buf))?;
+    match read_buf.filled().len() {
         0 => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
         n => Poll::Ready(Ok(n)),
     }
@@ -33,14 +33,14 @@ pub(crate) fn read<S: AsyncRead + Unpin>(
 
 /// Bytes that the peer has not accepted yet.
 #[derive(Debug, Default)]
-pub(crate) struct Backlog {
+pub(crate) struct WriteBuffer {
     pub(crate) bytes: Vec<u8>,
-    taken: usize,
+    written: usize,
 }
 
-impl Backlog {
-    pub(crate) fn of(bytes: Vec<u8>) -> Self {
-        Self { bytes, taken: 0 }
+impl WriteBuffer {
+    pub(crate) fn new(bytes: Vec<u8>) -> Self {
+        Self { bytes, written: 0 }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -48,8 +48,8 @@ impl Backlog {
     }
 
     /// Returns the bytes still to be written.
-    pub(crate) fn left(&self) -> &[u8] {
-        self.bytes.get(self.taken..).unwrap_or_default()
+    pub(crate) fn remaining(&self) -> &[u8] {
+        self.bytes.get(self.written..).unwrap_or_default()
     }
 
     /// Writes the buffered bytes. Ready once all are written and flushed.
@@ -58,13 +58,13 @@ impl Backlog {
         to: &mut S,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
-        while self.taken < self.bytes.len() {
-            match ready!(Pin::new(&mut *to).poll_write(cx, &self.bytes[self.taken..]))? {
+        while self.written < self.bytes.len() {
+            match ready!(Pin::new(&mut *to).poll_write(cx, &self.bytes[self.written..]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                n => self.taken += n,
+                n => self.written += n,
             }
         }
-        (self.bytes, self.taken) = (Vec::new(), 0);
+        (self.bytes, self.written) = (Vec::new(), 0);
         Pin::new(to).poll_flush(cx)
     }
 
@@ -75,17 +75,17 @@ impl Backlog {
         to: &mut S,
         cx: &mut Context<'_>,
     ) -> io::Result<()> {
-        let mut taken = 0;
+        let mut written = 0;
         if self.is_empty() {
-            while taken < bytes.len() {
-                match Pin::new(&mut *to).poll_write(cx, &bytes[taken..])? {
+            while written < bytes.len() {
+                match Pin::new(&mut *to).poll_write(cx, &bytes[written..])? {
                     Poll::Ready(0) => return Err(io::ErrorKind::WriteZero.into()),
-                    Poll::Ready(n) => taken += n,
+                    Poll::Ready(n) => written += n,
                     Poll::Pending => break,
                 }
             }
         }
-        self.bytes.extend_from_slice(&bytes[taken..]);
+        self.bytes.extend_from_slice(&bytes[written..]);
         if self.is_empty() {
             // If the flush is pending, it completes when the task is woken.
             let _ = Pin::new(to).poll_flush(cx)?;

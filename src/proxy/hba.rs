@@ -15,17 +15,17 @@ mod source;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-pub(crate) use admission::{Admission, Authenticator, Challenge};
-use admission::{refusal, rejection, undecided};
-use matching::{Candidates, Login, Origin, ServerHost};
-use rules::{Method, Rules};
+pub(crate) use admission::{Admission, AuthChallenge, Authenticator};
+use admission::{authorization_error, rejection, undecidable_error};
+use matching::{CandidateRules, ConnectionOrigin, LoginAttempt, ServerHost};
+use rules::{AuthMethod, HbaRules};
 pub(crate) use source::MemberRules;
 
-use quorate_pgwire::refusal::Refusal;
+use quorate_pgwire::refusal::ErrorResponse;
 
-use crate::opening::Start;
-use crate::place::Now;
-use crate::session::{Port, nobody};
+use crate::opening::StartupMessage;
+use crate::place::RouteSnapshot;
+use crate::session::{ProxyPort, no_server_error};
 
 /// Network addresses of a client.
 #[derive(Debug, Clone, Copy)]
@@ -38,55 +38,61 @@ pub(crate) struct ClientAddress {
 
 /// Checks a client that has sent its startup message.
 pub(crate) async fn check_login(
-    port: &Port,
+    port: &ProxyPort,
     client: ClientAddress,
     is_encrypted: bool,
-    start: &Start,
-) -> Result<Admission, Refusal> {
+    start: &StartupMessage,
+) -> Result<Admission, ErrorResponse> {
     let Some(rules) = rules_for(port, client).await? else { return Ok(Admission::default()) };
-    let login = Login::new(start, port.place.verifiers.clone());
+    let login = LoginAttempt::new(start, port.cluster.verifiers.clone());
     Admission::decide(rules, &origin(port, client, is_encrypted), login).await
 }
 
 /// Checks a TLS passthrough client, whose user and database the proxy cannot see. Returns
 /// `Ok(false)` if its rules admit only unencrypted connections.
-pub(crate) async fn check_tunnel(port: &Port, client: ClientAddress) -> Result<bool, Refusal> {
+pub(crate) async fn check_tunnel(
+    port: &ProxyPort,
+    client: ClientAddress,
+) -> Result<bool, ErrorResponse> {
     let Some(rules) = rules_for(port, client).await? else { return Ok(true) };
     // A member's file begins with Quorate's rules for replication and rewind, which admit every address.
-    let configured = &port.place.now().cluster.hba;
-    let configured =
-        configured.as_ref().and_then(|_| source::of_control_plane(&port.place.name, configured));
+    let configured = &port.cluster.snapshot().cluster.hba;
+    let configured = configured
+        .as_ref()
+        .and_then(|_| source::from_control_plane(&port.cluster.name, configured));
     let rules = configured.unwrap_or(rules);
     let method = |index: usize| rules.rules[index].method;
-    let admits = |found: &Candidates| found.indexes().any(|index| method(index) != Method::Reject);
+    let admits =
+        |found: &CandidateRules| found.indexes().any(|index| method(index) != AuthMethod::Reject);
     let encrypted = origin(port, client, true);
-    let own = Candidates::find(&rules, &encrypted, None).await;
+    let own = CandidateRules::find(&rules, &encrypted, None).await;
     if !admits(&own) {
-        let plain = Candidates::find(&rules, &origin(port, client, false), None).await;
+        let plain = CandidateRules::find(&rules, &origin(port, client, false), None).await;
         let rejected = || rejection(&encrypted, None, own.certain.is_some());
         return if admits(&plain) { Ok(false) } else { Err(rejected()) };
     }
-    if let Some(why) = own.address_doubt() {
-        return Err(undecided(&encrypted, why));
+    if let Some(reason) = own.address_uncertainty() {
+        return Err(undecidable_error(&encrypted, reason));
     }
     // In the tunnel the client can name any role for which the server admits the proxy without a secret.
-    let is_open = |index: &usize| matches!(method(*index), Method::Trust | Method::Ident);
+    let is_open = |index: &usize| matches!(method(*index), AuthMethod::Trust | AuthMethod::Ident);
     if !(0..rules.rules.len()).any(|index| is_open(&index)) {
         return Ok(true);
     }
-    for server in servers(port) {
+    for server in server_addresses(port) {
         // A server that cannot be resolved or routed to cannot be reached either.
         let addresses = network::resolve(&server).await.unwrap_or_default();
         for source in addresses.into_iter().filter_map(network::source_address) {
-            let origin = Origin::new(source, true, ServerHost::Remote(vec![server.clone()]));
-            let proxy = Candidates::find(&rules, &origin, None).await;
+            let origin =
+                ConnectionOrigin::new(source, true, ServerHost::Remote(vec![server.clone()]));
+            let proxy = CandidateRules::find(&rules, &origin, None).await;
             // The rule is the client's too only if no other rule of the client can take precedence.
             let is_shared = |index: usize| {
                 let mut earlier = own.indexes().take_while(|own| *own < index);
-                method(index) == Method::Trust
+                method(index) == AuthMethod::Trust
                     && own.indexes().any(|own| own == index)
                     && earlier.all(|own| {
-                        method(own) == Method::Trust || proxy.indexes().any(|i| i == own)
+                        method(own) == AuthMethod::Trust || proxy.indexes().any(|i| i == own)
                     })
             };
             if let Some(index) = proxy.indexes().filter(is_open).find(|index| !is_shared(*index)) {
@@ -97,28 +103,31 @@ pub(crate) async fn check_tunnel(port: &Port, client: ClientAddress) -> Result<b
                 );
                 let hint =
                     "Use scram-sha-256 for the proxy's address, or set encryption = \"terminate\".";
-                return Err(refusal(message, hint));
+                return Err(authorization_error(message, hint));
             }
         }
     }
     Ok(true)
 }
 
-fn servers(port: &Port) -> Vec<String> {
-    port.place.now().cluster.servers().map(|server| server.address.clone()).collect()
+fn server_addresses(port: &ProxyPort) -> Vec<String> {
+    port.cluster.snapshot().cluster.servers().map(|server| server.address.clone()).collect()
 }
 
-fn origin(port: &Port, client: ClientAddress, is_encrypted: bool) -> Origin {
-    let host = match port.place.verifiers {
+fn origin(port: &ProxyPort, client: ClientAddress, is_encrypted: bool) -> ConnectionOrigin {
+    let host = match port.cluster.verifiers {
         Some(_) => ServerHost::Local,
-        None => ServerHost::Remote(servers(port)),
+        None => ServerHost::Remote(server_addresses(port)),
     };
-    Origin::new(client.address, is_encrypted, host)
+    ConnectionOrigin::new(client.address, is_encrypted, host)
 }
 
 /// Returns the rules to enforce for a client, or `None` if only the server's own check applies.
-async fn rules_for(port: &Port, client: ClientAddress) -> Result<Option<Arc<Rules>>, Refusal> {
-    let place = &port.place;
+async fn rules_for(
+    port: &ProxyPort,
+    client: ClientAddress,
+) -> Result<Option<Arc<HbaRules>>, ErrorResponse> {
+    let place = &port.cluster;
     let is_loopback = |address: IpAddr| address.to_canonical().is_loopback();
     // A loopback client of a host without a member is that host, whose address the server checks itself.
     let is_host =
@@ -132,16 +141,16 @@ async fn rules_for(port: &Port, client: ClientAddress) -> Result<Option<Arc<Rule
         return Ok(Some(rules));
     }
     // Until the control plane has answered, the rules are unknown and not absent.
-    let heard = |now: &Now| {
+    let has_routes = |now: &RouteSnapshot| {
         let cluster = &now.cluster;
-        let is_heard = cluster.hba.is_some() || cluster.servers().next().is_some();
-        is_heard.then_some(())
+        let is_known = cluster.hba.is_some() || cluster.servers().next().is_some();
+        is_known.then_some(())
     };
-    place.find(port.deadline(), heard).await.ok_or_else(|| nobody(port, None))?;
-    let now = place.now();
+    place.wait_for(port.deadline(), has_routes).await.ok_or_else(|| no_server_error(port, None))?;
+    let now = place.snapshot();
     let last_known = place.verifiers.as_ref().and_then(|member| member.hba().last_known());
     Ok(match (&now.cluster.hba, last_known) {
         (None, Some(rules)) => Some(rules),
-        (lines, _) => source::of_control_plane(&place.name, lines),
+        (lines, _) => source::from_control_plane(&place.name, lines),
     })
 }

@@ -68,19 +68,21 @@ mod usage;
 mod verifiers;
 mod wire;
 
-pub use account::{Account, Ledger, TOLD_MAX, Tally, Told, Who};
-pub use admin::{ClientId, ClientInfo, ClientState, Filter, InvalidClientId, truncate_name};
+pub use account::{
+    ClientIdentity, ClusterStats, REPORTED_SESSIONS_MAX, SessionCounters, SessionInfo, StatsHandle,
+};
+pub use admin::{ClientFilter, ClientId, ClientInfo, ClientState, InvalidClientId, truncate_name};
 pub use certificate::Certificate;
-pub use lag::Lag;
+pub use lag::LagEstimator;
 pub use pool::{PoolInfo, PoolStats, ServerInfo, ServerState};
-pub use positions::lsn;
-pub use proxy::{Proxy, StartError, Trust};
-pub use reach::Authority;
-pub use routes::{Cluster, Routes, Server, Standby};
+pub use positions::parse_lsn;
+pub use proxy::{Proxy, StartError, TlsSources};
+pub use reach::CaBundle;
+pub use routes::{ClusterRoutes, Routes, ServerEndpoint, StandbyRoute};
 pub use settings::Network;
 pub use settings::{
-    ClusterSettings, Consistency, Encryption, Kind, PoolOverride, PoolSettings, PrimaryReads,
+    ClusterSettings, Consistency, Encryption, PoolOverride, PoolSettings, PortKind, PrimaryReads,
     ServerEncryption, Settings,
 };
 pub use usage::{Usage, UsageTracker};
-pub use verifiers::Source;
+pub use verifiers::VerifierSource;

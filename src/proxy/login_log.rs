@@ -2,13 +2,13 @@
 
 use std::fmt::{self, Write as _};
 
-use quorate_pgwire::frames::HEAD;
-use quorate_pgwire::refusal::field;
+use quorate_pgwire::frames::HEADER_BYTES;
+use quorate_pgwire::refusal::error_field;
 use tracing::warn;
 
-use crate::login::Failure;
-use crate::session::Port;
-use crate::sessions::Connected;
+use crate::login::LoginFailure;
+use crate::session::ProxyPort;
+use crate::sessions::ConnectionSlot;
 
 /// Maximum number of characters logged of a name. A startup message can carry 10 kB of them.
 const NAME_CHARS_MAX: usize = 128;
@@ -17,15 +17,22 @@ const REASON_CHARS_MAX: usize = 600;
 
 /// Logs a refused login. `user` is empty if the client sent no valid startup message. A client that disconnects is
 /// not logged: psql does so whenever it has to prompt for a password.
-pub(crate) fn log_refusal(port: &Port, connected: &Connected, user: &str, failure: &Failure) {
+pub(crate) fn log_refusal(
+    port: &ProxyPort,
+    connected: &ConnectionSlot,
+    user: &str,
+    failure: &LoginFailure,
+) {
     let sqlstate = match failure {
-        Failure::Gone => return,
-        Failure::Elsewhere(_) => "57P03",
-        Failure::Refused(refusal) => refusal.code,
-        Failure::Words(error) => error.get(HEAD..).and_then(|e| field(e, b'C')).unwrap_or("XX000"),
+        LoginFailure::ClientClosed => return,
+        LoginFailure::TryNextServer(_) => "57P03",
+        LoginFailure::Refused(refusal) => refusal.code,
+        LoginFailure::ServerError(error) => {
+            error.get(HEADER_BYTES..).and_then(|e| error_field(e, b'C')).unwrap_or("XX000")
+        }
     };
     let reason = match failure {
-        Failure::Refused(refusal) => refusal.message.clone(),
+        LoginFailure::Refused(refusal) => refusal.message.clone(),
         other => other.to_string(),
     };
     // All in the message, so that one pattern serves every log format.
@@ -33,7 +40,7 @@ pub(crate) fn log_refusal(port: &Port, connected: &Connected, user: &str, failur
         "login refused: client={} sqlstate={} cluster={} port={} user={} database={} reason={}",
         connected.address.to_canonical(),
         sqlstate.escape_default(),
-        port.place.name,
+        port.cluster.name,
         port.name,
         Quoted(user, NAME_CHARS_MAX),
         Quoted(&connected.database, NAME_CHARS_MAX),

@@ -10,84 +10,99 @@
 
 use std::time::Duration;
 
-use quorate_pgwire::frames::HEAD;
+use quorate_pgwire::frames::HEADER_BYTES;
 use quorate_pgwire::protocol::backend;
-use quorate_pgwire::refusal::{Refusal, field};
+use quorate_pgwire::refusal::{ErrorResponse, error_field};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::debug;
 
-use crate::account::count;
-use crate::login::{self, Failure, Role};
-use crate::opening::Start;
-use crate::place::Now;
-use crate::relay::{Loss, ask, fail};
-use crate::session::{At, Baggage, Port, Session, nobody};
-use crate::settings::Kind;
-use crate::state::State;
+use crate::account::increment;
+use crate::login::{self, LoginFailure, ServerRole};
+use crate::opening::StartupMessage;
+use crate::place::RouteSnapshot;
+use crate::relay::{MigrationLoss, enter_failed_transaction, run_internal_query};
+use crate::session::{ChosenBackend, DedicatedSession, MigrationState, ProxyPort, no_server_error};
+use crate::settings::PortKind;
+use crate::state::SessionSnapshot;
 
 /// Delay before retrying a new primary.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// How long to wait for a routing change that explains why a server terminated a session cleanly.
 /// Without one, the session was terminated on purpose.
-const NEWS: Duration = Duration::from_millis(1500);
+const ROUTE_CHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout for logging in at the new primary and restoring the session state.
-const ARRIVE: Duration = Duration::from_secs(10);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Migrates a session to the next primary. `is_over` means that its epoch is known to be over.
+/// Migrates a session to the next primary. `has_epoch_ended` means that its epoch is known to be over.
 /// Otherwise its server has disconnected or is terminating the session. Returns `None` if the
 /// session has ended, after notifying the client.
-pub(crate) async fn go_on(mut session: Session, port: &Port, is_over: bool) -> Option<Session> {
-    session.open.control.note.needs_primary(false);
-    let words = session.relay.last_words().to_vec();
+pub(crate) async fn migrate_session(
+    mut session: DedicatedSession,
+    port: &ProxyPort,
+    is_over: bool,
+) -> Option<DedicatedSession> {
+    session.registration.control.status.needs_primary(false);
+    let server_error = session.relay.fatal_error().to_vec();
     // PostgreSQL sends no error when it terminates a backend that waits for standbys.
-    let may_have_committed = !is_over && words.is_empty() && session.relay.may_commit();
+    let may_have_committed = !is_over && server_error.is_empty() && session.relay.may_commit();
     if may_have_committed {
         session.relay.guard.backend_lost();
     }
-    if session.relay.talk.has_left() {
-        session.relay.end(&[]).await;
+    if session.relay.protocol.has_terminated() {
+        session.relay.terminate(&[]).await;
         return None;
     }
-    let is_on_primary = session.at.epoch.is_some() && !session.replicates;
+    let is_on_primary = session.backend.epoch.is_some() && !session.is_replication;
     if session.relay.withholds_outcome() || (may_have_committed && is_on_primary) {
         end_with_unknown_outcome(session, port).await;
         return None;
     }
-    let said = words.get(HEAD..).and_then(|body| field(body, b'C')).unwrap_or_default().to_owned();
-    let ends_all = matches!(said.as_str(), "" | "57P01" | "57P02");
-    let obstacle = obstacle(&session, port);
-    let Some(epoch) = session.at.epoch.filter(|_| ends_all && session.baggage.is_some()) else {
-        end(session, port, words, obstacle.filter(|_| is_over)).await;
+    let sqlstate = server_error
+        .get(HEADER_BYTES..)
+        .and_then(|body| error_field(body, b'C'))
+        .unwrap_or_default()
+        .to_owned();
+    let may_be_shutdown = matches!(sqlstate.as_str(), "" | "57P01" | "57P02");
+    let obstacle = migration_obstacle(&session, port);
+    let Some(epoch) =
+        session.backend.epoch.filter(|_| may_be_shutdown && session.migration.is_some())
+    else {
+        end_session(session, port, server_error, obstacle.filter(|_| is_over)).await;
         return None;
     };
     let loss = session.relay.loss();
-    let stops = |now: &Now| (now.cluster.handover || now.cluster.is_over(epoch)).then_some(());
-    let is_unexplained = !is_over && stops(&port.place.now()).is_none();
-    if is_unexplained && loss.is_none() && !words.is_empty() {
-        end(session, port, words, None).await;
+    let primary_is_stopping = |routes: &RouteSnapshot| {
+        (routes.cluster.switchover_pending || routes.cluster.has_epoch_ended(epoch)).then_some(())
+    };
+    let is_unexplained = !is_over && primary_is_stopping(&port.cluster.snapshot()).is_none();
+    if is_unexplained && loss.is_none() && !server_error.is_empty() {
+        end_session(session, port, server_error, None).await;
         return None;
     }
     if is_unexplained && loss.is_some() {
         // If the primary is stopping, a switchover or the end of its epoch is about to be reported.
         // A primary that sent no error has crashed.
-        let deadline = Instant::now() + if said.is_empty() { port.wait } else { NEWS };
+        let deadline = Instant::now()
+            + if sqlstate.is_empty() { port.wait_timeout } else { ROUTE_CHANGE_TIMEOUT };
         let is_terminated = async {
-            match &session.baggage {
-                Some(baggage) if said == "57P01" => {
-                    accepts_logins(port, &session.at.address, &baggage.start).await
+            match &session.migration {
+                Some(migration) if sqlstate == "57P01" => {
+                    accepts_logins(port, &session.backend.address, &migration.startup).await
                 }
                 _ => false,
             }
         };
         let moves = tokio::select! {
-            news = port.place.find(deadline, stops) => news.is_some(),
+            change = port.cluster.wait_for(deadline, primary_is_stopping) => change.is_some(),
             true = is_terminated => false,
-            () = session.relay.client_gone() => return None,
+            () = session.relay.wait_for_client_close() => return None,
         };
         if !moves {
-            let is_cut_off = words.is_empty() && port.place.now().cluster.cut_off;
-            let words = if is_cut_off { nobody(port, None).encode() } else { words };
-            end(session, port, words, None).await;
+            let is_cut_off =
+                server_error.is_empty() && port.cluster.snapshot().cluster.primary_isolated;
+            let server_error =
+                if is_cut_off { no_server_error(port, None).encode() } else { server_error };
+            end_session(session, port, server_error, None).await;
             return None;
         }
     }
@@ -96,21 +111,21 @@ pub(crate) async fn go_on(mut session: Session, port: &Port, is_over: bool) -> O
         return None;
     };
     if obstacle.is_some() {
-        end(session, port, Vec::new(), obstacle).await;
+        end_session(session, port, Vec::new(), obstacle).await;
         return None;
     }
-    match arrive(&mut session, port, loss).await {
+    match reconnect_to_primary(&mut session, port, loss).await {
         Ok(()) => {
-            count(&port.place.counts.moved);
-            if loss != Loss::Nothing {
-                count(&port.place.counts.lost);
+            increment(&port.cluster.counters.moved);
+            if loss != MigrationLoss::Nothing {
+                increment(&port.cluster.counters.lost);
             }
             Some(session)
         }
         Err(Some(refusal)) => {
-            count(&port.place.counts.ended);
-            debug!(cluster = port.place.settings.name, %refusal, "a session did not go on");
-            session.relay.end(&refusal.encode()).await;
+            increment(&port.cluster.counters.ended);
+            debug!(cluster = port.cluster.settings.name, %refusal, "a session did not go on");
+            session.relay.terminate(&refusal.encode()).await;
             None
         }
         Err(None) => None,
@@ -118,139 +133,167 @@ pub(crate) async fn go_on(mut session: Session, port: &Port, is_over: bool) -> O
 }
 
 /// Whether a server is running normally. One that shuts down refuses logins before it terminates its backends.
-pub(crate) async fn accepts_logins(port: &Port, address: &str, start: &Start) -> bool {
-    let Ok(mut server) = port.reach.begin(address, start).await else { return false };
-    match server.message().await {
-        Ok((backend::ERROR_RESPONSE, error)) => field(&error[HEAD..], b'C') != Some("57P03"),
+pub(crate) async fn accepts_logins(
+    port: &ProxyPort,
+    address: &str,
+    start: &StartupMessage,
+) -> bool {
+    let Ok(mut server) = port.connector.connect_and_start(address, start).await else {
+        return false;
+    };
+    match server.read_message().await {
+        Ok((backend::ERROR_RESPONSE, error)) => {
+            error_field(&error[HEADER_BYTES..], b'C') != Some("57P03")
+        }
         first => first.is_ok(),
     }
 }
 
-async fn end_with_unknown_outcome(session: Session, port: &Port) {
-    let name = &session.at.name;
+async fn end_with_unknown_outcome(session: DedicatedSession, port: &ProxyPort) {
+    let name = &session.backend.name;
     let text = format!("lost the session on {name}; the outcome of the last statement is unknown");
-    end(session, port, Refusal::unknown(text).encode(), None).await;
+    end_session(session, port, ErrorResponse::commit_outcome_unknown(text).encode(), None).await;
 }
 
 /// Returns the known reason why a session cannot migrate, if any.
-pub(crate) fn bound<'a>(session: &'a Session, port: &Port) -> Option<&'a str> {
-    let Some(baggage) = &session.baggage else {
+pub(crate) fn unmovable_reason<'a>(
+    session: &'a DedicatedSession,
+    port: &ProxyPort,
+) -> Option<&'a str> {
+    let Some(migration) = &session.migration else {
         return Some(match port.kind {
-            Kind::Rw => "the proxy cannot log in for it",
-            Kind::Ro => "it came by the port for reads",
+            PortKind::Rw => "the proxy cannot log in for it",
+            PortKind::Ro => "it came by the port for reads",
         });
     };
-    let pinned = session.relay.trace.as_ref().and_then(|trace| trace.pinned);
-    match &baggage.state {
-        Some(state) => pinned.or(state.pinned.as_deref()),
+    let pinned = session.relay.tracker.as_ref().and_then(|trace| trace.pin_reason);
+    match &migration.state {
+        Some(state) => pinned.or(state.pin_reason.as_deref()),
         None => pinned.or(Some("the query for its state has failed")),
     }
 }
 
 /// Returns why a session cannot migrate right now, including state changes that were not captured
 /// yet.
-fn obstacle(session: &Session, port: &Port) -> Option<String> {
-    match bound(session, port) {
-        Some(why) => Some(why.to_owned()),
-        None if !session.relay.is_touched() => None,
+fn migration_obstacle(session: &DedicatedSession, port: &ProxyPort) -> Option<String> {
+    match unmovable_reason(session, port) {
+        Some(reason) => Some(reason.to_owned()),
+        None if !session.relay.is_state_dirty() => None,
         None => Some("there was no time to ask what it has".to_owned()),
     }
 }
 
 /// Terminates a session with its server's error, or with the proxy's own if the server sent none.
-async fn end(session: Session, port: &Port, words: Vec<u8>, obstacle: Option<String>) {
-    count(&port.place.counts.ended);
-    let words = match obstacle {
-        Some(obstacle) if words.is_empty() => {
-            let cluster = &port.place.now().cluster;
+async fn end_session(
+    session: DedicatedSession,
+    port: &ProxyPort,
+    server_error: Vec<u8>,
+    obstacle: Option<String>,
+) {
+    increment(&port.cluster.counters.ended);
+    let server_error = match obstacle {
+        Some(obstacle) if server_error.is_empty() => {
+            let cluster = &port.cluster.snapshot().cluster;
             let next = match &cluster.primary {
-                Some(next) if !cluster.ended && Some(cluster.epoch) > session.at.epoch => {
+                Some(next) if !cluster.ended && Some(cluster.epoch) > session.backend.epoch => {
                     format!("{} is primary in epoch {}", next.name, cluster.epoch)
                 }
                 _ => "the next primary is being chosen".to_owned(),
             };
-            let name = &session.at.name;
+            let name = &session.backend.name;
             let text =
                 format!("{name} is not primary any more, {next}; the session ends: {obstacle}");
-            Refusal::over(text).encode()
+            ErrorResponse::primary_changed(text).encode()
         }
-        _ => words,
+        _ => server_error,
     };
-    session.relay.end(&words).await;
+    session.relay.terminate(&server_error).await;
 }
 
 /// Logs in at the next primary and restores the session there. `Err(None)` means that the client
 /// has disconnected.
-async fn arrive(session: &mut Session, port: &Port, loss: Loss) -> Result<(), Option<Refusal>> {
+async fn reconnect_to_primary(
+    session: &mut DedicatedSession,
+    port: &ProxyPort,
+    loss: MigrationLoss,
+) -> Result<(), Option<ErrorResponse>> {
     let deadline = port.deadline();
-    let mut last = None;
+    let mut last_error = None;
     loop {
         let found = tokio::select! {
-            found = port.place.primary(deadline) => found,
-            () = session.relay.client_gone() => return Err(None),
+            found = port.cluster.wait_for_primary(deadline) => found,
+            () = session.relay.wait_for_client_close() => return Err(None),
         };
-        let Some((server, epoch)) = found else { return Err(Some(nobody(port, last))) };
+        let Some((server, epoch)) = found else {
+            return Err(Some(no_server_error(port, last_error)));
+        };
         // Limit concurrent logins, because a new primary is already busy.
-        let Ok(_turn) = port.place.turns.acquire().await else { return Err(None) };
-        let Some(baggage) = &session.baggage else { return Err(None) };
-        let enters = timeout(ARRIVE, enter(port, &server.address, baggage, loss));
-        let entered = tokio::select! {
-            entered = enters => entered.unwrap_or_else(|_| Err(Failure::Elsewhere("it is slow".to_owned()))),
-            () = port.place.over(epoch) => continue,
+        let Ok(_permit) = port.cluster.login_permits.acquire().await else { return Err(None) };
+        let Some(migration) = &session.migration else { return Err(None) };
+        let attempt =
+            timeout(RESTORE_TIMEOUT, restore_session(port, &server.address, migration, loss));
+        let authenticated = tokio::select! {
+            authenticated = attempt => authenticated.unwrap_or_else(|_| Err(LoginFailure::TryNextServer("it is slow".to_owned()))),
+            () = port.cluster.wait_for_epoch_end(epoch) => continue,
         };
-        match entered {
-            Ok((entered, news)) => {
-                session.relay.go_on(entered.server, news, loss);
-                session.key = entered.key;
+        match authenticated {
+            Ok((authenticated, messages)) => {
+                session.relay.switch_server(authenticated.server, messages, loss);
+                session.cancel_key = authenticated.key;
                 let (name, address) = (server.name, server.address);
-                session.at = At { name, address, epoch: Some(epoch), _seat: None };
-                session.attached();
+                session.backend = ChosenBackend { name, address, epoch: Some(epoch), _load: None };
+                session.record_backend();
                 return Ok(());
             }
-            Err(Failure::Elsewhere(why)) => {
-                last = Some(format!("{} cannot be had: {why}", server.name));
-                if Instant::now() + PAUSE >= deadline {
-                    return Err(Some(nobody(port, last)));
+            Err(LoginFailure::TryNextServer(reason)) => {
+                last_error = Some(format!("{} cannot be had: {reason}", server.name));
+                if Instant::now() + RETRY_BACKOFF >= deadline {
+                    return Err(Some(no_server_error(port, last_error)));
                 }
             }
-            Err(words @ Failure::Words(_)) => {
-                let text = format!("{} does not take the session: {words}", server.name);
-                return Err(Some(Refusal::over(text)));
+            Err(server_error @ LoginFailure::ServerError(_)) => {
+                let text = format!("{} does not take the session: {server_error}", server.name);
+                return Err(Some(ErrorResponse::primary_changed(text)));
             }
-            Err(Failure::Refused(refusal)) => return Err(Some(refusal)),
-            Err(Failure::Gone) => return Err(None),
+            Err(LoginFailure::Refused(refusal)) => return Err(Some(refusal)),
+            Err(LoginFailure::ClientClosed) => return Err(None),
         }
-        drop(_turn);
-        sleep_until(Instant::now() + PAUSE).await;
+        drop(_permit);
+        sleep_until(Instant::now() + RETRY_BACKOFF).await;
     }
 }
 
 /// Logs in at one server and restores the session state. Also returns the messages to send to the
 /// client.
-async fn enter(
-    port: &Port,
+async fn restore_session(
+    port: &ProxyPort,
     address: &str,
-    baggage: &Baggage,
-    loss: Loss,
-) -> Result<(login::Entered, Vec<u8>), Failure> {
-    let server = port.reach.begin(address, &baggage.start).await?;
-    let mut entered = login::again(server, &baggage.start, &baggage.keys).await?;
-    if entered.role != Role::Primary {
-        return Err(Failure::Elsewhere("it does not take writes yet".to_owned()));
+    migration: &MigrationState,
+    loss: MigrationLoss,
+) -> Result<(login::AuthenticatedBackend, Vec<u8>), LoginFailure> {
+    let server = port.connector.connect_and_start(address, &migration.startup).await?;
+    let mut authenticated =
+        login::reauthenticate(server, &migration.startup, &migration.keys).await?;
+    if authenticated.role != ServerRole::Primary {
+        return Err(LoginFailure::TryNextServer("it does not take writes yet".to_owned()));
     }
-    let mut news = std::mem::take(&mut entered.greeting);
-    let (messages, answers) = baggage.state.as_ref().map(State::restore).unwrap_or_default();
-    let restored = ask(&mut entered.server, &messages, answers, &mut news).await;
+    let mut for_client = std::mem::take(&mut authenticated.startup_messages);
+    let (messages, answers) =
+        migration.state.as_ref().map(SessionSnapshot::restore_messages).unwrap_or_default();
+    let restored =
+        run_internal_query(&mut authenticated.server, &messages, answers, &mut for_client).await;
     match restored {
-        Ok(Some(_)) if loss == Loss::Nothing => Ok((entered, news)),
+        Ok(Some(_)) if loss == MigrationLoss::Nothing => Ok((authenticated, for_client)),
         Ok(Some(_)) => {
-            fail(&mut entered.server).await.map_err(login::gone)?;
-            Ok((entered, news))
+            enter_failed_transaction(&mut authenticated.server)
+                .await
+                .map_err(login::server_lost)?;
+            Ok((authenticated, for_client))
         }
         Ok(None) => {
             let text = "the next primary does not give the session what it had";
-            Err(Refusal::over(text.to_owned()).into())
+            Err(ErrorResponse::primary_changed(text.to_owned()).into())
         }
-        Err(error) => Err(login::gone(error)),
+        Err(error) => Err(login::server_lost(error)),
     }
 }

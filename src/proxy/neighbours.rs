@@ -20,33 +20,33 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
-use crate::opening::{Key, Opening};
-use crate::session::{PAUSE, Port};
-use crate::wire::Wire;
+use crate::opening::{CancelKey, StartupPacket};
+use crate::session::{ProxyPort, RETRY_BACKOFF};
+use crate::wire::MessageStream;
 
 /// Timeout for forwarding a cancel request, including the cancellation itself.
-const REQUEST: Duration = Duration::from_secs(4);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of proxies per port. Each reload leaves one behind for as long as it has clients.
 const PROXIES_MAX: usize = 256;
 
 /// Tracks whether other proxies serve clients of a cluster's ports.
 #[derive(Debug, Default)]
-pub(crate) struct Company {
-    came: AtomicUsize,
-    left: AtomicUsize,
+pub(crate) struct Siblings {
+    connected: AtomicUsize,
+    disconnected: AtomicUsize,
 }
 
-impl Company {
+impl Siblings {
     /// Returns how many siblings have come and gone, or `None` while one is still connected.
-    pub(crate) fn over(&self) -> Option<usize> {
-        let left = self.left.load(Ordering::SeqCst);
-        (self.came.load(Ordering::SeqCst) == left).then_some(left)
+    pub(crate) fn departed_count(&self) -> Option<usize> {
+        let left = self.disconnected.load(Ordering::SeqCst);
+        (self.connected.load(Ordering::SeqCst) == left).then_some(left)
     }
 }
 
 /// Creates a socket and its address. The address is in the abstract namespace, so it disappears
 /// with the process.
-fn name(address: SocketAddr, number: usize) -> io::Result<(Socket, SockAddr)> {
+fn abstract_socket(address: SocketAddr, number: usize) -> io::Result<(Socket, SockAddr)> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
     Ok((socket, SockAddr::unix(format!("\0quorate-proxy-{address}-{number}"))?))
 }
@@ -54,7 +54,7 @@ fn name(address: SocketAddr, number: usize) -> io::Result<(Socket, SockAddr)> {
 /// Connects to every proxy of a port.
 fn connect(address: SocketAddr) -> Vec<OwnedFd> {
     let connect = |number| {
-        let (socket, name) = name(address, number).ok()?;
+        let (socket, name) = abstract_socket(address, number).ok()?;
         socket.connect(&name).ok().map(|()| socket.into())
     };
     (0..PROXIES_MAX).filter_map(connect).collect()
@@ -62,35 +62,36 @@ fn connect(address: SocketAddr) -> Vec<OwnedFd> {
 
 /// Accepts a connection only if the peer runs as the same OS user. Any process can use an abstract
 /// socket name, and cancel keys must not reach other users.
-fn of_ours(stream: io::Result<UnixStream>) -> Option<Wire<UnixStream>> {
+fn require_same_user(stream: io::Result<UnixStream>) -> Option<MessageStream<UnixStream>> {
     let (stream, (own, _other)) = (stream.ok()?, UnixStream::pair().ok()?);
-    (stream.peer_cred().ok()?.uid() == own.peer_cred().ok()?.uid()).then(|| Wire::of(stream))
+    (stream.peer_cred().ok()?.uid() == own.peer_cred().ok()?.uid())
+        .then(|| MessageStream::from_stream(stream))
 }
 
 /// Connects to the existing siblings and listens for new ones. The returned future serves them for
 /// as long as the proxy runs.
-pub(crate) fn join(port: Arc<Port>) -> io::Result<impl Future<Output = ()>> {
-    let before = connect(port.address);
-    port.place.company.came.fetch_add(before.len(), Ordering::SeqCst);
+pub(crate) fn join(port: Arc<ProxyPort>) -> io::Result<impl Future<Output = ()>> {
+    let existing = connect(port.address);
+    port.cluster.siblings.connected.fetch_add(existing.len(), Ordering::SeqCst);
     let listen = |number| {
-        let (socket, name) = name(port.address, number).ok()?;
+        let (socket, name) = abstract_socket(port.address, number).ok()?;
         socket.bind(&name).and_then(|()| socket.listen(128)).ok().map(|()| OwnedFd::from(socket))
     };
     let full =
         || io::Error::other(format!("{PROXIES_MAX} earlier proxies still have clients: end some"));
     let listener = (0..PROXIES_MAX).find_map(listen).ok_or_else(full)?;
     Ok(async move {
-        for stream in before {
-            tokio::spawn(hear(UnixStream::from_std(stream.into()), port.clone()));
+        for stream in existing {
+            tokio::spawn(serve_sibling(UnixStream::from_std(stream.into()), port.clone()));
         }
         let Ok(listener) = UnixListener::from_std(listener.into()) else { return };
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {
-                    port.place.company.came.fetch_add(1, Ordering::SeqCst);
-                    tokio::spawn(hear(Ok(stream), port.clone()));
+                    port.cluster.siblings.connected.fetch_add(1, Ordering::SeqCst);
+                    tokio::spawn(serve_sibling(Ok(stream), port.clone()));
                 }
-                Err(_) => sleep(PAUSE).await,
+                Err(_) => sleep(RETRY_BACKOFF).await,
             }
         }
     })
@@ -98,25 +99,26 @@ pub(crate) fn join(port: Arc<Port>) -> io::Result<impl Future<Output = ()>> {
 
 /// Serves one sibling connection, which either carries a cancel request or stays idle until the
 /// sibling exits.
-async fn hear(stream: io::Result<UnixStream>, port: Arc<Port>) {
-    if let Some(mut neighbour) = of_ours(stream)
-        && let Ok(Ok(Opening::Cancel(key))) = neighbour.opening().await
+async fn serve_sibling(stream: io::Result<UnixStream>, port: Arc<ProxyPort>) {
+    if let Some(mut sibling) = require_same_user(stream)
+        && let Ok(Ok(StartupPacket::Cancel(key))) = sibling.read_startup_packet().await
     {
         port.sessions.cancel(&key).await;
     }
-    port.place.company.left.fetch_add(1, Ordering::SeqCst);
+    port.cluster.siblings.disconnected.fetch_add(1, Ordering::SeqCst);
 }
 
 /// Forwards a cancel request to the siblings, one of which may have issued `key`. Returns once that
 /// has completed or failed.
-pub(crate) async fn cancel(port: &Port, key: &Key) {
-    let ask = async |stream: OwnedFd| {
-        let mut neighbour = of_ours(UnixStream::from_std(stream.into()))?;
-        neighbour.send(&key.request()).await.ok()?;
+pub(crate) async fn cancel(port: &ProxyPort, key: &CancelKey) {
+    let forward = async |stream: OwnedFd| {
+        let mut sibling = require_same_user(UnixStream::from_std(stream.into()))?;
+        sibling.send(&key.cancel_request()).await.ok()?;
         // The sibling closes the connection when it is done.
-        neighbour.stream.read_u8().await.ok()
+        sibling.stream.read_u8().await.ok()
     };
-    if port.place.company.over().is_none() {
-        let _ = timeout(REQUEST, join_all(connect(port.address).into_iter().map(ask))).await;
+    if port.cluster.siblings.departed_count().is_none() {
+        let _ =
+            timeout(CANCEL_TIMEOUT, join_all(connect(port.address).into_iter().map(forward))).await;
     }
 }

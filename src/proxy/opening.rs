@@ -9,50 +9,50 @@ use std::fmt;
 
 use quorate_pgwire::protocol::NAME_BYTES_MAX;
 
-use quorate_pgwire::refusal::Refusal;
+use quorate_pgwire::refusal::ErrorResponse;
 
 use crate::hba::Admission;
 
 /// Maximum packet length in bytes (`MAX_STARTUP_PACKET_LENGTH` in PostgreSQL's `pqcomm.h`).
 pub(crate) const LENGTH_MAX: usize = 10_000;
 /// Size of the length and code fields.
-pub(crate) const HEAD: usize = 8;
+pub(crate) const HEADER_BYTES: usize = 8;
 
-const CANCEL: u32 = (1234 << 16) | 5678;
-const TLS: u32 = (1234 << 16) | 5679;
-const GSS: u32 = (1234 << 16) | 5680;
+const CANCEL_REQUEST_CODE: u32 = (1234 << 16) | 5678;
+const SSL_REQUEST_CODE: u32 = (1234 << 16) | 5679;
+const GSSENC_REQUEST_CODE: u32 = (1234 << 16) | 5680;
 
 /// The first packet that a client sends.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Opening {
+pub(crate) enum StartupPacket {
     /// SSLRequest.
-    Tls,
+    SslRequest,
     /// GSSENCRequest.
-    Gss,
+    GssEncRequest,
     /// CancelRequest for a query on another connection.
-    Cancel(Key),
+    Cancel(CancelKey),
     /// StartupMessage.
-    Start(Start),
+    Startup(StartupMessage),
 }
 
 /// Identifies a session in a cancel request.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Key {
+pub(crate) struct CancelKey {
     /// The process ID that the client sees.
     pub(crate) pid: u32,
     /// The secret key: four bytes, or more since protocol 3.2.
     pub(crate) secret: Vec<u8>,
 }
 
-impl fmt::Debug for Key {
+impl fmt::Debug for CancelKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Key({}, hidden)", self.pid)
     }
 }
 
-impl Key {
+impl CancelKey {
     /// Parses the body of a BackendKeyData message.
-    pub(crate) fn read(body: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(body: &[u8]) -> Option<Self> {
         let (pid, secret) = body.split_first_chunk::<4>()?;
         let fits = (4..=256).contains(&secret.len());
         fits.then(|| Self { pid: u32::from_be_bytes(*pid), secret: secret.to_vec() })
@@ -64,21 +64,26 @@ impl Key {
     }
 
     /// Encodes a CancelRequest for this session.
-    pub(crate) fn request(&self) -> Vec<u8> {
-        let length = (HEAD + 4 + self.secret.len()) as u32;
-        [&length.to_be_bytes()[..], &CANCEL.to_be_bytes(), &self.pid.to_be_bytes(), &self.secret]
-            .concat()
+    pub(crate) fn cancel_request(&self) -> Vec<u8> {
+        let length = (HEADER_BYTES + 4 + self.secret.len()) as u32;
+        [
+            &length.to_be_bytes()[..],
+            &CANCEL_REQUEST_CODE.to_be_bytes(),
+            &self.pid.to_be_bytes(),
+            &self.secret,
+        ]
+        .concat()
     }
 }
 
 /// A parsed StartupMessage.
 #[derive(Debug, Clone)]
-pub(crate) struct Start {
+pub(crate) struct StartupMessage {
     /// The message for the server. No parameter occurs twice in it.
     pub(crate) raw: Vec<u8>,
     pub(crate) user: String,
     /// The replication mode that the client requests.
-    pub(crate) replication: Replication,
+    pub(crate) replication: ReplicationMode,
     /// Whether the message sets `default_transaction_read_only`.
     pub(crate) reads_only: bool,
     /// Authentication that the client's `pg_hba.conf` rule requires.
@@ -86,17 +91,17 @@ pub(crate) struct Start {
 }
 
 /// Two startup messages are equal if a server cannot tell them apart.
-impl PartialEq for Start {
+impl PartialEq for StartupMessage {
     fn eq(&self, other: &Self) -> bool {
         self.raw == other.raw
     }
 }
 
-impl Eq for Start {}
+impl Eq for StartupMessage {}
 
-impl Start {
-    fn bytes_of(&self, wanted: &str) -> &[u8] {
-        let mut texts = self.raw.get(HEAD..).unwrap_or_default().split(|b| *b == 0);
+impl StartupMessage {
+    fn parameter_bytes(&self, wanted: &str) -> &[u8] {
+        let mut texts = self.raw.get(HEADER_BYTES..).unwrap_or_default().split(|b| *b == 0);
         while let (Some(name), Some(value)) = (texts.next(), texts.next()) {
             if name == wanted.as_bytes() {
                 return value;
@@ -107,13 +112,13 @@ impl Start {
 
     /// Returns the value of a startup parameter, or an empty string if it is absent.
     pub(crate) fn parameter(&self, wanted: &str) -> String {
-        String::from_utf8_lossy(self.bytes_of(wanted)).into_owned()
+        String::from_utf8_lossy(self.parameter_bytes(wanted)).into_owned()
     }
 
     /// The user and the database, exactly as the server will look them up.
     pub(crate) fn names(&self) -> (&[u8], &[u8]) {
         let name = |parameter| {
-            let name = self.bytes_of(parameter);
+            let name = self.parameter_bytes(parameter);
             &name[..name.len().min(NAME_BYTES_MAX)]
         };
         let (user, database) = (name("user"), name("database"));
@@ -128,7 +133,7 @@ impl Start {
 
     /// Makes transactions read-only by default, even on a primary, unless the client has set that
     /// default itself.
-    pub(crate) fn only_read(&mut self) {
+    pub(crate) fn default_to_read_only(&mut self) {
         if !std::mem::replace(&mut self.reads_only, true) {
             self.raw.pop();
             self.raw.extend(b"default_transaction_read_only\0on\0\0");
@@ -140,7 +145,7 @@ impl Start {
 
 /// Replication mode of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Replication {
+pub(crate) enum ReplicationMode {
     /// An ordinary connection.
     No,
     /// Accepts only replication commands.
@@ -150,71 +155,77 @@ pub(crate) enum Replication {
 }
 
 /// Encodes a StartupMessage with these parameters.
-pub(crate) fn packet(parameters: &[(&str, &str)]) -> Vec<u8> {
+pub(crate) fn encode_packet(parameters: &[(&str, &str)]) -> Vec<u8> {
     let pairs = parameters
         .iter()
         .flat_map(|(name, value)| [name.as_bytes(), b"\0", value.as_bytes(), b"\0"]);
     let pairs = [&pairs.collect::<Vec<_>>().concat()[..], b"\0"].concat();
-    let length = (HEAD + pairs.len()) as u32;
+    let length = (HEADER_BYTES + pairs.len()) as u32;
     [&length.to_be_bytes()[..], &(3u32 << 16).to_be_bytes(), &pairs].concat()
 }
 
 /// Encodes an SSLRequest.
-pub(crate) fn ask_for_tls() -> Vec<u8> {
-    [(HEAD as u32).to_be_bytes(), TLS.to_be_bytes()].concat()
+pub(crate) fn ssl_request() -> Vec<u8> {
+    [(HEADER_BYTES as u32).to_be_bytes(), SSL_REQUEST_CODE.to_be_bytes()].concat()
 }
 
 /// Parses and validates the total packet length from the first four bytes.
-pub(crate) fn length(head: [u8; 4]) -> Result<usize, Refusal> {
+pub(crate) fn packet_length(head: [u8; 4]) -> Result<usize, ErrorResponse> {
     let length = u32::from_be_bytes(head) as usize;
     match length {
-        HEAD..=LENGTH_MAX => Ok(length),
-        _ => Err(Refusal::protocol(format!("invalid length of startup packet: {length}"))),
+        HEADER_BYTES..=LENGTH_MAX => Ok(length),
+        _ => Err(ErrorResponse::protocol_violation(format!(
+            "invalid length of startup packet: {length}"
+        ))),
     }
 }
 
 /// Parses a complete startup packet.
-pub(crate) fn read(packet: &[u8]) -> Result<Opening, Refusal> {
-    let broken = || Refusal::protocol("invalid startup packet layout");
-    let (_, rest) = packet.split_first_chunk::<4>().ok_or_else(broken)?;
-    let (code, rest) = rest.split_first_chunk::<4>().ok_or_else(broken)?;
+pub(crate) fn parse(packet: &[u8]) -> Result<StartupPacket, ErrorResponse> {
+    let malformed = || ErrorResponse::protocol_violation("invalid startup packet layout");
+    let (_, rest) = packet.split_first_chunk::<4>().ok_or_else(malformed)?;
+    let (code, rest) = rest.split_first_chunk::<4>().ok_or_else(malformed)?;
     match u32::from_be_bytes(*code) {
-        TLS => Ok(Opening::Tls),
-        GSS => Ok(Opening::Gss),
-        CANCEL => Key::read(rest).map(Opening::Cancel).ok_or_else(broken),
-        version if version >> 16 == 3 => start(packet, rest).map(Opening::Start),
+        SSL_REQUEST_CODE => Ok(StartupPacket::SslRequest),
+        GSSENC_REQUEST_CODE => Ok(StartupPacket::GssEncRequest),
+        CANCEL_REQUEST_CODE => {
+            CancelKey::parse(rest).map(StartupPacket::Cancel).ok_or_else(malformed)
+        }
+        version if version >> 16 == 3 => {
+            parse_startup_message(packet, rest).map(StartupPacket::Startup)
+        }
         version => {
             let (major, minor) = (version >> 16, version & 0xffff);
             let message = format!("unsupported frontend protocol {major}.{minor}: 3.x is served");
-            Err(Refusal::unsupported(message, ""))
+            Err(ErrorResponse::unsupported(message, ""))
         }
     }
 }
 
 /// Parses the parameters: pairs of null-terminated names and values, followed by one more null
 /// byte.
-fn start(packet: &[u8], pairs: &[u8]) -> Result<Start, Refusal> {
-    let broken = "invalid startup packet layout: expected terminator as last byte";
-    let broken = || Refusal::protocol(broken);
-    let (mut user, mut replication, mut reads_only) = (None, Replication::No, false);
+fn parse_startup_message(packet: &[u8], pairs: &[u8]) -> Result<StartupMessage, ErrorResponse> {
+    let malformed = "invalid startup packet layout: expected terminator as last byte";
+    let malformed = || ErrorResponse::protocol_violation(malformed);
+    let (mut user, mut replication, mut reads_only) = (None, ReplicationMode::No, false);
     let (mut rest, mut parameters) = (pairs, Vec::new());
     loop {
-        let name = text(&mut rest).ok_or_else(broken)?;
+        let name = take_cstring(&mut rest).ok_or_else(malformed)?;
         if name.is_empty() {
             break;
         }
-        parameters.push((name, text(&mut rest).ok_or_else(broken)?));
+        parameters.push((name, take_cstring(&mut rest).ok_or_else(malformed)?));
     }
     // The last value of a parameter counts. Dropping the others ensures that the server opens what the proxy checked.
     let mut seen = BTreeSet::new();
     parameters.reverse();
     parameters.retain(|(name, _)| seen.insert(*name));
-    let mut raw = packet[..HEAD].to_vec();
+    let mut raw = packet[..HEADER_BYTES].to_vec();
     for (name, value) in parameters.into_iter().rev() {
         raw.extend([name, b"\0", value, b"\0"].concat());
         match name {
             b"user" => user = Some(String::from_utf8_lossy(value).into_owned()),
-            b"replication" => replication = replicates(value)?,
+            b"replication" => replication = parse_replication(value)?,
             b"default_transaction_read_only" => reads_only = true,
             b"options" => {
                 let setting = b"default_transaction_read_only";
@@ -224,16 +235,16 @@ fn start(packet: &[u8], pairs: &[u8]) -> Result<Start, Refusal> {
         }
     }
     if !rest.is_empty() {
-        return Err(broken());
+        return Err(malformed());
     }
-    let user = user.filter(|user| !user.is_empty()).ok_or_else(Refusal::nameless)?;
+    let user = user.filter(|user| !user.is_empty()).ok_or_else(ErrorResponse::missing_user)?;
     raw.push(0);
     let length = raw.len() as u32;
     raw[..4].copy_from_slice(&length.to_be_bytes());
-    Ok(Start { raw, user, replication, reads_only, admission: Admission::default() })
+    Ok(StartupMessage { raw, user, replication, reads_only, admission: Admission::default() })
 }
 
-fn text<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn take_cstring<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let end = rest.iter().position(|b| *b == 0)?;
     let (text, after) = rest.split_at(end);
     *rest = &after[1..];
@@ -242,18 +253,20 @@ fn text<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 
 /// Parses the `replication` parameter: `database`, or a Boolean as PostgreSQL accepts it, in any
 /// case and possibly abbreviated.
-fn replicates(value: &[u8]) -> Result<Replication, Refusal> {
+fn parse_replication(value: &[u8]) -> Result<ReplicationMode, ErrorResponse> {
     let value = value.to_ascii_lowercase();
-    let begins = |word: &[u8], least: usize| value.len() >= least && word.starts_with(&value);
+    let begins = |word: &[u8], min_len: usize| value.len() >= min_len && word.starts_with(&value);
     match value.as_slice() {
-        b"database" => Ok(Replication::Logical),
-        b"1" => Ok(Replication::Physical),
-        b"0" => Ok(Replication::No),
+        b"database" => Ok(ReplicationMode::Logical),
+        b"1" => Ok(ReplicationMode::Physical),
+        b"0" => Ok(ReplicationMode::No),
         _ if begins(b"true", 1) || begins(b"yes", 1) || begins(b"on", 2) => {
-            Ok(Replication::Physical)
+            Ok(ReplicationMode::Physical)
         }
-        _ if begins(b"false", 1) || begins(b"no", 1) || begins(b"off", 2) => Ok(Replication::No),
-        _ => Err(Refusal::protocol("invalid value for parameter \"replication\"")),
+        _ if begins(b"false", 1) || begins(b"no", 1) || begins(b"off", 2) => {
+            Ok(ReplicationMode::No)
+        }
+        _ => Err(ErrorResponse::protocol_violation("invalid value for parameter \"replication\"")),
     }
 }
 
@@ -263,65 +276,74 @@ mod tests {
 
     use super::*;
 
-    fn packet(code: u32, rest: &[u8]) -> Vec<u8> {
-        let length = (HEAD + rest.len()) as u32;
+    fn encode_packet(code: u32, rest: &[u8]) -> Vec<u8> {
+        let length = (HEADER_BYTES + rest.len()) as u32;
         [&length.to_be_bytes()[..], &code.to_be_bytes(), rest].concat()
     }
 
     const V3: u32 = 3 << 16;
 
-    fn code(packet: &[u8]) -> &'static str {
-        read(packet).unwrap_err().code
+    fn error_code(packet: &[u8]) -> &'static str {
+        parse(packet).unwrap_err().code
     }
 
     #[test]
-    fn what_clients_begin_with_is_known() {
-        assert_eq!(read(&ask_for_tls()), Ok(Opening::Tls));
-        assert_eq!(read(&packet(GSS, b"")), Ok(Opening::Gss));
-        let key = Key { pid: 7, secret: b"abcd".to_vec() };
-        assert_eq!(read(&key.request()), Ok(Opening::Cancel(key.clone())));
-        assert_eq!(Key::read(&key.encode()[5..]), Some(key));
-        let whole = packet(V3, b"user\0app\0database\0d\0replication\0dataBASE\0\0");
-        let Ok(Opening::Start(start)) = read(&whole) else { panic!() };
-        assert_eq!((start.user.as_str(), start.replication), ("app", Replication::Logical));
+    fn all_packet_types_are_parsed() {
+        assert_eq!(parse(&ssl_request()), Ok(StartupPacket::SslRequest));
+        assert_eq!(
+            parse(&encode_packet(GSSENC_REQUEST_CODE, b"")),
+            Ok(StartupPacket::GssEncRequest)
+        );
+        let key = CancelKey { pid: 7, secret: b"abcd".to_vec() };
+        assert_eq!(parse(&key.cancel_request()), Ok(StartupPacket::Cancel(key.clone())));
+        assert_eq!(CancelKey::parse(&key.encode()[5..]), Some(key));
+        let whole = encode_packet(V3, b"user\0app\0database\0d\0replication\0dataBASE\0\0");
+        let Ok(StartupPacket::Startup(start)) = parse(&whole) else { panic!() };
+        assert_eq!((start.user.as_str(), start.replication), ("app", ReplicationMode::Logical));
         assert!(start.raw == whole && !start.reads_only);
         let options = b"user\0a\0options\0-c Default_transaction_read_only=on\0\0";
-        assert!(matches!(read(&packet(V3 | 2, options)), Ok(Opening::Start(s)) if s.reads_only));
+        assert!(
+            matches!(parse(&encode_packet(V3 | 2, options)), Ok(StartupPacket::Startup(s)) if s.reads_only)
+        );
     }
 
     #[test]
     fn the_last_value_of_a_repeated_parameter_counts() {
         let last = [("user", "b"), ("database", ""), ("replication", "true")];
         let first = [("database", "x"), ("replication", "database"), ("user", "a")];
-        let Ok(Opening::Start(start)) = read(&super::packet(&[first, last].concat())) else {
+        let Ok(StartupPacket::Startup(start)) =
+            parse(&super::encode_packet(&[first, last].concat()))
+        else {
             panic!()
         };
-        assert_eq!(start.raw, super::packet(&last));
+        assert_eq!(start.raw, super::encode_packet(&last));
         assert_eq!(
             (start.names(), start.replication),
-            ((&b"b"[..], &b"b"[..]), Replication::Physical)
+            ((&b"b"[..], &b"b"[..]), ReplicationMode::Physical)
         );
     }
 
     #[test]
-    fn a_packet_of_our_own_is_one() {
-        let own = super::packet(&[("user", "app"), ("database", "d")]);
-        assert!(matches!(read(&own), Ok(Opening::Start(s)) if s.user == "app" && s.raw == own));
+    fn encoded_startup_message_round_trips() {
+        let own = super::encode_packet(&[("user", "app"), ("database", "d")]);
+        assert!(
+            matches!(parse(&own), Ok(StartupPacket::Startup(s)) if s.user == "app" && s.raw == own)
+        );
     }
 
     #[test]
-    fn what_is_wrong_is_said_in_the_words_of_postgresql() {
-        assert_eq!(code(&packet(V3, b"")), "08P01");
-        assert_eq!(code(&packet(V3, b"user\0app\0")), "08P01");
-        assert_eq!(code(&packet(V3, b"user\0app\0\0x")), "08P01");
-        assert_eq!(code(&packet(V3, b"user\0a\0replication\0maybe\0\0")), "08P01");
-        assert_eq!(code(&packet(V3, b"\0")), "28000");
-        assert_eq!(code(&packet(V3, b"user\0\0\0")), "28000");
-        assert_eq!(code(&packet(2 << 16, b"")), "0A000");
-        assert_eq!(code(&packet(CANCEL, b"abc")), "08P01");
+    fn invalid_packets_get_postgresql_sqlstates() {
+        assert_eq!(error_code(&encode_packet(V3, b"")), "08P01");
+        assert_eq!(error_code(&encode_packet(V3, b"user\0app\0")), "08P01");
+        assert_eq!(error_code(&encode_packet(V3, b"user\0app\0\0x")), "08P01");
+        assert_eq!(error_code(&encode_packet(V3, b"user\0a\0replication\0maybe\0\0")), "08P01");
+        assert_eq!(error_code(&encode_packet(V3, b"\0")), "28000");
+        assert_eq!(error_code(&encode_packet(V3, b"user\0\0\0")), "28000");
+        assert_eq!(error_code(&encode_packet(2 << 16, b"")), "0A000");
+        assert_eq!(error_code(&encode_packet(CANCEL_REQUEST_CODE, b"abc")), "08P01");
         // Includes an HTTP request and a direct TLS handshake.
         for head in [*b"GET ", [0x16, 3, 1, 0], [0, 0, 0, 7], [0; 4]] {
-            assert_eq!(length(head).unwrap_err().code, "08P01");
+            assert_eq!(packet_length(head).unwrap_err().code, "08P01");
         }
     }
 
@@ -330,18 +352,18 @@ mod tests {
 
         /// Any input is either rejected or forwarded in a form that parses the same.
         #[test]
-        fn any_packet_is_read_or_refused(
-            code in prop_oneof![Just(V3), Just(CANCEL), Just(V3 | 2), any::<u32>()],
+        fn any_packet_is_parsed_or_rejected(
+            code in prop_oneof![Just(V3), Just(CANCEL_REQUEST_CODE), Just(V3 | 2), any::<u32>()],
             rest in prop::collection::vec(prop_oneof![Just(0u8), 97..103u8, any::<u8>()], 0..60),
         ) {
-            let whole = packet(code, &rest);
-            prop_assert_eq!(length(*whole.first_chunk().unwrap()).unwrap(), whole.len());
-            match read(&whole) {
-                Ok(Opening::Start(start)) => {
+            let whole = encode_packet(code, &rest);
+            prop_assert_eq!(packet_length(*whole.first_chunk().unwrap()).unwrap(), whole.len());
+            match parse(&whole) {
+                Ok(StartupPacket::Startup(start)) => {
                     prop_assert!(!start.user.is_empty() && whole.ends_with(&[0, 0]));
-                    prop_assert_eq!(read(&start.raw), Ok(Opening::Start(start)));
+                    prop_assert_eq!(parse(&start.raw), Ok(StartupPacket::Startup(start)));
                 }
-                Ok(Opening::Cancel(key)) => prop_assert_eq!(key.request(), whole),
+                Ok(StartupPacket::Cancel(key)) => prop_assert_eq!(key.cancel_request(), whole),
                 _ => {}
             }
         }

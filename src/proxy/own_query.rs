@@ -3,16 +3,16 @@
 //! The response is always read to the end, however long that takes, so that no part of it reaches
 //! the client.
 
-use quorate_pgwire::frames::{self, Broken, HEAD, message};
+use quorate_pgwire::frames::{self, FramingError, HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, frontend};
-use quorate_pgwire::refusal::field;
+use quorate_pgwire::refusal::error_field;
 
 use crate::commit_guard::Barrier;
-use crate::login::columns;
-use crate::relay::{ANSWER_MAX, Row};
+use crate::login::parse_data_row;
+use crate::relay::{MAX_RESPONSE_BYTES, Row};
 
 /// Why the proxy runs a query.
-enum Purpose {
+enum QueryPurpose {
     /// To read the session's state, by the prepared statement with this name.
     State(Vec<u8>),
     /// To close that statement after an error has skipped the Close message.
@@ -21,7 +21,7 @@ enum Purpose {
 }
 
 /// Outcome of parsing the bytes received so far.
-pub(crate) enum Progress {
+pub(crate) enum QueryProgress {
     Incomplete,
     /// These messages must be sent, and are answered too.
     Send(Vec<u8>),
@@ -33,7 +33,7 @@ pub(crate) enum Progress {
 }
 
 pub(crate) struct OwnQuery {
-    purpose: Purpose,
+    purpose: QueryPurpose,
     /// Received and not parsed yet.
     pub(crate) unread: Vec<u8>,
     /// The number of ReadyForQuery messages still to come.
@@ -46,38 +46,41 @@ impl OwnQuery {
     /// Creates a session state query for `messages` that begin with a Parse and end with their only
     /// Sync.
     pub(crate) fn state(messages: &[u8]) -> Self {
-        let name = messages.get(HEAD..).unwrap_or_default().split(|b| *b == 0).next();
-        Self::new(Purpose::State(name.unwrap_or_default().to_vec()), 1)
+        let name = messages.get(HEADER_BYTES..).unwrap_or_default().split(|b| *b == 0).next();
+        Self::new(QueryPurpose::State(name.unwrap_or_default().to_vec()), 1)
     }
 
     pub(crate) fn barrier(barrier: Barrier) -> Self {
-        Self::new(Purpose::Barrier(barrier), Barrier::ANSWERS)
+        Self::new(QueryPurpose::Barrier(barrier), Barrier::READY_COUNT)
     }
 
-    fn new(purpose: Purpose, awaited: usize) -> Self {
+    fn new(purpose: QueryPurpose, awaited: usize) -> Self {
         Self { purpose, unread: Vec::new(), awaited, rows: Vec::new(), has_failed: false }
     }
 
     /// Parses the whole messages in `unread`. Those that are meant for the client are appended to `for_client`.
-    pub(crate) fn advance(&mut self, for_client: &mut Vec<u8>) -> Result<Progress, Broken> {
+    pub(crate) fn advance(
+        &mut self,
+        for_client: &mut Vec<u8>,
+    ) -> Result<QueryProgress, FramingError> {
         let mut at = 0;
         while self.awaited > 0
-            && let Some((tag, length)) = frames::head(&self.unread[at..])?
+            && let Some((tag, length)) = frames::parse_header(&self.unread[at..])?
         {
-            if length > ANSWER_MAX {
-                return Err(Broken);
+            if length > MAX_RESPONSE_BYTES {
+                return Err(FramingError);
             }
             let Some(whole) = self.unread.get(at..at + length) else { break };
-            let body = &whole[HEAD..];
+            let body = &whole[HEADER_BYTES..];
             match tag {
-                backend::ERROR_RESPONSE if field(body, b'V') == Some("FATAL") => {
+                backend::ERROR_RESPONSE if error_field(body, b'V') == Some("FATAL") => {
                     self.unread.drain(..at);
-                    return Ok(Progress::Fatal);
+                    return Ok(QueryProgress::Fatal);
                 }
                 backend::ERROR_RESPONSE => self.has_failed = true,
                 backend::READY_FOR_QUERY => self.awaited -= 1,
                 backend::DATA_ROW => {
-                    let values = columns(body).into_iter();
+                    let values = parse_data_row(body).into_iter();
                     self.rows.push(values.map(|value| value.map(<[u8]>::to_vec)).collect());
                 }
                 backend::PARAMETER_STATUS | backend::NOTIFICATION_RESPONSE => {
@@ -85,25 +88,25 @@ impl OwnQuery {
                 }
                 _ => {}
             }
-            if let Purpose::Barrier(barrier) = &mut self.purpose {
+            if let QueryPurpose::Barrier(barrier) = &mut self.purpose {
                 barrier.observe(tag, body);
             }
             at += length;
         }
         self.unread.drain(..at);
-        Ok(if self.awaited > 0 { Progress::Incomplete } else { self.complete() })
+        Ok(if self.awaited > 0 { QueryProgress::Incomplete } else { self.complete() })
     }
 
-    fn complete(&mut self) -> Progress {
+    fn complete(&mut self) -> QueryProgress {
         match &self.purpose {
-            Purpose::State(name) if self.has_failed => {
+            QueryPurpose::State(name) if self.has_failed => {
                 let close = message(frontend::CLOSE, &[b"S", &name[..], b"\0"].concat());
-                (self.purpose, self.awaited) = (Purpose::Cleanup, 1);
-                Progress::Send([close, message(frontend::SYNC, b"")].concat())
+                (self.purpose, self.awaited) = (QueryPurpose::Cleanup, 1);
+                QueryProgress::Send([close, message(frontend::SYNC, b"")].concat())
             }
-            Purpose::State(_) => Progress::State(Some(std::mem::take(&mut self.rows))),
-            Purpose::Cleanup => Progress::State(None),
-            Purpose::Barrier(_) => Progress::BarrierComplete,
+            QueryPurpose::State(_) => QueryProgress::State(Some(std::mem::take(&mut self.rows))),
+            QueryPurpose::Cleanup => QueryProgress::State(None),
+            QueryPurpose::Barrier(_) => QueryProgress::BarrierComplete,
         }
     }
 }

@@ -14,126 +14,129 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::info;
 
-use crate::account::Counts;
+use crate::account::AtomicCounters;
 use crate::commit_guard::ReplyGate;
-use crate::neighbours::Company;
-use crate::opening::Start;
-use crate::positions::{Positions, Sight};
-use crate::routes::{Cluster, Routes, Server};
-use crate::sessions::{Sessions, lock, order};
+use crate::neighbours::Siblings;
+use crate::opening::StartupMessage;
+use crate::positions::{LsnTracker, ReadWatermark};
+use crate::routes::{ClusterRoutes, Routes, ServerEndpoint};
+use crate::sessions::{SessionRegistry, lock, signals};
 use crate::settings::{ClusterSettings, Consistency};
-use crate::verifiers::Verifiers;
+use crate::verifiers::LocalCatalog;
 
 /// Maximum number of concurrent logins at a new primary.
-const TURNS: usize = 32;
+const CONCURRENT_LOGINS_MAX: usize = 32;
 /// How long the gate stays closed after the drain timeout, because the stop would abort a
 /// transaction that began just before it. After that, the primary is assumed to keep running.
-const STOP: Duration = Duration::from_secs(2);
+const STOP_GRACE: Duration = Duration::from_secs(2);
 /// Interval of the check for open transactions while a switchover waits for them.
-const DRAINING: Duration = Duration::from_millis(1);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Snapshot of a cluster's routing state, on which sessions base their decisions.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Now {
-    pub(crate) cluster: Cluster,
+pub(crate) struct RouteSnapshot {
+    pub(crate) cluster: ClusterRoutes,
     /// Latest time until which new transactions wait because the primary is about to stop.
     pub(crate) gate: Option<Instant>,
 }
 
-impl Now {
+impl RouteSnapshot {
     /// Returns the primary if it accepts writes and is not about to stop.
-    pub(crate) fn primary(&self) -> Option<&Server> {
+    pub(crate) fn primary(&self) -> Option<&ServerEndpoint> {
         self.cluster.primary.as_ref().filter(|_| !self.cluster.ended && !self.holds_statements())
     }
 
     /// Whether new transactions on the primary have to wait.
     pub(crate) fn holds_statements(&self) -> bool {
-        self.gate.is_some() || self.cluster.cut_off
+        self.gate.is_some() || self.cluster.primary_isolated
     }
 }
 
 /// State of one cluster, shared by all its sessions.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct ClusterHandle {
     pub(crate) settings: ClusterSettings,
     /// The cluster name.
     pub(crate) name: Arc<str>,
-    pub(crate) counts: Counts,
+    pub(crate) counters: AtomicCounters,
     /// Source of the users' SCRAM verifiers.
-    pub(crate) verifiers: Option<Verifiers>,
+    pub(crate) verifiers: Option<LocalCatalog>,
     /// Limits concurrent logins at a new primary.
-    pub(crate) turns: Semaphore,
+    pub(crate) login_permits: Semaphore,
     /// LSNs of the cluster's servers.
-    pub(crate) positions: Positions,
-    pub(crate) company: Company,
+    pub(crate) lsns: LsnTracker,
+    pub(crate) siblings: Siblings,
     /// Holds the primary's replies while they could show a commit that a failover would lose.
     pub(crate) replies: ReplyGate,
-    /// See [`crate::Account::drained`].
-    pub(crate) drained: Mutex<Option<u64>>,
-    now: watch::Sender<Arc<Now>>,
-    busy: Mutex<BTreeMap<String, usize>>,
-    sights: Mutex<BTreeMap<User, Weak<Mutex<Sight>>>>,
+    /// See [`crate::ClusterStats::drained_epoch`].
+    pub(crate) drained_epoch: Mutex<Option<u64>>,
+    snapshot: watch::Sender<Arc<RouteSnapshot>>,
+    session_counts: Mutex<BTreeMap<String, usize>>,
+    watermarks: Mutex<BTreeMap<UserDatabase, Weak<Mutex<ReadWatermark>>>>,
 }
 
 /// User name and database name.
-type User = (String, String);
+type UserDatabase = (String, String);
 
-impl Place {
-    pub(crate) fn new(settings: ClusterSettings, verifiers: Option<Verifiers>) -> Self {
-        let (now, busy, turns) =
-            (watch::Sender::default(), Mutex::default(), Semaphore::new(TURNS));
-        let positions = Positions::default();
-        let (name, counts) = (settings.name.as_str().into(), Counts::default());
+impl ClusterHandle {
+    pub(crate) fn new(settings: ClusterSettings, verifiers: Option<LocalCatalog>) -> Self {
+        let (snapshot, session_counts, login_permits) =
+            (watch::Sender::default(), Mutex::default(), Semaphore::new(CONCURRENT_LOGINS_MAX));
+        let lsns = LsnTracker::default();
+        let (name, counters) = (settings.name.as_str().into(), AtomicCounters::default());
         Self {
             settings,
             name,
-            counts,
+            counters,
             verifiers,
-            turns,
-            positions,
-            now,
-            busy,
-            company: Company::default(),
+            login_permits,
+            lsns,
+            snapshot,
+            session_counts,
+            siblings: Siblings::default(),
             replies: ReplyGate::default(),
-            drained: Mutex::default(),
-            sights: Mutex::default(),
+            drained_epoch: Mutex::default(),
+            watermarks: Mutex::default(),
         }
     }
 
     /// Returns the read watermark shared by all clients with this user and database, on any port.
     /// `None` if each session has its own.
-    pub(crate) fn user_sight(&self, start: &Start) -> Option<Arc<Mutex<Sight>>> {
+    pub(crate) fn user_watermark(
+        &self,
+        start: &StartupMessage,
+    ) -> Option<Arc<Mutex<ReadWatermark>>> {
         if self.settings.consistency == Consistency::Session {
             return None;
         }
         let user = (start.user.clone(), start.database());
-        let mut sights = lock(&self.sights);
-        if let Some(known) = sights.get(&user).and_then(Weak::upgrade) {
-            return Some(known);
+        let mut watermarks = lock(&self.watermarks);
+        if let Some(existing) = watermarks.get(&user).and_then(Weak::upgrade) {
+            return Some(existing);
         }
-        sights.retain(|_, sight| sight.strong_count() > 0);
-        let sight: Arc<Mutex<Sight>> = Arc::default();
+        watermarks.retain(|_, watermark| watermark.strong_count() > 0);
+        let watermark: Arc<Mutex<ReadWatermark>> = Arc::default();
         // Earlier sessions of this user may have used the primary.
-        lock(&sight).was_at_primary();
-        sights.insert(user, Arc::downgrade(&sight));
-        Some(sight)
+        lock(&watermark).record_primary_use();
+        watermarks.insert(user, Arc::downgrade(&watermark));
+        Some(watermark)
     }
 
     /// Returns the current routing state.
-    pub(crate) fn now(&self) -> Arc<Now> {
-        self.now.borrow().clone()
+    pub(crate) fn snapshot(&self) -> Arc<RouteSnapshot> {
+        self.snapshot.borrow().clone()
     }
 
     /// Waits until `find` returns a value for the routing state. Returns `None` at the deadline.
-    pub(crate) async fn find<T>(
+    pub(crate) async fn wait_for<T>(
         &self,
         deadline: Instant,
-        mut find: impl FnMut(&Now) -> Option<T>,
+        mut find: impl FnMut(&RouteSnapshot) -> Option<T>,
     ) -> Option<T> {
-        let mut now = self.now.subscribe();
+        let mut snapshot = self.snapshot.subscribe();
         let mut found = None;
-        let wait = now.wait_for(|now| {
-            found = find(now);
+        let wait = snapshot.wait_for(|snapshot| {
+            found = find(snapshot);
             found.is_some()
         });
         let _ = timeout_at(deadline, wait).await;
@@ -141,88 +144,96 @@ impl Place {
     }
 
     /// Waits for a primary that accepts writes and is not about to stop. Returns it with its epoch.
-    pub(crate) async fn primary(&self, deadline: Instant) -> Option<(Server, u64)> {
-        let open = |now: &Now| Some((now.primary()?.clone(), now.cluster.epoch));
-        self.find(deadline, open).await
+    pub(crate) async fn wait_for_primary(
+        &self,
+        deadline: Instant,
+    ) -> Option<(ServerEndpoint, u64)> {
+        let open =
+            |snapshot: &RouteSnapshot| Some((snapshot.primary()?.clone(), snapshot.cluster.epoch));
+        self.wait_for(deadline, open).await
     }
 
     /// Returns once the epoch is over.
-    pub(crate) async fn over(&self, epoch: u64) {
-        let mut now = self.now.subscribe();
-        if now.wait_for(|now| now.cluster.is_over(epoch)).await.is_err() {
+    pub(crate) async fn wait_for_epoch_end(&self, epoch: u64) {
+        let mut snapshot = self.snapshot.subscribe();
+        if snapshot.wait_for(|snapshot| snapshot.cluster.has_epoch_ended(epoch)).await.is_err() {
             std::future::pending().await
         }
     }
 
-    fn busy(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
-        lock(&self.busy)
+    fn session_counts(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
+        lock(&self.session_counts)
     }
 
     /// Chooses a server for a read-only client, with the epoch if it is the primary. The session
     /// counts toward that server's load immediately, so that simultaneous clients are spread out.
-    pub(crate) fn reader(self: &Arc<Self>, now: &Now, tried: &[String]) -> Option<Reader> {
-        let mut busy = self.busy();
-        let count = |address: &str| busy.get(address).copied().unwrap_or_default();
-        let cut_off = now.cluster.primary.iter().filter(|_| now.cluster.cut_off);
+    pub(crate) fn choose_read_server(
+        self: &Arc<Self>,
+        snapshot: &RouteSnapshot,
+        tried: &[String],
+    ) -> Option<ReadTarget> {
+        let mut session_counts = self.session_counts();
+        let count = |address: &str| session_counts.get(address).copied().unwrap_or_default();
+        let cut_off = snapshot.cluster.primary.iter().filter(|_| snapshot.cluster.primary_isolated);
         let excluded: Vec<_> = tried.iter().chain(cut_off.map(|p| &p.address)).cloned().collect();
-        let server = now.cluster.reader(&self.settings, count, &excluded)?.clone();
-        *busy.entry(server.address.clone()).or_default() += 1;
-        let is_primary = now.cluster.primary.as_ref() == Some(&server);
-        let epoch = is_primary.then_some(now.cluster.epoch);
-        let seat = Seat { place: self.clone(), address: server.address.clone() };
-        Some(Reader { server, epoch, seat })
+        let server = snapshot.cluster.choose_read_server(&self.settings, count, &excluded)?.clone();
+        *session_counts.entry(server.address.clone()).or_default() += 1;
+        let is_primary = snapshot.cluster.primary.as_ref() == Some(&server);
+        let epoch = is_primary.then_some(snapshot.cluster.epoch);
+        let load_guard = LoadGuard { cluster: self.clone(), address: server.address.clone() };
+        Some(ReadTarget { server, epoch, load_guard })
     }
 
     /// Stores new routing state. Returns whether sessions must be woken to check it.
-    fn learn(&self, cluster: Cluster, gate: Option<Instant>) -> bool {
-        let before = self.now();
+    fn update_routes(&self, cluster: ClusterRoutes, gate: Option<Instant>) -> bool {
+        let before = self.snapshot();
         if before.cluster == cluster && before.gate == gate {
             return false;
         }
-        let state = |c: &Cluster| (c.epoch, c.ended, c.cut_off);
-        let told = state(&before.cluster) != state(&cluster)
+        let state = |c: &ClusterRoutes| (c.epoch, c.ended, c.primary_isolated);
+        let must_wake = state(&before.cluster) != state(&cluster)
             || before.cluster.primary != cluster.primary
             || before.gate != gate;
-        if told {
+        if must_wake {
             let primary = cluster.primary.as_ref().filter(|_| !cluster.ended);
             info!(
                 cluster = self.settings.name,
                 epoch = cluster.epoch,
                 primary = primary.map_or("none", |p| p.name.as_str()),
                 waits = gate.is_some(),
-                cut_off = cluster.cut_off,
+                cut_off = cluster.primary_isolated,
                 "the way to the primary"
             );
         }
-        if told {
-            self.replies.follow(&cluster);
+        if must_wake {
+            self.replies.apply_cluster_state(&cluster);
         }
-        self.now.send_replace(Arc::new(Now { cluster, gate }));
-        told
+        self.snapshot.send_replace(Arc::new(RouteSnapshot { cluster, gate }));
+        must_wake
     }
 }
 
 /// The server chosen for a read-only client.
-pub(crate) struct Reader {
-    pub(crate) server: Server,
+pub(crate) struct ReadTarget {
+    pub(crate) server: ServerEndpoint,
     /// The epoch, if the server is the primary.
     pub(crate) epoch: Option<u64>,
-    pub(crate) seat: Seat,
+    pub(crate) load_guard: LoadGuard,
 }
 
 /// Counts one session toward a server's load until dropped.
-pub(crate) struct Seat {
-    place: Arc<Place>,
+pub(crate) struct LoadGuard {
+    cluster: Arc<ClusterHandle>,
     address: String,
 }
 
-impl Drop for Seat {
+impl Drop for LoadGuard {
     fn drop(&mut self) {
-        let mut busy = self.place.busy();
-        if let Some(count) = busy.get_mut(&self.address) {
+        let mut session_counts = self.cluster.session_counts();
+        if let Some(count) = session_counts.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {
-                busy.remove(&self.address);
+                session_counts.remove(&self.address);
             }
         }
     }
@@ -230,64 +241,69 @@ impl Drop for Seat {
 
 /// A cluster's switchover gate, which closes once per switchover.
 #[derive(Debug, Clone, Copy)]
-struct Gate {
+struct SwitchoverGate {
     /// Epoch of the outgoing primary.
     epoch: u64,
     /// Deadline for open transactions to finish.
-    drains: Instant,
+    drain_deadline: Instant,
     is_drained: bool,
 }
 
-impl Gate {
+impl SwitchoverGate {
     /// Computes the gate for the current cluster state, keeping `before` if it belongs to the same
     /// epoch.
-    fn of(before: Option<Self>, cluster: &Cluster, now: Instant, drain: Duration) -> Option<Self> {
+    fn for_cluster(
+        before: Option<Self>,
+        cluster: &ClusterRoutes,
+        now: Instant,
+        drain: Duration,
+    ) -> Option<Self> {
         let epoch = cluster.epoch;
-        let new = Self { epoch, drains: now + drain, is_drained: false };
-        let closes = cluster.handover && !cluster.ended && !drain.is_zero();
+        let new = Self { epoch, drain_deadline: now + drain, is_drained: false };
+        let closes = cluster.switchover_pending && !cluster.ended && !drain.is_zero();
         closes.then(|| before.filter(|gate| gate.epoch == epoch).unwrap_or(new))
     }
 
     /// Returns when the gate reopens, if it is closed at `now`.
-    fn closed(self, now: Instant) -> Option<Instant> {
-        Some(self.drains + STOP).filter(|until| now < *until)
+    fn closed_until(self, now: Instant) -> Option<Instant> {
+        Some(self.drain_deadline + STOP_GRACE).filter(|until| now < *until)
     }
 
     /// Returns when the gate must be checked again.
-    fn next(self, now: Instant) -> Option<Instant> {
-        if self.is_drained { self.closed(now) } else { Some(now + DRAINING) }
+    fn next_check(self, now: Instant) -> Option<Instant> {
+        if self.is_drained { self.closed_until(now) } else { Some(now + DRAIN_POLL_INTERVAL) }
     }
 }
 
 /// Applies route updates to the clusters and wakes their sessions. Signals `drain_changed` once a
 /// primary can stop. Returns when the sender of the routes is dropped.
-pub(crate) async fn follow(
-    places: Vec<Arc<Place>>,
+pub(crate) async fn watch_routes(
+    handles: Vec<Arc<ClusterHandle>>,
     mut routes: watch::Receiver<Arc<Routes>>,
-    sessions: Arc<Sessions>,
-    drain: Duration,
-    news: watch::Sender<()>,
+    sessions: Arc<SessionRegistry>,
+    drain_timeout: Duration,
+    drain_changed: watch::Sender<()>,
 ) {
-    let mut gates: Vec<Option<Gate>> = vec![None; places.len()];
+    let mut gates: Vec<Option<SwitchoverGate>> = vec![None; handles.len()];
     loop {
-        let known = routes.borrow_and_update().clone();
+        let latest = routes.borrow_and_update().clone();
         let now = Instant::now();
-        for (place, gate) in places.iter().zip(&mut gates) {
-            let name = &place.settings.name;
-            let cluster = known.clusters.get(name).cloned().unwrap_or_default();
-            *gate = Gate::of(*gate, &cluster, now, drain);
-            if place.learn(cluster, gate.and_then(|gate| gate.closed(now))) {
-                sessions.order(name, order::LOOK);
+        for (handle, gate) in handles.iter().zip(&mut gates) {
+            let name = &handle.settings.name;
+            let cluster = latest.clusters.get(name).cloned().unwrap_or_default();
+            *gate = SwitchoverGate::for_cluster(*gate, &cluster, now, drain_timeout);
+            if handle.update_routes(cluster, gate.and_then(|gate| gate.closed_until(now))) {
+                sessions.signal_cluster(name, signals::CHECK_ROUTES);
             }
             if let Some(gate) = gate.as_mut().filter(|gate| !gate.is_drained) {
-                gate.is_drained = now >= gate.drains || sessions.are_drained(name);
+                gate.is_drained = now >= gate.drain_deadline || sessions.are_drained(name);
             }
             let drained = gate.filter(|gate| gate.is_drained).map(|gate| gate.epoch);
-            if std::mem::replace(&mut *lock(&place.drained), drained) != drained {
-                news.send_replace(());
+            if std::mem::replace(&mut *lock(&handle.drained_epoch), drained) != drained {
+                drain_changed.send_replace(());
             }
         }
-        let next = gates.iter().flatten().filter_map(|gate| gate.next(now)).min();
+        let next = gates.iter().flatten().filter_map(|gate| gate.next_check(now)).min();
         let opens = async {
             match next {
                 Some(until) => sleep_until(until).await,

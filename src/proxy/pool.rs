@@ -50,4 +50,4 @@ pub(crate) mod trial;
 pub use admin::{PoolInfo, PoolStats, ServerInfo, ServerState};
 pub(crate) use allocator::Pools;
 pub(crate) use client::serve;
-pub(crate) use login::{Welcome, adopt, begin};
+pub(crate) use login::{AdmittedClient, adopt_authenticated, log_in_pooled};

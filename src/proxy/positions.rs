@@ -21,197 +21,201 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
-use crate::opening::Start;
-use crate::place::Place;
-use crate::reach::Reach;
-use crate::routes::Cluster;
-use crate::scram::Keys;
+use crate::opening::StartupMessage;
+use crate::place::ClusterHandle;
+use crate::reach::BackendConnector;
+use crate::routes::ClusterRoutes;
+use crate::scram::ScramKeys;
 use crate::sessions::lock;
 use crate::settings::Consistency;
-use crate::wire::Wire;
+use crate::wire::MessageStream;
 use crate::{login, relay};
 
 /// Interval at which servers are polled.
-const EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Polling interval while a read is waiting for a new sample.
-const HURRIED: Duration = Duration::from_millis(1);
+const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Interval at which a client renews its request for polling.
-pub(crate) const WANT: Duration = Duration::from_secs(1);
+pub(crate) const POLL_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// How long polling continues after the last request.
-const WANTED: Duration = Duration::from_secs(3);
+const POLL_REQUEST_TTL: Duration = Duration::from_secs(3);
 /// Timeout for an LSN query, and for a login.
-const ANSWER: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of consecutive reads that go to the primary before one waits for a standby to catch up.
-const READS_MAX: u8 = 8;
+const PRIMARY_READS_MAX: u8 = 8;
 /// How long such a read waits for a standby.
-const WAIT: Duration = Duration::from_millis(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(10);
 /// Time after which every commit is flushed, even an asynchronous one: three times the default
 /// `wal_writer_delay`.
-const FLUSHED: Duration = Duration::from_millis(600);
+const FLUSH_DELAY: Duration = Duration::from_millis(600);
 
-const QUESTION: &str = "SELECT CASE WHEN pg_catalog.pg_is_in_recovery() \
+const LSN_QUERY: &str = "SELECT CASE WHEN pg_catalog.pg_is_in_recovery() \
                         THEN pg_catalog.pg_last_wal_replay_lsn() \
                         ELSE pg_catalog.pg_current_wal_insert_lsn() END, \
                         CASE WHEN NOT pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_current_wal_flush_lsn() END";
 
 /// One sample of a server's LSN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Seen {
+struct LsnSample {
     /// When the query was sent. The server was at this LSN then or soon after.
-    asked: Instant,
-    position: u64,
+    queried_at: Instant,
+    lsn: u64,
     /// On a primary, the flush LSN, which limits what standbys can receive.
     flushed: Option<u64>,
 }
 
 /// The latest LSN samples of one cluster's servers.
 #[derive(Debug)]
-pub(crate) struct Positions {
-    seen: watch::Sender<BTreeMap<String, Seen>>,
-    wanted: Mutex<Wanted>,
+pub(crate) struct LsnTracker {
+    samples: watch::Sender<BTreeMap<String, LsnSample>>,
+    demand: Mutex<PollDemand>,
     wake: Notify,
     /// Signals that a read is waiting for a new sample.
-    hurry: watch::Sender<()>,
+    urgent: watch::Sender<()>,
 }
 
 #[derive(Debug)]
-struct Wanted {
+struct PollDemand {
     /// Time until which polling is needed.
     until: Instant,
     /// The login used for polling.
-    user: Option<Arc<User>>,
+    user: Option<Arc<PollLogin>>,
 }
 
 /// A client whose login is used for polling the servers.
-struct User {
-    start: Arc<Start>,
-    keys: Keys,
+struct PollLogin {
+    start: Arc<StartupMessage>,
+    keys: ScramKeys,
     /// Checks whether a connection to the client's database is still allowed.
     may_connect: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
-impl fmt::Debug for User {
+impl fmt::Debug for PollLogin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("User").field(&self.start.user).finish()
     }
 }
 
-impl Default for Positions {
+impl Default for LsnTracker {
     fn default() -> Self {
-        let wanted = Mutex::new(Wanted { until: Instant::now(), user: None });
+        let demand = Mutex::new(PollDemand { until: Instant::now(), user: None });
         Self {
-            seen: watch::Sender::default(),
-            wanted,
+            samples: watch::Sender::default(),
+            demand,
             wake: Notify::new(),
-            hurry: watch::Sender::default(),
+            urgent: watch::Sender::default(),
         }
     }
 }
 
-impl Positions {
+impl LsnTracker {
     /// Starts or extends polling, and offers this client's login for it.
-    pub(crate) fn want(
+    pub(crate) fn request_polling(
         &self,
-        start: &Arc<Start>,
-        keys: &Keys,
+        start: &Arc<StartupMessage>,
+        keys: &ScramKeys,
         may_connect: impl Fn() -> bool + Send + Sync + 'static,
     ) {
-        let mut wanted = lock(&self.wanted);
-        let slept = wanted.until < Instant::now();
-        wanted.until = Instant::now() + WANTED;
-        if wanted.user.as_ref().is_none_or(|user| !(user.may_connect)()) {
+        let mut demand = lock(&self.demand);
+        let was_idle = demand.until < Instant::now();
+        demand.until = Instant::now() + POLL_REQUEST_TTL;
+        if demand.user.as_ref().is_none_or(|user| !(user.may_connect)()) {
             let (start, keys, may_connect) = (start.clone(), keys.clone(), Box::new(may_connect));
-            wanted.user = Some(Arc::new(User { start, keys, may_connect }));
+            demand.user = Some(Arc::new(PollLogin { start, keys, may_connect }));
         }
-        if slept {
+        if was_idle {
             self.wake.notify_one();
         }
     }
 
     /// Returns a server's LSN if it was sampled after `at`.
-    fn after(&self, address: &str, at: Instant) -> Option<u64> {
-        let seen = self.seen.borrow();
-        seen.get(address).filter(|seen| seen.asked > at).map(|seen| seen.position)
+    fn lsn_sampled_after(&self, address: &str, at: Instant) -> Option<u64> {
+        let sample = self.samples.borrow();
+        sample.get(address).filter(|sample| sample.queried_at > at).map(|sample| sample.lsn)
     }
 
-    fn has(&self, address: &str, floor: u64) -> bool {
-        floor == 0 || self.seen.borrow().get(address).is_some_and(|seen| seen.position >= floor)
+    fn has_reached(&self, address: &str, min_lsn: u64) -> bool {
+        min_lsn == 0
+            || self.samples.borrow().get(address).is_some_and(|sample| sample.lsn >= min_lsn)
     }
 }
 
 /// Keeps one polling task per server running while polling is needed, for the lifetime of the
 /// proxy.
-pub(crate) async fn follow(place: Arc<Place>, reach: Arc<Reach>) {
-    let mut asked: BTreeMap<String, tokio::task::JoinHandle<()>> = BTreeMap::new();
+pub(crate) async fn run_lsn_polling(place: Arc<ClusterHandle>, reach: Arc<BackendConnector>) {
+    let mut tasks: BTreeMap<String, tokio::task::JoinHandle<()>> = BTreeMap::new();
     loop {
-        let until = lock(&place.positions.wanted).until;
+        let until = lock(&place.lsns.demand).until;
         if until < Instant::now() {
-            place.positions.wake.notified().await;
+            place.lsns.wake.notified().await;
             continue;
         }
-        let now = place.now();
-        for server in now.cluster.servers() {
-            let runs = asked.get(&server.address).is_some_and(|task| !task.is_finished());
+        let routes = place.snapshot();
+        for server in routes.cluster.servers() {
+            let runs = tasks.get(&server.address).is_some_and(|task| !task.is_finished());
             if !runs {
-                let task = tokio::spawn(ask(place.clone(), reach.clone(), server.address.clone()));
-                asked.insert(server.address.clone(), task);
+                let task =
+                    tokio::spawn(poll_server(place.clone(), reach.clone(), server.address.clone()));
+                tasks.insert(server.address.clone(), task);
             }
         }
-        asked.retain(|_, task| !task.is_finished());
-        sleep(EVERY * 5).await;
+        tasks.retain(|_, task| !task.is_finished());
+        sleep(POLL_INTERVAL * 5).await;
     }
 }
 
 /// Polls one server until polling is no longer needed or the server stops responding.
-async fn ask(place: Arc<Place>, reach: Arc<Reach>, address: String) {
-    let positions = &place.positions;
-    let user = lock(&positions.wanted).user.clone();
+async fn poll_server(place: Arc<ClusterHandle>, reach: Arc<BackendConnector>, address: String) {
+    let tracker = &place.lsns;
+    let user = lock(&tracker.demand).user.clone();
     let Some(user) = user.filter(|user| (user.may_connect)()) else { return };
-    let User { start, keys, may_connect } = &*user;
-    let enter = async {
-        let server = reach.begin(&address, start).await?;
-        login::again(server, start, keys).await
+    let PollLogin { start, keys, may_connect } = &*user;
+    let log_in = async {
+        let server = reach.connect_and_start(&address, start).await?;
+        login::reauthenticate(server, start, keys).await
     };
-    let mut server = match timeout(ANSWER, enter).await {
-        Ok(Ok(entered)) => entered.server,
+    let mut server = match timeout(RESPONSE_TIMEOUT, log_in).await {
+        Ok(Ok(authenticated)) => authenticated.server,
         other => {
-            let why = other.map_or("it is slow".to_owned(), |failed| match failed {
+            let reason = other.map_or("it is slow".to_owned(), |failed| match failed {
                 Ok(_) => String::new(),
                 Err(failure) => failure.to_string(),
             });
-            debug!(server = address, why, "its position is not known");
+            debug!(server = address, why = reason, "its position is not known");
             // The next client's login may work.
-            lock(&positions.wanted).user = None;
-            return sleep(ANSWER).await;
+            lock(&tracker.demand).user = None;
+            return sleep(RESPONSE_TIMEOUT).await;
         }
     };
-    let mut hurry = positions.hurry.subscribe();
-    while lock(&positions.wanted).until >= Instant::now() && may_connect() {
-        let asked = Instant::now();
-        let Ok(Some((position, flushed))) = timeout(ANSWER, position(&mut server)).await else {
+    let mut urgent = tracker.urgent.subscribe();
+    while lock(&tracker.demand).until >= Instant::now() && may_connect() {
+        let queried_at = Instant::now();
+        let Ok(Some((lsn, flushed))) = timeout(RESPONSE_TIMEOUT, query_lsn(&mut server)).await
+        else {
             break;
         };
-        positions.seen.send_modify(|seen| {
-            seen.insert(address.clone(), Seen { asked, position, flushed });
+        tracker.samples.send_modify(|samples| {
+            samples.insert(address.clone(), LsnSample { queried_at, lsn, flushed });
         });
-        if timeout(EVERY, hurry.changed()).await.is_ok() {
-            sleep_until(asked + HURRIED).await;
+        if timeout(POLL_INTERVAL, urgent.changed()).await.is_ok() {
+            sleep_until(queried_at + URGENT_POLL_INTERVAL).await;
         }
     }
-    positions.seen.send_modify(|seen| _ = seen.remove(&address));
+    tracker.samples.send_modify(|samples| _ = samples.remove(&address));
 }
 
-async fn position(server: &mut Wire) -> Option<(u64, Option<u64>)> {
+async fn query_lsn(server: &mut MessageStream) -> Option<(u64, Option<u64>)> {
     // A standby refuses every query at the user's default level, if that is SERIALIZABLE.
-    let sql = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {QUESTION}; COMMIT\0");
+    let sql = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {LSN_QUERY}; COMMIT\0");
     let question = message(b'Q', sql.as_bytes());
-    let rows = relay::ask(server, &question, 1, &mut Vec::new()).await.ok()??;
-    let column = |at: usize| lsn(std::str::from_utf8(rows.first()?.get(at)?.as_deref()?).ok()?);
+    let rows = relay::run_internal_query(server, &question, 1, &mut Vec::new()).await.ok()??;
+    let column =
+        |at: usize| parse_lsn(std::str::from_utf8(rows.first()?.get(at)?.as_deref()?).ok()?);
     Some((column(0)?, column(1)))
 }
 
 /// Parses an LSN in PostgreSQL's text format.
-pub fn lsn(text: &str) -> Option<u64> {
+pub fn parse_lsn(text: &str) -> Option<u64> {
     let (high, low) = text.split_once('/')?;
     let part = |text| u64::from_str_radix(text, 16).ok();
     Some(part(high)? << 32 | part(low)?)
@@ -220,226 +224,260 @@ pub fn lsn(text: &str) -> Option<u64> {
 /// The newest state of a cluster that a session or user has seen, which later reads must not
 /// precede.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Sight {
+pub(crate) struct ReadWatermark {
     epoch: u64,
     /// Time of the last statement on the primary, until an LSN sampled after it is available.
     primary: Option<Instant>,
     /// Address and time of the last read on a standby, until an LSN sampled after it is available.
     standby: Option<(String, Instant)>,
     /// Minimum LSN that a standby must have replayed.
-    floor: u64,
+    min_lsn: u64,
     /// Number of consecutive reads that went to the primary because all standbys lagged.
-    reads: u8,
+    primary_reads: u8,
     /// Number of sibling proxies that had come and gone at the last check.
-    company: Option<usize>,
+    departed_siblings: Option<usize>,
 }
 
 /// The standbys that may serve a read.
 #[derive(Debug, PartialEq, Eq)]
-enum Fit<'a> {
+enum EligibleStandbys<'a> {
     /// Any standby that has replayed up to this LSN.
     From(u64),
     /// Only this standby.
     Only(&'a str),
     /// No standby yet.
-    Nobody,
+    NoneYet,
 }
 
-impl Sight {
+impl ReadWatermark {
     /// Records that the primary has run a statement.
-    pub(crate) fn was_at_primary(&mut self) {
+    pub(crate) fn record_primary_use(&mut self) {
         (self.primary, self.standby) = (Some(Instant::now()), None);
     }
 
     /// Records that a standby has answered a read.
-    pub(crate) fn was_at_standby(&mut self, address: &str) {
-        self.reads = 0;
+    pub(crate) fn record_standby_read(&mut self, address: &str) {
+        self.primary_reads = 0;
         match &mut self.standby {
             Some((before, at)) if before == address => *at = Instant::now(),
             // Sessions of one user have read from two standbys. The primary's LSN covers both.
-            Some(_) => self.was_at_primary(),
+            Some(_) => self.record_primary_use(),
             None => self.standby = Some((address.to_owned(), Instant::now())),
         }
     }
 
     /// Advances the watermark from the latest LSN samples, and returns the eligible standbys.
-    fn settle(&mut self, positions: &Positions, cluster: &Cluster) -> Fit<'_> {
+    fn advance(&mut self, tracker: &LsnTracker, cluster: &ClusterRoutes) -> EligibleStandbys<'_> {
         if self.epoch != cluster.epoch {
             // The new primary's WAL may continue from an earlier LSN.
             let primary = (self.epoch != 0).then(Instant::now).or(self.primary);
-            *self =
-                Self { epoch: cluster.epoch, primary, company: self.company, ..Self::default() };
+            *self = Self {
+                epoch: cluster.epoch,
+                primary,
+                departed_siblings: self.departed_siblings,
+                ..Self::default()
+            };
         }
         if let Some(at) = self.primary {
             let primary = cluster.primary.as_ref();
-            match primary.and_then(|primary| positions.after(&primary.address, at)) {
-                Some(position) => {
-                    (self.floor, self.primary) = (self.floor.max(position), None);
+            match primary.and_then(|primary| tracker.lsn_sampled_after(&primary.address, at)) {
+                Some(lsn) => {
+                    (self.min_lsn, self.primary) = (self.min_lsn.max(lsn), None);
                 }
-                None => return Fit::Nobody,
+                None => return EligibleStandbys::NoneYet,
             }
         }
-        let known = self.standby.as_ref().and_then(|(address, at)| positions.after(address, *at));
-        if let Some(position) = known {
-            (self.floor, self.standby) = (self.floor.max(position), None);
+        let sampled =
+            self.standby.as_ref().and_then(|(address, at)| tracker.lsn_sampled_after(address, *at));
+        if let Some(lsn) = sampled {
+            (self.min_lsn, self.standby) = (self.min_lsn.max(lsn), None);
         }
         match &self.standby {
             // Another session of the same user may have raised the minimum LSN during that read.
-            Some((address, _)) if positions.has(address, self.floor) => Fit::Only(address),
-            Some(_) => Fit::Nobody,
-            None => Fit::From(self.floor),
+            Some((address, _)) if tracker.has_reached(address, self.min_lsn) => {
+                EligibleStandbys::Only(address)
+            }
+            Some(_) => EligibleStandbys::NoneYet,
+            None => EligibleStandbys::From(self.min_lsn),
         }
     }
 
     /// Returns the standbys that are behind the watermark, or `None` if all are.
-    fn too_old(&mut self, positions: &Positions, cluster: &Cluster) -> Option<Vec<String>> {
-        let fit = self.settle(positions, cluster);
-        let is_old = |address: &&String| match fit {
-            Fit::From(floor) => !positions.has(address, floor),
-            Fit::Only(only) => only != *address,
-            Fit::Nobody => true,
+    fn lagging_standbys(
+        &mut self,
+        tracker: &LsnTracker,
+        cluster: &ClusterRoutes,
+    ) -> Option<Vec<String>> {
+        let eligible = self.advance(tracker, cluster);
+        let is_lagging = |address: &&String| match eligible {
+            EligibleStandbys::From(min_lsn) => !tracker.has_reached(address, min_lsn),
+            EligibleStandbys::Only(only) => only != *address,
+            EligibleStandbys::NoneYet => true,
         };
         let all = cluster.standbys.iter().map(|standby| &standby.server.address);
-        let old: Vec<String> = all.filter(is_old).cloned().collect();
-        (old.len() < cluster.standbys.len()).then_some(old)
+        let lagging: Vec<String> = all.filter(is_lagging).cloned().collect();
+        (lagging.len() < cluster.standbys.len()).then_some(lagging)
     }
 }
 
 /// Returns the standbys that are behind the watermark, or `None` if all are. Occasionally waits
 /// briefly for one to catch up.
-pub(crate) async fn too_old(place: &Place, sight: &Mutex<Sight>) -> Option<Vec<String>> {
-    let positions = &place.positions;
+pub(crate) async fn lagging_standbys(
+    place: &ClusterHandle,
+    watermark: &Mutex<ReadWatermark>,
+) -> Option<Vec<String>> {
+    let tracker = &place.lsns;
     // Use a copy of the watermark. What the user's other sessions see from now on does not precede
     // this read, and waiting for it might never end.
     let before = {
-        let (now, mut sight) = (place.now(), until_now(place, sight));
-        let old = sight.too_old(positions, &now.cluster);
-        if old.is_some() || now.cluster.standbys.is_empty() {
-            return old;
+        let (routes, mut watermark) = (place.snapshot(), lock_watermark(place, watermark));
+        let lagging = watermark.lagging_standbys(tracker, &routes.cluster);
+        if lagging.is_some() || routes.cluster.standbys.is_empty() {
+            return lagging;
         }
-        sight.reads += 1;
-        if sight.reads <= READS_MAX {
+        watermark.primary_reads += 1;
+        if watermark.primary_reads <= PRIMARY_READS_MAX {
             return None;
         }
-        sight.reads = 0;
-        sight.clone()
+        watermark.primary_reads = 0;
+        watermark.clone()
     };
-    wait(place, before, WAIT, |_| true).await
+    wait_for_standby(place, before, CATCH_UP_TIMEOUT, |_| true).await
 }
 
 /// Waits until the standby that a session is pinned to has reached the watermark. Returns whether
 /// it did within `limit`.
-pub(crate) async fn catches_up(
-    place: &Place,
-    sight: &Mutex<Sight>,
+pub(crate) async fn wait_for_catch_up(
+    place: &ClusterHandle,
+    watermark: &Mutex<ReadWatermark>,
     address: &str,
     limit: Duration,
 ) -> bool {
-    let (mut before, begun) = (until_now(place, sight).clone(), Instant::now());
-    let follows = || place.now().cluster.standbys.iter().any(|s| s.server.address == address);
-    let will_do = |old: &Vec<String>| follows() && !old.iter().any(|o| o == address);
+    let (mut before, started) = (lock_watermark(place, watermark).clone(), Instant::now());
+    let is_standby =
+        || place.snapshot().cluster.standbys.iter().any(|s| s.server.address == address);
+    let is_acceptable =
+        |lagging: &Vec<String>| is_standby() && !lagging.iter().any(|o| o == address);
     let mut is_flushed = false;
-    while wait(place, before.clone(), limit.min(FLUSHED / 4), will_do).await.is_none() {
-        if begun.elapsed() >= limit {
+    while wait_for_standby(place, before.clone(), limit.min(FLUSH_DELAY / 4), is_acceptable)
+        .await
+        .is_none()
+    {
+        if started.elapsed() >= limit {
             return false;
         }
         // WAL of an open transaction may not reach any standby for a long time, and no client can
         // have seen its changes.
-        let cluster = &place.now().cluster;
-        let seen = cluster
+        let cluster = &place.snapshot().cluster;
+        let sample = cluster
             .primary
             .as_ref()
-            .and_then(|p| place.positions.seen.borrow().get(&p.address).copied());
-        if let Some(Seen { asked, flushed: Some(floor), .. }) = seen
-            && asked > begun + FLUSHED
+            .and_then(|p| place.lsns.samples.borrow().get(&p.address).copied());
+        if let Some(LsnSample { queried_at, flushed: Some(min_lsn), .. }) = sample
+            && queried_at > started + FLUSH_DELAY
             && !std::mem::replace(&mut is_flushed, true)
         {
-            before = Sight { epoch: cluster.epoch, floor, ..Sight::default() };
+            before = ReadWatermark { epoch: cluster.epoch, min_lsn, ..ReadWatermark::default() };
         }
     }
     true
 }
 
 /// Locks the watermark, after accounting for what the user may have seen through sibling proxies.
-fn until_now<'a>(place: &Place, sight: &'a Mutex<Sight>) -> MutexGuard<'a, Sight> {
-    let mut sight = lock(sight);
+fn lock_watermark<'a>(
+    place: &ClusterHandle,
+    watermark: &'a Mutex<ReadWatermark>,
+) -> MutexGuard<'a, ReadWatermark> {
+    let mut watermark = lock(watermark);
     if place.settings.consistency == Consistency::User {
         // This proxy does not know what the user has done through a sibling proxy.
-        let company = place.company.over();
-        if std::mem::replace(&mut sight.company, company) != company || company.is_none() {
-            sight.was_at_primary();
+        let departed = place.siblings.departed_count();
+        if std::mem::replace(&mut watermark.departed_siblings, departed) != departed
+            || departed.is_none()
+        {
+            watermark.record_primary_use();
         }
     }
-    sight
+    watermark
 }
 
 /// Waits until some standby has reached the watermark and `is_acceptable` holds for the list of
 /// lagging ones. Returns that list.
-async fn wait(
-    place: &Place,
-    mut sight: Sight,
+async fn wait_for_standby(
+    place: &ClusterHandle,
+    mut watermark: ReadWatermark,
     limit: Duration,
-    will_do: impl Fn(&Vec<String>) -> bool,
+    is_acceptable: impl Fn(&Vec<String>) -> bool,
 ) -> Option<Vec<String>> {
-    let positions = &place.positions;
-    let (mut news, deadline) = (positions.seen.subscribe(), Instant::now() + limit);
+    let tracker = &place.lsns;
+    let (mut updates, deadline) = (tracker.samples.subscribe(), Instant::now() + limit);
     loop {
-        if let Some(old) = sight.too_old(positions, &place.now().cluster).filter(&will_do) {
-            return Some(old);
+        if let Some(lagging) =
+            watermark.lagging_standbys(tracker, &place.snapshot().cluster).filter(&is_acceptable)
+        {
+            return Some(lagging);
         }
-        lock(&positions.wanted).until = Instant::now() + WANTED;
-        positions.hurry.send_replace(());
-        timeout_at(deadline, news.changed()).await.ok()?.ok()?;
+        lock(&tracker.demand).until = Instant::now() + POLL_REQUEST_TTL;
+        tracker.urgent.send_replace(());
+        timeout_at(deadline, updates.changed()).await.ok()?.ok()?;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::routes::Server;
+    use crate::routes::ServerEndpoint;
 
-    fn cluster(epoch: u64) -> Cluster {
-        let primary = Some(Server { name: "a".to_owned(), address: "a".to_owned() });
-        Cluster { epoch, primary, ..Cluster::default() }
+    fn cluster(epoch: u64) -> ClusterRoutes {
+        let primary = Some(ServerEndpoint { name: "a".to_owned(), address: "a".to_owned() });
+        ClusterRoutes { epoch, primary, ..ClusterRoutes::default() }
     }
 
-    fn tell(positions: &Positions, address: &str, position: u64) {
-        let seen = Seen { asked: Instant::now(), position, flushed: None };
-        positions.seen.send_modify(|all| _ = all.insert(address.to_owned(), seen));
+    fn record_sample(tracker: &LsnTracker, address: &str, lsn: u64) {
+        let sample = LsnSample { queried_at: Instant::now(), lsn, flushed: None };
+        tracker.samples.send_modify(|all| _ = all.insert(address.to_owned(), sample));
     }
 
     #[test]
-    fn nobody_sees_an_older_state_than_before() {
-        let (positions, mut sight) = (Positions::default(), Sight::default());
-        assert_eq!(sight.settle(&positions, &cluster(1)), Fit::From(0), "it has seen nothing yet");
-        tell(&positions, "a", 100);
-        sight.was_at_primary();
+    fn reads_never_see_an_older_state() {
+        let (tracker, mut watermark) = (LsnTracker::default(), ReadWatermark::default());
         assert_eq!(
-            sight.settle(&positions, &cluster(1)),
-            Fit::Nobody,
+            watermark.advance(&tracker, &cluster(1)),
+            EligibleStandbys::From(0),
+            "it has seen nothing yet"
+        );
+        record_sample(&tracker, "a", 100);
+        watermark.record_primary_use();
+        assert_eq!(
+            watermark.advance(&tracker, &cluster(1)),
+            EligibleStandbys::NoneYet,
             "what is known is from before"
         );
-        tell(&positions, "a", 120);
-        assert_eq!(sight.settle(&positions, &cluster(1)), Fit::From(120));
-        tell(&positions, "b", 120);
-        sight.was_at_standby("b");
-        assert_eq!(sight.settle(&positions, &cluster(1)), Fit::Only("b"));
-        tell(&positions, "b", 150);
-        assert_eq!(sight.settle(&positions, &cluster(1)), Fit::From(150));
+        record_sample(&tracker, "a", 120);
+        assert_eq!(watermark.advance(&tracker, &cluster(1)), EligibleStandbys::From(120));
+        record_sample(&tracker, "b", 120);
+        watermark.record_standby_read("b");
+        assert_eq!(watermark.advance(&tracker, &cluster(1)), EligibleStandbys::Only("b"));
+        record_sample(&tracker, "b", 150);
+        assert_eq!(watermark.advance(&tracker, &cluster(1)), EligibleStandbys::From(150));
         // A new primary, whose WAL continues from an earlier LSN.
-        assert_eq!(sight.settle(&positions, &cluster(2)), Fit::Nobody);
-        tell(&positions, "a", 130);
-        assert_eq!(sight.settle(&positions, &cluster(2)), Fit::From(130));
-        assert!(positions.has("b", 130) && !positions.has("c", 1));
+        assert_eq!(watermark.advance(&tracker, &cluster(2)), EligibleStandbys::NoneYet);
+        record_sample(&tracker, "a", 130);
+        assert_eq!(watermark.advance(&tracker, &cluster(2)), EligibleStandbys::From(130));
+        assert!(tracker.has_reached("b", 130) && !tracker.has_reached("c", 1));
         // Two sessions of one user, each on a different standby.
-        sight.was_at_standby("b");
-        sight.was_at_standby("c");
-        assert_eq!(sight.settle(&positions, &cluster(2)), Fit::Nobody, "c may be behind b");
+        watermark.record_standby_read("b");
+        watermark.record_standby_read("c");
+        assert_eq!(
+            watermark.advance(&tracker, &cluster(2)),
+            EligibleStandbys::NoneYet,
+            "c may be behind b"
+        );
     }
 
     #[test]
-    fn positions_are_read_as_postgresql_writes_them() {
-        assert_eq!(lsn("1/20"), Some((1 << 32) + 32));
-        assert_eq!(lsn("x"), None);
+    fn lsn_text_is_parsed() {
+        assert_eq!(parse_lsn("1/20"), Some((1 << 32) + 32));
+        assert_eq!(parse_lsn("x"), None);
     }
 }

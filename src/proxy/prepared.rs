@@ -2,25 +2,25 @@
 //!
 //! The server remembers the whole query string. Running that again would repeat the other statements, writes included.
 
-use quorate_pgwire::sql::{Token, valid_readings};
+use quorate_pgwire::sql::{Token, valid_tokenizations};
 
 /// Returns the statement in `text` that prepared `name`, or `None` if that is ambiguous.
-pub(crate) fn statement<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+pub(crate) fn extract_statement<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     // The value that `standard_conforming_strings` had is unknown, so all valid tokenizations must
     // agree.
-    let mut readings = valid_readings(text.as_bytes());
-    let found = find(text, &readings.next()?, name)?;
-    readings.all(|other| find(text, &other, name) == Some(found)).then_some(found)
+    let mut tokenizations = valid_tokenizations(text.as_bytes());
+    let found = find_prepare(text, &tokenizations.next()?, name)?;
+    tokenizations.all(|other| find_prepare(text, &other, name) == Some(found)).then_some(found)
 }
 
 /// Returns the query after `AS` in the statement that prepared `name`.
-pub(crate) fn query<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    let statement = statement(text, name)?;
-    let tokens = valid_readings(statement.as_bytes()).next()?;
+pub(crate) fn extract_query<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    let statement = extract_statement(text, name)?;
+    let tokens = valid_tokenizations(statement.as_bytes()).next()?;
     statement.get(tokens.iter().skip(2).find(|token| token.is("as"))?.end()..)
 }
 
-fn find<'a>(text: &'a str, tokens: &[Token<'_>], name: &str) -> Option<&'a str> {
+fn find_prepare<'a>(text: &'a str, tokens: &[Token<'_>], name: &str) -> Option<&'a str> {
     let mut found = None;
     for statement in tokens.split(|token| token.is(";")) {
         let [first, named, next, .., last] = statement else { continue };
@@ -49,17 +49,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_statement_is_found_by_its_name() {
+    fn finds_statement_by_name() {
         let text = "prepare A as select 1;PREPARE \"A\"\"\"(int) AS SELECT $1 -- ;\n; PREPARE TRANSACTION 'a'";
-        assert_eq!(statement(text, "a"), Some("prepare A as select 1"));
-        assert_eq!(statement(text, "A\""), Some("PREPARE \"A\"\"\"(int) AS SELECT $1"));
-        assert_eq!(query(text, "A\""), Some(" SELECT $1"));
+        assert_eq!(extract_statement(text, "a"), Some("prepare A as select 1"));
+        assert_eq!(extract_statement(text, "A\""), Some("PREPARE \"A\"\"\"(int) AS SELECT $1"));
+        assert_eq!(extract_query(text, "A\""), Some(" SELECT $1"));
         let long = format!("PREPARE {} AS SELECT '\\'", "ä".repeat(40));
-        assert_eq!(statement(&long, &"ä".repeat(31)), Some(long.as_str()));
+        assert_eq!(extract_statement(&long, &"ä".repeat(31)), Some(long.as_str()));
     }
 
     #[test]
-    fn what_is_not_certain_is_not_guessed() {
+    fn ambiguous_text_yields_none() {
         for text in [
             "SELECT 1",
             "PREPARE x AS SELECT 1; DEALLOCATE x; PREPARE x AS SELECT 2",
@@ -67,12 +67,12 @@ mod tests {
             // One statement or two, depending on `standard_conforming_strings` at the time.
             "PREPARE x AS SELECT '\\'; DELETE FROM t; --'",
         ] {
-            assert_eq!(statement(text, "x"), None, "{text}");
+            assert_eq!(extract_statement(text, "x"), None, "{text}");
         }
     }
 
     /// Generates a literal, identifier or comment that hides semicolons and statement-like text.
-    fn hiding() -> impl Strategy<Value = String> {
+    fn quoted_text() -> impl Strategy<Value = String> {
         let inner = "(;|PREPARE x AS SELECT 0| |'|\"|--|\\$\\$|ä|a){0,6}";
         (inner, 0..6).prop_map(|(inner, kind)| match kind {
             0 => format!("'{}'", inner.replace('\'', "''")),
@@ -88,15 +88,15 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..<_>::default() })]
 
         #[test]
-        fn nothing_of_its_neighbours_comes_along(a in hiding(), b in hiding(), c in hiding()) {
+        fn adjacent_statements_are_excluded(a in quoted_text(), b in quoted_text(), c in quoted_text()) {
             let own = format!("PREPARE x AS SELECT {b}");
             let text = format!("INSERT INTO t VALUES ({a}); {own} ; PREPARE y AS SELECT {c}");
-            prop_assert_eq!(statement(&text, "x"), Some(own.as_str()));
+            prop_assert_eq!(extract_statement(&text, "x"), Some(own.as_str()));
         }
 
         #[test]
-        fn any_text_is_borne(text in "(PREPARE x AS|[ ;'\"$e\\\\ä/*\n-]){0,24}") {
-            prop_assert!(statement(&text, "x").is_none_or(|found| found.starts_with("PREPARE x")));
+        fn arbitrary_text_does_not_panic(text in "(PREPARE x AS|[ ;'\"$e\\\\ä/*\n-]){0,24}") {
+            prop_assert!(extract_statement(&text, "x").is_none_or(|found| found.starts_with("PREPARE x")));
         }
     }
 }

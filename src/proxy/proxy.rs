@@ -18,28 +18,28 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::account::Ledger;
-use crate::arrival::Entrance;
+use crate::account::StatsHandle;
+use crate::arrival::FrontendConfig;
 use crate::certificate::Certificate;
 use crate::neighbours;
-use crate::place::{self, Place};
+use crate::place::{self, ClusterHandle};
 use crate::pool::Pools;
 use crate::positions;
-use crate::reach::{Authority, Reach};
+use crate::reach::{BackendConnector, CaBundle};
 use crate::routes::Routes;
-use crate::session::{Port, Sharing, Spread, serve};
-use crate::sessions::Sessions;
-use crate::settings::{Consistency, Kind, Settings};
-use crate::verifiers::Verifiers;
+use crate::session::{PortPooling, ProxyPort, StandbyRouting, serve};
+use crate::sessions::SessionRegistry;
+use crate::settings::{Consistency, PortKind, Settings};
+use crate::verifiers::LocalCatalog;
 
 /// Listen backlog: maximum number of connections waiting to be accepted.
 const BACKLOG: i32 = 1024;
 /// Delay after a failed `accept`, for example when out of file descriptors.
-const PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Time for connections in mid-handshake to complete after the port is closed.
-const HANDSHAKE: Duration = Duration::from_millis(200);
+const CLOSE_GRACE: Duration = Duration::from_millis(200);
 /// Maximum wait for clients to receive the shutdown error.
-const FAREWELL: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Error from starting the proxy.
 #[derive(Debug, thiserror::Error)]
@@ -54,24 +54,24 @@ pub enum StartError {
 
 /// The proxy's current TLS certificates, which can be reloaded at run time.
 #[derive(Debug, Clone)]
-pub struct Trust {
+pub struct TlsSources {
     /// Certificate presented to clients. Without one, clients cannot use TLS.
     pub certificate: watch::Receiver<Option<Certificate>>,
     /// CA that verifies server certificates.
-    pub authority: watch::Receiver<Option<Authority>>,
+    pub authority: watch::Receiver<Option<CaBundle>>,
 }
 
 /// A running proxy. Dropping it stops accepting clients.
 pub struct Proxy {
-    sessions: Arc<Sessions>,
-    ledger: Ledger,
+    sessions: Arc<SessionRegistry>,
+    stats: StatsHandle,
     closed: watch::Sender<bool>,
     threads: Vec<JoinHandle<()>>,
 }
 
-struct Listening {
+struct PortListener {
     listener: StdListener,
-    port: Arc<Port>,
+    port: Arc<ProxyPort>,
 }
 
 impl Proxy {
@@ -83,124 +83,132 @@ impl Proxy {
     pub fn start(
         settings: &Settings,
         routes: watch::Receiver<Arc<Routes>>,
-        trust: Trust,
+        tls: TlsSources,
         shared: bool,
     ) -> Result<Self, StartError> {
-        let sessions = Arc::new(Sessions::new(settings));
-        let entrance = Arc::new(Entrance {
-            certificate: trust.certificate,
+        let sessions = Arc::new(SessionRegistry::new(settings));
+        let frontend = Arc::new(FrontendConfig {
+            certificate: tls.certificate,
             encryption_required: settings.encryption_required,
-            balancers: settings.balancers.clone(),
+            balancers: settings.proxy_protocol_from.clone(),
         });
-        let reach = Reach::new(settings.server_encryption, trust.authority);
-        let reach = Arc::new(reach.map_err(StartError::Encryption)?);
+        let connector = BackendConnector::new(settings.server_encryption, tls.authority);
+        let connector = Arc::new(connector.map_err(StartError::Encryption)?);
         let pools = Arc::new(Pools::new(settings));
-        let (mut places, mut ports) = (Vec::new(), Vec::new());
-        let mut keepers: Vec<Pin<Box<dyn Future<Output = ()> + Send>>> =
-            vec![Box::pin(pools.clone().keep())];
+        let (mut clusters, mut ports) = (Vec::new(), Vec::new());
+        let mut tasks: Vec<Pin<Box<dyn Future<Output = ()> + Send>>> =
+            vec![Box::pin(pools.clone().run_maintenance())];
         for cluster in &settings.clusters {
-            let (verifiers, keeper) = cluster.verifiers.clone().map(Verifiers::new).unzip();
-            keepers.extend(keeper.map(|keeper| Box::pin(keeper) as _));
-            let place = Arc::new(Place::new(cluster.clone(), verifiers));
-            keepers.push(Box::pin(positions::follow(place.clone(), reach.clone())));
-            let sharing = |spread| Some(Sharing { pools: pools.clone(), spread });
+            let (verifiers, task) = cluster.verifiers.clone().map(LocalCatalog::new).unzip();
+            tasks.extend(task.map(|task| Box::pin(task) as _));
+            let handle = Arc::new(ClusterHandle::new(cluster.clone(), verifiers));
+            tasks.push(Box::pin(positions::run_lsn_polling(handle.clone(), connector.clone())));
+            let sharing =
+                |spread| Some(PortPooling { pools: pools.clone(), standby_routing: spread });
             let (reads, readers) = match cluster.consistency {
-                Consistency::Session => (Kind::Ro, None),
+                Consistency::Session => (PortKind::Ro, None),
                 // A session pinned to one standby could only wait for it to catch up, so each
                 // transaction is routed separately.
-                Consistency::User => (Kind::Rw, sharing(Spread::All)),
+                Consistency::User => (PortKind::Rw, sharing(StandbyRouting::All)),
             };
             for (name, kind, address, sharing) in [
-                ("rw", Kind::Rw, cluster.rw, None),
+                ("rw", PortKind::Rw, cluster.rw, None),
                 ("ro", reads, cluster.ro, readers),
-                ("pool", Kind::Rw, cluster.pool, sharing(Spread::Nothing)),
-                ("auto", Kind::Rw, cluster.auto, sharing(Spread::Reads)),
+                ("pool", PortKind::Rw, cluster.pool, sharing(StandbyRouting::Nothing)),
+                ("auto", PortKind::Rw, cluster.auto, sharing(StandbyRouting::Reads)),
             ] {
                 let Some(address) = address else { continue };
                 let failed =
                     |source| StartError::Listen { address, cluster: cluster.name.clone(), source };
                 let listener = listen(address, shared).map_err(failed)?;
-                let port = Arc::new(Port {
+                let port = Arc::new(ProxyPort {
                     name,
                     address,
                     kind,
-                    place: place.clone(),
+                    cluster: handle.clone(),
                     sessions: sessions.clone(),
-                    entrance: entrance.clone(),
-                    reach: reach.clone(),
-                    sharing,
-                    wait: settings.wait,
-                    login: settings.login,
+                    frontend: frontend.clone(),
+                    connector: connector.clone(),
+                    pooling: sharing,
+                    wait_timeout: settings.wait_timeout,
+                    login_timeout: settings.login_timeout,
                 });
-                keepers.push(Box::pin(neighbours::join(port.clone()).map_err(failed)?));
-                ports.push(Listening { listener, port });
+                tasks.push(Box::pin(neighbours::join(port.clone()).map_err(failed)?));
+                ports.push(PortListener { listener, port });
             }
-            places.push(place);
+            clusters.push(handle);
         }
-        let ((tell, news), drain) = (watch::channel(()), settings.drain);
-        let ledger =
-            Ledger { sessions: sessions.clone(), places: places.clone(), pools, drain, news };
+        let ((changed_tx, changed), drain) = (watch::channel(()), settings.drain_timeout);
+        let stats = StatsHandle {
+            sessions: sessions.clone(),
+            cluster_handles: clusters.clone(),
+            pools,
+            drain_timeout: drain,
+            drain_changed: changed,
+        };
         let (closed, _) = watch::channel(false);
         let mut runtimes = Vec::new();
         for _ in 0..settings.threads.max(1) {
             let runtime = Builder::new_current_thread().enable_all().build();
-            let own = ports.iter().map(Listening::again).collect::<io::Result<Vec<_>>>();
-            let both = runtime.and_then(|runtime| Ok((runtime, own?)));
+            let listeners =
+                ports.iter().map(PortListener::try_clone).collect::<io::Result<Vec<_>>>();
+            let both = runtime.and_then(|runtime| Ok((runtime, listeners?)));
             runtimes.push(both.map_err(StartError::Thread)?);
         }
-        let mut follow = Some(place::follow(places, routes, sessions.clone(), drain, tell));
+        let mut route_watcher =
+            Some(place::watch_routes(clusters, routes, sessions.clone(), drain, changed_tx));
         let mut threads = Vec::new();
         for (i, (runtime, ports)) in runtimes.into_iter().enumerate() {
-            if let Some(follow) = follow.take() {
-                runtime.spawn(follow);
-                keepers.drain(..).for_each(|keeper| drop(runtime.spawn(keeper)));
+            if let Some(route_watcher) = route_watcher.take() {
+                runtime.spawn(route_watcher);
+                tasks.drain(..).for_each(|task| drop(runtime.spawn(task)));
             }
             let (closed, sessions) = (closed.subscribe(), sessions.clone());
-            let work = move || work(&runtime, ports, closed, &sessions);
-            let thread = thread::Builder::new().name(format!("proxy-{i}")).spawn(work);
+            let worker = move || run_worker(&runtime, ports, closed, &sessions);
+            let thread = thread::Builder::new().name(format!("proxy-{i}")).spawn(worker);
             threads.push(thread.map_err(StartError::Thread)?);
         }
-        Ok(Self { sessions, ledger, closed, threads })
+        Ok(Self { sessions, stats, closed, threads })
     }
 
     /// Returns the number of connected clients.
-    pub fn clients(&self) -> usize {
+    pub fn client_count(&self) -> usize {
         self.sessions.count()
     }
 
     /// Returns a handle for reading client statistics.
-    pub fn ledger(&self) -> Ledger {
-        self.ledger.clone()
+    pub fn stats(&self) -> StatsHandle {
+        self.stats.clone()
     }
 
     /// Stops accepting clients, after a short grace period for those that are connecting. Existing
     /// sessions continue.
-    pub fn close(&self) {
+    pub fn stop_accepting(&self) {
         self.closed.send_replace(true);
     }
 
     /// Waits until the last client has disconnected.
-    pub async fn emptied(&self) {
+    pub async fn wait_until_empty(&self) {
         if *self.closed.borrow() {
             // Each thread drops its receiver once it has stopped accepting.
             self.closed.closed().await;
         }
-        self.sessions.emptied().await;
+        self.sessions.wait_until_empty().await;
     }
 
     /// Sends all clients a shutdown error and waits for them to receive it.
-    pub async fn end(self) {
-        self.close();
-        self.sessions.end();
-        let _ = tokio::time::timeout(FAREWELL, self.sessions.emptied()).await;
+    pub async fn shutdown(self) {
+        self.stop_accepting();
+        self.sessions.terminate_all();
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.sessions.wait_until_empty()).await;
         // Each thread exits once it has no clients.
         drop(self.threads);
     }
 }
 
-impl Listening {
+impl PortListener {
     /// Duplicates the socket for another thread.
-    fn again(&self) -> io::Result<Self> {
+    fn try_clone(&self) -> io::Result<Self> {
         Ok(Self { listener: self.listener.try_clone()?, port: self.port.clone() })
     }
 }
@@ -225,7 +233,7 @@ fn listen(address: SocketAddr, shared: bool) -> io::Result<StdListener> {
 
 /// Makes the kernel direct new connections to the second proxy bound to this port, if any.
 /// Connections still queued on a socket are reset when it closes.
-fn pass_on(listener: &TcpListener) -> io::Result<()> {
+fn redirect_to_successor(listener: &TcpListener) -> io::Result<()> {
     let returns = (libc::BPF_RET | libc::BPF_K) as u16;
     // A BPF program that returns socket index 1. It is ignored if the port has no such socket
     // (socket(7)).
@@ -243,50 +251,50 @@ fn pass_on(listener: &TcpListener) -> io::Result<()> {
 
 /// Main function of a worker thread: accepts clients until the ports close, then runs until the
 /// last client has disconnected.
-fn work(
+fn run_worker(
     runtime: &Runtime,
-    ports: Vec<Listening>,
+    ports: Vec<PortListener>,
     mut closed: watch::Receiver<bool>,
-    sessions: &Sessions,
+    sessions: &SessionRegistry,
 ) {
     runtime.block_on(async {
-        let accepts = ports.into_iter().map(|port| tokio::spawn(accept(port, closed.clone())));
+        let accepts = ports.into_iter().map(|port| tokio::spawn(accept_loop(port, closed.clone())));
         for accepts in accepts.collect::<Vec<_>>() {
             let _ = accepts.await;
         }
         let _ = closed.wait_for(|closed| *closed).await;
         // Gives the last accepted client time to register its session.
-        sleep(PAUSE).await;
+        sleep(ACCEPT_BACKOFF).await;
         drop(closed);
-        sessions.emptied().await;
+        sessions.wait_until_empty().await;
     });
 }
 
-async fn accept(port: Listening, mut closed: watch::Receiver<bool>) {
-    let Listening { listener, port } = port;
+async fn accept_loop(port: PortListener, mut closed: watch::Receiver<bool>) {
+    let PortListener { listener, port } = port;
     let listener = match TcpListener::from_std(listener) {
         Ok(listener) => listener,
         Err(error) => return warn!(%error, "a thread takes no clients"),
     };
-    let mut over = std::pin::pin!(async {
+    let mut stopped = std::pin::pin!(async {
         let _ = closed.wait_for(|closed| *closed).await;
-        if let Err(error) = pass_on(&listener) {
+        if let Err(error) = redirect_to_successor(&listener) {
             warn!(%error, "a client that connects as the port is closed may have to try again");
         }
-        sleep(HANDSHAKE).await;
+        sleep(CLOSE_GRACE).await;
     });
     loop {
-        let taken = tokio::select! {
+        let accepted = tokio::select! {
             // Connections that the kernel has already established are still accepted.
             biased;
-            taken = listener.accept() => taken,
-            () = &mut over => return,
+            accepted = listener.accept() => accepted,
+            () = &mut stopped => return,
         };
-        match taken {
+        match accepted {
             Ok((stream, from)) => drop(tokio::spawn(serve(stream, from, port.clone()))),
             Err(error) => {
-                warn!(%error, cluster = port.place.settings.name, "a client was not taken");
-                sleep(PAUSE).await;
+                warn!(%error, cluster = port.cluster.settings.name, "a client was not taken");
+                sleep(ACCEPT_BACKOFF).await;
             }
         }
     }

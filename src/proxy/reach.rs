@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
-use quorate_pgwire::frames::HEAD;
+use quorate_pgwire::frames::HEADER_BYTES;
 use quorate_pgwire::protocol::backend;
-use quorate_pgwire::refusal::field;
+use quorate_pgwire::refusal::error_field;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -22,35 +22,35 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{self, RootCertStore};
 
-use crate::login::{Failure, gone};
-use crate::opening::{self, Start};
+use crate::login::{LoginFailure, server_lost};
+use crate::opening::{self, StartupMessage};
 use crate::settings::ServerEncryption;
-use crate::wire::Wire;
+use crate::wire::MessageStream;
 
 /// Timeout for connecting to a server, including the TLS handshake.
-const CONNECT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the server's first response.
-const FIRST: Duration = Duration::from_secs(10);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// TCP keepalive idle time. A dead server is detected after this time plus three probes within the
 /// same time again.
-const SERVER_IDLE: Duration = Duration::from_secs(5);
+const SERVER_KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
 
 /// CA certificates that verify servers.
 #[derive(Clone)]
-pub struct Authority(Arc<RootCertStore>);
+pub struct CaBundle(Arc<RootCertStore>);
 
-impl fmt::Debug for Authority {
+impl fmt::Debug for CaBundle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Authority({})", self.0.len())
     }
 }
 
-impl Authority {
+impl CaBundle {
     /// Parses PEM certificates.
     ///
     /// # Errors
     /// A clause that describes the problem.
-    pub fn read(text: &str) -> Result<Self, String> {
+    pub fn from_pem(text: &str) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(text.as_bytes()) {
             let certificate = certificate.map_err(|_| "holds no certificate that can be read")?;
@@ -63,62 +63,68 @@ impl Authority {
     }
 
     /// Checks whether `chain` is signed by this CA and is valid for `host`.
-    fn vouches(&self, chain: &[CertificateDer<'_>], host: &str) -> bool {
-        let Some((own, between)) = chain.split_first() else { return false };
-        let (Ok(own), Ok(host)) = (ParsedCertificate::try_from(own), ServerName::try_from(host))
+    fn verifies(&self, chain: &[CertificateDer<'_>], host: &str) -> bool {
+        let Some((leaf, intermediates)) = chain.split_first() else { return false };
+        let (Ok(leaf), Ok(host)) = (ParsedCertificate::try_from(leaf), ServerName::try_from(host))
         else {
             return false;
         };
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let (now, known) = (UnixTime::since_unix_epoch(now), quorate_pgwire::tls::provider());
-        let algorithms = known.signature_verification_algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&own, &self.0, between, now, algorithms).is_ok()
-            && verify_server_name(&own, &host).is_ok()
+        let (now, crypto) =
+            (UnixTime::since_unix_epoch(now), quorate_pgwire::tls::crypto_provider());
+        let algorithms = crypto.signature_verification_algorithms.all;
+        verify_server_cert_signed_by_trust_anchor(&leaf, &self.0, intermediates, now, algorithms)
+            .is_ok()
+            && verify_server_name(&leaf, &host).is_ok()
     }
 }
 
 /// Connects to servers according to the configured TLS mode.
-pub(crate) struct Reach {
+pub(crate) struct BackendConnector {
     encryption: ServerEncryption,
-    authority: watch::Receiver<Option<Authority>>,
-    connector: TlsConnector,
+    authority: watch::Receiver<Option<CaBundle>>,
+    tls: TlsConnector,
 }
 
-impl Reach {
+impl BackendConnector {
     pub(crate) fn new(
         encryption: ServerEncryption,
-        authority: watch::Receiver<Option<Authority>>,
+        authority: watch::Receiver<Option<CaBundle>>,
     ) -> Result<Self, rustls::Error> {
-        Ok(Self { encryption, authority, connector: connector()? })
+        Ok(Self { encryption, authority, tls: tls_connector()? })
     }
 
-    pub(crate) async fn connect(&self, address: &str) -> Result<Wire, String> {
-        let connects = async {
-            let server = open(address).await?;
-            match self.encrypt(server, address).await {
+    pub(crate) async fn connect(&self, address: &str) -> Result<MessageStream, String> {
+        let attempt = async {
+            let server = connect_tcp(address).await?;
+            match self.negotiate_tls(server, address).await {
                 Ok(server) => Ok(server),
                 // The server's certificate or TLS versions may be unsupported.
-                Err(_) if self.encryption == ServerEncryption::Prefer => open(address).await,
+                Err(_) if self.encryption == ServerEncryption::Prefer => connect_tcp(address).await,
                 Err(error) => Err(error),
             }
         };
-        in_time(address, connects).await
+        with_connect_timeout(address, attempt).await
     }
 
     /// Connects to a server and sends the startup message. The response is left for the caller to
     /// read.
-    pub(crate) async fn begin(&self, address: &str, start: &Start) -> Result<Wire, Failure> {
-        let server = self.connect(address).await.map_err(Failure::Elsewhere)?;
-        let (server, is_barred) = ask(server, start).await?;
-        if !is_barred
+    pub(crate) async fn connect_and_start(
+        &self,
+        address: &str,
+        start: &StartupMessage,
+    ) -> Result<MessageStream, LoginFailure> {
+        let server = self.connect(address).await.map_err(LoginFailure::TryNextServer)?;
+        let (server, is_rejected) = send_startup(server, start).await?;
+        if !is_rejected
             || self.encryption != ServerEncryption::Prefer
             || !server.stream.is_encrypted()
         {
             return Ok(server);
         }
         // `pg_hba.conf` may admit this user only without TLS. libpq retries in the same way.
-        match timeout(CONNECT, open(address)).await {
-            Ok(Ok(plain)) => match ask(plain, start).await {
+        match timeout(CONNECT_TIMEOUT, connect_tcp(address)).await {
+            Ok(Ok(plain)) => match send_startup(plain, start).await {
                 Ok((plain, false)) => Ok(plain),
                 _ => Ok(server),
             },
@@ -126,11 +132,15 @@ impl Reach {
         }
     }
 
-    async fn encrypt(&self, mut server: Wire, address: &str) -> io::Result<Wire> {
+    async fn negotiate_tls(
+        &self,
+        mut server: MessageStream,
+        address: &str,
+    ) -> io::Result<MessageStream> {
         if self.encryption == ServerEncryption::Disable {
             return Ok(server);
         }
-        match (encrypts(&mut server).await?, self.encryption) {
+        match (request_tls(&mut server).await?, self.encryption) {
             (true, _) => {}
             (false, ServerEncryption::Prefer) => return Ok(server),
             (false, _) => return Err(io::Error::other("it does not encrypt")),
@@ -140,52 +150,59 @@ impl Reach {
         let authority = self.authority.borrow().clone();
         let is_trusted = |chain: &[CertificateDer<'_>]| {
             self.encryption == ServerEncryption::Prefer
-                || authority.is_some_and(|authority| authority.vouches(chain, host))
+                || authority.is_some_and(|authority| authority.verifies(chain, host))
         };
-        Ok(Wire::of(server.stream.connect(&self.connector, is_trusted).await?))
+        Ok(MessageStream::from_stream(server.stream.connect_tls(&self.tls, is_trusted).await?))
     }
 }
 
-pub(crate) fn connector() -> Result<TlsConnector, rustls::Error> {
-    let mut config = quorate_pgwire::tls::encrypts_with_anybody()?;
+pub(crate) fn tls_connector() -> Result<TlsConnector, rustls::Error> {
+    let mut config = quorate_pgwire::tls::unverified_tls_config()?;
     config.enable_sni = false;
     Ok(Arc::new(config).into())
 }
 
 /// Sends the startup message and waits for the response. Also returns whether `pg_hba.conf`
 /// rejected the connection.
-async fn ask(mut server: Wire, start: &Start) -> Result<(Wire, bool), Failure> {
+async fn send_startup(
+    mut server: MessageStream,
+    start: &StartupMessage,
+) -> Result<(MessageStream, bool), LoginFailure> {
     let first = async {
         server.send(&start.raw).await?;
         let mut negotiation = Vec::new();
-        let mut first = server.message().await?;
+        let mut first = server.read_message().await?;
         if first.0 == backend::NEGOTIATE_PROTOCOL_VERSION {
-            negotiation = std::mem::replace(&mut first, server.message().await?).1;
+            negotiation = std::mem::replace(&mut first, server.read_message().await?).1;
         }
         Ok((negotiation, first))
     };
-    let (negotiation, (tag, said)) = match timeout(FIRST, first).await {
-        Ok(first) => first.map_err(gone)?,
-        Err(_) => return Err(Failure::Elsewhere("it does not answer".to_owned())),
+    let (negotiation, (tag, response)) = match timeout(FIRST_RESPONSE_TIMEOUT, first).await {
+        Ok(first) => first.map_err(server_lost)?,
+        Err(_) => return Err(LoginFailure::TryNextServer("it does not answer".to_owned())),
     };
-    let is_barred = tag == backend::ERROR_RESPONSE && field(&said[HEAD..], b'C') == Some("28000");
-    server.rest.splice(..0, [negotiation, said].concat());
-    Ok((server, is_barred))
+    let is_rejected = tag == backend::ERROR_RESPONSE
+        && error_field(&response[HEADER_BYTES..], b'C') == Some("28000");
+    server.unread.splice(..0, [negotiation, response].concat());
+    Ok((server, is_rejected))
 }
 
 /// Connects to a server for TLS passthrough. With `send_request`, sends an SSLRequest first and
 /// returns `None` if the server declines.
-pub(crate) async fn offers_tls(address: &str, asks: bool) -> Result<Option<Wire>, String> {
-    let connects = async {
-        let mut server = open(address).await?;
-        Ok((!asks || encrypts(&mut server).await?).then_some(server))
+pub(crate) async fn connect_for_passthrough(
+    address: &str,
+    send_request: bool,
+) -> Result<Option<MessageStream>, String> {
+    let attempt = async {
+        let mut server = connect_tcp(address).await?;
+        Ok((!send_request || request_tls(&mut server).await?).then_some(server))
     };
-    in_time(address, connects).await
+    with_connect_timeout(address, attempt).await
 }
 
 /// Sends an SSLRequest and returns whether the server accepts it.
-async fn encrypts(server: &mut Wire) -> io::Result<bool> {
-    server.send(&opening::ask_for_tls()).await?;
+async fn request_tls(server: &mut MessageStream) -> io::Result<bool> {
+    server.send(&opening::ssl_request()).await?;
     // Read exactly one byte: any plaintext after it could have been injected.
     match server.stream.read_u8().await? {
         b'S' => Ok(true),
@@ -194,18 +211,18 @@ async fn encrypts(server: &mut Wire) -> io::Result<bool> {
     }
 }
 
-async fn in_time<T>(
+async fn with_connect_timeout<T>(
     address: &str,
-    connects: impl Future<Output = io::Result<T>>,
+    attempt: impl Future<Output = io::Result<T>>,
 ) -> Result<T, String> {
-    match timeout(CONNECT, connects).await {
+    match timeout(CONNECT_TIMEOUT, attempt).await {
         Ok(connected) => connected.map_err(|error| format!("{address}: {error}")),
-        Err(_) => Err(format!("{address}: no connection within {} s", CONNECT.as_secs())),
+        Err(_) => Err(format!("{address}: no connection within {} s", CONNECT_TIMEOUT.as_secs())),
     }
 }
 
-async fn open(address: &str) -> io::Result<Wire> {
-    Ok(Wire::new(TcpStream::connect(address).await?, SERVER_IDLE))
+async fn connect_tcp(address: &str) -> io::Result<MessageStream> {
+    Ok(MessageStream::new(TcpStream::connect(address).await?, SERVER_KEEPALIVE_IDLE))
 }
 
 #[cfg(test)]
@@ -215,22 +232,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_authority_vouches_for_its_own_by_name() {
+    fn ca_verifies_issuer_and_host_name() {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let root = params.self_signed(&key).unwrap();
         let issuer = Issuer::new(params, key);
-        let own = KeyPair::generate().unwrap();
+        let leaf = KeyPair::generate().unwrap();
         let names = ["10.0.0.1".to_owned(), "db.example.org".to_owned()];
-        let own = CertificateParams::new(names).unwrap().signed_by(&own, &issuer).unwrap();
-        let (authority, chain) = (Authority::read(&root.pem()).unwrap(), [own.der().clone()]);
-        assert!(authority.vouches(&chain, "10.0.0.1"));
-        assert!(authority.vouches(&chain, "db.example.org"));
-        assert!(!authority.vouches(&chain, "10.0.0.2") && !authority.vouches(&[], "10.0.0.1"));
+        let leaf = CertificateParams::new(names).unwrap().signed_by(&leaf, &issuer).unwrap();
+        let (authority, chain) = (CaBundle::from_pem(&root.pem()).unwrap(), [leaf.der().clone()]);
+        assert!(authority.verifies(&chain, "10.0.0.1"));
+        assert!(authority.verifies(&chain, "db.example.org"));
+        assert!(!authority.verifies(&chain, "10.0.0.2") && !authority.verifies(&[], "10.0.0.1"));
         let other = KeyPair::generate().unwrap();
         let other = CertificateParams::new(Vec::new()).unwrap().self_signed(&other).unwrap();
-        assert!(!Authority::read(&other.pem()).unwrap().vouches(&chain, "10.0.0.1"));
-        assert!(Authority::read("").is_err());
+        assert!(!CaBundle::from_pem(&other.pem()).unwrap().verifies(&chain, "10.0.0.1"));
+        assert!(CaBundle::from_pem("").is_err());
     }
 }

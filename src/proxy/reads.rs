@@ -4,20 +4,20 @@
 
 use std::borrow::Cow;
 
-use quorate_pgwire::sql::{Kind, Token, is_relative_time, valid_readings};
+use quorate_pgwire::sql::{Token, TokenKind, is_relative_time, valid_tokenizations};
 
-use crate::touch::touches;
+use crate::touch::changes_session;
 
 /// Classifies a statement by the servers on which it may run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reads {
+pub(crate) enum ReadClass {
     /// Only on the primary.
-    No,
+    PrimaryOnly,
     /// A query that may run on a standby.
     Query,
     /// A query that uses the start time of its transaction. It may run on a standby only as a transaction of its own,
     /// because a longer transaction may still move to the primary.
-    Timed,
+    TimeDependent,
     /// A query that asks which server it is on. It may run on a standby only inside a read-only transaction, so that
     /// a driver that checks its connection does not take the port for a standby.
     Introspection,
@@ -27,14 +27,14 @@ pub(crate) enum Reads {
         read_committed: bool,
     },
     /// `COMMIT` or `ROLLBACK`.
-    End,
+    EndTransaction,
 }
 
 /// Keywords that make a query write or lock rows.
-const WRITES: &[&str] = &["delete", "for", "insert", "into", "merge", "update"];
-const INTROSPECTION: &[&str] =
+const WRITE_KEYWORDS: &[&str] = &["delete", "for", "insert", "into", "merge", "update"];
+const INTROSPECTION_FUNCTIONS: &[&str] =
     &["current_setting", "inet_server_addr", "inet_server_port", "pg_is_in_recovery", "pg_sleep"];
-const CLOCK: &[&str] = &[
+const CLOCK_FUNCTIONS: &[&str] = &[
     "age",
     "current_date",
     "current_time",
@@ -46,64 +46,64 @@ const CLOCK: &[&str] = &[
 
 /// Classifies a query string.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) fn of(text: &[u8]) -> Reads {
+pub(crate) fn classify_text(text: &[u8]) -> ReadClass {
     classify(text, &mut Vec::new())
 }
 
 /// Classifies a query string, and appends its identifiers to `names`.
-pub(crate) fn classify<'a>(text: &'a [u8], names: &mut Vec<Cow<'a, [u8]>>) -> Reads {
-    let mut readings = valid_readings(text);
-    let Some(tokens) = readings.next() else { return Reads::No };
-    if readings.any(|other| other != tokens) {
-        return Reads::No;
+pub(crate) fn classify<'a>(text: &'a [u8], names: &mut Vec<Cow<'a, [u8]>>) -> ReadClass {
+    let mut tokenizations = valid_tokenizations(text);
+    let Some(tokens) = tokenizations.next() else { return ReadClass::PrimaryOnly };
+    if tokenizations.any(|other| other != tokens) {
+        return ReadClass::PrimaryOnly;
     }
     let mut statements = tokens.split(|token| token.is(";")).filter(|tokens| !tokens.is_empty());
     let (Some(statement @ [first, rest @ ..]), None) = (statements.next(), statements.next())
     else {
-        return Reads::No;
+        return ReadClass::PrimaryOnly;
     };
     if first.is_any(&["begin", "start"]) {
-        return begin(rest);
+        return classify_begin(rest);
     }
     if first.is_any(&["commit", "end", "rollback", "abort"]) {
         let is_plain = rest.iter().all(|token| token.is_any(&["work", "transaction"]));
-        return if is_plain { Reads::End } else { Reads::No };
+        return if is_plain { ReadClass::EndTransaction } else { ReadClass::PrimaryOnly };
     }
-    if !first.is_any(&["select", "values", "table", "with"]) || touches(text) {
-        return Reads::No;
+    if !first.is_any(&["select", "values", "table", "with"]) || changes_session(text) {
+        return ReadClass::PrimaryOnly;
     }
     let (mut is_timed, mut introspects) = (false, false);
     for (i, token) in statement.iter().enumerate() {
         // A literal such as `'now'` is evaluated at Parse, so the statement has to stay on one
         // connection.
         if token.string().is_some_and(|string| is_relative_time(&string)) {
-            return Reads::No;
+            return ReadClass::PrimaryOnly;
         }
         let Some(name) = token.name() else { continue };
         let is_among = |words: &[&str]| words.iter().any(|word| word.as_bytes() == &*name);
         // A name with Unicode escapes could be any name.
-        let is_escaped = token.kind == Kind::QuotedName && statement[i - 1].is("&");
-        if is_among(INTROSPECTION) {
+        let is_escaped = token.kind == TokenKind::QuotedName && statement[i - 1].is("&");
+        if is_among(INTROSPECTION_FUNCTIONS) {
             introspects = true;
-        } else if token.is_any(WRITES)
+        } else if token.is_any(WRITE_KEYWORDS)
             || is_escaped
             || (name.starts_with(b"pg_") && *name != *b"pg_catalog")
             || *name == *b"information_schema"
         {
-            return Reads::No;
+            return ReadClass::PrimaryOnly;
         }
-        is_timed |= is_among(CLOCK);
+        is_timed |= is_among(CLOCK_FUNCTIONS);
         names.push(name);
     }
     match (is_timed, introspects) {
-        (false, false) => Reads::Query,
-        (true, false) => Reads::Timed,
-        (false, true) => Reads::Introspection,
-        (true, true) => Reads::No,
+        (false, false) => ReadClass::Query,
+        (true, false) => ReadClass::TimeDependent,
+        (false, true) => ReadClass::Introspection,
+        (true, true) => ReadClass::PrimaryOnly,
     }
 }
 
-fn begin(modes: &[Token<'_>]) -> Reads {
+fn classify_begin(modes: &[Token<'_>]) -> ReadClass {
     let has = |a: &str, b: &str| modes.windows(2).any(|pair| pair[0].is(a) && pair[1].is(b));
     let is_stricter = modes.iter().any(|token| token.is_any(&["serializable", "repeatable"]));
     match has("read", "only")
@@ -111,8 +111,8 @@ fn begin(modes: &[Token<'_>]) -> Reads {
         && !is_stricter
         && !has("read", "uncommitted")
     {
-        true => Reads::Begin { read_committed: has("read", "committed") },
-        false => Reads::No,
+        true => ReadClass::Begin { read_committed: has("read", "committed") },
+        false => ReadClass::PrimaryOnly,
     }
 }
 
@@ -121,22 +121,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_known_to_read_goes_to_a_standby() {
+    fn only_known_reads_go_to_a_standby() {
         for (text, reads) in [
-            ("SELECT 1", Reads::Query),
-            ("select a, count(*) from t where b in ($1, 'for update') group by a;", Reads::Query),
-            ("VALUES (1), (2)", Reads::Query),
-            ("TABLE t", Reads::Query),
-            ("WITH x AS (SELECT now()) SELECT * FROM x JOIN u USING (id)", Reads::Timed),
-            ("SELECT pg_catalog.pg_is_in_recovery()", Reads::Introspection),
-            ("BEGIN READ ONLY", Reads::Begin { read_committed: false }),
+            ("SELECT 1", ReadClass::Query),
+            (
+                "select a, count(*) from t where b in ($1, 'for update') group by a;",
+                ReadClass::Query,
+            ),
+            ("VALUES (1), (2)", ReadClass::Query),
+            ("TABLE t", ReadClass::Query),
+            (
+                "WITH x AS (SELECT now()) SELECT * FROM x JOIN u USING (id)",
+                ReadClass::TimeDependent,
+            ),
+            ("SELECT pg_catalog.pg_is_in_recovery()", ReadClass::Introspection),
+            ("BEGIN READ ONLY", ReadClass::Begin { read_committed: false }),
             (
                 "start transaction isolation level read committed, read only",
-                Reads::Begin { read_committed: true },
+                ReadClass::Begin { read_committed: true },
             ),
-            ("COMMIT;", Reads::End),
+            ("COMMIT;", ReadClass::EndTransaction),
         ] {
-            assert_eq!(of(text.as_bytes()), reads, "{text}");
+            assert_eq!(classify_text(text.as_bytes()), reads, "{text}");
         }
         for text in [
             "",
@@ -160,7 +166,7 @@ mod tests {
             "ROLLBACK TO a",
             "COPY t TO STDOUT",
         ] {
-            assert_eq!(of(text.as_bytes()), Reads::No, "{text}");
+            assert_eq!(classify_text(text.as_bytes()), ReadClass::PrimaryOnly, "{text}");
         }
     }
 }

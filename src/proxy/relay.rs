@@ -9,130 +9,134 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use quorate_pgwire::frames::{self, Frames, HEAD, Verdict, WHOLE_MAX, message};
+use quorate_pgwire::frames::{
+    self, FrameScanner, HEADER_BYTES, INSPECT_BYTES_MAX, ScanAction, message,
+};
 use quorate_pgwire::protocol::backend;
-use quorate_pgwire::refusal::{Refusal, field};
+use quorate_pgwire::refusal::{ErrorResponse, error_field};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::time::timeout;
 
-use crate::commit_guard::{CommitGuard, inspects};
-use crate::flow::{BUFFER, Backlog, read};
-use crate::login::columns;
-use crate::own_query::{OwnQuery, Progress};
-use crate::positions::Sight;
-use crate::sessions::{Control, lock, order};
+use crate::commit_guard::{CommitGuard, needs_body};
+use crate::flow::{READ_BUFFER, WriteBuffer, poll_read_some};
+use crate::login::parse_data_row;
+use crate::own_query::{OwnQuery, QueryProgress};
+use crate::positions::ReadWatermark;
+use crate::sessions::{SessionControl, lock, signals};
 use crate::stream::Stream;
-use crate::talk::Talk;
-use crate::touch::{Trace, gives_up};
-use crate::wire::{Wire, farewell};
+use crate::talk::ProtocolState;
+use crate::touch::{SessionTracker, is_rollback};
+use crate::wire::{MessageStream, send_and_close};
 
 /// A result row of one of the proxy's internal queries.
 pub(crate) type Row = Vec<Option<Vec<u8>>>;
 
 /// Maximum size in bytes of a message in such a result, which may hold the text of a prepared
 /// statement.
-pub(crate) const ANSWER_MAX: usize = 64 * 1024 * 1024;
+pub(crate) const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 /// Timeout for reading the rest of a rejected batch.
-const REFUSE_TIMEOUT: Duration = Duration::from_secs(5);
+const REJECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the outcome of a cancel request is awaited after its client has left.
 const CANCEL_OUTCOME_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An event that interrupts relaying and that the session must handle.
 #[derive(Debug)]
-pub(crate) enum Event {
-    /// The session received control signals: see [`crate::sessions::order`].
-    Orders(u8),
-    ClientGone,
+pub(crate) enum RelayEvent {
+    /// The session received control signals: see [`crate::sessions::signals`].
+    Signals(u8),
+    ClientClosed,
     /// The server disconnected, and the client has received all its data.
-    ServerGone,
-    /// The server sent a fatal error, which [`Relay::last_words`] returns.
-    ServerEnds,
+    ServerClosed,
+    /// The server sent a fatal error, which [`Relay::fatal_error`] returns.
+    ServerFatal,
     /// The client continues a lost transaction or a canceled request, which must be rejected.
-    Lost,
+    RejectRequest,
     /// The session state may have changed and must be queried once the session is idle.
-    Touched,
+    StateChanged,
     /// The session is idle and the state query [is due](Relay::is_due).
-    Rests,
+    StateQueryDue,
     /// The state query is complete; `None` if it failed.
-    State(Option<Vec<Row>>),
+    StateQueried(Option<Vec<Row>>),
     /// Replies were held for too long: the session ends with this error.
-    HeldTooLong(Box<Refusal>),
+    HeldTooLong(Box<ErrorResponse>),
     /// The client violated the protocol.
-    Broken,
+    ProtocolViolation,
 }
 
 /// State of one direction of the relay.
 #[derive(Debug, Default)]
-struct Way {
-    frames: Frames,
+struct Direction {
+    frames: FrameScanner,
     /// Bytes read but not forwarded, usually the start of an incomplete message.
-    begun: Vec<u8>,
+    pending: Vec<u8>,
     /// Bytes that the receiver has not accepted yet.
-    backlog: Backlog,
+    backlog: WriteBuffer,
     /// Whether the pending bytes have yet to be scanned.
-    is_new: bool,
+    needs_scan: bool,
     /// Whether the receiver has disconnected.
     is_closed: bool,
 }
 
 /// Reason why one direction of the relay stopped.
-enum End {
+enum StopReason {
     /// The sender disconnected.
-    Source,
+    SenderClosed,
     /// The receiver disconnected.
-    Sink,
+    ReceiverClosed,
     /// The bytes are not valid protocol messages.
-    Broken,
+    InvalidMessage,
 }
 
 /// Reason why reading ahead from a waiting client stopped.
 #[derive(PartialEq)]
-enum Heard {
-    End,
-    Enough,
+enum ReadAheadEnd {
+    Closed,
+    BufferFull,
 }
 
-impl Way {
-    fn after(rest: Vec<u8>) -> Self {
-        Self { is_new: !rest.is_empty(), begun: rest, ..Self::default() }
+impl Direction {
+    fn with_pending(rest: Vec<u8>) -> Self {
+        Self { needs_scan: !rest.is_empty(), pending: rest, ..Self::default() }
     }
 
     /// Checks whether the receiver has received only complete messages.
-    fn is_between(&self) -> bool {
-        self.frames.is_between() && self.backlog.is_empty()
+    fn is_at_boundary(&self) -> bool {
+        self.frames.is_at_boundary() && self.backlog.is_empty()
     }
 
     /// Buffers input from a peer that has to wait, because its disconnect can only be detected
     /// after that input.
-    fn listen(
+    fn read_ahead(
         &mut self,
         from: &mut Stream,
         cx: &mut Context<'_>,
         buffer: &mut [u8],
-    ) -> Poll<Heard> {
+    ) -> Poll<ReadAheadEnd> {
         // The pending bytes must fit into the shared buffer again.
-        while self.begun.len() < WHOLE_MAX {
-            let room = &mut buffer[self.begun.len()..WHOLE_MAX];
-            let Ok(said) = ready!(read(from, cx, room)) else { return Poll::Ready(Heard::End) };
-            self.begun.extend_from_slice(&room[..said]);
-            self.is_new = true;
+        while self.pending.len() < INSPECT_BYTES_MAX {
+            let space = &mut buffer[self.pending.len()..INSPECT_BYTES_MAX];
+            let Ok(bytes_read) = ready!(poll_read_some(from, cx, space)) else {
+                return Poll::Ready(ReadAheadEnd::Closed);
+            };
+            self.pending.extend_from_slice(&space[..bytes_read]);
+            self.needs_scan = true;
         }
-        Poll::Ready(Heard::Enough)
+        Poll::Ready(ReadAheadEnd::BufferFull)
     }
 
     /// Forwards available data. `Ready` means that some was processed; there may be more.
-    fn pass(
+    fn forward(
         &mut self,
         cx: &mut Context<'_>,
         (from, to): (&mut Stream, &mut Stream),
         buffer: &mut [u8],
-        matters: impl Fn(u8) -> bool,
-        see: impl FnMut(u8, &[u8], bool) -> Verdict,
-    ) -> Poll<Result<(), End>> {
-        let length = ready!(self.receive(cx, (from, to), buffer, matters, see))?;
+        needs_body: impl Fn(u8) -> bool,
+        inspect: impl FnMut(u8, &[u8], bool) -> ScanAction,
+    ) -> Poll<Result<(), StopReason>> {
+        let length = ready!(self.receive(cx, (from, to), buffer, needs_body, inspect))?;
         if length > 0 && self.backlog.send(&buffer[..length], to, cx).is_err() {
-            return Poll::Ready(Err(End::Sink));
+            return Poll::Ready(Err(StopReason::ReceiverClosed));
         }
         Poll::Ready(Ok(()))
     }
@@ -143,29 +147,29 @@ impl Way {
         cx: &mut Context<'_>,
         (from, to): (&mut Stream, &mut Stream),
         buffer: &mut [u8],
-        matters: impl Fn(u8) -> bool,
-        see: impl FnMut(u8, &[u8], bool) -> Verdict,
-    ) -> Poll<Result<usize, End>> {
+        needs_body: impl Fn(u8) -> bool,
+        inspect: impl FnMut(u8, &[u8], bool) -> ScanAction,
+    ) -> Poll<Result<usize, StopReason>> {
         if ready!(self.backlog.flush(to, cx)).is_err() {
-            return Poll::Ready(Err(End::Sink));
+            return Poll::Ready(Err(StopReason::ReceiverClosed));
         }
-        let begun = self.begun.len();
-        let there = if self.is_new {
-            begun
+        let pending_len = self.pending.len();
+        let available = if self.needs_scan {
+            pending_len
         } else {
-            match ready!(read(from, cx, &mut buffer[begun..])) {
-                Ok(said) => begun + said,
-                Err(_) => return Poll::Ready(Err(End::Source)),
+            match ready!(poll_read_some(from, cx, &mut buffer[pending_len..])) {
+                Ok(bytes_read) => pending_len + bytes_read,
+                Err(_) => return Poll::Ready(Err(StopReason::SenderClosed)),
             }
         };
-        buffer[..begun].copy_from_slice(&self.begun);
-        (self.begun, self.is_new) = (Vec::new(), false);
-        let bytes = &buffer[..there];
-        let Ok(passes) = self.frames.scan(bytes, matters, see) else {
-            return Poll::Ready(Err(End::Broken));
+        buffer[..pending_len].copy_from_slice(&self.pending);
+        (self.pending, self.needs_scan) = (Vec::new(), false);
+        let bytes = &buffer[..available];
+        let Ok(forward_len) = self.frames.scan(bytes, needs_body, inspect) else {
+            return Poll::Ready(Err(StopReason::InvalidMessage));
         };
-        self.begun = bytes[passes..].to_vec();
-        Poll::Ready(Ok(passes))
+        self.pending = bytes[forward_len..].to_vec();
+        Poll::Ready(Ok(forward_len))
     }
 }
 
@@ -186,79 +190,80 @@ struct Withheld {
 pub(crate) struct Relay {
     client: Stream,
     server: Stream,
-    up: Way,
-    down: Way,
+    to_server: Direction,
+    to_client: Direction,
     /// Protocol and transaction state.
-    pub(crate) talk: Talk,
+    pub(crate) protocol: ProtocolState,
     /// Whether the client must wait before starting its next transaction.
     pub(crate) is_held: bool,
     /// Tracks session state, if the session can migrate to another server.
-    pub(crate) trace: Option<Trace>,
+    pub(crate) tracker: Option<SessionTracker>,
     /// The user's read watermark, if other sessions must read this session's writes.
-    pub(crate) sight: Option<Arc<Mutex<Sight>>>,
+    pub(crate) watermark: Option<Arc<Mutex<ReadWatermark>>>,
     /// Whether the state query must run before the next transaction, however soon that starts.
-    pub(crate) is_due: bool,
+    pub(crate) is_state_query_due: bool,
     /// Whether a possible state change has been reported as an event.
-    is_told: bool,
+    is_change_reported: bool,
     /// Whether the client has yet to be told that its transaction is lost.
-    is_lost: bool,
+    is_transaction_lost: bool,
     /// Whether the client's partly received request was canceled before it reached a server.
-    is_cancelled: bool,
+    is_canceled: bool,
     pub(crate) guard: CommitGuard,
     withheld: Withheld,
     /// The running internal query. The client's next statement waits for it.
-    own_query: Option<Box<OwnQuery>>,
-    control: Arc<Control>,
+    internal_query: Option<Box<OwnQuery>>,
+    control: Arc<SessionControl>,
 }
 
 impl Relay {
     /// Creates a relay after both sides have completed authentication.
     pub(crate) fn new(
-        client: Wire,
-        server: Wire,
+        client: MessageStream,
+        server: MessageStream,
         guard: CommitGuard,
-        control: Arc<Control>,
+        control: Arc<SessionControl>,
     ) -> Self {
-        let (up, down) = (Way::after(client.rest), Way::after(server.rest));
+        let (up, down) =
+            (Direction::with_pending(client.unread), Direction::with_pending(server.unread));
         let (client, server) = (client.stream, server.stream);
-        let (talk, trace) = (Talk::default(), None);
+        let (talk, trace) = (ProtocolState::default(), None);
         let (is_held, is_told, is_lost) = (false, false, false);
         Self {
             client,
             server,
-            up,
-            down,
-            talk,
+            to_server: up,
+            to_client: down,
+            protocol: talk,
             is_held,
-            trace,
-            sight: None,
-            is_cancelled: false,
-            is_due: false,
-            is_told,
-            is_lost,
+            tracker: trace,
+            watermark: None,
+            is_canceled: false,
+            is_state_query_due: false,
+            is_change_reported: is_told,
+            is_transaction_lost: is_lost,
             guard,
             withheld: Withheld::default(),
-            own_query: None,
+            internal_query: None,
             control,
         }
     }
 
     /// Relays bytes until an event needs handling.
-    pub(crate) async fn next(&mut self) -> Event {
-        poll_fn(|cx| BUFFER.with_borrow_mut(|buffer| self.poll(cx, buffer))).await
+    pub(crate) async fn next_event(&mut self) -> RelayEvent {
+        poll_fn(|cx| READ_BUFFER.with_borrow_mut(|buffer| self.poll(cx, buffer))).await
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<Event> {
-        match self.control.take(cx) {
+    fn poll(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<RelayEvent> {
+        match self.control.take_signals(cx) {
             0 => {}
-            orders => return Poll::Ready(Event::Orders(orders)),
+            signals => return Poll::Ready(RelayEvent::Signals(signals)),
         }
         loop {
-            let replies = match self.own_query {
-                None => self.pass_replies(cx, buffer),
-                Some(_) => self.read_own_answer(cx, buffer),
+            let replies = match self.internal_query {
+                None => self.forward_replies(cx, buffer),
+                Some(_) => self.read_internal_response(cx, buffer),
             };
-            let mut answered = match replies {
+            let mut got_replies = match replies {
                 Poll::Ready(Err(event)) => return Poll::Ready(event),
                 Poll::Ready(Ok(())) => true,
                 Poll::Pending => false,
@@ -266,57 +271,77 @@ impl Relay {
             if let Poll::Ready(released) = self.guard.poll_release(cx) {
                 let released = match released {
                     Ok(released) => released,
-                    Err(refusal) => return Poll::Ready(Event::HeldTooLong(Box::new(refusal))),
+                    Err(error) => return Poll::Ready(RelayEvent::HeldTooLong(Box::new(error))),
                 };
-                (self.withheld, answered) = (Withheld::default(), true);
-                if self.down.backlog.send(&released, &mut self.client, cx).is_err() {
-                    return Poll::Ready(Event::ClientGone);
+                (self.withheld, got_replies) = (Withheld::default(), true);
+                if self.to_client.backlog.send(&released, &mut self.client, cx).is_err() {
+                    return Poll::Ready(RelayEvent::ClientClosed);
                 }
             }
-            if self.is_due && self.can_run_own_query() {
-                return Poll::Ready(Event::Rests);
+            if self.is_state_query_due && self.can_run_internal_query() {
+                return Poll::Ready(RelayEvent::StateQueryDue);
             }
-            if self.waits()
-                && self.up.listen(&mut self.client, cx, buffer) == Poll::Ready(Heard::End)
+            if self.is_paused()
+                && self.to_server.read_ahead(&mut self.client, cx, buffer)
+                    == Poll::Ready(ReadAheadEnd::Closed)
             {
-                return Poll::Ready(Event::ClientGone);
+                return Poll::Ready(RelayEvent::ClientClosed);
             }
-            let moves = self.trace.is_some();
-            let asked = !self.waits() && !self.up.is_closed && self.own_query.is_none() && {
-                let Self { client, server, up, talk, trace, is_lost, is_cancelled, .. } = self;
-                let mut refused = false;
-                let see = |tag, body: &[u8], is_whole| {
-                    if *is_cancelled || *is_lost && !gives_up(tag, body) {
-                        refused = true;
-                        return Verdict::Stop;
+            let can_migrate = self.tracker.is_some();
+            let sent_requests = !self.is_paused()
+                && !self.to_server.is_closed
+                && self.internal_query.is_none()
+                && {
+                    let Self {
+                        client,
+                        server,
+                        to_server: up,
+                        protocol: talk,
+                        tracker: trace,
+                        is_transaction_lost: is_lost,
+                        is_canceled: is_cancelled,
+                        ..
+                    } = self;
+                    let mut rejected = false;
+                    let inspect = |tag, body: &[u8], is_whole| {
+                        if *is_cancelled || *is_lost && !is_rollback(tag, body) {
+                            rejected = true;
+                            return ScanAction::Stop;
+                        }
+                        *is_lost = false;
+                        talk.sent(tag);
+                        trace.iter_mut().for_each(|trace| trace.sent(tag, body, is_whole));
+                        ScanAction::Pass
+                    };
+                    let needs_body =
+                        |tag| can_migrate && matches!(tag, b'Q' | b'P' | b'B' | b'E' | b'C');
+                    match up.forward(cx, (client, server), buffer, needs_body, inspect) {
+                        Poll::Ready(Err(StopReason::SenderClosed)) => {
+                            return Poll::Ready(RelayEvent::ClientClosed);
+                        }
+                        Poll::Ready(Err(StopReason::InvalidMessage)) => {
+                            return Poll::Ready(RelayEvent::ProtocolViolation);
+                        }
+                        Poll::Ready(Ok(())) if rejected => {
+                            return Poll::Ready(RelayEvent::RejectRequest);
+                        }
+                        // The server may have sent an error, which the client should still receive.
+                        Poll::Ready(Err(StopReason::ReceiverClosed)) => {
+                            up.is_closed = true;
+                            true
+                        }
+                        Poll::Ready(Ok(())) => true,
+                        Poll::Pending => false,
                     }
-                    *is_lost = false;
-                    talk.sent(tag);
-                    trace.iter_mut().for_each(|trace| trace.sent(tag, body, is_whole));
-                    Verdict::Pass
                 };
-                let matters = |tag| moves && matches!(tag, b'Q' | b'P' | b'B' | b'E' | b'C');
-                match up.pass(cx, (client, server), buffer, matters, see) {
-                    Poll::Ready(Err(End::Source)) => return Poll::Ready(Event::ClientGone),
-                    Poll::Ready(Err(End::Broken)) => return Poll::Ready(Event::Broken),
-                    Poll::Ready(Ok(())) if refused => return Poll::Ready(Event::Lost),
-                    // The server may have sent an error, which the client should still receive.
-                    Poll::Ready(Err(End::Sink)) => {
-                        up.is_closed = true;
-                        true
-                    }
-                    Poll::Ready(Ok(())) => true,
-                    Poll::Pending => false,
+            if !got_replies && !sent_requests {
+                self.control.status.open(!self.protocol.is_idle());
+                let is_dirty = self.is_state_dirty();
+                if self.is_paused() && !is_dirty && !self.withholds_replies() {
+                    self.control.status.needs_primary(false);
                 }
-            };
-            if !answered && !asked {
-                self.control.note.open(!self.talk.is_idle());
-                let touched = self.is_touched();
-                if self.waits() && !touched && !self.withholds_replies() {
-                    self.control.note.needs_primary(false);
-                }
-                if touched && !std::mem::replace(&mut self.is_told, true) {
-                    return Poll::Ready(Event::Touched);
+                if is_dirty && !std::mem::replace(&mut self.is_change_reported, true) {
+                    return Poll::Ready(RelayEvent::StateChanged);
                 }
                 return Poll::Pending;
             }
@@ -324,26 +349,40 @@ impl Relay {
     }
 
     /// Passes the server's messages on to the client, or to the guard.
-    fn pass_replies(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<Result<(), Event>> {
-        let Self { client, server, down, talk, trace, sight, guard, .. } = self;
+    fn forward_replies(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<Result<(), RelayEvent>> {
+        let Self {
+            client,
+            server,
+            to_client: down,
+            protocol: talk,
+            tracker: trace,
+            watermark: sight,
+            guard,
+            ..
+        } = self;
         if guard.is_full() {
             return Poll::Pending;
         }
-        let mut kind =
-            Withheld { splits_message: !down.frames.is_between(), ..Withheld::default() };
-        let (mut ends, moves) = (false, trace.is_some());
-        let see = |tag, body: &[u8], _| {
+        let mut summary =
+            Withheld { splits_message: !down.frames.is_at_boundary(), ..Withheld::default() };
+        let (mut is_fatal, can_migrate) = (false, trace.is_some());
+        let inspect = |tag, body: &[u8], _| {
             // An error that answers no request can only end the session.
-            let ends_it = || (moves && !talk.is_busy()) || field(body, b'V') == Some("FATAL");
-            if tag == backend::ERROR_RESPONSE && ends_it() {
-                ends = true;
-                return Verdict::Stop;
+            let ends_session =
+                || (can_migrate && !talk.is_busy()) || error_field(body, b'V') == Some("FATAL");
+            if tag == backend::ERROR_RESPONSE && ends_session() {
+                is_fatal = true;
+                return ScanAction::Stop;
             }
             use backend::{NOTICE_RESPONSE, NOTIFICATION_RESPONSE, PARAMETER_STATUS};
             if !matches!(tag, NOTICE_RESPONSE | NOTIFICATION_RESPONSE | PARAMETER_STATUS) {
-                kind.has_replies = true;
-                kind.may_commit |= may_commit(talk, trace.as_ref());
-                kind.ready_count += u32::from(tag == backend::READY_FOR_QUERY);
+                summary.has_replies = true;
+                summary.may_commit |= may_commit(talk, trace.as_ref());
+                summary.ready_count += u32::from(tag == backend::READY_FOR_QUERY);
             }
             talk.received(tag, body);
             guard.observe(tag, body);
@@ -351,111 +390,124 @@ impl Relay {
             if let (Some(sight), backend::COMMAND_COMPLETE | backend::READY_FOR_QUERY) =
                 (&sight, tag)
             {
-                lock(sight).was_at_primary();
+                lock(sight).record_primary_use();
             }
             if !talk.is_busy() {
-                guard.settle();
-                trace.iter_mut().for_each(|trace| trace.answered(talk.is_within()));
+                guard.all_answered();
+                trace.iter_mut().for_each(|trace| trace.all_answered(talk.in_transaction()));
             }
-            Verdict::Pass
+            ScanAction::Pass
         };
-        let length = match ready!(down.receive(cx, (server, client), buffer, inspects, see)) {
+        let length = match ready!(down.receive(cx, (server, client), buffer, needs_body, inspect)) {
             Ok(length) => length,
-            Err(End::Sink) => return Poll::Ready(Err(Event::ClientGone)),
-            Err(_) => return Poll::Ready(Err(Event::ServerGone)),
+            Err(StopReason::ReceiverClosed) => return Poll::Ready(Err(RelayEvent::ClientClosed)),
+            Err(_) => return Poll::Ready(Err(RelayEvent::ServerClosed)),
         };
-        self.deliver(&buffer[..length], kind, cx)?;
-        Poll::Ready(if ends { Err(Event::ServerEnds) } else { Ok(()) })
+        self.deliver(&buffer[..length], summary, cx)?;
+        Poll::Ready(if is_fatal { Err(RelayEvent::ServerFatal) } else { Ok(()) })
     }
 
-    fn deliver(&mut self, bytes: &[u8], kind: Withheld, cx: &mut Context<'_>) -> Result<(), Event> {
+    fn deliver(
+        &mut self,
+        bytes: &[u8],
+        summary: Withheld,
+        cx: &mut Context<'_>,
+    ) -> Result<(), RelayEvent> {
         if bytes.is_empty() {
             return Ok(());
         }
         let is_first = !self.guard.is_holding();
         if self.guard.intercept(bytes) {
-            self.withheld.has_replies |= kind.has_replies;
-            self.withheld.may_commit |= kind.may_commit;
-            self.withheld.ready_count += kind.ready_count;
-            self.withheld.splits_message |= is_first && kind.splits_message;
+            self.withheld.has_replies |= summary.has_replies;
+            self.withheld.may_commit |= summary.may_commit;
+            self.withheld.ready_count += summary.ready_count;
+            self.withheld.splits_message |= is_first && summary.splits_message;
             return Ok(());
         }
-        self.down.backlog.send(bytes, &mut self.client, cx).map_err(|_| Event::ClientGone)
+        self.to_client
+            .backlog
+            .send(bytes, &mut self.client, cx)
+            .map_err(|_| RelayEvent::ClientClosed)
     }
 
     /// Sends the rest of the internal query and reads its response.
-    fn read_own_answer(
+    fn read_internal_response(
         &mut self,
         cx: &mut Context<'_>,
         buffer: &mut [u8],
-    ) -> Poll<Result<(), Event>> {
-        let Some(query) = &mut self.own_query else { return Poll::Pending };
+    ) -> Poll<Result<(), RelayEvent>> {
+        let Some(query) = &mut self.internal_query else { return Poll::Pending };
         // A failed write shows when the connection is read, after the server's last error.
-        let _ = self.up.backlog.flush(&mut self.server, cx);
-        if let Poll::Ready(Err(_)) = self.down.backlog.flush(&mut self.client, cx) {
-            return Poll::Ready(Err(Event::ClientGone));
+        let _ = self.to_server.backlog.flush(&mut self.server, cx);
+        if let Poll::Ready(Err(_)) = self.to_client.backlog.flush(&mut self.client, cx) {
+            return Poll::Ready(Err(RelayEvent::ClientClosed));
         }
-        let read = ready!(read(&mut self.server, cx, &mut buffer[..WHOLE_MAX]));
-        query.unread.extend_from_slice(&buffer[..read.map_err(|_| Event::ServerGone)?]);
+        let read = ready!(poll_read_some(&mut self.server, cx, &mut buffer[..INSPECT_BYTES_MAX]));
+        query.unread.extend_from_slice(&buffer[..read.map_err(|_| RelayEvent::ServerClosed)?]);
         let mut for_client = Vec::new();
-        let progress = query.advance(&mut for_client).map_err(|_| Event::ServerGone)?;
+        let progress = query.advance(&mut for_client).map_err(|_| RelayEvent::ServerClosed)?;
         self.deliver(&for_client, Withheld::default(), cx)?;
         let result = match progress {
-            Progress::Incomplete => return Poll::Ready(Ok(())),
-            Progress::Send(messages) => {
-                self.up.backlog.bytes.extend(messages);
+            QueryProgress::Incomplete => return Poll::Ready(Ok(())),
+            QueryProgress::Send(messages) => {
+                self.to_server.backlog.bytes.extend(messages);
                 return Poll::Ready(Ok(()));
             }
-            Progress::Fatal => Err(Event::ServerEnds),
-            Progress::BarrierComplete => Ok(()),
-            Progress::State(rows) => {
-                self.trace.iter_mut().for_each(|trace| trace.is_touched = false);
-                (self.is_told, self.is_due) = (false, false);
-                Err(Event::State(rows))
+            QueryProgress::Fatal => Err(RelayEvent::ServerFatal),
+            QueryProgress::BarrierComplete => Ok(()),
+            QueryProgress::State(rows) => {
+                self.tracker.iter_mut().for_each(|trace| trace.is_dirty = false);
+                (self.is_change_reported, self.is_state_query_due) = (false, false);
+                Err(RelayEvent::StateQueried(rows))
             }
         };
-        self.down.begun = self.own_query.take().map(|query| query.unread).unwrap_or_default();
-        self.down.is_new = !self.down.begun.is_empty();
+        self.to_client.pending =
+            self.internal_query.take().map(|query| query.unread).unwrap_or_default();
+        self.to_client.needs_scan = !self.to_client.pending.is_empty();
         Poll::Ready(result)
     }
 
     /// Checks whether the session state may have changed since it was last queried.
-    pub(crate) fn is_touched(&self) -> bool {
-        self.trace.as_ref().is_some_and(|trace| trace.is_touched)
+    pub(crate) fn is_state_dirty(&self) -> bool {
+        self.tracker.as_ref().is_some_and(|trace| trace.is_dirty)
     }
 
     /// Checks that no request is outstanding and no message is partly forwarded.
-    pub(crate) fn rests(&self) -> bool {
-        self.talk.is_idle() && self.up.is_between() && self.down.is_between()
+    pub(crate) fn is_idle(&self) -> bool {
+        self.protocol.is_idle()
+            && self.to_server.is_at_boundary()
+            && self.to_client.is_at_boundary()
     }
 
-    fn can_run_own_query(&self) -> bool {
-        self.rests() && !self.talk.has_left() && self.own_query.is_none()
+    fn can_run_internal_query(&self) -> bool {
+        self.is_idle() && !self.protocol.has_terminated() && self.internal_query.is_none()
     }
 
-    fn start_own_query(&mut self, mut query: OwnQuery, messages: Vec<u8>) {
-        (query.unread, self.down.is_new) = (std::mem::take(&mut self.down.begun), false);
-        (self.own_query, self.up.backlog) = (Some(Box::new(query)), Backlog::of(messages));
+    fn start_internal_query(&mut self, mut query: OwnQuery, messages: Vec<u8>) {
+        (query.unread, self.to_client.needs_scan) =
+            (std::mem::take(&mut self.to_client.pending), false);
+        (self.internal_query, self.to_server.backlog) =
+            (Some(Box::new(query)), WriteBuffer::new(messages));
     }
 
-    /// Starts the state query, after [`Event::Rests`]. [`Event::State`] has the result.
+    /// Starts the state query, after [`RelayEvent::StateQueryDue`]. [`RelayEvent::StateQueried`] has the result.
     pub(crate) fn query_state(&mut self, messages: Vec<u8>) {
-        self.start_own_query(OwnQuery::state(&messages), messages);
+        self.start_internal_query(OwnQuery::state(&messages), messages);
     }
 
     /// Runs a barrier on the session's connection, if that is idle and the guard needs one.
     pub(crate) fn offer_barrier(&mut self) {
-        if self.can_run_own_query()
+        if self.can_run_internal_query()
             && let Some(barrier) = self.guard.take_barrier()
         {
             let messages = barrier.messages();
-            self.start_own_query(OwnQuery::barrier(barrier), messages);
+            self.start_internal_query(OwnQuery::barrier(barrier), messages);
         }
     }
 
     /// Whether an outstanding request may commit.
     pub(crate) fn may_commit(&self) -> bool {
-        self.talk.is_busy() && may_commit(&self.talk, self.trace.as_ref())
+        self.protocol.is_busy() && may_commit(&self.protocol, self.tracker.as_ref())
     }
 
     /// Whether the server has answered a request, and the client has not been told.
@@ -466,14 +518,14 @@ impl Relay {
     /// Whether the withheld replies cannot be replaced by errors that report a lost transaction.
     pub(crate) fn withholds_outcome(&self) -> bool {
         let Withheld { has_replies, may_commit, splits_message, .. } = self.withheld;
-        may_commit || splits_message || (has_replies && !self.talk.is_within())
+        may_commit || splits_message || (has_replies && !self.protocol.in_transaction())
     }
 
     /// Returns the server's fatal error that has not been forwarded to the client, or an empty
     /// slice.
-    pub(crate) fn last_words(&self) -> &[u8] {
-        match frames::head(&self.down.begun) {
-            Ok(Some((b'E', length))) => self.down.begun.get(..length).unwrap_or_default(),
+    pub(crate) fn fatal_error(&self) -> &[u8] {
+        match frames::parse_header(&self.to_client.pending) {
+            Ok(Some((b'E', length))) => self.to_client.pending.get(..length).unwrap_or_default(),
             _ => &[],
         }
     }
@@ -481,62 +533,75 @@ impl Relay {
     /// Switches to another server, on which the client is already authenticated. If `loss` is a
     /// transaction, that server is in a failed transaction. The client gets an error at once for
     /// each outstanding request, or else with its next request.
-    pub(crate) fn go_on(&mut self, server: Wire, mut news: Vec<u8>, loss: Loss) {
+    pub(crate) fn switch_server(
+        &mut self,
+        server: MessageStream,
+        mut for_client: Vec<u8>,
+        loss: MigrationLoss,
+    ) {
         self.server = server.stream;
         self.guard.discard_held();
         self.withheld = Withheld::default();
-        if self.own_query.take().is_some() {
-            self.up.backlog = Backlog::default();
+        if self.internal_query.take().is_some() {
+            self.to_server.backlog = WriteBuffer::default();
         }
-        if let Loss::Transaction { awaited } = loss {
-            (0..awaited).for_each(|_| news.extend(lost()));
-            (self.talk, self.is_lost) = (Talk::failed(), awaited == 0);
-            self.trace.iter_mut().for_each(|trace| trace.answered(false));
+        if let MigrationLoss::Transaction { awaited } = loss {
+            (0..awaited).for_each(|_| for_client.extend(transaction_lost_response()));
+            (self.protocol, self.is_transaction_lost) =
+                (ProtocolState::in_failed_transaction(), awaited == 0);
+            self.tracker.iter_mut().for_each(|trace| trace.all_answered(false));
         }
-        news.splice(..0, self.down.backlog.left().iter().copied());
-        self.down = Way { backlog: Backlog::of(news), ..Way::after(server.rest) };
-        (self.up.is_closed, self.is_held) = (false, false);
+        for_client.splice(..0, self.to_client.backlog.remaining().iter().copied());
+        self.to_client = Direction {
+            backlog: WriteBuffer::new(for_client),
+            ..Direction::with_pending(server.unread)
+        };
+        (self.to_server.is_closed, self.is_held) = (false, false);
     }
 
     /// Returns what the client would lose with its server, or `None` if that cannot be determined.
-    pub(crate) fn loss(&self) -> Option<Loss> {
+    pub(crate) fn loss(&self) -> Option<MigrationLoss> {
         if self.withholds_outcome() {
             return None;
         }
-        if self.rests() {
-            return Some(Loss::Nothing);
+        if self.is_idle() {
+            return Some(MigrationLoss::Nothing);
         }
-        let may_commit = self.trace.as_ref().is_none_or(|trace| trace.may_commit);
-        let is_whole = self.up.is_between() && self.down.is_between();
-        let awaited = self.talk.awaited().filter(|_| is_whole && !may_commit)?;
+        let may_commit = self.tracker.as_ref().is_none_or(|trace| trace.may_commit);
+        let is_whole = self.to_server.is_at_boundary() && self.to_client.is_at_boundary();
+        let awaited = self.protocol.awaited().filter(|_| is_whole && !may_commit)?;
         let awaited = awaited + self.withheld.ready_count;
-        self.talk.is_within().then_some(Loss::Transaction { awaited })
+        self.protocol.in_transaction().then_some(MigrationLoss::Transaction { awaited })
     }
 
     /// Rejects one query or batch that the client canceled, or sent after its transaction was lost.
-    pub(crate) async fn refuse(&mut self) -> std::io::Result<()> {
-        let (refusal, status) = match std::mem::take(&mut self.is_cancelled) {
-            true => (Refusal::cancelled(), b"I"),
-            false => (Refusal::lost(), b"E"),
+    pub(crate) async fn reject_request(&mut self) -> std::io::Result<()> {
+        let (error, status) = match std::mem::take(&mut self.is_canceled) {
+            true => (ErrorResponse::query_canceled(), b"I"),
+            false => (ErrorResponse::transaction_lost(), b"E"),
         };
-        let mut client =
-            Wire { stream: &mut self.client, rest: std::mem::take(&mut self.up.begun) };
-        let refuse = async {
-            let mut is_told = false;
+        let mut client = MessageStream {
+            stream: &mut self.client,
+            unread: std::mem::take(&mut self.to_server.pending),
+        };
+        let reject = async {
+            let mut error_sent = false;
             loop {
-                let (tag, _) = client.message_within(ANSWER_MAX).await?;
-                if tag != b'S' && !std::mem::replace(&mut is_told, true) {
-                    client.send(&refusal.encode_error()).await?;
+                let (tag, _) = client.read_message_limited(MAX_RESPONSE_BYTES).await?;
+                if tag != b'S' && !std::mem::replace(&mut error_sent, true) {
+                    client.send(&error.encode_error()).await?;
                 }
                 if matches!(tag, b'Q' | b'F' | b'S') {
                     client.send(&message(b'Z', status)).await?;
-                    return std::io::Result::Ok(is_told);
+                    return std::io::Result::Ok(error_sent);
                 }
             }
         };
-        let told = timeout(REFUSE_TIMEOUT, refuse).await;
-        (self.up.is_new, self.up.begun) = (!client.rest.is_empty(), client.rest);
-        self.is_lost &= !told.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))?;
+        let outcome = timeout(REJECT_TIMEOUT, reject).await;
+        (self.to_server.needs_scan, self.to_server.pending) =
+            (!client.unread.is_empty(), client.unread);
+        self.is_transaction_lost &=
+            !outcome.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))?;
         Ok(())
     }
 
@@ -546,23 +611,24 @@ impl Relay {
         if self.withholds_replies() {
             return self.guard.cancel_held();
         }
-        if !self.rests() {
+        if !self.is_idle() {
             return;
         }
-        let Self { client, up, down, is_cancelled, .. } = self;
+        let Self { client, to_server: up, to_client: down, is_canceled: is_cancelled, .. } = self;
         poll_fn(|cx| {
-            let _ = BUFFER.with_borrow_mut(|buffer| up.listen(client, cx, buffer));
-            if let Some(end) = frames::batch(&up.begun) {
-                up.begun.drain(..end);
-                let answer = [Refusal::cancelled().encode_error(), message(b'Z', b"I")].concat();
+            let _ = READ_BUFFER.with_borrow_mut(|buffer| up.read_ahead(client, cx, buffer));
+            if let Some(end) = frames::first_batch_end(&up.pending) {
+                up.pending.drain(..end);
+                let answer =
+                    [ErrorResponse::query_canceled().encode_error(), message(b'Z', b"I")].concat();
                 // A disconnect is detected by the next read.
                 let _ = down.backlog.send(&answer, client, cx);
                 *is_cancelled = false;
             } else {
                 // The request is too long to buffer now. It is rejected when it is processed.
-                *is_cancelled = up.begun.len() >= WHOLE_MAX;
+                *is_cancelled = up.pending.len() >= INSPECT_BYTES_MAX;
             }
-            up.is_new = !up.begun.is_empty();
+            up.needs_scan = !up.pending.is_empty();
             Poll::Ready(())
         })
         .await;
@@ -570,18 +636,19 @@ impl Relay {
 
     /// Waits for the client to disconnect while it has no server, and handles its cancel requests
     /// meanwhile.
-    pub(crate) async fn client_gone(&mut self) {
+    pub(crate) async fn wait_for_client_close(&mut self) {
         loop {
-            let Self { client, up, control, .. } = self;
+            let Self { client, to_server: up, control, .. } = self;
             let gone = async {
-                let listens = poll_fn(|cx| BUFFER.with_borrow_mut(|b| up.listen(client, cx, b)));
-                if listens.await == Heard::Enough {
-                    client.gone().await;
+                let listens =
+                    poll_fn(|cx| READ_BUFFER.with_borrow_mut(|b| up.read_ahead(client, cx, b)));
+                if listens.await == ReadAheadEnd::BufferFull {
+                    client.wait_for_close().await;
                 }
             };
             tokio::select! {
                 () = gone => return,
-                () = control.ordered(order::CANCEL) => {}
+                () = control.wait_for_signal(signals::CANCEL) => {}
             }
             self.cancel_waiting().await;
             self.control.cancelled();
@@ -590,31 +657,35 @@ impl Relay {
 
     /// Checks whether forwarding from the client is paused: the session is held and no request is
     /// in progress.
-    fn waits(&self) -> bool {
-        let silent = self.up.is_between() && (self.up.is_new || self.up.begun.is_empty());
-        self.is_held && !self.is_cancelled && silent && self.talk.is_idle()
+    fn is_paused(&self) -> bool {
+        let silent = self.to_server.is_at_boundary()
+            && (self.to_server.needs_scan || self.to_server.pending.is_empty());
+        self.is_held && !self.is_canceled && silent && self.protocol.is_idle()
     }
 
     /// Ends the session of a client that has left. The outcome of its cancel request is read first: without it the guard
     /// would need a barrier, which stalls all clients while standbys are missing.
     pub(crate) async fn close(self) {
-        let Self { client, mut server, mut down, mut talk, mut guard, .. } = self;
+        let Self { client, mut server, to_client: mut down, protocol: mut talk, mut guard, .. } =
+            self;
         drop(client);
         let observe = async {
             while guard.awaits_cancel_outcome() {
-                let see = |tag, body: &[u8], _| {
+                let inspect = |tag, body: &[u8], _| {
                     talk.received(tag, body);
                     guard.observe(tag, body);
                     if !talk.is_busy() {
-                        guard.settle();
+                        guard.all_answered();
                     }
-                    Verdict::Pass
+                    ScanAction::Pass
                 };
-                let Ok(seen) = down.frames.scan(&down.begun, inspects, see) else { return };
-                down.begun.drain(..seen);
-                down.begun.reserve(WHOLE_MAX);
+                let Ok(scanned) = down.frames.scan(&down.pending, needs_body, inspect) else {
+                    return;
+                };
+                down.pending.drain(..scanned);
+                down.pending.reserve(INSPECT_BYTES_MAX);
                 if guard.awaits_cancel_outcome()
-                    && !matches!(server.read_buf(&mut down.begun).await, Ok(1..))
+                    && !matches!(server.read_buf(&mut down.pending).await, Ok(1..))
                 {
                     return;
                 }
@@ -625,30 +696,38 @@ impl Relay {
 
     /// Closes the server connection and ends the session, sending the client the encoded error, if
     /// any.
-    pub(crate) async fn end(self, why: &[u8]) {
-        let Self { mut client, server, down, guard, withheld, own_query, .. } = self;
-        let is_between = match guard.is_holding() {
+    pub(crate) async fn terminate(self, error: &[u8]) {
+        let Self {
+            mut client,
+            server,
+            to_client: down,
+            guard,
+            withheld,
+            internal_query: own_query,
+            ..
+        } = self;
+        let at_boundary = match guard.is_holding() {
             true => !withheld.splits_message,
-            false => down.frames.is_between(),
+            false => down.frames.is_at_boundary(),
         };
         drop((server, guard, own_query));
-        let mut words = down.backlog.left().to_vec();
+        let mut output = down.backlog.remaining().to_vec();
         // An error cannot be inserted in the middle of another message.
-        if is_between {
-            words.extend(why);
+        if at_boundary {
+            output.extend(error);
         }
-        farewell(&mut client, &words).await;
+        send_and_close(&mut client, &output).await;
     }
 }
 
 /// Whether the outstanding requests run outside a transaction block, or may end it.
-fn may_commit(talk: &Talk, trace: Option<&Trace>) -> bool {
-    !talk.is_within() || trace.is_none_or(|trace| trace.may_commit)
+fn may_commit(protocol: &ProtocolState, tracker: Option<&SessionTracker>) -> bool {
+    !protocol.in_transaction() || tracker.is_none_or(|tracker| tracker.may_commit)
 }
 
 /// What a client loses when its server is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Loss {
+pub(crate) enum MigrationLoss {
     Nothing,
     /// An open transaction that was not being committed.
     Transaction {
@@ -658,45 +737,45 @@ pub(crate) enum Loss {
 }
 
 /// Returns the response to a query in a lost transaction.
-pub(crate) fn lost() -> Vec<u8> {
-    [Refusal::lost().encode_error(), message(b'Z', b"E")].concat()
+pub(crate) fn transaction_lost_response() -> Vec<u8> {
+    [ErrorResponse::transaction_lost().encode_error(), message(b'Z', b"E")].concat()
 }
 
 /// Puts a server into a failed transaction, so that it rejects everything until the client rolls
 /// back the transaction that was lost on another server.
-pub(crate) async fn fail(server: &mut Wire) -> std::io::Result<()> {
+pub(crate) async fn enter_failed_transaction(server: &mut MessageStream) -> std::io::Result<()> {
     let fail = ["BEGIN\0", "ROLLBACK TO SAVEPOINT transaction_lost\0"];
     let fail = fail.map(|sql| message(b'Q', sql.as_bytes())).concat();
-    ask(server, &fail, 2, &mut Vec::new()).await.map(drop)
+    run_internal_query(server, &fail, 2, &mut Vec::new()).await.map(drop)
 }
 
 /// Sends internal messages and reads until `ready_count` ReadyForQuery messages have arrived.
 /// Asynchronous messages for the client are appended to `for_client`. Returns `None` if the server
 /// reports an error.
-pub(crate) async fn ask<S>(
-    server: &mut Wire<S>,
+pub(crate) async fn run_internal_query<S>(
+    server: &mut MessageStream<S>,
     messages: &[u8],
-    answers: usize,
-    aside: &mut Vec<u8>,
+    ready_count: usize,
+    for_client: &mut Vec<u8>,
 ) -> std::io::Result<Option<Vec<Row>>>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     server.send(messages).await?;
-    let (mut rows, mut ready, mut is_refused) = (Vec::new(), 0, false);
-    while ready < answers {
-        let (tag, answer) = server.message_within(ANSWER_MAX).await?;
+    let (mut rows, mut ready, mut has_error) = (Vec::new(), 0, false);
+    while ready < ready_count {
+        let (tag, response) = server.read_message_limited(MAX_RESPONSE_BYTES).await?;
         match tag {
             b'Z' => ready += 1,
-            b'E' => is_refused = true,
+            b'E' => has_error = true,
             b'D' => {
-                let columns = columns(&answer[HEAD..]);
+                let columns = parse_data_row(&response[HEADER_BYTES..]);
                 rows.push(columns.into_iter().map(|column| column.map(<[u8]>::to_vec)).collect());
             }
             // ParameterStatus, NoticeResponse and NotificationResponse.
-            b'S' | b'N' | b'A' => aside.extend(answer),
+            b'S' | b'N' | b'A' => for_client.extend(response),
             _ => {}
         }
     }
-    Ok((!is_refused).then_some(rows))
+    Ok((!has_error).then_some(rows))
 }

@@ -3,31 +3,31 @@
 
 use std::time::Duration;
 
-use quorate_pgwire::frames::{HEAD, message};
+use quorate_pgwire::frames::{HEADER_BYTES, message};
 use tokio::time::sleep;
 
-use crate::login::Failure;
-use crate::wire::Wire;
+use crate::login::LoginFailure;
+use crate::wire::MessageStream;
 
 /// Interval for checking whether a newly promoted primary accepts writes yet.
-const ASK_AGAIN: Duration = Duration::from_millis(10);
+const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time limit for those checks. The hold on writes is lifted within milliseconds of the decision to
 /// lift it.
-const ASK_FOR: Duration = Duration::from_secs(3);
+const WRITE_HOLD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Queries what servers before PostgreSQL 14 do not report, and the source of a read-only default.
 /// Every name is schema-qualified because the client may have set `search_path`.
-const QUESTION: &str = "SELECT pg_catalog.pg_is_in_recovery(), s.setting, s.source FROM \
+const ROLE_QUERY: &str = "SELECT pg_catalog.pg_is_in_recovery(), s.setting, s.source FROM \
                         pg_catalog.pg_show_all_settings() s WHERE s.name OPERATOR(pg_catalog.=) \
                         'default_transaction_read_only'";
 
 /// The role that a server reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum ServerRole {
     /// Accepts writes.
     Primary,
     /// Promoted, but not accepting writes yet.
-    Held,
+    WritesHeld,
     /// In recovery.
     Standby,
     /// Not reported.
@@ -36,85 +36,85 @@ pub(crate) enum Role {
 
 /// Role-related ParameterStatus values that a server sent at login.
 #[derive(Debug, Default)]
-pub(crate) struct Said {
+pub(crate) struct RoleParameters {
     in_recovery: Option<bool>,
-    reads_only: Option<bool>,
+    read_only: Option<bool>,
 }
 
-impl Said {
-    pub(crate) fn note(&mut self, tag: u8, body: &[u8]) {
+impl RoleParameters {
+    pub(crate) fn observe(&mut self, tag: u8, body: &[u8]) {
         let mut words = body.split(|b| *b == 0);
         match (tag, words.next(), words.next()) {
             (b'S', Some(b"in_hot_standby"), Some(value)) => self.in_recovery = Some(value == b"on"),
             (b'S', Some(b"default_transaction_read_only"), Some(value)) => {
-                self.reads_only = Some(value == b"on");
+                self.read_only = Some(value == b"on");
             }
             _ => {}
         }
     }
 
     /// Derives the role. A read-only default may also come from the client or its database role.
-    pub(crate) fn role(&self, client_reads_only: bool) -> Role {
-        match (self.in_recovery, self.reads_only) {
-            (Some(true), _) => Role::Standby,
-            (Some(false), Some(false)) => Role::Primary,
-            (Some(false), Some(true)) if client_reads_only => Role::Primary,
-            _ => Role::Unknown,
+    pub(crate) fn role(&self, client_read_only: bool) -> ServerRole {
+        match (self.in_recovery, self.read_only) {
+            (Some(true), _) => ServerRole::Standby,
+            (Some(false), Some(false)) => ServerRole::Primary,
+            (Some(false), Some(true)) if client_read_only => ServerRole::Primary,
+            _ => ServerRole::Unknown,
         }
     }
 }
 
 /// Queries a server's role, retrying while writes are held after a promotion. Asynchronous messages
 /// are appended to `for_client`.
-pub(crate) async fn find_out(
-    server: &mut Wire,
-    greeting: &mut Vec<u8>,
-    lost: impl Fn(std::io::Error) -> Failure,
-) -> Result<Role, Failure> {
-    let mut tries = ASK_FOR.as_millis() / ASK_AGAIN.as_millis();
+pub(crate) async fn detect_role(
+    server: &mut MessageStream,
+    for_client: &mut Vec<u8>,
+    on_io_error: impl Fn(std::io::Error) -> LoginFailure,
+) -> Result<ServerRole, LoginFailure> {
+    let mut tries = WRITE_HOLD_TIMEOUT.as_millis() / ROLE_POLL_INTERVAL.as_millis();
     loop {
-        let role = ask(server, greeting, &lost).await?;
+        let role = query_role(server, for_client, &on_io_error).await?;
         tries -= 1;
-        if role != Role::Held || tries == 0 {
+        if role != ServerRole::WritesHeld || tries == 0 {
             return Ok(role);
         }
-        sleep(ASK_AGAIN).await;
+        sleep(ROLE_POLL_INTERVAL).await;
     }
 }
 
 /// Queries a server's role once. Asynchronous messages are appended to `for_client`.
-async fn ask(
-    server: &mut Wire,
-    greeting: &mut Vec<u8>,
-    lost: impl Fn(std::io::Error) -> Failure,
-) -> Result<Role, Failure> {
-    let question = message(b'Q', &[QUESTION.as_bytes(), &[0]].concat());
-    server.send(&question).await.map_err(&lost)?;
-    let mut role = Role::Unknown;
+async fn query_role(
+    server: &mut MessageStream,
+    for_client: &mut Vec<u8>,
+    on_io_error: impl Fn(std::io::Error) -> LoginFailure,
+) -> Result<ServerRole, LoginFailure> {
+    let query = message(b'Q', &[ROLE_QUERY.as_bytes(), &[0]].concat());
+    server.send(&query).await.map_err(&on_io_error)?;
+    let mut role = ServerRole::Unknown;
     loop {
-        let (tag, answer) = server.message().await.map_err(&lost)?;
+        let (tag, response) = server.read_message().await.map_err(&on_io_error)?;
         match tag {
             b'Z' => return Ok(role),
-            b'E' => return Err(Failure::Words(answer)),
-            b'S' | b'N' => greeting.extend(answer),
-            b'D' => role = judge(&columns(&answer[HEAD..])),
+            b'E' => return Err(LoginFailure::ServerError(response)),
+            b'S' | b'N' => for_client.extend(response),
+            b'D' => role = role_from_row(&parse_data_row(&response[HEADER_BYTES..])),
             _ => {}
         }
     }
 }
 
-fn judge(row: &[Option<&[u8]>]) -> Role {
+fn role_from_row(row: &[Option<&[u8]>]) -> ServerRole {
     match row {
-        [Some(b"t"), ..] => Role::Standby,
+        [Some(b"t"), ..] => ServerRole::Standby,
         // Quorate holds writes through the configuration files. A role or database may be
         // permanently read-only.
-        [_, Some(b"on"), Some(b"configuration file")] => Role::Held,
-        _ => Role::Primary,
+        [_, Some(b"on"), Some(b"configuration file")] => ServerRole::WritesHeld,
+        _ => ServerRole::Primary,
     }
 }
 
 /// Parses the columns of a DataRow (PostgreSQL manual, section 55.7).
-pub(crate) fn columns(body: &[u8]) -> Vec<Option<&[u8]>> {
+pub(crate) fn parse_data_row(body: &[u8]) -> Vec<Option<&[u8]>> {
     let mut rest = body.get(2..).unwrap_or_default();
     let mut out = Vec::new();
     while let Some((length, after)) = rest.split_first_chunk::<4>() {
@@ -138,33 +138,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_what_it_says() {
+    fn role_follows_parameters_and_query() {
         let role = |pairs: &[(&str, &str)], client| {
-            let mut said = Said::default();
+            let mut parameters = RoleParameters::default();
             for (name, value) in pairs {
-                said.note(b'S', format!("{name}\0{value}\0").as_bytes());
+                parameters.observe(b'S', format!("{name}\0{value}\0").as_bytes());
             }
-            said.role(client)
+            parameters.role(client)
         };
         let (recovery, reads) = ("in_hot_standby", "default_transaction_read_only");
-        assert_eq!(role(&[(recovery, "on"), (reads, "off")], false), Role::Standby);
-        assert_eq!(role(&[(recovery, "off"), (reads, "off")], false), Role::Primary);
-        assert_eq!(role(&[(recovery, "off"), (reads, "on")], true), Role::Primary);
+        assert_eq!(role(&[(recovery, "on"), (reads, "off")], false), ServerRole::Standby);
+        assert_eq!(role(&[(recovery, "off"), (reads, "off")], false), ServerRole::Primary);
+        assert_eq!(role(&[(recovery, "off"), (reads, "on")], true), ServerRole::Primary);
         // A query is needed to find the source of a read-only default, and always before PostgreSQL
         // 14.
-        assert_eq!(role(&[(recovery, "off"), (reads, "on")], false), Role::Unknown);
-        assert_eq!(role(&[("server_version", "13.4")], false), Role::Unknown);
-        let asked = |row: [&str; 3]| judge(&row.map(|v| Some(v.as_bytes())));
-        assert_eq!(asked(["t", "on", "configuration file"]), Role::Standby);
-        assert_eq!(asked(["f", "on", "configuration file"]), Role::Held);
-        assert_eq!(asked(["f", "on", "user"]), Role::Primary);
-        assert_eq!(asked(["f", "off", "default"]), Role::Primary);
+        assert_eq!(role(&[(recovery, "off"), (reads, "on")], false), ServerRole::Unknown);
+        assert_eq!(role(&[("server_version", "13.4")], false), ServerRole::Unknown);
+        let queried = |row: [&str; 3]| role_from_row(&row.map(|v| Some(v.as_bytes())));
+        assert_eq!(queried(["t", "on", "configuration file"]), ServerRole::Standby);
+        assert_eq!(queried(["f", "on", "configuration file"]), ServerRole::WritesHeld);
+        assert_eq!(queried(["f", "on", "user"]), ServerRole::Primary);
+        assert_eq!(queried(["f", "off", "default"]), ServerRole::Primary);
     }
 
     #[test]
-    fn rows_are_read() {
+    fn parses_data_rows() {
         let row = b"\0\x03\0\0\0\x01a\xff\xff\xff\xff\0\0\0\0";
-        assert_eq!(columns(row), [Some(&b"a"[..]), None, Some(&b""[..])]);
-        assert!(columns(b"").is_empty() && columns(b"\0\x01\0\0").is_empty());
+        assert_eq!(parse_data_row(row), [Some(&b"a"[..]), None, Some(&b""[..])]);
+        assert!(parse_data_row(b"").is_empty() && parse_data_row(b"\0\x01\0\0").is_empty());
     }
 }

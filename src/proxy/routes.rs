@@ -8,24 +8,24 @@ use crate::settings::{ClusterSettings, PrimaryReads};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Routes {
     /// The clusters by name.
-    pub clusters: BTreeMap<String, Cluster>,
+    pub clusters: BTreeMap<String, ClusterRoutes>,
 }
 
 /// Routing information for one cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Cluster {
+pub struct ClusterRoutes {
     /// The highest granted epoch; 0 before the first.
     pub epoch: u64,
     /// Whether that epoch has ended, so that its primary is no longer valid.
     pub ended: bool,
     /// The primary of that epoch, once it accepts writes.
-    pub primary: Option<Server>,
+    pub primary: Option<ServerEndpoint>,
     /// Whether a switchover is about to happen.
-    pub handover: bool,
+    pub switchover_pending: bool,
     /// Whether the primary, on this proxy's node, has lost contact with its cluster and may have been replaced.
-    pub cut_off: bool,
+    pub primary_isolated: bool,
     /// The standbys that are replicating.
-    pub standbys: Vec<Standby>,
+    pub standbys: Vec<StandbyRoute>,
     /// One-sentence cluster status, reported to clients when there is no primary.
     pub summary: String,
     /// The cluster's rules for TCP connections, as lines of `pg_hba.conf` without secrets; `None` if unknown.
@@ -34,7 +34,7 @@ pub struct Cluster {
 
 /// Name and address of a PostgreSQL server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Server {
+pub struct ServerEndpoint {
     /// The member's name.
     pub name: String,
     /// `host:port`.
@@ -43,8 +43,8 @@ pub struct Server {
 
 /// A standby that replicates from the primary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Standby {
-    pub server: Server,
+pub struct StandbyRoute {
+    pub server: ServerEndpoint,
     /// Replay lag in bytes of WAL; `None` if unknown.
     pub lag_bytes: Option<u64>,
     /// Replay lag in milliseconds; `None` if unknown.
@@ -53,25 +53,25 @@ pub struct Standby {
     pub noloadbalance: bool,
 }
 
-impl Cluster {
+impl ClusterRoutes {
     /// Checks whether `epoch` has ended, in which case sessions must leave its primary.
-    pub(crate) fn is_over(&self, epoch: u64) -> bool {
+    pub(crate) fn has_epoch_ended(&self, epoch: u64) -> bool {
         self.epoch > epoch || (self.epoch == epoch && self.ended)
     }
 
     /// Returns the current epoch if the server at `address` is its primary.
-    pub(crate) fn led_at(&self, address: &str) -> Option<u64> {
-        let leads = self.primary.as_ref().is_some_and(|primary| primary.address == address);
-        (leads && !self.ended).then_some(self.epoch)
+    pub(crate) fn primary_epoch_at(&self, address: &str) -> Option<u64> {
+        let is_primary = self.primary.as_ref().is_some_and(|primary| primary.address == address);
+        (is_primary && !self.ended).then_some(self.epoch)
     }
 
     /// The standbys and the primary.
-    pub(crate) fn servers(&self) -> impl Iterator<Item = &Server> {
+    pub(crate) fn servers(&self) -> impl Iterator<Item = &ServerEndpoint> {
         self.standbys.iter().map(|standby| &standby.server).chain(&self.primary)
     }
 
     /// Explains why no server accepts writes.
-    pub(crate) fn why_no_primary(&self) -> String {
+    pub(crate) fn no_primary_reason(&self) -> String {
         match (self.epoch, self.summary.as_str()) {
             (0, "") => "the control plane has not been heard of yet".to_owned(),
             (epoch, "") => format!("epoch {epoch} has no primary that takes writes yet"),
@@ -82,31 +82,31 @@ impl Cluster {
     /// Chooses the server for a read-only client: of the standbys within the lag limits, the one
     /// with the fewest sessions. `session_count` returns that number, and `tried` lists addresses
     /// that just failed.
-    pub(crate) fn reader<'a>(
+    pub(crate) fn choose_read_server<'a>(
         &'a self,
         settings: &ClusterSettings,
-        busy: impl Fn(&str) -> usize,
+        session_count: impl Fn(&str) -> usize,
         tried: &[String],
-    ) -> Option<&'a Server> {
+    ) -> Option<&'a ServerEndpoint> {
         let within = |lag: Option<u64>, max: Option<u64>| match max {
             Some(max) => lag.is_some_and(|lag| lag <= max),
             None => true,
         };
-        let recent = |s: &&Standby| {
+        let is_eligible = |s: &&StandbyRoute| {
             !s.noloadbalance
                 && within(s.lag_bytes, settings.lag_bytes_max)
                 && within(s.lag_ms, settings.lag_ms_max)
         };
-        let standbys = self.standbys.iter().filter(recent).map(|s| &s.server);
+        let standbys = self.standbys.iter().filter(is_eligible).map(|s| &s.server);
         let mut primary = self.primary.iter().filter(|_| !self.ended);
-        let fresh = |s: &&Server| !tried.contains(&s.address);
-        let fewest = |s: &&Server| busy(&s.address);
+        let is_untried = |s: &&ServerEndpoint| !tried.contains(&s.address);
+        let load = |s: &&ServerEndpoint| session_count(&s.address);
         match settings.primary_reads {
-            PrimaryReads::Always => standbys.chain(primary).filter(fresh).min_by_key(fewest),
-            PrimaryReads::Never => standbys.filter(fresh).min_by_key(fewest),
+            PrimaryReads::Always => standbys.chain(primary).filter(is_untried).min_by_key(load),
+            PrimaryReads::Never => standbys.filter(is_untried).min_by_key(load),
             PrimaryReads::Fallback => {
-                let best = standbys.filter(fresh).min_by_key(fewest);
-                best.or_else(|| primary.find(fresh))
+                let best = standbys.filter(is_untried).min_by_key(load);
+                best.or_else(|| primary.find(is_untried))
             }
         }
     }
@@ -117,13 +117,13 @@ mod tests {
     use super::*;
     use crate::settings::{Consistency, Encryption};
 
-    fn server(name: &str) -> Server {
-        Server { name: name.to_owned(), address: format!("{name}:5432") }
+    fn server(name: &str) -> ServerEndpoint {
+        ServerEndpoint { name: name.to_owned(), address: format!("{name}:5432") }
     }
 
-    fn standby(name: &str, lag: u64) -> Standby {
+    fn standby(name: &str, lag: u64) -> StandbyRoute {
         let (lag_bytes, lag_ms) = (Some(lag), Some(lag));
-        Standby { server: server(name), lag_bytes, lag_ms, noloadbalance: false }
+        StandbyRoute { server: server(name), lag_bytes, lag_ms, noloadbalance: false }
     }
 
     fn settings(primary_reads: PrimaryReads) -> ClusterSettings {
@@ -143,19 +143,27 @@ mod tests {
         }
     }
 
-    fn cluster() -> Cluster {
+    fn cluster() -> ClusterRoutes {
         let standbys = vec![standby("b", 0), standby("c", 50), standby("d", 101)];
-        Cluster { epoch: 2, primary: Some(server("a")), standbys, ..Cluster::default() }
+        ClusterRoutes { epoch: 2, primary: Some(server("a")), standbys, ..ClusterRoutes::default() }
     }
 
-    fn chosen(cluster: &Cluster, settings: &ClusterSettings, busy: &str, tried: &str) -> String {
+    fn chosen(
+        cluster: &ClusterRoutes,
+        settings: &ClusterSettings,
+        busy: &str,
+        tried: &str,
+    ) -> String {
         let busy = |address: &str| busy.matches(&address[..1]).count();
         let tried: Vec<String> = tried.chars().map(|name| format!("{name}:5432")).collect();
-        cluster.reader(settings, busy, &tried).map(|s| s.name.clone()).unwrap_or_default()
+        cluster
+            .choose_read_server(settings, busy, &tried)
+            .map(|s| s.name.clone())
+            .unwrap_or_default()
     }
 
     #[test]
-    fn reads_go_where_the_fewest_are() {
+    fn reads_go_to_least_loaded_server() {
         let (cluster, fallback) = (cluster(), settings(PrimaryReads::Fallback));
         assert_eq!(chosen(&cluster, &fallback, "", ""), "b");
         assert_eq!(chosen(&cluster, &fallback, "b", ""), "c");
@@ -169,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_standby_has_to_be_fit_for_reads() {
+    fn lagging_or_excluded_standby_gets_no_reads() {
         let mut cluster = cluster();
         cluster.standbys[0].noloadbalance = true;
         cluster.standbys[1].lag_bytes = None;
@@ -182,11 +190,11 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_is_over_once_it_is_closed_or_another_one_is_granted() {
+    fn epoch_ends_when_closed_or_superseded() {
         let cluster = cluster();
-        assert!(!cluster.is_over(2) && cluster.is_over(1));
+        assert!(!cluster.has_epoch_ended(2) && cluster.has_epoch_ended(1));
         // The proxy has seen a newer epoch than these routes: a stale leader must not end it.
-        assert!(!cluster.is_over(3));
-        assert!(Cluster { ended: true, ..cluster }.is_over(2));
+        assert!(!cluster.has_epoch_ended(3));
+        assert!(ClusterRoutes { ended: true, ..cluster }.has_epoch_ended(2));
     }
 }

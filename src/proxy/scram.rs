@@ -15,11 +15,11 @@ use sha2::{Digest as _, Sha256};
 use crate::credentials::{CheckedBy, CredentialRegistry, RoleCredentials, RoleId};
 
 /// SASL mechanism name.
-pub(crate) const NAME: &str = "SCRAM-SHA-256";
+pub(crate) const MECHANISM: &str = "SCRAM-SHA-256";
 /// SASL mechanism name with channel binding.
-pub(crate) const BOUND_NAME: &str = "SCRAM-SHA-256-PLUS";
+pub(crate) const MECHANISM_PLUS: &str = "SCRAM-SHA-256-PLUS";
 /// Channel binding type: the hash of the server certificate (RFC 5929, section 4).
-const BOUND: &str = "p=tls-server-end-point";
+const CHANNEL_BINDING_FLAG: &str = "p=tls-server-end-point";
 /// Maximum iteration count when deriving keys from a password. A server could otherwise demand
 /// hours of work.
 const ITERATIONS_MAX: u32 = 1_000_000;
@@ -32,9 +32,9 @@ type Hash = [u8; 32];
 
 /// A SCRAM message is malformed, or its proof is wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Wrong;
+pub(crate) struct ScramError;
 
-fn sign(key: &[u8], parts: &[&[u8]]) -> Hash {
+fn hmac_sha256(key: &[u8], parts: &[&[u8]]) -> Hash {
     let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("a key of any length will do");
     parts.iter().for_each(|part| mac.update(part));
     mac.finalize().into_bytes().into()
@@ -45,31 +45,34 @@ fn xor(a: Hash, b: &[u8]) -> Hash {
 }
 
 /// Compares in constant time.
-pub(crate) fn same(a: &[u8], b: &[u8]) -> bool {
+pub(crate) fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && a.iter().zip(b).fold(0, |all, (a, b)| all | (a ^ b)) == 0
 }
 
 /// Generates a random nonce in Base64.
-fn nonce() -> Result<String, Wrong> {
+fn nonce() -> Result<String, ScramError> {
     let mut bytes = [0; 18];
-    getrandom::fill(&mut bytes).map_err(|_| Wrong)?;
+    getrandom::fill(&mut bytes).map_err(|_| ScramError)?;
     Ok(BASE64.encode(bytes))
 }
 
 /// Returns the value of the next attribute, which must be `name`, as in `r=...`.
-fn attribute<'a>(parts: &mut impl Iterator<Item = &'a str>, name: &str) -> Result<&'a str, Wrong> {
-    parts.next().and_then(|part| part.strip_prefix(name)?.strip_prefix('=')).ok_or(Wrong)
+fn attribute<'a>(
+    parts: &mut impl Iterator<Item = &'a str>,
+    name: &str,
+) -> Result<&'a str, ScramError> {
+    parts.next().and_then(|part| part.strip_prefix(name)?.strip_prefix('=')).ok_or(ScramError)
 }
 
 /// Builds the `c=` attribute of the client-final-message from the GS2 header and the channel
 /// binding data.
-fn header(bound: &str, end_point: Option<&[u8]>) -> String {
-    BASE64.encode([bound.as_bytes(), b",,", end_point.unwrap_or_default()].concat())
+fn channel_binding_attribute(binding: &str, end_point: Option<&[u8]>) -> String {
+    BASE64.encode([binding.as_bytes(), b",,", end_point.unwrap_or_default()].concat())
 }
 
 /// A SCRAM verifier, as PostgreSQL stores it.
 #[derive(Clone)]
-pub(crate) struct Verifier {
+pub(crate) struct ScramVerifier {
     iterations: u32,
     salt: Vec<u8>,
     stored_key: Hash,
@@ -78,25 +81,25 @@ pub(crate) struct Verifier {
     pub(crate) role: Option<(RoleId, Arc<CredentialRegistry>)>,
 }
 
-impl PartialEq for Verifier {
+impl PartialEq for ScramVerifier {
     fn eq(&self, other: &Self) -> bool {
         (self.iterations, &self.salt, self.stored_key)
             == (other.iterations, &other.salt, other.stored_key)
     }
 }
 
-impl Eq for Verifier {}
+impl Eq for ScramVerifier {}
 
-impl fmt::Debug for Verifier {
+impl fmt::Debug for ScramVerifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Verifier(hidden)")
     }
 }
 
-impl Verifier {
+impl ScramVerifier {
     /// Parses the `pg_authid` format: `SCRAM-SHA-256$<iterations>:<salt>$<StoredKey>:<ServerKey>`.
-    pub(crate) fn read(text: &str) -> Option<Self> {
-        let (head, keys) = text.strip_prefix(NAME)?.strip_prefix('$')?.split_once('$')?;
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (head, keys) = text.strip_prefix(MECHANISM)?.strip_prefix('$')?.split_once('$')?;
         let ((iterations, salt), (stored, server)) = (head.split_once(':')?, keys.split_once(':')?);
         let key = |text| BASE64.decode(text).ok()?.try_into().ok();
         Some(Self {
@@ -114,26 +117,28 @@ impl Verifier {
         static SECRET: LazyLock<String> = LazyLock::new(|| nonce().unwrap_or_default());
         let (iterations, salt) = match server {
             Some(first) => (first.iterations, first.salt.clone()),
-            None => (DEFAULT_ITERATIONS, sign(SECRET.as_bytes(), &[user])[..SALT_BYTES].to_vec()),
+            None => {
+                (DEFAULT_ITERATIONS, hmac_sha256(SECRET.as_bytes(), &[user])[..SALT_BYTES].to_vec())
+            }
         };
         // No preimage of this stored key is known.
         Self { iterations, salt, stored_key: [0; 32], server_key: [0; 32], role: None }
     }
 
     /// Whether a login with these keys succeeds.
-    pub(crate) fn accepts(&self, keys: &Keys) -> bool {
-        same(&Sha256::digest(keys.client_key), &self.stored_key)
+    pub(crate) fn accepts(&self, keys: &ScramKeys) -> bool {
+        constant_time_eq(&Sha256::digest(keys.client_key), &self.stored_key)
     }
 
     /// Checks whether a server-first-message has this verifier's salt and iteration count.
-    pub(crate) fn is_of(&self, first: &ServerFirst) -> bool {
+    pub(crate) fn matches_salt(&self, first: &ServerFirst) -> bool {
         self.salt == first.salt && self.iterations == first.iterations
     }
 }
 
 /// The SCRAM keys that suffice to log in.
 #[derive(Clone)]
-pub(crate) struct Keys {
+pub(crate) struct ScramKeys {
     client_key: Hash,
     server_key: Hash,
     iterations: u32,
@@ -142,38 +147,38 @@ pub(crate) struct Keys {
     pub(crate) role: Option<Arc<RoleCredentials>>,
 }
 
-impl PartialEq for Keys {
+impl PartialEq for ScramKeys {
     fn eq(&self, other: &Self) -> bool {
-        same(&self.client_key, &other.client_key)
+        constant_time_eq(&self.client_key, &other.client_key)
     }
 }
 
-impl Eq for Keys {}
+impl Eq for ScramKeys {}
 
-impl fmt::Debug for Keys {
+impl fmt::Debug for ScramKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Keys(hidden)")
     }
 }
 
-impl Keys {
+impl ScramKeys {
     /// Derives the keys from a password, with the salt and iteration count in `first`.
-    pub(crate) fn of_password(password: &[u8], first: &ServerFirst) -> Result<Self, Wrong> {
+    pub(crate) fn from_password(password: &[u8], first: &ServerFirst) -> Result<Self, ScramError> {
         // As in PostgreSQL, a password that SASLprep cannot normalize is used as bytes.
         let text = std::str::from_utf8(password).ok();
         let prepared = text.and_then(|text| stringprep::saslprep(text).ok());
         let password =
             prepared.as_deref().filter(|p| !p.is_empty()).map_or(password, str::as_bytes);
         if !(1..=ITERATIONS_MAX).contains(&first.iterations) {
-            return Err(Wrong);
+            return Err(ScramError);
         }
-        let mut last = sign(password, &[&first.salt, &1u32.to_be_bytes()]);
+        let mut last = hmac_sha256(password, &[&first.salt, &1u32.to_be_bytes()]);
         let mut salted = last;
         for _ in 1..first.iterations {
-            last = sign(password, &[&last]);
+            last = hmac_sha256(password, &[&last]);
             salted = xor(salted, &last);
         }
-        let key = |name: &[u8]| sign(&salted, &[name]);
+        let key = |name: &[u8]| hmac_sha256(&salted, &[name]);
         Ok(Self {
             client_key: key(b"Client Key"),
             server_key: key(b"Server Key"),
@@ -184,76 +189,79 @@ impl Keys {
     }
 
     /// Whether they were derived with the salt that a server has sent.
-    pub(crate) fn fit(&self, first: &ServerFirst) -> bool {
+    pub(crate) fn matches_salt(&self, first: &ServerFirst) -> bool {
         *self.salt == *first.salt && self.iterations == first.iterations
     }
 }
 
 /// Server side of a SCRAM exchange, which authenticates a client.
 #[derive(Debug)]
-pub(crate) struct Door {
-    verifier: Verifier,
+pub(crate) struct ScramServer {
+    verifier: ScramVerifier,
     /// The `c=` attribute that the client must send in its final message.
-    header: String,
+    channel_binding: String,
     nonce: String,
-    said: String,
+    auth_message: String,
 }
 
-impl Door {
+impl ScramServer {
     /// Handles the client-first-message and returns the server-first-message. `end_point` is set if
     /// the client chose channel binding.
-    pub(crate) fn open(
-        verifier: Verifier,
+    pub(crate) fn start(
+        verifier: ScramVerifier,
         first: &str,
         end_point: Option<&[u8]>,
-    ) -> Result<(Self, String), Wrong> {
+    ) -> Result<(Self, String), ScramError> {
         let mut parts = first.splitn(3, ',');
-        let (binding, name) = (parts.next().ok_or(Wrong)?, parts.next().ok_or(Wrong)?);
-        let bare = parts.next().ok_or(Wrong)?;
+        let (binding, name) = (parts.next().ok_or(ScramError)?, parts.next().ok_or(ScramError)?);
+        let bare = parts.next().ok_or(ScramError)?;
         let fits = match end_point {
-            Some(_) => binding == BOUND,
+            Some(_) => binding == CHANNEL_BINDING_FLAG,
             None => matches!(binding, "n" | "y"),
         };
         if !fits || !name.is_empty() {
-            return Err(Wrong);
+            return Err(ScramError);
         }
         let mut attributes = bare.split(',');
         // PostgreSQL takes the user name from the startup message and ignores this one.
         attribute(&mut attributes, "n")?;
-        let theirs = attribute(&mut attributes, "r")?;
-        if theirs.is_empty() {
-            return Err(Wrong);
+        let client_nonce = attribute(&mut attributes, "r")?;
+        if client_nonce.is_empty() {
+            return Err(ScramError);
         }
-        let nonce = format!("{theirs}{}", self::nonce()?);
+        let nonce = format!("{client_nonce}{}", self::nonce()?);
         let salt = BASE64.encode(&verifier.salt);
-        let answer = format!("r={nonce},s={salt},i={}", verifier.iterations);
-        let header = header(binding, end_point);
-        let said = format!("{bare},{answer}");
-        Ok((Self { verifier, header, nonce, said }, answer))
+        let response = format!("r={nonce},s={salt},i={}", verifier.iterations);
+        let header = channel_binding_attribute(binding, end_point);
+        let auth_message = format!("{bare},{response}");
+        Ok((Self { verifier, channel_binding: header, nonce, auth_message }, response))
     }
 
     /// Verifies the client's proof. Returns the server-final-message and the keys for logging in on
     /// the client's behalf.
-    pub(crate) fn judge(self, last: &str) -> Result<(String, Keys), Wrong> {
-        let (without, proof) = last.rsplit_once(",p=").ok_or(Wrong)?;
-        let mut attributes = without.split(',');
-        if attribute(&mut attributes, "c")? != self.header
+    pub(crate) fn verify_proof(self, last: &str) -> Result<(String, ScramKeys), ScramError> {
+        let (without_proof, proof) = last.rsplit_once(",p=").ok_or(ScramError)?;
+        let mut attributes = without_proof.split(',');
+        if attribute(&mut attributes, "c")? != self.channel_binding
             || attribute(&mut attributes, "r")? != self.nonce
         {
-            return Err(Wrong);
+            return Err(ScramError);
         }
-        let proof = BASE64.decode(proof).ok().filter(|p| p.len() == 32).ok_or(Wrong)?;
-        let Verifier { stored_key, server_key, iterations, salt, role } = self.verifier;
-        let said = format!("{},{without}", self.said);
-        let client_key = xor(sign(&stored_key, &[said.as_bytes()]), &proof);
-        if !same(&Sha256::digest(client_key), &stored_key) {
-            return Err(Wrong);
+        let proof = BASE64.decode(proof).ok().filter(|p| p.len() == 32).ok_or(ScramError)?;
+        let ScramVerifier { stored_key, server_key, iterations, salt, role } = self.verifier;
+        let auth_message = format!("{},{without_proof}", self.auth_message);
+        let client_key = xor(hmac_sha256(&stored_key, &[auth_message.as_bytes()]), &proof);
+        if !constant_time_eq(&Sha256::digest(client_key), &stored_key) {
+            return Err(ScramError);
         }
-        let answer = format!("v={}", BASE64.encode(sign(&server_key, &[said.as_bytes()])));
-        let keys = Keys { client_key, server_key, iterations, salt: salt.into(), role: None };
+        let response =
+            format!("v={}", BASE64.encode(hmac_sha256(&server_key, &[auth_message.as_bytes()])));
+        let keys = ScramKeys { client_key, server_key, iterations, salt: salt.into(), role: None };
         Ok(match role {
-            Some((id, registry)) => (answer, registry.register(&id, keys, CheckedBy::LocalMember)),
-            None => (answer, keys),
+            Some((id, registry)) => {
+                (response, registry.register(&id, keys, CheckedBy::LocalMember))
+            }
+            None => (response, keys),
         })
     }
 }
@@ -281,58 +289,58 @@ impl ServerFirst {
 
 /// Client side of a SCRAM exchange, which logs the proxy in at a server.
 #[derive(Debug)]
-pub(crate) struct Guest {
-    header: String,
+pub(crate) struct ScramClient {
+    channel_binding: String,
     nonce: String,
 }
 
 /// The expected server-final-message, which proves that the server knows the verifier.
 #[derive(Debug)]
-pub(crate) struct Host {
+pub(crate) struct ServerSignature {
     expected: String,
 }
 
-impl Guest {
+impl ScramClient {
     /// Returns the client-first-message. With `end_point`, the exchange uses channel binding.
-    pub(crate) fn knock(end_point: Option<&[u8]>) -> Result<(Self, String), Wrong> {
+    pub(crate) fn start(end_point: Option<&[u8]>) -> Result<(Self, String), ScramError> {
         let nonce = nonce()?;
-        let binding = if end_point.is_some() { BOUND } else { "n" };
+        let binding = if end_point.is_some() { CHANNEL_BINDING_FLAG } else { "n" };
         let first = format!("{binding},,n=,r={nonce}");
-        Ok((Self { header: header(binding, end_point), nonce }, first))
+        Ok((Self { channel_binding: channel_binding_attribute(binding, end_point), nonce }, first))
     }
 
     /// Parses the server-first-message.
-    pub(crate) fn hear(&self, first: &str) -> Result<ServerFirst, Wrong> {
+    pub(crate) fn parse_server_first(&self, first: &str) -> Result<ServerFirst, ScramError> {
         let mut attributes = first.split(',');
         let nonce = attribute(&mut attributes, "r")?;
         let salt = attribute(&mut attributes, "s")?;
         let iterations = attribute(&mut attributes, "i")?;
         if !nonce.starts_with(&self.nonce) || nonce.len() == self.nonce.len() {
-            return Err(Wrong);
+            return Err(ScramError);
         }
         Ok(ServerFirst {
             text: first.to_owned(),
             nonce: nonce.to_owned(),
-            salt: BASE64.decode(salt).map_err(|_| Wrong)?,
-            iterations: iterations.parse().map_err(|_| Wrong)?,
+            salt: BASE64.decode(salt).map_err(|_| ScramError)?,
+            iterations: iterations.parse().map_err(|_| ScramError)?,
         })
     }
 
     /// Returns the expected server signature and the client-final-message.
-    pub(crate) fn prove(self, keys: &Keys, first: &ServerFirst) -> (Host, String) {
-        let without = format!("c={},r={}", self.header, first.nonce);
-        let said = format!("n=,r={},{},{without}", self.nonce, first.text);
+    pub(crate) fn prove(self, keys: &ScramKeys, first: &ServerFirst) -> (ServerSignature, String) {
+        let without_proof = format!("c={},r={}", self.channel_binding, first.nonce);
+        let auth_message = format!("n=,r={},{},{without_proof}", self.nonce, first.text);
         let stored_key: Hash = Sha256::digest(keys.client_key).into();
-        let proof = xor(keys.client_key, &sign(&stored_key, &[said.as_bytes()]));
-        let signature = sign(&keys.server_key, &[said.as_bytes()]);
-        let host = Host { expected: format!("v={}", BASE64.encode(signature)) };
-        (host, format!("{without},p={}", BASE64.encode(proof)))
+        let proof = xor(keys.client_key, &hmac_sha256(&stored_key, &[auth_message.as_bytes()]));
+        let signature = hmac_sha256(&keys.server_key, &[auth_message.as_bytes()]);
+        let expected = ServerSignature { expected: format!("v={}", BASE64.encode(signature)) };
+        (expected, format!("{without_proof},p={}", BASE64.encode(proof)))
     }
 }
 
-impl Host {
+impl ServerSignature {
     /// Checks the server-final-message.
-    pub(crate) fn is_known(&self, last: &str) -> bool {
+    pub(crate) fn matches(&self, last: &str) -> bool {
         last == self.expected
     }
 }
@@ -341,16 +349,16 @@ impl Host {
 mod tests {
     use super::*;
 
-    fn verifier(password: &str, salt: &[u8], iterations: u32) -> (Verifier, Keys) {
+    fn verifier(password: &str, salt: &[u8], iterations: u32) -> (ScramVerifier, ScramKeys) {
         let first = ServerFirst {
             text: String::new(),
             nonce: String::new(),
             salt: salt.to_vec(),
             iterations,
         };
-        let keys = Keys::of_password(password.as_bytes(), &first).unwrap();
+        let keys = ScramKeys::from_password(password.as_bytes(), &first).unwrap();
         let stored_key = Sha256::digest(keys.client_key).into();
-        let verifier = Verifier {
+        let verifier = ScramVerifier {
             iterations,
             salt: salt.to_vec(),
             stored_key,
@@ -362,77 +370,80 @@ mod tests {
 
     /// The example of RFC 7677, section 3.
     #[test]
-    fn the_example_of_the_standard_is_computed() {
+    fn matches_rfc_7677_example() {
         let server_first = "r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096";
         let (header, nonce) = ("biws".to_owned(), "rOprNGfwEbeRWgbNEkqO".to_owned());
-        let guest = Guest { header, nonce };
-        let first = guest.hear(server_first).unwrap();
-        let keys = Keys::of_password(b"pencil", &first).unwrap();
-        let without = format!("c=biws,r={}", first.nonce);
-        let said = format!("n=user,r={},{server_first},{without}", guest.nonce);
+        let client = ScramClient { channel_binding: header, nonce };
+        let first = client.parse_server_first(server_first).unwrap();
+        let keys = ScramKeys::from_password(b"pencil", &first).unwrap();
+        let without_proof = format!("c=biws,r={}", first.nonce);
+        let auth_message = format!("n=user,r={},{server_first},{without_proof}", client.nonce);
         let stored_key: Hash = Sha256::digest(keys.client_key).into();
-        let proof = xor(keys.client_key, &sign(&stored_key, &[said.as_bytes()]));
+        let proof = xor(keys.client_key, &hmac_sha256(&stored_key, &[auth_message.as_bytes()]));
         assert_eq!(BASE64.encode(proof), "dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=");
-        let signature = sign(&keys.server_key, &[said.as_bytes()]);
+        let signature = hmac_sha256(&keys.server_key, &[auth_message.as_bytes()]);
         assert_eq!(BASE64.encode(signature), "6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
     }
 
     #[test]
-    fn who_is_let_in_can_be_logged_in_elsewhere() {
-        let (known, keys) = verifier("secret", b"some salt", 10);
+    fn verified_proof_yields_reusable_keys() {
+        let (stored, keys) = verifier("secret", b"some salt", 10);
         for end_point in [None, Some(&b"a digest"[..])] {
-            let (guest, first) = Guest::knock(end_point).unwrap();
-            let (door, asked) = Door::open(known.clone(), &first, end_point).unwrap();
-            let heard = guest.hear(&asked).unwrap();
-            assert!(known.is_of(&heard));
-            let (host, proof) = guest.prove(&keys, &heard);
-            let (answer, found) = door.judge(&proof).unwrap();
-            assert!(host.is_known(&answer) && found == keys);
+            let (client, first) = ScramClient::start(end_point).unwrap();
+            let (server, challenge) =
+                ScramServer::start(stored.clone(), &first, end_point).unwrap();
+            let parsed = client.parse_server_first(&challenge).unwrap();
+            assert!(stored.matches_salt(&parsed));
+            let (expected, proof) = client.prove(&keys, &parsed);
+            let (response, found) = server.verify_proof(&proof).unwrap();
+            assert!(expected.matches(&response) && found == keys);
         }
     }
 
     /// A man in the middle makes the two sides see different certificates.
     #[test]
-    fn a_bound_login_holds_for_one_connection_alone() {
-        let (known, keys) = verifier("secret", b"some salt", 10);
-        let (guest, first) = Guest::knock(Some(b"theirs")).unwrap();
-        assert!(Door::open(known.clone(), &first, None).is_err());
-        let (door, asked) = Door::open(known.clone(), &first, Some(b"ours")).unwrap();
-        let heard = guest.hear(&asked).unwrap();
-        assert_eq!(door.judge(&guest.prove(&keys, &heard).1).unwrap_err(), Wrong);
+    fn channel_binding_rejects_other_certificate() {
+        let (stored, keys) = verifier("secret", b"some salt", 10);
+        let (client, first) = ScramClient::start(Some(b"theirs")).unwrap();
+        assert!(ScramServer::start(stored.clone(), &first, None).is_err());
+        let (server, challenge) =
+            ScramServer::start(stored.clone(), &first, Some(b"ours")).unwrap();
+        let parsed = client.parse_server_first(&challenge).unwrap();
+        assert_eq!(server.verify_proof(&client.prove(&keys, &parsed).1).unwrap_err(), ScramError);
         // A client that chose the channel binding mechanism must use binding.
-        assert!(Door::open(known, "n,,n=,r=a", Some(b"ours")).is_err());
+        assert!(ScramServer::start(stored, "n,,n=,r=a", Some(b"ours")).is_err());
     }
 
     #[test]
-    fn who_has_another_password_is_not() {
-        let (known, _) = verifier("secret", b"some salt", 10);
+    fn wrong_password_is_rejected() {
+        let (stored, _) = verifier("secret", b"some salt", 10);
         let (_, others) = verifier("Secret", b"some salt", 10);
-        let (guest, first) = Guest::knock(None).unwrap();
-        let (door, asked) = Door::open(known, &first, None).unwrap();
-        let heard = guest.hear(&asked).unwrap();
-        let (_, proof) = guest.prove(&others, &heard);
-        assert_eq!(door.judge(&proof).unwrap_err(), Wrong);
+        let (client, first) = ScramClient::start(None).unwrap();
+        let (server, challenge) = ScramServer::start(stored, &first, None).unwrap();
+        let parsed = client.parse_server_first(&challenge).unwrap();
+        let (_, proof) = client.prove(&others, &parsed);
+        assert_eq!(server.verify_proof(&proof).unwrap_err(), ScramError);
     }
 
     #[test]
-    fn what_is_no_exchange_is_refused() {
-        let (known, _) = verifier("secret", b"some salt", 10);
+    fn malformed_messages_are_rejected() {
+        let (stored, _) = verifier("secret", b"some salt", 10);
         for first in
             ["", "n,,", "n,,n=", "n,,n=,r=", "p=tls-unique,,n=,r=a", "n,a=x,n=,r=a", "x,,n=,r=a"]
         {
-            assert!(Door::open(known.clone(), first, None).is_err(), "{first}");
+            assert!(ScramServer::start(stored.clone(), first, None).is_err(), "{first}");
         }
         for last in ["", "c=biws,r=a", "c=biws,r=a,p=", "c=eSws,r=a,p=AAAA", "p=,p=,p="] {
-            let (door, _) = Door::open(known.clone(), "n,,n=,r=a", None).unwrap();
-            assert!(door.judge(last).is_err(), "{last}");
+            let (server, _) = ScramServer::start(stored.clone(), "n,,n=,r=a", None).unwrap();
+            assert!(server.verify_proof(last).is_err(), "{last}");
         }
         assert!(
-            Verifier::read("md5abc").is_none() && Verifier::read("SCRAM-SHA-256$1:a").is_none()
+            ScramVerifier::parse("md5abc").is_none()
+                && ScramVerifier::parse("SCRAM-SHA-256$1:a").is_none()
         );
         let text = "SCRAM-SHA-256$4096:W22ZaJ0SNY7soEsUEjb6gQ==$WG5d8oPm3OtcPnkdi4Uo7BkeZkBFzpcXkuLmtbsT4qY=:wfPLwcE6nTWhTAmQ7tl2KeoiWGPlZqQxSrmfPwDl2dU=";
-        assert_eq!(Verifier::read(text).unwrap().iterations, 4096);
-        let (guest, _) = Guest::knock(None).unwrap();
-        assert!(guest.hear("r=another,s=AAAA,i=1").is_err());
+        assert_eq!(ScramVerifier::parse(text).unwrap().iterations, 4096);
+        let (client, _) = ScramClient::start(None).unwrap();
+        assert!(client.parse_server_first("r=another,s=AAAA,i=1").is_err());
     }
 }

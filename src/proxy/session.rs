@@ -5,136 +5,137 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_pgwire::frames::message;
-use quorate_pgwire::refusal::Refusal;
+use quorate_pgwire::refusal::ErrorResponse;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
-use crate::account::count;
-use crate::arrival::{Arrived, Entrance, Wish, arrive};
+use crate::account::increment;
+use crate::arrival::{AcceptedClient, ClientRequest, FrontendConfig, accept_client};
 use crate::commit_guard::CommitGuard;
-use crate::login::{self, Entered, Failure, Role};
+use crate::login::{self, AuthenticatedBackend, LoginFailure, ServerRole};
 use crate::moving;
-use crate::opening::{Key, Replication, Start};
-use crate::place::{Place, Seat};
+use crate::opening::{CancelKey, ReplicationMode, StartupMessage};
+use crate::place::{ClusterHandle, LoadGuard};
 use crate::pool::{self, Pools};
-use crate::reach::Reach;
-use crate::relay::{Event, Relay, Row};
-use crate::scram::Keys;
-use crate::sessions::{Connected, Open, Sessions, order};
-use crate::settings::{Kind, PrimaryReads};
-use crate::state::{self, State};
-use crate::touch::Trace;
-use crate::tunnel::Tunnel;
-use crate::wire::Wire;
+use crate::reach::BackendConnector;
+use crate::relay::{Relay, RelayEvent, Row};
+use crate::scram::ScramKeys;
+use crate::sessions::{ConnectionSlot, SessionRegistration, SessionRegistry, signals};
+use crate::settings::{PortKind, PrimaryReads};
+use crate::state::{self, SessionSnapshot};
+use crate::touch::SessionTracker;
+use crate::tunnel::TlsTunnel;
+use crate::wire::MessageStream;
 
 /// TCP keepalive idle time. A dead client is detected after this time plus three probes within the
 /// same time again.
-const CLIENT_IDLE: Duration = Duration::from_secs(60);
+const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Delay before retrying an unavailable server.
-pub(crate) const PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// Maximum wait for the routes to show a promotion.
-const NEWS: Duration = Duration::from_secs(2);
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between a possible state change and the state query, because more changes may follow.
-const REST: Duration = Duration::from_secs(1);
+const STATE_QUERY_DELAY: Duration = Duration::from_secs(1);
 /// The state query is canceled after this time, because the client's next statement waits for it.
 const STATE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for sending a cancel request.
-const CANCEL: Duration = Duration::from_secs(2);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A listening port: its cluster, routing mode and client settings.
-pub(crate) struct Port {
+pub(crate) struct ProxyPort {
     /// Port name: `rw`, `ro`, `pool` or `auto`.
     pub(crate) name: &'static str,
     pub(crate) address: SocketAddr,
-    pub(crate) kind: Kind,
-    pub(crate) place: Arc<Place>,
-    pub(crate) sessions: Arc<Sessions>,
-    pub(crate) entrance: Arc<Entrance>,
-    pub(crate) reach: Arc<Reach>,
+    pub(crate) kind: PortKind,
+    pub(crate) cluster: Arc<ClusterHandle>,
+    pub(crate) sessions: Arc<SessionRegistry>,
+    pub(crate) frontend: Arc<FrontendConfig>,
+    pub(crate) connector: Arc<BackendConnector>,
     /// Set if the port uses transaction pooling.
-    pub(crate) sharing: Option<Sharing>,
+    pub(crate) pooling: Option<PortPooling>,
     /// Maximum wait for a server.
-    pub(crate) wait: Duration,
+    pub(crate) wait_timeout: Duration,
     /// Timeout for the startup packet, and for authentication.
-    pub(crate) login: Duration,
+    pub(crate) login_timeout: Duration,
 }
 
 /// Transaction pooling configuration of a port.
-pub(crate) struct Sharing {
+pub(crate) struct PortPooling {
     pub(crate) pools: Arc<Pools>,
-    pub(crate) spread: Spread,
+    pub(crate) standby_routing: StandbyRouting,
 }
 
 /// Selects which pooled transactions go to standbys that have caught up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Spread {
+pub(crate) enum StandbyRouting {
     Nothing,
     /// Those known to be read-only.
     Reads,
     All,
 }
 
-impl Port {
+impl ProxyPort {
     /// Returns the deadline for a wait for a server that starts now. Time spent paused for a
     /// switchover does not count.
     pub(crate) fn deadline(&self) -> Instant {
-        self.place.now().gate.unwrap_or_else(Instant::now) + self.wait
+        self.cluster.snapshot().gate.unwrap_or_else(Instant::now) + self.wait_timeout
     }
 
     /// Checks whether this is the read-only port.
-    pub(crate) fn only_reads(&self) -> bool {
-        self.kind == Kind::Ro || self.sharing.as_ref().is_some_and(|s| s.spread == Spread::All)
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.kind == PortKind::Ro
+            || self.pooling.as_ref().is_some_and(|s| s.standby_routing == StandbyRouting::All)
     }
 }
 
 /// An established session with a dedicated server connection.
-pub(crate) struct Session {
+pub(crate) struct DedicatedSession {
     pub(crate) relay: Relay,
-    pub(crate) open: Open,
-    pub(crate) at: At,
+    pub(crate) registration: SessionRegistration,
+    pub(crate) backend: ChosenBackend,
     /// Cancel key of the server connection.
-    pub(crate) key: Option<Key>,
+    pub(crate) cancel_key: Option<CancelKey>,
     /// State needed to migrate to the next primary; `None` if the session cannot migrate.
-    pub(crate) baggage: Option<Box<Baggage>>,
+    pub(crate) migration: Option<Box<MigrationState>>,
     /// Whether this is a replication connection, which cannot be drained because its request never
     /// completes.
-    pub(crate) replicates: bool,
+    pub(crate) is_replication: bool,
     /// Deadline for canceling the running state query.
     state_deadline: Option<Instant>,
 }
 
 /// Data needed to re-create a session on another server.
-pub(crate) struct Baggage {
-    pub(crate) start: Start,
-    pub(crate) keys: Keys,
+pub(crate) struct MigrationState {
+    pub(crate) startup: StartupMessage,
+    pub(crate) keys: ScramKeys,
     /// Session state as last reported by the server; `None` if unknown.
-    pub(crate) state: Option<State>,
+    pub(crate) state: Option<SessionSnapshot>,
 }
 
 /// The server chosen for a session.
-pub(crate) struct At {
+pub(crate) struct ChosenBackend {
     pub(crate) name: String,
     pub(crate) address: String,
     /// The server's epoch, if it is the primary.
     pub(crate) epoch: Option<u64>,
-    pub(crate) _seat: Option<Seat>,
+    pub(crate) _load: Option<LoadGuard>,
 }
 
 /// Serves one client.
-pub(crate) async fn serve(stream: TcpStream, from: SocketAddr, port: Arc<Port>) {
+pub(crate) async fn serve(stream: TcpStream, from: SocketAddr, port: Arc<ProxyPort>) {
     // Far beyond the limit, the connection is dropped without an error message.
     let Some(mut connected) = port.sessions.connect(from) else { return };
-    let client = Wire::new(stream, CLIENT_IDLE);
+    let client = MessageStream::new(stream, CLIENT_KEEPALIVE_IDLE);
     // Boxed because the login future is larger than the session that follows.
-    match Box::pin(begin(client, &port, &mut connected)).await {
+    match Box::pin(admit_client(client, &port, &mut connected)).await {
         // Boxed so that each kind of session allocates only its own future.
-        Some(Begun::Alone(session)) => Box::pin(run(*session, &port)).await,
-        Some(Begun::Sharing(client, welcome)) => {
+        Some(StartedSession::Dedicated(session)) => Box::pin(run(*session, &port)).await,
+        Some(StartedSession::Pooled(client, welcome)) => {
             Box::pin(pool::serve(client, &port, *welcome)).await;
         }
-        Some(Begun::Tunnel(client, tunnel)) => {
+        Some(StartedSession::Tunnel(client, tunnel)) => {
             Box::pin(tunnel.run(client, &port, &connected)).await
         }
         None => {}
@@ -142,145 +143,180 @@ pub(crate) async fn serve(stream: TcpStream, from: SocketAddr, port: Arc<Port>) 
 }
 
 /// An admitted client, by kind of session.
-enum Begun {
+enum StartedSession {
     /// Has a dedicated server connection.
-    Alone(Box<Session>),
+    Dedicated(Box<DedicatedSession>),
     /// Uses transaction pooling.
-    Sharing(Wire, Box<pool::Welcome>),
+    Pooled(MessageStream, Box<pool::AdmittedClient>),
     /// Uses TLS passthrough to its server.
-    Tunnel(Wire, Box<Tunnel>),
+    Tunnel(MessageStream, Box<TlsTunnel>),
 }
 
-async fn begin(client: Wire, port: &Port, connected: &mut Connected) -> Option<Begun> {
-    let Arrived { mut client, wish } = arrive(client, port, connected).await?;
+async fn admit_client(
+    client: MessageStream,
+    port: &ProxyPort,
+    connected: &mut ConnectionSlot,
+) -> Option<StartedSession> {
+    let AcceptedClient { mut client, request } = accept_client(client, port, connected).await?;
     let address = connected.address;
-    let cluster = &port.place.settings.name;
-    let user = match &wish {
-        Ok(Wish::Session(start)) => start.user.clone(),
+    let cluster = &port.cluster.settings.name;
+    let user = match &request {
+        Ok(ClientRequest::Session(startup)) => startup.user.clone(),
         _ => String::new(),
     };
-    let led = match wish {
-        Ok(Wish::Tunnel(tunnel)) => return Some(Begun::Tunnel(client, Box::new(tunnel))),
-        Ok(Wish::Session(start)) => match pool::begin(&mut client, port, connected, &start).await {
-            Ok(Some(welcome)) => return Some(Begun::Sharing(client, Box::new(welcome))),
-            Ok(None) => {
-                let led = lead(&mut client, port, &start).await;
-                led.map(|(entered, at)| (start, entered, at))
-            }
-            Err(failure) => Err(failure),
-        },
-        Err(refusal) => Err(refusal.into()),
-    };
-    // With the client's SCRAM keys, the proxy can log it in at any server.
-    let shares = |start: &Start, entered: &Entered| {
-        let can = entered.keys.is_some() && start.replication == Replication::No;
-        port.sharing.is_some() && can
-    };
-    let begun = match led {
-        Ok((start, entered, _)) if shares(&start, &entered) => {
-            match pool::adopt(&mut client, port, connected, &start, entered).await {
-                Ok(welcome) => return Some(Begun::Sharing(client, Box::new(welcome))),
+    let routed = match request {
+        Ok(ClientRequest::Tunnel(tunnel)) => {
+            return Some(StartedSession::Tunnel(client, Box::new(tunnel)));
+        }
+        Ok(ClientRequest::Session(startup)) => {
+            match pool::log_in_pooled(&mut client, port, connected, &startup).await {
+                Ok(Some(welcome)) => {
+                    return Some(StartedSession::Pooled(client, Box::new(welcome)));
+                }
+                Ok(None) => {
+                    let routed = connect_and_authenticate(&mut client, port, &startup).await;
+                    routed.map(|(authenticated, target)| (startup, authenticated, target))
+                }
                 Err(failure) => Err(failure),
             }
         }
-        Ok((start, entered, at)) => {
-            let greeted = greet(&mut client, port, connected, &start, (entered, at)).await;
-            greeted.map(|greeted| (start, greeted))
+        Err(error) => Err(error.into()),
+    };
+    // With the client's SCRAM keys, the proxy can log it in at any server.
+    let can_pool = |startup: &StartupMessage, authenticated: &AuthenticatedBackend| {
+        let can = authenticated.keys.is_some() && startup.replication == ReplicationMode::No;
+        port.pooling.is_some() && can
+    };
+    let outcome = match routed {
+        Ok((startup, authenticated, _)) if can_pool(&startup, &authenticated) => {
+            match pool::adopt_authenticated(&mut client, port, connected, &startup, authenticated)
+                .await
+            {
+                Ok(welcome) => return Some(StartedSession::Pooled(client, Box::new(welcome))),
+                Err(failure) => Err(failure),
+            }
+        }
+        Ok((startup, authenticated, target)) => {
+            let established =
+                complete_startup(&mut client, port, connected, &startup, (authenticated, target))
+                    .await;
+            established.map(|established| (startup, established))
         }
         Err(failure) => Err(failure),
     };
-    if let Err(failure) = &begun {
+    if let Err(failure) = &outcome {
         login::log_refusal(port, connected, &user, failure);
     }
-    let refusal = match begun {
-        Ok((start, Greeted { server, open, at, key, keys })) => {
-            debug!(cluster, client = %address, user = start.user, server = at.name, "a client is in");
-            let guard = CommitGuard::new(port, &start, keys.as_ref());
+    let error = match outcome {
+        Ok((
+            startup,
+            Established { server, registration: open, backend: target, cancel_key: key, keys },
+        )) => {
+            debug!(cluster, client = %address, user = startup.user, server = target.name, "a client is in");
+            let guard = CommitGuard::new(port, &startup, keys.as_ref());
             let mut relay = Relay::new(client, server, guard, open.control.clone());
-            relay.sight = port.place.user_sight(&start);
+            relay.watermark = port.cluster.user_watermark(&startup);
             // A new session has no state.
-            let state = Some(State::default());
-            let replicates = start.replication != Replication::No;
-            let keys = keys.filter(|_| port.kind == Kind::Rw);
+            let state = Some(SessionSnapshot::default());
+            let is_replication = startup.replication != ReplicationMode::No;
+            let keys = keys.filter(|_| port.kind == PortKind::Rw);
             if let Some(keys) = &keys {
                 keys.track(&open.control);
             }
-            let baggage = keys.map(|keys| Box::new(Baggage { start, keys, state }));
-            relay.trace = baggage.as_ref().map(|_| Trace::default());
+            let migration = keys.map(|keys| Box::new(MigrationState { startup, keys, state }));
+            relay.tracker = migration.as_ref().map(|_| SessionTracker::default());
             let state_deadline = None;
-            let mut session = Session { relay, open, at, key, baggage, replicates, state_deadline };
-            session.attached();
-            return Some(Begun::Alone(Box::new(session)));
+            let mut session = DedicatedSession {
+                relay,
+                registration: open,
+                backend: target,
+                cancel_key: key,
+                migration,
+                is_replication,
+                state_deadline,
+            };
+            session.record_backend();
+            return Some(StartedSession::Dedicated(Box::new(session)));
         }
-        Err(Failure::Gone) => return None,
-        Err(Failure::Words(words)) => {
-            count(&port.place.counts.refused);
-            crate::wire::farewell(&mut client.stream, &words).await;
+        Err(LoginFailure::ClientClosed) => return None,
+        Err(LoginFailure::ServerError(response)) => {
+            increment(&port.cluster.counters.refused);
+            crate::wire::send_and_close(&mut client.stream, &response).await;
             return None;
         }
-        Err(Failure::Elsewhere(why)) => Refusal::nobody(why),
-        Err(Failure::Refused(refusal)) => refusal,
+        Err(LoginFailure::TryNextServer(reason)) => ErrorResponse::no_server(reason),
+        Err(LoginFailure::Refused(error)) => error,
     };
-    count(&port.place.counts.refused);
-    client.refuse(&refusal).await;
+    increment(&port.cluster.counters.refused);
+    client.close_with_error(&error).await;
     None
 }
 
 /// Finds a suitable server and authenticates the client there, retrying until the port's deadline.
-async fn lead(client: &mut Wire, port: &Port, start: &Start) -> Result<(Entered, At), Failure> {
+async fn connect_and_authenticate(
+    client: &mut MessageStream,
+    port: &ProxyPort,
+    startup: &StartupMessage,
+) -> Result<(AuthenticatedBackend, ChosenBackend), LoginFailure> {
     let deadline = port.deadline();
-    let (mut tried, mut last, mut proved) = (Vec::new(), None::<String>, None);
+    let (mut tried, mut last_error, mut proved) = (Vec::new(), None::<String>, None);
     loop {
         let found = tokio::select! {
-            found = choose(port, deadline, &tried) => found,
-            () = client.gone() => return Err(Failure::Gone),
+            found = choose_backend(port, deadline, &tried) => found,
+            () = client.wait_for_close() => return Err(LoginFailure::ClientClosed),
         };
-        let Some(at) = found else {
+        let Some(target) = found else {
             if !tried.is_empty() && Instant::now() < deadline {
                 // All servers were tried. Start over after a delay.
                 tried.clear();
-                sleep_until(deadline.min(Instant::now() + PAUSE)).await;
+                sleep_until(deadline.min(Instant::now() + RETRY_BACKOFF)).await;
                 continue;
             }
-            return Err(nobody(port, last).into());
+            return Err(no_server_error(port, last_error).into());
         };
         let connected = tokio::select! {
-            connected = port.reach.begin(&at.address, start) => connected,
-            () = over(&port.place, at.epoch) => continue,
-            () = client.gone() => return Err(Failure::Gone),
+            connected = port.connector.connect_and_start(&target.address, startup) => connected,
+            () = wait_for_epoch_end(&port.cluster, target.epoch) => continue,
+            () = client.wait_for_close() => return Err(LoginFailure::ClientClosed),
         };
-        let entered = match connected {
+        let authenticated = match connected {
             Ok(server) => {
-                let verifiers = port.place.verifiers.as_ref();
-                let enters = login::enter(client, server, start, verifiers, &mut proved);
-                match timeout(port.login, enters).await {
-                    Ok(entered) => entered,
+                let verifiers = port.cluster.verifiers.as_ref();
+                let authentication =
+                    login::authenticate_client(client, server, startup, verifiers, &mut proved);
+                match timeout(port.login_timeout, authentication).await {
+                    Ok(authenticated) => authenticated,
                     Err(_) => {
-                        let message = format!("the login took over {} ms", port.login.as_millis());
-                        return Err(Refusal::protocol(message).into());
+                        let message =
+                            format!("the login took over {} ms", port.login_timeout.as_millis());
+                        return Err(ErrorResponse::protocol_violation(message).into());
                     }
                 }
             }
             Err(failure) => Err(failure),
         };
         // A client whose keys allow another login waits for the right server.
-        let entered = entered.and_then(|entered| match entered.role {
-            Role::Standby | Role::Held if port.kind == Kind::Rw && entered.keys.is_some() => {
-                Err(Failure::Elsewhere("it does not take writes by its own word".to_owned()))
+        let authenticated = authenticated.and_then(|authenticated| match authenticated.role {
+            ServerRole::Standby | ServerRole::WritesHeld
+                if port.kind == PortKind::Rw && authenticated.keys.is_some() =>
+            {
+                Err(LoginFailure::TryNextServer(
+                    "it does not take writes by its own word".to_owned(),
+                ))
             }
-            _ => Ok(entered),
+            _ => Ok(authenticated),
         });
-        match entered {
-            Ok(entered) => return Ok((entered, at)),
-            Err(Failure::Elsewhere(why)) => {
-                debug!(server = at.name, %why, "a server cannot be had");
-                last = Some(format!("{} cannot be had: {why}", at.name));
+        match authenticated {
+            Ok(authenticated) => return Ok((authenticated, target)),
+            Err(LoginFailure::TryNextServer(reason)) => {
+                debug!(server = target.name, why = %reason, "a server cannot be had");
+                last_error = Some(format!("{} cannot be had: {reason}", target.name));
                 match port.kind {
-                    Kind::Rw if Instant::now() + PAUSE >= deadline => {
-                        return Err(nobody(port, last).into());
+                    PortKind::Rw if Instant::now() + RETRY_BACKOFF >= deadline => {
+                        return Err(no_server_error(port, last_error).into());
                     }
-                    Kind::Rw => sleep_until(Instant::now() + PAUSE).await,
-                    Kind::Ro => tried.push(at.address),
+                    PortKind::Rw => sleep_until(Instant::now() + RETRY_BACKOFF).await,
+                    PortKind::Ro => tried.push(target.address),
                 }
             }
             Err(failure) => return Err(failure),
@@ -288,207 +324,233 @@ async fn lead(client: &mut Wire, port: &Port, start: &Start) -> Result<(Entered,
     }
 }
 
-pub(crate) fn nobody(port: &Port, last: Option<String>) -> Refusal {
-    let (name, now) = (&port.place.settings.name, port.place.now());
-    let why = match now.cluster.cut_off {
+pub(crate) fn no_server_error(port: &ProxyPort, last_error: Option<String>) -> ErrorResponse {
+    let (name, snapshot) = (&port.cluster.settings.name, port.cluster.snapshot());
+    let reason = match snapshot.cluster.primary_isolated {
         true => "the primary is cut off from its controllers and standbys".to_owned(),
-        false => last.unwrap_or_else(|| now.cluster.why_no_primary()),
+        false => last_error.unwrap_or_else(|| snapshot.cluster.no_primary_reason()),
     };
     let what = match port.kind {
-        Kind::Rw => "takes writes",
-        Kind::Ro => "serves reads",
+        PortKind::Rw => "takes writes",
+        PortKind::Ro => "serves reads",
     };
-    let (epoch, wait) = (now.cluster.epoch, port.wait.as_millis());
+    let (epoch, wait) = (snapshot.cluster.epoch, port.wait_timeout.as_millis());
     let text =
-        format!("no server of cluster {name} {what} (epoch {epoch}): {why}; waited {wait} ms");
-    Refusal::nobody(text)
+        format!("no server of cluster {name} {what} (epoch {epoch}): {reason}; waited {wait} ms");
+    ErrorResponse::no_server(text)
 }
 
 /// Waits until `epoch` has ended. Never returns for a standby, which has no epoch.
-pub(crate) async fn over(place: &Place, epoch: Option<u64>) {
+pub(crate) async fn wait_for_epoch_end(cluster: &ClusterHandle, epoch: Option<u64>) {
     match epoch {
-        Some(epoch) => place.over(epoch).await,
+        Some(epoch) => cluster.wait_for_epoch_end(epoch).await,
         None => std::future::pending().await,
     }
 }
 
 /// Chooses a server for a client of this port. Returns `None` immediately if only the servers in
 /// `tried`, which just failed, are left.
-pub(crate) async fn choose(port: &Port, deadline: Instant, tried: &[String]) -> Option<At> {
+pub(crate) async fn choose_backend(
+    port: &ProxyPort,
+    deadline: Instant,
+    tried: &[String],
+) -> Option<ChosenBackend> {
     match port.kind {
-        Kind::Rw => {
-            let (server, epoch) = port.place.primary(deadline).await?;
+        PortKind::Rw => {
+            let (server, epoch) = port.cluster.wait_for_primary(deadline).await?;
             let (name, address, epoch) = (server.name, server.address, Some(epoch));
-            Some(At { name, address, epoch, _seat: None })
+            Some(ChosenBackend { name, address, epoch, _load: None })
         }
-        Kind::Ro => {
-            let mut reader = port.place.reader(&port.place.now(), tried);
+        PortKind::Ro => {
+            let mut reader = port.cluster.choose_read_server(&port.cluster.snapshot(), tried);
             if reader.is_none() && tried.is_empty() {
-                let found = port.place.find(deadline, |now| port.place.reader(now, tried));
+                let found = port
+                    .cluster
+                    .wait_for(deadline, |now| port.cluster.choose_read_server(now, tried));
                 reader = found.await;
             }
             let reader = reader?;
             let (name, address) = (reader.server.name, reader.server.address);
-            Some(At { name, address, epoch: reader.epoch, _seat: Some(reader.seat) })
+            Some(ChosenBackend {
+                name,
+                address,
+                epoch: reader.epoch,
+                _load: Some(reader.load_guard),
+            })
         }
     }
 }
 
 /// A server connection whose client has completed startup.
-struct Greeted {
-    server: Wire,
-    open: Open,
-    at: At,
-    key: Option<Key>,
-    keys: Option<Keys>,
+struct Established {
+    server: MessageStream,
+    registration: SessionRegistration,
+    backend: ChosenBackend,
+    cancel_key: Option<CancelKey>,
+    keys: Option<ScramKeys>,
 }
 
 /// Completes the client's startup, if the server's role matches the port.
-async fn greet(
-    client: &mut Wire,
-    port: &Port,
-    connected: &Connected,
-    start: &Start,
-    (entered, mut at): (Entered, At),
-) -> Result<Greeted, Failure> {
-    let Entered { server, key, okay, greeting, role, keys } = entered;
-    if port.kind == Kind::Ro && at.epoch.is_none() && matches!(role, Role::Primary | Role::Held) {
+async fn complete_startup(
+    client: &mut MessageStream,
+    port: &ProxyPort,
+    connected: &ConnectionSlot,
+    startup: &StartupMessage,
+    (authenticated, mut target): (AuthenticatedBackend, ChosenBackend),
+) -> Result<Established, LoginFailure> {
+    let AuthenticatedBackend { server, key, auth_ok: okay, startup_messages: greeting, role, keys } =
+        authenticated;
+    if port.kind == PortKind::Ro
+        && target.epoch.is_none()
+        && matches!(role, ServerRole::Primary | ServerRole::WritesHeld)
+    {
         // The standby may have just been promoted, in which case the routes will soon show it as
         // primary.
-        at.epoch = promoted(port, &at.address).await;
+        target.epoch = wait_for_promotion(port, &target.address).await;
     }
-    let name = &at.name;
+    let name = &target.name;
     match (port.kind, role) {
-        (Kind::Rw, Role::Standby) => {
+        (PortKind::Rw, ServerRole::Standby) => {
             let text =
                 format!("{name} is a standby by its own word, and was said to be the primary");
-            return Err(Refusal::nobody(text).into());
+            return Err(ErrorResponse::no_server(text).into());
         }
-        (Kind::Rw, Role::Held) => {
-            return Err(Refusal::nobody(format!("{name} does not take writes yet")).into());
+        (PortKind::Rw, ServerRole::WritesHeld) => {
+            return Err(ErrorResponse::no_server(format!("{name} does not take writes yet")).into());
         }
-        (Kind::Ro, Role::Primary | Role::Held) if at.epoch.is_none() => {
-            return Err(Refusal::nobody(format!("{name} is no standby by its own word")).into());
+        (PortKind::Ro, ServerRole::Primary | ServerRole::WritesHeld) if target.epoch.is_none() => {
+            return Err(
+                ErrorResponse::no_server(format!("{name} is no standby by its own word")).into()
+            );
         }
         _ => {}
     }
     let secret_bytes = key.as_ref().map_or(4, |key| key.secret.len());
-    let who = (start.user.as_str(), &*start.parameter("application_name"));
+    let who = (startup.user.as_str(), &*startup.parameter("application_name"));
     let pid = key.as_ref().map(|key| key.pid);
-    let open = connected.open((&port.place.name, port.name), who, secret_bytes, pid)?;
+    let open = connected.register((&port.cluster.name, port.name), who, secret_bytes, pid)?;
     let greeting = [okay, greeting, open.key.encode(), message(b'Z', b"I")].concat();
-    client.send(&greeting).await.map_err(|_| Failure::Gone)?;
-    Ok(Greeted { server, open, at, key, keys })
+    client.send(&greeting).await.map_err(|_| LoginFailure::ClientClosed)?;
+    Ok(Established { server, registration: open, backend: target, cancel_key: key, keys })
 }
 
 /// Waits for the routes to show `address` as primary and returns its epoch, if the primary may
 /// serve reads.
-async fn promoted(port: &Port, address: &str) -> Option<u64> {
-    if port.place.settings.primary_reads == PrimaryReads::Never {
+async fn wait_for_promotion(port: &ProxyPort, address: &str) -> Option<u64> {
+    if port.cluster.settings.primary_reads == PrimaryReads::Never {
         return None;
     }
-    port.place.find(Instant::now() + NEWS, |now| now.cluster.led_at(address)).await
+    port.cluster
+        .wait_for(Instant::now() + PROMOTION_TIMEOUT, |now| now.cluster.primary_epoch_at(address))
+        .await
 }
 
 /// Runs the session: relays messages and handles control signals.
-async fn run(mut session: Session, port: &Port) {
+async fn run(mut session: DedicatedSession, port: &ProxyPort) {
     // Route changes during login were not signaled to this session.
-    let mut orders = order::LOOK;
-    session.tell(port);
+    let mut signals = signals::CHECK_ROUTES;
+    session.publish_mobility(port);
     loop {
-        if orders & order::CANCEL != 0 {
-            let cancelled = Box::pin(session.cancel()).await;
-            session.open.control.cancelled();
-            if let Err(refusal) = cancelled {
-                count(&port.place.counts.ended);
-                return session.relay.end(&refusal.encode()).await;
+        if signals & signals::CANCEL != 0 {
+            let canceled = Box::pin(session.cancel()).await;
+            session.registration.control.cancelled();
+            if let Err(error) = canceled {
+                increment(&port.cluster.counters.ended);
+                return session.relay.terminate(&error.encode()).await;
             }
         }
-        if orders & order::END != 0 {
-            return session.relay.end(&session.open.control.end_reason().encode()).await;
+        if signals & signals::TERMINATE != 0 {
+            return session
+                .relay
+                .terminate(&session.registration.control.termination_error().encode())
+                .await;
         }
-        if orders & order::LOOK != 0 {
-            session.open.control.note.needs_primary(!session.replicates);
-            let now = port.place.now();
-            if session.at.epoch.is_some_and(|epoch| now.cluster.is_over(epoch)) {
-                match Box::pin(moving::go_on(session, port, true)).await {
+        if signals & signals::CHECK_ROUTES != 0 {
+            session.registration.control.status.needs_primary(!session.is_replication);
+            let snapshot = port.cluster.snapshot();
+            if session.backend.epoch.is_some_and(|epoch| snapshot.cluster.has_epoch_ended(epoch)) {
+                match Box::pin(moving::migrate_session(session, port, true)).await {
                     Some(moved) => session = moved,
                     None => return,
                 }
-                orders = order::LOOK;
+                signals = signals::CHECK_ROUTES;
                 continue;
             }
-            if session.at.epoch.is_none()
-                && let Some(epoch) = now.cluster.led_at(&session.at.address)
+            if session.backend.epoch.is_none()
+                && let Some(epoch) = snapshot.cluster.primary_epoch_at(&session.backend.address)
             {
                 // The standby was promoted, so the session now belongs to that epoch.
-                if port.place.settings.primary_reads == PrimaryReads::Never {
-                    let name = &session.at.name;
+                if port.cluster.settings.primary_reads == PrimaryReads::Never {
+                    let name = &session.backend.name;
                     let text = format!("{name} is primary now, and primary_reads is \"never\"");
-                    count(&port.place.counts.ended);
-                    return session.relay.end(&Refusal::no_standby(text).encode()).await;
+                    increment(&port.cluster.counters.ended);
+                    return session
+                        .relay
+                        .terminate(&ErrorResponse::no_longer_standby(text).encode())
+                        .await;
                 }
-                session.at.epoch = Some(epoch);
-                session.attached();
-                session.tell(port);
+                session.backend.epoch = Some(epoch);
+                session.record_backend();
+                session.publish_mobility(port);
             }
-            if session.at.epoch.is_none() {
-                session.open.control.note.needs_primary(false);
+            if session.backend.epoch.is_none() {
+                session.registration.control.status.needs_primary(false);
             }
-            session.relay.is_held = now.holds_statements() && session.at.epoch.is_some();
+            session.relay.is_held = snapshot.holds_statements() && session.backend.epoch.is_some();
             session.relay.offer_barrier();
         }
-        orders = match session.next(port).await {
-            Event::Orders(orders) => orders,
+        signals = match session.next_event(port).await {
+            RelayEvent::Signals(signals) => signals,
             // The state is queried once the session is idle.
-            Event::Touched => 0,
-            Event::Rests => {
+            RelayEvent::StateChanged => 0,
+            RelayEvent::StateQueryDue => {
                 session.query_state();
                 0
             }
-            Event::State(rows) => {
+            RelayEvent::StateQueried(rows) => {
                 session.record_state(rows);
-                session.tell(port);
+                session.publish_mobility(port);
                 0
             }
-            Event::HeldTooLong(refusal) => {
-                count(&port.place.counts.ended);
-                return session.relay.end(&refusal.encode()).await;
+            RelayEvent::HeldTooLong(error) => {
+                increment(&port.cluster.counters.ended);
+                return session.relay.terminate(&error.encode()).await;
             }
-            Event::ClientGone => return Box::pin(session.relay.close()).await,
-            Event::ServerGone | Event::ServerEnds => {
-                match Box::pin(moving::go_on(session, port, false)).await {
+            RelayEvent::ClientClosed => return Box::pin(session.relay.close()).await,
+            RelayEvent::ServerClosed | RelayEvent::ServerFatal => {
+                match Box::pin(moving::migrate_session(session, port, false)).await {
                     Some(moved) => session = moved,
                     None => return,
                 }
-                order::LOOK
+                signals::CHECK_ROUTES
             }
-            Event::Lost => match session.relay.refuse().await {
+            RelayEvent::RejectRequest => match session.relay.reject_request().await {
                 Ok(()) => 0,
                 Err(_) => return,
             },
-            Event::Broken => {
-                let refusal = Refusal::protocol("invalid message length");
-                return session.relay.end(&refusal.encode()).await;
+            RelayEvent::ProtocolViolation => {
+                let error = ErrorResponse::protocol_violation("invalid message length");
+                return session.relay.terminate(&error.encode()).await;
             }
         };
     }
 }
 
-impl Session {
+impl DedicatedSession {
     /// Records the server that the session is on now.
-    pub(crate) fn attached(&mut self) {
-        self.relay.guard.attach(self.at.epoch);
-        let backend = self.key.as_ref().map(|key| (self.at.address.as_str().into(), key.pid));
-        self.open.control.note.backend(backend);
+    pub(crate) fn record_backend(&mut self) {
+        self.relay.guard.attach(self.backend.epoch);
+        let backend =
+            self.cancel_key.as_ref().map(|key| (self.backend.address.as_str().into(), key.pid));
+        self.registration.control.status.backend(backend);
     }
 
     /// Handles a cancel request. Nothing passes meanwhile, so that a late request cannot hit the next statement.
-    async fn cancel(&mut self) -> Result<(), Refusal> {
-        match &self.key {
-            Some(key) if self.relay.talk.is_busy() => {
+    async fn cancel(&mut self) -> Result<(), ErrorResponse> {
+        match &self.cancel_key {
+            Some(key) if self.relay.protocol.is_busy() => {
                 let may_commit = self.relay.may_commit();
-                self.relay.guard.cancel(&self.at.address, key, may_commit).await
+                self.relay.guard.cancel(&self.backend.address, key, may_commit).await
             }
             _ => {
                 self.relay.cancel_waiting().await;
@@ -497,44 +559,44 @@ impl Session {
         }
     }
 
-    /// Waits for the next event. If the session's state may have changed, that is [`Event::Rests`]
+    /// Waits for the next event. If the session's state may have changed, that is [`RelayEvent::StateQueryDue`]
     /// after a delay.
-    async fn next(&mut self, port: &Port) -> Event {
+    async fn next_event(&mut self, port: &ProxyPort) -> RelayEvent {
         if let Some(deadline) = self.state_deadline {
-            if let Ok(event) = timeout_at(deadline, self.relay.next()).await {
+            if let Ok(event) = timeout_at(deadline, self.relay.next_event()).await {
                 return event;
             }
             // The query writes nothing, so there is no commit to interrupt.
-            if let Some(key) = &self.key {
-                Box::pin(cancel(port, &self.at.address, key)).await;
+            if let Some(key) = &self.cancel_key {
+                Box::pin(cancel(port, &self.backend.address, key)).await;
             }
             self.state_deadline = Some(Instant::now() + STATE_QUERY_TIMEOUT);
-            return Event::Touched;
+            return RelayEvent::StateChanged;
         }
-        if self.relay.is_touched() {
+        if self.relay.is_state_dirty() {
             // Skip the delay if the primary is about to stop.
-            if !self.relay.is_due
+            if !self.relay.is_state_query_due
                 && !self.relay.is_held
-                && let Ok(event) = timeout(REST, self.relay.next()).await
+                && let Ok(event) = timeout(STATE_QUERY_DELAY, self.relay.next_event()).await
             {
                 return event;
             }
             // A busy session would rarely be found idle, so force the query before its next
             // transaction.
-            self.relay.is_due = true;
+            self.relay.is_state_query_due = true;
         }
-        self.relay.next().await
+        self.relay.next_event().await
     }
 
     /// Publishes whether the session can migrate.
-    fn tell(&self, port: &Port) {
-        let bound = self.at.epoch.and_then(|_| moving::bound(self, port));
-        self.open.control.note.bound(bound);
+    fn publish_mobility(&self, port: &ProxyPort) {
+        let bound = self.backend.epoch.and_then(|_| moving::unmovable_reason(self, port));
+        self.registration.control.status.unmovable_reason(bound);
     }
 
     fn query_state(&mut self) {
-        if let Some(trace) = &self.relay.trace {
-            self.relay.query_state(state::question(&trace.names));
+        if let Some(tracker) = &self.relay.tracker {
+            self.relay.query_state(state::query_messages(&tracker.names));
             self.state_deadline = Some(Instant::now() + STATE_QUERY_TIMEOUT);
         }
     }
@@ -542,21 +604,22 @@ impl Session {
     /// Stores the result of the state query. Without one the session continues, but cannot migrate.
     fn record_state(&mut self, rows: Option<Vec<Row>>) {
         self.state_deadline = None;
-        let Some(baggage) = &mut self.baggage else { return };
-        baggage.state = rows.map(|rows| State::read(&rows, &baggage.start.user));
-        if let (Some(state), Some(trace)) = (&baggage.state, &mut self.relay.trace) {
-            trace.keep(|name| state.has_statement(name));
+        let Some(migration) = &mut self.migration else { return };
+        migration.state =
+            rows.map(|rows| SessionSnapshot::from_rows(&rows, &migration.startup.user));
+        if let (Some(state), Some(tracker)) = (&migration.state, &mut self.relay.tracker) {
+            tracker.retain_statements(|name| state.has_statement(name));
         }
     }
 }
 
 /// Sends a CancelRequest for `key`, and waits for the server to close the connection, which signals
 /// completion.
-pub(crate) async fn cancel(port: &Port, address: &str, key: &Key) {
-    let ask = async {
-        let mut server = port.reach.connect(address).await.ok()?;
-        server.send(&key.request()).await.ok()?;
+pub(crate) async fn cancel(port: &ProxyPort, address: &str, key: &CancelKey) {
+    let request = async {
+        let mut server = port.connector.connect(address).await.ok()?;
+        server.send(&key.cancel_request()).await.ok()?;
         server.stream.read(&mut [0]).await.ok()
     };
-    let _ = timeout(CANCEL, ask).await;
+    let _ = timeout(CANCEL_TIMEOUT, request).await;
 }

@@ -12,14 +12,14 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use futures_util::task::AtomicWaker;
-use quorate_pgwire::refusal::Refusal;
+use quorate_pgwire::refusal::ErrorResponse;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::account::{Account, Note, Who};
-use crate::admin::{ClientId, ClientInfo, Filter, truncate_name};
-use crate::opening::Key;
-use crate::scram::same;
+use crate::account::{ClientIdentity, ClusterStats, SessionStatus};
+use crate::admin::{ClientFilter, ClientId, ClientInfo, truncate_name};
+use crate::opening::CancelKey;
+use crate::scram::constant_time_eq;
 use crate::settings::Settings;
 
 /// Maximum time that a cancel request waits for its session to handle it.
@@ -31,48 +31,48 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Control signals for a session, as bit flags.
-pub(crate) mod order {
+pub(crate) mod signals {
     /// Cancel the running query.
     pub(crate) const CANCEL: u8 = 1;
     /// Recheck the cluster's routes.
-    pub(crate) const LOOK: u8 = 2;
+    pub(crate) const CHECK_ROUTES: u8 = 2;
     /// Terminate the session.
-    pub(crate) const END: u8 = 4;
+    pub(crate) const TERMINATE: u8 = 4;
 }
 
 /// Handle for signaling a session and reading its status.
 #[derive(Debug, Default)]
-pub(crate) struct Control {
-    orders: AtomicU8,
+pub(crate) struct SessionControl {
+    signals: AtomicU8,
     waker: AtomicWaker,
     cancelled: Notify,
     /// Whether an administrator has terminated the session.
     killed: AtomicBool,
     /// The session's published status.
-    pub(crate) note: Note,
+    pub(crate) status: SessionStatus,
 }
 
-impl Control {
-    fn order(&self, order: u8) {
-        self.orders.fetch_or(order, Ordering::SeqCst);
+impl SessionControl {
+    fn send_signal(&self, order: u8) {
+        self.signals.fetch_or(order, Ordering::SeqCst);
         self.waker.wake();
     }
 
     /// Takes the pending signals (0 for none), and registers the task of `cx` to be woken by the
     /// next one.
-    pub(crate) fn take(&self, cx: &Context<'_>) -> u8 {
+    pub(crate) fn take_signals(&self, cx: &Context<'_>) -> u8 {
         self.waker.register(cx.waker());
-        match self.orders.load(Ordering::SeqCst) {
+        match self.signals.load(Ordering::SeqCst) {
             0 => 0,
-            _ => self.orders.swap(0, Ordering::SeqCst),
+            _ => self.signals.swap(0, Ordering::SeqCst),
         }
     }
 
     /// Waits for one signal, and leaves the others pending.
-    pub(crate) async fn ordered(&self, order: u8) {
+    pub(crate) async fn wait_for_signal(&self, order: u8) {
         poll_fn(|cx| {
             self.waker.register(cx.waker());
-            match self.orders.fetch_and(!order, Ordering::SeqCst) & order {
+            match self.signals.fetch_and(!order, Ordering::SeqCst) & order {
                 0 => Poll::Pending,
                 _ => Poll::Ready(()),
             }
@@ -80,15 +80,15 @@ impl Control {
         .await;
     }
 
-    /// The error with which the session ends after [`order::END`].
-    pub(crate) fn end_reason(&self) -> Refusal {
+    /// The error with which the session ends after [`order::TERMINATE`].
+    pub(crate) fn termination_error(&self) -> ErrorResponse {
         if !self.killed.load(Ordering::SeqCst) {
-            return Refusal::ending();
+            return ErrorResponse::shutting_down();
         }
         // Same text as for `pg_terminate_backend`, which applications may match on.
         let message = "terminating connection due to administrator command".to_owned();
         let hint = "An administrator ended this connection with `hactl proxy kill`.".to_owned();
-        Refusal { message, hint, ..Refusal::ending() }
+        ErrorResponse { message, hint, ..ErrorResponse::shutting_down() }
     }
 
     /// Reports that the cancel request has been handled, whether or not a query was running.
@@ -97,26 +97,26 @@ impl Control {
     }
 }
 
-struct Entry {
+struct SessionEntry {
     id: ClientId,
     secret: Vec<u8>,
     cluster: Arc<str>,
-    who: Who,
+    who: ClientIdentity,
     client_port: u16,
     database: Box<str>,
     opened: Instant,
-    control: Arc<Control>,
+    control: Arc<SessionControl>,
 }
 
-impl Entry {
+impl SessionEntry {
     /// Describes the client, without the fields that only the pools know.
     fn info(&self, key_pid: u32) -> ClientInfo {
-        let note = &self.control.note;
-        let (state, state_age) = note.state();
+        let status = &self.control.status;
+        let (state, state_age) = status.state();
         ClientInfo {
             id: self.id,
             key_pid,
-            who: self.who.clone(),
+            identity: self.who.clone(),
             client_port: self.client_port,
             database: self.database.to_string(),
             age: self.opened.elapsed(),
@@ -124,31 +124,31 @@ impl Entry {
             state_age,
             pooled: false,
             pinned: false,
-            bound: note.read().1,
-            backend: note.attached_backend(),
+            unmovable_reason: status.snapshot().1,
+            backend: status.attached_backend(),
         }
     }
 }
 
 #[derive(Default)]
-struct Inner {
+struct RegistryState {
     clients: usize,
     users: BTreeMap<(String, String), usize>,
     addresses: BTreeMap<IpAddr, usize>,
-    open: BTreeMap<u32, Entry>,
-    ending: bool,
+    open: BTreeMap<u32, SessionEntry>,
+    shutting_down: bool,
 }
 
 /// All sessions of the proxy.
-pub(crate) struct Sessions {
-    inner: Mutex<Inner>,
+pub(crate) struct SessionRegistry {
+    inner: Mutex<RegistryState>,
     clients_max: usize,
     user_clients_max: Option<usize>,
     address_clients_max: Option<usize>,
     empty: Notify,
 }
 
-impl Sessions {
+impl SessionRegistry {
     pub(crate) fn new(settings: &Settings) -> Self {
         Self {
             inner: Mutex::default(),
@@ -159,48 +159,48 @@ impl Sessions {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, RegistryState> {
         lock(&self.inner)
     }
 
     /// Counts a new connection before its startup packet is read. Some connections beyond the limit
     /// are accepted so that they can be sent an error; any more get `None`.
-    pub(crate) fn connect(self: &Arc<Self>, peer: SocketAddr) -> Option<Connected> {
+    pub(crate) fn connect(self: &Arc<Self>, peer: SocketAddr) -> Option<ConnectionSlot> {
         let mut inner = self.lock();
-        if inner.clients >= with_room(self.clients_max) {
+        if inner.clients >= with_headroom(self.clients_max) {
             return None;
         }
         inner.clients += 1;
-        Some(Connected {
+        Some(ConnectionSlot {
             sessions: self.clone(),
             address: peer.ip(),
             client_port: peer.port(),
             database: String::new(),
-            is_located: false,
+            counts_for_address: false,
             user: None,
         })
     }
 
     /// Cancels the query of the session with this key, and waits for that with a timeout. Returns
     /// `false` if there is no such session.
-    pub(crate) async fn cancel(&self, key: &Key) -> bool {
+    pub(crate) async fn cancel(&self, key: &CancelKey) -> bool {
         let control = match self.lock().open.get(&key.pid) {
-            Some(entry) if same(&entry.secret, &key.secret) => entry.control.clone(),
+            Some(entry) if constant_time_eq(&entry.secret, &key.secret) => entry.control.clone(),
             _ => return false,
         };
         let mut done = std::pin::pin!(control.cancelled.notified());
         done.as_mut().enable();
-        control.order(order::CANCEL);
+        control.send_signal(signals::CANCEL);
         // The session may end meanwhile.
         let _ = timeout(CANCEL, done).await;
         true
     }
 
     /// Signals all sessions of a cluster.
-    pub(crate) fn order(&self, cluster: &str, order: u8) {
+    pub(crate) fn signal_cluster(&self, cluster: &str, order: u8) {
         let inner = self.lock();
-        let of_it = inner.open.values().filter(|entry| *entry.cluster == *cluster);
-        of_it.for_each(|entry| entry.control.order(order));
+        let in_cluster = inner.open.values().filter(|entry| *entry.cluster == *cluster);
+        in_cluster.for_each(|entry| entry.control.send_signal(order));
     }
 
     /// Checks whether the cluster's primary can stop without any session losing work.
@@ -209,19 +209,19 @@ impl Sessions {
         inner
             .open
             .values()
-            .all(|entry| entry.control.note.is_drained() || *entry.cluster != *cluster)
+            .all(|entry| entry.control.status.is_drained() || *entry.cluster != *cluster)
     }
 
     /// Terminates all sessions, including those still starting.
-    pub(crate) fn end(&self) {
+    pub(crate) fn terminate_all(&self) {
         let mut inner = self.lock();
-        inner.ending = true;
-        inner.open.values().for_each(|entry| entry.control.order(order::END));
+        inner.shutting_down = true;
+        inner.open.values().for_each(|entry| entry.control.send_signal(signals::TERMINATE));
     }
 
     /// The sessions of a cluster that match the filter's user, database and client ID.
-    pub(crate) fn list(&self, cluster: &str, filter: &Filter) -> Vec<ClientInfo> {
-        let matches = |entry: &Entry| {
+    pub(crate) fn list(&self, cluster: &str, filter: &ClientFilter) -> Vec<ClientInfo> {
+        let matches = |entry: &SessionEntry| {
             *entry.cluster == *cluster
                 && filter.client.is_none_or(|id| id == entry.id)
                 && filter.matches_login(&entry.who.user, &entry.database)
@@ -234,29 +234,31 @@ impl Sessions {
     /// Terminates these sessions on behalf of an administrator.
     pub(crate) fn kill(&self, ids: &BTreeSet<ClientId>) {
         let inner = self.lock();
-        for Entry { control, .. } in inner.open.values().filter(|entry| ids.contains(&entry.id)) {
+        for SessionEntry { control, .. } in
+            inner.open.values().filter(|entry| ids.contains(&entry.id))
+        {
             control.killed.store(true, Ordering::SeqCst);
             // PostgreSQL does not notice a closed connection while it runs a statement. A waiting client has none
             // there, and would be told of the cancellation instead of the termination.
-            let cancel = if control.note.is_waiting() { 0 } else { order::CANCEL };
-            control.order(cancel | order::END);
+            let cancel = if control.status.is_waiting() { 0 } else { signals::CANCEL };
+            control.send_signal(cancel | signals::TERMINATE);
         }
     }
 
     /// Collects the client statistics of a cluster.
-    pub(crate) fn account(&self, cluster: &str) -> Account {
-        let mut account = Account { cluster: cluster.to_owned(), ..Account::default() };
+    pub(crate) fn stats(&self, cluster: &str) -> ClusterStats {
+        let mut stats = ClusterStats { cluster: cluster.to_owned(), ..ClusterStats::default() };
         let inner = self.lock();
         let open = inner.open.values().filter(|entry| *entry.cluster == *cluster);
-        open.for_each(|entry| account.add(&entry.who, &entry.control.note));
+        open.for_each(|entry| stats.add_session(&entry.who, &entry.control.status));
         // Clients that were admitted but have no session yet are waiting for a server.
         let admitted = inner.users.iter().filter(|((of, _), _)| of == cluster);
         let admitted: usize = admitted.map(|(_, count)| count).sum();
         drop(inner);
-        let open: usize = account.clients.iter().map(|(_, count)| count).sum();
-        account.waiting += admitted.saturating_sub(open);
-        account.settle();
-        account
+        let open: usize = stats.clients.iter().map(|(_, count)| count).sum();
+        stats.waiting += admitted.saturating_sub(open);
+        stats.trim_sessions();
+        stats
     }
 
     /// Returns the number of client connections.
@@ -265,7 +267,7 @@ impl Sessions {
     }
 
     /// Waits until there are no client connections.
-    pub(crate) async fn emptied(&self) {
+    pub(crate) async fn wait_until_empty(&self) {
         loop {
             let mut empty = std::pin::pin!(self.empty.notified());
             empty.as_mut().enable();
@@ -278,8 +280,8 @@ impl Sessions {
 }
 
 /// Counts a connection against the limits while it is held.
-pub(crate) struct Connected {
-    sessions: Arc<Sessions>,
+pub(crate) struct ConnectionSlot {
+    sessions: Arc<SessionRegistry>,
     /// The client's IP address.
     pub(crate) address: IpAddr,
     /// The client's TCP port; 0 if a load balancer is in between.
@@ -287,44 +289,47 @@ pub(crate) struct Connected {
     /// The database in its startup message.
     pub(crate) database: String,
     /// Whether the connection is counted against the per-address limit.
-    is_located: bool,
+    counts_for_address: bool,
     user: Option<(String, String)>,
 }
 
-impl Connected {
+impl ConnectionSlot {
     /// Counts the connection against its client's address. Returns `false` if it must be dropped
     /// without a response, so that one host cannot lock out the others with idle connections.
-    pub(crate) fn locate(&mut self, address: IpAddr) -> bool {
+    pub(crate) fn set_address(&mut self, address: IpAddr) -> bool {
         if std::mem::replace(&mut self.address, address) != address {
             self.client_port = 0;
         }
         let Some(max) = self.sessions.address_clients_max else { return true };
         let mut inner = self.sessions.lock();
         let count = inner.addresses.entry(address).or_default();
-        (*count, self.is_located) = (*count + 1, true);
-        *count <= with_room(max)
+        (*count, self.counts_for_address) = (*count + 1, true);
+        *count <= with_headroom(max)
     }
 
     /// Admits the client if the connection limits allow it. `user` is empty if only the server will
     /// learn the name.
-    pub(crate) fn admit(&mut self, cluster: &str, user: &str) -> Result<(), Refusal> {
+    pub(crate) fn admit(&mut self, cluster: &str, user: &str) -> Result<(), ErrorResponse> {
         let sessions = self.sessions.clone();
         let mut inner = sessions.lock();
         let max = sessions.clients_max;
         if inner.clients > max {
             let message = format!("sorry, too many clients already: this proxy takes {max}");
-            return Err(Refusal::full(message, "Raise clients_max in [proxy], or use fewer."));
+            return Err(ErrorResponse::too_many_connections(
+                message,
+                "Raise clients_max in [proxy], or use fewer.",
+            ));
         }
-        let (address, there) = (self.address, inner.addresses.get(&self.address).copied());
-        if let Some(max) = sessions.address_clients_max.filter(|max| there > Some(*max)) {
+        let (address, from_address) = (self.address, inner.addresses.get(&self.address).copied());
+        if let Some(max) = sessions.address_clients_max.filter(|max| from_address > Some(*max)) {
             let message = format!("too many connections from {address}: this proxy takes {max}");
-            return Err(Refusal::full(
+            return Err(ErrorResponse::too_many_connections(
                 message,
                 "Raise address_clients_max in [proxy], or use fewer.",
             ));
         }
-        if let Some(before) = self.user.take() {
-            leave(&mut inner.users, &before);
+        if let Some(previous) = self.user.take() {
+            decrement(&mut inner.users, &previous);
         }
         let name = (cluster.to_owned(), user.to_owned());
         let count = inner.users.entry(name.clone()).or_default();
@@ -333,7 +338,10 @@ impl Connected {
         {
             let message =
                 format!("too many connections for role \"{user}\": this proxy takes {max}");
-            return Err(Refusal::full(message, "Raise user_clients_max in [proxy], or use fewer."));
+            return Err(ErrorResponse::too_many_connections(
+                message,
+                "Raise user_clients_max in [proxy], or use fewer.",
+            ));
         }
         *count += 1;
         self.user = Some(name);
@@ -342,21 +350,21 @@ impl Connected {
 
     /// Registers a session with its own cancel key. The secret has the same length as the server's.
     /// The key's process ID is `backend_pid`, unless another session already uses it.
-    pub(crate) fn open(
+    pub(crate) fn register(
         &self,
         (cluster, port): (&Arc<str>, &'static str),
         (user, application): (&str, &str),
         secret_bytes: usize,
         mut backend_pid: Option<u32>,
-    ) -> Result<Open, Refusal> {
+    ) -> Result<SessionRegistration, ErrorResponse> {
         let (user, application) = (truncate_name(user).into(), truncate_name(application).into());
-        let who = Who { port, user, application, address: self.address };
+        let who = ClientIdentity { port, user, application, address: self.address };
         let mut random = vec![0; 4 + secret_bytes];
         let mut id = ClientId([0; 6]);
-        let control = Arc::new(Control::default());
+        let control = Arc::new(SessionControl::default());
         let (pid, secret) = loop {
             if let Err(error) = getrandom::fill(&mut random).and(getrandom::fill(&mut id.0)) {
-                return Err(Refusal::nobody(format!(
+                return Err(ErrorResponse::no_server(format!(
                     "the system gives no random numbers: {error}"
                 )));
             }
@@ -369,10 +377,10 @@ impl Connected {
             if pid == 0 || inner.open.contains_key(&pid) {
                 continue;
             }
-            if inner.ending {
-                return Err(Refusal::ending());
+            if inner.shutting_down {
+                return Err(ErrorResponse::shutting_down());
             }
-            let entry = Entry {
+            let entry = SessionEntry {
                 id,
                 secret: secret.to_vec(),
                 cluster: cluster.clone(),
@@ -385,32 +393,36 @@ impl Connected {
             inner.open.insert(pid, entry);
             break (pid, secret.to_vec());
         };
-        Ok(Open { sessions: self.sessions.clone(), key: Key { pid, secret }, control })
+        Ok(SessionRegistration {
+            sessions: self.sessions.clone(),
+            key: CancelKey { pid, secret },
+            control,
+        })
     }
 }
 
 /// Adds headroom to a limit, for connections that are only refused or that carry a cancel request.
-fn with_room(max: usize) -> usize {
+fn with_headroom(max: usize) -> usize {
     max + max / 8 + 8
 }
 
 /// Decrements a count, and removes the entry at zero.
-fn leave<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
+fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
     match counts.get_mut(key) {
         Some(count) if *count > 1 => *count -= 1,
         _ => _ = counts.remove(key),
     }
 }
 
-impl Drop for Connected {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut inner = self.sessions.lock();
         inner.clients -= 1;
         if let Some(user) = &self.user {
-            leave(&mut inner.users, user);
+            decrement(&mut inner.users, user);
         }
-        if self.is_located {
-            leave(&mut inner.addresses, &self.address);
+        if self.counts_for_address {
+            decrement(&mut inner.addresses, &self.address);
         }
         if inner.clients == 0 {
             self.sessions.empty.notify_waiters();
@@ -419,14 +431,14 @@ impl Drop for Connected {
 }
 
 /// Keeps a session registered while it is held.
-pub(crate) struct Open {
-    sessions: Arc<Sessions>,
+pub(crate) struct SessionRegistration {
+    sessions: Arc<SessionRegistry>,
     /// The cancel key given to the client.
-    pub(crate) key: Key,
-    pub(crate) control: Arc<Control>,
+    pub(crate) key: CancelKey,
+    pub(crate) control: Arc<SessionControl>,
 }
 
-impl Drop for Open {
+impl Drop for SessionRegistration {
     fn drop(&mut self) {
         self.sessions.lock().open.remove(&self.key.pid);
     }

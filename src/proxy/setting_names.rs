@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_pgwire::sql::{Kind, Token, readings, split_cstring};
+use quorate_pgwire::sql::{Token, TokenKind, lexers, split_cstring};
 
 /// Maximum number of names per session.
 pub(crate) const NAMES_MAX: usize = 128;
@@ -47,7 +47,7 @@ impl SettingNames {
     }
 
     /// Drops the guesses that the server has no value for.
-    pub(crate) fn confirm(&mut self, is_set: impl Fn(&str) -> bool) {
+    pub(crate) fn drop_unset_guesses(&mut self, is_set: impl Fn(&str) -> bool) {
         for guess in std::mem::take(&mut self.guesses).iter().filter(|guess| !is_set(guess)) {
             self.names.remove(guess);
         }
@@ -75,7 +75,7 @@ impl SettingNames {
     }
 
     fn scan_level(&mut self, text: &[u8], depth: u8) {
-        for lexer in readings(text) {
+        for lexer in lexers(text) {
             let mut tokens = lexer.peekable();
             // The two tokens before the current one.
             let mut before: [Option<Token<'_>>; 2] = [None; 2];
@@ -99,7 +99,7 @@ impl SettingNames {
                 } else if let Some(string) = token.string() {
                     let function = before[0].filter(|_| before[1].is_some_and(|t| t.is("(")));
                     let function =
-                        function.filter(|t| t.kind != Kind::Symbol).and_then(|t| t.name());
+                        function.filter(|t| t.kind != TokenKind::Symbol).and_then(|t| t.name());
                     let sets = function.as_deref() == Some(b"set_config");
                     self.saw_builtin |= sets && !string.contains(&b'.');
                     self.add(&string, sets || function.as_deref() == Some(b"current_setting"));
@@ -145,7 +145,7 @@ mod tests {
     fn found(text: &str) -> Vec<String> {
         let mut names = SettingNames::default();
         names.scan(text.as_bytes());
-        names.confirm(|_| false);
+        names.drop_unset_guesses(|_| false);
         names.iter().cloned().collect()
     }
 
@@ -172,7 +172,7 @@ mod tests {
             names.scan(format!("CALL p('host{i}.example.org')").as_bytes());
         }
         names.scan(b"SET app.tenant = 1");
-        names.confirm(|name| name == "host1.example.org");
+        names.drop_unset_guesses(|name| name == "host1.example.org");
         assert!(!names.overflowed && names.iter().eq(["app.tenant", "host1.example.org"]));
     }
 }

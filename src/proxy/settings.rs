@@ -7,7 +7,7 @@ pub use quorate_config::{
     Consistency, Encryption, Network, PoolOverride, PoolSettings, PrimaryReads, ServerEncryption,
 };
 
-use crate::verifiers::Source;
+use crate::verifiers::VerifierSource;
 
 /// Startup configuration of a proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,18 +24,18 @@ pub struct Settings {
     /// Further limits and timeouts of the pools.
     pub pool: PoolSettings,
     /// Maximum time that a client waits for a server.
-    pub wait: Duration,
+    pub wait_timeout: Duration,
     /// Timeout for the startup packet and authentication, not counting the wait for a server.
-    pub login: Duration,
+    pub login_timeout: Duration,
     /// Maximum time for which new transactions are paused before a switchover stops the old
     /// primary.
-    pub drain: Duration,
+    pub drain_timeout: Duration,
     /// Whether clients must use TLS.
     pub encryption_required: bool,
     /// TLS mode for server connections.
     pub server_encryption: ServerEncryption,
     /// Networks of load balancers that send a PROXY protocol header.
-    pub balancers: Vec<Network>,
+    pub proxy_protocol_from: Vec<Network>,
     /// Number of worker threads.
     pub threads: usize,
 }
@@ -65,12 +65,12 @@ pub struct ClusterSettings {
     /// Whether the proxy checks `pg_hba.conf` against the client's own address and encryption.
     pub enforce_hba: bool,
     /// Source of SCRAM verifiers. Without one, sessions end with their primary.
-    pub verifiers: Option<Source>,
+    pub verifiers: Option<VerifierSource>,
 }
 
 /// The kind of server that a port routes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum PortKind {
     /// The primary.
     Rw,
     /// A standby.

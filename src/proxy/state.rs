@@ -10,14 +10,14 @@ use crate::prepared;
 use crate::setting_names::SettingNames;
 
 /// Name of the state query's prepared statement and portal.
-const OWN: &str = "quorate_proxy";
+const STATEMENT_NAME: &str = "quorate_proxy";
 
 /// The settings that belong to one transaction and not to the session.
 pub(crate) const TRANSACTION_SETTINGS: [&str; 3] =
     ["transaction_isolation", "transaction_read_only", "transaction_deferrable"];
 
-/// The state query. Its first column is a row kind that [`State::read`] must understand.
-const QUESTION: &str = "\
+/// The state query. Its first column is a row kind that [`SessionSnapshot::from_rows`] must understand.
+const STATE_QUERY: &str = "\
 SELECT 'setting', name, setting, '' FROM pg_catalog.pg_show_all_settings() \
   WHERE source OPERATOR(pg_catalog.=) 'session' \
 UNION ALL SELECT 'encoding', pg_catalog.current_setting('client_encoding'), '', '' \
@@ -38,27 +38,28 @@ UNION ALL SELECT 'pin', 'it holds an advisory lock', '', '' FROM pg_catalog.pg_l
   AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()";
 
 /// Quotes a string literal, for any value of `standard_conforming_strings`.
-pub(crate) fn literal(text: &str) -> String {
+pub(crate) fn quote_literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
 
 /// Quotes an SQL identifier.
-pub(crate) fn identifier(text: &str) -> String {
+pub(crate) fn quote_identifier(text: &str) -> String {
     format!("\"{}\"", text.replace('"', "\"\""))
 }
 
 /// Builds the messages of the state query, which also reads the given custom settings.
-pub(crate) fn question(names: &SettingNames) -> Vec<u8> {
-    let mut sql = QUESTION.to_owned();
-    for name in names.iter().map(|name| literal(name)) {
+pub(crate) fn query_messages(names: &SettingNames) -> Vec<u8> {
+    let mut sql = STATE_QUERY.to_owned();
+    for name in names.iter().map(|name| quote_literal(name)) {
         let value = format!("pg_catalog.current_setting({name}, true)");
         sql.push_str(&format!(" UNION ALL SELECT 'setting', {name}, {value}, ''"));
     }
-    let parse = [OWN.as_bytes(), b"\0", sql.as_bytes(), b"\0\0\0"].concat();
+    let parse = [STATEMENT_NAME.as_bytes(), b"\0", sql.as_bytes(), b"\0\0\0"].concat();
     // Portal and statement names, with no formats or parameters.
-    let bind = [OWN.as_bytes(), b"\0", OWN.as_bytes(), b"\0\0\0\0\0\0\0"].concat();
-    let execute = [OWN.as_bytes(), b"\0\0\0\0\0"].concat();
-    let close = |kind: &[u8]| message(b'C', &[kind, OWN.as_bytes(), b"\0"].concat());
+    let bind =
+        [STATEMENT_NAME.as_bytes(), b"\0", STATEMENT_NAME.as_bytes(), b"\0\0\0\0\0\0\0"].concat();
+    let execute = [STATEMENT_NAME.as_bytes(), b"\0\0\0\0\0"].concat();
+    let close = |kind: &[u8]| message(b'C', &[kind, STATEMENT_NAME.as_bytes(), b"\0"].concat());
     [
         message(b'P', &parse),
         message(b'B', &bind),
@@ -72,7 +73,7 @@ pub(crate) fn question(names: &SettingNames) -> Vec<u8> {
 
 /// Session state that must be restored when the session migrates.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(crate) struct State {
+pub(crate) struct SessionSnapshot {
     settings: Vec<(String, String)>,
     role: Option<String>,
     /// The SQL `PREPARE` statements.
@@ -81,19 +82,19 @@ pub(crate) struct State {
     statements: Vec<(String, String, Vec<u32>)>,
     channels: Vec<String>,
     /// Reason why the state cannot be restored on another server.
-    pub(crate) pinned: Option<String>,
+    pub(crate) pin_reason: Option<String>,
 }
 
-impl State {
+impl SessionSnapshot {
     /// Parses the result of the state query. `user` is the login user.
-    pub(crate) fn read(rows: &[Vec<Option<Vec<u8>>>], user: &str) -> Self {
+    pub(crate) fn from_rows(rows: &[Vec<Option<Vec<u8>>>], user: &str) -> Self {
         let mut state = Self::default();
         // Text in another encoding would be quoted incorrectly.
         let encoding = rows.iter().find(|row| row.first() == Some(&Some(b"encoding".to_vec())));
         let encoding = encoding.and_then(|row| row.get(1)?.as_deref());
         let is_ascii = rows.iter().flatten().flatten().all(|text| text.is_ascii());
         if !is_ascii && encoding != Some(b"UTF8") {
-            state.pinned = Some("it has texts that are not in UTF-8".to_owned());
+            state.pin_reason = Some("it has texts that are not in UTF-8".to_owned());
             return state;
         }
         for row in rows {
@@ -110,14 +111,14 @@ impl State {
                     state.settings.push((name, value));
                 }
                 ("role", Some(session)) if session != user => {
-                    let why = "it has another SESSION AUTHORIZATION than it logged in with";
-                    state.pinned = Some(why.to_owned());
+                    let reason = "it has another SESSION AUTHORIZATION than it logged in with";
+                    state.pin_reason = Some(reason.to_owned());
                 }
                 ("role", _) if name != "none" => state.role = Some(name),
-                ("sql", Some(text)) => match prepared::statement(&text, &name) {
+                ("sql", Some(text)) => match prepared::extract_statement(&text, &name) {
                     Some(sql) => state.sql.push(sql.to_owned()),
                     None => {
-                        state.pinned = Some(format!(
+                        state.pin_reason = Some(format!(
                             "its statement {name} cannot be told from what was sent with it: send PREPARE by itself"
                         ));
                     }
@@ -128,7 +129,7 @@ impl State {
                     state.statements.push((name, sql, types.collect()));
                 }
                 ("channel", _) => state.channels.push(name),
-                ("pin", _) => state.pinned = Some(name),
+                ("pin", _) => state.pin_reason = Some(name),
                 _ => {}
             }
         }
@@ -142,16 +143,20 @@ impl State {
 
     /// Returns the messages that restore this state in a new session, and the number of
     /// ReadyForQuery replies to expect.
-    pub(crate) fn restore(&self) -> (Vec<u8>, usize) {
-        let (mut out, mut answers) = (Vec::new(), 0);
+    pub(crate) fn restore_messages(&self) -> (Vec<u8>, usize) {
+        let (mut out, mut ready_count) = (Vec::new(), 0);
         let mut run = |sql: &str| {
             out.extend(message(b'Q', &[sql.as_bytes(), b"\0"].concat()));
-            answers += 1;
+            ready_count += 1;
         };
         let set = |name: &str, value: &str| {
-            format!("SELECT pg_catalog.set_config({}, {}, false)", literal(name), literal(value))
+            format!(
+                "SELECT pg_catalog.set_config({}, {}, false)",
+                quote_literal(name),
+                quote_literal(value)
+            )
         };
-        let channels = self.channels.iter().map(|c| format!("LISTEN {}", identifier(c)));
+        let channels = self.channels.iter().map(|c| format!("LISTEN {}", quote_identifier(c)));
         channels.for_each(|sql| run(&sql));
         self.settings.iter().for_each(|(name, value)| run(&set(name, value)));
         // The role comes after the settings, which it may lack the privilege to set, and before the
@@ -166,9 +171,9 @@ impl State {
         }
         if !self.statements.is_empty() {
             out.extend(message(b'S', b""));
-            answers += 1;
+            ready_count += 1;
         }
-        (out, answers)
+        (out, ready_count)
     }
 }
 
@@ -181,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_session_has_is_read_and_made_again() {
+    fn state_is_parsed_and_restored() {
         let rows = [
             row(["setting", "work_mem", "65536", ""]),
             row(["setting", "transaction_isolation", "serializable", ""]),
@@ -189,34 +194,36 @@ mod tests {
             row(["statement", "s1", "SELECT $1", "23 25"]),
             row(["channel", "a\"b", "", ""]),
         ];
-        let state = State::read(&rows, "app");
-        assert_eq!(state.pinned, None);
-        let (messages, answers) = state.restore();
+        let state = SessionSnapshot::from_rows(&rows, "app");
+        assert_eq!(state.pin_reason, None);
+        let (messages, ready_count) = state.restore_messages();
         let text = String::from_utf8_lossy(&messages);
-        assert_eq!(answers, 3);
+        assert_eq!(ready_count, 3);
         assert!(text.contains("LISTEN \"a\"\"b\"") && text.contains("E'work_mem', E'65536'"));
         assert!(text.contains("s1\0SELECT $1\0\0\x02\0\0\0\x17\0\0\0\x19"), "{text:?}");
         assert!(!text.contains("role") && !text.contains("isolation"));
-        assert_eq!(State::default().restore(), (Vec::new(), 0));
+        assert_eq!(SessionSnapshot::default().restore_messages(), (Vec::new(), 0));
     }
 
     #[test]
-    fn what_cannot_move_is_named() {
-        let pin = |row| State::read(&[row], "app").pinned;
+    fn unmovable_state_has_a_pin_reason() {
+        let pin = |row| SessionSnapshot::from_rows(&[row], "app").pin_reason;
         assert!(pin(row(["role", "none", "other", ""])).is_some());
         assert_eq!(pin(row(["pin", "it has a table", "", ""])).as_deref(), Some("it has a table"));
         assert_eq!(pin(row(["role", "reader", "app", ""])), None);
         let twice = "PREPARE x AS SELECT 1; DEALLOCATE x; PREPARE x AS SELECT 2";
-        assert!(pin(row(["sql", "x", twice, ""])).is_some_and(|why| why.contains("statement x")));
+        assert!(
+            pin(row(["sql", "x", twice, ""])).is_some_and(|reason| reason.contains("statement x"))
+        );
         let [latin, utf8] = ["LATIN1", "UTF8"].map(|name| {
             let rows = [row(["encoding", name, "", ""]), row(["statement", "s", "SELECT 'ä'", ""])];
-            State::read(&rows, "app").pinned.is_some()
+            SessionSnapshot::from_rows(&rows, "app").pin_reason.is_some()
         });
         assert!(latin && !utf8);
     }
 
     #[test]
-    fn texts_are_quoted_for_both_kinds_of_strings() {
-        assert_eq!(literal("a'b\\c"), "E'a''b\\\\c'");
+    fn literals_escape_quotes_and_backslashes() {
+        assert_eq!(quote_literal("a'b\\c"), "E'a''b\\\\c'");
     }
 }

@@ -14,19 +14,19 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::{TlsConnector, TlsStream};
 
-use crate::certificate::{Certificate, PROTOCOL, end_point};
+use crate::certificate::{ALPN_PROTOCOL, Certificate, channel_binding};
 
 /// A TCP connection, with or without TLS.
 #[derive(Debug)]
 pub(crate) enum Stream {
     Plain(TcpStream),
     /// Either side of a TLS connection. Boxed because it is large, mostly with handshake state.
-    Tls(Box<Tls>),
+    Tls(Box<TlsConnection>),
 }
 
 /// A TLS connection and what is known about its peer.
 #[derive(Debug)]
-pub(crate) struct Tls {
+pub(crate) struct TlsConnection {
     stream: TlsStream<TcpStream>,
     /// Channel binding data (`tls-server-end-point`).
     end_point: Option<Box<[u8]>>,
@@ -34,46 +34,46 @@ pub(crate) struct Tls {
     is_trusted: bool,
 }
 
-impl Tls {
+impl TlsConnection {
     /// Sends as much buffered data as possible, because a reply can only come after the request has
     /// gone out.
-    fn go_on(&mut self, cx: &mut Context<'_>) {
+    fn flush_pending(&mut self, cx: &mut Context<'_>) {
         // After a failed write there may still be a final error to read.
         let _ = Pin::new(&mut self.stream).poll_flush(cx);
     }
 
     /// Polls for unread data. Ready with `false` if the peer has disconnected.
-    fn look(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
-        self.go_on(cx);
-        let said = ready!(Pin::new(&mut self.stream).poll_fill_buf(cx));
-        Poll::Ready(said.is_ok_and(|said| !said.is_empty()))
+    fn poll_has_data(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        self.flush_pending(cx);
+        let data = ready!(Pin::new(&mut self.stream).poll_fill_buf(cx));
+        Poll::Ready(data.is_ok_and(|data| !data.is_empty()))
     }
 }
 
 /// Sends `close_notify` if that does not block, because PostgreSQL logs every other way of closing
 /// a TLS connection.
-impl Drop for Tls {
+impl Drop for TlsConnection {
     fn drop(&mut self) {
         // The peer may already be gone.
         let _ = match &mut self.stream {
             TlsStream::Client(stream) => {
                 let (socket, session) = stream.get_mut();
                 session.send_close_notify();
-                session.write_tls(&mut AtOnce(socket))
+                session.write_tls(&mut NonBlockingWriter(socket))
             }
             TlsStream::Server(stream) => {
                 let (socket, session) = stream.get_mut();
                 session.send_close_notify();
-                session.write_tls(&mut AtOnce(socket))
+                session.write_tls(&mut NonBlockingWriter(socket))
             }
         };
     }
 }
 
 /// Non-blocking writer for a socket.
-struct AtOnce<'a>(&'a TcpStream);
+struct NonBlockingWriter<'a>(&'a TcpStream);
 
-impl io::Write for AtOnce<'_> {
+impl io::Write for NonBlockingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.try_write(bytes)
     }
@@ -84,7 +84,7 @@ impl io::Write for AtOnce<'_> {
 }
 
 /// How far the peer of a login has been authenticated.
-pub(crate) trait Known {
+pub(crate) trait PeerTrust {
     /// Returns the channel binding data of this connection, if any.
     fn end_point(&self) -> Option<&[u8]> {
         None
@@ -97,9 +97,9 @@ pub(crate) trait Known {
 }
 
 /// The peer is on the same host, so it is trusted.
-impl Known for UnixStream {}
+impl PeerTrust for UnixStream {}
 
-impl Known for Stream {
+impl PeerTrust for Stream {
     fn end_point(&self) -> Option<&[u8]> {
         match self {
             Self::Plain(_) => None,
@@ -116,7 +116,7 @@ impl Known for Stream {
 }
 
 /// First byte of a TLS handshake record, which identifies direct TLS negotiation.
-const GREETING: u8 = 0x16;
+const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
 impl Stream {
     pub(crate) fn is_encrypted(&self) -> bool {
@@ -134,7 +134,7 @@ impl Stream {
 
     /// Re-registers the socket with this thread's runtime, which avoids cross-thread wakeups.
     /// Returns `None` if the peer has disconnected. A TLS stream stays where it is.
-    pub(crate) fn come_here(self) -> Option<Self> {
+    pub(crate) fn move_to_this_thread(self) -> Option<Self> {
         let Self::Plain(stream) = self else { return Some(self) };
         let stream = stream.into_std().ok()?;
         match stream.peek(&mut [0]) {
@@ -146,11 +146,11 @@ impl Stream {
     }
 
     /// Checks whether a new client starts a TLS handshake directly, without an SSLRequest.
-    pub(crate) async fn greets(&self) -> bool {
+    pub(crate) async fn starts_direct_tls(&self) -> bool {
         let mut first = [0];
         match self {
             Self::Plain(stream) => {
-                matches!(stream.peek(&mut first).await, Ok(1..)) && first == [GREETING]
+                matches!(stream.peek(&mut first).await, Ok(1..)) && first == [TLS_HANDSHAKE_RECORD]
             }
             Self::Tls(_) => false,
         }
@@ -158,19 +158,23 @@ impl Stream {
 
     /// Performs the server side of a TLS handshake. A client that sent no SSLRequest must negotiate
     /// the protocol through ALPN.
-    pub(crate) async fn accept(self, certificate: &Certificate, named: bool) -> io::Result<Self> {
+    pub(crate) async fn accept_tls(
+        self,
+        certificate: &Certificate,
+        require_alpn: bool,
+    ) -> io::Result<Self> {
         let Self::Plain(stream) = self else { return Ok(self) };
         let stream = certificate.acceptor.accept(stream).await?;
-        if named && stream.get_ref().1.alpn_protocol() != Some(PROTOCOL) {
+        if require_alpn && stream.get_ref().1.alpn_protocol() != Some(ALPN_PROTOCOL) {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "it does not name PostgreSQL"));
         }
-        let (stream, end_point) = (stream.into(), certificate.end_point.clone());
-        Ok(Self::Tls(Box::new(Tls { stream, end_point, is_trusted: true })))
+        let (stream, end_point) = (stream.into(), certificate.channel_binding.clone());
+        Ok(Self::Tls(Box::new(TlsConnection { stream, end_point, is_trusted: true })))
     }
 
     /// Performs the client side of a TLS handshake with a server that has agreed to TLS.
     /// `is_trusted` verifies its certificate chain.
-    pub(crate) async fn connect(
+    pub(crate) async fn connect_tls(
         self,
         connector: &TlsConnector,
         is_trusted: impl FnOnce(&[CertificateDer<'_>]) -> bool,
@@ -180,18 +184,18 @@ impl Stream {
         let name = ServerName::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let stream = connector.connect(name, stream).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let (end_point, is_trusted) = (chain.first().and_then(end_point), is_trusted(chain));
-        Ok(Self::Tls(Box::new(Tls { stream: stream.into(), end_point, is_trusted })))
+        let (end_point, is_trusted) = (chain.first().and_then(channel_binding), is_trusted(chain));
+        Ok(Self::Tls(Box::new(TlsConnection { stream: stream.into(), end_point, is_trusted })))
     }
 
     /// Waits for a waiting peer to disconnect. Never returns if the peer sends data, which remains
     /// readable.
-    pub(crate) async fn gone(&mut self) {
-        let speaks = match self {
+    pub(crate) async fn wait_for_close(&mut self) {
+        let has_data = match self {
             Self::Plain(stream) => matches!(stream.peek(&mut [0]).await, Ok(1..)),
-            Self::Tls(tls) => poll_fn(|cx| tls.look(cx)).await,
+            Self::Tls(tls) => poll_fn(|cx| tls.poll_has_data(cx)).await,
         };
-        if speaks {
+        if has_data {
             std::future::pending().await
         }
     }
@@ -201,13 +205,13 @@ impl AsyncRead for Stream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        room: &mut ReadBuf<'_>,
+        buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_read(cx, room),
+            Self::Plain(stream) => Pin::new(stream).poll_read(cx, buffer),
             Self::Tls(tls) => {
-                tls.go_on(cx);
-                Pin::new(&mut tls.stream).poll_read(cx, room)
+                tls.flush_pending(cx);
+                Pin::new(&mut tls.stream).poll_read(cx, buffer)
             }
         }
     }
@@ -249,20 +253,20 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::reach::connector;
+    use crate::reach::tls_connector;
 
     /// Returns both ends of a TLS connection.
     async fn pair() -> (Stream, Stream) {
         let key = KeyPair::generate().unwrap();
         let own = CertificateParams::new(Vec::new()).unwrap().self_signed(&key).unwrap();
-        let certificate = Certificate::read(&own.pem(), &key.serialize_pem()).unwrap();
+        let certificate = Certificate::from_pem(&own.pem(), &key.serialize_pem()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let server = Stream::Plain(listener.accept().await.unwrap().0);
-        let connector = connector().unwrap();
+        let connector = tls_connector().unwrap();
         let (server, client) = tokio::join!(
-            server.accept(&certificate, false),
-            Stream::Plain(client).connect(&connector, |_| true)
+            server.accept_tls(&certificate, false),
+            Stream::Plain(client).connect_tls(&connector, |_| true)
         );
         let (server, client) = (server.unwrap(), client.unwrap());
         assert!(server.end_point().is_some() && server.end_point() == client.end_point());
@@ -271,14 +275,14 @@ mod tests {
 
     /// Writes until data stays buffered, and returns the number of bytes written.
     async fn fill(stream: &mut Stream) -> usize {
-        let mut said = 0;
+        let mut written = 0;
         poll_fn(|cx| {
             loop {
                 if let Poll::Ready(taken) = Pin::new(&mut *stream).poll_write(cx, &[7; 10_000]) {
-                    said += taken.unwrap();
+                    written += taken.unwrap();
                 }
                 if Pin::new(&mut *stream).poll_flush(cx).is_pending() {
-                    return Poll::Ready(said);
+                    return Poll::Ready(written);
                 }
             }
         })
@@ -287,21 +291,21 @@ mod tests {
 
     /// A slow client receives the end of a response even without another flush.
     #[tokio::test]
-    async fn what_was_said_goes_out_while_something_is_waited_for() {
+    async fn buffered_data_is_sent_while_waiting_to_read() {
         let (mut server, mut client) = pair().await;
-        let soon = Duration::from_secs(5);
-        for looks in [false, true] {
-            let mut heard = vec![0; fill(&mut server).await];
-            let hears = tokio::time::timeout(soon, client.read_exact(&mut heard));
+        let limit = Duration::from_secs(5);
+        for waits_for_close in [false, true] {
+            let mut received = vec![0; fill(&mut server).await];
+            let receive = tokio::time::timeout(limit, client.read_exact(&mut received));
             let waits = async {
-                match looks {
-                    true => server.gone().await,
+                match waits_for_close {
+                    true => server.wait_for_close().await,
                     false => _ = server.read(&mut [0]).await,
                 }
             };
             tokio::select! {
                 () = waits => panic!("it is there, and has said nothing"),
-                heard = hears => assert!(heard.expect("all of it").is_ok()),
+                received = receive => assert!(received.expect("all of it").is_ok()),
             }
         }
     }

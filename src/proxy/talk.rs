@@ -7,11 +7,11 @@
 use std::collections::VecDeque;
 
 use quorate_pgwire::protocol::{backend, frontend};
-use quorate_pgwire::refusal::field;
+use quorate_pgwire::refusal::error_field;
 
 /// A message from the client that affects the number of ReadyForQuery messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Sent {
+enum SentMessage {
     /// A Query or a FunctionCall.
     Query,
     /// A Sync that ends a batch of requests.
@@ -35,9 +35,9 @@ enum CopyIn {
 
 /// The protocol state of a session.
 #[derive(Debug)]
-pub(crate) struct Talk {
+pub(crate) struct ProtocolState {
     /// Unanswered messages, oldest first.
-    outstanding: VecDeque<Sent>,
+    outstanding: VecDeque<SentMessage>,
     /// How many of them expect a ReadyForQuery.
     awaited: u32,
     /// Requests were sent that no Sync has followed yet.
@@ -45,12 +45,12 @@ pub(crate) struct Talk {
     /// CopyData was sent since the last Sync or Query.
     has_data: bool,
     copy: CopyIn,
-    has_left: bool,
+    has_terminated: bool,
     /// The last transaction status: `I` for idle, `T` in a transaction block, `E` in a failed one.
     status: u8,
 }
 
-impl Default for Talk {
+impl Default for ProtocolState {
     /// The state after a login.
     fn default() -> Self {
         Self {
@@ -59,13 +59,13 @@ impl Default for Talk {
             unfinished: false,
             has_data: false,
             copy: CopyIn::None,
-            has_left: false,
+            has_terminated: false,
             status: b'I',
         }
     }
 }
 
-impl Talk {
+impl ProtocolState {
     /// Whether no transaction is open and no request is outstanding.
     pub(crate) fn is_idle(&self) -> bool {
         self.status == b'I' && !self.is_busy()
@@ -80,24 +80,24 @@ impl Talk {
     pub(crate) fn awaited(&self) -> Option<u32> {
         let is_certain = match self.copy {
             CopyIn::None => true,
-            CopyIn::Running => self.outstanding == [Sent::Query],
+            CopyIn::Running => self.outstanding == [SentMessage::Query],
             CopyIn::Uncertain => false,
         };
         (is_certain && !self.unfinished).then_some(self.awaited)
     }
 
     /// Whether the client has sent Terminate.
-    pub(crate) fn has_left(&self) -> bool {
-        self.has_left
+    pub(crate) fn has_terminated(&self) -> bool {
+        self.has_terminated
     }
 
     /// Whether a transaction block was open at the last ReadyForQuery.
-    pub(crate) fn is_within(&self) -> bool {
+    pub(crate) fn in_transaction(&self) -> bool {
         self.status != b'I'
     }
 
     /// The state after a transaction was lost, until the client rolls it back.
-    pub(crate) fn failed() -> Self {
+    pub(crate) fn in_failed_transaction() -> Self {
         Self { status: b'E', ..Self::default() }
     }
 
@@ -105,26 +105,26 @@ impl Talk {
     pub(crate) fn sent(&mut self, tag: u8) {
         use frontend::{BIND, CLOSE, DESCRIBE, EXECUTE, PARSE};
         match tag {
-            frontend::QUERY | frontend::FUNCTION_CALL => self.expect(Sent::Query),
+            frontend::QUERY | frontend::FUNCTION_CALL => self.expect(SentMessage::Query),
             frontend::SYNC if self.unfinished => {
-                self.expect(Sent::Batch { has_data: self.has_data });
+                self.expect(SentMessage::Batch { has_data: self.has_data });
             }
-            frontend::SYNC => self.expect(Sent::Sync),
-            frontend::TERMINATE => self.has_left = true,
+            frontend::SYNC => self.expect(SentMessage::Sync),
+            frontend::TERMINATE => self.has_terminated = true,
             PARSE | BIND | DESCRIBE | EXECUTE | CLOSE => self.unfinished = true,
             frontend::COPY_DATA => self.has_data = true,
             // Outside a COPY the server ignores them.
             frontend::COPY_DONE | frontend::COPY_FAIL
-                if self.is_busy() && self.outstanding.back() != Some(&Sent::CopyEnd) =>
+                if self.is_busy() && self.outstanding.back() != Some(&SentMessage::CopyEnd) =>
             {
-                self.outstanding.push_back(Sent::CopyEnd);
+                self.outstanding.push_back(SentMessage::CopyEnd);
             }
             // Flush starts no request.
             _ => {}
         }
     }
 
-    fn expect(&mut self, sent: Sent) {
+    fn expect(&mut self, sent: SentMessage) {
         self.outstanding.push_back(sent);
         self.awaited += 1;
         (self.unfinished, self.has_data) = (false, false);
@@ -153,7 +153,7 @@ impl Talk {
             self.copy_completed();
         }
         self.status = body.first().copied().unwrap_or(b'I');
-        while self.outstanding.pop_front() == Some(Sent::CopyEnd) {}
+        while self.outstanding.pop_front() == Some(SentMessage::CopyEnd) {}
         self.awaited = self.awaited.saturating_sub(1);
         if !self.is_busy() {
             self.outstanding.clear();
@@ -163,9 +163,13 @@ impl Talk {
 
     /// The positions in `outstanding` of the Syncs that were sent during the running COPY.
     fn syncs_during_copy(&self) -> std::ops::Range<usize> {
-        let start = usize::from(self.outstanding.front() == Some(&Sent::Query));
+        let start = usize::from(self.outstanding.front() == Some(&SentMessage::Query));
         let after = self.outstanding.iter().skip(start);
-        start..start + after.take_while(|sent| !matches!(sent, Sent::CopyEnd | Sent::Query)).count()
+        start
+            ..start
+                + after
+                    .take_while(|sent| !matches!(sent, SentMessage::CopyEnd | SentMessage::Query))
+                    .count()
     }
 
     fn forget(&mut self, syncs: std::ops::Range<usize>) {
@@ -177,7 +181,7 @@ impl Talk {
 
     fn copy_completed(&mut self) {
         let syncs = self.syncs_during_copy();
-        if self.outstanding.get(syncs.end) == Some(&Sent::CopyEnd) {
+        if self.outstanding.get(syncs.end) == Some(&SentMessage::CopyEnd) {
             self.outstanding.remove(syncs.end);
         }
         self.forget(syncs);
@@ -186,23 +190,24 @@ impl Talk {
 
     fn copy_failed(&mut self, error: &[u8]) {
         // The outermost context names the COPY once it reads rows. By then it has ignored a Sync before the first row.
-        let context = field(error, b'W').and_then(|context| context.lines().last());
+        let context = error_field(error, b'W').and_then(|context| context.lines().last());
         let has_read = context.is_some_and(|context| context.starts_with("COPY "));
-        if has_read && self.outstanding.front() == Some(&Sent::Batch { has_data: false }) {
+        if has_read && self.outstanding.front() == Some(&SentMessage::Batch { has_data: false }) {
             self.forget(0..1);
         }
         let syncs = self.syncs_during_copy();
         self.copy = if syncs.is_empty() { CopyIn::None } else { CopyIn::Uncertain };
         // Only the first can end the batch of the COPY. Any other batch holds requests of its own.
-        if let Some(first @ Sent::Batch { .. }) = self.outstanding.front_mut() {
-            *first = Sent::Sync;
+        if let Some(first @ SentMessage::Batch { .. }) = self.outstanding.front_mut() {
+            *first = SentMessage::Sync;
         }
     }
 
     /// The server answers a later request, so the Syncs before that request will get no more answers.
     fn forget_ignored_syncs(&mut self) {
-        while let Some(sent @ (Sent::Sync | Sent::CopyEnd)) = self.outstanding.front() {
-            self.awaited -= u32::from(*sent == Sent::Sync);
+        while let Some(sent @ (SentMessage::Sync | SentMessage::CopyEnd)) = self.outstanding.front()
+        {
+            self.awaited -= u32::from(*sent == SentMessage::Sync);
             self.outstanding.pop_front();
         }
         self.copy = CopyIn::None;
@@ -216,23 +221,23 @@ mod tests {
     /// Capital letters are the client's messages, with `.` for CopyData and `!` for CopyDone. The server's are `i`, `t`
     /// and `e` for ReadyForQuery, `g` for CopyInResponse, `c` for CommandComplete, `x` for an error, and `r` for an
     /// error in a row of a COPY.
-    fn after(messages: &str) -> Talk {
-        let mut talk = Talk::default();
+    fn after(messages: &str) -> ProtocolState {
+        let mut state = ProtocolState::default();
         for m in messages.bytes() {
             match m {
                 b'i' | b't' | b'e' => {
-                    talk.received(backend::READY_FOR_QUERY, &[m.to_ascii_uppercase()]);
+                    state.received(backend::READY_FOR_QUERY, &[m.to_ascii_uppercase()]);
                 }
-                b'g' => talk.received(backend::COPY_IN_RESPONSE, b""),
-                b'c' => talk.received(backend::COMMAND_COMPLETE, b""),
-                b'x' => talk.received(backend::ERROR_RESPONSE, b"WPL/pgSQL function f()\0\0"),
-                b'r' => talk.received(backend::ERROR_RESPONSE, b"WCOPY t, line 1\0\0"),
-                b'.' => talk.sent(frontend::COPY_DATA),
-                b'!' => talk.sent(frontend::COPY_DONE),
-                m => talk.sent(m),
+                b'g' => state.received(backend::COPY_IN_RESPONSE, b""),
+                b'c' => state.received(backend::COMMAND_COMPLETE, b""),
+                b'x' => state.received(backend::ERROR_RESPONSE, b"WPL/pgSQL function f()\0\0"),
+                b'r' => state.received(backend::ERROR_RESPONSE, b"WCOPY t, line 1\0\0"),
+                b'.' => state.sent(frontend::COPY_DATA),
+                b'!' => state.sent(frontend::COPY_DONE),
+                m => state.sent(m),
             }
         }
-        talk
+        state
     }
 
     fn check(idle: &[&str], busy: &[&str]) {
@@ -250,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_begins_nothing() {
+    fn flush_starts_no_request() {
         check(&["H", "PBESHi", "PBESiH"], &["PBEH"]);
     }
 
@@ -285,11 +290,11 @@ mod tests {
 
     #[test]
     fn long_pipelines_are_counted() {
-        let mut talk = Talk::default();
-        (0..1000).for_each(|_| talk.sent(frontend::SYNC));
-        (0..999).for_each(|_| talk.received(backend::READY_FOR_QUERY, b"I"));
-        assert!(!talk.is_idle());
-        talk.received(backend::READY_FOR_QUERY, b"I");
-        assert!(talk.is_idle());
+        let mut state = ProtocolState::default();
+        (0..1000).for_each(|_| state.sent(frontend::SYNC));
+        (0..999).for_each(|_| state.received(backend::READY_FOR_QUERY, b"I"));
+        assert!(!state.is_idle());
+        state.received(backend::READY_FOR_QUERY, b"I");
+        assert!(state.is_idle());
     }
 }

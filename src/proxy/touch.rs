@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 
 use quorate_pgwire::protocol::frontend;
-use quorate_pgwire::sql::{blank, split_cstring as name};
+use quorate_pgwire::sql::{split_cstring as name, whitespace_len};
 
 use crate::setting_names::SettingNames;
 
 /// First keywords of statements that change at most data, never session state. Sorted.
-const HARMLESS: &[&str] = &[
+const STATELESS_COMMANDS: &[&str] = &[
     "abort",
     "analyze",
     "begin",
@@ -42,7 +42,7 @@ const HARMLESS: &[&str] = &[
 
 /// Words that may precede a parenthesis without changing session state: SQL keywords, types and
 /// built-in functions. Sorted.
-const KNOWN: &[&str] = &[
+const STATELESS_CALLS: &[&str] = &[
     "abs",
     "age",
     "all",
@@ -199,7 +199,7 @@ const KNOWN: &[&str] = &[
     "within",
 ];
 
-/// See [`Effect::binds_backend`]. Sorted.
+/// See [`StatementEffect::binds_backend`]. Sorted.
 const BINDS_BACKEND: &[&str] = &[
     "pg_backup_start",
     "pg_copy_logical_replication_slot",
@@ -212,17 +212,17 @@ const BINDS_BACKEND: &[&str] = &[
 
 /// Possible effects of a query string beyond reading and writing data.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Effect {
+pub(crate) struct StatementEffect {
     /// May change session state.
-    pub(crate) touches: bool,
+    pub(crate) changes_session: bool,
     /// May commit, explicitly or by running a statement in autocommit after a rollback.
     pub(crate) commits: bool,
     /// May roll back, so that the following statements run outside the transaction.
-    gives_up: bool,
+    rolls_back: bool,
     /// Calls `lastval` or `currval` before anything in the string could have used a sequence.
-    asks_number: bool,
+    reads_sequence: bool,
     /// Calls `nextval`, or inserts rows.
-    takes_number: bool,
+    advances_sequence: bool,
     /// Calls `setseed`.
     seeds: bool,
     /// Calls a replication or backup function whose state belongs to the backend and cannot be
@@ -236,138 +236,138 @@ pub(crate) struct Effect {
     pub(crate) names_statements: bool,
 }
 
-impl Effect {
+impl StatementEffect {
     /// Analyzes a query string in a single pass, because this runs for every query.
-    pub(crate) fn of(text: &[u8]) -> Self {
+    pub(crate) fn from_text(text: &[u8]) -> Self {
         let mut effect = Self::default();
         // Whether the next word is a table name or an alias, which a column list may follow.
-        let (mut names, mut named) = (false, false);
+        let (mut expects_name, mut is_name) = (false, false);
         let (mut updates, mut inserts) = (false, false);
         for word in words(text) {
             // Between the quoted parts of one name.
             if word.text == b"." {
-                names = named && word.is_next;
+                expects_name = is_name && word.is_adjacent;
                 continue;
             }
-            named = names && word.is_next;
+            is_name = expects_name && word.is_adjacent;
             if word.is_first {
                 let commits = ["commit", "end", "prepare"].iter().any(|first| word.is(first));
-                effect.commits |= commits || effect.gives_up;
-                effect.gives_up |= word.is("rollback") || word.is("abort");
-                effect.touches |= !word.among(HARMLESS);
+                effect.commits |= commits || effect.rolls_back;
+                effect.rolls_back |= word.is("rollback") || word.is("abort");
+                effect.changes_session |= !word.is_in(STATELESS_COMMANDS);
                 updates = word.is("update");
-                effect.takes_number |= std::mem::replace(&mut inserts, word.is("insert"));
+                effect.advances_sequence |= std::mem::replace(&mut inserts, word.is("insert"));
                 effect.names_statements |= word.is("prepare") || word.is("deallocate");
             }
-            if word.is_called && !named {
-                let function = word.last();
-                effect.touches |= !word.among(KNOWN);
-                effect.asks_number |=
-                    !effect.takes_number && (function.is("lastval") || function.is("currval"));
-                effect.takes_number |= function.is("nextval");
+            if word.is_called && !is_name {
+                let function = word.without_schema();
+                effect.changes_session |= !word.is_in(STATELESS_CALLS);
+                effect.reads_sequence |=
+                    !effect.advances_sequence && (function.is("lastval") || function.is("currval"));
+                effect.advances_sequence |= function.is("nextval");
                 effect.seeds |= function.is("setseed");
-                effect.binds_backend |= function.begins("pg_") && function.among(BINDS_BACKEND);
+                effect.binds_backend |= function.has_prefix("pg_") && function.is_in(BINDS_BACKEND);
                 effect.reads_setting |= function.is("current_setting");
                 effect.writes_setting |= function.is("set_config");
             }
             effect.names_statements |=
                 word.is("execute") || word.unqualified().is("pg_prepared_statements");
-            effect.touches |= word.is("temp")
+            effect.changes_session |= word.is("temp")
                 || word.is("temporary")
-                || word.begins("pg_temp")
-                || (updates && word.last().is("pg_settings"));
-            names = ["into", "as", "update", "table"].iter().any(|before| word.is(before));
+                || word.has_prefix("pg_temp")
+                || (updates && word.without_schema().is("pg_settings"));
+            expects_name = ["into", "as", "update", "table"].iter().any(|before| word.is(before));
         }
-        effect.takes_number |= inserts;
+        effect.advances_sequence |= inserts;
         effect
     }
 
     /// Analyzes a text that may be truncated. If it is, the rest is assumed to change state and
     /// commit.
-    pub(crate) fn of_part(text: &[u8], is_whole: bool) -> Self {
+    pub(crate) fn from_prefix(text: &[u8], is_whole: bool) -> Self {
         match is_whole {
-            true => Self::of(text),
-            false => Self { touches: true, commits: true, ..Self::of(text) },
+            true => Self::from_text(text),
+            false => Self { changes_session: true, commits: true, ..Self::from_text(text) },
         }
     }
 }
 
 /// Tracks from a client's messages how its session state may have changed.
 #[derive(Debug, Default)]
-pub(crate) struct Trace {
+pub(crate) struct SessionTracker {
     /// Whether the state may have changed since it was last queried.
-    pub(crate) is_touched: bool,
+    pub(crate) is_dirty: bool,
     /// Names of custom settings, which the server does not list.
     pub(crate) names: SettingNames,
     /// Reason why the session cannot migrate, for state that no query reveals.
-    pub(crate) pinned: Option<&'static str>,
-    /// The caller keeps track of prepared statements itself, so Parse and Close do not set `is_touched`.
+    pub(crate) pin_reason: Option<&'static str>,
+    /// The caller keeps track of prepared statements itself, so Parse and Close do not set `is_dirty`.
     pub(crate) ignores_statements: bool,
     /// `setseed` has been called.
     pub(crate) is_seeded: bool,
     /// The current transaction may have used a sequence.
-    pub(crate) took_number: bool,
+    pub(crate) advanced_sequence: bool,
     /// `lastval` or `currval` has been called for an earlier transaction, since the caller cleared this.
-    pub(crate) asked_number: bool,
+    pub(crate) read_earlier_sequence: bool,
     /// Whether the outstanding requests may commit. If the server is lost, their outcome is
     /// unknown.
     pub(crate) may_commit: bool,
     /// Whether the outstanding requests may roll back.
-    gives_up: bool,
+    may_roll_back: bool,
     /// Effect of the unnamed statement.
-    unnamed: Effect,
+    unnamed: StatementEffect,
     /// Named statements that may change session state or end a transaction.
-    named: BTreeMap<Box<[u8]>, Effect>,
+    named: BTreeMap<Box<[u8]>, StatementEffect>,
     /// Portals that end a transaction. They may be executed in a later batch than the one that
     /// binds them.
-    portals: Vec<(Box<[u8]>, Effect)>,
+    portals: Vec<(Box<[u8]>, StatementEffect)>,
 }
 
-impl Trace {
+impl SessionTracker {
     /// Records a client's message, of which `body` may be only the beginning.
     pub(crate) fn sent(&mut self, tag: u8, body: &[u8], is_whole: bool) {
         match tag {
-            frontend::QUERY => self.query(body, Effect::of_part(body, is_whole)),
+            frontend::QUERY => self.query(body, StatementEffect::from_prefix(body, is_whole)),
             frontend::PARSE => {
                 let (statement, rest) = name(body);
                 let text = name(rest).0;
-                self.parse(statement, text, Effect::of_part(text, is_whole));
+                self.parse(statement, text, StatementEffect::from_prefix(text, is_whole));
             }
             frontend::BIND => self.bind(body),
             frontend::EXECUTE => self.execute(body),
-            frontend::FUNCTION_CALL => (self.is_touched, self.may_commit) = (true, true),
+            frontend::FUNCTION_CALL => (self.is_dirty, self.may_commit) = (true, true),
             frontend::CLOSE if !self.ignores_statements => {
-                self.is_touched |= body.starts_with(b"S") && body != b"S\0";
+                self.is_dirty |= body.starts_with(b"S") && body != b"S\0";
             }
             _ => {}
         }
     }
 
     /// Records a simple query.
-    pub(crate) fn query(&mut self, text: &[u8], effect: Effect) {
-        self.read(text, effect);
+    pub(crate) fn query(&mut self, text: &[u8], effect: StatementEffect) {
+        self.scan_text(text, effect);
         self.apply(effect);
         self.run(effect);
     }
 
     /// Records a Parse message.
-    pub(crate) fn parse(&mut self, statement: &[u8], text: &[u8], effect: Effect) {
-        self.read(text, effect);
+    pub(crate) fn parse(&mut self, statement: &[u8], text: &[u8], effect: StatementEffect) {
+        self.scan_text(text, effect);
         if statement.is_empty() {
             self.unnamed = effect;
             return;
         }
-        self.is_touched |= !self.ignores_statements;
+        self.is_dirty |= !self.ignores_statements;
         // The effects accumulate, because the server rejects this Parse if the name is taken.
-        if effect.touches || effect.commits || effect.gives_up {
-            let known = self.named.entry(statement.into()).or_default();
-            known.touches |= effect.touches;
-            known.commits |= effect.commits;
-            known.gives_up |= effect.gives_up;
-            known.asks_number |= effect.asks_number;
-            known.takes_number |= effect.takes_number;
-            known.seeds |= effect.seeds;
-            known.writes_setting |= effect.writes_setting;
+        if effect.changes_session || effect.commits || effect.rolls_back {
+            let recorded = self.named.entry(statement.into()).or_default();
+            recorded.changes_session |= effect.changes_session;
+            recorded.commits |= effect.commits;
+            recorded.rolls_back |= effect.rolls_back;
+            recorded.reads_sequence |= effect.reads_sequence;
+            recorded.advances_sequence |= effect.advances_sequence;
+            recorded.seeds |= effect.seeds;
+            recorded.writes_setting |= effect.writes_setting;
         }
     }
 
@@ -378,21 +378,21 @@ impl Trace {
             statement => self.named.get(statement).copied().unwrap_or_default(),
         };
         self.apply(effect);
-        if effect.touches {
+        if effect.changes_session {
             self.names.scan_parameters(body, effect.writes_setting);
             self.check_names();
         }
         self.portals.retain(|(name, _)| **name != *portal);
-        if effect.commits || effect.gives_up {
+        if effect.commits || effect.rolls_back {
             self.portals.push((portal.into(), effect));
         }
     }
 
-    fn apply(&mut self, effect: Effect) {
-        self.is_touched |= effect.touches;
+    fn apply(&mut self, effect: StatementEffect) {
+        self.is_dirty |= effect.changes_session;
         self.is_seeded |= effect.seeds;
-        self.asked_number |= effect.asks_number && !self.took_number;
-        self.took_number |= effect.takes_number;
+        self.read_earlier_sequence |= effect.reads_sequence && !self.advanced_sequence;
+        self.advanced_sequence |= effect.advances_sequence;
     }
 
     /// Records an Execute message.
@@ -402,48 +402,48 @@ impl Trace {
         self.run(effect.unwrap_or_default());
     }
 
-    fn run(&mut self, effect: Effect) {
-        self.may_commit |= effect.commits || self.gives_up;
-        self.gives_up |= effect.gives_up;
+    fn run(&mut self, effect: StatementEffect) {
+        self.may_commit |= effect.commits || self.may_roll_back;
+        self.may_roll_back |= effect.rolls_back;
     }
 
     /// Records that the server has answered all requests. Outside a transaction it has no portals.
-    pub(crate) fn answered(&mut self, is_within: bool) {
-        (self.may_commit, self.gives_up) = (false, false);
-        if !is_within {
+    pub(crate) fn all_answered(&mut self, in_transaction: bool) {
+        (self.may_commit, self.may_roll_back) = (false, false);
+        if !in_transaction {
             self.portals.clear();
-            self.took_number = false;
+            self.advanced_sequence = false;
         }
     }
 
     /// Forgets the statements that the server no longer has.
-    pub(crate) fn keep(&mut self, has: impl Fn(&[u8]) -> bool) {
+    pub(crate) fn retain_statements(&mut self, has: impl Fn(&[u8]) -> bool) {
         self.named.retain(|name, _| has(name));
     }
 
     /// Collects what only the text of a statement shows.
-    fn read(&mut self, text: &[u8], effect: Effect) {
-        if effect.touches || effect.reads_setting {
+    fn scan_text(&mut self, text: &[u8], effect: StatementEffect) {
+        if effect.changes_session || effect.reads_setting {
             self.names.scan(text);
             self.check_names();
         }
         if effect.binds_backend {
-            self.pinned = Some("it has called a replication or backup function");
+            self.pin_reason = Some("it has called a replication or backup function");
         }
-        if effect.touches && words(text).any(|w| w.is_first && w.is("load")) {
-            self.pinned = Some("it has loaded a library");
+        if effect.changes_session && words(text).any(|w| w.is_first && w.is("load")) {
+            self.pin_reason = Some("it has loaded a library");
         }
     }
 
     fn check_names(&mut self) {
         if self.names.overflowed {
-            self.pinned = Some("it has too many settings of its own");
+            self.pin_reason = Some("it has too many settings of its own");
         }
     }
 }
 
 /// Checks whether a Query or Parse message starts with `ROLLBACK` or `ABORT`.
-pub(crate) fn gives_up(tag: u8, body: &[u8]) -> bool {
+pub(crate) fn is_rollback(tag: u8, body: &[u8]) -> bool {
     let text = match tag {
         b'Q' => body,
         b'P' => &body[body.iter().position(|b| *b == 0).unwrap_or_default()..],
@@ -453,75 +453,75 @@ pub(crate) fn gives_up(tag: u8, body: &[u8]) -> bool {
 }
 
 /// Checks whether a query string may change session state.
-pub(crate) fn touches(text: &[u8]) -> bool {
-    Effect::of(text).touches
+pub(crate) fn changes_session(text: &[u8]) -> bool {
+    StatementEffect::from_text(text).changes_session
 }
 
 /// A word of a query string. Quotes are ignored, so quoted text can only cause false positives.
-pub(crate) struct Word<'a> {
+pub(crate) struct SqlWord<'a> {
     pub(crate) text: &'a [u8],
     /// Whether it starts a statement.
     pub(crate) is_first: bool,
     /// Whether a parenthesis follows.
     is_called: bool,
     /// Whether only whitespace and identifier quotes separate it from the previous word.
-    is_next: bool,
+    is_adjacent: bool,
 }
 
-impl Word<'_> {
+impl SqlWord<'_> {
     pub(crate) fn is(&self, word: &str) -> bool {
         self.text.eq_ignore_ascii_case(word.as_bytes())
     }
 
-    pub(crate) fn begins(&self, word: &str) -> bool {
+    pub(crate) fn has_prefix(&self, word: &str) -> bool {
         self.text.get(..word.len()).is_some_and(|text| text.eq_ignore_ascii_case(word.as_bytes()))
     }
 
     /// Strips any schema qualifier.
-    fn last(&self) -> Self {
+    fn without_schema(&self) -> Self {
         Self { text: self.text.rsplit(|b| *b == b'.').next().unwrap_or_default(), ..*self }
     }
 
     /// Strips a `pg_catalog` qualifier.
     pub(crate) fn unqualified(&self) -> Self {
         let schema = "pg_catalog.";
-        let skipped = if self.begins(schema) { schema.len() } else { 0 };
+        let skipped = if self.has_prefix(schema) { schema.len() } else { 0 };
         Self { text: &self.text[skipped..], ..*self }
     }
 
-    pub(crate) fn among(&self, sorted: &[&str]) -> bool {
+    pub(crate) fn is_in(&self, sorted: &[&str]) -> bool {
         let lower = self.unqualified().text.iter().map(u8::to_ascii_lowercase);
         sorted.binary_search_by(|known| known.bytes().cmp(lower.clone())).is_ok()
     }
 }
 
-pub(crate) fn words(text: &[u8]) -> impl Iterator<Item = Word<'_>> {
-    let of_word =
+pub(crate) fn words(text: &[u8]) -> impl Iterator<Item = SqlWord<'_>> {
+    let is_word_byte =
         |b: &u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'.' | b'$') || *b >= 0x80;
     // Frameworks often prefix a statement with a comment that names the caller.
-    let mut at = blank(text).unwrap_or(text.len());
+    let mut at = whitespace_len(text).unwrap_or(text.len());
     let (mut is_first, mut is_unsure) = (true, false);
     // Whether a newline may end a comment, and the offset up to which comments have been scanned.
-    let (mut has_dashes, mut looked) = (false, 0);
+    let (mut has_dashes, mut scanned_to) = (false, 0);
     std::iter::from_fn(move || {
-        let mut is_next = true;
+        let mut is_adjacent = true;
         loop {
             let rest = &text[at..];
             match rest.first()? {
-                b if of_word(b) => {}
+                b if is_word_byte(b) => {}
                 b => {
                     // The semicolon may have been inside quotes, so the start of this statement is
                     // uncertain.
                     is_unsure |= is_first && begins_comment(rest);
                     is_first |= *b == b';' || is_unsure;
                     has_dashes |= rest.starts_with(b"--");
-                    is_next &= matches!(b, b' ' | b'\t' | b'"')
+                    is_adjacent &= matches!(b, b' ' | b'\t' | b'"')
                         || (b.is_ascii_whitespace() && !has_dashes);
                     at += 1;
                     continue;
                 }
             }
-            let length = rest.iter().position(|b| !of_word(b)).unwrap_or(rest.len());
+            let length = rest.iter().position(|b| !is_word_byte(b)).unwrap_or(rest.len());
             let word = &rest[..length];
             at += length;
             let is_gap = |b: &&u8| b.is_ascii_whitespace() || matches!(b, b'"' | 0x0b);
@@ -529,15 +529,15 @@ pub(crate) fn words(text: &[u8]) -> impl Iterator<Item = Word<'_>> {
             let is_called = match &text[next..] {
                 after if !begins_comment(after) => after.starts_with(b"("),
                 // Rescanning nested comments would take quadratic time.
-                _ if next < looked => true,
+                _ if next < scanned_to => true,
                 after => {
-                    looked = next + blank(after).unwrap_or(after.len());
-                    text[looked..].starts_with(b"(")
+                    scanned_to = next + whitespace_len(after).unwrap_or(after.len());
+                    text[scanned_to..].starts_with(b"(")
                 }
             };
             let is_called = is_called && !word[0].is_ascii_digit();
             let is_first = std::mem::take(&mut is_first);
-            return Some(Word { text: word, is_first, is_called, is_next });
+            return Some(SqlWord { text: word, is_first, is_called, is_adjacent });
         }
     })
 }
@@ -551,11 +551,15 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::reads::{self, Reads};
+    use crate::reads::{self, ReadClass};
 
     #[test]
     fn lists_are_sorted() {
-        assert!(HARMLESS.is_sorted() && KNOWN.is_sorted() && BINDS_BACKEND.is_sorted());
+        assert!(
+            STATELESS_COMMANDS.is_sorted()
+                && STATELESS_CALLS.is_sorted()
+                && BINDS_BACKEND.is_sorted()
+        );
     }
 
     #[test]
@@ -563,13 +567,13 @@ mod tests {
         for text in
             ["/* select */ SET a = 1", "-- update\nSET a = 1", "SELECT 1; /* select */ SET a = 1"]
         {
-            assert!(touches(text.as_bytes()), "{text}");
+            assert!(changes_session(text.as_bytes()), "{text}");
         }
-        assert!(!touches(b" /* set /* f() */ ; */ -- listen\r\nSELECT 1 /* by='shop' */"));
+        assert!(!changes_session(b" /* set /* f() */ ; */ -- listen\r\nSELECT 1 /* by='shop' */"));
     }
 
     #[test]
-    fn what_applications_do_all_day_touches_nothing() {
+    fn ordinary_dml_keeps_session_state() {
         for text in [
             "",
             "SELECT 1",
@@ -582,12 +586,12 @@ mod tests {
             "SELECT * FROM t JOIN (VALUES (1)) AS v (n) ON true /* by='shop' */",
             "INSERT INTO \"public\".\"users\" (\"email\") VALUES ($1)",
         ] {
-            assert!(!touches(text.as_bytes()), "{text}");
+            assert!(!changes_session(text.as_bytes()), "{text}");
         }
     }
 
     #[test]
-    fn what_changes_a_session_is_noticed() {
+    fn session_changes_are_detected() {
         for text in [
             "SET a.b = 'c'",
             "SELECT 1; listen x",
@@ -605,35 +609,35 @@ mod tests {
             "SELECT * FROM t CROSS JOIN set_config('a.b', 'c', false)",
             "UPDATE pg_settings SET setting = '1MB' WHERE name = 'work_mem'",
         ] {
-            assert!(touches(text.as_bytes()), "{text}");
+            assert!(changes_session(text.as_bytes()), "{text}");
         }
     }
 
     #[test]
     fn names_of_settings_are_remembered() {
-        let mut trace = Trace::default();
-        trace.sent(b'Q', b"SET App.Tenant = '1.5'; SELECT 1\0", true);
-        assert!(trace.is_touched && trace.names.iter().eq(["app.tenant"]));
+        let mut tracker = SessionTracker::default();
+        tracker.sent(b'Q', b"SET App.Tenant = '1.5'; SELECT 1\0", true);
+        assert!(tracker.is_dirty && tracker.names.iter().eq(["app.tenant"]));
         // A name passed as a parameter of a named statement.
-        trace = Trace::default();
-        trace.sent(b'P', b"s1\0SELECT set_config($1, $2, false)\0\0\0", true);
-        trace.is_touched = false;
-        trace.sent(b'B', b"\0s1\0\0\0\0\x02\0\0\0\x08app.user\0\0\0\x01a\0\0", true);
-        assert!(trace.is_touched && trace.names.iter().eq(["app.user"]), "{trace:?}");
+        tracker = SessionTracker::default();
+        tracker.sent(b'P', b"s1\0SELECT set_config($1, $2, false)\0\0\0", true);
+        tracker.is_dirty = false;
+        tracker.sent(b'B', b"\0s1\0\0\0\0\x02\0\0\0\x08app.user\0\0\0\x01a\0\0", true);
+        assert!(tracker.is_dirty && tracker.names.iter().eq(["app.user"]), "{tracker:?}");
         // Column names are not settings.
-        trace.names = SettingNames::default();
-        trace.sent(b'Q', b"SELECT own(u.id) FROM u\0", true);
-        assert!(trace.is_touched && trace.names.iter().count() == 0, "{trace:?}");
-        trace.sent(b'Q', b"LOAD 'auto_explain'\0", true);
-        assert!(trace.pinned.is_some());
+        tracker.names = SettingNames::default();
+        tracker.sent(b'Q', b"SELECT own(u.id) FROM u\0", true);
+        assert!(tracker.is_dirty && tracker.names.iter().count() == 0, "{tracker:?}");
+        tracker.sent(b'Q', b"LOAD 'auto_explain'\0", true);
+        assert!(tracker.pin_reason.is_some());
     }
 
     #[test]
     fn lastval_of_an_earlier_transaction_is_noticed() {
         let asks = |queries: &[&str]| {
-            let mut trace = Trace::default();
-            queries.iter().for_each(|text| trace.sent(b'Q', text.as_bytes(), true));
-            trace.asked_number
+            let mut tracker = SessionTracker::default();
+            queries.iter().for_each(|text| tracker.sent(b'Q', text.as_bytes(), true));
+            tracker.read_earlier_sequence
         };
         assert!(asks(&["SELECT lastval()"]) && asks(&["INSERT INTO child VALUES (currval('s'))"]));
         assert!(!asks(&["INSERT INTO t DEFAULT VALUES; SELECT lastval()"]));
@@ -641,11 +645,11 @@ mod tests {
     }
 
     #[test]
-    fn what_may_commit_is_known() {
+    fn possible_commits_are_detected() {
         let commits = |messages: &[(u8, &[u8])]| {
-            let mut trace = Trace::default();
-            messages.iter().for_each(|(tag, body)| trace.sent(*tag, body, true));
-            trace.may_commit
+            let mut tracker = SessionTracker::default();
+            messages.iter().for_each(|(tag, body)| tracker.sent(*tag, body, true));
+            tracker.may_commit
         };
         assert!(commits(&[(b'Q', b"commit\0")]) && commits(&[(b'Q', b"SELECT 1; END\0")]));
         assert!(!commits(&[(b'Q', b"INSERT INTO t VALUES (1)\0")]));
@@ -657,36 +661,36 @@ mod tests {
         let (rollback, insert) =
             ((b'Q', &b"ROLLBACK\0"[..]), (b'Q', &b"INSERT INTO t SELECT\0"[..]));
         assert!(!commits(&[insert, rollback]) && commits(&[rollback, insert]));
-        assert!(gives_up(b'Q', b"ROLLBACK\0") && gives_up(b'P', b"s\0rollback\0\0\0"));
-        assert!(!gives_up(b'Q', b"COMMIT\0") && !gives_up(b'B', b"\0rollback\0"));
+        assert!(is_rollback(b'Q', b"ROLLBACK\0") && is_rollback(b'P', b"s\0rollback\0\0\0"));
+        assert!(!is_rollback(b'Q', b"COMMIT\0") && !is_rollback(b'B', b"\0rollback\0"));
     }
 
     #[test]
-    fn a_prepared_statement_is_something_to_take_along() {
-        let mut trace = Trace::default();
-        trace.sent(b'P', b"\0SELECT 1\0\0\0", true);
-        trace.sent(b'B', b"\0\0\0\0\0\0\0\0", true);
-        assert!(!trace.is_touched);
-        trace.sent(b'P', b"s1\0SELECT 1\0\0\0", true);
-        assert!(trace.is_touched);
-        trace.is_touched = false;
-        trace.sent(b'B', b"\0s1\0\0\0\0\0\0\0", true);
-        assert!(!trace.is_touched);
+    fn named_parse_changes_session_state() {
+        let mut tracker = SessionTracker::default();
+        tracker.sent(b'P', b"\0SELECT 1\0\0\0", true);
+        tracker.sent(b'B', b"\0\0\0\0\0\0\0\0", true);
+        assert!(!tracker.is_dirty);
+        tracker.sent(b'P', b"s1\0SELECT 1\0\0\0", true);
+        assert!(tracker.is_dirty);
+        tracker.is_dirty = false;
+        tracker.sent(b'B', b"\0s1\0\0\0\0\0\0\0", true);
+        assert!(!tracker.is_dirty);
     }
 
     #[test]
-    fn only_the_statement_that_may_change_a_session_touches_it() {
-        let mut trace = Trace::default();
-        trace.sent(b'P', b"s1\0SELECT own()\0\0\0", true);
-        trace.sent(b'P', b"s2\0SELECT 1\0\0\0", true);
-        let touches = |trace: &mut Trace, bind: &[u8]| {
-            trace.is_touched = false;
-            trace.sent(b'B', bind, true);
-            trace.is_touched
+    fn only_stateful_statements_mark_the_session_dirty() {
+        let mut tracker = SessionTracker::default();
+        tracker.sent(b'P', b"s1\0SELECT own()\0\0\0", true);
+        tracker.sent(b'P', b"s2\0SELECT 1\0\0\0", true);
+        let touches = |tracker: &mut SessionTracker, bind: &[u8]| {
+            tracker.is_dirty = false;
+            tracker.sent(b'B', bind, true);
+            tracker.is_dirty
         };
-        assert!(touches(&mut trace, b"\0s1\0") && !touches(&mut trace, b"\0s2\0"));
-        trace.keep(|name| name != b"s1");
-        assert!(!touches(&mut trace, b"\0s1\0"));
+        assert!(touches(&mut tracker, b"\0s1\0") && !touches(&mut tracker, b"\0s2\0"));
+        tracker.retain_statements(|name| name != b"s1");
+        assert!(!touches(&mut tracker, b"\0s1\0"));
     }
 
     /// Text that may precede a call in a query, and that resembles the context of a table name.
@@ -705,26 +709,26 @@ mod tests {
             gap in GAP,
         ) {
             let text = format!("SELECT {before}{place}{name}{gap}('s')");
-            let effect = Effect::of(text.as_bytes());
-            prop_assert!(effect.touches && effect.asks_number);
-            prop_assert_eq!(reads::of(text.as_bytes()), Reads::No);
+            let effect = StatementEffect::from_text(text.as_bytes());
+            prop_assert!(effect.changes_session && effect.reads_sequence);
+            prop_assert_eq!(reads::classify_text(text.as_bytes()), ReadClass::PrimaryOnly);
         }
 
         #[test]
-        fn a_statement_is_noticed_wherever_it_stands(before in BEFORE, gap in GAP) {
+        fn statement_is_detected_at_any_position(before in BEFORE, gap in GAP) {
             let after = |statement: &str| format!("SELECT {before}1;{gap}{statement}");
-            prop_assert!(Effect::of(after("SET a = 1").as_bytes()).touches);
-            prop_assert!(Effect::of(after("commit").as_bytes()).commits);
-            prop_assert_eq!(reads::of(after("TRUNCATE t").as_bytes()), Reads::No);
+            prop_assert!(StatementEffect::from_text(after("SET a = 1").as_bytes()).changes_session);
+            prop_assert!(StatementEffect::from_text(after("commit").as_bytes()).commits);
+            prop_assert_eq!(reads::classify_text(after("TRUNCATE t").as_bytes()), ReadClass::PrimaryOnly);
         }
 
         #[test]
-        fn what_a_standby_is_given_has_no_effect(
+        fn statements_routed_to_standbys_have_no_effects(
             text in "(?i)select( |\n|;|\\(|\\)|'|\"|\\.|--|/\\*|\\*/|as|into|join|end|f|count|update){0,12}",
         ) {
-            let effect = Effect::of(text.as_bytes());
-            prop_assert_eq!(effect, Effect::of(text.to_ascii_uppercase().as_bytes()));
-            prop_assert!(reads::of(text.as_bytes()) == Reads::No || !(effect.touches || effect.commits));
+            let effect = StatementEffect::from_text(text.as_bytes());
+            prop_assert_eq!(effect, StatementEffect::from_text(text.to_ascii_uppercase().as_bytes()));
+            prop_assert!(reads::classify_text(text.as_bytes()) == ReadClass::PrimaryOnly || !(effect.changes_session || effect.commits));
         }
     }
 }

@@ -11,111 +11,127 @@ use std::task::{Context, Poll, ready};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::account::count;
-use crate::flow::{BUFFER, Backlog, read};
-use crate::login::Failure;
-use crate::opening::Key;
-use crate::reach::offers_tls;
-use crate::session::{At, PAUSE, Port, cancel, choose, nobody, over};
-use crate::sessions::{Connected, order};
-use crate::settings::Kind;
+use crate::account::increment;
+use crate::flow::{READ_BUFFER, WriteBuffer, poll_read_some};
+use crate::login::LoginFailure;
+use crate::opening::CancelKey;
+use crate::reach::connect_for_passthrough;
+use crate::session::{
+    ChosenBackend, ProxyPort, RETRY_BACKOFF, cancel, choose_backend, no_server_error,
+    wait_for_epoch_end,
+};
+use crate::sessions::{ConnectionSlot, signals};
+use crate::settings::PortKind;
 use crate::stream::Stream;
-use crate::wire::Wire;
+use crate::wire::MessageStream;
 
 /// A server connection that awaits the client's TLS handshake.
-pub(crate) struct Tunnel {
-    server: Wire,
-    at: At,
+pub(crate) struct TlsTunnel {
+    server: MessageStream,
+    backend: ChosenBackend,
 }
 
 /// Connects to a server for a TLS client. With `send_request`, sends an SSLRequest first, as the
 /// client did, and returns `None` if the server declines.
 pub(crate) async fn open(
-    client: &mut Wire,
-    port: &Port,
-    asks: bool,
-) -> Result<Option<Tunnel>, Failure> {
+    client: &mut MessageStream,
+    port: &ProxyPort,
+    send_request: bool,
+) -> Result<Option<TlsTunnel>, LoginFailure> {
     let find = async {
         let deadline = port.deadline();
-        let (mut tried, mut last) = (Vec::new(), None);
+        let (mut tried, mut last_error) = (Vec::new(), None);
         loop {
-            match choose(port, deadline, &tried).await {
-                Some(at) => {
+            match choose_backend(port, deadline, &tried).await {
+                Some(target) => {
                     let offered = tokio::select! {
-                        offered = offers_tls(&at.address, asks) => offered,
-                        () = over(&port.place, at.epoch) => continue,
+                        offered = connect_for_passthrough(&target.address, send_request) => offered,
+                        () = wait_for_epoch_end(&port.cluster, target.epoch) => continue,
                     };
                     match offered {
-                        Ok(server) => return Ok(server.map(|server| Tunnel { server, at })),
-                        Err(why) => last = Some(format!("{} cannot be had: {why}", at.name)),
+                        Ok(server) => {
+                            return Ok(server.map(|server| TlsTunnel { server, backend: target }));
+                        }
+                        Err(reason) => {
+                            last_error = Some(format!("{} cannot be had: {reason}", target.name))
+                        }
                     }
-                    if port.kind == Kind::Ro {
-                        tried.push(at.address);
+                    if port.kind == PortKind::Ro {
+                        tried.push(target.address);
                         continue;
                     }
                 }
                 None => tried.clear(),
             }
-            if Instant::now() + PAUSE >= deadline {
-                return Err(nobody(port, last).into());
+            if Instant::now() + RETRY_BACKOFF >= deadline {
+                return Err(no_server_error(port, last_error).into());
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_BACKOFF).await;
         }
     };
     tokio::select! {
         found = find => found,
-        () = client.gone() => Err(Failure::Gone),
+        () = client.wait_for_close() => Err(LoginFailure::ClientClosed),
     }
 }
 
-impl Tunnel {
+impl TlsTunnel {
     /// Forwards bytes until either side disconnects or the server's epoch ends.
-    pub(crate) async fn run(mut self, mut client: Wire, port: &Port, connected: &Connected) {
-        let Ok(open) = connected.open((&port.place.name, port.name), ("", ""), 4, None) else {
+    pub(crate) async fn run(
+        mut self,
+        mut client: MessageStream,
+        port: &ProxyPort,
+        connected: &ConnectionSlot,
+    ) {
+        let Ok(open) = connected.register((&port.cluster.name, port.name), ("", ""), 4, None)
+        else {
             return;
         };
-        open.control.note.bound(self.at.epoch.map(|_| "it encrypts with the server itself"));
-        let (mut up, mut down) = (Backlog::default(), Backlog::default());
+        open.control
+            .status
+            .unmovable_reason(self.backend.epoch.map(|_| "it encrypts with the server itself"));
+        let (mut up, mut down) = (WriteBuffer::default(), WriteBuffer::default());
         let (client, server) = (&mut client.stream, &mut self.server.stream);
-        let is_cut_off = || self.at.epoch.is_some() && port.place.now().cluster.cut_off;
+        let is_cut_off =
+            || self.backend.epoch.is_some() && port.cluster.snapshot().cluster.primary_isolated;
         let mut is_held = is_cut_off();
-        let passes = poll_fn(|cx| {
-            let orders = open.control.take(cx);
-            if orders & order::LOOK != 0 {
+        let forwarding = poll_fn(|cx| {
+            let signals = open.control.take_signals(cx);
+            if signals & signals::CHECK_ROUTES != 0 {
                 is_held = is_cut_off();
             }
-            let ends = orders & order::END != 0
+            let ends = signals & signals::TERMINATE != 0
                 || !is_held
-                    && (pass(cx, server, &mut down, client).is_ready()
-                        || pass(cx, client, &mut up, server).is_ready());
+                    && (forward(cx, server, &mut down, client).is_ready()
+                        || forward(cx, client, &mut up, server).is_ready());
             if ends { Poll::Ready(()) } else { Poll::Pending }
         });
         tokio::select! {
-            () = passes => {}
-            () = over(&port.place, self.at.epoch) => count(&port.place.counts.ended),
+            () = forwarding => {}
+            () = wait_for_epoch_end(&port.cluster, self.backend.epoch) => increment(&port.cluster.counters.ended),
         }
     }
 }
 
 /// Forwards one direction. Ready once either side has disconnected.
-fn pass(
+fn forward(
     cx: &mut Context<'_>,
     from: &mut Stream,
-    backlog: &mut Backlog,
+    backlog: &mut WriteBuffer,
     to: &mut Stream,
 ) -> Poll<io::Result<()>> {
-    BUFFER.with_borrow_mut(|buffer| {
+    READ_BUFFER.with_borrow_mut(|buffer| {
         loop {
             ready!(backlog.flush(to, cx))?;
-            let said = ready!(read(from, cx, buffer))?;
-            backlog.send(&buffer[..said], to, cx)?;
+            let bytes_read = ready!(poll_read_some(from, cx, buffer))?;
+            backlog.send(&buffer[..bytes_read], to, cx)?;
         }
     })
 }
 
 /// Sends a cancel request to every server. A passthrough client has its server's key, and the proxy
 /// cannot tell which server that is. The others ignore it.
-pub(crate) async fn cancel_anywhere(port: &Port, key: &Key) {
-    let now = port.place.now();
+pub(crate) async fn broadcast_cancel(port: &ProxyPort, key: &CancelKey) {
+    let now = port.cluster.snapshot();
     join_all(now.cluster.servers().map(|server| cancel(port, &server.address, key))).await;
 }

@@ -87,7 +87,7 @@ impl UsageTracker {
 
     /// Updates the statistics from the current clients and pools.
     pub fn sample(&mut self, clients: &[ClientInfo], pools: &[PoolInfo]) {
-        let of_client = |client: &ClientInfo| login(&client.who.user, &client.database);
+        let of_client = |client: &ClientInfo| login(&client.identity.user, &client.database);
         let of_pool = |pool: &PoolInfo| login(&pool.user, &pool.database);
         self.admit(clients.iter().map(of_client).chain(pools.iter().map(of_pool)).collect());
         for usage in self.entries.values_mut().chain(&mut self.other) {

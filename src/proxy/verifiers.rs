@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_pgwire::frames::{HEAD, message};
+use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, frontend};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
@@ -20,13 +20,13 @@ use tracing::{debug, info, warn};
 
 use crate::credentials::{CredentialRegistry, RoleId};
 use crate::hba::MemberRules;
-use crate::login::{Failure, Secret, columns, log_in};
+use crate::login::{LoginFailure, LoginSecret, log_in, parse_data_row};
 use crate::opening;
 use crate::relay::Row;
-use crate::scram::Verifier;
+use crate::scram::ScramVerifier;
 use crate::sessions::lock;
-use crate::state::literal;
-use crate::wire::Wire;
+use crate::state::quote_literal;
+use crate::wire::MessageStream;
 
 /// Time limit of one query, including a new connection.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -61,7 +61,7 @@ const DISABLE_NEWER_TIMEOUTS: &str = "SELECT set_config(name, '0', false) FROM p
 
 /// Connection settings for the server from which SCRAM verifiers are read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Source {
+pub struct VerifierSource {
     /// Path of the server's Unix socket.
     pub socket: PathBuf,
     /// Name of the superuser.
@@ -70,20 +70,20 @@ pub struct Source {
     pub passfile: PathBuf,
 }
 
-struct Request {
+struct QueryRequest {
     sql: String,
     reply: oneshot::Sender<Option<Vec<Row>>>,
 }
 
 /// A handle to the connection to the local member.
 #[derive(Debug, Clone)]
-pub(crate) struct Verifiers {
-    requests: mpsc::Sender<Request>,
-    shared: Arc<Shared>,
+pub(crate) struct LocalCatalog {
+    requests: mpsc::Sender<QueryRequest>,
+    shared: Arc<CatalogCache>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct CatalogCache {
     cache: Mutex<BTreeMap<String, Password>>,
     credentials: Arc<CredentialRegistry>,
     hba: MemberRules,
@@ -92,7 +92,7 @@ struct Shared {
 /// A role's SCRAM password that has not expired.
 #[derive(Debug, Clone)]
 pub(crate) struct Password {
-    pub(crate) verifier: Verifier,
+    pub(crate) verifier: ScramVerifier,
     can_login: bool,
 }
 
@@ -100,15 +100,16 @@ pub(crate) struct Password {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Unavailable;
 
-impl Verifiers {
+impl LocalCatalog {
     /// Returns the handle and the task that owns the connection.
-    pub(crate) fn new(source: Source) -> (Self, impl Future<Output = ()> + Send) {
+    pub(crate) fn new(source: VerifierSource) -> (Self, impl Future<Output = ()> + Send) {
         let (requests, queue) = mpsc::channel(QUEUED_MAX);
-        let connection = Connection { source, server: None, failed_at: None, is_hung: false };
+        let connection =
+            CatalogConnection { source, server: None, failed_at: None, is_hung: false };
         let handle = Self { requests, shared: Arc::default() };
-        let own = handle.clone();
+        let catalog = handle.clone();
         (handle, async move {
-            tokio::join!(connection.run(queue), own.credentials().monitor(&own));
+            tokio::join!(connection.run(queue), catalog.credentials().monitor(&catalog));
         })
     }
 
@@ -124,15 +125,15 @@ impl Verifiers {
     /// `None` if the member is unreachable or the query fails. The query must be safe to run twice.
     pub(crate) async fn query(&self, sql: String) -> Option<Vec<Row>> {
         let (reply, result) = oneshot::channel();
-        self.requests.try_send(Request { sql, reply }).ok()?;
+        self.requests.try_send(QueryRequest { sql, reply }).ok()?;
         // The wait in the queue counts too.
         timeout(2 * QUERY_TIMEOUT, result).await.ok()?.ok()?
     }
 
     /// Returns the SCRAM verifier of a role that may log in; `None` if it has none or the member is
     /// unreachable. `refresh` bypasses the cache.
-    pub(crate) async fn of(&self, user: &str, anew: bool) -> Option<Verifier> {
-        let password = self.password(user, anew).await.ok()??;
+    pub(crate) async fn verifier(&self, user: &str, refresh: bool) -> Option<ScramVerifier> {
+        let password = self.password(user, refresh).await.ok()??;
         password.can_login.then_some(password.verifier)
     }
 
@@ -141,12 +142,12 @@ impl Verifiers {
     pub(crate) async fn password(
         &self,
         user: &str,
-        anew: bool,
+        refresh: bool,
     ) -> Result<Option<Password>, Unavailable> {
-        if !anew && let Some(cached) = lock(&self.shared.cache).get(user) {
+        if !refresh && let Some(cached) = lock(&self.shared.cache).get(user) {
             return Ok(Some(cached.clone()));
         }
-        let found = self.passwords(&format!("rolname = {}", literal(user))).await;
+        let found = self.passwords(&format!("rolname = {}", quote_literal(user))).await;
         let found = found.map(|mut found| found.pop().map(|(_, password)| password));
         let mut cache = lock(&self.shared.cache);
         match &found {
@@ -168,7 +169,10 @@ impl Verifiers {
     }
 
     /// Returns the verifiers of those roles that can currently log in with a password.
-    pub(crate) async fn of_roles(&self, oids: &[u32]) -> Option<BTreeMap<RoleId, Verifier>> {
+    pub(crate) async fn role_verifiers(
+        &self,
+        oids: &[u32],
+    ) -> Option<BTreeMap<RoleId, ScramVerifier>> {
         let oids: Vec<String> = oids.iter().map(u32::to_string).collect();
         let condition = format!("rolcanlogin AND oid = ANY ('{{{}}}')", oids.join(","));
         let found = self.passwords(&condition).await?.into_iter();
@@ -183,7 +187,7 @@ impl Verifiers {
         let read = |row: &Row| {
             let text = |column: usize| std::str::from_utf8(row.get(column)?.as_deref()?).ok();
             let (oid, name) = (text(0)?.parse().ok()?, text(1)?);
-            let verifier = self.for_role(Verifier::read(text(2)?)?, oid, name);
+            let verifier = self.for_role(ScramVerifier::parse(text(2)?)?, oid, name);
             let password = Password { verifier, can_login: text(3)? == "t" };
             Some((RoleId { oid, name: name.to_owned() }, password))
         };
@@ -191,7 +195,12 @@ impl Verifiers {
     }
 
     /// Links a verifier to its role, so that keys proved against it are shared with the role's other sessions.
-    pub(crate) fn for_role(&self, mut verifier: Verifier, oid: u32, name: &str) -> Verifier {
+    pub(crate) fn for_role(
+        &self,
+        mut verifier: ScramVerifier,
+        oid: u32,
+        name: &str,
+    ) -> ScramVerifier {
         let id = RoleId { oid, name: name.to_owned() };
         verifier.role = Some((id, self.shared.credentials.clone()));
         verifier
@@ -203,7 +212,7 @@ impl Verifiers {
             "WITH RECURSIVE roles (oid) AS (SELECT oid FROM pg_authid WHERE rolname = {} \
              UNION SELECT roleid FROM pg_auth_members JOIN roles ON member = roles.oid) \
              SELECT rolname FROM pg_authid JOIN roles USING (oid)",
-            literal(user)
+            quote_literal(user)
         );
         Some(self.query(sql).await?.into_iter().flatten().flatten().collect())
     }
@@ -235,26 +244,26 @@ pub(crate) enum QueryError {
     Timeout,
 }
 
-struct Connection {
-    source: Source,
-    server: Option<Wire<UnixStream>>,
+struct CatalogConnection {
+    source: VerifierSource,
+    server: Option<MessageStream<UnixStream>>,
     /// When the member was last unreachable; `None` once it has answered again.
     failed_at: Option<Instant>,
     /// Whether the last attempt timed out.
     is_hung: bool,
 }
 
-impl Connection {
-    async fn run(mut self, mut queue: mpsc::Receiver<Request>) {
-        while let Some(Request { sql, reply }) = queue.recv().await {
+impl CatalogConnection {
+    async fn run(mut self, mut queue: mpsc::Receiver<QueryRequest>) {
+        while let Some(QueryRequest { sql, reply }) = queue.recv().await {
             if !reply.is_closed() {
-                let _ = reply.send(self.answer(&sql).await);
+                let _ = reply.send(self.handle_query(&sql).await);
             }
             // No login waits for a member that hangs: requests are dropped, and so fail, until it answers a probe.
             while self.is_hung {
                 let probe = async {
                     sleep(RETRY_BACKOFF).await;
-                    self.answer("").await
+                    self.handle_query("").await
                 };
                 tokio::select! {
                     _ = probe => {}
@@ -264,7 +273,7 @@ impl Connection {
         }
     }
 
-    async fn answer(&mut self, sql: &str) -> Option<Vec<Row>> {
+    async fn handle_query(&mut self, sql: &str) -> Option<Vec<Row>> {
         if self.failed_at.is_some_and(|at| at.elapsed() < RETRY_BACKOFF) {
             return None;
         }
@@ -315,21 +324,24 @@ impl Connection {
 }
 
 /// Runs a simple query on an idle connection. The caller sets the deadline.
-pub(crate) async fn simple_query<S>(server: &mut Wire<S>, sql: &str) -> Result<Vec<Row>, QueryError>
+pub(crate) async fn simple_query<S>(
+    server: &mut MessageStream<S>,
+    sql: &str,
+) -> Result<Vec<Row>, QueryError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     server.send(&message(frontend::QUERY, &[sql.as_bytes(), b"\0"].concat())).await?;
     let (mut rows, mut error) = (Vec::new(), None);
     loop {
-        let (tag, reply) = server.message_within(ROW_BYTES_MAX).await?;
+        let (tag, reply) = server.read_message_limited(ROW_BYTES_MAX).await?;
         match tag {
             backend::READY_FOR_QUERY => return error.map_or(Ok(rows), Err),
             backend::ERROR_RESPONSE => {
-                error = Some(QueryError::Rejected(Failure::Words(reply).to_string()));
+                error = Some(QueryError::Rejected(LoginFailure::ServerError(reply).to_string()));
             }
             backend::DATA_ROW => {
-                let values = columns(&reply[HEAD..]).into_iter();
+                let values = parse_data_row(&reply[HEADER_BYTES..]).into_iter();
                 rows.push(values.map(|value| value.map(<[u8]>::to_vec)).collect());
             }
             _ => {}
@@ -337,20 +349,22 @@ where
     }
 }
 
-async fn connect(source: &Source) -> Result<Wire<UnixStream>, QueryError> {
-    let failed = |failure: Failure| QueryError::Login(failure.to_string());
+async fn connect(source: &VerifierSource) -> Result<MessageStream<UnixStream>, QueryError> {
+    let failed = |failure: LoginFailure| QueryError::Login(failure.to_string());
     // A hung disk must not block clients.
     let path = source.passfile.clone();
     let password = tokio::task::spawn_blocking(move || password(&path)).await;
     let password = password.map_err(io::Error::other)?.map_err(QueryError::Login)?;
-    let mut server = Wire::of(UnixStream::connect(&source.socket).await?);
+    let mut server = MessageStream::from_stream(UnixStream::connect(&source.socket).await?);
     let identity = [("user", source.user.as_str()), ("database", "postgres")];
-    server.send(&opening::packet(&[&identity[..], &SETTINGS].concat())).await?;
-    log_in(&mut server, &Secret::Password(password)).await.map_err(failed)?;
+    server.send(&opening::encode_packet(&[&identity[..], &SETTINGS].concat())).await?;
+    log_in(&mut server, &LoginSecret::Password(password)).await.map_err(failed)?;
     loop {
-        match server.message().await? {
+        match server.read_message().await? {
             (backend::READY_FOR_QUERY, _) => break,
-            (backend::ERROR_RESPONSE, reply) => return Err(failed(Failure::Words(reply))),
+            (backend::ERROR_RESPONSE, reply) => {
+                return Err(failed(LoginFailure::ServerError(reply)));
+            }
             _ => {}
         }
     }

@@ -3,45 +3,45 @@
 use std::io;
 use std::time::Duration;
 
-use quorate_pgwire::frames::{self, HEAD};
+use quorate_pgwire::frames::{self, HEADER_BYTES};
 use quorate_pgwire::protocol::frontend;
-use quorate_pgwire::refusal::Refusal;
+use quorate_pgwire::refusal::ErrorResponse;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::certificate::Certificate;
-use crate::opening::{self, Opening};
+use crate::opening::{self, StartupPacket};
 use crate::stream::Stream;
 
 /// Maximum size of a login message, in bytes. GSSAPI tokens have at most 65535.
-const LOGIN_MAX: usize = 66_000;
+const MAX_LOGIN_MESSAGE_BYTES: usize = 66_000;
 /// Minimum buffer space for each read, in bytes.
-const READ: usize = 2048;
+const READ_BYTES: usize = 2048;
 /// Maximum time for a client to read the error that ends its session.
-const FAREWELL: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection with a buffer of bytes that were read but not consumed.
 #[derive(Debug)]
-pub(crate) struct Wire<S = Stream> {
+pub(crate) struct MessageStream<S = Stream> {
     pub(crate) stream: S,
-    pub(crate) rest: Vec<u8>,
+    pub(crate) unread: Vec<u8>,
 }
 
-fn broken() -> io::Error {
+fn protocol_error() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "this is not the protocol of PostgreSQL")
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
-    pub(crate) fn of(stream: S) -> Self {
-        Self { stream, rest: Vec::new() }
+impl<S: AsyncRead + AsyncWrite + Unpin> MessageStream<S> {
+    pub(crate) fn from_stream(stream: S) -> Self {
+        Self { stream, unread: Vec::new() }
     }
 
     async fn fill(&mut self, wanted: usize) -> io::Result<()> {
-        while self.rest.len() < wanted {
-            self.rest.reserve(READ.max(wanted - self.rest.len()));
-            if self.stream.read_buf(&mut self.rest).await? == 0 {
+        while self.unread.len() < wanted {
+            self.unread.reserve(READ_BYTES.max(wanted - self.unread.len()));
+            if self.stream.read_buf(&mut self.unread).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
@@ -49,39 +49,41 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 
     /// Reads the next login message. Returns its type and its full encoding.
-    pub(crate) async fn message(&mut self) -> io::Result<(u8, Vec<u8>)> {
-        self.message_within(LOGIN_MAX).await
+    pub(crate) async fn read_message(&mut self) -> io::Result<(u8, Vec<u8>)> {
+        self.read_message_limited(MAX_LOGIN_MESSAGE_BYTES).await
     }
 
     /// Reads the next message, which must not exceed `max` bytes.
-    pub(crate) async fn message_within(&mut self, max: usize) -> io::Result<(u8, Vec<u8>)> {
-        self.fill(HEAD).await?;
-        match frames::head(&self.rest) {
+    pub(crate) async fn read_message_limited(&mut self, max: usize) -> io::Result<(u8, Vec<u8>)> {
+        self.fill(HEADER_BYTES).await?;
+        match frames::parse_header(&self.unread) {
             Ok(Some((tag, length))) if length <= max => {
                 self.fill(length).await?;
-                Ok((tag, self.rest.drain(..length).collect()))
+                Ok((tag, self.unread.drain(..length).collect()))
             }
-            _ => Err(broken()),
+            _ => Err(protocol_error()),
         }
     }
 
     /// Reads the next startup-phase packet of a client.
-    pub(crate) async fn opening(&mut self) -> io::Result<Result<Opening, Refusal>> {
+    pub(crate) async fn read_startup_packet(
+        &mut self,
+    ) -> io::Result<Result<StartupPacket, ErrorResponse>> {
         self.fill(4).await?;
         // Some drivers send Terminate when they are closed before they have connected.
-        if self.rest.starts_with(&[frontend::TERMINATE, 0, 0, 0]) {
+        if self.unread.starts_with(&[frontend::TERMINATE, 0, 0, 0]) {
             // Closing with unread data would reset the connection.
-            self.fill(HEAD).await?;
+            self.fill(HEADER_BYTES).await?;
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let length = match self.rest.first_chunk().map(|head| opening::length(*head)) {
+        let length = match self.unread.first_chunk().map(|head| opening::packet_length(*head)) {
             Some(Ok(length)) => length,
-            Some(Err(refusal)) => return Ok(Err(refusal)),
-            None => return Err(broken()),
+            Some(Err(error)) => return Ok(Err(error)),
+            None => return Err(protocol_error()),
         };
         self.fill(length).await?;
-        let packet: Vec<u8> = self.rest.drain(..length).collect();
-        Ok(opening::read(&packet))
+        let packet: Vec<u8> = self.unread.drain(..length).collect();
+        Ok(opening::parse(&packet))
     }
 
     /// Writes and flushes all bytes.
@@ -91,7 +93,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 }
 
-impl Wire {
+impl MessageStream {
     /// Wraps a TCP connection. Keepalive detects a dead peer after `idle` and three probes.
     pub(crate) fn new(stream: TcpStream, idle: Duration) -> Self {
         let probes = TcpKeepalive::new().with_time(idle).with_interval(idle / 3).with_retries(3);
@@ -100,37 +102,41 @@ impl Wire {
         let _ = stream.set_nodelay(true);
         let _ = socket.set_tcp_keepalive(&probes);
         let _ = socket.set_tcp_user_timeout(Some(idle * 2));
-        Self::of(Stream::Plain(stream))
+        Self::from_stream(Stream::Plain(stream))
     }
 
     /// Upgrades a client connection to TLS. A client that sent no SSLRequest must negotiate the
     /// protocol through ALPN.
-    pub(crate) async fn encrypt(self, certificate: &Certificate, named: bool) -> io::Result<Self> {
-        Ok(Self::of(self.stream.accept(certificate, named).await?))
+    pub(crate) async fn accept_tls(
+        self,
+        certificate: &Certificate,
+        require_alpn: bool,
+    ) -> io::Result<Self> {
+        Ok(Self::from_stream(self.stream.accept_tls(certificate, require_alpn).await?))
     }
 
     /// Shuts the connection down cleanly, which for TLS includes `close_notify`.
     pub(crate) async fn close(&mut self) {
-        let _ = timeout(FAREWELL, self.stream.shutdown()).await;
+        let _ = timeout(CLOSE_TIMEOUT, self.stream.shutdown()).await;
     }
 
     /// Waits for a waiting peer to disconnect.
-    pub(crate) async fn gone(&mut self) {
-        self.stream.gone().await;
+    pub(crate) async fn wait_for_close(&mut self) {
+        self.stream.wait_for_close().await;
     }
 
     /// Sends a fatal error and closes the connection.
-    pub(crate) async fn refuse(mut self, refusal: &Refusal) {
-        let bytes = refusal.encode();
-        farewell(&mut self.stream, &bytes).await;
+    pub(crate) async fn close_with_error(mut self, error: &ErrorResponse) {
+        let bytes = error.encode();
+        send_and_close(&mut self.stream, &bytes).await;
     }
 }
 
 /// Sends final bytes, and waits briefly for the peer to close. Closing with unread data would reset
 /// the connection and lose those bytes.
-pub(crate) async fn farewell(stream: &mut Stream, words: &[u8]) {
-    let say = async {
-        stream.write_all(words).await?;
+pub(crate) async fn send_and_close(stream: &mut Stream, bytes: &[u8]) {
+    let send = async {
+        stream.write_all(bytes).await?;
         stream.shutdown().await?;
         let mut unread = [0; 512];
         while stream.read(&mut unread).await? > 0 {}
@@ -138,5 +144,5 @@ pub(crate) async fn farewell(stream: &mut Stream, words: &[u8]) {
     };
     // A peer that does not read is abandoned. Boxed so that this future does not enlarge every
     // session.
-    let _ = Box::pin(timeout(FAREWELL, say)).await;
+    let _ = Box::pin(timeout(CLOSE_TIMEOUT, send)).await;
 }

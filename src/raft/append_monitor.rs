@@ -11,23 +11,27 @@ use std::time::Duration;
 
 use openraft::{AsyncRuntime, Instant};
 
-struct State<I> {
+struct MonitorState<I> {
     in_flight: VecDeque<(u64, I)>,
-    last: Duration,
-    asked: Option<I>,
+    last_latency: Duration,
+    probe_started: Option<I>,
 }
 
 /// Append latency measurements, shared between the log store and its observers.
-pub struct AppendMonitor<RT: AsyncRuntime>(Mutex<State<RT::Instant>>);
+pub struct AppendMonitor<RT: AsyncRuntime>(Mutex<MonitorState<RT::Instant>>);
 
 impl<RT: AsyncRuntime> Default for AppendMonitor<RT> {
     fn default() -> Self {
-        Self(Mutex::new(State { in_flight: VecDeque::new(), last: Duration::ZERO, asked: None }))
+        Self(Mutex::new(MonitorState {
+            in_flight: VecDeque::new(),
+            last_latency: Duration::ZERO,
+            probe_started: None,
+        }))
     }
 }
 
 impl<RT: AsyncRuntime> AppendMonitor<RT> {
-    fn lock(&self) -> MutexGuard<'_, State<RT::Instant>> {
+    fn lock(&self) -> MutexGuard<'_, MonitorState<RT::Instant>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -44,33 +48,33 @@ impl<RT: AsyncRuntime> AppendMonitor<RT> {
             && first <= number
         {
             state.in_flight.pop_front();
-            state.last = now.saturating_duration_since(since);
+            state.last_latency = now.saturating_duration_since(since);
         }
     }
 
     /// Records the start of a disk probe. Returns `false` if the previous probe is still pending.
-    pub(super) fn ask(&self) -> bool {
+    pub(super) fn begin_probe(&self) -> bool {
         let mut state = self.lock();
-        let free = state.asked.is_none();
+        let free = state.probe_started.is_none();
         if free {
-            state.asked = Some(RT::Instant::now());
+            state.probe_started = Some(RT::Instant::now());
         }
         free
     }
 
     /// Records that the probe has completed.
-    pub(super) fn answered(&self) {
-        self.lock().asked = None;
+    pub(super) fn end_probe(&self) {
+        self.lock().probe_started = None;
     }
 
     /// Returns the start time of the pending probe.
-    pub(super) fn unanswered_since(&self) -> Option<RT::Instant> {
-        self.lock().asked
+    pub(super) fn probe_pending_since(&self) -> Option<RT::Instant> {
+        self.lock().probe_started
     }
 
     /// Returns the time that the last completed append took to become durable.
     pub fn last_append_latency(&self) -> Duration {
-        self.lock().last
+        self.lock().last_latency
     }
 
     /// Returns the start time of the oldest unfinished append, if any.

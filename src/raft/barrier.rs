@@ -15,51 +15,51 @@ use openraft::{AsyncRuntime, LinearizerOption};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_host::watch;
 
-use crate::error::{BarrierError, FatalReason, Leader};
-use crate::role::{fatal_reason, own_leadership};
-use crate::service::Core;
+use crate::error::{BarrierError, FatalReason, LeaderInfo};
+use crate::role::{fatal_reason, leader_term};
+use crate::service::RaftCore;
 use crate::slow_peers::Acknowledgements;
-use crate::state_machine::Applied;
+use crate::state_machine::AppliedState;
 
-type Outcome = Result<Arc<Applied>, BarrierError>;
+type Outcome = Result<Arc<AppliedState>, BarrierError>;
 type Waiter<RT> = <<RT as AsyncRuntime>::Oneshot as Oneshot>::Sender<Outcome>;
-type Run = Box<dyn Fn() -> BoxFuture<'static, Outcome> + Send + Sync>;
+type BarrierFn = Box<dyn Fn() -> BoxFuture<'static, Outcome> + Send + Sync>;
 
-struct Queue<RT: AsyncRuntime> {
-    gathering: Vec<Waiter<RT>>,
+struct BarrierQueue<RT: AsyncRuntime> {
+    waiting: Vec<Waiter<RT>>,
     running: bool,
 }
 
 /// Batches the read barriers of one node.
-pub(super) struct Barriers<RT: AsyncRuntime> {
+pub(super) struct ReadBarriers<RT: AsyncRuntime> {
     /// Runs one barrier.
-    run: Run,
+    run: BarrierFn,
     /// Timeout for one barrier.
-    run_max: Duration,
-    queue: Mutex<Queue<RT>>,
+    timeout: Duration,
+    queue: Mutex<BarrierQueue<RT>>,
 }
 
-impl<RT: AsyncRuntime> Barriers<RT> {
+impl<RT: AsyncRuntime> ReadBarriers<RT> {
     /// Creates a batcher that calls `run` for each barrier, with the given timeout.
-    fn by(run: Run, run_max: Duration) -> Arc<Self> {
-        let queue = Mutex::new(Queue { gathering: Vec::new(), running: false });
-        Arc::new(Self { run, run_max, queue })
+    fn with_runner(run: BarrierFn, timeout: Duration) -> Arc<Self> {
+        let queue = Mutex::new(BarrierQueue { waiting: Vec::new(), running: false });
+        Arc::new(Self { run, timeout, queue })
     }
 
     /// Creates a batcher for the read barriers of `core`.
     pub(super) fn new(
-        core: Core<RT>,
-        applied: watch::Receiver<Arc<Applied>>,
+        core: RaftCore<RT>,
+        applied: watch::Receiver<Arc<AppliedState>>,
         acknowledgements: Acknowledgements,
-        run_max: Duration,
+        timeout: Duration,
     ) -> Arc<Self> {
         let run = move || -> BoxFuture<'static, Outcome> {
-            Box::pin(read_index(core.clone(), applied.clone(), acknowledgements.clone(), run_max))
+            Box::pin(read_index(core.clone(), applied.clone(), acknowledgements.clone(), timeout))
         };
-        Self::by(Box::new(run), run_max)
+        Self::with_runner(Box::new(run), timeout)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Queue<RT>> {
+    fn lock(&self) -> MutexGuard<'_, BarrierQueue<RT>> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -68,7 +68,7 @@ impl<RT: AsyncRuntime> Barriers<RT> {
         let (tx, rx) = <RT::Oneshot as Oneshot>::channel();
         let start = {
             let mut queue = self.lock();
-            queue.gathering.push(tx);
+            queue.waiting.push(tx);
             !std::mem::replace(&mut queue.running, true)
         };
         if start {
@@ -82,16 +82,16 @@ impl<RT: AsyncRuntime> Barriers<RT> {
         loop {
             let mut waiters = {
                 let mut queue = self.lock();
-                if queue.gathering.is_empty() {
+                if queue.waiting.is_empty() {
                     queue.running = false;
                     return;
                 }
-                std::mem::take(&mut queue.gathering)
+                std::mem::take(&mut queue.waiting)
             };
-            let run = RT::timeout(self.run_max, (self.run)());
+            let run = RT::timeout(self.timeout, (self.run)());
             let outcome = run.await.unwrap_or(Err(BarrierError::NoQuorum));
             if without(Mutant::BarrierShared) {
-                waiters.append(&mut self.lock().gathering);
+                waiters.append(&mut self.lock().waiting);
             }
             for waiter in waiters {
                 // The caller may have timed out.
@@ -103,19 +103,19 @@ impl<RT: AsyncRuntime> Barriers<RT> {
 
 /// Runs one barrier: returns the state at a read index that a majority confirms now.
 async fn read_index<RT: AsyncRuntime>(
-    core: Core<RT>,
-    mut applied: watch::Receiver<Arc<Applied>>,
+    core: RaftCore<RT>,
+    mut applied: watch::Receiver<Arc<AppliedState>>,
     acknowledgements: Acknowledgements,
-    wait_max: Duration,
+    timeout: Duration,
 ) -> Outcome {
-    let begun = acknowledgements.mark();
+    let started = acknowledgements.mark();
     // Accept only fresh acknowledgments, never a clock-based lease.
-    let how = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(wait_max);
-    let point = match core.get_read_log_id(how).await {
-        Ok((point, _)) => point,
+    let options = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout);
+    let read_log_id = match core.get_read_log_id(options).await {
+        Ok((read_log_id, _)) => read_log_id,
         Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
             let leader = to.leader_id.zip(to.leader_node);
-            let leader = leader.map(|(id, peer)| Leader { id, peer });
+            let leader = leader.map(|(id, peer)| LeaderInfo { id, peer });
             return Err(BarrierError::NotLeader { leader });
         }
         Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
@@ -123,25 +123,25 @@ async fn read_index<RT: AsyncRuntime>(
         }
         Err(RaftError::Fatal(e)) => return Err(BarrierError::Fatal(fatal_reason(&e))),
     };
-    if acknowledgements.substituted_since(begun) && !without(Mutant::LateReplyConfirms) {
+    if acknowledgements.substituted_since(started) && !without(Mutant::LateReplyConfirms) {
         // openraft may have counted the reply to a heartbeat from before this barrier.
         let (own, configs) = {
             let metrics = core.metrics();
             let m = metrics.borrow_watched();
             (m.id, m.membership_config.membership().get_joint_config().clone())
         };
-        let leader = (own, point.committed_leader_id().term);
-        acknowledgements.majority_after(begun, leader, &configs).await;
+        let leader = (own, read_log_id.committed_leader_id().term);
+        acknowledgements.majority_after(started, leader, &configs).await;
     }
-    let index = point.index();
+    let index = read_log_id.index();
     let applied = applied
         .wait_for(|a| a.index >= index)
         .await
         .map_err(|_| BarrierError::Fatal(FatalReason::Stopped))?;
     // The read index is at or after the first entry of this node's term, which is therefore
     // committed. If the leadership has ended meanwhile, that entry may be another leader's.
-    let own = own_leadership(&core.metrics().borrow_watched());
-    if own != Some(point.committed_leader_id().term) {
+    let own = leader_term(&core.metrics().borrow_watched());
+    if own != Some(read_log_id.committed_leader_id().term) {
         return Err(BarrierError::NotLeader { leader: None });
     }
     Ok(applied)
@@ -168,10 +168,11 @@ mod tests {
                 let mut allowed = allowed.clone();
                 Box::pin(async move {
                     allowed.wait_for(|upto| *upto >= number).await.unwrap();
-                    Ok(Arc::new(Applied { index: number, ..Applied::default() }))
+                    Ok(Arc::new(AppliedState { index: number, ..AppliedState::default() }))
                 })
             };
-            let barriers = Barriers::<BootRuntime>::by(Box::new(run), Duration::from_secs(60));
+            let barriers =
+                ReadBarriers::<BootRuntime>::with_runner(Box::new(run), Duration::from_secs(60));
             let call = |n: u64| {
                 let barriers = barriers.clone();
                 BootRuntime::spawn(async move { (n, barriers.pass().await.unwrap().index) })
@@ -180,7 +181,7 @@ mod tests {
             started.wait_for(|n| *n == 1).await.unwrap();
             let late: Vec<_> = (2..=4).map(call).collect();
             // They are queued, and no second barrier has started.
-            while barriers.lock().gathering.len() < 3 {
+            while barriers.lock().waiting.len() < 3 {
                 BootRuntime::sleep(Duration::from_millis(1)).await;
             }
             assert_eq!(started.get(), 1);

@@ -15,7 +15,7 @@ use openraft::AsyncRuntime;
 use quorate_domain::mutant::{Mutant, without};
 use quorate_host::watch;
 
-use crate::network::Caller;
+use crate::network::PeerCaller;
 use crate::types::{LogId, Peer};
 use crate::wire::{Hello, HelloReply, Method, StoreId, Transport};
 
@@ -72,7 +72,7 @@ impl CommitFloor {
     /// Asks the peers for their committed entry, in the background.
     pub(super) fn initialize<RT: AsyncRuntime, T: Transport>(
         &self,
-        caller: Arc<Caller<T>>,
+        caller: Arc<PeerCaller<T>>,
         peers: BTreeMap<u64, Peer>,
         store: StoreId,
         hello: Hello,
@@ -83,8 +83,12 @@ impl CommitFloor {
             let (caller, floor, store, hello) = (&caller, &floor, &store, &hello);
             let replies = peers.iter().map(|(id, peer)| async move {
                 let to = (*id, peer);
-                let reply =
-                    caller.ask::<RT, _, HelloReply>(to, Method::Hello, (hello, &[]), HELLO_TIMEOUT);
+                let reply = caller.call::<RT, _, HelloReply>(
+                    to,
+                    Method::Hello,
+                    (hello, &[]),
+                    HELLO_TIMEOUT,
+                );
                 // A peer that does not know this store may belong to another group.
                 if let Ok((_, reply)) = reply.await
                     && reply.known.as_ref() == Some(store)

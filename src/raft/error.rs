@@ -11,12 +11,12 @@ use crate::types::Peer;
 
 /// The current leader, as a redirect hint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Leader {
+pub struct LeaderInfo {
     pub id: u64,
     pub peer: Peer,
 }
 
-struct Hint<'a>(&'a Option<Leader>);
+struct Hint<'a>(&'a Option<LeaderInfo>);
 
 impl fmt::Display for Hint<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -39,7 +39,7 @@ pub enum FatalReason {
     #[error("the Raft store failed: {0}")]
     Store(String),
     #[error("the Raft core does not answer any more")]
-    Hangs,
+    Unresponsive,
     #[error(
         "this controller is of generation {own} of the control plane, and generation {by} exists: \
          it never votes or leads again"
@@ -83,7 +83,7 @@ pub enum StartError {
 pub enum ProposeError {
     /// This node is not the leader. The command was not and will not be applied.
     #[error("this controller does not lead the control plane: {}", Hint(.leader))]
-    NotLeader { leader: Option<Leader> },
+    NotLeader { leader: Option<LeaderInfo> },
     /// Timeout or leader change: the command may have been applied, may be applied later, or may
     /// never be.
     #[error("it is unknown whether the command takes effect")]
@@ -107,7 +107,7 @@ impl ProposeError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BarrierError {
     #[error("this controller does not lead the control plane: {}", Hint(.leader))]
-    NotLeader { leader: Option<Leader> },
+    NotLeader { leader: Option<LeaderInfo> },
     #[error("a majority of controllers did not confirm the leadership in time")]
     NoQuorum,
     #[error("the read barrier was not passed within its deadline")]
@@ -123,7 +123,7 @@ pub enum BarrierError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
     #[error("this controller does not lead the control plane: {}", Hint(.leader))]
-    NotLeader { leader: Option<Leader> },
+    NotLeader { leader: Option<LeaderInfo> },
     /// The target is not a voter, or is this node.
     #[error("node {0} cannot take the leadership over")]
     BadTarget(u64),
@@ -134,7 +134,7 @@ pub enum TransferError {
     #[error("the leadership did not move in time")]
     Timeout,
     #[error("another controller became leader: {}", .0.peer)]
-    Another(Leader),
+    OtherLeader(LeaderInfo),
     #[error(transparent)]
     Fatal(FatalReason),
 }

@@ -1,6 +1,6 @@
 //! Tracks whether this node is able to act as Raft leader.
 //!
-//! The watchdog and the heartbeat monitor update [`Fitness`]. A leader that is partitioned, or
+//! The watchdog and the heartbeat monitor update [`LeaderFitness`]. A leader that is partitioned, or
 //! whose disk has stalled, does not learn that it has been replaced. It must detect this itself, so
 //! that its callers turn to another node.
 
@@ -8,37 +8,37 @@ use quorate_host::watch;
 
 /// Conditions that prevent a node from leading, whatever its current role.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Fitness {
+pub struct LeaderFitness {
     /// An append has been waiting for the disk for longer than an election timeout.
     pub disk_stalled: bool,
     /// No majority has responded for a long time. The node sends nothing that a follower could take
     /// for a heartbeat, so that another leader can be elected.
-    pub quiet: bool,
+    pub quorum_lost: bool,
 }
 
-impl Fitness {
+impl LeaderFitness {
     /// Checks that no known condition prevents the node from leading.
     pub fn is_fit(self) -> bool {
-        !self.disk_stalled && !self.quiet
+        !self.disk_stalled && !self.quorum_lost
     }
 }
 
 /// Shared, observable fitness of one node.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Shared(watch::Sender<Fitness>);
+pub(super) struct SharedFitness(watch::Sender<LeaderFitness>);
 
-impl Shared {
-    pub(super) fn get(&self) -> Fitness {
+impl SharedFitness {
+    pub(super) fn get(&self) -> LeaderFitness {
         self.0.get()
     }
 
-    pub(super) fn follow(&self) -> watch::Receiver<Fitness> {
+    pub(super) fn subscribe(&self) -> watch::Receiver<LeaderFitness> {
         self.0.subscribe()
     }
 
     /// Updates the fitness and returns the previous value.
-    pub(super) fn change(&self, change: impl FnOnce(&mut Fitness)) -> Fitness {
-        let mut before = Fitness::default();
+    pub(super) fn update(&self, change: impl FnOnce(&mut LeaderFitness)) -> LeaderFitness {
+        let mut before = LeaderFitness::default();
         self.0.send_if_modified(|now| {
             before = *now;
             change(now);

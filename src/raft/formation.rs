@@ -19,13 +19,13 @@ use openraft::AsyncRuntime;
 use quorate_domain::generation::Generation;
 use quorate_domain::mutant::{Mutant, without};
 
-use crate::network::Caller;
+use crate::network::PeerCaller;
 use crate::options::Options;
-use crate::removal::ask_all;
+use crate::removal::broadcast_hello;
 use crate::types::Peer;
 use crate::wire::{Hello, HelloReply, StoreId, Transport};
 
-const RETRY_AFTER: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of rounds between log messages about the wait.
 const REPORT_EVERY_ROUNDS: u32 = 50;
 
@@ -68,9 +68,9 @@ pub enum FormationError {
 
 /// Decision of a controller with an empty store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum FormationDecision {
     /// Create the group.
-    Found,
+    Create,
     /// Join the existing group and wait for its leader.
     Join,
     /// Wait for these members to respond.
@@ -78,75 +78,75 @@ pub(super) enum Verdict {
 }
 
 /// Returns the newest generation among existing groups, or the first if there is none.
-pub(super) fn generation(answers: &BTreeMap<u64, HelloReply>) -> Generation {
-    let groups = answers.values().filter(|a| a.established).map(|a| a.generation);
+pub(super) fn newest_generation(replies: &BTreeMap<u64, HelloReply>) -> Generation {
+    let groups = replies.values().filter(|a| a.established).map(|a| a.generation);
     groups.max().unwrap_or(Generation::FIRST)
 }
 
 /// Decides from the other members' replies. A member without an entry has not responded.
-pub(super) fn judge(
+pub(super) fn decide(
     node_id: u64,
     store: &StoreId,
     members_digest: u32,
     members: &BTreeMap<u64, Peer>,
-    answers: &BTreeMap<u64, HelloReply>,
-) -> Result<Verdict, FormationError> {
+    replies: &BTreeMap<u64, HelloReply>,
+) -> Result<FormationDecision, FormationError> {
     let others = members.iter().filter(|(id, _)| **id != node_id);
-    let newest = generation(answers);
+    let newest = newest_generation(replies);
     let mut missing = Vec::new();
     let mut exists = false;
     for (id, peer) in others {
-        let Some(answer) = answers.get(id) else {
+        let Some(reply) = replies.get(id) else {
             missing.push(*id);
             continue;
         };
         // Remnants of an older generation do not represent the group.
-        if answer.established && answer.generation < newest {
+        if reply.established && reply.generation < newest {
             continue;
         }
-        if let Some(known) = answer.known.as_ref().filter(|known| *known != store)
+        if let Some(known) = reply.known.as_ref().filter(|known| *known != store)
             && !without(Mutant::OtherStoreAdmitted)
         {
             let (peer, known) = (peer.clone(), known.clone());
             return Err(FormationError::Wiped { node_id, peer, known });
         }
-        if answer.established && answer.gone.contains(&node_id) {
+        if reply.established && reply.gone.contains(&node_id) {
             return Err(FormationError::Removed { node_id, peer: peer.clone() });
         }
-        if !answer.established && answer.members != members_digest {
+        if !reply.established && reply.members != members_digest {
             return Err(FormationError::MembersDiffer { peer: peer.clone() });
         }
-        exists |= answer.established;
+        exists |= reply.established;
     }
     Ok(match exists {
-        _ if !missing.is_empty() => Verdict::Wait(missing),
-        true => Verdict::Join,
-        false => Verdict::Found,
+        _ if !missing.is_empty() => FormationDecision::Wait(missing),
+        true => FormationDecision::Join,
+        false => FormationDecision::Create,
     })
 }
 
 /// Updates the members to ask from the replies of established peers: a current member may have
 /// counted this node's vote, and a removed one need not respond. Returns whether the set changed.
-pub(super) fn follow_group(
+pub(super) fn update_members(
     members: &mut BTreeMap<u64, Peer>,
-    answers: &BTreeMap<u64, HelloReply>,
+    replies: &BTreeMap<u64, HelloReply>,
 ) -> bool {
     let before: Vec<u64> = members.keys().copied().collect();
-    let taking_part = || answers.values().filter(|a| a.established);
-    let gone: BTreeSet<u64> = taking_part().flat_map(|a| &a.gone).copied().collect();
-    for (id, peer) in taking_part().flat_map(|a| &a.group) {
+    let established = || replies.values().filter(|a| a.established);
+    let removed: BTreeSet<u64> = established().flat_map(|a| &a.gone).copied().collect();
+    for (id, peer) in established().flat_map(|a| &a.group) {
         members.entry(*id).or_insert_with(|| peer.clone());
     }
-    members.retain(|id, _| !gone.contains(id));
+    members.retain(|id, _| !removed.contains(id));
     !members.keys().eq(&before)
 }
 
 /// Polls the other members until the decision is no longer to wait.
-pub(super) async fn settle<RT: AsyncRuntime, T: Transport>(
-    caller: &Caller<T>,
+pub(super) async fn await_decision<RT: AsyncRuntime, T: Transport>(
+    caller: &PeerCaller<T>,
     store: &StoreId,
     options: &Options,
-) -> Result<(Verdict, Generation), FormationError> {
+) -> Result<(FormationDecision, Generation), FormationError> {
     let node_id = options.node_id;
     let members_digest = options.members_digest();
     let hello = Hello { members: members_digest, asks_disk: false };
@@ -158,13 +158,13 @@ pub(super) async fn settle<RT: AsyncRuntime, T: Transport>(
     loop {
         let others = members.iter().filter(|(id, _)| **id != node_id);
         let others = others.map(|(id, peer)| (*id, peer.clone())).collect();
-        let answers = ask_all::<RT, T>(caller, &others, &hello).await;
-        let verdict = judge(node_id, store, members_digest, &members, &answers)?;
-        if follow_group(&mut members, &answers) {
+        let replies = broadcast_hello::<RT, T>(caller, &others, &hello).await;
+        let decision = decide(node_id, store, members_digest, &members, &replies)?;
+        if update_members(&mut members, &replies) {
             continue;
         }
-        match verdict {
-            Verdict::Found if !options.may_found => {
+        match decision {
+            FormationDecision::Create if !options.may_found => {
                 if round.is_multiple_of(REPORT_EVERY_ROUNDS) {
                     tracing::warn!(
                         "this controller was to join a group, and nobody that it knows takes part \
@@ -172,7 +172,7 @@ pub(super) async fn settle<RT: AsyncRuntime, T: Transport>(
                     );
                 }
             }
-            Verdict::Wait(missing) => {
+            FormationDecision::Wait(missing) => {
                 if round.is_multiple_of(REPORT_EVERY_ROUNDS) {
                     tracing::info!(
                         ?missing,
@@ -180,10 +180,10 @@ pub(super) async fn settle<RT: AsyncRuntime, T: Transport>(
                     );
                 }
             }
-            verdict => return Ok((verdict, generation(&answers))),
+            decision => return Ok((decision, newest_generation(&replies))),
         }
         round = round.wrapping_add(1);
-        RT::sleep(RETRY_AFTER).await;
+        RT::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -191,10 +191,10 @@ pub(super) async fn settle<RT: AsyncRuntime, T: Transport>(
 mod tests {
     use super::*;
 
-    fn run(answers: &[(u64, bool, Option<u8>)]) -> Result<Verdict, FormationError> {
+    fn run(replies: &[(u64, bool, Option<u8>)]) -> Result<FormationDecision, FormationError> {
         let store = StoreId::from_bytes([1; 16]);
         let members = (1..=3).map(|id| (id, Peer::default())).collect();
-        let answers = answers
+        let replies = replies
             .iter()
             .map(|(id, established, known)| {
                 let known = known.map(|b| StoreId::from_bytes([b; 16]));
@@ -207,57 +207,57 @@ mod tests {
                 (*id, reply)
             })
             .collect();
-        judge(1, &store, 5, &members, &answers)
+        decide(1, &store, 5, &members, &replies)
     }
 
     #[test]
-    fn the_table_of_formation() {
-        assert_eq!(run(&[]), Ok(Verdict::Wait(vec![2, 3])));
+    fn formation_decision_table() {
+        assert_eq!(run(&[]), Ok(FormationDecision::Wait(vec![2, 3])));
         // The third member may know of a group in which this node had another store.
-        assert_eq!(run(&[(2, false, None)]), Ok(Verdict::Wait(vec![3])));
-        assert_eq!(run(&[(2, false, Some(1)), (3, false, None)]), Ok(Verdict::Found));
-        assert_eq!(run(&[(2, true, None)]), Ok(Verdict::Wait(vec![3])));
-        assert_eq!(run(&[(2, true, None), (3, false, None)]), Ok(Verdict::Join));
-        assert_eq!(run(&[(2, true, Some(1)), (3, true, None)]), Ok(Verdict::Join));
+        assert_eq!(run(&[(2, false, None)]), Ok(FormationDecision::Wait(vec![3])));
+        assert_eq!(run(&[(2, false, Some(1)), (3, false, None)]), Ok(FormationDecision::Create));
+        assert_eq!(run(&[(2, true, None)]), Ok(FormationDecision::Wait(vec![3])));
+        assert_eq!(run(&[(2, true, None), (3, false, None)]), Ok(FormationDecision::Join));
+        assert_eq!(run(&[(2, true, Some(1)), (3, true, None)]), Ok(FormationDecision::Join));
         for wiped in [vec![(2, true, Some(9))], vec![(2, true, None), (3, true, Some(9))]] {
             assert!(matches!(run(&wiped), Err(FormationError::Wiped { .. })));
         }
     }
 
     #[test]
-    fn who_is_asked_follows_the_group() {
+    fn polled_members_follow_group_membership() {
         let peer = |n: &str| Peer { name: n.to_owned(), address: format!("{n}:1") };
         // A configured list from before the group grew and lost one of its initial members.
         let mut members = BTreeMap::from([(1, peer("a")), (2, peer("b"))]);
-        let mut answer = HelloReply { members: 9, ..HelloReply::default() };
-        answer.group = [(1, peer("a")), (4, peer("d"))].into();
-        answer.gone = [2].into();
+        let mut reply = HelloReply { members: 9, ..HelloReply::default() };
+        reply.group = [(1, peer("a")), (4, peer("d"))].into();
+        reply.gone = [2].into();
         // A peer that has not joined a group is ignored.
         let mut before = members.clone();
-        assert!(!follow_group(&mut before, &[(1, answer.clone())].into()));
-        answer.established = true;
-        assert!(follow_group(&mut members, &[(1, answer.clone())].into()));
+        assert!(!update_members(&mut before, &[(1, reply.clone())].into()));
+        reply.established = true;
+        assert!(update_members(&mut members, &[(1, reply.clone())].into()));
         assert_eq!(members.keys().copied().collect::<Vec<_>>(), [1, 4]);
-        let answers = [(1, answer.clone())].into();
-        assert!(!follow_group(&mut members, &answers));
+        let replies = [(1, reply.clone())].into();
+        assert!(!update_members(&mut members, &replies));
         let store = StoreId::from_bytes([1; 16]);
         // The fourth may be the only one that once counted this node's vote.
-        assert_eq!(judge(5, &store, 5, &members, &answers), Ok(Verdict::Wait(vec![4])));
+        assert_eq!(decide(5, &store, 5, &members, &replies), Ok(FormationDecision::Wait(vec![4])));
         assert!(matches!(
-            judge(2, &store, 5, &members, &answers),
+            decide(2, &store, 5, &members, &replies),
             Err(FormationError::Removed { node_id: 2, .. })
         ));
     }
 
     #[test]
-    fn different_members_are_refused_and_a_single_node_founds() {
+    fn different_members_are_refused_and_single_node_bootstraps() {
         let store = StoreId::from_bytes([1; 16]);
         let members: BTreeMap<_, _> = [(1, Peer::default()), (2, Peer::default())].into();
-        let answer = HelloReply { members: 6, ..HelloReply::default() };
-        let answers = [(2, answer)].into();
-        let result = judge(1, &store, 5, &members, &answers);
+        let reply = HelloReply { members: 6, ..HelloReply::default() };
+        let replies = [(2, reply)].into();
+        let result = decide(1, &store, 5, &members, &replies);
         assert!(matches!(result, Err(FormationError::MembersDiffer { .. })));
         let alone = [(1, Peer::default())].into();
-        assert_eq!(judge(1, &store, 5, &alone, &BTreeMap::new()), Ok(Verdict::Found));
+        assert_eq!(decide(1, &store, 5, &alone, &BTreeMap::new()), Ok(FormationDecision::Create));
     }
 }

@@ -1,7 +1,7 @@
 //! Tracks this controller's control plane generation, and stops it permanently once a higher one
 //! exists.
 //!
-//! [`Standing`] is checked against every message. After a higher generation has been seen, the node
+//! [`GenerationTracker`] is checked against every message. After a higher generation has been seen, the node
 //! answers, proposes and acknowledges nothing. That fact is written to disk before the Raft core is
 //! shut down.
 
@@ -14,24 +14,24 @@ use openraft::async_runtime::WatchReceiver;
 use quorate_domain::generation::Generation;
 use quorate_host::watch;
 
-use crate::identity::{Ended, Keeper};
-use crate::service::Core;
-use crate::wire::Refusal;
+use crate::identity::{EndOfService, IdentityManager};
+use crate::service::RaftCore;
+use crate::wire::PeerRefusal;
 
 #[derive(Debug)]
-struct Inner {
+struct GenerationState {
     own: AtomicU64,
-    heard: watch::Sender<Generation>,
+    highest_seen: watch::Sender<Generation>,
 }
 
 /// A controller's own generation and the highest one it has seen. Clones share it.
 #[derive(Debug, Clone)]
-pub(super) struct Standing(Arc<Inner>);
+pub(super) struct GenerationTracker(Arc<GenerationState>);
 
-impl Standing {
+impl GenerationTracker {
     pub(super) fn new(own: Generation) -> Self {
-        let heard = watch::Sender::new(Generation::NONE);
-        Self(Arc::new(Inner { own: AtomicU64::new(own.0), heard }))
+        let seen = watch::Sender::new(Generation::NONE);
+        Self(Arc::new(GenerationState { own: AtomicU64::new(own.0), highest_seen: seen }))
     }
 
     /// Returns this controller's generation; [`Generation::NONE`] before it has created or joined a
@@ -41,28 +41,28 @@ impl Standing {
     }
 
     /// Sets the generation after the group was created or joined. It is already on disk.
-    pub(super) fn settle(&self, generation: Generation) {
+    pub(super) fn set_own(&self, generation: Generation) {
         self.0.own.store(generation.0, Ordering::Release);
     }
 
     /// Returns the higher generation that was seen, if any.
     pub(super) fn superseded(&self) -> Option<Generation> {
-        let heard = self.0.heard.get();
+        let seen = self.0.highest_seen.get();
         let own = self.own();
-        (own != Generation::NONE && heard > own).then_some(heard)
+        (own != Generation::NONE && seen > own).then_some(seen)
     }
 
     /// Records another node's generation. A higher one stops this controller.
-    pub(super) fn hear(&self, generation: Generation) {
+    pub(super) fn observe(&self, generation: Generation) {
         if self.own() == Generation::NONE || generation <= self.own() {
             return;
         }
-        let news = self.0.heard.send_if_modified(|heard| {
-            let higher = generation > *heard;
-            *heard = generation.max(*heard);
+        let is_new = self.0.highest_seen.send_if_modified(|seen| {
+            let higher = generation > *seen;
+            *seen = generation.max(*seen);
             higher
         });
-        if news {
+        if is_new {
             tracing::error!(
                 own = %self.own(), heard = %generation,
                 "a higher generation of the control plane exists: this controller ends for good"
@@ -71,35 +71,35 @@ impl Standing {
     }
 
     /// Checks that a message of this generation belongs to this group.
-    pub(super) fn check(&self, theirs: Generation) -> Result<(), Refusal> {
+    pub(super) fn check(&self, theirs: Generation) -> Result<(), PeerRefusal> {
         let own = self.own();
         if own == Generation::NONE || (theirs == own && self.superseded().is_none()) {
             return Ok(());
         }
-        self.hear(theirs);
-        Err(Refusal::Generation { own: self.superseded().unwrap_or(own), got: theirs })
+        self.observe(theirs);
+        Err(PeerRefusal::Generation { own: self.superseded().unwrap_or(own), got: theirs })
     }
 }
 
 /// Waits for a higher generation, records it durably, and shuts the core down. Also returns when
 /// the core stops.
-pub(super) async fn end_when_superseded<RT: AsyncRuntime>(
-    standing: Standing,
-    identity: Arc<Keeper>,
-    core: Core<RT>,
+pub(super) async fn stop_when_superseded<RT: AsyncRuntime>(
+    tracker: GenerationTracker,
+    identity: Arc<IdentityManager>,
+    core: RaftCore<RT>,
 ) {
     let mut metrics = core.metrics();
-    let mut heard = standing.0.heard.subscribe();
+    let mut seen = tracker.0.highest_seen.subscribe();
     // Only a higher generation is ever stored in this channel.
-    let core_ends = Box::pin(async move { while metrics.changed().await.is_ok() {} });
+    let core_stopped = Box::pin(async move { while metrics.changed().await.is_ok() {} });
     let superseded = Box::pin(async move {
-        drop(heard.wait_for(|heard| *heard != Generation::NONE).await);
+        drop(seen.wait_for(|seen| *seen != Generation::NONE).await);
     });
-    if let Either::Left(_) = select(core_ends, superseded).await {
+    if let Either::Left(_) = select(core_stopped, superseded).await {
         return;
     }
-    let by = standing.superseded().unwrap_or_default();
-    if let Err(error) = identity.end::<RT>(Ended::Superseded { by }).await {
+    let by = tracker.superseded().unwrap_or_default();
+    if let Err(error) = identity.end_service::<RT>(EndOfService::Superseded { by }).await {
         // The node stops anyway, and learns of the generation again after a restart.
         tracing::error!(%error, "that a higher generation exists could not be written down");
     }

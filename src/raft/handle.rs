@@ -11,62 +11,62 @@ use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{AsyncRuntime, Instant};
 use quorate_domain::access::Caller;
 use quorate_domain::generation::Generation;
-use quorate_domain::level::{Level, Raise};
+use quorate_domain::level::{FeatureLevel, RaiseLevelCommand};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::nodes::NodesCommand;
-use quorate_domain::{Command, Reply};
+use quorate_domain::{Command, CommandReply};
 use quorate_host::watch;
 
 use crate::append_monitor::AppendMonitor;
-use crate::barrier::Barriers;
-use crate::error::{BarrierError, FatalReason, Leader, ProposeError};
-use crate::fitness::{self, Fitness};
-use crate::generation::Standing;
+use crate::barrier::ReadBarriers;
+use crate::error::{BarrierError, FatalReason, LeaderInfo, ProposeError};
+use crate::fitness::{self, LeaderFitness};
+use crate::generation::GenerationTracker;
 use crate::log_store::LogStore;
 use crate::record;
-use crate::removal::Greeter;
+use crate::removal::HelloBroadcaster;
 use crate::role::{Role, fatal_reason};
-use crate::service::{Core, Service};
+use crate::service::{RaftCore, RaftService};
 use crate::slow_peers::Acknowledgements;
-use crate::stalls::Stalls;
-use crate::state_machine::Applied;
+use crate::stalls::StallTracker;
+use crate::state_machine::AppliedState;
 use crate::types::{Asked, Peer, Proposal};
 
-const SHUTDOWN_MAX: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) struct Shared<RT: AsyncRuntime> {
+pub(super) struct HandleState<RT: AsyncRuntime> {
     pub(super) node_id: u64,
     pub(super) command_bytes_max: usize,
-    pub(super) core: Core<RT>,
-    pub(super) service: Service<RT>,
+    pub(super) core: RaftCore<RT>,
+    pub(super) service: RaftService<RT>,
     pub(super) members: BTreeMap<u64, Peer>,
-    pub(super) applied: watch::Receiver<Arc<Applied>>,
+    pub(super) applied: watch::Receiver<Arc<AppliedState>>,
     pub(super) role: watch::Receiver<Role>,
-    pub(super) barriers: Arc<Barriers<RT>>,
+    pub(super) barriers: Arc<ReadBarriers<RT>>,
     pub(super) acknowledgements: Acknowledgements,
-    pub(super) stalls: Mutex<Stalls<RT::Instant>>,
+    pub(super) stalls: Mutex<StallTracker<RT::Instant>>,
     pub(super) log: LogStore<RT>,
     pub(super) monitor: Arc<AppendMonitor<RT>>,
     /// Commit latency of the last proposal, in microseconds; 0 before the first.
     pub(super) commit_us: AtomicU64,
-    pub(super) fitness: fitness::Shared,
-    pub(super) standing: Standing,
-    pub(super) greet: Greeter,
-    pub(super) level: Level,
+    pub(super) fitness: fitness::SharedFitness,
+    pub(super) generation: GenerationTracker,
+    pub(super) hello_all: HelloBroadcaster,
+    pub(super) level: FeatureLevel,
     pub(super) removed: watch::Receiver<bool>,
     /// A member that has not responded for this long counts as unreachable.
-    pub(super) contact_max: Duration,
+    pub(super) contact_timeout: Duration,
     /// A leader that has not been in contact for this long is no longer given as a hint.
-    pub(super) leader_max: Duration,
+    pub(super) leader_hint_timeout: Duration,
     /// A member that has not responded for this long is not a target for a leadership transfer.
-    pub(super) heard_max: Duration,
+    pub(super) transfer_contact_timeout: Duration,
 }
 
 /// A running Raft node. Cheap to clone. Dropping it does not stop the node:
 /// [`shutdown`](Self::shutdown) does.
-pub struct Handle<RT: AsyncRuntime>(pub(super) Arc<Shared<RT>>);
+pub struct RaftHandle<RT: AsyncRuntime>(pub(super) Arc<HandleState<RT>>);
 
-impl<RT: AsyncRuntime> Clone for Handle<RT> {
+impl<RT: AsyncRuntime> Clone for RaftHandle<RT> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
@@ -74,7 +74,7 @@ impl<RT: AsyncRuntime> Clone for Handle<RT> {
 
 /// Raft metrics of one node, for status and monitoring.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Metrics {
+pub struct RaftNodeMetrics {
     /// Raft state: leader, follower, candidate or learner.
     pub state: String,
     pub term: u64,
@@ -105,25 +105,25 @@ pub struct Metrics {
     pub disk_stalled: bool,
 }
 
-impl<RT: AsyncRuntime> Handle<RT> {
+impl<RT: AsyncRuntime> RaftHandle<RT> {
     pub fn node_id(&self) -> u64 {
         self.0.node_id
     }
 
     /// Returns this node's control plane generation.
     pub fn generation(&self) -> Generation {
-        self.0.standing.own()
+        self.0.generation.own()
     }
 
     /// Records another node's generation. A higher one stops this node immediately and permanently:
     /// it proposes and acknowledges nothing more.
-    pub fn hear(&self, generation: Generation) {
-        self.0.standing.hear(generation);
+    pub fn observe_generation(&self, generation: Generation) {
+        self.0.generation.observe(generation);
     }
 
     /// Returns the fatal reason if a higher generation has been seen.
     pub fn superseded(&self) -> Option<FatalReason> {
-        let by = self.0.standing.superseded()?;
+        let by = self.0.generation.superseded()?;
         Some(FatalReason::Superseded { own: self.generation(), by })
     }
 
@@ -133,7 +133,7 @@ impl<RT: AsyncRuntime> Handle<RT> {
         &self,
         command: Command,
         deadline: Duration,
-    ) -> Result<Reply, ProposeError> {
+    ) -> Result<CommandReply, ProposeError> {
         self.propose_any(Proposal::Cluster(command), deadline).await
     }
 
@@ -142,22 +142,26 @@ impl<RT: AsyncRuntime> Handle<RT> {
         &self,
         command: NodesCommand,
         deadline: Duration,
-    ) -> Result<Reply, ProposeError> {
+    ) -> Result<CommandReply, ProposeError> {
         self.propose_any(Proposal::Nodes(command), deadline).await
     }
 
     /// Raises the feature level permanently. Every controller and agent must support the new level.
-    pub async fn raise_level(&self, to: Level, deadline: Duration) -> Result<Reply, ProposeError> {
-        self.propose_any(Proposal::Level(Raise { raise_level: to }), deadline).await
+    pub async fn raise_level(
+        &self,
+        to: FeatureLevel,
+        deadline: Duration,
+    ) -> Result<CommandReply, ProposeError> {
+        self.propose_any(Proposal::Level(RaiseLevelCommand { raise_level: to }), deadline).await
     }
 
     /// Proposes a command together with the caller that requested it.
-    pub async fn propose_asked(
+    pub async fn propose_for_caller(
         &self,
         caller: Caller,
         asked: Proposal,
         deadline: Duration,
-    ) -> Result<Reply, ProposeError> {
+    ) -> Result<CommandReply, ProposeError> {
         let asked = Box::new(asked);
         self.propose_any(Proposal::Asked(Asked { caller, asked }), deadline).await
     }
@@ -167,7 +171,7 @@ impl<RT: AsyncRuntime> Handle<RT> {
         &self,
         proposal: Proposal,
         deadline: Duration,
-    ) -> Result<Reply, ProposeError> {
+    ) -> Result<CommandReply, ProposeError> {
         let shared = &self.0;
         if let Some(reason) = self.superseded() {
             return Err(ProposeError::Fatal(reason));
@@ -180,13 +184,13 @@ impl<RT: AsyncRuntime> Handle<RT> {
         if bytes > bytes_max {
             return Err(ProposeError::TooLong { bytes, bytes_max });
         }
-        let begun = RT::Instant::now();
+        let started = RT::Instant::now();
         let write = RT::timeout(deadline, shared.core.client_write(proposal));
         match write.await {
             Err(_) => Err(ProposeError::Unknown),
             Ok(Ok(written)) => {
-                let took = RT::Instant::now().saturating_duration_since(begun).as_micros();
-                shared.commit_us.store(took.try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
+                let latency = RT::Instant::now().saturating_duration_since(started).as_micros();
+                shared.commit_us.store(latency.try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
                 Ok(written.data)
             }
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
@@ -203,8 +207,11 @@ impl<RT: AsyncRuntime> Handle<RT> {
     /// entry of this term is committed, and the state is applied up to the read index. No clock is
     /// involved. The disk is involved while entries are in flight: a follower answers a heartbeat
     /// only after flushing all that it has accepted. Proposals that can wait should therefore not
-    /// be made while the disk is stalled: see [`disk_answers`](Self::disk_answers).
-    pub async fn read_barrier(&self, deadline: Duration) -> Result<Arc<Applied>, BarrierError> {
+    /// be made while the disk is stalled: see [`probe_disk`](Self::disk_answers).
+    pub async fn read_barrier(
+        &self,
+        deadline: Duration,
+    ) -> Result<Arc<AppliedState>, BarrierError> {
         if without(Mutant::BarrierSkipped) {
             return Ok(self.0.applied.get());
         }
@@ -212,7 +219,7 @@ impl<RT: AsyncRuntime> Handle<RT> {
         if stalled() {
             return Err(BarrierError::DiskStalled);
         }
-        if self.0.fitness.get().quiet {
+        if self.0.fitness.get().quorum_lost {
             return Err(BarrierError::NoQuorum);
         }
         let passed = RT::timeout(deadline, self.0.barriers.pass()).await;
@@ -231,12 +238,12 @@ impl<RT: AsyncRuntime> Handle<RT> {
     }
 
     /// Checks whether the local disk completes a write within the given time.
-    pub async fn disk_answers(&self, within: Duration) -> bool {
-        self.0.log.disk_answers(within).await
+    pub async fn probe_disk(&self, within: Duration) -> bool {
+        self.0.log.probe_disk(within).await
     }
 
     /// Subscribes to the applied state.
-    pub fn applied(&self) -> watch::Receiver<Arc<Applied>> {
+    pub fn applied(&self) -> watch::Receiver<Arc<AppliedState>> {
         self.0.applied.clone()
     }
 
@@ -247,7 +254,7 @@ impl<RT: AsyncRuntime> Handle<RT> {
 
     /// Returns the leader, if it is another node that is still in contact. A redirect to a dead
     /// leader would cost the caller the duration of an election.
-    pub fn known_leader(&self) -> Option<Leader> {
+    pub fn known_leader(&self) -> Option<LeaderInfo> {
         let leader = self.0.role.get().leader?;
         self.leader(Some(leader.id), Some(leader.peer))
     }
@@ -259,11 +266,11 @@ impl<RT: AsyncRuntime> Handle<RT> {
 
     /// Subscribes to whether this node is able to lead. An unfit leader may have been deposed long
     /// ago without knowing it, so its answers must not be trusted.
-    pub fn fitness(&self) -> watch::Receiver<Fitness> {
-        self.0.fitness.follow()
+    pub fn fitness(&self) -> watch::Receiver<LeaderFitness> {
+        self.0.fitness.subscribe()
     }
 
-    pub fn metrics(&self) -> Metrics {
+    pub fn metrics(&self) -> RaftNodeMetrics {
         let now = RT::Instant::now();
         let metrics = self.0.core.metrics();
         let m = metrics.borrow_watched();
@@ -276,16 +283,18 @@ impl<RT: AsyncRuntime> Handle<RT> {
         let lag = |matched: &Option<crate::types::LogId>| {
             matched.map(|id| end.saturating_sub(id.index + 1))
         };
-        let answers = |id: &u64| {
-            let at = m.heartbeat.as_ref().and_then(|heard| heard.get(id)?.as_deref().copied());
-            at.is_some_and(|at| now.saturating_duration_since(at) <= self.0.contact_max)
+        let is_reachable = |id: &u64| {
+            let at =
+                m.heartbeat.as_ref().and_then(|heartbeats| heartbeats.get(id)?.as_deref().copied());
+            at.is_some_and(|at| now.saturating_duration_since(at) <= self.0.contact_timeout)
         };
         let lagging = m.replication.iter().flatten();
-        let lagging = lagging.filter(|(id, at)| **id != m.id && lag(at) != Some(0) && answers(id));
+        let lagging =
+            lagging.filter(|(id, at)| **id != m.id && lag(at) != Some(0) && is_reachable(id));
         let lagging = lagging.map(|(id, matched)| (*id, matched.map(|entry| entry.index)));
         let stalled =
             self.0.stalls.lock().unwrap_or_else(PoisonError::into_inner).update(lagging, now);
-        Metrics {
+        RaftNodeMetrics {
             stalled,
             state: format!("{:?}", m.state).to_lowercase(),
             term: m.current_term,
@@ -319,14 +328,14 @@ impl<RT: AsyncRuntime> Handle<RT> {
     /// Stops the Raft core. It may hang on a stuck disk, so it is abandoned after 5 s; the process
     /// must then exit.
     pub async fn shutdown(&self) {
-        if RT::timeout(SHUTDOWN_MAX, self.0.core.shutdown()).await.is_err() {
+        if RT::timeout(SHUTDOWN_TIMEOUT, self.0.core.shutdown()).await.is_err() {
             tracing::warn!("the Raft core does not stop; it is left behind");
         }
     }
 
     /// Waits for the Raft core to stop and returns the reason. The caller must drop all of its
     /// parts, and then reopen the store or exit.
-    pub async fn fatal(&self) -> FatalReason {
+    pub async fn wait_for_fatal(&self) -> FatalReason {
         let mut role = self.0.role.clone();
         let ended = role.wait_for(|r| r.ended.is_some()).await;
         ended.ok().and_then(|r| r.ended).unwrap_or(FatalReason::Panicked)
@@ -334,29 +343,32 @@ impl<RT: AsyncRuntime> Handle<RT> {
 
     /// Waits until this node learns that it was removed from the control plane. Never returns if
     /// the node stops for another reason.
-    pub async fn removed(&self) {
+    pub async fn wait_for_removal(&self) {
         let mut removed = self.0.removed.clone();
-        if removed.wait_for(|told| *told).await.is_err() {
+        if removed.wait_for(|is_removed| *is_removed).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
     /// Returns the software versions of the other members that respond within a second.
-    pub async fn versions(&self) -> BTreeMap<u64, String> {
-        let answers = (self.0.greet)(None).await;
-        answers.into_iter().map(|(id, reply)| (id, reply.version)).collect()
+    pub async fn peer_versions(&self) -> BTreeMap<u64, String> {
+        let replies = (self.0.hello_all)(None).await;
+        replies.into_iter().map(|(id, reply)| (id, reply.version)).collect()
     }
 
     /// Returns the highest feature level that this version supports.
-    pub fn level(&self) -> Level {
+    pub fn level(&self) -> FeatureLevel {
         self.0.level
     }
 
     /// Returns the feature levels of the other members, and of the optional extra peer, that
     /// respond within a second.
-    pub async fn levels(&self, further: Option<(u64, Peer)>) -> BTreeMap<u64, Level> {
-        let answers = (self.0.greet)(further).await;
-        answers.into_iter().map(|(id, reply)| (id, reply.level)).collect()
+    pub async fn peer_levels(
+        &self,
+        extra_peer: Option<(u64, Peer)>,
+    ) -> BTreeMap<u64, FeatureLevel> {
+        let replies = (self.0.hello_all)(extra_peer).await;
+        replies.into_iter().map(|(id, reply)| (id, reply.level)).collect()
     }
 
     /// Triggers a snapshot now, in addition to openraft's own policy.
@@ -364,15 +376,15 @@ impl<RT: AsyncRuntime> Handle<RT> {
         self.0.core.trigger().snapshot().await.map_err(|e| fatal_reason(&e))
     }
 
-    pub(super) fn leader(&self, id: Option<u64>, node: Option<Peer>) -> Option<Leader> {
-        let heard = || self.0.service.heard_within(self.0.leader_max);
+    pub(super) fn leader(&self, id: Option<u64>, node: Option<Peer>) -> Option<LeaderInfo> {
+        let in_contact = || self.0.service.leader_contact_within(self.0.leader_hint_timeout);
         // A leader that is transferring leadership names its successor without having received a
         // heartbeat from it.
         let id = id.filter(|id| *id != self.0.node_id)?;
-        if !self.0.role.get().is_leader && !heard() {
+        if !self.0.role.get().is_leader && !in_contact() {
             return None;
         }
         let peer = self.0.members.get(&id).cloned().or(node)?;
-        Some(Leader { id, peer })
+        Some(LeaderInfo { id, peer })
     }
 }

@@ -13,17 +13,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use openraft::AsyncRuntime;
 use quorate_domain::generation::Generation;
-use quorate_domain::level::Level;
+use quorate_domain::level::FeatureLevel;
 use quorate_domain::mutant::{Mutant, without};
 use rand::Rng;
 use serde::{Deserialize, Serialize};
 
-use crate::kv::{Batch, Error, KvEngine, Space};
+use crate::kv::{Batch, Error, Keyspace, KvEngine};
 use crate::log_store::{submit_synced, write_synced};
 use crate::record;
-use crate::wire::{Refusal, StoreId};
+use crate::wire::{PeerRefusal, StoreId};
 
-const OWN: &[u8] = b"identity";
+const IDENTITY_KEY: &[u8] = b"identity";
 const PEER_PREFIX: &[u8] = b"peer/";
 /// Format version of the store.
 const FORMAT: u32 = 1;
@@ -33,7 +33,7 @@ const FORMAT_OF_LEVELS: u32 = 2;
 
 /// The identity record of this node's store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Own {
+pub(super) struct StoreIdentity {
     pub(super) format: u32,
     pub(super) node_id: u64,
     pub(super) control_plane: String,
@@ -42,129 +42,138 @@ pub(super) struct Own {
     #[serde(default)]
     pub(super) generation: Generation,
     /// Feature level that the store's state may use.
-    #[serde(default, skip_serializing_if = "Level::is_first")]
-    pub(super) level: Level,
+    #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
+    pub(super) level: FeatureLevel,
     /// Set once the store is permanently out of service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) ended: Option<Ended>,
+    pub(super) ended: Option<EndOfService>,
 }
 
 /// Reason why a store is permanently out of service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ended {
+pub enum EndOfService {
     /// Retired by the operator without naming a controller, so it counts as proof for no recovery.
     Retired,
     /// Retired by the operator for a recovery on another controller. It never counts for any other,
     /// so that at most one recovery of a generation is ever proven.
-    RetiredFor(Beneficiary),
+    RetiredFor(RecoveringController),
     /// A higher generation of the control plane exists.
     Superseded { by: Generation },
 }
 
 /// The controller for whose recovery a store is retired.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Beneficiary {
+pub struct RecoveringController {
     /// Node ID.
     pub id: u64,
     /// Node name.
     pub name: String,
 }
 
-impl Own {
+impl StoreIdentity {
     pub(super) fn new(node_id: u64, control_plane: &str, store: StoreId) -> Self {
         let control_plane = control_plane.to_owned();
-        let (generation, level, ended) = (Generation::NONE, Level::FIRST, None);
+        let (generation, level, ended) = (Generation::NONE, FeatureLevel::FIRST, None);
         Self { format: FORMAT, node_id, control_plane, store, generation, level, ended }
     }
 
-    pub(super) fn enter(&mut self, level: Level) {
+    pub(super) fn raise_level(&mut self, level: FeatureLevel) {
         if level > self.level {
             (self.format, self.level) = (FORMAT_OF_LEVELS, level);
         }
     }
 
     pub(super) fn load(engine: &dyn KvEngine) -> Result<Option<Self>, IdentityError> {
-        match record::get::<Self>(engine, Space::Meta, OWN)? {
-            Some(own) if !matches!(own.format, FORMAT | FORMAT_OF_LEVELS) => {
-                Err(IdentityError::Format { got: own.format })
+        match record::get::<Self>(engine, Keyspace::Meta, IDENTITY_KEY)? {
+            Some(identity) if !matches!(identity.format, FORMAT | FORMAT_OF_LEVELS) => {
+                Err(IdentityError::Format { got: identity.format })
             }
-            own => Ok(own),
+            identity => Ok(identity),
         }
     }
 
     pub(super) fn put(&self, batch: &mut Batch) -> Result<(), Error> {
-        record::put(batch, Space::Meta, OWN, self)
+        record::put(batch, Keyspace::Meta, IDENTITY_KEY, self)
     }
 }
 
 /// Serializes all changes to an open store's identity, so that none overwrites another that has not
 /// reached the disk yet.
-pub(super) struct Keeper {
+pub(super) struct IdentityManager {
     engine: Arc<dyn KvEngine>,
-    known: Level,
-    own: Mutex<Option<Own>>,
+    supported_level: FeatureLevel,
+    identity: Mutex<Option<StoreIdentity>>,
 }
 
-impl Keeper {
+impl IdentityManager {
     /// Loads the identity, for a version that supports feature levels up to `supported`.
-    pub(super) fn open(engine: Arc<dyn KvEngine>, known: Level) -> Result<Self, IdentityError> {
-        let own = Own::load(&*engine)?;
-        let keeper = Self { engine, known, own: Mutex::new(own) };
-        keeper.check(keeper.level())?;
-        Ok(keeper)
+    pub(super) fn open(
+        engine: Arc<dyn KvEngine>,
+        supported: FeatureLevel,
+    ) -> Result<Self, IdentityError> {
+        let identity = StoreIdentity::load(&*engine)?;
+        let manager = Self { engine, supported_level: supported, identity: Mutex::new(identity) };
+        manager.check(manager.level())?;
+        Ok(manager)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Own>> {
-        self.own.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Option<StoreIdentity>> {
+        self.identity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The generation of the store's group.
     pub(super) fn generation(&self) -> Generation {
-        self.lock().as_ref().map_or(Generation::NONE, |own| own.generation)
+        self.lock().as_ref().map_or(Generation::NONE, |identity| identity.generation)
     }
 
-    fn level(&self) -> Level {
-        self.lock().as_ref().map_or(Level::FIRST, |own| own.level)
+    fn level(&self) -> FeatureLevel {
+        self.lock().as_ref().map_or(FeatureLevel::FIRST, |identity| identity.level)
     }
 
-    fn check(&self, level: Level) -> Result<(), IdentityError> {
-        check_level(level, self.known)
+    fn check(&self, level: FeatureLevel) -> Result<(), IdentityError> {
+        check_level(level, self.supported_level)
     }
 
     /// Durably records a feature level before any state uses it. Fails with
     /// [`IdentityError::Level`] if this version does not support it.
-    pub(super) async fn enter<RT: AsyncRuntime>(&self, level: Level) -> Result<(), IdentityError> {
+    pub(super) async fn raise_level<RT: AsyncRuntime>(
+        &self,
+        level: FeatureLevel,
+    ) -> Result<(), IdentityError> {
         self.check(level)?;
         if level <= self.level() {
             return Ok(());
         }
-        self.change::<RT>(|own| own.enter(level)).await
+        self.update::<RT>(|identity| identity.raise_level(level)).await
     }
 
     /// Durably records the generation of the store's group.
-    pub(super) async fn join<RT: AsyncRuntime>(
+    pub(super) async fn set_generation<RT: AsyncRuntime>(
         &self,
         generation: Generation,
     ) -> Result<(), IdentityError> {
-        self.change::<RT>(|own| own.generation = generation).await
+        self.update::<RT>(|identity| identity.generation = generation).await
     }
 
     /// Durably records that the store is permanently out of service.
-    pub(super) async fn end<RT: AsyncRuntime>(&self, ended: Ended) -> Result<(), IdentityError> {
-        self.change::<RT>(|own| own.ended = Some(ended)).await
+    pub(super) async fn end_service<RT: AsyncRuntime>(
+        &self,
+        ended: EndOfService,
+    ) -> Result<(), IdentityError> {
+        self.update::<RT>(|identity| identity.ended = Some(ended)).await
     }
 
-    async fn change<RT: AsyncRuntime>(
+    async fn update<RT: AsyncRuntime>(
         &self,
-        change: impl FnOnce(&mut Own),
+        change: impl FnOnce(&mut StoreIdentity),
     ) -> Result<(), IdentityError> {
         let written = {
-            let mut own = self.lock();
-            let Some(own) = own.as_mut() else { return Ok(()) };
-            change(own);
+            let mut identity = self.lock();
+            let Some(identity) = identity.as_mut() else { return Ok(()) };
+            change(identity);
             let mut batch = Batch::new();
-            own.put(&mut batch)?;
+            identity.put(&mut batch)?;
             // Submitted under the lock, so that changes reach the disk in order.
             submit_synced::<RT>(&*self.engine, batch)
         };
@@ -173,20 +182,27 @@ impl Keeper {
 }
 
 /// Rejects a feature level that this version does not support.
-pub(super) fn check_level(level: Level, known: Level) -> Result<(), IdentityError> {
-    if level <= known { Ok(()) } else { Err(IdentityError::Level { got: level, known }) }
+pub(super) fn check_level(
+    level: FeatureLevel,
+    supported: FeatureLevel,
+) -> Result<(), IdentityError> {
+    if level <= supported {
+        Ok(())
+    } else {
+        Err(IdentityError::Level { got: level, known: supported })
+    }
 }
 
 /// Builds the write that assigns the first generation to a store that has a Raft log but no
 /// generation, because its group predates generations. Returns `None` if nothing needs writing.
-pub(super) fn founded_before(engine: &dyn KvEngine) -> Result<Option<Batch>, IdentityError> {
-    let Some(mut own) = Own::load(engine)? else { return Ok(None) };
-    if own.generation != Generation::NONE {
+pub(super) fn backfill_generation(engine: &dyn KvEngine) -> Result<Option<Batch>, IdentityError> {
+    let Some(mut identity) = StoreIdentity::load(engine)? else { return Ok(None) };
+    if identity.generation != Generation::NONE {
         return Ok(None);
     }
-    own.generation = Generation::FIRST;
+    identity.generation = Generation::FIRST;
     let mut batch = Batch::new();
-    own.put(&mut batch)?;
+    identity.put(&mut batch)?;
     Ok(Some(batch))
 }
 
@@ -225,9 +241,9 @@ pub enum IdentityError {
     )]
     Level {
         /// Feature level of the state.
-        got: Level,
+        got: FeatureLevel,
         /// Highest level that this version supports.
-        known: Level,
+        known: FeatureLevel,
     },
     #[error("the Raft store has format {got}, and this version reads up to {FORMAT_OF_LEVELS}")]
     Format { got: u32 },
@@ -239,20 +255,22 @@ pub async fn load_or_create<RT: AsyncRuntime>(
     node_id: u64,
     control_plane: &str,
 ) -> Result<StoreId, IdentityError> {
-    if let Some(own) = Own::load(engine)? {
-        if own.node_id != node_id || own.control_plane != control_plane {
-            let Own { node_id, control_plane, .. } = own;
+    if let Some(identity) = StoreIdentity::load(engine)? {
+        if identity.node_id != node_id || identity.control_plane != control_plane {
+            let StoreIdentity { node_id, control_plane, .. } = identity;
             return Err(IdentityError::Foreign { node_id, control_plane });
         }
-        return match own.ended {
-            None => Ok(own.store),
-            Some(Ended::Retired | Ended::RetiredFor(_)) => Err(IdentityError::Retired),
-            Some(Ended::Superseded { by }) => {
-                Err(IdentityError::Superseded { own: own.generation, by })
+        return match identity.ended {
+            None => Ok(identity.store),
+            Some(EndOfService::Retired | EndOfService::RetiredFor(_)) => {
+                Err(IdentityError::Retired)
+            }
+            Some(EndOfService::Superseded { by }) => {
+                Err(IdentityError::Superseded { own: identity.generation, by })
             }
         };
     }
-    if engine.last(Space::Log)?.is_some() {
+    if engine.last(Keyspace::Log)?.is_some() {
         return Err(IdentityError::Store(Error::Corrupt {
             what: "identity".to_owned(),
             reason: "it is gone, and there is a log".to_owned(),
@@ -262,12 +280,12 @@ pub async fn load_or_create<RT: AsyncRuntime>(
     RT::thread_rng().fill_bytes(&mut bytes);
     let store = StoreId::from_bytes(bytes);
     let mut batch = Batch::new();
-    Own::new(node_id, control_plane, store.clone()).put(&mut batch)?;
+    StoreIdentity::new(node_id, control_plane, store.clone()).put(&mut batch)?;
     write_synced::<RT>(engine, batch).await?;
     Ok(store)
 }
 
-struct Known {
+struct PeerStore {
     store: StoreId,
     on_disk: bool,
 }
@@ -275,7 +293,7 @@ struct Known {
 /// The first store ID seen for each peer.
 pub struct PeerStores {
     engine: Arc<dyn KvEngine>,
-    known: Mutex<BTreeMap<u64, Known>>,
+    known: Mutex<BTreeMap<u64, PeerStore>>,
 }
 
 impl PeerStores {
@@ -285,10 +303,10 @@ impl PeerStores {
         let mut problem = None;
         let mut end = PEER_PREFIX.to_vec();
         end.push(0xff);
-        engine.range(Space::Meta, PEER_PREFIX, Some(&end), &mut |key, raw| {
-            match record::decode::<(u64, StoreId)>(Space::Meta, key, raw) {
+        engine.range(Keyspace::Meta, PEER_PREFIX, Some(&end), &mut |key, raw| {
+            match record::decode::<(u64, StoreId)>(Keyspace::Meta, key, raw) {
                 Ok((node, store)) => {
-                    known.insert(node, Known { store, on_disk: true });
+                    known.insert(node, PeerStore { store, on_disk: true });
                 }
                 Err(e) => problem = Some(e),
             }
@@ -300,7 +318,7 @@ impl PeerStores {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Known>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, PeerStore>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -311,13 +329,18 @@ impl PeerStores {
 
     /// Admits `node` if `store` matches its remembered ID. A first ID is on disk before this
     /// returns; only then may the node's votes and acknowledgments count.
-    pub async fn admit<RT: AsyncRuntime>(&self, node: u64, store: &StoreId) -> Result<(), Refusal> {
+    pub async fn admit<RT: AsyncRuntime>(
+        &self,
+        node: u64,
+        store: &StoreId,
+    ) -> Result<(), PeerRefusal> {
         {
             let mut known = self.lock();
-            let entry =
-                known.entry(node).or_insert_with(|| Known { store: store.clone(), on_disk: false });
+            let entry = known
+                .entry(node)
+                .or_insert_with(|| PeerStore { store: store.clone(), on_disk: false });
             if entry.store != *store && !without(Mutant::OtherStoreAdmitted) {
-                return Err(Refusal::OtherStore {
+                return Err(PeerRefusal::OtherStore {
                     node,
                     known: entry.store.clone(),
                     got: store.clone(),
@@ -327,10 +350,10 @@ impl PeerStores {
                 return Ok(());
             }
         }
-        let not_ready = |e: Error| Refusal::NotReady(e.to_string());
+        let not_ready = |e: Error| PeerRefusal::NotReady(e.to_string());
         let mut batch = Batch::new();
         let key = [PEER_PREFIX, &node.to_be_bytes()].concat();
-        record::put(&mut batch, Space::Meta, &key, &(node, store)).map_err(not_ready)?;
+        record::put(&mut batch, Keyspace::Meta, &key, &(node, store)).map_err(not_ready)?;
         write_synced::<RT>(&*self.engine, batch).await.map_err(not_ready)?;
         if let Some(entry) = self.lock().get_mut(&node) {
             entry.on_disk = true;
@@ -352,26 +375,26 @@ mod tests {
     fn a_store_keeps_its_identity_and_serves_one_node() {
         Rt::new(1).block_on(async {
             let engine = KvMem::new();
-            let own = load_or_create::<Rt>(&engine, 1, "cp").await.unwrap();
-            assert_eq!(engine.losable(), 0, "it is on disk before anybody hears of it");
-            assert_eq!(load_or_create::<Rt>(&engine, 1, "cp").await.unwrap(), own);
+            let store_id = load_or_create::<Rt>(&engine, 1, "cp").await.unwrap();
+            assert_eq!(engine.losable_writes(), 0, "it is on disk before anybody hears of it");
+            assert_eq!(load_or_create::<Rt>(&engine, 1, "cp").await.unwrap(), store_id);
             for (node, control_plane) in [(2, "cp"), (1, "other")] {
                 let refused = load_or_create::<Rt>(&engine, node, control_plane).await;
                 assert!(matches!(refused, Err(IdentityError::Foreign { node_id: 1, .. })));
             }
             let other = load_or_create::<Rt>(&KvMem::new(), 1, "cp").await.unwrap();
-            assert_ne!(own, other);
+            assert_ne!(store_id, other);
         });
     }
 
     #[test]
-    fn a_log_without_an_identity_is_damage() {
+    fn raft_log_without_identity_is_corruption() {
         Rt::new(1).block_on(async {
             let engine = KvMem::new();
             load_or_create::<Rt>(&engine, 1, "cp").await.unwrap();
             let mut batch = Batch::new();
-            batch.put(Space::Log, [0; 8], Vec::new());
-            batch.delete(Space::Meta, OWN);
+            batch.put(Keyspace::Log, [0; 8], Vec::new());
+            batch.delete(Keyspace::Meta, IDENTITY_KEY);
             write_synced::<Rt>(&engine, batch).await.unwrap();
             let refused = load_or_create::<Rt>(&engine, 1, "cp").await;
             assert!(matches!(refused, Err(IdentityError::Store(Error::Corrupt { .. }))));
@@ -379,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_store_of_a_peer_is_remembered_over_a_crash() {
+    fn first_peer_store_id_survives_a_crash() {
         Rt::new(1).block_on(async {
             let (first, second) = (StoreId::from_bytes([1; 16]), StoreId::from_bytes([2; 16]));
             let engine = KvMem::new();
@@ -389,7 +412,7 @@ mod tests {
             peers.admit::<Rt>(7, &first).await.unwrap();
             assert!(matches!(
                 peers.admit::<Rt>(7, &second).await,
-                Err(Refusal::OtherStore { node: 7, .. })
+                Err(PeerRefusal::OtherStore { node: 7, .. })
             ));
             let peers = PeerStores::open(Arc::new(engine.crash(0))).unwrap();
             assert_eq!(peers.get(7), Some(first));

@@ -12,7 +12,7 @@ use std::ops::ControlFlow;
 
 /// A separate key namespace in the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Space {
+pub enum Keyspace {
     /// Single values: vote, committed, last purged, identities.
     Meta,
     /// Raft log entries, keyed by big-endian index.
@@ -21,45 +21,45 @@ pub enum Space {
     State,
 }
 
-impl Space {
+impl Keyspace {
     /// Returns the prefix byte of this keyspace on disk. Never reuse a tag for another meaning.
     pub const fn tag(self) -> u8 {
         match self {
-            Space::Meta => b'm',
-            Space::Log => b'l',
-            Space::State => b's',
+            Keyspace::Meta => b'm',
+            Keyspace::Log => b'l',
+            Keyspace::State => b's',
         }
     }
 }
 
 /// One operation in a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Write {
+pub enum WriteOp {
     /// Sets `key` to `value`.
-    Put(Space, Vec<u8>, Vec<u8>),
+    Put(Keyspace, Vec<u8>, Vec<u8>),
     /// Removes `key` if it exists.
-    Delete(Space, Vec<u8>),
+    Delete(Keyspace, Vec<u8>),
 }
 
 /// Writes that are applied atomically.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Batch(Vec<Write>);
+pub struct Batch(Vec<WriteOp>);
 
 impl Batch {
     pub fn new() -> Self {
         Self::default()
     }
 
-    pub fn put(&mut self, space: Space, key: impl Into<Vec<u8>>, value: Vec<u8>) {
-        self.0.push(Write::Put(space, key.into(), value));
+    pub fn put(&mut self, space: Keyspace, key: impl Into<Vec<u8>>, value: Vec<u8>) {
+        self.0.push(WriteOp::Put(space, key.into(), value));
     }
 
-    pub fn delete(&mut self, space: Space, key: impl Into<Vec<u8>>) {
-        self.0.push(Write::Delete(space, key.into()));
+    pub fn delete(&mut self, space: Keyspace, key: impl Into<Vec<u8>>) {
+        self.0.push(WriteOp::Delete(space, key.into()));
     }
 
     /// Returns the operations in order.
-    pub fn writes(&self) -> &[Write] {
+    pub fn writes(&self) -> &[WriteOp] {
         &self.0
     }
 }
@@ -96,12 +96,12 @@ impl From<Error> for io::Error {
 }
 
 /// Called once with the result of a write. Runs on the engine's writer, so it must not block.
-pub type Done = Box<dyn FnOnce(Result<(), Error>) + Send>;
+pub type WriteCallback = Box<dyn FnOnce(Result<(), Error>) + Send>;
 
-pub type Pair = (Vec<u8>, Vec<u8>);
+pub type KvPair = (Vec<u8>, Vec<u8>);
 
 /// Callback for each key and value of a range scan. Returns whether to continue.
-pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
+pub type RangeVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// A small ordered key-value database with asynchronous, ordered writes.
 pub trait KvEngine: Send + Sync + 'static {
@@ -112,21 +112,21 @@ pub trait KvEngine: Send + Sync + 'static {
     /// delayed until the next batch with `sync`. After an error every later write fails too. `done`
     /// is dropped uncalled only if the process or the simulated node dies. In the simulator it must
     /// be called from a task, because it reads the runtime's clock.
-    fn submit(&self, batch: Batch, sync: bool, done: Done);
+    fn submit(&self, batch: Batch, sync: bool, done: WriteCallback);
 
     /// Returns the value of `key` as of the completed writes.
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, Error>;
+    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, Error>;
 
     /// Calls `visit` for each key in `from..to`, in order, until it breaks. Sees the data as of the
     /// start of the call.
     fn range(
         &self,
-        space: Space,
+        space: Keyspace,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut Visit<'_>,
+        visit: &mut RangeVisitor<'_>,
     ) -> Result<(), Error>;
 
     /// Returns the greatest key of `space` and its value.
-    fn last(&self, space: Space) -> Result<Option<Pair>, Error>;
+    fn last(&self, space: Keyspace) -> Result<Option<KvPair>, Error>;
 }

@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::kv::{Batch, Done, Error, KvEngine, Pair, Space, Visit, Write};
+use crate::kv::{Batch, Error, Keyspace, KvEngine, KvPair, RangeVisitor, WriteCallback, WriteOp};
 
-type Image = BTreeMap<(Space, Vec<u8>), Vec<u8>>;
+type Image = BTreeMap<(Keyspace, Vec<u8>), Vec<u8>>;
 
-struct Queued {
+struct QueuedWrite {
     batch: Batch,
     sync: bool,
-    done: Done,
+    done: WriteCallback,
 }
 
 #[derive(Default)]
@@ -23,7 +23,7 @@ struct Inner {
     durable: Image,
     readable: Image,
     unsynced: Vec<Batch>,
-    queue: VecDeque<Queued>,
+    queue: VecDeque<QueuedWrite>,
     failed: Option<Error>,
 }
 
@@ -61,7 +61,7 @@ impl KvMem {
     pub fn step(&self) -> bool {
         let (done, result) = {
             let mut inner = self.lock();
-            let Some(Queued { batch, sync, done }) = inner.queue.pop_front() else {
+            let Some(QueuedWrite { batch, sync, done }) = inner.queue.pop_front() else {
                 return false;
             };
             let result = match inner.failed.clone() {
@@ -83,12 +83,12 @@ impl KvMem {
         true
     }
 
-    pub fn waiting(&self) -> usize {
+    pub fn queued_writes(&self) -> usize {
         self.lock().queue.len()
     }
 
     /// Returns the number of writes that a crash can lose: unsynced or still queued.
-    pub fn losable(&self) -> usize {
+    pub fn losable_writes(&self) -> usize {
         let inner = self.lock();
         inner.unsynced.len() + inner.queue.len()
     }
@@ -123,7 +123,7 @@ impl KvMem {
 
     /// Flips one bit of a value to simulate disk corruption. Returns `false` if the key does not
     /// exist.
-    pub fn flip_bit(&self, space: Space, key: &[u8], bit: usize) -> bool {
+    pub fn flip_bit(&self, space: Keyspace, key: &[u8], bit: usize) -> bool {
         let mut inner = self.lock();
         let Inner { durable, readable, .. } = &mut *inner;
         let mut flipped = false;
@@ -142,10 +142,10 @@ impl KvMem {
 fn apply(image: &mut Image, batch: &Batch) {
     for write in batch.writes() {
         match write {
-            Write::Put(space, key, value) => {
+            WriteOp::Put(space, key, value) => {
                 image.insert((*space, key.clone()), value.clone());
             }
-            Write::Delete(space, key) => {
+            WriteOp::Delete(space, key) => {
                 image.remove(&(*space, key.clone()));
             }
         }
@@ -154,8 +154,8 @@ fn apply(image: &mut Image, batch: &Batch) {
 
 /// Returns the keys of `space` in `from..to` and their values, in order.
 pub fn pairs<V: Clone>(
-    image: &BTreeMap<(Space, Vec<u8>), V>,
-    space: Space,
+    image: &BTreeMap<(Keyspace, Vec<u8>), V>,
+    space: Keyspace,
     from: &[u8],
     to: Option<&[u8]>,
 ) -> Vec<(Vec<u8>, V)> {
@@ -171,36 +171,39 @@ pub fn pairs<V: Clone>(
 }
 
 /// Returns the greatest key of `space` and its value.
-pub fn last_pair<V>(image: &BTreeMap<(Space, Vec<u8>), V>, space: Space) -> Option<(&Vec<u8>, &V)> {
+pub fn last_pair<V>(
+    image: &BTreeMap<(Keyspace, Vec<u8>), V>,
+    space: Keyspace,
+) -> Option<(&Vec<u8>, &V)> {
     // Keyspaces are ordered, so this one ends where the next begins.
     let end = match space {
-        Space::Meta => Bound::Excluded((Space::Log, Vec::new())),
-        Space::Log => Bound::Excluded((Space::State, Vec::new())),
-        Space::State => Bound::Unbounded,
+        Keyspace::Meta => Bound::Excluded((Keyspace::Log, Vec::new())),
+        Keyspace::Log => Bound::Excluded((Keyspace::State, Vec::new())),
+        Keyspace::State => Bound::Unbounded,
     };
     let mut found = image.range((Bound::Included((space, Vec::new())), end));
     found.next_back().map(|((_, key), value)| (key, value))
 }
 
 impl KvEngine for KvMem {
-    fn submit(&self, batch: Batch, sync: bool, done: Done) {
-        self.lock().queue.push_back(Queued { batch, sync, done });
+    fn submit(&self, batch: Batch, sync: bool, done: WriteCallback) {
+        self.lock().queue.push_back(QueuedWrite { batch, sync, done });
         match &self.on_submit {
             Some(hook) => hook(),
             None => while self.step() {},
         }
     }
 
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         Ok(self.lock().readable.get(&(space, key.to_vec())).cloned())
     }
 
     fn range(
         &self,
-        space: Space,
+        space: Keyspace,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut Visit<'_>,
+        visit: &mut RangeVisitor<'_>,
     ) -> Result<(), Error> {
         let found = pairs(&self.lock().readable, space, from, to);
         for (key, value) in &found {
@@ -211,7 +214,7 @@ impl KvEngine for KvMem {
         Ok(())
     }
 
-    fn last(&self, space: Space) -> Result<Option<Pair>, Error> {
+    fn last(&self, space: Keyspace) -> Result<Option<KvPair>, Error> {
         let inner = self.lock();
         Ok(last_pair(&inner.readable, space).map(|(key, value)| (key.clone(), value.clone())))
     }

@@ -10,26 +10,26 @@ use openraft::AsyncRuntime;
 use openraft::async_runtime::WatchReceiver;
 use quorate_host::watch;
 
-use crate::service::Core;
+use crate::service::RaftCore;
 
-const ASK_EVERY: Duration = Duration::from_secs(5);
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of consecutive probe timeouts after which the core counts as terminated. More than one,
 /// because a process that was suspended finds all its deadlines expired. In total longer than a
 /// vote may wait for the disk.
-const UNANSWERED_MAX: u32 = 4;
+const MISSED_PROBES_MAX: u32 = 4;
 
 /// Probes the core until it terminates. Sets `hangs` if it stops responding.
-pub(super) async fn watch<RT: AsyncRuntime>(core: Core<RT>, hangs: watch::Sender<bool>) {
+pub(super) async fn monitor_core<RT: AsyncRuntime>(core: RaftCore<RT>, hangs: watch::Sender<bool>) {
     let mut unanswered = 0;
-    while unanswered < UNANSWERED_MAX {
+    while unanswered < MISSED_PROBES_MAX {
         if unanswered == 0 {
-            RT::sleep(ASK_EVERY).await;
+            RT::sleep(PROBE_INTERVAL).await;
         }
         if core.metrics().borrow_watched().running_state.is_err() {
             return;
         }
-        match RT::timeout(ANSWER_MAX, core.with_raft_state(|_| ())).await {
+        match RT::timeout(PROBE_TIMEOUT, core.with_raft_state(|_| ())).await {
             Ok(Ok(())) => unanswered = 0,
             Ok(Err(_)) => return,
             Err(_) => unanswered += 1,

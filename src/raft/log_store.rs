@@ -23,14 +23,14 @@ use openraft::{AsyncRuntime, LogState, OptionalSend, RaftLogReader};
 use quorate_domain::mutant::{Mutant, without};
 
 use crate::append_monitor::AppendMonitor;
-use crate::kv::{Batch, Error, KvEngine, Space};
-use crate::log_tail::{LogTail, next};
+use crate::kv::{Batch, Error, Keyspace, KvEngine};
+use crate::log_tail::{LogTail, next_index};
 use crate::record;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-pub(super) const VOTE: &[u8] = b"vote";
-pub(super) const COMMITTED: &[u8] = b"committed";
-pub(super) const PURGED: &[u8] = b"purged";
+pub(super) const VOTE_KEY: &[u8] = b"vote";
+pub(super) const COMMITTED_KEY: &[u8] = b"committed";
+pub(super) const PURGED_KEY: &[u8] = b"purged";
 
 /// Size limit of one read for replication, to keep messages small. The read ends after the entry
 /// that crosses the limit.
@@ -38,7 +38,7 @@ const READ_BYTES_MAX: usize = 1 << 20;
 
 /// Timeout for writing a vote. The core is blocked meanwhile, and its incoming messages pile up
 /// until it deadlocks. A store that takes longer counts as failed and is reopened.
-const VOTE_MAX: Duration = Duration::from_secs(10);
+const VOTE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct Shared<RT: AsyncRuntime> {
     engine: Arc<dyn KvEngine>,
@@ -99,41 +99,47 @@ impl<RT: AsyncRuntime> LogStore<RT> {
         Self::load(engine, true)
     }
 
-    fn load(engine: Arc<dyn KvEngine>, anywhere: bool) -> Result<Self, Error> {
-        let purged: Option<LogId> = record::get(&*engine, Space::Meta, PURGED)?;
-        let mut held: Option<(LogId, LogId)> = None;
+    fn load(engine: Arc<dyn KvEngine>, any_first_index: bool) -> Result<Self, Error> {
+        let purged: Option<LogId> = record::get(&*engine, Keyspace::Meta, PURGED_KEY)?;
+        let mut bounds: Option<(LogId, LogId)> = None;
         let mut problem = None;
-        engine.range(Space::Log, &[], None, &mut |raw_key, raw| match record::decode::<Entry>(
-            Space::Log,
-            raw_key,
-            raw,
-        ) {
-            Ok(Entry { log_id, .. }) => {
-                let follows = held.map_or_else(
-                    || log_id.index == next(purged) || (anywhere && purged.is_none()),
-                    |(_, last)| log_id.index == last.index + 1,
-                );
-                if !follows || raw_key != key(log_id.index) {
-                    problem = Some(hole(held.map_or(next(purged), |(_, last)| last.index)));
-                    return ControlFlow::Break(());
+        engine.range(
+            Keyspace::Log,
+            &[],
+            None,
+            &mut |raw_key, raw| match record::decode::<Entry>(Keyspace::Log, raw_key, raw) {
+                Ok(Entry { log_id, .. }) => {
+                    let follows = bounds.map_or_else(
+                        || {
+                            log_id.index == next_index(purged)
+                                || (any_first_index && purged.is_none())
+                        },
+                        |(_, last)| log_id.index == last.index + 1,
+                    );
+                    if !follows || raw_key != key(log_id.index) {
+                        problem = Some(gap_error(
+                            bounds.map_or(next_index(purged), |(_, last)| last.index),
+                        ));
+                        return ControlFlow::Break(());
+                    }
+                    bounds = Some((bounds.map_or(log_id, |(first, _)| first), log_id));
+                    ControlFlow::Continue(())
                 }
-                held = Some((held.map_or(log_id, |(first, _)| first), log_id));
-                ControlFlow::Continue(())
-            }
-            Err(e) => {
-                problem = Some(e);
-                ControlFlow::Break(())
-            }
-        })?;
+                Err(e) => {
+                    problem = Some(e);
+                    ControlFlow::Break(())
+                }
+            },
+        )?;
         if let Some(e) = problem {
             return Err(e);
         }
-        let mut tail = LogTail::new(purged, held);
-        if anywhere {
-            tail = tail.begin_anywhere();
+        let mut tail = LogTail::new(purged, bounds);
+        if any_first_index {
+            tail = tail.allow_any_first_index();
         }
-        tail.vote = record::get(&*engine, Space::Meta, VOTE)?;
-        tail.committed = record::get(&*engine, Space::Meta, COMMITTED)?;
+        tail.vote = record::get(&*engine, Keyspace::Meta, VOTE_KEY)?;
+        tail.committed = record::get(&*engine, Keyspace::Meta, COMMITTED_KEY)?;
         Ok(Self(Arc::new(Shared {
             engine,
             tail: Mutex::new(tail),
@@ -180,8 +186,8 @@ impl<RT: AsyncRuntime> LogStore<RT> {
 
     /// Checks whether the disk completes a synced write in the given time. Returns `false`
     /// immediately if the previous probe is still pending.
-    pub async fn disk_answers(&self, within: Duration) -> bool {
-        if !self.0.monitor.ask() {
+    pub async fn probe_disk(&self, timeout: Duration) -> bool {
+        if !self.0.monitor.begin_probe() {
             return false;
         }
         let (tx, rx) = <RT::Oneshot as Oneshot>::channel();
@@ -189,13 +195,13 @@ impl<RT: AsyncRuntime> LogStore<RT> {
         let done = move |result: Result<(), Error>| {
             // A failed store is treated like a hung one: the probe stays pending.
             if result.is_ok() {
-                monitor.answered();
+                monitor.end_probe();
             }
             // The receiver is gone after a timeout.
             let _ = tx.send(result.is_ok());
         };
         self.0.engine.submit(Batch::new(), true, Box::new(done));
-        matches!(RT::timeout(within, rx).await, Ok(Ok(true)))
+        matches!(RT::timeout(timeout, rx).await, Ok(Ok(true)))
     }
 
     fn tail(&self) -> MutexGuard<'_, LogTail> {
@@ -212,8 +218,8 @@ impl<RT: AsyncRuntime> LogStore<RT> {
     fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>, Error> {
         let (wanted, on_disk, from_memory) = {
             let tail = self.tail();
-            let held = tail.held();
-            let wanted = range.start.max(held.start)..range.end.min(held.end);
+            let stored = tail.index_range();
+            let wanted = range.start.max(stored.start)..range.end.min(stored.end);
             let (on_disk, from_memory) = tail.read(wanted.clone());
             (wanted, on_disk, from_memory)
         };
@@ -222,8 +228,8 @@ impl<RT: AsyncRuntime> LogStore<RT> {
         let mut problem = None;
         if !on_disk.is_empty() {
             let (from, to) = (key(on_disk.start), key(on_disk.end));
-            self.0.engine.range(Space::Log, &from, Some(&to), &mut |raw_key, raw| {
-                match record::decode::<Entry>(Space::Log, raw_key, raw) {
+            self.0.engine.range(Keyspace::Log, &from, Some(&to), &mut |raw_key, raw| {
+                match record::decode::<Entry>(Keyspace::Log, raw_key, raw) {
                     Ok(entry) => entries.push(entry),
                     Err(e) => problem = Some(e),
                 }
@@ -247,19 +253,19 @@ impl<RT: AsyncRuntime> LogStore<RT> {
         }
         // A purge or truncation may have run since the bounds were read. Entries that it removed
         // may be missing at either end; all others must be present.
-        let held = self.tail().held();
-        let start = wanted.start.max(held.start);
-        let end = if bytes < bytes_max { wanted.end.min(held.end) } else { start };
+        let stored = self.tail().index_range();
+        let start = wanted.start.max(stored.start);
+        let end = if bytes < bytes_max { wanted.end.min(stored.end) } else { start };
         entries.retain(|e| e.log_id.index >= start);
-        let whole = (start..).zip(&entries).all(|(index, e)| e.log_id.index == index);
-        if !whole || start + (entries.len() as u64) < end {
-            return Err(hole(start));
+        let contiguous = (start..).zip(&entries).all(|(index, e)| e.log_id.index == index);
+        if !contiguous || start + (entries.len() as u64) < end {
+            return Err(gap_error(start));
         }
         Ok(entries)
     }
 }
 
-fn hole(near: u64) -> Error {
+fn gap_error(near: u64) -> Error {
     Error::Corrupt {
         what: "log".to_owned(),
         reason: format!("there is a hole at or after entry {near}"),
@@ -315,13 +321,13 @@ impl<RT: AsyncRuntime> RaftLogStorage<TypeConfig<RT>> for LogStore<RT> {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let mut batch = Batch::new();
-        record::put(&mut batch, Space::Meta, VOTE, vote)?;
+        record::put(&mut batch, Keyspace::Meta, VOTE_KEY, vote)?;
         if without(Mutant::VoteNotSynced) {
             self.submit_unsynced(batch);
         } else {
             let written = write_synced::<RT>(&*self.0.engine, batch);
-            let late = || Error::Io(format!("a vote was not on disk after {VOTE_MAX:?}"));
-            RT::timeout(VOTE_MAX, written).await.unwrap_or_else(|_| Err(late()))?;
+            let late = || Error::Io(format!("a vote was not on disk after {VOTE_WRITE_TIMEOUT:?}"));
+            RT::timeout(VOTE_WRITE_TIMEOUT, written).await.unwrap_or_else(|_| Err(late()))?;
         }
         self.tail().vote = Some(*vote);
         Ok(())
@@ -330,8 +336,8 @@ impl<RT: AsyncRuntime> RaftLogStorage<TypeConfig<RT>> for LogStore<RT> {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let mut batch = Batch::new();
         match &committed {
-            Some(id) => record::put(&mut batch, Space::Meta, COMMITTED, id)?,
-            None => batch.delete(Space::Meta, COMMITTED),
+            Some(id) => record::put(&mut batch, Keyspace::Meta, COMMITTED_KEY, id)?,
+            None => batch.delete(Keyspace::Meta, COMMITTED_KEY),
         }
         self.tail().committed = committed;
         self.submit_unsynced(batch);
@@ -355,9 +361,9 @@ impl<RT: AsyncRuntime> RaftLogStorage<TypeConfig<RT>> for LogStore<RT> {
         let mut batch = Batch::new();
         for entry in entries {
             let index = key(entry.log_id.index);
-            let value = record::seal(Space::Log, &index, &record::encode(&entry)?);
+            let value = record::add_checksum(Keyspace::Log, &index, &record::encode(&entry)?);
             self.tail().append(entry, value.len(), number).map_err(io::Error::other)?;
-            batch.put(Space::Log, index, value);
+            batch.put(Keyspace::Log, index, value);
         }
         self.0.monitor.begin(number);
         let shared = self.0.clone();
@@ -368,7 +374,7 @@ impl<RT: AsyncRuntime> RaftLogStorage<TypeConfig<RT>> for LogStore<RT> {
             Box::new(move |result| {
                 // A failed append stays in flight, so that the watchdog can see it as stalled.
                 if result.is_ok() {
-                    shared.tail.lock().unwrap_or_else(PoisonError::into_inner).done(number);
+                    shared.tail.lock().unwrap_or_else(PoisonError::into_inner).mark_written(number);
                     shared.monitor.end(number);
                 }
                 callback.io_completed(result.map_err(io::Error::from));
@@ -378,26 +384,26 @@ impl<RT: AsyncRuntime> RaftLogStorage<TypeConfig<RT>> for LogStore<RT> {
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
-        let gone = self.tail().truncate_after(last_log_id);
+        let removed = self.tail().truncate_after(last_log_id);
         let mut batch = Batch::new();
-        for index in gone {
-            batch.delete(Space::Log, key(index));
+        for index in removed {
+            batch.delete(Keyspace::Log, key(index));
         }
         self.submit_unsynced(batch);
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        let (gone, purged) = {
+        let (removed, purged) = {
             let mut tail = self.tail();
             (tail.purge(log_id), tail.purged())
         };
         let mut batch = Batch::new();
         if let Some(purged) = purged {
-            record::put(&mut batch, Space::Meta, PURGED, &purged)?;
+            record::put(&mut batch, Keyspace::Meta, PURGED_KEY, &purged)?;
         }
-        for index in gone {
-            batch.delete(Space::Log, key(index));
+        for index in removed {
+            batch.delete(Keyspace::Log, key(index));
         }
         self.submit_unsynced(batch);
         Ok(())

@@ -10,12 +10,12 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{AsyncRuntime, ChangeMembers, Precondition};
-use quorate_domain::nodes::{Group, LAG_ENTRIES_MAX, Step};
+use quorate_domain::nodes::{LAG_ENTRIES_MAX, MembershipStep, RaftGroupView};
 
-use crate::error::{FatalReason, Leader};
-use crate::handle::Handle;
-use crate::role::{fatal_reason, own_leadership};
-use crate::types::{Leadership, LogId, Peer, TypeConfig};
+use crate::error::{FatalReason, LeaderInfo};
+use crate::handle::RaftHandle;
+use crate::role::{fatal_reason, leader_term};
+use crate::types::{CommittedLeaderId, LogId, Peer, TypeConfig};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
@@ -23,7 +23,7 @@ pub enum MembershipError {
     #[error("this controller does not lead the control plane")]
     NotLeader {
         /// The current leader, if known.
-        leader: Option<Leader>,
+        leader: Option<LeaderInfo>,
     },
     /// Another change is in progress, or the leader was only just elected. Retry.
     #[error("another change of the controllers is under way")]
@@ -43,12 +43,12 @@ pub enum MembershipError {
 /// The term and membership for which a step was planned. The step is rejected if either has
 /// changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Anchor {
+pub struct MembershipPrecondition {
     term: u64,
     membership: Option<LogId>,
 }
 
-impl Anchor {
+impl MembershipPrecondition {
     pub fn term(self) -> u64 {
         self.term
     }
@@ -56,69 +56,74 @@ impl Anchor {
 
 type WriteError<RT> = RaftError<TypeConfig<RT>, ClientWriteError<TypeConfig<RT>>>;
 
-impl<RT: AsyncRuntime> Handle<RT> {
+impl<RT: AsyncRuntime> RaftHandle<RT> {
     /// Returns the leader's view of the group, and the precondition for a step planned from it.
     /// Returns `None` unless this node is the leader.
-    pub fn group(&self) -> Option<(Group, Anchor)> {
+    pub fn group(&self) -> Option<(RaftGroupView, MembershipPrecondition)> {
         let near = |lag: &Option<u64>| lag.is_some_and(|entries| entries <= LAG_ENTRIES_MAX);
-        let numbers = self.metrics();
-        let answers = |id: &u64| numbers.contacts.get(id).is_some_and(|c| *c <= self.0.contact_max);
-        let caught_up = numbers.lag_entries.iter().filter(|(id, lag)| near(lag) && answers(id));
+        let stats = self.metrics();
+        let responds =
+            |id: &u64| stats.contacts.get(id).is_some_and(|c| *c <= self.0.contact_timeout);
+        let caught_up = stats.lag_entries.iter().filter(|(id, lag)| near(lag) && responds(id));
         let caught_up = caught_up.map(|(id, _)| *id).collect();
         let metrics = self.0.core.metrics();
         let m = metrics.borrow_watched();
-        let term = own_leadership(&m)?;
+        let term = leader_term(&m)?;
         let membership = m.membership_config.membership();
         let committed = m.local_committed.is_some_and(|id| id.leader_id.term == term);
-        let group = Group {
-            own: m.id,
+        let group = RaftGroupView {
+            leader: m.id,
             configs: membership.get_joint_config().clone(),
             learners: membership.learner_ids().collect(),
-            settled: committed
+            committed: committed
                 && m.membership_config.log_id() == m.committed_membership_config.log_id(),
             caught_up,
         };
-        Some((group, Anchor { term, membership: *m.membership_config.log_id() }))
+        Some((group, MembershipPrecondition { term, membership: *m.membership_config.log_id() }))
     }
 
     /// Executes one step of a membership change, provided that the term and membership still match
-    /// `anchor`. `peer` is the node being added. [`Step::HandOver`] and [`Step::Expire`] are not
+    /// `anchor`. `peer` is the node being added. [`MembershipStep::TransferLeadership`] and [`MembershipStep::Expire`] are not
     /// membership changes and do nothing here.
     pub async fn change_nodes(
         &self,
-        step: Step,
+        step: MembershipStep,
         peer: Peer,
-        anchor: Anchor,
+        anchor: MembershipPrecondition,
         deadline: Duration,
     ) -> Result<(), MembershipError> {
-        let of = |id| BTreeSet::from([id]);
+        let singleton = |id| BTreeSet::from([id]);
         let (change, retain) = match step {
-            Step::AddLearner(id) => (ChangeMembers::AddNodes(BTreeMap::from([(id, peer)])), true),
-            Step::Promote(id) => (ChangeMembers::AddVoterIds(of(id)), true),
-            Step::RemoveVoter(id) => (ChangeMembers::RemoveVoters(of(id)), false),
-            Step::RemoveLearner(id) => (ChangeMembers::RemoveNodes(of(id)), false),
+            MembershipStep::AddLearner(id) => {
+                (ChangeMembers::AddNodes(BTreeMap::from([(id, peer)])), true)
+            }
+            MembershipStep::Promote(id) => (ChangeMembers::AddVoterIds(singleton(id)), true),
+            MembershipStep::RemoveVoter(id) => (ChangeMembers::RemoveVoters(singleton(id)), false),
+            MembershipStep::RemoveLearner(id) => (ChangeMembers::RemoveNodes(singleton(id)), false),
             // Moves to the target of the joint configuration. A removed voter does not become a
             // learner.
-            Step::Flatten => (ChangeMembers::AddVoterIds(BTreeSet::new()), false),
-            Step::HandOver | Step::Expire(_) => return Ok(()),
+            MembershipStep::LeaveJoint => (ChangeMembers::AddVoterIds(BTreeSet::new()), false),
+            MembershipStep::TransferLeadership | MembershipStep::Expire(_) => return Ok(()),
         };
-        let bound = [
-            Precondition::CommittedLeaderId { committed_leader_id: Leadership::new(anchor.term) },
+        let preconditions = [
+            Precondition::CommittedLeaderId {
+                committed_leader_id: CommittedLeaderId::new(anchor.term),
+            },
             Precondition::LastMembershipLogId { last_membership_log_id: anchor.membership },
         ];
-        let change = self.0.core.change_membership_if(change, retain, bound);
-        self.outcome(RT::timeout(deadline, change).await)
+        let change = self.0.core.change_membership_if(change, retain, preconditions);
+        self.map_change_result(RT::timeout(deadline, change).await)
     }
 
     /// Returns the members that currently respond, including this node. Meaningful only on the
     /// leader.
     pub fn reachable(&self) -> BTreeSet<u64> {
         let contacts = self.metrics().contacts;
-        let near = contacts.iter().filter(|(_, since)| **since <= self.0.contact_max);
-        near.map(|(id, _)| *id).chain([self.0.node_id]).collect()
+        let recent = contacts.iter().filter(|(_, since)| **since <= self.0.contact_timeout);
+        recent.map(|(id, _)| *id).chain([self.0.node_id]).collect()
     }
 
-    fn outcome<T, E>(
+    fn map_change_result<T, E>(
         &self,
         result: Result<Result<T, WriteError<RT>>, E>,
     ) -> Result<(), MembershipError> {

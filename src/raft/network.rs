@@ -19,36 +19,36 @@ use openraft::raft::{
 };
 use openraft::{AsyncRuntime, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use quorate_domain::generation::Generation;
-use quorate_domain::level::Level;
+use quorate_domain::level::FeatureLevel;
 use quorate_domain::mutant::{Mutant, without};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::commit_floor::CommitFloor;
 use crate::fitness;
-use crate::generation::Standing;
+use crate::generation::GenerationTracker;
 use crate::identity::PeerStores;
 use crate::slow_peers::{Acknowledgements, Heartbeats};
 use crate::types::{Peer, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::wire::{
-    self, CHUNK_BYTES, Chunk, ChunkReply, Header, Method, Refusal, SNAPSHOT_BYTES_MAX, StoreId,
-    Transport, TransportError,
+    self, CHUNK_BYTES, ChunkReply, Header, Method, PeerRefusal, SNAPSHOT_BYTES_MAX, SnapshotChunk,
+    StoreId, Transport, TransportError,
 };
 
 /// This node's identity, sent with every message.
 #[derive(Debug, Clone)]
-pub struct Identity {
+pub struct NodeIdentity {
     /// Name of the control plane.
     pub control_plane: String,
     pub node_id: u64,
     pub store: StoreId,
     /// The generation that this node belongs to.
-    pub(super) standing: Standing,
+    pub(super) standing: GenerationTracker,
     /// Highest feature level that this node supports.
-    pub level: Level,
+    pub level: FeatureLevel,
 }
 
-impl Identity {
+impl NodeIdentity {
     /// Returns the header for a message to node `to`.
     pub fn header(&self, to: u64) -> Header {
         let Self { control_plane, node_id, store, standing, .. } = self.clone();
@@ -58,33 +58,33 @@ impl Identity {
 
 /// Failure of an RPC to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum AskError {
+pub enum PeerCallError {
     /// No reply arrived.
     #[error(transparent)]
     Transport(#[from] TransportError),
     /// One side rejected the other.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] PeerRefusal),
 }
 
 /// Sends RPCs to peers and verifies the identity in their replies.
-pub struct Caller<T> {
+pub struct PeerCaller<T> {
     transport: T,
-    identity: Identity,
+    identity: NodeIdentity,
     peers: Arc<PeerStores>,
     members: BTreeMap<u64, Peer>,
     /// Peers whose rejection was already logged, because it recurs with every heartbeat.
     warned: Mutex<BTreeSet<u64>>,
-    fitness: fitness::Shared,
+    fitness: fitness::SharedFitness,
     pub(super) floor: CommitFloor,
     pub(super) acknowledgements: Acknowledgements,
 }
 
-impl<T: Transport> Caller<T> {
+impl<T: Transport> PeerCaller<T> {
     /// `members` holds the configured peer addresses.
     pub fn new(
         transport: T,
-        identity: Identity,
+        identity: NodeIdentity,
         peers: Arc<PeerStores>,
         members: BTreeMap<u64, Peer>,
     ) -> Self {
@@ -94,7 +94,7 @@ impl<T: Transport> Caller<T> {
             peers,
             members,
             warned: Mutex::default(),
-            fitness: fitness::Shared::default(),
+            fitness: fitness::SharedFitness::default(),
             floor: CommitFloor::default(),
             acknowledgements: Acknowledgements::default(),
         }
@@ -102,23 +102,23 @@ impl<T: Transport> Caller<T> {
 
     /// Returns the shared fitness state. While it is `quiet`, nothing is sent that a follower could
     /// take for a heartbeat.
-    pub(super) fn fitness(&self) -> fitness::Shared {
+    pub(super) fn fitness(&self) -> fitness::SharedFitness {
         self.fitness.clone()
     }
 
     /// Sends a request to `target`. Returns the peer's store ID and the reply.
-    pub async fn ask<RT: AsyncRuntime, B: Serialize + Sync, R: DeserializeOwned>(
+    pub async fn call<RT: AsyncRuntime, B: Serialize + Sync, R: DeserializeOwned>(
         &self,
         (target, peer): (u64, &Peer),
         method: Method,
         (body, raw): (&B, &[u8]),
         deadline: Duration,
-    ) -> Result<(StoreId, R), AskError> {
+    ) -> Result<(StoreId, R), PeerCallError> {
         let request = wire::encode(&self.identity.header(target), body, raw)?;
         // A second timeout, in case the transport does not honor its own.
         let call = self.transport.call(peer, method, request, deadline);
         let reply = RT::timeout(deadline, call).await.map_err(|_| TransportError::Timeout)??;
-        let result = self.read::<RT, R>(target, method, &reply).await;
+        let result = self.decode_reply::<RT, R>(target, method, &reply).await;
         if let Err(refusal) = &result {
             self.warn_once(target, refusal);
         } else {
@@ -127,19 +127,19 @@ impl<T: Transport> Caller<T> {
         Ok(result?)
     }
 
-    async fn read<RT: AsyncRuntime, R: DeserializeOwned>(
+    async fn decode_reply<RT: AsyncRuntime, R: DeserializeOwned>(
         &self,
         target: u64,
         method: Method,
         reply: &[u8],
-    ) -> Result<(StoreId, R), Refusal> {
+    ) -> Result<(StoreId, R), PeerRefusal> {
         let message = wire::decode(reply)?;
         let Header { control_plane, from, store, generation, .. } = message.header.clone();
         if control_plane != self.identity.control_plane {
-            return Err(Refusal::ControlPlane { theirs: control_plane });
+            return Err(PeerRefusal::ControlPlane { theirs: control_plane });
         }
         if from != target {
-            return Err(Refusal::WrongNode { node: from });
+            return Err(PeerRefusal::WrongNode { node: from });
         }
         let undecided = method == Method::Hello && generation == Generation::NONE;
         let theirs = if undecided { generation } else { generation.or_first() };
@@ -147,10 +147,10 @@ impl<T: Transport> Caller<T> {
             && !undecided
         {
             // Prefer the peer's rejection, which has more detail.
-            message.body::<Result<R, Refusal>>()??;
+            message.body::<Result<R, PeerRefusal>>()??;
             return Err(refusal);
         }
-        let body = message.body::<Result<R, Refusal>>()??;
+        let body = message.body::<Result<R, PeerRefusal>>()??;
         if method != Method::Hello {
             // The peer's vote or acknowledgment is about to be counted.
             self.peers.admit::<RT>(from, &store).await?;
@@ -158,8 +158,8 @@ impl<T: Transport> Caller<T> {
         Ok((store, body))
     }
 
-    fn warn_once(&self, target: u64, refusal: &Refusal) {
-        if matches!(refusal, Refusal::NotReady(_)) {
+    fn warn_once(&self, target: u64, refusal: &PeerRefusal) {
+        if matches!(refusal, PeerRefusal::NotReady(_)) {
             return;
         }
         if self.warned.lock().unwrap_or_else(PoisonError::into_inner).insert(target) {
@@ -170,53 +170,53 @@ impl<T: Transport> Caller<T> {
 
 /// Creates per-peer clients for openraft.
 pub struct NetworkFactory<T> {
-    pub(super) caller: Arc<Caller<T>>,
+    pub(super) caller: Arc<PeerCaller<T>>,
     pub(super) append_timeout: Duration,
 }
 
 type AppendReply<RT> = AppendEntriesResponse<TypeConfig<RT>>;
 
 impl<RT: AsyncRuntime, T: Transport> RaftNetworkFactory<TypeConfig<RT>> for NetworkFactory<T> {
-    type Network = Client<T, AppendReply<RT>>;
+    type Network = PeerClient<T, AppendReply<RT>>;
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> Self::Network {
         // The configured address overrides the one in the Raft log, so that a moved controller is
         // reachable.
         let peer = self.caller.members.get(&target).unwrap_or(node).clone();
         let (caller, append_timeout) = (self.caller.clone(), self.append_timeout);
-        Client { caller, target, peer, append_timeout, heartbeats: Heartbeats::default() }
+        PeerClient { caller, target, peer, append_timeout, heartbeats: Heartbeats::default() }
     }
 }
 
 /// RPC client for one peer. `A` is the reply type of an append.
-pub struct Client<T, A> {
-    caller: Arc<Caller<T>>,
+pub struct PeerClient<T, A> {
+    caller: Arc<PeerCaller<T>>,
     target: u64,
     peer: Peer,
     append_timeout: Duration,
     heartbeats: Heartbeats<A>,
 }
 
-impl<T: Transport, A> Client<T, A> {
-    fn refuse_in_silence<RT: AsyncRuntime>(&self) -> Result<(), RPCError<TypeConfig<RT>>> {
-        if self.caller.fitness.get().quiet {
-            let why = "this leader is quiet, so that another can be elected";
-            return Err(RPCError::Unreachable(Unreachable::from_string(why)));
+impl<T: Transport, A> PeerClient<T, A> {
+    fn check_not_quiet<RT: AsyncRuntime>(&self) -> Result<(), RPCError<TypeConfig<RT>>> {
+        if self.caller.fitness.get().quorum_lost {
+            let reason = "this leader is quiet, so that another can be elected";
+            return Err(RPCError::Unreachable(Unreachable::from_string(reason)));
         }
         Ok(())
     }
 
-    async fn ask<RT: AsyncRuntime, B: Serialize + Sync, R: DeserializeOwned>(
+    async fn call<RT: AsyncRuntime, B: Serialize + Sync, R: DeserializeOwned>(
         &self,
         method: Method,
         body: &B,
         option: &RPCOption,
         action: RPCTypes,
     ) -> Result<R, RPCError<TypeConfig<RT>>> {
-        self.ask_within(method, body, option.soft_ttl(), option, action).await
+        self.call_with_timeout(method, body, option.soft_ttl(), option, action).await
     }
 
-    async fn ask_within<RT: AsyncRuntime, B: Serialize + Sync, R: DeserializeOwned>(
+    async fn call_with_timeout<RT: AsyncRuntime, B: Serialize + Sync, R: DeserializeOwned>(
         &self,
         method: Method,
         body: &B,
@@ -225,12 +225,12 @@ impl<T: Transport, A> Client<T, A> {
         action: RPCTypes,
     ) -> Result<R, RPCError<TypeConfig<RT>>> {
         let peer = (self.target, &self.peer);
-        let answer = self.caller.ask::<RT, _, _>(peer, method, (body, &[]), deadline);
+        let answer = self.caller.call::<RT, _, _>(peer, method, (body, &[]), deadline);
         answer.await.map(|(_, reply)| reply).map_err(|e| self.rpc_error(e, option, action))
     }
 
     /// Waits for openraft's hard timeout, because the voter must persist its vote before replying.
-    async fn ask_for_vote<RT: AsyncRuntime>(
+    async fn request_vote<RT: AsyncRuntime>(
         &self,
         method: Method,
         rpc: &VoteRequest<TypeConfig<RT>>,
@@ -238,31 +238,31 @@ impl<T: Transport, A> Client<T, A> {
     ) -> Result<VoteResponse<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
         self.caller.floor.initialized().await;
         if !self.caller.floor.admits_candidate(rpc.last_log_id) {
-            let why = "this controller lacks committed entries and cannot be elected";
-            return Err(RPCError::Unreachable(Unreachable::from_string(why)));
+            let reason = "this controller lacks committed entries and cannot be elected";
+            return Err(RPCError::Unreachable(Unreachable::from_string(reason)));
         }
-        self.ask_within(method, rpc, option.hard_ttl(), option, RPCTypes::Vote).await
+        self.call_with_timeout(method, rpc, option.hard_ttl(), option, RPCTypes::Vote).await
     }
 
     fn rpc_error<RT: AsyncRuntime>(
         &self,
-        e: AskError,
+        e: PeerCallError,
         option: &RPCOption,
         action: RPCTypes,
     ) -> RPCError<TypeConfig<RT>> {
         match e {
-            AskError::Transport(TransportError::Timeout) => RPCError::Timeout(Timeout {
+            PeerCallError::Transport(TransportError::Timeout) => RPCError::Timeout(Timeout {
                 action,
                 id: self.caller.identity.node_id,
                 target: self.target,
                 timeout: option.soft_ttl(),
             }),
             // `Unreachable` makes openraft back off before it retries.
-            AskError::Transport(e) => RPCError::Unreachable(Unreachable::new(&e)),
-            AskError::Refused(Refusal::Malformed(m)) => {
+            PeerCallError::Transport(e) => RPCError::Unreachable(Unreachable::new(&e)),
+            PeerCallError::Refused(PeerRefusal::Malformed(m)) => {
                 RPCError::Network(NetworkError::from_string(m))
             }
-            AskError::Refused(e) => RPCError::Unreachable(Unreachable::new(&e)),
+            PeerCallError::Refused(e) => RPCError::Unreachable(Unreachable::new(&e)),
         }
     }
 
@@ -278,7 +278,7 @@ impl<T: Transport, A> Client<T, A> {
         if total > SNAPSHOT_BYTES_MAX {
             return Err(fail("the snapshot exceeds its bound"));
         }
-        let mut chunk: Chunk<(Vote, SnapshotMeta)> = Chunk {
+        let mut chunk: SnapshotChunk<(Vote, SnapshotMeta)> = SnapshotChunk {
             about: (vote, snapshot.meta.clone()),
             total,
             crc: crc32c::crc32c(data),
@@ -287,11 +287,11 @@ impl<T: Transport, A> Client<T, A> {
         // Allow for one restart of the transfer, in case the receiver has lost the earlier chunks.
         for _ in 0..2 * (data.len() / CHUNK_BYTES + 2) {
             let from = usize::try_from(chunk.offset).unwrap_or(usize::MAX).min(data.len());
-            let piece = &data[from..data.len().min(from + CHUNK_BYTES)];
+            let bytes = &data[from..data.len().min(from + CHUNK_BYTES)];
             let peer = (self.target, &self.peer);
             let reply: ChunkReply<SnapshotResponse<TypeConfig<RT>>> = self
                 .caller
-                .ask::<RT, _, _>(peer, Method::Snapshot, (&chunk, piece), option.soft_ttl())
+                .call::<RT, _, _>(peer, Method::Snapshot, (&chunk, bytes), option.soft_ttl())
                 .await
                 .map_err(|e| self.rpc_error(e, option, RPCTypes::InstallSnapshot))?
                 .1;
@@ -304,7 +304,9 @@ impl<T: Transport, A> Client<T, A> {
     }
 }
 
-impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>> for Client<T, AppendReply<RT>> {
+impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>>
+    for PeerClient<T, AppendReply<RT>>
+{
     type SnapshotData = Vec<u8>;
 
     async fn append_entries(
@@ -312,7 +314,7 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>> for Client<T,
         rpc: AppendEntriesRequest<TypeConfig<RT>>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
-        self.refuse_in_silence()?;
+        self.check_not_quiet()?;
         let (subject, is_heartbeat) = ((rpc.vote, rpc.prev_log_id), rpc.entries.is_empty());
         let (caller, target, peer) = (self.caller.clone(), self.target, self.peer.clone());
         let timeout =
@@ -321,12 +323,12 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>> for Client<T,
             let (term, number) = (rpc.vote.leader_id.term, caller.acknowledgements.next_number());
             let to = (target, &peer);
             let reply =
-                caller.ask::<RT, _, AppendReply<RT>>(to, Method::Append, (&rpc, &[]), timeout);
+                caller.call::<RT, _, AppendReply<RT>>(to, Method::Append, (&rpc, &[]), timeout);
             let (_, reply) = reply.await?;
             if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
                 caller.acknowledgements.accept(target, term, number);
             }
-            Ok::<_, AskError>(reply)
+            Ok::<_, PeerCallError>(reply)
         };
         let reply = if is_heartbeat {
             let exchange =
@@ -345,7 +347,7 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>> for Client<T,
         rpc: VoteRequest<TypeConfig<RT>>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
-        self.ask_for_vote(Method::Vote, &rpc, &option).await
+        self.request_vote(Method::Vote, &rpc, &option).await
     }
 
     /// The default implementation grants without contacting the peer, which would defeat Pre-Vote.
@@ -357,7 +359,7 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>> for Client<T,
         if without(Mutant::PreVoteGranted) {
             return Ok(VoteResponse::new(rpc.vote, None, true));
         }
-        self.ask_for_vote(Method::PreVote, &rpc, &option).await
+        self.request_vote(Method::PreVote, &rpc, &option).await
     }
 
     async fn full_snapshot(
@@ -367,7 +369,7 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>> for Client<T,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig<RT>>, StreamingError<TypeConfig<RT>>> {
-        self.refuse_in_silence()?;
+        self.check_not_quiet()?;
         let cancel = pin!(cancel);
         let sending = pin!(self.send_snapshot::<RT>(vote, &snapshot, &option));
         match RT::select2(cancel, sending).await {
@@ -381,6 +383,6 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>> for Client<T,
         req: TransferLeaderRequest<TypeConfig<RT>>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
-        self.ask::<RT, _, _>(Method::TransferLeader, &req, &option, RPCTypes::TransferLeader).await
+        self.call::<RT, _, _>(Method::TransferLeader, &req, &option, RPCTypes::TransferLeader).await
     }
 }

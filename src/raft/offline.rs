@@ -15,14 +15,16 @@ use std::sync::{Arc, mpsc};
 
 use openraft::{EntryPayload, Membership};
 use quorate_domain::ControlState;
-use quorate_domain::apply::Position;
+use quorate_domain::apply::RaftPosition;
 use quorate_domain::generation::Generation;
-use quorate_domain::level::Level;
+use quorate_domain::level::FeatureLevel;
 use quorate_host::boot_runtime::BootRuntime;
 
-use crate::identity::{self, Beneficiary, Ended, IdentityError, Own, PeerStores};
-use crate::kv::{Batch, Error, KvEngine, Space};
-use crate::log_store::{COMMITTED, LogStore, PURGED, VOTE};
+use crate::identity::{
+    self, EndOfService, IdentityError, PeerStores, RecoveringController, StoreIdentity,
+};
+use crate::kv::{Batch, Error, Keyspace, KvEngine};
+use crate::log_store::{COMMITTED_KEY, LogStore, PURGED_KEY, VOTE_KEY};
 use crate::snapshot::{self, SnapshotStore};
 use crate::state_machine::StateMachine;
 use crate::types::{Entry, LogId, Peer, SnapshotMeta, StoredMembership, Vote, log_id};
@@ -30,7 +32,7 @@ use crate::wire::StoreId;
 use crate::{record, removal};
 
 #[derive(Debug, Clone)]
-pub struct Contents {
+pub struct StoreContents {
     /// The node that owns the store.
     pub node_id: u64,
     /// Name of the control plane.
@@ -39,7 +41,7 @@ pub struct Contents {
     /// Generation of the store's Raft group.
     pub generation: Generation,
     /// Set if the store may never participate again, with the reason.
-    pub ended: Option<Ended>,
+    pub ended: Option<EndOfService>,
     /// Whether the store records that it was removed from its group.
     pub removed: bool,
     /// Highest term voted in.
@@ -83,13 +85,13 @@ pub enum OfflineError {
 }
 
 /// Reads a whole store and runs the same checks as node startup.
-pub fn read(engine: &Arc<dyn KvEngine>) -> Result<Contents, OfflineError> {
-    let own = Own::load(&**engine)?.ok_or(OfflineError::Empty)?;
-    identity::check_level(own.level, Level::KNOWN)?;
+pub fn read(engine: &Arc<dyn KvEngine>) -> Result<StoreContents, OfflineError> {
+    let own = StoreIdentity::load(&**engine)?.ok_or(OfflineError::Empty)?;
+    identity::check_level(own.level, FeatureLevel::KNOWN)?;
     let log = LogStore::<BootRuntime>::open(engine.clone())?;
     log.check_vote()?;
     let (machine, _) = StateMachine::open(engine.clone())?;
-    machine.check_reaches(&log)?;
+    machine.check_snapshot_covers_purged(&log)?;
     let mut state = ControlState::default();
     let mut applied: Option<LogId> = None;
     let mut membership = StoredMembership::default();
@@ -102,8 +104,8 @@ pub fn read(engine: &Arc<dyn KvEngine>) -> Result<Contents, OfflineError> {
         membership = snapshot.meta.last_membership;
     }
     let mut problem = None;
-    engine.range(Space::Log, &[], None, &mut |raw_key, raw| {
-        let entry = match record::decode::<Entry>(Space::Log, raw_key, raw) {
+    engine.range(Keyspace::Log, &[], None, &mut |raw_key, raw| {
+        let entry = match record::decode::<Entry>(Keyspace::Log, raw_key, raw) {
             Ok(entry) => entry,
             Err(e) => {
                 problem = Some(e);
@@ -117,12 +119,12 @@ pub fn read(engine: &Arc<dyn KvEngine>) -> Result<Contents, OfflineError> {
         match entry.payload {
             EntryPayload::Blank => {}
             EntryPayload::Normal(proposal) => {
-                let position = Position { term: id.leader_id.term, index: id.index };
+                let position = RaftPosition { term: id.leader_id.term, index: id.index };
                 proposal.apply(&mut state, position);
             }
             EntryPayload::Membership(m) => {
                 let nodes = m.nodes().map(|(id, p)| (*id, (p.name.clone(), p.address.clone())));
-                state.nodes.note_membership(m.get_joint_config(), &nodes.collect());
+                state.nodes.apply_membership(m.get_joint_config(), &nodes.collect());
                 membership = StoredMembership::new(Some(id), m);
             }
         }
@@ -132,28 +134,28 @@ pub fn read(engine: &Arc<dyn KvEngine>) -> Result<Contents, OfflineError> {
     if let Some(e) = problem {
         return Err(e.into());
     }
-    identity::check_level(state.level, Level::KNOWN)?;
-    let known = PeerStores::open(engine.clone())?;
-    let vote: Option<Vote> = record::get(&**engine, Space::Meta, VOTE)?;
+    identity::check_level(state.level, FeatureLevel::KNOWN)?;
+    let peer_stores = PeerStores::open(engine.clone())?;
+    let vote: Option<Vote> = record::get(&**engine, Keyspace::Meta, VOTE_KEY)?;
     let Some(last) = applied else { return Err(OfflineError::NoGroup) };
-    if let Some(batch) = identity::founded_before(&**engine)? {
-        write(&**engine, batch)?;
+    if let Some(batch) = identity::backfill_generation(&**engine)? {
+        write_blocking(&**engine, batch)?;
     }
-    let Own { node_id, control_plane, store, generation, ended, .. } = own;
+    let StoreIdentity { node_id, control_plane, store, generation, ended, .. } = own;
     let generation = generation.or_first();
-    Ok(Contents {
+    Ok(StoreContents {
         node_id,
         control_plane,
         store,
         generation,
         ended,
-        removed: removal::is_marked(&**engine)?,
+        removed: removal::is_removed(&**engine)?,
         vote_term: vote.map_or(0, |vote| vote.leader_id.term),
         last: (last.leader_id.term, last.index),
         peers: membership
             .membership()
             .nodes()
-            .filter_map(|(id, _)| Some((*id, known.get(*id)?)))
+            .filter_map(|(id, _)| Some((*id, peer_stores.get(*id)?)))
             .collect(),
         voters: membership.membership().get_joint_config().clone(),
         nodes: membership.membership().nodes().map(|(id, peer)| (*id, peer.clone())).collect(),
@@ -163,32 +165,35 @@ pub fn read(engine: &Arc<dyn KvEngine>) -> Result<Contents, OfflineError> {
 
 /// Returns `true` if the store has an identity, which means that it has been used.
 pub fn is_used(engine: &dyn KvEngine) -> Result<bool, OfflineError> {
-    Ok(Own::load(engine)?.is_some())
+    Ok(StoreIdentity::load(engine)?.is_some())
 }
 
 /// Marks a store so that it never votes or leads again, for a recovery on `beneficiary` only.
 /// Idempotent. A mark for another controller is never changed, because its receipt may have been
 /// used.
-pub fn retire(engine: &dyn KvEngine, beneficiary: &Beneficiary) -> Result<(), OfflineError> {
-    let mut own = Own::load(engine)?.ok_or(OfflineError::Empty)?;
+pub fn retire(
+    engine: &dyn KvEngine,
+    beneficiary: &RecoveringController,
+) -> Result<(), OfflineError> {
+    let mut own = StoreIdentity::load(engine)?.ok_or(OfflineError::Empty)?;
     match &own.ended {
         None => {}
-        Some(Ended::RetiredFor(before)) if before == beneficiary => return Ok(()),
-        Some(Ended::RetiredFor(before)) => {
+        Some(EndOfService::RetiredFor(before)) if before == beneficiary => return Ok(()),
+        Some(EndOfService::RetiredFor(before)) => {
             return Err(OfflineError::RetiredBefore(Some(before.name.clone())));
         }
-        Some(Ended::Retired) => return Err(OfflineError::RetiredBefore(None)),
-        Some(Ended::Superseded { by }) => return Err(OfflineError::Superseded(*by)),
+        Some(EndOfService::Retired) => return Err(OfflineError::RetiredBefore(None)),
+        Some(EndOfService::Superseded { by }) => return Err(OfflineError::Superseded(*by)),
     }
-    own.ended = Some(Ended::RetiredFor(beneficiary.clone()));
+    own.ended = Some(EndOfService::RetiredFor(beneficiary.clone()));
     let mut batch = Batch::new();
     own.put(&mut batch)?;
-    Ok(write(engine, batch)?)
+    Ok(write_blocking(engine, batch)?)
 }
 
 /// Initial contents of a new generation.
 #[derive(Debug, Clone)]
-pub struct Beginning {
+pub struct NewGeneration {
     /// The only voter.
     pub node_id: u64,
     /// Name and address of the voter.
@@ -203,8 +208,11 @@ pub struct Beginning {
 }
 
 /// Makes the store the only voter of a new generation, replacing all its contents.
-pub fn begin(engine: &dyn KvEngine, beginning: &Beginning) -> Result<(), OfflineError> {
-    let Beginning { node_id, peer, control_plane, store, generation, at, state } = beginning;
+pub fn begin_generation(
+    engine: &dyn KvEngine,
+    initial: &NewGeneration,
+) -> Result<(), OfflineError> {
+    let NewGeneration { node_id, peer, control_plane, store, generation, at, state } = initial;
     let (term, index) = *at;
     let at = log_id(term, index);
     let nodes = BTreeMap::from([(*node_id, peer.clone())]);
@@ -216,28 +224,28 @@ pub fn begin(engine: &dyn KvEngine, beginning: &Beginning) -> Result<(), Offline
     };
     let mut batch = Batch::new();
     // Delete peer IDs, markers and everything else about the old group.
-    for space in [Space::Meta, Space::Log] {
+    for space in [Keyspace::Meta, Keyspace::Log] {
         engine.range(space, &[], None, &mut |raw_key, _| {
             batch.delete(space, raw_key);
             ControlFlow::Continue(())
         })?;
     }
-    let mut own = Own::new(*node_id, control_plane, store.clone());
+    let mut own = StoreIdentity::new(*node_id, control_plane, store.clone());
     own.generation = *generation;
-    own.enter(state.level);
+    own.raise_level(state.level);
     own.put(&mut batch)?;
-    record::put(&mut batch, Space::Meta, VOTE, &Vote::new(term, *node_id))?;
-    record::put(&mut batch, Space::Meta, COMMITTED, &at)?;
-    record::put(&mut batch, Space::Meta, PURGED, &at)?;
+    record::put(&mut batch, Keyspace::Meta, VOTE_KEY, &Vote::new(term, *node_id))?;
+    record::put(&mut batch, Keyspace::Meta, COMMITTED_KEY, &at)?;
+    record::put(&mut batch, Keyspace::Meta, PURGED_KEY, &at)?;
     snapshot::put(&mut batch, &meta, &snapshot::encode_state(state)?)?;
-    Ok(write(engine, batch)?)
+    Ok(write_blocking(engine, batch)?)
 }
 
 /// Writes with a sync and blocks. Needs no async runtime.
-fn write(engine: &dyn KvEngine, batch: Batch) -> Result<(), Error> {
-    let (done, ended) = mpsc::channel();
-    engine.submit(batch, true, Box::new(move |result| drop(done.send(result))));
-    ended.recv().unwrap_or(Err(Error::Closed))
+fn write_blocking(engine: &dyn KvEngine, batch: Batch) -> Result<(), Error> {
+    let (tx, rx) = mpsc::channel();
+    engine.submit(batch, true, Box::new(move |result| drop(tx.send(result))));
+    rx.recv().unwrap_or(Err(Error::Closed))
 }
 
 #[cfg(test)]
@@ -246,15 +254,15 @@ mod tests {
     use crate::kv_mem::KvMem;
 
     #[test]
-    fn nothing_that_was_known_of_the_old_group_is_kept() {
+    fn new_generation_discards_old_group_metadata() {
         let engine: Arc<dyn KvEngine> = Arc::new(KvMem::new());
         let mut batch = Batch::new();
         for key in [&b"removed"[..], b"peer/12345678", b"a later version's"] {
-            record::put(&mut batch, Space::Meta, key, &true).unwrap();
+            record::put(&mut batch, Keyspace::Meta, key, &true).unwrap();
         }
-        write(&*engine, batch).unwrap();
-        assert!(removal::is_marked(&*engine).unwrap());
-        let beginning = Beginning {
+        write_blocking(&*engine, batch).unwrap();
+        assert!(removal::is_removed(&*engine).unwrap());
+        let initial = NewGeneration {
             node_id: 1,
             peer: Peer { name: "n1".to_owned(), address: "h1:1".to_owned() },
             control_plane: "cp".to_owned(),
@@ -263,13 +271,13 @@ mod tests {
             at: (5, 41),
             state: ControlState::default(),
         };
-        begin(&*engine, &beginning).unwrap();
+        begin_generation(&*engine, &initial).unwrap();
         let mut keys = Vec::new();
         let mut note = |key: &[u8], _: &[u8]| {
             keys.push(String::from_utf8_lossy(key).into_owned());
             ControlFlow::Continue(())
         };
-        engine.range(Space::Meta, &[], None, &mut note).unwrap();
+        engine.range(Keyspace::Meta, &[], None, &mut note).unwrap();
         assert_eq!(keys.len(), 4, "{keys:?}");
         assert!(!read(&engine).unwrap().removed);
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{Config, ConfigError, SnapshotPolicy};
-use quorate_domain::level::Level;
+use quorate_domain::level::FeatureLevel;
 use quorate_domain::mutant::{Mutant, without};
 
 use crate::commit_floor;
@@ -44,7 +44,7 @@ pub struct Options {
     /// Maximum size of a serialized command, in bytes.
     pub command_bytes_max: usize,
     /// Highest feature level that this version supports.
-    pub level: Level,
+    pub level: FeatureLevel,
 }
 
 impl Options {
@@ -66,7 +66,7 @@ impl Options {
             snapshot_entries: 2000,
             keep_entries: 5000,
             command_bytes_max: 1 << 20,
-            level: Level::KNOWN,
+            level: FeatureLevel::KNOWN,
         }
     }
 
@@ -75,7 +75,7 @@ impl Options {
         let config = Config {
             cluster_name: self.control_plane.clone(),
             heartbeat_interval: millis(self.heartbeat),
-            election_timeout_min: millis(self.vote_max()),
+            election_timeout_min: millis(self.vote_timeout()),
             election_timeout_max: millis(self.election_max) / 2,
             // A rejoining follower must not force a healthy leader out.
             enable_pre_vote: Some(true),
@@ -112,7 +112,7 @@ impl Options {
     /// `election_max`; only a node that was rejected for a shorter log waits twice as long once
     /// more. The minimum only has to leave enough randomness to avoid split votes. The longer it
     /// is, the slower a voter's disk may be.
-    pub(super) fn vote_max(&self) -> Duration {
+    pub(super) fn vote_timeout(&self) -> Duration {
         (self.election_max / 2 * 7 / 10).max(self.election_min / 2)
     }
 

@@ -14,55 +14,55 @@ use openraft::{AsyncRuntime, Instant};
 use quorate_host::watch;
 
 use crate::fitness;
-use crate::role::{self, Role, own_leadership};
-use crate::service::Core;
+use crate::role::{self, Role, leader_term};
+use crate::service::RaftCore;
 
 /// Schedule of quiet periods, measured from the last majority acknowledgment.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Times {
-    pub(super) every: Duration,
+pub(super) struct QuietSchedule {
+    pub(super) poll_interval: Duration,
     /// Delay before the first quiet period.
-    pub(super) after: Duration,
+    pub(super) start_delay: Duration,
     /// Length of a quiet period; long enough for an election.
-    pub(super) silent: Duration,
+    pub(super) quiet_period: Duration,
     /// Length of the retry period between quiet periods.
-    pub(super) loud: Duration,
+    pub(super) retry_period: Duration,
 }
 
 /// Maintains the `quiet` flag while this node is the leader, until the core terminates. While the
 /// flag is set, nothing may be sent that followers could take for a heartbeat.
-pub(super) async fn watch<RT: AsyncRuntime>(
-    core: Core<RT>,
+pub(super) async fn monitor_quorum<RT: AsyncRuntime>(
+    core: RaftCore<RT>,
     mut role: watch::Receiver<Role>,
-    fitness: fitness::Shared,
-    times: Times,
+    fitness: fitness::SharedFitness,
+    schedule: QuietSchedule,
 ) {
     // The term that this node leads, and when that was first observed.
-    let mut leads: Option<(u64, RT::Instant)> = None;
+    let mut leadership: Option<(u64, RT::Instant)> = None;
     loop {
-        if leads.is_none() && role::until_leader(&mut role).await.is_err() {
+        if leadership.is_none() && role::wait_until_leader(&mut role).await.is_err() {
             return;
         }
-        RT::sleep(times.every).await;
+        RT::sleep(schedule.poll_interval).await;
         let now = RT::Instant::now();
-        let silent = {
+        let quiet = {
             let metrics = core.metrics();
             let m = metrics.borrow_watched();
             if m.running_state.is_err() {
                 return;
             }
-            let term = own_leadership(&m);
-            if term != leads.map(|(term, _)| term) {
-                leads = term.map(|term| (term, now));
+            let term = leader_term(&m);
+            if term != leadership.map(|(term, _)| term) {
+                leadership = term.map(|term| (term, now));
             }
             // A single voter is its own majority and receives no acknowledgments.
             let alone = m.membership_config.voter_ids().count() < 2;
-            leads.filter(|_| !alone).is_some_and(|(_, since)| {
-                let heard = m.last_quorum_acked.as_deref().copied().unwrap_or(since).max(since);
-                is_silent(now.saturating_duration_since(heard), times)
+            leadership.filter(|_| !alone).is_some_and(|(_, since)| {
+                let last_ack = m.last_quorum_acked.as_deref().copied().unwrap_or(since).max(since);
+                is_quiet(now.saturating_duration_since(last_ack), schedule)
             })
         };
-        if !fitness.change(|f| f.quiet = silent).quiet && silent {
+        if !fitness.update(|f| f.quorum_lost = quiet).quorum_lost && quiet {
             tracing::warn!(
                 "no majority of controllers has answered this leader for long: it goes quiet, so \
                  that the others can elect another"
@@ -71,10 +71,10 @@ pub(super) async fn watch<RT: AsyncRuntime>(
     }
 }
 
-fn is_silent(unheard: Duration, times: Times) -> bool {
-    let Some(over) = unheard.checked_sub(times.after) else { return false };
-    let cycle = (times.silent + times.loud).as_millis().max(1);
-    over.as_millis() % cycle < times.silent.as_millis()
+fn is_quiet(since_ack: Duration, schedule: QuietSchedule) -> bool {
+    let Some(over) = since_ack.checked_sub(schedule.start_delay) else { return false };
+    let cycle = (schedule.quiet_period + schedule.retry_period).as_millis().max(1);
+    over.as_millis() % cycle < schedule.quiet_period.as_millis()
 }
 
 #[cfg(test)]
@@ -82,10 +82,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_alternates() {
+    fn quiet_and_retry_periods_alternate() {
         let ms = Duration::from_millis;
-        let times = Times { every: ms(1), after: ms(2000), silent: ms(3000), loud: ms(1000) };
-        for (unheard, silent) in [
+        let schedule = QuietSchedule {
+            poll_interval: ms(1),
+            start_delay: ms(2000),
+            quiet_period: ms(3000),
+            retry_period: ms(1000),
+        };
+        for (since_ack, quiet) in [
             (0, false),
             (1999, false),
             (2000, true),
@@ -94,7 +99,7 @@ mod tests {
             (5999, false),
             (6000, true),
         ] {
-            assert_eq!(is_silent(ms(unheard), times), silent, "{unheard}");
+            assert_eq!(is_quiet(ms(since_ack), schedule), quiet, "{since_ack}");
         }
     }
 }

@@ -15,51 +15,51 @@ use openraft::AsyncRuntime;
 use openraft::async_runtime::WatchReceiver;
 use quorate_host::watch;
 
-use crate::kv::{Batch, Error, KvEngine, Space};
+use crate::kv::{Batch, Error, Keyspace, KvEngine};
 use crate::log_store::write_synced;
-use crate::network::Caller;
+use crate::network::PeerCaller;
 use crate::record;
-use crate::role::own_leadership;
-use crate::service::{Core, Service};
+use crate::role::leader_term;
+use crate::service::{RaftCore, RaftService};
 use crate::types::Peer;
 use crate::wire::{Hello, HelloReply, Method, Transport};
 
-const REMOVED: &[u8] = b"removed";
-const ASK_DEADLINE: Duration = Duration::from_secs(1);
+const REMOVED_KEY: &[u8] = b"removed";
+const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends a hello to all other members, and optionally to one more node, and returns the replies.
-pub(super) type Greeter =
+pub(super) type HelloBroadcaster =
     Arc<dyn Fn(Option<(u64, Peer)>) -> BoxFuture<'static, BTreeMap<u64, HelloReply>> + Send + Sync>;
 
 /// Checks whether the store records that its node was removed.
-pub(super) fn is_marked(engine: &dyn KvEngine) -> Result<bool, Error> {
-    Ok(record::get::<bool>(engine, Space::Meta, REMOVED)?.unwrap_or(false))
+pub(super) fn is_removed(engine: &dyn KvEngine) -> Result<bool, Error> {
+    Ok(record::get::<bool>(engine, Keyspace::Meta, REMOVED_KEY)?.unwrap_or(false))
 }
 
 /// Sends a hello to `members` concurrently. Nodes that do not reply in time are omitted.
-pub(super) async fn ask_all<RT: AsyncRuntime, T: Transport>(
-    caller: &Caller<T>,
+pub(super) async fn broadcast_hello<RT: AsyncRuntime, T: Transport>(
+    caller: &PeerCaller<T>,
     members: &BTreeMap<u64, Peer>,
     hello: &Hello,
 ) -> BTreeMap<u64, HelloReply> {
-    let asked = members.iter().map(|(id, peer)| async move {
+    let calls = members.iter().map(|(id, peer)| async move {
         let to = (*id, peer);
-        let answer = caller.ask::<RT, _, _>(to, Method::Hello, (hello, &[]), ASK_DEADLINE).await;
+        let answer = caller.call::<RT, _, _>(to, Method::Hello, (hello, &[]), HELLO_TIMEOUT).await;
         answer.ok().map(|(_, reply)| (*id, reply))
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    join_all(calls).await.into_iter().flatten().collect()
 }
 
 /// Returns a hello broadcaster for the members of `core`'s group and those in `configured`.
-pub(super) fn greeter<RT: AsyncRuntime, T: Transport>(
-    core: &Core<RT>,
-    caller: Arc<Caller<T>>,
+pub(super) fn hello_broadcaster<RT: AsyncRuntime, T: Transport>(
+    core: &RaftCore<RT>,
+    caller: Arc<PeerCaller<T>>,
     configured: BTreeMap<u64, Peer>,
-    own: u64,
+    own_id: u64,
     hello: Hello,
-) -> Greeter {
+) -> HelloBroadcaster {
     let metrics = core.metrics();
-    Arc::new(move |further| {
+    Arc::new(move |extra| {
         let mut members = {
             let m = metrics.borrow_watched();
             let nodes = m.membership_config.membership().nodes();
@@ -67,41 +67,41 @@ pub(super) fn greeter<RT: AsyncRuntime, T: Transport>(
             nodes
         };
         members.extend(configured.clone());
-        members.extend(further);
-        members.remove(&own);
+        members.extend(extra);
+        members.remove(&own_id);
         let caller = caller.clone();
-        Box::pin(async move { ask_all::<RT, T>(&caller, &members, &hello).await })
+        Box::pin(async move { broadcast_hello::<RT, T>(&caller, &members, &hello).await })
     })
 }
 
 /// Runs until a peer reports that this node was removed, or the core terminates.
-pub(super) async fn watch<RT: AsyncRuntime>(
-    core: Core<RT>,
-    service: Service<RT>,
+pub(super) async fn monitor_removal<RT: AsyncRuntime>(
+    core: RaftCore<RT>,
+    service: RaftService<RT>,
     engine: Arc<dyn KvEngine>,
-    greet: Greeter,
-    (own, address): (u64, String),
-    (silence, publish): (Duration, watch::Sender<bool>),
+    broadcast: HelloBroadcaster,
+    (own_id, address): (u64, String),
+    (leader_timeout, publish): (Duration, watch::Sender<bool>),
 ) {
     let metrics = core.metrics();
     drop(core);
     let mut warned = false;
     loop {
-        RT::sleep(silence).await;
+        RT::sleep(leader_timeout).await;
         {
             let m = metrics.borrow_watched();
             if m.running_state.is_err() {
                 return;
             }
-            if own_leadership(&m).is_some() {
+            if leader_term(&m).is_some() {
                 continue;
             }
         }
-        if service.heard_within(silence) {
+        if service.leader_contact_within(leader_timeout) {
             continue;
         }
-        let answers = greet(None).await;
-        let stored = answers.values().find_map(|answer| answer.group.get(&own));
+        let replies = broadcast(None).await;
+        let stored = replies.values().find_map(|answer| answer.group.get(&own_id));
         if !warned && let Some(stored) = stored.filter(|peer| peer.address != address) {
             warned = true;
             tracing::warn!(
@@ -111,11 +111,11 @@ pub(super) async fn watch<RT: AsyncRuntime>(
                  address for it. Hint: set the new address in [[controller]] on the other controllers"
             );
         }
-        if !answers.values().any(|a| a.established && a.gone.contains(&own)) {
+        if !replies.values().any(|a| a.established && a.gone.contains(&own_id)) {
             continue;
         }
         let mut batch = Batch::new();
-        let written = match record::put(&mut batch, Space::Meta, REMOVED, &true) {
+        let written = match record::put(&mut batch, Keyspace::Meta, REMOVED_KEY, &true) {
             Ok(()) => write_synced::<RT>(&*engine, batch).await,
             Err(e) => Err(e),
         };

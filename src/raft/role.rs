@@ -12,9 +12,9 @@ use quorate_host::clock::Clock;
 use quorate_host::watch;
 use quorate_types::BootTime;
 
-use crate::error::{FatalReason, Leader};
-use crate::generation::Standing;
-use crate::service::Core;
+use crate::error::{FatalReason, LeaderInfo};
+use crate::generation::GenerationTracker;
+use crate::service::RaftCore;
 use crate::types::{Peer, TypeConfig};
 
 /// This node's view of its role in the Raft group. A partitioned leader does not know that it was
@@ -22,7 +22,7 @@ use crate::types::{Peer, TypeConfig};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Role {
     /// The leader known to this node, possibly itself.
-    pub leader: Option<Leader>,
+    pub leader: Option<LeaderInfo>,
     pub is_leader: bool,
     /// This node is the leader and has committed an entry in its own term.
     pub established: bool,
@@ -50,28 +50,30 @@ pub(super) fn initial(now: BootTime) -> Role {
 }
 
 /// Returns the term if the metrics show this node as the leader.
-pub(super) fn own_leadership<RT: AsyncRuntime>(m: &RaftMetrics<TypeConfig<RT>>) -> Option<u64> {
+pub(super) fn leader_term<RT: AsyncRuntime>(m: &RaftMetrics<TypeConfig<RT>>) -> Option<u64> {
     (m.running_state.is_ok() && m.state.is_leader()).then_some(m.vote.leader_id.term)
 }
 
 /// Waits until this node is the leader or its core has terminated. Lets leader-only monitors stay
 /// idle until then.
-pub(super) async fn until_leader(role: &mut watch::Receiver<Role>) -> Result<(), watch::Closed> {
+pub(super) async fn wait_until_leader(
+    role: &mut watch::Receiver<Role>,
+) -> Result<(), watch::Closed> {
     role.wait_for(|role| role.is_leader || role.ended.is_some()).await.map(drop)
 }
 
-fn derive<RT: AsyncRuntime>(
+fn role_from_metrics<RT: AsyncRuntime>(
     m: &RaftMetrics<TypeConfig<RT>>,
     members: &BTreeMap<u64, Peer>,
     since: BootTime,
 ) -> Role {
-    let own = own_leadership(m);
-    let known = m.current_leader.filter(|id| own.is_some() || *id != m.id);
+    let own = leader_term(m);
+    let leader_id = m.current_leader.filter(|id| own.is_some() || *id != m.id);
     let peer = |id: &u64| {
         members.get(id).cloned().or_else(|| m.membership_config.membership().get_node(id).cloned())
     };
     Role {
-        leader: known.and_then(|id| Some(Leader { id, peer: peer(&id)? })),
+        leader: leader_id.and_then(|id| Some(LeaderInfo { id, peer: peer(&id)? })),
         is_leader: own.is_some(),
         established: own.is_some()
             && m.local_committed.is_some_and(|id| Some(id.leader_id.term) == own),
@@ -82,12 +84,12 @@ fn derive<RT: AsyncRuntime>(
 }
 
 /// Publishes the role from the metrics until the core terminates or `hangs` is set.
-pub(super) async fn follow<RT: AsyncRuntime>(
-    core: Core<RT>,
+pub(super) async fn publish_role<RT: AsyncRuntime>(
+    core: RaftCore<RT>,
     members: BTreeMap<u64, Peer>,
     clock: Arc<dyn Clock>,
     publish: watch::Sender<Role>,
-    standing: Standing,
+    standing: GenerationTracker,
     mut hangs: watch::Receiver<bool>,
 ) {
     let mut metrics = core.metrics();
@@ -97,11 +99,11 @@ pub(super) async fn follow<RT: AsyncRuntime>(
     loop {
         let role = {
             let m = metrics.borrow_and_update();
-            if own_leadership(&m) != leadership {
-                leadership = own_leadership(&m);
+            if leader_term(&m) != leadership {
+                leadership = leader_term(&m);
                 since = clock.now();
             }
-            derive(&m, &members, since)
+            role_from_metrics(&m, &members, since)
         };
         if role.ended.is_some() && standing.superseded().is_some() {
             // Published below, with the reason.
@@ -122,7 +124,7 @@ pub(super) async fn follow<RT: AsyncRuntime>(
             Either::Left((Err(_), _)) => break,
             Either::Right(_) => {
                 let mut last = publish.get();
-                last.ended = Some(FatalReason::Hangs);
+                last.ended = Some(FatalReason::Unresponsive);
                 publish.send_replace(last);
                 break;
             }

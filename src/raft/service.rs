@@ -12,69 +12,70 @@ use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest};
 use openraft::{AsyncRuntime, Instant, Raft};
 use quorate_domain::generation::Generation;
-use quorate_domain::nodes::{Node, Nodes};
+use quorate_domain::nodes::{Nodes, RaftMember};
 use quorate_host::watch;
 use serde::Serialize;
 
 use crate::commit_floor::CommitFloor;
 use crate::identity::PeerStores;
 use crate::log_store::LogStore;
-use crate::network::Identity;
-use crate::state_machine::{Applied, StateMachine};
+use crate::network::NodeIdentity;
+use crate::state_machine::{AppliedState, StateMachine};
 use crate::types::{Peer, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::wire::{
-    self, Chunk, ChunkReply, Hello, HelloReply, Message, Method, Refusal, SNAPSHOT_BYTES_MAX,
+    self, ChunkReply, Hello, HelloReply, Message, Method, PeerRefusal, SNAPSHOT_BYTES_MAX,
+    SnapshotChunk,
 };
 
 /// This crate's openraft node.
-pub(super) type Core<RT> = Raft<TypeConfig<RT>, StateMachine>;
-type Reply = Result<Vec<u8>, Refusal>;
+pub(super) type RaftCore<RT> = Raft<TypeConfig<RT>, StateMachine>;
+type Reply = Result<Vec<u8>, PeerRefusal>;
 type SnapshotReply<RT> = ChunkReply<SnapshotResponse<TypeConfig<RT>>>;
 
 /// Time limit for serving a request. The caller has timed out long before.
-const SERVE_MAX: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a disk probe that a peer requests; about the same as for a vote.
-const WRITE_MAX: Duration = Duration::from_millis(300);
+const DISK_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
-struct Incoming {
-    about: Chunk<(Vote, SnapshotMeta)>,
+struct IncomingSnapshot {
+    first_chunk: SnapshotChunk<(Vote, SnapshotMeta)>,
     data: Vec<u8>,
 }
 
 struct Inner<RT: AsyncRuntime> {
-    identity: Identity,
+    identity: NodeIdentity,
     members_digest: u32,
     peers: Arc<PeerStores>,
     log: LogStore<RT>,
     floor: CommitFloor,
-    core: OnceLock<Core<RT>>,
+    core: OnceLock<RaftCore<RT>>,
     /// The locally applied state, once the core runs.
-    applied: OnceLock<watch::Receiver<Arc<Applied>>>,
+    applied: OnceLock<watch::Receiver<Arc<AppliedState>>>,
     /// When the last message from a leader arrived.
-    heard: Mutex<Option<RT::Instant>>,
+    last_leader_contact: Mutex<Option<RT::Instant>>,
     /// Partially received snapshots, at most one per peer.
-    incoming: Mutex<BTreeMap<u64, Incoming>>,
+    incoming: Mutex<BTreeMap<u64, IncomingSnapshot>>,
 }
 
 /// Serves the RPCs of peers. Clones share one service.
-pub struct Service<RT: AsyncRuntime>(Arc<Inner<RT>>);
+pub struct RaftService<RT: AsyncRuntime>(Arc<Inner<RT>>);
 
-impl<RT: AsyncRuntime> Clone for Service<RT> {
+impl<RT: AsyncRuntime> Clone for RaftService<RT> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<RT: AsyncRuntime> Service<RT> {
+impl<RT: AsyncRuntime> RaftService<RT> {
     pub(super) fn new(
-        identity: Identity,
+        identity: NodeIdentity,
         members_digest: u32,
         peers: Arc<PeerStores>,
         log: LogStore<RT>,
         floor: CommitFloor,
     ) -> Self {
         let (core, applied) = (OnceLock::new(), OnceLock::new());
-        let (heard, incoming) = (Mutex::default(), Mutex::default());
+        let (last_contact, incoming) = (Mutex::default(), Mutex::default());
         Self(Arc::new(Inner {
             identity,
             members_digest,
@@ -83,26 +84,27 @@ impl<RT: AsyncRuntime> Service<RT> {
             floor,
             core,
             applied,
-            heard,
+            last_leader_contact: last_contact,
             incoming,
         }))
     }
 
     /// Checks whether a message from a leader arrived within `time`.
-    pub(super) fn heard_within(&self, time: Duration) -> bool {
-        let heard = *self.0.heard.lock().unwrap_or_else(PoisonError::into_inner);
-        heard.is_some_and(|at| RT::Instant::now().saturating_duration_since(at) <= time)
+    pub(super) fn leader_contact_within(&self, time: Duration) -> bool {
+        let last_contact =
+            *self.0.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner);
+        last_contact.is_some_and(|at| RT::Instant::now().saturating_duration_since(at) <= time)
     }
 
-    fn hear(&self) {
+    fn record_leader_contact(&self) {
         let now = RT::Instant::now();
-        *self.0.heard.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
+        *self.0.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
     }
 
     /// Checks whether the locally applied state shows `node` as removed.
-    fn is_gone(&self, node: u64) -> bool {
+    fn is_removed(&self, node: u64) -> bool {
         let applied = self.0.applied.get();
-        applied.is_some_and(|applied| applied.get().state.nodes.is_gone(node))
+        applied.is_some_and(|applied| applied.get().state.nodes.is_fully_removed(node))
     }
 
     /// Returns the members and removed nodes in the locally applied state.
@@ -111,7 +113,11 @@ impl<RT: AsyncRuntime> Service<RT> {
     }
 
     /// Starts serving Raft requests in addition to hellos.
-    pub(super) fn serve_core(&self, core: Core<RT>, applied: watch::Receiver<Arc<Applied>>) {
+    pub(super) fn serve_core(
+        &self,
+        core: RaftCore<RT>,
+        applied: watch::Receiver<Arc<AppliedState>>,
+    ) {
         // Set only once, at startup.
         let _ = self.0.applied.set(applied);
         let _ = self.0.core.set(core);
@@ -121,9 +127,9 @@ impl<RT: AsyncRuntime> Service<RT> {
     pub async fn handle(&self, method: Method, request: &[u8]) -> Vec<u8> {
         let (caller, reply) = match wire::decode(request) {
             Ok(message) => {
-                let serving = RT::timeout(SERVE_MAX, self.dispatch(method, &message));
+                let serving = RT::timeout(REQUEST_TIMEOUT, self.dispatch(method, &message));
                 let reply = serving.await.unwrap_or_else(|_| {
-                    Err(Refusal::NotReady("it took too long to answer".to_owned()))
+                    Err(PeerRefusal::NotReady("it took too long to answer".to_owned()))
                 });
                 (message.header.from, reply)
             }
@@ -132,7 +138,7 @@ impl<RT: AsyncRuntime> Service<RT> {
         reply.or_else(|refusal| self.encode::<()>(caller, &Err(refusal))).unwrap_or_default()
     }
 
-    fn encode<B: Serialize>(&self, to: u64, body: &Result<B, Refusal>) -> Reply {
+    fn encode<B: Serialize>(&self, to: u64, body: &Result<B, PeerRefusal>) -> Reply {
         wire::encode(&self.0.identity.header(to), body, &[])
     }
 
@@ -140,10 +146,10 @@ impl<RT: AsyncRuntime> Service<RT> {
         let header = &message.header;
         let own = &self.0.identity;
         if header.control_plane != own.control_plane {
-            return Err(Refusal::ControlPlane { theirs: own.control_plane.clone() });
+            return Err(PeerRefusal::ControlPlane { theirs: own.control_plane.clone() });
         }
         if header.to != own.node_id {
-            return Err(Refusal::WrongNode { node: own.node_id });
+            return Err(PeerRefusal::WrongNode { node: own.node_id });
         }
         // A hello may come from a node that has not joined a group. In any other request, no
         // generation means the first.
@@ -152,9 +158,9 @@ impl<RT: AsyncRuntime> Service<RT> {
         }
         if method == Method::Hello {
             let hello: Hello = message.body()?;
-            let writes = hello.asks_disk && self.0.log.disk_answers(WRITE_MAX).await;
+            let writes = hello.asks_disk && self.0.log.probe_disk(DISK_PROBE_TIMEOUT).await;
             let nodes = self.nodes();
-            let peer = |(id, n): (&u64, &Node)| {
+            let peer = |(id, n): (&u64, &RaftMember)| {
                 (*id, Peer { name: n.name.clone(), address: n.address.clone() })
             };
             let committed =
@@ -166,129 +172,151 @@ impl<RT: AsyncRuntime> Service<RT> {
                 members: self.0.members_digest,
                 generation: own.standing.own(),
                 group: nodes.members.iter().map(peer).collect(),
-                gone: nodes.removed.keys().copied().filter(|id| nodes.is_gone(*id)).collect(),
+                gone: nodes
+                    .removed
+                    .keys()
+                    .copied()
+                    .filter(|id| nodes.is_fully_removed(*id))
+                    .collect(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 level: own.level,
                 writes,
             };
             return self.encode(header.from, &Ok(reply));
         }
-        let core = self
-            .0
-            .core
-            .get()
-            .ok_or_else(|| Refusal::NotReady("it has not joined the group yet".to_owned()))?;
-        if self.is_gone(header.from) {
-            return Err(Refusal::Removed { node: header.from });
+        let core =
+            self.0.core.get().ok_or_else(|| {
+                PeerRefusal::NotReady("it has not joined the group yet".to_owned())
+            })?;
+        if self.is_removed(header.from) {
+            return Err(PeerRefusal::Removed { node: header.from });
         }
         self.0.peers.admit::<RT>(header.from, &header.store).await?;
         if matches!(method, Method::Append | Method::Snapshot) {
-            self.hear();
+            self.record_leader_contact();
         }
         let to = header.from;
         self.0.floor.initialized().await;
         match method {
-            Method::Hello => Err(Refusal::Malformed("hello".to_owned())),
+            Method::Hello => Err(PeerRefusal::Malformed("hello".to_owned())),
             Method::Append => {
                 let request: AppendEntriesRequest<TypeConfig<RT>> = message.body()?;
                 self.admit_leader(core, &request.vote)?;
                 self.0.floor.raise(request.leader_commit);
-                self.encode(to, &Ok(core.append_entries(request).await.map_err(|e| raft(&e))?))
+                self.encode(
+                    to,
+                    &Ok(core
+                        .append_entries(request)
+                        .await
+                        .map_err(|e| refusal_from_raft_error(&e))?),
+                )
             }
             Method::Vote => {
                 let request: VoteRequest<TypeConfig<RT>> = message.body()?;
                 self.admit_candidate(core, &request)?;
-                self.encode(to, &Ok(core.vote(request).await.map_err(|e| raft(&e))?))
+                self.encode(
+                    to,
+                    &Ok(core.vote(request).await.map_err(|e| refusal_from_raft_error(&e))?),
+                )
             }
             Method::PreVote => {
                 let request: VoteRequest<TypeConfig<RT>> = message.body()?;
                 self.admit_candidate(core, &request)?;
-                self.encode(to, &Ok(core.pre_vote(request).await.map_err(|e| raft(&e))?))
+                self.encode(
+                    to,
+                    &Ok(core.pre_vote(request).await.map_err(|e| refusal_from_raft_error(&e))?),
+                )
             }
             Method::TransferLeader => {
                 let request: TransferLeaderRequest<TypeConfig<RT>> = message.body()?;
-                let reply = core.handle_transfer_leader(request).await.map_err(|e| fatal(&e))?;
+                let reply = core
+                    .handle_transfer_leader(request)
+                    .await
+                    .map_err(|e| refusal_from_fatal(&e))?;
                 self.encode(to, &Ok(reply))
             }
             Method::Snapshot => {
-                let chunk: Chunk<(Vote, SnapshotMeta)> = message.body()?;
+                let chunk: SnapshotChunk<(Vote, SnapshotMeta)> = message.body()?;
                 self.admit_leader(core, &chunk.about.0)?;
-                self.encode(to, &Ok(self.take_chunk(core, to, chunk, message.raw).await?))
+                self.encode(to, &Ok(self.receive_chunk(core, to, chunk, message.raw).await?))
             }
         }
     }
 
     /// Refuses a deposed leader that the core would accept because it has forgotten a later term.
-    fn admit_leader(&self, core: &Core<RT>, vote: &Vote) -> Result<(), Refusal> {
+    fn admit_leader(&self, core: &RaftCore<RT>, vote: &Vote) -> Result<(), PeerRefusal> {
         let term = vote.leader_id.term;
         if self.0.floor.admits_term(term) || core.metrics().borrow_watched().current_term > term {
             return Ok(());
         }
-        Err(Refusal::NotReady("a later term has committed entries".to_owned()))
+        Err(PeerRefusal::NotReady("a later term has committed entries".to_owned()))
     }
 
     /// Rejects a candidate that lacks a committed entry. If the local log has that entry, the core
     /// rejects the candidate instead, with a more informative reply.
     fn admit_candidate(
         &self,
-        core: &Core<RT>,
+        core: &RaftCore<RT>,
         request: &VoteRequest<TypeConfig<RT>>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), PeerRefusal> {
         let floor = &self.0.floor;
         if floor.admits_candidate(request.last_log_id)
             || floor.admits_candidate(core.metrics().borrow_watched().local_committed)
         {
             return Ok(());
         }
-        Err(Refusal::NotReady("the candidate lacks committed entries".to_owned()))
+        Err(PeerRefusal::NotReady("the candidate lacks committed entries".to_owned()))
     }
 
-    async fn take_chunk(
+    async fn receive_chunk(
         &self,
-        core: &Core<RT>,
+        core: &RaftCore<RT>,
         from: u64,
-        chunk: Chunk<(Vote, SnapshotMeta)>,
-        piece: &[u8],
-    ) -> Result<SnapshotReply<RT>, Refusal> {
+        chunk: SnapshotChunk<(Vote, SnapshotMeta)>,
+        bytes: &[u8],
+    ) -> Result<SnapshotReply<RT>, PeerRefusal> {
         if chunk.total > SNAPSHOT_BYTES_MAX {
-            return Err(Refusal::Malformed("the snapshot exceeds its bound".to_owned()));
+            return Err(PeerRefusal::Malformed("the snapshot exceeds its bound".to_owned()));
         }
         let (vote, meta) = chunk.about.clone();
         let data = {
             let mut incoming = self.0.incoming.lock().unwrap_or_else(PoisonError::into_inner);
             if chunk.offset == 0 {
-                incoming.insert(from, Incoming { about: chunk.clone(), data: Vec::new() });
+                incoming.insert(
+                    from,
+                    IncomingSnapshot { first_chunk: chunk.clone(), data: Vec::new() },
+                );
             }
-            let Some(whole) = incoming.get_mut(&from).filter(|i| {
-                i.about.about == chunk.about
-                    && (i.about.total, i.about.crc) == (chunk.total, chunk.crc)
+            let Some(partial) = incoming.get_mut(&from).filter(|i| {
+                i.first_chunk.about == chunk.about
+                    && (i.first_chunk.total, i.first_chunk.crc) == (chunk.total, chunk.crc)
                     && i.data.len() as u64 == chunk.offset
             }) else {
                 incoming.remove(&from);
                 return Ok(ChunkReply::Continue(0));
             };
-            whole.data.extend_from_slice(piece);
-            let have = whole.data.len() as u64;
-            if have < chunk.total && !piece.is_empty() {
-                return Ok(ChunkReply::Continue(have));
+            partial.data.extend_from_slice(bytes);
+            let received = partial.data.len() as u64;
+            if received < chunk.total && !bytes.is_empty() {
+                return Ok(ChunkReply::Continue(received));
             }
             incoming.remove(&from).map(|i| i.data).unwrap_or_default()
         };
         if data.len() as u64 != chunk.total || crc32c::crc32c(&data) != chunk.crc {
-            return Err(Refusal::Malformed("the snapshot arrived damaged".to_owned()));
+            return Err(PeerRefusal::Malformed("the snapshot arrived damaged".to_owned()));
         }
         let snapshot = Snapshot { meta, snapshot: data };
         core.install_full_snapshot(vote, snapshot)
             .await
             .map(ChunkReply::Done)
-            .map_err(|e| fatal(&e))
+            .map_err(|e| refusal_from_fatal(&e))
     }
 }
 
-fn raft<RT: AsyncRuntime>(e: &RaftError<TypeConfig<RT>>) -> Refusal {
-    Refusal::NotReady(e.to_string())
+fn refusal_from_raft_error<RT: AsyncRuntime>(e: &RaftError<TypeConfig<RT>>) -> PeerRefusal {
+    PeerRefusal::NotReady(e.to_string())
 }
 
-fn fatal<RT: AsyncRuntime>(e: &Fatal<TypeConfig<RT>>) -> Refusal {
-    Refusal::NotReady(e.to_string())
+fn refusal_from_fatal<RT: AsyncRuntime>(e: &Fatal<TypeConfig<RT>>) -> PeerRefusal {
+    PeerRefusal::NotReady(e.to_string())
 }

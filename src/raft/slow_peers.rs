@@ -16,17 +16,17 @@ use futures_util::future::BoxFuture;
 use openraft::AsyncRuntime;
 use quorate_host::watch;
 
-use crate::network::AskError;
+use crate::network::PeerCallError;
 use crate::types::{LogId, Vote};
 
 /// The parts of a heartbeat that determine its reply: the vote and the previous entry.
-type Subject = (Vote, Option<LogId>);
-type Request<R> = BoxFuture<'static, Result<R, AskError>>;
+type HeartbeatKey = (Vote, Option<LogId>);
+type Request<R> = BoxFuture<'static, Result<R, PeerCallError>>;
 
 /// The unanswered heartbeats to one peer, oldest first.
 pub(super) struct Heartbeats<R>(
     // Never contended: the mutex only makes the futures `Sync`.
-    Mutex<Vec<(Subject, Request<R>)>>,
+    Mutex<Vec<(HeartbeatKey, Request<R>)>>,
 );
 
 impl<R> Default for Heartbeats<R> {
@@ -40,10 +40,10 @@ impl<R: Send> Heartbeats<R> {
     /// identical request instead, and `true`. The request stays open when this future is dropped.
     pub(super) async fn exchange<RT: AsyncRuntime>(
         &mut self,
-        subject: Subject,
+        subject: HeartbeatKey,
         request: Request<R>,
         wait: Duration,
-    ) -> (Result<R, AskError>, bool) {
+    ) -> (Result<R, PeerCallError>, bool) {
         let open = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
         open.push((subject, request));
         let mut timer = pin!(RT::sleep(wait));
@@ -52,11 +52,11 @@ impl<R: Send> Heartbeats<R> {
             let newest = open.len() - 1;
             for i in (0..=newest).rev() {
                 let Poll::Ready(reply) = open[i].1.as_mut().poll(cx) else { continue };
-                let (of, _) = open.remove(i);
+                let (request_subject, _) = open.remove(i);
                 if i == newest {
                     return Poll::Ready((reply, false));
                 }
-                if of == subject && reply.is_ok() {
+                if request_subject == subject && reply.is_ok() {
                     late = Some(reply);
                 }
             }
@@ -68,7 +68,7 @@ impl<R: Send> Heartbeats<R> {
 }
 
 #[derive(Debug, Clone, Default)]
-struct Record {
+struct AckState {
     /// Number of appends sent.
     sent: u64,
     /// Number of late replies returned for a newer heartbeat.
@@ -81,14 +81,14 @@ struct Record {
 
 /// A point in the sequence of appends.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Mark {
+pub(super) struct AppendMark {
     sent: u64,
     substituted: u64,
 }
 
 /// Records which appends the peers accepted. Clones share the record.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Acknowledgements(watch::Sender<Record>);
+pub(super) struct Acknowledgements(watch::Sender<AckState>);
 
 impl Acknowledgements {
     /// Numbers an append before it is sent.
@@ -128,13 +128,13 @@ impl Acknowledgements {
         self.0.borrow().slow.contains(&peer)
     }
 
-    pub(super) fn mark(&self) -> Mark {
+    pub(super) fn mark(&self) -> AppendMark {
         let record = self.0.borrow();
-        Mark { sent: record.sent, substituted: record.substituted }
+        AppendMark { sent: record.sent, substituted: record.substituted }
     }
 
     /// Whether openraft was given a late reply after `mark`.
-    pub(super) fn substituted_since(&self, mark: Mark) -> bool {
+    pub(super) fn substituted_since(&self, mark: AppendMark) -> bool {
         self.0.borrow().substituted != mark.substituted
     }
 
@@ -142,11 +142,11 @@ impl Acknowledgements {
     /// appends that were sent after `mark`.
     pub(super) async fn majority_after(
         &self,
-        mark: Mark,
+        mark: AppendMark,
         (leader, term): (u64, u64),
         configs: &[BTreeSet<u64>],
     ) {
-        let confirmed = |record: &Record| {
+        let confirmed = |record: &AckState| {
             let accepted = |id: &&u64| {
                 **id == leader
                     || record.accepted.get(*id).is_some_and(|(t, n)| *t == term && *n > mark.sent)

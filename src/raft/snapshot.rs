@@ -8,12 +8,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use openraft::AsyncRuntime;
 use quorate_domain::ControlState;
-use quorate_domain::level::Level;
+use quorate_domain::level::FeatureLevel;
 use serde::Deserialize;
 
-use crate::kv::{Batch, Error, KvEngine, Space};
+use crate::kv::{Batch, Error, Keyspace, KvEngine};
 use crate::log_store::submit_synced;
-use crate::log_tail::next;
+use crate::log_tail::next_index;
 use crate::record;
 use crate::types::{Snapshot, SnapshotMeta};
 
@@ -23,34 +23,34 @@ const KEY: &[u8] = b"snapshot";
 /// ignore unknown fields and continue with a partial state. They parse this line as the state,
 /// fail, and show its text in the error. Later versions may change the text: any JSON string on its
 /// own line is accepted.
-const HEAD: &str = "\"the control plane uses features that this version of hanode does not know: \
+const LEVEL_HEADER: &str = "\"the control plane uses features that this version of hanode does not know: \
                     install the version that runs on the other nodes\"\n";
 
 /// The part of a state that is parsed first, because the rest may be from a later version.
 #[derive(Deserialize)]
-struct Leveled {
+struct LevelOnly {
     #[serde(default)]
-    level: Level,
+    level: FeatureLevel,
 }
 
 pub(super) fn encode_state(state: &ControlState) -> Result<Vec<u8>, Error> {
     let text = record::encode(state)?;
-    Ok(if state.level.is_first() { text } else { [HEAD.as_bytes(), &text].concat() })
+    Ok(if state.level.is_first() { text } else { [LEVEL_HEADER.as_bytes(), &text].concat() })
 }
 
 /// Returns the JSON of a serialized state, without the header line.
-fn text(data: &[u8]) -> &[u8] {
+fn strip_header(data: &[u8]) -> &[u8] {
     let head = data.iter().position(|b| *b == b'\n').filter(|_| data.starts_with(b"\""));
     head.map_or(data, |end| &data[end + 1..])
 }
 
 /// Returns the feature level of a serialized state, even if the rest cannot be parsed.
-pub(super) fn level_of(data: &[u8]) -> Result<Level, serde_json::Error> {
-    Ok(serde_json::from_slice::<Leveled>(text(data))?.level)
+pub(super) fn decode_level(data: &[u8]) -> Result<FeatureLevel, serde_json::Error> {
+    Ok(serde_json::from_slice::<LevelOnly>(strip_header(data))?.level)
 }
 
 pub(super) fn decode_state(data: &[u8]) -> Result<ControlState, serde_json::Error> {
-    serde_json::from_slice(text(data))
+    serde_json::from_slice(strip_header(data))
 }
 
 /// Stores the single current snapshot. Clones share it.
@@ -64,7 +64,7 @@ pub struct SnapshotStore {
 impl SnapshotStore {
     pub fn open(engine: Arc<dyn KvEngine>) -> Result<Self, Error> {
         let store = Self { engine, newest: Arc::default() };
-        let covered = store.load()?.map_or(0, |s| next(s.meta.last_log_id));
+        let covered = store.load()?.map_or(0, |s| next_index(s.meta.last_log_id));
         *store.newest.lock().unwrap_or_else(PoisonError::into_inner) = covered;
         Ok(store)
     }
@@ -75,8 +75,8 @@ impl SnapshotStore {
     }
 
     pub fn load(&self) -> Result<Option<Snapshot>, Error> {
-        let Some(raw) = self.engine.get(Space::State, KEY)? else { return Ok(None) };
-        let bytes = record::unseal(Space::State, KEY, &raw)?;
+        let Some(raw) = self.engine.get(Keyspace::State, KEY)? else { return Ok(None) };
+        let bytes = record::verify_checksum(Keyspace::State, KEY, &raw)?;
         let corrupt = |reason: String| Error::Corrupt { what: "snapshot".to_owned(), reason };
         let (meta, data) = split(bytes).ok_or_else(|| corrupt("it is too short".to_owned()))?;
         let meta: SnapshotMeta =
@@ -94,10 +94,10 @@ impl SnapshotStore {
         put(&mut batch, meta, data)?;
         let done = {
             let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
-            if next(meta.last_log_id) < *newest {
+            if next_index(meta.last_log_id) < *newest {
                 return Ok(());
             }
-            *newest = next(meta.last_log_id);
+            *newest = next_index(meta.last_log_id);
             // Submit under the lock, because submission order is the order on disk.
             submit_synced::<RT>(&*self.engine, batch)
         };
@@ -107,7 +107,7 @@ impl SnapshotStore {
 
 /// Adds a snapshot to `batch`, replacing the stored one.
 pub(super) fn put(batch: &mut Batch, meta: &SnapshotMeta, data: &[u8]) -> Result<(), Error> {
-    batch.put(Space::State, KEY, record::seal(Space::State, KEY, &join(meta, data)?));
+    batch.put(Keyspace::State, KEY, record::add_checksum(Keyspace::State, KEY, &join(meta, data)?));
     Ok(())
 }
 
@@ -132,11 +132,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_versions_refuse_a_state_that_they_would_read_half() {
+    fn older_versions_reject_a_state_with_newer_features() {
         let mut state = ControlState::default();
         let first = encode_state(&state).unwrap();
         assert_eq!(serde_json::from_slice::<ControlState>(&first).unwrap(), state);
-        state.level = Level::SECOND;
+        state.level = FeatureLevel::SECOND;
         let second = encode_state(&state).unwrap();
         // Parse it like a version that predates feature levels.
         let refused = serde_json::from_slice::<ControlState>(&second).unwrap_err().to_string();
@@ -144,16 +144,16 @@ mod tests {
         for data in [first, second] {
             let read = decode_state(&data).unwrap();
             assert_eq!(
-                (level_of(&data).unwrap(), encode_state(&read).unwrap()),
+                (decode_level(&data).unwrap(), encode_state(&read).unwrap()),
                 (read.level, data)
             );
         }
     }
 
     #[test]
-    fn the_level_of_a_state_that_is_not_understood_is_known() {
+    fn level_is_readable_from_an_unparsable_state() {
         let later = b"\"another sentence\"\n{\"level\":7,\"clusters\":[\"in another form\"]}";
-        assert_eq!(level_of(later).unwrap(), Level(7));
+        assert_eq!(decode_level(later).unwrap(), FeatureLevel(7));
         assert!(decode_state(later).is_err());
         for broken in [&b""[..], b"\"", b"\"\n", b"\"x\"", b"[]x"] {
             assert!(decode_state(broken).is_err());

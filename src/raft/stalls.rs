@@ -6,9 +6,9 @@ use std::time::Duration;
 use openraft::Instant;
 
 /// For each lagging follower: its last matching index, and when it was first seen there.
-pub(super) struct Stalls<I>(BTreeMap<u64, (Option<u64>, I)>);
+pub(super) struct StallTracker<I>(BTreeMap<u64, (Option<u64>, I)>);
 
-impl<I: Instant> Stalls<I> {
+impl<I: Instant> StallTracker<I> {
     pub(super) fn new() -> Self {
         Self(BTreeMap::new())
     }

@@ -13,16 +13,16 @@ use std::sync::Arc;
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{AsyncRuntime, EntryPayload, Membership, OptionalSend, RaftSnapshotBuilder};
-use quorate_domain::apply::Position;
-use quorate_domain::level::Level;
-use quorate_domain::{ControlState, Reply};
+use quorate_domain::apply::RaftPosition;
+use quorate_domain::level::FeatureLevel;
+use quorate_domain::{CommandReply, ControlState};
 use quorate_host::watch;
 
-use crate::identity::Keeper;
+use crate::identity::IdentityManager;
 use crate::kv::{Error, KvEngine};
 use crate::log_store::LogStore;
-use crate::log_tail::next;
-use crate::snapshot::{SnapshotStore, decode_state, encode_state, level_of};
+use crate::log_tail::next_index;
+use crate::snapshot::{SnapshotStore, decode_level, decode_state, encode_state};
 use crate::types::{
     Entry, LogId, Peer, Proposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
@@ -32,7 +32,7 @@ const PUBLISH_ENTRIES_MAX: usize = 64;
 
 /// The state as of an applied entry.
 #[derive(Debug, Clone, Default)]
-pub struct Applied {
+pub struct AppliedState {
     pub state: Arc<ControlState>,
     /// Index of the last applied entry; also 0 before the first.
     pub index: u64,
@@ -46,14 +46,16 @@ pub struct StateMachine {
     membership: StoredMembership,
     snapshots: SnapshotStore,
     /// Persists the feature level of the store.
-    identity: Option<Arc<Keeper>>,
-    publish: watch::Sender<Arc<Applied>>,
+    identity: Option<Arc<IdentityManager>>,
+    publish: watch::Sender<Arc<AppliedState>>,
 }
 
 impl StateMachine {
     /// Creates an empty state machine on `engine`. Before anything else, openraft installs the
     /// stored snapshot and applies the committed log after it.
-    pub fn open(engine: Arc<dyn KvEngine>) -> Result<(Self, watch::Receiver<Arc<Applied>>), Error> {
+    pub fn open(
+        engine: Arc<dyn KvEngine>,
+    ) -> Result<(Self, watch::Receiver<Arc<AppliedState>>), Error> {
         let (publish, applied) = watch::channel(Arc::default());
         let machine = Self {
             state: Arc::default(),
@@ -67,22 +69,25 @@ impl StateMachine {
     }
 
     /// Attaches the store identity, in which the feature level of the state is recorded.
-    pub(super) fn of(self, identity: Arc<Keeper>) -> Self {
+    pub(super) fn with_identity(self, identity: Arc<IdentityManager>) -> Self {
         Self { identity: Some(identity), ..self }
     }
 
     /// Records a feature level in the store. Must happen before a state of that level exists.
-    async fn enter<RT: AsyncRuntime>(&self, level: Level) -> Result<(), io::Error> {
+    async fn record_level<RT: AsyncRuntime>(&self, level: FeatureLevel) -> Result<(), io::Error> {
         match &self.identity {
-            Some(identity) => identity.enter::<RT>(level).await.map_err(io::Error::other),
+            Some(identity) => identity.raise_level::<RT>(level).await.map_err(io::Error::other),
             None => Ok(()),
         }
     }
 
     /// Checks that the stored snapshot covers all entries purged from `log`. Otherwise openraft
     /// would start with an empty state.
-    pub fn check_reaches<RT: AsyncRuntime>(&self, log: &LogStore<RT>) -> Result<(), Error> {
-        let (covered, begins) = (self.snapshots.covered(), next(log.purged()));
+    pub fn check_snapshot_covers_purged<RT: AsyncRuntime>(
+        &self,
+        log: &LogStore<RT>,
+    ) -> Result<(), Error> {
+        let (covered, begins) = (self.snapshots.covered(), next_index(log.purged()));
         if covered >= begins {
             return Ok(());
         }
@@ -90,20 +95,20 @@ impl StateMachine {
         Err(Error::Corrupt { what: "snapshot".to_owned(), reason })
     }
 
-    fn apply_one(&mut self, entry: Entry) -> Reply {
+    fn apply_one(&mut self, entry: Entry) -> CommandReply {
         let LogId { leader_id, index } = entry.log_id;
         self.last_applied = Some(entry.log_id);
         match entry.payload {
-            EntryPayload::Blank => Reply::default(),
+            EntryPayload::Blank => CommandReply::default(),
             EntryPayload::Normal(proposal) => {
                 // Copies the state once per publication, not once per entry.
-                let position = Position { term: leader_id.term, index };
+                let position = RaftPosition { term: leader_id.term, index };
                 proposal.apply(Arc::make_mut(&mut self.state), position)
             }
             EntryPayload::Membership(membership) => {
                 note_membership(Arc::make_mut(&mut self.state), &membership);
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
-                Reply::default()
+                CommandReply::default()
             }
         }
     }
@@ -111,14 +116,14 @@ impl StateMachine {
     /// Publishes the state before replying, so that a client reads its own write.
     fn publish<RT: AsyncRuntime>(
         &mut self,
-        answers: &mut Vec<(ApplyResponder<TypeConfig<RT>>, Reply)>,
+        replies: &mut Vec<(ApplyResponder<TypeConfig<RT>>, CommandReply)>,
     ) {
-        self.publish.send_replace(Arc::new(Applied {
+        self.publish.send_replace(Arc::new(AppliedState {
             state: self.state.clone(),
             index: self.last_applied.map_or(0, |id| id.index),
             term: self.last_applied.map_or(0, |id| id.leader_id.term),
         }));
-        for (responder, reply) in answers.drain(..) {
+        for (responder, reply) in replies.drain(..) {
             responder.send(reply);
         }
     }
@@ -131,7 +136,7 @@ impl StateMachine {
 fn note_membership(state: &mut ControlState, membership: &Membership<u64, Peer>) {
     let nodes = membership.nodes();
     let nodes = nodes.map(|(id, p)| (*id, (p.name.clone(), p.address.clone())));
-    state.nodes.note_membership(membership.get_joint_config(), &nodes.collect());
+    state.nodes.apply_membership(membership.get_joint_config(), &nodes.collect());
 }
 
 impl<RT: AsyncRuntime> RaftStateMachine<TypeConfig<RT>> for StateMachine {
@@ -146,32 +151,32 @@ impl<RT: AsyncRuntime> RaftStateMachine<TypeConfig<RT>> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig<RT>>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         let mut unpublished = 0;
         while let Some(next) = entries.next().await {
             let (entry, responder) = match next {
                 Ok(next) => next,
                 Err(e) => {
-                    self.publish(&mut answers);
+                    self.publish(&mut replies);
                     return Err(e);
                 }
             };
             if let EntryPayload::Normal(Proposal::Level(command)) = &entry.payload
-                && let Err(e) = self.enter::<RT>(command.raise_level).await
+                && let Err(e) = self.record_level::<RT>(command.raise_level).await
             {
-                self.publish(&mut answers);
+                self.publish(&mut replies);
                 return Err(e);
             }
             let reply = self.apply_one(entry);
-            answers.extend(responder.map(|responder| (responder, reply)));
+            replies.extend(responder.map(|responder| (responder, reply)));
             unpublished += 1;
             if unpublished == PUBLISH_ENTRIES_MAX {
-                self.publish(&mut answers);
+                self.publish(&mut replies);
                 unpublished = 0;
             }
         }
         if unpublished > 0 {
-            self.publish(&mut answers);
+            self.publish(&mut replies);
         }
         Ok(())
     }
@@ -192,7 +197,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<TypeConfig<RT>> for StateMachine {
     ) -> Result<(), io::Error> {
         let invalid = |e| io::Error::new(io::ErrorKind::InvalidData, e);
         // Check the level first: a state of an unknown level may not be parsable.
-        self.enter::<RT>(level_of(&snapshot).map_err(invalid)?).await?;
+        self.record_level::<RT>(decode_level(&snapshot).map_err(invalid)?).await?;
         let mut state = decode_state(&snapshot).map_err(invalid)?;
         self.snapshots.save::<RT>(meta, &snapshot).await?;
         if state.nodes.members.is_empty() {
@@ -241,7 +246,7 @@ mod tests {
     use crate::types::log_id;
 
     #[tokio::test]
-    async fn a_snapshot_from_before_nodes_were_kept_gives_them_by_its_membership() {
+    async fn old_snapshot_derives_nodes_from_its_membership() {
         let peer = |id: u64| Peer { name: format!("n{id}"), address: format!("h{id}:1") };
         let nodes: BTreeMap<u64, Peer> = (1..=4).map(|id| (id, peer(id))).collect();
         let membership =
@@ -260,12 +265,12 @@ mod tests {
         assert_eq!(voters, [(1, "n1"), (2, "n2"), (3, "n3")]);
         assert_eq!((state.nodes.members.len(), state.nodes.next_id), (4, 5));
         // Nodes that are already in the state are not overwritten.
-        let mut kept = (*state).clone();
-        kept.nodes.members.remove(&4);
-        let data = serde_json::to_vec(&kept).unwrap();
+        let mut stored = (*state).clone();
+        stored.nodes.members.remove(&4);
+        let data = serde_json::to_vec(&stored).unwrap();
         RaftStateMachine::<TypeConfig<BootRuntime>>::install_snapshot(&mut machine, &meta, data)
             .await
             .unwrap();
-        assert_eq!(*applied.get().state, kept);
+        assert_eq!(*applied.get().state, stored);
     }
 }

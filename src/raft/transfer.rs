@@ -9,29 +9,32 @@ use std::time::Duration;
 use openraft::{AsyncRuntime, Instant};
 
 use crate::error::{FatalReason, TransferError};
-use crate::handle::{Handle, Metrics};
+use crate::handle::{RaftHandle, RaftNodeMetrics};
 use crate::role::{Role, fatal_reason};
 use crate::types::Peer;
 
-const CATCH_UP_POLL: Duration = Duration::from_millis(10);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-impl<RT: AsyncRuntime> Handle<RT> {
+impl<RT: AsyncRuntime> RaftHandle<RT> {
     /// Returns the voters that could take over now, least lag first: they responded very recently
     /// and lag by at most `lag_max` entries. Meaningful only on the leader.
     pub fn successors(&self, lag_max: u64) -> Vec<(u64, Peer)> {
         let metrics = self.metrics();
         let lag = metrics.lag_entries.iter();
         let near = lag.filter_map(|(id, lag)| Some((lag.filter(|lag| *lag <= lag_max)?, *id)));
-        let mut near: Vec<_> = near.filter(|(_, id)| self.answers(&metrics, *id)).collect();
+        let mut near: Vec<_> = near.filter(|(_, id)| self.is_responsive(&metrics, *id)).collect();
         near.sort_unstable();
         let peer = |(_, id)| Some((id, metrics.voters.get(&id)?.clone()));
         near.into_iter().filter_map(peer).collect()
     }
 
-    fn answers(&self, metrics: &Metrics, id: u64) -> bool {
+    fn is_responsive(&self, metrics: &RaftNodeMetrics, id: u64) -> bool {
         // A slow peer may be unable to collect votes in time.
         !self.0.acknowledgements.is_slow(id)
-            && metrics.contacts.get(&id).is_some_and(|since| *since <= self.0.heard_max)
+            && metrics
+                .contacts
+                .get(&id)
+                .is_some_and(|since| *since <= self.0.transfer_contact_timeout)
     }
 
     /// Transfers the leadership to `to`. Changes nothing unless `to` is responsive and up to date.
@@ -55,10 +58,12 @@ impl<RT: AsyncRuntime> Handle<RT> {
                     return Err(TransferError::NotLeader { leader: role.leader });
                 }
                 let metrics = self.metrics();
-                if metrics.lag_entries.get(&to) == Some(&Some(0)) && self.answers(&metrics, to) {
+                if metrics.lag_entries.get(&to) == Some(&Some(0))
+                    && self.is_responsive(&metrics, to)
+                {
                     return Ok(());
                 }
-                RT::sleep(CATCH_UP_POLL).await;
+                RT::sleep(CATCH_UP_POLL_INTERVAL).await;
             }
         };
         RT::timeout_at(until, ready).await.map_err(|_| TransferError::Behind(to))??;
@@ -76,7 +81,7 @@ impl<RT: AsyncRuntime> Handle<RT> {
         let role = RT::timeout_at(until, moved).await.map_err(|_| TransferError::Timeout)??;
         match (role.ended, role.leader) {
             (Some(reason), _) => Err(TransferError::Fatal(reason)),
-            (None, Some(leader)) if leader.id != to => Err(TransferError::Another(leader)),
+            (None, Some(leader)) if leader.id != to => Err(TransferError::OtherLeader(leader)),
             _ => Ok(()),
         }
     }

@@ -9,10 +9,10 @@ use openraft::impls::{BoxedErrorSource, InlineBatch, ProgressResponder, leader_i
 use openraft::vote::RaftLeaderId;
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftTypeConfig};
 use quorate_domain::access::{self, AccessCommand, Caller};
-use quorate_domain::apply::Position;
-use quorate_domain::level::{self, Raise};
+use quorate_domain::apply::RaftPosition;
+use quorate_domain::level::{self, RaiseLevelCommand};
 use quorate_domain::nodes::{self, NodesCommand};
-use quorate_domain::{Command, ControlState, Reply};
+use quorate_domain::{Command, CommandReply, ControlState};
 use quorate_types::{ClusterName, WallMillis};
 use serde::{Deserialize, Serialize};
 
@@ -54,7 +54,7 @@ impl<RT> Ord for TypeConfig<RT> {
 
 impl<RT: AsyncRuntime> RaftTypeConfig for TypeConfig<RT> {
     type D = Proposal;
-    type R = Reply;
+    type R = CommandReply;
     type NodeId = u64;
     type Node = Peer;
     type Term = u64;
@@ -78,19 +78,19 @@ impl<RT: AsyncRuntime> RaftTypeConfig for TypeConfig<RT> {
 /// leadership. Commands rely on this.
 pub type LeaderId = leader_id_std::LeaderId<u64, u64>;
 /// The ID of an elected leader, which is just its term.
-pub type Leadership = <LeaderId as RaftLeaderId>::Committed;
+pub type CommittedLeaderId = <LeaderId as RaftLeaderId>::Committed;
 pub type Vote = openraft::Vote<LeaderId>;
-pub type LogId = openraft::LogId<Leadership>;
-pub type Entry = openraft::Entry<Leadership, EntryPayload<Proposal, u64, Peer>>;
+pub type LogId = openraft::LogId<CommittedLeaderId>;
+pub type Entry = openraft::Entry<CommittedLeaderId, EntryPayload<Proposal, u64, Peer>>;
 /// A membership and the ID of the entry that set it.
-pub type StoredMembership = openraft::StoredMembership<Leadership, u64, Peer>;
-pub type SnapshotMeta = openraft::SnapshotMeta<Leadership, u64, Peer>;
+pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, Peer>;
+pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, Peer>;
 /// The serialized state and its metadata.
-pub type Snapshot = openraft::Snapshot<Leadership, u64, Peer, Vec<u8>>;
+pub type Snapshot = openraft::Snapshot<CommittedLeaderId, u64, Peer, Vec<u8>>;
 
 /// Returns the log ID of entry `index` in `term`.
 pub fn log_id(term: u64, index: u64) -> LogId {
-    LogId { leader_id: Leadership::new(term), index }
+    LogId { leader_id: CommittedLeaderId::new(term), index }
 }
 
 /// Name and address of a controller.
@@ -119,7 +119,7 @@ pub enum Proposal {
     /// Changes the nodes of the control plane.
     Nodes(NodesCommand),
     /// Raises the feature level. Never sent to versions that predate feature levels.
-    Level(Raise),
+    Level(RaiseLevelCommand),
     /// Changes access control. Requires feature level 1.
     Access(AccessCommand),
     /// A command with the API caller that requested it. Requires feature level 1.
@@ -135,32 +135,38 @@ pub struct Asked {
 }
 
 impl Proposal {
-    pub fn apply(&self, state: &mut ControlState, position: Position) -> Reply {
+    pub fn apply(&self, state: &mut ControlState, position: RaftPosition) -> CommandReply {
         match self {
             Self::Cluster(command) => quorate_domain::apply(state, position, command),
             Self::Nodes(command) => nodes::apply(&mut state.nodes, command),
             Self::Level(command) => level::apply(&mut state.level, *command),
             Self::Access(command) => access::apply(&mut state.access, command),
             Self::Asked(Asked { caller, asked }) => {
-                let events = asked.events(state);
+                let first_event = asked.next_event_id(state);
                 let reply = asked.apply(state, position);
-                if let Some((at, cluster, what)) = asked.what() {
-                    access::note(&mut state.access, at, caller, (cluster, what), &reply);
+                if let Some((at, cluster, description)) = asked.audit_entry() {
+                    access::record_audit_entry(
+                        &mut state.access,
+                        at,
+                        caller,
+                        (cluster, description),
+                        &reply,
+                    );
                 }
-                asked.sign(state, events, caller);
+                asked.attribute_events(state, first_event, caller);
                 reply
             }
         }
     }
 
     /// Returns the next event ID of the target cluster.
-    fn events(&self, state: &ControlState) -> Option<u64> {
+    fn next_event_id(&self, state: &ControlState) -> Option<u64> {
         let Self::Cluster(command) = self else { return None };
         state.cluster(&command.cluster).map(|cluster| cluster.next_event)
     }
 
     /// Attributes the events from ID `from` onward to `caller`.
-    fn sign(&self, state: &mut ControlState, from: Option<u64>, caller: &Caller) {
+    fn attribute_events(&self, state: &mut ControlState, from: Option<u64>, caller: &Caller) {
         let (Self::Cluster(command), Some(from)) = (self, from) else { return };
         let Some(cluster) = state.clusters.get_mut(&command.cluster) else { return };
         for event in cluster.history.iter_mut().rev().take_while(|event| event.id >= from) {
@@ -170,13 +176,15 @@ impl Proposal {
 
     /// Returns the time, cluster and description for the audit log. Returns `None` for a feature
     /// level change, which no caller requests.
-    pub fn what(&self) -> Option<(WallMillis, Option<ClusterName>, String)> {
+    pub fn audit_entry(&self) -> Option<(WallMillis, Option<ClusterName>, String)> {
         match self {
-            Self::Cluster(command) => {
-                Some((command.at, Some(command.cluster.clone()), command.change.what()))
-            }
-            Self::Nodes(command) => Some((command.nodes_at, None, command.what())),
-            Self::Access(command) => Some((command.access_at, None, command.access.what())),
+            Self::Cluster(command) => Some((
+                command.at,
+                Some(command.cluster.clone()),
+                command.change.audit_description(),
+            )),
+            Self::Nodes(command) => Some((command.nodes_at, None, command.audit_description())),
+            Self::Access(command) => Some((command.access_at, None, command.access.describe())),
             Self::Level(_) | Self::Asked(_) => None,
         }
     }

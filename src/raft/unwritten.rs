@@ -16,49 +16,50 @@ use openraft::{AsyncRuntime, Instant};
 use quorate_host::watch;
 
 use crate::append_monitor::AppendMonitor;
-use crate::removal::Greeter;
-use crate::role::{self, Role, own_leadership};
-use crate::service::Core;
+use crate::removal::HelloBroadcaster;
+use crate::role::{self, Role, leader_term};
+use crate::service::RaftCore;
 use crate::watchdog::successors;
 
 /// Periodically checks, while this node is the leader, for a disk probe that has been pending
-/// longer than the stall timeout. `ask_disks` probes the disks of the other controllers. Runs until
+/// longer than the stall timeout. `probe_disks` probes the disks of the other controllers. Runs until
 /// the core terminates.
-pub(super) async fn watch<RT: AsyncRuntime>(
-    core: Core<RT>,
+pub(super) async fn monitor_idle_disk<RT: AsyncRuntime>(
+    core: RaftCore<RT>,
     mut role: watch::Receiver<Role>,
     monitor: Arc<AppendMonitor<RT>>,
-    ask_disks: Greeter,
-    (every, longest): (Duration, Duration),
+    probe_disks: HelloBroadcaster,
+    (interval, stall_timeout): (Duration, Duration),
 ) {
     let metrics = core.metrics();
     loop {
-        if role::until_leader(&mut role).await.is_err() {
+        if role::wait_until_leader(&mut role).await.is_err() {
             return;
         }
-        RT::sleep(every).await;
-        let leads = {
+        RT::sleep(interval).await;
+        let term = {
             let m = metrics.borrow_watched();
             if m.running_state.is_err() {
                 return;
             }
-            own_leadership(&m)
+            leader_term(&m)
         };
-        let late = |since| RT::Instant::now().saturating_duration_since(since) > longest;
+        let late = |since| RT::Instant::now().saturating_duration_since(since) > stall_timeout;
         // The watchdog handles the case of an append in flight.
-        let silent = monitor.append_in_flight_since().is_none()
-            && monitor.unanswered_since().is_some_and(late);
-        if leads.is_none() || !silent {
+        let stalled = monitor.append_in_flight_since().is_none()
+            && monitor.probe_pending_since().is_some_and(late);
+        if term.is_none() || !stalled {
             continue;
         }
-        let answers = ask_disks(None).await;
-        let writing = answers.iter().filter(|(_, reply)| reply.writes).map(|(id, _)| *id).collect();
+        let replies = probe_disks(None).await;
+        let writable =
+            replies.iter().filter(|(_, reply)| reply.writes).map(|(id, _)| *id).collect();
         let target = {
             let m = metrics.borrow_watched();
             let configs = m.membership_config.membership().get_joint_config();
-            let able = own_leadership(&m) == leads && can_elect(configs, &writing);
-            let mut fit = successors(&m, RT::Instant::now(), longest).into_iter();
-            fit.find(|id| able && writing.contains(id))
+            let able = leader_term(&m) == term && can_elect(configs, &writable);
+            let mut candidates = successors(&m, RT::Instant::now(), stall_timeout).into_iter();
+            candidates.find(|id| able && writable.contains(id))
         };
         if let Some(target) = target {
             tracing::warn!(
@@ -66,9 +67,9 @@ pub(super) async fn watch<RT: AsyncRuntime>(
                 "the disk of the Raft store takes no write, and those of other controllers do: \
                  giving the leadership of the control plane up"
             );
-            let _ = RT::timeout(every, core.trigger().transfer_leader(target)).await;
+            let _ = RT::timeout(interval, core.trigger().transfer_leader(target)).await;
         }
-        RT::sleep(2 * longest).await;
+        RT::sleep(2 * stall_timeout).await;
     }
 }
 

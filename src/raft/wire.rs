@@ -9,7 +9,7 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_domain::generation::Generation;
-use quorate_domain::level::Level;
+use quorate_domain::level::FeatureLevel;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -107,7 +107,7 @@ pub struct Header {
 
 /// Why a peer rejected a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
+pub enum PeerRefusal {
     #[error("the peer belongs to control plane {theirs:?}")]
     ControlPlane { theirs: String },
     /// The peer belongs to another generation of the control plane.
@@ -178,7 +178,7 @@ pub struct HelloReply {
     pub version: String,
     /// Highest feature level that the responder supports.
     #[serde(default)]
-    pub level: Level,
+    pub level: FeatureLevel,
     /// Whether the responder's disk has just completed a write, if a probe was requested.
     #[serde(default)]
     pub writes: bool,
@@ -189,7 +189,7 @@ pub struct HelloReply {
 
 /// Header of a snapshot chunk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Chunk<M> {
+pub struct SnapshotChunk<M> {
     /// The leader's vote and the snapshot metadata.
     pub about: M,
     /// Size of the whole snapshot in bytes.
@@ -219,13 +219,13 @@ pub struct Message<'a> {
 
 impl Message<'_> {
     /// Deserializes the body.
-    pub fn body<T: DeserializeOwned>(&self) -> Result<T, Refusal> {
-        serde_json::from_slice(self.body).map_err(|e| Refusal::Malformed(e.to_string()))
+    pub fn body<T: DeserializeOwned>(&self) -> Result<T, PeerRefusal> {
+        serde_json::from_slice(self.body).map_err(|e| PeerRefusal::Malformed(e.to_string()))
     }
 }
 
-pub fn encode<T: Serialize>(header: &Header, body: &T, raw: &[u8]) -> Result<Vec<u8>, Refusal> {
-    let malformed = |e: &dyn fmt::Display| Refusal::Malformed(e.to_string());
+pub fn encode<T: Serialize>(header: &Header, body: &T, raw: &[u8]) -> Result<Vec<u8>, PeerRefusal> {
+    let malformed = |e: &dyn fmt::Display| PeerRefusal::Malformed(e.to_string());
     let mut message = Vec::new();
     let header = serde_json::to_vec(header).map_err(|e| malformed(&e))?;
     let body = serde_json::to_vec(body).map_err(|e| malformed(&e))?;
@@ -239,15 +239,16 @@ pub fn encode<T: Serialize>(header: &Header, body: &T, raw: &[u8]) -> Result<Vec
 }
 
 /// Splits a message into its parts and parses the header.
-pub fn decode(message: &[u8]) -> Result<Message<'_>, Refusal> {
-    let short = || Refusal::Malformed("it ends too early".to_owned());
-    let (header, rest) = part(message).ok_or_else(short)?;
-    let (body, raw) = part(rest).ok_or_else(short)?;
-    let header = serde_json::from_slice(header).map_err(|e| Refusal::Malformed(e.to_string()))?;
+pub fn decode(message: &[u8]) -> Result<Message<'_>, PeerRefusal> {
+    let short = || PeerRefusal::Malformed("it ends too early".to_owned());
+    let (header, rest) = split_part(message).ok_or_else(short)?;
+    let (body, raw) = split_part(rest).ok_or_else(short)?;
+    let header =
+        serde_json::from_slice(header).map_err(|e| PeerRefusal::Malformed(e.to_string()))?;
     Ok(Message { header, body, raw })
 }
 
-fn part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<4>()?;
     rest.split_at_checked(usize::try_from(u32::from_le_bytes(*length)).ok()?)
 }

@@ -8,7 +8,9 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
-use quorate_raft::kv::{Batch, Done, Error, KvEngine, Pair, Space, Visit, Write};
+use quorate_raft::kv::{
+    Batch, Error, Keyspace, KvEngine, KvPair, RangeVisitor, WriteCallback, WriteOp,
+};
 use rocksdb::{
     BlockBasedOptions, Cache, DB, DBCompressionType, DBRawIterator, DBRecoveryMode, ErrorKind,
     LogLevel, Options, ReadOptions, WriteBatch, WriteOptions,
@@ -27,16 +29,16 @@ const INFO_LOGS_MAX: usize = 2;
 const GROUP_JOBS_MAX: usize = 256;
 const GROUP_BYTES_MAX: usize = 4 << 20;
 
-struct Job {
+struct WriteJob {
     batch: Batch,
     sync: bool,
-    done: Done,
+    done: WriteCallback,
 }
 
 /// A RocksDB database with one column family. Each key is prefixed with the tag of its keyspace.
 pub struct KvRocks {
     db: Arc<DB>,
-    jobs: Mutex<Option<Sender<Job>>>,
+    jobs: Mutex<Option<Sender<WriteJob>>>,
     writer: Option<JoinHandle<()>>,
 }
 
@@ -130,42 +132,42 @@ fn options() -> Options {
 /// Each group is one WAL record and is durable before the next begins. So no record follows one
 /// that a power failure tore, which is how `wal_check` distinguishes a torn write from corruption.
 /// Batches without sync wait here and are written with the next synced batch.
-fn write_loop(db: &DB, queue: &Receiver<Job>) {
-    let mut how = WriteOptions::default();
-    how.set_sync(true);
+fn write_loop(db: &DB, queue: &Receiver<WriteJob>) {
+    let mut write_options = WriteOptions::default();
+    write_options.set_sync(true);
     let mut failed: Option<Error> = None;
     while let Ok(first) = queue.recv() {
         let mut sync = first.sync;
         let mut group = WriteBatch::default();
-        add(&mut group, &first.batch);
-        let mut dones = vec![first.done];
-        while dones.len() < GROUP_JOBS_MAX && group.size_in_bytes() < GROUP_BYTES_MAX {
+        add_to_group(&mut group, &first.batch);
+        let mut callbacks = vec![first.done];
+        while callbacks.len() < GROUP_JOBS_MAX && group.size_in_bytes() < GROUP_BYTES_MAX {
             let next = if sync { queue.try_recv().ok() } else { queue.recv().ok() };
             let Some(job) = next else { break };
-            add(&mut group, &job.batch);
+            add_to_group(&mut group, &job.batch);
             sync |= job.sync;
-            dones.push(job.done);
+            callbacks.push(job.done);
         }
         if failed.is_none() {
-            failed = db.write_opt(group, &how).err().map(|e| read_error(&e));
+            failed = db.write_opt(group, &write_options).err().map(|e| read_error(&e));
         }
         // After a failure the disk contents are unknown, so no later write may succeed.
-        for done in dones {
+        for done in callbacks {
             done(failed.clone().map_or(Ok(()), Err));
         }
     }
 }
 
-fn add(group: &mut WriteBatch, batch: &Batch) {
+fn add_to_group(group: &mut WriteBatch, batch: &Batch) {
     for write in batch.writes() {
         match write {
-            Write::Put(space, key, value) => group.put(full_key(*space, key), value),
-            Write::Delete(space, key) => group.delete(full_key(*space, key)),
+            WriteOp::Put(space, key, value) => group.put(full_key(*space, key), value),
+            WriteOp::Delete(space, key) => group.delete(full_key(*space, key)),
         }
     }
 }
 
-fn full_key(space: Space, key: &[u8]) -> Vec<u8> {
+fn full_key(space: Keyspace, key: &[u8]) -> Vec<u8> {
     let mut full = Vec::with_capacity(1 + key.len());
     full.push(space.tag());
     full.extend_from_slice(key);
@@ -182,22 +184,22 @@ fn read_error(e: &rocksdb::Error) -> Error {
 }
 
 fn read_options() -> ReadOptions {
-    let mut how = ReadOptions::default();
-    how.set_verify_checksums(true);
-    how
+    let mut opts = ReadOptions::default();
+    opts.set_verify_checksums(true);
+    opts
 }
 
 /// Returns the key at `cursor`, without its tag, and the value. Returns `None` in another keyspace,
 /// at the end, or on corruption: check the cursor's status.
-fn under<'a>(cursor: &'a DBRawIterator<'_>, space: Space) -> Option<(&'a [u8], &'a [u8])> {
+fn entry_at<'a>(cursor: &'a DBRawIterator<'_>, space: Keyspace) -> Option<(&'a [u8], &'a [u8])> {
     let (tag, key) = cursor.key()?.split_first()?;
     (*tag == space.tag()).then_some((key, cursor.value()?))
 }
 
 impl KvEngine for KvRocks {
-    fn submit(&self, batch: Batch, sync: bool, done: Done) {
+    fn submit(&self, batch: Batch, sync: bool, done: WriteCallback) {
         let jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
-        let job = Job { batch, sync, done };
+        let job = WriteJob { batch, sync, done };
         let refused = match jobs.as_ref() {
             Some(jobs) => jobs.send(job).err().map(|e| e.0),
             None => Some(job),
@@ -208,20 +210,20 @@ impl KvEngine for KvRocks {
         }
     }
 
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         self.db.get_opt(full_key(space, key), &read_options()).map_err(|e| read_error(&e))
     }
 
     fn range(
         &self,
-        space: Space,
+        space: Keyspace,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut Visit<'_>,
+        visit: &mut RangeVisitor<'_>,
     ) -> Result<(), Error> {
         let mut cursor = self.db.raw_iterator_opt(read_options());
         cursor.seek(full_key(space, from));
-        while let Some((key, value)) = under(&cursor, space) {
+        while let Some((key, value)) = entry_at(&cursor, space) {
             if to.is_some_and(|to| key >= to) || visit(key, value).is_break() {
                 return Ok(());
             }
@@ -230,14 +232,14 @@ impl KvEngine for KvRocks {
         cursor.status().map_err(|e| read_error(&e))
     }
 
-    fn last(&self, space: Space) -> Result<Option<Pair>, Error> {
+    fn last(&self, space: Keyspace) -> Result<Option<KvPair>, Error> {
         let mut cursor = self.db.raw_iterator_opt(read_options());
         cursor.seek_for_prev([space.tag() + 1]);
         // The seek may have landed on the first key of the next keyspace.
         if cursor.key() == Some(&[space.tag() + 1]) {
             cursor.prev();
         }
-        if let Some((key, value)) = under(&cursor, space) {
+        if let Some((key, value)) = entry_at(&cursor, space) {
             return Ok(Some((key.to_vec(), value.to_vec())));
         }
         cursor.status().map_err(|e| read_error(&e))?;

@@ -5,7 +5,7 @@ pub mod kv_rocks;
 pub mod rescue;
 pub mod wal_check;
 
-pub use disk::{Disk, StoreSpace};
+pub use disk::{StoreDisk, StoreSpace};
 
 #[cfg(test)]
 mod tests;

@@ -17,7 +17,7 @@ mod sealed;
 mod tests;
 
 pub use lock::{LockError, lock};
-pub use sealed::SealError;
+pub use sealed::EnvelopeError;
 
 use quorate_domain::generation::Generation;
 use quorate_types::WallMillis;

@@ -5,12 +5,12 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_raft::kv::{Batch, Error, KvEngine, Space};
+use quorate_raft::kv::{Batch, Error, Keyspace, KvEngine};
 use quorate_raft::kv_mem::KvMem;
 
 use super::kv_rocks::KvRocks;
 
-const WAIT_MAX: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn submit(engine: &dyn KvEngine, batch: Batch, sync: bool) -> Receiver<Result<(), Error>> {
     let (tx, rx) = channel();
@@ -19,10 +19,10 @@ fn submit(engine: &dyn KvEngine, batch: Batch, sync: bool) -> Receiver<Result<()
 }
 
 fn write(engine: &dyn KvEngine, batch: Batch) {
-    submit(engine, batch, true).recv_timeout(WAIT_MAX).unwrap().unwrap();
+    submit(engine, batch, true).recv_timeout(WRITE_TIMEOUT).unwrap().unwrap();
 }
 
-fn keys(engine: &dyn KvEngine, space: Space, from: &[u8], to: Option<&[u8]>) -> Vec<Vec<u8>> {
+fn keys(engine: &dyn KvEngine, space: Keyspace, from: &[u8], to: Option<&[u8]>) -> Vec<Vec<u8>> {
     let mut found = Vec::new();
     let mut visit = |key: &[u8], _: &[u8]| {
         found.push(key.to_vec());
@@ -33,45 +33,45 @@ fn keys(engine: &dyn KvEngine, space: Space, from: &[u8], to: Option<&[u8]>) -> 
 }
 
 fn suite(engine: &dyn KvEngine) {
-    for space in [Space::Meta, Space::Log, Space::State] {
+    for space in [Keyspace::Meta, Keyspace::Log, Keyspace::State] {
         assert_eq!(engine.get(space, b"a").unwrap(), None);
         assert_eq!(engine.last(space).unwrap(), None);
         assert!(keys(engine, space, &[], None).is_empty());
     }
     let mut batch = Batch::new();
-    batch.put(Space::Log, *b"b", b"2".to_vec());
-    batch.put(Space::Log, *b"a", b"1".to_vec());
-    batch.put(Space::Meta, *b"a", b"meta".to_vec());
-    batch.put(Space::State, Vec::new(), b"empty key".to_vec());
-    batch.put(Space::Log, *b"c", b"3".to_vec());
-    batch.delete(Space::Log, *b"c");
-    batch.delete(Space::Log, *b"never");
+    batch.put(Keyspace::Log, *b"b", b"2".to_vec());
+    batch.put(Keyspace::Log, *b"a", b"1".to_vec());
+    batch.put(Keyspace::Meta, *b"a", b"meta".to_vec());
+    batch.put(Keyspace::State, Vec::new(), b"empty key".to_vec());
+    batch.put(Keyspace::Log, *b"c", b"3".to_vec());
+    batch.delete(Keyspace::Log, *b"c");
+    batch.delete(Keyspace::Log, *b"never");
     write(engine, batch);
-    assert_eq!(engine.get(Space::Log, b"a").unwrap(), Some(b"1".to_vec()));
-    assert_eq!(engine.get(Space::Meta, b"a").unwrap(), Some(b"meta".to_vec()));
-    assert_eq!(engine.get(Space::State, b"a").unwrap(), None);
-    assert_eq!(engine.get(Space::Log, b"c").unwrap(), None);
-    assert_eq!(keys(engine, Space::Log, &[], None), [b"a", b"b"]);
-    assert_eq!(keys(engine, Space::Log, b"b", None), [b"b"]);
-    assert_eq!(keys(engine, Space::Log, &[], Some(b"b")), [b"a"]);
-    assert!(keys(engine, Space::Log, b"b", Some(b"a")).is_empty());
-    assert_eq!(engine.last(Space::Log).unwrap(), Some((b"b".to_vec(), b"2".to_vec())));
-    assert_eq!(engine.last(Space::Meta).unwrap(), Some((b"a".to_vec(), b"meta".to_vec())));
-    assert_eq!(engine.last(Space::State).unwrap(), Some((vec![], b"empty key".to_vec())));
-    let mut seen = 0;
+    assert_eq!(engine.get(Keyspace::Log, b"a").unwrap(), Some(b"1".to_vec()));
+    assert_eq!(engine.get(Keyspace::Meta, b"a").unwrap(), Some(b"meta".to_vec()));
+    assert_eq!(engine.get(Keyspace::State, b"a").unwrap(), None);
+    assert_eq!(engine.get(Keyspace::Log, b"c").unwrap(), None);
+    assert_eq!(keys(engine, Keyspace::Log, &[], None), [b"a", b"b"]);
+    assert_eq!(keys(engine, Keyspace::Log, b"b", None), [b"b"]);
+    assert_eq!(keys(engine, Keyspace::Log, &[], Some(b"b")), [b"a"]);
+    assert!(keys(engine, Keyspace::Log, b"b", Some(b"a")).is_empty());
+    assert_eq!(engine.last(Keyspace::Log).unwrap(), Some((b"b".to_vec(), b"2".to_vec())));
+    assert_eq!(engine.last(Keyspace::Meta).unwrap(), Some((b"a".to_vec(), b"meta".to_vec())));
+    assert_eq!(engine.last(Keyspace::State).unwrap(), Some((vec![], b"empty key".to_vec())));
+    let mut visited = 0;
     let mut stop = |_: &[u8], _: &[u8]| {
-        seen += 1;
+        visited += 1;
         ControlFlow::Break(())
     };
-    engine.range(Space::Log, &[], None, &mut stop).unwrap();
-    assert_eq!(seen, 1);
+    engine.range(Keyspace::Log, &[], None, &mut stop).unwrap();
+    assert_eq!(visited, 1);
 
     // The last write wins, and callbacks run in order.
     let order = Arc::new(Mutex::new(Vec::new()));
     let mut last = None;
     for i in 0_u8..100 {
         let mut batch = Batch::new();
-        batch.put(Space::Meta, *b"n", vec![i]);
+        batch.put(Keyspace::Meta, *b"n", vec![i]);
         let (order, (tx, rx)) = (order.clone(), channel());
         let done = move |result: Result<(), Error>| {
             order.lock().unwrap().push(i);
@@ -80,40 +80,40 @@ fn suite(engine: &dyn KvEngine) {
         engine.submit(batch, i % 3 == 0, Box::new(done));
         last = Some(rx);
     }
-    last.unwrap().recv_timeout(WAIT_MAX).unwrap().unwrap();
+    last.unwrap().recv_timeout(WRITE_TIMEOUT).unwrap().unwrap();
     assert_eq!(*order.lock().unwrap(), (0..100).collect::<Vec<_>>());
-    assert_eq!(engine.get(Space::Meta, b"n").unwrap(), Some(vec![99]));
+    assert_eq!(engine.get(Keyspace::Meta, b"n").unwrap(), Some(vec![99]));
     let big = vec![7; 3 << 20];
     let mut batch = Batch::new();
-    batch.put(Space::State, *b"big", big.clone());
+    batch.put(Keyspace::State, *b"big", big.clone());
     write(engine, batch);
-    assert_eq!(engine.get(Space::State, b"big").unwrap(), Some(big));
+    assert_eq!(engine.get(Keyspace::State, b"big").unwrap(), Some(big));
 }
 
 #[test]
-fn memory() {
+fn memory_engine_conforms() {
     suite(&KvMem::new());
 }
 
 #[test]
-fn rocks_and_what_it_keeps() {
+fn rocksdb_engine_conforms_and_persists() {
     let dir = tempfile::tempdir().unwrap();
     let engine = KvRocks::open(dir.path()).unwrap();
     suite(&engine);
     drop(engine);
     let engine = KvRocks::open(dir.path()).unwrap();
-    assert_eq!(engine.get(Space::Log, b"a").unwrap(), Some(b"1".to_vec()));
-    assert_eq!(engine.get(Space::Meta, b"n").unwrap(), Some(vec![99]));
-    assert_eq!(keys(&engine, Space::Log, &[], None), [b"a", b"b"]);
+    assert_eq!(engine.get(Keyspace::Log, b"a").unwrap(), Some(b"1".to_vec()));
+    assert_eq!(engine.get(Keyspace::Meta, b"n").unwrap(), Some(vec![99]));
+    assert_eq!(keys(&engine, Keyspace::Log, &[], None), [b"a", b"b"]);
     let second = KvRocks::open(dir.path());
     assert!(matches!(second.err(), Some(Error::Open { .. })), "two processes on one store");
 }
 
 #[test]
-fn a_crash_in_memory_keeps_a_prefix() {
+fn memory_engine_crash_keeps_a_prefix() {
     let put = |n: u8| {
         let mut batch = Batch::new();
-        batch.put(Space::Meta, [n], vec![n]);
+        batch.put(Keyspace::Meta, [n], vec![n]);
         batch
     };
     for keep in 0..=4 {
@@ -122,22 +122,26 @@ fn a_crash_in_memory_keeps_a_prefix() {
         for n in 0..6 {
             reports.push(submit(&engine, put(n), n == 1));
         }
-        assert_eq!(engine.get(Space::Meta, &[0]).unwrap(), None, "nothing happens before a step");
+        assert_eq!(
+            engine.get(Keyspace::Meta, &[0]).unwrap(),
+            None,
+            "nothing happens before a step"
+        );
         for _ in 0..3 {
             assert!(engine.step());
         }
-        assert_eq!((engine.waiting(), engine.losable()), (3, 4));
+        assert_eq!((engine.queued_writes(), engine.losable_writes()), (3, 4));
         assert!(reports[2].try_recv().unwrap().is_ok());
         assert!(reports[3].try_recv().is_err());
         let after = engine.crash(keep);
-        assert_eq!(keys(&after, Space::Meta, &[], None).len(), 2 + keep);
+        assert_eq!(keys(&after, Keyspace::Meta, &[], None).len(), 2 + keep);
     }
 }
 
 #[test]
-fn after_a_failure_nothing_succeeds() {
+fn writes_fail_after_a_failure() {
     let engine = KvMem::new();
     engine.fail(Error::Io("no space".to_owned()));
-    let report = submit(&engine, Batch::new(), true).recv_timeout(WAIT_MAX).unwrap();
+    let report = submit(&engine, Batch::new(), true).recv_timeout(WRITE_TIMEOUT).unwrap();
     assert_eq!(report, Err(Error::Io("no space".to_owned())));
 }

@@ -61,7 +61,7 @@ pub fn check_dir(dir: &Path) -> Result<(), Error> {
                 return Err(corrupt(format!("the record at byte {torn} is invalid")));
             }
             Some(torn) => {
-                cut(path, torn).map_err(|e| failed(path, e))?;
+                truncate(path, torn).map_err(|e| failed(path, e))?;
                 tracing::warn!(
                     file = %path.display(), at = torn, dropped_bytes = bytes.len() - torn,
                     "the last write of the Raft store was torn, as a power cut leaves it: it was \
@@ -70,12 +70,12 @@ pub fn check_dir(dir: &Path) -> Result<(), Error> {
             }
             None => {}
         }
-        written_after |= valid(&bytes).is_some();
+        written_after |= parse_fragment(&bytes).is_some();
     }
     Ok(())
 }
 
-fn cut(path: &Path, at: usize) -> io::Result<()> {
+fn truncate(path: &Path, at: usize) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(path)?;
     file.set_len(at as u64)?;
     file.sync_all()
@@ -95,31 +95,31 @@ fn valid_record(rest: &[u8], length: usize) -> Option<usize> {
     (stored == masked).then_some(HEADER_BYTES + length)
 }
 
-fn length_of(rest: &[u8]) -> Option<usize> {
+fn payload_length(rest: &[u8]) -> Option<usize> {
     Some(usize::from(u16::from_le_bytes([*rest.get(4)?, *rest.get(5)?])))
 }
 
 /// Returns the size and type of the record at the start of `rest`, if it is valid.
-fn valid(rest: &[u8]) -> Option<(usize, u8)> {
-    Some((valid_record(rest, length_of(rest)?)?, rest[6]))
+fn parse_fragment(rest: &[u8]) -> Option<(usize, u8)> {
+    Some((valid_record(rest, payload_length(rest)?)?, rest[6]))
 }
 
 /// Checks the contents of one WAL file. Returns the offset of a torn write that RocksDB would
 /// report as corruption.
 pub fn check(file: &[u8]) -> Result<Option<usize>, String> {
     // Offset of the record whose last fragment is still outstanding.
-    let mut begun = None;
+    let mut record_start = None;
     for (number, block) in file.chunks(BLOCK_BYTES).enumerate() {
         let start = number * BLOCK_BYTES;
         let mut at = 0;
         while block.len() - at >= HEADER_BYTES {
             let rest = &block[at..];
-            let Some((size, kind)) = valid(rest) else {
-                return invalid(file, start + at, rest, begun);
+            let Some((size, kind)) = parse_fragment(rest) else {
+                return classify_invalid(file, start + at, rest, record_start);
             };
-            begun = match kind {
+            record_start = match kind {
                 FIRST => Some(start + at),
-                MIDDLE => begun,
+                MIDDLE => record_start,
                 _ => None,
             };
             at += size;
@@ -129,26 +129,26 @@ pub fn check(file: &[u8]) -> Result<Option<usize>, String> {
 }
 
 /// Classifies the invalid record at byte `at`. `rest` is the remainder of its block.
-fn invalid(
+fn classify_invalid(
     file: &[u8],
     at: usize,
     rest: &[u8],
-    begun: Option<usize>,
+    record_start: Option<usize>,
 ) -> Result<Option<usize>, String> {
-    let behind = file[at..].iter().rposition(|b| *b != 0).map_or(0, |last| last + 1);
-    if behind == 0 {
+    let nonzero_len = file[at..].iter().rposition(|b| *b != 0).map_or(0, |last| last + 1);
+    if nonzero_len == 0 {
         // Preallocated and never written. RocksDB reports corruption if a record should continue
         // here.
-        return Ok(begun);
+        return Ok(record_start);
     }
-    let length = length_of(rest).unwrap_or_default();
+    let length = payload_length(rest).unwrap_or_default();
     // If only the length is wrong, the record is complete. Its payload may end in zeros.
-    let ends = (behind..=behind + ZEROS_MIN).chain([rest.len()]);
+    let ends = (nonzero_len..=nonzero_len + ZEROS_MIN).chain([rest.len()]);
     let mut lengths = ends.filter_map(|end| end.checked_sub(HEADER_BYTES));
     if lengths.any(|length| valid_record(rest, length).is_some()) {
         return Err(format!("the record at byte {at} has a wrong length"));
     }
-    if let Some(next) = begins_after(file, at) {
+    if let Some(next) = next_record_start(file, at) {
         return Err(format!("the record at byte {at} is invalid, but one at byte {next} is valid"));
     }
     // Only a record that extends past the end of the file can have been truncated. No fragment
@@ -158,14 +158,14 @@ fn invalid(
     if open_end && HEADER_BYTES + length > rest.len() {
         return Ok(None);
     }
-    if lacks_a_part(rest, at, length) {
-        return Ok(Some(begun.unwrap_or(at)));
+    if has_unwritten_sector(rest, at, length) {
+        return Ok(Some(record_start.unwrap_or(at)));
     }
     Err(format!("the record at byte {at} is invalid"))
 }
 
 /// Checks whether a part of the record was never written, that is, one of its sectors is all zeros.
-fn lacks_a_part(rest: &[u8], at: usize, length: usize) -> bool {
+fn has_unwritten_sector(rest: &[u8], at: usize, length: usize) -> bool {
     let to_sector = SECTOR_BYTES - at % SECTOR_BYTES;
     // If the first sector is missing, the length is unknown.
     let end = (HEADER_BYTES + length).max(to_sector).min(rest.len());
@@ -176,11 +176,11 @@ fn lacks_a_part(rest: &[u8], at: usize, length: usize) -> bool {
 
 /// Returns the offset of the first valid record that starts after byte `at`. Tries every offset,
 /// because record boundaries are unknown.
-fn begins_after(file: &[u8], at: usize) -> Option<usize> {
+fn next_record_start(file: &[u8], at: usize) -> Option<usize> {
     let mut from = at + 1;
     while from < file.len() {
         let end = (from / BLOCK_BYTES + 1) * BLOCK_BYTES;
-        match valid(&file[from..end.min(file.len())]) {
+        match parse_fragment(&file[from..end.min(file.len())]) {
             Some((size, MIDDLE | LAST)) => from += size,
             Some(_) => return Some(from),
             None => from += 1,
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_tail_is_fine_and_damage_is_not() {
+    fn accepts_truncated_tail_and_rejects_corruption() {
         let good = log(&[b"first", b"second entry", b"third"]);
         for length in 0..=good.len() {
             assert_eq!(check(&good[..length]), Ok(None), "{length}");
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_that_never_came_are_a_torn_write_and_nothing_else_is() {
+    fn missing_pages_are_a_torn_write_only_in_the_last_record() {
         let large = b"{\"an\":\"entry\"}".repeat(6000);
         for length in [300, 9_000, 60_000, large.len()] {
             let before = log(&[b"first", &large[..20_000]]);
@@ -271,9 +271,9 @@ mod tests {
                     let mut torn = file.to_vec();
                     let range = range.start.min(whole.len())..range.end.min(whole.len());
                     // Skip gaps so short that valid content could have as many zeros.
-                    let seen = range.len() >= ZEROS_MIN;
+                    let detectable = range.len() >= ZEROS_MIN;
                     torn[range].fill(0);
-                    seen.then_some(torn)
+                    detectable.then_some(torn)
                 };
                 let Some(torn) = lose(&whole) else { continue };
                 let found = check(&torn);

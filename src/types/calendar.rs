@@ -4,13 +4,14 @@
 //! 146097 days.
 
 /// Days from the start of the first era to 1970-01-01.
-const UNTIL_1970: i64 = 719_468;
-const ERA: i64 = 146_097;
+const DAYS_TO_1970: i64 = 719_468;
+const DAYS_PER_ERA: i64 = 146_097;
 
 /// Converts days since 1970-01-01 to year, month and day.
 pub fn date(days: u64) -> (u64, u64, u64) {
-    let shifted = days + UNTIL_1970.unsigned_abs();
-    let (era, day_of_era) = (shifted / ERA.unsigned_abs(), shifted % ERA.unsigned_abs());
+    let shifted = days + DAYS_TO_1970.unsigned_abs();
+    let (era, day_of_era) =
+        (shifted / DAYS_PER_ERA.unsigned_abs(), shifted % DAYS_PER_ERA.unsigned_abs());
     let year_of_era =
         (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
@@ -22,7 +23,7 @@ pub fn date(days: u64) -> (u64, u64, u64) {
 }
 
 /// Formats a Unix time in milliseconds to whole seconds: `2026-11-22 01:45:07Z`.
-pub fn second(unix_ms: u64) -> String {
+pub fn format_timestamp(unix_ms: u64) -> String {
     let (seconds, (year, month, day)) = (unix_ms / 1000, date(unix_ms / 86_400_000));
     let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}Z")
@@ -31,9 +32,10 @@ pub fn second(unix_ms: u64) -> String {
 /// Converts a date to days since 1970-01-01.
 pub fn days_since_1970(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
-    let (era, of_era) = (year.div_euclid(400), year.rem_euclid(400));
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    era * ERA + of_era * 365 + of_era / 4 - of_era / 100 + of_year - UNTIL_1970
+    let (era, year_of_era) = (year.div_euclid(400), year.rem_euclid(400));
+    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
+    era * DAYS_PER_ERA + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year
+        - DAYS_TO_1970
 }
 
 #[cfg(test)]
@@ -41,12 +43,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_day_is_found_again() {
+    fn dates_round_trip() {
         let mut before = (1969, 12, 31);
         for days in 0..200_000 {
             let (year, month, day) = date(days);
-            let of = |n: u64| i64::try_from(n).unwrap();
-            assert_eq!(days_since_1970(of(year), of(month), of(day)), of(days));
+            let signed = |n: u64| i64::try_from(n).unwrap();
+            assert_eq!(days_since_1970(signed(year), signed(month), signed(day)), signed(days));
             assert!((year, month, day) > before);
             before = (year, month, day);
         }

@@ -353,7 +353,7 @@ impl BootTime {
     }
 
     /// Returns the time remaining from `now` until this instant, or zero if it has passed.
-    pub fn until_from(self, now: BootTime) -> Duration {
+    pub fn remaining_from(self, now: BootTime) -> Duration {
         self.since(now)
     }
 }
@@ -385,7 +385,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_checked() {
+    fn names_are_validated() {
         for good in ["a", "node-1", "pg_main", "a23456789012345678901234567890123456789"] {
             assert!(MemberName::new(good).is_ok(), "{good}");
         }

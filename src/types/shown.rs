@@ -13,9 +13,9 @@ use crate::{Lsn, SystemId, Timeline};
 
 /// `application_name` of a copy's connections, and its label. No member can have this name, so a copy
 /// never counts as a synchronous standby.
-pub const COPY_NAME: &str = "quorate copy";
+pub const COPY_APPLICATION_NAME: &str = "quorate copy";
 /// `application_name` of a member of a standby cluster. The space makes it an invalid member name.
-pub const FOLLOWER_NAME: &str = "quorate follower";
+pub const STANDBY_CLUSTER_APPLICATION_NAME: &str = "quorate follower";
 
 /// A standby's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub struct StandbyStatus {
     pub postmaster_start_us: i64,
     /// Commit time of the last replayed transaction, in Unix microseconds on the clock of the
     /// primary that committed it.
-    pub replayed_us: Option<i64>,
+    pub last_replayed_commit_us: Option<i64>,
     /// Timeline of the last checkpoint or restartpoint.
     pub checkpoint_timeline: Timeline,
     /// Newest timeline in `pg_control`.
@@ -91,15 +91,17 @@ pub struct Walsender {
 
 impl Walsender {
     /// Whether the client can acknowledge commits. Base backups and standby clusters cannot.
-    pub fn confirms(&self) -> bool {
+    pub fn can_acknowledge(&self) -> bool {
         let backup = self.state == "backup" || self.slot_is_temporary;
-        !backup && ![COPY_NAME, FOLLOWER_NAME].contains(&self.application_name.as_str())
+        !backup
+            && ![COPY_APPLICATION_NAME, STANDBY_CLUSTER_APPLICATION_NAME]
+                .contains(&self.application_name.as_str())
     }
 }
 
 /// Status of a replication slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Slot {
+pub struct ReplicationSlot {
     pub name: String,
     pub physical: bool,
     /// Whether the slot is dropped when its connection closes.
@@ -107,7 +109,7 @@ pub struct Slot {
     /// The walsender that uses it.
     pub active_pid: Option<i32>,
     /// `restart_lsn`: the oldest WAL that the slot retains.
-    pub restart: Option<Lsn>,
+    pub restart_lsn: Option<Lsn>,
     /// `reserved`, `extended`, `unreserved` or `lost`.
     pub wal_status: Option<String>,
     /// Whether it holds back the removal of dead rows.
@@ -138,29 +140,29 @@ pub struct PrimaryStatus {
     pub epoch: Option<u64>,
     pub walsenders: Vec<Walsender>,
     /// Replication slots, by name.
-    pub slots: BTreeMap<String, Slot>,
+    pub slots: BTreeMap<String, ReplicationSlot>,
 }
 
 /// A server's system identifier and WAL position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct WalPosition {
     pub system_id: SystemId,
     /// Current timeline and flush LSN; `None` for a standby.
-    pub writes: Option<Writes>,
+    pub writes: Option<WritePosition>,
     /// Timeline of the last checkpoint.
     pub checkpoint_timeline: Timeline,
 }
 
 /// A primary's current timeline and flush LSN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Writes {
+pub struct WritePosition {
     pub timeline: Timeline,
     pub flush: Lsn,
 }
 
 /// A standby's role, epoch and streaming state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct UpstreamInfo {
     pub system_id: SystemId,
     /// Whether it is a standby.
     pub in_recovery: bool,
@@ -180,13 +182,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn base_backups_confirm_nothing() {
+    fn base_backups_cannot_acknowledge() {
         let stream = Walsender { pid: 1, state: "streaming".into(), ..Walsender::default() };
-        assert!(stream.confirms());
-        assert!(!Walsender { state: "backup".into(), ..stream.clone() }.confirms());
-        assert!(!Walsender { slot_is_temporary: true, ..stream.clone() }.confirms());
-        for name in [COPY_NAME, FOLLOWER_NAME] {
-            assert!(!Walsender { application_name: name.to_owned(), ..stream.clone() }.confirms());
+        assert!(stream.can_acknowledge());
+        assert!(!Walsender { state: "backup".into(), ..stream.clone() }.can_acknowledge());
+        assert!(!Walsender { slot_is_temporary: true, ..stream.clone() }.can_acknowledge());
+        for name in [COPY_APPLICATION_NAME, STANDBY_CLUSTER_APPLICATION_NAME] {
+            assert!(
+                !Walsender { application_name: name.to_owned(), ..stream.clone() }
+                    .can_acknowledge()
+            );
         }
     }
 }

@@ -28,20 +28,20 @@ pub struct Inodes {
 }
 
 impl Inodes {
-    fn level(self) -> Level {
+    fn level(self) -> SpaceLevel {
         if self.free < CRITICAL_INODES {
-            Level::Critical
+            SpaceLevel::Critical
         } else if self.free < (self.total / 20).clamp(2 * CRITICAL_INODES, LOW_INODES) {
-            Level::Low
+            SpaceLevel::Low
         } else {
-            Level::Enough
+            SpaceLevel::Enough
         }
     }
 }
 
 /// Size and free space of a file system, as seen by unprivileged users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Space {
+pub struct DiskSpace {
     pub free_bytes: u64,
     pub total_bytes: u64,
     /// `None` if the file system has no inode limit, or the report is from an older release.
@@ -51,7 +51,7 @@ pub struct Space {
 
 /// Severity of a file system's free space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
+pub enum SpaceLevel {
     /// Practically full.
     Critical,
     /// Low enough for an alarm.
@@ -59,7 +59,7 @@ pub enum Level {
     Enough,
 }
 
-impl Space {
+impl DiskSpace {
     /// Returns the free bytes below which the disk counts as full. On small file systems this is a
     /// fiftieth of the total, but never less than a promotion needs.
     pub fn critical_bytes(&self) -> u64 {
@@ -73,8 +73,8 @@ impl Space {
     }
 
     /// Returns the worse of the levels for bytes and for inodes.
-    pub fn level(&self) -> Level {
-        self.inodes.map_or(Level::Enough, Inodes::level).min(self.level_by_bytes())
+    pub fn level(&self) -> SpaceLevel {
+        self.inodes.map_or(SpaceLevel::Enough, Inodes::level).min(self.level_by_bytes())
     }
 
     /// Returns the inodes if they are scarcer than the bytes.
@@ -82,13 +82,13 @@ impl Space {
         self.inodes.filter(|inodes| inodes.level() < self.level_by_bytes())
     }
 
-    fn level_by_bytes(&self) -> Level {
+    fn level_by_bytes(&self) -> SpaceLevel {
         if self.free_bytes < self.critical_bytes() {
-            Level::Critical
+            SpaceLevel::Critical
         } else if self.free_bytes < self.low_bytes() {
-            Level::Low
+            SpaceLevel::Low
         } else {
-            Level::Enough
+            SpaceLevel::Enough
         }
     }
 
@@ -100,14 +100,14 @@ impl Space {
 
     /// Returns the level with hysteresis: it improves on `before` only with a quarter more free
     /// space than the threshold, so that it does not flap.
-    pub fn level_after(&self, before: Level) -> Level {
+    pub fn level_with_hysteresis(&self, before: SpaceLevel) -> SpaceLevel {
         let now = self.level();
         if now <= before {
             return now;
         }
         let less = self.free_bytes - self.free_bytes / 5;
         let inodes = self.inodes.map(|i| Inodes { free: i.free - i.free / 5, ..i });
-        Space { free_bytes: less, inodes, ..*self }.level().max(before)
+        DiskSpace { free_bytes: less, inodes, ..*self }.level().max(before)
     }
 }
 
@@ -116,29 +116,29 @@ impl Space {
 pub struct Disks {
     /// File system of the data directory.
     #[serde(default)]
-    pub data: Option<Space>,
+    pub data: Option<DiskSpace>,
     /// File system of `pg_wal`, if it is separate.
     #[serde(default)]
-    pub wal: Option<Space>,
+    pub wal: Option<DiskSpace>,
 }
 
 impl Disks {
     /// Returns the worst level of the file systems.
-    pub fn level(&self) -> Level {
+    pub fn level(&self) -> SpaceLevel {
         let levels = [self.data, self.wal].into_iter().flatten().map(|s| s.level());
-        levels.min().unwrap_or(Level::Enough)
+        levels.min().unwrap_or(SpaceLevel::Enough)
     }
 
     /// Checks whether there is enough space for a rewind. Space cannot be freed on a dedicated WAL
     /// disk, so if that is full, the data disk must temporarily hold its WAL and as much again from
     /// the primary.
     pub fn have_space_for_rewind(&self) -> bool {
-        let full = |space: &Space| space.level() == Level::Critical;
-        match (self.data, self.wal.filter(Space::is_short_for_wal)) {
+        let full = |space: &DiskSpace| space.level() == SpaceLevel::Critical;
+        match (self.data, self.wal.filter(DiskSpace::is_short_for_wal)) {
             (Some(data), _) if full(&data) => false,
             (Some(data), Some(wal)) => {
-                let held = wal.total_bytes.saturating_sub(wal.free_bytes);
-                data.free_bytes.saturating_sub(data.critical_bytes()) >= held.saturating_mul(2)
+                let used = wal.total_bytes.saturating_sub(wal.free_bytes);
+                data.free_bytes.saturating_sub(data.critical_bytes()) >= used.saturating_mul(2)
             }
             _ => true,
         }
@@ -147,7 +147,7 @@ impl Disks {
 
 /// An old data directory that was set aside when it was replaced.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Aside {
+pub struct SetAsideDir {
     /// Absolute path.
     pub path: String,
     /// Total size in bytes.
@@ -164,65 +164,78 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_disks_have_small_bounds() {
+    fn thresholds_scale_down_on_small_disks() {
         let gib = 1024 * MIB;
         let level = |free: u64, total: u64| {
-            Space { free_bytes: free, total_bytes: total, inodes: None }.level()
+            DiskSpace { free_bytes: free, total_bytes: total, inodes: None }.level()
         };
-        assert_eq!(level(500 * gib, 1000 * gib), Level::Enough);
-        assert_eq!(level(3 * gib, 1000 * gib), Level::Enough);
-        assert_eq!(level(gib, 1000 * gib), Level::Low);
-        assert_eq!(level(63 * MIB, 1000 * gib), Level::Critical);
-        assert_eq!(level(100 * MIB, 400 * MIB), Level::Enough);
-        assert_eq!(level(60 * MIB, 400 * MIB), Level::Low);
-        assert_eq!(level(40 * MIB, 400 * MIB), Level::Low);
-        assert_eq!(level(31 * MIB, 400 * MIB), Level::Critical);
-        assert_eq!(Disks::default().level(), Level::Enough);
+        assert_eq!(level(500 * gib, 1000 * gib), SpaceLevel::Enough);
+        assert_eq!(level(3 * gib, 1000 * gib), SpaceLevel::Enough);
+        assert_eq!(level(gib, 1000 * gib), SpaceLevel::Low);
+        assert_eq!(level(63 * MIB, 1000 * gib), SpaceLevel::Critical);
+        assert_eq!(level(100 * MIB, 400 * MIB), SpaceLevel::Enough);
+        assert_eq!(level(60 * MIB, 400 * MIB), SpaceLevel::Low);
+        assert_eq!(level(40 * MIB, 400 * MIB), SpaceLevel::Low);
+        assert_eq!(level(31 * MIB, 400 * MIB), SpaceLevel::Critical);
+        assert_eq!(Disks::default().level(), SpaceLevel::Enough);
     }
 
     #[test]
-    fn a_full_wal_disk_is_no_end_where_the_other_has_room() {
+    fn rewind_with_full_wal_disk_needs_space_on_data_disk() {
         let space = |free: u64, total: u64| {
-            Some(Space { free_bytes: free * MIB, total_bytes: total * MIB, inodes: None })
+            Some(DiskSpace { free_bytes: free * MIB, total_bytes: total * MIB, inodes: None })
         };
-        let room = |data, wal| Disks { data, wal }.have_space_for_rewind();
-        assert!(room(None, None) && room(space(900, 1000), None));
-        assert!(!room(space(10, 1000), None) && !room(space(10, 1000), space(900, 1000)));
-        assert!(room(space(900, 1000), space(0, 400)));
-        assert!(!room(space(500, 1000), space(0, 400)));
-        assert!(room(space(500, 1000), space(300, 400)), "it stays where it is");
-        assert!(!room(space(500, 1000), space(80, 400)), "it moves before the disk is full");
+        let can_rewind = |data, wal| Disks { data, wal }.have_space_for_rewind();
+        assert!(can_rewind(None, None) && can_rewind(space(900, 1000), None));
+        assert!(
+            !can_rewind(space(10, 1000), None) && !can_rewind(space(10, 1000), space(900, 1000))
+        );
+        assert!(can_rewind(space(900, 1000), space(0, 400)));
+        assert!(!can_rewind(space(500, 1000), space(0, 400)));
+        assert!(can_rewind(space(500, 1000), space(300, 400)), "it stays where it is");
+        assert!(!can_rewind(space(500, 1000), space(80, 400)), "it moves before the disk is full");
     }
 
     #[test]
     fn inodes_count_like_bytes() {
         let with = |free, total| {
             let inodes = Some(Inodes { free, total });
-            Space { free_bytes: 1 << 40, total_bytes: 1 << 41, inodes }
+            DiskSpace { free_bytes: 1 << 40, total_bytes: 1 << 41, inodes }
         };
-        assert_eq!(with(0, 6_000_000).level(), Level::Critical);
-        assert_eq!(with(9_000, 6_000_000).level(), Level::Low);
-        assert_eq!(with(11_000, 6_000_000).level(), Level::Enough);
-        assert_eq!(with(500, 3_000).level(), Level::Enough);
-        assert_eq!(with(33, 3_000).level_after(Level::Critical), Level::Critical);
+        assert_eq!(with(0, 6_000_000).level(), SpaceLevel::Critical);
+        assert_eq!(with(9_000, 6_000_000).level(), SpaceLevel::Low);
+        assert_eq!(with(11_000, 6_000_000).level(), SpaceLevel::Enough);
+        assert_eq!(with(500, 3_000).level(), SpaceLevel::Enough);
+        assert_eq!(
+            with(33, 3_000).level_with_hysteresis(SpaceLevel::Critical),
+            SpaceLevel::Critical
+        );
         assert!(with(0, 3_000).scarce_inodes().is_some());
-        assert!(Space { free_bytes: 0, ..with(500, 3_000) }.scarce_inodes().is_none());
+        assert!(DiskSpace { free_bytes: 0, ..with(500, 3_000) }.scarce_inodes().is_none());
     }
 
     #[test]
     fn a_level_does_not_flap() {
-        let at = |free: u64| Space {
+        let at = |free: u64| DiskSpace {
             free_bytes: free * MIB,
             total_bytes: 1000 * 1024 * MIB,
             inodes: None,
         };
-        assert_eq!(at(63).level_after(Level::Enough), Level::Critical, "worse at once");
-        assert_eq!(at(65).level_after(Level::Critical), Level::Critical);
-        assert_eq!(at(79).level_after(Level::Critical), Level::Critical);
-        assert_eq!(at(81).level_after(Level::Critical), Level::Low);
-        assert_eq!(at(2050).level_after(Level::Low), Level::Low);
-        assert_eq!(at(2050).level_after(Level::Critical), Level::Low, "a step at least");
-        assert_eq!(at(2561).level_after(Level::Low), Level::Enough);
-        assert_eq!(at(2561).level_after(Level::Critical), Level::Enough);
+        assert_eq!(
+            at(63).level_with_hysteresis(SpaceLevel::Enough),
+            SpaceLevel::Critical,
+            "worse at once"
+        );
+        assert_eq!(at(65).level_with_hysteresis(SpaceLevel::Critical), SpaceLevel::Critical);
+        assert_eq!(at(79).level_with_hysteresis(SpaceLevel::Critical), SpaceLevel::Critical);
+        assert_eq!(at(81).level_with_hysteresis(SpaceLevel::Critical), SpaceLevel::Low);
+        assert_eq!(at(2050).level_with_hysteresis(SpaceLevel::Low), SpaceLevel::Low);
+        assert_eq!(
+            at(2050).level_with_hysteresis(SpaceLevel::Critical),
+            SpaceLevel::Low,
+            "a step at least"
+        );
+        assert_eq!(at(2561).level_with_hysteresis(SpaceLevel::Low), SpaceLevel::Enough);
+        assert_eq!(at(2561).level_with_hysteresis(SpaceLevel::Critical), SpaceLevel::Enough);
     }
 }

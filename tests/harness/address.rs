@@ -15,7 +15,7 @@ pub const SQL_PORT: u16 = 15_432;
 
 /// Permit to run a cluster. Many clusters on few cores would make each other's leases expire, so
 /// there is one permit per core and at most two, whatever the test runner's own limit.
-pub struct Turn(Arc<File>);
+pub struct ClusterPermit(Arc<File>);
 
 thread_local! {
     /// All clusters of one test share a permit. Otherwise two tests that each need a second one
@@ -23,23 +23,24 @@ thread_local! {
     static TAKEN: RefCell<Weak<File>> = const { RefCell::new(Weak::new()) };
 }
 
-impl Turn {
+impl ClusterPermit {
     /// Blocks until a permit is free.
-    pub fn take() -> Turn {
+    pub fn acquire() -> ClusterPermit {
         if let Some(taken) = TAKEN.with_borrow(Weak::upgrade) {
-            return Turn(taken);
+            return ClusterPermit(taken);
         }
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let turns: Vec<File> = (0..cores.min(2)).map(|n| lock_file(&format!("turn-{n}"))).collect();
+        let lock_files: Vec<File> =
+            (0..cores.min(2)).map(|n| lock_file(&format!("turn-{n}"))).collect();
         loop {
             let free = |file: &File| {
                 // SAFETY: the descriptor is open.
                 unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) == 0 }
             };
-            if let Some(turn) = turns.iter().position(free) {
-                let taken = Arc::new(turns.into_iter().nth(turn).expect("one that is there"));
+            if let Some(index) = lock_files.iter().position(free) {
+                let taken = Arc::new(lock_files.into_iter().nth(index).expect("one that is there"));
                 TAKEN.set(Arc::downgrade(&taken));
-                return Turn(taken);
+                return ClusterPermit(taken);
             }
             std::thread::sleep(std::time::Duration::from_millis(50));
         }

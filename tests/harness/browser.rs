@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::SOON;
+use crate::STEP_TIMEOUT;
 
 /// A browser with one page.
 pub struct Browser {
     child: Child,
     pipe: BufReader<UnixStream>,
     session: String,
-    last: u64,
+    last_id: u64,
     /// JavaScript exceptions and security policy violations seen so far.
     pub problems: Vec<String>,
     _profile: tempfile::TempDir,
@@ -30,7 +30,7 @@ impl Browser {
     pub fn open(url: &str) -> Browser {
         let profile = tempfile::tempdir().expect("a directory");
         let (ours, theirs) = UnixStream::pair().expect("a pair of sockets");
-        ours.set_read_timeout(Some(SOON)).expect("a timeout");
+        ours.set_read_timeout(Some(STEP_TIMEOUT)).expect("a timeout");
         // Use the headless shell unless `CHROMIUM` names another binary.
         let program = std::env::var_os("CHROMIUM");
         let program = program.unwrap_or_else(|| "chromium-headless-shell".into());
@@ -62,7 +62,7 @@ impl Browser {
         let child = child.unwrap_or_else(|e| panic!("{program:?}: {e}; run scripts/setup.sh test"));
         let (session, problems) = (String::new(), Vec::new());
         let pipe = BufReader::new(ours);
-        let mut browser = Browser { child, pipe, session, last: 0, problems, _profile: profile };
+        let mut browser = Browser { child, pipe, session, last_id: 0, problems, _profile: profile };
         let targets = browser.call("Target.getTargets", json!({}));
         let all = targets["targetInfos"].as_array().expect("targets");
         let page = all.iter().find(|target| target["type"] == "page").expect("a page");
@@ -72,18 +72,18 @@ impl Browser {
         for domain in ["Page.enable", "Runtime.enable", "Log.enable"] {
             browser.call(domain, json!({}));
         }
-        browser.go(url);
+        browser.navigate(url);
         browser
     }
 
     /// Navigates to `url`.
-    pub fn go(&mut self, url: &str) {
+    pub fn navigate(&mut self, url: &str) {
         self.call("Page.navigate", json!({ "url": url }));
     }
 
     fn call(&mut self, method: &str, parameters: Value) -> Value {
-        self.last += 1;
-        let mut message = json!({ "id": self.last, "method": method, "params": parameters });
+        self.last_id += 1;
+        let mut message = json!({ "id": self.last_id, "method": method, "params": parameters });
         if !self.session.is_empty() {
             message["sessionId"] = json!(self.session);
         }
@@ -93,38 +93,38 @@ impl Browser {
             let mut bytes = Vec::new();
             self.pipe.read_until(0, &mut bytes).expect("Chromium answers");
             bytes.pop();
-            let said: Value = serde_json::from_slice(&bytes).expect("JSON of Chromium");
-            if said["id"] == self.last {
-                assert!(said["error"].is_null(), "{method}: {said}");
-                return said["result"].clone();
+            let response: Value = serde_json::from_slice(&bytes).expect("JSON of Chromium");
+            if response["id"] == self.last_id {
+                assert!(response["error"].is_null(), "{method}: {response}");
+                return response["result"].clone();
             }
-            let wrong = match said["method"].as_str() {
+            let is_problem = match response["method"].as_str() {
                 Some("Runtime.exceptionThrown") => true,
                 // Network errors are expected when a node is down.
                 Some("Log.entryAdded") => {
-                    let entry = &said["params"]["entry"];
+                    let entry = &response["params"]["entry"];
                     entry["level"] == "error" && entry["source"] != "network"
                 }
                 _ => false,
             };
-            if wrong {
-                self.problems.push(said["params"].to_string());
+            if is_problem {
+                self.problems.push(response["params"].to_string());
             }
         }
     }
 
     /// Evaluates a JavaScript expression in the page.
     pub fn value(&mut self, expression: &str) -> Value {
-        let asked =
+        let parameters =
             json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
-        self.call("Runtime.evaluate", asked)["result"]["value"].clone()
+        self.call("Runtime.evaluate", parameters)["result"]["value"].clone()
     }
 
     /// Waits until an expression is true.
     pub fn until(&mut self, what: &str, limit: Duration, expression: &str) {
-        let begun = Instant::now();
+        let started = Instant::now();
         while self.value(expression) != json!(true) {
-            if begun.elapsed() > limit {
+            if started.elapsed() > limit {
                 panic!("waited {limit:?} in vain: {what}\n{}\n{:?}", self.text(), self.problems);
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -132,9 +132,9 @@ impl Browser {
     }
 
     /// Waits until the page contains `text`.
-    pub fn sees(&mut self, text: &str) {
+    pub fn wait_for_text(&mut self, text: &str) {
         let expression = format!("(document.body?.innerText ?? '').includes({})", json!(text));
-        self.until(&format!("the page says {text:?}"), SOON, &expression);
+        self.until(&format!("the page says {text:?}"), STEP_TIMEOUT, &expression);
     }
 
     /// Returns the visible text of the page.
@@ -147,24 +147,24 @@ impl Browser {
         let find = format!("document.querySelector({})", json!(selector));
         // Check that the element is on top, because a closing dialog or a redraw would swallow the
         // click.
-        let place = format!(
+        let center = format!(
             "(() => {{ const e = {find}; if (!e || e.disabled) return null; \
              e.scrollIntoView({{ block: 'center' }}); const r = e.getBoundingClientRect(); \
              const at = [r.x + r.width / 2, r.y + r.height / 2]; \
              const hit = document.elementFromPoint(...at); return hit && e.contains(hit) ? at : null; }})()"
         );
-        let able = format!("{place} !== null");
-        self.until(&format!("there is {selector} to click"), SOON, &able);
-        let place = self.value(&place);
+        let able = format!("{center} !== null");
+        self.until(&format!("there is {selector} to click"), STEP_TIMEOUT, &able);
+        let center = self.value(&center);
         for kind in ["mousePressed", "mouseReleased"] {
-            let (x, y) = (&place[0], &place[1]);
+            let (x, y) = (&center[0], &center[1]);
             let mouse = json!({ "type": kind, "x": x, "y": y, "button": "left", "clickCount": 1 });
             self.call("Input.dispatchMouseEvent", mouse);
         }
     }
 
     /// Types into the focused element.
-    pub fn types(&mut self, text: &str) {
+    pub fn type_text(&mut self, text: &str) {
         self.call("Input.insertText", json!({ "text": text }));
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{AsyncMessage, Client, Config, NoTls, SimpleQueryMessage};
 
-use crate::SOON;
+use crate::STEP_TIMEOUT;
 use crate::address::SQL_PORT;
 use crate::config::SUPERUSER_PASSWORD;
 use crate::node::Node;
@@ -57,13 +57,13 @@ impl Conn {
     pub async fn open(config: &Config) -> Result<Conn, tokio_postgres::Error> {
         let (client, mut connection) = config.connect(NoTls).await?;
         let notices = Arc::new(Mutex::new(Vec::new()));
-        let heard = notices.clone();
+        let sink = notices.clone();
         // The task exits when the client is dropped.
         tokio::spawn(async move {
             while let Some(Ok(message)) = poll_fn(|cx| connection.poll_message(cx)).await {
                 if let AsyncMessage::Notice(notice) = message {
                     let text = format!("{}: {}", notice.severity(), notice.message());
-                    heard.lock().unwrap_or_else(PoisonError::into_inner).push(text);
+                    sink.lock().unwrap_or_else(PoisonError::into_inner).push(text);
                 }
             }
         });
@@ -92,22 +92,22 @@ impl Conn {
 
     /// Runs a statement that makes the agent stop this server, possibly before the reply is sent.
     pub async fn must_or_disconnect(&self, sql: &str) {
-        match tokio::time::timeout(SOON, self.rows(sql)).await {
+        match tokio::time::timeout(STEP_TIMEOUT, self.rows(sql)).await {
             Ok(Ok(_)) => {}
             Ok(Err(e)) => {
                 let is_refused = e.as_db_error().is_some_and(|e| e.severity() == "ERROR");
                 assert!(!is_refused, "{sql}: {e:?}");
             }
-            Err(_) => panic!("{sql}: no answer within {SOON:?}"),
+            Err(_) => panic!("{sql}: no answer within {STEP_TIMEOUT:?}"),
         }
     }
 
     /// Runs statements that must succeed within the timeout. Returns the first column of the first
     /// row, or an empty string if there is none.
     pub async fn must(&self, sql: &str) -> String {
-        let rows = match tokio::time::timeout(SOON, self.rows(sql)).await {
+        let rows = match tokio::time::timeout(STEP_TIMEOUT, self.rows(sql)).await {
             Ok(rows) => rows.unwrap_or_else(|e| panic!("{sql}: {e:?}")),
-            Err(_) => panic!("{sql}: no answer within {SOON:?}"),
+            Err(_) => panic!("{sql}: no answer within {STEP_TIMEOUT:?}"),
         };
         rows.into_iter().next().and_then(|r| r.into_iter().next()).unwrap_or_default()
     }

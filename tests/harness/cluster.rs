@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::address::{Loopback, Turn};
+use crate::address::{ClusterPermit, Loopback};
 use crate::client::{self, APP_PASSWORD, APP_USER, Conn, Endpoint};
 use crate::config::{self, CLUSTER, Options};
 use crate::journal::Journal;
@@ -16,7 +16,7 @@ use crate::oracle::{self, Verdict};
 use crate::reaper::Reaper;
 use crate::status::Status;
 use crate::writer::{Mode, TABLE, Writer};
-use crate::{HEAL, SOON, hactl_bin, process, until};
+use crate::{HEAL_TIMEOUT, STEP_TIMEOUT, hactl_bin, process, until};
 
 /// The network that the nodes are attached to.
 enum Network {
@@ -34,19 +34,19 @@ pub struct Cluster {
     network: Network,
     reaper: Option<Reaper>,
     members: usize,
-    apart: bool,
-    _turn: Turn,
+    dedicated_controllers: bool,
+    _permit: ClusterPermit,
 }
 
 /// Exit code and output of a `hactl` run.
 #[derive(Debug, Clone)]
-pub struct Hactl {
+pub struct HactlOutput {
     pub code: i32,
     pub stdout: String,
     pub stderr: String,
 }
 
-impl Hactl {
+impl HactlOutput {
     /// Parses stdout as JSON.
     pub fn json(&self) -> Option<serde_json::Value> {
         serde_json::from_str(&self.stdout).ok()
@@ -81,7 +81,7 @@ impl Cluster {
     }
 
     fn lay_out(name: &str, network: Network, options: &Options) -> Cluster {
-        let turn = Turn::take();
+        let permit = ClusterPermit::acquire();
         // The path must be short because of the limit on Unix socket paths, and accessible to the
         // `postgres` user.
         let dir = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
@@ -104,8 +104,18 @@ impl Cluster {
         let nodes = nodes.collect();
         let (name, journal) = (name.to_owned(), Arc::new(Journal::default()));
         let members = options.nodes - options.witnesses;
-        let apart = options.apart;
-        Cluster { nodes, journal, name, dir, network, reaper, members, apart, _turn: turn }
+        let apart = options.dedicated_controllers;
+        Cluster {
+            nodes,
+            journal,
+            name,
+            dir,
+            network,
+            reaper,
+            members,
+            dedicated_controllers: apart,
+            _permit: permit,
+        }
     }
 
     /// Starts every node and waits until the cluster is healthy.
@@ -113,9 +123,9 @@ impl Cluster {
         for node in &self.nodes {
             node.start();
         }
-        self.healed().await;
+        self.wait_healthy().await;
         if self.nodes.iter().all(Node::runs_built_daemon) {
-            self.features_enabled().await;
+            self.wait_for_feature_level().await;
         }
         if options.prepared {
             self.prepare_database().await;
@@ -126,8 +136,8 @@ impl Cluster {
     ///
     /// The leader may do so seconds after the cluster first looks healthy. Until then it refuses
     /// some requests, and afterwards the standbys reconnect under private application names.
-    pub async fn features_enabled(&self) {
-        until("the feature level is raised", HEAL, || async {
+    pub async fn wait_for_feature_level(&self) {
+        until("the feature level is raised", HEAL_TIMEOUT, || async {
             let status = self.status().await.filter(|status| status.0["repeatable"] == true)?;
             let conn = self.superuser(self.node_of(&status.primary()?).index).await;
             let rows = conn.rows("SHOW synchronous_standby_names").await.ok()?;
@@ -135,7 +145,7 @@ impl Cluster {
             (names.is_empty() || names.contains('.')).then_some(())
         })
         .await;
-        self.healed().await;
+        self.wait_healthy().await;
     }
 
     /// Creates the application role and the writers' table.
@@ -178,7 +188,7 @@ impl Cluster {
     }
 
     /// Runs `hactl` against all nodes.
-    pub async fn hactl(&self, arguments: &[&str]) -> Hactl {
+    pub async fn hactl(&self, arguments: &[&str]) -> HactlOutput {
         self.hactl_with(arguments, &[]).await
     }
 
@@ -186,8 +196,12 @@ impl Cluster {
     ///
     /// A new Raft leader refuses configuration changes until a member has sent it the list of
     /// parameters. Leadership moves in every test, so that refusal is retried.
-    pub async fn hactl_with(&self, arguments: &[&str], environment: &[(&str, &str)]) -> Hactl {
-        until("the leader knows the parameters", HEAL, || async {
+    pub async fn hactl_with(
+        &self,
+        arguments: &[&str],
+        environment: &[(&str, &str)],
+    ) -> HactlOutput {
+        until("the leader knows the parameters", HEAL_TIMEOUT, || async {
             let answer = self.hactl_once(arguments, environment).await;
             let is_early = answer.code != 0 && answer.stderr.contains("has told this leader yet");
             (!is_early).then_some(answer)
@@ -195,13 +209,13 @@ impl Cluster {
         .await
     }
 
-    async fn hactl_once(&self, arguments: &[&str], environment: &[(&str, &str)]) -> Hactl {
+    async fn hactl_once(&self, arguments: &[&str], environment: &[(&str, &str)]) -> HactlOutput {
         let mut command = self.hactl_command(arguments);
         command.envs(environment.iter().copied());
         let run = tokio::task::spawn_blocking(move || command.output().expect("hactl"));
         let output = run.await.expect("no panic");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        Hactl {
+        HactlOutput {
             code: output.status.code().unwrap_or(-1),
             stdout: text(&output.stdout),
             stderr: text(&output.stderr),
@@ -210,15 +224,15 @@ impl Cluster {
 
     /// Runs a switchover once its dry run passes. A newly elected leader may still lack reports,
     /// and a standby that just rejoined may have to catch up.
-    pub async fn switchover(&self, to: &str) -> Hactl {
-        until(&format!("a switchover to {to} would be begun"), HEAL, || async {
+    pub async fn switchover(&self, to: &str) -> HactlOutput {
+        until(&format!("a switchover to {to} would be begun"), HEAL_TIMEOUT, || async {
             let checked = self.hactl(&["switchover", "--to", to, "--dry-run"]).await;
             (checked.code == 0).then_some(())
         })
         .await;
         // These conditions can arise again after the dry run. A refusal changes nothing.
         let transient = ["target-streams", "target-reports", "target-lag"];
-        until(&format!("a switchover to {to} is accepted"), HEAL, || async {
+        until(&format!("a switchover to {to} is accepted"), HEAL_TIMEOUT, || async {
             let answer = self.hactl(&["switchover", "--to", to, "--yes"]).await;
             let refused_by = |rule| answer.stderr.contains(&format!("rule: switchover.{rule}"));
             let is_early = answer.code == 1 && transient.into_iter().any(refused_by);
@@ -228,8 +242,8 @@ impl Cluster {
     }
 
     /// Adds an API token, retrying until all nodes are known to support tokens.
-    pub async fn key(&self, name: &str, role: &str) -> String {
-        until("a key is added", HEAL, || async {
+    pub async fn add_token(&self, name: &str, role: &str) -> String {
+        until("a key is added", HEAL_TIMEOUT, || async {
             let added = self.hactl(&["access", "add", name, "--role", role]).await;
             let key = added.stdout.lines().find_map(|line| line.strip_prefix("key = "))?;
             Some(key.trim_matches('"').to_owned())
@@ -244,9 +258,9 @@ impl Cluster {
 
     /// Returns the leader's status, once a newly elected leader has had time to receive the
     /// members' reports.
-    pub async fn leaders_status(&self) -> Status {
-        until("the leader answers", SOON, || async {
-            let status = self.status().await.filter(Status::is_leaders)?;
+    pub async fn leader_status(&self) -> Status {
+        until("the leader answers", STEP_TIMEOUT, || async {
+            let status = self.status().await.filter(Status::is_from_leader)?;
             status.members().iter().all(|m| m.reachability != "awaited").then_some(status)
         })
         .await
@@ -255,27 +269,31 @@ impl Cluster {
     /// Waits until there is one open primary and every other member streams from it and counts for
     /// quorums. Only reports that arrived after the last signal or daemon start are trusted.
     /// Returns that status.
-    pub async fn healed(&self) -> Status {
-        let begun = Instant::now();
-        let mut why = String::from("nobody answers");
+    pub async fn wait_healthy(&self) -> Status {
+        let started = Instant::now();
+        let mut reason = String::from("nobody answers");
         loop {
             let undisturbed = crate::disturbance::elapsed();
             if let Some(status) = self.status().await {
                 let stale = || status.report_older_than(undisturbed);
-                match status.unhealthy(self.members).or_else(stale) {
+                match status.unhealthy_reason(self.members).or_else(stale) {
                     None => return status,
-                    Some(now) => why = now,
+                    Some(now) => reason = now,
                 }
             }
-            assert!(begun.elapsed() < HEAL, "{} did not heal within {HEAL:?}: {why}", self.name);
+            assert!(
+                started.elapsed() < HEAL_TIMEOUT,
+                "{} did not heal within {HEAL_TIMEOUT:?}: {reason}",
+                self.name
+            );
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
 
     /// Waits until an epoch newer than `epoch` is active.
-    pub async fn new_epoch(&self, epoch: u64) -> Status {
-        until("a newer epoch is active", HEAL, || async {
-            let status = self.status().await.filter(Status::is_leaders)?;
+    pub async fn wait_for_new_epoch(&self, epoch: u64) -> Status {
+        until("a newer epoch is active", HEAL_TIMEOUT, || async {
+            let status = self.status().await.filter(Status::is_from_leader)?;
             (status.epoch() > epoch && status.primary().is_some()).then_some(status)
         })
         .await
@@ -288,7 +306,7 @@ impl Cluster {
 
     /// The nodes that have a controller.
     pub fn controllers(&self) -> &[Node] {
-        if self.apart { &self.nodes[self.members..] } else { &self.nodes }
+        if self.dedicated_controllers { &self.nodes[self.members..] } else { &self.nodes }
     }
 
     /// The node of this member.
@@ -298,8 +316,8 @@ impl Cluster {
 
     /// Waits for an open primary and returns its node.
     pub async fn primary(&self) -> &Node {
-        let look = || async { self.status().await.filter(Status::is_leaders)?.primary() };
-        let member = until("there is a primary", HEAL, look).await;
+        let check = || async { self.status().await.filter(Status::is_from_leader)?.primary() };
+        let member = until("there is a primary", HEAL_TIMEOUT, check).await;
         self.node_of(&member)
     }
 
@@ -311,15 +329,15 @@ impl Cluster {
 
     /// Returns the node of the Raft leader.
     pub async fn raft_leader(&self) -> &Node {
-        let name = self.leaders_status().await.raft_leader().expect("a leader");
+        let name = self.leader_status().await.raft_leader().expect("a leader");
         self.nodes.iter().find(|n| n.name == name).expect("a node of this cluster")
     }
 
     /// Returns the Raft leader's node once it is stable. The control plane moves leadership away
     /// from the primary's node.
-    pub async fn settled_leader(&self) -> &Node {
-        until("the leader is not on the primary's node", HEAL, || async {
-            let status = self.status().await.filter(Status::is_leaders)?;
+    pub async fn stable_leader(&self) -> &Node {
+        until("the leader is not on the primary's node", HEAL_TIMEOUT, || async {
+            let status = self.status().await.filter(Status::is_from_leader)?;
             let (leader, primary) = (status.raft_leader()?, status.primary()?);
             let leader = self.nodes.iter().find(|node| node.name == leader)?;
             (leader.member != primary).then_some(leader)
@@ -344,7 +362,7 @@ impl Cluster {
         let config = client::superuser(&self.nodes[i]);
         let what = format!("a connection to {}", self.nodes[i].member);
         let open = || async { Conn::open(&config).await.ok() };
-        until(&what, HEAL, open).await
+        until(&what, HEAL_TIMEOUT, open).await
     }
 
     /// Returns the member that accepts writes from a client that knows only `host`.
@@ -360,7 +378,8 @@ impl Cluster {
     async fn answers_at(&self, host: &str, read_write: bool) -> Option<String> {
         let at = Endpoint { host: host.to_owned(), port: self.nodes[0].sql().port };
         let conn = Conn::open(&client::application(&[at], read_write)).await.ok()?;
-        let rows = tokio::time::timeout(SOON, conn.rows("SHOW cluster_name")).await.ok()?.ok()?;
+        let rows =
+            tokio::time::timeout(STEP_TIMEOUT, conn.rows("SHOW cluster_name")).await.ok()?.ok()?;
         rows.first()?.first()?.strip_prefix("main/").map(str::to_owned)
     }
 
@@ -381,30 +400,30 @@ impl Cluster {
     }
 
     /// Waits until `more` additional rows have been acknowledged.
-    pub async fn rows_flow(&self, more: usize) {
+    pub async fn wait_for_rows(&self, more: usize) {
         let before = self.journal.acknowledged();
-        until("rows are acknowledged", HEAL, || async {
+        until("rows are acknowledged", HEAL_TIMEOUT, || async {
             (self.journal.acknowledged() >= before + more).then_some(())
         })
         .await;
     }
 
     /// Waits for a healthy cluster, stops the writers, and verifies every row.
-    pub async fn judge(&self, writers: Vec<Writer>, since: Instant) -> Verdict {
-        self.healed().await;
+    pub async fn verify_rows(&self, writers: Vec<Writer>, since: Instant) -> Verdict {
+        self.wait_healthy().await;
         for writer in writers {
             writer.stop().await;
         }
         // A writer's last response may have come from a primary that has failed since.
-        self.healed().await;
-        let verdict = oracle::judge(self, since).await;
+        self.wait_healthy().await;
+        let verdict = oracle::verify(self, since).await;
         eprintln!("{}: {verdict:?}", self.name);
         verdict
     }
 
     // ---- teardown ----
 
-    fn tell_all(&self) {
+    fn dump_diagnostics(&self) {
         eprintln!("==== {} failed; its directory was {} ====", self.name, self.dir.display());
         for arguments in [
             &["--timeout", "3s", "status"][..],
@@ -418,7 +437,7 @@ impl Cluster {
             }
         }
         for node in &self.nodes {
-            let daemon = std::fs::read(node.log()).unwrap_or_default();
+            let daemon = std::fs::read(node.log_path()).unwrap_or_default();
             eprintln!("---- {} ----\n{}", node.name, tail(&String::from_utf8_lossy(&daemon), 60));
             if node.index < self.members {
                 let log = node.postgres_log();
@@ -438,12 +457,12 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         let failed = std::thread::panicking();
         if failed {
-            self.tell_all();
+            self.dump_diagnostics();
         }
         let left = process::kill_directory(&self.dir);
         for node in &self.nodes {
             // Reap the child.
-            let _ = node.ended();
+            let _ = node.exit_status();
         }
         if !left.is_empty() {
             let titles: Vec<String> = left.iter().map(|p| p.title()).collect();

@@ -31,7 +31,7 @@ pub struct Options {
     /// Number of nodes, counted from the last, that only vote and have no member.
     pub witnesses: usize,
     /// Whether only the witnesses are controllers, so that member nodes have none.
-    pub apart: bool,
+    pub dedicated_controllers: bool,
     /// Lines for `[cluster.parameters]`.
     pub parameters: Vec<String>,
     /// Lines for `[[cluster]]`.
@@ -61,7 +61,7 @@ impl Default for Options {
             control_plane: "test",
             nodes: 3,
             witnesses: 0,
-            apart: false,
+            dedicated_controllers: false,
             parameters,
             cluster,
             member,
@@ -101,15 +101,15 @@ pub fn node_name(i: usize) -> String {
 /// each node.
 pub fn write(dir: &Path, hosts: &[String], options: &Options) {
     let secret: String = random(32).iter().map(|b| format!("{b:02x}")).collect();
-    put(&dir.join("secret"), &secret, 0o600);
-    put(&dir.join("superuser"), SUPERUSER_PASSWORD, 0o600);
+    write_file(&dir.join("secret"), &secret, 0o600);
+    write_file(&dir.join("superuser"), SUPERUSER_PASSWORD, 0o600);
     for i in 0..hosts.len() {
-        put(&dir.join(format!("{}.toml", node_name(i))), &text(i, hosts, options), 0o644);
+        write_file(&dir.join(format!("{}.toml", node_name(i))), &text(i, hosts, options), 0o644);
     }
 }
 
 /// Writes a file and sets its mode.
-pub fn put(path: &Path, content: &str, mode: u32) {
+pub fn write_file(path: &Path, content: &str, mode: u32) {
     fs::write(path, content).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("chmod");
 }
@@ -142,7 +142,7 @@ fn timing(options: &Options) -> String {
 pub fn text(i: usize, hosts: &[String], options: &Options) -> String {
     let (node, member, host) = (node_name(i), options.member_name(i), &hosts[i]);
     let count = hosts.len() - options.witnesses;
-    let votes = |j: usize| !options.apart || j >= count;
+    let votes = |j: usize| !options.dedicated_controllers || j >= count;
     let roles = match (votes(i), i < count) {
         (true, true) => "\"controller\", \"agent\"",
         (true, false) => "\"controller\"",

@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-const BLOCK: usize = 64 << 10;
+const BLOCK_BYTES: usize = 64 << 10;
 
 /// A size-limited tmpfs that is unmounted on drop.
 pub struct SmallDisk(PathBuf);
@@ -33,7 +33,7 @@ impl SmallDisk {
     }
 
     /// Removes the ballast file.
-    pub fn empty(&self) {
+    pub fn remove_ballast(&self) {
         empty(&self.0);
     }
 }
@@ -49,11 +49,11 @@ impl Drop for SmallDisk {
 pub struct HangingDisk {
     at: PathBuf,
     /// Process that thaws and unmounts the file system, even if this process is killed.
-    keeper: Child,
+    cleanup: Child,
 }
 
 /// Cleanup script, which first waits for EOF on stdin.
-const KEEPER: &str = r#"
+const CLEANUP_SCRIPT: &str = r#"
 cat >/dev/null
 fsfreeze -u "$1" 2>/dev/null
 umount -l "$1"
@@ -74,18 +74,18 @@ impl HangingDisk {
             return None;
         }
         std::fs::remove_dir(at.join("lost+found")).expect("an empty directory");
-        let mut keeper = Command::new("/bin/sh");
-        keeper.args(["-c", KEEPER, "disk-keeper"]).arg(at);
-        keeper.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        let mut cleanup = Command::new("/bin/sh");
+        cleanup.args(["-c", CLEANUP_SCRIPT, "disk-keeper"]).arg(at);
+        cleanup.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         // SAFETY: setsid is async-signal-safe, and touches nothing of this process.
         unsafe {
-            keeper.pre_exec(|| {
+            cleanup.pre_exec(|| {
                 libc::setsid();
                 Ok(())
             })
         };
-        let keeper = keeper.spawn().expect("/bin/sh can be started");
-        Some(HangingDisk { at: at.to_path_buf(), keeper })
+        let cleanup = cleanup.spawn().expect("/bin/sh can be started");
+        Some(HangingDisk { at: at.to_path_buf(), cleanup })
     }
 
     /// Blocks all writes until thawed.
@@ -98,16 +98,16 @@ impl HangingDisk {
     }
 
     /// Delays every write by up to `delay` until the returned guard is dropped.
-    pub fn stutter(&self, delay: Duration) -> Stutter {
-        let (at, (goes_on, ends)) = (self.at.clone(), mpsc::channel());
+    pub fn stutter(&self, delay: Duration) -> SlowDiskGuard {
+        let (at, (stop_sender, stop_receiver)) = (self.at.clone(), mpsc::channel());
         let thread = std::thread::spawn(move || {
-            while ends.recv_timeout(delay / 10) == Err(RecvTimeoutError::Timeout) {
+            while stop_receiver.recv_timeout(delay / 10) == Err(RecvTimeoutError::Timeout) {
                 run(Command::new("fsfreeze").arg("-f").arg(&at));
-                let _ = ends.recv_timeout(delay);
+                let _ = stop_receiver.recv_timeout(delay);
                 run(Command::new("fsfreeze").arg("-u").arg(&at));
             }
         });
-        Stutter(Some((goes_on, thread)))
+        SlowDiskGuard(Some((stop_sender, thread)))
     }
 
     /// Fills all free space with a ballast file.
@@ -116,25 +116,25 @@ impl HangingDisk {
     }
 
     /// Removes the ballast file.
-    pub fn empty(&self) {
+    pub fn remove_ballast(&self) {
         empty(&self.at);
     }
 }
 
 impl Drop for HangingDisk {
     fn drop(&mut self) {
-        drop(self.keeper.stdin.take());
-        let _ = self.keeper.wait();
+        drop(self.cleanup.stdin.take());
+        let _ = self.cleanup.wait();
     }
 }
 
 /// Keeps a disk slow until dropped.
-pub struct Stutter(Option<(mpsc::Sender<()>, JoinHandle<()>)>);
+pub struct SlowDiskGuard(Option<(mpsc::Sender<()>, JoinHandle<()>)>);
 
-impl Drop for Stutter {
+impl Drop for SlowDiskGuard {
     fn drop(&mut self) {
-        if let Some((goes_on, thread)) = self.0.take() {
-            drop(goes_on);
+        if let Some((stop_sender, thread)) = self.0.take() {
+            drop(stop_sender);
             let _ = thread.join();
         }
     }
@@ -161,8 +161,8 @@ fn free(at: &Path) -> u64 {
 fn fill_to(at: &Path, left: u64) {
     let mut options = std::fs::File::options();
     let mut file = options.create(true).append(true).open(ballast(at)).expect("a file");
-    let block = vec![0; BLOCK];
-    while free(at) > left + BLOCK as u64 {
+    let block = vec![0; BLOCK_BYTES];
+    while free(at) > left + BLOCK_BYTES as u64 {
         if file.write_all(&block).is_err() {
             break;
         }

@@ -26,7 +26,7 @@ pub enum Outcome {
 pub struct Entry {
     pub id: i64,
     /// Time just before the write was sent.
-    pub begun: Instant,
+    pub started: Instant,
     /// Time at which the response arrived.
     pub ended: Instant,
     pub outcome: Outcome,
@@ -56,7 +56,7 @@ impl Journal {
         self.next.fetch_add(1, Ordering::SeqCst)
     }
 
-    pub fn note(&self, entry: Entry) {
+    pub fn record(&self, entry: Entry) {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).push(entry);
     }
 
@@ -103,7 +103,7 @@ impl Journal {
     /// Detects split brain and describes it. A violation is an acknowledged write that started
     /// after a newer epoch had acknowledged one, or two servers acknowledging writes in the same
     /// epoch. Writes that were already in flight may complete later.
-    pub fn second_writer(&self) -> Option<String> {
+    pub fn find_split_brain(&self) -> Option<String> {
         let mut entries = self.entries();
         entries.retain(|e| e.epoch().is_some());
         let mut first: BTreeMap<u64, &Entry> = BTreeMap::new();
@@ -122,9 +122,9 @@ impl Journal {
         for entry in &entries {
             let newer = first.iter().filter(|(e, _)| Some(**e) > entry.epoch());
             if let Some((_, newer)) = newer.min_by_key(|(_, f)| f.ended)
-                && entry.begun > newer.ended
+                && entry.started > newer.ended
             {
-                let late = entry.begun - newer.ended;
+                let late = entry.started - newer.ended;
                 return Some(format!(
                     "{entry:?} was begun {} ms after {newer:?} was acknowledged",
                     late.as_millis()

@@ -40,15 +40,15 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-pub use address::{API_PORT, Loopback, Turn};
+pub use address::{API_PORT, ClusterPermit, Loopback};
 pub use browser::Browser;
 pub use client::{APP_PASSWORD, APP_USER, Conn, Endpoint, application, superuser};
-pub use cluster::{Cluster, Hactl};
-pub use config::{CLUSTER, Options, SUPERUSER_PASSWORD, put, restart_timing, text};
+pub use cluster::{Cluster, HactlOutput};
+pub use config::{CLUSTER, Options, SUPERUSER_PASSWORD, restart_timing, text, write_file};
 pub use disk::{HangingDisk, SmallDisk};
 pub use journal::{Entry, Journal, Outcome};
-pub use line::LongLine;
-pub use lists::Lists;
+pub use line::DelayedLink;
+pub use lists::ListWorkload;
 pub use net::PrivateNetwork;
 pub use node::Node;
 pub use oracle::Verdict;
@@ -60,9 +60,9 @@ pub use writer::{Mode, Writer};
 
 /// Timeout for a state that a healthy cluster reaches within seconds. It only bounds a test that
 /// would hang.
-pub const HEAL: Duration = Duration::from_secs(90);
+pub const HEAL_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for a single small step.
-pub const SOON: Duration = Duration::from_secs(30);
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the path of the daemon under test: `HANODE_BIN` if set, otherwise the built binary.
 pub fn hanode_bin() -> &'static str {
@@ -100,24 +100,25 @@ fn program(variable: &str, name: &str) -> String {
 }
 
 /// Polls until the closure returns a value. Panics with `what` after `limit`.
-pub async fn until<T, F>(what: &str, limit: Duration, mut look: impl FnMut() -> F) -> T
+pub async fn until<T, F>(what: &str, limit: Duration, mut check: impl FnMut() -> F) -> T
 where
     F: Future<Output = Option<T>>,
 {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
-        let asked = Instant::now();
-        if let Some(found) = look().await {
+        let check_started = Instant::now();
+        if let Some(found) = check().await {
             return found;
         }
-        assert!(begun.elapsed() < limit, "waited {limit:?} in vain: {what}");
+        assert!(started.elapsed() < limit, "waited {limit:?} in vain: {what}");
         // Pause longer after expensive checks, such as a run of `hactl`.
-        let pause = asked.elapsed().clamp(Duration::from_millis(20), Duration::from_millis(200));
+        let pause =
+            check_started.elapsed().clamp(Duration::from_millis(20), Duration::from_millis(200));
         tokio::time::sleep(pause).await;
     }
 }
 
 /// Polls a synchronous closure until it returns a value. Panics with `what` after `limit`.
-pub async fn until_seen<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Option<T>) -> T {
-    until(what, limit, || std::future::ready(look())).await
+pub async fn poll_until<T>(what: &str, limit: Duration, mut check: impl FnMut() -> Option<T>) -> T {
+    until(what, limit, || std::future::ready(check())).await
 }

@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 use crate::client::{APP_USER, Conn, Endpoint, application};
 use crate::cluster::Cluster;
-use crate::nemesis::Draw;
+use crate::nemesis::Xorshift;
 
 /// Interval between the transactions of one client.
-const EVERY: Duration = Duration::from_millis(50);
+const TRANSACTION_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeouts for connecting and for a response.
-const CONNECT: Duration = Duration::from_secs(3);
-const ANSWER: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of lists in use at a time, and the number of values for which each is used.
 const LISTS: u64 = 4;
 const VALUES: u64 = 100;
@@ -27,7 +27,7 @@ const TABLE: &str = "CREATE TABLE q_lists (k bigint PRIMARY KEY, v bigint[] NOT 
 
 /// One operation of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Part {
+enum ListOp {
     Append(u64, u64),
     /// A read, with its result once known.
     Read(u64, Option<Vec<u64>>),
@@ -35,8 +35,8 @@ enum Part {
 
 /// Outcome of a transaction as seen by its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
-    Done,
+enum TxnOutcome {
+    Committed,
     Refused,
     Unknown,
 }
@@ -44,15 +44,15 @@ enum End {
 #[derive(Debug, Clone)]
 struct Transaction {
     client: usize,
-    begun: Instant,
+    started: Instant,
     ended: Instant,
-    parts: Vec<Part>,
-    end: End,
+    ops: Vec<ListOp>,
+    outcome: TxnOutcome,
 }
 
 /// Statistics of a history that passed the check.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Fit {
+pub struct ListStats {
     /// Number of acknowledged transactions.
     pub done: usize,
     /// Number of values that were read and later lost, all from unacknowledged appends. PostgreSQL
@@ -61,32 +61,37 @@ pub struct Fit {
 }
 
 /// The running clients and their recorded transactions.
-pub struct Lists {
-    told: Arc<Mutex<Vec<Transaction>>>,
+pub struct ListWorkload {
+    transactions: Arc<Mutex<Vec<Transaction>>>,
     stop: Arc<AtomicBool>,
     clients: Vec<tokio::task::JoinHandle<()>>,
-    begun: Instant,
+    started: Instant,
 }
 
-impl Lists {
+impl ListWorkload {
     /// Starts `count` clients.
-    pub async fn start(cluster: &Cluster, count: usize, seed: u64) -> Lists {
+    pub async fn start(cluster: &Cluster, count: usize, seed: u64) -> ListWorkload {
         let conn = cluster.superuser(cluster.primary().await.index).await;
         conn.must(&format!("{TABLE}; GRANT ALL ON q_lists TO {APP_USER}")).await;
-        let (told, stop) = (Arc::new(Mutex::default()), Arc::new(AtomicBool::new(false)));
+        let (transactions, stop) = (Arc::new(Mutex::default()), Arc::new(AtomicBool::new(false)));
         let values = Arc::new(AtomicU64::new(0));
         let client = |number| {
             let client = Client {
                 number,
                 endpoints: cluster.endpoints(),
-                told: Arc::clone(&told),
+                transactions: Arc::clone(&transactions),
                 values: values.clone(),
-                draw: Draw::new(seed + number as u64),
+                rng: Xorshift::new(seed + number as u64),
             };
             tokio::spawn(client.run(stop.clone()))
         };
         let clients = (0..count).map(client).collect();
-        Lists { told: Arc::clone(&told), stop, clients, begun: Instant::now() }
+        ListWorkload {
+            transactions: Arc::clone(&transactions),
+            stop,
+            clients,
+            started: Instant::now(),
+        }
     }
 
     /// Stops the clients after their current transactions.
@@ -99,36 +104,36 @@ impl Lists {
 
     /// Checks that all results fit one order and the current table contents, and otherwise
     /// describes the violation. The cluster must be healthy and the clients stopped.
-    pub async fn judge(&self, cluster: &Cluster) -> Result<Fit, String> {
+    pub async fn check(&self, cluster: &Cluster) -> Result<ListStats, String> {
         let conn = cluster.superuser(cluster.primary().await.index).await;
         let rows = conn.rows("SELECT k, array_to_string(v, ' ') FROM q_lists").await;
         let rows = rows.map_err(|error| error.to_string())?;
         let last: BTreeMap<u64, Vec<u64>> =
             rows.iter().map(|row| (number(&row[0]), numbers(&row[1]))).collect();
-        judge(&self.told.lock().unwrap_or_else(PoisonError::into_inner), &last)
+        check(&self.transactions.lock().unwrap_or_else(PoisonError::into_inner), &last)
     }
 
     /// Returns the history in the input format of the Elle checker (`--model list-append`).
     pub fn history(&self) -> String {
-        let told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let nanos = |at: Instant| at.saturating_duration_since(self.begun).as_nanos();
+        let transactions = self.transactions.lock().unwrap_or_else(PoisonError::into_inner);
+        let nanos = |at: Instant| at.saturating_duration_since(self.started).as_nanos();
         let mut lines: Vec<(u128, usize, &str, String)> = Vec::new();
-        for transaction in told.iter() {
-            let asked = transaction.parts.iter().map(|part| match part {
-                Part::Read(list, _) => Part::Read(*list, None),
+        for transaction in transactions.iter() {
+            let invoked = transaction.ops.iter().map(|part| match part {
+                ListOp::Read(list, _) => ListOp::Read(*list, None),
                 append => append.clone(),
             });
-            let (end, parts) = match transaction.end {
-                End::Done => ("ok", transaction.parts.clone()),
-                End::Refused => ("fail", asked.clone().collect()),
-                End::Unknown => ("info", asked.clone().collect()),
+            let (end, parts) = match transaction.outcome {
+                TxnOutcome::Committed => ("ok", transaction.ops.clone()),
+                TxnOutcome::Refused => ("fail", invoked.clone().collect()),
+                TxnOutcome::Unknown => ("info", invoked.clone().collect()),
             };
             let client = transaction.client;
             lines.push((
-                nanos(transaction.begun),
+                nanos(transaction.started),
                 client,
                 "invoke",
-                edn(&asked.collect::<Vec<_>>()),
+                edn(&invoked.collect::<Vec<_>>()),
             ));
             lines.push((nanos(transaction.ended), client, end, edn(&parts)));
         }
@@ -144,11 +149,11 @@ impl Lists {
     }
 }
 
-fn edn(parts: &[Part]) -> String {
-    let one = |part: &Part| match part {
-        Part::Append(list, value) => format!("[:append {list} {value}]"),
-        Part::Read(list, None) => format!("[:r {list} nil]"),
-        Part::Read(list, Some(values)) => {
+fn edn(parts: &[ListOp]) -> String {
+    let one = |part: &ListOp| match part {
+        ListOp::Append(list, value) => format!("[:append {list} {value}]"),
+        ListOp::Read(list, None) => format!("[:r {list} nil]"),
+        ListOp::Read(list, Some(values)) => {
             let values: Vec<String> = values.iter().map(ToString::to_string).collect();
             format!("[:r {list} [{}]]", values.join(" "))
         }
@@ -165,28 +170,31 @@ fn numbers(text: &str) -> Vec<u64> {
 }
 
 /// Checks the transactions against `last`, the final contents of the lists.
-fn judge(told: &[Transaction], last: &BTreeMap<u64, Vec<u64>>) -> Result<Fit, String> {
+fn check(
+    transactions: &[Transaction],
+    last: &BTreeMap<u64, Vec<u64>>,
+) -> Result<ListStats, String> {
     // Final index of each value in its list.
-    let mut places: BTreeMap<u64, usize> = BTreeMap::new();
+    let mut indexes: BTreeMap<u64, usize> = BTreeMap::new();
     for (list, values) in last {
         for (at, value) in values.iter().enumerate() {
-            if places.insert(*value, at).is_some() {
+            if indexes.insert(*value, at).is_some() {
                 return Err(format!("{value} is twice in list {list}: {values:?}"));
             }
         }
     }
     let mut open = BTreeSet::new();
-    for transaction in told {
-        for part in &transaction.parts {
-            let Part::Append(list, value) = part else { continue };
-            match (transaction.end, places.contains_key(value)) {
-                (End::Done, false) => {
+    for transaction in transactions {
+        for part in &transaction.ops {
+            let ListOp::Append(list, value) = part else { continue };
+            match (transaction.outcome, indexes.contains_key(value)) {
+                (TxnOutcome::Committed, false) => {
                     return Err(format!("{value} is not in list {list}: {transaction:?}"));
                 }
-                (End::Refused, true) => {
+                (TxnOutcome::Refused, true) => {
                     return Err(format!("{value} was refused, and is there: {transaction:?}"));
                 }
-                (End::Unknown, false) => drop(open.insert(*value)),
+                (TxnOutcome::Unknown, false) => drop(open.insert(*value)),
                 _ => {}
             }
         }
@@ -195,17 +203,19 @@ fn judge(told: &[Transaction], last: &BTreeMap<u64, Vec<u64>>) -> Result<Fit, St
     let mut known: BTreeMap<u64, Vec<(Instant, usize)>> = BTreeMap::new();
     // Each read with the length that it saw.
     let mut reads = Vec::new();
-    let mut fit = Fit::default();
-    for transaction in told.iter().filter(|transaction| transaction.end == End::Done) {
-        fit.done += 1;
-        for part in &transaction.parts {
+    let mut stats = ListStats::default();
+    for transaction in
+        transactions.iter().filter(|transaction| transaction.outcome == TxnOutcome::Committed)
+    {
+        stats.done += 1;
+        for part in &transaction.ops {
             let (list, length) = match part {
-                Part::Append(list, value) => (list, places.get(value).map_or(0, |at| at + 1)),
-                Part::Read(_, None) => continue,
-                Part::Read(list, Some(values)) => {
+                ListOp::Append(list, value) => (list, indexes.get(value).map_or(0, |at| at + 1)),
+                ListOp::Read(_, None) => continue,
+                ListOp::Read(list, Some(values)) => {
                     let lasting: Vec<u64> =
                         values.iter().copied().filter(|value| !open.contains(value)).collect();
-                    fit.vanished += values.len() - lasting.len();
+                    stats.vanished += values.len() - lasting.len();
                     let end = last.get(list).map(Vec::as_slice).unwrap_or_default();
                     if !end.starts_with(&lasting) {
                         return Err(format!("list {list} became {end:?} after {transaction:?}"));
@@ -227,7 +237,7 @@ fn judge(told: &[Transaction], last: &BTreeMap<u64, Vec<u64>>) -> Result<Fit, St
     }
     for (list, seen, transaction) in reads {
         let marks = known.get(&list).map(Vec::as_slice).unwrap_or_default();
-        let before = marks.partition_point(|(at, _)| *at < transaction.begun);
+        let before = marks.partition_point(|(at, _)| *at < transaction.started);
         let length = before.checked_sub(1).map_or(0, |at| marks[at].1);
         if seen < length {
             return Err(format!(
@@ -235,16 +245,16 @@ fn judge(told: &[Transaction], last: &BTreeMap<u64, Vec<u64>>) -> Result<Fit, St
             ));
         }
     }
-    Ok(fit)
+    Ok(stats)
 }
 
 struct Client {
     number: usize,
     endpoints: Vec<Endpoint>,
-    told: Arc<Mutex<Vec<Transaction>>>,
+    transactions: Arc<Mutex<Vec<Transaction>>>,
     /// Counter for the next value, which also selects the lists in use.
     values: Arc<AtomicU64>,
-    draw: Draw,
+    rng: Xorshift,
 }
 
 impl Client {
@@ -252,47 +262,47 @@ impl Client {
         let config = application(&self.endpoints, true);
         let mut held: Option<Conn> = None;
         while !stop.load(Ordering::SeqCst) {
-            let begun = Instant::now();
+            let started = Instant::now();
             let conn = match held.take().filter(|conn| !conn.is_closed()) {
                 Some(conn) => Some(conn),
-                None => tokio::time::timeout(CONNECT, Conn::open(&config))
+                None => tokio::time::timeout(CONNECT_TIMEOUT, Conn::open(&config))
                     .await
                     .ok()
                     .and_then(Result::ok),
             };
             if let Some(conn) = conn
-                && self.transact(&conn).await != End::Unknown
+                && self.transact(&conn).await != TxnOutcome::Unknown
             {
                 held = Some(conn);
             }
-            tokio::time::sleep(EVERY.saturating_sub(begun.elapsed())).await;
+            tokio::time::sleep(TRANSACTION_INTERVAL.saturating_sub(started.elapsed())).await;
         }
     }
 
-    fn parts(&mut self) -> Vec<Part> {
-        let count = 1 + self.draw.below(3);
+    fn random_ops(&mut self) -> Vec<ListOp> {
+        let count = 1 + self.rng.below(3);
         let one = |_| {
             let value = self.values.fetch_add(1, Ordering::SeqCst);
-            let list = value / (LISTS * VALUES) * LISTS + self.draw.below(LISTS);
-            match self.draw.below(2) {
-                0 => Part::Read(list, None),
-                _ => Part::Append(list, value),
+            let list = value / (LISTS * VALUES) * LISTS + self.rng.below(LISTS);
+            match self.rng.below(2) {
+                0 => ListOp::Read(list, None),
+                _ => ListOp::Append(list, value),
             }
         };
         (0..count).map(one).collect()
     }
 
-    async fn transact(&mut self, conn: &Conn) -> End {
-        let mut parts = self.parts();
+    async fn transact(&mut self, conn: &Conn) -> TxnOutcome {
+        let mut parts = self.random_ops();
         let mut sql = "BEGIN ISOLATION LEVEL SERIALIZABLE;".to_owned();
         for part in &parts {
             let _ = match part {
-                Part::Append(list, value) => write!(
+                ListOp::Append(list, value) => write!(
                     sql,
                     "INSERT INTO q_lists VALUES ({list}, ARRAY[{value}]) \
                      ON CONFLICT (k) DO UPDATE SET v = q_lists.v || excluded.v;"
                 ),
-                Part::Read(list, _) => write!(
+                ListOp::Read(list, _) => write!(
                     sql,
                     "SELECT coalesce((SELECT array_to_string(v, ' ') FROM q_lists WHERE k = {list}), '');"
                 ),
@@ -300,32 +310,33 @@ impl Client {
         }
         sql.push_str("COMMIT");
         conn.take_notices();
-        let begun = Instant::now();
-        let answer = tokio::time::timeout(ANSWER, conn.rows(&sql)).await;
+        let started = Instant::now();
+        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, conn.rows(&sql)).await;
         let ended = Instant::now();
         let end = match answer {
             // A notice means that the commit did not wait for standbys.
-            Ok(Ok(_)) if !conn.take_notices().is_empty() => End::Unknown,
+            Ok(Ok(_)) if !conn.take_notices().is_empty() => TxnOutcome::Unknown,
             Ok(Ok(rows)) => {
                 let reads = parts.iter_mut().filter_map(|part| match part {
-                    Part::Read(_, read) => Some(read),
-                    Part::Append(..) => None,
+                    ListOp::Read(_, read) => Some(read),
+                    ListOp::Append(..) => None,
                 });
                 for (read, row) in reads.zip(rows) {
                     *read = Some(numbers(&row[0]));
                 }
-                End::Done
+                TxnOutcome::Committed
             }
             Ok(Err(error)) if error.as_db_error().is_some_and(|e| e.severity() == "ERROR") => {
                 // The transaction failed either way. If the rollback fails too, the connection is
                 // unusable.
-                let _ = tokio::time::timeout(ANSWER, conn.rows("ROLLBACK")).await;
-                End::Refused
+                let _ = tokio::time::timeout(RESPONSE_TIMEOUT, conn.rows("ROLLBACK")).await;
+                TxnOutcome::Refused
             }
-            _ => End::Unknown,
+            _ => TxnOutcome::Unknown,
         };
-        let transaction = Transaction { client: self.number, begun, ended, parts, end };
-        self.told.lock().unwrap_or_else(PoisonError::into_inner).push(transaction);
+        let transaction =
+            Transaction { client: self.number, started, ended, ops: parts, outcome: end };
+        self.transactions.lock().unwrap_or_else(PoisonError::into_inner).push(transaction);
         end
     }
 }
@@ -334,43 +345,53 @@ impl Client {
 mod tests {
     use super::*;
 
-    fn told(parts: &[(u64, u64, Part, End)]) -> Vec<Transaction> {
+    fn told(parts: &[(u64, u64, ListOp, TxnOutcome)]) -> Vec<Transaction> {
         let zero = Instant::now();
         let at = |ms: &u64| zero + Duration::from_millis(*ms);
-        let one = |(begun, ended, part, end): &(u64, u64, Part, End)| Transaction {
+        let one = |(started, ended, part, end): &(u64, u64, ListOp, TxnOutcome)| Transaction {
             client: 0,
-            begun: at(begun),
+            started: at(started),
             ended: at(ended),
-            parts: vec![part.clone()],
-            end: *end,
+            ops: vec![part.clone()],
+            outcome: *end,
         };
         parts.iter().map(one).collect()
     }
 
     #[test]
-    fn what_does_not_fit_is_found() {
-        use End::{Done, Refused, Unknown};
-        let append = |value| Part::Append(1, value);
-        let read = |values: &[u64]| Part::Read(1, Some(values.to_vec()));
-        type Case = (&'static str, Vec<(u64, u64, Part, End)>, &'static [u64]);
+    fn inconsistent_histories_are_detected() {
+        use TxnOutcome::{Committed, Refused, Unknown};
+        let append = |value| ListOp::Append(1, value);
+        let read = |values: &[u64]| ListOp::Read(1, Some(values.to_vec()));
+        type Case = (&'static str, Vec<(u64, u64, ListOp, TxnOutcome)>, &'static [u64]);
         let table: [Case; 10] = [
-            ("", vec![(0, 1, append(7), Done), (2, 3, read(&[7]), Done)], &[7]),
+            ("", vec![(0, 1, append(7), Committed), (2, 3, read(&[7]), Committed)], &[7]),
             // Concurrent transactions may have either order.
-            ("", vec![(0, 5, append(7), Done), (2, 3, read(&[]), Done)], &[7]),
+            ("", vec![(0, 5, append(7), Committed), (2, 3, read(&[]), Committed)], &[7]),
             ("", vec![(0, 1, append(7), Unknown), (0, 1, append(8), Unknown)], &[8]),
-            ("", vec![(0, 1, append(7), Unknown), (2, 3, read(&[7]), Done)], &[8]),
-            ("is not in list", vec![(0, 1, append(7), Done)], &[]),
+            ("", vec![(0, 1, append(7), Unknown), (2, 3, read(&[7]), Committed)], &[8]),
+            ("is not in list", vec![(0, 1, append(7), Committed)], &[]),
             ("was refused", vec![(0, 1, append(7), Refused)], &[7]),
-            ("twice", vec![(0, 1, append(7), Done)], &[7, 7]),
-            ("became", vec![(0, 1, read(&[8]), Done)], &[7, 8]),
-            ("had 1 values", vec![(0, 1, append(7), Done), (2, 3, read(&[]), Done)], &[7]),
-            ("had 2 values", vec![(0, 1, read(&[7, 8]), Done), (2, 3, read(&[7]), Done)], &[7, 8]),
+            ("twice", vec![(0, 1, append(7), Committed)], &[7, 7]),
+            ("became", vec![(0, 1, read(&[8]), Committed)], &[7, 8]),
+            (
+                "had 1 values",
+                vec![(0, 1, append(7), Committed), (2, 3, read(&[]), Committed)],
+                &[7],
+            ),
+            (
+                "had 2 values",
+                vec![(0, 1, read(&[7, 8]), Committed), (2, 3, read(&[7]), Committed)],
+                &[7, 8],
+            ),
         ];
         for (wrong, parts, last) in table {
-            let found = judge(&told(&parts), &BTreeMap::from([(1, last.to_vec())]));
+            let found = check(&told(&parts), &BTreeMap::from([(1, last.to_vec())]));
             match wrong {
                 "" => assert!(found.is_ok(), "{found:?}"),
-                _ => assert!(found.as_ref().is_err_and(|why| why.contains(wrong)), "{found:?}"),
+                _ => {
+                    assert!(found.as_ref().is_err_and(|reason| reason.contains(wrong)), "{found:?}")
+                }
             }
         }
     }

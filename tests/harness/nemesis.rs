@@ -9,9 +9,9 @@ mod promotion;
 mod strike;
 pub mod witnesses;
 
-pub use plan::{Draw, Step, Target, plan};
+pub use plan::{Step, Target, Xorshift, plan};
 pub use promotion::{FailingPromotion, install_promotion_hook};
-pub use strike::{Struck, strike};
+pub use strike::{ActiveFault, inject};
 
 macro_rules! faults {
     ($($name:ident: $text:literal,)*) => {
@@ -120,7 +120,7 @@ impl Fault {
 
     /// Checks whether the fault permanently destroys data that others may need, so that only a
     /// fully healthy cluster tolerates it.
-    pub fn is_grave(self) -> bool {
+    pub fn is_destructive(self) -> bool {
         self.removes_a_witness()
             || matches!(self, Fault::ReplicationBlocked | Fault::ControllerReverted)
             || matches!(

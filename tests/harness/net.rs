@@ -11,7 +11,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 /// Address of the test itself, on the bridge.
-const SWITCH: &str = "10.99.0.254";
+const BRIDGE_ADDRESS: &str = "10.99.0.254";
 
 /// The network namespaces of a test cluster.
 pub struct PrivateNetwork {
@@ -30,7 +30,7 @@ impl PrivateNetwork {
         let thread = std::thread::spawn(move || {
             let network = match PrivateNetwork::enter(count) {
                 Ok(network) => network,
-                Err(why) => quorate_testkit::skip!("cannot create network namespaces: {why}"),
+                Err(reason) => quorate_testkit::skip!("cannot create network namespaces: {reason}"),
             };
             let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
             runtime.expect("a runtime").block_on(test(network));
@@ -44,7 +44,7 @@ impl PrivateNetwork {
         ip("link set lo up")?;
         // A fixed MAC address keeps the bridge from changing it when ports are attached.
         ip("link add br0 address 02:00:00:99:00:fe type bridge")?;
-        ip(&format!("addr add {SWITCH}/24 dev br0"))?;
+        ip(&format!("addr add {BRIDGE_ADDRESS}/24 dev br0"))?;
         ip("link set br0 up")?;
         let mut network = PrivateNetwork { namespaces: Vec::new() };
         for i in 0..count {
@@ -57,19 +57,19 @@ impl PrivateNetwork {
 
     fn add(&mut self, i: usize) -> Result<(), String> {
         // A short-lived thread enters a new namespace, and the open file keeps that alive.
-        let made = std::thread::spawn(|| {
+        let thread = std::thread::spawn(|| {
             unshare()?;
             ip("link set lo up")?;
             File::open("/proc/thread-self/ns/net").map_err(|e| e.to_string())
         });
-        let namespace = made.join().map_err(|_| "a thread failed".to_owned())??;
+        let namespace = thread.join().map_err(|_| "a thread failed".to_owned())??;
         let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.as_raw_fd());
         ip(&format!("link add v{i} type veth peer name eth0 netns {path}"))?;
         ip(&format!("link set v{i} master br0"))?;
         ip(&format!("link set v{i} up"))?;
         self.namespaces.push(namespace);
-        self.inside(i, "ip", &format!("addr add {}/24 dev eth0", Self::host(i)))?;
-        self.inside(i, "ip", "link set eth0 up")
+        self.run_in_namespace(i, "ip", &format!("addr add {}/24 dev eth0", Self::host(i)))?;
+        self.run_in_namespace(i, "ip", "link set eth0 up")
     }
 
     /// The address of node `i`, from 0.
@@ -89,7 +89,7 @@ impl PrivateNetwork {
 
     /// Checks whether `address` is assigned on node `i`.
     pub fn has_address(&self, i: usize, address: &str) -> bool {
-        self.inside(i, "grep", &format!("-qw {address} /proc/net/fib_trie")).is_ok()
+        self.run_in_namespace(i, "grep", &format!("-qw {address} /proc/net/fib_trie")).is_ok()
     }
 
     /// Drops everything between node `i` and the other nodes; clients still reach all of them.
@@ -133,10 +133,10 @@ impl PrivateNetwork {
 
     /// Runs `iptables` with `arguments` on node `i`.
     pub fn filter(&self, i: usize, arguments: &str) -> Result<(), String> {
-        self.inside(i, "iptables", &format!("-w {arguments}"))
+        self.run_in_namespace(i, "iptables", &format!("-w {arguments}"))
     }
 
-    fn inside(&self, i: usize, program: &str, arguments: &str) -> Result<(), String> {
+    fn run_in_namespace(&self, i: usize, program: &str, arguments: &str) -> Result<(), String> {
         let fd = self.namespace(i);
         let mut command = Command::new(program);
         // SAFETY: setns is async-signal-safe, and the descriptor is open in the child.

@@ -8,20 +8,20 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_config::{Config, Secret};
-use quorate_net::Identity;
+use quorate_net::NodeIdentity;
 
 use crate::address::{API_PORT, SQL_PORT};
 use crate::client::Endpoint;
 use crate::config::{self, CLUSTER};
 use crate::process::Proc;
 use crate::tree::Tree;
-use crate::{SOON, hanode_bin, until_seen};
+use crate::{STEP_TIMEOUT, hanode_bin, poll_until};
 
 /// Library from Debian's `libfaketime` package, which shifts the wall clock of a process.
 #[cfg(target_arch = "x86_64")]
-const CLOCK: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+const FAKETIME_LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 #[cfg(not(target_arch = "x86_64"))]
-const CLOCK: &str = "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1";
+const FAKETIME_LIBRARY: &str = "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1";
 
 pub struct Node {
     /// Index of the node, from 0.
@@ -74,7 +74,7 @@ impl Node {
     }
 
     /// Returns the path of the daemon log, which spans all restarts.
-    pub fn log(&self) -> PathBuf {
+    pub fn log_path(&self) -> PathBuf {
         self.root.join(format!("{}.log", self.name))
     }
 
@@ -94,7 +94,7 @@ impl Node {
     }
 
     /// Returns the identity that the node presents to other nodes.
-    pub fn identity(&self) -> Identity {
+    pub fn identity(&self) -> NodeIdentity {
         let config = Config::load(&self.config()).expect("a configuration");
         let secret = Secret::load(&config.secret_file).expect("a secret");
         quorate_node::identity(&config.control_plane, &self.name, &secret).expect("an identity")
@@ -131,7 +131,7 @@ impl Node {
 
     /// Returns the contents of the daemon log.
     pub fn daemon_log(&self) -> String {
-        String::from_utf8_lossy(&std::fs::read(self.log()).unwrap_or_default()).into_owned()
+        String::from_utf8_lossy(&std::fs::read(self.log_path()).unwrap_or_default()).into_owned()
     }
 
     /// Returns the contents of all server log files, concatenated.
@@ -159,11 +159,11 @@ impl Node {
     /// Offsets the node's wall clock by `seconds`. Running processes follow only if an offset was
     /// set before they started. Returns whether `libfaketime` is available.
     pub fn set_clock(&self, seconds: i64) -> bool {
-        let can = Path::new(CLOCK).exists();
-        if can {
+        let available = Path::new(FAKETIME_LIBRARY).exists();
+        if available {
             std::fs::write(self.clock(), format!("{seconds:+}\n")).expect("a file");
         }
-        can
+        available
     }
 
     // ---- the daemon ----
@@ -186,7 +186,9 @@ impl Node {
         let mut command = Command::new(program.unwrap_or_else(|| hanode_bin().into()));
         command.args(arguments).current_dir("/").stdin(Stdio::null());
         if self.has_clock() {
-            command.env("LD_PRELOAD", CLOCK).env("FAKETIME_TIMESTAMP_FILE", self.clock());
+            command
+                .env("LD_PRELOAD", FAKETIME_LIBRARY)
+                .env("FAKETIME_TIMESTAMP_FILE", self.clock());
             // Leases use the time since boot, which cannot be set.
             command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("FAKETIME_CACHE_DURATION", "1");
         }
@@ -216,7 +218,8 @@ impl Node {
             let ended = old.try_wait().expect("a child");
             assert!(ended.is_some(), "the daemon of {} runs already", self.name);
         }
-        let log = File::options().create(true).append(true).open(self.log()).expect("a log file");
+        let log =
+            File::options().create(true).append(true).open(self.log_path()).expect("a log file");
         let config = self.config();
         let mut command = self.hanode(&["run", "--config", config.to_str().expect("UTF-8")]);
         let err = log.try_clone().expect("a descriptor");
@@ -233,7 +236,7 @@ impl Node {
     }
 
     /// Returns the backup scheduler process, if it is running.
-    pub fn keeper(&self) -> Option<Proc> {
+    pub fn backup_scheduler(&self) -> Option<Proc> {
         let daemon = Some(self.daemon().pid());
         crate::process::all()
             .into_iter()
@@ -241,27 +244,27 @@ impl Node {
     }
 
     /// Returns the daemon's exit status, or `None` while it runs.
-    pub fn ended(&self) -> Option<ExitStatus> {
+    pub fn exit_status(&self) -> Option<ExitStatus> {
         let mut child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
         child.as_mut().and_then(|c| c.try_wait().expect("a child"))
     }
 
     /// Waits until the daemon has exited.
-    pub async fn wait_end(&self, limit: Duration) -> ExitStatus {
+    pub async fn wait_for_exit(&self, limit: Duration) -> ExitStatus {
         let what = format!("the end of the daemon of {}", self.name);
-        until_seen(&what, limit, || self.ended()).await
+        poll_until(&what, limit, || self.exit_status()).await
     }
 
     /// Kills only the daemon.
     pub async fn kill_daemon(&self) {
         self.daemon().signal(libc::SIGKILL);
-        self.wait_end(SOON).await;
+        self.wait_for_exit(STEP_TIMEOUT).await;
     }
 
     /// Stops the daemon with SIGTERM, as for an upgrade. PostgreSQL keeps running.
     pub async fn terminate_daemon(&self) {
         self.daemon().signal(libc::SIGTERM);
-        self.wait_end(SOON).await;
+        self.wait_for_exit(STEP_TIMEOUT).await;
     }
 
     /// Shuts down PostgreSQL and the daemon cleanly with `hanode stop`.
@@ -273,7 +276,7 @@ impl Node {
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "hanode stop of {}: {errors}", self.name);
         if self.child.lock().unwrap_or_else(PoisonError::into_inner).is_some() {
-            self.wait_end(SOON).await;
+            self.wait_for_exit(STEP_TIMEOUT).await;
         }
     }
 
@@ -292,16 +295,16 @@ impl Node {
     /// Kills all of the node's processes at once, as in a power failure.
     pub async fn kill_everything(&self) {
         let tree = self.find_tree();
-        if self.ended().is_none() {
+        if self.exit_status().is_none() {
             self.daemon().signal(libc::SIGKILL);
         }
         if let Some(tree) = &tree {
             tree.guard.signal(libc::SIGKILL);
             tree.init.signal(libc::SIGKILL);
         }
-        self.wait_end(SOON).await;
+        self.wait_for_exit(STEP_TIMEOUT).await;
         if let Some(tree) = &tree {
-            tree.gone(SOON).await;
+            tree.wait_for_exit(STEP_TIMEOUT).await;
         }
     }
 

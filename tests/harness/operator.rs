@@ -8,11 +8,11 @@ use serde_json::Value;
 
 use crate::cluster::Cluster;
 use crate::node::Node;
-use crate::{HEAL, until};
+use crate::{HEAL_TIMEOUT, until};
 
 /// Lists the nodes, retrying until the leader responds.
 pub async fn nodes(cluster: &Cluster) -> Vec<Value> {
-    until("the nodes are listed", HEAL, || async {
+    until("the nodes are listed", HEAL_TIMEOUT, || async {
         let answer = cluster.hactl(&["--timeout", "3s", "node", "list", "-o", "json"]).await;
         answer.json()?["nodes"].as_array().cloned()
     })
@@ -44,9 +44,9 @@ pub async fn add(cluster: &Cluster, node: &Node, roles: &str) -> PathBuf {
     let answer = cluster.hactl_with(&arguments, &[("HACTL_ENDPOINTS", &socket)]).await;
     assert_eq!(answer.code, 0, "{answer:?}");
     assert!(answer.stdout.contains("Whoever uses it first gets the secret"), "{answer:?}");
-    let known = std::fs::read_to_string(&secret).unwrap();
+    let secret_text = std::fs::read_to_string(&secret).unwrap();
     assert!(
-        !std::fs::read_to_string(&out).unwrap().contains(known.trim()),
+        !std::fs::read_to_string(&out).unwrap().contains(secret_text.trim()),
         "it has a token instead"
     );
     let mode = std::fs::metadata(&out).unwrap().permissions().mode() & 0o777;
@@ -81,7 +81,7 @@ pub async fn must_join(cluster: &Cluster, node: &Node, file: &Path, more: &[&str
 /// must be fully stopped.
 pub async fn replace_controller(cluster: &Cluster, node: &Node) {
     let remove = ["node", "remove", &node.name, "--yes", "--force"];
-    until("it counts as dead", HEAL, || async {
+    until("it counts as dead", HEAL_TIMEOUT, || async {
         let answer = cluster.hactl(&remove).await;
         (answer.code == 0).then_some(())
     })

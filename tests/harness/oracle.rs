@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::client::{self, Conn};
 use crate::cluster::Cluster;
 use crate::journal::Outcome;
-use crate::{HEAL, until};
+use crate::{HEAL_TIMEOUT, until};
 
 /// Statistics of a successful verification.
 #[derive(Debug, Clone)]
@@ -28,40 +28,40 @@ pub struct Verdict {
 ///   exist.
 /// - Every standby, once caught up, has exactly the rows of the primary.
 /// - No two servers ever acknowledged writes at the same time.
-pub async fn judge(cluster: &Cluster, since: Instant) -> Verdict {
+pub async fn verify(cluster: &Cluster, since: Instant) -> Verdict {
     let writers = cluster.journal.writers.load(std::sync::atomic::Ordering::SeqCst);
     assert_eq!(writers, 0, "writers are to be stopped before their rows are judged");
     let entries = cluster.journal.entries();
-    if let Some(why) = cluster.journal.second_writer() {
-        panic!("two writers: {why}");
+    if let Some(reason) = cluster.journal.find_split_brain() {
+        panic!("two writers: {reason}");
     }
     let primary = cluster.primary().await;
     let on_primary = rows(&cluster.superuser(primary.index).await).await;
     let (mut acknowledged, mut unknown, mut refused) = (0, 0, 0);
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for entry in &entries {
-        let there = on_primary.get(&entry.id);
+        let stored = on_primary.get(&entry.id);
         match &entry.outcome {
             Outcome::Acknowledged { epoch, server } => {
                 acknowledged += 1;
-                if there != Some(&(*epoch, server.clone())) {
-                    wrong.push(format!("acknowledged, and there is {there:?}: {entry:?}"));
+                if stored != Some(&(*epoch, server.clone())) {
+                    violations.push(format!("acknowledged, and there is {stored:?}: {entry:?}"));
                 }
             }
             Outcome::Unknown(_) => unknown += 1,
             Outcome::Refused(_) => {
                 refused += 1;
-                if there.is_some() {
-                    wrong.push(format!("refused, and it is there: {entry:?}"));
+                if stored.is_some() {
+                    violations.push(format!("refused, and it is there: {entry:?}"));
                 }
             }
         }
     }
-    let count = wrong.len();
-    wrong.truncate(10);
-    assert!(wrong.is_empty(), "{count} rows are wrong on {}: {wrong:#?}", primary.member);
+    let count = violations.len();
+    violations.truncate(10);
+    assert!(violations.is_empty(), "{count} rows are wrong on {}: {violations:#?}", primary.member);
     for node in cluster.member_nodes().iter().filter(|n| n.index != primary.index) {
-        caught_up(cluster, primary.index, node.index).await;
+        wait_caught_up(cluster, primary.index, node.index).await;
         let on_standby = rows(&cluster.superuser(node.index).await).await;
         let missing: Vec<_> = on_primary.iter().filter(|r| !on_standby.contains_key(r.0)).collect();
         let extra: Vec<_> = on_standby.iter().filter(|r| !on_primary.contains_key(r.0)).collect();
@@ -93,10 +93,10 @@ async fn rows(conn: &Conn) -> BTreeMap<i64, (u64, String)> {
 }
 
 /// Waits until a standby has replayed up to the primary's current LSN.
-pub async fn caught_up(cluster: &Cluster, primary: usize, standby: usize) {
+pub async fn wait_caught_up(cluster: &Cluster, primary: usize, standby: usize) {
     let lsn = cluster.superuser(primary).await.must("SELECT pg_current_wal_lsn()").await;
     let conn = cluster.superuser(standby).await;
     let sql = format!("SELECT pg_last_wal_replay_lsn() >= '{lsn}'");
     let what = format!("{} replays up to {lsn}", cluster.nodes[standby].member);
-    until(&what, HEAL, || async { (conn.must(&sql).await == "t").then_some(()) }).await;
+    until(&what, HEAL_TIMEOUT, || async { (conn.must(&sql).await == "t").then_some(()) }).await;
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::{SOON, until_seen};
+use crate::{STEP_TIMEOUT, poll_until};
 
 /// A process. The start time distinguishes it from a later process with the same PID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,7 +20,7 @@ impl Proc {
     }
 
     /// Creates a handle from a recorded PID and start time.
-    pub fn of_record(pid: i32, start: u64) -> Proc {
+    pub fn from_record(pid: i32, start: u64) -> Proc {
         Proc { pid, start }
     }
 
@@ -74,7 +74,7 @@ impl Proc {
     pub async fn kill(self) {
         self.signal(libc::SIGKILL);
         let what = format!("the end of process {}", self.pid);
-        until_seen(&what, SOON, || (!self.is_alive()).then_some(())).await;
+        poll_until(&what, STEP_TIMEOUT, || (!self.is_alive()).then_some(())).await;
     }
 
     /// Sends SIGSTOP and waits until the process is stopped.
@@ -82,7 +82,7 @@ impl Proc {
         self.signal(libc::SIGSTOP);
         let what = format!("the stop of process {}", self.pid);
         let stopped = || matches!(self.state(), None | Some('T' | 'Z')).then_some(());
-        until_seen(&what, SOON, stopped).await;
+        poll_until(&what, STEP_TIMEOUT, stopped).await;
     }
 
     /// Resumes the process with SIGCONT.
@@ -116,7 +116,7 @@ pub fn all() -> Vec<Proc> {
 }
 
 /// Lists the processes that run in `dir` or name it in their command line.
-pub fn of_directory(dir: &Path) -> Vec<Proc> {
+pub fn in_directory(dir: &Path) -> Vec<Proc> {
     let named = dir.to_string_lossy();
     let is_ours = |p: &Proc| {
         // The reaper names the directory too, but is stopped separately.
@@ -130,10 +130,10 @@ pub fn of_directory(dir: &Path) -> Vec<Proc> {
     all().into_iter().filter(|p| p.pid != ours).filter(is_ours).collect()
 }
 
-/// Kills the processes found by [`of_directory`] until none is left. It blocks, for callers that
+/// Kills the processes found by [`in_directory`] until none is left. It blocks, for callers that
 /// cannot await. Returns the survivors after about ten seconds.
 pub fn kill_directory(dir: &Path) -> Vec<Proc> {
-    let mut left = of_directory(dir);
+    let mut left = in_directory(dir);
     for _ in 0..400 {
         if left.is_empty() {
             break;
@@ -142,7 +142,7 @@ pub fn kill_directory(dir: &Path) -> Vec<Proc> {
             process.signal(libc::SIGKILL);
         }
         std::thread::sleep(Duration::from_millis(25));
-        left = of_directory(dir);
+        left = in_directory(dir);
     }
     left
 }

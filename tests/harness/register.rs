@@ -18,13 +18,13 @@ use crate::{CLUSTER, Cluster, Node};
 
 /// Initial value. The register is `crash_window_ms`, for which values of about ten minutes have no
 /// effect on the test.
-const FIRST: u64 = 600_000;
-const PAUSE: Duration = Duration::from_millis(300);
+const INITIAL_VALUE: u64 = 600_000;
+const CALL_INTERVAL: Duration = Duration::from_millis(300);
 /// Number of reads per write. Writes are rarer because each must reach every member.
-const READS: usize = 8;
+const READS_PER_WRITE: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answer {
+pub enum CallOutcome {
     Read,
     Written,
     Refused,
@@ -34,27 +34,28 @@ pub enum Answer {
 /// One API call. For a write, `revision` is the revision that it tries to create.
 #[derive(Debug, Clone, Copy)]
 pub struct Call {
-    pub begun: Instant,
+    pub started: Instant,
     pub ended: Instant,
-    pub answer: Answer,
+    pub outcome: CallOutcome,
     pub revision: u64,
     pub value: u64,
 }
 
 /// The running register clients.
-pub struct Register {
+pub struct RegisterWorkload {
     stop: Arc<AtomicBool>,
     clients: Vec<JoinHandle<Vec<Call>>>,
 }
 
-impl Register {
+impl RegisterWorkload {
     pub fn start(cluster: &Cluster) -> Self {
-        let (stop, values) = (Arc::<AtomicBool>::default(), Arc::new(AtomicU64::new(FIRST + 1)));
+        let (stop, values) =
+            (Arc::<AtomicBool>::default(), Arc::new(AtomicU64::new(INITIAL_VALUE + 1)));
         let mut endpoints: Vec<String> = cluster.controllers().iter().map(Node::api).collect();
         let start = |_| {
             endpoints.rotate_left(1);
             let client = Client::new(&endpoints, Duration::from_secs(3)).expect("addresses");
-            tokio::spawn(work(client, values.clone(), stop.clone()))
+            tokio::spawn(run_client(client, values.clone(), stop.clone()))
         };
         let clients = (0..3).map(start).collect();
         Self { stop, clients }
@@ -68,67 +69,74 @@ impl Register {
     }
 }
 
-async fn work(mut client: Client, values: Arc<AtomicU64>, stop: Arc<AtomicBool>) -> Vec<Call> {
+async fn run_client(
+    mut client: Client,
+    values: Arc<AtomicU64>,
+    stop: Arc<AtomicBool>,
+) -> Vec<Call> {
     let get = |mut c: Connection, request| async move { c.get_spec(request).await };
     let update = |mut c: Connection, request| async move { c.update_spec(request).await };
     let mut calls = Vec::new();
     while !stop.load(Ordering::Relaxed) {
-        tokio::time::sleep(PAUSE).await;
-        let (begun, request) =
+        tokio::time::sleep(CALL_INTERVAL).await;
+        let (started, request) =
             (Instant::now(), v1::GetSpecRequest { cluster: CLUSTER.to_owned(), revision: 0 });
         let Ok(read) = client.ask(true, &request, get).await else { continue };
         let (revision, spec) = (read.revision, read.spec.expect("a specification"));
         calls.push(Call {
-            begun,
+            started,
             ended: Instant::now(),
-            answer: Answer::Read,
+            outcome: CallOutcome::Read,
             revision,
             value: spec.crash_window_ms,
         });
-        if calls.len() % READS != 0 {
+        if calls.len() % READS_PER_WRITE != 0 {
             continue;
         }
-        let (begun, value) = (Instant::now(), values.fetch_add(1, Ordering::Relaxed));
+        let (started, value) = (Instant::now(), values.fetch_add(1, Ordering::Relaxed));
         let request = v1::UpdateSpecRequest {
             cluster: CLUSTER.to_owned(),
             expect_revision: revision,
             spec: Some(v1::ClusterSpec { crash_window_ms: value, ..spec }),
             ..Default::default()
         };
-        let answer = match client.ask(false, &request, update).await {
-            Ok(_) => Answer::Written,
-            Err(Error::UnknownOutcome { .. }) => Answer::Unknown,
-            Err(_) => Answer::Refused,
+        let outcome = match client.ask(false, &request, update).await {
+            Ok(_) => CallOutcome::Written,
+            Err(Error::UnknownOutcome { .. }) => CallOutcome::Unknown,
+            Err(_) => CallOutcome::Refused,
         };
-        calls.push(Call { begun, ended: Instant::now(), answer, revision: revision + 1, value });
+        calls.push(Call { started, ended: Instant::now(), outcome, revision: revision + 1, value });
     }
     calls
 }
 
 /// Returns the number of acknowledged writes, or describes the calls that violate linearizability.
-pub fn judge(calls: &[Call]) -> Result<usize, String> {
+pub fn check_linearizable(calls: &[Call]) -> Result<usize, String> {
     let writes: BTreeMap<_, _> =
-        calls.iter().filter(|c| c.answer != Answer::Read).map(|c| (c.value, c)).collect();
-    let mut known: Vec<_> =
-        calls.iter().filter(|c| matches!(c.answer, Answer::Read | Answer::Written)).collect();
-    known.sort_by_key(|call| (call.revision, call.answer == Answer::Read, call.begun));
+        calls.iter().filter(|c| c.outcome != CallOutcome::Read).map(|c| (c.value, c)).collect();
+    let mut definite: Vec<_> = calls
+        .iter()
+        .filter(|c| matches!(c.outcome, CallOutcome::Read | CallOutcome::Written))
+        .collect();
+    definite.sort_by_key(|call| (call.revision, call.outcome == CallOutcome::Read, call.started));
     // Among the calls ordered earlier: the one that started last, and the immediate predecessor.
     let (mut latest, mut before) = (None::<&Call>, None::<&Call>);
-    for call in known {
-        if let Some(latest) = latest.filter(|latest| call.ended < latest.begun) {
+    for call in definite {
+        if let Some(latest) = latest.filter(|latest| call.ended < latest.started) {
             return Err(format!("{latest:?} began after {call:?} had ended"));
         }
         // Other changes also create revisions, which leave the value unchanged.
-        let (revision, value) = before.map_or((0, FIRST), |before| (before.revision, before.value));
+        let (revision, value) =
+            before.map_or((0, INITIAL_VALUE), |before| (before.revision, before.value));
         let explains = |write: &&Call| {
-            write.answer != Answer::Refused
-                && write.begun <= call.ended
+            write.outcome != CallOutcome::Refused
+                && write.started <= call.ended
                 && (revision + 1..=call.revision).contains(&write.revision)
         };
         if call.value != value && !writes.get(&call.value).is_some_and(explains) {
             return Err(format!("no write leads from {before:?} to {call:?}"));
         }
-        (latest, before) = (latest.into_iter().chain([call]).max_by_key(|c| c.begun), Some(call));
+        (latest, before) = (latest.into_iter().chain([call]).max_by_key(|c| c.started), Some(call));
     }
-    Ok(writes.values().filter(|write| write.answer == Answer::Written).count())
+    Ok(writes.values().filter(|write| write.outcome == CallOutcome::Written).count())
 }

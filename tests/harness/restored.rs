@@ -6,10 +6,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::client::Conn;
-use crate::cluster::{Cluster, Hactl};
+use crate::cluster::{Cluster, HactlOutput};
 use crate::isolation::isolate;
 use crate::journal::Outcome;
-use crate::{HEAL, config, hactl_bin, postgres_program, until};
+use crate::{HEAL_TIMEOUT, config, hactl_bin, postgres_program, until};
 
 /// Row count and content hash of every user table, on one line. The agent's own table changes at any time.
 pub const CHECKSUMS: &str = "SELECT string_agg(name || '=' || (xpath('//sum/text()', query_to_xml(format(\
@@ -20,7 +20,7 @@ pub const CHECKSUMS: &str = "SELECT string_agg(name || '=' || (xpath('//sum/text
 
 /// Creates a temporary directory that PostgreSQL can access, with an empty repository directory
 /// `site` in it.
-pub fn place() -> tempfile::TempDir {
+pub fn repository_dir() -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(dir.path(), open).expect("chmod");
@@ -30,48 +30,48 @@ pub fn place() -> tempfile::TempDir {
 
 /// Returns a `[backup]` section for the repository in such a directory, with test restores
 /// disabled.
-pub fn section(place: &Path, every_hours: u32) -> String {
-    let site = place.join("site");
+pub fn backup_section(dir: &Path, every_hours: u32) -> String {
+    let repository = dir.join("site");
     format!(
-        "[backup]\nevery_hours = {every_hours}\nverify_days = 0\n[[backup.site]]\naddress = {site:?}"
+        "[backup]\nevery_hours = {every_hours}\nverify_days = 0\n[[backup.site]]\naddress = {repository:?}"
     )
 }
 
 /// Waits until the repositories have all WAL that the primary has written so far.
-pub async fn is_sent(cluster: &Cluster) {
+pub async fn wait_for_archive(cluster: &Cluster) {
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
     let end = conn.must("SELECT pg_logical_emit_message(false, 'test', 'archive this')").await;
     let timeline = "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int";
     let timeline = conn.must(timeline).await.parse().expect("a number");
-    let note = primary.member_dir().join("backup.json");
-    until("the log is sent", HEAL, || async {
-        let sent = sent(&note, timeline)?;
-        let ask = format!("SELECT '{sent}'::pg_lsn >= '{end}'::pg_lsn");
-        (conn.must(&ask).await == "t").then_some(())
+    let status = primary.member_dir().join("backup.json");
+    until("the log is sent", HEAL_TIMEOUT, || async {
+        let archived = archived_lsn(&status, timeline)?;
+        let sql = format!("SELECT '{archived}'::pg_lsn >= '{end}'::pg_lsn");
+        (conn.must(&sql).await == "t").then_some(())
     })
     .await;
 }
 
 /// Returns the archived LSN from the backup scheduler's status file, if it is on `timeline` or a
 /// later one.
-fn sent(note: &Path, timeline: u64) -> Option<String> {
-    let note: serde_json::Value = serde_json::from_slice(&std::fs::read(note).ok()?).ok()?;
-    let until = &note["log_until"];
+fn archived_lsn(status: &Path, timeline: u64) -> Option<String> {
+    let status: serde_json::Value = serde_json::from_slice(&std::fs::read(status).ok()?).ok()?;
+    let until = &status["log_until"];
     until[1].as_str().filter(|_| until[0].as_u64() >= Some(timeline)).map(str::to_owned)
 }
 
 /// Restores the latest state into `dir` using only the secret and the `[backup]` section, and
 /// asserts that every acknowledged row exists.
-pub async fn has_all_rows(cluster: &Cluster, dir: &Path, backup: &str) {
-    has_all(cluster, &restore(cluster, dir, backup).await);
+pub async fn assert_restores_all_rows(cluster: &Cluster, dir: &Path, backup: &str) {
+    assert_contains_acknowledged(cluster, &restore(cluster, dir, backup).await);
 }
 
 /// Restores the latest state into `dir` and returns the IDs of its rows.
 pub async fn restore(cluster: &Cluster, dir: &Path, backup: &str) -> BTreeSet<i64> {
     let (file, into) = (restore_config(cluster, dir, backup), dir.join("restored"));
     let data = into.to_str().expect("UTF-8");
-    let restored = hactl_elsewhere(&["restore", "--into", data, "--config", &file]).await;
+    let restored = isolated_hactl(&["restore", "--into", data, "--config", &file]).await;
     assert_eq!(restored.code, 0, "{restored:?}");
     rows(dir, data)
 }
@@ -80,12 +80,12 @@ pub async fn restore(cluster: &Cluster, dir: &Path, backup: &str) -> BTreeSet<i6
 pub fn restore_config(cluster: &Cluster, dir: &Path, backup: &str) -> String {
     std::fs::copy(cluster.dir().join("secret"), dir.join("secret")).expect("the secret");
     let file = dir.join("restore.toml");
-    config::put(&file, &format!("secret_file = \"secret\"\n{backup}\n"), 0o600);
+    config::write_file(&file, &format!("secret_file = \"secret\"\n{backup}\n"), 0o600);
     file.to_str().expect("UTF-8").to_owned()
 }
 
 /// Builds a command that cannot see any node's files.
-pub fn command_elsewhere(program: &str) -> Command {
+pub fn isolated_command(program: &str) -> Command {
     let mut command = Command::new(program);
     command.current_dir("/").stdin(Stdio::null()).env("XDG_CONFIG_HOME", "/nonexistent");
     isolate(&mut command, None);
@@ -93,8 +93,8 @@ pub fn command_elsewhere(program: &str) -> Command {
 }
 
 /// Runs `hactl` without access to any node's files.
-pub async fn hactl_elsewhere(arguments: &[&str]) -> Hactl {
-    let mut command = command_elsewhere(hactl_bin());
+pub async fn isolated_hactl(arguments: &[&str]) -> HactlOutput {
+    let mut command = isolated_command(hactl_bin());
     command.args(arguments);
     if let Some(dir) = crate::given_bin_dir().filter(|_| arguments.first() == Some(&"restore")) {
         command.arg("--bin-dir").arg(dir);
@@ -103,7 +103,7 @@ pub async fn hactl_elsewhere(arguments: &[&str]) -> Hactl {
     let output = output.await.expect("no panic");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let code = output.status.code().unwrap_or(-1);
-    Hactl { code, stdout: text(&output.stdout), stderr: text(&output.stderr) }
+    HactlOutput { code, stdout: text(&output.stdout), stderr: text(&output.stderr) }
 }
 
 /// Checksums of the user tables of a running server.
@@ -119,12 +119,17 @@ pub fn checksums_in(data: &str) -> String {
 }
 
 /// Asserts that `rows` contains every row that was acknowledged to the cluster's clients.
-pub fn has_all(cluster: &Cluster, rows: &BTreeSet<i64>) {
-    let told = cluster.journal.entries().into_iter();
-    let told = told.filter(|entry| matches!(entry.outcome, Outcome::Acknowledged { .. }));
-    let told: BTreeSet<i64> = told.map(|entry| entry.id).collect();
-    let missing: Vec<_> = told.difference(rows).collect();
-    assert!(missing.is_empty() && told.len() > 20, "{missing:?} of {} rows", told.len());
+pub fn assert_contains_acknowledged(cluster: &Cluster, rows: &BTreeSet<i64>) {
+    let acknowledged = cluster.journal.entries().into_iter();
+    let acknowledged =
+        acknowledged.filter(|entry| matches!(entry.outcome, Outcome::Acknowledged { .. }));
+    let acknowledged: BTreeSet<i64> = acknowledged.map(|entry| entry.id).collect();
+    let missing: Vec<_> = acknowledged.difference(rows).collect();
+    assert!(
+        missing.is_empty() && acknowledged.len() > 20,
+        "{missing:?} of {} rows",
+        acknowledged.len()
+    );
 }
 
 /// Returns the IDs of the writers' rows in a restored data directory.

@@ -20,7 +20,7 @@ pub struct MemberStatus {
     pub counts: bool,
     /// Whether the member's tags allow it to be a synchronous standby while it streams from the
     /// primary.
-    pub confirms: bool,
+    pub sync_eligible: bool,
     /// Configured upstream for cascading replication.
     pub replicatefrom: Option<String>,
     /// `reporting`, `silent`, ...
@@ -32,8 +32,8 @@ pub struct MemberStatus {
 
 impl MemberStatus {
     /// Checks whether the member's tags allow it to be a synchronous standby of `primary`.
-    fn confirms_to(&self, primary: &str) -> bool {
-        self.confirms && self.replicatefrom.as_deref().is_none_or(|from| from == primary)
+    fn is_sync_eligible_for(&self, primary: &str) -> bool {
+        self.sync_eligible && self.replicatefrom.as_deref().is_none_or(|from| from == primary)
     }
 }
 
@@ -44,7 +44,7 @@ impl Status {
     }
 
     /// Checks whether the status came from the Raft leader.
-    pub fn is_leaders(&self) -> bool {
+    pub fn is_from_leader(&self) -> bool {
         self.0["from_leader"] == true
     }
 
@@ -104,9 +104,9 @@ impl Status {
 
     /// Returns why a cluster of `count` members is not healthy. Healthy means one open primary, all
     /// others streaming and counting for quorums, and no operation in progress.
-    pub fn unhealthy(&self, count: usize) -> Option<String> {
-        let refuse = |why: &str| Some(why.to_owned());
-        if !self.is_leaders() {
+    pub fn unhealthy_reason(&self, count: usize) -> Option<String> {
+        let refuse = |reason: &str| Some(reason.to_owned());
+        if !self.is_from_leader() {
             return refuse("no leader answers");
         }
         let Some(primary) = self.primary() else { return refuse("there is no primary") };
@@ -131,8 +131,10 @@ impl Status {
         }
         let syncs = self.cluster()["syncs"].as_array().map_or(0, Vec::len);
         let asynchronous = self.cluster()["sync_policy"]["mode"] == "async";
-        let others =
-            members.iter().filter(|m| m.name != primary && m.confirms_to(&primary)).count();
+        let others = members
+            .iter()
+            .filter(|m| m.name != primary && m.is_sync_eligible_for(&primary))
+            .count();
         let counted = if asynchronous { 0 } else { others };
         if syncs != 1 || self.synchronous().len() != counted {
             return Some(format!("the synchronous standbys are {}", self.cluster()["syncs"]));
@@ -149,7 +151,7 @@ fn member(value: &Value) -> MemberStatus {
         role: or_empty(&value["role"]),
         streaming: value["streaming"] == true,
         counts: value["counts"] == true,
-        confirms: {
+        sync_eligible: {
             let tags = &value["tags"];
             let set = |tag: &str| tags[tag] == true;
             let delayed = tags["delay_ms"].as_u64().unwrap_or(0) > 0;

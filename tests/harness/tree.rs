@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::process::{self, Proc};
-use crate::{SOON, until_seen};
+use crate::{STEP_TIMEOUT, poll_until};
 
 /// One guard process and the processes under it.
 #[derive(Debug, Clone)]
@@ -24,9 +24,9 @@ impl Tree {
     pub fn find(guard_dir: &Path, data_dir: &Path) -> Option<Tree> {
         let record = fs::read(guard_dir.join("guard.json")).ok()?;
         let record: serde_json::Value = serde_json::from_slice(&record).ok()?;
-        let process = |who: &str| {
-            let pid = i32::try_from(record[format!("{who}_pid")].as_i64()?).ok()?;
-            let process = Proc::of_record(pid, record[format!("{who}_starttime")].as_u64()?);
+        let process = |role: &str| {
+            let pid = i32::try_from(record[format!("{role}_pid")].as_i64()?).ok()?;
+            let process = Proc::from_record(pid, record[format!("{role}_starttime")].as_u64()?);
             process.is_alive().then_some(process)
         };
         let (guard, init) = (process("guard")?, process("init")?);
@@ -45,7 +45,7 @@ impl Tree {
     }
 
     /// Returns the process with this PID inside the namespace, as reported by `pg_backend_pid()`.
-    pub fn inner(&self, inner_pid: i32) -> Option<Proc> {
+    pub fn find_by_inner_pid(&self, inner_pid: i32) -> Option<Proc> {
         self.processes().into_iter().find(|p| p.inner_pid() == Some(inner_pid))
     }
 
@@ -53,7 +53,8 @@ impl Tree {
         let file = self.data_dir.join("postmaster.pid");
         let text = fs::read_to_string(&file).expect("postmaster.pid");
         let inner = text.lines().next().and_then(|l| l.parse().ok()).expect("a process number");
-        self.inner(inner).unwrap_or_else(|| panic!("no postmaster in {:?}", self.processes()))
+        self.find_by_inner_pid(inner)
+            .unwrap_or_else(|| panic!("no postmaster in {:?}", self.processes()))
     }
 
     /// Freezes the guard and then the namespace, starting with the postmaster so that it forks no
@@ -83,15 +84,15 @@ impl Tree {
     }
 
     /// Waits until the namespace is empty.
-    pub async fn gone(&self, limit: Duration) {
-        until_seen("the end of the process tree", limit, || {
+    pub async fn wait_for_exit(&self, limit: Duration) {
+        poll_until("the end of the process tree", limit, || {
             self.processes().is_empty().then_some(())
         })
         .await;
     }
 
     /// Records in the background the time at which the namespace becomes empty.
-    pub fn watch_end(&self) -> TreeEnd {
+    pub fn watch_exit(&self) -> TreeExitWatch {
         let (tree, stop) = (self.clone(), Arc::new(AtomicBool::new(false)));
         let stopped = stop.clone();
         // Use a thread, so that scanning all processes does not delay the test's clients.
@@ -108,27 +109,29 @@ impl Tree {
                 std::thread::sleep(Duration::from_millis(2));
             }
         });
-        TreeEnd { thread: Some(thread), stop }
+        TreeExitWatch { thread: Some(thread), stop }
     }
 }
 
 /// Background watcher for the exit of a tree.
-pub struct TreeEnd {
+pub struct TreeExitWatch {
     thread: Option<std::thread::JoinHandle<Option<Instant>>>,
     stop: Arc<AtomicBool>,
 }
 
-impl TreeEnd {
+impl TreeExitWatch {
     /// Returns the time at which the tree exited. Panics if it does not exit within the timeout.
-    pub async fn at(mut self) -> Instant {
+    pub async fn exit_time(mut self) -> Instant {
         let thread = self.thread.take().expect("asked once");
-        until_seen("the end of the process tree", SOON, || thread.is_finished().then_some(()))
-            .await;
+        poll_until("the end of the process tree", STEP_TIMEOUT, || {
+            thread.is_finished().then_some(())
+        })
+        .await;
         thread.join().expect("no panic").expect("it was not stopped")
     }
 }
 
-impl Drop for TreeEnd {
+impl Drop for TreeExitWatch {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
         if let Some(thread) = self.thread.take() {

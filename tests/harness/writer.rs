@@ -23,15 +23,15 @@ pub enum Mode {
 }
 
 /// Interval between rows on a long-lived connection.
-const EVERY: Duration = Duration::from_millis(20);
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval for writers that connect for each row and for the per-server probes. It is longer
 /// because tests share few cores.
-const SELDOM: Duration = Duration::from_millis(50);
+const SLOW_WRITE_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeouts for connecting, across all hosts, and for writing one row.
-const CONNECT: Duration = Duration::from_secs(3);
-const ROW: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for both steps when the client has only one address and no alternative.
-const ALONE: Duration = Duration::from_secs(30);
+const SINGLE_HOST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// DDL of the table that the writers insert into.
 pub const TABLE: &str = "CREATE TABLE q_rows (id bigint, epoch bigint, server text)";
@@ -48,10 +48,14 @@ impl Writer {
     pub fn start(mode: Mode, endpoints: Vec<Endpoint>, journal: Arc<Journal>) -> Writer {
         let stop = Arc::new(AtomicBool::new(false));
         journal.writers.fetch_add(1, Ordering::SeqCst);
-        let is_alone = endpoints.len() == 1 && mode != Mode::Probe;
+        let is_single_host = endpoints.len() == 1 && mode != Mode::Probe;
         let client = Session {
             mode,
-            limits: if is_alone { (ALONE, ALONE) } else { (CONNECT, ROW) },
+            timeouts: if is_single_host {
+                (SINGLE_HOST_TIMEOUT, SINGLE_HOST_TIMEOUT)
+            } else {
+                (CONNECT_TIMEOUT, WRITE_TIMEOUT)
+            },
             config: application(&endpoints, mode != Mode::Probe),
             journal: journal.clone(),
             held: None,
@@ -81,7 +85,7 @@ impl Drop for Writer {
 struct Session {
     mode: Mode,
     /// Timeouts for connecting and for writing one row.
-    limits: (Duration, Duration),
+    timeouts: (Duration, Duration),
     config: tokio_postgres::Config,
     journal: Arc<Journal>,
     held: Option<Conn>,
@@ -89,13 +93,17 @@ struct Session {
 
 impl Session {
     async fn run(mut self, stop: Arc<AtomicBool>) {
-        let every = if matches!(self.mode, Mode::Held | Mode::Stateful) { EVERY } else { SELDOM };
+        let interval = if matches!(self.mode, Mode::Held | Mode::Stateful) {
+            WRITE_INTERVAL
+        } else {
+            SLOW_WRITE_INTERVAL
+        };
         while !stop.load(Ordering::SeqCst) {
-            let begun = Instant::now();
-            if let Some(outcome) = self.row_of(begun).await {
-                self.journal.note(outcome);
+            let started = Instant::now();
+            if let Some(outcome) = self.write_row(started).await {
+                self.journal.record(outcome);
             }
-            tokio::time::sleep(every.saturating_sub(begun.elapsed())).await;
+            tokio::time::sleep(interval.saturating_sub(started.elapsed())).await;
         }
     }
 
@@ -109,23 +117,23 @@ impl Session {
     }
 
     /// Tries to write one row. Returns `None` if a probe skips the write.
-    async fn row_of(&mut self, begun: Instant) -> Option<Entry> {
+    async fn write_row(&mut self, started: Instant) -> Option<Entry> {
         let id = self.journal.next_id();
-        let note = |outcome| Some(Entry { id, begun, ended: Instant::now(), outcome });
+        let entry = |outcome| Some(Entry { id, started, ended: Instant::now(), outcome });
         let conn = match self.held.take().filter(|c| !c.is_closed()) {
             Some(conn) => conn,
-            None => match tokio::time::timeout(self.limits.0, self.open()).await {
+            None => match tokio::time::timeout(self.timeouts.0, self.open()).await {
                 Ok(Ok(conn)) => conn,
                 // A probe expects servers to be down at times.
                 _ if self.mode == Mode::Probe => return None,
-                Ok(Err(e)) => return note(Outcome::Refused(e.to_string())),
-                Err(_) => return note(Outcome::Refused("no connection in time".to_owned())),
+                Ok(Err(e)) => return entry(Outcome::Refused(e.to_string())),
+                Err(_) => return entry(Outcome::Refused("no connection in time".to_owned())),
             },
         };
         if self.mode == Mode::Probe {
             let sql =
                 "SELECT pg_is_in_recovery() OR current_setting('transaction_read_only')::bool";
-            match tokio::time::timeout(self.limits.1, conn.rows(sql)).await {
+            match tokio::time::timeout(self.timeouts.1, conn.rows(sql)).await {
                 Ok(Ok(rows))
                     if rows.first().is_some_and(|r| r.first().is_some_and(|v| v == "f")) => {}
                 Ok(Ok(_)) => {
@@ -141,14 +149,14 @@ impl Session {
             _ => insert(&id.to_string()),
         };
         // Restart the clock, because the row can reach the server only from here on.
-        let begun = Instant::now();
-        let note = |outcome| Some(Entry { id, begun, ended: Instant::now(), outcome });
-        let answer = tokio::time::timeout(self.limits.1, conn.rows(&sql)).await;
+        let started = Instant::now();
+        let entry = |outcome| Some(Entry { id, started, ended: Instant::now(), outcome });
+        let answer = tokio::time::timeout(self.timeouts.1, conn.rows(&sql)).await;
         let notices = conn.take_notices();
         match answer {
-            Err(_) => note(Outcome::Unknown("no answer in time".to_owned())),
-            Ok(Err(e)) => note(judge(&e)),
-            Ok(Ok(_)) if !notices.is_empty() => note(Outcome::Unknown(notices.join("; "))),
+            Err(_) => entry(Outcome::Unknown("no answer in time".to_owned())),
+            Ok(Err(e)) => entry(classify_error(&e)),
+            Ok(Ok(_)) if !notices.is_empty() => entry(Outcome::Unknown(notices.join("; "))),
             Ok(Ok(rows)) => match rows.first().map(Vec::as_slice) {
                 Some([epoch, server]) => {
                     let epoch = epoch.parse().expect("a number");
@@ -156,9 +164,9 @@ impl Session {
                     if self.mode != Mode::Fresh {
                         self.held = Some(conn);
                     }
-                    note(Outcome::Acknowledged { epoch, server })
+                    entry(Outcome::Acknowledged { epoch, server })
                 }
-                _ => note(Outcome::Unknown(format!("a strange answer: {rows:?}"))),
+                _ => entry(Outcome::Unknown(format!("a strange answer: {rows:?}"))),
             },
         }
     }
@@ -174,7 +182,7 @@ fn insert(id: &str) -> String {
 
 /// Classifies a failed write. A statement-level ERROR proves that it was not committed. An error
 /// that closes the connection may have come after the commit.
-fn judge(error: &tokio_postgres::Error) -> Outcome {
+fn classify_error(error: &tokio_postgres::Error) -> Outcome {
     match error.as_db_error() {
         Some(e) if e.severity() == "ERROR" => Outcome::Refused(e.to_string()),
         _ => Outcome::Unknown(error.to_string()),

@@ -8,9 +8,9 @@ use std::time::Duration;
 use quorate_api::*;
 use quorate_client::Client;
 use quorate_domain::event::{Event, EventKind};
-use quorate_domain::level::Level;
-use quorate_domain::state::Outcome;
-use quorate_domain::view::View;
+use quorate_domain::level::FeatureLevel;
+use quorate_domain::state::OperationOutcome;
+use quorate_domain::view::NodeView;
 use quorate_pb::v1::control_plane_client::ControlPlaneClient;
 use quorate_pb::{details, v1};
 use quorate_types::{Epoch, WallMillis};
@@ -22,16 +22,16 @@ use tonic::{Code, Request, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::fake_node::{Fake, Proposals, Served, main_cluster, member};
+use crate::fake_node::{FakeNode, FakeServer, ProposalMode, main_cluster, member};
 
 /// Timeout for any wait in a test.
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-async fn within<T>(future: impl Future<Output = T>) -> T {
-    timeout(LIMIT, future).await.expect("it took too long")
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    timeout(TIMEOUT, future).await.expect("it took too long")
 }
 
-async fn api(served: &Served) -> ControlPlaneClient<Channel> {
+async fn api(served: &FakeServer) -> ControlPlaneClient<Channel> {
     ControlPlaneClient::new(served.channel().await)
 }
 
@@ -39,18 +39,18 @@ fn rules(status: &Status) -> Vec<String> {
     details::decode(status.details()).into_iter().map(|i| i.rule).collect()
 }
 
-fn to(target: &str) -> v1::SwitchoverRequest {
+fn switchover_to(target: &str) -> v1::SwitchoverRequest {
     let (cluster, target) = ("main".to_owned(), target.to_owned());
     v1::SwitchoverRequest { cluster, target, ..Default::default() }
 }
 
 #[tokio::test]
 async fn the_leader_shows_agreed_and_observed_state() {
-    let served = Served::new(Fake::leader()).await;
+    let served = FakeServer::new(FakeNode::leader()).await;
     let request =
         v1::GetStatusRequest { cluster: String::new(), linearizable: true, glance: false };
-    let answer = api(&served).await.get_status(request).await.unwrap().into_inner();
-    let status = answer.status.unwrap();
+    let response = api(&served).await.get_status(request).await.unwrap().into_inner();
+    let status = response.status.unwrap();
     assert!(status.from_leader && *served.fake.barriers.lock().unwrap() == 1);
     let cluster = &status.clusters[0];
     assert_eq!((cluster.epoch, cluster.primary.as_str()), (3, "a"));
@@ -67,31 +67,32 @@ async fn the_leader_shows_agreed_and_observed_state() {
 }
 
 #[tokio::test]
-async fn a_glance_is_told_to_whoever_asks_for_it() {
+async fn status_includes_the_summary_on_request() {
     let request = v1::GetStatusRequest { glance: true, ..Default::default() };
-    let served = Served::new(Fake::leader()).await;
+    let served = FakeServer::new(FakeNode::leader()).await;
     let status = api(&served).await.get_status(request.clone()).await.unwrap().into_inner().status;
     let status = status.unwrap();
-    let glance = status.clusters[0].glance.clone().unwrap();
-    assert!(glance.sentence.starts_with("a takes writes; both standbys confirm"), "{glance:?}");
-    assert!(glance.successors[0].next && glance.successors[0].member == "b");
+    let summary = status.clusters[0].glance.clone().unwrap();
+    assert!(summary.sentence.starts_with("a takes writes; both standbys confirm"), "{summary:?}");
+    assert!(summary.successors[0].next && summary.successors[0].member == "b");
     assert!(status.findings.iter().any(|found| found.check == "control-plane.voters"));
     assert_eq!(status.clusters[0].members[1].wanted(), v1::MemberRole::Standby);
     let plain = api(&served).await.get_status(v1::GetStatusRequest::default()).await.unwrap();
     assert_eq!(plain.into_inner().status.unwrap().clusters[0].glance, None);
 
-    let served = Served::new(Fake::follower_of(None)).await;
+    let served = FakeServer::new(FakeNode::follower_of(None)).await;
     let status = api(&served).await.get_status(request).await.unwrap().into_inner().status;
-    let glance = status.unwrap().clusters[0].glance.clone().unwrap();
-    assert_eq!((glance.standing(), glance.successors.len()), (v1::Standing::Unknown, 0));
+    let summary = status.unwrap().clusters[0].glance.clone().unwrap();
+    assert_eq!((summary.standing(), summary.successors.len()), (v1::Standing::Unknown, 0));
 }
 
 #[tokio::test]
-async fn what_was_asked_for_with_an_older_epoch_in_mind_is_refused() {
-    let served = Served::new(Fake::leader()).await;
+async fn request_with_a_stale_epoch_is_refused() {
+    let served = FakeServer::new(FakeNode::leader()).await;
     let mut api = api(&served).await;
-    let seen = |expect_epoch| v1::SwitchoverRequest { expect_epoch, dry_run: true, ..to("b") };
-    let refused = api.switchover(seen(2)).await.unwrap_err();
+    let at_epoch =
+        |expect_epoch| v1::SwitchoverRequest { expect_epoch, dry_run: true, ..switchover_to("b") };
+    let refused = api.switchover(at_epoch(2)).await.unwrap_err();
     assert_eq!(
         (refused.code(), rules(&refused)),
         (Code::Aborted, vec!["epoch.current".to_owned()])
@@ -99,16 +100,16 @@ async fn what_was_asked_for_with_an_older_epoch_in_mind_is_refused() {
     let pause =
         v1::PauseRequest { cluster: "main".to_owned(), expect_epoch: 2, ..Default::default() };
     assert_eq!(rules(&api.pause(pause).await.unwrap_err()), ["epoch.current"]);
-    api.switchover(seen(3)).await.unwrap();
+    api.switchover(at_epoch(3)).await.unwrap();
 }
 
 #[tokio::test]
-async fn an_old_report_says_unknown_and_what_it_was() {
-    let served = Served::new(Fake::leader()).await;
-    served.fake.learn(|view| view.now = view.now.plus(Duration::from_secs(5)));
+async fn stale_report_shows_unknown_and_the_last_role() {
+    let served = FakeServer::new(FakeNode::leader()).await;
+    served.fake.update_view(|view| view.now = view.now.plus(Duration::from_secs(5)));
     let request = v1::GetStatusRequest::default();
-    let answer = api(&served).await.get_status(request).await.unwrap().into_inner();
-    let status = answer.status.unwrap();
+    let response = api(&served).await.get_status(request).await.unwrap().into_inner();
+    let status = response.status.unwrap();
     let b = &status.clusters[0].members[1];
     assert_eq!(b.role(), v1::MemberRole::Unknown);
     assert_eq!(b.last_role(), v1::MemberRole::Standby);
@@ -117,9 +118,9 @@ async fn an_old_report_says_unknown_and_what_it_was() {
 }
 
 #[tokio::test]
-async fn a_follower_answers_what_it_may_and_names_the_leader_for_the_rest() {
+async fn follower_serves_stale_reads_and_redirects_the_rest() {
     let leader = "10.1.1.1:7401".parse().unwrap();
-    let served = Served::new(Fake::follower_of(Some(leader))).await;
+    let served = FakeServer::new(FakeNode::follower_of(Some(leader))).await;
     let mut api = api(&served).await;
     let request =
         v1::GetStatusRequest { cluster: "main".to_owned(), linearizable: false, glance: false };
@@ -127,7 +128,7 @@ async fn a_follower_answers_what_it_may_and_names_the_leader_for_the_rest() {
     assert!(!status.from_leader && status.clusters[0].primary == "a");
     assert_eq!(status.clusters[0].members[0].reachability(), v1::Reachability::Unknown);
 
-    let mut refused = vec![api.switchover(to("b")).await.unwrap_err()];
+    let mut refused = vec![api.switchover(switchover_to("b")).await.unwrap_err()];
     let linearizable =
         v1::GetStatusRequest { cluster: String::new(), linearizable: true, glance: false };
     refused.push(api.get_status(linearizable).await.unwrap_err());
@@ -151,14 +152,14 @@ async fn a_follower_answers_what_it_may_and_names_the_leader_for_the_rest() {
 
 #[tokio::test]
 async fn malformed_requests_name_the_field() {
-    let served = Served::new(Fake::leader()).await;
+    let served = FakeServer::new(FakeNode::leader()).await;
     let mut api = api(&served).await;
     let field = |status: Status| {
         assert_eq!(status.code(), Code::InvalidArgument, "{status}");
         details::decode(status.details())[0].field.clone()
     };
-    assert_eq!(field(api.switchover(to("B'; --")).await.unwrap_err()), "target");
-    let by = v1::SwitchoverRequest { requested_by: "\n".to_owned(), ..to("b") };
+    assert_eq!(field(api.switchover(switchover_to("B'; --")).await.unwrap_err()), "target");
+    let by = v1::SwitchoverRequest { requested_by: "\n".to_owned(), ..switchover_to("b") };
     assert_eq!(field(api.switchover(by).await.unwrap_err()), "requested_by");
     let long = v1::GetStatusRequest { cluster: "a".repeat(41), linearizable: false, glance: false };
     assert_eq!(field(api.get_status(long).await.unwrap_err()), "cluster");
@@ -178,7 +179,7 @@ async fn malformed_requests_name_the_field() {
 
 #[tokio::test]
 async fn an_oversized_message_is_refused() {
-    let served = Served::new(Fake::leader()).await;
+    let served = FakeServer::new(FakeNode::leader()).await;
     let cluster = "a".repeat(REQUEST_BYTES_MAX + 1);
     let request = v1::GetStatusRequest { cluster, linearizable: false, glance: false };
     let status = api(&served).await.get_status(request).await.unwrap_err();
@@ -186,8 +187,8 @@ async fn an_oversized_message_is_refused() {
 }
 
 #[tokio::test]
-async fn another_control_plane_is_refused_and_none_is_accepted() {
-    let served = Served::new(Fake::leader()).await;
+async fn control_plane_header_is_optional_but_must_match() {
+    let served = FakeServer::new(FakeNode::leader()).await;
     let mut api = api(&served).await;
     let named = |name: &'static str| {
         let mut request = Request::new(v1::GetStatusRequest::default());
@@ -205,63 +206,66 @@ async fn another_control_plane_is_refused_and_none_is_accepted() {
 /// requested at that moment must not be refused because no member has reported yet.
 #[tokio::test]
 async fn a_leader_that_was_just_elected_waits_for_the_first_reports() {
-    let served = Served::new(Fake::leader()).await;
-    let seen = served.fake.view().clusters.clone();
-    served.fake.learn(|view| {
+    let served = FakeServer::new(FakeNode::leader()).await;
+    let observed = served.fake.view().clusters.clone();
+    served.fake.update_view(|view| {
         view.leadership.since = view.now;
         view.clusters = Default::default();
     });
     let mut api = api(&served).await;
-    let asked = tokio::spawn(async move { api.switchover(to("b")).await });
+    let pending = tokio::spawn(async move { api.switchover(switchover_to("b")).await });
     // Wait for the read barrier, after which the request checks the members.
     while *served.fake.barriers.lock().unwrap() == 0 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    served.fake.learn(|view| view.clusters = seen);
-    let answer = within(asked).await.unwrap().unwrap().into_inner();
-    assert_eq!(answer.operation.unwrap().target, "b");
+    served.fake.update_view(|view| view.clusters = observed);
+    let response = with_timeout(pending).await.unwrap().unwrap().into_inner();
+    assert_eq!(response.operation.unwrap().target, "b");
 }
 
 /// Removing a member also waits for the first reports to a new leader.
 #[tokio::test]
 async fn a_leader_that_was_just_elected_does_not_miss_the_other_standbys() {
-    let served = Served::new(Fake::leader()).await;
-    let seen = served.fake.view().clusters.clone();
-    served.fake.learn(|view| {
+    let served = FakeServer::new(FakeNode::leader()).await;
+    let observed = served.fake.view().clusters.clone();
+    served.fake.update_view(|view| {
         view.leadership.since = view.now;
         view.clusters = Default::default();
     });
     let mut api = api(&served).await;
     let (cluster, member) = ("main".to_owned(), "c".to_owned());
     let request = v1::RemoveMemberRequest { cluster, member, dry_run: true, ..Default::default() };
-    let asked = tokio::spawn(async move { api.remove_member(request).await });
+    let pending = tokio::spawn(async move { api.remove_member(request).await });
     while *served.fake.barriers.lock().unwrap() == 0 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    served.fake.learn(|view| view.clusters = seen);
-    let answer = within(asked).await.unwrap().unwrap().into_inner();
-    assert_eq!(answer.problems, vec![]);
+    served.fake.update_view(|view| view.clusters = observed);
+    let response = with_timeout(pending).await.unwrap().unwrap().into_inner();
+    assert_eq!(response.problems, vec![]);
 }
 
 #[tokio::test]
 async fn a_dry_run_changes_nothing() {
-    let served = Served::new(Fake::leader()).await;
+    let served = FakeServer::new(FakeNode::leader()).await;
     let mut api = api(&served).await;
     let before = served.fake.cluster();
-    let dry = |target: &str| v1::SwitchoverRequest { dry_run: true, ..to(target) };
-    let answer = api.switchover(dry("b")).await.unwrap().into_inner();
-    assert_eq!((answer.target.as_str(), answer.operation, answer.problems), ("b", None, vec![]));
-    let answer = api.switchover(dry("a")).await.unwrap().into_inner();
-    assert_eq!(answer.problems[0].rule, "switchover.target-is-standby");
+    let dry = |target: &str| v1::SwitchoverRequest { dry_run: true, ..switchover_to(target) };
+    let response = api.switchover(dry("b")).await.unwrap().into_inner();
+    assert_eq!(
+        (response.target.as_str(), response.operation, response.problems),
+        ("b", None, vec![])
+    );
+    let response = api.switchover(dry("a")).await.unwrap().into_inner();
+    assert_eq!(response.problems[0].rule, "switchover.target-is-standby");
     let failover =
         v1::FailoverRequest { cluster: "main".into(), dry_run: true, ..Default::default() };
-    let answer = api.failover(failover).await.unwrap().into_inner();
-    assert_eq!(answer.problems[0].rule, "failover.primary-gone");
+    let response = api.failover(failover).await.unwrap().into_inner();
+    assert_eq!(response.problems[0].rule, "failover.primary-gone");
     assert_eq!(served.fake.cluster(), before);
 }
 
 /// Waits until a request that did not wait for better reports would have been refused.
-async fn checks_have_begun(fake: &Fake) {
+async fn checks_have_begun(fake: &FakeNode) {
     // The read barrier comes directly before the checks.
     while *fake.barriers.lock().unwrap() == 0 {
         tokio::task::yield_now().await;
@@ -270,16 +274,17 @@ async fn checks_have_begun(fake: &Fake) {
 }
 
 /// Sets whether the primary's report lists `b` as streaming. Either way, `b` streamed just now.
-fn primary_sees_b_streaming(fake: &Fake, streaming: bool) {
-    use quorate_domain::observation::Condition;
-    fake.learn(|view| {
+fn primary_sees_b_streaming(fake: &FakeNode, streaming: bool) {
+    use quorate_domain::observation::MemberCondition;
+    fake.update_view(|view| {
         let now = view.now;
         let clusters = Arc::make_mut(&mut view.clusters);
-        let seen = &mut clusters.get_mut(&main_cluster()).unwrap().observations;
-        seen.last_streaming.insert(member("b"), now);
-        match &mut Arc::make_mut(&mut seen.members.get_mut(&member("a")).unwrap().report).condition
+        let observed = &mut clusters.get_mut(&main_cluster()).unwrap().observations;
+        observed.last_streaming.insert(member("b"), now);
+        match &mut Arc::make_mut(&mut observed.members.get_mut(&member("a")).unwrap().report)
+            .condition
         {
-            Condition::Primary(a) => {
+            MemberCondition::Primary(a) => {
                 a.standbys.get_mut(&member("b")).unwrap().streaming = streaming
             }
             other => panic!("a is not the primary: {other:?}"),
@@ -289,55 +294,58 @@ fn primary_sees_b_streaming(fake: &Fake, streaming: bool) {
 
 #[tokio::test]
 async fn a_switchover_waits_for_a_standby_that_is_reconnecting() {
-    let served = Served::new(Fake::leader()).await;
+    let served = FakeServer::new(FakeNode::leader()).await;
     let mut api = api(&served).await;
     primary_sees_b_streaming(&served.fake, false);
     let reconnect = async {
         checks_have_begun(&served.fake).await;
         primary_sees_b_streaming(&served.fake, true);
     };
-    let (answer, ()) = within(async { tokio::join!(api.switchover(to("b")), reconnect) }).await;
-    assert_eq!(answer.unwrap().into_inner().target, "b");
+    let (response, ()) =
+        with_timeout(async { tokio::join!(api.switchover(switchover_to("b")), reconnect) }).await;
+    assert_eq!(response.unwrap().into_inner().target, "b");
 }
 
 #[tokio::test]
 async fn a_switchover_waits_for_a_standby_whose_agent_restarted() {
-    use quorate_domain::observation::Condition;
-    let served = Served::new(Fake::leader()).await;
+    use quorate_domain::observation::MemberCondition;
+    let served = FakeServer::new(FakeNode::leader()).await;
     let mut api = api(&served).await;
-    let swap_condition_of_b = |condition: &mut Condition| {
-        served.fake.learn(|view| {
+    let swap_condition_of_b = |condition: &mut MemberCondition| {
+        served.fake.update_view(|view| {
             let clusters = Arc::make_mut(&mut view.clusters);
-            let seen = &mut clusters.get_mut(&main_cluster()).unwrap().observations;
-            let report = Arc::make_mut(&mut seen.members.get_mut(&member("b")).unwrap().report);
+            let observed = &mut clusters.get_mut(&main_cluster()).unwrap().observations;
+            let report = Arc::make_mut(&mut observed.members.get_mut(&member("b")).unwrap().report);
             std::mem::swap(&mut report.condition, condition);
         });
     };
     primary_sees_b_streaming(&served.fake, true);
-    let mut condition = Condition::Unknown;
+    let mut condition = MemberCondition::Unknown;
     swap_condition_of_b(&mut condition);
     let report = async {
         checks_have_begun(&served.fake).await;
         swap_condition_of_b(&mut condition);
     };
-    let (answer, ()) = within(async { tokio::join!(api.switchover(to("b")), report) }).await;
-    assert_eq!(answer.unwrap().into_inner().target, "b");
+    let (response, ()) =
+        with_timeout(async { tokio::join!(api.switchover(switchover_to("b")), report) }).await;
+    assert_eq!(response.unwrap().into_inner().target, "b");
 }
 
 #[tokio::test]
 async fn a_switchover_is_refused_if_the_standby_does_not_reconnect() {
-    let served = Served::new(Fake::leader()).await;
+    let served = FakeServer::new(FakeNode::leader()).await;
     primary_sees_b_streaming(&served.fake, false);
-    let refused = within(api(&served).await.switchover(to("b"))).await.unwrap_err();
+    let refused =
+        with_timeout(api(&served).await.switchover(switchover_to("b"))).await.unwrap_err();
     assert_eq!(rules(&refused), ["switchover.target-streams"]);
 }
 
 #[tokio::test]
 async fn a_new_leader_waits_for_a_renewal_before_it_accepts_a_failover() {
-    let served = Served::new(Fake::leader()).await;
+    let served = FakeServer::new(FakeNode::leader()).await;
     let mut api = api(&served).await;
     let set_lease_age = |age| {
-        served.fake.learn(|view| {
+        served.fake.update_view(|view| {
             Arc::make_mut(&mut view.clusters).get_mut(&main_cluster()).unwrap().lease_age = age;
         });
     };
@@ -347,59 +355,59 @@ async fn a_new_leader_waits_for_a_renewal_before_it_accepts_a_failover() {
         set_lease_age(Some(Duration::ZERO));
     };
     let request = v1::FailoverRequest { cluster: "main".into(), ..Default::default() };
-    let (answer, ()) = within(async { tokio::join!(api.failover(request), renew) }).await;
-    assert_eq!(rules(&answer.unwrap_err()), ["failover.primary-gone"]);
+    let (response, ()) = with_timeout(async { tokio::join!(api.failover(request), renew) }).await;
+    assert_eq!(rules(&response.unwrap_err()), ["failover.primary-gone"]);
 }
 
 #[tokio::test]
-async fn checks_stand_before_the_proposal_and_rejections_after_it() {
-    let served = Served::new(Fake::leader()).await;
+async fn switchover_reports_precondition_and_proposal_errors() {
+    let served = FakeServer::new(FakeNode::leader()).await;
     let mut api = api(&served).await;
-    let status = api.switchover(to("a")).await.unwrap_err();
+    let status = api.switchover(switchover_to("a")).await.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
     assert_eq!(rules(&status), ["switchover.target-is-standby"]);
-    assert_eq!(api.switchover(to("zz")).await.unwrap_err().code(), Code::NotFound);
+    assert_eq!(api.switchover(switchover_to("zz")).await.unwrap_err().code(), Code::NotFound);
     assert_eq!(served.fake.cluster().next_operation, 1);
 
-    *served.fake.proposals.lock().unwrap() = Proposals::Unavailable;
-    let status = api.switchover(to("b")).await.unwrap_err();
+    *served.fake.proposals.lock().unwrap() = ProposalMode::Unavailable;
+    let status = api.switchover(switchover_to("b")).await.unwrap_err();
     assert_eq!(
         (status.code(), rules(&status)),
         (Code::Unavailable, vec!["leader.available".into()])
     );
 
-    *served.fake.proposals.lock().unwrap() = Proposals::Apply;
-    let begun = api.switchover(to("b")).await.unwrap().into_inner().operation.unwrap();
-    assert_eq!((begun.id, begun.state()), (1, v1::OperationState::Running));
-    assert_eq!((begun.requested_by.as_str(), begun.target.as_str()), ("api", "b"));
-    let status = api.switchover(to("c")).await.unwrap_err();
+    *served.fake.proposals.lock().unwrap() = ProposalMode::Apply;
+    let started = api.switchover(switchover_to("b")).await.unwrap().into_inner().operation.unwrap();
+    assert_eq!((started.id, started.state()), (1, v1::OperationState::Running));
+    assert_eq!((started.requested_by.as_str(), started.target.as_str()), ("api", "b"));
+    let status = api.switchover(switchover_to("c")).await.unwrap_err();
     assert_eq!(rules(&status), ["operation.one-at-a-time"]);
 }
 
-fn finish(fake: &Fake, outcome: Outcome) {
+fn finish(fake: &FakeNode, outcome: OperationOutcome) {
     use quorate_domain::Command;
     use quorate_domain::command::Change;
     let operation = fake.cluster().operation.unwrap().id;
     let change = Change::FinishOperation { operation, outcome };
     let command = Command { cluster: main_cluster(), at: WallMillis(9), change };
     let mut state = quorate_domain::ControlState::clone(&fake.view().state);
-    let position = quorate_domain::apply::Position { term: 7, index: 9 };
+    let position = quorate_domain::apply::RaftPosition { term: 7, index: 9 };
     quorate_domain::apply(&mut state, position, &command);
-    fake.change(|c| *c = (*state.clusters[&main_cluster()]).clone());
+    fake.update_cluster(|c| *c = (*state.clusters[&main_cluster()]).clone());
 }
 
 #[tokio::test]
-async fn waiting_ends_with_the_operation() {
-    let served = Served::new(Fake::leader()).await;
+async fn wait_returns_when_the_operation_finishes() {
+    let served = FakeServer::new(FakeNode::leader()).await;
     let mut api = api(&served).await;
-    let request = v1::SwitchoverRequest { wait: true, timeout_ms: 60_000, ..to("b") };
+    let request = v1::SwitchoverRequest { wait: true, timeout_ms: 60_000, ..switchover_to("b") };
     let mut waiting = api.clone();
-    let answer = tokio::spawn(async move { waiting.switchover(request).await });
-    let mut view = served.fake.follow();
-    let begun = |v: &Arc<View>| v.state.clusters[&main_cluster()].operation.is_some();
-    drop(within(view.wait_for(begun)).await.unwrap());
-    finish(&served.fake, Outcome::Done { primary: member("b") });
-    let done = within(answer).await.unwrap().unwrap().into_inner().operation.unwrap();
+    let response = tokio::spawn(async move { waiting.switchover(request).await });
+    let mut view = served.fake.watch_view();
+    let started = |v: &Arc<NodeView>| v.state.clusters[&main_cluster()].operation.is_some();
+    drop(with_timeout(view.wait_for(started)).await.unwrap());
+    finish(&served.fake, OperationOutcome::Done { primary: member("b") });
+    let done = with_timeout(response).await.unwrap().unwrap().into_inner().operation.unwrap();
     assert_eq!((done.state(), done.primary.as_str()), (v1::OperationState::Done, "b"));
 
     let by_number = |operation| v1::GetOperationRequest { cluster: "main".into(), operation };
@@ -411,20 +419,20 @@ async fn waiting_ends_with_the_operation() {
     assert_eq!((status.code(), rules(&status)), (Code::NotFound, vec!["operation.exists".into()]));
 
     // An operation that does not finish in time is returned as running.
-    let request = v1::SwitchoverRequest { wait: true, timeout_ms: 1, ..to("b") };
-    let answer = within(api.switchover(request)).await.unwrap().into_inner();
-    assert_eq!(answer.operation.unwrap().state(), v1::OperationState::Running);
+    let request = v1::SwitchoverRequest { wait: true, timeout_ms: 1, ..switchover_to("b") };
+    let response = with_timeout(api.switchover(request)).await.unwrap().into_inner();
+    assert_eq!(response.operation.unwrap().state(), v1::OperationState::Running);
 }
 
 #[tokio::test]
 async fn a_status_watch_sends_changes_and_heartbeats_and_ends_with_the_node() {
-    let served = Served::new(Fake::leader()).await;
+    let served = FakeServer::new(FakeNode::leader()).await;
     let request = v1::WatchStatusRequest { heartbeat_ms: 500, ..Default::default() };
     let mut stream = api(&served).await.watch_status(request).await.unwrap().into_inner();
-    let first = within(stream.message()).await.unwrap().unwrap();
+    let first = with_timeout(stream.message()).await.unwrap().unwrap();
     assert!(!first.heartbeat && first.status.unwrap().clusters[0].primary == "a");
-    assert!(within(stream.message()).await.unwrap().unwrap().heartbeat);
-    served.fake.change(|c| c.epoch = Epoch(4));
+    assert!(with_timeout(stream.message()).await.unwrap().unwrap().heartbeat);
+    served.fake.update_cluster(|c| c.epoch = Epoch(4));
     let changed = async {
         loop {
             let message = stream.message().await.unwrap().unwrap();
@@ -433,7 +441,7 @@ async fn a_status_watch_sends_changes_and_heartbeats_and_ends_with_the_node() {
             }
         }
     };
-    assert_eq!(within(changed).await, 4);
+    assert_eq!(with_timeout(changed).await, 4);
     served.shutdown.send_replace(true);
     let end = async {
         loop {
@@ -443,14 +451,14 @@ async fn a_status_watch_sends_changes_and_heartbeats_and_ends_with_the_node() {
             }
         }
     };
-    assert_eq!(within(end).await.code(), Code::Unavailable);
+    assert_eq!(with_timeout(end).await.code(), Code::Unavailable);
     drop(stream);
-    within(served.ended()).await;
+    with_timeout(served.join()).await;
 }
 
 #[tokio::test]
 async fn history_pages_and_follows() {
-    let served = Served::new(Fake::leader()).await;
+    let served = FakeServer::new(FakeNode::leader()).await;
     let mut api = api(&served).await;
     let page = |after_event, limit| v1::HistoryRequest {
         cluster: "main".into(),
@@ -465,20 +473,20 @@ async fn history_pages_and_follows() {
 
     let request = v1::WatchHistoryRequest { cluster: "main".into(), after_event: 4 };
     let mut stream = api.watch_history(request).await.unwrap().into_inner();
-    let first = within(stream.message()).await.unwrap().unwrap().event.unwrap();
+    let first = with_timeout(stream.message()).await.unwrap().unwrap().event.unwrap();
     assert_eq!((first.id, first.text.as_str()), (5, "a is open for writes"));
-    served.fake.change(|c| {
+    served.fake.update_cluster(|c| {
         let kind = EventKind::StopProven { closed: Epoch(3), member: member("a") };
         c.history.push_back(Event::new(6, WallMillis(6), Epoch(3), kind));
     });
-    let next = within(stream.message()).await.unwrap().unwrap().event.unwrap();
+    let next = with_timeout(stream.message()).await.unwrap().unwrap().event.unwrap();
     assert_eq!(next.id, 6);
     assert!(matches!(next.kind, Some(v1::event::Kind::StopProven(_))));
 }
 
 #[tokio::test]
-async fn watches_are_bounded_and_given_back() {
-    let served = Served::new(Fake::leader()).await;
+async fn watches_are_limited_and_released() {
+    let served = FakeServer::new(FakeNode::leader()).await;
     let mut api = api(&served).await;
     let request = || v1::WatchHistoryRequest { cluster: "main".into(), after_event: 0 };
     let mut streams = Vec::new();
@@ -488,9 +496,9 @@ async fn watches_are_bounded_and_given_back() {
         more.push(ControlPlaneClient::new(served.channel().await));
     }
     for i in 0..WATCHES_MAX {
-        streams.push(within(more[i % 4].watch_history(request())).await.unwrap());
+        streams.push(with_timeout(more[i % 4].watch_history(request())).await.unwrap());
     }
-    let status = within(api.watch_history(request())).await.unwrap_err();
+    let status = with_timeout(api.watch_history(request())).await.unwrap_err();
     assert_eq!(
         (status.code(), rules(&status)),
         (Code::ResourceExhausted, vec!["watch.bound".into()])
@@ -501,20 +509,23 @@ async fn watches_are_bounded_and_given_back() {
             tokio::task::yield_now().await;
         }
     };
-    within(again).await;
+    with_timeout(again).await;
 }
 
 #[tokio::test]
 async fn explain_and_connection() {
-    let served = Served::new(Fake::leader()).await;
+    let served = FakeServer::new(FakeNode::leader()).await;
     let mut api = api(&served).await;
     let request = v1::ExplainRequest { cluster: "main".to_owned() };
-    let answer = api.explain(request).await.unwrap().into_inner();
-    assert_eq!(answer.summary, "a is primary in epoch 3, open for writes");
-    assert_eq!((answer.findings[0].rule.as_str(), answer.findings[0].epoch), ("member.problem", 3));
-    assert_eq!(answer.findings[0].member, "c");
+    let response = api.explain(request).await.unwrap().into_inner();
+    assert_eq!(response.summary, "a is primary in epoch 3, open for writes");
+    assert_eq!(
+        (response.findings[0].rule.as_str(), response.findings[0].epoch),
+        ("member.problem", 3)
+    );
+    assert_eq!(response.findings[0].member, "c");
 
-    served.fake.change(|c| c.tenure.as_mut().unwrap().member = member("b"));
+    served.fake.update_cluster(|c| c.tenure.as_mut().unwrap().member = member("b"));
     let request = v1::GetConnectionRequest { cluster: "main".to_owned() };
     let hosts = api.get_connection(request).await.unwrap().into_inner().hosts;
     let order: Vec<&str> = hosts.iter().map(|h| h.member.as_str()).collect();
@@ -524,22 +535,28 @@ async fn explain_and_connection() {
 
 #[tokio::test]
 async fn health_serves_until_the_shutdown() {
-    let served = Served::new(Fake::leader()).await;
+    let served = FakeServer::new(FakeNode::leader()).await;
     let mut health = HealthClient::new(served.channel().await);
     use tonic_health::pb::health_check_response::ServingStatus;
     for service in ["", "quorate.v1.ControlPlane"] {
         let request = HealthCheckRequest { service: service.to_owned() };
-        let answer = health.check(request).await.unwrap().into_inner();
-        assert_eq!(answer.status(), ServingStatus::Serving);
+        let response = health.check(request).await.unwrap().into_inner();
+        assert_eq!(response.status(), ServingStatus::Serving);
     }
     let other = HealthCheckRequest { service: "other".to_owned() };
     assert_eq!(health.check(other).await.unwrap_err().code(), Code::NotFound);
     let all = HealthCheckRequest { service: String::new() };
     let mut watch = health.watch(all).await.unwrap().into_inner();
-    assert_eq!(within(watch.message()).await.unwrap().unwrap().status(), ServingStatus::Serving);
+    assert_eq!(
+        with_timeout(watch.message()).await.unwrap().unwrap().status(),
+        ServingStatus::Serving
+    );
     served.shutdown.send_replace(true);
-    assert_eq!(within(watch.message()).await.unwrap().unwrap().status(), ServingStatus::NotServing);
-    assert!(within(watch.message()).await.unwrap().is_none());
+    assert_eq!(
+        with_timeout(watch.message()).await.unwrap().unwrap().status(),
+        ServingStatus::NotServing
+    );
+    assert!(with_timeout(watch.message()).await.unwrap().is_none());
 }
 
 #[tokio::test]
@@ -547,7 +564,7 @@ async fn reflection_lists_the_services() {
     use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
     use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
     use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
-    let served = Served::new(Fake::leader()).await;
+    let served = FakeServer::new(FakeNode::leader()).await;
     let mut reflection = ServerReflectionClient::new(served.channel().await);
     let ask = |request| tonic_reflection::pb::v1::ServerReflectionRequest {
         host: String::new(),
@@ -558,7 +575,8 @@ async fn reflection_lists_the_services() {
         ask(MessageRequest::FileContainingSymbol("quorate.v1.ControlPlane".to_owned())),
     ]);
     let mut answers = reflection.server_reflection_info(requests).await.unwrap().into_inner();
-    let mut next = async || within(answers.message()).await.unwrap().unwrap().message_response;
+    let mut next =
+        async || with_timeout(answers.message()).await.unwrap().unwrap().message_response;
     let Some(MessageResponse::ListServicesResponse(list)) = next().await else { panic!() };
     let names: Vec<String> = list.service.into_iter().map(|s| s.name).collect();
     for name in ["quorate.v1.ControlPlane", "grpc.health.v1.Health"] {
@@ -568,44 +586,44 @@ async fn reflection_lists_the_services() {
 }
 
 #[tokio::test]
-async fn the_client_follows_to_the_leader() {
-    let leader = Served::new(Fake::leader()).await;
-    let follower = Served::new(Fake::follower_of(Some(leader.address))).await;
-    let mut client = Client::new(&[follower.address.to_string()], LIMIT).unwrap();
+async fn client_follows_a_redirect_to_the_leader() {
+    let leader = FakeServer::new(FakeNode::leader()).await;
+    let follower = FakeServer::new(FakeNode::follower_of(Some(leader.address))).await;
+    let mut client = Client::new(&[follower.address.to_string()], TIMEOUT).unwrap();
     assert!(client.status("main").await.unwrap().from_leader);
-    let begun = client.switchover(to("b")).await.unwrap().operation.unwrap();
-    finish(&leader.fake, Outcome::Failed { why: "it was given up".to_owned() });
-    let ended = within(client.follow(begun)).await.unwrap();
+    let started = client.switchover(switchover_to("b")).await.unwrap().operation.unwrap();
+    finish(&leader.fake, OperationOutcome::Failed { why: "it was given up".to_owned() });
+    let ended = with_timeout(client.follow(started)).await.unwrap();
     assert_eq!(ended.failure, "it was given up");
 }
 
 #[tokio::test]
 async fn the_client_finds_an_operation_whose_start_was_unclear() {
-    let leader = Served::new(Fake::leader()).await;
-    *leader.fake.proposals.lock().unwrap() = Proposals::Unclear;
-    let mut client = Client::new(&[leader.address.to_string()], LIMIT).unwrap();
-    let request = v1::SwitchoverRequest { requested_by: "me".to_owned(), ..to("b") };
-    let found = within(client.switchover(request)).await.unwrap().operation.unwrap();
+    let leader = FakeServer::new(FakeNode::leader()).await;
+    *leader.fake.proposals.lock().unwrap() = ProposalMode::UnknownOutcome;
+    let mut client = Client::new(&[leader.address.to_string()], TIMEOUT).unwrap();
+    let request = v1::SwitchoverRequest { requested_by: "me".to_owned(), ..switchover_to("b") };
+    let found = with_timeout(client.switchover(request)).await.unwrap().operation.unwrap();
     assert_eq!((found.id, found.requested_by.as_str()), (1, "me"));
     assert_eq!(leader.fake.cluster().next_operation, 2, "it was proposed once");
 }
 
 /// Starts a TCP proxy that drops the connection as soon as an operation has started, before the
 /// reply is delivered. Later connections pass through.
-async fn cut_once(served: &Served) -> String {
+async fn proxy_dropping_first_reply(served: &FakeServer) -> String {
     let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = front.local_addr().unwrap().to_string();
-    let (behind, fake) = (served.address, served.fake.clone());
+    let (backend, fake) = (served.address, served.fake.clone());
     tokio::spawn(async move {
         while let Ok((mut client, _)) = front.accept().await {
-            let mut server = TcpStream::connect(behind).await.unwrap();
+            let mut server = TcpStream::connect(backend).await.unwrap();
             if fake.cluster().next_operation > 1 {
                 tokio::spawn(async move { copy_bidirectional(&mut client, &mut server).await });
                 continue;
             }
             let (mut from_client, mut to_client) = client.split();
             let (mut from_server, mut to_server) = server.split();
-            let answers = async {
+            let replies = async {
                 let mut chunk = vec![0; 1 << 16];
                 loop {
                     let length = from_server.read(&mut chunk).await.unwrap_or_default();
@@ -617,7 +635,7 @@ async fn cut_once(served: &Served) -> String {
             };
             tokio::select! {
                 _ = copy(&mut from_client, &mut to_server) => {}
-                () = answers => {}
+                () = replies => {}
             }
         }
     });
@@ -625,35 +643,35 @@ async fn cut_once(served: &Served) -> String {
 }
 
 #[tokio::test]
-async fn an_answer_that_is_lost_after_the_commit_is_asked_for_again() {
-    let leader = Served::new(Fake::leader()).await;
-    let mut client = Client::new(&[cut_once(&leader).await], LIMIT).unwrap();
-    let begun = within(client.switchover(to("b"))).await.unwrap();
-    assert_eq!((begun.target.as_str(), begun.operation.unwrap().id), ("b", 1));
+async fn reply_lost_after_commit_is_retried() {
+    let leader = FakeServer::new(FakeNode::leader()).await;
+    let mut client = Client::new(&[proxy_dropping_first_reply(&leader).await], TIMEOUT).unwrap();
+    let started = with_timeout(client.switchover(switchover_to("b"))).await.unwrap();
+    assert_eq!((started.target.as_str(), started.operation.unwrap().id), ("b", 1));
     assert_eq!(leader.fake.cluster().next_operation, 2, "it was started once");
 }
 
 #[tokio::test]
-async fn a_server_that_knows_no_requests_is_not_asked_twice() {
-    let old = Served::new(Fake::leader()).await;
-    old.fake.learn(|view| Arc::make_mut(&mut view.state).level = Level::FIRST);
-    let mut client = Client::new(&[cut_once(&old).await], LIMIT).unwrap();
-    let unclear = within(client.switchover(to("b"))).await;
+async fn server_without_request_ids_is_not_retried() {
+    let old = FakeServer::new(FakeNode::leader()).await;
+    old.fake.update_view(|view| Arc::make_mut(&mut view.state).level = FeatureLevel::FIRST);
+    let mut client = Client::new(&[proxy_dropping_first_reply(&old).await], TIMEOUT).unwrap();
+    let unclear = with_timeout(client.switchover(switchover_to("b"))).await;
     assert!(matches!(unclear, Err(quorate_client::Error::UnknownOutcome { .. })), "{unclear:?}");
     assert_eq!(old.fake.cluster().next_operation, 2);
     assert!(old.fake.cluster().requests.is_empty(), "older controllers could not read it");
 }
 
 #[tokio::test]
-async fn a_request_that_is_made_again_starts_nothing() {
-    let served = Served::new(Fake::leader()).await;
+async fn repeated_request_is_idempotent() {
+    let served = FakeServer::new(FakeNode::leader()).await;
     let mut api = api(&served).await;
-    let request = v1::SwitchoverRequest { request_id: "one".to_owned(), ..to("b") };
+    let request = v1::SwitchoverRequest { request_id: "one".to_owned(), ..switchover_to("b") };
     // The wait options are not part of a request's identity.
-    let patient = v1::SwitchoverRequest { wait: true, timeout_ms: 1, ..request.clone() };
-    for request in [request.clone(), patient] {
-        let answer = api.switchover(request).await.unwrap().into_inner();
-        assert_eq!((answer.operation.unwrap().id, answer.target.as_str()), (1, "b"));
+    let waiting = v1::SwitchoverRequest { wait: true, timeout_ms: 1, ..request.clone() };
+    for request in [request.clone(), waiting] {
+        let response = api.switchover(request).await.unwrap().into_inner();
+        assert_eq!((response.operation.unwrap().id, response.target.as_str()), (1, "b"));
     }
     let other = v1::SwitchoverRequest { target: "c".to_owned(), ..request };
     let refused = api.switchover(other).await.unwrap_err();
@@ -663,23 +681,27 @@ async fn a_request_that_is_made_again_starts_nothing() {
     let (cluster, request_id) = ("main".to_owned(), "two".to_owned());
     let reload = v1::ReloadRequest { cluster, request_id, ..Default::default() };
     for _ in 0..2 {
-        let begun = api.reload(reload.clone()).await.unwrap().into_inner().operations;
-        assert_eq!(begun.iter().map(|o| o.id).collect::<Vec<_>>(), [2, 3, 4]);
+        let started = api.reload(reload.clone()).await.unwrap().into_inner().operations;
+        assert_eq!(started.iter().map(|o| o.id).collect::<Vec<_>>(), [2, 3, 4]);
     }
 }
 
 #[tokio::test]
-async fn the_client_says_where_there_is_no_leader_and_passes_refusals_on() {
-    let lone = Served::new(Fake::follower_of(None)).await;
+async fn client_reports_no_leader_and_refusals() {
+    let lone = FakeServer::new(FakeNode::follower_of(None)).await;
     let short = Duration::from_secs(2);
     let mut client = Client::new(&[lone.address.to_string()], short).unwrap();
-    assert!(matches!(within(client.status("")).await, Err(quorate_client::Error::NoLeader(_))));
+    assert!(matches!(
+        with_timeout(client.status("")).await,
+        Err(quorate_client::Error::NoLeader(_))
+    ));
     assert!(!client.status_of_any("").await.unwrap().from_leader);
 
-    let leader = Served::new(Fake::leader()).await;
+    let leader = FakeServer::new(FakeNode::leader()).await;
     let endpoints = [lone.address.to_string(), leader.address.to_string()];
-    let mut client = Client::new(&endpoints, LIMIT).unwrap();
-    let Err(quorate_client::Error::Refused(refusal)) = client.switchover(to("a")).await else {
+    let mut client = Client::new(&endpoints, TIMEOUT).unwrap();
+    let Err(quorate_client::Error::Refused(refusal)) = client.switchover(switchover_to("a")).await
+    else {
         panic!()
     };
     assert_eq!(refusal.infos[0].rule, "switchover.target-is-standby");

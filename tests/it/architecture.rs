@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 /// Each top-level module of `src/`, with the other modules that it may import. An entry also allows
 /// everything below it.
-const TABLE: &[(&str, &[&str])] = &[
+const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("raft", &["domain", "pb", "net", "clock", "watch", "disk"]),
     ("runtime", &["raft::AsyncRuntime", "raft::runtime"]),
     ("service_manager", &[]),
@@ -84,7 +84,7 @@ fn is_crate(part: &str) -> bool {
 }
 
 /// Modules that may import anything: the wiring and the binaries.
-const FREE: &[&str] = &["node", "stop", "bin", "lib"];
+const UNRESTRICTED: &[&str] = &["node", "stop", "bin", "lib"];
 
 /// Modules that may use generated protobuf types. `pb` defines them and `convert` maps them to
 /// domain types; the others send or serve RPCs.
@@ -107,7 +107,7 @@ const OWNERS: &[(&str, &[&str])] = &[
 ];
 
 /// A path used in a source file, and its location.
-struct Named {
+struct PathUse {
     part: String,
     at: String,
     path: String,
@@ -165,8 +165,9 @@ fn code_only(text: &str) -> String {
                     out.push(c);
                 }
             }
-            'r' if !before.is_alphanumeric() && before != '_' && raw_text(&mut chars, &mut out) => {
-            }
+            'r' if !before.is_alphanumeric()
+                && before != '_'
+                && skip_raw_string(&mut chars, &mut out) => {}
             '"' => {
                 out.push('"');
                 while let Some(c) = chars.next() {
@@ -190,7 +191,7 @@ fn code_only(text: &str) -> String {
 }
 
 /// Skips a raw string, if one starts after the `r` that was just read.
-fn raw_text(chars: &mut std::iter::Peekable<std::str::Chars<'_>>, out: &mut String) -> bool {
+fn skip_raw_string(chars: &mut std::iter::Peekable<std::str::Chars<'_>>, out: &mut String) -> bool {
     let mut ahead = chars.clone();
     let mut hashes = 0;
     while ahead.peek() == Some(&'#') {
@@ -246,7 +247,7 @@ fn flatten(prefix: &str, tree: &str, out: &mut Vec<String>) {
 }
 
 /// Returns every path containing `::` in a file, in `use` or in code, with its line.
-fn named(file: &Path, src: &Path) -> Vec<Named> {
+fn paths_in_file(file: &Path, src: &Path) -> Vec<PathUse> {
     let relative = file.strip_prefix(src).unwrap();
     let part = relative.components().next().unwrap().as_os_str().to_string_lossy();
     let part = part.trim_end_matches(".rs").to_owned();
@@ -255,7 +256,7 @@ fn named(file: &Path, src: &Path) -> Vec<Named> {
     let mut push = |offset: usize, path: String| {
         let line = code[..offset].matches('\n').count() + 1;
         let at = format!("src/{}:{line}", relative.display());
-        out.push(Named { part: part.clone(), at, path });
+        out.push(PathUse { part: part.clone(), at, path });
     };
     let mut at = 0;
     while at < code.len() {
@@ -295,12 +296,12 @@ fn named(file: &Path, src: &Path) -> Vec<Named> {
 }
 
 /// Returns the paths used in all source files.
-fn all() -> Vec<Named> {
+fn all_paths() -> Vec<PathUse> {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
     sources(&src, &mut files);
     assert!(files.len() > 10, "the sources are not where they are looked for");
-    files.iter().flat_map(|f| named(f, &src)).collect()
+    files.iter().flat_map(|f| paths_in_file(f, &src)).collect()
 }
 
 fn allowed(entry: &str, target: &str) -> bool {
@@ -308,14 +309,14 @@ fn allowed(entry: &str, target: &str) -> bool {
 }
 
 /// Returns a message if `named` violates the import table.
-fn against_table(named: &Named) -> Option<String> {
+fn import_violation(named: &PathUse) -> Option<String> {
     let target =
         named.path.strip_prefix("crate::").or_else(|| named.path.strip_prefix("quorate::"))?;
-    let Named { part, at, .. } = named;
-    if FREE.contains(&part.as_str()) || allowed(part, target) || is_crate(part) {
+    let PathUse { part, at, .. } = named;
+    if UNRESTRICTED.contains(&part.as_str()) || allowed(part, target) || is_crate(part) {
         return None;
     }
-    let Some((_, may)) = TABLE.iter().find(|(p, _)| p == part) else {
+    let Some((_, may)) = ALLOWED_IMPORTS.iter().find(|(p, _)| p == part) else {
         return Some(format!("{at}: {part} is not in the table of imports"));
     };
     let fine = may.iter().any(|entry| allowed(entry, target));
@@ -332,17 +333,17 @@ fn crate_of(path: &str) -> &str {
 }
 
 #[test]
-fn the_table_of_imports_holds() {
-    let wrong: Vec<String> = all().iter().filter_map(against_table).collect();
+fn imports_match_the_table() {
+    let wrong: Vec<String> = all_paths().iter().filter_map(import_violation).collect();
     assert!(wrong.is_empty(), "against the table of imports:\n{}", wrong.join("\n"));
 }
 
 #[test]
-fn a_part_is_not_left_by_super() {
+fn super_does_not_escape_a_top_level_module() {
     // From a direct child of a top-level module, `super` reaches that module. One more reaches the
     // crate root, which would bypass the table.
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let wrong: Vec<String> = all()
+    let wrong: Vec<String> = all_paths()
         .iter()
         .filter(|n| {
             let file = n.at.rsplit_once(':').map_or("", |(file, _)| file);
@@ -363,7 +364,7 @@ fn a_part_is_not_left_by_super() {
 /// The external crates that `domain` may use are listed in its manifest.
 #[test]
 fn the_domain_is_pure() {
-    let wrong: Vec<String> = all()
+    let wrong: Vec<String> = all_paths()
         .iter()
         // Its tests read the number of iterations from the environment.
         .filter(|n| n.part == "domain" && !n.at.contains("_test.rs:") && impure(&n.path))
@@ -392,8 +393,8 @@ fn impure(path: &str) -> bool {
 }
 
 #[test]
-fn crates_with_an_owner_are_named_by_it_only() {
-    let wrong: Vec<String> = all()
+fn restricted_crates_are_used_only_by_their_owners() {
+    let wrong: Vec<String> = all_paths()
         .iter()
         .filter_map(|n| {
             let (name, owners) = OWNERS.iter().find(|(c, _)| *c == crate_of(&n.path))?;
@@ -406,17 +407,19 @@ fn crates_with_an_owner_are_named_by_it_only() {
 
 #[test]
 fn generated_types_stay_at_the_edges() {
-    let wrong: Vec<String> = all()
+    let wrong: Vec<String> = all_paths()
         .iter()
         .filter(|n| n.path.starts_with("crate::pb") || n.path.starts_with("quorate::pb"))
-        .filter(|n| !GENERATED.contains(&n.part.as_str()) && !FREE.contains(&n.part.as_str()))
+        .filter(|n| {
+            !GENERATED.contains(&n.part.as_str()) && !UNRESTRICTED.contains(&n.part.as_str())
+        })
         .map(|n| format!("{}: {}", n.at, n.path))
         .collect();
     assert!(wrong.is_empty(), "generated types outside the edges:\n{}", wrong.join("\n"));
 }
 
 #[test]
-fn the_reader_of_sources_sees_what_it_must() {
+fn scanner_finds_paths_outside_comments_and_strings() {
     let dir = tempfile::tempdir().unwrap();
     let part = dir.path().join("agent");
     std::fs::create_dir(&part).unwrap();
@@ -432,7 +435,7 @@ const R: &str = r#"crate::api::"z""#;
 fn f<'a>(c: char) -> bool { c == '"' || c == '\'' || crate::pb::y::z::<u8>(c) }
 "##;
     std::fs::write(&file, text).unwrap();
-    let found = named(&file, dir.path());
+    let found = paths_in_file(&file, dir.path());
     let found: Vec<_> = found.iter().map(|n| format!("{} {}", n.at, n.path)).collect();
     assert_eq!(
         found,
@@ -444,7 +447,8 @@ fn f<'a>(c: char) -> bool { c == '"' || c == '\'' || crate::pb::y::z::<u8>(c) }
             "src/agent/x.rs:9 crate::pb::y::z",
         ]
     );
-    let wrong: Vec<_> = named(&file, dir.path()).iter().filter_map(against_table).collect();
+    let wrong: Vec<_> =
+        paths_in_file(&file, dir.path()).iter().filter_map(import_violation).collect();
     assert_eq!(wrong.len(), 2, "{wrong:?}");
     assert!(wrong[0].starts_with("src/agent/x.rs:2: agent names raft::store"), "{wrong:?}");
 }

@@ -2,17 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_bench::outcome::{Outcome, Written, table, two_writers};
+use quorate_bench::outcome::{FaultOutcome, WrittenRow, split_brain_duration, table};
 
 #[test]
 #[allow(clippy::disallowed_methods)]
-fn two_servers_that_write_at_one_time_are_found() {
+fn overlapping_writers_are_detected() {
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
-    let rows = |times: &[(u64, u64)]| -> Vec<Written> {
+    let rows = |times: &[(u64, u64)]| -> Vec<WrittenRow> {
         times
             .iter()
-            .map(|(begun, ended)| Written { id: 0, begun: at(*begun), ended: at(*ended) })
+            .map(|(begun, ended)| WrittenRow { id: 0, started: at(*begun), ended: at(*ended) })
             .collect()
     };
     for (a, b, ms, what) in [
@@ -23,31 +23,31 @@ fn two_servers_that_write_at_one_time_are_found() {
         (&[(0, 1), (90, 91)][..], &[][..], 0, "one alone"),
     ] {
         let servers = [rows(a), rows(b), Vec::new()];
-        assert_eq!(two_writers(&servers), Duration::from_millis(ms), "{what}");
+        assert_eq!(split_brain_duration(&servers), Duration::from_millis(ms), "{what}");
     }
 }
 
-fn outcome(subject: &str, fault: &str, outage_ms: f64) -> Outcome {
+fn outcome(subject: &str, fault: &str, outage_ms: f64) -> FaultOutcome {
     let (subject, fault) = (subject.to_owned(), fault.to_owned());
-    Outcome { subject, fault, outage_ms, acknowledged: 100, ..Outcome::default() }
+    FaultOutcome { subject, fault, outage_ms, acknowledged: 100, ..FaultOutcome::default() }
 }
 
 const SUBJECTS: [(&str, &str); 3] = [("a", "A & B"), ("c", "C"), ("d", "never measured")];
 const FAULTS: [(&str, &str); 2] = [("x", "crash"), ("y", "cut")];
 
-fn outcomes() -> Vec<Outcome> {
+fn outcomes() -> Vec<FaultOutcome> {
     vec![
         outcome("a", "x", 300.0),
         outcome("a", "x", 260.0),
         outcome("a", "x", 400.0),
         outcome("a", "y", 1_000.0),
-        Outcome { lost: 7, two_writers_ms: 4_900.0, ..outcome("c", "x", 26_040.0) },
-        Outcome { failed: Some("no primary".to_owned()), ..outcome("c", "y", 0.0) },
+        FaultOutcome { lost: 7, two_writers_ms: 4_900.0, ..outcome("c", "x", 26_040.0) },
+        FaultOutcome { failed: Some("no primary".to_owned()), ..outcome("c", "y", 0.0) },
     ]
 }
 
 #[test]
-fn the_table_has_medians_ranges_and_harm() {
+fn table_shows_medians_ranges_and_data_loss() {
     let expected = "\
 | | crash | cut |
 |---|---|---|
@@ -58,7 +58,7 @@ fn the_table_has_medians_ranges_and_harm() {
 }
 
 #[test]
-fn the_picture_has_the_same_figures_as_text() {
+fn plot_shows_the_same_figures_as_text() {
     let svg = quorate_bench::plot::svg(&outcomes(), &SUBJECTS, &FAULTS);
     for text in ["A &amp; B", "0.30 s", "26.0 s", "7 rows lost", "did not come back"] {
         assert!(svg.contains(&format!(">{text}</text>")), "{text}: {svg}");

@@ -14,7 +14,7 @@ fn load(name: &str) -> Config {
     Config::load(&root().join(name)).unwrap_or_else(|e| panic!("{e}"))
 }
 
-fn only(config: &Config) -> &ClusterSpec {
+fn only_cluster(config: &Config) -> &ClusterSpec {
     config.clusters.values().next().unwrap()
 }
 
@@ -61,14 +61,14 @@ fn the_demo_is_one_control_plane_of_three_nodes() {
         assert_eq!(c.timing, first.timing);
     }
     let members: Vec<_> = nodes.iter().map(|c| c.members[0].name.clone()).collect();
-    assert_eq!(members, only(first).bootstrap_members);
+    assert_eq!(members, only_cluster(first).bootstrap_members);
     let mut dirs: Vec<_> = nodes.iter().map(|c| &c.members[0].data_dir).collect();
     dirs.dedup();
     assert_eq!(dirs.len(), 3);
 }
 
 #[test]
-fn the_examples_that_belong_together_agree() {
+fn related_examples_are_consistent() {
     let three = load("three-node.toml");
     let database = load("database-node.toml");
     assert_eq!(three.controllers, database.controllers);
@@ -81,5 +81,5 @@ fn the_examples_that_belong_together_agree() {
     assert_eq!(two.controllers, witness.controllers);
     assert_eq!(two.clusters, witness.clusters);
     assert!(!witness.has_role(Role::Agent));
-    assert_eq!(only(&two).synchronous, SynchronousMode::Quorum);
+    assert_eq!(only_cluster(&two).synchronous, SynchronousMode::Quorum);
 }

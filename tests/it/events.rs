@@ -12,10 +12,10 @@ use quorate_domain::observation::Fencing;
 use quorate_types::{Epoch, WallMillis};
 use serde_json::Value;
 
-use crate::fake_node::{Fake, Served, main_cluster, member};
+use crate::fake_node::{FakeNode, FakeServer, main_cluster, member};
 
 /// Timeout for one line of output.
-const LIMIT: Duration = Duration::from_secs(20);
+const LINE_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn hactl(args: &str, endpoints: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_hactl"));
@@ -31,8 +31,8 @@ async fn run(args: &'static str, endpoint: String) -> (Option<i32>, String, Stri
     (output.status.code(), text(&output.stdout), text(&output.stderr))
 }
 
-fn happens(fake: &Fake, id: u64) {
-    fake.change(|c| {
+fn push_event(fake: &FakeNode, id: u64) {
+    fake.update_cluster(|c| {
         let kind = EventKind::MemberChanged { member: member("b") };
         c.history.push_back(Event::new(id, WallMillis(id), Epoch(3), kind));
         c.next_event = id + 1;
@@ -40,45 +40,45 @@ fn happens(fake: &Fake, id: u64) {
 }
 
 /// A running `hactl events --follow`, read line by line.
-struct Follower {
+struct EventFollower {
     child: Child,
     lines: Receiver<String>,
-    notes: Receiver<String>,
+    stderr_lines: Receiver<String>,
 }
 
-impl Follower {
-    fn start(endpoints: &str) -> Follower {
+impl EventFollower {
+    fn start(endpoints: &str) -> EventFollower {
         let mut command = hactl("events main --follow --since 4 -o json", endpoints);
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let lines = |pipe: Box<dyn std::io::Read + Send>| {
-            let (tell, told) = channel();
+            let (sender, receiver) = channel();
             std::thread::spawn(move || {
                 for line in BufReader::new(pipe).lines().map_while(Result::ok) {
-                    if tell.send(line).is_err() {
+                    if sender.send(line).is_err() {
                         return;
                     }
                 }
             });
-            told
+            receiver
         };
         let (out, err) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
-        Follower { child, lines: lines(Box::new(out)), notes: lines(Box::new(err)) }
+        EventFollower { child, lines: lines(Box::new(out)), stderr_lines: lines(Box::new(err)) }
     }
 
     fn next_id(&self) -> u64 {
-        let line = self.lines.recv_timeout(LIMIT).expect("another event");
+        let line = self.lines.recv_timeout(LINE_TIMEOUT).expect("another event");
         let event: Value = serde_json::from_str(&line).unwrap();
         assert_eq!(event["cluster"], "main");
         event["id"].as_u64().unwrap()
     }
 
     /// Waits for a line on stderr that contains `part`.
-    fn note(&self, part: &str) {
-        while !self.notes.recv_timeout(LIMIT).expect(part).contains(part) {}
+    fn wait_for_stderr(&self, part: &str) {
+        while !self.stderr_lines.recv_timeout(LINE_TIMEOUT).expect(part).contains(part) {}
     }
 }
 
-impl Drop for Follower {
+impl Drop for EventFollower {
     fn drop(&mut self) {
         drop(self.child.kill());
         drop(self.child.wait());
@@ -87,31 +87,31 @@ impl Drop for Follower {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_are_followed_from_node_to_node() {
-    let first = Served::new(Fake::leader()).await;
-    let second = Served::new(Fake::leader()).await;
+    let first = FakeServer::new(FakeNode::leader()).await;
+    let second = FakeServer::new(FakeNode::leader()).await;
     let both = format!("{},{}", first.address, second.address);
-    let follower = Follower::start(&both);
+    let follower = EventFollower::start(&both);
     assert_eq!(follower.next_id(), 5);
     for node in [&first, &second] {
-        happens(&node.fake, 6);
+        push_event(&node.fake, 6);
     }
     assert_eq!(follower.next_id(), 6);
 
     // The node that serves the watch stops. The other node has the events since then.
     drop(first);
-    happens(&second.fake, 7);
+    push_event(&second.fake, 7);
     assert_eq!(follower.next_id(), 7);
 
     // Events that are no longer retained are reported as a gap.
-    happens(&second.fake, 10);
+    push_event(&second.fake, 10);
     assert_eq!(follower.next_id(), 10);
-    follower.note("2 events, 8 to 9, are not kept any more");
+    follower.wait_for_stderr("2 events, 8 to 9, are not kept any more");
     assert!(follower.lines.try_recv().is_err(), "nothing twice");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_are_chosen_and_shown() {
-    let leader = Served::new(Fake::leader()).await;
+async fn events_are_filtered_and_shown() {
+    let leader = FakeServer::new(FakeNode::leader()).await;
     let at = || leader.address.to_string();
     let (code, out, err) = run("events", at()).await;
     assert!(code == Some(0) && out.contains("OPERATION"), "{out}{err}");
@@ -136,15 +136,15 @@ async fn events_are_chosen_and_shown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_doctor_exits_with_the_worst() {
-    let leader = Served::new(Fake::leader()).await;
+async fn doctor_exit_code_reflects_the_worst_finding() {
+    let leader = FakeServer::new(FakeNode::leader()).await;
     let at = || leader.address.to_string();
     // The fake has two controllers, and c reports a problem.
     let (code, out, err) = run("doctor", at()).await;
     assert_eq!(code, Some(2), "{out}{err}");
     assert!(out.contains("PROBLEM  member.problem  main  c"), "{out}");
     assert!(out.contains("WARNING  control-plane.voters") && out.contains("to do: "), "{out}");
-    leader.fake.learn(|view| {
+    leader.fake.update_view(|view| {
         let clusters = std::sync::Arc::make_mut(&mut view.clusters);
         let c = clusters.get_mut(&main_cluster()).unwrap();
         let c = &mut c.observations.members.get_mut(&member("c")).unwrap().report;
@@ -160,7 +160,7 @@ async fn the_doctor_exits_with_the_worst() {
 
     let (code, _, err) = run("doctor nope", at()).await;
     assert!(code == Some(1) && err.contains("rule: cluster.exists"), "{err}");
-    let lone = Served::new(Fake::follower_of(None)).await;
+    let lone = FakeServer::new(FakeNode::follower_of(None)).await;
     let (code, out, err) = run("doctor --timeout 1s", lone.address.to_string()).await;
     assert!(code == Some(2) && out.contains("control-plane.leader"), "{out}{err}");
     drop(leader);

@@ -10,19 +10,19 @@ use std::time::Duration;
 
 use quorate_api::*;
 use quorate_domain::event::{Event, EventKind};
-use quorate_domain::level::Level;
+use quorate_domain::level::FeatureLevel;
 use quorate_domain::lineage::Lineage;
 use quorate_domain::observation::{
-    Condition, Data, Fencing, Observations, PrimaryView, Progress, Report, Sequence,
-    StandbyProgress, StandbyView,
+    DataDirState, Fencing, MemberCondition, MemberReport, Observations, PrimaryView,
+    PromotionProgress, ReportSequence, StandbyProgress, StandbyView,
 };
 use quorate_domain::plan::Finding;
-use quorate_domain::state::{ClusterSpec, ClusterState, Member, Phase, Stage, Tenure};
+use quorate_domain::state::{ClusterPhase, ClusterSpec, ClusterState, Member, Tenure, TenureStage};
 use quorate_domain::sync::SyncConfig;
-use quorate_domain::view::{ClusterView, Controller, Leadership, View};
-use quorate_domain::{Command, ControlState, Reply};
-use quorate_domain::{Position, apply};
-use quorate_net::Identity;
+use quorate_domain::view::{ClusterView, ControllerInfo, NodeView, RaftLeadership};
+use quorate_domain::{Command, CommandReply, ControlState};
+use quorate_domain::{RaftPosition, apply};
+use quorate_net::NodeIdentity;
 use quorate_types::{
     BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis,
 };
@@ -40,48 +40,53 @@ const WALL: WallMillis = WallMillis(1_790_000_000_000);
 
 /// How the fake node handles proposals.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Proposals {
+pub enum ProposalMode {
     Apply,
     /// Applies the command but reports an unknown outcome.
-    Unclear,
+    UnknownOutcome,
     Unavailable,
 }
 
-pub struct Fake {
-    view: quorate_host::watch::Sender<Arc<View>>,
-    pub proposals: Mutex<Proposals>,
+pub struct FakeNode {
+    view: quorate_host::watch::Sender<Arc<NodeView>>,
+    pub proposals: Mutex<ProposalMode>,
     pub barriers: Mutex<u64>,
 }
 
-impl Fake {
-    pub fn leader() -> Arc<Fake> {
+impl FakeNode {
+    pub fn leader() -> Arc<FakeNode> {
         Self::new(
             "n1",
-            Leadership { is_leader: true, established: true, term: 7, ..Leadership::default() },
+            RaftLeadership {
+                is_leader: true,
+                established: true,
+                term: 7,
+                ..RaftLeadership::default()
+            },
         )
     }
 
-    fn new(name: &str, leadership: Leadership) -> Arc<Fake> {
-        let view = View { node: name.to_owned(), leadership, ..view() };
-        Arc::new(Fake {
+    fn new(name: &str, leadership: RaftLeadership) -> Arc<FakeNode> {
+        let view = NodeView { node: name.to_owned(), leadership, ..view() };
+        Arc::new(FakeNode {
             view: quorate_host::watch::Sender::new(Arc::new(view)),
-            proposals: Mutex::new(Proposals::Apply),
+            proposals: Mutex::new(ProposalMode::Apply),
             barriers: Mutex::new(0),
         })
     }
 
-    pub fn follower_of(leader: Option<SocketAddr>) -> Arc<Fake> {
-        let leader = leader.map(|a| Controller {
+    pub fn follower_of(leader: Option<SocketAddr>) -> Arc<FakeNode> {
+        let leader = leader.map(|a| ControllerInfo {
             id: 1,
             name: "n1".to_owned(),
             address: a.to_string(),
-            ..Controller::default()
+            ..ControllerInfo::default()
         });
-        Self::new("n2", Leadership { leader, term: 7, ..Leadership::default() })
+        Self::new("n2", RaftLeadership { leader, term: 7, ..RaftLeadership::default() })
     }
 
     /// Modifies the node's view.
-    pub fn learn(&self, change: impl FnOnce(&mut View)) {
+    pub fn update_view(&self, change: impl FnOnce(&mut NodeView)) {
         self.view.send_if_modified(|view| {
             change(Arc::make_mut(view));
             true
@@ -89,8 +94,8 @@ impl Fake {
     }
 
     /// Changes the state as a committed command would.
-    pub fn change(&self, f: impl FnOnce(&mut ClusterState)) {
-        self.learn(|view| {
+    pub fn update_cluster(&self, f: impl FnOnce(&mut ClusterState)) {
+        self.update_view(|view| {
             view.index += 1;
             f(Arc::make_mut(&mut view.state).clusters.get_mut(&main_cluster()).unwrap());
         });
@@ -102,22 +107,26 @@ impl Fake {
 }
 
 #[tonic::async_trait]
-impl Source for Fake {
-    fn follow(&self) -> quorate_host::watch::Receiver<Arc<View>> {
+impl NodeSource for FakeNode {
+    fn watch_view(&self) -> quorate_host::watch::Receiver<Arc<NodeView>> {
         self.view.subscribe()
     }
-    async fn propose(&self, command: Command) -> Result<Reply, ProposeError> {
+    async fn propose(&self, command: Command) -> Result<CommandReply, ProposeError> {
         let proposals = *self.proposals.lock().unwrap();
-        if proposals == Proposals::Unavailable {
+        if proposals == ProposalMode::Unavailable {
             return Err(ProposeError::Unavailable { why: "no quorum".to_owned() });
         }
-        let mut reply = Reply::Nothing;
-        self.learn(|view| {
+        let mut reply = CommandReply::Nothing;
+        self.update_view(|view| {
             view.index += 1;
-            let position = Position { term: 7, index: view.index };
+            let position = RaftPosition { term: 7, index: view.index };
             reply = apply(Arc::make_mut(&mut view.state), position, &command);
         });
-        if proposals == Proposals::Unclear { Err(ProposeError::Unknown) } else { Ok(reply) }
+        if proposals == ProposalMode::UnknownOutcome {
+            Err(ProposeError::Unknown)
+        } else {
+            Ok(reply)
+        }
     }
     async fn read_barrier(&self) -> Result<(), ProposeError> {
         *self.barriers.lock().unwrap() += 1;
@@ -131,9 +140,9 @@ impl Source for Fake {
 /// Returns a state with three members: `a` is the primary of epoch 3, and `b` and `c` are standbys.
 fn state() -> ControlState {
     let names = ["a", "b", "c"];
-    let spec = ClusterSpec::of(names.map(member).to_vec());
+    let spec = ClusterSpec::new(names.map(member).to_vec());
     let mut cluster = ClusterState::new(spec);
-    cluster.phase = Phase::Running;
+    cluster.phase = ClusterPhase::Running;
     cluster.system_id = Some(SystemId(7_300_000_000_000_000_001));
     for (i, name) in names.iter().enumerate() {
         let node = NodeName::new(format!("n{}", i + 1)).unwrap();
@@ -147,7 +156,7 @@ fn state() -> ControlState {
         epoch: Epoch(3),
         member: member("a"),
         guard: GuardId::from_bytes([1; 16]),
-        stage: Stage::Active { postmaster_start_us: 1 },
+        stage: TenureStage::Active { postmaster_start_us: 1 },
         closed: None,
         stopped: false,
         failsafe: false,
@@ -171,20 +180,20 @@ fn state() -> ControlState {
     (cluster.next_event, cluster.next_sync) = (6, 2);
     ControlState {
         clusters: BTreeMap::from([(main_cluster(), cluster.into())]),
-        level: Level::KNOWN,
+        level: FeatureLevel::KNOWN,
         ..ControlState::default()
     }
 }
 
-fn report(condition: Condition) -> Report {
-    Report {
+fn report(condition: MemberCondition) -> MemberReport {
+    MemberReport {
         guard: Some(GuardId::from_bytes([1; 16])),
-        sequence: Sequence::default(),
+        sequence: ReportSequence::default(),
         ended: Epoch(0),
         promised: Epoch(0),
         emptied: Vec::new(),
         crashed: false,
-        data: Data::Present { system_id: SystemId(7_300_000_000_000_000_001) },
+        data: DataDirState::Present { system_id: SystemId(7_300_000_000_000_000_001) },
         condition,
         fencing: Fencing::PidNamespace,
         problems: Vec::new(),
@@ -211,13 +220,13 @@ fn report(condition: Condition) -> Report {
 }
 
 /// Returns the leader's view of that state, in which `c` lags by 1 MiB and reports a problem.
-fn view() -> View {
+fn view() -> NodeView {
     let now = BootTime::from_nanos(100_000_000_000);
     let end = 0x300_0000;
     let (b_at, c_at) = (Lsn(end), Lsn(end - (1 << 20)));
     let progress = |at| StandbyProgress { streaming: true, flushed: at, replayed: at };
     let standby = |at| {
-        report(Condition::Standby(StandbyView {
+        report(MemberCondition::Standby(StandbyView {
             streaming: Some(Epoch(3)),
             replay: at,
             flushed: at,
@@ -230,9 +239,9 @@ fn view() -> View {
             gone: None,
         }))
     };
-    let primary = report(Condition::Primary(PrimaryView {
+    let primary = report(MemberCondition::Primary(PrimaryView {
         epoch: Epoch(3),
-        progress: Progress::Promoted { lineage: Lineage::root(Epoch(3)) },
+        progress: PromotionProgress::Promoted { lineage: Lineage::root(Epoch(3)) },
         flushed: Lsn(end),
         standbys: BTreeMap::from([(member("b"), progress(b_at)), (member("c"), progress(c_at))]),
         confirmed: None,
@@ -249,8 +258,8 @@ fn view() -> View {
         problem: "the disk is almost full".to_owned(),
     }];
     let lease_age = Some(Duration::from_millis(230));
-    let cluster = ClusterView { observations, findings, lease_age, catalogue: None };
-    let controller = |id, name: &str, last_contact| Controller {
+    let cluster = ClusterView { observations, findings, lease_age, catalog: None };
+    let controller = |id, name: &str, last_contact| ControllerInfo {
         id,
         name: name.to_owned(),
         // A closed port, because a client that searches for the leader tries these addresses.
@@ -261,7 +270,7 @@ fn view() -> View {
         stalled: None,
     };
     let second = controller(2, "n2", Some(Duration::from_millis(40)));
-    View {
+    NodeView {
         now,
         wall: WALL,
         control_plane: "demo".to_owned(),
@@ -270,31 +279,31 @@ fn view() -> View {
         index: 1,
         controllers: vec![controller(1, "n1", None), second],
         clusters: Arc::new(BTreeMap::from([(main_cluster(), cluster)])),
-        ..View::default()
+        ..NodeView::default()
     }
 }
 
 /// A gRPC server for a fake node. It stops on drop.
-pub struct Served {
-    pub fake: Arc<Fake>,
+pub struct FakeServer {
+    pub fake: Arc<FakeNode>,
     pub address: SocketAddr,
     pub shutdown: watch::Sender<bool>,
     task: tokio::task::JoinHandle<()>,
 }
 
-impl Served {
-    pub async fn new(fake: Arc<Fake>) -> Served {
+impl FakeServer {
+    pub async fn new(fake: Arc<FakeNode>) -> FakeServer {
         let listener = quorate_net::bind("127.0.0.1:0").await.unwrap();
         let address = listener.address;
         let shutdown = watch::Sender::new(false);
         let routes = routes(fake.clone(), shutdown.subscribe()).unwrap();
-        let identity = Identity::new("demo", "secret").unwrap();
+        let identity = NodeIdentity::new("demo", "secret").unwrap();
         let mut stop = shutdown.subscribe();
         let task = tokio::spawn(async move {
             let ended = async move { drop(stop.wait_for(|s| *s).await) };
             quorate_net::serve(listener, routes, identity, ended).await.unwrap();
         });
-        Served { fake, address, shutdown, task }
+        FakeServer { fake, address, shutdown, task }
     }
 
     pub async fn channel(&self) -> tonic::transport::Channel {
@@ -303,12 +312,12 @@ impl Served {
     }
 
     /// Waits until the server has shut down gracefully.
-    pub async fn ended(mut self) {
+    pub async fn join(mut self) {
         (&mut self.task).await.unwrap();
     }
 }
 
-impl Drop for Served {
+impl Drop for FakeServer {
     fn drop(&mut self) {
         self.task.abort();
     }

@@ -6,10 +6,10 @@
 use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 
-use quorate_domain::state::{FinishedOperation, Outcome};
+use quorate_domain::state::{FinishedOperation, OperationOutcome};
 use quorate_types::WallMillis;
 
-use crate::fake_node::{Fake, Served, member};
+use crate::fake_node::{FakeNode, FakeServer, member};
 
 /// Builds a `hactl` command with a clean environment and no terminal on stdin.
 fn hactl(args: &[&str]) -> Command {
@@ -25,7 +25,7 @@ fn run(command: &mut Command) -> (Option<i32>, String, String) {
 }
 
 /// Returns the address of a closed local port.
-fn silent_endpoint() -> String {
+fn closed_endpoint() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap().to_string()
 }
@@ -62,8 +62,8 @@ fn wrong_usage_is_exit_code_2() {
 }
 
 #[test]
-fn nobody_answers_is_exit_code_3() {
-    let (a, b) = (silent_endpoint(), silent_endpoint());
+fn unreachable_endpoints_are_exit_code_3() {
+    let (a, b) = (closed_endpoint(), closed_endpoint());
     let both = format!("{a},{b}");
     let commands: [&[&str]; 7] = [
         &["status"],
@@ -88,7 +88,7 @@ fn endpoints_come_from_the_file_unless_they_are_given() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("quorate/hactl.toml");
     std::fs::create_dir_all(file.parent().unwrap()).unwrap();
-    let (in_file, given) = (silent_endpoint(), silent_endpoint());
+    let (in_file, given) = (closed_endpoint(), closed_endpoint());
     std::fs::write(&file, format!("endpoints = ['{in_file}']\n")).unwrap();
     let with_file = |args: &[&str]| run(hactl(args).env("XDG_CONFIG_HOME", dir.path()));
     let (code, _, err) = with_file(&["status"]);
@@ -101,7 +101,7 @@ fn endpoints_come_from_the_file_unless_they_are_given() {
 }
 
 #[test]
-fn a_port_that_is_not_ours_is_no_control_plane() {
+fn unresponsive_port_counts_as_unreachable() {
     // The listener accepts connections but never responds.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -111,7 +111,7 @@ fn a_port_that_is_not_ours_is_no_control_plane() {
 }
 
 #[test]
-fn ps_says_that_nothing_runs_only_where_a_member_would() {
+fn ps_reports_no_process_only_for_a_valid_run_directory() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().to_str().unwrap();
     let (code, out, err) = run(&mut hactl(&["ps", "--run-dir", path]));
@@ -129,7 +129,7 @@ fn ps_says_that_nothing_runs_only_where_a_member_would() {
 }
 
 /// Runs `hactl` on a blocking thread, because the fake servers run in this process.
-async fn beside(endpoint: impl ToString, args: &str) -> (Option<i32>, String, String) {
+async fn run_against(endpoint: impl ToString, args: &str) -> (Option<i32>, String, String) {
     let endpoint = endpoint.to_string();
     let args: Vec<String> = args.split(' ').map(str::to_owned).collect();
     let task = tokio::task::spawn_blocking(move || {
@@ -140,9 +140,9 @@ async fn beside(endpoint: impl ToString, args: &str) -> (Option<i32>, String, St
 }
 
 #[tokio::test]
-async fn exit_codes_say_what_became_of_it() {
-    let leader = Served::new(Fake::leader()).await;
-    let follower = Served::new(Fake::follower_of(Some(leader.address))).await;
+async fn exit_codes_reflect_the_outcome() {
+    let leader = FakeServer::new(FakeNode::leader()).await;
+    let follower = FakeServer::new(FakeNode::follower_of(Some(leader.address))).await;
     let cases = [
         ("status", 0, "primary a, lease renewed 0.2 s ago"),
         ("status -c nope", 1, "rule: cluster.exists"),
@@ -160,7 +160,7 @@ async fn exit_codes_say_what_became_of_it() {
         ("switchover --yes --to b", 1, "rule: operation.one-at-a-time"),
     ];
     for (args, code, part) in cases {
-        let (got, out, err) = beside(follower.address, args).await;
+        let (got, out, err) = run_against(follower.address, args).await;
         assert_eq!(got, Some(code), "{args}: {out}{err}");
         assert!(out.contains(part) || err.contains(part), "{args}: {out}{err}");
     }
@@ -168,24 +168,25 @@ async fn exit_codes_say_what_became_of_it() {
 }
 
 #[tokio::test]
-async fn without_a_leader_what_is_agreed_on_is_shown() {
-    let lone = Served::new(Fake::follower_of(None)).await;
-    let (code, out, err) = beside(lone.address, "status --timeout 2s").await;
+async fn committed_state_is_shown_without_a_leader() {
+    let lone = FakeServer::new(FakeNode::follower_of(None)).await;
+    let (code, out, err) = run_against(lone.address, "status --timeout 2s").await;
     assert_eq!(code, Some(3), "{err}");
     assert!(out.contains("epoch 3, primary a") && err.contains("there is no leader"), "{out}{err}");
-    let (code, _, err) = beside(lone.address, "switchover -c main --yes --timeout 2s").await;
+    let (code, _, err) = run_against(lone.address, "switchover -c main --yes --timeout 2s").await;
     assert!(code == Some(3) && err.contains("no leader answered in time"), "{err}");
 }
 
 /// The majority is lost, and the remaining node still names its old leader.
 #[tokio::test]
-async fn without_a_majority_the_time_for_an_answer_is_not_waited_out() {
-    let lone = Served::new(Fake::follower_of(Some(silent_endpoint().parse().unwrap()))).await;
+async fn commands_fail_fast_without_a_majority() {
+    let lone =
+        FakeServer::new(FakeNode::follower_of(Some(closed_endpoint().parse().unwrap()))).await;
     for (command, code) in
         [("status", 3), ("explain", 3), ("doctor", 2), ("node list", 3), ("history", 0)]
     {
         // A command that waited for the whole timeout would hang the test.
-        let (got, out, err) = beside(lone.address, &format!("{command} --timeout 60m")).await;
+        let (got, out, err) = run_against(lone.address, &format!("{command} --timeout 60m")).await;
         assert_eq!(got, Some(code), "{command}: {out}{err}");
         for dead in ["leader n1", "takes n1"] {
             assert!(!out.contains(dead), "{command}: {out}");
@@ -194,48 +195,48 @@ async fn without_a_majority_the_time_for_an_answer_is_not_waited_out() {
 }
 
 #[tokio::test]
-async fn a_switchover_is_followed_to_its_end() {
-    let leader = Served::new(Fake::leader()).await;
+async fn switchover_waits_for_completion() {
+    let leader = FakeServer::new(FakeNode::leader()).await;
     let fake = leader.fake.clone();
-    let mut view = quorate_api::Source::follow(fake.as_ref());
+    let mut view = quorate_api::NodeSource::watch_view(fake.as_ref());
     let ending = tokio::spawn(async move {
-        let begun = view.wait_for(|v| v.state.clusters.values().any(|c| c.operation.is_some()));
-        drop(begun.await.unwrap());
-        fake.change(|cluster| {
+        let started = view.wait_for(|v| v.state.clusters.values().any(|c| c.operation.is_some()));
+        drop(started.await.unwrap());
+        fake.update_cluster(|cluster| {
             let operation = cluster.operation.take().unwrap();
             let at = WallMillis(operation.at.0 + 412);
-            let outcome = Outcome::Done { primary: member("b") };
+            let outcome = OperationOutcome::Done { primary: member("b") };
             cluster.finished.push_back(FinishedOperation { operation, outcome, at });
         });
     });
-    let (code, out, err) = beside(leader.address, "switchover --yes --to b").await;
+    let (code, out, err) = run_against(leader.address, "switchover --yes --to b").await;
     ending.await.unwrap();
     assert_eq!((code, out.as_str()), (Some(0), "done: b is primary, after 412 ms\n"), "{err}");
 }
 
 #[tokio::test]
-async fn output_for_programs_can_be_read_by_programs() {
-    let leader = Served::new(Fake::leader()).await;
-    let (code, out, err) = beside(leader.address, "status -o json").await;
+async fn json_and_yaml_output_parse() {
+    let leader = FakeServer::new(FakeNode::leader()).await;
+    let (code, out, err) = run_against(leader.address, "status -o json").await;
     let status: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert_eq!((code, err.as_str()), (Some(0), ""));
     let cluster = &status["clusters"][0];
     assert_eq!((&cluster["primary"], &cluster["phase"]), (&"a".into(), &"running".into()));
     assert_eq!(cluster["members"][1]["role"], "standby");
     assert_eq!(cluster["system_id"], "7300000000000000001");
-    let (_, out, _) = beside(leader.address, "status -o yaml").await;
+    let (_, out, _) = run_against(leader.address, "status -o yaml").await;
     let same: serde_json::Value = serde_yaml_ng::from_str(&out).unwrap();
     assert_eq!(same["clusters"], status["clusters"]);
-    let (code, out, _) = beside(leader.address, "switchover --yes --to a -o json").await;
+    let (code, out, _) = run_against(leader.address, "switchover --yes --to a -o json").await;
     assert_eq!((code, out.as_str()), (Some(1), ""));
 }
 
 /// Checks that every `hanode` command line in the manual parses. The equivalent test for `hactl` is
 /// in the CLI module.
 #[test]
-fn every_hanode_command_of_the_manual_is_one() {
+fn every_hanode_command_in_the_manual_parses() {
     let docs = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
-    let mut seen = std::collections::BTreeSet::new();
+    let mut command_lines = std::collections::BTreeSet::new();
     for entry in std::fs::read_dir(docs).unwrap() {
         // Skip images.
         let Ok(text) = std::fs::read_to_string(entry.unwrap().path()) else { continue };
@@ -246,11 +247,12 @@ fn every_hanode_command_of_the_manual_is_one() {
                 _ => Vec::new(),
             };
             let commands = code.into_iter().filter_map(|c| c.trim().strip_prefix("hanode "));
-            seen.extend(commands.map(|c| c.split('#').next().unwrap_or(c).trim().to_owned()));
+            command_lines
+                .extend(commands.map(|c| c.split('#').next().unwrap_or(c).trim().to_owned()));
         }
     }
-    assert!(seen.len() >= 5, "{seen:?}");
-    for line in seen {
+    assert!(command_lines.len() >= 5, "{command_lines:?}");
+    for line in command_lines {
         // With `--help`, required arguments may be missing and nothing is executed.
         let mut command = Command::new(env!("CARGO_BIN_EXE_hanode"));
         let (code, _, err) = run(command.args(line.split_whitespace()).arg("--help"));

@@ -12,16 +12,16 @@ use nix::sched::{CloneFlags, unshare};
 use quorate_host::resolver;
 
 /// Environment variable that passes the node's state directory to the child process.
-const CHILD: &str = "QUORATE_TEST_NAMES";
-const NAME: &str = "names::known_names_lead_somewhere_while_the_resolver_is_away";
-const LIMIT: Duration = Duration::from_secs(20);
+const CHILD_DIR_ENV: &str = "QUORATE_TEST_NAMES";
+const TEST_NAME: &str = "names::known_names_lead_somewhere_while_the_resolver_is_away";
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node caches host names and restarts after the resolver has become unreachable. It can still
 /// bind and connect to those names. A name that was never resolved fails.
 #[test]
 fn known_names_lead_somewhere_while_the_resolver_is_away() {
-    if let Some(dir) = std::env::var_os(CHILD) {
-        return child(Path::new(&dir));
+    if let Some(dir) = std::env::var_os(CHILD_DIR_ENV) {
+        return run_child(Path::new(&dir));
     }
     if !nix::unistd::geteuid().is_root() {
         quorate_testkit::skip!("a mount namespace needs root");
@@ -35,7 +35,7 @@ fn known_names_lead_somewhere_while_the_resolver_is_away() {
         std::fs::write(at("hosts"), format!("127.0.0.1 localhost {known}\n")).unwrap();
         let files = [(at("hosts"), "/etc/hosts"), (at("resolv.conf"), "/etc/resolv.conf")];
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", NAME, "--nocapture"]).env(CHILD, temporary.path());
+        command.args(["--exact", TEST_NAME, "--nocapture"]).env(CHILD_DIR_ENV, temporary.path());
         // SAFETY: the closure makes only system calls, and the paths were allocated before the
         // fork.
         unsafe {
@@ -50,29 +50,29 @@ fn known_names_lead_somewhere_while_the_resolver_is_away() {
             });
         }
         let output = command.output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{known:?}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "{known:?}: {stderr}");
     }
 }
 
-fn child(dir: &Path) {
+fn run_child(dir: &Path) {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        resolver::keep(dir);
+        resolver::enable_persistence(dir);
         let listener = quorate_net::bind("db.test:0").await.unwrap();
         let address = format!("db.test:{}", listener.address.port());
         let reached = async {
-            let all = resolver::sockets(&address).await?;
+            let all = resolver::resolve_socket_addrs(&address).await?;
             tokio::net::TcpStream::connect(all.as_slice()).await
         };
-        tokio::time::timeout(LIMIT, reached).await.unwrap().unwrap();
-        assert!(resolver::addresses("never.test").await.is_err());
-        let kept = async {
-            let file = dir.join(resolver::FILE);
+        tokio::time::timeout(TEST_TIMEOUT, reached).await.unwrap().unwrap();
+        assert!(resolver::resolve_host("never.test").await.is_err());
+        let saved = async {
+            let file = dir.join(resolver::CACHE_FILE);
             while !std::fs::read_to_string(&file).is_ok_and(|text| text.contains("db.test")) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(LIMIT, kept).await.unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, saved).await.unwrap();
     });
 }

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use quorate_harness::Turn;
+use quorate_harness::ClusterPermit;
 
 /// Runs a script. A failure names the last step and the failed check, because a CI summary may
 /// keep only the panic message.
@@ -42,10 +42,10 @@ fn installed_upgraded_and_purged_without_an_outage() {
         let mut build = Command::new(root.join("scripts/deb.sh"));
         build.arg(profile).arg(&output).arg(version);
         run(build.env("CARGO_TARGET_DIR", target.expect("a directory")));
-        let mut made = std::fs::read_dir(&output).expect("it was made");
-        made.next().expect("one package").expect("it can be read").path()
+        let mut entries = std::fs::read_dir(&output).expect("it was made");
+        entries.next().expect("one package").expect("it can be read").path()
     };
     let (old, new) = (package("0.1.0-1"), package("0.1.0-2"));
-    let _turn = Turn::take();
+    let _turn = ClusterPermit::acquire();
     run(Command::new(root.join("tests/package/root.sh")).arg(old).arg(new));
 }

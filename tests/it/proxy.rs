@@ -15,14 +15,15 @@ use quorate_harness::config::{
     AUTO_PORT as AUTO, POOL_PORT as POOL, RO_PORT as RO, RW_PORT as RW, proxy_section,
 };
 use quorate_harness::{
-    APP_PASSWORD, APP_USER, Cluster, Conn, Endpoint, HEAL, Mode, Node, Options, Outcome, Proc,
-    SOON, Writer, application, postgres_program, process, put, restart_timing, until, until_seen,
+    APP_PASSWORD, APP_USER, Cluster, Conn, Endpoint, HEAL_TIMEOUT, Mode, Node, Options, Outcome,
+    Proc, STEP_TIMEOUT, Writer, application, poll_until, postgres_program, process, restart_timing,
+    until, write_file,
 };
 
 /// A child process that is killed on drop.
-struct Program(Child);
+struct ChildGuard(Child);
 
-impl Drop for Program {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -38,19 +39,19 @@ fn port(node: &Node, port: u16) -> Endpoint {
     Endpoint { host: node.host.clone(), port }
 }
 
-async fn enter(endpoint: Endpoint) -> Conn {
+async fn connect_client(endpoint: Endpoint) -> Conn {
     let config = application(&[endpoint], false);
-    until("a client is let in", SOON, || async { Conn::open(&config).await.ok() }).await
+    until("a client is let in", STEP_TIMEOUT, || async { Conn::open(&config).await.ok() }).await
 }
 
 /// Returns the proxy process that currently owns the node's ports.
 async fn proxy(node: &Node) -> Proc {
     let file = node.state_dir().join("run").join("proxy.pid");
-    let look = || Proc::find(fs::read_to_string(&file).ok()?.trim().parse().ok()?);
-    until_seen("a proxy runs", SOON, || look().filter(|p| p.is_alive())).await
+    let find = || Proc::find(fs::read_to_string(&file).ok()?.trim().parse().ok()?);
+    poll_until("a proxy runs", STEP_TIMEOUT, || find().filter(|p| p.is_alive())).await
 }
 
-const SERVER: &str = "SELECT current_setting('cluster_name')";
+const SERVER_NAME_SQL: &str = "SELECT current_setting('cluster_name')";
 
 /// Runs a switchover and a failover under light load. Clients keep using one address, and no
 /// session stays on a demoted primary.
@@ -58,69 +59,70 @@ const SERVER: &str = "SELECT current_setting('cluster_name')";
 async fn clients_follow_the_primary() {
     let cluster = start("clients_follow_the_primary").await;
     let since = Instant::now();
-    let before = cluster.healed().await;
+    let before = cluster.wait_healthy().await;
     let first = cluster.primary().await;
     let others = cluster.standbys().await;
-    let (second, way) = (others[0], others[1]);
+    let (second, entry_node) = (others[0], others[1]);
     // All clients connect through one node that is not the old or the new primary.
     let through = [(Mode::Fresh, RW), (Mode::Held, RW), (Mode::Held, POOL), (Mode::Held, AUTO)];
     let mut writers: Vec<Writer> = through
-        .map(|(mode, by)| Writer::start(mode, vec![port(way, by)], cluster.journal.clone()))
+        .map(|(mode, by)| Writer::start(mode, vec![port(entry_node, by)], cluster.journal.clone()))
         .into();
-    cluster.rows_flow(20).await;
-    let reader = enter(port(way, RO)).await;
+    cluster.wait_for_rows(20).await;
+    let reader = connect_client(port(entry_node, RO)).await;
     assert_eq!(reader.must("SELECT pg_is_in_recovery()").await, "t");
 
     eprintln!("-- whom a switchover would disturb is known beforehand");
-    let (bound, open) = (enter(port(way, RW)).await, enter(port(way, RW)).await);
+    let (bound, open) =
+        (connect_client(port(entry_node, RW)).await, connect_client(port(entry_node, RW)).await);
     bound.must("CREATE TEMP TABLE mine (n int)").await;
     open.must("BEGIN; SELECT 1").await;
     let named = || async {
-        let said = cluster.hactl(&["switchover", "--dry-run"]).await.stdout;
+        let output = cluster.hactl(&["switchover", "--dry-run"]).await.stdout;
         let all = ["1 session ends", "table mine", "oldest transaction", "user app (test)"];
-        all.iter().all(|text| said.contains(text)).then_some(())
+        all.iter().all(|text| output.contains(text)).then_some(())
     };
-    until("a dry run names the session and the transaction", SOON, named).await;
-    until("the proxy is listed", SOON, || async {
+    until("a dry run names the session and the transaction", STEP_TIMEOUT, named).await;
+    until("the proxy is listed", STEP_TIMEOUT, || async {
         let shown = cluster.hactl(&["clients"]).await;
-        (shown.code == 0 && shown.stdout.contains(&way.name)).then_some(())
+        (shown.code == 0 && shown.stdout.contains(&entry_node.name)).then_some(())
     })
     .await;
     drop((bound, open));
 
     eprintln!("-- a switchover");
-    let held = enter(port(way, RW)).await;
+    let held = connect_client(port(entry_node, RW)).await;
     held.must("SET work_mem = '3MB'").await;
-    assert!(held.must(SERVER).await.contains(&first.member));
+    assert!(held.must(SERVER_NAME_SQL).await.contains(&first.member));
     let answer = cluster.switchover(&second.member).await;
     assert_eq!(answer.code, 0, "{answer:?}");
-    cluster.rows_flow(20).await;
+    cluster.wait_for_rows(20).await;
     // No client saw an error, and the existing session was migrated.
     let missed = cluster.journal.entries();
     let missed = missed.iter().filter(|e| !matches!(e.outcome, Outcome::Acknowledged { .. }));
     let missed: Vec<_> = missed.collect();
     assert!(missed.is_empty(), "{missed:?}");
-    let leads = held.must(SERVER).await;
-    assert!(leads.contains(&second.member), "{leads}");
+    let server_name = held.must(SERVER_NAME_SQL).await;
+    assert!(server_name.contains(&second.member), "{server_name}");
     assert_eq!(held.must("SHOW work_mem").await, "3MB");
 
     eprintln!("-- the primary dies");
     writers.extend(cluster.probes());
-    let between = cluster.healed().await;
+    let between = cluster.wait_healthy().await;
     second.tree().postmaster().signal(libc::SIGKILL);
-    cluster.new_epoch(between.epoch()).await;
-    cluster.rows_flow(20).await;
+    cluster.wait_for_new_epoch(between.epoch()).await;
+    cluster.wait_for_rows(20).await;
     // The session either moved to the new primary, which may be the crashed member, or was closed.
     let next = format!("main/{}", cluster.primary().await.member);
     let follows = || async {
-        match held.rows(SERVER).await {
+        match held.rows(SERVER_NAME_SQL).await {
             Ok(rows) => (rows[0][0] == next).then_some(()),
             Err(_) => Some(()),
         }
     };
-    until("nobody stays with the old primary", HEAL, follows).await;
-    assert!(cluster.healed().await.epoch() > before.epoch() + 1);
-    cluster.judge(writers, since).await;
+    until("nobody stays with the old primary", HEAL_TIMEOUT, follows).await;
+    assert!(cluster.wait_healthy().await.epoch() > before.epoch() + 1);
+    cluster.verify_rows(writers, since).await;
     assert!(first.daemon().is_alive());
 }
 
@@ -133,10 +135,11 @@ async fn a_switchover_waits_for_a_slow_transaction() {
     let keys = format!("[proxy]\nlisten = \"{}\"\ndrain_ms = 60000\n", first.host);
     let section = proxy_section().replacen("[proxy]\n", &keys, 1);
     let file = cluster.dir().join("proxy.toml");
-    put(&file, &format!("endpoints = [{}]\n{section}", endpoints.join(", ")), 0o644);
+    write_file(&file, &format!("endpoints = [{}]\n{section}", endpoints.join(", ")), 0o644);
     let mut alone = first.hanode(&["proxy", "--config", file.to_str().expect("UTF-8")]);
-    let mut alone = Program(alone.spawn().expect("a proxy"));
-    let (_idle, slow) = (enter(port(first, RW)).await, enter(port(first, RW)).await);
+    let mut alone = ChildGuard(alone.spawn().expect("a proxy"));
+    let (_idle, slow) =
+        (connect_client(port(first, RW)).await, connect_client(port(first, RW)).await);
     cluster
         .superuser(first.index)
         .await
@@ -144,26 +147,29 @@ async fn a_switchover_waits_for_a_slow_transaction() {
         .await;
     slow.must("BEGIN; INSERT INTO slow VALUES (1)").await;
     let proxies = async || {
-        let said = cluster.hactl(&["clients", "-o", "json"]).await;
-        (said.code == 0).then(|| said.stdout.contains("\"process\""))
+        let output = cluster.hactl(&["clients", "-o", "json"]).await;
+        (output.code == 0).then(|| output.stdout.contains("\"process\""))
     };
-    until("the leader knows the proxy", SOON, || async { proxies().await.filter(|any| *any) })
-        .await;
+    until("the leader knows the proxy", STEP_TIMEOUT, || async {
+        proxies().await.filter(|any| *any)
+    })
+    .await;
 
     let commits = async {
         let waits = || async {
-            let said = cluster.hactl(&["status"]).await.stdout;
-            said.contains("open transactions get their time").then_some(())
+            let output = cluster.hactl(&["status"]).await.stdout;
+            output.contains("open transactions get their time").then_some(())
         };
-        until("the primary waits", HEAL, waits).await;
+        until("the primary waits", HEAL_TIMEOUT, waits).await;
         slow.must("INSERT INTO slow VALUES (2); SELECT pg_sleep(1)").await;
         slow.must("COMMIT").await;
         // The primary stops long before `drain_ms` expires.
-        until_seen("the primary has stopped", SOON, || slow.is_closed().then_some(())).await;
+        poll_until("the primary has stopped", STEP_TIMEOUT, || slow.is_closed().then_some(()))
+            .await;
     };
     let (answer, ()) = tokio::join!(cluster.switchover(&second.member), commits);
     assert_eq!(answer.code, 0, "{answer:?}");
-    let next = enter(port(first, RW)).await;
+    let next = connect_client(port(first, RW)).await;
     assert_eq!(
         next.must("SELECT host(inet_server_addr()) || ' ' || count(*) FROM slow").await,
         format!("{} 2", second.host)
@@ -184,10 +190,10 @@ async fn refused_logins_are_logged_and_a_trusted_proxy_is_reported() {
     let answer = cluster.hactl(&["config", "set", rules, "--yes"]).await;
     assert_eq!(answer.code, 0, "{answer:?}");
     let reported = || async {
-        let said = cluster.hactl(&["doctor", "-o", "json"]).await.stdout;
-        (said.contains("cluster.proxy-trust") && said.contains("hba rule 1")).then_some(())
+        let output = cluster.hactl(&["doctor", "-o", "json"]).await.stdout;
+        (output.contains("cluster.proxy-trust") && output.contains("hba rule 1")).then_some(())
     };
-    until("the doctor reports the rule", HEAL, reported).await;
+    until("the doctor reports the rule", HEAL_TIMEOUT, reported).await;
 
     let mut config = application(&[port(node, RW)], false);
     config.dbname("template1");
@@ -197,7 +203,7 @@ async fn refused_logins_are_logged_and_a_trusted_proxy_is_reported() {
         let line = log.lines().find(|line| line.contains("pg_hba.conf rejects connection"));
         line.filter(|_| result.is_err()).map(str::to_owned)
     };
-    let line = until("the proxy logs the refusal", HEAL, refused).await;
+    let line = until("the proxy logs the refusal", HEAL_TIMEOUT, refused).await;
     // The pattern for fail2ban in docs/access.md relies on this.
     let (before, after) = line.split_once('=').expect("fields");
     assert!(before.ends_with("login refused: client"), "{line}");
@@ -212,34 +218,39 @@ async fn clients_are_served_without_any_controller() {
     let options = Options {
         nodes: 4,
         witnesses: 1,
-        apart: true,
+        dedicated_controllers: true,
         cluster: lines,
         proxies: true,
         ..Options::default()
     };
     let cluster = Cluster::start("served_without_any_controller", &options).await;
     let armed =
-        || async { (cluster.healed().await.cluster()["failsafe"] == "armed").then_some(()) };
-    until("failsafe is armed", HEAL, armed).await;
-    let way = cluster.standbys().await[0];
-    let held = enter(port(way, RW)).await;
-    let server = held.must(SERVER).await;
-    let silences = || way.daemon_log().matches("clients are led by what was known last").count();
-    let before = silences();
+        || async { (cluster.wait_healthy().await.cluster()["failsafe"] == "armed").then_some(()) };
+    until("failsafe is armed", HEAL_TIMEOUT, armed).await;
+    let entry_node = cluster.standbys().await[0];
+    let held = connect_client(port(entry_node, RW)).await;
+    let server = held.must(SERVER_NAME_SQL).await;
+    let disconnects =
+        || entry_node.daemon_log().matches("clients are led by what was known last").count();
+    let before = disconnects();
     cluster.controllers()[0].kill_daemon().await;
     // Detecting this takes longer than a lease.
-    until_seen("the proxy is cut off", SOON, || (silences() > before).then_some(())).await;
+    poll_until("the proxy is cut off", STEP_TIMEOUT, || (disconnects() > before).then_some(()))
+        .await;
     let writes = "SELECT current_setting('cluster_name'), txid_current()";
     assert_eq!(held.must(writes).await, server);
     for by in [RW, POOL, AUTO] {
-        assert_eq!(enter(port(way, by)).await.must(writes).await, server);
+        assert_eq!(connect_client(port(entry_node, by)).await.must(writes).await, server);
     }
-    assert_eq!(enter(port(way, RO)).await.must("SELECT pg_is_in_recovery()").await, "t");
+    assert_eq!(
+        connect_client(port(entry_node, RO)).await.must("SELECT pg_is_in_recovery()").await,
+        "t"
+    );
 }
 
 /// The proxy and the daemon each survive the other's exit.
 #[tokio::test(flavor = "multi_thread")]
-async fn proxy_and_daemon_do_without_each_other() {
+async fn proxy_and_daemon_survive_each_other() {
     let options = Options { proxies: true, timing: restart_timing(), ..Options::default() };
     let cluster = Cluster::start("proxy_and_daemon", &options).await;
     let node = cluster.primary().await;
@@ -247,7 +258,7 @@ async fn proxy_and_daemon_do_without_each_other() {
 
     eprintln!("-- the proxy is killed");
     old.kill().await;
-    let client = enter(port(node, RW)).await;
+    let client = connect_client(port(node, RW)).await;
     assert_ne!(proxy(node).await, old);
     assert!(daemon.is_alive());
 
@@ -257,12 +268,13 @@ async fn proxy_and_daemon_do_without_each_other() {
     let own = proxy(node).await;
     node.start();
     let changed = || async { (proxy(node).await != own).then_some(()) };
-    until("the next proxy has the ports", SOON, changed).await;
+    until("the next proxy has the ports", STEP_TIMEOUT, changed).await;
     // The old proxy keeps serving its existing clients, and only those.
     assert_eq!(client.must("SELECT 1").await, "1");
-    assert_eq!(enter(port(node, RW)).await.must("SELECT 1").await, "1");
+    assert_eq!(connect_client(port(node, RW)).await.must("SELECT 1").await, "1");
     drop(client);
-    until_seen("the proxy before has ended", SOON, || (!own.is_alive()).then_some(())).await;
+    poll_until("the proxy before has ended", STEP_TIMEOUT, || (!own.is_alive()).then_some(()))
+        .await;
 
     eprintln!("-- a client that wants to be sure");
     let root = cluster.dir().join("root.crt").to_str().expect("UTF-8").to_owned();
@@ -288,46 +300,49 @@ async fn proxy_and_daemon_do_without_each_other() {
         .replace(&RO.to_string(), &(RO + 10).to_string())
         .replace(&POOL.to_string(), &(POOL + 10).to_string())
         .replace(&AUTO.to_string(), &(AUTO + 10).to_string());
-    put(&file, &text, 0o644);
+    write_file(&file, &text, 0o644);
     let file = file.to_str().expect("UTF-8").to_owned();
     let checked = node.hanode(&["check", "--config", &file]).output().expect("hanode check");
     assert!(checked.status.success(), "{checked:?}");
     let log = cluster.dir().join("proxy.log");
     let mut alone = node.hanode(&["proxy", "--config", &file]);
     let mut alone = alone.stderr(fs::File::create(&log).expect("a log")).spawn().expect("a proxy");
-    let client = enter(host.clone()).await;
-    assert!(client.must(SERVER).await.contains(&node.member));
+    let client = connect_client(host.clone()).await;
+    assert!(client.must(SERVER_NAME_SQL).await.contains(&node.member));
     let twin = node.hanode(&["proxy", "--config", &file]).output().expect("hanode proxy");
     assert!(String::from_utf8_lossy(&twin.stderr).contains("cannot listen"), "{twin:?}");
 
     eprintln!("-- it is reloaded, with a file that is wrong and with another port");
     let first = Proc::find(alone.id() as i32).expect("it runs");
-    let has_said = async |words: &str| {
-        until_seen(words, SOON, || fs::read_to_string(&log).ok()?.contains(words).then_some(()))
-            .await;
+    let wait_for_log = async |words: &str| {
+        poll_until(words, STEP_TIMEOUT, || {
+            fs::read_to_string(&log).ok()?.contains(words).then_some(())
+        })
+        .await;
     };
-    put(file.as_ref(), &format!("{text}\nwrong = 1"), 0o644);
+    write_file(file.as_ref(), &format!("{text}\nwrong = 1"), 0o644);
     first.signal(libc::SIGHUP);
-    has_said("the reload has failed").await;
-    assert_eq!(enter(host.clone()).await.must("SELECT 1").await, "1");
-    put(file.as_ref(), &text.replace(&(RO + 10).to_string(), &(RO + 20).to_string()), 0o644);
+    wait_for_log("the reload has failed").await;
+    assert_eq!(connect_client(host.clone()).await.must("SELECT 1").await, "1");
+    write_file(file.as_ref(), &text.replace(&(RO + 10).to_string(), &(RO + 20).to_string()), 0o644);
     first.signal(libc::SIGHUP);
-    has_said("no more clients are taken").await;
+    wait_for_log("no more clients are taken").await;
     let next = process::all().into_iter().find(|p| p.parent() == Some(first.pid()));
     let next = next.expect("its successor");
     assert_eq!(client.must("SELECT 1").await, "1");
-    assert_eq!(enter(port(node, RO + 20)).await.must("SELECT 1").await, "1");
+    assert_eq!(connect_client(port(node, RO + 20)).await.must("SELECT 1").await, "1");
     drop(client);
     let status =
-        until_seen("the first has ended", SOON, || alone.try_wait().expect("a child")).await;
+        poll_until("the first has ended", STEP_TIMEOUT, || alone.try_wait().expect("a child"))
+            .await;
     assert!(status.success(), "{status}");
-    let _client = enter(host).await;
+    let _client = connect_client(host).await;
 
     eprintln!("-- everything stops, though the daemon is gone");
     let own = proxy(node).await;
     node.terminate_daemon().await;
     node.stop().await;
-    until_seen("the proxy has ended", SOON, || (!own.is_alive()).then_some(())).await;
+    poll_until("the proxy has ended", STEP_TIMEOUT, || (!own.is_alive()).then_some(())).await;
     next.signal(libc::SIGINT);
-    until_seen("the other one has ended", SOON, || (!next.is_alive()).then_some(())).await;
+    poll_until("the other one has ended", STEP_TIMEOUT, || (!next.is_alive()).then_some(())).await;
 }

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use quorate_harness::{Cluster, HEAL, Options, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, until};
 
 /// Runs an example against a node and returns its exit code, stdout and stderr.
 async fn example(endpoint: &str, args: &str) -> (Option<i32>, String, String) {
@@ -32,7 +32,7 @@ async fn both_examples_show_watch_and_switch_over() {
         let leader = cluster.raft_leader().await;
         (leader.member != primary).then(|| leader.name.clone())
     };
-    let leader = until("somebody else leads the control plane", HEAL, elsewhere).await;
+    let leader = until("somebody else leads the control plane", HEAL_TIMEOUT, elsewhere).await;
     // Use a follower, which must redirect the client.
     let follower = cluster.nodes.iter().find(|n| n.name != leader).expect("a follower").api();
 

@@ -10,23 +10,23 @@ use std::time::Duration;
 
 use quorate_domain::command::Change;
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::{Command, Reply};
-use quorate_harness::{SOON, SmallDisk, until_seen};
+use quorate_domain::{Command, CommandReply};
+use quorate_harness::{STEP_TIMEOUT, SmallDisk, poll_until};
 use quorate_host::boot_runtime::BootRuntime;
 use quorate_host::clock::BootClock;
 use quorate_raft::{
-    FatalReason, Handle, Method, Options, Peer, ProposeError, Transport, TransportError,
+    FatalReason, Method, Options, Peer, ProposeError, RaftHandle, Transport, TransportError,
 };
-use quorate_store::Disk;
+use quorate_store::StoreDisk;
 use quorate_store::kv_rocks::KvRocks;
 use quorate_types::{ClusterName, MemberName, WallMillis};
 
 type Rt = BootRuntime;
 
 /// Transport of a single-node group. Every call fails.
-struct Alone;
+struct NoPeers;
 
-impl Transport for Alone {
+impl Transport for NoPeers {
     async fn call(
         &self,
         _target: &Peer,
@@ -38,33 +38,34 @@ impl Transport for Alone {
     }
 }
 
-async fn open(disk: &Disk) -> (Arc<KvRocks>, Handle<Rt>) {
+async fn open(disk: &StoreDisk) -> (Arc<KvRocks>, RaftHandle<Rt>) {
     let engine = Arc::new(KvRocks::open(disk.dir()).expect("the store"));
     let peer = Peer { name: "n1".to_owned(), address: "n1:1".to_owned() };
     let options = Options::new(1, BTreeMap::from([(1, peer)]), "full");
     let clock = Arc::new(BootClock);
-    let starting =
-        quorate_raft::open::<Rt, _>(options, engine.clone(), Alone, clock).await.expect("it opens");
+    let starting = quorate_raft::open::<Rt, _>(options, engine.clone(), NoPeers, clock)
+        .await
+        .expect("it opens");
     let handle = starting.start().await.expect("it starts");
     let role = handle.role();
-    until_seen("it leads", SOON, || role.get().established.then_some(())).await;
+    poll_until("it leads", STEP_TIMEOUT, || role.get().established.then_some(())).await;
     (engine, handle)
 }
 
 fn command(number: usize) -> Command {
-    let mut spec = ClusterSpec::of(vec![MemberName::new("x").expect("a name")]);
+    let mut spec = ClusterSpec::new(vec![MemberName::new("x").expect("a name")]);
     spec.parameters.insert("filler".to_owned(), "x".repeat(300 << 10));
     let cluster = ClusterName::new(format!("c{number}")).expect("a name");
     Command { cluster, at: WallMillis(0), change: Change::CreateCluster { spec } }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_store_is_opened_anew() {
+async fn store_is_reopened_after_a_full_disk() {
     let dir = tempfile::tempdir().expect("a directory");
     let Some(small) = SmallDisk::mount(&dir.path().join("raft"), 60) else {
         quorate_testkit::skip!("cannot mount a file system");
     };
-    let disk = Disk::new(&dir.path().join("raft"));
+    let disk = StoreDisk::new(&dir.path().join("raft"));
     let mut acknowledged = Vec::new();
     let mut number = 0;
     for round in 0..2 {
@@ -73,29 +74,29 @@ async fn a_full_store_is_opened_anew() {
         for name in &acknowledged {
             assert!(state.cluster(name).is_some(), "round {round}: {name} is lost");
         }
-        assert!(disk.look().expect("a look").reserved);
+        assert!(disk.check_space().expect("a look").reserved);
         small.fill_to(0);
         let refused = loop {
             number += 1;
             assert!(number < 1_000, "the disk never fills");
             let command = command(number);
             let name = command.cluster.clone();
-            match handle.propose(command, SOON).await {
-                Ok(Reply::Applied { .. }) => acknowledged.push(name),
+            match handle.propose(command, STEP_TIMEOUT).await {
+                Ok(CommandReply::Applied { .. }) => acknowledged.push(name),
                 Ok(other) => panic!("{other:?}"),
                 Err(error) => break error,
             }
         };
         assert!(matches!(refused, ProposeError::Fatal(_) | ProposeError::Unknown), "{refused}");
-        assert!(matches!(handle.fatal().await, FatalReason::Store(_)));
-        assert!(handle.read_barrier(SOON).await.is_err(), "it takes no part any more");
+        assert!(matches!(handle.wait_for_fatal().await, FatalReason::Store(_)));
+        assert!(handle.read_barrier(STEP_TIMEOUT).await.is_err(), "it takes no part any more");
         handle.shutdown().await;
         drop(handle);
-        until_seen("everything lets go of the store", SOON, || {
+        poll_until("everything lets go of the store", STEP_TIMEOUT, || {
             (Arc::strong_count(&engine) == 1).then_some(())
         })
         .await;
         drop(engine);
-        small.empty();
+        small.remove_ballast();
     }
 }

@@ -9,19 +9,19 @@ use std::time::Duration;
 
 use futures_util::future::pending;
 use quorate_domain::command::Change;
-use quorate_domain::nodes::Step;
+use quorate_domain::nodes::MembershipStep;
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::{Command, Reply};
+use quorate_domain::{Command, CommandReply};
 use quorate_host::boot_runtime::BootRuntime;
 use quorate_host::clock::BootClock;
-use quorate_net::{DialOptions, Identity};
+use quorate_net::{DialOptions, NodeIdentity};
 use quorate_node::rpc::raft::{self, GrpcTransport};
 use quorate_raft::kv::{Error, KvEngine};
 use quorate_raft::kv_mem::KvMem;
 use quorate_raft::{
-    Anchor, AsyncRuntime, BarrierError, FatalReason, FormationError, Handle, MembershipError,
-    Method, Options, Peer, ProposeError, Service, StartError, Starting, TransferError, Transport,
-    TransportError,
+    AsyncRuntime, BarrierError, FatalReason, FormationError, MembershipError,
+    MembershipPrecondition, Method, Options, Peer, ProposeError, RaftHandle, RaftService,
+    StartError, StartingNode, TransferError, Transport, TransportError,
 };
 use quorate_store::kv_rocks::KvRocks;
 use quorate_types::{ClusterName, MemberName, WallMillis};
@@ -30,11 +30,11 @@ use tonic::service::Routes;
 pub(crate) type Rt = BootRuntime;
 
 /// Generous timeout that only bounds a hanging test.
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(40);
-pub(crate) const SHORT: Duration = Duration::from_secs(3);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
+pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) fn run(future: impl Future<Output = ()> + Send) {
-    Rt::new(2).block_on(async { Rt::timeout(3 * WAIT_MAX, future).await.unwrap() });
+    Rt::new(2).block_on(async { Rt::timeout(3 * WAIT_TIMEOUT, future).await.unwrap() });
 }
 
 pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool + Send) {
@@ -43,12 +43,12 @@ pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool + Send) {
             Rt::sleep(Duration::from_millis(5)).await;
         }
     };
-    assert!(Rt::timeout(WAIT_MAX, wait).await.is_ok(), "never: {what}");
+    assert!(Rt::timeout(WAIT_TIMEOUT, wait).await.is_ok(), "never: {what}");
 }
 
 #[derive(Default)]
-pub(crate) struct Net {
-    services: Mutex<BTreeMap<String, Service<Rt>>>,
+pub(crate) struct MemoryNetwork {
+    services: Mutex<BTreeMap<String, RaftService<Rt>>>,
     cut: Mutex<BTreeSet<(u64, String)>>,
     /// Number of calls by caller and method, including dropped calls.
     calls: Mutex<BTreeMap<(u64, Method), u64>>,
@@ -56,7 +56,7 @@ pub(crate) struct Net {
     reply_delay: Mutex<Duration>,
 }
 
-impl Net {
+impl MemoryNetwork {
     fn cut(&self, from: u64, to: &str) -> bool {
         self.cut.lock().unwrap().contains(&(from, to.to_owned()))
     }
@@ -91,12 +91,12 @@ fn address(node: u64) -> String {
     format!("n{node}:1")
 }
 
-pub(crate) struct Link {
-    net: Arc<Net>,
+pub(crate) struct MemoryTransport {
+    net: Arc<MemoryNetwork>,
     from: u64,
 }
 
-impl Transport for Link {
+impl Transport for MemoryTransport {
     async fn call(
         &self,
         target: &Peer,
@@ -135,9 +135,9 @@ pub(crate) fn members(count: u64) -> BTreeMap<u64, Peer> {
 }
 
 pub(crate) struct Group {
-    pub(crate) net: Arc<Net>,
+    pub(crate) net: Arc<MemoryNetwork>,
     pub(crate) stores: BTreeMap<u64, KvMem>,
-    pub(crate) nodes: BTreeMap<u64, Handle<Rt>>,
+    pub(crate) nodes: BTreeMap<u64, RaftHandle<Rt>>,
     pub(crate) options: fn(Options) -> Options,
     command: fn() -> Command,
 }
@@ -148,7 +148,7 @@ impl Group {
         Self { net: Arc::default(), stores, nodes: BTreeMap::new(), options: |o| o, command: add }
     }
 
-    async fn open(&self, id: u64) -> Starting<Rt, Link> {
+    async fn open(&self, id: u64) -> StartingNode<Rt, MemoryTransport> {
         self.open_among(id, members(self.stores.len() as u64)).await
     }
 
@@ -156,7 +156,7 @@ impl Group {
         &self,
         id: u64,
         members: BTreeMap<u64, Peer>,
-    ) -> Starting<Rt, Link> {
+    ) -> StartingNode<Rt, MemoryTransport> {
         self.try_open(id, members).await.unwrap()
     }
 
@@ -164,10 +164,10 @@ impl Group {
         &self,
         id: u64,
         members: BTreeMap<u64, Peer>,
-    ) -> Result<Starting<Rt, Link>, StartError> {
+    ) -> Result<StartingNode<Rt, MemoryTransport>, StartError> {
         let options = Options::new(id, members, "cp");
         let engine: Arc<dyn KvEngine> = Arc::new(self.stores[&id].clone());
-        let link = Link { net: self.net.clone(), from: id };
+        let link = MemoryTransport { net: self.net.clone(), from: id };
         let clock = Arc::new(BootClock);
         let starting =
             quorate_raft::open::<Rt, _>((self.options)(options), engine, link, clock).await;
@@ -207,12 +207,14 @@ impl Group {
     }
 
     /// Creates another cluster through the current leader and returns the new number of clusters.
-    pub(crate) async fn add(&self, ids: &[u64]) -> usize {
+    pub(crate) async fn add_cluster(&self, ids: &[u64]) -> usize {
         let command = (self.command)();
         loop {
             let node = &self.nodes[&self.leader(ids).await];
-            match node.propose(command.clone(), SHORT).await {
-                Ok(Reply::Applied { .. } | Reply::Nothing) => return count(node),
+            match node.propose(command.clone(), SHORT_TIMEOUT).await {
+                Ok(CommandReply::Applied { .. } | CommandReply::Nothing) => {
+                    return cluster_count(node);
+                }
                 Ok(reply) => panic!("{reply:?}"),
                 // Retrying is safe: the command is a no-op if it was applied after all.
                 Err(e) if matches!(e, ProposeError::NotLeader { .. }) || e.is_unknown() => {
@@ -223,30 +225,34 @@ impl Group {
         }
     }
 
-    pub(crate) async fn all_have(&self, value: usize) {
+    pub(crate) async fn wait_for_count(&self, value: usize) {
         for (id, node) in &self.nodes {
-            until(&format!("node {id} has {value}"), || count(node) == value).await;
+            until(&format!("node {id} has {value}"), || cluster_count(node) == value).await;
         }
     }
 }
 
 /// Performs one membership step once the group is ready for it, and returns the anchor that it was
 /// bound to.
-async fn take_step(leader: &Handle<Rt>, step: Step, peer: Peer) -> Anchor {
+async fn membership_step(
+    leader: &RaftHandle<Rt>,
+    step: MembershipStep,
+    peer: Peer,
+) -> MembershipPrecondition {
     let mut bound = None;
     until("the group is ready for a step", || {
         bound = leader.group().filter(|(group, _)| match step {
-            Step::Promote(id) => group.settled && group.caught_up.contains(&id),
-            _ => group.settled,
+            MembershipStep::Promote(id) => group.committed && group.caught_up.contains(&id),
+            _ => group.committed,
         });
         bound.is_some()
     })
     .await;
     let (_, anchor) = bound.unwrap();
-    leader.change_nodes(step, peer, anchor, WAIT_MAX).await.unwrap();
+    leader.change_nodes(step, peer, anchor, WAIT_TIMEOUT).await.unwrap();
     until("the step is published", || {
-        let moved = |(group, now): (quorate_domain::nodes::Group, _)| {
-            group.settled && group.configs.len() == 1 && now != anchor
+        let moved = |(group, now): (quorate_domain::nodes::RaftGroupView, _)| {
+            group.committed && group.configs.len() == 1 && now != anchor
         };
         leader.group().is_some_and(moved)
     })
@@ -255,21 +261,21 @@ async fn take_step(leader: &Handle<Rt>, step: Step, peer: Peer) -> Anchor {
 }
 
 /// Adds a running node as a learner and then promotes it to voter.
-pub(crate) async fn take_in(leader: &Handle<Rt>, id: u64, peer: Peer) {
-    take_step(leader, Step::AddLearner(id), peer).await;
-    take_step(leader, Step::Promote(id), Peer::default()).await;
+pub(crate) async fn add_voter(leader: &RaftHandle<Rt>, id: u64, peer: Peer) {
+    membership_step(leader, MembershipStep::AddLearner(id), peer).await;
+    membership_step(leader, MembershipStep::Promote(id), Peer::default()).await;
 }
 
-/// Returns a command that creates a uniquely named cluster, which increments [`count`].
+/// Returns a command that creates a uniquely named cluster, which increments [`cluster_count`].
 pub(crate) fn add() -> Command {
     static NEXT: AtomicU64 = AtomicU64::new(0);
-    let spec = ClusterSpec::of(vec![MemberName::new("m1").unwrap()]);
+    let spec = ClusterSpec::new(vec![MemberName::new("m1").unwrap()]);
     let name = format!("c{}", NEXT.fetch_add(1, Ordering::Relaxed));
     let cluster = ClusterName::new(name).unwrap();
     Command { cluster, at: WallMillis(1), change: Change::CreateCluster { spec } }
 }
 
-pub(crate) fn count(node: &Handle<Rt>) -> usize {
+pub(crate) fn cluster_count(node: &RaftHandle<Rt>) -> usize {
     node.applied().get().state.clusters.len()
 }
 
@@ -279,20 +285,20 @@ fn a_group_elects_applies_and_survives_restarts() {
         let mut group = Group::new(3);
         group.start(&[1, 2, 3]).await;
         for n in 1..=20 {
-            assert_eq!(group.add(&[1, 2, 3]).await, n);
+            assert_eq!(group.add_cluster(&[1, 2, 3]).await, n);
         }
-        group.all_have(20).await;
+        group.wait_for_count(20).await;
         let leader = group.leader(&[1, 2, 3]).await;
-        let read = group.nodes[&leader].read_barrier(SHORT).await.unwrap();
+        let read = group.nodes[&leader].read_barrier(SHORT_TIMEOUT).await.unwrap();
         assert_eq!(read.state.clusters.len(), 20);
         let metrics = group.nodes[&leader].metrics();
         assert_eq!((metrics.state.as_str(), metrics.voters.len()), ("leader", 3));
         assert!(!metrics.disk_stalled);
         let follower = (1..=3).find(|id| *id != leader).unwrap();
-        let refused = group.nodes[&follower].read_barrier(SHORT).await.unwrap_err();
+        let refused = group.nodes[&follower].read_barrier(SHORT_TIMEOUT).await.unwrap_err();
         let BarrierError::NotLeader { leader: Some(hint) } = refused else { panic!("{refused}") };
         assert_eq!(hint.id, leader);
-        let refused = group.nodes[&follower].propose(add(), SHORT).await.unwrap_err();
+        let refused = group.nodes[&follower].propose(add(), SHORT_TIMEOUT).await.unwrap_err();
         let ProposeError::NotLeader { leader: Some(hint) } = refused else { panic!("{refused}") };
         assert_eq!(hint.id, leader);
 
@@ -300,8 +306,8 @@ fn a_group_elects_applies_and_survives_restarts() {
             group.stop(id).await;
         }
         group.start(&[1, 2, 3]).await;
-        assert_eq!(group.add(&[1, 2, 3]).await, 21);
-        group.all_have(21).await;
+        assert_eq!(group.add_cluster(&[1, 2, 3]).await, 21);
+        group.wait_for_count(21).await;
     });
 }
 
@@ -310,32 +316,32 @@ fn a_leader_that_is_cut_off_passes_no_barrier() {
     run(async {
         let mut group = Group::new(3);
         group.start(&[1, 2, 3]).await;
-        group.add(&[1, 2, 3]).await;
+        group.add_cluster(&[1, 2, 3]).await;
         let old = group.leader(&[1, 2, 3]).await;
         let rest: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
         group.net.isolate(old, rest.clone());
-        let refused = group.nodes[&old].read_barrier(SHORT).await.unwrap_err();
+        let refused = group.nodes[&old].read_barrier(SHORT_TIMEOUT).await.unwrap_err();
         assert!(matches!(refused, BarrierError::NoQuorum | BarrierError::NotLeader { .. }));
         let refused = group.nodes[&old].propose(add(), Duration::from_millis(200)).await;
         assert!(refused.is_err());
-        assert_eq!(group.add(&rest).await, 2);
-        let refused = group.nodes[&old].read_barrier(SHORT).await;
+        assert_eq!(group.add_cluster(&rest).await, 2);
+        let refused = group.nodes[&old].read_barrier(SHORT_TIMEOUT).await;
         assert!(refused.is_err(), "it is deposed and does not know it");
         group.net.heal();
         until("the old leader follows", || !group.nodes[&old].role().get().is_leader).await;
         // The unanswered command may or may not have been committed, but all nodes agree.
-        let value = group.add(&[1, 2, 3]).await;
+        let value = group.add_cluster(&[1, 2, 3]).await;
         assert!(value == 3 || value == 4, "{value}");
-        group.all_have(value).await;
+        group.wait_for_count(value).await;
     });
 }
 
 #[test]
-fn a_leader_that_is_heard_but_hears_nobody_is_replaced() {
+fn leader_that_can_send_but_not_receive_is_replaced() {
     run(async {
         let mut group = Group::new(3);
         group.start(&[1, 2, 3]).await;
-        group.add(&[1, 2, 3]).await;
+        group.add_cluster(&[1, 2, 3]).await;
         let deaf = group.leader(&[1, 2, 3]).await;
         let rest: Vec<u64> = (1..=3).filter(|id| *id != deaf).collect();
         {
@@ -348,22 +354,22 @@ fn a_leader_that_is_heard_but_hears_nobody_is_replaced() {
         drop(Rt::spawn(async move {
             let _ = asking.propose(add(), Duration::from_millis(100)).await;
             while asking.role().get().ended.is_none() {
-                let _ = asking.read_barrier(SHORT).await;
+                let _ = asking.read_barrier(SHORT_TIMEOUT).await;
                 Rt::sleep(Duration::from_millis(100)).await;
             }
         }));
         group.leader(&rest).await;
         // The old leader's entry may be committed although it never received an acknowledgment.
-        let value = group.add(&rest).await;
+        let value = group.add_cluster(&rest).await;
         assert!(value == 2 || value == 3, "{value}");
         group.net.heal();
-        group.all_have(value).await;
+        group.wait_for_count(value).await;
         until("the deaf one follows", || !group.nodes[&deaf].role().get().is_leader).await;
     });
 }
 
 #[test]
-fn a_follower_that_comes_back_does_not_force_a_healthy_leader_out() {
+fn rejoining_follower_does_not_depose_a_healthy_leader() {
     run(async {
         let mut group = Group::new(3);
         // Long timeouts, so that a busy machine alone does not depose a healthy leader.
@@ -385,8 +391,8 @@ fn a_follower_that_comes_back_does_not_force_a_healthy_leader_out() {
         assert_eq!(group.net.calls(follower, Method::Vote), voted, "it asked for a real vote");
         assert_eq!(group.nodes[&follower].metrics().term, before.term, "its term grew");
         group.net.heal();
-        let value = group.add(&[leader]).await;
-        until("it catches up", || count(&group.nodes[&follower]) == value).await;
+        let value = group.add_cluster(&[leader]).await;
+        until("it catches up", || cluster_count(&group.nodes[&follower]) == value).await;
         let after = group.nodes[&leader].role().get();
         assert_eq!((after.term, after.since, after.is_leader), (before.term, before.since, true));
     });
@@ -399,10 +405,10 @@ fn a_wiped_controller_is_refused_and_a_late_one_is_not() {
         // The third node only reports that it knows no group, and joins long after the others.
         let third = group.open(3).await;
         group.start(&[1, 2]).await;
-        group.add(&[1, 2]).await;
+        group.add_cluster(&[1, 2]).await;
         drop(third);
         group.start(&[3]).await;
-        group.all_have(1).await;
+        group.wait_for_count(1).await;
 
         group.stop(3).await;
         group.stores.insert(3, KvMem::new());
@@ -412,12 +418,12 @@ fn a_wiped_controller_is_refused_and_a_late_one_is_not() {
         };
         assert!(refused.to_string().contains("never used"), "{refused}");
         // The other nodes continue.
-        assert_eq!(group.add(&[1, 2]).await, 2);
+        assert_eq!(group.add_cluster(&[1, 2]).await, 2);
     });
 }
 
 #[test]
-fn two_of_three_form_a_group_whoever_founds_it_first() {
+fn two_of_three_form_a_group_in_any_order() {
     run(async {
         let mut group = Group::new(3);
         let _third = group.open(3).await;
@@ -427,8 +433,8 @@ fn two_of_three_form_a_group_whoever_founds_it_first() {
         group.nodes.insert(2, second.start().await.unwrap());
         until("it wants votes", || group.net.calls(2, Method::Vote) > 0).await;
         group.nodes.insert(1, first.start().await.unwrap());
-        assert_eq!(group.add(&[1, 2]).await, 1);
-        group.all_have(1).await;
+        assert_eq!(group.add_cluster(&[1, 2]).await, 1);
+        group.wait_for_count(1).await;
     });
 }
 
@@ -437,18 +443,28 @@ fn a_lost_controller_is_replaced_under_a_new_id() {
     run(async {
         let mut group = Group::new(3);
         group.start(&[1, 2, 3]).await;
-        group.add(&[1, 2, 3]).await;
+        group.add_cluster(&[1, 2, 3]).await;
         group.stop(3).await;
         let leader = group.leader(&[1, 2]).await;
         let other = 3 - leader;
         let handle = group.nodes[&leader].clone();
         assert!(group.nodes[&other].group().is_none(), "only a leader takes steps");
-        let before = take_step(&handle, Step::RemoveVoter(3), Peer::default()).await;
+        let before =
+            membership_step(&handle, MembershipStep::RemoveVoter(3), Peer::default()).await;
         let follower = &group.nodes[&other];
-        let asked =
-            follower.change_nodes(Step::RemoveVoter(leader), Peer::default(), before, SHORT);
+        let asked = follower.change_nodes(
+            MembershipStep::RemoveVoter(leader),
+            Peer::default(),
+            before,
+            SHORT_TIMEOUT,
+        );
         assert!(matches!(asked.await, Err(MembershipError::NotLeader { .. })));
-        let late = handle.change_nodes(Step::RemoveVoter(other), Peer::default(), before, SHORT);
+        let late = handle.change_nodes(
+            MembershipStep::RemoveVoter(other),
+            Peer::default(),
+            before,
+            SHORT_TIMEOUT,
+        );
         assert_eq!(late.await, Err(MembershipError::InProgress), "the membership has moved on");
 
         group.stores.insert(4, KvMem::new());
@@ -457,37 +473,37 @@ fn a_lost_controller_is_replaced_under_a_new_id() {
         let peer = among[&4].clone();
         let starting = group.open_among(4, among).await;
         group.nodes.insert(4, starting.start().await.unwrap());
-        take_in(&handle, 4, peer).await;
+        add_voter(&handle, 4, peer).await;
         let voters = handle.metrics().voters.into_keys().collect::<Vec<_>>();
         assert_eq!(voters, [1, 2, 4]);
-        group.all_have(1).await;
+        group.wait_for_count(1).await;
         // The new node counts for the quorum: the remaining two continue without the old leader.
         group.stop(leader).await;
-        assert_eq!(group.add(&[other, 4]).await, 2);
-        group.all_have(2).await;
+        assert_eq!(group.add_cluster(&[other, 4]).await, 2);
+        group.wait_for_count(2).await;
     });
 }
 
 #[test]
-fn an_empty_node_waits_where_it_cannot_know() {
+fn empty_node_waits_for_unreachable_peers() {
     run(async {
         let mut group = Group::new(3);
         let third = group.open(3).await;
         group.start(&[1, 2]).await;
-        group.add(&[1, 2]).await;
+        group.add_cluster(&[1, 2]).await;
         drop(third);
         // Node 2 might be the only node that ever counted a vote of node 3.
         group.stop(2).await;
         let starting = group.open(3).await;
         let started = Rt::spawn(starting.start());
-        assert!(Rt::timeout(SHORT, started).await.is_err(), "it must wait for node 2");
+        assert!(Rt::timeout(SHORT_TIMEOUT, started).await.is_err(), "it must wait for node 2");
         // Neither one nor two empty nodes form a group, because the third may know an existing one.
         let alone = Group::new(3);
         let starting = alone.open(1).await;
-        assert!(Rt::timeout(SHORT, starting.start()).await.is_err());
+        assert!(Rt::timeout(SHORT_TIMEOUT, starting.start()).await.is_err());
         let (first, second) = (alone.open(1).await, alone.open(2).await);
         let second = Rt::spawn(second.start());
-        assert!(Rt::timeout(SHORT, first.start()).await.is_err());
+        assert!(Rt::timeout(SHORT_TIMEOUT, first.start()).await.is_err());
         drop(second);
     });
 }
@@ -497,19 +513,19 @@ fn leadership_moves_on_request() {
     run(async {
         let mut group = Group::new(3);
         group.start(&[1, 2, 3]).await;
-        let mut value = group.add(&[1, 2, 3]).await;
+        let mut value = group.add_cluster(&[1, 2, 3]).await;
         for _ in 0..3 {
             let leader = group.leader(&[1, 2, 3]).await;
             let to = leader % 3 + 1;
             let handle = &group.nodes[&leader];
             assert_eq!(
-                handle.transfer_leadership(leader, SHORT).await,
+                handle.transfer_leadership(leader, SHORT_TIMEOUT).await,
                 Err(TransferError::BadTarget(leader))
             );
-            handle.transfer_leadership(to, WAIT_MAX).await.unwrap();
+            handle.transfer_leadership(to, WAIT_TIMEOUT).await.unwrap();
             assert_eq!(group.leader(&[to]).await, to);
             value += 1;
-            assert_eq!(group.add(&[1, 2, 3]).await, value);
+            assert_eq!(group.add_cluster(&[1, 2, 3]).await, value);
         }
     });
 }
@@ -528,10 +544,10 @@ fn a_follower_far_behind_gets_a_snapshot() {
             command
         };
         group.start(&[1, 2, 3]).await;
-        group.add(&[1, 2, 3]).await;
+        group.add_cluster(&[1, 2, 3]).await;
         group.stop(3).await;
         for n in 2..=300 {
-            assert_eq!(group.add(&[1, 2]).await, n);
+            assert_eq!(group.add_cluster(&[1, 2]).await, n);
         }
         until("the log is purged", || {
             group.nodes.values().all(|node| node.metrics().purged > Some(100))
@@ -541,20 +557,20 @@ fn a_follower_far_behind_gets_a_snapshot() {
         let sent = || (1..=2).map(|id| net.calls(id, Method::Snapshot)).sum::<u64>();
         let before = sent();
         group.start(&[3]).await;
-        group.all_have(300).await;
+        group.wait_for_count(300).await;
         assert!(sent() >= before + 3);
         // After a restart, each node recovers from its own snapshot.
         for id in 1..=3 {
             group.stop(id).await;
         }
         group.start(&[1, 2, 3]).await;
-        assert_eq!(group.add(&[1, 2, 3]).await, 301);
-        group.all_have(301).await;
+        assert_eq!(group.add_cluster(&[1, 2, 3]).await, 301);
+        group.wait_for_count(301).await;
     });
 }
 
 /// Returns a store that completes writes immediately, and a flag that stalls it.
-fn stallable() -> (KvMem, Arc<AtomicBool>) {
+fn stallable_store() -> (KvMem, Arc<AtomicBool>) {
     let stalled = Arc::new(AtomicBool::new(false));
     let own: Arc<OnceLock<KvMem>> = Arc::default();
     let (hook_own, hook_stalled) = (own.clone(), stalled.clone());
@@ -566,102 +582,103 @@ fn stallable() -> (KvMem, Arc<AtomicBool>) {
 }
 
 /// Returns a group of three with stallable stores, and the stall flag of each.
-fn group_that_stalls() -> (Group, BTreeMap<u64, Arc<AtomicBool>>) {
+fn stallable_group() -> (Group, BTreeMap<u64, Arc<AtomicBool>>) {
     let mut group = Group::new(3);
-    let switches = (1..=3).map(|id| {
-        let (store, stalled) = stallable();
+    let stall_flags = (1..=3).map(|id| {
+        let (store, stalled) = stallable_store();
         group.stores.insert(id, store);
         (id, stalled)
     });
-    let switches = switches.collect();
-    (group, switches)
+    let stall_flags = stall_flags.collect();
+    (group, stall_flags)
 }
 
 #[test]
-fn a_leader_with_a_stuck_disk_gives_up() {
+fn leader_with_a_stalled_disk_steps_down() {
     run(async {
-        let (mut group, switches) = group_that_stalls();
+        let (mut group, stall_flags) = stallable_group();
         group.start(&[1, 2, 3]).await;
-        group.add(&[1, 2, 3]).await;
+        group.add_cluster(&[1, 2, 3]).await;
         let old = group.leader(&[1, 2, 3]).await;
         let rest: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
-        switches[&old].store(true, Ordering::SeqCst);
+        stall_flags[&old].store(true, Ordering::SeqCst);
         // The followers commit this entry without the leader's disk.
-        let _ = group.nodes[&old].propose(add(), SHORT).await;
+        let _ = group.nodes[&old].propose(add(), SHORT_TIMEOUT).await;
         until("it is seen", || group.nodes[&old].metrics().disk_stalled).await;
-        let refused = group.nodes[&old].read_barrier(SHORT).await.unwrap_err();
+        let refused = group.nodes[&old].read_barrier(SHORT_TIMEOUT).await.unwrap_err();
         assert_eq!(refused, BarrierError::DiskStalled);
         group.leader(&rest).await;
-        let value = group.add(&rest).await;
+        let value = group.add_cluster(&rest).await;
         assert_eq!(value, 3);
-        switches[&old].store(false, Ordering::SeqCst);
+        stall_flags[&old].store(false, Ordering::SeqCst);
         while group.stores[&old].step() {}
-        group.all_have(value).await;
+        group.wait_for_count(value).await;
         until("it is over", || !group.nodes[&old].metrics().disk_stalled).await;
     });
 }
 
 /// Writes that can wait are not sent to an unresponsive disk, so no append reveals the failure.
 #[test]
-fn a_leader_whose_disk_takes_nothing_gives_up_where_others_can_write() {
+fn idle_leader_with_a_stalled_disk_steps_down_if_others_can_write() {
     run(async {
-        let (mut group, switches) = group_that_stalls();
+        let (mut group, stall_flags) = stallable_group();
         group.start(&[1, 2, 3]).await;
-        let value = group.add(&[1, 2, 3]).await;
-        group.all_have(value).await;
+        let value = group.add_cluster(&[1, 2, 3]).await;
+        group.wait_for_count(value).await;
         let old = group.leader(&[1, 2, 3]).await;
         let rest: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
         let node = group.nodes[&old].clone();
 
         // All disks stall. The leader stays, because lease renewals need no disk and no other node
         // could be elected.
-        switches.values().for_each(|stalled| stalled.store(true, Ordering::SeqCst));
-        assert!(!node.disk_answers(Duration::from_millis(20)).await);
+        stall_flags.values().for_each(|stalled| stalled.store(true, Ordering::SeqCst));
+        assert!(!node.probe_disk(Duration::from_millis(20)).await);
         let asked = || group.net.calls(old, Method::Hello);
         let before = asked();
         until("the others were asked and are asked again", || asked() >= before + 4).await;
-        node.read_barrier(SHORT).await.expect("it leads as before");
+        node.read_barrier(SHORT_TIMEOUT).await.expect("it leads as before");
 
         for id in &rest {
-            switches[id].store(false, Ordering::SeqCst);
+            stall_flags[id].store(false, Ordering::SeqCst);
             while group.stores[id].step() {}
         }
         group.leader(&rest).await;
-        let value = group.add(&rest).await;
-        switches[&old].store(false, Ordering::SeqCst);
+        let value = group.add_cluster(&rest).await;
+        stall_flags[&old].store(false, Ordering::SeqCst);
         while group.stores[&old].step() {}
-        group.all_have(value).await;
+        group.wait_for_count(value).await;
     });
 }
 
 /// Saving the vote for a new leader blocks the Raft core task on the disk, so it processes no
 /// messages meanwhile.
 #[test]
-fn a_disk_that_stands_still_for_long_ends_in_a_store_that_is_opened_anew() {
+fn long_disk_stall_fails_the_store_until_reopened() {
     run(async {
         let mut group = Group::new(3);
-        let (store, stalled) = stallable();
+        let (store, stalled) = stallable_store();
         group.stores.insert(3, store);
         group.start(&[1, 2, 3]).await;
-        group.add(&[1, 2, 3]).await;
+        group.add_cluster(&[1, 2, 3]).await;
         while group.leader(&[1, 2, 3]).await == 3 {
-            let _ = group.nodes[&3].transfer_leadership(1, SHORT).await;
+            let _ = group.nodes[&3].transfer_leadership(1, SHORT_TIMEOUT).await;
         }
         stalled.store(true, Ordering::SeqCst);
-        assert!(!group.nodes[&3].disk_answers(Duration::from_millis(20)).await);
+        assert!(!group.nodes[&3].probe_disk(Duration::from_millis(20)).await);
         let leader = group.leader(&[1, 2]).await;
-        group.nodes[&leader].transfer_leadership(3 - leader, SHORT).await.unwrap();
-        group.add(&[1, 2]).await;
+        group.nodes[&leader].transfer_leadership(3 - leader, SHORT_TIMEOUT).await.unwrap();
+        group.add_cluster(&[1, 2]).await;
         // The node reports the failure itself, so that its supervisor can reopen the store.
-        let reason = Rt::timeout(WAIT_MAX, group.nodes[&3].fatal()).await.expect("an end");
+        let reason =
+            Rt::timeout(WAIT_TIMEOUT, group.nodes[&3].wait_for_fatal()).await.expect("an end");
         assert!(matches!(&reason, FatalReason::Store(e) if e.contains("vote")), "{reason}");
         stalled.store(false, Ordering::SeqCst);
         while group.stores[&3].step() {}
         group.stop(3).await;
         group.start(&[3]).await;
-        assert!(group.nodes[&3].disk_answers(SHORT).await);
-        let value = group.add(&[1, 2, 3]).await;
-        group.all_have(value).await;
+        assert!(group.nodes[&3].probe_disk(SHORT_TIMEOUT).await);
+        let value = group.add_cluster(&[1, 2, 3]).await;
+        group.wait_for_count(value).await;
     });
 }
 
@@ -671,7 +688,7 @@ fn leadership_is_not_handed_to_a_controller_that_does_not_answer() {
     run(async {
         let mut group = Group::new(3);
         group.start(&[1, 2, 3]).await;
-        group.add(&[1, 2, 3]).await;
+        group.add_cluster(&[1, 2, 3]).await;
         let leader = group.leader(&[1, 2, 3]).await;
         let node = group.nodes[&leader].clone();
         let ids = || node.successors(100).into_iter().map(|(id, _)| id).collect::<BTreeSet<_>>();
@@ -682,21 +699,21 @@ fn leadership_is_not_handed_to_a_controller_that_does_not_answer() {
         };
         // Both stay connected to the third node, which remains a follower.
         group.net.isolate(cut, [leader]);
-        let silent = Duration::from_secs(1);
-        until("it is silent", || node.metrics().contacts.get(&cut) > Some(&silent)).await;
+        let contact_age = Duration::from_secs(1);
+        until("it is silent", || node.metrics().contacts.get(&cut) > Some(&contact_age)).await;
         let before = node.role().get();
         let refused = node.transfer_leadership(cut, Duration::from_millis(300)).await;
         assert_eq!(refused, Err(TransferError::Behind(cut)));
         assert_eq!(ids(), BTreeSet::from([third]));
-        node.read_barrier(SHORT).await.expect("it leads as before");
+        node.read_barrier(SHORT_TIMEOUT).await.expect("it leads as before");
         assert_eq!(node.role().get(), before);
-        node.transfer_leadership(third, WAIT_MAX).await.unwrap();
+        node.transfer_leadership(third, WAIT_TIMEOUT).await.unwrap();
     });
 }
 
 /// A client that is redirected to a dead leader would lose as much time as an election takes.
 #[test]
-fn a_leader_that_is_gone_is_not_named() {
+fn dead_leader_is_not_advertised() {
     run(async {
         let mut group = Group::new(3);
         group.start(&[1, 2, 3]).await;
@@ -712,7 +729,7 @@ fn a_leader_that_is_gone_is_not_named() {
         group.stop(other).await;
         group.stop(leader).await;
         until("it is not named any more", || node.known_leader().is_none()).await;
-        let refused = node.propose(add(), SHORT).await;
+        let refused = node.propose(add(), SHORT_TIMEOUT).await;
         assert_eq!(refused, Err(ProposeError::NotLeader { leader: None }));
     });
 }
@@ -722,20 +739,21 @@ fn a_failed_store_is_fatal() {
     run(async {
         let mut group = Group::new(3);
         group.start(&[1, 2, 3]).await;
-        group.add(&[1, 2, 3]).await;
+        group.add_cluster(&[1, 2, 3]).await;
         let leader = group.leader(&[1, 2, 3]).await;
         group.stores[&leader].fail(Error::Io("no space left".to_owned()));
-        let _ = group.nodes[&leader].propose(add(), SHORT).await;
-        let reason = Rt::timeout(WAIT_MAX, group.nodes[&leader].fatal()).await.unwrap();
+        let _ = group.nodes[&leader].propose(add(), SHORT_TIMEOUT).await;
+        let reason =
+            Rt::timeout(WAIT_TIMEOUT, group.nodes[&leader].wait_for_fatal()).await.unwrap();
         assert!(matches!(&reason, FatalReason::Store(e) if e.contains("no space")), "{reason}");
         assert!(!group.nodes[&leader].role().get().is_leader);
         let rest: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-        group.add(&rest).await;
+        group.add_cluster(&rest).await;
     });
 }
 
 #[test]
-fn an_orderly_stop_is_told_apart_and_long_commands_are_refused() {
+fn clean_stop_is_distinguished_and_oversized_commands_are_refused() {
     run(async {
         let mut group = Group::new(1);
         group.start(&[1]).await;
@@ -743,19 +761,19 @@ fn an_orderly_stop_is_told_apart_and_long_commands_are_refused() {
         let node = group.nodes[&1].clone();
         let (member, why) = (MemberName::new("m1").unwrap(), "x".repeat(2 << 20));
         let long = Command { change: Change::AbandonBootstrap { member, why }, ..add() };
-        let refused = node.propose(long, SHORT).await.unwrap_err();
+        let refused = node.propose(long, SHORT_TIMEOUT).await.unwrap_err();
         assert!(matches!(refused, ProposeError::TooLong { .. }));
         node.shutdown().await;
-        assert_eq!(node.fatal().await, FatalReason::Stopped);
-        assert!(matches!(node.propose(add(), SHORT).await, Err(ProposeError::Fatal(_))));
-        assert!(matches!(node.read_barrier(SHORT).await, Err(BarrierError::Fatal(_))));
+        assert_eq!(node.wait_for_fatal().await, FatalReason::Stopped);
+        assert!(matches!(node.propose(add(), SHORT_TIMEOUT).await, Err(ProposeError::Fatal(_))));
+        assert!(matches!(node.read_barrier(SHORT_TIMEOUT).await, Err(BarrierError::Fatal(_))));
     });
 }
 
 #[test]
-fn three_nodes_over_grpc_on_rocksdb_and_a_stranger() {
+fn group_works_over_grpc_on_rocksdb_and_refuses_untrusted_peers() {
     run(async {
-        let identity = Identity::new("cp", "secret").unwrap();
+        let identity = NodeIdentity::new("cp", "secret").unwrap();
         let mut listeners = Vec::new();
         let mut members = BTreeMap::new();
         for id in 1..=3 {
@@ -784,22 +802,23 @@ fn three_nodes_over_grpc_on_rocksdb_and_a_stranger() {
         }
         let group = Group { nodes, ..Group::new(0) };
         for n in 1..=10 {
-            assert_eq!(group.add(&[1, 2, 3]).await, n);
+            assert_eq!(group.add_cluster(&[1, 2, 3]).await, n);
         }
-        group.all_have(10).await;
+        group.wait_for_count(10).await;
         let leader = group.leader(&[1, 2, 3]).await;
-        let read = group.nodes[&leader].read_barrier(SHORT).await.unwrap();
+        let read = group.nodes[&leader].read_barrier(SHORT_TIMEOUT).await.unwrap();
         assert_eq!(read.state.clusters.len(), 10);
 
         for (control_plane, token) in [("other", "secret"), ("cp", "wrong")] {
-            let stranger = Identity::new(control_plane, token).unwrap();
-            let transport = GrpcTransport::new(stranger, DialOptions::default());
-            let reply = transport.call(&members[&1], Method::Hello, Vec::new(), SHORT).await;
+            let untrusted = NodeIdentity::new(control_plane, token).unwrap();
+            let transport = GrpcTransport::new(untrusted, DialOptions::default());
+            let reply =
+                transport.call(&members[&1], Method::Hello, Vec::new(), SHORT_TIMEOUT).await;
             assert!(matches!(reply, Err(TransportError::Refused(_))), "{reply:?}");
         }
-        let nobody = Peer { name: "x".to_owned(), address: "127.0.0.1:1".to_owned() };
+        let closed_peer = Peer { name: "x".to_owned(), address: "127.0.0.1:1".to_owned() };
         let transport = GrpcTransport::new(identity, DialOptions::default());
-        let reply = transport.call(&nobody, Method::Hello, Vec::new(), SHORT).await;
+        let reply = transport.call(&closed_peer, Method::Hello, Vec::new(), SHORT_TIMEOUT).await;
         assert!(matches!(reply, Err(TransportError::Unreachable(_))), "{reply:?}");
     });
 }

@@ -5,18 +5,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_domain::generation::Generation;
-use quorate_raft::kv::{Batch, KvEngine, Space};
+use quorate_raft::kv::{Batch, Keyspace, KvEngine};
 use quorate_raft::kv_mem::KvMem;
 use quorate_raft::{
-    AsyncRuntime as _, FatalReason, Handle, IdentityError, ProposeError, StartError, offline,
+    AsyncRuntime as _, FatalReason, IdentityError, ProposeError, RaftHandle, StartError, offline,
 };
 use quorate_store::rescue::receipt::Receipt;
-use quorate_store::rescue::recover::{self, Plan, Statement};
+use quorate_store::rescue::recover::{self, OperatorStatement, RecoveryPlan};
 use quorate_types::WallMillis;
 
-use crate::raft_group::{Group, Rt, SHORT, WAIT_MAX, add, count, members, run, take_in, until};
+use crate::raft_group::{
+    Group, Rt, SHORT_TIMEOUT, WAIT_TIMEOUT, add, add_voter, cluster_count, members, run, until,
+};
 
-const AT: WallMillis = WallMillis(1_700_000_000_000);
+const RECOVERY_TIME: WallMillis = WallMillis(1_700_000_000_000);
 
 fn engine(group: &Group, id: u64) -> Arc<dyn KvEngine> {
     Arc::new(group.stores[&id].clone())
@@ -28,26 +30,31 @@ fn receipt(group: &Group, id: u64, beneficiary: u64) -> Receipt {
     let name = format!("node-{beneficiary}");
     let beneficiary = Receipt::beneficiary(&contents, &name).unwrap();
     offline::retire(&*engine, &beneficiary).unwrap();
-    Receipt::of(&contents, beneficiary, AT)
+    Receipt::new(&contents, beneficiary, RECOVERY_TIME)
 }
 
 /// Recovers from the store of the stopped node `id`.
-fn recover(group: &Group, id: u64, receipts: Vec<Receipt>, lost: &[u64]) -> Plan {
+fn recover(group: &Group, id: u64, receipts: Vec<Receipt>, lost: &[u64]) -> RecoveryPlan {
     let engine = engine(group, id);
     let contents = offline::read(&engine).unwrap();
     let lost = lost.iter().map(|id| format!("node-{id}")).collect();
-    let statement =
-        Statement { receipts, lost, members_complete: false, by: "test".to_owned(), at: AT };
+    let statement = OperatorStatement {
+        receipts,
+        lost,
+        members_complete: false,
+        by: "test".to_owned(),
+        at: RECOVERY_TIME,
+    };
     let plan = recover::plan(&contents, &statement).unwrap();
-    offline::begin(&*engine, &plan.beginning).unwrap();
+    offline::begin_generation(&*engine, &plan.new_generation).unwrap();
     plan
 }
 
-async fn ended(node: &Handle<Rt>) -> FatalReason {
-    Rt::timeout(WAIT_MAX, node.fatal()).await.expect("it ends")
+async fn wait_for_fatal(node: &RaftHandle<Rt>) -> FatalReason {
+    Rt::timeout(WAIT_TIMEOUT, node.wait_for_fatal()).await.expect("it ends")
 }
 
-async fn refused(group: &Group, id: u64) -> StartError {
+async fn open_error(group: &Group, id: u64) -> StartError {
     match group.try_open(id, members(3)).await {
         Ok(_) => panic!("node {id} takes part again"),
         Err(error) => error,
@@ -56,14 +63,14 @@ async fn refused(group: &Group, id: u64) -> StartError {
 
 /// The operator's statement is wrong: the two other nodes are still running behind a partition.
 #[test]
-fn an_old_majority_ends_as_soon_as_it_hears_of_the_new_generation() {
+fn old_majority_stops_on_contact_with_the_new_generation() {
     run(async {
         let mut group = Group::new(3);
         group.start(&[1, 2, 3]).await;
         for n in 1..=5 {
-            assert_eq!(group.add(&[1, 2, 3]).await, n);
+            assert_eq!(group.add_cluster(&[1, 2, 3]).await, n);
         }
-        group.all_have(5).await;
+        group.wait_for_count(5).await;
         group.stop(1).await;
         group.net.isolate(1, [2, 3]);
         let plan = recover(&group, 1, vec![], &[2, 3]);
@@ -72,25 +79,25 @@ fn an_old_majority_ends_as_soon_as_it_hears_of_the_new_generation() {
         group.start(&[1]).await;
         assert_eq!(group.leader(&[1]).await, 1);
         assert_eq!(group.nodes[&1].generation(), generation);
-        assert_eq!(group.add(&[1]).await, 6, "nothing of before is lost");
+        assert_eq!(group.add_cluster(&[1]).await, 6, "nothing of before is lost");
         // The old nodes are unaware and continue. Their decisions belong to the old generation.
-        assert_eq!(group.add(&[2, 3]).await, 6);
+        assert_eq!(group.add_cluster(&[2, 3]).await, 6);
         assert_eq!(group.nodes[&2].generation(), Generation::FIRST);
 
         group.net.heal();
         for id in [2, 3] {
-            let reason = ended(&group.nodes[&id]).await;
+            let reason = wait_for_fatal(&group.nodes[&id]).await;
             let wanted = FatalReason::Superseded { own: Generation::FIRST, by: generation };
             assert_eq!(reason, wanted, "node {id}");
-            let propose = group.nodes[&id].propose(add(), SHORT).await.unwrap_err();
+            let propose = group.nodes[&id].propose(add(), SHORT_TIMEOUT).await.unwrap_err();
             assert!(matches!(propose, ProposeError::Fatal(FatalReason::Superseded { .. })));
-            assert!(group.nodes[&id].read_barrier(SHORT).await.is_err());
+            assert!(group.nodes[&id].read_barrier(SHORT_TIMEOUT).await.is_err());
         }
         assert_eq!(group.leader(&[1]).await, 1, "nobody outvoted it");
-        assert_eq!(count(&group.nodes[&1]), 6);
+        assert_eq!(cluster_count(&group.nodes[&1]), 6);
         for id in [2, 3] {
             group.stop(id).await;
-            let error = refused(&group, id).await;
+            let error = open_error(&group, id).await;
             let StartError::Identity(IdentityError::Superseded { by, .. }) = error else {
                 panic!("{error}");
             };
@@ -101,25 +108,25 @@ fn an_old_majority_ends_as_soon_as_it_hears_of_the_new_generation() {
 
 /// With receipts from a majority, recovery is safe even if the operator's statement is wrong.
 #[test]
-fn receipts_of_a_majority_bind_whoever_is_alive() {
+fn receipts_of_a_majority_make_recovery_safe() {
     run(async {
         let mut group = Group::new(3);
         group.start(&[1, 2, 3]).await;
-        group.add(&[1, 2, 3]).await;
-        group.all_have(1).await;
+        group.add_cluster(&[1, 2, 3]).await;
+        group.wait_for_count(1).await;
         group.stop(1).await;
         group.stop(2).await;
         let receipt = receipt(&group, 2, 1);
         let plan = recover(&group, 1, vec![receipt], &[3]);
         assert!(plan.recovery.proven);
-        let error = refused(&group, 2).await;
+        let error = open_error(&group, 2).await;
         assert!(matches!(error, StartError::Identity(IdentityError::Retired)), "{error}");
         // The third node never stopped. Alone it has no quorum, and it shuts down once it contacts
         // the first.
-        assert!(group.nodes[&3].read_barrier(SHORT).await.is_err());
+        assert!(group.nodes[&3].read_barrier(SHORT_TIMEOUT).await.is_err());
         group.start(&[1]).await;
-        assert!(matches!(ended(&group.nodes[&3]).await, FatalReason::Superseded { .. }));
-        assert_eq!(group.add(&[1]).await, 2);
+        assert!(matches!(wait_for_fatal(&group.nodes[&3]).await, FatalReason::Superseded { .. }));
+        assert_eq!(group.add_cluster(&[1]).await, 2);
     });
 }
 
@@ -131,16 +138,16 @@ fn a_recovered_group_survives_restarts_and_grows_again() {
         group.options = |o| quorate_raft::Options { snapshot_entries: 10, keep_entries: 2, ..o };
         group.start(&[1, 2, 3]).await;
         for n in 1..=40 {
-            assert_eq!(group.add(&[1, 2, 3]).await, n);
+            assert_eq!(group.add_cluster(&[1, 2, 3]).await, n);
         }
-        group.all_have(40).await;
+        group.wait_for_count(40).await;
         for id in 1..=3 {
             group.stop(id).await;
         }
         let generation = recover(&group, 2, vec![], &[1, 3]).recovery.generation;
         for n in 41..=43 {
             group.start(&[2]).await;
-            assert_eq!(group.add(&[2]).await, n);
+            assert_eq!(group.add_cluster(&[2]).await, n);
             group.stop(2).await;
         }
         // A wiped controller joins under a new ID.
@@ -153,10 +160,10 @@ fn a_recovered_group_survives_restarts_and_grows_again() {
         let node = joined.await.unwrap().unwrap();
         assert_eq!(node.generation(), generation);
         group.leader(&[2]).await;
-        take_in(&group.nodes[&2], 4, both[&4].clone()).await;
+        add_voter(&group.nodes[&2], 4, both[&4].clone()).await;
         group.nodes.insert(4, node);
-        assert_eq!(group.add(&[2, 4]).await, 44);
-        group.all_have(44).await;
+        assert_eq!(group.add_cluster(&[2, 4]).await, 44);
+        group.wait_for_count(44).await;
         until("both vote", || group.nodes[&4].metrics().voters.len() == 2).await;
     });
 }
@@ -168,8 +175,8 @@ fn a_group_without_a_generation_becomes_the_first() {
         for written in [None, Some(0)] {
             let mut group = Group::new(3);
             group.start(&[1, 2, 3]).await;
-            group.add(&[1, 2, 3]).await;
-            group.all_have(1).await;
+            group.add_cluster(&[1, 2, 3]).await;
+            group.wait_for_count(1).await;
             for id in 1..=3 {
                 group.stop(id).await;
                 let engine = engine(&group, id);
@@ -179,8 +186,8 @@ fn a_group_without_a_generation_becomes_the_first() {
             for id in 1..=3 {
                 assert_eq!(group.nodes[&id].generation(), Generation::FIRST, "{written:?}");
             }
-            assert_eq!(group.add(&[1, 2, 3]).await, 2);
-            group.all_have(2).await;
+            assert_eq!(group.add_cluster(&[1, 2, 3]).await, 2);
+            group.wait_for_count(2).await;
             group.stop(1).await;
             assert_eq!(offline::read(&engine(&group, 1)).unwrap().generation, Generation::FIRST);
             let generation = recover(&group, 1, vec![], &[2, 3]).recovery.generation;
@@ -193,8 +200,8 @@ fn a_group_without_a_generation_becomes_the_first() {
 /// Rewrites the identity record of a store in the form of an older version.
 fn write_generation(engine: &dyn KvEngine, generation: Option<u64>) {
     const IDENTITY: &[u8] = b"identity";
-    let sealed = engine.get(Space::Meta, IDENTITY).unwrap().expect("an identity");
-    let mut own: serde_json::Value = serde_json::from_slice(&sealed[4..]).unwrap();
+    let record = engine.get(Keyspace::Meta, IDENTITY).unwrap().expect("an identity");
+    let mut own: serde_json::Value = serde_json::from_slice(&record[4..]).unwrap();
     let fields = own.as_object_mut().expect("fields");
     match generation {
         Some(number) => fields.insert("generation".to_owned(), number.into()),
@@ -202,9 +209,9 @@ fn write_generation(engine: &dyn KvEngine, generation: Option<u64>) {
     };
     let mut batch = Batch::new();
     let value = serde_json::to_vec(&own).unwrap();
-    let covered = [&[Space::Meta.tag()], IDENTITY, &value].concat();
-    let sealed = [&crc32c::crc32c(&covered).to_le_bytes()[..], &value].concat();
-    batch.put(Space::Meta, IDENTITY, sealed);
+    let covered = [&[Keyspace::Meta.tag()], IDENTITY, &value].concat();
+    let record = [&crc32c::crc32c(&covered).to_le_bytes()[..], &value].concat();
+    batch.put(Keyspace::Meta, IDENTITY, record);
     let (done, ended) = std::sync::mpsc::channel();
     engine.submit(batch, true, Box::new(move |result| drop(done.send(result))));
     ended.recv().unwrap().unwrap();

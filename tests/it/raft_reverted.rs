@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use quorate_raft::{AsyncRuntime, Method};
 
-use crate::raft_group::{Group, Rt, SHORT, add, count, run, until};
+use crate::raft_group::{Group, Rt, SHORT_TIMEOUT, add, cluster_count, run, until};
 
 /// Starts a group and returns it with its leader and its two followers.
 async fn group() -> (Group, [u64; 3]) {
     let mut group = Group::new(3);
     group.start(&[1, 2, 3]).await;
-    group.add(&[1, 2, 3]).await;
-    group.all_have(1).await;
+    group.add_cluster(&[1, 2, 3]).await;
+    group.wait_for_count(1).await;
     let leader = group.leader(&[1, 2, 3]).await;
     (group, [leader, leader % 3 + 1, (leader + 1) % 3 + 1])
 }
@@ -21,29 +21,29 @@ fn a_reverted_follower_receives_the_log_again() {
     run(async {
         let (mut group, [leader, reverted, other]) = group().await;
         let snapshot = group.stores[&reverted].snapshot();
-        group.add(&[1, 2, 3]).await;
-        let entries = group.add(&[1, 2, 3]).await;
-        group.all_have(entries).await;
+        group.add_cluster(&[1, 2, 3]).await;
+        let entries = group.add_cluster(&[1, 2, 3]).await;
+        group.wait_for_count(entries).await;
 
         group.stop(reverted).await;
         group.stores.insert(reverted, snapshot);
         group.start(&[reverted]).await;
-        group.all_have(entries).await;
+        group.wait_for_count(entries).await;
 
         // The reverted node counts for the majority again.
         group.stop(other).await;
-        assert_eq!(group.add(&[leader, reverted]).await, entries + 1);
+        assert_eq!(group.add_cluster(&[leader, reverted]).await, entries + 1);
     });
 }
 
 #[test]
-fn a_reverted_follower_elects_nobody_who_lacks_what_it_forgot() {
+fn reverted_follower_does_not_elect_a_node_missing_its_lost_entries() {
     run(async {
         let (mut group, [leader, reverted, behind]) = group().await;
         let snapshot = group.stores[&reverted].snapshot();
         group.net.isolate(behind, [leader, reverted]);
-        let entries = group.add(&[leader, reverted]).await;
-        until("both have the entry", || count(&group.nodes[&leader]) == entries).await;
+        let entries = group.add_cluster(&[leader, reverted]).await;
+        until("both have the entry", || cluster_count(&group.nodes[&leader]) == entries).await;
         group.stop(reverted).await;
         group.stores.insert(reverted, snapshot);
 
@@ -65,7 +65,7 @@ fn a_reverted_follower_elects_nobody_who_lacks_what_it_forgot() {
 
         group.net.drop_method(None);
         group.net.heal();
-        group.all_have(entries).await;
+        group.wait_for_count(entries).await;
     });
 }
 
@@ -80,12 +80,12 @@ fn a_leader_commits_and_passes_barriers_with_slow_replies() {
             group.net.delay_replies(Duration::from_millis(450));
             // Longer than a leader stays active without acknowledgments.
             Rt::sleep(Duration::from_millis(2500)).await;
-            let committed = leader.propose(add(), SHORT).await.is_ok();
-            if committed && leader.read_barrier(SHORT).await.is_ok() {
+            let committed = leader.propose(add(), SHORT_TIMEOUT).await.is_ok();
+            if committed && leader.read_barrier(SHORT_TIMEOUT).await.is_ok() {
                 assert!(leader.successors(10).is_empty(), "a slow peer cannot win an election");
                 // Replies that are still in flight must not satisfy a later barrier.
                 group.net.isolate(leader.node_id(), [1, 2, 3]);
-                assert!(leader.read_barrier(SHORT).await.is_err());
+                assert!(leader.read_barrier(SHORT_TIMEOUT).await.is_err());
                 break;
             }
         }

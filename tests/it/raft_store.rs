@@ -9,7 +9,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{AsyncRuntime, EntryPayload, RaftLogReader, StorageError};
 use quorate_host::boot_runtime::BootRuntime;
-use quorate_raft::kv::{Batch, Error, KvEngine, Space};
+use quorate_raft::kv::{Batch, Error, Keyspace, KvEngine};
 use quorate_raft::kv_mem::KvMem;
 use quorate_raft::log_store::LogStore;
 use quorate_raft::state_machine::StateMachine;
@@ -29,8 +29,8 @@ fn the_runtime_conforms() {
     openraft_rt::testing::Suite::<BootRuntime>::test_all();
 }
 
-struct Memory;
-impl StoreBuilder<Config, Log, StateMachine> for Memory {
+struct MemoryBuilder;
+impl StoreBuilder<Config, Log, StateMachine> for MemoryBuilder {
     async fn build(&self) -> Result<((), Log, StateMachine), StorageError<Config>> {
         let engine: Arc<dyn KvEngine> = Arc::new(KvMem::new());
         let log = Log::open_for_suite(engine.clone()).unwrap();
@@ -38,8 +38,8 @@ impl StoreBuilder<Config, Log, StateMachine> for Memory {
     }
 }
 
-struct Rocks;
-impl StoreBuilder<Config, Log, StateMachine, TempDir> for Rocks {
+struct RocksBuilder;
+impl StoreBuilder<Config, Log, StateMachine, TempDir> for RocksBuilder {
     async fn build(&self) -> Result<(TempDir, Log, StateMachine), StorageError<Config>> {
         let dir = TempDir::new().unwrap();
         let engine: Arc<dyn KvEngine> = Arc::new(KvRocks::open(dir.path()).unwrap());
@@ -50,12 +50,12 @@ impl StoreBuilder<Config, Log, StateMachine, TempDir> for Rocks {
 
 #[test]
 fn openraft_suite_in_memory() {
-    run(Suite::test_all(Memory)).unwrap();
+    run(Suite::test_all(MemoryBuilder)).unwrap();
 }
 
 #[test]
 fn openraft_suite_on_rocksdb() {
-    run(Suite::test_all(Rocks)).unwrap();
+    run(Suite::test_all(RocksBuilder)).unwrap();
 }
 
 fn entry(index: u64) -> Entry {
@@ -72,7 +72,7 @@ async fn entries(log: &mut Log) -> Vec<u64> {
 }
 
 #[test]
-fn a_hole_is_refused() {
+fn log_gap_is_refused() {
     run(async {
         let mut log = Log::open(Arc::new(KvMem::new())).unwrap();
         log.blocking_append([entry(0), entry(1)]).await.unwrap();
@@ -84,7 +84,7 @@ fn a_hole_is_refused() {
 }
 
 #[test]
-fn a_slow_disk_shows_and_nothing_is_reported_early() {
+fn slow_disk_is_visible_and_nothing_is_acknowledged_early() {
     run(async {
         let engine = KvMem::queued(|| {});
         let mut log = Log::open(Arc::new(engine.clone())).unwrap();
@@ -151,12 +151,12 @@ fn any_crash_point_leaves_a_whole_log() {
 
 // A process that is killed while it writes.
 
-const CHILD_DIR: &str = "QUORATE_TEST_APPEND_DIR";
+const CHILD_DIR_ENV: &str = "QUORATE_TEST_APPEND_DIR";
 
 /// Not a test: the body of the child process that gets killed.
 #[test]
 fn child_that_appends() {
-    let Some(dir) = std::env::var_os(CHILD_DIR).map(PathBuf::from) else { return };
+    let Some(dir) = std::env::var_os(CHILD_DIR_ENV).map(PathBuf::from) else { return };
     run(async {
         let mut log = open(&dir).unwrap();
         let next = log.get_log_state().await.unwrap().last_log_id.map_or(0, |id| id.index + 1);
@@ -169,8 +169,8 @@ fn child_that_appends() {
     });
 }
 
-struct Killed(Child);
-impl Drop for Killed {
+struct KillOnDrop(Child);
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -188,18 +188,18 @@ fn child_test_name() -> String {
 }
 
 #[test]
-fn a_killed_process_loses_nothing_that_it_reported() {
+fn killed_process_keeps_acknowledged_entries() {
     let dir = TempDir::new().unwrap();
     let mut acked = None;
     for round in 0..3_u64 {
         let child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", &child_test_name(), "--nocapture", "--test-threads=1"])
-            .env(CHILD_DIR, dir.path())
+            .env(CHILD_DIR_ENV, dir.path())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let mut child = Killed(child);
+        let mut child = KillOnDrop(child);
         let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
         let wanted = acked.map_or(0, |a: u64| a + 1) + 40 + 13 * round;
         while acked < Some(wanted) {
@@ -288,7 +288,7 @@ fn a_torn_write_is_dropped_and_the_rest_opens() {
         let engine = with_twenty_entries(live.path()).await;
         let (done, ended) = std::sync::mpsc::channel();
         let mut batch = Batch::new();
-        batch.put(Space::State, b"large", b"{\"a\":1}".repeat(15_000));
+        batch.put(Keyspace::State, b"large", b"{\"a\":1}".repeat(15_000));
         engine.submit(batch, true, Box::new(move |result| drop(done.send(result))));
         ended.recv().unwrap().unwrap();
         copy_dir(live.path(), copy.path());
@@ -302,7 +302,7 @@ fn a_torn_write_is_dropped_and_the_rest_opens() {
         copy_dir(copy.path(), dir.path());
         std::fs::write(dir.path().join(wal.file_name().unwrap()), &torn).unwrap();
         let engine = Arc::new(KvRocks::open(dir.path()).unwrap_or_else(|e| panic!("{page}: {e}")));
-        assert_eq!(engine.get(Space::State, b"large").unwrap(), None, "page {page}");
+        assert_eq!(engine.get(Keyspace::State, b"large").unwrap(), None, "page {page}");
         run(async {
             let found = entries(&mut Log::open(engine).unwrap()).await;
             assert_eq!(found, (0..20).collect::<Vec<_>>(), "page {page}");
@@ -316,15 +316,15 @@ fn a_torn_write_is_dropped_and_the_rest_opens() {
 fn a_power_cut_between_writes_without_a_sync_is_no_damage() {
     const PAGE: usize = 4096;
     let (live, copy) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let mut begins = 0;
+    let mut start_offset = 0;
     run(async {
         let engine = with_twenty_entries(live.path()).await;
         let wal = files(live.path(), "log").pop().unwrap();
-        begins = usize::try_from(std::fs::metadata(wal).unwrap().len()).unwrap();
+        start_offset = usize::try_from(std::fs::metadata(wal).unwrap().len()).unwrap();
         let (done, ended) = std::sync::mpsc::channel();
         for n in 0..40_u8 {
             let (mut batch, sync, done) = (Batch::new(), n == 39, done.clone());
-            batch.put(Space::State, [n], vec![n; 1000]);
+            batch.put(Keyspace::State, [n], vec![n; 1000]);
             engine.submit(batch, sync, Box::new(move |result| drop(done.send(result))));
             // Give the writer a chance to write each batch separately.
             std::thread::yield_now();
@@ -334,9 +334,9 @@ fn a_power_cut_between_writes_without_a_sync_is_no_damage() {
     });
     let wal = files(copy.path(), "log").pop().unwrap();
     let whole = std::fs::read(&wal).unwrap();
-    for page in begins / PAGE..whole.len() / PAGE {
+    for page in start_offset / PAGE..whole.len() / PAGE {
         let mut torn = whole.clone();
-        torn[begins.max(page * PAGE)..(page + 1) * PAGE].fill(0);
+        torn[start_offset.max(page * PAGE)..(page + 1) * PAGE].fill(0);
         let dir = TempDir::new().unwrap();
         copy_dir(copy.path(), dir.path());
         std::fs::write(dir.path().join(wal.file_name().unwrap()), &torn).unwrap();
@@ -353,15 +353,15 @@ fn a_flipped_bit_in_the_log_stops_the_node() {
     let wal = files(store.path(), "log").pop().unwrap();
     let whole = std::fs::read(&wal).unwrap();
     // Every byte of the last records, and some of the rest.
-    let places = (0..whole.len()).filter(|i| i % 97 == 0 || i + 200 > whole.len());
-    for place in places {
+    let offsets = (0..whole.len()).filter(|i| i % 97 == 0 || i + 200 > whole.len());
+    for offset in offsets {
         let copy = TempDir::new().unwrap();
         copy_dir(store.path(), copy.path());
         let mut bad = whole.clone();
-        bad[place] ^= 1 << (place % 8);
+        bad[offset] ^= 1 << (offset % 8);
         std::fs::write(copy.path().join(wal.file_name().unwrap()), &bad).unwrap();
         let error = open(copy.path()).err();
-        assert!(matches!(error, Some(Error::Corrupt { .. })), "byte {place}: {error:?}");
+        assert!(matches!(error, Some(Error::Corrupt { .. })), "byte {offset}: {error:?}");
     }
 }
 
@@ -379,12 +379,12 @@ fn a_flipped_bit_in_a_table_stops_the_node() {
     });
     let table = files(dir.path(), "sst").pop().unwrap();
     let whole = std::fs::read(&table).unwrap();
-    for place in [10, whole.len() / 4, whole.len() / 2] {
+    for offset in [10, whole.len() / 4, whole.len() / 2] {
         let mut bad = whole.clone();
-        bad[place] ^= 4;
+        bad[offset] ^= 4;
         std::fs::write(&table, &bad).unwrap();
         let error = open(dir.path()).err();
-        assert!(matches!(error, Some(Error::Corrupt { .. })), "byte {place}: {error:?}");
+        assert!(matches!(error, Some(Error::Corrupt { .. })), "byte {offset}: {error:?}");
     }
     std::fs::write(&table, &whole).unwrap();
     open(dir.path()).unwrap();
@@ -396,7 +396,7 @@ fn damage_below_the_database_is_noticed_by_our_own_checksum() {
         let engine = KvMem::new();
         let mut log = Log::open(Arc::new(engine.clone())).unwrap();
         log.blocking_append((0..3).map(entry)).await.unwrap();
-        assert!(engine.flip_bit(Space::Log, &1_u64.to_be_bytes(), 100));
+        assert!(engine.flip_bit(Keyspace::Log, &1_u64.to_be_bytes(), 100));
         let error = Log::open(Arc::new(engine)).err();
         assert!(matches!(error, Some(Error::Corrupt { .. })), "{error:?}");
     });
@@ -413,9 +413,9 @@ fn a_store_that_lost_its_vote_or_its_snapshot_is_damaged() {
         log.save_vote(&Vote::new(1, 1)).await.unwrap();
         log.check_vote().unwrap();
         let (machine, _) = StateMachine::open(Arc::new(engine)).unwrap();
-        machine.check_reaches(&log).unwrap();
+        machine.check_snapshot_covers_purged(&log).unwrap();
         log.purge(entry(1).log_id).await.unwrap();
-        let error = machine.check_reaches(&log).err();
+        let error = machine.check_snapshot_covers_purged(&log).err();
         assert!(matches!(error, Some(Error::Corrupt { .. })), "{error:?}");
     });
 }

@@ -15,8 +15,8 @@ use quorate_agent::driver::RunState;
 use quorate_agent_rpc::wire as session;
 use quorate_config::{Config, JoinFile};
 use quorate_domain::ControlState;
-use quorate_domain::apply::Position;
-use quorate_domain::level::Level;
+use quorate_domain::apply::RaftPosition;
+use quorate_domain::level::FeatureLevel;
 use quorate_domain::record::MemberRecord;
 use quorate_host::boot_runtime::BootRuntime;
 use quorate_raft::types::{Entry, SnapshotMeta, TypeConfig, Vote};
@@ -53,7 +53,7 @@ fn json(text: &str) -> Value {
 }
 
 /// Parses `text` as `T` and returns the value with its current serialization.
-fn again<T: Serialize + DeserializeOwned>(text: &str) -> (T, Value) {
+fn round_trip<T: Serialize + DeserializeOwned>(text: &str) -> (T, Value) {
     let value: T = serde_json::from_str(text).unwrap_or_else(|e| panic!("{e}: {text}"));
     let written = serde_json::to_value(&value).unwrap();
     (value, written)
@@ -61,15 +61,17 @@ fn again<T: Serialize + DeserializeOwned>(text: &str) -> (T, Value) {
 
 /// Returns the first path at which `new` lacks or changes a value of `old`. Additional fields are
 /// allowed.
-fn missing(old: &Value, new: &Value, at: &str) -> Option<String> {
+fn first_difference(old: &Value, new: &Value, at: &str) -> Option<String> {
     match (old, new) {
         (Value::Object(old), Value::Object(new)) => old.iter().find_map(|(key, old)| {
             let at = format!("{at}.{key}");
-            new.get(key).map_or_else(|| Some(at.clone()), |new| missing(old, new, &at))
+            new.get(key).map_or_else(|| Some(at.clone()), |new| first_difference(old, new, &at))
         }),
         (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
             let pairs = old.iter().zip(new).enumerate();
-            pairs.into_iter().find_map(|(i, (old, new))| missing(old, new, &format!("{at}[{i}]")))
+            pairs
+                .into_iter()
+                .find_map(|(i, (old, new))| first_difference(old, new, &format!("{at}[{i}]")))
         }
         _ => (old != new).then(|| format!("{at}: {old} is {new} now")),
     }
@@ -86,13 +88,13 @@ fn the_same_log_gives_the_same_state() {
         let text = read(&format!("state-{file}.jsonl"));
         let lines: Vec<&str> = text.lines().collect();
         let [first, entries @ .., last] = lines.as_slice() else { panic!("{file}") };
-        let (mut state, written) = again::<ControlState>(first);
+        let (mut state, written) = round_trip::<ControlState>(first);
         assert_eq!(written, json(first), "{file}: the state is written otherwise");
         for line in entries {
-            let (entry, written) = again::<Entry>(line);
+            let (entry, written) = round_trip::<Entry>(line);
             assert_eq!(written, json(line), "{file}: an entry is written otherwise");
             let position =
-                Position { term: entry.log_id.leader_id.term, index: entry.log_id.index };
+                RaftPosition { term: entry.log_id.leader_id.term, index: entry.log_id.index };
             match entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(proposal) => drop(proposal.apply(&mut state, position)),
@@ -101,14 +103,15 @@ fn the_same_log_gives_the_same_state() {
                         (*id, (p.name.clone(), p.address.clone()))
                     };
                     let nodes = group.nodes().map(peer).collect();
-                    state.nodes.note_membership(group.get_joint_config(), &nodes);
+                    state.nodes.apply_membership(group.get_joint_config(), &nodes);
                 }
             }
             commands += 1;
         }
-        assert_eq!(state.level, Level::FIRST);
+        assert_eq!(state.level, FeatureLevel::FIRST);
         let (now, then) = (serde_json::to_value(&state).unwrap(), json(last));
-        let differs = missing(&then, &now, "").or_else(|| missing(&now, &then, ""));
+        let differs =
+            first_difference(&then, &now, "").or_else(|| first_difference(&now, &then, ""));
         assert_eq!(differs, None, "{file}: the same commands give another state");
     }
     assert!(commands > 100, "{commands}");
@@ -116,37 +119,37 @@ fn the_same_log_gives_the_same_state() {
 
 #[test]
 fn messages_are_understood_both_ways() {
-    type Answer<T> = Result<T, session::SessionError>;
-    type Reply<T> = Result<T, raft::Refusal>;
+    type Answer<T> = Result<T, session::RpcError>;
+    type Reply<T> = Result<T, raft::PeerRefusal>;
     let mut kinds = BTreeSet::new();
     for line in read("messages.jsonl").lines() {
         let line = json(line);
         let (kind, old) = (line["kind"].as_str().unwrap(), &line["value"]);
         let text = old.to_string();
         let new = match kind {
-            "register" => again::<session::RegisterRequest>(&text).1,
-            "register-reply" => again::<Answer<session::RegisterReply>>(&text).1,
-            "report" => again::<session::ReportRequest>(&text).1,
-            "report-reply" => again::<Answer<session::ReportReply>>(&text).1,
-            "poll" => again::<session::PollRequest>(&text).1,
-            "poll-reply" => again::<Answer<session::PollReply>>(&text).1,
-            "renew" => again::<session::RenewRequest>(&text).1,
-            "renew-reply" => again::<Answer<session::RenewReply>>(&text).1,
-            "promise-reply" => again::<session::PromiseReply>(&text).1,
-            "header" => again::<raft::Header>(&text).1,
-            "hello" => again::<raft::Hello>(&text).1,
-            "hello-reply" => again::<Reply<raft::HelloReply>>(&text).1,
-            "append" => again::<AppendEntriesRequest<Types>>(&text).1,
-            "append-reply" => again::<Reply<AppendEntriesResponse<Types>>>(&text).1,
-            "vote" => again::<VoteRequest<Types>>(&text).1,
-            "vote-reply" => again::<Reply<VoteResponse<Types>>>(&text).1,
-            "transfer" => again::<TransferLeaderRequest<Types>>(&text).1,
-            "chunk" => again::<raft::Chunk<(Vote, SnapshotMeta)>>(&text).1,
-            "chunk-reply" => again::<Reply<raft::ChunkReply<()>>>(&text).1,
-            "member-record" => again::<MemberRecord>(&text).1,
+            "register" => round_trip::<session::RegisterRequest>(&text).1,
+            "register-reply" => round_trip::<Answer<session::RegisterReply>>(&text).1,
+            "report" => round_trip::<session::ReportRequest>(&text).1,
+            "report-reply" => round_trip::<Answer<session::ReportReply>>(&text).1,
+            "poll" => round_trip::<session::PollRequest>(&text).1,
+            "poll-reply" => round_trip::<Answer<session::PollReply>>(&text).1,
+            "renew" => round_trip::<session::RenewRequest>(&text).1,
+            "renew-reply" => round_trip::<Answer<session::RenewReply>>(&text).1,
+            "promise-reply" => round_trip::<session::PromiseReply>(&text).1,
+            "header" => round_trip::<raft::Header>(&text).1,
+            "hello" => round_trip::<raft::Hello>(&text).1,
+            "hello-reply" => round_trip::<Reply<raft::HelloReply>>(&text).1,
+            "append" => round_trip::<AppendEntriesRequest<Types>>(&text).1,
+            "append-reply" => round_trip::<Reply<AppendEntriesResponse<Types>>>(&text).1,
+            "vote" => round_trip::<VoteRequest<Types>>(&text).1,
+            "vote-reply" => round_trip::<Reply<VoteResponse<Types>>>(&text).1,
+            "transfer" => round_trip::<TransferLeaderRequest<Types>>(&text).1,
+            "chunk" => round_trip::<raft::SnapshotChunk<(Vote, SnapshotMeta)>>(&text).1,
+            "chunk-reply" => round_trip::<Reply<raft::ChunkReply<()>>>(&text).1,
+            "member-record" => round_trip::<MemberRecord>(&text).1,
             other => panic!("{other}: not read here"),
         };
-        assert_eq!(missing(old, &new, kind), None, "{text}");
+        assert_eq!(first_difference(old, &new, kind), None, "{text}");
         kinds.insert(kind.to_owned());
     }
     assert_eq!(kinds.len(), 20, "{kinds:?}");
@@ -155,13 +158,13 @@ fn messages_are_understood_both_ways() {
 /// Covers the member's state files and the join file. Older versions refuse a join file with an
 /// unknown key.
 #[test]
-fn files_are_read_as_they_were() {
-    let differs = |old: &str, new: Value| missing(&json(old), &new, "");
+fn released_files_round_trip() {
+    let differs = |old: &str, new: Value| first_difference(&json(old), &new, "");
     for release in ["", "b3ad1af/"] {
         let record = read(&format!("{release}member.json"));
-        assert_eq!(differs(&record, again::<MemberRecord>(&record).1), None);
+        assert_eq!(differs(&record, round_trip::<MemberRecord>(&record).1), None);
         let run = read(&format!("{release}run.json"));
-        assert_eq!(differs(&run, again::<RunState>(&run).1), None);
+        assert_eq!(differs(&run, round_trip::<RunState>(&run).1), None);
         let text = read(&format!("{release}join.toml"));
         let join: JoinFile = toml::from_str(&text).unwrap_or_else(|e| panic!("{e}"));
         let then: toml::Table = text.parse().unwrap();
@@ -170,20 +173,20 @@ fn files_are_read_as_they_were() {
 }
 
 #[test]
-fn every_key_of_the_configuration_is_taken() {
+fn released_configuration_is_accepted() {
     let config = Config::load(&dir().join("hanode.toml")).unwrap_or_else(|e| panic!("{e}"));
     assert_eq!((config.clusters.len(), config.members.len()), (3, 1));
 }
 
 /// Protobuf fields, numbers and methods are only ever added.
 #[test]
-fn clients_of_before_are_served() {
+fn protobuf_api_is_backward_compatible() {
     let set = FileDescriptorSet::decode(quorate_pb::DESCRIPTORS).unwrap();
     let mut now = BTreeSet::new();
     for file in set.file.iter().filter(|f| f.package().starts_with("quorate.")) {
         let package = file.package();
-        file.message_type.iter().for_each(|m| message(package, m, &mut now));
-        file.enum_type.iter().for_each(|e| values(package, e, &mut now));
+        file.message_type.iter().for_each(|m| collect_fields(package, m, &mut now));
+        file.enum_type.iter().for_each(|e| collect_enum_values(package, e, &mut now));
         for service in &file.service {
             for call in &service.method {
                 let stream = |yes| if yes { "stream " } else { "" };
@@ -207,22 +210,22 @@ fn clients_of_before_are_served() {
     }
 }
 
-fn message(place: &str, m: &DescriptorProto, out: &mut BTreeSet<String>) {
-    let place = format!("{place}.{}", m.name());
+fn collect_fields(prefix: &str, m: &DescriptorProto, out: &mut BTreeSet<String>) {
+    let prefix = format!("{prefix}.{}", m.name());
     for field in &m.field {
         let kind = match field.type_name() {
             "" => format!("{:?}", field.r#type()).to_lowercase(),
             name => name.to_owned(),
         };
         let repeated = if field.label() == Label::Repeated { "repeated " } else { "" };
-        out.insert(format!("{place}.{} = {} {repeated}{kind}", field.name(), field.number()));
+        out.insert(format!("{prefix}.{} = {} {repeated}{kind}", field.name(), field.number()));
     }
-    m.nested_type.iter().for_each(|nested| message(&place, nested, out));
-    m.enum_type.iter().for_each(|nested| values(&place, nested, out));
+    m.nested_type.iter().for_each(|nested| collect_fields(&prefix, nested, out));
+    m.enum_type.iter().for_each(|nested| collect_enum_values(&prefix, nested, out));
 }
 
-fn values(place: &str, e: &EnumDescriptorProto, out: &mut BTreeSet<String>) {
+fn collect_enum_values(prefix: &str, e: &EnumDescriptorProto, out: &mut BTreeSet<String>) {
     for value in &e.value {
-        out.insert(format!("{place}.{}.{} = {}", e.name(), value.name(), value.number()));
+        out.insert(format!("{prefix}.{}.{} = {}", e.name(), value.name(), value.number()));
     }
 }

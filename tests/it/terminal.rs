@@ -10,11 +10,11 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_domain::state::{FinishedOperation, Outcome};
-use quorate_harness::{SOON, until_seen};
+use quorate_domain::state::{FinishedOperation, OperationOutcome};
+use quorate_harness::{STEP_TIMEOUT, poll_until};
 use quorate_types::WallMillis;
 
-use crate::fake_node::{Fake, Served, member};
+use crate::fake_node::{FakeNode, FakeServer, member};
 
 fn hactl(endpoint: &str, args: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_hactl"));
@@ -28,7 +28,7 @@ fn hactl(endpoint: &str, args: &str) -> Command {
 struct Terminal {
     child: Child,
     keyboard: File,
-    seen: Arc<Mutex<Vec<u8>>>,
+    output: Arc<Mutex<Vec<u8>>>,
     reader: std::thread::JoinHandle<()>,
 }
 
@@ -64,8 +64,8 @@ impl Terminal {
         drop((command, theirs));
         let keyboard = File::from(ours);
         let mut screen = keyboard.try_clone().expect("a descriptor");
-        let seen = Arc::new(Mutex::new(Vec::new()));
-        let all = seen.clone();
+        let output = Arc::new(Mutex::new(Vec::new()));
+        let all = output.clone();
         let reader = std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             // The read fails when the program exits.
@@ -73,35 +73,35 @@ impl Terminal {
                 all.lock().unwrap().extend_from_slice(&buffer[..n]);
             }
         });
-        Terminal { child, keyboard, seen, reader }
+        Terminal { child, keyboard, output, reader }
     }
 
     fn text(&self) -> String {
-        String::from_utf8_lossy(&self.seen.lock().unwrap()).replace("\r\n", "\n")
+        String::from_utf8_lossy(&self.output.lock().unwrap()).replace("\r\n", "\n")
     }
 
     /// Waits until `part` appears on the screen.
-    async fn shows(&self, part: &str) {
+    async fn wait_for_text(&self, part: &str) {
         let mut last = String::new();
         let what = format!("{part:?} on the screen");
-        let look = || {
+        let check = || {
             last = self.text();
             last.contains(part).then_some(())
         };
-        until_seen(&what, SOON, look).await;
+        poll_until(&what, STEP_TIMEOUT, check).await;
     }
 
-    fn types(&mut self, text: &str) {
+    fn type_text(&mut self, text: &str) {
         self.keyboard.write_all(text.as_bytes()).expect("typed");
     }
 
     /// Waits for the exit and returns its status with all output.
-    async fn end(mut self) -> (ExitStatus, String) {
+    async fn finish(mut self) -> (ExitStatus, String) {
         let ended = || self.child.try_wait().expect("a child");
         let mut ended = ended;
-        let status = until_seen("the end of hactl", SOON, &mut ended).await;
+        let status = poll_until("the end of hactl", STEP_TIMEOUT, &mut ended).await;
         self.reader.join().expect("no panic");
-        let text = String::from_utf8_lossy(&self.seen.lock().unwrap()).replace("\r\n", "\n");
+        let text = String::from_utf8_lossy(&self.output.lock().unwrap()).replace("\r\n", "\n");
         (status, text)
     }
 }
@@ -116,7 +116,7 @@ impl Drop for KillOnDrop {
 struct KillOnDrop(Child);
 
 /// Strips ANSI escape sequences.
-fn plain(text: &str) -> String {
+fn strip_ansi(text: &str) -> String {
     let mut out = String::new();
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
@@ -129,10 +129,15 @@ fn plain(text: &str) -> String {
     out
 }
 
-async fn shown(endpoint: &str, args: &str, columns: u16, env: Option<(&str, &str)>) -> String {
+async fn run_in_terminal(
+    endpoint: &str,
+    args: &str,
+    columns: u16,
+    env: Option<(&str, &str)>,
+) -> String {
     let mut command = hactl(endpoint, args);
     command.envs(env);
-    let (status, text) = Terminal::run(command, columns).end().await;
+    let (status, text) = Terminal::run(command, columns).finish().await;
     assert!(status.success(), "{text}");
     text
 }
@@ -149,33 +154,33 @@ async fn piped(endpoint: &str, args: &str) -> (Option<i32>, String, String) {
 
 #[tokio::test]
 async fn no_line_is_wider_than_the_terminal() {
-    let leader = Served::new(Fake::leader()).await;
+    let leader = FakeServer::new(FakeNode::leader()).await;
     let endpoint = leader.address.to_string();
     for columns in [40, 60, 80, 120] {
         for args in
             ["status", "history", "explain", "aside", "status --topology", "operation list --all"]
         {
-            let text = plain(&shown(&endpoint, args, columns, None).await);
+            let text = strip_ansi(&run_in_terminal(&endpoint, args, columns, None).await);
             let too_wide = text.lines().find(|l| l.chars().count() > usize::from(columns));
             assert_eq!(too_wide, None, "{args} at {columns}:\n{text}");
         }
-        let text = plain(&shown(&endpoint, "status", columns, None).await);
+        let text = strip_ansi(&run_in_terminal(&endpoint, "status", columns, None).await);
         for part in ["MEMBER", "ROLE", "primary", "standby", "streaming"] {
             assert!(text.contains(part), "{part} at {columns}:\n{text}");
         }
     }
-    let wide = plain(&shown(&endpoint, "status", 250, None).await);
+    let wide = strip_ansi(&run_in_terminal(&endpoint, "status", 250, None).await);
     let (_, pipe, _) = piped(&endpoint, "status").await;
     let header = |text: &str| text.lines().find(|l| l.starts_with("MEMBER")).map(str::to_owned);
     assert_eq!(header(&wide), header(&pipe), "every column is there:\n{wide}\n{pipe}");
 }
 
 #[tokio::test]
-async fn colours_only_where_they_are_wanted() {
-    let leader = Served::new(Fake::leader()).await;
+async fn colors_follow_the_terminal_and_options() {
+    let leader = FakeServer::new(FakeNode::leader()).await;
     let endpoint = leader.address.to_string();
-    let coloured = |text: &str| text.contains("\x1b[");
-    let on = async |args, env| coloured(&shown(&endpoint, args, 100, env).await);
+    let colored = |text: &str| text.contains("\x1b[");
+    let on = async |args, env| colored(&run_in_terminal(&endpoint, args, 100, env).await);
     assert!(on("status", None).await);
     assert!(on("status", Some(("NO_COLOR", ""))).await, "an empty NO_COLOR says nothing");
     assert!(!on("status", Some(("NO_COLOR", "1"))).await);
@@ -186,17 +191,17 @@ async fn colours_only_where_they_are_wanted() {
     for args in ["status", "history", "explain", "--help", "status --color auto"] {
         let (code, out, err) = piped(&endpoint, args).await;
         assert_eq!(code, Some(0), "{err}");
-        assert!(!coloured(&out) && !coloured(&err), "{args}: {out}{err}");
+        assert!(!colored(&out) && !colored(&err), "{args}: {out}{err}");
     }
     let (_, out, _) = piped(&endpoint, "status --color always").await;
-    assert!(coloured(&out), "{out}");
+    assert!(colored(&out), "{out}");
     let (code, _, err) = piped(&endpoint, "status --color sometimes").await;
     assert!(code == Some(2) && err.contains("always"), "{err}");
 }
 
 #[tokio::test]
-async fn a_reader_that_has_enough_ends_it_quietly() {
-    let leader = Served::new(Fake::leader()).await;
+async fn closed_pipe_exits_quietly() {
+    let leader = FakeServer::new(FakeNode::leader()).await;
     let endpoint = leader.address.to_string();
     for args in ["status", "status -o json", "history", "completion bash", "status --watch"] {
         let mut command = hactl(&endpoint, args);
@@ -206,10 +211,10 @@ async fn a_reader_that_has_enough_ends_it_quietly() {
         drop(child.0.stdout.take());
         let fake = leader.fake.clone();
         let mut n = 0;
-        let status = until_seen(&format!("the end of {args}"), SOON, || {
+        let status = poll_until(&format!("the end of {args}"), STEP_TIMEOUT, || {
             // A watch writes only when something changes.
             n += 1;
-            fake.change(|cluster| cluster.next_operation += u64::from(n % 20 == 0));
+            fake.update_cluster(|cluster| cluster.next_operation += u64::from(n % 20 == 0));
             child.0.try_wait().expect("a child")
         })
         .await;
@@ -220,21 +225,21 @@ async fn a_reader_that_has_enough_ends_it_quietly() {
 }
 
 #[tokio::test]
-async fn what_is_dangerous_is_asked() {
-    let leader = Served::new(Fake::leader()).await;
+async fn dangerous_commands_ask_for_confirmation() {
+    let leader = FakeServer::new(FakeNode::leader()).await;
     let endpoint = leader.address.to_string();
     for (typed, what) in [("n\n", "no"), ("\n", "nothing"), ("\x04", "the end of the input")] {
         let mut terminal = Terminal::run(hactl(&endpoint, "switchover --to b"), 100);
-        terminal.shows("Make b the primary of cluster main?").await;
-        terminal.types(typed);
-        let (status, text) = terminal.end().await;
+        terminal.wait_for_text("Make b the primary of cluster main?").await;
+        terminal.type_text(typed);
+        let (status, text) = terminal.finish().await;
         assert_eq!(status.code(), Some(1), "{what}: {text}");
         assert!(text.contains("error: not done"), "{what}: {text}");
     }
     let mut terminal = Terminal::run(hactl(&endpoint, "switchover --to b"), 100);
-    terminal.shows("[y/N]").await;
-    terminal.types("\x03");
-    let (status, _) = terminal.end().await;
+    terminal.wait_for_text("[y/N]").await;
+    terminal.type_text("\x03");
+    let (status, _) = terminal.finish().await;
     assert!(!status.success(), "Ctrl-C at a question is a no");
     assert!(leader.fake.cluster().operation.is_none(), "nothing was begun");
 
@@ -244,45 +249,45 @@ async fn what_is_dangerous_is_asked() {
     assert!(err.contains("nobody can be asked") && err.contains("hint: give --yes"), "{err}");
 
     let mut terminal = Terminal::run(hactl(&endpoint, "switchover --to b --no-wait"), 100);
-    terminal.shows("[y/N]").await;
-    terminal.types("y\n");
-    let (status, text) = terminal.end().await;
+    terminal.wait_for_text("[y/N]").await;
+    terminal.type_text("y\n");
+    let (status, text) = terminal.finish().await;
     assert!(status.success() && text.contains("operation 1: switchover"), "{text}");
     assert!(leader.fake.cluster().operation.is_some(), "it was begun");
 }
 
 #[tokio::test]
 async fn ctrl_c_ends_the_wait_and_not_the_operation() {
-    let leader = Served::new(Fake::leader()).await;
+    let leader = FakeServer::new(FakeNode::leader()).await;
     let mut terminal = Terminal::run(hactl(&leader.address.to_string(), "switchover --yes"), 60);
-    terminal.shows("operation 1: switchover to b of cluster main").await;
+    terminal.wait_for_text("operation 1: switchover to b of cluster main").await;
     // The progress line is redrawn with the elapsed time.
-    terminal.shows("\r\x1b[K").await;
-    terminal.shows("0.5 s").await;
-    terminal.types("\x03");
-    let (status, text) = terminal.end().await;
+    terminal.wait_for_text("\r\x1b[K").await;
+    terminal.wait_for_text("0.5 s").await;
+    terminal.type_text("\x03");
+    let (status, text) = terminal.finish().await;
     assert_eq!(status.code(), Some(4), "{text}");
     assert!(text.contains("operation 1 goes on"), "{text}");
     assert!(text.contains("hint: see `hactl operation show 1`"), "{text}");
     assert!(leader.fake.cluster().operation.is_some(), "it goes on");
-    let long = text.split(['\r', '\n']).map(plain).find(|l| l.chars().count() > 76);
+    let long = text.split(['\r', '\n']).map(strip_ansi).find(|l| l.chars().count() > 76);
     assert_eq!(long, None, "{text}");
 }
 
 #[tokio::test]
 async fn progress_in_a_pipe_is_a_line_for_each_change() {
-    let leader = Served::new(Fake::leader()).await;
+    let leader = FakeServer::new(FakeNode::leader()).await;
     let fake = leader.fake.clone();
-    let mut view = quorate_api::Source::follow(fake.as_ref());
+    let mut view = quorate_api::NodeSource::watch_view(fake.as_ref());
     let ending = tokio::spawn(async move {
-        let begun = view.wait_for(|v| v.state.clusters.values().any(|c| c.operation.is_some()));
-        drop(begun.await.unwrap());
+        let started = view.wait_for(|v| v.state.clusters.values().any(|c| c.operation.is_some()));
+        drop(started.await.unwrap());
         // Long enough for several polls that all see the same state.
         tokio::time::sleep(Duration::from_millis(700)).await;
-        fake.change(|cluster| {
+        fake.update_cluster(|cluster| {
             let operation = cluster.operation.take().unwrap();
             let at = WallMillis(operation.at.0 + 700);
-            let outcome = Outcome::Done { primary: member("b") };
+            let outcome = OperationOutcome::Done { primary: member("b") };
             cluster.finished.push_back(FinishedOperation { operation, outcome, at });
         });
     });
@@ -295,62 +300,68 @@ async fn progress_in_a_pipe_is_a_line_for_each_change() {
 }
 
 /// Escape sequences that enter and leave the terminal's alternate screen.
-const OTHER_PICTURE: &str = "\x1b[?1049h";
-const PICTURE_BEFORE: &str = "\x1b[?1049l";
+const ENTER_ALT_SCREEN: &str = "\x1b[?1049h";
+const LEAVE_ALT_SCREEN: &str = "\x1b[?1049l";
 
 #[tokio::test]
 async fn top_shows_the_clusters_runs_commands_and_leaves_the_terminal_as_it_was() {
-    let leader = Served::new(Fake::leader()).await;
+    let leader = FakeServer::new(FakeNode::leader()).await;
     let endpoint = leader.address.to_string();
     let mut terminal = Terminal::run(hactl(&endpoint, "top"), 100);
-    for part in [OTHER_PICTURE, "leader n1", "MEMBER", "c: the disk is almost full", "q quit"] {
-        terminal.shows(part).await;
+    for part in [ENTER_ALT_SCREEN, "leader n1", "MEMBER", "c: the disk is almost full", "q quit"] {
+        terminal.wait_for_text(part).await;
     }
     // Changes appear on the screen.
-    leader.fake.change(|cluster| cluster.epoch.0 = 77);
-    terminal.shows("epoch 77").await;
+    leader.fake.update_cluster(|cluster| cluster.epoch.0 = 77);
+    terminal.wait_for_text("epoch 77").await;
     // A key press shows and runs its command, with the terminal in normal mode.
-    terminal.types("e");
-    terminal.shows("$ hactl explain --cluster main").await;
-    terminal.shows("Enter goes back").await;
-    assert!(terminal.text().contains(PICTURE_BEFORE));
-    terminal.types("\n");
+    terminal.type_text("e");
+    terminal.wait_for_text("$ hactl explain --cluster main").await;
+    terminal.wait_for_text("Enter goes back").await;
+    assert!(terminal.text().contains(LEAVE_ALT_SCREEN));
+    terminal.type_text("\n");
     // A change does a dry run first and asks for confirmation.
-    let pictures = |terminal: &Terminal| terminal.text().matches(OTHER_PICTURE).count();
-    until_seen("the picture again", SOON, || (pictures(&terminal) == 2).then_some(())).await;
-    terminal.types("s");
-    terminal.shows("Who is to be primary? a, b, c").await;
-    terminal.types("b\n");
-    terminal.shows("$ hactl switchover --to b --dry-run --cluster main").await;
-    terminal.shows("Make b the primary of cluster main?").await;
-    terminal.types("n\n");
-    terminal.shows("not done").await;
-    terminal.types("\n");
-    until_seen("the picture again", SOON, || (pictures(&terminal) == 3).then_some(())).await;
-    terminal.types("q");
-    let (status, text) = terminal.end().await;
-    assert!(status.success() && text.trim_end().ends_with(PICTURE_BEFORE), "{text}");
+    let alt_screen_count = |terminal: &Terminal| terminal.text().matches(ENTER_ALT_SCREEN).count();
+    poll_until("the picture again", STEP_TIMEOUT, || {
+        (alt_screen_count(&terminal) == 2).then_some(())
+    })
+    .await;
+    terminal.type_text("s");
+    terminal.wait_for_text("Who is to be primary? a, b, c").await;
+    terminal.type_text("b\n");
+    terminal.wait_for_text("$ hactl switchover --to b --dry-run --cluster main").await;
+    terminal.wait_for_text("Make b the primary of cluster main?").await;
+    terminal.type_text("n\n");
+    terminal.wait_for_text("not done").await;
+    terminal.type_text("\n");
+    poll_until("the picture again", STEP_TIMEOUT, || {
+        (alt_screen_count(&terminal) == 3).then_some(())
+    })
+    .await;
+    terminal.type_text("q");
+    let (status, text) = terminal.finish().await;
+    assert!(status.success() && text.trim_end().ends_with(LEAVE_ALT_SCREEN), "{text}");
     assert!(leader.fake.cluster().operation.is_none(), "nothing was begun");
 
     // SIGTERM is handled even while a command runs.
     for in_command in [false, true] {
         let mut terminal =
             Terminal::run(hactl(&endpoint, "top"), if in_command { 100 } else { 40 });
-        terminal.shows("q quit").await;
+        terminal.wait_for_text("q quit").await;
         if in_command {
             // The first frame has no cluster yet, and the command needs one.
-            terminal.shows("MEMBER").await;
-            terminal.types("e");
-            terminal.shows("Enter goes back").await;
+            terminal.wait_for_text("MEMBER").await;
+            terminal.type_text("e");
+            terminal.wait_for_text("Enter goes back").await;
         }
         let pid = i32::try_from(terminal.child.id()).expect("a process");
         // SAFETY: `kill` takes only integers, and the PID is our child's.
         assert_eq!(unsafe { libc::kill(pid, libc::SIGTERM) }, 0);
         if in_command {
-            terminal.types("\n");
+            terminal.type_text("\n");
         }
-        let (_, text) = terminal.end().await;
-        assert!(text.trim_end().ends_with(PICTURE_BEFORE), "{text}");
+        let (_, text) = terminal.finish().await;
+        assert!(text.trim_end().ends_with(LEAVE_ALT_SCREEN), "{text}");
     }
 
     let (code, out, err) = piped(&endpoint, "top").await;

@@ -30,7 +30,7 @@ pub fn program(name: &str) -> PathBuf {
 
 /// Returns the UID and GID of `postgres` if the test runs as root, because PostgreSQL refuses to
 /// run as root.
-pub fn user() -> Option<(u32, u32)> {
+pub fn server_user() -> Option<(u32, u32)> {
     let id = |arguments: &[&str]| -> u32 {
         let output = Command::new("id").args(arguments).output().expect("id");
         String::from_utf8_lossy(&output.stdout).trim().parse().expect("a number")
@@ -42,7 +42,7 @@ pub fn user() -> Option<(u32, u32)> {
 pub fn run(name: &str, arguments: &[&str]) -> String {
     let mut command = Command::new(program(name));
     command.args(arguments).current_dir("/").stdin(Stdio::null());
-    if let Some((user, group)) = user() {
+    if let Some((user, group)) = server_user() {
         command.uid(user).gid(group);
     }
     // Use a file, not a pipe: the server that pg_ctl starts would keep a pipe open.
@@ -57,15 +57,15 @@ pub fn run(name: &str, arguments: &[&str]) -> String {
 }
 
 /// Converts a path to a command-line argument.
-pub fn text(path: &Path) -> &str {
+pub fn path_str(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
 /// Creates a directory owned by the server's user.
-pub fn directory(path: PathBuf) -> PathBuf {
+pub fn create_server_dir(path: PathBuf) -> PathBuf {
     std::fs::create_dir_all(&path).expect("a directory");
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o700)).expect("chmod");
-    if let Some((user, group)) = user() {
+    if let Some((user, group)) = server_user() {
         std::os::unix::fs::chown(&path, Some(user), Some(group)).expect("chown");
     }
     path
@@ -76,16 +76,16 @@ impl Postgres {
     pub fn primary() -> Postgres {
         let root = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
         std::fs::set_permissions(root.path(), PermissionsExt::from_mode(0o755)).expect("chmod");
-        let data = directory(root.path().join("data"));
-        directory(root.path().join("archive"));
-        run("initdb", &["-D", text(&data), "-U", "postgres", "-A", "trust", "--no-sync", "-k"]);
+        let data = create_server_dir(root.path().join("data"));
+        create_server_dir(root.path().join("archive"));
+        run("initdb", &["-D", path_str(&data), "-U", "postgres", "-A", "trust", "--no-sync", "-k"]);
         Postgres::start(data, Arc::new(root))
     }
 
     /// Starts a server on a data directory.
     pub fn start(data: PathBuf, root: Arc<tempfile::TempDir>) -> Postgres {
         let port = free_port();
-        let sockets = directory(root.path().join(format!("s{port}")));
+        let sockets = create_server_dir(root.path().join(format!("s{port}")));
         let options = format!(
             "-p {port} -c listen_addresses=127.0.0.1 -c unix_socket_directories={} -c fsync=off \
              -c shared_buffers=16MB -c archive_mode=on -c archive_command='cp %p {}/%f' \
@@ -95,7 +95,8 @@ impl Postgres {
         );
         let log = sockets.join("log");
         let server = Postgres { port, data, root };
-        let start = ["-D", text(&server.data), "-l", text(&log), "-o", &options, "-w", "start"];
+        let start =
+            ["-D", path_str(&server.data), "-l", path_str(&log), "-o", &options, "-w", "start"];
         let started = std::panic::catch_unwind(|| run("pg_ctl", &start));
         if started.is_err() {
             panic!("{}", std::fs::read_to_string(log).unwrap_or_default());
@@ -105,10 +106,10 @@ impl Postgres {
 
     /// Clones and starts a standby of this server.
     pub fn standby(&self) -> Postgres {
-        let data = directory(self.root.path().join("standby"));
+        let data = create_server_dir(self.root.path().join("standby"));
         let from = self.port.to_string();
-        let to = ["-h", "127.0.0.1", "-p", &from, "-U", "postgres", "-D", text(&data)];
-        run("pg_basebackup", &[&to[..], &["-R", "-c", "fast", "--no-sync"]].concat());
+        let args = ["-h", "127.0.0.1", "-p", &from, "-U", "postgres", "-D", path_str(&data)];
+        run("pg_basebackup", &[&args[..], &["-R", "-c", "fast", "--no-sync"]].concat());
         Postgres::start(data, Arc::clone(&self.root))
     }
 
@@ -122,23 +123,23 @@ impl Postgres {
     }
 
     /// Runs SQL with psql and returns its output.
-    pub fn ask(&self, sql: &str) -> String {
+    pub fn psql(&self, sql: &str) -> String {
         let port = self.port.to_string();
-        let to = ["-h", "127.0.0.1", "-p", &port, "-U", "postgres", "-d", "postgres"];
-        let how = ["-XAtq", "-v", "ON_ERROR_STOP=1", "-c", sql];
-        run("psql", &[&to[..], &how].concat()).trim().to_owned()
+        let connection = ["-h", "127.0.0.1", "-p", &port, "-U", "postgres", "-d", "postgres"];
+        let options = ["-XAtq", "-v", "ON_ERROR_STOP=1", "-c", sql];
+        run("psql", &[&connection[..], &options].concat()).trim().to_owned()
     }
 
     /// Stops the server with a fast shutdown.
     pub fn stop(&self) {
-        run("pg_ctl", &["-D", text(&self.data), "-m", "fast", "-w", "stop"]);
+        run("pg_ctl", &["-D", path_str(&self.data), "-m", "fast", "-w", "stop"]);
     }
 }
 
 impl Drop for Postgres {
     fn drop(&mut self) {
         if self.data.join("postmaster.pid").exists() {
-            let stop = ["-D", text(&self.data), "-m", "immediate", "-w", "stop"];
+            let stop = ["-D", path_str(&self.data), "-m", "immediate", "-w", "stop"];
             let _ = std::panic::catch_unwind(|| run("pg_ctl", &stop));
         }
     }

@@ -47,7 +47,7 @@ impl Minio {
             .stderr(log)
             .spawn();
         let mut minio = Self { port, process: process.expect("minio starts"), dir };
-        let began = Instant::now();
+        let started = Instant::now();
         // The administration API is the last part to come up.
         while std::net::TcpStream::connect(("127.0.0.1", port)).is_err()
             || minio.try_mc("admin user list local").is_err()
@@ -55,7 +55,7 @@ impl Minio {
             let is_running = minio.process.try_wait().expect("a status").is_none();
             let log = || std::fs::read_to_string(minio.dir.path().join("log"));
             assert!(
-                is_running && began.elapsed() < START_TIMEOUT,
+                is_running && started.elapsed() < START_TIMEOUT,
                 "MinIO does not start: {:?}",
                 log()
             );

@@ -27,40 +27,40 @@ pub enum Fault {
 
 /// Contents and behavior of the mock store.
 #[derive(Default)]
-pub struct State {
+pub struct MockStoreState {
     /// Objects keyed by `/BUCKET/NAME`.
     pub objects: BTreeMap<String, Vec<u8>>,
     /// Fault for the next requests, and how many requests it affects.
-    pub next: Option<(Fault, usize)>,
+    pub next_fault: Option<(Fault, usize)>,
     /// Fault for all requests after those.
-    pub always: Option<Fault>,
+    pub permanent_fault: Option<Fault>,
     /// Whether the conditions of conditional writes are ignored. The next field rejects such writes
     /// instead.
     pub conditions_ignored: bool,
-    pub conditions_unknown: bool,
+    pub conditions_unsupported: bool,
     /// Offset of the store's clock from this machine's, in seconds.
-    pub clock_off_s: i64,
+    pub clock_offset_s: i64,
     /// Secret key that clients sign with. Empty for Google Cloud Storage, whose requests are
     /// unsigned here.
     pub secret: String,
     /// Maximum number of names in one page of a listing.
-    pub page: usize,
+    pub page_size: usize,
     /// Method and path of each request.
-    pub asked: Vec<String>,
+    pub requests: Vec<String>,
     /// Hook that can respond instead of the store, before the signature is checked.
     pub intercept: Option<Intercept>,
     /// Hook that modifies the store's responses.
     pub rewrite: Option<Rewrite>,
 }
 
-type Intercept = Box<dyn FnMut(&Request) -> Option<Answer> + Send>;
-type Rewrite = Box<dyn FnMut(&Request, &mut Answer) + Send>;
+type Intercept = Box<dyn FnMut(&Request) -> Option<MockResponse> + Send>;
+type Rewrite = Box<dyn FnMut(&Request, &mut MockResponse) + Send>;
 
 /// A mock object store on a loopback port. It runs until the process exits.
 #[derive(Clone)]
-pub struct Server {
+pub struct MockStore {
     pub address: SocketAddr,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<MockStoreState>>,
 }
 
 pub struct Request {
@@ -75,35 +75,42 @@ pub struct Request {
 }
 
 #[derive(Default)]
-pub struct Answer {
+pub struct MockResponse {
     pub status: u16,
     pub body: Vec<u8>,
     /// Additional header lines, each with its CRLF.
     pub headers: String,
 }
 
-pub fn refused(status: u16, code: &str, more: &str) -> Answer {
+pub fn error_response(status: u16, code: &str, more: &str) -> MockResponse {
     let body = format!(
         "<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>as ordered</Message>{more}</Error>"
     );
-    Answer { status, body: body.into_bytes(), ..Answer::default() }
+    MockResponse { status, body: body.into_bytes(), ..MockResponse::default() }
 }
 
-impl Server {
-    pub fn intercept(&self, intercept: impl FnMut(&Request) -> Option<Answer> + Send + 'static) {
+impl MockStore {
+    pub fn intercept(
+        &self,
+        intercept: impl FnMut(&Request) -> Option<MockResponse> + Send + 'static,
+    ) {
         self.state().intercept = Some(Box::new(intercept));
     }
 
     /// The number of requests whose method and path start like this.
     pub fn count(&self, start: &str) -> usize {
-        self.state().asked.iter().filter(|request| request.starts_with(start)).count()
+        self.state().requests.iter().filter(|request| request.starts_with(start)).count()
     }
 
     /// Starts the server. Clients sign with `secret`, as account `tester`.
     pub fn start(secret: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let state = State { secret: secret.to_owned(), page: 1000, ..State::default() };
+        let state = MockStoreState {
+            secret: secret.to_owned(),
+            page_size: 1000,
+            ..MockStoreState::default()
+        };
         let server = Self { address, state: Arc::new(Mutex::new(state)) };
         let shared = server.clone();
         std::thread::spawn(move || {
@@ -115,30 +122,30 @@ impl Server {
         server
     }
 
-    pub fn state(&self) -> MutexGuard<'_, State> {
+    pub fn state(&self) -> MutexGuard<'_, MockStoreState> {
         self.state.lock().unwrap()
     }
 
     /// Serves the requests of one connection.
     pub fn serve(&self, connection: impl Read + Write) {
         let mut reader = BufReader::new(connection);
-        while let Some(request) = read(&mut reader) {
-            let (fault, answer) = {
+        while let Some(request) = read_request(&mut reader) {
+            let (fault, response) = {
                 let mut state = self.state();
-                state.asked.push(format!("{} {}", request.method, request.path));
-                let fault = match &mut state.next {
+                state.requests.push(format!("{} {}", request.method, request.path));
+                let fault = match &mut state.next_fault {
                     Some((fault, count)) if *count > 0 => {
                         *count -= 1;
                         Some(*fault)
                     }
-                    _ => state.always,
+                    _ => state.permanent_fault,
                 };
-                let answer = match fault {
+                let response = match fault {
                     Some(Fault::Down) => return,
-                    Some(Fault::Status(status, code)) => refused(status, code, ""),
-                    _ => state.customized_answer(&request),
+                    Some(Fault::Status(status, code)) => error_response(status, code, ""),
+                    _ => state.respond_with_hooks(&request),
                 };
-                (fault, answer)
+                (fault, response)
             };
             match fault {
                 Some(Fault::AnswerLost) => return,
@@ -148,19 +155,19 @@ impl Server {
             let head = format!(
                 "HTTP/1.1 {} as said\r\nContent-Length: {}\r\nETag: \"e\"\r\n\
                  Last-Modified: Thu, 01 Jan 2026 00:00:00 GMT\r\nx-goog-generation: 1\r\n{}\r\n",
-                answer.status,
-                answer.body.len(),
-                answer.headers,
+                response.status,
+                response.body.len(),
+                response.headers,
             );
             let connection = reader.get_mut();
-            if connection.write_all(&[head.as_bytes(), &answer.body].concat()).is_err() {
+            if connection.write_all(&[head.as_bytes(), &response.body].concat()).is_err() {
                 return;
             }
         }
     }
 }
 
-fn read(reader: &mut BufReader<impl Read + Write>) -> Option<Request> {
+fn read_request(reader: &mut BufReader<impl Read + Write>) -> Option<Request> {
     let mut line = || {
         let mut line = String::new();
         let length = reader.read_line(&mut line).ok()?;
@@ -224,21 +231,21 @@ fn signature(request: &Request, secret: &str, signed: &str, scope: &str) -> Stri
 }
 
 /// Converts a date such as `20261224T041500Z` to Unix seconds.
-fn seconds(date: &str) -> i64 {
+fn unix_seconds(date: &str) -> i64 {
     let part = |from: usize, to: usize| date[from..to].parse::<i64>().unwrap();
     let days = calendar::days_since_1970(part(0, 4), part(4, 6), part(6, 8));
     days * 86_400 + part(9, 11) * 3600 + part(11, 13) * 60 + part(13, 15)
 }
 
-impl State {
+impl MockStoreState {
     /// Checks the account, date and signature of a request. Returns the error response if one is
     /// wrong.
-    fn refuses(&self, request: &Request) -> Option<Answer> {
+    fn check_authorization(&self, request: &Request) -> Option<MockResponse> {
         if self.secret.is_empty() {
             return None;
         }
         let Some(authorization) = request.headers.get("authorization") else {
-            return Some(refused(403, "AccessDenied", ""));
+            return Some(error_response(403, "AccessDenied", ""));
         };
         let part = |name: &str| {
             let rest = authorization.split_once(name).unwrap().1;
@@ -246,65 +253,67 @@ impl State {
         };
         let (account, scope) = part("Credential=").split_once('/').unwrap();
         if account != "tester" {
-            return Some(refused(403, "InvalidAccessKeyId", ""));
+            return Some(error_response(403, "InvalidAccessKeyId", ""));
         }
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO).as_secs();
-        let off = seconds(&request.headers["x-amz-date"]) - now as i64 - self.clock_off_s;
-        if off.abs() > 900 {
-            return Some(refused(403, "RequestTimeTooSkewed", "<ServerTime>then</ServerTime>"));
+        let skew = unix_seconds(&request.headers["x-amz-date"]) - now as i64 - self.clock_offset_s;
+        if skew.abs() > 900 {
+            return Some(error_response(
+                403,
+                "RequestTimeTooSkewed",
+                "<ServerTime>then</ServerTime>",
+            ));
         }
         let signed = signature(request, &self.secret, part("SignedHeaders="), scope);
-        (signed != part("Signature=")).then(|| refused(403, "SignatureDoesNotMatch", ""))
+        (signed != part("Signature=")).then(|| error_response(403, "SignatureDoesNotMatch", ""))
     }
 
-    fn customized_answer(&mut self, request: &Request) -> Answer {
+    fn respond_with_hooks(&mut self, request: &Request) -> MockResponse {
         let intercepted = self.intercept.as_mut().and_then(|intercept| intercept(request));
-        let mut answer = intercepted.unwrap_or_else(|| self.answer(request));
+        let mut response = intercepted.unwrap_or_else(|| self.respond(request));
         if let Some(rewrite) = &mut self.rewrite {
-            rewrite(request, &mut answer);
+            rewrite(request, &mut response);
         }
-        answer
+        response
     }
 
-    fn answer(&mut self, request: &Request) -> Answer {
-        if let Some(refusal) = self.refuses(request) {
+    fn respond(&mut self, request: &Request) -> MockResponse {
+        if let Some(refusal) = self.check_authorization(request) {
             return refusal;
         }
-        let done = |body: Vec<u8>| Answer { status: 200, body, ..Answer::default() };
+        let ok = |body: Vec<u8>| MockResponse { status: 200, body, ..MockResponse::default() };
         match request.method.as_str() {
             // Additional requests that barman-cloud makes. Its upload parts are counted but never
             // read.
-            "HEAD" if request.path.matches('/').count() == 1 => done(Vec::new()),
+            "HEAD" if request.path.matches('/').count() == 1 => ok(Vec::new()),
             "POST" if request.query.iter().any(|(name, _)| name.starts_with("upload")) => {
-                done(b"<Result><UploadId>1</UploadId></Result>".to_vec())
+                ok(b"<Result><UploadId>1</UploadId></Result>".to_vec())
             }
             "PUT" if !request.query.is_empty() => {
                 let name = format!("{}?{:?}", request.path, request.query);
                 self.objects.insert(name, request.body.clone());
-                done(Vec::new())
+                ok(Vec::new())
             }
             "PUT" => {
                 let create = request.headers.contains_key("if-none-match")
                     || request.headers.contains_key("x-goog-if-generation-match");
-                if create && self.conditions_unknown {
-                    return refused(501, "NotImplemented", "");
+                if create && self.conditions_unsupported {
+                    return error_response(501, "NotImplemented", "");
                 }
                 if create && !self.conditions_ignored && self.objects.contains_key(&request.path) {
-                    return refused(412, "PreconditionFailed", "");
+                    return error_response(412, "PreconditionFailed", "");
                 }
                 self.objects.insert(request.path.clone(), request.body.clone());
-                done(Vec::new())
+                ok(Vec::new())
             }
             "DELETE" => match self.objects.remove(&request.path) {
-                None if self.secret.is_empty() => refused(404, "NoSuchKey", ""),
-                _ => Answer { status: 204, ..Answer::default() },
+                None if self.secret.is_empty() => error_response(404, "NoSuchKey", ""),
+                _ => MockResponse { status: 204, ..MockResponse::default() },
             },
-            "GET" if request.path.matches('/').count() == 1 => {
-                done(self.list(request).into_bytes())
-            }
+            "GET" if request.path.matches('/').count() == 1 => ok(self.list(request).into_bytes()),
             "GET" => match (self.objects.get(&request.path), request.headers.get("range")) {
-                (None, _) => refused(404, "NoSuchKey", ""),
-                (Some(content), None) => done(content.clone()),
+                (None, _) => error_response(404, "NoSuchKey", ""),
+                (Some(content), None) => ok(content.clone()),
                 (Some(content), Some(range)) => {
                     let (from, to) = range.trim_start_matches("bytes=").split_once('-').unwrap();
                     let (from, to): (usize, usize) = (from.parse().unwrap(), to.parse().unwrap());
@@ -312,24 +321,24 @@ impl State {
                         Some(part) if !part.is_empty() => {
                             let (last, all) = (from + part.len() - 1, content.len());
                             let headers = format!("Content-Range: bytes {from}-{last}/{all}\r\n");
-                            Answer { status: 206, body: part.to_vec(), headers }
+                            MockResponse { status: 206, body: part.to_vec(), headers }
                         }
-                        _ => refused(416, "InvalidRange", ""),
+                        _ => error_response(416, "InvalidRange", ""),
                     }
                 }
             },
-            method => refused(405, method, ""),
+            method => error_response(405, method, ""),
         }
     }
 
     /// Implements `ListObjectsV2`.
     fn list(&self, request: &Request) -> String {
-        let asked = |key: &str| {
+        let parameter = |key: &str| {
             let found = request.query.iter().find(|(name, _)| name == key);
             found.map_or(String::new(), |(_, value)| value.replace("%2F", "/"))
         };
-        let (prefix, delimiter) = (asked("prefix"), asked("delimiter"));
-        let after = asked("start-after").max(asked("continuation-token"));
+        let (prefix, delimiter) = (parameter("prefix"), parameter("delimiter"));
+        let after = parameter("start-after").max(parameter("continuation-token"));
         let bucket = format!("{}/", request.path);
         let names = self.objects.iter().filter_map(|(path, content)| {
             let name = path.strip_prefix(&bucket)?;
@@ -337,7 +346,7 @@ impl State {
         });
         let (mut text, mut folders, mut last) = (String::new(), BTreeSet::new(), None);
         for (count, (name, length)) in names.enumerate() {
-            if count == self.page {
+            if count == self.page_size {
                 let last: &str = last.unwrap();
                 text += &format!(
                     "<IsTruncated>true</IsTruncated><NextContinuationToken>{last}</NextContinuationToken>"

@@ -6,7 +6,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use quorate_proxy::{Server, Source};
+use quorate_proxy::{ServerEndpoint, VerifierSource};
 
 pub use quorate_testkit::port::free_port;
 
@@ -23,7 +23,7 @@ pub struct Postgres {
 }
 
 /// Returns the path of a PostgreSQL program.
-pub fn program(name: &str) -> PathBuf {
+pub fn pg_binary(name: &str) -> PathBuf {
     let newest = || {
         let versions = std::fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL, or PGBIN set");
         let majors = versions.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<u32>().ok());
@@ -35,7 +35,7 @@ pub fn program(name: &str) -> PathBuf {
 
 /// Returns the UID of `postgres` if the tests run as root, because PostgreSQL refuses to run as
 /// root.
-pub fn user() -> Option<u32> {
+pub fn server_uid() -> Option<u32> {
     let id = |arguments: &[&str]| -> u32 {
         let output = Command::new("id").args(arguments).output().expect("id");
         String::from_utf8_lossy(&output.stdout).trim().parse().expect("a number")
@@ -44,9 +44,9 @@ pub fn user() -> Option<u32> {
 }
 
 fn run(name: &str, arguments: &[&str]) {
-    let mut command = Command::new(program(name));
+    let mut command = Command::new(pg_binary(name));
     command.args(arguments).current_dir("/").stdin(Stdio::null());
-    if let Some(user) = user() {
+    if let Some(user) = server_uid() {
         command.uid(user).gid(user);
     }
     // Not a pipe, which the server that pg_ctl starts would keep open.
@@ -62,17 +62,17 @@ fn run(name: &str, arguments: &[&str]) {
 }
 
 /// Builds a psql command that runs `sql` as the ordinary user.
-pub fn psql_command(port: u16, more: &str, sql: &str) -> Command {
-    let to = format!("host=127.0.0.1 port={port} user={USER} dbname=postgres {more}");
-    let mut command = Command::new(program("psql"));
+pub fn psql_command(port: u16, options: &str, sql: &str) -> Command {
+    let to = format!("host=127.0.0.1 port={port} user={USER} dbname=postgres {options}");
+    let mut command = Command::new(pg_binary("psql"));
     command.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-c", sql, &to]).current_dir("/");
     command.env("PGPASSWORD", PASSWORD).stdin(Stdio::null());
     command
 }
 
 /// Runs psql and returns its stdout, or its stderr on failure.
-pub fn psql(port: u16, more: &str, sql: &str) -> Result<String, String> {
-    let output = psql_command(port, more, sql).output().expect("psql");
+pub fn psql(port: u16, options: &str, sql: &str) -> Result<String, String> {
+    let output = psql_command(port, options, sql).output().expect("psql");
     let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
     match output.status.success() {
         true => Ok(text(&output.stdout)),
@@ -80,17 +80,17 @@ pub fn psql(port: u16, more: &str, sql: &str) -> Result<String, String> {
     }
 }
 
-fn place() -> (tempfile::TempDir, PathBuf, u16) {
+fn temp_data_dir() -> (tempfile::TempDir, PathBuf, u16) {
     let root = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
     std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755)).expect("chmod");
-    if let Some(user) = user() {
+    if let Some(user) = server_uid() {
         std::os::unix::fs::chown(root.path(), Some(user), Some(user)).expect("chown");
     }
     let dir = root.path().join("data");
     (root, dir, free_port())
 }
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
@@ -103,15 +103,15 @@ fn copy(from: &Path, to: &Path) {
 /// tests that use the same binaries, user and locale.
 fn template() -> PathBuf {
     let mut key = DefaultHasher::new();
-    let binary = program("postgres");
-    let changed = binary.metadata().and_then(|about| about.modified()).expect("postgres");
+    let binary = pg_binary("postgres");
+    let changed = binary.metadata().and_then(|metadata| metadata.modified()).expect("postgres");
     let environment = ["LC_ALL", "LC_COLLATE", "LC_CTYPE", "LANG", "TZ"].map(std::env::var_os);
-    (binary, changed, user(), environment).hash(&mut key);
+    (binary, changed, server_uid(), environment).hash(&mut key);
     let cache = &quorate_testkit::build_dir().join("tmp");
     let template = cache.join(format!("initdb-{:016x}", key.finish()));
     if !template.exists() {
-        let (_root, dir, _) = place();
-        run("initdb", &["-D", text(&dir), "-U", "postgres", "-A", "trust", "--no-sync"]);
+        let (_root, dir, _) = temp_data_dir();
+        run("initdb", &["-D", path_str(&dir), "-U", "postgres", "-A", "trust", "--no-sync"]);
         std::fs::create_dir_all(cache).expect("a directory");
         let staged = tempfile::tempdir_in(cache).expect("a directory");
         copy(&dir, &staged.path().join("data"));
@@ -125,7 +125,7 @@ fn template() -> PathBuf {
 impl Postgres {
     /// Starts a new primary with the ordinary user.
     pub fn primary() -> Postgres {
-        let (root, dir, port) = place();
+        let (root, dir, port) = temp_data_dir();
         copy(&template(), &dir);
         let hba = "local all all trust\nhost all app all scram-sha-256\nhost all postgres all trust\n\
                    host replication all all trust\n";
@@ -139,16 +139,16 @@ impl Postgres {
             "CREATE ROLE {USER} LOGIN PASSWORD '{PASSWORD}'; GRANT CREATE ON SCHEMA public TO {USER}"
         );
         let port = port.to_string();
-        let to = ["-h", text(primary._root.path()), "-p", &port, "-U", "postgres", "-X", "-q"];
+        let to = ["-h", path_str(primary._root.path()), "-p", &port, "-U", "postgres", "-X", "-q"];
         run("psql", &[&to[..], &["-v", "ON_ERROR_STOP=1", "-c", &make]].concat());
         primary
     }
 
     /// Starts a standby of this server.
     pub fn standby(&self) -> Postgres {
-        let (root, dir, port) = place();
+        let (root, dir, port) = temp_data_dir();
         let from = self.port.to_string();
-        let to = ["-h", "127.0.0.1", "-p", &from, "-U", "postgres", "-D", text(&dir)];
+        let to = ["-h", "127.0.0.1", "-p", &from, "-U", "postgres", "-D", path_str(&dir)];
         run("pg_basebackup", &[&to[..], &["-R", "-c", "fast", "--no-sync"]].concat());
         let standby = Postgres { port, name: "b", dir, _root: root };
         standby.start();
@@ -163,38 +163,41 @@ impl Postgres {
             self._root.path().display()
         );
         let log = self._root.path().join("log");
-        run("pg_ctl", &["-D", text(&self.dir), "-l", text(&log), "-o", &options, "-w", "start"]);
+        run(
+            "pg_ctl",
+            &["-D", path_str(&self.dir), "-l", path_str(&log), "-o", &options, "-w", "start"],
+        );
     }
 
     /// Enables TLS and requires it for the ordinary user.
-    pub fn encrypt(&self, certificate: &str, key: &str) {
+    pub fn require_tls(&self, certificate: &str, key: &str) {
         for (name, text) in [("server.crt", certificate), ("server.key", key)] {
             let file = self.dir.join(name);
             std::fs::write(&file, text).expect("a file");
             let mode = std::fs::Permissions::from_mode(0o600);
             std::fs::set_permissions(&file, mode).expect("chmod");
-            if let Some(user) = user() {
+            if let Some(user) = server_uid() {
                 std::os::unix::fs::chown(&file, Some(user), Some(user)).expect("chown");
             }
         }
-        self.lets_in("host", "hostssl");
+        self.change_hba_type("host", "hostssl");
         let conf = self.dir.join("postgresql.conf");
         let settings = std::fs::read_to_string(&conf).expect("postgresql.conf");
         std::fs::write(&conf, settings + "\nssl = on\n").expect("postgresql.conf");
-        run("pg_ctl", &["-D", text(&self.dir), "reload"]);
+        run("pg_ctl", &["-D", path_str(&self.dir), "reload"]);
     }
 
     /// Changes the connection type of the ordinary user's `pg_hba.conf` rule.
-    pub fn lets_in(&self, before: &str, kind: &str) {
+    pub fn change_hba_type(&self, before: &str, kind: &str) {
         let file = self.dir.join("pg_hba.conf");
         let rules = std::fs::read_to_string(&file).expect("pg_hba.conf");
         let rules = rules.replace(&format!("{before} all app"), &format!("{kind} all app"));
         std::fs::write(file, rules).expect("pg_hba.conf");
-        run("pg_ctl", &["-D", text(&self.dir), "reload"]);
+        run("pg_ctl", &["-D", path_str(&self.dir), "reload"]);
     }
 
     pub fn promote(&self) {
-        run("pg_ctl", &["-D", text(&self.dir), "-w", "promote"]);
+        run("pg_ctl", &["-D", path_str(&self.dir), "-w", "promote"]);
     }
 
     /// Connects as the superuser.
@@ -208,12 +211,12 @@ impl Postgres {
 
     /// Fast shutdown, as in a switchover.
     pub fn stop(&self) {
-        run("pg_ctl", &["-D", text(&self.dir), "-m", "fast", "-w", "stop"]);
+        run("pg_ctl", &["-D", path_str(&self.dir), "-m", "fast", "-w", "stop"]);
     }
 
     /// Immediate shutdown, which simulates a crash.
     pub fn crash(&self) {
-        run("pg_ctl", &["-D", text(&self.dir), "-m", "immediate", "-w", "stop"]);
+        run("pg_ctl", &["-D", path_str(&self.dir), "-m", "immediate", "-w", "stop"]);
     }
 
     /// Returns the server log.
@@ -222,26 +225,26 @@ impl Postgres {
     }
 
     /// Returns the proxy's source of SCRAM verifiers.
-    pub fn source(&self) -> Source {
+    pub fn verifier_source(&self) -> VerifierSource {
         let passfile = self._root.path().join("passfile");
         std::fs::write(&passfile, "*:*:*:postgres:whatever\n").expect("a file");
         let socket = self._root.path().join(format!(".s.PGSQL.{}", self.port));
-        Source { socket, user: "postgres".to_owned(), passfile }
+        VerifierSource { socket, user: "postgres".to_owned(), passfile }
     }
 
     /// Returns the server's name and address for routes.
-    pub fn server(&self) -> Server {
-        Server { name: self.name.to_owned(), address: format!("127.0.0.1:{}", self.port) }
+    pub fn endpoint(&self) -> ServerEndpoint {
+        ServerEndpoint { name: self.name.to_owned(), address: format!("127.0.0.1:{}", self.port) }
     }
 }
 
 impl Drop for Postgres {
     fn drop(&mut self) {
         if self.dir.join("postmaster.pid").exists() {
-            let stop = ["-D", text(&self.dir), "-m", "immediate", "-w", "stop"];
-            let mut command = Command::new(program("pg_ctl"));
+            let stop = ["-D", path_str(&self.dir), "-m", "immediate", "-w", "stop"];
+            let mut command = Command::new(pg_binary("pg_ctl"));
             command.args(stop).stdout(Stdio::null()).stderr(Stdio::null()).current_dir("/");
-            if let Some(user) = user() {
+            if let Some(user) = server_uid() {
                 command.uid(user).gid(user);
             }
             let _ = command.status();

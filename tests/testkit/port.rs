@@ -7,17 +7,19 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 /// First port to use. The range is below the ephemeral ports, which the kernel could assign before
 /// the server binds.
-const FIRST: u16 = 20_000;
-const COUNT: u16 = 12_000;
+const FIRST_PORT: u16 = 20_000;
+const PORT_COUNT: u16 = 12_000;
 /// Number of ports that a process tries before it reaches the block of another process.
-const EACH: u16 = 16;
+const PORTS_PER_PROCESS: u16 = 16;
 
 /// Returns a port that is unused now and that no other test takes while this process runs.
 pub fn free_port() -> u16 {
     static TAKEN: AtomicU16 = AtomicU16::new(0);
-    let own = (std::process::id() % u32::from(COUNT / EACH)) as u16 * EACH;
+    let own =
+        (std::process::id() % u32::from(PORT_COUNT / PORTS_PER_PROCESS)) as u16 * PORTS_PER_PROCESS;
     loop {
-        let port = FIRST + own.wrapping_add(TAKEN.fetch_add(1, Ordering::Relaxed)) % COUNT;
+        let port =
+            FIRST_PORT + own.wrapping_add(TAKEN.fetch_add(1, Ordering::Relaxed)) % PORT_COUNT;
         // An abstract Unix socket name reserves the port until this process exits.
         let name = SocketAddr::from_abstract_name(format!("quorate-test-port-{port}"));
         if let Ok(claim) = UnixListener::bind_addr(&name.expect("a short name"))

@@ -3,9 +3,9 @@
 use std::time::Instant;
 
 use nix::sys::signal::Signal;
-use quorate_harness::{Conn, HEAL, Proc, until};
+use quorate_harness::{Conn, HEAL_TIMEOUT, Proc, until};
 
-use super::{Floor, NAMES, fs, since_ms, slot};
+use super::{BaselineCluster, NAMES, fs, since_ms, slot};
 
 /// Returns a query for the primary that checks whether standby `name` holds `slot` and has caught
 /// up. A base backup also holds the slot, but under another name.
@@ -17,7 +17,7 @@ pub fn streaming_sql(name: &str, slot: &str) -> String {
     )
 }
 
-impl Floor {
+impl BaselineCluster {
     /// Returns the index of a standby.
     pub fn standby(&self) -> usize {
         self.roles().1
@@ -36,12 +36,12 @@ impl Floor {
     /// Shuts down server `i` cleanly.
     pub async fn stop_one(&mut self, i: usize) {
         self.signal(i, Signal::SIGINT);
-        self.ended(i).await;
+        self.wait_for_exit(i).await;
     }
 
     /// Removes the data of server `i`, which must not run.
     pub fn wipe(&self, i: usize) {
-        fs::remove_dir_all(self.data(i)).expect("a data directory");
+        fs::remove_dir_all(self.data_dir(i)).expect("a data directory");
     }
 
     /// Makes the primary write WAL that no standby receives, kills it and fails over. Returns the
@@ -56,7 +56,7 @@ impl Floor {
             receiver.freeze().await;
         }
         conn.must(write).await;
-        self.take_over(|_| receivers.iter().for_each(|r| r.thaw())).await;
+        self.fail_over(|_| receivers.iter().for_each(|r| r.thaw())).await;
         // Before this checkpoint, pg_rewind would see the old timeline.
         self.superuser().await.must("CHECKPOINT").await;
         old
@@ -71,44 +71,47 @@ impl Floor {
     }
 
     /// Starts server `i` with its existing data. Returns the milliseconds until it streams.
-    pub async fn follow(&mut self, i: usize) -> f64 {
-        let begun = self.away(i).await;
-        self.begin_to_follow(i);
-        self.until_streaming(i).await;
-        since_ms(begun)
+    pub async fn rejoin(&mut self, i: usize) -> f64 {
+        let started = self.assert_not_streaming(i).await;
+        self.start_as_standby(i);
+        self.wait_until_streaming(i).await;
+        since_ms(started)
     }
 
     /// Runs `pg_rewind` on server `i` and starts it.
     pub async fn rewind(&mut self, i: usize) -> f64 {
-        let begun = self.away(i).await;
-        let (data, primary) = (self.data(i).display().to_string(), self.primary);
+        let started = self.assert_not_streaming(i).await;
+        let (data, primary) = (self.data_dir(i).display().to_string(), self.primary);
         let socket = self.dir.join(NAMES[primary]).display().to_string();
         let port = self.ports[primary];
         let source = format!("host={socket} port={port} user=postgres dbname=postgres");
         self.run(i, "pg_rewind", &["-D", &data, "--source-server", &source]);
-        self.begin_to_follow(i);
-        self.until_streaming(i).await;
-        since_ms(begun)
+        self.start_as_standby(i);
+        self.wait_until_streaming(i).await;
+        since_ms(started)
     }
 
     /// Copies the primary to server `i`, which has no data, and starts it.
     pub async fn copy(&mut self, i: usize) -> f64 {
-        let begun = self.away(i).await;
+        let started = self.assert_not_streaming(i).await;
         self.clone_to(i).await;
-        self.until_streaming(i).await;
-        since_ms(begun)
+        self.wait_until_streaming(i).await;
+        since_ms(started)
     }
 
     /// Asserts that server `i` is not streaming yet, so that a later wait measures a new
     /// connection. Returns the current time.
-    async fn away(&self, i: usize) -> Instant {
+    async fn assert_not_streaming(&self, i: usize) -> Instant {
         let conn = self.superuser().await;
         assert_eq!(conn.must(&streaming_sql(NAMES[i], &slot(i))).await, "0", "it streams already");
         Instant::now()
     }
 
-    async fn until_streaming(&self, i: usize) {
+    async fn wait_until_streaming(&self, i: usize) {
         let (conn, sql) = (self.superuser().await, streaming_sql(NAMES[i], &slot(i)));
-        until("it streams", HEAL, || async { (conn.must(&sql).await == "1").then_some(()) }).await;
+        until("it streams", HEAL_TIMEOUT, || async {
+            (conn.must(&sql).await == "1").then_some(())
+        })
+        .await;
     }
 }

@@ -18,12 +18,12 @@ use quorate_types::{Lsn, MemberName};
 use super::{Result, Server, timed_out};
 use crate::driver;
 
-const POLL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Time to wait for a terminated walsender's standby to reconnect before terminating the next. It
 /// needs `wal_retrieve_retry_interval` plus a connection. A standby that does not return must not
 /// keep the others from getting the new setting.
-const RETURN_WAIT: Duration = Duration::from_millis(400);
+const RECONNECT_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Reason that a barrier failed.
 #[derive(Debug, thiserror::Error)]
@@ -34,19 +34,19 @@ pub enum Error {
     #[error(
         "synchronous_standby_names is {found:?} and did not become {expected:?} in {deadline:?}"
     )]
-    NotInForce { found: String, expected: String, deadline: Duration },
+    NotInEffect { found: String, expected: String, deadline: Duration },
     #[error("walsenders with the old setting did not end within {0:?}")]
     Walsenders(Duration),
     /// Too few members acknowledged the LSN.
     #[error(
-        "{} of the {wanted} members needed confirmed {lsn} within {deadline:?}", confirmed.len()
+        "{} of the {wanted} members needed confirmed {lsn} within {deadline:?}", acknowledged.len()
     )]
-    Unconfirmed {
+    Unacknowledged {
         lsn: Lsn,
         /// Number of acknowledgments required.
         wanted: usize,
         /// Members that acknowledged.
-        confirmed: BTreeSet<MemberName>,
+        acknowledged: BTreeSet<MemberName>,
         deadline: Duration,
     },
     /// The quorum is larger than the number of members.
@@ -66,9 +66,9 @@ impl From<Error> for driver::Error {
     fn from(error: Error) -> Self {
         match error {
             Error::Server(error) => error,
-            Error::NotInForce { deadline, .. }
+            Error::NotInEffect { deadline, .. }
             | Error::Walsenders(deadline)
-            | Error::Unconfirmed { deadline, .. } => timed_out(error.to_string(), deadline),
+            | Error::Unacknowledged { deadline, .. } => timed_out(error.to_string(), deadline),
             other => Self::Failed(other.to_string()),
         }
     }
@@ -76,7 +76,7 @@ impl From<Error> for driver::Error {
 
 /// A standby whose acknowledgment counts toward the barrier.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Confirmer {
+pub struct BarrierStandby {
     /// The member. Its lineage was verified in this epoch.
     pub member: MemberName,
     /// Name of its replication slot.
@@ -90,17 +90,17 @@ pub struct Confirmer {
 /// They are identified by a list taken when it took effect. Start time alone is not enough, because
 /// the wall clock can be set back.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Old {
+pub struct StaleWalsenders {
     /// PID and start time, in microseconds since 1970, of each listed walsender.
     listed: Option<BTreeSet<(i32, i64)>>,
     /// Time at which the setting was loaded, in microseconds since 1970.
     loaded_us: i64,
 }
 
-impl Old {
+impl StaleWalsenders {
     /// Checks whether a walsender may predate the setting. One that was just starting when the list
     /// was taken is identified by its start time.
-    fn has(&self, walsender: &Walsender) -> bool {
+    fn contains(&self, walsender: &Walsender) -> bool {
         let one = (walsender.pid, walsender.backend_start_us);
         let listed = self.listed.as_ref().is_none_or(|listed| listed.contains(&one));
         listed || walsender.backend_start_us <= self.loaded_us
@@ -112,12 +112,12 @@ impl Old {
 /// the others keep acknowledging. Base backups acknowledge nothing and are left alone. Returns the
 /// terminated PIDs.
 ///
-/// The caller keeps `old` across attempts for the same setting and server run, so that no standby
+/// The caller keeps `stale` across attempts for the same setting and server run, so that no standby
 /// is disconnected twice.
 pub async fn refresh_walsenders<RT: Runtime, S: Server>(
     server: &mut S,
     expected: &str,
-    old: &mut Old,
+    stale: &mut StaleWalsenders,
     deadline: Duration,
 ) -> std::result::Result<Vec<i32>, Error> {
     let mut found = None;
@@ -128,38 +128,40 @@ pub async fn refresh_walsenders<RT: Runtime, S: Server>(
             if status.in_recovery {
                 return Err(Error::Standby);
             }
-            let in_force = status.synchronous_standby_names == expected;
+            let in_effect = status.synchronous_standby_names == expected;
             found = Some(status.synchronous_standby_names);
-            if in_force {
+            if in_effect {
                 break;
             }
             if !reloaded {
                 server.reload().await?;
                 reloaded = true;
             }
-            RT::sleep(POLL).await;
+            RT::sleep(POLL_INTERVAL).await;
         }
         // This session read the files after the postmaster did. Any process started since has had
         // the new setting from the beginning.
-        if old.listed.is_none() {
-            old.loaded_us = server.loaded_us().await?;
-            let there = server.primary_status().await?.walsenders;
-            let there = there.iter().filter(|w| w.confirms());
-            old.listed = Some(there.map(|w| (w.pid, w.backend_start_us)).collect());
+        if stale.listed.is_none() {
+            stale.loaded_us = server.loaded_us().await?;
+            let walsenders = server.primary_status().await?.walsenders;
+            let walsenders = walsenders.iter().filter(|w| w.can_acknowledge());
+            stale.listed = Some(walsenders.map(|w| (w.pid, w.backend_start_us)).collect());
         }
-        let mut ended = Vec::new();
+        let mut terminated = Vec::new();
         if without(Mutant::WalsendersNotRefreshed) {
-            return Ok(ended);
+            return Ok(terminated);
         }
-        while let Some((pid, slot)) = next_old::<RT, S>(server, old, &ended).await? {
-            server.end_walsender(pid).await?;
-            ended.push(pid);
-            let wait = await_return::<RT, S>(server, pid, slot.as_deref());
-            if let Ok(done) = RT::timeout(RETURN_WAIT, wait).await {
+        while let Some((pid, slot)) =
+            next_stale_walsender::<RT, S>(server, stale, &terminated).await?
+        {
+            server.terminate_walsender(pid).await?;
+            terminated.push(pid);
+            let wait = await_reconnect::<RT, S>(server, pid, slot.as_deref());
+            if let Ok(done) = RT::timeout(RECONNECT_TIMEOUT, wait).await {
                 done?;
             }
         }
-        Ok(ended)
+        Ok(terminated)
     };
     match RT::timeout(deadline, work).await {
         Ok(done) => done,
@@ -169,7 +171,7 @@ pub async fn refresh_walsenders<RT: Runtime, S: Server>(
                 Some(found) if found == expected => Error::Walsenders(deadline),
                 found => {
                     let found = found.unwrap_or_default();
-                    Error::NotInForce { found, expected, deadline }
+                    Error::NotInEffect { found, expected, deadline }
                 }
             })
         }
@@ -178,25 +180,26 @@ pub async fn refresh_walsenders<RT: Runtime, S: Server>(
 
 /// Returns the next walsender that predates the setting. Keeps polling while a terminated one still
 /// exists, because it can release a commit until it has exited.
-async fn next_old<RT: Runtime, S: Server>(
+async fn next_stale_walsender<RT: Runtime, S: Server>(
     server: &mut S,
-    old: &Old,
-    ended: &[i32],
+    stale: &StaleWalsenders,
+    terminated: &[i32],
 ) -> Result<Option<(i32, Option<String>)>> {
     loop {
         let status = server.primary_status().await?;
-        let there = status.walsenders.into_iter();
-        let old: Vec<_> = there.filter(|w| w.confirms() && old.has(w)).collect();
-        match old.iter().find(|w| !ended.contains(&w.pid)) {
+        let walsenders = status.walsenders.into_iter();
+        let stale: Vec<_> =
+            walsenders.filter(|w| w.can_acknowledge() && stale.contains(w)).collect();
+        match stale.iter().find(|w| !terminated.contains(&w.pid)) {
             Some(walsender) => return Ok(Some((walsender.pid, walsender.slot.clone()))),
-            None if old.is_empty() => return Ok(None),
-            None => RT::sleep(POLL).await,
+            None if stale.is_empty() => return Ok(None),
+            None => RT::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
 /// Waits until the walsender has exited and another one streams from its slot.
-async fn await_return<RT: Runtime, S: Server>(
+async fn await_reconnect<RT: Runtime, S: Server>(
     server: &mut S,
     pid: i32,
     slot: Option<&str>,
@@ -204,31 +207,31 @@ async fn await_return<RT: Runtime, S: Server>(
     loop {
         let status = server.primary_status().await?;
         let gone = status.walsenders.iter().all(|w| w.pid != pid);
-        let back =
+        let has_reconnected =
             |w: &&Walsender| w.pid != pid && w.slot.as_deref() == slot && w.state == "streaming";
-        if gone && (slot.is_none() || status.walsenders.iter().any(|w| back(&w))) {
+        if gone && (slot.is_none() || status.walsenders.iter().any(|w| has_reconnected(&w))) {
             return Ok(());
         }
-        RT::sleep(POLL).await;
+        RT::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until `wanted` of the members have flushed up to `lsn`, and returns all that have. Returns
 /// at once if `wanted` is 0.
-pub async fn confirm_flush<RT: Runtime, S: Server>(
+pub async fn await_flush<RT: Runtime, S: Server>(
     server: &mut S,
     lsn: Lsn,
     wanted: usize,
-    confirmers: &[Confirmer],
+    standbys: &[BarrierStandby],
     deadline: Duration,
 ) -> std::result::Result<BTreeSet<MemberName>, Error> {
     // Two member names can map to the same slot name, which counts only once.
-    let by_slot: BTreeMap<_, _> = confirmers.iter().map(|c| (&c.slot, c)).collect();
+    let by_slot: BTreeMap<_, _> = standbys.iter().map(|c| (&c.slot, c)).collect();
     let given = by_slot.values().map(|c| &c.member).collect::<BTreeSet<_>>().len();
     if wanted > given {
         return Err(Error::Impossible { wanted, given });
     }
-    let mut confirmed = BTreeSet::new();
+    let mut acknowledged = BTreeSet::new();
     let work = async {
         loop {
             let status = server.primary_status().await?;
@@ -244,18 +247,18 @@ pub async fn confirm_flush<RT: Runtime, S: Server>(
                 // one that was actually sent the LSN acknowledges it.
                 let streams = walsender.state == "streaming" && walsender.sent >= Some(lsn);
                 if let (Some(own), true) = (own, streams && walsender.flush >= Some(lsn)) {
-                    confirmed.insert(own.member.clone());
+                    acknowledged.insert(own.member.clone());
                 }
             }
-            if confirmed.len() >= wanted {
+            if acknowledged.len() >= wanted {
                 return Ok(());
             }
-            RT::sleep(POLL).await;
+            RT::sleep(POLL_INTERVAL).await;
         }
     };
     match RT::timeout(deadline, work).await {
-        Ok(done) => done.map(|()| confirmed),
-        Err(_) => Err(Error::Unconfirmed { lsn, wanted, confirmed, deadline }),
+        Ok(done) => done.map(|()| acknowledged),
+        Err(_) => Err(Error::Unacknowledged { lsn, wanted, acknowledged, deadline }),
     }
 }
 
@@ -268,21 +271,21 @@ mod tests {
     }
 
     #[test]
-    fn who_began_before_is_told_although_the_clock_was_set_back() {
+    fn stale_walsenders_are_found_after_clock_is_set_back() {
         // The setting was loaded at 500, after the clock had been set back from 9,000.
         let listed = Some([(10, 8_000), (11, 400)].into());
-        let old = Old { listed, loaded_us: 500 };
-        assert!(old.has(&walsender(10, 8_000)));
-        assert!(old.has(&walsender(11, 400)));
+        let stale = StaleWalsenders { listed, loaded_us: 500 };
+        assert!(stale.contains(&walsender(10, 8_000)));
+        assert!(stale.contains(&walsender(11, 400)));
         // This one was not listed yet, but started earlier.
-        assert!(old.has(&walsender(12, 499)));
-        assert!(!old.has(&walsender(13, 501)));
+        assert!(stale.contains(&walsender(12, 499)));
+        assert!(!stale.contains(&walsender(13, 501)));
         // A new process that reuses the PID of an exited one.
-        assert!(!old.has(&walsender(10, 600)));
+        assert!(!stale.contains(&walsender(10, 600)));
     }
 
     #[test]
-    fn before_the_list_is_made_everybody_may_be_old() {
-        assert!(Old::default().has(&walsender(10, 8_000)));
+    fn all_walsenders_are_stale_until_listed() {
+        assert!(StaleWalsenders::default().contains(&walsender(10, 8_000)));
     }
 }

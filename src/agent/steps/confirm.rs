@@ -12,14 +12,14 @@ use quorate_host::runtime::Runtime;
 use quorate_types::{Epoch, MemberName};
 use tracing::info;
 
-use super::barrier::{self, Confirmer};
-use super::settings::become_primary;
-use super::walsenders::{NAMES_CHANGED, Refreshed, Refreshing};
-use super::{Driver, Result, Server, check};
+use super::barrier::{self, BarrierStandby};
+use super::settings::apply_primary_settings;
+use super::walsenders::{NAMES_CHANGED, WalsenderConfig, WalsenderRestart};
+use super::{Driver, Result, Server, validate_sync_config};
 use crate::driver::Error;
 
 /// Timeout of each of the barrier's two steps.
-const BARRIER: Duration = Duration::from_secs(2);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Applies `sync` and waits for its barrier. Returns the postmaster's start time, in microseconds
 /// since 1970.
@@ -31,62 +31,62 @@ pub async fn confirm<RT: Runtime, D: Driver>(
     writes_open: bool,
 ) -> Result<i64> {
     let guard = driver.guard()?;
-    check(driver, sync)?;
+    validate_sync_config(driver, sync)?;
     let found = server.current_timeline().await?;
     let any_timeline = without(Mutant::TimelineNotEpoch);
     if found != epoch.timeline() && !any_timeline {
         return Err(Error::Failed(format!("the server writes timeline {found}, not {epoch}")));
     }
-    let refreshed = Refreshed { guard, names: driver.names(sync) };
-    let known = driver.walsenders(|known| known.run_with(&refreshed));
+    let refreshed = WalsenderConfig { guard, names: driver.standby_names(sync) };
+    let known = driver.walsenders(|known| known.is_applied(&refreshed));
     let status = server.primary_status().await?;
-    let names_in_force = status.synchronous_standby_names == refreshed.names;
+    let names_in_effect = status.synchronous_standby_names == refreshed.names;
     for member in &sync.members {
         // A standby without a usable slot receives nothing and would never acknowledge.
         let slot = status.slots.get(&member.slot_name());
         if slot.is_none_or(|s| s.wal_status.as_deref() == Some("lost")) {
-            driver.make_slot(server, member, !writes_open).await?;
+            driver.create_slot(server, member, !writes_open).await?;
         }
     }
-    if !known || !names_in_force {
-        if !names_in_force {
+    if !known || !names_in_effect {
+        if !names_in_effect {
             // No walsender is known to use the setting any more. That must also hold if this call
             // is canceled.
-            driver.walsenders(|known| known.forget());
+            driver.walsenders(|known| known.reset());
         }
-        become_primary::<RT, D>(driver, server, epoch, sync, !writes_open).await?;
-        let ended = {
-            let mut refreshing = Refreshing::resume(driver, &refreshed);
-            let (names, old) = (&refreshed.names, &mut refreshing.old);
-            barrier::refresh_walsenders::<RT, _>(server, names, old, BARRIER).await?
+        apply_primary_settings::<RT, D>(driver, server, epoch, sync, !writes_open).await?;
+        let terminated = {
+            let mut refreshing = WalsenderRestart::resume(driver, &refreshed);
+            let (names, stale) = (&refreshed.names, &mut refreshing.old);
+            barrier::refresh_walsenders::<RT, _>(server, names, stale, BARRIER_TIMEOUT).await?
         };
-        info!(%sync, ended = ended.len(), "every walsender runs with the configuration");
+        info!(%sync, ended = terminated.len(), "every walsender runs with the configuration");
         // Do this once per setting: a retry of the barrier must not disconnect the standbys again.
-        driver.walsenders(|known| known.settle(refreshed.clone()));
+        driver.walsenders(|known| known.mark_applied(refreshed.clone()));
     }
     // Commits that are already waiting are reevaluated when the standbys report a later record.
-    let lsn = server.emit().await?;
-    let confirmer = |member: &MemberName| Confirmer {
+    let lsn = server.emit_wal_record().await?;
+    let to_standby = |member: &MemberName| BarrierStandby {
         member: member.clone(),
         slot: member.slot_name(),
-        name: driver.name(member, sync.private),
+        name: driver.standby_name(member, sync.private),
     };
-    let confirmers: Vec<_> = sync.members.iter().map(confirmer).collect();
+    let standbys: Vec<_> = sync.members.iter().map(to_standby).collect();
     let wanted = sync.w as usize;
-    let confirmed =
-        barrier::confirm_flush::<RT, _>(server, lsn, wanted, &confirmers, BARRIER).await;
-    if let Err(e) = confirmed {
+    let acknowledged =
+        barrier::await_flush::<RT, _>(server, lsn, wanted, &standbys, BARRIER_TIMEOUT).await;
+    if let Err(e) = acknowledged {
         // The missing standby may need a rewind first, or its login may be rejected.
-        driver.help_standbys();
+        driver.unblock_standbys();
         return Err(e.into());
     }
     let status = server.primary_status().await?;
-    let leads = status.timeline == Some(epoch.timeline()) || any_timeline;
-    if status.in_recovery || !leads {
+    let on_own_timeline = status.timeline == Some(epoch.timeline()) || any_timeline;
+    if status.in_recovery || !on_own_timeline {
         return Err(Error::Failed("the server is not the primary of this epoch".to_owned()));
     }
     if status.synchronous_standby_names != refreshed.names {
-        driver.walsenders(|known| known.doubt(NAMES_CHANGED));
+        driver.walsenders(|known| known.invalidate(NAMES_CHANGED));
         return Err(Error::NotReady(NAMES_CHANGED.to_owned()));
     }
     Ok(status.postmaster_start_us)

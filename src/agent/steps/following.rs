@@ -7,58 +7,58 @@ use std::time::Duration;
 
 use quorate_types::Lsn;
 
-use super::source::Asker;
-use super::{Awake, Result};
+use super::source::RemoteQuery;
+use super::{MonotonicTime, Result};
 use crate::driver::RunRole;
 
 /// Time without WAL after which the primary is queried for the cause.
-const SILENT: Duration = Duration::from_secs(1);
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Consecutive observations needed before a standby counts as streaming.
-const STREAMING_SEEN_MIN: u32 = 3;
+const STREAMING_SAMPLES_MIN: u32 = 3;
 /// Interval between queries to the primary.
-const ASK_EVERY: Duration = Duration::from_secs(5);
+const QUERY_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout of a query to the primary.
-pub const ASK: Duration = Duration::from_millis(600);
+pub const UPSTREAM_QUERY_TIMEOUT: Duration = Duration::from_millis(600);
 /// Period during which a standby retries connecting to its primary without delay.
-const EAGER_MAX: Duration = Duration::from_secs(10);
+const EAGER_PERIOD: Duration = Duration::from_secs(10);
 
 /// Maximum time that replay may wait for WAL that the standby has already flushed, while its
 /// primary responds.
-const STUCK_MAX: Duration = Duration::from_secs(5);
+const STUCK_REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The running standby's upstream and streaming progress.
 #[derive(Debug, Clone)]
-pub struct Following {
+pub struct FollowProgress {
     /// The primary's `host:port`.
     address: String,
     /// Time at which the standby started to follow it.
-    begun: Awake,
+    started: MonotonicTime,
     /// Time since which the standby has neither streamed nor replayed.
-    silent_since: Awake,
+    stalled_since: MonotonicTime,
     /// Replay LSN at that time.
     replay: Lsn,
     /// Consecutive observations of streaming.
-    seen_streaming: u32,
+    streaming_samples: u32,
     /// Time of the last query to the primary.
-    asked: Option<Awake>,
+    queried_at: Option<MonotonicTime>,
     /// Result of that query: the reason that the WAL is unavailable, if it is.
-    lacks: Option<String>,
+    missing_wal: Option<String>,
     /// Whether the primary, when last asked, had the WAL from a flush LSN that replay does not reach.
     can_refetch: bool,
 }
 
-impl Following {
+impl FollowProgress {
     /// Starts tracking the upstream at this `host:port`.
-    pub fn new(address: &str, now: Awake) -> Self {
+    pub fn new(address: &str, now: MonotonicTime) -> Self {
         let address = address.to_owned();
         Self {
             address,
-            begun: now,
-            silent_since: now,
+            started: now,
+            stalled_since: now,
             replay: Lsn(0),
-            seen_streaming: 0,
-            asked: None,
-            lacks: None,
+            streaming_samples: 0,
+            queried_at: None,
+            missing_wal: None,
             can_refetch: false,
         }
     }
@@ -70,58 +70,58 @@ impl Following {
 
     /// Records the replay LSN. A standby that is still replaying lacks no WAL, wherever its primary
     /// is.
-    fn note_replay(&mut self, replay: Lsn, now: Awake) {
+    fn record_replay(&mut self, replay: Lsn, now: MonotonicTime) {
         if replay != self.replay {
             self.replay = replay;
             self.can_refetch = false;
-            self.silent_since = now;
+            self.stalled_since = now;
         }
     }
 
     /// Records an observation of streaming. One is not enough: a walreceiver that requests removed
     /// WAL streams briefly before it gets the error.
-    fn note_streaming(&mut self, now: Awake) {
-        self.seen_streaming = self.seen_streaming.saturating_add(1);
-        if self.seen_streaming >= STREAMING_SEEN_MIN {
-            self.silent_since = now;
-            self.lacks = None;
+    fn record_streaming(&mut self, now: MonotonicTime) {
+        self.streaming_samples = self.streaming_samples.saturating_add(1);
+        if self.streaming_samples >= STREAMING_SAMPLES_MIN {
+            self.stalled_since = now;
+            self.missing_wal = None;
             self.can_refetch = false;
         }
     }
 
     /// Returns the address to query about the stall, if a query is due.
-    pub fn whom_to_ask(&mut self, now: Awake) -> Option<String> {
-        let due = self.asked.is_none_or(|at| now.saturating_sub(at) >= ASK_EVERY);
-        if now.saturating_sub(self.silent_since) < SILENT || !due {
+    pub fn address_to_query(&mut self, now: MonotonicTime) -> Option<String> {
+        let due = self.queried_at.is_none_or(|at| now.saturating_sub(at) >= QUERY_INTERVAL);
+        if now.saturating_sub(self.stalled_since) < STALL_TIMEOUT || !due {
             return None;
         }
-        self.asked = Some(now);
+        self.queried_at = Some(now);
         Some(self.address.clone())
     }
 
     /// Checks whether following has only just started, so that the standby reconnects without
     /// delay.
-    pub fn is_eager(&self, now: Awake) -> bool {
-        now.saturating_sub(self.begun) < EAGER_MAX
+    pub fn is_eager(&self, now: MonotonicTime) -> bool {
+        now.saturating_sub(self.started) < EAGER_PERIOD
     }
 
     /// Why the standby needs a restart, if replay is stuck at a record that it has flushed and cannot read.
     ///
     /// PostgreSQL remembers the flush LSN for as long as it runs. It therefore rereads the damaged record at
     /// once, and ends each new WAL receiver before that has overwritten it.
-    pub fn restart_reason(&self, now: Awake) -> Option<String> {
-        (self.can_refetch && now.saturating_sub(self.silent_since) >= STUCK_MAX).then(|| {
-            format!("its WAL is unreadable after {}, and has to be fetched again", self.replay)
-        })
+    pub fn restart_reason(&self, now: MonotonicTime) -> Option<String> {
+        (self.can_refetch && now.saturating_sub(self.stalled_since) >= STUCK_REPLAY_TIMEOUT).then(
+            || format!("its WAL is unreadable after {}, and has to be fetched again", self.replay),
+        )
     }
 
     /// Returns whether the standby was streaming when last observed.
-    pub fn streams(&self) -> bool {
-        self.seen_streaming > 0
+    pub fn is_streaming(&self) -> bool {
+        self.streaming_samples > 0
     }
 
     /// Creates the state for a reattached server, if it is a following standby.
-    pub fn of_run(role: &RunRole, now: Awake) -> Option<Self> {
+    pub fn from_run_role(role: &RunRole, now: MonotonicTime) -> Option<Self> {
         match role {
             RunRole::Following { address, .. } => Some(Self::new(address, now)),
             _ => None,
@@ -132,40 +132,48 @@ impl Following {
 /// Records a standby's status, and returns the reason if its primary can no longer supply its WAL.
 /// `awaits` is whether it has replayed all local WAL. The primary is queried only periodically.
 pub async fn lacks_wal(
-    asker: &impl Asker,
+    querier: &impl RemoteQuery,
     streams: bool,
     awaits: bool,
     replay: Lsn,
     flushed: Lsn,
 ) -> Option<String> {
-    let now = asker.now();
+    let now = querier.now();
     if streams {
-        asker.following(|following| following.note_streaming(now));
+        querier.following(|following| following.record_streaming(now));
         return None;
     }
-    let (whom, known) = asker.following(|following| {
-        following.seen_streaming = 0;
-        following.note_replay(replay, now);
-        (awaits.then(|| following.whom_to_ask(now)).flatten(), following.lacks.clone())
+    let (due_address, cached) = querier.following(|following| {
+        following.streaming_samples = 0;
+        following.record_replay(replay, now);
+        (awaits.then(|| following.address_to_query(now)).flatten(), following.missing_wal.clone())
     })?;
-    let Some(address) = whom else { return known };
-    let answer = ask_for_wal(asker, &address, flushed).await;
-    let can_refetch = flushed > replay && matches!(answer, Ok(None));
-    let lacks = answer.ok().flatten();
-    asker.following(|following| {
+    let Some(address) = due_address else { return cached };
+    let result = diagnose_missing_wal(querier, &address, flushed).await;
+    let can_refetch = flushed > replay && matches!(result, Ok(None));
+    let missing_wal = result.ok().flatten();
+    querier.following(|following| {
         if following.address == address {
-            following.lacks.clone_from(&lacks);
+            following.missing_wal.clone_from(&missing_wal);
             following.can_refetch = can_refetch;
         }
     });
-    lacks
+    missing_wal
 }
 
-async fn ask_for_wal(asker: &impl Asker, address: &str, flushed: Lsn) -> Result<Option<String>> {
-    let remote = asker.remote(address)?;
+async fn diagnose_missing_wal(
+    querier: &impl RemoteQuery,
+    address: &str,
+    flushed: Lsn,
+) -> Result<Option<String>> {
+    let remote = querier.remote(address)?;
     // An upstream standby may lack WAL that the primary has.
-    let Some(writes) = asker.place(&remote, ASK).await?.writes else { return Ok(None) };
-    if let Some(own) = asker.newest_timeline_at(flushed).await?.filter(|own| *own > writes.timeline)
+    let Some(writes) = querier.query_wal_position(&remote, UPSTREAM_QUERY_TIMEOUT).await?.writes
+    else {
+        return Ok(None);
+    };
+    if let Some(own) =
+        querier.newest_timeline_at(flushed).await?.filter(|own| *own > writes.timeline)
     {
         // This WAL came from a server that was promoted outside the control plane: no later epoch
         // is granted while a primary writes.
@@ -174,8 +182,8 @@ async fn ask_for_wal(asker: &impl Asker, address: &str, flushed: Lsn) -> Result<
             writes.timeline
         )));
     }
-    let segment_bytes = asker.segment_bytes().await?;
-    if waits_for_the_rest(flushed, writes.flush, segment_bytes) {
+    let segment_bytes = querier.segment_bytes().await?;
+    if awaits_unfinished_record(flushed, writes.flush, segment_bytes) {
         return Ok(Some(format!(
             "its log ends in a part of a record, whose rest it awaits at {flushed}, and {address} has \
              never written that"
@@ -183,7 +191,9 @@ async fn ask_for_wal(asker: &impl Asker, address: &str, flushed: Lsn) -> Result<
     }
     // A walreceiver requests WAL from the start of a segment.
     let segment_end = flushed.0 - flushed.0 % segment_bytes.max(1) + segment_bytes;
-    if writes.flush.0 >= segment_end && !asker.has_wal(&remote, flushed, ASK).await? {
+    if writes.flush.0 >= segment_end
+        && !querier.has_wal(&remote, flushed, UPSTREAM_QUERY_TIMEOUT).await?
+    {
         return Ok(Some(format!("{address} does not have WAL of {flushed} any more")));
     }
     Ok(None)
@@ -193,7 +203,7 @@ async fn ask_for_wal(asker: &impl Asker, address: &str, flushed: Lsn) -> Result<
 /// completed. A primary with a full disk can exit in the middle of a record, and the next primary
 /// continues from before it. The standby then requests the segment that would hold the rest,
 /// although none of it exists yet, and never rereads the start of the record.
-fn waits_for_the_rest(flushed: Lsn, written: Lsn, segment_bytes: u64) -> bool {
+fn awaits_unfinished_record(flushed: Lsn, written: Lsn, segment_bytes: u64) -> bool {
     flushed > written && flushed.0.is_multiple_of(segment_bytes.max(1))
 }
 
@@ -202,8 +212,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rest_of_a_record_that_was_never_finished_is_no_log_to_wait_for() {
-        let waits = |flushed, written| waits_for_the_rest(Lsn(flushed), Lsn(written), 16 << 20);
+    fn detects_wait_for_unfinished_record() {
+        let waits =
+            |flushed, written| awaits_unfinished_record(Lsn(flushed), Lsn(written), 16 << 20);
         // Values observed after all disks of a cluster had filled up.
         assert!(waits(0x600_0000, 0x5FA_6C28));
         // A stream that is starting, one that has caught up, and one that is ahead after data loss.

@@ -4,14 +4,14 @@ use quorate_domain::sync::SyncConfig;
 use quorate_host::runtime::Runtime;
 use quorate_types::Epoch;
 
-use super::settings::become_primary;
-use super::walsenders::{NAMES_CHANGED, Refreshed, still_refreshed};
-use super::{Driver, Result, Server, check};
+use super::settings::apply_primary_settings;
+use super::walsenders::{NAMES_CHANGED, WalsenderConfig, ensure_config_applied};
+use super::{Driver, Result, Server, validate_sync_config};
 
 /// Lifts the hold on writes. `sync` is the configuration that the primary must be running with.
 ///
 /// # Errors
-/// [`crate::agent::driver::Error::Unconfirmed`]: it may be running with another one. Nothing was
+/// [`crate::agent::driver::Error::Unacknowledged`]: it may be running with another one. Nothing was
 /// changed.
 pub async fn open_writes<RT: Runtime, D: Driver>(
     driver: &D,
@@ -20,12 +20,12 @@ pub async fn open_writes<RT: Runtime, D: Driver>(
     sync: &SyncConfig,
 ) -> Result<()> {
     let guard = driver.guard()?;
-    check(driver, sync)?;
-    let refreshed = Refreshed { guard, names: driver.names(sync) };
+    validate_sync_config(driver, sync)?;
+    let refreshed = WalsenderConfig { guard, names: driver.standby_names(sync) };
     if server.primary_status().await?.synchronous_standby_names != refreshed.names {
-        driver.walsenders(|known| known.doubt(NAMES_CHANGED));
+        driver.walsenders(|known| known.invalidate(NAMES_CHANGED));
     }
-    still_refreshed(driver, &refreshed)?;
-    become_primary::<RT, D>(driver, server, epoch, sync, false).await?;
-    still_refreshed(driver, &refreshed)
+    ensure_config_applied(driver, &refreshed)?;
+    apply_primary_settings::<RT, D>(driver, server, epoch, sync, false).await?;
+    ensure_config_applied(driver, &refreshed)
 }

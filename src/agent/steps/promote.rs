@@ -12,18 +12,18 @@ use quorate_host::runtime::Runtime;
 use quorate_types::{Epoch, Timeline};
 use tracing::{error, info};
 
-use super::settings::become_primary;
-use super::walsenders::Refreshed;
-use super::{Driver, Result, Server, check, timed_out};
+use super::settings::apply_primary_settings;
+use super::walsenders::WalsenderConfig;
+use super::{Driver, Result, Server, timed_out, validate_sync_config};
 use crate::driver;
 
 /// Timeout of a promotion. Measured: 40 to 120 ms.
-const PROMOTE: Duration = Duration::from_secs(5);
+const PROMOTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks for the end of recovery.
-const PROMOTE_POLL: Duration = Duration::from_millis(1);
+const PROMOTE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Timeout for the old walsenders to exit.
-const WALSENDERS: Duration = Duration::from_secs(1);
-const POLL: Duration = Duration::from_millis(2);
+const WALSENDER_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Reason that a promotion failed or had the wrong result.
 #[derive(Debug, thiserror::Error)]
@@ -53,11 +53,9 @@ pub enum Error {
 impl From<Error> for driver::Error {
     fn from(error: Error) -> Self {
         match error {
-            Error::Server(error @ (Self::NotReady(_) | Self::Failed(_) | Self::Machine(_))) => {
-                error
-            }
+            Error::Server(error @ (Self::NotReady(_) | Self::Failed(_) | Self::Host(_))) => error,
             Error::Deadline(_) | Error::NoHistory(_) | Error::Server(_) => {
-                timed_out(format!("the promotion ({error})"), PROMOTE)
+                timed_out(format!("the promotion ({error})"), PROMOTE_TIMEOUT)
             }
             other => Self::Failed(other.to_string()),
         }
@@ -73,18 +71,18 @@ pub async fn promote<RT: Runtime, D: Driver>(
     sync: &SyncConfig,
 ) -> Result<Lineage> {
     let guard = driver.guard()?;
-    check(driver, sync)?;
+    validate_sync_config(driver, sync)?;
     let late = without(Mutant::NamesAfterPromotion);
-    let nobody = late.then(|| SyncConfig::asynchronous(sync.epoch, sync.seq));
-    let before = nobody.as_ref().unwrap_or(sync);
-    become_primary::<RT, D>(driver, server, epoch, before, true).await?;
-    end_walsenders::<RT, _>(server).await?;
+    let asynchronous = late.then(|| SyncConfig::asynchronous(sync.epoch, sync.seq));
+    let before = asynchronous.as_ref().unwrap_or(sync);
+    apply_primary_settings::<RT, D>(driver, server, epoch, before, true).await?;
+    terminate_walsenders::<RT, _>(server).await?;
     for member in &sync.members {
         // Its walreceiver requests the slot within milliseconds of the promotion.
-        driver.make_slot(server, member, true).await?;
+        driver.create_slot(server, member, true).await?;
     }
-    let turned = RT::timeout(PROMOTE, turn::<RT, _>(server, epoch)).await;
-    let lineage = match turned.unwrap_or(Err(Error::Deadline(PROMOTE))) {
+    let promoted = RT::timeout(PROMOTE_TIMEOUT, promote_to_timeline::<RT, _>(server, epoch)).await;
+    let lineage = match promoted.unwrap_or(Err(Error::Deadline(PROMOTE_TIMEOUT))) {
         Ok(lineage) => lineage,
         Err(e @ Error::WrongTimeline { .. }) => {
             // Two timelines could get this ID, so this one must never become visible.
@@ -95,21 +93,21 @@ pub async fn promote<RT: Runtime, D: Driver>(
         Err(e) => return Err(e.into()),
     };
     if late {
-        become_primary::<RT, D>(driver, server, epoch, sync, true).await?;
+        apply_primary_settings::<RT, D>(driver, server, epoch, sync, true).await?;
     }
     info!(%epoch, start = %lineage.last().map(|l| l.start).unwrap_or_default(), "promoted");
     // The postmaster had the names before the last old walsender exited.
-    let refreshed = Refreshed { guard, names: driver.names(sync) };
-    driver.walsenders(|known| known.settle(refreshed));
+    let refreshed = WalsenderConfig { guard, names: driver.standby_names(sync) };
+    driver.walsenders(|known| known.mark_applied(refreshed));
     Ok(lineage)
 }
 
 /// Terminates the standby's walsenders, which still use the old settings.
-async fn end_walsenders<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
-    let begun = server.now();
+async fn terminate_walsenders<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
+    let started = server.now();
     let old = server.primary_status().await?.walsenders;
     for walsender in &old {
-        server.end_walsender(walsender.pid).await?;
+        server.terminate_walsender(walsender.pid).await?;
     }
     if old.is_empty() {
         return Ok(());
@@ -119,17 +117,17 @@ async fn end_walsenders<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
         if !now.iter().any(|n| old.iter().any(|o| o.pid == n.pid)) {
             return Ok(());
         }
-        if server.now().since(begun) >= WALSENDERS {
-            return Err(timed_out("the end of the walsenders of before", WALSENDERS));
+        if server.now().since(started) >= WALSENDER_EXIT_TIMEOUT {
+            return Err(timed_out("the end of the walsenders of before", WALSENDER_EXIT_TIMEOUT));
         }
-        RT::sleep(POLL).await;
+        RT::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Promotes the sealed standby to exactly the timeline of `epoch`. A repeated call after success
 /// only returns the lineage. Terminates all sessions older than the promotion except the agent's.
 /// The caller must apply a timeout.
-pub async fn turn<RT: Runtime, S: Server>(
+pub async fn promote_to_timeline<RT: Runtime, S: Server>(
     server: &mut S,
     epoch: Epoch,
 ) -> std::result::Result<Lineage, Error> {
@@ -139,12 +137,12 @@ pub async fn turn<RT: Runtime, S: Server>(
             return Err(Error::NotSealed);
         }
         if !without(Mutant::TimelineNotEpoch) {
-            server.fill_below(status.control_timeline, epoch.timeline()).await?;
+            server.fill_history_gap(status.control_timeline, epoch.timeline()).await?;
         }
-        server.end_clients(None).await?;
+        server.terminate_clients(None).await?;
         server.request_promotion().await?;
         while server.is_in_recovery().await? {
-            RT::sleep(PROMOTE_POLL).await;
+            RT::sleep(PROMOTE_POLL_INTERVAL).await;
         }
     }
     let found = server.current_timeline().await?;
@@ -158,8 +156,8 @@ pub async fn turn<RT: Runtime, S: Server>(
     if status.in_recovery {
         // Terminate the sessions that connected between the first pass and the end of recovery.
         let now = server.clock_us().await?;
-        while server.end_clients(Some(now)).await? > 0 {
-            RT::sleep(PROMOTE_POLL).await;
+        while server.terminate_clients(Some(now)).await? > 0 {
+            RT::sleep(PROMOTE_POLL_INTERVAL).await;
         }
     }
     server.lineage(wanted).await?.ok_or(Error::NoHistory(wanted))

@@ -6,54 +6,61 @@
 
 use std::time::Duration;
 
-use quorate_domain::health::Activity;
+use quorate_domain::health::ProcessActivity;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_host::watch;
 use quorate_types::BootTime;
 
 use super::{Checkpoints, Postmaster, Result, timed_out};
-use crate::driver::{Error, Unready};
+use crate::driver::{Error, PendingShutdown};
 
 /// A checkpoint that takes longer than this leaves much for the next one to write. This is also how
 /// long a poll waits before it reports progress.
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_CHECKPOINT_THRESHOLD: Duration = Duration::from_secs(1);
 /// Maximum number of consecutive checkpoints. Under a steady write load, more would not help.
-const ROUNDS: u32 = 4;
+const CHECKPOINTS_MAX: u32 = 4;
 /// Timeout of one checkpoint, and the maximum time that the checkpointer may make no progress.
-const CHECKPOINT: Duration = Duration::from_secs(3600);
-const STILL: Duration = Duration::from_secs(5);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3600);
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a completed series remains useful.
-const FRESH: Duration = Duration::from_secs(3);
+const RESULT_TTL: Duration = Duration::from_secs(3);
 
 /// End time and result of the series, once it has finished.
 type Outcome = Option<(BootTime, Result<()>)>;
 
 /// A series of checkpoints before a shutdown.
-pub struct Readying {
-    begun: BootTime,
+pub struct PreCheckpoint {
+    started: BootTime,
     outcome: watch::Receiver<Outcome>,
     /// Last progress sample, and the time of the last progress.
-    seen: Sight,
-    moved: BootTime,
+    last_sample: CheckpointSample,
+    progressed_at: BootTime,
 }
 
 /// Sample of the activity of the checkpointer and its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sight {
-    pub activity: Activity,
+pub struct CheckpointSample {
+    pub activity: ProcessActivity,
     /// Writes that the disk has completed since boot.
     pub writes: Option<u64>,
 }
 
-impl Sight {
+impl CheckpointSample {
     /// Checks whether any work was done since `before`.
-    pub(super) fn has_moved(&self, before: &Sight) -> bool {
+    pub(super) fn has_progressed(&self, before: &CheckpointSample) -> bool {
         match (self.activity, before.activity) {
-            (Activity::Runnable, _) => true,
-            (Activity::Waits { for_disk: true, .. }, _) if self.writes != before.writes => true,
-            (Activity::Waits { work, .. }, Activity::Waits { work: was, .. }) => work != was,
-            (Activity::Waits { .. }, Activity::Runnable) => true,
+            (ProcessActivity::Runnable, _) => true,
+            (ProcessActivity::Sleeping { for_disk: true, .. }, _)
+                if self.writes != before.writes =>
+            {
+                true
+            }
+            (
+                ProcessActivity::Sleeping { work, .. },
+                ProcessActivity::Sleeping { work: was, .. },
+            ) => work != was,
+            (ProcessActivity::Sleeping { .. }, ProcessActivity::Runnable) => true,
             _ => false,
         }
     }
@@ -61,65 +68,77 @@ impl Sight {
 
 /// Starts the checkpoints if necessary and waits briefly. Returns what is still pending, or `None`
 /// once the server can be stopped.
-pub async fn get_ready<RT: Runtime, P: Postmaster>(postmaster: &P) -> Result<Option<Unready>> {
+pub async fn prepare_shutdown<RT: Runtime, P: Postmaster>(
+    postmaster: &P,
+) -> Result<Option<PendingShutdown>> {
     let clock = postmaster.clock();
-    let under_way = |run: &&Readying| match &*run.outcome.borrow() {
-        Some((at, _)) => clock.now().since(*at) < FRESH,
+    let is_current = |run: &&PreCheckpoint| match &*run.outcome.borrow() {
+        Some((at, _)) => clock.now().since(*at) < RESULT_TTL,
         None => true,
     };
-    let known = postmaster
-        .readying(|readying| readying.as_ref().filter(under_way).map(|run| run.outcome.clone()));
-    let mut outcome = match known {
+    let existing = postmaster.with_pre_checkpoint(|state| {
+        state.as_ref().filter(is_current).map(|run| run.outcome.clone())
+    });
+    let mut outcome = match existing {
         Some(outcome) => outcome,
         None => {
-            let (tell, outcome) = watch::channel(None);
-            let (seen, now) = (postmaster.see_checkpoint().await, clock.now());
-            let run = Readying { begun: now, outcome: outcome.clone(), seen, moved: now };
-            postmaster.readying(|readying| *readying = Some(run));
+            let (sender, outcome) = watch::channel(None);
+            let (sample, now) = (postmaster.sample_checkpoint().await, clock.now());
+            let run = PreCheckpoint {
+                started: now,
+                outcome: outcome.clone(),
+                last_sample: sample,
+                progressed_at: now,
+            };
+            postmaster.with_pre_checkpoint(|state| *state = Some(run));
             let (session, clock) = (postmaster.checkpoints(), clock.clone());
             // The task is bounded by its own timeouts, and ends with the server.
             drop(RT::spawn(async move {
-                let done = write(session, &clock).await;
-                tell.send_replace(Some((clock.now(), done)));
+                let done = run_checkpoints(session, &clock).await;
+                sender.send_replace(Some((clock.now(), done)));
             }));
             outcome
         }
     };
-    if let Ok(ended) = RT::timeout(SLOW, outcome.wait_for(Option::is_some)).await {
-        postmaster.readying(|readying| *readying = None);
+    if let Ok(ended) =
+        RT::timeout(SLOW_CHECKPOINT_THRESHOLD, outcome.wait_for(Option::is_some)).await
+    {
+        postmaster.with_pre_checkpoint(|state| *state = None);
         return match ended {
             Ok(Some((_, done))) => done.map(|()| None),
             _ => Err(Error::NotReady("the checkpoint was left".to_owned())),
         };
     }
-    let (seen, now) = (postmaster.see_checkpoint().await, clock.now());
-    postmaster.readying(|readying| {
-        let Some(run) = readying else {
+    let (sample, now) = (postmaster.sample_checkpoint().await, clock.now());
+    postmaster.with_pre_checkpoint(|state| {
+        let Some(run) = state else {
             return Err(Error::NotReady("PostgreSQL has ended".to_owned()));
         };
-        let moves = seen.has_moved(&run.seen);
-        run.seen = seen;
-        if moves {
-            run.moved = now;
-        } else if now.since(run.moved) >= STILL {
-            *readying = None;
-            let what = "the checkpoint before the stop, whose process does nothing,";
-            return Err(timed_out(what, STILL));
+        let is_progressing = sample.has_progressed(&run.last_sample);
+        run.last_sample = sample;
+        if is_progressing {
+            run.progressed_at = now;
+        } else if now.since(run.progressed_at) >= STALL_TIMEOUT {
+            *state = None;
+            let description = "the checkpoint before the stop, whose process does nothing,";
+            return Err(timed_out(description, STALL_TIMEOUT));
         }
-        let seconds = now.since(run.begun).as_secs();
-        let what = format!(
+        let seconds = now.since(run.started).as_secs();
+        let description = format!(
             "before PostgreSQL is stopped a checkpoint is written, for {seconds} s by now: it goes on \
              serving meanwhile"
         );
-        Ok(Some(Unready { what, moves }))
+        Ok(Some(PendingShutdown { description, is_progressing }))
     })
 }
 
-async fn write(mut session: impl Checkpoints, clock: &impl Clock) -> Result<()> {
-    for _ in 0..ROUNDS {
-        let begun = clock.now();
+async fn run_checkpoints(mut session: impl Checkpoints, clock: &impl Clock) -> Result<()> {
+    for _ in 0..CHECKPOINTS_MAX {
+        let started = clock.now();
         // If no session can be opened, the server is stopped without these checkpoints.
-        if !session.checkpoint(CHECKPOINT).await? || clock.now().since(begun) <= SLOW {
+        if !session.checkpoint(CHECKPOINT_TIMEOUT).await?
+            || clock.now().since(started) <= SLOW_CHECKPOINT_THRESHOLD
+        {
             break;
         }
     }

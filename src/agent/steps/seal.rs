@@ -16,28 +16,28 @@ use quorate_types::shown::StandbyStatus;
 use quorate_types::{BootTime, Epoch, Lsn};
 
 use super::{Driver, Result, Server, timed_out};
-use crate::driver::{Error, Position};
+use crate::driver::{Error, SealedWalEnd};
 
 /// Timeout for the server to accept connections. A start after a crash takes about this long, and
 /// the next attempt should come no later than necessary.
-const READY: Duration = Duration::from_secs(2);
+const READY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial and maximum interval between connection attempts.
-const READY_POLL: Duration = Duration::from_millis(5);
-const READY_POLL_MAX: Duration = Duration::from_millis(40);
+const READY_BACKOFF_MIN: Duration = Duration::from_millis(5);
+const READY_BACKOFF_MAX: Duration = Duration::from_millis(40);
 /// Timeout for replay to stop. Measured: 23 to 37 ms.
-const SEAL: Duration = Duration::from_secs(3);
+const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that the replay LSN must stay unchanged before the WAL after it is reported as unreadable.
-const CONFIRM_UNREADABLE: Duration = Duration::from_millis(500);
+const UNREADABLE_CONFIRM_DELAY: Duration = Duration::from_millis(500);
 /// Interval between status queries.
-const POLL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Number of the startup process's WAL retry intervals for which replay must be idle.
-const LOOKS: u32 = 2;
+const IDLE_RETRY_INTERVALS: u32 = 2;
 /// First major version whose startup process is known to handle signals between its wait and the
 /// start of the next walreceiver (`WaitForWALToBecomeAvailable`). The fast path of a seal depends
 /// on that.
-const SHORT_MAJOR: u32 = 15;
+const FAST_PATH_MAJOR_MIN: u32 = 15;
 /// Minimum number of samples in that time that must show the startup process waiting.
-const WAITS_SEEN_MIN: u32 = 4;
+const WAIT_SAMPLES_MIN: u32 = 4;
 
 /// Seals the running standby, or confirms that it is sealed. May be called again at any time.
 ///
@@ -47,32 +47,33 @@ pub async fn seal<RT: Runtime, D: Driver>(
     driver: &D,
     server: &mut D::Server,
     promise: Epoch,
-) -> Result<Position> {
+) -> Result<SealedWalEnd> {
     await_ready::<RT, _>(server).await?;
     let mut last = None;
     let work = async {
         if !without(Mutant::NoSeal) {
             driver.write_sealed(server, promise).await?;
         }
-        let new_session =
-            async { driver.major() >= SHORT_MAJOR && driver.in_force().await.is_ok() };
-        settle::<RT, _>(server, promise, &mut last, new_session).await
+        let new_session = async {
+            driver.major() >= FAST_PATH_MAJOR_MIN && driver.effective_settings().await.is_ok()
+        };
+        await_replay_end::<RT, _>(server, promise, &mut last, new_session).await
     };
-    let Ok(settled) = RT::timeout(SEAL, work).await else {
+    let Ok(replay_end) = RT::timeout(SEAL_TIMEOUT, work).await else {
         if let Some(last) = &last
-            && driver.gets_on(last).await
+            && driver.is_making_progress(last).await
         {
             let at = last.replay.unwrap_or_default();
             return Err(Error::NotReady(format!("it replays a long record, at {at}")));
         }
         let state = last.as_ref().map_or("no answer".to_owned(), describe);
-        return Err(timed_out(format!("the seal ({state})"), SEAL));
+        return Err(timed_out(format!("the seal ({state})"), SEAL_TIMEOUT));
     };
-    let lsn = settled?;
+    let lsn = replay_end?;
     let timeline = driver.timeline_at(lsn).await?;
     let lineage = server.lineage(timeline).await?;
     let wal_epoch = match without(Mutant::FollowedEpochCounts) {
-        true => timeline.epoch().max(driver.followed()),
+        true => timeline.epoch().max(driver.followed_epoch()),
         false => timeline.epoch(),
     };
     let lineage = lineage.unwrap_or_else(|| Lineage::root(timeline.epoch()));
@@ -83,25 +84,25 @@ pub async fn seal<RT: Runtime, D: Driver>(
     };
     if unreadable.is_some() {
         // The verdict is durable, and a starved startup process may just not have read the WAL yet.
-        RT::sleep(CONFIRM_UNREADABLE).await;
+        RT::sleep(UNREADABLE_CONFIRM_DELAY).await;
         if server.standby_status().await?.replay != Some(lsn) {
             return Err(Error::NotReady(format!("replay has continued past {lsn}")));
         }
     }
-    Ok(Position { wal_epoch, lsn, lineage, unreadable })
+    Ok(SealedWalEnd { wal_epoch, lsn, lineage, unreadable })
 }
 
 /// Waits until the server accepts connections.
 async fn await_ready<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
-    let end = server.now().plus(READY);
-    let mut pause = READY_POLL;
+    let end = server.now().plus(READY_TIMEOUT);
+    let mut backoff = READY_BACKOFF_MIN;
     loop {
         match server.is_in_recovery().await {
             Err(Error::NotReady(_)) if server.now() < end => {}
             done => return done.map(drop),
         }
-        RT::sleep(pause).await;
-        pause = (pause * 2).min(READY_POLL_MAX);
+        RT::sleep(backoff).await;
+        backoff = (backoff * 2).min(READY_BACKOFF_MAX);
     }
 }
 
@@ -114,16 +115,16 @@ async fn await_ready<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
 ///
 /// # Errors
 /// The server is a primary or does not respond.
-pub async fn settle<RT: Runtime, S: Server>(
+pub async fn await_replay_end<RT: Runtime, S: Server>(
     server: &mut S,
     promise: Epoch,
     last: &mut Option<StandbyStatus>,
     new_session: impl Future<Output = bool> + Send,
 ) -> Result<Lsn> {
-    let (mut new_session, mut is_signalled) = (Some(new_session), false);
+    let (mut new_session, mut is_signaled) = (Some(new_session), false);
     // The replay LSN, since when it is unchanged, and how often the startup process was seen
     // waiting.
-    let mut rest: Option<(Lsn, BootTime, u32)> = None;
+    let mut idle: Option<(Lsn, BootTime, u32)> = None;
     loop {
         let status = server.standby_status().await?;
         if !status.in_recovery {
@@ -138,15 +139,15 @@ pub async fn settle<RT: Runtime, S: Server>(
         if reloaded && status.replay_paused {
             server.resume_replay().await?;
         }
-        if reloaded && holds_replay_up(&status) {
-            server.end_transactions().await?;
+        if reloaded && has_recovery_conflict(&status) {
+            server.terminate_transactions().await?;
         }
         let waits = status.startup_wait.as_deref() == Some("RecoveryRetrieveRetryInterval");
-        rest = match (status.replay, rest) {
-            (Some(replay), Some((at, since, seen)))
+        idle = match (status.replay, idle) {
+            (Some(replay), Some((at, since, samples)))
                 if reloaded && !status.has_receiver && replay == at =>
             {
-                Some((at, since, seen + u32::from(waits)))
+                Some((at, since, samples + u32::from(waits)))
             }
             (Some(replay), _) if reloaded && !status.has_receiver && waits => {
                 Some((replay, server.now(), 1))
@@ -155,31 +156,34 @@ pub async fn settle<RT: Runtime, S: Server>(
         };
         let has_all = status.receive.is_some() && status.replay >= status.receive;
         *last = Some(status);
-        if let Some(new_session) = new_session.take_if(|_| has_all && rest.is_some())
-            && let Ok(true) = RT::timeout(S::SEALED_RETRY, new_session).await
+        if let Some(new_session) = new_session.take_if(|_| has_all && idle.is_some())
+            && let Ok(true) = RT::timeout(S::SEALED_RETRY_INTERVAL, new_session).await
         {
             // Only samples from here on count.
-            (is_signalled, rest) = (true, None);
+            (is_signaled, idle) = (true, None);
             continue;
         }
-        match rest {
+        match idle {
             // Require two samples, because one status query is not atomic.
-            Some((at, _, seen)) if is_signalled && has_all && waits && seen >= 2 => return Ok(at),
-            Some((at, since, seen))
+            Some((at, _, samples)) if is_signaled && has_all && waits && samples >= 2 => {
+                return Ok(at);
+            }
+            Some((at, since, samples))
                 if waits
-                    && seen >= WAITS_SEEN_MIN
-                    && server.now().since(since) >= S::SEALED_RETRY * LOOKS =>
+                    && samples >= WAIT_SAMPLES_MIN
+                    && server.now().since(since)
+                        >= S::SEALED_RETRY_INTERVAL * IDLE_RETRY_INTERVALS =>
             {
                 return Ok(at);
             }
-            _ => RT::sleep(POLL).await,
+            _ => RT::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
 /// Checks whether the startup process waits for a session: for a lock, a snapshot, a pinned buffer
 /// or a tablespace in use (PostgreSQL manual, section 27.4.2).
-fn holds_replay_up(status: &StandbyStatus) -> bool {
+fn has_recovery_conflict(status: &StandbyStatus) -> bool {
     let event = status.startup_wait.as_deref().unwrap_or_default();
     // `Buffer` is what 19 calls `BufferPin`.
     matches!(status.startup_wait_type.as_deref(), Some("Lock" | "BufferPin" | "Buffer"))

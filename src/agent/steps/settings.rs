@@ -9,12 +9,12 @@ use quorate_types::Epoch;
 use super::{Driver, Result, Server, timed_out};
 
 /// Timeout for new sessions to see a reload. Measured: 3 to 12 ms.
-const RELOAD: Duration = Duration::from_secs(2);
-const POLL: Duration = Duration::from_millis(2);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The settings that a failover depends on, as a session sees them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InForce {
+pub struct EffectiveSettings {
     /// `synchronous_standby_names`.
     pub names: String,
     /// Whether writes are on hold; `None` if the setting is absent.
@@ -24,23 +24,27 @@ pub struct InForce {
 }
 
 /// Writes the settings of a primary, and waits until every new process has them.
-pub(super) async fn become_primary<RT: Runtime, D: Driver>(
+pub(super) async fn apply_primary_settings<RT: Runtime, D: Driver>(
     driver: &D,
     server: &mut D::Server,
     epoch: Epoch,
     sync: &SyncConfig,
     held: bool,
 ) -> Result<()> {
-    let wanted = InForce { names: driver.names(sync), held: Some(held), epoch: Some(epoch.0) };
+    let wanted = EffectiveSettings {
+        names: driver.standby_names(sync),
+        held: Some(held),
+        epoch: Some(epoch.0),
+    };
     // Walsenders can pick up a new setting as soon as it is written.
-    driver.walsenders(|known| known.keep_only(&wanted.names));
+    driver.walsenders(|known| known.retain_names(&wanted.names));
     driver.write_primary(server, epoch, sync, held).await?;
-    let begun = server.now();
-    while driver.in_force().await? != wanted {
-        if server.now().since(begun) >= RELOAD {
-            return Err(timed_out("the reload of the settings", RELOAD));
+    let started = server.now();
+    while driver.effective_settings().await? != wanted {
+        if server.now().since(started) >= RELOAD_TIMEOUT {
+            return Err(timed_out("the reload of the settings", RELOAD_TIMEOUT));
         }
-        RT::sleep(POLL).await;
+        RT::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

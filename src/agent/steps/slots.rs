@@ -12,46 +12,46 @@ use std::time::Duration;
 
 use quorate_domain::alarm::NoticeCode;
 use quorate_types::Lsn;
-use quorate_types::shown::Slot;
+use quorate_types::shown::ReplicationSlot;
 
-use super::Awake;
-use crate::driver::{Other, UpkeepDuty};
+use super::MonotonicTime;
+use crate::driver::{MaintenanceInput, PeerStatus};
 
 /// Name prefix of all of Quorate's slots. See `MemberName::slot_name`.
-pub const PREFIX: &str = "quorate_";
+pub const SLOT_PREFIX: &str = "quorate_";
 /// Name of the slot that retains WAL for the archive. No member name starts with '_'.
-pub const ARCHIVE: &str = "quorate__archive";
+pub const ARCHIVE_SLOT: &str = "quorate__archive";
 /// Minimum distance worth advancing a slot by, because WAL is removed in whole segments.
 const ADVANCE_BYTES_MIN: u64 = 1 << 20;
 /// A member that has reported within this time is reachable and gets a slot.
-const PRESENT: Duration = Duration::from_secs(10);
+const REACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// On a full disk, no WAL is retained for a member that has been unreachable this long.
-const SILENT_MAX: Duration = Duration::from_secs(30);
+const DISK_FULL_SLOT_TTL: Duration = Duration::from_secs(30);
 /// Time for which an unused slot keeps its `xmin`. Its member may be reconnecting, and a restart
 /// should not cancel the queries that run on it.
-const XMIN_KEPT: Duration = Duration::from_secs(30);
+const XMIN_TTL: Duration = Duration::from_secs(30);
 /// Minimum idle time before a slot is dropped. A briefly unused slot belongs to a reconnecting
 /// walreceiver, and a member that streams without reporting would not get a new one.
-const IDLE_MIN: Duration = Duration::from_secs(5);
+const DROP_IDLE_MIN: Duration = Duration::from_secs(5);
 
 /// Single operations on the replication slots of a running server.
-pub trait Slots: Send {
+pub trait SlotOps: Send {
     type Error: Display + Send;
 
     /// Checks whether a call failed because the slot is active.
     fn is_in_use(error: &Self::Error) -> bool;
 
     /// Gives access to the slot state, which must be reset when the process tree exits.
-    fn watch<T>(&self, look: impl FnOnce(&mut Watch) -> T) -> T;
+    fn with_state<T>(&self, f: impl FnOnce(&mut SlotState) -> T) -> T;
 
     /// Records a notice for the operator.
     fn note(&self, code: NoticeCode, text: String);
 
     /// Creates a slot if it does not exist. Returns whether it was created.
-    fn make(&mut self, name: &str) -> impl Future<Output = Result<bool, Self::Error>> + Send;
+    fn create(&mut self, name: &str) -> impl Future<Output = Result<bool, Self::Error>> + Send;
 
     /// Drops and recreates a slot.
-    fn remake(&mut self, name: &str) -> impl Future<Output = Result<(), Self::Error>> + Send;
+    fn recreate(&mut self, name: &str) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
     /// Drops a slot. Returns whether it existed.
     fn remove(&mut self, name: &str) -> impl Future<Output = Result<bool, Self::Error>> + Send;
@@ -64,32 +64,36 @@ pub trait Slots: Send {
     ) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
     /// Clears the `xmin` of an unused slot.
-    fn release(&mut self, name: &str) -> impl Future<Output = Result<(), Self::Error>> + Send;
+    fn release_xmin(&mut self, name: &str) -> impl Future<Output = Result<(), Self::Error>> + Send;
 }
 
 /// Slot observations from earlier rounds in this run of PostgreSQL.
 #[derive(Debug, Default)]
-pub struct Watch {
-    /// Time since which each slot has been unused, as an [`Awake`] value.
-    idle_since: BTreeMap<String, Awake>,
+pub struct SlotState {
+    /// Time since which each slot has been unused, as an [`MonotonicTime`] value.
+    idle_since: BTreeMap<String, MonotonicTime>,
     /// Time since which each slot has been unused while its member is not known to stream from any
     /// source. The member may still be reporting.
-    useless_since: BTreeMap<String, Awake>,
+    abandoned_since: BTreeMap<String, MonotonicTime>,
     /// Slots that have existed.
     seen: BTreeSet<String>,
     /// Slots that were dropped because their member was unreachable.
     dropped: BTreeSet<String>,
 }
 
-impl Watch {
-    fn look(&mut self, slots: &BTreeMap<String, Slot>, others: &[Other], now: Awake) {
-        let streams = |name: &str| {
-            others.iter().any(|o| o.position.is_some() && o.member.slot_name() == name)
-        };
-        let useless = |s: &&Slot| s.active_pid.is_none() && !streams(&s.name);
-        self.useless_since.retain(|name, _| slots.get(name).is_some_and(|s| useless(&s)));
-        for slot in slots.values().filter(useless) {
-            self.useless_since.entry(slot.name.clone()).or_insert(now);
+impl SlotState {
+    fn observe(
+        &mut self,
+        slots: &BTreeMap<String, ReplicationSlot>,
+        peers: &[PeerStatus],
+        now: MonotonicTime,
+    ) {
+        let streams =
+            |name: &str| peers.iter().any(|o| o.lsn.is_some() && o.member.slot_name() == name);
+        let abandoned = |s: &&ReplicationSlot| s.active_pid.is_none() && !streams(&s.name);
+        self.abandoned_since.retain(|name, _| slots.get(name).is_some_and(|s| abandoned(&s)));
+        for slot in slots.values().filter(abandoned) {
+            self.abandoned_since.entry(slot.name.clone()).or_insert(now);
         }
         self.idle_since.retain(|name, _| slots.get(name).is_some_and(|s| s.active_pid.is_none()));
         for slot in slots.values().filter(|s| s.active_pid.is_none()) {
@@ -97,115 +101,122 @@ impl Watch {
         }
     }
 
-    fn useless(&self, name: &str, now: Awake) -> Duration {
-        self.useless_since.get(name).map_or(Duration::ZERO, |since| now.saturating_sub(*since))
+    fn abandoned_for(&self, name: &str, now: MonotonicTime) -> Duration {
+        self.abandoned_since.get(name).map_or(Duration::ZERO, |since| now.saturating_sub(*since))
     }
 
     /// Returns how long a slot has been unused.
-    pub fn idle(&self, name: &str, now: Awake) -> Duration {
+    pub fn idle_for(&self, name: &str, now: MonotonicTime) -> Duration {
         self.idle_since.get(name).map_or(Duration::ZERO, |since| now.saturating_sub(*since))
     }
 }
 
 /// Action to take on a member's slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
-    Leave,
-    Make,
+pub enum SlotAction {
+    Keep,
+    Create,
     /// Recreate a slot that has lost its WAL.
-    Remake,
+    Recreate,
     Drop,
     /// Clear its `xmin`.
-    Release,
+    ReleaseXmin,
     /// Retain WAL only from this LSN on.
     Advance(Lsn),
 }
 
-/// Chooses the action for the slot of `other`. `idle` is how long the slot has been unused, and
-/// `useless` how long its member has also not been known to stream from any source. `replay` is a
+/// Chooses the action for the slot of `peer`. `idle` is how long the slot has been unused, and
+/// `abandoned` how long its member has also not been known to stream from any source. `replay` is a
 /// standby's replay LSN, or `None` on a primary. A recreated slot retains WAL only from then on.
-fn step(
-    slot: Option<&Slot>,
-    other: &Other,
-    duty: &UpkeepDuty,
+fn choose_action(
+    slot: Option<&ReplicationSlot>,
+    peer: &PeerStatus,
+    duty: &MaintenanceInput,
     idle: Duration,
-    useless: Duration,
+    abandoned: Duration,
     replay: Option<Lsn>,
-) -> Step {
-    let present = other.heard && other.silent < PRESENT;
+) -> SlotAction {
+    let reachable = peer.has_reported && peer.since_last_report < REACHABLE_TIMEOUT;
     let Some(slot) = slot else {
-        return if present { Step::Make } else { Step::Leave };
+        return if reachable { SlotAction::Create } else { SlotAction::Keep };
     };
     if slot.active_pid.is_some() || !slot.physical {
-        return Step::Leave;
+        return SlotAction::Keep;
     }
     // A newly elected leader has no reports yet, but counts the time only from its election, so
     // that alone drops nothing.
-    let away = other.silent.max(useless);
-    let away = away >= Duration::from_millis(duty.spec.slot_ttl_ms)
-        || (duty.out_of_space && away > SILENT_MAX);
-    if away && idle >= IDLE_MIN {
-        Step::Drop
+    let absent = peer.since_last_report.max(abandoned);
+    let absent = absent >= Duration::from_millis(duty.spec.slot_ttl_ms)
+        || (duty.out_of_space && absent > DISK_FULL_SLOT_TTL);
+    if absent && idle >= DROP_IDLE_MIN {
+        SlotAction::Drop
     } else if slot.wal_status.as_deref() == Some("lost") {
         // A lost slot retains nothing. Recreated for an unreachable member, it would retain WAL to
         // no purpose.
-        if present { Step::Remake } else { Step::Leave }
-    } else if slot.holds_xmin && idle >= XMIN_KEPT {
-        Step::Release
+        if reachable { SlotAction::Recreate } else { SlotAction::Keep }
+    } else if slot.holds_xmin && idle >= XMIN_TTL {
+        SlotAction::ReleaseXmin
     } else {
-        target(slot, replay, other.position.as_ref()).map_or(Step::Leave, Step::Advance)
+        advance_target(slot, replay, peer.lsn.as_ref())
+            .map_or(SlotAction::Keep, SlotAction::Advance)
     }
 }
 
 /// Returns the LSN to advance a standby's unused slot to. `replay` is the standby's replay LSN, or
-/// `None` on a primary. `theirs` is the LSN of the slot's member.
-pub fn target(slot: &Slot, replay: Option<Lsn>, theirs: Option<&Lsn>) -> Option<Lsn> {
-    let to = replay?.min(*theirs?);
-    let restart = slot.restart?;
-    (is_worth_a_move(restart, to) && slot.active_pid.is_none()).then_some(to)
+/// `None` on a primary. `member_lsn` is the LSN of the slot's member.
+pub fn advance_target(
+    slot: &ReplicationSlot,
+    replay: Option<Lsn>,
+    member_lsn: Option<&Lsn>,
+) -> Option<Lsn> {
+    let to = replay?.min(*member_lsn?);
+    let restart = slot.restart_lsn?;
+    (is_worth_advancing(restart, to) && slot.active_pid.is_none()).then_some(to)
 }
 
 /// Checks whether the distance is large enough to advance a slot.
-pub fn is_worth_a_move(from: Lsn, to: Lsn) -> bool {
+pub fn is_worth_advancing(from: Lsn, to: Lsn) -> bool {
     to.0.saturating_sub(from.0) >= ADVANCE_BYTES_MIN
 }
 
-/// Creates, advances, releases and drops the other members' slots. `shown` holds the existing
+/// Creates, advances, releases and drops the other members' slots. `existing` holds the existing
 /// slots. `replay` is a standby's replay LSN, or `None` on a primary. Failures are added to
 /// `problems`. Returns the names of physical slots that have Quorate's prefix but are not known to
 /// be its own. Those are left alone.
-pub async fn keep<S: Slots>(
+pub async fn maintain<S: SlotOps>(
     slots: &mut S,
-    shown: &BTreeMap<String, Slot>,
+    existing: &BTreeMap<String, ReplicationSlot>,
     replay: Option<Lsn>,
-    duty: &UpkeepDuty,
-    now: Awake,
+    duty: &MaintenanceInput,
+    now: MonotonicTime,
     problems: &mut Vec<String>,
 ) -> Vec<String> {
-    slots.watch(|watch| watch.look(shown, &duty.others, now));
-    for other in &duty.others {
-        let name = other.member.slot_name();
-        let (idle, useless) = slots.watch(|w| (w.idle(&name, now), w.useless(&name, now)));
-        let step = step(shown.get(&name), other, duty, idle, useless, replay);
-        match take_step(slots, &name, other, step).await {
+    slots.with_state(|state| state.observe(existing, &duty.peers, now));
+    for peer in &duty.peers {
+        let name = peer.member.slot_name();
+        let (idle, abandoned) =
+            slots.with_state(|w| (w.idle_for(&name, now), w.abandoned_for(&name, now)));
+        let action = choose_action(existing.get(&name), peer, duty, idle, abandoned, replay);
+        match apply_action(slots, &name, peer, action).await {
             Ok(()) => {}
             // The member has just reconnected.
             Err(e) if S::is_in_use(&e) => {}
             Err(e) => problems.push(format!("slot {name} is not kept: {e}")),
         }
     }
-    let wanted: BTreeSet<_> = duty.others.iter().map(|o| o.member.slot_name()).collect();
-    let nobodys = shown.values().filter(|s| {
-        s.name.starts_with(PREFIX)
+    let wanted: BTreeSet<_> = duty.peers.iter().map(|o| o.member.slot_name()).collect();
+    let unowned = existing.values().filter(|s| {
+        s.name.starts_with(SLOT_PREFIX)
             && !wanted.contains(&s.name)
-            && s.name != ARCHIVE
+            && s.name != ARCHIVE_SLOT
             && s.physical
             && !s.temporary
     });
-    let (obsolete, foreign): (Vec<&Slot>, Vec<&Slot>) = nobodys.partition(|slot| {
-        duty.obsolete_slots.contains(&slot.name)
-            || slots.watch(|watch| watch.seen.contains(&slot.name))
-    });
+    let (obsolete, foreign): (Vec<&ReplicationSlot>, Vec<&ReplicationSlot>) =
+        unowned.partition(|slot| {
+            duty.obsolete_slots.contains(&slot.name)
+                || slots.with_state(|state| state.seen.contains(&slot.name))
+        });
     for slot in obsolete.into_iter().filter(|slot| slot.active_pid.is_none()).collect::<Vec<_>>() {
         match slots.remove(&slot.name).await {
             Ok(_) => tracing::info!(slot = %slot.name, "dropped the slot of a former member"),
@@ -213,32 +224,32 @@ pub async fn keep<S: Slots>(
                 problems.push(format!("slot {} is nobody's and was not dropped: {e}", slot.name))
             }
         }
-        slots.watch(|watch| {
-            watch.seen.remove(&slot.name);
-            watch.dropped.remove(&slot.name);
+        slots.with_state(|state| {
+            state.seen.remove(&slot.name);
+            state.dropped.remove(&slot.name);
         });
     }
-    let there = shown.keys().filter(|name| wanted.contains(*name)).cloned();
-    slots.watch(|watch| watch.seen.extend(there));
+    let there = existing.keys().filter(|name| wanted.contains(*name)).cloned();
+    slots.with_state(|state| state.seen.extend(there));
     foreign.into_iter().map(|slot| slot.name.clone()).collect()
 }
 
-async fn take_step<S: Slots>(
+async fn apply_action<S: SlotOps>(
     slots: &mut S,
     name: &str,
-    other: &Other,
-    step: Step,
+    peer: &PeerStatus,
+    action: SlotAction,
 ) -> Result<(), S::Error> {
-    let member = &other.member;
-    match step {
-        Step::Leave => {}
-        Step::Advance(to) => slots.advance(name, to).await?,
-        Step::Make => {
-            if !slots.make(name).await? {
+    let member = &peer.member;
+    match action {
+        SlotAction::Keep => {}
+        SlotAction::Advance(to) => slots.advance(name, to).await?,
+        SlotAction::Create => {
+            if !slots.create(name).await? {
                 return Ok(());
             }
             let (seen, dropped) =
-                slots.watch(|w| (!w.seen.insert(name.to_owned()), w.dropped.remove(name)));
+                slots.with_state(|w| (!w.seen.insert(name.to_owned()), w.dropped.remove(name)));
             // Creating a member's first slot is not worth a notice.
             if dropped {
                 let text = format!("{member} is heard of again: its slot was made again");
@@ -248,24 +259,24 @@ async fn take_step<S: Slots>(
                 slots.note(NoticeCode::SlotMade, text);
             }
         }
-        Step::Remake => {
-            slots.remake(name).await?;
+        SlotAction::Recreate => {
+            slots.recreate(name).await?;
             let text = format!("the slot of {member} had lost its WAL, and was made anew");
             slots.note(NoticeCode::SlotMade, text);
         }
-        Step::Drop => {
+        SlotAction::Drop => {
             if !slots.remove(name).await? {
                 return Ok(());
             }
-            slots.watch(|watch| watch.dropped.insert(name.to_owned()));
-            let silent = other.silent.as_secs();
+            slots.with_state(|state| state.dropped.insert(name.to_owned()));
+            let since_report = peer.since_last_report.as_secs();
             let text = format!(
-                "{member} is away for {silent} s: its slot was dropped, and no WAL is kept for it"
+                "{member} is away for {since_report} s: its slot was dropped, and no WAL is kept for it"
             );
             slots.note(NoticeCode::SlotDropped, text);
         }
-        Step::Release => {
-            slots.release(name).await?;
+        SlotAction::ReleaseXmin => {
+            slots.release_xmin(name).await?;
             let text =
                 format!("the slot of {member} is not used: it holds no dead rows back any more");
             slots.note(NoticeCode::SlotReleased, text);
@@ -283,137 +294,142 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn slot() -> Slot {
-        Slot {
+    fn slot() -> ReplicationSlot {
+        ReplicationSlot {
             name: "quorate_b".into(),
             physical: true,
             temporary: false,
             active_pid: None,
-            restart: Some(Lsn(10 * MIB)),
+            restart_lsn: Some(Lsn(10 * MIB)),
             wal_status: Some("reserved".into()),
             holds_xmin: false,
         }
     }
 
     #[test]
-    fn only_unused_slots_of_a_standby_move() {
+    fn only_unused_standby_slots_advance() {
         let mut slot = slot();
-        let to = |slot: &Slot, replay: u64, theirs: u64| {
-            target(slot, Some(Lsn(replay * MIB)), Some(&Lsn(theirs * MIB))).map(|l| l.0 / MIB)
+        let to = |slot: &ReplicationSlot, replay: u64, member_lsn: u64| {
+            advance_target(slot, Some(Lsn(replay * MIB)), Some(&Lsn(member_lsn * MIB)))
+                .map(|l| l.0 / MIB)
         };
         assert_eq!(to(&slot, 20, 15), Some(15));
         assert_eq!(to(&slot, 12, 15), Some(12));
         assert_eq!(to(&slot, 10, 15), None);
         assert_eq!(to(&slot, 9, 15), None);
-        assert_eq!(target(&slot, None, Some(&Lsn(20 * MIB))), None);
-        assert_eq!(target(&slot, Some(Lsn(20 * MIB)), None), None);
+        assert_eq!(advance_target(&slot, None, Some(&Lsn(20 * MIB))), None);
+        assert_eq!(advance_target(&slot, Some(Lsn(20 * MIB)), None), None);
         slot.active_pid = Some(1);
         assert_eq!(to(&slot, 20, 15), None);
     }
 
     #[test]
-    fn slots_are_made_for_who_is_there_and_dropped_for_who_is_away() {
+    fn slots_follow_member_reachability() {
         let unused = slot();
-        let used = Slot { active_pid: Some(1), ..slot() };
-        let lost = Slot { wal_status: Some("lost".into()), ..slot() };
-        let holds = Slot { holds_xmin: true, ..slot() };
-        let foreign = Slot { physical: false, ..slot() };
+        let used = ReplicationSlot { active_pid: Some(1), ..slot() };
+        let lost = ReplicationSlot { wal_status: Some("lost".into()), ..slot() };
+        let holds = ReplicationSlot { holds_xmin: true, ..slot() };
+        let foreign = ReplicationSlot { physical: false, ..slot() };
         // Slot, has reported, seconds since the report, out of space, seconds idle, expected
         // action.
         let table = [
-            (None, true, 1, false, 0, Step::Make),
-            (None, true, 11, false, 0, Step::Leave),
-            (None, false, 1, false, 0, Step::Leave),
-            (Some(&unused), true, 1, false, 0, Step::Leave),
-            (Some(&unused), true, 59, false, 59, Step::Leave),
-            (Some(&unused), true, 60, false, 60, Step::Drop),
+            (None, true, 1, false, 0, SlotAction::Create),
+            (None, true, 11, false, 0, SlotAction::Keep),
+            (None, false, 1, false, 0, SlotAction::Keep),
+            (Some(&unused), true, 1, false, 0, SlotAction::Keep),
+            (Some(&unused), true, 59, false, 59, SlotAction::Keep),
+            (Some(&unused), true, 60, false, 60, SlotAction::Drop),
             // The member streams without reporting, and has just reconnected.
-            (Some(&unused), true, 60, false, 1, Step::Leave),
-            (Some(&unused), false, 59, false, 59, Step::Leave),
+            (Some(&unused), true, 60, false, 1, SlotAction::Keep),
+            (Some(&unused), false, 59, false, 59, SlotAction::Keep),
             // A leader that has had no report for this long has enough evidence.
-            (Some(&unused), false, 60, false, 60, Step::Drop),
-            (Some(&used), true, 60, true, 0, Step::Leave),
-            (Some(&unused), true, 30, true, 30, Step::Leave),
-            (Some(&unused), true, 31, true, 31, Step::Drop),
-            (Some(&lost), true, 1, false, 0, Step::Remake),
-            (Some(&lost), true, 20, false, 20, Step::Leave),
-            (Some(&lost), true, 60, false, 60, Step::Drop),
-            (Some(&holds), true, 29, false, 29, Step::Leave),
-            (Some(&holds), true, 1, false, 30, Step::Release),
-            (Some(&holds), false, 0, false, 30, Step::Release),
-            (Some(&holds), true, 60, false, 60, Step::Drop),
-            (Some(&foreign), true, 60, true, 60, Step::Leave),
+            (Some(&unused), false, 60, false, 60, SlotAction::Drop),
+            (Some(&used), true, 60, true, 0, SlotAction::Keep),
+            (Some(&unused), true, 30, true, 30, SlotAction::Keep),
+            (Some(&unused), true, 31, true, 31, SlotAction::Drop),
+            (Some(&lost), true, 1, false, 0, SlotAction::Recreate),
+            (Some(&lost), true, 20, false, 20, SlotAction::Keep),
+            (Some(&lost), true, 60, false, 60, SlotAction::Drop),
+            (Some(&holds), true, 29, false, 29, SlotAction::Keep),
+            (Some(&holds), true, 1, false, 30, SlotAction::ReleaseXmin),
+            (Some(&holds), false, 0, false, 30, SlotAction::ReleaseXmin),
+            (Some(&holds), true, 60, false, 60, SlotAction::Drop),
+            (Some(&foreign), true, 60, true, 60, SlotAction::Keep),
         ];
-        for (slot, heard, silent, out_of_space, idle, expected) in table {
-            let other = Other {
+        for (slot, has_reported, since_report, out_of_space, idle, expected) in table {
+            let peer = PeerStatus {
                 member: MemberName::new("b").unwrap(),
-                position: None,
-                heard,
-                silent: Duration::from_secs(silent),
+                lsn: None,
+                has_reported,
+                since_last_report: Duration::from_secs(since_report),
                 preloaded: Vec::new(),
             };
-            let spec = ClusterSpec { slot_ttl_ms: 60_000, ..ClusterSpec::of(vec![]) };
-            let duty = UpkeepDuty {
+            let spec = ClusterSpec { slot_ttl_ms: 60_000, ..ClusterSpec::new(vec![]) };
+            let duty = MaintenanceInput {
                 obsolete_slots: Vec::new(),
-                others: vec![],
+                peers: vec![],
                 sync: None,
                 spec,
                 revision: 1,
                 active: false,
                 out_of_space,
             };
-            let done = step(slot, &other, &duty, Duration::from_secs(idle), Duration::ZERO, None);
-            assert_eq!(done, expected, "{slot:?} {heard} {silent} {out_of_space} {idle}");
+            let done =
+                choose_action(slot, &peer, &duty, Duration::from_secs(idle), Duration::ZERO, None);
+            assert_eq!(
+                done, expected,
+                "{slot:?} {has_reported} {since_report} {out_of_space} {idle}"
+            );
         }
     }
 
     #[test]
-    fn a_member_that_is_heard_of_and_never_streams_is_away_as_well() {
-        let spec = ClusterSpec { slot_ttl_ms: 60_000, ..ClusterSpec::of(vec![]) };
-        let other = Other {
+    fn slot_of_reporting_member_that_never_streams_is_dropped() {
+        let spec = ClusterSpec { slot_ttl_ms: 60_000, ..ClusterSpec::new(vec![]) };
+        let peer = PeerStatus {
             member: MemberName::new("b").unwrap(),
-            position: None,
-            heard: true,
-            silent: Duration::ZERO,
+            lsn: None,
+            has_reported: true,
+            since_last_report: Duration::ZERO,
             preloaded: Vec::new(),
         };
-        for (useless, out_of_space, expected) in [
-            (59, false, Step::Leave),
-            (60, false, Step::Drop),
-            (30, true, Step::Leave),
-            (31, true, Step::Drop),
+        for (abandoned, out_of_space, expected) in [
+            (59, false, SlotAction::Keep),
+            (60, false, SlotAction::Drop),
+            (30, true, SlotAction::Keep),
+            (31, true, SlotAction::Drop),
         ] {
-            let duty = UpkeepDuty {
+            let duty = MaintenanceInput {
                 obsolete_slots: Vec::new(),
-                others: vec![],
+                peers: vec![],
                 sync: None,
                 spec: spec.clone(),
                 revision: 1,
                 active: false,
                 out_of_space,
             };
-            let since = Duration::from_secs(useless);
-            let done = step(Some(&slot()), &other, &duty, since, since, None);
-            assert_eq!(done, expected, "{useless} {out_of_space}");
+            let since = Duration::from_secs(abandoned);
+            let done = choose_action(Some(&slot()), &peer, &duty, since, since, None);
+            assert_eq!(done, expected, "{abandoned} {out_of_space}");
         }
     }
 
     #[test]
-    fn idleness_is_counted_from_the_first_look() {
+    fn idle_time_counts_from_first_observation() {
         let now = Duration::from_secs(100);
         let after = |s| now + Duration::from_secs(s);
-        let mut watch = Watch::default();
+        let mut state = SlotState::default();
         let slots = |active: Option<i32>| {
-            let slot = Slot { active_pid: active, ..slot() };
+            let slot = ReplicationSlot { active_pid: active, ..slot() };
             BTreeMap::from([(slot.name.clone(), slot)])
         };
-        watch.look(&slots(None), &[], now);
-        watch.look(&slots(None), &[], after(5));
-        assert_eq!(watch.idle("quorate_b", after(5)), Duration::from_secs(5));
-        watch.look(&slots(Some(1)), &[], after(6));
-        watch.look(&slots(None), &[], after(9));
-        assert_eq!(watch.idle("quorate_b", after(10)), Duration::from_secs(1));
-        watch.look(&BTreeMap::new(), &[], after(11));
-        assert_eq!(watch.idle("quorate_b", after(12)), Duration::ZERO);
+        state.observe(&slots(None), &[], now);
+        state.observe(&slots(None), &[], after(5));
+        assert_eq!(state.idle_for("quorate_b", after(5)), Duration::from_secs(5));
+        state.observe(&slots(Some(1)), &[], after(6));
+        state.observe(&slots(None), &[], after(9));
+        assert_eq!(state.idle_for("quorate_b", after(10)), Duration::from_secs(1));
+        state.observe(&BTreeMap::new(), &[], after(11));
+        assert_eq!(state.idle_for("quorate_b", after(12)), Duration::ZERO);
     }
 }

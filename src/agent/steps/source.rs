@@ -7,46 +7,46 @@ use std::future::Future;
 use std::time::Duration;
 
 use futures_util::future::join;
-use quorate_domain::desired::{FollowDuty, Upstream};
+use quorate_domain::desired::{StandbyDuty, Upstream};
 use quorate_domain::state::ClusterSpec;
 use quorate_host::runtime::Runtime;
-use quorate_types::shown::{Place, Standing};
+use quorate_types::shown::{UpstreamInfo, WalPosition};
 use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 
-use super::following::Following;
-use super::{Awake, Result};
+use super::following::FollowProgress;
+use super::{MonotonicTime, Result};
 use crate::driver::Error;
 
 /// Timeout of one query to another member.
-pub const QUESTION: Duration = Duration::from_secs(3);
+pub const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum wait for the primary before a rewind or a base backup.
-const SOURCE: Duration = Duration::from_secs(10);
-const SOURCE_POLL: Duration = Duration::from_millis(100);
+const PRIMARY_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+const PRIMARY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Queries to the servers of other members and to the local data directory, one call each.
-pub trait Asker: Sync {
+pub trait RemoteQuery: Sync {
     /// Handle of another member's server.
     type Remote: Send + Sync;
 
     /// Returns the local time.
-    fn now(&self) -> Awake;
+    fn now(&self) -> MonotonicTime;
 
     /// Returns a handle for the server at `host:port` without connecting.
     fn remote(&self, address: &str) -> Result<Self::Remote>;
 
     /// Queries the server's timeline and WAL position.
-    fn place(
+    fn query_wal_position(
         &self,
         remote: &Self::Remote,
         deadline: Duration,
-    ) -> impl Future<Output = Result<Place>> + Send;
+    ) -> impl Future<Output = Result<WalPosition>> + Send;
 
     /// Queries the server's role, epoch and streaming state.
-    fn standing(
+    fn query_upstream_info(
         &self,
         remote: &Self::Remote,
         deadline: Duration,
-    ) -> impl Future<Output = Result<Standing>> + Send;
+    ) -> impl Future<Output = Result<UpstreamInfo>> + Send;
 
     /// Checks whether the server has the WAL segment that contains `lsn`.
     fn has_wal(
@@ -69,19 +69,19 @@ pub trait Asker: Sync {
 
     /// Applies the closure to the running standby's upstream state. Returns `None` if it has no
     /// upstream.
-    fn following<T>(&self, look: impl FnOnce(&mut Following) -> T) -> Option<T>;
+    fn following<T>(&self, access: impl FnOnce(&mut FollowProgress) -> T) -> Option<T>;
 }
 
 /// See [`crate::driver::Database::check_standby`].
 pub async fn check_standby(
-    asker: &impl Asker,
-    duty: &FollowDuty,
+    querier: &impl RemoteQuery,
+    duty: &StandbyDuty,
     standby: &Upstream,
     spec: &ClusterSpec,
 ) -> Result<()> {
     // The primary's LSN is optional: an unreachable primary does not make the standby unfit.
     let (end, primary) =
-        join(check_promise(asker, duty, standby), primary_position(asker, duty)).await;
+        join(check_promise(querier, duty, standby), primary_lsn(querier, duty)).await;
     let (end, primary) = (end?, primary.map(|(_, lsn)| lsn).unwrap_or_default());
     let behind = primary.0.saturating_sub(end.0);
     if behind > spec.sync_lag_bytes_max {
@@ -95,30 +95,32 @@ pub async fn check_standby(
 /// accepts WAL of an older epoch again, and its WAL belongs to the duty's lineage. Returns the end
 /// LSN of its WAL.
 pub async fn check_promise(
-    asker: &impl Asker,
-    duty: &FollowDuty,
+    querier: &impl RemoteQuery,
+    duty: &StandbyDuty,
     standby: &Upstream,
 ) -> Result<Lsn> {
-    let standing = asker.standing(&asker.remote(&standby.address)?, QUESTION).await?;
-    check_foreign(asker, standing.system_id).await?;
-    let role = standing.role.as_deref().unwrap_or("nothing");
-    let epoch = standing.epoch.unwrap_or(0);
-    let why = if !standing.in_recovery {
+    let info =
+        querier.query_upstream_info(&querier.remote(&standby.address)?, QUERY_TIMEOUT).await?;
+    check_system_id(querier, info.system_id).await?;
+    let role = info.role.as_deref().unwrap_or("nothing");
+    let epoch = info.epoch.unwrap_or(0);
+    let reason = if !info.in_recovery {
         "it is no standby".to_owned()
     } else if role != "standby" || epoch != duty.epoch.0 {
         format!("it is {role} of epoch {epoch}, not standby of epoch {}", duty.epoch)
-    } else if !standing.receives {
+    } else if !info.receives {
         "it does not stream itself".to_owned()
     } else {
-        return Ok(standing.end.unwrap_or_default());
+        return Ok(info.end.unwrap_or_default());
     };
-    Err(Error::NotReady(format!("{} cannot serve: {why}", standby.member)))
+    Err(Error::NotReady(format!("{} cannot serve: {reason}", standby.member)))
 }
 
-/// See [`crate::driver::Database::primary_position`].
-pub async fn primary_position(asker: &impl Asker, duty: &FollowDuty) -> Result<(Epoch, Lsn)> {
-    let place = asker.place(&asker.remote(&duty.address)?, QUESTION).await?;
-    match place.writes {
+/// See [`crate::driver::Database::primary_lsn`].
+pub async fn primary_lsn(querier: &impl RemoteQuery, duty: &StandbyDuty) -> Result<(Epoch, Lsn)> {
+    let wal_position =
+        querier.query_wal_position(&querier.remote(&duty.address)?, QUERY_TIMEOUT).await?;
+    match wal_position.writes {
         Some(writes) if writes.timeline == duty.epoch.timeline() => Ok((duty.epoch, writes.flush)),
         Some(writes) => {
             let (primary, found) = (&duty.primary, writes.timeline);
@@ -131,37 +133,40 @@ pub async fn primary_position(asker: &impl Asker, duty: &FollowDuty) -> Result<(
 /// Waits until the primary writes on its epoch's timeline. With `checkpoint`, also waits for a
 /// checkpoint on that timeline, because the control file is outdated until then.
 pub async fn await_primary<RT: Runtime>(
-    asker: &impl Asker,
-    duty: &FollowDuty,
+    querier: &impl RemoteQuery,
+    duty: &StandbyDuty,
     checkpoint: bool,
-) -> Result<Place> {
+) -> Result<WalPosition> {
     let wanted = duty.epoch.timeline();
-    let begun = asker.now();
+    let started = querier.now();
     loop {
-        let why = match asker.place(&asker.remote(&duty.address)?, QUESTION).await {
-            Ok(place) => match place.writes {
+        let reason = match querier
+            .query_wal_position(&querier.remote(&duty.address)?, QUERY_TIMEOUT)
+            .await
+        {
+            Ok(wal_position) => match wal_position.writes {
                 Some(w) if w.timeline != wanted => {
                     format!("it writes timeline {}, not {wanted}", w.timeline)
                 }
-                Some(_) if checkpoint && place.checkpoint_timeline != wanted => {
+                Some(_) if checkpoint && wal_position.checkpoint_timeline != wanted => {
                     "it has not done a checkpoint in its epoch".to_owned()
                 }
-                Some(_) => return Ok(place),
+                Some(_) => return Ok(wal_position),
                 None => "it is a standby".to_owned(),
             },
             Err(e) => e.to_string(),
         };
-        if asker.now().saturating_sub(begun) >= SOURCE {
+        if querier.now().saturating_sub(started) >= PRIMARY_WAIT_TIMEOUT {
             let primary = &duty.primary;
-            return Err(Error::NotReady(format!("{primary} cannot be copied from yet: {why}")));
+            return Err(Error::NotReady(format!("{primary} cannot be copied from yet: {reason}")));
         }
-        RT::sleep(SOURCE_POLL).await;
+        RT::sleep(PRIMARY_POLL_INTERVAL).await;
     }
 }
 
 /// Fails on a system identifier mismatch: data of another cluster is never copied or replaced.
-pub async fn check_foreign(asker: &impl Asker, found: SystemId) -> Result<()> {
-    match asker.system_id().await? {
+pub async fn check_system_id(querier: &impl RemoteQuery, found: SystemId) -> Result<()> {
+    match querier.system_id().await? {
         Some(expected) if expected != found => Err(Error::Failed(format!(
             "the primary has system identifier {found}, but this member belongs to {expected}"
         ))),

@@ -14,47 +14,47 @@ use quorate_types::{Lsn, MemberName};
 use tracing::{info, warn};
 
 use super::{Postmaster, Result, Server, timed_out};
-use crate::driver::{Asked, Error};
+use crate::driver::{Error, StillRequested};
 
 /// Time for the target to acknowledge a WAL record before the shutdown.
-const TARGET: Duration = Duration::from_secs(2);
+const TARGET_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for the other standbys to acknowledge the same record.
-const OTHERS: Duration = Duration::from_millis(500);
+const OTHERS_ACK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum time without progress during the shutdown checkpoint. Measured total duration: 70 to 650
 /// ms.
-const SHUTDOWN: Duration = Duration::from_secs(5);
+const SHUTDOWN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit of the shutdown checkpoint in a switchover. Clients are waiting, and the primary has run
 /// checkpoints in advance.
-const HAND_OVER: Duration = Duration::from_secs(20);
+const SWITCHOVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks of the checkpoint's progress.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time that the server may wait for its standbys after the shutdown checkpoint.
-const STANDBYS: Duration = Duration::from_secs(1);
-const POLL: Duration = Duration::from_millis(2);
+const STANDBY_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Stops the running primary once `target` has all its WAL. Returns when the postmaster has exited.
 ///
 /// # Errors
 /// [`Error::NotReady`] if the switchover is no longer wanted. Nothing was stopped in that case.
-pub async fn hand_over<RT: Runtime, P: Postmaster, S: Server>(
+pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
     postmaster: &P,
     server: &mut S,
     target: &MemberName,
-    asked: &Asked,
+    still_wanted: &StillRequested,
 ) -> Result<()> {
     // Without a connection, skip this wait. The shutdown itself also waits for the standbys.
-    if server.lets_in().await? {
+    if server.accepts_sessions().await? {
         await_standbys::<RT, P, S>(postmaster, server, target).await?;
     }
-    if !asked() {
+    if !still_wanted() {
         // The operation ended during the wait, so the primary keeps running.
         return Err(Error::NotReady("the primary is to go on".to_owned()));
     }
     // The shutdown would terminate the agent's sessions anyway.
-    server.leave();
+    server.close_session();
     postmaster.begin_stop().await?;
     info!(%target, "PostgreSQL stops in order");
-    await_stop(postmaster, HAND_OVER).await
+    await_stop(postmaster, SWITCHOVER_SHUTDOWN_TIMEOUT).await
 }
 
 /// Shuts the server down cleanly within `limit`, and kills it if that fails.
@@ -72,39 +72,39 @@ async fn await_standbys<RT: Runtime, P: Postmaster, S: Server>(
     server: &mut S,
     target: &MemberName,
 ) -> Result<()> {
-    let lsn = server.emit().await?;
-    let begun = server.now();
+    let lsn = server.emit_wal_record().await?;
+    let started = server.now();
     loop {
         let status = server.primary_status().await?;
-        let behind = behind(&status, lsn);
+        let behind = lagging_walsenders(&status, lsn);
         // In a restart the member is its own target and has all WAL. Standbys are best effort.
-        let itself = target == postmaster.member();
-        let reached = itself
+        let is_restart = target == postmaster.member();
+        let reached = is_restart
             || status
                 .walsenders
                 .iter()
                 .any(|w| postmaster.serves(w, target) && w.flush.is_some_and(|f| f >= lsn));
-        let waited = server.now().since(begun);
-        if reached && (behind.is_empty() || waited >= OTHERS) {
+        let waited = server.now().since(started);
+        if reached && (behind.is_empty() || waited >= OTHERS_ACK_TIMEOUT) {
             for pid in behind {
                 warn!(pid, "a standby does not answer: its walsender is ended");
-                server.end_walsender(pid).await?;
+                server.terminate_walsender(pid).await?;
             }
             return Ok(());
         }
-        if waited >= TARGET {
+        if waited >= TARGET_ACK_TIMEOUT {
             // Nothing has been stopped.
             return Err(Error::Failed(format!(
                 "{target} did not confirm {lsn} within {} s, so nothing was stopped",
-                TARGET.as_secs()
+                TARGET_ACK_TIMEOUT.as_secs()
             )));
         }
-        RT::sleep(POLL).await;
+        RT::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the PIDs of the walsenders whose client has not flushed `lsn`.
-fn behind(status: &PrimaryStatus, lsn: Lsn) -> Vec<i32> {
+fn lagging_walsenders(status: &PrimaryStatus, lsn: Lsn) -> Vec<i32> {
     let late = status.walsenders.iter().filter(|w| w.state != "backup" && w.flush < Some(lsn));
     late.map(|w| w.pid).collect()
 }
@@ -113,43 +113,45 @@ fn behind(status: &PrimaryStatus, lsn: Lsn) -> Vec<i32> {
 /// stalls or exceeds `limit`.
 async fn await_stop(postmaster: &impl Postmaster, limit: Duration) -> Result<()> {
     let stopped = {
-        let _stopping = Stopping::begin(postmaster.stopping());
-        await_end(postmaster, limit).await?
+        let _stopping = StoppingGuard::new(postmaster.stopping());
+        await_exit(postmaster, limit).await?
     };
     if stopped {
         return Ok(());
     }
     warn!("a standby or the disk holds the stop up: the process tree is killed");
     postmaster.kill_and_wait().await.map_err(|e| match e {
-        Error::TimedOut { .. } => timed_out("the stop", SHUTDOWN),
+        Error::TimedOut { .. } => timed_out("the stop", SHUTDOWN_STALL_TIMEOUT),
         other => other,
     })
 }
 
 /// Returns `true` when the postmaster exits, or `false` if the shutdown stalls.
-async fn await_end(postmaster: &impl Postmaster, limit: Duration) -> Result<bool> {
+async fn await_exit(postmaster: &impl Postmaster, limit: Duration) -> Result<bool> {
     let clock = postmaster.clock();
-    let begun = clock.now();
-    let (mut shut_down_at, mut moved_at, mut looked_at) = (None, begun, begun);
-    let mut seen = postmaster.see_checkpoint().await;
+    let started = clock.now();
+    let (mut shut_down_at, mut progressed_at, mut checked_at) = (None, started, started);
+    let mut progress = postmaster.sample_checkpoint().await;
     loop {
-        if postmaster.ends_within(POLL * 2).await {
+        if postmaster.exits_within(POLL_INTERVAL * 2).await {
             return Ok(true);
         }
         if shut_down_at.is_none() {
             shut_down_at = postmaster.is_shut_down().await?.then(|| clock.now());
         }
-        if clock.now().since(looked_at) >= LOOK_EVERY {
-            let now = postmaster.see_checkpoint().await;
-            if now.has_moved(&seen) {
-                moved_at = clock.now();
+        if clock.now().since(checked_at) >= PROGRESS_CHECK_INTERVAL {
+            let now = postmaster.sample_checkpoint().await;
+            if now.has_progressed(&progress) {
+                progressed_at = clock.now();
             }
-            (seen, looked_at) = (now, clock.now());
+            (progress, checked_at) = (now, clock.now());
         }
         let now = clock.now();
         let stuck = match shut_down_at {
-            Some(at) => now.since(at) >= STANDBYS,
-            None => now.since(moved_at) >= SHUTDOWN || now.since(begun) >= limit,
+            Some(at) => now.since(at) >= STANDBY_DRAIN_TIMEOUT,
+            None => {
+                now.since(progressed_at) >= SHUTDOWN_STALL_TIMEOUT || now.since(started) >= limit
+            }
         };
         if stuck {
             return Ok(false);
@@ -158,16 +160,16 @@ async fn await_end(postmaster: &impl Postmaster, limit: Duration) -> Result<bool
 }
 
 /// Keeps the stopping flag set while the shutdown is awaited.
-struct Stopping<'a>(&'a AtomicBool);
+struct StoppingGuard<'a>(&'a AtomicBool);
 
-impl<'a> Stopping<'a> {
-    fn begin(flag: &'a AtomicBool) -> Self {
+impl<'a> StoppingGuard<'a> {
+    fn new(flag: &'a AtomicBool) -> Self {
         flag.store(true, Ordering::Relaxed);
         Self(flag)
     }
 }
 
-impl Drop for Stopping<'_> {
+impl Drop for StoppingGuard<'_> {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Relaxed);
     }

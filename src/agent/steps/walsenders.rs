@@ -5,7 +5,7 @@
 
 use quorate_types::GuardId;
 
-use super::barrier::Old;
+use super::barrier::StaleWalsenders;
 use super::{Driver, Result};
 use crate::driver::Error;
 
@@ -14,7 +14,7 @@ pub const NAMES_CHANGED: &str = "synchronous_standby_names was changed by hand: 
 
 /// A `synchronous_standby_names` value that all walsenders under one guard process use.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Refreshed {
+pub(super) struct WalsenderConfig {
     pub guard: GuardId,
     pub names: String,
 }
@@ -22,58 +22,58 @@ pub(super) struct Refreshed {
 /// Known walsender state of one process tree. Safety does not depend on it: if it is lost, the
 /// walsenders are restarted again.
 #[derive(Debug, Default)]
-pub struct Walsenders {
+pub struct WalsenderState {
     /// The setting for which all walsenders were restarted.
-    refreshed: Option<Refreshed>,
+    applied: Option<WalsenderConfig>,
     /// The setting for which a restart is in progress, and the walsenders that predate it.
-    refreshing: Option<(Refreshed, Old)>,
+    pending: Option<(WalsenderConfig, StaleWalsenders)>,
     /// Reason why the settings must be confirmed again although the primary reports the right
     /// values.
-    doubted: Option<String>,
+    invalid_reason: Option<String>,
 }
 
-impl Walsenders {
+impl WalsenderState {
     /// Records an external change of the synchronous standbys. Walsenders may have loaded it, so
     /// all are restarted and a barrier follows.
-    pub fn doubt(&mut self, why: &str) {
-        *self = Self { doubted: Some(why.to_owned()), ..Self::default() };
+    pub fn invalidate(&mut self, reason: &str) {
+        *self = Self { invalid_reason: Some(reason.to_owned()), ..Self::default() };
     }
 
     /// Returns the `synchronous_standby_names` that all walsenders use, if known.
     pub fn names(&self) -> Option<&str> {
-        self.refreshed.as_ref().map(|r| r.names.as_str())
+        self.applied.as_ref().map(|r| r.names.as_str())
     }
 
     /// Returns the reason why the setting must be confirmed again, if any.
-    pub fn doubted(&self) -> Option<&str> {
-        self.doubted.as_deref()
+    pub fn invalid_reason(&self) -> Option<&str> {
+        self.invalid_reason.as_deref()
     }
 
     /// Discards state that refers to any other `synchronous_standby_names` value.
-    pub(super) fn keep_only(&mut self, names: &str) {
-        self.refreshed = self.refreshed.take().filter(|r| r.names == names);
-        self.refreshing = self.refreshing.take().filter(|(r, _)| r.names == names);
+    pub(super) fn retain_names(&mut self, names: &str) {
+        self.applied = self.applied.take().filter(|r| r.names == names);
+        self.pending = self.pending.take().filter(|(r, _)| r.names == names);
     }
 
     /// Marks the setting of all walsenders as unknown.
-    pub(super) fn forget(&mut self) {
-        (self.refreshed, self.refreshing) = (None, None);
+    pub(super) fn reset(&mut self) {
+        (self.applied, self.pending) = (None, None);
     }
 
     /// Records that all walsenders use this setting.
-    pub(super) fn settle(&mut self, refreshed: Refreshed) {
-        *self = Self { refreshed: Some(refreshed), ..Self::default() };
+    pub(super) fn mark_applied(&mut self, config: WalsenderConfig) {
+        *self = Self { applied: Some(config), ..Self::default() };
     }
 
-    pub(super) fn run_with(&self, wanted: &Refreshed) -> bool {
-        self.refreshed.as_ref() == Some(wanted)
+    pub(super) fn is_applied(&self, wanted: &WalsenderConfig) -> bool {
+        self.applied.as_ref() == Some(wanted)
     }
 }
 
 /// Fails unless all walsenders are known to use `wanted`. The synchronous configuration is never
 /// repaired as a side effect, because a barrier must follow.
-pub(super) fn still_refreshed(driver: &impl Driver, wanted: &Refreshed) -> Result<()> {
-    match driver.walsenders(|known| known.run_with(wanted)) {
+pub(super) fn ensure_config_applied(driver: &impl Driver, wanted: &WalsenderConfig) -> Result<()> {
+    match driver.walsenders(|state| state.is_applied(wanted)) {
         true => Ok(()),
         false => Err(Error::Unconfirmed(format!("{:?} may not be in force", wanted.names))),
     }
@@ -81,24 +81,24 @@ pub(super) fn still_refreshed(driver: &impl Driver, wanted: &Refreshed) -> Resul
 
 /// A walsender restart in progress. Its state is saved on drop, so that an interrupted restart does
 /// not terminate the new walsenders again.
-pub(super) struct Refreshing<'a, D: Driver> {
+pub(super) struct WalsenderRestart<'a, D: Driver> {
     driver: &'a D,
-    refreshed: Refreshed,
-    pub old: Old,
+    config: WalsenderConfig,
+    pub old: StaleWalsenders,
 }
 
-impl<'a, D: Driver> Refreshing<'a, D> {
-    pub fn resume(driver: &'a D, refreshed: &Refreshed) -> Self {
-        let kept = driver.walsenders(|known| known.refreshing.take());
-        let kept = kept.filter(|(r, _)| r == refreshed);
-        let old = kept.map(|(_, old)| old).unwrap_or_default();
-        Self { driver, refreshed: refreshed.clone(), old }
+impl<'a, D: Driver> WalsenderRestart<'a, D> {
+    pub fn resume(driver: &'a D, config: &WalsenderConfig) -> Self {
+        let pending = driver.walsenders(|state| state.pending.take());
+        let pending = pending.filter(|(r, _)| r == config);
+        let old = pending.map(|(_, old)| old).unwrap_or_default();
+        Self { driver, config: config.clone(), old }
     }
 }
 
-impl<D: Driver> Drop for Refreshing<'_, D> {
+impl<D: Driver> Drop for WalsenderRestart<'_, D> {
     fn drop(&mut self) {
-        let kept = (self.refreshed.clone(), std::mem::take(&mut self.old));
-        self.driver.walsenders(|known| known.refreshing = Some(kept));
+        let pending = (self.config.clone(), std::mem::take(&mut self.old));
+        self.driver.walsenders(|state| state.pending = Some(pending));
     }
 }

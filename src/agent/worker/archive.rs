@@ -5,29 +5,33 @@ use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 
-use super::{QUICK, Worker};
+use super::{SHORT_OP_TIMEOUT, Worker};
 use crate::driver::Database;
-use crate::poll::Snapshot;
+use crate::poll::AgentSnapshot;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Runs archive maintenance. `primary` tells whether PostgreSQL runs as a primary.
-    pub(super) async fn keep_archive(
+    pub(super) async fn maintain_archive(
         &self,
         state: &ClusterState,
-        snapshot: &Snapshot,
+        snapshot: &AgentSnapshot,
         primary: bool,
     ) {
         // Wait until the epoch is committed as active: WAL that is handed to the archiver must be
         // final.
-        let leads = primary && state.active_primary() == Some(&self.shared.member.name);
-        if primary && !leads {
+        let is_active_primary = primary && state.active_primary() == Some(&self.shared.member.name);
+        if primary && !is_active_primary {
             return;
         }
         let presence = snapshot.presence.get(&self.shared.member.cluster);
-        let heard = presence.into_iter().flat_map(|p| p.values()).filter_map(|p| p.archived).max();
+        let archived =
+            presence.into_iter().flat_map(|p| p.values()).filter_map(|p| p.archived).max();
         let database = &self.shared.database;
-        let work = database.keep_archive(state.epoch, leads, heard, snapshot.level);
-        if let Err(error) = self.interruptible("looking after the archive", QUICK, work).await {
+        let work =
+            database.maintain_archive(state.epoch, is_active_primary, archived, snapshot.level);
+        if let Err(error) =
+            self.interruptible("looking after the archive", SHORT_OP_TIMEOUT, work).await
+        {
             tracing::debug!(%error, "the archive is not looked after");
         }
     }

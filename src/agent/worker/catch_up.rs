@@ -5,15 +5,15 @@ use std::time::Duration;
 use quorate_agent_rpc::Transport;
 use quorate_domain::alarm::NoticeCode;
 use quorate_domain::catch_up::{self, CatchUp};
-use quorate_domain::reconcile::Process;
+use quorate_domain::reconcile::ProcessState;
 use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::Lsn;
 use tracing::{info, warn};
 
-use super::{Pause, QUICK, Worker};
-use crate::driver::{Database, Error, Seen};
+use super::{SHORT_OP_TIMEOUT, StepDelay, Worker};
+use crate::driver::{Database, Error, ServerStatus};
 
 /// A catch-up is aborted when it has neither received nor replayed anything for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);
@@ -23,10 +23,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Carries out a catch-up if one is due. Whatever the outcome, the next step seals the standby again.
-    pub(super) async fn catch_up(&mut self, state: &ClusterState) -> Option<Pause> {
+    pub(super) async fn catch_up(&mut self, state: &ClusterState) -> Option<StepDelay> {
         let order = catch_up::current(state)?;
         let (promise, duty) = match &self.shared.lock().process {
-            Process::Sealed { promise, position: Some(own) } => {
+            ProcessState::Sealed { promise, position: Some(own) } => {
                 (*promise, catch_up::duty(state, own)?)
             }
             _ => return None,
@@ -37,14 +37,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let (source, lsn) = (&order.source.member, order.source.lsn);
         info!(member = %self.shared.member.name, %source, %lsn, "catching up");
         self.shared.update(|inner| {
-            inner.process = Process::Sealed { promise, position: None };
-            inner.life.seen = None;
+            inner.process = ProcessState::Sealed { promise, position: None };
+            inner.postmaster.status = None;
         });
         let work = self.shared.database.follow(&duty, &state.spec);
-        let outcome = match self.bounded("connecting to the source", QUICK, work).await {
-            Ok(()) => self.await_replay(order).await,
-            Err(error) => Err(error),
-        };
+        let outcome =
+            match self.with_timeout("connecting to the source", SHORT_OP_TIMEOUT, work).await {
+                Ok(()) => self.await_replay(order).await,
+                Err(error) => Err(error),
+            };
         match outcome {
             Ok(false) => {}
             Ok(true) => {
@@ -56,7 +57,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 self.catch_up_at = self.shared.clock.now().plus(RETRY_BACKOFF);
             }
         }
-        Some(Pause::None)
+        Some(StepDelay::None)
     }
 
     /// Waits until the WAL of the source is replayed. Returns `false` if the order became void.
@@ -67,10 +68,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             if *self.stop.borrow() || state.as_deref().and_then(catch_up::current) != Some(order) {
                 return Ok(false);
             }
-            self.shared.look.notify_one();
+            self.shared.wake_observer.notify_one();
             RT::sleep(POLL_INTERVAL).await;
-            let (seen, now) = (self.shared.lock().life.seen.clone(), self.shared.clock.now());
-            if let Some(Seen::Standby { replay, flushed, .. }) = seen {
+            let (seen, now) =
+                (self.shared.lock().postmaster.status.clone(), self.shared.clock.now());
+            if let Some(ServerStatus::Standby { replay, flushed, .. }) = seen {
                 if replay >= order.source.lsn {
                     return Ok(true);
                 }

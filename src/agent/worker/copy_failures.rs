@@ -45,14 +45,15 @@ impl CopyFailures {
         now: BootTime,
     ) {
         // Process IDs, LSNs and block numbers differ between attempts.
-        let words = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
+        let strip_digits = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
         let failures = self.sources.entry(source.clone()).or_default();
         failures.attempts += 1;
-        if words(&failures.error) == words(error) || failures.attempts >= ATTEMPTS_MAX {
+        if strip_digits(&failures.error) == strip_digits(error) || failures.attempts >= ATTEMPTS_MAX
+        {
             let backoff = RETRY_BACKOFF_MIN.saturating_mul(1 << failures.repeats.min(8));
             // A long attempt has put load on the source, so wait longer.
-            let rest = took.saturating_mul(4).min(LONG_ATTEMPT_BACKOFF_MAX);
-            failures.retry_at = now.plus(backoff.min(RETRY_BACKOFF_MAX).max(rest));
+            let cooldown = took.saturating_mul(4).min(LONG_ATTEMPT_BACKOFF_MAX);
+            failures.retry_at = now.plus(backoff.min(RETRY_BACKOFF_MAX).max(cooldown));
             failures.repeats += 1;
         }
         (failures.error, failures.failed_at) = (error.to_owned(), now);

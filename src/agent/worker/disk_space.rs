@@ -2,12 +2,12 @@
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_domain::desired::FollowDuty;
+use quorate_domain::desired::StandbyDuty;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
-use quorate_types::space::{Level, Space};
+use quorate_types::space::{DiskSpace, SpaceLevel};
 
-use super::{SLOW, Worker};
+use super::{LONG_OP_TIMEOUT, Worker};
 use crate::driver::{CopySpace, Database, Error};
 
 const MIB: u64 = 1 << 20;
@@ -15,12 +15,12 @@ const MIB: u64 = 1 << 20;
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Checks the space for a rewind. A rewind that runs out of space leaves a directory that must
     /// be re-cloned.
-    pub(super) fn disk_space_for_rewind(&self) -> Result<(), Error> {
+    pub(super) fn check_space_for_rewind(&self) -> Result<(), Error> {
         let disks = self.shared.lock().disks;
         if disks.have_space_for_rewind() {
             return Ok(());
         }
-        let critical = |space: &Space| space.level() == Level::Critical;
+        let critical = |space: &DiskSpace| space.level() == SpaceLevel::Critical;
         let text = match disks.data.is_some_and(|data| critical(&data)) {
             true => "its disk is as good as full, and a rewind needs room: make some, and it is \
                      rewound"
@@ -32,17 +32,17 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 self.shared.member.name
             ),
         };
-        self.shared.raise(Alarm::new(AlarmCode::NoRoomForCopy, text.clone()));
+        self.shared.raise_alarm(Alarm::new(AlarmCode::NoRoomForCopy, text.clone()));
         Err(Error::Failed(text))
     }
 
     /// Checks the space for a base backup, before the old data is modified.
-    pub(super) async fn disk_space_for_copy(&self, duty: &FollowDuty) -> Result<(), Error> {
+    pub(super) async fn check_space_for_copy(&self, duty: &StandbyDuty) -> Result<(), Error> {
         let work = self.shared.database.space_for_copy(duty);
         // Not interruptible: every removal must be reported, and none may overlap with another
         // action.
         let CopySpace { needed_bytes, free_bytes, path, removed } =
-            self.bounded("looking for room for a copy", SLOW, work).await?;
+            self.with_timeout("looking for room for a copy", LONG_OP_TIMEOUT, work).await?;
         for path in removed {
             self.shared.notice(
                 NoticeCode::AsideRemoved,
@@ -63,7 +63,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             free_bytes / MIB,
             aside / MIB,
         );
-        self.shared.raise(Alarm::new(AlarmCode::NoRoomForCopy, text.clone()));
+        self.shared.raise_alarm(Alarm::new(AlarmCode::NoRoomForCopy, text.clone()));
         Err(Error::Failed(text))
     }
 }

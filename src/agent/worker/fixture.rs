@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_agent_rpc::Client;
-use quorate_agent_rpc::client::Nobody;
+use quorate_agent_rpc::RpcClient;
+use quorate_agent_rpc::client::UnreachableTransport;
 use quorate_domain::fixture::{cluster, m};
 use quorate_domain::state::{ClusterState, Tags};
 use quorate_host::clock::BootClock;
@@ -14,46 +14,49 @@ use quorate_types::NodeName;
 
 use super::Worker;
 use crate::driver::Database;
-use crate::poll::Known;
-use crate::shared::Shared;
-use crate::{Member, Options};
+use crate::poll::StateCache;
+use crate::shared::MemberContext;
+use crate::{ManagedMember, Options};
 
 /// Implements the health probes of a test database as stubs that report nothing.
-macro_rules! unwatched {
+macro_rules! stub_health_probes {
     () => {
-        async fn ask(
+        async fn probe(
             &self,
-            _: quorate_domain::health::Question,
+            _: quorate_domain::health::HealthProbe,
             _: std::time::Duration,
-        ) -> quorate_domain::health::Answer {
-            quorate_domain::health::Answer::TimedOut
+        ) -> quorate_domain::health::HealthProbeResult {
+            quorate_domain::health::HealthProbeResult::TimedOut
         }
         async fn vitals(
             &self,
             _: Option<quorate_types::BootTime>,
-        ) -> quorate_domain::health::Vitals {
+        ) -> quorate_domain::health::ProcessSnapshot {
             std::future::pending().await
         }
-        async fn checkpointer(&self) -> (quorate_domain::health::Activity, bool) {
-            (quorate_domain::health::Activity::Unknown, false)
+        async fn checkpointer(&self) -> (quorate_domain::health::ProcessActivity, bool) {
+            (quorate_domain::health::ProcessActivity::Unknown, false)
         }
     };
 }
-pub(super) use unwatched;
+pub(super) use stub_health_probes;
 
-pub(super) type OneWorker<D> = Worker<BootRuntime, Nobody, D, BootClock>;
+pub(super) type TestWorker<D> = Worker<BootRuntime, UnreachableTransport, D, BootClock>;
 
 /// A worker and the handles that drive it.
-pub(super) struct Surroundings<D: Database> {
-    pub(super) shared: Arc<Shared<D, BootClock>>,
-    pub(super) known: Known,
+pub(super) struct WorkerFixture<D: Database> {
+    pub(super) shared: Arc<MemberContext<D, BootClock>>,
+    pub(super) cache: StateCache,
     pub(super) stop: watch::Sender<bool>,
-    pub(super) worker: OneWorker<D>,
+    pub(super) worker: TestWorker<D>,
 }
 
 /// Creates a worker for the member as it is registered in `state`.
-pub(super) fn surround<D: Database>(state: &ClusterState, database: Arc<D>) -> Surroundings<D> {
-    let member = Member {
+pub(super) fn worker_fixture<D: Database>(
+    state: &ClusterState,
+    database: Arc<D>,
+) -> WorkerFixture<D> {
+    let member = ManagedMember {
         cluster: cluster(),
         name: m("a"),
         address: state.members[&m("a")].address.clone(),
@@ -61,22 +64,22 @@ pub(super) fn surround<D: Database>(state: &ClusterState, database: Arc<D>) -> S
         priority: 0,
         tags: Tags::default(),
         adopt: false,
-        follow: false,
+        standby_cluster: false,
         spec: state.spec.clone(),
     };
     let (_, node_alarms) = watch::channel(Vec::new());
     let options = Options {
         checks_readiness: true,
         node: NodeName::new("node-a").unwrap(),
-        report_every: Duration::from_secs(1),
-        hung_after: Duration::from_secs(5),
-        notice: Duration::ZERO,
+        report_interval: Duration::from_secs(1),
+        hang_timeout: Duration::from_secs(5),
+        drain_timeout: Duration::ZERO,
         node_alarms,
     };
-    let (known, clock) = (Known::new(), Arc::new(BootClock));
-    let shared = Arc::new(Shared::new(member, options, database, known.clone(), clock));
+    let (cache, clock) = (StateCache::new(), Arc::new(BootClock));
+    let shared = Arc::new(MemberContext::new(member, options, database, cache.clone(), clock));
     let (stop, stopping) = watch::channel(false);
-    let client = Client::new(Arc::new(Nobody), vec!["nobody:1".to_owned()]);
-    let worker = Worker::new(shared.clone(), client, &known, stopping);
-    Surroundings { shared, known, stop, worker }
+    let client = RpcClient::new(Arc::new(UnreachableTransport), vec!["nobody:1".to_owned()]);
+    let worker = Worker::new(shared.clone(), client, &cache, stopping);
+    WorkerFixture { shared, cache, stop, worker }
 }

@@ -13,18 +13,18 @@ use crate::driver::Database;
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Checks whether state of this generation is accepted. A higher generation is persisted before
     /// it is acted on, and lower generations are ignored from then on.
-    pub(super) async fn obeys(&mut self, generation: Generation) -> bool {
-        let obeyed = self.shared.lock().record.generation;
-        if generation < obeyed {
+    pub(super) async fn accept_generation(&mut self, generation: Generation) -> bool {
+        let accepted = self.shared.lock().record.generation;
+        if generation < accepted {
             return false;
         }
-        if generation == obeyed {
+        if generation == accepted {
             return true;
         }
-        match self.record(|record| record.generation = generation).await {
+        match self.update_record(|record| record.generation = generation).await {
             Ok(()) => {
                 info!(
-                    member = %self.shared.member.name, before = %obeyed, now = %generation,
+                    member = %self.shared.member.name, before = %accepted, now = %generation,
                     "the control plane was recovered: a new generation is obeyed from now on"
                 );
                 let text = format!(
@@ -32,8 +32,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                      before it"
                 );
                 self.shared.notice(NoticeCode::GenerationObeyed, text);
-                self.shared.problem("generation", None);
-                self.shared.claims.notify_one();
+                self.shared.set_problem("generation", None);
+                self.shared.wake_renewer.notify_one();
                 true
             }
             Err(error) => {
@@ -42,7 +42,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                     "generation {generation} of the control plane cannot be obeyed yet, since that \
                      could not be written down: {error}"
                 );
-                self.shared.problem("generation", Some(text));
+                self.shared.set_problem("generation", Some(text));
                 false
             }
         }

@@ -2,35 +2,39 @@
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::alarm::NoticeCode;
-use quorate_domain::reconcile::Process;
+use quorate_domain::reconcile::ProcessState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::Epoch;
 use tracing::warn;
 
-use super::{DECLINED_MAX, DECLINED_MIN, Worker};
+use super::{DECLINED_BACKOFF_MAX, DECLINED_BACKOFF_MIN, Worker};
 use crate::driver::{Database, Error};
-use crate::hooks::{BEFORE_PROMOTION_MAX, Call, Hook};
+use crate::hooks::{BEFORE_PROMOTION_TIMEOUT_MAX, Hook, HookCall};
 
 /// Effect of the pre-promotion hook on the promotion.
-pub(super) enum Verdict {
-    GoOn,
+pub(super) enum HookVerdict {
+    Proceed,
     /// The state changed while the hook ran.
-    LookAgain,
-    GiveUp(String),
+    Reevaluate,
+    Abort(String),
 }
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Runs the pre-promotion hook, once per epoch. The hook is killed as soon as the epoch is
     /// closed, the process tree exits, the lease expires, or the member must stop.
-    pub(super) async fn before_promotion(&mut self, epoch: Epoch) -> Verdict {
+    pub(super) async fn run_promotion_hook(&mut self, epoch: Epoch) -> HookVerdict {
         let hooks = self.shared.database.hooks();
-        if self.shared.lock().past.hooked == Some(epoch) || !hooks.has(Hook::BeforePromotion) {
-            return Verdict::GoOn;
+        if self.shared.lock().epoch_memory.promotion_hook_epoch == Some(epoch)
+            || !hooks.has(Hook::BeforePromotion)
+        {
+            return HookVerdict::Proceed;
         }
-        let call = Call::BeforePromotion(epoch);
+        let call = HookCall::BeforePromotion(epoch);
         let run = async { Ok(hooks.run(call).await) };
-        let outcome = match self.interruptible(call.hook().name(), BEFORE_PROMOTION_MAX, run).await
+        let outcome = match self
+            .interruptible(call.hook().name(), BEFORE_PROMOTION_TIMEOUT_MAX, run)
+            .await
         {
             Ok(outcome) => outcome,
             Err(Error::TimedOut { seconds, .. }) => {
@@ -38,23 +42,25 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
             Err(_) => {
                 warn!(member = %self.shared.member.name, %epoch, "{call} is left: it is too late");
-                return Verdict::LookAgain;
+                return HookVerdict::Reevaluate;
             }
         };
-        self.shared.lock().past.hooked = Some(epoch);
-        self.shared.tell_of_hook(call, &outcome);
+        self.shared.lock().epoch_memory.promotion_hook_epoch = Some(epoch);
+        self.shared.record_hook_outcome(call, &outcome);
         match outcome {
-            Err(why) if hooks.is_required() => {
-                Verdict::GiveUp(format!("{call}, which is required, failed: {why}"))
+            Err(reason) if hooks.is_required() => {
+                HookVerdict::Abort(format!("{call}, which is required, failed: {reason}"))
             }
-            _ => Verdict::GoOn,
+            _ => HookVerdict::Proceed,
         }
     }
 
     /// Refuses epochs for a while. A hook that declines immediately would otherwise use up epochs
     /// in a tight loop.
-    pub(super) fn hold_back(&mut self) {
-        let wait = DECLINED_MIN.saturating_mul(1 << self.declined.min(8)).min(DECLINED_MAX);
+    pub(super) fn back_off_after_decline(&mut self) {
+        let wait = DECLINED_BACKOFF_MIN
+            .saturating_mul(1 << self.declined.min(8))
+            .min(DECLINED_BACKOFF_MAX);
         self.declined = self.declined.saturating_add(1);
         self.accept_at = self.shared.clock.now().plus(wait);
     }
@@ -63,7 +69,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// candidate, it would otherwise use up several epochs a second.
     pub(super) fn note_promotion(&mut self, succeeded: bool) {
         if self.promotion_failed && !succeeded {
-            self.accept_at = self.shared.clock.now().plus(DECLINED_MIN);
+            self.accept_at = self.shared.clock.now().plus(DECLINED_BACKOFF_MIN);
         }
         self.promotion_failed = !succeeded;
     }
@@ -72,13 +78,13 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     pub(super) async fn record_bootstrap_hook(&self) -> Result<(), Error> {
         let (due, done, follows) = {
             let inner = self.shared.lock();
-            let follows = matches!(inner.process, Process::Following { .. });
-            (inner.record.bootstrap_hook, inner.past.bootstrap_hook_done, follows)
+            let follows = matches!(inner.process, ProcessState::Following { .. });
+            (inner.record.bootstrap_hook, inner.epoch_memory.bootstrap_hook_done, follows)
         };
         if !due || !(done || follows) {
             return Ok(());
         }
-        self.record(|r| r.bootstrap_hook = false).await?;
+        self.update_record(|r| r.bootstrap_hook = false).await?;
         if !done {
             // Running it on a promotion years later would surprise the operator.
             let text = "hook after_bootstrap does not run: another member is the first primary";

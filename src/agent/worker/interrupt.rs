@@ -10,35 +10,35 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::desired::{Desired, FollowDuty};
-use quorate_domain::reconcile::{Action, Process, reconcile};
+use quorate_domain::desired::{DesiredState, StandbyDuty};
+use quorate_domain::reconcile::{Action, ProcessState, reconcile};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
 use quorate_host::watch;
 use quorate_types::BootTime;
 
-use super::course::Course;
-use super::standby::Stream;
-use super::{TICK, Worker, foreign};
-use crate::driver::{Database, Error, Tree};
-use crate::poll::Snapshot;
-use crate::shared::Shared;
+use super::course::Precondition;
+use super::standby::StreamOptions;
+use super::{TICK_INTERVAL, Worker, system_id_mismatch};
+use crate::driver::{Database, Error, ProcessTree};
+use crate::poll::AgentSnapshot;
+use crate::shared::MemberContext;
 
 /// Watches for events that supersede the current action. It has its own receivers, so that it does
 /// not mark the worker's updates as seen.
-struct Interrupt<D: Database, C: Clock> {
-    shared: Arc<Shared<D, C>>,
-    news: watch::Receiver<Arc<Snapshot>>,
-    tree: watch::Receiver<Tree>,
+struct InterruptWatcher<D: Database, C: Clock> {
+    shared: Arc<MemberContext<D, C>>,
+    snapshots: watch::Receiver<Arc<AgentSnapshot>>,
+    tree: watch::Receiver<ProcessTree>,
     stop: watch::Receiver<bool>,
-    doing: Option<Action>,
+    current_action: Option<Action>,
     /// The standby's streaming configuration, if known.
-    stream: Option<Stream>,
+    stream: Option<StreamOptions>,
     /// Whether a wakeup for the worker was consumed. It is forwarded on drop.
     woken: bool,
 }
 
-impl<D: Database, C: Clock> Drop for Interrupt<D, C> {
+impl<D: Database, C: Clock> Drop for InterruptWatcher<D, C> {
     fn drop(&mut self) {
         if self.woken {
             self.shared.wake.notify_one();
@@ -46,61 +46,65 @@ impl<D: Database, C: Clock> Drop for Interrupt<D, C> {
     }
 }
 
-impl<D: Database, C: Clock> Interrupt<D, C> {
+impl<D: Database, C: Clock> InterruptWatcher<D, C> {
     /// Checks whether the next step would choose a different action.
-    fn is_overtaken(&mut self, now: BootTime) -> bool {
+    fn is_superseded(&mut self, now: BootTime) -> bool {
         if *self.stop.borrow_and_update() {
             return true;
         }
-        let ended = matches!(*self.tree.borrow_and_update(), Tree::Ending { .. });
-        let snapshot = self.news.borrow_and_update().clone();
+        let ended = matches!(*self.tree.borrow_and_update(), ProcessTree::Exiting { .. });
+        let snapshot = self.snapshots.borrow_and_update().clone();
         let shared = &self.shared;
-        if ended && !matches!(shared.lock().process, Process::Down | Process::Ending) {
+        if ended && !matches!(shared.lock().process, ProcessState::Down | ProcessState::Exiting) {
             return true;
         }
-        let Some(doing) = &self.doing else { return false };
-        let Course::Asked(state, wanted) = shared.course(&snapshot) else { return true };
-        if foreign(state, &shared.lock().data).is_some() {
+        let Some(action) = &self.current_action else { return false };
+        let Precondition::Reconcile(state, desired) = shared.check_preconditions(&snapshot) else {
+            return true;
+        };
+        if system_id_mismatch(state, &shared.lock().data).is_some() {
             return true;
         }
-        if let Action::Follow(duty) = doing {
+        if let Action::Follow(duty) = action {
             // The member counts as sealed until it follows, so the next action is not a valid
             // comparison.
-            let same = |now: &FollowDuty| now.epoch == duty.epoch && now.address == duty.address;
-            return !matches!(&wanted, Desired::Follow(now) if same(now));
+            let same = |now: &StandbyDuty| now.epoch == duty.epoch && now.address == duty.address;
+            return !matches!(&desired, DesiredState::Follow(now) if same(now));
         }
-        if let (Action::Nothing { .. }, Desired::Follow(duty)) = (doing, &wanted)
-            && self.stream.is_some_and(|stream| stream != Stream::of(duty))
+        if let (Action::Nothing { .. }, DesiredState::Follow(duty)) = (action, &desired)
+            && self.stream.is_some_and(|stream| stream != StreamOptions::from_duty(duty))
         {
             return true;
         }
-        let next = reconcile(&shared.member.name, &wanted, &shared.local(), now);
-        match (&next, doing) {
+        let next = reconcile(&shared.member.name, &desired, &shared.local(), now);
+        match (&next, action) {
             (Action::Nothing { .. }, Action::Nothing { .. }) => false,
             // The synchronous configuration of the promotion does not matter.
-            (Action::Promote { epoch, .. }, Action::Promote { epoch: begun, .. }) => epoch != begun,
-            _ => next != *doing,
+            (Action::Promote { epoch, .. }, Action::Promote { epoch: current_epoch, .. }) => {
+                epoch != current_epoch
+            }
+            _ => next != *action,
         }
     }
 
-    async fn overtaken<RT: Runtime>(&mut self) {
+    async fn await_superseded<RT: Runtime>(&mut self) {
         loop {
             let now = self.shared.clock.now();
-            if self.is_overtaken(now) {
+            if self.is_superseded(now) {
                 return;
             }
             let lease = self.shared.lock().running_lease();
             let left = lease.map(|l| l.stop_at.since(now).max(Duration::from_millis(1)));
-            let Self { shared, news, tree, stop, woken, .. } = self;
+            let Self { shared, snapshots: news, tree, stop, woken, .. } = self;
             runtime::first_of(vec![
-                Box::pin(stop.another()),
-                Box::pin(tree.another()),
-                Box::pin(news.another()),
+                Box::pin(stop.changed_or_pending()),
+                Box::pin(tree.changed_or_pending()),
+                Box::pin(news.changed_or_pending()),
                 Box::pin(async {
                     shared.wake.notified().await;
                     *woken = true;
                 }),
-                Box::pin(RT::sleep(left.map_or(TICK, |left| left.min(TICK)))),
+                Box::pin(RT::sleep(left.map_or(TICK_INTERVAL, |left| left.min(TICK_INTERVAL)))),
             ])
             .await;
         }
@@ -108,13 +112,13 @@ impl<D: Database, C: Clock> Interrupt<D, C> {
 }
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    fn interrupt(&self, doing: Option<Action>) -> Interrupt<D, C> {
-        Interrupt {
+    fn interrupt_watcher(&self, action: Option<Action>) -> InterruptWatcher<D, C> {
+        InterruptWatcher {
             shared: self.shared.clone(),
-            news: self.news.clone(),
+            snapshots: self.snapshots.clone(),
             tree: self.tree.clone(),
             stop: self.stop.clone(),
-            doing,
+            current_action: action,
             stream: self.running.stream,
             woken: false,
         }
@@ -129,13 +133,13 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         limit: Duration,
         work: impl Future<Output = Result<V, Error>> + Send,
     ) -> Result<V, Error> {
-        let mut interrupt = self.interrupt(self.doing.clone());
-        self.bounded(
+        let mut watcher = self.interrupt_watcher(self.current_action.clone());
+        self.with_timeout(
             what,
             limit,
             runtime::first_of(vec![
                 Box::pin(async {
-                    interrupt.overtaken::<RT>().await;
+                    watcher.await_superseded::<RT>().await;
                     tracing::debug!(member = %self.shared.member.name, what, "left: overtaken");
                     Err(Error::NotReady(format!("{what}: something else has to be done first")))
                 }),
@@ -147,14 +151,14 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
 
     /// Runs `work` that belongs to no action. Cancels it and returns `None` when the agent stops or
     /// the process tree exits.
-    pub(super) async fn unless_ended<V: Send>(
+    pub(super) async fn unless_stopped<V: Send>(
         &self,
         work: impl Future<Output = V> + Send,
     ) -> Option<V> {
-        let mut interrupt = self.interrupt(None);
+        let mut watcher = self.interrupt_watcher(None);
         runtime::first_of(vec![
             Box::pin(async {
-                interrupt.overtaken::<RT>().await;
+                watcher.await_superseded::<RT>().await;
                 None
             }),
             Box::pin(async { Some(work.await) }),
@@ -163,8 +167,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 
     /// Checks whether the next step would choose a different action than the current one.
-    pub(super) fn is_overtaken(&self) -> bool {
-        self.interrupt(self.doing.clone()).is_overtaken(self.shared.clock.now())
+    pub(super) fn is_superseded(&self) -> bool {
+        self.interrupt_watcher(self.current_action.clone()).is_superseded(self.shared.clock.now())
     }
 }
 

@@ -5,55 +5,57 @@ use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::alarm::{NoticeCode, bounded};
-use quorate_domain::reconcile::Process;
+use quorate_domain::reconcile::ProcessState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::BootTime;
-use quorate_types::space::Level;
+use quorate_types::space::SpaceLevel;
 use tracing::{debug, error, warn};
 
-use super::{QUICK, STARTUP_DEATHS_MAX, STARTUP_TROUBLE, Worker};
+use super::{SHORT_OP_TIMEOUT, STARTUP_FAILURE_GRACE, STARTUP_FAILURES_MAX, Worker};
 use crate::driver::Database;
 
 /// Uptime after which the crash count is reset.
-const STEADY: Duration = Duration::from_secs(30);
+const CRASH_RESET_DELAY: Duration = Duration::from_secs(30);
 /// Key of the crash entry in the member's problems.
-const CONCERN: &str = "end";
+const PROBLEM_KEY: &str = "end";
 
 /// Unexpected exits of the member's PostgreSQL.
 #[derive(Debug, Default)]
-pub(super) struct Ends {
+pub(super) struct CrashHistory {
     /// Exit status of the last crash, until it is diagnosed.
-    pub(super) how: Option<String>,
+    pub(super) exit_status: Option<String>,
     /// Number of consecutive crashes, each soon after a start.
-    pub(super) in_a_row: u32,
+    pub(super) consecutive: u32,
     /// Number of consecutive crashes with a full disk.
-    pub(super) starved: u32,
+    pub(super) out_of_space: u32,
     /// Time since which the server has been running normally.
-    steady_since: Option<BootTime>,
+    stable_since: Option<BootTime>,
 }
 
-impl Ends {
+impl CrashHistory {
     /// Records a crash. A primary's crash causes a failover, and failovers are limited elsewhere.
-    pub(super) fn note(&mut self, how: String, of_primary: bool) {
-        self.in_a_row = if of_primary { 1 } else { self.in_a_row.saturating_add(1) };
-        (self.how, self.steady_since) = (Some(how), None);
+    pub(super) fn record(&mut self, exit_status: String, of_primary: bool) {
+        self.consecutive = if of_primary { 1 } else { self.consecutive.saturating_add(1) };
+        (self.exit_status, self.stable_since) = (Some(exit_status), None);
     }
 
     /// Checks whether this crash goes into the event history: the 1st, 10th, 100th and so on. The
     /// history is short, and the events that led to the crash matter more.
-    fn is_told(&self) -> bool {
-        self.in_a_row.checked_ilog10().is_some_and(|digits| 10u32.pow(digits) == self.in_a_row)
+    fn should_report(&self) -> bool {
+        self.consecutive
+            .checked_ilog10()
+            .is_some_and(|digits| 10u32.pow(digits) == self.consecutive)
     }
 
-    fn text(&self, how: &str, words: Option<&str>) -> String {
-        let why = match words {
-            Some(words) => format!("{how}: {words}"),
-            None => how.to_owned(),
+    fn describe(&self, exit_status: &str, fatal_error: Option<&str>) -> String {
+        let reason = match fatal_error {
+            Some(fatal_error) => format!("{exit_status}: {fatal_error}"),
+            None => exit_status.to_owned(),
         };
-        match self.in_a_row {
-            0 | 1 => why,
-            times => format!("{times} times in a row, the last time: {why}"),
+        match self.consecutive {
+            0 | 1 => reason,
+            times => format!("{times} times in a row, the last time: {reason}"),
         }
     }
 }
@@ -62,25 +64,30 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Diagnoses an unexpected exit once the process tree is gone. Data is discarded only if it is
     /// proven to be the cause, and never for lack of space, because a new copy would need even
     /// more.
-    pub(super) async fn judge_end(&mut self) {
-        let Some(how) = self.ends.how.take() else {
-            self.ends.starved = 0;
+    pub(super) async fn diagnose_exit(&mut self) {
+        let Some(exit_status) = self.crashes.exit_status.take() else {
+            self.crashes.out_of_space = 0;
             return;
         };
         let database = self.shared.database.clone();
-        let words = self.bounded("reading PostgreSQL's log", QUICK, database.last_words()).await;
-        let words = words.unwrap_or_else(|error| {
+        let fatal_error = self
+            .with_timeout("reading PostgreSQL's log", SHORT_OP_TIMEOUT, database.last_fatal_error())
+            .await;
+        let fatal_error = fatal_error.unwrap_or_else(|error| {
             debug!(%error, "what PostgreSQL gave up with is not known");
             None
         });
-        let text = self.ends.text(&how, words.as_deref());
-        if self.ends.is_told() {
+        let text = self.crashes.describe(&exit_status, fatal_error.as_deref());
+        if self.crashes.should_report() {
             self.shared.notice(NoticeCode::Ended, text.clone());
         }
-        self.shared.problem(CONCERN, Some(bounded(&format!("PostgreSQL has ended: {text}"))));
+        self.shared
+            .set_problem(PROBLEM_KEY, Some(bounded(&format!("PostgreSQL has ended: {text}"))));
 
-        let said = self.bounded("reading PostgreSQL's log", QUICK, database.said_no_space()).await;
-        let said = said.unwrap_or_else(|error| {
+        let out_of_space_logged = self
+            .with_timeout("reading PostgreSQL's log", SHORT_OP_TIMEOUT, database.logged_disk_full())
+            .await;
+        let out_of_space_logged = out_of_space_logged.unwrap_or_else(|error| {
             warn!(member = %self.shared.member.name, %error, "why PostgreSQL ended is not known");
             false
         });
@@ -88,30 +95,34 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let now = self.shared.clock.now();
         let full = {
             let mut inner = self.shared.lock();
-            inner.no_space_said = said;
-            inner.disks.level() == Level::Critical
+            inner.exited_disk_full = out_of_space_logged;
+            inner.disks.level() == SpaceLevel::Critical
         };
-        if said || full {
-            self.ends.starved = self.ends.starved.saturating_add(1);
-            self.shared.lock().symptoms.dying_since = now;
+        if out_of_space_logged || full {
+            self.crashes.out_of_space = self.crashes.out_of_space.saturating_add(1);
+            self.shared.lock().findings.failing_since = now;
             warn!(%member, "PostgreSQL has ended for want of room: it is tried again");
-            self.shared.survey.notify_one();
+            self.shared.wake_disk_scanner.notify_one();
             return;
         }
-        self.ends.starved = 0;
+        self.crashes.out_of_space = 0;
         // A brief host problem is no reason to discard data.
-        let gives_up = {
-            let symptoms = &self.shared.lock().symptoms;
-            let long = now.since(symptoms.dying_since) >= STARTUP_TROUBLE;
-            long && symptoms.startup_deaths >= STARTUP_DEATHS_MAX
+        let keeps_failing = {
+            let symptoms = &self.shared.lock().findings;
+            let long = now.since(symptoms.failing_since) >= STARTUP_FAILURE_GRACE;
+            long && symptoms.start_failures >= STARTUP_FAILURES_MAX
         };
-        if !gives_up {
+        if !keeps_failing {
             return;
         }
-        let work = database.data_to_blame();
-        if self.bounded("reading PostgreSQL's log", QUICK, work).await.unwrap_or(false) {
+        let work = database.is_data_corrupt();
+        if self
+            .with_timeout("reading PostgreSQL's log", SHORT_OP_TIMEOUT, work)
+            .await
+            .unwrap_or(false)
+        {
             error!(%member, "PostgreSQL cannot start from this data");
-            self.shared.lock().symptoms.unstartable = true;
+            self.shared.lock().findings.unstartable = true;
         } else {
             warn!(%member, "PostgreSQL does not start, and its data is not proven to be why: it stays");
         }
@@ -119,28 +130,28 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
 
     /// Resets the crash count when the server runs normally: immediately after one crash, after a
     /// delay following several.
-    pub(super) fn notice_steady(&mut self) {
-        if self.ends.in_a_row == 0 {
+    pub(super) fn reset_crashes_if_stable(&mut self) {
+        if self.crashes.consecutive == 0 {
             return;
         }
         let runs = {
             let inner = self.shared.lock();
             let up = match &inner.process {
-                Process::Sealed { position, .. } => position.is_some(),
-                Process::Following { .. } | Process::Primary { .. } => true,
-                Process::Down | Process::Ending => false,
+                ProcessState::Sealed { position, .. } => position.is_some(),
+                ProcessState::Following { .. } | ProcessState::Primary { .. } => true,
+                ProcessState::Down | ProcessState::Exiting => false,
             };
-            up && inner.life.was_ready
+            up && inner.postmaster.was_ready
         };
         let now = self.shared.clock.now();
         if !runs {
-            self.ends.steady_since = None;
+            self.crashes.stable_since = None;
             return;
         }
-        let since = *self.ends.steady_since.get_or_insert(now);
-        if self.ends.in_a_row == 1 || now.since(since) >= STEADY {
-            self.ends.in_a_row = 0;
-            self.shared.problem(CONCERN, None);
+        let since = *self.crashes.stable_since.get_or_insert(now);
+        if self.crashes.consecutive == 1 || now.since(since) >= CRASH_RESET_DELAY {
+            self.crashes.consecutive = 0;
+            self.shared.set_problem(PROBLEM_KEY, None);
         }
     }
 }
@@ -150,22 +161,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeated_ends_are_counted_and_not_repeated() {
-        let mut ends = Ends::default();
-        let mut told = Vec::new();
+    fn repeated_crashes_are_reported_sparsely() {
+        let mut crashes = CrashHistory::default();
+        let mut reported = Vec::new();
         for _ in 0..250 {
-            ends.note("exit code 1".to_owned(), false);
-            if ends.is_told() {
-                told.push(ends.text("exit code 1", Some("no directory")));
+            crashes.record("exit code 1".to_owned(), false);
+            if crashes.should_report() {
+                reported.push(crashes.describe("exit code 1", Some("no directory")));
             }
         }
-        assert_eq!(told.len(), 3, "{told:?}");
-        assert_eq!(told[0], "exit code 1: no directory");
-        assert!(told[2].starts_with("100 times in a row"), "{told:?}");
+        assert_eq!(reported.len(), 3, "{reported:?}");
+        assert_eq!(reported[0], "exit code 1: no directory");
+        assert!(reported[2].starts_with("100 times in a row"), "{reported:?}");
         // Every crash of a primary is a failover and is reported.
         for _ in 0..3 {
-            ends.note("exit code 2".to_owned(), true);
-            assert!(ends.is_told());
+            crashes.record("exit code 2".to_owned(), true);
+            assert!(crashes.should_report());
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Actions of a primary: accepting an epoch, promotion, the barrier and opening for writes.
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::observation::Confirmed;
-use quorate_domain::reconcile::Process;
+use quorate_domain::observation::ConfirmedSync;
+use quorate_domain::reconcile::ProcessState;
 use quorate_domain::record::DataMark;
 use quorate_domain::state::ClusterState;
 use quorate_domain::sync::SyncConfig;
@@ -10,12 +10,12 @@ use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::{BootTime, Epoch};
 
-use super::{QUICK, SLOW, Worker};
+use super::{LONG_OP_TIMEOUT, SHORT_OP_TIMEOUT, Worker};
 use crate::driver::{Database, Error, RunRole};
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    pub(super) async fn accept(&mut self, epoch: Epoch) -> Result<(), Error> {
-        self.record(|r| {
+    pub(super) async fn accept_epoch(&mut self, epoch: Epoch) -> Result<(), Error> {
+        self.update_record(|r| {
             r.hold(epoch);
             r.promised = r.promised.max(epoch);
             // If the data was not intact, the operator forced this grant, so it is authoritative
@@ -29,24 +29,28 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return Err(Error::NotReady("PostgreSQL has ended".to_owned()));
         };
         self.shared.update(|inner| {
-            inner.process =
-                Process::Primary { epoch, promoted: false, confirmed: None, writes_open: false };
-            inner.life.claim = Some((epoch, guard));
-            inner.life.seen = None;
-            inner.past.crashed = false;
+            inner.process = ProcessState::Primary {
+                epoch,
+                promoted: false,
+                confirmed: None,
+                writes_open: false,
+            };
+            inner.postmaster.claim = Some((epoch, guard));
+            inner.postmaster.status = None;
+            inner.epoch_memory.crashed = false;
         });
         let role = RunRole::Primary { epoch, promoted: None, writes_open: false };
-        if let Err(error) = self.remember(role).await {
+        if let Err(error) = self.persist_run_state(role).await {
             // Without a persisted run state a restarted agent could not reattach, so do not become
             // primary yet.
             self.shared.update(|inner| {
                 let promise = inner.record.promised;
-                inner.process = Process::Sealed { promise, position: None };
-                inner.life.claim = None;
+                inner.process = ProcessState::Sealed { promise, position: None };
+                inner.postmaster.claim = None;
             });
             return Err(error);
         }
-        self.shared.claims.notify_one();
+        self.shared.wake_renewer.notify_one();
         Ok(())
     }
 
@@ -57,21 +61,21 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         state: &ClusterState,
     ) -> Result<(), Error> {
         // Check the lease again right before promoting, because time may have passed.
-        let leased = self.shared.lock().life.lease;
-        if !leased.is_some_and(|l| l.may_write(epoch, self.shared.clock.now())) {
+        let lease = self.shared.lock().postmaster.lease;
+        if !lease.is_some_and(|l| l.may_write(epoch, self.shared.clock.now())) {
             return Err(Error::Failed("the lease ran out before the promotion".to_owned()));
         }
         let work = self.shared.database.promote(epoch, sync, &state.spec);
-        let lineage = self.bounded("promotion", SLOW, work).await?;
+        let lineage = self.with_timeout("promotion", LONG_OP_TIMEOUT, work).await?;
         let role = RunRole::Primary { epoch, promoted: Some(lineage.clone()), writes_open: false };
         self.shared.update(|inner| {
-            if let Process::Primary { promoted, .. } = &mut inner.process {
+            if let ProcessState::Primary { promoted, .. } = &mut inner.process {
                 *promoted = true;
             }
-            inner.life.lineage = Some(lineage);
+            inner.postmaster.lineage = Some(lineage);
         });
-        self.shared.problem("promotion", None);
-        self.remember(role).await
+        self.shared.set_problem("promotion", None);
+        self.persist_run_state(role).await
     }
 
     pub(super) async fn confirm_sync(
@@ -80,15 +84,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         state: &ClusterState,
     ) -> Result<(), Error> {
         let (epoch, writes_open) = match &self.shared.lock().process {
-            Process::Primary { epoch, writes_open, .. } => (*epoch, *writes_open),
+            ProcessState::Primary { epoch, writes_open, .. } => (*epoch, *writes_open),
             _ => return Ok(()),
         };
         let Some(newest) = syncs.last().cloned() else { return Ok(()) };
         let work = self.shared.database.confirm_sync(epoch, &newest, writes_open, &state.spec);
-        let postmaster_start_us = self.interruptible("the barrier", QUICK, work).await?;
+        let postmaster_start_us = self.interruptible("the barrier", SHORT_OP_TIMEOUT, work).await?;
         self.shared.update(|inner| {
-            if let Process::Primary { confirmed, .. } = &mut inner.process {
-                *confirmed = Some(Confirmed { syncs, postmaster_start_us });
+            if let ProcessState::Primary { confirmed, .. } = &mut inner.process {
+                *confirmed = Some(ConfirmedSync { syncs, postmaster_start_us });
             }
         });
         Ok(())
@@ -101,30 +105,31 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         sync: &SyncConfig,
         state: &ClusterState,
     ) -> Result<(), Error> {
-        let leased = self.shared.lock().life.lease;
-        if !leased.is_some_and(|l| l.may_write(epoch, self.shared.clock.now())) {
+        let lease = self.shared.lock().postmaster.lease;
+        if !lease.is_some_and(|l| l.may_write(epoch, self.shared.clock.now())) {
             return Err(Error::Failed("the lease ran out before writes were opened".to_owned()));
         }
         let work = self.shared.database.open_writes(epoch, sync, &state.spec);
-        match self.interruptible("opening for writes", QUICK, work).await {
-            Err(Error::Unconfirmed(why)) => {
+        match self.interruptible("opening for writes", SHORT_OP_TIMEOUT, work).await {
+            Err(Error::Unconfirmed(reason)) => {
                 // The recorded confirmation is stale. Repeat the barrier, then retry.
                 self.shared.update(|inner| {
-                    if let Process::Primary { confirmed, .. } = &mut inner.process {
+                    if let ProcessState::Primary { confirmed, .. } = &mut inner.process {
                         *confirmed = None;
                     }
                 });
-                return Err(Error::NotReady(why));
+                return Err(Error::NotReady(reason));
             }
             outcome => outcome?,
         }
         let lineage = self.shared.update(|inner| {
-            if let Process::Primary { writes_open, .. } = &mut inner.process {
+            if let ProcessState::Primary { writes_open, .. } = &mut inner.process {
                 *writes_open = true;
             }
-            inner.life.lineage.clone()
+            inner.postmaster.lineage.clone()
         });
-        self.running.upkeep_at = BootTime::default();
-        self.remember(RunRole::Primary { epoch, promoted: lineage, writes_open: true }).await
+        self.running.maintenance_at = BootTime::default();
+        self.persist_run_state(RunRole::Primary { epoch, promoted: lineage, writes_open: true })
+            .await
     }
 }

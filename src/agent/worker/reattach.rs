@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::lease::HolderLease;
-use quorate_domain::observation::Data;
-use quorate_domain::reconcile::Process;
+use quorate_domain::observation::DataDirState;
+use quorate_domain::reconcile::ProcessState;
 use quorate_domain::record::{DataMark, MemberRecord};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
@@ -13,13 +13,13 @@ use quorate_types::Epoch;
 use tracing::{error, info, warn};
 
 use super::Worker;
-use super::sight::Sight;
-use crate::driver::{Database, Emptiness, Error, RunRole};
-use crate::life::Life;
+use super::sight::DataCheck;
+use crate::driver::{Database, Error, ExitProof, RunRole};
+use crate::life::PostmasterState;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Loads the record and reattaches, retrying until that succeeds or the agent stops.
-    pub(super) async fn begin(&mut self) {
+    pub(super) async fn start_up(&mut self) {
         // At least one attempt: a server that is not reattached cannot be shut down cleanly.
         loop {
             match self.reattach().await {
@@ -27,15 +27,17 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 Err(_) if *self.stop.borrow() => break,
                 Err(error) => {
                     error!(member = %self.shared.member.name, %error, "the member cannot be taken on");
-                    self.shared
-                        .problem("start", Some(format!("the member cannot be taken on: {error}")));
+                    self.shared.set_problem(
+                        "start",
+                        Some(format!("the member cannot be taken on: {error}")),
+                    );
                     RT::sleep(Duration::from_secs(1)).await;
                 }
             }
         }
-        self.shared.problem("start", None);
-        self.shared.claims.notify_one();
-        self.shared.news.notify_one();
+        self.shared.set_problem("start", None);
+        self.shared.wake_renewer.notify_one();
+        self.shared.wake_reporter.notify_one();
     }
 
     pub(super) async fn reattach(&mut self) -> Result<(), Error> {
@@ -47,7 +49,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             None => {
                 let mut record = fresh();
                 // A directory that cannot be inspected does not count as empty.
-                if !matches!(database.inspect().await, Ok(Data::Empty)) {
+                if !matches!(database.inspect().await, Ok(DataDirState::Empty)) {
                     // Data without a record has unknown promises and history, so it counts in no
                     // quorum until it has caught up with a primary.
                     record.data = DataMark::Copied { source: Epoch(0), until: None };
@@ -56,15 +58,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
         };
         if record.cluster != member.cluster || record.member != member.name {
-            return Err(Error::Machine(format!(
+            return Err(Error::Host(format!(
                 "the record in this member's directory belongs to member {} of cluster {}: this \
                  directory is another member's",
                 record.member, record.cluster
             )));
         }
-        let (mut attached, mut emptiness) = match database.reattach().await? {
-            Ok(attached) => (Some(attached), Emptiness::Assumed),
-            Err(emptiness) => (None, emptiness),
+        let (mut attached, mut exit_proof) = match database.reattach().await? {
+            Ok(attached) => (Some(attached), ExitProof::Assumed),
+            Err(exit_proof) => (None, exit_proof),
         };
         let known_run = attached.as_ref().is_some_and(|a| {
             a.run.as_ref().is_some_and(|run| match run.role {
@@ -77,27 +79,27 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             // The server's role was not persisted, or it must not run. Terminate it.
             warn!(member = %member.name, "a process tree that is not known is ended");
             database.kill().await?;
-            emptiness = database.prove_empty().await?;
+            exit_proof = database.prove_empty().await?;
             attached = None;
         }
         if attached.is_none() && (record.held > record.ended || record.running.is_some()) {
             // The previous process tree is gone, so the epoch that it held has ended.
             record.ended = record.ended.max(record.held);
-            record.note_ended(emptiness == Emptiness::Proven);
+            record.record_exit(exit_proof == ExitProof::Proven);
             database.save_record(&record).await?;
         }
         // A running primary needs lease renewals immediately, so skip the data directory check.
-        let sight = match (&attached, record.system_id) {
-            (Some(_), Some(system_id)) => Sight::of(Data::Present { system_id }),
-            _ => self.see(&record).await,
+        let check = match (&attached, record.system_id) {
+            (Some(_), Some(system_id)) => DataCheck::new(DataDirState::Present { system_id }),
+            _ => self.check_data(&record).await,
         };
-        let data = sight.data.clone();
+        let data = check.data.clone();
         // The check is repeated while the data directory is unavailable.
-        self.take_sight(sight);
+        self.apply_data_check(check);
         let before = record.clone();
-        if let Data::Present { system_id } = data {
-            record.meet(system_id, attached.is_some() || record.promised > Epoch(0));
-        } else if record.data == DataMark::Initialising && data == Data::Empty {
+        if let DataDirState::Present { system_id } = data {
+            record.record_found_data(system_id, attached.is_some() || record.promised > Epoch(0));
+        } else if record.data == DataMark::Initialising && data == DataDirState::Empty {
             // Initialization was interrupted before it created anything.
             record.data = DataMark::Intact;
         }
@@ -106,8 +108,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         let copied = matches!(record.data, DataMark::Copied { .. });
         let consistent = match (&attached, &data) {
-            (None, Data::Present { .. }) if copied => {
-                database.examine().await.unwrap_or_default().self_contained
+            (None, DataDirState::Present { .. }) if copied => {
+                database.control_info().await.unwrap_or_default().self_contained
             }
             // Determined as soon as the server responds.
             _ => false,
@@ -115,35 +117,35 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let mut inner = self.shared.lock();
         inner.record = record;
         inner.data = data;
-        inner.symptoms.consistent = consistent;
-        inner.process = Process::Down;
+        inner.findings.consistent = consistent;
+        inner.process = ProcessState::Down;
         if let Some(attached) = attached
             && let Some(run) = attached.run
         {
             info!(member = %member.name, guard = ?attached.guard, "took over the running PostgreSQL");
             self.running.state = Some(run.clone());
-            let mut life = Life {
+            let mut postmaster = PostmasterState {
                 guard: Some(attached.guard.clone()),
                 fencing: attached.fencing,
                 was_ready: run.ready
                     || matches!(run.role, RunRole::Primary { promoted: Some(_), .. }),
-                ..Life::default()
+                ..PostmasterState::default()
             };
             inner.process = match run.role {
-                RunRole::Sealed { promise } => Process::Sealed { promise, position: None },
-                RunRole::Following { epoch, address } => Process::Following { epoch, address },
+                RunRole::Sealed { promise } => ProcessState::Sealed { promise, position: None },
+                RunRole::Following { epoch, address } => ProcessState::Following { epoch, address },
                 RunRole::Primary { epoch, promoted, writes_open } => {
                     let kill_at = attached.kill_at;
                     // The kernel timer's deadline is an upper bound. The next renewal refines it.
-                    life.lease =
+                    postmaster.lease =
                         kill_at.map(|kill_at| HolderLease { epoch, stop_at: kill_at, kill_at });
-                    life.claim = Some((epoch, attached.guard));
-                    life.lineage = promoted;
-                    let promoted = life.lineage.is_some();
-                    Process::Primary { epoch, promoted, confirmed: None, writes_open }
+                    postmaster.claim = Some((epoch, attached.guard));
+                    postmaster.lineage = promoted;
+                    let promoted = postmaster.lineage.is_some();
+                    ProcessState::Primary { epoch, promoted, confirmed: None, writes_open }
                 }
             };
-            inner.life = life;
+            inner.postmaster = postmaster;
         }
         inner.loaded = true;
         Ok(())

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use quorate_agent_rpc::wire::{RegisterRequest, SessionError};
-use quorate_agent_rpc::{Failure, Transport};
+use quorate_agent_rpc::wire::{RegisterRequest, RpcError};
+use quorate_agent_rpc::{RpcFailure, Transport};
 use quorate_domain::doctor::CONFIGURATION_DIFFERS;
-use quorate_domain::observation::Data;
+use quorate_domain::observation::DataDirState;
 use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use tracing::error;
 
-use super::{REGISTER, Worker};
+use super::{REGISTER_TIMEOUT, Worker};
 use crate::driver::Database;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
@@ -30,8 +30,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return;
         }
         // A slow control plane must not delay a running primary.
-        let urgent = self.shared.lock().primary_epoch().is_some();
-        if urgent && listed {
+        let is_primary = self.shared.lock().primary_epoch().is_some();
+        if is_primary && listed {
             return;
         }
         self.register_at = now.plus(Duration::from_millis(300));
@@ -47,33 +47,34 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             adopt: member.adopt,
             generation: self.shared.lock().record.generation,
             system_id: match &data {
-                Data::Present { system_id } => Some(*system_id),
+                DataDirState::Present { system_id } => Some(*system_id),
                 _ => None,
             },
         };
-        let work = self.client.register(&request, REGISTER);
+        let work = self.client.register(&request, REGISTER_TIMEOUT);
         // After a cancellation the outcome is unknown, so registration is retried.
-        let Some(answer) = self.unless_ended(work).await else { return };
+        let Some(answer) = self.unless_stopped(work).await else { return };
         match answer {
             Ok(reply) => {
                 self.registered = Some(data);
-                self.shared.problem("registration", None);
+                self.shared.set_problem("registration", None);
                 let differences = (!reply.differences.is_empty()).then(|| {
                     format!(
                         "{CONFIGURATION_DIFFERS} from what the cluster agreed on, which holds: {}",
                         reply.differences.join(", ")
                     )
                 });
-                self.shared.problem("configuration", differences);
+                self.shared.set_problem("configuration", differences);
             }
-            Err(Failure::Session { error: SessionError::Rejected(rejection), .. }) => {
+            Err(RpcFailure::Remote { error: RpcError::Rejected(rejection), .. }) => {
                 let text = format!("registration refused: {rejection}");
-                let known = self.shared.lock().problems.get("registration") == Some(&text);
-                if !known {
+                let already_reported =
+                    self.shared.lock().problems.get("registration") == Some(&text);
+                if !already_reported {
                     // Log only once, because registration is retried every two seconds.
                     error!(member = %member.name, rule = rejection.rule().name, %rejection, "registration refused");
                 }
-                self.shared.problem("registration", Some(text));
+                self.shared.set_problem("registration", Some(text));
                 self.register_at = now.plus(Duration::from_secs(2));
             }
             Err(failure) => {

@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::desired::{Desired, desired_on};
+use quorate_domain::desired::{DesiredState, desired_on};
 use quorate_domain::flushed::{has_regressed, replayable};
-use quorate_domain::observation::Data;
-use quorate_domain::place::{Part, Reached, missing};
-use quorate_domain::reconcile::Process;
+use quorate_domain::observation::DataDirState;
+use quorate_domain::place::{DurableLsn, ExternalVolume, find_unmounted};
+use quorate_domain::reconcile::ProcessState;
 use quorate_domain::record::DataMark;
 use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
@@ -18,94 +18,101 @@ use quorate_host::runtime::Runtime;
 use quorate_types::{Epoch, Lsn};
 use tracing::{debug, warn};
 
-use super::{QUICK, Worker};
-use crate::driver::{Database, Error, Position, Seen};
+use super::{SHORT_OP_TIMEOUT, Worker};
+use crate::driver::{Database, Error, SealedWalEnd, ServerStatus};
 
 /// Interval for persisting the durable LSN. A reverted volume is detected if it lacks more than
 /// this much recent WAL.
-const REACHED_EVERY: Duration = Duration::from_secs(60);
+const PERSIST_INTERVAL: Duration = Duration::from_secs(60);
 /// Key of the reverted-data entry in the member's problems.
-const OLDER: &str = "older";
+const REVERTED_PROBLEM_KEY: &str = "older";
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Persists the volume identity once the data was found there, and the durable LSN
     /// periodically. Any other action takes priority.
-    pub(super) async fn keep_record(&mut self, state: &ClusterState) {
-        let (unplaced, intact) = {
+    pub(super) async fn persist_progress(&mut self, state: &ClusterState) {
+        let (needs_volume, intact) = {
             let inner = self.shared.lock();
-            let unplaced = !self.running.placed || inner.record.place.is_none();
+            let needs_volume = !self.running.volume_persisted || inner.record.place.is_none();
             let intact = inner.record.data == DataMark::Intact;
-            (unplaced && matches!(inner.data, Data::Present { .. }), intact)
+            (needs_volume && matches!(inner.data, DataDirState::Present { .. }), intact)
         };
         if intact {
-            self.shared.problem(OLDER, None);
+            self.shared.set_problem(REVERTED_PROBLEM_KEY, None);
         }
-        if unplaced {
-            let work = self.shared.database.place();
-            if let Ok((place, true)) =
-                self.interruptible("looking where the data lies", QUICK, work).await
+        if needs_volume {
+            let work = self.shared.database.data_location();
+            if let Ok((volume, true)) =
+                self.interruptible("looking where the data lies", SHORT_OP_TIMEOUT, work).await
             {
-                self.running.placed = self.record(|r| r.place = Some(place)).await.is_ok();
+                self.running.volume_persisted =
+                    self.update_record(|r| r.place = Some(volume)).await.is_ok();
             }
         }
         let now = self.shared.clock.now();
-        if now >= self.parts_at {
-            self.parts_at = now.plus(REACHED_EVERY);
-            let work = self.shared.database.parts();
-            let parts =
-                self.interruptible("looking where parts of the data lie", QUICK, work).await;
+        if now >= self.persist_dirs_at {
+            self.persist_dirs_at = now.plus(PERSIST_INTERVAL);
+            let work = self.shared.database.external_dirs();
+            let dirs = self
+                .interruptible("looking where parts of the data lie", SHORT_OP_TIMEOUT, work)
+                .await;
             let record = self.shared.lock().record.clone();
-            if let Ok(parts) = parts
-                && missing(&record, &parts).is_none()
+            if let Ok(dirs) = dirs
+                && find_unmounted(&record, &dirs).is_none()
             {
-                let parts: Vec<Part> = parts.iter().map(Part::known).collect();
-                if let Err(error) = self.record(|r| r.parts = parts).await {
+                let dirs: Vec<ExternalVolume> =
+                    dirs.iter().map(ExternalVolume::to_persisted).collect();
+                if let Err(error) = self.update_record(|r| r.parts = dirs).await {
                     debug!(%error, "where parts of the data lie was not written down");
                 }
             }
         }
-        let wanted = desired_on(state, &self.shared.member.name, &self.shared.options.node);
+        let desired = desired_on(state, &self.shared.member.name, &self.shared.options.node);
         if let Err(error) = self.recheck_sealed().await {
             debug!(%error, "could not record that the member has lost WAL");
         }
-        let Some(reached) = self.reached(&wanted) else { return };
-        self.shared.lock().symptoms.flushed = Some(reached);
-        let known = self.shared.lock().record.reached;
-        let news = known.is_none_or(|known| known.epoch != reached.epoch);
-        if known == Some(reached) || (!news && now < self.reached_at) {
+        let Some(durable) = self.durable_lsn(&desired) else { return };
+        self.shared.lock().findings.flushed = Some(durable);
+        let persisted = self.shared.lock().record.reached;
+        let epoch_changed = persisted.is_none_or(|persisted| persisted.epoch != durable.epoch);
+        if persisted == Some(durable) || (!epoch_changed && now < self.persist_lsn_at) {
             return;
         }
-        self.reached_at = now.plus(REACHED_EVERY);
-        if let Err(error) = self.record(|r| r.reached = Some(reached)).await {
+        self.persist_lsn_at = now.plus(PERSIST_INTERVAL);
+        if let Err(error) = self.update_record(|r| r.reached = Some(durable)).await {
             debug!(%error, "how far the data is was not written down");
         }
     }
 
     /// Returns the end of a complete WAL record that is known to be on the local disk.
-    fn reached(&self, wanted: &Desired) -> Option<Reached> {
+    fn durable_lsn(&self, desired: &DesiredState) -> Option<DurableLsn> {
         let inner = self.shared.lock();
         if inner.record.data != DataMark::Intact {
             return None;
         }
-        match (&inner.process, inner.life.seen.as_ref()?, wanted) {
+        match (&inner.process, inner.postmaster.status.as_ref()?, desired) {
             (
-                Process::Following { epoch, .. },
-                Seen::Standby { replay, flushed, streaming: Some(timeline), .. },
-                Desired::Follow(duty),
+                ProcessState::Following { epoch, .. },
+                ServerStatus::Standby { replay, flushed, streaming: Some(timeline), .. },
+                DesiredState::Follow(duty),
             ) if timeline.epoch() == *epoch && duty.epoch == *epoch => {
                 let last = duty.lineage.last().filter(|last| last.epoch == *epoch)?;
-                Reached::new(*epoch, last.start, replayable(*flushed, *replay))
+                DurableLsn::new(*epoch, last.start, replayable(*flushed, *replay))
             }
             (
-                Process::Primary { epoch, promoted: true, .. },
-                Seen::Primary { flushed, standbys, .. },
-                Desired::Primary(_),
+                ProcessState::Primary { epoch, promoted: true, .. },
+                ServerStatus::Primary { flushed, standbys, .. },
+                DesiredState::Primary(_),
             ) => {
-                let last =
-                    inner.life.lineage.as_ref()?.last().filter(|last| last.epoch == *epoch)?;
+                let last = inner
+                    .postmaster
+                    .lineage
+                    .as_ref()?
+                    .last()
+                    .filter(|last| last.epoch == *epoch)?;
                 let replayed = standbys.values().filter(|s| s.streaming).map(|s| s.replayed);
                 let replayed = replayed.filter(|lsn| lsn <= flushed).max().unwrap_or_default();
-                Reached::new(*epoch, last.start, replayable(*flushed, replayed))
+                DurableLsn::new(*epoch, last.start, replayable(*flushed, replayed))
             }
             _ => None,
         }
@@ -114,20 +121,20 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Keeps the WAL receiver's last LSN when a seal fails, because a restart of PostgreSQL forgets it.
     pub(super) fn note_flushed_before_restart(&self) {
         let inner = &mut *self.shared.lock();
-        if let (Some(known), Some(Seen::Standby { replay, flushed, .. })) =
-            (&mut inner.symptoms.flushed, &inner.life.seen)
+        if let (Some(durable), Some(ServerStatus::Standby { replay, flushed, .. })) =
+            (&mut inner.findings.flushed, &inner.postmaster.status)
         {
-            known.lsn = known.lsn.max(replayable(*flushed, *replay));
+            durable.lsn = durable.lsn.max(replayable(*flushed, *replay));
         }
     }
 
     /// Returns the LSN that this agent or the leader saw the member flush, if its WAL now ends
     /// before that.
-    fn missed_flush(&self, wal_epoch: Epoch, lsn: Lsn) -> Option<Reached> {
+    fn missed_flush(&self, wal_epoch: Epoch, lsn: Lsn) -> Option<DurableLsn> {
         let member = &self.shared.member;
-        let snapshot = self.shared.known.get();
+        let snapshot = self.shared.state_cache.get();
         let presence = snapshot.presence.get(&member.cluster).and_then(|p| p.get(&member.name));
-        let own = self.shared.lock().symptoms.flushed;
+        let own = self.shared.lock().findings.flushed;
         let marks = [own, presence.and_then(|p| p.flushed)];
         marks.into_iter().flatten().find(|mark| has_regressed(*mark, wal_epoch, lsn))
     }
@@ -137,31 +144,33 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let (wal_epoch, lsn) = {
             let inner = self.shared.lock();
             match (&inner.process, inner.record.data) {
-                (Process::Sealed { position: Some(at), .. }, DataMark::Intact) => {
+                (ProcessState::Sealed { position: Some(at), .. }, DataMark::Intact) => {
                     (at.wal_epoch, at.lsn)
                 }
                 _ => return Ok(()),
             }
         };
         match self.missed_flush(wal_epoch, lsn) {
-            Some(mark) => self.stop_counting(wal_epoch, older(wal_epoch, lsn, mark)).await,
+            Some(mark) => {
+                self.exclude_from_quorums(wal_epoch, reverted_message(wal_epoch, lsn, mark)).await
+            }
             None => Ok(()),
         }
     }
 
     /// Checks that a newly sealed member can replay all WAL that it has ever flushed. If it cannot, commits that it has
     /// acknowledged may be missing, so it counts in no quorum, like a copy, until it has caught up.
-    pub(super) async fn check_reached(&mut self, position: &Position) -> Result<(), Error> {
-        let Position { wal_epoch, lsn, .. } = *position;
+    pub(super) async fn check_durable_lsn(&mut self, position: &SealedWalEnd) -> Result<(), Error> {
+        let SealedWalEnd { wal_epoch, lsn, .. } = *position;
         let recorded = {
             let inner = &mut *self.shared.lock();
             if inner.record.data != DataMark::Intact {
-                inner.symptoms.flushed = None;
+                inner.findings.flushed = None;
                 return Ok(());
             }
             inner.record.reached
         };
-        let missed = recorded.filter(|r| !r.is_in(&position.lineage, lsn));
+        let missed = recorded.filter(|r| !r.is_contained_in(&position.lineage, lsn));
         let text = match (
             &position.unreadable,
             missed.or_else(|| self.missed_flush(wal_epoch, lsn)),
@@ -172,26 +181,26 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                  up with a primary; check its disk and its server log; if there is no primary, start \
                  the old one, or accept the loss with `hactl failover --accept-data-loss`"
             ),
-            (None, Some(mark)) => older(wal_epoch, lsn, mark),
+            (None, Some(mark)) => reverted_message(wal_epoch, lsn, mark),
             (None, None) => return Ok(()),
         };
-        self.stop_counting(wal_epoch, text).await
+        self.exclude_from_quorums(wal_epoch, text).await
     }
 
-    async fn stop_counting(&mut self, wal_epoch: Epoch, text: String) -> Result<(), Error> {
+    async fn exclude_from_quorums(&mut self, wal_epoch: Epoch, text: String) -> Result<(), Error> {
         warn!(member = %self.shared.member.name, %text, "the member has lost WAL");
-        self.record(|r| {
+        self.update_record(|r| {
             r.data = DataMark::Copied { source: wal_epoch, until: None };
             (r.held, r.reached) = (Epoch(0), None);
         })
         .await?;
-        self.shared.lock().symptoms.flushed = None;
-        self.shared.problem(OLDER, Some(text));
+        self.shared.lock().findings.flushed = None;
+        self.shared.set_problem(REVERTED_PROBLEM_KEY, Some(text));
         Ok(())
     }
 }
 
-fn older(wal_epoch: Epoch, lsn: Lsn, mark: Reached) -> String {
+fn reverted_message(wal_epoch: Epoch, lsn: Lsn, mark: DurableLsn) -> String {
     format!(
         "its data ends at {lsn} of epoch {wal_epoch}, and has been at {} of epoch {}: it is older than \
          it was, so it counts in no quorum until it has caught up with a primary; check for a wrong \

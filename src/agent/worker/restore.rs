@@ -1,85 +1,86 @@
 //! Swaps restored data in for the member's own, and rolls the swap back. See `domain::restore`.
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::desired::Desired;
-use quorate_domain::observation::Restored;
-use quorate_domain::reconcile::Process;
-use quorate_domain::restore::{Task, task};
+use quorate_domain::desired::DesiredState;
+use quorate_domain::observation::RestoredData;
+use quorate_domain::reconcile::ProcessState;
+use quorate_domain::restore::{RestoreTask, restore_task};
 use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use tracing::{info, warn};
 
-use super::{Pause, QUICK, SLOW, Worker};
+use super::{LONG_OP_TIMEOUT, SHORT_OP_TIMEOUT, StepDelay, Worker};
 use crate::driver::{Database, Error};
-use crate::life::Symptoms;
+use crate::life::DataFindings;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Performs the member's part of a restore operation, before any other action.
-    pub(super) async fn attend_restore(
+    pub(super) async fn handle_restore(
         &mut self,
         state: &ClusterState,
-        wanted: &Desired,
-    ) -> Option<Pause> {
+        desired: &DesiredState,
+    ) -> Option<StepDelay> {
         let task = {
             let inner = self.shared.lock();
-            let task = task(state, &self.shared.member.name, wanted, &inner.record)?;
+            let task = restore_task(state, &self.shared.member.name, desired, &inner.record)?;
             // An epoch held here must end first, with proof.
-            let ends = matches!(inner.process, Process::Primary { .. } | Process::Ending);
-            (!ends || matches!(task, Task::Look { .. })).then_some(task)?
+            let holds_epoch =
+                matches!(inner.process, ProcessState::Primary { .. } | ProcessState::Exiting);
+            (!holds_epoch || matches!(task, RestoreTask::Inspect { .. })).then_some(task)?
         };
         let outcome = match task {
-            Task::Look { operation } => {
-                self.look_at_restored(operation).await;
+            RestoreTask::Inspect { operation } => {
+                self.inspect_restored(operation).await;
                 return None;
             }
-            Task::Place { operation } => {
-                let placed = self.place_restored(operation).await;
-                if let Err(error) = &placed {
+            RestoreTask::Install { operation } => {
+                let installed = self.install_restored(operation).await;
+                if let Err(error) = &installed {
                     // The error fails the operation, and the original data is then put back.
-                    self.note_restored(operation, error.to_string());
+                    self.report_restored(operation, error.to_string());
                 }
-                placed
+                installed
             }
-            Task::TakeBack { operation } => self.take_back(operation).await,
+            RestoreTask::RollBack { operation } => self.roll_back_restore(operation).await,
         };
-        Some(self.after(outcome))
+        Some(self.handle_outcome(outcome))
     }
 
     /// Checks once per operation whether restored data exists.
-    async fn look_at_restored(&mut self, operation: u64) {
-        let known = self.shared.lock().past.restored.as_ref().map(|r| r.operation);
-        if known == Some(operation) {
+    async fn inspect_restored(&mut self, operation: u64) {
+        let inspected = self.shared.lock().epoch_memory.restored.as_ref().map(|r| r.operation);
+        if inspected == Some(operation) {
             return;
         }
-        let work = self.shared.database.look_at_restored();
-        let found = self.bounded("looking for restored data", QUICK, work).await;
-        self.note_restored(operation, found.err().map_or_else(String::new, |e| e.to_string()));
+        let work = self.shared.database.check_restored_data();
+        let found = self.with_timeout("looking for restored data", SHORT_OP_TIMEOUT, work).await;
+        self.report_restored(operation, found.err().map_or_else(String::new, |e| e.to_string()));
     }
 
-    fn note_restored(&self, operation: u64, problem: String) {
-        let restored = Restored { operation, placed: false, problem };
-        self.shared.update(|inner| inner.past.restored = Some(restored));
+    fn report_restored(&self, operation: u64, problem: String) {
+        let restored = RestoredData { operation, placed: false, problem };
+        self.shared.update(|inner| inner.epoch_memory.restored = Some(restored));
     }
 
-    async fn place_restored(&mut self, operation: u64) -> Result<(), Error> {
+    async fn install_restored(&mut self, operation: u64) -> Result<(), Error> {
         self.stop_server().await?;
-        self.record(|r| r.displace(operation)).await?;
-        let work = self.shared.database.place_restored(operation);
-        self.bounded("putting restored data into place", SLOW, work).await?;
-        self.know_exchanged().await;
+        self.update_record(|r| r.displace(operation)).await?;
+        let work = self.shared.database.install_restored_data(operation);
+        self.with_timeout("putting restored data into place", LONG_OP_TIMEOUT, work).await?;
+        self.reinspect_after_swap().await;
         let data = self.shared.lock().data.clone();
-        self.record(|r| r.take_restored(&data)).await?;
+        self.update_record(|r| r.record_restored(&data)).await?;
         info!(member = %self.shared.member.name, operation, "restored data is in its place");
         Ok(())
     }
 
-    async fn take_back(&mut self, operation: u64) -> Result<(), Error> {
+    async fn roll_back_restore(&mut self, operation: u64) -> Result<(), Error> {
         self.stop_server().await?;
-        let work = self.shared.database.take_back(operation);
-        let is_back = self.bounded("putting the own data back", SLOW, work).await?;
-        self.record(|r| r.take_back(is_back)).await?;
-        self.know_exchanged().await;
+        let work = self.shared.database.undo_restore(operation);
+        let is_back = self.with_timeout("putting the own data back", LONG_OP_TIMEOUT, work).await?;
+        self.update_record(|r| r.undo_restore(is_back)).await?;
+        self.reinspect_after_swap().await;
         match is_back {
             true => info!(member = %self.shared.member.name, operation, "its own data is back"),
             false => warn!(
@@ -92,10 +93,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 
     /// Discards the state of the previous data and inspects the current data.
-    async fn know_exchanged(&mut self) {
-        self.shared.lock().symptoms = Symptoms::default();
+    async fn reinspect_after_swap(&mut self) {
+        self.shared.lock().findings = DataFindings::default();
         let record = self.shared.lock().record.clone();
-        let sight = self.see(&record).await;
-        self.take_sight(sight);
+        let check = self.check_data(&record).await;
+        self.apply_data_check(check);
     }
 }

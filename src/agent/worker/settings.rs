@@ -7,35 +7,35 @@ use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 
-use super::{Pause, UPKEEP_EVERY, Worker};
+use super::{MAINTENANCE_INTERVAL, StepDelay, Worker};
 use crate::driver::Database;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    pub(super) fn note_settings(&self, settings: SettingsReport) {
-        let changed = self.shared.lock().life.settings != settings;
+    pub(super) fn report_settings(&self, settings: SettingsReport) {
+        let changed = self.shared.lock().postmaster.settings != settings;
         if changed {
-            self.shared.update(|inner| inner.life.settings = settings);
+            self.shared.update(|inner| inner.postmaster.settings = settings);
         }
     }
 
     /// Restarts a standby that cannot stream until it runs the installed binaries.
-    pub(super) async fn restart_if_due(&mut self, state: &ClusterState) -> Option<Pause> {
-        let why = self.shared.lock().life.restart_due.take()?;
+    pub(super) async fn restart_if_due(&mut self, state: &ClusterState) -> Option<StepDelay> {
+        let reason = self.shared.lock().postmaster.restart_due.take()?;
         if state.paused.is_some() || self.shared.clock.now() < self.restart_at {
             return None;
         }
-        self.restart_at = self.shared.clock.now().plus(UPKEEP_EVERY);
-        self.shared.notice(NoticeCode::Restarted, why);
+        self.restart_at = self.shared.clock.now().plus(MAINTENANCE_INTERVAL);
+        self.shared.notice(NoticeCode::Restarted, reason);
         let outcome = self.stop_server().await;
-        Some(self.after(outcome))
+        Some(self.handle_outcome(outcome))
     }
 
     /// Restarts a standby by stopping it. A later step finds it down and starts it.
-    pub(super) async fn restart_standby(&mut self, why: String) -> Pause {
+    pub(super) async fn restart_standby(&mut self, reason: String) -> StepDelay {
         // Prevents a tight loop if the restart does not help.
-        self.restart_at = self.shared.clock.now().plus(UPKEEP_EVERY);
-        self.shared.notice(NoticeCode::SettingsRepaired, format!("restarted: {why}"));
+        self.restart_at = self.shared.clock.now().plus(MAINTENANCE_INTERVAL);
+        self.shared.notice(NoticeCode::SettingsRepaired, format!("restarted: {reason}"));
         let outcome = self.stop_server().await;
-        self.after(outcome)
+        self.handle_outcome(outcome)
     }
 }

@@ -4,149 +4,161 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::desired::{Desired, desired_on};
+use quorate_domain::desired::{DesiredState, desired_on};
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::reconcile::{EndReason, Process};
+use quorate_domain::reconcile::{EndReason, ProcessState};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::{Epoch, MemberName};
 use tracing::warn;
 
-use super::{BACKOFF_MIN, FAREWELL, Pause, QUICK, Running, SLOW, Worker};
-use crate::driver::{Asked, Database, Emptiness, Error, Tree};
-use crate::shared::Inner;
+use super::{
+    BACKOFF_MIN, FINAL_REPORT_TIMEOUT, LONG_OP_TIMEOUT, RunningServer, SHORT_OP_TIMEOUT, StepDelay,
+    Worker,
+};
+use crate::driver::{Database, Error, ExitProof, ProcessTree, StillRequested};
+use crate::shared::MemberRuntime;
 
 /// Maximum backoff before restarting a server that keeps crashing. A change of the desired state or
 /// the spec ends it early.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const CRASH_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Failed attempts to record that PostgreSQL has exited, after which a stopping agent exits anyway.
 const STOP_ATTEMPTS: u32 = 5;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    pub(super) async fn prove_end(&mut self) -> Pause {
+    pub(super) async fn prove_exit(&mut self) -> StepDelay {
         if let Err(error) = self.bring_down().await {
-            return self.after(Err(error));
+            return self.handle_outcome(Err(error));
         }
-        let deaths = self.shared.lock().symptoms.startup_deaths;
-        match deaths.max(self.ends.starved).max(self.ends.in_a_row) {
-            0 | 1 => Pause::None,
-            ends => Pause::Firmly(BACKOFF_MIN.saturating_mul(1 << ends.min(8)).min(PAUSE_MAX)),
+        let startup_failures = self.shared.lock().findings.start_failures;
+        match startup_failures.max(self.crashes.out_of_space).max(self.crashes.consecutive) {
+            0 | 1 => StepDelay::None,
+            crashes => StepDelay::Backoff(
+                BACKOFF_MIN.saturating_mul(1 << crashes.min(8)).min(CRASH_BACKOFF_MAX),
+            ),
         }
     }
 
     /// Kills the remaining process tree, proves that it is gone, and persists that. Only then is
     /// the member down.
     async fn bring_down(&mut self) -> Result<(), Error> {
-        let ending = self.shared.lock().life.ending;
-        let ended = || *self.tree.borrow() != Tree::Running;
-        let emptiness = match without(Mutant::DeathIsProof) && ended() {
-            true => Emptiness::Proven,
-            false => self.clear().await?,
+        let ending = self.shared.lock().postmaster.ending;
+        let ended = || *self.tree.borrow() != ProcessTree::Running;
+        let exit_proof = match without(Mutant::DeathIsProof) && ended() {
+            true => ExitProof::Proven,
+            false => self.kill_tree().await?,
         };
         // The worker caused this change itself, so it must not end a backoff.
         self.tree.borrow_and_update();
-        self.record(|r| {
+        self.update_record(|r| {
             if let Some((epoch, _)) = ending {
                 r.ended = r.ended.max(epoch);
             }
-            r.note_ended(emptiness == Emptiness::Proven);
+            r.record_exit(exit_proof == ExitProof::Proven);
         })
         .await?;
-        self.running = Running::default();
-        self.shared.update(Inner::end_life);
+        self.running = RunningServer::default();
+        self.shared.update(MemberRuntime::finish_exit);
         // The exit is already being reported to the leader, so there is time to diagnose it.
-        self.judge_end().await;
+        self.diagnose_exit().await;
         Ok(())
     }
 
     /// Kills the remaining process tree and returns the proof that it is gone.
-    async fn clear(&self) -> Result<Emptiness, Error> {
+    async fn kill_tree(&self) -> Result<ExitProof, Error> {
         let database = self.shared.database.clone();
         // Always kill, because an unfinished start may also have left processes.
-        if let Err(error) = self.bounded("killing PostgreSQL", QUICK, database.kill()).await {
+        if let Err(error) =
+            self.with_timeout("killing PostgreSQL", SHORT_OP_TIMEOUT, database.kill()).await
+        {
             warn!(%error, "the guard was not reached: waiting for its timer");
         }
         let work = database.prove_empty();
-        self.bounded("proving that PostgreSQL has ended", SLOW, work).await
+        self.with_timeout("proving that PostgreSQL has ended", LONG_OP_TIMEOUT, work).await
     }
 
     /// Marks the server as stopping. No further lease renewal is sent for its epoch.
-    pub(super) fn begin_end(&self, by_itself: bool) {
+    pub(super) fn mark_stopping(&self, crashed: bool) {
         let now = self.shared.clock.now();
-        self.shared.lock().begin_end(by_itself, now);
+        self.shared.lock().begin_exit(crashed, now);
     }
 
     /// Ends an epoch: stops lease renewals, kills the process tree, then proves and persists its
     /// exit. The end is reported only after that.
-    pub(super) async fn end_epoch(&mut self, epoch: Epoch, why: EndReason) -> Pause {
+    pub(super) async fn end_epoch(&mut self, epoch: Epoch, why: EndReason) -> StepDelay {
         warn!(member = %self.shared.member.name, %epoch, ?why, "ending the epoch");
-        self.begin_end(why == EndReason::Hung);
-        self.prove_end().await
+        self.mark_stopping(why == EndReason::Hung);
+        self.prove_exit().await
     }
 
-    pub(super) async fn disown(&mut self, epoch: Epoch) -> Result<(), Error> {
-        self.record(|r| r.ended = r.ended.max(epoch)).await?;
+    pub(super) async fn disown_epoch(&mut self, epoch: Epoch) -> Result<(), Error> {
+        self.update_record(|r| r.ended = r.ended.max(epoch)).await?;
         self.shared.update(|inner| {
-            inner.life.claim = None;
-            inner.past.crashed = false;
+            inner.postmaster.claim = None;
+            inner.epoch_memory.crashed = false;
         });
         Ok(())
     }
 
-    pub(super) async fn hand_over(&mut self, epoch: Epoch, target: &MemberName) -> Pause {
-        let (news, shared, to) = (self.news.clone(), self.shared.clone(), target.clone());
-        let asked: Asked = Arc::new(move || {
+    pub(super) async fn stop_for_switchover(
+        &mut self,
+        epoch: Epoch,
+        target: &MemberName,
+    ) -> StepDelay {
+        let (snapshots, shared, to) = (self.snapshots.clone(), self.shared.clone(), target.clone());
+        let still_wanted: StillRequested = Arc::new(move || {
             let (member, node) = (&shared.member, &shared.options.node);
-            let state = news.borrow().clusters.get(&member.cluster).cloned();
+            let state = snapshots.borrow().clusters.get(&member.cluster).cloned();
             matches!(
                 state.map(|s| desired_on(&s, &member.name, node)),
-                Some(Desired::Primary(duty)) if duty.epoch == epoch && duty.handover.as_ref() == Some(&to)
+                Some(DesiredState::Primary(duty)) if duty.epoch == epoch && duty.handover.as_ref() == Some(&to)
             )
         });
         if let Err(error) = self.await_proxies(epoch).await {
-            return self.after(Err(error));
+            return self.handle_outcome(Err(error));
         }
-        let work = self.bounded(
+        let work = self.with_timeout(
             "stopping PostgreSQL for the switchover",
-            SLOW,
-            self.shared.database.hand_over(target, &asked),
+            LONG_OP_TIMEOUT,
+            self.shared.database.stop_for_switchover(target, &still_wanted),
         );
         if let Err(error) = work.await {
-            if *self.tree.borrow() == Tree::Running {
+            if *self.tree.borrow() == ProcessTree::Running {
                 // Nothing was stopped: the primary keeps running, and the operation times out.
-                return self.after(Err(error));
+                return self.handle_outcome(Err(error));
             }
             warn!(%epoch, %error, "the ordered stop failed");
         }
-        self.begin_end(false);
-        self.prove_end().await
+        self.mark_stopping(false);
+        self.prove_exit().await
     }
 
     /// Shuts the member down cleanly and notifies the leader. Returns `true` when that is complete.
     pub(super) async fn stop(&mut self) -> bool {
-        self.notice_end();
+        self.detect_exit();
         let process = self.shared.lock().process.clone();
         match process {
-            Process::Down => {
+            ProcessState::Down => {
                 // The reporter notifies the leader, which then need not wait for the lease to
                 // expire.
-                self.shared.news.notify_one();
-                RT::sleep(FAREWELL).await;
+                self.shared.wake_reporter.notify_one();
+                RT::sleep(FINAL_REPORT_TIMEOUT).await;
                 return true;
             }
-            Process::Ending => match self.bring_down().await {
-                Ok(()) => Pause::None,
+            ProcessState::Exiting => match self.bring_down().await {
+                Ok(()) => StepDelay::None,
                 // The record can never be written on a read-only file system. Exiting without it is
                 // as safe as a crash: the leader waits for the lease, and the next agent proves the
                 // exit.
-                Err(Error::Machine(error))
-                    if self.failures >= STOP_ATTEMPTS && *self.tree.borrow() != Tree::Running =>
+                Err(Error::Host(error))
+                    if self.failures >= STOP_ATTEMPTS
+                        && *self.tree.borrow() != ProcessTree::Running =>
                 {
                     warn!(member = %self.shared.member.name, %error, "PostgreSQL has exited; stopping without recording it");
                     return true;
                 }
-                Err(error) => self.after(Err(error)),
+                Err(error) => self.handle_outcome(Err(error)),
             },
             _ => self.retire().await,
         };
@@ -155,11 +167,12 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
 
     /// Stops a standby for work that needs a stopped data directory.
     pub(super) async fn stop_server(&mut self) -> Result<(), Error> {
-        if self.shared.lock().process == Process::Down {
+        if self.shared.lock().process == ProcessState::Down {
             return Ok(());
         }
-        self.begin_end(false);
-        self.bounded("stopping the standby", SLOW, self.shared.database.stop()).await?;
+        self.mark_stopping(false);
+        self.with_timeout("stopping the standby", LONG_OP_TIMEOUT, self.shared.database.stop())
+            .await?;
         self.bring_down().await
     }
 }

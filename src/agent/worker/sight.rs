@@ -7,12 +7,14 @@
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::desired::Desired;
-use quorate_domain::level::Level;
-use quorate_domain::observation::Data;
-use quorate_domain::operation::wished;
-use quorate_domain::place::{Absence, Place, Reached, absence, is_given_up, missing};
-use quorate_domain::reconcile::{Action, Process};
+use quorate_domain::desired::DesiredState;
+use quorate_domain::level::FeatureLevel;
+use quorate_domain::observation::DataDirState;
+use quorate_domain::operation::requested_primary;
+use quorate_domain::place::{
+    DataAbsence, DurableLsn, VolumeIdentity, classify_absence, find_unmounted, may_discard_data,
+};
+use quorate_domain::reconcile::{Action, ProcessState};
 use quorate_domain::record::{DataMark, MemberRecord};
 use quorate_domain::state::{ClusterState, Operation};
 use quorate_host::clock::Clock;
@@ -20,55 +22,55 @@ use quorate_host::runtime::Runtime;
 use quorate_types::{Epoch, SystemId};
 use tracing::{info, warn};
 
-use super::{QUICK, Worker};
+use super::{SHORT_OP_TIMEOUT, Worker};
 use crate::driver::{Database, Error};
 
 /// Head start that members with trusted data get after the operator accepts data loss.
-const COUNTED_FIRST: Duration = Duration::from_secs(10);
+const TRUSTED_FIRST_DELAY: Duration = Duration::from_secs(10);
 /// Key of this check's entry in the member's problems.
-const CONCERN: &str = "sight";
+const PROBLEM_KEY: &str = "sight";
 
 /// Result of inspecting the data directory.
-pub(super) struct Sight {
-    pub data: Data,
+pub(super) struct DataCheck {
+    pub data: DataDirState,
     /// Reason why the state of the data is unknown, if it is.
-    why: Option<String>,
-    word: Word,
+    reason: Option<String>,
+    allowed_override: OperatorOverride,
 }
 
 /// The override that an operator can apply to unavailable data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Word {
+enum OperatorOverride {
     /// No override applies.
     Nothing,
     /// Replace the data, once nothing depends on it.
     Replace,
     /// Declare the missing data permanently lost.
-    Gone,
+    DataLost,
     /// Declare a missing WAL or tablespace directory permanently lost, which invalidates the rest.
-    PartGone,
+    ExternalDirLost,
 }
 
-impl Sight {
-    pub(super) fn of(data: Data) -> Self {
-        Self { data, why: None, word: Word::Nothing }
+impl DataCheck {
+    pub(super) fn new(data: DataDirState) -> Self {
+        Self { data, reason: None, allowed_override: OperatorOverride::Nothing }
     }
 
-    fn unseen(why: String, word: Word) -> Self {
-        Self { data: Data::Unknown, why: Some(why), word }
+    fn unavailable(reason: String, allowed_override: OperatorOverride) -> Self {
+        Self { data: DataDirState::Unknown, reason: Some(reason), allowed_override }
     }
 }
 
 /// The member record's data state before a rewind.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Before {
+pub(super) struct PreRewindState {
     data: DataMark,
     held: Epoch,
-    reached: Option<Reached>,
+    reached: Option<DurableLsn>,
 }
 
-impl Before {
-    pub(super) fn of(record: &MemberRecord) -> Self {
+impl PreRewindState {
+    pub(super) fn from_record(record: &MemberRecord) -> Self {
         Self { data: record.data, held: record.held, reached: record.reached }
     }
 
@@ -80,63 +82,84 @@ impl Before {
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Inspects the data directory and compares it with `record`.
-    pub(super) async fn see(&self, record: &MemberRecord) -> Sight {
+    pub(super) async fn check_data(&self, record: &MemberRecord) -> DataCheck {
         let database = &self.shared.database;
-        let data = match self.bounded("looking at the data", QUICK, database.inspect()).await {
+        let data = match self
+            .with_timeout("looking at the data", SHORT_OP_TIMEOUT, database.inspect())
+            .await
+        {
             Ok(data) => data,
             // Damaged data may be replaced, but data that Quorate never owned may not.
-            Err(Error::Failed(why)) => return Sight::unseen(why, Word::Replace),
-            Err(error) => return Sight::unseen(error.to_string(), Word::Nothing),
+            Err(Error::Failed(reason)) => {
+                return DataCheck::unavailable(reason, OperatorOverride::Replace);
+            }
+            Err(error) => {
+                return DataCheck::unavailable(error.to_string(), OperatorOverride::Nothing);
+            }
         };
-        if matches!(data, Data::Present { .. }) {
-            return self.see_parts(record, data).await;
+        if matches!(data, DataDirState::Present { .. }) {
+            return self.check_external_dirs(record, data).await;
         }
-        if data == Data::Unknown || record.system_id.is_none() || self.is_former(record) {
-            return Sight::of(data);
+        if data == DataDirState::Unknown
+            || record.system_id.is_none()
+            || self.is_of_removed_cluster(record)
+        {
+            return DataCheck::new(data);
         }
-        match self.bounded("looking where the data lies", QUICK, database.place()).await {
-            Ok((_, true)) => Sight::of(data),
-            Ok((place, false)) if absence(record, &place) == Absence::Gone => Sight::of(data),
-            Ok((place, false)) => {
-                let known = record.place.as_ref().filter(|known| !known.source.is_empty());
-                let was = known.map_or(String::new(), |known| {
-                    let at = |place: &Place| format!("{} of {}", place.path, place.source);
-                    format!(" (it was at {}, and this is {})", at(known), at(&place))
+        match self
+            .with_timeout("looking where the data lies", SHORT_OP_TIMEOUT, database.data_location())
+            .await
+        {
+            Ok((_, true)) => DataCheck::new(data),
+            Ok((volume, false)) if classify_absence(record, &volume) == DataAbsence::Gone => {
+                DataCheck::new(data)
+            }
+            Ok((volume, false)) => {
+                let recorded = record.place.as_ref().filter(|recorded| !recorded.source.is_empty());
+                let was = recorded.map_or(String::new(), |recorded| {
+                    let at =
+                        |volume: &VolumeIdentity| format!("{} of {}", volume.path, volume.source);
+                    format!(" (it was at {}, and this is {})", at(recorded), at(&volume))
                 });
-                Sight::unseen(
+                DataCheck::unavailable(
                     format!(
                         "it has had data, and there is none at its data directory{was}: is a file \
                          system not mounted? Nothing is copied or made in its place, and the member \
                          goes on by itself once the data is there; {}",
-                        self.way_out(record)
+                        self.data_lost_hint(record)
                     ),
-                    Word::Gone,
+                    OperatorOverride::DataLost,
                 )
             }
-            Err(error) => Sight::unseen(error.to_string(), Word::Replace),
+            Err(error) => DataCheck::unavailable(error.to_string(), OperatorOverride::Replace),
         }
     }
 
     /// Checks that the WAL and tablespace directories, which may be on other volumes, are present.
-    async fn see_parts(&self, record: &MemberRecord, data: Data) -> Sight {
-        let work = self.shared.database.parts();
-        let parts = match self.bounded("looking where parts of the data lie", QUICK, work).await {
+    async fn check_external_dirs(&self, record: &MemberRecord, data: DataDirState) -> DataCheck {
+        let work = self.shared.database.external_dirs();
+        let parts = match self
+            .with_timeout("looking where parts of the data lie", SHORT_OP_TIMEOUT, work)
+            .await
+        {
             Ok(parts) => parts,
-            Err(error) => return Sight::unseen(error.to_string(), Word::Nothing),
+            Err(error) => {
+                return DataCheck::unavailable(error.to_string(), OperatorOverride::Nothing);
+            }
         };
-        let Some(part) = missing(record, &parts) else { return Sight::of(data) };
+        let Some(part) = find_unmounted(record, &parts) else { return DataCheck::new(data) };
         let what = if part.wal { "its WAL" } else { "a tablespace" };
-        let why = format!(
+        let reason = format!(
             "{what} lies in {}, and nothing is there: is a file system not mounted? PostgreSQL is \
              started once it is there; {}",
             part.dir,
-            self.way_out(record)
+            self.data_lost_hint(record)
         );
-        Sight::unseen(why, Word::PartGone)
+        DataCheck::unavailable(reason, OperatorOverride::ExternalDirLost)
     }
 
     /// Returns the hint on how to declare missing data permanently lost.
-    fn way_out(&self, record: &MemberRecord) -> String {
+    fn data_lost_hint(&self, record: &MemberRecord) -> String {
         let text = format!("if it is gone for good, say so: `hactl reinit {}`", record.member);
         match self.shared.database.record_path() {
             path if path.is_empty() => text,
@@ -145,9 +168,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 
     /// Checks whether the record describes data of a removed cluster. Such data is not waited for.
-    fn is_former(&self, record: &MemberRecord) -> bool {
+    fn is_of_removed_cluster(&self, record: &MemberRecord) -> bool {
         let Some(id) = record.system_id.filter(|_| !self.shared.member.adopt) else { return false };
-        let snapshot = self.news.borrow();
+        let snapshot = self.snapshots.borrow();
         let cluster = &self.shared.member.cluster;
         match snapshot.clusters.get(cluster).map(|state| state.system_id) {
             Some(Some(own)) => own != id,
@@ -158,35 +181,43 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
 
     /// Inspects the data directory again if its state is unknown or it was empty. Until the member
     /// creates data there, a volume can be mounted or data can be copied in.
-    pub(super) async fn look_for_data(&mut self, wanted: &Desired) {
-        let looks = {
+    pub(super) async fn poll_data(&mut self, desired: &DesiredState) {
+        let should_check = {
             let inner = self.shared.lock();
-            let made = |id: &SystemId| inner.record.has_made(*id);
+            let made = |id: &SystemId| inner.record.has_bootstrapped(*id);
             let open = match &inner.data {
-                Data::Unknown => true,
-                Data::Empty => matches!(wanted, Desired::Wait { .. } | Desired::Bootstrap),
-                Data::Present { system_id } => *wanted == Desired::Bootstrap && !made(system_id),
-                Data::Incomplete => false,
+                DataDirState::Unknown => true,
+                DataDirState::Empty => {
+                    matches!(desired, DesiredState::Wait { .. } | DesiredState::Bootstrap)
+                }
+                DataDirState::Present { system_id } => {
+                    *desired == DesiredState::Bootstrap && !made(system_id)
+                }
+                DataDirState::Incomplete => false,
             };
-            open && inner.process == Process::Down
+            open && inner.process == ProcessState::Down
         };
-        if looks {
-            self.look_again(wanted).await;
+        if should_check {
+            self.recheck_data(desired).await;
         }
     }
 
     /// Checks right before a clone or a start whether the data directory has changed.
-    pub(super) async fn sees_otherwise(&mut self, action: &Action, wanted: &Desired) -> bool {
+    pub(super) async fn has_data_changed(
+        &mut self,
+        action: &Action,
+        desired: &DesiredState,
+    ) -> bool {
         let (record, before) = {
             let inner = self.shared.lock();
             (inner.record.clone(), inner.data.clone())
         };
         match action {
-            Action::Clone(_) if before == Data::Empty => self.look_again(wanted).await,
+            Action::Clone(_) if before == DataDirState::Empty => self.recheck_data(desired).await,
             Action::StartSealed { .. } | Action::StartFollowing(_) => {
-                let sight = self.see_parts(&record, before.clone()).await;
-                if sight.data != before {
-                    self.take_sight(sight);
+                let check = self.check_external_dirs(&record, before.clone()).await;
+                if check.data != before {
+                    self.apply_data_check(check);
                 }
             }
             _ => return false,
@@ -194,17 +225,22 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.shared.lock().data != before
     }
 
-    pub(super) async fn look_again(&mut self, wanted: &Desired) {
+    pub(super) async fn recheck_data(&mut self, desired: &DesiredState) {
         let record = self.shared.lock().record.clone();
-        let mut sight = self.see(&record).await;
-        let absent = matches!(sight.word, Word::Gone | Word::PartGone);
-        if sight.word != Word::Nothing && is_given_up(wanted, &record, absent) {
+        let mut check = self.check_data(&record).await;
+        let absent = matches!(
+            check.allowed_override,
+            OperatorOverride::DataLost | OperatorOverride::ExternalDirLost
+        );
+        if check.allowed_override != OperatorOverride::Nothing
+            && may_discard_data(desired, &record, absent)
+        {
             info!(member = %record.member, "its data is replaced, as the operator asked");
-            sight = Sight::of(Data::Incomplete);
-        } else if absent && self.is_forgotten().await {
+            check = DataCheck::new(DataDirState::Incomplete);
+        } else if absent && self.is_record_deleted().await {
             info!(member = %record.member, "its record was removed: it begins anew");
-            let part_gone = sight.word == Word::PartGone;
-            let renewed = self.begin_anew(None, |r| {
+            let part_gone = check.allowed_override == OperatorOverride::ExternalDirLost;
+            let renewed = self.reset_record(None, |r| {
                 if part_gone {
                     // After a restart the remaining data would look complete, so mark it.
                     r.data = DataMark::Replacing;
@@ -213,49 +249,59 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             if let Err(error) = renewed.await {
                 return warn!(%error, "the new record is not written yet");
             }
-            sight = Sight::of(if part_gone { Data::Incomplete } else { Data::Empty });
+            check = DataCheck::new(if part_gone {
+                DataDirState::Incomplete
+            } else {
+                DataDirState::Empty
+            });
         }
-        if let Err(error) = self.know_again(&mut sight, &record, wanted).await {
+        if let Err(error) = self.sync_record_with_data(&mut check, &record, desired).await {
             warn!(%error, "what is known of the data is not written down yet");
-            sight = Sight::unseen(error.to_string(), Word::Nothing);
+            check = DataCheck::unavailable(error.to_string(), OperatorOverride::Nothing);
         }
-        self.take_sight(sight);
+        self.apply_data_check(check);
     }
 
     /// Checks whether the operator deleted the member record. This override needs no primary.
-    async fn is_forgotten(&self) -> bool {
+    async fn is_record_deleted(&self) -> bool {
         let work = self.shared.database.load_record();
-        matches!(self.bounded("reading the member's record", QUICK, work).await, Ok(None))
+        matches!(
+            self.with_timeout("reading the member's record", SHORT_OP_TIMEOUT, work).await,
+            Ok(None)
+        )
     }
 
     /// Updates the record for data that has reappeared or is found for the first time.
-    async fn know_again(
+    async fn sync_record_with_data(
         &mut self,
-        sight: &mut Sight,
+        check: &mut DataCheck,
         record: &MemberRecord,
-        wanted: &Desired,
+        desired: &DesiredState,
     ) -> Result<(), Error> {
-        if sight.data == Data::Unknown {
+        if check.data == DataDirState::Unknown {
             return Ok(());
         }
         let before = self.before_rewind.take();
-        let Data::Present { system_id } = sight.data else { return Ok(()) };
+        let DataDirState::Present { system_id } = check.data else { return Ok(()) };
         if let Some(before) = before {
             // The interrupted rewind changed nothing.
-            let restored = self.record(|r| before.restore(r)).await;
+            let restored = self.update_record(|r| before.restore(r)).await;
             if restored.is_err() {
                 self.before_rewind = Some(before);
             }
             return restored;
         }
-        let begun = record.data == DataMark::Initialising;
-        if *wanted == Desired::Bootstrap && !begun && !record.has_made(system_id) {
-            let why = "it is to make the data of a new cluster, and there is data now that it has not \
+        let initializing = record.data == DataMark::Initialising;
+        if *desired == DesiredState::Bootstrap
+            && !initializing
+            && !record.has_bootstrapped(system_id)
+        {
+            let reason = "it is to make the data of a new cluster, and there is data now that it has not \
                        made: move that away, or set adopt = true in its [[member]] and have it adopted";
-            *sight = Sight::unseen(why.to_owned(), Word::Nothing);
+            *check = DataCheck::unavailable(reason.to_owned(), OperatorOverride::Nothing);
             return Ok(());
         }
-        self.record(|r| r.meet(system_id, false)).await
+        self.update_record(|r| r.record_found_data(system_id, false)).await
     }
 
     /// Allows untrusted data to be started when there is no primary and the operator accepts data
@@ -264,55 +310,56 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     pub(super) async fn offer_data(
         &mut self,
         state: &ClusterState,
-        wanted: &Desired,
+        desired: &DesiredState,
     ) -> Result<(), Error> {
-        let word = state.operation.as_ref().filter(|op| op.accepts_loss());
-        let Some(word) = word.filter(|_| matches!(wanted, Desired::Sealed { .. })) else {
+        let failover = state.operation.as_ref().filter(|op| op.accepts_loss());
+        let Some(failover) = failover.filter(|_| matches!(desired, DesiredState::Sealed { .. }))
+        else {
             return Ok(());
         };
-        self.count_by_word(word).await?;
+        self.trust_after_accepted_loss(failover).await?;
         let (record, down) = {
             let inner = self.shared.lock();
-            (inner.record.clone(), inner.process == Process::Down)
+            (inner.record.clone(), inner.process == ProcessState::Down)
         };
-        if record.offered || !record.may_be_whole() {
+        if record.offered || !record.may_be_complete() {
             return Ok(());
         }
         if down {
             // Partially modified data has a marker next to the directory and is never started.
-            let sight = self.see(&record).await;
-            let whole = matches!(sight.data, Data::Present { .. });
-            self.take_sight(sight);
-            if !whole {
+            let check = self.check_data(&record).await;
+            let complete = matches!(check.data, DataDirState::Present { .. });
+            self.apply_data_check(check);
+            if !complete {
                 return Ok(());
             }
         }
         info!(member = %self.shared.member.name, "its data is started for the operator to choose from");
-        self.record(|r| r.offered = true).await
+        self.update_record(|r| r.offered = true).await
     }
 
     /// Marks the data as trusted after the operator accepts data loss, if a controller may run an
     /// older version that grants no epoch to untrusted data. Members with trusted data, or the
     /// named target, come first.
-    async fn count_by_word(&mut self, word: &Operation) -> Result<(), Error> {
-        if self.news.borrow().level >= Level::SECOND {
+    async fn trust_after_accepted_loss(&mut self, failover: &Operation) -> Result<(), Error> {
+        if self.snapshots.borrow().level >= FeatureLevel::SECOND {
             return Ok(());
         }
         let now = self.shared.clock.now();
         let since = {
-            let known = &mut self.shared.lock().past.word;
-            known
-                .filter(|(id, _)| *id == word.id)
-                .unwrap_or_else(|| *known.insert((word.id, now)))
+            let first_seen = &mut self.shared.lock().epoch_memory.accepted_loss;
+            first_seen
+                .filter(|(id, _)| *id == failover.id)
+                .unwrap_or_else(|| *first_seen.insert((failover.id, now)))
                 .1
         };
-        let due = match wished(word) {
+        let due = match requested_primary(failover) {
             Some(named) => named == self.shared.member.name,
-            None => now.since(since) >= COUNTED_FIRST,
+            None => now.since(since) >= TRUSTED_FIRST_DELAY,
         };
         let (data, sealed) = {
             let inner = self.shared.lock();
-            let sealed = matches!(inner.process, Process::Sealed { position: Some(_), .. });
+            let sealed = matches!(inner.process, ProcessState::Sealed { position: Some(_), .. });
             let copied = matches!(inner.record.data, DataMark::Copied { .. });
             (inner.data.clone(), sealed && copied)
         };
@@ -320,16 +367,17 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return Ok(());
         }
         warn!(member = %self.shared.member.name, "its data counts, since the operator accepts loss");
-        self.record(|r| r.trust(&data)).await
+        self.update_record(|r| r.mark_intact(&data)).await
     }
 
-    pub(super) fn take_sight(&self, sight: Sight) {
-        let told = self.shared.lock().problems.get(CONCERN) == sight.why.as_ref();
-        if let (Some(why), false) = (&sight.why, told) {
-            warn!(member = %self.shared.member.name, %why, "the data is not to be seen");
+    pub(super) fn apply_data_check(&self, check: DataCheck) {
+        let already_reported =
+            self.shared.lock().problems.get(PROBLEM_KEY) == check.reason.as_ref();
+        if let (Some(reason), false) = (&check.reason, already_reported) {
+            warn!(member = %self.shared.member.name, why = %reason, "the data is not to be seen");
         }
-        self.shared.problem(CONCERN, sight.why);
-        self.shared.update_if(|inner| (inner.data != sight.data).then(|| inner.data = sight.data));
+        self.shared.set_problem(PROBLEM_KEY, check.reason);
+        self.shared.update_if(|inner| (inner.data != check.data).then(|| inner.data = check.data));
     }
 }
 

@@ -2,9 +2,9 @@
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::alarm::NoticeCode;
-use quorate_domain::desired::FollowDuty;
-use quorate_domain::observation::{Condition, Data, Sealed};
-use quorate_domain::reconcile::Process;
+use quorate_domain::desired::StandbyDuty;
+use quorate_domain::observation::{DataDirState, MemberCondition, SealedState};
+use quorate_domain::reconcile::ProcessState;
 use quorate_domain::record::DataMark;
 use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
@@ -13,48 +13,48 @@ use quorate_types::{BootTime, Epoch, Lsn};
 use tracing::{error, warn};
 
 use super::{
-    BACKOFF_MAX, FIRST_EPOCH, Pause, QUICK, REST_AFTER, SEAL, SEAL_MAX, SLOW, Sealing, UPSTREAM,
-    Worker,
+    BACKOFF_MAX, FIRST_EPOCH, LONG_OP_TIMEOUT, SEAL_STALL_TIMEOUT, SEAL_TIMEOUT, SEALED_IDLE_DELAY,
+    SHORT_OP_TIMEOUT, SealProgress, StepDelay, UPSTREAM_CHECK_TIMEOUT, Worker,
 };
-use crate::driver::{Database, Error, RunRole, Seen, StartMode, Started};
+use crate::driver::{Database, Error, RunRole, ServerStatus, StartMode, StartedTree};
 use crate::hooks::Hook;
-use crate::life::Life;
+use crate::life::PostmasterState;
 
 /// Streaming options of a standby, apart from its upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stream {
+pub(super) struct StreamOptions {
     /// Replay delay.
     delay_ms: u64,
     /// Whether it streams under its private name.
     private: bool,
 }
 
-impl Stream {
-    pub(super) fn of(duty: &FollowDuty) -> Self {
+impl StreamOptions {
+    pub(super) fn from_duty(duty: &StandbyDuty) -> Self {
         Self { delay_ms: duty.delay_ms, private: duty.private }
     }
 }
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    pub(super) async fn initialise(&mut self, state: &ClusterState) -> Pause {
-        let begun = self.record(|r| r.data = DataMark::Initialising).await;
-        self.shared.update(|inner| inner.busy = Some(Condition::Initialising));
-        let made = match begun {
+    pub(super) async fn initialize(&mut self, state: &ClusterState) -> StepDelay {
+        let marked = self.update_record(|r| r.data = DataMark::Initialising).await;
+        self.shared.update(|inner| inner.busy = Some(MemberCondition::Initialising));
+        let initialized = match marked {
             Ok(()) => {
-                self.bounded(
+                self.with_timeout(
                     "initdb",
-                    SLOW.saturating_mul(5),
-                    self.shared.database.initialise(&state.spec),
+                    LONG_OP_TIMEOUT.saturating_mul(5),
+                    self.shared.database.initialize(&state.spec),
                 )
                 .await
             }
             Err(error) => Err(error),
         };
-        let recorded = match made {
+        let recorded = match initialized {
             Ok(system_id) => {
-                let hooked = self.shared.database.hooks().has(Hook::AfterBootstrap);
-                let done = self.begin_anew(Some(system_id), |r| {
-                    r.bootstrap_hook = hooked;
+                let has_hook = self.shared.database.hooks().has(Hook::AfterBootstrap);
+                let done = self.reset_record(Some(system_id), |r| {
+                    r.bootstrap_hook = has_hook;
                     // The first epoch has no primary, and all its WAL is here.
                     r.hold(FIRST_EPOCH);
                     r.ended = FIRST_EPOCH;
@@ -66,28 +66,30 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         match recorded {
             Ok(system_id) => {
                 self.shared.update(|inner| {
-                    inner.data = Data::Present { system_id };
+                    inner.data = DataDirState::Present { system_id };
                     inner.busy = None;
                 });
-                Pause::None
+                StepDelay::None
             }
             Err(error) => {
                 error!(member = %self.shared.member.name, %error, "initdb failed");
-                self.end_attempt().await;
-                let why = error.to_string();
-                self.shared.update(|inner| inner.busy = Some(Condition::BootstrapFailed { why }));
-                Pause::Firmly(BACKOFF_MAX)
+                self.clean_up_failed_initdb().await;
+                let reason = error.to_string();
+                self.shared.update(|inner| {
+                    inner.busy = Some(MemberCondition::BootstrapFailed { why: reason })
+                });
+                StepDelay::Backoff(BACKOFF_MAX)
             }
         }
     }
 
     /// Clears the initialization mark if `initdb` left nothing, so that data appearing later is not
     /// mistaken for its output.
-    async fn end_attempt(&self) {
+    async fn clean_up_failed_initdb(&self) {
         let inspected = self.shared.database.inspect();
-        let left = self.bounded("looking at the data", QUICK, inspected).await;
-        if matches!(left, Ok(Data::Empty))
-            && let Err(error) = self.record(|r| r.data = DataMark::Intact).await
+        let left = self.with_timeout("looking at the data", SHORT_OP_TIMEOUT, inspected).await;
+        if matches!(left, Ok(DataDirState::Empty))
+            && let Err(error) = self.update_record(|r| r.data = DataMark::Intact).await
         {
             warn!(%error, "that nothing was made is not written down");
         }
@@ -100,73 +102,78 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         state: &ClusterState,
     ) -> Result<(), Error> {
         if let StartMode::Sealed { .. } = &mode
-            && let Some(epoch) = self.led_by_nobodys_leave().await?
+            && let Some(epoch) = self.externally_promoted_epoch().await?
         {
-            let why = format!("it was made the primary of epoch {epoch} by hand");
-            self.shared.notice(NoticeCode::PromotedByHand, why.clone());
-            return self.disown_data(&why).await;
+            let reason = format!("it was made the primary of epoch {epoch} by hand");
+            self.shared.notice(NoticeCode::PromotedByHand, reason.clone());
+            return self.distrust_data(&reason).await;
         }
         if let StartMode::Following(duty) = &mode
-            && !self.upstream_serves(duty, state).await
+            && !self.is_upstream_usable(duty, state).await
         {
             return Ok(());
         }
-        self.record(|r| r.promised = r.promised.max(promise)).await?;
+        self.update_record(|r| r.promised = r.promised.max(promise)).await?;
         let started = self
-            .bounded("starting PostgreSQL", SLOW, self.shared.database.start(&mode, &state.spec))
+            .with_timeout(
+                "starting PostgreSQL",
+                LONG_OP_TIMEOUT,
+                self.shared.database.start(&mode, &state.spec),
+            )
             .await;
-        let Started { guard, fencing } = match started {
+        let StartedTree { guard, fencing } = match started {
             Ok(started) => started,
             Err(error) => {
                 // Remove any remains of this attempt before the next one.
-                self.begin_end(false);
+                self.mark_stopping(false);
                 return Err(error);
             }
         };
         let (process, role) = match mode {
             StartMode::Sealed { promise } => {
-                (Process::Sealed { promise, position: None }, RunRole::Sealed { promise })
+                (ProcessState::Sealed { promise, position: None }, RunRole::Sealed { promise })
             }
             StartMode::Following(duty) => {
                 let (epoch, address) = (duty.epoch, duty.streams_from().1.to_owned());
-                self.running.stream = Some(Stream::of(&duty));
-                let process = Process::Following { epoch, address: address.clone() };
+                self.running.stream = Some(StreamOptions::from_duty(&duty));
+                let process = ProcessState::Following { epoch, address: address.clone() };
                 (process, RunRole::Following { epoch, address })
             }
         };
         // Persist the guard ID before reporting it, so that no epoch is granted to a guard whose
         // exit could not be proven.
         let running = Some(guard.clone());
-        if let Err(error) = self.record(|r| r.running = running).await {
-            self.begin_end(false);
+        if let Err(error) = self.update_record(|r| r.running = running).await {
+            self.mark_stopping(false);
             return Err(error);
         }
         self.shared.update(|inner| {
-            inner.life = Life { guard: Some(guard), fencing, ..Life::default() };
+            inner.postmaster =
+                PostmasterState { guard: Some(guard), fencing, ..PostmasterState::default() };
             inner.process = process;
             // Clears the status of an earlier initialization attempt. The data exists now.
             inner.busy = None;
         });
-        self.remember(role).await
+        self.persist_run_state(role).await
     }
 
     pub(super) async fn seal(&mut self, promise: Epoch, state: &ClusterState) -> Result<(), Error> {
-        self.record(|r| r.promised = r.promised.max(promise)).await?;
+        self.update_record(|r| r.promised = r.promised.max(promise)).await?;
         // From here on the standby is no longer following, even if the seal fails.
         self.running.stream = None;
         let changed = {
             let mut inner = self.shared.lock();
-            let sealed = Process::Sealed { promise, position: None };
+            let sealed = ProcessState::Sealed { promise, position: None };
             let changed = inner.process != sealed;
             inner.process = sealed;
             changed
         };
         if changed {
-            self.remember(RunRole::Sealed { promise }).await?;
+            self.persist_run_state(RunRole::Sealed { promise }).await?;
         }
         let now = self.shared.clock.now();
-        let replay = match &self.shared.lock().life.seen {
-            Some(Seen::Standby { replay, .. }) => *replay,
+        let replay = match &self.shared.lock().postmaster.status {
+            Some(ServerStatus::Standby { replay, .. }) => *replay,
             _ => Lsn(0),
         };
         // A standby that is still replaying is not stuck.
@@ -174,51 +181,51 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Some(s) if s.promise == promise && s.replay >= replay => s.since,
             _ => now,
         };
-        self.running.sealing = Some(Sealing { promise, since, replay });
+        self.running.sealing = Some(SealProgress { promise, since, replay });
         let work = self.shared.database.seal(promise, &state.spec);
-        let position = match self.interruptible("sealing", SEAL, work).await {
+        let position = match self.interruptible("sealing", SEAL_TIMEOUT, work).await {
             Ok(position) => position,
-            Err(Error::NotReady(why)) => {
+            Err(Error::NotReady(reason)) => {
                 // The server is starting or busy. Restart the stall timer.
                 self.running.sealing = None;
-                return Err(Error::NotReady(why));
+                return Err(Error::NotReady(reason));
             }
-            Err(error @ Error::Astray(_)) => {
+            Err(error @ Error::WrongTimeline(_)) => {
                 warn!(member = %self.shared.member.name, %error, "the standby is stopped");
                 return self.stop_server().await;
             }
             Err(error) => {
                 self.note_flushed_before_restart();
-                if self.shared.clock.now().since(since) >= SEAL_MAX {
+                if self.shared.clock.now().since(since) >= SEAL_STALL_TIMEOUT {
                     // The server may be hung. After a restart it is sealed from the beginning.
                     warn!(member = %self.shared.member.name, %error, "it cannot be sealed: killed");
                     let inner = &mut *self.shared.lock();
                     // If the end of a copy's WAL cannot be determined, a new copy is just as good.
                     let copied = matches!(inner.record.data, DataMark::Copied { .. });
-                    inner.symptoms.unstartable |= copied;
-                    inner.begin_end(false, self.shared.clock.now());
+                    inner.findings.unstartable |= copied;
+                    inner.begin_exit(false, self.shared.clock.now());
                 }
                 return Err(error);
             }
         };
         self.running.sealing = None;
-        self.running.rest_at = Some(self.shared.clock.now().plus(REST_AFTER));
+        self.running.idle_at = Some(self.shared.clock.now().plus(SEALED_IDLE_DELAY));
         {
             let inner = &mut *self.shared.lock();
-            (inner.life.was_ready, inner.symptoms.consistent) = (true, true);
-            (inner.symptoms.startup_deaths, inner.symptoms.unstartable) = (0, false);
+            (inner.postmaster.was_ready, inner.findings.consistent) = (true, true);
+            (inner.findings.start_failures, inner.findings.unstartable) = (0, false);
         }
         // The member may be a failover candidate now, so refresh its disk usage.
-        self.shared.survey.notify_one();
+        self.shared.wake_disk_scanner.notify_one();
         if position.wal_epoch > self.shared.lock().record.promised {
-            return self.disown_data("it holds WAL of an epoch that it never promised").await;
+            return self.distrust_data("it holds WAL of an epoch that it never promised").await;
         }
-        self.check_reached(&position).await?;
+        self.check_durable_lsn(&position).await?;
         let Some(guard) = self.guard() else {
             return Err(Error::NotReady("PostgreSQL has ended".to_owned()));
         };
         self.shared.update(|inner| {
-            let sealed = Sealed {
+            let sealed = SealedState {
                 member: self.shared.member.name.clone(),
                 guard,
                 promised: inner.record.promised,
@@ -228,60 +235,60 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 lineage: position.lineage,
                 no_room: false,
             };
-            inner.process = Process::Sealed { promise, position: Some(sealed) };
+            inner.process = ProcessState::Sealed { promise, position: Some(sealed) };
         });
         Ok(())
     }
 
     /// Reduces WAL polling of a sealed standby that has been idle for a while.
-    pub(super) async fn let_rest(&mut self, state: &ClusterState) {
+    pub(super) async fn idle_sealed_standby(&mut self, state: &ClusterState) {
         let promise = match &self.shared.lock().process {
-            Process::Sealed { promise, position: Some(_) } => *promise,
+            ProcessState::Sealed { promise, position: Some(_) } => *promise,
             _ => return,
         };
         let now = self.shared.clock.now();
-        if self.running.rest_at.is_none_or(|at| now < at) {
+        if self.running.idle_at.is_none_or(|at| now < at) {
             return;
         }
-        self.running.rest_at = None;
-        let work = self.shared.database.rest(promise, &state.spec);
-        if let Err(error) = self.interruptible("letting it rest", QUICK, work).await {
+        self.running.idle_at = None;
+        let work = self.shared.database.idle_sealed(promise, &state.spec);
+        if let Err(error) = self.interruptible("letting it rest", SHORT_OP_TIMEOUT, work).await {
             tracing::debug!(%error, "the sealed standby does not rest yet");
-            self.running.rest_at = Some(now.plus(REST_AFTER));
+            self.running.idle_at = Some(now.plus(SEALED_IDLE_DELAY));
         }
     }
 
     /// Applies the duty's replay delay and replication name to the running standby. Neither changes
     /// its upstream.
-    pub(super) async fn keep_stream(&mut self, duty: &FollowDuty, state: &ClusterState) {
-        let wanted = Stream::of(duty);
+    pub(super) async fn apply_stream_options(&mut self, duty: &StandbyDuty, state: &ClusterState) {
+        let desired = StreamOptions::from_duty(duty);
         // Clear the value, so that the mismatch does not interrupt this very change.
-        let known = self.running.stream.take();
-        if known == Some(wanted) {
-            self.running.stream = known;
+        let current = self.running.stream.take();
+        if current == Some(desired) {
+            self.running.stream = current;
             return;
         }
         let stream = match self.shared.lock().is_cascaded() {
             true => duty.clone(),
-            false => duty.from_primary(),
+            false => duty.without_upstream(),
         };
         let work = self.shared.database.follow(&stream, &state.spec);
-        match self.interruptible("changing how it streams", QUICK, work).await {
-            Ok(()) => self.running.stream = Some(wanted),
+        match self.interruptible("changing how it streams", SHORT_OP_TIMEOUT, work).await {
+            Ok(()) => self.running.stream = Some(desired),
             Err(error) => tracing::debug!(%error, "it does not stream as it should yet"),
         }
     }
 
     pub(super) async fn follow(
         &mut self,
-        duty: &FollowDuty,
+        duty: &StandbyDuty,
         state: &ClusterState,
     ) -> Result<(), Error> {
-        if !self.upstream_serves(duty, state).await {
+        if !self.is_upstream_usable(duty, state).await {
             return Ok(());
         }
         // The catch-up target of a copy refers to another primary's WAL.
-        self.record(|r| {
+        self.update_record(|r| {
             r.offered = false;
             if let DataMark::Copied { source, until } = &mut r.data
                 && *source != duty.epoch
@@ -294,85 +301,88 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         // marked as following only after success, so that a failed attempt is retried.
         self.shared.update(|inner| {
             let promise = inner.record.promised;
-            inner.process = Process::Sealed { promise, position: None };
-            inner.life.seen = None;
+            inner.process = ProcessState::Sealed { promise, position: None };
+            inner.postmaster.status = None;
         });
         let work = self.shared.database.follow(duty, &state.spec);
-        match self.interruptible("following the primary", QUICK, work).await {
-            Err(error @ Error::Astray(_)) => {
+        match self.interruptible("following the primary", SHORT_OP_TIMEOUT, work).await {
+            Err(error @ Error::WrongTimeline(_)) => {
                 warn!(member = %self.shared.member.name, %error, "the standby is stopped");
                 {
-                    let symptoms = &mut self.shared.lock().symptoms;
-                    symptoms.astray += 1;
+                    let symptoms = &mut self.shared.lock().findings;
+                    symptoms.wrong_timeline_count += 1;
                     // If a restart did not help, re-clone.
-                    symptoms.source_lacks_wal |= symptoms.astray > 1;
+                    symptoms.source_lacks_wal |= symptoms.wrong_timeline_count > 1;
                 }
                 return self.stop_server().await;
             }
             outcome => outcome?,
         }
         let (epoch, address) = (duty.epoch, duty.streams_from().1.to_owned());
-        self.running.stream = Some(Stream::of(duty));
+        self.running.stream = Some(StreamOptions::from_duty(duty));
         self.shared.update(|inner| {
             let address = address.clone();
             // The new upstream may have the WAL that the previous one lacked.
-            (inner.symptoms.source_lacks_wal, inner.symptoms.astray) = (false, 0);
-            inner.process = Process::Following { epoch, address };
+            (inner.findings.source_lacks_wal, inner.findings.wrong_timeline_count) = (false, 0);
+            inner.process = ProcessState::Following { epoch, address };
         });
-        self.running.upkeep_at = BootTime::default();
-        self.remember(RunRole::Following { epoch, address }).await
+        self.running.maintenance_at = BootTime::default();
+        self.persist_run_state(RunRole::Following { epoch, address }).await
     }
 
     /// Queries the duty's upstream, if any, right before following it. WAL is accepted only from a
     /// standby that has itself promised the epoch.
-    async fn upstream_serves(&self, duty: &FollowDuty, state: &ClusterState) -> bool {
+    async fn is_upstream_usable(&self, duty: &StandbyDuty, state: &ClusterState) -> bool {
         let Some(upstream) = &duty.upstream else { return true };
         let work = self.shared.database.check_standby(duty, upstream, &state.spec);
-        let Err(error) = self.interruptible("asking the upstream", UPSTREAM, work).await else {
+        let Err(error) =
+            self.interruptible("asking the upstream", UPSTREAM_CHECK_TIMEOUT, work).await
+        else {
             return true;
         };
-        if self.is_overtaken() {
+        if self.is_superseded() {
             // An interruption is not the upstream's failure.
             return false;
         }
         warn!(upstream = %upstream.member, %error, "the upstream is not followed");
         let now = self.shared.clock.now();
-        self.shared.lock().upstream.lose(now);
+        self.shared.lock().upstream.mark_lost(now);
         false
     }
 
     /// Returns the epoch in which this directory last ran as a primary if the member never held
     /// that epoch, which means that it was promoted externally while no agent was watching.
-    async fn led_by_nobodys_leave(&self) -> Result<Option<Epoch>, Error> {
+    async fn externally_promoted_epoch(&self) -> Result<Option<Epoch>, Error> {
         let record = self.shared.lock().record.clone();
         if record.data != DataMark::Intact {
             return Ok(None);
         }
-        let work = self.shared.database.examine();
-        let examined = self.bounded("looking into the data directory", QUICK, work).await?;
-        Ok(examined.led.filter(|led| record.was_led_by_nobodys_leave(*led)))
+        let work = self.shared.database.control_info();
+        let control_info =
+            self.with_timeout("looking into the data directory", SHORT_OP_TIMEOUT, work).await?;
+        Ok(control_info.primary_epoch.filter(|led| record.was_promoted_externally(*led)))
     }
 
     /// Marks the data as untrusted after an external promotion or a mismatch with the record. It
     /// must not count in a quorum or be followed: the server is stopped, and rewound once there is
     /// a primary.
-    pub(super) async fn disown_data(&mut self, why: &str) -> Result<(), Error> {
+    pub(super) async fn distrust_data(&mut self, reason: &str) -> Result<(), Error> {
         let member = &self.shared.member.name;
-        error!(%member, why, "its data is not trusted any more");
-        let text = format!("{why}: its data will be rewound, or replaced by a copy");
-        self.shared.problem("data", Some(text));
-        if self.shared.lock().process != Process::Down {
-            self.begin_end(false);
+        error!(%member, why = reason, "its data is not trusted any more");
+        let text = format!("{reason}: its data will be rewound, or replaced by a copy");
+        self.shared.set_problem("data", Some(text));
+        if self.shared.lock().process != ProcessState::Down {
+            self.mark_stopping(false);
         }
-        self.record(|r| {
+        self.update_record(|r| {
             r.data = DataMark::Foreign;
             r.held = Epoch(0);
         })
         .await?;
         // Clear the flag only after it is persisted, so that it cannot be lost.
-        let told = self.shared.lock().symptoms.distrusted.take();
-        if let Some((Some(code), why)) = told {
-            self.shared.notice(code, why);
+        let distrusted = self.shared.lock().findings.distrusted.take();
+        if let Some((Some(code), reason)) = distrusted {
+            self.shared.notice(code, reason);
         }
         Ok(())
     }

@@ -5,19 +5,22 @@ use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::alarm::{AlarmCode, NoticeCode};
-use quorate_domain::desired::{Desired, FollowDuty, desired_on};
-use quorate_domain::observation::Reloaded;
-use quorate_domain::reconcile::Process;
+use quorate_domain::desired::{DesiredState, StandbyDuty, desired_on};
+use quorate_domain::observation::ReloadResult;
+use quorate_domain::reconcile::ProcessState;
 use quorate_domain::record::DataMark;
 use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
-use quorate_types::space::Level;
+use quorate_types::space::SpaceLevel;
 use quorate_types::{Epoch, Lsn, MemberName};
 
-use super::{Pause, QUICK, TICK, UPKEEP_EVERY, Worker};
-use crate::driver::{Database, Error, Other, Seen, UPKEEP_ALARMS, Upkeep, UpkeepDuty};
-use crate::poll::Snapshot;
+use super::{MAINTENANCE_INTERVAL, SHORT_OP_TIMEOUT, StepDelay, TICK_INTERVAL, Worker};
+use crate::driver::{
+    Database, Error, MAINTENANCE_ALARMS, MaintenanceInput, MaintenanceResult, PeerStatus,
+    ServerStatus,
+};
+use crate::poll::AgentSnapshot;
 
 /// Alarms that apply only to a primary.
 const PRIMARY_ALARMS: &[AlarmCode] = &[
@@ -32,129 +35,155 @@ const PRIMARY_ALARMS: &[AlarmCode] = &[
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Runs the maintenance that is due while there is no other action.
-    pub(super) async fn upkeep(&mut self, state: &ClusterState, snapshot: &Snapshot) -> Pause {
+    pub(super) async fn run_maintenance(
+        &mut self,
+        state: &ClusterState,
+        snapshot: &AgentSnapshot,
+    ) -> StepDelay {
         self.reload(state).await;
-        let wanted = desired_on(state, &self.shared.member.name, &self.shared.options.node);
-        let (process, mark, seen) = {
+        let desired = desired_on(state, &self.shared.member.name, &self.shared.options.node);
+        let (process, mark, status) = {
             let inner = self.shared.lock();
-            (inner.process.clone(), inner.record.data, inner.life.seen.clone())
+            (inner.process.clone(), inner.record.data, inner.postmaster.status.clone())
         };
-        if let (Desired::Follow(duty), Process::Following { .. }) = (&wanted, &process) {
-            if let Some(pause) = self.restart_if_due(state).await {
-                return pause;
+        if let (DesiredState::Follow(duty), ProcessState::Following { .. }) = (&desired, &process) {
+            if let Some(delay) = self.restart_if_due(state).await {
+                return delay;
             }
             if let DataMark::Copied { source, until } = mark
-                && let Err(error) = self.prove_copy(duty, source, until, seen.as_ref()).await
+                && let Err(error) =
+                    self.verify_copy_caught_up(duty, source, until, status.as_ref()).await
             {
                 tracing::debug!(%error, "the copy is not proven yet");
             }
-            self.keep_stream(duty, state).await;
+            self.apply_stream_options(duty, state).await;
         }
-        let (primary, others) = match (&wanted, &process) {
-            (Desired::Primary(duty), Process::Primary { promoted: true, .. }) => {
+        let (primary, others) = match (&desired, &process) {
+            (DesiredState::Primary(duty), ProcessState::Primary { promoted: true, .. }) => {
                 (true, duty.others.clone())
             }
-            (Desired::Follow(duty), Process::Following { .. }) => (false, duty.others.clone()),
+            (DesiredState::Follow(duty), ProcessState::Following { .. }) => {
+                (false, duty.others.clone())
+            }
             _ => {
                 // Alarms of a former primary do not apply to its current role.
                 self.shared.set_alarms(PRIMARY_ALARMS, Vec::new());
-                self.let_rest(state).await;
-                return Pause::For(TICK);
+                self.idle_sealed_standby(state).await;
+                return StepDelay::For(TICK_INTERVAL);
             }
         };
         // The server runs normally, so it no longer needs space for a copy.
         self.shared.set_alarms(&[AlarmCode::NoRoomForCopy], Vec::new());
-        self.keep_archive(state, snapshot, primary).await;
+        self.maintain_archive(state, snapshot, primary).await;
         let now = self.shared.clock.now();
         // The next failover step is milliseconds away. It would interrupt maintenance and need a
         // new connection.
-        if state.active_primary().is_none() && now.since(self.tenure_at) < TICK {
-            return Pause::For(TICK);
+        if state.active_primary().is_none() && now.since(self.tenure_at) < TICK_INTERVAL {
+            return StepDelay::For(TICK_INTERVAL);
         }
         let presence = snapshot.presence.get(&self.shared.member.cluster);
-        let impersonated = presence.into_iter().flatten().filter(|(_, known)| known.impersonated);
+        let impersonated = presence.into_iter().flatten().filter(|(_, peer)| peer.impersonated);
         self.shared.database.set_impersonated(impersonated.map(|(m, _)| m.clone()).collect());
         let other = |member: &MemberName| {
-            let known = presence.and_then(|p| p.get(member));
-            Other {
+            let peer = presence.and_then(|p| p.get(member));
+            PeerStatus {
                 member: member.clone(),
-                position: known.and_then(|p| p.position),
-                heard: known.is_some_and(|p| p.heard),
-                silent: known.map_or(Duration::ZERO, |p| Duration::from_millis(p.silent_ms)),
-                preloaded: known.map(|p| p.preloaded.clone()).unwrap_or_default(),
+                lsn: peer.and_then(|p| p.position),
+                has_reported: peer.is_some_and(|p| p.heard),
+                since_last_report: peer
+                    .map_or(Duration::ZERO, |p| Duration::from_millis(p.silent_ms)),
+                preloaded: peer.map(|p| p.preloaded.clone()).unwrap_or_default(),
             }
         };
-        let others: Vec<Other> = others.iter().map(other).collect();
+        let others: Vec<PeerStatus> = others.iter().map(other).collect();
         // A returning member gets its slot without waiting for the next interval.
-        let heard = |o: &Other| (o.member.clone(), o.heard && o.silent < UPKEEP_EVERY);
+        let reachability = |o: &PeerStatus| {
+            (o.member.clone(), o.has_reported && o.since_last_report < MAINTENANCE_INTERVAL)
+        };
         let revision = state.spec_revision;
-        let kept_as = (primary, revision, others.iter().map(heard).collect());
-        if now < self.running.upkeep_at && self.running.kept_as.as_ref() == Some(&kept_as) {
-            return Pause::For(TICK);
+        let inputs = (primary, revision, others.iter().map(reachability).collect());
+        if now < self.running.maintenance_at
+            && self.running.maintenance_inputs.as_ref() == Some(&inputs)
+        {
+            return StepDelay::For(TICK_INTERVAL);
         }
         let addresses = state.members.values().map(|member| member.address.clone());
-        self.shared.database.learn_addresses(&addresses.collect::<Vec<_>>());
+        self.shared.database.prefetch_addresses(&addresses.collect::<Vec<_>>());
         let slotless = state.removed.keys().chain([&self.shared.member.name]);
         let obsolete_slots = slotless.map(MemberName::slot_name).collect();
-        let upkeep_duty = UpkeepDuty {
+        let maintenance_duty = MaintenanceInput {
             obsolete_slots,
-            others,
+            peers: others,
             sync: state.current_sync().filter(|_| primary).cloned(),
             spec: state.spec.clone(),
             revision,
             active: primary && state.active_primary() == Some(&self.shared.member.name),
-            out_of_space: self.shared.lock().disks.level() == Level::Critical,
+            out_of_space: self.shared.lock().disks.level() == SpaceLevel::Critical,
         };
         let database = self.shared.database.clone();
         if primary {
-            let cascaded = cascaded(state, &upkeep_duty.others);
+            let cascaded = cascaded_members(state, &maintenance_duty.peers);
             let work = database.advance_slots(&cascaded);
             if !cascaded.is_empty()
-                && let Err(error) = self.interruptible("moving slots forward", QUICK, work).await
+                && let Err(error) =
+                    self.interruptible("moving slots forward", SHORT_OP_TIMEOUT, work).await
             {
                 tracing::debug!(%error, "slots of cascaded members were not moved");
             }
         }
         match self
-            .interruptible("looking after slots", QUICK, database.maintain(&upkeep_duty))
+            .interruptible(
+                "looking after slots",
+                SHORT_OP_TIMEOUT,
+                database.maintain(&maintenance_duty),
+            )
             .await
         {
-            Ok(Upkeep { problems, alarms, notices, settings, slots, unlogged_tables, restart }) => {
-                self.running.upkeep_at = now.plus(UPKEEP_EVERY);
-                self.running.kept_as = Some(kept_as);
+            Ok(MaintenanceResult {
+                problems,
+                alarms,
+                notices,
+                settings,
+                slots,
+                unlogged_tables,
+                restart,
+            }) => {
+                self.running.maintenance_at = now.plus(MAINTENANCE_INTERVAL);
+                self.running.maintenance_inputs = Some(inputs);
                 let text = (!problems.is_empty()).then(|| problems.join("; "));
-                self.shared.problem("maintenance", text);
-                self.shared.set_alarms(UPKEEP_ALARMS, alarms);
+                self.shared.set_problem("maintenance", text);
+                self.shared.set_alarms(MAINTENANCE_ALARMS, alarms);
                 for (code, text) in notices {
                     self.shared.notice(code, text);
                 }
-                self.note_settings(settings);
-                self.shared.lock().life.slots = slots;
-                self.shared.lock().life.unlogged_tables = unlogged_tables;
-                if let Some(why) = restart.filter(|_| !primary && now >= self.restart_at) {
-                    return self.restart_standby(why).await;
+                self.report_settings(settings);
+                self.shared.lock().postmaster.slots = slots;
+                self.shared.lock().postmaster.unlogged_tables = unlogged_tables;
+                if let Some(reason) = restart.filter(|_| !primary && now >= self.restart_at) {
+                    return self.restart_standby(reason).await;
                 }
             }
-            Err(Error::NotReady(_)) if self.is_overtaken() => return Pause::None,
-            Err(Error::NotReady(_)) => self.running.upkeep_at = now.plus(TICK),
+            Err(Error::NotReady(_)) if self.is_superseded() => return StepDelay::None,
+            Err(Error::NotReady(_)) => self.running.maintenance_at = now.plus(TICK_INTERVAL),
             Err(error) => {
-                self.running.upkeep_at = now.plus(UPKEEP_EVERY);
-                self.shared.problem("maintenance", Some(error.to_string()));
+                self.running.maintenance_at = now.plus(MAINTENANCE_INTERVAL);
+                self.shared.set_problem("maintenance", Some(error.to_string()));
             }
         }
-        Pause::For(TICK)
+        StepDelay::For(TICK_INTERVAL)
     }
 
     /// Marks a copy as trusted once it has flushed and replayed past an LSN that the primary had
     /// after the copy finished.
-    pub(super) async fn prove_copy(
+    pub(super) async fn verify_copy_caught_up(
         &mut self,
-        duty: &FollowDuty,
+        duty: &StandbyDuty,
         source: Epoch,
         until: Option<Lsn>,
-        seen: Option<&Seen>,
+        status: Option<&ServerStatus>,
     ) -> Result<(), Error> {
-        let Some(Seen::Standby { flushed, replay, streaming: Some(timeline), .. }) = seen else {
+        let Some(ServerStatus::Standby { flushed, replay, streaming: Some(timeline), .. }) = status
+        else {
             return Ok(());
         };
         match until {
@@ -162,17 +191,19 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Some(lsn) if source == duty.epoch => {
                 if timeline.epoch() == duty.epoch && *flushed >= lsn && *replay >= lsn {
                     let data = self.shared.lock().data.clone();
-                    self.record(|r| r.trust(&data)).await?;
-                    self.spent_sources.clear();
+                    self.update_record(|r| r.mark_intact(&data)).await?;
+                    self.used_sources.clear();
                     let text = format!("it has all of {} up to {lsn}: it counts again", duty.epoch);
                     self.shared.notice(NoticeCode::CopyProven, text);
                 }
                 Ok(())
             }
             _ => {
-                let work = self.shared.database.primary_position(duty);
-                let (source, lsn) = self.interruptible("asking the primary", QUICK, work).await?;
-                self.record(|r| r.data = DataMark::Copied { source, until: Some(lsn) }).await?;
+                let work = self.shared.database.primary_lsn(duty);
+                let (source, lsn) =
+                    self.interruptible("asking the primary", SHORT_OP_TIMEOUT, work).await?;
+                self.update_record(|r| r.data = DataMark::Copied { source, until: Some(lsn) })
+                    .await?;
                 self.shared.wake.notify_one();
                 Ok(())
             }
@@ -182,13 +213,14 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Reloads PostgreSQL's configuration on the operator's request. Runs once per request in each
     /// agent process; a repetition is harmless.
     pub(super) async fn reload(&self, state: &ClusterState) {
-        let Some(operation) = state.reload_of(&self.shared.member.name) else { return };
+        let Some(operation) = state.reload_operation_id(&self.shared.member.name) else { return };
         let runs = {
             let inner = self.shared.lock();
-            let done = inner.past.reloaded.as_ref().is_some_and(|r| r.operation >= operation);
+            let done =
+                inner.epoch_memory.reloaded.as_ref().is_some_and(|r| r.operation >= operation);
             let opened = match &inner.process {
-                Process::Primary { writes_open, .. } => *writes_open,
-                Process::Following { .. } => true,
+                ProcessState::Primary { writes_open, .. } => *writes_open,
+                ProcessState::Following { .. } => true,
                 _ => false,
             };
             !done && opened
@@ -197,23 +229,27 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return;
         }
         let work = self.shared.database.reload(&state.spec);
-        let problem = match self.interruptible("reading the configuration again", QUICK, work).await
+        let problem = match self
+            .interruptible("reading the configuration again", SHORT_OP_TIMEOUT, work)
+            .await
         {
             Ok(problem) => problem.unwrap_or_default(),
             // The server is not ready. The next step retries.
             Err(Error::NotReady(_)) => return,
             Err(error) => error.to_string(),
         };
-        self.shared.update(|inner| inner.past.reloaded = Some(Reloaded { operation, problem }));
+        self.shared.update(|inner| {
+            inner.epoch_memory.reloaded = Some(ReloadResult { operation, problem })
+        });
     }
 }
 
 /// Returns the members that stream from another standby, with their reported LSNs.
-fn cascaded(state: &ClusterState, others: &[Other]) -> Vec<(MemberName, Lsn)> {
-    let of = |other: &Other| {
+fn cascaded_members(state: &ClusterState, others: &[PeerStatus]) -> Vec<(MemberName, Lsn)> {
+    let entry = |other: &PeerStatus| {
         let member = state.members.get(&other.member)?;
-        let behind = member.tags.replicatefrom.is_some();
-        Some((other.member.clone(), other.position.filter(|_| behind)?))
+        let is_cascaded = member.tags.replicatefrom.is_some();
+        Some((other.member.clone(), other.lsn.filter(|_| is_cascaded)?))
     };
-    others.iter().filter_map(of).collect()
+    others.iter().filter_map(entry).collect()
 }

@@ -1,11 +1,11 @@
 //! Converts API tokens, access settings and the audit log to protobuf.
 
-use quorate_domain::access::{Access, Encryption, Role};
+use quorate_domain::access::{AccessState, NodeEncryption, Role};
 use quorate_pb::v1;
 
 /// Converts the committed access state. `plain` lists the nodes whose connections with the leader
 /// are unencrypted.
-pub fn access(access: &Access, plain: Vec<String>) -> v1::GetAccessResponse {
+pub fn access(access: &AccessState, plain: Vec<String>) -> v1::GetAccessResponse {
     let keys = access.keys.iter().map(|(name, key)| v1::AccessKey {
         name: name.to_string(),
         role: role(key.role).into(),
@@ -20,9 +20,9 @@ pub fn access(access: &Access, plain: Vec<String>) -> v1::GetAccessResponse {
         text: entry.what.clone(),
     });
     let encryption = match access.encryption {
-        Encryption::Automatic => v1::Encryption::Automatic,
-        Encryption::Required => v1::Encryption::Required,
-        Encryption::Optional => v1::Encryption::Optional,
+        NodeEncryption::Automatic => v1::Encryption::Automatic,
+        NodeEncryption::Required => v1::Encryption::Required,
+        NodeEncryption::Optional => v1::Encryption::Optional,
     };
     v1::GetAccessResponse {
         closed: access.closed,

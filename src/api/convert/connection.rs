@@ -13,7 +13,7 @@ pub fn hosts(state: &ClusterState) -> Vec<v1::Host> {
         .members
         .iter()
         .filter_map(|(name, member)| {
-            let (host, port) = split(&member.address)?;
+            let (host, port) = split_host_port(&member.address)?;
             let primary = primary == Some(name);
             Some(v1::Host { member: name.to_string(), host, port: port.into(), primary })
         })
@@ -22,7 +22,7 @@ pub fn hosts(state: &ClusterState) -> Vec<v1::Host> {
     hosts
 }
 
-fn split(address: &str) -> Option<(String, u16)> {
+fn split_host_port(address: &str) -> Option<(String, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     let host = host.strip_prefix('[').and_then(|h| h.strip_suffix(']')).unwrap_or(host);
     let port = port.parse().ok().filter(|p| *p != 0)?;

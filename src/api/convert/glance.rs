@@ -1,7 +1,7 @@
 //! Converts cluster summaries and diagnoses to protobuf.
 
-use quorate_domain::doctor::{self, Diagnosis, Patient, Severity};
-use quorate_domain::glance::{self, Glance, Standing, Takeover};
+use quorate_domain::doctor::{self, Diagnosis, DoctorInput, Severity};
+use quorate_domain::glance::{self, ClusterSummary, FailoverRecord, Urgency};
 use quorate_domain::plan::{Finding, Successor, successors};
 use quorate_domain::state::ClusterState;
 use quorate_pb::v1;
@@ -9,23 +9,23 @@ use quorate_pb::v1;
 use super::history::close_reason;
 
 /// Returns the summary of a cluster as the control plane leader sees it.
-pub fn glance(p: &Patient<'_>, findings: &[Finding]) -> v1::Glance {
-    let said = glance::glance(p, findings);
+pub fn live_summary(p: &DoctorInput<'_>, findings: &[Finding]) -> v1::Glance {
+    let summary = glance::summarize(p, findings);
     let next = successors(p.state, p.observations, p.now);
     v1::Glance {
         successors: next.into_iter().map(successor).collect(),
         findings: doctor::cluster(p).iter().map(|d| diagnosis(p.name.as_str(), d)).collect(),
-        ..told(&said, p.state)
+        ..summary_message(&summary, p.state)
     }
 }
 
 /// Returns the summary from the committed state alone, for when no leader is known.
-pub fn agreed_glance(state: &ClusterState) -> v1::Glance {
-    told(&glance::agreed(state), state)
+pub fn committed_summary(state: &ClusterState) -> v1::Glance {
+    summary_message(&glance::summarize_without_leader(state), state)
 }
 
 /// Sorts clusters by urgency, the most urgent first, and then by name.
-pub fn worst_first(clusters: &mut [v1::Cluster]) {
+pub fn sort_by_urgency(clusters: &mut [v1::Cluster]) {
     let standing = |c: &v1::Cluster| c.glance.as_ref().map_or(0, |g| g.standing);
     clusters.sort_by(|a, b| standing(b).cmp(&standing(a)).then_with(|| a.name.cmp(&b.name)));
 }
@@ -42,35 +42,35 @@ pub fn diagnosis(cluster: &str, found: &Diagnosis) -> v1::Diagnosis {
         cluster: cluster.to_owned(),
         member: found.member.as_ref().map(ToString::to_string).unwrap_or_default(),
         node: found.node.clone().unwrap_or_default(),
-        what: found.what.clone(),
-        todo: found.todo.clone(),
+        what: found.message.clone(),
+        todo: found.hint.clone(),
     }
 }
 
-fn told(said: &Glance, state: &ClusterState) -> v1::Glance {
-    let standing = match said.standing {
-        Standing::Well => v1::Standing::Well,
-        Standing::Weak => v1::Standing::Weak,
-        Standing::Changing => v1::Standing::Changing,
-        Standing::Unknown => v1::Standing::Unknown,
-        Standing::Stopped => v1::Standing::Stopped,
+fn summary_message(summary: &ClusterSummary, state: &ClusterState) -> v1::Glance {
+    let standing = match summary.urgency {
+        Urgency::Healthy => v1::Standing::Well,
+        Urgency::Degraded => v1::Standing::Weak,
+        Urgency::Changing => v1::Standing::Changing,
+        Urgency::Unknown => v1::Standing::Unknown,
+        Urgency::Stopped => v1::Standing::Stopped,
     };
     v1::Glance {
-        sentence: said.sentence.clone(),
+        sentence: summary.sentence.clone(),
         standing: standing.into(),
-        takeovers: glance::takeovers(state).into_iter().map(takeover).collect(),
+        takeovers: glance::recent_failovers(state).into_iter().map(failover).collect(),
         ..Default::default()
     }
 }
 
-fn takeover(t: Takeover) -> v1::Takeover {
+fn failover(t: FailoverRecord) -> v1::Takeover {
     v1::Takeover {
         epoch: t.closed.0,
         from: t.from.to_string(),
         to: t.to.map(|to| to.to_string()).unwrap_or_default(),
         reason: close_reason(t.reason).into(),
         requested_by: t.by,
-        begun_unix_ms: t.begun.0,
+        begun_unix_ms: t.started.0,
         before_ms: t.before_ms,
         stopped_ms: t.stopped_ms,
         granted_ms: t.granted_ms,
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_worst_comes_first_and_equals_by_name() {
+    fn sorts_by_urgency_then_name() {
         let cluster = |name: &str, standing: v1::Standing| {
             let standing = standing.into();
             let glance = Some(v1::Glance { standing, ..Default::default() });
@@ -103,7 +103,7 @@ mod tests {
         use v1::Standing::{Changing, Stopped, Well};
         let mut all =
             [cluster("d", Well), cluster("c", Stopped), cluster("b", Changing), cluster("a", Well)];
-        worst_first(&mut all);
+        sort_by_urgency(&mut all);
         assert!(all.iter().map(|c| c.name.as_str()).eq(["c", "b", "a", "d"]));
     }
 }

@@ -15,7 +15,7 @@ pub(super) fn host_rules(lines: &[String]) -> Option<v1::HostRules> {
     if lines.is_empty() {
         return Some(v1::HostRules { lines: vec![DEFAULT_RULE.to_owned()] });
     }
-    if lines.iter().any(|line| access::problem(line).is_some()) {
+    if lines.iter().any(|line| access::check_hba_line(line).is_some()) {
         return None;
     }
     Some(v1::HostRules { lines: lines.iter().filter_map(|line| redact(line)).collect() })
@@ -23,7 +23,7 @@ pub(super) fn host_rules(lines: &[String]) -> Option<v1::HostRules> {
 
 /// A well-formed rule without its comment and unsafe options; `None` for a `local` rule.
 fn redact(line: &str) -> Option<String> {
-    let fields = access::fields(line)?;
+    let fields = access::split_fields(line)?;
     if fields.first()? == "local" {
         return None;
     }

@@ -1,7 +1,7 @@
 //! Converts history events to protobuf, each with a typed form and a human-readable sentence.
 
-use quorate_domain::event::{AtStake, Event, EventKind};
-use quorate_domain::state::{CloseReason, Outcome};
+use quorate_domain::event::{DataLossRisk, Event, EventKind};
+use quorate_domain::state::{CloseReason, OperationOutcome};
 use quorate_pb::v1;
 use v1::event::Kind;
 
@@ -48,7 +48,7 @@ pub(super) fn close_text(reason: CloseReason) -> &'static str {
     }
 }
 
-fn stake(stake: &AtStake) -> v1::AtStake {
+fn stake(stake: &DataLossRisk) -> v1::AtStake {
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     let uncovered = stake.uncovered.iter().map(|u| v1::Uncovered {
         config: Some(sync_config(&u.config, None)),
@@ -63,7 +63,7 @@ fn stake(stake: &AtStake) -> v1::AtStake {
     }
 }
 
-fn stake_text(stake: &AtStake) -> String {
+fn stake_text(stake: &DataLossRisk) -> String {
     let mut configs: Vec<String> = stake.uncovered.iter().map(|u| u.config.to_string()).collect();
     if configs.is_empty() {
         configs.push("what members that are missing may hold".to_owned());
@@ -213,14 +213,14 @@ fn kind(kind: &EventKind) -> Option<Kind> {
             more: *more,
         }),
         EventKind::OperationStarted { operation: id, kind, by } => {
-            let told = operation::kind(kind);
+            let details = operation::kind(kind);
             Kind::OperationStarted(v1::OperationStarted {
                 operation: *id,
-                kind: told.kind.into(),
-                target: told.target,
-                member: told.member,
-                accept_data_loss: told.accept_data_loss,
-                scheduled_unix_ms: told.scheduled_unix_ms,
+                kind: details.kind.into(),
+                target: details.target,
+                member: details.member,
+                accept_data_loss: details.accept_data_loss,
+                scheduled_unix_ms: details.scheduled_unix_ms,
                 requested_by: by.clone(),
             })
         }
@@ -335,9 +335,9 @@ fn text(kind: &EventKind) -> String {
             )
         }
         EventKind::OperationStarted { operation: id, kind, by } => {
-            let told = operation::kind(kind);
-            let name = quorate_pb::text::of::<v1::OperationKind>(told.kind.into());
-            let later = match told.later {
+            let details = operation::kind(kind);
+            let name = quorate_pb::text::of::<v1::OperationKind>(details.kind.into());
+            let later = match details.scheduled_kind {
                 v1::OperationKind::Unspecified => String::new(),
                 later => format!(" {}", quorate_pb::text::of::<v1::OperationKind>(later.into())),
             };
@@ -345,8 +345,8 @@ fn text(kind: &EventKind) -> String {
                 "" => String::new(),
                 name => format!(" {word} {name}"),
             };
-            let (of, to) = (given("of", &told.member), given("to", &told.target));
-            let loss = if told.accept_data_loss { ", data loss accepted" } else { "" };
+            let (of, to) = (given("of", &details.member), given("to", &details.target));
+            let loss = if details.accept_data_loss { ", data loss accepted" } else { "" };
             format!("operation {id}: {name}{later}{of}{to}{loss}, asked for by {by}")
         }
         EventKind::OperationStep { operation: id, member, target: None } => {
@@ -359,10 +359,14 @@ fn text(kind: &EventKind) -> String {
         EventKind::Paused { by, until: Some(_) } => format!("paused by {by} for a time"),
         EventKind::Resumed { by } => format!("resumed by {by}"),
         EventKind::OperationFinished { operation: id, outcome } => match outcome {
-            Outcome::Done { primary } => format!("operation {id} done: {primary} is primary"),
-            Outcome::Completed => format!("operation {id} done"),
-            Outcome::Cancelled { by } => format!("operation {id} called off by {by}"),
-            Outcome::Failed { why } => format!("operation {id} failed: {}", operation::failed(why)),
+            OperationOutcome::Done { primary } => {
+                format!("operation {id} done: {primary} is primary")
+            }
+            OperationOutcome::Completed => format!("operation {id} done"),
+            OperationOutcome::Cancelled { by } => format!("operation {id} called off by {by}"),
+            OperationOutcome::Failed { why } => {
+                format!("operation {id} failed: {}", operation::failure_text(why))
+            }
         },
         EventKind::ControlPlaneRecovered { .. } | EventKind::EpochRaised { .. } => {
             rescue::text(kind)

@@ -1,7 +1,7 @@
 //! Converts cluster list entries, removed clusters and removed members to protobuf.
 
 use quorate_domain::clusters::RemovedCluster;
-use quorate_domain::membership::Removed;
+use quorate_domain::membership::MemberTombstone;
 use quorate_domain::state::ClusterState;
 use quorate_pb::v1;
 use quorate_types::{ClusterName, MemberName};
@@ -14,7 +14,7 @@ fn count(n: usize) -> u32 {
 pub fn cluster_summary(name: &ClusterName, state: &ClusterState) -> v1::ClusterSummary {
     v1::ClusterSummary {
         name: name.to_string(),
-        summary: super::summary(state),
+        summary: super::committed_status_text(state),
         system_id: state.system_id.map(|id| id.to_string()).unwrap_or_default(),
         epoch: state.epoch.0,
         primary: state.active_primary().map(ToString::to_string).unwrap_or_default(),
@@ -35,7 +35,7 @@ pub fn removed_cluster(removed: &RemovedCluster) -> v1::RemovedCluster {
     }
 }
 
-pub(super) fn removed_member(name: &MemberName, removed: &Removed) -> v1::RemovedMember {
+pub(super) fn removed_member(name: &MemberName, removed: &MemberTombstone) -> v1::RemovedMember {
     v1::RemovedMember {
         name: name.to_string(),
         node: removed.node.to_string(),

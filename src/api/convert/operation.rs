@@ -1,10 +1,10 @@
 //! Converts operations (switchover, restart and others) to protobuf.
 
 use quorate_domain::observation::Observations;
-use quorate_domain::operation::{self, Later};
+use quorate_domain::operation::{self, ScheduledAction};
 use quorate_domain::plan;
 use quorate_domain::state::{
-    ClusterState, FinishedOperation, Operation, OperationKind, Outcome, Paused,
+    ClusterPause, ClusterState, FinishedOperation, Operation, OperationKind, OperationOutcome,
 };
 use quorate_pb::v1;
 use quorate_types::ClusterName;
@@ -14,19 +14,22 @@ use quorate_types::ClusterName;
 pub fn find_operation(
     cluster: &ClusterName,
     state: &ClusterState,
-    seen: Option<&Observations>,
+    observations: Option<&Observations>,
     id: u64,
 ) -> Option<v1::Operation> {
-    operations(cluster, state, seen, true).into_iter().find(|o| o.id == id)
+    operations(cluster, state, observations, true).into_iter().find(|o| o.id == id)
 }
 
 /// Returns the most recently started running operation, or else the last finished one.
 pub fn latest_operation(
     cluster: &ClusterName,
     state: &ClusterState,
-    seen: Option<&Observations>,
+    observations: Option<&Observations>,
 ) -> Option<v1::Operation> {
-    let latest = state.under_way().max_by_key(|o| o.id).map(|o| under_way(cluster, state, seen, o));
+    let latest = state
+        .running_operations()
+        .max_by_key(|o| o.id)
+        .map(|o| in_progress(cluster, state, observations, o));
     latest.or_else(|| state.finished.back().map(|f| finished(cluster, state, f)))
 }
 
@@ -35,11 +38,12 @@ pub fn latest_operation(
 pub fn operations(
     cluster: &ClusterName,
     state: &ClusterState,
-    seen: Option<&Observations>,
-    ended: bool,
+    observations: Option<&Observations>,
+    include_finished: bool,
 ) -> Vec<v1::Operation> {
-    let now = state.under_way().map(|o| under_way(cluster, state, seen, o));
-    let past = state.finished.iter().filter(|_| ended).map(|f| finished(cluster, state, f));
+    let now = state.running_operations().map(|o| in_progress(cluster, state, observations, o));
+    let past =
+        state.finished.iter().filter(|_| include_finished).map(|f| finished(cluster, state, f));
     let mut all: Vec<_> = now.chain(scheduled(cluster, state)).chain(past).collect();
     all.sort_by_key(|o| o.id);
     all
@@ -58,17 +62,18 @@ pub(super) fn scheduled<'a>(
 }
 
 /// Converts a running operation, with its progress if known.
-pub(super) fn under_way(
+pub(super) fn in_progress(
     cluster: &ClusterName,
     state: &ClusterState,
-    seen: Option<&Observations>,
+    observations: Option<&Observations>,
     operation: &Operation,
 ) -> v1::Operation {
-    let progress = seen.map(|seen| plan::progress(state, seen, operation));
+    let progress =
+        observations.map(|observations| plan::describe_progress(state, observations, operation));
     v1::Operation { progress: progress.unwrap_or_default(), ..running(cluster, operation) }
 }
 
-pub(super) fn paused(paused: &Paused) -> v1::Paused {
+pub(super) fn paused(paused: &ClusterPause) -> v1::Paused {
     v1::Paused {
         by: paused.by.clone(),
         at_unix_ms: paused.at.0,
@@ -78,30 +83,31 @@ pub(super) fn paused(paused: &Paused) -> v1::Paused {
 
 /// An operation's kind and parameters, flattened into message fields.
 #[derive(Debug, Default)]
-pub(super) struct Kind {
+pub(super) struct OperationDetails {
     pub(super) kind: v1::OperationKind,
-    pub(super) later: v1::OperationKind,
+    pub(super) scheduled_kind: v1::OperationKind,
     pub(super) target: String,
     pub(super) member: String,
     pub(super) accept_data_loss: bool,
     pub(super) scheduled_unix_ms: u64,
 }
 
-pub(super) fn kind(kind: &OperationKind) -> Kind {
+pub(super) fn kind(kind: &OperationKind) -> OperationDetails {
     use v1::OperationKind as K;
-    let of = |kind| Kind { kind, ..Kind::default() };
-    let about = |kind, member: &dyn ToString| Kind { member: member.to_string(), ..of(kind) };
+    let of = |kind| OperationDetails { kind, ..OperationDetails::default() };
+    let about =
+        |kind, member: &dyn ToString| OperationDetails { member: member.to_string(), ..of(kind) };
     match kind {
         OperationKind::Switchover { target } => {
-            Kind { target: target.to_string(), ..of(K::Switchover) }
+            OperationDetails { target: target.to_string(), ..of(K::Switchover) }
         }
-        OperationKind::Failover { target, accept_data_loss } => Kind {
+        OperationKind::Failover { target, accept_data_loss } => OperationDetails {
             target: target.as_ref().map(ToString::to_string).unwrap_or_default(),
             accept_data_loss: *accept_data_loss,
             ..of(K::Failover)
         },
         OperationKind::RestartPrimary { member } => about(K::RestartPrimary, member),
-        OperationKind::RollingRestart { target, .. } => Kind {
+        OperationKind::RollingRestart { target, .. } => OperationDetails {
             target: target.as_ref().map(ToString::to_string).unwrap_or_default(),
             ..of(K::RollingRestart)
         },
@@ -110,20 +116,22 @@ pub(super) fn kind(kind: &OperationKind) -> Kind {
         OperationKind::Reinitialise { member, .. } => about(K::Reinitialise, member),
         OperationKind::Restore { member } => about(K::Restore, member),
         OperationKind::Later { at, what } => {
-            let scheduled = Kind { scheduled_unix_ms: at.0, ..of(K::Scheduled) };
+            let scheduled = OperationDetails { scheduled_unix_ms: at.0, ..of(K::Scheduled) };
             match what {
-                Later::Switchover { target } => Kind {
-                    later: K::Switchover,
+                ScheduledAction::Switchover { target } => OperationDetails {
+                    scheduled_kind: K::Switchover,
                     target: target.as_ref().map(ToString::to_string).unwrap_or_default(),
                     ..scheduled
                 },
-                Later::Restart { member: Some(member), in_place, .. } => Kind {
-                    later: if *in_place { K::RestartPrimary } else { K::Restart },
-                    member: member.to_string(),
-                    ..scheduled
-                },
-                Later::Restart { member: None, .. } => {
-                    Kind { later: K::RollingRestart, ..scheduled }
+                ScheduledAction::Restart { member: Some(member), in_place, .. } => {
+                    OperationDetails {
+                        scheduled_kind: if *in_place { K::RestartPrimary } else { K::Restart },
+                        member: member.to_string(),
+                        ..scheduled
+                    }
+                }
+                ScheduledAction::Restart { member: None, .. } => {
+                    OperationDetails { scheduled_kind: K::RollingRestart, ..scheduled }
                 }
             }
         }
@@ -131,36 +139,40 @@ pub(super) fn kind(kind: &OperationKind) -> Kind {
 }
 
 /// Returns the state, the new primary and the failure reason.
-pub(super) fn outcome(outcome: &Outcome) -> (v1::OperationState, String, String) {
+pub(super) fn outcome(outcome: &OperationOutcome) -> (v1::OperationState, String, String) {
     match outcome {
-        Outcome::Done { primary } => (v1::OperationState::Done, primary.to_string(), String::new()),
-        Outcome::Completed => (v1::OperationState::Done, String::new(), String::new()),
-        Outcome::Cancelled { by } => {
+        OperationOutcome::Done { primary } => {
+            (v1::OperationState::Done, primary.to_string(), String::new())
+        }
+        OperationOutcome::Completed => (v1::OperationState::Done, String::new(), String::new()),
+        OperationOutcome::Cancelled { by } => {
             (v1::OperationState::Cancelled, String::new(), format!("called off by {by}"))
         }
-        Outcome::Failed { why } => (v1::OperationState::Failed, String::new(), failed(why)),
+        OperationOutcome::Failed { why } => {
+            (v1::OperationState::Failed, String::new(), failure_text(why))
+        }
     }
 }
 
 /// Returns the failure reason as its history event words it.
-pub(super) fn failed(why: &str) -> String {
-    match operation::instead(why) {
+pub(super) fn failure_text(why: &str) -> String {
+    match operation::parse_wrong_primary(why) {
         Some((primary, target)) => format!("{primary} became primary instead of {target}"),
         None => why.to_owned(),
     }
 }
 
 fn running(cluster: &ClusterName, operation: &Operation) -> v1::Operation {
-    let told = kind(&operation.kind);
+    let details = kind(&operation.kind);
     v1::Operation {
         id: operation.id,
         cluster: cluster.to_string(),
-        kind: told.kind.into(),
-        later: told.later.into(),
-        target: told.target,
-        member: told.member,
-        accept_data_loss: told.accept_data_loss,
-        scheduled_unix_ms: told.scheduled_unix_ms,
+        kind: details.kind.into(),
+        later: details.scheduled_kind.into(),
+        target: details.target,
+        member: details.member,
+        accept_data_loss: details.accept_data_loss,
+        scheduled_unix_ms: details.scheduled_unix_ms,
         requested_by: operation.by.clone(),
         epoch: operation.epoch.0,
         started_unix_ms: operation.at.0,
@@ -175,10 +187,12 @@ fn finished(
     state: &ClusterState,
     ended: &FinishedOperation,
 ) -> v1::Operation {
-    let (outcome, primary, said) = outcome(&ended.outcome);
+    let (outcome, primary, message) = outcome(&ended.outcome);
     let failure = match &ended.outcome {
-        Outcome::Failed { why } => operation::failure(state, ended.operation.id, why),
-        _ => said,
+        OperationOutcome::Failed { why } => {
+            operation::explain_failure(state, ended.operation.id, why)
+        }
+        _ => message,
     };
     v1::Operation {
         state: outcome.into(),

@@ -1,15 +1,15 @@
 //! Converts the events of a control plane recovery to typed messages and sentences.
 
 use quorate_domain::event::EventKind;
-use quorate_domain::rescue::Source;
+use quorate_domain::rescue::RecoverySource;
 use quorate_pb::v1;
 use quorate_types::MemberName;
 use v1::event::Kind;
 
-fn name(source: Source) -> &'static str {
+fn source_name(source: RecoverySource) -> &'static str {
     match source {
-        Source::Survivor => "survivor",
-        Source::Snapshot => "snapshot",
+        RecoverySource::Survivor => "survivor",
+        RecoverySource::Snapshot => "snapshot",
     }
 }
 
@@ -27,7 +27,7 @@ pub(super) fn kind(kind: &EventKind) -> Option<Kind> {
             members_complete,
         } => Kind::ControlPlaneRecovered(v1::ControlPlaneRecovered {
             generation: generation.0,
-            source: name(*source).to_owned(),
+            source: source_name(*source).to_owned(),
             node: node.clone(),
             by: by.clone(),
             lost: lost.clone(),
@@ -58,8 +58,8 @@ pub(super) fn text(kind: &EventKind) -> String {
             members_complete,
         } => {
             let from = match source {
-                Source::Survivor => format!("from the store of {node}"),
-                Source::Snapshot => format!("from a snapshot, on {node}"),
+                RecoverySource::Survivor => format!("from the store of {node}"),
+                RecoverySource::Snapshot => format!("from a snapshot, on {node}"),
             };
             let each = |what: &str, names: &[String]| match names {
                 [] => String::new(),

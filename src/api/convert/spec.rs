@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_domain::catalogue::Catalogue;
+use quorate_domain::catalogue::SettingsCatalog;
 use quorate_domain::observation::Observations;
 use quorate_domain::specification::{
     DatabaseSpec, PendingSetting, RefusedSpec, RoleSpec, SpecChange, SpecRevision,
@@ -60,20 +60,20 @@ pub fn spec(spec: &ClusterSpec) -> v1::ClusterSpec {
 /// older client does not send, keep their values from `now`. An error names the field, its value,
 /// and what is wrong.
 pub fn spec_from(
-    asked: v1::ClusterSpec,
+    requested: v1::ClusterSpec,
     now: &ClusterSpec,
 ) -> Result<ClusterSpec, (&'static str, String, &'static str)> {
-    let synchronous = match v1::SyncMode::try_from(asked.synchronous) {
+    let synchronous = match v1::SyncMode::try_from(requested.synchronous) {
         Ok(v1::SyncMode::Quorum) => SynchronousMode::Quorum,
         Ok(v1::SyncMode::Priority) => SynchronousMode::Priority,
         Ok(v1::SyncMode::Async) => SynchronousMode::Async,
         Ok(v1::SyncMode::Unspecified) | Err(_) => {
-            let value = asked.synchronous.to_string();
+            let value = requested.synchronous.to_string();
             return Err(("spec.synchronous", value, "quorum, priority or async is wanted"));
         }
     };
     let mut parameters = BTreeMap::new();
-    for parameter in asked.parameters {
+    for parameter in requested.parameters {
         let name = parameter.name.clone();
         if parameters.insert(parameter.name, parameter.value).is_some() {
             return Err(("spec.parameters", name, "is given twice: keep it once"));
@@ -95,29 +95,29 @@ pub fn spec_from(
         timing: now.timing,
         bootstrap_members: now.bootstrap_members.clone(),
         synchronous,
-        write_quorum: asked.write_quorum,
-        write_quorum_min: asked.write_quorum_min,
-        shrink_after_ms: asked.shrink_after_ms,
-        sync_lag_bytes_max: asked.sync_lag_bytes_max,
-        max_lag_bytes: asked.max_lag_bytes,
-        slot_ttl_ms: asked.slot_ttl_ms,
-        crash_failovers_max: asked.crash_failovers_max,
-        crash_window_ms: asked.crash_window_ms,
-        failsafe: asked.failsafe,
-        early_takeover: asked.early_takeover.unwrap_or(now.early_takeover),
-        encryption_required: asked.encryption_required.unwrap_or(now.encryption_required),
+        write_quorum: requested.write_quorum,
+        write_quorum_min: requested.write_quorum_min,
+        shrink_after_ms: requested.shrink_after_ms,
+        sync_lag_bytes_max: requested.sync_lag_bytes_max,
+        max_lag_bytes: requested.max_lag_bytes,
+        slot_ttl_ms: requested.slot_ttl_ms,
+        crash_failovers_max: requested.crash_failovers_max,
+        crash_window_ms: requested.crash_window_ms,
+        failsafe: requested.failsafe,
+        early_takeover: requested.early_takeover.unwrap_or(now.early_takeover),
+        encryption_required: requested.encryption_required.unwrap_or(now.encryption_required),
         parameters,
-        hba: asked.hba,
-        ident: asked.ident,
-        roles: asked.roles.into_iter().map(role).collect(),
-        databases: asked.databases.into_iter().map(database).collect(),
+        hba: requested.hba,
+        ident: requested.ident,
+        roles: requested.roles.into_iter().map(role).collect(),
+        databases: requested.databases.into_iter().map(database).collect(),
     })
 }
 
 /// Converts one change. The settings catalog tells whether it needs a restart.
-pub fn spec_change(change: &SpecChange, catalogue: Option<&Catalogue>) -> v1::SpecChange {
+pub fn spec_change(change: &SpecChange, catalog: Option<&SettingsCatalog>) -> v1::SpecChange {
     let parameter = change.key.strip_prefix("parameters.");
-    let restart = parameter.and_then(|name| catalogue?.needs_restart(name));
+    let restart = parameter.and_then(|name| catalog?.needs_restart(name));
     v1::SpecChange {
         key: change.key.clone(),
         old: change.old.clone(),
@@ -128,7 +128,7 @@ pub fn spec_change(change: &SpecChange, catalogue: Option<&Catalogue>) -> v1::Sp
 
 /// Converts changes recorded in the history.
 pub(super) fn past_changes(changes: &[SpecChange]) -> Vec<v1::SpecChange> {
-    changes.iter().map(|change| spec_change(&change.shown(), None)).collect()
+    changes.iter().map(|change| spec_change(&change.redacted(), None)).collect()
 }
 
 pub fn spec_revision(revision: &SpecRevision) -> v1::SpecRevision {
@@ -143,7 +143,7 @@ pub fn spec_revision(revision: &SpecRevision) -> v1::SpecRevision {
 }
 
 pub(super) fn pending(pending: &PendingSetting) -> v1::PendingSetting {
-    let (running, wanted) = pending.shown_values();
+    let (running, wanted) = pending.redacted_values();
     v1::PendingSetting {
         name: pending.name.clone(),
         running: running.to_owned(),
@@ -162,9 +162,12 @@ pub(super) fn refused(refused: &RefusedSpec) -> v1::RefusedSpec {
 }
 
 /// Returns each registered member's progress in applying the current spec.
-pub fn member_settings(state: &ClusterState, seen: &Observations) -> Vec<v1::MemberSettings> {
+pub fn member_settings(
+    state: &ClusterState,
+    observations: &Observations,
+) -> Vec<v1::MemberSettings> {
     let of = |member: &quorate_types::MemberName| {
-        let report = seen.members.get(member).map(|o| &o.report.settings);
+        let report = observations.members.get(member).map(|o| &o.report.settings);
         v1::MemberSettings {
             member: member.to_string(),
             revision: report.map_or(0, |s| s.revision),
@@ -183,7 +186,7 @@ pub(super) fn changes_text(changes: &[SpecChange], more: u64) -> String {
         (Some(old), Some(new)) => format!("{} from {old} to {new}", change.key),
         (None, None) => change.key.clone(),
     };
-    let mut all: Vec<String> = changes.iter().map(|change| one(&change.shown())).collect();
+    let mut all: Vec<String> = changes.iter().map(|change| one(&change.redacted())).collect();
     if more > 0 {
         all.push(format!("{more} more"));
     }

@@ -3,15 +3,19 @@
 use std::time::Duration;
 
 use quorate_domain::alarm::AlarmCode;
-use quorate_domain::backup::Coverage;
-use quorate_domain::desired::{Desired, desired};
-use quorate_domain::lease::Timing;
-use quorate_domain::observation::{Condition, Data, Fencing, Observations, PrimaryView, Progress};
-use quorate_domain::present::{Hearing, Present};
-use quorate_domain::standby::{Following, StandbyCluster};
-use quorate_domain::state::{ClusterSpec, ClusterState, Member, Phase, Stage, Tags, Tenure};
+use quorate_domain::backup::BackupCoverage;
+use quorate_domain::desired::{DesiredState, desired};
+use quorate_domain::lease::LeaseTiming;
+use quorate_domain::observation::{
+    DataDirState, Fencing, MemberCondition, Observations, PrimaryView, PromotionProgress,
+};
+use quorate_domain::present::{LiveStatus, Reachability};
+use quorate_domain::standby::{StandbyCluster, StandbyClusterMember};
+use quorate_domain::state::{
+    ClusterPhase, ClusterSpec, ClusterState, Member, Tags, Tenure, TenureStage,
+};
 use quorate_pb::v1::{self, MemberRole};
-use quorate_types::space::{Aside, Level, Space};
+use quorate_types::space::{DiskSpace, SetAsideDir, SpaceLevel};
 use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName, WallMillis};
 
 use super::history::{close_reason, close_text};
@@ -19,7 +23,7 @@ use super::{lsn, millis, operation, sync_config};
 
 /// The leader's live view of one cluster. Other nodes have none.
 #[derive(Debug, Clone, Copy)]
-pub struct Seen<'a> {
+pub struct LeaderView<'a> {
     /// The members' latest reports.
     pub observations: &'a Observations,
     /// Time since the leader last acknowledged a lease renewal, or `None` if it has not yet.
@@ -30,50 +34,61 @@ pub struct Seen<'a> {
     pub wall: WallMillis,
 }
 
-impl<'a> Seen<'a> {
+impl<'a> LeaderView<'a> {
     /// Combines the observations with the committed state.
-    pub fn present(self, state: &'a ClusterState) -> Present<'a> {
+    pub fn live_status(self, state: &'a ClusterState) -> LiveStatus<'a> {
         let Self { observations, lease_age, now, .. } = self;
-        Present { state, observations, lease_age, now }
+        LiveStatus { state, observations, lease_age, now }
     }
 }
 
 /// Returns the status of a cluster. Without the leader's view it contains only the committed state,
 /// and everything else is reported as unknown.
-pub fn cluster(name: &ClusterName, state: &ClusterState, seen: Option<Seen<'_>>) -> v1::Cluster {
-    let present = seen.map(|s| s.present(state));
-    let primary = present.and_then(|p| p.primary_view());
-    let standby = present.as_ref().and_then(StandbyCluster::of);
-    let members = state.members.iter().map(|(name, agreed)| {
-        let reported = member(name, agreed, state, present);
+pub fn cluster(
+    name: &ClusterName,
+    state: &ClusterState,
+    leader_view: Option<LeaderView<'_>>,
+) -> v1::Cluster {
+    let live = leader_view.map(|s| s.live_status(state));
+    let primary = live.and_then(|p| p.primary_view());
+    let standby = live.as_ref().and_then(StandbyCluster::from_status);
+    let members = state.members.iter().map(|(name, committed)| {
+        let reported = member(name, committed, state, live);
         match standby.as_ref().and_then(|standby| standby.member(name)) {
-            Some(state) => following(reported, state),
+            Some(state) => standby_cluster_member(reported, state),
             None => reported,
         }
     });
     let members: Vec<v1::Member> = members.collect();
     // The primary runs with the last configuration.
-    let commits = present.and_then(|p| p.commits());
+    let commits = live.and_then(|p| p.commit_status());
     let syncs = state.syncs.iter().map(|config| {
         let streaming = commits.filter(|c| c.config == config).map(|c| c.streaming);
         sync_config(config, streaming.and_then(|n| u32::try_from(n).ok()))
     });
-    let open = present.map_or(state.active_primary(), |p| p.primary().open());
-    let known = seen.map(|s| s.observations);
+    let open = live.map_or(state.active_primary(), |p| p.primary().writable_member());
+    let observations = leader_view.map(|s| s.observations);
     v1::Cluster {
         name: name.to_string(),
         phase: phase(&state.phase).into(),
         system_id: state.system_id.map(|id| id.to_string()).unwrap_or_default(),
         epoch: state.epoch.0,
         primary: open.map(ToString::to_string).unwrap_or_default(),
-        summary: standing(state, present),
+        summary: status_text(state, live),
         tenure: state.tenure.as_ref().map(tenure),
-        lease_age_ms: seen.and_then(|s| s.lease_age).map(millis),
+        lease_age_ms: leader_view.and_then(|s| s.lease_age).map(millis),
         syncs: syncs.collect(),
         timing: Some(timing(&state.spec.timing)),
-        operation: state.operation.as_ref().map(|o| operation::under_way(name, state, known, o)),
+        operation: state
+            .operation
+            .as_ref()
+            .map(|o| operation::in_progress(name, state, observations, o)),
         paused: state.paused.as_ref().map(operation::paused),
-        jobs: state.jobs.values().map(|o| operation::under_way(name, state, known, o)).collect(),
+        jobs: state
+            .jobs
+            .values()
+            .map(|o| operation::in_progress(name, state, observations, o))
+            .collect(),
         scheduled: operation::scheduled(name, state).collect(),
         lineage: state.lineage.0.iter().map(lineage_entry).collect(),
         members,
@@ -88,7 +103,7 @@ pub fn cluster(name: &ClusterName, state: &ClusterState, seen: Option<Seen<'_>>)
         recent_crashes: u32::try_from(state.crashes.len()).unwrap_or(u32::MAX),
         spec_revision: state.spec_revision,
         glance: None,
-        backups: seen.and_then(backups),
+        backups: leader_view.and_then(backups),
         host_rules: match &standby {
             Some(standby) => standby_rules(standby),
             None => super::hba::host_rules(&state.spec.hba),
@@ -119,8 +134,8 @@ fn standby_rules(standby: &StandbyCluster<'_>) -> Option<v1::HostRules> {
 
 /// Adjusts the status of a standby cluster member. Its agent reports it as down, because the backup
 /// process runs its server.
-fn following(member: v1::Member, state: &Following) -> v1::Member {
-    let Following { streaming, serves_reads, lag_ms, .. } = *state;
+fn standby_cluster_member(member: v1::Member, state: &StandbyClusterMember) -> v1::Member {
+    let StandbyClusterMember { streaming, serves_reads, lag_ms, .. } = *state;
     v1::Member {
         role: MemberRole::Standby.into(),
         last_role: MemberRole::Standby.into(),
@@ -133,20 +148,20 @@ fn following(member: v1::Member, state: &Following) -> v1::Member {
     }
 }
 
-fn backups(seen: Seen<'_>) -> Option<v1::Backups> {
-    let known = Coverage::of_members(seen.observations)?;
+fn backups(leader_view: LeaderView<'_>) -> Option<v1::Backups> {
+    let coverage = BackupCoverage::from_observations(leader_view.observations)?;
     Some(v1::Backups {
-        from_unix_ms: known.from.map(|at| at.0),
-        until_unix_ms: known.until.map(|at| at.0),
-        behind_ms: known.behind(seen.wall).map(millis),
-        base_unix_ms: known.base.map(|base| base.ended.0),
-        base_bytes: known.base.map_or(0, |base| base.bytes),
-        verified_unix_ms: known.verified.map(|at| at.0),
-        sites_away: known.sites_away,
-        summary: known.said(seen.wall),
-        command_ended_unix_ms: known.command.as_ref().and_then(|ran| Some(ran.ended?.0)),
-        command_since_unix_ms: known.command.as_ref().and_then(|ran| Some(ran.since?.0)),
-        refresh_token: known.refresh_token,
+        from_unix_ms: coverage.from.map(|at| at.0),
+        until_unix_ms: coverage.until.map(|at| at.0),
+        behind_ms: coverage.recovery_lag(leader_view.wall).map(millis),
+        base_unix_ms: coverage.base.map(|base| base.ended.0),
+        base_bytes: coverage.base.map_or(0, |base| base.bytes),
+        verified_unix_ms: coverage.verified.map(|at| at.0),
+        sites_away: coverage.sites_away,
+        summary: coverage.summary(leader_view.wall),
+        command_ended_unix_ms: coverage.command.as_ref().and_then(|ran| Some(ran.ended?.0)),
+        command_since_unix_ms: coverage.command.as_ref().and_then(|ran| Some(ran.since?.0)),
+        refresh_token: coverage.refresh_token,
     })
 }
 
@@ -183,16 +198,16 @@ fn tags(tags: &Tags) -> v1::Tags {
     }
 }
 
-fn space(space: &Space) -> v1::Space {
+fn space(space: &DiskSpace) -> v1::Space {
     let level = match space.level() {
-        Level::Enough => v1::SpaceLevel::Enough,
-        Level::Low => v1::SpaceLevel::Low,
-        Level::Critical => v1::SpaceLevel::Critical,
+        SpaceLevel::Enough => v1::SpaceLevel::Enough,
+        SpaceLevel::Low => v1::SpaceLevel::Low,
+        SpaceLevel::Critical => v1::SpaceLevel::Critical,
     };
     v1::Space { free_bytes: space.free_bytes, total_bytes: space.total_bytes, level: level.into() }
 }
 
-fn aside(aside: &Aside) -> v1::Aside {
+fn aside(aside: &SetAsideDir) -> v1::Aside {
     v1::Aside {
         path: aside.path.clone(),
         bytes: aside.bytes,
@@ -201,9 +216,9 @@ fn aside(aside: &Aside) -> v1::Aside {
     }
 }
 
-fn upstream(condition: &Condition) -> String {
+fn upstream(condition: &MemberCondition) -> String {
     match condition {
-        Condition::Standby(view) => {
+        MemberCondition::Standby(view) => {
             view.upstream.as_ref().map(ToString::to_string).unwrap_or_default()
         }
         _ => String::new(),
@@ -211,22 +226,27 @@ fn upstream(condition: &Condition) -> String {
 }
 
 /// Describes the cluster's current status in one sentence.
-pub fn standing(state: &ClusterState, present: Option<Present<'_>>) -> String {
-    let standby = present.as_ref().and_then(StandbyCluster::of).map(|standby| standby.summary());
-    standby.or_else(|| present?.standing()).unwrap_or_else(|| summary(state))
+pub fn status_text(state: &ClusterState, live: Option<LiveStatus<'_>>) -> String {
+    let standby =
+        live.as_ref().and_then(StandbyCluster::from_status).map(|standby| standby.summary());
+    standby
+        .or_else(|| live?.describe_primary_problem())
+        .unwrap_or_else(|| committed_status_text(state))
 }
 
 /// Describes the cluster's committed state in one sentence.
-pub fn summary(state: &ClusterState) -> String {
+pub fn committed_status_text(state: &ClusterState) -> String {
     match &state.phase {
-        Phase::AwaitingMembers => {
+        ClusterPhase::AwaitingMembers => {
             let names: Vec<&str> =
                 state.spec.bootstrap_members.iter().map(|m| m.as_str()).collect();
             format!("there is no data yet: members {} have to report first", names.join(", "))
         }
-        Phase::Bootstrapping { member } => format!("{member} makes the first data directory"),
-        Phase::Adopting { member, .. } => format!("the data of {member} is taken over"),
-        Phase::Running => match &state.tenure {
+        ClusterPhase::Bootstrapping { member } => {
+            format!("{member} makes the first data directory")
+        }
+        ClusterPhase::Adopting { member, .. } => format!("the data of {member} is taken over"),
+        ClusterPhase::Running => match &state.tenure {
             None => "data exists, and no epoch was granted yet".to_owned(),
             Some(t) => tenure_summary(t),
         },
@@ -237,18 +257,22 @@ fn tenure_summary(t: &Tenure) -> String {
     let (member, epoch) = (&t.member, t.epoch);
     if let Some(closed) = &t.closed {
         let proof = if t.stopped { "its stop is proven" } else { "its stop is not proven" };
-        let why = close_text(closed.reason);
+        let reason = close_text(closed.reason);
         return format!(
-            "no primary: epoch {epoch} of {member} is closed ({why}), {proof}, \
+            "no primary: epoch {epoch} of {member} is closed ({reason}), {proof}, \
              and the next epoch is not granted yet"
         );
     }
     match t.stage {
-        Stage::Granted => format!("{member} was granted epoch {epoch} and is not promoted yet"),
-        Stage::Promoted => {
+        TenureStage::Granted => {
+            format!("{member} was granted epoch {epoch} and is not promoted yet")
+        }
+        TenureStage::Promoted => {
             format!("{member} is promoted in epoch {epoch}, and not open for writes yet")
         }
-        Stage::Active { .. } => format!("{member} is primary in epoch {epoch}, open for writes"),
+        TenureStage::Active { .. } => {
+            format!("{member} is primary in epoch {epoch}, open for writes")
+        }
     }
 }
 
@@ -256,12 +280,12 @@ fn member(
     name: &MemberName,
     member: &Member,
     state: &ClusterState,
-    present: Option<Present<'_>>,
+    live: Option<LiveStatus<'_>>,
 ) -> v1::Member {
     // Only a primary that is reporting can tell whether commits are waiting.
     let held = state.alarms.get(name).into_iter().flatten();
     let alarms = held.filter(|a| a.code != AlarmCode::CommitsWait);
-    let agreed = v1::Member {
+    let committed = v1::Member {
         name: name.to_string(),
         node: member.node.to_string(),
         address: member.address.clone(),
@@ -276,54 +300,54 @@ fn member(
         alarms: alarms.map(super::alarm).collect(),
         data: v1::DataState::Unknown.into(),
         leaving: state.leaving.contains_key(name),
-        wanted: wanted(state, name).into(),
+        wanted: desired_role(state, name).into(),
         ..Default::default()
     };
-    let Some(present) = present else { return agreed };
-    let hearing = present.hearing(name);
-    let reachability = match hearing {
-        Hearing::Reports => v1::Reachability::Reporting,
-        Hearing::Silent(_) => v1::Reachability::Silent,
-        Hearing::Awaited => v1::Reachability::Awaited,
-        Hearing::Never => v1::Reachability::NeverHeard,
+    let Some(live) = live else { return committed };
+    let contact = live.reachability(name);
+    let reachability = match contact {
+        Reachability::Reporting => v1::Reachability::Reporting,
+        Reachability::Unreachable(_) => v1::Reachability::Silent,
+        Reachability::Awaited => v1::Reachability::Awaited,
+        Reachability::NeverReported => v1::Reachability::NeverHeard,
     };
-    let Some(observed) = present.observations.members.get(name) else {
-        return v1::Member { reachability: reachability.into(), ..agreed };
+    let Some(observed) = live.observations.members.get(name) else {
+        return v1::Member { reachability: reachability.into(), ..committed };
     };
     let report = &observed.report;
-    let reporting = hearing == Hearing::Reports;
+    let reporting = contact == Reachability::Reporting;
     let role_now =
         if reporting { role(name, &report.condition, state) } else { MemberRole::Unknown };
     let last_role = if reporting { role_now } else { last_role(&report.condition) };
     let alarms = match reporting {
         true => report.alarms.iter().map(super::alarm).collect(),
-        false => agreed.alarms.clone(),
+        false => committed.alarms.clone(),
     };
-    let commits_wait = present.commits_wait(name, Duration::ZERO);
+    let commits_wait = live.commit_wait_alarm(name, Duration::ZERO);
     // Omit problems that an alarm already reports.
-    let told = |text: &&String| !report.alarms.iter().any(|a| a.text == **text);
-    let primary = present.primary_view();
+    let is_not_alarm = |text: &&String| !report.alarms.iter().any(|a| a.text == **text);
+    let primary = live.primary_view();
     let progress = primary.and_then(|p| p.standbys.get(name));
-    let position = position(&report.condition);
-    let behind = |theirs: Lsn| {
-        let primary = primary.filter(|_| position.is_standby && theirs != Lsn(0))?;
-        Some(primary.flushed.0.saturating_sub(theirs.0))
+    let position = member_lsns(&report.condition);
+    let behind = |standby_lsn: Lsn| {
+        let primary = primary.filter(|_| position.is_standby && standby_lsn != Lsn(0))?;
+        Some(primary.flushed.0.saturating_sub(standby_lsn.0))
     };
     v1::Member {
         role: role_now.into(),
         last_role: last_role.into(),
         reachability: reachability.into(),
-        report_age_ms: Some(millis(present.now.since(observed.at))),
+        report_age_ms: Some(millis(live.now.since(observed.at))),
         epoch: position.epoch.0,
         flush_lsn: lsn(position.flushed),
         replay_lsn: lsn(position.replayed),
         lag_bytes: behind(progress.map_or(position.flushed, |p| p.flushed)),
         replay_lag_bytes: behind(progress.map_or(position.replayed, |p| p.replayed)),
-        streaming: reporting && position.is_standby && present.streams(name),
+        streaming: reporting && position.is_standby && live.is_streaming(name),
         counts: position.counts,
         fencing: fencing(report.fencing).into(),
         clone: clone_progress(&report.condition),
-        problems: report.problems.iter().filter(told).cloned().collect(),
+        problems: report.problems.iter().filter(is_not_alarm).cloned().collect(),
         data: data(&report.data).into(),
         alarms: [alarms, commits_wait.iter().map(super::alarm).collect()].concat(),
         data_space: report.disks.data.as_ref().map(space),
@@ -333,70 +357,72 @@ fn member(
         spec_revision: report.settings.revision,
         pending_restart: report.settings.pending.iter().map(super::spec::pending).collect(),
         refused_spec: report.settings.refused.as_ref().map(super::spec::refused),
-        ..agreed
+        ..committed
     }
 }
 
 /// Returns the role that the committed state requires of a member.
-fn wanted(state: &ClusterState, name: &MemberName) -> MemberRole {
+fn desired_role(state: &ClusterState, name: &MemberName) -> MemberRole {
     match desired(state, name) {
-        Desired::Bootstrap | Desired::Adopt { .. } => MemberRole::Initialising,
-        Desired::Sealed { .. } => MemberRole::Sealed,
-        Desired::Primary(duty) if duty.handover.as_ref().is_some_and(|to| to != name) => {
+        DesiredState::Bootstrap | DesiredState::Adopt { .. } => MemberRole::Initialising,
+        DesiredState::Sealed { .. } => MemberRole::Sealed,
+        DesiredState::Primary(duty) if duty.handover.as_ref().is_some_and(|to| to != name) => {
             MemberRole::Standby
         }
-        Desired::Primary(_) => MemberRole::Primary,
-        Desired::Follow(_) => MemberRole::Standby,
-        Desired::Removed => MemberRole::Down,
-        Desired::Register | Desired::Wait { .. } => MemberRole::Unknown,
+        DesiredState::Primary(_) => MemberRole::Primary,
+        DesiredState::Follow(_) => MemberRole::Standby,
+        DesiredState::Removed => MemberRole::Down,
+        DesiredState::Register | DesiredState::Wait { .. } => MemberRole::Unknown,
     }
 }
 
-fn role(name: &MemberName, condition: &Condition, state: &ClusterState) -> MemberRole {
+fn role(name: &MemberName, condition: &MemberCondition, state: &ClusterState) -> MemberRole {
     match condition {
-        Condition::Primary(view) => match state.open_tenure() {
+        MemberCondition::Primary(view) => match state.open_tenure() {
             Some(t) if t.member == *name && t.epoch == view.epoch => match t.stage {
-                Stage::Active { .. } => MemberRole::Primary,
-                Stage::Granted | Stage::Promoted => MemberRole::Promoting,
+                TenureStage::Active { .. } => MemberRole::Primary,
+                TenureStage::Granted | TenureStage::Promoted => MemberRole::Promoting,
             },
             _ => MemberRole::Ending,
         },
-        other => role_of(other),
+        other => role_from_condition(other),
     }
 }
 
 /// Returns the role of a member that is not being promoted or demoted.
-fn role_of(condition: &Condition) -> MemberRole {
+fn role_from_condition(condition: &MemberCondition) -> MemberRole {
     match condition {
-        Condition::Unknown => MemberRole::Unknown,
-        Condition::Down | Condition::BootstrapFailed { .. } | Condition::Adoptable(_) => {
-            MemberRole::Down
-        }
-        Condition::Starting => MemberRole::Starting,
-        Condition::Initialising => MemberRole::Initialising,
-        Condition::Rewinding => MemberRole::Rewinding,
-        Condition::Cloning { .. } => MemberRole::Cloning,
-        Condition::Standby(view) if view.sealed.is_some() => MemberRole::Sealed,
-        Condition::Standby(_) => MemberRole::Standby,
-        Condition::Primary(_) => MemberRole::Primary,
+        MemberCondition::Unknown => MemberRole::Unknown,
+        MemberCondition::Down
+        | MemberCondition::BootstrapFailed { .. }
+        | MemberCondition::Adoptable(_) => MemberRole::Down,
+        MemberCondition::Starting => MemberRole::Starting,
+        MemberCondition::Initialising => MemberRole::Initialising,
+        MemberCondition::Rewinding => MemberRole::Rewinding,
+        MemberCondition::Cloning { .. } => MemberRole::Cloning,
+        MemberCondition::Standby(view) if view.sealed.is_some() => MemberRole::Sealed,
+        MemberCondition::Standby(_) => MemberRole::Standby,
+        MemberCondition::Primary(_) => MemberRole::Primary,
     }
 }
 
 /// Returns the role in the last report of an unreachable member. Later committed state does not
 /// apply to that moment.
-fn last_role(condition: &Condition) -> MemberRole {
+fn last_role(condition: &MemberCondition) -> MemberRole {
     match condition {
-        Condition::Primary(PrimaryView {
-            progress: Progress::Promoted { .. }, confirmed, ..
+        MemberCondition::Primary(PrimaryView {
+            progress: PromotionProgress::Promoted { .. },
+            confirmed,
+            ..
         }) if confirmed.is_some() => MemberRole::Primary,
-        Condition::Primary(_) => MemberRole::Promoting,
-        other => role_of(other),
+        MemberCondition::Primary(_) => MemberRole::Promoting,
+        other => role_from_condition(other),
     }
 }
 
 /// A member's WAL position.
 #[derive(Default)]
-struct Position {
+struct MemberLsns {
     epoch: Epoch,
     flushed: Lsn,
     replayed: Lsn,
@@ -404,28 +430,28 @@ struct Position {
     is_standby: bool,
 }
 
-fn position(condition: &Condition) -> Position {
+fn member_lsns(condition: &MemberCondition) -> MemberLsns {
     match condition {
-        Condition::Standby(view) => Position {
+        MemberCondition::Standby(view) => MemberLsns {
             epoch: view.wal_epoch,
             flushed: view.flushed.max(view.replay),
             replayed: view.replay,
             counts: view.counts,
             is_standby: true,
         },
-        Condition::Primary(view) => Position {
+        MemberCondition::Primary(view) => MemberLsns {
             epoch: view.epoch,
             flushed: view.flushed,
             counts: true,
             ..Default::default()
         },
-        _ => Position::default(),
+        _ => MemberLsns::default(),
     }
 }
 
-fn clone_progress(condition: &Condition) -> Option<v1::CloneProgress> {
+fn clone_progress(condition: &MemberCondition) -> Option<v1::CloneProgress> {
     match condition {
-        Condition::Cloning { source, done_bytes, total_bytes } => Some(v1::CloneProgress {
+        MemberCondition::Cloning { source, done_bytes, total_bytes } => Some(v1::CloneProgress {
             source: source.to_string(),
             done_bytes: *done_bytes,
             total_bytes: *total_bytes,
@@ -443,29 +469,29 @@ fn fencing(fencing: Fencing) -> v1::Fencing {
     }
 }
 
-fn data(data: &Data) -> v1::DataState {
+fn data(data: &DataDirState) -> v1::DataState {
     match data {
-        Data::Unknown => v1::DataState::Unknown,
-        Data::Empty => v1::DataState::Empty,
-        Data::Present { .. } => v1::DataState::Present,
-        Data::Incomplete => v1::DataState::Incomplete,
+        DataDirState::Unknown => v1::DataState::Unknown,
+        DataDirState::Empty => v1::DataState::Empty,
+        DataDirState::Present { .. } => v1::DataState::Present,
+        DataDirState::Incomplete => v1::DataState::Incomplete,
     }
 }
 
-fn phase(phase: &Phase) -> v1::ClusterPhase {
+fn phase(phase: &ClusterPhase) -> v1::ClusterPhase {
     match phase {
-        Phase::AwaitingMembers => v1::ClusterPhase::AwaitingMembers,
-        Phase::Bootstrapping { .. } => v1::ClusterPhase::Bootstrapping,
-        Phase::Adopting { .. } => v1::ClusterPhase::Adopting,
-        Phase::Running => v1::ClusterPhase::Running,
+        ClusterPhase::AwaitingMembers => v1::ClusterPhase::AwaitingMembers,
+        ClusterPhase::Bootstrapping { .. } => v1::ClusterPhase::Bootstrapping,
+        ClusterPhase::Adopting { .. } => v1::ClusterPhase::Adopting,
+        ClusterPhase::Running => v1::ClusterPhase::Running,
     }
 }
 
 fn tenure(tenure: &Tenure) -> v1::Tenure {
     let stage = match tenure.stage {
-        Stage::Granted => v1::TenureStage::Granted,
-        Stage::Promoted => v1::TenureStage::Promoted,
-        Stage::Active { .. } => v1::TenureStage::Active,
+        TenureStage::Granted => v1::TenureStage::Granted,
+        TenureStage::Promoted => v1::TenureStage::Promoted,
+        TenureStage::Active { .. } => v1::TenureStage::Active,
     };
     let closed = tenure
         .closed
@@ -480,17 +506,17 @@ fn tenure(tenure: &Tenure) -> v1::Tenure {
     }
 }
 
-fn timing(timing: &Timing) -> v1::Timing {
+fn timing(timing: &LeaseTiming) -> v1::Timing {
     v1::Timing {
         renew_ms: timing.renew_ms,
         ttl_ms: timing.ttl_ms,
         fence_margin_ms: timing.fence_margin_ms,
         kill_margin_ms: timing.kill_margin_ms,
         suspect_ms: timing.suspect_ms,
-        takeover_wait_ms: millis(timing.takeover_wait()),
+        takeover_wait_ms: millis(timing.failover_wait()),
     }
 }
 
-fn lineage_entry(entry: &quorate_domain::lineage::Entry) -> v1::LineageEntry {
+fn lineage_entry(entry: &quorate_domain::lineage::LineageEntry) -> v1::LineageEntry {
     v1::LineageEntry { epoch: entry.epoch.0, start_lsn: entry.start.to_string() }
 }

@@ -1,7 +1,7 @@
 //! Variable-length integer encoding (LEB128) for packs.
 
 /// Appends a varint: seven bits per byte, least significant first.
-pub fn put(to: &mut Vec<u8>, mut number: u64) {
+pub fn put_varint(to: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         to.push(number as u8 | 0x80);
         number >>= 7;
@@ -10,9 +10,9 @@ pub fn put(to: &mut Vec<u8>, mut number: u64) {
 }
 
 /// Cursor over the unread bytes.
-pub struct Reader<'a>(pub &'a [u8]);
+pub struct VarintReader<'a>(pub &'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> VarintReader<'a> {
     /// Reads `count` bytes.
     pub fn take(&mut self, count: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(count)?;
@@ -21,7 +21,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a varint, if it fits into `T`.
-    pub fn number<T: TryFrom<u64>>(&mut self) -> Option<T> {
+    pub fn varint<T: TryFrom<u64>>(&mut self) -> Option<T> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
             let byte = u64::from(*self.take(1)?.first()?);
@@ -36,6 +36,6 @@ impl<'a> Reader<'a> {
     /// Reads an element count. Each element takes at least one byte, so a count above the remaining
     /// length is invalid.
     pub fn length(&mut self) -> Option<usize> {
-        self.number().filter(|length| *length <= self.0.len())
+        self.varint().filter(|length| *length <= self.0.len())
     }
 }

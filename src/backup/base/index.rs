@@ -5,26 +5,26 @@
 
 use std::ops::Range;
 
-use super::manifest::{Name, Place, Seen};
+use super::manifest::{FilePath, FileStamp, PackSlot};
 
-pub(super) struct File<'a> {
-    pub parts: &'a [Option<Place>],
+pub(super) struct IndexedFile<'a> {
+    pub parts: &'a [Option<PackSlot>],
     pub bytes: u64,
-    pub seen: Option<Seen>,
+    pub stamp: Option<FileStamp>,
 }
 
 struct Row {
     name: Range<u32>,
     parts: Range<u32>,
     bytes: u64,
-    seen: Option<Seen>,
+    stamp: Option<FileStamp>,
 }
 
 #[derive(Default)]
-pub(super) struct Files {
+pub(super) struct FileIndex {
     rows: Vec<Row>,
     names: Vec<u8>,
-    parts: Vec<Option<Place>>,
+    parts: Vec<Option<PackSlot>>,
 }
 
 fn append<T: Copy>(all: &mut Vec<T>, more: &[T]) -> Range<u32> {
@@ -38,15 +38,21 @@ fn slice<'a, T>(all: &'a [T], range: &Range<u32>) -> &'a [T] {
     &all[range.start as usize..range.end as usize]
 }
 
-impl Files {
+impl FileIndex {
     pub fn with_capacity(files: usize) -> Self {
         Self { rows: Vec::with_capacity(files), ..Self::default() }
     }
 
-    /// Adds a file. It is found only after [`Files::sort`].
-    pub fn add(&mut self, name: &Name, parts: &[Option<Place>], bytes: u64, seen: Option<Seen>) {
+    /// Adds a file. It is found only after [`FileIndex::sort`].
+    pub fn add(
+        &mut self,
+        name: &FilePath,
+        parts: &[Option<PackSlot>],
+        bytes: u64,
+        stamp: Option<FileStamp>,
+    ) {
         let (name, parts) = (append(&mut self.names, &name.0), append(&mut self.parts, parts));
-        self.rows.push(Row { name, parts, bytes, seen });
+        self.rows.push(Row { name, parts, bytes, stamp });
     }
 
     pub fn sort(&mut self) {
@@ -54,10 +60,14 @@ impl Files {
         self.rows.sort_unstable_by_key(|row| slice(names, &row.name));
     }
 
-    pub fn get(&self, name: &Name) -> Option<File<'_>> {
+    pub fn get(&self, name: &FilePath) -> Option<IndexedFile<'_>> {
         let found =
             self.rows.binary_search_by_key(&&name.0[..], |row| slice(&self.names, &row.name));
         let row = &self.rows[found.ok()?];
-        Some(File { parts: slice(&self.parts, &row.parts), bytes: row.bytes, seen: row.seen })
+        Some(IndexedFile {
+            parts: slice(&self.parts, &row.parts),
+            bytes: row.bytes,
+            stamp: row.stamp,
+        })
     }
 }

@@ -6,37 +6,37 @@ use std::sync::{Arc, Mutex, PoisonError};
 use futures_util::{StreamExt as _, stream};
 use tracing::warn;
 
-use super::index::Files;
-use super::manifest::{Backups, Kind, Manifest, Name, Pack, Place, Seen};
-use super::pack::{self, Contents};
-use crate::{Error, Seal, Sites};
+use super::index::FileIndex;
+use super::manifest::{BackupList, EntryKind, FilePath, FileStamp, Manifest, Pack, PackSlot};
+use super::pack::{self, PackContents};
+use crate::{Cipher, Error, Repositories};
 
 /// Number of packs of an interrupted backup that are read concurrently.
-const ASKED: usize = 8;
+const READ_CONCURRENCY: usize = 8;
 /// Number of pack tables of contents kept in memory.
-const SHELF: usize = 12;
+const PACK_CACHE_SIZE: usize = 12;
 
 /// Locations of the file parts that the repositories already have.
 #[derive(Default)]
-pub struct Known {
+pub struct DedupIndex {
     /// The files of the newest backup.
-    files: Files,
+    files: FileIndex,
     /// Parts that an interrupted backup has written since, by file and part index.
-    newer: BTreeMap<Name, BTreeMap<u32, Place>>,
+    newer: BTreeMap<FilePath, BTreeMap<u32, PackSlot>>,
     /// ID of the newest backup, if there is one.
     pub newest: Option<String>,
 }
 
 /// All known packs, each identified by an index.
 #[derive(Default)]
-pub struct Packs {
+pub struct PackTable {
     pub all: Vec<Pack>,
     numbers: BTreeMap<String, u32>,
 }
 
-impl Packs {
+impl PackTable {
     /// Returns the index of a pack, adding it with length 0 if it is new.
-    pub fn number(&mut self, id: &str) -> u32 {
+    pub fn index_of(&mut self, id: &str) -> u32 {
         if let Some(number) = self.numbers.get(id) {
             return *number;
         }
@@ -47,8 +47,8 @@ impl Packs {
     }
 
     /// Records the length, table of contents offset and dependencies of the first pack in `packs`.
-    pub fn describe(&mut self, packs: &[String], bytes: u64, contents: Option<u64>) {
-        let needs: Vec<u32> = packs.iter().map(|id| self.number(id)).collect();
+    pub fn record(&mut self, packs: &[String], bytes: u64, contents: Option<u64>) {
+        let needs: Vec<u32> = packs.iter().map(|id| self.index_of(id)).collect();
         if let [own, others @ ..] = &needs[..] {
             let pack = &mut self.all[*own as usize];
             (pack.bytes, pack.contents, pack.needs) = (bytes, contents, others.to_vec());
@@ -56,20 +56,23 @@ impl Packs {
     }
 }
 
-impl Known {
+impl DedupIndex {
     /// Builds the index from the repositories. Unreadable data counts as absent and is uploaded
     /// again.
-    pub async fn find(sites: &Sites, seal: &Seal) -> Result<(Self, Packs), Error> {
-        let (mut known, mut packs) = (Self::default(), Packs::default());
-        let mut there = pack::list(sites).await?;
-        let lost = crate::trial::lost_objects(sites, seal).await?;
-        there.retain(|id, _| !lost.contains(&pack::name(id)));
-        let backups = Backups::read(sites, seal).await?;
+    pub async fn load(
+        repositories: &Repositories,
+        cipher: &Cipher,
+    ) -> Result<(Self, PackTable), Error> {
+        let (mut dedup, mut packs) = (Self::default(), PackTable::default());
+        let mut stored = pack::list(repositories).await?;
+        let lost = crate::trial::lost_objects(repositories, cipher).await?;
+        stored.retain(|id, _| !lost.contains(&pack::name(id)));
+        let backups = BackupList::read(repositories, cipher).await?;
         let complete: Vec<String> = backups.readable.into_iter().map(|b| b.id).collect();
         if let Some(newest) = complete.last() {
-            known.newest = Some(newest.clone());
-            match Manifest::read(sites, seal, newest).await {
-                Ok(Some(manifest)) => known.take(manifest, &there, &mut packs),
+            dedup.newest = Some(newest.clone());
+            match Manifest::read(repositories, cipher, newest).await {
+                Ok(Some(manifest)) => dedup.add_manifest(manifest, &stored, &mut packs),
                 Ok(None) => {}
                 Err(error @ Error::Damaged { .. }) => {
                     warn!(%error, "the next backup is a full one")
@@ -77,76 +80,86 @@ impl Known {
                 Err(error) => return Err(error),
             }
         }
-        let after = known.newest.clone().unwrap_or_default();
-        let begun = there.range(after..).filter(|(id, _)| {
+        let after = dedup.newest.clone().unwrap_or_default();
+        let interrupted = stored.range(after..).filter(|(id, _)| {
             let backup = id.rsplit_once('-').map_or("", |(backup, _)| backup);
             !complete.iter().any(|complete| complete == backup)
         });
-        let begun: Vec<_> = begun.map(|(id, bytes)| (id.clone(), *bytes)).collect();
-        let found = stream::iter(begun).map(|(id, bytes)| async move {
-            (bytes, pack::contents(sites, seal, &id, bytes, None).await)
+        let interrupted: Vec<_> = interrupted.map(|(id, bytes)| (id.clone(), *bytes)).collect();
+        let found = stream::iter(interrupted).map(|(id, bytes)| async move {
+            (bytes, pack::contents(repositories, cipher, &id, bytes, None).await)
         });
-        let mut found = found.buffered(ASKED);
+        let mut found = found.buffered(READ_CONCURRENCY);
         while let Some((bytes, contents)) = found.next().await {
             match contents {
-                Ok(contents) if contents.packs.iter().all(|id| there.contains_key(id)) => {
+                Ok(contents) if contents.packs.iter().all(|id| stored.contains_key(id)) => {
                     for id in &contents.packs {
-                        let number = packs.number(id);
-                        packs.all[number as usize].bytes = there[id];
+                        let number = packs.index_of(id);
+                        packs.all[number as usize].bytes = stored[id];
                     }
-                    packs.describe(&contents.packs, bytes, None);
-                    known.add(&contents, packs.number(&contents.packs[0]));
+                    packs.record(&contents.packs, bytes, None);
+                    dedup.add_pack(&contents, packs.index_of(&contents.packs[0]));
                 }
                 Ok(_) => {}
                 Err(error) => warn!(%error, "what it has is written once more"),
             }
         }
-        Ok((known, packs))
+        Ok((dedup, packs))
     }
 
     /// Indexes those parts of a backup whose packs all exist.
-    fn take(&mut self, manifest: Manifest, there: &BTreeMap<String, u64>, packs: &mut Packs) {
+    fn add_manifest(
+        &mut self,
+        manifest: Manifest,
+        stored: &BTreeMap<String, u64>,
+        packs: &mut PackTable,
+    ) {
         for pack in &manifest.list.packs {
-            packs.number(&pack.id);
+            packs.index_of(&pack.id);
         }
         packs.all = manifest.list.packs;
-        let is_there = |nth: &u32| {
-            packs.all.get(*nth as usize).is_some_and(|p| there.get(&p.id) == Some(&p.bytes))
+        let exists = |nth: &u32| {
+            packs.all.get(*nth as usize).is_some_and(|p| stored.get(&p.id) == Some(&p.bytes))
         };
-        let whole = |nth: u32| is_there(&nth) && packs.all[nth as usize].needs.iter().all(is_there);
-        let whole: Vec<bool> = (0..packs.all.len() as u32).map(whole).collect();
+        let intact = |nth: u32| exists(&nth) && packs.all[nth as usize].needs.iter().all(exists);
+        let intact: Vec<bool> = (0..packs.all.len() as u32).map(intact).collect();
         // A skipped file would keep its damaged pages without their being reported.
         let is_good = manifest.summary.is_good();
-        self.files = Files::with_capacity(manifest.list.entries.len());
+        self.files = FileIndex::with_capacity(manifest.list.entries.len());
         for entry in manifest.list.entries {
-            if let Kind::File { bytes, mut parts, seen } = entry.kind {
-                let mut seen = seen.filter(|_| is_good);
+            if let EntryKind::File { bytes, mut parts, seen: stamp } = entry.kind {
+                let mut stamp = stamp.filter(|_| is_good);
                 for part in &mut parts {
-                    if part.is_some_and(|Place(pack, _)| whole.get(pack as usize) != Some(&true)) {
-                        (*part, seen) = (None, None);
+                    if part
+                        .is_some_and(|PackSlot(pack, _)| intact.get(pack as usize) != Some(&true))
+                    {
+                        (*part, stamp) = (None, None);
                     }
                 }
-                self.files.add(&entry.path, &parts, bytes, seen);
+                self.files.add(&entry.path, &parts, bytes, stamp);
             }
         }
         self.files.sort();
     }
 
     /// Indexes the parts in a pack.
-    fn add(&mut self, contents: &Contents, pack: u32) {
+    fn add_pack(&mut self, contents: &PackContents, pack: u32) {
         for nth in 0..contents.len() {
             let Ok(part) = contents.part(nth) else { continue };
-            self.newer.entry(Name(part.path)).or_default().insert(part.nth, Place(pack, nth));
+            self.newer
+                .entry(FilePath(part.path))
+                .or_default()
+                .insert(part.nth, PackSlot(pack, nth));
         }
     }
 
     /// Clears the index, so that everything is uploaded again.
-    pub fn forget(&mut self) {
+    pub fn clear(&mut self) {
         (self.files, self.newer) = Default::default();
     }
 
     /// Returns the location of the latest stored version of a file part.
-    pub fn part(&self, path: &Name, nth: usize) -> Option<Place> {
+    pub fn part(&self, path: &FilePath, nth: usize) -> Option<PackSlot> {
         let newer = self.newer.get(path).and_then(|parts| parts.get(&u32::try_from(nth).ok()?));
         newer.copied().or_else(|| self.files.get(path)?.parts.get(nth).copied().flatten())
     }
@@ -154,40 +167,41 @@ impl Known {
     /// Returns all parts of a file that has not been modified since the last backup.
     pub fn unchanged(
         &self,
-        path: &Name,
+        path: &FilePath,
         bytes: u64,
-        seen: Option<Seen>,
-    ) -> Option<&[Option<Place>]> {
+        stamp: Option<FileStamp>,
+    ) -> Option<&[Option<PackSlot>]> {
         let file = self.files.get(path).filter(|_| !self.newer.contains_key(path))?;
-        let same = seen.is_some() && file.seen == seen && file.bytes == bytes;
+        let same = stamp.is_some() && file.stamp == stamp && file.bytes == bytes;
         same.then_some(file.parts)
     }
 }
 
 /// Cache of the most recently loaded pack tables of contents.
 #[derive(Default)]
-pub struct Shelf(Mutex<Vec<(String, Arc<Contents>)>>);
+pub struct PackCache(Mutex<Vec<(String, Arc<PackContents>)>>);
 
-impl Shelf {
+impl PackCache {
     /// Returns a pack's table of contents, loading it if needed.
     pub async fn get(
         &self,
-        sites: &Sites,
-        seal: &Seal,
+        repositories: &Repositories,
+        cipher: &Cipher,
         pack: &Pack,
-    ) -> Result<Arc<Contents>, Error> {
+    ) -> Result<Arc<PackContents>, Error> {
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let kept = lock().iter().find(|(id, _)| *id == pack.id).map(|(_, c)| Arc::clone(c));
-        if let Some(kept) = kept {
-            return Ok(kept);
+        let cached = lock().iter().find(|(id, _)| *id == pack.id).map(|(_, c)| Arc::clone(c));
+        if let Some(cached) = cached {
+            return Ok(cached);
         }
-        let read = pack::contents(sites, seal, &pack.id, pack.bytes, pack.contents).await?;
+        let read =
+            pack::contents(repositories, cipher, &pack.id, pack.bytes, pack.contents).await?;
         let read = Arc::new(read);
-        let mut shelf = lock();
-        if shelf.len() >= SHELF {
-            shelf.remove(0);
+        let mut cache = lock();
+        if cache.len() >= PACK_CACHE_SIZE {
+            cache.remove(0);
         }
-        shelf.push((pack.id.clone(), Arc::clone(&read)));
+        cache.push((pack.id.clone(), Arc::clone(&read)));
         Ok(read)
     }
 }
@@ -197,14 +211,15 @@ mod tests {
     use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 
     use super::*;
-    use crate::base::manifest::{Entry, List, Summary};
+    use crate::base::manifest::{BackupSummary, FileList, ManifestEntry};
 
     #[test]
-    fn all_is_read_after_a_backup_with_a_damaged_page() {
-        let (path, seen) = (Name(b"base/1/2".to_vec()), Some(Seen { changed: (1, 1), inode: 2 }));
+    fn backup_with_damaged_page_forces_full_read() {
+        let (path, stamp) =
+            (FilePath(b"base/1/2".to_vec()), Some(FileStamp { changed: (1, 1), inode: 2 }));
         for damaged in [vec![], vec!["page 3 of base/1/2".to_owned()]] {
             let is_good = damaged.is_empty();
-            let summary = Summary {
+            let summary = BackupSummary {
                 id: String::new(),
                 label: String::new(),
                 system: SystemId(1),
@@ -221,14 +236,14 @@ mod tests {
                 new_bytes: 4,
                 damaged,
             };
-            let kind = Kind::File { bytes: 4, parts: vec![Some(Place(0, 0))], seen };
-            let entries = vec![Entry { path: path.clone(), mode: 0o600, kind }];
+            let kind = EntryKind::File { bytes: 4, parts: vec![Some(PackSlot(0, 0))], seen: stamp };
+            let entries = vec![ManifestEntry { path: path.clone(), mode: 0o600, kind }];
             let pack = Pack { id: "p".to_owned(), bytes: 4, contents: None, needs: Vec::new() };
-            let list = List { entries, packs: vec![pack], ..List::default() };
-            let (mut known, there) = (Known::default(), [("p".to_owned(), 4)].into());
-            known.take(Manifest { summary, list }, &there, &mut Packs::default());
-            assert_eq!(known.unchanged(&path, 4, seen).is_some(), is_good);
-            assert!(known.part(&path, 0).is_some(), "what is the same is not sent again");
+            let list = FileList { entries, packs: vec![pack], ..FileList::default() };
+            let (mut dedup, stored) = (DedupIndex::default(), [("p".to_owned(), 4)].into());
+            dedup.add_manifest(Manifest { summary, list }, &stored, &mut PackTable::default());
+            assert_eq!(dedup.unchanged(&path, 4, stamp).is_some(), is_good);
+            assert!(dedup.part(&path, 0).is_some(), "what is the same is not sent again");
         }
     }
 }

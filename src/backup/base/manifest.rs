@@ -13,19 +13,19 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::pack;
-use crate::{Error, Object, Seal, Sites};
+use crate::{Cipher, Error, ObjectInfo, Repositories};
 
 /// Maximum uncompressed sizes of a summary and of a file list.
 const SUMMARY_BYTES_MAX: usize = 1 << 20;
 const LIST_BYTES_MAX: usize = 1 << 30;
 /// Size of the first read of a manifest, which usually covers the summary.
-const BEGIN: u64 = 16 << 10;
+const SUMMARY_PREFETCH_BYTES: u64 = 16 << 10;
 /// Number of summaries that are read concurrently.
-const ASKED: usize = 16;
+const READ_CONCURRENCY: usize = 16;
 
 /// Metadata of a backup, without its file list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Summary {
+pub struct BackupSummary {
     /// Backup ID. Newer IDs sort last.
     pub id: String,
     /// Label given by the requester.
@@ -60,17 +60,22 @@ pub struct Summary {
     pub damaged: Vec<String>,
 }
 
-impl Summary {
+impl BackupSummary {
     /// Checks that no page had a wrong checksum.
     pub fn is_good(&self) -> bool {
         self.damaged.is_empty()
     }
 
     /// Describes the checksum failures and the remedy, for display.
-    pub fn damage(&self) -> Option<String> {
-        const NAMED: usize = 3;
-        let pages = self.damaged.iter().take(NAMED).cloned().reduce(|a, b| format!("{a}, {b}"))?;
-        let more = if self.damaged.len() > NAMED { " and more" } else { "" };
+    pub fn damage_message(&self) -> Option<String> {
+        const PAGES_LISTED_MAX: usize = 3;
+        let pages = self
+            .damaged
+            .iter()
+            .take(PAGES_LISTED_MAX)
+            .cloned()
+            .reduce(|a, b| format!("{a}, {b}"))?;
+        let more = if self.damaged.len() > PAGES_LISTED_MAX { " and more" } else { "" };
         let member = self.label.strip_prefix("quorate ").unwrap_or(&self.label);
         Some(format!(
             "backup {} of member {member} has wrong checksums in {pages}{more}: look at the disk of that member, give \
@@ -83,7 +88,7 @@ impl Summary {
 /// A file path as raw bytes. Serialized as text if it is valid UTF-8.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(from = "Written", into = "Written")]
-pub struct Name(pub Vec<u8>);
+pub struct FilePath(pub Vec<u8>);
 
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
@@ -92,7 +97,7 @@ enum Written {
     Bytes(Vec<u8>),
 }
 
-impl From<Written> for Name {
+impl From<Written> for FilePath {
     fn from(written: Written) -> Self {
         match written {
             Written::Text(text) => Self(text.into_bytes()),
@@ -101,14 +106,14 @@ impl From<Written> for Name {
     }
 }
 
-impl From<Name> for Written {
-    fn from(name: Name) -> Self {
+impl From<FilePath> for Written {
+    fn from(name: FilePath) -> Self {
         String::from_utf8(name.0).map_or_else(|e| Self::Bytes(e.into_bytes()), Self::Text)
     }
 }
 
-impl Name {
-    pub fn of(path: &Path) -> Self {
+impl FilePath {
+    pub fn from_path(path: &Path) -> Self {
         Self(path.as_os_str().as_bytes().to_vec())
     }
 
@@ -139,12 +144,12 @@ pub struct Pack {
 
 /// Location of a part's block list: the pack index and the part index within that pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Place(pub u32, pub u32);
+pub struct PackSlot(pub u32, pub u32);
 
 /// File metadata taken before the file was read. A file with the same values has not been written
 /// since.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
+pub struct FileStamp {
     /// `mtime` and `ctime` in nanoseconds.
     pub changed: (i64, i64),
     pub inode: u64,
@@ -153,37 +158,37 @@ pub struct Seen {
 /// Type of a manifest entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum EntryKind {
     Directory,
     /// A symbolic link that is not a tablespace.
-    Link(Name),
+    Link(FilePath),
     File {
         bytes: u64,
         /// The file's parts in order. A part that was truncated away before it was read is `None`
         /// and stands for zeros.
-        parts: Vec<Option<Place>>,
+        parts: Vec<Option<PackSlot>>,
         /// Metadata for change detection, if the file had been unmodified for long enough.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        seen: Option<Seen>,
+        seen: Option<FileStamp>,
     },
 }
 
 /// A file, directory or symbolic link in a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct ManifestEntry {
     /// Path relative to the data directory. Tablespace contents are below `pg_tblspc`.
-    pub path: Name,
+    pub path: FilePath,
     /// Permission bits.
     pub mode: u32,
-    pub kind: Kind,
+    pub kind: EntryKind,
 }
 
-impl Entry {
+impl ManifestEntry {
     /// Returns the file size, or 0 for other entries.
     pub fn bytes(&self) -> u64 {
         match self.kind {
-            Kind::File { bytes, .. } => bytes,
-            Kind::Directory | Kind::Link(_) => 0,
+            EntryKind::File { bytes, .. } => bytes,
+            EntryKind::Directory | EntryKind::Link(_) => 0,
         }
     }
 }
@@ -191,23 +196,23 @@ impl Entry {
 /// The summary and the file list of one backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manifest {
-    pub summary: Summary,
-    pub list: List,
+    pub summary: BackupSummary,
+    pub list: FileList,
 }
 
 /// The files and packs of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct List {
+pub struct FileList {
     /// The content of `backup_label`.
     pub label: String,
     /// Permission bits of the data directory itself.
     pub mode: u32,
     /// Original tablespace locations, by OID.
-    pub tablespaces: BTreeMap<u32, Name>,
+    pub tablespaces: BTreeMap<u32, FilePath>,
     /// All packs that the backup needs.
     pub packs: Vec<Pack>,
     /// All entries of the data directory, each directory before its contents.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<ManifestEntry>,
 }
 
 /// Returns the object name of a backup's manifest.
@@ -219,8 +224,8 @@ fn list_name(id: &str) -> String {
     format!("backup/{id}@list")
 }
 
-fn damaged(id: &str, why: impl ToString) -> Error {
-    Error::Damaged { name: name(id), why: why.to_string() }
+fn damaged(id: &str, reason: impl ToString) -> Error {
+    Error::Damaged { name: name(id), reason: reason.to_string() }
 }
 
 impl Manifest {
@@ -228,49 +233,61 @@ impl Manifest {
     ///
     /// # Errors
     /// Too few repositories stored it.
-    pub async fn create(&self, sites: &Sites, seal: &Seal) -> Result<(), Error> {
+    pub async fn create(&self, repositories: &Repositories, cipher: &Cipher) -> Result<(), Error> {
         let id = &self.summary.id;
         let json = |value: serde_json::Result<Vec<u8>>| value.expect("these types can be written");
-        let summary = seal.close(&name(id), &json(serde_json::to_vec(&self.summary)));
-        let list = seal.close(&list_name(id), &json(serde_json::to_vec(&self.list)));
+        let summary = cipher.encrypt(&name(id), &json(serde_json::to_vec(&self.summary)));
+        let list = cipher.encrypt(&list_name(id), &json(serde_json::to_vec(&self.list)));
         let length = u32::try_from(summary.len()).expect("a summary is short");
         let object = [&length.to_le_bytes()[..], &summary, &list].concat();
-        sites.create(&name(id), Bytes::from(object)).await
+        repositories.create(&name(id), Bytes::from(object)).await
     }
 
     /// Reads a backup's manifest. Returns `None` if no repository has it.
     ///
     /// # Errors
     /// Its existence cannot be determined, or it cannot be read.
-    pub async fn read(sites: &Sites, seal: &Seal, id: &str) -> Result<Option<Self>, Error> {
-        Ok(read(sites, seal, id).await?.map(|(summary, list)| Self { summary, list }))
+    pub async fn read(
+        repositories: &Repositories,
+        cipher: &Cipher,
+        id: &str,
+    ) -> Result<Option<Self>, Error> {
+        Ok(read(repositories, cipher, id).await?.map(|(summary, list)| Self { summary, list }))
     }
 }
 
 /// Reads a backup's summary and the fields of its file list that `L` declares.
 async fn read<L: DeserializeOwned>(
-    sites: &Sites,
-    seal: &Seal,
+    repositories: &Repositories,
+    cipher: &Cipher,
     id: &str,
-) -> Result<Option<(Summary, L)>, Error> {
-    sites.read_as(&name(id), None, |object| open(seal, id, &object)).await
+) -> Result<Option<(BackupSummary, L)>, Error> {
+    repositories.read_as(&name(id), None, |object| decrypt_manifest(cipher, id, &object)).await
 }
 
-fn open<L: DeserializeOwned>(seal: &Seal, id: &str, object: &[u8]) -> Result<(Summary, L), Error> {
+fn decrypt_manifest<L: DeserializeOwned>(
+    cipher: &Cipher,
+    id: &str,
+    object: &[u8],
+) -> Result<(BackupSummary, L), Error> {
     let (summary, rest) = split(object).ok_or_else(|| damaged(id, "it is too short"))?;
-    let summary = open_summary(seal, id, summary)?;
-    let list = seal.open(&list_name(id), rest, LIST_BYTES_MAX)?;
+    let summary = decrypt_summary(cipher, id, summary)?;
+    let list = cipher.decrypt(&list_name(id), rest, LIST_BYTES_MAX)?;
     Ok((summary, serde_json::from_slice(&list).map_err(|error| damaged(id, error))?))
 }
 
 /// Authenticates a whole manifest, and returns the packs that it needs.
-pub(crate) fn open_packs(seal: &Seal, id: &str, object: &[u8]) -> Result<Vec<Pack>, Error> {
-    open(seal, id, object).map(|(_, Packs { packs })| packs)
+pub(crate) fn decrypt_pack_list(
+    cipher: &Cipher,
+    id: &str,
+    object: &[u8],
+) -> Result<Vec<Pack>, Error> {
+    decrypt_manifest(cipher, id, object).map(|(_, PackList { packs })| packs)
 }
 
 /// The file list without its entries, which make up nearly all of it.
 #[derive(Deserialize)]
-struct Packs {
+struct PackList {
     packs: Vec<Pack>,
 }
 
@@ -280,8 +297,8 @@ fn split(object: &[u8]) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(u32::from_le_bytes(*length) as usize)
 }
 
-fn open_summary(seal: &Seal, id: &str, sealed: &[u8]) -> Result<Summary, Error> {
-    let summary = seal.open(&name(id), sealed, SUMMARY_BYTES_MAX)?;
+fn decrypt_summary(cipher: &Cipher, id: &str, encrypted: &[u8]) -> Result<BackupSummary, Error> {
+    let summary = cipher.decrypt(&name(id), encrypted, SUMMARY_BYTES_MAX)?;
     serde_json::from_slice(&summary).map_err(|error| damaged(id, error))
 }
 
@@ -290,11 +307,15 @@ fn open_summary(seal: &Seal, id: &str, sealed: &[u8]) -> Result<Summary, Error> 
 ///
 /// # Errors
 /// Its existence cannot be determined, or it cannot be read.
-pub async fn needs(sites: &Sites, seal: &Seal, id: &str) -> Result<Option<Vec<String>>, Error> {
-    let names = |(_, Packs { packs })| {
+pub async fn required_objects(
+    repositories: &Repositories,
+    cipher: &Cipher,
+    id: &str,
+) -> Result<Option<Vec<String>>, Error> {
+    let names = |(_, PackList { packs })| {
         packs.iter().map(|pack| pack::name(&pack.id)).chain([name(id)]).collect()
     };
-    Ok(read(sites, seal, id).await?.map(names))
+    Ok(read(repositories, cipher, id).await?.map(names))
 }
 
 /// Returns an object that a backup needs and that no repository has with the right size, or `None`
@@ -302,28 +323,33 @@ pub async fn needs(sites: &Sites, seal: &Seal, id: &str) -> Result<Option<Vec<St
 ///
 /// # Errors
 /// A repository cannot be listed, or the backup cannot be read.
-pub async fn lacks(sites: &Sites, seal: &Seal, id: &str) -> Result<Option<String>, Error> {
-    let Some((_, Packs { packs })) = read(sites, seal, id).await? else {
+pub async fn find_missing_object(
+    repositories: &Repositories,
+    cipher: &Cipher,
+    id: &str,
+) -> Result<Option<String>, Error> {
+    let Some((_, PackList { packs })) = read(repositories, cipher, id).await? else {
         return Ok(Some(name(id)));
     };
-    let there = sites.list("pack", "").await?.into_iter().map(|object| (object.name, object.bytes));
-    let there: BTreeMap<_, _> = there.collect();
+    let stored =
+        repositories.list("pack", "").await?.into_iter().map(|object| (object.name, object.bytes));
+    let stored: BTreeMap<_, _> = stored.collect();
     let mut packs = packs.iter().map(|pack| (pack::name(&pack.id), pack.bytes));
-    Ok(packs.find(|(name, bytes)| there.get(name) != Some(bytes)).map(|(name, _)| name))
+    Ok(packs.find(|(name, bytes)| stored.get(name) != Some(bytes)).map(|(name, _)| name))
 }
 
 /// The backups in the repositories.
 #[derive(Debug, Default)]
-pub struct Backups {
+pub struct BackupList {
     /// Readable backups, oldest first.
-    pub readable: Vec<Summary>,
+    pub readable: Vec<BackupSummary>,
     /// Errors of the unreadable backups. The objects that they need are unknown.
     pub unreadable: Vec<Error>,
 }
 
-impl Backups {
+impl BackupList {
     /// Returns the backup that finished last.
-    pub fn newest(&self) -> Option<&Summary> {
+    pub fn newest(&self) -> Option<&BackupSummary> {
         self.readable.iter().max_by_key(|backup| backup.ended)
     }
 
@@ -331,18 +357,18 @@ impl Backups {
     ///
     /// # Errors
     /// The repositories cannot be listed or read.
-    pub async fn read(sites: &Sites, seal: &Seal) -> Result<Self, Error> {
+    pub async fn read(repositories: &Repositories, cipher: &Cipher) -> Result<Self, Error> {
         let mut found = Self::default();
-        let objects = match sites.list("backup", "").await {
+        let objects = match repositories.list("backup", "").await {
             Ok(objects) => objects,
             // Repositories eventually have the same backups, so the reachable ones suffice.
-            Err(error) => match sites.answering().await {
-                Ok((answering, _)) => answering.list("backup", "").await?,
+            Err(error) => match repositories.reachable().await {
+                Ok((reachable, _)) => reachable.list("backup", "").await?,
                 Err(_) => return Err(error),
             },
         };
-        let read = |object| async move { read_summary(sites, seal, &object).await };
-        let mut summaries = stream::iter(objects).map(read).buffered(ASKED);
+        let read = |object| async move { read_summary(repositories, cipher, &object).await };
+        let mut summaries = stream::iter(objects).map(read).buffered(READ_CONCURRENCY);
         while let Some(summary) = summaries.next().await {
             match summary {
                 Ok(Some(summary)) => found.readable.push(summary),
@@ -356,20 +382,22 @@ impl Backups {
 }
 
 async fn read_summary(
-    sites: &Sites,
-    seal: &Seal,
-    object: &Object,
-) -> Result<Option<Summary>, Error> {
+    repositories: &Repositories,
+    cipher: &Cipher,
+    object: &ObjectInfo,
+) -> Result<Option<BackupSummary>, Error> {
     let id = object.name.trim_start_matches("backup/");
-    let open = |begin: Bytes| match split(&begin) {
-        Some((summary, _)) => open_summary(seal, id, summary).map(Some),
+    let open = |prefix: Bytes| match split(&prefix) {
+        Some((summary, _)) => decrypt_summary(cipher, id, summary).map(Some),
         None => Ok(None),
     };
-    let begin = sites.read_as(&object.name, Some(0..object.bytes.min(BEGIN)), open).await?;
-    if let Some(Some(summary)) = begin {
+    let prefix = repositories
+        .read_as(&object.name, Some(0..object.bytes.min(SUMMARY_PREFETCH_BYTES)), open)
+        .await?;
+    if let Some(Some(summary)) = prefix {
         return Ok(Some(summary));
     }
     // The summary is longer than the first read.
     let whole = |all| open(all)?.ok_or_else(|| damaged(id, "it is too short"));
-    sites.read_as(&object.name, None, whole).await
+    repositories.read_as(&object.name, None, whole).await
 }

@@ -27,12 +27,12 @@ impl Progress {
 }
 
 /// Limits the combined read rate of all threads.
-pub struct Pace {
+pub struct RateLimiter {
     bytes_per_second: Option<u64>,
     free_from: Mutex<Instant>,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Creates a limiter. `None` means unlimited.
     pub fn new(bytes_per_second: Option<u64>) -> Self {
         Self { bytes_per_second, free_from: Mutex::new(Instant::now()) }

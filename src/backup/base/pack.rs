@@ -9,9 +9,9 @@ use std::ops::Range;
 use bytes::Bytes;
 use tracing::warn;
 
-use super::bytes::{Reader, put};
-use super::part::{Frame, PART, Part};
-use crate::{Error, Seal, Sites};
+use super::bytes::{VarintReader, put_varint};
+use super::part::{FilePart, Frame, PART_BYTES};
+use crate::{Cipher, Error, Repositories};
 
 /// Size at which a pack is closed.
 const PACK_BYTES: usize = 6 << 20;
@@ -23,7 +23,7 @@ const LISTS_BYTES: usize = 1 << 20;
 /// Maximum size of a pack's table of contents.
 const CONTENTS_BYTES_MAX: usize = 8 << 20;
 /// Size of the trailer, which holds the offset of the table of contents.
-const TAIL: usize = 8;
+const TRAILER_BYTES: usize = 8;
 
 /// Returns the object name of a pack.
 pub fn name(id: &str) -> String {
@@ -41,8 +41,8 @@ fn contents_name(id: &str) -> String {
 }
 
 /// Builds a pack in memory.
-pub struct Writer<'a> {
-    seal: &'a Seal,
+pub struct PackWriter<'a> {
+    cipher: &'a Cipher,
     bytes: Vec<u8>,
     /// This pack, followed by all others that its block lists refer to.
     packs: Vec<String>,
@@ -53,7 +53,7 @@ pub struct Writer<'a> {
 }
 
 /// A finished pack.
-pub struct Written {
+pub struct FinishedPack {
     /// The packs that its block lists refer to, itself first.
     pub packs: Vec<String>,
     /// Offset of the table of contents.
@@ -61,24 +61,28 @@ pub struct Written {
     pub bytes: Bytes,
 }
 
-impl<'a> Writer<'a> {
-    pub fn new(seal: &'a Seal, id: String) -> Self {
-        let bytes = Vec::with_capacity(PACK_BYTES + PART);
-        Self { seal, bytes, packs: vec![id], lists: Vec::new(), lengths: Vec::new(), plain: 0 }
+impl<'a> PackWriter<'a> {
+    pub fn new(cipher: &'a Cipher, id: String) -> Self {
+        let bytes = Vec::with_capacity(PACK_BYTES + PART_BYTES);
+        Self { cipher, bytes, packs: vec![id], lists: Vec::new(), lengths: Vec::new(), plain: 0 }
     }
 
     /// Compresses and encrypts blocks, and appends them as one frame.
-    pub fn frame(&mut self, plain: &[u8]) -> Frame {
+    pub fn add_frame(&mut self, plain: &[u8]) -> Frame {
         let at = u32::try_from(self.bytes.len()).expect("a pack is closed long before");
-        let sealed = self.seal.close(&frame_name(&self.packs[0], at), plain);
-        self.bytes.extend_from_slice(&sealed);
-        Frame { pack: 0, at, bytes: u32::try_from(sealed.len()).expect("a frame is small") }
+        let encrypted = self.cipher.encrypt(&frame_name(&self.packs[0], at), plain);
+        self.bytes.extend_from_slice(&encrypted);
+        Frame {
+            pack: 0,
+            offset: at,
+            bytes: u32::try_from(encrypted.len()).expect("a frame is small"),
+        }
     }
 
     /// Returns the index by which this pack's block lists refer to another pack.
-    pub fn number(&mut self, id: &str) -> u32 {
-        let known = self.packs.iter().position(|known| known == id);
-        let number = known.unwrap_or_else(|| {
+    pub fn pack_index(&mut self, id: &str) -> u32 {
+        let existing = self.packs.iter().position(|existing| existing == id);
+        let number = existing.unwrap_or_else(|| {
             self.packs.push(id.to_owned());
             self.packs.len() - 1
         });
@@ -86,7 +90,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Adds a part's block list and returns its index in this pack.
-    pub fn add(&mut self, part: &Part) -> u32 {
+    pub fn add(&mut self, part: &FilePart) -> u32 {
         let before = self.lists.len();
         part.write(&mut self.lists);
         self.lengths.push(self.lists.len() - before);
@@ -106,36 +110,36 @@ impl<'a> Writer<'a> {
     }
 
     /// Appends the table of contents and the trailer.
-    pub fn finish(mut self) -> Written {
+    pub fn finish(mut self) -> FinishedPack {
         let contents = self.bytes.len() as u64;
         let mut plain = Vec::with_capacity(self.lists.len() + 4096);
-        put(&mut plain, self.packs.len() as u64 - 1);
+        put_varint(&mut plain, self.packs.len() as u64 - 1);
         for id in &self.packs[1..] {
-            put(&mut plain, id.len() as u64);
+            put_varint(&mut plain, id.len() as u64);
             plain.extend_from_slice(id.as_bytes());
         }
-        put(&mut plain, self.lengths.len() as u64);
+        put_varint(&mut plain, self.lengths.len() as u64);
         for length in &self.lengths {
-            put(&mut plain, *length as u64);
+            put_varint(&mut plain, *length as u64);
         }
         plain.extend_from_slice(&self.lists);
-        self.bytes.extend(self.seal.close(&contents_name(&self.packs[0]), &plain));
+        self.bytes.extend(self.cipher.encrypt(&contents_name(&self.packs[0]), &plain));
         self.bytes.extend(contents.to_le_bytes());
-        Written { packs: self.packs, contents, bytes: self.bytes.into() }
+        FinishedPack { packs: self.packs, contents, bytes: self.bytes.into() }
     }
 }
 
 /// A pack's table of contents.
-pub struct Contents {
+pub struct PackContents {
     /// The packs that its block lists refer to, itself first.
     pub packs: Vec<String>,
     plain: Vec<u8>,
     lists: Vec<Range<usize>>,
 }
 
-impl Contents {
+impl PackContents {
     fn parse(id: &str, plain: Vec<u8>) -> Option<Self> {
-        let mut from = Reader(&plain);
+        let mut from = VarintReader(&plain);
         let mut packs = vec![id.to_owned()];
         for _ in 0..from.length()? {
             let length = from.length()?;
@@ -158,9 +162,9 @@ impl Contents {
     }
 
     /// Returns the block list of the `nth` part.
-    pub fn part(&self, nth: u32) -> Result<Part, Error> {
+    pub fn part(&self, nth: u32) -> Result<FilePart, Error> {
         let range = self.lists.get(nth as usize).cloned();
-        let part = range.and_then(|range| Part::read(&self.plain[range]));
+        let part = range.and_then(|range| FilePart::read(&self.plain[range]));
         let part = part.filter(|part| {
             part.blocks.iter().all(|block| (block.frame.pack as usize) < self.packs.len())
         });
@@ -168,19 +172,19 @@ impl Contents {
     }
 }
 
-fn damaged(id: &str, why: &str) -> Error {
-    Error::Damaged { name: name(id), why: why.to_owned() }
+fn damaged(id: &str, reason: &str) -> Error {
+    Error::Damaged { name: name(id), reason: reason.to_owned() }
 }
 
 /// Lists all packs with their sizes. An unreachable repository is skipped: data that only it has is
 /// uploaded again.
-pub async fn list(sites: &Sites) -> Result<BTreeMap<String, u64>, Error> {
-    let found = match sites.list("pack", "").await {
+pub async fn list(repositories: &Repositories) -> Result<BTreeMap<String, u64>, Error> {
+    let found = match repositories.list("pack", "").await {
         Ok(found) => found,
         Err(error) => {
-            let (answering, _) = sites.answering().await?;
+            let (reachable, _) = repositories.reachable().await?;
             warn!(%error, "the backup goes on without it");
-            answering.list("pack", "").await?
+            reachable.list("pack", "").await?
         }
     };
     let id = |name: &str| name.trim_start_matches("pack/").to_owned();
@@ -189,47 +193,58 @@ pub async fn list(sites: &Sites) -> Result<BTreeMap<String, u64>, Error> {
 
 /// Reads a byte range of a pack that must exist, and decodes it with the closure.
 pub async fn read<T>(
-    sites: &Sites,
+    repositories: &Repositories,
     id: &str,
     range: Range<u64>,
-    open: impl Fn(Bytes) -> Result<T, Error>,
+    decode: impl Fn(Bytes) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let found = sites.read_as(&name(id), Some(range), open).await?;
+    let found = repositories.read_as(&name(id), Some(range), decode).await?;
     found.ok_or_else(|| damaged(id, "no site has it"))
 }
 
 /// Decrypts and decompresses a frame.
-pub fn open(seal: &Seal, id: &str, frame: Frame, sealed: &[u8]) -> Result<Vec<u8>, Error> {
-    seal.open(&frame_name(id, frame.at), sealed, PART)
+pub fn decrypt_frame(
+    cipher: &Cipher,
+    id: &str,
+    frame: Frame,
+    encrypted: &[u8],
+) -> Result<Vec<u8>, Error> {
+    cipher.decrypt(&frame_name(id, frame.offset), encrypted, PART_BYTES)
 }
 
 /// Reads the table of contents of a pack of `bytes` bytes. Its offset is taken from the trailer
 /// unless it is given.
 pub async fn contents(
-    sites: &Sites,
-    seal: &Seal,
+    repositories: &Repositories,
+    cipher: &Cipher,
     id: &str,
     bytes: u64,
-    begin: Option<u64>,
-) -> Result<Contents, Error> {
-    let end = bytes.checked_sub(TAIL as u64).ok_or_else(|| damaged(id, "it is too short"))?;
-    let begin = match begin {
-        Some(begin) => begin,
+    offset: Option<u64>,
+) -> Result<PackContents, Error> {
+    let end =
+        bytes.checked_sub(TRAILER_BYTES as u64).ok_or_else(|| damaged(id, "it is too short"))?;
+    let offset = match offset {
+        Some(offset) => offset,
         None => {
-            let tail = read(sites, id, end..bytes, Ok).await?;
+            let tail = read(repositories, id, end..bytes, Ok).await?;
             u64::from_le_bytes(tail[..].try_into().expect("that many were read"))
         }
     };
-    if begin >= end || end - begin > CONTENTS_BYTES_MAX as u64 {
+    if offset >= end || end - offset > CONTENTS_BYTES_MAX as u64 {
         return Err(damaged(id, "its end does not say where its contents begin"));
     }
-    read(sites, id, begin..end, |sealed| open_contents(seal, id, &sealed)).await
+    read(repositories, id, offset..end, |encrypted| decrypt_contents(cipher, id, &encrypted)).await
 }
 
 /// Authenticates and parses the table of contents of a pack.
-pub fn open_contents(seal: &Seal, id: &str, sealed: &[u8]) -> Result<Contents, Error> {
-    let plain = seal.open(&contents_name(id), sealed, CONTENTS_BYTES_MAX)?;
-    Contents::parse(id, plain).ok_or_else(|| damaged(id, "its contents are not those of a pack"))
+pub fn decrypt_contents(
+    cipher: &Cipher,
+    id: &str,
+    encrypted: &[u8],
+) -> Result<PackContents, Error> {
+    let plain = cipher.decrypt(&contents_name(id), encrypted, CONTENTS_BYTES_MAX)?;
+    PackContents::parse(id, plain)
+        .ok_or_else(|| damaged(id, "its contents are not those of a pack"))
 }
 
 #[cfg(test)]
@@ -238,14 +253,15 @@ mod tests {
     use crate::base::part::{Block, id};
 
     #[tokio::test]
-    async fn a_pack_says_itself_what_it_has() {
+    async fn pack_is_self_describing() {
         let dir = tempfile::tempdir().unwrap();
-        let (sites, seal) = (Sites::directory(dir.path()).unwrap(), Seal::new(&[1; 32]));
-        let mut pack = Writer::new(&seal, "b".to_owned());
-        let frame = pack.frame(b"text");
-        let old = Frame { pack: pack.number("a"), at: 7, bytes: 9 };
-        assert_eq!((old.pack, pack.number("a"), pack.number("b")), (1, 1, 0));
-        let parts = [frame, old].map(|frame| Part {
+        let (repositories, cipher) =
+            (Repositories::directory(dir.path()).unwrap(), Cipher::new(&[1; 32]));
+        let mut pack = PackWriter::new(&cipher, "b".to_owned());
+        let frame = pack.add_frame(b"text");
+        let old = Frame { pack: pack.pack_index("a"), offset: 7, bytes: 9 };
+        assert_eq!((old.pack, pack.pack_index("a"), pack.pack_index("b")), (1, 1, 0));
+        let parts = [frame, old].map(|frame| FilePart {
             path: b"base/1/2".to_vec(),
             nth: frame.pack,
             bytes: 4,
@@ -254,17 +270,17 @@ mod tests {
         assert_eq!(parts.each_ref().map(|part| pack.add(part)), [0, 1]);
         let written = pack.finish();
         let length = written.bytes.len() as u64;
-        sites.create(&name("b"), written.bytes).await.unwrap();
-        for begin in [None, Some(written.contents)] {
-            let found = contents(&sites, &seal, "b", length, begin).await.unwrap();
+        repositories.create(&name("b"), written.bytes).await.unwrap();
+        for offset in [None, Some(written.contents)] {
+            let found = contents(&repositories, &cipher, "b", length, offset).await.unwrap();
             assert_eq!((found.len(), &found.packs), (2, &written.packs));
             assert_eq!([0, 1].map(|nth| found.part(nth).unwrap()), parts);
             assert!(found.part(2).is_err());
         }
-        let sealed = read(&sites, "b", 0..frame.bytes.into(), Ok).await.unwrap();
-        assert_eq!(open(&seal, "b", frame, &sealed).unwrap(), b"text");
-        assert!(open(&seal, "a", frame, &sealed).is_err(), "of another pack");
-        assert!(contents(&sites, &seal, "b", length - 1, None).await.is_err());
-        assert!(contents(&sites, &seal, "c", length, None).await.is_err());
+        let encrypted = read(&repositories, "b", 0..frame.bytes.into(), Ok).await.unwrap();
+        assert_eq!(decrypt_frame(&cipher, "b", frame, &encrypted).unwrap(), b"text");
+        assert!(decrypt_frame(&cipher, "a", frame, &encrypted).is_err(), "of another pack");
+        assert!(contents(&repositories, &cipher, "b", length - 1, None).await.is_err());
+        assert!(contents(&repositories, &cipher, "c", length, None).await.is_err());
     }
 }

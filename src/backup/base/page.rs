@@ -3,7 +3,7 @@
 
 use quorate_types::Lsn;
 
-use super::part::BLOCK;
+use super::part::BLOCK_BYTES;
 
 /// Initial values of the checksum's 32 lanes.
 const LANES: [u32; 32] = [
@@ -45,21 +45,21 @@ const PRIME: u32 = 16_777_619;
 const CHECKSUM: std::ops::Range<usize> = 8..10;
 
 /// Returns the LSN of the page's last change (`pd_lsn`).
-pub fn lsn(page: &[u8; BLOCK]) -> Lsn {
+pub fn lsn(page: &[u8; BLOCK_BYTES]) -> Lsn {
     let half = |at: usize| u32::from_ne_bytes([page[at], page[at + 1], page[at + 2], page[at + 3]]);
     Lsn(u64::from(half(0)) << 32 | u64::from(half(4)))
 }
 
 /// Checks the page's checksum as block `number` of its relation. A new page has none, and
 /// PostgreSQL accepts it only if it is all zeros (`PageIsVerified`).
-pub fn is_good(page: &[u8; BLOCK], number: u32) -> bool {
+pub fn is_valid(page: &[u8; BLOCK_BYTES], number: u32) -> bool {
     match u16::from_ne_bytes([page[14], page[15]]) {
-        0 => *page == [0; BLOCK],
+        0 => *page == [0; BLOCK_BYTES],
         _ => checksum(page, number) == u16::from_ne_bytes([page[8], page[9]]),
     }
 }
 
-fn checksum(page: &[u8; BLOCK], number: u32) -> u16 {
+fn checksum(page: &[u8; BLOCK_BYTES], number: u32) -> u16 {
     let mut lanes = LANES;
     let mut mix = |row: &[u8; 128]| {
         for (lane, word) in lanes.iter_mut().zip(row.as_chunks::<4>().0) {
@@ -81,7 +81,7 @@ fn checksum(page: &[u8; BLOCK], number: u32) -> u16 {
 
 /// A parsed relation file name, such as `16384`, `16384_fsm.1` or `16384_init`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Relation<'a> {
+pub struct RelationFile<'a> {
     /// The relation's file node number.
     pub node: &'a str,
     /// `fsm`, `vm` or `init`; empty for the main fork.
@@ -90,9 +90,9 @@ pub struct Relation<'a> {
     pub segment: u32,
 }
 
-impl<'a> Relation<'a> {
+impl<'a> RelationFile<'a> {
     /// Parses a file name. Returns `None` if it is not a relation file.
-    pub fn of(name: &'a str) -> Option<Self> {
+    pub fn parse(name: &'a str) -> Option<Self> {
         let digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
         let (name, segment) = match name.split_once('.') {
             Some((name, segment)) if digits(segment) => (name, segment.parse().ok()?),
@@ -114,16 +114,16 @@ mod tests {
 
     #[test]
     fn a_page_is_new_only_if_all_of_it_is_zero() {
-        let mut page = [0; BLOCK];
-        assert!(is_good(&page, 7));
+        let mut page = [0; BLOCK_BYTES];
+        assert!(is_valid(&page, 7));
         // A disk has zeroed the first sector of a page that was in use.
-        page[BLOCK - 1] = 1;
-        assert!(!is_good(&page, 7));
+        page[BLOCK_BYTES - 1] = 1;
+        assert!(!is_valid(&page, 7));
     }
 
     #[test]
-    fn names_of_relations_are_known() {
-        let of = |name| Relation::of(name).map(|r| (r.node, r.fork, r.segment));
+    fn parses_relation_file_names() {
+        let of = |name| RelationFile::parse(name).map(|r| (r.node, r.fork, r.segment));
         assert_eq!(of("16384"), Some(("16384", "", 0)));
         assert_eq!(of("16384_vm.12"), Some(("16384", "vm", 12)));
         for other in

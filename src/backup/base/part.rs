@@ -10,20 +10,20 @@
 //! An unchanged block stays in its old pack, and the new list refers to it. Every backup therefore
 //! restores like a full one, but costs only what changed.
 
-use super::bytes::{Reader, put};
+use super::bytes::{VarintReader, put_varint};
 
-pub const BLOCK: usize = 8192;
+pub const BLOCK_BYTES: usize = 8192;
 pub const PART_BLOCKS: usize = 256;
-pub const PART: usize = BLOCK * PART_BLOCKS;
+pub const PART_BYTES: usize = BLOCK_BYTES * PART_BLOCKS;
 /// Maximum number of blocks in a frame. More compress better; fewer reduce the download needed for
 /// a single block.
 pub const FRAME_BLOCKS: usize = 16;
 
 /// A block's identifier: the first half of its SHA-256.
-pub type Id = [u8; 16];
+pub type BlockId = [u8; 16];
 
 /// Computes a block's identifier from its content.
-pub fn id(block: &[u8]) -> Id {
+pub fn id(block: &[u8]) -> BlockId {
     let whole = ring::digest::digest(&ring::digest::SHA256, block);
     let mut id = [0; 16];
     id.copy_from_slice(&whole.as_ref()[..16]);
@@ -36,7 +36,7 @@ pub struct Frame {
     /// Index of the pack in the table of contents that refers to it.
     pub pack: u32,
     /// Offset in the pack.
-    pub at: u32,
+    pub offset: u32,
     /// Length in the pack.
     pub bytes: u32,
 }
@@ -44,7 +44,7 @@ pub struct Frame {
 impl Frame {
     /// Returns the frame's byte range in its pack.
     pub fn range(self) -> std::ops::Range<u64> {
-        u64::from(self.at)..u64::from(self.at) + u64::from(self.bytes)
+        u64::from(self.offset)..u64::from(self.offset) + u64::from(self.bytes)
     }
 }
 
@@ -52,7 +52,7 @@ impl Frame {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Block {
     /// Hash of the content.
-    pub id: Id,
+    pub id: BlockId,
     /// The frame that contains the block.
     pub frame: Frame,
     /// Index of the block in that frame.
@@ -61,24 +61,24 @@ pub struct Block {
 
 /// One part of a file, with its block list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Part {
+pub struct FilePart {
     /// The file, relative to the data directory.
     pub path: Vec<u8>,
     /// Index of the part in the file.
     pub nth: u32,
-    /// Size of the part. Less than [`PART`] at the end of the file.
+    /// Size of the part. Less than [`PART_BYTES`] at the end of the file.
     pub bytes: u32,
     /// The blocks. The last one can be short.
     pub blocks: Vec<Block>,
 }
 
-impl Part {
+impl FilePart {
     /// Serializes the block list.
     pub fn write(&self, to: &mut Vec<u8>) {
-        put(to, self.path.len() as u64);
+        put_varint(to, self.path.len() as u64);
         to.extend_from_slice(&self.path);
-        put(to, self.nth.into());
-        put(to, self.bytes.into());
+        put_varint(to, self.nth.into());
+        put_varint(to, self.bytes.into());
         for block in &self.blocks {
             to.extend_from_slice(&block.id);
         }
@@ -87,22 +87,22 @@ impl Part {
             // Run-length encode blocks that are adjacent in both the file and a frame.
             let run = rest.iter().zip(first.nth..);
             let run = run.take_while(|(b, nth)| b.frame == first.frame && b.nth == *nth).count();
-            let Frame { pack, at, bytes } = first.frame;
+            let Frame { pack, offset: at, bytes } = first.frame;
             for number in [pack, at, bytes, first.nth] {
-                put(to, number.into());
+                put_varint(to, number.into());
             }
-            put(to, run as u64);
+            put_varint(to, run as u64);
             rest = &rest[run..];
         }
     }
 
-    /// Parses the output of [`Part::write`]. Returns `None` if it is malformed.
+    /// Parses the output of [`FilePart::write`]. Returns `None` if it is malformed.
     pub fn read(from: &[u8]) -> Option<Self> {
-        let mut from = Reader(from);
+        let mut from = VarintReader(from);
         let length = from.length()?;
         let path = from.take(length)?.to_vec();
-        let (nth, bytes) = (from.number()?, from.number()?);
-        let count = usize::try_from(bytes).ok()?.div_ceil(BLOCK);
+        let (nth, bytes) = (from.varint()?, from.varint()?);
+        let count = usize::try_from(bytes).ok()?.div_ceil(BLOCK_BYTES);
         if count > PART_BLOCKS {
             return None;
         }
@@ -113,8 +113,9 @@ impl Part {
         }
         let mut done = 0;
         while done < count {
-            let frame = Frame { pack: from.number()?, at: from.number()?, bytes: from.number()? };
-            let (first, run): (u32, usize) = (from.number()?, from.number()?);
+            let frame =
+                Frame { pack: from.varint()?, offset: from.varint()?, bytes: from.varint()? };
+            let (first, run): (u32, usize) = (from.varint()?, from.varint()?);
             let run = blocks.get_mut(done..done.checked_add(run.max(1))?)?;
             done += run.len();
             for (block, nth) in run.iter_mut().zip(first..) {
@@ -132,30 +133,30 @@ mod tests {
     use super::*;
 
     fn block() -> impl Strategy<Value = Block> {
-        (any::<Id>(), 0..3_u32, 0..3_u32, 0..16_u32).prop_map(|(id, pack, at, nth)| {
-            let frame = Frame { pack, at: at * 70_000, bytes: 50_000 };
+        (any::<BlockId>(), 0..3_u32, 0..3_u32, 0..16_u32).prop_map(|(id, pack, at, nth)| {
+            let frame = Frame { pack, offset: at * 70_000, bytes: 50_000 };
             Block { id, frame, nth }
         })
     }
 
     proptest! {
         #[test]
-        fn a_list_is_read_as_it_was_written(
+        fn block_list_round_trips(
             path in any::<Vec<u8>>(),
             nth in any::<u32>(),
             blocks in prop::collection::vec(block(), 0..=PART_BLOCKS),
-            short in 0..BLOCK as u32,
+            short in 0..BLOCK_BYTES as u32,
         ) {
-            let bytes = (blocks.len() * BLOCK) as u32;
-            let part = Part { path, nth, bytes: bytes.saturating_sub(short), blocks };
+            let bytes = (blocks.len() * BLOCK_BYTES) as u32;
+            let part = FilePart { path, nth, bytes: bytes.saturating_sub(short), blocks };
             let mut written = Vec::new();
             part.write(&mut written);
-            prop_assert_eq!(Part::read(&written), Some(part));
+            prop_assert_eq!(FilePart::read(&written), Some(part));
         }
 
         #[test]
-        fn whatever_is_there_is_survived(bytes in any::<Vec<u8>>()) {
-            let _ = Part::read(&bytes);
+        fn arbitrary_input_does_not_panic(bytes in any::<Vec<u8>>()) {
+            let _ = FilePart::read(&bytes);
         }
     }
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 use quorate_types::Lsn;
 
 use super::page;
-use super::part::{BLOCK, PART};
+use super::part::{BLOCK_BYTES, PART_BYTES};
 
 /// Delays before rereading a page with a wrong checksum, which may be in the middle of a write.
-const PAUSES_MS: [u64; 4] = [1, 10, 100, 500];
+const RETRY_DELAYS_MS: [u64; 4] = [1, 10, 100, 500];
 
 /// A page whose checksum is wrong.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Doubt {
+pub struct ChecksumFailure {
     /// Page number in the file.
     pub page: u64,
     /// LSN of the page's last change. If the backup's WAL contains it, replay repairs the page.
@@ -24,18 +24,18 @@ pub struct Doubt {
 
 /// Parameters for verifying the pages of a file.
 #[derive(Debug, Clone, Copy)]
-pub struct Check {
+pub struct PageCheck {
     /// Block number of the file's first page in the relation.
     pub first: u32,
     /// Whether to reread a page that fails.
-    pub patient: bool,
+    pub retry: bool,
 }
 
 /// Reads the part at `offset`, up to the end of the file or the part. Returns the number of bytes
 /// read.
-pub fn part(file: &File, offset: u64, into: &mut [u8; PART]) -> io::Result<usize> {
+pub fn part(file: &File, offset: u64, into: &mut [u8; PART_BYTES]) -> io::Result<usize> {
     let mut done = 0;
-    while done < PART {
+    while done < PART_BYTES {
         match file.read_at(&mut into[done..], offset + done as u64) {
             Ok(0) => break,
             Ok(read) => done += read,
@@ -47,24 +47,30 @@ pub fn part(file: &File, offset: u64, into: &mut [u8; PART]) -> io::Result<usize
 }
 
 /// Allocates a buffer for one part.
-pub fn room() -> Box<[u8; PART]> {
-    vec![0; PART].into_boxed_slice().try_into().expect("it has this length")
+pub fn part_buffer() -> Box<[u8; PART_BYTES]> {
+    vec![0; PART_BYTES].into_boxed_slice().try_into().expect("it has this length")
 }
 
 /// Verifies the pages in `content`, which was read at `offset`. Torn pages are read again.
-pub fn check(file: &File, offset: u64, content: &mut [u8], check: Check) -> Vec<Doubt> {
-    let mut doubts = Vec::new();
-    for (nth, page) in content.as_chunks_mut::<BLOCK>().0.iter_mut().enumerate() {
-        let (at, in_file) = (offset + (nth * BLOCK) as u64, offset / BLOCK as u64 + nth as u64);
+pub fn verify_pages(
+    file: &File,
+    offset: u64,
+    content: &mut [u8],
+    check: PageCheck,
+) -> Vec<ChecksumFailure> {
+    let mut failures = Vec::new();
+    for (nth, page) in content.as_chunks_mut::<BLOCK_BYTES>().0.iter_mut().enumerate() {
+        let (at, in_file) =
+            (offset + (nth * BLOCK_BYTES) as u64, offset / BLOCK_BYTES as u64 + nth as u64);
         let number = check.first.wrapping_add(in_file as u32);
-        let mut pauses = PAUSES_MS.iter().filter(|_| check.patient);
-        while !page::is_good(page, number) {
-            let Some(pause) = pauses.next() else {
-                doubts.push(Doubt { page: in_file, lsn: page::lsn(page) });
+        let mut delays = RETRY_DELAYS_MS.iter().filter(|_| check.retry);
+        while !page::is_valid(page, number) {
+            let Some(delay) = delays.next() else {
+                failures.push(ChecksumFailure { page: in_file, lsn: page::lsn(page) });
                 break;
             };
-            std::thread::sleep(Duration::from_millis(*pause));
-            let mut again = [0; BLOCK];
+            std::thread::sleep(Duration::from_millis(*delay));
+            let mut again = [0; BLOCK_BYTES];
             // A page that was truncated away is not needed.
             if file.read_exact_at(&mut again, at).is_err() {
                 break;
@@ -72,5 +78,5 @@ pub fn check(file: &File, offset: u64, content: &mut [u8], check: Check) -> Vec<
             *page = again;
         }
     }
-    doubts
+    failures
 }

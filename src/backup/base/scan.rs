@@ -12,13 +12,13 @@ use std::time::{Duration, SystemTime};
 use quorate_postgres::os_user::OsUser;
 use tracing::warn;
 
-use super::manifest::{Entry, Kind, Name, Seen};
-use super::page::Relation;
-use super::part::PART;
+use super::manifest::{EntryKind, FilePath, FileStamp, ManifestEntry};
+use super::page::RelationFile;
+use super::part::PART_BYTES;
 use crate::files;
 
 /// Directories that are backed up empty, because their content belongs to the running server.
-const EMPTY: [&str; 8] = [
+const EMPTY_DIRS: [&str; 8] = [
     "pg_dynshmem",
     "pg_notify",
     "pg_replslot",
@@ -29,9 +29,9 @@ const EMPTY: [&str; 8] = [
     "pg_wal",
 ];
 /// The subdirectory that PostgreSQL expects in `pg_wal`.
-const IN_WAL: &str = "pg_wal/archive_status";
+const ARCHIVE_STATUS_DIR: &str = "pg_wal/archive_status";
 /// Excluded files: state of the running server, startup files, and leftovers of other backups.
-const LEFT_OUT: [&str; 13] = [
+const EXCLUDED_FILES: [&str; 13] = [
     "backup_label",
     "backup_manifest",
     "current_logfiles",
@@ -47,27 +47,27 @@ const LEFT_OUT: [&str; 13] = [
     "tablespace_map",
 ];
 /// Prefix of PostgreSQL's temporary files, and suffix of Quorate's.
-const TEMPORARY: &str = "pgsql_tmp";
-const UNFINISHED: &str = ".quorate-tmp";
+const PG_TEMP_PREFIX: &str = "pgsql_tmp";
+const QUORATE_TEMP_SUFFIX: &str = ".quorate-tmp";
 /// The relation cache file, which every server rebuilds.
-const CACHE: &str = "pg_internal.init";
+const RELCACHE_FILE: &str = "pg_internal.init";
 /// The control file, which is read after all others.
-pub const CONTROL: &str = "global/pg_control";
+pub const CONTROL_FILE: &str = "global/pg_control";
 /// Directory of the tablespace links.
-const TABLESPACES: &str = "pg_tblspc";
+const TABLESPACE_DIR: &str = "pg_tblspc";
 
 /// A file that has been unmodified for this long has no write in progress, even on a stalling disk.
-const SETTLED: Duration = Duration::from_secs(3600);
+const STABLE_AGE: Duration = Duration::from_secs(3600);
 /// Maximum directory depth, well above that of any PostgreSQL directory.
 const DEPTH_MAX: usize = 32;
 
 /// Result of scanning a data directory.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct DataDirListing {
     /// Entries, each directory before its contents. The control file is not included.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<ManifestEntry>,
     /// Tablespace locations, by OID.
-    pub tablespaces: BTreeMap<u32, Name>,
+    pub tablespaces: BTreeMap<u32, FilePath>,
     /// Permission bits of the data directory itself.
     pub mode: u32,
 }
@@ -75,12 +75,12 @@ pub struct Found {
 /// Failure to read a file or directory.
 #[derive(Debug, thiserror::Error)]
 #[error("{} cannot be read: {why}", path.display())]
-pub struct Unreadable {
+pub struct ReadError {
     pub path: PathBuf,
     pub why: io::Error,
 }
 
-impl Unreadable {
+impl ReadError {
     /// Returns a converter for [`Result::map_err`] that attaches this path.
     pub fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
@@ -89,11 +89,11 @@ impl Unreadable {
 }
 
 /// Maps "not found" to `None`. The WAL also records the removal.
-pub fn there<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, Unreadable> {
+pub fn if_exists<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, ReadError> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Unreadable::at(path)(error)),
+        Err(error) => Err(ReadError::at(path)(error)),
     }
 }
 
@@ -102,13 +102,13 @@ pub fn there<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, Unreada
 ///
 /// Links are followed to tablespaces, to PostgreSQL's own directories and to regular files that the
 /// user can read. Any other link is recorded without its target's content.
-pub fn scan(data: &Path, own: &str, user: &OsUser) -> Result<Found, Unreadable> {
-    user.with_file_rights(|| walk(data, own)).map_err(Unreadable::at(data))?
+pub fn scan(data: &Path, tablespace_dir: &str, user: &OsUser) -> Result<DataDirListing, ReadError> {
+    user.with_file_rights(|| walk(data, tablespace_dir)).map_err(ReadError::at(data))?
 }
 
 /// Whether the current thread can read this file or list this directory.
-fn is_readable(path: &Path, about: &Metadata) -> bool {
-    let opened = match about.is_dir() {
+fn is_readable(path: &Path, metadata: &Metadata) -> bool {
+    let opened = match metadata.is_dir() {
         true => std::fs::read_dir(path).map(drop),
         false => files::open_regular(path).map(drop),
     };
@@ -121,134 +121,147 @@ fn is_readable(path: &Path, about: &Metadata) -> bool {
 
 /// Whether a backup without this path would be incomplete.
 fn is_essential(path: &Path) -> bool {
-    has_pages(path) || is_of_postgresql(path) && path.components().count() > 1
+    has_pages(path) || is_in_postgres_dir(path) && path.components().count() > 1
 }
 
-fn walk(data: &Path, own: &str) -> Result<Found, Unreadable> {
-    let about = std::fs::metadata(data).map_err(Unreadable::at(data))?;
-    let mode = about.permissions().mode() & 0o7777;
-    let (now, mut found) = (SystemTime::now(), Found { mode, ..Found::default() });
+fn walk(data: &Path, tablespace_dir: &str) -> Result<DataDirListing, ReadError> {
+    let metadata = std::fs::metadata(data).map_err(ReadError::at(data))?;
+    let mode = metadata.permissions().mode() & 0o7777;
+    let (now, mut listing) =
+        (SystemTime::now(), DataDirListing { mode, ..DataDirListing::default() });
     let mut todo = vec![PathBuf::new()];
     while let Some(dir) = todo.pop() {
-        let place = data.join(&dir);
-        let Some(entries) = there(&place, std::fs::read_dir(&place))? else { continue };
+        let dir_path = data.join(&dir);
+        let Some(entries) = if_exists(&dir_path, std::fs::read_dir(&dir_path))? else { continue };
         let names: io::Result<BTreeSet<_>> = entries.map(|e| Ok(e?.file_name())).collect();
-        let names = names.map_err(Unreadable::at(&place))?;
+        let names = names.map_err(ReadError::at(&dir_path))?;
         for name in &names {
             let (path, text) = (dir.join(name), name.to_string_lossy());
-            let of_tablespace = dir.as_os_str() == TABLESPACES;
-            let foreign =
-                dir.starts_with(TABLESPACES) && dir.components().count() == 2 && *text != *own;
-            if is_left_out(&dir, &text)
+            let of_tablespace = dir.as_os_str() == TABLESPACE_DIR;
+            let foreign = dir.starts_with(TABLESPACE_DIR)
+                && dir.components().count() == 2
+                && *text != *tablespace_dir;
+            if is_excluded(&dir, &text)
                 || is_unlogged(&dir, &text, |n| names.contains(Path::new(n).as_os_str()))
                 || foreign
             {
                 continue;
             }
             let at = data.join(&path);
-            let Some(mut about) = there(&at, std::fs::symlink_metadata(&at))? else { continue };
+            let Some(mut metadata) = if_exists(&at, std::fs::symlink_metadata(&at))? else {
+                continue;
+            };
             // A link's target becomes a file of PostgreSQL's user, and PostgreSQL accepts a private
             // key only if no one else can read it.
-            let rights = if about.is_symlink() { 0o700 } else { 0o7777 };
-            if about.is_symlink() {
-                let Some(to) = there(&at, std::fs::read_link(&at))? else { continue };
+            let mode_mask = if metadata.is_symlink() { 0o700 } else { 0o7777 };
+            if metadata.is_symlink() {
+                let Some(to) = if_exists(&at, std::fs::read_link(&at))? else { continue };
                 let followed = std::fs::metadata(&at);
                 let number = text.parse().ok().filter(|_| of_tablespace);
                 let is_followed = |to: &Metadata| match to.is_dir() {
                     true => {
-                        is_of_postgresql(&path) && (is_essential(&path) || is_readable(&at, to))
+                        is_in_postgres_dir(&path) && (is_essential(&path) || is_readable(&at, to))
                     }
                     false => to.is_file() && is_readable(&at, to),
                 };
                 match followed {
-                    Ok(to) if is_followed(&to) => about = to,
+                    Ok(to) if is_followed(&to) => metadata = to,
                     Err(error) if number.is_some() && error.kind() != io::ErrorKind::NotFound => {
-                        return Err(Unreadable::at(&at)(error));
+                        return Err(ReadError::at(&at)(error));
                     }
                     _ => {
-                        let kind = Kind::Link(Name::of(&to));
-                        found.entries.push(Entry { path: Name::of(&path), mode: 0o777, kind });
+                        let kind = EntryKind::Link(FilePath::from_path(&to));
+                        listing.entries.push(ManifestEntry {
+                            path: FilePath::from_path(&path),
+                            mode: 0o777,
+                            kind,
+                        });
                         continue;
                     }
                 }
                 if let Some(number) = number {
-                    found.tablespaces.insert(number, Name::of(&to));
+                    listing.tablespaces.insert(number, FilePath::from_path(&to));
                 }
-            } else if (about.is_dir() || about.is_file())
+            } else if (metadata.is_dir() || metadata.is_file())
                 && !is_essential(&path)
-                && !is_readable(&at, &about)
+                && !is_readable(&at, &metadata)
             {
                 // Such as `lost+found`. The server cannot depend on what its user cannot read.
                 warn!(path = %at.display(), "left out of the backup: PostgreSQL's user cannot read it");
                 continue;
             }
-            let (mode, name) = (about.permissions().mode() & rights, Name::of(&path));
-            let kind = if about.is_dir() {
-                if !EMPTY.iter().any(|dir| path.as_os_str() == *dir)
+            let (mode, name) =
+                (metadata.permissions().mode() & mode_mask, FilePath::from_path(&path));
+            let kind = if metadata.is_dir() {
+                if !EMPTY_DIRS.iter().any(|dir| path.as_os_str() == *dir)
                     && path.components().count() < DEPTH_MAX
                 {
                     todo.push(path);
                 }
-                Kind::Directory
-            } else if about.is_file() {
+                EntryKind::Directory
+            } else if metadata.is_file() {
                 // An empty file may grow before it is read.
-                let parts = vec![None; about.len().div_ceil(PART as u64).max(1) as usize];
-                Kind::File { bytes: about.len(), parts, seen: settled(&about, now) }
+                let parts = vec![None; metadata.len().div_ceil(PART_BYTES as u64).max(1) as usize];
+                EntryKind::File { bytes: metadata.len(), parts, seen: stable_stamp(&metadata, now) }
             } else {
                 continue;
             };
-            found.entries.push(Entry { path: name, mode, kind });
+            listing.entries.push(ManifestEntry { path: name, mode, kind });
         }
     }
-    found.entries.push(Entry { path: Name::of(Path::new(IN_WAL)), mode, kind: Kind::Directory });
-    found.entries.sort_by(|a, b| a.path.path().cmp(b.path.path()));
-    Ok(found)
+    listing.entries.push(ManifestEntry {
+        path: FilePath::from_path(Path::new(ARCHIVE_STATUS_DIR)),
+        mode,
+        kind: EntryKind::Directory,
+    });
+    listing.entries.sort_by(|a, b| a.path.path().cmp(b.path.path()));
+    Ok(listing)
 }
 
 /// Returns the file's metadata for change detection, if it has been unmodified for long enough.
-fn settled(about: &Metadata, now: SystemTime) -> Option<Seen> {
+fn stable_stamp(metadata: &Metadata, now: SystemTime) -> Option<FileStamp> {
     let nanoseconds = |seconds: i64, rest: i64| seconds.saturating_mul(1_000_000_000) + rest;
     let changed = (
-        nanoseconds(about.mtime(), about.mtime_nsec()),
-        nanoseconds(about.ctime(), about.ctime_nsec()),
+        nanoseconds(metadata.mtime(), metadata.mtime_nsec()),
+        nanoseconds(metadata.ctime(), metadata.ctime_nsec()),
     );
-    let since = now.checked_sub(SETTLED)?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+    let since = now.checked_sub(STABLE_AGE)?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
     let old = i128::from(changed.0.max(changed.1)) < i128::try_from(since.as_nanos()).ok()?;
-    old.then_some(Seen { changed, inode: about.ino() })
+    old.then_some(FileStamp { changed, inode: metadata.ino() })
 }
 
 /// Checks whether the path is in a directory that holds relation files.
 pub fn has_pages(path: &Path) -> bool {
-    ["base", "global", TABLESPACES].iter().any(|dir| path.starts_with(dir))
+    ["base", "global", TABLESPACE_DIR].iter().any(|dir| path.starts_with(dir))
 }
 
 /// Checks whether the path is in one of PostgreSQL's own directories, so that a link's target is
 /// part of the data and not of the host.
-fn is_of_postgresql(path: &Path) -> bool {
+fn is_in_postgres_dir(path: &Path) -> bool {
     let first = path.components().next().map(|c| c.as_os_str().as_bytes());
     first.is_some_and(|name| name == b"base" || name == b"global" || name.starts_with(b"pg_"))
 }
 
-fn is_left_out(dir: &Path, name: &str) -> bool {
+fn is_excluded(dir: &Path, name: &str) -> bool {
     let temporary = name.strip_prefix('t').and_then(|rest| rest.split_once('_'));
     let temporary = temporary.is_some_and(|(session, rest)| {
-        session.parse::<u32>().is_ok() && Relation::of(rest).is_some()
+        session.parse::<u32>().is_ok() && RelationFile::parse(rest).is_some()
     });
-    let top = dir.as_os_str().is_empty() && LEFT_OUT.contains(&name);
-    let control = dir.join(name).as_os_str() == CONTROL;
+    let top = dir.as_os_str().is_empty() && EXCLUDED_FILES.contains(&name);
+    let control = dir.join(name).as_os_str() == CONTROL_FILE;
     top || control
         || temporary
-        || name.starts_with(TEMPORARY)
-        || name.starts_with(CACHE)
-        || name.ends_with(UNFINISHED)
+        || name.starts_with(PG_TEMP_PREFIX)
+        || name.starts_with(RELCACHE_FILE)
+        || name.ends_with(QUORATE_TEMP_SUFFIX)
 }
 
 /// Checks whether a file belongs to an unlogged relation and is not its `init` fork. Such relations
 /// are empty after a restore.
-fn is_unlogged(dir: &Path, name: &str, is_there: impl Fn(&str) -> bool) -> bool {
-    let of_database = dir.starts_with("base") || dir.starts_with(TABLESPACES);
-    let relation = Relation::of(name).filter(|r| of_database && r.fork != "init");
-    relation.is_some_and(|relation| is_there(&format!("{}_init", relation.node)))
+fn is_unlogged(dir: &Path, name: &str, exists: impl Fn(&str) -> bool) -> bool {
+    let of_database = dir.starts_with("base") || dir.starts_with(TABLESPACE_DIR);
+    let relation = RelationFile::parse(name).filter(|r| of_database && r.fork != "init");
+    relation.is_some_and(|relation| exists(&format!("{}_init", relation.node)))
 }
 
 #[cfg(test)]
@@ -260,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_belongs_to_a_backup_is_found() {
+    fn scan_selects_backup_files() {
         let root = tempfile::tempdir().unwrap();
         let (data, disk) = (root.path().join("data"), root.path().join("disk"));
         let put = |path: &Path| {
@@ -312,9 +325,9 @@ mod tests {
         for (to, link) in links {
             symlink(disk.join(to), data.join(link)).unwrap();
         }
-        let found = scan(&data, "PG_15_1", &OsUser::current().unwrap()).unwrap();
-        let names = |wanted: fn(&Kind) -> bool| -> BTreeSet<Vec<u8>> {
-            found.entries.iter().filter(|e| wanted(&e.kind)).map(|e| e.path.0.clone()).collect()
+        let listing = scan(&data, "PG_15_1", &OsUser::current().unwrap()).unwrap();
+        let names = |wanted: fn(&EntryKind) -> bool| -> BTreeSet<Vec<u8>> {
+            listing.entries.iter().filter(|e| wanted(&e.kind)).map(|e| e.path.0.clone()).collect()
         };
         let mut files: BTreeSet<Vec<u8>> =
             wanted.iter().map(|name| name.as_bytes().to_vec()).collect();
@@ -322,25 +335,28 @@ mod tests {
             [odd.as_bytes(), b"pg_tblspc/16400/PG_15_1/5/16386", b"pg_hba.conf"]
                 .map(<[u8]>::to_vec),
         );
-        assert_eq!(names(|kind| matches!(kind, Kind::File { .. })), files);
+        assert_eq!(names(|kind| matches!(kind, EntryKind::File { .. })), files);
         assert_eq!(
-            names(|kind| matches!(kind, Kind::Link(_))),
+            names(|kind| matches!(kind, EntryKind::Link(_))),
             [b"log".to_vec(), b"no".to_vec()].into()
         );
-        let directories = names(|kind| matches!(kind, Kind::Directory));
+        let directories = names(|kind| matches!(kind, EntryKind::Directory));
         assert!(
             directories.contains(&b"pg_wal/archive_status"[..])
                 && directories.contains(&b"pg_replslot"[..])
         );
-        assert_eq!(found.tablespaces, [(16400, Name::of(&disk.join(".")))].into());
-        let new = found.entries.iter().all(|e| !matches!(e.kind, Kind::File { seen: Some(_), .. }));
+        assert_eq!(listing.tablespaces, [(16400, FilePath::from_path(&disk.join(".")))].into());
+        let new = listing
+            .entries
+            .iter()
+            .all(|e| !matches!(e.kind, EntryKind::File { seen: Some(_), .. }));
         assert!(new, "nobody knows whether they are still written to");
     }
 
     #[test]
-    fn only_what_the_user_can_read_is_found() {
+    fn scan_skips_files_the_user_cannot_read() {
         let user = OsUser::resolve(None).unwrap();
-        if !user.switches() {
+        if !user.needs_switch() {
             return;
         }
         let root = tempfile::tempdir().unwrap();
@@ -375,14 +391,14 @@ mod tests {
         for (to, link) in links {
             symlink(path(to), path("data").join(link)).unwrap();
         }
-        let found = scan(&path("data"), "PG_15_1", &user).unwrap();
-        let names = |wanted: fn(&Kind) -> bool| -> Vec<_> {
-            let entries = found.entries.iter().filter(|entry| wanted(&entry.kind));
+        let listing = scan(&path("data"), "PG_15_1", &user).unwrap();
+        let names = |wanted: fn(&EntryKind) -> bool| -> Vec<_> {
+            let entries = listing.entries.iter().filter(|entry| wanted(&entry.kind));
             entries.map(|entry| entry.path.path().to_str().unwrap()).collect()
         };
-        assert_eq!(names(|kind| matches!(kind, Kind::File { .. })), ["server.key"]);
+        assert_eq!(names(|kind| matches!(kind, EntryKind::File { .. })), ["server.key"]);
         assert_eq!(
-            names(|kind| matches!(kind, Kind::Link(_))),
+            names(|kind| matches!(kind, EntryKind::Link(_))),
             ["inner", "maps", "note", "pg_closed", "pg_pipe"]
         );
         symlink(path("closed"), path("data/pg_tblspc/16400")).unwrap();

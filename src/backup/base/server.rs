@@ -10,12 +10,12 @@ use tokio_postgres::{Client, Row};
 use super::Error;
 
 /// Timeout of an ordinary query.
-const ANSWER: Duration = Duration::from_secs(30);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of the checkpoint. A spread checkpoint takes as long as a regular one.
-const CHECKPOINT: Duration = Duration::from_secs(2 * 3600);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
 /// A backup session, with the properties of its server.
-pub struct Server<'a> {
+pub struct BackupSession<'a> {
     client: &'a Client,
     /// `server_version_num`.
     pub version: u32,
@@ -24,7 +24,7 @@ pub struct Server<'a> {
     /// The cluster's system identifier.
     pub system: SystemId,
     /// Name of the server's subdirectory in a tablespace.
-    pub tablespace: String,
+    pub tablespace_dir: String,
     /// Whether data checksums are enabled.
     pub checksums: bool,
     /// Number of pages in a relation segment file.
@@ -32,7 +32,7 @@ pub struct Server<'a> {
 }
 
 /// Result of starting a backup.
-pub struct Begun {
+pub struct BackupStart {
     /// Start time, by PostgreSQL's clock.
     pub at: WallMillis,
     /// First LSN that the backup needs.
@@ -40,7 +40,7 @@ pub struct Begun {
 }
 
 /// Result of stopping a backup.
-pub struct Ended {
+pub struct BackupStop {
     /// End time, by PostgreSQL's clock.
     pub at: WallMillis,
     /// The content of `backup_label`.
@@ -57,14 +57,14 @@ pub struct Ended {
     pub next_xid: u64,
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     limit: Duration,
-    answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
+    result: impl Future<Output = Result<T, tokio_postgres::Error>>,
 ) -> Result<T, Error> {
-    match tokio::time::timeout(limit, answer).await {
-        Ok(Ok(answer)) => Ok(answer),
+    match tokio::time::timeout(limit, result).await {
+        Ok(Ok(result)) => Ok(result),
         Ok(Err(error)) => Err(Error::Server(match error.as_db_error() {
-            Some(said) => said.message().to_owned(),
+            Some(db_error) => db_error.message().to_owned(),
             None => error.to_string(),
         })),
         Err(_) => Err(Error::Server(format!("no answer within {} s", limit.as_secs()))),
@@ -78,86 +78,87 @@ fn column<T: std::str::FromStr>(row: &Row, nth: usize) -> Result<T, Error> {
 }
 
 /// Returns the first word of a field of `backup_label`.
-fn line<'a>(label: &'a str, name: &str) -> Option<&'a str> {
+fn label_field<'a>(label: &'a str, name: &str) -> Option<&'a str> {
     let mut lines = label.lines().filter_map(|line| line.split_once(": "));
-    lines.find(|(known, _)| *known == name)?.1.split_whitespace().next()
+    lines.find(|(field, _)| *field == name)?.1.split_whitespace().next()
 }
 
-impl<'a> Server<'a> {
+impl<'a> BackupSession<'a> {
     /// Configures the session and queries the server's properties.
-    pub async fn of(client: &'a Client) -> Result<Self, Error> {
+    pub async fn new(client: &'a Client) -> Result<Self, Error> {
         let set = "SET statement_timeout = 0; SET search_path = pg_catalog; \
                    SET client_min_messages = error; SET lock_timeout = 0; \
                    SELECT set_config(name, '0', false) FROM pg_settings \
                    WHERE name IN ('idle_session_timeout', 'transaction_timeout')";
-        within(ANSWER, client.batch_execute(set)).await?;
-        let ask = "SELECT current_setting('server_version_num'), pg_is_in_recovery()::text, \
+        with_timeout(QUERY_TIMEOUT, client.batch_execute(set)).await?;
+        let sql = "SELECT current_setting('server_version_num'), pg_is_in_recovery()::text, \
                    s.system_identifier::text, s.catalog_version_no::text, i.data_page_checksum_version::text, \
                    i.database_block_size::text, i.blocks_per_segment::text \
                    FROM pg_control_system() s, pg_control_init() i";
-        let row = within(ANSWER, client.query_one(ask, &[])).await?;
+        let row = with_timeout(QUERY_TIMEOUT, client.query_one(sql, &[])).await?;
         let version: u32 = column(&row, 0)?;
-        let catalogue: u32 = column(&row, 3)?;
+        let catalog_version: u32 = column(&row, 3)?;
         let (checksums, page): (u32, usize) = (column(&row, 4)?, column(&row, 5)?);
         Ok(Self {
             client,
             version,
             standby: column(&row, 1)?,
             system: SystemId(column(&row, 2)?),
-            tablespace: format!("PG_{}_{catalogue}", version / 10_000),
+            tablespace_dir: format!("PG_{}_{catalog_version}", version / 10_000),
             // No package changes the page size. With a custom size, checksums are not verified.
-            checksums: checksums != 0 && page == super::part::BLOCK,
+            checksums: checksums != 0 && page == super::part::BLOCK_BYTES,
             segment_pages: column(&row, 6)?,
         })
     }
 
     /// Starts a backup, with an immediate checkpoint if `fast`.
-    pub async fn begin(&self, label: &str, fast: bool) -> Result<Begun, Error> {
+    pub async fn start(&self, label: &str, fast: bool) -> Result<BackupStart, Error> {
         let start = if self.version >= 150_000 {
             "pg_backup_start($1, $2::text::bool)"
         } else {
             "pg_start_backup($1, $2::text::bool, false)"
         };
-        let ask = format!(
+        let sql = format!(
             "SELECT {start}::text, floor(extract(epoch FROM clock_timestamp()) * 1000)::int8::text"
         );
         let fast = fast.to_string();
-        let row = within(CHECKPOINT, self.client.query_one(&ask, &[&label, &fast])).await?;
-        Ok(Begun { start: column(&row, 0)?, at: WallMillis(column(&row, 1)?) })
+        let row =
+            with_timeout(CHECKPOINT_TIMEOUT, self.client.query_one(&sql, &[&label, &fast])).await?;
+        Ok(BackupStart { start: column(&row, 0)?, at: WallMillis(column(&row, 1)?) })
     }
 
     /// Checks that the backup can still complete: the session is alive and a standby has not been
     /// promoted.
     pub async fn check(&self) -> Result<(), Error> {
         let row = self.client.query_one("SELECT pg_is_in_recovery()::text", &[]);
-        match column::<bool>(&within(ANSWER, row).await?, 0)? == self.standby {
+        match column::<bool>(&with_timeout(QUERY_TIMEOUT, row).await?, 0)? == self.standby {
             true => Ok(()),
             false => Err(Error::Promoted),
         }
     }
 
     /// Stops the backup, after all files have been read.
-    pub async fn end(&self) -> Result<Ended, Error> {
+    pub async fn stop(&self) -> Result<BackupStop, Error> {
         let stop = match self.version >= 150_000 {
             true => "pg_backup_stop(false)",
             false => "pg_stop_backup(false, false)",
         };
-        let ask = format!("SELECT lsn::text, labelfile FROM {stop}");
-        let row = within(CHECKPOINT, self.client.query_one(&ask, &[])).await?;
+        let sql = format!("SELECT lsn::text, labelfile FROM {stop}");
+        let row = with_timeout(CHECKPOINT_TIMEOUT, self.client.query_one(&sql, &[])).await?;
         let (stop, label): (Lsn, String) = (column(&row, 0)?, column(&row, 1)?);
-        let start = line(&label, "START WAL LOCATION").and_then(|text| text.parse().ok());
-        let timeline = line(&label, "START TIMELINE").and_then(|text| text.parse().ok());
+        let start = label_field(&label, "START WAL LOCATION").and_then(|text| text.parse().ok());
+        let timeline = label_field(&label, "START TIMELINE").and_then(|text| text.parse().ok());
         let (Some(start), Some(timeline)) = (start, timeline) else {
             return Err(Error::Server(format!("the label of the backup is not one: {label:?}")));
         };
-        let ask = "SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::int8::text, \
+        let sql = "SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::int8::text, \
                    txid_snapshot_xmax(txid_current_snapshot())::text, \
                    greatest(r.min_recovery_end_timeline, c.timeline_id)::text \
                    FROM pg_control_recovery() r, pg_control_checkpoint() c";
-        let row = within(ANSWER, self.client.query_one(ask, &[])).await?;
+        let row = with_timeout(QUERY_TIMEOUT, self.client.query_one(sql, &[])).await?;
         // A primary stays on its timeline, but a standby's replay can switch to the next one.
         let now = if self.standby { Timeline(column(&row, 2)?) } else { Timeline(timeline) };
-        Ok(Ended {
+        Ok(BackupStop {
             at: WallMillis(column(&row, 0)?),
             label,
             start,

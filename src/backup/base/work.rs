@@ -5,59 +5,59 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_postgres::os_user::{OsUser, humble};
+use quorate_postgres::os_user::{OsUser, lower_thread_priority};
 use quorate_types::Lsn;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tracing::warn;
 
-use super::known::{Known, Packs, Shelf};
-use super::manifest::{Name, Place};
-use super::pace::{Pace, Progress};
-use super::page::Relation;
-use super::part::{self, BLOCK, Block, FRAME_BLOCKS, PART, Part};
-use super::read::{self, Check};
-use super::scan::{self, Unreadable};
+use super::known::{DedupIndex, PackCache, PackTable};
+use super::manifest::{FilePath, PackSlot};
+use super::pace::{Progress, RateLimiter};
+use super::page::RelationFile;
+use super::part::{self, BLOCK_BYTES, Block, FRAME_BLOCKS, FilePart, PART_BYTES};
+use super::read::{self, PageCheck};
+use super::scan::{self, ReadError};
 use super::{Error, pack};
-use crate::{Seal, Sites, files};
+use crate::{Cipher, Repositories, files};
 
 /// Maximum number of packs that a block list may refer to. Beyond it all blocks are stored again,
 /// because a restore would need too many requests.
 const PACKS_MAX: usize = 32;
 /// Maximum number of damaged pages that are reported and reread.
-pub const DOUBTS_MAX: usize = 20;
+pub const CHECKSUM_FAILURES_MAX: usize = 20;
 
 /// Result of one worker thread.
 #[derive(Default)]
-pub struct Done {
+pub struct WorkerOutput {
     /// Stored parts: file index, part index, size and location.
-    pub parts: Vec<(u32, u32, u32, Place)>,
+    pub parts: Vec<(u32, u32, u32, PackSlot)>,
     /// Files that were deleted during the backup.
-    pub gone: BTreeSet<u32>,
+    pub deleted: BTreeSet<u32>,
 }
 
 /// State shared by the worker threads.
-pub struct Run {
+pub struct BackupRun {
     /// Backup ID.
     pub id: String,
     /// The data directory.
     pub data: PathBuf,
     /// The OS user with whose permissions files are opened.
     pub user: OsUser,
-    pub files: Vec<Name>,
+    pub files: Vec<FilePath>,
     /// Parts to read: file index and part index.
     pub todo: Vec<(u32, u32)>,
     /// Number of pages in a relation segment file, if checksums are verified.
-    pub check: Option<u32>,
-    pub sites: Sites,
-    pub seal: Seal,
-    pub pace: Pace,
+    pub segment_pages: Option<u32>,
+    pub repositories: Repositories,
+    pub cipher: Cipher,
+    pub limiter: RateLimiter,
     pub progress: Arc<Progress>,
-    pub known: Arc<Known>,
-    pub packs: Arc<Mutex<Packs>>,
-    pub shelf: Shelf,
+    pub dedup: Arc<DedupIndex>,
+    pub packs: Arc<Mutex<PackTable>>,
+    pub pack_cache: PackCache,
     /// Pages with a wrong checksum, and the LSN of their last change.
-    pub doubts: Mutex<Vec<(String, Lsn)>>,
+    pub checksum_failures: Mutex<Vec<(String, Lsn)>>,
     /// Index of the next part to read.
     pub next: AtomicUsize,
     /// Set to cancel the backup.
@@ -71,130 +71,135 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// The pack that a thread is filling, and the previous one while it uploads.
-struct Out<'a> {
-    run: &'a Run,
-    pack: pack::Writer<'a>,
+struct PackUploader<'a> {
+    run: &'a BackupRun,
+    pack: pack::PackWriter<'a>,
     number: u32,
-    sent: VecDeque<JoinHandle<Result<(), crate::Error>>>,
+    uploads: VecDeque<JoinHandle<Result<(), crate::Error>>>,
 }
 
-impl<'a> Out<'a> {
-    fn new(run: &'a Run) -> Self {
-        let (pack, number) = Self::begin(run);
-        Self { run, pack, number, sent: VecDeque::new() }
+impl<'a> PackUploader<'a> {
+    fn new(run: &'a BackupRun) -> Self {
+        let (pack, number) = Self::new_pack(run);
+        Self { run, pack, number, uploads: VecDeque::new() }
     }
 
-    fn begin(run: &'a Run) -> (pack::Writer<'a>, u32) {
+    fn new_pack(run: &'a BackupRun) -> (pack::PackWriter<'a>, u32) {
         let mut packs = lock(&run.packs);
         let id = format!("{}-{:06}", run.id, packs.all.len());
-        let number = packs.number(&id);
-        (pack::Writer::new(&run.seal, id), number)
+        let number = packs.index_of(&id);
+        (pack::PackWriter::new(&run.cipher, id), number)
     }
 
     /// Waits until at most `left` uploads are in progress.
-    fn settle(&mut self, left: usize) -> Result<(), Error> {
-        while self.sent.len() > left {
-            let Some(sent) = self.sent.pop_front() else { break };
-            self.run.runtime.block_on(sent).map_err(|_| Error::Stopped)??;
+    fn await_uploads(&mut self, left: usize) -> Result<(), Error> {
+        while self.uploads.len() > left {
+            let Some(upload) = self.uploads.pop_front() else { break };
+            self.run.runtime.block_on(upload).map_err(|_| Error::Stopped)??;
         }
         Ok(())
     }
 
     /// Starts uploading the current pack and begins the next one.
-    fn send(&mut self) -> Result<(), Error> {
-        self.settle(0)?;
-        let (next, number) = Self::begin(self.run);
+    fn upload(&mut self) -> Result<(), Error> {
+        self.await_uploads(0)?;
+        let (next, number) = Self::new_pack(self.run);
         let written = std::mem::replace(&mut self.pack, next).finish();
         self.number = number;
         let (length, contents) = (written.bytes.len() as u64, Some(written.contents));
-        lock(&self.run.packs).describe(&written.packs, length, contents);
-        let (sites, name) = (self.run.sites.clone(), pack::name(&written.packs[0]));
-        let create = async move { sites.create(&name, written.bytes).await };
-        self.sent.push_back(self.run.runtime.spawn(create));
+        lock(&self.run.packs).record(&written.packs, length, contents);
+        let (repositories, name) = (self.run.repositories.clone(), pack::name(&written.packs[0]));
+        let create = async move { repositories.create(&name, written.bytes).await };
+        self.uploads.push_back(self.run.runtime.spawn(create));
         Ok(())
     }
 
     /// Stores a part, referring to the blocks that already exist.
-    fn keep(&mut self, path: &Name, nth: u32, content: &[u8]) -> Place {
-        let ids: Vec<_> = content.chunks(BLOCK).map(part::id).collect();
-        let old = self.run.known.part(path, nth as usize).and_then(|place| self.run.list(place));
+    fn store_part(&mut self, path: &FilePath, nth: u32, content: &[u8]) -> PackSlot {
+        let ids: Vec<_> = content.chunks(BLOCK_BYTES).map(part::id).collect();
+        let old =
+            self.run.dedup.part(path, nth as usize).and_then(|slot| self.run.load_block_list(slot));
         let bytes = u32::try_from(content.len()).expect("a part is small");
-        let same = |old: &Part| {
+        let same = |old: &FilePart| {
             old.bytes == bytes && old.blocks.iter().zip(&ids).all(|(block, id)| block.id == *id)
         };
-        let (place, packs, old) = match old {
-            Some((place, _, old)) if same(&old) => return place,
-            Some((place, packs, old)) => (Some(place), packs, old),
-            None => (None, Vec::new(), Part::default()),
+        let (slot, packs, old) = match old {
+            Some((slot, _, old)) if same(&old) => return slot,
+            Some((slot, packs, old)) => (Some(slot), packs, old),
+            None => (None, Vec::new(), FilePart::default()),
         };
         let mut blocks: Vec<Option<Block>> = ids
             .iter()
             .enumerate()
-            .map(|(nth, id)| {
-                place.and(old.blocks.get(nth)).filter(|block| block.id == *id).copied()
-            })
+            .map(|(nth, id)| slot.and(old.blocks.get(nth)).filter(|block| block.id == *id).copied())
             .collect();
         let others: BTreeSet<u32> = blocks.iter().flatten().map(|b| b.frame.pack).collect();
         if others.len() > PACKS_MAX {
             blocks.fill(None);
         } else {
             for block in blocks.iter_mut().flatten() {
-                block.frame.pack = self.pack.number(&packs[block.frame.pack as usize]);
+                block.frame.pack = self.pack.pack_index(&packs[block.frame.pack as usize]);
             }
         }
         let new: Vec<usize> = (0..blocks.len()).filter(|nth| blocks[*nth].is_none()).collect();
-        let mut plain = Vec::with_capacity(FRAME_BLOCKS * BLOCK);
+        let mut plain = Vec::with_capacity(FRAME_BLOCKS * BLOCK_BYTES);
         for some in new.chunks(FRAME_BLOCKS) {
             plain.clear();
             for nth in some {
-                plain
-                    .extend_from_slice(&content[nth * BLOCK..content.len().min((nth + 1) * BLOCK)]);
+                plain.extend_from_slice(
+                    &content[nth * BLOCK_BYTES..content.len().min((nth + 1) * BLOCK_BYTES)],
+                );
             }
-            let frame = self.pack.frame(&plain);
+            let frame = self.pack.add_frame(&plain);
             for (of_frame, nth) in (0..).zip(some) {
                 blocks[*nth] = Some(Block { id: ids[*nth], frame, nth: of_frame });
             }
         }
         let blocks = blocks.into_iter().flatten().collect();
-        Place(self.number, self.pack.add(&Part { path: path.0.clone(), nth, bytes, blocks }))
+        PackSlot(self.number, self.pack.add(&FilePart { path: path.0.clone(), nth, bytes, blocks }))
     }
 }
 
-impl Run {
+impl BackupRun {
     /// Loads the block list of a stored part and the packs that it refers to. Returns `None` if it
     /// cannot be read.
-    fn list(&self, place: Place) -> Option<(Place, Vec<String>, Part)> {
-        let pack = lock(&self.packs).all[place.0 as usize].clone();
-        let contents = self.runtime.block_on(self.shelf.get(&self.sites, &self.seal, &pack));
+    fn load_block_list(&self, slot: PackSlot) -> Option<(PackSlot, Vec<String>, FilePart)> {
+        let pack = lock(&self.packs).all[slot.0 as usize].clone();
+        let contents =
+            self.runtime.block_on(self.pack_cache.get(&self.repositories, &self.cipher, &pack));
         let part =
-            contents.and_then(|contents| Ok((contents.packs.clone(), contents.part(place.1)?)));
+            contents.and_then(|contents| Ok((contents.packs.clone(), contents.part(slot.1)?)));
         let part = part.inspect_err(|error| warn!(%error, "what it has is written once more"));
-        part.ok().map(|(packs, part)| (place, packs, part))
+        part.ok().map(|(packs, part)| (slot, packs, part))
     }
 
     /// Reads a part of a file. Returns `None` if the file was deleted.
     fn read<'a>(
         &self,
-        path: &Name,
+        path: &FilePath,
         nth: u32,
-        into: &'a mut [u8; PART],
+        into: &'a mut [u8; PART_BYTES],
     ) -> Result<Option<&'a [u8]>, Error> {
-        let (at, offset) = (self.data.join(path.path()), u64::from(nth) * PART as u64);
-        let Some(file) = scan::there(&at, files::open(&self.user, &at))? else { return Ok(None) };
-        let length = read::part(&file, offset, into).map_err(Unreadable::at(&at))?;
+        let (at, offset) = (self.data.join(path.path()), u64::from(nth) * PART_BYTES as u64);
+        let Some(file) = scan::if_exists(&at, files::open(&self.user, &at))? else {
+            return Ok(None);
+        };
+        let length = read::part(&file, offset, into).map_err(ReadError::at(&at))?;
         let content = &mut into[..length];
         let name = path.path().file_name().and_then(|name| name.to_str());
-        let relation = name.and_then(Relation::of).filter(|_| scan::has_pages(path.path()));
-        let (Some(pages), Some(relation)) = (self.check, relation) else {
+        let relation = name.and_then(RelationFile::parse).filter(|_| scan::has_pages(path.path()));
+        let (Some(pages), Some(relation)) = (self.segment_pages, relation) else {
             return Ok(Some(content));
         };
-        let patient = lock(&self.doubts).len() < DOUBTS_MAX;
-        let check = Check { first: relation.segment.wrapping_mul(pages), patient };
-        for doubt in read::check(&file, offset, content, check) {
-            let mut doubts = lock(&self.doubts);
-            if doubts.len() < DOUBTS_MAX {
-                doubts
-                    .push((format!("page {} of {}", doubt.page, path.path().display()), doubt.lsn));
+        let retry = lock(&self.checksum_failures).len() < CHECKSUM_FAILURES_MAX;
+        let check = PageCheck { first: relation.segment.wrapping_mul(pages), retry };
+        for failure in read::verify_pages(&file, offset, content, check) {
+            let mut failures = lock(&self.checksum_failures);
+            if failures.len() < CHECKSUM_FAILURES_MAX {
+                failures.push((
+                    format!("page {} of {}", failure.page, path.path().display()),
+                    failure.lsn,
+                ));
             }
         }
         Ok(Some(content))
@@ -202,10 +207,10 @@ impl Run {
 
     /// Backs up the control file. PostgreSQL writes it in one call, so two identical reads are not
     /// torn.
-    pub fn control(&self, path: &Name) -> Result<(u64, Place), Error> {
-        let (mut room, mut before) = (read::room(), Vec::new());
+    pub fn back_up_control_file(&self, path: &FilePath) -> Result<(u64, PackSlot), Error> {
+        let (mut buffer, mut before) = (read::part_buffer(), Vec::new());
         let content = loop {
-            match self.read(path, 0, &mut room)? {
+            match self.read(path, 0, &mut buffer)? {
                 None | Some([]) => {
                     return Err(Error::Server("its control file is gone".to_owned()));
                 }
@@ -213,42 +218,43 @@ impl Run {
                 Some(content) => before = content.to_vec(),
             }
         };
-        let mut out = Out::new(self);
-        let place = out.keep(path, 0, &content);
-        if !out.pack.is_empty() {
-            out.send()?;
+        let mut uploader = PackUploader::new(self);
+        let slot = uploader.store_part(path, 0, &content);
+        if !uploader.pack.is_empty() {
+            uploader.upload()?;
         }
-        out.settle(0)?;
-        Ok((content.len() as u64, place))
+        uploader.await_uploads(0)?;
+        Ok((content.len() as u64, slot))
     }
 
     /// Processes parts until none are left.
-    pub fn work(&self) -> Result<Done, Error> {
-        humble();
-        let (mut done, mut out, mut room) = (Done::default(), Out::new(self), read::room());
+    pub fn run_worker(&self) -> Result<WorkerOutput, Error> {
+        lower_thread_priority();
+        let (mut output, mut uploader, mut buffer) =
+            (WorkerOutput::default(), PackUploader::new(self), read::part_buffer());
         while let Some((file, nth)) = self.todo.get(self.next.fetch_add(1, Ordering::Relaxed)) {
             if self.stop.load(Ordering::Relaxed) {
                 return Err(Error::Stopped);
             }
             let path = &self.files[*file as usize];
-            let Some(content) = self.read(path, *nth, &mut room)? else {
-                done.gone.insert(*file);
+            let Some(content) = self.read(path, *nth, &mut buffer)? else {
+                output.deleted.insert(*file);
                 continue;
             };
             if !content.is_empty() {
-                let place = out.keep(path, *nth, content);
-                done.parts.push((*file, *nth, content.len() as u32, place));
+                let slot = uploader.store_part(path, *nth, content);
+                output.parts.push((*file, *nth, content.len() as u32, slot));
             }
-            self.pace.wait(content.len() as u64);
+            self.limiter.wait(content.len() as u64);
             self.progress.add(content.len() as u64);
-            if out.pack.is_full() {
-                out.send()?;
+            if uploader.pack.is_full() {
+                uploader.upload()?;
             }
         }
-        if !out.pack.is_empty() {
-            out.send()?;
+        if !uploader.pack.is_empty() {
+            uploader.upload()?;
         }
-        out.settle(0)?;
-        Ok(done)
+        uploader.await_uploads(0)?;
+        Ok(output)
     }
 }

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use quorate_types::{Lsn, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use crate::keep::{Place, RangeEnd, RestorableRange};
-use crate::log::{Mark, Piece};
+use crate::keep::{OpenRepository, RangeEnd, RestorableRange};
+use crate::log::{TimelineLsn, WalChunk};
 use crate::{Error, trial};
 
 /// The result of a check.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Report {
+pub struct CheckReport {
     /// Start time of the check.
     pub began: WallMillis,
     /// End time of the check.
@@ -28,7 +28,7 @@ pub struct Report {
     /// WAL that is missing from every repository.
     pub problems: Vec<String>,
     /// The highest LSN that this or an earlier check or test restore has seen.
-    pub wal_end: Option<Mark>,
+    pub wal_end: Option<TimelineLsn>,
     /// Whether the WAL now ends before `wal_end`.
     pub lacks_tail: bool,
     /// The WAL segment size.
@@ -64,16 +64,16 @@ pub struct RepositoryReport {
     /// The number of objects that are still bad here, not counting the lost ones.
     pub unrepaired: u64,
     /// The first findings.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<BadCopy>,
     /// Ranges that this repository can restore on its own after the check, newest first.
     pub restorable: Vec<TimeRange>,
 }
 
 /// A bad copy of an object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Finding {
+pub struct BadCopy {
     pub object: String,
-    pub problem: Problem,
+    pub problem: CopyProblem,
     pub repaired: bool,
     /// Details, including the reason for a failed repair.
     pub detail: String,
@@ -82,7 +82,7 @@ pub struct Finding {
 /// Defect of one copy of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Problem {
+pub enum CopyProblem {
     /// The copy does not authenticate or decompress.
     Damaged,
     Missing,
@@ -101,7 +101,7 @@ pub struct TimeRange {
 
 impl From<RestorableRange> for TimeRange {
     fn from(RestorableRange { window, end }: RestorableRange) -> Self {
-        let ((from, to), (from_lsn, to_lsn)) = (window.times, window.positions);
+        let ((from, to), (from_lsn, to_lsn)) = (window.times, window.lsns);
         Self { from_unix_ms: from.0, to_unix_ms: to.0, from_lsn, to_lsn, end }
     }
 }
@@ -131,7 +131,7 @@ impl RepositoryReport {
     }
 }
 
-impl Report {
+impl CheckReport {
     /// Whether every repository that was read has everything, after the repairs.
     pub fn is_healthy(&self) -> bool {
         self.lost.is_empty()
@@ -145,13 +145,13 @@ impl Report {
     }
 
     /// Returns the result for the named repository.
-    pub fn of(&self, repository: &str) -> Option<&RepositoryReport> {
+    pub fn for_repository(&self, repository: &str) -> Option<&RepositoryReport> {
         self.repositories.iter().find(|one| one.repository == repository)
     }
 
     /// The lost WAL objects.
-    pub fn lost_wal(&self) -> impl Iterator<Item = Piece> {
-        self.lost.iter().filter_map(|name| Piece::parse(name))
+    pub fn lost_wal(&self) -> impl Iterator<Item = WalChunk> {
+        self.lost.iter().filter_map(|name| WalChunk::parse(name))
     }
 
     /// Describes in one line what no repository has, or returns `None` if nothing is lost.
@@ -190,17 +190,21 @@ impl Report {
     }
 
     /// Replaces the stored report in these repositories.
-    pub(super) async fn store(&self, place: &Place, repositories: &[usize]) -> Result<(), Error> {
-        let older = trial::check_names(&place.sites).await?;
+    pub(super) async fn store(
+        &self,
+        repo: &OpenRepository,
+        repositories: &[usize],
+    ) -> Result<(), Error> {
+        let older = trial::check_names(&repo.repositories).await?;
         let name = trial::check_name(self.ended, older.last());
         let json = serde_json::to_vec(self).expect("it has only strings and numbers");
-        let sealed = place.seal.close(&name, &json).into();
+        let encrypted = repo.cipher.encrypt(&name, &json).into();
         for index in repositories {
-            place.sites.repair_copy(*index, &name, &sealed).await?;
+            repo.repositories.repair_copy(*index, &name, &encrypted).await?;
         }
         if !repositories.is_empty() && !older.is_empty() {
             // The newest report counts, so an older one that stays does no harm.
-            drop(place.sites.available().remove(&older).await);
+            drop(repo.repositories.skip_unreachable().remove(&older).await);
         }
         Ok(())
     }
@@ -215,11 +219,14 @@ mod tests {
         let of = |error: Option<&str>, unrepaired| {
             let (repository, error) = ("south".to_owned(), error.map(str::to_owned));
             let south = RepositoryReport { repository, error, unrepaired, ..Default::default() };
-            Report { repositories: vec![south], ..Report::default() }
+            CheckReport { repositories: vec![south], ..CheckReport::default() }
         };
-        let after = |new: Report| {
+        let after = |new: CheckReport| {
             new.merged_with(Some(of(None, 3)), &["south".to_owned()]).repositories[0].unrepaired
         };
-        assert_eq!([of(Some("down"), 0), Report::default(), of(None, 0)].map(after), [3, 3, 0]);
+        assert_eq!(
+            [of(Some("down"), 0), CheckReport::default(), of(None, 0)].map(after),
+            [3, 3, 0]
+        );
     }
 }

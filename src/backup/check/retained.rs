@@ -6,28 +6,30 @@
 use std::collections::BTreeSet;
 
 use crate::retention::{self, Hold, Holds};
-use crate::{Error, Seal, Sites, trial};
+use crate::{Cipher, Error, Repositories, trial};
 
 /// The objects that have not expired.
 #[derive(Debug)]
-pub(crate) struct Retained {
+pub(crate) struct RetainedObjects {
     /// Objects that retention has marked, and backups that the operator has expired.
     expired: BTreeSet<String>,
     /// The current versions of records that supersede each other.
     current_records: BTreeSet<String>,
 }
 
-impl Retained {
-    pub(crate) async fn read(sites: &Sites, seal: &Seal) -> Result<Self, Error> {
-        let mut expired: BTreeSet<_> = retention::marked(sites, seal).await?.into_keys().collect();
-        let by_hand = Holds::read(sites, seal).await?.with(Hold::Expire);
-        expired.extend(by_hand.iter().map(|id| format!("backup/{id}")));
-        let mut current_records = trial::current_names(sites).await?;
-        current_records.extend(sites.list("mark", "").await?.pop().map(|newest| newest.name));
+impl RetainedObjects {
+    pub(crate) async fn read(repositories: &Repositories, cipher: &Cipher) -> Result<Self, Error> {
+        let mut expired: BTreeSet<_> =
+            retention::marked_for_expiry(repositories, cipher).await?.into_keys().collect();
+        let manually_expired = Holds::read(repositories, cipher).await?.backups_with(Hold::Expire);
+        expired.extend(manually_expired.iter().map(|id| format!("backup/{id}")));
+        let mut current_records = trial::current_names(repositories).await?;
+        current_records
+            .extend(repositories.list("mark", "").await?.pop().map(|newest| newest.name));
         Ok(Self { expired, current_records })
     }
 
-    pub(crate) fn has(&self, name: &str) -> bool {
+    pub(crate) fn contains(&self, name: &str) -> bool {
         match name.split('/').next() {
             Some("trial" | "mark") => self.current_records.contains(name),
             // These are only markers of work in progress.
@@ -37,6 +39,6 @@ impl Retained {
     }
 
     pub(super) fn has_backup(&self, id: &str) -> bool {
-        self.has(&format!("backup/{id}"))
+        self.contains(&format!("backup/{id}"))
     }
 }

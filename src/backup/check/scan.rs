@@ -9,12 +9,12 @@ use quorate_types::WallMillis;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
-use super::object::{SEALED_FOLDERS, Valid, merge_pack, validate};
-use super::{Finding, Options, Problem, RepositoryReport, Retained};
+use super::object::{ENCRYPTED_FOLDERS, ValidObject, merge_pack, validate};
+use super::{BadCopy, CopyProblem, Options, RepositoryReport, RetainedObjects};
 use crate::base::Progress;
-use crate::keep::Place;
-use crate::log::{self, Piece, Runs, now};
-use crate::{Error, Owner, Sites};
+use crate::keep::OpenRepository;
+use crate::log::{self, ChunkRuns, WalChunk, now};
+use crate::{Error, Repositories, RepositoryOwner};
 
 /// The object that names a repository's owner. Each repository has its own.
 pub(super) const IDENTITY: &str = "id";
@@ -24,16 +24,16 @@ const BATCH_OBJECTS: usize = 16;
 /// Maximum number of findings listed for one repository. All are counted.
 const FINDINGS_MAX: usize = 100;
 /// An object younger than this may still be on its way to a repository.
-const RECENT: Duration = Duration::from_secs(120);
+const UPLOAD_GRACE: Duration = Duration::from_secs(120);
 
 pub(super) fn is_recent(at: WallMillis) -> bool {
-    Duration::from_millis(now().0.saturating_sub(at.0)) < RECENT
+    Duration::from_millis(now().0.saturating_sub(at.0)) < UPLOAD_GRACE
 }
 
 /// One repository during a scan.
-pub(super) struct Repository {
+pub(super) struct RepositoryScan {
     /// Handle that accesses only this repository.
-    pub(super) sites: Sites,
+    pub(super) handle: Repositories,
     pub(super) report: RepositoryReport,
     /// Whether its identity object names this cluster. Nothing is written to it otherwise: it may
     /// be an empty mount point.
@@ -43,7 +43,7 @@ pub(super) struct Repository {
 }
 
 /// An object to read.
-struct Job {
+struct ObjectJob {
     name: String,
     /// An estimate of the memory that reading it takes.
     bytes: u64,
@@ -57,17 +57,17 @@ struct Job {
 #[derive(Debug)]
 enum CopyState {
     Intact(u64),
-    Bad(Problem, String),
-    Repaired(Problem, String),
+    Bad(CopyProblem, String),
+    Repaired(CopyProblem, String),
     /// The repository did not respond.
     Unknown(Error),
 }
 
 /// Result of examining one object.
-struct Outcome {
+struct ObjectOutcome {
     name: String,
     /// `None` if no repository has it intact.
-    valid: Option<Valid>,
+    valid: Option<ValidObject>,
     /// The copies of the required repositories.
     copies: Vec<(usize, CopyState)>,
     /// Whether every configured repository was queried and responded.
@@ -78,11 +78,11 @@ struct Outcome {
 type Listing = BTreeMap<String, (u64, Vec<usize>)>;
 
 pub(super) struct Scan<'a> {
-    place: &'a Place,
+    repo: &'a OpenRepository,
     options: &'a Options,
-    retained: &'a Retained,
+    retained: &'a RetainedObjects,
     progress: &'a Progress,
-    pub(super) repositories: Vec<Repository>,
+    pub(super) repositories: Vec<RepositoryScan>,
     /// The objects that no repository has intact.
     pub(super) lost: BTreeSet<String>,
     /// The objects that no responding repository has intact.
@@ -93,35 +93,35 @@ pub(super) struct Scan<'a> {
 
 impl<'a> Scan<'a> {
     pub(super) async fn begin(
-        place: &'a Place,
+        repo: &'a OpenRepository,
         options: &'a Options,
-        retained: &'a Retained,
+        retained: &'a RetainedObjects,
         progress: &'a Progress,
     ) -> Result<Self, Error> {
-        let names = place.sites.names();
-        let identities = (0..names.len()).map(|index| place.sites.read_copy(index, IDENTITY));
+        let names = repo.repositories.names();
+        let identities = (0..names.len()).map(|index| repo.repositories.read_copy(index, IDENTITY));
         let identities = join_all(identities).await;
         let mut repositories = Vec::new();
         for (index, (repository, identity)) in names.into_iter().zip(identities).enumerate() {
-            let mut one = Repository {
-                sites: place.sites.only(index)?,
+            let mut one = RepositoryScan {
+                handle: repo.repositories.only(index)?,
                 report: RepositoryReport { repository, ..RepositoryReport::default() },
                 is_ours: false,
                 bad: BTreeSet::new(),
             };
             let names_cluster = |text: &Bytes| {
-                let owner = serde_json::from_slice::<Owner>(text);
-                owner.is_ok_and(|owner| place.sites.is_prefix_of(&owner))
-                    && place.sites.is_own_identity(index, text)
+                let owner = serde_json::from_slice::<RepositoryOwner>(text);
+                owner.is_ok_and(|owner| repo.repositories.is_prefix_of(&owner))
+                    && repo.repositories.is_own_identity(index, text)
             };
             match identity {
                 Ok(Some(text)) if names_cluster(&text) => one.is_ours = true,
                 Ok(text) => {
-                    let problem = text.map_or(Problem::Missing, |_| Problem::Damaged);
-                    let why = "the location may be empty or belong to something else, so nothing \
+                    let problem = text.map_or(CopyProblem::Missing, |_| CopyProblem::Damaged);
+                    let reason = "the location may be empty or belong to something else, so nothing \
                                is written there. Check its address and its mount, or run \
                                `hactl backup accept-repository`";
-                    one.record(IDENTITY, CopyState::Bad(problem, why.to_owned()));
+                    one.record(IDENTITY, CopyState::Bad(problem, reason.to_owned()));
                 }
                 Err(error) => one.record(IDENTITY, CopyState::Unknown(error)),
             }
@@ -130,7 +130,7 @@ impl<'a> Scan<'a> {
         let (lost, undecided, segment_bytes) = Default::default();
         let listed_at = Instant::now();
         Ok(Self {
-            place,
+            repo,
             options,
             retained,
             progress,
@@ -148,7 +148,7 @@ impl<'a> Scan<'a> {
         let mut packs = BTreeSet::new();
         let jobs = self.jobs_for_all(manifests);
         self.examine_all(jobs, |outcome| {
-            if let Some(Valid::Manifest(needed)) = &outcome.valid {
+            if let Some(ValidObject::Manifest(needed)) = &outcome.valid {
                 packs.extend(needed.iter().cloned());
             }
         })
@@ -156,7 +156,7 @@ impl<'a> Scan<'a> {
         let sizes = self.list("pack").await;
         let job = |name: String| {
             let bytes = sizes.get(&name).map_or(0, |(bytes, _)| *bytes);
-            Job { name, bytes, required: self.selected(), may_vanish: false }
+            ObjectJob { name, bytes, required: self.selected(), may_vanish: false }
         };
         let jobs = packs.into_iter().map(job).collect();
         drop(sizes);
@@ -166,7 +166,7 @@ impl<'a> Scan<'a> {
         for timeline in &timelines {
             let prefix = format!("{}/{timeline}", log::WAL_FOLDER);
             for folder in self.folders(&prefix).await {
-                self.wal_folder(&format!("{prefix}/{folder}")).await;
+                self.check_wal_folder(&format!("{prefix}/{folder}")).await;
             }
         }
         // A primary uploads its ancestors' WAL, but only its own history, which contains theirs.
@@ -176,8 +176,8 @@ impl<'a> Scan<'a> {
         }
         let jobs = self.jobs_for_all(histories);
         self.examine_all(jobs, |_| {}).await;
-        self.key_objects().await;
-        for folder in SEALED_FOLDERS {
+        self.check_key_objects().await;
+        for folder in ENCRYPTED_FOLDERS {
             let listing = self.list(folder).await;
             let names: Vec<_> = listing.keys().cloned().collect();
             let jobs = self.jobs_for_all(listing);
@@ -196,8 +196,8 @@ impl<'a> Scan<'a> {
 
     /// Checks the key objects that the caller's secrets can unwrap. A wrapping that one repository
     /// lacks may have been removed on purpose, so only those that members maintain are required.
-    async fn key_objects(&mut self) {
-        let (Place { keys, .. }, mut jobs) = (self.place, Vec::new());
+    async fn check_key_objects(&mut self) {
+        let (OpenRepository { keys, .. }, mut jobs) = (self.repo, Vec::new());
         let maintained = keys.required_objects();
         for (name, (bytes, listed_by)) in self.list("key").await {
             let mut required = self.selected();
@@ -205,7 +205,7 @@ impl<'a> Scan<'a> {
             required.retain(|index| !may_vanish || listed_by.contains(index));
             // An empty copy is recognized as damaged only if these keys can tell.
             if keys.is_intact(&name, &[]) == Some(false) {
-                jobs.push(Job { name, bytes, required, may_vanish });
+                jobs.push(ObjectJob { name, bytes, required, may_vanish });
             }
         }
         self.examine_all(jobs, |_| {}).await;
@@ -225,7 +225,7 @@ impl<'a> Scan<'a> {
         let mut all = Listing::new();
         for index in self.working().collect::<Vec<_>>() {
             let repository = &mut self.repositories[index];
-            match repository.sites.list(folder, "").await {
+            match repository.handle.list(folder, "").await {
                 Ok(objects) => {
                     for object in objects {
                         let (bytes, listed_by) = all.entry(object.name).or_default();
@@ -237,7 +237,7 @@ impl<'a> Scan<'a> {
             }
         }
         self.listed_at = Instant::now();
-        all.retain(|name, _| self.retained.has(name));
+        all.retain(|name, _| self.retained.contains(name));
         all
     }
 
@@ -245,7 +245,7 @@ impl<'a> Scan<'a> {
         let mut all = BTreeSet::new();
         for index in self.working().collect::<Vec<_>>() {
             let repository = &mut self.repositories[index];
-            match repository.sites.folders(prefix).await {
+            match repository.handle.folders(prefix).await {
                 Ok(folders) => all.extend(folders),
                 Err(error) => repository.record(prefix, CopyState::Unknown(error)),
             }
@@ -253,31 +253,35 @@ impl<'a> Scan<'a> {
         all
     }
 
-    fn jobs_for_all(&self, listing: Listing) -> Vec<Job> {
-        let job =
-            |(name, (bytes, _))| Job { name, bytes, required: self.selected(), may_vanish: false };
+    fn jobs_for_all(&self, listing: Listing) -> Vec<ObjectJob> {
+        let job = |(name, (bytes, _))| ObjectJob {
+            name,
+            bytes,
+            required: self.selected(),
+            may_vanish: false,
+        };
         listing.into_iter().map(job).collect()
     }
 
     /// WAL objects overlap, and small ones are deleted once a larger one has replaced them. So a
     /// repository needs an object only if its intact ones do not contain that WAL.
-    async fn wal_folder(&mut self, folder: &str) {
+    async fn check_wal_folder(&mut self, folder: &str) {
         // The last entry stands for all repositories together.
-        let mut intact = vec![Runs::default(); self.repositories.len() + 1];
+        let mut intact = vec![ChunkRuns::default(); self.repositories.len() + 1];
         let (mut seen, selected) = (BTreeSet::new(), self.selected());
         let mut listing;
         loop {
             listing = self.list(folder).await;
             let mut jobs = Vec::new();
             for (name, (_, listed_by)) in &listing {
-                let Some(piece) = Piece::parse(name) else { continue };
+                let Some(chunk) = WalChunk::parse(name) else { continue };
                 let is_new = |index: &usize| {
-                    selected.contains(index) && seen.insert((*index, piece.clone()))
+                    selected.contains(index) && seen.insert((*index, chunk.clone()))
                 };
                 let required: Vec<_> = listed_by.iter().copied().filter(is_new).collect();
                 if !required.is_empty() {
-                    let (name, bytes) = (name.clone(), piece.bytes());
-                    jobs.push(Job { name, bytes, required, may_vanish: true });
+                    let (name, bytes) = (name.clone(), chunk.bytes());
+                    jobs.push(ObjectJob { name, bytes, required, may_vanish: true });
                 }
             }
             let (mut has_vanished, expected) = (false, jobs.iter().map(|job| job.required.len()));
@@ -291,27 +295,27 @@ impl<'a> Scan<'a> {
                 break;
             }
         }
-        let mut pieces: Vec<_> = listing.keys().filter_map(|name| Piece::parse(name)).collect();
-        pieces.sort_by_key(|piece| std::cmp::Reverse(piece.bytes()));
-        for piece in &pieces {
-            let name = piece.name();
+        let mut chunks: Vec<_> = listing.keys().filter_map(|name| WalChunk::parse(name)).collect();
+        chunks.sort_by_key(|chunk| std::cmp::Reverse(chunk.bytes()));
+        for chunk in &chunks {
+            let name = chunk.name();
             let lacks = |index: &usize| {
-                !intact[*index].covers(piece) && !self.repositories[*index].bad.contains(&name)
+                !intact[*index].covers(chunk) && !self.repositories[*index].bad.contains(&name)
             };
             let required: Vec<_> = self.selected().into_iter().filter(lacks).collect();
             if !required.is_empty() {
-                let job = Job { name, bytes: piece.bytes(), required, may_vanish: false };
+                let job = ObjectJob { name, bytes: chunk.bytes(), required, may_vanish: false };
                 self.examine_all(vec![job], |outcome| add_intact(&mut intact, outcome)).await;
             }
         }
-        for piece in &pieces {
-            let name = piece.name();
+        for chunk in &chunks {
+            let name = chunk.name();
             let has_no_intact_copy = self.lost.contains(&name) || self.undecided.contains(&name);
-            if has_no_intact_copy && intact[self.repositories.len()].covers(piece) {
+            if has_no_intact_copy && intact[self.repositories.len()].covers(chunk) {
                 self.lost.remove(&name);
                 self.undecided.remove(&name);
                 for (repository, intact) in self.repositories.iter_mut().zip(&intact) {
-                    if intact.covers(piece) {
+                    if intact.covers(chunk) {
                         repository.bad.remove(&name);
                     }
                 }
@@ -320,7 +324,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Examines objects in their order, and records the outcomes.
-    async fn examine_all(&mut self, jobs: Vec<Job>, mut each: impl FnMut(&Outcome)) {
+    async fn examine_all(&mut self, jobs: Vec<ObjectJob>, mut each: impl FnMut(&ObjectOutcome)) {
         let mut rest = &jobs[..];
         while !rest.is_empty() {
             let mut total = 0;
@@ -330,7 +334,7 @@ impl<'a> Scan<'a> {
             });
             let (batch, later) = rest.split_at(fits.count().max(1));
             rest = later;
-            let (began, mut downloaded) = (Instant::now(), 0);
+            let (started, mut downloaded) = (Instant::now(), 0);
             for outcome in join_all(batch.iter().map(|job| self.examine(job))).await {
                 each(&outcome);
                 downloaded += self.record(outcome);
@@ -338,17 +342,17 @@ impl<'a> Scan<'a> {
             self.progress.add(downloaded);
             if let Some(limit) = self.options.bytes_per_second {
                 let due = Duration::from_secs_f64(downloaded as f64 / limit.max(1) as f64);
-                sleep_until(began + due).await;
+                sleep_until(started + due).await;
             }
         }
     }
 
     /// Returns the size of the intact copies.
-    fn record(&mut self, Outcome { name, valid, copies, is_certain }: Outcome) -> u64 {
+    fn record(&mut self, ObjectOutcome { name, valid, copies, is_certain }: ObjectOutcome) -> u64 {
         let is_bad = copies.iter().any(|(_, copy)| matches!(copy, CopyState::Bad(..)));
         let mut is_late = false;
         match valid {
-            Some(Valid::Wal { uploaded, segment_bytes }) => {
+            Some(ValidObject::Wal { uploaded, segment_bytes }) => {
                 self.segment_bytes = self.segment_bytes.or(segment_bytes);
                 is_late = is_recent(uploaded);
             }
@@ -361,7 +365,9 @@ impl<'a> Scan<'a> {
             let repository = &mut self.repositories[index];
             match copy {
                 CopyState::Intact(bytes) => downloaded += bytes,
-                CopyState::Repaired(Problem::Missing, _) if is_late => repository.report.late += 1,
+                CopyState::Repaired(CopyProblem::Missing, _) if is_late => {
+                    repository.report.late += 1
+                }
                 _ => {}
             }
             repository.record(&name, copy);
@@ -370,21 +376,25 @@ impl<'a> Scan<'a> {
     }
 
     /// Downloads and validates one copy. A damaged one comes with its bytes.
-    async fn fetch(&self, index: usize, name: &str) -> (CopyState, Option<Bytes>, Option<Valid>) {
-        let content = match self.place.sites.read_copy(index, name).await {
+    async fn fetch(
+        &self,
+        index: usize,
+        name: &str,
+    ) -> (CopyState, Option<Bytes>, Option<ValidObject>) {
+        let content = match self.repo.repositories.read_copy(index, name).await {
             Ok(Some(content)) => content,
-            Ok(None) => return (CopyState::Bad(Problem::Missing, String::new()), None, None),
+            Ok(None) => return (CopyState::Bad(CopyProblem::Missing, String::new()), None, None),
             Err(error) => return (CopyState::Unknown(error), None, None),
         };
         loop {
-            let key_count = self.place.keys.count();
-            let (place, name, bytes) = (self.place.clone(), name.to_owned(), content.clone());
-            let (state, valid) = match spawn_blocking(move || validate(&place, &name, &bytes)).await
+            let key_count = self.repo.keys.count();
+            let (repo, name, bytes) = (self.repo.clone(), name.to_owned(), content.clone());
+            let (state, valid) = match spawn_blocking(move || validate(&repo, &name, &bytes)).await
             {
                 Ok(Ok(valid)) => (CopyState::Intact(content.len() as u64), Some(valid)),
                 // The key may have been rotated since the check began.
-                Ok(Err(_)) if self.place.sites.learn_keys(key_count).await => continue,
-                Ok(Err(error)) => (CopyState::Bad(Problem::Damaged, error.to_string()), None),
+                Ok(Err(_)) if self.repo.repositories.learn_keys(key_count).await => continue,
+                Ok(Err(error)) => (CopyState::Bad(CopyProblem::Damaged, error.to_string()), None),
                 Err(error) => {
                     return (CopyState::Unknown(Error::Refused(error.to_string())), None, None);
                 }
@@ -393,7 +403,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    async fn examine(&self, job: &Job) -> Outcome {
+    async fn examine(&self, job: &ObjectJob) -> ObjectOutcome {
         let name = &job.name;
         let (mut copies, mut good, mut damaged) = (Vec::new(), None, Vec::new());
         let (mut responded, mut is_absent) = (0, true);
@@ -406,7 +416,7 @@ impl<'a> Scan<'a> {
                 break;
             }
             let (mut copy, mut content, mut valid) = self.fetch(index, name).await;
-            if is_required && matches!(copy, CopyState::Bad(Problem::Missing, _)) {
+            if is_required && matches!(copy, CopyState::Bad(CopyProblem::Missing, _)) {
                 if job.may_vanish {
                     continue;
                 }
@@ -418,7 +428,7 @@ impl<'a> Scan<'a> {
                 }
             }
             responded += usize::from(!matches!(copy, CopyState::Unknown(_)));
-            is_absent &= matches!(copy, CopyState::Bad(Problem::Missing, _));
+            is_absent &= matches!(copy, CopyState::Bad(CopyProblem::Missing, _));
             match (content, valid) {
                 (Some(content), Some(valid)) => _ = good.get_or_insert((content, valid)),
                 (Some(content), None) if name.starts_with("pack/") => damaged.push(content),
@@ -436,50 +446,50 @@ impl<'a> Scan<'a> {
             copies.clear();
         }
         if good.is_none() && copies.iter().any(|(_, copy)| matches!(copy, CopyState::Bad(..))) {
-            good = self.rebuild(name, damaged).await.map(|content| (content, Valid::Other));
+            good = self.rebuild(name, damaged).await.map(|content| (content, ValidObject::Other));
         }
-        let mut outcome = Outcome { name: name.clone(), valid: None, copies, is_certain };
+        let mut outcome = ObjectOutcome { name: name.clone(), valid: None, copies, is_certain };
         if self.options.repair {
             match &good {
                 Some((content, _)) => self.repair(&mut outcome, content).await,
                 None if is_certain
                     && ["trial", "mark"].contains(&folder)
-                    && self.place.keys.require_newest().is_ok() =>
+                    && self.repo.keys.require_newest().is_ok() =>
                 {
                     self.discard(&mut outcome).await;
                 }
                 None => {}
             }
         }
-        Outcome { valid: good.map(|(_, valid)| valid), ..outcome }
+        ObjectOutcome { valid: good.map(|(_, valid)| valid), ..outcome }
     }
 
     /// Reconstructs an object that has no intact copy from what remains, if possible.
     async fn rebuild(&self, name: &str, damaged: Vec<Bytes>) -> Option<Bytes> {
         match name.split_once('/')? {
             ("pack", id) => {
-                let (seal, id) = (self.place.seal.clone(), id.to_owned());
-                spawn_blocking(move || merge_pack(&seal, &id, &damaged)).await.ok()?
+                let (cipher, id) = (self.repo.cipher.clone(), id.to_owned());
+                spawn_blocking(move || merge_pack(&cipher, &id, &damaged)).await.ok()?
             }
             ("timeline", number) => {
                 let timeline = quorate_types::Timeline(u32::from_str_radix(number, 16).ok()?);
-                let sites = self.place.sites.available();
+                let reachable = self.repo.repositories.skip_unreachable();
                 let history =
-                    log::usable_ancestry(&sites, &self.place.seal, timeline).await.ok()?;
+                    log::usable_ancestry(&reachable, &self.repo.cipher, timeline).await.ok()?;
                 history.parent()?;
-                Some(log::signed_history(&self.place.sites, &history))
+                Some(log::signed_history(&self.repo.repositories, &history))
             }
             _ => None,
         }
     }
 
-    async fn repair(&self, outcome: &mut Outcome, content: &Bytes) {
+    async fn repair(&self, outcome: &mut ObjectOutcome, content: &Bytes) {
         for (index, copy) in &mut outcome.copies {
             let CopyState::Bad(problem, detail) = copy else { continue };
             if !self.repositories[*index].is_ours {
                 continue;
             }
-            *copy = match self.place.sites.repair_copy(*index, &outcome.name, content).await {
+            *copy = match self.repo.repositories.repair_copy(*index, &outcome.name, content).await {
                 Ok(()) => CopyState::Repaired(*problem, std::mem::take(detail)),
                 Err(error) => CopyState::Bad(*problem, format!("the repair failed: {error}")),
             };
@@ -487,9 +497,9 @@ impl<'a> Scan<'a> {
     }
 
     /// Removes an unreadable record. Test restores and retention write new ones.
-    async fn discard(&self, outcome: &mut Outcome) {
+    async fn discard(&self, outcome: &mut ObjectOutcome) {
         let names = std::slice::from_ref(&outcome.name);
-        if outcome.copies.is_empty() || self.place.sites.remove(names).await.is_err() {
+        if outcome.copies.is_empty() || self.repo.repositories.remove(names).await.is_err() {
             return;
         }
         for (_, copy) in &mut outcome.copies {
@@ -502,17 +512,17 @@ impl<'a> Scan<'a> {
 }
 
 /// Notes which repositories have a WAL object intact.
-fn add_intact(intact: &mut [Runs], outcome: &Outcome) {
-    let (Some(piece), Some(_)) = (Piece::parse(&outcome.name), &outcome.valid) else { return };
+fn add_intact(intact: &mut [ChunkRuns], outcome: &ObjectOutcome) {
+    let (Some(chunk), Some(_)) = (WalChunk::parse(&outcome.name), &outcome.valid) else { return };
     let has_it = |(index, copy): &(usize, CopyState)| {
         matches!(copy, CopyState::Intact(_) | CopyState::Repaired(..)).then_some(*index)
     };
     for index in outcome.copies.iter().filter_map(has_it).chain([intact.len() - 1]) {
-        intact[index].insert(&piece);
+        intact[index].insert(&chunk);
     }
 }
 
-impl Repository {
+impl RepositoryScan {
     fn record(&mut self, name: &str, copy: CopyState) {
         let report = &mut self.report;
         let (problem, detail, repaired) = match copy {
@@ -528,15 +538,15 @@ impl Repository {
             CopyState::Repaired(problem, detail) => (problem, detail, true),
         };
         match problem {
-            Problem::Damaged => report.damaged += 1,
-            Problem::Missing => report.missing += 1,
+            CopyProblem::Damaged => report.damaged += 1,
+            CopyProblem::Missing => report.missing += 1,
         }
         match repaired {
             true => report.repaired += 1,
             false => _ = self.bad.insert(name.to_owned()),
         }
         if report.findings.len() < FINDINGS_MAX {
-            report.findings.push(Finding { object: name.to_owned(), problem, repaired, detail });
+            report.findings.push(BadCopy { object: name.to_owned(), problem, repaired, detail });
         }
     }
 }

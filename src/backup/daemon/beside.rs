@@ -13,17 +13,17 @@ use quorate_postgres::os_user::OsUser;
 ///
 /// # Errors
 /// The directory cannot be created.
-pub(super) fn make(user: &OsUser, dir: &Path) -> io::Result<()> {
-    let make = || match fs::DirBuilder::new().mode(0o700).create(dir) {
+pub(super) fn create(user: &OsUser, dir: &Path) -> io::Result<()> {
+    let mkdir = || match fs::DirBuilder::new().mode(0o700).create(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),
     };
-    match user.act(make).flatten() {
+    match user.run_as(mkdir).flatten() {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            make()?;
+            mkdir()?;
             std::os::unix::fs::lchown(dir, Some(user.uid()), Some(user.gid()))
         }
-        made => made,
+        result => result,
     }
 }
 
@@ -47,7 +47,7 @@ pub(super) fn clear(user: &OsUser, dir: &Path, kept: Option<&str>) -> io::Result
         }
         Ok(())
     };
-    user.act(clear).flatten()
+    user.run_as(clear).flatten()
 }
 
 /// Removes a directory and its contents.
@@ -69,19 +69,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_made_and_removed_also_where_the_user_may_not_write() {
-        let above = tempfile::tempdir().unwrap();
+    fn creates_and_removes_under_parent_not_writable_by_user() {
+        let parent = tempfile::tempdir().unwrap();
         let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-        fs::set_permissions(above.path(), open).unwrap();
+        fs::set_permissions(parent.path(), open).unwrap();
         // As root, act as another user. Otherwise act as the current user.
         let other = nix::unistd::geteuid().is_root().then_some("nobody");
         let user = OsUser::resolve(other).unwrap();
-        let dir = above.path().join("dir");
+        let dir = parent.path().join("dir");
         for _ in 0..2 {
-            make(&user, &dir).unwrap();
+            create(&user, &dir).unwrap();
         }
-        user.act(|| fs::create_dir_all(dir.join("a/b"))).unwrap().unwrap();
-        user.act(|| fs::write(dir.join("lock"), "")).unwrap().unwrap();
+        user.run_as(|| fs::create_dir_all(dir.join("a/b"))).unwrap().unwrap();
+        user.run_as(|| fs::write(dir.join("lock"), "")).unwrap().unwrap();
         clear(&user, &dir, Some("lock")).unwrap();
         assert!(dir.join("lock").exists() && !dir.join("a").exists());
         remove(&user, &dir).unwrap();

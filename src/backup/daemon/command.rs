@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_config::Config;
-use quorate_domain::backup::Ran;
+use quorate_domain::backup::BackupCommandStatus;
 use quorate_host::small_file;
 use quorate_pb::v1::{self, MemberRole};
 use quorate_postgres::os_user::{Command, OsUser};
@@ -19,63 +19,63 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::keep::due::{self, Look, Turn};
+use crate::keep::due::{self, ScheduleInput, WorkerRole};
 use crate::log::now;
 
 /// Interval between status requests to the control plane.
-const LOOK: Duration = Duration::from_secs(10);
-const ANSWER: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before a failed command is retried.
-const AGAIN: Duration = Duration::from_secs(600);
+const RETRY_BACKOFF: Duration = Duration::from_secs(600);
 /// Maximum number of characters of the command's error that are reported.
-const SAID_MAX: usize = 300;
+const ERROR_CHARS_MAX: usize = 300;
 
 /// The backup command of one member, with its schedule.
 #[derive(Debug, Clone)]
-pub struct Order {
+pub struct CommandJob {
     command: String,
     /// The command is terminated after this time.
-    limit: Duration,
-    every: Duration,
+    timeout: Duration,
+    interval: Duration,
     cluster: String,
     member: String,
     socket_dir: PathBuf,
     port: u16,
     run_as: Option<String>,
     /// Status file from which the agent reads the result.
-    note: PathBuf,
+    status_file: PathBuf,
     /// Control plane endpoints.
     endpoints: Vec<String>,
 }
 
-impl Order {
+impl CommandJob {
     /// Returns the job for a member, or `None` if no command or no automatic backups are
     /// configured.
-    pub fn of(
-        member: &quorate_config::Member,
+    pub fn from_config(
+        member: &quorate_config::MemberConfig,
         config: &Config,
-        backup: &quorate_config::Backup,
+        backup: &quorate_config::BackupConfig,
     ) -> Option<Self> {
         Some(Self {
             command: backup.command.clone()?,
-            limit: Duration::from_secs(backup.command_hours_max * 3600),
-            every: Duration::from_secs(backup.every_hours? * 3600),
+            timeout: Duration::from_secs(backup.command_hours_max * 3600),
+            interval: Duration::from_secs(backup.every_hours? * 3600),
             cluster: member.cluster.to_string(),
             member: member.name.to_string(),
             socket_dir: member.socket_dir.clone(),
             port: member.address.port(),
             run_as: member.run_as.clone(),
-            note: config.command_note(member),
+            status_file: config.command_status_path(member),
             endpoints: super::endpoints(config),
         })
     }
 
     /// Runs the command as PostgreSQL's OS user.
-    async fn run(&self, turn: Turn) -> Result<(), String> {
+    async fn run(&self, turn: WorkerRole) -> Result<(), String> {
         let user = OsUser::resolve(self.run_as.as_deref()).map_err(|error| error.to_string())?;
-        let role = if turn == Turn::Primary { "primary" } else { "standby" };
-        let shell = Command::new(Path::new("/bin/sh"), &user, self.limit).arg("-c");
-        let said = shell
+        let role = if turn == WorkerRole::Primary { "primary" } else { "standby" };
+        let shell = Command::new(Path::new("/bin/sh"), &user, self.timeout).arg("-c");
+        let output = shell
             .arg(&self.command)
             .env("QUORATE_CLUSTER", &self.cluster)
             .env("QUORATE_MEMBER", &self.member)
@@ -84,99 +84,107 @@ impl Order {
             .env("PGPORT", self.port.to_string())
             .run_ok()
             .await;
-        said.map(drop).map_err(|error| {
+        output.map(drop).map_err(|error| {
             let line = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
-            line.chars().take(SAID_MAX).collect()
+            line.chars().take(ERROR_CHARS_MAX).collect()
         })
     }
 
-    async fn tell(&self, ran: &Ran) {
-        let (path, text) = (self.note.clone(), serde_json::to_string(ran).unwrap_or_default());
+    async fn write_status(&self, result: &BackupCommandStatus) {
+        let (path, text) =
+            (self.status_file.clone(), serde_json::to_string(result).unwrap_or_default());
         let written = spawn_blocking(move || small_file::write(&path, &text, 0o600)).await;
         if let Ok(Err(error)) = written {
-            warn!(%error, file = %self.note.display(), "cannot be written");
+            warn!(%error, file = %self.status_file.display(), "cannot be written");
         }
     }
 }
 
 /// Runs the command whenever a backup is due and it is this member's turn.
-pub async fn keep(order: Order) {
-    let path = order.note.clone();
-    let known = spawn_blocking(move || small_file::read(&path).ok().flatten()).await;
-    let known = known.ok().flatten().and_then(|text| serde_json::from_str::<Ran>(&text).ok());
+pub async fn run_scheduler(job: CommandJob) {
+    let path = job.status_file.clone();
+    let saved = spawn_blocking(move || small_file::read(&path).ok().flatten()).await;
+    let saved = saved
+        .ok()
+        .flatten()
+        .and_then(|text| serde_json::from_str::<BackupCommandStatus>(&text).ok());
     // A command that was running under the previous process was terminated with it.
-    let mut ran = Ran { since: None, ..known.unwrap_or_default() };
-    let mut told = false;
-    let mut client = match Client::new(&order.endpoints, ANSWER) {
+    let mut result = BackupCommandStatus { since: None, ..saved.unwrap_or_default() };
+    let mut reported = false;
+    let mut client = match Client::new(&job.endpoints, REQUEST_TIMEOUT) {
         Ok(client) => client,
         Err(error) => return warn!(%error, "the command for base backups does not run"),
     };
-    let (mut none_since, mut pause) = (None, LOOK);
+    let (mut none_since, mut delay) = (None, POLL_INTERVAL);
     loop {
-        sleep(pause).await;
-        pause = LOOK;
-        let Ok(status) = client.status(&order.cluster).await else { continue };
-        let Some(seen) = status.clusters.first().and_then(|c| Seen::of(c, &order.member)) else {
+        sleep(delay).await;
+        delay = POLL_INTERVAL;
+        let Ok(status) = client.status(&job.cluster).await else { continue };
+        let Some(remote) =
+            status.clusters.first().and_then(|c| CommandStatus::from_cluster(c, &job.member))
+        else {
             continue;
         };
-        if !told || seen.ended > ran.ended {
-            if seen.ended > ran.ended {
+        if !reported || remote.last_success > result.ended {
+            if remote.last_success > result.ended {
                 // Record another member's success, so that it is still known if that member is
                 // lost. It also clears a local failure.
-                (ran.ended, ran.problem) = (seen.ended, None);
+                (result.ended, result.problem) = (remote.last_success, None);
             }
-            order.tell(&ran).await;
-            told = true;
+            job.write_status(&result).await;
+            reported = true;
         }
-        let look = Look {
+        let inputs = ScheduleInput {
             now: now(),
-            newest: ran.ended,
-            none_since: *none_since.get_or_insert_with(now),
-            busy: seen.busy,
+            newest: result.ended,
+            needed_since: *none_since.get_or_insert_with(now),
+            busy: remote.running_since,
         };
-        if !due::is_due(&look, order.every, seen.turn, &order.member) {
+        if !due::is_due(&inputs, job.interval, remote.turn, &job.member) {
             continue;
         }
-        info!(cluster = order.cluster, command = order.command, "a base backup by your command");
-        (ran.since, ran.problem) = (Some(now()), None);
-        order.tell(&ran).await;
-        match order.run(seen.turn).await {
-            Ok(()) => ran.ended = Some(now()),
-            Err(why) => {
-                warn!(cluster = order.cluster, why, "the command for base backups failed");
-                ran.problem = Some(format!("the command for base backups failed: {why}"));
-                pause = AGAIN;
+        info!(cluster = job.cluster, command = job.command, "a base backup by your command");
+        (result.since, result.problem) = (Some(now()), None);
+        job.write_status(&result).await;
+        match job.run(remote.turn).await {
+            Ok(()) => result.ended = Some(now()),
+            Err(reason) => {
+                warn!(cluster = job.cluster, why = reason, "the command for base backups failed");
+                result.problem = Some(format!("the command for base backups failed: {reason}"));
+                delay = RETRY_BACKOFF;
             }
         }
-        ran.since = None;
-        order.tell(&ran).await;
+        result.since = None;
+        job.write_status(&result).await;
     }
 }
 
 /// The state of the backup command according to the control plane.
 #[derive(Debug, PartialEq, Eq)]
-struct Seen {
-    turn: Turn,
+struct CommandStatus {
+    turn: WorkerRole,
     /// When the command last succeeded on any member.
-    ended: Option<WallMillis>,
+    last_success: Option<WallMillis>,
     /// When another member started the command, if it is still running.
-    busy: Option<WallMillis>,
+    running_since: Option<WallMillis>,
 }
 
-impl Seen {
+impl CommandStatus {
     /// Returns `None` unless the member is the primary or a streaming standby.
-    fn of(cluster: &v1::Cluster, member: &str) -> Option<Self> {
-        let own = cluster.members.iter().find(|one| one.name == member)?;
-        let turn = match own.role() {
-            MemberRole::Primary => Turn::Primary,
-            MemberRole::Standby if own.streaming => Turn::Standby,
+    fn from_cluster(cluster: &v1::Cluster, member: &str) -> Option<Self> {
+        let local = cluster.members.iter().find(|one| one.name == member)?;
+        let turn = match local.role() {
+            MemberRole::Primary => WorkerRole::Primary,
+            MemberRole::Standby if local.streaming => WorkerRole::Standby,
             _ => return None,
         };
-        let told = cluster.backups.as_ref();
+        let backups = cluster.backups.as_ref();
         Some(Self {
             turn,
-            ended: told.and_then(|told| told.command_ended_unix_ms).map(WallMillis),
-            busy: told.and_then(|told| told.command_since_unix_ms).map(WallMillis),
+            last_success: backups.and_then(|backups| backups.command_ended_unix_ms).map(WallMillis),
+            running_since: backups
+                .and_then(|backups| backups.command_since_unix_ms)
+                .map(WallMillis),
         })
     }
 }
@@ -186,8 +194,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_member_that_is_up_to_date_runs_it() {
-        let seen = |role: MemberRole, streaming| {
+    fn only_primary_or_streaming_standby_runs_command() {
+        let status_for = |role: MemberRole, streaming| {
             let member = v1::Member {
                 name: "b".to_owned(),
                 role: role.into(),
@@ -197,12 +205,13 @@ mod tests {
             let backups = v1::Backups { command_ended_unix_ms: Some(5), ..Default::default() };
             let (members, backups) = (vec![member], Some(backups));
             let cluster = v1::Cluster { members, backups, ..Default::default() };
-            Seen::of(&cluster, "b").map(|seen| (seen.turn, seen.ended))
+            CommandStatus::from_cluster(&cluster, "b")
+                .map(|status_for| (status_for.turn, status_for.last_success))
         };
         let ended = Some(WallMillis(5));
-        assert_eq!(seen(MemberRole::Primary, false), Some((Turn::Primary, ended)));
-        assert_eq!(seen(MemberRole::Standby, true), Some((Turn::Standby, ended)));
-        assert_eq!(seen(MemberRole::Standby, false), None);
-        assert_eq!(seen(MemberRole::Rewinding, false), None);
+        assert_eq!(status_for(MemberRole::Primary, false), Some((WorkerRole::Primary, ended)));
+        assert_eq!(status_for(MemberRole::Standby, true), Some((WorkerRole::Standby, ended)));
+        assert_eq!(status_for(MemberRole::Standby, false), None);
+        assert_eq!(status_for(MemberRole::Rewinding, false), None);
     }
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use quorate_api::convert;
 use quorate_client::{Client, Connection};
-use quorate_domain::level::Level;
-use quorate_domain::specification::{Destination, STORED_FILE, StoredSpec};
+use quorate_domain::level::FeatureLevel;
+use quorate_domain::specification::{MergeDestination, STORED_SPEC_FILE, StoredSpec};
 use quorate_domain::state::ClusterSpec;
 use quorate_pb::v1;
 use quorate_postgres::os_user::OsUser;
@@ -19,9 +19,9 @@ use quorate_types::Epoch;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::configuration::{self, Newest};
-use crate::keep::{Member, Place};
-use crate::{Sites, log};
+use crate::configuration::{self, NewestVersion};
+use crate::keep::{BackupMember, OpenRepository};
+use crate::{Repositories, log};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the primary's node polls the revision. Other nodes use the longer interval
@@ -54,14 +54,14 @@ pub enum Error {
 
 /// The configuration that this control plane has for a cluster.
 #[derive(Debug, Clone)]
-pub struct Current {
+pub struct CurrentSpec {
     /// The configuration, with the registered members as `bootstrap_members`.
     pub spec: ClusterSpec,
     pub revision: u64,
     ran_before: bool,
 }
 
-impl Current {
+impl CurrentSpec {
     /// Fetches the configuration from the control plane.
     ///
     /// # Errors
@@ -69,21 +69,26 @@ impl Current {
     pub async fn fetch(client: &mut Client, cluster: &str) -> Result<Self, Error> {
         let request = v1::GetSpecRequest { cluster: cluster.to_owned(), revision: 0 };
         let call = |mut c: Connection, request| async move { c.get_spec(request).await };
-        let answer = client.ask(true, &request, call).await?;
+        let response = client.ask(true, &request, call).await?;
         let call = |mut c: Connection, request| async move { c.list_clusters(request).await };
         let clusters = client.ask(true, &v1::ListClustersRequest {}, call).await?;
-        let members = answer.members.iter().filter_map(|m| m.member.parse().ok()).collect();
-        let spec = answer.spec.ok_or(Error::Unreadable)?;
+        let members = response.members.iter().filter_map(|m| m.member.parse().ok()).collect();
+        let spec = response.spec.ok_or(Error::Unreadable)?;
         let spec =
-            convert::spec_from(spec, &ClusterSpec::of(members)).or(Err(Error::Unreadable))?;
+            convert::spec_from(spec, &ClusterSpec::new(members)).or(Err(Error::Unreadable))?;
         let ran_before = clusters.removed.iter().any(|c| c.name == cluster && c.epoch > 0);
-        Ok(Self { spec, revision: answer.current_revision, ran_before })
+        Ok(Self { spec, revision: response.current_revision, ran_before })
     }
 
     /// This control plane as the destination of a merge.
-    pub fn destination(&self) -> Destination<'_> {
+    pub fn destination(&self) -> MergeDestination<'_> {
         let members = self.spec.bootstrap_members.len();
-        Destination { spec: &self.spec, ran_before: self.ran_before, members, level: Level::KNOWN }
+        MergeDestination {
+            spec: &self.spec,
+            ran_before: self.ran_before,
+            members,
+            level: FeatureLevel::KNOWN,
+        }
     }
 
     /// Converts the configuration to its stored form. `initial` is the `[[cluster]]` section of
@@ -100,9 +105,9 @@ impl Current {
 }
 
 /// Stores each new revision while `member` is the primary.
-pub(super) async fn keep(
-    member: Member,
-    sites: Sites,
+pub(super) async fn back_up_revisions(
+    member: BackupMember,
+    repositories: Repositories,
     endpoints: Vec<String>,
     initial: Option<ClusterSpec>,
 ) {
@@ -110,52 +115,64 @@ pub(super) async fn keep(
         Ok(client) => client,
         Err(error) => return warn!(%error, "the cluster configuration is not backed up"),
     };
-    let (mut done, mut pause, mut backoff) = (None, PRIMARY_INTERVAL, PRIMARY_INTERVAL);
+    let (mut stored_version, mut delay, mut backoff) = (None, PRIMARY_INTERVAL, PRIMARY_INTERVAL);
     loop {
-        sleep(pause).await;
-        pause = STANDBY_INTERVAL;
+        sleep(delay).await;
+        delay = STANDBY_INTERVAL;
         let Ok(status) = client.status(&member.cluster).await else { continue };
         let Some(cluster) = status.clusters.first() else { continue };
         // Without a primary, this member may be promoted at any moment.
         if cluster.primary == member.name || cluster.primary.is_empty() {
-            pause = PRIMARY_INTERVAL;
+            delay = PRIMARY_INTERVAL;
         }
         let version = (cluster.system_id.clone(), cluster.epoch, cluster.spec_revision);
         // A revision that PostgreSQL refuses is about to be rolled back.
         let mut refusals = cluster.members.iter().filter_map(|m| m.refused_spec.as_ref());
         let is_refused = refusals.any(|refused| refused.revision == cluster.spec_revision);
-        if cluster.primary != member.name || done.as_ref() == Some(&version) || is_refused {
+        if cluster.primary != member.name || stored_version.as_ref() == Some(&version) || is_refused
+        {
             continue;
         }
-        match store(&member, &sites, &mut client, cluster, initial.as_ref()).await {
-            Ok(()) => (done, backoff) = (Some(version), PRIMARY_INTERVAL),
+        match store(&member, &repositories, &mut client, cluster, initial.as_ref()).await {
+            Ok(()) => (stored_version, backoff) = (Some(version), PRIMARY_INTERVAL),
             Err(error) => {
                 if !matches!(error, Error::NotOwner) {
                     warn!(cluster = member.cluster, %error, "could not back up the cluster configuration");
                 }
-                (pause, backoff) = (backoff, (backoff * 2).min(RETRY_BACKOFF_MAX));
+                (delay, backoff) = (backoff, (backoff * 2).min(RETRY_BACKOFF_MAX));
             }
         }
     }
 }
 
 async fn store(
-    member: &Member,
-    sites: &Sites,
+    member: &BackupMember,
+    repositories: &Repositories,
     client: &mut Client,
     cluster: &v1::Cluster,
     initial: Option<&ClusterSpec>,
 ) -> Result<(), Error> {
     // Only the archiver initializes a repository, because only it knows whether an empty location
     // is new.
-    let owner = sites.below(&format!("{}/{}", member.cluster, cluster.system_id)).owner().await?;
+    let owner = repositories
+        .with_prefix(&format!("{}/{}", member.cluster, cluster.system_id))
+        .owner()
+        .await?;
     if owner.is_none_or(|owner| owner.control_plane != member.control_plane) {
         return Err(Error::NotOwner);
     }
-    let place = Place::of(member, &cluster.system_id, sites).await?;
-    let current = Current::fetch(client, &member.cluster).await?;
+    let repository =
+        OpenRepository::open_existing(member, &cluster.system_id, repositories).await?;
+    let current = CurrentSpec::fetch(client, &member.cluster).await?;
     let stored = current.to_stored(&member.control_plane, initial);
-    if configuration::store(&place.sites, &place.seal, Epoch(cluster.epoch), &stored).await? {
+    if configuration::store(
+        &repository.repositories,
+        &repository.cipher,
+        Epoch(cluster.epoch),
+        &stored,
+    )
+    .await?
+    {
         info!(
             cluster = member.cluster,
             revision = stored.revision,
@@ -169,8 +186,11 @@ async fn store(
 ///
 /// # Errors
 /// The repository does not answer.
-pub async fn read_newest(place: &Place) -> Result<(Option<StoredSpec>, Vec<String>), Error> {
-    let Newest { stored, damaged } = configuration::newest(&place.sites, &place.seal).await?;
+pub async fn read_newest(
+    repository: &OpenRepository,
+) -> Result<(Option<StoredSpec>, Vec<String>), Error> {
+    let NewestVersion { stored, damaged } =
+        configuration::newest(&repository.repositories, &repository.cipher).await?;
     let warn = |error| format!("a newer cluster configuration is lost: {error}");
     let mut warnings: Vec<_> = damaged.iter().map(warn).collect();
     if stored.is_none() {
@@ -188,25 +208,25 @@ pub async fn read_newest(place: &Place) -> Result<(Option<StoredSpec>, Vec<Strin
 /// # Errors
 /// The repository does not answer, or a file cannot be written.
 pub async fn install_newest(
-    place: &Place,
+    repository: &OpenRepository,
     data: &Path,
     user: &OsUser,
 ) -> Result<Vec<String>, Error> {
-    let (stored, warnings) = read_newest(place).await?;
+    let (stored, warnings) = read_newest(repository).await?;
     install(stored.as_ref().map(|stored| &stored.spec), data, user)?;
     if let Some(stored) = stored {
         let content = serde_json::to_vec(&stored).or(Err(Error::Unreadable))?;
-        write(&data.join(STORED_FILE), &content, user)?;
+        write(&data.join(STORED_SPEC_FILE), &content, user)?;
     }
     Ok(warnings)
 }
 
-/// Writes parameters and rules to the files that an adoption reads. Leaves no [`STORED_FILE`].
+/// Writes parameters and rules to the files that an adoption reads. Leaves no [`STORED_SPEC_FILE`].
 ///
 /// # Errors
 /// A file cannot be written.
 pub fn install(spec: Option<&ClusterSpec>, data: &Path, user: &OsUser) -> Result<(), Error> {
-    files::as_user(user, data, || files::remove_if_exists(&data.join(STORED_FILE)))?;
+    files::as_user(user, data, || files::remove_if_exists(&data.join(STORED_SPEC_FILE)))?;
     let Some(spec) = spec else { return Ok(()) };
     let parameters = conf::render_operator(&spec.parameters)?;
     write(&data.join("quorate.spec.conf"), parameters.as_bytes(), user)?;

@@ -16,28 +16,28 @@ use quorate_postgres::wal::Segment;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixListener;
 
-use super::limits::Limits;
-use super::recover::{Order, Watched};
-use crate::log::Gatherer;
+use super::limits::ReplayLimits;
+use super::recover::{RecoveryJob, RecoveryProgress};
+use crate::log::WalFetcher;
 
-const HERE: u8 = b'+';
-const NONE: u8 = b'-';
-const UNKNOWN: u8 = b'!';
+const FOUND: u8 = b'+';
+const NOT_FOUND: u8 = b'-';
+const FAILED: u8 = b'!';
 /// An exit code above 125 aborts recovery instead of being taken for the end of the WAL (PostgreSQL
 /// manual, `restore_command`).
-const STOP: u8 = 200;
+const EXIT_ABORT_RECOVERY: u8 = 200;
 
 /// Bytes that are compared or sent at a time. A segment can have 1 GiB.
-const CHUNK: usize = 1 << 20;
+const BUFFER_BYTES: usize = 1 << 20;
 
 /// First argument with which PostgreSQL runs `hanode` or `hactl` as its `restore_command`.
-pub const TASK: &str = "fetch-log";
+pub const SUBCOMMAND: &str = "fetch-log";
 
 /// Runs as `restore_command` if the arguments are `fetch-log`, a socket, a file name and a
 /// destination. Returns `None` otherwise.
-pub fn asked(arguments: &[OsString]) -> Option<ExitCode> {
+pub fn run_if_requested(arguments: &[OsString]) -> Option<ExitCode> {
     match arguments {
-        [task, socket, name, to] if task == TASK => {
+        [task, socket, name, to] if task == SUBCOMMAND => {
             Some(fetch(socket.as_ref(), &name.to_string_lossy(), to.as_ref()))
         }
         _ => None,
@@ -47,63 +47,63 @@ pub fn asked(arguments: &[OsString]) -> Option<ExitCode> {
 /// Fetches the file `name` from the process at `socket` and writes it to `to`. Returns the exit
 /// code for PostgreSQL.
 fn fetch(socket: &Path, name: &str, to: &Path) -> ExitCode {
-    match get(socket, name, to) {
+    match request_file(socket, name, to) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
             eprintln!("hanode: {name} of the log: {error}");
-            ExitCode::from(STOP)
+            ExitCode::from(EXIT_ABORT_RECOVERY)
         }
     }
 }
 
-fn get(socket: &Path, name: &str, to: &Path) -> io::Result<bool> {
+fn request_file(socket: &Path, name: &str, to: &Path) -> io::Result<bool> {
     let mut stream = UnixStream::connect(socket)?;
     writeln!(stream, "{name}")?;
-    let mut answer = BufReader::new(stream);
+    let mut response = BufReader::new(stream);
     let mut kind = [0];
-    answer.read_exact(&mut kind)?;
+    response.read_exact(&mut kind)?;
     match kind[0] {
-        HERE => {
+        FOUND => {
             let mut file = File::create(to)?;
             let mut length = String::new();
-            answer.read_line(&mut length)?;
-            let copied = io::copy(&mut answer, &mut file)?;
+            response.read_line(&mut length)?;
+            let copied = io::copy(&mut response, &mut file)?;
             match length.trim() == copied.to_string() {
                 true => Ok(true),
                 false => Err(io::Error::other("the answer is not complete")),
             }
         }
-        NONE => Ok(false),
+        NOT_FOUND => Ok(false),
         _ => {
-            let mut why = String::new();
-            answer.read_to_string(&mut why)?;
-            Err(io::Error::other(why))
+            let mut message = String::new();
+            response.read_to_string(&mut message)?;
+            Err(io::Error::other(message))
         }
     }
 }
 
 /// Checks whether the server has streamed more WAL into this segment than the fetched copy has.
 /// PostgreSQL would replace its segment with the shorter one.
-fn has_more(order: &Order<'_>, segment: Segment, fetched: &Path) -> io::Result<bool> {
+fn has_longer_segment(job: &RecoveryJob<'_>, segment: Segment, fetched: &Path) -> io::Result<bool> {
     // On an older timeline, the local segment may contain WAL of a deposed primary.
-    if segment.timeline != order.timeline {
+    if segment.timeline != job.timeline {
         return Ok(false);
     }
-    let path = order.data.join("pg_wal").join(segment.file_name(order.segment_bytes));
-    let own =
-        order.user.act(|| File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path))?;
-    extends(own?, open_fetched(fetched)?)
+    let path = job.data.join("pg_wal").join(segment.file_name(job.segment_bytes));
+    let local =
+        job.user.run_as(|| File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path))?;
+    extends(local?, open_fetched(fetched)?)
 }
 
 /// Checks whether the fetched history file is only a comment while the server has its own. This
 /// happens for the timeline of an interrupted promotion, which the repository does not know yet.
 /// PostgreSQL would replace the real file.
-fn has_own_history(order: &Order<'_>, name: &str, fetched: &Path) -> io::Result<bool> {
+fn has_own_history(job: &RecoveryJob<'_>, name: &str, fetched: &Path) -> io::Result<bool> {
     let mut first = [0];
     open_fetched(fetched)?.read_exact(&mut first)?;
-    let own = order.data.join("pg_wal").join(name);
-    Ok(first == *b"#" && order.user.act(|| own.exists())?)
+    let local = job.data.join("pg_wal").join(name);
+    Ok(first == *b"#" && job.user.run_as(|| local.exists())?)
 }
 
 /// Opens a fetched file with our rights. Its directory belongs to PostgreSQL's user, who could replace it with a link.
@@ -111,20 +111,20 @@ fn open_fetched(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
 }
 
-/// Checks whether `own` equals `fetched` up to the trailing zeros of `fetched`, and has more WAL
+/// Checks whether `local` equals `fetched` up to the trailing zeros of `fetched`, and has more WAL
 /// after that.
-fn extends(mut own: File, mut fetched: File) -> io::Result<bool> {
+fn extends(mut local: File, mut fetched: File) -> io::Result<bool> {
     let mut left = fetched.metadata()?.len();
-    if own.metadata()?.len() != left {
+    if local.metadata()?.len() != left {
         return Ok(false);
     }
-    let (mut ours, mut theirs, mut differs) = (vec![0; CHUNK], vec![0; CHUNK], false);
+    let (mut ours, mut theirs, mut differs) = (vec![0; BUFFER_BYTES], vec![0; BUFFER_BYTES], false);
     while left > 0 {
-        let length = usize::try_from(left).map_or(CHUNK, |left| left.min(CHUNK));
+        let length = usize::try_from(left).map_or(BUFFER_BYTES, |left| left.min(BUFFER_BYTES));
         let (ours, theirs) = (&mut ours[..length], &mut theirs[..length]);
-        own.read_exact(ours)?;
+        local.read_exact(ours)?;
         fetched.read_exact(theirs)?;
-        let content = written(theirs);
+        let content = trim_trailing_zeros(theirs);
         if !ours.starts_with(content) || (differs && !content.is_empty()) {
             return Ok(false);
         }
@@ -135,7 +135,7 @@ fn extends(mut own: File, mut fetched: File) -> io::Result<bool> {
 }
 
 /// Returns a segment without its trailing zeros.
-fn written(mut segment: &[u8]) -> &[u8] {
+fn trim_trailing_zeros(mut segment: &[u8]) -> &[u8] {
     for zeros in [&[0; 8192][..], &[0]] {
         while let Some(rest) = segment.strip_suffix(zeros) {
             segment = rest;
@@ -154,11 +154,11 @@ fn written(mut segment: &[u8]) -> &[u8] {
 /// The socket fails.
 pub(super) async fn serve(
     listener: UnixListener,
-    mut log: Gatherer,
-    order: &Order<'_>,
-    watched: &Watched,
+    mut fetcher: WalFetcher,
+    job: &RecoveryJob<'_>,
+    progress: &RecoveryProgress,
     follows: bool,
-    limits: Option<&Limits>,
+    limits: Option<&ReplayLimits>,
 ) -> io::Result<()> {
     let mut has_replayed = false;
     loop {
@@ -167,49 +167,49 @@ pub(super) async fn serve(
         let mut name = String::new();
         stream.read_line(&mut name).await?;
         let name = name.trim();
-        let segment = Segment::parse(name, order.segment_bytes);
+        let segment = Segment::parse(name, job.segment_bytes);
         // After the last record, PostgreSQL asks for history files to find a free timeline.
         let is_promoting =
             std::mem::replace(&mut has_replayed, segment.is_some()) && segment.is_none();
         if let Some(limits) = limits.filter(|_| is_promoting)
-            && limits.clone().raise(order, "").await
+            && limits.clone().raise(job, "").await
         {
-            let _ = stream
-                .write_all(&[&[UNKNOWN][..], b"restarting with higher limits"].concat())
-                .await;
+            let _ =
+                stream.write_all(&[&[FAILED][..], b"restarting with higher limits"].concat()).await;
             let _ = stream.shutdown().await;
             continue;
         }
         // The client may have been killed, so write errors are ignored.
-        let got = if follows { log.follow(name).await } else { log.get(name).await };
-        let _ = match got {
+        let fetched =
+            if follows { fetcher.get_incremental(name).await } else { fetcher.get(name).await };
+        let _ = match fetched {
             Ok(Some(path)) => {
                 if let Some(segment) = segment {
-                    watched.count_segment(segment.number);
+                    progress.count_segment(segment.number);
                 }
                 let is_stale = match segment {
-                    Some(segment) => has_more(order, segment, &path).unwrap_or(false),
-                    None => has_own_history(order, name, &path).unwrap_or(false),
+                    Some(segment) => has_longer_segment(job, segment, &path).unwrap_or(false),
+                    None => has_own_history(job, name, &path).unwrap_or(false),
                 };
                 let file = tokio::fs::File::from_std(open_fetched(&path)?);
                 let head = format!("+{}\n", file.metadata().await?.len());
                 let _ = tokio::fs::remove_file(&path).await;
                 if is_stale {
-                    stream.write_all(&[NONE]).await
+                    stream.write_all(&[NOT_FOUND]).await
                 } else {
                     let head = stream.write_all(head.as_bytes()).await;
-                    let mut content = tokio::io::BufReader::with_capacity(CHUNK, file);
+                    let mut content = tokio::io::BufReader::with_capacity(BUFFER_BYTES, file);
                     head.and(tokio::io::copy_buf(&mut content, &mut stream).await.map(drop))
                 }
             }
-            Ok(None) => stream.write_all(&[NONE]).await,
+            Ok(None) => stream.write_all(&[NOT_FOUND]).await,
             Err(error) if follows => {
-                watched.say(&error);
-                stream.write_all(&[NONE]).await
+                progress.record_error(&error);
+                stream.write_all(&[NOT_FOUND]).await
             }
             Err(error) => {
-                watched.say(&error);
-                let text = [&[UNKNOWN], error.to_string().as_bytes()].concat();
+                progress.record_error(&error);
+                let text = [&[FAILED], error.to_string().as_bytes()].concat();
                 stream.write_all(&text).await
             }
         };
@@ -224,16 +224,16 @@ mod tests {
     #[test]
     fn a_streamed_segment_is_kept_only_if_it_continues_the_fetched_one() {
         let segment = |runs: &[(usize, usize)]| {
-            let mut content = vec![0; 3 * CHUNK];
+            let mut content = vec![0; 3 * BUFFER_BYTES];
             runs.iter().for_each(|(from, to)| content[*from..*to].fill(7));
             let mut file = tempfile::tempfile().unwrap();
             file.write_all(&content).and_then(|()| io::Seek::rewind(&mut file)).unwrap();
             file
         };
-        let keeps = |own, fetched| extends(segment(own), segment(fetched)).unwrap();
-        assert!(keeps(&[(0, 2 * CHUNK + 5)], &[(0, CHUNK + 5)]));
-        assert!(!keeps(&[(0, CHUNK + 5)], &[(0, CHUNK + 5)]));
-        assert!(!keeps(&[(0, CHUNK + 4)], &[(0, CHUNK + 5)]));
-        assert!(!keeps(&[(0, 3 * CHUNK)], &[(0, 5), (CHUNK, CHUNK + 5)]));
+        let keeps = |local, fetched| extends(segment(local), segment(fetched)).unwrap();
+        assert!(keeps(&[(0, 2 * BUFFER_BYTES + 5)], &[(0, BUFFER_BYTES + 5)]));
+        assert!(!keeps(&[(0, BUFFER_BYTES + 5)], &[(0, BUFFER_BYTES + 5)]));
+        assert!(!keeps(&[(0, BUFFER_BYTES + 4)], &[(0, BUFFER_BYTES + 5)]));
+        assert!(!keeps(&[(0, 3 * BUFFER_BYTES)], &[(0, 5), (BUFFER_BYTES, BUFFER_BYTES + 5)]));
     }
 }

@@ -13,54 +13,54 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_domain::backup::{Coverage, Note};
-use quorate_domain::lineage::{Lineage, Relation};
+use quorate_domain::backup::{BackupCoverage, BackupStatus};
+use quorate_domain::lineage::{Lineage, WalRelation};
 use quorate_domain::state::ClusterSpec;
 use quorate_host::small_file;
 use quorate_pb::v1::{self, ClusterPhase};
 use quorate_postgres::adopt::end_of_checkpoint;
 use quorate_postgres::binaries::Binaries;
-use quorate_postgres::controldata::{self, ClusterState, ControlData, DataDirectory};
-use quorate_postgres::history::{self, History};
+use quorate_postgres::controldata::{self, ControlData, DataDirectory, DbState};
+use quorate_postgres::history::{self, TimelineHistory};
 use quorate_postgres::os_user::OsUser;
 use quorate_types::{Epoch, Lsn, WallMillis};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use self::watch::{KnownEnd, Sources, Watch};
-use super::configuration::{self, Current};
-use super::hot_standby::{HotStandby, Mode, raise};
+use self::watch::{ArchiveEnd, SpecSources, StandbyMonitor};
+use super::configuration::{self, CurrentSpec};
+use super::hot_standby::{HotStandby, StandbyMode, raise_limits};
 use super::promotion;
-use super::recover::{self, Order, Watched};
+use super::recover::{self, RecoveryJob, RecoveryProgress};
 use super::spool::is_in_use;
-use super::stream::Stream;
-use crate::Sites;
-use crate::base::{Backups, Summary};
-use crate::keep::{End, Member, Place};
-use crate::log::{Reach, now};
-use crate::restore::{self, Target, choose, find};
+use super::stream::RemoteStreaming;
+use crate::Repositories;
+use crate::base::{BackupList, BackupSummary};
+use crate::keep::{BackupMember, OnDeposedFn, OpenRepository};
+use crate::log::{WalRange, now};
+use crate::restore::{self, RecoveryTarget, select_backup, select_backup_in_ranges};
 
 /// Interval between checks with the control plane that the cluster is still a standby cluster.
-const CONTROL_INTERVAL: Duration = Duration::from_secs(3);
+const CONTROL_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// Timeout for PostgreSQL and for the control plane.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum backoff after failed attempts. Each attempt reads the repository.
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Bounds of the backoff before a server that failed to start with the cluster's settings tries
 /// them again.
-const READS_RETRY_MIN: Duration = Duration::from_secs(30);
-const READS_RETRY_MAX: Duration = Duration::from_secs(3600);
+const READS_BACKOFF_MIN: Duration = Duration::from_secs(30);
+const READS_BACKOFF_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of characters of the requester's name in the history.
-const BY_MAX: usize = 90;
+const REQUESTER_CHARS_MAX: usize = 90;
 /// Number of failed starts after which the data is restored again.
 const FAILURES_MAX: u32 = 2;
 
 /// A member of a standby cluster.
-pub(super) struct Follower {
-    pub(super) member: Member,
-    pub(super) own: quorate_config::Member,
+pub(super) struct StandbyClusterTask {
+    pub(super) member: BackupMember,
+    pub(super) settings: quorate_config::MemberConfig,
     pub(super) threads: usize,
-    pub(super) sites: Sites,
+    pub(super) repositories: Repositories,
     /// File with the exported encryption key. It is read on each attempt, so a new key needs no
     /// restart.
     pub(super) key_file: Option<PathBuf>,
@@ -70,26 +70,26 @@ pub(super) struct Follower {
     pub(super) archive_interval: Duration,
     /// Control plane endpoints.
     pub(super) endpoints: Vec<String>,
-    pub(super) known: Arc<Known>,
+    pub(super) state: Arc<FollowerState>,
 }
 
 /// State that persists across attempts.
 #[derive(Default)]
-pub(super) struct Known {
+pub(super) struct FollowerState {
     /// Whether the cluster is awaiting its members, according to the control plane's last response.
-    awaits: AtomicBool,
+    awaiting_members: AtomicBool,
     failures: AtomicU32,
     /// This control plane's configuration of the cluster.
-    configuration: Mutex<Option<Current>>,
-    fallback: Mutex<Option<Fallback>>,
+    configuration: Mutex<Option<CurrentSpec>>,
+    fallback: Mutex<Option<SettingsFallback>>,
     /// The highest limits that the WAL has required.
-    floor: Mutex<BTreeMap<&'static str, u64>>,
+    required_limits: Mutex<BTreeMap<&'static str, u64>>,
 }
 
 /// Records that the server failed to start with the cluster's settings and replays without them.
-struct Fallback {
-    mode: Mode,
-    why: String,
+struct SettingsFallback {
+    mode: StandbyMode,
+    reason: String,
     /// When to retry the settings. The next field is the length of that delay.
     retry_at: Instant,
     backoff: Duration,
@@ -100,59 +100,61 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// The primary cluster to follow, and the WAL and backups that its repository has.
-struct Course {
-    place: Place,
+struct PrimaryCluster {
+    repository: OpenRepository,
     /// The control plane that owns the repository, or empty if none does.
-    leader: String,
-    reach: Reach,
+    owner: String,
+    wal_range: WalRange,
     window: (WallMillis, WallMillis),
-    base: Option<quorate_domain::backup::Base>,
-    backups: Vec<Summary>,
+    base: Option<quorate_domain::backup::BaseBackupInfo>,
+    backups: Vec<BackupSummary>,
 }
 
-impl Course {
+impl PrimaryCluster {
     /// Returns the restorable range, without the state of the server.
-    fn coverage(&self, leader: &str) -> Coverage {
-        Coverage {
+    fn coverage(&self, leader: &str) -> BackupCoverage {
+        BackupCoverage {
             looked: now(),
             from: Some(self.window.0),
             until: Some(self.window.1),
             base: self.base,
             follows: Some(leader.to_owned()),
-            ..Coverage::default()
+            ..BackupCoverage::default()
         }
     }
 
-    fn end(&self) -> KnownEnd {
+    fn archive_end(&self) -> ArchiveEnd {
         let backup_time = self.base.map_or(self.window.0, |base| base.ended);
-        KnownEnd { lsn: self.reach.to, time: self.window.1, backup_time }
+        ArchiveEnd { lsn: self.wal_range.to, time: self.window.1, backup_time }
     }
 }
 
 /// Follows the primary cluster whenever the local cluster is awaiting its members, and retries with
 /// backoff.
-pub(super) async fn keep(follower: Follower) {
-    let (member, mut pause) = (&follower.member, CONTROL_INTERVAL);
+pub(super) async fn run(follower: StandbyClusterTask) {
+    let (member, mut delay) = (&follower.member, CONTROL_POLL_INTERVAL);
     loop {
-        let begun = Instant::now();
-        let attempt = match follower.awaits().await {
+        let started = Instant::now();
+        let attempt = match follower.is_awaiting_members().await {
             true => follower.follow().await,
             false => Ok(()),
         };
-        if attempt.is_ok() || begun.elapsed() > RETRY_BACKOFF_MAX {
-            pause = CONTROL_INTERVAL;
+        if attempt.is_ok() || started.elapsed() > RETRY_BACKOFF_MAX {
+            delay = CONTROL_POLL_INTERVAL;
         }
-        if let Err(why) = attempt {
+        if let Err(reason) = attempt {
             warn!(
                 cluster = member.cluster,
                 member = member.name,
-                why,
+                why = reason,
                 "could not follow the primary cluster"
             );
-            follower.say(Note { problems: vec![why], ..Note::default() }).await;
-            pause = (pause + pause / 4).min(RETRY_BACKOFF_MAX);
+            follower
+                .write_status(BackupStatus { problems: vec![reason], ..BackupStatus::default() })
+                .await;
+            delay = (delay + delay / 4).min(RETRY_BACKOFF_MAX);
         }
-        sleep(pause).await;
+        sleep(delay).await;
     }
 }
 
@@ -161,19 +163,19 @@ pub(super) async fn keep(follower: Follower) {
 ///
 /// The callback acts only if `follows` is set, because otherwise the local configuration does not
 /// mention another data center.
-pub(super) fn end(endpoints: Vec<String>, follows: bool) -> End {
-    Arc::new(move |member, leader| {
+pub(super) fn on_remote_promotion(endpoints: Vec<String>, follows: bool) -> OnDeposedFn {
+    Arc::new(move |member, new_owner| {
         let endpoints = endpoints.clone();
         Box::pin(async move {
             if !follows {
                 return;
             }
-            let (cluster, by) = (member.cluster, format!("the promotion in {leader}"));
-            warn!(cluster, leader, "another data centre leads: the cluster ends here");
+            let (cluster, requester) = (member.cluster, format!("the promotion in {new_owner}"));
+            warn!(cluster, leader = new_owner, "another data centre leads: the cluster ends here");
             let request = v1::RemoveClusterRequest {
                 cluster,
                 force: true,
-                requested_by: by.chars().take(BY_MAX).collect(),
+                requested_by: requester.chars().take(REQUESTER_CHARS_MAX).collect(),
                 dry_run: false,
             };
             let Ok(mut client) = Client::new(&endpoints, REQUEST_TIMEOUT) else { return };
@@ -187,92 +189,99 @@ pub(super) fn end(endpoints: Vec<String>, follows: bool) -> End {
     })
 }
 
-/// Checks whether local WAL that ends in `epoch` at `end`, with history `own`, is a prefix of
+/// Checks whether local WAL that ends in `epoch` at `end`, with history `local`, is a prefix of
 /// `agreed`. After one data center was presumed lost, both may have used the same epoch number.
-fn begins(agreed: &Lineage, own: Option<&History>, epoch: Epoch, end: Lsn) -> bool {
-    let own = own.map(|history| Lineage::default().with(epoch, history.start()));
-    agreed.relation_of(own.as_ref().unwrap_or(agreed), epoch, end) == Relation::Prefix
+fn is_prefix_of(agreed: &Lineage, local: Option<&TimelineHistory>, epoch: Epoch, end: Lsn) -> bool {
+    let local = local.map(|history| Lineage::default().with(epoch, history.start()));
+    agreed.relation_of(local.as_ref().unwrap_or(agreed), epoch, end) == WalRelation::Prefix
 }
 
 /// Checks whether all WAL that this data directory has replayed or written belongs to the lineage.
-pub fn is_of(lineage: &Lineage, data: &Path, binaries: &Binaries, control: &ControlData) -> bool {
+pub fn belongs_to_lineage(
+    lineage: &Lineage,
+    data: &Path,
+    binaries: &Binaries,
+    control: &ControlData,
+) -> bool {
     let end = match control.state {
-        ClusterState::ShutDown => {
+        DbState::ShutDown => {
             end_of_checkpoint(control.checkpoint, control.segment_bytes, binaries.major())
         }
-        state if state.is_standby() => control.replayed(),
+        state if state.is_standby() => control.replayed_lsn(),
         // The WAL after the last checkpoint is unknown in this state.
         _ => return false,
     };
     let timeline = control.newest_timeline();
-    let Ok(own) = history::read(&data.join("pg_wal"), timeline) else {
+    let Ok(local) = history::read(&data.join("pg_wal"), timeline) else {
         return false;
     };
-    begins(lineage, own.as_ref(), timeline.epoch(), end)
+    is_prefix_of(lineage, local.as_ref(), timeline.epoch(), end)
 }
 
 /// Restores a backup over a member's data directory, keeping the data that already matches.
 ///
 /// # Errors
 /// The repositories or the disk fail.
-pub async fn refill(
+pub async fn restore_over(
     data: &Path,
     user: &OsUser,
     threads: usize,
-    place: &Place,
+    repository: &OpenRepository,
     backup: &str,
 ) -> Result<(), restore::Error> {
-    let job = restore::Job {
+    let job = restore::RestoreJob {
         data: data.to_owned(),
         backup: backup.to_owned(),
         owner: Some((user.uid(), user.gid())),
         user: Some(user.clone()),
         threads,
-        ..restore::Job::default()
+        ..restore::RestoreJob::default()
     };
-    restore::restore(&job, &place.sites, &place.seal, &Arc::default()).await.map(drop)
+    restore::restore(&job, &repository.repositories, &repository.cipher, &Arc::default())
+        .await
+        .map(drop)
 }
 
-fn text(error: impl std::fmt::Display) -> String {
+fn error_text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-impl Follower {
+impl StandbyClusterTask {
     /// Checks whether the cluster is awaiting its members, and refreshes the cached configuration.
     /// Returns the last known value if the control plane is unreachable.
-    async fn awaits(&self) -> bool {
+    async fn is_awaiting_members(&self) -> bool {
         let name = &self.member.cluster;
         if let Ok(mut client) = Client::new(&self.endpoints, REQUEST_TIMEOUT)
             && let Ok(status) = client.status("").await
         {
             let cluster = status.clusters.iter().find(|cluster| cluster.name == *name);
             let cluster = cluster.filter(|c| c.phase() == ClusterPhase::AwaitingMembers);
-            self.known.awaits.store(cluster.is_some(), Ordering::Relaxed);
-            let known = self
-                .own_configuration()
-                .map(|own| (own.revision, own.spec.bootstrap_members.len()));
+            self.state.awaiting_members.store(cluster.is_some(), Ordering::Relaxed);
+            let cached = self
+                .local_configuration()
+                .map(|local| (local.revision, local.spec.bootstrap_members.len()));
             match cluster.map(|cluster| (cluster.spec_revision, cluster.members.len())) {
-                None => *lock(&self.known.configuration) = None,
-                current if current == known => {}
+                None => *lock(&self.state.configuration) = None,
+                current if current == cached => {}
                 Some(_) => {
-                    if let Ok(own) = Current::fetch(&mut client, name).await {
-                        *lock(&self.known.configuration) = Some(own);
+                    if let Ok(local) = CurrentSpec::fetch(&mut client, name).await {
+                        *lock(&self.state.configuration) = Some(local);
                     }
                 }
             }
         }
-        self.known.awaits.load(Ordering::Relaxed)
+        self.state.awaiting_members.load(Ordering::Relaxed)
     }
 
-    fn own_configuration(&self) -> Option<Current> {
-        lock(&self.known.configuration).clone()
+    fn local_configuration(&self) -> Option<CurrentSpec> {
+        lock(&self.state.configuration).clone()
     }
 
     /// Decides whether a replay-only server should restart with the cluster's settings.
     fn retries_reads(&self, has_changed: bool, is_known: bool) -> bool {
-        match lock(&self.known.fallback).as_mut() {
+        match lock(&self.state.fallback).as_mut() {
             Some(fallback) if is_known && (has_changed || fallback.retry_at <= Instant::now()) => {
-                fallback.mode = Mode::Reads;
+                fallback.mode = StandbyMode::Reads;
                 true
             }
             Some(_) => false,
@@ -281,85 +290,96 @@ impl Follower {
     }
 
     fn reads_problem(&self) -> Option<String> {
-        let fallback = lock(&self.known.fallback);
-        let why = &fallback.as_ref().filter(|fallback| fallback.mode != Mode::Reads)?.why;
+        let fallback = lock(&self.state.fallback);
+        let reason =
+            &fallback.as_ref().filter(|fallback| fallback.mode != StandbyMode::Reads)?.reason;
         Some(format!(
             "PostgreSQL does not start with the cluster's settings, so this member serves no reads and a promotion \
-             would be refused: {why}. Fix the cause, or override the parameter with `hactl config set`"
+             would be refused: {reason}. Fix the cause, or override the parameter with `hactl config set`"
         ))
     }
 
     /// Continues with fewer settings after a start in `failed` mode. Returns false if there are no fewer.
-    fn fall_back(&self, failed: Mode, why: &str, log: &str) -> bool {
+    fn fall_back(&self, failed: StandbyMode, reason: &str, log: &str) -> bool {
         let mode = match failed {
-            Mode::Reads | Mode::Rehearsal => Mode::ReplayOnly,
-            Mode::ReplayOnly => Mode::NoLibraries,
-            Mode::NoLibraries => return false,
+            StandbyMode::Reads | StandbyMode::Rehearsal => StandbyMode::ReplayOnly,
+            StandbyMode::ReplayOnly => StandbyMode::NoLibraries,
+            StandbyMode::NoLibraries => return false,
         };
-        let mut fallback = lock(&self.known.fallback);
-        let backoff =
-            fallback.as_ref().map_or(READS_RETRY_MIN, |old| (old.backoff * 2).min(READS_RETRY_MAX));
+        let mut fallback = lock(&self.state.fallback);
+        let backoff = fallback
+            .as_ref()
+            .map_or(READS_BACKOFF_MIN, |old| (old.backoff * 2).min(READS_BACKOFF_MAX));
         let fatal =
             log.lines().rev().find_map(|line| Some(line.split_once("FATAL:")?.1.trim().to_owned()));
-        let why = fatal.unwrap_or_else(|| {
-            format!("{why}; see the server log in {}", self.own.log_dir.display())
+        let reason = fatal.unwrap_or_else(|| {
+            format!("{reason}; see the server log in {}", self.settings.log_dir.display())
         });
-        *fallback = Some(Fallback { mode, why, retry_at: Instant::now() + backoff, backoff });
+        *fallback =
+            Some(SettingsFallback { mode, reason, retry_at: Instant::now() + backoff, backoff });
         true
     }
 
-    async fn say(&self, note: Note) {
-        let path = self.member.note.clone();
+    async fn write_status(&self, status: BackupStatus) {
+        let path = self.member.status_file.clone();
         let write = move || {
-            let text = serde_json::to_string(&note).unwrap_or_default();
+            let text = serde_json::to_string(&status).unwrap_or_default();
             small_file::write(&path, &text, 0o600)
         };
         if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
-            warn!(%error, file = %self.member.note.display(), "cannot be written");
+            warn!(%error, file = %self.member.status_file.display(), "cannot be written");
         }
     }
 
     async fn follow(&self) -> Result<(), String> {
-        let Some(_lock) = promotion::lock_for_follower(&self.state_dir).map_err(text)? else {
+        let Some(_lock) = promotion::lock_for_follower(&self.state_dir).map_err(error_text)? else {
             return Ok(());
         };
         // After a demotion the agent may still be stopping its server. The agent reports any other server.
-        if is_in_use(&self.own.data_dir) && crate::restore::server_in(&self.own.data_dir).is_some()
+        if is_in_use(&self.settings.data_dir)
+            && crate::restore::server_in(&self.settings.data_dir).is_some()
         {
             return Ok(());
         }
-        let user = OsUser::resolve(self.own.run_as.as_deref()).map_err(text)?;
-        let found = self.data(&user).await?;
+        let user = OsUser::resolve(self.settings.run_as.as_deref()).map_err(error_text)?;
+        let found = self.inspect_data(&user).await?;
         let control = found.as_ref().map(|(_, control)| control);
-        let Some(course) = self.course(&self.sites.available(), control).await? else {
+        let Some(primary) =
+            self.find_primary_cluster(&self.repositories.skip_unreachable(), control).await?
+        else {
             // The cluster was promoted here and is about to be adopted.
             return Ok(());
         };
-        let goes_on = match &found {
-            Some((binaries, control)) => self.goes_on(binaries, control, &course.reach),
+        let can_continue = match &found {
+            Some((binaries, control)) => {
+                self.can_continue_replay(binaries, control, &primary.wal_range)
+            }
             None => false,
         };
-        if !goes_on {
+        if !can_continue {
             // This data may be the last copy of WAL that only an unreachable repository had. All
             // repositories must respond before it is overwritten.
             if let Some((binaries, control)) = &found
-                && self
-                    .course(&self.sites, Some(control))
-                    .await?
-                    .is_none_or(|whole| self.goes_on(binaries, control, &whole.reach))
+                && self.find_primary_cluster(&self.repositories, Some(control)).await?.is_none_or(
+                    |from_all| self.can_continue_replay(binaries, control, &from_all.wal_range),
+                )
             {
                 return Ok(());
             }
-            self.say(Note { coverage: course.coverage(&course.leader), ..Note::default() }).await;
-            self.fill(&course, &user).await?;
+            self.write_status(BackupStatus {
+                coverage: primary.coverage(&primary.owner),
+                ..BackupStatus::default()
+            })
+            .await;
+            self.restore_newest_backup(&primary, &user).await?;
         }
-        let (binaries, control) = self.data(&user).await?.ok_or("the data is gone")?;
-        let timeline = course.reach.timeline();
-        let program = std::env::current_exe().map_err(text)?;
-        let order = Order {
-            data: &self.own.data_dir,
+        let (binaries, control) = self.inspect_data(&user).await?.ok_or("the data is gone")?;
+        let timeline = primary.wal_range.timeline();
+        let program = std::env::current_exe().map_err(error_text)?;
+        let job = RecoveryJob {
+            data: &self.settings.data_dir,
             others: &[],
-            target: Target::Latest,
+            target: RecoveryTarget::Latest,
             inclusive: true,
             cut: None,
             timeline,
@@ -368,71 +388,75 @@ impl Follower {
             user: &user,
             program: &program,
         };
-        let (cluster, leader) = (&self.member.cluster, &course.leader);
+        let (cluster, leader) = (&self.member.cluster, &primary.owner);
         info!(cluster, member = self.member.name, leader, %timeline, "follows the other data centre");
-        let (stored, _) = configuration::read_newest(&course.place).await.map_err(text)?;
-        let sources = Sources { own: self.own_configuration(), stored };
+        let (stored, _) =
+            configuration::read_newest(&primary.repository).await.map_err(error_text)?;
+        let sources = SpecSources { local: self.local_configuration(), stored };
         let spec = sources.merged();
-        let mode =
-            lock(&self.known.fallback).as_ref().map_or(Mode::Reads, |fallback| fallback.mode);
-        let mode = if spec.is_some() { mode } else { mode.max(Mode::ReplayOnly) };
-        let spec = spec.unwrap_or_else(|| ClusterSpec::of(Vec::new()));
+        let mode = lock(&self.state.fallback)
+            .as_ref()
+            .map_or(StandbyMode::Reads, |fallback| fallback.mode);
+        let mode = if spec.is_some() { mode } else { mode.max(StandbyMode::ReplayOnly) };
+        let spec = spec.unwrap_or_else(|| ClusterSpec::new(Vec::new()));
         let server =
-            HotStandby { member: &self.own, state_dir: &self.state_dir, user: &user, mode };
-        raise(&mut lock(&self.known.floor), &control.floor);
-        let floor = lock(&self.known.floor).clone();
+            HotStandby { member: &self.settings, state_dir: &self.state_dir, user: &user, mode };
+        raise_limits(&mut lock(&self.state.required_limits), &control.floor);
+        let floor = lock(&self.state.required_limits).clone();
         let adjust = |spool: &Path, options: &mut Vec<(String, String)>| {
-            server.adjust(spool, &spec, &floor, options);
+            server.adjust_options(spool, &spec, &floor, options);
             server.write_files(spool, &spec, self.archive_interval).map(drop)
         };
-        let (watched, answered) = (Watched::default(), AtomicBool::new(false));
-        let watch = Watch {
+        let (progress, responded) = (RecoveryProgress::default(), AtomicBool::new(false));
+        let monitor = StandbyMonitor {
             follower: self,
-            course: &course,
+            primary: &primary,
             server: &server,
-            watched: &watched,
+            recovery: &progress,
             sources: &sources,
             start: control.redo,
-            answered: &answered,
+            responded: &responded,
         };
-        let look = |spool: PathBuf| -> futures_util::future::BoxFuture<'_, ()> {
-            let stream = self.own.stream.as_ref().map(|settings| Stream {
+        let supervise = |spool: PathBuf| -> futures_util::future::BoxFuture<'_, ()> {
+            let stream = self.settings.stream.as_ref().map(|settings| RemoteStreaming {
                 settings,
-                member: &self.own,
-                order: &order,
+                member: &self.settings,
+                job: &job,
                 system: control.system_id,
                 spool: spool.clone(),
                 state: Default::default(),
             });
-            Box::pin(watch.run(spool, stream))
+            Box::pin(monitor.run(spool, stream))
         };
-        let followed =
-            recover::follow_with(&order, &course.place, &watched, &floor, &adjust, look).await;
-        let (failures, answered) = (&self.known.failures, answered.load(Ordering::Relaxed));
-        if answered && server.serves_reads() {
-            *lock(&self.known.fallback) = None;
+        let result =
+            recover::run_standby(&job, &primary.repository, &progress, &floor, &adjust, supervise)
+                .await;
+        let (failures, responded) = (&self.state.failures, responded.load(Ordering::Relaxed));
+        if responded && server.serves_reads() {
+            *lock(&self.state.fallback) = None;
         }
-        match &followed {
+        match &result {
             Ok(()) => failures.store(0, Ordering::Relaxed),
             // Suspect the settings before suspecting the data.
-            Err(recover::Error::Recovery { why, log })
-                if !answered && self.fall_back(mode, why, log) => {}
+            Err(recover::Error::Recovery { reason, log })
+                if !responded && self.fall_back(mode, reason, log) => {}
             Err(recover::Error::Recovery { .. }) => drop(failures.fetch_add(1, Ordering::Relaxed)),
             Err(_) => {}
         }
-        followed.map_err(text)
+        result.map_err(error_text)
     }
 
     /// Returns the binaries and control data of the data directory, or `None` if there is no data.
-    async fn data(&self, user: &OsUser) -> Result<Option<(Binaries, ControlData)>, String> {
-        let data = &self.own.data_dir;
+    async fn inspect_data(&self, user: &OsUser) -> Result<Option<(Binaries, ControlData)>, String> {
+        let data = &self.settings.data_dir;
         if !data.join("global/pg_control").exists() {
             return Ok(None);
         }
-        let major = quorate_postgres::binaries::major_of(data);
-        let binaries =
-            Binaries::find(self.own.bin_dir.as_deref(), major, user).await.map_err(text)?;
-        match controldata::inspect(&binaries, user, data).await.map_err(text)? {
+        let major = quorate_postgres::binaries::data_major_version(data);
+        let binaries = Binaries::find(self.settings.bin_dir.as_deref(), major, user)
+            .await
+            .map_err(error_text)?;
+        match controldata::inspect(&binaries, user, data).await.map_err(error_text)? {
             DataDirectory::Present(control) => Ok(Some((binaries, control))),
             _ => Ok(None),
         }
@@ -440,16 +464,16 @@ impl Follower {
 
     /// Finds the primary cluster and its WAL and backups. Returns `None` if this control plane now
     /// owns the cluster.
-    async fn course(
+    async fn find_primary_cluster(
         &self,
-        sites: &Sites,
+        repositories: &Repositories,
         found: Option<&ControlData>,
-    ) -> Result<Option<Course>, String> {
+    ) -> Result<Option<PrimaryCluster>, String> {
         let cluster = &self.member.cluster;
         let system = match found {
             Some(control) => control.system_id.to_string(),
             None => {
-                let folders = sites.folders(cluster).await.map_err(text)?;
+                let folders = repositories.folders(cluster).await.map_err(error_text)?;
                 match folders.as_slice() {
                     [one] => one.rsplit('/').next().unwrap_or_default().to_owned(),
                     [] => return Err(format!("there are no backups of cluster {cluster} yet")),
@@ -457,53 +481,91 @@ impl Follower {
                         return Err(format!(
                             "there are backups of several clusters with the name {cluster}: restore the right one here \
                              with `hactl restore --into {}`",
-                            self.own.data_dir.display()
+                            self.settings.data_dir.display()
                         ));
                     }
                 }
             }
         };
-        let sites = sites.below(&format!("{cluster}/{system}"));
-        let Some(owner) = sites.owner().await.map_err(text)? else {
+        let repositories = repositories.with_prefix(&format!("{cluster}/{system}"));
+        let Some(owner) = repositories.owner().await.map_err(error_text)? else {
             return Err(format!("there are no backups of cluster {cluster} with this data yet"));
         };
         if owner.control_plane == self.member.control_plane {
             return Ok(None);
         }
-        let key = self.key_file.as_deref().map(super::key).transpose().map_err(text)?;
+        let key =
+            self.key_file.as_deref().map(super::read_key_file).transpose().map_err(error_text)?;
         let secrets = self.member.current_secrets();
-        let opened = Place::read_on_node(&self.member, &system, &sites, key.as_deref(), &secrets);
-        let (place, _) = opened.await.map_err(text)?;
-        place.keys.require_newest().map_err(text)?;
-        let reach = place.reach().await.map_err(text)?.ok_or("the sites have no log yet")?;
-        let backups = Backups::read(&place.sites, &place.seal).await.map_err(text)?.readable;
-        let choice = choose(&backups, &reach, &Target::Latest).map_err(text)?;
+        let opened = OpenRepository::read_on_node(
+            &self.member,
+            &system,
+            &repositories,
+            key.as_deref(),
+            &secrets,
+        );
+        let (repository, _) = opened.await.map_err(error_text)?;
+        repository.keys.require_newest().map_err(error_text)?;
+        let wal_range = repository
+            .latest_wal_range()
+            .await
+            .map_err(error_text)?
+            .ok_or("the sites have no log yet")?;
+        let backups = BackupList::read(&repository.repositories, &repository.cipher)
+            .await
+            .map_err(error_text)?
+            .readable;
+        let choice =
+            select_backup(&backups, &wal_range, &RecoveryTarget::Latest).map_err(error_text)?;
         let window = choice.window.times;
-        let base = quorate_domain::backup::Base {
+        let base = quorate_domain::backup::BaseBackupInfo {
             ended: choice.backup.ended,
             bytes: choice.backup.data_bytes,
         };
         let leader = owner.control_plane;
-        Ok(Some(Course { place, leader, reach, window, base: Some(base), backups }))
+        Ok(Some(PrimaryCluster {
+            repository,
+            owner: leader,
+            wal_range,
+            window,
+            base: Some(base),
+            backups,
+        }))
     }
 
     /// Checks whether the archived WAL continues from the end of this data directory.
-    fn goes_on(&self, binaries: &Binaries, control: &ControlData, reach: &Reach) -> bool {
-        self.known.failures.load(Ordering::Relaxed) < FAILURES_MAX
-            && reach.from <= control.redo
-            && is_of(&reach.lineage, &self.own.data_dir, binaries, control)
+    fn can_continue_replay(
+        &self,
+        binaries: &Binaries,
+        control: &ControlData,
+        wal_range: &WalRange,
+    ) -> bool {
+        self.state.failures.load(Ordering::Relaxed) < FAILURES_MAX
+            && wal_range.from <= control.redo
+            && belongs_to_lineage(&wal_range.lineage, &self.settings.data_dir, binaries, control)
     }
 
     /// Restores the newest usable backup.
-    async fn fill(&self, course: &Course, user: &OsUser) -> Result<(), String> {
-        let (place, log) = (&course.place, std::slice::from_ref(&course.reach));
-        let found = find(&course.backups, log, &Target::Latest, &place.doubted().await);
-        let backup = &found.map_err(text)?.0.backup.id;
+    async fn restore_newest_backup(
+        &self,
+        primary: &PrimaryCluster,
+        user: &OsUser,
+    ) -> Result<(), String> {
+        let (repository, ranges) = (&primary.repository, std::slice::from_ref(&primary.wal_range));
+        let found = select_backup_in_ranges(
+            &primary.backups,
+            ranges,
+            &RecoveryTarget::Latest,
+            &repository.suspect_backups().await,
+        );
+        let backup = &found.map_err(error_text)?.0.backup.id;
         let (cluster, member) = (&self.member.cluster, &self.member.name);
         info!(cluster, member, backup, "is restored, to follow the other data centre");
-        refill(&self.own.data_dir, user, self.threads, place, backup).await.map_err(text)?;
-        self.known.failures.store(0, Ordering::Relaxed);
-        *lock(&self.known.fallback) = None;
+        restore_over(&self.settings.data_dir, user, self.threads, repository, backup)
+            .await
+            .map_err(error_text)?;
+        self.state.failures.store(0, Ordering::Relaxed);
+        *lock(&self.state.fallback) = None;
         Ok(())
     }
 }
@@ -515,13 +577,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_epoch_of_the_same_number_is_not_the_same_log() {
+    fn same_epoch_number_does_not_imply_same_wal() {
         let root = Lineage::root(Epoch(6));
         let agreed = root.with(Epoch(7), Lsn(0x306_D050)).with(Epoch(8), Lsn(0x308_4E98));
-        let of = |end| History::parse(Timeline(7), &format!("6\t{}\ta\n", Lsn(end))).unwrap();
-        let begins = |own: Option<&History>, end| begins(&agreed, own, Epoch(7), Lsn(end));
-        assert!(begins(Some(&of(0x306_D050)), 0x308_0000) && begins(None, 0x308_0000));
-        assert!(!begins(Some(&of(0x306_D050)), 0x309_0000), "it ends behind the next epoch");
-        assert!(!begins(Some(&of(0x307_71B8)), 0x308_0000), "it began elsewhere");
+        let history_at =
+            |end| TimelineHistory::parse(Timeline(7), &format!("6\t{}\ta\n", Lsn(end))).unwrap();
+        let is_prefix =
+            |own: Option<&TimelineHistory>, end| is_prefix_of(&agreed, own, Epoch(7), Lsn(end));
+        assert!(
+            is_prefix(Some(&history_at(0x306_D050)), 0x308_0000) && is_prefix(None, 0x308_0000)
+        );
+        assert!(
+            !is_prefix(Some(&history_at(0x306_D050)), 0x309_0000),
+            "it ends behind the next epoch"
+        );
+        assert!(!is_prefix(Some(&history_at(0x307_71B8)), 0x308_0000), "it began elsewhere");
     }
 }

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_domain::state::ClusterSpec;
-use quorate_postgres::connect::Target;
+use quorate_postgres::connect::LocalTarget;
 use quorate_postgres::os_user::OsUser;
 use quorate_postgres::{conf, files, tls};
 
-use super::recover::{SOURCE, server_at};
+use super::recover::{CONNINFO_FILE, connection_target};
 
 const CONFIG_FILE: &str = "standby.conf";
 const HBA_FILE: &str = "standby_hba.conf";
@@ -24,7 +24,7 @@ const DEFAULT_RULE: &str = "host all all all scram-sha-256";
 /// Replaces an unlimited `max_standby_*_delay`, with which one query could stop replay for good.
 const CONFLICT_DELAY: &str = "30s";
 const REPLICATION_SLOTS_MIN: u32 = 32;
-const RETRY_INTERVAL: &str = "wal_retrieve_retry_interval";
+const RETRY_INTERVAL_PARAMETER: &str = "wal_retrieve_retry_interval";
 
 /// Options of a plain recovery that a server with clients has as well.
 const RECOVERY_OPTIONS: [&str; 15] = [
@@ -47,7 +47,7 @@ const RECOVERY_OPTIONS: [&str; 15] = [
 
 /// How much of the cluster's configuration the server runs with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Mode {
+pub(super) enum StandbyMode {
     /// The full configuration, listening at the member's address.
     Reads,
     /// The full configuration, with the server log on standard error so that `hactl` can show why a
@@ -61,31 +61,31 @@ pub(super) enum Mode {
 
 /// Settings for one run of the server.
 pub(super) struct HotStandby<'a> {
-    pub(super) member: &'a quorate_config::Member,
+    pub(super) member: &'a quorate_config::MemberConfig,
     /// The member's state directory, where its agent keeps the certificate.
     pub(super) state_dir: &'a Path,
     pub(super) user: &'a OsUser,
-    pub(super) mode: Mode,
+    pub(super) mode: StandbyMode,
 }
 
 impl HotStandby<'_> {
     /// Whether clients can connect.
     pub(super) fn serves_reads(&self) -> bool {
-        self.mode <= Mode::Rehearsal
+        self.mode <= StandbyMode::Rehearsal
     }
 
     /// Returns the connection target for the server's private socket.
-    pub(super) fn target(&self, spool: PathBuf) -> Target {
-        let private = server_at(spool);
+    pub(super) fn target(&self, spool: PathBuf) -> LocalTarget {
+        let private = connection_target(spool);
         match self.serves_reads() {
-            true => Target { port: self.member.address.port(), ..private },
+            true => LocalTarget { port: self.member.address.port(), ..private },
             false => private,
         }
     }
 
     /// Turns the command-line options of a plain recovery into this server's. `floor` has the limits that the WAL
     /// requires.
-    pub(super) fn adjust(
+    pub(super) fn adjust_options(
         &self,
         spool: &Path,
         spec: &ClusterSpec,
@@ -99,7 +99,7 @@ impl HotStandby<'_> {
                     || name.starts_with("recovery_target")
                     || floor.contains_key(name.as_str())
             }
-            false => name != "config_file" && name != RETRY_INTERVAL,
+            false => name != "config_file" && name != RETRY_INTERVAL_PARAMETER,
         });
         for (name, value) in options.iter_mut().filter(|_| self.serves_reads()) {
             let configured = spec.parameters.get(name).and_then(|text| text.parse::<u64>().ok());
@@ -109,7 +109,7 @@ impl HotStandby<'_> {
         }
         let mut set = |name: &str, value: &str| options.push((name.to_owned(), value.to_owned()));
         set("config_file", &path(&spool.join(CONFIG_FILE)));
-        if self.mode == Mode::NoLibraries {
+        if self.mode == StandbyMode::NoLibraries {
             set("shared_preload_libraries", "");
             set("session_preload_libraries", "");
         }
@@ -136,7 +136,7 @@ impl HotStandby<'_> {
             let bounded = spec.parameters.get(name).filter(|value| !value.trim().starts_with('-'));
             set(name, bounded.map_or(CONFLICT_DELAY, String::as_str));
         }
-        let has_log = self.mode == Mode::Reads && self.member.log_dir.is_dir();
+        let has_log = self.mode == StandbyMode::Reads && self.member.log_dir.is_dir();
         set("logging_collector", if has_log { "on" } else { "off" });
         set("log_directory", &path(&self.member.log_dir));
     }
@@ -156,10 +156,11 @@ impl HotStandby<'_> {
         let mut text = format!("include_if_exists {}\n", quoted(&self.member.data_dir.join(base))?);
         if self.serves_reads() {
             text += &conf::render_operator(&spec.parameters).map_err(io::Error::other)?;
-            let tls::Files { certificate, key } = tls::Files::within(self.state_dir);
+            let tls::CertificateFiles { certificate, key } =
+                tls::CertificateFiles::in_dir(self.state_dir);
             let written = std::fs::metadata(&certificate).and_then(|file| file.modified());
             if let Ok(written) = written
-                && !spec.parameters.keys().any(|name| tls::is_operators(name))
+                && !spec.parameters.keys().any(|name| tls::is_operator_setting(name))
             {
                 // The modification time makes this file change when the certificate is renewed.
                 let (certificate, key) = (quoted(&certificate)?, quoted(&key)?);
@@ -168,7 +169,10 @@ impl HotStandby<'_> {
                 );
             }
         }
-        text += &format!("{RETRY_INTERVAL} = {}\ninclude '{SOURCE}'\n", poll_interval.as_millis());
+        text += &format!(
+            "{RETRY_INTERVAL_PARAMETER} = {}\ninclude '{CONNINFO_FILE}'\n",
+            poll_interval.as_millis()
+        );
         let contents = [
             (HBA_FILE, render_hba(&spec.hba)),
             (IDENT_FILE, spec.ident.join("\n") + "\n"),
@@ -186,14 +190,14 @@ impl HotStandby<'_> {
 
 /// Raises `floor` to the limits in a control file. A restart replays older, lower values again, so none is lowered.
 /// Returns whether one rose.
-pub(super) fn raise(
+pub(super) fn raise_limits(
     floor: &mut BTreeMap<&'static str, u64>,
     required: &BTreeMap<&'static str, u64>,
 ) -> bool {
     let before = floor.clone();
     for (name, value) in required {
-        let own = floor.entry(name).or_default();
-        *own = (*own).max(*value);
+        let current = floor.entry(name).or_default();
+        *current = (*current).max(*value);
     }
     *floor != before
 }

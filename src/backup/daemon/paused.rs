@@ -2,20 +2,20 @@
 
 use std::path::Path;
 
-use quorate_postgres::controldata::{ClusterState, ControlData};
+use quorate_postgres::controldata::{ControlData, DbState};
 use quorate_postgres::files;
 use quorate_postgres::os_user::OsUser;
 use quorate_postgres::standalone::PAUSED_FILE;
 use quorate_types::{Lsn, SystemId, Timeline};
 use serde::{Deserialize, Serialize};
 
-use super::recover::Order;
-use crate::log::Reach;
-use crate::restore::{Target, server_in};
+use super::recover::RecoveryJob;
+use crate::log::WalRange;
+use crate::restore::{RecoveryTarget, server_in};
 
 /// Record of where a restore has paused. Every replay removes it before starting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Paused {
+pub struct PausedRestore {
     timeline: Timeline,
     /// The end of the replayed WAL.
     end: Lsn,
@@ -24,20 +24,20 @@ pub struct Paused {
     time_micros: Option<u64>,
 }
 
-fn describe(target: &Target, inclusive: bool) -> String {
+fn describe(target: &RecoveryTarget, inclusive: bool) -> String {
     format!("{target:?}, inclusive: {inclusive}")
 }
 
-impl Paused {
-    fn new(timeline: Timeline, end: Lsn, target: &Target, inclusive: bool) -> Self {
-        let time_micros = if let Target::Time(at) = target { Some(at.0) } else { None };
+impl PausedRestore {
+    fn new(timeline: Timeline, end: Lsn, target: &RecoveryTarget, inclusive: bool) -> Self {
+        let time_micros = if let RecoveryTarget::Time(at) = target { Some(at.0) } else { None };
         Self { timeline, end, target: describe(target, inclusive), time_micros }
     }
 
     /// Makes the data directory a standby that has paused at `end`.
-    pub(super) fn write(order: &Order<'_>, end: Lsn) -> Result<(), files::Error> {
-        let paused = Self::new(order.timeline, end, &order.target, order.inclusive);
-        let (data, user) = (order.data, order.user);
+    pub(super) fn write(job: &RecoveryJob<'_>, end: Lsn) -> Result<(), files::Error> {
+        let paused = Self::new(job.timeline, end, &job.target, job.inclusive);
+        let (data, user) = (job.data, job.user);
         files::as_user(user, data, || {
             files::write_atomic(&data.join("standby.signal"), b"", 0o600, user)?;
             files::remove_if_exists(&data.join("recovery.signal"))?;
@@ -53,24 +53,29 @@ impl Paused {
         serde_json::from_slice(&text.ok()??).ok().filter(|_| server_in(data).is_none())
     }
 
-    /// Whether the data is still the paused standby of this cluster, and `reach` has the WAL that follows it.
-    pub fn is_continued_by(&self, control: &ControlData, system: SystemId, reach: &Reach) -> bool {
+    /// Whether the data is still the paused standby of this cluster, and `wal_range` has the WAL that follows it.
+    pub fn is_continued_by(
+        &self,
+        control: &ControlData,
+        system: SystemId,
+        wal_range: &WalRange,
+    ) -> bool {
         control.system_id == system
-            && control.state == ClusterState::ShutDownInRecovery
-            && control.replayed() <= self.end
-            && self.timeline == reach.timeline()
-            && reach.from <= control.redo
-            && self.end <= reach.to
+            && control.state == DbState::ShutDownInRecovery
+            && control.replayed_lsn() <= self.end
+            && self.timeline == wal_range.timeline()
+            && wal_range.from <= control.redo
+            && self.end <= wal_range.to
     }
 
     /// Whether it is certain that the replay has not passed `target`. PostgreSQL would not always notice that it has.
-    pub fn precedes(&self, target: &Target, inclusive: bool) -> bool {
+    pub fn precedes(&self, target: &RecoveryTarget, inclusive: bool) -> bool {
         self.target == describe(target, inclusive)
             || match target {
-                Target::Latest => true,
-                Target::Lsn(lsn) => *lsn >= self.end,
-                Target::Time(at) => self.time_micros.is_some_and(|paused| at.0 > paused),
-                Target::Name(_) | Target::Transaction(_) => false,
+                RecoveryTarget::Latest => true,
+                RecoveryTarget::Lsn(lsn) => *lsn >= self.end,
+                RecoveryTarget::Time(at) => self.time_micros.is_some_and(|paused| at.0 > paused),
+                RecoveryTarget::Name(_) | RecoveryTarget::Transaction(_) => false,
             }
     }
 }
@@ -82,7 +87,8 @@ mod tests {
 
     #[test]
     fn a_replay_continues_only_to_a_target_that_is_certainly_ahead() {
-        let (time, lsn) = (|at| Target::Time(WallMicros(at)), |at| Target::Lsn(Lsn(at)));
+        let (time, lsn) =
+            (|at| RecoveryTarget::Time(WallMicros(at)), |at| RecoveryTarget::Lsn(Lsn(at)));
         let cases = [
             (time(50), time(51), true, true),
             (time(50), time(50), true, true),
@@ -90,13 +96,13 @@ mod tests {
             (time(50), time(49), true, false),
             (time(50), lsn(100), false, true),
             (time(50), lsn(99), true, false),
-            (time(50), Target::Latest, true, true),
+            (time(50), RecoveryTarget::Latest, true, true),
             (lsn(90), time(u64::MAX), true, false),
-            (Target::Transaction(7), Target::Transaction(7), true, true),
-            (Target::Transaction(7), Target::Transaction(8), true, false),
+            (RecoveryTarget::Transaction(7), RecoveryTarget::Transaction(7), true, true),
+            (RecoveryTarget::Transaction(7), RecoveryTarget::Transaction(8), true, false),
         ];
         for (first, next, inclusive, expected) in cases {
-            let paused = Paused::new(Timeline(1), Lsn(100), &first, true);
+            let paused = PausedRestore::new(Timeline(1), Lsn(100), &first, true);
             assert_eq!(paused.precedes(&next, inclusive), expected, "{first:?}, {next:?}");
         }
     }

@@ -13,43 +13,37 @@ const METADATA_INTERVAL_BUSY: Duration = Duration::from_secs(30);
 const METADATA_INTERVAL_MAX: Duration = Duration::from_secs(480);
 /// WAL that arrives after a long pause is usually the idle primary's heartbeat. It ends the backoff only if more
 /// follows between these times.
-const SAME_ARRIVAL: Duration = Duration::from_secs(3);
-const PROBATION: Duration = Duration::from_secs(10);
+const SAME_ARRIVAL_WINDOW: Duration = Duration::from_secs(3);
+const PROBATION_WINDOW: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Polling {
+pub(super) struct PollSchedule {
     /// The configured archive interval.
     interval: Duration,
     streaming: bool,
-    quiet_since: Instant,
+    idle_since: Instant,
     arrived_at: Instant,
     metadata_read_at: Instant,
 }
 
-impl Polling {
+impl PollSchedule {
     pub(super) fn new(interval: Duration, now: Instant) -> Self {
-        Self {
-            interval,
-            streaming: false,
-            quiet_since: now,
-            arrived_at: now,
-            metadata_read_at: now,
-        }
+        Self { interval, streaming: false, idle_since: now, arrived_at: now, metadata_read_at: now }
     }
 
     /// Records a sample of the server.
     pub(super) fn record(&mut self, advanced: bool, streaming: bool, now: Instant) {
         if streaming != self.streaming {
             // A lost stream may mean a failover or a demotion.
-            (self.streaming, self.quiet_since, self.arrived_at) = (streaming, now, now);
+            (self.streaming, self.idle_since, self.arrived_at) = (streaming, now, now);
         } else if advanced && !streaming {
-            let pause = now.duration_since(self.arrived_at);
-            let on_probation = self.arrived_at > self.quiet_since;
-            if on_probation && pause < SAME_ARRIVAL {
+            let gap = now.duration_since(self.arrived_at);
+            let on_probation = self.arrived_at > self.idle_since;
+            if on_probation && gap < SAME_ARRIVAL_WINDOW {
                 return;
             }
-            if pause < WAL_INTERVAL_MAX {
-                self.quiet_since = now;
+            if gap < WAL_INTERVAL_MAX {
+                self.idle_since = now;
             }
             self.arrived_at = now;
         }
@@ -61,9 +55,9 @@ impl Polling {
         if self.streaming {
             return self.interval.min(Duration::from_secs(1));
         }
-        let mut wanted = now.duration_since(self.quiet_since) / 4;
-        if now.duration_since(self.arrived_at) < PROBATION {
-            wanted = wanted.min(PROBATION / 2);
+        let mut wanted = now.duration_since(self.idle_since) / 4;
+        if now.duration_since(self.arrived_at) < PROBATION_WINDOW {
+            wanted = wanted.min(PROBATION_WINDOW / 2);
         }
         let mut interval = self.interval;
         while interval * 2 <= wanted && interval < WAL_INTERVAL_MAX {
@@ -75,11 +69,11 @@ impl Polling {
     /// Checks whether a metadata read is due, and if so records it. After a failover no more WAL
     /// arrives on the old timeline, so the first reads follow soon after the last WAL.
     pub(super) fn take_metadata_turn(&mut self, now: Instant) -> bool {
-        let quiet = now.duration_since(self.quiet_since);
+        let idle = now.duration_since(self.idle_since);
         let longest = if self.streaming { WAL_INTERVAL_MAX } else { METADATA_INTERVAL_MAX };
-        let interval = match quiet < METADATA_INTERVAL_MIN + self.interval {
+        let interval = match idle < METADATA_INTERVAL_MIN + self.interval {
             true => METADATA_INTERVAL_BUSY,
-            false => (quiet / 2).clamp(METADATA_INTERVAL_MIN, longest),
+            false => (idle / 2).clamp(METADATA_INTERVAL_MIN, longest),
         };
         let is_due = now.duration_since(self.metadata_read_at) >= interval;
         if is_due {
@@ -99,7 +93,7 @@ mod tests {
     /// `period` seconds.
     fn second_hour(period: u32, streaming: bool) -> (u32, u32) {
         let start = Instant::now();
-        let mut polling = Polling::new(SECOND, start);
+        let mut polling = PollSchedule::new(SECOND, start);
         let (mut polled, mut interval, mut counts) = (0, SECOND, (0, 0));
         for second in 1..=7200 {
             let now = start + second * SECOND;
@@ -128,7 +122,7 @@ mod tests {
     #[test]
     fn new_writes_end_the_backoff() {
         let start = Instant::now();
-        let (mut polling, later) = (Polling::new(SECOND, start), start + 3600 * SECOND);
+        let (mut polling, later) = (PollSchedule::new(SECOND, start), start + 3600 * SECOND);
         assert_eq!(polling.wal_interval(later), WAL_INTERVAL_MAX);
         polling.record(true, false, later);
         let next = later + polling.wal_interval(later);

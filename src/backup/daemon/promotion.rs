@@ -14,15 +14,15 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_domain::state::ClusterSpec;
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::{connect, controldata};
 use quorate_types::Lsn;
 use tokio::time::{Instant, sleep};
 
-use super::hot_standby::{HotStandby, Mode, raise};
-use super::recover::{self, Order, Watched};
-use super::replay_state::{Progress, Sample};
-use crate::keep::Place;
+use super::hot_standby::{HotStandby, StandbyMode, raise_limits};
+use super::recover::{self, RecoveryJob, RecoveryProgress};
+use super::replay_state::{ReplayProgress, ReplaySample};
+use crate::keep::OpenRepository;
 
 /// Lock files in the member's state directory. A lock is released when its process exits, so a
 /// killed promotion leaves nothing behind.
@@ -35,7 +35,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The follower's server writes a restartpoint when it stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Replay that finds no more WAL for this long is at the end.
-const END_OF_WAL: Duration = Duration::from_secs(3);
+const END_OF_WAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Replay that neither advances nor fetches WAL for this long has failed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -58,14 +58,14 @@ pub enum Error {
     #[error("PostgreSQL does not accept connections with these settings: {0}")]
     Session(connect::Error),
     /// The WAL cannot be replayed.
-    #[error("replay stopped at {replayed}, but the WAL ends at {end}: {why}")]
+    #[error("replay stopped at {replayed}, but the WAL ends at {end}: {reason}")]
     Incomplete {
         /// End of the replayed WAL.
         replayed: Lsn,
         /// End of the WAL in the repository.
         end: Lsn,
         /// The cause, as far as it is known.
-        why: String,
+        reason: String,
     },
 }
 
@@ -80,10 +80,10 @@ fn try_lock(path: &Path) -> io::Result<Option<File>> {
 }
 
 async fn lock_within(path: &Path, timeout: Duration) -> io::Result<Option<File>> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         match try_lock(path)? {
-            None if begun.elapsed() < timeout => sleep(POLL_INTERVAL).await,
+            None if started.elapsed() < timeout => sleep(POLL_INTERVAL).await,
             lock => return Ok(lock),
         }
     }
@@ -120,8 +120,8 @@ impl FollowerPause {
 
 /// A test start of PostgreSQL that verifies that a promotion can complete.
 #[derive(Debug)]
-pub struct Rehearsal<'a> {
-    pub member: &'a quorate_config::Member,
+pub struct PromotionRehearsal<'a> {
+    pub member: &'a quorate_config::MemberConfig,
     /// The member's state directory.
     pub state_dir: &'a Path,
     /// The configuration that the cluster will have.
@@ -132,34 +132,37 @@ pub struct Rehearsal<'a> {
     pub required: Lsn,
 }
 
-impl Rehearsal<'_> {
+impl PromotionRehearsal<'_> {
     /// Replays all WAL, and stops the server again.
     ///
     /// # Errors
     /// PostgreSQL does not start with these settings, or does not reach the end.
     pub async fn run(
         &self,
-        order: &Order<'_>,
-        place: &Place,
-        watched: &Watched,
+        job: &RecoveryJob<'_>,
+        repository: &OpenRepository,
+        recovery: &RecoveryProgress,
     ) -> Result<(), Error> {
         let (member, state_dir) = (self.member, self.state_dir);
-        let server = HotStandby { member, state_dir, user: order.user, mode: Mode::Rehearsal };
-        let required = async || {
-            controldata::read(order.binaries, order.user, order.data).await.map(|c| c.floor)
-        };
+        let server = HotStandby { member, state_dir, user: job.user, mode: StandbyMode::Rehearsal };
+        let required =
+            async || controldata::read(job.binaries, job.user, job.data).await.map(|c| c.floor);
         let mut floor = required().await?;
         loop {
             let adjust = |spool: &Path, options: &mut Vec<(String, String)>| {
-                server.adjust(spool, self.spec, &floor, options);
+                server.adjust_options(spool, self.spec, &floor, options);
                 server.write_files(spool, self.spec, Duration::from_secs(1)).map(drop)
             };
             let watch = |spool: PathBuf| -> BoxFuture<'_, Result<Option<Lsn>, Error>> {
-                Box::pin(self.watch(Session::new(server.target(spool), QUERY_TIMEOUT), watched))
+                Box::pin(self.wait_for_end_of_wal(
+                    SqlSession::new(server.target(spool), QUERY_TIMEOUT),
+                    recovery,
+                ))
             };
-            let outcome = recover::follow_with(order, place, watched, &floor, &adjust, watch).await;
+            let outcome =
+                recover::run_standby(job, repository, recovery, &floor, &adjust, watch).await;
             // If the WAL needs higher limits, the server pauses (version 13 exits) and the control file has them.
-            if matches!(outcome, Ok(Ok(None))) || !raise(&mut floor, &required().await?) {
+            if matches!(outcome, Ok(Ok(None))) || !raise_limits(&mut floor, &required().await?) {
                 return match outcome?? {
                     None => Ok(()),
                     Some(paused) => Err(self.incomplete(paused, "replay is paused".to_owned())),
@@ -169,11 +172,15 @@ impl Rehearsal<'_> {
     }
 
     /// Waits for the end of the WAL. Returns the LSN if the server pauses before it.
-    async fn watch(&self, mut session: Session, watched: &Watched) -> Result<Option<Lsn>, Error> {
-        let mut progress = Progress::new(Instant::now());
+    async fn wait_for_end_of_wal(
+        &self,
+        mut session: SqlSession,
+        recovery: &RecoveryProgress,
+    ) -> Result<Option<Lsn>, Error> {
+        let mut progress = ReplayProgress::new(Instant::now());
         let mut fetched = (0, Instant::now());
         loop {
-            match Sample::take(&mut session).await {
+            match ReplaySample::take(&mut session).await {
                 Ok(sample) if sample.paused => return Ok(Some(sample.replayed)),
                 Ok(sample) => _ = progress.record(&sample, Instant::now()),
                 // SQLSTATE classes 57 (operator intervention) and 40 (transaction rollback) include
@@ -187,18 +194,18 @@ impl Rehearsal<'_> {
             if replayed >= self.end {
                 return Ok(None);
             }
-            if let Some(why) = watched.told() {
-                return Err(self.incomplete(replayed, why));
+            if let Some(reason) = recovery.take_error() {
+                return Err(self.incomplete(replayed, reason));
             }
-            let files = watched.files.load(Ordering::Relaxed);
+            let files = recovery.segments.load(Ordering::Relaxed);
             if files != fetched.0 {
                 fetched = (files, Instant::now());
             }
-            let is_waiting = progress.is_exhausted_for(END_OF_WAL, Instant::now())
-                && Sample::take(&mut session)
+            let is_waiting = progress.is_exhausted_for(END_OF_WAL_TIMEOUT, Instant::now())
+                && ReplaySample::take(&mut session)
                     .await
                     .is_ok_and(|now| now.waits_for_wal && now.replayed == replayed);
-            if is_waiting && fetched.1.elapsed() >= END_OF_WAL {
+            if is_waiting && fetched.1.elapsed() >= END_OF_WAL_TIMEOUT {
                 return match replayed >= self.required {
                     true => Ok(None),
                     false => {
@@ -213,8 +220,8 @@ impl Rehearsal<'_> {
         }
     }
 
-    fn incomplete(&self, replayed: Lsn, why: String) -> Error {
-        Error::Incomplete { replayed, end: self.end, why }
+    fn incomplete(&self, replayed: Lsn, reason: String) -> Error {
+        Error::Incomplete { replayed, end: self.end, reason }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Replays WAL in a restored data directory.
 //!
 //! PostgreSQL runs as a standalone server: no client can connect, and it does not archive. At the target it is either
-//! promoted and shut down ([`recover`]), or stopped with its WAL ending there ([`halt`], [`pause`]). Only the server of a
+//! promoted and shut down ([`recover`]), or stopped with its WAL ending there ([`recover_and_truncate`], [`recover_and_pause`]). Only the server of a
 //! standby cluster keeps replaying, and may stream.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,57 +14,59 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_postgres::access::{Access, DATABASE};
+use quorate_postgres::access::{DEFAULT_DATABASE, LoginFallback};
 use quorate_postgres::binaries::Binaries;
-use quorate_postgres::connect::Target as Server;
+use quorate_postgres::connect::LocalTarget as Server;
 use quorate_postgres::credentials::{Login, Password};
-use quorate_postgres::cut::{cut, cut_ancestors};
+use quorate_postgres::cut::{truncate_ancestors, truncate_wal};
 use quorate_postgres::os_user::{Command, OsUser};
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::{conf, controldata, files, outlying, standalone};
 use quorate_types::{Lsn, Timeline};
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::limits::Limits;
-use super::paused::Paused;
+use super::limits::ReplayLimits;
+use super::paused::PausedRestore;
 use super::{SUPERUSER, beside, fetch, spool};
-use crate::keep::Place;
-use crate::log::{self, DamageStop, Gatherer};
-use crate::restore::{Recovery, Target, Then, running, server_in};
+use crate::keep::OpenRepository;
+use crate::log::{self, DamageStop, WalFetcher};
+use crate::restore::{
+    RecoverySettings, RecoveryTarget, TargetAction, running_data_dirs, server_in,
+};
 
 /// Effectively unlimited, because recovery takes as long as there is WAL to replay.
-const RECOVERY: Duration = Duration::from_secs(30 * 24 * 3600);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Interval between checks of the server's state.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for the shutdown, including its checkpoint.
-const STOP: Duration = Duration::from_secs(3600);
+const STOP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout for queries to a server that pauses at the target.
-const ANSWER: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for running this program with `--version`.
-const SAY: Duration = Duration::from_secs(30);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Socket in the spool directory on which PostgreSQL requests WAL.
-const LOG: &str = "log.sock";
+const WAL_SOCKET: &str = "log.sock";
 /// The server's client authentication file in the spool directory.
-const RULES: &str = "pg_hba.conf";
+const HBA_FILE: &str = "pg_hba.conf";
 /// File with the `primary_conninfo` of a standby cluster's server. Unlike a command-line option, it
 /// is reread on reload.
-pub(super) const SOURCE: &str = "source.conf";
+pub(super) const CONNINFO_FILE: &str = "source.conf";
 /// Port number in the name of the server's socket.
 pub(super) const PORT: &str = standalone::PORT;
 /// A target that no WAL reaches.
-const UNREACHABLE: Lsn = Lsn(u64::MAX >> 1);
+const UNREACHABLE_LSN: Lsn = Lsn(u64::MAX >> 1);
 
 /// Why a recovery failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A file cannot be written.
-    #[error("{}: {why}", path.display())]
-    File { path: PathBuf, why: io::Error },
+    #[error("{}: {reason}", path.display())]
+    File { path: PathBuf, reason: io::Error },
     /// The WAL cannot be truncated.
     #[error(transparent)]
-    Log(#[from] files::Error),
+    Wal(#[from] files::Error),
     /// The control file cannot be read.
     #[error(transparent)]
     Control(#[from] controldata::Error),
@@ -73,19 +75,19 @@ pub enum Error {
     Configuration(#[from] standalone::Error),
     /// A repository error.
     #[error(transparent)]
-    Site(#[from] crate::Error),
+    Repository(#[from] crate::Error),
     /// PostgreSQL's OS user cannot run the `restore_command`.
-    #[error("user {user} cannot run {}, which fetches the log: {why}", program.display())]
+    #[error("user {user} cannot run {}, which fetches the log: {reason}", program.display())]
     Program {
         user: String,
         /// The copy of this program in the spool directory.
         program: PathBuf,
-        why: String,
+        reason: String,
     },
-    #[error("PostgreSQL did not reach the target: {why}\nEnd of the server log:\n{log}")]
+    #[error("PostgreSQL did not reach the target: {reason}\nEnd of the server log:\n{log}")]
     Recovery {
         /// The cause, as far as it is known.
-        why: String,
+        reason: String,
         /// The last lines of the server log.
         log: String,
     },
@@ -93,21 +95,21 @@ pub enum Error {
 
 /// Progress and errors of a running recovery.
 #[derive(Debug, Default)]
-pub struct Watched {
+pub struct RecoveryProgress {
     /// Number of distinct WAL segments that PostgreSQL has received.
-    pub files: AtomicU64,
+    pub segments: AtomicU64,
     /// Number of the segment after the newest one received.
     next_segment: AtomicU64,
     problem: Mutex<Option<String>>,
-    away: AtomicBool,
+    repository_unreachable: AtomicBool,
     /// Start LSN of the last record, if the WAL ended before the target.
-    ran_out: Mutex<Option<Lsn>>,
+    last_record: Mutex<Option<Lsn>>,
     finished: AtomicBool,
     /// Set if damaged WAL ends the replay instead of failing it.
     damage: Option<DamageStop>,
 }
 
-impl Watched {
+impl RecoveryProgress {
     /// For a replay that treats damaged WAL as its end. The caller must check `stop` afterwards.
     pub fn stopping_at_damage(stop: &DamageStop) -> Self {
         Self { damage: Some(stop.clone()), ..Self::default() }
@@ -122,38 +124,38 @@ impl Watched {
     /// Counts a segment, unless a restarted replay asks for it again.
     pub(super) fn count_segment(&self, number: u64) {
         if self.next_segment.fetch_max(number + 1, Ordering::Relaxed) <= number {
-            self.files.fetch_add(1, Ordering::Relaxed);
+            self.segments.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Takes the last error, so that it is reported only once.
-    pub(crate) fn told(&self) -> Option<String> {
+    pub(crate) fn take_error(&self) -> Option<String> {
         self.problem.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    pub(super) fn say(&self, problem: &crate::Error) {
-        let away = matches!(problem, crate::Error::Site { .. });
-        self.away.store(away, Ordering::Relaxed);
+    pub(super) fn record_error(&self, problem: &crate::Error) {
+        let unreachable = matches!(problem, crate::Error::Repository { .. });
+        self.repository_unreachable.store(unreachable, Ordering::Relaxed);
         *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = Some(problem.to_string());
     }
 
     /// Returns whether the last error was an unreachable repository, which says nothing about the
     /// state of the WAL.
-    pub(super) fn was_away(&self) -> bool {
-        self.away.load(Ordering::Relaxed)
+    pub(super) fn was_repository_unreachable(&self) -> bool {
+        self.repository_unreachable.load(Ordering::Relaxed)
     }
 }
 
 /// Parameters of a recovery.
 #[derive(Debug, Clone)]
-pub struct Order<'a> {
+pub struct RecoveryJob<'a> {
     /// A data directory that was just restored.
     pub data: &'a Path,
     /// Data directories of the members on this machine, running or not. Their files must not be
     /// modified.
     pub others: &'a [PathBuf],
     /// Recovery target.
-    pub target: Target,
+    pub target: RecoveryTarget,
     /// Value of `recovery_target_inclusive`.
     pub inclusive: bool,
     /// LSN at which the WAL is treated as ending, because a gap follows.
@@ -173,25 +175,32 @@ pub struct Order<'a> {
 ///
 /// # Errors
 /// The target was not reached. The data directory can be restored again.
-pub async fn recover(order: &Order<'_>, place: &Place, watched: &Watched) -> Result<(), Error> {
-    let end = end_for_time(order, place).await?;
-    let open = |order| recover_and(order, place, watched, None, |_| Box::pin(async {}));
-    let first = open(order).await;
-    match to_end(order, watched, end).filter(|_| first.is_err()) {
-        Some(again) => open(&again).await,
+pub async fn recover(
+    job: &RecoveryJob<'_>,
+    repository: &OpenRepository,
+    progress: &RecoveryProgress,
+) -> Result<(), Error> {
+    let end = wal_end_for_time_target(job, repository).await?;
+    let run = |job| recover_with(job, repository, progress, None, |_| Box::pin(async {}));
+    let first = run(job).await;
+    match job_to_last_record(job, progress, end).filter(|_| first.is_err()) {
+        Some(retry) => run(&retry).await,
         None => first,
     }
 }
 
 /// Returns the current end of the archived WAL if the target is a time. Returns `None` if there is
 /// a gap, because the commits in it are unknown.
-async fn end_for_time(order: &Order<'_>, place: &Place) -> Result<Option<Lsn>, Error> {
-    match order.target {
-        Target::Time(_) if order.cut.is_none() => {
-            match place.reach_of(order.timeline).await {
+async fn wal_end_for_time_target(
+    job: &RecoveryJob<'_>,
+    repository: &OpenRepository,
+) -> Result<Option<Lsn>, Error> {
+    match job.target {
+        RecoveryTarget::Time(_) if job.cut.is_none() => {
+            match repository.wal_range_of(job.timeline).await {
                 // The damage may be after the target.
                 Err(crate::Error::Damaged { .. }) => Ok(None),
-                reach => Ok(reach?.map(|reach| reach.to)),
+                wal_range => Ok(wal_range?.map(|wal_range| wal_range.to)),
             }
         }
         _ => Ok(None),
@@ -201,26 +210,30 @@ async fn end_for_time(order: &Order<'_>, place: &Place) -> Result<Option<Lsn>, E
 /// Returns the job that completes a recovery to a time which replayed the WAL up to `end` without
 /// reaching its target. PostgreSQL detects a target time by the first commit after it, and there
 /// may be none.
-fn to_end<'a>(order: &Order<'a>, watched: &Watched, end: Option<Lsn>) -> Option<Order<'a>> {
-    let last = watched.ran_out.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+fn job_to_last_record<'a>(
+    job: &RecoveryJob<'a>,
+    progress: &RecoveryProgress,
+    end: Option<Lsn>,
+) -> Option<RecoveryJob<'a>> {
+    let last = progress.last_record.lock().unwrap_or_else(PoisonError::into_inner).take()?;
     // Damaged WAL may have had commits before that time.
-    let is_damaged = watched.damage.as_ref().is_some_and(|stop| stop.get().is_some());
-    if is_damaged && matches!(order.target, Target::Time(_)) {
+    let is_damaged = progress.damage.as_ref().is_some_and(|stop| stop.get().is_some());
+    if is_damaged && matches!(job.target, RecoveryTarget::Time(_)) {
         return None;
     }
     // The last record may be long, or the rest of its segment unused.
-    if last.0.saturating_add(order.segment_bytes) < end?.0 {
+    if last.0.saturating_add(job.segment_bytes) < end?.0 {
         return None;
     }
-    watched.finished.store(true, Ordering::Relaxed);
+    progress.finished.store(true, Ordering::Relaxed);
     // Target the last replayed record, not the latest WAL, which may have received a later commit
     // meanwhile.
-    Some(Order { target: Target::Lsn(last), inclusive: true, ..order.clone() })
+    Some(RecoveryJob { target: RecoveryTarget::Lsn(last), inclusive: true, ..job.clone() })
 }
 
 /// Returns the start LSN of the last record if the server log shows that the WAL ended before the
 /// target, and not because of corruption.
-fn ran_out(log: &str) -> Option<Lsn> {
+fn ended_before_target(log: &str) -> Option<Lsn> {
     let (before, after) = log.rsplit_once("redo done at ")?;
     let ended = after.contains("recovery ended before configured recovery target was reached");
     let damaged = before.contains("incorrect resource manager data checksum");
@@ -237,17 +250,24 @@ fn foreign_tablespaces(data: &Path, others: BTreeSet<PathBuf>) -> BTreeSet<PathB
             options.read(true).custom_flags(libc::O_NONBLOCK).open(data.join("global/pg_control"));
         control.and_then(|mut file| file.read_exact(&mut system)).ok().map(|()| system)
     };
-    let (own, of) = (outlying::of(data).unwrap_or_default(), system(data));
-    let others = others.into_iter().filter(|other| of.is_some() && system(other) == of);
-    let theirs = others.flat_map(|other| outlying::of(&other).unwrap_or_default());
-    let is_new = |one: &outlying::Outlying| {
+    let (own, own_system) = (outlying::find_all(data).unwrap_or_default(), system(data));
+    let others =
+        others.into_iter().filter(|other| own_system.is_some() && system(other) == own_system);
+    let theirs = others.flat_map(|other| outlying::find_all(&other).unwrap_or_default());
+    let is_new = |one: &outlying::ExternalDir| {
         one.tablespace.is_some() && own.iter().all(|own| own.tablespace != one.tablespace)
     };
     // Only the directories that PostgreSQL created: the location may contain anything else, even
     // this data directory.
     let inside = theirs.filter(is_new).filter_map(|one| fs::read_dir(one.dir).ok()).flatten();
-    let is_its = |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(b"PG_");
-    inside.flatten().filter(is_its).map(|entry| entry.path()).filter(|dir| dir.is_dir()).collect()
+    let is_version_dir =
+        |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(b"PG_");
+    inside
+        .flatten()
+        .filter(is_version_dir)
+        .map(|entry| entry.path())
+        .filter(|dir| dir.is_dir())
+        .collect()
 }
 
 /// Replays WAL to the target and truncates it there, so that the server has nothing more to replay
@@ -255,100 +275,134 @@ fn foreign_tablespaces(data: &Path, others: BTreeSet<PathBuf>) -> BTreeSet<PathB
 ///
 /// # Errors
 /// The target was not reached. The data directory can be restored again.
-pub async fn halt(order: &Order<'_>, place: &Place, watched: &Watched) -> Result<Lsn, Error> {
-    let (order, end) = match order.target {
+pub async fn recover_and_truncate(
+    job: &RecoveryJob<'_>,
+    repository: &OpenRepository,
+    progress: &RecoveryProgress,
+) -> Result<Lsn, Error> {
+    let (job, end) = match job.target {
         // PostgreSQL pauses only at a target, so a first pass finds the last record.
-        Target::Latest => {
-            (&Order { target: Target::Lsn(UNREACHABLE), ..order.clone() }, Some(Lsn(0)))
-        }
-        _ => (order, end_for_time(order, place).await?),
+        RecoveryTarget::Latest => (
+            &RecoveryJob { target: RecoveryTarget::Lsn(UNREACHABLE_LSN), ..job.clone() },
+            Some(Lsn(0)),
+        ),
+        _ => (job, wal_end_for_time_target(job, repository).await?),
     };
-    let first = halt_at(order, place, watched).await;
-    match to_end(order, watched, end).filter(|_| first.is_err()) {
-        Some(again) => halt_at(&again, place, watched).await,
+    let first = replay_and_truncate(job, repository, progress).await;
+    match job_to_last_record(job, progress, end).filter(|_| first.is_err()) {
+        Some(retry) => replay_and_truncate(&retry, repository, progress).await,
         None => first,
     }
 }
 
-/// Like [`halt`], and leaves a standalone server that starts read-only at the target.
+/// Like [`recover_and_truncate`], and leaves a standalone server that starts read-only at the target.
 ///
 /// # Errors
-/// As [`halt`].
-pub async fn pause(order: &Order<'_>, place: &Place, watched: &Watched) -> Result<Lsn, Error> {
-    let end = halt(order, place, watched).await?;
-    let history = log::usable_ancestry(&place.sites, &place.seal, order.timeline).await?;
+/// As [`recover_and_truncate`].
+pub async fn recover_and_pause(
+    job: &RecoveryJob<'_>,
+    repository: &OpenRepository,
+    progress: &RecoveryProgress,
+) -> Result<Lsn, Error> {
+    let end = recover_and_truncate(job, repository, progress).await?;
+    let history =
+        log::usable_ancestry(&repository.repositories, &repository.cipher, job.timeline).await?;
     let timeline = history.timeline_of(Lsn(end.0.saturating_sub(1)));
-    let mut required = Limits::read(order, true).await?;
-    required.include_settings(&standalone::settings_of(order.data, order.user)?);
+    let mut required = ReplayLimits::read(job, true).await?;
+    required.include_settings(&standalone::read_set_overrides(job.data, job.user)?);
     let mut required = required.parameters();
     required.push(("hot_standby", "on".to_owned()));
     // `pg_wal` also has the history files of later timelines.
     required.push(("recovery_target_timeline", timeline.to_string()));
-    standalone::finish(order.data, order.user, &required)?;
-    Paused::write(order, end)?;
+    standalone::finish(job.data, job.user, &required)?;
+    PausedRestore::write(job, end)?;
     Ok(end)
 }
 
-async fn halt_at(order: &Order<'_>, place: &Place, watched: &Watched) -> Result<Lsn, Error> {
-    let mut limits = Limits::read(order, true).await?;
+async fn replay_and_truncate(
+    job: &RecoveryJob<'_>,
+    repository: &OpenRepository,
+    progress: &RecoveryProgress,
+) -> Result<Lsn, Error> {
+    let mut limits = ReplayLimits::read(job, true).await?;
     loop {
-        let look = move |spool| -> BoxFuture<'_, Result<Lsn, String>> {
-            Box::pin(waits(order.data, spool))
+        let callback = move |spool| -> BoxFuture<'_, Result<Lsn, String>> {
+            Box::pin(wait_until_paused(job.data, spool))
         };
-        let replayed =
-            replay_once(order, place, watched, How::Waits, &mut limits, &mut Some(look)).await;
+        let replayed = replay_once(
+            job,
+            repository,
+            progress,
+            ReplayMode::Pause,
+            &mut limits,
+            &mut Some(callback),
+        )
+        .await;
         // A hot standby pauses or exits where the WAL requires higher limits.
         let log = match &replayed {
             Err(Error::Recovery { log, .. }) => log.as_str(),
             _ => "",
         };
-        if limits.raise(order, log).await {
+        if limits.raise(job, log).await {
             continue;
         }
-        let end = replayed?.map_err(|why| Error::Recovery { why, log: String::new() })?;
-        let history = log::usable_ancestry(&place.sites, &place.seal, order.timeline).await?;
-        let (wal, bytes) = (order.data.join("pg_wal"), order.segment_bytes);
-        order.user.act(|| cut(&wal, &history, end, bytes)).map_err(at(&wal))??;
+        let end = replayed?.map_err(|reason| Error::Recovery { reason, log: String::new() })?;
+        let history =
+            log::usable_ancestry(&repository.repositories, &repository.cipher, job.timeline)
+                .await?;
+        let (wal, bytes) = (job.data.join("pg_wal"), job.segment_bytes);
+        job.user
+            .run_as(|| truncate_wal(&wal, &history, end, bytes))
+            .map_err(file_error(&wal))??;
         return Ok(end);
     }
 }
 
 /// Changes the `-c` options of a server just before it starts. It receives the spool directory.
-pub type Adjust<'a> = &'a (dyn Fn(&Path, &mut Vec<(String, String)>) -> io::Result<()> + Sync);
+pub type AdjustOptions<'a> =
+    &'a (dyn Fn(&Path, &mut Vec<(String, String)>) -> io::Result<()> + Sync);
 
 /// Runs a standby that replays WAL as it arrives, until the callback returns. Its limits are at
 /// least `least`.
 ///
 /// # Errors
 /// PostgreSQL cannot continue from this data.
-pub async fn follow_with<'a, T>(
-    order: &Order<'_>,
-    place: &Place,
-    watched: &Watched,
+pub async fn run_standby<'a, T>(
+    job: &RecoveryJob<'_>,
+    repository: &OpenRepository,
+    progress: &RecoveryProgress,
     least: &BTreeMap<&'static str, u64>,
-    adjust: Adjust<'_>,
-    look: impl FnOnce(PathBuf) -> BoxFuture<'a, T>,
+    adjust: AdjustOptions<'_>,
+    callback: impl FnOnce(PathBuf) -> BoxFuture<'a, T>,
 ) -> Result<T, Error> {
-    let history = log::ancestry(&place.sites, order.timeline).await?;
-    let (wal, bytes) = (order.data.join("pg_wal"), order.segment_bytes);
-    order.user.act(|| cut_ancestors(&wal, &history, bytes)).map_err(at(&wal))??;
-    let mut limits = Limits::read(order, true).await?;
+    let history = log::ancestry(&repository.repositories, job.timeline).await?;
+    let (wal, bytes) = (job.data.join("pg_wal"), job.segment_bytes);
+    job.user.run_as(|| truncate_ancestors(&wal, &history, bytes)).map_err(file_error(&wal))??;
+    let mut limits = ReplayLimits::read(job, true).await?;
     limits.include(least);
-    replay_once(order, place, watched, How::Follows(adjust), &mut limits, &mut Some(look)).await
+    replay_once(
+        job,
+        repository,
+        progress,
+        ReplayMode::Standby(adjust),
+        &mut limits,
+        &mut Some(callback),
+    )
+    .await
 }
 
 /// The kind of server that replays.
 #[derive(Clone, Copy)]
-enum How<'a> {
+enum ReplayMode<'a> {
     /// A server that is promoted at the target.
-    Opens,
+    Promote,
     /// A server that is promoted at the target and isolated from the rest of the machine: see
-    /// [`recover_and`].
-    Apart(&'a Path),
+    /// [`recover_with`].
+    Isolated(&'a Path),
     /// A hot standby that pauses at the target.
-    Waits,
+    Pause,
     /// A hot standby that keeps replaying.
-    Follows(Adjust<'a>),
+    Standby(AdjustOptions<'a>),
 }
 
 /// Replays WAL, then runs the callback before the server is shut down. The callback receives the
@@ -359,20 +413,23 @@ enum How<'a> {
 ///
 /// # Errors
 /// As [`recover`].
-pub async fn recover_and<'a, T>(
-    order: &Order<'_>,
-    place: &Place,
-    watched: &Watched,
-    apart: Option<&Path>,
-    look: impl FnOnce(PathBuf) -> BoxFuture<'a, T>,
+pub async fn recover_with<'a, T>(
+    job: &RecoveryJob<'_>,
+    repository: &OpenRepository,
+    progress: &RecoveryProgress,
+    isolation_dir: Option<&Path>,
+    callback: impl FnOnce(PathBuf) -> BoxFuture<'a, T>,
 ) -> Result<T, Error> {
-    let how = apart.map_or(How::Opens, How::Apart);
-    let (mut limits, mut look) = (Limits::read(order, false).await?, Some(look));
+    let mode = isolation_dir.map_or(ReplayMode::Promote, ReplayMode::Isolated);
+    let (mut limits, mut callback) = (ReplayLimits::read(job, false).await?, Some(callback));
     loop {
-        let replayed = replay_once(order, place, watched, how, &mut limits, &mut look).await;
+        let replayed =
+            replay_once(job, repository, progress, mode, &mut limits, &mut callback).await;
         match &replayed {
             Err(Error::Recovery { log, .. })
-                if look.is_some() && ran_out(log).is_none() && limits.raise(order, log).await => {}
+                if callback.is_some()
+                    && ended_before_target(log).is_none()
+                    && limits.raise(job, log).await => {}
             _ => return replayed,
         }
     }
@@ -380,128 +437,133 @@ pub async fn recover_and<'a, T>(
 
 /// Runs the server once. The callback is taken when the server accepts connections.
 async fn replay_once<'a, T>(
-    order: &Order<'_>,
-    place: &Place,
-    watched: &Watched,
-    how: How<'_>,
-    limits: &mut Limits,
-    look: &mut Option<impl FnOnce(PathBuf) -> BoxFuture<'a, T>>,
+    job: &RecoveryJob<'_>,
+    repository: &OpenRepository,
+    progress: &RecoveryProgress,
+    mode: ReplayMode<'_>,
+    limits: &mut ReplayLimits,
+    callback: &mut Option<impl FnOnce(PathBuf) -> BoxFuture<'a, T>>,
 ) -> Result<T, Error> {
-    let apart = match how {
-        How::Apart(files) => Some(files),
-        How::Opens | How::Waits | How::Follows(_) => None,
+    let isolation_dir = match mode {
+        ReplayMode::Isolated(wal_dir) => Some(wal_dir),
+        ReplayMode::Promote | ReplayMode::Pause | ReplayMode::Standby(_) => None,
     };
-    *watched.ran_out.lock().unwrap_or_else(PoisonError::into_inner) = None;
-    let spool = spool::of(order.data);
-    let follows = matches!(how, How::Follows(_));
-    let _held = spool::hold(order.user, &spool).await.map_err(at(&spool))?;
-    let left = spool::left_by_server(order.user, order.data).map_err(at(order.data))?;
-    if follows && server_in(order.data).is_some() {
+    *progress.last_record.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    let spool = spool::path_for(job.data);
+    let follows = matches!(mode, ReplayMode::Standby(_));
+    let _lock = spool::acquire(job.user, &spool).await.map_err(file_error(&spool))?;
+    let stale_lock =
+        spool::clear_stale_lock_file(job.user, job.data).map_err(file_error(job.data))?;
+    if follows && server_in(job.data).is_some() {
         // The agent has started a server in the meantime, and owns its files.
-        return Err(at(order.data)(io::Error::other("a server is running in this directory")));
+        return Err(file_error(job.data)(io::Error::other(
+            "a server is running in this directory",
+        )));
     }
-    standalone::detach(order.data, order.user, None)?;
-    limits.include_settings(&standalone::settings_of(order.data, order.user)?);
-    let (listener, conf) = prepare(order, &spool, follows)?;
-    let listener = UnixListener::from_std(listener).map_err(at(&spool))?;
-    let (sites, seal) = (place.sites.clone(), place.seal.clone());
-    let files = apart.unwrap_or(&spool).to_owned();
-    let log = Gatherer::new(sites, seal, order.timeline, order.segment_bytes, files).await?;
-    let log = watched.damage.iter().fold(log.cut_at(order.cut), Gatherer::stop_at_damage);
+    standalone::detach(job.data, job.user, None)?;
+    limits.include_settings(&standalone::read_set_overrides(job.data, job.user)?);
+    let (listener, conf) = prepare_files(job, &spool, follows)?;
+    let listener = UnixListener::from_std(listener).map_err(file_error(&spool))?;
+    let (repositories, cipher) = (repository.repositories.clone(), repository.cipher.clone());
+    let wal_dir = isolation_dir.unwrap_or(&spool).to_owned();
+    let log =
+        WalFetcher::new(repositories, cipher, job.timeline, job.segment_bytes, wal_dir).await?;
+    let log = progress.damage.iter().fold(log.cut_at(job.cut), WalFetcher::stop_at_damage);
 
-    let program = runnable(order, &spool).await?;
+    let program = ensure_runnable(job, &spool).await?;
     let mut server =
-        Command::new(&order.binaries.program("postgres"), order.user, RECOVERY).arg("-D");
-    server = server.arg(order.data);
-    let options = settings(order, &program, &spool, conf.as_deref(), how)
+        Command::new(&job.binaries.program("postgres"), job.user, RECOVERY_TIMEOUT).arg("-D");
+    server = server.arg(job.data);
+    let options = server_options(job, &program, &spool, conf.as_deref(), mode)
         .into_iter()
         .chain(limits.parameters());
     let mut options: Vec<_> = options.map(|(name, value)| (name.to_owned(), value)).collect();
-    if let How::Follows(adjust) = how {
-        adjust(&spool, &mut options).map_err(at(&spool))?;
+    if let ReplayMode::Standby(adjust) = mode {
+        adjust(&spool, &mut options).map_err(file_error(&spool))?;
     }
     for (name, value) in options {
         server = server.arg("-c").arg(format!("{name}={value}"));
     }
-    if apart.is_some() {
-        server = server.apart();
+    if isolation_dir.is_some() {
+        server = server.isolated();
     }
-    let others = running().into_iter().chain(order.others.iter().cloned()).collect();
+    let others = running_data_dirs().into_iter().chain(job.others.iter().cloned()).collect();
     let hidden =
-        order.user.act(|| foreign_tablespaces(order.data, others)).map_err(at(order.data))?;
-    server = hidden.iter().fold(server, |server, dir| server.without(dir));
-    let (over, given_up) = (AtomicBool::new(false), Notify::new());
+        job.user.run_as(|| foreign_tablespaces(job.data, others)).map_err(file_error(job.data))?;
+    server = hidden.iter().fold(server, |server, dir| server.hide_dir(dir));
+    let (exited, abort) = (AtomicBool::new(false), Notify::new());
     let serving = async {
-        let ended = server.run_until(given_up.notified()).await;
-        over.store(true, Ordering::Relaxed);
+        let ended = server.run_until(abort.notified()).await;
+        exited.store(true, Ordering::Relaxed);
         ended
     };
     let working = async {
         // A standby waits indefinitely for WAL that it needs before it accepts connections, so it
         // is monitored from start to exit.
         if !follows {
-            opened(order, &left, &over).await?;
+            wait_until_ready(job, &stale_lock, &exited).await?;
         }
-        let look = look.take().ok_or("it was started twice")?;
-        let ends = async {
-            while !over.load(Ordering::Relaxed) {
-                sleep(LOOK).await;
+        let callback = callback.take().ok_or("it was started twice")?;
+        let server_exit = async {
+            while !exited.load(Ordering::Relaxed) {
+                sleep(POLL_INTERVAL).await;
             }
         };
-        let looked = tokio::select! {
-            looked = look(spool.clone()) => looked,
-            () = ends, if follows => return Err("it has ended".to_owned()),
+        let output = tokio::select! {
+            output = callback(spool.clone()) => output,
+            () = server_exit, if follows => return Err("it has ended".to_owned()),
         };
         let stop = ["stop", "--silent", "--wait", "--mode=fast", "--timeout=3600", "-D"];
-        let pg_ctl = Command::new(&order.binaries.program("pg_ctl"), order.user, STOP);
-        let stopped = pg_ctl.args(stop).arg(order.data).run_ok().await;
-        stopped.map(|_| looked).map_err(|error| {
-            given_up.notify_one();
+        let pg_ctl = Command::new(&job.binaries.program("pg_ctl"), job.user, STOP_TIMEOUT);
+        let stopped = pg_ctl.args(stop).arg(job.data).run_ok().await;
+        stopped.map(|_| output).map_err(|error| {
+            abort.notify_one();
             error.to_string()
         })
     };
     // A hot standby checks its limits itself.
-    let checked = matches!(how, How::Opens | How::Apart(_)).then_some(&*limits);
+    let checked = matches!(mode, ReplayMode::Promote | ReplayMode::Isolated(_)).then_some(&*limits);
     // The server is terminated when its future is dropped.
-    let (ended, done) = tokio::select! {
+    let (ended, result) = tokio::select! {
         both = async { tokio::join!(serving, working) } => both,
-        failed = fetch::serve(listener, log, order, watched, follows, checked) => {
-            let why = failed.err().map_or_else(String::new, |error| error.to_string());
-            return Err(Error::Recovery { why, log: String::new() });
+        failed = fetch::serve(listener, log, job, progress, follows, checked) => {
+            let reason = failed.err().map_or_else(String::new, |error| error.to_string());
+            return Err(Error::Recovery { reason, log: String::new() });
         }
     };
-    let (why, log) = match (done, ended) {
-        (Ok(looked), _) => {
+    let (reason, log) = match (result, ended) {
+        (Ok(output), _) => {
             // The agent may take over a follower's directory as soon as its server has stopped.
             if !follows {
                 let mut required = limits.parameters();
                 required.retain(|(name, _)| *name != "max_worker_processes");
-                standalone::finish(order.data, order.user, &required)?;
+                standalone::finish(job.data, job.user, &required)?;
             }
-            beside::remove(order.user, &spool).map_err(at(&spool))?;
-            return Ok(looked);
+            beside::remove(job.user, &spool).map_err(file_error(&spool))?;
+            return Ok(output);
         }
-        (Err(why), Ok(ended)) => (why, ended.stderr),
+        (Err(reason), Ok(ended)) => (reason, ended.stderr),
         (Err(_), Err(error)) => (error.to_string(), String::new()),
     };
-    let mut told = watched.told();
-    if told.is_none() {
-        *watched.ran_out.lock().unwrap_or_else(PoisonError::into_inner) = ran_out(&log);
-        if let Some((gap, last)) = order.cut.zip(ran_out(&log)) {
-            told = Some(format!(
+    let mut hint = progress.take_error();
+    if hint.is_none() {
+        *progress.last_record.lock().unwrap_or_else(PoisonError::into_inner) =
+            ended_before_target(&log);
+        if let Some((gap, last)) = job.cut.zip(ended_before_target(&log)) {
+            hint = Some(format!(
                 "the log at the sites has a gap from {gap} on, and the target may lie in it: `--lsn {last}` has all \
                  that is before it"
             ));
         }
         if log.contains("could not access file") {
-            told = Some(
+            hint = Some(
                 "a library is missing on this machine: install it, or add --set shared_preload_libraries="
                     .to_owned(),
             );
         }
         if !hidden.is_empty() && log.contains("Read-only file system") {
             let dirs: Vec<_> = hidden.iter().map(|dir| dir.display().to_string()).collect();
-            told = Some(format!(
+            hint = Some(format!(
                 "the log makes a tablespace that another server has, in {}: take a new base backup, or restore on \
                  another machine",
                 dirs.join(" or ")
@@ -510,113 +572,123 @@ async fn replay_once<'a, T>(
     }
     let lines: Vec<_> = log.lines().collect();
     let last = lines.get(lines.len().saturating_sub(12)..).unwrap_or_default().join("\n");
-    Err(Error::Recovery { why: told.unwrap_or(why), log: last })
+    Err(Error::Recovery { reason: hint.unwrap_or(reason), log: last })
 }
 
 /// Returns a closure for [`Result::map_err`] that adds the path to an I/O error.
-fn at(path: &Path) -> impl FnOnce(io::Error) -> Error {
+fn file_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
     let path = path.to_owned();
-    move |why| Error::File { path, why }
+    move |reason| Error::File { path, reason }
 }
 
 /// Creates the files that the server needs besides its data, with the privileges of its OS user.
 /// Returns the listener for WAL requests and, for a standby cluster, the main configuration file.
-fn prepare(
-    order: &Order<'_>,
+fn prepare_files(
+    job: &RecoveryJob<'_>,
     spool: &Path,
     follows: bool,
 ) -> Result<(std::os::unix::net::UnixListener, Option<PathBuf>), Error> {
-    let write = |path: PathBuf, text: &str| fs::write(&path, text).map_err(at(&path));
-    let prepared = order.user.act(|| {
+    let write = |path: PathBuf, text: &str| fs::write(&path, text).map_err(file_error(&path));
+    let prepared = job.user.run_as(|| {
         let (signal, other) = match follows {
             true => ("standby.signal", "recovery.signal"),
             false => ("recovery.signal", "standby.signal"),
         };
-        let other = order.data.join(other);
+        let other = job.data.join(other);
         match fs::remove_file(&other) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(at(&other)(error)),
-            _ => write(order.data.join(signal), "")?,
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(file_error(&other)(error));
+            }
+            _ => write(job.data.join(signal), "")?,
         }
-        write(spool.join(RULES), "local all all trust\n")?;
+        write(spool.join(HBA_FILE), "local all all trust\n")?;
         let conf = spool.join("postgresql.conf");
         if follows {
-            let usual = order.data.join("postgresql.conf");
-            let usual = conf::quote(&usual.to_string_lossy()).unwrap_or_default();
-            write(spool.join(SOURCE), "primary_conninfo = ''\n")?;
-            write(conf.clone(), &format!("include_if_exists {usual}\ninclude '{SOURCE}'\n"))?;
+            let main_conf = job.data.join("postgresql.conf");
+            let main_conf = conf::quote(&main_conf.to_string_lossy()).unwrap_or_default();
+            write(spool.join(CONNINFO_FILE), "primary_conninfo = ''\n")?;
+            write(
+                conf.clone(),
+                &format!("include_if_exists {main_conf}\ninclude '{CONNINFO_FILE}'\n"),
+            )?;
         }
-        let socket = spool.join(LOG);
-        let listener = std::os::unix::net::UnixListener::bind(&socket).map_err(at(&socket))?;
-        listener.set_nonblocking(true).map_err(at(&socket))?;
+        let socket = spool.join(WAL_SOCKET);
+        let listener =
+            std::os::unix::net::UnixListener::bind(&socket).map_err(file_error(&socket))?;
+        listener.set_nonblocking(true).map_err(file_error(&socket))?;
         Ok((listener, follows.then_some(conf)))
     });
-    prepared.map_err(at(spool))?
+    prepared.map_err(file_error(spool))?
 }
 
 /// Returns a path at which PostgreSQL's OS user can run this program. If the original is
 /// inaccessible, for example in another user's home directory, it is copied to the spool directory.
-async fn runnable(order: &Order<'_>, spool: &Path) -> Result<PathBuf, Error> {
+async fn ensure_runnable(job: &RecoveryJob<'_>, spool: &Path) -> Result<PathBuf, Error> {
     let runs = async |program: &Path| {
-        Command::new(program, order.user, SAY).arg("--version").run_ok().await.map(drop)
+        Command::new(program, job.user, VERSION_TIMEOUT).arg("--version").run_ok().await.map(drop)
     };
-    if runs(order.program).await.is_ok() {
-        return Ok(order.program.to_owned());
+    if runs(job.program).await.is_ok() {
+        return Ok(job.program.to_owned());
     }
-    let copy = spool.join(order.program.file_name().unwrap_or_default());
-    let mut from = fs::File::open(order.program).map_err(at(order.program))?;
-    let copied = order.user.act(|| {
+    let copy = spool.join(job.program.file_name().unwrap_or_default());
+    let mut from = fs::File::open(job.program).map_err(file_error(job.program))?;
+    let copied = job.user.run_as(|| {
         let mut options = fs::OpenOptions::new();
         let mut to = options.write(true).create_new(true).mode(0o700).open(&copy)?;
         io::copy(&mut from, &mut to).map(drop)
     });
-    copied.flatten().map_err(at(&copy))?;
+    copied.flatten().map_err(file_error(&copy))?;
     match runs(&copy).await {
         Ok(()) => Ok(copy),
-        Err(why) => Err(Error::Program {
-            user: order.user.name().to_owned(),
+        Err(reason) => Err(Error::Program {
+            user: job.user.name().to_owned(),
             program: copy,
-            why: why.to_string(),
+            reason: reason.to_string(),
         }),
     }
 }
 
-/// Waits until the server has finished recovery. `left` is the content of the lock file left by a
+/// Waits until the server has finished recovery. `stale_lock` is the content of the lock file left by a
 /// killed server.
-async fn opened(order: &Order<'_>, left: &str, over: &AtomicBool) -> Result<(), String> {
-    let lock_file = order.data.join("postmaster.pid");
+async fn wait_until_ready(
+    job: &RecoveryJob<'_>,
+    stale_lock: &str,
+    exited: &AtomicBool,
+) -> Result<(), String> {
+    let lock_file = job.data.join("postmaster.pid");
     loop {
         // The eighth line is the server's status (PostgreSQL manual, section 73.1).
-        let said = files::as_user(order.user, &lock_file, || files::read_if_exists(&lock_file));
-        let said = said.ok().flatten().and_then(|bytes| String::from_utf8(bytes).ok());
-        let said = said.filter(|said| said != left).unwrap_or_default();
-        if said.lines().nth(7).is_some_and(|state| state.trim() == "ready") {
+        let content = files::as_user(job.user, &lock_file, || files::read_if_exists(&lock_file));
+        let content = content.ok().flatten().and_then(|bytes| String::from_utf8(bytes).ok());
+        let content = content.filter(|content| content != stale_lock).unwrap_or_default();
+        if content.lines().nth(7).is_some_and(|state| state.trim() == "ready") {
             return Ok(());
         }
-        if over.load(Ordering::Relaxed) {
+        if exited.load(Ordering::Relaxed) {
             return Err("it has ended before that".to_owned());
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the connection target for a recovery server with its socket in this directory. That
 /// server uses trust authentication.
-pub(crate) fn server_at(socket_dir: PathBuf) -> Server {
+pub(crate) fn connection_target(socket_dir: PathBuf) -> Server {
     let login = Password::new("none").map(|password| Login::new(SUPERUSER, password));
     let (Some(Ok(login)), Ok(port)) = (login, PORT.parse()) else {
         unreachable!("a word is a password, and the port a number")
     };
-    let (dbname, access) = (DATABASE.to_owned(), Access::default());
-    Server { socket_dir, port, login, dbname, access }
+    let (dbname, access) = (DEFAULT_DATABASE.to_owned(), LoginFallback::default());
+    Server { socket_dir, port, login, dbname, fallback: access }
 }
 
 /// Waits until the server has paused at the target, and returns the replay LSN.
-async fn waits(data: &Path, socket_dir: PathBuf) -> Result<Lsn, String> {
-    let mut session = Session::new(server_at(socket_dir), ANSWER);
-    let ask = "SELECT r AS recovers, CASE WHEN r THEN pg_is_wal_replay_paused() ELSE false END AS waits, \
+async fn wait_until_paused(data: &Path, socket_dir: PathBuf) -> Result<Lsn, String> {
+    let mut session = SqlSession::new(connection_target(socket_dir), QUERY_TIMEOUT);
+    let query = "SELECT r AS recovers, CASE WHEN r THEN pg_is_wal_replay_paused() ELSE false END AS waits, \
                pg_last_wal_replay_lsn() AS here FROM pg_is_in_recovery() r";
     while data.join("postmaster.pid").exists() {
-        if let Ok(row) = session.row(ask).await {
+        if let Ok(row) = session.row(query).await {
             match (row.flag("recovers"), row.flag("waits"), row.lsn("here")) {
                 (Ok(true), Ok(true), Ok(here)) => return Ok(here),
                 // If the server cannot accept connections yet at the target, it is promoted instead
@@ -629,31 +701,35 @@ async fn waits(data: &Path, socket_dir: PathBuf) -> Result<Lsn, String> {
                 _ => {}
             }
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     Err("it has ended before that".to_owned())
 }
 
 /// Returns the server's command-line options, which override all configuration files.
-fn settings(
-    order: &Order<'_>,
+fn server_options(
+    job: &RecoveryJob<'_>,
     program: &Path,
     spool: &Path,
     conf: Option<&Path>,
-    how: How<'_>,
+    mode: ReplayMode<'_>,
 ) -> Vec<(&'static str, String)> {
     // PostgreSQL substitutes `%` placeholders, and a shell runs the command.
-    let quoted = |path: &Path| quote(&path.to_string_lossy()).replace('%', "%%");
-    let (program, socket) = (quoted(program), quoted(&spool.join(LOG)));
-    let recovery = Recovery {
-        target: order.target.clone(),
-        inclusive: order.inclusive,
-        timeline: order.timeline,
-        command: format!("{program} {} {socket} %f %p", fetch::TASK),
-        then: if matches!(how, How::Waits) { Then::Pause } else { Then::Promote },
+    let quoted = |path: &Path| shell_quote(&path.to_string_lossy()).replace('%', "%%");
+    let (program, socket) = (quoted(program), quoted(&spool.join(WAL_SOCKET)));
+    let recovery = RecoverySettings {
+        target: job.target.clone(),
+        inclusive: job.inclusive,
+        timeline: job.timeline,
+        command: format!("{program} {} {socket} %f %p", fetch::SUBCOMMAND),
+        action: if matches!(mode, ReplayMode::Pause) {
+            TargetAction::Pause
+        } else {
+            TargetAction::Promote
+        },
     };
     let text = |path: &Path| path.to_string_lossy().into_owned();
-    let quiet = [
+    let fixed = [
         ("listen_addresses", ""),
         ("port", PORT),
         ("hot_standby", "off"),
@@ -677,33 +753,33 @@ fn settings(
         ("max_logical_replication_workers", "0"),
         ("max_worker_processes", "0"),
     ];
-    let mut all: Vec<_> = quiet.map(|(name, value)| (name, value.to_owned())).into();
-    if let How::Waits | How::Follows(_) = how {
+    let mut all: Vec<_> = fixed.map(|(name, value)| (name, value.to_owned())).into();
+    if let ReplayMode::Pause | ReplayMode::Standby(_) = mode {
         all.push(("hot_standby", "on".to_owned()));
     }
-    if let How::Apart(_) = how {
-        let segments = 4 * order.segment_bytes.div_ceil(1 << 20);
-        let small =
+    if let ReplayMode::Isolated(_) = mode {
+        let segments = 4 * job.segment_bytes.div_ceil(1 << 20);
+        let relaxed =
             [("fsync", "off"), ("autovacuum", "off"), ("default_transaction_read_only", "off")];
-        all.extend(small.map(|(name, value)| (name, value.to_owned())));
+        all.extend(relaxed.map(|(name, value)| (name, value.to_owned())));
         all.push(("max_wal_size", format!("{}MB", segments.max(1024))));
     }
-    if matches!(how, How::Follows(_)) {
+    if matches!(mode, ReplayMode::Standby(_)) {
         all.push(("wal_retrieve_retry_interval", "1s".to_owned()));
         // Time to wait for an unresponsive primary before falling back to the repositories.
         all.push(("wal_receiver_timeout", "10s".to_owned()));
     }
     // A configuration file may name the original data directory.
-    all.push(("data_directory", text(order.data)));
+    all.push(("data_directory", text(job.data)));
     all.push(("unix_socket_directories", text(spool)));
-    all.push(("hba_file", text(&spool.join(RULES))));
+    all.push(("hba_file", text(&spool.join(HBA_FILE))));
     all.extend(conf.map(|conf| ("config_file", text(conf))));
     all.extend(recovery.settings());
     all
 }
 
 /// Quotes text as one word for a shell.
-pub fn quote(text: &str) -> String {
+pub fn shell_quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
@@ -712,20 +788,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_log_that_is_whole_runs_out() {
+    fn only_undamaged_wal_ends_before_target() {
         let done = "LOG:  redo done at 0/3000148 system usage: CPU\n";
         let ended = "FATAL:  recovery ended before configured recovery target was reached\n";
         let damaged = "LOG:  incorrect resource manager data checksum in record at 0/3000180\n";
-        assert_eq!(ran_out(&[done, ended].concat()), Some(Lsn(0x300_0148)));
+        assert_eq!(ended_before_target(&[done, ended].concat()), Some(Lsn(0x300_0148)));
         for log in [done, ended, &[damaged, done, ended].concat()] {
-            assert_eq!(ran_out(log), None, "{log}");
+            assert_eq!(ended_before_target(log), None, "{log}");
         }
     }
 
     #[test]
-    fn a_word_stays_one() {
+    fn shell_quote_keeps_one_word() {
         let word = "it's %f; $(x)";
-        let line = format!("printf %s {}", quote(word));
+        let line = format!("printf %s {}", shell_quote(word));
         let out = std::process::Command::new("sh").args(["-c", &line]).output();
         assert_eq!(String::from_utf8(out.unwrap().stdout).unwrap(), word);
     }

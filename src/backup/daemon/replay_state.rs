@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_postgres::connect;
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use quorate_types::{Lsn, WallMillis};
 use tokio::time::Instant;
 
@@ -17,7 +17,7 @@ const QUERY: &str = "SELECT r AS recovery, coalesce(pg_last_wal_replay_lsn(), '0
 
 /// The state of replay at one moment.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Sample {
+pub(super) struct ReplaySample {
     /// False if the server was promoted manually.
     pub(super) in_recovery: bool,
     /// PostgreSQL pauses when the WAL requires higher limits than it was started with.
@@ -31,8 +31,8 @@ pub(super) struct Sample {
     pub(super) waits_for_wal: bool,
 }
 
-impl Sample {
-    pub(super) async fn take(session: &mut Session) -> Result<Self, connect::Error> {
+impl ReplaySample {
+    pub(super) async fn take(session: &mut SqlSession) -> Result<Self, connect::Error> {
         let row = session.row(QUERY).await?;
         Ok(Self {
             in_recovery: row.flag("recovery")?,
@@ -47,20 +47,20 @@ impl Sample {
 
 /// Tracks whether replay advances.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Progress {
+pub(super) struct ReplayProgress {
     pub(super) replayed: Lsn,
     pub(super) advanced_at: Instant,
     /// Whether the server was observed waiting for WAL at this LSN.
     exhausted: bool,
 }
 
-impl Progress {
+impl ReplayProgress {
     pub(super) fn new(now: Instant) -> Self {
         Self { replayed: Lsn(0), advanced_at: now, exhausted: false }
     }
 
     /// Returns whether replay has advanced since the last sample.
-    pub(super) fn record(&mut self, sample: &Sample, now: Instant) -> bool {
+    pub(super) fn record(&mut self, sample: &ReplaySample, now: Instant) -> bool {
         let advanced = sample.replayed != self.replayed;
         if advanced {
             *self = Self { replayed: sample.replayed, ..Self::new(now) };
@@ -83,9 +83,12 @@ mod tests {
     #[test]
     fn blocked_replay_has_not_caught_up() {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
-        let sample =
-            |lsn, waits_for_wal| Sample { replayed: Lsn(lsn), waits_for_wal, ..Sample::default() };
-        let mut progress = Progress::new(start);
+        let sample = |lsn, waits_for_wal| ReplaySample {
+            replayed: Lsn(lsn),
+            waits_for_wal,
+            ..ReplaySample::default()
+        };
+        let mut progress = ReplayProgress::new(start);
         assert!(progress.record(&sample(5, true), start));
         assert!(!progress.is_exhausted_for(second, start));
         assert!(!progress.record(&sample(5, false), start + second), "it polls the repository");

@@ -9,30 +9,30 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use crate::keep::Signals;
+use crate::keep::SchedulerSignals;
 
 const STATUS_INTERVAL: Duration = Duration::from_secs(2);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a token stays valid without a response, so that a Raft election does not trigger
 /// polling of the repositories.
-const TOKEN_LIFETIME: Duration = Duration::from_secs(30);
+const TOKEN_TTL: Duration = Duration::from_secs(30);
 const PARENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest wait for the last WAL to be archived before the process exits.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The backup schedulers of this node's members.
 #[derive(Default)]
-pub(super) struct Keepers {
+pub(super) struct BackupSchedulers {
     pub(super) tasks: JoinSet<()>,
     stopping: watch::Sender<bool>,
 }
 
-impl Keepers {
+impl BackupSchedulers {
     /// The signals for a member of `cluster`.
-    pub(super) fn signals(&self, cluster: &str, endpoints: Vec<String>) -> Signals {
+    pub(super) fn signals(&self, cluster: &str, endpoints: Vec<String>) -> SchedulerSignals {
         let (token, refresh_token) = watch::channel(None);
         tokio::spawn(relay_token(cluster.to_owned(), endpoints, token));
-        Signals { refresh_token, stopping: self.stopping.subscribe() }
+        SchedulerSignals { refresh_token, stopping: self.stopping.subscribe() }
     }
 
     /// Runs until the daemon exits or signals this process, then lets the primaries archive their
@@ -46,8 +46,8 @@ impl Keepers {
         };
         let is_signaled = tokio::select! {
             () = orphaned => false,
-            () = received(SignalKind::interrupt()) => true,
-            () = received(SignalKind::terminate()) => true,
+            () = wait_for_signal(SignalKind::interrupt()) => true,
+            () = wait_for_signal(SignalKind::terminate()) => true,
         };
         self.stopping.send_replace(true);
         let mut tasks = self.tasks;
@@ -62,7 +62,7 @@ impl Keepers {
     }
 }
 
-async fn received(kind: SignalKind) {
+async fn wait_for_signal(kind: SignalKind) {
     match signal(kind) {
         Ok(mut signal) => signal.recv().await.unwrap_or_default(),
         Err(_) => std::future::pending().await,
@@ -74,16 +74,16 @@ async fn relay_token(cluster: String, endpoints: Vec<String>, token: watch::Send
         Ok(client) => client,
         Err(error) => return warn!(%error, "no control plane client; polling the repositories"),
     };
-    let mut answered = Instant::now();
+    let mut last_response = Instant::now();
     loop {
         let status = client.status(&cluster).await.ok();
         // A new leader knows nothing of backups until members have reported.
         match status.and_then(|status| status.clusters.into_iter().next()?.backups) {
             Some(backups) => {
-                answered = Instant::now();
+                last_response = Instant::now();
                 token.send_replace(backups.refresh_token);
             }
-            None if answered.elapsed() > TOKEN_LIFETIME => {
+            None if last_response.elapsed() > TOKEN_TTL => {
                 token.send_replace(None);
             }
             None => {}

@@ -20,10 +20,10 @@ use crate::restore::server_in;
 
 const LOCK_FILE: &str = "postmaster.pid";
 /// Timeout for acquiring the lock. A process that only tests the lock holds it briefly.
-const MOMENT: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the spool directory of a data directory. Its location has space for a few WAL files.
-pub(super) fn of(data: &Path) -> PathBuf {
+pub(super) fn path_for(data: &Path) -> PathBuf {
     let mut name = data.file_name().unwrap_or_default().to_owned();
     name.push(".recovery");
     data.with_file_name(name)
@@ -38,14 +38,16 @@ fn open(spool: &Path) -> io::Result<File> {
 ///
 /// # Errors
 /// Another recovery holds the lock, or the directory cannot be created.
-pub(super) async fn hold(user: &OsUser, spool: &Path) -> io::Result<File> {
-    beside::make(user, spool)?;
-    let (held, begun) = (user.act(|| open(spool))??, Instant::now());
+pub(super) async fn acquire(user: &OsUser, spool: &Path) -> io::Result<File> {
+    beside::create(user, spool)?;
+    let (held, started) = (user.run_as(|| open(spool))??, Instant::now());
     loop {
         match held.try_lock() {
             Ok(()) => return beside::clear(user, spool, None).map(|()| held),
             Err(TryLockError::Error(error)) => return Err(error),
-            Err(TryLockError::WouldBlock) if begun.elapsed() < MOMENT => sleep(MOMENT / 100).await,
+            Err(TryLockError::WouldBlock) if started.elapsed() < LOCK_TIMEOUT => {
+                sleep(LOCK_TIMEOUT / 100).await
+            }
             Err(TryLockError::WouldBlock) => {
                 return Err(io::Error::other("another recovery works on this data: wait for it"));
             }
@@ -55,8 +57,10 @@ pub(super) async fn hold(user: &OsUser, spool: &Path) -> io::Result<File> {
 
 /// Checks whether a lock file certainly belongs to a server other than a recovery. Its fifth line
 /// is the server's socket directory, once there is one.
-fn is_of_another(lock: &str, data: &Path) -> bool {
-    lock.lines().nth(4).is_some_and(|socket| !socket.is_empty() && Path::new(socket) != of(data))
+fn belongs_to_other_server(lock: &str, data: &Path) -> bool {
+    lock.lines()
+        .nth(4)
+        .is_some_and(|socket| !socket.is_empty() && Path::new(socket) != path_for(data))
 }
 
 /// Returns the content of the lock file that exists before a server starts. The lock file of a
@@ -65,11 +69,11 @@ fn is_of_another(lock: &str, data: &Path) -> bool {
 ///
 /// # Errors
 /// The file cannot be read or removed.
-pub(super) fn left_by_server(user: &OsUser, data: &Path) -> io::Result<String> {
+pub(super) fn clear_stale_lock_file(user: &OsUser, data: &Path) -> io::Result<String> {
     let file = data.join(LOCK_FILE);
     let is_unused = server_in(data).is_none();
-    user.act(|| match read_lock_file(&file) {
-        Ok(Some(text)) if is_unused && !is_of_another(&text, data) => {
+    user.run_as(|| match read_lock_file(&file) {
+        Ok(Some(text)) if is_unused && !belongs_to_other_server(&text, data) => {
             fs::remove_file(&file).map(|()| String::new())
         }
         read => read.map(Option::unwrap_or_default),
@@ -84,13 +88,13 @@ fn read_lock_file(file: &Path) -> io::Result<Option<String>> {
 
 /// Checks whether a recovery or another PostgreSQL server is, or may be, using this data directory.
 pub fn is_in_use(data: &Path) -> bool {
-    let (spool, file) = (of(data), data.join(LOCK_FILE));
+    let (spool, file) = (path_for(data), data.join(LOCK_FILE));
     match open(&spool) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => file.exists(),
         Err(_) => true,
         Ok(held) => {
             let lock = read_lock_file(&file).ok().flatten().unwrap_or_default();
-            is_of_another(&lock, data)
+            belongs_to_other_server(&lock, data)
                 || held.try_lock_shared().is_err()
                 || server_in(data).is_some()
         }
@@ -102,7 +106,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_a_recovery_has_left_holds_up_nobody() {
+    async fn leftovers_of_killed_recovery_do_not_block() {
         let (dir, user) = (tempfile::tempdir().unwrap(), OsUser::current().unwrap());
         let (data, spool) = (dir.path().join("main"), dir.path().join("main.recovery"));
         fs::create_dir(&data).unwrap();
@@ -111,22 +115,22 @@ mod tests {
             fs::write(data.join(LOCK_FILE), text).unwrap();
         };
         assert!(!is_in_use(&data));
-        let held = hold(&user, &of(&data)).await.unwrap();
+        let held = acquire(&user, &path_for(&data)).await.unwrap();
         fs::write(spool.join("file"), "").unwrap();
         serves_at(&spool);
         assert!(is_in_use(&data));
-        hold(&user, &spool).await.unwrap_err();
+        acquire(&user, &spool).await.unwrap_err();
         assert!(spool.join("file").exists());
         drop(held);
         assert!(!is_in_use(&data));
-        drop(hold(&user, &spool).await.unwrap());
+        drop(acquire(&user, &spool).await.unwrap());
         assert!(!spool.join("file").exists());
         serves_at(Path::new("/run/postgresql"));
         assert!(is_in_use(&data), "the agent has started it since");
-        assert!(left_by_server(&user, &data).unwrap().starts_with("7\n"));
+        assert!(clear_stale_lock_file(&user, &data).unwrap().starts_with("7\n"));
         serves_at(&spool);
         for _ in ["whole", "empty"] {
-            assert_eq!(left_by_server(&user, &data).unwrap(), "");
+            assert_eq!(clear_stale_lock_file(&user, &data).unwrap(), "");
             File::create_new(data.join(LOCK_FILE)).expect("it is gone");
         }
     }

@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fs, io};
 
-use quorate_config::{Member, RestoreCommands};
-use quorate_postgres::binaries::{Binaries, major_of};
-use quorate_postgres::history::{self, History};
+use quorate_config::{MemberConfig, RestoreCommands};
+use quorate_postgres::binaries::{Binaries, data_major_version};
+use quorate_postgres::history::{self, TimelineHistory};
 use quorate_postgres::os_user::{Command, OsUser};
 use quorate_postgres::wal::Segment;
 use quorate_postgres::{controldata, files, standalone};
@@ -18,111 +18,116 @@ use quorate_types::{Lsn, Timeline};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::copy::{Error, Order, say_once, useless};
+use super::copy::{CopyJob, Error, print_progress, unusable};
 use crate::base::Progress;
 
 /// Timeout for one command. The agent terminates a command that writes nothing much sooner.
-const LIMIT: Duration = Duration::from_secs(24 * 3600);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Interval between measurements of how much the command has written.
-const LOOK: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Shell prefix that kills the process group when the shell exits. To abort a copy the agent kills
 /// this process, and the kernel then kills only the shell. Its children must not continue writing
 /// where the next copy is made.
-const ENDS_WITH_SHELL: &str =
+const KILL_GROUP_ON_EXIT: &str =
     "(while kill -0 $$; do sleep 0.1; done; kill -s KILL -- -$$) >/dev/null 2>&1 &";
 
 /// The restore commands of the external tool, and the copy that they perform.
-struct Tool<'a> {
+struct ExternalRestore<'a> {
     commands: &'a RestoreCommands,
     user: &'a OsUser,
-    order: &'a Order,
+    job: &'a CopyJob,
 }
 
 /// Clones the member with the external commands, and reports progress.
 pub(super) async fn copy(
     commands: &RestoreCommands,
-    own: &Member,
+    settings: &MemberConfig,
     user: &OsUser,
-    order: &Order,
+    job: &CopyJob,
 ) -> Result<(), Error> {
     // A tool restores tablespaces to their original locations, which hold the member's old data.
-    if !order.tablespaces.is_empty() {
-        return useless("restore_files_command is not used for a cluster with tablespaces");
+    if !job.tablespaces.is_empty() {
+        return unusable("restore_files_command is not used for a cluster with tablespaces");
     }
-    let tool = Tool { commands, user, order };
+    let tool = ExternalRestore { commands, user, job };
     tokio::select! {
-        copied = tool.copy(own) => copied,
-        () = say(order, user) => Ok(()),
+        copied = tool.copy(settings) => copied,
+        () = report_progress(job, user) => Ok(()),
     }
 }
 
-impl Tool<'_> {
+impl ExternalRestore<'_> {
     /// Returns a shell command that runs as PostgreSQL's OS user.
     fn shell(&self, line: &str) -> Command {
-        Command::new(Path::new("/bin/sh"), self.user, LIMIT)
+        Command::new(Path::new("/bin/sh"), self.user, COMMAND_TIMEOUT)
             .args(["-c", line])
-            .env("QUORATE_CLUSTER", &self.order.cluster)
-            .env("QUORATE_MEMBER", &self.order.member)
-            .env("QUORATE_DATA", &self.order.into)
+            .env("QUORATE_CLUSTER", &self.job.cluster)
+            .env("QUORATE_MEMBER", &self.job.member)
+            .env("QUORATE_DATA", &self.job.data_dir)
     }
 
     /// Fetches a file into `pg_wal`. Returns whether the tool has it.
     async fn fetch(&self, name: &str) -> Result<bool, Error> {
-        let to = self.order.into.join("pg_wal").join(name);
-        let line = self.commands.log.replace("%f", name).replace("%p", "\"$QUORATE_TO\"");
-        let ended = self.shell(&line).env("QUORATE_TO", &to).run().await;
-        let ended = ended.map_err(|error| Error::Machine(error.to_string()))?;
-        if !ended.success {
-            self.act(&to, || files::remove_if_exists(&to).map_err(io::Error::other))?;
+        let to = self.job.data_dir.join("pg_wal").join(name);
+        let line = self.commands.wal.replace("%f", name).replace("%p", "\"$QUORATE_TO\"");
+        let output = self.shell(&line).env("QUORATE_TO", &to).run().await;
+        let output = output.map_err(|error| Error::Host(error.to_string()))?;
+        if !output.success {
+            self.as_user(&to, || files::remove_if_exists(&to).map_err(io::Error::other))?;
         }
-        Ok(ended.success && to.exists())
+        Ok(output.success && to.exists())
     }
 
     /// Runs a file operation with only the privileges of PostgreSQL's OS user, who owns the files.
-    fn act<T: Send>(
+    fn as_user<T: Send>(
         &self,
         path: &Path,
         work: impl FnOnce() -> io::Result<T> + Send,
     ) -> Result<T, Error> {
-        let done = self.user.act(work).flatten();
+        let done = self.user.run_as(work).flatten();
         Ok(done.map_err(|error| files::Error::new("use", path, error))?)
     }
 
-    async fn copy(&self, own: &Member) -> Result<(), Error> {
-        let (data, wal) = (&self.order.into, self.order.into.join("pg_wal"));
-        let files = format!("{ENDS_WITH_SHELL}\n{}", self.commands.files);
+    async fn copy(&self, own: &MemberConfig) -> Result<(), Error> {
+        let (data, wal) = (&self.job.data_dir, self.job.data_dir.join("pg_wal"));
+        let files = format!("{KILL_GROUP_ON_EXIT}\n{}", self.commands.files);
         if let Err(error) = self.shell(&files).run_ok().await {
-            return useless(format!("restore_files_command failed: {error}"));
+            return unusable(format!("restore_files_command failed: {error}"));
         }
         let label = data.join("backup_label");
-        let Some((start, from)) = begins(&self.act(&label, || fs::read_to_string(&label))?) else {
-            return useless("restore_files_command has left no backup_label that can be read");
+        let Some((start, from)) =
+            backup_start(&self.as_user(&label, || fs::read_to_string(&label))?)
+        else {
+            return unusable("restore_files_command has left no backup_label that can be read");
         };
-        self.act(data, || self.prepare(&wal))?;
+        self.as_user(data, || self.prepare(&wal))?;
         standalone::prepare_member_copy(data, self.user)
-            .map_err(|error| Error::Machine(error.to_string()))?;
-        let binaries = Binaries::find(own.bin_dir.as_deref(), major_of(data), self.user).await;
-        let binaries = binaries.map_err(|error| Error::Machine(error.to_string()))?;
+            .map_err(|error| Error::Host(error.to_string()))?;
+        let binaries =
+            Binaries::find(own.bin_dir.as_deref(), data_major_version(data), self.user).await;
+        let binaries = binaries.map_err(|error| Error::Host(error.to_string()))?;
         let control = controldata::read(&binaries, self.user, data).await?;
-        let (bytes, timeline) = (control.segment_bytes, Timeline(self.order.timeline));
+        let (bytes, timeline) = (control.segment_bytes, Timeline(self.job.timeline));
 
         self.fetch(&history::file_name(timeline)).await?;
         let history = history::read(&wal, timeline)?;
-        let history = history.unwrap_or(History { timeline, entries: Vec::new() });
+        let history = history.unwrap_or(TimelineHistory { timeline, entries: Vec::new() });
         // The end of a standby's backup is in its control file. The end of a primary's backup is in
         // the archived backup history file.
-        let first = Segment::of(from, start, bytes).file_name(bytes);
-        let told = format!("{first}.{:08X}.backup", start.0 % bytes);
+        let first = Segment::containing(from, start, bytes).file_name(bytes);
+        let backup_history = format!("{first}.{:08X}.backup", start.0 % bytes);
         let mut stop = control.min_recovery.max(start);
-        if self.fetch(&told).await? {
-            let told = wal.join(told);
-            let text = self.act(&told, || fs::read_to_string(&told))?;
-            stop = position(&text, "STOP WAL LOCATION").map_or(stop, |at| at.max(stop));
+        if self.fetch(&backup_history).await? {
+            let backup_history = wal.join(backup_history);
+            let text = self.as_user(&backup_history, || fs::read_to_string(&backup_history))?;
+            stop = label_lsn(&text, "STOP WAL LOCATION").map_or(stop, |at| at.max(stop));
         }
         let ends_on = control.newest_timeline().max(from);
-        if history.timeline_of(start) != from || history.common(ends_on, Lsn(0)) < stop {
-            return useless(format!("the backup of the tool does not lead to timeline {timeline}"));
+        if history.timeline_of(start) != from || history.shared_until(ends_on, Lsn(0)) < stop {
+            return unusable(format!(
+                "the backup of the tool does not lead to timeline {timeline}"
+            ));
         }
         for entry in history.entries.iter().filter(|entry| entry.timeline >= from) {
             self.fetch(&history::file_name(entry.timeline)).await?;
@@ -130,26 +135,30 @@ impl Tool<'_> {
         if timeline > from {
             // At startup, PostgreSQL probes timeline IDs upward and stops at the first gap.
             let own = wal.join(history::file_name(timeline));
-            self.act(&own, || fs::remove_file(&own))?;
-            history::fill_below(&wal, from, timeline, self.user)?;
+            self.as_user(&own, || fs::remove_file(&own))?;
+            history::fill_history_gaps(&wal, from, timeline, self.user)?;
             files::write_atomic(&own, history.render().as_bytes(), 0o600, self.user)?;
         }
         let mut end = Lsn(start.0 - start.0 % bytes);
         loop {
             // A segment is read from the newest timeline that begins in it.
-            let by = history.timeline_of(Lsn(end.0 + bytes - 1));
-            if !self.fetch(&Segment::of(by, end, bytes).file_name(bytes)).await? {
+            let segment_timeline = history.timeline_of(Lsn(end.0 + bytes - 1));
+            if !self
+                .fetch(&Segment::containing(segment_timeline, end, bytes).file_name(bytes))
+                .await?
+            {
                 break;
             }
             end.0 += bytes;
         }
         if end <= start || end < stop {
-            return useless(format!("restore_log_command gives no log from {end} on"));
+            return unusable(format!("restore_log_command gives no log from {end} on"));
         }
         // Not every tool syncs what it writes.
         for dir in [data, &wal] {
-            let sync = Command::new(Path::new("/bin/sync"), self.user, LIMIT).arg("-f").arg(dir);
-            sync.run_ok().await.map_err(|error| Error::Machine(error.to_string()))?;
+            let sync =
+                Command::new(Path::new("/bin/sync"), self.user, COMMAND_TIMEOUT).arg("-f").arg(dir);
+            sync.run_ok().await.map_err(|error| Error::Host(error.to_string()))?;
         }
         eprintln!("write-ahead log start point: {start} on timeline {from}");
         eprintln!("write-ahead log end point: {stop}");
@@ -159,66 +168,67 @@ impl Tool<'_> {
     /// Removes what the tool prepared for its own recovery, and creates the WAL directory at its
     /// configured location.
     fn prepare(&self, wal: &Path) -> io::Result<()> {
-        let gone = |removed: io::Result<()>| match removed {
+        let ignore_missing = |removed: io::Result<()>| match removed {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             other => other,
         };
         for name in ["recovery.signal", "standby.signal", "postmaster.pid"] {
-            gone(fs::remove_file(self.order.into.join(name)))?;
+            ignore_missing(fs::remove_file(self.job.data_dir.join(name)))?;
         }
         // A file system snapshot has the source's slots, which would retain WAL here forever.
-        let slots = self.order.into.join("pg_replslot");
-        gone(fs::remove_dir_all(&slots))?;
+        let slots = self.job.data_dir.join("pg_replslot");
+        ignore_missing(fs::remove_dir_all(&slots))?;
         fs::create_dir(&slots)?;
         // If `pg_wal` is a symlink, only the link is removed: it points to the WAL of the server
         // that was backed up.
-        gone(fs::remove_dir_all(wal))?;
-        if let Some(elsewhere) = &self.order.wal {
-            std::os::unix::fs::symlink(elsewhere, wal)?;
+        ignore_missing(fs::remove_dir_all(wal))?;
+        if let Some(wal_dir) = &self.job.wal {
+            std::os::unix::fs::symlink(wal_dir, wal)?;
         }
         fs::create_dir_all(wal.join("archive_status"))
     }
 }
 
 /// Parses the LSN in the line of a backup label that has this key.
-fn position(label: &str, key: &str) -> Option<Lsn> {
-    value(label, key)?.parse().ok()
+fn label_lsn(label: &str, key: &str) -> Option<Lsn> {
+    label_value(label, key)?.parse().ok()
 }
 
-fn value<'a>(label: &'a str, key: &str) -> Option<&'a str> {
+fn label_value<'a>(label: &'a str, key: &str) -> Option<&'a str> {
     let rest = label.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(": "))?;
     rest.split_whitespace().next()
 }
 
 /// Returns the start LSN and timeline from a backup label.
-fn begins(label: &str) -> Option<(Lsn, Timeline)> {
-    let timeline = value(label, "START TIMELINE")?.parse().ok()?;
-    Some((position(label, "START WAL LOCATION")?, Timeline(timeline)))
+fn backup_start(label: &str) -> Option<(Lsn, Timeline)> {
+    let timeline = label_value(label, "START TIMELINE")?.parse().ok()?;
+    Some((label_lsn(label, "START WAL LOCATION")?, Timeline(timeline)))
 }
 
 /// Prints the number of bytes written whenever it changes, until dropped.
-async fn say(order: &Order, user: &OsUser) {
+async fn report_progress(job: &CopyJob, user: &OsUser) {
     let progress = Progress::default();
     loop {
-        let dirs: Vec<_> = order.wal.iter().chain([&order.into]).cloned().collect();
+        let dirs: Vec<_> = job.wal.iter().chain([&job.data_dir]).cloned().collect();
         let user = user.clone();
         let bytes =
-            spawn_blocking(move || user.act(|| dirs.iter().map(|dir| written(dir)).sum())).await;
+            spawn_blocking(move || user.run_as(|| dirs.iter().map(|dir| disk_usage(dir)).sum()))
+                .await;
         let bytes: u64 = bytes.ok().and_then(Result::ok).unwrap_or_default();
         if progress.done.swap(bytes, Ordering::Relaxed) != bytes {
             progress.total.store(bytes, Ordering::Relaxed);
-            say_once(&progress);
+            print_progress(&progress);
         }
-        sleep(LOOK).await;
+        sleep(PROGRESS_INTERVAL).await;
     }
 }
 
 /// Returns the disk usage of the files under a directory, in bytes.
-fn written(dir: &Path) -> u64 {
+fn disk_usage(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt as _;
     let bytes = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(about) if about.is_dir() => written(&entry.path()),
-        about => about.map_or(0, |about| about.blocks() * 512),
+        Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
+        metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
     };
     fs::read_dir(dir).into_iter().flatten().flatten().map(bytes).sum()
 }
@@ -228,10 +238,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_label_says_where_the_log_begins() {
+    fn backup_label_gives_start_lsn_and_timeline() {
         let label =
             "START WAL LOCATION: 0/2000028 (file 000000030000000000000002)\nSTART TIMELINE: 3\n";
-        assert_eq!(begins(label), Some((Lsn(0x200_0028), Timeline(3))));
-        assert_eq!(begins(&label[1..]), None);
+        assert_eq!(backup_start(label), Some((Lsn(0x200_0028), Timeline(3))));
+        assert_eq!(backup_start(&label[1..]), None);
     }
 }

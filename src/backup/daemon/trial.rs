@@ -19,50 +19,50 @@ use quorate_postgres::binaries::Binaries;
 use quorate_postgres::os_user::{Command, OsUser, Output};
 use quorate_postgres::{controldata, history};
 use quorate_types::Lsn;
-use quorate_types::space::{Level, Space};
+use quorate_types::space::{DiskSpace, SpaceLevel};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::beside;
-use super::recover::{self, Order, PORT, Watched, recover_and};
-use crate::base::{Backups, Progress, Summary};
-use crate::check::{Options, Report};
-use crate::keep::{Member, Place, Try, Work};
-use crate::log::{Reach, now};
-use crate::restore::{self, Target, choose};
-use crate::trial::{Selection, Skipped, Source, Trial};
+use super::recover::{self, PORT, RecoveryJob, RecoveryProgress, recover_with};
+use crate::base::{BackupList, BackupSummary, Progress};
+use crate::check::{CheckReport, Options};
+use crate::keep::{BackupMember, OpenRepository, TestRestoreFn, WorkKind};
+use crate::log::{WalRange, now};
+use crate::restore::{self, RecoveryTarget, select_backup};
+use crate::trial::{RepositorySelection, SkippedTableCheck, TestRestoreRecord, TestRestoreSource};
 
 /// Rate limit if none is configured for backups. A test restore is not urgent.
-const PACE: u64 = 50 << 20;
+const DEFAULT_BYTES_PER_SECOND: u64 = 50 << 20;
 /// Timeout for the WAL of a backup to be archived. The next constant is the polling interval.
-const LOG_WAIT: Duration = Duration::from_secs(30);
-const LOG_LOOK: Duration = Duration::from_millis(500);
+const WAL_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const WAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between disk space checks during a test restore.
-const LOOK: Duration = Duration::from_secs(2);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between disk space checks while only the files of the last test restore remain.
-const LOOK_SELDOM: Duration = Duration::from_secs(30);
+const IDLE_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout for each table check.
-const CHECK: Duration = Duration::from_secs(3 * 24 * 3600);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3 * 24 * 3600);
 /// Maximum disk space reserved for replayed WAL, in addition to the data.
-const LOG_BYTES: u64 = 1 << 30;
+const WAL_RESERVE_BYTES: u64 = 1 << 30;
 /// Exit status of `pg_amcheck` when it found a problem (see `main` in its source). Status 1 means
 /// that it could not run the checks.
-const FOUND: &str = "exit status: 2";
+const AMCHECK_FOUND_PROBLEM: &str = "exit status: 2";
 /// Lock file in the test restore directory, held by the process that works there.
-const LOCK: &str = "lock";
+const LOCK_FILE: &str = "lock";
 /// Maximum number of characters of a program's output that are reported.
-const SAID_MAX: usize = 300;
+const EXCERPT_CHARS_MAX: usize = 300;
 
 /// Directories, OS user and settings for the test restores of one member.
 #[derive(Debug, Clone)]
-pub struct Ground {
+pub struct TestRestoreEnv {
     /// Work directory next to the data directory.
     dir: PathBuf,
     /// Directory for fetched WAL files, writable only by this process.
-    log: PathBuf,
+    wal_dir: PathBuf,
     /// The member's data directory.
-    beside: PathBuf,
+    data_dir: PathBuf,
     run_as: Option<String>,
     bin_dir: Option<PathBuf>,
     query: Option<String>,
@@ -74,35 +74,35 @@ pub struct Ground {
 
 /// Progress of a test restore, for display.
 #[derive(Debug, Default)]
-pub struct Steps {
+pub struct TestRestoreProgress {
     /// Progress of the repository check.
     pub check: Progress,
     /// Progress of restoring the files.
     pub files: Arc<Progress>,
     /// Progress of WAL replay.
-    pub log: Watched,
-    looks: AtomicBool,
+    pub wal: RecoveryProgress,
+    checking_tables: AtomicBool,
 }
 
 /// Result of a test restore: the checks that ran or were skipped, and any damage.
 #[derive(Debug, Default)]
-struct Findings {
+struct TestRestoreFindings {
     checked: Vec<String>,
-    skipped: Option<Skipped>,
+    skipped: Option<SkippedTableCheck>,
     damage: Option<String>,
 }
 
 /// Returns the test restore directory of a member.
-fn dir(member: &quorate_config::Member) -> PathBuf {
+fn dir(member: &quorate_config::MemberConfig) -> PathBuf {
     let mut name = member.data_dir.file_name().unwrap_or_default().to_owned();
     name.push(".trial");
     member.data_dir.with_file_name(name)
 }
 
 /// Removes the files of past test restores when no more are going to run.
-pub async fn forget(member: &quorate_config::Member) {
+pub async fn remove_leftovers(member: &quorate_config::MemberConfig) {
     let (dir, run_as) = (dir(member), member.run_as.clone());
-    let forget = move || {
+    let remove = move || {
         if dir.exists()
             && let Ok(user) = OsUser::resolve(run_as.as_deref())
             && let Err(error) = beside::remove(&user, &dir)
@@ -110,45 +110,46 @@ pub async fn forget(member: &quorate_config::Member) {
             warn!(%error, dir = %dir.display(), "what trial restores have left stays");
         }
     };
-    drop(spawn_blocking(forget).await);
+    drop(spawn_blocking(remove).await);
 }
 
-impl Ground {
-    pub fn of(
-        member: &quorate_config::Member,
+impl TestRestoreEnv {
+    pub fn new(
+        member: &quorate_config::MemberConfig,
         config: &Config,
-        backup: &quorate_config::Backup,
+        backup: &quorate_config::BackupConfig,
     ) -> Self {
         Self {
             dir: dir(member),
-            log: config.member_state_dir(member).join("trial"),
-            beside: member.data_dir.clone(),
+            wal_dir: config.member_state_dir(member).join("trial"),
+            data_dir: member.data_dir.clone(),
             run_as: member.run_as.clone(),
             bin_dir: member.bin_dir.clone(),
             query: backup.verify_query.clone(),
             database: backup.verify_database.clone(),
-            bytes_per_second: backup.bytes_per_second_max.unwrap_or(PACE),
-            retention: super::plan(backup).window,
+            bytes_per_second: backup.bytes_per_second_max.unwrap_or(DEFAULT_BYTES_PER_SECOND),
+            retention: super::backup_policy(backup).window,
         }
     }
 }
 
 /// Returns the callback with which the backup scheduler runs automatic test restores.
-pub fn by_itself(ground: Ground) -> Try {
-    Arc::new(move |member, place| {
-        let ground = ground.clone();
+pub fn scheduler_callback(env: TestRestoreEnv) -> TestRestoreFn {
+    Arc::new(move |member, repository| {
+        let env = env.clone();
         Box::pin(async move {
-            let (scope, steps) = ((Selection::InTurn, false), Steps::default());
-            let (trial, report) = verify(&member, &place, &ground, scope, &steps).await?;
-            let (cluster, backup) = (&member.cluster, &trial.backup);
+            let (scope, progress) =
+                ((RepositorySelection::InTurn, false), TestRestoreProgress::default());
+            let (record, report) = verify(&member, &repository, &env, scope, &progress).await?;
+            let (cluster, backup) = (&member.cluster, &record.backup);
             for found in report.repositories.iter().filter_map(|one| one.summary()) {
                 warn!(cluster, found, "repository check");
             }
-            let repositories = trial.verified_repositories.join(", ");
-            match (&trial.damage, &trial.skipped) {
+            let repositories = record.verified_repositories.join(", ");
+            match (&record.damage, &record.skipped) {
                 (Some(damage), _) => warn!(cluster, backup, damage, "test restore failed"),
-                (None, Some(Skipped { why, .. })) => {
-                    warn!(cluster, backup, why, "test restore did not check the tables");
+                (None, Some(SkippedTableCheck { why: reason, .. })) => {
+                    warn!(cluster, backup, why = reason, "test restore did not check the tables");
                 }
                 (None, None) => info!(cluster, backup, repositories, "test restore passed"),
             }
@@ -164,118 +165,142 @@ pub fn by_itself(ground: Ground) -> Try {
 /// # Errors
 /// The test could not run here. That says nothing about the backup.
 pub async fn verify(
-    member: &Member,
-    place: &Place,
-    ground: &Ground,
-    scope: (Selection, bool),
-    steps: &Steps,
-) -> Result<(Trial, Report), String> {
+    member: &BackupMember,
+    repository: &OpenRepository,
+    env: &TestRestoreEnv,
+    scope: (RepositorySelection, bool),
+    progress: &TestRestoreProgress,
+) -> Result<(TestRestoreRecord, CheckReport), String> {
     let text = |error: crate::Error| error.to_string();
-    let tested = attempt(member, place, ground, scope, steps);
-    let tested = Work::Trial.does(&member.name, &place.sites, tested).await.map_err(text)??;
-    tested.0.create(&place.sites, &place.seal).await.map_err(text)?;
+    let tested = attempt(member, repository, env, scope, progress);
+    let tested = WorkKind::TestRestore
+        .run_with_marker(&member.name, &repository.repositories, tested)
+        .await
+        .map_err(text)??;
+    tested.0.create(&repository.repositories, &repository.cipher).await.map_err(text)?;
     Ok(tested)
 }
 
 async fn attempt(
-    member: &Member,
-    place: &Place,
-    ground: &Ground,
-    (selection, whole): (Selection, bool),
-    steps: &Steps,
-) -> Result<(Trial, Report), String> {
+    member: &BackupMember,
+    repository: &OpenRepository,
+    env: &TestRestoreEnv,
+    (selection, discard_previous): (RepositorySelection, bool),
+    progress: &TestRestoreProgress,
+) -> Result<(TestRestoreRecord, CheckReport), String> {
     let text = |error: crate::Error| error.to_string();
-    let available = Place { sites: place.sites.available(), ..place.clone() };
-    let backups = Backups::read(&available.sites, &place.seal).await.map_err(text)?;
-    let asked = Instant::now();
-    let reach = loop {
-        let reach = available.reach().await.map_err(text)?.ok_or("there is no WAL yet")?;
-        // The WAL of a backup that has just ended is still being uploaded.
-        let lacks = backups.newest().is_some_and(|newest| newest.stop > reach.to);
-        if !lacks || asked.elapsed() > LOG_WAIT {
-            break reach;
-        }
-        sleep(LOG_LOOK).await;
+    let available = OpenRepository {
+        repositories: repository.repositories.skip_unreachable(),
+        ..repository.clone()
     };
-    let choice = choose(&backups.readable, &reach, &Target::Latest);
+    let backups =
+        BackupList::read(&available.repositories, &repository.cipher).await.map_err(text)?;
+    let started = Instant::now();
+    let wal_range = loop {
+        let wal_range =
+            available.latest_wal_range().await.map_err(text)?.ok_or("there is no WAL yet")?;
+        // The WAL of a backup that has just ended is still being uploaded.
+        let is_wal_missing = backups.newest().is_some_and(|newest| newest.stop > wal_range.to);
+        if !is_wal_missing || started.elapsed() > WAL_WAIT_TIMEOUT {
+            break wal_range;
+        }
+        sleep(WAL_POLL_INTERVAL).await;
+    };
+    let choice = select_backup(&backups.readable, &wal_range, &RecoveryTarget::Latest);
     let backup = choice.map_err(|refusal| refusal.to_string())?.backup;
-    let user = OsUser::resolve(ground.run_as.as_deref()).map_err(|error| error.to_string())?;
-    let (own, needed) = (ground.clone(), backup.data_bytes);
-    let (of, log) = (user.clone(), reach.to.0.saturating_sub(backup.start.0).min(LOG_BYTES));
-    let entered = spawn_blocking(move || own.enter(&of, needed + log, whole)).await;
-    let lock = entered.map_err(|error| error.to_string())??;
+    let user = OsUser::resolve(env.run_as.as_deref()).map_err(|error| error.to_string())?;
+    let (task_env, needed) = (env.clone(), backup.data_bytes);
+    let (task_user, wal_bytes) =
+        (user.clone(), wal_range.to.0.saturating_sub(backup.start.0).min(WAL_RESERVE_BYTES));
+    let prepared = spawn_blocking(move || {
+        task_env.prepare_dir(&task_user, needed + wal_bytes, discard_previous)
+    })
+    .await;
+    let lock = prepared.map_err(|error| error.to_string())??;
     let began = now();
     let options = Options {
-        bytes_per_second: Some(ground.bytes_per_second),
-        ..Options::all(&place.sites, ground.retention)
+        bytes_per_second: Some(env.bytes_per_second),
+        ..Options::all(&repository.repositories, env.retention)
     };
-    let source = Source::check(place, (backup, &reach), selection, options, &steps.check);
+    let source = TestRestoreSource::check(
+        repository,
+        (backup, &wal_range),
+        selection,
+        options,
+        &progress.check,
+    );
     let source = source.await.map_err(text)?;
     let restored = async {
         match source.damage {
-            Some(damage) => Ok(Findings::damaged(damage)),
-            None => ground.restore(&source.place, &user, backup, &reach, steps).await,
+            Some(damage) => Ok(TestRestoreFindings::damaged(damage)),
+            None => env.restore(&source.repository, &user, backup, &wal_range, progress).await,
         }
     };
-    let found = tokio::select! {
-        found = restored => found,
-        why = ground.filling_up(LOOK) => {
-            ground.leave(&user).await;
-            return Err(why);
+    let findings = tokio::select! {
+        findings = restored => findings,
+        reason = env.wait_for_low_space(SPACE_CHECK_INTERVAL) => {
+            env.remove_files(&user).await;
+            return Err(reason);
         }
     };
     drop(lock);
-    tokio::fs::remove_dir_all(&ground.log).await.ok();
-    let Findings { checked, skipped, damage } = found?;
-    let trial = Trial {
+    tokio::fs::remove_dir_all(&env.wal_dir).await.ok();
+    let TestRestoreFindings { checked, skipped, damage } = findings?;
+    let record = TestRestoreRecord {
         backup: backup.id.clone(),
         member: member.name.clone(),
         began,
         ended: now(),
-        until: (reach.timeline(), reach.to),
+        until: (wal_range.timeline(), wal_range.to),
         checked,
         skipped,
-        repositories: place.sites.names(),
+        repositories: repository.repositories.names(),
         verified_repositories: if damage.is_none() { source.complete } else { Vec::new() },
         damage,
     };
-    Ok((trial, source.report))
+    Ok((record, source.report))
 }
 
 /// Removes the files of the last test restore whenever disk space runs low.
-pub async fn make_room(ground: Ground) {
+pub async fn free_space_when_low(env: TestRestoreEnv) {
     loop {
-        let why = ground.filling_up(LOOK_SELDOM).await;
-        let Ok(user) = OsUser::resolve(ground.run_as.as_deref()) else { return };
-        let (own, of) = (ground.clone(), user.clone());
+        let reason = env.wait_for_low_space(IDLE_SPACE_CHECK_INTERVAL).await;
+        let Ok(user) = OsUser::resolve(env.run_as.as_deref()) else { return };
+        let (task_env, task_user) = (env.clone(), user.clone());
         // A running test restore monitors disk space itself.
-        let idle = spawn_blocking(move || own.dir.exists() && own.lock(&of).is_ok());
+        let idle =
+            spawn_blocking(move || task_env.dir.exists() && task_env.lock(&task_user).is_ok());
         if idle.await.unwrap_or(false) {
-            info!(dir = %ground.dir.display(), why, "what a trial restore has left is removed");
-            ground.leave(&user).await;
+            info!(dir = %env.dir.display(), why = reason, "what a trial restore has left is removed");
+            env.remove_files(&user).await;
         }
-        sleep(LOOK_SELDOM).await;
+        sleep(IDLE_SPACE_CHECK_INTERVAL).await;
     }
 }
 
-impl Ground {
+impl TestRestoreEnv {
     /// Creates and locks the work directory, and checks that there is space for `needed` bytes. The
     /// lock is held until the returned file is closed.
-    fn enter(&self, user: &OsUser, needed: u64, whole: bool) -> Result<File, String> {
-        let of = |error: io::Error| format!("{}: {error}", self.dir.display());
-        beside::make(user, &self.dir).map_err(of)?;
+    fn prepare_dir(
+        &self,
+        user: &OsUser,
+        needed: u64,
+        discard_previous: bool,
+    ) -> Result<File, String> {
+        let dir_error = |error: io::Error| format!("{}: {error}", self.dir.display());
+        beside::create(user, &self.dir).map_err(dir_error)?;
         let lock = self.lock(user)?;
-        if whole {
-            beside::clear(user, &self.dir, Some(LOCK)).map_err(of)?;
+        if discard_previous {
+            beside::clear(user, &self.dir, Some(LOCK_FILE)).map_err(dir_error)?;
         }
-        fs::remove_dir_all(&self.log).ok();
-        let log = fs::DirBuilder::new().mode(0o700).create(&self.log);
-        log.map_err(|error| format!("{}: {error}", self.log.display()))?;
-        let there = user.act(|| size(&self.dir)).map_err(of)?;
-        let space = disk::space(&self.dir).map_err(of)?;
-        let more = needed.saturating_sub(there);
-        let left = Space { free_bytes: space.free_bytes.saturating_sub(more), ..space };
-        if left.level() != Level::Enough {
+        fs::remove_dir_all(&self.wal_dir).ok();
+        let created = fs::DirBuilder::new().mode(0o700).create(&self.wal_dir);
+        created.map_err(|error| format!("{}: {error}", self.wal_dir.display()))?;
+        let existing = user.run_as(|| dir_size(&self.dir)).map_err(dir_error)?;
+        let space = disk::space(&self.dir).map_err(dir_error)?;
+        let more = needed.saturating_sub(existing);
+        let left = DiskSpace { free_bytes: space.free_bytes.saturating_sub(more), ..space };
+        if left.level() != SpaceLevel::Enough {
             let megabytes = |bytes: u64| bytes.div_ceil(1 << 20);
             return Err(format!(
                 "there is no room for it beside the data: it takes {} MB more, and {} MB are free in {}",
@@ -291,22 +316,22 @@ impl Ground {
         let open = || {
             let mut options = OpenOptions::new();
             let options = options.write(true).create(true).truncate(false).mode(0o600);
-            options.custom_flags(libc::O_NOFOLLOW).open(self.dir.join(LOCK))
+            options.custom_flags(libc::O_NOFOLLOW).open(self.dir.join(LOCK_FILE))
         };
-        let file = user.act(open).flatten();
+        let file = user.run_as(open).flatten();
         let file = file.map_err(|error| format!("{}: {error}", self.dir.display()))?;
         file.try_lock().map_err(|_| "another one is being tried here".to_owned())?;
         Ok(file)
     }
 
     /// Waits until disk space is low, and returns a message that says so.
-    async fn filling_up(&self, pause: Duration) -> String {
+    async fn wait_for_low_space(&self, interval: Duration) -> String {
         loop {
-            sleep(pause).await;
+            sleep(interval).await;
             let dir = self.dir.clone();
             let space = spawn_blocking(move || disk::space(&dir).ok());
             if let Ok(Some(space)) = space.await
-                && space.level() != Level::Enough
+                && space.level() != SpaceLevel::Enough
             {
                 return format!("the disk of {} is filling up", self.dir.display());
             }
@@ -314,13 +339,13 @@ impl Ground {
     }
 
     /// Removes all files of the test restore.
-    async fn leave(&self, user: &OsUser) {
-        let (own, user) = (self.clone(), user.clone());
-        let left = spawn_blocking(move || {
-            fs::remove_dir_all(&own.log).ok();
-            beside::remove(&user, &own.dir)
+    async fn remove_files(&self, user: &OsUser) {
+        let (env, user) = (self.clone(), user.clone());
+        let removed = spawn_blocking(move || {
+            fs::remove_dir_all(&env.wal_dir).ok();
+            beside::remove(&user, &env.dir)
         });
-        if let Ok(Err(error)) = left.await {
+        if let Ok(Err(error)) = removed.await {
             warn!(%error, dir = %self.dir.display(), "what a trial restore has left stays");
         }
     }
@@ -329,29 +354,31 @@ impl Ground {
     /// backup.
     async fn restore(
         &self,
-        place: &Place,
+        repository: &OpenRepository,
         user: &OsUser,
-        backup: &Summary,
-        reach: &Reach,
-        steps: &Steps,
-    ) -> Result<Findings, String> {
+        backup: &BackupSummary,
+        wal_range: &WalRange,
+        progress: &TestRestoreProgress,
+    ) -> Result<TestRestoreFindings, String> {
         let major = Some(backup.version / 10_000);
         let binaries = Binaries::find(self.bin_dir.as_deref(), major, user).await;
         let binaries = binaries.map_err(|error| error.to_string())?;
         let data = self.dir.join("data");
-        let job = restore::Job {
+        let job = restore::RestoreJob {
             data: data.clone(),
             backup: backup.id.clone(),
             tablespaces_below: Some(self.dir.join("tablespaces")),
             user: Some(user.clone()),
             threads: 1,
             bytes_per_second: Some(self.bytes_per_second),
-            ..restore::Job::default()
+            ..restore::RestoreJob::default()
         };
-        let restored = restore::restore(&job, &place.sites, &place.seal, &steps.files).await;
+        let restored =
+            restore::restore(&job, &repository.repositories, &repository.cipher, &progress.files)
+                .await;
         match restored {
-            Err(restore::Error::Site(error @ crate::Error::Damaged { .. })) => {
-                return Ok(Findings::damaged(error.to_string()));
+            Err(restore::Error::Repository(error @ crate::Error::Damaged { .. })) => {
+                return Ok(TestRestoreFindings::damaged(error.to_string()));
             }
             Err(error) => return Err(error.to_string()),
             Ok(_) => {}
@@ -359,34 +386,35 @@ impl Ground {
         let control = controldata::read(&binaries, user, &data).await;
         let control = control.map_err(|error| error.to_string())?;
         let program = std::env::current_exe().map_err(|error| error.to_string())?;
-        let order = Order {
+        let recovery = RecoveryJob {
             data: &data,
-            others: std::slice::from_ref(&self.beside),
-            target: Target::Latest,
+            others: std::slice::from_ref(&self.data_dir),
+            target: RecoveryTarget::Latest,
             inclusive: true,
             // Later WAL was not checked, and may not have arrived in this repository yet.
-            cut: Some(reach.to),
-            timeline: reach.timeline(),
+            cut: Some(wal_range.to),
+            timeline: wal_range.timeline(),
             segment_bytes: control.segment_bytes,
             binaries: &binaries,
             user,
             program: &program,
         };
-        let look = |socket: PathBuf| -> futures_util::future::BoxFuture<'_, Findings> {
-            steps.looks.store(true, Relaxed);
-            Box::pin(self.look(socket, &binaries, user, backup.version / 10_000))
+        let check = |socket: PathBuf| -> futures_util::future::BoxFuture<'_, TestRestoreFindings> {
+            progress.checking_tables.store(true, Relaxed);
+            Box::pin(self.check_tables(socket, &binaries, user, backup.version / 10_000))
         };
-        let found = recover_and(&order, place, &steps.log, Some(&self.log), look).await;
-        let found = match found {
-            Ok(found) => found,
-            Err(recover::Error::Recovery { why, log }) => {
-                let why = last_words(&why, &log);
+        let findings =
+            recover_with(&recovery, repository, &progress.wal, Some(&self.wal_dir), check).await;
+        let findings = match findings {
+            Ok(findings) => findings,
+            Err(recover::Error::Recovery { reason, log }) => {
+                let reason = failure_summary(&reason, &log);
                 // Neither an unreachable repository nor a local resource problem says anything
                 // about the backup.
-                if steps.log.was_away() || is_local(&log) {
-                    return Err(why);
+                if progress.wal.was_repository_unreachable() || is_local_failure(&log) {
+                    return Err(reason);
                 }
-                return Ok(Findings::damaged(why));
+                return Ok(TestRestoreFindings::damaged(reason));
             }
             Err(error) => return Err(error.to_string()),
         };
@@ -397,79 +425,84 @@ impl Ground {
         let history = spawn_blocking(move || history::read(&wal, newest)).await;
         let end = history.ok().and_then(Result::ok).flatten().map(|history| history.start());
         match end {
-            Some(end) if ends_early(end, reach.to, control.segment_bytes) => {
-                let why =
-                    format!("the log can be replayed to {end} only, and goes to {}", reach.to);
-                Ok(Findings::damaged(why))
+            Some(end) if ends_early(end, wal_range.to, control.segment_bytes) => {
+                let reason =
+                    format!("the log can be replayed to {end} only, and goes to {}", wal_range.to);
+                Ok(TestRestoreFindings::damaged(reason))
             }
-            _ => Ok(found),
+            _ => Ok(findings),
         }
     }
 
     /// Checks the tables of the restored server, and runs the operator's query.
-    async fn look(
+    async fn check_tables(
         &self,
         socket: PathBuf,
         binaries: &Binaries,
         user: &OsUser,
         major: u32,
-    ) -> Findings {
-        let ask = |program: &str| {
-            let command = Command::new(&binaries.program(program), user, CHECK).apart();
+    ) -> TestRestoreFindings {
+        let client = |program: &str| {
+            let command = Command::new(&binaries.program(program), user, CHECK_TIMEOUT).isolated();
             let command = command.env("PGOPTIONS", session_options(major));
             command.arg("-h").arg(&socket).args(["-p", PORT, "-U", super::SUPERUSER])
         };
-        let mut found = if binaries.program("pg_amcheck").is_file() {
-            match ask("pg_amcheck").args(["--all", "--install-missing"]).run().await {
+        let mut findings = if binaries.program("pg_amcheck").is_file() {
+            match client("pg_amcheck").args(["--all", "--install-missing"]).run().await {
                 Ok(output) => amcheck_findings(&output),
-                Err(error) => Findings::skipped(format!("pg_amcheck failed: {error}"), true),
+                Err(error) => {
+                    TestRestoreFindings::skipped(format!("pg_amcheck failed: {error}"), true)
+                }
             }
         } else if major < 14 {
-            Findings::skipped("pg_amcheck needs PostgreSQL 14 or later".to_owned(), false)
+            TestRestoreFindings::skipped(
+                "pg_amcheck needs PostgreSQL 14 or later".to_owned(),
+                false,
+            )
         } else {
-            Findings::skipped("pg_amcheck is not installed".to_owned(), false)
+            TestRestoreFindings::skipped("pg_amcheck is not installed".to_owned(), false)
         };
-        if found.damage.is_some() {
-            return found;
+        if findings.damage.is_some() {
+            return findings;
         }
         if let Some(query) = &self.query {
-            let psql = ask("psql").args(["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1"]);
+            let psql = client("psql").args(["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1"]);
             let said = psql.args(["-d", &self.database, "-c", query]).run().await;
-            found.damage = match said {
+            findings.damage = match said {
                 Ok(said) if said.success && !is_false(&said.stdout) => {
-                    found.checked.push("verify_query".to_owned());
+                    findings.checked.push("verify_query".to_owned());
                     None
                 }
                 Ok(said) => Some(format!("verify_query: {}", excerpt(&said))),
                 Err(error) => Some(format!("verify_query: {error}")),
             };
         }
-        found
+        findings
     }
 }
 
-impl Steps {
+impl TestRestoreProgress {
     /// Returns a one-line summary of the progress.
-    pub fn said(&self) -> String {
+    pub fn summary(&self) -> String {
         let (done, total) = (self.files.done.load(Relaxed), self.files.total.load(Relaxed));
-        match (self.log.files.load(Relaxed), total) {
+        match (self.wal.segments.load(Relaxed), total) {
             (0, 0) => format!("repository check: {} MB", self.check.done.load(Relaxed) >> 20),
             (0, total) => format!("files: {}%", done * 100 / total),
-            (log, _) if self.looks.load(Relaxed) => {
-                format!("WAL: {log} files; checking the tables")
+            (segments, _) if self.checking_tables.load(Relaxed) => {
+                format!("WAL: {segments} files; checking the tables")
             }
-            (log, _) => format!("WAL: {log} files"),
+            (segments, _) => format!("WAL: {segments} files"),
         }
     }
 }
 
-impl Findings {
-    fn damaged(why: String) -> Self {
-        Self { damage: Some(why), ..Self::default() }
+impl TestRestoreFindings {
+    fn damaged(reason: String) -> Self {
+        Self { damage: Some(reason), ..Self::default() }
     }
 
-    fn skipped(why: String, failed: bool) -> Self {
-        Self { skipped: Some(Skipped { why, failed }), ..Self::default() }
+    fn skipped(reason: String, failed: bool) -> Self {
+        Self { skipped: Some(SkippedTableCheck { why: reason, failed }), ..Self::default() }
     }
 }
 
@@ -485,78 +518,83 @@ fn session_options(major: u32) -> String {
         (14, "idle_session_timeout=0"),
         (17, "transaction_timeout=0"),
     ];
-    let known = settings.iter().filter(|(since, _)| major >= *since);
-    known.map(|(_, setting)| format!("-c {setting}")).collect::<Vec<_>>().join(" ")
+    let supported = settings.iter().filter(|(since, _)| major >= *since);
+    supported.map(|(_, setting)| format!("-c {setting}")).collect::<Vec<_>>().join(" ")
 }
 
 /// Interprets the result of `pg_amcheck`. It exits with 2 for any failed query, not only for
 /// corruption, and with 0 although it has skipped a database.
-fn amcheck_findings(output: &Output) -> Findings {
+fn amcheck_findings(output: &Output) -> TestRestoreFindings {
     let is_interrupted = |line: &str| {
-        is_local(line) || line.contains("canceling statement") || line.contains("out of memory")
+        is_local_failure(line)
+            || line.contains("canceling statement")
+            || line.contains("out of memory")
     };
     let mut errors = output.stdout.lines().filter(|line| line.contains("ERROR:")).peekable();
     // Heap corruption is reported as rows, without an error.
     let has_rows = output.stdout.lines().any(|line| line.contains("\", block "));
     let is_only_interrupted = !has_rows && errors.peek().is_some() && errors.all(is_interrupted);
-    if output.status == FOUND && !is_only_interrupted {
-        Findings::damaged(format!("pg_amcheck: {}", excerpt(output)))
+    if output.status == AMCHECK_FOUND_PROBLEM && !is_only_interrupted {
+        TestRestoreFindings::damaged(format!("pg_amcheck: {}", excerpt(output)))
     } else if output.success && !output.stderr.contains("skipping database") {
-        Findings { checked: vec!["pg_amcheck".to_owned()], ..Findings::default() }
+        TestRestoreFindings {
+            checked: vec!["pg_amcheck".to_owned()],
+            ..TestRestoreFindings::default()
+        }
     } else {
-        Findings::skipped(format!("pg_amcheck failed: {}", excerpt(output)), true)
+        TestRestoreFindings::skipped(format!("pg_amcheck failed: {}", excerpt(output)), true)
     }
 }
 
 /// Checks whether PostgreSQL ended replay in the middle of the WAL. The very last record may be
 /// incomplete, so one segment is tolerated.
-fn ends_early(end: Lsn, log: Lsn, segment_bytes: u64) -> bool {
-    end.0.saturating_add(segment_bytes) < log.0
+fn ends_early(end: Lsn, wal_end: Lsn, segment_bytes: u64) -> bool {
+    end.0.saturating_add(segment_bytes) < wal_end.0
 }
 
 /// Server log messages that indicate a missing resource on this machine.
-const LOCAL: [&str; 4] = [
+const LOCAL_FAILURES: [&str; 4] = [
     "No space left on device",
     "could not map anonymous shared memory",
     "Cannot allocate memory",
     "could not access file",
 ];
 
-fn is_local(log: &str) -> bool {
-    LOCAL.iter().any(|words| log.contains(words))
+fn is_local_failure(log: &str) -> bool {
+    LOCAL_FAILURES.iter().any(|words| log.contains(words))
 }
 
 /// Returns one line that explains why PostgreSQL failed to start.
-fn last_words(why: &str, log: &str) -> String {
+fn failure_summary(reason: &str, log: &str) -> String {
     let is_end = |line: &&str| line.contains("FATAL:") || line.contains("PANIC:");
     match log.lines().rfind(is_end) {
-        Some(line) => format!("{why}; PostgreSQL said: {}", line.trim()),
-        None => why.to_owned(),
+        Some(line) => format!("{reason}; PostgreSQL said: {}", line.trim()),
+        None => reason.to_owned(),
     }
 }
 
 /// Checks whether psql's output is the boolean `false`.
-fn is_false(answer: &str) -> bool {
-    answer.trim() == "f"
+fn is_false(output: &str) -> bool {
+    output.trim() == "f"
 }
 
 /// Condenses a program's output to one line.
-fn excerpt(said: &Output) -> String {
-    let text = if said.stderr.trim().is_empty() { &said.stdout } else { &said.stderr };
+fn excerpt(output: &Output) -> String {
+    let text = if output.stderr.trim().is_empty() { &output.stdout } else { &output.stderr };
     let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let cut: String = line.chars().take(SAID_MAX).collect();
-    if cut.is_empty() { said.status.clone() } else { cut }
+    let cut: String = line.chars().take(EXCERPT_CHARS_MAX).collect();
+    if cut.is_empty() { output.status.clone() } else { cut }
 }
 
 /// Returns the total size of the files under a directory.
-fn size(dir: &Path) -> u64 {
+fn dir_size(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let of = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(about) if about.is_dir() => size(&entry.path()),
-        Ok(about) => about.len(),
+    let entry_size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => dir_size(&entry.path()),
+        Ok(metadata) => metadata.len(),
         Err(_) => 0,
     };
-    entries.map(of).sum()
+    entries.map(entry_size).sum()
 }
 
 #[cfg(test)]
@@ -564,7 +602,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_early_end_is_told_from_an_incomplete_record() {
+    fn early_end_is_distinguished_from_incomplete_record() {
         let segment = 16 << 20;
         assert!(!ends_early(Lsn(100 << 20), Lsn((100 << 20) + 4000), segment));
         assert!(ends_early(Lsn(100 << 20), Lsn(140 << 20), segment));
@@ -572,15 +610,18 @@ mod tests {
     }
 
     #[test]
-    fn the_last_words_of_a_server_are_told() {
+    fn failure_summary_includes_last_fatal_message() {
         let log = "LOG:  x\nFATAL:  requested timeline 3 is not there\nLOG:  shut down\n";
-        let said = last_words("it has ended", log);
+        let summary = failure_summary("it has ended", log);
         assert_eq!(
-            said,
+            summary,
             "it has ended; PostgreSQL said: FATAL:  requested timeline 3 is not there"
         );
-        assert_eq!(last_words("gone", "LOG:  x"), "gone");
-        assert!(!is_local(log) && is_local("PANIC:  could not write: No space left on device"));
+        assert_eq!(failure_summary("gone", "LOG:  x"), "gone");
+        assert!(
+            !is_local_failure(log)
+                && is_local_failure("PANIC:  could not write: No space left on device")
+        );
     }
 
     #[test]
@@ -607,16 +648,16 @@ mod tests {
     }
 
     #[test]
-    fn false_is_an_answer_and_nothing_is_none() {
+    fn only_false_fails_query_and_excerpt_falls_back_to_status() {
         assert!(is_false("f\n") && !is_false("t\n") && !is_false("") && !is_false("0\n"));
-        let said = |stdout: &str, stderr: &str| Output {
+        let output = |stdout: &str, stderr: &str| Output {
             success: false,
             status: "exit status: 1".to_owned(),
             stdout: stdout.to_owned(),
             stderr: stderr.to_owned(),
         };
-        assert_eq!(excerpt(&said("f\n", "")), "f");
-        assert_eq!(excerpt(&said("x", "ERROR:  no\n  table\n")), "ERROR: no table");
-        assert_eq!(excerpt(&said("", "")), "exit status: 1");
+        assert_eq!(excerpt(&output("f\n", "")), "f");
+        assert_eq!(excerpt(&output("x", "ERROR:  no\n  table\n")), "ERROR: no table");
+        assert_eq!(excerpt(&output("", "")), "exit status: 1");
     }
 }

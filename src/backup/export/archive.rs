@@ -7,17 +7,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_postgres::standalone::{self, Changes, SUPERUSER};
+use quorate_postgres::standalone::{self, FileChanges, SUPERUSER};
 use tar::{Builder, EntryType, Header};
 use tokio::runtime::Handle;
 
-use super::files::{self, Parts};
-use super::{Error, Wal, WalRange};
-use crate::base::manifest::{Entry, Kind, Manifest};
-use crate::base::part::PART;
-use crate::base::scan::CONTROL;
-use crate::base::{Progress, Summary};
-use crate::keep::Place;
+use super::files::{self, PartReader};
+use super::{Error, ExportRange, WalExport};
+use crate::base::manifest::{EntryKind, Manifest, ManifestEntry};
+use crate::base::part::PART_BYTES;
+use crate::base::scan::CONTROL_FILE;
+use crate::base::{BackupSummary, Progress};
+use crate::keep::OpenRepository;
 
 /// Tablespaces are unpacked here, so that the archive writes to no absolute path.
 const TABLESPACES: &str = "tablespaces";
@@ -30,22 +30,25 @@ const CONFIGURATION_BYTES_MAX: u64 = 16 << 20;
 /// The backup or its WAL cannot be read. The control file comes last, so PostgreSQL does not start
 /// from a partial archive.
 pub async fn archive<W: Write + Send + 'static>(
-    place: &Place,
+    repository: &OpenRepository,
     backup: &str,
     output: W,
     progress: &Arc<Progress>,
-) -> Result<(Summary, W), Error> {
-    let manifest = files::manifest(&place.sites, &place.seal, backup).await?;
-    let Summary { start, stop, stop_timeline, data_bytes, .. } = manifest.summary;
-    let segment_bytes = files::segment_bytes_of(&place.sites, &place.seal, &manifest).await?;
-    let range = WalRange { timeline: stop_timeline, from: start, to: Some(stop), segment_bytes };
-    let wal = Wal::open(place, range, Some(stop)).await?;
-    let changes = standalone_configuration(place, &manifest).await?;
+) -> Result<(BackupSummary, W), Error> {
+    let manifest = files::manifest(&repository.repositories, &repository.cipher, backup).await?;
+    let BackupSummary { start, stop, stop_timeline, data_bytes, .. } = manifest.summary;
+    let segment_bytes =
+        files::segment_bytes_of(&repository.repositories, &repository.cipher, &manifest).await?;
+    let range = ExportRange { timeline: stop_timeline, from: start, to: Some(stop), segment_bytes };
+    let wal = WalExport::open(repository, range, Some(stop)).await?;
+    let changes = standalone_configuration(repository, &manifest).await?;
     progress.total.store(data_bytes, Ordering::Relaxed);
-    let (place, progress, runtime) = (place.clone(), Arc::clone(progress), Handle::current());
+    let (repository, progress, runtime) =
+        (repository.clone(), Arc::clone(progress), Handle::current());
     let write = move || {
         let tar = Builder::new(output);
-        let mut writer = Writer { tar, place: &place, manifest: &manifest, runtime, progress };
+        let mut writer =
+            TarWriter { tar, repository: &repository, manifest: &manifest, runtime, progress };
         writer.write(wal, &changes)?;
         let output = writer.tar.into_inner()?;
         Ok((manifest.summary, output))
@@ -55,20 +58,24 @@ pub async fn archive<W: Write + Send + 'static>(
 
 /// Removes the source member's addresses, paths and standbys from the configuration files, as
 /// `hactl restore` does.
-async fn standalone_configuration(place: &Place, manifest: &Manifest) -> Result<Changes, Error> {
-    let is_configuration = |entry: &&Entry| {
+async fn standalone_configuration(
+    repository: &OpenRepository,
+    manifest: &Manifest,
+) -> Result<FileChanges, Error> {
+    let is_configuration = |entry: &&ManifestEntry| {
         let path = entry.path.path();
         let is_candidate =
             path.components().count() == 1 || path.extension().is_some_and(|end| end == "conf");
         is_candidate && entry.bytes() <= CONFIGURATION_BYTES_MAX
     };
     let entries = manifest.list.entries.iter().filter(is_configuration);
-    let mut parts = Parts::new((&place.sites, &place.seal), manifest, entries.clone());
+    let mut parts =
+        PartReader::new((&repository.repositories, &repository.cipher), manifest, entries.clone());
     let mut files = BTreeMap::new();
     for entry in entries {
-        let Kind::File { parts: places, .. } = &entry.kind else { continue };
+        let EntryKind::File { parts: slots, .. } = &entry.kind else { continue };
         let mut content = Vec::new();
-        for _ in places {
+        for _ in slots {
             content.extend(parts.next().await?);
         }
         files.insert(entry.path.path().to_owned(), content);
@@ -76,28 +83,28 @@ async fn standalone_configuration(place: &Place, manifest: &Manifest) -> Result<
     Ok(standalone::convert(&files, SUPERUSER)?)
 }
 
-struct Writer<'a, W: Write> {
+struct TarWriter<'a, W: Write> {
     tar: Builder<W>,
-    place: &'a Place,
+    repository: &'a OpenRepository,
     manifest: &'a Manifest,
     runtime: Handle,
     progress: Arc<Progress>,
 }
 
-impl<'a, W: Write> Writer<'a, W> {
-    fn write(&mut self, mut wal: Wal, changes: &Changes) -> Result<(), Error> {
+impl<'a, W: Write> TarWriter<'a, W> {
+    fn write(&mut self, mut wal: WalExport, changes: &FileChanges) -> Result<(), Error> {
         let list = &self.manifest.list;
         self.add(Path::new("./"), EntryType::Directory, list.mode, 0, io::empty())?;
         self.add_file(Path::new("backup_label"), list.label.as_bytes())?;
         if !list.tablespaces.is_empty() {
             self.add(Path::new(TABLESPACES), EntryType::Directory, 0o700, 0, io::empty())?;
         }
-        let is_control = |entry: &&Entry| entry.path.0 == CONTROL.as_bytes();
+        let is_control = |entry: &&ManifestEntry| entry.path.0 == CONTROL_FILE.as_bytes();
         for (name, content) in changes {
             content.as_ref().map_or(Ok(()), |content| self.add_file(Path::new(name), content))?;
         }
         let is_changed =
-            |entry: &Entry| changes.iter().any(|(name, _)| entry.path.0 == name.as_bytes());
+            |entry: &ManifestEntry| changes.iter().any(|(name, _)| entry.path.0 == name.as_bytes());
         self.add_entries(
             list.entries.iter().filter(|entry| !is_control(entry) && !is_changed(entry)),
         )?;
@@ -110,32 +117,32 @@ impl<'a, W: Write> Writer<'a, W> {
 
     fn add_entries<'e>(
         &mut self,
-        entries: impl Iterator<Item = &'e Entry> + Clone + Send + 'e,
+        entries: impl Iterator<Item = &'e ManifestEntry> + Clone + Send + 'e,
     ) -> Result<(), Error>
     where
         'a: 'e,
     {
         let (runtime, progress) = (self.runtime.clone(), Arc::clone(&self.progress));
-        let repository = (&self.place.sites, &self.place.seal);
-        let mut parts = Parts::new(repository, self.manifest, entries.clone());
+        let repository = (&self.repository.repositories, &self.repository.cipher);
+        let mut parts = PartReader::new(repository, self.manifest, entries.clone());
         for entry in entries {
             let path = self.relocated(entry.path.path());
             match &entry.kind {
-                Kind::Directory => {
+                EntryKind::Directory => {
                     self.add(&path, EntryType::Directory, entry.mode, 0, io::empty())?;
                     if path.parent() == Some(Path::new(TABLESPACES)) {
                         self.add_link(entry.path.path(), &Path::new("..").join(&path))?;
                     }
                 }
-                Kind::Link(target) => self.add_link(&path, target.path())?,
-                Kind::File { bytes, parts: places, .. } => {
-                    let mut left = places.len();
+                EntryKind::Link(target) => self.add_link(&path, target.path())?,
+                EntryKind::File { bytes, parts: slots, .. } => {
+                    let mut left = slots.len();
                     let next = || {
                         left = left.checked_sub(1)?;
                         Some(runtime.block_on(parts.next()))
                     };
                     let part = Cursor::default();
-                    let content = Content { next, part, remaining: *bytes, progress: &progress };
+                    let content = FileReader { next, part, remaining: *bytes, progress: &progress };
                     self.add(&path, EntryType::Regular, entry.mode, *bytes, content)?;
                     for _ in 0..left {
                         runtime.block_on(parts.next())?;
@@ -192,18 +199,18 @@ impl<'a, W: Write> Writer<'a, W> {
 
 /// Reads exactly the recorded length of one file. If the file shrank during the backup, the rest is
 /// zeros, as in a restore: WAL replay corrects that.
-struct Content<'a, F> {
+struct FileReader<'a, F> {
     next: F,
     part: Cursor<Vec<u8>>,
     remaining: u64,
     progress: &'a Progress,
 }
 
-impl<F: FnMut() -> Option<Result<Vec<u8>, crate::Error>>> Read for Content<'_, F> {
+impl<F: FnMut() -> Option<Result<Vec<u8>, crate::Error>>> Read for FileReader<'_, F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.part.position() == self.part.get_ref().len() as u64 && self.remaining > 0 {
             let mut part = (self.next)().transpose().map_err(io::Error::other)?.unwrap_or_default();
-            let bytes = self.remaining.min(PART as u64);
+            let bytes = self.remaining.min(PART_BYTES as u64);
             part.resize(bytes as usize, 0);
             (self.part, self.remaining) = (Cursor::new(part), self.remaining - bytes);
             self.progress.add(bytes);

@@ -8,12 +8,12 @@ use quorate_types::{Lsn, Timeline};
 use tempfile::TempDir;
 
 use super::Error;
-use crate::keep::Place;
-use crate::log::{self, Gatherer, Reach};
+use crate::keep::OpenRepository;
+use crate::log::{self, WalFetcher, WalRange};
 
 /// The WAL to export.
 #[derive(Debug, Clone, Copy)]
-pub struct WalRange {
+pub struct ExportRange {
     /// The timeline to follow; its ancestors are included.
     pub timeline: Timeline,
     /// The first LSN.
@@ -26,51 +26,55 @@ pub struct WalRange {
 
 /// Yields timeline history files and then segments. The last segment is padded with zeros.
 #[derive(Debug)]
-pub struct Wal {
-    gatherer: Gatherer,
+pub struct WalExport {
+    fetcher: WalFetcher,
     histories: Vec<String>,
     segments: Range<u64>,
-    range: WalRange,
+    range: ExportRange,
     end: Lsn,
     _spool: TempDir,
 }
 
-impl Wal {
+impl WalExport {
     /// Prepares the export of whole segments that cover the range.
     ///
     /// # Errors
     /// The repositories lack some of it.
-    pub async fn segments(place: &Place, range: WalRange) -> Result<Self, Error> {
+    pub async fn segments(repository: &OpenRepository, range: ExportRange) -> Result<Self, Error> {
         let end = range.to.and_then(|to| to.0.checked_next_multiple_of(range.segment_bytes));
-        Self::open(place, range, end.map(Lsn)).await
+        Self::open(repository, range, end.map(Lsn)).await
     }
 
     /// Like `segments`, but exports no WAL after `cut`.
     pub(super) async fn open(
-        place: &Place,
-        range: WalRange,
+        repository: &OpenRepository,
+        range: ExportRange,
         cut: Option<Lsn>,
     ) -> Result<Self, Error> {
-        let WalRange { timeline, from, to, segment_bytes } = range;
+        let ExportRange { timeline, from, to, segment_bytes } = range;
         let first = from.0 / segment_bytes;
-        let ranges = place.reaches(Some(timeline)).await?;
-        let covers = |known: &&Reach| {
-            let reaches_end = to.map_or(!known.is_cut, |to| to <= known.to);
-            known.from.0 <= first * segment_bytes && from < known.to && reaches_end
+        let ranges = repository.wal_ranges(Some(timeline)).await?;
+        let covers = |archived: &&WalRange| {
+            let reaches_end = to.map_or(!archived.ends_at_gap, |to| to <= archived.to);
+            archived.from.0 <= first * segment_bytes && from < archived.to && reaches_end
         };
         let Some(covering) = ranges.iter().find(covers) else {
-            return Err(missing(range, &ranges));
+            return Err(missing_wal_error(range, &ranges));
         };
         let end = cut.map_or(covering.to, |cut| cut.min(covering.to));
-        let ancestors = log::usable_ancestry(&place.sites, &place.seal, timeline).await?.entries;
+        let ancestors =
+            log::usable_ancestry(&repository.repositories, &repository.cipher, timeline)
+                .await?
+                .entries;
         let timelines = ancestors.iter().map(|entry| entry.timeline).chain([timeline]);
         let histories = timelines.map(|timeline| format!("{:08X}.history", timeline.0)).collect();
         let spool = tempfile::Builder::new().prefix("quorate-export-").tempdir()?;
-        let (sites, seal, dir) = (place.sites.clone(), place.seal.clone(), spool.path().to_owned());
-        let gatherer = Gatherer::new(sites, seal, timeline, segment_bytes, dir).await?;
+        let (repositories, cipher, dir) =
+            (repository.repositories.clone(), repository.cipher.clone(), spool.path().to_owned());
+        let fetcher = WalFetcher::new(repositories, cipher, timeline, segment_bytes, dir).await?;
         let segments = first..end.0.div_ceil(segment_bytes);
         Ok(Self {
-            gatherer: gatherer.cut_at(Some(end)),
+            fetcher: fetcher.cut_at(Some(end)),
             histories,
             segments,
             range,
@@ -96,27 +100,27 @@ impl Wal {
             }
         }
         let Some(number) = self.segments.next() else { return Ok(None) };
-        let segment = Segment { timeline: self.gatherer.timeline_of(number), number };
+        let segment = Segment { timeline: self.fetcher.timeline_of(number), number };
         let name = segment.file_name(self.range.segment_bytes);
         match self.take(&name).await? {
             Some(file) => Ok(Some((name, file))),
             None => {
-                let why = "no repository has it any more".to_owned();
-                Err(crate::Error::Damaged { name, why }.into())
+                let reason = "no repository has it any more".to_owned();
+                Err(crate::Error::Damaged { name, reason }.into())
             }
         }
     }
 
     async fn take(&mut self, name: &str) -> Result<Option<File>, Error> {
-        let Some(path) = self.gatherer.get(name).await? else { return Ok(None) };
+        let Some(path) = self.fetcher.get(name).await? else { return Ok(None) };
         let file = File::open(&path)?;
         std::fs::remove_file(&path)?;
         Ok(Some(file))
     }
 }
 
-fn missing(range: WalRange, ranges: &[Reach]) -> Error {
-    let all = ranges.iter().rev().map(|known| format!("{} to {}", known.from, known.to));
+fn missing_wal_error(range: ExportRange, ranges: &[WalRange]) -> Error {
+    let all = ranges.iter().rev().map(|archived| format!("{} to {}", archived.from, archived.to));
     Error::MissingWal {
         from: range.from,
         to: range.to.map_or_else(|| "the end".to_owned(), |to| to.to_string()),

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::Intervals;
 use crate::Error;
-use crate::log::{IdleScanner, Mark, SLICE_BYTES, Shipper, Source, durable_end};
+use crate::log::{IdleScanner, SLICE_BYTES, TimelineLsn, WalSource, WalUploader, durable_end};
 
 /// After the server stops answering, `pg_wal` is checked for this long: a shutdown checkpoint can take minutes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -25,8 +25,8 @@ pub(super) struct FlushPoint {
 
 /// Archives the WAL of one timeline.
 pub(super) struct Archiver {
-    shipper: Shipper,
-    source: Source,
+    uploader: WalUploader,
+    source: WalSource,
     timeline: Timeline,
     intervals: Intervals,
     latest: FlushPoint,
@@ -40,14 +40,14 @@ pub(super) struct Archiver {
 
 impl Archiver {
     pub(super) fn new(
-        shipper: Shipper,
-        source: Source,
+        uploader: WalUploader,
+        source: WalSource,
         timeline: Timeline,
         intervals: Intervals,
         latest: FlushPoint,
     ) -> Self {
         Self {
-            shipper,
+            uploader,
             source,
             timeline,
             intervals,
@@ -60,13 +60,13 @@ impl Archiver {
     }
 
     /// End of the archived WAL.
-    pub(super) fn archived(&self) -> Mark {
-        (self.timeline, self.shipper.until())
+    pub(super) fn archived(&self) -> TimelineLsn {
+        (self.timeline, self.uploader.archived_lsn())
     }
 
     /// Number of WAL ranges that could not be archived because they were already removed.
     pub(super) fn gap_count(&self) -> usize {
-        self.shipper.gaps().len()
+        self.uploader.gaps().len()
     }
 
     /// Makes the next tick with pending WAL upload it, even if it is idle.
@@ -82,7 +82,7 @@ impl Archiver {
         may_defer: bool,
     ) -> (bool, Option<Error>) {
         self.latest = flush;
-        if self.shipper.until() >= flush.lsn {
+        if self.uploader.archived_lsn() >= flush.lsn {
             self.scanner.get_or_insert_with(|| IdleScanner::new(flush.lsn, flush.next_xid));
             return (true, None);
         }
@@ -107,7 +107,8 @@ impl Archiver {
             (true, false) => self.intervals.idle,
         };
         // A full slice costs one request whenever it is sent.
-        let has_full_slice = flush.lsn.0 / SLICE_BYTES > self.shipper.until().0 / SLICE_BYTES;
+        let has_full_slice =
+            flush.lsn.0 / SLICE_BYTES > self.uploader.archived_lsn().0 / SLICE_BYTES;
         // The first commit after idle WAL does not wait for an interval that an idle upload began.
         let resumes = !is_idle && !was_active;
         // Ticks jitter, so the nearest one counts.
@@ -125,8 +126,8 @@ impl Archiver {
     }
 
     async fn upload(&mut self, end: Lsn) -> Result<(), Error> {
-        while self.shipper.until() < end {
-            self.shipper.ship(end).await?;
+        while self.uploader.archived_lsn() < end {
+            self.uploader.upload_next(end).await?;
         }
         Ok(())
     }
@@ -140,7 +141,7 @@ impl Archiver {
             return Ok(false);
         }
         let (source, timeline) = (self.source.clone(), self.timeline);
-        let flushed = self.latest.lsn.max(self.shipper.until());
+        let flushed = self.latest.lsn.max(self.uploader.archived_lsn());
         let end = spawn_blocking(move || durable_end(&source, timeline, flushed)).await;
         // Later the files may have been rewound or replaced, so they are trusted only if a further
         // valid record follows.

@@ -5,29 +5,29 @@ use std::time::Duration;
 use quorate_types::WallMillis;
 
 /// Age at which a work marker is considered left behind by a killed process.
-const BUSY_MAX: Duration = Duration::from_secs(24 * 3600);
+const BUSY_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Time that the primary leaves standbys to start. A standby that polls does so every ten minutes.
-const PRIMARY_WAITS: Duration = Duration::from_secs(15 * 60);
-const PRIMARY_WAITS_FIRST: Duration = Duration::from_secs(30);
+const PRIMARY_DELAY: Duration = Duration::from_secs(15 * 60);
+const PRIMARY_FIRST_BACKUP_DELAY: Duration = Duration::from_secs(30);
 /// Stagger between standbys, so that the second sees the work marker of the first.
-const APART: Duration = Duration::from_secs(5);
-const PLACES: u64 = 4;
+const STAGGER_DELAY: Duration = Duration::from_secs(5);
+const STAGGER_SLOTS: u64 = 4;
 
 /// The cluster-wide facts that decide whether work is due.
 #[derive(Debug, Clone, Copy)]
-pub struct Look {
+pub struct ScheduleInput {
     pub now: WallMillis,
     /// End time of the newest backup that a restore could use.
     pub newest: Option<WallMillis>,
     /// Since when no usable backup is known to exist.
-    pub none_since: WallMillis,
+    pub needed_since: WallMillis,
     /// Time of another member's work marker, if there is one.
     pub busy: Option<WallMillis>,
 }
 
 /// The member's role, which decides how long it waits before it starts due work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Turn {
+pub enum WorkerRole {
     Primary,
     Standby,
 }
@@ -37,23 +37,32 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// Whether this member is to take a backup now.
-pub fn is_due(look: &Look, every: Duration, turn: Turn, member: &str) -> bool {
-    !is_busy(look) && look.now >= backup_turn(look, every, turn, member)
+pub fn is_due(input: &ScheduleInput, interval: Duration, role: WorkerRole, member: &str) -> bool {
+    !is_busy(input) && input.now >= backup_start_time(input, interval, role, member)
 }
 
 /// When this member takes the next backup if no other has.
-pub(super) fn backup_turn(look: &Look, every: Duration, turn: Turn, member: &str) -> WallMillis {
+pub(super) fn backup_start_time(
+    input: &ScheduleInput,
+    interval: Duration,
+    role: WorkerRole,
+    member: &str,
+) -> WallMillis {
     // Without a usable backup, the member waits only for its turn.
-    let (due, primary_waits) = match look.newest {
-        Some(newest) => (newest.0.saturating_add(millis(every)), PRIMARY_WAITS),
-        None => (look.none_since.0, PRIMARY_WAITS_FIRST),
+    let (due, primary_delay) = match input.newest {
+        Some(newest) => (newest.0.saturating_add(millis(interval)), PRIMARY_DELAY),
+        None => (input.needed_since.0, PRIMARY_FIRST_BACKUP_DELAY),
     };
-    WallMillis(due.saturating_add(millis(waits(turn, member, primary_waits))))
+    WallMillis(due.saturating_add(millis(start_delay(role, member, primary_delay))))
 }
 
 /// When this member starts a test restore that is due at `due`, if no other has.
-pub(super) fn trial_turn(due: WallMillis, turn: Turn, member: &str) -> WallMillis {
-    WallMillis(due.0.saturating_add(millis(waits(turn, member, PRIMARY_WAITS))))
+pub(super) fn test_restore_start_time(
+    due: WallMillis,
+    role: WorkerRole,
+    member: &str,
+) -> WallMillis {
+    WallMillis(due.0.saturating_add(millis(start_delay(role, member, PRIMARY_DELAY))))
 }
 
 /// Time from `now` to `at`, or zero if that has passed.
@@ -62,32 +71,32 @@ pub(super) fn until(at: WallMillis, now: WallMillis) -> Duration {
 }
 
 /// Checks whether a test restore is overdue by a whole interval.
-pub fn is_long_due(due: WallMillis, now: WallMillis, every: Duration) -> bool {
-    now.0 >= due.0.saturating_add(millis(every))
+pub fn is_overdue(due: WallMillis, now: WallMillis, interval: Duration) -> bool {
+    now.0 >= due.0.saturating_add(millis(interval))
 }
 
-fn waits(turn: Turn, member: &str, primary_waits: Duration) -> Duration {
-    let place = member.bytes().map(u64::from).sum::<u64>() % PLACES;
-    match turn {
-        Turn::Standby => APART * u32::try_from(place).unwrap_or_default(),
-        Turn::Primary => primary_waits,
+fn start_delay(role: WorkerRole, member: &str, primary_delay: Duration) -> Duration {
+    let slot = member.bytes().map(u64::from).sum::<u64>() % STAGGER_SLOTS;
+    match role {
+        WorkerRole::Standby => STAGGER_DELAY * u32::try_from(slot).unwrap_or_default(),
+        WorkerRole::Primary => primary_delay,
     }
 }
 
 /// Whether another member is doing the work.
-pub(super) fn is_busy(look: &Look) -> bool {
-    look.busy.is_some_and(|at| until(look.now, at) < BUSY_MAX)
+pub(super) fn is_busy(input: &ScheduleInput) -> bool {
+    input.busy.is_some_and(|at| until(input.now, at) < BUSY_TTL)
 }
 
 /// Builds the name of a work marker.
-pub(super) fn name(member: &str, now: WallMillis) -> String {
+pub(super) fn marker_name(member: &str, now: WallMillis) -> String {
     format!("{:013}-{member}", now.0)
 }
 
 /// Parses the name of a work marker into its member and time.
-pub(super) fn mark(name: &str) -> Option<(&str, WallMillis)> {
-    let (since, who) = name.rsplit('/').next()?.split_once('-')?;
-    Some((who, WallMillis(since.parse().ok()?)))
+pub(super) fn parse_marker(name: &str) -> Option<(&str, WallMillis)> {
+    let (since, member) = name.rsplit('/').next()?.split_once('-')?;
+    Some((member, WallMillis(since.parse().ok()?)))
 }
 
 #[cfg(test)]
@@ -99,30 +108,39 @@ mod tests {
     #[test]
     fn standbys_come_before_the_primary_and_one_at_a_time() {
         let day = millis(DAY);
-        let look = |newest: Option<u64>, busy: Option<u64>| Look {
+        let input = |newest: Option<u64>, busy: Option<u64>| ScheduleInput {
             now: WallMillis(10 * day),
             newest: newest.map(WallMillis),
-            none_since: WallMillis(10 * day - 10_000),
+            needed_since: WallMillis(10 * day - 10_000),
             busy: busy.map(WallMillis),
         };
         // The name "d" gets the first stagger slot.
-        assert!(is_due(&look(Some(9 * day), None), DAY, Turn::Standby, "d"));
-        assert!(!is_due(&look(Some(9 * day + 1), None), DAY, Turn::Standby, "d"));
-        assert!(!is_due(&look(Some(9 * day), None), DAY, Turn::Standby, "a"), "a comes later");
-        assert!(!is_due(&look(Some(9 * day - 800_000), None), DAY, Turn::Primary, "d"));
-        assert!(is_due(&look(Some(9 * day - 900_000), None), DAY, Turn::Primary, "d"));
+        assert!(is_due(&input(Some(9 * day), None), DAY, WorkerRole::Standby, "d"));
+        assert!(!is_due(&input(Some(9 * day + 1), None), DAY, WorkerRole::Standby, "d"));
+        assert!(
+            !is_due(&input(Some(9 * day), None), DAY, WorkerRole::Standby, "a"),
+            "a comes later"
+        );
+        assert!(!is_due(&input(Some(9 * day - 800_000), None), DAY, WorkerRole::Primary, "d"));
+        assert!(is_due(&input(Some(9 * day - 900_000), None), DAY, WorkerRole::Primary, "d"));
         // Another member's recent marker blocks the backup; one that is days old does not.
-        assert!(!is_due(&look(None, Some(10 * day - 1)), DAY, Turn::Standby, "d"));
-        assert!(is_due(&look(None, Some(8 * day)), DAY, Turn::Standby, "d"));
-        assert!(!is_due(&look(None, None), DAY, Turn::Primary, "d"), "standbys come first");
-        assert_eq!(trial_turn(WallMillis(day), Turn::Standby, "d"), WallMillis(day));
-        assert_eq!(trial_turn(WallMillis(day), Turn::Primary, "d"), WallMillis(day + 900_000));
+        assert!(!is_due(&input(None, Some(10 * day - 1)), DAY, WorkerRole::Standby, "d"));
+        assert!(is_due(&input(None, Some(8 * day)), DAY, WorkerRole::Standby, "d"));
+        assert!(!is_due(&input(None, None), DAY, WorkerRole::Primary, "d"), "standbys come first");
+        assert_eq!(
+            test_restore_start_time(WallMillis(day), WorkerRole::Standby, "d"),
+            WallMillis(day)
+        );
+        assert_eq!(
+            test_restore_start_time(WallMillis(day), WorkerRole::Primary, "d"),
+            WallMillis(day + 900_000)
+        );
     }
 
     #[test]
-    fn a_mark_says_whose_it_is() {
-        let name = name("pg-1", WallMillis(12));
-        assert_eq!(mark(&format!("busy/{name}")), Some(("pg-1", WallMillis(12))));
-        assert_eq!(mark("busy/x"), None);
+    fn marker_name_round_trips() {
+        let name = marker_name("pg-1", WallMillis(12));
+        assert_eq!(parse_marker(&format!("busy/{name}")), Some(("pg-1", WallMillis(12))));
+        assert_eq!(parse_marker("busy/x"), None);
     }
 }

@@ -10,89 +10,105 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use super::{Place, TICK};
+use super::{OpenRepository, TICK};
 use crate::Error;
-use crate::check::{Retained, validate};
+use crate::check::{RetainedObjects, validate};
 
 /// Delay before a new primary compares repositories that are not suspected to differ.
-const FIRST: Duration = Duration::from_secs(3600);
+const FIRST_COMPARE_DELAY: Duration = Duration::from_secs(3600);
 /// Interval between later comparisons.
-const COMPARE: Duration = Duration::from_secs(24 * 3600);
+const COMPARE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Minimum time between two comparisons: a repository may flap, and cloud stores charge for
 /// listings.
-const APART: Duration = Duration::from_secs(300);
+const COMPARE_INTERVAL_MIN: Duration = Duration::from_secs(300);
 /// Time for which a repository may lack objects before that is reported.
-const BEHIND: Duration = Duration::from_secs(60);
+const LAG_GRACE: Duration = Duration::from_secs(60);
 
 /// Synchronizes the repositories in the background, so that WAL archiving does not wait for hours
 /// of missed objects. Dropping it stops the task.
-pub(super) struct Healer {
-    place: Place,
-    leads: Arc<AtomicBool>,
-    refused: watch::Receiver<Option<String>>,
+pub(super) struct RepositorySync {
+    repository: OpenRepository,
+    is_primary: Arc<AtomicBool>,
+    copy_error: watch::Receiver<Option<String>>,
     behind_since: Option<Instant>,
     _task: JoinSet<Infallible>,
 }
 
-impl Healer {
-    pub(super) fn begin(place: Place) -> Self {
-        let (leads, (tell, refused)) = (Arc::<AtomicBool>::default(), watch::channel(None));
+impl RepositorySync {
+    pub(super) fn start(repository: OpenRepository) -> Self {
+        let (is_primary, (error_sender, copy_error)) =
+            (Arc::<AtomicBool>::default(), watch::channel(None));
         let mut task = JoinSet::new();
-        task.spawn(heal(place.clone(), Arc::clone(&leads), tell));
-        Self { place, leads, refused, behind_since: None, _task: task }
+        task.spawn(sync_repositories(repository.clone(), Arc::clone(&is_primary), error_sender));
+        Self { repository, is_primary, copy_error, behind_since: None, _task: task }
     }
 
     /// Sets whether this member is the primary. Every member copies the objects that it knows to be
     /// missing. The primary also searches for those that other members wrote and may have
     /// forgotten.
-    pub(super) fn leads(&self, leads: bool) {
-        self.leads.store(leads, Ordering::Relaxed);
+    pub(super) fn is_primary(&self, is_primary: bool) {
+        self.is_primary.store(is_primary, Ordering::Relaxed);
     }
 
     /// The repositories that are down, or have lacked objects for a while, and cannot restore
     /// everything alone.
     pub(super) fn incomplete(&self) -> Vec<String> {
-        let is_behind = self.behind_since.is_some_and(|since| since.elapsed() > BEHIND);
-        let all = self.place.sites.names().into_iter().zip(self.place.sites.health());
-        let lagging =
-            all.filter(|(_, health)| health.why.is_some() || is_behind && health.lacks > 0);
+        let is_behind = self.behind_since.is_some_and(|since| since.elapsed() > LAG_GRACE);
+        let all = self
+            .repository
+            .repositories
+            .names()
+            .into_iter()
+            .zip(self.repository.repositories.health());
+        let lagging = all.filter(|(_, health)| {
+            health.failure.is_some() || is_behind && health.missing_objects > 0
+        });
         lagging.map(|(name, _)| name).collect()
     }
 
     /// Returns the problems of reachable repositories.
     pub(super) fn problems(&mut self) -> Vec<String> {
-        let mut behind = self.place.sites.health();
-        behind.retain(|site| site.why.is_none() && site.lacks > 0);
+        let mut behind = self.repository.repositories.health();
+        behind.retain(|health| health.failure.is_none() && health.missing_objects > 0);
         let since = self.behind_since.unwrap_or_else(Instant::now);
         self.behind_since = Some(since).filter(|_| !behind.is_empty());
-        let behind = behind.iter().filter(|_| since.elapsed() > BEHIND).map(|site| {
+        let behind = behind.iter().filter(|_| since.elapsed() > LAG_GRACE).map(|health| {
             format!(
                 "{}: it lacks objects and cannot restore alone; they are being copied",
-                site.site
+                health.address
             )
         });
-        behind.chain(self.refused.borrow().clone()).collect()
+        behind.chain(self.copy_error.borrow().clone()).collect()
     }
 }
 
-async fn heal(
-    place: Place,
-    leads: Arc<AtomicBool>,
-    refused: watch::Sender<Option<String>>,
+async fn sync_repositories(
+    repository: OpenRepository,
+    is_primary: Arc<AtomicBool>,
+    copy_error: watch::Sender<Option<String>>,
 ) -> Infallible {
-    let (mut due, mut may) = (Instant::now() + FIRST, Instant::now());
+    let (mut due, mut earliest) = (Instant::now() + FIRST_COMPARE_DELAY, Instant::now());
     loop {
-        let copied =
-            place.sites.catch_up_with(|name, copy| validate(&place, name, copy).is_ok()).await;
-        refused.send_replace(copied.err().map(|error| error.to_string()));
+        let copied = repository
+            .repositories
+            .catch_up_with(|name, copy| validate(&repository, name, copy).is_ok())
+            .await;
+        copy_error.send_replace(copied.err().map(|error| error.to_string()));
         let now = Instant::now();
-        let is_calm = place.sites.health().iter().all(|site| site.why.is_none() && site.lacks == 0);
-        if !leads.load(Ordering::Relaxed) {
-            due = now + FIRST;
-        } else if is_calm && now >= may && (now >= due || place.sites.may_differ()) {
-            let compared = compare(&place).await;
-            may = Instant::now() + APART;
-            due = now + if compared.is_ok() { COMPARE } else { APART };
+        let is_healthy = repository
+            .repositories
+            .health()
+            .iter()
+            .all(|health| health.failure.is_none() && health.missing_objects == 0);
+        if !is_primary.load(Ordering::Relaxed) {
+            due = now + FIRST_COMPARE_DELAY;
+        } else if is_healthy
+            && now >= earliest
+            && (now >= due || repository.repositories.may_differ())
+        {
+            let compared = compare(&repository).await;
+            earliest = Instant::now() + COMPARE_INTERVAL_MIN;
+            due = now + if compared.is_ok() { COMPARE_INTERVAL } else { COMPARE_INTERVAL_MIN };
             if let Err(error) = compared {
                 warn!(%error, "the sites are compared later");
             }
@@ -102,10 +118,10 @@ async fn heal(
     }
 }
 
-async fn compare(place: &Place) -> Result<(), Error> {
-    if place.sites.names().len() < 2 {
-        return place.sites.compare(|_| false).await;
+async fn compare(repository: &OpenRepository) -> Result<(), Error> {
+    if repository.repositories.names().len() < 2 {
+        return repository.repositories.compare(|_| false).await;
     }
-    let retained = Retained::read(&place.sites, &place.seal).await?;
-    place.sites.compare(|name| retained.has(name)).await
+    let retained = RetainedObjects::read(&repository.repositories, &repository.cipher).await?;
+    repository.repositories.compare(|name| retained.contains(name)).await
 }

@@ -5,25 +5,25 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::backup::Base;
+use quorate_domain::backup::BaseBackupInfo;
 use quorate_types::WallMillis;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::due::{self, Look, Turn};
-use super::{Keeper, Place, Sight, Work, take};
+use super::due::{self, ScheduleInput, WorkerRole};
+use super::{BackupScheduler, OpenRepository, WalStatus, WorkKind, take_base_backup};
 use crate::base::manifest::Manifest;
-use crate::base::{Backups, Summary};
-use crate::log::{Reach, now};
-use crate::restore::{Target, choose};
+use crate::base::{BackupList, BackupSummary};
+use crate::log::{WalRange, now};
+use crate::restore::{RecoveryTarget, select_backup};
 use crate::trial::Verification;
-use crate::{Error, Sites};
+use crate::{Error, Repositories};
 
 /// Backoff after a test restore that could not run.
-const TRY_AGAIN: Duration = Duration::from_secs(3600);
+const TEST_RESTORE_BACKOFF: Duration = Duration::from_secs(3600);
 
 /// First delay before a failed base backup is retried. It doubles up to the survey interval.
-const BACKUP_RETRY_MIN: Duration = Duration::from_secs(5);
+const BACKUP_BACKOFF_MIN: Duration = Duration::from_secs(5);
 /// How long after its end a backup's WAL may still be on its way to the repositories.
 const WAL_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Long waits end up to this much later, at random, so that two members do not start the same work together.
@@ -47,63 +47,71 @@ pub(super) struct SurveyRequest {
 }
 
 /// Names of all backups and test restores. A survey is needed when they change.
-pub(super) async fn list_records(sites: Sites) -> Result<Vec<String>, Error> {
-    let sites = sites.available();
-    let objects = [sites.list("backup", "").await?, sites.list("trial", "").await?];
+pub(super) async fn list_records(repositories: Repositories) -> Result<Vec<String>, Error> {
+    let repositories = repositories.skip_unreachable();
+    let objects = [repositories.list("backup", "").await?, repositories.list("trial", "").await?];
     Ok(objects.into_iter().flatten().map(|object| object.name).collect())
 }
 
 /// The state of the repositories at one survey.
-pub(super) struct Survey {
-    backups: Backups,
+pub(super) struct RepositorySurvey {
+    backups: BackupList,
     verification: Verification,
-    reach: Option<Reach>,
+    wal_range: Option<WalRange>,
     key_exported: bool,
     /// Time of another member's marker for a running base backup.
-    taking: Option<WallMillis>,
+    other_backup: Option<WallMillis>,
     /// Time of another member's marker for a running test restore.
-    trying: Option<WallMillis>,
+    other_test_restore: Option<WallMillis>,
     records: Option<Vec<String>>,
     /// Whether the newest backup lacks one of the requested tablespaces.
     lacks_tablespace: bool,
 }
 
-impl Survey {
+impl RepositorySurvey {
     /// Surveys the reachable repositories.
-    pub(super) async fn of(request: SurveyRequest, place: Place) -> Result<Self, Error> {
-        let there = place.available();
+    pub(super) async fn run(
+        request: SurveyRequest,
+        repository: OpenRepository,
+    ) -> Result<Self, Error> {
+        let reachable = repository.skip_unreachable();
         // First, so that a change during the survey is noticed later.
         let records = match request.is_primary {
-            true => Some(list_records(place.sites.clone()).await?),
+            true => Some(list_records(repository.repositories.clone()).await?),
             false => None,
         };
-        let backups = Backups::read(&there.sites, &place.seal).await?;
+        let backups = BackupList::read(&reachable.repositories, &repository.cipher).await?;
         let mut lacks_tablespace = false;
         // A manifest that cannot be read is reported by test restores.
         if let Some(newest) = backups.newest().filter(|_| !request.tablespaces.is_empty())
-            && let Ok(Some(manifest)) = Manifest::read(&there.sites, &place.seal, &newest.id).await
+            && let Ok(Some(manifest)) =
+                Manifest::read(&reachable.repositories, &repository.cipher, &newest.id).await
         {
             let has = |oid| manifest.list.tablespaces.contains_key(oid);
             lacks_tablespace = !request.tablespaces.iter().all(has);
         }
         let mut verification = request.verification;
-        verification.refresh(&place.sites, &place.seal).await?;
+        verification.refresh(&repository.repositories, &repository.cipher).await?;
         Ok(Self {
             records,
             lacks_tablespace,
             backups,
             verification,
-            reach: there.reach().await?,
-            key_exported: place.keys.are_exported(&there.sites).await?,
-            taking: Work::Backup.of_others(&request.member, &place.sites).await?,
-            trying: Work::Trial.of_others(&request.member, &place.sites).await?,
+            wal_range: reachable.latest_wal_range().await?,
+            key_exported: repository.keys.are_exported(&reachable.repositories).await?,
+            other_backup: WorkKind::Backup
+                .other_member_marker(&request.member, &repository.repositories)
+                .await?,
+            other_test_restore: WorkKind::TestRestore
+                .other_member_marker(&request.member, &repository.repositories)
+                .await?,
         })
     }
 }
 
-impl Keeper {
-    pub(super) fn survey_request(&self, sight: Sight) -> SurveyRequest {
-        let is_primary = sight.leads.is_some();
+impl BackupScheduler {
+    pub(super) fn survey_request(&self, wal_status: WalStatus) -> SurveyRequest {
+        let is_primary = wal_status.primary_lsn.is_some();
         let all = self.tablespaces.iter().flatten().filter(|_| is_primary);
         // One backup per tablespace is enough: manifests do not list those inside the data directory.
         let tablespaces = all.filter(|oid| !self.backed_up_tablespaces.contains(oid));
@@ -112,22 +120,23 @@ impl Keeper {
     }
 
     /// Collects a finished backup or test restore. Returns whether a survey may start: not during a backup.
-    pub(super) async fn settle(&mut self) -> bool {
-        if let Some(ended) = self.trial.take_if(|trial| trial.is_finished()) {
-            if let Ok(Err(why)) = ended.await {
-                warn!(cluster = self.member.cluster, why, "no restore was tried");
-                self.untried = Some((Instant::now(), why));
+    pub(super) async fn collect_finished_work(&mut self) -> bool {
+        if let Some(ended) = self.test_restore.take_if(|test_restore| test_restore.is_finished()) {
+            if let Ok(Err(reason)) = ended.await {
+                warn!(cluster = self.member.cluster, why = reason, "no restore was tried");
+                self.test_restore_failure = Some((Instant::now(), reason));
                 self.survey.request();
             } else {
-                self.untried = None;
+                self.test_restore_failure = None;
                 self.announce_change();
             }
         }
         if let Some(ended) = self.backup.take_if(|backup| backup.is_finished()) {
-            let backoff = self.failed.take().map_or(BACKUP_RETRY_MIN, |last| last.backoff * 2);
-            let backoff = backoff.min(self.plan.intervals.survey);
+            let backoff =
+                self.backup_failure.take().map_or(BACKUP_BACKOFF_MIN, |last| last.backoff * 2);
+            let backoff = backoff.min(self.policy.intervals.survey);
             if let Some(message) = ended.await.unwrap_or_else(|error| Some(error.to_string())) {
-                self.failed = Some(BackupFailure { message, at: Instant::now(), backoff });
+                self.backup_failure = Some(BackupFailure { message, at: Instant::now(), backoff });
                 self.backed_up_tablespaces.clear();
             }
             // After a failure another member may take it.
@@ -138,117 +147,144 @@ impl Keeper {
 
     /// Updates the status from a survey, starts a base backup or test restore if it is this member's turn, and plans the
     /// next survey.
-    pub(super) fn judge(&mut self, place: &Place, survey: Result<Survey, Error>, sight: Sight) {
+    pub(super) fn apply_survey(
+        &mut self,
+        repository: &OpenRepository,
+        survey: Result<RepositorySurvey, Error>,
+        wal_status: WalStatus,
+    ) {
         // Without a conclusive result, retry soon.
-        let (is_urgent, next) = self.evaluate(place, survey, sight).unwrap_or((true, None));
+        let (is_urgent, next) =
+            self.evaluate(repository, survey, wal_status).unwrap_or((true, None));
         self.survey.plan(is_urgent, next.map(with_jitter));
     }
 
     /// Returns whether work is overdue, and the time until this member may have to act.
     fn evaluate(
         &mut self,
-        place: &Place,
-        survey: Result<Survey, Error>,
-        sight: Sight,
+        repository: &OpenRepository,
+        survey: Result<RepositorySurvey, Error>,
+        wal_status: WalStatus,
     ) -> Option<(bool, Option<Duration>)> {
         let survey = match survey {
             Ok(survey) => survey,
             // A failed survey must not stop WAL archiving, which may still succeed.
             Err(error) => {
-                self.lasting = vec![error.to_string()];
+                self.survey_problems = vec![error.to_string()];
                 return None;
             }
         };
-        let Survey { backups, verification, reach, key_exported, taking, trying, .. } = survey;
+        let RepositorySurvey {
+            backups,
+            verification,
+            wal_range,
+            key_exported,
+            other_backup,
+            other_test_restore,
+            ..
+        } = survey;
         (self.records, self.verification) = (survey.records, verification);
-        let base = backups.newest().map(|base| Base { ended: base.ended, bytes: base.data_bytes });
-        if self.note.coverage.base != base {
-            self.failed = None;
+        let base = backups
+            .newest()
+            .map(|base| BaseBackupInfo { ended: base.ended, bytes: base.data_bytes });
+        if self.status.coverage.base != base {
+            self.backup_failure = None;
         }
-        self.lasting = backups.unreadable.iter().map(ToString::to_string).collect();
-        self.lasting.extend(self.failed.as_ref().map(|failure| failure.message.clone()));
-        self.lasting.extend(backups.newest().and_then(Summary::damage));
-        let reach = reach?;
+        self.survey_problems = backups.unreadable.iter().map(ToString::to_string).collect();
+        self.survey_problems
+            .extend(self.backup_failure.as_ref().map(|failure| failure.message.clone()));
+        self.survey_problems.extend(backups.newest().and_then(BackupSummary::damage_message));
+        let wal_range = wal_range?;
         // Damage that ends the WAL early, or that affects an object a backup needs, calls for a new
         // backup.
-        let usable = self.verification.usable(&backups.readable, &reach);
-        let found = choose(&usable, &reach, &Target::Latest).ok().filter(|_| !reach.is_cut);
+        let usable = self.verification.usable(&backups.readable, &wal_range);
+        let found = select_backup(&usable, &wal_range, &RecoveryTarget::Latest)
+            .ok()
+            .filter(|_| !wal_range.ends_at_gap);
         let window = found.map(|found| found.window);
         let newest = backups.newest().filter(|newest| window.is_some() && usable.contains(newest));
-        let verdict = self.verification.judge(newest, self.plan.verify);
-        let coverage = &mut self.note.coverage;
+        let verdict = self.verification.evaluate(newest, self.policy.test_restore_interval);
+        let coverage = &mut self.status.coverage;
         coverage.looked = now();
         coverage.from = window.map(|window| window.times.0);
         // A primary may already know a later time.
         coverage.until = coverage.until.max(window.map(|window| window.times.1));
         if coverage.base != base {
             coverage.base = base;
-            place.sites.doubt();
+            repository.repositories.mark_may_differ();
         }
         self.verification.describe(coverage);
         coverage.key_exported = Some(key_exported);
-        let newest = newest.filter(|_| !verdict.anew);
+        let newest = newest.filter(|_| !verdict.needs_full_backup);
         if newest.is_some() {
-            self.none_since = None;
+            self.backup_needed_since = None;
         }
-        let turn = match sight {
-            Sight { leads: Some(_), .. } => Turn::Primary,
-            Sight { streams: Some(_), .. } => Turn::Standby,
-            _ => return Some((false, newest.map(|_| self.plan.intervals.survey))),
+        let role = match wal_status {
+            WalStatus { primary_lsn: Some(_), .. } => WorkerRole::Primary,
+            WalStatus { standby_lsn: Some(_), .. } => WorkerRole::Standby,
+            _ => return Some((false, newest.map(|_| self.policy.intervals.survey))),
         };
-        if turn == Turn::Primary {
-            self.lasting.extend(verdict.damage.clone());
-            self.lasting.extend(self.verification.problems(now()));
+        if role == WorkerRole::Primary {
+            self.survey_problems.extend(verdict.damage.clone());
+            self.survey_problems.extend(self.verification.problems(now()));
         }
         // A standby's backup can end in WAL that the primary uploads only when it learns of the
         // backup.
-        let awaits_wal = |backup: &Summary| {
-            backup.stop > reach.to && due::until(now(), backup.ended) < WAL_ARRIVAL_TIMEOUT
+        let awaits_wal = |backup: &BackupSummary| {
+            backup.stop > wal_range.to && due::until(now(), backup.ended) < WAL_ARRIVAL_TIMEOUT
         };
         if backups.newest().is_some_and(awaits_wal) {
             return None;
         }
-        let mut look = Look {
+        let mut input = ScheduleInput {
             now: now(),
             newest: newest.map(|backup| backup.ended),
-            none_since: match newest {
+            needed_since: match newest {
                 Some(_) => now(),
-                None => *self.none_since.get_or_insert_with(now),
+                None => *self.backup_needed_since.get_or_insert_with(now),
             },
-            busy: taking,
+            busy: other_backup,
         };
         // Replay creates a tablespace at its original path, so a backup has to start after that record. Only on the primary
         // does a backup start at a new checkpoint.
         let for_tablespace =
-            turn == Turn::Primary && (self.has_new_tablespace || survey.lacks_tablespace);
-        let mut next = self.plan_backup(place, &look, turn, for_tablespace);
+            role == WorkerRole::Primary && (self.has_new_tablespace || survey.lacks_tablespace);
+        let mut next = self.plan_backup(repository, &input, role, for_tablespace);
         let mut is_urgent = newest.is_none();
         if let Some(due) = verdict.due.filter(|_| self.backup.is_none()) {
-            look.busy = trying;
-            is_urgent |= due <= look.now
-                && trying.is_none()
-                && self.trial.is_none()
-                && self.untried.is_none();
-            next = next.min(self.plan_trial(place, due, &look, turn));
+            input.busy = other_test_restore;
+            is_urgent |= due <= input.now
+                && other_test_restore.is_none()
+                && self.test_restore.is_none()
+                && self.test_restore_failure.is_none();
+            next = next.min(self.plan_test_restore(repository, due, &input, role));
         }
         Some((is_urgent, Some(next)))
     }
 
     /// Starts a base backup if it is this member's turn. Returns the time until that could next be the case.
-    fn plan_backup(&mut self, place: &Place, look: &Look, turn: Turn, at_once: bool) -> Duration {
-        let Some(every) = self.plan.every else { return Duration::MAX };
-        let own_turn = due::backup_turn(look, every, turn, &self.member.name);
-        let wait = if at_once { Duration::ZERO } else { due::until(own_turn, look.now) };
+    fn plan_backup(
+        &mut self,
+        repository: &OpenRepository,
+        input: &ScheduleInput,
+        role: WorkerRole,
+        immediately: bool,
+    ) -> Duration {
+        let Some(interval) = self.policy.backup_interval else { return Duration::MAX };
+        let start_time = due::backup_start_time(input, interval, role, &self.member.name);
+        let wait = if immediately { Duration::ZERO } else { due::until(start_time, input.now) };
         let backoff =
-            self.failed.as_ref().map(|last| last.backoff.saturating_sub(last.at.elapsed()));
+            self.backup_failure.as_ref().map(|last| last.backoff.saturating_sub(last.at.elapsed()));
         let wait = wait.max(backoff.unwrap_or_default());
         if !wait.is_zero() {
             return wait;
         }
-        if !due::is_busy(look) {
-            let (member, place, plan) = (self.member.clone(), place.clone(), self.plan.clone());
+        if !due::is_busy(input) {
+            let (member, repository, policy) =
+                (self.member.clone(), repository.clone(), self.policy.clone());
             let taken = async move {
-                let taken = take(&member, &place, &plan, false, &Arc::default()).await;
+                let taken =
+                    take_base_backup(&member, &repository, &policy, false, &Arc::default()).await;
                 taken.err().map(|error| format!("no base backup: {error}"))
             };
             self.backup = Some(tokio::spawn(taken));
@@ -256,30 +292,46 @@ impl Keeper {
             self.backed_up_tablespaces = self.tablespaces.clone().unwrap_or_default();
         }
         // The member that does the work announces its completion, unless it crashes.
-        self.plan.intervals.survey
+        self.policy.intervals.survey
     }
 
     /// Starts a test restore that is due at `due` if it is this member's turn. Returns the time
     /// until that could next be the case.
-    fn plan_trial(&mut self, place: &Place, due: WallMillis, look: &Look, turn: Turn) -> Duration {
-        if self.trial.is_some() {
+    fn plan_test_restore(
+        &mut self,
+        repository: &OpenRepository,
+        due: WallMillis,
+        input: &ScheduleInput,
+        role: WorkerRole,
+    ) -> Duration {
+        if self.test_restore.is_some() {
             return Duration::MAX;
         }
-        if let Some((_, why)) = &self.untried
-            && self.plan.verify.is_some_and(|every| due::is_long_due(due, look.now, every))
+        if let Some((_, reason)) = &self.test_restore_failure
+            && self
+                .policy
+                .test_restore_interval
+                .is_some_and(|interval| due::is_overdue(due, input.now, interval))
         {
-            self.lasting.push(format!("no restore has been tried for long: {why}"));
+            self.survey_problems.push(format!("no restore has been tried for long: {reason}"));
         }
-        let backoff = self.untried.as_ref().map(|(at, _)| TRY_AGAIN.saturating_sub(at.elapsed()));
-        let wait = due::until(due::trial_turn(due, turn, &self.member.name), look.now);
+        let backoff = self
+            .test_restore_failure
+            .as_ref()
+            .map(|(at, _)| TEST_RESTORE_BACKOFF.saturating_sub(at.elapsed()));
+        let wait =
+            due::until(due::test_restore_start_time(due, role, &self.member.name), input.now);
         let wait = wait.max(backoff.unwrap_or_default());
         if !wait.is_zero() {
             return wait;
         }
-        if !due::is_busy(look) {
-            self.trial = Some(tokio::spawn((self.tries)(self.member.clone(), place.clone())));
+        if !due::is_busy(input) {
+            self.test_restore = Some(tokio::spawn((self.run_test_restore)(
+                self.member.clone(),
+                repository.clone(),
+            )));
         }
-        self.plan.intervals.survey
+        self.policy.intervals.survey
     }
 }
 

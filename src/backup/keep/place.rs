@@ -3,23 +3,23 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_postgres::connect;
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use tracing::{info, warn};
 
-use super::{ANSWER, Member};
-use crate::member_state::{Identities, MemberState};
-use crate::{Error, Keys, Owner, Seal, Sites};
+use super::{BackupMember, QUERY_TIMEOUT};
+use crate::member_state::{MemberState, RepositoryIdentities};
+use crate::{Cipher, Error, Keys, Repositories, RepositoryOwner};
 
 #[cfg(test)]
 mod tests;
 
 /// The open repositories of a cluster.
 #[derive(Debug, Clone)]
-pub struct Place {
+pub struct OpenRepository {
     /// The repositories, below the prefix of the cluster.
-    pub sites: Sites,
+    pub repositories: Repositories,
     /// Encrypts and decrypts. It follows key rotations.
-    pub seal: Seal,
+    pub cipher: Cipher,
     /// The keys themselves.
     pub keys: Keys,
 }
@@ -44,7 +44,7 @@ impl std::fmt::Debug for SecretSource {
     }
 }
 
-impl Member {
+impl BackupMember {
     fn read_secrets(&self) -> Option<Secrets> {
         let Some(source) = &self.secret_source else {
             let accepted = self.secrets.iter().take(1).cloned().collect();
@@ -85,14 +85,14 @@ impl Member {
 /// Keeps a member's repositories, keys and state file consistent with each other and with the
 /// node's secrets.
 pub struct RepositoryWatch {
-    member: Member,
-    place: Place,
+    member: BackupMember,
+    repository: OpenRepository,
     state: Mutex<WatchState>,
 }
 
 /// The changes that are allowed while the repositories are opened.
 #[derive(Clone, Copy)]
-enum Purpose {
+enum OpenMode {
     /// Use the existing keys.
     Use,
     /// Create the first key if there is none.
@@ -114,76 +114,85 @@ impl RepositoryWatch {
     /// # Errors
     /// They have another owner, are not the known ones, are unreachable, or have a key that no
     /// secret unwraps.
-    pub async fn open(member: &Member, system: &str, sites: &Sites) -> Result<Self, Error> {
-        Self::open_for(Purpose::Initialize, member, system, sites).await
+    pub async fn open(
+        member: &BackupMember,
+        system: &str,
+        repositories: &Repositories,
+    ) -> Result<Self, Error> {
+        Self::open_for(OpenMode::Initialize, member, system, repositories).await
     }
 
     async fn open_for(
-        purpose: Purpose,
-        member: &Member,
+        mode: OpenMode,
+        member: &BackupMember,
         system: &str,
-        sites: &Sites,
+        repositories: &Repositories,
     ) -> Result<Self, Error> {
-        let owner = Owner {
+        let owner = RepositoryOwner {
             cluster: member.cluster.clone(),
             system: system.to_owned(),
             control_plane: member.control_plane.clone(),
         };
         let mut state = member.load_state(system).await?;
         let keys = state.keys();
-        let secrets = member.blocking(Member::read_secrets).await?;
+        let secrets = member.blocking(BackupMember::read_secrets).await?;
         let secrets =
             secrets.ok_or_else(|| Error::Refused("could not read `secret_file`".to_owned()))?;
         keys.set_policy(state.observe(&secrets, &keys));
 
         let mut known = state.repositories.clone();
-        if let Purpose::Accept(index) = purpose {
-            known.remove(&sites.location(index));
+        if let OpenMode::Accept(index) = mode {
+            known.remove(&repositories.location(index));
         }
-        let sites =
-            sites.below(&format!("{}/{system}", member.cluster)).authenticated(&keys, known);
-        let failure = sites.inspect().await;
+        let repositories = repositories
+            .with_prefix(&format!("{}/{system}", member.cluster))
+            .authenticated(&keys, known);
+        let failure = repositories.inspect().await;
         if keys.is_empty() {
-            sites.refuse_foreign(&owner).await?;
+            repositories.refuse_foreign(&owner).await?;
             if keys.has_listed_keys() {
                 keys.require_any()?;
             }
             // With two lost repositories, one has to be accepted first.
             let is_tolerated = |error: &Error| {
-                matches!((purpose, error), (Purpose::Accept(_), Error::WrongRepository { .. }))
+                matches!((mode, error), (OpenMode::Accept(_), Error::WrongRepository { .. }))
             };
             if let Some(error) = failure.filter(|error| !is_tolerated(error)) {
                 return Err(error);
             }
-            match purpose {
-                Purpose::Use => keys.require_any()?,
-                Purpose::Initialize if state.has_unknown_repository => {
-                    return Err(all_empty(&sites, member));
+            match mode {
+                OpenMode::Use => keys.require_any()?,
+                OpenMode::Initialize if state.has_unknown_repository => {
+                    return Err(empty_location_error(&repositories, member));
                 }
-                Purpose::Initialize | Purpose::Accept(_) => keys.create_first(&sites).await?,
+                OpenMode::Initialize | OpenMode::Accept(_) => {
+                    keys.create_first(&repositories).await?
+                }
             }
         }
-        if let Purpose::Accept(index) = purpose {
-            sites.accept(index, &owner, &state.repositories).await?;
+        if let OpenMode::Accept(index) = mode {
+            repositories.accept(index, &owner, &state.repositories).await?;
         }
-        let sites = sites.claim(owner).await?;
-        if !state.repositories.is_empty() && sites.identities().len() > state.repositories.len() {
+        let repositories = repositories.claim(owner).await?;
+        if !state.repositories.is_empty()
+            && repositories.identities().len() > state.repositories.len()
+        {
             // The new repository has to get the existing backups.
-            sites.doubt();
+            repositories.mark_may_differ();
         }
         // A caller that opens the repositories starts from their current content anyway.
-        sites.take_replacement();
+        repositories.take_replacement();
         let state = WatchState { current: state, saved: None, key_count: keys.count() };
-        let place = Place { seal: keys.seal(), sites, keys };
-        let watch = Self { member: member.clone(), place, state: Mutex::new(state) };
-        watch.follow_secrets().await?;
+        let repository = OpenRepository { cipher: keys.cipher(), repositories, keys };
+        let watch = Self { member: member.clone(), repository, state: Mutex::new(state) };
+        watch.refresh_secrets().await?;
         watch.rotate_if_exposed().await?;
         watch.save().await;
         Ok(watch)
     }
 
-    pub fn place(&self) -> &Place {
-        &self.place
+    pub fn repository(&self) -> &OpenRepository {
+        &self.repository
     }
 
     fn state(&self) -> MutexGuard<'_, WatchState> {
@@ -206,7 +215,7 @@ impl RepositoryWatch {
     /// # Errors
     /// As for [`RepositoryWatch::poll`].
     pub async fn reload(&self) -> Result<bool, Error> {
-        self.place.sites.expire_checks();
+        self.repository.repositories.expire_checks();
         self.check(true).await?;
         Ok(self.take_new_key())
     }
@@ -216,20 +225,20 @@ impl RepositoryWatch {
     /// # Errors
     /// As for [`RepositoryWatch::poll`].
     pub async fn refresh(&self) -> Result<(), Error> {
-        self.place.sites.recheck(true).await.map(drop)
+        self.repository.repositories.recheck(true).await.map(drop)
     }
 
     fn take_new_key(&self) -> bool {
-        let count = self.place.keys.count();
+        let count = self.repository.keys.count();
         std::mem::replace(&mut self.state().key_count, count) != count
     }
 
     async fn check(&self, all: bool) -> Result<(), Error> {
         let checked = async {
-            let has_changed = self.follow_secrets().await?;
+            let has_changed = self.refresh_secrets().await?;
             // An unreachable repository is reported by its health, and checked before the next write.
-            self.place.sites.recheck(all || has_changed).await?;
-            self.place.keys.require_newest()?;
+            self.repository.repositories.recheck(all || has_changed).await?;
+            self.repository.keys.require_newest()?;
             self.rotate_if_exposed().await
         };
         let checked = checked.await;
@@ -238,12 +247,12 @@ impl RepositoryWatch {
     }
 
     /// Returns whether the secrets have changed.
-    async fn follow_secrets(&self) -> Result<bool, Error> {
+    async fn refresh_secrets(&self) -> Result<bool, Error> {
         // A file that is being replaced may be unreadable for a moment. The node raises the alarm if that lasts.
-        let Some(secrets) = self.member.blocking(Member::read_secrets).await? else {
+        let Some(secrets) = self.member.blocking(BackupMember::read_secrets).await? else {
             return Ok(false);
         };
-        let Place { sites, keys, .. } = &self.place;
+        let OpenRepository { repositories, keys, .. } = &self.repository;
         let policy = {
             let state = &mut self.state().current;
             state.remember_keys(keys);
@@ -251,19 +260,19 @@ impl RepositoryWatch {
         };
         let has_changed = keys.set_policy(policy);
         if has_changed {
-            sites.expire_checks();
+            repositories.expire_checks();
         }
         Ok(has_changed)
     }
 
     async fn rotate_if_exposed(&self) -> Result<(), Error> {
-        if !self.place.keys.is_exposed() {
+        if !self.repository.keys.is_exposed() {
             return Ok(());
         }
         // Another member may have rotated already.
-        self.place.sites.expire_checks();
-        self.place.sites.recheck(true).await?;
-        if self.place.keys.is_exposed() {
+        self.repository.repositories.expire_checks();
+        self.repository.repositories.recheck(true).await?;
+        if self.repository.keys.is_exposed() {
             self.create_next_key().await?;
             warn!(
                 cluster = self.member.cluster,
@@ -276,14 +285,14 @@ impl RepositoryWatch {
     /// Creates the next key. Returns the failure if too few repositories have it yet. Each gets it
     /// before the next write to it.
     async fn create_next_key(&self) -> Result<Option<Error>, Error> {
-        let Place { sites, keys, .. } = &self.place;
+        let OpenRepository { repositories, keys, .. } = &self.repository;
         keys.require_newest()?;
-        keys.create_next(sites).await?;
+        keys.create_next(repositories).await?;
         info!(cluster = self.member.cluster, key = keys.number(), "new backup encryption key");
-        sites.recheck(true).await
+        repositories.recheck(true).await
     }
 
-    /// Begins a new encryption key. Other processes use it after [`Sites::check_interval`] at the latest.
+    /// Begins a new encryption key. Other processes use it after [`Repositories::check_interval`] at the latest.
     ///
     /// # Errors
     /// Too few repositories have it. Those that do pass it on to the members.
@@ -296,7 +305,7 @@ impl RepositoryWatch {
     /// Saves the member state. A failure is retried at the next check; it must not stop WAL
     /// archiving.
     async fn save(&self) {
-        let (identities, keys) = (self.place.sites.identities(), &self.place.keys);
+        let (identities, keys) = (self.repository.repositories.identities(), &self.repository.keys);
         let current = {
             let mut state = self.state();
             state.current.repositories.extend(identities);
@@ -315,37 +324,45 @@ impl RepositoryWatch {
     }
 }
 
-fn all_empty(sites: &Sites, member: &Member) -> Error {
-    let site = sites.health().swap_remove(0).site;
-    let why = format!(
+fn empty_location_error(repositories: &Repositories, member: &BackupMember) -> Error {
+    let address = repositories.health().swap_remove(0).address;
+    let reason = format!(
         "this member has archived WAL before, but the location is empty, so nothing is written there. Hint: mount its file \
-         system, or check `address`. To use the location as it is now, run `hactl backup accept-repository {site} --cluster {}`",
+         system, or check `address`. To use the location as it is now, run `hactl backup accept-repository {address} --cluster {}`",
         member.cluster
     );
-    Error::WrongRepository { site, why }
+    Error::WrongRepository { repository: address, reason }
 }
 
-impl Place {
+impl OpenRepository {
     /// Opens the repositories for a member, like [`RepositoryWatch::open`], but never creates the first key. A read-only
-    /// selection of them is opened as by [`Place::read_for`].
+    /// selection of them is opened as by [`OpenRepository::read_for`].
     ///
     /// # Errors
     /// As there, or there is no key yet.
-    pub async fn of(member: &Member, system: &str, sites: &Sites) -> Result<Self, Error> {
-        if sites.is_read_only() {
-            return Self::read_for(member, system, sites).await;
+    pub async fn open_existing(
+        member: &BackupMember,
+        system: &str,
+        repositories: &Repositories,
+    ) -> Result<Self, Error> {
+        if repositories.is_read_only() {
+            return Self::read_for(member, system, repositories).await;
         }
-        Ok(RepositoryWatch::open_for(Purpose::Use, member, system, sites).await?.place)
+        Ok(RepositoryWatch::open_for(OpenMode::Use, member, system, repositories).await?.repository)
     }
 
     /// Opens the repositories for a member that only reads. Never writes.
     ///
     /// # Errors
-    /// As for [`Place::read_on_node`].
-    pub async fn read_for(member: &Member, system: &str, sites: &Sites) -> Result<Self, Error> {
-        let sites = sites.below(&format!("{}/{system}", member.cluster));
-        let secrets = member.blocking(Member::current_secrets).await?;
-        Ok(Self::read_on_node(member, system, &sites, None, &secrets).await?.0)
+    /// As for [`OpenRepository::read_on_node`].
+    pub async fn read_for(
+        member: &BackupMember,
+        system: &str,
+        repositories: &Repositories,
+    ) -> Result<Self, Error> {
+        let repositories = repositories.with_prefix(&format!("{}/{system}", member.cluster));
+        let secrets = member.blocking(BackupMember::current_secrets).await?;
+        Ok(Self::read_on_node(member, system, &repositories, None, &secrets).await?.0)
     }
 
     /// Opens the repositories under a cluster's prefix with printed keys, with secrets, or with both. Never writes.
@@ -353,84 +370,103 @@ impl Place {
     /// # Errors
     /// No repository answers, the printed key is wrong, or nothing yields a key.
     pub async fn read(
-        sites: &Sites,
+        repositories: &Repositories,
         printed: Option<&str>,
         secrets: &[String],
     ) -> Result<Self, Error> {
         let secrets: Vec<_> = secrets.iter().map(String::as_bytes).collect();
-        Self::read_with(sites, Keys::for_reader(printed, &secrets)?, Identities::new()).await
+        Self::read_with(
+            repositories,
+            Keys::for_reader(printed, &secrets)?,
+            RepositoryIdentities::new(),
+        )
+        .await
     }
 
-    /// Like [`Place::read`], on the node of `member`: locations that do not hold the repository which the member knows are left
+    /// Like [`OpenRepository::read`], on the node of `member`: locations that do not hold the repository which the member knows are left
     /// out, and returned as errors. With secrets the member's own keys are used too.
     ///
     /// # Errors
     /// As there, or no location holds its repository.
     pub async fn read_on_node(
-        member: &Member,
+        member: &BackupMember,
         system: &str,
-        sites: &Sites,
+        repositories: &Repositories,
         printed: Option<&str>,
         secrets: &[String],
     ) -> Result<(Self, Vec<Error>), Error> {
         let state = member.load_state(system).await?;
-        let (sites, wrong) = sites.known_only(&state.repositories).await?;
+        let (repositories, wrong) = repositories.known_only(&state.repositories).await?;
         let secrets: Vec<_> = secrets.iter().map(String::as_bytes).collect();
         let keys = Keys::for_reader(printed, &secrets)?;
         if !secrets.is_empty() {
             keys.merge(&state.keys());
         }
-        Ok((Self::read_with(&sites, keys, state.repositories).await?, wrong))
+        Ok((Self::read_with(&repositories, keys, state.repositories).await?, wrong))
     }
 
-    async fn read_with(sites: &Sites, keys: Keys, known: Identities) -> Result<Self, Error> {
-        keys.load(sites).await?;
-        Ok(Self { seal: keys.seal(), sites: sites.authenticated(&keys, known), keys })
+    async fn read_with(
+        repositories: &Repositories,
+        keys: Keys,
+        known: RepositoryIdentities,
+    ) -> Result<Self, Error> {
+        keys.load(repositories).await?;
+        Ok(Self {
+            cipher: keys.cipher(),
+            repositories: repositories.authenticated(&keys, known),
+            keys,
+        })
     }
 
-    /// Returns a view that skips unreachable repositories: see [`Sites::available`].
-    pub(super) fn available(&self) -> Self {
-        Self { sites: self.sites.available(), ..self.clone() }
+    /// Returns a view that skips unreachable repositories: see [`Repositories::skip_unreachable`].
+    pub(super) fn skip_unreachable(&self) -> Self {
+        Self { repositories: self.repositories.skip_unreachable(), ..self.clone() }
     }
 
     #[cfg(test)]
     pub(super) async fn in_directory(dir: &std::path::Path) -> Self {
-        let sites = Sites::directory(dir).unwrap();
-        let keys = Keys::open(&sites, &[b"secret"]).await.unwrap();
-        Self { seal: keys.seal(), sites, keys }
+        let repositories = Repositories::directory(dir).unwrap();
+        let keys = Keys::open(&repositories, &[b"secret"]).await.unwrap();
+        Self { cipher: keys.cipher(), repositories, keys }
     }
 }
 
-async fn system_identifier(member: &Member) -> Result<String, Error> {
-    let mut session = Session::new(member.server.clone(), ANSWER);
-    let ask = "SELECT system_identifier::text AS system FROM pg_control_system()";
-    let lost =
+async fn system_identifier(member: &BackupMember) -> Result<String, Error> {
+    let mut session = SqlSession::new(member.server.clone(), QUERY_TIMEOUT);
+    let query = "SELECT system_identifier::text AS system FROM pg_control_system()";
+    let query_error =
         |error: connect::Error| Error::Refused(format!("PostgreSQL does not answer: {error}"));
-    let row = session.row(ask).await.map_err(lost)?;
-    Ok(row.text("system").map_err(lost)?.to_owned())
+    let row = session.row(query).await.map_err(query_error)?;
+    Ok(row.text("system").map_err(query_error)?.to_owned())
 }
 
 /// Opens the repositories of the cluster that a member's server belongs to.
 ///
 /// # Errors
 /// The server does not respond, or the repositories cannot be opened.
-pub async fn place(member: &Member, sites: &Sites) -> Result<Place, Error> {
+pub async fn open_repository(
+    member: &BackupMember,
+    repositories: &Repositories,
+) -> Result<OpenRepository, Error> {
     let system = system_identifier(member).await?;
-    if sites.is_read_only() {
-        return Place::read_for(member, &system, sites).await;
+    if repositories.is_read_only() {
+        return OpenRepository::read_for(member, &system, repositories).await;
     }
-    Ok(RepositoryWatch::open(member, &system, sites).await?.place)
+    Ok(RepositoryWatch::open(member, &system, repositories).await?.repository)
 }
 
 /// Begins a new encryption key for a member's cluster: see [`RepositoryWatch::rotate_key`].
 ///
 /// # Errors
 /// The server does not answer, or too few repositories take the key.
-pub async fn rotate_key(member: &Member, sites: &Sites) -> Result<Place, Error> {
+pub async fn rotate_key(
+    member: &BackupMember,
+    repositories: &Repositories,
+) -> Result<OpenRepository, Error> {
     let system = system_identifier(member).await?;
-    let watch = RepositoryWatch::open_for(Purpose::Use, member, &system, sites).await?;
+    let watch = RepositoryWatch::open_for(OpenMode::Use, member, &system, repositories).await?;
     watch.rotate_key().await?;
-    Ok(watch.place)
+    Ok(watch.repository)
 }
 
 /// Accepts what the location with this index holds now as the repository there, for all members of the cluster.
@@ -438,10 +474,12 @@ pub async fn rotate_key(member: &Member, sites: &Sites) -> Result<Place, Error> 
 /// # Errors
 /// The server or the location does not answer, or the location belongs to another control plane.
 pub async fn accept_repository(
-    member: &Member,
-    sites: &Sites,
+    member: &BackupMember,
+    repositories: &Repositories,
     index: usize,
-) -> Result<Place, Error> {
+) -> Result<OpenRepository, Error> {
     let system = system_identifier(member).await?;
-    Ok(RepositoryWatch::open_for(Purpose::Accept(index), member, &system, sites).await?.place)
+    Ok(RepositoryWatch::open_for(OpenMode::Accept(index), member, &system, repositories)
+        .await?
+        .repository)
 }

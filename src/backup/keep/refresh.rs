@@ -11,9 +11,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
-use super::Place;
+use super::OpenRepository;
 use crate::log::now;
-use crate::restore::Target;
+use crate::restore::RecoveryTarget;
 
 /// Longest wait for WAL up to a restore target.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Inputs from the process that runs [`keep`](super::keep).
 #[derive(Debug, Clone)]
-pub struct Signals {
+pub struct SchedulerSignals {
     /// The cluster's combined refresh token. `None` while the control plane is unreachable or a member's version has no
     /// token: then all WAL is uploaded and the repositories are polled.
     pub refresh_token: watch::Receiver<Option<u64>>,
@@ -31,22 +31,22 @@ pub struct Signals {
     pub stopping: watch::Receiver<bool>,
 }
 
-fn request_file(note: &Path) -> PathBuf {
-    note.with_extension("refresh")
+fn request_file(status_file: &Path) -> PathBuf {
+    status_file.with_extension("refresh")
 }
 
-/// Asks the primary to archive its pending WAL, and all members to read the repositories again. `note` is the status file
+/// Asks the primary to archive its pending WAL, and all members to read the repositories again. `status_file` is the status file
 /// of a member on this node. A request that is lost only delays both.
-pub async fn request_refresh(note: &Path) {
-    let file = request_file(note);
+pub async fn request_refresh(status_file: &Path) {
+    let file = request_file(status_file);
     if let Err(error) = tokio::fs::write(&file, "").await {
         debug!(%error, file = %file.display(), "could not request a refresh of the backup status");
     }
 }
 
 /// Removes a pending request, and returns whether there was one.
-pub(super) async fn take_request(note: &Path) -> bool {
-    let file = request_file(note);
+pub(super) async fn take_request(status_file: &Path) -> bool {
+    let file = request_file(status_file);
     match tokio::fs::remove_file(&file).await {
         Ok(()) => true,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => false,
@@ -59,20 +59,29 @@ pub(super) async fn take_request(note: &Path) -> bool {
 
 /// Asks an idle primary to archive its WAL up to a time or LSN target, and waits briefly for that.
 /// The caller checks whether the target can be reached.
-pub async fn archive_target(note: &Path, place: &Place, target: &Target) {
+pub async fn archive_target(
+    status_file: &Path,
+    repository: &OpenRepository,
+    target: &RecoveryTarget,
+) {
     let is_pending = async || {
-        let reach = async || place.available().reach().await.ok().flatten();
+        let wal_range =
+            async || repository.skip_unreachable().latest_wal_range().await.ok().flatten();
         match target {
-            Target::Time(at) if *at <= now() => reach().await.is_some_and(|r| r.until < *at),
-            Target::Lsn(lsn) => reach().await.is_some_and(|reach| reach.to < *lsn),
+            RecoveryTarget::Time(at) if *at <= now() => {
+                wal_range().await.is_some_and(|r| r.until < *at)
+            }
+            RecoveryTarget::Lsn(lsn) => {
+                wal_range().await.is_some_and(|wal_range| wal_range.to < *lsn)
+            }
             _ => false,
         }
     };
     if !is_pending().await {
         return;
     }
-    request_refresh(note).await;
-    let (started, file) = (Instant::now(), request_file(note));
+    request_refresh(status_file).await;
+    let (started, file) = (Instant::now(), request_file(status_file));
     while started.elapsed() < ARCHIVE_TIMEOUT && is_pending().await {
         if started.elapsed() > ACCEPT_TIMEOUT && tokio::fs::try_exists(&file).await.unwrap_or(true)
         {

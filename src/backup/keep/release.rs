@@ -9,22 +9,22 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Intervals;
-use crate::log::Mark;
+use crate::log::TimelineLsn;
 
-/// With less retained WAL than this, checks are [`UNHURRIED`] times further apart.
+/// With less retained WAL than this, checks are [`SLOW_CHECK_FACTOR`] times further apart.
 const URGENT_BYTES: u64 = 256 << 20;
-const UNHURRIED: u32 = 6;
+const SLOW_CHECK_FACTOR: u32 = 6;
 
 /// The schedule of one standby's checks.
 #[derive(Debug)]
 pub(super) struct ReleaseSchedule {
     intervals: Intervals,
     segment_bytes: u64,
-    last: Option<Check>,
+    last: Option<ReleaseCheck>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Check {
+struct ReleaseCheck {
     at: Instant,
     /// The standby's segment at that time.
     own: Option<(u32, u64)>,
@@ -39,30 +39,35 @@ impl ReleaseSchedule {
 
     /// Whether to check now, which is then taken as done. `own` is the end of the standby's WAL if it streams, `archived`
     /// the result of the last successful check.
-    pub(super) fn start_check(&mut self, own: Option<Mark>, archived: Option<Mark>) -> bool {
-        let segment = |(timeline, lsn): Mark| (timeline.0, lsn.0 / self.segment_bytes);
-        let least = match own.zip(archived) {
+    pub(super) fn start_check(
+        &mut self,
+        own: Option<TimelineLsn>,
+        archived: Option<TimelineLsn>,
+    ) -> bool {
+        let segment = |(timeline, lsn): TimelineLsn| (timeline.0, lsn.0 / self.segment_bytes);
+        let min_interval = match own.zip(archived) {
             Some((own, archived)) if own.0 == archived.0 => {
                 if self.last.is_some() && segment(own) <= segment(archived) {
                     return false;
                 }
                 let is_urgent = own.1.0.saturating_sub(archived.1.0) >= URGENT_BYTES;
-                self.intervals.release * if is_urgent { 1 } else { UNHURRIED }
+                self.intervals.release * if is_urgent { 1 } else { SLOW_CHECK_FACTOR }
             }
             // After a failover this standby may be the only member with WAL that the repositories lack.
             _ => self.intervals.release,
         };
         let own = own.map(segment);
         let wait = match self.last {
-            Some(last) if last.own == own => last.backoff.max(least),
-            _ => least,
+            Some(last) if last.own == own => last.backoff.max(min_interval),
+            _ => min_interval,
         };
         if self.last.is_some_and(|last| last.at.elapsed() < wait) {
             return false;
         }
         let is_repeat = self.last.is_some_and(|last| last.own == own);
-        let backoff = if is_repeat { (wait * 3 / 2).min(self.intervals.idle) } else { least };
-        self.last = Some(Check { at: Instant::now(), own, backoff });
+        let backoff =
+            if is_repeat { (wait * 3 / 2).min(self.intervals.idle) } else { min_interval };
+        self.last = Some(ReleaseCheck { at: Instant::now(), own, backoff });
         true
     }
 }

@@ -8,22 +8,22 @@ use std::collections::BTreeSet;
 use quorate_types::Timeline;
 
 pub(crate) use self::catalog::KnownDamage;
-pub use self::catalog::{Catalog, RangeEnd, RestorableRange, RestorePlan, Unreachable};
+pub use self::catalog::{Catalog, RangeEnd, RestorableRange, RestorePlan, UnreachableTarget};
 pub use self::timeline::TimelineInfo;
-use super::Place;
-use crate::log::{self, Reach};
+use super::OpenRepository;
+use crate::log::{self, WalRange};
 use crate::{Error, retention, trial};
 
-impl Place {
+impl OpenRepository {
     /// Returns the newest contiguous WAL range of the newest timeline that has one; `None` if there
     /// is no WAL.
     ///
     /// # Errors
     /// A repository does not respond.
-    pub async fn reach(&self) -> Result<Option<Reach>, Error> {
-        for timeline in log::timelines(&self.sites).await?.into_iter().rev() {
-            if let Some(reach) = self.reach_of(timeline).await? {
-                return Ok(Some(reach));
+    pub async fn latest_wal_range(&self) -> Result<Option<WalRange>, Error> {
+        for timeline in log::timelines(&self.repositories).await?.into_iter().rev() {
+            if let Some(wal_range) = self.wal_range_of(timeline).await? {
+                return Ok(Some(wal_range));
             }
         }
         Ok(None)
@@ -33,8 +33,8 @@ impl Place {
     ///
     /// # Errors
     /// A repository does not respond.
-    pub async fn reach_of(&self, timeline: Timeline) -> Result<Option<Reach>, Error> {
-        Reach::of(&self.sites, &self.seal, timeline).await
+    pub async fn wal_range_of(&self, timeline: Timeline) -> Result<Option<WalRange>, Error> {
+        WalRange::latest(&self.repositories, &self.cipher, timeline).await
     }
 
     /// Returns all contiguous WAL ranges that lead to this timeline, or to the newest one,
@@ -42,13 +42,13 @@ impl Place {
     ///
     /// # Errors
     /// A repository does not respond.
-    pub async fn reaches(&self, timeline: Option<Timeline>) -> Result<Vec<Reach>, Error> {
+    pub async fn wal_ranges(&self, timeline: Option<Timeline>) -> Result<Vec<WalRange>, Error> {
         let timelines = match timeline {
             Some(timeline) => [timeline].into(),
-            None => log::timelines(&self.sites).await?,
+            None => log::timelines(&self.repositories).await?,
         };
         for timeline in timelines.into_iter().rev() {
-            let all = Reach::all(&self.sites, &self.seal, timeline).await?;
+            let all = WalRange::all(&self.repositories, &self.cipher, timeline).await?;
             if !all.is_empty() {
                 return Ok(all);
             }
@@ -58,12 +58,14 @@ impl Place {
 
     /// Returns the backups that a restore should avoid: their last test restore failed, or they are
     /// about to expire. Errors are ignored, because they must not prevent a restore.
-    pub async fn doubted(&self) -> BTreeSet<String> {
-        let trials = trial::read(&self.sites, &self.seal).await.unwrap_or_default();
+    pub async fn suspect_backups(&self) -> BTreeSet<String> {
+        let test_restores = trial::read(&self.repositories, &self.cipher).await.unwrap_or_default();
         let marks =
-            retention::marked(&self.sites.available(), &self.seal).await.unwrap_or_default();
+            retention::marked_for_expiry(&self.repositories.skip_unreachable(), &self.cipher)
+                .await
+                .unwrap_or_default();
         let marked = marks.keys().filter_map(|name| name.strip_prefix("backup/"));
-        marked.map(str::to_owned).chain(trial::failed(&trials)).collect()
+        marked.map(str::to_owned).chain(trial::failed(&test_restores)).collect()
     }
 }
 

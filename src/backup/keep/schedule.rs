@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Bounds of the retry interval while something is urgent. It grows because a first backup can take hours.
-const RETRY_MIN: Duration = Duration::from_secs(5);
-const RETRY_MAX: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL_MIN: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Longest time without a survey.
 pub(super) const SURVEY_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -41,7 +41,8 @@ impl SurveySchedule {
     pub(super) fn is_due(&self, poll_interval: Option<Duration>) -> bool {
         let Some(started) = self.started else { return true };
         let urgent_for = self.urgent_since.map(|since| since.elapsed());
-        let retry = (urgent_for.unwrap_or_default() / 60).clamp(RETRY_MIN, RETRY_MAX);
+        let retry =
+            (urgent_for.unwrap_or_default() / 60).clamp(RETRY_INTERVAL_MIN, RETRY_INTERVAL_MAX);
         match (self.planned, poll_interval) {
             (None, _) => started.elapsed() > retry,
             (Some(planned), None) => Instant::now() >= planned,

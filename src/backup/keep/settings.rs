@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_postgres::connect::Target;
+use quorate_postgres::connect::LocalTarget;
 use quorate_postgres::os_user::OsUser;
 
 /// The identity, paths and secrets of the member whose backups are managed.
 #[derive(Debug, Clone)]
-pub struct Member {
+pub struct BackupMember {
     pub name: String,
     pub cluster: String,
     pub control_plane: String,
@@ -17,30 +17,30 @@ pub struct Member {
     /// The user that PostgreSQL runs as. Files under the data directory are read as this user.
     pub user: OsUser,
     /// Connection settings of the member's server.
-    pub server: Target,
+    pub server: LocalTarget,
     /// The secrets of the control plane, the newest first.
     pub secrets: Vec<String>,
     /// Yields the secrets as they change; `None` if they never do.
     pub secret_source: Option<super::SecretSource>,
     /// Path of the status file that the agent reads.
-    pub note: PathBuf,
+    pub status_file: PathBuf,
 }
 
 /// The backup schedule, retention settings and resource limits.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct BackupPolicy {
     /// How often the repositories are used.
     pub intervals: super::Intervals,
     /// Interval between base backups; `None` for manual backups only.
-    pub every: Option<Duration>,
+    pub backup_interval: Option<Duration>,
     /// Length of the point-in-time recovery window.
     pub window: Duration,
     /// Numbers of backups that are kept regardless of age.
-    pub keep: crate::retention::Counts,
+    pub retention_counts: crate::retention::RetentionCounts,
     /// Interval between test restores; `None` for manual tests only.
-    pub verify: Option<Duration>,
+    pub test_restore_interval: Option<Duration>,
     /// Maximum amount of WAL that is retained for unreachable repositories.
-    pub log_bytes_max: Option<u64>,
+    pub wal_bytes_max: Option<u64>,
     /// Maximum read rate of a base backup.
     pub bytes_per_second: Option<u64>,
     /// Number of threads of a base backup.

@@ -10,33 +10,33 @@ use quorate_types::WallMillis;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::{ANSWER, Member, Place, Plan, due, request_refresh};
-use crate::base::{self, Backups, Progress};
+use super::{BackupMember, BackupPolicy, OpenRepository, QUERY_TIMEOUT, due, request_refresh};
+use crate::base::{self, BackupList, Progress};
 use crate::log::now;
-use crate::restore::{Target, choose};
-use crate::{Error, Sites, trial};
+use crate::restore::{RecoveryTarget, select_backup};
+use crate::{Error, Repositories, trial};
 
 /// Timeout and poll interval of the wait for a new backup's WAL.
-const LOG: Duration = Duration::from_secs(60);
-const LOG_AGAIN: Duration = Duration::from_millis(500);
+const WAL_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const WAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a running job renews its work marker.
-const RENEW: Duration = Duration::from_secs(300);
+const MARKER_RENEW_INTERVAL: Duration = Duration::from_secs(300);
 /// Age at which a work marker is considered left behind by a killed process. It allows for 15
 /// minutes of clock skew.
-const STALE: Duration = Duration::from_secs(25 * 60);
+const MARKER_TTL: Duration = Duration::from_secs(25 * 60);
 
 /// A job that only one member needs to run at a time. A marker in the repositories announces it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Work {
+pub enum WorkKind {
     Backup,
-    Trial,
+    TestRestore,
 }
 
-impl Work {
+impl WorkKind {
     fn folder(self) -> &'static str {
         match self {
             Self::Backup => "busy",
-            Self::Trial => "trying",
+            Self::TestRestore => "trying",
         }
     }
 
@@ -44,103 +44,115 @@ impl Work {
     ///
     /// # Errors
     /// The marker cannot be written. The work is not started then.
-    pub async fn does<T>(
+    pub async fn run_with_marker<T>(
         self,
         member: &str,
-        sites: &Sites,
+        repositories: &Repositories,
         work: impl Future<Output = T>,
     ) -> Result<T, Error> {
-        self.mark(member, sites).await?;
+        self.write_marker(member, repositories).await?;
         let done = tokio::select! {
             done = work => done,
-            never = self.renew(member, sites) => match never {},
+            never = self.renew_marker(member, repositories) => match never {},
         };
-        crate::return_memory();
-        self.unmark(member, sites, None).await;
+        crate::trim_memory();
+        self.remove_markers(member, repositories, None).await;
         Ok(done)
     }
 
-    async fn renew(self, member: &str, sites: &Sites) -> Infallible {
+    async fn renew_marker(self, member: &str, repositories: &Repositories) -> Infallible {
         loop {
-            sleep(RENEW).await;
-            match self.mark(member, sites).await {
-                Ok(name) => self.unmark(member, sites, Some(&name)).await,
+            sleep(MARKER_RENEW_INTERVAL).await;
+            match self.write_marker(member, repositories).await {
+                Ok(name) => self.remove_markers(member, repositories, Some(&name)).await,
                 Err(error) => warn!(%error, "another member may begin the same work"),
             }
         }
     }
 
-    async fn mark(self, member: &str, sites: &Sites) -> Result<String, Error> {
-        let name = format!("{}/{}", self.folder(), due::name(member, now()));
-        sites.create(&name, bytes::Bytes::from_static(b"\n")).await.map(|()| name)
+    async fn write_marker(
+        self,
+        member: &str,
+        repositories: &Repositories,
+    ) -> Result<String, Error> {
+        let name = format!("{}/{}", self.folder(), due::marker_name(member, now()));
+        repositories.create(&name, bytes::Bytes::from_static(b"\n")).await.map(|()| name)
     }
 
-    /// Removes this member's markers except `stays`, and all stale markers.
-    async fn unmark(self, member: &str, sites: &Sites, stays: Option<&str>) {
-        let sites = sites.available();
-        let marks = sites.list(self.folder(), "").await.unwrap_or_default().into_iter();
-        let goes = |name: &String| {
-            let is_over = |(who, at)| who == member || is_stale(at);
-            Some(name.as_str()) != stays && due::mark(name).is_some_and(is_over)
+    /// Removes this member's markers except `retained`, and all stale markers.
+    async fn remove_markers(
+        self,
+        member: &str,
+        repositories: &Repositories,
+        retained: Option<&str>,
+    ) {
+        let repositories = repositories.skip_unreachable();
+        let markers = repositories.list(self.folder(), "").await.unwrap_or_default().into_iter();
+        let should_remove = |name: &String| {
+            let is_obsolete = |(owner, at)| owner == member || is_stale(at);
+            Some(name.as_str()) != retained && due::parse_marker(name).is_some_and(is_obsolete)
         };
-        let marks: Vec<_> = marks.map(|object| object.name).filter(goes).collect();
-        if let Err(error) = sites.remove(&marks).await {
+        let markers: Vec<_> = markers.map(|object| object.name).filter(should_remove).collect();
+        if let Err(error) = repositories.remove(&markers).await {
             warn!(%error, "a mark stays: the next time may come some minutes late");
         }
     }
 
     /// Returns the time of the newest valid marker of another member.
-    pub(super) async fn of_others(
+    pub(super) async fn other_member_marker(
         self,
         member: &str,
-        sites: &Sites,
+        repositories: &Repositories,
     ) -> Result<Option<WallMillis>, Error> {
-        let marks = sites.available().list(self.folder(), "").await?;
-        let marks = marks.iter().filter_map(|object| due::mark(&object.name));
-        Ok(marks.filter(|(who, at)| *who != member && !is_stale(*at)).map(|(_, at)| at).max())
+        let markers = repositories.skip_unreachable().list(self.folder(), "").await?;
+        let markers = markers.iter().filter_map(|object| due::parse_marker(&object.name));
+        Ok(markers.filter(|(owner, at)| *owner != member && !is_stale(*at)).map(|(_, at)| at).max())
     }
 }
 
 fn is_stale(mark: WallMillis) -> bool {
-    Duration::from_millis(now().0.saturating_sub(mark.0)) > STALE
+    Duration::from_millis(now().0.saturating_sub(mark.0)) > MARKER_TTL
 }
 
 /// Takes a base backup of a member now.
 ///
 /// # Errors
 /// No backup was created. The next attempt resumes where this one stopped.
-pub async fn take(
-    member: &Member,
-    place: &Place,
-    plan: &Plan,
+pub async fn take_base_backup(
+    member: &BackupMember,
+    repository: &OpenRepository,
+    policy: &BackupPolicy,
     fast: bool,
     progress: &Arc<Progress>,
-) -> Result<base::Summary, base::Error> {
-    let lost = |error: connect::Error| base::Error::Server(error.to_string());
+) -> Result<base::BackupSummary, base::Error> {
+    let server_error = |error: connect::Error| base::Error::Server(error.to_string());
     // A backup only reads to find what it can reuse, so it need not wait for a repository that is down.
-    let place = &place.available();
+    let repository = &repository.skip_unreachable();
     // After a failed test restore, nothing is reused from earlier backups.
-    let trials = trial::read(&place.sites, &place.seal).await?;
-    let backups = Backups::read(&place.sites, &place.seal).await?;
-    let anew = trial::judge(&trials, backups.newest(), None).anew;
-    let job = base::Job {
+    let test_restores = trial::read(&repository.repositories, &repository.cipher).await?;
+    let backups = BackupList::read(&repository.repositories, &repository.cipher).await?;
+    let anew = trial::evaluate(&test_restores, backups.newest(), None).needs_full_backup;
+    let job = base::BackupJob {
         data: member.data.clone(),
         user: member.user.clone(),
         label: format!("quorate {}", member.name),
         fast,
-        threads: plan.threads,
-        bytes_per_second: plan.bytes_per_second,
+        threads: policy.threads,
+        bytes_per_second: policy.bytes_per_second,
         read_all: false,
-        anew,
+        no_dedup: anew,
     };
     let taken = async {
-        let connection = Connection::open(&member.server, ANSWER).await.map_err(lost)?;
+        let connection =
+            Connection::open(&member.server, QUERY_TIMEOUT).await.map_err(server_error)?;
         let (client, _driver) = connection.into_client();
-        base::take(&job, client, &place.sites, &place.seal, progress).await
+        base::take_backup(&job, client, &repository.repositories, &repository.cipher, progress)
+            .await
     };
-    let taken = Work::Backup.does(&member.name, &place.sites, taken).await?;
+    let taken =
+        WorkKind::Backup.run_with_marker(&member.name, &repository.repositories, taken).await?;
     // A standby's backup leaves no record in the WAL that would make the primary upload it.
-    request_refresh(&member.note).await;
+    request_refresh(&member.status_file).await;
     let summary = taken?;
     info!(
         cluster = member.cluster,
@@ -158,18 +170,23 @@ pub async fn take(
 ///
 /// # Errors
 /// No repository responds.
-pub async fn log_arrives(place: &Place, backup: &base::Summary) -> Result<bool, Error> {
-    let begun = Instant::now();
+pub async fn wait_for_backup_wal(
+    repository: &OpenRepository,
+    backup: &base::BackupSummary,
+) -> Result<bool, Error> {
+    let started = Instant::now();
     loop {
-        let reach = place.available().reach().await?;
+        let wal_range = repository.skip_unreachable().latest_wal_range().await?;
         let alone = std::slice::from_ref(backup);
-        if reach.is_some_and(|reach| choose(alone, &reach, &Target::Latest).is_ok()) {
+        if wal_range.is_some_and(|wal_range| {
+            select_backup(alone, &wal_range, &RecoveryTarget::Latest).is_ok()
+        }) {
             return Ok(true);
         }
-        if begun.elapsed() > LOG {
+        if started.elapsed() > WAL_WAIT_TIMEOUT {
             return Ok(false);
         }
-        sleep(LOG_AGAIN).await;
+        sleep(WAL_POLL_INTERVAL).await;
     }
 }
 
@@ -178,22 +195,23 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn work_is_told_while_it_lasts_and_a_lost_node_is_soon_forgotten() {
+    async fn marker_is_renewed_during_work_and_stale_markers_are_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        let sites = Sites::directory(dir.path()).unwrap();
-        let others = async || Work::Backup.of_others("b", &sites).await.unwrap();
-        let marks = async || sites.list("busy", "").await.unwrap();
-        let hour_ago = due::name("lost", WallMillis(now().0 - 3_600_000));
-        sites.create(&format!("busy/{hour_ago}"), "\n".into()).await.unwrap();
+        let repositories = Repositories::directory(dir.path()).unwrap();
+        let others =
+            async || WorkKind::Backup.other_member_marker("b", &repositories).await.unwrap();
+        let markers = async || repositories.list("busy", "").await.unwrap();
+        let hour_ago = due::marker_name("lost", WallMillis(now().0 - 3_600_000));
+        repositories.create(&format!("busy/{hour_ago}"), "\n".into()).await.unwrap();
         assert_eq!(others().await, None);
         let work = async {
             let first = others().await.unwrap();
             // Markers use the wall clock, which is not paused.
             while now() <= first {}
-            sleep(RENEW + RENEW / 2).await;
-            assert!(others().await > Some(first) && marks().await.len() == 1);
+            sleep(MARKER_RENEW_INTERVAL + MARKER_RENEW_INTERVAL / 2).await;
+            assert!(others().await > Some(first) && markers().await.len() == 1);
         };
-        Work::Backup.does("a", &sites, work).await.unwrap();
-        assert_eq!(marks().await, []);
+        WorkKind::Backup.run_with_marker("a", &repositories, work).await.unwrap();
+        assert_eq!(markers().await, []);
     }
 }

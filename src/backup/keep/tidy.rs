@@ -10,29 +10,29 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::Place;
+use super::OpenRepository;
 use crate::log::now;
-use crate::retention::{self, Rules};
+use crate::retention::{self, RetentionRules};
 
 /// Delay before the first expiry: a newly promoted primary has more urgent work.
-const FIRST: Duration = Duration::from_secs(3600);
+const FIRST_EXPIRY_DELAY: Duration = Duration::from_secs(3600);
 /// Interval between expiry runs. Each run reads the manifests of all backups.
-const TIDY: Duration = Duration::from_secs(6 * 3600);
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
 /// Expires old backups periodically. Dropping it, when the member stops being the primary, aborts
 /// the task.
-pub(super) struct Tidier {
+pub(super) struct Expirer {
     task: JoinHandle<Infallible>,
     problem: watch::Receiver<Option<String>>,
     has_removed: Arc<AtomicBool>,
 }
 
-impl Tidier {
+impl Expirer {
     /// Starts the task. It keeps what `rules` require, and the last verified backup.
-    pub(super) fn begin(place: Place, rules: Rules) -> Self {
+    pub(super) fn start(repository: OpenRepository, rules: RetentionRules) -> Self {
         let (report, problem) = watch::channel(None);
         let has_removed = Arc::<AtomicBool>::default();
-        let task = tokio::spawn(tidy(place, rules, report, Arc::clone(&has_removed)));
+        let task = tokio::spawn(run_expiry(repository, rules, report, Arc::clone(&has_removed)));
         Self { task, problem, has_removed }
     }
 
@@ -47,25 +47,27 @@ impl Tidier {
     }
 }
 
-impl Drop for Tidier {
+impl Drop for Expirer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-async fn tidy(
-    place: Place,
-    rules: Rules,
+async fn run_expiry(
+    repository: OpenRepository,
+    rules: RetentionRules,
     report: watch::Sender<Option<String>>,
     has_removed: Arc<AtomicBool>,
 ) -> Infallible {
-    sleep(FIRST).await;
+    sleep(FIRST_EXPIRY_DELAY).await;
     loop {
-        let done = retention::tidy(&place.sites, &place.seal, &rules, now()).await;
+        let result =
+            retention::expire_backups(&repository.repositories, &repository.cipher, &rules, now())
+                .await;
         let problem =
-            done.as_ref().err().map(|error| format!("old backups do not expire: {error}"));
+            result.as_ref().err().map(|error| format!("old backups do not expire: {error}"));
         report.send_replace(problem);
-        match done.as_ref().map(|tidied| tidied.removed) {
+        match result.as_ref().map(|expiry| expiry.removed) {
             Ok(0) => {}
             Ok(removed) => {
                 info!(removed, "removed expired backup objects");
@@ -73,12 +75,12 @@ async fn tidy(
             }
             Err(error) => warn!(%error, "old backups do not expire"),
         }
-        match place.sites.sweep().await {
+        match repository.repositories.sweep().await {
             0 => {}
             swept => info!(swept, "removed leftovers of interrupted writes, and empty folders"),
         }
         // A failure raises an alarm, which should not outlast its cause by hours.
-        sleep(if done.is_ok() { TIDY } else { FIRST }).await;
+        sleep(if result.is_ok() { EXPIRY_INTERVAL } else { FIRST_EXPIRY_DELAY }).await;
     }
 }
 
@@ -88,24 +90,24 @@ mod tests {
 
     use super::*;
     use crate::retention::tidy::tests::one_day;
-    use crate::trial::Trial;
+    use crate::trial::TestRestoreRecord;
 
     #[tokio::test(start_paused = true)]
-    async fn old_backups_are_marked_but_for_the_verified_one() {
+    async fn old_backups_are_marked_except_the_verified_one() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::in_directory(dir.path()).await;
+        let repository = OpenRepository::in_directory(dir.path()).await;
         let mut ids = Vec::new();
         for day in 1..=3 {
-            ids.push(one_day(&place.sites, &place.seal, day).await);
+            ids.push(one_day(&repository.repositories, &repository.cipher, day).await);
         }
-        let trial = Trial::passed(&ids[0], WallMillis(2));
-        trial.create(&place.sites, &place.seal).await.unwrap();
-        let tidier = Tidier::begin(place.clone(), Rules::default());
-        sleep(FIRST + TIDY / 2).await;
-        assert_eq!(place.doubted().await, [ids[1].clone()].into());
-        assert_eq!(tidier.problem(), None);
+        let test_restore = TestRestoreRecord::passed(&ids[0], WallMillis(2));
+        test_restore.create(&repository.repositories, &repository.cipher).await.unwrap();
+        let expirer = Expirer::start(repository.clone(), RetentionRules::default());
+        sleep(FIRST_EXPIRY_DELAY + EXPIRY_INTERVAL / 2).await;
+        assert_eq!(repository.suspect_backups().await, [ids[1].clone()].into());
+        assert_eq!(expirer.problem(), None);
         std::fs::write(dir.path().join("backup").join(&ids[2]), "damaged").unwrap();
-        sleep(TIDY).await;
-        assert!(tidier.problem().is_some_and(|problem| problem.contains(&ids[2])));
+        sleep(EXPIRY_INTERVAL).await;
+        assert!(expirer.problem().is_some_and(|problem| problem.contains(&ids[2])));
     }
 }

@@ -6,7 +6,7 @@
 use ring::{digest, hmac};
 
 use super::Keys;
-use super::material::{hex, number, unhex};
+use super::material::{hex, key_id, unhex};
 
 fn message(name: &str, content: &[u8]) -> Vec<u8> {
     [b"quorate backup control\0", name.as_bytes(), b"\0", content].concat()
@@ -21,19 +21,19 @@ impl Keys {
     /// The signature of a control object: `NUMBER:MAC` for each key, separated by spaces.
     pub(crate) fn sign(&self, name: &str, content: &[u8]) -> String {
         let message = message(name, content);
-        let macs = self.seal.keys().into_iter().map(|key| {
+        let macs = self.cipher.keys().into_iter().map(|key| {
             let mac = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), &message);
-            format!("{}:{}", number(&key), hex(mac.as_ref()))
+            format!("{}:{}", key_id(&key), hex(mac.as_ref()))
         });
         macs.collect::<Vec<_>>().join(" ")
     }
 
     /// Whether one of these keys made the signature.
     pub(crate) fn verify(&self, name: &str, content: &[u8], signature: &str) -> bool {
-        let (message, keys) = (message(name, content), self.seal.keys());
+        let (message, keys) = (message(name, content), self.cipher.keys());
         let mut macs = signature.split(' ').filter_map(|mac| mac.split_once(':'));
         macs.any(|(signer, mac)| {
-            let key = keys.iter().find(|key| number(key) == signer);
+            let key = keys.iter().find(|key| key_id(key) == signer);
             key.zip(unhex(mac)).is_some_and(|(key, mac)| {
                 hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), &message, &mac).is_ok()
             })

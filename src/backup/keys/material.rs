@@ -14,7 +14,7 @@ use std::fmt::Write as _;
 
 use ring::hmac;
 
-use crate::{Error, Seal};
+use crate::{Cipher, Error};
 
 /// An encryption key.
 pub(crate) type Key = [u8; 32];
@@ -24,7 +24,7 @@ const GENERATION_AT: usize = 26;
 const CHECK_AT: usize = 28;
 
 /// HMAC-SHA256 of a label.
-pub(super) fn derived(key: &[u8], label: impl AsRef<[u8]>) -> [u8; 32] {
+pub(super) fn derive_key(key: &[u8], label: impl AsRef<[u8]>) -> [u8; 32] {
     let key = hmac::Key::new(hmac::HMAC_SHA256, key);
     hmac::sign(&key, label.as_ref()).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
@@ -44,12 +44,14 @@ pub(crate) fn unhex(text: &str) -> Option<[u8; 32]> {
 }
 
 /// The number that identifies a key in names and messages.
-pub(crate) fn number(key: &Key) -> String {
-    hex(&Seal::number(key))
+pub(crate) fn key_id(key: &Key) -> String {
+    hex(&Cipher::key_id(key))
 }
 
 fn check_value(key: &Key) -> [u8; 4] {
-    *derived(&key[..CHECK_AT], "quorate backup key format 2").first_chunk().expect("it is longer")
+    *derive_key(&key[..CHECK_AT], "quorate backup key format 2")
+        .first_chunk()
+        .expect("it is longer")
 }
 
 /// The generation of a key; 0 for format 1.
@@ -58,17 +60,17 @@ pub(crate) fn generation(key: &Key) -> u32 {
     if key[CHECK_AT..] == check_value(key) { u16::from_be_bytes(generation).into() } else { 0 }
 }
 
-fn tag(prefix: &str) -> [u8; 2] {
-    *derived(prefix.as_bytes(), "quorate backup cluster").first_chunk().expect("it is longer")
+fn cluster_tag(prefix: &str) -> [u8; 2] {
+    *derive_key(prefix.as_bytes(), "quorate backup cluster").first_chunk().expect("it is longer")
 }
 
 /// Whether this is a format 2 key that was created for the cluster with this prefix, `CLUSTER/SYSTEM`.
 pub(super) fn is_of_cluster(key: &Key, prefix: &str) -> bool {
-    generation(key) > 0 && key[TAG_AT..GENERATION_AT] == tag(prefix)
+    generation(key) > 0 && key[TAG_AT..GENERATION_AT] == cluster_tag(prefix)
 }
 
 fn format_2(mut key: Key, prefix: &str, generation: u16) -> Key {
-    key[TAG_AT..GENERATION_AT].copy_from_slice(&tag(prefix));
+    key[TAG_AT..GENERATION_AT].copy_from_slice(&cluster_tag(prefix));
     key[GENERATION_AT..CHECK_AT].copy_from_slice(&generation.to_be_bytes());
     let check = check_value(&key);
     key[CHECK_AT..].copy_from_slice(&check);
@@ -87,6 +89,6 @@ pub(super) fn first_key(prefix: &str) -> Result<Key, Error> {
 /// key nor a retired secret yields it. Members that rotate at the same time, or again after a
 /// crash, derive the same key. `None` after the last generation.
 pub(crate) fn next_key(newest: &Key, secret: &[u8], prefix: &str) -> Option<Key> {
-    let key = derived(secret, [b"quorate backup next key\0", &newest[..]].concat());
+    let key = derive_key(secret, [b"quorate backup next key\0", &newest[..]].concat());
     Some(format_2(key, prefix, u16::try_from(generation(newest) + 1).ok()?))
 }

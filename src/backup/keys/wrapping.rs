@@ -2,7 +2,7 @@
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
-use super::material::{Key, derived, generation, hex, number};
+use super::material::{Key, derive_key, generation, hex, key_id};
 
 /// The last part of the name of the marker that a key was printed.
 const PRINTED: &str = "people";
@@ -32,29 +32,29 @@ pub(super) fn parse(name: &str) -> Option<(&str, KeyObject<'_>)> {
     Some((number, object))
 }
 
-pub(super) fn wrapping_name(key: &Key, mark: &str) -> String {
+pub(super) fn wrapping_name(key: &Key, fingerprint: &str) -> String {
     let prefix = if generation(key) > 0 { WRAPPING_PREFIX } else { "" };
-    format!("key/{}/{prefix}{mark}", number(key))
+    format!("key/{}/{prefix}{fingerprint}", key_id(key))
 }
 
 /// The name of a key's record; `None` for a format 1 key, which has none.
 pub(crate) fn record_name(key: &Key) -> Option<String> {
     let generation = generation(key);
-    (generation > 0).then(|| format!("key/{}/{RECORD_PREFIX}{generation:08}", number(key)))
+    (generation > 0).then(|| format!("key/{}/{RECORD_PREFIX}{generation:08}", key_id(key)))
 }
 
 pub(super) fn printed_name(key: &Key) -> String {
-    format!("key/{}/{PRINTED}", number(key))
+    format!("key/{}/{PRINTED}", key_id(key))
 }
 
 /// Identifies a secret in object names without revealing it.
-pub(crate) fn mark(secret: &[u8]) -> String {
-    hex(&derived(secret, "quorate backup mark")[..8])
+pub(crate) fn secret_fingerprint(secret: &[u8]) -> String {
+    hex(&derive_key(secret, "quorate backup mark")[..8])
 }
 
 /// The key-encryption key of a secret.
-fn wrapper(secret: &[u8]) -> ([u8; 32], LessSafeKey) {
-    let key = derived(secret, "quorate backup wrapping");
+fn key_encryption_key(secret: &[u8]) -> ([u8; 32], LessSafeKey) {
+    let key = derive_key(secret, "quorate backup wrapping");
     let cipher = UnboundKey::new(&AES_256_GCM, &key).expect("a key of AES-256 has 32 bytes");
     (key, LessSafeKey::new(cipher))
 }
@@ -62,21 +62,21 @@ fn wrapper(secret: &[u8]) -> ([u8; 32], LessSafeKey) {
 /// Encrypts a key for a secret. The nonce is derived from both keys, so that every member writes
 /// the same bytes.
 pub(super) fn wrap(secret: &[u8], name: &str, key: &[u8; 32]) -> Vec<u8> {
-    let (outer, cipher) = wrapper(secret);
+    let (outer, cipher) = key_encryption_key(secret);
     let nonce: [u8; NONCE_LEN] = {
         let both = [&outer[..], &key[..]].concat();
-        derived(&both, "nonce").first_chunk().copied().expect("it is longer")
+        derive_key(&both, "nonce").first_chunk().copied().expect("it is longer")
     };
     let mut wrapped = key.to_vec();
-    let (unique, about) = (Nonce::assume_unique_for_key(nonce), Aad::from(name.as_bytes()));
-    cipher.seal_in_place_append_tag(unique, about, &mut wrapped).expect("it is not that long");
+    let (aead_nonce, aad) = (Nonce::assume_unique_for_key(nonce), Aad::from(name.as_bytes()));
+    cipher.seal_in_place_append_tag(aead_nonce, aad, &mut wrapped).expect("it is not that long");
     [&nonce[..], &wrapped[..]].concat()
 }
 
 pub(super) fn unwrap(secret: &[u8], name: &str, wrapped: &[u8]) -> Option<[u8; 32]> {
     let (nonce, rest) = wrapped.split_first_chunk::<NONCE_LEN>()?;
-    let (unique, about) = (Nonce::assume_unique_for_key(*nonce), Aad::from(name.as_bytes()));
+    let (aead_nonce, aad) = (Nonce::assume_unique_for_key(*nonce), Aad::from(name.as_bytes()));
     let mut rest = rest.to_vec();
-    let key = wrapper(secret).1.open_in_place(unique, about, &mut rest).ok()?;
+    let key = key_encryption_key(secret).1.open_in_place(aead_nonce, aad, &mut rest).ok()?;
     (&*key).try_into().ok()
 }

@@ -8,33 +8,33 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use quorate_postgres::history::{self, History};
+use quorate_postgres::history::{self, TimelineHistory};
 use quorate_postgres::wal::Segment;
 use quorate_types::{Lsn, Timeline, WallMillis, calendar};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::piece::{FOLDER_BYTES, LOG, Piece, below, chain, folder};
+use super::piece::{FOLDER_BYTES, WAL_PREFIX, WalChunk, align_down, covering_chunks, folder};
 use super::ship::TIME_BYTES;
 use crate::mutant::{Mutant, without};
-use crate::{Error, Seal, Sites};
+use crate::{Cipher, Error, Repositories};
 
 /// Number of segments that are fetched concurrently, including the requested one.
-const AHEAD: u64 = 4;
+const PREFETCH_SEGMENTS: u64 = 4;
 /// Maximum number of repeated listings: a listed chunk may have been replaced by a larger one
 /// since.
-const LOOKS: usize = 3;
+const RELIST_MAX: usize = 3;
 /// Limit for the decompressed WAL that is in memory while segments are prefetched.
 const MEMORY_MB: u64 = 32;
 
 /// Supplies a recovery with the WAL of one lineage only.
 #[derive(Debug)]
-pub struct Gatherer {
-    way: Way,
+pub struct WalFetcher {
+    reader: SegmentReader,
     /// A private directory for prefetched files.
     spool: PathBuf,
-    ahead: BTreeMap<String, JoinHandle<Result<Fetched, Error>>>,
-    open: Option<Open>,
+    prefetches: BTreeMap<String, JoinHandle<Result<FetchedSegment, Error>>>,
+    partial: Option<PartialSegment>,
     /// The upload time of the newest object that the recovery has received.
     delivered: Option<WallMillis>,
 }
@@ -47,23 +47,24 @@ pub struct WalDamage {
     /// The upload time of the last object before it.
     pub until: Option<WallMillis>,
     /// The damaged objects; empty for a gap.
-    pub objects: Vec<Piece>,
-    pub why: String,
+    pub objects: Vec<WalChunk>,
+    pub reason: String,
 }
 
 impl WalDamage {
     /// The warning for a restore without a target that has ended here.
-    pub fn note(&self) -> String {
-        let after = self.until.map_or_else(|| self.at.to_string(), |at| calendar::second(at.0));
+    pub fn warning(&self) -> String {
+        let after =
+            self.until.map_or_else(|| self.at.to_string(), |at| calendar::format_timestamp(at.0));
         format!(
             "WARNING: the WAL has a gap from {} on ({}). This restore ends there, and LACKS WHAT WAS COMMITTED AFTER \
              {after}, or some time before that",
-            self.at, self.why
+            self.at, self.reason
         )
     }
 }
 
-/// Tells the caller of [`Gatherer::stop_at_damage`] whether the WAL was ended early.
+/// Tells the caller of [`WalFetcher::stop_at_damage`] whether the WAL was ended early.
 #[derive(Debug, Clone, Default)]
 pub struct DamageStop(Arc<Mutex<Option<WalDamage>>>);
 
@@ -80,7 +81,7 @@ impl DamageStop {
 
 /// The result of writing a segment file.
 #[derive(Debug, Default)]
-struct Fetched {
+struct FetchedSegment {
     /// The end of the WAL in the file; `None` if there is none.
     until: Option<Lsn>,
     /// The upload time of its last object.
@@ -90,17 +91,17 @@ struct Fetched {
 
 /// The segment that is still being written, up to the LSN that a standby has received.
 #[derive(Debug)]
-struct Open {
+struct PartialSegment {
     segment: Segment,
     path: PathBuf,
     until: Lsn,
 }
 
 #[derive(Debug, Clone)]
-struct Way {
-    sites: Sites,
-    seal: Seal,
-    history: History,
+struct SegmentReader {
+    repositories: Repositories,
+    cipher: Cipher,
+    history: TimelineHistory,
     segment_bytes: u64,
     /// No WAL after this LSN is read.
     cut: Lsn,
@@ -110,23 +111,30 @@ struct Way {
     memory: Arc<Semaphore>,
 }
 
-impl Gatherer {
+impl WalFetcher {
     /// Creates a fetcher for the WAL that leads to `timeline`. `spool` is a private directory.
     ///
     /// # Errors
     /// The history of the timeline cannot be determined.
     pub async fn new(
-        sites: Sites,
-        seal: Seal,
+        repositories: Repositories,
+        cipher: Cipher,
         timeline: Timeline,
         segment_bytes: u64,
         spool: PathBuf,
     ) -> Result<Self, Error> {
-        let history = super::usable_ancestry(&sites, &seal, timeline).await?;
+        let history = super::usable_ancestry(&repositories, &cipher, timeline).await?;
         let memory = Arc::new(Semaphore::new(MEMORY_MB as usize));
-        let way =
-            Way { sites, seal, history, segment_bytes, cut: Lsn(u64::MAX), stop: None, memory };
-        Ok(Self { way, spool, ahead: BTreeMap::new(), open: None, delivered: None })
+        let reader = SegmentReader {
+            repositories,
+            cipher,
+            history,
+            segment_bytes,
+            cut: Lsn(u64::MAX),
+            stop: None,
+            memory,
+        };
+        Ok(Self { reader, spool, prefetches: BTreeMap::new(), partial: None, delivered: None })
     }
 
     /// Ends the WAL before an object that is damaged or missing in all repositories, so that a
@@ -134,20 +142,20 @@ impl Gatherer {
     /// must check `stop` afterwards, and warn or fail.
     #[must_use]
     pub fn stop_at_damage(mut self, stop: &DamageStop) -> Self {
-        self.way.stop = Some(stop.clone());
+        self.reader.stop = Some(stop.clone());
         self
     }
 
-    /// Ends the WAL at a known gap: see [`super::Reach::cut`].
+    /// Ends the WAL at a known gap: see [`super::Reach::gap_lsn`].
     #[must_use]
     pub fn cut_at(mut self, cut: Option<Lsn>) -> Self {
-        self.way.cut = cut.unwrap_or(Lsn(u64::MAX));
+        self.reader.cut = cut.unwrap_or(Lsn(u64::MAX));
         self
     }
 
     /// The timeline under which a recovery first requests the segment with this number.
     pub fn timeline_of(&self, number: u64) -> Timeline {
-        self.way.asked_for(number)
+        self.reader.requested_timeline(number)
     }
 
     /// Fetches a file that `restore_command` requests. The caller owns the returned file. `None` if
@@ -164,9 +172,9 @@ impl Gatherer {
     /// The segment is returned only if it has grown, and only the new part is downloaded.
     ///
     /// # Errors
-    /// As with [`Gatherer::get`].
-    pub async fn follow(&mut self, name: &str) -> Result<Option<PathBuf>, Error> {
-        let bytes = self.way.segment_bytes;
+    /// As with [`WalFetcher::get`].
+    pub async fn get_incremental(&mut self, name: &str) -> Result<Option<PathBuf>, Error> {
+        let bytes = self.reader.segment_bytes;
         let Some(segment) = Segment::parse(name, bytes) else { return self.get(name).await };
         let path = self.spool.join(name);
         let copy = async |from: &Path, to: &Path| {
@@ -174,27 +182,27 @@ impl Gatherer {
             write_spooled(to, true, move |to| io::copy(&mut open_spooled(&from)?, to).map(drop))
                 .await
         };
-        if let Some(open) = self.open.as_mut().filter(|open| open.segment == segment) {
-            let fetched = self.way.extend(segment, &open.path, open.until, false).await?;
+        if let Some(open) = self.partial.as_mut().filter(|open| open.segment == segment) {
+            let fetched = self.reader.extend(segment, &open.path, open.until, false).await?;
             let Some(until) = fetched.until else { return Ok(None) };
             open.until = until;
             copy(&open.path, &path).await?;
             return Ok(Some(path));
         }
-        self.open = None;
+        self.partial = None;
         let Some((path, until)) = self.take(name).await? else { return Ok(None) };
         if until.0 < segment.start(bytes).0 + bytes {
-            let kept = self.spool.join("open");
-            copy(&path, &kept).await?;
-            self.open = Some(Open { segment, path: kept, until });
+            let partial_path = self.spool.join("open");
+            copy(&path, &partial_path).await?;
+            self.partial = Some(PartialSegment { segment, path: partial_path, until });
         }
         Ok(Some(path))
     }
 
     /// Waits until no prefetch is running.
     #[cfg(test)]
-    pub(super) async fn rests(&self) {
-        while self.ahead.values().any(|task| !task.is_finished()) {
+    pub(super) async fn wait_for_prefetches(&self) {
+        while self.prefetches.values().any(|task| !task.is_finished()) {
             tokio::task::yield_now().await;
         }
     }
@@ -203,51 +211,53 @@ impl Gatherer {
     async fn take(&mut self, name: &str) -> Result<Option<(PathBuf, Lsn)>, Error> {
         let path = self.spool.join(name);
         if let Some(timeline) = history::parse_file_name(name) {
-            let Some(text) = self.way.history_file(timeline).await? else { return Ok(None) };
+            let Some(text) = self.reader.history_file(timeline).await? else { return Ok(None) };
             write_spooled(&path, true, move |file| file.write_all(&text)).await?;
             return Ok(Some((path, Lsn(0))));
         }
-        let Some(segment) = Segment::parse(name, self.way.segment_bytes) else { return Ok(None) };
-        let was_ahead = self.ahead.contains_key(name);
-        for number in segment.number..segment.number + AHEAD {
+        let Some(segment) = Segment::parse(name, self.reader.segment_bytes) else {
+            return Ok(None);
+        };
+        let was_prefetched = self.prefetches.contains_key(name);
+        for number in segment.number..segment.number + PREFETCH_SEGMENTS {
             let timeline = match number == segment.number {
                 true => segment.timeline,
-                false => self.way.asked_for(number),
+                false => self.reader.requested_timeline(number),
             };
             let next = Segment { timeline, number };
-            let name = next.file_name(self.way.segment_bytes);
-            let (way, path) = (self.way.clone(), self.spool.join(&name));
-            let fetch = || tokio::spawn(async move { way.fetch(next, &path).await });
-            self.ahead.entry(name).or_insert_with(fetch);
+            let name = next.file_name(self.reader.segment_bytes);
+            let (reader, path) = (self.reader.clone(), self.spool.join(&name));
+            let fetch = || tokio::spawn(async move { reader.fetch(next, &path).await });
+            self.prefetches.entry(name).or_insert_with(fetch);
         }
-        let Some(fetched) = self.ahead.remove(name) else { return Ok(None) };
+        let Some(fetched) = self.prefetches.remove(name) else { return Ok(None) };
         let mut fetched =
             fetched.await.map_err(|error| Error::Refused(format!("a task failed: {error}")))?;
         // More of the segment may have been archived since it was prefetched.
-        let whole = segment.start(self.way.segment_bytes).0 + self.way.segment_bytes;
-        if was_ahead
-            && !matches!(fetched, Ok(Fetched { until: Some(until), .. }) if until.0 >= whole)
+        let segment_end = segment.start(self.reader.segment_bytes).0 + self.reader.segment_bytes;
+        if was_prefetched
+            && !matches!(fetched, Ok(FetchedSegment { until: Some(until), .. }) if until.0 >= segment_end)
         {
-            fetched = self.way.fetch(segment, &path).await;
+            fetched = self.reader.fetch(segment, &path).await;
         }
-        if !matches!(fetched, Ok(Fetched { until: Some(_), damage: None, .. })) {
+        if !matches!(fetched, Ok(FetchedSegment { until: Some(_), damage: None, .. })) {
             // Later segments may be archived by the time they are requested.
-            self.ahead.retain(|_, task| {
+            self.prefetches.retain(|_, task| {
                 task.abort();
                 false
             });
         }
-        let Fetched { until, time, damage } = fetched?;
+        let FetchedSegment { until, time, damage } = fetched?;
         self.delivered = self.delivered.max(time);
-        if let Some((damage, stop)) = damage.zip(self.way.stop.as_ref()) {
-            self.way.cut = damage.at;
+        if let Some((damage, stop)) = damage.zip(self.reader.stop.as_ref()) {
+            self.reader.cut = damage.at;
             stop.set(WalDamage { until: self.delivered, ..damage });
         }
         Ok(until.map(|until| (path, until)))
     }
 }
 
-impl Way {
+impl SegmentReader {
     /// The history file of a timeline. Those of the lineage follow from its own history, so their
     /// objects are not needed.
     async fn history_file(&self, timeline: Timeline) -> Result<Option<Vec<u8>>, Error> {
@@ -256,12 +266,12 @@ impl Way {
         let all = &self.history.entries;
         let own = (timeline == self.history.timeline).then_some(all.len());
         match all.iter().position(|entry| entry.timeline == timeline).or(own) {
-            Some(count @ 1..) => {
-                Ok(Some(History { timeline, entries: all[..count].to_vec() }.render().into()))
-            }
+            Some(count @ 1..) => Ok(Some(
+                TimelineHistory { timeline, entries: all[..count].to_vec() }.render().into(),
+            )),
             _ if own.is_some() && timeline > Timeline(1) => Ok(Some(UNKNOWN.to_vec())),
             // Of other timelines PostgreSQL only wants to know whether they exist.
-            _ => match super::history_text(&self.sites, timeline).await {
+            _ => match super::history_text(&self.repositories, timeline).await {
                 Err(Error::Damaged { .. }) => Ok(Some(UNKNOWN.to_vec())),
                 text => Ok(text?.map(Vec::from)),
             },
@@ -270,7 +280,7 @@ impl Way {
 
     /// The timeline under which PostgreSQL first requests a segment: the newest that had begun
     /// there.
-    fn asked_for(&self, number: u64) -> Timeline {
+    fn requested_timeline(&self, number: u64) -> Timeline {
         self.history.timeline_of_segment(number, self.segment_bytes)
     }
 
@@ -283,18 +293,19 @@ impl Way {
 
     /// Returns the LSN at which a timeline's WAL resumes after `reached`. If there is one,
     /// `reached` is a gap and not the end.
-    async fn behind(
+    async fn resume_lsn(
         &self,
         timeline: Timeline,
-        pieces: &[Piece],
+        chunks: &[WalChunk],
         reached: Lsn,
         cut: Lsn,
     ) -> Result<Option<Lsn>, Error> {
-        let next = pieces.iter().map(|piece| piece.from).filter(|from| *from > reached).min();
+        let next = chunks.iter().map(|chunk| chunk.from).filter(|from| *from > reached).min();
         let next = match next {
             Some(next) => Some(next),
             None => {
-                let folders = self.sites.folders(&format!("{LOG}/{:08X}", timeline.0)).await?;
+                let folders =
+                    self.repositories.folders(&format!("{WAL_PREFIX}/{:08X}", timeline.0)).await?;
                 let begin = |name: &String| {
                     let number = u64::from_str_radix(name.rsplit('/').next()?, 16).ok()?;
                     Some(Lsn(number.checked_mul(FOLDER_BYTES)?))
@@ -303,58 +314,60 @@ impl Way {
             }
         };
         // An ancestor continues in the first segment of its successor.
-        let left = self.history.common(timeline, Lsn(0));
-        let successor = below(left, self.segment_bytes);
+        let switch_lsn = self.history.shared_until(timeline, Lsn(0));
+        let successor = align_down(switch_lsn, self.segment_bytes);
         let successor =
             (timeline != self.history.timeline && reached < successor).then_some(successor);
         Ok(next.filter(|next| *next < cut).or(successor))
     }
 
     /// Writes a segment to a file, padded with zeros after the end of its WAL.
-    async fn fetch(&self, segment: Segment, path: &Path) -> Result<Fetched, Error> {
+    async fn fetch(&self, segment: Segment, path: &Path) -> Result<FetchedSegment, Error> {
         let start = segment.start(self.segment_bytes);
         self.extend(segment, path, start, true).await
     }
 
     /// Writes the archived part of a segment after `from`. A gap is distinguished from the end of
-    /// the WAL only if `looked` is set.
+    /// the WAL only if `detect_gaps` is set.
     async fn extend(
         &self,
         segment: Segment,
         path: &Path,
         from: Lsn,
-        looked: bool,
-    ) -> Result<Fetched, Error> {
-        let Some(cut) = self.end(segment.timeline) else { return Ok(Fetched::default()) };
+        detect_gaps: bool,
+    ) -> Result<FetchedSegment, Error> {
+        let Some(cut) = self.end(segment.timeline) else { return Ok(FetchedSegment::default()) };
         let start = segment.start(self.segment_bytes);
         let end = Lsn(start.0 + self.segment_bytes).min(cut).min(self.cut);
-        let (mut fetched, mut at) = (Fetched::default(), from);
+        let (mut fetched, mut at) = (FetchedSegment::default(), from);
         // Unreadable objects, with the reason. Others may overlap them.
-        let (mut damaged, mut looks) = (Vec::<(Piece, Error)>::new(), 0);
+        let (mut damaged, mut relists) = (Vec::<(WalChunk, Error)>::new(), 0);
         'list: while at < end {
-            let mut pieces = super::pieces(&self.sites, &folder(segment.timeline, start)).await?;
-            pieces.retain(|piece| damaged.iter().all(|(bad, _)| bad != piece));
-            let mut links = owned(chain(&pieces, at, end));
+            let mut chunks =
+                super::list_chunks(&self.repositories, &folder(segment.timeline, start)).await?;
+            chunks.retain(|chunk| damaged.iter().all(|(bad, _)| bad != chunk));
+            let mut links = owned(covering_chunks(&chunks, at, end));
             if links.is_empty() && damaged.iter().any(|(bad, _)| bad.to > at) {
                 links = self.links_of_parent(segment, at..end, &damaged).await?;
             }
             let is_exhausted = links.is_empty();
-            for (piece, range) in links {
-                let megabytes = (piece.bytes() >> 20).clamp(1, MEMORY_MB) as u32;
+            for (chunk, range) in links {
+                let megabytes = (chunk.bytes() >> 20).clamp(1, MEMORY_MB) as u32;
                 let _permit = self.memory.acquire_many(megabytes).await;
-                match read(&self.sites, &self.seal, &piece).await {
+                match read_chunk(&self.repositories, &self.cipher, &chunk).await {
                     Ok(Some((time, wal))) => {
-                        self.write(path, start, &piece, wal, range.clone()).await?;
+                        self.write(path, start, &chunk, wal, range.clone()).await?;
                         (at, fetched.until, fetched.time) =
                             (range.end, Some(range.end), Some(time));
                         continue;
                     }
-                    Ok(None) if looks < LOOKS => looks += 1,
+                    Ok(None) if relists < RELIST_MAX => relists += 1,
                     Ok(None) => {
-                        let why = "it is listed but missing".to_owned();
-                        damaged.push((piece.clone(), Error::Damaged { name: piece.name(), why }));
+                        let reason = "it is listed but missing".to_owned();
+                        damaged
+                            .push((chunk.clone(), Error::Damaged { name: chunk.name(), reason }));
                     }
-                    Err(error @ Error::Damaged { .. }) => damaged.push((piece, error)),
+                    Err(error @ Error::Damaged { .. }) => damaged.push((chunk, error)),
                     Err(error) => return Err(error),
                 }
                 continue 'list;
@@ -362,14 +375,14 @@ impl Way {
             if at == end {
                 break;
             }
-            let objects: Vec<_> = damaged.iter().map(|(piece, _)| piece.clone()).collect();
+            let objects: Vec<_> = damaged.iter().map(|(chunk, _)| chunk.clone()).collect();
             let error = match damaged.iter().position(|(bad, _)| bad.to > at) {
                 Some(_) if !is_exhausted => continue,
                 Some(index) => damaged.swap_remove(index).1,
-                None if !looked => break,
-                None => match self.behind(segment.timeline, &pieces, at, cut).await? {
-                    Some(behind) => Error::Refused(format!(
-                        "the sites have no log from {at} to {behind} of timeline {}: restore to a time before it, \
+                None if !detect_gaps => break,
+                None => match self.resume_lsn(segment.timeline, &chunks, at, cut).await? {
+                    Some(resume_lsn) => Error::Refused(format!(
+                        "the sites have no log from {at} to {resume_lsn} of timeline {}: restore to a time before it, \
                          or from a backup behind it",
                         segment.timeline
                     )),
@@ -379,7 +392,8 @@ impl Way {
             if self.stop.is_none() {
                 return Err(error);
             }
-            fetched.damage = Some(WalDamage { at, until: None, objects, why: error.to_string() });
+            fetched.damage =
+                Some(WalDamage { at, until: None, objects, reason: error.to_string() });
             break;
         }
         Ok(fetched)
@@ -391,15 +405,16 @@ impl Way {
         &self,
         segment: Segment,
         wanted: Range<Lsn>,
-        damaged: &[(Piece, Error)],
-    ) -> Result<Vec<(Piece, Range<Lsn>)>, Error> {
+        damaged: &[(WalChunk, Error)],
+    ) -> Result<Vec<(WalChunk, Range<Lsn>)>, Error> {
         let mut ancestors = self.history.entries.iter().filter(|e| e.timeline < segment.timeline);
         let Some(parent) = ancestors.find(|entry| entry.end > wanted.start) else {
             return Ok(Vec::new());
         };
-        let mut pieces = super::pieces(&self.sites, &folder(parent.timeline, wanted.start)).await?;
-        pieces.retain(|piece| damaged.iter().all(|(bad, _)| bad != piece));
-        Ok(owned(chain(&pieces, wanted.start, wanted.end.min(parent.end))))
+        let mut chunks =
+            super::list_chunks(&self.repositories, &folder(parent.timeline, wanted.start)).await?;
+        chunks.retain(|chunk| damaged.iter().all(|(bad, _)| bad != chunk));
+        Ok(owned(covering_chunks(&chunks, wanted.start, wanted.end.min(parent.end))))
     }
 
     /// Writes a range of an object's WAL into the file of the segment that begins at `start`.
@@ -407,11 +422,11 @@ impl Way {
         &self,
         path: &Path,
         start: Lsn,
-        piece: &Piece,
+        chunk: &WalChunk,
         wal: Vec<u8>,
         range: Range<Lsn>,
     ) -> Result<(), Error> {
-        let (bytes, first) = (self.segment_bytes, piece.from);
+        let (bytes, first) = (self.segment_bytes, chunk.from);
         write_spooled(path, range.start == start, move |file| {
             file.set_len(bytes)?;
             let offset = |lsn: Lsn| (lsn.0 - first.0) as usize;
@@ -451,8 +466,8 @@ async fn write_spooled(
     written.map_err(|error| spool_error(path, &error))
 }
 
-fn owned(links: Vec<(&Piece, Range<Lsn>)>) -> Vec<(Piece, Range<Lsn>)> {
-    links.into_iter().map(|(piece, range)| (piece.clone(), range)).collect()
+fn owned(links: Vec<(&WalChunk, Range<Lsn>)>) -> Vec<(WalChunk, Range<Lsn>)> {
+    links.into_iter().map(|(chunk, range)| (chunk.clone(), range)).collect()
 }
 
 fn spool_error(path: &Path, error: &io::Error) -> Error {
@@ -460,30 +475,32 @@ fn spool_error(path: &Path, error: &io::Error) -> Error {
 }
 
 /// When a piece was read, and its log; `None` if it is gone.
-pub(super) async fn read(
-    sites: &Sites,
-    seal: &Seal,
-    piece: &Piece,
+pub(super) async fn read_chunk(
+    repositories: &Repositories,
+    cipher: &Cipher,
+    chunk: &WalChunk,
 ) -> Result<Option<(WallMillis, Vec<u8>)>, Error> {
-    sites.read_as(&piece.name(), None, |sealed| open_piece(seal, piece, &sealed)).await
+    repositories
+        .read_as(&chunk.name(), None, |ciphertext| decrypt_chunk(cipher, chunk, &ciphertext))
+        .await
 }
 
 /// Authenticates a WAL object, and returns its upload time and its WAL.
-pub(crate) fn open_piece(
-    seal: &Seal,
-    piece: &Piece,
-    sealed: &[u8],
+pub(crate) fn decrypt_chunk(
+    cipher: &Cipher,
+    chunk: &WalChunk,
+    ciphertext: &[u8],
 ) -> Result<(WallMillis, Vec<u8>), Error> {
-    let name = piece.name();
-    let length = TIME_BYTES + usize::try_from(piece.bytes()).unwrap_or(usize::MAX / 2);
-    let mut content = seal.open(&name, sealed, length)?;
+    let name = chunk.name();
+    let length = TIME_BYTES + usize::try_from(chunk.bytes()).unwrap_or(usize::MAX / 2);
+    let mut content = cipher.decrypt(&name, ciphertext, length)?;
     let time = content.first_chunk::<TIME_BYTES>().map(|time| u64::from_be_bytes(*time));
     match time.filter(|_| content.len() == length) {
         Some(time) => {
             content.drain(..TIME_BYTES);
             Ok((WallMillis(time), content))
         }
-        None => Err(Error::Damaged { name, why: "it is too short".to_owned() }),
+        None => Err(Error::Damaged { name, reason: "it is too short".to_owned() }),
     }
 }
 

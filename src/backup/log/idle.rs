@@ -7,9 +7,9 @@ use std::time::Duration;
 use quorate_postgres::probe;
 use quorate_types::{Lsn, Timeline};
 
-use super::Source;
-use super::piece::below;
-use super::record::{RM_XLOG, Record, RecordReader, field};
+use super::WalSource;
+use super::piece::align_down;
+use super::record::{RM_XLOG, RecordReader, WalRecord, field};
 
 /// An idle primary uploads its WAL this often, so the newest WAL in a repository can be this old with nothing missing.
 pub const IDLE_UPLOAD_INTERVAL: Duration = Duration::from_secs(600);
@@ -49,16 +49,16 @@ impl IdleScanner {
     }
 
     /// Whether all WAL up to `flushed` is idle. It blocks on file I/O.
-    pub(crate) fn is_idle(&mut self, source: &Source, timeline: Timeline, flushed: Lsn) -> bool {
+    pub(crate) fn is_idle(&mut self, source: &WalSource, timeline: Timeline, flushed: Lsn) -> bool {
         // Standbys poll the repository while it lacks a completed segment.
         let is_small = flushed.0.saturating_sub(self.uploaded.0) <= IDLE_BYTES_MAX
-            && below(flushed, source.segment_bytes) <= self.uploaded;
+            && align_down(flushed, source.segment_bytes) <= self.uploaded;
         let from = self.scanned.filter(|_| is_small);
         self.scanned = from.and_then(|from| self.scan(source, timeline, from, flushed));
         self.scanned.is_some()
     }
 
-    fn scan(&mut self, source: &Source, timeline: Timeline, from: Lsn, to: Lsn) -> Option<Lsn> {
+    fn scan(&mut self, source: &WalSource, timeline: Timeline, from: Lsn, to: Lsn) -> Option<Lsn> {
         if from == to {
             return Some(to);
         }
@@ -78,7 +78,7 @@ impl IdleScanner {
         (reader.position() == to).then_some(to)
     }
 
-    fn accepts(&mut self, record: &Record) -> bool {
+    fn accepts(&mut self, record: &WalRecord) -> bool {
         match (record.resource_manager, record.info) {
             (RM_XLOG, XLOG_CHECKPOINT_ONLINE | XLOG_CHECKPOINT_REDO)
             | (RM_STANDBY, XLOG_RUNNING_XACTS) => true,
@@ -96,10 +96,10 @@ impl IdleScanner {
 
 /// Whether the body of a logical message record is exactly the one that [`probe::write`] emits.
 fn is_probe(body: &[u8]) -> bool {
-    let text = [probe::PREFIX.as_bytes(), b"\0", probe::MESSAGE.as_bytes()].concat();
+    let text = [probe::MESSAGE_PREFIX.as_bytes(), b"\0", probe::MESSAGE.as_bytes()].concat();
     let [XLR_BLOCK_ID_DATA_SHORT, length, message @ ..] = body else { return false };
     let prefix_size = field(message, 8).map(u64::from_ne_bytes);
     usize::from(*length) == MESSAGE_HEADER_BYTES + text.len()
-        && prefix_size == Some(probe::PREFIX.len() as u64 + 1)
+        && prefix_size == Some(probe::MESSAGE_PREFIX.len() as u64 + 1)
         && message.get(MESSAGE_HEADER_BYTES..) == Some(&text[..])
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use quorate_types::{Lsn, Timeline};
 
 /// The folder of all WAL chunks.
-pub(super) const LOG: &str = "wal";
+pub(super) const WAL_PREFIX: &str = "wal";
 /// Amount of WAL per folder, which keeps listings short however long a timeline is. No segment is
 /// larger.
 pub const FOLDER_BYTES: u64 = 1 << 30;
@@ -15,7 +15,7 @@ pub const SLICE_BYTES: u64 = 16 << 20;
 
 /// An archived range of the WAL of one timeline.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Piece {
+pub struct WalChunk {
     pub timeline: Timeline,
     /// Start LSN, inclusive.
     pub from: Lsn,
@@ -27,20 +27,20 @@ pub struct Piece {
 
 /// The folder that holds an LSN.
 pub(super) fn folder(timeline: Timeline, lsn: Lsn) -> String {
-    format!("{LOG}/{:08X}/{:09X}", timeline.0, lsn.0 / FOLDER_BYTES)
+    format!("{WAL_PREFIX}/{:08X}/{:09X}", timeline.0, lsn.0 / FOLDER_BYTES)
 }
 
 /// Rounds an LSN down to the start of its segment, slice or folder of size `bytes`.
-pub(super) fn below(lsn: Lsn, bytes: u64) -> Lsn {
+pub(super) fn align_down(lsn: Lsn, bytes: u64) -> Lsn {
     Lsn(lsn.0 - lsn.0 % bytes)
 }
 
 /// The start of the segment, slice or folder after the one that holds this LSN.
-pub(super) fn above(lsn: Lsn, bytes: u64) -> Lsn {
-    Lsn(below(lsn, bytes).0.saturating_add(bytes))
+pub(super) fn next_boundary(lsn: Lsn, bytes: u64) -> Lsn {
+    Lsn(align_down(lsn, bytes).0.saturating_add(bytes))
 }
 
-impl Piece {
+impl WalChunk {
     /// The chunk's object name.
     pub fn name(&self) -> String {
         let Self { timeline, from, to, writer } = self;
@@ -55,8 +55,8 @@ impl Piece {
         let mut lsn = || u64::from_str_radix(last.next()?, 16).ok().map(Lsn);
         let (from, to) = (lsn()?, lsn()?);
         let timeline = Timeline(u32::from_str_radix(timeline, 16).ok()?);
-        let piece = Self { timeline, from, to, writer: last.next()?.to_owned() };
-        (piece.name().ends_with(name) && from < to).then_some(piece)
+        let chunk = Self { timeline, from, to, writer: last.next()?.to_owned() };
+        (chunk.name().ends_with(name) && from < to).then_some(chunk)
     }
 
     /// The amount of WAL in the chunk.
@@ -65,21 +65,25 @@ impl Piece {
     }
 
     /// Checks whether this chunk contains all WAL of `other`.
-    pub(super) fn holds(&self, other: &Self) -> bool {
+    pub(super) fn contains(&self, other: &Self) -> bool {
         self.timeline == other.timeline && self.from <= other.from && other.to <= self.to
     }
 }
 
 /// Selects the chunks that cover the WAL from `from` without a gap, up to `to` at most, each with
 /// the range to use. All chunks must be of the same timeline.
-pub(super) fn chain(pieces: &[Piece], from: Lsn, to: Lsn) -> Vec<(&Piece, Range<Lsn>)> {
-    let mut sorted: Vec<_> = pieces.iter().collect();
-    sorted.sort_by_key(|piece| piece.from);
+pub(super) fn covering_chunks(
+    chunks: &[WalChunk],
+    from: Lsn,
+    to: Lsn,
+) -> Vec<(&WalChunk, Range<Lsn>)> {
+    let mut sorted: Vec<_> = chunks.iter().collect();
+    sorted.sort_by_key(|chunk| chunk.from);
     let (mut sorted, mut chain, mut at) = (sorted.into_iter().peekable(), Vec::new(), from);
     while at < to {
         // Chunks that start before the previous link cannot extend past its end.
-        let begun = std::iter::from_fn(|| sorted.next_if(|piece| piece.from <= at));
-        let next = begun.max_by_key(|piece| piece.to).filter(|piece| at < piece.to);
+        let candidates = std::iter::from_fn(|| sorted.next_if(|chunk| chunk.from <= at));
+        let next = candidates.max_by_key(|chunk| chunk.to).filter(|chunk| at < chunk.to);
         let Some(next) = next else { break };
         let end = next.to.min(to);
         chain.push((next, at..end));
@@ -89,8 +93,8 @@ pub(super) fn chain(pieces: &[Piece], from: Lsn, to: Lsn) -> Vec<(&Piece, Range<
 }
 
 /// The end of the contiguous WAL that starts at `from`.
-pub(super) fn reaches(pieces: &[Piece], from: Lsn) -> Lsn {
-    chain(pieces, from, Lsn(u64::MAX)).last().map_or(from, |(_, range)| range.end)
+pub(super) fn contiguous_end(chunks: &[WalChunk], from: Lsn) -> Lsn {
+    covering_chunks(chunks, from, Lsn(u64::MAX)).last().map_or(from, |(_, range)| range.end)
 }
 
 #[cfg(test)]
@@ -99,30 +103,35 @@ mod tests {
 
     use super::*;
 
-    fn piece(from: u64, to: u64) -> Piece {
-        Piece { timeline: Timeline(5), from: Lsn(from), to: Lsn(to), writer: "w-1".to_owned() }
+    fn chunk(from: u64, to: u64) -> WalChunk {
+        WalChunk { timeline: Timeline(5), from: Lsn(from), to: Lsn(to), writer: "w-1".to_owned() }
     }
 
     #[test]
-    fn a_name_says_everything() {
-        let piece = piece(0x1_4000_0000, 0x1_4000_0148);
+    fn chunk_name_round_trips() {
+        let piece = chunk(0x1_4000_0000, 0x1_4000_0148);
         let name = "wal/00000005/000000005/0000000140000000-0000000140000148-w-1";
         assert_eq!(piece.name(), name);
-        assert_eq!(Piece::parse(name), Some(piece.clone()));
-        assert_eq!(Piece::parse(&name[4..]), Some(piece), "the name within the folder of the log");
+        assert_eq!(WalChunk::parse(name), Some(piece.clone()));
+        assert_eq!(
+            WalChunk::parse(&name[4..]),
+            Some(piece),
+            "the name within the folder of the log"
+        );
         for bad in ["", "wal/5/5/1-2-w", "wal/00000005/000000005/x", &name.replace("148", "000")] {
-            assert_eq!(Piece::parse(bad), None, "{bad}");
+            assert_eq!(WalChunk::parse(bad), None, "{bad}");
         }
     }
 
     #[test]
     fn a_chain_ends_at_the_first_gap() {
-        let all = [piece(0, 10), piece(5, 12), piece(10, 11), piece(12, 20), piece(21, 30)];
-        let taken: Vec<_> = chain(&all, Lsn(0), Lsn(100)).into_iter().map(|(_, r)| r).collect();
+        let all = [chunk(0, 10), chunk(5, 12), chunk(10, 11), chunk(12, 20), chunk(21, 30)];
+        let taken: Vec<_> =
+            covering_chunks(&all, Lsn(0), Lsn(100)).into_iter().map(|(_, r)| r).collect();
         assert_eq!(taken, [Lsn(0)..Lsn(10), Lsn(10)..Lsn(12), Lsn(12)..Lsn(20)]);
-        assert_eq!(reaches(&all, Lsn(3)), Lsn(20));
-        assert_eq!(reaches(&all, Lsn(20)), Lsn(20));
-        assert_eq!(chain(&all, Lsn(0), Lsn(7)).len(), 1);
+        assert_eq!(contiguous_end(&all, Lsn(3)), Lsn(20));
+        assert_eq!(contiguous_end(&all, Lsn(20)), Lsn(20));
+        assert_eq!(covering_chunks(&all, Lsn(0), Lsn(7)).len(), 1);
     }
 
     proptest! {
@@ -130,9 +139,9 @@ mod tests {
         fn a_chain_has_every_byte_once(
             cuts in prop::collection::vec((0_u64..200, 1_u64..40), 0..30), from in 0_u64..200,
         ) {
-            let all: Vec<_> = cuts.iter().map(|(from, length)| piece(*from, from + length)).collect();
+            let all: Vec<_> = cuts.iter().map(|(from, length)| chunk(*from, from + length)).collect();
             let mut at = from;
-            for (piece, range) in chain(&all, Lsn(from), Lsn(150)) {
+            for (piece, range) in covering_chunks(&all, Lsn(from), Lsn(150)) {
                 prop_assert_eq!(range.start.0, at);
                 prop_assert!(piece.from <= range.start && range.end <= piece.to && range.end > range.start);
                 at = range.end.0;

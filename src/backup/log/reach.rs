@@ -6,26 +6,26 @@ mod record;
 use std::collections::BTreeMap;
 
 use quorate_domain::lineage::Lineage;
-use quorate_postgres::history::History;
+use quorate_postgres::history::TimelineHistory;
 use quorate_types::{Lsn, Timeline, WallMillis};
 
 pub use self::fork::usable_ancestry;
-pub(crate) use self::fork::{Search, first_time, last_time_before};
+pub(crate) use self::fork::{SearchResult, first_time, last_time_before};
 pub(crate) use self::record::segment_bytes;
-use super::gather::read;
-use super::piece::{LOG, Piece, folder};
+use super::gather::read_chunk;
+use super::piece::{WAL_PREFIX, WalChunk, folder};
 use crate::mutant::{Mutant, without};
-use crate::{Error, Seal, Sites};
+use crate::{Cipher, Error, Repositories};
 
 /// The folder of all WAL objects.
-pub(crate) const WAL_FOLDER: &str = LOG;
+pub(crate) const WAL_FOLDER: &str = WAL_PREFIX;
 /// Maximum number of unreadable objects that are skipped. Without it a missing encryption key
 /// would have all WAL downloaded.
 const UNREADABLE_MAX: usize = 256;
 
 /// A contiguous range of archived WAL along a timeline and its ancestors.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reach {
+pub struct WalRange {
     /// The epochs, up to the one in which the range ends.
     pub lineage: Lineage,
     /// Start LSN, inclusive.
@@ -35,34 +35,34 @@ pub struct Reach {
     /// Upper bound of the time at which the last of this WAL was written.
     pub until: WallMillis,
     /// Whether it ends at a gap: the cluster has written more, but the next object is missing or damaged.
-    pub is_cut: bool,
+    pub ends_at_gap: bool,
 }
 
 /// A contiguous run of WAL chunks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Run {
+struct ChunkRun {
     to: Lsn,
     /// The chunk in which the run ends.
-    last: Piece,
+    last: WalChunk,
 }
 
 /// The contiguous runs of a set of chunks, by start LSN. Chunks can be added in any order. There is
 /// one entry per gap and not per chunk, since there may be a million chunks.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Runs(BTreeMap<Lsn, Run>);
+pub(crate) struct ChunkRuns(BTreeMap<Lsn, ChunkRun>);
 
-impl Runs {
+impl ChunkRuns {
     /// Adds an object of the same timeline.
-    pub(crate) fn insert(&mut self, piece: &Piece) {
-        self.add(piece.from, Run { to: piece.to, last: piece.clone() });
+    pub(crate) fn insert(&mut self, chunk: &WalChunk) {
+        self.add(chunk.from, ChunkRun { to: chunk.to, last: chunk.clone() });
     }
 
     /// Whether the objects added so far contain all WAL of this one.
-    pub(crate) fn covers(&self, piece: &Piece) -> bool {
-        self.0.range(..=piece.from).next_back().is_some_and(|(_, run)| run.to >= piece.to)
+    pub(crate) fn covers(&self, chunk: &WalChunk) -> bool {
+        self.0.range(..=chunk.from).next_back().is_some_and(|(_, run)| run.to >= chunk.to)
     }
 
-    fn add(&mut self, mut from: Lsn, mut run: Run) {
+    fn add(&mut self, mut from: Lsn, mut run: ChunkRun) {
         while from < run.to
             && let Some((&begin, other)) = self.0.range(..=run.to).next_back()
             && other.to >= from
@@ -78,15 +78,15 @@ impl Runs {
     }
 }
 
-impl Reach {
+impl WalRange {
     /// The timeline on which the range ends.
     pub fn timeline(&self) -> Timeline {
         self.lineage.last().map_or(Timeline(1), |last| last.epoch.timeline())
     }
 
     /// The LSN at which a recovery must stop, if the range ends at a gap.
-    pub fn cut(&self) -> Option<Lsn> {
-        self.is_cut.then_some(self.to)
+    pub fn gap_lsn(&self) -> Option<Lsn> {
+        self.ends_at_gap.then_some(self.to)
     }
 
     /// Returns the newest contiguous range that leads to the end of a timeline; `None` if there is
@@ -94,34 +94,42 @@ impl Reach {
     ///
     /// # Errors
     /// Not every repository responds, or very many objects at the end are unreadable.
-    pub async fn of(sites: &Sites, seal: &Seal, timeline: Timeline) -> Result<Option<Self>, Error> {
-        Ok(Self::newest(sites, seal, timeline, 1).await?.pop())
+    pub async fn latest(
+        repositories: &Repositories,
+        cipher: &Cipher,
+        timeline: Timeline,
+    ) -> Result<Option<Self>, Error> {
+        Ok(Self::newest(repositories, cipher, timeline, 1).await?.pop())
     }
 
     /// Returns all contiguous ranges that lead to a timeline, newest first.
     ///
     /// # Errors
-    /// As with [`Reach::of`].
-    pub async fn all(sites: &Sites, seal: &Seal, timeline: Timeline) -> Result<Vec<Self>, Error> {
-        Self::newest(sites, seal, timeline, usize::MAX).await
+    /// As with [`WalRange::latest`].
+    pub async fn all(
+        repositories: &Repositories,
+        cipher: &Cipher,
+        timeline: Timeline,
+    ) -> Result<Vec<Self>, Error> {
+        Self::newest(repositories, cipher, timeline, usize::MAX).await
     }
 
     async fn newest(
-        sites: &Sites,
-        seal: &Seal,
+        repositories: &Repositories,
+        cipher: &Cipher,
         timeline: Timeline,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<Self>, Error> {
-        let history = usable_ancestry(sites, seal, timeline).await?;
-        WalIndex::new(sites, seal).reaches(&history, most).await
+        let history = usable_ancestry(repositories, cipher, timeline).await?;
+        WalIndex::new(repositories, cipher).ranges(&history, limit).await
     }
 }
 
 /// The WAL of one timeline before some LSN, according to the listing.
 #[derive(Debug, Clone, Default)]
-struct Listed {
+struct WalListing {
     /// The ranges without the objects known to be unreadable.
-    runs: Runs,
+    runs: ChunkRuns,
     /// The end of the last object, readable or not.
     end: Lsn,
 }
@@ -131,34 +139,34 @@ struct Listed {
 /// Only the last object of each range is read. A damaged one there shortens the range.
 #[derive(Debug)]
 pub(crate) struct WalIndex<'a> {
-    sites: &'a Sites,
-    seal: &'a Seal,
+    repositories: &'a Repositories,
+    cipher: &'a Cipher,
     /// Objects that no repository can supply, each with the reason.
     pub(crate) unreadable: BTreeMap<String, String>,
-    listed: BTreeMap<(Timeline, Lsn), Listed>,
-    times: BTreeMap<Piece, WallMillis>,
+    listed: BTreeMap<(Timeline, Lsn), WalListing>,
+    times: BTreeMap<WalChunk, WallMillis>,
 }
 
 impl<'a> WalIndex<'a> {
-    pub(crate) fn new(sites: &'a Sites, seal: &'a Seal) -> Self {
+    pub(crate) fn new(repositories: &'a Repositories, cipher: &'a Cipher) -> Self {
         let (unreadable, listed, times) = Default::default();
-        Self { sites, seal, unreadable, listed, times }
+        Self { repositories, cipher, unreadable, listed, times }
     }
 
     /// The upload time of an object; `None` if it is unreadable, which is remembered.
-    pub(crate) async fn probe(&mut self, piece: &Piece) -> Result<Option<WallMillis>, Error> {
-        if let Some(time) = self.times.get(piece) {
+    pub(crate) async fn probe(&mut self, chunk: &WalChunk) -> Result<Option<WallMillis>, Error> {
+        if let Some(time) = self.times.get(chunk) {
             return Ok(Some(*time));
         }
-        let name = piece.name();
+        let name = chunk.name();
         if self.unreadable.contains_key(&name) {
             return Ok(None);
         }
-        let error = match read(self.sites, self.seal, piece).await {
+        let error = match read_chunk(self.repositories, self.cipher, chunk).await {
             Ok(Some((time, _))) => {
-                return Ok(Some(*self.times.entry(piece.clone()).or_insert(time)));
+                return Ok(Some(*self.times.entry(chunk.clone()).or_insert(time)));
             }
-            Ok(None) => Error::Damaged { name: name.clone(), why: "it is missing".to_owned() },
+            Ok(None) => Error::Damaged { name: name.clone(), reason: "it is missing".to_owned() },
             Err(error @ Error::Damaged { .. }) => error,
             Err(error) => return Err(error),
         };
@@ -170,21 +178,26 @@ impl<'a> WalIndex<'a> {
         Ok(None)
     }
 
-    async fn list(&mut self, timeline: Timeline, end: Lsn, begin: Lsn) -> Result<Listed, Error> {
+    async fn list(
+        &mut self,
+        timeline: Timeline,
+        end: Lsn,
+        begin: Lsn,
+    ) -> Result<WalListing, Error> {
         if let Some(listed) = self.listed.get(&(timeline, end)) {
             return Ok(listed.clone());
         }
-        let (prefix, unreadable) = (format!("{LOG}/{:08X}", timeline.0), &self.unreadable);
-        let found = self.sites.fold(&prefix, |listed: &mut Listed, object| {
-            let Some(last) = Piece::parse(&object.name).filter(|piece| piece.from < end) else {
+        let (prefix, unreadable) = (format!("{WAL_PREFIX}/{:08X}", timeline.0), &self.unreadable);
+        let found = self.repositories.fold(&prefix, |listed: &mut WalListing, object| {
+            let Some(last) = WalChunk::parse(&object.name).filter(|chunk| chunk.from < end) else {
                 return;
             };
             listed.end = listed.end.max(last.to.min(end));
             if !unreadable.contains_key(&object.name) {
-                listed.runs.add(last.from.max(begin), Run { to: last.to.min(end), last });
+                listed.runs.add(last.from.max(begin), ChunkRun { to: last.to.min(end), last });
             }
         });
-        let mut all = Listed::default();
+        let mut all = WalListing::default();
         for listed in found.await? {
             all.end = all.end.max(listed.end);
             listed.runs.0.into_iter().for_each(|(from, run)| all.runs.add(from, run));
@@ -193,9 +206,9 @@ impl<'a> WalIndex<'a> {
         Ok(all)
     }
 
-    /// The WAL along a lineage, as far back as the newest `most` ranges need.
-    async fn compose(&mut self, lineage: &Lineage, most: usize) -> Result<Listed, Error> {
-        let (mut all, mut end) = (Listed::default(), Lsn(u64::MAX));
+    /// The WAL along a lineage, as far back as the newest `limit` ranges need.
+    async fn compose(&mut self, lineage: &Lineage, limit: usize) -> Result<WalListing, Error> {
+        let (mut all, mut end) = (WalListing::default(), Lsn(u64::MAX));
         for entry in lineage.0.iter().rev() {
             // The first segment of a timeline has the end of its parent, which may be nowhere else.
             let begin = if without(Mutant::EndOfParentNeeded) { entry.start } else { Lsn(0) };
@@ -205,7 +218,7 @@ impl<'a> WalIndex<'a> {
             // Ancestors end where this timeline begins, so they add nothing to ranges after a later
             // gap.
             let later = all.runs.0.keys().filter(|from| **from > entry.start).count();
-            if all.end == Lsn(0) || later >= most {
+            if all.end == Lsn(0) || later >= limit {
                 break;
             }
             end = entry.start;
@@ -215,38 +228,39 @@ impl<'a> WalIndex<'a> {
 
     /// Reads backward from an unreadable object to a readable one, so that a run of damaged objects
     /// costs one more listing of the timeline rather than one each.
-    async fn probe_before(&mut self, damaged: &Piece) -> Result<(), Error> {
-        let mut pieces = super::pieces(self.sites, &folder(damaged.timeline, damaged.from)).await?;
-        pieces.retain(|piece| piece.to <= damaged.to);
-        pieces.sort_by_key(|piece| std::cmp::Reverse(piece.to));
-        for piece in &pieces {
-            if self.probe(piece).await?.is_some() {
+    async fn probe_before(&mut self, damaged: &WalChunk) -> Result<(), Error> {
+        let mut chunks =
+            super::list_chunks(self.repositories, &folder(damaged.timeline, damaged.from)).await?;
+        chunks.retain(|chunk| chunk.to <= damaged.to);
+        chunks.sort_by_key(|chunk| std::cmp::Reverse(chunk.to));
+        for chunk in &chunks {
+            if self.probe(chunk).await?.is_some() {
                 break;
             }
         }
         Ok(())
     }
 
-    /// The newest `most` ranges on the way to a timeline, newest first.
-    pub(crate) async fn reaches(
+    /// The newest `limit` ranges on the way to a timeline, newest first.
+    pub(crate) async fn ranges(
         &mut self,
-        history: &History,
-        most: usize,
-    ) -> Result<Vec<Reach>, Error> {
+        history: &TimelineHistory,
+        limit: usize,
+    ) -> Result<Vec<WalRange>, Error> {
         let lineage = history.lineage();
         'compose: loop {
-            let Listed { runs, end } = self.compose(&lineage, most).await?;
+            let WalListing { runs, end } = self.compose(&lineage, limit).await?;
             let mut all = Vec::new();
-            for (from, Run { to, last }) in runs.0.into_iter().rev().take(most) {
+            for (from, ChunkRun { to, last }) in runs.0.into_iter().rev().take(limit) {
                 let Some(until) = self.probe(&last).await? else {
                     self.probe_before(&last).await?;
                     continue 'compose;
                 };
-                let is_cut = to < end;
-                let ends_in = if is_cut { last.timeline } else { history.timeline };
+                let ends_at_gap = to < end;
+                let ends_in = if ends_at_gap { last.timeline } else { history.timeline };
                 let epochs = lineage.0.iter().filter(|entry| entry.epoch.timeline() <= ends_in);
                 let lineage = Lineage(epochs.copied().collect());
-                all.push(Reach { lineage, from, to, until, is_cut });
+                all.push(WalRange { lineage, from, to, until, ends_at_gap });
             }
             return Ok(all);
         }
@@ -261,13 +275,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn runs_have_what_pieces_have_and_do_not_touch(
+        fn runs_cover_exactly_the_chunks_and_are_not_adjacent(
             cuts in prop::collection::vec((0_u64..200, 0_u64..20), 0..30),
         ) {
-            let mut runs = Runs::default();
+            let mut runs = ChunkRuns::default();
             for (from, to) in cuts.iter().map(|(from, length)| (Lsn(*from), Lsn(from + length))) {
-                let last = Piece { timeline: Timeline(1), from, to, writer: String::new() };
-                runs.add(from, Run { to, last });
+                let last = WalChunk { timeline: Timeline(1), from, to, writer: String::new() };
+                runs.add(from, ChunkRun { to, last });
             }
             for at in 0..220 {
                 let has = cuts.iter().any(|(from, length)| (*from..from + length).contains(&at));

@@ -9,8 +9,8 @@ use std::os::unix::fs::FileExt as _;
 use quorate_postgres::wal::Segment;
 use quorate_types::{Lsn, Timeline};
 
-use super::Source;
-use super::piece::below;
+use super::WalSource;
+use super::piece::align_down;
 
 /// `XLOG_BLCKSZ`.
 const PAGE_BYTES: u64 = 8192;
@@ -31,7 +31,7 @@ const XLOG_SWITCH: u8 = 0x40;
 
 /// One WAL record.
 #[derive(Debug)]
-pub(super) struct Record {
+pub(super) struct WalRecord {
     pub(super) xid: u32,
     pub(super) resource_manager: u8,
     /// The resource manager's bits of `xl_info`.
@@ -40,7 +40,7 @@ pub(super) struct Record {
     pub(super) body_prefix: Vec<u8>,
 }
 
-impl Record {
+impl WalRecord {
     fn is_switch(&self) -> bool {
         (self.resource_manager, self.info) == (RM_XLOG, XLOG_SWITCH)
     }
@@ -48,7 +48,7 @@ impl Record {
 
 /// Iterates over the records of one timeline. It blocks on file I/O.
 pub(super) struct RecordReader<'a> {
-    source: &'a Source,
+    source: &'a WalSource,
     timeline: Timeline,
     file: Option<(Segment, File)>,
     /// The page that contains `position`, unless that is at a page boundary.
@@ -65,8 +65,8 @@ pub(super) fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; 
 
 impl<'a> RecordReader<'a> {
     /// Starts at the first record that begins on the page of `lsn` or later.
-    pub(super) fn at_page_of(source: &'a Source, timeline: Timeline, lsn: Lsn) -> Option<Self> {
-        let (page, start) = (vec![0; PAGE_BYTES as usize], below(lsn, PAGE_BYTES).0);
+    pub(super) fn at_page_of(source: &'a WalSource, timeline: Timeline, lsn: Lsn) -> Option<Self> {
+        let (page, start) = (vec![0; PAGE_BYTES as usize], align_down(lsn, PAGE_BYTES).0);
         let mut reader =
             Self { source, timeline, file: None, page, position: start, previous: None };
         match reader.load_page()? {
@@ -88,7 +88,7 @@ impl<'a> RecordReader<'a> {
     /// continues on it, or 0.
     fn load_page(&mut self) -> Option<usize> {
         let segment_bytes = self.source.segment_bytes;
-        let segment = Segment::of(self.timeline, Lsn(self.position), segment_bytes);
+        let segment = Segment::containing(self.timeline, Lsn(self.position), segment_bytes);
         if self.file.as_ref().is_none_or(|(open, _)| *open != segment) {
             self.file = Some((segment, self.source.open(segment).ok()??));
         }
@@ -130,7 +130,7 @@ impl<'a> RecordReader<'a> {
     }
 
     /// The next record; `None` at the end of valid WAL, after which the reader must not be used.
-    pub(super) fn read(&mut self) -> Option<Record> {
+    pub(super) fn read(&mut self) -> Option<WalRecord> {
         if self.position.is_multiple_of(PAGE_BYTES) && self.load_page()? != 0 {
             return None;
         }
@@ -152,7 +152,7 @@ impl<'a> RecordReader<'a> {
         }
         let xid = u32::from_ne_bytes(field(&header, 4)?);
         let record =
-            Record { xid, resource_manager: header[17], info: header[16] & 0xF0, body_prefix };
+            WalRecord { xid, resource_manager: header[17], info: header[16] & 0xF0, body_prefix };
         let boundary = if record.is_switch() { self.source.segment_bytes } else { ALIGNMENT };
         (self.position, self.previous) = (self.position.next_multiple_of(boundary), Some(start));
         Some(record)
@@ -163,7 +163,7 @@ impl<'a> RecordReader<'a> {
 ///
 /// The result is final: the last segment is synced here, and PostgreSQL synced the earlier ones when it completed them, so
 /// crash recovery would replay the same records.
-pub(crate) fn durable_end(source: &Source, timeline: Timeline, flushed: Lsn) -> Option<Lsn> {
+pub(crate) fn durable_end(source: &WalSource, timeline: Timeline, flushed: Lsn) -> Option<Lsn> {
     let mut reader = RecordReader::at_page_of(source, timeline, flushed)?;
     let mut end = flushed;
     while end.0 - flushed.0 < TAIL_BYTES_MAX
@@ -175,7 +175,7 @@ pub(crate) fn durable_end(source: &Source, timeline: Timeline, flushed: Lsn) -> 
         }
     }
     if end > flushed {
-        let last = Segment::of(timeline, Lsn(end.0 - 1), source.segment_bytes);
+        let last = Segment::containing(timeline, Lsn(end.0 - 1), source.segment_bytes);
         source.open(last).ok()??.sync_data().ok()?;
     }
     Some(end)

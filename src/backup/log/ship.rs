@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_postgres::history::{self, History};
+use quorate_postgres::history::{self, TimelineHistory};
 use quorate_postgres::os_user::OsUser;
 use quorate_postgres::wal::{self, Segment};
 use quorate_types::{Lsn, Timeline, WallMillis};
@@ -19,9 +19,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::piece::{LOG, Piece, SLICE_BYTES, above, below, reaches};
+use super::piece::{SLICE_BYTES, WAL_PREFIX, WalChunk, align_down, contiguous_end, next_boundary};
 use crate::mutant::{Mutant, without};
-use crate::{Error, Seal, Sites};
+use crate::{Cipher, Error, Repositories};
 
 /// WAL page size. It is a compile-time option of PostgreSQL that no package changes.
 const PAGE_BYTES: usize = 8192;
@@ -30,13 +30,13 @@ const PAGE_BYTES: usize = 8192;
 const PARTS_MAX: usize = if cfg!(test) { 4 } else { 64 };
 /// Time for which replaced chunks are kept. A listing is not atomic: one that saw neither them nor
 /// their replacement would show a gap.
-pub(super) const REPLACED: Duration = Duration::from_secs(60);
+pub(super) const REPLACED_CHUNK_GRACE: Duration = Duration::from_secs(60);
 /// Size of a chunk's header, which holds the time at which its WAL was read.
 pub(super) const TIME_BYTES: usize = 8;
 
 /// The local WAL directory.
 #[derive(Debug, Clone)]
-pub struct Source {
+pub struct WalSource {
     /// Path of `pg_wal`.
     pub wal: PathBuf,
     /// The user that PostgreSQL runs as, with whose permissions the WAL is read.
@@ -45,7 +45,7 @@ pub struct Source {
     pub segment_bytes: u64,
 }
 
-impl Source {
+impl WalSource {
     /// Opens a segment for reading; `None` if there is no such file. It blocks.
     pub(super) fn open(&self, segment: Segment) -> io::Result<Option<File>> {
         match crate::files::open(&self.user, &self.wal.join(segment.file_name(self.segment_bytes)))
@@ -75,7 +75,7 @@ impl Source {
 /// A range of WAL that neither the repositories nor this primary have. Unless another member
 /// backfills it, a restore can neither stop in it nor replay across it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Gap {
+pub struct WalGap {
     pub timeline: Timeline,
     /// Start LSN, inclusive.
     pub from: Lsn,
@@ -85,41 +85,46 @@ pub struct Gap {
 
 /// Uploads the WAL of one timeline from its primary.
 #[derive(Debug)]
-pub struct Shipper {
-    sites: Sites,
-    seal: Seal,
-    source: Source,
+pub struct WalUploader {
+    repositories: Repositories,
+    cipher: Cipher,
+    source: WalSource,
     timeline: Timeline,
     writer: String,
     /// All WAL before this LSN is archived.
-    until: Lsn,
+    archived_lsn: Lsn,
     /// The chunks of the incomplete slice.
-    parts: Vec<Piece>,
-    replaced: VecDeque<Replaced>,
-    gaps: Vec<Gap>,
+    parts: Vec<WalChunk>,
+    replaced: VecDeque<ReplacedChunks>,
+    gaps: Vec<WalGap>,
 }
 
 /// Chunks that a larger one has replaced and that await deletion.
 #[derive(Debug)]
-struct Replaced {
+struct ReplacedChunks {
     names: Vec<String>,
     by: String,
     at: Instant,
 }
 
-impl Shipper {
-    pub(super) fn new(sites: Sites, seal: Seal, source: Source, timeline: Timeline) -> Self {
+impl WalUploader {
+    pub(super) fn new(
+        repositories: Repositories,
+        cipher: Cipher,
+        source: WalSource,
+        timeline: Timeline,
+    ) -> Self {
         let mut random = [0; 8];
         getrandom::fill(&mut random).expect("the system has random numbers");
         let writer = format!("{:016x}", u64::from_be_bytes(random));
         let (gaps, parts, until) = (Vec::new(), Vec::new(), Lsn(0));
         Self {
-            sites,
-            seal,
+            repositories,
+            cipher,
             source,
             timeline,
             writer,
-            until,
+            archived_lsn: until,
             parts,
             replaced: VecDeque::new(),
             gaps,
@@ -134,109 +139,116 @@ impl Shipper {
     ///
     /// # Panics
     /// The system's random number generator fails.
-    pub async fn begin(
-        sites: Sites,
-        seal: Seal,
-        source: Source,
+    pub async fn start(
+        repositories: Repositories,
+        cipher: Cipher,
+        source: WalSource,
         timeline: Timeline,
         flushed: Lsn,
     ) -> Result<Self, Error> {
         // WAL that only an unreachable repository has is uploaded again.
-        let sites = if without(Mutant::EverySiteNeeded) { sites } else { sites.available() };
-        let mut shipper = Self::new(sites, seal, source, timeline);
-        let history =
-            shipper.source.read_as_user(move |source| history::read(&source.wal, timeline)).await?;
-        let history = history.map_err(|e| file_error(&shipper.source, &e.to_string()))?;
-        let (mut start, mut known) = (Lsn(0), false);
+        let repositories = if without(Mutant::EverySiteNeeded) {
+            repositories
+        } else {
+            repositories.skip_unreachable()
+        };
+        let mut uploader = Self::new(repositories, cipher, source, timeline);
+        let history = uploader
+            .source
+            .read_as_user(move |source| history::read(&source.wal, timeline))
+            .await?;
+        let history = history.map_err(|e| file_error(&uploader.source, &e.to_string()))?;
+        let (mut start, mut has_earlier_wal) = (Lsn(0), false);
         if let Some(history) = &history {
-            known = without(Mutant::AncestorsNotSent) || shipper.send_ancestors(history).await?;
+            has_earlier_wal =
+                without(Mutant::AncestorsNotSent) || uploader.upload_ancestors(history).await?;
             if !without(Mutant::HistoryNotSent) {
-                super::write_history(&shipper.sites, history).await?;
+                super::write_history(&uploader.repositories, history).await?;
             }
             start = history.start();
         }
         // The first segment of a timeline begins as a copy of its parent's. A recovery requests
         // only that copy.
         let first =
-            if without(Mutant::FirstSegmentCut) { start } else { shipper.segment_of(start) };
-        let sent = end_of(&shipper.sites, timeline, first).await?;
-        shipper.turn_to(timeline, sent, known, first..flushed).await?;
-        Ok(shipper)
+            if without(Mutant::FirstSegmentCut) { start } else { uploader.segment_start(start) };
+        let archived = timeline_archive_end(&uploader.repositories, timeline, first).await?;
+        uploader.switch_timeline(timeline, archived, has_earlier_wal, first..flushed).await?;
+        Ok(uploader)
     }
 
     /// The start of the segment that holds an LSN.
-    fn segment_of(&self, lsn: Lsn) -> Lsn {
-        below(lsn, self.source.segment_bytes)
+    fn segment_start(&self, lsn: Lsn) -> Lsn {
+        align_down(lsn, self.source.segment_bytes)
     }
 
-    /// Switches to the range `log` of a timeline, and resumes after `sent`. `known` is set if the
+    /// Switches to the range `range` of a timeline, and resumes after `archived`. `has_earlier_wal` is set if the
     /// repositories have earlier WAL.
-    async fn turn_to(
+    async fn switch_timeline(
         &mut self,
         timeline: Timeline,
-        sent: Option<(Lsn, Vec<Piece>)>,
-        known: bool,
-        log: Range<Lsn>,
+        archived: Option<(Lsn, Vec<WalChunk>)>,
+        has_earlier_wal: bool,
+        range: Range<Lsn>,
     ) -> Result<(), Error> {
         self.timeline = timeline;
-        (self.until, self.parts) = match sent {
-            Some(sent) => sent,
-            None if known => (log.start, Vec::new()),
+        (self.archived_lsn, self.parts) = match archived {
+            Some(archived) => archived,
+            None if has_earlier_wal => (range.start, Vec::new()),
             // Nothing of this cluster is archived yet. A backup from a standby may start a while
             // before the current LSN.
-            None => (self.oldest(log.start, log.end).await?, Vec::new()),
+            None => (self.oldest_local_lsn(range.start, range.end).await?, Vec::new()),
         };
         Ok(())
     }
 
     /// The LSN before which all WAL of this primary's timeline is archived.
-    pub fn until(&self) -> Lsn {
-        self.until
+    pub fn archived_lsn(&self) -> Lsn {
+        self.archived_lsn
     }
 
     /// The WAL that the repositories lack and this primary could not upload.
-    pub fn gaps(&self) -> &[Gap] {
+    pub fn gaps(&self) -> &[WalGap] {
         &self.gaps
     }
 
     /// Uploads at most one slice of the WAL before `flushed`. Call it again while
-    /// [`Shipper::until`] is behind.
+    /// [`WalUploader::archived_lsn`] is behind.
     ///
     /// # Errors
     /// A repository or a file operation fails. Nothing is lost: retry.
-    pub async fn ship(&mut self, flushed: Lsn) -> Result<(), Error> {
-        let from = self.until;
+    pub async fn upload_next(&mut self, flushed: Lsn) -> Result<(), Error> {
+        let from = self.archived_lsn;
         if flushed <= from {
             return Ok(());
         }
-        let end = above(from, SLICE_BYTES);
+        let end = next_boundary(from, SLICE_BYTES);
         // Once the slice is complete, one chunk replaces all its parts, provided that their WAL is
         // still in `pg_wal`.
-        let first = if flushed >= end { self.parts.first() } else { self.first_small(flushed) };
-        let begin = first.map_or(from, |piece| piece.from);
-        let Some(piece) = self.send(begin, end.min(flushed)).await? else {
+        let first = if flushed >= end { self.parts.first() } else { self.merge_start(flushed) };
+        let begin = first.map_or(from, |chunk| chunk.from);
+        let Some(chunk) = self.upload_range(begin, end.min(flushed)).await? else {
             self.parts.clear();
             // Segments may be smaller than a slice, and uploaded ones are not retained.
             if begin == from || without(Mutant::SliceIsAll) {
-                self.skip(flushed).await?;
+                self.skip_gap(flushed).await?;
             }
             return Ok(());
         };
-        self.until = piece.to;
-        let old = self.parts.extract_if(.., |part| piece.holds(part));
-        let names: Vec<_> = old.filter(|part| *part != piece).map(|part| part.name()).collect();
+        self.archived_lsn = chunk.to;
+        let old = self.parts.extract_if(.., |part| chunk.contains(part));
+        let names: Vec<_> = old.filter(|part| *part != chunk).map(|part| part.name()).collect();
         if !names.is_empty() {
-            self.replaced.push_back(Replaced { names, by: piece.name(), at: Instant::now() });
+            self.replaced.push_back(ReplacedChunks { names, by: chunk.name(), at: Instant::now() });
         }
         match flushed < end {
-            true => self.parts.push(piece),
+            true => self.parts.push(chunk),
             false => self.parts.clear(),
         }
-        while let Some(Replaced { names, by, at }) = self.replaced.front()
-            && at.elapsed() >= REPLACED
+        while let Some(ReplacedChunks { names, by, at }) = self.replaced.front()
+            && at.elapsed() >= REPLACED_CHUNK_GRACE
         {
             // A leftover chunk only costs space.
-            if let Err(error) = self.sites.remove_replaced(names, by).await {
+            if let Err(error) = self.repositories.remove_replaced(names, by).await {
                 warn!(%error, "pieces of the log that are not needed any more stay");
             }
             self.replaced.pop_front();
@@ -247,64 +259,64 @@ impl Shipper {
     /// If there are too many chunks, returns the one from which they are merged: the first that is
     /// no larger than all WAL after it. So few remain, and a byte is uploaded again only into a
     /// much larger chunk.
-    fn first_small(&self, flushed: Lsn) -> Option<&Piece> {
-        let is_small = |part: &&Piece| part.bytes() <= flushed.0.saturating_sub(part.to.0);
+    fn merge_start(&self, flushed: Lsn) -> Option<&WalChunk> {
+        let is_small = |part: &&WalChunk| part.bytes() <= flushed.0.saturating_sub(part.to.0);
         self.parts.iter().find(is_small).filter(|_| self.parts.len() >= PARTS_MAX)
     }
 
     /// Records a gap for WAL that was already removed locally, and continues with the WAL that
     /// exists before `flushed`.
-    async fn skip(&mut self, flushed: Lsn) -> Result<(), Error> {
-        let (timeline, from) = (self.timeline, self.until);
-        let next = above(from, self.source.segment_bytes);
-        let to = self.oldest(next, flushed).await?;
+    async fn skip_gap(&mut self, flushed: Lsn) -> Result<(), Error> {
+        let (timeline, from) = (self.timeline, self.archived_lsn);
+        let next = next_boundary(from, self.source.segment_bytes);
+        let to = self.oldest_local_lsn(next, flushed).await?;
         warn!(%timeline, %from, %to, "the sites lack some of the log, and nobody here has it");
-        self.gaps.push(Gap { timeline, from, to });
-        self.until = to;
+        self.gaps.push(WalGap { timeline, from, to });
+        self.archived_lsn = to;
         Ok(())
     }
 
     /// Uploads the missing WAL of the ancestors, back to the first of which the repositories have
     /// something: its primary took care of the earlier ones. Returns whether they had any WAL of
     /// this lineage.
-    async fn send_ancestors(&mut self, history: &History) -> Result<bool, Error> {
-        let (mut lacking, mut known) = (Vec::new(), false);
+    async fn upload_ancestors(&mut self, history: &TimelineHistory) -> Result<bool, Error> {
+        let (mut missing, mut has_earlier_wal) = (Vec::new(), false);
         for pair in history.lineage().0.windows(2).rev() {
-            let (timeline, first) = (pair[0].epoch.timeline(), self.segment_of(pair[0].start));
-            let sent = end_of(&self.sites, timeline, first).await?;
-            known = sent.is_some();
-            lacking.push((timeline, sent, first, pair[1].start));
-            if known {
+            let (timeline, first) = (pair[0].epoch.timeline(), self.segment_start(pair[0].start));
+            let archived = timeline_archive_end(&self.repositories, timeline, first).await?;
+            has_earlier_wal = archived.is_some();
+            missing.push((timeline, archived, first, pair[1].start));
+            if has_earlier_wal {
                 break;
             }
         }
-        for (timeline, sent, first, end) in lacking.into_iter().rev() {
-            let last = self.segment_of(end);
-            self.turn_to(timeline, sent, known, first..last).await?;
-            if self.until < last {
-                info!(%timeline, from = %self.until, to = %end, "the sites get what they lack from before this primary");
+        for (timeline, archived, first, end) in missing.into_iter().rev() {
+            let last = self.segment_start(end);
+            self.switch_timeline(timeline, archived, has_earlier_wal, first..last).await?;
+            if self.archived_lsn < last {
+                info!(%timeline, from = %self.archived_lsn, to = %end, "the sites get what they lack from before this primary");
             }
-            while self.until < last {
-                self.ship(last).await?;
+            while self.archived_lsn < last {
+                self.upload_next(last).await?;
             }
             // The rest is read where a recovery reads it, from the file of a later timeline: the
             // ancestor's own file may end before the fork if this member has not streamed all of
             // it. The later file is uploaded anyway, so its absence is not a gap here.
             let bytes = self.source.segment_bytes;
             let later = history.timeline_of_segment(last.0 / bytes, bytes);
-            while self.until < end
-                && let to = end.min(above(self.until, SLICE_BYTES))
-                && self.send_of(later, self.until, to).await?.is_some()
+            while self.archived_lsn < end
+                && let to = end.min(next_boundary(self.archived_lsn, SLICE_BYTES))
+                && self.upload_range_from(later, self.archived_lsn, to).await?.is_some()
             {
-                self.until = to;
+                self.archived_lsn = to;
             }
         }
-        Ok(known)
+        Ok(has_earlier_wal)
     }
 
     /// Returns the start of the first segment in `from..flushed` after which no local segment is
     /// missing, or `flushed` if there is none.
-    async fn oldest(&self, from: Lsn, flushed: Lsn) -> Result<Lsn, Error> {
+    async fn oldest_local_lsn(&self, from: Lsn, flushed: Lsn) -> Result<Lsn, Error> {
         let bytes = self.source.segment_bytes;
         let all = self.source.segments().await?.into_iter();
         // Preallocated and recycled segments also exist, after the written WAL.
@@ -317,58 +329,63 @@ impl Shipper {
     }
 
     /// Uploads a range of local WAL as one chunk. `None` if that WAL was already removed.
-    pub(super) async fn send(&self, from: Lsn, to: Lsn) -> Result<Option<Piece>, Error> {
-        self.send_of(self.timeline, from, to).await
+    pub(super) async fn upload_range(&self, from: Lsn, to: Lsn) -> Result<Option<WalChunk>, Error> {
+        self.upload_range_from(self.timeline, from, to).await
     }
 
     /// Like `send`, but reads the segment files of the timeline `files`.
-    async fn send_of(&self, files: Timeline, from: Lsn, to: Lsn) -> Result<Option<Piece>, Error> {
-        let piece = Piece { timeline: self.timeline, from, to, writer: self.writer.clone() };
-        self.sites.prepare_write().await;
-        let (source, seal, name) = (self.source.clone(), self.seal.clone(), piece.name());
+    async fn upload_range_from(
+        &self,
+        files: Timeline,
+        from: Lsn,
+        to: Lsn,
+    ) -> Result<Option<WalChunk>, Error> {
+        let chunk = WalChunk { timeline: self.timeline, from, to, writer: self.writer.clone() };
+        self.repositories.prepare_write().await;
+        let (source, cipher, name) = (self.source.clone(), self.cipher.clone(), chunk.name());
         let read = blocking(move || {
-            let content = read(&source, files, from, to)?;
-            Ok::<_, io::Error>(content.map(|content| seal.close(&name, &content)))
+            let content = read_chunk_content(&source, files, from, to)?;
+            Ok::<_, io::Error>(content.map(|content| cipher.encrypt(&name, &content)))
         });
         let read = read.await?.map_err(|error| file_error(&self.source, &error.to_string()))?;
-        let Some(sealed) = read else { return Ok(None) };
-        match self.sites.create(&piece.name(), sealed.into()).await {
+        let Some(ciphertext) = read else { return Ok(None) };
+        match self.repositories.create(&chunk.name(), ciphertext.into()).await {
             // A retry after a lost response: encrypting twice yields different bytes.
-            Err(Error::Taken { .. }) => Ok(Some(piece)),
-            done => done.map(|()| Some(piece)),
+            Err(Error::Conflict { .. }) => Ok(Some(chunk)),
+            done => done.map(|()| Some(chunk)),
         }
     }
 }
 
 /// Returns the end of a timeline's archived WAL and the chunks of its last slice; `None` if it has
 /// none. Only the last folder is listed: the earlier ones were complete when it was started.
-pub(super) async fn end_of(
-    sites: &Sites,
+pub(super) async fn timeline_archive_end(
+    repositories: &Repositories,
     timeline: Timeline,
     first: Lsn,
-) -> Result<Option<(Lsn, Vec<Piece>)>, Error> {
-    let folders = sites.folders(&format!("{LOG}/{:08X}", timeline.0)).await?;
+) -> Result<Option<(Lsn, Vec<WalChunk>)>, Error> {
+    let folders = repositories.folders(&format!("{WAL_PREFIX}/{:08X}", timeline.0)).await?;
     let Some(last) = folders.last().and_then(|name| name.rsplit('/').next()) else {
         return Ok(None);
     };
-    let last = format!("{LOG}/{:08X}/{last}", timeline.0);
-    let pieces = super::pieces(sites, &last).await?;
-    let Some(begin) = pieces.iter().map(|piece| piece.from).min() else { return Ok(None) };
+    let last = format!("{WAL_PREFIX}/{:08X}/{last}", timeline.0);
+    let chunks = super::list_chunks(repositories, &last).await?;
+    let Some(begin) = chunks.iter().map(|chunk| chunk.from).min() else { return Ok(None) };
     // Other members backfill gaps, so the WAL after a gap counts.
     let mut run = begin.max(first);
-    let mut until = reaches(&pieces, run);
-    while let Some(next) = pieces.iter().map(|p| p.from).filter(|from| *from > until).min() {
-        (run, until) = (next, reaches(&pieces, next));
+    let mut until = contiguous_end(&chunks, run);
+    while let Some(next) = chunks.iter().map(|p| p.from).filter(|from| *from > until).min() {
+        (run, until) = (next, contiguous_end(&chunks, next));
     }
-    let from = run.max(below(until, SLICE_BYTES));
-    let last = pieces.into_iter().filter(|p| p.from >= from && p.to <= until);
+    let from = run.max(align_down(until, SLICE_BYTES));
+    let last = chunks.into_iter().filter(|p| p.from >= from && p.to <= until);
     let mut last: Vec<_> = last.collect();
     last.sort();
     Ok(Some((until, last)))
 }
 
-fn file_error(source: &Source, why: &str) -> Error {
-    Error::Refused(format!("{} cannot be read: {why}", source.wal.display()))
+fn file_error(source: &WalSource, reason: &str) -> Error {
+    Error::Refused(format!("{} cannot be read: {reason}", source.wal.display()))
 }
 
 async fn blocking<T: Send + 'static>(
@@ -379,20 +396,25 @@ async fn blocking<T: Send + 'static>(
 
 /// Reads a chunk's content: the current time, and the WAL between two LSNs, which may span
 /// segments. `None` if a file is gone or has other pages, since PostgreSQL recycles segments.
-fn read(source: &Source, timeline: Timeline, from: Lsn, to: Lsn) -> io::Result<Option<Vec<u8>>> {
+fn read_chunk_content(
+    source: &WalSource,
+    timeline: Timeline,
+    from: Lsn,
+    to: Lsn,
+) -> io::Result<Option<Vec<u8>>> {
     let length = usize::try_from(to.0 - from.0).unwrap_or(usize::MAX);
     let mut content = vec![0; TIME_BYTES + length];
     let (time, mut rest) = content.split_at_mut(TIME_BYTES);
     time.copy_from_slice(&now().0.to_be_bytes());
     let mut at = from;
     while !rest.is_empty() {
-        let segment = Segment::of(timeline, at, source.segment_bytes);
+        let segment = Segment::containing(timeline, at, source.segment_bytes);
         let offset = at.0 - segment.start(source.segment_bytes).0;
         let here = usize::try_from(source.segment_bytes - offset).unwrap_or(usize::MAX);
         let (part, after) = rest.split_at_mut(here.min(rest.len()));
         let Some(file) = source.open(segment)? else { return Ok(None) };
         match file.read_exact_at(part, offset) {
-            Ok(()) if has_pages(part, at) => {}
+            Ok(()) if has_expected_pages(part, at) => {}
             Ok(()) => return Ok(None),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
             Err(error) => return Err(error),
@@ -405,16 +427,16 @@ fn read(source: &Source, timeline: Timeline, from: Lsn, to: Lsn) -> io::Result<O
 
 /// Checks that every page that begins in `part` has the expected address. Pages after a segment
 /// switch are empty.
-fn has_pages(part: &[u8], from: Lsn) -> bool {
+fn has_expected_pages(part: &[u8], from: Lsn) -> bool {
     let page = PAGE_BYTES as u64;
     let skip = usize::try_from((page - from.0 % page) % page).unwrap_or_default();
     let mut at = from.0 + skip as u64;
-    part.get(skip..).unwrap_or_default().chunks(PAGE_BYTES).all(|chunk| {
-        let address = chunk.get(8..16).and_then(|bytes| <[u8; 8]>::try_from(bytes).ok());
-        let fine =
+    part.get(skip..).unwrap_or_default().chunks(PAGE_BYTES).all(|page_bytes| {
+        let address = page_bytes.get(8..16).and_then(|bytes| <[u8; 8]>::try_from(bytes).ok());
+        let is_valid =
             address.is_none_or(|bytes| matches!(u64::from_ne_bytes(bytes), a if a == 0 || a == at));
         at += page;
-        fine
+        is_valid
     })
 }
 

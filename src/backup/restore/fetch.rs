@@ -8,65 +8,80 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::base::pack;
 use crate::base::part::Frame;
-use crate::{Error, Sites};
+use crate::{Error, Repositories};
 
 /// Maximum gap between two frames that are read with one request. Reading the gap is cheaper than
 /// another request.
-const GAP: u64 = 64 << 10;
+const GAP_BYTES_MAX: u64 = 64 << 10;
 /// Size at which a batch of frames is full. It equals the size of a pack.
-const BYTES: u64 = 6 << 20;
+const BATCH_BYTES: u64 = 6 << 20;
 /// Maximum number of concurrent requests.
-const ASKED: usize = 16;
+const CONCURRENT_REQUESTS: usize = 16;
 
 /// A batch of frames to fetch.
 #[derive(Default)]
-pub struct Frames {
+pub struct FrameBatch {
     frames: BTreeSet<Frame>,
     /// Upper bound of the bytes that are read for the frames.
     bytes: u64,
 }
 
 /// The fetched byte ranges, by pack and offset.
-pub struct Fetched(BTreeMap<(u32, u64), Bytes>);
+pub struct FetchedFrames(BTreeMap<(u32, u64), Bytes>);
 
 /// Returns the size of the gap between two frames, if one request reads both.
-fn between(frame: &Frame, next: &Frame) -> Option<u64> {
+fn mergeable_gap(frame: &Frame, next: &Frame) -> Option<u64> {
     let gap = next.range().start.saturating_sub(frame.range().end);
-    (frame.pack == next.pack && gap <= GAP).then_some(gap)
+    (frame.pack == next.pack && gap <= GAP_BYTES_MAX).then_some(gap)
 }
 
-impl Frames {
+impl FrameBatch {
     pub fn add(&mut self, frame: Frame) {
         if !self.frames.contains(&frame) {
-            let before = self.frames.range(..frame).next_back().and_then(|b| between(b, &frame));
-            let behind = self.frames.range(frame..).next().and_then(|next| between(&frame, next));
-            self.bytes += u64::from(frame.bytes) + before.unwrap_or(0) + behind.unwrap_or(0);
+            let before =
+                self.frames.range(..frame).next_back().and_then(|b| mergeable_gap(b, &frame));
+            let after =
+                self.frames.range(frame..).next().and_then(|next| mergeable_gap(&frame, next));
+            self.bytes += u64::from(frame.bytes) + before.unwrap_or(0) + after.unwrap_or(0);
             self.frames.insert(frame);
         }
     }
 
     pub fn is_full(&self) -> bool {
-        self.bytes >= BYTES
+        self.bytes >= BATCH_BYTES
     }
 
     /// Fetches the frames. `packs` has the names of their packs.
-    pub async fn fetch(self, sites: &Sites, packs: &[String]) -> Result<Fetched, Error> {
+    pub async fn fetch(
+        self,
+        repositories: &Repositories,
+        packs: &[String],
+    ) -> Result<FetchedFrames, Error> {
         let frames: Vec<_> = self.frames.into_iter().collect();
-        let read = async |some: &[Frame]| {
-            let (first, last) = (some[0], some[some.len() - 1]);
+        let read = async |group: &[Frame]| {
+            let (first, last) = (group[0], group[group.len() - 1]);
             let (id, begin) = (&packs[first.pack as usize], first.range().start);
-            Ok(((first.pack, begin), pack::read(sites, id, begin..last.range().end, Ok).await?))
+            Ok((
+                (first.pack, begin),
+                pack::read(repositories, id, begin..last.range().end, Ok).await?,
+            ))
         };
-        let near = frames.chunk_by(|frame, next| between(frame, next).is_some());
-        stream::iter(near).map(read).buffer_unordered(ASKED).try_collect().await.map(Fetched)
+        let near = frames.chunk_by(|frame, next| mergeable_gap(frame, next).is_some());
+        stream::iter(near)
+            .map(read)
+            .buffer_unordered(CONCURRENT_REQUESTS)
+            .try_collect()
+            .await
+            .map(FetchedFrames)
     }
 }
 
-impl Fetched {
+impl FetchedFrames {
     /// Returns a frame, still encrypted.
     pub fn get(&self, frame: Frame) -> Option<&[u8]> {
-        let (&(pack, begin), bytes) = self.0.range(..=(frame.pack, frame.at.into())).next_back()?;
-        let at = usize::try_from(u64::from(frame.at).checked_sub(begin)?).ok()?;
+        let (&(pack, begin), bytes) =
+            self.0.range(..=(frame.pack, frame.offset.into())).next_back()?;
+        let at = usize::try_from(u64::from(frame.offset).checked_sub(begin)?).ok()?;
         bytes.get(at..at + frame.bytes as usize).filter(|_| pack == frame.pack)
     }
 }

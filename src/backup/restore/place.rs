@@ -11,46 +11,46 @@ use std::time::{Duration, Instant};
 use quorate_host::disk::space;
 use quorate_postgres::outlying;
 
-use super::{Error, Job};
+use super::{Error, RestoreJob};
 use crate::base::Progress;
-use crate::base::manifest::{Entry, Kind, Manifest, Name};
-use crate::base::scan::CONTROL;
+use crate::base::manifest::{EntryKind, FilePath, Manifest, ManifestEntry};
+use crate::base::scan::CONTROL_FILE;
 
 /// Marker file of an unfinished restore. Only another restore can use such a directory.
-const MARK: &str = "quorate.restore";
+const MARKER_FILE: &str = "quorate.restore";
 /// Temporary name of the control file until everything else is restored.
-const HELD: &str = "global/pg_control.restored";
+const STAGED_CONTROL_FILE: &str = "global/pg_control.restored";
 /// Maximum wait for a canceled restore to release the directory.
-const OTHERS: Duration = Duration::from_secs(30);
-const LABEL: &str = "backup_label";
-const WAL: &str = "pg_wal";
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+const BACKUP_LABEL: &str = "backup_label";
+const WAL_DIR: &str = "pg_wal";
 
 /// A directory that a restore writes to.
-pub struct Place {
+pub struct TargetDir {
     /// The data directory.
     pub data: PathBuf,
     /// Manifest indexes of the files that already had content.
-    pub old: BTreeSet<u32>,
+    pub existing_files: BTreeSet<u32>,
     /// The locked marker file, which excludes other restores until the last thread has exited.
-    _mark: File,
+    _lock: File,
 }
 
-impl Place {
+impl TargetDir {
     /// The path to which an entry is written.
-    pub fn path(&self, entry: &Entry) -> PathBuf {
-        match entry.path.0 == CONTROL.as_bytes() {
-            true => self.data.join(HELD),
+    pub fn path(&self, entry: &ManifestEntry) -> PathBuf {
+        match entry.path.0 == CONTROL_FILE.as_bytes() {
+            true => self.data.join(STAGED_CONTROL_FILE),
             false => self.data.join(entry.path.path()),
         }
     }
 }
 
-fn refused<T>(path: &Path, why: impl Into<String>) -> Result<T, Error> {
-    Err(Error::Place { path: path.to_owned(), why: why.into() })
+fn refused<T>(path: &Path, reason: impl Into<String>) -> Result<T, Error> {
+    Err(Error::InvalidTarget { path: path.to_owned(), reason: reason.into() })
 }
 
 /// Maps `NotFound` to `None`, and adds the path to other errors.
-fn there<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, Error> {
+fn ignore_not_found<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, Error> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -58,8 +58,8 @@ fn there<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, Error> {
     }
 }
 
-fn names(dir: &Path) -> Result<Vec<PathBuf>, Error> {
-    let Some(entries) = there(dir, fs::read_dir(dir))? else { return Ok(Vec::new()) };
+fn list_dir(dir: &Path) -> Result<Vec<PathBuf>, Error> {
+    let Some(entries) = ignore_not_found(dir, fs::read_dir(dir))? else { return Ok(Vec::new()) };
     let names: io::Result<Vec<_>> = entries.map(|e| Ok(PathBuf::from(e?.file_name()))).collect();
     let mut names = names.map_err(Error::at(dir))?;
     // `lost+found` belongs to the file system that is mounted here.
@@ -68,7 +68,7 @@ fn names(dir: &Path) -> Result<Vec<PathBuf>, Error> {
 }
 
 /// Checks that the backup can be restored to the job's directories. Changes nothing.
-fn judge(job: &Job, manifest: &Manifest) -> Result<(), Error> {
+fn validate_target(job: &RestoreJob, manifest: &Manifest) -> Result<(), Error> {
     let data = &job.data;
     if !data.is_absolute() {
         return refused(data, "name it from the root on");
@@ -77,13 +77,13 @@ fn judge(job: &Job, manifest: &Manifest) -> Result<(), Error> {
     if let Some(entry) = foreign {
         return refused(entry.path.path(), "the backup has a file that is not below its directory");
     }
-    let names = names(data)?;
+    let names = list_dir(data)?;
     let has = |name: &str| names.iter().any(|known| known.as_os_str() == name);
     if let Some(process) = server_in(data) {
         return refused(data, format!("process {process} works there: stop PostgreSQL first"));
     }
-    if !has(MARK) && !names.is_empty() {
-        let control = data.join(CONTROL);
+    if !has(MARKER_FILE) && !names.is_empty() {
+        let control = data.join(CONTROL_FILE);
         let mut system = [0; 8];
         let opened = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&control);
         let read = opened.and_then(|file| file.read_exact_at(&mut system, 0));
@@ -92,14 +92,14 @@ fn judge(job: &Job, manifest: &Manifest) -> Result<(), Error> {
         }
         let system = u64::from_ne_bytes(system);
         if system != manifest.summary.system.0 {
-            let why = format!(
+            let reason = format!(
                 "it belongs to the cluster with system identifier {system}, and the backup to {}",
                 manifest.summary.system
             );
-            return refused(data, why);
+            return refused(data, reason);
         }
     }
-    let links = elsewhere(job, manifest);
+    let links = external_links(job, manifest);
     for (link, to) in &links {
         if !to.is_absolute() {
             return refused(to, "name it from the root on");
@@ -111,19 +111,19 @@ fn judge(job: &Job, manifest: &Manifest) -> Result<(), Error> {
             return refused(to, "it has or is in another directory of this restore");
         }
         let linked = fs::read_link(data.join(link)).is_ok_and(|old| old == *to);
-        if !linked && !self::names(to)?.is_empty() {
-            let why = match link.as_os_str() == WAL {
+        if !linked && !self::list_dir(to)?.is_empty() {
+            let reason = match link.as_os_str() == WAL_DIR {
                 true => "it is not empty: name another directory for the log",
                 false => {
                     "it is not empty, and may be in use: name another directory by --tablespaces"
                 }
             };
-            return refused(to, why);
+            return refused(to, reason);
         }
     }
-    is_alone(job, &links)?;
+    check_not_shared(job, &links)?;
     match names.is_empty() {
-        true => has_room(data, manifest, &links),
+        true => check_free_space(data, manifest, &links),
         // The amount of reusable data is not known yet.
         false => Ok(()),
     }
@@ -131,27 +131,29 @@ fn judge(job: &Job, manifest: &Manifest) -> Result<(), Error> {
 
 /// Checks that no other data directory has its WAL or a tablespace where this restore removes
 /// unknown files. A copy of a data directory has the links of the original.
-fn is_alone(job: &Job, links: &BTreeMap<PathBuf, PathBuf>) -> Result<(), Error> {
+fn check_not_shared(job: &RestoreJob, links: &BTreeMap<PathBuf, PathBuf>) -> Result<(), Error> {
     let data = job.data.canonicalize().ok();
     let mut own = links.clone();
-    own.entry(WAL.into()).or_insert_with(|| job.data.join(WAL));
-    let others = running().into_iter().chain(job.others.iter().cloned());
+    own.entry(WAL_DIR.into()).or_insert_with(|| job.data.join(WAL_DIR));
+    let others = running_data_dirs().into_iter().chain(job.other_data_dirs.iter().cloned());
     let others = others.filter_map(|other| other.canonicalize().ok());
     for other in others.filter(|other| Some(other) != data.as_ref()).collect::<BTreeSet<_>>() {
         // A directory that cannot even be read cannot be removed either.
-        let outlying = outlying::of(&other).unwrap_or_default().into_iter().map(|one| one.dir);
-        let theirs = outlying.chain([other.join(WAL)]).filter_map(|dir| dir.canonicalize().ok());
+        let external =
+            outlying::find_all(&other).unwrap_or_default().into_iter().map(|one| one.dir);
+        let theirs =
+            external.chain([other.join(WAL_DIR)]).filter_map(|dir| dir.canonicalize().ok());
         let theirs: Vec<_> = theirs.collect();
         for (link, to) in &own {
             if to.canonicalize().is_ok_and(|to| theirs.iter().any(|dir| dir.starts_with(&to))) {
                 let other = other.display();
-                let why = match link.as_os_str() == WAL {
+                let reason = match link.as_os_str() == WAL_DIR {
                     true => format!("it leads to the log of {other}: remove this link"),
                     false => format!(
                         "it has a tablespace of {other}: name another directory by --tablespaces"
                     ),
                 };
-                return refused(to, why);
+                return refused(to, reason);
             }
         }
     }
@@ -159,7 +161,7 @@ fn is_alone(job: &Job, links: &BTreeMap<PathBuf, PathBuf>) -> Result<(), Error> 
 }
 
 /// Checks that each file system has enough free space.
-fn has_room(
+fn check_free_space(
     data: &Path,
     manifest: &Manifest,
     links: &BTreeMap<PathBuf, PathBuf>,
@@ -172,12 +174,12 @@ fn has_room(
     }
     let mut disks: BTreeMap<u64, (&Path, u64)> = BTreeMap::new();
     for (top, bytes) in tops {
-        let Some((there, about)) =
+        let Some((existing, metadata)) =
             top.ancestors().find_map(|dir| Some((dir, fs::metadata(dir).ok()?)))
         else {
             continue;
         };
-        disks.entry(about.dev()).or_insert((there, 0)).1 += bytes;
+        disks.entry(metadata.dev()).or_insert((existing, 0)).1 += bytes;
     }
     for (path, needed) in disks.into_values() {
         let free = space(path).map_err(Error::at(path))?.free_bytes;
@@ -192,7 +194,7 @@ fn has_room(
 
 /// The PostgreSQL processes on this machine, each with the link to its working directory, which is
 /// its data directory.
-fn servers() -> impl Iterator<Item = (u32, PathBuf)> {
+fn postgres_processes() -> impl Iterator<Item = (u32, PathBuf)> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     processes.filter_map(|entry| {
         let process = entry.file_name().to_str()?.parse().ok()?;
@@ -202,44 +204,47 @@ fn servers() -> impl Iterator<Item = (u32, PathBuf)> {
 }
 
 /// The data directories of the servers that run on this machine.
-pub fn running() -> BTreeSet<PathBuf> {
-    servers().filter_map(|(_, works)| fs::read_link(works).ok()).collect()
+pub fn running_data_dirs() -> BTreeSet<PathBuf> {
+    postgres_processes().filter_map(|(_, cwd)| fs::read_link(cwd).ok()).collect()
 }
 
 /// Returns the PID of a PostgreSQL process that uses this data directory.
 pub fn server_in(data: &Path) -> Option<u32> {
     let own = fs::metadata(data).ok()?;
     let is_own = |dir: fs::Metadata| (dir.dev(), dir.ino()) == (own.dev(), own.ino());
-    servers().find_map(|(process, works)| fs::metadata(works).is_ok_and(is_own).then_some(process))
+    postgres_processes()
+        .find_map(|(process, cwd)| fs::metadata(cwd).is_ok_and(is_own).then_some(process))
 }
 
 /// The symbolic links of the data directory for tablespaces and WAL, with their targets.
-fn elsewhere(job: &Job, manifest: &Manifest) -> BTreeMap<PathBuf, PathBuf> {
-    let tablespaces = manifest.list.tablespaces.iter().map(|(number, was)| {
+fn external_links(job: &RestoreJob, manifest: &Manifest) -> BTreeMap<PathBuf, PathBuf> {
+    let tablespaces = manifest.list.tablespaces.iter().map(|(number, location)| {
         let below = || Some(job.tablespaces_below.as_ref()?.join(number.to_string()));
         let to = job.tablespaces.get(number).cloned().or_else(below);
-        let to = to.unwrap_or_else(|| was.path().to_owned());
+        let to = to.unwrap_or_else(|| location.path().to_owned());
         (Path::new("pg_tblspc").join(number.to_string()), to)
     });
-    let wal = job.wal.iter().map(|dir| (PathBuf::from(WAL), dir.clone()));
+    let wal = job.wal.iter().map(|dir| (PathBuf::from(WAL_DIR), dir.clone()));
     tablespaces.chain(wal).collect()
 }
 
 /// Creates and locks the marker file. The threads of a canceled restore exit soon, and must not
 /// write after this restore has begun.
-fn mark(job: &Job) -> Result<File, Error> {
-    let (path, begun) = (job.data.join(MARK), Instant::now());
+fn lock_directory(job: &RestoreJob) -> Result<File, Error> {
+    let (path, started) = (job.data.join(MARKER_FILE), Instant::now());
     loop {
         let file = open(job, &path, 0o600)?;
         match file.try_lock() {
             Ok(()) => {
                 let own = file.metadata().map_err(Error::at(&path))?.ino();
                 // The previous holder may just have removed the file.
-                if there(&path, fs::metadata(&path))?.is_some_and(|named| named.ino() == own) {
+                if ignore_not_found(&path, fs::metadata(&path))?
+                    .is_some_and(|named| named.ino() == own)
+                {
                     return Ok(file);
                 }
             }
-            Err(TryLockError::WouldBlock) if begun.elapsed() > OTHERS => {
+            Err(TryLockError::WouldBlock) if started.elapsed() > LOCK_TIMEOUT => {
                 return refused(&job.data, "another restore works there: wait for it, or end it");
             }
             Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(20)),
@@ -250,26 +255,26 @@ fn mark(job: &Job) -> Result<File, Error> {
 
 /// Checks whether a restore into this directory was started and has not completed.
 pub fn is_unfinished(data: &Path) -> bool {
-    data.join(MARK).exists() && !data.join(CONTROL).exists()
+    data.join(MARKER_FILE).exists() && !data.join(CONTROL_FILE).exists()
 }
 
 /// Creates the top directories for the job's owner, who may lack the permission to. Everything else
 /// is done as that user.
-pub fn provide(job: &Job, manifest: &Manifest) -> Result<(), Error> {
-    judge(job, manifest)?;
+pub fn create_top_directories(job: &RestoreJob, manifest: &Manifest) -> Result<(), Error> {
+    validate_target(job, manifest)?;
     let Some(owner) = job.owner else { return Ok(()) };
-    let links = elsewhere(job, manifest);
+    let links = external_links(job, manifest);
     links
         .values()
         .chain([&job.data])
-        .try_for_each(|dir| hand_over(dir, owner).map_err(Error::at(dir)))
+        .try_for_each(|dir| chown_empty_dir(dir, owner).map_err(Error::at(dir)))
 }
 
 /// Gives a missing or empty directory to `owner`. It follows only symbolic links that belong to this process's user, and
 /// holds each directory open, so that `owner` cannot redirect it. Behind any other link it does nothing.
-fn hand_over(dir: &Path, (user, group): (u32, u32)) -> io::Result<()> {
+fn chown_empty_dir(dir: &Path, (user, group): (u32, u32)) -> io::Result<()> {
     // SAFETY: a system call without arguments.
-    let us = unsafe { libc::geteuid() };
+    let euid = unsafe { libc::geteuid() };
     let inside = |dir: &File| PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd()));
     let open = |path: &Path, flags| {
         File::options().read(true).custom_flags(libc::O_DIRECTORY | flags).open(path)
@@ -278,7 +283,7 @@ fn hand_over(dir: &Path, (user, group): (u32, u32)) -> io::Result<()> {
     for name in dir.iter().skip(1) {
         let path = inside(&current).join(name);
         let flags = match fs::symlink_metadata(&path) {
-            Ok(link) if link.is_symlink() && link.uid() == us => 0,
+            Ok(link) if link.is_symlink() && link.uid() == euid => 0,
             Ok(link) if link.is_symlink() => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 fs::create_dir(&path)?;
@@ -300,83 +305,92 @@ fn hand_over(dir: &Path, (user, group): (u32, u32)) -> io::Result<()> {
 
 /// Validates and prepares the directory. Afterwards all files exist with their final length, and no
 /// server can start there.
-pub fn begin(job: &Job, manifest: &Manifest, progress: &Progress) -> Result<Place, Error> {
-    judge(job, manifest)?;
+pub fn prepare(
+    job: &RestoreJob,
+    manifest: &Manifest,
+    progress: &Progress,
+) -> Result<TargetDir, Error> {
+    validate_target(job, manifest)?;
     let data = &job.data;
-    directory(job, data, manifest.list.mode)?;
-    let mark = mark(job)?;
+    create_directory(job, data, manifest.list.mode)?;
+    let lock = lock_directory(job)?;
     sync(data)?;
-    for control in [CONTROL, HELD] {
-        there(data, fs::remove_file(data.join(control)))?;
+    for control in [CONTROL_FILE, STAGED_CONTROL_FILE] {
+        ignore_not_found(data, fs::remove_file(data.join(control)))?;
     }
     if data.join("global").exists() {
         sync(&data.join("global"))?;
     }
-    let links = elsewhere(job, manifest);
-    let wanted: BTreeMap<&Path, &Entry> =
+    let links = external_links(job, manifest);
+    let wanted: BTreeMap<&Path, &ManifestEntry> =
         manifest.list.entries.iter().map(|entry| (entry.path.path(), entry)).collect();
-    clear(data, &wanted, &links)?;
-    let mut place = Place { data: data.clone(), old: BTreeSet::new(), _mark: mark };
+    remove_unknown_entries(data, &wanted, &links)?;
+    let mut target_dir =
+        TargetDir { data: data.clone(), existing_files: BTreeSet::new(), _lock: lock };
     for (number, entry) in (0..).zip(&manifest.list.entries) {
         progress.step();
-        let path = place.path(entry);
+        let path = target_dir.path(entry);
         match &entry.kind {
-            Kind::Directory => match links.get(entry.path.path()) {
+            EntryKind::Directory => match links.get(entry.path.path()) {
                 Some(to) => {
-                    directory(job, to, 0o700)?;
-                    link(job, to, &path)?;
+                    create_directory(job, to, 0o700)?;
+                    create_link(job, to, &path)?;
                 }
-                None => directory(job, &path, entry.mode)?,
+                None => create_directory(job, &path, entry.mode)?,
             },
-            Kind::Link(to) => link(job, to.path(), &path)?,
-            Kind::File { bytes, parts, .. } => {
+            EntryKind::Link(to) => create_link(job, to.path(), &path)?,
+            EntryKind::File { bytes, parts, .. } => {
                 let file = open(job, &path, entry.mode)?;
                 // A missing part must read as zeros, regardless of the old content.
                 if parts.contains(&None) {
                     file.set_len(0).map_err(Error::at(&path))?;
                 }
                 if file.metadata().map_err(Error::at(&path))?.len() > 0 {
-                    place.old.insert(number);
+                    target_dir.existing_files.insert(number);
                 }
                 file.set_len(*bytes).map_err(Error::at(&path))?;
             }
         }
     }
-    Ok(place)
+    Ok(target_dir)
 }
 
 /// Removes entries that the backup lacks or has with another type. Only links to this restore's own
 /// directories are followed.
-fn clear(
+fn remove_unknown_entries(
     data: &Path,
-    wanted: &BTreeMap<&Path, &Entry>,
+    wanted: &BTreeMap<&Path, &ManifestEntry>,
     links: &BTreeMap<PathBuf, PathBuf>,
 ) -> Result<(), Error> {
     let mut todo = vec![PathBuf::new()];
     while let Some(dir) = todo.pop() {
-        for name in names(&data.join(&dir))? {
-            let (within, path) = (dir.join(&name), data.join(&dir).join(&name));
-            let Some(about) = there(&path, fs::symlink_metadata(&path))? else { continue };
-            let same = match wanted.get(&*within).map(|entry| &entry.kind) {
-                Some(Kind::Directory) if about.is_symlink() => match links.get(&within) {
+        for name in list_dir(&data.join(&dir))? {
+            let (relative, path) = (dir.join(&name), data.join(&dir).join(&name));
+            let Some(metadata) = ignore_not_found(&path, fs::symlink_metadata(&path))? else {
+                continue;
+            };
+            let same = match wanted.get(&*relative).map(|entry| &entry.kind) {
+                Some(EntryKind::Directory) if metadata.is_symlink() => match links.get(&relative) {
                     Some(to) => fs::read_link(&path).is_ok_and(|old| old == *to),
                     // An existing link to a separate WAL disk is kept.
-                    None => within.as_os_str() == WAL && path.is_dir(),
+                    None => relative.as_os_str() == WAL_DIR && path.is_dir(),
                 },
-                Some(Kind::Directory) => about.is_dir() && !links.contains_key(&within),
+                Some(EntryKind::Directory) => metadata.is_dir() && !links.contains_key(&relative),
                 // A file with another hard link may belong to another server.
-                Some(Kind::File { .. }) => about.is_file() && about.nlink() == 1,
-                Some(Kind::Link(to)) => fs::read_link(&path).is_ok_and(|old| Name::of(&old) == *to),
-                None => within.as_os_str() == MARK,
+                Some(EntryKind::File { .. }) => metadata.is_file() && metadata.nlink() == 1,
+                Some(EntryKind::Link(to)) => {
+                    fs::read_link(&path).is_ok_and(|old| FilePath::from_path(&old) == *to)
+                }
+                None => relative.as_os_str() == MARKER_FILE,
             };
             if !same {
-                let removed = match about.is_dir() {
+                let removed = match metadata.is_dir() {
                     true => fs::remove_dir_all(&path),
                     false => fs::remove_file(&path),
                 };
-                there(&path, removed)?;
-            } else if path.is_dir() && !matches!(wanted[&*within].kind, Kind::Link(_)) {
-                todo.push(within);
+                ignore_not_found(&path, removed)?;
+            } else if path.is_dir() && !matches!(wanted[&*relative].kind, EntryKind::Link(_)) {
+                todo.push(relative);
             }
         }
     }
@@ -385,31 +399,31 @@ fn clear(
 
 /// Writes the last files and renames the control file into place once everything is synced. A
 /// server can start from then on.
-pub fn end(
-    job: &Job,
+pub fn finalize(
+    job: &RestoreJob,
     manifest: &Manifest,
-    place: &Place,
+    target_dir: &TargetDir,
     progress: &Progress,
 ) -> Result<(), Error> {
     let data = &job.data;
-    write(job, &data.join(LABEL), manifest.list.label.as_bytes(), 0o600)?;
+    write(job, &data.join(BACKUP_LABEL), manifest.list.label.as_bytes(), 0o600)?;
     if let Some(recovery) = &job.recovery {
         let path = data.join("postgresql.auto.conf");
-        let old = there(&path, fs::read(&path))?.unwrap_or_default();
-        write(job, &path, &recovery.added_to(&old), 0o600)?;
+        let old = ignore_not_found(&path, fs::read(&path))?.unwrap_or_default();
+        write(job, &path, &recovery.merge_into_conf(&old), 0o600)?;
         write(job, &data.join("recovery.signal"), b"", 0o600)?;
     }
     for entry in &manifest.list.entries {
-        if entry.kind == Kind::Directory {
-            sync(&place.path(entry))?;
+        if entry.kind == EntryKind::Directory {
+            sync(&target_dir.path(entry))?;
             progress.step();
         }
     }
     sync(data)?;
-    let (from, to) = (data.join(HELD), data.join(CONTROL));
+    let (from, to) = (data.join(STAGED_CONTROL_FILE), data.join(CONTROL_FILE));
     fs::rename(&from, &to).map_err(Error::at(&from))?;
     sync(&data.join("global"))?;
-    there(data, fs::remove_file(data.join(MARK)))?;
+    ignore_not_found(data, fs::remove_file(data.join(MARKER_FILE)))?;
     sync(data)
 }
 
@@ -418,39 +432,39 @@ pub fn sync(path: &Path) -> Result<(), Error> {
     File::open(path).and_then(|file| file.sync_all()).map_err(Error::at(path))
 }
 
-fn own(job: &Job, path: &Path) -> Result<(), Error> {
+fn set_owner(job: &RestoreJob, path: &Path) -> Result<(), Error> {
     let Some((user, group)) = job.owner else { return Ok(()) };
     std::os::unix::fs::lchown(path, Some(user), Some(group)).map_err(Error::at(path))
 }
 
-fn directory(job: &Job, path: &Path, mode: u32) -> Result<(), Error> {
+fn create_directory(job: &RestoreJob, path: &Path, mode: u32) -> Result<(), Error> {
     // The path may be a link to a directory.
     if !path.is_dir() {
         fs::create_dir_all(path).map_err(Error::at(path))?;
     }
-    own(job, &path.canonicalize().map_err(Error::at(path))?)?;
+    set_owner(job, &path.canonicalize().map_err(Error::at(path))?)?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(Error::at(path))
 }
 
-fn link(job: &Job, to: &Path, path: &Path) -> Result<(), Error> {
+fn create_link(job: &RestoreJob, to: &Path, path: &Path) -> Result<(), Error> {
     match std::os::unix::fs::symlink(to, path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         made => made.map_err(Error::at(path)),
     }?;
-    own(job, path)
+    set_owner(job, path)
 }
 
 /// Opens a file for writing without truncating it, and sets its owner and mode.
-fn open(job: &Job, path: &Path, mode: u32) -> Result<File, Error> {
+fn open(job: &RestoreJob, path: &Path, mode: u32) -> Result<File, Error> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(mode).custom_flags(libc::O_NOFOLLOW);
     let file = options.open(path).map_err(Error::at(path))?;
-    own(job, path)?;
+    set_owner(job, path)?;
     file.set_permissions(fs::Permissions::from_mode(mode)).map_err(Error::at(path))?;
     Ok(file)
 }
 
-fn write(job: &Job, path: &Path, content: &[u8], mode: u32) -> Result<(), Error> {
+fn write(job: &RestoreJob, path: &Path, content: &[u8], mode: u32) -> Result<(), Error> {
     let mut file = open(job, path, mode)?;
     let written = file.set_len(0).and_then(|()| file.write_all(content));
     written.and_then(|()| file.sync_all()).map_err(Error::at(path))
@@ -461,7 +475,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_of_the_owner_gets_it_no_directory() {
+    fn symlink_planted_by_owner_is_not_followed() {
         const NOBODY: (u32, u32) = (65_534, 65_534);
         let root = tempfile::tempdir().unwrap();
         let path = |name: &str| root.path().join(name);
@@ -476,7 +490,7 @@ mod tests {
         std::os::unix::fs::symlink(path("empty"), path("planted")).unwrap();
         std::os::unix::fs::lchown(path("planted"), Some(NOBODY.0), None).unwrap();
         for name in ["planted", "planted/below", "full", "new/data", "ours/data"] {
-            hand_over(&path(name), NOBODY).unwrap();
+            chown_empty_dir(&path(name), NOBODY).unwrap();
         }
         assert_eq!(["empty", "full", "new"].map(owner), [0; 3]);
         assert!(!path("empty/below").exists());

@@ -47,7 +47,7 @@ impl PartialOrd<WallMicros> for WallMillis {
 
 /// The point at which a recovery ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Target {
+pub enum RecoveryTarget {
     /// The end of the WAL.
     Latest,
     /// A time. Transactions committed until then are replayed.
@@ -59,7 +59,7 @@ pub enum Target {
     Transaction(u64),
 }
 
-impl Target {
+impl RecoveryTarget {
     /// The target for a point in time.
     pub fn time(at: impl Into<WallMicros>) -> Self {
         Self::Time(at.into())
@@ -76,7 +76,7 @@ impl Target {
 
 /// The action at the recovery target: `recovery_target_action`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Then {
+pub enum TargetAction {
     /// The server becomes a primary.
     #[default]
     Promote,
@@ -88,8 +88,8 @@ pub enum Then {
 
 /// The settings of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Recovery {
-    pub target: Target,
+pub struct RecoverySettings {
+    pub target: RecoveryTarget,
     /// Whether the record exactly at the target is replayed.
     pub inclusive: bool,
     /// The target timeline. It is always explicit: the newest one may be another cluster's, or a
@@ -97,26 +97,26 @@ pub struct Recovery {
     pub timeline: Timeline,
     /// The `restore_command` that fetches WAL.
     pub command: String,
-    pub then: Then,
+    pub action: TargetAction,
 }
 
-impl Recovery {
+impl RecoverySettings {
     /// Returns the PostgreSQL parameters for this recovery.
     pub fn settings(&self) -> Vec<(&'static str, String)> {
         let target = match &self.target {
-            Target::Latest => None,
-            Target::Time(at) => Some(("recovery_target_time", time(*at))),
-            Target::Lsn(lsn) => Some(("recovery_target_lsn", lsn.to_string())),
-            Target::Name(name) => Some(("recovery_target_name", name.clone())),
+            RecoveryTarget::Latest => None,
+            RecoveryTarget::Time(at) => Some(("recovery_target_time", time(*at))),
+            RecoveryTarget::Lsn(lsn) => Some(("recovery_target_lsn", lsn.to_string())),
+            RecoveryTarget::Name(name) => Some(("recovery_target_name", name.clone())),
             // PostgreSQL compares the lower half.
-            Target::Transaction(id) => {
+            RecoveryTarget::Transaction(id) => {
                 Some(("recovery_target_xid", (id & 0xFFFF_FFFF).to_string()))
             }
         };
-        let then = match self.then {
-            Then::Promote => "promote",
-            Then::Pause => "pause",
-            Then::Shutdown => "shutdown",
+        let action = match self.action {
+            TargetAction::Promote => "promote",
+            TargetAction::Pause => "pause",
+            TargetAction::Shutdown => "shutdown",
         };
         let mut settings = vec![
             ("restore_command", self.command.clone()),
@@ -125,20 +125,20 @@ impl Recovery {
         if let Some(target) = target {
             let inclusive = if self.inclusive { "on" } else { "off" };
             settings.extend([target, ("recovery_target_inclusive", inclusive.to_owned())]);
-            settings.push(("recovery_target_action", then.to_owned()));
+            settings.push(("recovery_target_action", action.to_owned()));
         }
         settings
     }
 
     /// Returns the content of `postgresql.auto.conf` with these settings in place of those of an
     /// earlier recovery: PostgreSQL accepts only one target.
-    pub fn added_to(&self, old: &[u8]) -> Vec<u8> {
-        let of_recovery = |line: &[u8]| {
+    pub fn merge_into_conf(&self, old: &[u8]) -> Vec<u8> {
+        let is_recovery_setting = |line: &[u8]| {
             let line = line.trim_ascii_start();
             line.starts_with(b"recovery_target") || line.starts_with(b"restore_command")
         };
         let mut new = Vec::new();
-        for line in old.split_inclusive(|b| *b == b'\n').filter(|line| !of_recovery(line)) {
+        for line in old.split_inclusive(|b| *b == b'\n').filter(|line| !is_recovery_setting(line)) {
             new.extend_from_slice(line);
         }
         if !new.is_empty() && !new.ends_with(b"\n") {
@@ -171,17 +171,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_replace_those_of_before() {
-        let recovery = |target| Recovery {
+    fn settings_replace_those_of_an_earlier_recovery() {
+        let recovery = |target| RecoverySettings {
             target,
             inclusive: false,
             timeline: Timeline(3),
             command: r"fetch 'a\b' %f %p".to_owned(),
-            then: Then::Pause,
+            action: TargetAction::Pause,
         };
         let old =
             b"work_mem = '4MB'\n recovery_target_lsn = '0/1'\nrestore_command = 'x'\nport = 1";
-        let new = recovery(Target::Time(WallMicros(1_798_086_245_678_009))).added_to(old);
+        let new =
+            recovery(RecoveryTarget::Time(WallMicros(1_798_086_245_678_009))).merge_into_conf(old);
         let expected = r"work_mem = '4MB'
 port = 1
 restore_command = 'fetch ''a\\b'' %f %p'
@@ -191,12 +192,12 @@ recovery_target_inclusive = 'off'
 recovery_target_action = 'pause'
 ";
         assert_eq!(String::from_utf8(new).unwrap(), expected);
-        let latest = recovery(Target::Latest).settings();
+        let latest = recovery(RecoveryTarget::Latest).settings();
         assert_eq!(
             latest.iter().map(|(name, _)| *name).collect::<Vec<_>>(),
             ["restore_command", "recovery_target_timeline",]
         );
-        let transaction = recovery(Target::Transaction((1 << 32) + 7)).settings();
+        let transaction = recovery(RecoveryTarget::Transaction((1 << 32) + 7)).settings();
         assert!(transaction.contains(&("recovery_target_xid", "7".to_owned())));
     }
 }

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use quorate_types::{WallMillis, calendar};
 
-use super::{Backup, Reason};
+use super::{KeepReason, RetentionBackup};
 
 const DAY_MS: u64 = 86_400_000;
 
 /// How many backups to keep, however old they are. Periods are in UTC, and weeks start on Monday.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct RetentionCounts {
     /// The newest backups, with all WAL since the oldest of them. One is always kept.
     pub backups: usize,
     /// The last backup of each of this many weeks.
@@ -21,32 +21,35 @@ pub struct Counts {
     pub yearly: usize,
 }
 
-impl Counts {
+impl RetentionCounts {
     /// Keeps only the newest backup.
     pub const NONE: Self = Self { backups: 0, weekly: 0, monthly: 0, yearly: 0 };
 
     /// The backups that these counts keep, out of good ones sorted newest first. Periods without
     /// a backup do not count, so a long outage expires nothing.
-    pub(super) fn select<'a>(self, newest: &[&'a Backup]) -> Vec<(&'a Backup, Reason)> {
+    pub(super) fn select<'a>(
+        self,
+        newest: &[&'a RetentionBackup],
+    ) -> Vec<(&'a RetentionBackup, KeepReason)> {
         let counted = newest.iter().take(self.backups.max(1));
-        let mut kept: Vec<_> = counted.map(|backup| (*backup, Reason::Count)).collect();
-        let mut last_of_each = |count: usize, reason: Reason, period: fn(u64) -> u64| {
+        let mut kept: Vec<_> = counted.map(|backup| (*backup, KeepReason::Count)).collect();
+        let mut last_of_each = |count: usize, reason: KeepReason, period: fn(u64) -> u64| {
             let mut seen = BTreeSet::new();
             let last = newest.iter().filter(|backup| seen.insert(period(backup.ended.0 / DAY_MS)));
             kept.extend(last.take(count).map(|backup| (*backup, reason)));
         };
         // 1970 began on a Thursday.
-        last_of_each(self.weekly, Reason::Weekly, |day| (day + 3) / 7);
-        last_of_each(self.monthly, Reason::Monthly, |day| {
+        last_of_each(self.weekly, KeepReason::Weekly, |day| (day + 3) / 7);
+        last_of_each(self.monthly, KeepReason::Monthly, |day| {
             let (year, month, _) = calendar::date(day);
             year * 12 + month
         });
-        last_of_each(self.yearly, Reason::Yearly, |day| calendar::date(day).0);
+        last_of_each(self.yearly, KeepReason::Yearly, |day| calendar::date(day).0);
         kept
     }
 
     /// The time from which `backups` keeps all WAL, if it asks for more than the newest backup.
-    pub(super) fn wal_from(self, newest: &[&Backup]) -> Option<WallMillis> {
+    pub(super) fn wal_from(self, newest: &[&RetentionBackup]) -> Option<WallMillis> {
         let oldest = newest.iter().take(self.backups).next_back();
         oldest.filter(|_| self.backups > 1).map(|backup| backup.ended)
     }

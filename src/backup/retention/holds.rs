@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Seal, Sites};
+use crate::{Cipher, Error, Repositories};
 
 const PREFIX: &str = "hold";
 const BYTES_MAX: usize = 64;
@@ -36,15 +36,15 @@ impl Holds {
     ///
     /// # Errors
     /// A repository does not respond: it may have the only copy of a decision.
-    pub async fn read(sites: &Sites, seal: &Seal) -> Result<Self, Error> {
+    pub async fn read(repositories: &Repositories, cipher: &Cipher) -> Result<Self, Error> {
         let mut all = BTreeMap::<String, (Hold, Vec<String>)>::new();
-        for object in sites.list(PREFIX, "").await? {
+        for object in repositories.list(PREFIX, "").await? {
             let Some(backup) = object.name.split('/').nth(1) else { continue };
             all.entry(backup.to_owned()).or_insert((Hold::Keep, Vec::new())).1.push(object.name);
         }
         for (hold, names) in all.values_mut() {
             let Some(newest) = names.last() else { continue };
-            let text = match sites.open_sealed(seal, newest, BYTES_MAX).await {
+            let text = match repositories.read_decrypted(cipher, newest, BYTES_MAX).await {
                 Err(Error::Damaged { .. }) => None,
                 text => text?,
             };
@@ -54,7 +54,7 @@ impl Holds {
     }
 
     /// The backups with this decision.
-    pub fn with(&self, wanted: Hold) -> BTreeSet<String> {
+    pub fn backups_with(&self, wanted: Hold) -> BTreeSet<String> {
         let all = self.all.iter().filter(|(_, (hold, _))| *hold == wanted);
         all.map(|(backup, _)| backup.clone()).collect()
     }
@@ -65,8 +65,8 @@ impl Holds {
     /// It cannot be written, or another operator has decided at the same time.
     pub async fn set(
         &self,
-        sites: &Sites,
-        seal: &Seal,
+        repositories: &Repositories,
+        cipher: &Cipher,
         backup: &str,
         hold: Hold,
     ) -> Result<(), Error> {
@@ -75,7 +75,7 @@ impl Holds {
         let next = names.filter_map(number).max().map_or(0, |last| last.saturating_add(1));
         let name = format!("{PREFIX}/{backup}/{next:016x}");
         let text = serde_json::to_vec(&hold).expect("an enum can be serialized");
-        sites.create(&name, seal.close(&name, &text).into()).await
+        repositories.create(&name, cipher.encrypt(&name, &text).into()).await
     }
 
     /// The objects of decisions about backups that no longer exist.

@@ -1,19 +1,19 @@
 //! Keeps, releases or expires one backup at an operator's request.
 
 use super::holds::{Hold, Holds};
-use crate::base::{self, Backups};
-use crate::keep::Place;
-use crate::restore::windows;
+use crate::base::{self, BackupList};
+use crate::keep::OpenRepository;
+use crate::restore::recovery_windows;
 use crate::trial::Verification;
-use crate::{Error, Seal, Sites};
+use crate::{Cipher, Error, Repositories};
 
 /// The reason why an operator's request was not carried out.
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum HoldError {
     #[error(transparent)]
     Repository(#[from] Error),
     #[error("there is no backup {0:?}: `hactl backup list` shows their names")]
-    Unknown(String),
+    UnknownBackup(String),
     /// Keeping the backup would promise a restore that fails.
     #[error("backup {backup} can no longer be restored: {missing} is missing")]
     Incomplete {
@@ -23,19 +23,19 @@ pub enum Refusal {
     },
     /// An operator has pinned the backup.
     #[error("backup {0} is kept by hand: run `hactl backup keep --release {0}` first")]
-    Kept(String),
+    Pinned(String),
     /// No other backup restores the current data.
     #[error(
         "backup {0} is the last good one that leads to the current data: run `hactl backup now` first"
     )]
-    Last(String),
+    LastBackup(String),
 }
 
-async fn exists(sites: &Sites, backup: &str) -> Result<(), Refusal> {
+async fn require_backup(repositories: &Repositories, backup: &str) -> Result<(), HoldError> {
     let name = format!("backup/{backup}");
-    match sites.list("backup", "").await?.iter().any(|object| object.name == name) {
+    match repositories.list("backup", "").await?.iter().any(|object| object.name == name) {
         true => Ok(()),
-        false => Err(Refusal::Unknown(backup.to_owned())),
+        false => Err(HoldError::UnknownBackup(backup.to_owned())),
     }
 }
 
@@ -43,14 +43,19 @@ async fn exists(sites: &Sites, backup: &str) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// It does not exist or is incomplete, or a repository does not answer.
-pub async fn keep(sites: &Sites, seal: &Seal, backup: &str) -> Result<(), Refusal> {
-    let is_complete = async || match base::lacks(sites, seal, backup).await? {
-        Some(missing) => Err(Refusal::Incomplete { backup: backup.to_owned(), missing }),
+pub async fn keep(
+    repositories: &Repositories,
+    cipher: &Cipher,
+    backup: &str,
+) -> Result<(), HoldError> {
+    let is_complete = async || match base::find_missing_object(repositories, cipher, backup).await?
+    {
+        Some(missing) => Err(HoldError::Incomplete { backup: backup.to_owned(), missing }),
         None => Ok(()),
     };
-    exists(sites, backup).await?;
+    require_backup(repositories, backup).await?;
     is_complete().await?;
-    Holds::read(sites, seal).await?.set(sites, seal, backup, Hold::Keep).await?;
+    Holds::read(repositories, cipher).await?.set(repositories, cipher, backup, Hold::Keep).await?;
     // The primary may have been removing it just then.
     is_complete().await
 }
@@ -59,55 +64,67 @@ pub async fn keep(sites: &Sites, seal: &Seal, backup: &str) -> Result<(), Refusa
 ///
 /// # Errors
 /// It does not exist, or a repository does not answer.
-pub async fn release(sites: &Sites, seal: &Seal, backup: &str) -> Result<(), Refusal> {
-    exists(sites, backup).await?;
-    Ok(Holds::read(sites, seal).await?.set(sites, seal, backup, Hold::Release).await?)
+pub async fn release(
+    repositories: &Repositories,
+    cipher: &Cipher,
+    backup: &str,
+) -> Result<(), HoldError> {
+    require_backup(repositories, backup).await?;
+    Ok(Holds::read(repositories, cipher)
+        .await?
+        .set(repositories, cipher, backup, Hold::Release)
+        .await?)
 }
 
 /// Checks that a backup may be expired, and changes nothing.
 ///
 /// # Errors
 /// It may not, or a repository does not answer.
-pub async fn may_expire(place: &Place, backup: &str) -> Result<(), Refusal> {
-    let Place { sites, seal, .. } = place;
-    exists(sites, backup).await?;
-    let holds = Holds::read(sites, seal).await?;
-    if holds.with(Hold::Keep).contains(backup) {
-        return Err(Refusal::Kept(backup.to_owned()));
+pub async fn may_expire(repository: &OpenRepository, backup: &str) -> Result<(), HoldError> {
+    let OpenRepository { repositories, cipher, .. } = repository;
+    require_backup(repositories, backup).await?;
+    let holds = Holds::read(repositories, cipher).await?;
+    if holds.backups_with(Hold::Keep).contains(backup) {
+        return Err(HoldError::Pinned(backup.to_owned()));
     }
-    let all = Backups::read(sites, seal).await?.readable;
+    let all = BackupList::read(repositories, cipher).await?.readable;
     // An unreadable backup restores nothing, and blocks all expiry until it is removed.
     if !all.iter().any(|summary| summary.id == backup) {
         return Ok(());
     }
-    let (expired, doubted) = (holds.with(Hold::Expire), place.doubted().await);
+    let (expired, suspect) = (holds.backups_with(Hold::Expire), repository.suspect_backups().await);
     let mut rest = all;
     rest.retain(|other| other.id != backup && other.is_good());
-    rest.retain(|other| !expired.contains(&other.id) && !doubted.contains(&other.id));
-    let wal = place.reaches(None).await?;
-    let checked = Verification::read(sites, seal).await?;
-    let has_another = wal.iter().filter(|range| !range.is_cut).any(|range| {
-        windows(&checked.usable(&rest, range), std::slice::from_ref(range)).next().is_some()
+    rest.retain(|other| !expired.contains(&other.id) && !suspect.contains(&other.id));
+    let wal = repository.wal_ranges(None).await?;
+    let verification = Verification::read(repositories, cipher).await?;
+    let has_another = wal.iter().filter(|range| !range.ends_at_gap).any(|range| {
+        recovery_windows(&verification.usable(&rest, range), std::slice::from_ref(range))
+            .next()
+            .is_some()
     });
-    if has_another { Ok(()) } else { Err(Refusal::Last(backup.to_owned())) }
+    if has_another { Ok(()) } else { Err(HoldError::LastBackup(backup.to_owned())) }
 }
 
 /// Removes a backup. Its data and WAL follow with the next expiry, unless other backups need them.
 ///
 /// # Errors
 /// As [`may_expire`], or a repository does not delete.
-pub async fn expire(place: &Place, backup: &str) -> Result<(), Refusal> {
-    may_expire(place, backup).await?;
-    let Place { sites, seal, .. } = place;
-    Holds::read(sites, seal).await?.set(sites, seal, backup, Hold::Expire).await?;
+pub async fn expire(repository: &OpenRepository, backup: &str) -> Result<(), HoldError> {
+    may_expire(repository, backup).await?;
+    let OpenRepository { repositories, cipher, .. } = repository;
+    Holds::read(repositories, cipher)
+        .await?
+        .set(repositories, cipher, backup, Hold::Expire)
+        .await?;
     // Two operators may each have expired one of the last two. Both see that here.
-    if let Err(refusal) = may_expire(place, backup).await {
-        if matches!(refusal, Refusal::Last(_)) {
-            release(sites, seal, backup).await?;
+    if let Err(refusal) = may_expire(repository, backup).await {
+        if matches!(refusal, HoldError::LastBackup(_)) {
+            release(repositories, cipher, backup).await?;
         }
         return Err(refusal);
     }
-    Ok(sites.remove(&[format!("backup/{backup}")]).await?)
+    Ok(repositories.remove(&[format!("backup/{backup}")]).await?)
 }
 
 #[cfg(test)]
@@ -115,85 +132,104 @@ mod tests {
     use quorate_types::{Lsn, Timeline, WallMillis};
 
     use super::*;
-    use crate::log::Piece;
+    use crate::log::WalChunk;
     use crate::retention::tidy::tests::one_day;
-    use crate::retention::{GRACE_MS, Rules, tidy};
+    use crate::retention::{GRACE_MS, RetentionRules, expire_backups};
 
     /// Three daily backups, and readable WAL at the end.
-    async fn three_days(dir: &std::path::Path) -> (Place, Vec<String>) {
-        let sites = Sites::directory(dir).unwrap();
-        let keys = crate::Keys::open(&sites, &[b"secret"]).await.unwrap();
-        let place = Place { seal: keys.seal(), sites, keys };
+    async fn three_days(dir: &std::path::Path) -> (OpenRepository, Vec<String>) {
+        let repositories = Repositories::directory(dir).unwrap();
+        let keys = crate::Keys::open(&repositories, &[b"secret"]).await.unwrap();
+        let repository = OpenRepository { cipher: keys.cipher(), repositories, keys };
         let mut ids = Vec::new();
         for day in 1..=3 {
-            ids.push(one_day(&place.sites, &place.seal, day).await);
+            ids.push(one_day(&repository.repositories, &repository.cipher, day).await);
         }
         let (from, to) = (Lsn(4 << 30), Lsn((4 << 30) + 8));
-        let name = Piece { timeline: Timeline(1), from, to, writer: "w".to_owned() }.name();
+        let name = WalChunk { timeline: Timeline(1), from, to, writer: "w".to_owned() }.name();
         let content = [(4 * GRACE_MS).to_be_bytes(), [0; 8]].concat();
-        place.sites.create(&name, place.seal.close(&name, &content).into()).await.unwrap();
-        (place, ids)
+        repository
+            .repositories
+            .create(&name, repository.cipher.encrypt(&name, &content).into())
+            .await
+            .unwrap();
+        (repository, ids)
     }
 
     /// The backups that are left after two rounds of expiry, from this day on.
-    async fn left(place: &Place, day: u64) -> Vec<String> {
+    async fn remaining_backups(repository: &OpenRepository, day: u64) -> Vec<String> {
         for day in [day, day + 1] {
             let now = WallMillis(day * GRACE_MS);
-            tidy(&place.sites, &place.seal, &Rules::default(), now).await.unwrap();
+            expire_backups(
+                &repository.repositories,
+                &repository.cipher,
+                &RetentionRules::default(),
+                now,
+            )
+            .await
+            .unwrap();
         }
-        let all = Backups::read(&place.sites, &place.seal).await.unwrap().readable;
+        let all =
+            BackupList::read(&repository.repositories, &repository.cipher).await.unwrap().readable;
         all.into_iter().map(|backup| backup.id).collect()
     }
 
     #[tokio::test]
     async fn a_kept_backup_outlives_retention_until_it_is_released() {
         let dir = tempfile::tempdir().unwrap();
-        let (place, ids) = three_days(dir.path()).await;
-        let Place { sites, seal, .. } = &place;
-        keep(sites, seal, &ids[0]).await.unwrap();
-        assert!(matches!(keep(sites, seal, "../id").await, Err(Refusal::Unknown(_))));
-        assert!(matches!(expire(&place, &ids[0]).await, Err(Refusal::Kept(_))));
-        assert_eq!(left(&place, 10).await, [&*ids[0], &*ids[2]]);
-        assert_eq!(base::lacks(sites, seal, &ids[0]).await.unwrap(), None);
-        assert!(sites.list("wal", "").await.unwrap()[0].name.contains("0000000040000000-"));
+        let (repository, ids) = three_days(dir.path()).await;
+        let OpenRepository { repositories, cipher, .. } = &repository;
+        keep(repositories, cipher, &ids[0]).await.unwrap();
+        assert!(matches!(
+            keep(repositories, cipher, "../id").await,
+            Err(HoldError::UnknownBackup(_))
+        ));
+        assert!(matches!(expire(&repository, &ids[0]).await, Err(HoldError::Pinned(_))));
+        assert_eq!(remaining_backups(&repository, 10).await, [&*ids[0], &*ids[2]]);
+        assert_eq!(base::find_missing_object(repositories, cipher, &ids[0]).await.unwrap(), None);
+        assert!(repositories.list("wal", "").await.unwrap()[0].name.contains("0000000040000000-"));
 
-        release(sites, seal, &ids[0]).await.unwrap();
-        let newest = dir.path().join(&sites.list("hold", "").await.unwrap()[1].name);
+        release(repositories, cipher, &ids[0]).await.unwrap();
+        let newest = dir.path().join(&repositories.list("hold", "").await.unwrap()[1].name);
         let whole = std::fs::read(&newest).unwrap();
         std::fs::write(&newest, "damaged").unwrap();
-        assert_eq!(left(&place, 20).await.len(), 2, "an unreadable decision keeps the backup");
+        assert_eq!(
+            remaining_backups(&repository, 20).await.len(),
+            2,
+            "an unreadable decision keeps the backup"
+        );
         std::fs::write(&newest, whole).unwrap();
-        assert_eq!(left(&place, 30).await, [&*ids[2]]);
-        left(&place, 40).await;
-        assert_eq!(sites.list("hold", "").await.unwrap(), []);
+        assert_eq!(remaining_backups(&repository, 30).await, [&*ids[2]]);
+        remaining_backups(&repository, 40).await;
+        assert_eq!(repositories.list("hold", "").await.unwrap(), []);
     }
 
     #[tokio::test]
     async fn a_backup_with_lost_data_replaces_no_intact_one() {
         let dir = tempfile::tempdir().unwrap();
-        let (place, ids) = three_days(dir.path()).await;
+        let (repository, ids) = three_days(dir.path()).await;
         let broken_backups = [ids[1].clone(), ids[2].clone()].into();
-        let report = crate::check::Report { broken_backups, ..Default::default() };
+        let report = crate::check::CheckReport { broken_backups, ..Default::default() };
         let name = format!("{}1", crate::trial::CHECK_PREFIX);
-        let sealed = place.seal.close(&name, &serde_json::to_vec(&report).unwrap());
-        place.sites.create(&name, sealed.into()).await.unwrap();
-        assert!(matches!(expire(&place, &ids[0]).await, Err(Refusal::Last(_))));
-        assert_eq!(left(&place, 10).await, [&*ids[0]]);
+        let ciphertext = repository.cipher.encrypt(&name, &serde_json::to_vec(&report).unwrap());
+        repository.repositories.create(&name, ciphertext.into()).await.unwrap();
+        assert!(matches!(expire(&repository, &ids[0]).await, Err(HoldError::LastBackup(_))));
+        assert_eq!(remaining_backups(&repository, 10).await, [&*ids[0]]);
     }
 
     #[tokio::test]
-    async fn an_expired_backup_stays_away_and_the_last_one_stays() {
+    async fn expired_backup_does_not_return_and_last_backup_is_kept() {
         let dir = tempfile::tempdir().unwrap();
-        let (place, ids) = three_days(dir.path()).await;
+        let (repository, ids) = three_days(dir.path()).await;
         let manifest = |id: &str| dir.path().join("backup").join(id);
         let newest = std::fs::read(manifest(&ids[2])).unwrap();
-        expire(&place, &ids[2]).await.unwrap();
+        expire(&repository, &ids[2]).await.unwrap();
         assert!(!manifest(&ids[2]).exists());
         std::fs::write(manifest(&ids[0]), "damaged").unwrap();
-        expire(&place, &ids[0]).await.unwrap();
+        expire(&repository, &ids[0]).await.unwrap();
         // As if it had been copied back from another repository.
         std::fs::write(manifest(&ids[2]), newest).unwrap();
-        assert!(matches!(expire(&place, &ids[1]).await, Err(Refusal::Last(_))));
-        assert_eq!(left(&place, 10).await, [&*ids[1]]);
+        assert!(matches!(expire(&repository, &ids[1]).await, Err(HoldError::LastBackup(_))));
+        assert_eq!(remaining_backups(&repository, 10).await, [&*ids[1]]);
     }
 }

@@ -6,11 +6,11 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
 use super::*;
-use crate::mutant::LEFT_OUT;
+use crate::mutant::ACTIVE_MUTANT;
 
 /// A point in a cluster's history, with its timeline and LSN.
 #[derive(Debug, Clone, Copy)]
-struct Moment {
+struct HistoryPoint {
     at: u64,
     timeline: Timeline,
     lsn: Lsn,
@@ -18,27 +18,27 @@ struct Moment {
 
 /// A random cluster history with one event per tick.
 #[derive(Debug, Default)]
-struct Life {
-    lineage: Lineage,
-    backups: Vec<Backup>,
-    moments: Vec<Moment>,
+struct ClusterHistory {
+    lineage: TimelineAncestors,
+    backups: Vec<RetentionBackup>,
+    points: Vec<HistoryPoint>,
 }
 
 const TICK_MS: u64 = 1000;
 const SEGMENT: u64 = 32 << 20;
 
-fn live(events: &[(u8, u8)]) -> Life {
-    let mut life = Life::default();
+fn generate_history(events: &[(u8, u8)]) -> ClusterHistory {
+    let mut history = ClusterHistory::default();
     let (mut timeline, mut lsn) = (Timeline(1), Lsn(1 << 30));
-    life.lineage.insert(timeline, Vec::new());
+    history.lineage.insert(timeline, Vec::new());
     for (tick, (event, size)) in events.iter().enumerate() {
         let at = (tick as u64 + 1) * TICK_MS;
         let (began, from) = (WallMillis(at), lsn);
         // Advance by more than the WAL that is always kept after a backup.
-        lsn.0 += (u64::from(*size) + 1) * (BEHIND + 8192);
+        lsn.0 += (u64::from(*size) + 1) * (WAL_AFTER_BACKUP_BYTES + 8192);
         match event % 8 {
             // A backup, sometimes a damaged one.
-            0..=2 => life.backups.push(Backup {
+            0..=2 => history.backups.push(RetentionBackup {
                 id: format!("b{tick}"),
                 start: (timeline, from),
                 stop: (timeline, lsn),
@@ -48,36 +48,36 @@ fn live(events: &[(u8, u8)]) -> Life {
             }),
             // A failover, or a restore to an earlier point.
             3 | 4 => {
-                let back = (event % 8 == 4 && !life.moments.is_empty())
-                    .then(|| life.moments[usize::from(*size) % life.moments.len()]);
+                let back = (event % 8 == 4 && !history.points.is_empty())
+                    .then(|| history.points[usize::from(*size) % history.points.len()]);
                 let (parent, end) = back.map_or((timeline, lsn), |back| (back.timeline, back.lsn));
-                let mut ancestors = life.lineage[&parent].clone();
+                let mut ancestors = history.lineage[&parent].clone();
                 ancestors.push((parent, end));
                 timeline =
-                    Timeline(life.lineage.keys().last().unwrap().0 + 1 + u32::from(size % 3));
+                    Timeline(history.lineage.keys().last().unwrap().0 + 1 + u32::from(size % 3));
                 lsn = end;
-                life.lineage.insert(timeline, ancestors);
+                history.lineage.insert(timeline, ancestors);
             }
             _ => {}
         }
-        life.moments.push(Moment { at: at + 2, timeline, lsn });
+        history.points.push(HistoryPoint { at: at + 2, timeline, lsn });
     }
-    life
+    history
 }
 
 /// Checks whether a backup and the WAL reach a point. It walks backward, independently of the code
 /// under test.
-fn reaches(
-    life: &Life,
-    backup: &Backup,
-    moment: Moment,
-    log: impl Fn(Timeline, Range<Lsn>) -> bool,
+fn can_restore(
+    history: &ClusterHistory,
+    backup: &RetentionBackup,
+    point: HistoryPoint,
+    has_wal: impl Fn(Timeline, Range<Lsn>) -> bool,
 ) -> bool {
-    if !backup.good || backup.ended.0 > moment.at {
+    if !backup.good || backup.ended.0 > point.at {
         return false;
     }
-    let (mut timeline, mut end) = (moment.timeline, moment.lsn);
-    let mut ancestors = life.lineage[&timeline].clone();
+    let (mut timeline, mut end) = (point.timeline, point.lsn);
+    let mut ancestors = history.lineage[&timeline].clone();
     loop {
         let own = ancestors.last().map_or(Lsn(0), |(_, end)| *end);
         let first = timeline == backup.stop.0;
@@ -85,7 +85,7 @@ fn reaches(
             return false;
         }
         let begin = if first { backup.start.1 } else { own };
-        if begin < end && !log(timeline, Lsn(begin.0 - begin.0 % SEGMENT)..end) {
+        if begin < end && !has_wal(timeline, Lsn(begin.0 - begin.0 % SEGMENT)..end) {
             return false;
         }
         if first {
@@ -97,10 +97,10 @@ fn reaches(
 }
 
 /// Checks whether every byte of a WAL range is kept.
-fn stays(needed: &Needed, timeline: Timeline, part: Range<Lsn>) -> bool {
+fn is_retained(needed: &RetainedSet, timeline: Timeline, part: Range<Lsn>) -> bool {
     let mut at = part.start;
     while at < part.end {
-        let kept = needed.log.get(&timeline).into_iter().flatten();
+        let kept = needed.wal.get(&timeline).into_iter().flatten();
         let next = kept.filter(|kept| kept.start <= at && at < kept.end).map(|kept| kept.end).max();
         let Some(next) = next else { return false };
         at = next;
@@ -110,33 +110,36 @@ fn stays(needed: &Needed, timeline: Timeline, part: Range<Lsn>) -> bool {
 
 /// Checks that retention keeps everything that this history needs.
 fn check(events: &[(u8, u8)], window: u64, pinned: usize) -> Result<(), TestCaseError> {
-    let life = live(events);
+    let history = generate_history(events);
     let now = events.len() as u64 * TICK_MS + 10;
-    let pinned = life.backups.get(pinned).map(|backup| backup.id.clone());
-    let rules = Rules {
+    let pinned = history.backups.get(pinned).map(|backup| backup.id.clone());
+    let rules = RetentionRules {
         window_ms: window * TICK_MS,
         pinned: pinned.iter().cloned().collect(),
-        verified: life.backups.first().map(|backup| backup.id.clone()),
-        current: life.lineage.keys().last().copied(),
+        verified: history.backups.first().map(|backup| backup.id.clone()),
+        current: history.lineage.keys().last().copied(),
         segment_bytes: Some(SEGMENT),
-        counts: Counts { backups: events.len() % 4, ..Counts::NONE },
+        counts: RetentionCounts { backups: events.len() % 4, ..RetentionCounts::NONE },
     };
-    let needed = needed(&life.backups, &life.lineage, &rules, WallMillis(now));
-    let counted = life.backups.iter().rev().filter(|backup| backup.good).take(rules.counts.backups);
+    let needed = compute_retained(&history.backups, &history.lineage, &rules, WallMillis(now));
+    let counted =
+        history.backups.iter().rev().filter(|backup| backup.good).take(rules.counts.backups);
     let counted = counted.last().filter(|_| rules.counts.backups > 1).map(|backup| backup.ended.0);
     let from = now.saturating_sub(rules.window_ms).min(counted.unwrap_or(u64::MAX));
-    for moment in life.moments.iter().filter(|moment| moment.at >= from) {
-        let before = life.backups.iter().any(|b| reaches(&life, b, *moment, |_, _| true));
-        let mut kept = life.backups.iter().filter(|backup| needed.backups.contains_key(&backup.id));
-        let after = kept
-            .any(|b| reaches(&life, b, *moment, |timeline, part| stays(&needed, timeline, part)));
-        prop_assert_eq!(before, after, "{:?} of {:?}, with {:?}", moment, life, needed);
+    for point in history.points.iter().filter(|point| point.at >= from) {
+        let before = history.backups.iter().any(|b| can_restore(&history, b, *point, |_, _| true));
+        let mut kept =
+            history.backups.iter().filter(|backup| needed.backups.contains_key(&backup.id));
+        let after = kept.any(|b| {
+            can_restore(&history, b, *point, |timeline, part| is_retained(&needed, timeline, part))
+        });
+        prop_assert_eq!(before, after, "{:?} of {:?}, with {:?}", point, history, needed);
     }
     // Every kept backup can be restored.
-    for backup in life.backups.iter().filter(|b| needed.backups.contains_key(&b.id)) {
-        prop_assert!(stays(&needed, backup.stop.0, backup.start.1..backup.stop.1));
+    for backup in history.backups.iter().filter(|b| needed.backups.contains_key(&b.id)) {
+        prop_assert!(is_retained(&needed, backup.stop.0, backup.start.1..backup.stop.1));
     }
-    let newest = life.backups.iter().rfind(|backup| backup.good).map(|backup| backup.id.clone());
+    let newest = history.backups.iter().rfind(|backup| backup.good).map(|backup| backup.id.clone());
     for kept in rules.pinned.iter().chain(&rules.verified).chain(&newest) {
         prop_assert!(needed.backups.contains_key(kept));
     }
@@ -144,17 +147,17 @@ fn check(events: &[(u8, u8)], window: u64, pinned: usize) -> Result<(), TestCase
 }
 
 #[test]
-fn every_rule_is_missed_where_it_is_left_out() {
+fn every_mutant_is_detected() {
     use Mutant::*;
     for mutant in [DamagedIsBase, DivergedLeads, NewestTimelineAlone, SegmentCut, VerifiedGoes] {
         let fails = |seed| {
-            let mut draw = StdRng::seed_from_u64(seed);
-            let events: Vec<_> = (0..30).map(|_| (draw.random(), draw.random())).collect();
-            check(&events, draw.random_range(0..30), draw.random_range(0..40)).is_err()
+            let mut rng = StdRng::seed_from_u64(seed);
+            let events: Vec<_> = (0..30).map(|_| (rng.random(), rng.random())).collect();
+            check(&events, rng.random_range(0..30), rng.random_range(0..40)).is_err()
         };
-        LEFT_OUT.set(Some(mutant));
+        ACTIVE_MUTANT.set(Some(mutant));
         let seed = (0..2000).find(|seed| fails(*seed));
-        LEFT_OUT.set(None);
+        ACTIVE_MUTANT.set(None);
         assert!(seed.is_some_and(|seed| !fails(seed)), "nobody misses {mutant:?}: {seed:?}");
     }
 }
@@ -163,7 +166,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn every_moment_of_the_window_stays_within_reach(
+    fn every_point_of_the_window_stays_restorable(
         events in prop::collection::vec((any::<u8>(), any::<u8>()), 1..40),
         window in 0_u64..30,
         pinned in 0_usize..40,
@@ -172,48 +175,60 @@ proptest! {
     }
 }
 
-fn backup(id: &str, timeline: u32, lsn: u64, at: u64) -> Backup {
+fn backup(id: &str, timeline: u32, lsn: u64, at: u64) -> RetentionBackup {
     let point = |lsn| (Timeline(timeline), Lsn(lsn));
     let (start, stop) = (point(lsn), point(lsn + 10));
     let (began, ended) = (WallMillis(at), WallMillis(at + 1));
-    Backup { id: id.to_owned(), start, stop, began, ended, good: true }
+    RetentionBackup { id: id.to_owned(), start, stop, began, ended, good: true }
 }
 
 #[test]
-fn what_lies_before_the_window_goes() {
-    let far = BEHIND * 10;
+fn backups_and_wal_before_the_window_expire() {
+    let far = WAL_AFTER_BACKUP_BYTES * 10;
     let backups =
         [backup("a", 1, far, 100), backup("b", 1, far * 2, 200), backup("c", 1, far * 3, 300)];
-    let lineage = Lineage::from([(Timeline(1), Vec::new())]);
-    let rules = Rules { window_ms: 150, segment_bytes: Some(SEGMENT), ..Rules::default() };
-    let kept = |rules: &Rules| needed(&backups, &lineage, rules, WallMillis(400));
+    let lineage = TimelineAncestors::from([(Timeline(1), Vec::new())]);
+    let rules = RetentionRules {
+        window_ms: 150,
+        segment_bytes: Some(SEGMENT),
+        ..RetentionRules::default()
+    };
+    let kept =
+        |rules: &RetentionRules| compute_retained(&backups, &lineage, rules, WallMillis(400));
     let needed = kept(&rules);
     assert_eq!(needed.backups.keys().collect::<Vec<_>>(), ["b", "c"]);
-    assert!(!needed.has(Timeline(1), &(Lsn(far)..Lsn(far * 2))));
-    assert!(needed.has(Timeline(1), &(Lsn(far * 2)..Lsn(far * 2 + 1))));
-    assert!(needed.has(Timeline(1), &(Lsn(far * 9)..Lsn(far * 10))));
+    assert!(!needed.needs_wal(Timeline(1), &(Lsn(far)..Lsn(far * 2))));
+    assert!(needed.needs_wal(Timeline(1), &(Lsn(far * 2)..Lsn(far * 2 + 1))));
+    assert!(needed.needs_wal(Timeline(1), &(Lsn(far * 9)..Lsn(far * 10))));
     // A pinned backup keeps only the WAL that makes it consistent.
-    let pinned = kept(&Rules { pinned: ["a".to_owned()].into(), ..rules });
+    let pinned = kept(&RetentionRules { pinned: ["a".to_owned()].into(), ..rules });
     assert_eq!(pinned.backups.len(), 3);
-    assert!(pinned.has(Timeline(1), &(Lsn(far)..Lsn(far + 10))));
-    assert!(!pinned.has(Timeline(1), &(Lsn(far + BEHIND * 2)..Lsn(far * 2))));
+    assert!(pinned.needs_wal(Timeline(1), &(Lsn(far)..Lsn(far + 10))));
+    assert!(!pinned.needs_wal(Timeline(1), &(Lsn(far + WAL_AFTER_BACKUP_BYTES * 2)..Lsn(far * 2))));
 }
 
 #[test]
-fn what_a_restore_in_place_has_given_up_goes_with_the_window() {
-    let far = BEHIND * 10;
+fn abandoned_timeline_expires_with_the_window() {
+    let far = WAL_AFTER_BACKUP_BYTES * 10;
     let backups =
         [backup("a", 1, far, 100), backup("b", 2, far * 3, 200), backup("c", 3, far * 3, 300)];
     let fork = vec![(Timeline(1), Lsn(far * 2))];
-    let lineage = Lineage::from([
+    let lineage = TimelineAncestors::from([
         (Timeline(1), Vec::new()),
         (Timeline(2), fork.clone()),
         (Timeline(3), fork),
     ]);
     let has_it = |current, window_ms| {
-        let rules = Rules { window_ms, current: Some(Timeline(current)), ..Rules::default() };
-        let needed = needed(&backups, &lineage, &rules, WallMillis(400));
-        (needed.backups.contains_key("b"), needed.has(Timeline(2), &(Lsn(far * 9)..Lsn(far * 10))))
+        let rules = RetentionRules {
+            window_ms,
+            current: Some(Timeline(current)),
+            ..RetentionRules::default()
+        };
+        let needed = compute_retained(&backups, &lineage, &rules, WallMillis(400));
+        (
+            needed.backups.contains_key("b"),
+            needed.needs_wal(Timeline(2), &(Lsn(far * 9)..Lsn(far * 10))),
+        )
     };
     assert_eq!(has_it(3, 150), (true, true));
     assert_eq!(has_it(3, 50), (false, false));
@@ -221,13 +236,14 @@ fn what_a_restore_in_place_has_given_up_goes_with_the_window() {
 }
 
 #[test]
-fn a_lost_history_costs_no_log() {
+fn lost_timeline_history_expires_no_wal() {
     let mut followed = backup("a", 2, 500, 100);
     followed.start = (Timeline(1), Lsn(400));
-    let lineage = Lineage::from([(Timeline(1), Vec::new()), (Timeline(2), Vec::new())]);
-    let needed = needed(&[followed], &lineage, &Rules::default(), WallMillis(1000));
-    assert!(needed.has(Timeline(1), &(Lsn(400)..Lsn(401))));
-    assert!(needed.has(Timeline(2), &(Lsn(1)..Lsn(2))));
+    let lineage = TimelineAncestors::from([(Timeline(1), Vec::new()), (Timeline(2), Vec::new())]);
+    let needed =
+        compute_retained(&[followed], &lineage, &RetentionRules::default(), WallMillis(1000));
+    assert!(needed.needs_wal(Timeline(1), &(Lsn(400)..Lsn(401))));
+    assert!(needed.needs_wal(Timeline(2), &(Lsn(1)..Lsn(2))));
 }
 
 #[test]
@@ -235,12 +251,12 @@ fn a_day_passes_before_something_is_removed() {
     let names =
         |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
     let at = |days: u64| WallMillis(days * GRACE_MS);
-    let first = due(names(&["a", "b"]), &BTreeMap::new(), at(1));
+    let first = plan_expiry(names(&["a", "b"]), &BTreeMap::new(), at(1));
     assert_eq!((first.remove.len(), first.marks.len()), (0, 2));
     // One of the objects is temporarily needed again.
-    let second = due(names(&["a"]), &first.marks, WallMillis(at(2).0 - 1));
+    let second = plan_expiry(names(&["a"]), &first.marks, WallMillis(at(2).0 - 1));
     assert_eq!((second.remove.len(), second.marks.len()), (0, 1));
-    let third = due(names(&["a", "b"]), &second.marks, at(2));
+    let third = plan_expiry(names(&["a", "b"]), &second.marks, at(2));
     assert_eq!(third.remove, names(&["a"]));
     assert_eq!(third.marks["b"], at(2));
 }
@@ -248,31 +264,32 @@ fn a_day_passes_before_something_is_removed() {
 #[test]
 fn weekly_monthly_and_yearly_backups_are_the_last_good_ones_of_their_periods() {
     use quorate_types::calendar::{date, days_since_1970};
-    let far = BEHIND * 10;
+    let far = WAL_AFTER_BACKUP_BYTES * 10;
     let days = days_since_1970(2024, 6, 1) as u64..=days_since_1970(2026, 12, 23) as u64;
     let daily = |day: u64| {
         let (year, month, of_month) = date(day);
         let id = format!("{year}-{month:02}-{of_month:02}");
-        Backup { good: id != "2026-11-30", ..backup(&id, 1, far * day, day * GRACE_MS) }
+        RetentionBackup { good: id != "2026-11-30", ..backup(&id, 1, far * day, day * GRACE_MS) }
     };
     let backups: Vec<_> = days.map(daily).collect();
-    let lineage = Lineage::from([(Timeline(1), Vec::new())]);
-    let counts = Counts { backups: 2, weekly: 3, monthly: 3, yearly: 5 };
-    let rules = Rules { counts, segment_bytes: Some(SEGMENT), ..Rules::default() };
+    let lineage = TimelineAncestors::from([(Timeline(1), Vec::new())]);
+    let counts = RetentionCounts { backups: 2, weekly: 3, monthly: 3, yearly: 5 };
+    let rules =
+        RetentionRules { counts, segment_bytes: Some(SEGMENT), ..RetentionRules::default() };
     // Long after the last backup: periods without one do not count.
-    let needed = needed(&backups, &lineage, &rules, WallMillis(40_000 * GRACE_MS));
+    let needed = compute_retained(&backups, &lineage, &rules, WallMillis(40_000 * GRACE_MS));
     let kept_by = |reason| -> Vec<&str> {
         let all = needed.backups.iter().filter(|(_, reasons)| reasons.contains(&reason));
         all.map(|(id, _)| id.as_str()).collect()
     };
-    assert_eq!(kept_by(Reason::Count), ["2026-12-22", "2026-12-23"]);
-    assert_eq!(kept_by(Reason::Weekly), ["2026-12-13", "2026-12-20", "2026-12-23"]);
-    assert_eq!(kept_by(Reason::Monthly), ["2026-10-31", "2026-11-29", "2026-12-23"]);
-    assert_eq!(kept_by(Reason::Yearly), ["2024-12-31", "2025-12-31", "2026-12-23"]);
+    assert_eq!(kept_by(KeepReason::Count), ["2026-12-22", "2026-12-23"]);
+    assert_eq!(kept_by(KeepReason::Weekly), ["2026-12-13", "2026-12-20", "2026-12-23"]);
+    assert_eq!(kept_by(KeepReason::Monthly), ["2026-10-31", "2026-11-29", "2026-12-23"]);
+    assert_eq!(kept_by(KeepReason::Yearly), ["2024-12-31", "2025-12-31", "2026-12-23"]);
     assert_eq!(needed.backups.len(), 8);
     for backup in backups.iter().filter(|backup| needed.backups.contains_key(&backup.id)) {
-        assert!(stays(&needed, Timeline(1), backup.start.1..backup.stop.1));
+        assert!(is_retained(&needed, Timeline(1), backup.start.1..backup.stop.1));
         let until_next = Lsn(backup.start.1.0 + far / 2)..Lsn(backup.start.1.0 + far / 2 + 1);
-        assert_eq!(needed.has(Timeline(1), &until_next), backup.id.as_str() >= "2026-12-22");
+        assert_eq!(needed.needs_wal(Timeline(1), &until_next), backup.id.as_str() >= "2026-12-22");
     }
 }

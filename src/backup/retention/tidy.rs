@@ -6,26 +6,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_types::{Lsn, WallMillis};
 
 use super::holds::{Hold, Holds};
-use super::{Backup, Lineage, Needed, Rules, due, needed};
-use crate::base::{self, Backups, Summary};
-use crate::{Error, Seal, Sites, log, trial};
+use super::{
+    RetainedSet, RetentionBackup, RetentionRules, TimelineAncestors, compute_retained, plan_expiry,
+};
+use crate::base::{self, BackupList, BackupSummary};
+use crate::{Cipher, Error, Repositories, log, trial};
 
 /// The folder of expiry marks. Each object holds all marks, and the newest counts.
-const MARKS: &str = "mark";
+const MARKS_FOLDER: &str = "mark";
 /// Maximum size of an object with marks.
 const MARKS_BYTES_MAX: usize = 256 << 20;
 
 /// The result of one expiry run.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Tidied {
-    /// The unneeded objects, and since when. [`Sites::compare`] must not restore them.
+pub struct ExpiryResult {
+    /// The unneeded objects, and since when. [`Repositories::compare`] must not restore them.
     pub marks: BTreeMap<String, WallMillis>,
     /// Number of removed objects.
     pub removed: usize,
 }
 
-impl From<&Summary> for Backup {
-    fn from(summary: &Summary) -> Self {
+impl From<&BackupSummary> for RetentionBackup {
+    fn from(summary: &BackupSummary) -> Self {
         Self {
             id: summary.id.clone(),
             start: (summary.timeline, summary.start),
@@ -39,12 +41,12 @@ impl From<&Summary> for Backup {
 
 /// The backups in the repositories, and which of them the rules keep.
 #[derive(Debug)]
-pub struct Verdict {
+pub struct RetentionDecision {
     /// All backups, oldest first.
-    pub backups: Vec<Backup>,
+    pub backups: Vec<RetentionBackup>,
     /// The backups and WAL to keep.
-    pub needed: Needed,
-    lineage: Lineage,
+    pub retained: RetainedSet,
+    lineage: TimelineAncestors,
     holds: Holds,
 }
 
@@ -54,55 +56,57 @@ pub struct Verdict {
 /// # Errors
 /// A repository does not answer, or a backup cannot be read.
 pub async fn evaluate(
-    sites: &Sites,
-    seal: &Seal,
-    rules: &Rules,
+    repositories: &Repositories,
+    cipher: &Cipher,
+    rules: &RetentionRules,
     now: WallMillis,
-) -> Result<Verdict, Error> {
+) -> Result<RetentionDecision, Error> {
     // Every repository must respond to this listing: the next read is satisfied with one.
-    let all = sites.list("backup", "").await?;
-    let found = Backups::read(sites, seal).await?;
+    let all = repositories.list("backup", "").await?;
+    let found = BackupList::read(repositories, cipher).await?;
     if let Some(error) = found.unreadable.into_iter().next() {
         return Err(Error::Refused(format!(
             "{error}. The data that it needs is unknown, so nothing expires: repair it with \
              `hactl backup check`, or remove it with `hactl backup expire`"
         )));
     }
-    let trial::Verification { trials, check, .. } = trial::Verification::read(sites, seal).await?;
+    let trial::Verification { test_restores, check, .. } =
+        trial::Verification::read(repositories, cipher).await?;
     // A backup that has lost data must not take the place of an intact one.
     let broken = check.map(|check| check.broken_backups).unwrap_or_default();
-    let backup = |summary: &Summary| Backup {
+    let backup = |summary: &BackupSummary| RetentionBackup {
         good: summary.is_good() && !broken.contains(&summary.id),
         ..summary.into()
     };
     let backups: Vec<_> = found.readable.iter().map(backup).collect();
 
-    let names: BTreeSet<_> = backups.iter().map(name).collect();
+    let names: BTreeSet<_> = backups.iter().map(manifest_name).collect();
     if let Some(lost) = all.into_iter().find(|object| !names.contains(&object.name)) {
-        let why = "the site that has it does not answer".to_owned();
-        return Err(Error::Damaged { name: lost.name, why });
+        let reason = "the site that has it does not answer".to_owned();
+        return Err(Error::Damaged { name: lost.name, reason });
     }
-    let mut lineage = Lineage::new();
-    for timeline in log::timelines(sites).await? {
-        let ancestors = log::usable_ancestry(sites, seal, timeline).await?.entries.into_iter();
+    let mut lineage = TimelineAncestors::new();
+    for timeline in log::timelines(repositories).await? {
+        let ancestors =
+            log::usable_ancestry(repositories, cipher, timeline).await?.entries.into_iter();
         lineage.insert(timeline, ancestors.map(|entry| (entry.timeline, entry.end)).collect());
     }
-    let holds = Holds::read(sites, seal).await?;
+    let holds = Holds::read(repositories, cipher).await?;
 
     let mut rules = rules.clone();
-    rules.pinned.extend(holds.with(Hold::Keep));
-    rules.verified = trial::judge(&trials, None, None).verified.map(|(backup, _)| backup);
-    let expired = holds.with(Hold::Expire);
+    rules.pinned.extend(holds.backups_with(Hold::Keep));
+    rules.verified = trial::evaluate(&test_restores, None, None).verified.map(|(backup, _)| backup);
+    let expired = holds.backups_with(Hold::Expire);
     let mut wanted = backups.clone();
     // The last good backup stays even if it was expired by hand.
     if backups.iter().any(|backup| backup.good && !expired.contains(&backup.id)) {
         wanted.retain(|backup| !expired.contains(&backup.id));
     }
-    let needed = needed(&wanted, &lineage, &rules, now);
-    Ok(Verdict { backups, needed, lineage, holds })
+    let retained = compute_retained(&wanted, &lineage, &rules, now);
+    Ok(RetentionDecision { backups, retained, lineage, holds })
 }
 
-fn name(backup: &Backup) -> String {
+fn manifest_name(backup: &RetentionBackup) -> String {
     format!("backup/{}", backup.id)
 }
 
@@ -112,27 +116,30 @@ fn name(backup: &Backup) -> String {
 /// # Errors
 /// The content of the repositories, or the objects that a backup needs, cannot be determined.
 /// Nothing is removed then.
-pub async fn tidy(
-    sites: &Sites,
-    seal: &Seal,
-    rules: &Rules,
+pub async fn expire_backups(
+    repositories: &Repositories,
+    cipher: &Cipher,
+    rules: &RetentionRules,
     now: WallMillis,
-) -> Result<Tidied, Error> {
-    let Verdict { backups, needed, lineage, holds } = evaluate(sites, seal, rules, now).await?;
+) -> Result<ExpiryResult, Error> {
+    let RetentionDecision { backups, retained, lineage, holds } =
+        evaluate(repositories, cipher, rules, now).await?;
 
-    let old = backups.iter().filter(|backup| !needed.backups.contains_key(&backup.id));
-    let old: BTreeSet<_> = old.map(name).collect();
-    let mut unneeded = packs(sites, seal, &backups, &needed).await?;
+    let old = backups.iter().filter(|backup| !retained.backups.contains_key(&backup.id));
+    let old: BTreeSet<_> = old.map(manifest_name).collect();
+    let mut unneeded = unneeded_packs(repositories, cipher, &backups, &retained).await?;
     for timeline in lineage.keys() {
         let folder = format!("wal/{:08X}", timeline.0);
-        let found = sites.fold(&folder, |names: &mut Vec<String>, object| {
-            let piece = log::Piece::parse(&object.name);
-            if piece.is_some_and(|piece| !needed.has(piece.timeline, &(piece.from..piece.to))) {
+        let found = repositories.fold(&folder, |names: &mut Vec<String>, object| {
+            let chunk = log::WalChunk::parse(&object.name);
+            if chunk
+                .is_some_and(|chunk| !retained.needs_wal(chunk.timeline, &(chunk.from..chunk.to)))
+            {
                 names.push(object.name);
             }
         });
         let mut expired: BTreeSet<String> = found.await?.into_iter().flatten().collect();
-        if let Some(last) = end_marker(&expired, &backups, &needed) {
+        if let Some(last) = end_marker(&expired, &backups, &retained) {
             expired.remove(&last.name());
         }
         unneeded.extend(expired);
@@ -140,25 +147,26 @@ pub async fn tidy(
     unneeded.extend(old.iter().cloned());
     unneeded.extend(holds.obsolete(|id| backups.iter().any(|backup| backup.id == id)));
 
-    let (earlier, marks) = marks(sites, seal).await?;
-    let due = due(unneeded, &marks, now);
-    if due.marks != marks {
-        let name = format!("{MARKS}/{:016x}", now.0);
-        let text = serde_json::to_vec(&due.marks).expect("it has names and numbers only");
-        sites.create(&name, seal.close(&name, &text).into()).await?;
-        sites.remove(&earlier).await?;
+    let (earlier, marks) = marks(repositories, cipher).await?;
+    let plan = plan_expiry(unneeded, &marks, now);
+    if plan.marks != marks {
+        let name = format!("{MARKS_FOLDER}/{:016x}", now.0);
+        let text = serde_json::to_vec(&plan.marks).expect("it has names and numbers only");
+        repositories.create(&name, cipher.encrypt(&name, &text).into()).await?;
+        repositories.remove(&earlier).await?;
     }
     // Listing takes long, and an operator may have kept a backup meanwhile.
-    if !due.remove.is_empty()
-        && Holds::read(sites, seal).await?.with(Hold::Keep) != holds.with(Hold::Keep)
+    if !plan.remove.is_empty()
+        && Holds::read(repositories, cipher).await?.backups_with(Hold::Keep)
+            != holds.backups_with(Hold::Keep)
     {
-        return Ok(Tidied { marks: due.marks, removed: 0 });
+        return Ok(ExpiryResult { marks: plan.marks, removed: 0 });
     }
     // Manifests are removed first: no backup may exist without the objects that it needs.
     let (first, rest): (Vec<_>, Vec<_>) =
-        due.remove.into_iter().partition(|name| old.contains(name));
-    sites.remove_in_order(&first, &rest).await?;
-    Ok(Tidied { marks: due.marks, removed: first.len() + rest.len() })
+        plan.remove.into_iter().partition(|name| old.contains(name));
+    repositories.remove_in_order(&first, &rest).await?;
+    Ok(ExpiryResult { marks: plan.marks, removed: first.len() + rest.len() })
 }
 
 /// The last WAL object of a timeline, if it is among the `expired` ones of that timeline and has to
@@ -167,13 +175,13 @@ pub async fn tidy(
 /// earlier one, or ends at a lower LSN.
 fn end_marker(
     expired: &BTreeSet<String>,
-    backups: &[Backup],
-    needed: &Needed,
-) -> Option<log::Piece> {
-    let pieces = expired.iter().filter_map(|name| log::Piece::parse(name));
-    let last = pieces.max_by_key(|piece| (piece.to, Reverse(piece.from)))?;
-    let is_last = !needed.has(last.timeline, &(last.to..Lsn(u64::MAX)));
-    let mut kept = backups.iter().filter(|backup| needed.backups.contains_key(&backup.id));
+    backups: &[RetentionBackup],
+    retained: &RetainedSet,
+) -> Option<log::WalChunk> {
+    let chunks = expired.iter().filter_map(|name| log::WalChunk::parse(name));
+    let last = chunks.max_by_key(|chunk| (chunk.to, Reverse(chunk.from)))?;
+    let is_last = !retained.needs_wal(last.timeline, &(last.to..Lsn(u64::MAX)));
+    let mut kept = backups.iter().filter(|backup| retained.backups.contains_key(&backup.id));
     let is_after_backup =
         kept.any(|backup| backup.start.0 <= last.timeline || backup.stop.1 < last.to);
     (is_last && is_after_backup).then_some(last)
@@ -181,20 +189,20 @@ fn end_marker(
 
 /// Finds the packs that no backup needs. Those after the newest backup belong to one that is
 /// running or will be resumed.
-async fn packs(
-    sites: &Sites,
-    seal: &Seal,
-    backups: &[Backup],
-    needed: &Needed,
+async fn unneeded_packs(
+    repositories: &Repositories,
+    cipher: &Cipher,
+    backups: &[RetentionBackup],
+    retained: &RetainedSet,
 ) -> Result<BTreeSet<String>, Error> {
     let Some(newest) = backups.iter().map(|backup| &backup.id).max() else {
         return Ok(BTreeSet::new());
     };
-    let begun = format!("pack/{newest}");
-    let all = sites.list("pack", "").await?.into_iter().map(|object| object.name);
-    let mut unneeded: BTreeSet<_> = all.filter(|name| *name < begun).collect();
-    for id in needed.backups.keys() {
-        for name in base::needs(sites, seal, id).await?.into_iter().flatten() {
+    let newest_prefix = format!("pack/{newest}");
+    let all = repositories.list("pack", "").await?.into_iter().map(|object| object.name);
+    let mut unneeded: BTreeSet<_> = all.filter(|name| *name < newest_prefix).collect();
+    for id in retained.backups.keys() {
+        for name in base::required_objects(repositories, cipher, id).await?.into_iter().flatten() {
             unneeded.remove(&name);
         }
     }
@@ -205,19 +213,22 @@ async fn packs(
 ///
 /// # Errors
 /// The marks cannot be read.
-pub async fn marked(sites: &Sites, seal: &Seal) -> Result<BTreeMap<String, WallMillis>, Error> {
-    Ok(marks(sites, seal).await?.1)
+pub async fn marked_for_expiry(
+    repositories: &Repositories,
+    cipher: &Cipher,
+) -> Result<BTreeMap<String, WallMillis>, Error> {
+    Ok(marks(repositories, cipher).await?.1)
 }
 
 /// Returns the names of all objects with marks, and the marks in the newest.
 async fn marks(
-    sites: &Sites,
-    seal: &Seal,
+    repositories: &Repositories,
+    cipher: &Cipher,
 ) -> Result<(Vec<String>, BTreeMap<String, WallMillis>), Error> {
     let names: Vec<_> =
-        sites.list(MARKS, "").await?.into_iter().map(|object| object.name).collect();
+        repositories.list(MARKS_FOLDER, "").await?.into_iter().map(|object| object.name).collect();
     let Some(newest) = names.last() else { return Ok((names, BTreeMap::new())) };
-    let marks = match sites.open_sealed(seal, newest, MARKS_BYTES_MAX).await {
+    let marks = match repositories.read_decrypted(cipher, newest, MARKS_BYTES_MAX).await {
         Ok(text) => text.and_then(|text| serde_json::from_slice(&text).ok()),
         // Without the marks everything is marked again, and stays one more day.
         Err(Error::Damaged { .. }) => None,
@@ -231,19 +242,19 @@ pub(crate) mod tests {
     use quorate_types::{Lsn, SystemId, Timeline};
 
     use super::*;
-    use crate::base::manifest::{List, Manifest, Pack};
+    use crate::base::manifest::{FileList, Manifest, Pack};
 
     const DAY: u64 = 24 * 3600 * 1000;
 
     /// Creates a backup of one pack, and the WAL until the next day.
-    pub(crate) async fn one_day(sites: &Sites, seal: &Seal, day: u64) -> String {
+    pub(crate) async fn one_day(repositories: &Repositories, cipher: &Cipher, day: u64) -> String {
         let id = format!("2026010{day}T000000Z-0001");
         let pack = format!("{id}-000000");
-        sites.create(&format!("pack/{pack}"), "pack".into()).await.unwrap();
+        repositories.create(&format!("pack/{pack}"), "pack".into()).await.unwrap();
         let (from, to) = (Lsn(day << 30), Lsn((day + 1) << 30));
-        let piece = log::Piece { timeline: Timeline(1), from, to, writer: "w".to_owned() };
-        sites.create(&piece.name(), "log".into()).await.unwrap();
-        let summary = Summary {
+        let chunk = log::WalChunk { timeline: Timeline(1), from, to, writer: "w".to_owned() };
+        repositories.create(&chunk.name(), "log".into()).await.unwrap();
+        let summary = BackupSummary {
             id: id.clone(),
             label: String::new(),
             system: SystemId(7),
@@ -261,43 +272,46 @@ pub(crate) mod tests {
             damaged: Vec::new(),
         };
         let packs = vec![Pack { id: pack, bytes: 4, contents: None, needs: Vec::new() }];
-        let list = List { packs, ..List::default() };
-        Manifest { summary, list }.create(sites, seal).await.unwrap();
+        let list = FileList { packs, ..FileList::default() };
+        Manifest { summary, list }.create(repositories, cipher).await.unwrap();
         id
     }
 
     #[test]
-    fn it_can_be_spawned() {
-        fn spawned(_: impl Future + Send) {}
-        let sites = Sites::directory(std::path::Path::new("/")).unwrap();
-        let (seal, rules) = (Seal::new(&[7; 32]), Rules::default());
-        spawned(tidy(&sites, &seal, &rules, WallMillis(0)));
+    fn expiry_future_is_send() {
+        fn assert_send(_: impl Future + Send) {}
+        let repositories = Repositories::directory(std::path::Path::new("/")).unwrap();
+        let (cipher, rules) = (Cipher::new(&[7; 32]), RetentionRules::default());
+        assert_send(expire_backups(&repositories, &cipher, &rules, WallMillis(0)));
     }
 
     #[tokio::test]
-    async fn what_is_old_goes_a_day_later_and_the_rest_stays_whole() {
+    async fn old_objects_expire_after_grace_and_other_backups_stay_intact() {
         let dir = tempfile::tempdir().unwrap();
-        let (sites, seal) = (Sites::directory(dir.path()).unwrap(), Seal::new(&[7; 32]));
+        let (repositories, cipher) =
+            (Repositories::directory(dir.path()).unwrap(), Cipher::new(&[7; 32]));
         for day in 1..=4 {
-            one_day(&sites, &seal, day).await;
+            one_day(&repositories, &cipher, day).await;
         }
         // A pack of a running backup.
-        sites.create("pack/20260105T000000Z-0001-000000", "new".into()).await.unwrap();
-        let rules = Rules { window_ms: DAY * 3 / 2, ..Rules::default() };
+        repositories.create("pack/20260105T000000Z-0001-000000", "new".into()).await.unwrap();
+        let rules = RetentionRules { window_ms: DAY * 3 / 2, ..RetentionRules::default() };
         let at = |days: u64| WallMillis(days * DAY + 10);
-        let first = tidy(&sites, &seal, &rules, at(4)).await.unwrap();
+        let first = expire_backups(&repositories, &cipher, &rules, at(4)).await.unwrap();
         assert_eq!((first.removed, first.marks.len()), (0, 3), "{:?}", first.marks);
-        assert_eq!(tidy(&sites, &seal, &rules, at(4)).await.unwrap(), first);
-        let second = tidy(&sites, &seal, &rules, at(5)).await.unwrap();
+        assert_eq!(expire_backups(&repositories, &cipher, &rules, at(4)).await.unwrap(), first);
+        let second = expire_backups(&repositories, &cipher, &rules, at(5)).await.unwrap();
         assert_eq!((second.removed, second.marks.len()), (3, 6), "{:?}", second.marks);
-        let left = Backups::read(&sites, &seal).await.unwrap().readable;
+        let left = BackupList::read(&repositories, &cipher).await.unwrap().readable;
         assert_eq!(left.len(), 3);
         for backup in left {
-            for name in base::needs(&sites, &seal, &backup.id).await.unwrap().unwrap() {
-                assert!(sites.read(&name).await.unwrap().is_some(), "{name}");
+            for name in
+                base::required_objects(&repositories, &cipher, &backup.id).await.unwrap().unwrap()
+            {
+                assert!(repositories.read(&name).await.unwrap().is_some(), "{name}");
             }
         }
-        let count = async |prefix| sites.list(prefix, "").await.unwrap().len();
+        let count = async |prefix| repositories.list(prefix, "").await.unwrap().len();
         assert_eq!((count("pack").await, count("wal").await, count("mark").await), (4, 3, 1));
     }
 }

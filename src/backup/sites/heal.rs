@@ -6,86 +6,97 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_types::Lsn;
 
-use super::site::Site;
-use super::{Cause, Sites, owner};
+use super::site::Repository;
+use super::{FailureKind, Repositories, owner};
 use crate::Error;
-use crate::log::{Piece, SLICE_BYTES};
+use crate::log::{SLICE_BYTES, WalChunk};
 use crate::mutant::{Mutant, without};
 
 /// The folder that is copied last, because its manifests refer to other objects.
-const LAST: &str = "backup";
+const MANIFEST_FOLDER: &str = "backup";
 
 /// The greatest length of each object, and the repositories that have that length.
 type Listing = BTreeMap<String, (u64, Vec<usize>)>;
 
-impl Sites {
+impl Repositories {
     /// Whether a repository has a larger WAL object that contains this one. A repository that may
     /// not delete keeps the small ones forever.
-    fn has_replacement(&self, all: &Listing, name: &str, at: usize) -> bool {
-        let Some(piece) = Piece::parse(self.short(name)) else { return false };
+    fn has_replacement(&self, all: &Listing, name: &str, index: usize) -> bool {
+        let Some(chunk) = WalChunk::parse(self.relative_name(name)) else { return false };
         // Names sort by LSN, and no object crosses a slice boundary.
-        let from = Lsn(piece.from.0 - piece.from.0 % SLICE_BYTES);
-        let first = self.full(&Piece { from, to: from, ..piece.clone() }.name());
-        let candidates = all
-            .range(first..)
-            .filter_map(|(name, (_, having))| Some((Piece::parse(self.short(name))?, having)));
+        let from = Lsn(chunk.from.0 - chunk.from.0 % SLICE_BYTES);
+        let first = self.full_name(&WalChunk { from, to: from, ..chunk.clone() }.name());
+        let candidates = all.range(first..).filter_map(|(name, (_, holders))| {
+            Some((WalChunk::parse(self.relative_name(name))?, holders))
+        });
         let mut candidates = candidates
-            .take_while(|(other, _)| other.timeline == piece.timeline && other.from <= piece.from);
-        candidates.any(|(other, having)| {
-            other.to >= piece.to && other.bytes() > piece.bytes() && having.contains(&at)
+            .take_while(|(other, _)| other.timeline == chunk.timeline && other.from <= chunk.from);
+        candidates.any(|(other, holders)| {
+            other.to >= chunk.to && other.bytes() > chunk.bytes() && holders.contains(&index)
         })
     }
 
-    /// Checks whether a repository may lack more objects than are recorded. [`Sites::compare`]
+    /// Checks whether a repository may lack more objects than are recorded. [`Repositories::compare`]
     /// finds them.
     pub fn may_differ(&self) -> bool {
-        self.sites.iter().any(|site| site.lacking_count().1)
+        self.repositories.iter().any(|repository| repository.missing_count().1)
     }
 
     /// Records that the repositories may differ: another process has written, and may have
     /// forgotten the writes that one of them missed.
-    pub fn doubt(&self) {
-        self.sites.iter().for_each(Site::doubt);
+    pub fn mark_may_differ(&self) {
+        self.repositories.iter().for_each(Repository::mark_may_differ);
     }
 
-    /// Compares the repositories, and records the objects that each lacks for [`Sites::catch_up`].
+    /// Compares the repositories, and records the objects that each lacks for [`Repositories::catch_up`].
     /// Only names that `wanted` accepts count, so that a deleted object which one repository has
     /// kept does not come back. Names without `/` belong to each repository alone.
     ///
     /// # Errors
     /// A repository cannot be listed.
     pub async fn compare(&self, wanted: impl Fn(&str) -> bool) -> Result<(), Error> {
-        self.sites.iter().for_each(Site::is_compared);
-        if self.sites.len() < 2 {
+        self.repositories.iter().for_each(Repository::start_comparison);
+        if self.repositories.len() < 2 {
             return Ok(());
         }
         let mut folders = self.folders("").await?;
-        folders.sort_by_key(|folder| folder == LAST);
+        folders.sort_by_key(|folder| folder == MANIFEST_FOLDER);
         for folder in folders {
-            let folder = &self.full(&folder);
+            let folder = &self.full_name(&folder);
             let mut all = Listing::new();
-            let lists = join_all(self.sites.iter().map(|site| site.list(folder, ""))).await;
-            for (at, list) in lists.into_iter().enumerate() {
-                for object in list.map_err(|trouble| Self::failed(&self.sites[at], &trouble))? {
-                    let (bytes, having) = all.entry(object.name).or_default();
+            let lists =
+                join_all(self.repositories.iter().map(|repository| repository.list(folder, "")))
+                    .await;
+            for (index, list) in lists.into_iter().enumerate() {
+                for object in list.map_err(|store_error| {
+                    Self::repository_error(&self.repositories[index], &store_error)
+                })? {
+                    let (bytes, holders) = all.entry(object.name).or_default();
                     if object.bytes > *bytes {
-                        having.clear();
+                        holders.clear();
                     }
                     if object.bytes >= *bytes {
-                        having.push(at);
+                        holders.push(index);
                         *bytes = object.bytes;
                     }
                 }
             }
-            for (name, (_, having)) in &all {
-                let is_wanted = wanted(self.short(name)) || without(Mutant::RemovedComesBack);
-                if having.len() < self.sites.len() && is_wanted && !without(Mutant::NothingCompared)
+            for (name, (_, holders)) in &all {
+                let is_wanted =
+                    wanted(self.relative_name(name)) || without(Mutant::RemovedComesBack);
+                if holders.len() < self.repositories.len()
+                    && is_wanted
+                    && !without(Mutant::NothingCompared)
                 {
-                    let lacks =
-                        self.sites.iter().enumerate().filter(|(at, _)| !having.contains(at));
-                    for (_, site) in lacks.filter(|(at, _)| !self.has_replacement(&all, name, *at))
+                    let incomplete = self
+                        .repositories
+                        .iter()
+                        .enumerate()
+                        .filter(|(index, _)| !holders.contains(index));
+                    for (_, repository) in
+                        incomplete.filter(|(index, _)| !self.has_replacement(&all, name, *index))
                     {
-                        site.lacks(name, false);
+                        repository.mark_missing(name, false);
                     }
                 }
             }
@@ -103,35 +114,32 @@ impl Sites {
         self.catch_up_with(|_, _| true).await
     }
 
-    /// Like [`Sites::catch_up`], but copies only content that `is_intact` accepts for its name. A
+    /// Like [`Repositories::catch_up`], but copies only content that `is_intact` accepts for its name. A
     /// read proves only the bytes that it asked for, and the source may be damaged elsewhere.
     ///
     /// # Errors
-    /// As with [`Sites::catch_up`].
+    /// As with [`Repositories::catch_up`].
     pub async fn catch_up_with(
         &self,
         is_intact: impl Fn(&str, &[u8]) -> bool,
     ) -> Result<usize, Error> {
         let (mut copied, mut failed) = (0, None);
-        for (at, site) in self
-            .sites
-            .iter()
-            .enumerate()
-            .filter(|(_, site)| !site.rests() && self.rejected(site).is_none())
-        {
-            let mut lacking = site.lacking();
-            lacking.sort_by_key(|(name, _)| name.rsplit('/').nth(1) == Some(LAST));
-            if lacking.is_empty() && site.is_late() {
+        for (index, repository) in self.repositories.iter().enumerate().filter(|(_, repository)| {
+            !repository.is_backing_off() && self.rejected(repository).is_none()
+        }) {
+            let mut missing = repository.missing();
+            missing.sort_by_key(|(name, _)| name.rsplit('/').nth(1) == Some(MANIFEST_FOLDER));
+            if missing.is_empty() && repository.is_unresponsive() {
                 // Probe the repository: quorum-only callers skip it until it has responded again.
-                drop(site.get(&self.full(owner::NAME), None).await);
+                drop(repository.get(&self.full_name(owner::ID_OBJECT), None).await);
             }
-            for (name, damaged) in lacking {
-                match self.copy(at, &name, damaged, &is_intact).await {
+            for (name, damaged) in missing {
+                match self.copy_object(index, &name, damaged, &is_intact).await {
                     Ok(done) => copied += usize::from(done),
                     // A WAL chunk that was uploaded twice was encrypted twice, so the copies differ
                     // for good.
-                    Err(error @ Error::Taken { .. }) => {
-                        site.lacks_no_more(&name);
+                    Err(error @ Error::Conflict { .. }) => {
+                        repository.clear_missing(&name);
                         failed = Some(error);
                     }
                     Err(error) => {
@@ -146,50 +154,50 @@ impl Sites {
     }
 
     /// Copies one object to a repository. False if no other has it intact: it was removed, or is left to a check.
-    async fn copy(
+    async fn copy_object(
         &self,
-        at: usize,
+        index: usize,
         name: &str,
         damaged: bool,
         is_intact: &impl Fn(&str, &[u8]) -> bool,
     ) -> Result<bool, Error> {
-        let to = &self.sites[at];
-        let Some(content) = self.elsewhere(to, name, is_intact).await? else {
-            to.lacks_no_more(name);
+        let to = &self.repositories[index];
+        let Some(content) = self.read_other_copy(to, name, is_intact).await? else {
+            to.clear_missing(name);
             return Ok(false);
         };
-        let written = match self.admit(at).await {
+        let written = match self.admit(index).await {
             Ok(()) if damaged && !without(Mutant::DamageStays) => to.replace(name, &content).await,
             Ok(()) => to.create(name, &content).await,
-            Err(trouble) => Err(trouble),
+            Err(store_error) => Err(store_error),
         };
         match written {
             Ok(()) => {
-                to.lacks_no_more(name);
+                to.clear_missing(name);
                 Ok(true)
             }
-            Err(trouble) if trouble.cause == Cause::Exists => {
-                Err(Error::Taken { site: to.address().to_owned(), name: name.to_owned() })
+            Err(store_error) if store_error.kind == FailureKind::Exists => {
+                Err(Error::Conflict { repository: to.address().to_owned(), name: name.to_owned() })
             }
-            Err(trouble) => Err(Self::failed(to, &trouble)),
+            Err(store_error) => Err(Self::repository_error(to, &store_error)),
         }
     }
 
     /// Another repository's intact copy of an object; `None` if all respond and none has one.
-    async fn elsewhere(
+    async fn read_other_copy(
         &self,
-        site: &Site,
+        repository: &Repository,
         name: &str,
         is_intact: &impl Fn(&str, &[u8]) -> bool,
     ) -> Result<Option<Bytes>, Error> {
         let mut failed = None;
-        for other in self.sites.iter().filter(|other| !std::ptr::eq(*other, site)) {
+        for other in self.repositories.iter().filter(|other| !std::ptr::eq(*other, repository)) {
             match other.get(name, None).await {
-                Ok(Some(content)) if is_intact(self.short(name), &content) => {
+                Ok(Some(content)) if is_intact(self.relative_name(name), &content) => {
                     return Ok(Some(content));
                 }
                 Ok(_) => {}
-                Err(trouble) => failed = Some(Self::failed(other, &trouble)),
+                Err(store_error) => failed = Some(Self::repository_error(other, &store_error)),
             }
         }
         failed.map_or(Ok(None), Err)

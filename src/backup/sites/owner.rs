@@ -17,23 +17,23 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use self::admission::Admissions;
-use super::Sites;
-use super::site::Site;
-use super::trouble::{Cause, Trouble};
+use super::Repositories;
+use super::site::Repository;
+use super::trouble::{FailureKind, StoreError};
 use crate::keys::control::unsigned_digest;
-use crate::member_state::{Identities, Identity};
+use crate::member_state::{RepositoryIdentities, RepositoryIdentity};
 use crate::mutant::{Mutant, without};
 use crate::{Error, Keys};
 
 /// The name of the identity object in each repository.
-pub(super) const NAME: &str = "id";
+pub(super) const ID_OBJECT: &str = "id";
 /// Number of timeline IDs reserved for the previous owner, which may keep creating timelines until
 /// it learns of the change.
-const LEFT: u32 = 8;
+const RESERVED_TIMELINES: u32 = 8;
 
 /// The cluster and control plane that own a repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Owner {
+pub struct RepositoryOwner {
     /// The name of the cluster.
     pub cluster: String,
     /// PostgreSQL's system identifier, in decimal.
@@ -44,9 +44,9 @@ pub struct Owner {
 
 /// The content of `id`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Id {
+struct IdObject {
     #[serde(flatten)]
-    owner: Owner,
+    owner: RepositoryOwner,
     /// Random for each repository: two addresses with one number are the same repository.
     site: String,
     /// The number of the last ownership change. It increases, and is the first timeline that the
@@ -65,23 +65,32 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-impl Id {
-    fn new(owner: &Owner, turn: u64) -> Result<Self, Trouble> {
+impl IdObject {
+    fn new(owner: &RepositoryOwner, change_number: u64) -> Result<Self, StoreError> {
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(|error| {
-            Trouble::new(Cause::Soon, format!("could not generate a repository ID: {error}"))
+            StoreError::new(
+                FailureKind::Transient,
+                format!("could not generate a repository ID: {error}"),
+            )
         })?;
-        let site = format!("{:016x}", u64::from_be_bytes(random));
-        Ok(Self { owner: owner.clone(), site, turn, accepted: 0, signature: None })
+        let repository = format!("{:016x}", u64::from_be_bytes(random));
+        Ok(Self {
+            owner: owner.clone(),
+            site: repository,
+            turn: change_number,
+            accepted: 0,
+            signature: None,
+        })
     }
 
-    fn identity(&self) -> Identity {
-        Identity { id: self.site.clone(), accepted: self.accepted, turn: self.turn }
+    fn identity(&self) -> RepositoryIdentity {
+        RepositoryIdentity { id: self.site.clone(), accepted: self.accepted, turn: self.turn }
     }
 
     /// The fields that all repositories of a cluster share.
     fn ownership(&self) -> Vec<u8> {
-        let Owner { cluster, system, control_plane } = &self.owner;
+        let RepositoryOwner { cluster, system, control_plane } = &self.owner;
         serde_json::to_vec(&(cluster, system, control_plane, self.turn))
             .expect("strings and numbers")
     }
@@ -92,8 +101,8 @@ impl Id {
     }
 
     /// Serializes the object, signed if there are keys.
-    fn text(&self, keys: Option<&Keys>) -> Bytes {
-        let signature = keys.map(|keys| keys.sign(NAME, &self.signed_content()));
+    fn to_bytes(&self, keys: Option<&Keys>) -> Bytes {
+        let signature = keys.map(|keys| keys.sign(ID_OBJECT, &self.signed_content()));
         let signed = Self { signature, ..self.clone() };
         let mut text = serde_json::to_vec(&signed).expect("strings and numbers");
         text.push(b'\n');
@@ -107,53 +116,58 @@ impl Id {
     fn is_authentic(&self, keys: Option<&Keys>) -> bool {
         let Some(keys) = keys.filter(|keys| !keys.is_empty()) else { return true };
         match &self.signature {
-            Some(signature) => keys.verify(NAME, &self.signed_content(), signature),
-            None => self.accepted == 0 && keys.allows_unsigned(NAME, &self.ownership()),
+            Some(signature) => keys.verify(ID_OBJECT, &self.signed_content(), signature),
+            None => self.accepted == 0 && keys.allows_unsigned(ID_OBJECT, &self.ownership()),
         }
     }
 }
 
-/// The expectations of one process about the repositories of one cluster. Views of [`Sites`] share it.
+/// The expectations of one process about the repositories of one cluster. Views of [`Repositories`] share it.
 #[derive(Debug)]
-pub(super) struct Claim {
+pub(super) struct OwnershipClaim {
     /// `None` for a process that does not write as the owner.
-    owner: Option<Owner>,
+    owner: Option<RepositoryOwner>,
     /// The prefix of the cluster, `CLUSTER/SYSTEM`.
     base: String,
     /// The keys that authenticate control objects.
     keys: Option<Keys>,
     /// The number of the change by which the repositories became the owner's.
-    turn: AtomicU64,
+    change_number: AtomicU64,
     admissions: Mutex<Admissions>,
 }
 
-impl Claim {
-    fn new(owner: Option<Owner>, base: &str, keys: Option<Keys>, known: Identities) -> Self {
+impl OwnershipClaim {
+    fn new(
+        owner: Option<RepositoryOwner>,
+        base: &str,
+        keys: Option<Keys>,
+        known: RepositoryIdentities,
+    ) -> Self {
         let admissions = Mutex::new(Admissions::new(known));
-        Self { owner, base: base.to_owned(), keys, turn: AtomicU64::new(0), admissions }
+        Self { owner, base: base.to_owned(), keys, change_number: AtomicU64::new(0), admissions }
     }
 
     fn admissions(&self) -> MutexGuard<'_, Admissions> {
         self.admissions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn full(&self, name: &str) -> String {
+    fn full_name(&self, name: &str) -> String {
         if self.base.is_empty() { name.to_owned() } else { format!("{}/{name}", self.base) }
     }
 }
 
 /// The error for `owner` if another control plane has been promoted.
-fn deposed(owner: &Owner, id: &Id) -> Option<Error> {
+fn deposed_error(owner: &RepositoryOwner, id: &IdObject) -> Option<Error> {
     let leader = &id.owner.control_plane;
     let deposed = id.turn > 0 && !leader.is_empty() && *leader != owner.control_plane;
     deposed.then(|| Error::Deposed { cluster: id.owner.cluster.clone(), leader: leader.clone() })
 }
 
-impl Sites {
+impl Repositories {
     /// Returns a view whose control objects `keys` authenticate and whose identities must match
     /// `known`.
-    pub(crate) fn authenticated(&self, keys: &Keys, known: Identities) -> Self {
-        let claim = Claim::new(None, &self.base, Some(keys.clone()), known);
+    pub(crate) fn authenticated(&self, keys: &Keys, known: RepositoryIdentities) -> Self {
+        let claim = OwnershipClaim::new(None, &self.base, Some(keys.clone()), known);
         Self { claim: Some(claim.into()), ..self.clone() }
     }
 
@@ -168,7 +182,7 @@ impl Sites {
     }
 
     /// The identities of the repositories, as far as they are known.
-    pub(crate) fn identities(&self) -> Identities {
+    pub(crate) fn identities(&self) -> RepositoryIdentities {
         self.claim.as_ref().map(|claim| claim.admissions().known.clone()).unwrap_or_default()
     }
 
@@ -177,47 +191,54 @@ impl Sites {
     ///
     /// # Errors
     /// A repository has another owner, two addresses are one repository, or too few are usable.
-    pub async fn claim(&self, owner: Owner) -> Result<Self, Error> {
+    pub async fn claim(&self, owner: RepositoryOwner) -> Result<Self, Error> {
         // `admit` also contacts an unreachable repository, and reports the error.
-        let newest = self.newest().await.ok().flatten();
-        if let Some(deposed) = newest.as_ref().and_then(|id| deposed(&owner, id)) {
+        let newest = self.newest_id().await.ok().flatten();
+        if let Some(deposed) = newest.as_ref().and_then(|id| deposed_error(&owner, id)) {
             return Err(deposed);
         }
-        let turn = newest.filter(|id| id.owner == owner).map_or(0, |id| id.turn);
-        let claim = Claim::new(Some(owner), &self.base, self.keys().cloned(), self.identities());
-        claim.turn.store(turn, Ordering::Relaxed);
+        let change_number = newest.filter(|id| id.owner == owner).map_or(0, |id| id.turn);
+        let claim =
+            OwnershipClaim::new(Some(owner), &self.base, self.keys().cloned(), self.identities());
+        claim.change_number.store(change_number, Ordering::Relaxed);
         let claimed = Self { claim: Some(claim.into()), ..self.clone() };
         let (mut admitted, mut failed) = (0, None);
         // Sequential, so that the second of two addresses of one repository detects the duplicate.
-        for (at, site) in self.sites.iter().enumerate() {
-            let answer = match self.leaves(site, self.needed) {
-                Some(trouble) => Err(trouble),
-                None => claimed.admit(at).await,
+        for (index, repository) in self.repositories.iter().enumerate() {
+            let response = match self.skip_error(repository, self.write_quorum) {
+                Some(store_error) => Err(store_error),
+                None => claimed.admit(index).await,
             };
-            match answer {
+            match response {
                 Ok(()) => admitted += 1,
-                Err(trouble) if trouble.cause == Cause::Foreign => {
-                    return Err(Error::Refused(format!("{}: {}", site.address(), trouble.why)));
+                Err(store_error) if store_error.kind == FailureKind::ForeignOwner => {
+                    return Err(Error::Refused(format!(
+                        "{}: {}",
+                        repository.address(),
+                        store_error.message
+                    )));
                 }
-                Err(trouble) => {
-                    failed.get_or_insert_with(|| Self::failed(site, &trouble));
+                Err(store_error) => {
+                    failed.get_or_insert_with(|| Self::repository_error(repository, &store_error));
                 }
             }
         }
         match failed {
-            Some(error) if admitted < self.needed => Err(claimed.rejection().unwrap_or(error)),
+            Some(error) if admitted < self.write_quorum => {
+                Err(claimed.rejection().unwrap_or(error))
+            }
             _ => Ok(claimed),
         }
     }
 
     /// Transfers ownership to `owner` from a control plane that has released it or is lost for
     /// good. Unreachable repositories are updated when they return. `newest` is the timeline that
-    /// the new owner continues from: see [`Sites::first_timeline`].
+    /// the new owner continues from: see [`Repositories::first_timeline`].
     ///
     /// # Errors
     /// Too few repositories accept the change.
-    pub async fn take_over(&self, owner: Owner, newest: u32) -> Result<Self, Error> {
-        self.change(owner, self.free_timeline(newest).await?.into()).await
+    pub async fn take_ownership(&self, owner: RepositoryOwner, newest: u32) -> Result<Self, Error> {
+        self.change_owner(owner, self.free_timeline(newest).await?.into()).await
     }
 
     /// Returns the first timeline after `newest` that is not reserved for the current owner.
@@ -225,16 +246,18 @@ impl Sites {
     /// # Errors
     /// No repository responds.
     pub async fn free_timeline(&self, newest: u32) -> Result<u32, Error> {
-        Ok(self.first_timeline().await?.max(newest).saturating_add(LEFT))
+        Ok(self.first_timeline().await?.max(newest).saturating_add(RESERVED_TIMELINES))
     }
 
     /// Releases ownership. No control plane can write until one takes the repositories over.
     ///
     /// # Errors
     /// Too few repositories accept the change.
-    pub async fn give_up(&self, owner: Owner) -> Result<(), Error> {
-        let turn = self.last_change().await? + 1;
-        self.change(Owner { control_plane: String::new(), ..owner }, turn).await.map(drop)
+    pub async fn release_ownership(&self, owner: RepositoryOwner) -> Result<(), Error> {
+        let change_number = self.last_change().await? + 1;
+        self.change_owner(RepositoryOwner { control_plane: String::new(), ..owner }, change_number)
+            .await
+            .map(drop)
     }
 
     /// Returns the first timeline that the owner may use. A previous owner that was presumed lost
@@ -248,30 +271,34 @@ impl Sites {
     }
 
     async fn last_change(&self) -> Result<u64, Error> {
-        Ok(self.newest().await?.map_or(0, |id| id.turn))
+        Ok(self.newest_id().await?.map_or(0, |id| id.turn))
     }
 
-    async fn change(&self, owner: Owner, turn: u64) -> Result<Self, Error> {
-        let name = &self.full(NAME);
+    async fn change_owner(
+        &self,
+        owner: RepositoryOwner,
+        change_number: u64,
+    ) -> Result<Self, Error> {
+        let name = &self.full_name(ID_OBJECT);
         let (mut taken, mut failed) = (0, None);
-        for site in self.sites.iter() {
+        for repository in self.repositories.iter() {
             let take = async {
-                let Some(id) = self.read_id(site).await? else { return Ok(()) };
-                let id = Id { owner: owner.clone(), turn, ..id };
-                site.replace(name, &id.text(self.keys())).await
+                let Some(id) = self.read_id(repository).await? else { return Ok(()) };
+                let id = IdObject { owner: owner.clone(), turn: change_number, ..id };
+                repository.replace(name, &id.to_bytes(self.keys())).await
             };
             match take.await {
                 Ok(()) => taken += 1,
-                Err(trouble) if trouble.cause == Cause::Foreign => {
-                    return Err(Self::failed(site, &trouble));
+                Err(store_error) if store_error.kind == FailureKind::ForeignOwner => {
+                    return Err(Self::repository_error(repository, &store_error));
                 }
-                Err(trouble) => {
-                    failed.get_or_insert_with(|| Self::failed(site, &trouble));
+                Err(store_error) => {
+                    failed.get_or_insert_with(|| Self::repository_error(repository, &store_error));
                 }
             }
         }
         match failed {
-            Some(error) if taken < self.needed => Err(error),
+            Some(error) if taken < self.write_quorum => Err(error),
             _ => self.claim(owner).await,
         }
     }
@@ -280,22 +307,25 @@ impl Sites {
     ///
     /// # Errors
     /// No repository responds.
-    pub async fn owner(&self) -> Result<Option<Owner>, Error> {
-        Ok(self.newest().await?.map(|id| id.owner))
+    pub async fn owner(&self) -> Result<Option<RepositoryOwner>, Error> {
+        Ok(self.newest_id().await?.map(|id| id.owner))
     }
 
     /// Checks that the owner has not changed. Long-running writers call it periodically.
     ///
     /// # Errors
     /// The repositories have another owner now.
-    pub async fn confirm(&self) -> Result<(), Error> {
+    pub async fn verify_ownership(&self) -> Result<(), Error> {
         let claim = self.claim.as_ref().filter(|_| !without(Mutant::OwnerNotConfirmed));
         let Some(claim) = claim else { return Ok(()) };
         let Some(owner) = &claim.owner else { return Ok(()) };
-        match self.newest().await {
+        match self.newest_id().await {
             // A lower change number is from a repository that has missed the change to this owner.
-            Ok(Some(id)) if id.owner != *owner && id.turn >= claim.turn.load(Ordering::Relaxed) => {
-                Err(deposed(owner, &id).unwrap_or_else(|| Error::Refused(foreign(&id))))
+            Ok(Some(id))
+                if id.owner != *owner && id.turn >= claim.change_number.load(Ordering::Relaxed) =>
+            {
+                Err(deposed_error(owner, &id)
+                    .unwrap_or_else(|| Error::Refused(foreign_owner_message(&id))))
             }
             // Unreachable repositories are no reason to stop.
             _ => Ok(()),
@@ -303,8 +333,8 @@ impl Sites {
     }
 
     /// The `id` with the last change of ownership, of the repositories that answer.
-    async fn newest(&self) -> Result<Option<Id>, Error> {
-        let mut ids = self.ids().await?.into_iter();
+    async fn newest_id(&self) -> Result<Option<IdObject>, Error> {
+        let mut ids = self.read_ids().await?.into_iter();
         Ok(if without(Mutant::FirstSiteNamesOwner) {
             ids.next()
         } else {
@@ -312,15 +342,19 @@ impl Sites {
         })
     }
 
-    async fn ids(&self) -> Result<Vec<Id>, Error> {
-        let answers =
-            self.each(1, self.sites.iter().map(|site| self.read_id(site)).collect()).await;
+    async fn read_ids(&self) -> Result<Vec<IdObject>, Error> {
+        let responses = self
+            .fan_out(
+                1,
+                self.repositories.iter().map(|repository| self.read_id(repository)).collect(),
+            )
+            .await;
         let (mut ids, mut failed) = (Vec::new(), None);
-        for (site, answer) in self.sites.iter().zip(answers) {
-            match answer {
+        for (repository, response) in self.repositories.iter().zip(responses) {
+            match response {
                 Ok(id) => ids.push(id),
-                Err(trouble) => {
-                    failed.get_or_insert_with(|| Self::failed(site, &trouble));
+                Err(store_error) => {
+                    failed.get_or_insert_with(|| Self::repository_error(repository, &store_error));
                 }
             }
         }
@@ -331,38 +365,45 @@ impl Sites {
     }
 
     /// The `id` of one repository; `None` if it has none, and none is expected.
-    async fn read_id(&self, site: &Site) -> Result<Option<Id>, Trouble> {
-        let text = site.get(&self.full(NAME), None).await?;
+    async fn read_id(&self, repository: &Repository) -> Result<Option<IdObject>, StoreError> {
+        let text = repository.get(&self.full_name(ID_OBJECT), None).await?;
         match &self.claim {
-            Some(claim) => claim.check_id(site, text.as_deref()),
-            None => text.map(|text| Id::parse(&text).ok_or_else(unparsable)).transpose(),
+            Some(claim) => claim.check_id(repository, text.as_deref()),
+            None => {
+                text.map(|text| IdObject::parse(&text).ok_or_else(unparsable_id_error)).transpose()
+            }
         }
     }
 
     /// Digests of the ownership that the repositories state now, for the record of the first format 2 key.
     pub(crate) async fn id_digests(&self) -> Result<Vec<String>, Error> {
         // Signed ones count too: a repository that is unreachable now may state the same without a signature.
-        Ok(self.ids().await?.iter().map(|id| unsigned_digest(NAME, &id.ownership())).collect())
+        Ok(self
+            .read_ids()
+            .await?
+            .iter()
+            .map(|id| unsigned_digest(ID_OBJECT, &id.ownership()))
+            .collect())
     }
 
     /// Fails if another control plane owns the repositories. It is meant for a process without
     /// keys, which cannot authenticate `id` and so must not treat it as proof of a promotion.
-    pub(crate) async fn refuse_foreign(&self, owner: &Owner) -> Result<(), Error> {
-        match self.newest().await {
-            Ok(Some(id)) if id.owner != *owner => Err(Error::Refused(foreign(&id))),
+    pub(crate) async fn refuse_foreign(&self, owner: &RepositoryOwner) -> Result<(), Error> {
+        match self.newest_id().await {
+            Ok(Some(id)) if id.owner != *owner => Err(Error::Refused(foreign_owner_message(&id))),
             _ => Ok(()),
         }
     }
 }
 
-fn unparsable() -> Trouble {
-    let why = "the object `id` there is of another program: use another path in `address`";
-    Trouble::new(Cause::Foreign, why)
+fn unparsable_id_error() -> StoreError {
+    let reason = "the object `id` there is of another program: use another path in `address`";
+    StoreError::new(FailureKind::ForeignOwner, reason)
 }
 
 /// Builds the message for a repository that has another owner.
-fn foreign(id: &Id) -> String {
-    let Owner { cluster, system, control_plane } = &id.owner;
+fn foreign_owner_message(id: &IdObject) -> String {
+    let RepositoryOwner { cluster, system, control_plane } = &id.owner;
     match control_plane.as_str() {
         "" => format!(
             "cluster {cluster} was demoted, and waits for its promotion in one of its data centres: `hactl cluster promote \

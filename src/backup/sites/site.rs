@@ -17,72 +17,72 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use object_store::path::Path as Name;
 use object_store::{GetOptions, PutMode};
-use quorate_config::place::{Kind, Place, Target};
+use quorate_config::place::{RepositoryAddress, RepositoryConfig, RepositoryKind};
 use tokio::time::{Instant, timeout};
 
-use super::Object;
-use super::store::Store;
-use super::trouble::{Cause, Refusal, Trouble, judge};
+use super::ObjectInfo;
+use super::store::StoreClient;
+use super::trouble::{FailureKind, StoreError, StoreRefusal, classify_error};
 use deletion::DeletionState;
 use read_back::ReadBack;
 use requests::{RequestCounters, RequestKind};
 
 /// Timeout for a store's response, not counting the transfer of the content.
-const ANSWER: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Total timeout for a request of many steps, each of which has its own timeout.
-const WHOLE: Duration = Duration::from_secs(600);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Slowest transfer rate that does not time out, in bytes per second.
 const RATE_MIN: u64 = 128 * 1024;
 /// Number of consecutive failures after which a repository is avoided for a while, if the others
 /// suffice.
 const FAILURES_MAX: u32 = 3;
 /// Maximum time for which a failing repository is avoided.
-const REST_MAX: Duration = Duration::from_secs(60);
+const FAILURE_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of missing objects that are tracked. A comparison finds the rest.
-const LACKING_MAX: usize = 10_000;
+const MISSING_MAX: usize = 10_000;
 
 /// The timeout for a transfer of this size.
-fn limit(bytes: u64) -> Duration {
-    ANSWER + Duration::from_secs(bytes / RATE_MIN)
+fn transfer_timeout(bytes: u64) -> Duration {
+    RESPONSE_TIMEOUT + Duration::from_secs(bytes / RATE_MIN)
 }
 
 /// The recent failures of a repository.
 #[derive(Debug, Default)]
-struct Record {
+struct HealthRecord {
     /// Number of consecutive failures.
     failures: u32,
     /// The repository is avoided until this time.
-    rests: Option<Instant>,
+    backoff_until: Option<Instant>,
     /// The last error, until a request succeeds.
-    why: Option<String>,
+    last_error: Option<String>,
     /// A request has timed out or was abandoned, and the repository has not responded since.
-    late: bool,
+    unresponsive: bool,
 }
 
 /// The objects that a repository is known to lack.
 #[derive(Debug, Default)]
-struct Lacking {
+struct MissingObjects {
     /// By name: true if the object exists but is damaged.
     names: BTreeMap<String, bool>,
     /// More may be missing: there were too many to track, or other processes wrote while the
     /// repository was unreachable.
-    more: bool,
+    may_be_more: bool,
 }
 
 /// One backup repository.
 #[derive(Debug)]
-pub(crate) struct Site {
-    place: Place,
-    target: Target,
-    store: Mutex<Option<Arc<Store>>>,
+pub(crate) struct Repository {
+    config: RepositoryConfig,
+    target: RepositoryAddress,
+    store: Mutex<Option<Arc<StoreClient>>>,
     /// Device and inode of a directory repository at the last check.
     root: Mutex<Option<(u64, u64)>>,
     /// Whether the store supports conditional writes, which fail if the object exists.
-    conditions: AtomicBool,
-    record: Mutex<Record>,
-    lacking: Mutex<Lacking>,
+    conditional_writes: AtomicBool,
+    health: Mutex<HealthRecord>,
+    missing: Mutex<MissingObjects>,
     /// Number of responses received.
-    answers: AtomicU64,
+    response_count: AtomicU64,
     requests: Arc<RequestCounters>,
     deletion: Mutex<DeletionState>,
     read_back: Mutex<ReadBack>,
@@ -94,17 +94,17 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Site {
-    pub fn new(place: Place, target: Target) -> Self {
+impl Repository {
+    pub fn new(config: RepositoryConfig, target: RepositoryAddress) -> Self {
         Self {
-            place,
+            config,
             target,
             store: Mutex::default(),
             root: Mutex::default(),
-            conditions: AtomicBool::new(true),
-            record: Mutex::default(),
-            lacking: Mutex::default(),
-            answers: AtomicU64::new(0),
+            conditional_writes: AtomicBool::new(true),
+            health: Mutex::default(),
+            missing: Mutex::default(),
+            response_count: AtomicU64::new(0),
             requests: Arc::default(),
             deletion: Mutex::default(),
             read_back: Mutex::default(),
@@ -114,102 +114,107 @@ impl Site {
 
     /// The configured address.
     pub fn address(&self) -> &str {
-        &self.place.address
+        &self.config.address
     }
 
-    pub fn place(&self) -> &Place {
-        &self.place
+    pub fn config(&self) -> &RepositoryConfig {
+        &self.config
     }
 
     /// Checks whether the repository is avoided after repeated failures.
-    pub fn rests(&self) -> bool {
-        lock(&self.record).rests.is_some_and(|until| Instant::now() < until)
+    pub fn is_backing_off(&self) -> bool {
+        lock(&self.health).backoff_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// True from a timed-out or abandoned request until the repository responds again.
-    pub fn is_late(&self) -> bool {
-        lock(&self.record).late
+    pub fn is_unresponsive(&self) -> bool {
+        lock(&self.health).unresponsive
     }
 
     /// A counter that increases as long as the repository responds.
-    pub fn answers(&self) -> u64 {
-        self.answers.load(Ordering::Relaxed)
+    pub fn response_count(&self) -> u64 {
+        self.response_count.load(Ordering::Relaxed)
     }
 
     /// Records that a caller has continued without this repository's response.
-    pub fn was_left(&self) {
-        lock(&self.record).late = true;
+    pub fn mark_unresponsive(&self) {
+        lock(&self.health).unresponsive = true;
     }
 
     /// The current failure, if any.
-    pub fn why(&self) -> Option<String> {
-        let why = lock(&self.record).why.clone();
-        why.or_else(|| self.read_back_failure())
+    pub fn failure(&self) -> Option<String> {
+        let reason = lock(&self.health).last_error.clone();
+        reason.or_else(|| self.read_back_failure())
     }
 
     /// Records that an object is missing or damaged here.
-    pub fn lacks(&self, name: &str, damaged: bool) {
-        let mut lacking = lock(&self.lacking);
-        if lacking.names.len() < LACKING_MAX || lacking.names.contains_key(name) {
-            *lacking.names.entry(name.to_owned()).or_default() |= damaged;
+    pub fn mark_missing(&self, name: &str, damaged: bool) {
+        let mut missing = lock(&self.missing);
+        if missing.names.len() < MISSING_MAX || missing.names.contains_key(name) {
+            *missing.names.entry(name.to_owned()).or_default() |= damaged;
         } else {
-            lacking.more = true;
+            missing.may_be_more = true;
         }
     }
 
     /// Records that the repository has the object now, or no longer needs it.
-    pub fn lacks_no_more(&self, name: &str) {
-        lock(&self.lacking).names.remove(name);
+    pub fn clear_missing(&self, name: &str) {
+        lock(&self.missing).names.remove(name);
     }
 
     /// Checks whether the repository is known to lack this object.
-    pub fn is_without(&self, name: &str) -> bool {
-        lock(&self.lacking).names.contains_key(name)
+    pub fn is_missing(&self, name: &str) -> bool {
+        lock(&self.missing).names.contains_key(name)
     }
 
     /// Records that the repository may lack more objects than are tracked.
-    pub fn doubt(&self) {
-        lock(&self.lacking).more = true;
+    pub fn mark_may_differ(&self) {
+        lock(&self.missing).may_be_more = true;
     }
 
     /// The objects that the repository lacks, with true for those that exist but are damaged.
-    pub fn lacking(&self) -> Vec<(String, bool)> {
-        lock(&self.lacking).names.iter().map(|(name, damaged)| (name.clone(), *damaged)).collect()
+    pub fn missing(&self) -> Vec<(String, bool)> {
+        lock(&self.missing).names.iter().map(|(name, damaged)| (name.clone(), *damaged)).collect()
     }
 
     /// The number of objects known to be missing, and whether there may be more.
-    pub fn lacking_count(&self) -> (usize, bool) {
-        let lacking = lock(&self.lacking);
-        (lacking.names.len(), lacking.more)
+    pub fn missing_count(&self) -> (usize, bool) {
+        let missing = lock(&self.missing);
+        (missing.names.len(), missing.may_be_more)
     }
 
     /// Records the start of a comparison, which finds the missing objects that were not tracked.
-    pub fn is_compared(&self) {
-        lock(&self.lacking).more = false;
+    pub fn start_comparison(&self) {
+        lock(&self.missing).may_be_more = false;
     }
 
     /// Returns the store client, and opens it on first use.
-    async fn store(&self) -> Result<Arc<Store>, Trouble> {
-        if let Kind::Directory(path) = &self.target.kind {
-            let silent = |_| Trouble::new(Cause::Silent, "the directory does not answer");
-            timeout(ANSWER, self.see(path)).await.map_err(silent)??;
+    async fn store(&self) -> Result<Arc<StoreClient>, StoreError> {
+        if let RepositoryKind::Directory(path) = &self.target.kind {
+            let timeout_error =
+                |_| StoreError::new(FailureKind::Timeout, "the directory does not answer");
+            timeout(RESPONSE_TIMEOUT, self.check_directory(path))
+                .await
+                .map_err(timeout_error)??;
         }
         if let Some(store) = lock(&self.store).clone() {
             return Ok(store);
         }
-        let store = Store::open(&self.place, &self.target, self.requests.clone()).await;
-        let store =
-            Arc::new(store.map_err(|error| Trouble::new(Cause::Lasting, error.to_string()))?);
+        let store = StoreClient::open(&self.config, &self.target, self.requests.clone()).await;
+        let store = Arc::new(
+            store.map_err(|error| StoreError::new(FailureKind::Permanent, error.to_string()))?,
+        );
         *lock(&self.store) = Some(store.clone());
         Ok(store)
     }
 
     /// Checks that a directory is still the same one. If its disk was unmounted, the path is empty
     /// or missing, and writing there would fill the underlying disk.
-    async fn see(&self, path: &Path) -> Result<(), Trouble> {
+    async fn check_directory(&self, path: &Path) -> Result<(), StoreError> {
         let found = tokio::fs::metadata(path).await.map_err(|error| {
-            let why = format!("the directory cannot be used: {error}. Make it, or mount its disk");
-            Trouble::new(Cause::Lasting, why)
+            let reason =
+                format!("the directory cannot be used: {error}. Make it, or mount its disk");
+            StoreError::new(FailureKind::Permanent, reason)
         })?;
         let now = Some((found.dev(), found.ino()));
         let before = *lock(&self.root);
@@ -220,8 +225,9 @@ impl Site {
                 Err(_) => None,
             };
             if first.is_none() {
-                let why = "the directory has been replaced by an empty one: is its disk mounted?";
-                return Err(Trouble::new(Cause::Lasting, why));
+                let reason =
+                    "the directory has been replaced by an empty one: is its disk mounted?";
+                return Err(StoreError::new(FailureKind::Permanent, reason));
             }
         }
         *lock(&self.root) = now;
@@ -229,135 +235,161 @@ impl Site {
     }
 
     /// Sends a request within a timeout, and records the outcome in the repository's health.
-    async fn ask<T, F>(&self, limit: Duration, what: impl Fn(Arc<Store>) -> F) -> Result<T, Trouble>
+    async fn tracked_request<T, F>(
+        &self,
+        time_limit: Duration,
+        send: impl Fn(Arc<StoreClient>) -> F,
+    ) -> Result<T, StoreError>
     where
         F: Future<Output = object_store::Result<T>>,
     {
-        let answer = self.request(limit, true, what).await;
-        self.judge(answer.as_ref().err());
-        answer
+        let response = self.request(time_limit, true, send).await;
+        self.record_outcome(response.as_ref().err());
+        response
     }
 
     /// Sends a request within a timeout. With `reload`, a refused request is repeated once with credentials and
     /// certificates read again.
     async fn request<T, F>(
         &self,
-        limit: Duration,
+        time_limit: Duration,
         mut reload: bool,
-        what: impl Fn(Arc<Store>) -> F,
-    ) -> Result<T, Trouble>
+        send: impl Fn(Arc<StoreClient>) -> F,
+    ) -> Result<T, StoreError>
     where
         F: Future<Output = object_store::Result<T>>,
     {
         loop {
-            let asked = async {
+            let attempt = async {
                 let store = self.store().await?;
-                what(store).await.map_err(|said| judge(&said))
+                send(store).await.map_err(|error| classify_error(&error))
             };
-            let answer = timeout(limit, asked).await.unwrap_or_else(|_| {
-                let why = format!("there was no answer within {} seconds", limit.as_secs());
-                Err(Trouble::new(Cause::Silent, why))
+            let response = timeout(time_limit, attempt).await.unwrap_or_else(|_| {
+                let reason = format!("there was no answer within {} seconds", time_limit.as_secs());
+                Err(StoreError::new(FailureKind::Timeout, reason))
             });
-            match &answer {
-                Err(trouble) if trouble.cause == Cause::Lasting && reload => {
+            match &response {
+                Err(store_error) if store_error.kind == FailureKind::Permanent && reload => {
                     reload = false;
                     *lock(&self.store) = None;
                 }
-                _ => return answer,
+                _ => return response,
             }
         }
     }
 
     /// Updates the repository's health with the outcome of a request.
-    fn judge(&self, trouble: Option<&Trouble>) {
-        let mut record = lock(&self.record);
-        let weight = match trouble.map(|trouble| trouble.cause) {
-            None | Some(Cause::Missing | Cause::Short | Cause::Exists | Cause::Unsupported) => {
-                if std::mem::take(&mut *record).rests.is_some() {
-                    self.doubt();
+    fn record_outcome(&self, store_error: Option<&StoreError>) {
+        let mut health = lock(&self.health);
+        let weight = match store_error.map(|store_error| store_error.kind) {
+            None
+            | Some(
+                FailureKind::Missing
+                | FailureKind::TooShort
+                | FailureKind::Exists
+                | FailureKind::Unsupported,
+            ) => {
+                if std::mem::take(&mut *health).backoff_until.is_some() {
+                    self.mark_may_differ();
                 }
-                self.answers.fetch_add(1, Ordering::Relaxed);
+                self.response_count.fetch_add(1, Ordering::Relaxed);
                 return;
             }
-            Some(Cause::Soon) => 1,
-            Some(Cause::Silent | Cause::Lasting | Cause::Foreign) => FAILURES_MAX,
+            Some(FailureKind::Transient) => 1,
+            Some(FailureKind::Timeout | FailureKind::Permanent | FailureKind::ForeignOwner) => {
+                FAILURES_MAX
+            }
         };
-        record.why = trouble.map(|trouble| trouble.why.clone());
-        record.late = trouble.is_some_and(|trouble| trouble.cause == Cause::Silent);
-        if record.rests.is_some_and(|until| Instant::now() < until) {
+        health.last_error = store_error.map(|store_error| store_error.message.clone());
+        health.unresponsive =
+            store_error.is_some_and(|store_error| store_error.kind == FailureKind::Timeout);
+        if health.backoff_until.is_some_and(|until| Instant::now() < until) {
             return;
         }
-        record.failures = record.failures.saturating_add(weight);
-        if let Some(more) = record.failures.checked_sub(FAILURES_MAX) {
-            let rest = Duration::from_secs(1 << more.min(6)).min(REST_MAX);
-            record.rests = Some(Instant::now() + rest);
+        health.failures = health.failures.saturating_add(weight);
+        if let Some(more) = health.failures.checked_sub(FAILURES_MAX) {
+            let backoff = Duration::from_secs(1 << more.min(6)).min(FAILURE_BACKOFF_MAX);
+            health.backoff_until = Some(Instant::now() + backoff);
         }
     }
 
-    async fn put(&self, name: &str, content: &Bytes, mode: PutMode) -> Result<(), Trouble> {
-        let (limit, mode) = (limit(content.len() as u64), &mode);
+    async fn put(&self, name: &str, content: &Bytes, mode: PutMode) -> Result<(), StoreError> {
+        let (time_limit, mode) = (transfer_timeout(content.len() as u64), &mode);
         let put = |checksum| {
-            self.request(limit, true, move |store: Arc<Store>| async move {
+            self.request(time_limit, true, move |store: Arc<StoreClient>| async move {
                 store.put(name, content.clone(), mode.clone(), checksum).await
             })
         };
         let checksum = self.checksums.load(Ordering::Relaxed);
-        let mut answer = put(checksum).await;
+        let mut response = put(checksum).await;
         // Object Lock requires the checksum header, and some stores reject it, each with an error of its own.
-        if self.target.kind == Kind::S3
-            && answer.as_ref().is_err_and(|trouble| trouble.refusal == Some(Refusal::BadRequest))
+        if self.target.kind == RepositoryKind::S3
+            && response
+                .as_ref()
+                .is_err_and(|store_error| store_error.refusal == Some(StoreRefusal::BadRequest))
         {
             let other = put(!checksum).await;
-            if other.as_ref().err().is_none_or(|trouble| trouble.cause == Cause::Exists) {
+            if other
+                .as_ref()
+                .err()
+                .is_none_or(|store_error| store_error.kind == FailureKind::Exists)
+            {
                 self.checksums.store(!checksum, Ordering::Relaxed);
-                answer = other;
-            } else if other.as_ref().is_err_and(|trouble| trouble.cause == Cause::Unsupported) {
+                response = other;
+            } else if other
+                .as_ref()
+                .is_err_and(|store_error| store_error.kind == FailureKind::Unsupported)
+            {
                 // The store may support neither checksums nor conditional writes.
-                answer = other;
+                response = other;
             }
         }
-        self.judge(answer.as_ref().err());
-        answer
+        self.record_outcome(response.as_ref().err());
+        response
     }
 
     /// Writes an object, replacing any that has this name.
-    pub async fn replace(&self, name: &str, content: &Bytes) -> Result<(), Trouble> {
+    pub async fn replace(&self, name: &str, content: &Bytes) -> Result<(), StoreError> {
         self.put(name, content, PutMode::Overwrite).await?;
         self.read_back(name, content).await
     }
 
     /// Writes an object unless one of this name exists. The same content is no error: a response may have been lost.
-    pub async fn create(&self, name: &str, content: &Bytes) -> Result<(), Trouble> {
+    pub async fn create(&self, name: &str, content: &Bytes) -> Result<(), StoreError> {
         match self.put_new(name, content).await {
             Ok(()) => self.read_back(name, content).await,
             // A store that corrupts objects must not look like a second writer when the write is retried.
-            Err(trouble) if trouble.cause == Cause::Exists => {
-                Err(self.read_back_failure_of(name).unwrap_or(trouble))
+            Err(store_error) if store_error.kind == FailureKind::Exists => {
+                Err(self.read_back_failure_of(name).unwrap_or(store_error))
             }
-            Err(trouble) => Err(trouble),
+            Err(store_error) => Err(store_error),
         }
     }
 
-    async fn put_new(&self, name: &str, content: &Bytes) -> Result<(), Trouble> {
-        if self.conditions.load(Ordering::Relaxed) {
+    async fn put_new(&self, name: &str, content: &Bytes) -> Result<(), StoreError> {
+        if self.conditional_writes.load(Ordering::Relaxed) {
             match self.put(name, content, PutMode::Create).await {
-                Err(trouble) if trouble.cause == Cause::Exists => {}
-                Err(trouble) if trouble.cause == Cause::Unsupported => {
-                    self.conditions.store(false, Ordering::Relaxed);
+                Err(store_error) if store_error.kind == FailureKind::Exists => {}
+                Err(store_error) if store_error.kind == FailureKind::Unsupported => {
+                    self.conditional_writes.store(false, Ordering::Relaxed);
                 }
-                answer => return answer,
+                response => return response,
             }
         }
         match self.get(name, None).await? {
-            Some(there) if there == content => Ok(()),
+            Some(existing) if existing == content => Ok(()),
             // A truncated copy is left from an interrupted write.
-            Some(there) if content.starts_with(&there) => {
+            Some(existing) if content.starts_with(&existing) => {
                 self.put(name, content, PutMode::Overwrite).await
             }
-            Some(_) => Err(Trouble::new(Cause::Exists, "it is there with another content")),
-            None if self.conditions.load(Ordering::Relaxed) => Err(self
-                .read_back_failure_of(name)
-                .unwrap_or_else(|| Trouble::new(Cause::Soon, "somebody else is writing it"))),
+            Some(_) => {
+                Err(StoreError::new(FailureKind::Exists, "it is there with another content"))
+            }
+            None if self.conditional_writes.load(Ordering::Relaxed) => {
+                Err(self.read_back_failure_of(name).unwrap_or_else(|| {
+                    StoreError::new(FailureKind::Transient, "somebody else is writing it")
+                }))
+            }
             None => self.put(name, content, PutMode::Overwrite).await,
         }
     }
@@ -368,29 +400,32 @@ impl Site {
         &self,
         name: &str,
         range: Option<Range<u64>>,
-    ) -> Result<Option<Bytes>, Trouble> {
-        let get = |store: Arc<Store>| {
+    ) -> Result<Option<Bytes>, StoreError> {
+        let get = |store: Arc<StoreClient>| {
             store.count(RequestKind::Get, 1);
             let options = GetOptions::new().with_range(range.clone());
             async move {
-                let found =
-                    within(ANSWER, store.objects.get_opts(&Name::from(name), options)).await??;
+                let found = with_timeout(
+                    RESPONSE_TIMEOUT,
+                    store.objects.get_opts(&Name::from(name), options),
+                )
+                .await??;
                 let length = found.range.end - found.range.start;
-                within(limit(length), found.bytes()).await?
+                with_timeout(transfer_timeout(length), found.bytes()).await?
             }
         };
-        match self.ask(WHOLE, get).await {
+        match self.tracked_request(TOTAL_TIMEOUT, get).await {
             Ok(content) => Ok(Some(content)),
-            Err(trouble) => match trouble.cause {
-                Cause::Missing => Ok(None),
-                Cause::Short => Ok(Some(Bytes::new())),
-                _ => Err(trouble),
+            Err(store_error) => match store_error.kind {
+                FailureKind::Missing => Ok(None),
+                FailureKind::TooShort => Ok(Some(Bytes::new())),
+                _ => Err(store_error),
             },
         }
     }
 
     /// Lists the objects below a prefix whose names sort after `after`.
-    pub async fn list(&self, prefix: &str, after: &str) -> Result<Vec<Object>, Trouble> {
+    pub async fn list(&self, prefix: &str, after: &str) -> Result<Vec<ObjectInfo>, StoreError> {
         self.fold(prefix, after, &Vec::push).await
     }
 
@@ -399,9 +434,9 @@ impl Site {
         &self,
         prefix: &str,
         after: &str,
-        add: &impl Fn(&mut T, Object),
-    ) -> Result<T, Trouble> {
-        let list = |store: Arc<Store>| async move {
+        add: &impl Fn(&mut T, ObjectInfo),
+    ) -> Result<T, StoreError> {
+        let list = |store: Arc<StoreClient>| async move {
             store.count(RequestKind::List, 1);
             let prefix = Some(Name::from(prefix)).filter(|prefix| !prefix.is_root());
             let mut found = match after {
@@ -409,9 +444,11 @@ impl Site {
                 after => store.objects.list_with_offset(prefix.as_ref(), &Name::from(after)),
             };
             let mut all = T::default();
-            while let Some(object) = within(ANSWER * 3, found.next()).await?.transpose()? {
-                let object = Object { name: object.location.to_string(), bytes: object.size };
-                self.answers.fetch_add(1, Ordering::Relaxed);
+            while let Some(object) =
+                with_timeout(RESPONSE_TIMEOUT * 3, found.next()).await?.transpose()?
+            {
+                let object = ObjectInfo { name: object.location.to_string(), bytes: object.size };
+                self.response_count.fetch_add(1, Ordering::Relaxed);
                 // Not all stores support a start offset for listings.
                 if object.name.as_str() > after {
                     add(&mut all, object);
@@ -419,24 +456,27 @@ impl Site {
             }
             Ok(all)
         };
-        self.ask(WHOLE, list).await
+        self.tracked_request(TOTAL_TIMEOUT, list).await
     }
 
     /// Lists the folders directly below a prefix.
-    pub async fn folders(&self, prefix: &str) -> Result<Vec<String>, Trouble> {
-        let list = |store: Arc<Store>| async move {
+    pub async fn folders(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
+        let list = |store: Arc<StoreClient>| async move {
             store.count(RequestKind::List, 1);
             let prefix = Some(Name::from(prefix)).filter(|prefix| !prefix.is_root());
             let found = store.objects.list_with_delimiter(prefix.as_ref()).await?.common_prefixes;
             Ok(found.iter().filter_map(|path| path.filename().map(str::to_owned)).collect())
         };
-        self.ask(ANSWER * 3, list).await
+        self.tracked_request(RESPONSE_TIMEOUT * 3, list).await
     }
 }
 
 /// Runs one step of a request with a timeout.
-async fn within<T>(limit: Duration, step: impl Future<Output = T>) -> object_store::Result<T> {
-    timeout(limit, step)
+async fn with_timeout<T>(
+    time_limit: Duration,
+    step: impl Future<Output = T>,
+) -> object_store::Result<T> {
+    timeout(time_limit, step)
         .await
         .map_err(|error| object_store::Error::Generic { store: "site", source: error.into() })
 }

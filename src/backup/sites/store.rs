@@ -25,11 +25,11 @@ use object_store::prefix::PrefixStore;
 use object_store::{
     Attribute, Attributes, BackoffConfig, ObjectStore, PutMode, PutOptions, RetryConfig,
 };
-use quorate_config::place::{Kind, Place, Target};
+use quorate_config::place::{RepositoryAddress, RepositoryConfig, RepositoryKind};
 
 use super::site::requests::{RequestCounters, RequestKind};
-use super::trouble::{Cause, judge, root_cause};
-use http::{ClientSettings, Connector};
+use super::trouble::{FailureKind, classify_error, root_cause};
+use http::{ClientSettings, StoreConnector};
 use secret_file::StaticCredentials;
 
 /// A client cannot be built from a repository's settings.
@@ -67,7 +67,7 @@ pub(super) enum OpenError {
 
 /// The client of one repository's object store or directory.
 #[derive(Debug)]
-pub(super) struct Store {
+pub(super) struct StoreClient {
     /// Reads and listings go here directly.
     pub objects: Arc<dyn ObjectStore>,
     /// A client of the same S3 bucket, for stores that reject the checksum header.
@@ -78,7 +78,10 @@ pub(super) struct Store {
     requests: Arc<RequestCounters>,
 }
 
-async fn read(option: &'static str, path: Option<&Path>) -> Result<Option<String>, OpenError> {
+async fn read_option_file(
+    option: &'static str,
+    path: Option<&Path>,
+) -> Result<Option<String>, OpenError> {
     let Some(path) = path else { return Ok(None) };
     let content = tokio::fs::read(path).await;
     let content =
@@ -86,32 +89,33 @@ async fn read(option: &'static str, path: Option<&Path>) -> Result<Option<String
     Ok(Some(String::from_utf8_lossy(&content).into_owned()))
 }
 
-async fn client_settings(place: &Place) -> Result<ClientSettings, OpenError> {
+async fn client_settings(config: &RepositoryConfig) -> Result<ClientSettings, OpenError> {
     let mut settings = ClientSettings::default();
-    if let Some(pem) = read("authority_file", place.authority_file.as_deref()).await? {
+    if let Some(pem) = read_option_file("authority_file", config.authority_file.as_deref()).await? {
         let certificates = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).ok();
         settings.authorities =
             certificates.filter(|all| !all.is_empty()).ok_or(OpenError::NoAuthority)?;
     }
-    if let Some(proxy) = &place.proxy {
-        let login = read("proxy_secret_file", place.proxy_secret_file.as_deref()).await?;
+    if let Some(proxy) = &config.proxy {
+        let login =
+            read_option_file("proxy_secret_file", config.proxy_secret_file.as_deref()).await?;
         settings.set_proxy(proxy, login.as_deref())?;
     }
     Ok(settings)
 }
 
 /// Amazon's own endpoint of a service in the repository's region.
-fn aws_endpoint(service: &str, place: &Place) -> String {
-    let region = place.region.as_deref().unwrap_or("us-east-1");
+fn aws_endpoint(service: &str, config: &RepositoryConfig) -> String {
+    let region = config.region.as_deref().unwrap_or("us-east-1");
     let country = if region.starts_with("cn-") { ".cn" } else { "" };
     format!("https://{service}.{region}.amazonaws.com{country}")
 }
 
 /// The S3 endpoint, which includes the bucket in virtual-hosted style.
-fn s3_endpoint(place: &Place, bucket: &str) -> String {
-    let endpoint = place.endpoint.clone().unwrap_or_else(|| aws_endpoint("s3", place));
+fn s3_endpoint(config: &RepositoryConfig, bucket: &str) -> String {
+    let endpoint = config.endpoint.clone().unwrap_or_else(|| aws_endpoint("s3", config));
     let endpoint = endpoint.trim_end_matches('/');
-    match place.virtual_hosted {
+    match config.virtual_hosted {
         true => endpoint.replacen("://", &format!("://{bucket}."), 1),
         false => endpoint.to_owned(),
     }
@@ -119,25 +123,27 @@ fn s3_endpoint(place: &Place, bucket: &str) -> String {
 
 /// Adds credentials and the options that only S3 has.
 fn s3_builder(
-    place: &Place,
+    config: &RepositoryConfig,
     credentials: StaticCredentials,
     settings: &ClientSettings,
 ) -> Result<AmazonS3Builder, OpenError> {
     let mut builder = AmazonS3Builder::new()
-        .with_virtual_hosted_style_request(place.virtual_hosted)
+        .with_virtual_hosted_style_request(config.virtual_hosted)
         // Not all stores implement DeleteObjects.
         .with_disable_bulk_delete(true);
-    if let Some(region) = &place.region {
+    if let Some(region) = &config.region {
         builder = builder.with_region(region);
     }
-    if let Some(key) = &place.kms_key_id {
+    if let Some(key) = &config.kms_key_id {
         builder = builder.with_sse_kms_encryption(key);
     }
-    if let Some(algorithm) = &place.server_side_encryption {
+    if let Some(algorithm) = &config.server_side_encryption {
         builder = builder.with_config("aws_server_side_encryption".parse()?, algorithm);
     }
-    if let Some(source) = temporary::Source::new(place, |name| std::env::var(name).ok())? {
-        return Ok(builder.with_credentials(Arc::new(temporary::Provider::new(source, settings)?)));
+    if let Some(source) = temporary::CredentialSource::new(config, |name| std::env::var(name).ok())?
+    {
+        return Ok(builder
+            .with_credentials(Arc::new(temporary::TemporaryCredentials::new(source, settings)?)));
     }
     let StaticCredentials { account, secret, token } = credentials;
     let account = account.ok_or(OpenError::NoAccount)?;
@@ -152,19 +158,19 @@ fn s3_builder(
     })
 }
 
-fn below(store: impl ObjectStore, path: &str) -> Arc<dyn ObjectStore> {
+fn with_prefix(store: impl ObjectStore, path: &str) -> Arc<dyn ObjectStore> {
     if path.is_empty() { Arc::new(store) } else { Arc::new(PrefixStore::new(store, path)) }
 }
 
-impl Store {
+impl StoreClient {
     /// Opens a repository, reading all files that its settings name. Sends no request.
     pub async fn open(
-        place: &Place,
-        target: &Target,
+        config: &RepositoryConfig,
+        target: &RepositoryAddress,
         requests: Arc<RequestCounters>,
     ) -> Result<Self, OpenError> {
         let mut attributes = Attributes::new();
-        if let Kind::Directory(path) = &target.kind {
+        if let RepositoryKind::Directory(path) = &target.kind {
             let root = tokio::fs::canonicalize(path).await;
             let root = root.map_err(|error| OpenError::File {
                 option: "address",
@@ -181,19 +187,21 @@ impl Store {
                 requests,
             });
         }
-        if let Some(class) = &place.storage_class {
+        if let Some(class) = &config.storage_class {
             attributes.insert(Attribute::StorageClass, class.clone().into());
         }
-        let secret_file = read("secret_file", place.secret_file.as_deref()).await?;
-        let credentials = StaticCredentials::new(place, secret_file.as_deref())?;
-        let settings = client_settings(place).await?;
+        let secret_file = read_option_file("secret_file", config.secret_file.as_deref()).await?;
+        let credentials = StaticCredentials::new(config, secret_file.as_deref())?;
+        let settings = client_settings(config).await?;
         let (bucket, path) = (target.bucket.as_str(), target.path.as_str());
         let endpoint = match target.kind {
-            Kind::S3 => Some(s3_endpoint(place, bucket)),
-            _ => place.endpoint.clone(),
+            RepositoryKind::S3 => Some(s3_endpoint(config, bucket)),
+            _ => config.endpoint.clone(),
         };
-        let connector =
-            Connector { client: settings.client(endpoint.as_deref())?, requests: requests.clone() };
+        let connector = StoreConnector {
+            client: settings.client(endpoint.as_deref())?,
+            requests: requests.clone(),
+        };
         // The callers retry, so that each attempt gets a fresh signature.
         let no_retry = RetryConfig {
             backoff: BackoffConfig::default(),
@@ -202,17 +210,17 @@ impl Store {
         };
         let mut without_checksum = None;
         let objects = match target.kind {
-            Kind::S3 => {
-                let builder = s3_builder(place, credentials, &settings)?
+            RepositoryKind::S3 => {
+                let builder = s3_builder(config, credentials, &settings)?
                     .with_bucket_name(bucket)
                     .with_endpoint(endpoint.unwrap_or_default())
                     .with_retry(no_retry)
                     .with_http_connector(connector);
-                without_checksum = Some(below(builder.clone().build()?, path));
+                without_checksum = Some(with_prefix(builder.clone().build()?, path));
                 // Object Lock requires a checksum. SHA-256 is computed for the signature anyway.
-                below(builder.with_checksum_algorithm(Checksum::SHA256).build()?, path)
+                with_prefix(builder.with_checksum_algorithm(Checksum::SHA256).build()?, path)
             }
-            Kind::Google => {
+            RepositoryKind::Google => {
                 let mut builder = GoogleCloudStorageBuilder::new()
                     .with_bucket_name(bucket)
                     .with_retry(no_retry)
@@ -220,10 +228,10 @@ impl Store {
                 if let Some(endpoint) = &endpoint {
                     builder = builder.with_base_url(endpoint.trim_end_matches('/'));
                 }
-                if !place.of_instance() {
+                if !config.uses_instance_credentials() {
                     builder = builder.with_service_account_key(credentials.secret);
                 }
-                below(builder.build()?, path)
+                with_prefix(builder.build()?, path)
             }
             _ => {
                 let mut builder = MicrosoftAzureBuilder::new()
@@ -234,13 +242,13 @@ impl Store {
                 if let Some(endpoint) = endpoint {
                     builder = builder.with_endpoint(endpoint);
                 }
-                if !place.of_instance() {
+                if !config.uses_instance_credentials() {
                     builder = match credentials.secret.contains("sig=") {
                         true => builder.with_config(AzureConfigKey::SasKey, credentials.secret),
                         false => builder.with_access_key(credentials.secret),
                     };
                 }
-                below(builder.build()?, path)
+                with_prefix(builder.build()?, path)
             }
         };
         Ok(Self { objects, without_checksum, directory: None, attributes, requests })
@@ -289,7 +297,7 @@ impl Store {
         while let Some(result) = results.next().await {
             match result {
                 Ok(_) => deleted += 1,
-                Err(error) if judge(&error).cause == Cause::Missing => {}
+                Err(error) if classify_error(&error).kind == FailureKind::Missing => {}
                 Err(error) => return Err(error),
             }
         }
@@ -326,9 +334,12 @@ mod tests {
     #[test]
     fn amazons_endpoint_follows_region_and_style() {
         let endpoint = |region: &str, virtual_hosted| {
-            let place =
-                Place { region: Some(region.to_owned()), virtual_hosted, ..Place::default() };
-            s3_endpoint(&place, "b")
+            let config = RepositoryConfig {
+                region: Some(region.to_owned()),
+                virtual_hosted,
+                ..RepositoryConfig::default()
+            };
+            s3_endpoint(&config, "b")
         };
         assert_eq!(endpoint("eu-west-1", false), "https://s3.eu-west-1.amazonaws.com");
         assert_eq!(endpoint("eu-west-1", true), "https://b.s3.eu-west-1.amazonaws.com");

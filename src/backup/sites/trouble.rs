@@ -10,28 +10,28 @@ use super::store::temporary::CredentialsError;
 
 /// The class of a store error, which decides how the caller reacts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(crate) enum FailureKind {
     /// The store reports that the object does not exist.
     Missing,
     /// The object ends before the requested range.
-    Short,
+    TooShort,
     /// An object with this name exists.
     Exists,
     /// The store does not support the request.
     Unsupported,
     /// A retry may succeed.
-    Soon,
+    Transient,
     /// The request timed out.
-    Silent,
+    Timeout,
     /// The request fails until an operator changes the settings or the store.
-    Lasting,
+    Permanent,
     /// The repository has another owner.
-    Foreign,
+    ForeignOwner,
 }
 
 /// Refusals to which the caller has a specific reaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum StoreRefusal {
     /// The credentials are valid, but a permission or a retention policy forbids the operation. Holds the error code.
     Denied(String),
     /// The store objects to the form of the request, possibly to a header.
@@ -40,19 +40,19 @@ pub(crate) enum Refusal {
 
 /// A classified store error.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Trouble {
-    pub cause: Cause,
+pub(crate) struct StoreError {
+    pub kind: FailureKind,
     /// The message for the operator, with a hint if one is known.
-    pub why: String,
-    pub refusal: Option<Refusal>,
+    pub message: String,
+    pub refusal: Option<StoreRefusal>,
 }
 
-impl Trouble {
-    pub fn new(cause: Cause, why: impl Into<String>) -> Self {
-        Self { cause, why: why.into(), refusal: None }
+impl StoreError {
+    pub fn new(kind: FailureKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into(), refusal: None }
     }
 
-    fn with(self, refusal: Refusal) -> Self {
+    fn with_refusal(self, refusal: StoreRefusal) -> Self {
         Self { refusal: Some(refusal), ..self }
     }
 }
@@ -72,66 +72,74 @@ pub(super) fn between<'a>(text: &'a str, from: &str, to: &str) -> Option<&'a str
 }
 
 /// Classifies an error of a store or of the `object_store` library.
-pub(super) fn judge(said: &Said) -> Trouble {
-    match said {
+pub(super) fn classify_error(source: &Said) -> StoreError {
+    match source {
         Said::NotImplemented { .. } | Said::NotSupported { .. } => {
-            return Trouble::new(Cause::Unsupported, said.to_string());
+            return StoreError::new(FailureKind::Unsupported, source.to_string());
         }
-        Said::InvalidPath { .. } => return Trouble::new(Cause::Lasting, said.to_string()),
+        Said::InvalidPath { .. } => {
+            return StoreError::new(FailureKind::Permanent, source.to_string());
+        }
         _ => {}
     }
-    let root = root_cause(said);
+    let root = root_cause(source);
     if let Some(error) = root.downcast_ref::<CredentialsError>() {
-        let cause = if error.is_transient { Cause::Soon } else { Cause::Lasting };
-        return Trouble::new(cause, error.to_string());
+        let kind = if error.is_transient { FailureKind::Transient } else { FailureKind::Permanent };
+        return StoreError::new(kind, error.to_string());
     }
     if let Some(error) = root.downcast_ref::<ResponseError>() {
-        return Trouble::new(Cause::Lasting, error.to_string());
+        return StoreError::new(FailureKind::Permanent, error.to_string());
     }
-    if let Said::Generic { store: "directory", .. } = said
+    if let Said::Generic { store: "directory", .. } = source
         && let Some(error) = root.downcast_ref::<io::Error>()
         && matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem)
     {
-        let why = format!(
+        let message = format!(
             "the directory is not writable: {error}. Check its permissions and mount options"
         );
-        return Trouble::new(Cause::Lasting, why).with(Refusal::Denied(error.kind().to_string()));
+        return StoreError::new(FailureKind::Permanent, message)
+            .with_refusal(StoreRefusal::Denied(error.kind().to_string()));
     }
-    let text = said.to_string();
+    let text = source.to_string();
     // Only HTTP has a status. Directories fail with an OS error.
     if !text.contains("Server returned ") {
-        return match said {
-            Said::NotFound { .. } => Trouble::new(Cause::Missing, "it is not there"),
-            Said::AlreadyExists { .. } => Trouble::new(Cause::Exists, "it is there"),
-            _ => on_the_way(said),
+        return match source {
+            Said::NotFound { .. } => StoreError::new(FailureKind::Missing, "it is not there"),
+            Said::AlreadyExists { .. } => StoreError::new(FailureKind::Exists, "it is there"),
+            _ => classify_transport_error(source),
         };
     }
-    let trouble = answered(&text);
-    match said {
+    let store_error = classify_response(&text);
+    match source {
         // Google and S3-compatible stores report this by the status alone.
-        Said::AlreadyExists { .. } | Said::Precondition { .. } if trouble.cause == Cause::Soon => {
-            Trouble { cause: Cause::Exists, ..trouble }
+        Said::AlreadyExists { .. } | Said::Precondition { .. }
+            if store_error.kind == FailureKind::Transient =>
+        {
+            StoreError { kind: FailureKind::Exists, ..store_error }
         }
-        _ => trouble,
+        _ => store_error,
     }
 }
 
 /// Classifies an error without a response by its root cause.
-fn on_the_way(said: &Said) -> Trouble {
-    let deepest = root_cause(said).to_string();
-    if causes(said).any(|error| error.to_string().starts_with("tunnel error")) {
+fn classify_transport_error(source: &Said) -> StoreError {
+    let deepest = root_cause(source).to_string();
+    if causes(source).any(|error| error.to_string().starts_with("tunnel error")) {
         if deepest.contains("authorization required") {
-            return Trouble::new(Cause::Lasting, ResponseError::ProxyAuthentication.to_string());
+            return StoreError::new(
+                FailureKind::Permanent,
+                ResponseError::ProxyAuthentication.to_string(),
+            );
         }
-        let why = format!(
+        let message = format!(
             "could not connect through the proxy: {deepest}. Check `proxy` and its access rules"
         );
-        return Trouble::new(Cause::Soon, why);
+        return StoreError::new(FailureKind::Transient, message);
     }
     if deepest.starts_with("Wanted range starting at") {
-        return Trouble::new(Cause::Short, deepest);
+        return StoreError::new(FailureKind::TooShort, deepest);
     }
-    let mend = if deepest.contains("UnknownIssuer") || deepest.contains("unknown issuer") {
+    let hint = if deepest.contains("UnknownIssuer") || deepest.contains("unknown issuer") {
         ": put the certificate of the store's CA into `authority_file`"
     } else if deepest.contains("NotValidYet") || deepest.contains("not valid yet") {
         ": is this machine's clock right?"
@@ -139,52 +147,57 @@ fn on_the_way(said: &Said) -> Trouble {
         ""
     };
     if deepest.contains("timed out") || deepest.contains("deadline has elapsed") {
-        return Trouble::new(Cause::Silent, "there was no answer in time");
+        return StoreError::new(FailureKind::Timeout, "there was no answer in time");
     }
-    Trouble::new(Cause::Soon, format!("{deepest}{mend}"))
+    StoreError::new(FailureKind::Transient, format!("{deepest}{hint}"))
 }
 
 /// Classifies an error response. All stores put an error code into XML, and the codes mean the same
 /// in all of them.
-fn answered(text: &str) -> Trouble {
+fn classify_response(text: &str) -> StoreError {
     let status = between(text, "status code: ", ":").unwrap_or("an error");
     let code = between(text, "<Code>", "</Code>").unwrap_or_default();
     let message = between(text, "<Message>", "</Message>").unwrap_or_default();
     let message = message.lines().next().unwrap_or_default();
     let detail = between(text, "<AuthenticationErrorDetail>", "</AuthenticationErrorDetail>");
     let detail = detail.unwrap_or_default();
-    let lasting = |mend: &str| Trouble::new(Cause::Lasting, format!("{mend} ({code})"));
-    let denied = |hint: &str| lasting(hint).with(Refusal::Denied(code.to_owned()));
+    let permanent =
+        |mend: &str| StoreError::new(FailureKind::Permanent, format!("{mend} ({code})"));
+    let denied = |hint: &str| permanent(hint).with_refusal(StoreRefusal::Denied(code.to_owned()));
     let clock = || {
-        let theirs = between(text, "<ServerTime>", "</ServerTime>");
-        let theirs = theirs.map(|time| format!(": there it is {time}")).unwrap_or_default();
-        lasting(&format!(
-            "this machine's clock and the store's differ by more than 15 minutes{theirs}. \
+        let server_time = between(text, "<ServerTime>", "</ServerTime>");
+        let server_time =
+            server_time.map(|time| format!(": there it is {time}")).unwrap_or_default();
+        permanent(&format!(
+            "this machine's clock and the store's differ by more than 15 minutes{server_time}. \
              Set this machine's clock, and let chrony or systemd-timesyncd keep it"
         ))
     };
     match code {
-        "NoSuchKey" | "BlobNotFound" => Trouble::new(Cause::Missing, "it is not there"),
-        _ if status.starts_with("416") => Trouble::new(Cause::Short, "it is too short"),
+        "NoSuchKey" | "BlobNotFound" => StoreError::new(FailureKind::Missing, "it is not there"),
+        _ if status.starts_with("416") => StoreError::new(FailureKind::TooShort, "it is too short"),
         "BlobAlreadyExists" | "PreconditionFailed" | "ConditionNotMet" => {
-            Trouble::new(Cause::Exists, "it is there")
+            StoreError::new(FailureKind::Exists, "it is there")
         }
-        "NotImplemented" if message.contains("encryption") => lasting(
+        "NotImplemented" if message.contains("encryption") => permanent(
             "the store does not offer this encryption: correct or remove `server_side_encryption` and `kms_key_id`",
         ),
-        "NotImplemented" => Trouble::new(Cause::Unsupported, format!("{status}: {message}"))
-            .with(Refusal::BadRequest),
-        "InvalidObjectState" | "BlobArchived" | "BlobBeingRehydrated" => lasting(
+        "NotImplemented" => {
+            StoreError::new(FailureKind::Unsupported, format!("{status}: {message}"))
+                .with_refusal(StoreRefusal::BadRequest)
+        }
+        "InvalidObjectState" | "BlobArchived" | "BlobBeingRehydrated" => permanent(
             "an object is in an archive storage class and cannot be read: restore it in the store, and remove the \
              lifecycle rule that archived it",
         ),
         "InvalidStorageClass" => {
-            lasting("the store does not offer this `storage_class`: correct or remove it")
+            permanent("the store does not offer this `storage_class`: correct or remove it")
         }
-        _ if code.starts_with("KMS.") && code.contains("Throttl") => {
-            Trouble::new(Cause::Soon, format!("the KMS is throttling requests ({code})"))
-        }
-        _ if code.to_ascii_lowercase().starts_with("kms") || message.contains("kms:") => lasting(
+        _ if code.starts_with("KMS.") && code.contains("Throttl") => StoreError::new(
+            FailureKind::Transient,
+            format!("the KMS is throttling requests ({code})"),
+        ),
+        _ if code.to_ascii_lowercase().starts_with("kms") || message.contains("kms:") => permanent(
             "the KMS key cannot be used: check `kms_key_id`, and allow kms:GenerateDataKey and kms:Decrypt for it",
         ),
         "BlobImmutableDueToPolicy"
@@ -192,25 +205,29 @@ fn answered(text: &str) -> Trouble {
         | "RetentionPolicyNotMet"
         | "ObjectUnderActiveHold"
         | "ObjectLocked" => denied("a retention policy of the store protects the object"),
-        "BadDigest" | "XAmzContentChecksumMismatch" | "XAmzContentSHA256Mismatch" => Trouble::new(
-            Cause::Soon,
-            format!("the data was corrupted on its way to the store ({code})"),
-        ),
+        "BadDigest" | "XAmzContentChecksumMismatch" | "XAmzContentSHA256Mismatch" => {
+            StoreError::new(
+                FailureKind::Transient,
+                format!("the data was corrupted on its way to the store ({code})"),
+            )
+        }
         "RequestTimeTooSkewed" => clock(),
         "AuthenticationFailed" if detail.contains("date header") => clock(),
         "ExpiredToken" | "ExpiredTokenException" | "TokenRefreshRequired" | "RequestExpired" => {
-            lasting(
+            permanent(
                 "its credentials have ended: put new ones into `secret_file`, which is read anew by itself",
             )
         }
-        "AuthenticationFailed" if detail.contains("time frame") => lasting(
+        "AuthenticationFailed" if detail.contains("time frame") => permanent(
             "the SAS has ended, or has not begun: put a new one into `secret_file`, which is read anew by itself",
         ),
-        "InvalidAccessKeyId" | "InvalidToken" => lasting("the store does not know this `account`"),
-        "SignatureDoesNotMatch" | "AuthenticationFailed" => {
-            lasting("`secret` is not the one of `account`")
+        "InvalidAccessKeyId" | "InvalidToken" => {
+            permanent("the store does not know this `account`")
         }
-        "AuthorizationFailure" => lasting(
+        "SignatureDoesNotMatch" | "AuthenticationFailed" => {
+            permanent("`secret` is not the one of `account`")
+        }
+        "AuthorizationFailure" => permanent(
             "the store refuses these credentials, or this machine's address: check `account` and `secret`, and its rules",
         ),
         "AccessDenied" | "AuthorizationPermissionMismatch" => denied(
@@ -218,19 +235,19 @@ fn answered(text: &str) -> Trouble {
              policy requires encryption, set `server_side_encryption`",
         ),
         "NoSuchBucket" | "ContainerNotFound" => {
-            lasting("there is no such bucket: make it, or correct `address`")
+            permanent("there is no such bucket: make it, or correct `address`")
         }
         "PermanentRedirect"
         | "AuthorizationHeaderMalformed"
         | "IllegalLocationConstraintException" => {
             let region = between(text, "<Region>", "</Region>");
             let region = region.map(|region| format!(": set `region = \"{region}\"`"));
-            lasting(&format!("the bucket is in another region{}", region.unwrap_or_default()))
+            permanent(&format!("the bucket is in another region{}", region.unwrap_or_default()))
         }
-        _ if status.starts_with("401") => lasting("the store does not accept the credentials"),
+        _ if status.starts_with("401") => permanent("the store does not accept the credentials"),
         // A 404 without a known error code does not prove that the object is missing.
-        _ if status.starts_with("404") => Trouble::new(
-            Cause::Soon,
+        _ if status.starts_with("404") => StoreError::new(
+            FailureKind::Transient,
             format!(
                 "it answers `{status}` and says nothing about the object: is `endpoint` that of the store?"
             ),
@@ -238,12 +255,15 @@ fn answered(text: &str) -> Trouble {
         _ => {
             let more = [code, message].into_iter().filter(|part| !part.is_empty());
             let more: String = more.map(|part| format!(", {part}")).collect();
-            let trouble = Trouble::new(Cause::Soon, format!("it answers `{status}`{more}"));
+            let store_error =
+                StoreError::new(FailureKind::Transient, format!("it answers `{status}`{more}"));
             match status.get(..3) {
-                Some("400") if code == "RequestTimeout" => trouble,
-                Some("400" | "501") => trouble.with(Refusal::BadRequest),
-                Some("403" | "405") => trouble.with(Refusal::Denied(status.to_owned())),
-                _ => trouble,
+                Some("400") if code == "RequestTimeout" => store_error,
+                Some("400" | "501") => store_error.with_refusal(StoreRefusal::BadRequest),
+                Some("403" | "405") => {
+                    store_error.with_refusal(StoreRefusal::Denied(status.to_owned()))
+                }
+                _ => store_error,
             }
         }
     }
@@ -253,24 +273,27 @@ fn answered(text: &str) -> Trouble {
 mod tests {
     use super::*;
 
-    fn answer(status: &str, body: &str) -> Trouble {
-        answered(&format!(
+    fn classify(status: &str, body: &str) -> StoreError {
+        classify_response(&format!(
             "Generic S3 error: Error performing GET http://a/b in 1ms - \
              Server returned non-2xx status code: {status}: {body}"
         ))
     }
 
     #[test]
-    fn only_a_store_that_says_so_has_no_such_object() {
+    fn object_is_missing_only_with_an_explicit_error_code() {
         let missing = "<Error><Code>NoSuchKey</Code><Message>No such key</Message></Error>";
-        assert_eq!(answer("404 Not Found", missing).cause, Cause::Missing);
-        assert_eq!(answer("404 Not Found", "<Code>NoSuchBucket</Code>").cause, Cause::Lasting);
-        assert_eq!(answer("404 Not Found", "<html>nginx</html>").cause, Cause::Soon);
-        assert_eq!(answer("404 Not Found", "").cause, Cause::Soon);
+        assert_eq!(classify("404 Not Found", missing).kind, FailureKind::Missing);
+        assert_eq!(
+            classify("404 Not Found", "<Code>NoSuchBucket</Code>").kind,
+            FailureKind::Permanent
+        );
+        assert_eq!(classify("404 Not Found", "<html>nginx</html>").kind, FailureKind::Transient);
+        assert_eq!(classify("404 Not Found", "").kind, FailureKind::Transient);
     }
 
     #[test]
-    fn what_somebody_has_to_change_is_told() {
+    fn permanent_errors_include_a_hint() {
         for (status, body, expected) in [
             (
                 "403 Forbidden",
@@ -296,13 +319,13 @@ mod tests {
                 "clock",
             ),
         ] {
-            let trouble = answer(status, body);
-            assert_eq!(trouble.cause, Cause::Lasting, "{body}");
-            assert!(trouble.why.contains(expected), "{}", trouble.why);
+            let store_error = classify(status, body);
+            assert_eq!(store_error.kind, FailureKind::Permanent, "{body}");
+            assert!(store_error.message.contains(expected), "{}", store_error.message);
         }
         let busy =
-            answer("503 Service Unavailable", "<Code>SlowDown</Code><Message>Slower</Message>");
-        assert_eq!(busy.cause, Cause::Soon);
-        assert_eq!(busy.why, "it answers `503 Service Unavailable`, SlowDown, Slower");
+            classify("503 Service Unavailable", "<Code>SlowDown</Code><Message>Slower</Message>");
+        assert_eq!(busy.kind, FailureKind::Transient);
+        assert_eq!(busy.message, "it answers `503 Service Unavailable`, SlowDown, Slower");
     }
 }

@@ -5,7 +5,7 @@ use clap::Args;
 use quorate_backup::keep;
 use serde::Serialize;
 
-use super::{Known, failed, member};
+use super::{BackupContext, failed, select_member};
 use crate::confirm::Consent;
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -28,20 +28,20 @@ struct Accepted {
 
 pub(super) async fn accept(
     args: &AcceptArgs,
-    known: &Known,
+    backup_context: &BackupContext,
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let index = known.sites.index_of(&args.address);
+    let index = backup_context.repositories.index_of(&args.address);
     let index = index.map_err(|error| Failure::Usage(format!("{}: {error}", args.address)))?;
-    args.consent.possible()?;
-    let member = member(known, cluster)?;
-    let repository = known.sites.names().swap_remove(index);
+    args.consent.require_promptable()?;
+    let member = select_member(backup_context, cluster)?;
+    let repository = backup_context.repositories.names().swap_remove(index);
     args.consent.ask(&format!(
         "Use {repository} as it is now for the backups of cluster {}? If its file system is only not mounted, answer no.",
         member.cluster
     ))?;
-    keep::accept_repository(&member, &known.sites, index).await.map_err(failed)?;
+    keep::accept_repository(&member, &backup_context.repositories, index).await.map_err(failed)?;
     let accepted = Accepted { cluster: member.cluster, repository };
     output::value(format, &accepted, || {
         format!("cluster {} now uses {}", accepted.cluster, accepted.repository)

@@ -3,13 +3,13 @@
 use std::sync::atomic::Ordering;
 
 use quorate_backup::base::Progress;
-use quorate_backup::check::{self, Options, Problem, Report, RepositoryReport};
+use quorate_backup::check::{self, CheckReport, CopyProblem, Options, RepositoryReport};
 use quorate_backup::daemon;
-use quorate_backup::keep::Place;
+use quorate_backup::keep::OpenRepository;
 use serde::Serialize;
 
 use super::list::ranges_text;
-use super::{Known, failed, watched};
+use super::{BackupContext, failed, with_progress};
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
 
@@ -17,36 +17,43 @@ use crate::output::{self, Format, bytes};
 const FINDINGS_SHOWN: usize = 10;
 
 #[derive(Debug, Serialize)]
-struct Checked {
+struct CheckOutput {
     cluster: String,
     system: String,
     healthy: bool,
     #[serde(flatten)]
-    report: Report,
+    report: CheckReport,
 }
 
 pub(super) async fn check(
-    known: &Known,
+    backup_context: &BackupContext,
     cluster: Option<&str>,
     repair: bool,
     format: Format,
 ) -> Result<(), Failure> {
     // A repository that --repository selects may be empty, and is repaired from the others.
-    let sites = daemon::sites(&known.backup).map_err(failed)?;
-    let all = Known { sites, repository: None, ..known.clone() };
+    let repositories = daemon::open_repositories(&backup_context.backup).map_err(failed)?;
+    let all = BackupContext { repositories, repository: None, ..backup_context.clone() };
     let mut checked = Vec::new();
-    for (cluster, system) in all.places(cluster).await? {
+    for (cluster, system) in all.list_clusters(cluster).await? {
         let opened = all.open(&cluster, &system).await?;
-        let sites = opened.sites.widened(&all.sites).map_err(failed)?;
-        let place = Place { sites, ..opened };
-        let mut options = Options::all(&place.sites, daemon::plan(&known.backup).window);
-        (options.repair, options.bytes_per_second) = (repair, known.backup.bytes_per_second_max);
-        options.repositories.retain(|index| known.repository.is_none_or(|one| one == *index));
+        let repositories = opened.repositories.widened(&all.repositories).map_err(failed)?;
+        let repository = OpenRepository { repositories, ..opened };
+        let mut options = Options::all(
+            &repository.repositories,
+            daemon::backup_policy(&backup_context.backup).window,
+        );
+        (options.repair, options.bytes_per_second) =
+            (repair, backup_context.backup.bytes_per_second_max);
+        options
+            .repositories
+            .retain(|index| backup_context.repository.is_none_or(|one| one == *index));
         let progress = Progress::default();
         let read = || format!("{cluster}: {} read", bytes(progress.done.load(Ordering::Relaxed)));
-        let report = watched(check::check(&place, &options, &progress), format, read).await;
+        let report =
+            with_progress(check::check(&repository, &options, &progress), format, read).await;
         let report = report.map_err(failed)?;
-        checked.push(Checked { cluster, system, healthy: report.is_healthy(), report });
+        checked.push(CheckOutput { cluster, system, healthy: report.is_healthy(), report });
     }
     if checked.is_empty() {
         return Err(Failure::refused(
@@ -54,8 +61,8 @@ pub(super) async fn check(
             "check the repository addresses, and that their disks are mounted",
         ));
     }
-    output::value(format, &checked, || checked.iter().map(text).collect())?;
-    let Some(Checked { cluster, report, .. }) = checked.iter().find(|one| !one.healthy) else {
+    output::value(format, &checked, || checked.iter().map(render).collect())?;
+    let Some(CheckOutput { cluster, report, .. }) = checked.iter().find(|one| !one.healthy) else {
         return Ok(());
     };
     let hint = if !report.lost.is_empty() || !report.problems.is_empty() {
@@ -68,10 +75,10 @@ pub(super) async fn check(
     Err(Failure::refused(format!("the repositories of {cluster} are not intact"), hint))
 }
 
-fn text(Checked { cluster, system, report, .. }: &Checked) -> String {
+fn render(CheckOutput { cluster, system, report, .. }: &CheckOutput) -> String {
     let repositories: String = report.repositories.iter().map(repository_text).collect();
     let not_stored =
-        report.not_stored.iter().map(|why| format!("the report was not stored: {why}"));
+        report.not_stored.iter().map(|reason| format!("the report was not stored: {reason}"));
     let problems = report.loss().into_iter().chain(not_stored);
     let problems: String = problems.map(|line| line + "\n").collect();
     format!("{cluster} (system {system})\n{repositories}{problems}")
@@ -87,7 +94,7 @@ fn repository_text(report: &RepositoryReport) -> String {
         format!("repository {name} {state}: {} objects, {read} read", report.objects)
     })];
     for finding in report.findings.iter().take(FINDINGS_SHOWN) {
-        let problem = if finding.problem == Problem::Damaged { "damaged" } else { "missing" };
+        let problem = if finding.problem == CopyProblem::Damaged { "damaged" } else { "missing" };
         let outcome = match (finding.repaired, finding.detail.as_str()) {
             (true, _) => ", repaired".to_owned(),
             (false, "") => String::new(),

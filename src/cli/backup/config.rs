@@ -4,7 +4,7 @@ use clap::Args;
 use quorate_backup::configuration;
 use serde::Serialize;
 
-use super::{Known, failed};
+use super::{BackupContext, failed};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -20,14 +20,14 @@ pub(super) struct ConfigArgs {
 }
 
 #[derive(Debug, Serialize)]
-struct Versions {
+struct ConfigVersions {
     cluster: String,
     system: String,
-    versions: Vec<Version>,
+    versions: Vec<ConfigVersion>,
 }
 
 #[derive(Debug, Serialize)]
-struct Version {
+struct ConfigVersion {
     saved_unix_ms: u64,
     control_plane: String,
     revision: u64,
@@ -36,11 +36,11 @@ struct Version {
 
 pub(super) async fn run(
     args: &ConfigArgs,
-    known: &Known,
+    backup_context: &BackupContext,
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let mut found = known.places(cluster).await?;
+    let mut found = backup_context.list_clusters(cluster).await?;
     found.retain(|(_, system)| args.system.as_ref().is_none_or(|wanted| wanted == system));
     let (cluster, system) = match found.as_slice() {
         [one] => one.clone(),
@@ -55,15 +55,15 @@ pub(super) async fn run(
             return Err(Failure::Usage(text.to_owned()));
         }
     };
-    let place = known.open(&cluster, &system).await?;
+    let repository = backup_context.open(&cluster, &system).await?;
     let mut versions = Vec::new();
-    for name in configuration::names(&place.sites).await.map_err(failed)?.iter().rev() {
-        match configuration::read(&place.sites, &place.seal, name).await {
-            Ok(stored) => versions.push(Version {
+    for name in configuration::names(&repository.repositories).await.map_err(failed)?.iter().rev() {
+        match configuration::read(&repository.repositories, &repository.cipher, name).await {
+            Ok(stored) => versions.push(ConfigVersion {
                 saved_unix_ms: stored.saved_at.0,
                 control_plane: stored.control_plane,
                 revision: stored.revision,
-                configuration: quorate_config::document(&stored.spec),
+                configuration: quorate_config::spec_to_document(&stored.spec),
             }),
             Err(error @ quorate_backup::Error::Damaged { .. }) => output::note(&error.to_string())?,
             Err(error) => return Err(failed(error)),
@@ -78,11 +78,11 @@ pub(super) async fn run(
     }
     versions.reverse();
     let mut texts = Vec::new();
-    for Version { saved_unix_ms, control_plane, revision, configuration } in &versions {
+    for ConfigVersion { saved_unix_ms, control_plane, revision, configuration } in &versions {
         let (at, body) =
             (output::time(*saved_unix_ms), toml::to_string_pretty(configuration).map_err(failed)?);
         let body = crate::config_file::with_end_marker(&body);
         texts.push(format!("# cluster {cluster}, revision {revision} of control plane {control_plane}, stored {at}\n{body}"));
     }
-    output::value(format, &Versions { cluster, system, versions }, || texts.join("\n"))
+    output::value(format, &ConfigVersions { cluster, system, versions }, || texts.join("\n"))
 }

@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
-use quorate_backup::base::Summary;
-use quorate_backup::export::{self, Wal, WalRange};
-use quorate_backup::keep::{Catalog, Unreachable};
+use quorate_backup::base::BackupSummary;
+use quorate_backup::export::{self, ExportRange, WalExport};
+use quorate_backup::keep::{Catalog, UnreachableTarget};
 use quorate_backup::log::usable_ancestry;
-use quorate_backup::restore::Target;
+use quorate_backup::restore::RecoveryTarget;
 use quorate_types::{Lsn, Timeline};
 use serde::Serialize;
 
-use super::retention::System;
-use super::{Known, failed, files, watched};
+use super::retention::SystemIdArg;
+use super::{BackupContext, failed, file_progress_text, with_progress};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -32,7 +32,7 @@ pub(super) struct ExportArgs {
     #[arg(long, value_name = "BACKUP")]
     backup: Option<String>,
     #[command(flatten)]
-    system: System,
+    system: SystemIdArg,
 }
 
 /// Arguments of `hactl backup export-wal`.
@@ -54,11 +54,11 @@ pub(super) struct ExportWalArgs {
     #[arg(long, value_name = "NUMBER")]
     timeline: Option<u32>,
     #[command(flatten)]
-    system: System,
+    system: SystemIdArg,
 }
 
 #[derive(Debug, Serialize)]
-struct Exported<'a> {
+struct ExportedBackup<'a> {
     backup: &'a str,
     file: &'a Path,
 }
@@ -73,9 +73,9 @@ struct ExportedWal<'a> {
 }
 
 /// The named backup, or the one that a restore to the end of the WAL would start from.
-fn choose(catalog: &Catalog, name: Option<&str>) -> Result<Summary, Failure> {
+fn choose_backup(catalog: &Catalog, name: Option<&str>) -> Result<BackupSummary, Failure> {
     let Some(name) = name else {
-        return Ok(catalog.plan(&Target::Latest, None).map_err(failed)?.backup);
+        return Ok(catalog.plan(&RecoveryTarget::Latest, None).map_err(failed)?.backup);
     };
     catalog.backups.readable.iter().find(|backup| backup.id == name).cloned().ok_or_else(|| {
         Failure::refused(format!("there is no readable backup {name}"), "see `hactl backup list`")
@@ -84,7 +84,7 @@ fn choose(catalog: &Catalog, name: Option<&str>) -> Result<Summary, Failure> {
 
 pub(super) async fn backup(
     args: &ExportArgs,
-    known: &Known,
+    backup_context: &BackupContext,
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
@@ -96,44 +96,50 @@ pub(super) async fn backup(
         let text = format!("{} exists", args.tar.display());
         return Err(Failure::refused(text, "name a new file, or - for standard output"));
     }
-    let (cluster, place) = args.system.open(known, cluster).await?;
-    let backup = choose(&known.catalog(&place, &cluster, None).await?, args.backup.as_deref())?;
-    if let Some(damage) = backup.damage() {
+    let (cluster, repository) = args.system.open(backup_context, cluster).await?;
+    let backup = choose_backup(
+        &backup_context.catalog(&repository, &cluster, None).await?,
+        args.backup.as_deref(),
+    )?;
+    if let Some(damage) = backup.damage_message() {
         output::note(&damage)?;
     }
     let progress = Arc::default();
     if to_stdout {
         let stdout = BufWriter::with_capacity(BUFFER_BYTES, io::stdout());
-        let written = export::archive(&place, &backup.id, stdout, &progress).await;
+        let written = export::archive(&repository, &backup.id, stdout, &progress).await;
         written.map_err(failed)?.1.flush()?;
         return output::note(&format!("exported backup {}", backup.id));
     }
-    let partial = Partial::create(&args.tar)?;
+    let partial = PartialFile::create(&args.tar)?;
     let file = BufWriter::with_capacity(BUFFER_BYTES, partial.file.try_clone()?);
-    let written = export::archive(&place, &backup.id, file, &progress);
-    let (_, mut file) = watched(written, format, || files(&progress)).await.map_err(failed)?;
-    file.flush().map_err(at(&args.tar))?;
+    let written = export::archive(&repository, &backup.id, file, &progress);
+    let (_, mut file) =
+        with_progress(written, format, || file_progress_text(&progress)).await.map_err(failed)?;
+    file.flush().map_err(write_error(&args.tar))?;
     partial.finish()?;
-    output::value(format, &Exported { backup: &backup.id, file: &args.tar }, || {
+    output::value(format, &ExportedBackup { backup: &backup.id, file: &args.tar }, || {
         format!("exported backup {} to {}; it is not encrypted\n", backup.id, args.tar.display())
     })
 }
 
 pub(super) async fn wal(
     args: &ExportWalArgs,
-    known: &Known,
+    backup_context: &BackupContext,
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let (cluster, place) = args.system.open(known, cluster).await?;
-    let catalog = known.catalog(&place, &cluster, args.timeline.map(Timeline)).await?;
-    let backup = choose(&catalog, args.backup.as_deref())?;
+    let (cluster, repository) = args.system.open(backup_context, cluster).await?;
+    let catalog =
+        backup_context.catalog(&repository, &cluster, args.timeline.map(Timeline)).await?;
+    let backup = choose_backup(&catalog, args.backup.as_deref())?;
     let from = args.from.unwrap_or(backup.start);
     if let Some(to) = args.to.filter(|to| *to <= from) {
         return Err(Failure::Usage(format!("--to {to}: give a position after the start, {from}")));
     }
-    let timeline = catalog.followed().ok_or_else(|| failed(Unreachable::NoWal))?;
-    if let Some((_, end)) = catalog.missing_tail().filter(|(of, _)| *of >= timeline)
+    let timeline = catalog.target_timeline().ok_or_else(|| failed(UnreachableTarget::NoWal))?;
+    if let Some((_, end)) =
+        catalog.missing_tail().filter(|(tail_timeline, _)| *tail_timeline >= timeline)
         && args.to.is_none()
         && args.timeline.is_none()
     {
@@ -142,9 +148,11 @@ pub(super) async fn wal(
             "name the end with --to; `hactl backup check` says what is lost",
         ));
     }
-    let ancestry = usable_ancestry(&place.sites, &place.seal, timeline).await.map_err(failed)?;
+    let ancestry = usable_ancestry(&repository.repositories, &repository.cipher, timeline)
+        .await
+        .map_err(failed)?;
     if args.from.is_none()
-        && ancestry.common(backup.stop_timeline, Lsn(0)) < backup.stop
+        && ancestry.shared_until(backup.stop_timeline, Lsn(0)) < backup.stop
         && backup.stop_timeline != timeline
     {
         return Err(Failure::refused(
@@ -152,21 +160,26 @@ pub(super) async fn wal(
             format!("add --timeline {}, or name an older backup", backup.stop_timeline),
         ));
     }
-    let segment_bytes = export::segment_bytes(&place.sites, &place.seal, &backup.id).await;
+    let segment_bytes =
+        export::segment_bytes(&repository.repositories, &repository.cipher, &backup.id).await;
     let range =
-        WalRange { timeline, from, to: args.to, segment_bytes: segment_bytes.map_err(failed)? };
-    let mut wal = Wal::segments(&place, range).await.map_err(failed)?;
+        ExportRange { timeline, from, to: args.to, segment_bytes: segment_bytes.map_err(failed)? };
+    let mut wal = WalExport::segments(&repository, range).await.map_err(failed)?;
     let directory = args.directory.as_path();
-    DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(at(directory))?;
-    let owner = directory.metadata().map_err(at(directory))?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
+        .map_err(write_error(directory))?;
+    let owner = directory.metadata().map_err(write_error(directory))?;
     let mut count = 0;
     while let Some((name, mut content)) = wal.next().await.map_err(failed)? {
         let path = directory.join(name);
-        let mut partial = Partial::create(&path)?;
-        io::copy(&mut content, &mut partial.file).map_err(at(&path))?;
+        let mut partial = PartialFile::create(&path)?;
+        io::copy(&mut content, &mut partial.file).map_err(write_error(&path))?;
         if nix::unistd::geteuid().is_root() {
             let (user, group) = (Some(owner.uid()), Some(owner.gid()));
-            std::os::unix::fs::fchown(&partial.file, user, group).map_err(at(&path))?;
+            std::os::unix::fs::fchown(&partial.file, user, group).map_err(write_error(&path))?;
         }
         partial.finish()?;
         count += 1;
@@ -180,33 +193,33 @@ pub(super) async fn wal(
     })
 }
 
-fn at(path: &Path) -> impl FnOnce(io::Error) -> Failure {
+fn write_error(path: &Path) -> impl FnOnce(io::Error) -> Failure {
     move |error| failed(format!("cannot write {}: {error}", path.display()))
 }
 
 /// A temporary file that is renamed to its final name only when it is complete.
-struct Partial {
+struct PartialFile {
     file: File,
     temporary: PathBuf,
     path: PathBuf,
 }
 
-impl Partial {
+impl PartialFile {
     fn create(path: &Path) -> Result<Self, Failure> {
         let mut temporary = path.to_owned();
         temporary.as_mut_os_string().push(format!(".partial-{}", std::process::id()));
         // An exclusive create follows no link that the directory's owner may have put there.
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary);
-        Ok(Self { file: file.map_err(at(path))?, temporary, path: path.to_owned() })
+        Ok(Self { file: file.map_err(write_error(path))?, temporary, path: path.to_owned() })
     }
 
     fn finish(self) -> Result<(), Failure> {
         let done = self.file.sync_all().and_then(|()| std::fs::rename(&self.temporary, &self.path));
-        done.map_err(at(&self.path))
+        done.map_err(write_error(&self.path))
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         // After `finish` the temporary name no longer exists.
         let _ = std::fs::remove_file(&self.temporary);

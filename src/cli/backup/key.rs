@@ -6,7 +6,7 @@ use clap::Args;
 use quorate_backup::keep;
 use serde::Serialize;
 
-use super::{Known, failed, member};
+use super::{BackupContext, failed, select_member};
 use crate::confirm::Consent;
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -22,7 +22,7 @@ pub(super) struct RotateArgs {
 }
 
 #[derive(Debug, Serialize)]
-struct Rotated {
+struct RotatedKey {
     cluster: String,
     /// The number of the new key, which is not secret.
     key: String,
@@ -31,23 +31,24 @@ struct Rotated {
 
 pub(super) async fn rotate(
     args: &RotateArgs,
-    known: &Known,
+    backup_context: &BackupContext,
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    args.consent.possible()?;
-    let member = member(known, cluster)?;
+    args.consent.require_promptable()?;
+    let member = select_member(backup_context, cluster)?;
     args.consent.ask(&format!(
         "Rotate the backup encryption key of cluster {}? Printed keys, and standby clusters that use them, cannot read newer \
          backups and WAL until you replace them. All nodes must run this version.",
         member.cluster
     ))?;
-    let place = keep::rotate_key(&member, &known.sites).await.map_err(failed)?;
+    let repository =
+        keep::rotate_key(&member, &backup_context.repositories).await.map_err(failed)?;
     // The guarantee that the old key decrypts nothing new holds only after every writer has
     // rechecked the key.
-    tokio::time::sleep(place.sites.check_interval() + POLL_MARGIN).await;
-    let (key, generation) = (place.keys.number(), place.keys.generation());
-    let rotated = Rotated { cluster: member.cluster, key, generation };
+    tokio::time::sleep(repository.repositories.check_interval() + POLL_MARGIN).await;
+    let (key, generation) = (repository.keys.number(), repository.keys.generation());
+    let rotated = RotatedKey { cluster: member.cluster, key, generation };
     output::value(format, &rotated, || {
         format!("cluster {} now encrypts its backups with key {}", rotated.cluster, rotated.key)
     })?;
@@ -56,14 +57,17 @@ pub(super) async fn rotate(
     )
 }
 
-pub(super) async fn key(known: &Known, cluster: Option<&str>) -> Result<(), Failure> {
-    let places = known.places(cluster).await?;
-    if places.is_empty() {
+pub(super) async fn key(
+    backup_context: &BackupContext,
+    cluster: Option<&str>,
+) -> Result<(), Failure> {
+    let clusters = backup_context.list_clusters(cluster).await?;
+    if clusters.is_empty() {
         return Err(failed("there are no backups yet, and so no key"));
     }
-    for (cluster, system) in places {
-        let place = known.open(&cluster, &system).await?;
-        let text = place.keys.export(&place.sites).await.map_err(failed)?;
+    for (cluster, system) in clusters {
+        let repository = backup_context.open(&cluster, &system).await?;
+        let text = repository.keys.export(&repository.repositories).await.map_err(failed)?;
         output::note(&format!("The key of {cluster} (system {system}):"))?;
         output::line(text)?;
     }

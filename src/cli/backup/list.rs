@@ -1,23 +1,23 @@
 //! `hactl backup list`: the base backups, and the times that can be restored.
 
-use quorate_backup::base::Summary;
-use quorate_backup::check::{Report, RepositoryReport, TimeRange};
-use quorate_backup::keep::{Catalog, Place, RangeEnd};
-use quorate_backup::trial::Trial;
-use quorate_domain::backup::Note;
+use quorate_backup::base::BackupSummary;
+use quorate_backup::check::{CheckReport, RepositoryReport, TimeRange};
+use quorate_backup::keep::{Catalog, OpenRepository, RangeEnd};
+use quorate_backup::trial::TestRestoreRecord;
+use quorate_domain::backup::BackupStatus;
 use quorate_host::small_file;
 use quorate_types::Timeline;
 use serde::Serialize;
 
-use super::timelines::{self, State, TimelineRow};
-use super::{Known, failed};
+use super::timelines::{self, TimelineRow, TimelineState};
+use super::{BackupContext, failed};
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
-use crate::table::{Column, Screen, Text, Tone, render};
+use crate::table::{CellText, Column, Screen, Tone, render};
 
 /// The backups of one cluster.
 #[derive(Debug, Serialize)]
-struct Shown {
+struct ClusterBackups {
     cluster: String,
     system: String,
     /// The unbroken range that extends to the end of the WAL.
@@ -26,66 +26,73 @@ struct Shown {
     /// The other ranges of the current timeline, newest first. Each ends at a gap or at a fork.
     before_gaps: Vec<TimeRange>,
     timelines: Vec<TimelineRow>,
-    backups: Vec<Summary>,
+    backups: Vec<BackupSummary>,
     /// The recent test restores, newest last.
-    trials: Vec<Trial>,
+    trials: Vec<TestRestoreRecord>,
     /// Errors for manifests and WAL objects that cannot be read.
     unreadable: Vec<String>,
-    repositories: Vec<Repository>,
+    repositories: Vec<RepositoryRow>,
     /// The last repository check.
-    check: Option<Report>,
+    check: Option<CheckReport>,
     warnings: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
-struct Repository {
+struct RepositoryRow {
     repository: String,
     /// Time of the last test restore that verified the repository.
     verified_unix_ms: Option<u64>,
 }
 
-impl Known {
+impl BackupContext {
     /// Reads the catalog of what can be restored. On a node it also detects WAL that was archived
     /// and is now missing.
     pub(crate) async fn catalog(
         &self,
-        place: &Place,
+        repository: &OpenRepository,
         cluster: &str,
         timeline: Option<Timeline>,
     ) -> Result<Catalog, Failure> {
         // Read the status files first. The repositories are listed later, so they must have at
         // least this much WAL.
-        let notes = self.node.iter().flat_map(|node| {
+        let statuses = self.node.iter().flat_map(|node| {
             let members = node.members.iter().filter(|member| member.cluster.as_str() == cluster);
-            members.filter_map(|member| small_file::read(&node.backup_note(member)).ok().flatten())
+            members.filter_map(|member| {
+                small_file::read(&node.backup_status_path(member)).ok().flatten()
+            })
         });
-        let archived = notes.filter_map(|text| serde_json::from_str::<Note>(&text).ok()?.log_until);
+        let archived =
+            statuses.filter_map(|text| serde_json::from_str::<BackupStatus>(&text).ok()?.log_until);
         let archived = archived.max();
-        let mut catalog = place.catalog(timeline).await.map_err(failed)?;
-        archived.into_iter().for_each(|mark| catalog.expect_wal(mark));
+        let mut catalog = repository.catalog(timeline).await.map_err(failed)?;
+        archived.into_iter().for_each(|wal_end| catalog.expect_wal(wal_end));
         Ok(catalog)
     }
 }
 
 pub(super) async fn list(
-    known: &Known,
+    backup_context: &BackupContext,
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let configured = quorate_backup::daemon::sites(&known.backup).map_err(failed)?.names();
+    let configured =
+        quorate_backup::daemon::open_repositories(&backup_context.backup).map_err(failed)?.names();
     let mut all = Vec::new();
-    for (cluster, system) in known.places(cluster).await? {
-        let place = known.open(&cluster, &system).await?;
-        let catalog = known.catalog(&place, &cluster, None).await?;
+    for (cluster, system) in backup_context.list_clusters(cluster).await? {
+        let opened = backup_context.open(&cluster, &system).await?;
+        let catalog = backup_context.catalog(&opened, &cluster, None).await?;
         let ranges = catalog.ranges().into_iter().map(TimeRange::from);
         let (last, before_gaps): (Vec<_>, _) =
             ranges.partition(|one| one.end == RangeEnd::EndOfWal);
-        let repository = |repository: &String| Repository {
-            verified_unix_ms: catalog.verification.verified(repository).map(|trial| trial.ended.0),
+        let repository = |repository: &String| RepositoryRow {
+            verified_unix_ms: catalog
+                .verification
+                .verified(repository)
+                .map(|record| record.ended.0),
             repository: repository.clone(),
         };
         let manifests = catalog.backups.unreadable.iter().map(ToString::to_string);
-        all.push(Shown {
+        all.push(ClusterBackups {
             cluster,
             system,
             from_unix_ms: last.first().map(|range| range.from_unix_ms),
@@ -94,15 +101,15 @@ pub(super) async fn list(
             timelines: timelines::rows(&catalog),
             unreadable: manifests.chain(catalog.damaged_wal.clone()).collect(),
             repositories: configured.iter().map(repository).collect(),
-            warnings: place.sites.damage_seen(),
+            warnings: opened.repositories.damage_warnings(),
             backups: catalog.backups.readable,
-            trials: catalog.verification.trials,
+            trials: catalog.verification.test_restores,
             check: catalog.verification.check,
         });
     }
     output::value(format, &all, || match all.is_empty() {
         true => "there are no backups yet\n".to_owned(),
-        false => all.iter().map(shown).collect::<Vec<_>>().join("\n"),
+        false => all.iter().map(render_cluster).collect::<Vec<_>>().join("\n"),
     })
 }
 
@@ -110,23 +117,23 @@ const COLUMNS: [Column; 6] = [
     Column::new("BACKUP"),
     Column::new("ENDED"),
     Column::new("SIZE").right(),
-    Column::new("NEW").right().spare(1),
-    Column::new("OF").spare(2),
+    Column::new("NEW").right().optional(1),
+    Column::new("OF").optional(2),
     Column::new("VERIFIED"),
 ];
 
 /// The result of the last test restore of a backup.
-fn verified(of: &Shown, backup: &Summary) -> Text {
+fn verified_cell(listing: &ClusterBackups, backup: &BackupSummary) -> CellText {
     let is_broken =
-        of.check.as_ref().is_some_and(|check| check.broken_backups.contains(&backup.id));
-    match of.trials.iter().rfind(|trial| trial.backup == backup.id) {
-        _ if !backup.is_good() || is_broken => Text::toned("DAMAGED", Tone::Bad),
+        listing.check.as_ref().is_some_and(|check| check.broken_backups.contains(&backup.id));
+    match listing.trials.iter().rfind(|record| record.backup == backup.id) {
+        _ if !backup.is_good() || is_broken => CellText::toned("DAMAGED", Tone::Bad),
         None => "-".into(),
-        Some(Trial { damage: Some(_), .. }) => Text::toned("FAILED", Tone::Bad),
-        Some(Trial { skipped: Some(_), ended, .. }) => {
+        Some(TestRestoreRecord { damage: Some(_), .. }) => CellText::toned("FAILED", Tone::Bad),
+        Some(TestRestoreRecord { skipped: Some(_), ended, .. }) => {
             format!("{}, tables not checked", output::time(ended.0)).into()
         }
-        Some(Trial { ended, .. }) => Text::toned(output::time(ended.0), Tone::Good),
+        Some(TestRestoreRecord { ended, .. }) => CellText::toned(output::time(ended.0), Tone::Good),
     }
 }
 
@@ -148,48 +155,50 @@ pub(super) fn ranges_text(ranges: &[TimeRange]) -> String {
     if all.is_empty() { "nothing".to_owned() } else { all.join(", and ") }
 }
 
-fn repository_line(of: &Shown, one: &Repository) -> String {
+fn repository_line(listing: &ClusterBackups, one: &RepositoryRow) -> String {
     let verified = one.verified_unix_ms.map(output::time);
     let verified =
         verified.map_or_else(|| "not verified".to_owned(), |at| format!("verified {at}"));
-    let report = of.check.as_ref().and_then(|check| check.of(&one.repository));
+    let report = listing.check.as_ref().and_then(|check| check.for_repository(&one.repository));
     let checked = report.map(|report| format!(", checked {}", output::time(report.checked.0)));
     let found = report.and_then(RepositoryReport::summary).map(|summary| format!("\n{summary}"));
     let (checked, found) = (checked.unwrap_or_default(), found.unwrap_or_default());
     format!("repository {}: {verified}{checked}{found}", one.repository)
 }
 
-fn shown(of: &Shown) -> String {
-    let current = of.timelines.iter().find(|timeline| timeline.state == State::Current);
+fn render_cluster(listing: &ClusterBackups) -> String {
+    let current =
+        listing.timelines.iter().find(|timeline| timeline.state == TimelineState::Current);
     let window = match current.map(|timeline| &timeline.restorable[..]) {
         None | Some([]) => "cannot be restored: there is no base backup with its WAL".to_owned(),
         Some(ranges) => format!("can be restored {}", ranges_text(ranges)),
     };
-    let row = |backup: &Summary| -> Vec<Text> {
+    let row = |backup: &BackupSummary| -> Vec<CellText> {
         vec![
             backup.id.clone().into(),
             output::time(backup.ended.0).into(),
             bytes(backup.data_bytes).into(),
             bytes(backup.new_bytes).into(),
             if backup.standby { "standby" } else { "primary" }.into(),
-            verified(of, backup),
+            verified_cell(listing, backup),
         ]
     };
-    let rows: Vec<_> = of.backups.iter().map(row).collect();
+    let rows: Vec<_> = listing.backups.iter().map(row).collect();
     let table = render(&COLUMNS, &rows, Screen::stdout());
-    let abandoned = of.timelines.iter().filter(|timeline| timeline.state == State::Abandoned);
+    let abandoned =
+        listing.timelines.iter().filter(|timeline| timeline.state == TimelineState::Abandoned);
     let abandoned = abandoned.filter(|timeline| !timeline.restorable.is_empty()).map(|one| {
         format!("with --timeline {} (abandoned): {}", one.timeline, ranges_text(&one.restorable))
     });
-    let skipped = of.trials.last().and_then(|trial| trial.skipped.as_ref());
+    let skipped = listing.trials.last().and_then(|record| record.skipped.as_ref());
     let lines = abandoned
-        .chain(of.repositories.iter().map(|one| repository_line(of, one)))
+        .chain(listing.repositories.iter().map(|one| repository_line(listing, one)))
         .chain(
             skipped.map(|s| format!("the last test restore did not check the tables: {}", s.why)),
         )
-        .chain(of.backups.iter().filter_map(Summary::damage))
-        .chain(of.check.as_ref().and_then(Report::loss))
-        .chain(of.unreadable.iter().chain(&of.warnings).cloned());
+        .chain(listing.backups.iter().filter_map(BackupSummary::damage_message))
+        .chain(listing.check.as_ref().and_then(CheckReport::loss))
+        .chain(listing.unreadable.iter().chain(&listing.warnings).cloned());
     let lines: String = lines.map(|line| line + "\n").collect();
-    format!("{} {window} (system {})\n{table}{lines}", of.cluster, of.system)
+    format!("{} {window} (system {})\n{table}{lines}", listing.cluster, listing.system)
 }

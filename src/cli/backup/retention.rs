@@ -2,49 +2,54 @@
 
 use clap::Args;
 use quorate_backup::daemon;
-use quorate_backup::keep::Place;
+use quorate_backup::keep::OpenRepository;
 use quorate_backup::log::{self, now};
-use quorate_backup::retention::{self, Reason, Rules, manual};
+use quorate_backup::retention::{self, KeepReason, RetentionRules, manual};
 use serde::Serialize;
 
-use super::{Known, failed};
+use super::{BackupContext, failed};
 use crate::confirm::Consent;
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::restore::wanted;
-use crate::table::{Column, Screen, Text, render};
+use crate::restore::select_cluster;
+use crate::table::{CellText, Column, Screen, render};
 
 /// Chooses among clusters that have had the same name.
 #[derive(Debug, Args)]
-pub(super) struct System {
+pub(super) struct SystemIdArg {
     /// The system identifier, if several clusters have had this name
     #[arg(long, value_name = "NUMBER")]
     system: Option<String>,
 }
 
-impl System {
+impl SystemIdArg {
     /// Opens the cluster's backups in the reachable repositories. Also returns the cluster's name.
     pub(super) async fn open(
         &self,
-        known: &Known,
+        backup_context: &BackupContext,
         cluster: Option<&str>,
-    ) -> Result<(String, Place), Failure> {
-        let (cluster, system) = wanted(known, cluster, self.system.as_deref()).await?;
-        let place = known.open(&cluster, &system).await?;
-        Ok((cluster, place))
+    ) -> Result<(String, OpenRepository), Failure> {
+        let (cluster, system) =
+            select_cluster(backup_context, cluster, self.system.as_deref()).await?;
+        let repository = backup_context.open(&cluster, &system).await?;
+        Ok((cluster, repository))
     }
 
     /// Opens the cluster's backups in all repositories, because a skipped one could hold a newer
     /// retention decision.
-    async fn open_all(&self, known: &Known, cluster: Option<&str>) -> Result<Place, Failure> {
-        let (_, place) = self.open(known, cluster).await?;
-        if place.sites.health().len() < known.backup.sites.len() {
+    async fn open_all(
+        &self,
+        backup_context: &BackupContext,
+        cluster: Option<&str>,
+    ) -> Result<OpenRepository, Failure> {
+        let (_, repository) = self.open(backup_context, cluster).await?;
+        if repository.repositories.health().len() < backup_context.backup.repositories.len() {
             return Err(Failure::refused(
                 "retention needs every repository, and one is left out or does not answer",
                 "run the command again when all of them answer",
             ));
         }
-        Ok(place)
+        Ok(repository)
     }
 }
 
@@ -57,7 +62,7 @@ pub(super) struct KeepArgs {
     #[arg(long)]
     release: bool,
     #[command(flatten)]
-    system: System,
+    system: SystemIdArg,
 }
 
 /// Arguments of `hactl backup expire`.
@@ -71,66 +76,69 @@ pub(super) struct ExpireArgs {
     #[command(flatten)]
     consent: Consent,
     #[command(flatten)]
-    system: System,
+    system: SystemIdArg,
 }
 
 #[derive(Debug, Serialize)]
-struct Changed<'a> {
+struct BackupStateChange<'a> {
     backup: &'a str,
     state: &'a str,
 }
 
 fn report(format: Format, backup: &str, state: &str, text: &str) -> Result<(), Failure> {
-    output::value(format, &Changed { backup, state }, || format!("backup {backup} {text}\n"))
+    output::value(format, &BackupStateChange { backup, state }, || {
+        format!("backup {backup} {text}\n")
+    })
 }
 
 pub(super) async fn keep(
     args: &KeepArgs,
-    known: &Known,
+    backup_context: &BackupContext,
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let Place { sites, seal, .. } = args.system.open_all(known, cluster).await?;
+    let OpenRepository { repositories, cipher, .. } =
+        args.system.open_all(backup_context, cluster).await?;
     if args.release {
-        manual::release(&sites, &seal, &args.backup).await.map_err(failed)?;
+        manual::release(&repositories, &cipher, &args.backup).await.map_err(failed)?;
         return report(format, &args.backup, "released", "is subject to retention again");
     }
-    manual::keep(&sites, &seal, &args.backup).await.map_err(failed)?;
+    manual::keep(&repositories, &cipher, &args.backup).await.map_err(failed)?;
     report(format, &args.backup, "kept", "is kept until it is released")
 }
 
 pub(super) async fn expire(
     args: &ExpireArgs,
-    known: &Known,
+    backup_context: &BackupContext,
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
     if !args.dry_run {
-        args.consent.possible()?;
+        args.consent.require_promptable()?;
     }
-    let place = args.system.open_all(known, cluster).await?;
+    let repository = args.system.open_all(backup_context, cluster).await?;
     let Some(backup) = &args.backup else {
         if args.dry_run {
-            return show(&args.system, known, cluster, format).await;
+            return show(&args.system, backup_context, cluster, format).await;
         }
         args.consent.ask("Remove what the retention settings in this file do not keep?")?;
-        return apply(&place, known, format).await;
+        return apply(&repository, backup_context, format).await;
     };
-    manual::may_expire(&place, backup).await.map_err(failed)?;
+    manual::may_expire(&repository, backup).await.map_err(failed)?;
     if args.dry_run {
         return report(format, backup, "unchanged", "would be removed");
     }
     args.consent.ask(&format!(
         "Remove backup {backup}? Times that no older backup leads to can no longer be restored."
     ))?;
-    manual::expire(&place, backup).await.map_err(failed)?;
-    check_deleted(&place)?;
+    manual::expire(&repository, backup).await.map_err(failed)?;
+    check_deleted(&repository)?;
     report(format, backup, "expired", "is removed; its space is freed within two days")
 }
 
 /// Fails if a repository has kept what the command deleted, so that the output never claims otherwise.
-fn check_deleted(place: &Place) -> Result<(), Failure> {
-    let keeping = place.sites.undeletable();
+fn check_deleted(repository: &OpenRepository) -> Result<(), Failure> {
+    let keeping = repository.repositories.undeletable();
     if keeping.is_empty() {
         return Ok(());
     }
@@ -142,62 +150,79 @@ fn check_deleted(place: &Place) -> Result<(), Failure> {
 }
 
 #[derive(Debug, Serialize)]
-struct Applied {
+struct ExpireOutput {
     removed_objects: usize,
     marked_objects: usize,
 }
 
-async fn apply(place: &Place, known: &Known, format: Format) -> Result<(), Failure> {
-    let rules = rules(place, known).await?;
-    let done = retention::tidy(&place.sites, &place.seal, &rules, now()).await.map_err(failed)?;
-    check_deleted(place)?;
-    place.sites.sweep().await;
+async fn apply(
+    repository: &OpenRepository,
+    backup_context: &BackupContext,
+    format: Format,
+) -> Result<(), Failure> {
+    let rules = rules(repository, backup_context).await?;
+    let done =
+        retention::expire_backups(&repository.repositories, &repository.cipher, &rules, now())
+            .await
+            .map_err(failed)?;
+    check_deleted(repository)?;
+    repository.repositories.sweep().await;
     let (removed, marked) = (done.removed, done.marks.len().saturating_sub(done.removed));
-    output::value(format, &Applied { removed_objects: removed, marked_objects: marked }, || {
-        format!("removed {removed} objects; {marked} more are removed a day after they expired\n")
-    })
+    output::value(
+        format,
+        &ExpireOutput { removed_objects: removed, marked_objects: marked },
+        || {
+            format!(
+                "removed {removed} objects; {marked} more are removed a day after they expired\n"
+            )
+        },
+    )
 }
 
 /// The rules in the configuration file.
-async fn rules(place: &Place, known: &Known) -> Result<Rules, Failure> {
-    let plan = daemon::plan(&known.backup);
-    Ok(Rules {
-        window_ms: u64::try_from(plan.window.as_millis()).unwrap_or(u64::MAX),
-        counts: plan.keep,
-        current: log::timelines(&place.sites).await.map_err(failed)?.pop_last(),
-        ..Rules::default()
+async fn rules(
+    repository: &OpenRepository,
+    backup_context: &BackupContext,
+) -> Result<RetentionRules, Failure> {
+    let policy = daemon::backup_policy(&backup_context.backup);
+    Ok(RetentionRules {
+        window_ms: u64::try_from(policy.window.as_millis()).unwrap_or(u64::MAX),
+        counts: policy.retention_counts,
+        current: log::timelines(&repository.repositories).await.map_err(failed)?.pop_last(),
+        ..RetentionRules::default()
     })
 }
 
 #[derive(Debug, Serialize)]
-struct Row {
+struct RetentionRow {
     backup: String,
     ended_unix_ms: u64,
     /// Empty for a backup that will expire.
-    kept_by: Vec<Reason>,
+    kept_by: Vec<KeepReason>,
 }
 
 const COLUMNS: [Column; 3] = [Column::new("BACKUP"), Column::new("ENDED"), Column::new("KEPT BY")];
 
 /// Shows what the settings in the configuration file keep.
 pub(super) async fn show(
-    system: &System,
-    known: &Known,
+    system: &SystemIdArg,
+    backup_context: &BackupContext,
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let place = system.open_all(known, cluster).await?;
-    let rules = rules(&place, known).await?;
-    let verdict = retention::evaluate(&place.sites, &place.seal, &rules, now()).await;
+    let repository = system.open_all(backup_context, cluster).await?;
+    let rules = rules(&repository, backup_context).await?;
+    let verdict =
+        retention::evaluate(&repository.repositories, &repository.cipher, &rules, now()).await;
     let verdict = verdict.map_err(failed)?;
-    let row = |backup: &retention::Backup| Row {
+    let row = |backup: &retention::RetentionBackup| RetentionRow {
         backup: backup.id.clone(),
         ended_unix_ms: backup.ended.0,
-        kept_by: verdict.needed.backups.get(&backup.id).into_iter().flatten().copied().collect(),
+        kept_by: verdict.retained.backups.get(&backup.id).into_iter().flatten().copied().collect(),
     };
     let rows: Vec<_> = verdict.backups.iter().map(row).collect();
     output::value(format, &rows, || {
-        let cells = |row: &Row| -> Vec<Text> {
+        let cells = |row: &RetentionRow| -> Vec<CellText> {
             let reasons = row.kept_by.iter().map(|reason| reason.text().to_owned());
             let reasons = reasons.reduce(|a, b| format!("{a}, {b}"));
             let reasons = reasons.unwrap_or_else(|| "nothing: it will expire".to_owned());

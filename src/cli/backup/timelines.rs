@@ -5,10 +5,10 @@ use quorate_backup::keep::{Catalog, TimelineInfo};
 use quorate_types::{Lsn, Timeline};
 use serde::Serialize;
 
-use super::Known;
+use super::BackupContext;
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::table::{Column, Screen, Text, render};
+use crate::table::{CellText, Column, Screen, render};
 
 #[derive(Debug, Serialize)]
 struct ClusterTimelines {
@@ -24,14 +24,14 @@ pub(super) struct TimelineRow {
     /// LSN at which the timeline forked from its parent.
     fork_lsn: Option<Lsn>,
     began_unix_ms: Option<u64>,
-    pub(super) state: State,
+    pub(super) state: TimelineState,
     /// Time ranges that can be restored on this timeline, newest first.
     pub(super) restorable: Vec<TimeRange>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum State {
+pub(super) enum TimelineState {
     /// The timeline that a restore follows by default.
     Current,
     /// A timeline whose WAL all leads to the current timeline.
@@ -48,9 +48,9 @@ pub(super) fn rows(catalog: &Catalog) -> Vec<TimelineRow> {
         fork_lsn: info.history.parent().map(|_| info.history.start()),
         began_unix_ms: info.began.map(|at| at.millis().0),
         state: match catalog.is_abandoned(timeline) {
-            true => State::Abandoned,
-            false if catalog.followed() == Some(timeline) => State::Current,
-            false => State::Ancestor,
+            true => TimelineState::Abandoned,
+            false if catalog.target_timeline() == Some(timeline) => TimelineState::Current,
+            false => TimelineState::Ancestor,
         },
         restorable: catalog.ranges_of(timeline).into_iter().map(TimeRange::from).collect(),
     };
@@ -58,14 +58,14 @@ pub(super) fn rows(catalog: &Catalog) -> Vec<TimelineRow> {
 }
 
 pub(super) async fn timelines(
-    known: &Known,
+    backup_context: &BackupContext,
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
     let mut all = Vec::new();
-    for (cluster, system) in known.places(cluster).await? {
-        let place = known.open(&cluster, &system).await?;
-        let timelines = rows(&known.catalog(&place, &cluster, None).await?);
+    for (cluster, system) in backup_context.list_clusters(cluster).await? {
+        let repository = backup_context.open(&cluster, &system).await?;
+        let timelines = rows(&backup_context.catalog(&repository, &cluster, None).await?);
         all.push(ClusterTimelines { cluster, system, timelines });
     }
     output::value(format, &all, || match all.is_empty() {
@@ -83,9 +83,9 @@ const COLUMNS: [Column; 6] = [
     Column::new("TO"),
 ];
 
-fn table(of: &ClusterTimelines) -> String {
-    let mut rows: Vec<Vec<Text>> = Vec::new();
-    for one in &of.timelines {
+fn table(listing: &ClusterTimelines) -> String {
+    let mut rows: Vec<Vec<CellText>> = Vec::new();
+    for one in &listing.timelines {
         let or_dash = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
         let mut head = [
             one.timeline.to_string(),
@@ -99,8 +99,15 @@ fn table(of: &ClusterTimelines) -> String {
             ranges.push(["-", "-"].map(str::to_owned));
         }
         for range in ranges {
-            rows.push(std::mem::take(&mut head).into_iter().chain(range).map(Text::from).collect());
+            rows.push(
+                std::mem::take(&mut head).into_iter().chain(range).map(CellText::from).collect(),
+            );
         }
     }
-    format!("{} (system {})\n{}", of.cluster, of.system, render(&COLUMNS, &rows, Screen::stdout()))
+    format!(
+        "{} (system {})\n{}",
+        listing.cluster,
+        listing.system,
+        render(&COLUMNS, &rows, Screen::stdout())
+    )
 }

@@ -1,75 +1,77 @@
 //! `hactl backup verify`: a test restore on this node.
 
-use quorate_backup::check::{Report, RepositoryReport};
-use quorate_backup::daemon::trial::{Ground, Steps};
-use quorate_backup::trial::{Selection, Trial};
+use quorate_backup::check::{CheckReport, RepositoryReport};
+use quorate_backup::daemon::trial::{TestRestoreEnv, TestRestoreProgress};
+use quorate_backup::trial::{RepositorySelection, TestRestoreRecord};
 use quorate_backup::{daemon, keep};
 use serde::Serialize;
 
-use super::{Known, failed, member, watched};
+use super::{BackupContext, failed, select_member, with_progress};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
 #[derive(Debug, Serialize)]
-struct Verified<'a> {
+struct VerifyOutput<'a> {
     #[serde(flatten)]
-    trial: &'a Trial,
-    check: &'a Report,
+    trial: &'a TestRestoreRecord,
+    check: &'a CheckReport,
 }
 
 pub(super) async fn verify(
-    known: &Known,
+    backup_context: &BackupContext,
     cluster: Option<&str>,
     whole: bool,
     format: Format,
 ) -> Result<(), Failure> {
-    let member = member(known, cluster)?;
-    let of = known.node.iter().flat_map(|node| node.members.iter().map(move |of| (node, of)));
+    let member = select_member(backup_context, cluster)?;
+    let of =
+        backup_context.node.iter().flat_map(|node| node.members.iter().map(move |of| (node, of)));
     let mut of = of
         .filter(|(_, of)| of.name.as_str() == member.name && of.cluster.as_str() == member.cluster);
     let Some((node, settings)) = of.next() else { return Err(failed("the member is gone")) };
-    let ground = Ground::of(settings, node, &known.backup);
+    let env = TestRestoreEnv::new(settings, node, &backup_context.backup);
     // The result is recorded in all repositories, whichever are read.
-    let sites = daemon::sites(&known.backup).map_err(failed)?;
-    let place = keep::place(&member, &sites).await.map_err(failed)?;
-    let selection = match known.repository {
-        Some(index) => Selection::One(index),
-        None if whole => Selection::All,
-        None => Selection::InTurn,
+    let repositories = daemon::open_repositories(&backup_context.backup).map_err(failed)?;
+    let repository = keep::open_repository(&member, &repositories).await.map_err(failed)?;
+    let selection = match backup_context.repository {
+        Some(index) => RepositorySelection::One(index),
+        None if whole => RepositorySelection::All,
+        None => RepositorySelection::InTurn,
     };
-    let steps = Steps::default();
-    let tested = daemon::trial::verify(&member, &place, &ground, (selection, whole), &steps);
-    let (trial, report) = watched(tested, format, || steps.said()).await.map_err(failed)?;
-    let failure = failure(&trial, &report);
-    output::value(format, &Verified { trial: &trial, check: &report }, || {
+    let progress = TestRestoreProgress::default();
+    let tested = daemon::trial::verify(&member, &repository, &env, (selection, whole), &progress);
+    let (record, report) =
+        with_progress(tested, format, || progress.summary()).await.map_err(failed)?;
+    let failure = failure(&record, &report);
+    output::value(format, &VerifyOutput { trial: &record, check: &report }, || {
         let found = report.repositories.iter().filter_map(RepositoryReport::summary);
         let found = found.chain(report.loss());
-        found.chain(result(&trial, failure.is_none())).map(|line| line + "\n").collect()
+        found.chain(result_text(&record, failure.is_none())).map(|line| line + "\n").collect()
     })?;
     failure.map_or(Ok(()), Err)
 }
 
 /// Describes what was verified, if the restore succeeded.
-fn result(trial: &Trial, is_pass: bool) -> Option<String> {
-    let checked: String = trial.checked.iter().map(|what| format!(", {what}")).collect();
-    let mut proven = format!("all its files, the WAL to {}{checked}", trial.until.1);
-    if !trial.verified_repositories.is_empty() {
-        proven += &format!("; read from {}", trial.verified_repositories.join(" and "));
+fn result_text(record: &TestRestoreRecord, is_pass: bool) -> Option<String> {
+    let checked: String = record.checked.iter().map(|what| format!(", {what}")).collect();
+    let mut verified = format!("all its files, the WAL to {}{checked}", record.until.1);
+    if !record.verified_repositories.is_empty() {
+        verified += &format!("; read from {}", record.verified_repositories.join(" and "));
     }
-    let backup = &trial.backup;
-    trial.damage.is_none().then(|| match &trial.skipped {
+    let backup = &record.backup;
+    record.damage.is_none().then(|| match &record.skipped {
         Some(skipped) => format!(
-            "backup {backup} was restored ({proven}), but its TABLES WERE NOT CHECKED: {}",
+            "backup {backup} was restored ({verified}), but its TABLES WERE NOT CHECKED: {}",
             skipped.why
         ),
-        None if is_pass => format!("backup {backup} is good: {proven}"),
-        None => format!("backup {backup} was restored: {proven}"),
+        None if is_pass => format!("backup {backup} is good: {verified}"),
+        None => format!("backup {backup} was restored: {verified}"),
     })
 }
 
-fn failure(trial: &Trial, report: &Report) -> Option<Failure> {
-    let backup = &trial.backup;
-    if let Some(damage) = &trial.damage {
+fn failure(record: &TestRestoreRecord, report: &CheckReport) -> Option<Failure> {
+    let backup = &record.backup;
+    if let Some(damage) = &record.damage {
         return Some(Failure::refused(
             format!("backup {backup} cannot be trusted: {damage}"),
             "a full base backup is taken automatically; `hactl backup now` takes it at once",
@@ -85,7 +87,7 @@ fn failure(trial: &Trial, report: &Report) -> Option<Failure> {
         let message = format!("repository {} is not verified", one.repository);
         return Some(Failure::refused(message, "run `hactl backup check` for the details"));
     }
-    let skipped = trial.skipped.as_ref().filter(|skipped| skipped.failed)?;
+    let skipped = record.skipped.as_ref().filter(|skipped| skipped.failed)?;
     Some(Failure::refused(
         format!("the tables of backup {backup} were not checked: {}", skipped.why),
         "fix that, and run `hactl backup verify` again",

@@ -7,25 +7,25 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_api::convert;
-use quorate_backup::daemon::configuration::{self, Current};
-use quorate_backup::daemon::promotion::Rehearsal;
-use quorate_backup::daemon::recover::{Order, Watched};
-use quorate_backup::log::Reach;
-use quorate_domain::specification::{Merged, StoredSpec};
+use quorate_backup::daemon::configuration::{self, CurrentSpec};
+use quorate_backup::daemon::promotion::PromotionRehearsal;
+use quorate_backup::daemon::recover::{RecoveryJob, RecoveryProgress};
+use quorate_backup::log::WalRange;
+use quorate_domain::specification::{MergedSpec, StoredSpec};
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_pb::v1;
-use quorate_postgres::distribution::Machine;
-use quorate_postgres::standalone::{self, Settings};
+use quorate_postgres::distribution::HostServices;
+use quorate_postgres::standalone::{self, SetOverrides};
 use quorate_postgres::{adopt, files};
 use quorate_types::Lsn;
 use tokio::time::{Instant, sleep};
 
-use super::{Here, LOOK};
-use crate::backup::{failed, watched};
+use super::{LocalClusterMember, POLL_INTERVAL};
+use crate::backup::{failed, with_progress};
 use crate::clusters::send_adoption;
 use crate::failure::Failure;
-use crate::operate::{refuse_on, requested_by};
-use crate::{Context, output};
+use crate::operate::{refuse_on_problems, requested_by};
+use crate::{CommandContext, output};
 
 /// How long the agent may take to report the stopped data directory.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,8 +33,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 const STANDBY_RULE: &str = "adopt.standby";
 
 /// The configuration that the promoted cluster gets.
-pub(super) struct Configuration {
-    own: Current,
+pub(super) struct PromotionConfig {
+    current: CurrentSpec,
     stored: Option<StoredSpec>,
     /// The values of `--set`.
     set: BTreeMap<String, String>,
@@ -42,50 +42,52 @@ pub(super) struct Configuration {
     in_files: BTreeMap<String, String>,
 }
 
-impl Configuration {
+impl PromotionConfig {
     /// Reads the repository's configuration and this control plane's.
     pub(super) async fn load(
-        context: &mut Context,
-        here: &Here<'_>,
+        context: &mut CommandContext,
+        local: &LocalClusterMember<'_>,
         set: &[String],
     ) -> Result<Self, Failure> {
         let usage = |error: standalone::Error| Failure::Usage(error.to_string());
-        Settings::parse(set)
+        SetOverrides::parse(set)
             .map_err(usage)?
-            .check(&here.binaries, &here.user)
+            .check(&local.binaries, &local.user)
             .await
             .map_err(usage)?;
         let set = set.iter().filter_map(|argument| argument.split_once('='));
         let set =
             set.map(|(name, value)| (name.trim().to_ascii_lowercase(), value.to_owned())).collect();
-        let own = Current::fetch(&mut context.client, &here.cluster).await.map_err(failed)?;
-        let (stored, warnings) = configuration::read_newest(&here.place).await.map_err(failed)?;
-        let loaded = Self { own, stored, set, in_files: BTreeMap::new() };
-        let kept =
+        let current =
+            CurrentSpec::fetch(&mut context.client, &local.cluster).await.map_err(failed)?;
+        let (stored, warnings) =
+            configuration::read_newest(&local.repository).await.map_err(failed)?;
+        let loaded = Self { current, stored, set, in_files: BTreeMap::new() };
+        let left_out =
             loaded.merged().left_out.into_iter().map(|line| format!("not taken over: {line}"));
-        for line in warnings.into_iter().chain(kept) {
+        for line in warnings.into_iter().chain(left_out) {
             output::note(&line)?;
         }
         Ok(loaded)
     }
 
-    fn merged(&self) -> Merged {
-        let own = || self.own.to_stored("", None);
-        let mut stored = self.stored.clone().unwrap_or_else(own);
+    fn merged(&self) -> MergedSpec {
+        let current = || self.current.to_stored("", None);
+        let mut stored = self.stored.clone().unwrap_or_else(current);
         stored.spec.parameters.extend(self.in_files.clone());
-        let mut merged = stored.merge_into(self.own.destination());
+        let mut merged = stored.merge_into(self.current.destination());
         merged.spec.parameters.retain(|name, _| !self.set.contains_key(&name.to_ascii_lowercase()));
         merged.spec.parameters.extend(self.set.clone());
         merged
     }
 
     /// Gives the stopped data directory the stored configuration, and overrides it where the cluster will differ.
-    pub(super) fn install(&mut self, here: &Here<'_>) -> Result<(), Failure> {
-        let (data, user) = (&here.own.data_dir, &here.user);
+    pub(super) fn install(&mut self, local: &LocalClusterMember<'_>) -> Result<(), Failure> {
+        let (data, user) = (&local.member.data_dir, &local.user);
         let stored = self.stored.as_ref().map(|stored| &stored.spec);
         configuration::install(stored, data, user).map_err(failed)?;
-        let read = || adopt::read(data, &adopt::places(data, &Machine::default()));
-        standalone::detach(data, user, Some(&Settings::default())).map_err(failed)?;
+        let read = || adopt::read(data, &adopt::locate_config(data, &HostServices::default()));
+        standalone::detach(data, user, Some(&SetOverrides::default())).map_err(failed)?;
         self.in_files = files::as_user(user, data, read).map_err(failed)?.parameters;
         let mut overrides = self.merged().spec.parameters;
         // A replay never archives.
@@ -94,20 +96,20 @@ impl Configuration {
         });
         let arguments: Vec<_> =
             overrides.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let overrides = Settings::parse(&arguments).map_err(failed)?;
+        let overrides = SetOverrides::parse(&arguments).map_err(failed)?;
         standalone::detach(data, user, Some(&overrides)).map(drop).map_err(failed)
     }
 
     /// Submits the configuration to the control plane, or only has it validated.
     pub(super) async fn submit(
         &self,
-        context: &mut Context,
+        context: &mut CommandContext,
         cluster: &str,
         dry_run: bool,
     ) -> Result<(), Failure> {
         let request = v1::UpdateSpecRequest {
             cluster: cluster.to_owned(),
-            expect_revision: self.own.revision,
+            expect_revision: self.current.revision,
             spec: Some(convert::spec(&self.merged().spec)),
             dry_run,
             requested_by: requested_by(),
@@ -124,7 +126,7 @@ impl Configuration {
 pub(super) fn check_members(
     cluster: &v1::Cluster,
     member: &str,
-    configuration: &Configuration,
+    configuration: &PromotionConfig,
 ) -> Result<(), Failure> {
     member_problem(cluster, member, &configuration.merged().spec)
         .map_or(Ok(()), |(text, hint)| Err(Failure::refused(text, hint)))
@@ -136,8 +138,8 @@ fn member_problem(
     spec: &ClusterSpec,
 ) -> Option<(String, &'static str)> {
     let tags = |m: &v1::Member| m.tags.clone().unwrap_or_default();
-    let may_lead = |m: &v1::Member| !m.nofailover && tags(m).delay_ms == 0;
-    if !cluster.members.iter().any(|m| m.name == member && may_lead(m)) {
+    let is_promotable = |m: &v1::Member| !m.nofailover && tags(m).delay_ms == 0;
+    if !cluster.members.iter().any(|m| m.name == member && is_promotable(m)) {
         let text =
             format!("member {member} is not registered, or has the tag nofailover or delay_ms");
         return Some((text, "promote another member, or remove the tag and restart hanode"));
@@ -146,7 +148,7 @@ fn member_problem(
         matches!(m.reachability(), v1::Reachability::Reporting | v1::Reachability::Awaited)
     };
     let others = cluster.members.iter().filter(|m| m.name != member);
-    let standbys = others.filter(|m| is_up(m) && may_lead(m) && !tags(m).nosync).count();
+    let standbys = others.filter(|m| is_up(m) && is_promotable(m) && !tags(m).nosync).count();
     let needed = spec.write_quorum_min as usize;
     (spec.synchronous != SynchronousMode::Async && standbys < needed).then(|| {
         let text = format!("write_quorum_min is {needed}, but only {standbys} other members can be synchronous standbys");
@@ -156,50 +158,61 @@ fn member_problem(
 
 /// Starts PostgreSQL with the cluster's settings and replays all WAL. `required` is the token's LSN.
 pub(super) async fn rehearse(
-    context: &Context,
-    here: &Here<'_>,
-    configuration: &Configuration,
-    reach: &Reach,
+    context: &CommandContext,
+    local: &LocalClusterMember<'_>,
+    configuration: &PromotionConfig,
+    wal_range: &WalRange,
     required: Lsn,
 ) -> Result<(), Failure> {
     let (program, spec) = (std::env::current_exe()?, configuration.merged().spec);
-    let state_dir = here.node.member_state_dir(here.own);
+    let state_dir = local.node.member_state_dir(local.member);
     // Data on a later timeline came from a lost repository, and already has all WAL that exists.
-    let timeline = here.control().await?.newest_timeline();
-    let end = if timeline > reach.timeline() { Lsn(1) } else { reach.to };
-    let order = Order { cut: reach.cut(), ..here.order(timeline.max(reach.timeline()), &program) };
-    let rehearsal =
-        Rehearsal { member: here.own, state_dir: &state_dir, spec: &spec, end, required };
-    let replay = Watched::default();
+    let timeline = local.control().await?.newest_timeline();
+    let end = if timeline > wal_range.timeline() { Lsn(1) } else { wal_range.to };
+    let job = RecoveryJob {
+        cut: wal_range.gap_lsn(),
+        ..local.recovery_job(timeline.max(wal_range.timeline()), &program)
+    };
+    let rehearsal = PromotionRehearsal {
+        member: local.member,
+        state_dir: &state_dir,
+        spec: &spec,
+        end,
+        required,
+    };
+    let replay = RecoveryProgress::default();
     let progress =
-        || format!("test start: {} WAL files replayed", replay.files.load(Ordering::Relaxed));
-    watched(rehearsal.run(&order, &here.place, &replay), context.format, progress).await.map_err(
-        |error| {
+        || format!("test start: {} WAL files replayed", replay.segments.load(Ordering::Relaxed));
+    with_progress(rehearsal.run(&job, &local.repository, &replay), context.format, progress)
+        .await
+        .map_err(|error| {
             Failure::refused(
-                format!("member {} cannot become the primary: {error}", here.own.name),
+                format!("member {} cannot become the primary: {error}", local.member.name),
                 "fix the cause, or override a parameter with --set NAME=VALUE, and promote again",
             )
-        },
-    )
+        })
 }
 
 /// Runs the adoption's checks on the stopped standby.
-pub(super) async fn check_adoption(context: &mut Context, here: &Here<'_>) -> Result<(), Failure> {
+pub(super) async fn check_adoption(
+    context: &mut CommandContext,
+    local: &LocalClusterMember<'_>,
+) -> Result<(), Failure> {
     let request = v1::AdoptClusterRequest {
-        cluster: here.cluster.clone(),
-        primary: here.own.name.to_string(),
+        cluster: local.cluster.clone(),
+        primary: local.member.name.to_string(),
         requested_by: requested_by(),
         dry_run: true,
         alone: true,
     };
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let mut problems = send_adoption(context, &request).await?.problems;
         problems.retain(|problem| problem.rule != STANDBY_RULE);
-        if problems.is_empty() || begun.elapsed() > REPORT_TIMEOUT {
-            return refuse_on(&problems);
+        if problems.is_empty() || started.elapsed() > REPORT_TIMEOUT {
+            return refuse_on_problems(&problems);
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -217,7 +230,7 @@ mod tests {
         let members =
             vec![member("x", v1::Reachability::Reporting), member("y", v1::Reachability::Silent)];
         let mut cluster = v1::Cluster { members, ..Default::default() };
-        let mut spec = ClusterSpec::of(["x", "y"].map(|name| name.parse().unwrap()).into());
+        let mut spec = ClusterSpec::new(["x", "y"].map(|name| name.parse().unwrap()).into());
         assert_eq!(member_problem(&cluster, "x", &spec), None);
         spec.write_quorum_min = 1;
         assert!(member_problem(&cluster, "x", &spec).unwrap().0.contains("only 0 other"));

@@ -12,69 +12,69 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
-use super::track::Track;
-use super::{EventsArgs, Line, all, ask, show};
+use super::track::EventCursor;
+use super::{ClusterEvent, EventsArgs, cluster_names, request_history, show};
 use crate::failure::Failure;
-use crate::{Context, output};
+use crate::{CommandContext, output};
 
 /// Time without a message on the watch after which the leader is polled.
-const ASK_AFTER: Duration = Duration::from_secs(3);
+const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of consecutive polls in which the leader is ahead of the watch before another node is
 /// watched.
 const BEHIND_MAX: u32 = 2;
 /// Delay before reconnecting.
-const PAUSE: Duration = Duration::from_millis(300);
+const RETRY_BACKOFF: Duration = Duration::from_millis(300);
 /// Interval between checks for new clusters.
-const LIST_EVERY: Duration = Duration::from_secs(5);
-const CALL_MAX: Duration = Duration::from_secs(10);
+const LIST_INTERVAL: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of events queued for printing.
-const WAITING_MAX: usize = 100;
+const QUEUE_CAPACITY: usize = 100;
 
 /// A message from a cluster's task to the printing loop.
-enum Said {
-    Event(Box<Line>),
+enum EventMessage {
+    Event(Box<ClusterEvent>),
     Note(String),
     Failed(Failure),
 }
 
 /// Prints events until interrupted. If no cluster was specified, new clusters are followed too.
 pub(super) async fn run(
-    mut context: Context,
+    mut context: CommandContext,
     args: &EventsArgs,
     named: bool,
-    tracks: Vec<(String, Track)>,
+    cursors: Vec<(String, EventCursor)>,
 ) -> Result<(), Failure> {
-    let like = context.client.clone();
-    let (tell, mut told) = mpsc::channel(WAITING_MAX);
+    let template = context.client.clone();
+    let (sender, mut receiver) = mpsc::channel(QUEUE_CAPACITY);
     let mut followed: Vec<String> = Vec::new();
-    let mut begin = |cluster: String, track: Track| -> Result<(), Failure> {
-        let client = like.anew(CALL_MAX);
+    let mut spawn_follower = |cluster: String, cursor: EventCursor| -> Result<(), Failure> {
+        let client = template.anew(REQUEST_TIMEOUT);
         followed.push(cluster.clone());
-        let follower = Follower { cluster, track, client, tell: tell.clone() };
+        let follower = EventFollower { cluster, cursor, client, sender: sender.clone() };
         tokio::spawn(follower.run());
         Ok(())
     };
-    let mut known: Vec<String> = tracks.iter().map(|(name, _)| name.clone()).collect();
-    for (cluster, track) in tracks {
-        begin(cluster, track)?;
+    let mut known: Vec<String> = cursors.iter().map(|(name, _)| name.clone()).collect();
+    for (cluster, cursor) in cursors {
+        spawn_follower(cluster, cursor)?;
     }
-    let mut list = tokio::time::interval(LIST_EVERY);
+    let mut list = tokio::time::interval(LIST_INTERVAL);
     loop {
         tokio::select! {
-            said = told.recv() => match said {
-                Some(Said::Event(line)) if args.wants(&line.event) => show(context.format, &line)?,
-                Some(Said::Event(_)) => {}
-                Some(Said::Note(text)) => output::note(&text)?,
-                Some(Said::Failed(failure)) => return Err(failure),
+            message = receiver.recv() => match message {
+                Some(EventMessage::Event(line)) if args.matches_filters(&line.event) => show(context.format, &line)?,
+                Some(EventMessage::Event(_)) => {}
+                Some(EventMessage::Note(text)) => output::note(&text)?,
+                Some(EventMessage::Failed(failure)) => return Err(failure),
                 None => return Ok(()),
             },
             _ = list.tick(), if !named => {
                 // If the request fails, the next tick retries it.
-                let names = timeout(CALL_MAX, all(&mut context)).await;
+                let names = timeout(REQUEST_TIMEOUT, cluster_names(&mut context)).await;
                 for name in names.ok().and_then(Result::ok).unwrap_or_default() {
                     if !known.contains(&name) {
                         known.push(name.clone());
-                        begin(name, Track::after(0))?;
+                        spawn_follower(name, EventCursor::after(0))?;
                     }
                 }
             }
@@ -83,52 +83,52 @@ pub(super) async fn run(
 }
 
 /// Follows the events of one cluster.
-struct Follower {
+struct EventFollower {
     cluster: String,
-    track: Track,
+    cursor: EventCursor,
     client: Client,
-    tell: mpsc::Sender<Said>,
+    sender: mpsc::Sender<EventMessage>,
 }
 
 /// Signals that the task must stop, because the printing loop has exited.
-struct Over;
+struct ReceiverClosed;
 
-impl Follower {
+impl EventFollower {
     async fn run(mut self) {
         // The printing loop has exited, or has been sent the failure.
-        let Err(Over) = self.follow().await;
+        let Err(ReceiverClosed) = self.follow().await;
     }
 
-    async fn follow(&mut self) -> Result<std::convert::Infallible, Over> {
-        let mut silent = false;
+    async fn follow(&mut self) -> Result<std::convert::Infallible, ReceiverClosed> {
+        let mut disconnected = false;
         loop {
             let stream = match self.open().await {
                 Ok(stream) => stream,
-                Err(error) if passes(&error) => {
-                    if !silent {
+                Err(error) if is_transient(&error) => {
+                    if !disconnected {
                         self.note(format!("{error}; trying again")).await?;
                     }
-                    silent = true;
-                    sleep(PAUSE).await;
+                    disconnected = true;
+                    sleep(RETRY_BACKOFF).await;
                     continue;
                 }
                 Err(error) => {
-                    drop(self.tell.send(Said::Failed(error.into())).await);
-                    return Err(Over);
+                    drop(self.sender.send(EventMessage::Failed(error.into())).await);
+                    return Err(ReceiverClosed);
                 }
             };
-            if silent {
-                self.note(format!("connected again, after event {}", self.track.last())).await?;
+            if disconnected {
+                self.note(format!("connected again, after event {}", self.cursor.last())).await?;
             }
-            let why = self.watch(stream).await?;
-            silent = true;
-            self.note(format!("{why}; going on after event {}", self.track.last())).await?;
-            sleep(PAUSE).await;
+            let reason = self.watch(stream).await?;
+            disconnected = true;
+            self.note(format!("{reason}; going on after event {}", self.cursor.last())).await?;
+            sleep(RETRY_BACKOFF).await;
         }
     }
 
     async fn open(&mut self) -> Result<Streaming<v1::WatchHistoryResponse>, Error> {
-        let (cluster, after_event) = (self.cluster.clone(), self.track.last());
+        let (cluster, after_event) = (self.cluster.clone(), self.cursor.last());
         let request = v1::WatchHistoryRequest { cluster, after_event };
         self.client
             .read(|mut c| {
@@ -142,13 +142,13 @@ impl Follower {
     async fn watch(
         &mut self,
         mut stream: Streaming<v1::WatchHistoryResponse>,
-    ) -> Result<String, Over> {
+    ) -> Result<String, ReceiverClosed> {
         let mut behind = 0;
         loop {
-            match timeout(ASK_AFTER, stream.message()).await {
+            match timeout(WATCH_IDLE_TIMEOUT, stream.message()).await {
                 Ok(Ok(Some(message))) => {
                     if let Some(event) = message.event {
-                        self.pass_on(event).await?;
+                        self.forward(event).await?;
                     }
                     behind = 0;
                 }
@@ -156,7 +156,7 @@ impl Follower {
                 Ok(Err(status)) => {
                     return Ok(format!("the watch was lost ({})", status.message()));
                 }
-                Err(_) if self.ask_leader().await? => {
+                Err(_) if self.poll_leader().await? => {
                     behind += 1;
                     if behind >= BEHIND_MAX {
                         return Ok("the node that is watched knows less than the leader".to_owned());
@@ -168,22 +168,22 @@ impl Follower {
     }
 
     /// Polls the leader for events that the watch missed. Returns whether there were any.
-    async fn ask_leader(&mut self) -> Result<bool, Over> {
+    async fn poll_leader(&mut self) -> Result<bool, ReceiverClosed> {
         let request = |after_event, limit| v1::HistoryRequest {
             cluster: self.cluster.clone(),
             after_event,
             limit,
             linearizable: true,
         };
-        let (newest, more) = (request(0, 1), request(self.track.last(), 0));
+        let (newest, more) = (request(0, 1), request(self.cursor.last(), 0));
         // Without a leader, no events can be committed, so none are missed.
-        let Ok(newest) = ask(&mut self.client, newest).await else { return Ok(false) };
+        let Ok(newest) = request_history(&mut self.client, newest).await else { return Ok(false) };
         let newest = newest.events.last().map_or(0, |e| e.id);
-        if newest == self.track.last() {
+        if newest == self.cursor.last() {
             return Ok(false);
         }
-        let seen = self.track.last();
-        if self.track.set_back(newest) {
+        let seen = self.cursor.last();
+        if self.cursor.rewind_to(newest) {
             self.note(format!(
                 "event {seen} was seen, and the newest is {newest} now: the control plane was set \
                  back; what happens from now on is shown"
@@ -191,31 +191,31 @@ impl Follower {
             .await?;
             return Ok(true);
         }
-        let Ok(more) = ask(&mut self.client, more).await else { return Ok(false) };
+        let Ok(more) = request_history(&mut self.client, more).await else { return Ok(false) };
         for event in more.events {
-            self.pass_on(event).await?;
+            self.forward(event).await?;
         }
         Ok(true)
     }
 
-    async fn pass_on(&mut self, event: v1::Event) -> Result<(), Over> {
-        let Some(gap) = self.track.take(event.id) else { return Ok(()) };
+    async fn forward(&mut self, event: v1::Event) -> Result<(), ReceiverClosed> {
+        let Some(gap) = self.cursor.advance(event.id) else { return Ok(()) };
         if let Some(gap) = gap {
             self.note(gap.to_string()).await?;
         }
-        let line = Box::new(Line { cluster: self.cluster.clone(), event });
-        self.tell.send(Said::Event(line)).await.map_err(|_| Over)
+        let line = Box::new(ClusterEvent { cluster: self.cluster.clone(), event });
+        self.sender.send(EventMessage::Event(line)).await.map_err(|_| ReceiverClosed)
     }
 
-    async fn note(&self, text: String) -> Result<(), Over> {
+    async fn note(&self, text: String) -> Result<(), ReceiverClosed> {
         let text = format!("cluster {}: {text}", self.cluster);
-        self.tell.send(Said::Note(text)).await.map_err(|_| Over)
+        self.sender.send(EventMessage::Note(text)).await.map_err(|_| ReceiverClosed)
     }
 }
 
 /// Checks whether an error is worth a retry. A node that has just started may not know the cluster
 /// yet, although it existed when this command began.
-fn passes(error: &Error) -> bool {
+fn is_transient(error: &Error) -> bool {
     match error {
         Error::Unreachable(_) | Error::NoLeader(_) => true,
         Error::Refused(refusal) => refusal

@@ -4,19 +4,19 @@ use std::fmt;
 
 /// An inclusive range of event IDs that are no longer retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Gap {
+pub(super) struct EventGap {
     from: u64,
     to: u64,
 }
 
-impl Gap {
+impl EventGap {
     /// Returns the number of missing events.
     pub(super) fn count(self) -> u64 {
         self.to.saturating_sub(self.from).saturating_add(1)
     }
 }
 
-impl fmt::Display for Gap {
+impl fmt::Display for EventGap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.count() {
             1 => write!(f, "event {} is not kept any more", self.from),
@@ -27,9 +27,9 @@ impl fmt::Display for Gap {
 
 /// The ID of the last event accepted for a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Track(u64);
+pub(super) struct EventCursor(u64);
 
-impl Track {
+impl EventCursor {
     /// Creates a cursor that accepts all events after `last`.
     pub(super) fn after(last: u64) -> Self {
         Self(last)
@@ -41,23 +41,23 @@ impl Track {
     }
 
     /// Accepts an event. Returns `None` for a duplicate, and otherwise the gap before it, if any.
-    pub(super) fn take(&mut self, id: u64) -> Option<Option<Gap>> {
+    pub(super) fn advance(&mut self, id: u64) -> Option<Option<EventGap>> {
         if id <= self.0 {
             return None;
         }
         let next = self.0 + 1;
         self.0 = id;
-        Some((id > next).then(|| Gap { from: next, to: id - 1 }))
+        Some((id > next).then(|| EventGap { from: next, to: id - 1 }))
     }
 
     /// Rewinds the cursor if the leader's newest event is older than the last accepted one, which
     /// means that the control plane was reverted. Returns whether it did.
-    pub(super) fn set_back(&mut self, newest: u64) -> bool {
-        let back = newest < self.0;
-        if back {
+    pub(super) fn rewind_to(&mut self, newest: u64) -> bool {
+        let reverted = newest < self.0;
+        if reverted {
             self.0 = newest;
         }
-        back
+        reverted
     }
 }
 
@@ -66,24 +66,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_taken_twice_and_gaps_are_known() {
-        let mut track = Track::after(4);
-        assert_eq!(track.take(4), None);
-        assert_eq!(track.take(5), Some(None));
-        assert_eq!(track.take(5), None);
-        let gap = track.take(9).unwrap().unwrap();
-        assert_eq!((gap.count(), track.last()), (3, 9));
+    fn duplicates_are_skipped_and_gaps_are_reported() {
+        let mut cursor = EventCursor::after(4);
+        assert_eq!(cursor.advance(4), None);
+        assert_eq!(cursor.advance(5), Some(None));
+        assert_eq!(cursor.advance(5), None);
+        let gap = cursor.advance(9).unwrap().unwrap();
+        assert_eq!((gap.count(), cursor.last()), (3, 9));
         assert_eq!(gap.to_string(), "3 events, 6 to 8, are not kept any more");
-        assert_eq!(track.take(7), None);
-        let one = track.take(11).unwrap().unwrap();
+        assert_eq!(cursor.advance(7), None);
+        let one = cursor.advance(11).unwrap().unwrap();
         assert_eq!(one.to_string(), "event 10 is not kept any more");
     }
 
     #[test]
-    fn a_control_plane_that_was_set_back_is_noticed() {
-        let mut track = Track::after(9);
-        assert!(!track.set_back(9) && !track.set_back(12));
-        assert!(track.set_back(3));
-        assert_eq!(track.take(4), Some(None));
+    fn reverted_control_plane_is_detected() {
+        let mut cursor = EventCursor::after(9);
+        assert!(!cursor.rewind_to(9) && !cursor.rewind_to(12));
+        assert!(cursor.rewind_to(3));
+        assert_eq!(cursor.advance(4), Some(None));
     }
 }

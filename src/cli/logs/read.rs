@@ -11,79 +11,79 @@ use tonic::Streaming;
 use crate::failure::Failure;
 
 /// Delay before reconnecting.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A message from a node's reader to the printing loop.
-pub(super) enum Said {
+pub(super) enum LogMessage {
     Lines { node: String, lines: Vec<v1::LogLine>, notes: Vec<String>, caught_up: bool },
     Note { node: String, text: String },
     Failed { node: String, failure: Failure },
 }
 
 /// Reads the logs of one node.
-pub(super) struct Reader {
+pub(super) struct LogReader {
     pub(super) client: Client,
     pub(super) request: v1::ReadLogsRequest,
-    pub(super) tell: mpsc::Sender<Said>,
+    pub(super) sender: mpsc::Sender<LogMessage>,
 }
 
 /// Signals that the reader must stop, because the printing loop has exited.
-struct Over;
+struct ReceiverClosed;
 
-impl Reader {
+impl LogReader {
     pub(super) async fn run(mut self) {
         // The printing loop has exited, or has received everything.
         let _ = self.read().await;
     }
 
-    async fn read(&mut self) -> Result<(), Over> {
-        let mut last = Last::default();
-        let mut told = false;
+    async fn read(&mut self) -> Result<(), ReceiverClosed> {
+        let mut cursor = LogCursor::default();
+        let mut reported = false;
         loop {
-            let why = match open(&mut self.client, &self.request).await {
+            let reason = match open(&mut self.client, &self.request).await {
                 Ok(stream) => {
-                    if std::mem::take(&mut told) {
+                    if std::mem::take(&mut reported) {
                         self.note("it answers again").await?;
                     }
-                    match self.pass_on(stream, &mut last).await? {
-                        Some(why) => why,
+                    match self.forward(stream, &mut cursor).await? {
+                        Some(reason) => reason,
                         None if !self.request.follow => return Ok(()),
                         None => "the node has ended its answer".to_owned(),
                     }
                 }
                 // A node that was being followed is expected to return, so retry.
-                Err(error) if self.request.follow && last.seen => error.to_string(),
+                Err(error) if self.request.follow && cursor.caught_up => error.to_string(),
                 Err(error) => return self.fail(error.into()).await,
             };
             if !self.request.follow {
-                return self.fail(Failure::refused(why, "")).await;
+                return self.fail(Failure::refused(reason, "")).await;
             }
-            if !std::mem::replace(&mut told, true) {
-                self.note(&format!("{why}; trying again")).await?;
+            if !std::mem::replace(&mut reported, true) {
+                self.note(&format!("{reason}; trying again")).await?;
             }
-            last.begin_again();
-            self.request.since_unix_ms = self.request.since_unix_ms.max(last.at_ms);
+            cursor.restart();
+            self.request.since_unix_ms = self.request.since_unix_ms.max(cursor.at_ms);
             self.request.lines = super::LINES_MAX;
-            sleep(PAUSE).await;
+            sleep(RETRY_BACKOFF).await;
         }
     }
 
     /// Forwards lines from the stream. Returns why it was interrupted, or `None` if it ended
     /// normally.
-    async fn pass_on(
+    async fn forward(
         &self,
         mut stream: Streaming<v1::ReadLogsResponse>,
-        last: &mut Last,
-    ) -> Result<Option<String>, Over> {
+        cursor: &mut LogCursor,
+    ) -> Result<Option<String>, ReceiverClosed> {
         loop {
             match stream.message().await {
                 Ok(Some(part)) => {
-                    let lines = last.news(part.lines);
+                    let lines = cursor.filter_new(part.lines);
                     let (notes, caught_up) = (part.notes, part.caught_up);
-                    let notes = if last.seen { Vec::new() } else { notes };
-                    last.seen |= caught_up;
+                    let notes = if cursor.caught_up { Vec::new() } else { notes };
+                    cursor.caught_up |= caught_up;
                     let node = self.request.node.clone();
-                    self.say(Said::Lines { node, lines, notes, caught_up }).await?;
+                    self.send(LogMessage::Lines { node, lines, notes, caught_up }).await?;
                 }
                 Ok(None) => return Ok(None),
                 Err(status) => return Ok(Some(status.message().to_owned())),
@@ -91,43 +91,43 @@ impl Reader {
         }
     }
 
-    async fn note(&self, text: &str) -> Result<(), Over> {
-        self.say(Said::Note { node: self.request.node.clone(), text: text.to_owned() }).await
+    async fn note(&self, text: &str) -> Result<(), ReceiverClosed> {
+        self.send(LogMessage::Note { node: self.request.node.clone(), text: text.to_owned() }).await
     }
 
-    async fn fail(&self, failure: Failure) -> Result<(), Over> {
-        self.say(Said::Failed { node: self.request.node.clone(), failure }).await
+    async fn fail(&self, failure: Failure) -> Result<(), ReceiverClosed> {
+        self.send(LogMessage::Failed { node: self.request.node.clone(), failure }).await
     }
 
-    async fn say(&self, said: Said) -> Result<(), Over> {
-        self.tell.send(said).await.map_err(|_| Over)
+    async fn send(&self, message: LogMessage) -> Result<(), ReceiverClosed> {
+        self.sender.send(message).await.map_err(|_| ReceiverClosed)
     }
 }
 
 /// The last lines shown, so that an interrupted stream resumes without duplicates.
 #[derive(Debug, Default)]
-struct Last {
+struct LogCursor {
     /// Whether all existing lines have been shown once.
-    seen: bool,
+    caught_up: bool,
     at_ms: u64,
     /// The lines with the latest timestamp.
     latest: Vec<v1::LogLine>,
     /// The previous stream's lines with that timestamp, which the new stream repeats.
-    before: Vec<v1::LogLine>,
+    repeated: Vec<v1::LogLine>,
 }
 
-impl Last {
+impl LogCursor {
     /// Prepares for a new stream, which starts at the latest timestamp.
-    fn begin_again(&mut self) {
-        self.before.clone_from(&self.latest);
+    fn restart(&mut self) {
+        self.repeated.clone_from(&self.latest);
     }
 
     /// Returns the lines that have not been shown yet.
-    fn news(&mut self, lines: Vec<v1::LogLine>) -> Vec<v1::LogLine> {
-        let mut news = Vec::new();
+    fn filter_new(&mut self, lines: Vec<v1::LogLine>) -> Vec<v1::LogLine> {
+        let mut new_lines = Vec::new();
         for line in lines {
-            if let Some(at) = self.before.iter().position(|shown| *shown == line) {
-                self.before.swap_remove(at);
+            if let Some(at) = self.repeated.iter().position(|shown| *shown == line) {
+                self.repeated.swap_remove(at);
                 continue;
             }
             if line.at_unix_ms > self.at_ms {
@@ -137,9 +137,9 @@ impl Last {
             if line.at_unix_ms == self.at_ms {
                 self.latest.push(line.clone());
             }
-            news.push(line);
+            new_lines.push(line);
         }
-        news
+        new_lines
     }
 }
 
@@ -152,7 +152,7 @@ async fn open(
 
 /// Reads all requested lines of a node without following. Also returns notes about anything
 /// missing.
-pub(crate) async fn all(
+pub(crate) async fn read_all(
     client: &mut Client,
     request: &v1::ReadLogsRequest,
     limit: Duration,
@@ -179,19 +179,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_a_watch_that_was_broken_come_once() {
+    fn interrupted_stream_repeats_no_lines() {
         let line = |at_unix_ms, text: &str| v1::LogLine {
             at_unix_ms,
             text: text.to_owned(),
             ..Default::default()
         };
-        let mut last = Last::default();
+        let mut cursor = LogCursor::default();
         // Two identical lines are both shown.
         let first = vec![line(1, "a"), line(2, "b"), line(2, "b")];
-        assert_eq!(last.news(first).len(), 3);
-        last.begin_again();
+        assert_eq!(cursor.filter_new(first).len(), 3);
+        cursor.restart();
         let again = vec![line(2, "b"), line(2, "b"), line(2, "b"), line(3, "c")];
-        let news = last.news(again);
-        assert_eq!(news.iter().map(|l| l.text.as_str()).collect::<Vec<_>>(), ["b", "c"]);
+        let new_lines = cursor.filter_new(again);
+        assert_eq!(new_lines.iter().map(|l| l.text.as_str()).collect::<Vec<_>>(), ["b", "c"]);
     }
 }

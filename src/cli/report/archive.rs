@@ -7,24 +7,24 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 
 /// Size of a tar block in bytes.
-const RECORD: usize = 512;
+const TAR_BLOCK_BYTES: usize = 512;
 /// Maximum length of a file name in a ustar header. The directory prefix has a separate limit.
 const NAME_BYTES_MAX: usize = 100;
 const DIRECTORY_BYTES_MAX: usize = 155;
 
 /// Text files under one top-level directory, in insertion order.
 #[derive(Debug)]
-pub(super) struct Archive {
+pub(super) struct Tarball {
     directory: String,
-    at_s: u64,
+    mtime_s: u64,
     files: Vec<(String, String)>,
 }
 
-impl Archive {
-    /// Creates an archive that unpacks into `directory`. `at_s` is the modification time of its
+impl Tarball {
+    /// Creates an archive that unpacks into `directory`. `mtime_s` is the modification time of its
     /// files, in Unix seconds.
-    pub(super) fn new(directory: String, at_s: u64) -> Self {
-        Self { directory, at_s, files: Vec::new() }
+    pub(super) fn new(directory: String, mtime_s: u64) -> Self {
+        Self { directory, mtime_s, files: Vec::new() }
     }
 
     /// Adds a file. Paths are built from node, cluster and member names, which are short and plain.
@@ -33,7 +33,7 @@ impl Archive {
     }
 
     /// Transforms the text of every file.
-    pub(super) fn change(&mut self, change: impl Fn(&str) -> String) {
+    pub(super) fn map_texts(&mut self, change: impl Fn(&str) -> String) {
         self.files.iter_mut().for_each(|(_, text)| *text = change(text));
     }
 
@@ -55,21 +55,21 @@ impl Archive {
         for (name, text) in &self.files {
             out.write_all(&self.header(name, text.len())?)?;
             out.write_all(text.as_bytes())?;
-            out.write_all(&vec![0; text.len().next_multiple_of(RECORD) - text.len()])?;
+            out.write_all(&vec![0; text.len().next_multiple_of(TAR_BLOCK_BYTES) - text.len()])?;
         }
         // Two zero blocks mark the end of the archive.
-        out.write_all(&[0; 2 * RECORD])?;
+        out.write_all(&[0; 2 * TAR_BLOCK_BYTES])?;
         out.finish()?.flush()
     }
 
     /// Builds the header of a file in POSIX.1-1988 (ustar) format.
-    fn header(&self, name: &str, length: usize) -> io::Result<[u8; RECORD]> {
+    fn header(&self, name: &str, length: usize) -> io::Result<[u8; TAR_BLOCK_BYTES]> {
         let path = format!("{}/{name}", self.directory);
         let (directory, name) = path.rsplit_once('/').unwrap_or(("", &path));
         if name.len() > NAME_BYTES_MAX || directory.len() > DIRECTORY_BYTES_MAX {
             return Err(io::Error::other(format!("{path} is too long for an archive")));
         }
-        let mut header = [0; RECORD];
+        let mut header = [0; TAR_BLOCK_BYTES];
         let mut put = |at: usize, text: &str| {
             if let Some(field) = header.get_mut(at..at + text.len()) {
                 field.copy_from_slice(text.as_bytes());
@@ -80,7 +80,7 @@ impl Archive {
         put(108, "0000000\0");
         put(116, "0000000\0");
         put(124, &format!("{length:011o}\0"));
-        put(136, &format!("{:011o}\0", self.at_s));
+        put(136, &format!("{:011o}\0", self.mtime_s));
         // The checksum field counts as spaces in the checksum.
         put(148, "        ");
         put(156, "0");
@@ -102,10 +102,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tar_unpacks_it() {
+    fn system_tar_unpacks_the_archive() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.tar.gz");
-        let mut archive = Archive::new("report".to_owned(), 1_795_309_200);
+        let mut archive = Tarball::new("report".to_owned(), 1_795_309_200);
         let long = "a line\n".repeat(10_000);
         archive.add("empty.txt", String::new());
         archive.add(&format!("{}/x/hanode.log", "n".repeat(99)), long.clone());

@@ -9,32 +9,32 @@ use quorate_pb::v1;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use super::archive::Archive;
-use super::secrets::{HIDDEN, Secrets};
+use super::archive::Tarball;
+use super::secrets::{HIDDEN, Redactor};
 use super::timeline::timeline;
 use crate::failure::Failure;
-use crate::logs::{self, LINES_MAX, Line};
+use crate::logs::{self, LINES_MAX, NodeLogLine};
 use crate::output::{bytes, time};
 use crate::table::Screen;
-use crate::{Context, doctor, explain, history, masked, status};
+use crate::{CommandContext, doctor, explain, history, masked, status};
 
 /// Maximum time for one node to send its logs.
-const LOGS_MAX: Duration = Duration::from_secs(30);
+const LOGS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of events included per cluster.
 const EVENTS_MAX: u32 = 400;
 /// Screen settings for text written to a file: unlimited width, no colors.
-const WIDE: Screen = Screen { width: None, colours: false };
+const FILE_SCREEN: Screen = Screen { width: None, colors: false };
 
 /// A report under construction.
-struct Report<'a> {
-    archive: &'a mut Archive,
-    secrets: Secrets,
+struct ReportBuilder<'a> {
+    archive: &'a mut Tarball,
+    secrets: Redactor,
     missing: Vec<String>,
 }
 
-impl Report<'_> {
+impl ReportBuilder<'_> {
     /// Adds a value as a JSON file, masking fields whose names suggest a secret.
-    fn json(&mut self, name: &str, value: &impl Serialize) {
+    fn add_json(&mut self, name: &str, value: &impl Serialize) {
         let mut value = serde_json::to_value(value).unwrap_or_default();
         masked::mask(&mut value, HIDDEN);
         let text = serde_json::to_string_pretty(&value).unwrap_or_default();
@@ -42,9 +42,9 @@ impl Report<'_> {
     }
 
     /// Returns the response, or records the error in the list of missing parts.
-    fn got<T>(&mut self, what: &str, answer: Result<T, Error>) -> Option<T> {
-        match answer {
-            Ok(answer) => Some(answer),
+    fn ok_or_record<T>(&mut self, what: &str, response: Result<T, Error>) -> Option<T> {
+        match response {
+            Ok(response) => Some(response),
             Err(error) => {
                 self.missing.push(format!("{what}: {}", Failure::from(error).summary()));
                 None
@@ -55,135 +55,147 @@ impl Report<'_> {
 
 /// Fills the archive, including logs since `since_ms`. Returns the missing parts, each with its
 /// reason.
-pub(super) async fn gather(
-    mut context: Context,
+pub(super) async fn collect_report(
+    mut context: CommandContext,
     since_ms: u64,
     statements: bool,
-    archive: &mut Archive,
+    archive: &mut Tarball,
 ) -> Result<Vec<String>, Failure> {
-    let (known, leaderless) = context.status("").await?;
-    let secrets = Secrets::new(statements);
-    let mut report = Report { archive, secrets, missing: Vec::new() };
-    let nodes: Vec<String> = logs::nodes(&known).into_iter().collect();
+    let (plane_status, leaderless) = context.status("").await?;
+    let secrets = Redactor::new(statements);
+    let mut report = ReportBuilder { archive, secrets, missing: Vec::new() };
+    let nodes: Vec<String> = logs::nodes(&plane_status).into_iter().collect();
     // Query the nodes concurrently with the leader.
-    let mut asked = JoinSet::new();
+    let mut requests = JoinSet::new();
     for node in &nodes {
         let client = context.client.anew(context.client.limit());
-        asked.spawn(one_node(client, node.clone(), since_ms));
+        requests.spawn(fetch_node_data(client, node.clone(), since_ms));
     }
-    report.missing.extend(context.outlook.take().map(|outlook| outlook.note()));
+    report.missing.extend(context.controller_states.take().map(|outlook| outlook.note()));
     let client = &mut context.client;
-    let known = match leaderless {
-        true => known,
-        false => of_leader(client, &mut report).await.unwrap_or(known),
+    let plane_status = match leaderless {
+        true => plane_status,
+        false => add_leader_data(client, &mut report).await.unwrap_or(plane_status),
     };
     let mut histories = Vec::new();
-    for cluster in &known.clusters {
+    for cluster in &plane_status.clusters {
         let name = cluster.name.as_str();
         if !leaderless {
-            of_cluster(client, name, &mut report).await;
+            add_cluster_data(client, name, &mut report).await;
         }
         let events = client.history_of_any(name, EVENTS_MAX).await;
-        let events =
-            report.got(&format!("the history of {name}"), events).unwrap_or_default().events;
-        report.archive.add(&format!("clusters/{name}/history.txt"), history::table(&events, WIDE));
-        report.json(&format!("clusters/{name}/history.json"), &events);
+        let events = report
+            .ok_or_record(&format!("the history of {name}"), events)
+            .unwrap_or_default()
+            .events;
+        report
+            .archive
+            .add(&format!("clusters/{name}/history.txt"), history::table(&events, FILE_SCREEN));
+        report.add_json(&format!("clusters/{name}/history.json"), &events);
         histories.push(events);
     }
-    report.archive.add("status.txt", status::screenful(&known, false, WIDE));
-    report.json("status.json", &known);
+    report.archive.add("status.txt", status::render_status(&plane_status, false, FILE_SCREEN));
+    report.add_json("status.json", &plane_status);
 
-    let mut lines: Vec<Line> = Vec::new();
-    let mut described = String::new();
-    while let Some(answered) = asked.join_next().await {
-        let Ok(node) = answered else { continue };
-        lines.extend(add_node(node, &mut report, &mut described));
+    let mut lines: Vec<NodeLogLine> = Vec::new();
+    let mut host_descriptions = String::new();
+    while let Some(joined) = requests.join_next().await {
+        let Ok(node) = joined else { continue };
+        lines.extend(add_node(node, &mut report, &mut host_descriptions));
     }
     lines.sort_by_key(|line| line.line.at_unix_ms);
-    let clusters = known.clusters.iter().zip(&histories);
-    let told: Vec<String> = clusters.map(|(c, events)| timeline(c, events, &lines)).collect();
-    report.archive.add("timeline.txt", told.join("\n"));
-    report.archive.add("nodes.txt", described);
-    let readme = readme(&known, since_ms, &report);
+    let clusters = plane_status.clusters.iter().zip(&histories);
+    let timelines: Vec<String> = clusters.map(|(c, events)| timeline(c, events, &lines)).collect();
+    report.archive.add("timeline.txt", timelines.join("\n"));
+    report.archive.add("nodes.txt", host_descriptions);
+    let readme = readme(&plane_status, since_ms, &report);
     report.archive.add("README.txt", readme);
-    let Report { archive, secrets, missing } = report;
+    let ReportBuilder { archive, secrets, missing } = report;
     // Redact last, because secrets are discovered while collecting.
-    archive.change(|text| secrets.hide(text));
+    archive.map_texts(|text| secrets.redact(text));
     Ok(missing)
 }
 
 /// Adds the control plane data that only the leader has. Returns the status with a summary of each
 /// cluster.
-async fn of_leader(client: &mut Client, report: &mut Report<'_>) -> Option<v1::Status> {
+async fn add_leader_data(
+    client: &mut Client,
+    report: &mut ReportBuilder<'_>,
+) -> Option<v1::Status> {
     let nodes = client.list_nodes().await;
-    if let Some(nodes) = report.got("the nodes", nodes) {
-        report.json("nodes.json", &nodes);
+    if let Some(nodes) = report.ok_or_record("the nodes", nodes) {
+        report.add_json("nodes.json", &nodes);
     }
     let request = v1::DiagnoseRequest::default();
-    let answer = client.ask(true, &request, |mut c, r| async move { c.diagnose(r).await }).await;
-    if let Some(answer) = report.got("the doctor", answer) {
-        report.archive.add("doctor.txt", doctor::report(&answer));
+    let response = client.ask(true, &request, |mut c, r| async move { c.diagnose(r).await }).await;
+    if let Some(response) = report.ok_or_record("the doctor", response) {
+        report.archive.add("doctor.txt", doctor::report(&response));
     }
     let request = v1::GetStatusRequest { linearizable: true, glance: true, ..Default::default() };
-    let answer = client.ask(true, &request, |mut c, r| async move { c.get_status(r).await }).await;
-    report.got("the status", answer)?.status
+    let response =
+        client.ask(true, &request, |mut c, r| async move { c.get_status(r).await }).await;
+    report.ok_or_record("the status", response)?.status
 }
 
 /// Adds the data about a cluster that only the leader has.
-async fn of_cluster(client: &mut Client, name: &str, report: &mut Report<'_>) {
+async fn add_cluster_data(client: &mut Client, name: &str, report: &mut ReportBuilder<'_>) {
     let cluster = name.to_owned();
     let request = v1::GetSpecRequest { cluster, revision: 0 };
-    let answer = client.ask(true, &request, |mut c, r| async move { c.get_spec(r).await }).await;
-    if let Some(answer) = report.got(&format!("the specification of {name}"), answer) {
-        answer.spec.iter().for_each(|spec| report.secrets.learn(spec));
-        report.json(&format!("clusters/{name}/specification.json"), &answer);
+    let response = client.ask(true, &request, |mut c, r| async move { c.get_spec(r).await }).await;
+    if let Some(response) = report.ok_or_record(&format!("the specification of {name}"), response) {
+        response.spec.iter().for_each(|spec| report.secrets.add_spec_secrets(spec));
+        report.add_json(&format!("clusters/{name}/specification.json"), &response);
     }
     let request = v1::ExplainRequest { cluster: name.to_owned() };
-    let answer = client.ask(true, &request, |mut c, r| async move { c.explain(r).await }).await;
-    if let Some(answer) = report.got(&format!("the explanation of {name}"), answer) {
-        report.archive.add(&format!("clusters/{name}/explain.txt"), explain::text(&answer));
+    let response = client.ask(true, &request, |mut c, r| async move { c.explain(r).await }).await;
+    if let Some(response) = report.ok_or_record(&format!("the explanation of {name}"), response) {
+        report.archive.add(&format!("clusters/{name}/explain.txt"), explain::text(&response));
     }
-    let answer = client.operations(name, true).await;
-    if let Some(answer) = report.got(&format!("the operations of {name}"), answer) {
-        report.json(&format!("clusters/{name}/operations.json"), &answer);
+    let response = client.operations(name, true).await;
+    if let Some(response) = report.ok_or_record(&format!("the operations of {name}"), response) {
+        report.add_json(&format!("clusters/{name}/operations.json"), &response);
     }
 }
 
 /// The description and logs that one node returned.
-struct Node {
+struct NodeData {
     name: String,
-    about: Result<v1::DescribeNodeResponse, Error>,
+    description: Result<v1::DescribeNodeResponse, Error>,
     logs: Result<(Vec<v1::LogLine>, Vec<String>), Error>,
 }
 
-async fn one_node(mut client: Client, name: String, since_unix_ms: u64) -> Node {
+async fn fetch_node_data(mut client: Client, name: String, since_unix_ms: u64) -> NodeData {
     let request = v1::DescribeNodeRequest { node: name.clone() };
     let call = |mut c: quorate_client::Connection, r| async move { c.describe_node(r).await };
-    let about = client.ask(true, &request, call).await;
+    let description = client.ask(true, &request, call).await;
     let request = v1::ReadLogsRequest {
         node: name.clone(),
         since_unix_ms,
         lines: LINES_MAX,
         ..Default::default()
     };
-    let logs = logs::all(&mut client, &request, LOGS_MAX).await;
-    Node { name, about, logs }
+    let logs = logs::read_all(&mut client, &request, LOGS_TIMEOUT).await;
+    NodeData { name, description, logs }
 }
 
 /// Adds a node's description, configuration and logs to the report. Returns its log lines.
-fn add_node(node: Node, report: &mut Report<'_>, described: &mut String) -> Vec<Line> {
-    let Node { name, about, logs } = node;
-    if let Some(about) = report.got(&format!("node {name}"), about) {
-        described.push_str(&machine(&about));
-        match toml::from_str::<toml::Value>(&about.configuration) {
+fn add_node(
+    node: NodeData,
+    report: &mut ReportBuilder<'_>,
+    host_descriptions: &mut String,
+) -> Vec<NodeLogLine> {
+    let NodeData { name, description, logs } = node;
+    if let Some(description) = report.ok_or_record(&format!("node {name}"), description) {
+        host_descriptions.push_str(&describe_host(&description));
+        match toml::from_str::<toml::Value>(&description.configuration) {
             // Comments are dropped, because they may contain anything.
             Ok(configuration) => {
-                report.json(&format!("nodes/{name}/configuration.json"), &configuration);
+                report.add_json(&format!("nodes/{name}/configuration.json"), &configuration);
             }
             Err(_) => report.missing.push(format!("the configuration of {name} cannot be read")),
         }
     }
-    let Some((lines, notes)) = report.got(&format!("the logs of {name}"), logs) else {
+    let Some((lines, notes)) = report.ok_or_record(&format!("the logs of {name}"), logs) else {
         return Vec::new();
     };
     report.missing.extend(notes.into_iter().map(|note| format!("logs of {name}: {note}")));
@@ -191,37 +203,41 @@ fn add_node(node: Node, report: &mut Report<'_>, described: &mut String) -> Vec<
     members.sort_unstable();
     members.dedup();
     for member in members {
-        let of = lines.iter().filter(|line| line.member == member).map(|line| line.text.as_str());
+        let texts =
+            lines.iter().filter(|line| line.member == member).map(|line| line.text.as_str());
         let (file, text) = match member {
-            "" => ("hanode.log".to_owned(), of.collect::<Vec<_>>().join("\n") + "\n"),
-            _ => (format!("{}.log", member.replace('/', ".")), report.secrets.of_postgres(of)),
+            "" => ("hanode.log".to_owned(), texts.collect::<Vec<_>>().join("\n") + "\n"),
+            _ => (
+                format!("{}.log", member.replace('/', ".")),
+                report.secrets.redact_server_log(texts),
+            ),
         };
         report.archive.add(&format!("nodes/{name}/{file}"), text);
     }
-    lines.into_iter().map(|line| Line { node: name.clone(), line }).collect()
+    lines.into_iter().map(|line| NodeLogLine { node: name.clone(), line }).collect()
 }
 
-fn machine(about: &v1::DescribeNodeResponse) -> String {
+fn describe_host(description: &v1::DescribeNodeResponse) -> String {
     // Writing to a `String` cannot fail.
     let mut out = String::new();
-    let _ = writeln!(out, "{}: hanode {}", about.node, about.version);
-    let _ = writeln!(out, "  its clock: {}", time(about.at_unix_ms));
-    let _ = writeln!(out, "  hanode runs since: {}", time(about.started_unix_ms));
-    for fact in &about.facts {
+    let _ = writeln!(out, "{}: hanode {}", description.node, description.version);
+    let _ = writeln!(out, "  its clock: {}", time(description.at_unix_ms));
+    let _ = writeln!(out, "  hanode runs since: {}", time(description.started_unix_ms));
+    for fact in &description.facts {
         let _ = writeln!(out, "  {}: {}", fact.name, fact.text);
     }
-    for system in &about.file_systems {
-        let room = match system.problem.as_str() {
+    for system in &description.file_systems {
+        let space = match system.problem.as_str() {
             "" => format!("{} of {} free", bytes(system.free_bytes), bytes(system.total_bytes)),
             problem => problem.to_owned(),
         };
-        let _ = writeln!(out, "  {}: {room}", system.path);
+        let _ = writeln!(out, "  {}: {space}", system.path);
     }
     out.push('\n');
     out
 }
 
-fn readme(status: &v1::Status, since_ms: u64, report: &Report<'_>) -> String {
+fn readme(status: &v1::Status, since_ms: u64, report: &ReportBuilder<'_>) -> String {
     let mut out = format!(
         "Report of control plane {}, made at {} by hactl {}\n\n\
          Begin with timeline.txt: the last changes of primary, phase by phase.\n\
@@ -238,7 +254,7 @@ fn readme(status: &v1::Status, since_ms: u64, report: &Report<'_>) -> String {
     report.missing.iter().for_each(|missing| out.push_str(&format!("- {missing}\n")));
     out.push_str("\nFiles:\n");
     report.archive.names().for_each(|name| out.push_str(&format!("- {name}\n")));
-    out.push_str(match report.secrets.statements {
+    out.push_str(match report.secrets.keep_statements {
         true => "\nPostgreSQL's logs hold statements and data of users.\n",
         false => {
             "\nStatements and data of users are left out of PostgreSQL's logs, and values that look \

@@ -10,73 +10,76 @@ use quorate_pb::v1;
 /// Placeholder for a secret.
 pub(super) const HIDDEN: &str = "(hidden)";
 /// Placeholder for statements and user data.
-const LEFT_OUT: &str = "(left out)";
+const OMITTED: &str = "(left out)";
 /// Minimum length of a known secret. Shorter values would match inside ordinary words.
-const KNOWN_CHARS_MIN: usize = 6;
+const SECRET_CHARS_MIN: usize = 6;
 /// Minimum run of hex digits that is treated as a digest or key. WAL file names have 24.
-const DIGITS_MIN: usize = 32;
+const HEX_DIGITS_MIN: usize = 32;
 /// Words that are followed by a secret.
-const BEFORE: [&str; 2] = ["bearer", "--key"];
+const SECRET_PREFIXES: [&str; 2] = ["bearer", "--key"];
 /// Labels of server log lines that contain statements or user data.
-const OF_USERS: [&str; 6] = ["STATEMENT", "DETAIL", "QUERY", "CONTEXT", "LOCATION", "BACKTRACE"];
+const USER_DATA_LABELS: [&str; 6] =
+    ["STATEMENT", "DETAIL", "QUERY", "CONTEXT", "LOCATION", "BACKTRACE"];
 /// Labels of the server's own messages.
-const OF_THE_SERVER: [&str; 4] = ["LOG", "FATAL", "PANIC", "HINT"];
+const SERVER_LABELS: [&str; 4] = ["LOG", "FATAL", "PANIC", "HINT"];
 /// Prefixes of messages written by `log_statement` or `log_min_duration_statement`.
-const OF_STATEMENTS: [&str; 6] =
+const STATEMENT_PREFIXES: [&str; 6] =
     ["statement:", "execute ", "duration:", "parse ", "bind ", "fastpath"];
 
 /// Redacts text, using the secret values collected so far.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Secrets {
-    known: Vec<String>,
+pub(super) struct Redactor {
+    secret_values: Vec<String>,
     /// Whether statements and user data are kept.
-    pub(super) statements: bool,
+    pub(super) keep_statements: bool,
 }
 
-impl Secrets {
-    pub(super) fn new(statements: bool) -> Self {
-        Self { known: Vec::new(), statements }
+impl Redactor {
+    pub(super) fn new(keep_statements: bool) -> Self {
+        Self { secret_values: Vec::new(), keep_statements }
     }
 
     /// Collects the values in a cluster spec that may be secrets.
-    pub(super) fn learn(&mut self, spec: &v1::ClusterSpec) {
+    pub(super) fn add_spec_secrets(&mut self, spec: &v1::ClusterSpec) {
         let secret = spec.parameters.iter().filter(|p| may_be_secret(&p.name));
         let values = secret.map(|p| p.value.clone());
         let options = spec.hba.iter().flat_map(|line| line.split_whitespace());
         let options = options.filter_map(|field| field.split_once('='));
         let options = options.map(|(_, value)| value.trim_matches('"').to_owned());
-        let long = |text: &String| text.chars().count() >= KNOWN_CHARS_MIN;
-        self.known.extend(values.chain(options).filter(long));
+        let long = |text: &String| text.chars().count() >= SECRET_CHARS_MIN;
+        self.secret_values.extend(values.chain(options).filter(long));
         // Longest first, because one secret may contain another.
-        self.known.sort_by_key(|text| std::cmp::Reverse(text.len()));
-        self.known.dedup();
+        self.secret_values.sort_by_key(|text| std::cmp::Reverse(text.len()));
+        self.secret_values.dedup();
     }
 
     /// Replaces known secrets and anything that looks like a secret.
-    pub(super) fn hide(&self, text: &str) -> String {
+    pub(super) fn redact(&self, text: &str) -> String {
         let mut out = text.to_owned();
-        for known in &self.known {
-            out = out.replace(known.as_str(), HIDDEN);
+        for secret in &self.secret_values {
+            out = out.replace(secret.as_str(), HIDDEN);
         }
-        let lines = out.split('\n').map(|line| named(&digits(&in_addresses(line))));
+        let lines = out
+            .split('\n')
+            .map(|line| redact_named_values(&redact_hex(&redact_url_passwords(line))));
         lines.collect::<Vec<_>>().join("\n")
     }
 
     /// Removes statements and user data from PostgreSQL's server log, unless they were requested.
-    pub(super) fn of_postgres<'a>(&self, lines: impl Iterator<Item = &'a str>) -> String {
-        let (mut out, mut keeps) = (String::new(), true);
+    pub(super) fn redact_server_log<'a>(&self, lines: impl Iterator<Item = &'a str>) -> String {
+        let (mut out, mut keep_continuation) = (String::new(), true);
         for line in lines {
-            let kept = match line.starts_with('\t') {
-                _ if self.statements => line.to_owned(),
-                true if keeps => line.to_owned(),
+            let redacted = match line.starts_with('\t') {
+                _ if self.keep_statements => line.to_owned(),
+                true if keep_continuation => line.to_owned(),
                 true => continue,
                 false => {
-                    let (line, goes_on) = of_the_server(line);
-                    keeps = goes_on;
+                    let (line, may_continue) = redact_log_line(line);
+                    keep_continuation = may_continue;
                     line
                 }
             };
-            out.push_str(&kept);
+            out.push_str(&redacted);
             out.push('\n');
         }
         out
@@ -85,42 +88,42 @@ impl Secrets {
 
 /// Removes possible user data from one server log line. Also returns whether its continuation lines
 /// may be kept.
-fn of_the_server(line: &str) -> (String, bool) {
-    let left_out = |kept: &str| (format!("{kept}{LEFT_OUT}"), false);
-    let Some((label, at)) = label(line) else {
+fn redact_log_line(line: &str) -> (String, bool) {
+    let omit_after = |prefix: &str| (format!("{prefix}{OMITTED}"), false);
+    let Some((label, at)) = find_label(line) else {
         // CSV and JSON entries have no such label but also contain statements. Output from before
         // the server's logging starts has no label either, and is kept.
         let is_entry = line.starts_with('{') || line.matches(',').count() > 10;
-        return if is_entry { left_out("") } else { (line.to_owned(), true) };
+        return if is_entry { omit_after("") } else { (line.to_owned(), true) };
     };
     let (head, message) = line.split_at(at);
-    if OF_USERS.contains(&label) {
-        return left_out(head);
+    if USER_DATA_LABELS.contains(&label) {
+        return omit_after(head);
     }
-    if !OF_THE_SERVER.contains(&label) {
+    if !SERVER_LABELS.contains(&label) {
         // Session errors name user objects and quote user input. A localized label could be any
         // kind of line.
-        let known = ["ERROR", "WARNING", "NOTICE", "INFO"].contains(&label);
-        return if known {
-            (format!("{head}{}", unquoted(message)), false)
+        let is_session_message = ["ERROR", "WARNING", "NOTICE", "INFO"].contains(&label);
+        return if is_session_message {
+            (format!("{head}{}", redact_quoted(message)), false)
         } else {
-            left_out(head)
+            omit_after(head)
         };
     }
-    if OF_STATEMENTS.iter().any(|begin| message.starts_with(begin)) {
+    if STATEMENT_PREFIXES.iter().any(|begin| message.starts_with(begin)) {
         let took = message.split_once(" ms").filter(|_| message.starts_with("duration:"));
         let took = took.map(|(took, _)| format!("{took} ms ")).unwrap_or_default();
-        return left_out(&format!("{head}{took}"));
+        return omit_after(&format!("{head}{took}"));
     }
     match message.split_once(" changed to ") {
-        Some((setting, _)) => left_out(&format!("{head}{setting} changed to ")),
+        Some((setting, _)) => omit_after(&format!("{head}{setting} changed to ")),
         None => (line.to_owned(), true),
     }
 }
 
 /// Returns the first label of a line, such as `LOG`, and the offset of the message. PostgreSQL
 /// writes two spaces after the label.
-fn label(line: &str) -> Option<(&str, usize)> {
+fn find_label(line: &str) -> Option<(&str, usize)> {
     let mut from = 0;
     while let Some(at) = line.get(from..)?.find(":  ") {
         let end = from + at;
@@ -136,7 +139,7 @@ fn label(line: &str) -> Option<(&str, usize)> {
 }
 
 /// Replaces text in double or single quotes with an ellipsis.
-fn unquoted(text: &str) -> String {
+fn redact_quoted(text: &str) -> String {
     let (mut out, mut quote) = (String::new(), None);
     let mut before = ' ';
     for c in text.chars() {
@@ -160,17 +163,17 @@ fn unquoted(text: &str) -> String {
 }
 
 /// Redacts passwords in URLs: `postgresql://user:password@host`.
-fn in_addresses(line: &str) -> String {
+fn redact_url_passwords(line: &str) -> String {
     let mut out = String::new();
     let mut rest = line;
     while let Some((before, after)) = rest.split_once("://") {
         out.push_str(before);
         out.push_str("://");
         let end = after.find(|c: char| c.is_whitespace() || "/\"'<>".contains(c));
-        let (place, next) = after.split_at(end.unwrap_or(after.len()));
-        match place.rsplit_once('@').map(|(who, host)| (who.split_once(':'), host)) {
+        let (authority, next) = after.split_at(end.unwrap_or(after.len()));
+        match authority.rsplit_once('@').map(|(userinfo, host)| (userinfo.split_once(':'), host)) {
             Some((Some((user, _)), host)) => out.push_str(&format!("{user}:{HIDDEN}@{host}")),
-            _ => out.push_str(place),
+            _ => out.push_str(authority),
         }
         rest = next;
     }
@@ -179,7 +182,7 @@ fn in_addresses(line: &str) -> String {
 }
 
 /// Redacts long hex strings, which may be digests or keys.
-fn digits(line: &str) -> String {
+fn redact_hex(line: &str) -> String {
     let mut out = String::new();
     let mut run = String::new();
     for c in line.chars().chain([' ']) {
@@ -187,7 +190,7 @@ fn digits(line: &str) -> String {
             run.push(c);
             continue;
         }
-        out.push_str(if run.len() >= DIGITS_MIN { HIDDEN } else { &run });
+        out.push_str(if run.len() >= HEX_DIGITS_MIN { HIDDEN } else { &run });
         run.clear();
         out.push(c);
     }
@@ -197,7 +200,7 @@ fn digits(line: &str) -> String {
 
 /// Redacts values whose names suggest a secret, in any of these forms: `name=value`, `"name":
 /// "value"`, `PASSWORD 'value'`, `--name value`.
-fn named(line: &str) -> String {
+fn redact_named_values(line: &str) -> String {
     let is_word = |c: char| c.is_alphanumeric() || c == '_' || c == '-';
     let mut out = String::new();
     let mut rest = line;
@@ -208,13 +211,17 @@ fn named(line: &str) -> String {
         out.push_str(word);
         rest = after;
         let name = word.to_ascii_lowercase();
-        let names = is_secret_name(&name);
+        let is_secret = is_secret_name(&name);
         let hidden = match word {
-            _ if BEFORE.contains(&name.as_str()) => value(after, Between::Blank),
-            _ if names && name.starts_with("--") => value(after, Between::Blank),
-            _ if names => value(after, Between::Sign),
+            _ if SECRET_PREFIXES.contains(&name.as_str()) => {
+                split_around_value(after, Separator::Whitespace)
+            }
+            _ if is_secret && name.starts_with("--") => {
+                split_around_value(after, Separator::Whitespace)
+            }
+            _ if is_secret => split_around_value(after, Separator::Punctuation),
             // A password verifier.
-            "SCRAM-SHA-256" if after.starts_with('$') => Some(("", end(after))),
+            "SCRAM-SHA-256" if after.starts_with('$') => Some(("", skip_unquoted_value(after))),
             _ => None,
         };
         if let Some((between, after)) = hidden {
@@ -229,31 +236,31 @@ fn named(line: &str) -> String {
 
 /// The separator required between a name and its value.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Between {
+enum Separator {
     /// Whitespace or punctuation.
-    Blank,
+    Whitespace,
     /// `=`, `:` or a quote. Without one, the next word is just part of a sentence.
-    Sign,
+    Punctuation,
 }
 
 /// Returns the text before and after the value that follows a name, if there is a value.
-fn value(text: &str, between: Between) -> Option<(&str, &str)> {
+fn split_around_value(text: &str, separator: Separator) -> Option<(&str, &str)> {
     let signs = |c: char| c.is_whitespace() || matches!(c, '=' | ':' | '"' | '\'' | '\\');
     let begin = text.find(|c| !signs(c))?;
     let (before, rest) = text.split_at(begin);
     let has_sign = before.contains(['=', ':', '\'']);
-    if before.is_empty() || (between == Between::Sign && !has_sign) {
+    if before.is_empty() || (separator == Separator::Punctuation && !has_sign) {
         return None;
     }
     // The name's closing quote may come first; the last quote opens the value.
     match before.chars().next_back().filter(|c| matches!(c, '"' | '\'')) {
         Some(quote) => Some((before, rest.find(quote).and_then(|at| rest.get(at..)).unwrap_or(""))),
-        None => Some((before, end(rest))),
+        None => Some((before, skip_unquoted_value(rest))),
     }
 }
 
 /// Returns the text after an unquoted value.
-fn end(text: &str) -> &str {
+fn skip_unquoted_value(text: &str) -> &str {
     let at = text.find(|c: char| c.is_whitespace() || "&;,)\"'".contains(c)).unwrap_or(text.len());
     text.get(at..).unwrap_or_default()
 }
@@ -263,9 +270,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_looks_like_a_secret_is_hidden() {
+    fn likely_secrets_are_redacted() {
         let key = "ab".repeat(32);
-        let secrets = Secrets::default();
+        let secrets = Redactor::default();
         let cases = [
             "host=a password=hunter2 user=x".to_owned(),
             "primary_conninfo = 'host=a password=''hunter2'' port=1'".to_owned(),
@@ -283,7 +290,7 @@ mod tests {
             format!("digest {key}"),
         ];
         for text in cases {
-            let hidden = secrets.hide(&text);
+            let hidden = secrets.redact(&text);
             assert!(hidden.contains(HIDDEN), "{text}: {hidden}");
             assert!(!hidden.contains("hunter2") && !hidden.contains(&key), "{text}: {hidden}");
         }
@@ -295,18 +302,18 @@ mod tests {
             "tokens of a line",
             "",
         ] {
-            assert_eq!(secrets.hide(kept), kept);
+            assert_eq!(secrets.redact(kept), kept);
         }
     }
 
     #[test]
-    fn what_the_specification_hides_is_hidden_everywhere() {
+    fn spec_secrets_are_redacted_everywhere() {
         let parameter = |name: &str, value: &str| v1::Parameter {
             name: name.to_owned(),
             value: value.to_owned(),
         };
-        let mut secrets = Secrets::default();
-        secrets.learn(&v1::ClusterSpec {
+        let mut secrets = Redactor::default();
+        secrets.add_spec_secrets(&v1::ClusterSpec {
             parameters: vec![
                 parameter("archive_command", "s3 x7-33 %p"),
                 parameter("port", "54321"),
@@ -314,12 +321,12 @@ mod tests {
             hba: vec!["host all all all ldap ldapbindpasswd=\"quiet-one\"".to_owned()],
             ..Default::default()
         });
-        let text = secrets.hide("ran s3 x7-33 %p on 54321\nwith quiet-one");
+        let text = secrets.redact("ran s3 x7-33 %p on 54321\nwith quiet-one");
         assert_eq!(text, "ran (hidden) on 54321\nwith (hidden)");
     }
 
     #[test]
-    fn of_postgresqls_log_stays_what_the_server_says() {
+    fn server_log_keeps_only_server_messages() {
         let head = "2026-11-22 01:00:00.000 UTC [7] ";
         let cases = [
             ("LOG:  database system is ready to accept connections", None),
@@ -339,17 +346,18 @@ mod tests {
             ("ERROR:  no column \"mine\" of 'mine'", Some("ERROR:  no column \"...\" of '...'")),
             ("ANWEISUNG:  SELECT mine", Some("ANWEISUNG:  (left out)")),
         ];
-        let secrets = Secrets::default();
+        let secrets = Redactor::default();
         for (line, want) in cases {
-            let shown = secrets.of_postgres([format!("{head}{line}").as_str()].into_iter());
+            let shown = secrets.redact_server_log([format!("{head}{line}").as_str()].into_iter());
             assert_eq!(shown, format!("{head}{}\n", want.unwrap_or(line)));
         }
         let several =
             ["x LOG:  statement: a", "\tmine", "x LOG:  one", "\ttwo", "{\"a\": \"mine\"}"];
-        let shown = secrets.of_postgres(several.into_iter());
+        let shown = secrets.redact_server_log(several.into_iter());
         assert_eq!(shown, "x LOG:  (left out)\nx LOG:  one\n\ttwo\n(left out)\n");
-        let all = Secrets::new(true);
-        let shown = all.of_postgres(["x LOG:  statement: a", "\tPASSWORD 'mine'"].into_iter());
-        assert_eq!(all.hide(&shown), "x LOG:  statement: a\n\tPASSWORD '(hidden)'\n");
+        let all = Redactor::new(true);
+        let shown =
+            all.redact_server_log(["x LOG:  statement: a", "\tPASSWORD 'mine'"].into_iter());
+        assert_eq!(all.redact(&shown), "x LOG:  statement: a\n\tPASSWORD '(hidden)'\n");
     }
 }

@@ -6,7 +6,7 @@ use clap::{CommandFactory, Parser};
 use quorate_config::Config;
 use quorate_domain::doctor;
 use quorate_domain::rule::Rule;
-use quorate_domain::specification::{FORMER, OWNED};
+use quorate_domain::specification::{FORMERLY_CONFIGURABLE, MANAGED_SETTINGS};
 
 use crate::{Cli, failure};
 
@@ -28,7 +28,7 @@ fn page(name: &str) -> String {
 
 /// Splits a line like a shell, as far as the docs need it. Stops at a comment or an output
 /// redirection.
-fn words(line: &str) -> Vec<String> {
+fn shell_words(line: &str) -> Vec<String> {
     let mut out = Vec::new();
     let mut word: Option<String> = None;
     let mut quote = None;
@@ -53,7 +53,7 @@ fn words(line: &str) -> Vec<String> {
 }
 
 /// Returns the lines of shell code blocks that start with `hactl`.
-fn commands(text: &str) -> Vec<String> {
+fn block_commands(text: &str) -> Vec<String> {
     let mut block = false;
     let mut found = Vec::new();
     for line in text.lines().map(str::trim) {
@@ -67,49 +67,49 @@ fn commands(text: &str) -> Vec<String> {
 }
 
 /// Returns inline `hactl ...` commands, which may omit required arguments.
-fn mentions(text: &str) -> Vec<String> {
+fn inline_commands(text: &str) -> Vec<String> {
     let one_line = text.replace('\n', " ");
     let spans = one_line.split('`').skip(1).step_by(2).map(str::trim);
     spans.filter(|s| s.starts_with("hactl ")).map(str::to_owned).collect()
 }
 
 /// Fails with all problems at once, so that one run shows them.
-fn none(wrong: &[String]) {
-    assert!(wrong.is_empty(), "{} are wrong:\n{}", wrong.len(), wrong.join("\n"));
+fn assert_no_problems(problems: &[String]) {
+    assert!(problems.is_empty(), "{} are wrong:\n{}", problems.len(), problems.join("\n"));
 }
 
 #[test]
-fn every_command_of_the_manual_is_one() {
-    let mut seen = 0;
-    let mut wrong: Vec<String> = Vec::new();
+fn every_documented_command_parses() {
+    let mut count = 0;
+    let mut problems: Vec<String> = Vec::new();
     for (path, text) in pages() {
         let mut refuse = |line: &str, error: clap::Error| {
             let error = error.to_string();
-            let why = error.lines().next().unwrap_or_default().to_owned();
-            wrong.push(format!("{}: {line}: {why}", path.display()));
+            let reason = error.lines().next().unwrap_or_default().to_owned();
+            problems.push(format!("{}: {line}: {reason}", path.display()));
         };
-        for line in commands(&text) {
-            seen += 1;
-            if let Err(error) = Cli::try_parse_from(words(&line)) {
+        for line in block_commands(&text) {
+            count += 1;
+            if let Err(error) = Cli::try_parse_from(shell_words(&line)) {
                 refuse(&line, error);
             }
         }
-        for line in mentions(&text.replace("```", "")) {
-            seen += 1;
+        for line in inline_commands(&text.replace("```", "")) {
+            count += 1;
             // Check only that the given words exist: with `--help`, missing arguments are not an
             // error.
             let before = line.split(" -- ").next().unwrap_or(&line).replace("...", "");
-            let mut asked = words(&before);
-            asked.push("--help".to_owned());
-            match Cli::try_parse_from(asked) {
+            let mut args = shell_words(&before);
+            args.push("--help".to_owned());
+            match Cli::try_parse_from(args) {
                 Err(e) if e.kind() == clap::error::ErrorKind::DisplayHelp => {}
                 Err(error) => refuse(&line, error),
                 Ok(_) => panic!("{line}: --help was not heeded"),
             }
         }
     }
-    assert!(seen > 100, "only {seen} commands were found");
-    none(&wrong);
+    assert!(count > 100, "only {count} commands were found");
+    assert_no_problems(&problems);
 }
 
 #[test]
@@ -123,10 +123,10 @@ fn the_help_and_the_reference_list_every_exit_code() {
 }
 
 #[test]
-fn every_alarm_and_notice_has_its_place_in_the_manual() {
+fn every_alarm_and_notice_is_documented() {
     let source = include_str!("../../domain/alarm.rs");
-    let names = |of: &str| -> Vec<String> {
-        let arms = source.lines().filter(|l| l.trim().starts_with(&format!("{of}::")));
+    let names = |enum_name: &str| -> Vec<String> {
+        let arms = source.lines().filter(|l| l.trim().starts_with(&format!("{enum_name}::")));
         arms.filter_map(|l| Some(l.split_once("=> \"")?.1.split('"').next()?.to_owned())).collect()
     };
     let trouble = page("trouble.md");
@@ -141,23 +141,29 @@ fn every_alarm_and_notice_has_its_place_in_the_manual() {
 }
 
 #[test]
-fn every_rule_has_its_place_in_the_manual() {
+fn every_rule_is_documented() {
     let trouble = page("trouble.md");
     let missing = Rule::ALL.iter().filter(|rule| !trouble.contains(&format!("`{}`", rule.name)));
-    none(&missing.map(|rule| format!("rule {} in trouble.md", rule.name)).collect::<Vec<_>>());
+    assert_no_problems(
+        &missing.map(|rule| format!("rule {} in trouble.md", rule.name)).collect::<Vec<_>>(),
+    );
     // Conversely, the first column of the rule tables must list only existing rules.
     let tables = trouble.split("## What explain says").nth(1).unwrap();
     let names = tables.lines().filter_map(|line| line.strip_prefix("| `")?.split(" |").next());
     let unknown = names.flat_map(|cell| cell.trim_end_matches('`').split("`, `"));
     let unknown = unknown.filter(|name| Rule::ALL.iter().all(|rule| rule.name != *name));
-    none(&unknown.map(|name| format!("{name} in trouble.md is no rule")).collect::<Vec<_>>());
+    assert_no_problems(
+        &unknown.map(|name| format!("{name} in trouble.md is no rule")).collect::<Vec<_>>(),
+    );
 }
 
 #[test]
-fn every_check_of_the_doctor_has_its_place_in_the_manual() {
+fn every_doctor_check_is_documented() {
     let trouble = page("trouble.md");
-    let missing = doctor::NAMES.iter().filter(|name| !trouble.contains(&format!("`{name}`")));
-    none(&missing.map(|name| format!("check {name} in trouble.md")).collect::<Vec<_>>());
+    let missing = doctor::CHECK_NAMES.iter().filter(|name| !trouble.contains(&format!("`{name}`")));
+    assert_no_problems(
+        &missing.map(|name| format!("check {name} in trouble.md")).collect::<Vec<_>>(),
+    );
 }
 
 /// Sections of a node's configuration.
@@ -181,15 +187,15 @@ const SECTIONS: [&str; 16] = [
 ];
 
 #[test]
-fn every_key_of_the_configuration_is_in_the_reference() {
+fn every_config_option_is_documented() {
     // The error for an unknown option lists the valid ones.
-    let none_such = "there_is_no_such_key_at_all = 1\n";
-    let text: String = SECTIONS.iter().map(|s| format!("{s}\n{none_such}")).collect();
+    let unknown_option = "there_is_no_such_key_at_all = 1\n";
+    let text: String = SECTIONS.iter().map(|s| format!("{s}\n{unknown_option}")).collect();
     let refused = Config::parse(&text, Path::new("/n1.toml")).unwrap_err().to_string();
     let lists = refused.lines().filter_map(|line| line.split_once("known here: "));
-    let known: Vec<Vec<&str>> =
+    let valid_options: Vec<Vec<&str>> =
         lists.map(|(_, keys)| keys.trim_end_matches('.').split(", ").collect()).collect();
-    assert_eq!(known.len(), SECTIONS.len(), "{refused}");
+    assert_eq!(valid_options.len(), SECTIONS.len(), "{refused}");
     // Proxy and backup options are documented in separate tables.
     let pages = ["reference.md", "routing.md", "pooling.md", "backup.md", "backup-stores.md"];
     let reference = pages.map(page).concat();
@@ -207,46 +213,51 @@ fn every_key_of_the_configuration_is_in_the_reference() {
         "http",
         "backup",
     ];
-    let missing = known.into_iter().flatten().filter(|key| {
+    let missing = valid_options.into_iter().flatten().filter(|key| {
         !sections.contains(key)
             && !["role", "database", "parameters"].contains(key)
             && !reference.contains(&format!("`{key}`"))
     });
-    none(&missing.map(|key| format!("key {key} in reference.md")).collect::<Vec<_>>());
+    assert_no_problems(
+        &missing.map(|key| format!("key {key} in reference.md")).collect::<Vec<_>>(),
+    );
 }
 
 #[test]
-fn every_setting_that_is_not_the_operators_is_in_the_reference() {
+fn every_managed_parameter_is_documented() {
     let reference = page("reference.md");
-    let all = OWNED.iter().chain(FORMER.iter().map(|(setting, _)| setting));
+    let all =
+        MANAGED_SETTINGS.iter().chain(FORMERLY_CONFIGURABLE.iter().map(|(setting, _)| setting));
     let missing = all.filter(|setting| !reference.contains(&format!("`{}`", setting.name)));
-    none(&missing.map(|s| format!("setting {} in reference.md", s.name)).collect::<Vec<_>>());
+    assert_no_problems(
+        &missing.map(|s| format!("setting {} in reference.md", s.name)).collect::<Vec<_>>(),
+    );
 }
 
 #[test]
-fn scripts_of_the_manual_are_right_for_a_shell() {
-    let mut wrong = Vec::new();
+fn documented_scripts_have_valid_syntax() {
+    let mut problems = Vec::new();
     for (path, text) in pages() {
         for block in text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()) {
             let checked = std::process::Command::new("sh").args(["-n", "-c", block]).output();
             let checked = checked.unwrap();
             if !checked.status.success() {
-                let why = String::from_utf8_lossy(&checked.stderr).into_owned();
-                wrong.push(format!("{}: {why}{block}", path.display()));
+                let reason = String::from_utf8_lossy(&checked.stderr).into_owned();
+                problems.push(format!("{}: {reason}{block}", path.display()));
             }
         }
     }
-    none(&wrong);
+    assert_no_problems(&problems);
 }
 
 #[test]
-fn links_within_the_manual_lead_somewhere() {
+fn internal_links_resolve() {
     let anchor = |heading: &str| -> String {
         let text = heading.trim_start_matches('#').trim().to_lowercase();
         let kept = text.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
         kept.map(|c| if c == ' ' { '-' } else { c }).collect()
     };
-    let mut wrong: Vec<String> = Vec::new();
+    let mut problems: Vec<String> = Vec::new();
     for (path, text) in pages() {
         for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             if link.contains("://") {
@@ -258,9 +269,9 @@ fn links_within_the_manual_lead_somewhere() {
             let heading = |l: &str| l.starts_with('#') && anchor(l) == part;
             let target = || std::fs::read_to_string(&at).unwrap_or_default();
             if !at.exists() || (!part.is_empty() && !target().lines().any(heading)) {
-                wrong.push(format!("{}: {link}", path.display()));
+                problems.push(format!("{}: {link}", path.display()));
             }
         }
     }
-    none(&wrong);
+    assert_no_problems(&problems);
 }

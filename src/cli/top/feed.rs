@@ -8,57 +8,63 @@ use quorate_pb::v1;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::frame::Seen;
+use super::frame::LatestStatus;
 
 /// Delay before searching for a leader again.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 /// Maximum interval between status messages, in milliseconds.
 const HEARTBEAT_MS: u32 = 2000;
 
 /// Spawns a task that watches the status of one cluster, or of all.
-pub(super) fn follow(client: Client, cluster: Option<String>) -> watch::Receiver<Seen> {
-    let (tell, seen) = watch::channel(Seen::default());
-    tokio::spawn(run(client, cluster.unwrap_or_default(), tell));
-    seen
+pub(super) fn spawn_watch(
+    client: Client,
+    cluster: Option<String>,
+) -> watch::Receiver<LatestStatus> {
+    let (sender, receiver) = watch::channel(LatestStatus::default());
+    tokio::spawn(run(client, cluster.unwrap_or_default(), sender));
+    receiver
 }
 
-async fn run(mut client: Client, cluster: String, tell: watch::Sender<Seen>) {
+async fn run(mut client: Client, cluster: String, sender: watch::Sender<LatestStatus>) {
     let request = v1::WatchStatusRequest {
         cluster: cluster.clone(),
         from_leader: true,
         heartbeat_ms: HEARTBEAT_MS,
         glance: true,
     };
-    while !tell.is_closed() {
+    while !sender.is_closed() {
         let call = |mut c: quorate_client::Connection, r| async move { c.watch_status(r).await };
-        let trouble = match client.ask(true, &request, call).await {
+        let problem = match client.ask(true, &request, call).await {
             Ok(mut stream) => {
                 while let Ok(Some(message)) = stream.message().await {
-                    tell.send_replace(Seen::new(message.status.unwrap_or_default(), String::new()));
+                    sender.send_replace(LatestStatus::new(
+                        message.status.unwrap_or_default(),
+                        String::new(),
+                    ));
                 }
                 "the leader has gone, another is looked for".to_owned()
             }
-            Err(error) => said(&error),
+            Err(error) => error_text(&error),
         };
         // The replicated state is available without a leader.
         match client.status_of_any(&cluster).await {
-            Ok(status) => drop(tell.send_replace(Seen::new(status, trouble))),
-            Err(error) => tell.send_modify(|seen| seen.trouble = said(&error)),
+            Ok(status) => drop(sender.send_replace(LatestStatus::new(status, problem))),
+            Err(error) => sender.send_modify(|latest| latest.problem = error_text(&error)),
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_BACKOFF).await;
     }
 }
 
-fn said(error: &Error) -> String {
+fn error_text(error: &Error) -> String {
     match error {
         Error::NoLeader(_) => "no leader answers: what members do now is not known".to_owned(),
         error => error.to_string(),
     }
 }
 
-impl Seen {
-    fn new(mut status: v1::Status, trouble: String) -> Self {
-        convert::worst_first(&mut status.clusters);
-        Self { status, trouble }
+impl LatestStatus {
+    fn new(mut status: v1::Status, problem: String) -> Self {
+        convert::sort_by_urgency(&mut status.clusters);
+        Self { status, problem }
     }
 }

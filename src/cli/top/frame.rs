@@ -4,40 +4,40 @@
 
 use quorate_pb::{text, v1};
 
-use super::verbs::KEYS;
-use crate::logs::plain;
-use crate::output::{age, folded};
-use crate::status::{cluster_lines, headline, members};
+use super::verbs::SHORTCUTS;
+use crate::logs::sanitize;
+use crate::output::{age, wrap_lines};
+use crate::status::{cluster_lines, headline, members_table};
 use crate::table::{Screen, Tone, toned};
-use crate::takeover::{phases, title};
+use crate::takeover::{failover_phases, failover_title};
 
 /// Maximum number of control plane findings shown.
 const FINDINGS_MAX: usize = 3;
 /// Minimum number of lines for the cluster list.
-const LIST_MIN: usize = 3;
+const LIST_LINES_MIN: usize = 3;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Seen {
+pub(super) struct LatestStatus {
     /// The status, with its clusters sorted worst first.
     pub(super) status: v1::Status,
     /// Reason why the status is not from the leader; empty if it is.
-    pub(super) trouble: String,
+    pub(super) problem: String,
 }
 
-impl Seen {
+impl LatestStatus {
     pub(super) fn cluster(&self, name: &str) -> Option<&v1::Cluster> {
         self.status.clusters.iter().find(|cluster| cluster.name == name)
     }
 }
 
 /// Returns the cluster names in display order.
-pub(super) fn names(seen: &Seen) -> Vec<String> {
-    seen.status.clusters.iter().map(|cluster| cluster.name.clone()).collect()
+pub(super) fn cluster_names(latest: &LatestStatus) -> Vec<String> {
+    latest.status.clusters.iter().map(|cluster| cluster.name.clone()).collect()
 }
 
 /// All inputs needed to render one frame.
 pub(super) struct Frame<'a> {
-    pub(super) seen: &'a Seen,
+    pub(super) latest: &'a LatestStatus,
     /// The cluster shown in detail. Falls back to the first if none has this name.
     pub(super) selected: &'a str,
     pub(super) help: bool,
@@ -47,31 +47,31 @@ pub(super) struct Frame<'a> {
 
 impl Frame<'_> {
     /// Renders the frame as lines that fit the screen width.
-    pub(super) fn lines(&self, colours: bool) -> Vec<String> {
-        let status = &self.seen.status;
-        let mut lines = Lines { width: self.width, colours, all: Vec::new() };
+    pub(super) fn lines(&self, colors: bool) -> Vec<String> {
+        let status = &self.latest.status;
+        let mut lines = LineBuffer { width: self.width, colors, all: Vec::new() };
         if !status.control_plane.is_empty() {
             lines.add(headline(status).trim_end(), Tone::Plain);
         }
-        lines.add(&self.seen.trouble, Tone::Bad);
+        lines.add(&self.latest.problem, Tone::Bad);
         for found in status.findings.iter().take(FINDINGS_MAX) {
             lines.finding(found);
         }
         if self.help {
-            self.help_of_keys(&mut lines);
+            self.add_key_help(&mut lines);
         } else {
-            self.clusters(&mut lines);
+            self.add_clusters(&mut lines);
         }
         let mut all = lines.all;
         all.truncate(self.height.saturating_sub(1));
         all.resize(self.height.saturating_sub(1), String::new());
-        all.push(keys(self.width));
+        all.push(shortcut_bar(self.width));
         all
     }
 
-    fn help_of_keys(&self, lines: &mut Lines) {
+    fn add_key_help(&self, lines: &mut LineBuffer) {
         lines.blank();
-        for (key, _, _, what) in KEYS {
+        for (key, _, _, what) in SHORTCUTS {
             lines.add(&format!("{key}  {what}"), Tone::Plain);
         }
         for (key, what) in [("up, down", "another cluster"), ("?", "this help"), ("q", "the end")] {
@@ -84,10 +84,10 @@ impl Frame<'_> {
         );
     }
 
-    fn clusters(&self, lines: &mut Lines) {
-        let all = &self.seen.status.clusters;
+    fn add_clusters(&self, lines: &mut LineBuffer) {
+        let all = &self.latest.status.clusters;
         let Some(first) = all.first() else {
-            if !self.seen.status.control_plane.is_empty() {
+            if !self.latest.status.control_plane.is_empty() {
                 lines.blank();
                 lines.add("there is no cluster yet: see `hactl init`", Tone::Plain);
             }
@@ -96,55 +96,56 @@ impl Frame<'_> {
         let at = all.iter().position(|cluster| cluster.name == self.selected).unwrap_or(0);
         if all.len() > 1 {
             lines.blank();
-            let room = LIST_MIN.max(self.height / 3).min(all.len());
-            let from = (at + 1).saturating_sub(room);
+            let list_height = LIST_LINES_MIN.max(self.height / 3).min(all.len());
+            let from = (at + 1).saturating_sub(list_height);
             let wide = all.iter().map(|cluster| cluster.name.len()).max().unwrap_or(0);
-            for (i, cluster) in all.iter().enumerate().skip(from).take(room) {
+            for (i, cluster) in all.iter().enumerate().skip(from).take(list_height) {
                 let mark = if i == at { '>' } else { ' ' };
-                let (tone, sentence) = sentence(cluster);
+                let (tone, sentence) = health_summary(cluster);
                 lines.row(&format!("{mark} {:<wide$}  {sentence}", cluster.name), tone);
             }
-            if room < all.len() {
-                lines.row(&format!("  {} of {} clusters", room, all.len()), Tone::Plain);
+            if list_height < all.len() {
+                lines.row(&format!("  {} of {} clusters", list_height, all.len()), Tone::Plain);
             }
         }
         let cluster = all.get(at).unwrap_or(first);
         lines.blank();
-        self.cluster(cluster, lines);
+        self.add_cluster_detail(cluster, lines);
     }
 
-    fn cluster(&self, cluster: &v1::Cluster, lines: &mut Lines) {
-        let (tone, sentence) = sentence(cluster);
+    fn add_cluster_detail(&self, cluster: &v1::Cluster, lines: &mut LineBuffer) {
+        let (tone, sentence) = health_summary(cluster);
         lines.add(&sentence, tone);
-        for line in cluster_lines(cluster, self.seen.status.from_leader).lines() {
+        for line in cluster_lines(cluster, self.latest.status.from_leader).lines() {
             lines.add(line, Tone::Plain);
         }
         if !cluster.members.is_empty() {
             lines.blank();
-            let screen = Screen { width: Some(self.width), colours: lines.colours };
-            let table = members(cluster, false, screen);
-            lines.all.extend(table.lines().map(|line| cut(line, self.width)));
+            let screen = Screen { width: Some(self.width), colors: lines.colors };
+            let table = members_table(cluster, false, screen);
+            lines.all.extend(table.lines().map(|line| truncate_line(line, self.width)));
         }
         for member in &cluster.members {
-            let (is, wanted) = (member.role(), member.wanted());
-            let says = !matches!(wanted, v1::MemberRole::Unspecified | v1::MemberRole::Unknown);
-            if says && is != wanted {
-                let (is, wanted) = (role(is), role(wanted));
+            let (actual, desired) = (member.role(), member.wanted());
+            let has_desired_role =
+                !matches!(desired, v1::MemberRole::Unspecified | v1::MemberRole::Unknown);
+            if has_desired_role && actual != desired {
+                let (actual, desired) = (role_name(actual), role_name(desired));
                 lines.add(
-                    &format!("{} is {is}, and is to be {wanted}", member.name),
+                    &format!("{} is {actual}, and is to be {desired}", member.name),
                     Tone::Changing,
                 );
             }
         }
-        let Some(glance) = &cluster.glance else { return };
-        if !glance.findings.is_empty() {
+        let Some(summary) = &cluster.glance else { return };
+        if !summary.findings.is_empty() {
             lines.blank();
         }
-        glance.findings.iter().for_each(|found| lines.finding(found));
-        if !glance.successors.is_empty() {
+        summary.findings.iter().for_each(|found| lines.finding(found));
+        if !summary.successors.is_empty() {
             lines.blank();
         }
-        for successor in &glance.successors {
+        for successor in &summary.successors {
             let member = &successor.member;
             match successor.problems.as_slice() {
                 _ if successor.next => {
@@ -157,76 +158,76 @@ impl Frame<'_> {
                 }
             }
         }
-        if !glance.takeovers.is_empty() {
+        if !summary.takeovers.is_empty() {
             lines.blank();
         }
-        for takeover in &glance.takeovers {
-            let ago = self.seen.status.at_unix_ms.saturating_sub(takeover.begun_unix_ms);
-            let phases = phases(takeover);
+        for failover in &summary.takeovers {
+            let ago = self.latest.status.at_unix_ms.saturating_sub(failover.begun_unix_ms);
+            let phases = failover_phases(failover);
             let each: Vec<String> = phases.iter().map(|phase| age(phase.ms)).collect();
-            let whole = age(phases.iter().map(|phase| phase.ms).sum());
+            let total = age(phases.iter().map(|phase| phase.ms).sum());
             let times =
                 if each.len() > 1 { format!(" ({})", each.join(" + ")) } else { String::new() };
             lines.add(
-                &format!("{} ago  {}; {whole}{times}", age(ago), title(takeover)),
-                if takeover.active_ms.is_none() { Tone::Changing } else { Tone::Plain },
+                &format!("{} ago  {}; {total}{times}", age(ago), failover_title(failover)),
+                if failover.active_ms.is_none() { Tone::Changing } else { Tone::Plain },
             );
         }
     }
 }
 
-fn role(role: v1::MemberRole) -> String {
+fn role_name(role: v1::MemberRole) -> String {
     text::of::<v1::MemberRole>(role.into())
 }
 
 /// Returns a one-sentence summary of a cluster's health and its tone. An older leader sends a
 /// shorter one.
-fn sentence(cluster: &v1::Cluster) -> (Tone, String) {
-    let Some(glance) = &cluster.glance else { return (Tone::Plain, cluster.summary.clone()) };
-    let tone = match glance.standing() {
+fn health_summary(cluster: &v1::Cluster) -> (Tone, String) {
+    let Some(summary) = &cluster.glance else { return (Tone::Plain, cluster.summary.clone()) };
+    let tone = match summary.standing() {
         v1::Standing::Well => Tone::Good,
         v1::Standing::Weak | v1::Standing::Changing => Tone::Changing,
         v1::Standing::Stopped | v1::Standing::Unknown => Tone::Bad,
         v1::Standing::Unspecified => Tone::Plain,
     };
-    (tone, glance.sentence.clone())
+    (tone, summary.sentence.clone())
 }
 
 /// Returns the bottom line, with as many shortcuts as fit. Help and quit are always included.
-fn keys(width: usize) -> String {
+fn shortcut_bar(width: usize) -> String {
     let last = "? help  q quit";
     let mut line = String::new();
-    for (key, _, name, _) in KEYS {
+    for (key, _, name, _) in SHORTCUTS {
         let next = format!("{key} {name}  ");
         if line.len() + next.len() + last.len() > width {
             break;
         }
         line.push_str(&next);
     }
-    cut(&(line + last), width)
+    truncate_line(&(line + last), width)
 }
 
 /// Accumulates the lines of a frame.
-struct Lines {
+struct LineBuffer {
     width: usize,
-    colours: bool,
+    colors: bool,
     all: Vec<String>,
 }
 
-impl Lines {
+impl LineBuffer {
     /// Adds text, wrapping it if it is too wide. Empty text adds nothing.
     fn add(&mut self, text: &str, tone: Tone) {
         if text.is_empty() {
             return;
         }
-        for line in folded(&plain(text), Some(self.width)).lines() {
+        for line in wrap_lines(&sanitize(text), Some(self.width)).lines() {
             self.row(line, tone);
         }
     }
 
     /// Adds one line, truncating it if it is too wide.
     fn row(&mut self, text: &str, tone: Tone) {
-        self.all.push(toned(&cut(&plain(text), self.width), tone, self.colours));
+        self.all.push(toned(&truncate_line(&sanitize(text), self.width), tone, self.colors));
     }
 
     fn finding(&mut self, found: &v1::Diagnosis) {
@@ -247,13 +248,13 @@ impl Lines {
 }
 
 /// Truncates a line to `width`. Color escape sequences have no width and are kept.
-fn cut(text: &str, width: usize) -> String {
-    let (mut room, mut escape) = (width, false);
+fn truncate_line(text: &str, width: usize) -> String {
+    let (mut remaining, mut escape) = (width, false);
     let fits = |c: &char| {
-        let takes_room = !escape && *c != '\x1b';
+        let is_visible = !escape && *c != '\x1b';
         escape = *c == '\x1b' || (escape && !c.is_ascii_alphabetic());
-        let fits = !takes_room || room > 0;
-        room -= usize::from(takes_room && room > 0);
+        let fits = !is_visible || remaining > 0;
+        remaining -= usize::from(is_visible && remaining > 0);
         fits
     };
     text.chars().filter(fits).collect()
@@ -272,7 +273,7 @@ mod tests {
             streaming: role == v1::MemberRole::Standby,
             ..Default::default()
         };
-        let takeover = v1::Takeover {
+        let failover = v1::Takeover {
             epoch: 3,
             from: "b".to_owned(),
             to: "a".to_owned(),
@@ -300,7 +301,7 @@ mod tests {
             glance: Some(v1::Glance {
                 sentence: sentence.to_owned(),
                 standing: standing.into(),
-                takeovers: vec![takeover],
+                takeovers: vec![failover],
                 successors,
                 ..Default::default()
             }),
@@ -308,7 +309,7 @@ mod tests {
         }
     }
 
-    fn seen(clusters: Vec<v1::Cluster>) -> Seen {
+    fn latest_status(clusters: Vec<v1::Cluster>) -> LatestStatus {
         let raft = v1::Raft { leader: "n1".to_owned(), term: 7, ..Default::default() };
         let status = v1::Status {
             control_plane: "demo".to_owned(),
@@ -318,11 +319,11 @@ mod tests {
             from_leader: true,
             ..Default::default()
         };
-        Seen { status, trouble: String::new() }
+        LatestStatus { status, problem: String::new() }
     }
 
-    fn shown(seen: &Seen, selected: &str, width: usize, height: usize) -> String {
-        let lines = Frame { seen, selected, help: false, width, height }.lines(false);
+    fn render_frame(latest: &LatestStatus, selected: &str, width: usize, height: usize) -> String {
+        let lines = Frame { latest, selected, help: false, width, height }.lines(false);
         assert_eq!(lines.len(), height);
         let wide = lines.iter().find(|line| line.chars().count() > width);
         assert_eq!(wide, None, "{width}x{height}:\n{}", lines.join("\n"));
@@ -330,10 +331,10 @@ mod tests {
     }
 
     #[test]
-    fn one_cluster_is_told_in_full() {
-        let well = cluster("main", v1::Standing::Well, "a takes writes; two standbys confirm");
-        let seen = seen(vec![well]);
-        let text = shown(&seen, "", 100, 40);
+    fn single_cluster_is_shown_in_detail() {
+        let healthy = cluster("main", v1::Standing::Well, "a takes writes; two standbys confirm");
+        let latest = latest_status(vec![healthy]);
+        let text = render_frame(&latest, "", 100, 40);
         for part in [
             "demo",
             "leader n1",
@@ -350,50 +351,54 @@ mod tests {
         }
         for width in [20, 40, 60, 80, 200] {
             for height in [1, 2, 10, 24, 60] {
-                assert!(shown(&seen, "", width, height).contains("q quit"), "{width}x{height}");
+                assert!(
+                    render_frame(&latest, "", width, height).contains("q quit"),
+                    "{width}x{height}"
+                );
             }
         }
     }
 
     #[test]
-    fn of_fifty_clusters_the_worst_are_seen_and_each_can_be_reached() {
+    fn long_cluster_list_shows_worst_first_and_scrolls() {
         let mut all = vec![cluster("bad", v1::Standing::Stopped, "nobody takes writes")];
         for i in 10..59 {
             all.push(cluster(&format!("c{i}"), v1::Standing::Well, "all is well"));
         }
-        let seen = seen(all);
-        let text = shown(&seen, "", 80, 24);
+        let latest = latest_status(all);
+        let text = render_frame(&latest, "", 80, 24);
         assert!(text.contains("> bad  nobody takes writes") && text.contains("of 50 clusters"));
-        let text = shown(&seen, "c58", 80, 24);
+        let text = render_frame(&latest, "c58", 80, 24);
         assert!(text.contains("> c58  all is well") && !text.contains("bad"), "{text}");
         // If the selected cluster no longer exists, the first one is selected.
-        assert!(shown(&seen, "gone", 80, 24).contains("> bad"));
+        assert!(render_frame(&latest, "gone", 80, 24).contains("> bad"));
     }
 
     #[test]
-    fn without_a_leader_or_a_cluster_that_is_said() {
-        let mut empty = seen(vec![]);
-        assert!(shown(&empty, "", 80, 24).contains("there is no cluster yet"));
-        empty.trouble = "no leader answers\x1b[2J".to_owned();
-        let text = shown(&empty, "", 80, 24);
+    fn missing_leader_or_cluster_is_reported() {
+        let mut empty = latest_status(vec![]);
+        assert!(render_frame(&empty, "", 80, 24).contains("there is no cluster yet"));
+        empty.problem = "no leader answers\x1b[2J".to_owned();
+        let text = render_frame(&empty, "", 80, 24);
         assert!(text.contains("no leader answers?[2J"), "{text}");
-        assert!(shown(&Seen::default(), "", 80, 24).trim_end().ends_with("q quit"));
+        assert!(render_frame(&LatestStatus::default(), "", 80, 24).trim_end().ends_with("q quit"));
         let old = v1::Cluster { summary: "a is primary".to_owned(), ..Default::default() };
-        assert!(shown(&seen(vec![old]), "", 80, 24).contains("a is primary"));
+        assert!(render_frame(&latest_status(vec![old]), "", 80, 24).contains("a is primary"));
     }
 
     #[test]
-    fn a_line_is_cut_and_its_colours_stay() {
-        assert_eq!(cut("\x1b[32mprimary\x1b[39m a", 3), "\x1b[32mpri\x1b[39m");
-        assert_eq!(cut("äöü", 2), "äö");
+    fn truncation_keeps_color_sequences() {
+        assert_eq!(truncate_line("\x1b[32mprimary\x1b[39m a", 3), "\x1b[32mpri\x1b[39m");
+        assert_eq!(truncate_line("äöü", 2), "äö");
     }
 
     #[test]
-    fn help_and_colours() {
-        let seen = seen(vec![cluster("main", v1::Standing::Stopped, "nobody takes writes")]);
-        let frame = |help| Frame { seen: &seen, selected: "", help, width: 80, height: 24 };
+    fn renders_help_and_colors() {
+        let latest =
+            latest_status(vec![cluster("main", v1::Standing::Stopped, "nobody takes writes")]);
+        let frame = |help| Frame { latest: &latest, selected: "", help, width: 80, height: 24 };
         assert!(frame(true).lines(false).join("\n").contains("make a standby the primary"));
-        let coloured = frame(false).lines(true).join("\n");
-        assert!(coloured.contains("\x1b[31mnobody takes writes\x1b[0m"), "{coloured}");
+        let colored = frame(false).lines(true).join("\n");
+        assert!(colored.contains("\x1b[31mnobody takes writes\x1b[0m"), "{colored}");
     }
 }

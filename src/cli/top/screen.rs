@@ -7,28 +7,28 @@ use std::sync::{Mutex, Once, PoisonError};
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 
 /// Switches to the alternate screen and hides the cursor.
-const ENTER: &str = "\x1b[?1049h\x1b[?25l";
-const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
+const ENTER_ALTERNATE_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
+const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
 
 /// The original terminal settings, held while raw mode is active.
-static BEFORE: Mutex<Option<Termios>> = Mutex::new(None);
-static PANICS: Once = Once::new();
+static SAVED_TERMIOS: Mutex<Option<Termios>> = Mutex::new(None);
+static INSTALL_PANIC_HOOK: Once = Once::new();
 
 /// The terminal in full-screen mode. Restores it on drop.
-pub(super) struct Screen {
+pub(super) struct AlternateScreen {
     drawn: Vec<String>,
 }
 
-impl Screen {
+impl AlternateScreen {
     pub(super) fn enter() -> io::Result<Self> {
         let mut screen = Self { drawn: Vec::new() };
         screen.resume()?;
         Ok(screen)
     }
 
-    /// Enters full-screen mode again after [`Screen::leave`].
+    /// Enters full-screen mode again after [`AlternateScreen::leave`].
     pub(super) fn resume(&mut self) -> io::Result<()> {
-        PANICS.call_once(|| {
+        INSTALL_PANIC_HOOK.call_once(|| {
             let hook = std::panic::take_hook();
             std::panic::set_hook(Box::new(move |panic| {
                 // Restore first, or the panic message would not be visible.
@@ -36,13 +36,13 @@ impl Screen {
                 hook(panic);
             }));
         });
-        let before = tcgetattr(io::stdin())?;
-        let mut raw = before.clone();
+        let original = tcgetattr(io::stdin())?;
+        let mut raw = original.clone();
         cfmakeraw(&mut raw);
         tcsetattr(io::stdin(), SetArg::TCSADRAIN, &raw)?;
-        *BEFORE.lock().unwrap_or_else(PoisonError::into_inner) = Some(before);
-        self.forget();
-        write(ENTER)
+        *SAVED_TERMIOS.lock().unwrap_or_else(PoisonError::into_inner) = Some(original);
+        self.invalidate();
+        write(ENTER_ALTERNATE_SCREEN)
     }
 
     /// Restores the terminal temporarily.
@@ -67,23 +67,23 @@ impl Screen {
     }
 
     /// Forces a full redraw on the next draw.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn invalidate(&mut self) {
         self.drawn.clear();
     }
 }
 
-impl Drop for Screen {
+impl Drop for AlternateScreen {
     fn drop(&mut self) {
         restore();
     }
 }
 
 fn restore() {
-    let before = BEFORE.lock().unwrap_or_else(PoisonError::into_inner).take();
-    if let Some(before) = before {
+    let original = SAVED_TERMIOS.lock().unwrap_or_else(PoisonError::into_inner).take();
+    if let Some(original) = original {
         // There is nowhere to report a failure.
-        let _ = write(LEAVE);
-        let _ = tcsetattr(io::stdin(), SetArg::TCSADRAIN, &before);
+        let _ = write(LEAVE_ALTERNATE_SCREEN);
+        let _ = tcsetattr(io::stdin(), SetArg::TCSADRAIN, &original);
     }
 }
 

@@ -9,11 +9,11 @@ use quorate_pb::v1;
 
 use crate::confirm::read_line;
 use crate::failure::Failure;
-use crate::{Context, output};
+use crate::{CommandContext, output};
 
 /// An action bound to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verb {
+pub(super) enum KeyAction {
     Switchover,
     Restart,
     Pause,
@@ -24,56 +24,62 @@ pub(super) enum Verb {
 }
 
 /// The shortcuts: key, action, label and help text.
-pub(super) const KEYS: [(char, Verb, &str, &str); 7] = [
-    ('s', Verb::Switchover, "switchover", "make a standby the primary"),
-    ('r', Verb::Restart, "restart", "restart a member, or all one after the other"),
-    ('p', Verb::Pause, "pause", "disable automatic failover, or end such a pause"),
-    ('e', Verb::Explain, "explain", "what the cluster waits for, and why"),
-    ('h', Verb::History, "history", "what happened to it"),
-    ('l', Verb::Logs, "logs", "the logs of all nodes, as they are written"),
-    ('d', Verb::Doctor, "doctor", "everything that is wrong, and what to do"),
+pub(super) const SHORTCUTS: [(char, KeyAction, &str, &str); 7] = [
+    ('s', KeyAction::Switchover, "switchover", "make a standby the primary"),
+    ('r', KeyAction::Restart, "restart", "restart a member, or all one after the other"),
+    ('p', KeyAction::Pause, "pause", "disable automatic failover, or end such a pause"),
+    ('e', KeyAction::Explain, "explain", "what the cluster waits for, and why"),
+    ('h', KeyAction::History, "history", "what happened to it"),
+    ('l', KeyAction::Logs, "logs", "the logs of all nodes, as they are written"),
+    ('d', KeyAction::Doctor, "doctor", "everything that is wrong, and what to do"),
 ];
 
-pub(super) fn of(key: char) -> Option<Verb> {
-    KEYS.iter().find(|(k, ..)| *k == key).map(|(_, verb, ..)| *verb)
+pub(super) fn action_for_key(key: char) -> Option<KeyAction> {
+    SHORTCUTS.iter().find(|(k, ..)| *k == key).map(|(_, action, ..)| *action)
 }
 
-impl Verb {
+impl KeyAction {
     /// Checks whether the action applies to a single cluster.
-    pub(super) fn of_cluster(self) -> bool {
+    pub(super) fn needs_cluster(self) -> bool {
         !matches!(self, Self::Logs | Self::Doctor)
     }
 }
 
 /// Runs `hactl` commands against the same endpoints as this process.
-pub(super) struct Verbs {
+pub(super) struct ActionRunner {
     endpoints: String,
 }
 
-impl Verbs {
-    pub(super) fn new(context: &Context) -> Self {
+impl ActionRunner {
+    pub(super) fn new(context: &CommandContext) -> Self {
         Self { endpoints: context.client.endpoints().join(",") }
     }
 
     /// Runs an action. The terminal must be in its normal mode.
-    pub(super) async fn run(&self, verb: Verb, of: Option<&v1::Cluster>) -> Result<(), Failure> {
-        let cluster = of.map(|cluster| cluster.name.as_str()).unwrap_or_default();
-        match verb {
+    pub(super) async fn run(
+        &self,
+        action: KeyAction,
+        selected: Option<&v1::Cluster>,
+    ) -> Result<(), Failure> {
+        let cluster = selected.map(|cluster| cluster.name.as_str()).unwrap_or_default();
+        match action {
             // The user stops this with Ctrl-C, so there is no need to wait for Enter.
-            Verb::Logs => return self.hactl("", &["logs", "--follow"]).await.map(drop),
-            Verb::Explain => drop(self.hactl(cluster, &["explain"]).await?),
-            Verb::History => drop(self.hactl(cluster, &["history"]).await?),
-            Verb::Doctor => drop(self.hactl("", &["doctor"]).await?),
-            Verb::Pause if of.is_some_and(|cluster| cluster.paused.is_none()) => {
+            KeyAction::Logs => return self.hactl("", &["logs", "--follow"]).await.map(drop),
+            KeyAction::Explain => drop(self.hactl(cluster, &["explain"]).await?),
+            KeyAction::History => drop(self.hactl(cluster, &["history"]).await?),
+            KeyAction::Doctor => drop(self.hactl("", &["doctor"]).await?),
+            KeyAction::Pause if selected.is_some_and(|cluster| cluster.paused.is_none()) => {
                 self.hactl(cluster, &["pause"]).await?;
             }
-            Verb::Pause => {
+            KeyAction::Pause => {
                 let answer = read_line(&format!("End the pause of cluster {cluster}? [y/N] "))?;
                 if matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes") {
                     self.hactl(cluster, &["resume"]).await?;
                 }
             }
-            Verb::Switchover | Verb::Restart => self.change(verb, of).await?,
+            KeyAction::Switchover | KeyAction::Restart => {
+                self.switchover_or_restart(action, selected).await?
+            }
         }
         read_line("\nEnter goes back. ")?;
         Ok(())
@@ -81,11 +87,15 @@ impl Verbs {
 
     /// Prompts for a member, runs a dry run, and then runs the command, which asks for
     /// confirmation.
-    async fn change(&self, verb: Verb, of: Option<&v1::Cluster>) -> Result<(), Failure> {
-        let Some(cluster) = of else { return Ok(()) };
+    async fn switchover_or_restart(
+        &self,
+        action: KeyAction,
+        selected: Option<&v1::Cluster>,
+    ) -> Result<(), Failure> {
+        let Some(cluster) = selected else { return Ok(()) };
         let members: Vec<&str> = cluster.members.iter().map(|m| m.name.as_str()).collect();
         let members = members.join(", ");
-        let restart = verb == Verb::Restart;
+        let restart = action == KeyAction::Restart;
         let answer = read_line(&match restart {
             true => format!("Which member? {members}; Enter for all, one after the other: "),
             false => format!("Who is to be primary? {members}; Enter for the best standby: "),

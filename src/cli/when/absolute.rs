@@ -9,7 +9,7 @@ use super::zone;
 
 /// Date formats, after the time of day and the zone have been taken out. The library checks that
 /// a weekday matches its date.
-const DATES: [&str; 10] = [
+const DATE_FORMATS: [&str; 10] = [
     "%Y-%m-%d",
     "%a %Y-%m-%d",
     "%d.%m.%Y",
@@ -21,7 +21,7 @@ const DATES: [&str; 10] = [
     "%b %d %Y",
     "%d %b %Y",
 ];
-const TIMES: [&str; 4] = ["%H:%M:%S%.f", "%H:%M", "%I:%M:%S%.f %p", "%I:%M %p"];
+const TIME_FORMATS: [&str; 4] = ["%H:%M:%S%.f", "%H:%M", "%I:%M:%S%.f %p", "%I:%M %p"];
 
 /// Reasons why a text does not denote exactly one time.
 #[derive(Debug, thiserror::Error)]
@@ -45,11 +45,12 @@ pub(super) fn parse(
     default: Option<TimeZone>,
     local: &TimeZone,
 ) -> Result<Timestamp, Error> {
-    if let Some(time) = epoch(text) {
+    if let Some(time) = parse_unix_time(text) {
         return Ok(time);
     }
-    let fields = Fields::split(text);
-    let datetime = date(&fields.date.join(" "))?.to_datetime(time(&fields.time.join(" "))?);
+    let fields = DateTimeFields::split(text);
+    let datetime = parse_date(&fields.date_words.join(" "))?
+        .to_datetime(parse_time(&fields.time_words.join(" "))?);
     match fields.zones[..] {
         [] => default.ok_or(Error::NoZone)?.to_timestamp(datetime).map_err(|_| Error::Format),
         [zone] => Ok(zone::resolve(zone, datetime, local)?),
@@ -58,7 +59,7 @@ pub(super) fn parse(
 }
 
 /// Parses seconds since 1970, as printed by `date +%s` and by `%n` in `log_line_prefix`.
-fn epoch(text: &str) -> Option<Timestamp> {
+fn parse_unix_time(text: &str) -> Option<Timestamp> {
     // Without the @, a short number is more likely a duration that lacks its unit.
     let is_long = text.split('.').next().is_some_and(|seconds| seconds.len() == 10);
     let number = text.strip_prefix('@').or(is_long.then_some(text))?;
@@ -70,13 +71,13 @@ fn epoch(text: &str) -> Option<Timestamp> {
 
 /// The words of a time, sorted by kind: the formats differ mostly in their order.
 #[derive(Default)]
-struct Fields<'a> {
-    date: Vec<&'a str>,
-    time: Vec<&'a str>,
+struct DateTimeFields<'a> {
+    date_words: Vec<&'a str>,
+    time_words: Vec<&'a str>,
     zones: Vec<&'a str>,
 }
 
-impl<'a> Fields<'a> {
+impl<'a> DateTimeFields<'a> {
     fn split(text: &'a str) -> Self {
         let mut fields = Self::default();
         for word in text.split_whitespace() {
@@ -84,9 +85,9 @@ impl<'a> Fields<'a> {
             if word.starts_with(|c: char| c.is_ascii_digit()) {
                 fields.add_number(word);
             } else if is_name("%p") {
-                fields.time.push(word);
+                fields.time_words.push(word);
             } else if is_name("%a") || is_name("%b") {
-                fields.date.push(word);
+                fields.date_words.push(word);
             } else {
                 fields.zones.push(word);
             }
@@ -97,20 +98,20 @@ impl<'a> Fields<'a> {
     /// Adds a word that is a date, a time of day with or without an offset, or both joined by `T`.
     fn add_number(&mut self, word: &'a str) {
         if !word.contains(':') {
-            return self.date.push(word);
+            return self.date_words.push(word);
         }
         let clock = word.split_once(['T', 't']).map_or(word, |(date, clock)| {
-            self.date.push(date);
+            self.date_words.push(date);
             clock
         });
         let (clock, zone) = clock.split_at(clock.find(['+', '-', 'Z', 'z']).unwrap_or(clock.len()));
-        self.time.push(clock);
+        self.time_words.push(clock);
         self.zones.extend((!zone.is_empty()).then_some(zone));
     }
 }
 
-fn date(text: &str) -> Result<Date, Error> {
-    let mut dates = DATES.iter().filter_map(|format| Date::strptime(format, text).ok());
+fn parse_date(text: &str) -> Result<Date, Error> {
+    let mut dates = DATE_FORMATS.iter().filter_map(|format| Date::strptime(format, text).ok());
     let first = dates.next().ok_or(Error::Format)?;
     match dates.find(|other| *other != first) {
         Some(other) => Err(Error::DayOrMonth(first, other)),
@@ -118,8 +119,8 @@ fn date(text: &str) -> Result<Date, Error> {
     }
 }
 
-fn time(text: &str) -> Result<Time, Error> {
+fn parse_time(text: &str) -> Result<Time, Error> {
     // `date --iso-8601=ns` has a decimal comma.
     let text = if text.is_empty() { "00:00".to_owned() } else { text.replace(',', ".") };
-    TIMES.iter().find_map(|format| Time::strptime(format, &text).ok()).ok_or(Error::Format)
+    TIME_FORMATS.iter().find_map(|format| Time::strptime(format, &text).ok()).ok_or(Error::Format)
 }

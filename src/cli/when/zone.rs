@@ -36,14 +36,14 @@ pub(super) fn resolve(
         let parse = |format| strtime::parse(format, zone).ok()?.offset();
         ["%z", "%:::z"].into_iter().find_map(parse).ok_or_else(unknown)?
     } else {
-        abbreviation(zone, datetime, local)?
+        abbreviation_offset(zone, datetime, local)?
     };
     offset.to_timestamp(datetime).map_err(|_| unknown())
 }
 
 /// Returns the offset of an abbreviation such as CET. For one with several meanings (IST, CST),
 /// only the machine's own zone can decide.
-fn abbreviation(name: &str, datetime: DateTime, local: &TimeZone) -> Result<Offset, Error> {
+fn abbreviation_offset(name: &str, datetime: DateTime, local: &TimeZone) -> Result<Offset, Error> {
     let unknown = || Error::Unknown(name.to_owned());
     let near = Offset::UTC.to_timestamp(datetime).map_err(|_| unknown())?;
     let offsets_in = |zone: &TimeZone| -> Vec<Offset> {

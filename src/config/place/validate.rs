@@ -4,7 +4,7 @@
 
 use std::net::IpAddr;
 
-use super::{Kind, Place, Target};
+use super::{RepositoryAddress, RepositoryConfig, RepositoryKind};
 
 /// The parts of an `http://` or `https://` URL that validation needs.
 struct Url<'a> {
@@ -60,21 +60,21 @@ fn is_word(text: &str, others: &str) -> bool {
 }
 
 struct Validator<'a> {
-    place: &'a Place,
-    target: Target,
+    repository: &'a RepositoryConfig,
+    target: RepositoryAddress,
     problems: Vec<String>,
 }
 
-impl Place {
+impl RepositoryConfig {
     /// Returns all problems with this repository's own options.
     pub(super) fn problems(&self) -> Vec<String> {
-        let target = match self.target() {
+        let target = match self.parse_address() {
             Ok(target) => target,
             Err(problem) => return vec![problem],
         };
-        let mut validator = Validator { place: self, target, problems: Vec::new() };
+        let mut validator = Validator { repository: self, target, problems: Vec::new() };
         validator.check_unused_options();
-        if !matches!(validator.target.kind, Kind::Directory(_)) {
+        if !matches!(validator.target.kind, RepositoryKind::Directory(_)) {
             validator.check_credentials();
             validator.check_network();
             validator.check_headers();
@@ -85,7 +85,7 @@ impl Place {
 
 impl<'a> Validator<'a> {
     fn refuse(&mut self, problem: &str) {
-        self.problems.push(format!("repository {}: {problem}", self.place.address));
+        self.problems.push(format!("repository {}: {problem}", self.repository.address));
     }
 
     fn refuse_if(&mut self, condition: bool, problem: &str) {
@@ -95,12 +95,13 @@ impl<'a> Validator<'a> {
     }
 
     fn check_unused_options(&mut self) {
-        let (p, kind) = (self.place, &self.target.kind);
-        let (s3, any_store) = (*kind == Kind::S3, !matches!(kind, Kind::Directory(_)));
+        let (p, kind) = (self.repository, &self.target.kind);
+        let (s3, any_store) =
+            (*kind == RepositoryKind::S3, !matches!(kind, RepositoryKind::Directory(_)));
         for (option, is_set, applies) in [
             ("endpoint", p.endpoint.is_some(), any_store),
             ("region", p.region.is_some(), s3),
-            ("account", p.account.is_some(), s3 || *kind == Kind::Azure),
+            ("account", p.account.is_some(), s3 || *kind == RepositoryKind::Azure),
             ("secret", p.secret.is_some(), any_store),
             ("secret_file", p.secret_file.is_some(), any_store),
             ("profile", p.profile.is_some(), s3),
@@ -124,10 +125,10 @@ impl<'a> Validator<'a> {
     }
 
     fn check_credentials(&mut self) {
-        let (p, is_s3) = (self.place, self.target.kind == Kind::S3);
+        let (p, is_s3) = (self.repository, self.target.kind == RepositoryKind::S3);
         let has_secret = p.secret.is_some() || p.secret_file.is_some();
         // An S3 access key ID may also be in the file.
-        let needs_account = self.target.kind == Kind::Azure
+        let needs_account = self.target.kind == RepositoryKind::Azure
             || is_s3 && p.credentials.is_none() && p.secret_file.is_none();
         self.refuse_if(needs_account && p.account.is_none(), "`account` is missing: add it");
         let source = p.credentials.as_deref();
@@ -194,7 +195,7 @@ impl<'a> Validator<'a> {
     }
 
     fn check_network(&mut self) {
-        let (p, https) = (self.place, "https://HOST or https://HOST:PORT");
+        let (p, https) = (self.repository, "https://HOST or https://HOST:PORT");
         let endpoint = self.url("endpoint", p.endpoint.as_deref(), https);
         let source = self.url("credentials_endpoint", p.credentials_endpoint.as_deref(), https);
         let proxy = self.url("proxy", p.proxy.as_deref(), "http://HOST:PORT");
@@ -233,7 +234,7 @@ impl<'a> Validator<'a> {
 
     /// Checks the options that are sent in request headers.
     fn check_headers(&mut self) {
-        let p = self.place;
+        let p = self.repository;
         for (option, value, others) in [
             ("region", &p.region, "-_."),
             ("kms_key_id", &p.kms_key_id, "-_.:/"),
@@ -260,7 +261,7 @@ impl<'a> Validator<'a> {
         }
         // Google's ARCHIVE class is read like any other.
         let is_offline = |class: &&str| {
-            self.target.kind != Kind::Google
+            self.target.kind != RepositoryKind::Google
                 && matches!(&*class.to_ascii_uppercase(), "GLACIER" | "DEEP_ARCHIVE" | "ARCHIVE")
         };
         if let Some(class) = p.storage_class.as_deref().filter(is_offline) {

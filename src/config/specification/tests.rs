@@ -2,13 +2,13 @@
 
 use super::*;
 
-fn read(text: &str) -> Result<ClusterSpec, Vec<Problem>> {
+fn read(text: &str) -> Result<ClusterSpec, Vec<ConfigProblem>> {
     let members = ["a", "b", "c"].iter().map(|m| MemberName::new(*m).unwrap()).collect();
-    specification(text.parse().unwrap(), &ClusterName::new("main").unwrap(), &members)
+    parse_spec_document(text.parse().unwrap(), &ClusterName::new("main").unwrap(), &members)
 }
 
 #[test]
-fn a_document_is_read_back_as_it_was_written() {
+fn spec_document_round_trips() {
     for text in [
         "",
         "synchronous = \"async\"\nmax_lag_bytes = 5",
@@ -18,7 +18,7 @@ fn a_document_is_read_back_as_it_was_written() {
          [[database]]\nname = \"app\"\nowner = \"app\"\nextensions = [\"hstore\"]",
     ] {
         let cluster = read(text).unwrap();
-        let written = toml::to_string(&document(&cluster)).unwrap();
+        let written = toml::to_string(&spec_to_document(&cluster)).unwrap();
         assert_eq!(read(&written).unwrap(), cluster, "{written}");
     }
 }
@@ -28,11 +28,11 @@ fn every_key_is_listed() {
     let all = "synchronous = \"async\"\nmax_lag_bytes = 5\nhba = [\"host all all ::/0 md5\"]\n\
                ident = ['m /^(.*)@x$ \\1']\n[parameters]\nwork_mem = \"4MB\"\n\
                [[role]]\nname = \"app\"\n[[database]]\nname = \"app\"";
-    let written = document(&read(all).unwrap());
+    let written = spec_to_document(&read(all).unwrap());
     for key in written.keys() {
-        assert!(specification_keys().any(|k| k == key), "{key}");
+        assert!(spec_keys().any(|k| k == key), "{key}");
     }
-    for key in specification_keys() {
+    for key in spec_keys() {
         // The value may be invalid, but the key must be known.
         let problems = read(&format!("{key} = 'x'")).err().unwrap_or_default();
         let unknown = problems.iter().any(|p| p.problem.contains("not a known key"));
@@ -41,7 +41,7 @@ fn every_key_is_listed() {
 }
 
 #[test]
-fn problems_name_key_value_and_mend() {
+fn problems_name_the_key_and_cause() {
     for (text, key, part) in [
         ("name = \"x\"", "name", "never changes"),
         ("bootstrap_members = []", "bootstrap_members", "never changes"),
@@ -59,19 +59,20 @@ fn problems_name_key_value_and_mend() {
         ("[parameters]\nport = 1", "parameters.port", "written by hanode"),
     ] {
         let problems = read(text).unwrap_err();
-        let told: Vec<String> = problems.iter().map(ToString::to_string).collect();
+        let messages: Vec<String> = problems.iter().map(ToString::to_string).collect();
         let found = problems.iter().find(|p| p.key.contains(key));
-        assert!(found.is_some_and(|p| p.problem.contains(part)), "{text}: {told:?}");
+        assert!(found.is_some_and(|p| p.problem.contains(part)), "{text}: {messages:?}");
     }
 }
 
 fn define(text: &str) -> Result<ClusterSpec, Vec<String>> {
     let name = ClusterName::new("second").unwrap();
-    definition(&name, text).map_err(|all| all.iter().map(ToString::to_string).collect())
+    parse_cluster_definition(&name, text)
+        .map_err(|all| all.iter().map(ToString::to_string).collect())
 }
 
 #[test]
-fn a_specification_stands_alone() {
+fn parses_a_standalone_cluster_definition() {
     let text = "bootstrap_members = ['a', 'b']\nwrite_quorum_min = 1\n\
                 [parameters]\nwork_mem = '8MB'\n[timing]\nttl_ms = 5000\n";
     let spec = define(text).unwrap();
@@ -81,7 +82,7 @@ fn a_specification_stands_alone() {
 }
 
 #[test]
-fn what_is_wrong_is_named() {
+fn invalid_definition_names_the_problem() {
     let cases = [
         ("bootstrap_members = [", "TOML"),
         ("write_quorum = 1", "bootstrap_members"),

@@ -1,9 +1,9 @@
 //! Table of invalid configurations: an edit to a valid file, and the problem that it must cause.
 
-use super::{GOOD, edited, parse};
+use super::{VALID_CONFIG, edited, parse};
 
 #[test]
-fn every_refusal() {
+fn invalid_options_are_refused() {
     // Old text, new text, the problem's key, and part of its message.
     let table: &[(&str, &str, &str, &str)] = &[
         // Root.
@@ -440,25 +440,26 @@ fn every_refusal() {
         let error = parse(&edited(from, to)).expect_err(&what);
         let found = error.problems().iter().find(|p| p.key == *key && p.problem.contains(part));
         let found = found.unwrap_or_else(|| panic!("{what}: {key}: {part:?} not in:\n{error}"));
-        assert!(!found.mend.is_empty(), "{what}: no mend");
+        assert!(!found.hint.is_empty(), "{what}: no mend");
         assert!(error.to_string().starts_with("/etc/quorate/hanode.toml: "), "{error}");
     }
 }
 
 #[test]
-fn refusals_of_whole_sections() {
-    let at = |mark: &str| GOOD.find(mark).unwrap();
-    let no_member = &GOOD[..at("[[member]]")];
+fn missing_or_conflicting_sections_are_refused() {
+    let at = |mark: &str| VALID_CONFIG.find(mark).unwrap();
+    let no_member = &VALID_CONFIG[..at("[[member]]")];
     let error = parse(no_member).unwrap_err();
     assert_eq!(error.problems()[0].key, "member");
 
-    let no_controllers = format!("{}{}", &GOOD[..at("[[controller]]")], &GOOD[at("[timing]")..]);
+    let no_controllers =
+        format!("{}{}", &VALID_CONFIG[..at("[[controller]]")], &VALID_CONFIG[at("[timing]")..]);
     let error = parse(&no_controllers).unwrap_err();
     assert!(error.problems()[0].problem.contains("no voter"), "{error}");
 
     let member = |name: &str, port: u16, dir: &str| {
         format!(
-            "{GOOD}\n[[member]]\ncluster = \"main\"\nname = \"{name}\"\naddress = \"10.0.0.1:{port}\"\ndata_dir = \"{dir}\"\n"
+            "{VALID_CONFIG}\n[[member]]\ncluster = \"main\"\nname = \"{name}\"\naddress = \"10.0.0.1:{port}\"\ndata_dir = \"{dir}\"\n"
         )
     };
     for (name, port, dir, key, part) in [

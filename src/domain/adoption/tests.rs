@@ -4,31 +4,31 @@ use std::collections::BTreeMap;
 
 use quorate_types::{ClusterName, Epoch, Lsn, MemberName, SystemId};
 
-use super::{Adoptable, Adopted, Adoption, Was, choose};
+use super::{AdoptableData, AdoptedData, Adoption, LastRole, choose_primary_data};
 use crate::command::Change;
-use crate::desired::{Desired, desired};
+use crate::desired::{DesiredState, desired};
 use crate::fixture::{
-    Bench, Leader, SYSTEM, activation, any, grant, holder, m, promotion, register, report, rules,
-    sealed,
+    Bench, SYSTEM, TestLeader, activation, any, grant, holder, m, promotion, register, report,
+    rules, sealed,
 };
 use crate::lineage::Lineage;
-use crate::observation::{Condition, Data};
-use crate::plan::adoption_check;
-use crate::plan::tests::ended;
+use crate::observation::{DataDirState, MemberCondition};
+use crate::plan::check_adoption;
+use crate::plan::tests::ended_report;
 use crate::record::{DataMark, MemberRecord};
-use crate::state::{CloseReason, Phase, SynchronousMode};
+use crate::state::{CloseReason, ClusterPhase, SynchronousMode};
 
 /// History of timeline 3, with timeline switches at LSN 100 and 200.
 fn lineage() -> Lineage {
     Lineage::root(Epoch(1)).with(Epoch(2), Lsn(100)).with(Epoch(3), Lsn(200))
 }
 
-fn data(was: Was, end: u64) -> Adoptable {
-    Adoptable {
+fn data(last_role: LastRole, end: u64) -> AdoptableData {
+    AdoptableData {
         system_id: SYSTEM,
         epoch: Epoch(3),
         end: Lsn(end),
-        was,
+        was: last_role,
         lineage: lineage(),
         problems: Vec::new(),
         steps: Vec::new(),
@@ -36,7 +36,7 @@ fn data(was: Was, end: u64) -> Adoptable {
         left_out: Vec::new(),
         hba: vec!["host all all 10.0.0.0/8 md5".to_owned()],
         ident: vec!["m root postgres".to_owned()],
-        standby: was == Was::Standby,
+        standby: last_role == LastRole::Standby,
         seen: Epoch(3),
         known: Epoch(0),
         life: 0,
@@ -44,25 +44,25 @@ fn data(was: Was, end: u64) -> Adoptable {
     }
 }
 
-fn found(list: &[(&str, Adoptable)]) -> BTreeMap<MemberName, Adoptable> {
+fn found(list: &[(&str, AdoptableData)]) -> BTreeMap<MemberName, AdoptableData> {
     list.iter().map(|(name, data)| (m(name), data.clone())).collect()
 }
 
 #[test]
-fn other_data_than_what_was_asked_for_is_refused() {
-    let own = data(Was::Primary, 500);
+fn unexpected_system_id_or_timeline_is_refused() {
+    let own = data(LastRole::Primary, 500);
     assert_eq!(own.refusal(SYSTEM, Epoch(3)), None);
     assert!(own.refusal(SYSTEM, Epoch(2)).unwrap().contains("timeline 3 now"));
     assert!(own.refusal(SystemId(SYSTEM.0 + 1), Epoch(3)).is_some());
-    let bad = Adoptable { problems: vec!["it runs".to_owned()], ..own };
+    let bad = AdoptableData { problems: vec!["it runs".to_owned()], ..own };
     assert_eq!(bad.refusal(SYSTEM, Epoch(3)).as_deref(), Some("it runs"));
 }
 
 #[test]
-fn what_was_taken_over_is_known_from_the_record() {
+fn member_record_shows_completed_adoption() {
     let cluster = ClusterName::new("main").unwrap();
     let (base, life) = (Epoch(3), 1);
-    let adopted = Adopted {
+    let adopted = AdoptedData {
         life,
         member: m("a"),
         system_id: SYSTEM,
@@ -72,92 +72,93 @@ fn what_was_taken_over_is_known_from_the_record() {
         base,
     };
     let mut record = MemberRecord::new(cluster, m("a"));
-    record.begin_anew(Some(SYSTEM));
-    assert!(!record.has_taken(&adopted));
+    record.reset_for_new_cluster(Some(SYSTEM));
+    assert!(!record.has_adopted(&adopted));
     (record.held, record.ended, record.life) = (base, base, life);
-    assert!(record.has_taken(&adopted));
-    assert!(!record.has_taken(&Adopted { life: 2, ..adopted.clone() }));
+    assert!(record.has_adopted(&adopted));
+    assert!(!record.has_adopted(&AdoptedData { life: 2, ..adopted.clone() }));
     record.data = DataMark::Replacing;
-    assert!(!record.has_taken(&adopted));
+    assert!(!record.has_adopted(&adopted));
 }
 
 #[test]
 fn the_primary_is_proven_or_named() {
-    use Was::{Primary, Standby, Unclear};
-    let rule = |list: &[(&str, Adoptable)], named: Option<&str>| {
+    use LastRole::{Primary, Standby, Unclear};
+    let rule = |list: &[(&str, AdoptableData)], named: Option<&str>| {
         let named = named.map(m);
         let found = found(list);
-        match choose(&found, named.as_ref()) {
+        match choose_primary_data(&found, named.as_ref()) {
             Ok((member, _)) => member.to_string(),
             Err(refusal) => refusal.rule().name.to_owned(),
         }
     };
     let (p, s) = (data(Primary, 500), data(Standby, 400));
-    let older = Adoptable { epoch: Epoch(2), ..s.clone() };
+    let older = AdoptableData { epoch: Epoch(2), ..s.clone() };
     assert_eq!(rule(&[("a", p.clone())], None), "a");
     assert_eq!(rule(&[("a", s.clone()), ("b", p.clone()), ("c", older)], None), "b");
     assert_eq!(rule(&[("a", data(Standby, 500)), ("b", p.clone())], None), "b");
     assert_eq!(rule(&[], None), "adopt.data");
     // Unproven cases and the rule that refuses each. Naming the member overrides them.
-    let newer = Adoptable { epoch: Epoch(4), ..s.clone() };
-    let elsewhere = Lineage::root(Epoch(1)).with(Epoch(3), Lsn(150));
-    for (other, why) in [
+    let newer = AdoptableData { epoch: Epoch(4), ..s.clone() };
+    let diverged = Lineage::root(Epoch(1)).with(Epoch(3), Lsn(150));
+    for (other, expected_rule) in [
         (data(Primary, 400), "adopt.one-primary"),
         (data(Standby, 501), "adopt.newest"),
         (data(Unclear, 400), "adopt.newest"),
         (newer, "adopt.newest"),
-        (Adoptable { lineage: elsewhere, ..s.clone() }, "adopt.newest"),
+        (AdoptableData { lineage: diverged, ..s.clone() }, "adopt.newest"),
     ] {
         let list = [("a", other), ("b", p.clone())];
-        assert_eq!(rule(&list, None), why);
+        assert_eq!(rule(&list, None), expected_rule);
         assert_eq!(rule(&list, Some("b")), "b");
     }
     assert_eq!(rule(&[("a", data(Unclear, 500))], None), "adopt.one-primary");
     assert_eq!(rule(&[("a", data(Unclear, 500))], Some("a")), "a");
     assert_eq!(rule(&[("a", p.clone())], Some("b")), "adopt.primary");
-    let foreign = Adoptable { system_id: SystemId(1), ..s };
+    let foreign = AdoptableData { system_id: SystemId(1), ..s };
     assert_eq!(rule(&[("a", foreign), ("b", p)], Some("b")), "adopt.one-cluster");
 }
 
-fn adoptable(leader: &mut Leader, name: &str, data: &Adoptable) {
-    let mut report = report(name, Condition::Adoptable(data.clone()));
-    report.data = Data::Present { system_id: data.system_id };
+fn report_adoptable(leader: &mut TestLeader, name: &str, data: &AdoptableData) {
+    let mut report = report(name, MemberCondition::Adoptable(data.clone()));
+    report.data = DataDirState::Present { system_id: data.system_id };
     report.guard = None;
-    leader.hears(name, report);
+    leader.receive(name, report);
 }
 
 #[test]
-fn every_member_has_to_say_what_it_holds() {
+fn every_member_must_report_its_data() {
     let bench = Bench::registered("a b c", SynchronousMode::Quorum, 1);
-    let mut leader = Leader::new();
-    let check = |leader: &Leader| {
-        let answer =
-            adoption_check(bench.state(), &leader.observed, None, "test".into(), leader.now, false);
-        match answer {
+    let mut leader = TestLeader::new();
+    let check = |leader: &TestLeader| {
+        let result =
+            check_adoption(bench.state(), &leader.observed, None, "test".into(), leader.now, false);
+        match result {
             Ok(adoption) => vec![adoption.member.to_string()],
             Err(problems) => problems.iter().map(|p| p.rule().name.to_owned()).collect(),
         }
     };
-    adoptable(&mut leader, "a", &data(Was::Primary, 500));
-    adoptable(&mut leader, "b", &data(Was::Standby, 500));
+    report_adoptable(&mut leader, "a", &data(LastRole::Primary, 500));
+    report_adoptable(&mut leader, "b", &data(LastRole::Standby, 500));
     assert_eq!(check(&leader), ["adopt.all-members"]);
-    let mut empty = report("c", Condition::Down);
-    empty.data = Data::Empty;
-    leader.hears("c", empty);
+    let mut empty = report("c", MemberCondition::Down);
+    empty.data = DataDirState::Empty;
+    leader.receive("c", empty);
     assert_eq!(check(&leader), ["a"]);
     // Nothing is bootstrapped beside the data, and the findings say what to do.
     let plan = leader.plan(&bench);
     assert_eq!(plan.proposal, None);
     assert!(rules(&plan).contains(&"adopt.waits"), "{plan:?}");
-    let blocked = Adoptable { problems: vec!["it runs".to_owned()], ..data(Was::Standby, 500) };
-    adoptable(&mut leader, "b", &blocked);
+    let blocked =
+        AdoptableData { problems: vec!["it runs".to_owned()], ..data(LastRole::Standby, 500) };
+    report_adoptable(&mut leader, "b", &blocked);
     assert_eq!(check(&leader), ["adopt.ready"]);
-    leader.pass_ms(2_001);
+    leader.advance_ms(2_001);
     assert_eq!(check(&leader).len(), 4, "old reports say nothing");
 }
 
 fn adoption(member: &str) -> Adoption {
-    let data = data(Was::Primary, 500);
+    let data = data(LastRole::Primary, 500);
     Adoption {
         member: m(member),
         system_id: data.system_id,
@@ -177,49 +178,52 @@ fn adoption(member: &str) -> Adoption {
 #[test]
 fn an_adopted_cluster_begins_at_its_timeline_plus_one() {
     let mut bench = Bench::registered("a b", SynchronousMode::Quorum, 1);
-    let mut leader = Leader::new();
+    let mut leader = TestLeader::new();
     for (broken, rule) in [
         (Adoption { lineage: Lineage::root(Epoch(2)), ..adoption("a") }, "adopt.valid"),
         (Adoption { epoch: Epoch(0), ..adoption("a") }, "adopt.valid"),
         (adoption("x"), "member.exists"),
     ] {
-        assert_eq!(bench.refused(Change::Adopt(broken)).rule().name, rule);
+        assert_eq!(bench.rejected(Change::Adopt(broken)).rule().name, rule);
     }
     bench.ok(Change::Adopt(adoption("a")));
-    assert_eq!(bench.refused(Change::Adopt(adoption("b"))).rule().name, "cluster.phase");
+    assert_eq!(bench.rejected(Change::Adopt(adoption("b"))).rule().name, "cluster.phase");
     assert_eq!(bench.state().spec.parameters["work_mem"], "8MB");
     assert_eq!(bench.state().spec.ident, ["m root postgres"]);
-    let wanted = Desired::Adopt { system_id: SYSTEM, epoch: Epoch(3) };
+    let wanted = DesiredState::Adopt { system_id: SYSTEM, epoch: Epoch(3) };
     assert_eq!(desired(bench.state(), &m("a")), wanted);
-    assert!(matches!(desired(bench.state(), &m("b")), Desired::Wait { .. }));
+    assert!(matches!(desired(bench.state(), &m("b")), DesiredState::Wait { .. }));
 
     // The data is not the cluster's until its agent has recorded the adoption.
-    adoptable(&mut leader, "a", &data(Was::Primary, 500));
+    report_adoptable(&mut leader, "a", &data(LastRole::Primary, 500));
     assert_eq!(leader.plan(&bench).proposal, None);
-    let mut down = ended("a", 2, false);
-    leader.hears("a", down.clone());
+    let mut down = ended_report("a", 2, false);
+    leader.receive("a", down.clone());
     assert_eq!(leader.plan(&bench).proposal, None);
     down.ended = Epoch(3);
     // An earlier incarnation may have left the same ended epoch.
-    leader.hears("a", down.clone());
+    leader.receive("a", down.clone());
     assert_eq!(leader.plan(&bench).proposal, None);
     down.life = bench.state().adopted.as_ref().unwrap().life;
-    leader.hears("a", down);
+    leader.receive("a", down);
     let change = leader.plan(&bench).proposal.unwrap();
     let foreign =
         Change::FinishBootstrap { member: m("a"), system_id: SystemId(1), epoch: Epoch(3) };
-    assert_eq!(bench.refused(foreign).rule().name, "cluster.phase");
+    assert_eq!(bench.rejected(foreign).rule().name, "cluster.phase");
     bench.ok(change);
-    assert_eq!(bench.state().phase, Phase::Running);
+    assert_eq!(bench.state().phase, ClusterPhase::Running);
     let tenure = bench.state().tenure.clone().unwrap();
     assert_eq!(tenure.closed.map(|c| c.reason), Some(CloseReason::Initial));
 
     // The first grant needs the member with the primary's data, and is for the next timeline.
-    let with =
-        |s: crate::observation::Sealed| crate::observation::Sealed { lineage: lineage(), ..s };
-    let standby = grant(&bench, "b", vec![with(sealed("b", 4, 3, 400))], any(4, 1, "a"));
-    assert_eq!(bench.refused(standby).rule().name, "takeover.read-quorum");
-    let mut evidence = vec![with(holder("a", 4, 3, 500, 3)), with(sealed("b", 4, 3, 400))];
+    let with_lineage = |s: crate::observation::SealedState| crate::observation::SealedState {
+        lineage: lineage(),
+        ..s
+    };
+    let standby = grant(&bench, "b", vec![with_lineage(sealed("b", 4, 3, 400))], any(4, 1, "a"));
+    assert_eq!(bench.rejected(standby).rule().name, "takeover.read-quorum");
+    let mut evidence =
+        vec![with_lineage(holder("a", 4, 3, 500, 3)), with_lineage(sealed("b", 4, 3, 400))];
     evidence[1].member = m("b");
     bench.ok(grant(&bench, "a", evidence, any(4, 1, "b")));
     bench.ok(promotion(&bench, 600));
@@ -230,131 +234,138 @@ fn an_adopted_cluster_begins_at_its_timeline_plus_one() {
 
 #[test]
 fn a_standby_is_never_named() {
-    use Was::{Primary, Standby, Unclear};
-    let crashed = Adoptable { standby: true, ..data(Unclear, 500) };
+    use LastRole::{Primary, Standby, Unclear};
+    let crashed = AdoptableData { standby: true, ..data(Unclear, 500) };
     for standby in [data(Standby, 500), crashed] {
         let found = found(&[("a", standby), ("b", data(Primary, 400))]);
-        assert_eq!(choose(&found, Some(&m("a"))).unwrap_err().rule().name, "adopt.standby");
-        assert_eq!(choose(&found, Some(&m("b"))).unwrap().0, &m("b"));
+        assert_eq!(
+            choose_primary_data(&found, Some(&m("a"))).unwrap_err().rule().name,
+            "adopt.standby"
+        );
+        assert_eq!(choose_primary_data(&found, Some(&m("b"))).unwrap().0, &m("b"));
     }
 }
 
 #[test]
-fn only_a_part_of_the_adopted_log_follows_it() {
+fn only_a_prefix_of_the_adopted_wal_may_follow() {
     let mut bench = Bench::registered("a b", SynchronousMode::Quorum, 1);
     bench.ok(Change::Adopt(adoption("a")));
     let adopted = bench.state().adopted.clone().unwrap();
-    let s = data(Was::Standby, 500);
+    let s = data(LastRole::Standby, 500);
     let older = |end| {
         let lineage = Lineage::root(Epoch(1)).with(Epoch(2), Lsn(100));
-        Adoptable { epoch: Epoch(2), seen: Epoch(2), lineage, ..data(Was::Standby, end) }
+        AdoptableData { epoch: Epoch(2), seen: Epoch(2), lineage, ..data(LastRole::Standby, end) }
     };
-    let elsewhere = Lineage::root(Epoch(1)).with(Epoch(3), Lsn(150));
+    let diverged = Lineage::root(Epoch(1)).with(Epoch(3), Lsn(150));
     for (own, follows) in [
         (s.clone(), true),
-        (data(Was::Standby, 501), false),
-        (data(Was::Primary, 400), false),
-        (data(Was::Unclear, 400), false),
+        (data(LastRole::Standby, 501), false),
+        (data(LastRole::Primary, 400), false),
+        (data(LastRole::Unclear, 400), false),
         (older(200), true),
         (older(201), false),
-        (Adoptable { system_id: SystemId(1), ..s.clone() }, false),
-        (Adoptable { seen: Epoch(4), ..s.clone() }, false),
-        (Adoptable { epoch: Epoch(4), seen: Epoch(4), ..s.clone() }, false),
-        (Adoptable { lineage: elsewhere, ..s }, false),
+        (AdoptableData { system_id: SystemId(1), ..s.clone() }, false),
+        (AdoptableData { seen: Epoch(4), ..s.clone() }, false),
+        (AdoptableData { epoch: Epoch(4), seen: Epoch(4), ..s.clone() }, false),
+        (AdoptableData { lineage: diverged, ..s }, false),
     ] {
         assert_eq!(adopted.contains(&own), follows, "{own:?}");
     }
 }
 
 #[test]
-fn the_first_grant_is_above_what_an_earlier_life_knew() {
+fn first_grant_exceeds_epochs_of_earlier_incarnations() {
     let mut bench = Bench::registered("a b c", SynchronousMode::Quorum, 1);
-    let mut leader = Leader::new();
-    adoptable(&mut leader, "a", &data(Was::Primary, 500));
-    let other = Adoptable { known: Epoch(8), life: 1 << 60, ..data(Was::Standby, 400) };
-    adoptable(&mut leader, "b", &other);
-    let mut empty = report("c", Condition::Down);
-    (empty.data, empty.promised) = (Data::Empty, Epoch(9));
-    leader.hears("c", empty);
+    let mut leader = TestLeader::new();
+    report_adoptable(&mut leader, "a", &data(LastRole::Primary, 500));
+    let other = AdoptableData { known: Epoch(8), life: 1 << 60, ..data(LastRole::Standby, 400) };
+    report_adoptable(&mut leader, "b", &other);
+    let mut empty = report("c", MemberCondition::Down);
+    (empty.data, empty.promised) = (DataDirState::Empty, Epoch(9));
+    leader.receive("c", empty);
     let now = leader.now;
     let adoption =
-        adoption_check(bench.state(), &leader.observed, None, "test".into(), now, false).unwrap();
+        check_adoption(bench.state(), &leader.observed, None, "test".into(), now, false).unwrap();
     assert_eq!((adoption.epoch, adoption.base), (Epoch(3), Epoch(9)));
     bench.ok(Change::Adopt(adoption));
     assert!(bench.state().adopted.as_ref().unwrap().life > 1 << 60);
     bench.ok(Change::FinishBootstrap { member: m("a"), system_id: SYSTEM, epoch: Epoch(3) });
     assert_eq!((bench.state().epoch, bench.state().lineage.clone()), (Epoch(9), lineage()));
-    let of = |s| crate::observation::Sealed { lineage: lineage(), ..s };
+    let with_lineage = |s| crate::observation::SealedState { lineage: lineage(), ..s };
     // Holding epoch 8 in another incarnation does not count in this one.
-    let old = grant(&bench, "b", vec![of(holder("b", 10, 3, 400, 8))], any(10, 1, "a"));
-    assert_eq!(bench.refused(old).rule().name, "takeover.read-quorum");
-    bench.ok(grant(&bench, "a", vec![of(holder("a", 10, 3, 500, 9))], any(10, 1, "b")));
+    let old = grant(&bench, "b", vec![with_lineage(holder("b", 10, 3, 400, 8))], any(10, 1, "a"));
+    assert_eq!(bench.rejected(old).rule().name, "takeover.read-quorum");
+    bench.ok(grant(&bench, "a", vec![with_lineage(holder("a", 10, 3, 500, 9))], any(10, 1, "b")));
     bench.ok(promotion(&bench, 600));
     bench.ok(activation(&bench));
     assert_eq!(bench.state().lineage, lineage().with(Epoch(10), Lsn(600)));
 }
 
 #[test]
-fn nothing_is_made_beside_data_of_a_member_that_is_not_listed() {
+fn data_on_unlisted_member_blocks_bootstrap() {
     let mut bench = Bench::registered("a b", SynchronousMode::Quorum, 1);
-    let mut leader = Leader::new();
+    let mut leader = TestLeader::new();
     let empty = |name: &str| {
-        let mut report = report(name, Condition::Down);
-        report.data = Data::Empty;
+        let mut report = report(name, MemberCondition::Down);
+        report.data = DataDirState::Empty;
         report
     };
     for name in ["a", "b"] {
-        leader.hears(name, empty(name));
+        leader.receive(name, empty(name));
     }
     bench.ok(register("c", "node-c", None));
     assert!(matches!(leader.plan(&bench).proposal, Some(Change::BeginBootstrap { .. })));
-    adoptable(&mut leader, "c", &data(Was::Primary, 500));
+    report_adoptable(&mut leader, "c", &data(LastRole::Primary, 500));
     let plan = leader.plan(&bench);
     assert_eq!(plan.proposal, None);
     assert!(rules(&plan).contains(&"adopt.waits"), "{plan:?}");
-    leader.hears("c", report("c", Condition::Down));
+    leader.receive("c", report("c", MemberCondition::Down));
     assert_eq!(leader.plan(&bench).proposal, None);
 }
 
 #[test]
-fn newer_data_of_a_member_that_is_not_listed_is_not_passed_over() {
+fn newer_data_on_unlisted_member_is_not_ignored() {
     let mut bench = Bench::registered("a b", SynchronousMode::Quorum, 1);
     bench.ok(register("c", "node-c", None));
-    let mut leader = Leader::new();
-    let check = |leader: &Leader, named: Option<&str>| {
+    let mut leader = TestLeader::new();
+    let check = |leader: &TestLeader, named: Option<&str>| {
         let (named, by) = (named.map(m), "test".to_owned());
-        match adoption_check(bench.state(), &leader.observed, named.as_ref(), by, leader.now, false)
+        match check_adoption(bench.state(), &leader.observed, named.as_ref(), by, leader.now, false)
         {
             Ok(adoption) => vec![adoption.member.to_string()],
             Err(problems) => problems.iter().map(|p| p.rule().name.to_owned()).collect(),
         }
     };
-    let listed = |leader: &mut Leader| {
-        adoptable(leader, "a", &data(Was::Primary, 500));
-        adoptable(leader, "b", &data(Was::Standby, 500));
+    let listed = |leader: &mut TestLeader| {
+        report_adoptable(leader, "a", &data(LastRole::Primary, 500));
+        report_adoptable(leader, "b", &data(LastRole::Standby, 500));
     };
     listed(&mut leader);
     assert_eq!(check(&leader, None), ["a"]);
     for (other, rule) in [
-        (data(Was::Standby, 501), "adopt.newest"),
-        (data(Was::Primary, 501), "adopt.one-primary"),
-        (Adoptable { system_id: SystemId(1), ..data(Was::Primary, 501) }, "adopt.one-cluster"),
+        (data(LastRole::Standby, 501), "adopt.newest"),
+        (data(LastRole::Primary, 501), "adopt.one-primary"),
+        (
+            AdoptableData { system_id: SystemId(1), ..data(LastRole::Primary, 501) },
+            "adopt.one-cluster",
+        ),
     ] {
-        adoptable(&mut leader, "c", &other);
+        report_adoptable(&mut leader, "c", &other);
         assert_eq!(check(&leader, None), [rule]);
     }
-    let blocked = Adoptable { problems: vec!["it runs".to_owned()], ..data(Was::Standby, 400) };
-    adoptable(&mut leader, "c", &blocked);
+    let blocked =
+        AdoptableData { problems: vec!["it runs".to_owned()], ..data(LastRole::Standby, 400) };
+    report_adoptable(&mut leader, "c", &blocked);
     assert_eq!(check(&leader, None), ["adopt.ready"]);
 
     // The last report of an unreachable member still counts. The operator may name another member,
     // but not that one.
-    adoptable(&mut leader, "c", &data(Was::Primary, 501));
-    leader.pass_ms(2_001);
+    report_adoptable(&mut leader, "c", &data(LastRole::Primary, 501));
+    leader.advance_ms(2_001);
     listed(&mut leader);
     assert_eq!(check(&leader, None), ["adopt.one-primary"]);
     assert_eq!(check(&leader, Some("a")), ["a"]);
     assert_eq!(check(&leader, Some("c")), ["adopt.all-members"]);
-    adoptable(&mut leader, "c", &data(Was::Primary, 501));
+    report_adoptable(&mut leader, "c", &data(LastRole::Primary, 501));
     assert_eq!(check(&leader, Some("c")), ["c"]);
 }

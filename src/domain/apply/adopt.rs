@@ -2,19 +2,19 @@
 
 use quorate_types::WallMillis;
 
-use super::{APPLIED, bounded, expect_member, expect_promotable, phase_name, record};
-use crate::adoption::{Adopted, Adoption, AdoptionRefusal, IMPORTED_MAX};
-use crate::command::{Rejection, Reply};
+use super::{APPLIED, bounded, expect_member, expect_promotable, phase_name, record_event};
+use crate::adoption::{AdoptedData, Adoption, AdoptionRefusal, IMPORTED_MAX};
+use crate::command::{CommandReply, Rejection};
 use crate::event::EventKind;
 use crate::invariants;
-use crate::state::{ClusterState, Phase};
+use crate::state::{ClusterPhase, ClusterState};
 
-pub(super) fn begin(
+pub(super) fn begin_adoption(
     state: &mut ClusterState,
     at: WallMillis,
     adoption: &Adoption,
-) -> Result<Reply, Rejection> {
-    if state.phase != Phase::AwaitingMembers || state.system_id.is_some() {
+) -> Result<CommandReply, Rejection> {
+    if state.phase != ClusterPhase::AwaitingMembers || state.system_id.is_some() {
         return Err(Rejection::WrongPhase { phase: phase_name(&state.phase) });
     }
     let member = &adoption.member;
@@ -22,7 +22,8 @@ pub(super) fn begin(
     for expected in &state.spec.bootstrap_members {
         expect_member(state, expected)?;
     }
-    let bad = |why: String| Err(AdoptionRefusal::Bad { member: member.clone(), why }.into());
+    let bad =
+        |reason: String| Err(AdoptionRefusal::Bad { member: member.clone(), why: reason }.into());
     let epoch = adoption.epoch;
     if epoch.0 == 0 || epoch.0 >= u64::from(u32::MAX) {
         return bad(format!("no data has timeline {epoch}"));
@@ -31,8 +32,8 @@ pub(super) fn begin(
     if base.0 >= u64::from(u32::MAX) {
         return bad(format!("a member knows of epoch {base}, after which there is none"));
     }
-    if let Some(why) = adoption.lineage.problem() {
-        return bad(why);
+    if let Some(reason) = adoption.lineage.problem() {
+        return bad(reason);
     }
     if adoption.lineage.last().is_none_or(|last| last.epoch != epoch) {
         return bad(format!("its history does not end at timeline {epoch}"));
@@ -54,11 +55,11 @@ pub(super) fn begin(
             spec.ident.push(line.clone());
         }
     }
-    if let Some(why) = invariants::spec_problem(&spec) {
-        return Err(Rejection::BadSpec { why });
+    if let Some(reason) = invariants::spec_problem(&spec) {
+        return Err(Rejection::BadSpec { why: reason });
     }
     super::spec::import(state, at, spec, &adoption.by);
-    state.adopted = Some(Adopted {
+    state.adopted = Some(AdoptedData {
         // The clock can go backward, so also stay above every value that a member reports.
         life: at.0.max(adoption.life.saturating_add(1)),
         member: member.clone(),
@@ -68,7 +69,7 @@ pub(super) fn begin(
         end: adoption.end,
         base,
     });
-    state.phase = Phase::Adopting {
+    state.phase = ClusterPhase::Adopting {
         member: member.clone(),
         system_id: adoption.system_id,
         epoch,
@@ -81,6 +82,6 @@ pub(super) fn begin(
         named: adoption.named,
         by: bounded(&adoption.by),
     };
-    record(state, at, kind);
+    record_event(state, at, kind);
     Ok(APPLIED)
 }

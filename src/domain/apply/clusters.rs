@@ -2,29 +2,29 @@
 
 use quorate_types::{ClusterName, Epoch, WallMillis};
 
-use super::{APPLIED, bounded, expect_epoch, record};
+use super::{APPLIED, bounded, expect_epoch, record_event};
 use crate::clusters::{ClustersChange, REMOVED_CLUSTERS_MAX, RemovedCluster};
-use crate::command::{Rejection, Reply};
+use crate::command::{CommandReply, Rejection};
 use crate::event::EventKind;
 use crate::invariants;
-use crate::level::Level;
+use crate::level::FeatureLevel;
 use crate::membership::MembershipRefusal;
 use crate::state::{ClusterSpec, ClusterState, ControlState};
 
 /// Creates a cluster when its first member registers, unless an operator has removed that cluster.
-pub(super) fn come(
+pub(super) fn create_on_registration(
     state: &mut ControlState,
     at: WallMillis,
     name: &ClusterName,
     spec: &ClusterSpec,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     if state.clusters.contains_key(name) {
-        return Ok(Reply::Nothing);
+        return Ok(CommandReply::Nothing);
     }
     if state.is_removed(name) {
         return Err(MembershipRefusal::ClusterRemoved { cluster: name.clone() }.into());
     }
-    insert(state, at, name, spec, EventKind::ClusterCreated)
+    insert_cluster(state, at, name, spec, EventKind::ClusterCreated)
 }
 
 pub(super) fn change(
@@ -32,49 +32,54 @@ pub(super) fn change(
     at: WallMillis,
     name: &ClusterName,
     change: &ClustersChange,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     match change {
         ClustersChange::Create { spec, by } => {
             if state.clusters.contains_key(name) {
                 return Err(MembershipRefusal::ClusterExists { cluster: name.clone() }.into());
             }
-            let reply =
-                insert(state, at, name, spec, EventKind::ClusterDefined { by: bounded(by) })?;
+            let reply = insert_cluster(
+                state,
+                at,
+                name,
+                spec,
+                EventKind::ClusterDefined { by: bounded(by) },
+            )?;
             for removed in state.removed_clusters.iter_mut().filter(|r| r.name == *name) {
                 (removed.lifted, removed.spec) = (true, None);
             }
             Ok(reply)
         }
         ClustersChange::Remove { expect_epoch, forced, by } => {
-            remove(state, at, name, *expect_epoch, *forced, by)
+            remove_cluster(state, at, name, *expect_epoch, *forced, by)
         }
     }
 }
 
-fn insert(
+fn insert_cluster(
     state: &mut ControlState,
     at: WallMillis,
     name: &ClusterName,
     spec: &ClusterSpec,
     event: EventKind,
-) -> Result<Reply, Rejection> {
-    if let Some(why) = invariants::spec_problem(spec) {
-        return Err(Rejection::BadSpec { why });
+) -> Result<CommandReply, Rejection> {
+    if let Some(reason) = invariants::spec_problem(spec) {
+        return Err(Rejection::BadSpec { why: reason });
     }
     let mut cluster = ClusterState::new(spec.clone());
-    record(&mut cluster, at, event);
+    record_event(&mut cluster, at, event);
     state.clusters.insert(name.clone(), cluster.into());
     Ok(APPLIED)
 }
 
-fn remove(
+fn remove_cluster(
     state: &mut ControlState,
     at: WallMillis,
     name: &ClusterName,
     epoch: Epoch,
     forced: bool,
     by: &str,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     let Some(cluster) = state.clusters.get(name) else {
         return Err(Rejection::UnknownCluster { cluster: name.clone() });
     };
@@ -88,7 +93,7 @@ fn remove(
         return Err(MembershipRefusal::NotStopped { member, epoch }.into());
     }
     let mut spec = None;
-    if state.level >= Level::SECOND {
+    if state.level >= FeatureLevel::SECOND {
         let bootstrap_members = cluster.members.keys().cloned().collect();
         spec = Some(Box::new(ClusterSpec { bootstrap_members, ..cluster.spec.clone() }));
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_types::MemberName;
 
-use crate::command::{Basis, Grant, Rejection};
-use crate::failsafe::{heard, is_lapsed, leaves_no_peer};
+use crate::command::{Grant, GrantBasis, Rejection};
+use crate::failsafe::{is_lapsed, leaves_no_peer, sealed_promises};
 use crate::membership::MembershipRefusal;
 use crate::state::{ClusterState, Tenure};
 
@@ -18,13 +18,13 @@ pub(super) fn expect_lapsed(
     grant: &Grant,
 ) -> Result<(), Rejection> {
     match grant.basis {
-        Basis::Expired { .. } | Basis::Sealed
-            if !is_lapsed(state, tenure, &heard(&grant.evidence, &grant.witnesses)) =>
+        GrantBasis::Expired { .. } | GrantBasis::Sealed
+            if !is_lapsed(state, tenure, &sealed_promises(&grant.evidence, &grant.witnesses)) =>
         {
             let peers = tenure.peers.iter().cloned().collect();
             Err(Rejection::FailsafePeers { epoch: tenure.epoch, peers })
         }
-        Basis::Expired { .. } | Basis::Sealed | Basis::Stopped => Ok(()),
+        GrantBasis::Expired { .. } | GrantBasis::Sealed | GrantBasis::Stopped => Ok(()),
     }
 }
 
@@ -48,7 +48,7 @@ pub(super) fn expect_peer_left<'a>(
 /// Removes a former member from the failsafe peers: its promise is no longer required and its seal
 /// no longer counts. Shrinking the set is safe: a primary that acts on an older state asks a
 /// superset of the remaining peers.
-pub(super) fn forget_peer(state: &mut ClusterState, member: &MemberName) {
+pub(super) fn remove_peer(state: &mut ClusterState, member: &MemberName) {
     if let Some(tenure) = &mut state.tenure {
         tenure.peers.remove(member);
     }

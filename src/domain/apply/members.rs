@@ -2,28 +2,32 @@
 
 use quorate_types::{Epoch, MemberName, WallMillis};
 
-use super::operation::expect_free;
-use super::{APPLIED, bounded, expect_no_operation, expect_not_paused, expect_open, record};
-use crate::command::{Rejection, Reply};
+use super::operation::expect_no_job;
+use super::{APPLIED, bounded, expect_no_operation, expect_not_paused, expect_open, record_event};
+use crate::command::{CommandReply, Rejection};
 use crate::event::EventKind;
-use crate::membership::{Leaving, MembershipChange, MembershipRefusal, REMOVED_MAX, Removed};
+use crate::membership::{
+    MemberTombstone, MembershipChange, MembershipRefusal, PendingRemoval, REMOVED_MAX,
+};
 use crate::mutant::{Mutant, without};
-use crate::state::{ClusterState, Stage, SynchronousMode, Tenure};
+use crate::state::{ClusterState, SynchronousMode, Tenure, TenureStage};
 
 pub(super) fn change(
     state: &mut ClusterState,
     at: WallMillis,
     change: &MembershipChange,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     match change {
         MembershipChange::BeginRemoval { expect_epoch, member, by } => {
-            begin(state, at, *expect_epoch, member, by)
+            begin_removal(state, at, *expect_epoch, member, by)
         }
-        MembershipChange::AbandonRemoval { member, why } => abandon(state, at, member, why),
+        MembershipChange::AbandonRemoval { member, why: reason } => {
+            abandon_removal(state, at, member, reason)
+        }
         MembershipChange::FinishRemoval { expect_epoch, member } => {
-            finish(state, at, *expect_epoch, member)
+            finish_removal(state, at, *expect_epoch, member)
         }
-        MembershipChange::Permit { member, by } => permit(state, at, member, by),
+        MembershipChange::Permit { member, by } => permit_rejoin(state, at, member, by),
     }
 }
 
@@ -39,21 +43,29 @@ pub(super) fn expect_not_removed(
 }
 
 /// Cancels the pending removal of a member that was granted an epoch.
-pub(super) fn keep_granted(state: &mut ClusterState, at: WallMillis, member: &MemberName) {
+pub(super) fn cancel_removal_of_grantee(
+    state: &mut ClusterState,
+    at: WallMillis,
+    member: &MemberName,
+) {
     if state.leaving.remove(member).is_some() {
-        let why = "it became primary".to_owned();
-        record(state, at, EventKind::MemberRemovalAbandoned { member: member.clone(), why });
+        let reason = "it became primary".to_owned();
+        record_event(
+            state,
+            at,
+            EventKind::MemberRemovalAbandoned { member: member.clone(), why: reason },
+        );
     }
 }
 
-fn begin(
+fn begin_removal(
     state: &mut ClusterState,
     at: WallMillis,
     epoch: Epoch,
     member: &MemberName,
     by: &str,
-) -> Result<Reply, Rejection> {
-    expect_free(state, member)?;
+) -> Result<CommandReply, Rejection> {
+    expect_no_job(state, member)?;
     expect_not_paused(state)?;
     expect_no_operation(state)?;
     // After a recovery, every member must report and have its data compared before any may be
@@ -65,32 +77,36 @@ fn begin(
     expect_removable(state, epoch, member)?;
     super::failsafe::expect_peer_left(state, member, state.leaving.keys())?;
     let by = bounded(by);
-    state.leaving.insert(member.clone(), Leaving { by: by.clone(), at });
-    record(state, at, EventKind::MemberRemovalStarted { member: member.clone(), by });
+    state.leaving.insert(member.clone(), PendingRemoval { by: by.clone(), at });
+    record_event(state, at, EventKind::MemberRemovalStarted { member: member.clone(), by });
     Ok(APPLIED)
 }
 
-fn abandon(
+fn abandon_removal(
     state: &mut ClusterState,
     at: WallMillis,
     member: &MemberName,
-    why: &str,
-) -> Result<Reply, Rejection> {
+    reason: &str,
+) -> Result<CommandReply, Rejection> {
     if state.leaving.remove(member).is_none() {
         return Err(MembershipRefusal::NotLeaving { member: member.clone() }.into());
     }
-    let why = bounded(why);
-    record(state, at, EventKind::MemberRemovalAbandoned { member: member.clone(), why });
+    let reason = bounded(reason);
+    record_event(
+        state,
+        at,
+        EventKind::MemberRemovalAbandoned { member: member.clone(), why: reason },
+    );
     Ok(APPLIED)
 }
 
-fn finish(
+fn finish_removal(
     state: &mut ClusterState,
     at: WallMillis,
     epoch: Epoch,
     member: &MemberName,
-) -> Result<Reply, Rejection> {
-    expect_free(state, member)?;
+) -> Result<CommandReply, Rejection> {
+    expect_no_job(state, member)?;
     expect_no_operation(state)?;
     super::verify::expect_verified(state)?;
     let Some(leaving) = state.leaving.get(member).cloned() else {
@@ -106,28 +122,28 @@ fn finish(
     state.leaving.remove(member);
     state.alarms.remove(member);
     state.noticed.remove(member);
-    let Some(old) = state.members.remove(member) else { return Ok(Reply::Nothing) };
+    let Some(old) = state.members.remove(member) else { return Ok(CommandReply::Nothing) };
     let by = leaving.by;
-    let removed = Removed { node: old.node, address: old.address, by: by.clone(), at };
+    let removed = MemberTombstone { node: old.node, address: old.address, by: by.clone(), at };
     state.removed.insert(member.clone(), removed);
-    super::failsafe::forget_peer(state, member);
+    super::failsafe::remove_peer(state, member);
     while state.removed.len() > REMOVED_MAX {
         let oldest = state.removed.iter().min_by_key(|(_, r)| r.at).map(|(name, _)| name.clone());
         let Some(oldest) = oldest else { break };
         state.removed.remove(&oldest);
     }
-    record(state, at, EventKind::MemberRemoved { member: member.clone(), by });
+    record_event(state, at, EventKind::MemberRemoved { member: member.clone(), by });
     Ok(APPLIED)
 }
 
-fn permit(
+fn permit_rejoin(
     state: &mut ClusterState,
     at: WallMillis,
     member: &MemberName,
     by: &str,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     if state.leaving.contains_key(member) {
-        return abandon(state, at, member, &format!("{by} wants it to stay"));
+        return abandon_removal(state, at, member, &format!("{by} wants it to stay"));
     }
     let refusal = |refusal: MembershipRefusal| Err(refusal.into());
     if state.members.contains_key(member) {
@@ -137,7 +153,7 @@ fn permit(
         return refusal(MembershipRefusal::NothingToPermit { member: member.clone() });
     }
     let by = bounded(by);
-    record(state, at, EventKind::MemberPermitted { member: member.clone(), by });
+    record_event(state, at, EventKind::MemberPermitted { member: member.clone(), by });
     Ok(APPLIED)
 }
 
@@ -151,7 +167,7 @@ fn expect_removable(
     if state.members.len() < 2 {
         return Err(MembershipRefusal::Last { member: member.clone() }.into());
     }
-    let active = |t: &&Tenure| matches!(t.stage, Stage::Active { .. });
+    let active = |t: &&Tenure| matches!(t.stage, TenureStage::Active { .. });
     let Some(tenure) = state.open_tenure().filter(active) else {
         return Err(MembershipRefusal::NotActive.into());
     };
@@ -159,19 +175,25 @@ fn expect_removable(
     if tenure.member == *member {
         return Err(MembershipRefusal::Primary { member: member.clone() }.into());
     }
-    let floor = match state.spec.synchronous {
+    let min_quorum = match state.spec.synchronous {
         SynchronousMode::Async => 0,
         SynchronousMode::Quorum | SynchronousMode::Priority => state.spec.write_quorum_min,
     };
-    let confirms = |name: &&MemberName| {
-        *name != member && **name != tenure.member && state.may_confirm(name, &tenure.member)
+    let can_acknowledge = |name: &&MemberName| {
+        *name != member && **name != tenure.member && state.may_acknowledge(name, &tenure.member)
     };
-    let left = state.members.keys().filter(confirms).count();
-    let left = u32::try_from(left).unwrap_or(u32::MAX);
+    let remaining = state.members.keys().filter(can_acknowledge).count();
+    let remaining = u32::try_from(remaining).unwrap_or(u32::MAX);
     // Removing a member that could not acknowledge commits does not reduce the quorum.
-    let confirmed = state.members.get(member).is_some_and(|m| m.may_confirm(&tenure.member));
-    if confirmed && left < floor {
-        return Err(MembershipRefusal::WriteQuorum { member: member.clone(), left, floor }.into());
+    let could_acknowledge =
+        state.members.get(member).is_some_and(|m| m.may_acknowledge(&tenure.member));
+    if could_acknowledge && remaining < min_quorum {
+        return Err(MembershipRefusal::WriteQuorum {
+            member: member.clone(),
+            left: remaining,
+            floor: min_quorum,
+        }
+        .into());
     }
     Ok(())
 }

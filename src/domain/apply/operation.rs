@@ -4,27 +4,30 @@ use quorate_types::{Epoch, MemberName, WallMillis};
 
 use super::verify::expect_verified;
 use super::{
-    APPLIED, bounded, close, expect_epoch, expect_member, expect_no_operation, expect_not_paused,
-    expect_open, expect_promotable, phase_name, record, record_within, stage_name,
+    APPLIED, bounded, close_epoch, expect_epoch, expect_member, expect_no_operation,
+    expect_not_paused, expect_open, expect_promotable, phase_name, record_event,
+    record_operation_event, stage_name,
 };
-use crate::command::{Change, Rejection, Reply};
+use crate::command::{Change, CommandReply, Rejection};
 use crate::event::EventKind;
-use crate::operation::{AHEAD_MS_MAX, DEADLINE_MS_MAX, Later, Restart, SCHEDULED_MAX, Step};
+use crate::operation::{
+    DEADLINE_MS_MAX, OperationStep, Restart, SCHEDULE_AHEAD_MS_MAX, SCHEDULED_MAX, ScheduledAction,
+};
 use crate::state::{
-    CloseReason, ClusterState, FinishedOperation, OPERATIONS_MAX, Operation, OperationKind,
-    Outcome, Paused, Stage,
+    CloseReason, ClusterPause, ClusterState, FinishedOperation, OPERATIONS_MAX, Operation,
+    OperationKind, OperationOutcome, TenureStage,
 };
 
 /// Requester and deadline of an operation.
-struct Asked<'a> {
+struct OperationRequest<'a> {
     by: &'a str,
     deadline_ms: u64,
     /// ID of the operation, if it was scheduled.
     scheduled: Option<u64>,
 }
 
-impl<'a> Asked<'a> {
-    fn now(by: &'a str) -> Self {
+impl<'a> OperationRequest<'a> {
+    fn immediate(by: &'a str) -> Self {
         Self { by, deadline_ms: 0, scheduled: None }
     }
 }
@@ -33,7 +36,7 @@ pub(super) fn change(
     state: &mut ClusterState,
     at: WallMillis,
     change: &Change,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     match change {
         Change::StartScheduled { operation, change } => {
             if !state.scheduled.contains_key(operation) {
@@ -49,17 +52,17 @@ pub(super) fn change(
             let Some(paused) = &state.paused else { return Err(Rejection::NotPaused) };
             if over.is_some() && *over != paused.until {
                 // A different pause is in effect by now.
-                return Ok(Reply::Nothing);
+                return Ok(CommandReply::Nothing);
             }
             state.paused = None;
-            record(state, at, EventKind::Resumed { by: bounded(by) });
+            record_event(state, at, EventKind::Resumed { by: bounded(by) });
             Ok(APPLIED)
         }
         Change::FinishOperation { operation, outcome } => {
-            let Some(ended) = take(state, *operation) else {
+            let Some(finished) = take_operation(state, *operation) else {
                 return Err(Rejection::NoSuchOperation { id: *operation });
             };
-            note_end(state, at, ended, outcome.clone());
+            record_outcome(state, at, finished, outcome.clone());
             Ok(APPLIED)
         }
         starting => start(state, at, starting, None),
@@ -71,15 +74,15 @@ fn start(
     at: WallMillis,
     change: &Change,
     scheduled: Option<u64>,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     match change {
         Change::StartSwitchover { expect_epoch, target, by } => {
-            let asked = Asked { scheduled, ..Asked::now(by) };
-            start_switchover(state, at, *expect_epoch, target, &asked)
+            let request = OperationRequest { scheduled, ..OperationRequest::immediate(by) };
+            start_switchover(state, at, *expect_epoch, target, &request)
         }
         Change::StartRestart { expect_epoch, restart, deadline_ms, by } => {
-            let asked = Asked { by, deadline_ms: *deadline_ms, scheduled };
-            start_restart(state, at, *expect_epoch, restart, &asked)
+            let request = OperationRequest { by, deadline_ms: *deadline_ms, scheduled };
+            start_restart(state, at, *expect_epoch, restart, &request)
         }
         _ if scheduled.is_some() => {
             Err(Rejection::BadSchedule { why: "it is no switchover and no restart".to_owned() })
@@ -91,26 +94,26 @@ fn start(
             start_restore(state, at, *expect_epoch, member, by)
         }
         Change::StartReload { member, by } => {
-            expect_free(state, member)?;
+            expect_no_job(state, member)?;
             let kind = OperationKind::Reload { member: member.clone() };
-            Ok(begin(state, at, kind, &Asked::now(by)))
+            Ok(begin_operation(state, at, kind, &OperationRequest::immediate(by)))
         }
         Change::StartReinitialise { expect_epoch, member, deadline_ms, by } => {
             expect_no_operation(state)?;
             expect_standby(state, *expect_epoch, member)?;
             expect_deadline(*deadline_ms)?;
-            let asked = Asked { by, deadline_ms: *deadline_ms, scheduled };
+            let request = OperationRequest { by, deadline_ms: *deadline_ms, scheduled };
             let kind = OperationKind::Reinitialise { member: member.clone(), begun: false };
-            Ok(begin(state, at, kind, &asked))
+            Ok(begin_operation(state, at, kind, &request))
         }
-        _ => Ok(Reply::Nothing),
+        _ => Ok(CommandReply::Nothing),
     }
 }
 
 // ---- preconditions ----
 
 /// Checks that the member exists and has no running job.
-pub(super) fn expect_free(state: &ClusterState, member: &MemberName) -> Result<(), Rejection> {
+pub(super) fn expect_no_job(state: &ClusterState, member: &MemberName) -> Result<(), Rejection> {
     expect_member(state, member)?;
     match state.jobs.get(member) {
         Some(job) => Err(Rejection::MemberBusy { member: member.clone(), id: job.id }),
@@ -121,7 +124,7 @@ pub(super) fn expect_free(state: &ClusterState, member: &MemberName) -> Result<(
 fn expect_active(state: &ClusterState, epoch: Epoch) -> Result<&MemberName, Rejection> {
     let tenure = expect_open(state, epoch)?;
     match tenure.stage {
-        Stage::Active { .. } => Ok(&tenure.member),
+        TenureStage::Active { .. } => Ok(&tenure.member),
         stage => Err(Rejection::WrongStage { epoch, stage: stage_name(&stage) }),
     }
 }
@@ -132,7 +135,7 @@ fn expect_standby(
     epoch: Epoch,
     member: &MemberName,
 ) -> Result<(), Rejection> {
-    expect_free(state, member)?;
+    expect_no_job(state, member)?;
     match expect_active(state, epoch)? {
         primary if primary == member => Err(Rejection::IsPrimary { member: member.clone() }),
         _ => Ok(()),
@@ -150,13 +153,13 @@ fn expect_deadline(ms: u64) -> Result<(), Rejection> {
 
 // ---- start and completion ----
 
-fn begin(
+fn begin_operation(
     state: &mut ClusterState,
     at: WallMillis,
     kind: OperationKind,
-    asked: &Asked<'_>,
-) -> Reply {
-    let id = match asked.scheduled {
+    request: &OperationRequest<'_>,
+) -> CommandReply {
+    let id = match request.scheduled {
         Some(id) => id,
         None => {
             let id = state.next_operation;
@@ -165,35 +168,35 @@ fn begin(
         }
     };
     state.scheduled.remove(&id);
-    let by = bounded(asked.by);
+    let by = bounded(request.by);
     let operation = Operation {
         id,
         kind: kind.clone(),
         epoch: state.epoch,
         by: by.clone(),
         at,
-        deadline_ms: asked.deadline_ms,
+        deadline_ms: request.deadline_ms,
     };
-    match kind.job_of() {
+    match kind.job_member() {
         _ if matches!(kind, OperationKind::Later { .. }) => {
             _ = state.scheduled.insert(id, operation);
         }
         Some(member) => _ = state.jobs.insert(member.clone(), operation),
         None => state.operation = Some(operation),
     }
-    record(state, at, EventKind::OperationStarted { operation: id, kind, by });
-    Reply::Applied { operation: Some(id) }
+    record_event(state, at, EventKind::OperationStarted { operation: id, kind, by });
+    CommandReply::Applied { operation: Some(id) }
 }
 
 /// Completes the running cluster-wide operation.
-pub(super) fn finish(state: &mut ClusterState, at: WallMillis, outcome: Outcome) {
+pub(super) fn finish(state: &mut ClusterState, at: WallMillis, outcome: OperationOutcome) {
     if let Some(operation) = state.operation.take() {
-        note_end(state, at, operation, outcome);
+        record_outcome(state, at, operation, outcome);
     }
 }
 
 /// Removes and returns the running or scheduled operation with this ID.
-fn take(state: &mut ClusterState, id: u64) -> Option<Operation> {
+fn take_operation(state: &mut ClusterState, id: u64) -> Option<Operation> {
     if state.operation.as_ref().is_some_and(|op| op.id == id) {
         return state.operation.take();
     }
@@ -204,14 +207,21 @@ fn take(state: &mut ClusterState, id: u64) -> Option<Operation> {
     state.jobs.remove(&member)
 }
 
-fn note_end(state: &mut ClusterState, at: WallMillis, operation: Operation, outcome: Outcome) {
+fn record_outcome(
+    state: &mut ClusterState,
+    at: WallMillis,
+    operation: Operation,
+    outcome: OperationOutcome,
+) {
     let outcome = match outcome {
-        Outcome::Failed { why } => Outcome::Failed { why: bounded(&why) },
-        Outcome::Cancelled { by } => Outcome::Cancelled { by: bounded(&by) },
+        OperationOutcome::Failed { why: reason } => {
+            OperationOutcome::Failed { why: bounded(&reason) }
+        }
+        OperationOutcome::Cancelled { by } => OperationOutcome::Cancelled { by: bounded(&by) },
         done => done,
     };
     let event = EventKind::OperationFinished { operation: operation.id, outcome: outcome.clone() };
-    record_within(state, at, event, Some(&operation));
+    record_operation_event(state, at, event, Some(&operation));
     state.finished.push_back(FinishedOperation { operation, outcome, at });
     while state.finished.len() > OPERATIONS_MAX {
         state.finished.pop_front();
@@ -225,18 +235,18 @@ fn start_switchover(
     at: WallMillis,
     epoch: Epoch,
     target: &MemberName,
-    asked: &Asked<'_>,
-) -> Result<Reply, Rejection> {
+    request: &OperationRequest<'_>,
+) -> Result<CommandReply, Rejection> {
     expect_no_operation(state)?;
     expect_not_paused(state)?;
     expect_promotable(state, target)?;
-    expect_free(state, target)?;
+    expect_no_job(state, target)?;
     let tenure = expect_open(state, epoch)?;
     if tenure.member == *target {
         return Err(Rejection::AlreadyPrimary { member: target.clone() });
     }
     expect_active(state, epoch)?;
-    Ok(begin(state, at, OperationKind::Switchover { target: target.clone() }, asked))
+    Ok(begin_operation(state, at, OperationKind::Switchover { target: target.clone() }, request))
 }
 
 fn start_failover(
@@ -246,7 +256,7 @@ fn start_failover(
     target: Option<&MemberName>,
     accept_data_loss: bool,
     by: &str,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     expect_no_operation(state)?;
     expect_not_paused(state)?;
     if let Some(target) = target {
@@ -261,9 +271,9 @@ fn start_failover(
     }
     let open = tenure.closed.is_none();
     let kind = OperationKind::Failover { target: target.cloned(), accept_data_loss };
-    let reply = begin(state, at, kind, &Asked::now(by));
+    let reply = begin_operation(state, at, kind, &OperationRequest::immediate(by));
     if open {
-        close(state, at, CloseReason::Failover, false);
+        close_epoch(state, at, CloseReason::Failover, false);
     }
     Ok(reply)
 }
@@ -276,19 +286,24 @@ fn start_restore(
     epoch: Epoch,
     member: &MemberName,
     by: &str,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     expect_no_operation(state)?;
     expect_not_paused(state)?;
     expect_verified(state)?;
     expect_promotable(state, member)?;
-    expect_free(state, member)?;
+    expect_no_job(state, member)?;
     expect_epoch(state, epoch)?;
     match &state.tenure {
         None => return Err(Rejection::WrongPhase { phase: phase_name(&state.phase) }),
         Some(tenure) if tenure.closed.is_none() => _ = expect_active(state, epoch)?,
         Some(_) => {}
     }
-    Ok(begin(state, at, OperationKind::Restore { member: member.clone() }, &Asked::now(by)))
+    Ok(begin_operation(
+        state,
+        at,
+        OperationKind::Restore { member: member.clone() },
+        &OperationRequest::immediate(by),
+    ))
 }
 
 // ---- restarts ----
@@ -298,10 +313,10 @@ fn start_restart(
     at: WallMillis,
     epoch: Epoch,
     restart: &Restart,
-    asked: &Asked<'_>,
-) -> Result<Reply, Rejection> {
+    request: &OperationRequest<'_>,
+) -> Result<CommandReply, Rejection> {
     expect_no_operation(state)?;
-    expect_deadline(asked.deadline_ms)?;
+    expect_deadline(request.deadline_ms)?;
     let kind = match restart {
         Restart::Member { member, guard } => {
             expect_standby(state, epoch, member)?;
@@ -320,7 +335,7 @@ fn start_restart(
             expect_not_paused(state)?;
             expect_active(state, epoch)?;
             for member in guards.keys() {
-                expect_free(state, member)?;
+                expect_no_job(state, member)?;
             }
             if guards.is_empty() {
                 return Err(Rejection::BadSchedule { why: "it names no member".to_owned() });
@@ -328,21 +343,23 @@ fn start_restart(
             OperationKind::RollingRestart { guards: guards.clone(), at: None, target: None }
         }
     };
-    Ok(begin(state, at, kind, asked))
+    Ok(begin_operation(state, at, kind, request))
 }
 
 fn next_step(
     state: &mut ClusterState,
     at: WallMillis,
     id: u64,
-    step: &Step,
-) -> Result<Reply, Rejection> {
-    if *step == Step::Copy {
-        return give_up_for_copy(state, id);
+    step: &OperationStep,
+) -> Result<CommandReply, Rejection> {
+    if *step == OperationStep::Copy {
+        return begin_reinitialize(state, id);
     }
-    let (guards, turn) = match &state.operation {
+    let (guards, current) = match &state.operation {
         Some(op) if op.id == id => match &op.kind {
-            OperationKind::RollingRestart { guards, at: turn, target: None } => (guards, turn),
+            OperationKind::RollingRestart { guards, at: current, target: None } => {
+                (guards, current)
+            }
             _ => return Err(Rejection::NoSuchOperation { id }),
         },
         _ => return Err(Rejection::NoSuchOperation { id }),
@@ -350,51 +367,52 @@ fn next_step(
     let epoch = state.operation.as_ref().map_or(state.epoch, |op| op.epoch);
     let primary = expect_active(state, epoch)?.clone();
     let (member, target) = match step {
-        Step::Restart(member) => {
-            expect_free(state, member)?;
+        OperationStep::Restart(member) => {
+            expect_no_job(state, member)?;
             if *member == primary {
                 return Err(Rejection::IsPrimary { member: member.clone() });
             }
-            if !guards.contains_key(member) || turn.as_ref() == Some(member) {
+            if !guards.contains_key(member) || current.as_ref() == Some(member) {
                 return Err(Rejection::NoSuchOperation { id });
             }
             (member.clone(), None)
         }
-        Step::HandOver(target) => {
+        OperationStep::HandOver(target) => {
             expect_not_paused(state)?;
             expect_promotable(state, target)?;
-            expect_free(state, target)?;
+            expect_no_job(state, target)?;
             (primary, Some(target.clone()))
         }
-        Step::Copy => return Ok(Reply::Nothing),
+        OperationStep::Copy => return Ok(CommandReply::Nothing),
     };
     if let Some(Operation {
-        kind: OperationKind::RollingRestart { at: turn, target: to, .. },
+        kind: OperationKind::RollingRestart { at: current, target: to, .. },
         ..
     }) = &mut state.operation
     {
-        (*turn, *to) = (Some(member.clone()), target.clone());
+        (*current, *to) = (Some(member.clone()), target.clone());
     }
-    record(state, at, EventKind::OperationStep { operation: id, member, target });
+    record_event(state, at, EventKind::OperationStep { operation: id, member, target });
     Ok(APPLIED)
 }
 
 /// Marks a reinitialization as started. From then on the member acknowledges no commits and the
 /// operation cannot be canceled, because the member may replace its data at any moment.
-fn give_up_for_copy(state: &mut ClusterState, id: u64) -> Result<Reply, Rejection> {
+fn begin_reinitialize(state: &mut ClusterState, id: u64) -> Result<CommandReply, Rejection> {
     expect_active(state, state.epoch)?;
-    let named = |m: &MemberName| state.syncs.iter().find(|c| c.members.contains(m)).cloned();
+    let sync_containing =
+        |m: &MemberName| state.syncs.iter().find(|c| c.members.contains(m)).cloned();
     let job = state.jobs.values().find(|job| job.id == id);
-    let Some(member) = job.and_then(|job| job.kind.job_of()).cloned() else {
+    let Some(member) = job.and_then(|job| job.kind.job_member()).cloned() else {
         return Err(Rejection::NoSuchOperation { id });
     };
-    if let Some(config) = named(&member) {
-        let why = format!("{member} is to be copied anew, and commits wait for it");
-        return Err(Rejection::BadSync { config: config.to_string(), why });
+    if let Some(config) = sync_containing(&member) {
+        let reason = format!("{member} is to be copied anew, and commits wait for it");
+        return Err(Rejection::BadSync { config: config.to_string(), why: reason });
     }
     match state.jobs.get_mut(&member).map(|job| &mut job.kind) {
         Some(OperationKind::Reinitialise { begun, .. }) if !*begun => *begun = true,
-        _ => return Ok(Reply::Nothing),
+        _ => return Ok(CommandReply::Nothing),
     }
     Ok(APPLIED)
 }
@@ -405,46 +423,52 @@ fn schedule(
     state: &mut ClusterState,
     at: WallMillis,
     when: WallMillis,
-    what: &Later,
+    what: &ScheduledAction,
     by: &str,
-) -> Result<Reply, Rejection> {
-    let bad = |why: String| Err(Rejection::BadSchedule { why });
+) -> Result<CommandReply, Rejection> {
+    let bad = |reason: String| Err(Rejection::BadSchedule { why: reason });
     if state.scheduled.len() >= SCHEDULED_MAX {
         return bad(format!("{SCHEDULED_MAX} operations are scheduled already"));
     }
     match when.0.checked_sub(at.0) {
         None | Some(0) => return bad("its time is in the past".to_owned()),
-        Some(ahead) if ahead > AHEAD_MS_MAX => {
+        Some(ahead) if ahead > SCHEDULE_AHEAD_MS_MAX => {
             return bad("its time is more than a year ahead".to_owned());
         }
         Some(_) => {}
     }
     match what {
-        Later::Switchover { target: Some(target) } => expect_promotable(state, target)?,
-        Later::Restart { member: Some(member), .. } => expect_member(state, member)?,
-        Later::Switchover { target: None } | Later::Restart { member: None, .. } => {}
+        ScheduledAction::Switchover { target: Some(target) } => expect_promotable(state, target)?,
+        ScheduledAction::Restart { member: Some(member), .. } => expect_member(state, member)?,
+        ScheduledAction::Switchover { target: None }
+        | ScheduledAction::Restart { member: None, .. } => {}
     }
     let kind = OperationKind::Later { at: when, what: what.clone() };
-    Ok(begin(state, at, kind, &Asked::now(by)))
+    Ok(begin_operation(state, at, kind, &OperationRequest::immediate(by)))
 }
 
-fn cancel(state: &mut ClusterState, at: WallMillis, id: u64, by: &str) -> Result<Reply, Rejection> {
+fn cancel(
+    state: &mut ClusterState,
+    at: WallMillis,
+    id: u64,
+    by: &str,
+) -> Result<CommandReply, Rejection> {
     if let Some(op) = state.operation.as_ref().filter(|op| op.id == id) {
         // A primary's shutdown cannot be reverted. A restore can be canceled until the restored
         // data is granted an epoch: the previous data then takes over again.
-        let waits = matches!(op.kind, OperationKind::RollingRestart { target: None, .. })
-            || state.restoring().is_some();
-        if !waits {
+        let cancelable = matches!(op.kind, OperationKind::RollingRestart { target: None, .. })
+            || state.pending_restore().is_some();
+        if !cancelable {
             return Err(Rejection::Irrevocable { id });
         }
     }
-    if state.jobs.iter().any(|(member, job)| job.id == id && state.is_given_up(member)) {
+    if state.jobs.iter().any(|(member, job)| job.id == id && state.is_data_discarded(member)) {
         return Err(Rejection::Irrevocable { id });
     }
-    let Some(ended) = take(state, id) else {
+    let Some(finished) = take_operation(state, id) else {
         return Err(Rejection::NoSuchOperation { id });
     };
-    note_end(state, at, ended, Outcome::Cancelled { by: by.to_owned() });
+    record_outcome(state, at, finished, OperationOutcome::Cancelled { by: by.to_owned() });
     Ok(APPLIED)
 }
 
@@ -453,11 +477,11 @@ fn pause(
     at: WallMillis,
     until: Option<WallMillis>,
     by: &str,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     // Pausing would leave a running operation half done.
     expect_no_operation(state)?;
     if let Some(tenure) = state.open_tenure()
-        && !matches!(tenure.stage, Stage::Active { .. })
+        && !matches!(tenure.stage, TenureStage::Active { .. })
     {
         let stage = stage_name(&tenure.stage);
         return Err(Rejection::WrongStage { epoch: tenure.epoch, stage });
@@ -469,9 +493,9 @@ fn pause(
     }
     let by = bounded(by);
     if state.paused.as_ref().is_some_and(|p| p.until == until) {
-        return Ok(Reply::Nothing);
+        return Ok(CommandReply::Nothing);
     }
-    state.paused = Some(Paused { by: by.clone(), at, until });
-    record(state, at, EventKind::Paused { by, until });
+    state.paused = Some(ClusterPause { by: by.clone(), at, until });
+    record_event(state, at, EventKind::Paused { by, until });
     Ok(APPLIED)
 }

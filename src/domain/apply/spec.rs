@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 
 use quorate_types::{MemberName, WallMillis};
 
-use super::{APPLIED, bounded, record};
-use crate::command::{Rejection, Reply};
+use super::{APPLIED, bounded, record_event};
+use crate::command::{CommandReply, Rejection};
 use crate::event::EventKind;
 use crate::specification::{
-    CHANGES_MAX, REVISIONS_MAX, SpecChange, SpecRevision, differences, refused_change,
+    CHANGES_MAX, REVISIONS_MAX, SpecChange, SpecRevision, change_problem, diff_specs,
 };
-use crate::state::{ClusterSpec, ClusterState, Phase};
+use crate::state::{ClusterPhase, ClusterSpec, ClusterState};
 
 /// A setting that PostgreSQL rejected, for which the leader proposes a rollback.
-pub(super) struct Refused<'a> {
+pub(super) struct RejectedSetting<'a> {
     pub(super) member: &'a MemberName,
     pub(super) setting: &'a str,
-    pub(super) why: &'a str,
+    pub(super) reason: &'a str,
 }
 
 pub(super) fn update(
@@ -25,10 +25,10 @@ pub(super) fn update(
     expect_revision: u64,
     spec: &ClusterSpec,
     by: &str,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     check(state, expect_revision, spec)?;
     if *spec == state.spec {
-        return Ok(Reply::Nothing);
+        return Ok(CommandReply::Nothing);
     }
     import(state, at, spec.clone(), by);
     Ok(APPLIED)
@@ -40,11 +40,11 @@ pub(super) fn import(state: &mut ClusterState, at: WallMillis, spec: ClusterSpec
     if spec == state.spec {
         return;
     }
-    let (changes, more) = told(&state.spec, &spec);
+    let (changes, more) = summarize_changes(&state.spec, &spec);
     let by = bounded(by);
-    replace(state, at, spec, by.clone(), changes.clone(), None);
+    push_revision(state, at, spec, by.clone(), changes.clone(), None);
     let revision = state.spec_revision;
-    record(state, at, EventKind::SpecChanged { revision, by, changes, more });
+    record_event(state, at, EventKind::SpecChanged { revision, by, changes, more });
 }
 
 /// Validates a new cluster configuration, regardless of its source. The API runs the same check for
@@ -54,7 +54,7 @@ pub fn check(
     expect_revision: u64,
     spec: &ClusterSpec,
 ) -> Result<(), Rejection> {
-    expect_current(state, expect_revision)?;
+    expect_current_revision(state, expect_revision)?;
     // Lease holders and the leader must use the same timing, and no command can change it for all
     // of them at once. A shorter TTL on the leader than on the holder would allow two primaries.
     if spec.timing != state.spec.timing {
@@ -74,10 +74,10 @@ pub fn check(
         });
     }
     let members: BTreeSet<&MemberName> = match state.phase {
-        Phase::Running => state.members.keys().collect(),
+        ClusterPhase::Running => state.members.keys().collect(),
         _ => state.members.keys().chain(&state.spec.bootstrap_members).collect(),
     };
-    match refused_change(spec, members.len()) {
+    match change_problem(spec, members.len()) {
         Some(problem) => Err(Rejection::BadSpec { why: problem.to_string() }),
         None => Ok(()),
     }
@@ -91,42 +91,42 @@ pub(super) fn roll_back(
     at: WallMillis,
     expect_revision: u64,
     to: u64,
-    refused: &Refused<'_>,
-) -> Result<Reply, Rejection> {
-    expect_current(state, expect_revision)?;
-    super::expect_member(state, refused.member)?;
+    rejected: &RejectedSetting<'_>,
+) -> Result<CommandReply, Rejection> {
+    expect_current_revision(state, expect_revision)?;
+    super::expect_member(state, rejected.member)?;
     if state.is_rolled_back() {
-        let why = "the revision in force is a roll-back itself: change the specification";
-        return Err(Rejection::BadSpec { why: why.to_owned() });
+        let reason = "the revision in force is a roll-back itself: change the specification";
+        return Err(Rejection::BadSpec { why: reason.to_owned() });
     }
     let older = state.spec_history.iter().find(|r| r.revision == to && to < expect_revision);
     let Some(older) = older else {
-        let kept = state.spec_history.iter().map(|r| r.revision).collect();
-        return Err(Rejection::NoSuchRevision { revision: to, kept });
+        let available = state.spec_history.iter().map(|r| r.revision).collect();
+        return Err(Rejection::NoSuchRevision { revision: to, kept: available });
     };
     let spec = state.spec.with_server_files_of(&older.spec);
     if spec == state.spec {
-        return Ok(Reply::Nothing);
+        return Ok(CommandReply::Nothing);
     }
-    let (changes, more) = told(&state.spec, &spec);
-    let why = bounded(refused.why);
-    let by = format!("the control plane, for {}", refused.member);
-    replace(state, at, spec, by, changes.clone(), Some(why.clone()));
+    let (changes, more) = summarize_changes(&state.spec, &spec);
+    let reason = bounded(rejected.reason);
+    let by = format!("the control plane, for {}", rejected.member);
+    push_revision(state, at, spec, by, changes.clone(), Some(reason.clone()));
     let kind = EventKind::SpecRolledBack {
         revision: state.spec_revision,
         refused: expect_revision,
         to,
-        member: refused.member.clone(),
-        setting: bounded(refused.setting),
-        why,
+        member: rejected.member.clone(),
+        setting: bounded(rejected.setting),
+        why: reason,
         changes,
         more,
     };
-    record(state, at, kind);
+    record_event(state, at, kind);
     Ok(APPLIED)
 }
 
-fn expect_current(state: &ClusterState, expected: u64) -> Result<(), Rejection> {
+fn expect_current_revision(state: &ClusterState, expected: u64) -> Result<(), Rejection> {
     if state.spec_revision == expected {
         return Ok(());
     }
@@ -134,19 +134,19 @@ fn expect_current(state: &ClusterState, expected: u64) -> Result<(), Rejection> 
 }
 
 /// Returns the changes to list in the history, and the number of changes omitted.
-fn told(old: &ClusterSpec, new: &ClusterSpec) -> (Vec<SpecChange>, u64) {
-    let all = differences(old, new);
+fn summarize_changes(old: &ClusterSpec, new: &ClusterSpec) -> (Vec<SpecChange>, u64) {
+    let all = diff_specs(old, new);
     let more = all.len().saturating_sub(CHANGES_MAX) as u64;
     (all.iter().take(CHANGES_MAX).map(SpecChange::for_history).collect(), more)
 }
 
-fn replace(
+fn push_revision(
     state: &mut ClusterState,
     at: WallMillis,
     spec: ClusterSpec,
     by: String,
     changes: Vec<SpecChange>,
-    why: Option<String>,
+    reason: Option<String>,
 ) {
     if state.spec_history.back().is_none_or(|r| r.revision != state.spec_revision) {
         // Record the current revision first if the history lacks it: it is the initial one, or
@@ -163,7 +163,7 @@ fn replace(
     state.spec_revision += 1;
     let revision = state.spec_revision;
     state.spec = spec.clone();
-    state.spec_history.push_back(SpecRevision { revision, at, by, changes, why, spec });
+    state.spec_history.push_back(SpecRevision { revision, at, by, changes, why: reason, spec });
     while state.spec_history.len() > REVISIONS_MAX {
         state.spec_history.pop_front();
     }

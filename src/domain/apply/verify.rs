@@ -5,16 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_types::{Epoch, GuardId, MemberName, WallMillis};
 
-use super::{APPLIED, expect_closed, expect_epoch, expect_member, operation, phase_name, record};
-use crate::command::{Rejection, Reply};
+use super::{
+    APPLIED, expect_closed, expect_epoch, expect_member, operation, phase_name, record_event,
+};
+use crate::command::{CommandReply, Rejection};
 use crate::event::EventKind;
-use crate::rescue::UNSEEN_EPOCHS;
-use crate::state::{CloseReason, Closed, ClusterState, Outcome, Phase, Stage, Tenure};
+use crate::rescue::RECOVERY_EPOCH_GAP;
+use crate::state::{
+    CloseReason, ClusterPhase, ClusterState, EpochClosure, OperationOutcome, Tenure, TenureStage,
+};
 
 /// Rejects commands that need the latest state while the state is unverified.
 pub(super) fn expect_verified(state: &ClusterState) -> Result<(), Rejection> {
     match &state.verify {
-        Some(_) => Err(Rejection::Unverified { missing: state.to_be_heard().cloned().collect() }),
+        Some(_) => {
+            Err(Rejection::Unverified { missing: state.members_to_verify().cloned().collect() })
+        }
         None => Ok(()),
     }
 }
@@ -33,17 +39,17 @@ pub(super) fn raise_epoch(
     state: &mut ClusterState,
     at: WallMillis,
     epoch: Epoch,
-    known: &BTreeMap<MemberName, Epoch>,
+    member_epochs: &BTreeMap<MemberName, Epoch>,
     accept_missing: Option<u64>,
-) -> Result<Reply, Rejection> {
+) -> Result<CommandReply, Rejection> {
     let Some(verify) = &state.verify else {
         return Err(Rejection::WrongPhase { phase: phase_name(&state.phase) });
     };
-    for member in known.keys() {
+    for member in member_epochs.keys() {
         expect_member(state, member)?;
     }
     let missing: Vec<MemberName> =
-        state.to_be_heard().filter(|m| !known.contains_key(*m)).cloned().collect();
+        state.members_to_verify().filter(|m| !member_epochs.contains_key(*m)).cloned().collect();
     let accepted = match (&state.operation, accept_missing) {
         (_, None) => false,
         (Some(op), Some(id)) if op.id == id && op.accepts_loss() => true,
@@ -55,8 +61,8 @@ pub(super) fn raise_epoch(
     if !verify.complete && !accepted {
         return Err(Rejection::MembersUnconfirmed);
     }
-    let highest = known.values().copied().max().unwrap_or_default();
-    if state.phase != Phase::Running {
+    let highest = member_epochs.values().copied().max().unwrap_or_default();
+    if state.phase != ClusterPhase::Running {
         expect_epoch(state, epoch)?;
         if highest > Epoch(1) {
             return Err(Rejection::Outlived { known: highest });
@@ -67,7 +73,7 @@ pub(super) fn raise_epoch(
     let old = expect_closed(state, epoch)?.clone();
     // Skip extra epochs. An unreachable member may have been granted epochs that no other member
     // knows. So may a member that lost its own record: it responds but cannot report them.
-    let to = Epoch(epoch.max(highest).0.saturating_add(1).saturating_add(UNSEEN_EPOCHS));
+    let to = Epoch(epoch.max(highest).0.saturating_add(1).saturating_add(RECOVERY_EPOCH_GAP));
     if to.0 >= u64::from(u32::MAX) {
         return Err(Rejection::BadSpec { why: "timelines are exhausted".to_owned() });
     }
@@ -82,29 +88,37 @@ pub(super) fn raise_epoch(
         epoch: to,
         member: old.member,
         guard: GuardId::from_bytes([0; 16]),
-        stage: Stage::Promoted,
-        closed: Some(Closed { reason: CloseReason::Recovered, at }),
+        stage: TenureStage::Promoted,
+        closed: Some(EpochClosure { reason: CloseReason::Recovered, at }),
         stopped: false,
         failsafe: old.failsafe,
         peers: old.peers,
         waived: false,
     });
-    let unheard = state.members.keys().filter(|m| !known.contains_key(*m)).cloned().collect();
-    record(state, at, EventKind::EpochRaised { from: epoch, known: highest, unheard });
+    let unreachable =
+        state.members.keys().filter(|m| !member_epochs.contains_key(*m)).cloned().collect();
+    record_event(
+        state,
+        at,
+        EventKind::EpochRaised { from: epoch, known: highest, unheard: unreachable },
+    );
     Ok(APPLIED)
 }
 
 /// Returns the promotable members that are missing from the evidence. Empty unless the state is
 /// unverified, when all of them are required.
-pub(crate) fn unproven(state: &ClusterState, evidence: &BTreeSet<&MemberName>) -> Vec<MemberName> {
+pub(crate) fn missing_from_evidence(
+    state: &ClusterState,
+    evidence: &BTreeSet<&MemberName>,
+) -> Vec<MemberName> {
     if state.verify.is_none() {
         return Vec::new();
     }
-    let may_lead = state.members.iter().filter(|(_, m)| m.may_lead());
+    let may_lead = state.members.iter().filter(|(_, m)| m.is_promotable());
     may_lead.map(|(name, _)| name).filter(|m| !evidence.contains(*m)).cloned().collect()
 }
 
 /// Fails the running operation.
-pub(crate) fn abandon_operation(state: &mut ClusterState, at: WallMillis, why: &str) {
-    operation::finish(state, at, Outcome::Failed { why: why.to_owned() });
+pub(crate) fn abandon_operation(state: &mut ClusterState, at: WallMillis, reason: &str) {
+    operation::finish(state, at, OperationOutcome::Failed { why: reason.to_owned() });
 }

@@ -2,29 +2,33 @@
 
 use quorate_types::Epoch;
 
-use super::{Proof, Refusal, choose};
+use super::{CandidateRefusal, GrantProof, choose};
 use crate::command::Change;
 use crate::fixture::{Bench, any, grant, guard, holder, m, register, sealed};
-use crate::observation::Sealed;
+use crate::observation::SealedState;
 use crate::state::CloseReason;
 
 /// Builds a cluster of three members. Epoch 2, with primary `a` and `ANY 1 (b c)`, is closed.
-fn closed() -> Bench {
+fn closed_cluster() -> Bench {
     let mut bench = Bench::active("a b c", 1);
     bench.close(CloseReason::LeaseLost, false);
     bench
 }
 
-fn chosen(bench: &Bench, evidence: &[Sealed], wish: Option<&str>) -> Result<String, &'static str> {
-    let wish = wish.map(m);
-    choose(bench.state(), evidence, wish.as_ref(), Proof::Quorum)
+fn chosen(
+    bench: &Bench,
+    evidence: &[SealedState],
+    preferred: Option<&str>,
+) -> Result<String, &'static str> {
+    let preferred = preferred.map(m);
+    choose(bench.state(), evidence, preferred.as_ref(), GrantProof::Quorum)
         .map(|s| s.member.to_string())
         .map_err(|refusal| refusal.rule().name)
 }
 
 #[test]
-fn most_wal_wins_by_epoch_before_position() {
-    let bench = closed();
+fn most_wal_wins_by_epoch_then_lsn() {
+    let bench = closed_cluster();
     // (evidence, preferred, expected winner)
     let table = [
         (vec![sealed("b", 3, 2, 300), sealed("c", 3, 2, 200)], None, "b"),
@@ -37,16 +41,24 @@ fn most_wal_wins_by_epoch_before_position() {
         (vec![holder("a", 3, 2, 301, 2), sealed("b", 3, 2, 300)], Some("b"), "a"),
         (vec![holder("a", 3, 2, 300, 2)], None, "a"),
     ];
-    for (evidence, wish, who) in table {
-        assert_eq!(chosen(&bench, &evidence, wish), Ok(who.to_owned()), "{evidence:?} {wish:?}");
-        let reversed: Vec<Sealed> = evidence.iter().rev().cloned().collect();
-        assert_eq!(chosen(&bench, &reversed, wish), Ok(who.to_owned()), "order must not matter");
+    for (evidence, preferred, expected) in table {
+        assert_eq!(
+            chosen(&bench, &evidence, preferred),
+            Ok(expected.to_owned()),
+            "{evidence:?} {preferred:?}"
+        );
+        let reversed: Vec<SealedState> = evidence.iter().rev().cloned().collect();
+        assert_eq!(
+            chosen(&bench, &reversed, preferred),
+            Ok(expected.to_owned()),
+            "order must not matter"
+        );
     }
 }
 
 #[test]
 fn priority_breaks_ties_only() {
-    let mut bench = closed();
+    let mut bench = closed_cluster();
     let mut preferred = register("c", "node-c", None);
     if let Change::RegisterMember { priority, .. } = &mut preferred {
         *priority = 9;
@@ -59,25 +71,25 @@ fn priority_breaks_ties_only() {
 }
 
 #[test]
-fn without_a_read_quorum_nobody_is_chosen() {
-    let bench = closed();
+fn no_candidate_without_read_quorum() {
+    let bench = closed_cluster();
     for evidence in [vec![], vec![sealed("b", 3, 2, 300)], vec![holder("b", 3, 2, 300, 1)]] {
         assert_eq!(chosen(&bench, &evidence, None), Err("takeover.read-quorum"), "{evidence:?}");
     }
 }
 
 #[test]
-fn whoever_was_granted_the_epoch_covers_it_though_it_never_took_it_up() {
+fn grantee_covers_epoch_it_never_accepted() {
     // The grant was lost in transit, or the guard that it named exited first.
-    let bench = closed();
+    let bench = closed_cluster();
     assert_eq!(chosen(&bench, &[sealed("a", 3, 2, 300)], None), Ok("a".to_owned()));
     let more = [sealed("a", 3, 2, 300), sealed("b", 3, 2, 301)];
     assert_eq!(chosen(&bench, &more, None), Ok("b".to_owned()), "who has most is still chosen");
 }
 
 #[test]
-fn wal_of_an_unrecorded_promotion_counts_with_whoever_was_granted_more_on_it() {
-    let mut bench = closed();
+fn wal_of_unrecorded_promotion_counts_only_for_its_holder() {
+    let mut bench = closed_cluster();
     // b is promoted in epoch 3, which is closed before the promotion is recorded.
     let quorum = vec![sealed("b", 3, 2, 300), sealed("c", 3, 2, 300)];
     bench.ok(grant(&bench, "b", quorum, any(3, 1, "c")));
@@ -95,8 +107,8 @@ fn wal_of_an_unrecorded_promotion_counts_with_whoever_was_granted_more_on_it() {
 }
 
 #[test]
-fn evidence_that_does_not_count_is_refused() {
-    let bench = closed();
+fn invalid_evidence_is_rejected() {
+    let bench = closed_cluster();
     let b = sealed("b", 3, 2, 300);
     let table = [
         (vec![b.clone(), sealed("x", 3, 2, 300)], "it is not a member"),
@@ -105,39 +117,43 @@ fn evidence_that_does_not_count_is_refused() {
         (vec![b.clone(), sealed("c", 3, 3, 300)], "never granted"),
         (vec![b.clone(), holder("c", 3, 2, 300, 3)], "never granted"),
     ];
-    for (evidence, why) in table {
-        match choose(bench.state(), &evidence, None, Proof::Quorum) {
-            Err(Refusal::BadEvidence { why: said, .. }) => assert!(said.contains(why), "{said}"),
+    for (evidence, expected_reason) in table {
+        match choose(bench.state(), &evidence, None, GrantProof::Quorum) {
+            Err(CandidateRefusal::BadEvidence { why: message, .. }) => {
+                assert!(message.contains(expected_reason), "{message}")
+            }
             other => panic!("{evidence:?}: {other:?}"),
         }
         // Accepting data loss overrides only the read quorum.
-        assert!(choose(bench.state(), &evidence, None, Proof::Waived).is_err());
+        assert!(choose(bench.state(), &evidence, None, GrantProof::Waived).is_err());
     }
     // c was tagged before the primary was lost.
     let mut state = bench.state().clone();
     state.members.get_mut(&m("c")).expect("a member").tags.nofailover = true;
-    let refusal = choose(&state, &[b, sealed("c", 3, 2, 300)], None, Proof::Quorum).unwrap_err();
+    let refusal =
+        choose(&state, &[b, sealed("c", 3, 2, 300)], None, GrantProof::Quorum).unwrap_err();
     assert!(refusal.to_string().contains("nofailover"), "{refusal}");
 }
 
 #[test]
-fn accepted_data_loss_overrides_the_quorum_and_follows_the_wish() {
-    let bench = closed();
+fn accepted_data_loss_overrides_quorum_and_picks_target() {
+    let bench = closed_cluster();
     let evidence = [sealed("b", 3, 2, 300), sealed("c", 3, 2, 200)];
     let one = [sealed("c", 3, 2, 200)];
-    let pick = |evidence, wish: Option<&str>| {
-        let wish = wish.map(m);
-        choose(bench.state(), evidence, wish.as_ref(), Proof::Waived).map(|s| s.member.clone())
+    let pick = |evidence, preferred: Option<&str>| {
+        let preferred = preferred.map(m);
+        choose(bench.state(), evidence, preferred.as_ref(), GrantProof::Waived)
+            .map(|s| s.member.clone())
     };
     assert_eq!(pick(&one, None), Ok(m("c")));
     assert_eq!(pick(&evidence, None), Ok(m("b")));
     assert_eq!(pick(&evidence, Some("c")), Ok(m("c")));
-    assert_eq!(pick(&[], None), Err(Refusal::NoCandidate { epoch: Epoch(3) }));
+    assert_eq!(pick(&[], None), Err(CandidateRefusal::NoCandidate { epoch: Epoch(3) }));
 }
 
 #[test]
 fn a_promise_of_a_later_epoch_counts() {
-    let bench = closed();
+    let bench = closed_cluster();
     let evidence = [sealed("b", 9, 2, 300), sealed("c", 3, 2, 200)];
     assert_eq!(chosen(&bench, &evidence, None), Ok("b".to_owned()));
     assert_eq!(evidence[0].guard, guard(b'b'));

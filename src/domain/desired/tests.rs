@@ -2,68 +2,74 @@
 
 use quorate_types::{Epoch, NodeName};
 
-use super::{Desired, desired, desired_on};
+use super::{DesiredState, desired, desired_on};
 use crate::command::Change;
 use crate::fixture::{Bench, SYSTEM, activation, any, grant, guard, holder, m, promotion, sealed};
 use crate::state::{CloseReason, SynchronousMode};
 
-fn asked(bench: &Bench) -> Vec<String> {
-    let of = |name: &str| match desired(bench.state(), &m(name)) {
-        Desired::Register => "register".to_owned(),
-        Desired::Removed => "removed".to_owned(),
-        Desired::Adopt { epoch, .. } => format!("adopt {epoch}"),
-        Desired::Wait { .. } => "wait".to_owned(),
-        Desired::Bootstrap => "bootstrap".to_owned(),
-        Desired::Sealed { promise } => format!("sealed {promise}"),
-        Desired::Primary(d) => match d.handover {
+fn desired_states(bench: &Bench) -> Vec<String> {
+    let describe = |name: &str| match desired(bench.state(), &m(name)) {
+        DesiredState::Register => "register".to_owned(),
+        DesiredState::Removed => "removed".to_owned(),
+        DesiredState::Adopt { epoch, .. } => format!("adopt {epoch}"),
+        DesiredState::Wait { .. } => "wait".to_owned(),
+        DesiredState::Bootstrap => "bootstrap".to_owned(),
+        DesiredState::Sealed { promise } => format!("sealed {promise}"),
+        DesiredState::Primary(d) => match d.handover {
             Some(to) => format!("primary {} to {to}", d.epoch),
             None => format!("primary {}", d.epoch),
         },
-        Desired::Follow(d) => {
+        DesiredState::Follow(d) => {
             format!("follow {} {}{}", d.primary, d.epoch, if d.active { "" } else { " early" })
         }
     };
-    ["a", "b", "x"].map(of).to_vec()
+    ["a", "b", "x"].map(describe).to_vec()
 }
 
 #[test]
-fn at_each_point_of_a_clusters_life() {
+fn desired_state_follows_cluster_life_cycle() {
     let mut bench = Bench::registered("a b", SynchronousMode::Quorum, 1);
-    assert_eq!(asked(&bench), ["wait", "wait", "register"]);
+    assert_eq!(desired_states(&bench), ["wait", "wait", "register"]);
     bench.ok(Change::BeginBootstrap { member: m("a") });
-    assert_eq!(asked(&bench), ["bootstrap", "wait", "register"]);
+    assert_eq!(desired_states(&bench), ["bootstrap", "wait", "register"]);
     bench.ok(Change::FinishBootstrap { member: m("a"), system_id: SYSTEM, epoch: Epoch(1) });
-    assert_eq!(asked(&bench), ["sealed 2", "sealed 2", "register"]);
+    assert_eq!(desired_states(&bench), ["sealed 2", "sealed 2", "register"]);
     let change = grant(&bench, "a", vec![holder("a", 2, 1, 100, 1)], any(2, 1, "b"));
     bench.ok(change);
-    assert_eq!(asked(&bench), ["primary 2", "sealed 2", "register"]);
+    assert_eq!(desired_states(&bench), ["primary 2", "sealed 2", "register"]);
     let change = promotion(&bench, 200);
     bench.ok(change);
-    assert_eq!(asked(&bench), ["primary 2", "follow a 2 early", "register"]);
+    assert_eq!(desired_states(&bench), ["primary 2", "follow a 2 early", "register"]);
     let change = activation(&bench);
     bench.ok(change);
-    assert_eq!(asked(&bench), ["primary 2", "follow a 2", "register"]);
+    assert_eq!(desired_states(&bench), ["primary 2", "follow a 2", "register"]);
     bench.ok(Change::StartSwitchover {
         expect_epoch: Epoch(2),
         target: m("b"),
         by: "test".to_owned(),
     });
-    assert_eq!(asked(&bench), ["primary 2 to b", "follow a 2", "register"]);
+    assert_eq!(desired_states(&bench), ["primary 2 to b", "follow a 2", "register"]);
     bench.close(CloseReason::Switchover, true);
-    assert_eq!(asked(&bench), ["sealed 3", "sealed 3", "register"]);
+    assert_eq!(desired_states(&bench), ["sealed 3", "sealed 3", "register"]);
     let change = grant(&bench, "b", vec![sealed("b", 3, 2, 300)], any(3, 1, "a"));
     bench.ok(change);
-    assert_eq!(asked(&bench), ["sealed 3", "primary 3", "register"], "nobody hands it over again");
+    assert_eq!(
+        desired_states(&bench),
+        ["sealed 3", "primary 3", "register"],
+        "nobody hands it over again"
+    );
 }
 
 #[test]
-fn the_primary_is_told_of_its_guard_and_all_configurations() {
+fn primary_duty_has_guard_and_all_sync_configs() {
     let mut bench = Bench::active("a b c", 1);
     bench.close(CloseReason::Crashed, true);
     let two = vec![sealed("b", 3, 2, 300), sealed("c", 3, 2, 300)];
     let change = grant(&bench, "b", two, any(3, 1, "c"));
     bench.ok(change);
-    let Desired::Primary(duty) = desired(bench.state(), &m("b")) else { panic!("not primary") };
+    let DesiredState::Primary(duty) = desired(bench.state(), &m("b")) else {
+        panic!("not primary")
+    };
     assert_eq!(duty.guard, guard(b'b'));
     assert_eq!(duty.syncs, bench.state().syncs);
     assert_eq!(duty.syncs.last().map(|c| c.epoch), Some(Epoch(3)));
@@ -71,7 +77,7 @@ fn the_primary_is_told_of_its_guard_and_all_configurations() {
 }
 
 #[test]
-fn whom_a_follower_is_tagged_to_take_wal_and_copies_from() {
+fn tags_select_upstream_and_clone_sources() {
     // (tags, upstream of each of b, c, d under primary a)
     type Tags = &'static [(&'static str, &'static str)];
     let table: [(Tags, [&str; 3]); 6] = [
@@ -93,21 +99,21 @@ fn whom_a_follower_is_tagged_to_take_wal_and_copies_from() {
             state.members.get_mut(&m(name)).unwrap().tags.clonefrom = true;
         }
         for (name, want) in ["b", "c", "d"].into_iter().zip(want) {
-            let Desired::Follow(duty) = desired(&state, &m(name)) else { panic!("{name}") };
+            let DesiredState::Follow(duty) = desired(&state, &m(name)) else { panic!("{name}") };
             let found = duty.upstream.as_ref().map_or("", |u| u.member.as_str());
             assert_eq!(found, want, "{name} under {tags:?}");
             let (from, address) = duty.streams_from();
             assert_eq!(from.as_str(), if want.is_empty() { "a" } else { want });
             assert_eq!(address, state.members[from].address);
-            assert_eq!(duty.from_primary().streams_from().0, &m("a"));
-            let sources: Vec<_> = duty.sources.iter().map(|s| s.member.as_str()).collect();
+            assert_eq!(duty.without_upstream().streams_from().0, &m("a"));
+            let sources: Vec<_> = duty.clone_sources.iter().map(|s| s.member.as_str()).collect();
             assert_eq!(sources, if name == "d" { vec![] } else { vec!["d"] });
         }
     }
 }
 
 #[test]
-fn a_name_that_is_bound_to_another_node_is_not_this_nodes_member() {
+fn member_bound_to_another_node_is_treated_as_removed() {
     let mut bench = Bench::active("a b", 1);
     let on = |bench: &Bench, name: &str, node: &str| {
         desired_on(bench.state(), &m(name), &NodeName::new(node).unwrap())
@@ -117,8 +123,8 @@ fn a_name_that_is_bound_to_another_node_is_not_this_nodes_member() {
         assert_eq!(on(&bench, name, &home), desired(bench.state(), &m(name)), "{name}");
     }
     // The old node neither streams under the registered member's slot name nor becomes primary.
-    assert_eq!(on(&bench, "b", "node-old"), Desired::Removed);
-    assert_eq!(on(&bench, "a", "node-old"), Desired::Removed);
+    assert_eq!(on(&bench, "b", "node-old"), DesiredState::Removed);
+    assert_eq!(on(&bench, "a", "node-old"), DesiredState::Removed);
     bench.close(CloseReason::Crashed, true);
-    assert_eq!(on(&bench, "b", "node-old"), Desired::Removed, "nor is it sealed as the other");
+    assert_eq!(on(&bench, "b", "node-old"), DesiredState::Removed, "nor is it sealed as the other");
 }

@@ -5,48 +5,50 @@ use std::time::Duration;
 use quorate_types::MemberName;
 
 use super::remedy::remedy;
-use super::{Diagnosis, Patient, Severity};
+use super::{Diagnosis, DoctorInput, Severity};
 use crate::alarm::{Alarm, AlarmCode, bounded};
 
 /// Reports each member's alarms: from its report if that is recent, otherwise from the replicated
 /// state.
-pub(super) fn alarms(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
-    for name in p.state.members.keys() {
-        let own = p.report_of(name).map(|o| o.report.alarms.as_slice());
-        let agreed = p.state.alarms.get(name).map(Vec::as_slice);
-        for alarm in own.or(agreed).unwrap_or_default() {
-            let room = matches!(alarm.code, AlarmCode::SpaceLow | AlarmCode::SpaceCritical);
+pub(super) fn alarms(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
+    for name in input.state.members.keys() {
+        let reported = input.report_of(name).map(|o| o.report.alarms.as_slice());
+        let stored = input.state.alarms.get(name).map(Vec::as_slice);
+        for alarm in reported.or(stored).unwrap_or_default() {
+            let is_space_alarm =
+                matches!(alarm.code, AlarmCode::SpaceLow | AlarmCode::SpaceCritical);
             match alarm.code {
                 // Checked separately, against the live status.
                 AlarmCode::CommitsWait => {}
                 // Disk space has its own check, which includes the numbers.
-                _ if room && p.report_of(name).is_some_and(|o| o.report.disks.data.is_some()) => {}
-                _ => found.push(diagnosis(p, name, alarm)),
+                _ if is_space_alarm
+                    && input.report_of(name).is_some_and(|o| o.report.disks.data.is_some()) => {}
+                _ => findings.push(diagnosis(input, name, alarm)),
             }
         }
     }
 }
 
 /// Reports waiting commits, which only the leader can detect.
-pub(super) fn commits(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
-    let Some(primary) = p.primary() else { return };
-    let alarm = p.present().commits_wait(primary, Duration::ZERO);
-    found.extend(alarm.map(|alarm| diagnosis(p, primary, &alarm)));
+pub(super) fn waiting_commits(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
+    let Some(primary) = input.primary() else { return };
+    let alarm = input.live_status().commit_wait_alarm(primary, Duration::ZERO);
+    findings.extend(alarm.map(|alarm| diagnosis(input, primary, &alarm)));
 }
 
-fn diagnosis(p: &Patient<'_>, name: &MemberName, alarm: &Alarm) -> Diagnosis {
-    let what = format!("{name}: {}: {}", alarm.code.name(), bounded(&alarm.text));
-    let one = Diagnosis::warning("member.alarm", what, alarm_todo(p, name, alarm));
-    Diagnosis { severity: severity(alarm.code), ..one }.of(name, p.state)
+fn diagnosis(input: &DoctorInput<'_>, name: &MemberName, alarm: &Alarm) -> Diagnosis {
+    let message = format!("{name}: {}: {}", alarm.code.name(), bounded(&alarm.text));
+    let finding = Diagnosis::warning("member.alarm", message, alarm_hint(input, name, alarm));
+    Diagnosis { severity: severity(alarm.code), ..finding }.for_member(name, input.state)
 }
 
 /// Hint for alarms whose text already names the fix.
-const DO_IT: &str = "do what the alarm says";
+const SEE_ALARM_TEXT: &str = "do what the alarm says";
 
 /// Returns the hint for a member's alarm.
-fn alarm_todo(p: &Patient<'_>, name: &MemberName, alarm: &Alarm) -> String {
+fn alarm_hint(input: &DoctorInput<'_>, name: &MemberName, alarm: &Alarm) -> String {
     if alarm.code == AlarmCode::PendingRestart
-        && let Some(observed) = p.report_of(name)
+        && let Some(observed) = input.report_of(name)
     {
         let pending = &observed.report.settings.pending;
         let first: Vec<&str> =
@@ -56,12 +58,12 @@ fn alarm_todo(p: &Patient<'_>, name: &MemberName, alarm: &Alarm) -> String {
             return first.join("; ");
         }
     }
-    let of_one_setting = alarm.code == AlarmCode::ParametersRefused && !alarm.subject.is_empty();
+    let names_setting = alarm.code == AlarmCode::ParametersRefused && !alarm.subject.is_empty();
     // The remedies by SQLSTATE are about logins and preloaded libraries.
     match remedy(&alarm.text).filter(|_| alarm.code != AlarmCode::ReadinessCheck) {
         Some(remedy) => remedy.to_owned(),
-        None if of_one_setting => DO_IT.to_owned(),
-        None => todo(alarm.code).to_owned(),
+        None if names_setting => SEE_ALARM_TEXT.to_owned(),
+        None => default_hint(alarm.code).to_owned(),
     }
 }
 
@@ -84,7 +86,7 @@ fn severity(code: AlarmCode) -> Severity {
     }
 }
 
-fn todo(code: AlarmCode) -> &'static str {
+fn default_hint(code: AlarmCode) -> &'static str {
     match code {
         AlarmCode::SpaceLow | AlarmCode::SpaceCritical => {
             "make room on that file system; `hactl aside` lists data directories that were replaced"
@@ -162,6 +164,6 @@ fn todo(code: AlarmCode) -> &'static str {
         }
         // Weakened commit durability, logical slots, changed settings: the alarm text names the
         // command.
-        _ => DO_IT,
+        _ => SEE_ALARM_TEXT,
     }
 }

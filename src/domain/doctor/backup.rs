@@ -2,37 +2,37 @@
 
 use std::time::Duration;
 
-use super::{Diagnosis, Patient};
-use crate::backup::Coverage;
-use crate::glance::span;
+use super::{Diagnosis, DoctorInput};
+use crate::backup::BackupCoverage;
+use crate::glance::format_duration;
 
 /// Archive lag above which a problem is reported. WAL normally reaches the repositories within
 /// seconds.
-const BEHIND_MAX: Duration = Duration::from_secs(300);
+const MAX_ARCHIVE_LAG: Duration = Duration::from_secs(300);
 
-pub(super) fn coverage(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
-    let Some(known) = Coverage::of_members(p.observations) else { return };
+pub(super) fn coverage(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
+    let Some(backups) = BackupCoverage::from_observations(input.observations) else { return };
     let check = "cluster.backups";
-    let behind = known.behind(p.wall);
-    if behind.is_none() && known.is_ours() {
-        found.push(Diagnosis::problem(
+    let lag = backups.recovery_lag(input.wall);
+    if lag.is_none() && backups.has_builtin_backups() {
+        findings.push(Diagnosis::problem(
             check,
             "nothing can be restored: there is no base backup with its log",
             "wait for the first one where backups were set up just now, or run `hactl backup now` on a node",
         ));
     }
     // Without a primary there is no new WAL to archive.
-    let late = behind.filter(|behind| *behind > BEHIND_MAX && p.primary().is_some());
-    if let Some(behind) = late {
-        found.push(Diagnosis::problem(
+    let late = lag.filter(|lag| *lag > MAX_ARCHIVE_LAG && input.primary().is_some());
+    if let Some(lag) = late {
+        findings.push(Diagnosis::problem(
             check,
-            format!("what was committed in the last {} could not be restored", span(behind)),
+            format!("what was committed in the last {} could not be restored", format_duration(lag)),
             "do what the alarm `backup` of the primary says; where it has none, see in hanode's log there why \
              the process `hanode backup` does not run",
         ));
     }
-    if known.key_exported == Some(false) {
-        found.push(Diagnosis::warning(
+    if backups.key_exported == Some(false) {
+        findings.push(Diagnosis::warning(
             "cluster.backup-key",
             "the current backup encryption key has not been printed: if all nodes are lost, the backups cannot be read. \
              A key printed before a rotation or a change of the secret does not open newer backups",

@@ -6,12 +6,12 @@ use std::time::Duration;
 use super::Diagnosis;
 
 /// Time without a response to the leader after which a controller is reported as unreachable.
-const SILENT: Duration = Duration::from_secs(5);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of missing Raft log entries above which a controller is reported as lagging.
-const BEHIND_ENTRIES: u64 = 1000;
+const MAX_LAG_ENTRIES: u64 = 1000;
 
 /// A controller that answers but accepts no entry for this long is reported.
-const STALL_MAX: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A voter of the control plane, as the leader sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct Voter {
     pub host: String,
     pub is_leader: bool,
     /// Time since the last response to the leader; `None` if unknown.
-    pub silent: Option<Duration>,
+    pub since_last_response: Option<Duration>,
     /// Number of Raft log entries that the voter lacks; `None` if it never responded.
     pub lag_entries: Option<u64>,
     /// Time for which the voter has responded without accepting the entries that it lacks.
@@ -34,26 +34,26 @@ pub struct Voter {
 }
 
 /// Runs the checks of the controllers.
-pub fn group(voters: &[Voter]) -> Vec<Diagnosis> {
-    let mut found = Vec::new();
-    number(voters, &mut found);
-    hosts(voters, &mut found);
+pub fn check_controllers(voters: &[Voter]) -> Vec<Diagnosis> {
+    let mut findings = Vec::new();
+    voter_count(voters, &mut findings);
+    hosts(voters, &mut findings);
     for voter in voters.iter().filter(|v| !v.is_leader) {
-        follows(voter, &mut found);
+        replication(voter, &mut findings);
     }
-    found
+    findings
 }
 
-fn number(voters: &[Voter], found: &mut Vec<Diagnosis>) {
+fn voter_count(voters: &[Voter], findings: &mut Vec<Diagnosis>) {
     let check = "control-plane.voters";
     match voters.len() {
         0 => {}
-        1 => found.push(Diagnosis::warning(
+        1 => findings.push(Diagnosis::warning(
             check,
             "there is one controller: while it is away nothing can be failed over",
             "run three controllers on three hosts; a witness needs no PostgreSQL",
         )),
-        n if n.is_multiple_of(2) => found.push(Diagnosis::warning(
+        n if n.is_multiple_of(2) => findings.push(Diagnosis::warning(
             check,
             format!(
                 "there are {n} controllers: an even number outlives the loss of {} of them, as \
@@ -67,11 +67,11 @@ fn number(voters: &[Voter], found: &mut Vec<Diagnosis>) {
     }
 }
 
-fn hosts(voters: &[Voter], found: &mut Vec<Diagnosis>) {
+fn hosts(voters: &[Voter], findings: &mut Vec<Diagnosis>) {
     let hosts: BTreeSet<&str> = voters.iter().map(|v| v.host.as_str()).collect();
     if voters.len() > 1 && hosts.len() == 1 {
         let host = hosts.first().copied().unwrap_or_default();
-        found.push(Diagnosis::warning(
+        findings.push(Diagnosis::warning(
             "control-plane.hosts",
             format!(
                 "all {} controllers are on host {host}: its loss is the loss of all",
@@ -82,24 +82,27 @@ fn hosts(voters: &[Voter], found: &mut Vec<Diagnosis>) {
     }
 }
 
-fn follows(voter: &Voter, found: &mut Vec<Diagnosis>) {
+fn replication(voter: &Voter, findings: &mut Vec<Diagnosis>) {
     let check = "control-plane.follows";
     let Voter { name, address, .. } = voter;
-    if let Some(stalled) = voter.stalled.filter(|stalled| *stalled > STALL_MAX) {
-        let what = format!(
+    if let Some(stalled) = voter.stalled.filter(|stalled| *stalled > STALL_TIMEOUT) {
+        let message = format!(
             "controller {name} answers but has accepted no Raft log entry for {} s: it does not \
              count toward a majority",
             stalled.as_secs()
         );
-        let todo = format!(
+        let hint = format!(
             "check the log of hanode and the disk on {name}, and restart hanode there; if that does \
              not help, replace the controller as docs/nodes.md describes"
         );
-        found.push(Diagnosis { node: Some(name.clone()), ..Diagnosis::warning(check, what, todo) });
+        findings.push(Diagnosis {
+            node: Some(name.clone()),
+            ..Diagnosis::warning(check, message, hint)
+        });
         return;
     }
     let moved = voter.advertised.as_ref().filter(|advertised| *advertised != address);
-    let todo = match moved {
+    let hint = match moved {
         Some(advertised) => format!(
             "{name} runs at {advertised}, but the leader contacts it at {address}: set the new \
              address in [[controller]] on the other controllers and restart hanode there, one at a time"
@@ -109,18 +112,18 @@ fn follows(voter: &Voter, found: &mut Vec<Diagnosis>) {
              address has changed, update [[controller]] on the other controllers"
         ),
     };
-    let what = match (voter.silent, voter.lag_entries) {
-        (Some(silent), _) if silent > SILENT => {
-            format!("controller {} has not answered for {} s", voter.name, silent.as_secs())
+    let message = match (voter.since_last_response, voter.lag_entries) {
+        (Some(elapsed), _) if elapsed > UNREACHABLE_TIMEOUT => {
+            format!("controller {} has not answered for {} s", voter.name, elapsed.as_secs())
         }
         (None, None) => {
             format!("controller {} has not answered since the leader's election", voter.name)
         }
-        (_, Some(lag)) if lag > BEHIND_ENTRIES => {
+        (_, Some(lag)) if lag > MAX_LAG_ENTRIES => {
             format!("controller {} is {lag} entries of the log behind", voter.name)
         }
         _ => return,
     };
     let node = Some(voter.name.clone());
-    found.push(Diagnosis { node, ..Diagnosis::warning(check, what, todo) });
+    findings.push(Diagnosis { node, ..Diagnosis::warning(check, message, hint) });
 }

@@ -3,36 +3,36 @@
 
 use quorate_types::WallMillis;
 
-use super::{Diagnosis, Patient};
+use super::{Diagnosis, DoctorInput};
 use crate::event::EventKind;
-use crate::present::Primary;
+use crate::present::PrimaryStatus;
 
 /// Time in milliseconds after which an unfinished change counts as stalled.
-const LONG_MS: u64 = 60_000;
+const STALL_TIMEOUT_MS: u64 = 60_000;
 
 /// Returns the seconds elapsed since `since`, if that is long enough to count as stalled.
-fn long(p: &Patient<'_>, since: WallMillis) -> Option<u64> {
-    let ms = p.wall.0.saturating_sub(since.0);
-    (ms >= LONG_MS).then_some(ms / 1000)
+fn stalled_seconds(input: &DoctorInput<'_>, since: WallMillis) -> Option<u64> {
+    let ms = input.wall.0.saturating_sub(since.0);
+    (ms >= STALL_TIMEOUT_MS).then_some(ms / 1000)
 }
 
 /// Reports a stalled change of the synchronous configuration. While two are in force, commits wait
 /// for both.
-pub(super) fn syncs(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
-    let [oldest, _, ..] = p.state.syncs.as_slice() else { return };
+pub(super) fn sync_change(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
+    let [oldest, _, ..] = input.state.syncs.as_slice() else { return };
     // A failover adds a configuration too.
     let changing = |kind: &EventKind| {
         matches!(kind, EventKind::SyncChanging { .. } | EventKind::Granted { .. })
     };
-    let begun = p.state.history.iter().rev().find(|e| changing(&e.kind)).map(|e| e.at);
-    let Some(seconds) = begun.and_then(|at| long(p, at)) else { return };
-    found.push(Diagnosis::problem(
+    let started = input.state.history.iter().rev().find(|e| changing(&e.kind)).map(|e| e.at);
+    let Some(seconds) = started.and_then(|at| stalled_seconds(input, at)) else { return };
+    findings.push(Diagnosis::problem(
         "cluster.sync-change",
         format!(
             "{} synchronous configurations have been in force for {seconds} s, the oldest is {}: \
              commits wait for all of them",
-            p.state.syncs.len(),
-            oldest.setting()
+            input.state.syncs.len(),
+            oldest.standby_names_setting()
         ),
         "the primary has to confirm the newest with enough standbys: see which of them stream",
     ));
@@ -40,36 +40,40 @@ pub(super) fn syncs(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
 
 /// Checks that the recorded primary also reports itself as primary, even while the cluster is
 /// paused.
-pub(super) fn leads(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
-    let Primary::Ended(member) = p.present().primary() else { return };
-    let what = format!(
+pub(super) fn primary_role(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
+    let PrimaryStatus::Ended(member) = input.live_status().primary() else { return };
+    let message = format!(
         "no primary is open for writes: {member} holds epoch {}, and {}",
-        p.state.epoch,
-        p.present().doing(member)
+        input.state.epoch,
+        input.live_status().describe_activity(member)
     );
-    let todo = match p.state.paused {
+    let hint = match input.state.paused {
         Some(_) => "nobody takes over while the cluster is paused: `hactl resume` ends the pause",
         None => "wait a few seconds; if it lasts, `hactl explain` says what is missing",
     };
-    found.push(Diagnosis::problem("member.leads", what, todo).of(member, p.state));
+    findings
+        .push(Diagnosis::problem("member.leads", message, hint).for_member(member, input.state));
 }
 
 /// Reports members that still run an old configuration revision. Members normally apply a new one
 /// within seconds.
-pub(super) fn specification(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
-    let newest = p.state.spec_revision;
-    let since = p.state.spec_history.back().filter(|r| r.revision == newest).map(|r| r.at);
-    let Some(seconds) = since.and_then(|at| long(p, at)) else { return };
-    for name in p.state.members.keys() {
-        let Some(observed) = p.report_of(name) else { continue };
-        let theirs = observed.report.settings.revision;
-        if theirs > 0 && theirs < newest {
-            let what = format!(
-                "{name} runs with revision {theirs} of the specification; revision {newest} has been \
+pub(super) fn spec_revision(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
+    let newest = input.state.spec_revision;
+    let since = input.state.spec_history.back().filter(|r| r.revision == newest).map(|r| r.at);
+    let Some(seconds) = since.and_then(|at| stalled_seconds(input, at)) else { return };
+    for name in input.state.members.keys() {
+        let Some(observed) = input.report_of(name) else { continue };
+        let applied = observed.report.settings.revision;
+        if applied > 0 && applied < newest {
+            let message = format!(
+                "{name} runs with revision {applied} of the specification; revision {newest} has been \
                  in force for {seconds} s"
             );
-            let todo = "`hactl config show` says what keeps it; see hanode's log on its node";
-            found.push(Diagnosis::warning("member.specification", what, todo).of(name, p.state));
+            let hint = "`hactl config show` says what keeps it; see hanode's log on its node";
+            findings.push(
+                Diagnosis::warning("member.specification", message, hint)
+                    .for_member(name, input.state),
+            );
         }
     }
 }

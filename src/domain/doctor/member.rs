@@ -2,28 +2,32 @@
 
 use std::time::Duration;
 
-use quorate_types::space::{Level, Space};
+use quorate_types::space::{DiskSpace, SpaceLevel};
 
 use super::remedy::remedy;
-use super::{CONFIGURATION_DIFFERS, Diagnosis, HAS_ENDED, Patient};
+use super::{CONFIGURATION_DIFFERS, Diagnosis, DoctorInput, POSTGRES_EXITED};
 use crate::alarm::bounded;
-use crate::glance::span;
-use crate::observation::{Condition, Fencing, Observed};
-use crate::present::Hearing;
+use crate::glance::format_duration;
+use crate::observation::{Fencing, MemberCondition, ReceivedReport};
+use crate::present::Reachability;
 use crate::standby::StandbyCluster;
-use crate::state::Phase;
+use crate::state::ClusterPhase;
 
 /// Maximum tolerated clock skew in milliseconds. The wall clocks timestamp the event history.
-const CLOCK_MS_MAX: u64 = 2_000;
+const CLOCK_SKEW_MS_MAX: u64 = 2_000;
 
 /// Replay lag above which a member of a standby cluster is reported, in milliseconds.
 const STANDBY_LAG_MS_MAX: u64 = 300_000;
 
 /// Checks WAL replay on the members of a standby cluster.
-fn replays(p: &Patient<'_>, standby: &StandbyCluster<'_>, found: &mut Vec<Diagnosis>) {
+fn standby_cluster_replay(
+    input: &DoctorInput<'_>,
+    standby: &StandbyCluster<'_>,
+    findings: &mut Vec<Diagnosis>,
+) {
     let check = "member.follows";
-    for name in p.state.members.keys().filter(|name| p.report_of(name).is_some()) {
-        let one = match standby.member(name) {
+    for name in input.state.members.keys().filter(|name| input.report_of(name).is_some()) {
+        let finding = match standby.member(name) {
             None => Diagnosis::problem(
                 check,
                 format!("{name} does not replay the primary cluster's WAL"),
@@ -33,7 +37,7 @@ fn replays(p: &Patient<'_>, standby: &StandbyCluster<'_>, found: &mut Vec<Diagno
                 check,
                 format!(
                     "{name} is {} behind the primary cluster",
-                    span(Duration::from_millis(state.lag_ms))
+                    format_duration(Duration::from_millis(state.lag_ms))
                 ),
                 "check that the primary cluster runs and archives its WAL; wait if the member is catching up",
             ),
@@ -45,41 +49,52 @@ fn replays(p: &Patient<'_>, standby: &StandbyCluster<'_>, found: &mut Vec<Diagno
             ),
             Some(_) => continue,
         };
-        found.push(one.of(name, p.state));
+        findings.push(finding.for_member(name, input.state));
     }
 }
 
-pub(super) fn reports(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
-    for (name, member) in &p.state.members {
-        let what = match p.present().hearing(name) {
+pub(super) fn reports(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
+    for (name, member) in &input.state.members {
+        let message = match input.live_status().reachability(name) {
             // The member has not had time to report to a newly elected leader.
-            Hearing::Reports | Hearing::Awaited => continue,
-            Hearing::Never => format!("{name} has not been heard of since the leader's election"),
-            Hearing::Silent(age) => format!("{name} has been silent for {} s", age.as_secs()),
+            Reachability::Reporting | Reachability::Awaited => continue,
+            Reachability::NeverReported => {
+                format!("{name} has not been heard of since the leader's election")
+            }
+            Reachability::Unreachable(age) => {
+                format!("{name} has been silent for {} s", age.as_secs())
+            }
         };
-        let todo = format!(
+        let hint = format!(
             "see that hanode runs on node {}, and that it reaches the controllers",
             member.node
         );
-        found.push(Diagnosis::problem("member.reports", what, todo).of(name, p.state));
+        findings.push(
+            Diagnosis::problem("member.reports", message, hint).for_member(name, input.state),
+        );
     }
 }
 
-pub(super) fn follows(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
+pub(super) fn streaming(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     let check = "member.follows";
-    if let Some(standby) = StandbyCluster::of(&p.present()) {
-        return replays(p, &standby, found);
+    if let Some(standby) = StandbyCluster::from_status(&input.live_status()) {
+        return standby_cluster_replay(input, &standby, findings);
     }
     // Without a primary there is nothing to stream from. Another check reports that.
-    let Some(primary) = p.primary() else { return };
-    let log = "see PostgreSQL's log and hanode's on its node";
-    let ends = |o: &Observed| o.report.problems.iter().any(|text| text.starts_with(HAS_ENDED));
-    for name in p.state.members.keys().filter(|n| *n != primary) {
-        let Some(observed) = p.report_of(name) else { continue };
-        let (what, todo) = match &observed.report.condition {
-            Condition::Standby(_) if p.present().keeps_up(name) => continue,
-            Condition::Standby(_) if p.present().is_settling() => continue,
-            Condition::Standby(_) => match p.present().stalled(name) {
+    let Some(primary) = input.primary() else { return };
+    let see_logs = "see PostgreSQL's log and hanode's on its node";
+    let keeps_exiting =
+        |o: &ReceivedReport| o.report.problems.iter().any(|text| text.starts_with(POSTGRES_EXITED));
+    for name in input.state.members.keys().filter(|n| *n != primary) {
+        let Some(observed) = input.report_of(name) else { continue };
+        let (message, hint) = match &observed.report.condition {
+            MemberCondition::Standby(_)
+                if input.live_status().is_streaming_or_reconnecting(name) =>
+            {
+                continue;
+            }
+            MemberCondition::Standby(_) if input.live_status().is_new_epoch() => continue,
+            MemberCondition::Standby(_) => match input.live_status().stalled_for(name) {
                 Some(since) => (
                     format!(
                         "{name} is connected to {primary}, and has confirmed nothing for {} s",
@@ -88,108 +103,118 @@ pub(super) fn follows(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
                     "see whether PostgreSQL's port can be reached between the two nodes, and whether \
                      the disk of the standby hangs",
                 ),
-                None => (format!("{name} does not stream from {primary}"), log),
+                None => (format!("{name} does not stream from {primary}"), see_logs),
             },
-            Condition::Cloning { source, done_bytes, total_bytes } => {
-                let what = format!(
+            MemberCondition::Cloning { source, done_bytes, total_bytes } => {
+                let message = format!(
                     "{name} is copied from {source}: {} of {} MiB",
                     done_bytes >> 20,
                     total_bytes >> 20
                 );
-                let todo = "wait for the copy to end";
-                found.push(Diagnosis::warning(check, what, todo).of(name, p.state));
+                let hint = "wait for the copy to end";
+                findings
+                    .push(Diagnosis::warning(check, message, hint).for_member(name, input.state));
                 continue;
             }
-            Condition::Rewinding => {
-                let todo = "wait for the rewind to end";
-                let what = format!("{name} is being rewound");
-                found.push(Diagnosis::warning(check, what, todo).of(name, p.state));
+            MemberCondition::Rewinding => {
+                let hint = "wait for the rewind to end";
+                let message = format!("{name} is being rewound");
+                findings
+                    .push(Diagnosis::warning(check, message, hint).for_member(name, input.state));
                 continue;
             }
-            Condition::Primary(view) => (
+            MemberCondition::Primary(view) => (
                 format!("{name} still runs as primary of epoch {}", view.epoch),
                 "wait a few seconds: it is being ended; see hanode's log there if that lasts",
             ),
             // In a crash loop, waiting for the start would not help.
-            Condition::Starting | Condition::Down if ends(observed) => (
+            MemberCondition::Starting | MemberCondition::Down if keeps_exiting(observed) => (
                 format!("PostgreSQL of {name} ends whenever it is started"),
                 "mend the reason that the member gives; hanode starts it again",
             ),
-            Condition::Down | Condition::Adoptable(_) => {
-                (format!("PostgreSQL of {name} does not run"), log)
+            MemberCondition::Down | MemberCondition::Adoptable(_) => {
+                (format!("PostgreSQL of {name} does not run"), see_logs)
             }
-            Condition::Starting => (
+            MemberCondition::Starting => (
                 format!("PostgreSQL of {name} starts or recovers"),
                 "wait; PostgreSQL's log shows how far a long recovery is",
             ),
-            Condition::Unknown | Condition::Initialising | Condition::BootstrapFailed { .. } => {
-                (format!("it is not known what {name} is doing"), log)
+            MemberCondition::Unknown
+            | MemberCondition::Initialising
+            | MemberCondition::BootstrapFailed { .. } => {
+                (format!("it is not known what {name} is doing"), see_logs)
             }
         };
-        found.push(Diagnosis::problem(check, what, todo).of(name, p.state));
+        findings.push(Diagnosis::problem(check, message, hint).for_member(name, input.state));
     }
 }
 
-pub(super) fn counts(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
-    for name in p.state.members.keys() {
-        let Some(observed) = p.report_of(name) else { continue };
-        if let Condition::Standby(view) = &observed.report.condition
+pub(super) fn quorum_eligibility(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
+    for name in input.state.members.keys() {
+        let Some(observed) = input.report_of(name) else { continue };
+        if let MemberCondition::Standby(view) = &observed.report.condition
             && !view.counts
         {
-            let what = format!("the data of {name} does not count for a takeover yet");
-            let todo = "wait: a copy or a rewind counts once it has caught up; if it does not stream, \
+            let message = format!("the data of {name} does not count for a takeover yet");
+            let hint = "wait: a copy or a rewind counts once it has caught up; if it does not stream, \
                         see why";
-            found.push(Diagnosis::warning("member.counts", what, todo).of(name, p.state));
+            findings.push(
+                Diagnosis::warning("member.counts", message, hint).for_member(name, input.state),
+            );
         }
     }
 }
 
-pub(super) fn fencing(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
-    for name in p.state.members.keys() {
-        let Some(observed) = p.report_of(name) else { continue };
+pub(super) fn fencing(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
+    for name in input.state.members.keys() {
+        let Some(observed) = input.report_of(name) else { continue };
         if observed.report.fencing == Fencing::BestEffort {
-            let what = format!(
+            let message = format!(
                 "nothing in the kernel ends the processes of {name} for certain: two primaries are \
                  possible for a time"
             );
-            let todo = "permit PID namespaces or delegate a control group (cgroup v2) to hanode, \
+            let hint = "permit PID namespaces or delegate a control group (cgroup v2) to hanode, \
                         and remove fencing = \"best-effort\"";
-            found.push(Diagnosis::warning("member.fencing", what, todo).of(name, p.state));
+            findings.push(
+                Diagnosis::warning("member.fencing", message, hint).for_member(name, input.state),
+            );
         }
     }
 }
 
 /// Reports clock skew. No decision depends on the wall clocks; they only timestamp the event
 /// history.
-pub(super) fn clock(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
-    for name in p.state.members.keys() {
-        let Some(observed) = p.report_of(name) else { continue };
-        let theirs = observed.report.about.wall.0;
-        let age_ms = u64::try_from(p.now.since(observed.at).as_millis()).unwrap_or(u64::MAX);
-        let ours = p.wall.0.saturating_sub(age_ms);
-        let apart = theirs.abs_diff(ours);
-        if theirs > 0 && apart > CLOCK_MS_MAX {
-            let direction = if theirs > ours { "ahead of" } else { "behind" };
-            let what = format!(
+pub(super) fn clock(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
+    for name in input.state.members.keys() {
+        let Some(observed) = input.report_of(name) else { continue };
+        let member_ms = observed.report.about.wall.0;
+        let age_ms = u64::try_from(input.now.since(observed.at).as_millis()).unwrap_or(u64::MAX);
+        let leader_ms = input.wall.0.saturating_sub(age_ms);
+        let skew = member_ms.abs_diff(leader_ms);
+        if member_ms > 0 && skew > CLOCK_SKEW_MS_MAX {
+            let direction = if member_ms > leader_ms { "ahead of" } else { "behind" };
+            let message = format!(
                 "the clock of the node of {name} is {}.{} s {direction} the leader's: histories and \
                  logs do not fit together; leases do not depend on it",
-                apart / 1000,
-                apart % 1000 / 100
+                skew / 1000,
+                skew % 1000 / 100
             );
-            let todo = "synchronise the clocks of all nodes, with chrony or another client of NTP";
-            found.push(Diagnosis::warning("member.clock", what, todo).of(name, p.state));
+            let hint = "synchronise the clocks of all nodes, with chrony or another client of NTP";
+            findings.push(
+                Diagnosis::warning("member.clock", message, hint).for_member(name, input.state),
+            );
         }
     }
 }
 
-pub(super) fn space(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
-    for name in p.state.members.keys() {
-        let Some(observed) = p.report_of(name) else { continue };
+pub(super) fn space(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
+    for name in input.state.members.keys() {
+        let Some(observed) = input.report_of(name) else { continue };
         let disks = &observed.report.disks;
-        for (of, space) in [("the data directory", disks.data), ("pg_wal", disks.wal)] {
+        for (location, space) in [("the data directory", disks.data), ("pg_wal", disks.wal)] {
             let Some(space) = space else { continue };
-            let Space { free_bytes, total_bytes, .. } = space;
-            let (free, todo) = match space.scarce_inodes() {
+            let DiskSpace { free_bytes, total_bytes, .. } = space;
+            let (free, hint) = match space.scarce_inodes() {
                 Some(inodes) => (
                     format!("{} of {} inodes", inodes.free, inodes.total),
                     "delete files that are not needed: `du --inodes -x` shows where they are",
@@ -200,50 +225,53 @@ pub(super) fn space(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
                      members that are away keep WAL",
                 ),
             };
-            let what = format!("{free} are free on the file system of {of} of {name}");
-            let one = match space.level() {
-                Level::Enough => continue,
-                Level::Low => Diagnosis::warning("member.space", what, todo),
-                Level::Critical => Diagnosis::problem("member.space", what, todo),
+            let message = format!("{free} are free on the file system of {location} of {name}");
+            let finding = match space.level() {
+                SpaceLevel::Enough => continue,
+                SpaceLevel::Low => Diagnosis::warning("member.space", message, hint),
+                SpaceLevel::Critical => Diagnosis::problem("member.space", message, hint),
             };
-            found.push(one.of(name, p.state));
+            findings.push(finding.for_member(name, input.state));
         }
     }
 }
 
-pub(super) fn configuration(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
-    for name in p.state.members.keys() {
-        let Some(observed) = p.report_of(name) else { continue };
+pub(super) fn configuration(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
+    for name in input.state.members.keys() {
+        let Some(observed) = input.report_of(name) else { continue };
         let differs = |text: &&String| text.starts_with(CONFIGURATION_DIFFERS);
         for text in observed.report.problems.iter().filter(differs) {
-            let todo = "make the file of that node say what was agreed on, or change the \
+            let hint = "make the file of that node say what was agreed on, or change the \
                         specification of the cluster; files are read for new clusters only";
-            let one = Diagnosis::warning("member.configuration", bounded(text), todo);
-            found.push(one.of(name, p.state));
+            let finding = Diagnosis::warning("member.configuration", bounded(text), hint);
+            findings.push(finding.for_member(name, input.state));
         }
     }
 }
 
-pub(super) fn problems(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
-    for name in p.state.members.keys() {
-        let Some(observed) = p.report_of(name) else { continue };
+pub(super) fn problems(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
+    for name in input.state.members.keys() {
+        let Some(observed) = input.report_of(name) else { continue };
         // Skip problems that an alarm already reports.
         let alarms = &observed.report.alarms;
         let other = |text: &&String| {
             !text.starts_with(CONFIGURATION_DIFFERS) && !alarms.iter().any(|a| a.text == **text)
         };
         for text in observed.report.problems.iter().filter(other) {
-            let todo = remedy(text)
+            let hint = remedy(text)
                 .unwrap_or("wait, hanode tries again; if it stays, see hanode's log on that node");
-            let one = Diagnosis::problem("member.problem", bounded(text), todo);
-            found.push(one.of(name, p.state));
+            let finding = Diagnosis::problem("member.problem", bounded(text), hint);
+            findings.push(finding.for_member(name, input.state));
         }
-        if let (Condition::BootstrapFailed { why }, false) =
-            (&observed.report.condition, p.state.phase == Phase::Running)
+        if let (MemberCondition::BootstrapFailed { why: reason }, false) =
+            (&observed.report.condition, input.state.phase == ClusterPhase::Running)
         {
-            let what = format!("{name} could not make the first data directory: {}", bounded(why));
-            let todo = "mend the cause; hanode tries again";
-            found.push(Diagnosis::problem("member.problem", what, todo).of(name, p.state));
+            let message =
+                format!("{name} could not make the first data directory: {}", bounded(reason));
+            let hint = "mend the cause; hanode tries again";
+            findings.push(
+                Diagnosis::problem("member.problem", message, hint).for_member(name, input.state),
+            );
         }
     }
 }

@@ -3,12 +3,12 @@
 // From `core`: address types only, no sockets.
 use core::net::{IpAddr, Ipv4Addr};
 
-use super::{Diagnosis, Patient};
+use super::{Diagnosis, DoctorInput};
 use crate::alarm::bounded;
-use crate::specification::access::fields;
+use crate::specification::access::split_fields;
 
 /// Maximum number of proxies that a finding names.
-const NAMED_MAX: usize = 5;
+const LISTED_PROXIES_MAX: usize = 5;
 
 /// A rule of `pg_hba.conf` for TCP connections.
 struct HostRule {
@@ -18,7 +18,7 @@ struct HostRule {
 
 /// Whether a rule matches the address that a proxy connects from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Coverage {
+enum AddressMatch {
     No,
     Unknown,
     Yes,
@@ -32,23 +32,23 @@ struct ProxyHost<'a> {
 }
 
 /// Reports each `trust` or `ident` rule that matches one of the cluster's proxies, given by name.
-pub fn proxies(p: &Patient<'_>, names: &[&str]) -> Vec<Diagnosis> {
+pub fn proxies(input: &DoctorInput<'_>, names: &[&str]) -> Vec<Diagnosis> {
     let rules: Vec<(usize, HostRule)> = (1..)
-        .zip(&p.state.spec.hba)
+        .zip(&input.state.spec.hba)
         .filter_map(|(number, line)| Some((number, HostRule::parse(line)?)))
         .collect();
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for (index, (number, rule)) in rules.iter().enumerate() {
         let method = rule.method();
         if !matches!(method, "trust" | "ident") {
             continue;
         }
         let coverage = |name: &str| {
-            let proxy = ProxyHost::of(p, name);
+            let proxy = ProxyHost::new(input, name);
             let hides = |(_, earlier): &(usize, HostRule)| {
-                earlier.precludes(rule) && earlier.covers(&proxy) == Coverage::Yes
+                earlier.shadows(rule) && earlier.covers(&proxy) == AddressMatch::Yes
             };
-            if rules[..index].iter().any(hides) { Coverage::No } else { rule.covers(&proxy) }
+            if rules[..index].iter().any(hides) { AddressMatch::No } else { rule.covers(&proxy) }
         };
         let list = |wanted, verb: &str| {
             let mut names: Vec<&str> =
@@ -56,16 +56,17 @@ pub fn proxies(p: &Patient<'_>, names: &[&str]) -> Vec<Diagnosis> {
             // A proxy that was reloaded reports once per process.
             names.sort_unstable();
             names.dedup();
-            let more = if names.len() > NAMED_MAX { " and others" } else { "" };
-            names.truncate(NAMED_MAX);
+            let more = if names.len() > LISTED_PROXIES_MAX { " and others" } else { "" };
+            names.truncate(LISTED_PROXIES_MAX);
             (!names.is_empty()).then(|| format!("{verb} the proxy on {}{more}", names.join(", ")))
         };
-        let matched = [list(Coverage::Yes, "matches"), list(Coverage::Unknown, "may match")];
+        let matched =
+            [list(AddressMatch::Yes, "matches"), list(AddressMatch::Unknown, "may match")];
         let matched: Vec<String> = matched.into_iter().flatten().collect();
         if matched.is_empty() {
             continue;
         }
-        found.push(Diagnosis::warning(
+        findings.push(Diagnosis::warning(
             "cluster.proxy-trust",
             format!(
                 "hba rule {number} ({}) {}, so that proxy's clients need no password if it has \
@@ -77,14 +78,14 @@ pub fn proxies(p: &Patient<'_>, names: &[&str]) -> Vec<Diagnosis> {
             format!("replace {method} with scram-sha-256, or exclude the proxies' addresses from the rule"),
         ));
     }
-    found
+    findings
 }
 
 impl<'a> ProxyHost<'a> {
-    fn of(p: &Patient<'a>, name: &str) -> Self {
-        let member = p.state.members.values().find(|member| member.node.as_str() == name);
+    fn new(input: &DoctorInput<'a>, name: &str) -> Self {
+        let member = input.state.members.values().find(|member| member.node.as_str() == name);
         let of_member = member.and_then(|member| Some(member.address.rsplit_once(':')?.0));
-        let of_voter = || Some(p.voters.iter().find(|voter| voter.name == name)?.host.as_str());
+        let of_voter = || Some(input.voters.iter().find(|voter| voter.name == name)?.host.as_str());
         let host = of_member.or_else(of_voter).map(|host| host.trim_matches(['[', ']']));
         Self { host, has_member: member.is_some() }
     }
@@ -103,7 +104,7 @@ impl<'a> ProxyHost<'a> {
 
 impl HostRule {
     fn parse(line: &str) -> Option<Self> {
-        let mut fields = fields(line)?;
+        let mut fields = split_fields(line)?;
         // The proxy never uses GSSAPI encryption.
         if matches!(fields.first()?.as_str(), "local" | "hostgssenc") {
             return None;
@@ -118,7 +119,7 @@ impl HostRule {
     }
 
     /// Whether this rule matches every connection that `later` would, by type, database and user.
-    fn precludes(&self, later: &Self) -> bool {
+    fn shadows(&self, later: &Self) -> bool {
         let (own, later) = (&self.fields, &later.fields);
         let replicates = later[1].split(',').any(|database| database == "replication");
         (own[0] == "host" || own[0] == later[0])
@@ -138,23 +139,23 @@ impl HostRule {
         }
     }
 
-    fn covers(&self, proxy: &ProxyHost<'_>) -> Coverage {
-        let known = |matches| if matches { Coverage::Yes } else { Coverage::No };
+    fn covers(&self, proxy: &ProxyHost<'_>) -> AddressMatch {
+        let from_bool = |matches| if matches { AddressMatch::Yes } else { AddressMatch::No };
         let address = self.fields[3].to_ascii_lowercase();
         match (address.as_str(), self.range(), proxy.address()) {
-            ("all", ..) => Coverage::Yes,
-            ("samehost", ..) => known(proxy.has_member),
-            ("samenet", ..) if proxy.has_member => Coverage::Yes,
+            ("all", ..) => AddressMatch::Yes,
+            ("samehost", ..) => from_bool(proxy.has_member),
+            ("samenet", ..) if proxy.has_member => AddressMatch::Yes,
             (_, Some((range, mask)), Some(own)) => {
-                known(range.is_ipv4() == own.is_ipv4() && (bits(range) ^ bits(own)) & mask == 0)
+                from_bool(range.is_ipv4() == own.is_ipv4() && (bits(range) ^ bits(own)) & mask == 0)
             }
             // A proxy connects to the address that a member advertises, also on its own host.
-            (_, Some((range, _)), None) if range.is_loopback() => Coverage::No,
-            ("localhost", _, own) => known(own.is_some_and(|own| own.is_loopback())),
+            (_, Some((range, _)), None) if range.is_loopback() => AddressMatch::No,
+            ("localhost", _, own) => from_bool(own.is_some_and(|own| own.is_loopback())),
             (name, ..) if proxy.host.is_some_and(|host| host.eq_ignore_ascii_case(name)) => {
-                Coverage::Yes
+                AddressMatch::Yes
             }
-            _ => Coverage::Unknown,
+            _ => AddressMatch::Unknown,
         }
     }
 }

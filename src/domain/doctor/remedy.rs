@@ -70,10 +70,10 @@ mod tests {
     use super::remedy;
 
     #[test]
-    fn a_refused_login_is_no_hanging_disk() {
-        let said = "new connections are refused: PostgreSQL said: password authentication failed \
+    fn login_failure_gets_password_hint() {
+        let message = "new connections are refused: PostgreSQL said: password authentication failed \
                     for user \"postgres\" (SQLSTATE 28P01)";
-        assert!(remedy(said).is_some_and(|todo| todo.contains("ALTER ROLE")));
+        assert!(remedy(message).is_some_and(|hint| hint.contains("ALTER ROLE")));
         assert_eq!(remedy("PostgreSQL said: division by zero (SQLSTATE 22012)"), None);
         assert_eq!(remedy("a disk hangs"), None);
     }
@@ -90,7 +90,7 @@ mod tests {
             ("pg_basebackup failed (exit status: 1): ./x: Permission denied", "move that file"),
             ("cannot write record.json: Read-only file system (os error 30)", "remount"),
         ] {
-            assert!(remedy(error).is_some_and(|todo| todo.contains(advice)), "{error}");
+            assert!(remedy(error).is_some_and(|hint| hint.contains(advice)), "{error}");
         }
         assert_eq!(remedy("index row size exceeds maximum (SQLSTATE 54000)"), None);
     }

@@ -5,28 +5,28 @@ use quorate_types::{Epoch, Lsn};
 use super::*;
 use crate::doctor::Voter;
 use crate::fixture::{
-    Bench, Leader, WALL, cluster, primary, report, sealed, sealed_report, standby,
+    Bench, TestLeader, WALL, cluster, primary, report, sealed, sealed_report, standby,
 };
-use crate::observation::Report;
+use crate::observation::MemberReport;
 use crate::state::CloseReason;
 
 /// Builds a cluster of three members that has lost `a`, the primary of epoch 2. The epoch is
 /// closed.
-fn without_primary() -> (Bench, Leader) {
+fn without_primary() -> (Bench, TestLeader) {
     let mut bench = Bench::active("a b c", 1);
-    let mut leader = Leader::new();
+    let mut leader = TestLeader::new();
     leader.plan(&bench);
-    leader.hears("a", primary("a", 2, "b c", Some(&[])));
-    leader.pass_ms(20_000);
+    leader.receive("a", primary("a", 2, "b c", Some(&[])));
+    leader.advance_ms(20_000);
     bench.close(CloseReason::LeaseLost, false);
     (bench, leader)
 }
 
-fn reasons(bench: &Bench, leader: &mut Leader) -> Vec<Reason> {
+fn reasons(bench: &Bench, leader: &mut TestLeader) -> Vec<Explanation> {
     let findings = leader.plan(bench).findings;
     let name = cluster();
     let voters: [Voter; 0] = [];
-    let patient = Patient {
+    let input = DoctorInput {
         name: &name,
         state: bench.state(),
         observations: &leader.observed,
@@ -35,98 +35,98 @@ fn reasons(bench: &Bench, leader: &mut Leader) -> Vec<Reason> {
         now: leader.now,
         wall: WALL,
     };
-    explain(&patient, &findings)
+    explain(&input, &findings)
 }
 
-fn all(reasons: &[Reason]) -> String {
-    reasons.iter().map(|r| format!("{}: {} [{}]\n", r.rule.name, r.text, r.todo)).collect()
+fn render(reasons: &[Explanation]) -> String {
+    reasons.iter().map(|r| format!("{}: {} [{}]\n", r.rule.name, r.text, r.hint)).collect()
 }
 
 /// Builds the report of a standby that has not replayed all of its WAL.
-fn replays(name: &str) -> Report {
+fn replaying_standby(name: &str) -> MemberReport {
     let mut report = standby(name, 2, 500);
-    let Condition::Standby(view) = &mut report.condition else { panic!() };
+    let MemberCondition::Standby(view) = &mut report.condition else { panic!() };
     (view.streaming, view.replay) = (None, Lsn(0x120));
     report
 }
 
 #[test]
-fn nobody_is_told_to_lose_data_while_members_recover() {
+fn data_loss_is_not_suggested_while_members_recover() {
     let (bench, mut leader) = without_primary();
-    leader.hears("b", replays("b"));
-    leader.hears("c", report("c", Condition::Starting));
-    let told = all(&reasons(&bench, &mut leader));
-    assert!(!told.contains("--accept-data-loss"), "{told}");
-    assert!(told.contains("b replays its log, at 0/120 of 0/1F4"), "{told}");
-    assert!(told.contains("PostgreSQL of c starts or recovers"), "{told}");
+    leader.receive("b", replaying_standby("b"));
+    leader.receive("c", report("c", MemberCondition::Starting));
+    let output = render(&reasons(&bench, &mut leader));
+    assert!(!output.contains("--accept-data-loss"), "{output}");
+    assert!(output.contains("b replays its log, at 0/120 of 0/1F4"), "{output}");
+    assert!(output.contains("PostgreSQL of c starts or recovers"), "{output}");
 }
 
 #[test]
-fn a_refused_login_is_told_with_its_remedy() {
+fn login_failure_is_shown_with_hint() {
     let (bench, mut leader) = without_primary();
-    leader.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
-    let mut refused = replays("b");
-    let said = "PostgreSQL said: password authentication failed (SQLSTATE 28P01)";
-    refused.problems.push(said.to_owned());
-    leader.hears("b", refused);
-    let told = all(&reasons(&bench, &mut leader));
-    assert!(!told.contains("--accept-data-loss"), "{told}");
-    assert!(told.contains("nothing is lost") && told.contains("ALTER ROLE"), "{told}");
+    leader.receive("c", sealed_report(&sealed("c", 3, 2, 500)));
+    let mut refused = replaying_standby("b");
+    let error = "PostgreSQL said: password authentication failed (SQLSTATE 28P01)";
+    refused.problems.push(error.to_owned());
+    leader.receive("b", refused);
+    let output = render(&reasons(&bench, &mut leader));
+    assert!(!output.contains("--accept-data-loss"), "{output}");
+    assert!(output.contains("nothing is lost") && output.contains("ALTER ROLE"), "{output}");
 }
 
 #[test]
-fn a_member_that_cannot_start_is_to_be_mended_and_not_given_up() {
+fn crash_loop_suggests_fix_not_data_loss() {
     let (bench, mut leader) = without_primary();
-    let mut looping = report("b", Condition::Starting);
-    let said = "PostgreSQL has ended: 12 times in a row: FATAL: directory \"/x\" does not exist";
-    looping.problems.push(said.to_owned());
-    leader.hears("b", looping);
-    let told = all(&reasons(&bench, &mut leader));
-    assert!(told.contains("mend what is named") && told.contains("\"/x\""), "{told}");
-    assert!(!told.contains("--accept-data-loss"), "{told}");
+    let mut looping = report("b", MemberCondition::Starting);
+    let error = "PostgreSQL has ended: 12 times in a row: FATAL: directory \"/x\" does not exist";
+    looping.problems.push(error.to_owned());
+    leader.receive("b", looping);
+    let output = render(&reasons(&bench, &mut leader));
+    assert!(output.contains("mend what is named") && output.contains("\"/x\""), "{output}");
+    assert!(!output.contains("--accept-data-loss"), "{output}");
 }
 
 #[test]
-fn what_would_be_lost_is_told_where_all_that_are_missing_are_silent() {
+fn data_loss_is_described_when_all_missing_members_are_unreachable() {
     let (bench, mut leader) = without_primary();
-    leader.hears("c", sealed_report(&sealed("c", 3, 2, 0x180)));
-    let told = all(&reasons(&bench, &mut leader));
-    assert!(told.contains("start a on node node-a and b on node node-b"), "{told}");
+    leader.receive("c", sealed_report(&sealed("c", 3, 2, 0x180)));
+    let output = render(&reasons(&bench, &mut leader));
+    assert!(output.contains("start a on node node-a and b on node node-b"), "{output}");
     assert!(
-        told.contains("--accept-data-loss`, which gives up every commit after 0/180"),
-        "{told}"
+        output.contains("--accept-data-loss`, which gives up every commit after 0/180"),
+        "{output}"
     );
 }
 
 #[test]
-fn a_well_cluster_is_settled_and_one_that_waits_is_not() {
+fn cluster_is_settled_unless_commits_wait() {
     let bench = Bench::active("a b c", 1);
-    let mut leader = Leader::new();
+    let mut leader = TestLeader::new();
     leader.plan(&bench);
-    leader.pass_ms(10_000);
+    leader.advance_ms(10_000);
     leader.renewed(2);
-    leader.hears("a", primary("a", 2, "b c", Some(&[])));
-    leader.hears("b", standby("b", 2, 500)).hears("c", standby("c", 2, 500));
-    let well = reasons(&bench, &mut leader);
-    assert_eq!(well.iter().map(|r| r.rule.name).collect::<Vec<_>>(), ["settled"]);
+    leader.receive("a", primary("a", 2, "b c", Some(&[])));
+    leader.receive("b", standby("b", 2, 500)).receive("c", standby("c", 2, 500));
+    let healthy = reasons(&bench, &mut leader);
+    assert_eq!(healthy.iter().map(|r| r.rule.name).collect::<Vec<_>>(), ["settled"]);
 
     // Longer than a reconnect takes.
-    leader.pass_ms(1_500);
-    leader.hears("a", primary("a", 2, "", Some(&[])));
-    leader.hears("b", replays("b")).hears("c", replays("c"));
-    let told = all(&reasons(&bench, &mut leader));
-    assert!(told.contains("sync.write-quorum: commits wait"), "{told}");
-    assert!(told.contains("member.follows: b does not stream from a"), "{told}");
-    assert!(!told.contains("settled"), "{told}");
+    leader.advance_ms(1_500);
+    leader.receive("a", primary("a", 2, "", Some(&[])));
+    leader.receive("b", replaying_standby("b")).receive("c", replaying_standby("c"));
+    let output = render(&reasons(&bench, &mut leader));
+    assert!(output.contains("sync.write-quorum: commits wait"), "{output}");
+    assert!(output.contains("member.follows: b does not stream from a"), "{output}");
+    assert!(!output.contains("settled"), "{output}");
 }
 
 #[test]
-fn a_new_leader_says_whom_it_has_not_heard() {
+fn new_leader_lists_members_yet_to_report() {
     let bench = Bench::active("a b c", 1);
-    let mut leader = Leader::new();
+    let mut leader = TestLeader::new();
     leader.plan(&bench);
-    leader.pass_ms(200);
-    let told = all(&reasons(&bench, &mut leader));
-    assert!(told.contains("elected 200 ms ago, and has not heard from b yet []"), "{told}");
-    assert!(!told.contains("see that hanode runs"), "{told}");
+    leader.advance_ms(200);
+    let output = render(&reasons(&bench, &mut leader));
+    assert!(output.contains("elected 200 ms ago, and has not heard from b yet []"), "{output}");
+    assert!(!output.contains("see that hanode runs"), "{output}");
 }

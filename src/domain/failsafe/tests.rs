@@ -5,18 +5,19 @@ use std::collections::BTreeSet;
 use quorate_types::{BootTime, Epoch};
 
 use super::{
-    Abstention, Denial, Question, TTL_MS_MAX, Witnesses, due, heard, is_lapsed, judge, keepable,
+    Abstention, PromiseDenial, PromiseRequest, TTL_MS_MAX, Witnesses, check_request,
+    extendable_tenure, is_lapsed, next_request_time, sealed_promises,
 };
-use crate::command::{Basis, Change, Rejection};
+use crate::command::{Change, GrantBasis, Rejection};
 use crate::desired::desired;
 use crate::fixture::{
-    Bench, Leader, TERM, activation, any, at_ms, cluster, grant, guard, holder, m, names,
+    Bench, TERM, TestLeader, activation, any, at_ms, cluster, grant, guard, holder, m, names,
     promotion, register, rules, sealed, sealed_report, spec, standby,
 };
-use crate::lease::{HolderLease, Timing};
+use crate::lease::{HolderLease, LeaseTiming};
 use crate::membership::MembershipChange;
-use crate::observation::Sealed;
-use crate::reconcile::{Action, Local, Process, reconcile};
+use crate::observation::SealedState;
+use crate::reconcile::{Action, LocalState, ProcessState, reconcile};
 use crate::record::MemberRecord;
 use crate::state::{CloseReason, ClusterSpec, ClusterState, SynchronousMode, Tenure};
 
@@ -48,9 +49,9 @@ fn active(list: &str, failsafe: bool) -> Bench {
     bench
 }
 
-fn question() -> Question {
-    let timing = Timing::default();
-    Question {
+fn request() -> PromiseRequest {
+    let timing = LeaseTiming::default();
+    PromiseRequest {
         cluster: cluster(),
         peer: m("b"),
         holder: m("a"),
@@ -62,18 +63,18 @@ fn question() -> Question {
     }
 }
 
-fn says(state: &ClusterState, promised: u64) -> Result<(), Denial> {
-    judge(&question(), Epoch(promised), false, Some(state))
+fn peer_reply(state: &ClusterState, promised: u64) -> Result<(), PromiseDenial> {
+    check_request(&request(), Epoch(promised), false, Some(state))
 }
 
-fn lapsed(state: &ClusterState, tenure: &Tenure, evidence: &[Sealed]) -> bool {
-    is_lapsed(state, tenure, &heard(evidence, &Witnesses::new()))
+fn lapsed(state: &ClusterState, tenure: &Tenure, evidence: &[SealedState]) -> bool {
+    is_lapsed(state, tenure, &sealed_promises(evidence, &Witnesses::new()))
 }
 
 /// Evidence of `b`, sealed for epoch 3 with all WAL of epoch 2.
-fn sealed_b() -> Sealed {
+fn sealed_b() -> SealedState {
     let lineage = crate::lineage::Lineage::root(Epoch(1)).with(Epoch(2), quorate_types::Lsn(200));
-    Sealed { lineage, ..sealed("b", 3, 2, 500) }
+    SealedState { lineage, ..sealed("b", 3, 2, 500) }
 }
 
 #[test]
@@ -92,7 +93,7 @@ fn the_grant_fixes_failsafe_and_its_peers() {
 }
 
 #[test]
-fn state_of_before_reads_as_without_failsafe() {
+fn old_state_deserializes_without_failsafe() {
     let bench = bench();
     let mut json = serde_json::to_value(bench.state()).unwrap();
     let strip = |value: &mut serde_json::Value, keys: &[&str]| {
@@ -111,58 +112,59 @@ fn state_of_before_reads_as_without_failsafe() {
 #[test]
 fn a_peer_promises_the_holder_that_it_knows() {
     let bench = bench();
-    assert_eq!(says(bench.state(), 2), Ok(()));
-    assert_eq!(says(bench.state(), 1), Ok(()), "it may not have followed yet");
+    assert_eq!(peer_reply(bench.state(), 2), Ok(()));
+    assert_eq!(peer_reply(bench.state(), 1), Ok(()), "it may not have followed yet");
 }
 
 #[test]
 fn a_peer_that_has_promised_a_later_epoch_does_not_promise() {
     let bench = bench();
-    assert_eq!(says(bench.state(), 3), Err(Denial::Promised { promised: Epoch(3) }));
-    let blind = judge(&question(), Epoch(3), false, None);
-    assert_eq!(blind, Err(Denial::Promised { promised: Epoch(3) }), "whatever it knows");
+    assert_eq!(peer_reply(bench.state(), 3), Err(PromiseDenial::Promised { promised: Epoch(3) }));
+    let blind = check_request(&request(), Epoch(3), false, None);
+    assert_eq!(blind, Err(PromiseDenial::Promised { promised: Epoch(3) }), "whatever it knows");
 }
 
 #[test]
 fn a_primary_does_not_promise() {
     let bench = bench();
-    let answer = judge(&question(), Epoch(2), true, Some(bench.state()));
-    assert_eq!(answer, Err(Denial::Leads));
+    let answer = check_request(&request(), Epoch(2), true, Some(bench.state()));
+    assert_eq!(answer, Err(PromiseDenial::Leads));
 }
 
 #[test]
-fn a_peer_that_knows_of_the_end_does_not_promise() {
+fn peer_does_not_promise_for_closed_epoch() {
     let mut bench = bench();
     bench.close(CloseReason::LeaseLost, false);
-    assert_eq!(says(bench.state(), 2), Err(Denial::Closed { epoch: Epoch(2) }));
+    assert_eq!(peer_reply(bench.state(), 2), Err(PromiseDenial::Closed { epoch: Epoch(2) }));
     bench.ok(grant(&bench, "b", vec![sealed_b()], any(3, 1, "c")));
-    assert_eq!(says(bench.state(), 2), Err(Denial::Another { known: Epoch(3) }));
+    assert_eq!(peer_reply(bench.state(), 2), Err(PromiseDenial::Another { known: Epoch(3) }));
 }
 
 #[test]
 fn a_peer_does_not_promise_another_holder_or_guard() {
     let bench = bench();
-    let ask = |question: Question| judge(&question, Epoch(2), false, Some(bench.state()));
-    let another = Err(Denial::Another { known: Epoch(2) });
-    assert_eq!(ask(Question { guard: guard(b'Z'), ..question() }), another);
-    assert_eq!(ask(Question { holder: m("c"), ..question() }), another);
-    assert_eq!(ask(Question { epoch: Epoch(3), ..question() }), another, "it is behind");
+    let ask =
+        |question: PromiseRequest| check_request(&question, Epoch(2), false, Some(bench.state()));
+    let another = Err(PromiseDenial::Another { known: Epoch(2) });
+    assert_eq!(ask(PromiseRequest { guard: guard(b'Z'), ..request() }), another);
+    assert_eq!(ask(PromiseRequest { holder: m("c"), ..request() }), another);
+    assert_eq!(ask(PromiseRequest { epoch: Epoch(3), ..request() }), another, "it is behind");
 }
 
 #[test]
-fn a_peer_that_knows_nothing_promises_what_it_followed() {
-    assert_eq!(judge(&question(), Epoch(2), false, None), Ok(()));
-    let lost = judge(&question(), Epoch(0), false, None);
-    assert_eq!(lost, Err(Denial::Unknown { epoch: Epoch(2) }), "its record may be lost");
+fn peer_without_state_promises_only_the_epoch_it_followed() {
+    assert_eq!(check_request(&request(), Epoch(2), false, None), Ok(()));
+    let lost = check_request(&request(), Epoch(0), false, None);
+    assert_eq!(lost, Err(PromiseDenial::Unknown { epoch: Epoch(2) }), "its record may be lost");
 }
 
 #[test]
-fn nobody_stands_back_for_ever() {
+fn out_of_range_timing_is_denied() {
     let bench = bench();
     for (ttl_ms, clock_error_ppm) in [(0, 0), (TTL_MS_MAX + 1, 0), (u64::MAX, 0), (1, 500_000)] {
-        let question = Question { ttl_ms, clock_error_ppm, ..question() };
-        let answer = judge(&question, Epoch(2), false, Some(bench.state()));
-        assert_eq!(answer, Err(Denial::BadTimes { ttl_ms, clock_error_ppm }));
+        let question = PromiseRequest { ttl_ms, clock_error_ppm, ..request() };
+        let answer = check_request(&question, Epoch(2), false, Some(bench.state()));
+        assert_eq!(answer, Err(PromiseDenial::BadTimes { ttl_ms, clock_error_ppm }));
     }
 }
 
@@ -170,56 +172,57 @@ fn nobody_stands_back_for_ever() {
 fn a_promise_outlasts_the_lease_by_any_clocks() {
     let mut abstention = Abstention::new(at_ms(0));
     let bench = bench();
-    abstention.promise(&question(), at_ms(10_000));
+    abstention.promise(&request(), at_ms(10_000));
     let until = abstention.until(Some(bench.state()));
-    assert_eq!(until, at_ms(10_000).plus(Timing::default().takeover_wait()));
+    assert_eq!(until, at_ms(10_000).plus(LeaseTiming::default().failover_wait()));
     // An older request does not shorten the abstention.
-    abstention.promise(&question(), at_ms(9_000));
+    abstention.promise(&request(), at_ms(9_000));
     assert_eq!(abstention.until(Some(bench.state())), until);
 }
 
 #[test]
-fn an_agent_that_starts_stands_back_as_if_it_had_promised() {
+fn restarted_agent_abstains_as_if_it_had_promised() {
     let started = at_ms(10_000);
     let abstention = Abstention::new(started);
     assert_eq!(abstention.until(None), BootTime::from_nanos(u64::MAX), "until it knows more");
     let with = bench();
     assert_eq!(
         abstention.until(Some(with.state())),
-        started.plus(Timing::default().takeover_wait())
+        started.plus(LeaseTiming::default().failover_wait())
     );
     let without = active("a b c", false);
     assert_eq!(abstention.until(Some(without.state())), at_ms(0), "no failsafe, no wait");
 }
 
 #[test]
-fn only_an_active_open_epoch_of_its_own_is_kept() {
+fn only_own_active_open_epoch_is_extendable() {
     let mut bench = bench();
-    let mine = |bench: &Bench| keepable(bench.state(), &m("a"), Epoch(2), &guard(b'a')).is_some();
+    let mine =
+        |bench: &Bench| extendable_tenure(bench.state(), &m("a"), Epoch(2), &guard(b'a')).is_some();
     assert!(mine(&bench));
-    assert!(keepable(bench.state(), &m("b"), Epoch(2), &guard(b'a')).is_none());
-    assert!(keepable(bench.state(), &m("a"), Epoch(3), &guard(b'a')).is_none());
-    assert!(keepable(bench.state(), &m("a"), Epoch(2), &guard(b'Z')).is_none());
+    assert!(extendable_tenure(bench.state(), &m("b"), Epoch(2), &guard(b'a')).is_none());
+    assert!(extendable_tenure(bench.state(), &m("a"), Epoch(3), &guard(b'a')).is_none());
+    assert!(extendable_tenure(bench.state(), &m("a"), Epoch(2), &guard(b'Z')).is_none());
     assert!(!mine(&active("a b c", false)), "off");
     bench.close(CloseReason::LeaseLost, false);
     assert!(!mine(&bench), "closed");
     // Granted with failsafe, and not active yet.
     bench.ok(grant(&bench, "b", vec![sealed_b()], any(3, 1, "c")));
     assert!(bench.state().tenure.as_ref().unwrap().failsafe);
-    assert!(keepable(bench.state(), &m("b"), Epoch(3), &guard(b'b')).is_none());
+    assert!(extendable_tenure(bench.state(), &m("b"), Epoch(3), &guard(b'b')).is_none());
 }
 
 #[test]
-fn peers_are_asked_late_at_first_and_then_as_often_as_it_renews() {
-    let timing = Timing::default();
+fn peers_are_asked_after_half_a_lease_then_at_renewal_interval() {
+    let timing = LeaseTiming::default();
     let lease = HolderLease::from_renewal(Epoch(2), at_ms(10_000), &timing);
     assert_eq!(lease.sent(&timing), at_ms(10_000));
-    assert_eq!(due(&lease, false, &timing), at_ms(11_500));
-    assert_eq!(due(&lease, true, &timing), at_ms(10_500));
+    assert_eq!(next_request_time(&lease, false, &timing), at_ms(11_500));
+    assert_eq!(next_request_time(&lease, true, &timing), at_ms(10_500));
 }
 
 #[test]
-fn an_expiry_alone_follows_no_epoch_that_peers_may_keep() {
+fn lease_expiry_alone_allows_no_grant_after_failsafe_epoch() {
     let mut bench = active("a b c", true);
     bench.ok(register("d", "node-d", None));
     bench.ok(Change::BeginSyncChange {
@@ -233,9 +236,9 @@ fn an_expiry_alone_follows_no_epoch_that_peers_may_keep() {
     });
     bench.close(CloseReason::LeaseLost, false);
     // d joined later: it is a read quorum, but was never asked to promise.
-    let d = Sealed { member: m("d"), guard: guard(b'd'), ..sealed_b() };
+    let d = SealedState { member: m("d"), guard: guard(b'd'), ..sealed_b() };
     let late = grant(&bench, "d", vec![d.clone()], any(3, 1, "b"));
-    let refused = bench.refused(late);
+    let refused = bench.rejected(late);
     assert_eq!(refused.rule().name, "failsafe.peer-sealed");
     assert!(
         matches!(&refused, Rejection::FailsafePeers { peers, .. } if *peers == [m("b"), m("c")])
@@ -252,7 +255,7 @@ fn an_expiry_alone_follows_no_epoch_that_peers_may_keep() {
     if let Change::Grant(g) = &mut waived {
         g.accept_data_loss = bench.state().operation.as_ref().map(|op| op.id);
     }
-    assert_eq!(bench.refused(waived).rule().name, "failsafe.peer-sealed");
+    assert_eq!(bench.rejected(waived).rule().name, "failsafe.peer-sealed");
     // A sealed peer's last promise has lapsed, and it will not promise again.
     let mut more = bench.clone();
     let evidence = vec![sealed_b(), d.clone()];
@@ -263,7 +266,7 @@ fn an_expiry_alone_follows_no_epoch_that_peers_may_keep() {
 }
 
 #[test]
-fn a_seal_for_the_epoch_itself_says_nothing() {
+fn only_later_seal_of_peer_or_holder_shows_lapse() {
     let bench = bench();
     let tenure = bench.state().tenure.as_ref().unwrap();
     assert!(!lapsed(bench.state(), tenure, &[]));
@@ -276,7 +279,7 @@ fn a_seal_for_the_epoch_itself_says_nothing() {
 }
 
 #[test]
-fn the_leader_waits_for_a_peer_and_says_so() {
+fn leader_waits_for_peer_and_reports_it() {
     let mut bench = active("a b c", true);
     bench.ok(register("d", "node-d", None));
     bench.ok(Change::BeginSyncChange {
@@ -288,53 +291,53 @@ fn the_leader_waits_for_a_peer_and_says_so() {
         expect_epoch: Epoch(2),
         expect_syncs: bench.state().syncs.clone(),
     });
-    let mut leader = Leader::new();
+    let mut leader = TestLeader::new();
     leader.plan(&bench);
-    leader.pass_ms(2_500);
-    leader.hears("d", standby("d", 2, 500));
+    leader.advance_ms(2_500);
+    leader.receive("d", standby("d", 2, 500));
     let plan = leader.plan(&bench);
     assert!(rules(&plan).contains(&"failsafe.peer-sealed"), "{plan:?}");
     assert_eq!(plan.proposal, None, "it may be healthy by its peers: it is not closed");
-    leader.hears("b", standby("b", 2, 500));
+    leader.receive("b", standby("b", 2, 500));
     let plan = leader.plan(&bench);
     assert!(matches!(plan.proposal, Some(Change::Close { .. })), "{plan:?}");
 
     bench.close(CloseReason::LeaseLost, false);
     leader.plan(&bench);
-    leader.pass_ms(10_000);
-    let d = Sealed { member: m("d"), guard: guard(b'd'), ..sealed_b() };
-    leader.hears("d", sealed_report(&d));
+    leader.advance_ms(10_000);
+    let d = SealedState { member: m("d"), guard: guard(b'd'), ..sealed_b() };
+    leader.receive("d", sealed_report(&d));
     let plan = leader.plan(&bench);
     assert!(rules(&plan).contains(&"failsafe.peer-sealed"), "{plan:?}");
     assert_eq!(plan.proposal, None);
-    leader.hears("b", sealed_report(&sealed_b()));
+    leader.receive("b", sealed_report(&sealed_b()));
     let plan = leader.plan(&bench);
     let Some(Change::Grant(granted)) = &plan.proposal else { panic!("{plan:?}") };
-    assert_eq!(granted.basis, Basis::Expired { term: TERM });
+    assert_eq!(granted.basis, GrantBasis::Expired { term: TERM });
     bench.ok(plan.proposal.unwrap());
 }
 
 #[test]
-fn nobody_accepts_an_epoch_while_it_stands_back() {
+fn abstaining_member_does_not_accept_epoch() {
     let mut bench = bench();
     bench.close(CloseReason::LeaseLost, false);
     bench.ok(grant(&bench, "b", vec![sealed_b()], any(3, 1, "c")));
     let wanted = desired(bench.state(), &m("b"));
     let record = MemberRecord { promised: Epoch(3), ..MemberRecord::new(cluster(), m("b")) };
-    let data = crate::observation::Data::Present { system_id: crate::fixture::SYSTEM };
-    let mut local = Local {
+    let data = crate::observation::DataDirState::Present { system_id: crate::fixture::SYSTEM };
+    let mut local = LocalState {
         guard: Some(guard(b'b')),
-        process: Process::Sealed { promise: Epoch(3), position: Some(sealed_b()) },
+        process: ProcessState::Sealed { promise: Epoch(3), position: Some(sealed_b()) },
         consistent: true,
-        no_part_until: at_ms(5_000),
-        ..Local::new(record, data)
+        failsafe_promise_until: at_ms(5_000),
+        ..LocalState::new(record, data)
     };
-    let waits = reconcile(&m("b"), &wanted, &local, at_ms(4_999));
-    assert!(matches!(waits, Action::Nothing { .. }), "{waits:?}");
-    let goes = reconcile(&m("b"), &wanted, &local, at_ms(5_000));
-    assert_eq!(goes, Action::Accept { epoch: Epoch(3) });
+    let before = reconcile(&m("b"), &wanted, &local, at_ms(4_999));
+    assert!(matches!(before, Action::Nothing { .. }), "{before:?}");
+    let after = reconcile(&m("b"), &wanted, &local, at_ms(5_000));
+    assert_eq!(after, Action::Accept { epoch: Epoch(3) });
     // The member may still be sealed while it abstains.
-    local.process = Process::Sealed { promise: Epoch(3), position: None };
+    local.process = ProcessState::Sealed { promise: Epoch(3), position: None };
     let seals = reconcile(&m("b"), &wanted, &local, at_ms(4_999));
     assert_eq!(seals, Action::Seal { promise: Epoch(3) });
 }
@@ -363,29 +366,30 @@ fn a_member_that_is_removed_is_no_peer_any_more() {
 /// A manually recovered control plane may not know the newest epoch, or that it was granted with
 /// failsafe.
 #[test]
-fn an_old_state_takes_its_newest_epoch_for_one_with_failsafe() {
+fn recovered_state_assumes_failsafe() {
     let mut bench = active("a b c", false);
     bench.ok(register("d", "node-d", None));
     let mut state = bench.state().clone();
-    super::doubt(&mut state);
+    super::assume_failsafe(&mut state);
     let tenure = state.tenure.clone().unwrap();
     assert_eq!((tenure.failsafe, &tenure.peers), (true, &names("b c")));
     assert!(!lapsed(&state, &tenure, &[sealed("d", 3, 2, 100)]));
     assert!(lapsed(&state, &tenure, &[sealed("c", 3, 2, 100)]));
     // The operator declared the holder and all peers permanently lost.
     let lost = names("a b c");
-    state.verify = Some(crate::rescue::Verify { raised: true, lost, complete: true });
+    state.verify = Some(crate::rescue::Verification { raised: true, lost, complete: true });
     assert!(lapsed(&state, &tenure, &[sealed("d", 3, 2, 100)]));
-    state.verify = Some(crate::rescue::Verify { raised: true, lost: names("a b"), complete: true });
+    state.verify =
+        Some(crate::rescue::Verification { raised: true, lost: names("a b"), complete: true });
     assert!(!lapsed(&state, &tenure, &[sealed("d", 3, 2, 100)]));
     // A state from before peers were recorded.
     state.tenure.as_mut().unwrap().peers.clear();
-    super::doubt(&mut state);
+    super::assume_failsafe(&mut state);
     assert_eq!(state.tenure.unwrap().peers, names("b c d"));
 }
 
 #[test]
-fn nobody_is_its_own_peer() {
+fn holder_is_not_its_own_peer() {
     for list in ["a b", "a b c", "a b c d e"] {
         let bench = active(list, true);
         let mut all: BTreeSet<_> = names(list);

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use quorate_types::MemberName;
 
-use crate::doctor::Patient;
+use crate::doctor::DoctorInput;
 
 /// Time without a response after which a controller counts as lost.
-const SILENT: Duration = Duration::from_secs(5);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of simultaneous losses examined. The number of combinations grows binomially.
 const LOSSES_MAX: usize = 3;
 /// With more nodes than this, only single losses are examined.
@@ -16,17 +16,20 @@ const NODES_MAX: usize = 12;
 
 /// Returns how many arbitrary nodes can be lost while the cluster still accepts writes and loses no
 /// acknowledged commit. The result is at most three.
-pub fn losses_survived(p: &Patient<'_>) -> usize {
-    let members = p.state.members.values().map(|m| m.node.as_str());
-    let nodes: BTreeSet<&str> = members.chain(p.voters.iter().map(|v| v.name.as_str())).collect();
+pub fn losses_survived(input: &DoctorInput<'_>) -> usize {
+    let members = input.state.members.values().map(|m| m.node.as_str());
+    let nodes: BTreeSet<&str> =
+        members.chain(input.voters.iter().map(|v| v.name.as_str())).collect();
     let nodes: Vec<&str> = nodes.into_iter().collect();
     let most = if nodes.len() > NODES_MAX { 1 } else { LOSSES_MAX };
-    let holds = |losses: &usize| all(&nodes, *losses, &mut Vec::new(), &|lost| survives(p, lost));
+    let holds = |losses: &usize| {
+        all_combinations(&nodes, *losses, &mut Vec::new(), &|lost| survives(input, lost))
+    };
     (1..=most.min(nodes.len())).take_while(holds).last().unwrap_or(0)
 }
 
 /// Whether `holds` is true for every way to extend `chosen` by `more` of `nodes`.
-fn all<'a>(
+fn all_combinations<'a>(
     nodes: &[&'a str],
     more: usize,
     chosen: &mut Vec<&'a str>,
@@ -37,37 +40,41 @@ fn all<'a>(
     }
     nodes.iter().enumerate().all(|(at, node)| {
         chosen.push(node);
-        let held = nodes.len() - at < more || all(&nodes[at + 1..], more - 1, chosen, holds);
+        let held =
+            nodes.len() - at < more || all_combinations(&nodes[at + 1..], more - 1, chosen, holds);
         chosen.pop();
         held
     })
 }
 
-fn survives(p: &Patient<'_>, lost: &[&str]) -> bool {
-    let answers = |v: &&crate::doctor::Voter| {
-        !lost.contains(&v.name.as_str()) && (v.is_leader || v.silent.is_some_and(|s| s < SILENT))
+fn survives(input: &DoctorInput<'_>, lost: &[&str]) -> bool {
+    let responds = |v: &&crate::doctor::Voter| {
+        !lost.contains(&v.name.as_str())
+            && (v.is_leader || v.since_last_response.is_some_and(|s| s < UNREACHABLE_TIMEOUT))
     };
-    if p.voters.iter().filter(answers).count() * 2 <= p.voters.len() {
+    if input.voters.iter().filter(responds).count() * 2 <= input.voters.len() {
         return false;
     }
-    let (Some(primary), Some(sync)) = (p.state.active_primary(), p.state.current_sync()) else {
+    let (Some(primary), Some(sync)) = (input.state.active_primary(), input.state.current_sync())
+    else {
         return false;
     };
     let stays = |m: &MemberName| {
-        p.state.members.get(m).is_some_and(|known| !lost.contains(&known.node.as_str()))
+        input.state.members.get(m).is_some_and(|member| !lost.contains(&member.node.as_str()))
     };
-    let follows = |m: &MemberName| stays(m) && p.present().keeps_up(m);
-    let (w, left) = (sync.w as usize, sync.members.iter().filter(|m| follows(m)).count());
+    let streams = |m: &MemberName| stays(m) && input.live_status().is_streaming_or_reconnecting(m);
+    let (w, remaining) = (sync.w as usize, sync.members.iter().filter(|m| streams(m)).count());
     if stays(primary) {
-        return left >= p.state.spec.write_quorum_min as usize;
+        return remaining >= input.state.spec.write_quorum_min as usize;
     }
     match w {
         // Without synchronous standbys no failover is proven safe, so one needs `max_lag_bytes`.
         0 => {
-            let able = p.state.members.iter().filter(|(_, m)| m.may_lead());
-            p.state.spec.max_lag_bytes.is_some() && able.into_iter().any(|(name, _)| follows(name))
+            let promotable = input.state.members.iter().filter(|(_, m)| m.is_promotable());
+            input.state.spec.max_lag_bytes.is_some()
+                && promotable.into_iter().any(|(name, _)| streams(name))
         }
         // Any N - W + 1 synchronous standbys include one with every acknowledged commit.
-        w => left > 0 && left + w > sync.members.len(),
+        w => remaining > 0 && remaining + w > sync.members.len(),
     }
 }

@@ -6,13 +6,13 @@ use crate::event::EventKind;
 use crate::state::{CloseReason, ClusterState, OperationKind};
 
 /// Maximum number of records returned, newest first.
-pub const TAKEOVERS_MAX: usize = 12;
+pub const FAILOVERS_MAX: usize = 12;
 
 /// One failover or switchover, from the close of an epoch until the next primary accepts writes.
 /// Offsets are in milliseconds from the close, by the leaders' wall clocks, and are for display
 /// only.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Takeover {
+pub struct FailoverRecord {
     /// The epoch that was closed.
     pub closed: Epoch,
     /// The old primary.
@@ -21,7 +21,7 @@ pub struct Takeover {
     /// The requester; empty for an automatic failover.
     pub by: String,
     /// When the epoch was closed.
-    pub begun: WallMillis,
+    pub started: WallMillis,
     /// Time before the close during which the old primary was already stepping down: since the
     /// request, or since its last lease renewal.
     pub before_ms: Option<u64>,
@@ -42,33 +42,33 @@ pub struct Takeover {
 }
 
 /// Returns the most recent failovers and switchovers, newest first.
-pub fn takeovers(state: &ClusterState) -> Vec<Takeover> {
-    let mut found: Vec<Takeover> = Vec::new();
-    let mut asked: Option<(u64, WallMillis)> = None;
+pub fn recent_failovers(state: &ClusterState) -> Vec<FailoverRecord> {
+    let mut records: Vec<FailoverRecord> = Vec::new();
+    let mut requested: Option<(u64, WallMillis)> = None;
     for event in &state.history {
-        let since = |t: &Takeover| Some(event.at.0.saturating_sub(t.begun.0));
-        let under_way = found.last_mut().filter(|t| t.active_ms.is_none());
-        match (&event.kind, under_way) {
+        let since = |t: &FailoverRecord| Some(event.at.0.saturating_sub(t.started.0));
+        let in_progress = records.last_mut().filter(|t| t.active_ms.is_none());
+        match (&event.kind, in_progress) {
             (EventKind::OperationStarted { operation, kind, .. }, None) if hands_over(kind) => {
-                asked = Some((*operation, event.at));
+                requested = Some((*operation, event.at));
             }
             (EventKind::OperationStep { operation, target: Some(_), .. }, None) => {
-                asked = Some((*operation, event.at));
+                requested = Some((*operation, event.at));
             }
             (EventKind::EpochClosed { reason: CloseReason::Initial, .. }, _) => {}
             (EventKind::EpochClosed { closed, member, reason, stopped }, None) => {
-                let asked = asked.take().filter(|(id, _)| event.operation == Some(*id));
-                let asked = asked.map(|(_, at)| event.at.0.saturating_sub(at.0));
+                let requested = requested.take().filter(|(id, _)| event.operation == Some(*id));
+                let requested = requested.map(|(_, at)| event.at.0.saturating_sub(at.0));
                 // The epoch is closed as soon as the lease has gone unrenewed for `suspect_ms`.
-                let silent =
+                let detection_ms =
                     (*reason == CloseReason::LeaseLost).then_some(state.spec.timing.suspect_ms);
-                found.push(Takeover {
+                records.push(FailoverRecord {
                     closed: *closed,
                     from: member.clone(),
                     reason: *reason,
                     by: event.by.clone(),
-                    begun: event.at,
-                    before_ms: asked.or(silent),
+                    started: event.at,
+                    before_ms: requested.or(detection_ms),
                     stopped_ms: stopped.then_some(0),
                     granted_ms: None,
                     to: None,
@@ -92,9 +92,9 @@ pub fn takeovers(state: &ClusterState) -> Vec<Takeover> {
             _ => {}
         }
     }
-    found.reverse();
-    found.truncate(TAKEOVERS_MAX);
-    found
+    records.reverse();
+    records.truncate(FAILOVERS_MAX);
+    records
 }
 
 /// Whether the operation makes the primary step down from its start.

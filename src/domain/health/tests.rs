@@ -7,20 +7,23 @@ use std::time::Duration;
 use proptest::prelude::*;
 use quorate_types::{BootTime, Lsn};
 
-use super::{Activity, Answer, Health, Limits, Question, Verdict, Vitals};
+use super::{
+    HealthLimits, HealthMonitor, HealthProbe, HealthProbeResult, HealthVerdict, ProcessActivity,
+    ProcessSnapshot,
+};
 use crate::alarm::AlarmCode;
 
 const STEP_MS: u64 = 250;
-const ASK_EVERY_MS: u64 = 2_000;
-const LOOK_EVERY_MS: u64 = 1_000;
-const STILL_MS: u64 = 10_000;
+const PROBE_INTERVAL_MS: u64 = 2_000;
+const SAMPLE_INTERVAL_MS: u64 = 1_000;
+const STALL_TIMEOUT_MS: u64 = 10_000;
 /// Allowance for the delay until a fault is first probed and sampled. Several samples are needed,
 /// because the first is only the baseline for the next.
-const SLACK_MS: u64 = ASK_EVERY_MS + 3 * LOOK_EVERY_MS + STEP_MS;
+const SLACK_MS: u64 = PROBE_INTERVAL_MS + 3 * SAMPLE_INTERVAL_MS + STEP_MS;
 
 /// Simulated behavior of one server process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Part {
+enum ProcessBehavior {
     /// Responds immediately.
     Works,
     /// Makes progress but never responds.
@@ -39,60 +42,62 @@ enum Part {
     Hidden,
 }
 
-use Part::*;
+use ProcessBehavior::*;
 
 #[derive(Debug, Clone)]
-struct Server {
-    postmaster: Part,
-    newborns: Vec<Part>,
-    held: Part,
-    writer: Part,
+struct FakeServer {
+    postmaster: ProcessBehavior,
+    new_backends: Vec<ProcessBehavior>,
+    held: ProcessBehavior,
+    writer: ProcessBehavior,
     /// Whether other sessions advance the flush LSN.
-    log_grows: bool,
+    wal_grows: bool,
     /// Whether the disk completes any writes.
-    disk_lives: bool,
+    disk_progresses: bool,
     exhausted: bool,
-    refuses: Option<Question>,
+    refuses: Option<HealthProbe>,
 }
 
-const HEALTHY: Server = Server {
+const HEALTHY: FakeServer = FakeServer {
     postmaster: Works,
-    newborns: Vec::new(),
+    new_backends: Vec::new(),
     held: Works,
     writer: Works,
-    log_grows: false,
-    disk_lives: false,
+    wal_grows: false,
+    disk_progresses: false,
     exhausted: false,
     refuses: None,
 };
 
 /// Simulated agent with its health monitor and its own clock.
-struct Bench {
-    health: Health,
+struct HealthHarness {
+    health: HealthMonitor,
     now_ms: u64,
     ticks: u64,
-    outstanding: BTreeMap<Question, u64>,
-    due: BTreeMap<Question, u64>,
-    looked_ms: u64,
-    log: u64,
+    outstanding: BTreeMap<HealthProbe, u64>,
+    due: BTreeMap<HealthProbe, u64>,
+    sampled_ms: u64,
+    flushed: u64,
     raised: Vec<AlarmCode>,
-    ever: Vec<AlarmCode>,
-    ended: Option<(u64, Question)>,
+    ever_raised: Vec<AlarmCode>,
+    failed: Option<(u64, HealthProbe)>,
 }
 
-impl Bench {
+impl HealthHarness {
     fn new() -> Self {
         Self {
-            health: Health::new(Limits::with(Duration::from_millis(STILL_MS))),
+            health: HealthMonitor::new(HealthLimits::with_stall_timeout(Duration::from_millis(
+                STALL_TIMEOUT_MS,
+            ))),
             now_ms: 1_000,
             ticks: 0,
             outstanding: BTreeMap::new(),
             due: BTreeMap::new(),
-            looked_ms: 0,
-            log: 0,
+            sampled_ms: 0,
+            flushed: 0,
             raised: Vec::new(),
-            ever: Vec::new(),
-            ended: None,
+            ever_raised: Vec::new(),
+            failed: None,
         }
     }
 
@@ -100,197 +105,211 @@ impl Bench {
         BootTime::from_nanos(self.now_ms * 1_000_000)
     }
 
-    fn activity(&self, part: Part) -> Activity {
-        let waits = |work, for_disk| Activity::Waits { work, for_disk };
+    fn activity(&self, part: ProcessBehavior) -> ProcessActivity {
+        let waits = |work, for_disk| ProcessActivity::Sleeping { work, for_disk };
         match part {
             Works | Slow => waits(self.ticks, false),
-            Starved => Activity::Runnable,
-            Stopped => Activity::Stopped,
+            Starved => ProcessActivity::Runnable,
+            Stopped => ProcessActivity::Stopped,
             Asleep => waits(7, false),
             Throttled => waits(self.ticks, true),
             Disk => waits(7, true),
-            Hidden => Activity::Unknown,
+            Hidden => ProcessActivity::Unknown,
         }
     }
 
     /// Simulates `server` for `ms` milliseconds, or until it is declared failed.
-    fn run(&mut self, server: &Server, ms: u64) -> &mut Self {
+    fn run(&mut self, server: &FakeServer, ms: u64) -> &mut Self {
         let end = self.now_ms + ms;
-        while self.now_ms < end && self.ended.is_none() {
+        while self.now_ms < end && self.failed.is_none() {
             self.step(server);
         }
         self
     }
 
-    fn step(&mut self, server: &Server) {
+    fn step(&mut self, server: &FakeServer) {
         self.now_ms += STEP_MS;
         self.ticks += 1;
-        self.log += u64::from(server.log_grows);
+        self.flushed += u64::from(server.wal_grows);
         let now = self.now();
-        for question in Question::ALL {
-            let due = self.due.get(&question).is_none_or(|due| self.now_ms >= *due);
-            if due && !self.outstanding.contains_key(&question) {
-                self.health.asked(question, now);
-                self.outstanding.insert(question, self.now_ms);
+        for probe in HealthProbe::ALL {
+            let due = self.due.get(&probe).is_none_or(|due| self.now_ms >= *due);
+            if due && !self.outstanding.contains_key(&probe) {
+                self.health.record_start(probe, now);
+                self.outstanding.insert(probe, self.now_ms);
             }
-            let Some(asked_ms) = self.outstanding.get(&question).copied() else { continue };
-            let answer = self.answer(server, question);
-            let answer = match answer {
-                None if self.now_ms - asked_ms >= 15_000 => Some(Answer::TimedOut),
+            let Some(started_ms) = self.outstanding.get(&probe).copied() else { continue };
+            let result = self.probe_result(server, probe);
+            let result = match result {
+                None if self.now_ms - started_ms >= 15_000 => Some(HealthProbeResult::TimedOut),
                 other => other,
             };
-            if let Some(answer) = answer {
-                self.health.answered(question, &answer, now);
-                self.outstanding.remove(&question);
-                self.due.insert(question, self.now_ms + ASK_EVERY_MS);
+            if let Some(result) = result {
+                self.health.record_result(probe, &result, now);
+                self.outstanding.remove(&probe);
+                self.due.insert(probe, self.now_ms + PROBE_INTERVAL_MS);
             }
         }
         if self.health.is_waiting(Duration::from_secs(1), now)
-            && self.now_ms >= self.looked_ms + LOOK_EVERY_MS
+            && self.now_ms >= self.sampled_ms + SAMPLE_INTERVAL_MS
         {
-            self.looked_ms = self.now_ms;
-            let vitals = self.vitals(server);
-            self.health.see(&vitals, now);
+            self.sampled_ms = self.now_ms;
+            let snapshot = self.snapshot(server);
+            self.health.record_snapshot(&snapshot, now);
         }
-        let (verdict, alarms) = self.health.judge(now);
+        let (verdict, alarms) = self.health.evaluate(now);
         self.raised = alarms.iter().map(|a| a.code).collect();
-        self.ever.extend(&self.raised);
-        if let Verdict::GiveUp { rule, why } = verdict {
-            assert!(why.len() > 20, "{why}");
-            self.ended = Some((self.now_ms, rule));
+        self.ever_raised.extend(&self.raised);
+        if let HealthVerdict::Failed { probe: rule, reason } = verdict {
+            assert!(reason.len() > 20, "{reason}");
+            self.failed = Some((self.now_ms, rule));
         }
     }
 
-    fn answer(&mut self, server: &Server, question: Question) -> Option<Answer> {
-        if server.refuses == Some(question) {
-            return Some(Answer::Refused("no".to_owned()));
+    fn probe_result(
+        &mut self,
+        server: &FakeServer,
+        probe: HealthProbe,
+    ) -> Option<HealthProbeResult> {
+        if server.refuses == Some(probe) {
+            return Some(HealthProbeResult::Refused("no".to_owned()));
         }
-        let part = match question {
-            Question::Held => server.held,
-            Question::New if server.newborns.iter().any(|n| *n != Works) => return None,
-            Question::New => server.postmaster,
-            Question::Write => server.writer,
+        let part = match probe {
+            HealthProbe::Held => server.held,
+            HealthProbe::New if server.new_backends.iter().any(|n| *n != Works) => return None,
+            HealthProbe::New => server.postmaster,
+            HealthProbe::Write => server.writer,
         };
         if part != Works {
             return None;
         }
-        Some(match question {
-            Question::New if server.exhausted => Answer::Exhausted,
-            Question::Held => Answer::Ok { flushed: Some(Lsn(self.log)) },
-            _ => Answer::Ok { flushed: None },
+        Some(match probe {
+            HealthProbe::New if server.exhausted => HealthProbeResult::Exhausted,
+            HealthProbe::Held => HealthProbeResult::Ok { flushed: Some(Lsn(self.flushed)) },
+            _ => HealthProbeResult::Ok { flushed: None },
         })
     }
 
-    fn vitals(&self, server: &Server) -> Vitals {
-        Vitals {
+    fn snapshot(&self, server: &FakeServer) -> ProcessSnapshot {
+        ProcessSnapshot {
             postmaster: self.activity(server.postmaster),
-            newborns: server.newborns.iter().map(|n| self.activity(*n)).collect(),
+            new_backends: server.new_backends.iter().map(|n| self.activity(*n)).collect(),
             held: self.activity(server.held),
             writer: self.activity(server.writer),
-            disk_writes: server.disk_lives.then_some(self.ticks),
+            disk_writes: server.disk_progresses.then_some(self.ticks),
         }
     }
 }
 
-const NEW: Question = Question::New;
-const HELD: Question = Question::Held;
-const WRITE: Question = Question::Write;
+const NEW: HealthProbe = HealthProbe::New;
+const HELD: HealthProbe = HealthProbe::Held;
+const WRITE: HealthProbe = HealthProbe::Write;
 
 /// A server that responds but refuses all sessions is declared failed only if another member
 /// accepts them. Otherwise a cluster-wide fault would cause endless failovers.
 #[test]
-fn who_lets_nobody_in_is_given_up_for_another() {
+fn server_refusing_all_sessions_fails_only_with_replacement() {
     let at = |ms: u64| BootTime::from_nanos(ms * 1_000_000);
-    let barred = Answer::Barred("a library is gone".to_owned());
-    for relief in [false, true] {
-        let mut health = Health::new(Limits::with(Duration::from_millis(STILL_MS)));
-        health.relieved_by(relief);
-        let mut ask = |answer: &Answer, ms| {
-            health.asked(NEW, at(ms));
-            health.answered(NEW, answer, at(ms));
-            health.judge(at(ms))
+    let refused = HealthProbeResult::AllSessionsRefused("a library is gone".to_owned());
+    for has_replacement in [false, true] {
+        let mut health = HealthMonitor::new(HealthLimits::with_stall_timeout(
+            Duration::from_millis(STALL_TIMEOUT_MS),
+        ));
+        health.set_has_replacement(has_replacement);
+        let mut ask = |result: &HealthProbeResult, ms| {
+            health.record_start(NEW, at(ms));
+            health.record_result(NEW, result, at(ms));
+            health.evaluate(at(ms))
         };
-        let given_up = |verdict: &Verdict| matches!(verdict, Verdict::GiveUp { rule: NEW, .. });
+        let has_failed =
+            |verdict: &HealthVerdict| matches!(verdict, HealthVerdict::Failed { probe: NEW, .. });
         // The timer restarts when the server accepts a session or reports that it is full.
-        for (ms, answer) in [(1_000, &barred), (9_000, &Answer::Exhausted), (10_000, &barred)] {
-            assert!(!given_up(&ask(answer, ms).0));
+        for (ms, result) in
+            [(1_000, &refused), (9_000, &HealthProbeResult::Exhausted), (10_000, &refused)]
+        {
+            assert!(!has_failed(&ask(result, ms).0));
         }
-        let (verdict, alarms) = ask(&barred, 10_000 + STILL_MS - 1);
-        assert!(!given_up(&verdict));
-        let told = alarms.iter().find(|a| a.code == AlarmCode::NewConnection).expect("an alarm");
-        assert!(told.text.contains("a library is gone"), "{told:?}");
-        assert_eq!(told.text.contains("is not given up"), !relief, "{told:?}");
-        let (verdict, _) = ask(&barred, 10_000 + STILL_MS);
-        assert_eq!(given_up(&verdict), relief, "{verdict:?}");
+        let (verdict, alarms) = ask(&refused, 10_000 + STALL_TIMEOUT_MS - 1);
+        assert!(!has_failed(&verdict));
+        let alarm = alarms.iter().find(|a| a.code == AlarmCode::NewConnection).expect("an alarm");
+        assert!(alarm.text.contains("a library is gone"), "{alarm:?}");
+        assert_eq!(alarm.text.contains("is not given up"), !has_replacement, "{alarm:?}");
+        let (verdict, _) = ask(&refused, 10_000 + STALL_TIMEOUT_MS);
+        assert_eq!(has_failed(&verdict), has_replacement, "{verdict:?}");
     }
 }
 
 #[test]
-fn every_rule() {
+fn each_fault_gives_expected_verdict_and_alarm() {
     let h = || HEALTHY.clone();
-    let asleep_all =
-        || Server { postmaster: Slow, newborns: vec![Asleep], held: Asleep, writer: Asleep, ..h() };
+    let asleep_all = || FakeServer {
+        postmaster: Slow,
+        new_backends: vec![Asleep],
+        held: Asleep,
+        writer: Asleep,
+        ..h()
+    };
     // (description, server, probe that fails it and the earliest time, expected alarm)
-    type Case = (&'static str, Server, Option<(Question, u64)>, Option<AlarmCode>);
+    type Case = (&'static str, FakeServer, Option<(HealthProbe, u64)>, Option<AlarmCode>);
     let cases: Vec<Case> = vec![
         ("healthy", h(), None, None),
         (
             "the postmaster is stopped",
-            Server { postmaster: Stopped, ..h() },
+            FakeServer { postmaster: Stopped, ..h() },
             Some((NEW, 10_000)),
             Some(AlarmCode::NewConnection),
         ),
         (
             "the postmaster sleeps for ever",
-            Server { postmaster: Asleep, ..h() },
+            FakeServer { postmaster: Asleep, ..h() },
             Some((NEW, 10_000)),
             Some(AlarmCode::NewConnection),
         ),
         (
             "the postmaster waits for the disk",
-            Server { postmaster: Disk, ..h() },
+            FakeServer { postmaster: Disk, ..h() },
             Some((NEW, 10_000)),
             Some(AlarmCode::NewConnection),
         ),
         (
             "a stopped postmaster had started something before",
-            Server { postmaster: Stopped, newborns: vec![Asleep], ..h() },
+            FakeServer { postmaster: Stopped, new_backends: vec![Asleep], ..h() },
             Some((NEW, 10_000)),
             Some(AlarmCode::NewConnection),
         ),
         (
             "the postmaster cannot be seen",
-            Server { postmaster: Hidden, ..h() },
+            FakeServer { postmaster: Hidden, ..h() },
             Some((NEW, 30_000)),
             Some(AlarmCode::NewConnection),
         ),
         (
             "the postmaster is slow",
-            Server { postmaster: Slow, ..h() },
+            FakeServer { postmaster: Slow, ..h() },
             None,
             Some(AlarmCode::NewConnection),
         ),
         (
             "the postmaster gets no processor",
-            Server { postmaster: Starved, ..h() },
+            FakeServer { postmaster: Starved, ..h() },
             None,
             Some(AlarmCode::NewConnection),
         ),
         (
             "a catalog is locked: backends start and wait",
-            Server { postmaster: Asleep, newborns: vec![Asleep, Asleep], ..h() },
+            FakeServer { postmaster: Asleep, new_backends: vec![Asleep, Asleep], ..h() },
             None,
             Some(AlarmCode::NewConnection),
         ),
         (
             "backends start and wait for the disk",
-            Server { postmaster: Asleep, newborns: vec![Disk, Disk], ..h() },
+            FakeServer { postmaster: Asleep, new_backends: vec![Disk, Disk], ..h() },
             Some((NEW, 10_000)),
             Some(AlarmCode::NewConnection),
         ),
         (
             "one backend is stopped: others answer",
-            Server { held: Stopped, ..h() },
+            FakeServer { held: Stopped, ..h() },
             None,
             Some(AlarmCode::HeldConnection),
         ),
@@ -302,165 +321,190 @@ fn every_rule() {
         ),
         (
             "every backend is slow",
-            Server { postmaster: Slow, newborns: vec![Slow], held: Slow, writer: Slow, ..h() },
+            FakeServer {
+                postmaster: Slow,
+                new_backends: vec![Slow],
+                held: Slow,
+                writer: Slow,
+                ..h()
+            },
             None,
             Some(AlarmCode::HeldConnection),
         ),
         (
             "no processor for anybody",
-            Server { postmaster: Starved, held: Starved, writer: Starved, ..h() },
+            FakeServer { postmaster: Starved, held: Starved, writer: Starved, ..h() },
             None,
             Some(AlarmCode::LocalWrite),
         ),
         (
             "the disk stands still",
-            Server { writer: Disk, ..h() },
+            FakeServer { writer: Disk, ..h() },
             Some((WRITE, 10_000)),
             Some(AlarmCode::LocalWrite),
         ),
         (
             "whoever flushes stands still, and who waits for it wakes up for nothing",
-            Server { writer: Slow, ..h() },
+            FakeServer { writer: Slow, ..h() },
             Some((WRITE, 10_000)),
             Some(AlarmCode::LocalWrite),
         ),
         (
             "the disk stands still, and its queue is full",
-            Server { writer: Throttled, ..h() },
+            FakeServer { writer: Throttled, ..h() },
             Some((WRITE, 10_000)),
             Some(AlarmCode::LocalWrite),
         ),
         (
             "whoever flushes stands still",
-            Server { writer: Asleep, ..h() },
+            FakeServer { writer: Asleep, ..h() },
             Some((WRITE, 10_000)),
             Some(AlarmCode::LocalWrite),
         ),
         (
             "the log grows, and our own write waits",
-            Server { writer: Disk, log_grows: true, ..h() },
+            FakeServer { writer: Disk, wal_grows: true, ..h() },
             None,
             Some(AlarmCode::LocalWrite),
         ),
         (
             "the log grows, and who writes for us is stopped",
-            Server { writer: Stopped, log_grows: true, ..h() },
+            FakeServer { writer: Stopped, wal_grows: true, ..h() },
             None,
             Some(AlarmCode::LocalWrite),
         ),
         (
             "the log grows, and who writes for us cannot be seen",
-            Server { writer: Hidden, log_grows: true, ..h() },
+            FakeServer { writer: Hidden, wal_grows: true, ..h() },
             None,
             Some(AlarmCode::LocalWrite),
         ),
         (
             "nothing is written, and who writes for us cannot be seen",
-            Server { writer: Hidden, ..h() },
+            FakeServer { writer: Hidden, ..h() },
             Some((WRITE, 30_000)),
             Some(AlarmCode::LocalWrite),
         ),
         (
             "the disk writes something else all the time",
-            Server { writer: Disk, disk_lives: true, ..h() },
+            FakeServer { writer: Disk, disk_progresses: true, ..h() },
             Some((WRITE, 30_000)),
             Some(AlarmCode::LocalWrite),
         ),
         (
             "connections are exhausted",
-            Server { exhausted: true, ..h() },
+            FakeServer { exhausted: true, ..h() },
             None,
             Some(AlarmCode::ConnectionsExhausted),
         ),
         (
             "new connections are refused",
-            Server { refuses: Some(NEW), ..h() },
+            FakeServer { refuses: Some(NEW), ..h() },
             None,
             Some(AlarmCode::NewConnection),
         ),
         (
             "writes are refused",
-            Server { refuses: Some(WRITE), ..h() },
+            FakeServer { refuses: Some(WRITE), ..h() },
             None,
             Some(AlarmCode::LocalWrite),
         ),
     ];
-    for (what, server, expected, alarm) in cases {
-        let mut bench = Bench::new();
+    for (description, server, expected, alarm) in cases {
+        let mut bench = HealthHarness::new();
         bench.run(&HEALTHY, 7_000);
-        assert_eq!((bench.ended, &bench.ever), (None, &Vec::new()), "{what}");
-        let begun = bench.now_ms;
+        assert_eq!((bench.failed, &bench.ever_raised), (None, &Vec::new()), "{description}");
+        let started = bench.now_ms;
         bench.run(&server, 90_000);
-        let (rule, after) = match bench.ended {
-            Some((at, rule)) => (Some(rule), at - begun),
+        let (rule, after) = match bench.failed {
+            Some((at, rule)) => (Some(rule), at - started),
             None => (None, 0),
         };
-        assert_eq!(rule, expected.map(|e| e.0), "{what}, after {after} ms");
+        assert_eq!(rule, expected.map(|e| e.0), "{description}, after {after} ms");
         if let Some((_, earliest)) = expected {
-            assert!((earliest..=earliest + SLACK_MS).contains(&after), "{what}: {after} ms");
+            assert!((earliest..=earliest + SLACK_MS).contains(&after), "{description}: {after} ms");
         }
         if let Some(alarm) = alarm {
-            assert!(bench.raised.contains(&alarm), "{what}: {:?}", bench.raised);
+            assert!(bench.raised.contains(&alarm), "{description}: {:?}", bench.raised);
         } else {
-            assert_eq!(bench.ever, [], "{what}");
+            assert_eq!(bench.ever_raised, [], "{description}");
         }
-        if bench.ended.is_none() {
+        if bench.failed.is_none() {
             bench.run(&HEALTHY, 10_000);
-            assert_eq!((bench.ended, &bench.raised), (None, &Vec::new()), "{what}: it is over");
+            assert_eq!(
+                (bench.failed, &bench.raised),
+                (None, &Vec::new()),
+                "{description}: it is over"
+            );
         }
     }
 }
 
 #[test]
-fn an_agent_that_stood_still_blames_nobody() {
-    let mut bench = Bench::new();
+fn suspended_agent_does_not_fail_the_server() {
+    let mut bench = HealthHarness::new();
     bench.run(&HEALTHY, 5_000);
-    let stopped = Server { postmaster: Stopped, ..HEALTHY };
+    let stopped = FakeServer { postmaster: Stopped, ..HEALTHY };
     bench.run(&stopped, 8_000);
     // The agent was suspended along with everything else.
     bench.now_ms += 600_000;
     bench.run(&stopped, STEP_MS);
-    assert_eq!(bench.ended, None);
+    assert_eq!(bench.failed, None);
     bench.run(&HEALTHY, 10_000);
-    assert_eq!((bench.ended, &bench.raised), (None, &Vec::new()));
+    assert_eq!((bench.failed, &bench.raised), (None, &Vec::new()));
 }
 
 #[test]
-fn the_checkpointer_raises_an_alarm_and_no_more() {
-    let waits = |work, for_disk| Activity::Waits { work, for_disk };
-    type Case = (&'static str, fn(u64) -> Activity, bool, bool);
-    let moving = |t| Activity::Waits { work: t, for_disk: true };
+fn stuck_checkpointer_only_raises_alarm() {
+    let waits = |work, for_disk| ProcessActivity::Sleeping { work, for_disk };
+    type Case = (&'static str, fn(u64) -> ProcessActivity, bool, bool);
+    let moving = |t| ProcessActivity::Sleeping { work: t, for_disk: true };
     let cases: Vec<Case> = vec![
-        ("stopped", |_| Activity::Stopped, false, true),
+        ("stopped", |_| ProcessActivity::Stopped, false, true),
         (
             "on the disk, without progress",
-            |_| Activity::Waits { work: 1, for_disk: true },
+            |_| ProcessActivity::Sleeping { work: 1, for_disk: true },
             false,
             true,
         ),
         ("on the disk, with progress", moving, true, false),
-        ("idle", |_| Activity::Waits { work: 1, for_disk: false }, false, false),
-        ("idle and overdue", |_| Activity::Waits { work: 1, for_disk: false }, true, true),
-        ("busy and overdue", |t| Activity::Waits { work: t, for_disk: false }, true, false),
-        ("without a processor", |_| Activity::Runnable, true, false),
-        ("not to be seen", |_| Activity::Unknown, true, false),
+        ("idle", |_| ProcessActivity::Sleeping { work: 1, for_disk: false }, false, false),
+        (
+            "idle and overdue",
+            |_| ProcessActivity::Sleeping { work: 1, for_disk: false },
+            true,
+            true,
+        ),
+        (
+            "busy and overdue",
+            |t| ProcessActivity::Sleeping { work: t, for_disk: false },
+            true,
+            false,
+        ),
+        ("without a processor", |_| ProcessActivity::Runnable, true, false),
+        ("not to be seen", |_| ProcessActivity::Unknown, true, false),
     ];
-    for (what, activity, overdue, alarm) in cases {
-        let mut health = Health::new(Limits::with(Duration::from_secs(10)));
+    for (description, activity, overdue, alarm) in cases {
+        let mut health =
+            HealthMonitor::new(HealthLimits::with_stall_timeout(Duration::from_secs(10)));
         let at = |s: u64| BootTime::from_nanos(s * 1_000_000_000);
         for s in (0..60).step_by(2) {
-            health.see_checkpointer(activity(s), overdue, at(s));
-            let (verdict, alarms) = health.judge(at(s));
-            assert!(!matches!(verdict, Verdict::GiveUp { .. }), "{what}");
+            health.record_checkpointer(activity(s), overdue, at(s));
+            let (verdict, alarms) = health.evaluate(at(s));
+            assert!(!matches!(verdict, HealthVerdict::Failed { .. }), "{description}");
             let raised = alarms.iter().any(|a| a.code == AlarmCode::Checkpointer);
-            assert_eq!(raised, alarm && s >= 30, "{what} after {s} s");
+            assert_eq!(raised, alarm && s >= 30, "{description} after {s} s");
         }
-        health.see_checkpointer(waits(99, false), false, at(61));
-        assert_eq!(health.judge(at(70)), (Verdict::Healthy, vec![]), "{what}: it is over");
+        health.record_checkpointer(waits(99, false), false, at(61));
+        assert_eq!(
+            health.evaluate(at(70)),
+            (HealthVerdict::Healthy, vec![]),
+            "{description}: it is over"
+        );
     }
 }
 
-fn any_part() -> impl Strategy<Value = Part> {
+fn any_behavior() -> impl Strategy<Value = ProcessBehavior> {
     prop_oneof![
         Just(Works),
         Just(Slow),
@@ -473,20 +517,23 @@ fn any_part() -> impl Strategy<Value = Part> {
     ]
 }
 
-fn any_server() -> impl Strategy<Value = Server> {
-    let newborns = proptest::collection::vec(any_part(), 0..3);
-    (any_part(), newborns, any_part(), any_part(), any::<(bool, bool, bool)>()).prop_map(
-        |(postmaster, newborns, held, writer, (log_grows, disk_lives, exhausted))| Server {
-            postmaster,
-            newborns,
-            held,
-            writer,
-            log_grows,
-            disk_lives,
-            exhausted,
-            refuses: None,
-        },
-    )
+fn any_server() -> impl Strategy<Value = FakeServer> {
+    let new_backends = proptest::collection::vec(any_behavior(), 0..3);
+    (any_behavior(), new_backends, any_behavior(), any_behavior(), any::<(bool, bool, bool)>())
+        .prop_map(
+            |(postmaster, new_backends, held, writer, (wal_grows, disk_progresses, exhausted))| {
+                FakeServer {
+                    postmaster,
+                    new_backends,
+                    held,
+                    writer,
+                    wal_grows,
+                    disk_progresses,
+                    exhausted,
+                    refuses: None,
+                }
+            },
+        )
 }
 
 proptest! {
@@ -496,40 +543,40 @@ proptest! {
     fn progress_in_every_interval_is_enough(
         phases in proptest::collection::vec((any_server(), 250u64..7_000, any::<bool>()), 1..20)
     ) {
-        let mut bench = Bench::new();
+        let mut bench = HealthHarness::new();
         for (server, ms, starved) in phases {
             bench.run(&server, ms);
             // Every process progresses long enough for two samples. The write probe progresses with
             // the flush LSN, which the held connection reports.
             let (part, held) = if starved { (Starved, Starved) } else { (Slow, Works) };
-            let moving = Server {
-                postmaster: part, newborns: vec![], held, writer: part, log_grows: true, ..server
+            let moving = FakeServer {
+                postmaster: part, new_backends: vec![], held, writer: part, wal_grows: true, ..server
             };
-            bench.run(&moving, 2 * LOOK_EVERY_MS + STEP_MS);
-            prop_assert_eq!(bench.ended, None);
+            bench.run(&moving, 2 * SAMPLE_INTERVAL_MS + STEP_MS);
+            prop_assert_eq!(bench.failed, None);
         }
     }
 
     /// A permanent stall is detected in time, whatever came before.
     #[test]
-    fn what_stands_still_is_given_up(
+    fn permanent_stall_is_detected_in_time(
         before in any_server(), ms in 0u64..9_000, part in 0usize..3, how in 0usize..2
     ) {
-        let mut bench = Bench::new();
+        let mut bench = HealthHarness::new();
         bench.run(&before, ms);
-        prop_assume!(bench.ended.is_none());
-        let begun = bench.now_ms;
+        prop_assume!(bench.failed.is_none());
+        let started = bench.now_ms;
         let server = match (part, how) {
-            (0, 0) => Server { postmaster: Stopped, ..HEALTHY },
-            (0, _) => Server { postmaster: Disk, ..HEALTHY },
-            (1, 0) => Server { writer: Disk, ..HEALTHY },
-            (1, _) => Server { writer: Throttled, ..HEALTHY },
+            (0, 0) => FakeServer { postmaster: Stopped, ..HEALTHY },
+            (0, _) => FakeServer { postmaster: Disk, ..HEALTHY },
+            (1, 0) => FakeServer { writer: Disk, ..HEALTHY },
+            (1, _) => FakeServer { writer: Throttled, ..HEALTHY },
             // All processes stall at once.
-            (_, 0) => Server { postmaster: Stopped, held: Stopped, writer: Stopped, ..HEALTHY },
-            (_, _) => Server { postmaster: Asleep, held: Asleep, writer: Asleep, ..HEALTHY },
+            (_, 0) => FakeServer { postmaster: Stopped, held: Stopped, writer: Stopped, ..HEALTHY },
+            (_, _) => FakeServer { postmaster: Asleep, held: Asleep, writer: Asleep, ..HEALTHY },
         };
         bench.run(&server, 60_000);
-        let after = bench.ended.map(|(at, _)| at - begun);
-        prop_assert!(after.is_some_and(|ms| ms <= STILL_MS + SLACK_MS), "{:?} {:?}", after, server);
+        let after = bench.failed.map(|(at, _)| at - started);
+        prop_assert!(after.is_some_and(|ms| ms <= STALL_TIMEOUT_MS + SLACK_MS), "{:?} {:?}", after, server);
     }
 }

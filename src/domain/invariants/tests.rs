@@ -5,11 +5,11 @@ use proptest::prelude::*;
 use quorate_types::{Epoch, Lsn, MemberName, SystemId};
 
 use super::{check, spec_problem};
-use crate::command::{Basis, Change, Grant, Reply};
+use crate::command::{Change, CommandReply, Grant, GrantBasis};
 use crate::fixture::{Bench, SYSTEM, TERM, any, guard, m, register, spec, tagged};
 use crate::lineage::Lineage;
-use crate::observation::Sealed;
-use crate::state::{CloseReason, Outcome, SynchronousMode};
+use crate::observation::SealedState;
+use crate::state::{CloseReason, OperationOutcome, SynchronousMode};
 use crate::sync::SyncConfig;
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
@@ -32,7 +32,7 @@ fn subset(bits: u8, without: &MemberName) -> Vec<MemberName> {
 }
 
 /// Builds mostly valid evidence: the members in `bits`, plus `who`, sealed for the next epoch.
-fn evidence(bench: &Bench, bits: u8, who: &MemberName, wal: u64) -> Vec<Sealed> {
+fn evidence(bench: &Bench, bits: u8, who: &MemberName, wal: u64) -> Vec<SealedState> {
     let epoch = bench.state().epoch;
     let holder = bench.state().tenure.as_ref().map(|t| t.member.clone());
     let mut names = subset(bits, who);
@@ -43,7 +43,7 @@ fn evidence(bench: &Bench, bits: u8, who: &MemberName, wal: u64) -> Vec<Sealed> 
         let index = (all.len() as u64).saturating_sub(1 + back % 3);
         all.get(index as usize).map_or(Epoch(0), |e| e.epoch)
     };
-    let one = |member: MemberName| Sealed {
+    let one = |member: MemberName| SealedState {
         guard: guard(member.as_str().as_bytes()[0]),
         promised: epoch.next(),
         wal_epoch: recorded(wal),
@@ -96,7 +96,11 @@ fn change(bench: &Bench, (kind, who, bits, number, fits, flag): Dice) -> Change 
                 expect_epoch: epoch,
                 expect_syncs: syncs,
                 guard: guard(member.as_str().as_bytes()[0]),
-                basis: if stopped { Basis::Stopped } else { Basis::Expired { term: TERM } },
+                basis: if stopped {
+                    GrantBasis::Stopped
+                } else {
+                    GrantBasis::Expired { term: TERM }
+                },
                 evidence: evidence(bench, if flag { 15 } else { bits }, &member, number),
                 sync: sync(epoch.next()),
                 witnesses: Default::default(),
@@ -130,7 +134,7 @@ fn change(bench: &Bench, (kind, who, bits, number, fits, flag): Dice) -> Change 
         },
         _ => Change::FinishOperation {
             operation: state.operation.as_ref().map_or(number, |op| op.id),
-            outcome: Outcome::Failed { why: "é".repeat(usize::from(bits) * 60) },
+            outcome: OperationOutcome::Failed { why: "é".repeat(usize::from(bits) * 60) },
         },
     }
 }
@@ -155,7 +159,7 @@ proptest! {
 }
 
 #[test]
-fn the_random_commands_reach_far() {
+fn random_commands_are_applied_often_enough() {
     // The property is weak if nearly everything is rejected, so a fixed run must advance through
     // epochs.
     let mut bench = Bench::active("a b c d", 1);
@@ -168,9 +172,9 @@ fn the_random_commands_reach_far() {
         let one =
             (roll(40) as u8, roll(4) as u8, roll(16) as u8, roll(5), roll(9) > 0, roll(2) > 0);
         let change = change(&bench, one);
-        applied += usize::from(matches!(bench.run(change), Reply::Applied { .. }));
+        applied += usize::from(matches!(bench.run(change), CommandReply::Applied { .. }));
         if bench.state().operation.is_some()
-            && bench.state().members.values().all(|x| !x.may_lead())
+            && bench.state().members.values().all(|x| !x.is_promotable())
         {
             bench = Bench::active("a b c d", 1);
         }
@@ -180,7 +184,7 @@ fn the_random_commands_reach_far() {
 }
 
 #[test]
-fn each_invariant_is_seen_when_it_breaks() {
+fn each_violation_is_detected() {
     type Break = fn(&mut crate::state::ClusterState);
     let breaks: [(Break, &str); 9] = [
         (|s| s.epoch = Epoch(9), "highest granted epoch"),
@@ -193,20 +197,20 @@ fn each_invariant_is_seen_when_it_breaks() {
         (|s| s.lineage = Lineage::default(), "lineage"),
         (|s| s.next_event = 0, "numbered"),
     ];
-    for (spoil, name) in breaks {
+    for (corrupt, name) in breaks {
         let mut control = Bench::active("a b c", 1).control;
         assert_eq!(check(&control), vec![]);
-        control.clusters.values_mut().for_each(|cluster| spoil(cluster));
+        control.clusters.values_mut().for_each(|cluster| corrupt(cluster));
         let found = check(&control);
         assert!(found.iter().any(|v| v.invariant.contains(name)), "{name}: {found:?}");
     }
 }
 
 #[test]
-fn specifications_that_are_unsafe_are_refused() {
+fn unsafe_specs_are_rejected() {
     type Edit = fn(&mut crate::state::ClusterSpec);
-    let sound = spec("a b c", SynchronousMode::Quorum, 1);
-    assert_eq!(spec_problem(&sound), None);
+    let valid = spec("a b c", SynchronousMode::Quorum, 1);
+    assert_eq!(spec_problem(&valid), None);
     let edits: [Edit; 9] = [
         |s| s.timing.ttl_ms = 0,
         |s| s.timing.ttl_ms = 86_400_001,
@@ -219,7 +223,7 @@ fn specifications_that_are_unsafe_are_refused() {
         |s| s.bootstrap_members.push(m("a")),
     ];
     for (i, edit) in edits.into_iter().enumerate() {
-        let mut bad = sound.clone();
+        let mut bad = valid.clone();
         edit(&mut bad);
         assert!(spec_problem(&bad).is_some(), "row {i}");
     }

@@ -5,17 +5,17 @@ use quorate_types::Epoch;
 
 use super::{MembershipChange, REMOVED_MAX};
 use crate::clusters::ClustersChange;
-use crate::command::{Change, Reply};
-use crate::desired::{Desired, desired};
+use crate::command::{Change, CommandReply};
+use crate::desired::{DesiredState, desired};
 use crate::fixture::{
-    Bench, Leader, SYSTEM, activation, any, at_ms, cluster, grant, guard, holder, m, names,
-    numbered, plain, primary, promotion, register, rules, sealed, spec, standby,
+    Bench, SYSTEM, TestLeader, activation, any, at_ms, cluster, grant, guard, holder, m, names,
+    numbered, primary, promotion, register, rules, sealed, spec, standby, without_seq,
 };
-use crate::lease::{HolderLease, Timing};
-use crate::observation::Data;
-use crate::plan::tests::{all_well, settled};
-use crate::plan::{NotDown, REMOVAL_DEADLINE, member_removal_check, members_not_down};
-use crate::reconcile::{Action, EndReason, Local, Process, reconcile};
+use crate::lease::{HolderLease, LeaseTiming};
+use crate::observation::DataDirState;
+use crate::plan::tests::{healthy_cluster, report_healthy};
+use crate::plan::{PossiblyRunning, REMOVAL_DEADLINE, check_member_removal, members_not_down};
+use crate::reconcile::{Action, EndReason, LocalState, ProcessState, reconcile};
 use crate::record::MemberRecord;
 use crate::state::{CloseReason, SynchronousMode};
 
@@ -63,8 +63,8 @@ fn without_c() -> Bench {
 }
 
 #[test]
-fn who_may_not_be_removed() {
-    let rule = |bench: &mut Bench, change| bench.refused(change).rule().name;
+fn invalid_removals_are_rejected() {
+    let rule = |bench: &mut Bench, change| bench.rejected(change).rule().name;
     let mut three = Bench::active("a b c", 1);
     assert_eq!(rule(&mut three, begin("x")), "member.exists");
     assert_eq!(rule(&mut three, begin("a")), "member.remove-standby");
@@ -94,13 +94,13 @@ fn who_may_not_be_removed() {
 }
 
 #[test]
-fn who_is_tagged_takes_nobodys_place() {
+fn tagged_member_does_not_count_toward_min_quorum() {
     // With c tagged, only b acknowledges commits, so c can be removed and b cannot.
     let mut bench = Bench::active("a b c", 1);
     bench.ok(change_sync(&bench, 1, "b"));
     bench.ok(finish_sync(&bench));
     bench.ok(crate::fixture::tagged("c"));
-    assert_eq!(bench.refused(begin("b")).rule().name, "member.write-quorum");
+    assert_eq!(bench.rejected(begin("b")).rule().name, "member.write-quorum");
     bench.ok(begin("c"));
     bench.ok(finish("c"));
 }
@@ -114,9 +114,9 @@ fn a_removal_loses_no_acknowledged_commit() {
         after.close(CloseReason::LeaseLost, false);
         let change = grant(&after, name, vec![sealed(name, 3, 2, 300)], any(3, 0, ""));
         match after.run(change) {
-            Reply::Applied { .. } => None,
-            Reply::Rejected(rejection) => Some(rejection.rule().name),
-            Reply::Nothing => panic!("nothing"),
+            CommandReply::Applied { .. } => None,
+            CommandReply::Rejected(rejection) => Some(rejection.rule().name),
+            CommandReply::Nothing => panic!("nothing"),
         }
     };
     let mut bench = Bench::active("a b c", 1);
@@ -124,7 +124,7 @@ fn a_removal_loses_no_acknowledged_commit() {
     assert_eq!(lost_holder(&bench, "b"), Some("takeover.read-quorum"), "c may have more");
     bench.ok(change_sync(&bench, 1, "b"));
     assert_eq!(lost_holder(&bench, "b"), Some("takeover.read-quorum"), "c may have more still");
-    assert_eq!(bench.refused(finish("c")).rule().name, "member.counts");
+    assert_eq!(bench.rejected(finish("c")).rule().name, "member.counts");
     bench.ok(finish_sync(&bench));
     assert_eq!(lost_holder(&bench, "b"), None, "the barrier has shown that b has all of it");
     bench.ok(finish("c"));
@@ -133,22 +133,22 @@ fn a_removal_loses_no_acknowledged_commit() {
 }
 
 #[test]
-fn a_removed_name_comes_back_by_the_operators_word_only() {
+fn removed_name_registers_only_after_permit() {
     let mut bench = without_c();
-    assert_eq!(desired(bench.state(), &m("c")), Desired::Removed);
+    assert_eq!(desired(bench.state(), &m("c")), DesiredState::Removed);
     let again = register("c", "node-c", Some(SYSTEM));
-    assert_eq!(bench.refused(again.clone()).rule().name, "member.removed");
-    assert_eq!(bench.refused(register("c", "node-d", None)).rule().name, "member.removed");
-    assert_eq!(bench.refused(permit("d")).rule().name, "member.nothing-to-permit");
-    assert_eq!(bench.refused(permit("b")).rule().name, "member.new");
+    assert_eq!(bench.rejected(again.clone()).rule().name, "member.removed");
+    assert_eq!(bench.rejected(register("c", "node-d", None)).rule().name, "member.removed");
+    assert_eq!(bench.rejected(permit("d")).rule().name, "member.nothing-to-permit");
+    assert_eq!(bench.rejected(permit("b")).rule().name, "member.new");
     bench.ok(permit("c"));
-    assert_eq!(desired(bench.state(), &m("c")), Desired::Register);
+    assert_eq!(desired(bench.state(), &m("c")), DesiredState::Register);
     bench.ok(again);
-    assert!(matches!(desired(bench.state(), &m("c")), Desired::Follow(duty) if !duty.counted));
+    assert!(matches!(desired(bench.state(), &m("c")), DesiredState::Follow(duty) if !duty.counted));
 }
 
 #[test]
-fn one_that_leaves_can_stay() {
+fn pending_removal_can_be_canceled() {
     let mut bench = Bench::active("a b c", 1);
     bench.ok(begin("c"));
     bench.ok(permit("c"));
@@ -162,10 +162,10 @@ fn one_that_leaves_can_stay() {
 }
 
 #[test]
-fn the_planner_takes_it_out_of_the_quorum_first() {
-    let (mut bench, mut leader) = settled("a b c", 1);
-    leader.pass_ms(5_000);
-    all_well(&bench, &mut leader, "a b c");
+fn planner_removes_member_from_quorum_first() {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
+    leader.advance_ms(5_000);
+    report_healthy(&bench, &mut leader, "a b c");
     bench.ok(begin("c"));
     let change = leader.plan(&bench).proposal.unwrap();
     assert!(matches!(&change, Change::BeginSyncChange { to, .. } if to.members == names("b")));
@@ -174,31 +174,31 @@ fn the_planner_takes_it_out_of_the_quorum_first() {
     assert_eq!(waiting.proposal, None);
     assert!(rules(&waiting).contains(&"member.leaving"), "{waiting:?}");
     let syncs = bench.state().syncs.clone();
-    leader.hears("a", primary("a", 2, "b c", Some(&syncs)));
+    leader.receive("a", primary("a", 2, "b c", Some(&syncs)));
     bench.ok(leader.plan(&bench).proposal.unwrap());
-    assert_eq!(plain(&bench.state().syncs), [any(2, 1, "b")]);
+    assert_eq!(without_seq(&bench.state().syncs), [any(2, 1, "b")]);
     let change = leader.plan(&bench).proposal.unwrap();
     assert_eq!(change, finish("c"));
     bench.ok(change);
-    leader.hears("a", primary("a", 2, "b", Some(&bench.state().syncs.clone())));
+    leader.receive("a", primary("a", 2, "b", Some(&bench.state().syncs.clone())));
     assert_eq!(leader.plan(&bench).proposal, None);
 }
 
 #[test]
-fn a_removal_that_cannot_succeed_is_given_up() {
-    let (mut bench, mut leader) = settled("a b c", 1);
+fn stuck_removal_is_abandoned() {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     // b does not stream, so only c acknowledges commits.
-    leader.hears("a", primary("a", 2, "c", None));
-    let refused = member_removal_check(bench.state(), &leader.observed, &m("c"), leader.now);
+    leader.receive("a", primary("a", 2, "c", None));
+    let refused = check_member_removal(bench.state(), &leader.observed, &m("c"), leader.now);
     assert_eq!(refused.unwrap_err().rule().name, "member.others-stream");
-    assert_eq!(member_removal_check(bench.state(), &leader.observed, &m("b"), leader.now), Ok(()));
+    assert_eq!(check_member_removal(bench.state(), &leader.observed, &m("b"), leader.now), Ok(()));
     bench.ok(begin("c"));
-    leader.observed.note_state(bench.state(), leader.now);
-    leader.pass_ms(REMOVAL_DEADLINE.as_millis() as u64);
+    leader.observed.observe_state(bench.state(), leader.now);
+    leader.advance_ms(REMOVAL_DEADLINE.as_millis() as u64);
     leader.renewed(2);
     let syncs = bench.state().syncs.clone();
-    leader.hears("a", primary("a", 2, "c", Some(&syncs)));
-    leader.hears("c", standby("c", 2, 500));
+    leader.receive("a", primary("a", 2, "c", Some(&syncs)));
+    leader.receive("c", standby("c", 2, 500));
     let change = leader.plan(&bench).proposal.unwrap();
     assert!(
         matches!(&change, Change::Membership(MembershipChange::AbandonRemoval { .. })),
@@ -227,33 +227,33 @@ fn remove_cluster(epoch: u64, forced: bool) -> Change {
 }
 
 #[test]
-fn a_removed_cluster_does_not_come_back_by_itself() {
+fn removed_cluster_is_not_recreated_automatically() {
     let mut bench = Bench::active("a b c", 1);
     let create = || ClustersChange::Create { spec: spec("a b", QUORUM, 1), by: by() };
-    assert_eq!(bench.refused(Change::Clusters(create())).rule().name, "cluster.new");
-    assert_eq!(bench.refused(remove_cluster(1, false)).rule().name, "epoch.current");
+    assert_eq!(bench.rejected(Change::Clusters(create())).rule().name, "cluster.new");
+    assert_eq!(bench.rejected(remove_cluster(1, false)).rule().name, "epoch.current");
     // Without force, a cluster is not removed while its last grantee may still be primary.
-    assert_eq!(bench.refused(remove_cluster(2, false)).rule().name, "cluster.not-stopped");
+    assert_eq!(bench.rejected(remove_cluster(2, false)).rule().name, "cluster.not-stopped");
     let mut ended = Bench::active("a b c", 1);
     ended.close(CloseReason::Crashed, false);
-    assert_eq!(ended.refused(remove_cluster(2, false)).rule().name, "cluster.not-stopped");
+    assert_eq!(ended.rejected(remove_cluster(2, false)).rule().name, "cluster.not-stopped");
     let mut ended = Bench::active("a b c", 1);
     ended.close(CloseReason::Crashed, true);
     ended.ok(remove_cluster(2, false));
     bench.ok(remove_cluster(2, true));
-    assert_eq!(bench.refused(remove_cluster(2, true)).rule().name, "cluster.exists");
+    assert_eq!(bench.rejected(remove_cluster(2, true)).rule().name, "cluster.exists");
     let removed = bench.control.removed_clusters.back().unwrap().clone();
     assert_eq!((removed.epoch, removed.members, removed.system_id), (Epoch(2), 3, Some(SYSTEM)));
     assert!(removed.forced && !removed.lifted && bench.control.is_removed(&cluster()));
 
-    let come = Change::CreateCluster { spec: spec("a b c", QUORUM, 1) };
-    assert_eq!(bench.refused(come).rule().name, "cluster.removed");
+    let auto_create = Change::CreateCluster { spec: spec("a b c", QUORUM, 1) };
+    assert_eq!(bench.rejected(auto_create).rule().name, "cluster.removed");
     bench.ok(Change::Clusters(create()));
     assert!(!bench.control.is_removed(&cluster()));
     // A member with the old cluster's data is rejected, so no new cluster is bootstrapped beside
     // it.
     assert_eq!(
-        bench.refused(register("a", "node-a", Some(SYSTEM))).rule().name,
+        bench.rejected(register("a", "node-a", Some(SYSTEM))).rule().name,
         "data.no-bootstrap-beside"
     );
     bench.ok(register("a", "node-a", None));
@@ -263,65 +263,71 @@ fn a_removed_cluster_does_not_come_back_by_itself() {
 }
 
 #[test]
-fn only_a_fresh_report_says_that_a_member_is_down() {
-    let (bench, mut leader) = settled("a b c", 1);
-    let not_down = |leader: &Leader| members_not_down(bench.state(), &leader.observed, leader.now);
-    let found = |running: &str, silent: &str| NotDown {
+fn only_fresh_report_proves_member_is_down() {
+    let (bench, mut leader) = healthy_cluster("a b c", 1);
+    let not_down =
+        |leader: &TestLeader| members_not_down(bench.state(), &leader.observed, leader.now);
+    let found = |running: &str, unreachable: &str| PossiblyRunning {
         running: names(running).into_iter().collect(),
-        silent: names(silent).into_iter().collect(),
+        unreachable: names(unreachable).into_iter().collect(),
     };
     assert_eq!(not_down(&leader), found("a b c", ""));
-    leader.hears("b", crate::plan::tests::ended("b", 1, false));
+    leader.receive("b", crate::plan::tests::ended_report("b", 1, false));
     assert_eq!(not_down(&leader), found("a c", ""));
-    let rule = |found: NotDown| found.check().unwrap_err().rule().name;
+    let rule = |found: PossiblyRunning| found.check().unwrap_err().rule().name;
     assert_eq!(rule(not_down(&leader)), "cluster.members-run");
-    leader.pass_ms(2_001);
+    leader.advance_ms(2_001);
     // A missing report proves nothing. A newly elected leader is in the same position.
     assert_eq!(not_down(&leader), found("", "a b c"));
     assert_eq!(rule(not_down(&leader)), "cluster.members-silent");
     for name in ["a", "b", "c"] {
-        leader.hears(name, crate::plan::tests::ended(name, 1, false));
+        leader.receive(name, crate::plan::tests::ended_report(name, 1, false));
     }
     assert_eq!(not_down(&leader).check(), Ok(()));
 }
 
 #[test]
-fn whoever_was_removed_stops_in_order_and_stays_down() {
+fn removed_member_shuts_down_cleanly_and_stays_down() {
     let record = MemberRecord::new(cluster(), m("a"));
     let now = at_ms(10_000);
-    let timing = Timing::default();
+    let timing = LeaseTiming::default();
     let lease = |sent_ms| HolderLease::from_renewal(Epoch(2), at_ms(sent_ms), &timing);
-    let local = |process: Process| Local {
+    let local = |process: ProcessState| LocalState {
         guard: Some(guard(b'a')),
         process,
         lease: Some(lease(9_900)),
         consistent: true,
-        ..Local::new(record.clone(), Data::Present { system_id: SYSTEM })
+        ..LocalState::new(record.clone(), DataDirState::Present { system_id: SYSTEM })
     };
-    let action = |local: &Local| reconcile(&m("a"), &Desired::Removed, local, now);
-    let leads =
-        Process::Primary { epoch: Epoch(2), promoted: true, confirmed: None, writes_open: true };
-    let follows = Process::Following { epoch: Epoch(2), address: "b.example:5432".to_owned() };
-    for runs in [leads.clone(), follows, Process::Sealed { promise: Epoch(3), position: None }] {
+    let action = |local: &LocalState| reconcile(&m("a"), &DesiredState::Removed, local, now);
+    let leads = ProcessState::Primary {
+        epoch: Epoch(2),
+        promoted: true,
+        confirmed: None,
+        writes_open: true,
+    };
+    let follows = ProcessState::Following { epoch: Epoch(2), address: "b.example:5432".to_owned() };
+    for runs in [leads.clone(), follows, ProcessState::Sealed { promise: Epoch(3), position: None }]
+    {
         assert_eq!(action(&local(runs)), Action::Retire);
     }
-    assert!(matches!(action(&local(Process::Down)), Action::Nothing { .. }));
-    assert_eq!(action(&local(Process::Ending)), Action::ProveEnd);
+    assert!(matches!(action(&local(ProcessState::Down)), Action::Nothing { .. }));
+    assert_eq!(action(&local(ProcessState::Exiting)), Action::ProveEnd);
     // The shutdown may not outlast the lease.
-    let late = Local { lease: Some(lease(5_000)), ..local(leads) };
-    let (epoch, why) = (Epoch(2), EndReason::LeaseExpired);
-    assert_eq!(action(&late), Action::EndEpoch { epoch, why });
+    let late = LocalState { lease: Some(lease(5_000)), ..local(leads) };
+    let (epoch, reason) = (Epoch(2), EndReason::LeaseExpired);
+    assert_eq!(action(&late), Action::EndEpoch { epoch, why: reason });
 }
 
 #[test]
-fn a_member_that_came_back_is_judged_like_any_return() {
+fn readmitted_member_is_treated_like_any_returning_member() {
     let mut bench = without_c();
     bench.ok(permit("c"));
     bench.ok(register("c", "node-c", Some(SYSTEM)));
     bench.close(CloseReason::Crashed, true);
     // c is in no configuration, so it is neither necessary nor sufficient.
     let alone = vec![sealed("c", 3, 2, 400)];
-    let refused = bench.refused(grant(&bench, "c", alone, any(3, 0, "")));
+    let refused = bench.rejected(grant(&bench, "c", alone, any(3, 0, "")));
     assert_eq!(refused.rule().name, "takeover.read-quorum");
     let evidence = vec![holder("a", 3, 2, 500, 2)];
     bench.ok(grant(&bench, "a", evidence, any(3, 1, "b")));

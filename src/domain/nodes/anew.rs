@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 
 use quorate_types::{NodeId, WallMillis};
 
-use super::{Node, Nodes};
+use super::{Nodes, RaftMember};
 
 /// Upper bound on the node IDs that a lost majority may have assigned after the recovered state.
-const UNKNOWN_IDS: u64 = 1000;
+const RECOVERY_ID_GAP: u64 = 1000;
 
 impl Nodes {
     /// Describes the other node that has or had this ID, if node `name` cannot use it.
-    pub fn id_taken(&self, id: NodeId, name: &str) -> Option<String> {
+    pub fn conflicting_id_owner(&self, id: NodeId, name: &str) -> Option<String> {
         if let Some(node) = self.members.get(&id).filter(|node| node.name != name) {
             return Some(format!("node {}", node.name));
         }
-        if let Some(gone) = self.removed.get(&id) {
-            return Some(format!("node {}, which was removed", gone.name));
+        if let Some(removed) = self.removed.get(&id) {
+            return Some(format!("node {}, which was removed", removed.name));
         }
         match &self.change {
             Some(change) if change.id() == id && change.name() != name => {
@@ -31,7 +31,7 @@ impl Nodes {
     /// Starts a new generation with a single voter. All other nodes are removed, and their IDs are
     /// never reused. Unless this state is `proven` to be the newest, IDs may have been assigned
     /// that it does not know, so a range of IDs is skipped.
-    pub fn begin_anew(
+    pub fn start_new_generation(
         &mut self,
         id: NodeId,
         name: &str,
@@ -39,15 +39,15 @@ impl Nodes {
         at: WallMillis,
         proven: bool,
     ) {
-        let unknown = if proven { 0 } else { UNKNOWN_IDS };
-        self.next_id = self.free_id(std::iter::once(id)).saturating_add(unknown);
+        let id_gap = if proven { 0 } else { RECOVERY_ID_GAP };
+        self.next_id = self.next_free_id(std::iter::once(id)).saturating_add(id_gap);
         self.change = None;
         self.joint = false;
         let (name, address) = (name.to_owned(), address.to_owned());
-        let own = BTreeMap::from([(id, Node { name, address, voter: true })]);
-        for (other, node) in std::mem::replace(&mut self.members, own) {
+        let members = BTreeMap::from([(id, RaftMember { name, address, voter: true })]);
+        for (other, node) in std::mem::replace(&mut self.members, members) {
             if other != id {
-                self.forget(other, node.name, at);
+                self.mark_removed(other, node.name, at);
             }
         }
         self.removed.remove(&id);

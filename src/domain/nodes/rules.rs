@@ -3,8 +3,8 @@
 use quorate_types::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::{NODES_MAX, NodeChange, NodeEventKind, Nodes, NodesAct, NodesCommand};
-use crate::command::{Rejection, Reply};
+use super::{NODES_MAX, NodeChange, NodeEventKind, Nodes, NodesAction, NodesCommand};
+use crate::command::{CommandReply, Rejection};
 use crate::rule::Rule;
 
 /// Reason why a node command was rejected.
@@ -55,22 +55,22 @@ impl NodesRejection {
 }
 
 /// Applies a node command. Total and deterministic; a rejected command changes nothing.
-pub fn apply(nodes: &mut Nodes, command: &NodesCommand) -> Reply {
+pub fn apply(nodes: &mut Nodes, command: &NodesCommand) -> CommandReply {
     let outcome = match &command.act {
-        NodesAct::Add { .. } => add(nodes, command),
-        NodesAct::Remove { id } => remove(nodes, command, *id),
-        NodesAct::Keep { id } => keep(nodes, command, *id),
-        NodesAct::Expire { id } => expire(nodes, command, *id),
+        NodesAction::Add { .. } => add(nodes, command),
+        NodesAction::Remove { id } => remove(nodes, command, *id),
+        NodesAction::Keep { id } => cancel_removal(nodes, command, *id),
+        NodesAction::Expire { id } => expire(nodes, command, *id),
     };
     match outcome {
         Ok(reply) => reply,
-        Err(rejection) => Reply::Rejected(Rejection::Nodes(rejection)),
+        Err(rejection) => CommandReply::Rejected(Rejection::Nodes(rejection)),
     }
 }
 
-const APPLIED: Reply = Reply::Applied { operation: None };
+const APPLIED: CommandReply = CommandReply::Applied { operation: None };
 
-fn under_way(change: &NodeChange) -> NodesRejection {
+fn change_in_progress(change: &NodeChange) -> NodesRejection {
     let what = match change {
         NodeChange::Add { .. } => "added",
         NodeChange::Remove { .. } => "removed",
@@ -79,14 +79,14 @@ fn under_way(change: &NodeChange) -> NodesRejection {
     NodesRejection::ChangeUnderWay { id, name, what: what.to_owned() }
 }
 
-fn add(nodes: &mut Nodes, command: &NodesCommand) -> Result<Reply, NodesRejection> {
-    let NodesAct::Add { id, name, address, expires_at } = &command.act else {
-        return Ok(Reply::Nothing);
+fn add(nodes: &mut Nodes, command: &NodesCommand) -> Result<CommandReply, NodesRejection> {
+    let NodesAction::Add { id, name, address, expires_at } = &command.act else {
+        return Ok(CommandReply::Nothing);
     };
     if let Some(change) = &nodes.change {
-        return Err(under_way(change));
+        return Err(change_in_progress(change));
     }
-    let next = nodes.free_id(std::iter::empty());
+    let next = nodes.next_free_id(std::iter::empty());
     if *id < next || nodes.is_removed(*id) || *id == NodeId::MAX {
         return Err(NodesRejection::IdUsed { id: *id, next });
     }
@@ -103,7 +103,7 @@ fn add(nodes: &mut Nodes, command: &NodesCommand) -> Result<Reply, NodesRejectio
     nodes.next_id = *id + 1;
     let by = command.by.clone();
     let kind = NodeEventKind::AddStarted { address: address.clone(), by: by.clone() };
-    nodes.record(command.nodes_at, *id, name.to_string(), kind);
+    nodes.record_event(command.nodes_at, *id, name.to_string(), kind);
     nodes.change = Some(NodeChange::Add {
         id: *id,
         name: name.clone(),
@@ -114,15 +114,21 @@ fn add(nodes: &mut Nodes, command: &NodesCommand) -> Result<Reply, NodesRejectio
     Ok(APPLIED)
 }
 
-fn remove(nodes: &mut Nodes, command: &NodesCommand, id: NodeId) -> Result<Reply, NodesRejection> {
+fn remove(
+    nodes: &mut Nodes,
+    command: &NodesCommand,
+    id: NodeId,
+) -> Result<CommandReply, NodesRejection> {
     match &nodes.change {
-        Some(NodeChange::Remove { id: going, .. }) if *going == id => return Ok(Reply::Nothing),
-        Some(change) if change.id() != id => return Err(under_way(change)),
+        Some(NodeChange::Remove { id: removing, .. }) if *removing == id => {
+            return Ok(CommandReply::Nothing);
+        }
+        Some(change) if change.id() != id => return Err(change_in_progress(change)),
         _ => {}
     }
     let member = nodes.members.get(&id);
-    let coming = nodes.change.as_ref().map(|change| change.name().to_owned());
-    let Some(name) = member.map(|node| node.name.clone()).or(coming) else {
+    let adding = nodes.change.as_ref().map(|change| change.name().to_owned());
+    let Some(name) = member.map(|node| node.name.clone()).or(adding) else {
         return Err(NodesRejection::Unknown { id });
     };
     let votes = member.is_some_and(|node| node.voter);
@@ -131,14 +137,18 @@ fn remove(nodes: &mut Nodes, command: &NodesCommand, id: NodeId) -> Result<Reply
     }
     let by = command.by.clone();
     let kind = NodeEventKind::RemoveStarted { by: by.clone() };
-    nodes.record(command.nodes_at, id, name.clone(), kind);
+    nodes.record_event(command.nodes_at, id, name.clone(), kind);
     begin_removal(nodes, command, id, name, by);
     Ok(APPLIED)
 }
 
-fn keep(nodes: &mut Nodes, command: &NodesCommand, id: NodeId) -> Result<Reply, NodesRejection> {
+fn cancel_removal(
+    nodes: &mut Nodes,
+    command: &NodesCommand,
+    id: NodeId,
+) -> Result<CommandReply, NodesRejection> {
     let name = match &nodes.change {
-        Some(NodeChange::Remove { id: going, name, .. }) if *going == id => name.clone(),
+        Some(NodeChange::Remove { id: removing, name, .. }) if *removing == id => name.clone(),
         _ => return Err(NodesRejection::NotLeaving { id }),
     };
     if nodes.joint || !nodes.members.get(&id).is_some_and(|node| node.voter) {
@@ -146,20 +156,24 @@ fn keep(nodes: &mut Nodes, command: &NodesCommand, id: NodeId) -> Result<Reply, 
     }
     nodes.change = None;
     nodes.removed.remove(&id);
-    nodes.record(command.nodes_at, id, name, NodeEventKind::Kept { by: command.by.clone() });
+    nodes.record_event(command.nodes_at, id, name, NodeEventKind::Kept { by: command.by.clone() });
     Ok(APPLIED)
 }
 
-fn expire(nodes: &mut Nodes, command: &NodesCommand, id: NodeId) -> Result<Reply, NodesRejection> {
+fn expire(
+    nodes: &mut Nodes,
+    command: &NodesCommand,
+    id: NodeId,
+) -> Result<CommandReply, NodesRejection> {
     let name = match &nodes.change {
-        Some(NodeChange::Add { id: coming, name, .. }) if *coming == id => name.to_string(),
-        _ => return Ok(Reply::Nothing),
+        Some(NodeChange::Add { id: adding, name, .. }) if *adding == id => name.to_string(),
+        _ => return Ok(CommandReply::Nothing),
     };
     // The node became a voter after all, or is about to. Only an operator removes voters.
     if nodes.members.get(&id).is_some_and(|node| node.voter) {
-        return Ok(Reply::Nothing);
+        return Ok(CommandReply::Nothing);
     }
-    nodes.record(command.nodes_at, id, name.clone(), NodeEventKind::Expired);
+    nodes.record_event(command.nodes_at, id, name.clone(), NodeEventKind::Expired);
     begin_removal(nodes, command, id, name, command.by.clone());
     Ok(APPLIED)
 }
@@ -167,7 +181,7 @@ fn expire(nodes: &mut Nodes, command: &NodesCommand, id: NodeId) -> Result<Reply
 fn begin_removal(nodes: &mut Nodes, command: &NodesCommand, id: NodeId, name: String, by: String) {
     nodes.next_id = nodes.next_id.max(id.saturating_add(1));
     // Mark it removed as soon as that is decided, so it is not mistaken for a node that may return.
-    nodes.forget(id, name.clone(), command.nodes_at);
+    nodes.mark_removed(id, name.clone(), command.nodes_at);
     nodes.change = Some(NodeChange::Remove { id, name, by });
     if !nodes.members.contains_key(&id) {
         nodes.finish_removal(command.nodes_at);

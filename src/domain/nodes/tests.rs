@@ -3,62 +3,62 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
-use crate::command::{Rejection, Reply};
+use crate::command::{CommandReply, Rejection};
 
 fn name(name: &str) -> NodeName {
     NodeName::new(name).unwrap()
 }
 
-fn command(act: NodesAct) -> NodesCommand {
+fn command(act: NodesAction) -> NodesCommand {
     NodesCommand { nodes_at: WallMillis(1000), by: "me".to_owned(), act }
 }
 
 fn add(id: NodeId, node: &str) -> NodesCommand {
     let (name, address) = (name(node), format!("{node}{id}:1"));
-    command(NodesAct::Add { id, name, address, expires_at: WallMillis(5000) })
+    command(NodesAction::Add { id, name, address, expires_at: WallMillis(5000) })
 }
 
 fn remove(id: NodeId) -> NodesCommand {
-    command(NodesAct::Remove { id })
+    command(NodesAction::Remove { id })
 }
 
-fn note(nodes: &mut Nodes, configs: &[&[NodeId]], learners: &[NodeId]) {
+fn set_membership(nodes: &mut Nodes, configs: &[&[NodeId]], learners: &[NodeId]) {
     let configs: Vec<BTreeSet<_>> = configs.iter().map(|c| c.iter().copied().collect()).collect();
     let all = configs.iter().flatten().chain(learners);
     let all = all.map(|id| (*id, (format!("n{id}"), format!("h{id}:1")))).collect();
-    nodes.note_membership(&configs, &all);
+    nodes.apply_membership(&configs, &all);
 }
 
-fn group_of(voters: &[NodeId]) -> Nodes {
+fn nodes_with_voters(voters: &[NodeId]) -> Nodes {
     let mut nodes = Nodes::default();
-    note(&mut nodes, &[voters], &[]);
+    set_membership(&mut nodes, &[voters], &[]);
     nodes
 }
 
-fn rule(reply: &Reply) -> &'static str {
+fn rule(reply: &CommandReply) -> &'static str {
     match reply {
-        Reply::Rejected(rejection) => rejection.rule().name,
+        CommandReply::Rejected(rejection) => rejection.rule().name,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn an_id_is_used_once() {
-    let mut nodes = group_of(&[1, 2, 3]);
+fn node_ids_are_never_reused() {
+    let mut nodes = nodes_with_voters(&[1, 2, 3]);
     assert_eq!(nodes.next_id, 4);
     assert_eq!(rule(&apply(&mut nodes, &add(3, "x"))), "node.id-unused");
-    assert_eq!(apply(&mut nodes, &remove(3)), Reply::Applied { operation: None });
-    assert!(nodes.is_removed(3) && !nodes.is_gone(3), "it counts until it is out");
-    note(&mut nodes, &[&[1, 2, 3], &[1, 2]], &[]);
+    assert_eq!(apply(&mut nodes, &remove(3)), CommandReply::Applied { operation: None });
+    assert!(nodes.is_removed(3) && !nodes.is_fully_removed(3), "it counts until it is out");
+    set_membership(&mut nodes, &[&[1, 2, 3], &[1, 2]], &[]);
     assert!(nodes.change.is_some(), "a joint membership is not the end");
-    note(&mut nodes, &[&[1, 2]], &[]);
-    assert!(nodes.change.is_none() && nodes.is_gone(3));
+    set_membership(&mut nodes, &[&[1, 2]], &[]);
+    assert!(nodes.change.is_none() && nodes.is_fully_removed(3));
     assert_eq!(rule(&apply(&mut nodes, &add(3, "n3"))), "node.id-unused");
     // The same name can rejoin with a new ID.
     apply(&mut nodes, &add(4, "n3"));
-    note(&mut nodes, &[&[1, 2]], &[4]);
-    note(&mut nodes, &[&[1, 2], &[1, 2, 4]], &[]);
-    note(&mut nodes, &[&[1, 2, 4]], &[]);
+    set_membership(&mut nodes, &[&[1, 2]], &[4]);
+    set_membership(&mut nodes, &[&[1, 2], &[1, 2, 4]], &[]);
+    set_membership(&mut nodes, &[&[1, 2, 4]], &[]);
     assert!(nodes.change.is_none());
     assert_eq!(nodes.next_id, 5);
     let kinds: Vec<_> = nodes.history.iter().map(|e| (e.id, e.node)).collect();
@@ -66,12 +66,12 @@ fn an_id_is_used_once() {
 }
 
 #[test]
-fn one_change_at_a_time_and_every_guard_before_it() {
-    let mut nodes = group_of(&[1]);
+fn invalid_or_concurrent_changes_are_rejected() {
+    let mut nodes = nodes_with_voters(&[1]);
     assert_eq!(rule(&apply(&mut nodes, &remove(1))), "node.not-last");
     assert_eq!(rule(&apply(&mut nodes, &remove(7))), "node.exists");
     assert_eq!(rule(&apply(&mut nodes, &add(2, "n1"))), "node.name-free");
-    let taken = command(NodesAct::Add {
+    let taken = command(NodesAction::Add {
         id: 2,
         name: name("x"),
         address: "h1:1".to_owned(),
@@ -85,75 +85,75 @@ fn one_change_at_a_time_and_every_guard_before_it() {
     assert_eq!(rule(&apply(&mut nodes, &remove(1))), "node.one-change");
     // A pending addition can be aborted, and its ID stays used.
     apply(&mut nodes, &remove(2));
-    assert!(nodes.change.is_none() && nodes.is_gone(2));
+    assert!(nodes.change.is_none() && nodes.is_fully_removed(2));
     assert_eq!(nodes.next_id, 3);
-    let mut full = group_of(&[1, 2, 3, 4, 5, 6, 7, 8, 9]);
+    let mut full = nodes_with_voters(&[1, 2, 3, 4, 5, 6, 7, 8, 9]);
     assert_eq!(rule(&apply(&mut full, &add(10, "n10"))), "node.bound");
 }
 
 #[test]
-fn what_does_not_come_in_time_is_given_up_and_a_voter_is_not() {
-    let mut nodes = group_of(&[1]);
+fn late_learner_expires_but_voter_does_not() {
+    let mut nodes = nodes_with_voters(&[1]);
     apply(&mut nodes, &add(2, "n2"));
-    note(&mut nodes, &[&[1]], &[2]);
-    let group = Group {
-        own: 1,
+    set_membership(&mut nodes, &[&[1]], &[2]);
+    let group = RaftGroupView {
+        leader: 1,
         configs: vec![[1].into()],
         learners: [2].into(),
-        settled: true,
+        committed: true,
         caught_up: BTreeSet::new(),
     };
     assert_eq!(next_step(&group, &nodes, WallMillis(4000)), None);
-    assert_eq!(next_step(&group, &nodes, WallMillis(6000)), Some(Step::Expire(2)));
-    let expire = command(NodesAct::Expire { id: 2 });
+    assert_eq!(next_step(&group, &nodes, WallMillis(6000)), Some(MembershipStep::Expire(2)));
+    let expire = command(NodesAction::Expire { id: 2 });
     let mut voting = nodes.clone();
-    note(&mut voting, &[&[1], &[1, 2]], &[]);
-    assert_eq!(apply(&mut voting, &expire), Reply::Nothing);
+    set_membership(&mut voting, &[&[1], &[1, 2]], &[]);
+    assert_eq!(apply(&mut voting, &expire), CommandReply::Nothing);
     apply(&mut nodes, &expire);
-    assert_eq!(next_step(&group, &nodes, WallMillis(6000)), Some(Step::RemoveLearner(2)));
-    note(&mut nodes, &[&[1]], &[]);
-    assert!(nodes.change.is_none() && nodes.is_gone(2));
+    assert_eq!(next_step(&group, &nodes, WallMillis(6000)), Some(MembershipStep::RemoveLearner(2)));
+    set_membership(&mut nodes, &[&[1]], &[]);
+    assert!(nodes.change.is_none() && nodes.is_fully_removed(2));
 }
 
 #[test]
-fn nothing_is_done_by_a_leader_that_has_settled_nothing() {
-    let mut nodes = group_of(&[1, 2, 3]);
+fn leader_takes_no_step_before_its_first_commit() {
+    let mut nodes = nodes_with_voters(&[1, 2, 3]);
     apply(&mut nodes, &remove(3));
     let configs = vec![[1, 2, 3].into()];
-    let group = Group { own: 1, configs, settled: false, ..Group::default() };
+    let group = RaftGroupView { leader: 1, configs, committed: false, ..RaftGroupView::default() };
     assert_eq!(next_step(&group, &nodes, WallMillis(0)), None);
-    let group = Group { settled: true, ..group };
+    let group = RaftGroupView { committed: true, ..group };
     assert_eq!(next_step(&group, &nodes, WallMillis(0)), None, "node 2 does not answer");
-    let group = Group { caught_up: [2].into(), ..group };
-    assert_eq!(next_step(&group, &nodes, WallMillis(0)), Some(Step::RemoveVoter(3)));
+    let group = RaftGroupView { caught_up: [2].into(), ..group };
+    assert_eq!(next_step(&group, &nodes, WallMillis(0)), Some(MembershipStep::RemoveVoter(3)));
     // A leader that is being removed transfers leadership, even during joint consensus, and never
     // removes itself.
-    let own = Group { own: 3, ..group.clone() };
+    let own = RaftGroupView { leader: 3, ..group.clone() };
     assert_eq!(next_step(&own, &nodes, WallMillis(0)), None, "1 and 2 could decide nothing");
-    let own = Group { caught_up: [1, 2].into(), ..own };
-    assert_eq!(next_step(&own, &nodes, WallMillis(0)), Some(Step::HandOver));
-    let joint = Group { configs: vec![[1, 2, 3].into(), [1, 2].into()], ..own };
-    assert_eq!(next_step(&joint, &nodes, WallMillis(0)), Some(Step::HandOver));
-    let other = Group { own: 2, ..joint.clone() };
-    assert_eq!(next_step(&other, &nodes, WallMillis(0)), Some(Step::Flatten));
-    let outside = Group { own: 9, ..joint };
+    let own = RaftGroupView { caught_up: [1, 2].into(), ..own };
+    assert_eq!(next_step(&own, &nodes, WallMillis(0)), Some(MembershipStep::TransferLeadership));
+    let joint = RaftGroupView { configs: vec![[1, 2, 3].into(), [1, 2].into()], ..own };
+    assert_eq!(next_step(&joint, &nodes, WallMillis(0)), Some(MembershipStep::TransferLeadership));
+    let other = RaftGroupView { leader: 2, ..joint.clone() };
+    assert_eq!(next_step(&other, &nodes, WallMillis(0)), Some(MembershipStep::LeaveJoint));
+    let outside = RaftGroupView { leader: 9, ..joint };
     assert_eq!(next_step(&outside, &nodes, WallMillis(0)), None);
 }
 
 /// Model of the Raft group that applies steps to the membership. The leader may change after either
 /// half of a step.
-struct Model {
+struct GroupModel {
     nodes: Nodes,
     configs: Vec<BTreeSet<NodeId>>,
     learners: BTreeSet<NodeId>,
 }
 
-impl Model {
-    fn agree(&mut self) {
+impl GroupModel {
+    fn commit_membership(&mut self) {
         let all = self.configs.iter().flatten().chain(&self.learners);
         let all: BTreeMap<_, _> =
             all.map(|id| (*id, (format!("n{id}"), format!("h{id}:1")))).collect();
-        self.nodes.note_membership(&self.configs, &all);
+        self.nodes.apply_membership(&self.configs, &all);
     }
 
     fn voters(&self) -> BTreeSet<NodeId> {
@@ -161,43 +161,43 @@ impl Model {
     }
 
     /// Applies one half of a step.
-    fn act(&mut self, step: Step) {
+    fn apply_step(&mut self, step: MembershipStep) {
         match step {
-            Step::AddLearner(id) => _ = self.learners.insert(id),
-            Step::RemoveLearner(id) => _ = self.learners.remove(&id),
-            Step::Promote(id) => {
+            MembershipStep::AddLearner(id) => _ = self.learners.insert(id),
+            MembershipStep::RemoveLearner(id) => _ = self.learners.remove(&id),
+            MembershipStep::Promote(id) => {
                 self.learners.remove(&id);
                 let mut to = self.voters();
                 to.insert(id);
                 self.configs.push(to);
             }
-            Step::RemoveVoter(id) => {
+            MembershipStep::RemoveVoter(id) => {
                 let mut to = self.voters();
                 to.remove(&id);
                 self.configs.push(to);
             }
-            Step::Flatten => _ = self.configs.remove(0),
-            Step::HandOver => return,
-            Step::Expire(id) => {
-                apply(&mut self.nodes, &command(NodesAct::Expire { id }));
+            MembershipStep::LeaveJoint => _ = self.configs.remove(0),
+            MembershipStep::TransferLeadership => return,
+            MembershipStep::Expire(id) => {
+                apply(&mut self.nodes, &command(NodesAction::Expire { id }));
             }
         }
-        self.agree();
+        self.commit_membership();
     }
 
-    fn settle(&mut self, leaders: &mut impl Iterator<Item = usize>) {
+    fn run_to_completion(&mut self, leaders: &mut impl Iterator<Item = usize>) {
         for _ in 0..1000 {
             let voters: Vec<_> = self.configs.iter().flatten().copied().collect();
             let own = voters[leaders.next().unwrap() % voters.len()];
-            let group = Group {
-                own,
+            let group = RaftGroupView {
+                leader: own,
                 configs: self.configs.clone(),
                 learners: self.learners.clone(),
-                settled: true,
+                committed: true,
                 caught_up: self.learners.union(&self.voters()).copied().collect(),
             };
             match next_step(&group, &self.nodes, WallMillis(0)) {
-                Some(step) => self.act(step),
+                Some(step) => self.apply_step(step),
                 None => {
                     assert_eq!(self.nodes.change, None);
                     return;
@@ -211,7 +211,7 @@ impl Model {
 }
 
 #[test]
-fn a_change_ends_whoever_leads_in_between() {
+fn change_completes_across_leader_changes() {
     for seed in 0..200_u64 {
         // Any leader may be elected after any half step. Knuth's LCG picks it.
         let mut state = seed;
@@ -221,70 +221,79 @@ fn a_change_ends_whoever_leads_in_between() {
                 .wrapping_add(1_442_695_040_888_963_407);
             usize::try_from(state >> 33).unwrap()
         });
-        let mut model =
-            Model { nodes: group_of(&[1]), configs: vec![[1].into()], learners: BTreeSet::new() };
+        let mut model = GroupModel {
+            nodes: nodes_with_voters(&[1]),
+            configs: vec![[1].into()],
+            learners: BTreeSet::new(),
+        };
         for id in 2..=4 {
             apply(&mut model.nodes, &add(id, &format!("m{id}")));
-            model.settle(&mut leaders);
+            model.run_to_completion(&mut leaders);
             assert!(model.voters().contains(&id));
         }
         for id in [1, 3, 2] {
-            assert_eq!(apply(&mut model.nodes, &remove(id)), Reply::Applied { operation: None });
-            model.settle(&mut leaders);
+            assert_eq!(
+                apply(&mut model.nodes, &remove(id)),
+                CommandReply::Applied { operation: None }
+            );
+            model.run_to_completion(&mut leaders);
             assert!(!model.voters().contains(&id));
         }
         assert_eq!(model.configs, [BTreeSet::from([4])]);
         let last = apply(&mut model.nodes, &remove(4));
-        assert!(matches!(last, Reply::Rejected(Rejection::Nodes(NodesRejection::Last { .. }))));
+        assert!(matches!(
+            last,
+            CommandReply::Rejected(Rejection::Nodes(NodesRejection::Last { .. }))
+        ));
         assert_eq!(model.nodes.next_id, 5);
     }
 }
 
 /// Node 1 of {1, 2, 3} is being removed and has transferred leadership to 2; node 3 has crashed.
 #[test]
-fn no_membership_is_begun_that_nobody_could_commit() {
-    let mut nodes = group_of(&[1, 2, 3]);
+fn change_waits_until_new_voters_have_a_majority() {
+    let mut nodes = nodes_with_voters(&[1, 2, 3]);
     apply(&mut nodes, &remove(1));
-    let group = |own, caught_up: &[NodeId], learners: &[NodeId]| Group {
-        own,
+    let group = |own, caught_up: &[NodeId], learners: &[NodeId]| RaftGroupView {
+        leader: own,
         configs: vec![[1, 2, 3].into()],
         learners: learners.iter().copied().collect(),
-        settled: true,
+        committed: true,
         caught_up: caught_up.iter().copied().collect(),
     };
-    let step = |g: &Group, nodes: &Nodes| next_step(g, nodes, WallMillis(0));
-    assert_eq!(step(&group(2, &[1, 3], &[]), &nodes), Some(Step::RemoveVoter(1)));
+    let step = |g: &RaftGroupView, nodes: &Nodes| next_step(g, nodes, WallMillis(0));
+    assert_eq!(step(&group(2, &[1, 3], &[]), &nodes), Some(MembershipStep::RemoveVoter(1)));
     let stuck = group(2, &[1], &[]);
     assert_eq!(step(&stuck, &nodes), None);
-    let why = waiting(&stuck, &nodes).unwrap();
+    let reason = wait_reason(&stuck, &nodes).unwrap();
     assert!(
-        why.ends_with(
+        reason.ends_with(
             "2 voters there would be then, these do not answer or have not caught up: n3"
         ),
-        "{why}"
+        "{reason}"
     );
-    assert_eq!(waiting(&group(2, &[1, 3], &[]), &nodes), None);
+    assert_eq!(wait_reason(&group(2, &[1, 3], &[]), &nodes), None);
 
     // The removal is canceled, so another change can be requested.
-    let keep = command(NodesAct::Keep { id: 1 });
-    let mut begun = nodes.clone();
-    note(&mut begun, &[&[1, 2, 3], &[2, 3]], &[]);
-    assert_eq!(rule(&apply(&mut begun, &keep)), "node.removal-not-begun");
-    assert_eq!(apply(&mut nodes, &keep), Reply::Applied { operation: None });
+    let keep = command(NodesAction::Keep { id: 1 });
+    let mut started = nodes.clone();
+    set_membership(&mut started, &[&[1, 2, 3], &[2, 3]], &[]);
+    assert_eq!(rule(&apply(&mut started, &keep)), "node.removal-not-begun");
+    assert_eq!(apply(&mut nodes, &keep), CommandReply::Applied { operation: None });
     assert!(nodes.change.is_none() && !nodes.is_removed(1));
     assert_eq!(rule(&apply(&mut nodes, &keep)), "node.leaving");
     // A membership change that was already in flight is still recorded.
     let mut late = nodes.clone();
-    note(&mut late, &[&[1, 2, 3], &[2, 3]], &[]);
-    note(&mut late, &[&[2, 3]], &[]);
-    assert!(late.is_gone(1));
+    set_membership(&mut late, &[&[1, 2, 3], &[2, 3]], &[]);
+    set_membership(&mut late, &[&[2, 3]], &[]);
+    assert!(late.is_fully_removed(1));
     assert_eq!(late.history.back().unwrap().kind, NodeEventKind::Removed);
 
     // The same applies to an addition: there would be four voters, and only two respond.
     apply(&mut nodes, &add(4, "n4"));
-    note(&mut nodes, &[&[1, 2, 3]], &[4]);
-    assert_eq!(step(&group(2, &[1, 4], &[4]), &nodes), Some(Step::Promote(4)));
+    set_membership(&mut nodes, &[&[1, 2, 3]], &[4]);
+    assert_eq!(step(&group(2, &[1, 4], &[4]), &nodes), Some(MembershipStep::Promote(4)));
     let lagging = group(2, &[4], &[4]);
     assert_eq!(step(&lagging, &nodes), None);
-    assert!(waiting(&lagging, &nodes).unwrap().contains("n1, n3"));
+    assert!(wait_reason(&lagging, &nodes).unwrap().contains("n1, n3"));
 }

@@ -4,39 +4,39 @@ use std::collections::BTreeMap;
 
 use quorate_types::{BootTime, Epoch, MemberName, SystemId};
 
-use super::{Finding, Pass, fresh};
-use crate::adoption::{self, Adoptable, Adoption, AdoptionRefusal};
+use super::{Finding, PlanPass, fresh_report};
+use crate::adoption::{self, AdoptableData, Adoption, AdoptionRefusal};
 use crate::command::Change;
-use crate::observation::{Condition, Data, Observations};
+use crate::observation::{DataDirState, MemberCondition, Observations};
 use crate::state::ClusterState;
 
-impl Pass<'_> {
+impl PlanPass<'_> {
     /// Adds a finding if the member reports adoptable data.
     pub(super) fn adoptable_findings(&self, member: &MemberName, findings: &mut Vec<Finding>) {
-        let Some(observed) = self.fresh(member) else { return };
-        if let Condition::Adoptable(found) = &observed.report.condition {
+        let Some(observed) = self.fresh_report(member) else { return };
+        if let MemberCondition::Adoptable(found) = &observed.report.condition {
             let (member, found) = (member.clone(), found.clone());
             findings.push(Finding::Adoptable { member, found: Box::new(found) });
         }
     }
 
     /// Waits until the chosen member has prepared its data.
-    pub(super) fn follow_adoption(
+    pub(super) fn plan_adoption(
         &self,
         member: &MemberName,
         system_id: SystemId,
         epoch: Epoch,
         findings: &mut Vec<Finding>,
     ) -> Option<Change> {
-        let report = self.fresh(member).map(|o| &o.report);
+        let report = self.fresh_report(member).map(|o| &o.report);
         let problem = report.and_then(|r| match &r.condition {
-            Condition::BootstrapFailed { why } => Some(why.clone()),
+            MemberCondition::BootstrapFailed { why } => Some(why.clone()),
             _ => None,
         });
         findings.push(Finding::Adopting { member: member.clone(), problem });
         let report = report?;
-        let ready = report.condition == Condition::Down
-            && report.data == Data::Present { system_id }
+        let ready = report.condition == MemberCondition::Down
+            && report.data == DataDirState::Present { system_id }
             // Ignore state left by an earlier incarnation of the cluster.
             && self.state.adopted.as_ref().is_none_or(|a| report.life == a.life)
             && report.ended >= epoch;
@@ -48,7 +48,7 @@ impl Pass<'_> {
 /// Chooses the data to adopt from the current reports of all bootstrap members, or returns every
 /// objection. `alone` asserts that no member has more WAL than the named one, so the other members'
 /// reports are not required.
-pub fn adoption_check(
+pub fn check_adoption(
     state: &ClusterState,
     observed: &Observations,
     named: Option<&MemberName>,
@@ -57,8 +57,8 @@ pub fn adoption_check(
     alone: bool,
 ) -> Result<Adoption, Vec<AdoptionRefusal>> {
     let mut problems = Vec::new();
-    let mut found: BTreeMap<MemberName, Adoptable> = BTreeMap::new();
-    let holds = |found: &mut BTreeMap<_, _>, member: &MemberName, data: &Adoptable| {
+    let mut found: BTreeMap<MemberName, AdoptableData> = BTreeMap::new();
+    let add_candidate = |found: &mut BTreeMap<_, _>, member: &MemberName, data: &AdoptableData| {
         found.insert(member.clone(), data.clone());
         if alone && named != Some(member) {
             return Vec::new();
@@ -71,12 +71,12 @@ pub fn adoption_check(
     };
     let listed = &state.spec.bootstrap_members;
     for member in listed {
-        let report = state.members.get(member).and_then(|_| fresh(observed, member, now));
+        let report = state.members.get(member).and_then(|_| fresh_report(observed, member, now));
         match report.map(|o| (&o.report.condition, &o.report.data)) {
-            Some((Condition::Adoptable(data), _)) => {
-                problems.extend(holds(&mut found, member, data));
+            Some((MemberCondition::Adoptable(data), _)) => {
+                problems.extend(add_candidate(&mut found, member, data));
             }
-            Some((Condition::Down, Data::Empty)) => {}
+            Some((MemberCondition::Down, DataDirState::Empty)) => {}
             _ if alone && named != Some(member) => {}
             _ => problems.push(AdoptionRefusal::Silent { member: member.clone() }),
         }
@@ -85,22 +85,22 @@ pub fn adoption_check(
     // is never ignored, even if they have stopped reporting.
     for member in state.members.keys().filter(|m| !listed.contains(m)) {
         let latest = observed.members.get(member).map(|o| &o.report.condition);
-        if let Some(Condition::Adoptable(data)) = latest {
-            let against = holds(&mut found, member, data);
-            if fresh(observed, member, now).is_some() {
-                problems.extend(against);
+        if let Some(MemberCondition::Adoptable(data)) = latest {
+            let objections = add_candidate(&mut found, member, data);
+            if fresh_report(observed, member, now).is_some() {
+                problems.extend(objections);
             }
         }
     }
-    let chosen = adoption::choose(&found, named);
+    let chosen = adoption::choose_primary_data(&found, named);
     if let Err(refusal) = &chosen {
         problems.push(refusal.clone());
     }
     let Ok((member, data)) = chosen else { return Err(problems) };
-    if state.members.get(member).is_none_or(|m| !m.may_lead()) {
+    if state.members.get(member).is_none_or(|m| !m.is_promotable()) {
         problems.push(AdoptionRefusal::Unfit { member: member.clone() });
     }
-    if fresh(observed, member, now).is_none() && !listed.contains(member) {
+    if fresh_report(observed, member, now).is_none() && !listed.contains(member) {
         problems.push(AdoptionRefusal::Silent { member: member.clone() });
     }
     if !problems.is_empty() {
@@ -110,9 +110,9 @@ pub fn adoption_check(
     // incarnation must not be mistaken for promises in this one.
     let (mut base, mut life) = (data.epoch, 0);
     for name in state.members.keys() {
-        let Some(report) = fresh(observed, name, now).map(|o| &o.report) else { continue };
+        let Some(report) = fresh_report(observed, name, now).map(|o| &o.report) else { continue };
         (base, life) = (base.max(report.promised).max(report.ended), life.max(report.life));
-        if let Condition::Adoptable(own) = &report.condition {
+        if let MemberCondition::Adoptable(own) = &report.condition {
             base = base.max(own.epoch).max(own.seen).max(own.known);
             life = life.max(own.life);
         }

@@ -2,25 +2,25 @@
 
 use quorate_types::{Epoch, MemberName};
 
-use super::{Finding, Pass};
-use crate::candidate::Refusal;
+use super::{Finding, PlanPass};
+use crate::candidate::CandidateRefusal;
 use crate::command::Change;
-use crate::observation::{Condition, Data, Observed};
+use crate::observation::{DataDirState, MemberCondition, ReceivedReport};
 
-fn adoptable(report: Option<&Observed>) -> bool {
-    report.is_some_and(|o| matches!(o.report.condition, Condition::Adoptable(_)))
+fn is_adoptable(report: Option<&ReceivedReport>) -> bool {
+    report.is_some_and(|o| matches!(o.report.condition, MemberCondition::Adoptable(_)))
 }
 
-impl Pass<'_> {
+impl PlanPass<'_> {
     pub(super) fn begin_bootstrap(&self, findings: &mut Vec<Finding>) -> Option<Change> {
         let mut ready = true;
         for member in &self.state.spec.bootstrap_members {
-            let report = self.state.members.get(member).and_then(|_| self.fresh(member));
+            let report = self.state.members.get(member).and_then(|_| self.fresh_report(member));
             self.adoptable_findings(member, findings);
             match report.map(|o| &o.report.data) {
-                Some(Data::Empty) => {}
-                Some(_) if adoptable(report) => ready = false,
-                Some(Data::Present { system_id }) => {
+                Some(DataDirState::Empty) => {}
+                Some(_) if is_adoptable(report) => ready = false,
+                Some(DataDirState::Present { system_id }) => {
                     let (member, system_id) = (member.clone(), *system_id);
                     findings.push(Finding::UnknownData { member, system_id });
                     ready = false;
@@ -36,29 +36,31 @@ impl Pass<'_> {
         for member in self.state.members.keys().filter(|m| !listed.contains(m)) {
             let latest = self.observed.members.get(member);
             self.adoptable_findings(member, findings);
-            if adoptable(latest) {
+            if is_adoptable(latest) {
                 ready = false;
-            } else if let Some(Data::Present { system_id }) = latest.map(|o| &o.report.data) {
+            } else if let Some(DataDirState::Present { system_id }) = latest.map(|o| &o.report.data)
+            {
                 let (member, system_id) = (member.clone(), *system_id);
                 findings.push(Finding::UnknownData { member, system_id });
                 ready = false;
             }
         }
         let priority = |m: &&MemberName| self.state.members.get(*m).map_or(0, |x| x.priority);
-        let fit = |m: &&MemberName| self.state.members.get(*m).is_some_and(|x| x.may_lead());
-        let candidates = self.state.spec.bootstrap_members.iter().filter(fit);
+        let eligible =
+            |m: &&MemberName| self.state.members.get(*m).is_some_and(|x| x.is_promotable());
+        let candidates = self.state.spec.bootstrap_members.iter().filter(eligible);
         // Choose the first candidate with the highest priority.
         let Some(chosen) =
             candidates.reduce(|a, b| if priority(&b) > priority(&a) { b } else { a })
         else {
-            let refusal = Refusal::NoCandidate { epoch: Epoch(1) };
+            let refusal = CandidateRefusal::NoCandidate { epoch: Epoch(1) };
             findings.push(Finding::AwaitingCandidates { refusal, sealed: Vec::new() });
             return None;
         };
         ready.then(|| Change::BeginBootstrap { member: chosen.clone() })
     }
 
-    pub(super) fn follow_bootstrap(
+    pub(super) fn await_bootstrap(
         &self,
         member: &MemberName,
         findings: &mut Vec<Finding>,
@@ -69,19 +71,19 @@ impl Pass<'_> {
             match (&o.report.data, &o.report.condition) {
                 // The member's record must show that it created the data. Data put there by other
                 // means is not accepted.
-                (Data::Present { .. }, _)
+                (DataDirState::Present { .. }, _)
                     if (o.report.ended, o.report.promised) != (Epoch(1), Epoch(0)) =>
                 {
                     problem = Some("there is data that it has not made".to_owned());
                 }
-                (Data::Present { system_id }, _) => {
+                (DataDirState::Present { system_id }, _) => {
                     return Some(Change::FinishBootstrap {
                         member: member.clone(),
                         system_id: *system_id,
                         epoch: Epoch(1),
                     });
                 }
-                (_, Condition::BootstrapFailed { why }) => problem = Some(why.clone()),
+                (_, MemberCondition::BootstrapFailed { why }) => problem = Some(why.clone()),
                 _ => {}
             }
         }

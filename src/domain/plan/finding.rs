@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use quorate_types::{Epoch, Lsn, MemberName, SystemId};
 
-use crate::adoption::{Adoptable, Was};
-use crate::candidate::Refusal;
-use crate::level::Level;
+use crate::adoption::{AdoptableData, LastRole};
+use crate::candidate::CandidateRefusal;
+use crate::level::FeatureLevel;
 use crate::rule::Rule;
 use crate::sync::SyncConfig;
 
@@ -33,7 +33,7 @@ pub enum Finding {
     /// A member holds data that can be adopted.
     Adoptable {
         member: MemberName,
-        found: Box<Adoptable>,
+        found: Box<AdoptableData>,
     },
     /// Adoption is in progress or has failed.
     Adopting {
@@ -46,7 +46,7 @@ pub enum Finding {
         epoch: Epoch,
     },
     /// No lease renewal arrived within the suspicion timeout.
-    HolderSilent {
+    HolderUnreachable {
         member: MemberName,
         silence: Duration,
     },
@@ -58,8 +58,8 @@ pub enum Finding {
         wait: Option<Duration>,
     },
     /// The lease holder is unreachable, but a failover could not succeed, so its epoch stays open.
-    TakeoverWouldFail {
-        refusal: Refusal,
+    FailoverWouldFail {
+        refusal: CandidateRefusal,
     },
     /// The granted member is being promoted.
     Promoting {
@@ -74,7 +74,7 @@ pub enum Finding {
     },
     /// The old lease may still be valid, but its holder can acknowledge no commits, so its expiry
     /// is not awaited.
-    HolderSilenced {
+    HolderCannotCommit {
         member: MemberName,
     },
     /// The holder may continue under failsafe on its peers' promises, and none of them is sealed.
@@ -84,7 +84,7 @@ pub enum Finding {
     },
     /// The read quorum or a candidate is missing.
     AwaitingCandidates {
-        refusal: Refusal,
+        refusal: CandidateRefusal,
         sealed: Vec<MemberName>,
     },
     /// Waiting for the switchover target to be sealed.
@@ -92,7 +92,7 @@ pub enum Finding {
         member: MemberName,
     },
     /// Too many failovers after crashes, so the cluster waits for the crashed member itself.
-    CrashBound {
+    CrashLimit {
         member: MemberName,
         crashes: usize,
     },
@@ -136,13 +136,13 @@ pub enum Finding {
         by: String,
     },
     /// A member is running a job.
-    Working {
+    JobRunning {
         member: MemberName,
         operation: u64,
         text: String,
     },
     /// A rolling restart is in progress.
-    Rolling {
+    RollingRestart {
         operation: u64,
         text: String,
     },
@@ -170,19 +170,19 @@ pub enum Finding {
         known: Epoch,
     },
     /// The recovered state predates the cluster's data.
-    Outlived {
+    RecoveredStateTooOld {
         known: Epoch,
     },
     /// A member does not report.
-    MemberSilent {
+    MemberUnreachable {
         member: MemberName,
     },
     /// A member's agent does not support the feature level in use, so the member counts in no
     /// quorum.
     Outdated {
         member: MemberName,
-        known: Level,
-        used: Level,
+        known: FeatureLevel,
+        used: FeatureLevel,
     },
     RegistrationRefused {
         member: MemberName,
@@ -215,16 +215,16 @@ impl Finding {
             Finding::Adoptable { .. } => rule!("adopt.waits"),
             Finding::Adopting { .. } => rule!("adopt"),
             Finding::HolderStopped { .. } => rule!("takeover.proven-stop"),
-            Finding::HolderSilent { .. } => rule!("takeover.lease-lost"),
+            Finding::HolderUnreachable { .. } => rule!("takeover.lease-lost"),
             Finding::PrimaryUnreachable { .. } => rule!("takeover.unreachable"),
-            Finding::TakeoverWouldFail { .. } => rule!("takeover.likely-quorum"),
+            Finding::FailoverWouldFail { .. } => rule!("takeover.likely-quorum"),
             Finding::Promoting { .. } => rule!("promotion"),
             Finding::AwaitingExpiry { .. } => rule!("takeover.expiry"),
-            Finding::HolderSilenced { .. } => rule!("takeover.silenced"),
+            Finding::HolderCannotCommit { .. } => rule!("takeover.silenced"),
             Finding::AwaitingPeers { .. } => rule!("failsafe.peer-sealed"),
             Finding::AwaitingCandidates { refusal, .. } => refusal.rule(),
             Finding::AwaitingTarget { .. } => rule!("switchover.target-sealed"),
-            Finding::CrashBound { .. } => rule!("takeover.crash-bound"),
+            Finding::CrashLimit { .. } => rule!("takeover.crash-bound"),
             Finding::CatchingUp { .. } => rule!("takeover.catch-up"),
             Finding::Granting { .. } => rule!("takeover.grant"),
             Finding::ChangingSync { .. } => rule!("sync.joint-change"),
@@ -233,7 +233,9 @@ impl Finding {
             Finding::BelowFloor { .. } => rule!("sync.floor"),
             Finding::SwitchingOver { .. } => rule!("switchover"),
             Finding::Paused { .. } => rule!("cluster.paused"),
-            Finding::Working { .. } | Finding::Rolling { .. } => rule!("operation.under-way"),
+            Finding::JobRunning { .. } | Finding::RollingRestart { .. } => {
+                rule!("operation.under-way")
+            }
             Finding::ScheduledWaits { .. } => rule!("operation.scheduled"),
             Finding::MemberLeaving { .. } => rule!("member.leaving"),
             Finding::OperationFailed { .. } => rule!("operation.failed"),
@@ -242,8 +244,8 @@ impl Finding {
             }
             Finding::Verifying { .. } => rule!("recovery.all-members"),
             Finding::RaisingEpoch { .. } => rule!("recovery.raise-epoch"),
-            Finding::Outlived { .. } => rule!("recovery.state-too-old"),
-            Finding::MemberSilent { .. } => rule!("member.reports"),
+            Finding::RecoveredStateTooOld { .. } => rule!("recovery.state-too-old"),
+            Finding::MemberUnreachable { .. } => rule!("member.reports"),
             Finding::Outdated { .. } => rule!("member.version"),
             Finding::RegistrationRefused { rule, .. } => *rule,
             Finding::SpecRefused { .. } => rule!("spec.refused"),
@@ -253,12 +255,12 @@ impl Finding {
 
     /// Returns a hint for the operator; empty if the condition resolves itself. When a failover
     /// waits for members, [`crate::explain`] gives more detail because it knows their state.
-    pub fn todo(&self) -> &'static str {
+    pub fn hint(&self) -> &'static str {
         match self {
             Finding::Bootstrapping { problem: None, .. }
             | Finding::Paused { .. }
             | Finding::MemberLeaving { .. } => "",
-            Finding::TakeoverWouldFail { refusal } => refusal.rule().hint,
+            Finding::FailoverWouldFail { refusal } => refusal.rule().hint,
             Finding::Verifying { complete: false, .. } => {
                 "start every member that exists, and see that it is listed; if there is no other, or \
                  you give it up: `hactl failover --accept-data-loss`"
@@ -280,20 +282,20 @@ impl Finding {
             | Finding::Adoptable { member, .. }
             | Finding::Adopting { member, .. }
             | Finding::HolderStopped { member, .. }
-            | Finding::HolderSilent { member, .. }
+            | Finding::HolderUnreachable { member, .. }
             | Finding::PrimaryUnreachable { member, .. }
             | Finding::Promoting { member, .. }
             | Finding::AwaitingExpiry { member, .. }
-            | Finding::HolderSilenced { member }
+            | Finding::HolderCannotCommit { member }
             | Finding::AwaitingPeers { member, .. }
             | Finding::AwaitingTarget { member }
-            | Finding::CrashBound { member, .. }
+            | Finding::CrashLimit { member, .. }
             | Finding::CatchingUp { member, .. }
             | Finding::Granting { member, .. }
             | Finding::SwitchingOver { target: member }
-            | Finding::Working { member, .. }
+            | Finding::JobRunning { member, .. }
             | Finding::MemberLeaving { member }
-            | Finding::MemberSilent { member }
+            | Finding::MemberUnreachable { member }
             | Finding::Outdated { member, .. }
             | Finding::RegistrationRefused { member, .. }
             | Finding::SpecRefused { member, .. }
@@ -323,9 +325,9 @@ impl fmt::Display for Finding {
             }
             Finding::Adoptable { member, found } => {
                 let was = match found.was {
-                    Was::Primary => "was shut down cleanly as a primary",
-                    Was::Standby => "was shut down cleanly as a standby",
-                    Was::Unclear => "was not shut down cleanly, or runs",
+                    LastRole::Primary => "was shut down cleanly as a primary",
+                    LastRole::Standby => "was shut down cleanly as a standby",
+                    LastRole::Unclear => "was not shut down cleanly, or runs",
                 };
                 write!(
                     f,
@@ -371,10 +373,10 @@ impl fmt::Display for Finding {
                     )
                 })
             }
-            Finding::HolderSilent { member, silence } => {
+            Finding::HolderUnreachable { member, silence } => {
                 write!(f, "{member} has not renewed its lease for {} ms", silence.as_millis())
             }
-            Finding::TakeoverWouldFail { refusal } => write!(
+            Finding::FailoverWouldFail { refusal } => write!(
                 f,
                 "the primary is silent; its epoch stays open, since nobody could take over now: \
                  {refusal}"
@@ -387,7 +389,7 @@ impl fmt::Display for Finding {
                 "the lease of {member} may still run: waiting {} ms more",
                 remaining.as_millis()
             ),
-            Finding::HolderSilenced { member } => write!(
+            Finding::HolderCannotCommit { member } => write!(
                 f,
                 "{member} can acknowledge no commit any more, so the end of its lease is not waited for"
             ),
@@ -403,7 +405,7 @@ impl fmt::Display for Finding {
             Finding::AwaitingTarget { member } => {
                 write!(f, "waiting for {member}, which is to take over, to be sealed")
             }
-            Finding::CrashBound { member, crashes } => write!(
+            Finding::CrashLimit { member, crashes } => write!(
                 f,
                 "PostgreSQL crashed {crashes} times recently, so no other member is promoted, which \
                  might crash as well; the cluster waits for {member} to return"
@@ -441,8 +443,10 @@ impl fmt::Display for Finding {
                     "the cluster is paused by {by}: nothing is failed over until `hactl resume`"
                 )
             }
-            Finding::Working { operation, text, .. } => write!(f, "operation {operation}: {text}"),
-            Finding::Rolling { operation, text } => {
+            Finding::JobRunning { operation, text, .. } => {
+                write!(f, "operation {operation}: {text}")
+            }
+            Finding::RollingRestart { operation, text } => {
                 write!(f, "operation {operation}, rolling restart: {text}")
             }
             Finding::ScheduledWaits { operation, why } => {
@@ -476,12 +480,12 @@ impl fmt::Display for Finding {
             Finding::RaisingEpoch { known } => {
                 write!(f, "the epoch is raised above {known}, the highest that a member knows")
             }
-            Finding::Outlived { known } => write!(
+            Finding::RecoveredStateTooOld { known } => write!(
                 f,
                 "the recovered state is of a time before this cluster had data, and a member knows \
                  of epoch {known}: nothing is done; take the data over as a new cluster"
             ),
-            Finding::MemberSilent { member } => write!(f, "{member} does not report"),
+            Finding::MemberUnreachable { member } => write!(f, "{member} does not report"),
             Finding::Outdated { member, known, used } => write!(
                 f,
                 "hanode on the node of {member} is of an older version: it knows features up to \
@@ -511,20 +515,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_does_not_pass_says_what_to_do() {
+    fn persistent_findings_have_a_hint() {
         let member = MemberName::new("a").unwrap();
-        let silent = Finding::MemberSilent { member: member.clone() };
-        assert!(silent.todo().contains("see that hanode runs"));
+        let unreachable = Finding::MemberUnreachable { member: member.clone() };
+        assert!(unreachable.hint().contains("see that hanode runs"));
         let failed = Finding::Bootstrapping { member: member.clone(), problem: Some("x".into()) };
-        assert!(!failed.todo().is_empty());
-        assert_eq!(Finding::Bootstrapping { member, problem: None }.todo(), "");
-        assert_eq!(Finding::Settled.todo(), "");
+        assert!(!failed.hint().is_empty());
+        assert_eq!(Finding::Bootstrapping { member, problem: None }.hint(), "");
+        assert_eq!(Finding::Settled.hint(), "");
     }
 
     #[test]
-    fn nobody_is_told_to_lose_data_who_does_not_know_what_the_members_do() {
-        let refusal = Refusal::NotCovered { uncovered: Vec::new() };
+    fn generic_hint_does_not_suggest_data_loss() {
+        let refusal = CandidateRefusal::NotCovered { uncovered: Vec::new() };
         let waiting = Finding::AwaitingCandidates { refusal, sealed: Vec::new() };
-        assert!(!waiting.todo().is_empty() && !waiting.todo().contains("--accept-data-loss"));
+        assert!(!waiting.hint().is_empty() && !waiting.hint().contains("--accept-data-loss"));
     }
 }

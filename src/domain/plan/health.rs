@@ -5,41 +5,42 @@ use std::time::Duration;
 
 use quorate_types::{Lsn, MemberName};
 
-use super::Pass;
+use super::PlanPass;
 use crate::alarm::{ALARMS_MAX, Alarm, AlarmCode};
 use crate::command::Change;
-use crate::observation::Sequence;
-use crate::state::Stage;
+use crate::observation::ReportSequence;
+use crate::state::TenureStage;
 
 /// Interval at which the primary's LSN is recorded, if `max_lag_bytes` is set.
-const NOTE_EVERY_MS: u64 = 2000;
+const RECORD_LSN_INTERVAL_MS: u64 = 2000;
 
-impl Pass<'_> {
+impl PlanPass<'_> {
     /// Records the primary's LSN if failovers are limited by `max_lag_bytes`, because the next Raft
     /// leader may never get a report from this primary.
-    pub(super) fn note_position(&self) -> Option<Change> {
+    pub(super) fn record_primary_lsn(&self) -> Option<Change> {
         self.state.spec.max_lag_bytes?;
         let tenure = self.state.open_tenure()?;
         let lsn = self.primary_view(tenure).map(|v| v.flushed).filter(|lsn| *lsn > Lsn(0))?;
-        let noted = self.state.primary_end_at;
-        let due = self.wall.0.checked_sub(noted.0).is_none_or(|age| age >= NOTE_EVERY_MS);
-        let further = Some((tenure.epoch, lsn)) > self.state.primary_end;
-        (matches!(tenure.stage, Stage::Active { .. }) && due && further)
+        let recorded_at = self.state.primary_end_at;
+        let due =
+            self.wall.0.checked_sub(recorded_at.0).is_none_or(|age| age >= RECORD_LSN_INTERVAL_MS);
+        let advanced = Some((tenure.epoch, lsn)) > self.state.primary_end;
+        (matches!(tenure.stage, TenureStage::Active { .. }) && due && advanced)
             .then_some(Change::NotePosition { expect_epoch: tenure.epoch, lsn })
     }
 
     /// Records the new alarms and notices of one member in the history.
-    pub(super) fn note_health(&self) -> Option<Change> {
-        let held = |member: &MemberName| {
+    pub(super) fn record_health(&self) -> Option<Change> {
+        let recorded_alarms = |member: &MemberName| {
             self.state.alarms.get(member).map(Vec::as_slice).unwrap_or_default()
         };
         // A wait that ends before the synchronous standby list would shrink is not worth an event.
-        let patience = Duration::from_millis(self.state.spec.shrink_after_ms) / 2;
+        let min_wait = Duration::from_millis(self.state.spec.shrink_after_ms) / 2;
         for member in self.state.members.keys() {
-            let Some(observed) = self.fresh(member) else { continue };
+            let Some(observed) = self.fresh_report(member) else { continue };
             let report = &observed.report;
             let mut alarms: Vec<Alarm> = report.alarms.iter().map(Alarm::bounded).collect();
-            alarms.extend(self.present().commits_wait(member, patience));
+            alarms.extend(self.live_status().commit_wait_alarm(member, min_wait));
             // A restarted daemon has not examined PostgreSQL until it knows the revision. Unknown is not cleared.
             if report.settings.revision == 0 {
                 let is_primary = self.state.active_primary() == Some(member);
@@ -47,25 +48,26 @@ impl Pass<'_> {
                     needs_examination(alarm.code, is_primary)
                         && report.alarms.iter().all(|reported| reported.code != alarm.code)
                 };
-                alarms.extend(held(member).iter().filter(is_unknown).cloned());
+                alarms.extend(recorded_alarms(member).iter().filter(is_unknown).cloned());
             }
             alarms.truncate(ALARMS_MAX);
             let keys = |list: &[Alarm]| -> BTreeSet<(AlarmCode, String)> {
                 list.iter().map(|a| (a.code, a.subject.clone())).collect()
             };
             let run = report.sequence.run;
-            let known = self.state.noticed.get(member).filter(|s| s.run == run);
-            let known = known.map_or(0, |s| s.number);
-            let new: Vec<_> = report.notices.iter().filter(|n| n.number > known).cloned().collect();
-            if new.is_empty() && keys(&alarms) == keys(held(member)) {
+            let last_recorded = self.state.noticed.get(member).filter(|s| s.run == run);
+            let last_recorded = last_recorded.map_or(0, |s| s.number);
+            let new: Vec<_> =
+                report.notices.iter().filter(|n| n.number > last_recorded).cloned().collect();
+            if new.is_empty() && keys(&alarms) == keys(recorded_alarms(member)) {
                 continue;
             }
-            let number = new.iter().map(|n| n.number).max().unwrap_or(known);
+            let number = new.iter().map(|n| n.number).max().unwrap_or(last_recorded);
             return Some(Change::NoteHealth {
                 member: member.clone(),
                 alarms,
                 notices: new,
-                upto: Sequence { run, number },
+                upto: ReportSequence { run, number },
             });
         }
         None

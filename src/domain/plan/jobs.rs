@@ -2,15 +2,15 @@
 
 use quorate_types::{BootTime, GuardId, MemberName};
 
-use super::operation::switchover_check;
-use super::restart::restart_check;
-use super::{Finding, OperationProblem, Pass, fresh};
+use super::operation::check_switchover;
+use super::restart::check_restart;
+use super::{Finding, OperationProblem, PlanPass, fresh_report};
 use crate::command::Change;
-use crate::observation::{Condition, Data, Observations};
-use crate::operation::{GRACE_MS, Later, Step};
-use crate::state::{ClusterState, Operation, OperationKind, Outcome};
+use crate::observation::{DataDirState, MemberCondition, Observations};
+use crate::operation::{OperationStep, SCHEDULE_GRACE_MS, ScheduledAction};
+use crate::state::{ClusterState, Operation, OperationKind, OperationOutcome};
 
-impl Pass<'_> {
+impl PlanPass<'_> {
     /// Drops proposals that close or grant an epoch while the cluster is paused, and ends an
     /// expired pause.
     pub(super) fn unless_paused(
@@ -28,7 +28,7 @@ impl Pass<'_> {
     }
 
     /// Advances jobs, and finishes those that completed or cannot complete.
-    pub(super) fn attend_jobs(&self, findings: &mut Vec<Finding>) -> Option<Change> {
+    pub(super) fn plan_jobs(&self, findings: &mut Vec<Finding>) -> Option<Change> {
         let mut ended = None;
         for (member, job) in &self.state.jobs {
             if let Some(step) = self.job_step(member, job) {
@@ -36,21 +36,24 @@ impl Pass<'_> {
                 continue;
             }
             let outcome = self.job_outcome(member, job).or_else(|| {
-                if !self.may_be_given_up(member, job) {
+                if !self.may_abort_job(member, job) {
                     return None;
                 }
-                let late = self.since_seen(job)?.as_millis() >= u128::from(job.deadline_ms());
-                let why = format!("not done in time: {}", progress(self.state, self.observed, job));
-                late.then_some(Outcome::Failed { why })
+                let overdue = self.operation_age(job)?.as_millis() >= u128::from(job.deadline_ms());
+                let why = format!(
+                    "not done in time: {}",
+                    describe_progress(self.state, self.observed, job)
+                );
+                overdue.then_some(OperationOutcome::Failed { why })
             });
             match outcome {
                 Some(outcome) => {
                     ended = ended.or(Some(Change::FinishOperation { operation: job.id, outcome }));
                 }
-                None => findings.push(Finding::Working {
+                None => findings.push(Finding::JobRunning {
                     member: member.clone(),
                     operation: job.id,
-                    text: progress(self.state, self.observed, job),
+                    text: describe_progress(self.state, self.observed, job),
                 }),
             }
         }
@@ -63,41 +66,41 @@ impl Pass<'_> {
         let OperationKind::Reinitialise { begun: false, .. } = job.kind else { return None };
         let primary = self.state.active_primary()?;
         let named = self.state.syncs.iter().any(|c| c.members.contains(member));
-        let ready = primary != member && !named && self.fresh(member).is_some();
-        let step = Step::Copy;
+        let ready = primary != member && !named && self.fresh_report(member).is_some();
+        let step = OperationStep::Copy;
         ready.then_some(Change::StepOperation { operation: job.id, step })
     }
 
     /// Checks whether an unfinished job may be aborted. A member that may be about to replace its
     /// data is waited for until it reports that it no longer relies on the old data.
-    fn may_be_given_up(&self, member: &MemberName, job: &Operation) -> bool {
-        !self.state.is_given_up(member)
-            || self
-                .fresh(member)
-                .is_some_and(|o| o.report.data == Data::Incomplete || o.report.copied_for >= job.id)
+    fn may_abort_job(&self, member: &MemberName, job: &Operation) -> bool {
+        !self.state.is_data_discarded(member)
+            || self.fresh_report(member).is_some_and(|o| {
+                o.report.data == DataDirState::Incomplete || o.report.copied_for >= job.id
+            })
     }
 
-    fn job_outcome(&self, member: &MemberName, job: &Operation) -> Option<Outcome> {
-        let failed = |why: String| Some(Outcome::Failed { why });
+    fn job_outcome(&self, member: &MemberName, job: &Operation) -> Option<OperationOutcome> {
+        let failed = |why: String| Some(OperationOutcome::Failed { why });
         if !self.state.members.contains_key(member) {
             return failed(format!("{member} is not a member any more"));
         }
-        let report = &self.fresh(member)?.report;
-        let leads = self.state.open_tenure().is_some_and(|t| t.member == *member);
+        let report = &self.fresh_report(member)?.report;
+        let is_primary = self.state.open_tenure().is_some_and(|t| t.member == *member);
         match &job.kind {
             OperationKind::Reload { .. } => {
                 let reloaded = report.reloaded.as_ref().filter(|r| r.operation >= job.id)?;
                 match reloaded.problem.is_empty() {
-                    true => Some(Outcome::Completed),
+                    true => Some(OperationOutcome::Completed),
                     false => failed(reloaded.problem.clone()),
                 }
             }
-            OperationKind::Restart { guard, .. } => match self.is_back(member, guard) {
-                true => Some(Outcome::Completed),
-                false if leads => failed(format!("{member} became primary meanwhile")),
+            OperationKind::Restart { guard, .. } => match self.has_restarted(member, guard) {
+                true => Some(OperationOutcome::Completed),
+                false if is_primary => failed(format!("{member} became primary meanwhile")),
                 false => None,
             },
-            OperationKind::Reinitialise { .. } if leads => {
+            OperationKind::Reinitialise { .. } if is_primary => {
                 failed(format!("{member} became primary meanwhile"))
             }
             OperationKind::Reinitialise { .. }
@@ -109,10 +112,10 @@ impl Pass<'_> {
                 failed(format!("{member} keeps its old data: {}", copy.error))
             }
             OperationKind::Reinitialise { .. } => match &report.condition {
-                Condition::Standby(view)
+                MemberCondition::Standby(view)
                     if report.copied_for >= job.id && view.counts && view.streaming.is_some() =>
                 {
-                    Some(Outcome::Completed)
+                    Some(OperationOutcome::Completed)
                 }
                 _ => None,
             },
@@ -122,28 +125,30 @@ impl Pass<'_> {
 
     /// Checks whether the member has restarted under a guard other than `guard`, and is streaming
     /// or primary.
-    pub(super) fn is_back(&self, member: &MemberName, guard: &GuardId) -> bool {
-        let report = self.fresh(member).map(|o| &o.report);
+    pub(super) fn has_restarted(&self, member: &MemberName, guard: &GuardId) -> bool {
+        let report = self.fresh_report(member).map(|o| &o.report);
         report.is_some_and(|r| {
-            let another = r.guard.as_ref().is_some_and(|g| g != guard);
+            let restarted = r.guard.as_ref().is_some_and(|g| g != guard);
             let serves = match &r.condition {
-                Condition::Standby(view) => view.streaming.is_some(),
-                Condition::Primary(_) => true,
+                MemberCondition::Standby(view) => view.streaming.is_some(),
+                MemberCondition::Primary(_) => true,
                 _ => false,
             };
-            another && serves
+            restarted && serves
         })
     }
 
     /// Starts scheduled operations that are due, and fails those that could not start in time.
-    pub(super) fn begin_scheduled(&self, findings: &mut Vec<Finding>) -> Option<Change> {
+    pub(super) fn start_scheduled(&self, findings: &mut Vec<Finding>) -> Option<Change> {
         let due = self.state.scheduled.values().filter_map(|op| match &op.kind {
-            OperationKind::Later { at, what } if *at <= self.wall => Some((op, *at, what)),
+            OperationKind::Later { at, what: action } if *at <= self.wall => {
+                Some((op, *at, action))
+            }
             _ => None,
         });
-        for (op, at, what) in due {
-            let late = self.wall.0.saturating_sub(at.0) > GRACE_MS;
-            let why = match (late, self.beginning(op, what)) {
+        for (op, at, action) in due {
+            let overdue = self.wall.0.saturating_sub(at.0) > SCHEDULE_GRACE_MS;
+            let why = match (overdue, self.scheduled_change(op, action)) {
                 (false, Ok(change)) => {
                     let change = Box::new(change);
                     return Some(Change::StartScheduled { operation: op.id, change });
@@ -154,8 +159,8 @@ impl Pass<'_> {
                     each.join("; ")
                 }
             };
-            if late {
-                let outcome = Outcome::Failed { why: format!("its time is over: {why}") };
+            if overdue {
+                let outcome = OperationOutcome::Failed { why: format!("its time is over: {why}") };
                 return Some(Change::FinishOperation { operation: op.id, outcome });
             }
             findings.push(Finding::ScheduledWaits { operation: op.id, why });
@@ -163,17 +168,27 @@ impl Pass<'_> {
         None
     }
 
-    fn beginning(&self, op: &Operation, what: &Later) -> Result<Change, Vec<OperationProblem>> {
-        let (state, seen, now) = (self.state, self.observed, self.now);
+    fn scheduled_change(
+        &self,
+        op: &Operation,
+        action: &ScheduledAction,
+    ) -> Result<Change, Vec<OperationProblem>> {
+        let (state, observations, now) = (self.state, self.observed, self.now);
         let (expect_epoch, by) = (state.epoch, op.by.clone());
-        match what {
-            Later::Switchover { target } => {
-                let target = switchover_check(state, seen, target.as_ref(), now)?;
+        match action {
+            ScheduledAction::Switchover { target } => {
+                let target = check_switchover(state, observations, target.as_ref(), now)?;
                 Ok(Change::StartSwitchover { expect_epoch, target, by })
             }
-            Later::Restart { member, pending_only, in_place } => {
-                let restart =
-                    restart_check(state, seen, member.as_ref(), *pending_only, *in_place, now)?;
+            ScheduledAction::Restart { member, pending_only, in_place } => {
+                let restart = check_restart(
+                    state,
+                    observations,
+                    member.as_ref(),
+                    *pending_only,
+                    *in_place,
+                    now,
+                )?;
                 Ok(Change::StartRestart { expect_epoch, restart, deadline_ms: 0, by })
             }
         }
@@ -181,7 +196,7 @@ impl Pass<'_> {
 }
 
 /// Describes the progress of an operation in one clause; empty if unknown.
-pub fn progress(state: &ClusterState, observed: &Observations, op: &Operation) -> String {
+pub fn describe_progress(state: &ClusterState, observed: &Observations, op: &Operation) -> String {
     let condition = |m: &MemberName| observed.members.get(m).map(|o| &o.report.condition);
     match &op.kind {
         OperationKind::Later { .. } => String::new(),
@@ -207,65 +222,65 @@ pub fn progress(state: &ClusterState, observed: &Observations, op: &Operation) -
             None => "waiting for a member that may be promoted".to_owned(),
         },
         OperationKind::RollingRestart { guards, at, target } => {
-            let another = |(m, old): &(&MemberName, &GuardId)| {
+            let restarted = |(m, old): &(&MemberName, &GuardId)| {
                 let guard = observed.members.get(*m).and_then(|o| o.report.guard.as_ref());
                 guard.is_some_and(|g| g != *old)
             };
-            let done = guards.iter().filter(another).count();
+            let done = guards.iter().filter(restarted).count();
             let turn = match (at, target) {
                 (Some(m), Some(to)) if m == to => format!("; {m} restarts as primary"),
                 (Some(m), Some(to)) => format!("; {m} hands the primary's role to {to}"),
-                (Some(m), None) => match of(condition(m)) {
+                (Some(m), None) => match describe_condition(condition(m)) {
                     None => format!("; it is the turn of {m}"),
-                    Some(doing) => format!("; it is the turn of {m}, which {doing}"),
+                    Some(activity) => format!("; it is the turn of {m}, which {activity}"),
                 },
                 (None, _) => String::new(),
             };
             format!("{done} of {} members restarted{turn}", guards.len())
         }
         OperationKind::Restart { member, .. } | OperationKind::Reload { member } => {
-            clause(member, condition(member))
+            describe_member(member, condition(member))
         }
         OperationKind::Reinitialise { member, .. }
             if state.syncs.iter().any(|c| c.members.contains(member)) =>
         {
             format!("waiting until no commit needs {member} to confirm it")
         }
-        OperationKind::Reinitialise { member, .. } => clause(member, condition(member)),
+        OperationKind::Reinitialise { member, .. } => describe_member(member, condition(member)),
     }
 }
 
 /// Describes a member's activity, including its name; empty if unknown.
-fn clause(member: &MemberName, condition: Option<&Condition>) -> String {
-    of(condition).map(|doing| format!("{member} {doing}")).unwrap_or_default()
+fn describe_member(member: &MemberName, condition: Option<&MemberCondition>) -> String {
+    describe_condition(condition).map(|activity| format!("{member} {activity}")).unwrap_or_default()
 }
 
 /// Describes a member's activity as a clause that follows its name; `None` while it is temporarily
 /// unknown.
-fn of(condition: Option<&Condition>) -> Option<String> {
+fn describe_condition(condition: Option<&MemberCondition>) -> Option<String> {
     Some(match condition {
         None => "has not reported".to_owned(),
-        Some(Condition::Unknown) => return None,
-        Some(Condition::Down | Condition::Adoptable(_)) => "is down".to_owned(),
-        Some(Condition::Starting) => "starts".to_owned(),
-        Some(Condition::Initialising) => "makes its data directory".to_owned(),
-        Some(Condition::BootstrapFailed { why }) => format!("could not make its data: {why}"),
-        Some(Condition::Rewinding) => "is being rewound".to_owned(),
-        Some(Condition::Cloning { source, done_bytes, total_bytes: 0 }) => {
+        Some(MemberCondition::Unknown) => return None,
+        Some(MemberCondition::Down | MemberCondition::Adoptable(_)) => "is down".to_owned(),
+        Some(MemberCondition::Starting) => "starts".to_owned(),
+        Some(MemberCondition::Initialising) => "makes its data directory".to_owned(),
+        Some(MemberCondition::BootstrapFailed { why }) => format!("could not make its data: {why}"),
+        Some(MemberCondition::Rewinding) => "is being rewound".to_owned(),
+        Some(MemberCondition::Cloning { source, done_bytes, total_bytes: 0 }) => {
             format!("is copied from {source}, {done_bytes} bytes so far")
         }
-        Some(Condition::Cloning { source, done_bytes, total_bytes }) => {
+        Some(MemberCondition::Cloning { source, done_bytes, total_bytes }) => {
             let percent = done_bytes.saturating_mul(100) / total_bytes;
             format!("is copied from {source}, {} %", percent.min(100))
         }
-        Some(Condition::Standby(view)) if view.streaming.is_none() => {
+        Some(MemberCondition::Standby(view)) if view.streaming.is_none() => {
             "runs, and does not stream yet".to_owned()
         }
-        Some(Condition::Standby(view)) if !view.counts => {
+        Some(MemberCondition::Standby(view)) if !view.counts => {
             "streams, and its copy is not proven yet".to_owned()
         }
-        Some(Condition::Standby(_)) => "streams".to_owned(),
-        Some(Condition::Primary(_)) => "is primary".to_owned(),
+        Some(MemberCondition::Standby(_)) => "streams".to_owned(),
+        Some(MemberCondition::Primary(_)) => "is primary".to_owned(),
     })
 }
 
@@ -275,7 +290,7 @@ pub(super) fn running_guard(
     member: &MemberName,
     now: BootTime,
 ) -> Result<GuardId, OperationProblem> {
-    let silent = || OperationProblem::Silent(member.clone());
-    let report = &fresh(observed, member, now).ok_or_else(silent)?.report;
+    let unreachable = || OperationProblem::NotReporting(member.clone());
+    let report = &fresh_report(observed, member, now).ok_or_else(unreachable)?.report;
     report.guard.clone().ok_or_else(|| OperationProblem::NotRunning(member.clone()))
 }

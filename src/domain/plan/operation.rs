@@ -3,24 +3,25 @@
 
 use std::time::Duration;
 
-use quorate_types::space::Level;
+use quorate_types::space::SpaceLevel;
 use quorate_types::{BootTime, Lsn, MemberName};
 
 use super::ranking::{is_unreachable, readiness_failures};
-use super::slots::{lacked_slots, listed};
+use super::slots::{format_slot_names, slots_missing_on};
 use super::version::is_outdated;
 use super::{
-    FAILOVER_DEADLINE, FRESH, Finding, Pass, SWITCHOVER_DEADLINE, SWITCHOVER_LAG_BYTES_MAX, fresh,
+    FAILOVER_DEADLINE, Finding, PlanPass, REPORT_TTL, SWITCHOVER_DEADLINE,
+    SWITCHOVER_LAG_BYTES_MAX, fresh_report,
 };
-use crate::candidate::Refusal;
+use crate::candidate::CandidateRefusal;
 use crate::command::Change;
-use crate::observation::{Condition, Data, Observations, PrimaryView};
+use crate::observation::{DataDirState, MemberCondition, Observations, PrimaryView};
 use crate::operation;
 use crate::rule::Rule;
-use crate::state::{ClusterState, Operation, OperationKind, Outcome, Tenure};
+use crate::state::{ClusterState, Operation, OperationKind, OperationOutcome, Tenure};
 
-impl Pass<'_> {
-    pub(super) fn attend_operation(
+impl PlanPass<'_> {
+    pub(super) fn plan_operation(
         &self,
         tenure: &Tenure,
         findings: &mut Vec<Finding>,
@@ -35,29 +36,31 @@ impl Pass<'_> {
             return self.begin_restore(tenure, findings);
         }
         if let OperationKind::RollingRestart { guards, at, target: None } = &op.kind {
-            return self.roll(op, guards, at.as_ref(), tenure, findings);
+            return self.plan_rolling_restart(op, guards, at.as_ref(), tenure, findings);
         }
-        let target = op.kind.handover()?;
+        let target = op.kind.handover_target()?;
         let waited = self.since_handover(op).unwrap_or_default();
-        let problem = match self.fresh(target) {
+        let problem = match self.fresh_report(target) {
             _ if waited >= stop_deadline(op) => {
                 Some(format!("the primary did not stop within {} s", waited.as_secs()))
             }
             // An in-place restart: the target is the primary that stops.
             _ if *target == tenure.member => None,
             // A newly elected leader has no reports yet.
-            None if self.now.since(self.ledger.elected()) <= FRESH => None,
+            None if self.now.since(self.ledger.elected()) <= REPORT_TTL => None,
             None => Some(format!("{target} does not report any more")),
             // An unknown state is not a failure; the deadline bounds the wait.
             Some(o) => match &o.report.condition {
-                Condition::Standby(_) | Condition::Unknown | Condition::Starting => None,
+                MemberCondition::Standby(_)
+                | MemberCondition::Unknown
+                | MemberCondition::Starting => None,
                 _ => Some(format!("{target} is not a running standby any more")),
             },
         };
         match problem {
             Some(why) => {
                 findings.push(Finding::OperationFailed { why: why.clone() });
-                let outcome = Outcome::Failed { why };
+                let outcome = OperationOutcome::Failed { why };
                 Some(Change::FinishOperation { operation: op.id, outcome })
             }
             None => {
@@ -68,17 +71,17 @@ impl Pass<'_> {
     }
 }
 
-impl Pass<'_> {
+impl PlanPass<'_> {
     /// Returns the time since this leader first saw the operation running.
-    pub(super) fn since_seen(&self, op: &Operation) -> Option<Duration> {
+    pub(super) fn operation_age(&self, op: &Operation) -> Option<Duration> {
         self.observed.operations_seen.get(&op.id).map(|at| self.now.since(*at))
     }
 
     /// Returns the time since this leader saw the handover request or, for operations without a
     /// handover, since it first saw the operation.
     pub(super) fn since_handover(&self, op: &Operation) -> Option<Duration> {
-        let handing = self.observed.handover_seen.filter(|(id, _)| *id == op.id);
-        handing.map(|(_, at)| self.now.since(at)).or_else(|| self.since_seen(op))
+        let handover = self.observed.handover_seen.filter(|(id, _)| *id == op.id);
+        handover.map(|(_, at)| self.now.since(at)).or_else(|| self.operation_age(op))
     }
 }
 
@@ -94,7 +97,7 @@ fn stop_deadline(op: &Operation) -> Duration {
 }
 
 /// Returns how long finding and promoting a candidate may take before the operation fails.
-pub(super) fn takeover_deadline(op: &Operation) -> Duration {
+pub(super) fn failover_deadline(op: &Operation) -> Duration {
     match op.kind {
         OperationKind::RestartPrimary { .. } | OperationKind::Restore { .. } => {
             FAILOVER_DEADLINE.max(Duration::from_millis(op.deadline_ms()))
@@ -113,11 +116,11 @@ pub enum OperationProblem {
     #[error("{0} is the primary already")]
     AlreadyPrimary(MemberName),
     #[error("operation {0} is under way")]
-    OperationUnderWay(u64),
+    OperationInProgress(u64),
     #[error("{0} is tagged nofailover, or applies WAL late")]
     Tagged(MemberName),
     #[error("{0} does not report")]
-    Silent(MemberName),
+    NotReporting(MemberName),
     #[error("{0} does not stream from the primary")]
     NotStreaming(MemberName),
     /// The target was cloned or rewound and does not count in quorums yet.
@@ -127,7 +130,7 @@ pub enum OperationProblem {
     NoSpace(MemberName),
     /// The target refuses all client connections.
     #[error("{0} lets no client in: see its alarm new-connection in `hactl status`")]
-    Barred(MemberName),
+    RefusesClients(MemberName),
     /// A readiness check of the target fails.
     #[error("{member} is not ready to be promoted: {error}")]
     NotReady {
@@ -149,7 +152,7 @@ pub enum OperationProblem {
     },
     /// There would be no read quorum after the primary stopped.
     #[error("after the primary stopped no member could be promoted: {0}")]
-    NoQuorum(Refusal),
+    NoQuorum(CandidateRefusal),
     #[error("no standby is fit to become primary")]
     NoTarget,
     #[error("the cluster is paused by {0}")]
@@ -173,7 +176,7 @@ pub enum OperationProblem {
         "without {member} fewer than {floor} standbys could confirm commits, and write_quorum_min \
          is {floor}"
     )]
-    Needed {
+    NeededForQuorum {
         member: MemberName,
         /// Minimum number of acknowledgments.
         floor: u32,
@@ -189,13 +192,13 @@ impl OperationProblem {
             OperationProblem::NoPrimary => rule!("switchover.primary"),
             OperationProblem::UnknownMember(_) => rule!("member.exists"),
             OperationProblem::AlreadyPrimary(_) => rule!("switchover.target-is-standby"),
-            OperationProblem::OperationUnderWay(_) => rule!("operation.one-at-a-time"),
+            OperationProblem::OperationInProgress(_) => rule!("operation.one-at-a-time"),
             OperationProblem::Tagged(_) => rule!("switchover.target-tag"),
-            OperationProblem::Silent(_) => rule!("switchover.target-reports"),
+            OperationProblem::NotReporting(_) => rule!("switchover.target-reports"),
             OperationProblem::NotStreaming(_) => rule!("switchover.target-streams"),
             OperationProblem::Unproven(_) => rule!("switchover.target-proven"),
             OperationProblem::NoSpace(_) => rule!("switchover.target-room"),
-            OperationProblem::Barred(_) => rule!("switchover.target-sessions"),
+            OperationProblem::RefusesClients(_) => rule!("switchover.target-sessions"),
             OperationProblem::NotReady { .. } => rule!("switchover.target-ready"),
             OperationProblem::OlderNodes => rule!("operation.version"),
             OperationProblem::Outdated(_) => rule!("switchover.target-version"),
@@ -208,47 +211,47 @@ impl OperationProblem {
             OperationProblem::IsPrimary(_) => rule!("operation.standby-only"),
             OperationProblem::NothingPending => rule!("restart.pending"),
             OperationProblem::NotRunning(_) => rule!("restart.running"),
-            OperationProblem::Needed { .. } => rule!("reinitialise.write-quorum"),
+            OperationProblem::NeededForQuorum { .. } => rule!("reinitialise.write-quorum"),
             OperationProblem::PrimaryHealthy(_) => rule!("failover.primary-gone"),
         }
     }
 }
 
 /// Checks whether a switchover can start now, and returns its target.
-pub fn switchover_check(
+pub fn check_switchover(
     state: &ClusterState,
     observed: &Observations,
     target: Option<&MemberName>,
     now: BootTime,
 ) -> Result<MemberName, Vec<OperationProblem>> {
-    switchover_check_with(state, observed, target, Slots::Needed, now)
+    check_switchover_with(state, observed, target, SlotPolicy::Required, now)
 }
 
-/// Like `switchover_check`, but the operator may choose to lose client slots.
-pub fn switchover_check_with(
+/// Like `check_switchover`, but the operator may choose to lose client slots.
+pub fn check_switchover_with(
     state: &ClusterState,
     observed: &Observations,
     target: Option<&MemberName>,
-    slots: Slots,
+    slots: SlotPolicy,
     now: BootTime,
 ) -> Result<MemberName, Vec<OperationProblem>> {
-    free(state)?;
+    ensure_idle(state)?;
     best_target(state, observed, target, slots, now)
 }
 
 /// How a switchover treats client slots that are not yet synchronized to the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Slots {
+pub enum SlotPolicy {
     /// The switchover is refused without them.
-    Needed,
+    Required,
     /// The slots are lost, and their clients must start over.
-    GivenUp,
+    AllowLoss,
 }
 
 /// Checks that no cluster-wide operation is running and the cluster is not paused.
-pub(super) fn free(state: &ClusterState) -> Result<(), Vec<OperationProblem>> {
+pub(super) fn ensure_idle(state: &ClusterState) -> Result<(), Vec<OperationProblem>> {
     if let Some(op) = &state.operation {
-        return Err(vec![OperationProblem::OperationUnderWay(op.id)]);
+        return Err(vec![OperationProblem::OperationInProgress(op.id)]);
     }
     if let Some(paused) = &state.paused {
         return Err(vec![OperationProblem::Paused(paused.by.clone())]);
@@ -261,35 +264,35 @@ pub(super) fn best_target(
     state: &ClusterState,
     observed: &Observations,
     target: Option<&MemberName>,
-    slots: Slots,
+    slots: SlotPolicy,
     now: BootTime,
 ) -> Result<MemberName, Vec<OperationProblem>> {
     let Some(primary) = state.active_primary() else {
         return Err(vec![OperationProblem::NoPrimary]);
     };
     let missing = |target: &MemberName| match slots {
-        Slots::Needed => missing_slots(state, observed, target, now),
-        Slots::GivenUp => None,
+        SlotPolicy::Required => missing_slots(state, observed, target, now),
+        SlotPolicy::AllowLoss => None,
     };
     if let Some(target) = target {
         let mut problems = target_problems(state, observed, primary, target, now);
         problems.extend(missing(target));
         return if problems.is_empty() { Ok(target.clone()) } else { Err(problems) };
     }
-    let mut fit: Vec<&MemberName> = state
+    let mut eligible: Vec<&MemberName> = state
         .members
         .keys()
         .filter(|m| target_problems(state, observed, primary, m, now).is_empty())
         .collect();
-    let flushed = |m: &MemberName| match primary_of(state, observed, now) {
+    let flushed = |m: &MemberName| match current_primary_view(state, observed, now) {
         Some(view) => view.standbys.get(m).map_or(Lsn(0), |s| s.flushed),
         None => Lsn(0),
     };
     let priority = |m: &MemberName| state.members.get(m).map_or(0, |x| x.priority);
-    fit.sort_by(|a, b| {
+    eligible.sort_by(|a, b| {
         (priority(b), flushed(b)).cmp(&(priority(a), flushed(a))).then_with(|| a.cmp(b))
     });
-    match fit.iter().find(|m| missing(m).is_none()).or(fit.first()) {
+    match eligible.iter().find(|m| missing(m).is_none()).or(eligible.first()) {
         Some(best) => {
             missing(best).map_or_else(|| Ok((*best).clone()), |problem| Err(vec![problem]))
         }
@@ -305,19 +308,19 @@ fn missing_slots(
     target: &MemberName,
     now: BootTime,
 ) -> Option<OperationProblem> {
-    let lacked = lacked_slots(state, observed, target, now);
-    let slots = listed(lacked.into_iter().filter(|slot| slot.copied));
+    let absent = slots_missing_on(state, observed, target, now);
+    let slots = format_slot_names(absent.into_iter().filter(|slot| slot.copied));
     (!slots.is_empty()).then(|| OperationProblem::SlotsMissing { member: target.clone(), slots })
 }
 
-pub(super) fn primary_of<'a>(
+pub(super) fn current_primary_view<'a>(
     state: &ClusterState,
     observed: &'a Observations,
     now: BootTime,
 ) -> Option<&'a PrimaryView> {
     let tenure = state.open_tenure()?;
-    match &fresh(observed, &tenure.member, now)?.report.condition {
-        Condition::Primary(view) if view.epoch == tenure.epoch => Some(view),
+    match &fresh_report(observed, &tenure.member, now)?.report.condition {
+        MemberCondition::Primary(view) if view.epoch == tenure.epoch => Some(view),
         _ => None,
     }
 }
@@ -336,23 +339,23 @@ pub(super) fn target_problems(
         return vec![OperationProblem::AlreadyPrimary(target.clone())];
     }
     let mut problems = Vec::new();
-    if !member.may_lead() {
+    if !member.is_promotable() {
         problems.push(OperationProblem::Tagged(target.clone()));
     }
     if let Some(job) = state.jobs.get(target) {
         problems.push(OperationProblem::Busy { member: target.clone(), id: job.id });
     }
-    let Some(own) = fresh(observed, target, now) else {
-        problems.push(OperationProblem::Silent(target.clone()));
+    let Some(latest) = fresh_report(observed, target, now) else {
+        problems.push(OperationProblem::NotReporting(target.clone()));
         return problems;
     };
-    match &own.report.condition {
-        Condition::Standby(view) if !view.counts => {
+    match &latest.report.condition {
+        MemberCondition::Standby(view) if !view.counts => {
             problems.push(OperationProblem::Unproven(target.clone()));
         }
         _ => {}
     }
-    if own.report.disks.level() == Level::Critical {
+    if latest.report.disks.level() == SpaceLevel::Critical {
         problems.push(OperationProblem::NoSpace(target.clone()));
     }
     if is_outdated(observed, target) {
@@ -366,16 +369,16 @@ pub(super) fn target_problems(
         let error = "no other standby can open a replication connection to it".to_owned();
         problems.push(OperationProblem::NotReady { member: target.clone(), error });
     }
-    if own.report.service.barred {
-        problems.push(OperationProblem::Barred(target.clone()));
+    if latest.report.service.barred {
+        problems.push(OperationProblem::RefusesClients(target.clone()));
     }
-    let Some(view) = primary_of(state, observed, now) else {
-        problems.push(OperationProblem::Silent(primary.clone()));
+    let Some(view) = current_primary_view(state, observed, now) else {
+        problems.push(OperationProblem::NotReporting(primary.clone()));
         return problems;
     };
     match view.standbys.get(target) {
-        Some(seen) if seen.streaming => {
-            let lag_bytes = view.flushed.0.saturating_sub(seen.flushed.0);
+        Some(progress) if progress.streaming => {
+            let lag_bytes = view.flushed.0.saturating_sub(progress.flushed.0);
             if lag_bytes > SWITCHOVER_LAG_BYTES_MAX {
                 problems.push(OperationProblem::Lagging {
                     member: target.clone(),
@@ -390,22 +393,22 @@ pub(super) fn target_problems(
 }
 
 /// Checks whether a manual failover can start now.
-pub fn failover_check(
+pub fn check_failover(
     state: &ClusterState,
     observed: &Observations,
-    ledger_silence: Option<Duration>,
+    lease_age: Option<Duration>,
     target: Option<&MemberName>,
     accept_data_loss: bool,
     now: BootTime,
 ) -> Result<(), Vec<OperationProblem>> {
-    let mut problems = free(state).err().unwrap_or_default();
+    let mut problems = ensure_idle(state).err().unwrap_or_default();
     if let Some(target) = target
         && !state.members.contains_key(target)
     {
         problems.push(OperationProblem::UnknownMember(target.clone()));
     }
     if let Some(target) = target
-        && state.members.get(target).is_some_and(|m| !m.may_lead())
+        && state.members.get(target).is_some_and(|m| !m.is_promotable())
     {
         problems.push(OperationProblem::Tagged(target.clone()));
     }
@@ -418,10 +421,10 @@ pub fn failover_check(
         problems.push(OperationProblem::NoPrimary);
     }
     // A primary is healthy if it renews its lease and reports itself as primary.
-    let renews = ledger_silence.is_some_and(|s| s < state.spec.timing.suspect());
+    let renews = lease_age.is_some_and(|s| s < state.spec.timing.suspect_timeout());
     if let Some(primary) = state.active_primary()
         && renews
-        && primary_of(state, observed, now).is_some()
+        && current_primary_view(state, observed, now).is_some()
         && !accept_data_loss
     {
         problems.push(OperationProblem::PrimaryHealthy(primary.clone()));
@@ -430,7 +433,7 @@ pub fn failover_check(
 }
 
 /// Checks whether `member` can be reinitialized now, which discards its data.
-pub fn reinitialise_check(
+pub fn check_reinitialize(
     state: &ClusterState,
     observed: &Observations,
     member: &MemberName,
@@ -438,27 +441,28 @@ pub fn reinitialise_check(
 ) -> Result<(), Vec<OperationProblem>> {
     let mut problems = standby_problems(state, member);
     if problems.is_empty() {
-        if fresh(observed, member, now).is_none() {
-            problems.push(OperationProblem::Silent(member.clone()));
+        if fresh_report(observed, member, now).is_none() {
+            problems.push(OperationProblem::NotReporting(member.clone()));
         }
         let floor = state.spec.write_quorum_min;
         let primary = state.active_primary();
         // Standbys that can acknowledge commits in its place.
         let others = state.members.iter().filter(|(name, m)| {
-            let able = primary.is_some_and(|p| *name != p && m.may_confirm(p));
-            let there = fresh(observed, name, now).is_some_and(|o| {
-                matches!(&o.report.condition, Condition::Standby(v) if v.counts && v.streaming.is_some())
+            let able = primary.is_some_and(|p| *name != p && m.may_acknowledge(p));
+            let streaming = fresh_report(observed, name, now).is_some_and(|o| {
+                matches!(&o.report.condition, MemberCondition::Standby(v) if v.counts && v.streaming.is_some())
             });
-            *name != member && able && there && state.reinitialisation_of(name).is_none()
+            *name != member && able && streaming && state.reinit_operation_id(name).is_none()
         });
         // A member whose data is inaccessible acknowledges nothing anyway, and has no other way to
         // recover.
-        let unseen = fresh(observed, member, now).is_some_and(|o| {
-            (&o.report.data, &o.report.condition) == (&Data::Unknown, &Condition::Down)
+        let inaccessible = fresh_report(observed, member, now).is_some_and(|o| {
+            (&o.report.data, &o.report.condition)
+                == (&DataDirState::Unknown, &MemberCondition::Down)
         });
         let counted = state.current_sync().is_some_and(|c| c.members.contains(member));
-        if counted && !unseen && others.count() < floor as usize {
-            problems.push(OperationProblem::Needed { member: member.clone(), floor });
+        if counted && !inaccessible && others.count() < floor as usize {
+            problems.push(OperationProblem::NeededForQuorum { member: member.clone(), floor });
         }
     }
     if problems.is_empty() { Ok(()) } else { Err(problems) }
@@ -470,7 +474,7 @@ pub(super) fn standby_problems(state: &ClusterState, member: &MemberName) -> Vec
         return vec![OperationProblem::UnknownMember(member.clone())];
     }
     if let Some(op) = &state.operation {
-        return vec![OperationProblem::OperationUnderWay(op.id)];
+        return vec![OperationProblem::OperationInProgress(op.id)];
     }
     if let Some(job) = state.jobs.get(member) {
         return vec![OperationProblem::Busy { member: member.clone(), id: job.id }];

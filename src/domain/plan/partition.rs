@@ -5,30 +5,30 @@ use std::time::Duration;
 
 use quorate_types::MemberName;
 
-use super::{FRESH, Finding, Pass};
-use crate::candidate::{self, Proof};
+use super::{Finding, PlanPass, REPORT_TTL};
+use crate::candidate::{self, GrantProof};
 use crate::command::Change;
 use crate::event::EventKind;
-use crate::level::Level;
+use crate::level::FeatureLevel;
 use crate::mutant::{Mutant, without};
-use crate::observation::{PrimaryView, Sealed};
+use crate::observation::{PrimaryView, SealedState};
 use crate::state::{CloseReason, Tenure};
 
 /// Minimum time for which commits wait before an unreachable primary is replaced.
-const BLOCKED_MIN: Duration = Duration::from_secs(10);
+const BLOCKED_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 /// Minimum time between two such failovers.
 const FAILOVER_INTERVAL: Duration = Duration::from_secs(300);
 /// How long the replaced primary is excluded as a candidate. After that, it is better than no
 /// primary.
-const EXCLUDED_FOR: Duration = Duration::from_secs(10);
+const EXCLUSION_TTL: Duration = Duration::from_secs(10);
 /// For this long after a failover for a lost lease, a network outage must last `suspect_ms` to
 /// cause another.
-const DAMPING: Duration = Duration::from_secs(60);
+const DAMPING_INTERVAL: Duration = Duration::from_secs(60);
 
-impl Pass<'_> {
+impl PlanPass<'_> {
     /// Closes the epoch of a primary whose commits wait because its standbys cannot connect to it. This
     /// decides availability only: the grant needs the usual seals and the end of the lease.
-    pub(super) fn primary_unreachable(
+    pub(super) fn close_if_replication_blocked(
         &self,
         tenure: &Tenure,
         view: Option<&PrimaryView>,
@@ -37,31 +37,31 @@ impl Pass<'_> {
         let (view, sync) = (view?, self.state.current_sync()?);
         let connected = sync.members.iter().filter(|name| view.standbys.contains_key(*name));
         if connected.count() >= sync.w as usize
-            || self.observed.level < Level::THIRD
+            || self.observed.level < FeatureLevel::THIRD
             || self.state.operation.is_some()
             || without(Mutant::UnreachablePrimaryKept)
         {
             return None;
         }
         // Removing the standbys from the synchronous configuration comes first, where that is allowed.
-        let delay =
-            (Duration::from_millis(self.state.spec.shrink_after_ms) + FRESH).max(BLOCKED_MIN);
+        let delay = (Duration::from_millis(self.state.spec.shrink_after_ms) + REPORT_TTL)
+            .max(BLOCKED_TIMEOUT_MIN);
         let epoch_seen = self.observed.epoch_seen.map(|(_, at)| at);
         let reachable_from = |name: &MemberName| {
-            let blocked = self.fresh(name)?.report.connectivity.blocked.as_ref()?;
-            let streamed =
-                self.since(self.observed.last_streaming.get(name).copied().or(epoch_seen));
+            let blocked = self.fresh_report(name)?.report.connectivity.blocked.as_ref()?;
+            let streamed = self
+                .clamp_to_election(self.observed.last_streaming.get(name).copied().or(epoch_seen));
             let lasts = self.now.since(streamed) >= delay && !view.standbys.contains_key(name);
             (blocked.epoch == tenure.epoch && lasts).then_some(&blocked.reachable)
         };
-        let likely = self.likely(true);
-        let blocked = likely.iter().filter_map(|s| Some((&s.member, reachable_from(&s.member)?)));
+        let seals = self.predicted_seals(true);
+        let blocked = seals.iter().filter_map(|s| Some((&s.member, reachable_from(&s.member)?)));
         let standbys = mutually_reachable(blocked.collect());
-        let quorum: Vec<Sealed> =
-            likely.iter().filter(|s| standbys.contains(&s.member)).cloned().collect();
+        let quorum: Vec<SealedState> =
+            seals.iter().filter(|s| standbys.contains(&s.member)).cloned().collect();
         // One of them becomes the primary, and needs W others to acknowledge its commits.
         if quorum.len() <= sync.w as usize
-            || candidate::choose(self.state, &quorum, None, Proof::Quorum).is_err()
+            || candidate::choose(self.state, &quorum, None, GrantProof::Quorum).is_err()
         {
             return None;
         }
@@ -89,12 +89,13 @@ impl Pass<'_> {
     /// would win the failover if it were sealed first.
     pub(super) fn is_excluded(&self, member: &MemberName) -> bool {
         let closed = self.observed.closed_seen.map_or(self.now, |(_, at)| at);
-        self.was_unreachable(member) && self.now.since(closed) < EXCLUDED_FOR
+        self.was_unreachable(member) && self.now.since(closed) < EXCLUSION_TTL
     }
 
     /// Whether a lease was lost so recently that the next short outage must not move the primary again.
     pub(super) fn is_damped(&self) -> bool {
-        self.time_left(CloseReason::LeaseLost, DAMPING).is_some() && !without(Mutant::NoDamping)
+        self.time_left(CloseReason::LeaseLost, DAMPING_INTERVAL).is_some()
+            && !without(Mutant::NoDamping)
     }
 
     /// Returns what remains of `interval` since the last epoch was closed for `reason`. It uses the

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, MemberName};
 
-use super::{Finding, Pass, TARGET_WAIT, fresh};
+use super::{Finding, PlanPass, TARGET_SEAL_TIMEOUT, fresh_report};
 use crate::alarm::Alarm;
-use crate::candidate::{self, Proof, Refusal};
+use crate::candidate::{self, CandidateRefusal, GrantProof};
 use crate::catch_up::{self, CatchUp};
-use crate::level::Level;
+use crate::level::FeatureLevel;
 use crate::mutant::{self, Mutant};
-use crate::observation::{Condition, Observations, Sealed};
-use crate::operation::wished;
+use crate::observation::{MemberCondition, Observations, SealedState};
+use crate::operation::requested_primary;
 use crate::readiness;
 use crate::state::ClusterState;
 
@@ -39,9 +39,9 @@ enum Handicap {
 }
 
 /// The outcome of ranking the sealed members.
-pub(super) enum Selection {
+pub(super) enum CandidateSelection {
     /// Grant the next epoch to `chosen`.
-    Grant { evidence: Vec<Sealed>, chosen: Sealed },
+    Grant { evidence: Vec<SealedState>, chosen: SealedState },
     /// A fitter member has to fetch WAL first.
     CatchUp(CatchUp),
 }
@@ -53,17 +53,17 @@ pub(super) fn readiness_failures<'a>(
     member: &MemberName,
     now: BootTime,
 ) -> Vec<&'a Alarm> {
-    let Some(own) = fresh(observed, member, now) else { return Vec::new() };
-    let primary = state.active_primary().and_then(|primary| fresh(observed, primary, now));
+    let Some(latest) = fresh_report(observed, member, now) else { return Vec::new() };
+    let primary = state.active_primary().and_then(|primary| fresh_report(observed, primary, now));
     let is_up = |peer: &str| {
         let peer = state.members.keys().find(|name| name.as_str() == peer);
-        match peer.and_then(|peer| fresh(observed, peer, now)).map(|o| &o.report.condition) {
-            Some(Condition::Standby(_)) => true,
-            Some(Condition::Primary(_)) => state.active_primary().is_some(),
+        match peer.and_then(|peer| fresh_report(observed, peer, now)).map(|o| &o.report.condition) {
+            Some(MemberCondition::Standby(_)) => true,
+            Some(MemberCondition::Primary(_)) => state.active_primary().is_some(),
             _ => false,
         }
     };
-    readiness::failures(&own.report, primary.map(|o| &*o.report), is_up)
+    readiness::failures(&latest.report, primary.map(|o| &*o.report), is_up)
 }
 
 /// Whether none of the standbys that would acknowledge the commits of `member` can connect to it.
@@ -75,28 +75,32 @@ pub(super) fn is_unreachable(
 ) -> bool {
     let peers = state.members.keys().filter(|name| *name != member);
     let mut standbys = peers
-        .filter(|name| state.may_confirm(name, member))
-        .filter_map(|name| fresh(observed, name, now))
-        .filter(|o| matches!(o.report.condition, Condition::Standby(_)))
+        .filter(|name| state.may_acknowledge(name, member))
+        .filter_map(|name| fresh_report(observed, name, now))
+        .filter(|o| matches!(o.report.condition, MemberCondition::Standby(_)))
         .peekable();
     standbys.peek().is_some() && standbys.all(|o| readiness::cannot_reach(&o.report, member))
 }
 
-impl Pass<'_> {
+impl PlanPass<'_> {
     fn handicap(&self, member: &MemberName) -> Handicap {
         if !self.has_space(member) {
             return Handicap::NoSpace;
         }
         // An operator who names the member overrides everything that was known at that time.
-        let naming = self.state.operation.as_ref().filter(|op| wished(op).as_ref() == Some(member));
+        let naming = self
+            .state
+            .operation
+            .as_ref()
+            .filter(|op| requested_primary(op).as_ref() == Some(member));
         let named_at = naming.and_then(|op| self.observed.operations_seen.get(&op.id));
-        if let Some(failed_at) = self.observed.gave_up.get(member)
+        if let Some(failed_at) = self.observed.failed_promotions.get(member)
             && named_at.is_none_or(|named_at| failed_at >= named_at)
             && !mutant::without(Mutant::FailedPromotionKeepsRank)
         {
             return Handicap::Failed(*failed_at);
         }
-        if candidate::wish(self.state, self.wall).as_ref() == Some(member) {
+        if candidate::preferred_candidate(self.state, self.wall).as_ref() == Some(member) {
             return Handicap::None;
         }
         if self.was_unreachable(member) {
@@ -113,11 +117,11 @@ impl Pass<'_> {
 
     /// Marks every member that is less fit than the fittest of those with the most WAL. Controllers of
     /// all releases rank the mark last among equals.
-    pub(super) fn ranked(&self, evidence: &[Sealed]) -> Vec<Sealed> {
-        let end = evidence.iter().map(Sealed::end).max();
-        let longest = evidence.iter().filter(|sealed| Some(sealed.end()) == end);
+    pub(super) fn ranked(&self, evidence: &[SealedState]) -> Vec<SealedState> {
+        let end = evidence.iter().map(SealedState::wal_end).max();
+        let longest = evidence.iter().filter(|sealed| Some(sealed.wal_end()) == end);
         let least = longest.map(|sealed| self.handicap(&sealed.member)).min();
-        let mark = |sealed: &Sealed| Sealed {
+        let mark = |sealed: &SealedState| SealedState {
             no_room: sealed.no_room || Some(self.handicap(&sealed.member)) > least,
             ..sealed.clone()
         };
@@ -125,50 +129,56 @@ impl Pass<'_> {
     }
 
     /// Selects the fittest member that `proof` allows, now or after a catch-up.
-    pub(super) fn select(&self, sealed: &[Sealed], proof: Proof) -> Result<Selection, Refusal> {
-        let wish = candidate::wish(self.state, self.wall);
-        let grant = |evidence: &[Sealed]| {
+    pub(super) fn select(
+        &self,
+        sealed: &[SealedState],
+        proof: GrantProof,
+    ) -> Result<CandidateSelection, CandidateRefusal> {
+        let preferred = candidate::preferred_candidate(self.state, self.wall);
+        let grant = |evidence: &[SealedState]| {
             let evidence = self.ranked(evidence);
-            let chosen = candidate::choose(self.state, &evidence, wish.as_ref(), proof)?.clone();
-            Ok::<_, Refusal>(Selection::Grant { evidence, chosen })
+            let chosen =
+                candidate::choose(self.state, &evidence, preferred.as_ref(), proof)?.clone();
+            Ok::<_, CandidateRefusal>(CandidateSelection::Grant { evidence, chosen })
         };
-        let everybody = self.ranked(sealed);
-        let longest = candidate::choose(self.state, &everybody, wish.as_ref(), proof)?;
-        let mut candidates: Vec<&Sealed> = sealed.iter().filter(|s| !s.no_room).collect();
-        candidates.sort_by_key(|s| (self.handicap(&s.member), Reverse(s.end())));
+        let ranked_seals = self.ranked(sealed);
+        let longest = candidate::choose(self.state, &ranked_seals, preferred.as_ref(), proof)?;
+        let mut candidates: Vec<&SealedState> = sealed.iter().filter(|s| !s.no_room).collect();
+        candidates.sort_by_key(|s| (self.handicap(&s.member), Reverse(s.wal_end())));
         // Without the read quorum, leaving WAL behind loses commits. Only a member that cannot be
         // promoted at all justifies that.
-        let lossless = proof == Proof::Quorum;
+        let lossless = proof == GrantProof::Quorum;
         let hopeless = self.handicap(&longest.member) > Handicap::Unreachable;
         // Each candidate gets one attempt to reach this end of WAL, in their order.
-        let tried = catch_up::current(self.state).filter(|o| o.source.end() >= longest.end());
+        let tried =
+            catch_up::current(self.state).filter(|o| o.source.wal_end() >= longest.wal_end());
         let last_tried = tried.and_then(|o| candidates.iter().position(|s| s.member == o.member));
         for (rank, next) in candidates.into_iter().enumerate() {
-            let witnesses: Vec<Sealed> =
-                sealed.iter().filter(|s| s.end() <= next.end()).cloned().collect();
+            let witnesses: Vec<SealedState> =
+                sealed.iter().filter(|s| s.wal_end() <= next.wal_end()).cloned().collect();
             let direct = grant(&witnesses).ok();
             if (direct.is_none() || !lossless)
                 && last_tried.is_none_or(|last| rank > last)
                 && let Some(order) = self.catch_up_order(next, longest)
             {
-                return Ok(Selection::CatchUp(order));
+                return Ok(CandidateSelection::CatchUp(order));
             }
-            let allowed = lossless || hopeless || next.end() == longest.end();
+            let allowed = lossless || hopeless || next.wal_end() == longest.wal_end();
             if let Some(selection) = direct.filter(|_| allowed) {
                 return Ok(selection);
             }
         }
-        Err(Refusal::NoCandidate { epoch: self.state.epoch.next() })
+        Err(CandidateRefusal::NoCandidate { epoch: self.state.epoch.next() })
     }
 
     /// Whether catch-up can be ordered at all.
     pub(super) fn supports_catch_up(&self) -> bool {
-        self.observed.level >= Level::THIRD
+        self.observed.level >= FeatureLevel::THIRD
             && self.state.paused.is_none()
             && !mutant::without(Mutant::NoCatchUp)
     }
 
-    fn catch_up_order(&self, behind: &Sealed, source: &Sealed) -> Option<CatchUp> {
+    fn catch_up_order(&self, behind: &SealedState, source: &SealedState) -> Option<CatchUp> {
         let possible = catch_up::is_possible(self.state, behind, source);
         (self.supports_catch_up() && possible).then(|| CatchUp {
             epoch: self.state.epoch,
@@ -181,10 +191,10 @@ impl Pass<'_> {
     pub(super) fn awaited_catch_up(&self) -> Option<Finding> {
         let order = catch_up::current(self.state)?;
         let (_, seen) = self.observed.catch_up_seen.as_ref()?;
-        let timeout = match (self.sealed(&order.member), self.fresh(&order.member)) {
-            (Some(sealed), _) if sealed.end() >= order.source.end() => return None,
+        let timeout = match (self.current_seal(&order.member), self.fresh_report(&order.member)) {
+            (Some(sealed), _) if sealed.wal_end() >= order.source.wal_end() => return None,
             // The member's agent seals it again as soon as the stream stalls.
-            (None, Some(o)) if o.report.condition == Condition::Starting => CATCH_UP_TIMEOUT,
+            (None, Some(o)) if o.report.condition == MemberCondition::Starting => CATCH_UP_TIMEOUT,
             _ => CATCH_UP_START_TIMEOUT,
         };
         (self.now.since(*seen) < timeout).then(|| catching_up(order))
@@ -192,23 +202,23 @@ impl Pass<'_> {
 
     /// Returns a finding if a fitter standby than `chosen` is about to be sealed and is worth a
     /// short wait.
-    pub(super) fn awaited_fitter(&self, chosen: &MemberName) -> Option<Finding> {
+    pub(super) fn awaited_better_candidate(&self, chosen: &MemberName) -> Option<Finding> {
         let (_, closed) = self.observed.closed_seen?;
         let handicap = self.handicap(chosen);
-        if handicap == Handicap::None || self.now.since(closed) >= TARGET_WAIT {
+        if handicap == Handicap::None || self.now.since(closed) >= TARGET_SEAL_TIMEOUT {
             return None;
         }
         let is_sealing = |name: &MemberName| {
-            self.fresh(name).is_some_and(|o| match &o.report.condition {
-                Condition::Standby(view) => {
+            self.fresh_report(name).is_some_and(|o| match &o.report.condition {
+                MemberCondition::Standby(view) => {
                     view.counts
                         && view.sealed.as_ref().is_none_or(|s| s.promised <= self.state.epoch)
                 }
-                Condition::Starting => true,
+                MemberCondition::Starting => true,
                 _ => false,
             })
         };
-        let eligible = self.state.members.iter().filter(|(_, member)| member.may_lead());
+        let eligible = self.state.members.iter().filter(|(_, member)| member.is_promotable());
         let mut names = eligible.map(|(name, _)| name);
         let fitter = names.find(|name| is_sealing(name) && self.handicap(name) < handicap)?;
         Some(Finding::AwaitingTarget { member: fitter.clone() })

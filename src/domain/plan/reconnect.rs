@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use quorate_types::BootTime;
 
-use super::fresh;
-use super::operation::primary_of;
-use crate::observation::{Condition, Observations};
+use super::fresh_report;
+use super::operation::current_primary_view;
+use crate::observation::{MemberCondition, Observations};
 use crate::state::ClusterState;
 
 /// How long after it last streamed a running standby is assumed to be reconnecting.
@@ -21,16 +21,18 @@ pub fn standby_is_reconnecting(
     observed: &Observations,
     now: BootTime,
 ) -> bool {
-    let Some(primary) = primary_of(state, observed, now) else { return false };
+    let Some(primary) = current_primary_view(state, observed, now) else { return false };
     let mut recent =
         observed.last_streaming.iter().filter(|(_, at)| now.since(**at) < RECONNECT_GRACE);
-    recent.any(|(member, _)| match fresh(observed, member, now).map(|o| &o.report.condition) {
-        Some(Condition::Standby(own)) if own.upstream.is_none() => {
-            own.streaming.is_none()
-                || !primary.standbys.get(member).is_some_and(|seen| seen.streaming)
+    recent.any(|(member, _)| {
+        match fresh_report(observed, member, now).map(|o| &o.report.condition) {
+            Some(MemberCondition::Standby(view)) if view.upstream.is_none() => {
+                view.streaming.is_none()
+                    || !primary.standbys.get(member).is_some_and(|progress| progress.streaming)
+            }
+            // The standby is still connected, so only the agent's report is missing.
+            None | Some(MemberCondition::Unknown) => primary.standbys.contains_key(member),
+            _ => false,
         }
-        // The standby is still connected, so only the agent's report is missing.
-        None | Some(Condition::Unknown) => primary.standbys.contains_key(member),
-        _ => false,
     })
 }

@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 use quorate_types::{BootTime, GuardId, MemberName};
 
 use super::jobs::running_guard;
-use super::operation::{Slots, best_target, free, standby_problems};
-use super::{Finding, OperationProblem, Pass, SLOTS_WAIT, fresh};
+use super::operation::{SlotPolicy, best_target, ensure_idle, standby_problems};
+use super::{Finding, OperationProblem, PlanPass, SLOT_SYNC_TIMEOUT, fresh_report};
 use crate::alarm::AlarmCode;
 use crate::command::Change;
 use crate::observation::Observations;
-use crate::operation::{Restart, Step};
+use crate::operation::{OperationStep, Restart};
 use crate::readiness::has_replaced_binaries;
-use crate::state::{ClusterState, Operation, Outcome, Tenure};
+use crate::state::{ClusterState, Operation, OperationOutcome, Tenure};
 
-impl Pass<'_> {
+impl PlanPass<'_> {
     /// Plans the next step of a rolling restart. Standbys restart one at a time, each only while
     /// all others stream. The primary is last, by switchover if any standby can be promoted.
-    pub(super) fn roll(
+    pub(super) fn plan_rolling_restart(
         &self,
         op: &Operation,
         guards: &BTreeMap<MemberName, GuardId>,
@@ -27,28 +27,30 @@ impl Pass<'_> {
     ) -> Option<Change> {
         let finish = |outcome| Some(Change::FinishOperation { operation: op.id, outcome });
         let step = |step| Some(Change::StepOperation { operation: op.id, step });
-        if self.since_seen(op)?.as_millis() >= u128::from(op.deadline_ms()) {
-            let why = super::progress(self.state, self.observed, op);
-            return finish(Outcome::Failed { why: format!("not done in time: {why}") });
+        if self.operation_age(op)?.as_millis() >= u128::from(op.deadline_ms()) {
+            let why = super::describe_progress(self.state, self.observed, op);
+            return finish(OperationOutcome::Failed { why: format!("not done in time: {why}") });
         }
-        let rolling = |text: String| Finding::Rolling { operation: op.id, text };
+        let rolling = |text: String| Finding::RollingRestart { operation: op.id, text };
         let standbys = guards.iter().filter(|(m, _)| **m != tenure.member);
-        let left = standbys.filter(|(m, guard)| !self.is_back(m, guard));
+        let remaining = standbys.filter(|(m, guard)| !self.has_restarted(m, guard));
         // Wait for the member that is restarting before starting the next.
-        if let Some((member, _)) = left.clone().find(|(m, _)| Some(*m) == at) {
+        if let Some((member, _)) = remaining.clone().find(|(m, _)| Some(*m) == at) {
             findings.push(rolling(format!("waiting for {member} to be back")));
             return None;
         }
-        if let Some((member, _)) = left.clone().next() {
+        if let Some((member, _)) = remaining.clone().next() {
             if !self.state.members.contains_key(member) {
-                return finish(Outcome::Failed { why: format!("{member} is no member any more") });
+                return finish(OperationOutcome::Failed {
+                    why: format!("{member} is no member any more"),
+                });
             }
             if let Some(job) = self.state.jobs.get(member) {
                 findings.push(rolling(format!("{member} is busy with operation {}", job.id)));
                 return None;
             }
-            return match self.spared(member, tenure) {
-                Ok(()) => step(Step::Restart(member.clone())),
+            return match self.check_others_stream(member, tenure) {
+                Ok(()) => step(OperationStep::Restart(member.clone())),
                 Err(other) => {
                     findings.push(rolling(format!("waiting for {other} before {member}")));
                     None
@@ -57,29 +59,29 @@ impl Pass<'_> {
         }
         let old = guards.get(&tenure.member).filter(|guard| **guard == tenure.guard);
         if old.is_none() {
-            return finish(Outcome::Completed);
+            return finish(OperationOutcome::Completed);
         }
         // The primary cannot change while this operation runs.
         let others = self.state.members.iter().filter(|(m, _)| **m != tenure.member);
-        let alone = !others.clone().any(|(_, m)| m.may_lead());
+        let alone = !others.clone().any(|(_, m)| m.is_promotable());
         // A slot may never be synchronized and no operator is there to decide, so the wait is
         // bounded.
-        let slots = match self.since_seen(op)? < SLOTS_WAIT {
-            true => Slots::Needed,
-            false => Slots::GivenUp,
+        let slots = match self.operation_age(op)? < SLOT_SYNC_TIMEOUT {
+            true => SlotPolicy::Required,
+            false => SlotPolicy::AllowLoss,
         };
         match best_target(self.state, self.observed, None, slots, self.now) {
-            Ok(target) => step(Step::HandOver(target)),
+            Ok(target) => step(OperationStep::HandOver(target)),
             Err(_) if alone && !self.state.jobs.contains_key(&tenure.member) => {
-                step(Step::HandOver(tenure.member.clone()))
+                step(OperationStep::HandOver(tenure.member.clone()))
             }
             Err(problems) => {
                 let slots =
                     problems.iter().find(|p| matches!(p, OperationProblem::SlotsMissing { .. }));
-                let what = slots.map_or("a standby that can take over".to_owned(), |p| {
-                    format!("copies of slots, for {} s at most: {p}", SLOTS_WAIT.as_secs())
+                let awaited = slots.map_or("a standby that can take over".to_owned(), |p| {
+                    format!("copies of slots, for {} s at most: {p}", SLOT_SYNC_TIMEOUT.as_secs())
                 });
-                findings.push(rolling(format!("waiting for {what}")));
+                findings.push(rolling(format!("waiting for {awaited}")));
                 None
             }
         }
@@ -87,7 +89,11 @@ impl Pass<'_> {
 
     /// Checks that all other synchronous standbys stream, so that `member` can restart. Otherwise
     /// returns the member to wait for.
-    fn spared<'a>(&'a self, member: &MemberName, tenure: &Tenure) -> Result<(), &'a MemberName> {
+    fn check_others_stream<'a>(
+        &'a self,
+        member: &MemberName,
+        tenure: &Tenure,
+    ) -> Result<(), &'a MemberName> {
         let view = self.primary_view(tenure);
         let streams = |m: &MemberName| {
             view.and_then(|v| v.standbys.get(m)).is_some_and(|progress| progress.streaming)
@@ -105,8 +111,8 @@ impl Pass<'_> {
 
 /// Checks whether a restart would change this member's settings or binaries. Restarts never lower a
 /// setting that its data requires.
-fn waits_for_restart(observed: &Observations, member: &MemberName, now: BootTime) -> bool {
-    let Some(observed) = fresh(observed, member, now) else { return false };
+fn has_pending_restart(observed: &Observations, member: &MemberName, now: BootTime) -> bool {
+    let Some(observed) = fresh_report(observed, member, now) else { return false };
     let pending = &observed.report.settings.pending;
     let helps = pending.is_empty() || pending.iter().any(|setting| setting.first.is_empty());
     let waits = observed.report.alarms.iter().any(|a| a.code == AlarmCode::PendingRestart);
@@ -116,7 +122,7 @@ fn waits_for_restart(observed: &Observations, member: &MemberName, now: BootTime
 /// Checks whether all running members have reported on the current spec revision. Only then is it
 /// known which have a pending restart.
 pub fn settings_are_known(state: &ClusterState, observed: &Observations, now: BootTime) -> bool {
-    state.members.keys().filter_map(|member| fresh(observed, member, now)).all(|o| {
+    state.members.keys().filter_map(|member| fresh_report(observed, member, now)).all(|o| {
         let settings = &o.report.settings;
         let refuses = settings.refused.as_ref().is_some_and(|r| r.revision == state.spec_revision);
         // Revision 0 means that the member is not running or cannot tell.
@@ -126,7 +132,7 @@ pub fn settings_are_known(state: &ClusterState, observed: &Observations, now: Bo
 
 /// Checks whether a restart can start now, and returns it. `member` is `None` for a rolling
 /// restart, which `pending_only` limits to members with a pending restart.
-pub fn restart_check(
+pub fn check_restart(
     state: &ClusterState,
     observed: &Observations,
     member: Option<&MemberName>,
@@ -135,18 +141,18 @@ pub fn restart_check(
     now: BootTime,
 ) -> Result<Restart, Vec<OperationProblem>> {
     let Some(member) = member else {
-        return rolling_check(state, observed, pending_only, now);
+        return check_rolling_restart(state, observed, pending_only, now);
     };
     if !state.members.contains_key(member) {
         return Err(vec![OperationProblem::UnknownMember(member.clone())]);
     }
     if state.active_primary() == Some(member) {
-        free(state)?;
+        ensure_idle(state)?;
         if !in_place {
             return Err(vec![OperationProblem::IsPrimary(member.clone())]);
         }
         return match state.members.get(member) {
-            Some(m) if !m.may_lead() => Err(vec![OperationProblem::Tagged(member.clone())]),
+            Some(m) if !m.is_promotable() => Err(vec![OperationProblem::Tagged(member.clone())]),
             _ => Ok(Restart::Primary { member: member.clone() }),
         };
     }
@@ -162,20 +168,20 @@ pub fn restart_check(
     }
 }
 
-fn rolling_check(
+fn check_rolling_restart(
     state: &ClusterState,
     observed: &Observations,
     pending_only: bool,
     now: BootTime,
 ) -> Result<Restart, Vec<OperationProblem>> {
-    free(state)?;
+    ensure_idle(state)?;
     if state.active_primary().is_none() {
         return Err(vec![OperationProblem::NoPrimary]);
     }
     let mut guards = BTreeMap::new();
     let mut problems = Vec::new();
     for member in state.members.keys() {
-        if pending_only && !waits_for_restart(observed, member, now) {
+        if pending_only && !has_pending_restart(observed, member, now) {
             continue;
         }
         if let Some(job) = state.jobs.get(member) {

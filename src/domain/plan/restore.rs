@@ -4,32 +4,32 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, MemberName};
 
-use super::operation::free;
+use super::operation::ensure_idle;
 use super::version::is_outdated;
-use super::{FRESH, Finding, OperationProblem, Pass, fresh};
+use super::{Finding, OperationProblem, PlanPass, REPORT_TTL, fresh_report};
 use crate::candidate;
 use crate::command::Change;
-use crate::level::Level;
-use crate::observation::{Observations, Restored, Sealed};
-use crate::state::{CloseReason, ClusterState, Operation, Outcome, Tenure};
+use crate::level::FeatureLevel;
+use crate::observation::{Observations, RestoredData, SealedState};
+use crate::state::{CloseReason, ClusterState, Operation, OperationOutcome, Tenure};
 
 /// How long the member may be unreachable, or fail to report on its restored data, before the
 /// operation fails. No other member is promoted meanwhile.
-const ANSWER: Duration = Duration::from_secs(30);
+const RESTORE_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Pass<'_> {
+impl PlanPass<'_> {
     /// Closes the epoch once the member reports that its restored data is present.
     pub(super) fn begin_restore(
         &self,
         tenure: &Tenure,
         findings: &mut Vec<Finding>,
     ) -> Option<Change> {
-        let (op, member) = self.state.restoring()?;
-        if let Some(given_up) = self.restore_problem(findings) {
-            return Some(given_up);
+        let (op, member) = self.state.pending_restore()?;
+        if let Some(abort) = self.abort_failed_restore(findings) {
+            return Some(abort);
         }
-        if self.restored(op, member).is_none() {
-            findings.push(self.restoring(op, member));
+        if self.restored_data(op, member).is_none() {
+            findings.push(self.restore_finding(op, member));
             return None;
         }
         let reason = CloseReason::Failover;
@@ -37,33 +37,36 @@ impl Pass<'_> {
     }
 
     /// Fails a restore that makes no progress. The cluster continues with its existing data.
-    pub(super) fn restore_problem(&self, findings: &mut Vec<Finding>) -> Option<Change> {
-        let (op, member) = self.state.restoring()?;
+    pub(super) fn abort_failed_restore(&self, findings: &mut Vec<Finding>) -> Option<Change> {
+        let (op, member) = self.state.pending_restore()?;
         let observed = self.observed.members.get(member);
-        let silence = self.now.since(self.since(observed.map(|o| o.at)));
-        let waited = self.since_seen(op).unwrap_or_default();
-        let why = match self.restored(op, member) {
+        let silence = self.now.since(self.clamp_to_election(observed.map(|o| o.at)));
+        let waited = self.operation_age(op).unwrap_or_default();
+        let why = match self.restored_data(op, member) {
             Some(restored) if !restored.problem.is_empty() => restored.problem.clone(),
-            Some(_) if silence < ANSWER => return None,
-            None if waited < ANSWER => return None,
-            None if silence < FRESH => {
+            Some(_) if silence < RESTORE_REPORT_TIMEOUT => return None,
+            None if waited < RESTORE_REPORT_TIMEOUT => return None,
+            None if silence < REPORT_TTL => {
                 format!("{member} does not say whether it has restored data")
             }
             _ => format!("{member} does not report"),
         };
         findings.push(Finding::OperationFailed { why: why.clone() });
-        Some(Change::FinishOperation { operation: op.id, outcome: Outcome::Failed { why } })
+        Some(Change::FinishOperation {
+            operation: op.id,
+            outcome: OperationOutcome::Failed { why },
+        })
     }
 
     /// Returns the member's report on its restored data for this operation.
-    fn restored(&self, op: &Operation, member: &MemberName) -> Option<&Restored> {
+    fn restored_data(&self, op: &Operation, member: &MemberName) -> Option<&RestoredData> {
         let restored = self.observed.members.get(member)?.report.restored.as_ref()?;
         (restored.operation == op.id).then_some(restored)
     }
 
-    fn restoring(&self, op: &Operation, member: &MemberName) -> Finding {
-        let text = super::progress(self.state, self.observed, op);
-        Finding::Working { member: member.clone(), operation: op.id, text }
+    fn restore_finding(&self, op: &Operation, member: &MemberName) -> Finding {
+        let text = super::describe_progress(self.state, self.observed, op);
+        Finding::JobRunning { member: member.clone(), operation: op.id, text }
     }
 
     /// Returns the seal of the restored data. No other member is a candidate during a restore.
@@ -71,34 +74,34 @@ impl Pass<'_> {
         &self,
         op: &Operation,
         member: &MemberName,
-    ) -> Result<Sealed, Box<Finding>> {
-        let placed = self.restored(op, member).is_some_and(|r| r.placed);
-        let sealed = self.sealed(member).filter(|_| placed);
+    ) -> Result<SealedState, Box<Finding>> {
+        let placed = self.restored_data(op, member).is_some_and(|r| r.placed);
+        let sealed = self.current_seal(member).filter(|_| placed);
         let sealed = sealed.filter(|s| candidate::evidence_problem(self.state, s).is_none());
-        sealed.cloned().ok_or_else(|| Box::new(self.restoring(op, member)))
+        sealed.cloned().ok_or_else(|| Box::new(self.restore_finding(op, member)))
     }
 }
 
 /// Checks whether `member` can become primary from restored data now.
-pub fn restore_check(
+pub fn check_restore(
     state: &ClusterState,
     observed: &Observations,
     member: &MemberName,
-    level: Level,
+    level: FeatureLevel,
     now: BootTime,
 ) -> Result<(), Vec<OperationProblem>> {
-    let mut problems = free(state).err().unwrap_or_default();
-    if level < Level::SECOND {
+    let mut problems = ensure_idle(state).err().unwrap_or_default();
+    if level < FeatureLevel::SECOND {
         problems.push(OperationProblem::OlderNodes);
     }
     match state.members.get(member) {
         None => problems.push(OperationProblem::UnknownMember(member.clone())),
-        Some(known) => {
-            if !known.may_lead() {
+        Some(registered) => {
+            if !registered.is_promotable() {
                 problems.push(OperationProblem::Tagged(member.clone()));
             }
-            if fresh(observed, member, now).is_none() {
-                problems.push(OperationProblem::Silent(member.clone()));
+            if fresh_report(observed, member, now).is_none() {
+                problems.push(OperationProblem::NotReporting(member.clone()));
             }
             if is_outdated(observed, member) {
                 problems.push(OperationProblem::Outdated(member.clone()));
@@ -106,7 +109,7 @@ pub fn restore_check(
         }
     }
     if let Some(job) = state.jobs.values().next() {
-        problems.push(OperationProblem::OperationUnderWay(job.id));
+        problems.push(OperationProblem::OperationInProgress(job.id));
     }
     if state.tenure.is_none() {
         problems.push(OperationProblem::NoPrimary);

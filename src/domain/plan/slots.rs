@@ -2,8 +2,8 @@
 
 use quorate_types::{BootTime, MemberName};
 
-use super::fresh;
-use crate::level::Level;
+use super::fresh_report;
+use crate::level::FeatureLevel;
 use crate::observation::{CLIENT_SLOTS_MAX, ClientSlot, Observations};
 use crate::state::ClusterState;
 
@@ -11,26 +11,28 @@ use crate::state::ClusterState;
 const NAMES_MAX: usize = 8;
 
 /// Returns the primary's slots that `target` would lack if it were promoted now.
-pub fn lacked_slots<'a>(
+pub fn slots_missing_on<'a>(
     state: &ClusterState,
     observed: &'a Observations,
     target: &MemberName,
     now: BootTime,
 ) -> Vec<&'a ClientSlot> {
-    let of = |member| fresh(observed, member, now).map(|o| &o.report);
-    let (Some(primary), Some(own)) = (state.active_primary().and_then(of), of(target)) else {
+    let report_of = |member| fresh_report(observed, member, now).map(|o| &o.report);
+    let (Some(primary), Some(standby)) =
+        (state.active_primary().and_then(report_of), report_of(target))
+    else {
         return Vec::new();
     };
     // Older versions do not report their slots, and a full list may be truncated.
-    if own.about.level < Level::SECOND || own.slots.len() >= CLIENT_SLOTS_MAX {
+    if standby.about.level < FeatureLevel::SECOND || standby.slots.len() >= CLIENT_SLOTS_MAX {
         return Vec::new();
     }
-    let has = |name: &str| own.slots.iter().any(|s| s.copied && s.name == name);
+    let has = |name: &str| standby.slots.iter().any(|s| s.copied && s.name == name);
     primary.slots.iter().filter(|s| !has(&s.name)).collect()
 }
 
 /// Formats slot names for a message, truncating long lists.
-pub(super) fn listed<'a>(slots: impl Iterator<Item = &'a ClientSlot>) -> String {
+pub(super) fn format_slot_names<'a>(slots: impl Iterator<Item = &'a ClientSlot>) -> String {
     let names: Vec<String> = slots.map(ToString::to_string).collect();
     let more = names.len().saturating_sub(NAMES_MAX);
     let shown = names.iter().take(NAMES_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");

@@ -2,11 +2,11 @@
 
 use quorate_types::MemberName;
 
-use super::{Finding, Pass};
+use super::{Finding, PlanPass};
 use crate::command::Change;
 use crate::specification::RefusedSpec;
 
-impl Pass<'_> {
+impl PlanPass<'_> {
     /// Rolls back a revision that the active primary, or a majority of members, rejects. A single
     /// lagging or unhealthy standby just keeps its last good settings. Rejections of older
     /// revisions are ignored. A rollback is never rolled back, because two members that need
@@ -14,17 +14,17 @@ impl Pass<'_> {
     pub(super) fn roll_back_spec(&self, findings: &mut Vec<Finding>) -> Option<Change> {
         let revision = self.state.spec_revision;
         let refused = |member| {
-            let refused = self.fresh(member)?.report.settings.refused.as_ref()?;
+            let refused = self.fresh_report(member)?.report.settings.refused.as_ref()?;
             (refused.revision == revision).then_some((member, refused))
         };
         let refusing: Vec<_> = self.state.members.keys().filter_map(refused).collect();
-        let agreed = self.roll_back_to(&refusing);
+        let target = self.rollback_target(&refusing);
         for (member, refused) in &refusing {
             let (member, why) = ((*member).clone(), refused.why.clone());
-            let to = agreed.as_ref().map(|(_, _, to)| *to);
+            let to = target.as_ref().map(|(_, _, to)| *to);
             findings.push(Finding::SpecRefused { member, revision, to, why });
         }
-        let (member, refused, to) = agreed?;
+        let (member, refused, to) = target?;
         Some(Change::RollBackSpec {
             expect_revision: revision,
             to,
@@ -35,7 +35,7 @@ impl Pass<'_> {
     }
 
     /// Returns the member that triggers the rollback, its rejection, and the target revision.
-    fn roll_back_to<'r>(
+    fn rollback_target<'r>(
         &self,
         refusing: &[(&'r MemberName, &'r RefusedSpec)],
     ) -> Option<(&'r MemberName, &'r RefusedSpec, u64)> {
@@ -53,8 +53,9 @@ impl Pass<'_> {
             }
             None => return None,
         };
-        let kept = state.spec_history.iter();
-        let older = kept.filter(|r| r.revision < state.spec_revision).find(|r| r.revision == to)?;
+        let history = state.spec_history.iter();
+        let older =
+            history.filter(|r| r.revision < state.spec_revision).find(|r| r.revision == to)?;
         let helps = state.spec.with_server_files_of(&older.spec) != state.spec;
         helps.then_some((member, refused, to))
     }

@@ -2,7 +2,7 @@
 
 use quorate_types::{BootTime, MemberName};
 
-use super::operation::{OperationProblem, Slots, best_target, target_problems};
+use super::operation::{OperationProblem, SlotPolicy, best_target, target_problems};
 use crate::observation::Observations;
 use crate::state::ClusterState;
 
@@ -20,7 +20,7 @@ pub struct Successor {
 /// active primary.
 pub fn successors(state: &ClusterState, observed: &Observations, now: BootTime) -> Vec<Successor> {
     let Some(primary) = state.active_primary() else { return Vec::new() };
-    let next = best_target(state, observed, None, Slots::Needed, now).ok();
+    let next = best_target(state, observed, None, SlotPolicy::Required, now).ok();
     let others = state.members.keys().filter(|member| *member != primary);
     let mut all: Vec<Successor> = others
         .map(|member| Successor {

@@ -6,16 +6,18 @@ use std::time::Duration;
 
 use quorate_types::{Epoch, MemberName};
 
-use super::{FIRST_SYNC_WAIT, Finding, Pass, WIDEN_AFTER};
+use super::{FIRST_SYNC_TIMEOUT, Finding, PlanPass, SYNC_WIDEN_DELAY};
 use crate::command::Change;
 use crate::health::HEALTH_ALARMS;
-use crate::level::Level;
+use crate::level::FeatureLevel;
 use crate::mutant::{self, Mutant};
-use crate::observation::{Condition, Observed, PrimaryView, Sealed, StandbyProgress};
-use crate::state::{Stage, SynchronousMode, Tenure};
+use crate::observation::{
+    MemberCondition, PrimaryView, ReceivedReport, SealedState, StandbyProgress,
+};
+use crate::state::{SynchronousMode, Tenure, TenureStage};
 use crate::sync::SyncConfig;
 
-impl Pass<'_> {
+impl PlanPass<'_> {
     pub(super) fn finish_sync_change(
         &self,
         tenure: &Tenure,
@@ -35,7 +37,7 @@ impl Pass<'_> {
     }
 
     /// Proposes a change if the desired synchronous configuration differs from the current one.
-    pub(super) fn sync_change(
+    pub(super) fn plan_sync_change(
         &self,
         tenure: &Tenure,
         view: Option<&PrimaryView>,
@@ -44,7 +46,7 @@ impl Pass<'_> {
         let current = self.state.current_sync()?;
         let view = view?;
         let lag_max = self.state.spec.sync_lag_bytes_max;
-        let near = |name: &MemberName, p: &StandbyProgress| {
+        let caught_up = |name: &MemberName, p: &StandbyProgress| {
             // Hysteresis: a standby that lagged rejoins only once it has nearly caught up.
             let max = if current.members.contains(name) { lag_max } else { lag_max / 4 };
             p.streaming && view.lag_bytes(p) <= max
@@ -52,33 +54,41 @@ impl Pass<'_> {
         let streaming: BTreeSet<MemberName> = view
             .standbys
             .iter()
-            .filter(|(name, p)| near(name, p) && self.may_count(&tenure.member, name))
+            .filter(|(name, p)| caught_up(name, p) && self.may_count(&tenure.member, name))
             .map(|(name, _)| name.clone())
             .collect();
-        let confirms = |name: &&MemberName| {
+        let acknowledges = |name: &&MemberName| {
             let tagged =
-                self.state.members.get(*name).is_some_and(|m| m.may_confirm(&tenure.member));
-            tagged && view.standbys.get(*name).is_some_and(|p| near(name, p)) && self.counts(name)
+                self.state.members.get(*name).is_some_and(|m| m.may_acknowledge(&tenure.member));
+            tagged
+                && view.standbys.get(*name).is_some_and(|p| caught_up(name, p))
+                && self.counts_in_quorum(name)
         };
-        let able_of = |config: &SyncConfig| config.members.iter().filter(confirms).count();
-        let able = able_of(current);
-        let waits = |c: &&SyncConfig| able_of(c) < c.w as usize;
-        if let Some(config) = self.present().may_run_with().iter().find(waits) {
-            let streaming = able_of(config);
+        let count_acknowledging =
+            |config: &SyncConfig| config.members.iter().filter(acknowledges).count();
+        let acknowledging = count_acknowledging(current);
+        let waits = |c: &&SyncConfig| count_acknowledging(c) < c.w as usize;
+        if let Some(config) = self.live_status().possible_sync_configs().iter().find(waits) {
+            let streaming = count_acknowledging(config);
             findings.push(Finding::CommitsWait { config: config.clone(), streaming });
         }
-        let active = matches!(tenure.stage, Stage::Active { .. });
+        let active = matches!(tenure.stage, TenureStage::Active { .. });
         // A change before activation only delays it, so make one only if nothing else helps.
         let since = self.observed.epoch_seen.map_or(self.now, |(_, at)| at);
-        let early = self.now.since(since) < FIRST_SYNC_WAIT;
-        if !active && (tenure.stage == Stage::Granted || early || able >= current.w as usize) {
+        let early = self.now.since(since) < FIRST_SYNC_TIMEOUT;
+        if !active
+            && (tenure.stage == TenureStage::Granted
+                || early
+                || acknowledging >= current.w as usize)
+        {
             return None;
         }
         let mut wanted = streaming;
-        if !active && self.now.since(since) >= WIDEN_AFTER {
-            let answers =
-                |m: &&MemberName| self.may_confirm(&tenure.member, m) && self.fresh(m).is_some();
-            wanted.extend(self.state.members.keys().filter(answers).cloned());
+        if !active && self.now.since(since) >= SYNC_WIDEN_DELAY {
+            let is_reporting = |m: &&MemberName| {
+                self.may_acknowledge(&tenure.member, m) && self.fresh_report(m).is_some()
+            };
+            wanted.extend(self.state.members.keys().filter(is_reporting).cloned());
         }
         let mut target = self.target_sync(tenure, current, &wanted)?;
         if target.w == 0 && current.w > 0 && self.state.spec.synchronous != SynchronousMode::Async {
@@ -89,7 +99,7 @@ impl Pass<'_> {
                 .filter(|(name, p)| p.streaming && self.may_count(&tenure.member, name));
             let all: BTreeSet<MemberName> = all.map(|(name, _)| name.clone()).collect();
             if !all.is_empty() {
-                target = self.sync_of(tenure.epoch, all);
+                target = self.build_sync_config(tenure.epoch, all);
             }
         }
         if target.private != current.private && !self.may_rename(tenure, &target, view) {
@@ -101,11 +111,11 @@ impl Pass<'_> {
         // A change briefly disconnects the standbys. While enough of them acknowledge, delay
         // additions until the new primary's clients have reconnected.
         let only_adds = target.w == current.w && target.members.is_superset(&current.members);
-        if active && only_adds && early && able >= current.w as usize {
+        if active && only_adds && early && acknowledging >= current.w as usize {
             return None;
         }
         // One change at a time, unless the pending one cannot be confirmed.
-        if self.state.syncs.len() > 1 && active && able >= current.w as usize {
+        if self.state.syncs.len() > 1 && active && acknowledging >= current.w as usize {
             return None;
         }
         findings.push(Finding::ChangingSync { from: current.clone(), to: target.clone() });
@@ -124,44 +134,47 @@ impl Pass<'_> {
         let streams = |m: &MemberName| view.standbys.get(m).is_some_and(|p| p.streaming);
         let confirmed =
             view.confirmed.as_ref().is_some_and(|c| c.syncs.last() == self.state.current_sync());
-        let ails = |o: &Observed| o.report.alarms.iter().any(|a| HEALTH_ALARMS.contains(&a.code));
+        let is_unhealthy =
+            |o: &ReceivedReport| o.report.alarms.iter().any(|a| HEALTH_ALARMS.contains(&a.code));
         confirmed
-            && self.fresh(&tenure.member).is_some_and(|o| !ails(o))
-            && target.members.iter().all(|m| !streams(m) || self.fresh(m).is_some())
+            && self.fresh_report(&tenure.member).is_some_and(|o| !is_unhealthy(o))
+            && target.members.iter().all(|m| !streams(m) || self.fresh_report(m).is_some())
     }
 
     /// Returns a new asynchronous configuration.
-    fn nobody(&self, epoch: Epoch) -> SyncConfig {
-        let private = self.knows_private_names();
+    fn async_config(&self, epoch: Epoch) -> SyncConfig {
+        let private = self.supports_private_names();
         SyncConfig { private, ..SyncConfig::asynchronous(epoch, self.state.next_sync) }
     }
 
     /// Checks whether all nodes support private standby names.
-    fn knows_private_names(&self) -> bool {
-        self.observed.level >= Level::SECOND
+    fn supports_private_names(&self) -> bool {
+        self.observed.level >= FeatureLevel::SECOND
     }
 
     /// Checks whether this primary's commits may wait for the member. A member must leave the
     /// configuration before it is reinitialized. Until the primary is active, no data is discarded
     /// and all members are needed.
-    fn may_confirm(&self, primary: &MemberName, name: &MemberName) -> bool {
+    fn may_acknowledge(&self, primary: &MemberName, name: &MemberName) -> bool {
         let leaves =
-            self.state.active_primary().is_some() && self.state.reinitialisation_of(name).is_some();
-        self.state.may_confirm(name, primary)
+            self.state.active_primary().is_some() && self.state.reinit_operation_id(name).is_some();
+        self.state.may_acknowledge(name, primary)
             && !leaves
-            && !self.state.is_given_up(name)
+            && !self.state.is_data_discarded(name)
             && !self.is_outdated(name)
     }
 
     fn may_count(&self, primary: &MemberName, name: &MemberName) -> bool {
-        self.may_confirm(primary, name) && self.counts(name) && !self.is_impersonated(name)
+        self.may_acknowledge(primary, name)
+            && self.counts_in_quorum(name)
+            && !self.is_impersonated(name)
     }
 
     /// Checks whether the member's current report says that its data counts in quorums.
-    pub(super) fn counts(&self, name: &MemberName) -> bool {
-        self.fresh(name)
-            .filter(|_| !self.is_outdated(name))
-            .is_some_and(|o| matches!(&o.report.condition, Condition::Standby(view) if view.counts))
+    pub(super) fn counts_in_quorum(&self, name: &MemberName) -> bool {
+        self.fresh_report(name).filter(|_| !self.is_outdated(name)).is_some_and(
+            |o| matches!(&o.report.condition, MemberCondition::Standby(view) if view.counts),
+        )
     }
 
     fn target_sync(
@@ -172,24 +185,24 @@ impl Pass<'_> {
     ) -> Option<SyncConfig> {
         let spec = &self.state.spec;
         if spec.synchronous == SynchronousMode::Async {
-            return Some(self.nobody(tenure.epoch));
+            return Some(self.async_config(tenure.epoch));
         }
-        let since = self.since(self.observed.epoch_seen.map(|(_, at)| at));
-        let patience = Duration::from_millis(spec.shrink_after_ms);
-        let gone = |name: &MemberName| {
+        let since = self.clamp_to_election(self.observed.epoch_seen.map(|(_, at)| at));
+        let shrink_delay = Duration::from_millis(spec.shrink_after_ms);
+        let timed_out = |name: &MemberName| {
             let last = self.observed.last_streaming.get(name).copied().unwrap_or(since);
-            self.now.since(last.max(since)) >= patience
+            self.now.since(last.max(since)) >= shrink_delay
         };
         let allowed = |name: &MemberName| {
-            self.may_confirm(&tenure.member, name) && !self.is_impersonated(name)
+            self.may_acknowledge(&tenure.member, name) && !self.is_impersonated(name)
         };
-        let kept = current.members.iter().filter(|m| allowed(m) && !gone(m));
-        let mut members: BTreeSet<MemberName> = kept.chain(streaming).cloned().collect();
+        let retained = current.members.iter().filter(|m| allowed(m) && !timed_out(m));
+        let mut members: BTreeSet<MemberName> = retained.chain(streaming).cloned().collect();
         members.remove(&tenure.member);
         let floor = spec.write_quorum_min as usize;
         if members.is_empty() && floor == 0 {
             // No standby is available, and `write_quorum_min` lets the primary continue alone.
-            return Some(self.nobody(tenure.epoch));
+            return Some(self.async_config(tenure.epoch));
         }
         if members.len() < floor.max(1) {
             if current.w as usize >= floor {
@@ -203,12 +216,12 @@ impl Pass<'_> {
                 return None;
             }
         }
-        Some(self.sync_of(tenure.epoch, members))
+        Some(self.build_sync_config(tenure.epoch, members))
     }
 
     /// Builds the configuration for these members from the cluster's synchronous mode and
     /// priorities.
-    fn sync_of(&self, epoch: Epoch, members: BTreeSet<MemberName>) -> SyncConfig {
+    fn build_sync_config(&self, epoch: Epoch, members: BTreeSet<MemberName>) -> SyncConfig {
         let spec = &self.state.spec;
         let w = spec.write_quorum.max(1).min(members.len() as u32);
         let mut order = Vec::new();
@@ -218,7 +231,7 @@ impl Pass<'_> {
             // The stable sort keeps name order among equal priorities.
             order.sort_by_key(|m| std::cmp::Reverse(priority(m)));
         }
-        let private = self.knows_private_names();
+        let private = self.supports_private_names();
         SyncConfig { epoch, seq: self.state.next_sync, w, members, order, private }
     }
 
@@ -229,27 +242,31 @@ impl Pass<'_> {
     /// that may return. If no other member is sealed and `write_quorum_min` is 0, it is
     /// asynchronous. Long-unreachable members are avoided because the next failover would need them
     /// for its read quorum.
-    pub(super) fn first_sync(&self, primary: &MemberName, evidence: &[Sealed]) -> SyncConfig {
+    pub(super) fn initial_sync_config(
+        &self,
+        primary: &MemberName,
+        evidence: &[SealedState],
+    ) -> SyncConfig {
         let epoch = self.state.epoch.next();
-        let others = |name: &&MemberName| *name != primary && self.may_confirm(primary, name);
-        let here: BTreeSet<MemberName> =
+        let others = |name: &&MemberName| *name != primary && self.may_acknowledge(primary, name);
+        let sealed_members: BTreeSet<MemberName> =
             evidence.iter().map(|s| &s.member).filter(others).cloned().collect();
         let all: BTreeSet<MemberName> = self.state.members.keys().filter(others).cloned().collect();
-        let lately: BTreeSet<MemberName> =
-            all.iter().filter(|m| !self.is_long_gone(m)).cloned().collect();
+        let recent: BTreeSet<MemberName> =
+            all.iter().filter(|m| !self.is_long_unreachable(m)).cloned().collect();
         let spec = &self.state.spec;
         let floor = spec.write_quorum_min as usize;
-        let alone = here.is_empty() && floor == 0;
+        let alone = sealed_members.is_empty() && floor == 0;
         let enough = |members: &BTreeSet<MemberName>| members.len() >= floor.max(1);
-        let members = [here, lately].into_iter().find(enough).unwrap_or(all);
+        let members = [sealed_members, recent].into_iter().find(enough).unwrap_or(all);
         if spec.synchronous == SynchronousMode::Async || members.is_empty() || alone {
-            return self.nobody(epoch);
+            return self.async_config(epoch);
         }
-        self.sync_of(epoch, members)
+        self.build_sync_config(epoch, members)
     }
 
     /// Checks whether this leader has had no report from the member for `shrink_after_ms`.
-    fn is_long_gone(&self, name: &MemberName) -> bool {
+    fn is_long_unreachable(&self, name: &MemberName) -> bool {
         let elected = self.ledger.elected();
         let last = self.observed.members.get(name).map_or(elected, |o| o.at.max(elected));
         self.now.since(last) >= Duration::from_millis(self.state.spec.shrink_after_ms)

@@ -5,33 +5,36 @@ use std::ops::ControlFlow;
 
 use quorate_types::{Epoch, MemberName};
 
-use super::{Finding, LOSS_SETTLE, Pass};
+use super::{DATA_LOSS_DELAY, Finding, PlanPass};
 use crate::command::Change;
-use crate::observation::Report;
-use crate::rescue::Verify;
-use crate::state::{CloseReason, Phase, Tenure};
+use crate::observation::MemberReport;
+use crate::rescue::Verification;
+use crate::state::{CloseReason, ClusterPhase, Tenure};
 
-impl Pass<'_> {
+impl PlanPass<'_> {
     /// While the state is unverified, collects the epochs that members know and raises the epoch
     /// above them. Nothing else is planned meanwhile.
-    pub(super) fn doubt(&self, findings: &mut Vec<Finding>) -> ControlFlow<Option<Change>> {
+    pub(super) fn verify_recovered_state(
+        &self,
+        findings: &mut Vec<Finding>,
+    ) -> ControlFlow<Option<Change>> {
         let Some(verify) = &self.state.verify else { return ControlFlow::Continue(()) };
         let known: BTreeMap<MemberName, Epoch> = self
             .state
             .members
             .keys()
-            .filter_map(|m| Some((m.clone(), self.fresh(m)?.report.knows())))
+            .filter_map(|m| Some((m.clone(), self.fresh_report(m)?.report.highest_known_epoch())))
             .collect();
         let highest = known.values().copied().max().unwrap_or_default();
-        if self.state.outlived(highest) {
-            findings.push(Finding::Outlived { known: highest });
+        if self.state.predates_data(highest) {
+            findings.push(Finding::RecoveredStateTooOld { known: highest });
             return ControlFlow::Break(None);
         }
-        if verify.raised && self.state.phase == Phase::Running {
+        if verify.raised && self.state.phase == ClusterPhase::Running {
             // Sealing promises the next epoch, so a higher one comes from a member that has since
             // returned.
             if highest <= self.state.epoch.next() {
-                return match self.lost_since(&known) {
+                return match self.raise_for_lost_members(&known) {
                     Some(change) => {
                         findings.push(Finding::RaisingEpoch { known: highest });
                         ControlFlow::Break(Some(change))
@@ -49,13 +52,13 @@ impl Pass<'_> {
                     stopped: false,
                 }));
             }
-            let accept_missing = self.accepts_missing();
-            let unheard = |m: &&MemberName| !known.contains_key(*m);
+            let accept_missing = self.data_loss_operation();
+            let not_reporting = |m: &&MemberName| !known.contains_key(*m);
             let missing: Vec<MemberName> =
-                self.state.to_be_heard().filter(unheard).cloned().collect();
+                self.state.members_to_verify().filter(not_reporting).cloned().collect();
             if !missing.is_empty() && accept_missing.is_none() {
                 findings.push(verifying(verify, missing));
-                return ControlFlow::Break(self.operation_overdue(findings));
+                return ControlFlow::Break(self.fail_overdue_operation(findings));
             }
             findings.push(Finding::RaisingEpoch { known: highest });
             let expect_epoch = self.state.epoch;
@@ -66,17 +69,17 @@ impl Pass<'_> {
             }));
         }
         // Give members that this state does not know time to register.
-        let settles = self.ledger.elected().plus(self.state.spec.timing.takeover_wait());
+        let earliest = self.ledger.elected().plus(self.state.spec.timing.failover_wait());
         let missing: Vec<MemberName> =
-            self.state.to_be_heard().filter(|m| !known.contains_key(*m)).cloned().collect();
-        let accepted = self.accepts_missing();
-        let accepts = !missing.is_empty() || !verify.complete;
-        if (accepts && accepted.is_none()) || self.now < settles {
+            self.state.members_to_verify().filter(|m| !known.contains_key(*m)).cloned().collect();
+        let accepted = self.data_loss_operation();
+        let needs_acceptance = !missing.is_empty() || !verify.complete;
+        if (needs_acceptance && accepted.is_none()) || self.now < earliest {
             findings.push(verifying(verify, missing));
-            return ControlFlow::Break(self.operation_overdue(findings));
+            return ControlFlow::Break(self.fail_overdue_operation(findings));
         }
         findings.push(Finding::RaisingEpoch { known: highest });
-        let accept_missing = accepted.filter(|_| accepts);
+        let accept_missing = accepted.filter(|_| needs_acceptance);
         let expect_epoch = self.state.epoch;
         ControlFlow::Break(Some(Change::RaiseEpoch { expect_epoch, known, accept_missing }))
     }
@@ -85,24 +88,25 @@ impl Pass<'_> {
     /// may have extended the holder's lease, no epoch is granted while none of the holder and its
     /// peers is sealed and any of them is not declared lost. The operator's acceptance of data loss
     /// covers them too, and raises the epoch once more.
-    fn lost_since(&self, known: &BTreeMap<MemberName, Epoch>) -> Option<Change> {
-        let accept_missing = Some(self.accepts_missing()?);
+    fn raise_for_lost_members(&self, known: &BTreeMap<MemberName, Epoch>) -> Option<Change> {
+        let accept_missing = Some(self.data_loss_operation()?);
         let verify = self.state.verify.as_ref()?;
         // An epoch that is proven to have ended needs no witness.
         let ended = |t: &&Tenure| t.closed.is_some() && t.failsafe && !t.stopped;
         let tenure = self.state.tenure.as_ref().filter(ended)?;
         let mut waited_for = tenure.peers.iter().chain([&tenure.member]);
         // The timeout is longer than a daemon restart or a brief network outage.
-        let silent = |m: &MemberName| {
-            let heard = self.observed.members.get(m).map(|o| self.now.since(o.at));
-            heard.is_none_or(|ago| ago >= self.state.spec.timing.takeover_wait() + LOSS_SETTLE)
+        let unreachable = |m: &MemberName| {
+            let report_age = self.observed.members.get(m).map(|o| self.now.since(o.at));
+            report_age
+                .is_none_or(|age| age >= self.state.spec.timing.failover_wait() + DATA_LOSS_DELAY)
         };
-        let gone = |m: &MemberName| {
-            !known.contains_key(m) && self.state.members.contains_key(m) && silent(m)
+        let is_lost = |m: &MemberName| {
+            !known.contains_key(m) && self.state.members.contains_key(m) && unreachable(m)
         };
-        let all_gone = waited_for.clone().all(|m| gone(m) || verify.lost.contains(m));
-        let news = waited_for.any(|m| gone(m) && !verify.lost.contains(m));
-        (all_gone && news).then(|| Change::RaiseEpoch {
+        let all_lost = waited_for.clone().all(|m| is_lost(m) || verify.lost.contains(m));
+        let newly_lost = waited_for.any(|m| is_lost(m) && !verify.lost.contains(m));
+        (all_lost && newly_lost).then(|| Change::RaiseEpoch {
             expect_epoch: self.state.epoch,
             known: known.clone(),
             accept_missing,
@@ -111,27 +115,27 @@ impl Pass<'_> {
 
     /// Returns the ID of the operation in which the operator accepts losing what missing members
     /// may have.
-    fn accepts_missing(&self) -> Option<u64> {
+    fn data_loss_operation(&self) -> Option<u64> {
         let op = self.state.operation.as_ref()?;
-        (op.accepts_loss() && self.since_seen(op)? >= LOSS_SETTLE).then_some(op.id)
+        (op.accepts_loss() && self.operation_age(op)? >= DATA_LOSS_DELAY).then_some(op.id)
     }
 }
 
-fn verifying(verify: &Verify, missing: Vec<MemberName>) -> Finding {
+fn verifying(verify: &Verification, missing: Vec<MemberName>) -> Finding {
     let lost = verify.lost.iter().cloned().collect();
     Finding::Verifying { missing, lost, complete: verify.complete }
 }
 
-impl Report {
+impl MemberReport {
     /// Returns the highest epoch that the member durably knows.
-    pub fn knows(&self) -> Epoch {
-        use crate::observation::Condition;
+    pub fn highest_known_epoch(&self) -> Epoch {
+        use crate::observation::MemberCondition;
         let seen = match &self.condition {
-            Condition::Standby(view) => {
+            MemberCondition::Standby(view) => {
                 let sealed = view.sealed.as_ref().map(|s| s.promised.max(s.wal_epoch));
                 view.held.max(view.wal_epoch).max(sealed.unwrap_or_default())
             }
-            Condition::Primary(view) => view.epoch,
+            MemberCondition::Primary(view) => view.epoch,
             _ => Epoch(0),
         };
         self.promised.max(self.ended).max(seen)

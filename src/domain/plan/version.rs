@@ -7,33 +7,38 @@
 
 use quorate_types::MemberName;
 
-use super::{Finding, Pass};
+use super::{Finding, PlanPass};
 use crate::command::Change;
 use crate::observation::Observations;
 use crate::state::{CloseReason, Tenure};
 
-impl Pass<'_> {
+impl PlanPass<'_> {
     /// Checks whether the member's agent is below the feature level in use.
     pub(super) fn is_outdated(&self, member: &MemberName) -> bool {
         is_outdated(self.observed, member)
     }
 
     /// Returns a finding for each reporting member that is outdated.
-    pub(super) fn outdated(&self) -> impl Iterator<Item = Finding> {
+    pub(super) fn outdated_findings(&self) -> impl Iterator<Item = Finding> {
         let outdated = self.state.members.keys().filter(|m| self.is_outdated(m));
         outdated.filter_map(|member| {
-            let known = self.fresh(member)?.report.about.level;
-            Some(Finding::Outdated { member: member.clone(), known, used: self.observed.level })
+            let supported = self.fresh_report(member)?.report.about.level;
+            Some(Finding::Outdated {
+                member: member.clone(),
+                known: supported,
+                used: self.observed.level,
+            })
         })
     }
 
     /// Closes the epoch of an outdated holder if another member could be promoted. It could
     /// otherwise renew its lease forever while no commit completes.
-    pub(super) fn holder_outdated(&self, tenure: &Tenure) -> Option<Change> {
-        let answers = self.fresh(&tenure.member).is_some();
-        let ends = answers && self.is_outdated(&tenure.member) && self.likely_refusal().is_none();
+    pub(super) fn close_if_outdated(&self, tenure: &Tenure) -> Option<Change> {
+        let is_reporting = self.fresh_report(&tenure.member).is_some();
+        let should_close =
+            is_reporting && self.is_outdated(&tenure.member) && self.predicted_refusal().is_none();
         let reason = CloseReason::GivenUp;
-        ends.then_some(Change::Close { expect_epoch: tenure.epoch, reason, stopped: false })
+        should_close.then_some(Change::Close { expect_epoch: tenure.epoch, reason, stopped: false })
     }
 }
 

@@ -3,12 +3,12 @@
 
 use quorate_types::MemberName;
 
-use super::{Finding, Pass};
-use crate::observation::Sealed;
+use super::{Finding, PlanPass};
+use crate::observation::SealedState;
 
-impl Pass<'_> {
+impl PlanPass<'_> {
     /// Whether a sealed member lacks WAL that was flushed in its name.
-    pub(super) fn has_regressed(&self, sealed: &Sealed) -> bool {
+    pub(super) fn has_regressed(&self, sealed: &SealedState) -> bool {
         self.observed.flushed.missed_by(sealed).is_some()
     }
 
@@ -26,7 +26,7 @@ impl Pass<'_> {
                     .to_owned()
             } else {
                 // The member's agent reports the problem itself once it has noticed.
-                let sealed = self.sealed(member).filter(|_| self.counts(member))?;
+                let sealed = self.current_seal(member).filter(|_| self.counts_in_quorum(member))?;
                 let mark = self.observed.flushed.missed_by(sealed)?;
                 format!(
                     "its WAL ends at {} of epoch {}, but {} of epoch {} was flushed in its name: it \

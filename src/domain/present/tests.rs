@@ -4,49 +4,49 @@ use quorate_types::{Epoch, Lsn};
 
 use super::*;
 use crate::command::Change;
-use crate::fixture::{Bench, Leader, any, cluster, m, numbered, primary, report, standby};
-use crate::observation::Report;
+use crate::fixture::{Bench, TestLeader, any, cluster, m, numbered, primary, report, standby};
+use crate::observation::MemberReport;
 
 /// A three-member cluster in epoch 2 with primary `a`, and a leader that was elected long ago.
-struct Case {
+struct Fixture {
     bench: Bench,
-    leader: Leader,
+    leader: TestLeader,
 }
 
-impl Case {
-    fn well() -> Self {
-        let mut case = Self { bench: Bench::active("a b c", 1), leader: Leader::new() };
+impl Fixture {
+    fn healthy() -> Self {
+        let mut case = Self { bench: Bench::active("a b c", 1), leader: TestLeader::new() };
         case.leader.plan(&case.bench);
-        case.pass(10_000);
+        case.advance_ms(10_000);
         case.leader.renewed(2);
         case.all_report(500);
         case
     }
 
-    fn pass(&mut self, ms: u64) {
-        self.leader.pass_ms(ms);
+    fn advance_ms(&mut self, ms: u64) {
+        self.leader.advance_ms(ms);
     }
 
     /// Reports that the primary has written up to `lsn` and both standbys have acknowledged it.
     fn all_report(&mut self, lsn: u64) {
-        self.writes(lsn, lsn);
-        self.leader.hears("b", standby("b", 2, lsn));
-        self.leader.hears("c", standby("c", 2, lsn));
+        self.report_primary(lsn, lsn);
+        self.leader.receive("b", standby("b", 2, lsn));
+        self.leader.receive("c", standby("c", 2, lsn));
     }
 
     /// Reports that the primary has written up to `lsn` and both standbys have acknowledged up to
     /// `confirmed`.
-    fn writes(&mut self, lsn: u64, confirmed: u64) {
-        let mut report: Report = primary("a", 2, "b c", Some(&[]));
-        let Condition::Primary(view) = &mut report.condition else { panic!() };
+    fn report_primary(&mut self, lsn: u64, confirmed: u64) {
+        let mut report: MemberReport = primary("a", 2, "b c", Some(&[]));
+        let MemberCondition::Primary(view) = &mut report.condition else { panic!() };
         view.flushed = Lsn(lsn);
         view.standbys.values_mut().for_each(|s| s.flushed = Lsn(confirmed));
-        self.leader.hears("a", report);
+        self.leader.receive("a", report);
     }
 
-    fn present(&self) -> Present<'_> {
+    fn live_status(&self) -> LiveStatus<'_> {
         let renewed = self.leader.ledger.last_acknowledged(&cluster(), Epoch(2));
-        Present {
+        LiveStatus {
             state: self.bench.state(),
             observations: &self.leader.observed,
             lease_age: renewed.map(|at| self.leader.now.since(at)),
@@ -57,111 +57,113 @@ impl Case {
 
 #[test]
 fn a_primary_that_renews_is_open_and_commits_do_not_wait() {
-    let case = Case::well();
-    let present = case.present();
-    assert_eq!(present.primary(), Primary::Open(&m("a")));
-    assert!(present.streams(&m("b")) && present.streams(&m("c")));
-    assert_eq!(present.commits().map(|c| (c.streaming, c.wait())), Some((2, false)));
-    assert_eq!(present.standing(), None);
+    let case = Fixture::healthy();
+    let status = case.live_status();
+    assert_eq!(status.primary(), PrimaryStatus::Open(&m("a")));
+    assert!(status.is_streaming(&m("b")) && status.is_streaming(&m("c")));
+    assert_eq!(status.commit_status().map(|c| (c.streaming, c.is_blocked())), Some((2, false)));
+    assert_eq!(status.describe_primary_problem(), None);
 }
 
 #[test]
-fn a_dead_primary_is_not_open_whatever_was_agreed_on() {
-    let mut case = Case::well();
-    case.pass(2_900);
-    assert!(matches!(case.present().primary(), Primary::Quiet(a, _) if *a == m("a")));
-    case.pass(18_000);
-    let present = case.present();
-    assert!(matches!(present.primary(), Primary::Lost(..)));
-    assert_eq!(present.primary().open(), None);
-    assert!(present.standing().unwrap().starts_with("no primary: a held epoch 2"));
-    assert_eq!(present.commits(), None, "nobody commits");
+fn dead_primary_is_not_open_despite_replicated_state() {
+    let mut case = Fixture::healthy();
+    case.advance_ms(2_900);
+    assert!(
+        matches!(case.live_status().primary(), PrimaryStatus::RenewalOverdue(a, _) if *a == m("a"))
+    );
+    case.advance_ms(18_000);
+    let status = case.live_status();
+    assert!(matches!(status.primary(), PrimaryStatus::LeaseExpired(..)));
+    assert_eq!(status.primary().writable_member(), None);
+    assert!(status.describe_primary_problem().unwrap().starts_with("no primary: a held epoch 2"));
+    assert_eq!(status.commit_status(), None, "nobody commits");
 }
 
 #[test]
-fn a_primary_whose_postgresql_ended_is_none() {
-    let mut case = Case::well();
-    case.leader.hears("a", report("a", Condition::Down));
-    assert_eq!(case.present().primary(), Primary::Ended(&m("a")));
-    case.leader.hears("a", report("a", Condition::Unknown));
-    assert_eq!(case.present().primary(), Primary::Open(&m("a")), "unknown is not absent");
+fn stopped_primary_is_reported_as_ended() {
+    let mut case = Fixture::healthy();
+    case.leader.receive("a", report("a", MemberCondition::Down));
+    assert_eq!(case.live_status().primary(), PrimaryStatus::Ended(&m("a")));
+    case.leader.receive("a", report("a", MemberCondition::Unknown));
+    assert_eq!(case.live_status().primary(), PrimaryStatus::Open(&m("a")), "unknown is not absent");
 }
 
 #[test]
-fn a_connection_that_confirms_nothing_does_not_stream() {
-    let mut case = Case::well();
+fn connection_without_acks_is_not_streaming() {
+    let mut case = Fixture::healthy();
     // The port is blocked, but the primary and the standbys still report both connections as
     // streaming.
     for step in 1..=6 {
-        case.pass(500);
+        case.advance_ms(500);
         case.leader.renewed(2);
-        case.writes(500 + step * 100, 500);
-        case.leader.hears("b", standby("b", 2, 500));
-        case.leader.hears("c", standby("c", 2, 500));
+        case.report_primary(500 + step * 100, 500);
+        case.leader.receive("b", standby("b", 2, 500));
+        case.leader.receive("c", standby("c", 2, 500));
     }
-    let present = case.present();
-    assert!(!present.streams(&m("b")) && present.stalled(&m("b")).is_some());
-    assert!(present.commits().unwrap().wait());
-    let waits = |name, ms| present.commits_wait(&m(name), Duration::from_millis(ms)).is_some();
+    let status = case.live_status();
+    assert!(!status.is_streaming(&m("b")) && status.stalled_for(&m("b")).is_some());
+    assert!(status.commit_status().unwrap().is_blocked());
+    let waits = |name, ms| status.commit_wait_alarm(&m(name), Duration::from_millis(ms)).is_some();
     assert!(waits("a", 0) && !waits("b", 0));
     assert!(!waits("a", 5_000), "who has more patience sees the same a moment later");
 
     // Standbys that lag but make progress count as streaming.
     for step in 1..=6 {
-        case.pass(500);
+        case.advance_ms(500);
         case.leader.renewed(2);
-        case.writes(2_000 + step * 100, 1_000 + step * 100);
+        case.report_primary(2_000 + step * 100, 1_000 + step * 100);
     }
-    assert!(!case.present().commits().unwrap().wait());
+    assert!(!case.live_status().commit_status().unwrap().is_blocked());
 }
 
 #[test]
-fn a_confirmation_proves_more_than_an_older_word() {
-    let mut case = Case::well();
+fn newer_ack_overrides_older_standby_report() {
+    let mut case = Fixture::healthy();
     // After a promotion, the standbys' last reports are slightly out of date.
     let mut before = standby("b", 2, 500);
-    let Condition::Standby(view) = &mut before.condition else { panic!() };
+    let MemberCondition::Standby(view) = &mut before.condition else { panic!() };
     view.streaming = None;
-    case.leader.hears("b", before.clone());
-    assert!(!case.present().streams(&m("b")), "it says so itself");
-    case.pass(300);
-    case.writes(600, 600);
-    assert!(case.present().streams(&m("b")), "it has confirmed something since");
-    case.pass(300);
-    case.leader.hears("b", before);
-    assert!(!case.present().streams(&m("b")));
+    case.leader.receive("b", before.clone());
+    assert!(!case.live_status().is_streaming(&m("b")), "it says so itself");
+    case.advance_ms(300);
+    case.report_primary(600, 600);
+    assert!(case.live_status().is_streaming(&m("b")), "it has confirmed something since");
+    case.advance_ms(300);
+    case.leader.receive("b", before);
+    assert!(!case.live_status().is_streaming(&m("b")));
 }
 
 #[test]
 fn a_new_leader_waits_for_the_first_reports() {
-    let mut case = Case { bench: Bench::active("a b c", 1), leader: Leader::new() };
+    let mut case = Fixture { bench: Bench::active("a b c", 1), leader: TestLeader::new() };
     case.leader.plan(&case.bench);
-    case.pass(400);
-    let present = case.present();
-    assert_eq!(present.awaited(), [&m("a"), &m("b"), &m("c")]);
-    assert_eq!(present.primary(), Primary::Open(&m("a")), "nothing speaks against it");
-    assert_eq!(present.commits(), None, "it cannot be seen yet");
-    case.pass(5_000);
-    assert_eq!(case.present().hearing(&m("b")), Hearing::Never);
-    assert!(matches!(case.present().primary(), Primary::Lost(..)));
+    case.advance_ms(400);
+    let status = case.live_status();
+    assert_eq!(status.awaited_members(), [&m("a"), &m("b"), &m("c")]);
+    assert_eq!(status.primary(), PrimaryStatus::Open(&m("a")), "nothing speaks against it");
+    assert_eq!(status.commit_status(), None, "it cannot be seen yet");
+    case.advance_ms(5_000);
+    assert_eq!(case.live_status().reachability(&m("b")), Reachability::NeverReported);
+    assert!(matches!(case.live_status().primary(), PrimaryStatus::LeaseExpired(..)));
 }
 
 #[test]
-fn a_connection_that_is_made_again_is_no_outage() {
-    let mut case = Case::well();
-    case.pass(300);
-    case.leader.hears("a", primary("a", 2, "", Some(&[])));
-    let present = case.present();
-    assert!(!present.streams(&m("b")) && present.keeps_up(&m("b")));
-    assert!(!present.commits().unwrap().wait());
-    case.pass(1_000);
-    case.leader.hears("a", primary("a", 2, "", Some(&[])));
-    assert!(case.present().commits().unwrap().wait());
+fn reconnect_is_not_an_outage() {
+    let mut case = Fixture::healthy();
+    case.advance_ms(300);
+    case.leader.receive("a", primary("a", 2, "", Some(&[])));
+    let status = case.live_status();
+    assert!(!status.is_streaming(&m("b")) && status.is_streaming_or_reconnecting(&m("b")));
+    assert!(!status.commit_status().unwrap().is_blocked());
+    case.advance_ms(1_000);
+    case.leader.receive("a", primary("a", 2, "", Some(&[])));
+    assert!(case.live_status().commit_status().unwrap().is_blocked());
 }
 
 #[test]
-fn commits_wait_for_what_the_primary_runs_with_and_not_for_what_is_agreed_on() {
-    let mut case = Case::well();
+fn commit_status_covers_every_config_the_primary_may_use() {
+    let mut case = Fixture::healthy();
     let older = case.bench.state().syncs.clone();
     let change = Change::BeginSyncChange {
         expect_epoch: Epoch(2),
@@ -170,12 +172,13 @@ fn commits_wait_for_what_the_primary_runs_with_and_not_for_what_is_agreed_on() {
     };
     case.bench.ok(change);
     // Only c streams: enough for the confirmed `ANY 1 (b, c)`, but not for `ANY 1 (b)`.
-    case.pass(1_500);
-    case.leader.hears("a", primary("a", 2, "c", Some(&older)));
-    case.leader.hears("c", standby("c", 2, 500));
-    let waits = case.present().commits().map(|c| (c.wait(), c.config.members.len()));
+    case.advance_ms(1_500);
+    case.leader.receive("a", primary("a", 2, "c", Some(&older)));
+    case.leader.receive("c", standby("c", 2, 500));
+    let waits =
+        case.live_status().commit_status().map(|c| (c.is_blocked(), c.config.members.len()));
     assert_eq!(waits, Some((true, 1)));
-    case.leader.hears("a", primary("a", 2, "b", Some(&older)));
-    case.leader.hears("b", standby("b", 2, 500));
-    assert_eq!(case.present().commits().map(|c| c.wait()), Some(false));
+    case.leader.receive("a", primary("a", 2, "b", Some(&older)));
+    case.leader.receive("b", standby("b", 2, 500));
+    assert_eq!(case.live_status().commit_status().map(|c| c.is_blocked()), Some(false));
 }

@@ -3,61 +3,61 @@
 
 use std::collections::BTreeSet;
 
-use quorate_types::space::Space;
+use quorate_types::space::DiskSpace;
 use quorate_types::{Epoch, Lsn};
 
-use super::{Check, NO_ANSWER, Schedule, Verdict};
+use super::{CheckResult, NO_ANSWER, ReadinessCheck, ReadinessSchedule};
 use crate::alarm::{Alarm, AlarmCode};
 use crate::catch_up;
 use crate::command::Change;
 use crate::fixture::{
-    Bench, Leader, at_ms, holder, m, primary, report, rules, sealed, sealed_report, standby,
+    Bench, TestLeader, at_ms, holder, m, primary, report, rules, sealed, sealed_report, standby,
 };
-use crate::level::Level;
+use crate::level::FeatureLevel;
 use crate::lineage::Lineage;
-use crate::observation::{Condition, Report, Sealed};
+use crate::observation::{MemberCondition, MemberReport, SealedState};
 use crate::operation::Restart;
-use crate::plan::tests::{ended, grantee, settled};
-use crate::plan::{CATCH_UP_START_TIMEOUT, OperationProblem, restart_check, switchover_check};
+use crate::plan::tests::{ended_report, grantee, healthy_cluster};
+use crate::plan::{CATCH_UP_START_TIMEOUT, OperationProblem, check_restart, check_switchover};
 use crate::state::CloseReason;
 
-fn failing(mut report: Report, check: &Check) -> Report {
-    report.alarms.push(Alarm::about(AlarmCode::ReadinessCheck, check.subject(), "broken"));
+fn failing(mut report: MemberReport, check: &ReadinessCheck) -> MemberReport {
+    report.alarms.push(Alarm::with_subject(AlarmCode::ReadinessCheck, check.subject(), "broken"));
     report
 }
 
-fn replaced(mut report: Report) -> Report {
+fn replaced(mut report: MemberReport) -> MemberReport {
     report.alarms.push(Alarm::new(AlarmCode::BinariesReplaced, "replaced"));
     report
 }
 
 /// `ANY 1 (b, c)`, and the primary has crashed.
-fn crashed() -> (Bench, Leader) {
-    let (mut bench, mut leader) = settled("a b c", 1);
-    leader.observed.level = Level::THIRD;
-    leader.hears("a", ended("a", 2, true));
+fn crashed() -> (Bench, TestLeader) {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
+    leader.observed.level = FeatureLevel::THIRD;
+    leader.receive("a", ended_report("a", 2, true));
     bench.ok(leader.plan(&bench).proposal.unwrap());
     (bench, leader)
 }
 
 /// Evidence for the next epoch with WAL of epoch 2.
-fn at(bench: &Bench, name: &str, lsn: u64) -> Sealed {
+fn sealed_at(bench: &Bench, name: &str, lsn: u64) -> SealedState {
     let state = bench.state();
-    Sealed { lineage: state.lineage.clone(), ..sealed(name, state.epoch.0 + 1, 2, lsn) }
+    SealedState { lineage: state.lineage.clone(), ..sealed(name, state.epoch.0 + 1, 2, lsn) }
 }
 
-fn hear(bench: &Bench, leader: &mut Leader, b: u64, c: u64) {
-    leader.hears("b", sealed_report(&at(bench, "b", b)));
-    leader.hears("c", sealed_report(&at(bench, "c", c)));
+fn report_sealed(bench: &Bench, leader: &mut TestLeader, b: u64, c: u64) {
+    leader.receive("b", sealed_report(&sealed_at(bench, "b", b)));
+    leader.receive("c", sealed_report(&sealed_at(bench, "c", c)));
 }
 
 /// Applies the planned grant, lets the promotion fail, and returns who was granted.
-fn fail_promotion(bench: &mut Bench, leader: &mut Leader) -> String {
+fn fail_promotion(bench: &mut Bench, leader: &mut TestLeader) -> String {
     let change = leader.plan(bench).proposal;
     bench.ok(change.clone().unwrap());
     leader.plan(bench);
     bench.close(CloseReason::GivenUp, true);
-    leader.pass_ms(100);
+    leader.advance_ms(100);
     leader.plan(bench);
     grantee(change)
 }
@@ -66,7 +66,7 @@ fn fail_promotion(bench: &mut Bench, leader: &mut Leader) -> String {
 fn members_whose_promotions_fail_stay_witnesses_and_take_turns() {
     let (mut bench, mut leader) = crashed();
     for expected in ["b", "c", "b", "c"] {
-        hear(&bench, &mut leader, 500, 500);
+        report_sealed(&bench, &mut leader, 500, 500);
         assert_eq!(fail_promotion(&mut bench, &mut leader), expected);
     }
 }
@@ -74,42 +74,42 @@ fn members_whose_promotions_fail_stay_witnesses_and_take_turns() {
 #[test]
 fn a_healthy_standby_catches_up_before_it_is_promoted() {
     let (mut bench, mut leader) = crashed();
-    hear(&bench, &mut leader, 900, 500);
+    report_sealed(&bench, &mut leader, 900, 500);
     assert_eq!(fail_promotion(&mut bench, &mut leader), "b");
-    hear(&bench, &mut leader, 900, 500);
+    report_sealed(&bench, &mut leader, 900, 500);
 
     let mut mixed = leader.clone();
-    mixed.observed.level = Level::SECOND;
+    mixed.observed.level = FeatureLevel::SECOND;
     assert_eq!(grantee(mixed.plan(&bench).proposal), "b", "older nodes do not know the command");
 
     bench.ok(leader.plan(&bench).proposal.unwrap());
-    let duty = catch_up::duty(bench.state(), &at(&bench, "c", 500)).unwrap();
+    let duty = catch_up::duty(bench.state(), &sealed_at(&bench, "c", 500)).unwrap();
     assert_eq!((duty.primary, duty.epoch), (m("b"), Epoch(2)));
-    assert_eq!(catch_up::duty(bench.state(), &at(&bench, "c", 900)), None);
+    assert_eq!(catch_up::duty(bench.state(), &sealed_at(&bench, "c", 900)), None);
     assert!(rules(&leader.plan(&bench)).contains(&"takeover.catch-up"));
 
-    leader.pass_ms(CATCH_UP_START_TIMEOUT.as_millis() as u64);
-    hear(&bench, &mut leader, 900, 600);
+    leader.advance_ms(CATCH_UP_START_TIMEOUT.as_millis() as u64);
+    report_sealed(&bench, &mut leader, 900, 600);
     assert_eq!(grantee(leader.plan(&bench).proposal), "b", "it stalled: no commit is given up");
-    leader.hears("c", report("c", Condition::Starting));
+    leader.receive("c", report("c", MemberCondition::Starting));
     assert!(rules(&leader.plan(&bench)).contains(&"takeover.catch-up"), "it is still at work");
 
-    hear(&bench, &mut leader, 900, 900);
+    report_sealed(&bench, &mut leader, 900, 900);
     assert_eq!(fail_promotion(&mut bench, &mut leader), "c");
     assert_eq!(bench.state().catch_up, None);
 }
 
 #[test]
 fn the_next_standby_catches_up_if_the_first_does_not() {
-    let (mut bench, mut leader) = settled("a b c d", 1);
-    leader.observed.level = Level::THIRD;
-    leader.hears("a", ended("a", 2, true));
+    let (mut bench, mut leader) = healthy_cluster("a b c d", 1);
+    leader.observed.level = FeatureLevel::THIRD;
+    leader.receive("a", ended_report("a", 2, true));
     bench.ok(leader.plan(&bench).proposal.unwrap());
     let mut turns = Vec::new();
     for _ in 0..3 {
-        hear(&bench, &mut leader, 900, 500);
-        leader.hears("b", replaced(sealed_report(&at(&bench, "b", 900))));
-        leader.hears("d", sealed_report(&at(&bench, "d", 400)));
+        report_sealed(&bench, &mut leader, 900, 500);
+        leader.receive("b", replaced(sealed_report(&sealed_at(&bench, "b", 900))));
+        leader.receive("d", sealed_report(&sealed_at(&bench, "d", 400)));
         let change = leader.plan(&bench).proposal.unwrap();
         turns.push(match &change {
             Change::CatchUp(order) => format!("{} catches up", order.member),
@@ -117,20 +117,20 @@ fn the_next_standby_catches_up_if_the_first_does_not() {
         });
         bench.ok(change);
         leader.plan(&bench);
-        leader.pass_ms(CATCH_UP_START_TIMEOUT.as_millis() as u64);
+        leader.advance_ms(CATCH_UP_START_TIMEOUT.as_millis() as u64);
     }
     assert_eq!(turns, ["c catches up", "d catches up", "b"]);
 }
 
 #[test]
 fn a_peer_that_does_not_answer_counts_against_that_peer() {
-    let (bench, mut leader) = settled("a b c", 1);
+    let (bench, mut leader) = healthy_cluster("a b c", 1);
     let mut report = standby("c", 2, 500);
-    let subject = Check::Replication(m("b")).subject();
-    report.alarms.push(Alarm::about(AlarmCode::ReadinessCheck, subject, NO_ANSWER));
-    leader.hears("c", report);
+    let subject = ReadinessCheck::Replication(m("b")).subject();
+    report.alarms.push(Alarm::with_subject(AlarmCode::ReadinessCheck, subject, NO_ANSWER));
+    leader.receive("c", report);
     let check =
-        |name| switchover_check(bench.state(), &leader.observed, Some(&m(name)), leader.now);
+        |name| check_switchover(bench.state(), &leader.observed, Some(&m(name)), leader.now);
     assert!(check("b").is_err());
     assert_eq!(check("c"), Ok(m("c")));
 }
@@ -138,30 +138,31 @@ fn a_peer_that_does_not_answer_counts_against_that_peer() {
 #[test]
 fn diverged_or_unrecorded_wal_is_not_caught_up() {
     let (bench, _) = crashed();
-    let possible =
-        |behind: &Sealed, source: &Sealed| catch_up::is_possible(bench.state(), behind, source);
-    let source = at(&bench, "b", 900);
-    let older = |lsn| Sealed { lineage: Lineage::root(Epoch(1)), ..sealed("c", 3, 1, lsn) };
+    let possible = |behind: &SealedState, source: &SealedState| {
+        catch_up::is_possible(bench.state(), behind, source)
+    };
+    let source = sealed_at(&bench, "b", 900);
+    let older = |lsn| SealedState { lineage: Lineage::root(Epoch(1)), ..sealed("c", 3, 1, lsn) };
     assert!(possible(&older(200), &source));
     assert!(!possible(&older(201), &source), "epoch 2 began at 200");
     let lineage = bench.state().lineage.with(Epoch(3), Lsn(900));
-    let unrecorded = Sealed { lineage, ..holder("b", 4, 3, 950, 3) };
-    assert!(!possible(&at(&bench, "c", 500), &unrecorded));
+    let unrecorded = SealedState { lineage, ..holder("b", 4, 3, 950, 3) };
+    assert!(!possible(&sealed_at(&bench, "c", 500), &unrecorded));
 }
 
 #[test]
 fn a_full_disk_with_the_most_wal_does_not_block_the_failover() {
-    let (mut bench, mut leader) = settled("a b c", 1);
-    leader.observed.level = Level::THIRD;
-    let full = |mut report: Report| {
-        report.disks.data = Some(Space { free_bytes: 0, total_bytes: 1 << 40, inodes: None });
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
+    leader.observed.level = FeatureLevel::THIRD;
+    let full = |mut report: MemberReport| {
+        report.disks.data = Some(DiskSpace { free_bytes: 0, total_bytes: 1 << 40, inodes: None });
         report
     };
-    leader.pass_ms(5_000);
-    leader.hears("b", full(standby("b", 2, 900))).hears("c", standby("c", 2, 500));
+    leader.advance_ms(5_000);
+    leader.receive("b", full(standby("b", 2, 900))).receive("c", standby("c", 2, 500));
     bench.ok(leader.plan(&bench).proposal.unwrap());
-    hear(&bench, &mut leader, 900, 500);
-    leader.hears("b", full(sealed_report(&at(&bench, "b", 900))));
+    report_sealed(&bench, &mut leader, 900, 500);
+    leader.receive("b", full(sealed_report(&sealed_at(&bench, "b", 900))));
     let plan = leader.plan(&bench);
     assert!(matches!(&plan.proposal, Some(Change::CatchUp(o)) if o.member == m("c")), "{plan:?}");
 }
@@ -169,37 +170,39 @@ fn a_full_disk_with_the_most_wal_does_not_block_the_failover() {
 #[test]
 fn an_unready_standby_is_promoted_only_if_no_other_is_ready() {
     let (bench, mut leader) = crashed();
-    let report = |name| sealed_report(&at(&bench, name, 500));
-    leader.hears("b", failing(report("b"), &Check::Write)).hears("c", report("c"));
+    let report = |name| sealed_report(&sealed_at(&bench, name, 500));
+    leader.receive("b", failing(report("b"), &ReadinessCheck::Write)).receive("c", report("c"));
     assert_eq!(grantee(leader.plan(&bench).proposal), "c");
-    leader.hears("c", replaced(report("c")));
+    leader.receive("c", replaced(report("c")));
     assert_eq!(grantee(leader.plan(&bench).proposal), "b");
     // No standby would acknowledge the commits of b.
-    leader.hears("b", report("b"));
-    leader.hears("c", failing(report("c"), &Check::Replication(m("b"))));
+    leader.receive("b", report("b"));
+    leader.receive("c", failing(report("c"), &ReadinessCheck::Replication(m("b"))));
     assert_eq!(grantee(leader.plan(&bench).proposal), "c");
     // The failed primary says nothing about its standbys.
-    leader.hears("b", failing(report("b"), &Check::Replication(m("a")))).hears("c", report("c"));
+    leader
+        .receive("b", failing(report("b"), &ReadinessCheck::Replication(m("a"))))
+        .receive("c", report("c"));
     assert_eq!(grantee(leader.plan(&bench).proposal), "b");
 }
 
 #[test]
 fn a_switchover_is_refused_unless_the_primary_has_the_same_defect() {
-    let (bench, mut leader) = settled("a b c", 1);
-    let database = Check::Database("shop".to_owned());
-    leader.hears("b", failing(standby("b", 2, 500), &database));
-    let check = |leader: &Leader, target: Option<&str>| {
-        switchover_check(bench.state(), &leader.observed, target.map(m).as_ref(), leader.now)
+    let (bench, mut leader) = healthy_cluster("a b c", 1);
+    let database = ReadinessCheck::Database("shop".to_owned());
+    leader.receive("b", failing(standby("b", 2, 500), &database));
+    let check = |leader: &TestLeader, target: Option<&str>| {
+        check_switchover(bench.state(), &leader.observed, target.map(m).as_ref(), leader.now)
     };
     let refusal = OperationProblem::NotReady { member: m("b"), error: "broken".to_owned() };
     assert_eq!(check(&leader, Some("b")), Err(vec![refusal]));
     assert_eq!(check(&leader, None), Ok(m("c")));
-    leader.hears("a", failing(primary("a", 2, "b c", Some(&bench.state().syncs)), &database));
+    leader.receive("a", failing(primary("a", 2, "b c", Some(&bench.state().syncs)), &database));
     assert_eq!(check(&leader, Some("b")), Ok(m("b")));
 }
 
 /// Applies everything that the leader plans, and returns the members that it restarts.
-fn restarted(bench: &mut Bench, leader: &mut Leader) -> Vec<String> {
+fn restarted(bench: &mut Bench, leader: &mut TestLeader) -> Vec<String> {
     for _ in 0..10 {
         let Some(change) = leader.plan(bench).proposal else { break };
         bench.ok(change);
@@ -209,10 +212,12 @@ fn restarted(bench: &mut Bench, leader: &mut Leader) -> Vec<String> {
 
 #[test]
 fn standbys_with_replaced_binaries_restart_one_at_a_time() {
-    let (mut bench, mut leader) = settled("a b c", 1);
-    leader.hears("a", replaced(primary("a", 2, "b c", Some(&bench.state().syncs))));
-    leader.hears("b", replaced(standby("b", 2, 500))).hears("c", replaced(standby("c", 2, 500)));
-    let pending = restart_check(bench.state(), &leader.observed, None, true, false, leader.now);
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
+    leader.receive("a", replaced(primary("a", 2, "b c", Some(&bench.state().syncs))));
+    leader
+        .receive("b", replaced(standby("b", 2, 500)))
+        .receive("c", replaced(standby("c", 2, 500)));
+    let pending = check_restart(bench.state(), &leader.observed, None, true, false, leader.now);
     assert!(matches!(pending, Ok(Restart::Rolling { guards }) if guards.len() == 3));
 
     let mut paused = bench.clone();
@@ -224,41 +229,41 @@ fn standbys_with_replaced_binaries_restart_one_at_a_time() {
 #[test]
 fn a_standby_that_commits_wait_for_is_not_restarted() {
     for (members, w) in [("a b", 1), ("a b c", 2)] {
-        let (mut bench, mut leader) = settled(members, w);
-        leader.hears("b", replaced(standby("b", 2, 500)));
+        let (mut bench, mut leader) = healthy_cluster(members, w);
+        leader.receive("b", replaced(standby("b", 2, 500)));
         assert!(restarted(&mut bench, &mut leader).is_empty(), "{members}");
     }
 }
 
 #[test]
 fn a_check_must_fail_twice_and_a_timeout_changes_nothing() {
-    let mut schedule = Schedule::default();
-    schedule.set_checks(BTreeSet::from([Check::Write]));
+    let mut schedule = ReadinessSchedule::default();
+    schedule.set_checks(BTreeSet::from([ReadinessCheck::Write]));
     let mut run = |ms, verdict| {
-        assert_eq!(schedule.next(at_ms(ms)), Some(&Check::Write), "at {ms}");
-        schedule.record(&Check::Write, verdict, at_ms(ms));
+        assert_eq!(schedule.next(at_ms(ms)), Some(&ReadinessCheck::Write), "at {ms}");
+        schedule.record(&ReadinessCheck::Write, verdict, at_ms(ms));
         assert_eq!(schedule.next(at_ms(ms + 1_000)), None);
         schedule.alarms().len()
     };
-    let failed = || Verdict::Failed("broken".to_owned());
-    assert_eq!(run(0, Verdict::Unknown), 0);
+    let failed = || CheckResult::Failed("broken".to_owned());
+    assert_eq!(run(0, CheckResult::Unknown), 0);
     assert_eq!(run(10_000, failed()), 0);
     assert_eq!(run(12_000, failed()), 1);
-    assert_eq!(run(22_000, Verdict::Unknown), 1);
-    assert_eq!(run(32_000, Verdict::Passed), 0);
+    assert_eq!(run(22_000, CheckResult::Unknown), 1);
+    assert_eq!(run(32_000, CheckResult::Passed), 0);
 }
 
 #[test]
 fn many_databases_neither_crowd_out_other_checks_nor_raise_the_rate() {
-    let mut schedule = Schedule::default();
-    let databases = (0..200).map(|i| Check::Database(format!("db{i}")));
-    schedule.set_checks(databases.chain([Check::Write]).collect());
+    let mut schedule = ReadinessSchedule::default();
+    let databases = (0..200).map(|i| ReadinessCheck::Database(format!("db{i}")));
+    schedule.set_checks(databases.chain([ReadinessCheck::Write]).collect());
     let (mut writes, mut opened) = (0, 0);
     for ms in (0..600_000).step_by(500) {
         let Some(check) = schedule.next(at_ms(ms)).cloned() else { continue };
-        writes += usize::from(check == Check::Write);
-        opened += usize::from(check != Check::Write);
-        schedule.record(&check, Verdict::Passed, at_ms(ms));
+        writes += usize::from(check == ReadinessCheck::Write);
+        opened += usize::from(check != ReadinessCheck::Write);
+        schedule.record(&check, CheckResult::Passed, at_ms(ms));
     }
     assert_eq!((writes, opened), (60, 200));
 }

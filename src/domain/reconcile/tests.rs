@@ -3,14 +3,14 @@
 
 use quorate_types::{Epoch, Lsn};
 
-use super::{Action, EndReason, Local, Process, reconcile, until_handover};
-use crate::desired::{Desired, FollowDuty, PrimaryDuty, Upstream};
-use crate::fixture::{SYSTEM, any, at_ms, cluster, follow_duty, guard, holder, m, sealed};
-use crate::lease::{HolderLease, Timing};
+use super::{Action, EndReason, LocalState, ProcessState, reconcile, reconcile_before_handover};
+use crate::desired::{DesiredState, PrimaryDuty, StandbyDuty, Upstream};
+use crate::fixture::{SYSTEM, any, at_ms, cluster, guard, holder, m, sealed, standby_duty};
+use crate::lease::{HolderLease, LeaseTiming};
 use crate::lineage::Lineage;
-use crate::observation::{Confirmed, Data};
+use crate::observation::{ConfirmedSync, DataDirState};
 use crate::record::{DataMark, MemberRecord};
-use crate::state::Stage;
+use crate::state::TenureStage;
 use crate::sync::SyncConfig;
 
 const NOW_MS: u64 = 10_000;
@@ -20,22 +20,22 @@ fn lineage() -> Lineage {
     Lineage::root(Epoch(1)).with(Epoch(4), Lsn(100)).with(Epoch(5), Lsn(200))
 }
 
-fn follow(epoch: u64, active: bool) -> Desired {
-    Desired::Follow(duty(epoch, active))
+fn follow(epoch: u64, active: bool) -> DesiredState {
+    DesiredState::Follow(duty(epoch, active))
 }
 
-fn duty(epoch: u64, active: bool) -> FollowDuty {
+fn duty(epoch: u64, active: bool) -> StandbyDuty {
     let others = vec![m("b"), m("c")];
-    FollowDuty { lineage: lineage(), active, others, ..follow_duty(epoch) }
+    StandbyDuty { lineage: lineage(), active, others, ..standby_duty(epoch) }
 }
 
 /// Builds a follow duty for a cascading standby.
-fn cascaded(epoch: u64) -> FollowDuty {
+fn cascaded(epoch: u64) -> StandbyDuty {
     let upstream = Upstream { member: m("c"), address: "c.example:5432".to_owned() };
-    FollowDuty { upstream: Some(upstream), counted: false, ..duty(epoch, true) }
+    StandbyDuty { upstream: Some(upstream), counted: false, ..duty(epoch, true) }
 }
 
-fn primary(epoch: u64, stage: Stage) -> PrimaryDuty {
+fn primary(epoch: u64, stage: TenureStage) -> PrimaryDuty {
     PrimaryDuty {
         epoch: Epoch(epoch),
         guard: guard(b'a'),
@@ -51,95 +51,99 @@ fn config(seq: u64, list: &str) -> SyncConfig {
     SyncConfig { seq, ..any(5, 1, list) }
 }
 
-const ACTIVE: Stage = Stage::Active { postmaster_start_us: 1 };
+const ACTIVE: TenureStage = TenureStage::Active { postmaster_start_us: 1 };
 
-fn local(process: Process) -> Local {
+fn local(process: ProcessState) -> LocalState {
     let record = MemberRecord {
         system_id: Some(SYSTEM),
         promised: Epoch(5),
         ..MemberRecord::new(cluster(), m("a"))
     };
-    let data = Data::Present { system_id: SYSTEM };
-    Local { guard: Some(guard(b'a')), process, ..Local::new(record, data) }
+    let data = DataDirState::Present { system_id: SYSTEM };
+    LocalState { guard: Some(guard(b'a')), process, ..LocalState::new(record, data) }
 }
 
-fn at(promise: u64, wal_epoch: u64, lsn: u64) -> Process {
+fn sealed_at(promise: u64, wal_epoch: u64, lsn: u64) -> ProcessState {
     let position = Some(sealed("a", promise, wal_epoch, lsn));
-    Process::Sealed { promise: Epoch(promise), position }
+    ProcessState::Sealed { promise: Epoch(promise), position }
 }
 
-fn unconfirmed(promise: u64) -> Process {
-    Process::Sealed { promise: Epoch(promise), position: None }
+fn unconfirmed(promise: u64) -> ProcessState {
+    ProcessState::Sealed { promise: Epoch(promise), position: None }
 }
 
-fn following(epoch: u64) -> Process {
-    Process::Following { epoch: Epoch(epoch), address: "b.example:5432".to_owned() }
+fn following(epoch: u64) -> ProcessState {
+    ProcessState::Following { epoch: Epoch(epoch), address: "b.example:5432".to_owned() }
 }
 
-fn running(epoch: u64, promoted: bool, writes_open: bool) -> Process {
-    Process::Primary { epoch: Epoch(epoch), promoted, confirmed: None, writes_open }
+fn running(epoch: u64, promoted: bool, writes_open: bool) -> ProcessState {
+    ProcessState::Primary { epoch: Epoch(epoch), promoted, confirmed: None, writes_open }
 }
 
 fn lease(epoch: u64, sent_ms: u64) -> Option<HolderLease> {
-    Some(HolderLease::from_renewal(Epoch(epoch), at_ms(sent_ms), &Timing::default()))
+    Some(HolderLease::from_renewal(Epoch(epoch), at_ms(sent_ms), &LeaseTiming::default()))
 }
 
-fn act(desired: &Desired, local: &Local) -> Action {
+fn next_action(desired: &DesiredState, local: &LocalState) -> Action {
     reconcile(&m("a"), desired, local, at_ms(NOW_MS))
 }
 
 /// Returns the variant name of an action, for tables.
-fn short(action: &Action) -> String {
+fn action_name(action: &Action) -> String {
     let text = format!("{action:?}");
     let end = text.find(['(', ' ']).unwrap_or(text.len());
     text[..end].to_owned()
 }
 
-fn every_desired() -> Vec<Desired> {
+fn every_desired() -> Vec<DesiredState> {
     let mut all = vec![
-        Desired::Adopt { system_id: SYSTEM, epoch: Epoch(3) },
-        Desired::Removed,
-        Desired::Register,
-        Desired::Wait { why: "test" },
-        Desired::Bootstrap,
+        DesiredState::Adopt { system_id: SYSTEM, epoch: Epoch(3) },
+        DesiredState::Removed,
+        DesiredState::Register,
+        DesiredState::Wait { reason: "test" },
+        DesiredState::Bootstrap,
     ];
     for epoch in [4, 5, 6] {
-        all.push(Desired::Sealed { promise: Epoch(epoch) });
+        all.push(DesiredState::Sealed { promise: Epoch(epoch) });
         all.push(follow(epoch, false));
         all.push(follow(epoch, true));
-        all.push(Desired::Follow(cascaded(epoch)));
-        let asked = |active| FollowDuty {
+        all.push(DesiredState::Follow(cascaded(epoch)));
+        let asked = |active| StandbyDuty {
             restart: Some(guard(b'a')),
-            copy_anew: Some(7),
+            reinitialize: Some(7),
             expendable: true,
             ..duty(epoch, active)
         };
-        all.extend([asked(false), asked(true)].map(Desired::Follow));
-        all.push(Desired::Follow(FollowDuty { restart: Some(guard(b'a')), ..duty(epoch, true) }));
-        for stage in [Stage::Granted, Stage::Promoted, ACTIVE] {
-            let mut handing = primary(epoch, stage);
-            handing.handover = Some(m("b"));
+        all.extend([asked(false), asked(true)].map(DesiredState::Follow));
+        all.push(DesiredState::Follow(StandbyDuty {
+            restart: Some(guard(b'a')),
+            ..duty(epoch, true)
+        }));
+        for stage in [TenureStage::Granted, TenureStage::Promoted, ACTIVE] {
+            let mut with_handover = primary(epoch, stage);
+            with_handover.handover = Some(m("b"));
             let mut other = primary(epoch, stage);
             other.guard = guard(9);
-            all.extend([primary(epoch, stage), handing, other].map(Desired::Primary));
+            all.extend([primary(epoch, stage), with_handover, other].map(DesiredState::Primary));
         }
     }
     all
 }
 
-fn every_local() -> Vec<Local> {
+fn every_local() -> Vec<LocalState> {
     let mut all = Vec::new();
     let confirmed =
-        Some(Confirmed { syncs: vec![config(2, "b"), config(3, "c")], postmaster_start_us: 1 });
-    let newer = Process::Primary { epoch: Epoch(5), promoted: true, confirmed, writes_open: true };
+        Some(ConfirmedSync { syncs: vec![config(2, "b"), config(3, "c")], postmaster_start_us: 1 });
+    let newer =
+        ProcessState::Primary { epoch: Epoch(5), promoted: true, confirmed, writes_open: true };
     let processes = [
-        Process::Down,
-        Process::Ending,
+        ProcessState::Down,
+        ProcessState::Exiting,
         unconfirmed(5),
-        at(5, 4, 150),
-        at(5, 4, 250),
-        at(5, 5, 900),
-        at(6, 6, 900),
+        sealed_at(5, 4, 150),
+        sealed_at(5, 4, 250),
+        sealed_at(5, 5, 900),
+        sealed_at(6, 6, 900),
         following(4),
         following(5),
         following(6),
@@ -157,22 +161,27 @@ fn every_local() -> Vec<Local> {
         DataMark::Copied { source: Epoch(5), until: Some(Lsn(300)) },
         DataMark::Foreign,
     ];
-    let present = Data::Present { system_id: SYSTEM };
+    let present = DataDirState::Present { system_id: SYSTEM };
     let flags = [(false, false), (true, true)];
     let each = processes.iter().flat_map(|p| flags.map(|f| (p.clone(), f)));
     for (process, (consistent, lost)) in each {
         for mark in marks {
-            for data in [Data::Unknown, Data::Empty, Data::Incomplete, present.clone()] {
+            for data in [
+                DataDirState::Unknown,
+                DataDirState::Empty,
+                DataDirState::Incomplete,
+                present.clone(),
+            ] {
                 for (promised, ended) in [(0, 0), (4, 0), (5, 4), (5, 5), (6, 5)] {
                     for held_lease in [None, lease(5, NOW_MS - 100), lease(5, NOW_MS - 2_700)] {
-                        let mut one = local(process.clone());
-                        (one.consistent, one.upstream_lost) = (consistent, lost);
-                        one.record.data = mark;
-                        one.record.promised = Epoch(promised);
-                        one.record.ended = Epoch(ended);
-                        one.data = data.clone();
-                        one.lease = held_lease;
-                        all.push(one);
+                        let mut state = local(process.clone());
+                        (state.consistent, state.upstream_lost) = (consistent, lost);
+                        state.record.data = mark;
+                        state.record.promised = Epoch(promised);
+                        state.record.ended = Epoch(ended);
+                        state.data = data.clone();
+                        state.lease = held_lease;
+                        all.push(state);
                     }
                 }
             }
@@ -183,146 +192,162 @@ fn every_local() -> Vec<Local> {
 
 #[test]
 fn no_combination_does_anything_unsafe() {
-    let mut seen = 0;
+    let mut cases = 0;
     for local in every_local() {
         for desired in every_desired() {
-            let action = act(&desired, &local);
-            let (record, why) = (&local.record, format!("{action:?}\n{desired:?}\n{local:?}"));
+            let action = next_action(&desired, &local);
+            let (record, context) = (&local.record, format!("{action:?}\n{desired:?}\n{local:?}"));
             let leased = local.lease.is_some_and(|l| l.may_write(Epoch(5), at_ms(NOW_MS)));
             match &action {
                 Action::Accept { epoch } => {
-                    let Desired::Primary(duty) = &desired else { panic!("{why}") };
-                    assert!(duty.epoch == *epoch && record.may_hold(*epoch), "{why}");
-                    assert!(duty.stage == Stage::Granted, "{why}");
-                    assert!(local.guard.as_ref() == Some(&duty.guard), "{why}");
+                    let DesiredState::Primary(duty) = &desired else { panic!("{context}") };
+                    assert!(duty.epoch == *epoch && record.may_hold(*epoch), "{context}");
+                    assert!(duty.stage == TenureStage::Granted, "{context}");
+                    assert!(local.guard.as_ref() == Some(&duty.guard), "{context}");
                     let confirmed =
-                        matches!(local.process, Process::Sealed { position: Some(_), .. });
-                    assert!(confirmed, "{why}");
+                        matches!(local.process, ProcessState::Sealed { position: Some(_), .. });
+                    assert!(confirmed, "{context}");
                 }
                 Action::Promote { epoch, .. } => {
-                    assert!(leased && epoch.0 == 5 && record.ended < *epoch, "{why}");
-                    assert!(local.process == running(5, false, false), "{why}");
+                    assert!(leased && epoch.0 == 5 && record.ended < *epoch, "{context}");
+                    assert!(local.process == running(5, false, false), "{context}");
                 }
                 Action::OpenWrites { .. } | Action::ConfirmSync { .. } => {
-                    assert!(leased && record.ended.0 < 5, "{why}");
-                    if let (Action::OpenWrites { sync, .. }, Process::Primary { confirmed, .. }) =
-                        (&action, &local.process)
+                    assert!(leased && record.ended.0 < 5, "{context}");
+                    if let (
+                        Action::OpenWrites { sync, .. },
+                        ProcessState::Primary { confirmed, .. },
+                    ) = (&action, &local.process)
                     {
                         let runs = confirmed.as_ref().and_then(|c| c.syncs.last());
-                        assert_eq!(runs, Some(sync), "nothing else may be in force: {why}");
+                        assert_eq!(runs, Some(sync), "nothing else may be in force: {context}");
                     }
-                    if let (Action::ConfirmSync { syncs }, Process::Primary { confirmed, .. }) =
-                        (&action, &local.process)
+                    if let (
+                        Action::ConfirmSync { syncs },
+                        ProcessState::Primary { confirmed, .. },
+                    ) = (&action, &local.process)
                     {
                         let runs = confirmed.as_ref().and_then(|c| c.syncs.last()).map(|c| c.seq);
-                        assert!(syncs.last().map(|c| c.seq) >= runs, "never back: {why}");
+                        assert!(syncs.last().map(|c| c.seq) >= runs, "never back: {context}");
                     }
                 }
                 Action::Adopt { system_id, .. } => {
-                    assert!(matches!(desired, Desired::Adopt { .. }), "{why}");
-                    let present = Data::Present { system_id: *system_id };
-                    assert!(local.process == Process::Down && local.data == present, "{why}");
+                    assert!(matches!(desired, DesiredState::Adopt { .. }), "{context}");
+                    let present = DataDirState::Present { system_id: *system_id };
+                    assert!(
+                        local.process == ProcessState::Down && local.data == present,
+                        "{context}"
+                    );
                 }
                 Action::Retire => {
-                    assert!(desired == Desired::Removed && local.process != Process::Down, "{why}");
+                    assert!(
+                        desired == DesiredState::Removed && local.process != ProcessState::Down,
+                        "{context}"
+                    );
                 }
                 Action::Initialise => {
-                    assert!(desired == Desired::Bootstrap, "{why}");
+                    assert!(desired == DesiredState::Bootstrap, "{context}");
                     let own = record.data == DataMark::Initialising;
-                    assert!(local.data == Data::Empty || own, "{why}");
-                    assert!(local.process == Process::Down, "{why}");
+                    assert!(local.data == DataDirState::Empty || own, "{context}");
+                    assert!(local.process == ProcessState::Down, "{context}");
                 }
                 Action::Follow(d) | Action::StartFollowing(d) => {
-                    assert!(record.promised <= d.epoch, "an older primary: {why}");
-                    assert!(!matches!(local.process, Process::Primary { .. }), "{why}");
-                    assert!(record.data != DataMark::Foreign, "nobody's timeline: {why}");
-                    assert!(!(local.upstream_lost && d.upstream.is_some()), "{why}");
+                    assert!(record.promised <= d.epoch, "an older primary: {context}");
+                    assert!(!matches!(local.process, ProcessState::Primary { .. }), "{context}");
+                    assert!(record.data != DataMark::Foreign, "nobody's timeline: {context}");
+                    assert!(!(local.upstream_lost && d.upstream.is_some()), "{context}");
                 }
                 Action::Restart => {
-                    let Desired::Follow(d) = &desired else { panic!("{why}") };
-                    assert!(matches!(local.process, Process::Following { .. }), "{why}");
-                    assert!(d.restart == local.guard, "another life of the guard: {why}");
+                    let DesiredState::Follow(d) = &desired else { panic!("{context}") };
+                    assert!(matches!(local.process, ProcessState::Following { .. }), "{context}");
+                    assert!(d.restart == local.guard, "another life of the guard: {context}");
                 }
                 Action::Rewind(d) | Action::Clone(d) => {
-                    assert!(record.promised <= d.epoch, "an older primary: {why}");
-                    assert!(!matches!(local.process, Process::Primary { .. }), "{why}");
-                    if let Process::Sealed { position: Some(p), .. } = &local.process
+                    assert!(record.promised <= d.epoch, "an older primary: {context}");
+                    assert!(!matches!(local.process, ProcessState::Primary { .. }), "{context}");
+                    if let ProcessState::Sealed { position: Some(p), .. } = &local.process
                         && record.data != DataMark::Foreign
                     {
-                        assert!(p.wal_epoch <= d.epoch, "newer WAL is never replaced: {why}");
+                        assert!(p.wal_epoch <= d.epoch, "newer WAL is never replaced: {context}");
                     }
-                    let down = local.process == Process::Down;
-                    assert!(!(down && local.data == Data::Unknown), "unknown is not absent: {why}");
+                    let down = local.process == ProcessState::Down;
+                    assert!(
+                        !(down && local.data == DataDirState::Unknown),
+                        "unknown is not absent: {context}"
+                    );
                 }
                 Action::EndEpoch { epoch, why: reason } => {
-                    assert!(matches!(local.process, Process::Primary { .. }), "{why}");
+                    assert!(matches!(local.process, ProcessState::Primary { .. }), "{context}");
                     let newer = match &desired {
-                        Desired::Primary(d) => {
+                        DesiredState::Primary(d) => {
                             d.epoch > *epoch || (d.epoch == *epoch && d.guard != guard(b'a'))
                         }
-                        Desired::Follow(d) => d.epoch >= *epoch,
-                        Desired::Sealed { promise } => promise > epoch,
+                        DesiredState::Follow(d) => d.epoch >= *epoch,
+                        DesiredState::Sealed { promise } => promise > epoch,
                         _ => false,
                     };
-                    assert!(newer || *reason != EndReason::NotOurs, "an older view: {why}");
+                    assert!(newer || *reason != EndReason::NotOurs, "an older view: {context}");
                 }
                 Action::Disown { epoch } => {
-                    assert!(record.ended < *epoch, "{why}");
+                    assert!(record.ended < *epoch, "{context}");
                     let mine = local.process == running(5, false, false)
-                        || matches!(local.process, Process::Primary { .. });
-                    assert!(!(mine && *epoch == Epoch(5)), "what runs is ended by a kill: {why}");
+                        || matches!(local.process, ProcessState::Primary { .. });
+                    assert!(
+                        !(mine && *epoch == Epoch(5)),
+                        "what runs is ended by a kill: {context}"
+                    );
                 }
                 Action::StartSealed { .. } => {
-                    assert!(local.process == Process::Down, "{why}");
+                    assert!(local.process == ProcessState::Down, "{context}");
                     let known = match record.data {
                         DataMark::Intact => true,
                         DataMark::Copied { source, .. } => source.0 > 0 && local.consistent,
                         _ => false,
                     };
-                    assert!(known, "it could not be judged: {why}");
+                    assert!(known, "it could not be judged: {context}");
                 }
                 Action::Seal { .. } => {
                     assert!(
-                        !matches!(local.process, Process::Primary { .. } | Process::Down),
-                        "{why}"
+                        !matches!(local.process, ProcessState::Primary { .. } | ProcessState::Down),
+                        "{context}"
                     );
                 }
-                Action::ProveEnd => assert!(local.process == Process::Ending, "{why}"),
-                Action::HandOver { .. } => assert!(leased, "{why}"),
+                Action::ProveEnd => assert!(local.process == ProcessState::Exiting, "{context}"),
+                Action::HandOver { .. } => assert!(leased, "{context}"),
                 Action::Nothing { .. } => {}
             }
-            seen += 1;
+            cases += 1;
         }
     }
-    assert!(seen > 100_000);
+    assert!(cases > 100_000);
 }
 
 #[test]
-fn a_follower_of_an_up_to_date_view_always_has_a_way_on() {
+fn standby_with_current_state_always_makes_progress() {
     // (process, data, mark, action) under Follow of epoch 5.
-    let present = Data::Present { system_id: SYSTEM };
+    let present = DataDirState::Present { system_id: SYSTEM };
     let table = [
-        (Process::Ending, present.clone(), DataMark::Intact, "ProveEnd"),
-        (Process::Down, present.clone(), DataMark::Intact, "StartSealed"),
-        (Process::Down, present.clone(), DataMark::Replacing, "Clone"),
-        (Process::Down, present.clone(), DataMark::Initialising, "Clone"),
-        (Process::Down, present.clone(), copied(5), "StartFollowing"),
-        (Process::Down, present.clone(), copied(4), "Clone"),
-        (Process::Down, present.clone(), copied(0), "Clone"),
-        (Process::Down, present.clone(), DataMark::Foreign, "Rewind"),
-        (Process::Down, Data::Unknown, DataMark::Foreign, "Nothing"),
-        (Process::Down, Data::Incomplete, DataMark::Foreign, "Clone"),
-        (Process::Down, Data::Empty, DataMark::Intact, "Clone"),
-        (Process::Down, Data::Incomplete, DataMark::Intact, "Clone"),
-        (Process::Down, Data::Unknown, DataMark::Intact, "Nothing"),
-        (Process::Down, Data::Unknown, DataMark::Replacing, "Nothing"),
+        (ProcessState::Exiting, present.clone(), DataMark::Intact, "ProveEnd"),
+        (ProcessState::Down, present.clone(), DataMark::Intact, "StartSealed"),
+        (ProcessState::Down, present.clone(), DataMark::Replacing, "Clone"),
+        (ProcessState::Down, present.clone(), DataMark::Initialising, "Clone"),
+        (ProcessState::Down, present.clone(), copied(5), "StartFollowing"),
+        (ProcessState::Down, present.clone(), copied(4), "Clone"),
+        (ProcessState::Down, present.clone(), copied(0), "Clone"),
+        (ProcessState::Down, present.clone(), DataMark::Foreign, "Rewind"),
+        (ProcessState::Down, DataDirState::Unknown, DataMark::Foreign, "Nothing"),
+        (ProcessState::Down, DataDirState::Incomplete, DataMark::Foreign, "Clone"),
+        (ProcessState::Down, DataDirState::Empty, DataMark::Intact, "Clone"),
+        (ProcessState::Down, DataDirState::Incomplete, DataMark::Intact, "Clone"),
+        (ProcessState::Down, DataDirState::Unknown, DataMark::Intact, "Nothing"),
+        (ProcessState::Down, DataDirState::Unknown, DataMark::Replacing, "Nothing"),
         (unconfirmed(5), present.clone(), DataMark::Intact, "Seal"),
-        (at(5, 1, 100), present.clone(), DataMark::Intact, "Follow"),
-        (at(5, 1, 101), present.clone(), DataMark::Intact, "Rewind"),
-        (at(5, 3, 50), present.clone(), DataMark::Intact, "Rewind"),
-        (at(5, 4, 200), present.clone(), DataMark::Intact, "Follow"),
-        (at(5, 4, 201), present.clone(), DataMark::Intact, "Rewind"),
-        (at(5, 5, 900), present.clone(), DataMark::Intact, "Follow"),
+        (sealed_at(5, 1, 100), present.clone(), DataMark::Intact, "Follow"),
+        (sealed_at(5, 1, 101), present.clone(), DataMark::Intact, "Rewind"),
+        (sealed_at(5, 3, 50), present.clone(), DataMark::Intact, "Rewind"),
+        (sealed_at(5, 4, 200), present.clone(), DataMark::Intact, "Follow"),
+        (sealed_at(5, 4, 201), present.clone(), DataMark::Intact, "Rewind"),
+        (sealed_at(5, 5, 900), present.clone(), DataMark::Intact, "Follow"),
         (following(4), present.clone(), DataMark::Intact, "Seal"),
         (following(4), present.clone(), copied(4), "Clone"),
         (following(5), present.clone(), DataMark::Intact, "Nothing"),
@@ -330,10 +355,14 @@ fn a_follower_of_an_up_to_date_view_always_has_a_way_on() {
     ];
     for (process, data, mark, want) in table {
         for active in [false, true] {
-            let mut one = local(process.clone());
-            (one.data, one.record.data) = (data.clone(), mark);
-            let action = act(&follow(5, active), &one);
-            assert_eq!(short(&action), want, "{process:?} {data:?} {mark:?}, active {active}");
+            let mut state = local(process.clone());
+            (state.data, state.record.data) = (data.clone(), mark);
+            let action = next_action(&follow(5, active), &state);
+            assert_eq!(
+                action_name(&action),
+                want,
+                "{process:?} {data:?} {mark:?}, active {active}"
+            );
         }
     }
 }
@@ -344,167 +373,194 @@ fn copied(source: u64) -> DataMark {
 
 /// An unproven clone is checked by lineage once it is consistent without its source.
 #[test]
-fn a_consistent_copy_outlives_a_change_of_primary() {
+fn consistent_clone_survives_failover() {
     // (process, source epoch of the clone, action under Sealed for 6, action under Follow of 5,
     // both actions if not consistent)
     let table = [
-        (Process::Down, 4, "StartSealed", "StartSealed", ["Nothing", "Clone"]),
-        (Process::Down, 5, "StartSealed", "StartFollowing", ["Nothing", "StartFollowing"]),
-        (Process::Down, 0, "Nothing", "Clone", ["Nothing", "Clone"]),
+        (ProcessState::Down, 4, "StartSealed", "StartSealed", ["Nothing", "Clone"]),
+        (ProcessState::Down, 5, "StartSealed", "StartFollowing", ["Nothing", "StartFollowing"]),
+        (ProcessState::Down, 0, "Nothing", "Clone", ["Nothing", "Clone"]),
         (following(4), 4, "Seal", "Seal", ["Nothing", "Clone"]),
         (following(5), 5, "Seal", "Nothing", ["Nothing", "Nothing"]),
         (unconfirmed(5), 4, "Seal", "Seal", ["Seal", "Seal"]),
-        (at(5, 4, 200), 4, "Seal", "Follow", ["Seal", "Follow"]),
-        (at(5, 4, 201), 4, "Seal", "Rewind", ["Seal", "Rewind"]),
-        (at(5, 3, 50), 4, "Seal", "Rewind", ["Seal", "Rewind"]),
+        (sealed_at(5, 4, 200), 4, "Seal", "Follow", ["Seal", "Follow"]),
+        (sealed_at(5, 4, 201), 4, "Seal", "Rewind", ["Seal", "Rewind"]),
+        (sealed_at(5, 3, 50), 4, "Seal", "Rewind", ["Seal", "Rewind"]),
     ];
     for (process, source, when_sealed, when_following, otherwise) in table {
         for until in [None, Some(Lsn(150))] {
-            let mut one = local(process.clone());
-            one.record.data = DataMark::Copied { source: Epoch(source), until };
-            let both = |one: &Local| {
-                let sealed = act(&Desired::Sealed { promise: Epoch(6) }, one);
-                [short(&sealed), short(&act(&follow(5, true), one))]
+            let mut state = local(process.clone());
+            state.record.data = DataMark::Copied { source: Epoch(source), until };
+            let both = |state: &LocalState| {
+                let sealed = next_action(&DesiredState::Sealed { promise: Epoch(6) }, state);
+                [action_name(&sealed), action_name(&next_action(&follow(5, true), state))]
             };
-            assert_eq!(both(&one), otherwise, "{process:?} from {source}, not consistent");
-            one.consistent = true;
-            assert_eq!(both(&one), [when_sealed, when_following], "{process:?} from {source}");
+            assert_eq!(both(&state), otherwise, "{process:?} from {source}, not consistent");
+            state.consistent = true;
+            assert_eq!(both(&state), [when_sealed, when_following], "{process:?} from {source}");
             // Sealed or not, it must not become primary.
-            let granted = act(&Desired::Primary(primary(5, Stage::Granted)), &one);
+            let granted =
+                next_action(&DesiredState::Primary(primary(5, TenureStage::Granted)), &state);
             assert!(!matches!(granted, Action::Accept { .. }), "{granted:?}");
         }
     }
 }
 
 #[test]
-fn what_was_promoted_by_hand_is_rewound_and_never_started() {
-    let mut one = local(Process::Down);
-    one.record.data = DataMark::Foreign;
-    one.consistent = true;
-    let early = |counted| Desired::Follow(FollowDuty { counted, ..duty(5, false) });
-    assert_eq!(short(&act(&Desired::Sealed { promise: Epoch(6) }, &one)), "Nothing");
-    assert_eq!(short(&act(&early(false), &one)), "Nothing", "its primary can wait");
-    assert_eq!(short(&act(&early(true), &one)), "Rewind", "its primary waits for it");
-    assert_eq!(short(&act(&follow(5, true), &one)), "Rewind");
+fn externally_promoted_data_is_rewound_and_never_started() {
+    let mut state = local(ProcessState::Down);
+    state.record.data = DataMark::Foreign;
+    state.consistent = true;
+    let early = |counted| DesiredState::Follow(StandbyDuty { counted, ..duty(5, false) });
+    assert_eq!(
+        action_name(&next_action(&DesiredState::Sealed { promise: Epoch(6) }, &state)),
+        "Nothing"
+    );
+    assert_eq!(action_name(&next_action(&early(false), &state)), "Nothing", "its primary can wait");
+    assert_eq!(
+        action_name(&next_action(&early(true), &state)),
+        "Rewind",
+        "its primary waits for it"
+    );
+    assert_eq!(action_name(&next_action(&follow(5, true), &state)), "Rewind");
     // The process state and LSN make no difference.
-    for process in [unconfirmed(5), at(5, 5, 100), at(5, 6, 900), following(4), following(5)] {
-        one.process = process;
-        assert_eq!(short(&act(&follow(5, true), &one)), "Rewind", "{:?}", one.process);
+    for process in
+        [unconfirmed(5), sealed_at(5, 5, 100), sealed_at(5, 6, 900), following(4), following(5)]
+    {
+        state.process = process;
+        assert_eq!(
+            action_name(&next_action(&follow(5, true), &state)),
+            "Rewind",
+            "{:?}",
+            state.process
+        );
     }
-    one.process = Process::Down;
-    one.rewind_failed = true;
-    assert_eq!(short(&act(&follow(5, true), &one)), "Clone");
-    one.record.promised = Epoch(6);
-    assert_eq!(short(&act(&follow(5, true), &one)), "Nothing", "an older view");
+    state.process = ProcessState::Down;
+    state.rewind_failed = true;
+    assert_eq!(action_name(&next_action(&follow(5, true), &state)), "Clone");
+    state.record.promised = Epoch(6);
+    assert_eq!(action_name(&next_action(&follow(5, true), &state)), "Nothing", "an older view");
 }
 
 #[test]
-fn whom_a_cascaded_standby_streams_from() {
+fn cascading_standby_chooses_its_source() {
     let streams = |action: Action| match action {
         Action::Follow(d) => format!("Follow {}", d.streams_from().0),
         Action::StartFollowing(d) => format!("StartFollowing {}", d.streams_from().0),
-        other => short(&other),
+        other => action_name(&other),
     };
-    let behind =
-        |epoch| Process::Following { epoch: Epoch(epoch), address: "c.example:5432".to_owned() };
+    let behind = |epoch| ProcessState::Following {
+        epoch: Epoch(epoch),
+        address: "c.example:5432".to_owned(),
+    };
     // (process, mark, action while the upstream serves it, action while it cannot)
     let table = [
         (behind(5), DataMark::Intact, "Nothing", "Follow b"),
         (following(5), DataMark::Intact, "Follow c", "Nothing"),
-        (at(5, 4, 200), DataMark::Intact, "Follow c", "Follow b"),
-        (at(5, 5, 900), copied(4), "Follow c", "Follow b"),
-        (Process::Down, copied(5), "StartFollowing c", "StartFollowing b"),
+        (sealed_at(5, 4, 200), DataMark::Intact, "Follow c", "Follow b"),
+        (sealed_at(5, 5, 900), copied(4), "Follow c", "Follow b"),
+        (ProcessState::Down, copied(5), "StartFollowing c", "StartFollowing b"),
         // The lineage check, rewind and clone all use the primary.
         (behind(4), DataMark::Intact, "Seal", "Seal"),
-        (at(5, 4, 201), DataMark::Intact, "Rewind", "Rewind"),
+        (sealed_at(5, 4, 201), DataMark::Intact, "Rewind", "Rewind"),
         (behind(6), DataMark::Intact, "Nothing", "Nothing"),
-        (Process::Down, DataMark::Replacing, "Clone", "Clone"),
+        (ProcessState::Down, DataMark::Replacing, "Clone", "Clone"),
     ];
     for (process, mark, serves, lost) in table {
         for (upstream_lost, want) in [(false, serves), (true, lost)] {
-            let mut one = local(process.clone());
-            (one.record.data, one.upstream_lost) = (mark, upstream_lost);
-            let action = act(&Desired::Follow(cascaded(5)), &one);
+            let mut state = local(process.clone());
+            (state.record.data, state.upstream_lost) = (mark, upstream_lost);
+            let action = next_action(&DesiredState::Follow(cascaded(5)), &state);
             assert_eq!(streams(action), want, "{process:?} {mark:?}, lost: {upstream_lost}");
         }
     }
     // The upstream may have WAL that the primary lacks. Clone only if the current source lacks it.
-    let mut one = local(following(5));
-    one.source_lacks_wal = true;
-    assert_eq!(streams(act(&Desired::Follow(cascaded(5)), &one)), "Follow c");
-    one.upstream_lost = true;
-    assert_eq!(streams(act(&Desired::Follow(cascaded(5)), &one)), "Clone");
+    let mut state = local(following(5));
+    state.source_lacks_wal = true;
+    assert_eq!(streams(next_action(&DesiredState::Follow(cascaded(5)), &state)), "Follow c");
+    state.upstream_lost = true;
+    assert_eq!(streams(next_action(&DesiredState::Follow(cascaded(5)), &state)), "Clone");
 }
 
 #[test]
-fn what_cannot_be_used_any_more_is_copied_anew() {
-    type Flag = fn(&mut Local);
-    let flags: [(Flag, Process, &str); 6] = [
-        (|l| l.rewind_failed = true, at(5, 4, 201), "Clone"),
-        (|l| l.rewind_failed = true, Process::Down, "Clone"),
+fn unusable_data_is_recloned() {
+    type Flag = fn(&mut LocalState);
+    let flags: [(Flag, ProcessState, &str); 6] = [
+        (|l| l.rewind_failed = true, sealed_at(5, 4, 201), "Clone"),
+        (|l| l.rewind_failed = true, ProcessState::Down, "Clone"),
         (|l| l.source_lacks_wal = true, following(5), "Clone"),
-        (|l| l.source_lacks_wal = true, at(5, 5, 900), "Clone"),
-        (|l| l.source_lacks_wal = true, Process::Down, "Clone"),
-        (|l| l.unstartable = true, Process::Down, "Clone"),
+        (|l| l.source_lacks_wal = true, sealed_at(5, 5, 900), "Clone"),
+        (|l| l.source_lacks_wal = true, ProcessState::Down, "Clone"),
+        (|l| l.unstartable = true, ProcessState::Down, "Clone"),
     ];
     for (set, process, want) in flags {
-        let mut one = local(process.clone());
-        set(&mut one);
-        assert_eq!(short(&act(&follow(5, true), &one)), want, "{process:?}");
+        let mut state = local(process.clone());
+        set(&mut state);
+        assert_eq!(action_name(&next_action(&follow(5, true), &state)), want, "{process:?}");
     }
 }
 
 #[test]
-fn the_way_to_be_primary() {
-    let granted = Desired::Primary(primary(5, Stage::Granted));
-    let mut one = local(at(5, 4, 150));
-    one.record.ended = Epoch(4);
-    assert_eq!(act(&granted, &one), Action::Accept { epoch: Epoch(5) });
-    one.process = unconfirmed(5);
-    assert_eq!(act(&granted, &one), Action::Seal { promise: Epoch(5) });
-    one.process = running(5, false, false);
-    assert_eq!(short(&act(&granted, &one)), "Nothing", "no lease yet");
-    one.lease = lease(4, NOW_MS - 100);
-    assert_eq!(short(&act(&granted, &one)), "Nothing", "a lease of another epoch");
-    one.lease = lease(5, NOW_MS - 100);
+fn promotion_steps_run_in_order() {
+    let granted = DesiredState::Primary(primary(5, TenureStage::Granted));
+    let mut state = local(sealed_at(5, 4, 150));
+    state.record.ended = Epoch(4);
+    assert_eq!(next_action(&granted, &state), Action::Accept { epoch: Epoch(5) });
+    state.process = unconfirmed(5);
+    assert_eq!(next_action(&granted, &state), Action::Seal { promise: Epoch(5) });
+    state.process = running(5, false, false);
+    assert_eq!(action_name(&next_action(&granted, &state)), "Nothing", "no lease yet");
+    state.lease = lease(4, NOW_MS - 100);
+    assert_eq!(action_name(&next_action(&granted, &state)), "Nothing", "a lease of another epoch");
+    state.lease = lease(5, NOW_MS - 100);
     let sync = config(2, "b");
-    assert_eq!(act(&granted, &one), Action::Promote { epoch: Epoch(5), sync });
-    one.process = running(5, true, false);
-    let promoted = Desired::Primary(primary(5, Stage::Promoted));
-    assert_eq!(short(&act(&promoted, &one)), "ConfirmSync");
-    let active = Desired::Primary(primary(5, ACTIVE));
-    assert_eq!(short(&act(&active, &one)), "ConfirmSync", "nothing is confirmed here");
-    one.process = running(5, true, true);
-    let mut handing = primary(5, ACTIVE);
-    handing.handover = Some(m("b"));
+    assert_eq!(next_action(&granted, &state), Action::Promote { epoch: Epoch(5), sync });
+    state.process = running(5, true, false);
+    let promoted = DesiredState::Primary(primary(5, TenureStage::Promoted));
+    assert_eq!(action_name(&next_action(&promoted, &state)), "ConfirmSync");
+    let active = DesiredState::Primary(primary(5, ACTIVE));
+    assert_eq!(
+        action_name(&next_action(&active, &state)),
+        "ConfirmSync",
+        "nothing is confirmed here"
+    );
+    state.process = running(5, true, true);
+    let mut with_handover = primary(5, ACTIVE);
+    with_handover.handover = Some(m("b"));
     let target = m("b");
-    assert_eq!(act(&Desired::Primary(handing), &one), Action::HandOver { epoch: Epoch(5), target });
-    one.hung = true;
-    assert_eq!(act(&active, &one), Action::EndEpoch { epoch: Epoch(5), why: EndReason::Hung });
-    one.lease = lease(5, NOW_MS - 2_700);
+    assert_eq!(
+        next_action(&DesiredState::Primary(with_handover), &state),
+        Action::HandOver { epoch: Epoch(5), target }
+    );
+    state.hung = true;
+    assert_eq!(
+        next_action(&active, &state),
+        Action::EndEpoch { epoch: Epoch(5), why: EndReason::Hung }
+    );
+    state.lease = lease(5, NOW_MS - 2_700);
     let expired = Action::EndEpoch { epoch: Epoch(5), why: EndReason::LeaseExpired };
-    assert_eq!(act(&active, &one), expired);
+    assert_eq!(next_action(&active, &state), expired);
 }
 
 /// Opening for writes can take so long that a synchronous standby change is committed meanwhile,
 /// and any step can fail. Neither ever waits for the other.
 #[test]
-fn opening_and_a_change_of_the_standbys_never_wait_for_each_other() {
+fn opening_writes_and_sync_change_never_block_each_other() {
     let (first, second) = (config(1, "b c"), config(2, "b"));
     let mut duty = primary(5, ACTIVE);
-    let mut one = local(running(5, true, false));
-    one.lease = lease(5, NOW_MS - 100);
+    let mut state = local(running(5, true, false));
+    state.lease = lease(5, NOW_MS - 100);
     let mut act_with = |syncs: &[&SyncConfig], confirmed: &[&SyncConfig], open: bool| {
         let list = |of: &[&SyncConfig]| of.iter().map(|c| (*c).clone()).collect::<Vec<_>>();
         duty.syncs = list(syncs);
-        let done = Confirmed { syncs: list(confirmed), postmaster_start_us: 1 };
-        one.process = Process::Primary {
+        let done = ConfirmedSync { syncs: list(confirmed), postmaster_start_us: 1 };
+        state.process = ProcessState::Primary {
             epoch: Epoch(5),
             promoted: true,
             confirmed: (!confirmed.is_empty()).then_some(done),
             writes_open: open,
         };
-        act(&Desired::Primary(duty.clone()), &one)
+        next_action(&DesiredState::Primary(duty.clone()), &state)
     };
     let opens = |sync: &SyncConfig| Action::OpenWrites { epoch: Epoch(5), sync: sync.clone() };
     let both = [&first, &second];
@@ -523,85 +579,94 @@ fn opening_and_a_change_of_the_standbys_never_wait_for_each_other() {
 
 /// Preparing a handover can take minutes, and a switchover can be due at the moment of activation.
 #[test]
-fn who_is_to_hand_over_opens_and_confirms_while_it_gets_ready() {
+fn primary_opens_and_confirms_while_preparing_handover() {
     let (first, second) = (config(1, "b c"), config(2, "b"));
     let mut duty = primary(5, ACTIVE);
     duty.handover = Some(m("b"));
-    let handing = Desired::Primary(duty);
-    let mut one = local(running(5, true, false));
-    one.lease = lease(5, NOW_MS - 100);
-    let next = |one: &Local| {
-        assert_eq!(short(&act(&handing, one)), "HandOver");
-        until_handover(&m("a"), &handing, one, at_ms(NOW_MS))
+    let with_handover = DesiredState::Primary(duty);
+    let mut state = local(running(5, true, false));
+    state.lease = lease(5, NOW_MS - 100);
+    let next = |state: &LocalState| {
+        assert_eq!(action_name(&next_action(&with_handover, state)), "HandOver");
+        reconcile_before_handover(&m("a"), &with_handover, state, at_ms(NOW_MS))
     };
-    assert_eq!(short(&next(&one)), "ConfirmSync");
-    let confirmed = Some(Confirmed { syncs: vec![first.clone()], postmaster_start_us: 1 });
-    let as_primary = |confirmed, writes_open| Process::Primary {
+    assert_eq!(action_name(&next(&state)), "ConfirmSync");
+    let confirmed = Some(ConfirmedSync { syncs: vec![first.clone()], postmaster_start_us: 1 });
+    let as_primary = |confirmed, writes_open| ProcessState::Primary {
         epoch: Epoch(5),
         promoted: true,
         confirmed,
         writes_open,
     };
-    one.process = as_primary(confirmed.clone(), false);
-    assert_eq!(next(&one), Action::OpenWrites { epoch: Epoch(5), sync: first.clone() });
-    one.process = as_primary(confirmed, true);
-    assert_eq!(next(&one), Action::ConfirmSync { syncs: vec![first, second] });
+    state.process = as_primary(confirmed.clone(), false);
+    assert_eq!(next(&state), Action::OpenWrites { epoch: Epoch(5), sync: first.clone() });
+    state.process = as_primary(confirmed, true);
+    assert_eq!(next(&state), Action::ConfirmSync { syncs: vec![first, second] });
 }
 
 #[test]
 fn a_guard_that_changed_after_the_seal_disowns_the_grant_once() {
-    let granted = Desired::Primary(primary(5, Stage::Granted));
-    for process in [Process::Down, at(5, 4, 150), unconfirmed(5)] {
-        let mut one = local(process);
-        one.guard = Some(guard(7));
-        assert_eq!(act(&granted, &one), Action::Disown { epoch: Epoch(5) });
-        one.record.ended = Epoch(5);
-        assert_eq!(short(&act(&granted, &one)), "Nothing", "reported, not run");
-        let next = Desired::Sealed { promise: Epoch(6) };
-        assert_ne!(short(&act(&next, &one)), "Nothing", "the way on is the next seal");
+    let granted = DesiredState::Primary(primary(5, TenureStage::Granted));
+    for process in [ProcessState::Down, sealed_at(5, 4, 150), unconfirmed(5)] {
+        let mut state = local(process);
+        state.guard = Some(guard(7));
+        assert_eq!(next_action(&granted, &state), Action::Disown { epoch: Epoch(5) });
+        state.record.ended = Epoch(5);
+        assert_eq!(action_name(&next_action(&granted, &state)), "Nothing", "reported, not run");
+        let next = DesiredState::Sealed { promise: Epoch(6) };
+        assert_ne!(
+            action_name(&next_action(&next, &state)),
+            "Nothing",
+            "the way on is the next seal"
+        );
     }
 }
 
 #[test]
-fn an_older_view_of_the_state_does_no_harm() {
+fn stale_desired_state_is_harmless() {
     let mut writer = local(running(5, true, true));
     writer.lease = lease(5, NOW_MS - 100);
     for stale in [
-        Desired::Register,
-        Desired::Wait { why: "test" },
-        Desired::Bootstrap,
-        Desired::Sealed { promise: Epoch(5) },
+        DesiredState::Register,
+        DesiredState::Wait { reason: "test" },
+        DesiredState::Bootstrap,
+        DesiredState::Sealed { promise: Epoch(5) },
         follow(4, true),
-        Desired::Primary(primary(4, ACTIVE)),
+        DesiredState::Primary(primary(4, ACTIVE)),
     ] {
-        let action = short(&act(&stale, &writer));
+        let action = action_name(&next_action(&stale, &writer));
         assert!(["Nothing", "Disown"].contains(&action.as_str()), "{stale:?}: {action}");
     }
-    for process in [following(5), at(5, 5, 900)] {
-        assert_eq!(short(&act(&follow(4, true), &local(process))), "Nothing");
+    for process in [following(5), sealed_at(5, 5, 900)] {
+        assert_eq!(action_name(&next_action(&follow(4, true), &local(process))), "Nothing");
     }
-    let stale = Desired::Sealed { promise: Epoch(5) };
-    assert_eq!(short(&act(&stale, &local(following(5)))), "Nothing");
+    let stale = DesiredState::Sealed { promise: Epoch(5) };
+    assert_eq!(action_name(&next_action(&stale, &local(following(5)))), "Nothing");
 }
 
 #[test]
 fn sealing_again_for_a_later_epoch() {
-    let later = Desired::Sealed { promise: Epoch(6) };
-    assert_eq!(act(&later, &local(at(5, 4, 150))), Action::Seal { promise: Epoch(6) });
-    let mut done =
-        local(Process::Sealed { promise: Epoch(6), position: Some(holder("a", 6, 4, 150, 4)) });
+    let later = DesiredState::Sealed { promise: Epoch(6) };
+    assert_eq!(
+        next_action(&later, &local(sealed_at(5, 4, 150))),
+        Action::Seal { promise: Epoch(6) }
+    );
+    let mut done = local(ProcessState::Sealed {
+        promise: Epoch(6),
+        position: Some(holder("a", 6, 4, 150, 4)),
+    });
     done.record.promised = Epoch(6);
-    assert_eq!(act(&later, &done), Action::Nothing { why: "sealed" });
+    assert_eq!(next_action(&later, &done), Action::Nothing { why: "sealed" });
 }
 
 #[test]
-fn data_without_our_users_is_only_started_as_a_follower_of_the_epoch_that_brings_them() {
-    let mut local = Local { consistent: true, ..local(Process::Down) };
+fn adopted_standby_starts_only_in_the_epoch_that_creates_internal_roles() {
+    let mut local = LocalState { consistent: true, ..local(ProcessState::Down) };
     local.record.data = DataMark::Copied { source: Epoch(5), until: None };
-    let sealed = Desired::Sealed { promise: Epoch(5) };
-    assert_eq!(short(&act(&sealed, &local)), "StartSealed");
+    let sealed = DesiredState::Sealed { promise: Epoch(5) };
+    assert_eq!(action_name(&next_action(&sealed, &local)), "StartSealed");
     local.record.users_from = Epoch(5);
-    assert_eq!(short(&act(&sealed, &local)), "Nothing");
-    assert_eq!(short(&act(&follow(5, false), &local)), "StartFollowing");
-    assert_eq!(short(&act(&follow(6, false), &local)), "Clone");
+    assert_eq!(action_name(&next_action(&sealed, &local)), "Nothing");
+    assert_eq!(action_name(&next_action(&follow(5, false), &local)), "StartFollowing");
+    assert_eq!(action_name(&next_action(&follow(6, false), &local)), "Clone");
 }

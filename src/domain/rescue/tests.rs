@@ -4,23 +4,23 @@ use std::collections::BTreeMap;
 
 use quorate_types::{Epoch, Lsn};
 
-use super::{Recovery, Source, UNSEEN_EPOCHS, recover};
+use super::{RECOVERY_EPOCH_GAP, Recovery, RecoverySource, recover};
 use crate::command::{Change, Rejection};
 use crate::event::EventKind;
 use crate::fixture::{
-    Bench, Leader, QUIET_MS, WALL, activation, any, cluster, grant, holder, m, promotion, report,
-    rules, sealed, sealed_report, standby,
+    Bench, QUIET_MS, TestLeader, WALL, activation, any, cluster, grant, holder, m, promotion,
+    report, rules, sealed, sealed_report, standby,
 };
 use crate::generation::Generation;
 use crate::lineage::Lineage;
-use crate::observation::{Condition, Data, Report};
+use crate::observation::{DataDirState, MemberCondition, MemberReport};
 use crate::plan::tests::grantee;
 use crate::state::{CloseReason, SynchronousMode};
 
 fn recovery(lost: &[&str], proven: bool) -> Recovery {
     Recovery {
         generation: Generation(2),
-        source: Source::Survivor,
+        source: RecoverySource::Survivor,
         node: "node-a".to_owned(),
         by: "me".to_owned(),
         at: WALL,
@@ -32,27 +32,27 @@ fn recovery(lost: &[&str], proven: bool) -> Recovery {
 }
 
 /// Builds a cluster that was active in epoch 2 with `ANY 1 (b c)` and was then recovered.
-fn recovered(lost: &[&str]) -> (Bench, Leader) {
+fn recovered(lost: &[&str]) -> (Bench, TestLeader) {
     let mut bench = Bench::active("a b c", 1);
     recover(&mut bench.control, &recovery(lost, false));
-    (bench, Leader::new())
+    (bench, TestLeader::new())
 }
 
-fn knows(name: &str, promised: u64) -> Report {
-    Report { promised: Epoch(promised), ..report(name, Condition::Down) }
+fn report_promising(name: &str, promised: u64) -> MemberReport {
+    MemberReport { promised: Epoch(promised), ..report(name, MemberCondition::Down) }
 }
 
-fn known(list: &[(&str, u64)]) -> BTreeMap<quorate_types::MemberName, Epoch> {
+fn known_epochs(list: &[(&str, u64)]) -> BTreeMap<quorate_types::MemberName, Epoch> {
     list.iter().map(|(name, epoch)| (m(name), Epoch(*epoch))).collect()
 }
 
 fn raise(bench: &Bench, list: &[(&str, u64)]) -> Change {
     let expect_epoch = bench.state().epoch;
-    Change::RaiseEpoch { expect_epoch, known: known(list), accept_missing: None }
+    Change::RaiseEpoch { expect_epoch, known: known_epochs(list), accept_missing: None }
 }
 
 #[test]
-fn a_proven_state_goes_on_as_it_is() {
+fn proven_state_is_unchanged() {
     let mut bench = Bench::active("a b c", 1);
     let before = bench.state().clone();
     recover(&mut bench.control, &recovery(&["node-c"], true));
@@ -68,36 +68,36 @@ fn a_proven_state_goes_on_as_it_is() {
 }
 
 #[test]
-fn a_state_in_doubt_closes_the_epoch_and_grants_nothing() {
+fn unproven_state_closes_the_epoch_and_grants_nothing() {
     let (mut bench, _) = recovered(&[]);
     let closed = bench.state().tenure.clone().unwrap().closed.unwrap();
     assert_eq!(closed.reason, CloseReason::Recovered);
     let all = vec![holder("a", 3, 2, 500, 2), sealed("b", 3, 2, 500)];
-    let refused = bench.refused(grant(&bench, "a", all, any(3, 1, "b c")));
+    let refused = bench.rejected(grant(&bench, "a", all, any(3, 1, "b c")));
     assert_eq!(refused.rule().name, "recovery.all-sealed");
 }
 
 #[test]
-fn an_epoch_is_raised_above_all_that_anybody_knows() {
+fn epoch_is_raised_above_all_known_epochs() {
     let (mut bench, mut leader) = recovered(&[]);
-    leader.pass_ms(QUIET_MS);
-    leader.hears("a", knows("a", 2)).hears("b", knows("b", 7));
+    leader.advance_ms(QUIET_MS);
+    leader.receive("a", report_promising("a", 2)).receive("b", report_promising("b", 7));
     let plan = leader.plan(&bench);
     assert_eq!(plan.proposal, None);
     assert!(rules(&plan).contains(&"recovery.all-members"), "{plan:?}");
-    let refused = bench.refused(raise(&bench, &[("a", 2), ("b", 7)]));
+    let refused = bench.rejected(raise(&bench, &[("a", 2), ("b", 7)]));
     assert_eq!(refused, Rejection::Unverified { missing: vec![m("c")] });
 
-    leader.hears("c", knows("c", 5));
+    leader.receive("c", report_promising("c", 5));
     bench.ok(leader.plan(&bench).proposal.unwrap());
-    let raised = 8 + UNSEEN_EPOCHS;
+    let raised = 8 + RECOVERY_EPOCH_GAP;
     assert_eq!(bench.state().epoch, Epoch(raised), "7 may have been granted");
     assert!(bench.state().verify.as_ref().unwrap().raised);
     // Sealing for the next epoch does not raise it again.
     for name in ["a", "b", "c"] {
-        leader.hears(
+        leader.receive(
             name,
-            Report {
+            MemberReport {
                 promised: Epoch(raised + 1),
                 ..sealed_report(&sealed(name, raised + 1, 2, 100))
             },
@@ -107,25 +107,25 @@ fn an_epoch_is_raised_above_all_that_anybody_knows() {
 }
 
 #[test]
-fn nobody_is_asked_before_the_rest_had_time_to_register() {
+fn epoch_is_not_raised_before_members_can_register() {
     let (bench, mut leader) = recovered(&[]);
     for name in ["a", "b", "c"] {
-        leader.hears(name, knows(name, 2));
+        leader.receive(name, report_promising(name, 2));
     }
     assert_eq!(leader.plan(&bench).proposal, None);
-    leader.pass_ms(QUIET_MS);
+    leader.advance_ms(QUIET_MS);
     for name in ["a", "b", "c"] {
-        leader.hears(name, knows(name, 2));
+        leader.receive(name, report_promising(name, 2));
     }
     assert!(matches!(leader.plan(&bench).proposal, Some(Change::RaiseEpoch { .. })));
 }
 
 #[test]
-fn whoever_has_most_is_granted_even_of_an_epoch_that_the_state_never_heard_of() {
+fn most_wal_wins_even_from_an_unknown_epoch() {
     let (mut bench, _) = recovered(&[]);
     // Epoch 5 was granted to b and streamed to c, and this state does not know it.
     bench.ok(raise(&bench, &[("a", 3), ("b", 5), ("c", 5)]));
-    assert_eq!(bench.state().epoch, Epoch(6 + UNSEEN_EPOCHS));
+    assert_eq!(bench.state().epoch, Epoch(6 + RECOVERY_EPOCH_GAP));
     let next = bench.state().epoch.next().0;
     let of_five = Lineage::root(Epoch(1)).with(Epoch(2), Lsn(200)).with(Epoch(5), Lsn(520));
     let a = holder("a", next, 2, 900, 2);
@@ -133,10 +133,10 @@ fn whoever_has_most_is_granted_even_of_an_epoch_that_the_state_never_heard_of() 
     let mut c = sealed("c", next, 5, 650);
     (b.lineage, c.lineage) = (of_five.clone(), of_five.clone());
     let some = vec![a.clone(), b.clone()];
-    let refused = bench.refused(grant(&bench, "b", some, any(next, 1, "a c")));
+    let refused = bench.rejected(grant(&bench, "b", some, any(next, 1, "a c")));
     assert_eq!(refused.rule().name, "recovery.all-sealed", "c may have more");
     let all = vec![a, b, c];
-    let refused = bench.refused(grant(&bench, "a", all.clone(), any(next, 1, "b c")));
+    let refused = bench.rejected(grant(&bench, "a", all.clone(), any(next, 1, "b c")));
     assert_eq!(refused.rule().name, "takeover.best-candidate");
     bench.ok(grant(&bench, "c", all, any(next, 1, "a b")));
     assert!(bench.state().verify.is_some(), "until it is active all are needed again");
@@ -160,23 +160,23 @@ fn a_grantee_that_is_lost_before_it_is_active_is_needed_again() {
     bench.ok(promotion(&bench, 600));
     bench.close(CloseReason::LeaseLost, false);
     let rest = vec![sealed("b", next + 1, 2, 400), sealed("c", next + 1, 2, 400)];
-    let refused = bench.refused(grant(&bench, "b", rest, any(next + 1, 1, "a c")));
+    let refused = bench.rejected(grant(&bench, "b", rest, any(next + 1, 1, "a c")));
     assert_eq!(refused.rule().name, "recovery.all-sealed");
 }
 
 #[test]
-fn a_member_that_is_gone_is_the_operators_decision() {
+fn lost_member_requires_accepting_data_loss() {
     let (mut bench, mut leader) = recovered(&["node-b"]);
-    leader.pass_ms(QUIET_MS);
-    leader.hears("a", knows("a", 2)).hears("c", knows("c", 2));
+    leader.advance_ms(QUIET_MS);
+    leader.receive("a", report_promising("a", 2)).receive("c", report_promising("c", 2));
     bench.ok(leader.plan(&bench).proposal.unwrap());
     // An epoch that only b was granted is not granted again.
-    assert_eq!(bench.state().epoch, Epoch(3 + UNSEEN_EPOCHS));
+    assert_eq!(bench.state().epoch, Epoch(3 + RECOVERY_EPOCH_GAP));
     let next = bench.state().epoch.next().0;
-    let both = |leader: &mut Leader| {
+    let both = |leader: &mut TestLeader| {
         for (name, lsn) in [("a", 400), ("c", 500)] {
             let sealed = sealed(name, next, 2, lsn);
-            leader.hears(name, Report { promised: Epoch(next), ..sealed_report(&sealed) });
+            leader.receive(name, MemberReport { promised: Epoch(next), ..sealed_report(&sealed) });
         }
     };
     both(&mut leader);
@@ -191,7 +191,7 @@ fn a_member_that_is_gone_is_the_operators_decision() {
         by: "me".to_owned(),
     });
     leader.plan(&bench);
-    leader.pass_ms(6_000);
+    leader.advance_ms(6_000);
     both(&mut leader);
     let change = leader.plan(&bench).proposal;
     assert_eq!(grantee(change.clone()), "c");
@@ -217,16 +217,18 @@ fn a_member_that_knows_a_later_epoch_raises_it_again() {
     let (mut bench, mut leader) = recovered(&["node-b"]);
     bench.ok(raise(&bench, &[("a", 2), ("c", 2)]));
     let epoch = bench.state().epoch.0;
-    leader.pass_ms(QUIET_MS);
-    leader.hears("a", knows("a", epoch + 1)).hears("c", knows("c", epoch + 1));
+    leader.advance_ms(QUIET_MS);
+    leader
+        .receive("a", report_promising("a", epoch + 1))
+        .receive("c", report_promising("c", epoch + 1));
     assert!(!matches!(leader.plan(&bench).proposal, Some(Change::RaiseEpoch { .. })));
-    leader.hears("b", knows("b", epoch + 5));
+    leader.receive("b", report_promising("b", epoch + 5));
     bench.ok(leader.plan(&bench).proposal.unwrap());
-    assert_eq!(bench.state().epoch, Epoch(epoch + 6 + UNSEEN_EPOCHS));
+    assert_eq!(bench.state().epoch, Epoch(epoch + 6 + RECOVERY_EPOCH_GAP));
 }
 
 #[test]
-fn a_member_that_knows_more_ends_an_epoch_that_is_not_active_yet() {
+fn higher_known_epoch_closes_an_inactive_epoch() {
     let (mut bench, mut leader) = recovered(&[]);
     bench.ok(raise(&bench, &[("a", 2), ("b", 2), ("c", 2)]));
     let next = bench.state().epoch.next().0;
@@ -234,7 +236,7 @@ fn a_member_that_knows_more_ends_an_epoch_that_is_not_active_yet() {
     let all = [vec![holder("a", next, 2, 500, 2)], rest.to_vec()].concat();
     bench.ok(grant(&bench, "a", all, any(next, 1, "b c")));
     // Member d joined after the state was saved, and appears between the grant and the promotion.
-    let stranger = Change::RegisterMember {
+    let register_unknown = Change::RegisterMember {
         member: m("d"),
         node: quorate_types::NodeName::new("node-d").unwrap(),
         address: "d:5432".to_owned(),
@@ -243,10 +245,10 @@ fn a_member_that_knows_more_ends_an_epoch_that_is_not_active_yet() {
         tags: Default::default(),
         system_id: bench.state().system_id,
     };
-    bench.ok(stranger);
-    leader.pass_ms(QUIET_MS);
+    bench.ok(register_unknown);
+    leader.advance_ms(QUIET_MS);
     for (name, epoch) in [("a", next), ("b", next), ("c", next), ("d", 900)] {
-        leader.hears(name, knows(name, epoch));
+        leader.receive(name, report_promising(name, epoch));
     }
     let change = leader.plan(&bench).proposal.unwrap();
     assert!(
@@ -255,31 +257,31 @@ fn a_member_that_knows_more_ends_an_epoch_that_is_not_active_yet() {
     );
     bench.ok(change);
     bench.ok(leader.plan(&bench).proposal.unwrap());
-    assert_eq!(bench.state().epoch, Epoch(901 + UNSEEN_EPOCHS));
+    assert_eq!(bench.state().epoch, Epoch(901 + RECOVERY_EPOCH_GAP));
     assert!(bench.state().verify.is_some());
 }
 
 /// `a b c` report, while `d`, which joined later, has the acknowledged commits.
 #[test]
-fn a_member_that_the_state_never_heard_of_is_the_operators_decision() {
+fn incomplete_member_list_requires_accepting_data_loss() {
     let mut bench = Bench::active("a b c", 1);
     let unconfirmed = Recovery { members_complete: false, ..recovery(&[], false) };
     recover(&mut bench.control, &unconfirmed);
-    let mut leader = Leader::new();
+    let mut leader = TestLeader::new();
     let all = [("a", 2), ("b", 2), ("c", 2)];
-    let heard = |leader: &mut Leader| {
+    let send_reports = |leader: &mut TestLeader| {
         for (name, epoch) in all {
-            leader.hears(name, knows(name, epoch));
+            leader.receive(name, report_promising(name, epoch));
         }
     };
-    leader.pass_ms(QUIET_MS);
-    heard(&mut leader);
+    leader.advance_ms(QUIET_MS);
+    send_reports(&mut leader);
     let plan = leader.plan(&bench);
     assert_eq!(plan.proposal, None);
     assert!(rules(&plan).contains(&"recovery.members-complete"), "{plan:?}");
-    assert_eq!(bench.refused(raise(&bench, &all)).rule().name, "recovery.members-complete");
+    assert_eq!(bench.rejected(raise(&bench, &all)).rule().name, "recovery.members-complete");
     let evidence = vec![holder("a", 3, 2, 500, 2), sealed("b", 3, 2, 400), sealed("c", 3, 2, 400)];
-    let refused = bench.refused(grant(&bench, "a", evidence, any(3, 1, "b c")));
+    let refused = bench.rejected(grant(&bench, "a", evidence, any(3, 1, "b c")));
     assert_eq!(refused.rule().name, "recovery.all-members", "nothing is granted before the raise");
 
     let expect_epoch = bench.state().epoch;
@@ -290,35 +292,36 @@ fn a_member_that_the_state_never_heard_of_is_the_operators_decision() {
         by: "me".to_owned(),
     });
     leader.plan(&bench);
-    leader.pass_ms(6_000);
-    heard(&mut leader);
+    leader.advance_ms(6_000);
+    send_reports(&mut leader);
     bench.ok(leader.plan(&bench).proposal.unwrap());
     let next = bench.state().epoch.next().0;
-    assert_eq!(next, 4 + UNSEEN_EPOCHS);
+    assert_eq!(next, 4 + RECOVERY_EPOCH_GAP);
     let evidence = vec![holder("a", next, 2, 500, 2), sealed("b", next, 2, 400)];
     for sealed in evidence.into_iter().chain([sealed("c", next, 2, 400)]) {
         let name = sealed.member.to_string();
-        leader.hears(&name, Report { promised: Epoch(next), ..sealed_report(&sealed) });
+        leader.receive(&name, MemberReport { promised: Epoch(next), ..sealed_report(&sealed) });
     }
     assert_eq!(grantee(leader.plan(&bench).proposal), "a");
 }
 
 #[test]
-fn data_is_never_made_by_a_state_that_a_member_has_outlived() {
+fn stale_state_never_bootstraps() {
     let mut bench = Bench::registered("a b c", SynchronousMode::Quorum, 1);
     recover(&mut bench.control, &recovery(&[], false));
     let begin = Change::BeginBootstrap { member: m("a") };
-    assert_eq!(bench.refused(begin.clone()).rule().name, "recovery.all-members");
-    let mut leader = Leader::new();
-    leader.pass_ms(QUIET_MS);
+    assert_eq!(bench.rejected(begin.clone()).rule().name, "recovery.all-members");
+    let mut leader = TestLeader::new();
+    leader.advance_ms(QUIET_MS);
     for name in ["a", "b"] {
-        leader.hears(name, Report { data: Data::Empty, ..knows(name, 0) });
+        leader
+            .receive(name, MemberReport { data: DataDirState::Empty, ..report_promising(name, 0) });
     }
-    leader.hears("c", Report { data: Data::Empty, ..knows("c", 4) });
+    leader.receive("c", MemberReport { data: DataDirState::Empty, ..report_promising("c", 4) });
     let plan = leader.plan(&bench);
     assert_eq!(plan.proposal, None);
     assert!(rules(&plan).contains(&"recovery.state-too-old"));
-    let refused = bench.refused(raise(&bench, &[("a", 0), ("b", 0), ("c", 4)]));
+    let refused = bench.rejected(raise(&bench, &[("a", 0), ("b", 0), ("c", 4)]));
     assert_eq!(refused.rule().name, "recovery.state-too-old");
     bench.ok(raise(&bench, &[("a", 0), ("b", 0), ("c", 1)]));
     assert_eq!(bench.state().verify, None);
@@ -326,10 +329,10 @@ fn data_is_never_made_by_a_state_that_a_member_has_outlived() {
 }
 
 #[test]
-fn a_state_without_doubt_is_never_raised() {
+fn epoch_is_not_raised_without_a_recovery() {
     let mut bench = Bench::active("a b", 1);
     bench.close(CloseReason::LeaseLost, false);
-    bench.refused(raise(&bench, &[("a", 2), ("b", 9)]));
-    assert_eq!(standby("b", 2, 100).knows(), Epoch(2));
+    bench.rejected(raise(&bench, &[("a", 2), ("b", 9)]));
+    assert_eq!(standby("b", 2, 100).highest_known_epoch(), Epoch(2));
     assert!(bench.control.cluster(&cluster()).is_some());
 }

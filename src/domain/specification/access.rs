@@ -9,11 +9,11 @@ use core::net::IpAddr;
 
 /// Returns the problem and a hint if a `pg_hba.conf` line is malformed. PostgreSQL does not start
 /// with a malformed line, so its syntax errors are rejected here.
-pub fn problem(line: &str) -> Option<(&'static str, &'static str)> {
-    if let Some(found) = not_one_line(line) {
+pub fn check_hba_line(line: &str) -> Option<(&'static str, &'static str)> {
+    if let Some(found) = check_single_line(line) {
         return Some(found);
     }
-    let Some(fields) = fields(line) else {
+    let Some(fields) = split_fields(line) else {
         return Some(("has a quote that is not closed", "close it"));
     };
     let field = |n: usize| fields.get(n).map(String::as_str);
@@ -32,7 +32,7 @@ pub fn problem(line: &str) -> Option<(&'static str, &'static str)> {
                 }
             }
         }
-        "include" | "include_if_exists" | "include_dir" => return Some(INCLUDES),
+        "include" | "include_if_exists" | "include_dir" => return Some(INCLUDE_PROBLEM),
         _ => {
             return Some((
                 "does not begin with local, host, hostssl, hostnossl, hostgssenc or hostnogssenc",
@@ -41,7 +41,7 @@ pub fn problem(line: &str) -> Option<(&'static str, &'static str)> {
         }
     };
     if fields.iter().any(|f| f.split(',').any(|part| part.len() > 1 && part.starts_with('@'))) {
-        return Some(INCLUDES);
+        return Some(INCLUDE_PROBLEM);
     }
     match field(method_at) {
         None => Some((
@@ -64,11 +64,11 @@ pub fn problem(line: &str) -> Option<(&'static str, &'static str)> {
 
 /// Returns the problem and a hint if a `pg_ident.conf` line is malformed (PostgreSQL manual,
 /// section 21.2).
-pub fn ident_problem(line: &str) -> Option<(&'static str, &'static str)> {
-    if let Some(found) = not_one_line(line) {
+pub fn check_ident_line(line: &str) -> Option<(&'static str, &'static str)> {
+    if let Some(found) = check_single_line(line) {
         return Some(found);
     }
-    let fields = fields(line).filter(|f| f.len() == 3);
+    let fields = split_fields(line).filter(|f| f.len() == 3);
     let Some(fields) = fields else {
         return Some((
             "is not a map, a system user and a database user",
@@ -77,11 +77,11 @@ pub fn ident_problem(line: &str) -> Option<(&'static str, &'static str)> {
     };
     let first = fields.first().map_or("", String::as_str);
     let includes = first.starts_with("include") || fields.iter().any(|f| f.starts_with('@'));
-    includes.then_some(INCLUDES)
+    includes.then_some(INCLUDE_PROBLEM)
 }
 
 /// Returns the problem and a hint if an entry of either file is not exactly one line.
-fn not_one_line(line: &str) -> Option<(&'static str, &'static str)> {
+fn check_single_line(line: &str) -> Option<(&'static str, &'static str)> {
     if line.contains(|c: char| c.is_control() && c != '\t') {
         return Some((
             "contains a line end or another control character",
@@ -92,7 +92,7 @@ fn not_one_line(line: &str) -> Option<(&'static str, &'static str)> {
     joins.then_some(("ends with a backslash, which takes in the next line", "remove it"))
 }
 
-const INCLUDES: (&str, &str) = (
+const INCLUDE_PROBLEM: (&str, &str) = (
     "includes another file, which could not be the same on every member",
     "write the content of that file here",
 );
@@ -101,9 +101,9 @@ const INCLUDES: (&str, &str) = (
 /// address.
 fn address_has_mask(address: &str, next: Option<&str>) -> Option<bool> {
     if let Some((ip, bits)) = address.split_once('/') {
-        let most = if ip.parse::<IpAddr>().ok()?.is_ipv4() { 32 } else { 128 };
+        let max_bits = if ip.parse::<IpAddr>().ok()?.is_ipv4() { 32 } else { 128 };
         let digits = !bits.is_empty() && bits.bytes().all(|b| b.is_ascii_digit());
-        return (digits && bits.parse::<u32>().ok()? <= most).then_some(false);
+        return (digits && bits.parse::<u32>().ok()? <= max_bits).then_some(false);
     }
     if let Ok(ip) = address.parse::<IpAddr>() {
         let mask = next?.parse::<IpAddr>().ok()?;
@@ -140,7 +140,7 @@ const METHODS: &[&str] = &[
 
 /// Splits a line at white space as PostgreSQL does: double-quoted text stays together, `#` starts a
 /// comment, and a comma continues the field. Returns `None` for an unclosed quote.
-pub fn fields(line: &str) -> Option<Vec<String>> {
+pub fn split_fields(line: &str) -> Option<Vec<String>> {
     let mut out: Vec<String> = Vec::new();
     let mut quoted = false;
     let mut field = String::new();
@@ -169,10 +169,10 @@ pub fn fields(line: &str) -> Option<Vec<String>> {
 
 #[cfg(test)]
 mod unit {
-    use super::problem;
+    use super::check_hba_line;
 
     #[test]
-    fn the_form_of_lines() {
+    fn hba_line_syntax_is_checked() {
         for good in [
             "local all all peer",
             "host all all 10.0.0.0/8 scram-sha-256",
@@ -184,7 +184,7 @@ mod unit {
             "host all ,,all ::1 ffff:: trust",
             "host all all all ldap ldapserver=a, ldapport=1",
         ] {
-            assert_eq!(problem(good), None, "{good}");
+            assert_eq!(check_hba_line(good), None, "{good}");
         }
         for (bad, part) in [
             ("", "empty"),
@@ -207,7 +207,7 @@ mod unit {
             ("host @databases all all trust", "includes"),
             ("host all a,@users all trust", "includes"),
         ] {
-            let (problem, _) = problem(bad).unwrap();
+            let (problem, _) = check_hba_line(bad).unwrap();
             assert!(problem.contains(part), "{bad}: {problem}");
         }
     }

@@ -7,16 +7,16 @@ use super::ClusterSpec;
 use super::access;
 
 /// An option of a `[[cluster]]` section.
-pub struct Key {
+pub struct SpecOption {
     pub name: &'static str,
-    pub form: Form,
+    pub kind: OptionKind,
 }
 
 /// Line validator that returns a problem and a hint.
 type CheckLine = fn(&str) -> Option<(&'static str, &'static str)>;
 
 /// Value type of an option, with its accessors in the spec.
-pub enum Form {
+pub enum OptionKind {
     /// The synchronous replication mode.
     Mode,
     /// An integer.
@@ -49,9 +49,9 @@ pub enum Form {
 
 macro_rules! number {
     ($key:ident, $range:expr) => {
-        Key {
+        SpecOption {
             name: stringify!($key),
-            form: Form::Number {
+            kind: OptionKind::Number {
                 range: $range,
                 get: |spec| Some(u64::from(spec.$key)),
                 // Values in the range always fit.
@@ -63,9 +63,9 @@ macro_rules! number {
 
 macro_rules! lines {
     ($key:ident, $check:path, $example:expr) => {
-        Key {
+        SpecOption {
             name: stringify!($key),
-            form: Form::Lines {
+            kind: OptionKind::Lines {
                 get: |spec| &spec.$key,
                 set: |spec, lines| spec.$key = lines,
                 check: $check,
@@ -81,15 +81,15 @@ pub(super) const NUMBER_MAX: u64 = i64::MAX as u64;
 
 /// All options that an operator can change. The mode comes first because other defaults depend on
 /// it.
-pub const KEYS: &[Key] = &[
-    Key { name: "synchronous", form: Form::Mode },
+pub const SPEC_OPTIONS: &[SpecOption] = &[
+    SpecOption { name: "synchronous", kind: OptionKind::Mode },
     number!(write_quorum, 0..=100),
     number!(write_quorum_min, 0..=100),
     number!(shrink_after_ms, 1000..=DAY_MS),
     number!(sync_lag_bytes_max, 1 << 20..=NUMBER_MAX),
-    Key {
+    SpecOption {
         name: "max_lag_bytes",
-        form: Form::Number {
+        kind: OptionKind::Number {
             range: 0..=NUMBER_MAX,
             get: |spec| spec.max_lag_bytes,
             set: |spec, n| spec.max_lag_bytes = Some(n),
@@ -98,27 +98,27 @@ pub const KEYS: &[Key] = &[
     number!(slot_ttl_ms, 1000..=365 * DAY_MS),
     number!(crash_failovers_max, 0..=1000),
     number!(crash_window_ms, 1000..=DAY_MS),
-    Key {
+    SpecOption {
         name: "failsafe",
-        form: Form::Flag { get: |spec| spec.failsafe, set: |spec, on| spec.failsafe = on },
+        kind: OptionKind::Flag { get: |spec| spec.failsafe, set: |spec, on| spec.failsafe = on },
     },
-    Key {
+    SpecOption {
         name: "early_takeover",
-        form: Form::Flag {
+        kind: OptionKind::Flag {
             get: |spec| spec.early_takeover,
             set: |spec, on| spec.early_takeover = on,
         },
     },
-    Key {
+    SpecOption {
         name: "encryption_required",
-        form: Form::Flag {
+        kind: OptionKind::Flag {
             get: |spec| spec.encryption_required,
             set: |spec, on| spec.encryption_required = on,
         },
     },
-    lines!(hba, access::problem, "[\"host all all 10.0.0.0/8 scram-sha-256\"]"),
-    lines!(ident, access::ident_problem, "[\"map system_user database_user\"]"),
-    Key { name: "parameters", form: Form::Parameters },
-    Key { name: "role", form: Form::Roles },
-    Key { name: "database", form: Form::Databases },
+    lines!(hba, access::check_hba_line, "[\"host all all 10.0.0.0/8 scram-sha-256\"]"),
+    lines!(ident, access::check_ident_line, "[\"map system_user database_user\"]"),
+    SpecOption { name: "parameters", kind: OptionKind::Parameters },
+    SpecOption { name: "role", kind: OptionKind::Roles },
+    SpecOption { name: "database", kind: OptionKind::Databases },
 ];

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::ClusterSpec;
-use super::problems::Problem;
+use super::problems::ConfigProblem;
 
 /// Maximum length of a PostgreSQL identifier, in bytes (manual, section 4.1.1).
 const NAME_BYTES_MAX: usize = 63;
@@ -22,26 +22,26 @@ fn name_problem(name: &str) -> Option<&'static str> {
 
 /// Validates the name of a new object. `seen` holds the preceding names, to detect duplicates.
 fn new_name_problem<'a>(name: &'a str, seen: &mut BTreeSet<&'a str>) -> Option<&'static str> {
-    let kept = name.starts_with("pg_");
+    let reserved = name.starts_with("pg_");
     let first = seen.insert(name);
     name_problem(name)
-        .or(kept.then_some("begins with pg_, which PostgreSQL keeps for itself"))
+        .or(reserved.then_some("begins with pg_, which PostgreSQL keeps for itself"))
         .or((!first).then_some("is given twice"))
 }
 
 /// Appends the problems of the spec's roles and databases.
-pub(super) fn problems(spec: &ClusterSpec, problems: &mut Vec<Problem>) {
-    let mut refuse = |key: String, value: &str, problem: &str, mend: &str| {
+pub(super) fn check_objects(spec: &ClusterSpec, problems: &mut Vec<ConfigProblem>) {
+    let mut refuse = |key: String, value: &str, problem: &str, hint: &str| {
         let value = if value.is_empty() { String::new() } else { format!("{value:?}") };
-        problems.push(Problem::new(key, value, problem, mend));
+        problems.push(ConfigProblem::new(key, value, problem, hint));
     };
     let another = "write another name";
     let mut seen = BTreeSet::new();
     for (i, role) in spec.roles.iter().enumerate() {
         let key = |key: &str| format!("role[#{}].{key}", i + 1);
-        let ours = role.name.starts_with("quorate_") || role.name == "postgres";
+        let internal = role.name.starts_with("quorate_") || role.name == "postgres";
         let problem = new_name_problem(&role.name, &mut seen);
-        if let Some(problem) = problem.or(ours.then_some("is a role of quorate itself")) {
+        if let Some(problem) = problem.or(internal.then_some("is a role of quorate itself")) {
             refuse(key("name"), &role.name, problem, another);
         }
         for other in &role.in_roles {
@@ -68,9 +68,9 @@ pub(super) fn problems(spec: &ClusterSpec, problems: &mut Vec<Problem>) {
             refuse(key("name"), &database.name, problem, another);
         }
         let names = database.extensions.iter().map(|name| ("extensions", name));
-        for (of, name) in names.chain(database.owner.iter().map(|name| ("owner", name))) {
+        for (field, name) in names.chain(database.owner.iter().map(|name| ("owner", name))) {
             if let Some(problem) = name_problem(name) {
-                refuse(key(of), name, problem, another);
+                refuse(key(field), name, problem, another);
             }
         }
     }

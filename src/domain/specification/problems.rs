@@ -6,12 +6,12 @@
 
 use std::fmt;
 
-use super::keys::{Form, KEYS, NUMBER_MAX};
+use super::keys::{NUMBER_MAX, OptionKind, SPEC_OPTIONS};
 use super::{ClusterSpec, OBJECTS_MAX, SPEC_BYTES_MAX, SynchronousMode, objects, settings};
 
 /// A configuration error or warning, with a hint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
+pub struct ConfigProblem {
     /// Dotted path of the key, such as `timing.ttl_ms` or `member[main/a].address`.
     pub key: String,
     /// The value as given. Empty if there is none, or if it could be a secret: an unknown key, a
@@ -20,40 +20,40 @@ pub struct Problem {
     /// Description of the problem, as a clause without a period.
     pub problem: String,
     /// How to fix it, as a clause without a period.
-    pub mend: String,
+    pub hint: String,
 }
 
-impl Problem {
+impl ConfigProblem {
     /// Creates a problem for `key` with `value`. Control characters in the key are escaped, because
     /// keys are arbitrary text that is printed to terminals.
     pub fn new(
         key: impl Into<String>,
         value: impl fmt::Display,
         problem: impl Into<String>,
-        mend: impl Into<String>,
+        hint: impl Into<String>,
     ) -> Self {
         Self {
-            key: visible(key.into()),
+            key: escape_control_chars(key.into()),
             value: value.to_string(),
             problem: problem.into(),
-            mend: mend.into(),
+            hint: hint.into(),
         }
     }
 
     /// Formats the problem without the hint.
-    pub fn what(&self) -> String {
+    pub fn without_hint(&self) -> String {
         let value = if self.value.is_empty() { "" } else { " = " };
         format!("{}{value}{}: {}", self.key, self.value, self.problem)
     }
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for ConfigProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}. To mend it: {}.", self.what(), self.mend)
+        write!(f, "{}. To mend it: {}.", self.without_hint(), self.hint)
     }
 }
 
-fn visible(text: String) -> String {
+fn escape_control_chars(text: String) -> String {
     if !text.contains(char::is_control) {
         return text;
     }
@@ -66,45 +66,54 @@ fn visible(text: String) -> String {
 
 /// Where a validation rule is enforced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Held {
+enum Enforcement {
     /// By `apply`, for every spec.
     Always,
     /// By `apply`, when an operator changes the spec.
-    Changed,
+    OnChange,
     /// Only where operator input is accepted.
-    Asked,
+    OnInput,
 }
 
 /// Returns all problems of the spec for a cluster with this many members.
-pub fn problems(spec: &ClusterSpec, members: usize) -> Vec<Problem> {
-    let mut all: Vec<_> = values(spec, members).into_iter().map(|(_, found)| found).collect();
-    all.extend(entries(spec, members));
+pub fn validate_spec(spec: &ClusterSpec, members: usize) -> Vec<ConfigProblem> {
+    let mut all: Vec<_> =
+        validate_values(spec, members).into_iter().map(|(_, found)| found).collect();
+    all.extend(validate_entries(spec, members));
     all
 }
 
 /// Returns a problem that makes the spec invalid for any cluster. Lease safety depends on these
 /// rules, so `apply` always checks them again.
-pub fn unsound(spec: &ClusterSpec) -> Option<Problem> {
-    let found = values(spec, spec.bootstrap_members.len());
-    found.into_iter().find(|(held, _)| *held == Held::Always).map(|(_, found)| found)
+pub fn fatal_problem(spec: &ClusterSpec) -> Option<ConfigProblem> {
+    let found = validate_values(spec, spec.bootstrap_members.len());
+    found
+        .into_iter()
+        .find(|(enforcement, _)| *enforcement == Enforcement::Always)
+        .map(|(_, found)| found)
 }
 
 /// Returns a problem that forbids changing a cluster with this many members to this spec.
-pub fn refused_change(spec: &ClusterSpec, members: usize) -> Option<Problem> {
-    let found = values(spec, members).into_iter().filter(|(held, _)| *held <= Held::Changed);
-    found.min_by_key(|(held, _)| *held).map(|(_, found)| found).or_else(|| unkept(spec))
+pub fn change_problem(spec: &ClusterSpec, members: usize) -> Option<ConfigProblem> {
+    let found = validate_values(spec, members)
+        .into_iter()
+        .filter(|(enforcement, _)| *enforcement <= Enforcement::OnChange);
+    found
+        .min_by_key(|(enforcement, _)| *enforcement)
+        .map(|(_, found)| found)
+        .or_else(|| storage_problem(spec))
 }
 
 /// Returns the problems of parameters, `hba` and `ident` lines, roles and databases.
-pub fn entries(spec: &ClusterSpec, members: usize) -> Vec<Problem> {
+pub fn validate_entries(spec: &ClusterSpec, members: usize) -> Vec<ConfigProblem> {
     let mut all = Vec::new();
-    for key in KEYS {
-        let Form::Lines { get, check, .. } = &key.form else { continue };
+    for key in SPEC_OPTIONS {
+        let OptionKind::Lines { get, check, .. } = &key.kind else { continue };
         for (i, line) in get(spec).iter().enumerate() {
-            if let Some((problem, mend)) = check(line) {
+            if let Some((problem, hint)) = check(line) {
                 // The line is not shown: its options can hold a password.
                 let problem = format!("line {} of the list {problem}", i + 1);
-                all.push(Problem::new(key.name, "", problem, mend));
+                all.push(ConfigProblem::new(key.name, "", problem, hint));
             }
         }
     }
@@ -112,10 +121,10 @@ pub fn entries(spec: &ClusterSpec, members: usize) -> Vec<Problem> {
     let mut ssl = spec.parameters.iter().filter(|(name, _)| name.eq_ignore_ascii_case("ssl"));
     if spec.encryption_required && ssl.any(|(_, value)| off(value)) {
         let problem = "cannot be held with parameters.ssl = \"off\": no standby would get in";
-        all.push(Problem::new("encryption_required", true, problem, "remove one of the two"));
+        all.push(ConfigProblem::new("encryption_required", true, problem, "remove one of the two"));
     }
-    settings::problems(spec, members, &mut all);
-    objects::problems(spec, &mut all);
+    settings::check_parameters(spec, members, &mut all);
+    objects::check_objects(spec, &mut all);
     all
 }
 
@@ -124,12 +133,15 @@ pub fn entries(spec: &ClusterSpec, members: usize) -> Vec<Problem> {
 pub const KILL_MARGIN_MS_MIN: u64 = 50;
 
 /// Checks the lease timing, numeric options and synchronous mode, separately and in combination.
-fn values(spec: &ClusterSpec, members: usize) -> Vec<(Held, Problem)> {
+fn validate_values(spec: &ClusterSpec, members: usize) -> Vec<(Enforcement, ConfigProblem)> {
     let mut all = Vec::new();
-    let mut refuse =
-        |held: Held, key: &str, value: &dyn fmt::Display, problem: &str, mend: &str| {
-            all.push((held, Problem::new(key, value, problem, mend)));
-        };
+    let mut refuse = |enforcement: Enforcement,
+                      key: &str,
+                      value: &dyn fmt::Display,
+                      problem: &str,
+                      hint: &str| {
+        all.push((enforcement, ConfigProblem::new(key, value, problem, hint)));
+    };
     let t = &spec.timing;
     for (key, ms) in [
         ("timing.renew_ms", t.renew_ms),
@@ -139,101 +151,114 @@ fn values(spec: &ClusterSpec, members: usize) -> Vec<(Held, Problem)> {
         ("timing.suspect_ms", t.suspect_ms),
     ] {
         if ms == 0 || ms > 86_400_000 {
-            let mend = "choose a number in this range";
-            refuse(Held::Always, key, &ms, "is not between 1 ms and a day", mend);
+            let hint = "choose a number in this range";
+            refuse(Enforcement::Always, key, &ms, "is not between 1 ms and a day", hint);
         }
     }
     if !(t.kill_margin_ms < t.fence_margin_ms && t.fence_margin_ms < t.ttl_ms) {
         let problem = "is not above kill_margin_ms and below ttl_ms";
-        let mend = "make it kill_margin_ms < fence_margin_ms < ttl_ms";
-        refuse(Held::Always, "timing.fence_margin_ms", &t.fence_margin_ms, problem, mend);
+        let hint = "make it kill_margin_ms < fence_margin_ms < ttl_ms";
+        refuse(Enforcement::Always, "timing.fence_margin_ms", &t.fence_margin_ms, problem, hint);
     }
     if t.kill_margin_ms < KILL_MARGIN_MS_MIN {
         let problem = "leaves the kernel no time to kill before the lease ends";
-        let mend = format!("write {KILL_MARGIN_MS_MIN} or more");
-        refuse(Held::Always, "timing.kill_margin_ms", &t.kill_margin_ms, problem, &mend);
+        let hint = format!("write {KILL_MARGIN_MS_MIN} or more");
+        refuse(Enforcement::Always, "timing.kill_margin_ms", &t.kill_margin_ms, problem, &hint);
     }
     if t.clock_error_ppm >= 500_000 {
         let problem = "allows clocks an error of 50 %";
-        refuse(Held::Always, "timing.clock_error_ppm", &t.clock_error_ppm, problem, "lower it");
+        refuse(
+            Enforcement::Always,
+            "timing.clock_error_ppm",
+            &t.clock_error_ppm,
+            problem,
+            "lower it",
+        );
     }
     if t.renew_ms.saturating_mul(2) > t.suspect_ms {
         let problem = "leaves no time for two renewals";
-        let mend = "raise it to 2 * renew_ms or more";
-        refuse(Held::Always, "timing.suspect_ms", &t.suspect_ms, problem, mend);
+        let hint = "raise it to 2 * renew_ms or more";
+        refuse(Enforcement::Always, "timing.suspect_ms", &t.suspect_ms, problem, hint);
     }
     let mut named = spec.bootstrap_members.clone();
     named.sort();
     named.dedup();
     if named.is_empty() || named.len() != spec.bootstrap_members.len() {
         let problem = "has to name the members that begin, each once";
-        refuse(Held::Always, "bootstrap_members", &"", problem, "correct the list");
+        refuse(Enforcement::Always, "bootstrap_members", &"", problem, "correct the list");
     }
-    for key in KEYS {
-        let Form::Number { range, get, .. } = &key.form else { continue };
+    for key in SPEC_OPTIONS {
+        let OptionKind::Number { range, get, .. } = &key.kind else { continue };
         let Some(n) = get(spec).filter(|n| !range.contains(&(*n).min(NUMBER_MAX))) else {
             continue;
         };
-        let held = match key.name {
-            "shrink_after_ms" => Held::Always,
-            "slot_ttl_ms" if n < *range.start() => Held::Always,
-            _ => Held::Asked,
+        let enforcement = match key.name {
+            "shrink_after_ms" => Enforcement::Always,
+            "slot_ttl_ms" if n < *range.start() => Enforcement::Always,
+            _ => Enforcement::OnInput,
         };
         let problem = format!("is not between {} and {}", range.start(), range.end());
-        refuse(held, key.name, &n, &problem, "choose a number in this range");
+        refuse(enforcement, key.name, &n, &problem, "choose a number in this range");
     }
 
-    let waits = spec.synchronous != SynchronousMode::Async;
+    let synchronous = spec.synchronous != SynchronousMode::Async;
     let (quorum, floor) = (spec.write_quorum, spec.write_quorum_min);
     let standbys = members.saturating_sub(1);
-    if floor > quorum.max(u32::from(waits)) {
-        let held = if floor > quorum.max(1) { Held::Always } else { Held::Changed };
+    if floor > quorum.max(u32::from(synchronous)) {
+        let enforcement =
+            if floor > quorum.max(1) { Enforcement::Always } else { Enforcement::OnChange };
         let problem = format!("is above write_quorum, which is {quorum}");
-        refuse(held, "write_quorum_min", &floor, &problem, &format!("write {quorum} or less"));
+        refuse(
+            enforcement,
+            "write_quorum_min",
+            &floor,
+            &problem,
+            &format!("write {quorum} or less"),
+        );
     }
-    if waits && spec.max_lag_bytes.is_some() {
+    if synchronous && spec.max_lag_bytes.is_some() {
         let problem = "means nothing where commits wait for standbys: none is lost";
-        let mend = "remove it, or write synchronous = \"async\"";
-        refuse(Held::Changed, "max_lag_bytes", &"", problem, mend);
+        let hint = "remove it, or write synchronous = \"async\"";
+        refuse(Enforcement::OnChange, "max_lag_bytes", &"", problem, hint);
     }
-    if waits && quorum == 0 {
+    if synchronous && quorum == 0 {
         let problem = "is 0, which acknowledges without a standby";
-        let mend = "write 1 or more, or synchronous = \"async\"";
-        refuse(Held::Changed, "write_quorum", &quorum, problem, mend);
+        let hint = "write 1 or more, or synchronous = \"async\"";
+        refuse(Enforcement::OnChange, "write_quorum", &quorum, problem, hint);
     }
-    if waits && quorum as usize > standbys {
+    if synchronous && quorum as usize > standbys {
         // A single member then accepts no writes, but `apply` has always allowed that.
-        let held = if members > 1 { Held::Changed } else { Held::Asked };
+        let enforcement = if members > 1 { Enforcement::OnChange } else { Enforcement::OnInput };
         let problem = format!(
             "is above the number of standbys, {members} members - 1 primary = {standbys}: no \
              commit would be acknowledged"
         );
-        let mend = match standbys {
+        let hint = match standbys {
             0 => "add members, or write synchronous = \"async\"".to_owned(),
             n => format!("write {n} or less, or add members"),
         };
-        refuse(held, "write_quorum", &quorum, &problem, &mend);
+        refuse(enforcement, "write_quorum", &quorum, &problem, &hint);
     }
-    if !waits && quorum > 0 {
+    if !synchronous && quorum > 0 {
         let problem = "means nothing with synchronous = \"async\"";
-        let mend = "remove it, or write synchronous = \"quorum\"";
-        refuse(Held::Asked, "write_quorum", &quorum, problem, mend);
+        let hint = "remove it, or write synchronous = \"quorum\"";
+        refuse(Enforcement::OnInput, "write_quorum", &quorum, problem, hint);
     }
     all
 }
 
 /// Checks the limits for storing ten revisions in the Raft log. A file may exceed them, because it
 /// may have created its cluster before the limits existed.
-fn unkept(spec: &ClusterSpec) -> Option<Problem> {
-    let bytes = spec.bytes();
+fn storage_problem(spec: &ClusterSpec) -> Option<ConfigProblem> {
+    let bytes = spec.size_bytes();
     if bytes > SPEC_BYTES_MAX {
         let problem = format!("has {bytes} bytes, and {SPEC_BYTES_MAX} are allowed");
-        return Some(Problem::new("the specification", "", problem, "make it shorter"));
+        return Some(ConfigProblem::new("the specification", "", problem, "make it shorter"));
     }
     for (key, count) in [("role", spec.roles.len()), ("database", spec.databases.len())] {
         if count > OBJECTS_MAX {
             let problem = format!("is there {count} times, and {OBJECTS_MAX} are allowed");
-            return Some(Problem::new(key, "", problem, "remove some"));
+            return Some(ConfigProblem::new(key, "", problem, "remove some"));
         }
     }
     let texts = spec.hba.iter().chain(&spec.ident);
@@ -241,5 +266,5 @@ fn unkept(spec: &ClusterSpec) -> Option<Problem> {
     let broken = texts.into_iter().find(|text| text.contains(['\n', '\r', '\0']))?;
     let shown: String = broken.chars().take_while(|c| !c.is_control()).take(40).collect();
     let problem = "has a line break in it";
-    Some(Problem::new(format!("{shown:?}"), "", problem, "write one entry a line"))
+    Some(ConfigProblem::new(format!("{shown:?}"), "", problem, "write one entry a line"))
 }

@@ -2,7 +2,7 @@
 //! them.
 
 /// Replaces a value that may be a secret.
-pub const NOT_SHOWN: &str = "(not shown)";
+pub const REDACTED: &str = "(not shown)";
 
 /// Parts of names whose values are secrets.
 const SECRET_PARTS: [&str; 8] =
@@ -30,13 +30,13 @@ pub fn may_be_secret(name: &str) -> bool {
 }
 
 /// Returns the value of a setting, or a placeholder if it may be a secret.
-pub fn shown_value<'a>(name: &str, value: &'a str) -> &'a str {
-    if may_be_secret(name) { NOT_SHOWN } else { value }
+pub fn redacted_value<'a>(name: &str, value: &'a str) -> &'a str {
+    if may_be_secret(name) { REDACTED } else { value }
 }
 
 /// Returns a `pg_hba.conf` line without its authentication options, such as `ldapbindpasswd`. They
 /// come last and have the form `name=value`.
-pub fn without_options(line: &str) -> String {
+pub fn without_auth_options(line: &str) -> String {
     let kept: Vec<&str> = line.split_whitespace().take_while(|f| !f.contains('=')).collect();
     kept.join(" ")
 }
@@ -60,15 +60,15 @@ mod tests {
         for name in ["ai.api_key", "S3.Access_Key", "ai.apikey", "app.signing_key", "app.key"] {
             let change = SpecChange::new(format!("parameters.{name}"), Some("one"), Some("two"));
             assert_eq!(change.for_history(), change, "{name}");
-            let shown = change.for_history().shown();
-            assert_eq!([shown.old, shown.new].map(Option::unwrap), [NOT_SHOWN; 2], "{name}");
+            let shown = change.for_history().redacted();
+            assert_eq!([shown.old, shown.new].map(Option::unwrap), [REDACTED; 2], "{name}");
             assert!(is_secret_name(name), "{name}");
         }
         for part in STORED_HISTORY_PARTS {
             assert!(may_be_secret(&format!("x{part}")), "{part}");
         }
         for name in ["work_mem", "ssl_key_file", "krb_server_keyfile", "password_file", "key"] {
-            assert_eq!(shown_value(name, "value"), "value", "{name}");
+            assert_eq!(redacted_value(name, "value"), "value", "{name}");
         }
     }
 }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::problems::Problem;
+use super::problems::ConfigProblem;
 use super::{ClusterSpec, SynchronousMode};
 
 /// A setting that `hanode` manages itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OwnedSetting {
+pub struct ManagedSetting {
     /// Lowercase name.
     pub name: &'static str,
     /// Why the operator cannot set it, as a clause.
@@ -16,55 +16,56 @@ pub struct OwnedSetting {
     pub instead: &'static str,
 }
 
-const fn owned(name: &'static str, reason: &'static str, instead: &'static str) -> OwnedSetting {
-    OwnedSetting { name, reason, instead }
+const fn owned(name: &'static str, reason: &'static str, instead: &'static str) -> ManagedSetting {
+    ManagedSetting { name, reason, instead }
 }
 
-const RECOVERY: &str = "a recovery target would end or stop the replay of a standby";
-const FILES: &str = "the files of the configuration are generated";
-const CONNECT: &str = "the agent and the other members must find the member";
+const RECOVERY_REASON: &str = "a recovery target would end or stop the replay of a standby";
+const FILES_REASON: &str = "the files of the configuration are generated";
+const CONNECT_REASON: &str = "the agent and the other members must find the member";
 
-const DAMAGE: &str = "PostgreSQL must not go on with data that it knows to be damaged";
-const PEERS: &str = "members must find each other gone within a lease";
-const LOGICAL: &str = "logical slots are kept across failovers with it, from PostgreSQL 17 on";
+const DAMAGE_REASON: &str = "PostgreSQL must not go on with data that it knows to be damaged";
+const PEERS_REASON: &str = "members must find each other gone within a lease";
+const LOGICAL_REASON: &str =
+    "logical slots are kept across failovers with it, from PostgreSQL 17 on";
 
 /// Entry for the `quorate.*` settings, which show a member's role to PostgreSQL sessions. The whole
 /// prefix is reserved.
-const OWN_NAMES: OwnedSetting = owned("quorate", "it shows what the member is", "");
+const QUORATE_PREFIX_SETTING: ManagedSetting = owned("quorate", "it shows what the member is", "");
 
 /// All settings that the operator may not set, sorted by name. The `quorate.*` prefix is reserved
 /// in addition.
-pub const OWNED: &[OwnedSetting] = &[
+pub const MANAGED_SETTINGS: &[ManagedSetting] = &[
     owned("cluster_name", "it names the member", ""),
-    owned("config_file", FILES, ""),
+    owned("config_file", FILES_REASON, ""),
     owned("data_directory", "it is where the member's data is", "member.data_dir"),
-    owned("data_sync_retry", DAMAGE, ""),
-    owned("db_user_namespace", CONNECT, ""),
+    owned("data_sync_retry", DAMAGE_REASON, ""),
+    owned("db_user_namespace", CONNECT_REASON, ""),
     owned("default_transaction_read_only", "it is on until a promotion has been confirmed", ""),
-    owned("external_pid_file", FILES, ""),
-    owned("hba_file", FILES, "cluster.hba"),
+    owned("external_pid_file", FILES_REASON, ""),
+    owned("hba_file", FILES_REASON, "cluster.hba"),
     owned("hot_standby", "members are judged by queries, so a standby must answer them", ""),
     owned("hot_standby_feedback", "a standby's queries must not hold up a failover", ""),
-    owned("ident_file", FILES, ""),
-    owned("ignore_checksum_failure", DAMAGE, ""),
-    owned("ignore_invalid_pages", DAMAGE, ""),
-    owned("listen_addresses", CONNECT, "member.listen_addresses"),
+    owned("ident_file", FILES_REASON, ""),
+    owned("ignore_checksum_failure", DAMAGE_REASON, ""),
+    owned("ignore_invalid_pages", DAMAGE_REASON, ""),
+    owned("listen_addresses", CONNECT_REASON, "member.listen_addresses"),
     owned("log_directory", "the agent looks for the logs there", "member.log_dir"),
     owned("logging_collector", "PostgreSQL is no service of its own that would have a log", ""),
     owned("password_encryption", "the rules of access want scram-sha-256", ""),
-    owned("port", CONNECT, "member.address"),
+    owned("port", CONNECT_REASON, "member.address"),
     owned("primary_conninfo", "it is what makes a standby follow the primary of an epoch", ""),
     owned("primary_slot_name", "every member has a slot on every other member", ""),
     owned("promote_trigger_file", "only a granted epoch promotes", "hactl switchover"),
-    owned("recovery_end_command", RECOVERY, ""),
-    owned("recovery_target", RECOVERY, ""),
-    owned("recovery_target_action", RECOVERY, ""),
-    owned("recovery_target_inclusive", RECOVERY, ""),
-    owned("recovery_target_lsn", RECOVERY, ""),
-    owned("recovery_target_name", RECOVERY, ""),
-    owned("recovery_target_time", RECOVERY, ""),
+    owned("recovery_end_command", RECOVERY_REASON, ""),
+    owned("recovery_target", RECOVERY_REASON, ""),
+    owned("recovery_target_action", RECOVERY_REASON, ""),
+    owned("recovery_target_inclusive", RECOVERY_REASON, ""),
+    owned("recovery_target_lsn", RECOVERY_REASON, ""),
+    owned("recovery_target_name", RECOVERY_REASON, ""),
+    owned("recovery_target_time", RECOVERY_REASON, ""),
     owned("recovery_target_timeline", "a standby follows every granted epoch", ""),
-    owned("recovery_target_xid", RECOVERY, ""),
+    owned("recovery_target_xid", RECOVERY_REASON, ""),
     owned(
         "restart_after_crash",
         "a crash ends the epoch: PostgreSQL must not open again by itself, or it would show rows that no standby has",
@@ -72,30 +73,30 @@ pub const OWNED: &[OwnedSetting] = &[
     ),
     owned("restore_command", "WAL of an archive could be that of an epoch that is over", ""),
     owned("superuser_reserved_connections", "the agent must get in where nobody else does", ""),
-    owned("sync_replication_slots", LOGICAL, ""),
-    owned("synchronized_standby_slots", LOGICAL, ""),
+    owned("sync_replication_slots", LOGICAL_REASON, ""),
+    owned("synchronized_standby_slots", LOGICAL_REASON, ""),
     owned(
         "synchronous_standby_names",
         "it is the write quorum, and changes only through the control plane",
         "cluster.write_quorum",
     ),
     owned("transaction_read_only", "it is on until a promotion has been confirmed", ""),
-    owned("unix_socket_directories", CONNECT, "member.socket_dir"),
-    owned("unix_socket_group", CONNECT, ""),
-    owned("unix_socket_permissions", CONNECT, ""),
+    owned("unix_socket_directories", CONNECT_REASON, "member.socket_dir"),
+    owned("unix_socket_group", CONNECT_REASON, ""),
+    owned("unix_socket_permissions", CONNECT_REASON, ""),
     owned("wal_log_hints", "without it or data checksums pg_rewind is impossible", ""),
     owned("wal_receiver_create_temp_slot", "every member has a slot on every other member", ""),
-    owned("wal_receiver_status_interval", PEERS, ""),
-    owned("wal_receiver_timeout", PEERS, ""),
+    owned("wal_receiver_status_interval", PEERS_REASON, ""),
+    owned("wal_receiver_timeout", PEERS_REASON, ""),
     owned("wal_retrieve_retry_interval", "its default of 5 s can delay a failover by 5 s", ""),
-    owned("wal_sender_timeout", PEERS, ""),
-    owned("zero_damaged_pages", DAMAGE, ""),
+    owned("wal_sender_timeout", PEERS_REASON, ""),
+    owned("zero_damaged_pages", DAMAGE_REASON, ""),
 ];
 
 /// Settings that operators could set in earlier versions, each with the value that is written now.
 /// An existing file or spec that has them stays valid, but they are ignored and cannot be set
 /// again.
-pub const FORMER: &[(OwnedSetting, &str)] = &[
+pub const FORMERLY_CONFIGURABLE: &[(ManagedSetting, &str)] = &[
     (
         owned(
             "idle_replication_slot_timeout",
@@ -116,13 +117,13 @@ pub const FORMER: &[(OwnedSetting, &str)] = &[
     ),
 ];
 
-fn former(name: &str) -> Option<&'static (OwnedSetting, &'static str)> {
-    FORMER.iter().find(|(setting, _)| setting.name.eq_ignore_ascii_case(name))
+fn former(name: &str) -> Option<&'static (ManagedSetting, &'static str)> {
+    FORMERLY_CONFIGURABLE.iter().find(|(setting, _)| setting.name.eq_ignore_ascii_case(name))
 }
 
 /// Returns why the formerly configurable setting `name` is now managed; `None` for any other
 /// setting.
-pub fn former_reason(name: &str) -> Option<&'static OwnedSetting> {
+pub fn former_reason(name: &str) -> Option<&'static ManagedSetting> {
     former(name).map(|(setting, _)| setting)
 }
 
@@ -133,12 +134,12 @@ pub fn former_value(name: &str) -> Option<&'static str> {
 
 /// Returns why the operator may not set `name`, or `None` if it is allowed. Names are
 /// case-insensitive, as in PostgreSQL.
-pub fn owned_reason(name: &str) -> Option<&'static OwnedSetting> {
+pub fn managed_setting(name: &str) -> Option<&'static ManagedSetting> {
     let name = name.to_ascii_lowercase();
     if name.starts_with("quorate.") {
-        return Some(&OWN_NAMES);
+        return Some(&QUORATE_PREFIX_SETTING);
     }
-    OWNED.iter().find(|o| o.name == name)
+    MANAGED_SETTINGS.iter().find(|o| o.name == name)
 }
 
 /// Checks whether `value` means "off" in `postgresql.conf`, which accepts any unambiguous prefix
@@ -166,7 +167,7 @@ fn unsafe_value(
     synchronous: SynchronousMode,
     members: usize,
 ) -> Option<(String, String)> {
-    let refuse = |problem: &str, mend: &str| Some((problem.to_owned(), mend.to_owned()));
+    let refuse = |problem: &str, hint: &str| Some((problem.to_owned(), hint.to_owned()));
     // Quorate derives its own value for these from the operator's, so it must be able to parse
     // that. Other invalid values are left for PostgreSQL to reject: `postgres -C` runs before they
     // are used.
@@ -219,30 +220,34 @@ fn unsafe_value(
 }
 
 /// Appends the problems of the operator's parameters, for a cluster with this many members.
-pub(super) fn problems(spec: &ClusterSpec, members: usize, problems: &mut Vec<Problem>) {
+pub(super) fn check_parameters(
+    spec: &ClusterSpec,
+    members: usize,
+    problems: &mut Vec<ConfigProblem>,
+) {
     let mut seen = BTreeSet::new();
     for (key, value) in &spec.parameters {
         let name = key.to_ascii_lowercase();
         // Omit most values from messages, because a connection string can hold a password.
-        let mut refuse = |value: &str, problem: &str, mend: &str| {
-            problems.push(Problem::new(format!("parameters.{key}"), value, problem, mend));
+        let mut refuse = |value: &str, problem: &str, hint: &str| {
+            problems.push(ConfigProblem::new(format!("parameters.{key}"), value, problem, hint));
         };
         if !is_setting_name(key)
             || ["include", "include_dir", "include_if_exists"].contains(&name.as_str())
         {
             refuse("", "is not the name of a setting of PostgreSQL", "correct or remove it");
-        } else if let Some(owned) = owned_reason(&name) {
-            let mend = match owned.instead {
+        } else if let Some(owned) = managed_setting(&name) {
+            let hint = match owned.instead {
                 "" => "remove it".to_owned(),
                 instead => format!("remove it; use {instead} instead"),
             };
-            refuse("", &format!("is written by hanode itself: {}", owned.reason), &mend);
+            refuse("", &format!("is written by hanode itself: {}", owned.reason), &hint);
         } else if value.contains(char::is_control) {
             let problem = "contains a line end or another control character";
             refuse("", problem, "write it on one line");
-        } else if let Some((problem, mend)) = unsafe_value(&name, value, spec.synchronous, members)
+        } else if let Some((problem, hint)) = unsafe_value(&name, value, spec.synchronous, members)
         {
-            refuse(&format!("{value:?}"), &problem, &mend);
+            refuse(&format!("{value:?}"), &problem, &hint);
         } else if !seen.insert(name) {
             refuse("", "is given twice: names of settings have no case", "keep one of them");
         }
@@ -255,13 +260,13 @@ mod unit {
 
     #[test]
     fn the_list_is_sorted_and_unique() {
-        assert!(OWNED.windows(2).all(|w| w[0].name < w[1].name));
-        assert!(FORMER.iter().all(|(f, _)| owned_reason(f.name).is_none()));
-        assert!(OWNED.iter().all(|o| o.name == o.name.to_ascii_lowercase()));
+        assert!(MANAGED_SETTINGS.windows(2).all(|w| w[0].name < w[1].name));
+        assert!(FORMERLY_CONFIGURABLE.iter().all(|(f, _)| managed_setting(f.name).is_none()));
+        assert!(MANAGED_SETTINGS.iter().all(|o| o.name == o.name.to_ascii_lowercase()));
     }
 
     #[test]
-    fn off_is_seen_in_every_spelling() {
+    fn all_spellings_of_off_are_recognized() {
         for off in ["off", "OFF", "of", "false", "f", "no", "n", "0"] {
             assert!(is_off(off), "{off}");
         }

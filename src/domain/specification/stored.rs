@@ -8,11 +8,11 @@
 use quorate_types::WallMillis;
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterSpec, DatabaseSpec, RoleSpec, SpecChange, problems};
-use crate::level::Level;
+use super::{ClusterSpec, DatabaseSpec, RoleSpec, SpecChange, validate_spec};
+use crate::level::FeatureLevel;
 
 /// The file in a restored data directory that carries a [`StoredSpec`] to the adoption.
-pub const STORED_FILE: &str = "quorate.cluster.json";
+pub const STORED_SPEC_FILE: &str = "quorate.cluster.json";
 
 /// One version of a cluster's configuration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct StoredSpec {
 
 /// The control plane that takes the data over.
 #[derive(Debug, Clone, Copy)]
-pub struct Destination<'a> {
+pub struct MergeDestination<'a> {
     /// The destination's own configuration of the cluster.
     pub spec: &'a ClusterSpec,
     /// Whether it has run the cluster before. Its configuration is then not a default, and is kept
@@ -39,12 +39,12 @@ pub struct Destination<'a> {
     /// Number of members.
     pub members: usize,
     /// Feature level that all its nodes support.
-    pub level: Level,
+    pub level: FeatureLevel,
 }
 
 /// The result of [`StoredSpec::merge_into`].
 #[derive(Debug, Clone, PartialEq)]
-pub struct Merged {
+pub struct MergedSpec {
     /// The configuration to use.
     pub spec: ClusterSpec,
     /// Stored settings that are not used, each with the reason.
@@ -56,17 +56,17 @@ impl StoredSpec {
     pub fn describe(&self) -> String {
         let (plane, at) = (
             crate::alarm::bounded(&self.control_plane),
-            quorate_types::calendar::second(self.saved_at.0),
+            quorate_types::calendar::format_timestamp(self.saved_at.0),
         );
         format!("revision {} of control plane {plane}, stored {at}", self.revision)
     }
 
     /// Merges this configuration into the destination's. Lease timing and member names always stay the destination's.
-    pub fn merge_into(&self, to: Destination<'_>) -> Merged {
+    pub fn merge_into(&self, to: MergeDestination<'_>) -> MergedSpec {
         let (own, stored) = (to.spec, &self.spec);
-        let defaults = ClusterSpec::of(own.bootstrap_members.clone());
+        let defaults = ClusterSpec::new(own.bootstrap_members.clone());
         let initial = (!to.ran_before).then(|| self.initial.as_ref().unwrap_or(&defaults));
-        let mut merged = Merged { spec: own.clone(), left_out: Vec::new() };
+        let mut merged = MergedSpec { spec: own.clone(), left_out: Vec::new() };
 
         let is_initial = |name: &String, value: &String| {
             initial.is_some_and(|initial| initial.parameters.get(name) == Some(value))
@@ -75,7 +75,7 @@ impl StoredSpec {
         for (name, value) in &stored.parameters {
             let kept = merged.spec.parameters.entry(name.clone()).or_insert_with(|| value.clone());
             if kept != value {
-                let change = SpecChange::new(name.as_str(), Some(value), Some(kept)).shown();
+                let change = SpecChange::new(name.as_str(), Some(value), Some(kept)).redacted();
                 let (value, kept) =
                     (change.old.unwrap_or_default(), change.new.unwrap_or_default());
                 merged.left_out.push(format!("{name} = {value}: this control plane sets {kept}"));
@@ -128,21 +128,22 @@ impl StoredSpec {
     }
 }
 
-impl Merged {
+impl MergedSpec {
     /// Makes a change unless the destination cannot run with it, such as a quorum that it has too few members for.
     fn try_change(
         &mut self,
         what: &str,
-        to: Destination<'_>,
+        to: MergeDestination<'_>,
         change: impl FnOnce(&mut ClusterSpec),
     ) {
         let mut changed = self.spec.clone();
         change(&mut changed);
-        let known = problems(&self.spec, to.members);
-        let new = problems(&changed, to.members).into_iter().find(|found| !known.contains(found));
+        let known = validate_spec(&self.spec, to.members);
+        let new =
+            validate_spec(&changed, to.members).into_iter().find(|found| !known.contains(found));
         match new {
-            Some(problem) => self.left_out.push(format!("{what}: {}", problem.what())),
-            None if changed.level() > to.level.max(self.spec.level()) => {
+            Some(problem) => self.left_out.push(format!("{what}: {}", problem.without_hint())),
+            None if changed.required_level() > to.level.max(self.spec.required_level()) => {
                 self.left_out.push(format!("{what}: some nodes run a version without it"));
             }
             None => self.spec = changed,
@@ -198,7 +199,7 @@ mod tests {
         ClusterSpec {
             parameters: parameters.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect(),
             hba: networks.iter().copied().map(rule).collect(),
-            ..ClusterSpec::of(members)
+            ..ClusterSpec::new(members)
         }
     }
 
@@ -212,9 +213,14 @@ mod tests {
         StoredSpec { saved_at, control_plane, revision: 5, spec, initial: Some(initial) }
     }
 
-    fn merge(spec: &ClusterSpec, ran_before: bool) -> Merged {
+    fn merge(spec: &ClusterSpec, ran_before: bool) -> MergedSpec {
         let members = spec.bootstrap_members.len();
-        stored().merge_into(Destination { spec, ran_before, members, level: Level::KNOWN })
+        stored().merge_into(MergeDestination {
+            spec,
+            ran_before,
+            members,
+            level: FeatureLevel::KNOWN,
+        })
     }
 
     #[test]
@@ -223,7 +229,7 @@ mod tests {
         let mut expected =
             ClusterSpec { bootstrap_members: own.bootstrap_members.clone(), ..stored().spec };
         expected.roles[0].password_file = None;
-        assert_eq!(merge(&own, false), Merged { spec: expected.clone(), left_out: Vec::new() });
+        assert_eq!(merge(&own, false), MergedSpec { spec: expected.clone(), left_out: Vec::new() });
         assert_eq!(merge(&expected, false).spec, expected, "a retry changes nothing");
     }
 

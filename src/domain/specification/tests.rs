@@ -5,7 +5,7 @@ use quorate_types::MemberName;
 use super::*;
 
 fn spec() -> ClusterSpec {
-    ClusterSpec::of(["a", "b", "c"].iter().map(|m| MemberName::new(*m).unwrap()).collect())
+    ClusterSpec::new(["a", "b", "c"].iter().map(|m| MemberName::new(*m).unwrap()).collect())
 }
 
 fn shown(changes: &[SpecChange]) -> Vec<(&str, Option<&str>, Option<&str>)> {
@@ -15,14 +15,14 @@ fn shown(changes: &[SpecChange]) -> Vec<(&str, Option<&str>, Option<&str>)> {
 #[test]
 fn every_key_is_compared() {
     let old = spec();
-    assert_eq!(differences(&old, &old), vec![]);
+    assert_eq!(diff_specs(&old, &old), vec![]);
     let mut new = old.clone();
     new.synchronous = SynchronousMode::Priority;
     new.write_quorum = 2;
     new.failsafe = true;
     new.parameters.insert("work_mem".into(), "8MB".into());
     new.hba.push("host all all ::/0 md5".into());
-    let changes = differences(&old, &new);
+    let changes = diff_specs(&old, &new);
     let want = [
         ("failsafe", Some("false"), Some("true")),
         ("parameters.work_mem", None, Some("8MB")),
@@ -38,11 +38,11 @@ fn every_key_is_compared() {
 }
 
 #[test]
-fn an_order_is_a_difference() {
+fn line_order_is_a_difference() {
     let line = |n: u8| format!("host all all 10.0.0.{n}/32 md5");
     let old = ClusterSpec { hba: vec![line(1), line(2)], ..spec() };
     let new = ClusterSpec { hba: vec![line(2), line(1)], ..spec() };
-    assert_eq!(shown(&differences(&old, &new)).len(), 1);
+    assert_eq!(shown(&diff_specs(&old, &new)).len(), 1);
 }
 
 #[test]
@@ -51,21 +51,21 @@ fn histories_hold_no_passwords() {
     new.hba.push("host all all ::/0 ldap ldapserver=x ldapbindpasswd=hunter2".into());
     new.parameters.insert("ssl_passphrase_command".into(), "echo hunter2".into());
     new.parameters.insert("app.secret".into(), "hunter2".into());
-    let changes = differences(&spec(), &new);
+    let changes = diff_specs(&spec(), &new);
     assert!(format!("{changes:?}").contains("hunter2"));
-    let told: Vec<_> = changes.iter().map(SpecChange::for_history).collect();
-    assert!(!format!("{told:?}").contains("hunter2"), "{told:?}");
-    assert!(format!("{told:?}").contains("host all all ::/0 ldap"));
+    let stored: Vec<_> = changes.iter().map(SpecChange::for_history).collect();
+    assert!(!format!("{stored:?}").contains("hunter2"), "{stored:?}");
+    assert!(format!("{stored:?}").contains("host all all ::/0 ldap"));
     let named = SpecChange::new("parameters.app.passwd", None, Some("hunter2"));
-    assert_eq!(named.shown().new.as_deref(), Some("(not shown)"));
+    assert_eq!(named.redacted().new.as_deref(), Some("(not shown)"));
 }
 
 #[test]
-fn what_an_operator_must_not_ask_for() {
+fn invalid_changes_are_refused() {
     let problem = |change: &dyn Fn(&mut ClusterSpec)| {
         let mut new = spec();
         change(&mut new);
-        refused_change(&new, 3).map(|p| p.to_string())
+        change_problem(&new, 3).map(|p| p.to_string())
     };
     assert_eq!(problem(&|_| {}), None);
     assert_eq!(problem(&|s| s.write_quorum = 2), None);

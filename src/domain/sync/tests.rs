@@ -6,21 +6,21 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 use quorate_types::{Epoch, MemberName};
 
-use super::{SyncConfig, to_cover, uncovered};
+use super::{SyncConfig, configs_to_cover, uncovered};
 use crate::fixture::{any, holder, sealed};
-use crate::observation::Sealed;
+use crate::observation::SealedState;
 
-fn covered(in_force: &[SyncConfig], who: &[Sealed]) -> bool {
-    uncovered(in_force, &who.iter().collect::<Vec<_>>()).is_empty()
+fn covered(in_force: &[SyncConfig], evidence: &[SealedState]) -> bool {
+    uncovered(in_force, &evidence.iter().collect::<Vec<_>>()).is_empty()
 }
 
 /// Builds sealed members with only old WAL, so that only their number counts toward a quorum.
-fn plain(list: &str) -> Vec<Sealed> {
+fn sealed_standbys(list: &str) -> Vec<SealedState> {
     list.split_whitespace().map(|n| sealed(n, 9, 1, 100)).collect()
 }
 
 #[test]
-fn how_many_sealed_members_cover() {
+fn read_quorum_sizes() {
     // (W, N, sealed, covered)
     let table = [
         (1, "b", "b", true),
@@ -40,17 +40,21 @@ fn how_many_sealed_members_cover() {
         (4, "b c d e", "e", true),
         (0, "", "a b c d e", false),
     ];
-    for (w, n, who, want) in table {
-        assert_eq!(covered(&[any(5, w, n)], &plain(who)), want, "ANY {w} ({n}) by {who}");
+    for (w, n, evidence, want) in table {
+        assert_eq!(
+            covered(&[any(5, w, n)], &sealed_standbys(evidence)),
+            want,
+            "ANY {w} ({n}) by {evidence}"
+        );
     }
 }
 
 #[test]
-fn the_stopped_holder_covers_its_epoch_and_older_ones() {
+fn stopped_primary_covers_its_epoch_and_older_ones() {
     for (held, want) in [(4, false), (5, true), (6, true)] {
-        let who = [holder("a", 9, 1, 100, held)];
-        assert_eq!(covered(&[any(5, 1, "b c")], &who), want, "held {held}");
-        assert_eq!(covered(&[any(5, 0, "")], &who), want, "asynchronous, held {held}");
+        let evidence = [holder("a", 9, 1, 100, held)];
+        assert_eq!(covered(&[any(5, 1, "b c")], &evidence), want, "held {held}");
+        assert_eq!(covered(&[any(5, 0, "")], &evidence), want, "asynchronous, held {held}");
     }
     assert!(!covered(&[any(0, 1, "b c")], &[holder("a", 9, 0, 100, 0)]), "0 is no epoch");
 }
@@ -58,35 +62,35 @@ fn the_stopped_holder_covers_its_epoch_and_older_ones() {
 #[test]
 fn a_record_of_a_later_epoch_covers_older_ones() {
     for (wal_epoch, want) in [(4, false), (5, false), (6, true)] {
-        let who = [sealed("x", 9, wal_epoch, 100)];
-        assert_eq!(covered(&[any(5, 1, "b c")], &who), want, "WAL of epoch {wal_epoch}");
+        let evidence = [sealed("x", 9, wal_epoch, 100)];
+        assert_eq!(covered(&[any(5, 1, "b c")], &evidence), want, "WAL of epoch {wal_epoch}");
     }
 }
 
 #[test]
-fn a_change_under_way_needs_the_loosest_mixture_too() {
+fn pending_sync_change_requires_covering_the_weakest_mixture() {
     // ANY 2 (b c) to ANY 1 (c): c's walsender may run with W = 1 while b still has a priority.
     let change = [any(5, 2, "b c"), any(5, 1, "c")];
-    assert_eq!(to_cover(&change)[2], any(5, 1, "b c"), "the number does not matter");
-    assert!(!covered(&change, &plain("c")), "c alone covers both, and not their mixture");
-    assert!(covered(&change, &plain("b c")));
+    assert_eq!(configs_to_cover(&change)[2], any(5, 1, "b c"), "the number does not matter");
+    assert!(!covered(&change, &sealed_standbys("c")), "c alone covers both, and not their mixture");
+    assert!(covered(&change, &sealed_standbys("b c")));
     // When the old configuration is asynchronous, only the former primary gives coverage, also of
     // the mixture.
-    assert!(!covered(&[any(5, 0, ""), any(5, 1, "b")], &plain("b")));
+    assert!(!covered(&[any(5, 0, ""), any(5, 1, "b")], &sealed_standbys("b")));
 }
 
 #[test]
 fn configurations_of_different_epochs_are_not_mixed() {
     let both = [any(5, 2, "b c"), any(6, 1, "c")];
-    assert_eq!(to_cover(&both), both);
-    assert!(covered(&both, &plain("c")));
-    assert!(!covered(&both, &plain("b")), "every one has to be covered");
+    assert_eq!(configs_to_cover(&both), both);
+    assert!(covered(&both, &sealed_standbys("c")));
+    assert!(!covered(&both, &sealed_standbys("b")), "every one has to be covered");
 }
 
 #[test]
-fn what_is_missing_is_named() {
-    let who = plain("b");
-    let missing = uncovered(&[any(5, 1, "b c d")], &who.iter().collect::<Vec<_>>());
+fn uncovered_lists_missing_members() {
+    let evidence = sealed_standbys("b");
+    let missing = uncovered(&[any(5, 1, "b c d")], &evidence.iter().collect::<Vec<_>>());
     assert_eq!(missing.len(), 1);
     assert_eq!((missing[0].have, missing[0].need), (1, Some(3)));
     let names: Vec<&str> = missing[0].missing.iter().map(MemberName::as_str).collect();
@@ -117,13 +121,13 @@ proptest! {
     /// Every accepted read quorum intersects every set of members that could have acknowledged a
     /// commit, under any configuration in force or any mixture of the configurations of one epoch.
     #[test]
-    fn read_quorums_meet_write_quorums(
+    fn read_quorums_intersect_write_quorums(
         first in config(5), second in config(5), third in config(6), n in 1usize..4, bits in 0u32..32,
     ) {
         let in_force = &[first, second, third][..n];
         let read = subset(bits);
-        let who: Vec<Sealed> = read.iter().map(|x| sealed(x.as_str(), 9, 1, 100)).collect();
-        prop_assume!(covered(in_force, &who));
+        let evidence: Vec<SealedState> = read.iter().map(|x| sealed(x.as_str(), 9, 1, 100)).collect();
+        prop_assume!(covered(in_force, &evidence));
         for write in (0u32..32).map(subset) {
             for epoch in [5u64, 6] {
                 let of: Vec<&SyncConfig> =
@@ -143,24 +147,24 @@ proptest! {
 
     /// A configuration that is implied by a newer one is covered whenever the newer one is.
     #[test]
-    fn what_is_implied_is_covered(
+    fn implied_config_is_covered(
         older in config(5), newer in config(6), bits in 0u32..32,
         held in 0u64..8, wal_epoch in 1u64..8,
     ) {
         prop_assume!(older.implied_by(&newer));
-        let mut who: Vec<Sealed> =
+        let mut evidence: Vec<SealedState> =
             subset(bits).iter().map(|x| sealed(x.as_str(), 9, 1, 100)).collect();
-        who.push(holder("x", 9, wal_epoch, 100, held));
-        if covered(std::slice::from_ref(&newer), &who) {
-            prop_assert!(covered(std::slice::from_ref(&older), &who), "{older:?} by {newer:?}");
+        evidence.push(holder("x", 9, wal_epoch, 100, held));
+        if covered(std::slice::from_ref(&newer), &evidence) {
+            prop_assert!(covered(std::slice::from_ref(&older), &evidence), "{older:?} by {newer:?}");
         }
     }
 
     /// Sealing more members never loses coverage.
     #[test]
-    fn coverage_grows(first in config(5), second in config(5), bits in 0u32..32, more in 0u32..32) {
+    fn coverage_is_monotonic(first in config(5), second in config(5), bits in 0u32..32, more in 0u32..32) {
         let in_force = [first, second];
-        let plain = |bits| -> Vec<Sealed> {
+        let plain = |bits| -> Vec<SealedState> {
             subset(bits).iter().map(|x| sealed(x.as_str(), 9, 1, 100)).collect()
         };
         if covered(&in_force, &plain(bits)) {

@@ -15,11 +15,11 @@ use proptest::test_runner::TestRunner;
 use quorate_types::{Epoch, GuardId, Lsn, MemberName};
 
 use super::sync_property::{NAMES, bit, bits, cases, config, covered_by_brute_force, subset};
-use crate::candidate::{Proof, Refusal, choose, wish};
-use crate::command::{Basis, Change, Grant, Reply};
+use crate::candidate::{CandidateRefusal, GrantProof, choose, preferred_candidate};
+use crate::command::{Change, CommandReply, Grant, GrantBasis};
 use crate::fixture::{Bench, activation, guard, holder, m, numbered, promotion, register, sealed};
 use crate::lineage::Lineage;
-use crate::observation::Sealed;
+use crate::observation::SealedState;
 use crate::state::{CloseReason, SynchronousMode};
 use crate::sync::SyncConfig;
 
@@ -36,7 +36,7 @@ fn registered(name: &str, with_priority: i32, tag: u8) -> Change {
 
 /// Builds a cluster whose epoch 2, held by `a`, is closed. Evidence that includes `a` is always a
 /// quorum. The tests give `a` the least WAL, so it never outranks another member.
-fn closed(priorities: &[i32]) -> Bench {
+fn closed_cluster(priorities: &[i32]) -> Bench {
     let mut bench = Bench::active(&NAMES.join(" "), 1);
     for (name, priority) in NAMES.iter().zip(priorities) {
         bench.run(registered(name, *priority, 9));
@@ -45,23 +45,23 @@ fn closed(priorities: &[i32]) -> Bench {
     bench
 }
 
-fn others() -> impl Strategy<Value = Vec<Sealed>> {
+fn others() -> impl Strategy<Value = Vec<SealedState>> {
     let one = (any::<bool>(), 1u64..3, 1u64..4, 0u64..3);
     vec(one, NAMES.len() - 1)
         .prop_map(|list| {
-            let there = NAMES[1..].iter().zip(list).filter(|(_, (there, ..))| *there);
-            there.map(|(name, (_, wal, lsn, held))| holder(name, 3, wal, lsn, held)).collect()
+            let present = NAMES[1..].iter().zip(list).filter(|(_, (present, ..))| *present);
+            present.map(|(name, (_, wal, lsn, held))| holder(name, 3, wal, lsn, held)).collect()
         })
         .prop_shuffle()
 }
 
-fn with_holder(others: &[Sealed]) -> Vec<Sealed> {
+fn with_holder(others: &[SealedState]) -> Vec<SealedState> {
     let least = sealed("a", 3, 0, 0);
     others.iter().cloned().chain([least]).collect()
 }
 
-fn winner(bench: &Bench, evidence: &[Sealed], wish: Option<&MemberName>) -> MemberName {
-    choose(bench.state(), evidence, wish, Proof::Quorum).unwrap().member.clone()
+fn winner(bench: &Bench, evidence: &[SealedState], preferred: Option<&MemberName>) -> MemberName {
+    choose(bench.state(), evidence, preferred, GrantProof::Quorum).unwrap().member.clone()
 }
 
 proptest! {
@@ -70,41 +70,41 @@ proptest! {
     /// The ranking matches an independent statement of the design, is total, and depends only on
     /// the evidence and the state, not on the order of the evidence.
     #[test]
-    fn candidates_are_in_one_order(
+    fn candidates_are_totally_ordered(
         list in others(), key in any::<u64>(), priorities in vec(0i32..3, NAMES.len()),
-        wished in proptest::option::of(0..NAMES.len()),
+        preferred_index in proptest::option::of(0..NAMES.len()),
     ) {
-        let bench = closed(&priorities);
-        let wish = wished.map(|i| m(NAMES[i]));
+        let bench = closed_cluster(&priorities);
+        let preferred = preferred_index.map(|i| m(NAMES[i]));
         let evidence = with_holder(&list);
-        let best = winner(&bench, &evidence, wish.as_ref());
+        let best = winner(&bench, &evidence, preferred.as_ref());
         let mut shuffled = evidence.clone();
         shuffled.sort_by_key(|s| (key >> (8 * bit(&s.member).trailing_zeros())) & 0xff);
-        prop_assert_eq!(&winner(&bench, &shuffled, wish.as_ref()), &best, "order of the evidence");
+        prop_assert_eq!(&winner(&bench, &shuffled, preferred.as_ref()), &best, "order of the evidence");
 
         let get = |name: &MemberName| evidence.iter().find(|s| s.member == *name).unwrap();
         let most = evidence.iter().map(|s| (s.wal_epoch.0, s.lsn.0)).max().unwrap();
         prop_assert_eq!((get(&best).wal_epoch.0, get(&best).lsn.0), most, "less WAL");
-        let level = evidence.iter().filter(|s| (s.wal_epoch.0, s.lsn.0) == most);
-        let level: BTreeSet<MemberName> = level.map(|s| s.member.clone()).collect();
+        let tied = evidence.iter().filter(|s| (s.wal_epoch.0, s.lsn.0) == most);
+        let tied: BTreeSet<MemberName> = tied.map(|s| s.member.clone()).collect();
         let rank = |x: &MemberName| priorities[bit(x).trailing_zeros() as usize];
-        let highest = level.iter().map(rank).max().unwrap();
-        let first = level.iter().find(|x| rank(x) == highest).unwrap();
-        let expected = wish.as_ref().filter(|w| level.contains(w)).unwrap_or(first);
+        let highest = tied.iter().map(rank).max().unwrap();
+        let first = tied.iter().find(|x| rank(x) == highest).unwrap();
+        let expected = preferred.as_ref().filter(|w| tied.contains(w)).unwrap_or(first);
         prop_assert_eq!(&best, expected, "wish, then priority, then name");
-        if wish.is_none() {
-            let lossy = choose(bench.state(), &evidence, None, Proof::Waived).unwrap();
+        if preferred.is_none() {
+            let lossy = choose(bench.state(), &evidence, None, GrantProof::Waived).unwrap();
             prop_assert_eq!(&lossy.member, &best, "accepted loss alone changes no order");
         }
 
-        let beats = |x: &Sealed, y: &Sealed| {
+        let beats = |x: &SealedState, y: &SealedState| {
             let pair = with_holder(&[x.clone(), y.clone()]);
-            winner(&bench, &pair, wish.as_ref()) == x.member
+            winner(&bench, &pair, preferred.as_ref()) == x.member
         };
         for x in list.iter().take(4) {
             for y in list.iter().take(4).filter(|y| y.member != x.member) {
                 prop_assert!(beats(x, y) != beats(y, x), "{x:?} and {y:?}");
-                let third = |z: &&Sealed| z.member != x.member && z.member != y.member;
+                let third = |z: &&SealedState| z.member != x.member && z.member != y.member;
                 for z in list.iter().take(4).filter(third) {
                     prop_assert!(!beats(x, y) || !beats(y, z) || beats(x, z), "{x:?} {y:?} {z:?}");
                 }
@@ -117,16 +117,16 @@ proptest! {
     /// One invalid entry invalidates all the evidence, at any index and even if data loss is
     /// accepted. Otherwise the read quorum decides, in agreement with a brute-force check.
     #[test]
-    fn a_choice_is_refused_for_a_reason(
+    fn refusals_match_their_cause(
         list in others(), syncs in vec((1u64..3, 0u32..=4, 0u8..128), 1..4),
-        spoil in 0u8..12, at in 0usize..8, lossy in any::<bool>(),
+        defect in 0u8..12, at in 0usize..8, lossy in any::<bool>(),
     ) {
-        let mut bench = closed(&[]);
+        let mut bench = closed_cluster(&[]);
         let state = bench.control.clusters.values_mut().next().unwrap();
         state.syncs = syncs.iter().map(|(e, w, n)| config(*e, *w, subset(*n))).collect();
         let mut evidence = list.clone();
         let at = at.min(evidence.len());
-        let bad = match spoil {
+        let bad = match defect {
             0 => Some(sealed("stranger", 3, 1, 9)),
             1 => evidence.first().cloned(),
             2 => Some(sealed("a", 2, 1, 9)),
@@ -140,16 +140,16 @@ proptest! {
             _ => None,
         };
         evidence.splice(at..at, bad.clone());
-        let proof = if lossy { Proof::Waived } else { Proof::Quorum };
+        let proof = if lossy { GrantProof::Waived } else { GrantProof::Quorum };
         let result = choose(bench.state(), &evidence, None, proof);
-        if let Some(bad) = bad.filter(|_| spoil < 6) {
-            let named = matches!(&result, Err(Refusal::BadEvidence { member, .. })
+        if let Some(bad) = bad.filter(|_| defect < 6) {
+            let named = matches!(&result, Err(CandidateRefusal::BadEvidence { member, .. })
                 if *member == bad.member);
             prop_assert!(named, "{result:?}");
         } else if !lossy && !covered_by_brute_force(&bench.state().syncs, &evidence) {
-            prop_assert!(matches!(result, Err(Refusal::NotCovered { .. })), "{result:?}");
+            prop_assert!(matches!(result, Err(CandidateRefusal::NotCovered { .. })), "{result:?}");
         } else if evidence.is_empty() {
-            prop_assert!(matches!(result, Err(Refusal::NoCandidate { .. })), "{result:?}");
+            prop_assert!(matches!(result, Err(CandidateRefusal::NoCandidate { .. })), "{result:?}");
         } else {
             prop_assert!(result.is_ok(), "{result:?}");
         }
@@ -167,11 +167,11 @@ struct Record {
     id: u64,
 }
 
-type Log = Vec<Record>;
+type Wal = Vec<Record>;
 
 #[derive(Debug, Clone, Default)]
-struct Member {
-    log: Log,
+struct ModelMember {
+    wal: Wal,
     promised: u64,
     held: u64,
     ended: u64,
@@ -186,7 +186,7 @@ struct Member {
 
 /// A running primary, current or stale.
 #[derive(Debug, Clone)]
-struct Running {
+struct RunningPrimary {
     who: usize,
     promoted: bool,
     /// Synchronous configurations that this primary believes to be in force.
@@ -197,13 +197,13 @@ struct Running {
     /// Highest LSN that each standby has acknowledged.
     flushed: BTreeMap<usize, usize>,
     barrier: Option<(Vec<SyncConfig>, usize)>,
-    confirmed: Option<Vec<SyncConfig>>,
+    barrier_syncs: Option<Vec<SyncConfig>>,
 }
 
 /// The adversary's next action. Numbers wrap around and impossible actions do nothing, so every
 /// list of actions is a valid history, also after shrinking.
 #[derive(Debug, Clone)]
-enum Act {
+enum ModelAction {
     Register {
         who: usize,
         priority: i32,
@@ -269,21 +269,21 @@ enum Act {
         n: u8,
     },
     /// Closes the epoch, seals the members in `mask`, and grants the next epoch.
-    TakeOver {
+    Failover {
         mask: u8,
         stopped: bool,
         w: u32,
         n: u8,
     },
     /// A failover with data loss accepted by the operator.
-    TakeOverLossy {
+    LossyFailover {
         mask: u8,
         w: u32,
         n: u8,
     },
     /// Runs all steps to activation, or to the end of a configuration change, with the standbys in
     /// `mask`.
-    Settle {
+    Converge {
         mask: u8,
     },
     /// Delays the delivery of the next proposal.
@@ -296,8 +296,8 @@ enum Act {
     Elect,
 }
 
-fn act() -> impl Strategy<Value = Act> {
-    use Act::*;
+fn act() -> impl Strategy<Value = ModelAction> {
+    use ModelAction::*;
     let who = || 0usize..7;
     let by = || prop_oneof![3 => Just(0usize), 1 => 0usize..3];
     let wn = || (prop_oneof![1 => Just(0u32), 6 => 1u32..3, 2 => 3u32..5], 0u8..128);
@@ -325,9 +325,9 @@ fn act() -> impl Strategy<Value = Act> {
         1 => who().prop_map(|who| Seal { who }),
         2 => (mask(), wn()).prop_map(|(mask, (w, n))| Grant { mask, w, n }),
         5 => (mask(), yes(), wn())
-            .prop_map(|(mask, stopped, (w, n))| TakeOver { mask, stopped, w, n }),
-        1 => (mask(), wn()).prop_map(|(mask, (w, n))| TakeOverLossy { mask, w, n }),
-        8 => mask().prop_map(|mask| Settle { mask }),
+            .prop_map(|(mask, stopped, (w, n))| Failover { mask, stopped, w, n }),
+        1 => (mask(), wn()).prop_map(|(mask, (w, n))| LossyFailover { mask, w, n }),
+        8 => mask().prop_map(|mask| Converge { mask }),
         1 => Just(Delay),
         2 => (0usize..40).prop_map(|which| Deliver { which }),
         1 => Just(Elect),
@@ -336,7 +336,7 @@ fn act() -> impl Strategy<Value = Act> {
 
 /// Counts of the interesting events that the generated histories reached.
 #[derive(Debug, Clone, Copy, Default)]
-struct Tally {
+struct EventCounts {
     grants: u32,
     changes: u32,
     commits: u32,
@@ -347,50 +347,50 @@ struct Tally {
     zombies: u32,
 }
 
-struct World {
+struct ClusterModel {
     bench: Bench,
-    members: Vec<Member>,
-    running: BTreeMap<u64, Running>,
+    members: Vec<ModelMember>,
+    running: BTreeMap<u64, RunningPrimary>,
     /// Grantee of each epoch, and the configurations in force at the grant.
     grants: BTreeMap<u64, (usize, Vec<SyncConfig>)>,
     /// WAL of the latest grantee at the time of its grant.
-    chosen: Log,
+    chosen: Wal,
     /// Longest acknowledged WAL of each epoch.
-    acknowledged: BTreeMap<u64, Log>,
+    acknowledged: BTreeMap<u64, Wal>,
     /// Every proposal sent. A grant is paired with the grantee's WAL.
-    sent: Vec<(Change, Log)>,
+    sent: Vec<(Change, Wal)>,
     delay: bool,
     /// Whether the last granted epoch became active.
     active: bool,
     next_id: u64,
-    tally: Tally,
+    counts: EventCounts,
 }
 
-impl World {
+impl ClusterModel {
     /// Builds a cluster in which `a` is the active primary with `ANY w` of the others, all
     /// streaming.
     fn new(count: usize, w: u32) -> Self {
         let mut bench = Bench::initial(&NAMES[..count].join(" "), SynchronousMode::Quorum, w);
         let state = bench.control.clusters.values_mut().next().unwrap();
         state.spec.max_lag_bytes = Some(u64::MAX);
-        let mut members = vec![Member { wiped: true, ..Member::default() }; NAMES.len()];
-        let log = vec![Record { epoch: 1, commit: false, id: 0 }];
-        members[0] = Member { log, held: 1, ended: 1, ..Member::default() };
+        let mut members = vec![ModelMember { wiped: true, ..ModelMember::default() }; NAMES.len()];
+        let wal = vec![Record { epoch: 1, commit: false, id: 0 }];
+        members[0] = ModelMember { wal, held: 1, ended: 1, ..ModelMember::default() };
         let mut world = Self {
             bench,
             members,
             running: BTreeMap::new(),
             grants: BTreeMap::new(),
-            chosen: Log::new(),
+            chosen: Wal::new(),
             acknowledged: BTreeMap::new(),
             sent: Vec::new(),
             delay: false,
             active: false,
             next_id: 1,
-            tally: Tally::default(),
+            counts: EventCounts::default(),
         };
-        world.act(&Act::TakeOver { mask: 1, stopped: true, w, n: 127 });
-        world.act(&Act::Settle { mask: 127 });
+        world.act(&ModelAction::Failover { mask: 1, stopped: true, w, n: 127 });
+        world.act(&ModelAction::Converge { mask: 127 });
         assert!(world.bench.state().active_primary().is_some(), "{:?}", world.bench.state());
         world
     }
@@ -407,7 +407,7 @@ impl World {
         guard(NAMES[who].as_bytes()[0])
     }
 
-    fn runs(&self, who: usize) -> bool {
+    fn is_running(&self, who: usize) -> bool {
         self.running.values().any(|r| r.who == who)
     }
 
@@ -420,19 +420,19 @@ impl World {
 
     fn write(&mut self, epoch: u64, commit: bool) {
         let Some(who) = self.running.get(&epoch).map(|r| r.who) else { return };
-        self.members[who].log.push(Record { epoch, commit, id: self.next_id });
+        self.members[who].wal.push(Record { epoch, commit, id: self.next_id });
         self.next_id += 1;
     }
 
     fn flush(&mut self, who: usize, records: usize) {
         let Some(epoch) = self.members[who].following else { return };
         let Some(primary) = self.running.get_mut(&epoch) else { return };
-        let have = self.members[who].log.len();
-        let source = &self.members[primary.who].log;
+        let have = self.members[who].wal.len();
+        let source = &self.members[primary.who].wal;
         let new = source[have..source.len().min(have.saturating_add(records))].to_vec();
         let member = &mut self.members[who];
-        member.log.extend(new);
-        let end = member.log.len();
+        member.wal.extend(new);
+        let end = member.wal.len();
         member.unproven = member.unproven.filter(|(e, pos)| *e != epoch || end < *pos);
         let flushed = primary.flushed.entry(who).or_default();
         *flushed = end.max(*flushed);
@@ -442,9 +442,9 @@ impl World {
     /// lagging source lacks the last `lag` records.
     fn follow(&mut self, who: usize, epoch: u64, lag: usize) {
         let Some(primary) = self.running.get(&epoch).filter(|p| p.promoted) else { return };
-        let source = self.members[primary.who].log.clone();
+        let source = self.members[primary.who].wal.clone();
         let member = &self.members[who];
-        if primary.who == who || self.runs(who) || member.promised > epoch {
+        if primary.who == who || self.is_running(who) || member.promised > epoch {
             return;
         }
         let known = self.bench.state().members.contains_key(&m(NAMES[who]));
@@ -452,12 +452,12 @@ impl World {
             return;
         }
         let member = &mut self.members[who];
-        let common = member.log.iter().zip(&source).take_while(|(a, b)| a == b).count();
+        let common = member.wal.iter().zip(&source).take_while(|(a, b)| a == b).count();
         if member.wiped {
-            member.log = source[..source.len().saturating_sub(lag)].to_vec();
+            member.wal = source[..source.len().saturating_sub(lag)].to_vec();
         }
-        if member.wiped || common < member.log.len() {
-            member.log.truncate(if member.wiped { source.len() } else { common });
+        if member.wiped || common < member.wal.len() {
+            member.wal.truncate(if member.wiped { source.len() } else { common });
             (member.wiped, member.held, member.unproven) = (false, 0, Some((epoch, source.len())));
         } else if member.unproven.is_some() {
             member.unproven = Some((epoch, source.len()));
@@ -473,7 +473,7 @@ impl World {
         let Some((who, then)) = self.grants.get(&epoch).cloned() else { return };
         let member = &self.members[who];
         let fit = !member.wiped && member.unproven.is_none();
-        if !fit || self.runs(who) || member.promised > epoch || member.ended >= epoch {
+        if !fit || self.is_running(who) || member.promised > epoch || member.ended >= epoch {
             return;
         }
         let view = if epoch == self.epoch() { self.bench.state().syncs.clone() } else { then };
@@ -481,7 +481,15 @@ impl World {
         (member.held, member.promised, member.following) = (epoch, epoch, None);
         let in_use = view.last().cloned().into_iter().collect();
         let (flushed, barrier, confirmed) = (BTreeMap::new(), None, None);
-        let new = Running { who, promoted: false, view, in_use, flushed, barrier, confirmed };
+        let new = RunningPrimary {
+            who,
+            promoted: false,
+            view,
+            in_use,
+            flushed,
+            barrier,
+            barrier_syncs: confirmed,
+        };
         self.running.insert(epoch, new);
     }
 
@@ -512,7 +520,7 @@ impl World {
         let Some(primary) = self.running.get(&epoch).filter(|p| p.promoted) else { return };
         if primary.in_use.len() == 1 && primary.in_use.last() == primary.view.last() {
             self.write(epoch, true);
-            let end = self.members[self.running[&epoch].who].log.len();
+            let end = self.members[self.running[&epoch].who].wal.len();
             let primary = self.running.get_mut(&epoch).unwrap();
             primary.barrier = Some((primary.view.clone(), end));
         }
@@ -526,7 +534,7 @@ impl World {
     }
 
     fn seal(&mut self, who: usize) {
-        if self.is_closed() && !self.runs(who) {
+        if self.is_closed() && !self.is_running(who) {
             let next = self.epoch() + 1;
             let member = &mut self.members[who];
             member.promised = member.promised.max(next);
@@ -536,7 +544,7 @@ impl World {
 
     fn lineage(&self, who: usize) -> Lineage {
         let mut lineage = Lineage::default();
-        for (start, record) in self.members[who].log.iter().enumerate() {
+        for (start, record) in self.members[who].wal.iter().enumerate() {
             if lineage.last().is_none_or(|last| last.epoch.0 != record.epoch) {
                 lineage = lineage.with(Epoch(record.epoch), Lsn(start as u64));
             }
@@ -546,17 +554,17 @@ impl World {
 
     // ---- proposals ----
 
-    fn propose(&mut self, change: Change, log: Log) {
-        self.sent.push((change.clone(), log.clone()));
+    fn propose(&mut self, change: Change, wal: Wal) {
+        self.sent.push((change.clone(), wal.clone()));
         if !std::mem::take(&mut self.delay) {
-            self.arrive(change, log);
+            self.deliver(change, wal);
         }
     }
 
-    fn arrive(&mut self, change: Change, log: Log) {
-        let given_up = match &change {
+    fn deliver(&mut self, change: Change, wal: Wal) {
+        let loss_accepted = match &change {
             Change::Grant(g) if g.accept_data_loss.is_some() => {
-                let has = |s: &Sealed| (s.wal_epoch, s.lsn);
+                let has = |s: &SealedState| (s.wal_epoch, s.lsn);
                 let chosen = g.evidence.iter().find(|s| s.member == g.member).map(has);
                 !crate::candidate::uncovered(self.bench.state(), &g.evidence).is_empty()
                     || g.evidence.iter().any(|s| Some(has(s)) > chosen)
@@ -564,23 +572,23 @@ impl World {
             _ => false,
         };
         let reply = self.bench.run(change.clone());
-        if !matches!(reply, Reply::Applied { .. }) {
+        if !matches!(reply, CommandReply::Applied { .. }) {
             return;
         }
-        self.tally.changes += u32::from(matches!(change, Change::FinishSyncChange { .. }));
+        self.counts.changes += u32::from(matches!(change, Change::FinishSyncChange { .. }));
         self.active |= matches!(change, Change::Activate { .. });
         if let Change::Grant(grant) = change {
-            self.tally.failed += u32::from(!std::mem::take(&mut self.active));
-            self.granted(&grant, log, given_up);
+            self.counts.failed += u32::from(!std::mem::take(&mut self.active));
+            self.record_grant(&grant, wal, loss_accepted);
         }
     }
 
-    fn granted(&mut self, grant: &Grant, log: Log, given_up: bool) {
+    fn record_grant(&mut self, grant: &Grant, wal: Wal, loss_accepted: bool) {
         let who = bit(&grant.member).trailing_zeros() as usize;
         self.grants.insert(self.epoch(), (who, self.bench.state().syncs.clone()));
-        self.chosen = log;
-        self.tally.grants += 1;
-        if given_up {
+        self.chosen = wal;
+        self.counts.grants += 1;
+        if loss_accepted {
             // The operator accepted the loss, including commits that older primaries may still
             // acknowledge.
             let epoch = self.epoch();
@@ -589,35 +597,35 @@ impl World {
             self.running.retain(|e, _| *e >= epoch);
             return;
         }
-        self.chosen_has_all();
+        self.assert_grantee_has_all_commits();
     }
 
-    fn chosen_has_all(&self) {
-        for (epoch, log) in self.acknowledged.range(..self.epoch()) {
+    fn assert_grantee_has_all_commits(&self) {
+        for (epoch, wal) in self.acknowledged.range(..self.epoch()) {
             assert!(
-                self.chosen.starts_with(log),
-                "an acknowledged commit of epoch {epoch} is lost: {log:?} is not in {:?}",
+                self.chosen.starts_with(wal),
+                "an acknowledged commit of epoch {epoch} is lost: {wal:?} is not in {:?}",
                 self.chosen
             );
         }
     }
 
     /// Returns the evidence of the members in `mask` that can give any.
-    fn evidence(&self, mask: u8, as_if_sealed: bool) -> Vec<Sealed> {
+    fn evidence(&self, mask: u8, as_if_sealed: bool) -> Vec<SealedState> {
         let next = self.epoch() + 1;
         let one = |who: usize| {
             let member = &self.members[who];
             let known = self.bench.state().members.get(&m(NAMES[who]));
-            let able = known.is_some_and(|x| x.may_lead()) && !self.runs(who);
+            let able = known.is_some_and(|x| x.is_promotable()) && !self.is_running(who);
             let counts = !member.wiped && member.unproven.is_none();
             let promised = if as_if_sealed { member.promised.max(next) } else { member.promised };
-            let last = member.log.last()?;
-            (mask & (1 << who) != 0 && able && counts && promised >= next).then(|| Sealed {
+            let last = member.wal.last()?;
+            (mask & (1 << who) != 0 && able && counts && promised >= next).then(|| SealedState {
                 member: m(NAMES[who]),
                 guard: self.guard(who),
                 promised: Epoch(promised),
                 wal_epoch: Epoch(last.epoch),
-                lsn: Lsn(member.log.len() as u64),
+                lsn: Lsn(member.wal.len() as u64),
                 held: Epoch(member.held),
                 lineage: self.lineage(who),
                 no_room: false,
@@ -629,14 +637,14 @@ impl World {
     fn grant(&mut self, mask: u8, w: u32, n: u8, loss: Option<u64>) {
         let state = self.bench.state();
         let evidence = self.evidence(mask, false);
-        let wished = wish(state, self.bench.wall);
-        let proof = if loss.is_some() { Proof::Waived } else { Proof::Quorum };
-        let chosen = choose(state, &evidence, wished.as_ref(), proof);
+        let preferred = preferred_candidate(state, self.bench.wall);
+        let proof = if loss.is_some() { GrantProof::Waived } else { GrantProof::Quorum };
+        let chosen = choose(state, &evidence, preferred.as_ref(), proof);
         // `max_lag_bytes` applies only to asynchronous clusters and must have no effect here.
         let within_lag_of = Some(Lsn(1));
         let who = chosen.map_or(0, |s| bit(&s.member).trailing_zeros() as usize);
         let tagged =
-            state.members.iter().filter(|(_, x)| !x.may_confirm(&m("z"))).map(|(name, _)| name);
+            state.members.iter().filter(|(_, x)| !x.may_acknowledge(&m("z"))).map(|(name, _)| name);
         let n = n & bits(state.members.keys()) & !bits(tagged) & !(1 << who);
         let stopped = state.tenure.as_ref().is_some_and(|t| t.stopped);
         let term = self.bench.at.term;
@@ -645,7 +653,7 @@ impl World {
             expect_syncs: state.syncs.clone(),
             member: m(NAMES[who]),
             guard: self.guard(who),
-            basis: if stopped { Basis::Stopped } else { Basis::Expired { term } },
+            basis: if stopped { GrantBasis::Stopped } else { GrantBasis::Expired { term } },
             evidence,
             sync: numbered(&self.bench, config(state.epoch.0 + 1, w, subset(n))),
             accept_data_loss: loss,
@@ -653,22 +661,22 @@ impl World {
             within_lag_of,
             uncounted: Default::default(),
         });
-        let log = self.members[who].log.clone();
-        self.propose(change, log);
+        let wal = self.members[who].wal.clone();
+        self.propose(change, wal);
     }
 
     /// Asserts that no subset of the members yields an accepted choice that loses a commit.
-    fn every_choice_is_safe(&self) {
+    fn assert_every_choice_is_safe(&self) {
         let able = bits(self.evidence(127, true).iter().map(|s| &s.member));
         for mask in (0..128u8).filter(|mask| mask & !able == 0) {
             let evidence = self.evidence(mask, true);
-            let Ok(chosen) = choose(self.bench.state(), &evidence, None, Proof::Quorum) else {
+            let Ok(chosen) = choose(self.bench.state(), &evidence, None, GrantProof::Quorum) else {
                 continue;
             };
-            let log = &self.members[bit(&chosen.member).trailing_zeros() as usize].log;
+            let wal = &self.members[bit(&chosen.member).trailing_zeros() as usize].wal;
             for (epoch, acknowledged) in &self.acknowledged {
                 assert!(
-                    log.starts_with(acknowledged),
+                    wal.starts_with(acknowledged),
                     "{evidence:?} would lose commits of epoch {epoch}: {acknowledged:?}, {:?}",
                     self.bench.state().syncs
                 );
@@ -676,174 +684,186 @@ impl World {
         }
     }
 
-    fn act(&mut self, act: &Act) {
+    fn act(&mut self, act: &ModelAction) {
         let state = self.bench.state();
         let (expect_epoch, syncs) = (state.epoch, state.syncs.clone());
         let current = expect_epoch.0;
         match *act {
-            Act::Register { who, priority, tag } => {
+            ModelAction::Register { who, priority, tag } => {
                 self.bench.run(registered(NAMES[who], priority, tag));
             }
-            Act::Commit { by, mask } => {
+            ModelAction::Commit { by, mask } => {
                 let Some(epoch) = self.pick(by) else { return };
                 if self.running[&epoch].promoted {
-                    self.tally.zombies += u32::from(epoch < current);
+                    self.counts.zombies += u32::from(epoch < current);
                     self.write(epoch, true);
-                    let ours = |who: &usize| mask & (1 << who) != 0;
-                    for who in (0..NAMES.len()).filter(ours) {
+                    let selected = |who: &usize| mask & (1 << who) != 0;
+                    for who in (0..NAMES.len()).filter(selected) {
                         if self.members[who].following == Some(epoch) {
                             self.flush(who, usize::MAX);
                         }
                     }
                 }
             }
-            Act::Flush { who, records } => self.flush(who, records),
-            Act::Follow { who, by, lag } => {
+            ModelAction::Flush { who, records } => self.flush(who, records),
+            ModelAction::Follow { who, by, lag } => {
                 let Some(epoch) = self.pick(by) else { return };
                 self.follow(who, epoch, lag);
             }
-            Act::Wipe { who } if !self.runs(who) => {
+            ModelAction::Wipe { who } if !self.is_running(who) => {
                 let (promised, ended) = (self.members[who].promised, self.members[who].ended);
-                self.members[who] = Member { wiped: true, promised, ended, ..Member::default() };
+                self.members[who] =
+                    ModelMember { wiped: true, promised, ended, ..ModelMember::default() };
             }
-            Act::Wipe { .. } => {}
-            Act::Crash { by } => self.pick(by).into_iter().for_each(|epoch| self.stop(epoch)),
-            Act::Learn { by } => self.pick(by).into_iter().for_each(|epoch| self.learn(epoch)),
-            Act::Refresh { by } => self.pick(by).into_iter().for_each(|epoch| self.refresh(epoch)),
-            Act::Barrier { by } => self.pick(by).into_iter().for_each(|epoch| self.barrier(epoch)),
-            Act::Promote { by } => self.pick(by).into_iter().for_each(|epoch| self.promote(epoch)),
-            Act::Accept { back } => self.accept(current.saturating_sub(back as u64)),
-            Act::RecordPromotion => {
+            ModelAction::Wipe { .. } => {}
+            ModelAction::Crash { by } => {
+                self.pick(by).into_iter().for_each(|epoch| self.stop(epoch))
+            }
+            ModelAction::Learn { by } => {
+                self.pick(by).into_iter().for_each(|epoch| self.learn(epoch))
+            }
+            ModelAction::Refresh { by } => {
+                self.pick(by).into_iter().for_each(|epoch| self.refresh(epoch))
+            }
+            ModelAction::Barrier { by } => {
+                self.pick(by).into_iter().for_each(|epoch| self.barrier(epoch))
+            }
+            ModelAction::Promote { by } => {
+                self.pick(by).into_iter().for_each(|epoch| self.promote(epoch))
+            }
+            ModelAction::Accept { back } => self.accept(current.saturating_sub(back as u64)),
+            ModelAction::RecordPromotion => {
                 if self.running.get(&current).is_some_and(|p| p.promoted) {
                     let who = self.running[&current].who;
                     let mut change = promotion(&self.bench, 0);
                     if let Change::RecordPromotion { lineage, .. } = &mut change {
                         *lineage = self.lineage(who);
                     }
-                    self.propose(change, Log::new());
+                    self.propose(change, Wal::new());
                 }
             }
-            Act::Begin { w, mask, learn } => {
-                let led = state.tenure.as_ref().map_or(0, |t| bit(&t.member));
-                let known =
-                    bits(state.members.iter().filter(|(_, x)| x.may_confirm(&m("z"))).map(|x| x.0));
-                let to = config(current, w, subset(mask & known & !led));
+            ModelAction::Begin { w, mask, learn } => {
+                let primary_bit = state.tenure.as_ref().map_or(0, |t| bit(&t.member));
+                let known = bits(
+                    state.members.iter().filter(|(_, x)| x.may_acknowledge(&m("z"))).map(|x| x.0),
+                );
+                let to = config(current, w, subset(mask & known & !primary_bit));
                 let to = numbered(&self.bench, to);
                 let change = Change::BeginSyncChange { expect_epoch, expect_syncs: syncs, to };
-                self.propose(change, Log::new());
+                self.propose(change, Wal::new());
                 if learn {
                     self.learn(current);
                 }
             }
-            Act::Finish => {
-                let confirmed = self.running.get(&current).and_then(|p| p.confirmed.clone());
+            ModelAction::Finish => {
+                let confirmed = self.running.get(&current).and_then(|p| p.barrier_syncs.clone());
                 let Some(expect_syncs) = confirmed else { return };
                 let change = Change::FinishSyncChange { expect_epoch, expect_syncs };
-                self.propose(change, Log::new());
+                self.propose(change, Wal::new());
             }
-            Act::Activate => {
-                let confirmed = self.running.get(&current).and_then(|p| p.confirmed.clone());
+            ModelAction::Activate => {
+                let confirmed = self.running.get(&current).and_then(|p| p.barrier_syncs.clone());
                 let mut change = activation(&self.bench);
                 if let (Some(list), Change::Activate { expect_syncs, .. }) =
                     (confirmed, &mut change)
                 {
                     *expect_syncs = list;
-                    self.propose(change, Log::new());
+                    self.propose(change, Wal::new());
                 }
             }
-            Act::Close { stopped } => {
+            ModelAction::Close { stopped } => {
                 if stopped {
                     self.stop(current);
                 }
                 let reason = CloseReason::GivenUp;
-                self.propose(Change::Close { expect_epoch, reason, stopped }, Log::new());
+                self.propose(Change::Close { expect_epoch, reason, stopped }, Wal::new());
             }
-            Act::RecordStop => {
+            ModelAction::RecordStop => {
                 if self.is_closed() {
                     self.stop(current);
-                    self.propose(Change::RecordStop { expect_epoch }, Log::new());
+                    self.propose(Change::RecordStop { expect_epoch }, Wal::new());
                 }
             }
-            Act::Seal { who } => self.seal(who),
-            Act::Grant { mask, w, n } => self.grant(mask, w, n, None),
-            Act::TakeOver { mask, stopped, w, n } => {
+            ModelAction::Seal { who } => self.seal(who),
+            ModelAction::Grant { mask, w, n } => self.grant(mask, w, n, None),
+            ModelAction::Failover { mask, stopped, w, n } => {
                 if !self.is_closed() {
-                    self.act(&Act::Close { stopped });
+                    self.act(&ModelAction::Close { stopped });
                 }
-                self.every_choice_is_safe();
+                self.assert_every_choice_is_safe();
                 (0..NAMES.len()).filter(|i| mask & (1 << i) != 0).for_each(|who| self.seal(who));
                 self.grant(mask, w, n, None);
             }
-            Act::TakeOverLossy { mask, w, n } => {
+            ModelAction::LossyFailover { mask, w, n } => {
                 let change = Change::StartFailover {
                     expect_epoch,
                     target: None,
                     accept_data_loss: true,
                     by: String::new(),
                 };
-                if let Reply::Applied { operation: Some(id) } = self.bench.run(change) {
+                if let CommandReply::Applied { operation: Some(id) } = self.bench.run(change) {
                     (0..NAMES.len())
                         .filter(|i| mask & (1 << i) != 0)
                         .for_each(|who| self.seal(who));
                     self.grant(mask, w, n, Some(id));
                 }
             }
-            Act::Settle { mask } => {
+            ModelAction::Converge { mask } => {
                 self.accept(current);
                 self.promote(current);
-                self.act(&Act::RecordPromotion);
-                let ours = |who: &usize| mask & (1 << who) != 0;
-                (0..NAMES.len()).filter(ours).for_each(|who| self.follow(who, current, 0));
+                self.act(&ModelAction::RecordPromotion);
+                let selected = |who: &usize| mask & (1 << who) != 0;
+                (0..NAMES.len()).filter(selected).for_each(|who| self.follow(who, current, 0));
                 self.learn(current);
                 self.refresh(current);
                 self.barrier(current);
-                (0..NAMES.len()).filter(ours).for_each(|who| self.flush(who, usize::MAX));
-                self.after();
-                self.act(&Act::Activate);
-                self.act(&Act::Finish);
+                (0..NAMES.len()).filter(selected).for_each(|who| self.flush(who, usize::MAX));
+                self.advance();
+                self.act(&ModelAction::Activate);
+                self.act(&ModelAction::Finish);
             }
-            Act::Delay => self.delay = true,
-            Act::Deliver { which } => {
-                let (change, log) = self.sent[which % self.sent.len()].clone();
-                self.arrive(change, log);
+            ModelAction::Delay => self.delay = true,
+            ModelAction::Deliver { which } => {
+                let (change, wal) = self.sent[which % self.sent.len()].clone();
+                self.deliver(change, wal);
             }
-            Act::Elect => self.bench.at.term += 1,
+            ModelAction::Elect => self.bench.at.term += 1,
         }
     }
 
     /// Runs the background progress: every primary acknowledges what it can under the weakest
     /// combination of its configurations, and barriers complete.
-    fn after(&mut self) {
+    fn advance(&mut self) {
         for (epoch, primary) in self.running.iter_mut().filter(|(_, p)| p.promoted) {
-            let log = &self.members[primary.who].log;
-            let confirmed_by = |w: u32, n: &BTreeSet<MemberName>| {
+            let wal = &self.members[primary.who].wal;
+            let acknowledged_by = |w: u32, n: &BTreeSet<MemberName>| {
                 let of_n = primary.flushed.iter().filter(|(who, _)| n.contains(&m(NAMES[**who])));
                 let mut ends: Vec<usize> = of_n.map(|(_, end)| *end).collect();
                 ends.sort_unstable_by(|a, b| b.cmp(a));
                 match w {
-                    0 => log.len(),
+                    0 => wal.len(),
                     w => ends.get(w as usize - 1).copied().unwrap_or(0),
                 }
             };
             let w = primary.in_use.iter().map(|c| c.w).min().unwrap_or(0);
             let n = primary.in_use.iter().flat_map(|c| c.members.iter().cloned()).collect();
-            let reach = &log[..confirmed_by(w, &n)];
-            let end = reach.iter().rposition(|r| r.commit && r.epoch == *epoch);
+            let acknowledged = &wal[..acknowledged_by(w, &n)];
+            let end = acknowledged.iter().rposition(|r| r.commit && r.epoch == *epoch);
             if let Some(end) = end.map(|i| i + 1) {
                 let old = self.acknowledged.entry(*epoch).or_default();
                 if end > old.len() {
-                    *old = log[..end].to_vec();
-                    self.tally.commits += 1;
-                    self.tally.mixed += u32::from(primary.in_use.len() > 1);
+                    *old = wal[..end].to_vec();
+                    self.counts.commits += 1;
+                    self.counts.mixed += u32::from(primary.in_use.len() > 1);
                 }
             }
             if let Some((view, at)) = &primary.barrier
-                && view.last().is_some_and(|c| confirmed_by(c.w, &c.members) >= *at)
+                && view.last().is_some_and(|c| acknowledged_by(c.w, &c.members) >= *at)
             {
-                primary.confirmed = Some(view.clone());
+                primary.barrier_syncs = Some(view.clone());
             }
         }
-        self.chosen_has_all();
+        self.assert_grantee_has_all_commits();
     }
 }
 
@@ -853,18 +873,18 @@ const CASES: u32 = 256;
 /// acknowledged it, of other events, and of which members gave evidence.
 #[test]
 fn no_acknowledged_commit_is_lost() {
-    let total = Cell::new(Tally::default());
+    let total = Cell::new(EventCounts::default());
     let mut runner = TestRunner::new(cases(CASES));
     let history = (2usize..=5, 0u32..=4, vec(act(), 1..80));
     let result = runner.run(&history, |(count, w, acts)| {
-        let mut world = World::new(count, w);
+        let mut world = ClusterModel::new(count, w);
         for act in &acts {
             world.act(act);
-            world.after();
+            world.advance();
         }
-        world.every_choice_is_safe();
-        let (a, b) = (total.get(), world.tally);
-        total.set(Tally {
+        world.assert_every_choice_is_safe();
+        let (a, b) = (total.get(), world.counts);
+        total.set(EventCounts {
             grants: a.grants + b.grants,
             changes: a.changes + b.changes,
             commits: a.commits + b.commits,

@@ -4,20 +4,21 @@
 use quorate_types::{Epoch, Lsn};
 
 use crate::apply::check_spec;
-use crate::command::{Basis, Change, Command, Grant};
+use crate::command::{Change, Command, Grant, GrantBasis};
 use crate::failsafe::Witnesses;
 use crate::fixture::{
-    Bench, Leader, QUIET_MS, SYSTEM, TERM, WALL, activation, any, cluster, grant, guard, holder, m,
-    names, numbered, promotion, register, report, rules, sealed, sealed_report, spec, standby,
+    Bench, QUIET_MS, SYSTEM, TERM, TestLeader, WALL, activation, any, cluster, grant, guard,
+    holder, m, names, numbered, promotion, register, report, rules, sealed, sealed_report, spec,
+    standby,
 };
 use crate::generation::Generation;
 use crate::lineage::Lineage;
 use crate::membership::MembershipChange;
-use crate::observation::{Condition, Report, Sealed};
-use crate::rescue::{Recovery, Source, recover};
+use crate::observation::{MemberCondition, MemberReport, SealedState};
+use crate::rescue::{Recovery, RecoverySource, recover};
 use crate::state::{CloseReason, ClusterSpec, SynchronousMode};
 
-const E: Epoch = Epoch(2);
+const EPOCH: Epoch = Epoch(2);
 
 /// Builds a cluster in which `a` is active in epoch 2, granted with `ANY 1 (b)` and failsafe. `b`
 /// and `c` are its peers, and `c` is not promotable. `d` joined later and is now the only
@@ -36,13 +37,13 @@ fn bench() -> Bench {
     bench.ok(activation(&bench));
     bench.ok(crate::fixture::tagged("c"));
     bench.ok(register("d", "node-d", None));
-    to(&mut bench, "d");
+    change_sync_to(&mut bench, "d");
     assert_eq!(bench.state().tenure.as_ref().unwrap().peers, names("b c"));
     bench
 }
 
 /// Changes the synchronous configuration to `ANY 1 (list)`.
-fn to(bench: &mut Bench, list: &str) {
+fn change_sync_to(bench: &mut Bench, list: &str) {
     let to = numbered(bench, any(bench.state().epoch.0, 1, list));
     let (expect_epoch, expect_syncs) = (bench.state().epoch, bench.state().syncs.clone());
     bench.ok(Change::BeginSyncChange { expect_epoch, expect_syncs, to });
@@ -51,52 +52,52 @@ fn to(bench: &mut Bench, list: &str) {
 }
 
 /// Evidence of a member that is sealed for epoch 3 with all WAL of epoch 2.
-fn of_two(name: &str) -> Sealed {
-    let lineage = Lineage::root(Epoch(1)).with(E, Lsn(200));
-    Sealed { lineage, ..sealed(name, 3, 2, 500) }
+fn sealed_after_epoch_two(name: &str) -> SealedState {
+    let lineage = Lineage::root(Epoch(1)).with(EPOCH, Lsn(200));
+    SealedState { lineage, ..sealed(name, 3, 2, 500) }
 }
 
-fn witnessed(bench: &Bench, witnesses: &[(&str, u64)]) -> Change {
-    let mut change = grant(bench, "d", vec![of_two("d")], any(3, 1, "b"));
-    let said = witnesses.iter().map(|(name, promised)| (m(name), Epoch(*promised)));
+fn grant_with_witnesses(bench: &Bench, witnesses: &[(&str, u64)]) -> Change {
+    let mut change = grant(bench, "d", vec![sealed_after_epoch_two("d")], any(3, 1, "b"));
+    let promises = witnesses.iter().map(|(name, promised)| (m(name), Epoch(*promised)));
     if let Change::Grant(grant) = &mut change {
-        grant.witnesses = said.collect();
+        grant.witnesses = promises.collect();
     }
     change
 }
 
 #[test]
-fn a_peer_that_may_not_lead_bears_witness() {
+fn nofailover_peer_can_be_witness() {
     let mut bench = bench();
     bench.close(CloseReason::LeaseLost, false);
-    let rule = |bench: &mut Bench, said: &[(&str, u64)]| {
-        let change = witnessed(bench, said);
-        bench.refused(change).rule().name
+    let rule = |bench: &mut Bench, promises: &[(&str, u64)]| {
+        let change = grant_with_witnesses(bench, promises);
+        bench.rejected(change).rule().name
     };
     assert_eq!(rule(&mut bench, &[]), "failsafe.peer-sealed");
     assert_eq!(rule(&mut bench, &[("c", 2)]), "failsafe.peer-sealed", "it may promise again");
     assert_eq!(rule(&mut bench, &[("d", 3)]), "failsafe.peer-sealed", "it was never asked");
     assert_eq!(rule(&mut bench, &[("x", 3)]), "failsafe.peer-sealed", "nobody knows it");
     let mut more = bench.clone();
-    more.ok(witnessed(&more, &[("c", 3)]));
+    more.ok(grant_with_witnesses(&more, &[("c", 3)]));
     // The holder is a witness whatever its data: its PostgreSQL of that epoch has stopped.
-    bench.ok(witnessed(&bench, &[("a", 3)]));
+    bench.ok(grant_with_witnesses(&bench, &[("a", 3)]));
 }
 
 #[test]
 fn a_witness_decides_nothing_about_data() {
     let mut bench = bench();
-    to(&mut bench, "b d");
+    change_sync_to(&mut bench, "b d");
     bench.close(CloseReason::LeaseLost, false);
     // The read quorum needs both b and d, and b is only a witness.
-    let refused = bench.refused(witnessed(&bench, &[("b", 3), ("c", 3)]));
+    let refused = bench.rejected(grant_with_witnesses(&bench, &[("b", 3), ("c", 3)]));
     assert_eq!(refused.rule().name, "takeover.read-quorum");
 }
 
 #[test]
-fn a_grant_of_before_there_were_witnesses_is_read() {
+fn grant_without_witnesses_field_deserializes() {
     let bench = bench();
-    let Change::Grant(grant) = witnessed(&bench, &[("c", 3)]) else { unreachable!() };
+    let Change::Grant(grant) = grant_with_witnesses(&bench, &[("c", 3)]) else { unreachable!() };
     let mut json = serde_json::to_value(&grant).unwrap();
     json.as_object_mut().unwrap().remove("witnesses").unwrap();
     let old: Grant = serde_json::from_value(json).unwrap();
@@ -106,12 +107,12 @@ fn a_grant_of_before_there_were_witnesses_is_read() {
 #[test]
 fn the_leader_names_witnesses_where_they_are_needed() {
     let mut bench = bench();
-    let mut leader = Leader::new();
+    let mut leader = TestLeader::new();
     leader.plan(&bench);
-    leader.pass_ms(2_500);
-    leader.hears("d", standby("d", 2, 500));
+    leader.advance_ms(2_500);
+    leader.receive("d", standby("d", 2, 500));
     assert_eq!(leader.plan(&bench).proposal, None, "nobody could follow");
-    leader.hears("c", standby("c", 2, 500));
+    leader.receive("c", standby("c", 2, 500));
     let plan = leader.plan(&bench);
     assert!(matches!(plan.proposal, Some(Change::Close { .. })), "{plan:?}");
     // A delayed standby, which might need hours of replay to seal, is not waited for.
@@ -125,41 +126,44 @@ fn the_leader_names_witnesses_where_they_are_needed() {
 
     bench.close(CloseReason::LeaseLost, false);
     leader.plan(&bench);
-    leader.pass_ms(10_000);
-    leader.hears("d", sealed_report(&of_two("d")));
+    leader.advance_ms(10_000);
+    leader.receive("d", sealed_report(&sealed_after_epoch_two("d")));
     // c has promised the primary to abstain, so it does not report the end of its WAL.
-    leader.hears("c", Report { promised: Epoch(3), ..standby("c", 2, 500) });
+    leader.receive("c", MemberReport { promised: Epoch(3), ..standby("c", 2, 500) });
     let plan = leader.plan(&bench);
     assert!(rules(&plan).contains(&"failsafe.peer-sealed"), "{plan:?}");
     assert_eq!(plan.proposal, None);
     // An unproven clone is good enough as a witness.
-    let mut copy = sealed_report(&of_two("c"));
-    if let Condition::Standby(view) = &mut copy.condition {
+    let mut copy = sealed_report(&sealed_after_epoch_two("c"));
+    if let MemberCondition::Standby(view) = &mut copy.condition {
         view.counts = false;
     }
-    leader.hears("c", copy);
+    leader.receive("c", copy);
     let plan = leader.plan(&bench);
     let Some(Change::Grant(granted)) = &plan.proposal else { panic!("{plan:?}") };
-    assert_eq!(granted.basis, Basis::Expired { term: TERM });
+    assert_eq!(granted.basis, GrantBasis::Expired { term: TERM });
     assert_eq!(granted.evidence.len(), 1);
     assert_eq!(granted.witnesses, [(m("c"), Epoch(3))].into());
     bench.ok(plan.proposal.unwrap());
 }
 
 #[test]
-fn a_witness_of_another_life_of_its_guard_is_none() {
+fn seal_from_another_guard_instance_is_no_witness() {
     let mut bench = bench();
     bench.close(CloseReason::LeaseLost, false);
-    let mut leader = Leader::new();
+    let mut leader = TestLeader::new();
     leader.plan(&bench);
-    leader.pass_ms(10_000);
-    leader.hears("d", sealed_report(&of_two("d")));
-    leader.hears("c", Report { guard: Some(guard(b'Z')), ..sealed_report(&of_two("c")) });
+    leader.advance_ms(10_000);
+    leader.receive("d", sealed_report(&sealed_after_epoch_two("d")));
+    leader.receive(
+        "c",
+        MemberReport { guard: Some(guard(b'Z')), ..sealed_report(&sealed_after_epoch_two("c")) },
+    );
     assert_eq!(leader.plan(&bench).proposal, None);
 }
 
 #[test]
-fn what_max_lag_bytes_is_measured_from_is_what_peers_were_told() {
+fn max_lag_is_measured_from_lsn_sent_to_peers() {
     let mut bench = Bench::empty();
     let plain = spec("a b c", SynchronousMode::Async, 0);
     let max_lag_bytes = Some(1000);
@@ -174,19 +178,19 @@ fn what_max_lag_bytes_is_measured_from_is_what_peers_were_told() {
     bench.ok(grant(&bench, "a", vec![holder("a", 2, 1, 100, 1)], any(2, 0, "")));
     bench.ok(promotion(&bench, 200));
     bench.ok(activation(&bench));
-    bench.ok(Change::NotePosition { expect_epoch: E, lsn: Lsn(600) });
+    bench.ok(Change::NotePosition { expect_epoch: EPOCH, lsn: Lsn(600) });
     bench.close(CloseReason::LeaseLost, false);
-    let plan = |told: Option<u64>| {
-        let mut leader = Leader::new();
+    let plan = |reported_lsn: Option<u64>| {
+        let mut leader = TestLeader::new();
         leader.plan(&bench);
-        leader.pass_ms(20_000);
+        leader.advance_ms(20_000);
         leader.plan(&bench);
         for name in ["b", "c"] {
-            let mut sealed = sealed_report(&of_two(name));
-            if let Condition::Standby(view) = &mut sealed.condition {
-                view.primary_end = told.map(|lsn| (E, Lsn(lsn)));
+            let mut sealed = sealed_report(&sealed_after_epoch_two(name));
+            if let MemberCondition::Standby(view) = &mut sealed.condition {
+                view.primary_end = reported_lsn.map(|lsn| (EPOCH, Lsn(lsn)));
             }
-            leader.hears(name, sealed);
+            leader.receive(name, sealed);
         }
         leader.plan(&bench)
     };
@@ -214,25 +218,25 @@ fn the_last_peer_stays_until_another_epoch_begins() {
     let mut bench = bench();
     bench.ok(begin_removal("c", 2));
     // The same holds while the other peer's removal is pending.
-    let refused = bench.refused(begin_removal("b", 2));
+    let refused = bench.rejected(begin_removal("b", 2));
     assert_eq!(refused.rule().name, "failsafe.last-peer");
     assert!(refused.to_string().contains("b is the last peer of a"), "{refused}");
     // The leader also considers whether the other peers respond.
-    let mut leader = Leader::new();
+    let mut leader = TestLeader::new();
     leader.plan(&bench);
-    let check = |leader: &Leader| {
-        crate::plan::member_removal_check(bench.state(), &leader.observed, &m("b"), leader.now)
+    let check = |leader: &TestLeader| {
+        crate::plan::check_member_removal(bench.state(), &leader.observed, &m("b"), leader.now)
     };
     assert_eq!(check(&leader).map_err(|e| e.rule().name), Err("failsafe.last-peer"));
-    leader.hears("c", standby("c", 2, 500));
-    leader.hears("d", standby("d", 2, 500));
+    leader.receive("c", standby("c", 2, 500));
+    leader.receive("d", standby("d", 2, 500));
     assert_ne!(check(&leader).map_err(|e| e.rule().name), Err("failsafe.last-peer"));
     bench.ok(finish_removal("c", 2));
-    assert_eq!(bench.refused(begin_removal("b", 2)).rule().name, "failsafe.last-peer");
+    assert_eq!(bench.rejected(begin_removal("b", 2)).rule().name, "failsafe.last-peer");
     // The fix: fail over to `d`, which makes `a` a peer.
     bench.close(CloseReason::LeaseLost, false);
-    bench.ok(Change::RecordStop { expect_epoch: E });
-    bench.ok(grant(&bench, "d", vec![of_two("d")], any(3, 1, "a")));
+    bench.ok(Change::RecordStop { expect_epoch: EPOCH });
+    bench.ok(grant(&bench, "d", vec![sealed_after_epoch_two("d")], any(3, 1, "a")));
     bench.ok(promotion(&bench, 600));
     bench.ok(activation(&bench));
     bench.ok(begin_removal("b", 3));
@@ -269,11 +273,11 @@ fn of_two_members_one_leaves_once_failsafe_is_off() {
     bench.ok(begin_removal("b", 2));
     on(&mut bench, true);
     again(&mut bench);
-    assert_eq!(bench.refused(finish_removal("b", 3)).rule().name, "failsafe.last-peer");
+    assert_eq!(bench.rejected(finish_removal("b", 3)).rule().name, "failsafe.last-peer");
     let plan = {
-        let mut leader = Leader::new();
-        leader.hears("a", crate::fixture::primary("a", 3, "", Some(&bench.state().syncs)));
-        leader.hears("b", standby("b", 3, 500));
+        let mut leader = TestLeader::new();
+        leader.receive("a", crate::fixture::primary("a", 3, "", Some(&bench.state().syncs)));
+        leader.receive("b", standby("b", 3, 500));
         leader.plan(&bench)
     };
     let Some(Change::Membership(MembershipChange::AbandonRemoval { why, .. })) = &plan.proposal
@@ -283,7 +287,7 @@ fn of_two_members_one_leaves_once_failsafe_is_off() {
     assert!(why.contains("last peer"), "{why}");
     bench.ok(plan.proposal.unwrap());
     on(&mut bench, false);
-    assert_eq!(bench.refused(begin_removal("b", 3)).rule().name, "failsafe.last-peer", "not yet");
+    assert_eq!(bench.rejected(begin_removal("b", 3)).rule().name, "failsafe.last-peer", "not yet");
     again(&mut bench);
     bench.ok(begin_removal("b", 4));
     bench.ok(finish_removal("b", 4));
@@ -292,7 +296,7 @@ fn of_two_members_one_leaves_once_failsafe_is_off() {
 // ---- manually recovered control plane ----
 
 fn raise(bench: &Bench, list: &[&str]) -> Change {
-    let known = list.iter().map(|n| (m(n), E)).collect();
+    let known = list.iter().map(|n| (m(n), EPOCH)).collect();
     Change::RaiseEpoch { expect_epoch: bench.state().epoch, known, accept_missing: None }
 }
 
@@ -303,7 +307,7 @@ fn a_peer_that_is_lost_after_the_epoch_was_raised_can_be_accepted() {
     let mut bench = bench();
     let recovery = Recovery {
         generation: Generation(2),
-        source: Source::Snapshot,
+        source: RecoverySource::Snapshot,
         node: "node-x".to_owned(),
         by: "me".to_owned(),
         at: WALL,
@@ -315,15 +319,15 @@ fn a_peer_that_is_lost_after_the_epoch_was_raised_can_be_accepted() {
     recover(&mut bench.control, &recovery);
     bench.ok(raise(&bench, &["c", "d"]));
     let first = bench.state().epoch;
-    let mut leader = Leader::new();
+    let mut leader = TestLeader::new();
     leader.plan(&bench);
-    leader.pass_ms(QUIET_MS);
-    let hears_d = |leader: &mut Leader, bench: &Bench| {
+    leader.advance_ms(QUIET_MS);
+    let receive_d = |leader: &mut TestLeader, bench: &Bench| {
         let promised = bench.state().epoch.next();
-        let d = Sealed { promised, ..of_two("d") };
-        leader.hears("d", Report { promised, ..sealed_report(&d) });
+        let d = SealedState { promised, ..sealed_after_epoch_two("d") };
+        leader.receive("d", MemberReport { promised, ..sealed_report(&d) });
     };
-    hears_d(&mut leader, &bench);
+    receive_d(&mut leader, &bench);
     assert_eq!(leader.plan(&bench).proposal, None, "the operator has not said anything");
     bench.ok(Change::StartFailover {
         expect_epoch: first,
@@ -334,23 +338,23 @@ fn a_peer_that_is_lost_after_the_epoch_was_raised_can_be_accepted() {
     // While c reports, it only has to be sealed.
     let mut other = leader.clone();
     other.plan(&bench);
-    other.pass_ms(6_000);
-    hears_d(&mut other, &bench);
-    let down = Report { promised: first, ..report("c", Condition::Down) };
-    other.hears("c", down);
+    other.advance_ms(6_000);
+    receive_d(&mut other, &bench);
+    let down = MemberReport { promised: first, ..report("c", MemberCondition::Down) };
+    other.receive("c", down);
     assert!(!matches!(other.plan(&bench).proposal, Some(Change::RaiseEpoch { .. })));
 
     // A restarting agent does not count as lost.
     let mut soon = leader.clone();
-    soon.hears("c", report("c", Condition::Down));
+    soon.receive("c", report("c", MemberCondition::Down));
     soon.plan(&bench);
-    soon.pass_ms(6_000);
-    hears_d(&mut soon, &bench);
+    soon.advance_ms(6_000);
+    receive_d(&mut soon, &bench);
     assert!(!matches!(soon.plan(&bench).proposal, Some(Change::RaiseEpoch { .. })));
 
     leader.plan(&bench);
-    leader.pass_ms(6_000);
-    hears_d(&mut leader, &bench);
+    leader.advance_ms(6_000);
+    receive_d(&mut leader, &bench);
     let raised = leader.plan(&bench).proposal.unwrap();
     assert!(matches!(raised, Change::RaiseEpoch { .. }), "{raised:?}");
     bench.ok(raised);
@@ -358,8 +362,8 @@ fn a_peer_that_is_lost_after_the_epoch_was_raised_can_be_accepted() {
     assert_eq!(bench.state().verify.as_ref().unwrap().lost, names("a b c"));
     // The epoch is not raised again.
     leader.plan(&bench);
-    leader.pass_ms(6_000);
-    hears_d(&mut leader, &bench);
+    leader.advance_ms(6_000);
+    receive_d(&mut leader, &bench);
     let plan = leader.plan(&bench);
     let Some(Change::Grant(granted)) = &plan.proposal else { panic!("{plan:?}") };
     assert_eq!(granted.member, m("d"));

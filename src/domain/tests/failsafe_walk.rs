@@ -9,20 +9,20 @@ use std::sync::OnceLock;
 
 use quorate_types::{BootTime, Epoch, Lsn, MemberName};
 
-use crate::candidate::{self, Proof};
-use crate::command::{Basis, Change};
-use crate::desired::{Desired, desired};
-use crate::failsafe::{Abstention, Question, judge, keepable};
+use crate::candidate::{self, GrantProof};
+use crate::command::{Change, GrantBasis};
+use crate::desired::{DesiredState, desired};
+use crate::failsafe::{Abstention, PromiseRequest, check_request, extendable_tenure};
 use crate::fixture::{
     Bench, SYSTEM, activation, any, at_ms, cluster, grant, guard, holder, m, names, numbered,
     promotion, register, sealed, spec,
 };
-use crate::lease::{HolderLease, LeaderLedger, Timing};
+use crate::lease::{HolderLease, LeaderLedger, LeaseTiming};
 use crate::lineage::Lineage;
-use crate::observation::Sealed;
+use crate::observation::SealedState;
 use crate::state::{CloseReason, ClusterSpec, ClusterState, SynchronousMode};
 
-const E: Epoch = Epoch(2);
+const EPOCH: Epoch = Epoch(2);
 /// Clock rate error of up to 20 %, large enough to exercise the allowance for it.
 const PPM: i64 = 200_000;
 const WALKS: u64 = 3_000;
@@ -30,7 +30,7 @@ const STEPS: usize = 300;
 
 /// The rule that a walk omits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Without {
+enum OmittedRule {
     Nothing,
     /// A grant by expiry needs no sealed peer.
     PeerSeal,
@@ -66,8 +66,8 @@ struct Peer {
     ppm: i64,
     promised: Epoch,
     abstention: Abstention,
-    known: Option<ClusterState>,
-    reaches: bool,
+    state: Option<ClusterState>,
+    reaches_controllers: bool,
 }
 
 struct Round {
@@ -77,38 +77,38 @@ struct Round {
 
 struct Controllers {
     ledger: LeaderLedger,
-    evidence: BTreeMap<MemberName, Sealed>,
+    evidence: BTreeMap<MemberName, SealedState>,
 }
 
-struct World {
-    without: Without,
+struct FailsafeModel {
+    without: OmittedRule,
     random: Random,
     true_ms: u64,
     bench: Bench,
-    timing: Timing,
+    timing: LeaseTiming,
     ppm: i64,
-    reaches: bool,
-    known: ClusterState,
+    reaches_controllers: bool,
+    holder_state: ClusterState,
     refused: bool,
     lease: Option<HolderLease>,
     round: Option<Round>,
     peers: BTreeMap<MemberName, Peer>,
     controllers: Option<Controllers>,
     leader_ppm: i64,
-    kept_rounds: u32,
+    extensions: u32,
 }
 
-fn shows(true_ms: u64, ppm: i64) -> BootTime {
+fn clock_reading(true_ms: u64, ppm: i64) -> BootTime {
     let ns = i128::from(true_ms) * i128::from(1_000_000 + ppm);
     BootTime::from_nanos(u64::try_from(ns).unwrap())
 }
 
 /// Builds a cluster in which `a` is active in an epoch granted with failsafe. `d` joined later: it
 /// alone is a read quorum, and it is not a peer.
-fn begin() -> &'static Bench {
+fn initial_cluster() -> &'static Bench {
     static BENCH: OnceLock<Bench> = OnceLock::new();
     BENCH.get_or_init(|| {
-        let timing = Timing { clock_error_ppm: PPM as u64, ..Timing::default() };
+        let timing = LeaseTiming { clock_error_ppm: PPM as u64, ..LeaseTiming::default() };
         let mut bench = Bench::empty();
         let spec = spec("a b c", SynchronousMode::Quorum, 2);
         let spec = ClusterSpec { failsafe: true, timing, ..spec };
@@ -122,7 +122,7 @@ fn begin() -> &'static Bench {
         bench.ok(promotion(&bench, 200));
         bench.ok(activation(&bench));
         bench.ok(register("d", "node-d", None));
-        let (expect_epoch, expect_syncs) = (E, bench.state().syncs.clone());
+        let (expect_epoch, expect_syncs) = (EPOCH, bench.state().syncs.clone());
         let to = numbered(&bench, any(2, 3, "b c d"));
         bench.ok(Change::BeginSyncChange { expect_epoch, expect_syncs, to });
         let expect_syncs = bench.state().syncs.clone();
@@ -131,10 +131,10 @@ fn begin() -> &'static Bench {
     })
 }
 
-impl World {
-    fn new(without: Without, seed: u64) -> Self {
+impl FailsafeModel {
+    fn new(without: OmittedRule, seed: u64) -> Self {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x5eed);
-        let bench = begin().clone();
+        let bench = initial_cluster().clone();
         let timing = bench.state().spec.timing;
         let mut ppm = || match random.below(3) {
             0 => -PPM,
@@ -147,32 +147,32 @@ impl World {
             let ppm = ppm();
             let abstention = Abstention::new(at_ms(0));
             let known = Some(bench.state().clone());
-            Peer { ppm, promised: E, abstention, known, reaches: true }
+            Peer { ppm, promised: EPOCH, abstention, state: known, reaches_controllers: true }
         };
         let peers = ["b", "c", "d"].iter().map(|n| (m(n), peer(n))).collect();
-        let ledger = LeaderLedger::new(bench.at.term, shows(true_ms, leader_ppm));
-        let lease = HolderLease::from_renewal(E, shows(true_ms, own), &timing);
+        let ledger = LeaderLedger::new(bench.at.term, clock_reading(true_ms, leader_ppm));
+        let lease = HolderLease::from_renewal(EPOCH, clock_reading(true_ms, own), &timing);
         Self {
             without,
             random,
             true_ms,
-            known: bench.state().clone(),
+            holder_state: bench.state().clone(),
             bench,
             timing,
             ppm: own,
-            reaches: true,
+            reaches_controllers: true,
             refused: false,
             lease: Some(lease),
             round: None,
             peers,
             controllers: Some(Controllers { ledger, evidence: BTreeMap::new() }),
             leader_ppm,
-            kept_rounds: 0,
+            extensions: 0,
         }
     }
 
     fn now(&self) -> BootTime {
-        shows(self.true_ms, self.ppm)
+        clock_reading(self.true_ms, self.ppm)
     }
 
     /// Whether the holder's lease is still running, counted to its full TTL.
@@ -181,7 +181,7 @@ impl World {
     }
 
     fn may_write(&self) -> bool {
-        self.lease.is_some_and(|l| l.may_write(E, self.now()))
+        self.lease.is_some_and(|l| l.may_write(EPOCH, self.now()))
     }
 
     fn some_peer(&mut self) -> MemberName {
@@ -192,14 +192,14 @@ impl World {
     fn step(&mut self) {
         match self.random.below(160) {
             0..=39 => self.true_ms += 1 + self.random.below(280),
-            40..=79 => self.ask(),
+            40..=79 => self.request_promises(),
             80..=91 => self.renew(),
             92..=103 => self.learn(),
             104..=115 => self.seal(),
             116..=131 => self.report(),
             132..=135 => self.restart(),
             136..=138 => self.rewire(),
-            139..=140 => self.turn_controllers(),
+            139..=140 => self.fail_or_elect_leader(),
             141..=146 => self.close(),
             147..=157 => self.grant(),
             _ => self.holder_learns(),
@@ -209,36 +209,36 @@ impl World {
     // ---- the holder ----
 
     /// Runs the next step of a round of promise requests.
-    fn ask(&mut self) {
+    fn request_promises(&mut self) {
         let now = self.now();
         let Some(mut round) = self.round.take() else {
-            let keeps = keepable(&self.known, &m("a"), E, &guard(b'a'));
-            if let Some(tenure) = keeps.filter(|_| self.may_write() && !self.refused) {
+            let extendable = extendable_tenure(&self.holder_state, &m("a"), EPOCH, &guard(b'a'));
+            if let Some(tenure) = extendable.filter(|_| self.may_write() && !self.refused) {
                 self.round = Some(Round { sent: now, missing: tenure.peers.clone() });
             }
             return;
         };
-        let enough = usize::from(self.without == Without::EveryPeer);
+        let enough = usize::from(self.without == OmittedRule::EveryPeer);
         if round.missing.len() <= enough {
             if self.may_write() && !self.refused {
-                let from = if self.without == Without::SentBefore { now } else { round.sent };
-                let lease = HolderLease::from_renewal(E, from, &self.timing);
+                let from = if self.without == OmittedRule::SentBefore { now } else { round.sent };
+                let lease = HolderLease::from_renewal(EPOCH, from, &self.timing);
                 self.lease = self.lease.map(|held| held.extend(lease));
-                self.kept_rounds += 1;
+                self.extensions += 1;
             }
             return;
         }
         let at = self.random.below(round.missing.len() as u64) as usize;
         let name = round.missing.iter().nth(at).unwrap().clone();
-        let question = Question {
+        let request = PromiseRequest {
             cluster: cluster(),
             peer: name.clone(),
             holder: m("a"),
-            epoch: E,
+            epoch: EPOCH,
             guard: guard(b'a'),
             ttl_ms: self.timing.ttl_ms,
             clock_error_ppm: match self.without {
-                Without::ClockFactor => 0,
+                OmittedRule::ClockFactor => 0,
                 _ => self.timing.clock_error_ppm,
             },
             end: None,
@@ -246,16 +246,16 @@ impl World {
         let true_ms = self.true_ms;
         let peer = self.peers.get_mut(&name).unwrap();
         let promised = match self.without {
-            Without::NextEpochBinds => E,
+            OmittedRule::NextEpochBinds => EPOCH,
             _ => peer.promised,
         };
-        let known = match self.without {
-            Without::NextEpochBinds => None,
-            _ => peer.known.as_ref(),
+        let peer_state = match self.without {
+            OmittedRule::NextEpochBinds => None,
+            _ => peer.state.as_ref(),
         };
         // A refusal ends the round.
-        if judge(&question, promised, false, known).is_ok() {
-            peer.abstention.promise(&question, shows(true_ms, peer.ppm));
+        if check_request(&request, promised, false, peer_state).is_ok() {
+            peer.abstention.promise(&request, clock_reading(true_ms, peer.ppm));
             round.missing.remove(&name);
             self.round = Some(round);
         }
@@ -263,15 +263,18 @@ impl World {
 
     fn renew(&mut self) {
         let now = self.now();
-        let at = shows(self.true_ms, self.leader_ppm);
-        let Some(controllers) = self.controllers.as_mut().filter(|_| self.reaches) else { return };
-        let ticket = controllers.ledger.arrive(cluster(), E, at);
+        let at = clock_reading(self.true_ms, self.leader_ppm);
+        let Some(controllers) = self.controllers.as_mut().filter(|_| self.reaches_controllers)
+        else {
+            return;
+        };
+        let ticket = controllers.ledger.record_arrival(cluster(), EPOCH, at);
         let state = self.bench.state();
-        if state.epoch == E && state.open_tenure().is_some() {
+        if state.epoch == EPOCH && state.open_tenure().is_some() {
             assert!(controllers.ledger.acknowledge(ticket));
             // The answer may be lost.
             if self.random.flag() {
-                let lease = HolderLease::from_renewal(E, now, &self.timing);
+                let lease = HolderLease::from_renewal(EPOCH, now, &self.timing);
                 self.lease = self.lease.map(|held| held.extend(lease));
             }
         } else {
@@ -281,8 +284,8 @@ impl World {
     }
 
     fn holder_learns(&mut self) {
-        if self.controllers.is_some() && self.reaches {
-            self.known = self.bench.state().clone();
+        if self.controllers.is_some() && self.reaches_controllers {
+            self.holder_state = self.bench.state().clone();
         }
     }
 
@@ -291,17 +294,19 @@ impl World {
     fn learn(&mut self) {
         let name = self.some_peer();
         let state = self.bench.state().clone();
-        let lead = self.controllers.is_some();
+        let has_leader = self.controllers.is_some();
         let peer = self.peers.get_mut(&name).unwrap();
-        if lead && peer.reaches {
-            peer.known = Some(state);
+        if has_leader && peer.reaches_controllers {
+            peer.state = Some(state);
         }
     }
 
     fn seal(&mut self) {
         let name = self.some_peer();
         let peer = self.peers.get_mut(&name).unwrap();
-        if let Some(Desired::Sealed { promise }) = peer.known.as_ref().map(|s| desired(s, &name)) {
+        if let Some(DesiredState::Sealed { promise }) =
+            peer.state.as_ref().map(|s| desired(s, &name))
+        {
             peer.promised = peer.promised.max(promise);
         }
     }
@@ -310,14 +315,18 @@ impl World {
         let name = self.some_peer();
         let (without, true_ms) = (self.without, self.true_ms);
         let peer = self.peers.get_mut(&name).unwrap();
-        let Some(controllers) = self.controllers.as_mut().filter(|_| peer.reaches) else { return };
-        let until = peer.abstention.until(peer.known.as_ref());
-        let takes_part = shows(true_ms, peer.ppm) >= until || without == Without::Promise;
-        if peer.promised > E && takes_part {
-            let lineage = Lineage::root(Epoch(1)).with(E, Lsn(200));
+        let Some(controllers) = self.controllers.as_mut().filter(|_| peer.reaches_controllers)
+        else {
+            return;
+        };
+        let until = peer.abstention.until(peer.state.as_ref());
+        let takes_part =
+            clock_reading(true_ms, peer.ppm) >= until || without == OmittedRule::Promise;
+        if peer.promised > EPOCH && takes_part {
+            let lineage = Lineage::root(Epoch(1)).with(EPOCH, Lsn(200));
             let own = guard(name.as_str().as_bytes()[0]);
-            let said = sealed(name.as_str(), peer.promised.0, 2, 500);
-            controllers.evidence.insert(name, Sealed { lineage, guard: own, ..said });
+            let evidence = sealed(name.as_str(), peer.promised.0, 2, 500);
+            controllers.evidence.insert(name, SealedState { lineage, guard: own, ..evidence });
         }
     }
 
@@ -327,27 +336,27 @@ impl World {
         let peer = self.peers.get_mut(&name).unwrap();
         match self.without {
             // The agent loses its promises and does not allow for that.
-            Without::RestartWait => peer.abstention = Abstention::new(at_ms(0)),
-            _ => peer.abstention = Abstention::new(shows(true_ms, peer.ppm)),
+            OmittedRule::RestartWait => peer.abstention = Abstention::new(at_ms(0)),
+            _ => peer.abstention = Abstention::new(clock_reading(true_ms, peer.ppm)),
         }
-        peer.known = None;
+        peer.state = None;
     }
 
     // ---- the controllers ----
 
     fn rewire(&mut self) {
-        self.reaches = self.random.flag();
+        self.reaches_controllers = self.random.flag();
         for peer in self.peers.values_mut() {
-            peer.reaches = self.random.flag();
+            peer.reaches_controllers = self.random.flag();
         }
     }
 
-    fn turn_controllers(&mut self) {
+    fn fail_or_elect_leader(&mut self) {
         self.controllers = match self.controllers.take() {
             Some(_) if self.random.flag() => None,
             _ => {
                 self.bench.at.term += 1;
-                let now = shows(self.true_ms, self.leader_ppm);
+                let now = clock_reading(self.true_ms, self.leader_ppm);
                 let ledger = LeaderLedger::new(self.bench.at.term, now);
                 Some(Controllers { ledger, evidence: BTreeMap::new() })
             }
@@ -356,32 +365,34 @@ impl World {
 
     fn close(&mut self) {
         let state = self.bench.state();
-        let open = state.epoch == E && state.open_tenure().is_some();
+        let open = state.epoch == EPOCH && state.open_tenure().is_some();
         if self.controllers.is_some() && open {
             let reason = CloseReason::LeaseLost;
-            self.bench.ok(Change::Close { expect_epoch: E, reason, stopped: false });
+            self.bench.ok(Change::Close { expect_epoch: EPOCH, reason, stopped: false });
         }
     }
 
     fn grant(&mut self) {
-        let now = shows(self.true_ms, self.leader_ppm);
+        let now = clock_reading(self.true_ms, self.leader_ppm);
         let Some(controllers) = &self.controllers else { return };
         let state = self.bench.state();
-        let expired = now >= controllers.ledger.expires(&cluster(), E, &self.timing);
-        if state.epoch != E || state.open_tenure().is_some() || !expired {
+        let expired = now >= controllers.ledger.expires(&cluster(), EPOCH, &self.timing);
+        if state.epoch != EPOCH || state.open_tenure().is_some() || !expired {
             return;
         }
-        let evidence: Vec<Sealed> = controllers.evidence.values().cloned().collect();
-        let Ok(best) = candidate::choose(state, &evidence, None, Proof::Quorum) else { return };
+        let evidence: Vec<SealedState> = controllers.evidence.values().cloned().collect();
+        let Ok(best) = candidate::choose(state, &evidence, None, GrantProof::Quorum) else {
+            return;
+        };
         let best = best.member.clone();
         let mut others = names("b c d");
         others.remove(&best);
         let others: Vec<&str> = others.iter().map(MemberName::as_str).collect();
         let mut change = grant(&self.bench, best.as_str(), evidence, any(3, 1, &others.join(" ")));
         if let Change::Grant(grant) = &mut change {
-            grant.basis = Basis::Expired { term: controllers.ledger.term() };
+            grant.basis = GrantBasis::Expired { term: controllers.ledger.term() };
         }
-        if self.without == Without::PeerSeal {
+        if self.without == OmittedRule::PeerSeal {
             let main = self.bench.control.clusters.get_mut(&cluster()).unwrap();
             main.tenure.as_mut().unwrap().failsafe = false;
         }
@@ -391,41 +402,41 @@ impl World {
 
 /// Runs one walk. Returns whether there were two holders at once, how often the peers extended the
 /// lease, and whether the next epoch was granted.
-fn walk(without: Without, seed: u64) -> (bool, u32, bool) {
-    let mut world = World::new(without, seed);
+fn walk(without: OmittedRule, seed: u64) -> (bool, u32, bool) {
+    let mut world = FailsafeModel::new(without, seed);
     for _ in 0..STEPS {
         world.step();
-        if world.bench.state().epoch > E && world.lease_runs() {
-            return (true, world.kept_rounds, true);
+        if world.bench.state().epoch > EPOCH && world.lease_runs() {
+            return (true, world.extensions, true);
         }
     }
-    (false, world.kept_rounds, world.bench.state().epoch > E)
+    (false, world.extensions, world.bench.state().epoch > EPOCH)
 }
 
 #[test]
-fn two_never_hold_at_once() {
-    let (mut kept, mut granted, mut both) = (0, 0, 0);
+fn leases_never_overlap() {
+    let (mut extended, mut granted, mut both) = (0, 0, 0);
     for seed in 0..WALKS {
-        let (broken, rounds, next) = walk(Without::Nothing, seed);
+        let (broken, rounds, next) = walk(OmittedRule::Nothing, seed);
         assert!(!broken, "seed {seed}");
-        kept += u32::from(rounds > 0);
+        extended += u32::from(rounds > 0);
         granted += u32::from(next);
         both += u32::from(rounds > 0 && next);
     }
     // Check that the walks reach the interesting states.
-    assert!(kept > 1_000 && granted > 200 && both > 100, "{kept} {granted} {both}");
+    assert!(extended > 1_000 && granted > 200 && both > 100, "{extended} {granted} {both}");
 }
 
 #[test]
 fn each_rule_is_needed() {
     for without in [
-        Without::PeerSeal,
-        Without::Promise,
-        Without::ClockFactor,
-        Without::RestartWait,
-        Without::EveryPeer,
-        Without::SentBefore,
-        Without::NextEpochBinds,
+        OmittedRule::PeerSeal,
+        OmittedRule::Promise,
+        OmittedRule::ClockFactor,
+        OmittedRule::RestartWait,
+        OmittedRule::EveryPeer,
+        OmittedRule::SentBefore,
+        OmittedRule::NextEpochBinds,
     ] {
         let found = (0..20 * WALKS).find(|seed| walk(without, *seed).0);
         assert!(found.is_some(), "{without:?} is not missed");

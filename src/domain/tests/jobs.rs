@@ -3,17 +3,17 @@
 
 use quorate_types::{Epoch, WallMillis};
 
-use crate::command::{Change, Rejection, Reply};
-use crate::desired::{Desired, desired};
+use crate::command::{Change, CommandReply, Rejection};
+use crate::desired::{DesiredState, desired};
 use crate::fixture::{
-    Bench, Leader, activation, any, guard, holder, m, numbered, promotion, register, report, rules,
-    sealed, sealed_report, standby,
+    Bench, TestLeader, activation, any, guard, holder, m, numbered, promotion, register, report,
+    rules, sealed, sealed_report, standby,
 };
-use crate::observation::{Condition, Data, Reloaded, Report};
-use crate::operation::{GRACE_MS, Later, Restart, Step};
-use crate::plan::tests::{all_well, ended, grantee, settled};
-use crate::plan::{OperationProblem, RESTART_WAIT, reinitialise_check, restart_check};
-use crate::state::{CloseReason, OperationKind, Outcome};
+use crate::observation::{DataDirState, MemberCondition, MemberReport, ReloadResult};
+use crate::operation::{OperationStep, Restart, SCHEDULE_GRACE_MS, ScheduledAction};
+use crate::plan::tests::{ended_report, grantee, healthy_cluster, report_healthy};
+use crate::plan::{OperationProblem, PRIMARY_RESTART_TIMEOUT, check_reinitialize, check_restart};
+use crate::state::{CloseReason, OperationKind, OperationOutcome};
 
 const BY: &str = "test";
 
@@ -21,35 +21,35 @@ fn by() -> String {
     BY.to_owned()
 }
 
-fn starting(restart: Restart) -> Change {
+fn start_restart(restart: Restart) -> Change {
     Change::StartRestart { expect_epoch: Epoch(2), restart, deadline_ms: 0, by: by() }
 }
 
 fn standby_restart(name: &str) -> Change {
     let guard = guard(name.as_bytes()[0]);
-    starting(Restart::Member { member: m(name), guard })
+    start_restart(Restart::Member { member: m(name), guard })
 }
 
-fn rolling(bench: &Bench, leader: &Leader) -> Change {
-    let checked = restart_check(bench.state(), &leader.observed, None, false, false, leader.now);
-    starting(checked.unwrap())
+fn rolling(bench: &Bench, leader: &TestLeader) -> Change {
+    let checked = check_restart(bench.state(), &leader.observed, None, false, false, leader.now);
+    start_restart(checked.unwrap())
 }
 
 /// Builds the report of a streaming standby with a new guard instance.
-fn restarted(name: &str, epoch: u64) -> Report {
-    Report { guard: Some(guard(b'Z')), ..standby(name, epoch, 500) }
+fn restarted(name: &str, epoch: u64) -> MemberReport {
+    MemberReport { guard: Some(guard(b'Z')), ..standby(name, epoch, 500) }
 }
 
-fn reinitialise(name: &str) -> Change {
+fn reinitialize(name: &str) -> Change {
     Change::StartReinitialise { expect_epoch: Epoch(2), member: m(name), deadline_ms: 0, by: by() }
 }
 
-fn finished(bench: &Bench) -> &Outcome {
+fn last_outcome(bench: &Bench) -> &OperationOutcome {
     &bench.state().finished.back().unwrap().outcome
 }
 
 /// Applies the leader's proposals until there are none. Returns their number.
-fn run(bench: &mut Bench, leader: &mut Leader) -> usize {
+fn apply_proposals(bench: &mut Bench, leader: &mut TestLeader) -> usize {
     let mut steps = 0;
     while let Some(change) = leader.plan(bench).proposal {
         bench.ok(change);
@@ -61,61 +61,63 @@ fn run(bench: &mut Bench, leader: &mut Leader) -> usize {
 
 #[test]
 fn a_standby_is_restarted_once() {
-    let (mut bench, mut leader) = settled("a b c", 1);
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     bench.ok(standby_restart("b"));
-    let asked = |bench: &Bench, name: &str| match desired(bench.state(), &m(name)) {
-        Desired::Follow(duty) => duty.restart,
+    let restart_guard = |bench: &Bench, name: &str| match desired(bench.state(), &m(name)) {
+        DesiredState::Follow(duty) => duty.restart,
         other => panic!("{other:?}"),
     };
-    assert_eq!(asked(&bench, "b"), Some(guard(b'b')));
-    assert_eq!(asked(&bench, "c"), None);
+    assert_eq!(restart_guard(&bench, "b"), Some(guard(b'b')));
+    assert_eq!(restart_guard(&bench, "c"), None);
     assert_eq!(rules(&leader.plan(&bench)), ["operation.under-way"]);
     assert_eq!(leader.plan(&bench).proposal, None, "it is the same life of the guard");
     // One job per member, and no other operation that involves the member.
-    assert_eq!(bench.refused(standby_restart("b")).rule().name, "operation.one-a-member");
+    assert_eq!(bench.rejected(standby_restart("b")).rule().name, "operation.one-a-member");
     let to_b = Change::StartSwitchover { expect_epoch: Epoch(2), target: m("b"), by: by() };
-    assert_eq!(bench.refused(to_b).rule().name, "operation.one-a-member");
+    assert_eq!(bench.rejected(to_b).rule().name, "operation.one-a-member");
     // The member goes down and returns with a new guard. The restart completes only once it
     // streams.
-    leader.hears("b", Report { guard: None, ..report("b", Condition::Down) });
+    leader.receive("b", MemberReport { guard: None, ..report("b", MemberCondition::Down) });
     assert_eq!(leader.plan(&bench).proposal, None);
     let mut starting = restarted("b", 2);
-    starting.condition = Condition::Starting;
-    leader.hears("b", starting);
+    starting.condition = MemberCondition::Starting;
+    leader.receive("b", starting);
     assert_eq!(leader.plan(&bench).proposal, None);
-    leader.hears("b", restarted("b", 2));
-    assert_eq!(run(&mut bench, &mut leader), 1);
-    assert_eq!(*finished(&bench), Outcome::Completed);
-    assert_eq!(asked(&bench, "b"), None);
+    leader.receive("b", restarted("b", 2));
+    assert_eq!(apply_proposals(&mut bench, &mut leader), 1);
+    assert_eq!(*last_outcome(&bench), OperationOutcome::Completed);
+    assert_eq!(restart_guard(&bench, "b"), None);
 }
 
 #[test]
-fn a_restart_that_does_not_come_back_is_given_up_and_can_be_called_off() {
-    let (mut bench, mut leader) = settled("a b c", 1);
+fn stuck_restart_times_out_or_can_be_canceled() {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     bench.ok(standby_restart("b"));
     let id = bench.state().jobs[&m("b")].id;
     leader.plan(&bench);
-    let (mut called_off, _) = (bench.clone(), ());
-    called_off.ok(Change::CancelOperation { operation: id, by: by() });
-    assert_eq!(*finished(&called_off), Outcome::Cancelled { by: by() });
+    let (mut canceled, _) = (bench.clone(), ());
+    canceled.ok(Change::CancelOperation { operation: id, by: by() });
+    assert_eq!(*last_outcome(&canceled), OperationOutcome::Cancelled { by: by() });
     let again = Change::CancelOperation { operation: id, by: by() };
-    assert_eq!(called_off.refused(again).rule().name, "operation.exists");
+    assert_eq!(canceled.rejected(again).rule().name, "operation.exists");
 
-    leader.pass_ms(600_000);
-    all_well(&bench, &mut leader, "a b c");
-    run(&mut bench, &mut leader);
-    let Outcome::Failed { why } = finished(&bench) else { panic!("{:?}", finished(&bench)) };
-    assert!(why.contains("not done in time"), "{why}");
+    leader.advance_ms(600_000);
+    report_healthy(&bench, &mut leader, "a b c");
+    apply_proposals(&mut bench, &mut leader);
+    let OperationOutcome::Failed { why: reason } = last_outcome(&bench) else {
+        panic!("{:?}", last_outcome(&bench))
+    };
+    assert!(reason.contains("not done in time"), "{reason}");
 }
 
 #[test]
-fn what_is_for_standbys_is_refused_for_the_primary_and_while_an_epoch_ends() {
-    let (mut bench, leader) = settled("a b c", 1);
-    assert_eq!(bench.refused(standby_restart("a")).rule().name, "operation.standby-only");
-    assert_eq!(bench.refused(reinitialise("a")).rule().name, "operation.standby-only");
-    assert_eq!(bench.refused(reinitialise("x")).rule().name, "member.exists");
-    let of = |member, in_place| {
-        restart_check(
+fn standby_jobs_are_rejected_for_primary_or_closed_epoch() {
+    let (mut bench, leader) = healthy_cluster("a b c", 1);
+    assert_eq!(bench.rejected(standby_restart("a")).rule().name, "operation.standby-only");
+    assert_eq!(bench.rejected(reinitialize("a")).rule().name, "operation.standby-only");
+    assert_eq!(bench.rejected(reinitialize("x")).rule().name, "member.exists");
+    let check = |member, in_place| {
+        check_restart(
             bench.state(),
             &leader.observed,
             Some(&m(member)),
@@ -124,137 +126,142 @@ fn what_is_for_standbys_is_refused_for_the_primary_and_while_an_epoch_ends() {
             leader.now,
         )
     };
-    assert_eq!(of("a", false), Err(vec![OperationProblem::IsPrimary(m("a"))]));
-    assert_eq!(of("a", true), Ok(Restart::Primary { member: m("a") }));
-    assert_eq!(of("x", true), Err(vec![OperationProblem::UnknownMember(m("x"))]));
+    assert_eq!(check("a", false), Err(vec![OperationProblem::IsPrimary(m("a"))]));
+    assert_eq!(check("a", true), Ok(Restart::Primary { member: m("a") }));
+    assert_eq!(check("x", true), Err(vec![OperationProblem::UnknownMember(m("x"))]));
     bench.close(CloseReason::LeaseLost, false);
-    assert_eq!(bench.refused(standby_restart("b")).rule().name, "epoch.open");
-    assert_eq!(bench.refused(reinitialise("b")).rule().name, "epoch.open");
+    assert_eq!(bench.rejected(standby_restart("b")).rule().name, "epoch.open");
+    assert_eq!(bench.rejected(reinitialize("b")).rule().name, "epoch.open");
 }
 
 #[test]
 fn a_primary_that_restarts_is_granted_the_next_epoch() {
-    let (mut bench, mut leader) = settled("a b c", 1);
-    bench.ok(starting(Restart::Primary { member: m("a") }));
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
+    bench.ok(start_restart(Restart::Primary { member: m("a") }));
     match desired(bench.state(), &m("a")) {
-        Desired::Primary(duty) => assert_eq!(duty.handover, Some(m("a"))),
+        DesiredState::Primary(duty) => assert_eq!(duty.handover, Some(m("a"))),
         other => panic!("{other:?}"),
     }
-    leader.hears("a", ended("a", 2, false));
+    leader.receive("a", ended_report("a", 2, false));
     let change = leader.plan(&bench).proposal.unwrap();
     assert!(matches!(change, Change::Close { stopped: true, .. }), "{change:?}");
     bench.ok(change);
     // The standbys seal first. The leader waits for the old primary for as long as a start may
     // take.
-    leader.hears("b", sealed_report(&sealed("b", 3, 2, 500)));
-    leader.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
+    leader.receive("b", sealed_report(&sealed("b", 3, 2, 500)));
+    leader.receive("c", sealed_report(&sealed("c", 3, 2, 500)));
     assert_eq!(leader.plan(&bench).proposal, None);
-    leader.pass_ms(1_900);
+    leader.advance_ms(1_900);
     let mut never = (bench.clone(), leader.clone());
-    leader.hears("a", sealed_report(&holder("a", 3, 2, 500, 2)));
+    leader.receive("a", sealed_report(&holder("a", 3, 2, 500, 2)));
     let change = leader.plan(&bench).proposal;
     assert_eq!(grantee(change.clone()), "a");
     bench.ok(change.unwrap());
     bench.ok(promotion(&bench, 600));
     bench.ok(activation(&bench));
-    assert_eq!(*finished(&bench), Outcome::Done { primary: m("a") });
+    assert_eq!(*last_outcome(&bench), OperationOutcome::Done { primary: m("a") });
 
     // If the old primary does not return, another member is promoted and the operation fails.
-    never.1.pass_ms(RESTART_WAIT.as_millis() as u64);
-    never.1.hears("b", sealed_report(&sealed("b", 3, 2, 500)));
-    never.1.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
+    never.1.advance_ms(PRIMARY_RESTART_TIMEOUT.as_millis() as u64);
+    never.1.receive("b", sealed_report(&sealed("b", 3, 2, 500)));
+    never.1.receive("c", sealed_report(&sealed("c", 3, 2, 500)));
     let change = never.1.plan(&never.0).proposal;
     assert_eq!(grantee(change.clone()), "b");
     never.0.ok(change.unwrap());
     never.0.ok(promotion(&never.0, 600));
     never.0.ok(activation(&never.0));
-    assert!(matches!(finished(&never.0), Outcome::Failed { .. }));
+    assert!(matches!(last_outcome(&never.0), OperationOutcome::Failed { .. }));
 }
 
 #[test]
 fn a_rolling_restart_takes_the_standbys_one_by_one_and_the_primary_last() {
-    let (mut bench, mut leader) = settled("a b c", 1);
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     bench.ok(rolling(&bench, &leader));
     let id = bench.state().operation.as_ref().unwrap().id;
-    let step = |leader: &mut Leader, bench: &Bench| match leader.plan(bench).proposal {
+    let step = |leader: &mut TestLeader, bench: &Bench| match leader.plan(bench).proposal {
         Some(Change::StepOperation { step, .. }) => Some(step),
         None => None,
         other => panic!("{other:?}"),
     };
-    assert_eq!(step(&mut leader, &bench), Some(Step::Restart(m("b"))));
-    bench.ok(Change::StepOperation { operation: id, step: Step::Restart(m("b")) });
-    assert_eq!(bench.state().restart_of(&m("b")), Some(&guard(b'b')));
-    assert_eq!(bench.state().restart_of(&m("c")), None);
+    assert_eq!(step(&mut leader, &bench), Some(OperationStep::Restart(m("b"))));
+    bench.ok(Change::StepOperation { operation: id, step: OperationStep::Restart(m("b")) });
+    assert_eq!(bench.state().guard_to_restart(&m("b")), Some(&guard(b'b')));
+    assert_eq!(bench.state().guard_to_restart(&m("c")), None);
     // No other member restarts before b is back.
     assert_eq!(step(&mut leader, &bench), None);
     assert_eq!(rules(&leader.plan(&bench)), ["operation.under-way"]);
-    leader.hears("b", restarted("b", 2));
+    leader.receive("b", restarted("b", 2));
     // The primary must also see b streaming.
-    leader.hears("a", crate::fixture::primary("a", 2, "c", Some(&bench.state().syncs)));
+    leader.receive("a", crate::fixture::primary("a", 2, "c", Some(&bench.state().syncs)));
     assert_eq!(step(&mut leader, &bench), None);
-    leader.hears("a", crate::fixture::primary("a", 2, "b c", Some(&bench.state().syncs)));
-    assert_eq!(step(&mut leader, &bench), Some(Step::Restart(m("c"))));
-    bench.ok(Change::StepOperation { operation: id, step: Step::Restart(m("c")) });
+    leader.receive("a", crate::fixture::primary("a", 2, "b c", Some(&bench.state().syncs)));
+    assert_eq!(step(&mut leader, &bench), Some(OperationStep::Restart(m("c"))));
+    bench.ok(Change::StepOperation { operation: id, step: OperationStep::Restart(m("c")) });
     // The primary's step has its own deadline, however long the standbys took.
-    leader.pass_ms(120_000);
-    all_well(&bench, &mut leader, "a b c");
+    leader.advance_ms(120_000);
+    report_healthy(&bench, &mut leader, "a b c");
     leader.renewed(2);
-    leader.hears("b", restarted("b", 2));
-    leader.hears("c", restarted("c", 2));
-    let Some(Step::HandOver(target)) = step(&mut leader, &bench) else { panic!("no switchover") };
+    leader.receive("b", restarted("b", 2));
+    leader.receive("c", restarted("c", 2));
+    let Some(OperationStep::HandOver(target)) = step(&mut leader, &bench) else {
+        panic!("no switchover")
+    };
     // The operation can be canceled until the handover, but not after.
     let mut stopped = bench.clone();
     stopped.ok(Change::CancelOperation { operation: id, by: by() });
-    bench.ok(Change::StepOperation { operation: id, step: Step::HandOver(target.clone()) });
-    let off = bench.refused(Change::CancelOperation { operation: id, by: by() });
-    assert_eq!(off.rule().name, "operation.revocable");
+    bench
+        .ok(Change::StepOperation { operation: id, step: OperationStep::HandOver(target.clone()) });
+    let cancel = bench.rejected(Change::CancelOperation { operation: id, by: by() });
+    assert_eq!(cancel.rule().name, "operation.revocable");
     match desired(bench.state(), &m("a")) {
-        Desired::Primary(duty) => assert_eq!(duty.handover, Some(target.clone())),
+        DesiredState::Primary(duty) => assert_eq!(duty.handover, Some(target.clone())),
         other => panic!("{other:?}"),
     }
     leader.plan(&bench);
-    leader.hears("a", ended("a", 2, false));
+    leader.receive("a", ended_report("a", 2, false));
     bench.ok(leader.plan(&bench).proposal.unwrap());
     assert_eq!(leader.plan(&bench).proposal, None, "the target is waited for");
     for name in ["b", "c"] {
         let position = sealed(name, 3, 2, 500);
-        let mut said = sealed_report(&position);
-        said.guard = Some(position.guard.clone());
-        leader.hears(name, said);
+        let mut member_report = sealed_report(&position);
+        member_report.guard = Some(position.guard.clone());
+        leader.receive(name, member_report);
     }
     let change = leader.plan(&bench).proposal;
     assert_eq!(grantee(change.clone()), target.as_str());
     bench.ok(change.unwrap());
     bench.ok(promotion(&bench, 600));
     bench.ok(activation(&bench));
-    assert_eq!(*finished(&bench), Outcome::Done { primary: target });
+    assert_eq!(*last_outcome(&bench), OperationOutcome::Done { primary: target });
 }
 
 #[test]
-fn a_rolling_restart_ends_where_the_primary_changes_by_itself() {
-    let (mut bench, mut leader) = settled("a b c", 1);
+fn rolling_restart_fails_after_automatic_failover() {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     bench.ok(rolling(&bench, &leader));
     bench.close(CloseReason::LeaseLost, false);
     bench.ok(Change::RecordStop { expect_epoch: Epoch(2) });
-    leader.pass_ms(10_000);
+    leader.advance_ms(10_000);
     for name in ["b", "c"] {
-        leader.hears(name, sealed_report(&sealed(name, 3, 2, 500)));
+        leader.receive(name, sealed_report(&sealed(name, 3, 2, 500)));
     }
     bench.ok(leader.plan(&bench).proposal.unwrap());
     bench.ok(promotion(&bench, 600));
     bench.ok(activation(&bench));
-    let Outcome::Failed { why } = finished(&bench) else { panic!("{:?}", finished(&bench)) };
-    assert!(why.contains("begin it anew"), "{why}");
+    let OperationOutcome::Failed { why: reason } = last_outcome(&bench) else {
+        panic!("{:?}", last_outcome(&bench))
+    };
+    assert!(reason.contains("begin it anew"), "{reason}");
 }
 
 #[test]
-fn what_is_copied_anew_leaves_the_quorum_first() {
-    let (mut bench, mut leader) = settled("a b c", 1);
+fn reinitialized_member_leaves_quorum_first() {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     let copied = |bench: &Bench| match desired(bench.state(), &m("b")) {
-        Desired::Follow(duty) => duty.copy_anew.filter(|_| duty.expendable),
+        DesiredState::Follow(duty) => duty.reinitialize.filter(|_| duty.expendable),
         other => panic!("{other:?}"),
     };
-    bench.ok(reinitialise("b"));
+    bench.ok(reinitialize("b"));
     let id = bench.state().jobs[&m("b")].id;
     assert_eq!(copied(&bench), None, "commits may be in b alone");
     // Both configurations are in force until the barrier is acknowledged.
@@ -263,9 +270,9 @@ fn what_is_copied_anew_leaves_the_quorum_first() {
     assert!(!to.members.contains(&m("b")), "{to}");
     bench.ok(change);
     assert_eq!(copied(&bench), None);
-    let early = Change::StepOperation { operation: id, step: Step::Copy };
-    assert_eq!(bench.refused(early.clone()).rule().name, "sync.valid");
-    all_well(&bench, &mut leader, "a b c");
+    let early = Change::StepOperation { operation: id, step: OperationStep::Copy };
+    assert_eq!(bench.rejected(early.clone()).rule().name, "sync.valid");
+    report_healthy(&bench, &mut leader, "a b c");
     bench.ok(leader.plan(&bench).proposal.unwrap());
     assert_eq!(bench.state().syncs.len(), 1);
     assert_eq!(copied(&bench), None, "it may still be called off");
@@ -281,26 +288,29 @@ fn what_is_copied_anew_leaves_the_quorum_first() {
     assert_eq!(leader.plan(&bench).proposal, Some(early.clone()));
     bench.ok(early);
     assert_eq!(copied(&bench), Some(id));
-    assert_eq!(bench.refused(back).rule().name, "sync.valid");
-    let off = Change::CancelOperation { operation: id, by: by() };
-    assert_eq!(bench.refused(off).rule().name, "operation.revocable");
+    assert_eq!(bench.rejected(back).rule().name, "sync.valid");
+    let cancel = Change::CancelOperation { operation: id, by: by() };
+    assert_eq!(bench.rejected(cancel).rule().name, "operation.revocable");
     // The deadline does not end the operation while the member may be about to discard its data.
     let (mut late, mut waiting) = (bench.clone(), leader.clone());
     waiting.plan(&late);
-    waiting.pass_ms(86_400_000);
-    all_well(&late, &mut waiting, "a b c");
+    waiting.advance_ms(86_400_000);
+    report_healthy(&late, &mut waiting, "a b c");
     assert_eq!(waiting.plan(&late).proposal, None);
-    waiting.hears("b", Report { data: Data::Incomplete, ..report("b", Condition::Down) });
+    waiting.receive(
+        "b",
+        MemberReport { data: DataDirState::Incomplete, ..report("b", MemberCondition::Down) },
+    );
     late.ok(waiting.plan(&late).proposal.unwrap());
-    assert!(matches!(finished(&late), Outcome::Failed { .. }));
+    assert!(matches!(last_outcome(&late), OperationOutcome::Failed { .. }));
     // b counts again only once its clone is complete and has caught up.
     assert_eq!(leader.plan(&bench).proposal, None);
-    leader.hears("b", Report { copied_for: id, ..standby("b", 2, 500) });
+    leader.receive("b", MemberReport { copied_for: id, ..standby("b", 2, 500) });
     bench.ok(leader.plan(&bench).proposal.unwrap());
-    assert_eq!(*finished(&bench), Outcome::Completed);
+    assert_eq!(*last_outcome(&bench), OperationOutcome::Completed);
     assert_eq!(copied(&bench), None);
-    leader.pass_ms(3_000);
-    all_well(&bench, &mut leader, "a b c");
+    leader.advance_ms(3_000);
+    report_healthy(&bench, &mut leader, "a b c");
     let change = leader.plan(&bench).proposal.unwrap();
     assert!(
         matches!(&change, Change::BeginSyncChange { to, .. } if to.members.contains(&m("b"))),
@@ -309,46 +319,50 @@ fn what_is_copied_anew_leaves_the_quorum_first() {
 }
 
 #[test]
-fn a_primary_that_is_lost_while_a_standby_is_copied_anew_is_replaced() {
-    let (mut bench, mut leader) = settled("a b c", 1);
-    bench.ok(reinitialise("b"));
+fn failover_works_during_reinitialize() {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
+    bench.ok(reinitialize("b"));
     let id = bench.state().jobs[&m("b")].id;
     // Until its data may be discarded, b is needed like any other standby.
     let mut needed = (bench.clone(), leader.clone());
-    let take_over = |bench: &mut Bench, leader: &mut Leader, sealed_ones: &[&str]| {
+    let fail_over = |bench: &mut Bench, leader: &mut TestLeader, sealed_ones: &[&str]| {
         bench.close(CloseReason::LeaseLost, false);
         bench.ok(Change::RecordStop { expect_epoch: Epoch(2) });
-        leader.pass_ms(10_000);
+        leader.advance_ms(10_000);
         for name in sealed_ones {
-            leader.hears(name, sealed_report(&sealed(name, 3, 2, 500)));
+            leader.receive(name, sealed_report(&sealed(name, 3, 2, 500)));
         }
         bench.ok(leader.plan(bench).proposal.unwrap());
         bench.ok(promotion(bench, 600));
         bench.state().syncs.last().unwrap().clone()
     };
-    let sync = take_over(&mut needed.0, &mut needed.1, &["b", "c"]);
+    let sync = fail_over(&mut needed.0, &mut needed.1, &["b", "c"]);
     assert_eq!((sync.w, sync.members.len()), (1, 1), "{sync}");
     assert!(sync.members.contains(&m("b")) || sync.members.contains(&m("c")), "{sync}");
 
     // After that point c is granted the epoch, and its commits wait for a until b's clone has
     // caught up.
     bench.ok(leader.plan(&bench).proposal.unwrap());
-    all_well(&bench, &mut leader, "a b c");
+    report_healthy(&bench, &mut leader, "a b c");
     bench.ok(leader.plan(&bench).proposal.unwrap());
     bench.ok(leader.plan(&bench).proposal.unwrap());
-    assert!(bench.state().is_given_up(&m("b")));
-    let sync = take_over(&mut bench, &mut leader, &["c"]);
+    assert!(bench.state().is_data_discarded(&m("b")));
+    let sync = fail_over(&mut bench, &mut leader, &["c"]);
     assert_eq!(sync.members.into_iter().collect::<Vec<_>>(), [m("a")]);
-    let asked = |bench: &Bench| match desired(bench.state(), &m("b")) {
-        Desired::Follow(duty) => (duty.copy_anew, duty.expendable),
+    let reinitialize_duty = |bench: &Bench| match desired(bench.state(), &m("b")) {
+        DesiredState::Follow(duty) => (duty.reinitialize, duty.expendable),
         other => panic!("{other:?}"),
     };
-    assert_eq!(asked(&bench), (Some(id), false), "the copy that it makes anyway is the one");
+    assert_eq!(
+        reinitialize_duty(&bench),
+        (Some(id), false),
+        "the copy that it makes anyway is the one"
+    );
     leader.plan(&bench);
-    leader.pass_ms(6_000);
+    leader.advance_ms(6_000);
     let c = crate::fixture::primary("c", 3, "b", None);
-    leader.hears("c", Report { guard: Some(guard(b'c')), ..c });
-    leader.hears("b", Report { copied_for: id, ..standby("b", 3, 700) });
+    leader.receive("c", MemberReport { guard: Some(guard(b'c')), ..c });
+    leader.receive("b", MemberReport { copied_for: id, ..standby("b", 3, 700) });
     leader.renewed(3);
     let done = |bench: &Bench| bench.state().jobs.is_empty();
     for _ in 0..4 {
@@ -356,103 +370,109 @@ fn a_primary_that_is_lost_while_a_standby_is_copied_anew_is_replaced() {
             bench.ok(change);
         }
     }
-    let why = format!("{:?}", leader.plan(&bench).findings);
-    assert!(done(&bench), "{why}");
-    assert!(bench.state().syncs.last().unwrap().members.contains(&m("b")), "{why}");
+    let reason = format!("{:?}", leader.plan(&bench).findings);
+    assert!(done(&bench), "{reason}");
+    assert!(bench.state().syncs.last().unwrap().members.contains(&m("b")), "{reason}");
 }
 
 #[test]
 fn a_rolling_restart_waits_for_a_member_that_has_a_job() {
-    let (mut bench, mut leader) = settled("a b c", 1);
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     bench.ok(rolling(&bench, &leader));
     bench.ok(Change::StartReload { member: m("b"), by: by() });
     // The rolling restart waits for the job, without blocking the planner.
     assert_eq!(leader.plan(&bench).proposal, None);
     assert_eq!(rules(&leader.plan(&bench)), ["operation.under-way", "operation.under-way"]);
-    leader.pass_ms(60_000);
-    all_well(&bench, &mut leader, "a b c");
+    leader.advance_ms(60_000);
+    report_healthy(&bench, &mut leader, "a b c");
     leader.renewed(2);
     let change = leader.plan(&bench).proposal.unwrap();
     assert!(matches!(change, Change::FinishOperation { .. }), "the job is late: {change:?}");
 }
 
 #[test]
-fn the_last_standby_that_commits_need_is_not_copied_anew() {
-    let (bench, leader) = settled("a b c", 2);
+fn reinitialize_is_rejected_below_min_write_quorum() {
+    let (bench, leader) = healthy_cluster("a b c", 2);
     let mut needed = bench.clone();
     let mut spec = bench.state().spec.clone();
     spec.write_quorum_min = 2;
     needed.control.clusters.values_mut().for_each(|c| c.spec = spec.clone());
     let check =
-        |bench: &Bench| reinitialise_check(bench.state(), &leader.observed, &m("b"), leader.now);
+        |bench: &Bench| check_reinitialize(bench.state(), &leader.observed, &m("b"), leader.now);
     let Err(problems) = check(&needed) else { panic!("it is not refused") };
     assert_eq!(problems[0].rule().name, "reinitialise.write-quorum");
     assert_eq!(check(&bench), Ok(()));
 }
 
 #[test]
-fn a_reload_ends_with_what_postgresql_said() {
-    let (mut bench, mut leader) = settled("a b c", 1);
+fn reload_outcome_reports_postgresql_error() {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     bench.ok(Change::StartReload { member: m("a"), by: by() });
     bench.ok(Change::StartReload { member: m("b"), by: by() });
     let id = |bench: &Bench, name: &str| bench.state().jobs[&m(name)].id;
-    assert_eq!(bench.state().reload_of(&m("b")), Some(id(&bench, "b")));
-    let said = |operation, problem: &str| Some(Reloaded { operation, problem: problem.to_owned() });
+    assert_eq!(bench.state().reload_operation_id(&m("b")), Some(id(&bench, "b")));
+    let reload_result =
+        |operation, problem: &str| Some(ReloadResult { operation, problem: problem.to_owned() });
     let mut a = crate::fixture::primary("a", 2, "b c", Some(&bench.state().syncs));
-    a.reloaded = said(id(&bench, "a"), "");
-    leader.hears("a", a);
-    let b = Report { reloaded: said(id(&bench, "b"), "line 3"), ..standby("b", 2, 500) };
-    leader.hears("b", b);
-    assert_eq!(run(&mut bench, &mut leader), 2);
-    let ends: Vec<&Outcome> = bench.state().finished.iter().map(|f| &f.outcome).collect();
-    assert_eq!(ends, [&Outcome::Completed, &Outcome::Failed { why: "line 3".to_owned() }]);
+    a.reloaded = reload_result(id(&bench, "a"), "");
+    leader.receive("a", a);
+    let b =
+        MemberReport { reloaded: reload_result(id(&bench, "b"), "line 3"), ..standby("b", 2, 500) };
+    leader.receive("b", b);
+    assert_eq!(apply_proposals(&mut bench, &mut leader), 2);
+    let outcomes: Vec<&OperationOutcome> =
+        bench.state().finished.iter().map(|f| &f.outcome).collect();
+    assert_eq!(
+        outcomes,
+        [&OperationOutcome::Completed, &OperationOutcome::Failed { why: "line 3".to_owned() }]
+    );
 }
 
 #[test]
-fn under_a_pause_nothing_is_closed_and_nothing_granted() {
-    let (mut bench, mut leader) = settled("a b c", 1);
+fn pause_prevents_close_and_grant() {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     let all = rolling(&bench, &leader);
     bench.ok(Change::Pause { until: None, by: by() });
     assert_eq!(rules(&leader.plan(&bench)), ["cluster.paused"]);
-    let over = Change::StartSwitchover { expect_epoch: Epoch(2), target: m("b"), by: by() };
-    assert_eq!(bench.refused(over).rule().name, "cluster.paused");
-    assert_eq!(bench.refused(all).rule().name, "cluster.paused");
+    let switchover = Change::StartSwitchover { expect_epoch: Epoch(2), target: m("b"), by: by() };
+    assert_eq!(bench.rejected(switchover).rule().name, "cluster.paused");
+    assert_eq!(bench.rejected(all).rule().name, "cluster.paused");
     // A standby may be restarted, because that promotes no member.
     bench.ok(standby_restart("b"));
     // The primary stops, and no failover follows.
-    leader.hears("a", ended("a", 2, true));
+    leader.receive("a", ended_report("a", 2, true));
     assert_eq!(leader.plan(&bench).proposal, None);
-    leader.pass_ms(60_000);
-    leader.hears("a", ended("a", 2, true));
-    leader.hears("b", standby("b", 2, 500));
-    leader.hears("c", standby("c", 2, 500));
+    leader.advance_ms(60_000);
+    leader.receive("a", ended_report("a", 2, true));
+    leader.receive("b", standby("b", 2, 500));
+    leader.receive("c", standby("c", 2, 500));
     assert_eq!(leader.plan(&bench).proposal, None);
     assert!(bench.state().open_tenure().is_some());
     let close =
         Change::Close { expect_epoch: Epoch(2), reason: CloseReason::LeaseLost, stopped: false };
-    assert_eq!(bench.refused(close).rule().name, "cluster.paused", "decided before the pause");
+    assert_eq!(bench.rejected(close).rule().name, "cluster.paused", "decided before the pause");
 
     assert_eq!(
-        bench.refused(Change::Pause { until: Some(bench.wall), by: by() }).rule().name,
+        bench.rejected(Change::Pause { until: Some(bench.wall), by: by() }).rule().name,
         "schedule.valid"
     );
     bench.ok(Change::Resume { over: None, by: by() });
     let change = leader.plan(&bench).proposal.unwrap();
     assert!(matches!(change, Change::Close { .. }), "{change:?}");
-    assert_eq!(bench.refused(Change::Resume { over: None, by: by() }), Rejection::NotPaused);
+    assert_eq!(bench.rejected(Change::Resume { over: None, by: by() }), Rejection::NotPaused);
 }
 
 #[test]
-fn a_closed_epoch_is_followed_by_no_grant_under_a_pause_whatever_the_proposer_believes() {
-    let (mut bench, mut leader) = settled("a b c", 1);
+fn grant_planned_before_pause_is_rejected() {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     bench.close(CloseReason::Crashed, true);
     for name in ["b", "c"] {
-        leader.hears(name, sealed_report(&sealed(name, 3, 2, 500)));
+        leader.receive(name, sealed_report(&sealed(name, 3, 2, 500)));
     }
     let granted = leader.plan(&bench).proposal.unwrap();
     assert!(matches!(granted, Change::Grant(_)));
     bench.ok(Change::Pause { until: Some(WallMillis(bench.wall.0 + 1000)), by: by() });
-    assert_eq!(bench.refused(granted.clone()).rule().name, "cluster.paused");
+    assert_eq!(bench.rejected(granted.clone()).rule().name, "cluster.paused");
     assert_eq!(leader.plan(&bench).proposal, None);
     // The pause expires.
     bench.wall = WallMillis(bench.wall.0 + 1000);
@@ -461,29 +481,29 @@ fn a_closed_epoch_is_followed_by_no_grant_under_a_pause_whatever_the_proposer_be
     // A pause that was extended in the meantime stays.
     let mut longer = bench.clone();
     longer.ok(Change::Pause { until: Some(WallMillis(bench.wall.0 + 9000)), by: by() });
-    assert_eq!(longer.run(change.clone()), Reply::Nothing);
+    assert_eq!(longer.run(change.clone()), CommandReply::Nothing);
     bench.ok(change);
     assert_eq!(leader.plan(&bench).proposal, Some(granted));
 }
 
 #[test]
-fn no_pause_is_begun_in_the_middle_of_an_operation() {
-    let (mut bench, leader) = settled("a b c", 1);
+fn pause_is_rejected_during_operation() {
+    let (mut bench, leader) = healthy_cluster("a b c", 1);
     bench.ok(rolling(&bench, &leader));
-    let refused = bench.refused(Change::Pause { until: None, by: by() });
+    let refused = bench.rejected(Change::Pause { until: None, by: by() });
     assert_eq!(refused.rule().name, "operation.one-at-a-time");
 }
 
-fn scheduled(bench: &mut Bench, in_ms: u64) -> u64 {
-    let what = Later::Switchover { target: None };
+fn schedule_switchover(bench: &mut Bench, in_ms: u64) -> u64 {
+    let what = ScheduledAction::Switchover { target: None };
     bench.ok(Change::Schedule { at: WallMillis(bench.wall.0 + in_ms), what, by: by() });
     *bench.state().scheduled.last_key_value().unwrap().0
 }
 
 #[test]
-fn what_is_scheduled_begins_at_its_time_under_its_number() {
-    let (mut bench, mut leader) = settled("a b c", 1);
-    let id = scheduled(&mut bench, 5_000);
+fn scheduled_operation_starts_on_time_with_its_id() {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
+    let id = schedule_switchover(&mut bench, 5_000);
     assert_eq!(leader.plan(&bench).proposal, None);
     bench.wall = WallMillis(bench.wall.0 + 5_000);
     let change = leader.plan(&bench).proposal.unwrap();
@@ -491,19 +511,19 @@ fn what_is_scheduled_begins_at_its_time_under_its_number() {
     let op = bench.state().operation.clone().unwrap();
     assert_eq!(op.id, id);
     assert!(matches!(op.kind, OperationKind::Switchover { .. }));
-    assert_eq!(bench.refused(change), Rejection::NoSuchOperation { id });
+    assert_eq!(bench.rejected(change), Rejection::NoSuchOperation { id });
 }
 
 #[test]
-fn what_cannot_begin_in_time_fails_and_is_never_late() {
-    let (mut bench, mut leader) = settled("a b c", 1);
-    let id = scheduled(&mut bench, 5_000);
+fn missed_schedule_fails_instead_of_starting_late() {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
+    let id = schedule_switchover(&mut bench, 5_000);
     // The control plane was down at the scheduled time.
-    let (mut away, mut back) = (bench.clone(), leader.clone());
-    away.wall = WallMillis(away.wall.0 + 5_001 + GRACE_MS);
-    run(&mut away, &mut back);
-    assert!(away.state().operation.is_none());
-    assert!(matches!(finished(&away), Outcome::Failed { .. }));
+    let (mut after_outage, mut back) = (bench.clone(), leader.clone());
+    after_outage.wall = WallMillis(after_outage.wall.0 + 5_001 + SCHEDULE_GRACE_MS);
+    apply_proposals(&mut after_outage, &mut back);
+    assert!(after_outage.state().operation.is_none());
+    assert!(matches!(last_outcome(&after_outage), OperationOutcome::Failed { .. }));
     // A pause delays the operation for a while.
     bench.ok(Change::Pause { until: None, by: by() });
     bench.wall = WallMillis(bench.wall.0 + 5_000);
@@ -514,27 +534,27 @@ fn what_cannot_begin_in_time_fails_and_is_never_late() {
 }
 
 #[test]
-fn what_cannot_be_scheduled_is_refused() {
-    let (mut bench, _) = settled("a b c", 1);
+fn invalid_schedules_are_rejected() {
+    let (mut bench, _) = healthy_cluster("a b c", 1);
     let later = |in_ms: u64, target: Option<&str>, bench: &Bench| Change::Schedule {
         at: WallMillis(bench.wall.0 + in_ms),
-        what: Later::Switchover { target: target.map(m) },
+        what: ScheduledAction::Switchover { target: target.map(m) },
         by: by(),
     };
-    let refused = |bench: &mut Bench, change| bench.refused(change).rule().name;
+    let refused = |bench: &mut Bench, change| bench.rejected(change).rule().name;
     let (past, far) = (later(0, None, &bench), later(400 * 86_400_000, None, &bench));
     assert_eq!(refused(&mut bench, past), "schedule.valid");
     assert_eq!(refused(&mut bench, far), "schedule.valid");
     let unknown = later(1000, Some("x"), &bench);
     assert_eq!(refused(&mut bench, unknown), "member.exists");
     for _ in 0..crate::operation::SCHEDULED_MAX {
-        scheduled(&mut bench, 1000);
+        schedule_switchover(&mut bench, 1000);
     }
     let more = later(1000, None, &bench);
     assert_eq!(refused(&mut bench, more), "schedule.valid");
     let id = *bench.state().scheduled.first_key_value().unwrap().0;
     // Only a schedulable change can start under a scheduled ID.
     let change = Box::new(register("d", "node-d", None));
-    let begun = Change::StartScheduled { operation: id, change };
-    assert_eq!(refused(&mut bench, begun), "schedule.valid");
+    let start = Change::StartScheduled { operation: id, change };
+    assert_eq!(refused(&mut bench, start), "schedule.valid");
 }

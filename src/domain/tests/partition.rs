@@ -5,25 +5,25 @@ use quorate_types::Epoch;
 use crate::command::Change;
 use crate::connectivity::BlockedReplication;
 use crate::fixture::{
-    Bench, Leader, activation, any, grant, holder, m, names, primary, promotion, rules, sealed,
+    Bench, TestLeader, activation, any, grant, holder, m, names, primary, promotion, rules, sealed,
     sealed_report, standby,
 };
-use crate::level::Level;
-use crate::observation::Condition;
+use crate::level::FeatureLevel;
+use crate::observation::MemberCondition;
 use crate::plan::Plan;
-use crate::plan::tests::settled;
+use crate::plan::tests::healthy_cluster;
 use crate::state::CloseReason;
 
 /// Plans after `ms` during which the primary renews its lease and no standby streams. `blocked`
 /// lists the standbys that cannot connect to it, each with the members that it can reach.
-fn plan_blocked(bench: &Bench, leader: &mut Leader, ms: u64, blocked: &[(&str, &str)]) -> Plan {
+fn plan_blocked(bench: &Bench, leader: &mut TestLeader, ms: u64, blocked: &[(&str, &str)]) -> Plan {
     let (state, epoch) = (bench.state(), bench.state().epoch);
-    leader.observed.note_state(state, leader.now);
-    leader.pass_ms(ms);
+    leader.observed.observe_state(state, leader.now);
+    leader.advance_ms(ms);
     leader.renewed(epoch.0);
     for name in state.members.keys().map(|name| name.as_str()) {
         let mut report = standby(name, epoch.0, 500);
-        if let Condition::Standby(view) = &mut report.condition {
+        if let MemberCondition::Standby(view) = &mut report.condition {
             view.streaming = None;
         }
         let own = blocked.iter().find(|(who, _)| *who == name);
@@ -33,7 +33,7 @@ fn plan_blocked(bench: &Bench, leader: &mut Leader, ms: u64, blocked: &[(&str, &
             let confirmed = state.active_primary().map(|_| state.syncs.as_slice());
             report = primary(name, epoch.0, "", confirmed);
         }
-        leader.hears(name, report);
+        leader.receive(name, report);
     }
     leader.plan(bench)
 }
@@ -42,9 +42,9 @@ fn closes(plan: &Plan) -> bool {
     matches!(plan.proposal, Some(Change::Close { .. }))
 }
 
-fn cluster(members: &str, w: u32) -> (Bench, Leader) {
-    let (bench, mut leader) = settled(members, w);
-    leader.observed.level = Level::THIRD;
+fn cluster(members: &str, w: u32) -> (Bench, TestLeader) {
+    let (bench, mut leader) = healthy_cluster(members, w);
+    leader.observed.level = FeatureLevel::THIRD;
     (bench, leader)
 }
 
@@ -76,9 +76,9 @@ fn an_unreachable_primary_is_replaced_only_if_a_successor_could_commit() {
 #[test]
 fn an_unreachable_primary_stays_while_paused_or_during_an_upgrade() {
     let (mut bench, mut leader) = cluster("a b c", 1);
-    leader.observed.level = Level::SECOND;
+    leader.observed.level = FeatureLevel::SECOND;
     assert!(!closes(&plan_blocked(&bench, &mut leader, 12_000, BOTH)));
-    leader.observed.level = Level::THIRD;
+    leader.observed.level = FeatureLevel::THIRD;
     assert!(closes(&leader.plan(&bench)));
     bench.ok(Change::Pause { by: "operator".to_owned(), until: None });
     assert!(!closes(&leader.plan(&bench)));
@@ -88,17 +88,17 @@ fn an_unreachable_primary_stays_while_paused_or_during_an_upgrade() {
 fn the_unreachable_primary_is_not_chosen_again() {
     let (mut bench, mut leader) = cluster("a b c", 1);
     bench.close(CloseReason::Unreachable, true);
-    leader.hears("a", sealed_report(&holder("a", 3, 2, 900, 2)));
-    leader.hears("b", sealed_report(&sealed("b", 3, 2, 500)));
+    leader.receive("a", sealed_report(&holder("a", 3, 2, 900, 2)));
+    leader.receive("b", sealed_report(&sealed("b", 3, 2, 500)));
     assert_eq!(leader.plan(&bench).proposal, None);
-    leader.hears("c", sealed_report(&sealed("c", 3, 2, 400)));
+    leader.receive("c", sealed_report(&sealed("c", 3, 2, 400)));
     let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
     assert_eq!(grant.member, m("b"));
     bench.ok(Change::Grant(grant));
 }
 
 #[test]
-fn a_new_primary_that_nobody_can_reach_is_replaced_before_it_opens() {
+fn unreachable_new_primary_is_replaced_before_activation() {
     let (mut bench, mut leader) = cluster("a b c", 1);
     bench.close(CloseReason::LeaseLost, false);
     let evidence = vec![sealed("b", 3, 2, 500), sealed("c", 3, 2, 500)];
@@ -135,19 +135,19 @@ fn a_second_short_outage_within_a_minute_causes_no_failover() {
         bench.ok(Change::UpdateSpec { expect_revision, spec, by: "operator".to_owned() });
         fail_over(&mut bench, previous);
         bench.wall.0 += since_ms;
-        leader.observed.note_state(bench.state(), leader.now);
+        leader.observed.observe_state(bench.state(), leader.now);
         leader.renewed(3);
-        leader.pass_ms(after_ms - 1);
+        leader.advance_ms(after_ms - 1);
         for name in ["a", "c"] {
             let mut report = standby(name, 3, 500);
-            if let Condition::Standby(view) = &mut report.condition {
+            if let MemberCondition::Standby(view) = &mut report.condition {
                 view.gone = Some(Epoch(3));
             }
             report.connectivity.agent_refused = refused;
-            leader.hears(name, report);
+            leader.receive(name, report);
         }
         assert!(!closes(&leader.plan(&bench)), "{previous:?} {since_ms} {refused}");
-        leader.pass_ms(1);
+        leader.advance_ms(1);
         assert!(closes(&leader.plan(&bench)), "{previous:?} {since_ms} {refused}");
     }
 }

@@ -1,57 +1,57 @@
 //! Tests of failover and switchover when members' disks are full.
 
-use quorate_types::space::{Disks, Space};
+use quorate_types::space::{DiskSpace, Disks};
 
 use crate::command::Change;
-use crate::fixture::{Bench, Leader, holder, m, report, rules, sealed, sealed_report, standby};
-use crate::observation::{Condition, Report};
-use crate::plan::tests::{all_well, ended, grantee, settled};
-use crate::plan::{Finding, OperationProblem, Plan, switchover_check};
+use crate::fixture::{Bench, TestLeader, holder, m, report, rules, sealed, sealed_report, standby};
+use crate::observation::{MemberCondition, MemberReport};
+use crate::plan::tests::{ended_report, grantee, healthy_cluster, report_healthy};
+use crate::plan::{Finding, OperationProblem, Plan, check_switchover};
 use crate::state::CloseReason;
 
 const MIB: u64 = 1 << 20;
 
 /// Sets the report's free space to `free` MiB out of 100 GiB.
-fn with_mib(mut report: Report, free: u64) -> Report {
+fn with_mib(mut report: MemberReport, free: u64) -> MemberReport {
     let total_bytes = 100 * 1024 * MIB;
-    let space = Space { free_bytes: free * MIB, total_bytes, inodes: None };
+    let space = DiskSpace { free_bytes: free * MIB, total_bytes, inodes: None };
     report.disks = Disks { data: Some(space), wal: None };
     report
 }
 
-fn full(report: Report) -> Report {
+fn full(report: MemberReport) -> MemberReport {
     with_mib(report, 10)
 }
 
 /// Builds a cluster in epoch 2 whose primary has provably crashed.
-fn crashed(list: &str, w: u32, disk_is_full: bool) -> (Bench, Leader) {
-    let (mut bench, mut leader) = settled(list, w);
+fn crashed(list: &str, w: u32, disk_is_full: bool) -> (Bench, TestLeader) {
+    let (mut bench, mut leader) = healthy_cluster(list, w);
     let first = list.split_whitespace().next().unwrap();
-    let report = ended(first, 2, true);
-    leader.hears(first, if disk_is_full { full(report) } else { report });
+    let report = ended_report(first, 2, true);
+    leader.receive(first, if disk_is_full { full(report) } else { report });
     let change = leader.plan(&bench).proposal;
     bench.ok(change.unwrap());
     (bench, leader)
 }
 
 #[track_caller]
-fn awaits_space(plan: &Plan, who: &str) {
+fn assert_awaits_space(plan: &Plan, names: &str) {
     let found = plan.findings.iter().find_map(|f| match f {
         Finding::AwaitingSpace { members } => Some(members.clone()),
         _ => None,
     });
-    let wanted: Vec<_> = who.split_whitespace().map(m).collect();
+    let wanted: Vec<_> = names.split_whitespace().map(m).collect();
     assert_eq!(found, Some(wanted), "{:?}", plan.findings);
     assert!(rules(plan).contains(&"takeover.room"));
     assert_eq!(plan.proposal, None);
 }
 
 #[test]
-fn a_full_member_is_passed_over_where_the_others_suffice() {
+fn full_member_is_skipped_if_others_form_a_quorum() {
     // With `ANY 2 (b c)`, each standby has every acknowledged commit.
     let (bench, mut leader) = crashed("a b c", 2, true);
-    leader.hears("b", full(sealed_report(&sealed("b", 3, 2, 900))));
-    leader.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
+    leader.receive("b", full(sealed_report(&sealed("b", 3, 2, 900))));
+    leader.receive("c", sealed_report(&sealed("c", 3, 2, 500)));
     let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
     assert_eq!(grant.member, m("c"));
     assert!(grant.evidence.iter().all(|s| s.member == m("c")), "{:?}", grant.evidence);
@@ -60,23 +60,23 @@ fn a_full_member_is_passed_over_where_the_others_suffice() {
 }
 
 #[test]
-fn the_quorum_is_computed_anew_without_a_full_member() {
+fn failover_waits_for_space_if_quorum_needs_full_member() {
     // With `ANY 1 (b c)`, both are needed: commits that only b has must not be lost.
     let (mut bench, mut leader) = crashed("a b c", 1, true);
-    leader.hears("b", full(sealed_report(&sealed("b", 3, 2, 900))));
-    leader.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
-    awaits_space(&leader.plan(&bench), "a b");
+    leader.receive("b", full(sealed_report(&sealed("b", 3, 2, 900))));
+    leader.receive("c", sealed_report(&sealed("c", 3, 2, 500)));
+    assert_awaits_space(&leader.plan(&bench), "a b");
     // A little free space is enough.
-    leader.hears("b", with_mib(sealed_report(&sealed("b", 3, 2, 900)), 65));
+    leader.receive("b", with_mib(sealed_report(&sealed("b", 3, 2, 900)), 65));
     let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
     assert_eq!(grant.member, m("b"));
     bench.ok(Change::Grant(grant));
 }
 
 #[test]
-fn what_is_missing_otherwise_is_said_where_room_would_not_help() {
+fn missing_quorum_is_reported_if_space_would_not_help() {
     let (bench, mut leader) = crashed("a b c", 1, false);
-    leader.hears("b", full(sealed_report(&sealed("b", 3, 2, 900))));
+    leader.receive("b", full(sealed_report(&sealed("b", 3, 2, 900))));
     // Neither a nor c reports, so free space on b would not help.
     leader.observed.members.remove(&m("a"));
     leader.observed.members.remove(&m("c"));
@@ -87,40 +87,40 @@ fn what_is_missing_otherwise_is_said_where_room_would_not_help() {
 fn a_full_old_primary_that_is_needed_is_waited_for() {
     let (mut bench, mut leader) = crashed("a b c", 1, true);
     leader.observed.members.remove(&m("c"));
-    leader.hears("b", sealed_report(&sealed("b", 3, 2, 400)));
+    leader.receive("b", sealed_report(&sealed("b", 3, 2, 400)));
     // PostgreSQL does not even start on the full disk.
-    leader.hears("a", full(ended("a", 2, true)));
-    awaits_space(&leader.plan(&bench), "a");
+    leader.receive("a", full(ended_report("a", 2, true)));
+    assert_awaits_space(&leader.plan(&bench), "a");
     // PostgreSQL starts, but the disk is still full.
-    leader.hears("a", full(sealed_report(&holder("a", 3, 2, 500, 2))));
-    awaits_space(&leader.plan(&bench), "a");
-    leader.hears("a", with_mib(sealed_report(&holder("a", 3, 2, 500, 2)), 2_000));
+    leader.receive("a", full(sealed_report(&holder("a", 3, 2, 500, 2))));
+    assert_awaits_space(&leader.plan(&bench), "a");
+    leader.receive("a", with_mib(sealed_report(&holder("a", 3, 2, 500, 2)), 2_000));
     let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
     assert_eq!(grant.member, m("a"));
     bench.ok(Change::Grant(grant));
 }
 
 #[test]
-fn nobody_is_promoted_where_all_are_full() {
+fn no_promotion_if_all_disks_are_full() {
     for starts in [true, false] {
         let (mut bench, mut leader) = crashed("a b c", 1, true);
         for _ in 0..1_000 {
-            leader.pass_ms(500);
+            leader.advance_ms(500);
             for name in ["a", "b", "c"] {
                 let sealed = match name {
                     "a" => holder("a", 3, 2, 500, 2),
                     other => sealed(other, 3, 2, 500),
                 };
                 let down = match name {
-                    "a" => ended("a", 2, true),
-                    other => report(other, Condition::Down),
+                    "a" => ended_report("a", 2, true),
+                    other => report(other, MemberCondition::Down),
                 };
-                leader.hears(name, full(if starts { sealed_report(&sealed) } else { down }));
+                leader.receive(name, full(if starts { sealed_report(&sealed) } else { down }));
             }
-            awaits_space(&leader.plan(&bench), "a b c");
+            assert_awaits_space(&leader.plan(&bench), "a b c");
         }
-        leader.hears("b", sealed_report(&sealed("b", 3, 2, 500)));
-        leader.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
+        leader.receive("b", sealed_report(&sealed("b", 3, 2, 500)));
+        leader.receive("c", sealed_report(&sealed("c", 3, 2, 500)));
         let change = leader.plan(&bench).proposal;
         let Some(Change::Grant(grant)) = change else { panic!("{change:?}") };
         bench.ok(Change::Grant(grant));
@@ -128,21 +128,21 @@ fn nobody_is_promoted_where_all_are_full() {
 }
 
 #[test]
-fn a_silent_primary_keeps_its_epoch_where_nobody_has_room() {
-    let (bench, mut leader) = settled("a b c", 1);
-    leader.pass_ms(2_500);
-    leader.hears("b", full(standby("b", 2, 500))).hears("c", full(standby("c", 2, 500)));
+fn unreachable_primary_keeps_epoch_if_all_standbys_are_full() {
+    let (bench, mut leader) = healthy_cluster("a b c", 1);
+    leader.advance_ms(2_500);
+    leader.receive("b", full(standby("b", 2, 500))).receive("c", full(standby("c", 2, 500)));
     let plan = leader.plan(&bench);
     assert!(rules(&plan).contains(&"takeover.lease-lost"));
-    awaits_space(&plan, "b c");
+    assert_awaits_space(&plan, "b c");
     // Unknown disk space is not treated as full.
-    leader.hears("b", standby("b", 2, 500)).hears("c", with_mib(standby("c", 2, 500), 70));
+    leader.receive("b", standby("b", 2, 500)).receive("c", with_mib(standby("c", 2, 500), 70));
     let close = leader.plan(&bench).proposal;
     assert!(matches!(close, Some(Change::Close { reason: CloseReason::LeaseLost, .. })));
 }
 
 #[test]
-fn the_bound_on_crashes_waits_for_no_member_that_is_full() {
+fn crash_limit_does_not_wait_for_a_full_member() {
     let (mut bench, mut leader) = crashed("a b c", 1, false);
     for _ in 0..3 {
         let epoch = bench.state().epoch.0;
@@ -160,25 +160,25 @@ fn the_bound_on_crashes_waits_for_no_member_that_is_full() {
         bench.close(CloseReason::Crashed, true);
     }
     let next = bench.state().epoch.0 + 1;
-    leader.hears("b", sealed_report(&sealed("b", next, 2, 500)));
-    leader.hears("c", sealed_report(&sealed("c", next, 2, 500)));
+    leader.receive("b", sealed_report(&sealed("b", next, 2, 500)));
+    leader.receive("c", sealed_report(&sealed("c", next, 2, 500)));
     assert_eq!(rules(&leader.plan(&bench)), ["takeover.crash-bound"]);
-    leader.hears("a", full(sealed_report(&holder("a", next, next - 1, 900, next - 1))));
+    leader.receive("a", full(sealed_report(&holder("a", next, next - 1, 900, next - 1))));
     assert_eq!(grantee(leader.plan(&bench).proposal), "b", "why a crashed is known");
 }
 
 #[test]
 fn a_full_member_is_no_target_of_a_switchover() {
-    let (bench, mut leader) = settled("a b c", 1);
-    leader.hears("b", full(standby("b", 2, 500)));
-    let check = |leader: &Leader, target: Option<&str>| {
+    let (bench, mut leader) = healthy_cluster("a b c", 1);
+    leader.receive("b", full(standby("b", 2, 500)));
+    let check = |leader: &TestLeader, target: Option<&str>| {
         let target = target.map(m);
-        switchover_check(bench.state(), &leader.observed, target.as_ref(), leader.now)
+        check_switchover(bench.state(), &leader.observed, target.as_ref(), leader.now)
     };
     assert_eq!(check(&leader, Some("b")), Err(vec![OperationProblem::NoSpace(m("b"))]));
     assert_eq!(check(&leader, None), Ok(m("c")), "another one is found");
-    leader.hears("c", full(standby("c", 2, 500)));
+    leader.receive("c", full(standby("c", 2, 500)));
     assert_eq!(check(&leader, None), Err(vec![OperationProblem::NoTarget]));
-    all_well(&bench, &mut leader, "a b c");
+    report_healthy(&bench, &mut leader, "a b c");
     assert_eq!(check(&leader, Some("b")), Ok(m("b")));
 }

@@ -1,11 +1,11 @@
 //! Tests of spec changes: compare-and-set, immutable options, rollback, and changes of the
 //! synchronous mode.
 
-use super::plan_modes::Play;
+use super::plan_modes::Scenario;
 use crate::command::{Change, Rejection};
 use crate::event::EventKind;
-use crate::fixture::{Bench, Leader, any, m, plain, report, rules};
-use crate::observation::Condition;
+use crate::fixture::{Bench, TestLeader, any, m, report, rules, without_seq};
+use crate::observation::MemberCondition;
 use crate::specification::{REVISIONS_MAX, RefusedSpec};
 use crate::state::{ClusterSpec, SynchronousMode};
 
@@ -26,14 +26,14 @@ fn set(bench: &mut Bench, name: &str, value: &str) {
 }
 
 #[test]
-fn a_change_is_made_for_the_revision_in_force() {
+fn update_requires_the_current_revision() {
     let mut bench = bench();
     assert_eq!(bench.state().spec_revision, 1);
     let stale = update(&bench, |s| s.write_quorum = 2);
     set(&mut bench, "work_mem", "8MB");
     assert_eq!(bench.state().spec_revision, 2);
     assert_eq!(bench.state().spec_history.len(), 2, "the first one is kept too");
-    let refusal = bench.refused(stale);
+    let refusal = bench.rejected(stale);
     assert_eq!(refusal, Rejection::StaleRevision { expected: 1, actual: 2 });
     assert_eq!(refusal.rule().name, "spec.current");
     let last = bench.state().history.back().unwrap();
@@ -43,51 +43,51 @@ fn a_change_is_made_for_the_revision_in_force() {
     assert_eq!((by.as_str(), changes[0].key.as_str()), ("test", "parameters.work_mem"));
     // An identical spec is not a change.
     let same = update(&bench, |_| {});
-    assert_eq!(bench.run(same), crate::Reply::Nothing);
+    assert_eq!(bench.run(same), crate::CommandReply::Nothing);
 }
 
 #[test]
-fn what_leases_rest_on_never_changes() {
+fn fixed_options_and_invalid_quorums_are_rejected() {
     let mut bench = bench();
     let ttl = update(&bench, |s| s.timing.ttl_ms += 1000);
     let members = update(&bench, |s| s.bootstrap_members.push(m("d")));
     for change in [ttl, members] {
-        let refusal = bench.refused(change);
+        let refusal = bench.rejected(change);
         assert_eq!(refusal.rule().name, "spec.fixed", "{refusal}");
     }
     let floor = update(&bench, |s| s.write_quorum_min = 2);
-    assert_eq!(bench.refused(floor).rule().name, "spec.valid");
+    assert_eq!(bench.rejected(floor).rule().name, "spec.valid");
     let too_many = update(&bench, |s| s.write_quorum = 3);
-    assert_eq!(bench.refused(too_many).rule().name, "spec.valid");
+    assert_eq!(bench.rejected(too_many).rule().name, "spec.valid");
 }
 
 #[test]
-fn so_many_revisions_are_kept() {
+fn revision_history_is_bounded() {
     let mut bench = bench();
     for n in 0..30 {
         set(&mut bench, "work_mem", &format!("{}MB", n + 1));
     }
-    let kept = &bench.state().spec_history;
-    assert_eq!(kept.len(), REVISIONS_MAX);
-    assert_eq!(kept.back().unwrap().revision, 31);
-    assert_eq!(kept.back().unwrap().spec, bench.state().spec);
+    let history = &bench.state().spec_history;
+    assert_eq!(history.len(), REVISIONS_MAX);
+    assert_eq!(history.back().unwrap().revision, 31);
+    assert_eq!(history.back().unwrap().spec, bench.state().spec);
 }
 
 #[test]
-fn a_refused_revision_is_rolled_back_in_what_postgresql_reads() {
+fn rollback_reverts_only_postgresql_settings() {
     let mut bench = bench();
     set(&mut bench, "work_mem", "8MB");
     set(&mut bench, "shared_buffers", "4TB");
     let quorum = update(&bench, |s| s.write_quorum = 2);
     bench.ok(quorum);
-    let mut leader = Leader::new();
-    let mut refusing = report("a", Condition::Unknown);
+    let mut leader = TestLeader::new();
+    let mut refusing = report("a", MemberCondition::Unknown);
     let refused = refused(4, 2);
     refusing.settings.refused = Some(refused.clone());
     for name in ["b", "c"] {
-        leader.hears(name, report(name, Condition::Unknown));
+        leader.receive(name, report(name, MemberCondition::Unknown));
     }
-    leader.hears("a", refusing.clone());
+    leader.receive("a", refusing.clone());
     leader.renewed(2);
     let plan = leader.plan(&bench);
     assert!(rules(&plan).contains(&"spec.refused"), "{:?}", plan.findings);
@@ -103,23 +103,23 @@ fn a_refused_revision_is_rolled_back_in_what_postgresql_reads() {
     let kind = &state.history.back().unwrap().kind;
     assert!(matches!(kind, EventKind::SpecRolledBack { refused: 4, to: 2, revision: 5, .. }));
     // A rejection of the older revision is ignored, and a late proposal is refused.
-    leader.hears("a", refusing.clone());
+    leader.receive("a", refusing.clone());
     let plan = leader.plan(&bench);
     assert!(!matches!(plan.proposal, Some(Change::RollBackSpec { .. })));
-    assert_eq!(bench.refused(change.clone()).rule().name, "spec.current");
+    assert_eq!(bench.rejected(change.clone()).rule().name, "spec.current");
     // A rollback is never rolled back.
     refusing.settings.refused = Some(RefusedSpec { revision: 5, last_good: 3, ..refused.clone() });
-    leader.hears("a", refusing.clone());
+    leader.receive("a", refusing.clone());
     let plan = leader.plan(&bench);
     assert!(rules(&plan).contains(&"spec.refused"));
     assert!(!matches!(plan.proposal, Some(Change::RollBackSpec { .. })));
     let Change::RollBackSpec { member, setting, why, .. } = change else { panic!() };
     let again = Change::RollBackSpec { expect_revision: 5, to: 3, member, setting, why };
-    assert_eq!(bench.refused(again).rule().name, "spec.valid");
+    assert_eq!(bench.rejected(again).rule().name, "spec.valid");
     // There is no rollback to a revision that is not retained.
     set(&mut bench, "work_mem", "9MB");
     refusing.settings.refused = Some(RefusedSpec { revision: 6, last_good: 0, ..refused });
-    leader.hears("a", refusing);
+    leader.receive("a", refusing);
     let plan = leader.plan(&bench);
     assert!(rules(&plan).contains(&"spec.refused"));
     assert!(!matches!(plan.proposal, Some(Change::RollBackSpec { .. })));
@@ -135,26 +135,26 @@ fn refused(revision: u64, last_good: u64) -> RefusedSpec {
 }
 
 #[test]
-fn one_standby_does_not_take_the_cluster_back_and_two_of_three_do() {
+fn rollback_needs_a_majority_of_members() {
     let mut bench = bench();
     for value in ["8MB", "9MB", "10MB"] {
         set(&mut bench, "work_mem", value);
     }
-    let mut leader = Leader::new();
+    let mut leader = TestLeader::new();
     let refusing = |name: &str, last_good| {
-        let mut report = report(name, Condition::Down);
+        let mut report = report(name, MemberCondition::Down);
         report.settings.refused = Some(refused(4, last_good));
         report
     };
     for name in ["a", "b"] {
-        leader.hears(name, report(name, Condition::Unknown));
+        leader.receive(name, report(name, MemberCondition::Unknown));
     }
-    leader.hears("c", refusing("c", 1));
+    leader.receive("c", refusing("c", 1));
     leader.renewed(2);
     let plan = leader.plan(&bench);
     assert!(rules(&plan).contains(&"spec.refused"), "{:?}", plan.findings);
     assert!(!matches!(plan.proposal, Some(Change::RollBackSpec { .. })), "{:?}", plan.proposal);
-    leader.hears("b", refusing("b", 3));
+    leader.receive("b", refusing("b", 3));
     let plan = leader.plan(&bench);
     let to_newest = matches!(plan.proposal, Some(Change::RollBackSpec { to: 3, .. }));
     assert!(to_newest, "{:?}", plan.proposal);
@@ -164,7 +164,7 @@ fn one_standby_does_not_take_the_cluster_back_and_two_of_three_do() {
 
 const ALL: &[(&str, u64)] = &[("b", 0), ("c", 0)];
 
-impl Play {
+impl Scenario {
     /// Changes the spec and plans until the cluster is stable. Asserts that both synchronous
     /// configurations were in effect at some point.
     fn change_to(&mut self, change: impl FnOnce(&mut ClusterSpec)) {
@@ -180,59 +180,59 @@ impl Play {
     }
 }
 
-fn settled(change: impl FnOnce(&mut ClusterSpec)) -> Play {
-    let mut play = Play::new("a b c", change);
-    play.steps(10, ALL);
-    play
+fn stable_scenario(change: impl FnOnce(&mut ClusterSpec)) -> Scenario {
+    let mut scenario = Scenario::new("a b c", change);
+    scenario.steps(10, ALL);
+    scenario
 }
 
 #[test]
 fn quorum_becomes_priority_and_back_by_joint_changes() {
-    let mut play = settled(|_| {});
-    assert_eq!(play.setting(), "ANY 1 (\"b\", \"c\")");
-    play.change_to(|s| s.synchronous = SynchronousMode::Priority);
-    assert_eq!(play.setting(), "FIRST 1 (\"b\", \"c\")");
-    play.change_to(|s| s.synchronous = SynchronousMode::Quorum);
-    assert_eq!(play.setting(), "ANY 1 (\"b\", \"c\")");
+    let mut scenario = stable_scenario(|_| {});
+    assert_eq!(scenario.setting(), "ANY 1 (\"b\", \"c\")");
+    scenario.change_to(|s| s.synchronous = SynchronousMode::Priority);
+    assert_eq!(scenario.setting(), "FIRST 1 (\"b\", \"c\")");
+    scenario.change_to(|s| s.synchronous = SynchronousMode::Quorum);
+    assert_eq!(scenario.setting(), "ANY 1 (\"b\", \"c\")");
 }
 
 #[test]
 fn the_write_quorum_grows_and_shrinks_by_joint_changes() {
-    let mut play = settled(|_| {});
-    play.change_to(|s| s.write_quorum = 2);
-    assert_eq!(play.setting(), "ANY 2 (\"b\", \"c\")");
-    play.change_to(|s| s.write_quorum = 1);
-    assert_eq!(play.setting(), "ANY 1 (\"b\", \"c\")");
+    let mut scenario = stable_scenario(|_| {});
+    scenario.change_to(|s| s.write_quorum = 2);
+    assert_eq!(scenario.setting(), "ANY 2 (\"b\", \"c\")");
+    scenario.change_to(|s| s.write_quorum = 1);
+    assert_eq!(scenario.setting(), "ANY 1 (\"b\", \"c\")");
 }
 
 #[test]
 fn asynchronous_commits_become_synchronous_and_back() {
-    let mut play = settled(|s| {
+    let mut scenario = stable_scenario(|s| {
         (s.synchronous, s.write_quorum, s.write_quorum_min) = (SynchronousMode::Async, 0, 0);
     });
-    assert_eq!(plain(&play.bench.state().syncs), [any(2, 0, "")]);
-    play.change_to(|s| {
+    assert_eq!(without_seq(&scenario.bench.state().syncs), [any(2, 0, "")]);
+    scenario.change_to(|s| {
         (s.synchronous, s.write_quorum, s.write_quorum_min) = (SynchronousMode::Quorum, 1, 1);
     });
-    assert_eq!(play.setting(), "ANY 1 (\"b\", \"c\")");
-    play.change_to(|s| {
+    assert_eq!(scenario.setting(), "ANY 1 (\"b\", \"c\")");
+    scenario.change_to(|s| {
         (s.synchronous, s.write_quorum, s.write_quorum_min) = (SynchronousMode::Async, 0, 0);
     });
-    assert_eq!(play.setting(), "");
+    assert_eq!(scenario.setting(), "");
 }
 
 #[test]
-fn what_was_promised_by_an_older_specification_is_kept() {
+fn durability_of_the_previous_spec_is_preserved() {
     // The spec is now asynchronous and allows loss, but the configuration in effect is still
     // synchronous, so its read quorum is required.
-    let mut play = settled(|s| s.write_quorum = 1);
-    let change = update(&play.bench, |s| {
+    let mut scenario = stable_scenario(|s| s.write_quorum = 1);
+    let change = update(&scenario.bench, |s| {
         (s.synchronous, s.write_quorum, s.write_quorum_min) = (SynchronousMode::Async, 0, 0);
         s.max_lag_bytes = Some(1 << 30);
     });
-    play.bench.ok(change);
-    play.lose_primary(&[("b", 0)]);
-    let plan = play.leader.plan(&play.bench);
+    scenario.bench.ok(change);
+    scenario.lose_primary(&[("b", 0)]);
+    let plan = scenario.leader.plan(&scenario.bench);
     assert_eq!(plan.proposal, None, "{:?}", plan.findings);
     assert!(rules(&plan).contains(&"takeover.read-quorum"), "{:?}", rules(&plan));
 }

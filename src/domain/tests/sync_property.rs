@@ -9,16 +9,16 @@ use proptest::prelude::*;
 use quorate_types::{Epoch, GuardId, Lsn, MemberName, NodeName, SystemId};
 
 use crate::alarm::{Alarm, AlarmCode};
-use crate::candidate::{Proof, choose};
-use crate::command::{Basis, Change, Grant, Reply};
+use crate::candidate::{GrantProof, choose};
+use crate::command::{Change, CommandReply, Grant, GrantBasis};
 use crate::fixture::{
     self, Bench, SYSTEM, TERM, activation, grant, guard, holder, m, numbered, promotion, sealed,
     spec,
 };
 use crate::lineage::Lineage;
-use crate::observation::{Sealed, Sequence};
-use crate::state::{CloseReason, Outcome, Phase, SynchronousMode, Tags};
-use crate::sync::{SyncConfig, to_cover, uncovered, unsilenced};
+use crate::observation::{ReportSequence, SealedState};
+use crate::state::{CloseReason, ClusterPhase, OperationOutcome, SynchronousMode, Tags};
+use crate::sync::{SyncConfig, configs_to_cover, still_able_to_commit, uncovered};
 
 /// Member names, in bit mask order.
 pub const NAMES: [&str; 7] = ["a", "b", "c", "d", "e", "f", "g"];
@@ -55,30 +55,30 @@ pub fn bits<'a>(members: impl IntoIterator<Item = &'a MemberName>) -> u8 {
 pub fn config(epoch: u64, w: u32, members: BTreeSet<MemberName>) -> SyncConfig {
     let w = w.min(members.len() as u32);
     let members = if w == 0 { BTreeSet::new() } else { members };
-    let mut made = SyncConfig { w, members, ..fixture::any(epoch, 0, "") };
-    if w > 0 && made.members.len().is_multiple_of(2) {
-        made.order = made.members.iter().rev().cloned().collect();
+    let mut sync = SyncConfig { w, members, ..fixture::any(epoch, 0, "") };
+    if w > 0 && sync.members.len().is_multiple_of(2) {
+        sync.order = sync.members.iter().rev().cloned().collect();
     }
-    made
+    sync
 }
 
 /// Checks from first principles whether the evidence contains every commit that `w` of `n`
 /// acknowledged in `epoch`: either it intersects every set of `w` members, or one member is known
 /// to have all commits.
-fn holds_all(epoch: Epoch, w: u32, n: u8, evidence: &[Sealed]) -> bool {
+fn contains_all_commits(epoch: Epoch, w: u32, n: u8, evidence: &[SealedState]) -> bool {
     let read = bits(evidence.iter().map(|s| &s.member));
-    let witness = |s: &Sealed| s.wal_epoch > epoch || (s.held.0 != 0 && s.held >= epoch);
+    let witness = |s: &SealedState| s.wal_epoch > epoch || (s.held.0 != 0 && s.held >= epoch);
     let write_sets = (0..128u8).filter(|set| set & !n == 0 && set.count_ones() == w);
     evidence.iter().any(witness) || write_sets.map(|set| set & read).all(|met| met != 0)
 }
 
 /// Checks whether the evidence contains all acknowledged commits, for every mixture of an epoch's
 /// configurations that the primary's walsenders could have used.
-pub fn covered_by_brute_force(in_force: &[SyncConfig], evidence: &[Sealed]) -> bool {
+pub fn covered_by_brute_force(in_force: &[SyncConfig], evidence: &[SealedState]) -> bool {
     let epochs: BTreeSet<Epoch> = in_force.iter().map(|c| c.epoch).collect();
     epochs.into_iter().all(|epoch| {
         let of_epoch: Vec<&SyncConfig> = in_force.iter().filter(|c| c.epoch == epoch).collect();
-        mixtures(&of_epoch).into_iter().all(|(w, n)| holds_all(epoch, w, n, evidence))
+        mixtures(&of_epoch).into_iter().all(|(w, n)| contains_all_commits(epoch, w, n, evidence))
     })
 }
 
@@ -93,12 +93,12 @@ fn mixtures(configs: &[&SyncConfig]) -> Vec<(u32, u8)> {
     sets.map(mixture).collect()
 }
 
-fn covered(in_force: &[SyncConfig], evidence: &[Sealed]) -> bool {
+fn covered(in_force: &[SyncConfig], evidence: &[SealedState]) -> bool {
     uncovered(in_force, &evidence.iter().collect::<Vec<_>>()).is_empty()
 }
 
 /// Builds sealed members that were never primary and whose WAL ends in `wal_epoch`.
-fn plain(bits: u8, wal_epoch: u64) -> Vec<Sealed> {
+fn sealed_standbys(bits: u8, wal_epoch: u64) -> Vec<SealedState> {
     subset(bits).iter().map(|x| sealed(x.as_str(), 99, wal_epoch, 100)).collect()
 }
 
@@ -108,15 +108,15 @@ fn any_config(epoch: impl Strategy<Value = u64>) -> impl Strategy<Value = SyncCo
 
 /// Generates evidence for a subset of the members. Few are former primaries, and few have WAL of a
 /// recent epoch.
-fn any_evidence() -> impl Strategy<Value = Vec<Sealed>> {
+fn any_evidence() -> impl Strategy<Value = Vec<SealedState>> {
     let one = (
         any::<bool>(),
         prop_oneof![8 => Just(0u64), 1 => 1u64..8],
         prop_oneof![8 => Just(1u64), 1 => 2u64..8],
     );
     vec(one, NAMES.len()).prop_map(|list| {
-        let there = NAMES.iter().zip(list).filter(|(_, (there, _, _))| *there);
-        there.map(|(name, (_, held, wal))| holder(name, 99, wal, 100, held)).collect()
+        let present = NAMES.iter().zip(list).filter(|(_, (present, _, _))| *present);
+        present.map(|(name, (_, held, wal))| holder(name, 99, wal, 100, held)).collect()
     })
 }
 
@@ -126,7 +126,7 @@ proptest! {
     /// `unsilenced` is empty exactly when no mixture has W unsealed standbys that could acknowledge
     /// a commit. The read quorum then holds too.
     #[test]
-    fn silence_is_what_brute_force_says(
+    fn ack_blocking_matches_brute_force(
         in_force in vec(any_config(3u64..6), 1..5), evidence in any_evidence(),
     ) {
         let read = bits(evidence.iter().map(|s| &s.member));
@@ -134,26 +134,26 @@ proptest! {
             (0..128u8).any(|set| set & !n == 0 && set & read == 0 && set.count_ones() == w)
         };
         let epochs: BTreeSet<Epoch> = in_force.iter().map(|c| c.epoch).collect();
-        let speaks = epochs.into_iter().any(|epoch| {
+        let can_acknowledge = epochs.into_iter().any(|epoch| {
             let of_epoch: Vec<_> = in_force.iter().filter(|c| c.epoch == epoch).collect();
             mixtures(&of_epoch).into_iter().any(acknowledges)
         });
-        let left = unsilenced(&in_force, &evidence.iter().collect::<Vec<_>>());
-        prop_assert_eq!(!left.is_empty(), speaks);
-        prop_assert!(speaks || covered(&in_force, &evidence));
+        let left = still_able_to_commit(&in_force, &evidence.iter().collect::<Vec<_>>());
+        prop_assert_eq!(!left.is_empty(), can_acknowledge);
+        prop_assert!(can_acknowledge || covered(&in_force, &evidence));
     }
 
-    /// `to_cover` and `uncovered` agree with the definition of an acknowledged commit.
+    /// `configs_to_cover` and `uncovered` agree with the definition of an acknowledged commit.
     #[test]
-    fn coverage_is_what_brute_force_says(
+    fn coverage_matches_brute_force(
         in_force in vec(any_config(3u64..6), 1..5), evidence in any_evidence(),
     ) {
         let read = bits(evidence.iter().map(|s| &s.member));
-        let alone = |c: &SyncConfig| holds_all(c.epoch, c.w, bits(&c.members), &evidence);
+        let alone = |c: &SyncConfig| contains_all_commits(c.epoch, c.w, bits(&c.members), &evidence);
         prop_assert_eq!(
             covered(&in_force, &evidence), covered_by_brute_force(&in_force, &evidence)
         );
-        let all = to_cover(&in_force);
+        let all = configs_to_cover(&in_force);
         prop_assert_eq!(&all[..in_force.len()], &in_force[..], "those in force come first");
         let uncovered = uncovered(&in_force, &evidence.iter().collect::<Vec<_>>());
         let wanted: Vec<&SyncConfig> = all.iter().filter(|c| !alone(c)).collect();
@@ -164,7 +164,7 @@ proptest! {
             prop_assert_eq!(found.have, (n & read).count_ones() as usize);
             // `need` is the smallest count for which any choice of members is enough.
             let enough = |k: u32| (0..128u8).filter(|r| r & !n == 0 && r.count_ones() == k)
-                .all(|r| holds_all(found.config.epoch, found.config.w, n, &plain(r, 1)));
+                .all(|r| contains_all_commits(found.config.epoch, found.config.w, n, &sealed_standbys(r, 1)));
             let need = (1..=n.count_ones()).find(|k| enough(*k)).map(|k| k as usize);
             prop_assert_eq!(found.need, need, "{}", found.config);
         }
@@ -173,15 +173,15 @@ proptest! {
     /// Evidence that covers the newer configuration also covers those it implies. Where there is no
     /// implication, a counterexample exists, so the list of configurations in force is minimal.
     #[test]
-    fn implied_is_what_brute_force_says(
+    fn implication_matches_brute_force(
         older in any_config(3u64..6), newer in any_config(3u64..6),
     ) {
-        let both = |evidence: &[Sealed]| {
-            let one = |c: &SyncConfig| holds_all(c.epoch, c.w, bits(&c.members), evidence);
+        let both = |evidence: &[SealedState]| {
+            let one = |c: &SyncConfig| contains_all_commits(c.epoch, c.w, bits(&c.members), evidence);
             !one(&newer) || one(&older)
         };
         let always = (0..128u8).all(|r| {
-            let mut evidence = plain(r, 1);
+            let mut evidence = sealed_standbys(r, 1);
             both(&evidence) && (1..8u64).all(|e| {
                 evidence.push(holder("x", 99, 1, 100, e));
                 let held = both(&evidence);
@@ -203,7 +203,7 @@ proptest! {
 /// One generated tenure: the grantee, its first synchronous configuration, later changes, and
 /// whether it became active before it ended.
 #[derive(Debug, Clone)]
-struct Leadership {
+struct GeneratedTenure {
     to: usize,
     first: (u32, u8),
     changes: Vec<(u32, u8)>,
@@ -211,11 +211,11 @@ struct Leadership {
     finished: bool,
 }
 
-fn leadership() -> impl Strategy<Value = Leadership> {
+fn any_tenure() -> impl Strategy<Value = GeneratedTenure> {
     let one = (0u32..=4, 0u8..32);
     let activity = prop_oneof![3 => Just(false), 1 => Just(true)];
     (0usize..5, one.clone(), vec(one, 0..3), activity, any::<bool>()).prop_map(
-        |(to, first, changes, active, finished)| Leadership {
+        |(to, first, changes, active, finished)| GeneratedTenure {
             to,
             first,
             changes,
@@ -226,7 +226,7 @@ fn leadership() -> impl Strategy<Value = Leadership> {
 }
 
 /// Builds a change to the valid configuration of the current epoch that is closest to (`w`, `n`).
-fn begin(bench: &Bench, w: u32, n: u8) -> Change {
+fn begin_sync_change(bench: &Bench, w: u32, n: u8) -> Change {
     let state = bench.state();
     let primary = state.tenure.as_ref().map_or(0, |t| bit(&t.member));
     let to = config(state.epoch.0, w, subset(n & !primary));
@@ -237,24 +237,24 @@ fn begin(bench: &Bench, w: u32, n: u8) -> Change {
     }
 }
 
-fn finish(bench: &Bench) -> Change {
+fn finish_sync_change(bench: &Bench) -> Change {
     let state = bench.state();
     Change::FinishSyncChange { expect_epoch: state.epoch, expect_syncs: state.syncs.clone() }
 }
 
 /// Asserts that evidence covering the configurations in force also covers every past configuration
 /// that no barrier has ended.
-fn nothing_is_forgotten(bench: &Bench, ghost: &[SyncConfig], trace: &[String]) {
+fn assert_history_covered(bench: &Bench, history: &[SyncConfig], trace: &[String]) {
     let in_force = &bench.state().syncs;
     let last = bench.state().epoch.0;
-    let check = |evidence: &[Sealed]| {
+    let check = |evidence: &[SealedState]| {
         assert!(
-            !covered(in_force, evidence) || covered_by_brute_force(ghost, evidence),
-            "{evidence:?} covers {in_force:?}, but not {ghost:?}, after {trace:#?}"
+            !covered(in_force, evidence) || covered_by_brute_force(history, evidence),
+            "{evidence:?} covers {in_force:?}, but not {history:?}, after {trace:#?}"
         );
     };
     for read in 0..32u8 {
-        let mut evidence = plain(read, 1);
+        let mut evidence = sealed_standbys(read, 1);
         check(&evidence);
         evidence.push(holder("x", 99, 1, 100, last.saturating_sub(1)));
         check(&evidence);
@@ -272,11 +272,11 @@ proptest! {
     /// and whatever their configurations were. Only a barrier (activation, or the end of a change)
     /// ends a configuration.
     #[test]
-    fn a_grant_drops_only_what_is_implied(
-        w in 1u32..=4, leaderships in vec(leadership(), 1..6),
+    fn grant_drops_only_implied_configs(
+        w in 1u32..=4, leaderships in vec(any_tenure(), 1..6),
     ) {
         let mut bench = Bench::active("a b c d e", w);
-        let mut ghost = bench.state().syncs.clone();
+        let mut history = bench.state().syncs.clone();
         let mut trace = Vec::new();
         for next in leaderships {
             trace.push(format!("{next:?}"));
@@ -290,46 +290,46 @@ proptest! {
             }
             let first = config(epoch + 1, next.first.0, subset(next.first.1 & !(1 << next.to)));
             bench.ok(grant(&bench, to, evidence, first));
-            ghost.push(bench.state().syncs.last().unwrap().clone());
-            nothing_is_forgotten(&bench, &ghost, &trace);
+            history.push(bench.state().syncs.last().unwrap().clone());
+            assert_history_covered(&bench, &history, &trace);
             if next.active {
                 bench.ok(promotion(&bench, 100 * (epoch + 1)));
                 bench.ok(activation(&bench));
-                ghost.drain(..ghost.len() - 1);
+                history.drain(..history.len() - 1);
             }
             for (w, n) in next.changes {
-                bench.ok(begin(&bench, w, n));
-                ghost.push(bench.state().syncs.last().unwrap().clone());
-                nothing_is_forgotten(&bench, &ghost, &trace);
+                bench.ok(begin_sync_change(&bench, w, n));
+                history.push(bench.state().syncs.last().unwrap().clone());
+                assert_history_covered(&bench, &history, &trace);
             }
-            if next.finished && next.active && ghost.len() > 1 {
-                bench.ok(finish(&bench));
-                ghost.drain(..ghost.len() - 1);
+            if next.finished && next.active && history.len() > 1 {
+                bench.ok(finish_sync_change(&bench));
+                history.drain(..history.len() - 1);
             }
-            nothing_is_forgotten(&bench, &ghost, &trace);
+            assert_history_covered(&bench, &history, &trace);
         }
     }
 
     /// During a change, a walsender may use any configuration since the last barrier, and the
     /// server any mixture of them. There are never W members outside an accepted read quorum.
     #[test]
-    fn read_quorums_meet_whatever_a_walsender_has(
+    fn read_quorums_intersect_every_walsender_config(
         list in 2usize..=7, w in 1u32..=4, steps in vec((0u8..4, 0u32..=4, 0u8..128), 1..8),
     ) {
         let mut bench = Bench::active(&NAMES[..list].join(" "), w.min(list as u32 - 1));
-        let everybody = (1u16 << list) as u8 - 1;
+        let all_members = (1u16 << list) as u8 - 1;
         let mut walsenders = bench.state().syncs.clone();
         for (kind, w, n) in steps {
             if kind == 0 {
-                bench.run(finish(&bench));
+                bench.run(finish_sync_change(&bench));
                 walsenders.drain(..walsenders.len() - 1);
             } else if walsenders.len() < 4 {
-                bench.ok(begin(&bench, w, n & everybody));
+                bench.ok(begin_sync_change(&bench, w, n & all_members));
                 walsenders.push(bench.state().syncs.last().unwrap().clone());
             }
             let mixed = mixtures(&walsenders.iter().collect::<Vec<_>>());
-            for read in 0..=everybody {
-                if !covered(&bench.state().syncs, &plain(read, 1)) {
+            for read in 0..=all_members {
+                if !covered(&bench.state().syncs, &sealed_standbys(read, 1)) {
                     continue;
                 }
                 for (w, n) in &mixed {
@@ -347,18 +347,18 @@ proptest! {
 /// A random command. The `right` flags select which of its expected values match the current state.
 /// The others are arbitrary.
 #[derive(Debug, Clone)]
-struct Garbage {
+struct RandomCommand {
     kind: u8,
     right: (bool, bool, bool),
-    who: usize,
+    member_index: usize,
     number: u64,
     w: u32,
     n: u8,
-    evidence: Vec<Sealed>,
+    evidence: Vec<SealedState>,
     flag: bool,
 }
 
-fn garbage() -> impl Strategy<Value = Garbage> {
+fn any_command() -> impl Strategy<Value = RandomCommand> {
     let right = prop_oneof![4 => Just(true), 1 => Just(false)];
     let number = prop_oneof![8 => 0u64..8, 1 => Just(u64::from(u32::MAX) - 1), 1 => Just(u64::MAX)];
     let w = prop_oneof![8 => 0u32..=4, 1 => Just(u32::MAX)];
@@ -373,10 +373,10 @@ fn garbage() -> impl Strategy<Value = Garbage> {
         evidence,
         any::<bool>(),
     )
-        .prop_map(|(kind, right, who, number, w, n, evidence, flag)| Garbage {
+        .prop_map(|(kind, right, who, number, w, n, evidence, flag)| RandomCommand {
             kind,
             right,
-            who,
+            member_index: who,
             number,
             w,
             n,
@@ -385,13 +385,13 @@ fn garbage() -> impl Strategy<Value = Garbage> {
         })
 }
 
-impl Garbage {
+impl RandomCommand {
     fn change(&self, bench: &Bench) -> Change {
         let Some(state) = bench.control.clusters.values().next() else {
             return Change::CreateCluster { spec: spec("a b", SynchronousMode::Quorum, self.w) };
         };
         let name = |i: usize| m(NAMES.get(i).unwrap_or(&"stranger"));
-        let pick = name(self.who);
+        let pick = name(self.member_index);
         let tenure = state.tenure.as_ref();
         let expect_epoch = if self.right.0 { state.epoch } else { Epoch(self.number) };
         let expect_syncs = match (self.right.1, self.flag) {
@@ -413,8 +413,11 @@ impl Garbage {
         match self.kind {
             0 | 1 => Change::RegisterMember {
                 member: pick.clone(),
-                node: NodeName::new(format!("node-{}", if self.right.0 { self.who } else { 0 }))
-                    .unwrap(),
+                node: NodeName::new(format!(
+                    "node-{}",
+                    if self.right.0 { self.member_index } else { 0 }
+                ))
+                .unwrap(),
                 address: format!("{}:5432", if self.right.1 { pick.as_str() } else { "x" }),
                 agent_address: None,
                 priority: self.w as i32,
@@ -425,10 +428,10 @@ impl Garbage {
                 },
                 system_id: self.flag.then_some(at),
             },
-            2 => Change::BeginBootstrap { member: name(self.who % 3) },
+            2 => Change::BeginBootstrap { member: name(self.member_index % 3) },
             3 => Change::FinishBootstrap {
                 member: match &state.phase {
-                    Phase::Bootstrapping { member } => member.clone(),
+                    ClusterPhase::Bootstrapping { member } => member.clone(),
                     _ => pick,
                 },
                 system_id: at,
@@ -445,11 +448,13 @@ impl Garbage {
                 let next = Epoch(state.epoch.0 + 1);
                 let mut evidence = self.evidence.clone();
                 if self.right.0 {
-                    evidence.retain(|s| state.members.get(&s.member).is_some_and(|x| x.may_lead()));
+                    evidence.retain(|s| {
+                        state.members.get(&s.member).is_some_and(|x| x.is_promotable())
+                    });
                     evidence.iter_mut().for_each(|s| s.held = s.held.min(state.epoch));
                     evidence.iter_mut().for_each(|s| s.wal_epoch = s.wal_epoch.min(state.epoch));
                 }
-                let chosen = choose(state, &evidence, None, Proof::Quorum).ok();
+                let chosen = choose(state, &evidence, None, GrantProof::Quorum).ok();
                 let member = chosen.map_or(pick, |s| s.member.clone());
                 let members = to
                     .members
@@ -467,9 +472,9 @@ impl Garbage {
                     },
                     member,
                     basis: if tenure.is_some_and(|t| t.stopped) && self.right.0 {
-                        Basis::Stopped
+                        GrantBasis::Stopped
                     } else {
-                        Basis::Expired { term: if self.right.1 { TERM } else { self.number } }
+                        GrantBasis::Expired { term: if self.right.1 { TERM } else { self.number } }
                     },
                     evidence,
                     sync: SyncConfig { epoch: next, seq, ..to },
@@ -504,12 +509,12 @@ impl Garbage {
             },
             21 => Change::NoteHealth {
                 member: pick,
-                alarms: vec![Alarm::new(AlarmCode::SpaceLow, "é".repeat(300)); self.who],
+                alarms: vec![Alarm::new(AlarmCode::SpaceLow, "é".repeat(300)); self.member_index],
                 notices: Vec::new(),
-                upto: Sequence { run: 1, number: self.number },
+                upto: ReportSequence { run: 1, number: self.number },
             },
             _ => {
-                let outcome = Outcome::Failed { why: "x".repeat(600) };
+                let outcome = OperationOutcome::Failed { why: "x".repeat(600) };
                 Change::FinishOperation { operation: id, outcome }
             }
         }
@@ -518,7 +523,7 @@ impl Garbage {
 
 /// Returns the preconditions of a command: the epoch, the configurations in force, and the lease
 /// holder's guard.
-fn asked(change: &Change) -> (Option<Epoch>, Option<&[SyncConfig]>, Option<&GuardId>) {
+fn preconditions(change: &Change) -> (Option<Epoch>, Option<&[SyncConfig]>, Option<&GuardId>) {
     match change {
         Change::Close { expect_epoch, .. }
         | Change::RecordStop { expect_epoch }
@@ -546,7 +551,7 @@ proptest! {
     /// byte for byte, and the invariants hold afterward. `Bench::run` checks all three.
     #[test]
     fn apply_is_total_and_atomic(
-        start in 0u8..4, w in 0u32..=4, commands in vec(garbage(), 1..40),
+        start in 0u8..4, w in 0u32..=4, commands in vec(any_command(), 1..40),
     ) {
         let mut bench = match start {
             0 => Bench::empty(),
@@ -558,12 +563,12 @@ proptest! {
             let change = command.change(&bench);
             let before = bench.control.clusters.values().next().cloned();
             let reply = bench.run(change.clone());
-            if !matches!(reply, Reply::Applied { .. }) {
+            if !matches!(reply, CommandReply::Applied { .. }) {
                 continue;
             }
             let Some(before) = before else { continue };
             // A command is applied only if its preconditions match the current state.
-            let (epoch, syncs, holder) = asked(&change);
+            let (epoch, syncs, holder) = preconditions(&change);
             prop_assert!(epoch.is_none_or(|e| e == before.epoch), "{change:?}");
             prop_assert!(syncs.is_none_or(|s| s == before.syncs), "{change:?}");
             let tenure = before.tenure.as_ref();

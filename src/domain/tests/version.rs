@@ -5,38 +5,38 @@ use quorate_types::Epoch;
 
 use crate::command::Change;
 use crate::fixture::{
-    Bench, Leader, any, grant, holder, m, names, primary, promotion, rules, sealed, sealed_report,
-    standby,
+    Bench, TestLeader, any, grant, holder, m, names, primary, promotion, rules, sealed,
+    sealed_report, standby,
 };
-use crate::level::Level;
-use crate::observation::{About, Report};
-use crate::plan::tests::{ended, settled};
-use crate::plan::{OperationProblem, PROMOTION_DEADLINE, failover_check, switchover_check};
+use crate::level::FeatureLevel;
+use crate::observation::{MemberReport, NodeInfo};
+use crate::plan::tests::{ended_report, healthy_cluster};
+use crate::plan::{OperationProblem, PROMOTION_DEADLINE, check_failover, check_switchover};
 use crate::state::CloseReason;
 use crate::sync::SyncConfig;
 
 /// Converts a report into one from an agent that predates the active feature level.
-fn old(report: Report) -> Report {
-    Report { about: About::default(), ..report }
+fn outdated(report: MemberReport) -> MemberReport {
+    MemberReport { about: NodeInfo::default(), ..report }
 }
 
 /// Builds a cluster that is active in epoch 2 with primary `a`, at the second feature level.
-fn raised(list: &str, w: u32) -> (Bench, Leader) {
-    let (bench, mut leader) = settled(list, w);
-    leader.observed.level = Level::SECOND;
+fn at_second_level(list: &str, w: u32) -> (Bench, TestLeader) {
+    let (bench, mut leader) = healthy_cluster(list, w);
+    leader.observed.level = FeatureLevel::SECOND;
     (bench, leader)
 }
 
-fn gives_up(change: Option<Change>) -> bool {
+fn closes_epoch(change: Option<Change>) -> bool {
     matches!(change, Some(Change::Close { reason: CloseReason::GivenUp, stopped: false, .. }))
 }
 
 #[test]
-fn it_confirms_no_commit() {
-    let (bench, mut leader) = raised("a b c", 1);
+fn outdated_member_is_not_a_synchronous_standby() {
+    let (bench, mut leader) = at_second_level("a b c", 1);
     let syncs = bench.state().syncs.clone();
-    leader.hears("a", primary("a", 2, "b c", Some(&syncs)));
-    leader.hears("b", standby("b", 2, 500)).hears("c", old(standby("c", 2, 500)));
+    leader.receive("a", primary("a", 2, "b c", Some(&syncs)));
+    leader.receive("b", standby("b", 2, 500)).receive("c", outdated(standby("c", 2, 500)));
     let plan = leader.plan(&bench);
     match &plan.proposal {
         Some(Change::BeginSyncChange { to, .. }) => assert_eq!(to.members, names("b")),
@@ -47,17 +47,17 @@ fn it_confirms_no_commit() {
     let (mut bench, change) = (bench, plan.proposal.unwrap());
     bench.ok(change);
     let syncs = bench.state().syncs.clone();
-    leader.hears("a", primary("a", 2, "b c", Some(&syncs)));
+    leader.receive("a", primary("a", 2, "b c", Some(&syncs)));
     let finish = leader.plan(&bench).proposal.unwrap();
     assert!(matches!(finish, Change::FinishSyncChange { .. }), "{finish:?}");
     bench.ok(finish);
-    leader.pass_ms(60_000);
+    leader.advance_ms(60_000);
     leader.renewed(2);
     let syncs = bench.state().syncs.clone();
-    leader.hears("a", primary("a", 2, "b c", Some(&syncs)));
-    leader.hears("b", standby("b", 2, 500)).hears("c", old(standby("c", 2, 500)));
+    leader.receive("a", primary("a", 2, "b c", Some(&syncs)));
+    leader.receive("b", standby("b", 2, 500)).receive("c", outdated(standby("c", 2, 500)));
     assert_eq!(leader.plan(&bench).proposal, None);
-    leader.hears("c", standby("c", 2, 500));
+    leader.receive("c", standby("c", 2, 500));
     match leader.plan(&bench).proposal {
         Some(Change::BeginSyncChange { to, .. }) => assert_eq!(to.members, names("b c")),
         other => panic!("{other:?}"),
@@ -65,59 +65,59 @@ fn it_confirms_no_commit() {
 }
 
 #[test]
-fn it_is_granted_nothing_and_proves_nothing() {
-    let (mut bench, mut leader) = raised("a b c", 1);
-    leader.hears("a", ended("a", 2, true));
+fn outdated_member_gets_no_grant_and_is_not_evidence() {
+    let (mut bench, mut leader) = at_second_level("a b c", 1);
+    leader.receive("a", ended_report("a", 2, true));
     let change = leader.plan(&bench).proposal;
     bench.ok(change.unwrap());
-    let hear = |leader: &mut Leader| {
-        leader.hears("b", old(sealed_report(&sealed("b", 3, 2, 900))));
-        leader.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
+    let send_reports = |leader: &mut TestLeader| {
+        leader.receive("b", outdated(sealed_report(&sealed("b", 3, 2, 900))));
+        leader.receive("c", sealed_report(&sealed("c", 3, 2, 500)));
     };
-    hear(&mut leader);
+    send_reports(&mut leader);
     let plan = leader.plan(&bench);
     assert_eq!(plan.proposal, None);
     assert_eq!(rules(&plan), ["member.version", "takeover.read-quorum"]);
-    leader.hears("a", sealed_report(&holder("a", 3, 2, 900, 2)));
-    hear(&mut leader);
+    leader.receive("a", sealed_report(&holder("a", 3, 2, 900, 2)));
+    send_reports(&mut leader);
     let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
     assert_eq!(grant.member, m("a"));
     assert!(grant.evidence.iter().all(|s| s.member != m("b")));
     assert_eq!(grant.sync.members, names("c"));
     // After an upgrade, the member is eligible again.
-    leader.hears("b", sealed_report(&sealed("b", 3, 2, 901)));
+    leader.receive("b", sealed_report(&sealed("b", 3, 2, 901)));
     let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
     assert_eq!(grant.member, m("b"));
 }
 
 #[test]
-fn it_does_not_stay_primary_where_another_can_lead() {
-    let (bench, mut leader) = raised("a b c", 1);
+fn outdated_primary_is_replaced_when_possible() {
+    let (bench, mut leader) = at_second_level("a b c", 1);
     let holder = primary("a", 2, "b c", Some(&bench.state().syncs));
-    leader.hears("a", old(holder)).hears("b", standby("b", 2, 500));
-    leader.hears("c", old(standby("c", 2, 500)));
+    leader.receive("a", outdated(holder)).receive("b", standby("b", 2, 500));
+    leader.receive("c", outdated(standby("c", 2, 500)));
     let plan = leader.plan(&bench);
     assert_eq!(rules(&plan)[..2], ["member.version"; 2]);
-    assert!(!gives_up(plan.proposal), "b alone proves nothing");
-    leader.hears("c", standby("c", 2, 500));
-    assert!(gives_up(leader.plan(&bench).proposal));
+    assert!(!closes_epoch(plan.proposal), "b alone proves nothing");
+    leader.receive("c", standby("c", 2, 500));
+    assert!(closes_epoch(leader.plan(&bench).proposal));
 }
 
 #[test]
-fn it_is_no_target() {
-    let (bench, mut leader) = raised("a b c", 1);
-    leader.hears("a", primary("a", 2, "b c", Some(&bench.state().syncs)));
-    leader.hears("b", old(standby("b", 2, 500))).hears("c", standby("c", 2, 500));
-    let (state, seen, b) = (bench.state(), &leader.observed, m("b"));
-    let why = || vec![OperationProblem::Outdated(m("b"))];
-    assert_eq!(switchover_check(state, seen, Some(&b), leader.now), Err(why()));
-    assert_eq!(switchover_check(state, seen, None, leader.now), Ok(m("c")));
-    assert_eq!(failover_check(state, seen, None, Some(&b), true, leader.now), Err(why()));
+fn outdated_member_is_not_a_switchover_or_failover_target() {
+    let (bench, mut leader) = at_second_level("a b c", 1);
+    leader.receive("a", primary("a", 2, "b c", Some(&bench.state().syncs)));
+    leader.receive("b", outdated(standby("b", 2, 500))).receive("c", standby("c", 2, 500));
+    let (state, observed, b) = (bench.state(), &leader.observed, m("b"));
+    let problems = || vec![OperationProblem::Outdated(m("b"))];
+    assert_eq!(check_switchover(state, observed, Some(&b), leader.now), Err(problems()));
+    assert_eq!(check_switchover(state, observed, None, leader.now), Ok(m("c")));
+    assert_eq!(check_failover(state, observed, None, Some(&b), true, leader.now), Err(problems()));
 }
 
 #[test]
-fn a_promoted_member_that_is_never_confirmed_though_all_stream_gives_way() {
-    let (mut bench, mut leader) = settled("a b c", 1);
+fn promoted_member_stuck_at_barrier_is_replaced() {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     bench.close(CloseReason::Crashed, true);
     let both = vec![sealed("b", 3, 2, 500), sealed("c", 3, 2, 500)];
     let change = grant(&bench, "b", both, any(3, 1, "a c"));
@@ -125,12 +125,12 @@ fn a_promoted_member_that_is_never_confirmed_though_all_stream_gives_way() {
     let change = promotion(&bench, 500);
     bench.ok(change);
     leader.plan(&bench);
-    let wait = |leader: &mut Leader, confirmed: Option<&[SyncConfig]>, streaming| {
-        leader.pass_ms(PROMOTION_DEADLINE.as_millis() as u64);
+    let wait = |leader: &mut TestLeader, acknowledged: Option<&[SyncConfig]>, streaming| {
+        leader.advance_ms(PROMOTION_DEADLINE.as_millis() as u64);
         leader.renewed(3);
-        leader.hears("a", standby("a", 3, 600)).hears("c", standby("c", 3, 600));
-        leader.hears("b", primary("b", 3, streaming, confirmed));
-        gives_up(leader.plan(&bench).proposal)
+        leader.receive("a", standby("a", 3, 600)).receive("c", standby("c", 3, 600));
+        leader.receive("b", primary("b", 3, streaming, acknowledged));
+        closes_epoch(leader.plan(&bench).proposal)
     };
     assert!(!wait(&mut leader, None, ""), "they may be rewound for long");
     assert!(!wait(&mut leader, None, "c"), "it has only just come");
@@ -138,7 +138,7 @@ fn a_promoted_member_that_is_never_confirmed_though_all_stream_gives_way() {
     assert!(!wait(&mut leader, Some(&all), "c"), "it is through");
     assert!(wait(&mut leader, None, "c"));
     // If no other member can be promoted, the leader keeps waiting.
-    leader.hears("a", ended("a", 2, true)).hears("c", ended("c", 2, true));
-    assert!(!gives_up(leader.plan(&bench).proposal));
+    leader.receive("a", ended_report("a", 2, true)).receive("c", ended_report("c", 2, true));
+    assert!(!closes_epoch(leader.plan(&bench).proposal));
     assert_eq!(bench.state().epoch, Epoch(3));
 }

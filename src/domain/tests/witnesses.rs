@@ -5,47 +5,47 @@ use quorate_types::{Epoch, Lsn};
 
 use crate::command::Change;
 use crate::fixture::{
-    Bench, Leader, holder, m, names, primary, report, sealed, sealed_report, standby,
+    Bench, TestLeader, holder, m, names, primary, report, sealed, sealed_report, standby,
 };
 use crate::flushed::record_end;
-use crate::level::Level;
-use crate::observation::{Condition, Report};
-use crate::plan::tests::{grantee, settled};
+use crate::level::FeatureLevel;
+use crate::observation::{MemberCondition, MemberReport};
+use crate::plan::tests::{grantee, healthy_cluster};
 use crate::state::CloseReason;
 
-fn hear(leader: &mut Leader, name: &str, mut report: Report) {
-    report.about.level = Level::SECOND;
-    leader.hears(name, report);
+fn send_report(leader: &mut TestLeader, name: &str, mut report: MemberReport) {
+    report.about.level = FeatureLevel::SECOND;
+    leader.receive(name, report);
 }
 
 /// The primary reports that `b` has flushed up to `lsn`.
-fn acknowledge(bench: &Bench, leader: &mut Leader, lsn: u64) {
+fn acknowledge(bench: &Bench, leader: &mut TestLeader, lsn: u64) {
     let mut report = primary("a", 2, "b c", Some(&bench.state().syncs));
-    let Condition::Primary(view) = &mut report.condition else { panic!("a primary") };
+    let MemberCondition::Primary(view) = &mut report.condition else { panic!("a primary") };
     view.flushed = Lsn(lsn);
     view.standbys.get_mut(&m("b")).unwrap().flushed = Lsn(lsn);
     leader.renewed(2);
-    hear(leader, "a", report);
+    send_report(leader, "a", report);
 }
 
-fn started() -> (Bench, Leader) {
-    let (bench, mut leader) = settled("a b c", 1);
-    leader.observed.level = Level::SECOND;
-    leader.observed.note_state(bench.state(), leader.now);
+fn started() -> (Bench, TestLeader) {
+    let (bench, mut leader) = healthy_cluster("a b c", 1);
+    leader.observed.level = FeatureLevel::SECOND;
+    leader.observed.observe_state(bench.state(), leader.now);
     (bench, leader)
 }
 
 /// Builds a cluster whose primary failed after reporting `b` at `acknowledged`, with `b` sealed at
 /// `lsn`.
-fn failed(acknowledged: u64, lsn: u64) -> (Bench, Leader) {
+fn failed(acknowledged: u64, lsn: u64) -> (Bench, TestLeader) {
     let (mut bench, mut leader) = started();
     acknowledge(&bench, &mut leader, acknowledged);
     bench.close(CloseReason::LeaseLost, false);
     bench.ok(Change::RecordStop { expect_epoch: Epoch(2) });
     leader.plan(&bench);
-    leader.pass_ms(10_000);
-    hear(&mut leader, "b", sealed_report(&sealed("b", 3, 2, lsn)));
-    hear(&mut leader, "c", sealed_report(&sealed("c", 3, 2, 500)));
+    leader.advance_ms(10_000);
+    send_report(&mut leader, "b", sealed_report(&sealed("b", 3, 2, lsn)));
+    send_report(&mut leader, "c", sealed_report(&sealed("c", 3, 2, 500)));
     (bench, leader)
 }
 
@@ -64,7 +64,7 @@ fn a_member_that_moved_backwards_is_no_witness() {
     assert_eq!(plan.proposal, None);
     let explains = plan.findings.iter().any(|f| f.to_string().contains("b: its WAL ends at 0/258"));
     assert!(explains, "{:?}", plan.findings);
-    hear(&mut leader, "a", sealed_report(&holder("a", 3, 2, 900, 2)));
+    send_report(&mut leader, "a", sealed_report(&holder("a", 3, 2, 900, 2)));
     assert_eq!(grantee(leader.plan(&bench).proposal), "a");
 }
 
@@ -85,24 +85,27 @@ fn the_operator_can_fail_over_to_a_member_that_moved_backwards() {
     assert_eq!(grantee(grant.clone()), "b");
     bench.ok(grant.unwrap());
     leader.plan(&bench);
-    assert_eq!(leader.observed.flushed.of(&m("b")), None, "the loss was accepted");
+    assert_eq!(leader.observed.flushed.mark_for(&m("b")), None, "the loss was accepted");
 }
 
-fn disconnected(lsn: u64) -> Report {
+fn disconnected(lsn: u64) -> MemberReport {
     let mut report = standby("b", 2, lsn);
-    let Condition::Standby(view) = &mut report.condition else { panic!("a standby") };
+    let MemberCondition::Standby(view) = &mut report.condition else { panic!("a standby") };
     view.streaming = None;
     report
 }
 
 /// Feeds fifteen seconds of reports. For each second, the arguments give `b`'s own report and its
 /// LSN as seen by the primary.
-fn compare(own: impl Fn(u64) -> Report, acknowledged: impl Fn(u64) -> u64) -> (Bench, Leader) {
+fn compare(
+    own: impl Fn(u64) -> MemberReport,
+    acknowledged: impl Fn(u64) -> u64,
+) -> (Bench, TestLeader) {
     let (bench, mut leader) = started();
     for second in 0..15 {
-        leader.pass_ms(1_000);
-        hear(&mut leader, "b", own(second));
-        hear(&mut leader, "c", standby("c", 2, 500));
+        leader.advance_ms(1_000);
+        send_report(&mut leader, "b", own(second));
+        send_report(&mut leader, "c", standby("c", 2, 500));
         acknowledge(&bench, &mut leader, acknowledged(second));
     }
     (bench, leader)
@@ -110,18 +113,18 @@ fn compare(own: impl Fn(u64) -> Report, acknowledged: impl Fn(u64) -> u64) -> (B
 
 #[test]
 fn an_impersonated_member_leaves_the_synchronous_standbys_until_it_streams() {
-    for own in [disconnected(500), report("b", Condition::Down)] {
+    for own in [disconnected(500), report("b", MemberCondition::Down)] {
         let (bench, mut leader) = compare(|_| own.clone(), |second| 600 + second);
         let proposal = leader.plan(&bench).proposal;
         let Some(Change::BeginSyncChange { to, .. }) = proposal else { panic!("{proposal:?}") };
         assert_eq!(to.members, names("c"));
-        hear(&mut leader, "b", standby("b", 2, 700));
+        send_report(&mut leader, "b", standby("b", 2, 700));
         assert!(!leader.observed.impostors.impersonates(&m("b")));
     }
 }
 
 #[test]
-fn a_receiver_that_is_refused_the_slot_does_not_hide_an_impostor() {
+fn walreceiver_denied_its_slot_does_not_hide_an_impostor() {
     let own = |second: u64| {
         if second.is_multiple_of(2) { standby("b", 2, 500) } else { disconnected(500) }
     };
@@ -135,8 +138,8 @@ fn ordinary_disagreements_are_no_impersonation() {
     for (what, (_, leader)) in [
         ("a walsender outlives its standby", compare(|_| disconnected(500), |_| 600)),
         ("it streams an older timeline", compare(|s| disconnected(550 + s), advancing)),
-        ("it is starting", compare(|_| report("b", Condition::Starting), advancing)),
-        ("it cannot be observed", compare(|_| report("b", Condition::Unknown), advancing)),
+        ("it is starting", compare(|_| report("b", MemberCondition::Starting), advancing)),
+        ("it cannot be observed", compare(|_| report("b", MemberCondition::Unknown), advancing)),
         (
             "it has just reconnected",
             compare(|s| if s < 11 { standby("b", 2, 500) } else { disconnected(500) }, advancing),

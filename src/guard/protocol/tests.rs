@@ -33,12 +33,12 @@ fn requests() -> Vec<Request> {
 }
 
 fn replies() -> Vec<Reply> {
-    let status = Status {
+    let status = GuardStatus {
         guard_id: GuardId::from_bytes([7; 16]),
         guard_pid: 1,
         init_pid: Some(2),
         postmaster_pid: None,
-        tree: TreeState::PostmasterExited(Exit::Signal(9)),
+        tree: TreeState::PostmasterExited(ProcessExit::Signal(9)),
         deadline: Some(BootTime::from_nanos(5)),
         fencing: Some(FencingKind::PidNamespace),
     };
@@ -50,31 +50,31 @@ fn replies() -> Vec<Reply> {
         Reply::Event(TreeState::Idle),
         Reply::Event(TreeState::Starting),
         Reply::Event(TreeState::Running),
-        Reply::Event(TreeState::PostmasterExited(Exit::Code(1))),
+        Reply::Event(TreeState::PostmasterExited(ProcessExit::Code(1))),
         Reply::Event(TreeState::Empty(None)),
-        Reply::Event(TreeState::Empty(Some(Exit::Code(0)))),
+        Reply::Event(TreeState::Empty(Some(ProcessExit::Code(0)))),
     ];
     let refusals = [
-        Refusal::Malformed,
-        Refusal::Unsupported,
-        Refusal::AlreadyStarted,
-        Refusal::NotRunning,
-        Refusal::TreeEnded,
-        Refusal::TreeAlive,
-        Refusal::DeadlinePassed,
-        Refusal::DeadlineTooFar,
-        Refusal::DeadlineBackwards { in_force: BootTime::from_nanos(3) },
-        Refusal::System { errno: 1 },
-        Refusal::NoFencing { pid_namespace: 1, user_namespace: 28, cgroup: 0 },
-        Refusal::Failed { stage: Stage::Clone, errno: 1 },
-        Refusal::Failed { stage: Stage::Exec, errno: 2 },
+        GuardRefusal::Malformed,
+        GuardRefusal::Unsupported,
+        GuardRefusal::AlreadyStarted,
+        GuardRefusal::NotRunning,
+        GuardRefusal::TreeEnded,
+        GuardRefusal::TreeAlive,
+        GuardRefusal::DeadlinePassed,
+        GuardRefusal::DeadlineTooFar,
+        GuardRefusal::DeadlineBackwards { in_force: BootTime::from_nanos(3) },
+        GuardRefusal::System { errno: 1 },
+        GuardRefusal::NoFencing { pid_namespace: 1, user_namespace: 28, cgroup: 0 },
+        GuardRefusal::Failed { stage: StartStage::Clone, errno: 1 },
+        GuardRefusal::Failed { stage: StartStage::Exec, errno: 2 },
     ];
     replies.extend(refusals.map(Reply::Refused));
     replies
 }
 
 #[test]
-fn every_message_survives_the_wire() {
+fn every_message_round_trips() {
     let mut buf = Vec::new();
     for request in requests() {
         request.encode(7, &mut buf);
@@ -87,7 +87,7 @@ fn every_message_survives_the_wire() {
 }
 
 #[test]
-fn a_request_cut_anywhere_or_with_more_bytes_is_malformed() {
+fn truncated_or_oversized_request_is_malformed() {
     let mut buf = Vec::new();
     for request in requests() {
         request.encode(7, &mut buf);
@@ -111,7 +111,7 @@ fn a_reply_of_a_later_version_may_be_longer() {
 }
 
 #[test]
-fn no_single_wrong_byte_panics_a_reader() {
+fn corrupted_byte_never_panics_the_decoder() {
     let mut buf = Vec::new();
     for request in requests() {
         request.encode(7, &mut buf);

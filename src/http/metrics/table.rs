@@ -6,16 +6,16 @@
 
 /// A Prometheus metric type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum MetricKind {
     /// A value that can go up and down.
     Gauge,
     /// A value that only increases, except on a restart.
     Counter,
 }
 
-impl Kind {
+impl MetricKind {
     /// Returns the name used in `# TYPE` lines.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Gauge => "gauge",
             Self::Counter => "counter",
@@ -27,7 +27,7 @@ impl Kind {
 #[derive(Debug, Clone, Copy)]
 pub struct Metric {
     pub name: &'static str,
-    pub kind: Kind,
+    pub kind: MetricKind,
     /// Label names, separated by spaces.
     pub labels: &'static str,
     /// Text of the `# HELP` line.
@@ -35,11 +35,11 @@ pub struct Metric {
 }
 
 const fn gauge(name: &'static str, labels: &'static str, help: &'static str) -> Metric {
-    Metric { name, kind: Kind::Gauge, labels, help }
+    Metric { name, kind: MetricKind::Gauge, labels, help }
 }
 
 const fn counter(name: &'static str, labels: &'static str, help: &'static str) -> Metric {
-    Metric { name, kind: Kind::Counter, labels, help }
+    Metric { name, kind: MetricKind::Counter, labels, help }
 }
 
 /// Patroni's labels for the cluster and the member.
@@ -50,7 +50,7 @@ const X: &str = "cluster proxy";
 const U: &str = "cluster proxy user database";
 
 /// All metrics, in export order.
-pub const TABLE: &[Metric] = &[
+pub const METRICS: &[Metric] = &[
     gauge("patroni_version", P, "Version of Patroni whose interface this is, as a number."),
     gauge("patroni_postgres_running", P, "1 if PostgreSQL runs and answers."),
     gauge("patroni_postmaster_start_time", P, "Start of PostgreSQL, in seconds since 1970."),
@@ -276,17 +276,17 @@ pub const TABLE: &[Metric] = &[
 ];
 
 /// Looks up a metric by name.
-pub(super) fn metric(name: &str) -> Option<&'static Metric> {
-    TABLE.iter().find(|metric| metric.name == name)
+pub(super) fn find_metric(name: &str) -> Option<&'static Metric> {
+    METRICS.iter().find(|metric| metric.name == name)
 }
 
 /// Renders the Markdown table of metrics for the docs.
-pub fn page() -> String {
+pub fn markdown_table() -> String {
     let row = |m: &Metric| {
         let labels: Vec<_> = m.labels.split_whitespace().map(|l| format!("`{l}`")).collect();
         let text = m.help.trim_end_matches('.');
-        format!("| `{}` | {} | {} | {text} |\n", m.name, m.kind.word(), labels.join(", "))
+        format!("| `{}` | {} | {} | {text} |\n", m.name, m.kind.as_str(), labels.join(", "))
     };
-    let rows: String = TABLE.iter().map(row).collect();
+    let rows: String = METRICS.iter().map(row).collect();
     format!("| metric | kind | labels | |\n|---|---|---|---|\n{rows}")
 }

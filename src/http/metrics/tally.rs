@@ -13,7 +13,7 @@ type Counts = BTreeMap<(ClusterName, &'static str), u64>;
 /// Counts closed epochs by cluster and reason, starting at the first call. A history keeps hundreds
 /// of events, so scrapes that are minutes apart miss nothing.
 #[derive(Debug, Default)]
-pub struct Tally(Mutex<Inner>);
+pub struct FailoverCounter(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -34,7 +34,7 @@ const REASONS: [CloseReason; 7] = [
     CloseReason::Unreachable,
 ];
 
-fn word(reason: CloseReason) -> &'static str {
+fn reason_label(reason: CloseReason) -> &'static str {
     match reason {
         CloseReason::Initial => "initial",
         CloseReason::Crashed => "crashed",
@@ -47,24 +47,24 @@ fn word(reason: CloseReason) -> &'static str {
     }
 }
 
-impl Tally {
+impl FailoverCounter {
     /// Counts new events and returns the totals.
-    pub(crate) fn count(&self, agreed: &ControlState) -> Counts {
+    pub(crate) fn count(&self, control_state: &ControlState) -> Counts {
         let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Inner { next, counts } = &mut *inner;
         let first = next.is_none();
         let next = next.get_or_insert_default();
-        counts.retain(|(cluster, _), _| agreed.clusters.contains_key(cluster));
-        next.retain(|cluster, _| agreed.clusters.contains_key(cluster));
-        for (name, state) in &agreed.clusters {
+        counts.retain(|(cluster, _), _| control_state.clusters.contains_key(cluster));
+        next.retain(|cluster, _| control_state.clusters.contains_key(cluster));
+        for (name, state) in &control_state.clusters {
             for reason in REASONS {
-                counts.entry((name.clone(), word(reason))).or_default();
+                counts.entry((name.clone(), reason_label(reason))).or_default();
             }
             // Events present at the first call predate this run of the daemon.
             let from = next.entry(name.clone()).or_insert(if first { state.next_event } else { 0 });
             for event in state.history.iter().filter(|event| event.id >= *from) {
                 if let EventKind::EpochClosed { reason, .. } = &event.kind {
-                    *counts.entry((name.clone(), word(*reason))).or_default() += 1;
+                    *counts.entry((name.clone(), reason_label(*reason))).or_default() += 1;
                 }
             }
             *from = state.next_event;
@@ -80,10 +80,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_end_is_counted_once() {
+    fn each_closed_epoch_is_counted_once() {
         let mut bench = Bench::active("a b c", 1);
-        let tally = Tally::default();
-        let count = |bench: &Bench, reason| tally.count(&bench.control)[&(cluster(), reason)];
+        let counter = FailoverCounter::default();
+        let count = |bench: &Bench, reason| counter.count(&bench.control)[&(cluster(), reason)];
         assert_eq!((count(&bench, "switchover"), count(&bench, "crashed")), (0, 0));
         bench.close(CloseReason::Crashed, true);
         assert_eq!(count(&bench, "crashed"), 1);

@@ -2,14 +2,14 @@
 
 use serde_json::Value;
 
-use super::Refusal;
+use super::WebUiError;
 
 /// Maximum duration of a pause, in minutes (one week).
 const PAUSE_MINUTES_MAX: u64 = 7 * 24 * 60;
 
 /// The operation that an action requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Deed {
+pub enum ActionKind {
     /// Switch over to another member.
     Switchover {
         /// The target. Empty selects the best candidate.
@@ -28,8 +28,8 @@ pub enum Deed {
 
 /// An action requested in the web UI.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Act {
-    pub deed: Deed,
+pub struct UiAction {
+    pub kind: ActionKind,
     pub cluster: String,
     /// The epoch shown in the UI. The action is rejected if the epoch has changed.
     pub epoch: u64,
@@ -39,31 +39,31 @@ pub struct Act {
     pub id: String,
 }
 
-impl Act {
+impl UiAction {
     /// Parses a JSON request body.
-    pub(super) fn read(bytes: &[u8]) -> Result<Self, Refusal> {
-        let bad = |why: String| {
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, WebUiError> {
+        let bad = |message: String| {
             let form = r#"{"act":"switchover","cluster":"main","member":"b","epoch":3,"dry_run":true,"id":"1"}"#;
-            Refusal::new(400, why, format!("the form is {form}"))
+            WebUiError::new(400, message, format!("the form is {form}"))
         };
         let value: Value =
             serde_json::from_slice(bytes).map_err(|e| bad(format!("no JSON: {e}")))?;
         let text = |name: &str| value[name].as_str().unwrap_or_default().to_owned();
         let number = |name: &str| value[name].as_u64().unwrap_or(0);
         let member = text("member");
-        let deed = match text("act").as_str() {
-            "switchover" => Deed::Switchover { member },
+        let kind = match text("act").as_str() {
+            "switchover" => ActionKind::Switchover { member },
             "restart" if member.is_empty() => {
                 return Err(bad("a restart needs the name of a member".to_owned()));
             }
-            "restart" => Deed::Restart { member },
+            "restart" => ActionKind::Restart { member },
             "pause" if number("minutes") > PAUSE_MINUTES_MAX => {
                 return Err(bad(format!(
                     "minutes: at most {PAUSE_MINUTES_MAX} are allowed, a week"
                 )));
             }
-            "pause" => Deed::Pause { minutes: number("minutes") },
-            "resume" => Deed::Resume,
+            "pause" => ActionKind::Pause { minutes: number("minutes") },
+            "resume" => ActionKind::Resume,
             other => {
                 return Err(bad(format!(
                     "act: {other:?} is none of switchover, restart, pause, resume"
@@ -75,6 +75,6 @@ impl Act {
             return Err(bad("epoch: the one that the page shows is wanted".to_owned()));
         }
         let dry_run = value["dry_run"].as_bool().unwrap_or(true);
-        Ok(Self { deed, cluster: text("cluster"), epoch, dry_run, id: text("id") })
+        Ok(Self { kind, cluster: text("cluster"), epoch, dry_run, id: text("id") })
     }
 }

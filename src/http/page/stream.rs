@@ -14,11 +14,11 @@ use tokio::time::Instant;
 
 use crate::server::Body;
 
-struct Following {
+struct EventStream {
     hello: Option<String>,
     states: watch::Receiver<Arc<str>>,
-    until: Instant,
-    _place: OwnedSemaphorePermit,
+    deadline: Instant,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// Builds an event stream that ends after `left`. The browser then reconnects.
@@ -26,25 +26,25 @@ pub(super) fn body(
     hello: &Value,
     mut states: watch::Receiver<Arc<str>>,
     left: Duration,
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 ) -> Body {
     states.mark_changed();
     let hello = Some(event("hello", &hello.to_string()));
-    let following = Following { hello, states, until: Instant::now() + left, _place: place };
-    let events = stream::unfold(following, |mut following| async move {
-        let event = following.next().await?;
-        Some((Ok::<_, Infallible>(Frame::data(Bytes::from(event))), following))
+    let source = EventStream { hello, states, deadline: Instant::now() + left, _permit: permit };
+    let events = stream::unfold(source, |mut source| async move {
+        let event = source.next().await?;
+        Some((Ok::<_, Infallible>(Frame::data(Bytes::from(event))), source))
     });
     StreamBody::new(events).boxed_unsync()
 }
 
-impl Following {
+impl EventStream {
     async fn next(&mut self) -> Option<String> {
         if let Some(hello) = self.hello.take() {
             return Some(hello);
         }
         loop {
-            let changed = tokio::time::timeout_at(self.until, self.states.changed());
+            let changed = tokio::time::timeout_at(self.deadline, self.states.changed());
             // Ends on timeout or when the node shuts down.
             changed.await.ok()?.ok()?;
             let state = self.states.borrow_and_update().clone();

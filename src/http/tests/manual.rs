@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use crate::health::PATHS;
-use crate::metrics::{TABLE, page};
+use crate::health::HEALTH_CHECKS;
+use crate::metrics::{METRICS, markdown_table};
 
 fn read(path: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path);
@@ -14,21 +14,25 @@ fn read(path: &str) -> String {
 #[test]
 fn the_manual_has_every_path_and_every_metric() {
     let manual = read("docs/monitoring.md");
-    for (names, _, when) in PATHS {
+    for (names, _, when) in HEALTH_CHECKS {
         let names: Vec<_> = names.iter().map(|name| format!("`{name}`")).collect();
         let row = format!("| {} | {when} |", names.join(", "));
         assert!(manual.contains(&row), "monitoring.md lacks the row\n{row}");
     }
-    assert!(manual.contains(&page()), "monitoring.md has to have this table:\n{}", page());
+    assert!(
+        manual.contains(&markdown_table()),
+        "monitoring.md has to have this table:\n{}",
+        markdown_table()
+    );
 }
 
 #[test]
-fn alerts_and_dashboard_ask_for_metrics_that_there_are() {
+fn alerts_and_dashboard_use_only_existing_metrics() {
     for file in ["packaging/prometheus/quorate.rules.yml", "packaging/grafana/quorate.json"] {
         let text = read(file);
         let words = text.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_'));
-        let asked = words.filter(|w| w.starts_with("quorate_") || w.starts_with("patroni_"));
-        let wrong: Vec<_> = asked.filter(|w| TABLE.iter().all(|m| m.name != *w)).collect();
+        let used = words.filter(|w| w.starts_with("quorate_") || w.starts_with("patroni_"));
+        let wrong: Vec<_> = used.filter(|w| METRICS.iter().all(|m| m.name != *w)).collect();
         assert!(wrong.is_empty(), "{file} asks for {wrong:?}");
     }
 }

@@ -8,31 +8,31 @@ use std::time::Duration;
 
 use pb::agent_client::AgentClient;
 use quorate_agent_rpc::wire::{MESSAGE_BYTES_MAX, Method, Transport, TransportError};
-use quorate_domain::lookout::Knock;
-use quorate_net::{Calls, DialOptions, Identity};
+use quorate_domain::lookout::ProbeResult;
+use quorate_net::{ChannelPool, DialOptions, NodeIdentity};
 use quorate_pb::internal::v1 as pb;
 use tonic::Code;
 
 /// Limit for unacknowledged TCP data: about one renewal attempt, including one retransmission.
-const UNACKNOWLEDGED_MAX: Duration = Duration::from_millis(400);
+const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_millis(400);
 /// The corresponding limit for renewals, whose late replies are still useful.
-const SLOW_UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(4);
+const SLOW_UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(4);
 /// Renewals with a shorter timeout gain nothing from that limit.
 const SLOW_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// Connections to the other controllers are warmed up every `PREPARE_EVERY` renewals, first after
-/// `PREPARE_FIRST`, when a failover has completed.
-const PREPARE_EVERY: u32 = 60;
-const PREPARE_FIRST: u32 = 6;
-const PREPARE: Duration = Duration::from_secs(5);
+/// Connections to the other controllers are warmed up every `WARM_UP_EVERY` renewals, first after
+/// `WARM_UP_FIRST`, when a failover has completed.
+const WARM_UP_EVERY: u32 = 60;
+const WARM_UP_FIRST: u32 = 6;
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Calls controllers and other agents over gRPC. Renewals use a separate connection, so that they
 /// never queue behind a long poll.
 #[derive(Clone)]
 pub struct GrpcTransport {
-    calls: Arc<Calls<Method>>,
+    calls: Arc<ChannelPool<Method>>,
     /// Connections that survive a sudden rise in latency. After a cut they are slow to recover, so each
     /// carries one renewal at a time, and retries use `calls`.
-    slow_calls: Arc<Calls<Method>>,
+    slow_calls: Arc<ChannelPool<Method>>,
     /// Addresses with a renewal in flight on `slow_calls`.
     busy: Arc<Mutex<BTreeSet<String>>>,
     /// Number of renewals so far.
@@ -41,14 +41,14 @@ pub struct GrpcTransport {
 
 impl GrpcTransport {
     /// Creates a transport that presents `identity` to every node.
-    pub fn new(identity: Identity, options: DialOptions) -> Self {
+    pub fn new(identity: NodeIdentity, options: DialOptions) -> Self {
         let slow =
-            DialOptions { unacknowledged_max: Some(SLOW_UNACKNOWLEDGED_MAX), ..options.clone() };
-        let options = DialOptions { unacknowledged_max: Some(UNACKNOWLEDGED_MAX), ..options };
+            DialOptions { tcp_user_timeout: Some(SLOW_UNACKNOWLEDGED_TIMEOUT), ..options.clone() };
+        let options = DialOptions { tcp_user_timeout: Some(UNACKNOWLEDGED_TIMEOUT), ..options };
         // No reconnect backoff, because a lease may depend on the next attempt.
         Self {
-            slow_calls: Arc::new(Calls::new(identity.clone(), slow, Duration::ZERO)),
-            calls: Arc::new(Calls::new(identity, options, Duration::ZERO)),
+            slow_calls: Arc::new(ChannelPool::new(identity.clone(), slow, Duration::ZERO)),
+            calls: Arc::new(ChannelPool::new(identity, options, Duration::ZERO)),
             busy: Arc::default(),
             renewals: Arc::default(),
         }
@@ -76,7 +76,7 @@ impl Drop for Reservation<'_> {
 fn lane(method: Method) -> Method {
     match method {
         Method::Renew | Method::Promise => method,
-        Method::Register | Method::Report | Method::Poll | Method::Catalogue | Method::Drain => {
+        Method::Register | Method::Report | Method::Poll | Method::Catalog | Method::Drain => {
             Method::Report
         }
     }
@@ -99,7 +99,7 @@ impl Transport for GrpcTransport {
             Method::Report => pb::AgentMethod::Report,
             Method::Poll => pb::AgentMethod::Poll,
             Method::Renew => pb::AgentMethod::Renew,
-            Method::Catalogue => pb::AgentMethod::Catalogue,
+            Method::Catalog => pb::AgentMethod::Catalogue,
             Method::Drain => pb::AgentMethod::Drain,
             Method::Promise => pb::AgentMethod::Promise,
         };
@@ -123,25 +123,25 @@ impl Transport for GrpcTransport {
     /// Connects in advance, because a new leader could not handshake with a thousand primaries
     /// before their leases expire.
     #[allow(clippy::disallowed_methods, reason = "no simulation has this transport")]
-    fn prepare(&self, controllers: &[String]) {
-        if self.renewals.fetch_add(1, Ordering::Relaxed) % PREPARE_EVERY != PREPARE_FIRST {
+    fn warm_up(&self, controllers: &[String]) {
+        if self.renewals.fetch_add(1, Ordering::Relaxed) % WARM_UP_EVERY != WARM_UP_FIRST {
             return;
         }
         for address in controllers {
             let (transport, address) = (self.clone(), address.clone());
             // An empty request claims no lease, but leaves an open connection.
             tokio::spawn(async move {
-                transport.call(&address, Method::Renew, Vec::new(), PREPARE).await
+                transport.call(&address, Method::Renew, Vec::new(), WARM_UP_TIMEOUT).await
             });
         }
     }
 
-    async fn knock(&self, address: &str, deadline: Duration) -> Knock {
-        match quorate_net::knock(address, deadline).await.map_err(|error| error.kind()) {
-            Err(ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset) => Knock::Refused,
-            Err(ErrorKind::TimedOut) => Knock::Silent,
+    async fn probe(&self, address: &str, deadline: Duration) -> ProbeResult {
+        match quorate_net::probe_tcp(address, deadline).await.map_err(|error| error.kind()) {
+            Err(ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset) => ProbeResult::Refused,
+            Err(ErrorKind::TimedOut) => ProbeResult::TimedOut,
             // A probe that could not be made does not prove that the host is down.
-            Ok(()) | Err(_) => Knock::Answered,
+            Ok(()) | Err(_) => ProbeResult::Accepted,
         }
     }
 }

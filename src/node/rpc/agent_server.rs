@@ -1,25 +1,25 @@
 //! The gRPC service for agents. It dispatches to this node's controller or to its own agent.
 
 use pb::agent_server::{Agent, AgentServer};
-use quorate_agent_rpc::wire::{MESSAGE_BYTES_MAX, Method, Promises, decode, encode};
+use quorate_agent_rpc::wire::{MESSAGE_BYTES_MAX, Method, PromiseHandler, decode, encode};
 use quorate_controller::Consensus;
-use quorate_controller::Service;
+use quorate_controller::ControllerService;
 use quorate_host::clock::Clock;
-use quorate_net::Place;
+use quorate_net::ServiceSlot;
 use quorate_pb::internal::v1 as pb;
 use tonic::{Request, Response, Status};
 
 /// Serves agents by gRPC.
 pub struct GrpcService<R: Consensus, C> {
-    controller: Place<Service<R, C>>,
-    promises: Option<Promises>,
+    controller: ServiceSlot<ControllerService<R, C>>,
+    promises: Option<PromiseHandler>,
 }
 
 /// Creates the gRPC service with its message size limits. `promises` is the handler of the node's
 /// agent, if it has one.
 pub fn server<R: Consensus, C: Clock>(
-    controller: Place<Service<R, C>>,
-    promises: Option<Promises>,
+    controller: ServiceSlot<ControllerService<R, C>>,
+    promises: Option<PromiseHandler>,
 ) -> AgentServer<GrpcService<R, C>> {
     AgentServer::new(GrpcService { controller, promises })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -32,8 +32,8 @@ impl<R: Consensus, C: Clock> GrpcService<R, C> {
         let Some(promises) = &self.promises else {
             return Err(Status::unavailable("this node has no agent"));
         };
-        let question = decode(body).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        encode(&promises(&question)).map_err(|error| Status::internal(error.to_string()))
+        let request = decode(body).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        encode(&promises(&request)).map_err(|error| Status::internal(error.to_string()))
     }
 }
 
@@ -49,7 +49,7 @@ impl<R: Consensus, C: Clock> Agent for GrpcService<R, C> {
             pb::AgentMethod::Report => Method::Report,
             pb::AgentMethod::Poll => Method::Poll,
             pb::AgentMethod::Renew => Method::Renew,
-            pb::AgentMethod::Catalogue => Method::Catalogue,
+            pb::AgentMethod::Catalogue => Method::Catalog,
             pb::AgentMethod::Drain => Method::Drain,
             pb::AgentMethod::Promise => {
                 return Ok(Response::new(pb::AgentReply { body: self.promise(&request.body)? }));
@@ -58,8 +58,8 @@ impl<R: Consensus, C: Clock> Agent for GrpcService<R, C> {
                 return Err(Status::invalid_argument("method: not set"));
             }
         };
-        let answer = self.controller.get()?.handle(method, &request.body).await;
-        let body = answer.map_err(|error| Status::internal(error.to_string()))?;
+        let reply = self.controller.get()?.handle(method, &request.body).await;
+        let body = reply.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(pb::AgentReply { body }))
     }
 }

@@ -6,25 +6,25 @@ use std::time::Duration;
 use openraft::AsyncRuntime;
 use pb::raft_client::RaftClient;
 use pb::raft_server::{Raft, RaftServer};
-use quorate_net::{Calls, DialOptions, Identity, Place};
+use quorate_net::{ChannelPool, DialOptions, NodeIdentity, ServiceSlot};
 use quorate_pb::internal::v1 as pb;
-use quorate_raft::service::Service;
+use quorate_raft::service::RaftService;
 use quorate_raft::types::Peer;
 use quorate_raft::wire::{MESSAGE_BYTES_MAX, Method, Transport, TransportError};
 use tonic::{Code, Request, Response, Status};
 
 /// A connection is re-established after this long without a response: well before an election, but
 /// after several heartbeats, so that a busy peer is not redialed repeatedly.
-const SILENT_MAX: Duration = Duration::from_millis(500);
+const REDIAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Calls peers over gRPC. Each has one cached connection, and a second one for snapshots, which
 /// would delay heartbeats.
-pub struct GrpcTransport(Calls<bool>);
+pub struct GrpcTransport(ChannelPool<bool>);
 
 impl GrpcTransport {
     /// Creates a transport that presents `identity` to every peer.
-    pub fn new(identity: Identity, options: DialOptions) -> Self {
-        Self(Calls::new(identity, options, SILENT_MAX))
+    pub fn new(identity: NodeIdentity, options: DialOptions) -> Self {
+        Self(ChannelPool::new(identity, options, REDIAL_TIMEOUT))
     }
 }
 
@@ -62,21 +62,21 @@ impl Transport for GrpcTransport {
 }
 
 /// Serves peers by gRPC.
-pub struct GrpcService<RT: AsyncRuntime>(Place<Service<RT>>);
+pub struct GrpcService<RT: AsyncRuntime>(ServiceSlot<RaftService<RT>>);
 
 /// Wraps the Raft service in a gRPC server with message size limits.
 pub fn server<RT: AsyncRuntime>(
-    service: impl Into<Place<Service<RT>>>,
+    service: impl Into<ServiceSlot<RaftService<RT>>>,
 ) -> RaftServer<GrpcService<RT>> {
     RaftServer::new(GrpcService(service.into()))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-type Answer = Result<Response<pb::Payload>, Status>;
+type RpcResult = Result<Response<pb::Payload>, Status>;
 
 impl<RT: AsyncRuntime> GrpcService<RT> {
-    async fn answer(&self, method: Method, request: Request<pb::Payload>) -> Answer {
+    async fn dispatch(&self, method: Method, request: Request<pb::Payload>) -> RpcResult {
         let data = self.0.get()?.handle(method, &request.into_inner().data).await;
         Ok(Response::new(pb::Payload { data }))
     }
@@ -84,22 +84,22 @@ impl<RT: AsyncRuntime> GrpcService<RT> {
 
 #[tonic::async_trait]
 impl<RT: AsyncRuntime> Raft for GrpcService<RT> {
-    async fn hello(&self, request: Request<pb::Payload>) -> Answer {
-        self.answer(Method::Hello, request).await
+    async fn hello(&self, request: Request<pb::Payload>) -> RpcResult {
+        self.dispatch(Method::Hello, request).await
     }
-    async fn append(&self, request: Request<pb::Payload>) -> Answer {
-        self.answer(Method::Append, request).await
+    async fn append(&self, request: Request<pb::Payload>) -> RpcResult {
+        self.dispatch(Method::Append, request).await
     }
-    async fn vote(&self, request: Request<pb::Payload>) -> Answer {
-        self.answer(Method::Vote, request).await
+    async fn vote(&self, request: Request<pb::Payload>) -> RpcResult {
+        self.dispatch(Method::Vote, request).await
     }
-    async fn pre_vote(&self, request: Request<pb::Payload>) -> Answer {
-        self.answer(Method::PreVote, request).await
+    async fn pre_vote(&self, request: Request<pb::Payload>) -> RpcResult {
+        self.dispatch(Method::PreVote, request).await
     }
-    async fn snapshot(&self, request: Request<pb::Payload>) -> Answer {
-        self.answer(Method::Snapshot, request).await
+    async fn snapshot(&self, request: Request<pb::Payload>) -> RpcResult {
+        self.dispatch(Method::Snapshot, request).await
     }
-    async fn transfer_leader(&self, request: Request<pb::Payload>) -> Answer {
-        self.answer(Method::TransferLeader, request).await
+    async fn transfer_leader(&self, request: Request<pb::Payload>) -> RpcResult {
+        self.dispatch(Method::TransferLeader, request).await
     }
 }

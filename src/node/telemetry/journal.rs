@@ -16,15 +16,15 @@ use tracing_subscriber::fmt::MakeWriter;
 /// Maximum size of the buffer in bytes: days of logs on a quiet node.
 pub(super) const BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Memory used by a line in addition to its text.
-const LINE_BYTES: usize = 40;
+const LINE_OVERHEAD_BYTES: usize = 40;
 
 /// The most recent log lines. Clones share one buffer.
 #[derive(Debug, Clone, Default)]
-pub struct Journal(Arc<Mutex<Kept>>);
+pub struct Journal(Arc<Mutex<JournalBuffer>>);
 
 #[derive(Debug, Default)]
-struct Kept {
-    lines: VecDeque<Line>,
+struct JournalBuffer {
+    lines: VecDeque<LogLine>,
     bytes: usize,
     /// Total number of lines added, including evicted ones.
     count: u64,
@@ -33,7 +33,7 @@ struct Kept {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Line {
+pub struct LogLine {
     /// When the line was written, in Unix milliseconds.
     pub at_ms: u64,
     /// The text, without the newline.
@@ -42,9 +42,9 @@ pub struct Line {
 
 /// Log lines read from the journal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Part {
+pub struct LogPage {
     /// Oldest first.
-    pub lines: Vec<Line>,
+    pub lines: Vec<LogLine>,
     /// Number of the next line, from which a following read continues.
     pub next: u64,
     /// Whether the result starts with the oldest retained line.
@@ -52,36 +52,36 @@ pub struct Part {
 }
 
 impl Journal {
-    fn lock(&self) -> MutexGuard<'_, Kept> {
+    fn lock(&self) -> MutexGuard<'_, JournalBuffer> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns at most the last `max` lines that have a number of at least `from` and were written
     /// at or after `since_ms`.
-    pub fn read(&self, from: u64, since_ms: u64, max: usize) -> Part {
-        let kept = self.lock();
-        let first = kept.count - kept.lines.len() as u64;
+    pub fn read(&self, from: u64, since_ms: u64, max: usize) -> LogPage {
+        let buffer = self.lock();
+        let first = buffer.count - buffer.lines.len() as u64;
         let old = usize::try_from(from.saturating_sub(first)).unwrap_or(usize::MAX);
-        let wanted = |line: &&Line| line.at_ms >= since_ms;
-        let news = kept.lines.len().saturating_sub(old);
-        let mut lines: Vec<Line> =
-            kept.lines.iter().rev().take(news.min(max)).take_while(wanted).cloned().collect();
+        let wanted = |line: &&LogLine| line.at_ms >= since_ms;
+        let unread = buffer.lines.len().saturating_sub(old);
+        let mut lines: Vec<LogLine> =
+            buffer.lines.iter().rev().take(unread.min(max)).take_while(wanted).cloned().collect();
         lines.reverse();
-        let from_first = from <= first && lines.len() == kept.lines.len();
-        Part { lines, next: kept.count, from_first }
+        let from_first = from <= first && lines.len() == buffer.lines.len();
+        LogPage { lines, next: buffer.count, from_first }
     }
 
     /// Puts the lines of an earlier run before those of this one. It renumbers all lines.
-    pub(super) fn prepend(&self, earlier: Vec<Line>) {
-        let mut kept = self.lock();
+    pub(super) fn prepend(&self, earlier: Vec<LogLine>) {
+        let mut buffer = self.lock();
         for line in earlier.into_iter().rev() {
-            let bytes = kept.bytes + line.text.len() + LINE_BYTES;
+            let bytes = buffer.bytes + line.text.len() + LINE_OVERHEAD_BYTES;
             if bytes > BYTES_MAX {
                 break;
             }
-            kept.bytes = bytes;
-            kept.count += 1;
-            kept.lines.push_front(line);
+            buffer.bytes = bytes;
+            buffer.count += 1;
+            buffer.lines.push_front(line);
         }
     }
 
@@ -90,19 +90,19 @@ impl Journal {
         self.lock().writer = Some(writer);
     }
 
-    pub(super) fn keep(&self, text: &str, at_ms: u64) {
-        let mut kept = self.lock();
+    pub(super) fn append(&self, text: &str, at_ms: u64) {
+        let mut buffer = self.lock();
         for line in text.lines() {
-            kept.bytes += line.len() + LINE_BYTES;
-            kept.count += 1;
-            kept.lines.push_back(Line { at_ms, text: line.into() });
+            buffer.bytes += line.len() + LINE_OVERHEAD_BYTES;
+            buffer.count += 1;
+            buffer.lines.push_back(LogLine { at_ms, text: line.into() });
         }
-        while kept.bytes > BYTES_MAX
-            && let Some(oldest) = kept.lines.pop_front()
+        while buffer.bytes > BYTES_MAX
+            && let Some(oldest) = buffer.lines.pop_front()
         {
-            kept.bytes -= oldest.text.len() + LINE_BYTES;
+            buffer.bytes -= oldest.text.len() + LINE_OVERHEAD_BYTES;
         }
-        if let Some(writer) = &kept.writer {
+        if let Some(writer) = &buffer.writer {
             writer.unpark();
         }
     }
@@ -112,7 +112,7 @@ impl Journal {
 impl Write for Journal {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        self.keep(&String::from_utf8_lossy(bytes), u64::try_from(now.as_millis()).unwrap_or(0));
+        self.append(&String::from_utf8_lossy(bytes), u64::try_from(now.as_millis()).unwrap_or(0));
         // Write everything at once: a retry after a partial write would be journaled twice.
         io::stderr().write_all(bytes)?;
         Ok(bytes.len())
@@ -135,38 +135,38 @@ impl<'a> MakeWriter<'a> for Journal {
 mod tests {
     use super::*;
 
-    fn texts(part: &Part) -> Vec<&str> {
-        part.lines.iter().map(|line| &*line.text).collect()
+    fn texts(page: &LogPage) -> Vec<&str> {
+        page.lines.iter().map(|line| &*line.text).collect()
     }
 
     #[test]
-    fn the_end_is_read_and_then_what_follows() {
+    fn reads_the_tail_and_then_new_lines() {
         let journal = Journal::default();
         assert!(journal.read(0, 0, 9).lines.is_empty());
-        journal.keep("one\n", 1);
-        journal.keep("two\nthree\n", 2);
+        journal.append("one\n", 1);
+        journal.append("two\nthree\n", 2);
         let all = journal.read(0, 0, 9);
         assert_eq!((texts(&all), all.next, all.from_first), (vec!["one", "two", "three"], 3, true));
         assert_eq!(texts(&journal.read(0, 0, 1)), ["three"]);
         assert_eq!(texts(&journal.read(0, 2, 9)), ["two", "three"]);
         assert!(!journal.read(0, 2, 9).from_first);
         assert!(texts(&journal.read(all.next, 0, 9)).is_empty());
-        journal.keep("four\n", 3);
-        let news = journal.read(all.next, 0, 9);
-        assert_eq!((texts(&news), news.from_first), (vec!["four"], false));
+        journal.append("four\n", 3);
+        let unread = journal.read(all.next, 0, 9);
+        assert_eq!((texts(&unread), unread.from_first), (vec!["four"], false));
     }
 
     #[test]
-    fn what_is_too_much_goes_oldest_first() {
+    fn evicts_oldest_lines_first() {
         let journal = Journal::default();
         let long = "x".repeat(BYTES_MAX / 4);
         for at in 0..10 {
-            journal.keep(&long, at);
+            journal.append(&long, at);
         }
-        let kept = journal.read(0, 0, 99);
-        assert_eq!(kept.lines.iter().map(|line| line.at_ms).collect::<Vec<_>>(), [7, 8, 9]);
-        assert!(kept.from_first && kept.next == 10);
-        journal.keep(&"x".repeat(2 * BYTES_MAX), 10);
+        let buffer = journal.read(0, 0, 99);
+        assert_eq!(buffer.lines.iter().map(|line| line.at_ms).collect::<Vec<_>>(), [7, 8, 9]);
+        assert!(buffer.from_first && buffer.next == 10);
+        journal.append(&"x".repeat(2 * BYTES_MAX), 10);
         assert!(journal.read(0, 0, 99).lines.is_empty(), "one that is too long is not kept");
         assert_eq!(journal.lock().bytes, 0);
     }

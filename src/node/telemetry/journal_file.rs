@@ -12,7 +12,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
-use super::journal::{BYTES_MAX, Journal, Line};
+use super::journal::{BYTES_MAX, Journal, LogLine};
 
 /// The file is rewritten from memory when it has grown beyond this size.
 const FILE_BYTES_MAX: u64 = 2 * BYTES_MAX as u64;
@@ -62,12 +62,12 @@ impl Drop for JournalFile {
     }
 }
 
-fn load(path: &Path) -> Vec<Line> {
+fn load(path: &Path) -> Vec<LogLine> {
     let bytes = fs::read(path).unwrap_or_default();
     let parse = |line: &str| {
         // A crash can leave the last line incomplete.
         let (at_ms, text) = line.strip_suffix('\n')?.split_once(' ')?;
-        Some(Line { at_ms: at_ms.parse().ok()?, text: text.into() })
+        Some(LogLine { at_ms: at_ms.parse().ok()?, text: text.into() })
     };
     String::from_utf8_lossy(&bytes).split_inclusive('\n').filter_map(parse).collect()
 }
@@ -75,11 +75,11 @@ fn load(path: &Path) -> Vec<Line> {
 /// Appends the new lines, or replaces the file. Takes and returns the open file with the number of the next line.
 fn save(path: &Path, journal: &Journal, open: Option<(File, u64)>) -> io::Result<(File, u64)> {
     let append = |mut file: File, from: u64| -> io::Result<(File, u64)> {
-        let part = journal.read(from, 0, usize::MAX);
+        let page = journal.read(from, 0, usize::MAX);
         let lines: Vec<_> =
-            part.lines.iter().map(|l| format!("{} {}\n", l.at_ms, l.text)).collect();
+            page.lines.iter().map(|l| format!("{} {}\n", l.at_ms, l.text)).collect();
         file.write_all(lines.concat().as_bytes())?;
-        Ok((file, part.next))
+        Ok((file, page.next))
     };
     if let Some((file, next)) = open
         && file.metadata()?.len() <= FILE_BYTES_MAX
@@ -107,14 +107,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("hanode.log");
         let first = Journal::default();
-        first.keep("one 1\n", 1);
+        first.append("one 1\n", 1);
         let open = save(&path, &first, None).unwrap();
-        first.keep("two\n", 2);
+        first.append("two\n", 2);
         let (mut file, _) = save(&path, &first, Some(open)).unwrap();
         file.write_all(b"3 incomplet").unwrap();
 
         let second = Journal::default();
-        second.keep("three\n", 4);
+        second.append("three\n", 4);
         second.prepend(load(&path));
         let expected = [(1, "one 1"), (2, "two"), (4, "three")].map(|(at, t)| (at, t.to_owned()));
         assert_eq!(texts(&second), expected);
@@ -126,7 +126,7 @@ mod tests {
         let (path, journal) = (dir.path().join("hanode.log"), Journal::default());
         let (line, mut open) = ("x".repeat(BYTES_MAX / 4), None);
         for at in 0..20 {
-            journal.keep(&line, at);
+            journal.append(&line, at);
             open = Some(save(&path, &journal, open).unwrap());
             assert!(fs::metadata(&path).unwrap().len() < FILE_BYTES_MAX + BYTES_MAX as u64);
         }

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use quorate_domain::glance::Takeover;
+use quorate_domain::glance::FailoverRecord;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -19,9 +19,9 @@ use tokio::net::TcpStream;
 const PORT: u16 = 4318;
 /// OTLP path for traces.
 const PATH: &str = "/v1/traces";
-const SEND_MAX: Duration = Duration::from_secs(5);
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Read limit for a response; enough for its status line.
-const ANSWER_BYTES_MAX: usize = 1024;
+const RESPONSE_BYTES_MAX: usize = 1024;
 
 /// Address of an OTLP collector.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,12 +58,12 @@ impl Collector {
     /// The request failed, timed out or returned a status other than 2xx.
     pub async fn send(&self, trace: &Value) -> Result<(), String> {
         let body = trace.to_string();
-        let sending = tokio::time::timeout(SEND_MAX, self.post(&body));
-        let answer = sending.await.map_err(|_| "no answer in time".to_owned())?;
-        let answer = answer.map_err(|error| error.to_string())?;
-        match answer.split(' ').nth(1) {
+        let sending = tokio::time::timeout(SEND_TIMEOUT, self.post(&body));
+        let response = sending.await.map_err(|_| "no answer in time".to_owned())?;
+        let response = response.map_err(|error| error.to_string())?;
+        match response.split(' ').nth(1) {
             Some(code) if code.starts_with('2') => Ok(()),
-            _ => Err(format!("it answered: {answer}")),
+            _ => Err(format!("it answered: {response}")),
         }
     }
 
@@ -77,44 +77,44 @@ impl Collector {
         );
         stream.write_all(head.as_bytes()).await?;
         stream.write_all(body.as_bytes()).await?;
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         let mut part = [0; 256];
-        while answer.len() < ANSWER_BYTES_MAX && !answer.contains(&b'\n') {
+        while response.len() < RESPONSE_BYTES_MAX && !response.contains(&b'\n') {
             match stream.read(&mut part).await? {
                 0 => break,
-                n => answer.extend_from_slice(part.get(..n).unwrap_or_default()),
+                n => response.extend_from_slice(part.get(..n).unwrap_or_default()),
             }
         }
-        let answer = String::from_utf8_lossy(&answer);
-        Ok(answer.lines().next().unwrap_or_default().to_owned())
+        let response = String::from_utf8_lossy(&response);
+        Ok(response.lines().next().unwrap_or_default().to_owned())
     }
 }
 
 /// Builds the trace of a failover or switchover. Returns `None` until it has completed.
-pub fn trace(control_plane: &str, cluster: &str, takeover: &Takeover) -> Option<Value> {
-    let over = takeover.active_ms?;
+pub fn trace(control_plane: &str, cluster: &str, failover: &FailoverRecord) -> Option<Value> {
+    let total_ms = failover.active_ms?;
     // IDs are deterministic, so that a collector can deduplicate a trace that is sent twice.
     let id = |what: &str, chars: usize| -> String {
         let name =
-            format!("{control_plane}/{cluster}/{}/{}/{what}", takeover.closed, takeover.begun.0);
+            format!("{control_plane}/{cluster}/{}/{}/{what}", failover.closed, failover.started.0);
         Sha256::digest(name).iter().map(|byte| format!("{byte:02x}")).take(chars / 2).collect()
     };
     let (trace_id, root) = (id("", 32), id("takeover", 16));
-    let begun = takeover.begun.0.saturating_sub(takeover.before_ms.unwrap_or(0));
+    let started = failover.started.0.saturating_sub(failover.before_ms.unwrap_or(0));
     let nanos = |ms: u64| format!("{ms}000000");
     let text = |key: &str, value: String| json!({"key": key, "value": {"stringValue": value}});
     let number =
         |key: &str, value: u64| json!({"key": key, "value": {"intValue": value.to_string()}});
-    let to = takeover.to.as_ref().map(ToString::to_string).unwrap_or_default();
+    let to = failover.to.as_ref().map(ToString::to_string).unwrap_or_default();
     let mut attributes = vec![
         text("quorate.cluster", cluster.to_owned()),
-        text("quorate.from", takeover.from.to_string()),
+        text("quorate.from", failover.from.to_string()),
         text("quorate.to", to),
-        text("quorate.reason", format!("{:?}", takeover.reason)),
-        number("quorate.epoch", takeover.closed.0),
+        text("quorate.reason", format!("{:?}", failover.reason)),
+        number("quorate.epoch", failover.closed.0),
     ];
-    if !takeover.by.is_empty() {
-        attributes.push(text("quorate.requested_by", takeover.by.clone()));
+    if !failover.by.is_empty() {
+        attributes.push(text("quorate.requested_by", failover.by.clone()));
     }
     let span = |name: &str, parent: &str, (from, to): (u64, u64), attributes: Vec<Value>| {
         json!({
@@ -123,16 +123,16 @@ pub fn trace(control_plane: &str, cluster: &str, takeover: &Takeover) -> Option<
             "attributes": attributes,
         })
     };
-    let at = |after: u64| takeover.begun.0.saturating_add(after);
-    let mut spans = vec![span("takeover", "", (begun, at(over)), attributes)];
-    if takeover.before_ms.is_some() {
-        spans.push(span("notice", &root, (begun, takeover.begun.0), Vec::new()));
+    let at = |after: u64| failover.started.0.saturating_add(after);
+    let mut spans = vec![span("takeover", "", (started, at(total_ms)), attributes)];
+    if failover.before_ms.is_some() {
+        spans.push(span("notice", &root, (started, failover.started.0), Vec::new()));
     }
     let mut from = 0;
     for (name, end) in [
-        ("grant", takeover.granted_ms),
-        ("promote", takeover.promoted_ms),
-        ("activate", Some(over)),
+        ("grant", failover.granted_ms),
+        ("promote", failover.promoted_ms),
+        ("activate", Some(total_ms)),
     ] {
         let Some(end) = end else { continue };
         spans.push(span(name, &root, (at(from), at(end)), Vec::new()));
@@ -156,14 +156,14 @@ mod tests {
 
     use super::*;
 
-    fn takeover() -> Takeover {
+    fn failover() -> FailoverRecord {
         let member = |name: &str| MemberName::new(name).unwrap();
-        Takeover {
+        FailoverRecord {
             closed: Epoch(4),
             from: member("a"),
             reason: CloseReason::LeaseLost,
             by: String::new(),
-            begun: WallMillis(10_000),
+            started: WallMillis(10_000),
             before_ms: Some(1500),
             stopped_ms: None,
             granted_ms: Some(600),
@@ -176,9 +176,9 @@ mod tests {
     }
 
     #[test]
-    fn a_takeover_is_one_trace_with_its_phases() {
-        let trace = |takeover: &Takeover| trace("demo", "main", takeover);
-        let made = trace(&takeover()).unwrap();
+    fn failover_is_one_trace_with_its_phases() {
+        let trace = |takeover: &FailoverRecord| trace("demo", "main", takeover);
+        let made = trace(&failover()).unwrap();
         let spans = made["resourceSpans"][0]["scopeSpans"][0]["spans"].as_array().unwrap();
         let times: Vec<_> = spans
             .iter()
@@ -198,12 +198,12 @@ mod tests {
         assert_eq!(spans[0]["traceId"].as_str().unwrap().len(), 32);
         assert!(spans.iter().all(|span| span["traceId"] == spans[0]["traceId"]));
         assert!(spans[1..].iter().all(|span| span["parentSpanId"] == spans[0]["spanId"]));
-        assert_eq!(trace(&takeover()), Some(made), "whoever makes it");
-        assert_eq!(trace(&Takeover { active_ms: None, ..takeover() }), None);
+        assert_eq!(trace(&failover()), Some(made), "whoever makes it");
+        assert_eq!(trace(&FailoverRecord { active_ms: None, ..failover() }), None);
     }
 
     #[test]
-    fn collectors_are_read_as_others_read_them() {
+    fn parses_collector_urls() {
         let at = |url: &str| Collector::parse(url).map(|c| format!("{}{}", c.address, c.path));
         assert_eq!(at("http://localhost:4318").unwrap(), "localhost:4318/v1/traces");
         assert_eq!(at("http://otel/base/").unwrap(), "otel:4318/base/v1/traces");
@@ -214,8 +214,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_collector_gets_it_or_it_is_said_why_not() {
-        for (answer, taken) in
+    async fn send_posts_the_trace_and_reports_errors() {
+        for (response, accepted) in
             [("HTTP/1.1 200 OK\r\n\r\n", true), ("HTTP/1.1 404 x\r\n\r\n", false)]
         {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -228,11 +228,11 @@ mod tests {
                     let n = stream.read(&mut part).await.unwrap();
                     got.push_str(std::str::from_utf8(&part[..n]).unwrap());
                 }
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
                 got
             });
             let sent = Collector::parse(&url).unwrap().send(&json!({"a": 1})).await;
-            assert_eq!(sent.is_ok(), taken, "{sent:?}");
+            assert_eq!(sent.is_ok(), accepted, "{sent:?}");
             let got = collector.await.unwrap();
             assert!(got.starts_with("POST /v1/traces HTTP/1.1\r\n"), "{got}");
             assert!(got.contains("Content-Length: 7\r\n"), "{got}");

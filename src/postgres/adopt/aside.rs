@@ -2,78 +2,80 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Error, Settings, places};
+use super::{Error, ParsedSettings, locate_config};
 use crate::conf::{self, HEADER};
-use crate::distribution::undo::{self, Step};
-use crate::distribution::{Machine, UNDO};
+use crate::distribution::undo::{self, UndoStep};
+use crate::distribution::{HostServices, UNDO_SCRIPT};
 use crate::files;
 use crate::layout::Layout;
 use crate::os_user::OsUser;
 
 /// Maximum number of saved versions of one file.
-pub(super) const ASIDE_MAX: usize = 9;
+pub(super) const SAVED_VERSIONS_MAX: usize = 9;
 
 /// Saves the configuration and its includes in `dir`. An included file is named after its path,
 /// with `%` for `/`. Existing copies are never overwritten: different content, from a server that
 /// was adopted before, gets a numeric suffix.
 ///
 /// The files are read as `postgres`, because that user may have placed symlinks there. The copies
-/// belong to `us`. An undo script next to them restores the files of the data directory, and runs
+/// belong to `owner`. An undo script next to them restores the files of the data directory, and runs
 /// the `controldata` program to find the limits that the data needs at that time.
 ///
 /// # Errors
 /// A file has too many saved versions, or cannot be read or saved.
-pub fn keep_aside(
+pub fn save_original_config(
     pgdata: &Path,
     dir: &Path,
-    us: &OsUser,
+    owner: &OsUser,
     postgres: &OsUser,
     controldata: &Path,
 ) -> Result<(), Error> {
-    let found = files::as_user(postgres, pgdata, || to_keep(pgdata))?;
-    files::ensure_dir(dir, 0o700, us)?;
-    let mut back = Vec::new();
-    for Kept { name, from, content } in found {
+    let found = files::as_user(postgres, pgdata, || files_to_save(pgdata))?;
+    files::ensure_dir(dir, 0o700, owner)?;
+    let mut to_restore = Vec::new();
+    for OriginalFile { name, from, content } in found {
         // Restore only the files that ours replace. An edited generated file is not a usable
         // configuration without the other generated files.
         let replaced = from == pgdata.join(&name) && !content.starts_with(HEADER.as_bytes());
-        let kept = keep_version(&dir.join(name), &content, us)?;
+        let saved = save_version(&dir.join(name), &content, owner)?;
         if replaced {
-            back.push((kept, from));
+            to_restore.push((saved, from));
         }
     }
-    let mut steps: Vec<Step<'_>> =
-        back.iter().map(|(kept, path)| Step::File { kept, path, by: postgres }).collect();
+    let mut steps: Vec<UndoStep<'_>> = to_restore
+        .iter()
+        .map(|(saved, path)| UndoStep::File { saved, path, by: postgres })
+        .collect();
     if !steps.is_empty() {
-        steps.push(Step::Limits { program: controldata, pgdata, by: postgres });
-        undo::write(&dir.join(UNDO), &steps, us)?;
+        steps.push(UndoStep::Limits { program: controldata, pgdata, by: postgres });
+        undo::add_steps(&dir.join(UNDO_SCRIPT), &steps, owner)?;
     }
     Ok(())
 }
 
 /// Saves `content` unless an identical copy exists. Returns the path of the copy.
-fn keep_version(path: &Path, content: &[u8], us: &OsUser) -> Result<PathBuf, Error> {
-    for number in 1..=ASIDE_MAX {
+fn save_version(path: &Path, content: &[u8], owner: &OsUser) -> Result<PathBuf, Error> {
+    for number in 1..=SAVED_VERSIONS_MAX {
         let mut to = path.as_os_str().to_owned();
         if number > 1 {
             to.push(format!(".{number}"));
         }
         let to = PathBuf::from(to);
         match files::read_if_exists(&to)? {
-            Some(kept) if kept == content => return Ok(to),
+            Some(saved) if saved == content => return Ok(to),
             Some(_) => {}
             None => {
-                files::write_atomic(&to, content, 0o600, us)?;
+                files::write_atomic(&to, content, 0o600, owner)?;
                 return Ok(to);
             }
         }
     }
-    let why = format!("{ASIDE_MAX} versions of it are kept already: move them elsewhere");
+    let why = format!("{SAVED_VERSIONS_MAX} versions of it are kept already: move them elsewhere");
     Err(Error::Conf { path: path.to_path_buf(), why })
 }
 
 /// A configuration file to save.
-struct Kept {
+struct OriginalFile {
     /// File name of the copy.
     name: String,
     /// Original path.
@@ -82,32 +84,33 @@ struct Kept {
 }
 
 /// Returns the files to save: all that differ from what we generate.
-fn to_keep(pgdata: &Path) -> Result<Vec<Kept>, Error> {
-    let places = &places(pgdata, &Machine::default());
+fn files_to_save(pgdata: &Path) -> Result<Vec<OriginalFile>, Error> {
+    let paths = &locate_config(pgdata, &HostServices::default());
     let ours =
-        [HEADER.as_bytes(), CLEARED, AUTO, conf::render_main().as_bytes()].map(<[u8]>::to_vec);
+        [HEADER.as_bytes(), CLEARED_BASE_CONF, EMPTY_AUTO_CONF, conf::render_main().as_bytes()]
+            .map(<[u8]>::to_vec);
     let mut found = Vec::new();
     let own = |name: &str| pgdata.join(name);
     for (from, name) in [
-        (&places.main, "postgresql.conf"),
-        (&places.hba, "pg_hba.conf"),
-        (&places.ident, "pg_ident.conf"),
+        (&paths.main, "postgresql.conf"),
+        (&paths.hba, "pg_hba.conf"),
+        (&paths.ident, "pg_ident.conf"),
         (&own("postgresql.auto.conf"), "postgresql.auto.conf"),
         (&own("postgresql.base.conf"), "postgresql.base.conf"),
     ] {
-        let kept = |content| Kept { name: name.to_owned(), from: from.clone(), content };
-        found.extend(files::read_if_exists(from)?.map(kept));
+        let saved = |content| OriginalFile { name: name.to_owned(), from: from.clone(), content };
+        found.extend(files::read_if_exists(from)?.map(saved));
     }
-    let mut all = Settings::default();
+    let mut all = ParsedSettings::default();
     // Read errors were already reported. Unreadable files stay where they are.
-    let _ = all.read(&places.main);
+    let _ = all.read(&paths.main);
     for (path, content) in all.included {
         // Skip files that were collected above, and our generated `quorate.*` files.
         let named = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let managed = named.starts_with("quorate.") && content.starts_with(HEADER.as_bytes());
         if path != own("postgresql.base.conf") && !managed {
             let name = path.to_string_lossy().trim_start_matches('/').replace('/', "%");
-            found.push(Kept { name, from: path, content });
+            found.push(OriginalFile { name, from: path, content });
         }
     }
     found.retain(|file| !ours.contains(&file.content));
@@ -116,16 +119,18 @@ fn to_keep(pgdata: &Path) -> Result<Vec<Kept>, Error> {
 
 /// Contents of `postgresql.base.conf` after adoption, and of a `postgresql.auto.conf` without
 /// settings.
-pub(super) const CLEARED: &[u8] =
+pub(super) const CLEARED_BASE_CONF: &[u8] =
     b"# What was configured before this cluster was adopted is in its specification.\n";
-const AUTO: &[u8] = b"# Do not edit this file manually!\n";
+const EMPTY_AUTO_CONF: &[u8] = b"# Do not edit this file manually!\n";
 
 /// Empties `postgresql.base.conf` and `postgresql.auto.conf`, whose settings are now in the cluster
 /// configuration. The caller must have saved them first.
-pub fn clear_files(layout: &Layout, user: &OsUser) -> Result<(), Error> {
-    for (name, text) in [("postgresql.base.conf", CLEARED), ("postgresql.auto.conf", AUTO)] {
+pub fn clear_adopted_config(layout: &Layout, user: &OsUser) -> Result<(), Error> {
+    for (name, text) in
+        [("postgresql.base.conf", CLEARED_BASE_CONF), ("postgresql.auto.conf", EMPTY_AUTO_CONF)]
+    {
         files::write_if_changed(&layout.pgdata.join(name), text, 0o600, user)?;
     }
-    files::remove_if_exists(&layout.pgdata.join(quorate_domain::specification::STORED_FILE))?;
+    files::remove_if_exists(&layout.pgdata.join(quorate_domain::specification::STORED_SPEC_FILE))?;
     Ok(())
 }

@@ -1,11 +1,11 @@
 //! Tests that adoption parses and saves an existing configuration without leaking secrets.
 
-use super::aside::{ASIDE_MAX, CLEARED, keep_aside};
+use super::aside::{CLEARED_BASE_CONF, SAVED_VERSIONS_MAX, save_original_config};
 use super::*;
 use crate::conf::{self, HEADER};
 
 #[test]
-fn lines_are_read_like_postgresql_reads_them() {
+fn parses_lines_like_postgresql() {
     let pair = |n: &str, v: &str| Ok(Some((n.to_owned(), v.to_owned())));
     let cases = [
         ("work_mem = 4MB", pair("work_mem", "4MB")),
@@ -17,15 +17,15 @@ fn lines_are_read_like_postgresql_reads_them() {
         ("", Ok(None)),
     ];
     for (line, want) in cases {
-        assert_eq!(setting(line), want, "{line}");
+        assert_eq!(parse_setting(line), want, "{line}");
     }
     for bad in ["= 3", "x = 'open", "x = '\\q'"] {
-        assert!(setting(bad).is_err(), "{bad}");
+        assert!(parse_setting(bad).is_err(), "{bad}");
     }
 }
 
 #[test]
-fn includes_are_followed_and_what_is_ours_is_left_out() {
+fn follows_includes_and_skips_managed_settings() {
     let dir = tempfile::tempdir().unwrap();
     let put = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     std::fs::create_dir(dir.path().join("conf.d")).unwrap();
@@ -36,19 +36,19 @@ fn includes_are_followed_and_what_is_ours_is_left_out() {
     put("conf.d/20.txt", "work_mem = 16MB\n");
     put("postgresql.auto.conf", "statement_timeout = '7s'\nprimary_conninfo = 'password=x'\n");
     put("pg_hba.conf", "# x\nhost all all 10.0.0.0/8 md5\nhost all all\n");
-    let found = read(dir.path(), &places(dir.path(), &Machine::default())).unwrap();
+    let found = read(dir.path(), &locate_config(dir.path(), &HostServices::default())).unwrap();
     let want = [("statement_timeout", "7s"), ("work_mem", "8MB")];
     assert_eq!(found.parameters, want.map(|(n, v)| (n.to_owned(), v.to_owned())).into());
     assert_eq!(found.hba, ["host all all 10.0.0.0/8 md5"]);
-    let left = found.left_out.join("; ");
+    let skipped = found.skipped.join("; ");
     for name in ["port", "fsync", "data_directory", "primary_conninfo", "too few"] {
-        assert!(left.contains(name), "{name}: {left}");
+        assert!(skipped.contains(name), "{name}: {skipped}");
     }
-    assert!(!left.contains("password"), "{left}");
+    assert!(!skipped.contains("password"), "{skipped}");
 }
 
 #[test]
-fn a_checkpoint_ends_where_a_standby_says_that_it_ends() {
+fn checkpoint_end_matches_standby_lsn() {
     let end = |at: u64| end_of_checkpoint(Lsn(at), 16 << 20, 15).0;
     // Observed with PostgreSQL 15.
     assert_eq!(end(0x0300_88A0), 0x0300_8918);
@@ -58,7 +58,7 @@ fn a_checkpoint_ends_where_a_standby_says_that_it_ends() {
 }
 
 #[test]
-fn rules_are_read_where_the_configuration_says_and_all_is_kept_aside() {
+fn reads_and_saves_external_hba_and_ident_files() {
     let dir = tempfile::tempdir().unwrap();
     let (data, other) = (dir.path().join("data"), dir.path().join("other"));
     for made in [&data, &other] {
@@ -71,13 +71,13 @@ fn rules_are_read_where_the_configuration_says_and_all_is_kept_aside() {
     put(&data.join("pg_hba.conf"), "host all all 10.0.0.0/8 trust\n");
     put(&hba, "host all all 10.0.0.0/8 scram-sha-256\n");
     put(&ident, "# x\nm root postgres\nm root\n");
-    let found = read(&data, &places(&data, &Machine::default())).unwrap();
+    let found = read(&data, &locate_config(&data, &HostServices::default())).unwrap();
     assert_eq!(found.hba, ["host all all 10.0.0.0/8 scram-sha-256"]);
     assert_eq!(found.ident, ["m root postgres"]);
     assert_eq!(found.problems, Vec::<String>::new());
     let user = OsUser::current().unwrap();
     let aside = dir.path().join("aside");
-    keep_aside(&data, &aside, &user, &user, Path::new("/nonexistent")).unwrap();
+    save_original_config(&data, &aside, &user, &user, Path::new("/nonexistent")).unwrap();
     for (name, text) in [("pg_hba.conf", "scram"), ("pg_ident.conf", "m root")] {
         assert!(std::fs::read_to_string(aside.join(name)).unwrap().contains(text), "{name}");
     }
@@ -85,15 +85,15 @@ fn rules_are_read_where_the_configuration_says_and_all_is_kept_aside() {
     // Adopt again, with a changed configuration and with our generated files present.
     put(&hba, "host all all 10.1.0.0/16 md5\n");
     put(&data.join("postgresql.auto.conf"), HEADER);
-    put(&data.join("postgresql.base.conf"), std::str::from_utf8(CLEARED).unwrap());
+    put(&data.join("postgresql.base.conf"), std::str::from_utf8(CLEARED_BASE_CONF).unwrap());
     for _ in 0..2 {
-        keep_aside(&data, &aside, &user, &user, Path::new("/nonexistent")).unwrap();
+        save_original_config(&data, &aside, &user, &user, Path::new("/nonexistent")).unwrap();
     }
-    let mut kept: Vec<_> =
+    let mut saved: Vec<_> =
         aside.read_dir().unwrap().map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
-    kept.sort();
+    saved.sort();
     let all = ["pg_hba.conf", "pg_hba.conf.2", "pg_ident.conf", "postgresql.conf", "undo.sh"];
-    assert_eq!(kept, all);
+    assert_eq!(saved, all);
 
     for (line, problem) in [
         ("hba_file = '/nonexistent/hba'", "cannot be read"),
@@ -102,22 +102,25 @@ fn rules_are_read_where_the_configuration_says_and_all_is_kept_aside() {
         ("data_directory = '/nonexistent'", "data_dir of"),
     ] {
         put(&data.join("postgresql.conf"), line);
-        let found = read(&data, &places(&data, &Machine::default())).unwrap();
+        let found = read(&data, &locate_config(&data, &HostServices::default())).unwrap();
         assert!(found.problems.join("; ").contains(problem), "{line}: {:?}", found.problems);
     }
     put(&data.join("postgresql.conf"), "");
     std::fs::remove_file(data.join("pg_hba.conf")).unwrap();
-    assert_eq!(read(&data, &places(&data, &Machine::default())).unwrap().problems.len(), 1);
+    assert_eq!(
+        read(&data, &locate_config(&data, &HostServices::default())).unwrap().problems.len(),
+        1
+    );
 }
 
 #[test]
-fn what_was_edited_or_included_is_kept_and_nothing_falls_out() {
+fn saves_edited_and_included_files_without_overwriting() {
     let dir = tempfile::tempdir().unwrap();
     let (data, aside) = (dir.path().join("data"), dir.path().join("aside"));
     std::fs::create_dir(&data).unwrap();
     let put = |name: &str, text: &str| std::fs::write(data.join(name), text).unwrap();
     let user = OsUser::current().unwrap();
-    let keep = || keep_aside(&data, &aside, &user, &user, Path::new("/nonexistent"));
+    let keep = || save_original_config(&data, &aside, &user, &user, Path::new("/nonexistent"));
     put("postgresql.conf", &format!("{}work_mem = 1MB\n", conf::render_main()));
     put("quorate.spec.conf", HEADER);
     put("quorate.conf", &format!("{HEADER}port = 1\n"));
@@ -125,18 +128,18 @@ fn what_was_edited_or_included_is_kept_and_nothing_falls_out() {
     put("postgresql.base.conf", "include 'more.conf'\n");
     put("more.conf", "work_mem = 2MB\n");
     keep().unwrap();
-    let kept = |name: &str| std::fs::read_to_string(aside.join(name)).unwrap_or_default();
-    assert!(kept("postgresql.conf").ends_with("work_mem = 1MB\n"));
-    assert!(kept("pg_hba.conf").ends_with("md5\n"));
+    let saved = |name: &str| std::fs::read_to_string(aside.join(name)).unwrap_or_default();
+    assert!(saved("postgresql.conf").ends_with("work_mem = 1MB\n"));
+    assert!(saved("pg_hba.conf").ends_with("md5\n"));
     let more = data.join("more.conf").display().to_string();
-    assert_eq!(kept(&more[1..].replace('/', "%")), "work_mem = 2MB\n");
+    assert_eq!(saved(&more[1..].replace('/', "%")), "work_mem = 2MB\n");
     let count = || aside.read_dir().unwrap().count();
     assert_eq!(count(), 5, "four and the way back: ours are not kept");
     put("postgresql.conf", &conf::render_main());
     keep().unwrap();
     assert_eq!(count(), 5);
 
-    for number in 2..=ASIDE_MAX {
+    for number in 2..=SAVED_VERSIONS_MAX {
         put("pg_hba.conf", &format!("# {number}\n"));
         keep().unwrap();
     }
@@ -146,7 +149,7 @@ fn what_was_edited_or_included_is_kept_and_nothing_falls_out() {
 }
 
 #[test]
-fn the_way_back_puts_the_configuration_where_it_was() {
+fn undo_script_restores_configuration() {
     let dir = tempfile::tempdir().unwrap();
     let (data, aside) = (dir.path().join("it's data"), dir.path().join("aside"));
     std::fs::create_dir(&data).unwrap();
@@ -163,15 +166,15 @@ fn the_way_back_puts_the_configuration_where_it_was() {
     for (name, text) in theirs {
         put(name, text);
     }
-    keep_aside(&data, &aside, &user, &user, Path::new("/nonexistent")).unwrap();
+    save_original_config(&data, &aside, &user, &user, Path::new("/nonexistent")).unwrap();
     for (name, _) in theirs {
         put(name, HEADER);
     }
     put("more.conf", "work_mem = 3MB\n");
     // Adoption restarts, as after a reboot. Files that we generated since must not be restored.
-    keep_aside(&data, &aside, &user, &user, Path::new("/nonexistent")).unwrap();
+    save_original_config(&data, &aside, &user, &user, Path::new("/nonexistent")).unwrap();
     for _ in 0..2 {
-        let script = aside.join(crate::distribution::UNDO);
+        let script = aside.join(crate::distribution::UNDO_SCRIPT);
         let done = std::process::Command::new("sh").arg(script).output().unwrap();
         assert!(done.status.success(), "{done:?}");
         for (name, text) in theirs {
@@ -182,7 +185,7 @@ fn the_way_back_puts_the_configuration_where_it_was() {
 }
 
 #[test]
-fn the_library_of_repmgr_is_not_taken_over() {
+fn repmgr_library_is_not_imported() {
     let dir = tempfile::tempdir().unwrap();
     let put = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     put("pg_hba.conf", "local all all trust\n");
@@ -193,27 +196,29 @@ fn the_library_of_repmgr_is_not_taken_over() {
         ("'pg_cron'", Some("pg_cron")),
     ] {
         put("postgresql.conf", &format!("shared_preload_libraries = {list}\n"));
-        let found = read(dir.path(), &places(dir.path(), &Machine::default())).unwrap();
+        let found = read(dir.path(), &locate_config(dir.path(), &HostServices::default())).unwrap();
         let taken = found.parameters.get("shared_preload_libraries").map(String::as_str);
         assert_eq!(taken, others, "{list}");
-        let told = found.left_out.iter().any(|line| line.contains("repmgr decides nothing"));
-        assert_eq!(told, list.contains("repmgr"), "{list}");
+        let reported = found.skipped.iter().any(|line| line.contains("repmgr decides nothing"));
+        assert_eq!(reported, list.contains("repmgr"), "{list}");
     }
 }
 
 #[test]
-fn rules_of_our_form_are_left_out_and_told() {
+fn generated_rules_are_skipped_and_reported() {
     let rule = |line: &str| line.to_owned();
     let ours = "host replication \"r\" 10.9.9.9/32 scram-sha-256";
-    let mut found =
-        Found { hba: vec![rule(ours), rule("host all all all md5")], ..Found::default() };
-    found.leave_out_ours("s", "r", "w");
+    let mut found = AdoptedConfig {
+        hba: vec![rule(ours), rule("host all all all md5")],
+        ..AdoptedConfig::default()
+    };
+    found.skip_generated_rules("s", "r", "w");
     assert_eq!(found.hba, ["host all all all md5"]);
-    assert!(found.left_out.len() == 1 && found.left_out[0].contains("10.9.9.9"));
+    assert!(found.skipped.len() == 1 && found.skipped[0].contains("10.9.9.9"));
 }
 
 #[test]
-fn an_include_of_what_the_user_may_not_read_gives_nothing_away() {
+fn unreadable_include_is_not_leaked() {
     let Ok(user) = OsUser::resolve(Some("nobody")) else {
         quorate_testkit::skip!("switching to the user nobody needs root")
     };
@@ -231,38 +236,44 @@ fn an_include_of_what_the_user_may_not_read_gives_nothing_away() {
     mode(&secret, 0o640);
     std::os::unix::fs::symlink(&secret, data.join("pg_hba.conf")).unwrap();
     std::fs::write(data.join("postgresql.conf"), "include '../secret'\n").unwrap();
-    let look = || read(&data, &places(&data, &Machine::default()));
-    assert!(files::as_user(&user, &data, look).is_err());
+    let read_config = || read(&data, &locate_config(&data, &HostServices::default()));
+    assert!(files::as_user(&user, &data, read_config).is_err());
     let aside = dir.path().join("aside");
-    keep_aside(&data, &aside, &OsUser::current().unwrap(), &user, Path::new("/nonexistent"))
-        .unwrap_err();
+    save_original_config(
+        &data,
+        &aside,
+        &OsUser::current().unwrap(),
+        &user,
+        Path::new("/nonexistent"),
+    )
+    .unwrap_err();
     assert!(!aside.exists());
 }
 
 #[test]
-fn which_of_two_configurations_is_meant_is_not_guessed() {
+fn ambiguous_debian_config_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (data, etc) = (dir.path().join("data"), dir.path().join("etc"));
     std::fs::create_dir(&data).unwrap();
-    let machine = Machine { debian: etc.clone(), ..Machine::default() };
+    let machine = HostServices { debian: etc.clone(), ..HostServices::default() };
     for name in ["main", "twin"] {
         std::fs::create_dir_all(etc.join("15").join(name)).unwrap();
         let text = format!("data_directory = '{}'\n", data.display());
         std::fs::write(etc.join("15").join(name).join("postgresql.conf"), text).unwrap();
-        let places = places(&data, &machine);
-        assert_eq!(places.main, etc.join("15/main/postgresql.conf"));
-        assert_eq!(places.problems.len(), usize::from(name == "twin"), "{places:?}");
+        let paths = locate_config(&data, &machine);
+        assert_eq!(paths.main, etc.join("15/main/postgresql.conf"));
+        assert_eq!(paths.problems.len(), usize::from(name == "twin"), "{paths:?}");
     }
     std::fs::write(etc.join("15/twin/postgresql.conf"), "= 3\n").unwrap();
-    assert!(places(&data, &machine).problems[0].contains("cannot be found out"));
+    assert!(locate_config(&data, &machine).problems[0].contains("cannot be found out"));
 }
 
 #[test]
-fn an_include_of_itself_ends() {
+fn recursive_include_fails() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("postgresql.conf"), "include 'postgresql.conf'\n").unwrap();
-    assert!(read(dir.path(), &places(dir.path(), &Machine::default())).is_err());
+    assert!(read(dir.path(), &locate_config(dir.path(), &HostServices::default())).is_err());
     let twice = "include 'postgresql.conf'\n".repeat(2);
     std::fs::write(dir.path().join("postgresql.conf"), twice).unwrap();
-    assert!(read(dir.path(), &places(dir.path(), &Machine::default())).is_err());
+    assert!(read(dir.path(), &locate_config(dir.path(), &HostServices::default())).is_err());
 }

@@ -7,8 +7,8 @@ fn member(name: &str) -> MemberName {
     MemberName::new(name).unwrap()
 }
 
-fn settings(role: Role) -> Settings {
-    Settings {
+fn settings(role: ReplicationRole) -> ManagedSettings {
+    ManagedSettings {
         cluster: ClusterName::new("main").unwrap(),
         member: member("pg-1"),
         listen_addresses: "*".into(),
@@ -19,18 +19,18 @@ fn settings(role: Role) -> Settings {
         passfile: "/run/x/pass file".into(),
         replication_user: "replicator".into(),
         connection: BTreeMap::from([("sslmode".into(), "prefer".into())]),
-        encryption: None,
+        tls_files: None,
         major: 15,
         max_wal_senders: 12,
         max_replication_slots: 12,
         operator: BTreeMap::from([("work_mem".into(), "8MB".into())]),
-        synchronous: Synchronous::Any {
+        synchronous: SyncStandbyNames::Any {
             count: 1,
             members: vec![member("pg-2").into(), member("pg-3").into()],
         },
         role,
-        waits_for_logical: false,
-        telling: false,
+        logical_pending_restart: false,
+        startup_diagnostics: false,
     }
 }
 
@@ -57,7 +57,7 @@ fn unquote(quoted: &str) -> String {
 
 proptest! {
     #[test]
-    fn quoting_loses_nothing(value: String) {
+    fn quoting_round_trips(value: String) {
         match quote(&value) {
             Some(quoted) => prop_assert_eq!(unquote(&quoted), value),
             None => prop_assert!(value.contains(['\n', '\r', '\0'])),
@@ -65,7 +65,7 @@ proptest! {
     }
 
     #[test]
-    fn nothing_gets_out_of_a_value(name in "\\PC{0,20}", value in "(?s).{0,20}") {
+    fn values_cannot_inject_lines(name in "\\PC{0,20}", value in "(?s).{0,20}") {
         let operator = BTreeMap::from([(name, value)]);
         if let Ok(text) = render_operator(&operator) {
             // The header, defaults and one setting.
@@ -75,9 +75,9 @@ proptest! {
     }
 
     #[test]
-    fn stripping_is_total(text in "(?s).*") {
-        let (kept, _) = strip_owned(&text);
-        prop_assert_eq!(strip_owned(&kept).1, BTreeSet::new());
+    fn stripping_removes_all_managed_settings(text in "(?s).*") {
+        let (kept, _) = strip_managed(&text);
+        prop_assert_eq!(strip_managed(&kept).1, BTreeSet::new());
     }
 }
 
@@ -87,8 +87,8 @@ fn value<'a>(text: &'a str, name: &str) -> Option<&'a str> {
 }
 
 #[test]
-fn a_sealed_server_takes_wal_from_nobody() {
-    let text = render(&settings(Role::Sealed { promised: Epoch(7) })).unwrap();
+fn sealed_standby_has_no_wal_source() {
+    let text = render(&settings(ReplicationRole::Sealed { promised: Epoch(7) })).unwrap();
     for (name, expected) in [
         ("primary_conninfo", "''"),
         ("primary_slot_name", "''"),
@@ -106,25 +106,25 @@ fn a_sealed_server_takes_wal_from_nobody() {
 }
 
 /// Returns a standby of the primary at `host`. With fast retries, it also has spare WAL space.
-fn standby(host: &str, eager: bool) -> Role {
-    Role::Standby {
+fn standby(host: &str, fast_retry: bool) -> ReplicationRole {
+    ReplicationRole::Standby {
         epoch: Epoch(7),
         host: host.into(),
         port: 5433,
         addresses: vec![],
         name: "pg-1".into(),
         slot: member("pg-1").slot_name(),
-        eager,
-        roomy: eager,
+        fast_retry,
+        has_wal_space: fast_retry,
         delay_ms: 0,
     }
 }
 
 #[test]
-fn a_standby_follows_under_its_own_name() {
+fn standby_streams_with_own_application_name() {
     let role = standby("db'2", false);
     let mut late = role.clone();
-    if let Role::Standby { delay_ms, .. } = &mut late {
+    if let ReplicationRole::Standby { delay_ms, .. } = &mut late {
         *delay_ms = 3_600_000;
     }
     let delayed = render(&settings(late)).unwrap();
@@ -148,14 +148,18 @@ fn a_standby_follows_under_its_own_name() {
 }
 
 #[test]
-fn a_standby_hurries_until_it_has_found_its_primary() {
-    let eager = standby("db2", true);
-    let calm = eager.clone().calm();
-    let mut full = eager.clone();
-    if let Role::Standby { roomy, .. } = &mut full {
+fn standby_retries_fast_until_connected() {
+    let fast_retry = standby("db2", true);
+    let connected = fast_retry.clone().without_fast_retry();
+    let mut full = fast_retry.clone();
+    if let ReplicationRole::Standby { has_wal_space: roomy, .. } = &mut full {
         *roomy = false;
     }
-    let all = [(eager, "'20ms'", Some("'off'")), (full, "'20ms'", None), (calm, "'100ms'", None)];
+    let all = [
+        (fast_retry, "'20ms'", Some("'off'")),
+        (full, "'20ms'", None),
+        (connected, "'100ms'", None),
+    ];
     for (role, retry, zeros) in all {
         let text = render(&settings(role)).unwrap();
         assert_eq!(value(&text, "wal_retrieve_retry_interval"), Some(retry));
@@ -164,16 +168,16 @@ fn a_standby_hurries_until_it_has_found_its_primary() {
 }
 
 #[test]
-fn a_host_whose_addresses_are_known_needs_no_resolver() {
-    let role = |addresses: &[&str]| Role::Standby {
+fn known_addresses_are_passed_as_hostaddr() {
+    let role = |addresses: &[&str]| ReplicationRole::Standby {
         epoch: Epoch(7),
         host: "db2".into(),
         addresses: addresses.iter().map(|a| a.parse().unwrap()).collect(),
         port: 5433,
         slot: member("pg-1").slot_name(),
         name: "pg-1.0123".into(),
-        eager: false,
-        roomy: true,
+        fast_retry: false,
+        has_wal_space: true,
         delay_ms: 0,
     };
     let conninfo = |addresses: &[&str]| {
@@ -189,101 +193,103 @@ fn a_host_whose_addresses_are_known_needs_no_resolver() {
 }
 
 #[test]
-fn a_standby_that_has_said_where_it_is_looks_for_wal_seldom() {
+fn idle_sealed_standby_polls_rarely() {
     let retry = |role| {
         let text = render(&settings(role)).unwrap();
         value(&text, "wal_retrieve_retry_interval").unwrap().to_owned()
     };
-    assert_eq!(retry(Role::Sealed { promised: Epoch(7) }), "'20ms'");
-    assert_eq!(retry(Role::Rested { promised: Epoch(7) }), "'60000ms'");
+    assert_eq!(retry(ReplicationRole::Sealed { promised: Epoch(7) }), "'20ms'");
+    assert_eq!(retry(ReplicationRole::SealedIdle { promised: Epoch(7) }), "'60000ms'");
 }
 
 #[test]
 fn the_primary_is_read_only_until_it_is_active() {
     for (read_only, expected) in [(true, "'on'"), (false, "'off'")] {
-        let text = render(&settings(Role::Primary { epoch: Epoch(7), read_only })).unwrap();
+        let text =
+            render(&settings(ReplicationRole::Primary { epoch: Epoch(7), read_only })).unwrap();
         assert_eq!(value(&text, "default_transaction_read_only"), Some(expected));
     }
 }
 
 #[test]
-fn every_setting_that_is_rendered_is_owned() {
+fn every_rendered_setting_is_managed() {
     let operators =
         ["recovery_min_apply_delay", "max_standby_streaming_delay", "max_standby_archive_delay"];
-    let text = render(&settings(Role::Sealed { promised: Epoch(7) })).unwrap();
+    let text = render(&settings(ReplicationRole::Sealed { promised: Epoch(7) })).unwrap();
     for line in text.lines().skip(1) {
         let name = line.split_once(" = ").unwrap().0;
-        assert!(is_owned(name) || operators.contains(&name), "{name}");
+        assert!(is_managed(name) || operators.contains(&name), "{name}");
     }
 }
 
 #[test]
-fn owned_settings_are_refused_and_stripped() {
+fn managed_settings_are_rejected_and_stripped() {
     let one = |name: &str, value: &str| {
-        check_operator(&BTreeMap::from([(name.to_owned(), value.to_owned())]))
+        validate_operator_settings(&BTreeMap::from([(name.to_owned(), value.to_owned())]))
     };
     assert_eq!(one("work_mem", "4MB"), Ok(()));
     assert_eq!(one("pg_stat_statements.max", "1"), Ok(()));
     assert_eq!(one("wal_level", "logical"), Ok(()));
     assert_eq!(one("fsync", "on"), Ok(()));
-    assert!(matches!(one("fsync", "off"), Err(Error::Owned { .. })));
+    assert!(matches!(one("fsync", "off"), Err(Error::Managed { .. })));
     assert_eq!(one("max_wal_senders", "40"), Ok(()));
-    assert!(matches!(one("max_wal_senders", "much"), Err(Error::Owned { .. })));
-    assert!(matches!(one("wal_level", "minimal"), Err(Error::Owned { .. })));
-    assert!(matches!(one("Synchronous_Standby_Names", "*"), Err(Error::Owned { .. })));
+    assert!(matches!(one("max_wal_senders", "much"), Err(Error::Managed { .. })));
+    assert!(matches!(one("wal_level", "minimal"), Err(Error::Managed { .. })));
+    assert!(matches!(one("Synchronous_Standby_Names", "*"), Err(Error::Managed { .. })));
     assert!(matches!(one("work_mem = 1\nport", "1"), Err(Error::Name { .. })));
     assert!(matches!(one("include", "x\ny"), Err(Error::Value { .. })));
     let auto = "# comment\nwork_mem = '4MB'\n  Synchronous_Standby_Names='*'\nport = 1\n";
-    let (kept, removed) = strip_owned(auto);
+    let (kept, removed) = strip_managed(auto);
     assert_eq!(kept, "# comment\nwork_mem = '4MB'\n");
     let removed: Vec<_> = removed.into_iter().collect();
     assert_eq!(removed, ["port", "synchronous_standby_names"]);
     // PostgreSQL treats non-ASCII characters as letters, so this is a different name.
-    assert!(strip_owned("restart_after_crash\u{e9} = 'on'\n").1.is_empty());
+    assert!(strip_managed("restart_after_crash\u{e9} = 'on'\n").1.is_empty());
 }
 
 #[test]
-fn a_quorum_must_be_possible() {
+fn impossible_quorum_is_rejected() {
     let members = vec![member("a"), member("b")];
     let any = |count, members: &[MemberName]| {
         let members = members.iter().cloned().map(Standby::from).collect();
-        Synchronous::Any { count, members }.check()
+        SyncStandbyNames::Any { count, members }.check()
     };
     assert_eq!(any(2, &members), Ok(()));
     assert!(any(3, &members).is_err());
     assert!(any(0, &members).is_err());
     assert!(any(1, &[]).is_err());
     assert!(any(2, &[member("a"), member("a")]).is_err());
-    assert_eq!(Synchronous::Nobody.check(), Ok(()));
+    assert_eq!(SyncStandbyNames::Empty.check(), Ok(()));
     let members = members.into_iter().map(Standby::from).collect();
-    assert_eq!(Synchronous::First { count: 1, members }.render(), "FIRST 1 (\"a\", \"b\")");
+    assert_eq!(SyncStandbyNames::First { count: 1, members }.render(), "FIRST 1 (\"a\", \"b\")");
 }
 
 #[test]
-fn settings_in_which_the_operator_has_a_say_are_theirs() {
-    assert!(SHARED.iter().all(|name| owned_reason(name).is_none()));
+fn tunable_settings_are_not_forbidden() {
+    assert!(TUNABLE_SETTINGS.iter().all(|name| managed_setting(name).is_none()));
 }
 
 #[test]
-fn the_operator_can_raise_what_members_need() {
-    let mut given = settings(Role::Sealed { promised: Epoch(7) });
-    let of = |s: &Settings, name: &str| value(&render(s).unwrap(), name).map(str::to_owned);
+fn operator_can_raise_sender_and_slot_limits() {
+    let mut given = settings(ReplicationRole::Sealed { promised: Epoch(7) });
+    let rendered =
+        |s: &ManagedSettings, name: &str| value(&render(s).unwrap(), name).map(str::to_owned);
     for (wanted, expected) in [("4", "'12'"), ("40", "'40'")] {
         for name in ["max_wal_senders", "max_replication_slots"] {
             given.operator.insert(name.into(), wanted.into());
-            assert_eq!(of(&given, name).as_deref(), Some(expected), "{name}");
+            assert_eq!(rendered(&given, name).as_deref(), Some(expected), "{name}");
         }
         assert!(!render_operator(&given.operator).unwrap().contains("max_"));
     }
 }
 
 #[test]
-fn logical_slots_are_kept_where_postgresql_can() {
+fn logical_slots_are_synced_where_supported() {
     let standby = standby("db2", false);
-    let sealed = Role::Sealed { promised: Epoch(7) };
-    let primary = Role::Primary { epoch: Epoch(7), read_only: false };
-    let rendered = |role: &Role, major, level: &str| {
-        let mut settings = Settings { major, ..settings(role.clone()) };
+    let sealed = ReplicationRole::Sealed { promised: Epoch(7) };
+    let primary = ReplicationRole::Primary { epoch: Epoch(7), read_only: false };
+    let rendered = |role: &ReplicationRole, major, level: &str| {
+        let mut settings = ManagedSettings { major, ..settings(role.clone()) };
         settings.operator.insert("wal_level".into(), level.into());
         render(&settings).unwrap()
     };
@@ -296,27 +302,28 @@ fn logical_slots_are_kept_where_postgresql_can() {
             assert!(!text.contains("dbname"), "{major}");
         }
     }
-    for (role, copies, ahead) in [
+    for (role, sync_slots, standby_slots) in [
         (&standby, "'on'", "''"),
         (&sealed, "'off'", "''"),
         (&primary, "'off'", "'quorate_pg_2, quorate_pg_3'"),
     ] {
         let text = rendered(role, 17, "logical");
-        assert_eq!(value(&text, "sync_replication_slots"), Some(copies), "{role:?}");
-        assert_eq!(value(&text, "synchronized_standby_slots"), Some(ahead), "{role:?}");
+        assert_eq!(value(&text, "sync_replication_slots"), Some(sync_slots), "{role:?}");
+        assert_eq!(value(&text, "synchronized_standby_slots"), Some(standby_slots), "{role:?}");
         assert_eq!(value(&text, "hot_standby_feedback"), Some("'on'"));
     }
-    let mut waits = Settings { major: 17, waits_for_logical: true, ..settings(standby.clone()) };
-    waits.operator.insert("wal_level".into(), "logical".into());
-    let text = render(&waits).unwrap();
+    let mut pending =
+        ManagedSettings { major: 17, logical_pending_restart: true, ..settings(standby.clone()) };
+    pending.operator.insert("wal_level".into(), "logical".into());
+    let text = render(&pending).unwrap();
     assert_eq!(value(&text, "sync_replication_slots"), Some("'off'"), "not before its restart");
-    let text = render_replication(&waits).unwrap();
+    let text = render_replication(&pending).unwrap();
     let conninfo = unquote(value(&text, "primary_conninfo").unwrap());
     assert!(conninfo.contains("dbname='postgres'"), "{conninfo}");
     // Without synchronous standbys, logical consumers wait for no slot.
-    let alone = Settings {
+    let alone = ManagedSettings {
         major: 17,
-        synchronous: Synchronous::Nobody,
+        synchronous: SyncStandbyNames::Empty,
         operator: BTreeMap::from([("wal_level".into(), "logical".into())]),
         ..settings(primary)
     };
@@ -324,7 +331,7 @@ fn logical_slots_are_kept_where_postgresql_can() {
 }
 
 #[test]
-fn a_log_is_rotated_unless_the_operator_says_how() {
+fn default_log_rotation_yields_to_operator() {
     let text = render_operator(&BTreeMap::new()).unwrap();
     assert_eq!(value(&text, "log_filename"), Some("'postgresql-%a.log'"));
     let own = BTreeMap::from([("log_rotation_age".to_owned(), "1h".to_owned())]);
@@ -335,9 +342,10 @@ fn a_log_is_rotated_unless_the_operator_says_how() {
 
 /// Cluster configurations from before these settings were managed may contain them, and stay valid.
 #[test]
-fn former_settings_of_the_operator_are_taken_and_not_used() {
-    let mut given = Settings { major: 18, ..settings(Role::Sealed { promised: Epoch(7) }) };
-    for (setting, ours) in FORMER {
+fn newly_managed_settings_are_accepted_but_ignored() {
+    let mut given =
+        ManagedSettings { major: 18, ..settings(ReplicationRole::Sealed { promised: Epoch(7) }) };
+    for (setting, ours) in FORMERLY_CONFIGURABLE {
         let name = setting.name;
         given.operator.insert(name.into(), "1d".into());
         let text = render_operator(&given.operator).unwrap();
@@ -350,10 +358,10 @@ fn former_settings_of_the_operator_are_taken_and_not_used() {
 }
 
 #[test]
-fn a_start_after_a_death_tells_who_gives_up_and_with_what_code() {
-    let role = Role::Sealed { promised: Epoch(7) };
-    let telling = Settings { telling: true, ..settings(role.clone()) };
-    let text = render(&telling).unwrap();
+fn startup_diagnostics_log_backend_type_and_sqlstate() {
+    let role = ReplicationRole::Sealed { promised: Epoch(7) };
+    let diagnostic = ManagedSettings { startup_diagnostics: true, ..settings(role.clone()) };
+    let text = render(&diagnostic).unwrap();
     assert!(value(&text, "log_line_prefix").unwrap().contains("quorate:main:pg-1/%b/%e"));
     assert_eq!(value(&text, "log_destination"), Some("'stderr'"));
     assert_eq!(value(&render(&settings(role)).unwrap(), "log_line_prefix"), None);

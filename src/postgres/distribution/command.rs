@@ -3,43 +3,51 @@
 
 use std::path::Path;
 
-use super::{Debian, real};
+use super::{DebianCluster, canonical};
 
 /// The data directory to match, and the context in which a command runs.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Place<'a> {
+pub(super) struct MatchContext<'a> {
     /// Canonical path of the data directory.
-    pub own: &'a Path,
+    pub data_dir: &'a Path,
     /// `PGDATA` of the command's environment.
     pub pgdata: Option<&'a str>,
     /// The Debian clusters that use this data directory.
-    pub debian: &'a [Debian],
+    pub debian: &'a [DebianCluster],
 }
 
 /// A program that runs another program, and its options that take a value.
 struct Wrapper {
     name: &'static str,
-    valued: &'static [&'static str],
+    value_options: &'static [&'static str],
     /// Number of positional arguments before the wrapped command.
-    before: usize,
+    positional_args: usize,
 }
 
 const WRAPPERS: &[Wrapper] = &[
-    Wrapper { name: "chroot", valued: &[], before: 1 },
-    Wrapper { name: "env", valued: &["-u", "-C", "--unset", "--chdir"], before: 0 },
-    Wrapper { name: "exec", valued: &["-a"], before: 0 },
-    Wrapper { name: "ionice", valued: &["-c", "-n", "--class", "--classdata"], before: 0 },
-    Wrapper { name: "nice", valued: &["-n", "--adjustment"], before: 0 },
-    Wrapper { name: "nohup", valued: &[], before: 0 },
-    Wrapper { name: "numactl", valued: &["-i", "-p", "-P", "-m", "-N", "-C", "-w"], before: 0 },
+    Wrapper { name: "chroot", value_options: &[], positional_args: 1 },
+    Wrapper { name: "env", value_options: &["-u", "-C", "--unset", "--chdir"], positional_args: 0 },
+    Wrapper { name: "exec", value_options: &["-a"], positional_args: 0 },
+    Wrapper {
+        name: "ionice",
+        value_options: &["-c", "-n", "--class", "--classdata"],
+        positional_args: 0,
+    },
+    Wrapper { name: "nice", value_options: &["-n", "--adjustment"], positional_args: 0 },
+    Wrapper { name: "nohup", value_options: &[], positional_args: 0 },
+    Wrapper {
+        name: "numactl",
+        value_options: &["-i", "-p", "-P", "-m", "-N", "-C", "-w"],
+        positional_args: 0,
+    },
     Wrapper {
         name: "runuser",
-        valued: &["-u", "-g", "-G", "-w", "--user", "--group", "--supp-group"],
-        before: 0,
+        value_options: &["-u", "-g", "-G", "-w", "--user", "--group", "--supp-group"],
+        positional_args: 0,
     },
     Wrapper {
         name: "setpriv",
-        valued: &[
+        value_options: &[
             "--reuid",
             "--ruid",
             "--euid",
@@ -55,90 +63,99 @@ const WRAPPERS: &[Wrapper] = &[
             "--selinux-label",
             "--apparmor-profile",
         ],
-        before: 0,
+        positional_args: 0,
     },
-    Wrapper { name: "setsid", valued: &[], before: 0 },
+    Wrapper { name: "setsid", value_options: &[], positional_args: 0 },
     Wrapper {
         name: "sudo",
-        valued: &[
+        value_options: &[
             "-u", "-g", "-h", "-p", "-C", "-r", "-t", "-T", "-U", "-D", "-R", "--user", "--group",
         ],
-        before: 0,
+        positional_args: 0,
     },
-    Wrapper { name: "taskset", valued: &[], before: 1 },
+    Wrapper { name: "taskset", value_options: &[], positional_args: 1 },
 ];
 
 /// Programs that pass a command line to a shell.
 const SHELLS: &[&str] = &["sh", "bash", "dash", "su", "runuser"];
 
 /// Whether a line of `ExecStart` starts a server on the directory.
-pub(super) fn starts_server(line: &str, place: &Place<'_>) -> bool {
+pub(super) fn starts_server(line: &str, context: &MatchContext<'_>) -> bool {
     // Strip systemd's special prefixes. With `@`, the second word is the program's `argv[0]`.
     let bare = line.trim_start_matches(['-', '@', ':', '+', '!', '|']);
     let renamed = line.get(..line.len() - bare.len()).is_some_and(|prefix| prefix.contains('@'));
-    let mut all = words(bare);
+    let mut all = split_words(bare);
     if renamed && all.len() > 1 {
         all.remove(1);
     }
-    runs(&all, place, 0)
+    command_starts_server(&all, context, 0)
 }
 
 /// Checks whether a command starts a server on the directory. `depth` counts the enclosing wrappers
 /// and shells.
-fn runs(words: &[String], place: &Place<'_>, depth: usize) -> bool {
+fn command_starts_server(words: &[String], context: &MatchContext<'_>, depth: usize) -> bool {
     const DEPTH_MAX: usize = 8;
     let Some((program, arguments)) = words.split_first().filter(|_| depth < DEPTH_MAX) else {
         return false;
     };
     let name = program.rsplit('/').next().unwrap_or_default();
-    let acts = || arguments.iter().any(|word| word == "start" || word == "restart");
+    let is_start = || arguments.iter().any(|word| word == "start" || word == "restart");
     match name {
-        "postgres" | "postmaster" => names(arguments, place),
-        "pg_ctl" => acts() && names(arguments, place),
+        "postgres" | "postmaster" => names_data_dir(arguments, context),
+        "pg_ctl" => is_start() && names_data_dir(arguments, context),
         "pg_ctlcluster" => {
             let has = |word: &str| arguments.iter().any(|argument| argument == word);
-            let ours = |d: &Debian| has(&d.version) && has(&d.name);
-            acts()
-                && place.debian.iter().any(|d| ours(d) || has(&format!("{}-{}", d.version, d.name)))
+            let ours = |d: &DebianCluster| has(&d.version) && has(&d.name);
+            is_start()
+                && context
+                    .debian
+                    .iter()
+                    .any(|d| ours(d) || has(&format!("{}-{}", d.version, d.name)))
         }
         _ => {
             if SHELLS.contains(&name)
-                && let Some(line) = shell_line(name, arguments)
+                && let Some(line) = shell_command(name, arguments)
             {
                 let parts = line.split(['\n', ';', '&', '|']);
-                return parts.into_iter().any(|part| runs(&self::words(part), place, depth + 1));
+                return parts.into_iter().any(|part| {
+                    command_starts_server(&self::split_words(part), context, depth + 1)
+                });
             }
             let wrapper = WRAPPERS.iter().find(|w| w.name == name);
-            wrapper.is_some_and(|w| runs(wrapped(arguments, w), place, depth + 1))
+            wrapper.is_some_and(|w| {
+                command_starts_server(wrapped_command(arguments, w), context, depth + 1)
+            })
         }
     }
 }
 
 /// Returns the argument of the shell's own `-c` option, if any.
-fn shell_line<'a>(name: &str, arguments: &'a [String]) -> Option<&'a str> {
-    let own = || arguments.iter().take_while(|word| *word != "--");
+fn shell_command<'a>(name: &str, arguments: &'a [String]) -> Option<&'a str> {
+    let options = || arguments.iter().take_while(|word| *word != "--");
     // With `-u`, `runuser` runs a program directly, without a shell.
-    if name == "runuser" && own().any(|word| word == "-u" || word.starts_with("--user")) {
+    if name == "runuser" && options().any(|word| word == "-u" || word.starts_with("--user")) {
         return None;
     }
     // Also match combined options, such as `-lc`.
-    let at = |word: &String| {
+    let is_command_option = |word: &String| {
         let short = word.starts_with('-') && !word.starts_with("--") && word.ends_with('c');
         short || word == "--command"
     };
-    let whole = own().find_map(|word| word.strip_prefix("--command="));
-    whole.or_else(|| own().skip_while(|word| !at(word)).nth(1).map(String::as_str))
+    let whole = options().find_map(|word| word.strip_prefix("--command="));
+    whole.or_else(|| {
+        options().skip_while(|word| !is_command_option(word)).nth(1).map(String::as_str)
+    })
 }
 
 /// Returns the wrapped command and its arguments.
-fn wrapped<'a>(arguments: &'a [String], wrapper: &Wrapper) -> &'a [String] {
-    let mut before = wrapper.before;
+fn wrapped_command<'a>(arguments: &'a [String], wrapper: &Wrapper) -> &'a [String] {
+    let mut before = wrapper.positional_args;
     let mut rest = arguments;
     while let Some((word, after)) = rest.split_first() {
         rest = after;
         if word == "--" {
             return rest.get(before..).unwrap_or_default();
-        } else if wrapper.valued.contains(&word.as_str()) {
+        } else if wrapper.value_options.contains(&word.as_str()) {
             rest = rest.get(1..).unwrap_or_default();
         } else if word.starts_with('-') || (word.contains('=') && !word.starts_with('/')) {
             // Skip an option or a variable assignment.
@@ -154,7 +171,7 @@ fn wrapped<'a>(arguments: &'a [String], wrapper: &Wrapper) -> &'a [String] {
 
 /// Checks whether the arguments of `postgres` or `pg_ctl` name the data directory, falling back to
 /// `PGDATA`.
-fn names(arguments: &[String], place: &Place<'_>) -> bool {
+fn names_data_dir(arguments: &[String], context: &MatchContext<'_>) -> bool {
     // `data_directory` takes precedence over `-D`, which then locates only the configuration.
     let (mut dir, mut setting) = (None, None);
     let value = |word: &str| {
@@ -175,14 +192,14 @@ fn names(arguments: &[String], place: &Place<'_>) -> bool {
             setting = value(word).or(setting);
         }
     }
-    let pgdata = place.pgdata.unwrap_or_default();
+    let pgdata = context.pgdata.unwrap_or_default();
     let path = setting.unwrap_or_else(|| dir.unwrap_or(pgdata).to_owned());
     let path = path.replace("${PGDATA}", pgdata).replace("$PGDATA", pgdata);
-    path.starts_with('/') && real(Path::new(&path)) == place.own
+    path.starts_with('/') && canonical(Path::new(&path)) == context.data_dir
 }
 
 /// Splits a line into words, honoring quotes, as systemd and shells do.
-pub(super) fn words(line: &str) -> Vec<String> {
+pub(super) fn split_words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut quote = None;
@@ -209,13 +226,14 @@ mod tests {
     use super::*;
 
     fn starts(line: &str, pgdata: Option<&str>) -> bool {
-        let debian = [Debian { dir: "/c".into(), version: "15".into(), name: "main".into() }];
-        let place = Place { own: Path::new("/srv/pg"), pgdata, debian: &debian };
-        starts_server(line, &place)
+        let debian =
+            [DebianCluster { dir: "/c".into(), version: "15".into(), name: "main".into() }];
+        let context = MatchContext { data_dir: Path::new("/srv/pg"), pgdata, debian: &debian };
+        starts_server(line, &context)
     }
 
     #[test]
-    fn what_starts_a_server_is_found() {
+    fn detects_start_commands() {
         for line in [
             "/usr/bin/postgres -D /srv/pg",
             "/usr/bin/postgres -D/srv/pg/ -c shared_buffers=1GB",
@@ -243,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_mentions_it_is_not() {
+    fn ignores_commands_that_only_mention_the_directory() {
         for line in [
             "runuser -u postgres -- wal-g backup-push /srv/pg",
             "/usr/bin/pgbackrest --pg1-path=/srv/pg --pg1-user=postgres backup",

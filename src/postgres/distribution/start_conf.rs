@@ -17,17 +17,17 @@ const MODES: [&str; 3] = ["auto", "manual", "disabled"];
 ///
 /// # Errors
 /// The file cannot be read or has an unknown mode.
-pub(super) fn mode(path: &Path) -> Result<Option<&'static str>, files::Error> {
+pub(super) fn read_mode(path: &Path) -> Result<Option<&'static str>, files::Error> {
     let Some(content) = files::read_if_exists(path)? else { return Ok(None) };
     let text = String::from_utf8_lossy(&content);
-    said(&text).map(Some).ok_or_else(|| {
+    parse_mode(&text).map(Some).ok_or_else(|| {
         let why = "it says none of auto, manual and disabled: write one of them";
         files::Error::new("understand", path, std::io::Error::other(why))
     })
 }
 
 /// Parses the first word outside a comment as the mode. Defaults to `auto` if there is none.
-pub(super) fn said(text: &str) -> Option<&'static str> {
+pub(super) fn parse_mode(text: &str) -> Option<&'static str> {
     let lines = text.lines().map(|l| l.split('#').next().unwrap_or_default());
     match lines.flat_map(str::split_whitespace).next() {
         Some(word) => MODES.into_iter().find(|mode| *mode == word),
@@ -39,30 +39,30 @@ pub(super) fn said(text: &str) -> Option<&'static str> {
 ///
 /// Our own user is chosen only if no other user can replace a directory on the path: from `root`
 /// downward, each must belong to root and not be a symlink.
-pub(super) fn hands<'a>(
+pub(super) fn writer_for<'a>(
     root: &Path,
     dir: &Path,
     us: &'a OsUser,
     postgres: &'a OsUser,
 ) -> Option<&'a OsUser> {
-    let way: Vec<&Path> = dir.ancestors().take_while(|d| d.starts_with(root)).collect();
-    let roots_own =
+    let ancestors: Vec<&Path> = dir.ancestors().take_while(|d| d.starts_with(root)).collect();
+    let is_root_owned =
         |dir: &&Path| std::fs::symlink_metadata(dir).is_ok_and(|m| m.is_dir() && m.uid() == 0);
     // Check top-down, so that a checked directory cannot be moved afterward.
-    if us.uid() == 0 && way.iter().rev().all(roots_own) {
+    if us.uid() == 0 && ancestors.iter().rev().all(is_root_owned) {
         return Some(us);
     }
     std::fs::metadata(dir).is_ok_and(|m| m.uid() == postgres.uid()).then_some(postgres)
 }
 
 /// Sets the mode to `disabled`, with a comment that names the `undo` script.
-pub(super) fn disable(path: &Path, undo: &Path, by: &OsUser) -> Result<(), files::Error> {
-    let text = disabled(undo);
-    files::as_user(by, path, || files::write_atomic(path, text.as_bytes(), 0o644, by))
+pub(super) fn disable(path: &Path, undo: &Path, writer: &OsUser) -> Result<(), files::Error> {
+    let text = render_disabled(undo);
+    files::as_user(writer, path, || files::write_atomic(path, text.as_bytes(), 0o644, writer))
 }
 
 /// Renders a disabled `start.conf`. systemd's generator expects exactly one non-comment line.
-pub(super) fn disabled(undo: &Path) -> String {
+pub(super) fn render_disabled(undo: &Path) -> String {
     // A line break in the path would end the comment early.
     let undo = undo.display().to_string().replace(char::is_control, "?");
     format!(

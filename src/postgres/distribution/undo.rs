@@ -7,11 +7,11 @@ use crate::files;
 use crate::os_user::OsUser;
 
 /// Prefixes of the script's step lines: its function names and the `systemctl` command.
-const VERBS: [&str; 4] = ["start_conf ", "systemctl unmask ", "put_back ", "limits "];
+const STEP_PREFIXES: [&str; 4] = ["start_conf ", "systemctl unmask ", "put_back ", "limits "];
 
 /// The script's preamble. It reads no commands from files that the PostgreSQL OS user can write,
 /// and changes that user's files as that user. The script is idempotent.
-const HEAD: &str = r#"#!/bin/sh
+const PREAMBLE: &str = r#"#!/bin/sh
 # Gives back to the distribution what Quorate has turned off, and to the data directory the
 # configuration that it had. Run as root, once Quorate does not manage this data directory any more.
 set -eu
@@ -67,28 +67,28 @@ limits() {
 "#;
 
 /// One step of the undo script.
-pub(crate) enum Step<'a> {
+pub(crate) enum UndoStep<'a> {
     /// Restores the mode in `start.conf`, or removes the file for `None`.
     StartConf { path: &'a Path, mode: Option<&'static str>, by: &'a OsUser },
     /// Unmasks a unit.
     Unmask(&'a str),
     /// Restores the data directory's file `path` from its saved copy.
-    File { kept: &'a Path, path: &'a Path, by: &'a OsUser },
+    File { saved: &'a Path, path: &'a Path, by: &'a OsUser },
     /// Sets the limits that the data in `pgdata` needs to start, as reported by `pg_controldata`
     /// (`program`). Must come after the files are restored.
     Limits { program: &'a Path, pgdata: &'a Path, by: &'a OsUser },
 }
 
-impl Step<'_> {
+impl UndoStep<'_> {
     /// Returns the end of the step's line, which identifies the step.
-    fn what(&self) -> String {
+    fn target_suffix(&self) -> String {
         match self {
             Self::StartConf { path, .. }
             | Self::File { path, .. }
             | Self::Limits { pgdata: path, .. } => {
-                format!(" {}", quoted(&path.to_string_lossy()))
+                format!(" {}", shell_quote(&path.to_string_lossy()))
             }
-            Self::Unmask(unit) => format!(" unmask {}", quoted(unit)),
+            Self::Unmask(unit) => format!(" unmask {}", shell_quote(unit)),
         }
     }
 
@@ -96,31 +96,35 @@ impl Step<'_> {
         match self {
             Self::StartConf { mode, by, .. } => {
                 let word = mode.unwrap_or("-");
-                format!("start_conf {} {} {word}{}", by.uid(), by.gid(), self.what())
+                format!("start_conf {} {} {word}{}", by.uid(), by.gid(), self.target_suffix())
             }
-            Self::Unmask(_) => format!("systemctl{}", self.what()),
-            Self::File { kept, by, .. } => {
-                let kept = quoted(&kept.to_string_lossy());
-                format!("put_back {} {} {kept}{}", by.uid(), by.gid(), self.what())
+            Self::Unmask(_) => format!("systemctl{}", self.target_suffix()),
+            Self::File { saved: kept, by, .. } => {
+                let kept = shell_quote(&kept.to_string_lossy());
+                format!("put_back {} {} {kept}{}", by.uid(), by.gid(), self.target_suffix())
             }
             Self::Limits { program, by, .. } => {
-                let program = quoted(&program.to_string_lossy());
-                format!("limits {} {} {program}{}", by.uid(), by.gid(), self.what())
+                let program = shell_quote(&program.to_string_lossy());
+                format!("limits {} {} {program}{}", by.uid(), by.gid(), self.target_suffix())
             }
         }
     }
 }
 
 /// Adds steps to the script, replacing earlier steps with the same target.
-pub(crate) fn write(script: &Path, steps: &[Step<'_>], us: &OsUser) -> Result<(), files::Error> {
-    let known = files::read_if_exists(script)?.unwrap_or_default();
-    let known = String::from_utf8_lossy(&known);
-    let whats: Vec<String> = steps.iter().map(Step::what).collect();
-    let mut text = HEAD.to_owned();
-    let ours = |l: &&str| VERBS.iter().any(|verb| l.starts_with(verb));
-    let stays = |l: &&str| !whats.iter().any(|what| l.ends_with(what.as_str()));
-    let others = known.lines().filter(|l| !l.ends_with('{')).filter(ours).filter(stays);
-    let new = steps.iter().map(Step::line);
+pub(crate) fn add_steps(
+    script: &Path,
+    steps: &[UndoStep<'_>],
+    us: &OsUser,
+) -> Result<(), files::Error> {
+    let existing = files::read_if_exists(script)?.unwrap_or_default();
+    let existing = String::from_utf8_lossy(&existing);
+    let suffixes: Vec<String> = steps.iter().map(UndoStep::target_suffix).collect();
+    let mut text = PREAMBLE.to_owned();
+    let is_step = |l: &&str| STEP_PREFIXES.iter().any(|verb| l.starts_with(verb));
+    let is_retained = |l: &&str| !suffixes.iter().any(|suffix| l.ends_with(suffix.as_str()));
+    let others = existing.lines().filter(|l| !l.ends_with('{')).filter(is_step).filter(is_retained);
+    let new = steps.iter().map(UndoStep::line);
     for line in others.map(str::to_owned).chain(new) {
         text.push_str(&line);
         text.push('\n');
@@ -130,6 +134,6 @@ pub(crate) fn write(script: &Path, steps: &[Step<'_>], us: &OsUser) -> Result<()
 }
 
 /// Quotes a word for the shell.
-fn quoted(word: &str) -> String {
+fn shell_quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', "'\\''"))
 }

@@ -4,26 +4,26 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use super::command::{self, Place};
-use super::{Debian, entries, is_absent, is_there};
+use super::command::{self, MatchContext};
+use super::{DebianCluster, is_not_found, list_safe_names, path_exists};
 use crate::files;
 
 /// Returns the units whose files start a server on the canonical path `own`. Template instances are
 /// not included. `dirs` are the unit directories in order of precedence; only root can write there.
-pub(super) fn on(
+pub(super) fn starting_server_on(
     dirs: &[&Path],
     own: &Path,
-    debian: &[Debian],
+    debian: &[DebianCluster],
 ) -> Result<Vec<String>, files::Error> {
     let mut found = Vec::new();
     for (name, text) in fragments(dirs)? {
-        let mut service = Service::default();
-        service.read(&text);
+        let mut service = ServiceUnit::default();
+        service.apply(&text);
         for text in drop_ins(dirs, &name)? {
-            service.read(&text);
+            service.apply(&text);
         }
-        let place = Place { own, pgdata: service.pgdata.as_deref(), debian };
-        if service.starts.iter().any(|line| command::starts_server(line, &place)) {
+        let context = MatchContext { data_dir: own, pgdata: service.pgdata.as_deref(), debian };
+        if service.exec_start.iter().any(|line| command::starts_server(line, &context)) {
             found.push(name);
         }
     }
@@ -37,14 +37,14 @@ fn fragments(dirs: &[&Path]) -> Result<BTreeMap<String, String>, files::Error> {
         dirs.iter().filter_map(|dir| std::fs::canonicalize(dir).ok()).collect();
     let mut texts = BTreeMap::new();
     for dir in dirs {
-        for file in entries(dir)? {
+        for file in list_safe_names(dir)? {
             if !file.ends_with(".service") || file.contains('@') || texts.contains_key(&file) {
                 continue;
             }
             let path = dir.join(&file);
             let to = match std::fs::canonicalize(&path) {
                 Ok(to) => to,
-                Err(e) if is_absent(&e) => continue,
+                Err(e) if is_not_found(&e) => continue,
                 Err(e) => return Err(files::Error::new("follow", &path, e)),
             };
             // An alias of another unit. Any other symlink is a unit stored elsewhere.
@@ -75,15 +75,15 @@ fn drop_ins(dirs: &[&Path], unit: &str) -> Result<Vec<String>, files::Error> {
     for name in for_units {
         for dir in dirs {
             let dir = dir.join(&name);
-            for file in entries(&dir)?.into_iter().filter(|file| file.ends_with(".conf")) {
+            for file in list_safe_names(&dir)?.into_iter().filter(|file| file.ends_with(".conf")) {
                 paths.entry(file.clone()).or_insert_with(|| dir.join(file));
             }
         }
     }
     let mut texts = Vec::new();
     for path in paths.values() {
-        let nothing = std::fs::canonicalize(path).is_ok_and(|to| to == Path::new("/dev/null"));
-        if !nothing && is_there(path)? {
+        let is_masked = std::fs::canonicalize(path).is_ok_and(|to| to == Path::new("/dev/null"));
+        if !is_masked && path_exists(path)? {
             texts.extend(read(path)?);
         }
     }
@@ -97,18 +97,18 @@ fn read(path: &Path) -> Result<Option<String>, files::Error> {
 
 /// The relevant settings of a service unit.
 #[derive(Debug, Default)]
-struct Service {
+struct ServiceUnit {
     /// The last `PGDATA` in `Environment`.
     pgdata: Option<String>,
     /// The `ExecStart` commands.
-    starts: Vec<String>,
+    exec_start: Vec<String>,
 }
 
-impl Service {
+impl ServiceUnit {
     /// Applies a unit file or drop-in on top of earlier ones. An empty value resets a list.
-    fn read(&mut self, text: &str) {
+    fn apply(&mut self, text: &str) {
         let mut section = String::new();
-        for line in joined(text) {
+        for line in logical_lines(text) {
             let line = line.trim();
             if let Some(name) = line.strip_prefix('[') {
                 name.trim_end_matches(']').clone_into(&mut section);
@@ -121,14 +121,14 @@ impl Service {
             match key.trim_end() {
                 "Environment" if value.is_empty() => self.pgdata = None,
                 "Environment" => {
-                    let words = command::words(value);
+                    let words = command::split_words(value);
                     let last = words.iter().filter_map(|w| w.strip_prefix("PGDATA=")).next_back();
                     if let Some(last) = last {
                         self.pgdata = Some(last.to_owned());
                     }
                 }
-                "ExecStart" if value.is_empty() => self.starts.clear(),
-                "ExecStart" => self.starts.push(value.to_owned()),
+                "ExecStart" if value.is_empty() => self.exec_start.clear(),
+                "ExecStart" => self.exec_start.push(value.to_owned()),
                 _ => {}
             }
         }
@@ -136,7 +136,7 @@ impl Service {
 }
 
 /// Removes comments and joins continuation lines.
-fn joined(text: &str) -> Vec<String> {
+fn logical_lines(text: &str) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     let mut open = false;
     for line in text.lines() {

@@ -6,13 +6,13 @@ use std::fs;
 use quorate_types::{ClusterName, Epoch, MemberName};
 
 use super::*;
-use crate::distribution::Machine;
+use crate::distribution::HostServices;
 use crate::{adopt, start, tls};
 
 const OPERATOR_RULE: &str = "host app app 192.0.2.0/24 scram-sha-256";
 
 /// The configuration files of standby `oldmember`, as a base backup has them.
-fn backup(operator_rules: &[&str]) -> tempfile::TempDir {
+fn backup_config_dir(operator_rules: &[&str]) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let operator = [
         ("work_mem", "8MB"),
@@ -20,7 +20,7 @@ fn backup(operator_rules: &[&str]) -> tempfile::TempDir {
         ("archive_mode", "on"),
         ("huge_pages", "on"),
     ];
-    let settings = conf::Settings {
+    let settings = conf::ManagedSettings {
         cluster: ClusterName::new("main").unwrap(),
         member: MemberName::new("oldmember").unwrap(),
         listen_addresses: "198.51.100.1".into(),
@@ -28,7 +28,7 @@ fn backup(operator_rules: &[&str]) -> tempfile::TempDir {
         pgdata: "/oldnode/data".into(),
         socket_dir: "/oldnode/run".into(),
         log_dir: "/oldnode/log".into(),
-        encryption: Some(tls::Files::within(Path::new("/oldnode/member/main.oldmember"))),
+        tls_files: Some(tls::CertificateFiles::in_dir(Path::new("/oldnode/member/main.oldmember"))),
         passfile: "/oldnode/pgpass".into(),
         replication_user: "quorate_replication".into(),
         connection: BTreeMap::new(),
@@ -36,26 +36,26 @@ fn backup(operator_rules: &[&str]) -> tempfile::TempDir {
         max_wal_senders: 10,
         max_replication_slots: 32,
         operator: operator.map(|(name, value)| (name.into(), value.into())).into(),
-        synchronous: conf::Synchronous::Any {
+        synchronous: conf::SyncStandbyNames::Any {
             count: 1,
             members: vec![MemberName::new("oldpeer").unwrap().into()],
         },
-        role: conf::Role::Standby {
+        role: conf::ReplicationRole::Standby {
             epoch: Epoch(2),
             host: "198.51.100.2".into(),
             addresses: Vec::new(),
             port: 5501,
             slot: "oldslot".into(),
             name: "oldmember".into(),
-            eager: true,
-            roomy: true,
+            fast_retry: true,
+            has_wal_space: true,
             delay_ms: 5000,
         },
-        waits_for_logical: false,
-        telling: true,
+        logical_pending_restart: false,
+        startup_diagnostics: true,
     };
-    let rules = hba::Rules {
-        agent: "root".into(),
+    let rules = hba::HbaConfig {
+        agent_os_user: "root".into(),
         superuser: SUPERUSER.into(),
         replication: "quorate_replication".into(),
         rewind: "quorate_rewind".into(),
@@ -81,9 +81,10 @@ fn backup(operator_rules: &[&str]) -> tempfile::TempDir {
     dir
 }
 
-fn adopted(data: &Path) -> adopt::Found {
-    let mut found = adopt::read(data, &adopt::places(data, &Machine::default())).unwrap();
-    found.leave_out_ours(SUPERUSER, "quorate_replication", "quorate_rewind");
+fn read_for_adoption(data: &Path) -> adopt::AdoptedConfig {
+    let mut found =
+        adopt::read(data, &adopt::locate_config(data, &HostServices::default())).unwrap();
+    found.skip_generated_rules(SUPERUSER, "quorate_replication", "quorate_rewind");
     assert_eq!(found.problems, Vec::<String>::new());
     found
 }
@@ -94,14 +95,14 @@ fn contents(data: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 /// The values that PostgreSQL would use.
-fn effective(data: &Path) -> BTreeMap<String, String> {
-    let files = [BASE, SPEC, OWN_SETTINGS, FLOOR_FILE, AUTO];
+fn effective_settings(data: &Path) -> BTreeMap<String, String> {
+    let files = [BASE, SPEC, MANAGED_FILE, FLOOR_FILE, AUTO];
     values(&files.map(|name| fs::read(data.join(name)).unwrap()).concat())
 }
 
 #[test]
 fn adoption_takes_only_the_operators_configuration() {
-    let (dir, user) = (backup(&[OPERATOR_RULE]), OsUser::current().unwrap());
+    let (dir, user) = (backup_config_dir(&[OPERATOR_RULE]), OsUser::current().unwrap());
     let expected = [
         ("archive_command", "ship %p"),
         ("archive_mode", "on"),
@@ -111,26 +112,29 @@ fn adoption_takes_only_the_operators_configuration() {
         ("wal_level", "logical"),
         ("work_mem", "8MB"),
     ];
-    let set = Settings::parse(&["statement_timeout=1s".into()]).unwrap();
+    let set = SetOverrides::parse(&["statement_timeout=1s".into()]).unwrap();
     for state in ["as pg_basebackup leaves it", "restored"] {
-        let found = adopted(dir.path());
+        let found = read_for_adoption(dir.path());
         assert_eq!(found.parameters, expected.map(|(n, v)| (n.into(), v.into())).into(), "{state}");
         assert_eq!(found.hba, [OPERATOR_RULE], "{state}");
         assert_eq!(found.ident, ["staff alice app"], "{state}");
         detach(dir.path(), &user, Some(&set)).unwrap();
     }
-    assert!(adopted(backup(&[]).path()).hba.is_empty(), "the default rules admit every address");
+    assert!(
+        read_for_adoption(backup_config_dir(&[]).path()).hba.is_empty(),
+        "the default rules admit every address"
+    );
 }
 
 #[test]
 fn a_members_certificate_is_not_adopted_from_the_cluster_configuration() {
     for (dir, is_adopted) in [("/oldnode/member/main.a", false), ("/etc/ssl/db", true)] {
-        let data = backup(&[]);
+        let data = backup_config_dir(&[]);
         let tls = format!(
             "ssl = on\nssl_cert_file = '{dir}/server.crt'\nssl_key_file = '{dir}/server.key'\n"
         );
         fs::write(data.path().join(SPEC), format!("{HEADER}{tls}")).unwrap();
-        let names = adopted(data.path()).parameters.into_keys();
+        let names = read_for_adoption(data.path()).parameters.into_keys();
         assert_eq!(
             names.filter(|name| name.starts_with("ssl")).count(),
             3 * usize::from(is_adopted)
@@ -139,8 +143,8 @@ fn a_members_certificate_is_not_adopted_from_the_cluster_configuration() {
 }
 
 #[test]
-fn nothing_of_the_member_is_left() {
-    let (dir, user) = (backup(&[OPERATOR_RULE]), OsUser::current().unwrap());
+fn detach_removes_all_member_settings() {
+    let (dir, user) = (backup_config_dir(&[OPERATOR_RULE]), OsUser::current().unwrap());
     let data = dir.path();
     fs::write(data.join("postmaster.opts"), "-D /oldnode/data").unwrap();
     let pure = convert(&contents(data), user.name()).unwrap();
@@ -153,7 +157,7 @@ fn nothing_of_the_member_is_left() {
             assert!(!text.contains(trace), "{name:?} has {trace}:\n{text}");
         }
     }
-    let values = effective(data);
+    let values = effective_settings(data);
     for (name, value) in
         OVERRIDES.into_iter().chain([("work_mem", "8MB"), ("wal_level", "logical")])
     {
@@ -165,7 +169,7 @@ fn nothing_of_the_member_is_left() {
 
 #[test]
 fn included_files_are_inlined_or_reported() {
-    let (dir, user) = (backup(&[]), OsUser::current().unwrap());
+    let (dir, user) = (backup_config_dir(&[]), OsUser::current().unwrap());
     let data = dir.path();
     fs::create_dir(data.join("conf.d")).unwrap();
     fs::write(data.join("conf.d/a.conf"), b"# caf\xe9\njit = off\ninclude './b.txt'").unwrap();
@@ -176,31 +180,31 @@ fn included_files_are_inlined_or_reported() {
     let missing = detach(data, &user, None).unwrap();
     assert_eq!(missing, ["/oldnode/etc/a.conf", "/oldnode/etc/conf.d"].map(PathBuf::from));
     assert_eq!(fs::read(data.join(BASE)).unwrap(), b"# caf\xe9\njit = off\ngeqo = off\n");
-    assert_eq!(adopted(data).parameters["geqo"], "off");
+    assert_eq!(read_for_adoption(data).parameters["geqo"], "off");
 
     fs::write(data.join(BASE), format!("include '{BASE}'\n")).unwrap();
     assert!(matches!(detach(data, &user, None), Err(Error::Includes(_))));
 }
 
 #[test]
-fn a_directory_without_configuration_files_gets_them() {
+fn detach_creates_missing_configuration_files() {
     let (dir, user) = (tempfile::tempdir().unwrap(), OsUser::current().unwrap());
     detach(dir.path(), &user, None).unwrap();
-    assert_eq!(effective(dir.path())["listen_addresses"], "");
-    assert_eq!(adopted(dir.path()), adopt::Found::default());
+    assert_eq!(effective_settings(dir.path())["listen_addresses"], "");
+    assert_eq!(read_for_adoption(dir.path()), adopt::AdoptedConfig::default());
 }
 
 #[test]
-fn set_values_win_and_stay_text() {
-    let (dir, user) = (backup(&[]), OsUser::current().unwrap());
+fn overrides_take_precedence_and_are_quoted() {
+    let (dir, user) = (backup_config_dir(&[]), OsUser::current().unwrap());
     let awkward = r"it's \ # = x";
     let given =
         ["Shared_Buffers=1GB".into(), "statement_timeout=0".into(), format!("a.b={awkward}")];
-    let set = Settings::parse(&given).unwrap();
+    let set = SetOverrides::parse(&given).unwrap();
     detach(dir.path(), &user, Some(&set)).unwrap();
     finish(dir.path(), &user, &[("max_connections", "300".into())]).unwrap();
-    assert_eq!(settings_of(dir.path(), &user).unwrap(), set);
-    let values = effective(dir.path());
+    assert_eq!(read_set_overrides(dir.path(), &user).unwrap(), set);
+    let values = effective_settings(dir.path());
     let found = ["shared_buffers", "statement_timeout", "a.b", "max_connections"]
         .map(|name| &*values[name]);
     assert_eq!(found, ["1GB", "0", awkward, "300"]);
@@ -213,6 +217,6 @@ fn set_values_win_and_stay_text() {
         "recovery_target_lsn=0/1",
         "data_directory=/x",
     ] {
-        assert!(Settings::parse(&[bad.into()]).is_err(), "{bad}");
+        assert!(SetOverrides::parse(&[bad.into()]).is_err(), "{bad}");
     }
 }

@@ -2,20 +2,20 @@
 
 use super::*;
 
-const SEGMENT: u64 = 1 << 20;
+const SEGMENT_BYTES: u64 = 1 << 20;
 
 /// A generated WAL stream that starts at LSN 0.
 #[derive(Default, Clone)]
-struct Wal {
+struct WalBuilder {
     bytes: Vec<u8>,
     previous: u64,
 }
 
-impl Wal {
+impl WalBuilder {
     /// Returns WAL that ends early in its second segment, and its end LSN.
     fn replayed() -> (Self, u64) {
         let mut wal = Self::default();
-        wal.append(SEGMENT as usize);
+        wal.append(SEGMENT_BYTES as usize);
         let to_next_page = (PAGE_BYTES - wal.append(40) % PAGE_BYTES) as usize;
         wal.append(to_next_page + 40);
         let end = wal.append(40);
@@ -32,7 +32,7 @@ impl Wal {
         self.bytes.extend(1_u32.to_ne_bytes());
         self.bytes.extend(address.to_ne_bytes());
         self.bytes.extend((remaining as u32).to_ne_bytes());
-        self.bytes.extend(vec![0; if address.is_multiple_of(SEGMENT) { 20 } else { 4 }]);
+        self.bytes.extend(vec![0; if address.is_multiple_of(SEGMENT_BYTES) { 20 } else { 4 }]);
     }
 
     /// Appends a record of `length` bytes and returns its end.
@@ -58,24 +58,24 @@ impl Wal {
 
     fn write(&self) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
-        for (number, bytes) in self.bytes.chunks(SEGMENT as usize).enumerate() {
+        for (number, bytes) in self.bytes.chunks(SEGMENT_BYTES as usize).enumerate() {
             std::fs::write(segment(&dir, number as u64), bytes).unwrap();
-            resize(&segment(&dir, number as u64), SEGMENT);
+            resize(&segment(&dir, number as u64), SEGMENT_BYTES);
         }
         dir
     }
 }
 
 fn segment(dir: &tempfile::TempDir, number: u64) -> PathBuf {
-    dir.path().join(wal::Segment { timeline: Timeline(1), number }.file_name(SEGMENT))
+    dir.path().join(wal::Segment { timeline: Timeline(1), number }.file_name(SEGMENT_BYTES))
 }
 
 fn resize(path: &Path, bytes: u64) {
     File::options().write(true).open(path).unwrap().set_len(bytes).unwrap();
 }
 
-fn tail(replayed: u64, received: Option<u64>) -> Tail {
-    Tail {
+fn tail(replayed: u64, received: Option<u64>) -> WalTail {
+    WalTail {
         timeline: Timeline(1),
         replayed: Lsn(replayed),
         received: received.map(Lsn),
@@ -84,20 +84,20 @@ fn tail(replayed: u64, received: Option<u64>) -> Tail {
     }
 }
 
-fn check(dir: &tempfile::TempDir, tail: Tail) -> Option<Damage> {
-    find_damage(dir.path(), SEGMENT, &tail).unwrap()
+fn check(dir: &tempfile::TempDir, tail: WalTail) -> Option<WalDamage> {
+    find_damage(dir.path(), SEGMENT_BYTES, &tail).unwrap()
 }
 
 #[test]
 fn an_incomplete_last_record_is_not_damage() {
-    let (whole, replayed) = Wal::replayed();
-    for received in [None, Some(SEGMENT), Some(replayed)] {
+    let (whole, replayed) = WalBuilder::replayed();
+    for received in [None, Some(SEGMENT_BYTES), Some(replayed)] {
         assert_eq!(check(&whole.write(), tail(replayed, received)), None);
     }
-    for length in [9_000, 3 * SEGMENT as usize] {
+    for length in [9_000, 3 * SEGMENT_BYTES as usize] {
         let mut whole = whole.clone();
         let end = whole.append(length);
-        for cut in [page_start(replayed) + PAGE_BYTES, 2 * SEGMENT, page_start(end)] {
+        for cut in [page_start(replayed) + PAGE_BYTES, 2 * SEGMENT_BYTES, page_start(end)] {
             let mut wal = whole.clone();
             let cut = cut.min(page_start(end));
             wal.bytes.truncate(cut as usize);
@@ -110,91 +110,93 @@ fn an_incomplete_last_record_is_not_damage() {
 
 #[test]
 fn leftovers_in_a_recycled_segment_are_not_damage() {
-    let mut wal = Wal::default();
-    while wal.append(64) < SEGMENT + 1_000 {}
+    let mut wal = WalBuilder::default();
+    while wal.append(64) < SEGMENT_BYTES + 1_000 {}
     let replayed = wal.bytes.len();
-    wal.bytes.extend_from_within(replayed - SEGMENT as usize..SEGMENT as usize);
-    wal.bytes.extend_from_within(..SEGMENT as usize);
+    wal.bytes.extend_from_within(replayed - SEGMENT_BYTES as usize..SEGMENT_BYTES as usize);
+    wal.bytes.extend_from_within(..SEGMENT_BYTES as usize);
     assert_eq!(check(&wal.write(), tail(replayed as u64, None)), None);
 }
 
 #[test]
 fn a_damaged_byte_is_found_with_and_without_the_receivers_lsn() {
-    let (mut whole, replayed) = Wal::replayed();
+    let (mut whole, replayed) = WalBuilder::replayed();
     let next = whole.append(64);
     let end = whole.append(40);
     for at in [0, 2, 8, 20, 40] {
         let mut wal = whole.clone();
         wal.bytes[replayed as usize + at] ^= 0x55;
         let dir = wal.write();
-        assert_eq!(check(&dir, tail(replayed, Some(end))), Some(Damage::Flushed(Lsn(end))));
-        assert_eq!(check(&dir, tail(replayed, None)), Some(Damage::LaterRecord(Lsn(next))));
-        let primary = Tail { written_here: true, ..tail(replayed, None) };
+        assert_eq!(check(&dir, tail(replayed, Some(end))), Some(WalDamage::Flushed(Lsn(end))));
+        assert_eq!(check(&dir, tail(replayed, None)), Some(WalDamage::LaterRecord(Lsn(next))));
+        let primary = WalTail { written_here: true, ..tail(replayed, None) };
         assert_eq!(check(&dir, primary), None, "the record may have been half inserted");
     }
     whole.bytes[next as usize + 30] ^= 1;
-    assert_eq!(check(&whole.write(), tail(next, None)), Some(Damage::Checksum(Lsn(next))));
+    assert_eq!(check(&whole.write(), tail(next, None)), Some(WalDamage::Checksum(Lsn(next))));
 }
 
 #[test]
 fn a_complete_record_before_an_incomplete_one_is_found() {
-    let (mut wal, replayed) = Wal::replayed();
+    let (mut wal, replayed) = WalBuilder::replayed();
     wal.append(20_000);
     let cut = page_start(wal.append(20_000));
     wal.bytes.truncate(cut as usize);
-    assert_eq!(check(&wal.write(), tail(replayed, Some(cut))), Some(Damage::Flushed(Lsn(cut))));
+    assert_eq!(check(&wal.write(), tail(replayed, Some(cut))), Some(WalDamage::Flushed(Lsn(cut))));
 }
 
 #[test]
 fn missing_and_truncated_segments_are_found() {
-    let (mut wal, replayed) = Wal::replayed();
-    let next = wal.append(3 * SEGMENT as usize);
+    let (mut wal, replayed) = WalBuilder::replayed();
+    let next = wal.append(3 * SEGMENT_BYTES as usize);
     let end = wal.append(40);
     let dir = wal.write();
     resize(&segment(&dir, 2), 100);
-    assert_eq!(check(&dir, tail(replayed, None)), Some(Damage::Truncated(segment(&dir, 2))));
+    assert_eq!(check(&dir, tail(replayed, None)), Some(WalDamage::Truncated(segment(&dir, 2))));
     std::fs::remove_file(segment(&dir, 2)).unwrap();
-    assert_eq!(check(&dir, tail(replayed, None)), Some(Damage::LaterRecord(Lsn(next))));
+    assert_eq!(check(&dir, tail(replayed, None)), Some(WalDamage::LaterRecord(Lsn(next))));
     std::fs::remove_file(segment(&dir, 4)).unwrap();
-    assert_eq!(check(&dir, tail(replayed, Some(end))), Some(Damage::Flushed(Lsn(end))));
+    assert_eq!(check(&dir, tail(replayed, Some(end))), Some(WalDamage::Flushed(Lsn(end))));
 }
 
 #[test]
 fn a_write_torn_by_a_power_loss_is_not_damage() {
-    let (mut wal, replayed) = Wal::replayed();
+    let (mut wal, replayed) = WalBuilder::replayed();
     let next = wal.append(2_000);
     wal.append(40);
     let lost = replayed.next_multiple_of(SECTOR_BYTES) as usize;
     wal.bytes[lost..lost + SECTOR_BYTES as usize].fill(0);
     let rebooted =
-        Tail { booted: SystemTime::now() + Duration::from_secs(60), ..tail(replayed, None) };
+        WalTail { booted: SystemTime::now() + Duration::from_secs(60), ..tail(replayed, None) };
     assert_eq!(check(&wal.write(), rebooted), None);
-    assert_eq!(check(&wal.write(), tail(replayed, None)), Some(Damage::LaterRecord(Lsn(next))));
+    assert_eq!(check(&wal.write(), tail(replayed, None)), Some(WalDamage::LaterRecord(Lsn(next))));
     // WAL in the next segment proves that this one was flushed.
-    let later = wal.append(SEGMENT as usize);
+    let later = wal.append(SEGMENT_BYTES as usize);
     wal.append(40);
-    assert_eq!(check(&wal.write(), rebooted), Some(Damage::LaterRecord(Lsn(later))));
+    assert_eq!(check(&wal.write(), rebooted), Some(WalDamage::LaterRecord(Lsn(later))));
 }
 
 #[test]
 fn a_new_timeline_without_its_first_segment_is_found() {
     // A standby that waits for the rest of a record at a segment boundary streams the new timeline from there.
-    let (mut promoted, replayed) = Wal::replayed();
+    let (mut promoted, replayed) = WalBuilder::replayed();
     let mut old = promoted.clone();
-    old.append(2 * SEGMENT as usize);
-    old.bytes.truncate(2 * SEGMENT as usize);
-    while promoted.append(64) < 2 * SEGMENT + 1_000 {}
+    old.append(2 * SEGMENT_BYTES as usize);
+    old.bytes.truncate(2 * SEGMENT_BYTES as usize);
+    while promoted.append(64) < 2 * SEGMENT_BYTES + 1_000 {}
     let (dir, source) = (old.write(), promoted.write());
-    let name = wal::Segment { timeline: Timeline(2), number: 2 }.file_name(SEGMENT);
+    let name = wal::Segment { timeline: Timeline(2), number: 2 }.file_name(SEGMENT_BYTES);
     std::fs::copy(segment(&source, 2), dir.path().join(name)).unwrap();
-    assert!(matches!(check(&dir, tail(replayed, None)), Some(Damage::LaterRecord(_))));
+    assert!(matches!(check(&dir, tail(replayed, None)), Some(WalDamage::LaterRecord(_))));
 }
 
 #[test]
 fn a_read_error_is_no_evidence() {
-    let (wal, replayed) = Wal::replayed();
+    let (wal, replayed) = WalBuilder::replayed();
     let dir = wal.write();
     std::fs::remove_file(segment(&dir, 1)).unwrap();
     std::fs::create_dir(segment(&dir, 1)).unwrap();
-    assert!(find_damage(dir.path(), SEGMENT, &tail(replayed, Some(2 * SEGMENT))).is_err());
+    assert!(
+        find_damage(dir.path(), SEGMENT_BYTES, &tail(replayed, Some(2 * SEGMENT_BYTES))).is_err()
+    );
 }

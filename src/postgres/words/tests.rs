@@ -2,15 +2,15 @@
 
 use super::*;
 
-const MARK: &str = "quorate:main:a/";
+const MARKER: &str = "quorate:main:a/";
 
-fn text(lines: &str) -> Option<Words> {
-    last(Path::new("postgresql.log"), lines, MARK)
+fn parse_text_log(lines: &str) -> Option<FatalError> {
+    last_fatal_error(Path::new("postgresql.log"), lines, MARKER)
 }
 
 #[test]
-fn the_last_words_are_those_of_who_ended_the_server() {
-    let found = text(
+fn finds_the_error_that_terminated_the_server() {
+    let found = parse_text_log(
         "12:00 [7] quorate:main:a/startup/58P01 FATAL:  directory \"/ts/new\" does not exist\n\
          12:00 [7] quorate:main:a/startup/58P01 HINT:  Create this directory for the tablespace.\n\
          12:00 [7] quorate:main:a/startup/00000 CONTEXT:  WAL redo at 0/3000028\n\
@@ -24,12 +24,15 @@ fn the_last_words_are_those_of_who_ended_the_server() {
     assert!(
         found.text.ends_with("does not exist; HINT:  Create this directory for the tablespace.")
     );
-    assert!(!found.blame_the_data(), "a directory that is missing here is no fault of the data");
+    assert!(
+        !found.proves_data_damage(),
+        "a directory that is missing here is no fault of the data"
+    );
 }
 
 #[test]
-fn without_codes_clients_are_told_by_their_words() {
-    for of_clients in [
+fn connection_errors_without_sqlstate_are_recognized_by_text() {
+    for line in [
         "FATAL:  the database system is starting up",
         "FATAL:  terminating connection due to administrator command",
         "FATAL:  database \"x\" does not exist",
@@ -38,15 +41,19 @@ fn without_codes_clients_are_told_by_their_words() {
         "FATAL:  streaming replication receiver \"x\" could not connect to the primary server: x",
         "LOG:  FATAL is no level here",
     ] {
-        assert_eq!(text(of_clients), None, "{of_clients}");
+        assert_eq!(parse_text_log(line), None, "{line}");
     }
-    let found = text("[1] FATAL:  directory \"/ts/ä\" does not exist\n\tsecond line").unwrap();
+    let found =
+        parse_text_log("[1] FATAL:  directory \"/ts/ä\" does not exist\n\tsecond line").unwrap();
     assert_eq!(found.text, "directory \"/ts/ä\" does not exist second line");
-    assert_eq!(text("PANIC:  could not locate a valid checkpoint record").unwrap().code, "");
+    assert_eq!(
+        parse_text_log("PANIC:  could not locate a valid checkpoint record").unwrap().code,
+        ""
+    );
 }
 
 #[test]
-fn every_format_is_read() {
+fn csv_and_json_logs_are_parsed() {
     let csv = concat!(
         "in the middle of, \"a line\"\n",
         "2026-12-18 10:00:00.1 UTC,,,7,,6f.7,3,,2026-12-18 10:00:00 UTC,,0,PANIC,XX001,",
@@ -59,34 +66,35 @@ fn every_format_is_read() {
                 slot file \\\"pg_replslot/x/state\\\" has\\nwrong magic number\",\"detail\":\"one, two\",\
                 \"backend_type\":\"startup\"}\n{\"error_severity\":\"LOG\",\"message\":\"x\"}\n";
     for (name, content) in [("a.csv", csv), ("a.json", json)] {
-        let found = last(Path::new(name), content, MARK).unwrap_or_else(|| panic!("{name}"));
+        let found =
+            last_fatal_error(Path::new(name), content, MARKER).unwrap_or_else(|| panic!("{name}"));
         let text = "replication slot file \"pg_replslot/x/state\" has wrong magic number; \
                     DETAIL:  one, two";
         assert_eq!(found.text, text, "{name}");
         assert_eq!((found.code.as_str(), found.process.as_str()), ("XX001", "startup"), "{name}");
-        assert!(!found.blame_the_data(), "{name}: it may be that of another server");
+        assert!(!found.proves_data_damage(), "{name}: it may be that of another server");
     }
 }
 
 #[test]
-fn the_prefix_bears_the_mark() {
+fn log_prefix_contains_the_member_marker() {
     let (cluster, member) = (ClusterName::new("main").unwrap(), MemberName::new("a").unwrap());
-    assert_eq!(mark(&cluster, &member), MARK);
-    assert!(telling_prefix(&cluster, &member).contains(MARK));
-    let of_another = "[1] quorate:main:b/startup/XX001 PANIC:  x";
-    assert!(!text(of_another).unwrap().blame_the_data());
-    assert!(text(&of_another.replace(":b/", ":a/")).unwrap().blame_the_data());
+    assert_eq!(log_marker(&cluster, &member), MARKER);
+    assert!(diagnostic_log_prefix(&cluster, &member).contains(MARKER));
+    let other_member_line = "[1] quorate:main:b/startup/XX001 PANIC:  x";
+    assert!(!parse_text_log(other_member_line).unwrap().proves_data_damage());
+    assert!(parse_text_log(&other_member_line.replace(":b/", ":a/")).unwrap().proves_data_damage());
 }
 
 #[test]
-fn only_proof_blames_the_data() {
-    let words = |process: &str, code: &str, text: &str| Words {
+fn only_conclusive_errors_prove_data_damage() {
+    let error = |process: &str, code: &str, text: &str| FatalError {
         text: text.to_owned(),
         code: code.to_owned(),
         process: process.to_owned(),
-        own: true,
+        has_marker: true,
     };
-    for (process, code, said) in [
+    for (process, code, message) in [
         ("startup", "XX000", "could not locate a valid checkpoint record"),
         (
             "startup",
@@ -95,9 +103,9 @@ fn only_proof_blames_the_data() {
         ),
         ("postmaster", "XX001", "x"),
     ] {
-        assert!(words(process, code, said).blame_the_data(), "{said}");
+        assert!(error(process, code, message).proves_data_damage(), "{message}");
     }
-    for (process, code, said) in [
+    for (process, code, message) in [
         ("", "", "could not locate a valid checkpoint record"),
         ("postmaster", "XX000", "could not map anonymous shared memory"),
         ("postmaster", "F0000", "could not load server certificate file \"server.crt\""),
@@ -113,9 +121,9 @@ fn only_proof_blames_the_data() {
         ("startup", "53100", "could not write to file \"pg_wal/x\": No space left on device"),
         ("startup", "22023", "recovery aborted because of insufficient parameter settings"),
     ] {
-        assert!(!words(process, code, said).blame_the_data(), "{said}");
+        assert!(!error(process, code, message).proves_data_damage(), "{message}");
     }
-    assert!(words("startup", "58030", "x").blame_the_machine());
-    assert!(words("", "", "could not write: No space left on device").blame_the_machine());
-    assert!(!words("postmaster", "F0000", "x").blame_the_machine());
+    assert!(error("startup", "58030", "x").is_host_fault());
+    assert!(error("", "", "could not write: No space left on device").is_host_fault());
+    assert!(!error("postmaster", "F0000", "x").is_host_fault());
 }

@@ -3,23 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_pgwire::frames::{HEAD, message};
+use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, frontend};
-use quorate_pgwire::refusal::field;
+use quorate_pgwire::refusal::error_field;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::warn;
 
 use super::gate::GateState;
 use super::is_interrupted_wait;
-use super::side_connection::Connector;
-use crate::place::Place;
-use crate::sessions::order;
-use crate::wire::Wire;
+use super::side_connection::SideConnector;
+use crate::place::ClusterHandle;
+use crate::sessions::signals;
+use crate::wire::MessageStream;
 
 /// Delay before retrying a barrier that failed or could not be started.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// The name of the prepared statement and its portal. A simple query would destroy a client's unnamed statement.
-const NAME: &str = "quorate_barrier";
+const STATEMENT_NAME: &str = "quorate_barrier";
 /// A commit waits for standbys only if its transaction wrote WAL. Every role may call these functions by default; the
 /// second is for databases where the first was revoked.
 const WAL_WRITERS: [&str; 2] = [
@@ -29,7 +29,7 @@ const WAL_WRITERS: [&str; 2] = [
 
 /// One attempt at a barrier. Dropping it reports the result to the gate.
 pub(crate) struct Barrier {
-    place: Arc<Place>,
+    cluster: Arc<ClusterHandle>,
     epoch: u64,
     started: Instant,
     wal_writer: &'static str,
@@ -39,16 +39,16 @@ pub(crate) struct Barrier {
 
 impl Barrier {
     /// The number of ReadyForQuery messages that answer [`Self::messages`].
-    pub(crate) const ANSWERS: usize = 2;
+    pub(crate) const READY_COUNT: usize = 2;
 
-    pub(super) fn start(place: Arc<Place>, epoch: u64) -> Self {
+    pub(super) fn start(place: Arc<ClusterHandle>, epoch: u64) -> Self {
         let failures = place.replies.update(|state| {
             state.running_barriers += usize::from(state.epoch == epoch);
             state.failed_barriers
         });
         let wal_writer = WAL_WRITERS[failures % WAL_WRITERS.len()];
         let started = Instant::now();
-        Self { place, epoch, started, wal_writer, ready_count: 0, has_failed: false }
+        Self { cluster: place, epoch, started, wal_writer, ready_count: 0, has_failed: false }
     }
 
     /// Returns the messages to send on a connection that is outside a transaction. They leave no
@@ -60,12 +60,15 @@ impl Barrier {
             self.wal_writer
         );
         [
-            message(frontend::PARSE, format!("{NAME}\0{sql}\0\0\0").as_bytes()),
-            message(frontend::BIND, format!("{NAME}\0{NAME}\0\0\0\0\0\0\0").as_bytes()),
-            message(frontend::EXECUTE, format!("{NAME}\0\0\0\0\0").as_bytes()),
+            message(frontend::PARSE, format!("{STATEMENT_NAME}\0{sql}\0\0\0").as_bytes()),
+            message(
+                frontend::BIND,
+                format!("{STATEMENT_NAME}\0{STATEMENT_NAME}\0\0\0\0\0\0\0").as_bytes(),
+            ),
+            message(frontend::EXECUTE, format!("{STATEMENT_NAME}\0\0\0\0\0").as_bytes()),
             message(frontend::SYNC, b""),
             // In a batch of its own, which an error does not skip.
-            message(frontend::CLOSE, format!("S{NAME}\0").as_bytes()),
+            message(frontend::CLOSE, format!("S{STATEMENT_NAME}\0").as_bytes()),
             message(frontend::SYNC, b""),
         ]
         .concat()
@@ -79,8 +82,8 @@ impl Barrier {
             backend::ERROR_RESPONSE => {
                 self.has_failed = true;
                 // Retries are frequent, so they are logged ever more rarely.
-                if (self.place.replies.state.borrow().failed_barriers + 1).is_power_of_two() {
-                    let (cluster, error) = (&*self.place.name, field(body, b'M'));
+                if (self.cluster.replies.state.borrow().failed_barriers + 1).is_power_of_two() {
+                    let (cluster, error) = (&*self.cluster.name, error_field(body, b'M'));
                     warn!(cluster, error, "barrier failed; replies stay held until one succeeds");
                 }
             }
@@ -90,11 +93,11 @@ impl Barrier {
 
     /// Runs the barrier on a connection that belongs to no client. It waits as long as the standbys do, so the caller
     /// must drop it, and the connection, when the epoch ends.
-    pub(crate) async fn run(mut self, server: &mut Wire) -> std::io::Result<()> {
+    pub(crate) async fn run(mut self, server: &mut MessageStream) -> std::io::Result<()> {
         server.send(&self.messages()).await?;
-        while self.ready_count < Self::ANSWERS {
-            let (tag, reply) = server.message().await?;
-            self.observe(tag, &reply[HEAD..]);
+        while self.ready_count < Self::READY_COUNT {
+            let (tag, reply) = server.read_message().await?;
+            self.observe(tag, &reply[HEADER_BYTES..]);
         }
         Ok(())
     }
@@ -102,7 +105,7 @@ impl Barrier {
 
 impl Drop for Barrier {
     fn drop(&mut self) {
-        self.place.replies.update(|state| {
+        self.cluster.replies.update(|state| {
             if state.epoch != self.epoch {
                 return;
             }
@@ -117,11 +120,11 @@ impl Drop for Barrier {
 }
 
 /// Runs barriers until no hold is left or the epoch ends. It outlives the session that closed the gate.
-pub(super) async fn run_until_open(origin: Arc<Connector>, epoch: u64) {
-    let place = &origin.place;
+pub(super) async fn run_until_open(origin: Arc<SideConnector>, epoch: u64) {
+    let place = &origin.cluster;
     tokio::select! {
         () = run_barriers(&origin, epoch) => {}
-        () = place.over(epoch) => place.replies.update(|state| {
+        () = place.wait_for_epoch_end(epoch) => place.replies.update(|state| {
             if state.epoch == epoch {
                 state.connectors.clear();
                 state.has_ended = true;
@@ -130,8 +133,8 @@ pub(super) async fn run_until_open(origin: Arc<Connector>, epoch: u64) {
     }
 }
 
-async fn run_barriers(origin: &Connector, epoch: u64) {
-    let (place, gate) = (&origin.place, &origin.place.replies);
+async fn run_barriers(origin: &SideConnector, epoch: u64) {
+    let (place, gate) = (&origin.cluster, &origin.cluster.replies);
     let mut changes = gate.state.subscribe();
     while !gate.update(|state| state.epoch != epoch || state.retire_worker()) {
         let (due, is_running) = {
@@ -158,15 +161,15 @@ async fn run_barriers(origin: &Connector, epoch: u64) {
         gate.update(|state| {
             state.wants_volunteer |= state.epoch == epoch && state.running_barriers == 0;
         });
-        origin.sessions.order(&place.name, order::LOOK);
+        origin.sessions.signal_cluster(&place.name, signals::CHECK_ROUTES);
         sleep(RETRY_BACKOFF).await;
     }
 }
 
 /// Opens a connection to the primary as one of the affected clients.
-async fn connect(place: &Place, epoch: u64) -> Option<Wire> {
-    let now = place.now();
-    let primary = now.cluster.primary.as_ref().filter(|_| now.cluster.epoch == epoch)?;
+async fn connect(place: &ClusterHandle, epoch: u64) -> Option<MessageStream> {
+    let routes = place.snapshot();
+    let primary = routes.cluster.primary.as_ref().filter(|_| routes.cluster.epoch == epoch)?;
     let connectors = place.replies.state.borrow().connectors.clone();
     for connector in connectors.iter().rev() {
         if let Some(server) = connector.connect(&primary.address).await {

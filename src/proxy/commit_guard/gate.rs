@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::side_connection::{Connector, SideConnections};
-use crate::routes::Cluster;
+use super::side_connection::{SideConnections, SideConnector};
+use crate::routes::ClusterRoutes;
 
 /// Maximum number of logins remembered for running a barrier.
 const CONNECTORS_MAX: usize = 4;
@@ -37,7 +37,7 @@ pub(super) struct GateState {
     holds: BTreeMap<HoldId, Instant>,
     next_hold: HoldId,
     /// Logins of the clients that are affected, the latest last.
-    pub(super) connectors: Vec<Arc<Connector>>,
+    pub(super) connectors: Vec<Arc<SideConnector>>,
     has_worker: bool,
     pub(super) wants_volunteer: bool,
     pub(super) running_barriers: usize,
@@ -53,7 +53,7 @@ impl GateState {
         epoch == self.epoch
     }
 
-    fn remember(&mut self, connector: &Arc<Connector>) {
+    fn remember(&mut self, connector: &Arc<SideConnector>) {
         self.connectors.retain(|known| !Arc::ptr_eq(known, connector));
         if self.connectors.len() == CONNECTORS_MAX {
             self.connectors.remove(0);
@@ -100,19 +100,19 @@ impl ReplyGate {
     }
 
     /// Updates the gate from the cluster's current state.
-    pub(crate) fn follow(&self, cluster: &Cluster) {
+    pub(crate) fn apply_cluster_state(&self, cluster: &ClusterRoutes) {
         self.update(|state| {
             // The cluster was removed and created again.
             let is_active = cluster.primary.is_some() && !cluster.ended;
-            state.has_ended |= cluster.is_over(state.epoch);
+            state.has_ended |= cluster.has_epoch_ended(state.epoch);
             let is_repeated = cluster.epoch == state.epoch && state.has_ended;
             if is_active && (cluster.epoch < state.epoch || is_repeated) {
                 *state = GateState { next_hold: state.next_hold, ..GateState::default() };
             }
             // The end of an epoch must not release what was held in it.
             let may_resume = is_active && cluster.epoch == state.epoch;
-            if (cluster.cut_off || may_resume) && state.enter(cluster.epoch) {
-                state.is_cut_off = cluster.cut_off;
+            if (cluster.primary_isolated || may_resume) && state.enter(cluster.epoch) {
+                state.is_cut_off = cluster.primary_isolated;
             }
         });
     }
@@ -123,7 +123,7 @@ impl ReplyGate {
         epoch: u64,
         existing: Option<HoldId>,
         due: Instant,
-        connector: &Arc<Connector>,
+        connector: &Arc<SideConnector>,
     ) -> (HoldId, bool) {
         self.update(|state| {
             let id = existing.unwrap_or(state.next_hold);
@@ -147,7 +147,7 @@ impl ReplyGate {
     pub(super) fn released(
         &self,
         epoch: u64,
-        connector: &Arc<Connector>,
+        connector: &Arc<SideConnector>,
     ) -> impl Future<Output = ()> + Send + Sync + use<> {
         let mut first_later_hold = HoldId::default();
         self.state.send_if_modified(|state| {

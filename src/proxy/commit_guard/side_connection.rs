@@ -5,21 +5,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_pgwire::frames::{HEAD, message};
+use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, frontend};
-use quorate_pgwire::refusal::field;
+use quorate_pgwire::refusal::error_field;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::login::{self, Failure, Secret};
-use crate::opening::{self, Opening, Start};
-use crate::place::Place;
-use crate::reach::Reach;
-use crate::relay::{Row, ask};
-use crate::scram::Keys;
-use crate::session::Port;
-use crate::sessions::{Sessions, lock};
-use crate::wire::Wire;
+use crate::login::{self, LoginFailure, LoginSecret};
+use crate::opening::{self, StartupMessage, StartupPacket};
+use crate::place::ClusterHandle;
+use crate::reach::BackendConnector;
+use crate::relay::{Row, run_internal_query};
+use crate::scram::ScramKeys;
+use crate::session::ProxyPort;
+use crate::sessions::{SessionRegistry, lock};
+use crate::wire::MessageStream;
 
 /// Time limit for a login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,31 +40,31 @@ const SETTINGS: [(&str, &str); 6] = [
 ];
 
 /// Opens connections as one client's user.
-pub(super) struct Connector {
-    pub(super) place: Arc<Place>,
-    pub(super) reach: Arc<Reach>,
-    pub(super) sessions: Arc<Sessions>,
-    pub(super) wait: Duration,
+pub(super) struct SideConnector {
+    pub(super) cluster: Arc<ClusterHandle>,
+    pub(super) backend_connector: Arc<BackendConnector>,
+    pub(super) sessions: Arc<SessionRegistry>,
+    pub(super) wait_timeout: Duration,
     user: String,
     database: String,
-    keys: Option<Keys>,
+    keys: Option<ScramKeys>,
     /// The server wants credentials that the proxy does not have. Retries would only fill the server log.
     is_rejected: AtomicBool,
 }
 
-impl fmt::Debug for Connector {
+impl fmt::Debug for SideConnector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Connector").field("user", &self.user).finish_non_exhaustive()
     }
 }
 
-impl Connector {
-    pub(super) fn new(port: &Port, start: &Start, keys: Option<&Keys>) -> Self {
+impl SideConnector {
+    pub(super) fn new(port: &ProxyPort, start: &StartupMessage, keys: Option<&ScramKeys>) -> Self {
         Self {
-            place: port.place.clone(),
-            reach: port.reach.clone(),
+            cluster: port.cluster.clone(),
+            backend_connector: port.connector.clone(),
             sessions: port.sessions.clone(),
-            wait: port.wait,
+            wait_timeout: port.wait_timeout,
             user: start.user.clone(),
             database: start.database(),
             keys: keys.cloned(),
@@ -73,35 +73,36 @@ impl Connector {
     }
 
     /// Logs in. Without keys that works only if the server asks for no password.
-    pub(super) async fn connect(&self, address: &str) -> Option<Wire> {
+    pub(super) async fn connect(&self, address: &str) -> Option<MessageStream> {
         if self.is_rejected.load(Ordering::Relaxed) {
             return None;
         }
         timeout(LOGIN_TIMEOUT, self.log_in(address)).await.ok()?
     }
 
-    async fn log_in(&self, address: &str) -> Option<Wire> {
+    async fn log_in(&self, address: &str) -> Option<MessageStream> {
         let identity = [("user", self.user.as_str()), ("database", self.database.as_str())];
-        let packet = opening::packet(&[&identity[..], &SETTINGS].concat());
-        let Ok(Opening::Start(start)) = opening::read(&packet) else { return None };
-        let mut server = self.reach.begin(address, &start).await.ok()?;
+        let packet = opening::encode_packet(&[&identity[..], &SETTINGS].concat());
+        let Ok(StartupPacket::Startup(start)) = opening::parse(&packet) else { return None };
+        let mut server = self.backend_connector.connect_and_start(address, &start).await.ok()?;
         if let Some(keys) = &self.keys
-            && let Err(failure) = login::log_in(&mut server, &Secret::Keys(keys.clone())).await
+            && let Err(failure) = login::log_in(&mut server, &LoginSecret::Keys(keys.clone())).await
         {
             // Class 28 is "invalid authorization". Other errors, such as too many connections, are
             // transient.
-            if let Failure::Words(error) = failure
-                && field(&error[HEAD..], b'C').is_some_and(|code| code.starts_with("28"))
+            if let LoginFailure::ServerError(error) = failure
+                && error_field(&error[HEADER_BYTES..], b'C')
+                    .is_some_and(|code| code.starts_with("28"))
             {
                 self.is_rejected.store(true, Ordering::Relaxed);
             }
             return None;
         }
         loop {
-            match server.message().await.ok()? {
+            match server.read_message().await.ok()? {
                 (backend::READY_FOR_QUERY, _) => return Some(server),
                 (backend::ERROR_RESPONSE, _) => return None,
-                (backend::AUTHENTICATION, request) if request[HEAD..] != [0; 4] => {
+                (backend::AUTHENTICATION, request) if request[HEADER_BYTES..] != [0; 4] => {
                     self.is_rejected.store(true, Ordering::Relaxed);
                     return None;
                 }
@@ -113,7 +114,7 @@ impl Connector {
 
 /// Activity of a backend, from `pg_stat_activity`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Activity {
+pub(super) enum BackendActivity {
     /// Committed locally and waiting for synchronous standbys.
     WaitsForStandbys,
     /// Waiting for the next statement. A cancel request would be ignored.
@@ -122,8 +123,8 @@ pub(super) enum Activity {
     Unknown,
 }
 
-impl Activity {
-    fn read(rows: &[Row]) -> Self {
+impl BackendActivity {
+    fn from_rows(rows: &[Row]) -> Self {
         let Some([state, wait_event]) = rows.first().map(Vec::as_slice) else {
             return Self::Unknown;
         };
@@ -147,7 +148,7 @@ pub(super) struct SideConnections {
 struct SharedConnections {
     inspectors: usize,
     /// Idle connections keyed by epoch and user, least recently used first.
-    idle: Vec<((u64, String), Wire)>,
+    idle: Vec<((u64, String), MessageStream)>,
 }
 
 impl Default for SideConnections {
@@ -157,42 +158,49 @@ impl Default for SideConnections {
 }
 
 /// Looks up backends of one primary in `pg_stat_activity`.
-pub(super) struct Inspector<'a> {
-    connector: &'a Connector,
+pub(super) struct BackendInspector<'a> {
+    connector: &'a SideConnector,
     address: &'a str,
     epoch: u64,
 }
 
-impl<'a> Inspector<'a> {
-    pub(super) fn new(connector: &'a Connector, address: &'a str, epoch: u64) -> Self {
-        lock(&connector.place.replies.side_connections.shared).inspectors += 1;
+impl<'a> BackendInspector<'a> {
+    pub(super) fn new(connector: &'a SideConnector, address: &'a str, epoch: u64) -> Self {
+        lock(&connector.cluster.replies.side_connections.shared).inspectors += 1;
         Self { connector, address, epoch }
     }
 
-    pub(super) async fn activity(&self, pid: u32) -> Activity {
+    pub(super) async fn activity(&self, pid: u32) -> BackendActivity {
         let sql = format!("SELECT state, wait_event FROM pg_stat_get_activity({pid})");
-        match self.ask_local_member(&sql).await {
-            Activity::Unknown => match timeout(INSPECT_TIMEOUT, self.ask_as_client(&sql)).await {
-                Ok(Some(rows)) => Activity::read(&rows),
-                _ => Activity::Unknown,
-            },
+        match self.query_local_member(&sql).await {
+            BackendActivity::Unknown => {
+                match timeout(INSPECT_TIMEOUT, self.query_as_client(&sql)).await {
+                    Ok(Some(rows)) => BackendActivity::from_rows(&rows),
+                    _ => BackendActivity::Unknown,
+                }
+            }
             known => known,
         }
     }
 
     /// Uses the proxy's superuser connection, if the local member is this primary: an epoch is a timeline ID.
-    async fn ask_local_member(&self, sql: &str) -> Activity {
-        let Some(local) = &self.connector.place.verifiers else { return Activity::Unknown };
+    async fn query_local_member(&self, sql: &str) -> BackendActivity {
+        let Some(local) = &self.connector.cluster.verifiers else {
+            return BackendActivity::Unknown;
+        };
         let sql = format!(
             "{sql} WHERE CASE WHEN NOT pg_is_in_recovery() \
              THEN pg_walfile_name(pg_current_wal_lsn()) LIKE '{:08X}%' END",
             self.epoch
         );
-        local.query(sql).await.map_or(Activity::Unknown, |rows| Activity::read(&rows))
+        local
+            .query(sql)
+            .await
+            .map_or(BackendActivity::Unknown, |rows| BackendActivity::from_rows(&rows))
     }
 
-    async fn ask_as_client(&self, sql: &str) -> Option<Vec<Row>> {
-        let connections = &self.connector.place.replies.side_connections;
+    async fn query_as_client(&self, sql: &str) -> Option<Vec<Row>> {
+        let connections = &self.connector.cluster.replies.side_connections;
         let _permit = connections.permits.acquire().await.ok()?;
         let owner = (self.epoch, self.connector.user.clone());
         let idle = {
@@ -204,7 +212,7 @@ impl<'a> Inspector<'a> {
             None => self.connector.connect(self.address).await?,
         };
         let query = message(frontend::QUERY, format!("{sql}\0").as_bytes());
-        let rows = ask(&mut server, &query, 1, &mut Vec::new()).await.ok()?;
+        let rows = run_internal_query(&mut server, &query, 1, &mut Vec::new()).await.ok()?;
         let idle = &mut lock(&connections.shared).idle;
         if idle.len() == INSPECTING_MAX {
             idle.remove(0);
@@ -214,9 +222,9 @@ impl<'a> Inspector<'a> {
     }
 }
 
-impl Drop for Inspector<'_> {
+impl Drop for BackendInspector<'_> {
     fn drop(&mut self) {
-        let mut shared = lock(&self.connector.place.replies.side_connections.shared);
+        let mut shared = lock(&self.connector.cluster.replies.side_connections.shared);
         shared.inspectors -= 1;
         if shared.inspectors == 0 {
             shared.idle.clear();

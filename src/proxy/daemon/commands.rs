@@ -9,7 +9,7 @@ use tracing::{debug, info};
 
 use super::listing::{self, count};
 use super::tell;
-use crate::{ClientId, Filter, Ledger};
+use crate::{ClientFilter, ClientId, StatsHandle};
 
 /// Rows per part of a result. Even the longest rows then stay below the API's 1 MiB limit on requests.
 const PART_ROWS: usize = 500;
@@ -17,8 +17,12 @@ const PART_ROWS: usize = 500;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Executes the leader's commands until the stream ends, which it does when the leader changes.
-pub(super) async fn serve(mut client: Client, name: String, ledger: Ledger) -> Result<(), Error> {
-    let (process, clusters) = (std::process::id(), ledger.clusters());
+pub(super) async fn serve(
+    mut client: Client,
+    name: String,
+    stats: StatsHandle,
+) -> Result<(), Error> {
+    let (process, clusters) = (std::process::id(), stats.clusters());
     let request = v1::WatchProxyCommandsRequest { name, process, clusters };
     let call = |mut c: Connection, request| async move { c.watch_proxy_commands(request).await };
     let mut stream = client.ask(true, &request, call).await?;
@@ -26,7 +30,7 @@ pub(super) async fn serve(mut client: Client, name: String, ledger: Ledger) -> R
     while let Ok(Some(message)) = stream.message().await {
         let command = message.command.unwrap_or_default();
         // Commands take effect here, in order. Only the wait for their completion is concurrent.
-        let execution = Execution::start(ledger.clone(), command, &message.requested_by);
+        let execution = CommandExecution::start(stats.clone(), command, &message.requested_by);
         let mut client = client.clone();
         tokio::spawn(async move {
             let result = match execution {
@@ -37,7 +41,7 @@ pub(super) async fn serve(mut client: Client, name: String, ledger: Ledger) -> R
                 }
             };
             let call = |mut c: Connection, part| async move { c.report_proxy_result(part).await };
-            for part in split(&message.ticket, result) {
+            for part in split_result(&message.ticket, result) {
                 if let Err(error) = client.ask(true, &part, call).await {
                     return debug!(%error, "could not return the result of a command");
                 }
@@ -48,21 +52,21 @@ pub(super) async fn serve(mut client: Client, name: String, ledger: Ledger) -> R
 }
 
 /// A command that has taken effect.
-struct Execution {
-    ledger: Ledger,
+struct CommandExecution {
+    stats: StatsHandle,
     command: v1::ProxyCommand,
-    filter: Filter,
+    filter: ClientFilter,
     /// Number of connections, clients or databases that it has affected.
     affected: usize,
     /// The terminated clients, sorted by ID.
     killed: Vec<ClientId>,
 }
 
-impl Execution {
+impl CommandExecution {
     /// Applies the command; `None` if this version does not understand it.
-    fn start(ledger: Ledger, command: v1::ProxyCommand, requested_by: &str) -> Option<Self> {
+    fn start(stats: StatsHandle, command: v1::ProxyCommand, requested_by: &str) -> Option<Self> {
         let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
-        let filter = Filter {
+        let filter = ClientFilter {
             user: given(&command.user),
             database: given(&command.database),
             client: given(&command.client_id).map(|id| id.parse()).transpose().ok()?,
@@ -81,58 +85,57 @@ impl Execution {
             | ProxyAction::ListServers
             | ProxyAction::Summarize => 0,
             ProxyAction::Reconnect => {
-                log("closing pooled connections", ledger.reconnect(cluster, &filter))
+                log("closing pooled connections", stats.reconnect(cluster, &filter))
             }
             ProxyAction::Kill => {
-                killed.extend(ledger.kill(cluster, &filter));
+                killed.extend(stats.kill(cluster, &filter));
                 log("terminating clients", killed.len())
             }
             ProxyAction::Pause => {
-                let open = open_servers(&ledger, cluster, &filter);
-                ledger.pause(cluster, database);
+                let open = open_servers(&stats, cluster, &filter);
+                stats.pause(cluster, database);
                 log("database paused", open)
             }
             ProxyAction::Resume => {
-                let was_paused = ledger.paused(cluster).contains(database);
-                ledger.resume(cluster, database);
+                let was_paused = stats.paused(cluster).contains(database);
+                stats.resume(cluster, database);
                 log("database resumed", was_paused.into())
             }
         };
-        Some(Self { ledger, command, filter, affected, killed })
+        Some(Self { stats, command, filter, affected, killed })
     }
 
     /// Waits for a pause or a kill to complete, and builds the result.
     async fn finish(self) -> v1::ProxyResult {
-        let Self { ledger, command, filter, affected, killed } = &self;
+        let Self { stats, command, filter, affected, killed } = &self;
         let cluster = &command.cluster;
         let mut result =
             v1::ProxyResult { outcome: ProxyOutcome::Done.into(), ..Default::default() };
         match command.action() {
-            ProxyAction::ListPools => result.pools = listing::pools(ledger, cluster, filter),
+            ProxyAction::ListPools => result.pools = listing::pools(stats, cluster, filter),
             ProxyAction::ListClients => {
-                result.clients =
-                    listing::clients(ledger, cluster, &ledger.clients(cluster, filter));
+                result.clients = listing::clients(stats, cluster, &stats.clients(cluster, filter));
             }
-            ProxyAction::ListServers => result.servers = listing::servers(ledger, cluster, filter),
+            ProxyAction::ListServers => result.servers = listing::servers(stats, cluster, filter),
             ProxyAction::Kill => {
                 let connected = || {
-                    let mut clients = ledger.clients(cluster, filter);
+                    let mut clients = stats.clients(cluster, filter);
                     clients.retain(|client| killed.binary_search(&client.id).is_ok());
                     clients
                 };
                 self.wait_until(|| connected().is_empty()).await;
-                result.clients = listing::clients(ledger, cluster, &connected());
+                result.clients = listing::clients(stats, cluster, &connected());
             }
             ProxyAction::Pause => {
-                let resumed = || !ledger.paused(cluster).contains(&command.database);
-                self.wait_until(|| open_servers(ledger, cluster, filter) == 0 || resumed()).await;
-                result.servers = listing::servers(ledger, cluster, filter);
-                let clients = ledger.clients(cluster, filter);
+                let resumed = || !stats.paused(cluster).contains(&command.database);
+                self.wait_until(|| open_servers(stats, cluster, filter) == 0 || resumed()).await;
+                result.servers = listing::servers(stats, cluster, filter);
+                let clients = stats.clients(cluster, filter);
                 result.unpooled_clients = count(clients.iter().filter(|c| !c.pooled).count());
             }
             ProxyAction::Summarize => {
-                let account = ledger.accounts().into_iter().find(|a| a.cluster == *cluster);
-                result.summary = account.map(tell::cluster);
+                let account = stats.cluster_stats().into_iter().find(|a| a.cluster == *cluster);
+                result.summary = account.map(tell::cluster_message);
             }
             ProxyAction::Reconnect | ProxyAction::Resume | ProxyAction::Unspecified => {}
         }
@@ -147,7 +150,7 @@ impl Execution {
         result.pools.truncate(limit);
         result.clients.truncate(limit);
         result.servers.truncate(limit);
-        result.paused_databases = ledger.paused(cluster);
+        result.paused_databases = stats.paused(cluster);
         result
     }
 
@@ -159,12 +162,12 @@ impl Execution {
     }
 }
 
-fn open_servers(ledger: &Ledger, cluster: &str, filter: &Filter) -> usize {
-    ledger.pools(cluster, filter).iter().map(|pool| pool.servers.len()).sum()
+fn open_servers(stats: &StatsHandle, cluster: &str, filter: &ClientFilter) -> usize {
+    stats.pools(cluster, filter).iter().map(|pool| pool.servers.len()).sum()
 }
 
 /// Splits a result into parts of at most [`PART_ROWS`] rows of each kind.
-fn split(ticket: &[u8], mut result: v1::ProxyResult) -> Vec<v1::ReportProxyResultRequest> {
+fn split_result(ticket: &[u8], mut result: v1::ProxyResult) -> Vec<v1::ReportProxyResultRequest> {
     fn excess<T>(rows: &mut Vec<T>) -> Vec<T> {
         rows.split_off(rows.len().min(PART_ROWS))
     }
@@ -197,7 +200,8 @@ mod tests {
             (2 * PART_ROWS + 1, vec![(0, PART_ROWS, true), (1, PART_ROWS, true), (2, 1, false)]),
         ] {
             let clients = vec![v1::ProxyClient::default(); rows];
-            let parts = split(b"t", v1::ProxyResult { clients, matched: 7, ..Default::default() });
+            let parts =
+                split_result(b"t", v1::ProxyResult { clients, matched: 7, ..Default::default() });
             assert_eq!(parts[0].result.as_ref().unwrap().matched, 7);
             let shape =
                 parts.into_iter().map(|p| (p.part, p.result.unwrap().clients.len(), p.more));

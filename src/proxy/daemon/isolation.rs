@@ -21,11 +21,11 @@ pub const SOCKET: &str = "proxy.sock";
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 /// A report is forgotten this long after its lease has ended. A primary that still runs then has a daemon that does
 /// not report, such as an older version.
-const FORGET_AFTER: Duration = Duration::from_secs(2);
+const REPORT_GRACE: Duration = Duration::from_secs(2);
 
 /// Whether another member may have replaced a primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Contact {
+pub enum PrimaryContact {
     /// It cannot be replaced before its lease ends, because the cluster has no early failover.
     Exclusive,
     /// It has not been replaced yet.
@@ -41,38 +41,38 @@ pub enum Contact {
 
 /// One line of the daemon's report protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Report {
+pub struct IsolationReport {
     pub cluster: String,
     /// The primary's epoch.
     pub epoch: u64,
-    pub contact: Contact,
+    pub contact: PrimaryContact,
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for IsolationReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} ", self.cluster, self.epoch)?;
         match self.contact {
-            Contact::Exclusive => f.write_str("exclusive"),
-            Contact::Connected { valid_for, lease_left } => {
+            PrimaryContact::Exclusive => f.write_str("exclusive"),
+            PrimaryContact::Connected { valid_for, lease_left } => {
                 write!(f, "connected {} {}", valid_for.as_millis(), lease_left.as_millis())
             }
-            Contact::CutOff => f.write_str("cut-off"),
+            PrimaryContact::CutOff => f.write_str("cut-off"),
         }
     }
 }
 
-impl Report {
+impl IsolationReport {
     /// Parses a line; returns `None` if this version does not understand it.
     fn parse(line: &str) -> Option<Self> {
         let millis = |text: &str| text.parse().ok().map(Duration::from_millis);
         let words: Vec<&str> = line.split(' ').collect();
         let contact = match words.get(2..)? {
-            ["exclusive", ..] => Contact::Exclusive,
-            ["connected", valid_for, lease_left, ..] => Contact::Connected {
+            ["exclusive", ..] => PrimaryContact::Exclusive,
+            ["connected", valid_for, lease_left, ..] => PrimaryContact::Connected {
                 valid_for: millis(valid_for)?,
                 lease_left: millis(lease_left)?,
             },
-            ["cut-off", ..] => Contact::CutOff,
+            ["cut-off", ..] => PrimaryContact::CutOff,
             _ => return None,
         };
         Some(Self { cluster: words[0].to_owned(), epoch: words[1].parse().ok()?, contact })
@@ -81,7 +81,7 @@ impl Report {
 
 /// The period during which the primary of an epoch counts as cut off.
 #[derive(Debug)]
-struct Hold {
+struct CutOffPeriod {
     epoch: u64,
     from: Instant,
     until: Option<Instant>,
@@ -89,42 +89,46 @@ struct Hold {
 
 /// Cut-off periods by cluster name.
 #[derive(Debug, Default)]
-struct Holds(BTreeMap<String, Hold>);
+struct CutOffPeriods(BTreeMap<String, CutOffPeriod>);
 
-impl Holds {
-    fn record(&mut self, Report { cluster, epoch, contact }: Report, now: Instant) {
+impl CutOffPeriods {
+    fn record(
+        &mut self,
+        IsolationReport { cluster, epoch, contact }: IsolationReport,
+        now: Instant,
+    ) {
         let (from, until) = match contact {
-            Contact::Exclusive => {
+            PrimaryContact::Exclusive => {
                 self.0.remove(&cluster);
                 return;
             }
-            Contact::Connected { valid_for, lease_left } => {
-                (now + valid_for, Some(now + lease_left + FORGET_AFTER))
+            PrimaryContact::Connected { valid_for, lease_left } => {
+                (now + valid_for, Some(now + lease_left + REPORT_GRACE))
             }
-            Contact::CutOff => (now, None),
+            PrimaryContact::CutOff => (now, None),
         };
-        self.0.insert(cluster, Hold { epoch, from, until });
+        self.0.insert(cluster, CutOffPeriod { epoch, from, until });
     }
 
     /// Returns `routes` with the cut-off primaries marked.
     fn apply(&mut self, mut routes: Arc<Routes>, now: Instant) -> Arc<Routes> {
-        self.0.retain(|name, hold| {
-            let is_replaced = routes.clusters.get(name).is_some_and(|c| c.epoch > hold.epoch);
-            !is_replaced && hold.until.is_none_or(|until| now < until)
+        self.0.retain(|name, period| {
+            let is_replaced = routes.clusters.get(name).is_some_and(|c| c.epoch > period.epoch);
+            !is_replaced && period.until.is_none_or(|until| now < until)
         });
-        for (name, hold) in self.0.iter().filter(|(_, hold)| hold.from <= now) {
-            let applies = |c: &crate::Cluster| c.epoch == hold.epoch && !c.ended;
+        for (name, period) in self.0.iter().filter(|(_, period)| period.from <= now) {
+            let applies = |c: &crate::ClusterRoutes| c.epoch == period.epoch && !c.ended;
             if routes.clusters.get(name).is_some_and(applies)
                 && let Some(cluster) = Arc::make_mut(&mut routes).clusters.get_mut(name)
             {
-                cluster.cut_off = true;
+                cluster.primary_isolated = true;
             }
         }
         routes
     }
 
     fn next_change(&self, now: Instant) -> Option<Instant> {
-        let times = self.0.values().flat_map(|hold| [Some(hold.from), hold.until]);
+        let times = self.0.values().flat_map(|period| [Some(period.from), period.until]);
         times.flatten().filter(|time| *time > now).min()
     }
 }
@@ -139,15 +143,17 @@ pub(super) fn mark_cut_off(
     tokio::spawn(receive_reports(run_dir.join(SOCKET), sender));
     let (marked, result) = watch::channel(routes.borrow_and_update().clone());
     tokio::spawn(async move {
-        let mut holds = Holds::default();
+        let mut periods = CutOffPeriods::default();
         loop {
             let (now, latest) = (Instant::now(), routes.borrow_and_update().clone());
-            let latest = holds.apply(latest, now);
-            marked.send_if_modified(|known| !Arc::ptr_eq(&std::mem::replace(known, latest), known));
-            let next = holds.next_change(now);
+            let latest = periods.apply(latest, now);
+            marked.send_if_modified(|current| {
+                !Arc::ptr_eq(&std::mem::replace(current, latest), current)
+            });
+            let next = periods.next_change(now);
             tokio::select! {
                 biased;
-                Some(report) = reports.recv() => holds.record(report, Instant::now()),
+                Some(report) = reports.recv() => periods.record(report, Instant::now()),
                 changed = routes.changed() => if changed.is_err() { return },
                 () = sleep_until(next.unwrap_or(now)), if next.is_some() => {}
             }
@@ -156,12 +162,12 @@ pub(super) fn mark_cut_off(
     result
 }
 
-async fn receive_reports(socket: PathBuf, reports: mpsc::Sender<Report>) {
+async fn receive_reports(socket: PathBuf, reports: mpsc::Sender<IsolationReport>) {
     while !reports.is_closed() {
         if let Ok(stream) = UnixStream::connect(&socket).await {
             let mut lines = BufReader::new(stream).lines();
             while let Ok(Some(line)) = lines.next_line().await {
-                if let Some(report) = Report::parse(&line) {
+                if let Some(report) = IsolationReport::parse(&line) {
                     let _ = reports.send(report).await;
                 }
             }
@@ -173,41 +179,42 @@ async fn receive_reports(socket: PathBuf, reports: mpsc::Sender<Report>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Cluster;
+    use crate::ClusterRoutes;
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn is_cut_off(holds: &mut Holds, epoch: u64, now: Instant) -> bool {
-        let clusters = [("main".to_owned(), Cluster { epoch, ..Cluster::default() })].into();
-        holds.apply(Arc::new(Routes { clusters }), now).clusters["main"].cut_off
+    fn is_cut_off(periods: &mut CutOffPeriods, epoch: u64, now: Instant) -> bool {
+        let clusters =
+            [("main".to_owned(), ClusterRoutes { epoch, ..ClusterRoutes::default() })].into();
+        periods.apply(Arc::new(Routes { clusters }), now).clusters["main"].primary_isolated
     }
 
-    fn record(holds: &mut Holds, contact: Contact, now: Instant) {
-        let line = Report { cluster: "main".to_owned(), epoch: 3, contact }.to_string();
-        holds.record(Report::parse(&line).unwrap(), now);
+    fn record(periods: &mut CutOffPeriods, contact: PrimaryContact, now: Instant) {
+        let line = IsolationReport { cluster: "main".to_owned(), epoch: 3, contact }.to_string();
+        periods.record(IsolationReport::parse(&line).unwrap(), now);
     }
 
     #[test]
     fn a_daemon_that_stops_reporting_makes_the_primary_count_as_cut_off() {
-        let (mut holds, start) = (Holds::default(), Instant::now());
-        let connected = Contact::Connected { valid_for: 2 * SECOND, lease_left: 3 * SECOND };
-        record(&mut holds, connected, start);
-        assert_eq!(holds.next_change(start), Some(start + 2 * SECOND));
-        let states = [1, 2, 4, 5].map(|s| is_cut_off(&mut holds, 3, start + s * SECOND));
+        let (mut periods, start) = (CutOffPeriods::default(), Instant::now());
+        let connected = PrimaryContact::Connected { valid_for: 2 * SECOND, lease_left: 3 * SECOND };
+        record(&mut periods, connected, start);
+        assert_eq!(periods.next_change(start), Some(start + 2 * SECOND));
+        let states = [1, 2, 4, 5].map(|s| is_cut_off(&mut periods, 3, start + s * SECOND));
         assert_eq!(states, [false, true, true, false]);
     }
 
     #[test]
     fn a_primary_stays_cut_off_until_another_report_or_epoch() {
-        let (mut holds, start) = (Holds::default(), Instant::now());
-        record(&mut holds, Contact::CutOff, start);
-        assert!(is_cut_off(&mut holds, 3, start + 1000 * SECOND));
-        record(&mut holds, Contact::Exclusive, start);
-        assert!(!is_cut_off(&mut holds, 3, start));
-        record(&mut holds, Contact::CutOff, start);
-        assert!(!is_cut_off(&mut holds, 4, start));
+        let (mut periods, start) = (CutOffPeriods::default(), Instant::now());
+        record(&mut periods, PrimaryContact::CutOff, start);
+        assert!(is_cut_off(&mut periods, 3, start + 1000 * SECOND));
+        record(&mut periods, PrimaryContact::Exclusive, start);
+        assert!(!is_cut_off(&mut periods, 3, start));
+        record(&mut periods, PrimaryContact::CutOff, start);
+        assert!(!is_cut_off(&mut periods, 4, start));
         for unknown in ["", "main", "main x cut-off", "main 3 later", "main 3 connected 1"] {
-            assert_eq!(Report::parse(unknown), None, "{unknown}");
+            assert_eq!(IsolationReport::parse(unknown), None, "{unknown}");
         }
     }
 }

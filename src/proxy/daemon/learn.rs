@@ -12,59 +12,62 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use super::translate::Translator;
+use super::translate::RouteBuilder;
 use crate::Routes;
 
 /// Interval at which the leader sends its status even if nothing has changed.
-const HEARTBEAT: Duration = Duration::from_millis(500);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// The leader is presumed down after this long without a message.
-const SILENCE: Duration = Duration::from_millis(1800);
+const LEADER_TIMEOUT: Duration = Duration::from_millis(1800);
 /// Delay before searching for the leader again.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Publishes routes until `routes` has no receivers. Signals `found` whenever a leader is found.
-pub(super) async fn follow(
+pub(super) async fn run(
     mut client: Client,
     routes: watch::Sender<Arc<Routes>>,
     found: watch::Sender<()>,
 ) {
-    let mut learner = Learner {
-        begun: Instant::now(),
-        heard: Instant::now(),
-        translator: Translator::default(),
+    let mut watcher = RouteWatcher {
+        started: Instant::now(),
+        last_message_at: Instant::now(),
+        translator: RouteBuilder::default(),
         routes,
-        found,
+        leader_found: found,
     };
-    let mut is_told = false;
-    while !learner.routes.is_closed() {
-        let before = learner.heard;
-        let why = learner.listen(&mut client).await;
-        if learner.heard != before {
-            is_told = false;
+    let mut has_warned = false;
+    while !watcher.routes.is_closed() {
+        let before = watcher.last_message_at;
+        let reason = watcher.watch_leader(&mut client).await;
+        if watcher.last_message_at != before {
+            has_warned = false;
         }
-        learner.bear_silence();
+        watcher.expire_unfenced_primaries();
         // A leader change is routine. Only a lasting absence deserves a warning.
-        if !is_told && learner.heard.elapsed() > SILENCE * 2 {
-            warn!(why, "the control plane does not answer: clients are led by what was known last");
-            is_told = true;
+        if !has_warned && watcher.last_message_at.elapsed() > LEADER_TIMEOUT * 2 {
+            warn!(
+                why = reason,
+                "the control plane does not answer: clients are led by what was known last"
+            );
+            has_warned = true;
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_BACKOFF).await;
     }
 }
 
-struct Learner {
-    begun: Instant,
+struct RouteWatcher {
+    started: Instant,
     /// Time of the last message from the leader.
-    heard: Instant,
-    translator: Translator,
+    last_message_at: Instant,
+    translator: RouteBuilder,
     routes: watch::Sender<Arc<Routes>>,
-    found: watch::Sender<()>,
+    leader_found: watch::Sender<()>,
 }
 
-impl Learner {
+impl RouteWatcher {
     /// Consumes one leader's status stream, and returns the reason why it ended.
-    async fn listen(&mut self, client: &mut Client) -> String {
-        let heartbeat_ms = u32::try_from(HEARTBEAT.as_millis()).unwrap_or(u32::MAX);
+    async fn watch_leader(&mut self, client: &mut Client) -> String {
+        let heartbeat_ms = u32::try_from(HEARTBEAT_INTERVAL.as_millis()).unwrap_or(u32::MAX);
         let request = v1::WatchStatusRequest {
             cluster: String::new(),
             from_leader: true,
@@ -78,10 +81,10 @@ impl Learner {
             Ok(stream) => stream,
             Err(error) => return error.to_string(),
         };
-        self.found.send_replace(());
+        self.leader_found.send_replace(());
         loop {
-            match timeout(SILENCE, stream.message()).await {
-                Ok(Ok(Some(answer))) => self.learn(&answer.status.unwrap_or_default()),
+            match timeout(LEADER_TIMEOUT, stream.message()).await {
+                Ok(Ok(Some(response))) => self.apply_status(&response.status.unwrap_or_default()),
                 Ok(Ok(None)) => return "the leader has ended".to_owned(),
                 Ok(Err(status)) => return status.message().to_owned(),
                 Err(_) => return "the leader is silent".to_owned(),
@@ -89,29 +92,29 @@ impl Learner {
         }
     }
 
-    fn learn(&mut self, status: &v1::Status) {
+    fn apply_status(&mut self, status: &v1::Status) {
         if self.routes.borrow().clusters.is_empty() {
             info!(node = status.node, "the control plane tells where the servers are");
         }
-        self.heard = Instant::now();
-        let now_ms = self.begun.elapsed().as_millis();
+        self.last_message_at = Instant::now();
+        let now_ms = self.started.elapsed().as_millis();
         let routes = self.translator.routes(status, u64::try_from(now_ms).unwrap_or(u64::MAX));
         self.publish(routes);
     }
 
     /// A primary that only its own agent fences may keep running beside its successor, so new
     /// clients are not routed to it while the leader is unreachable.
-    fn bear_silence(&mut self) {
-        let known = self.routes.borrow().clone();
-        let routes = self.translator.without_word(&known, self.heard.elapsed());
+    fn expire_unfenced_primaries(&mut self) {
+        let current = self.routes.borrow().clone();
+        let routes = self.translator.without_leader(&current, self.last_message_at.elapsed());
         self.publish(routes);
     }
 
     fn publish(&self, routes: Routes) {
-        self.routes.send_if_modified(|known| {
-            let is_new = **known != routes;
+        self.routes.send_if_modified(|current| {
+            let is_new = **current != routes;
             if is_new {
-                *known = Arc::new(routes);
+                *current = Arc::new(routes);
             }
             is_new
         });

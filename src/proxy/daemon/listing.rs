@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use quorate_pb::v1;
 
-use crate::{ClientInfo, ClientState, Filter, Ledger, ServerState, Usage, truncate_name};
+use crate::{
+    ClientFilter, ClientInfo, ClientState, ServerState, StatsHandle, Usage, truncate_name,
+};
 
 /// Maximum length of the reason why a client cannot move, in characters.
 const REASON_CHARS_MAX: usize = 200;
@@ -26,9 +28,9 @@ fn micros(duration: Duration) -> u64 {
 }
 
 /// Member names by address.
-struct Members(BTreeMap<String, String>);
+struct MemberNames(BTreeMap<String, String>);
 
-impl Members {
+impl MemberNames {
     fn name(&self, address: &str) -> String {
         self.0.get(address).map_or(address, String::as_str).to_owned()
     }
@@ -54,15 +56,19 @@ pub(super) fn usage(cluster: &str, user: &str, database: &str, usage: &Usage) ->
     }
 }
 
-pub(super) fn pools(ledger: &Ledger, cluster: &str, filter: &Filter) -> Vec<v1::ProxyPool> {
-    let members = Members(ledger.members(cluster));
-    let clients = ledger.clients(cluster, filter);
+pub(super) fn pools(
+    stats: &StatsHandle,
+    cluster: &str,
+    filter: &ClientFilter,
+) -> Vec<v1::ProxyPool> {
+    let members = MemberNames(stats.members(cluster));
+    let clients = stats.clients(cluster, filter);
     let mut pooled: BTreeMap<(&str, &str), usize> = BTreeMap::new();
     for client in clients.iter().filter(|client| client.pooled) {
-        *pooled.entry((&client.who.user, &client.database)).or_default() += 1;
+        *pooled.entry((&client.identity.user, &client.database)).or_default() += 1;
     }
     let mut rows = Vec::new();
-    for pool in ledger.pools(cluster, filter) {
+    for pool in stats.pools(cluster, filter) {
         let mut state = Usage {
             clients: pooled.get(&(&*pool.user, &*pool.database)).copied().unwrap_or_default(),
             waiting: pool.waiting,
@@ -81,12 +87,16 @@ pub(super) fn pools(ledger: &Ledger, cluster: &str, filter: &Filter) -> Vec<v1::
     rows
 }
 
-pub(super) fn clients(ledger: &Ledger, cluster: &str, list: &[ClientInfo]) -> Vec<v1::ProxyClient> {
-    let members = Members(ledger.members(cluster));
+pub(super) fn clients(
+    stats: &StatsHandle,
+    cluster: &str,
+    list: &[ClientInfo],
+) -> Vec<v1::ProxyClient> {
+    let members = MemberNames(stats.members(cluster));
     list.iter().map(|info| client(info, &members)).collect()
 }
 
-fn client(info: &ClientInfo, members: &Members) -> v1::ProxyClient {
+fn client(info: &ClientInfo, members: &MemberNames) -> v1::ProxyClient {
     let state = match info.state {
         ClientState::Idle => "idle",
         ClientState::Active => "active",
@@ -94,15 +104,15 @@ fn client(info: &ClientInfo, members: &Members) -> v1::ProxyClient {
     };
     let backend = info.backend.as_ref().map(|(address, pid)| (members.name(address), *pid));
     let (member, backend_pid) = backend.unwrap_or_default();
-    let reason = info.bound.as_deref().or(info.pinned.then_some(PINNED_BUT_MOVABLE));
+    let reason = info.unmovable_reason.as_deref().or(info.pinned.then_some(PINNED_BUT_MOVABLE));
     v1::ProxyClient {
         id: info.id.to_string(),
-        address: info.who.address.to_string(),
+        address: info.identity.address.to_string(),
         client_port: info.client_port.into(),
-        user: info.who.user.clone(),
+        user: info.identity.user.clone(),
         database: info.database.clone(),
-        application: info.who.application.clone(),
-        port: info.who.port.to_owned(),
+        application: info.identity.application.clone(),
+        port: info.identity.port.to_owned(),
         state: state.to_owned(),
         state_ms: millis(info.state_age),
         age_ms: millis(info.age),
@@ -114,12 +124,16 @@ fn client(info: &ClientInfo, members: &Members) -> v1::ProxyClient {
     }
 }
 
-pub(super) fn servers(ledger: &Ledger, cluster: &str, filter: &Filter) -> Vec<v1::ProxyServer> {
-    let members = Members(ledger.members(cluster));
-    let clients = ledger.clients(cluster, filter);
+pub(super) fn servers(
+    stats: &StatsHandle,
+    cluster: &str,
+    filter: &ClientFilter,
+) -> Vec<v1::ProxyServer> {
+    let members = MemberNames(stats.members(cluster));
+    let clients = stats.clients(cluster, filter);
     let by_key: BTreeMap<u32, &ClientInfo> = clients.iter().map(|c| (c.key_pid, c)).collect();
     let mut rows = Vec::new();
-    for pool in ledger.pools(cluster, filter) {
+    for pool in stats.pools(cluster, filter) {
         for server in pool.servers.iter().filter(|s| filter.backend_pid.is_none_or(|p| p == s.pid))
         {
             let state = match server.state {

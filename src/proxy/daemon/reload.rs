@@ -11,11 +11,11 @@ use tokio::signal::unix::Signal;
 use tracing::{info, warn};
 
 /// Environment variable with the PID of the proxy that started this process as its successor.
-const FOLLOWS: &str = "HANODE_PROXY_FOLLOWS";
+const PREDECESSOR_ENV: &str = "HANODE_PROXY_FOLLOWS";
 
 /// Checks whether the parent process is a proxy that this one is to replace.
-pub(super) fn follows() -> bool {
-    std::env::var(FOLLOWS).is_ok_and(|pid| pid == getppid().to_string())
+pub(super) fn is_successor() -> bool {
+    std::env::var(PREDECESSOR_ENV).is_ok_and(|pid| pid == getppid().to_string())
 }
 
 /// Tells the previous proxy, if any, to stop accepting clients now that this process has the ports.
@@ -23,14 +23,18 @@ pub(super) fn take_over() {
     // Must come first, or the service manager would take the predecessor's exit for the end of the
     // service.
     ServiceManager::from_env().become_main();
-    let before = getppid();
-    if follows() {
-        let _ = kill(before, signal::SIGTERM);
+    let predecessor = getppid();
+    if is_successor() {
+        let _ = kill(predecessor, signal::SIGTERM);
     }
 }
 
 /// Starts a successor on each SIGHUP. `program` was resolved before an upgrade could replace it.
-pub(super) async fn on(hangup: &mut Signal, program: PathBuf, successor: &mut Option<Child>) {
+pub(super) async fn reload_on_hangup(
+    hangup: &mut Signal,
+    program: PathBuf,
+    successor: &mut Option<Child>,
+) {
     while hangup.recv().await.is_some() {
         if std::process::id() == 1 {
             warn!(
@@ -40,9 +44,11 @@ pub(super) async fn on(hangup: &mut Signal, program: PathBuf, successor: &mut Op
         }
         info!(program = %program.display(), "reloading: another process takes the ports over");
         let mut command = Command::new(&program);
-        command.args(std::env::args_os().skip(1)).env(FOLLOWS, std::process::id().to_string());
-        let ended = async { successor.insert(command.spawn()?).wait().await };
-        let why = ended.await.map_or_else(|e| e.to_string(), |end| end.to_string());
-        warn!(why, "the reload has failed: this proxy goes on as it was");
+        command
+            .args(std::env::args_os().skip(1))
+            .env(PREDECESSOR_ENV, std::process::id().to_string());
+        let exit = async { successor.insert(command.spawn()?).wait().await };
+        let reason = exit.await.map_or_else(|e| e.to_string(), |end| end.to_string());
+        warn!(why = reason, "the reload has failed: this proxy goes on as it was");
     }
 }

@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use quorate_pb::v1::{self, MemberRole, OperationKind, OperationState, Reachability, TenureStage};
 
-use crate::{Cluster, Lag, Routes, Server, Standby, lsn};
+use crate::{ClusterRoutes, LagEstimator, Routes, ServerEndpoint, StandbyRoute, parse_lsn};
 
 /// Status text of a primary that runs a checkpoint ahead of its shutdown for a switchover. That can
 /// take long, and it keeps serving clients meanwhile.
-const WRITES_OUT: &str = "before PostgreSQL is stopped a checkpoint is written";
+const PRE_CHECKPOINT_MESSAGE: &str = "before PostgreSQL is stopped a checkpoint is written";
 
 /// Converts statuses to routes, and keeps the history that a single status lacks.
 #[derive(Debug, Default)]
-pub(super) struct Translator {
-    lags: BTreeMap<String, Lag>,
+pub(super) struct RouteBuilder {
+    lags: BTreeMap<String, LagEstimator>,
     /// Lease TTL of each cluster whose primary is not reliably fenced by the kernel.
     unfenced: BTreeMap<String, Duration>,
 }
 
-impl Translator {
+impl RouteBuilder {
     /// Converts the leader's status at `now_ms`, on any monotonic clock.
     pub(super) fn routes(&mut self, status: &v1::Status, now_ms: u64) -> Routes {
         self.lags.retain(|name, _| status.clusters.iter().any(|c| c.name == *name));
@@ -29,20 +29,21 @@ impl Translator {
         Routes { clusters }
     }
 
-    fn cluster(&mut self, cluster: &v1::Cluster, now_ms: u64) -> Cluster {
+    fn cluster(&mut self, cluster: &v1::Cluster, now_ms: u64) -> ClusterRoutes {
         let tenure = cluster.tenure.clone().unwrap_or_default();
-        let leads = tenure.stage() == TenureStage::Active && tenure.epoch == cluster.epoch;
-        let server = |m: &v1::Member| Server { name: m.name.clone(), address: m.address.clone() };
-        let holder = cluster.members.iter().find(|m| m.name == tenure.member && leads);
+        let is_active = tenure.stage() == TenureStage::Active && tenure.epoch == cluster.epoch;
+        let server =
+            |m: &v1::Member| ServerEndpoint { name: m.name.clone(), address: m.address.clone() };
+        let holder = cluster.members.iter().find(|m| m.name == tenure.member && is_active);
         if holder.is_some_and(|m| m.fencing() == v1::Fencing::BestEffort) {
             let ttl = cluster.timing.as_ref().map_or(0, |timing| timing.ttl_ms);
             self.unfenced.insert(cluster.name.clone(), Duration::from_millis(ttl));
         }
         let lag = self.lags.entry(cluster.name.clone()).or_default();
-        if let Some(position) = holder.and_then(|m| lsn(&m.flush_lsn)) {
-            lag.note(now_ms, position);
+        if let Some(flush_lsn) = holder.and_then(|m| parse_lsn(&m.flush_lsn)) {
+            lag.record(now_ms, flush_lsn);
         }
-        let reads = |m: &&v1::Member| {
+        let serves_reads = |m: &&v1::Member| {
             // A standby that is sealed for a failover still serves the data it has.
             matches!(m.role(), MemberRole::Standby | MemberRole::Sealed)
                 && m.reachability() == Reachability::Reporting
@@ -51,25 +52,28 @@ impl Translator {
         };
         let standby = |m: &v1::Member| {
             let tags = m.tags.clone().unwrap_or_default();
-            Standby {
+            StandbyRoute {
                 server: server(m),
                 lag_bytes: m.replay_lag_bytes,
                 lag_ms: m
                     .following
                     .map(|following| following.lag_ms)
-                    .or_else(|| lag.of(now_ms, lsn(&m.replay_lsn)?)),
+                    .or_else(|| lag.lag_ms(now_ms, parse_lsn(&m.replay_lsn)?)),
                 noloadbalance: tags.noloadbalance || tags.delay_ms > 0,
             }
         };
-        let stops = |operation| hands_over(operation, tenure.epoch);
-        let waits = holder.is_some_and(|m| m.problems.iter().any(|p| p.starts_with(WRITES_OUT)));
-        Cluster {
+        let stops = |operation| stops_primary(operation, tenure.epoch);
+        let is_checkpointing = holder
+            .is_some_and(|m| m.problems.iter().any(|p| p.starts_with(PRE_CHECKPOINT_MESSAGE)));
+        ClusterRoutes {
             epoch: cluster.epoch,
             ended: tenure.closed.is_some(),
             primary: holder.map(server),
-            handover: leads && !waits && cluster.operation.as_ref().is_some_and(stops),
-            cut_off: false,
-            standbys: cluster.members.iter().filter(reads).map(standby).collect(),
+            switchover_pending: is_active
+                && !is_checkpointing
+                && cluster.operation.as_ref().is_some_and(stops),
+            primary_isolated: false,
+            standbys: cluster.members.iter().filter(serves_reads).map(standby).collect(),
             summary: cluster.summary.clone(),
             hba: cluster.host_rules.as_ref().map(|rules| rules.lines.clone()),
         }
@@ -77,9 +81,9 @@ impl Translator {
 
     /// Returns the routes that remain safe after the leader has been unreachable for the given
     /// time.
-    pub(super) fn without_word(&self, known: &Routes, silence: Duration) -> Routes {
-        let mut routes = known.clone();
-        for (name, _) in self.unfenced.iter().filter(|(_, ttl)| silence > **ttl) {
+    pub(super) fn without_leader(&self, current: &Routes, unreachable_for: Duration) -> Routes {
+        let mut routes = current.clone();
+        for (name, _) in self.unfenced.iter().filter(|(_, ttl)| unreachable_for > **ttl) {
             let Some(cluster) = routes.clusters.get_mut(name) else { continue };
             if let Some(primary) = cluster.primary.take() {
                 cluster.summary = format!(
@@ -94,14 +98,14 @@ impl Translator {
 }
 
 /// Checks whether this operation is about to stop the primary of `epoch`.
-fn hands_over(operation: &v1::Operation, epoch: u64) -> bool {
-    let now = match operation.kind() {
+fn stops_primary(operation: &v1::Operation, epoch: u64) -> bool {
+    let is_stopping = match operation.kind() {
         OperationKind::Switchover | OperationKind::RestartPrimary => true,
         // The standbys restart first. Only then is there a switchover target.
         OperationKind::RollingRestart => !operation.target.is_empty(),
         _ => false,
     };
-    now && operation.state() == OperationState::Running && operation.epoch == epoch
+    is_stopping && operation.state() == OperationState::Running && operation.epoch == epoch
 }
 
 #[cfg(test)]
@@ -140,17 +144,17 @@ mod tests {
         v1::Status { clusters: vec![cluster], ..Default::default() }
     }
 
-    fn translated(change: impl FnOnce(&mut v1::Cluster)) -> Cluster {
+    fn translated(change: impl FnOnce(&mut v1::Cluster)) -> ClusterRoutes {
         let mut status = status(TenureStage::Active);
         change(&mut status.clusters[0]);
-        Translator::default().routes(&status, 0).clusters["main"].clone()
+        RouteBuilder::default().routes(&status, 0).clusters["main"].clone()
     }
 
     #[test]
-    fn the_primary_is_who_holds_an_active_epoch() {
+    fn primary_is_the_holder_of_the_active_epoch() {
         let cluster = translated(|_| {});
         assert_eq!(cluster.primary.map(|p| p.address).as_deref(), Some("a:5432"));
-        assert!(!cluster.ended && !cluster.handover && cluster.epoch == 3);
+        assert!(!cluster.ended && !cluster.switchover_pending && cluster.epoch == 3);
         // The epoch continues even if the leader has no report from its primary yet.
         assert!(translated(|c| c.members[0].role = MemberRole::Unknown.into()).primary.is_some());
         let closed = |c: &mut v1::Cluster| {
@@ -159,7 +163,7 @@ mod tests {
         };
         assert!(translated(closed).ended);
         let promoted = status(TenureStage::Promoted);
-        let routes = Translator::default().routes(&promoted, 0);
+        let routes = RouteBuilder::default().routes(&promoted, 0);
         assert_eq!(routes.clusters["main"].primary, None);
     }
 
@@ -173,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gate_is_for_those_who_hand_over() {
+    fn clients_pause_only_for_switchover_or_restart() {
         let with = |kind: OperationKind, target: &str, epoch| {
             translated(|c| {
                 c.operation = Some(v1::Operation {
@@ -184,7 +188,7 @@ mod tests {
                     ..Default::default()
                 });
             })
-            .handover
+            .switchover_pending
         };
         assert!(with(OperationKind::Switchover, "b", 3));
         assert!(with(OperationKind::RollingRestart, "b", 3));
@@ -195,9 +199,9 @@ mod tests {
 
     /// Clients must not be paused during the long checkpoint that precedes the stop.
     #[test]
-    fn the_gate_is_for_the_stop_alone() {
+    fn clients_do_not_pause_for_the_pre_checkpoint() {
         let source = include_str!("../../agent/steps/ready.rs");
-        assert!(source.contains(WRITES_OUT), "who hands over says it in other words");
+        assert!(source.contains(PRE_CHECKPOINT_MESSAGE), "who hands over says it in other words");
         let writes = translated(|c| {
             c.operation = Some(v1::Operation {
                 kind: OperationKind::Switchover.into(),
@@ -205,19 +209,19 @@ mod tests {
                 state: OperationState::Running.into(),
                 ..Default::default()
             });
-            c.members[0].problems = vec![format!("{WRITES_OUT}, for 7 s by now")];
+            c.members[0].problems = vec![format!("{PRE_CHECKPOINT_MESSAGE}, for 7 s by now")];
         });
-        assert!(!writes.handover);
+        assert!(!writes.switchover_pending);
     }
 
     #[test]
-    fn standbys_are_those_that_follow_with_their_lag() {
-        let mut translator = Translator::default();
+    fn replicating_standbys_are_listed_with_lag() {
+        let mut builder = RouteBuilder::default();
         let mut status = status(TenureStage::Active);
-        translator.routes(&status, 1000);
+        builder.routes(&status, 1000);
         status.clusters[0].members[0].flush_lsn = "1/30".into();
         status.clusters[0].members[1].replay_lsn = "1/20".into();
-        let cluster = translator.routes(&status, 5000).clusters["main"].clone();
+        let cluster = builder.routes(&status, 5000).clusters["main"].clone();
         let [b] = cluster.standbys.as_slice() else { panic!("{cluster:?}") };
         assert_eq!((b.server.name.as_str(), b.lag_bytes, b.lag_ms), ("b", Some(7), Some(4000)));
         let tags = v1::Tags { delay_ms: 60_000, ..Default::default() };
@@ -226,15 +230,15 @@ mod tests {
     }
 
     #[test]
-    fn without_word_only_a_fenced_primary_is_trusted() {
-        let mut translator = Translator::default();
+    fn only_fenced_primary_is_kept_without_leader() {
+        let mut builder = RouteBuilder::default();
         let mut status = status(TenureStage::Active);
-        let routes = translator.routes(&status, 0);
-        assert_eq!(translator.without_word(&routes, Duration::from_secs(60)), routes);
+        let routes = builder.routes(&status, 0);
+        assert_eq!(builder.without_leader(&routes, Duration::from_secs(60)), routes);
         status.clusters[0].members[0].fencing = v1::Fencing::BestEffort.into();
-        let routes = translator.routes(&status, 0);
-        assert_eq!(translator.without_word(&routes, Duration::from_secs(2)), routes);
-        let later = translator.without_word(&routes, Duration::from_secs(4));
+        let routes = builder.routes(&status, 0);
+        assert_eq!(builder.without_leader(&routes, Duration::from_secs(2)), routes);
+        let later = builder.without_leader(&routes, Duration::from_secs(4));
         assert_eq!(later.clusters["main"].primary, None);
         assert!(later.clusters["main"].summary.contains("best-effort"));
     }

@@ -19,13 +19,13 @@ use tracing::info;
 /// File in `run_dir` with the PID of the process that owns the ports.
 pub const PID_FILE: &str = "proxy.pid";
 /// Interval for checking whether the previous proxy has released the lock.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum wait for the previous proxy to release the lock.
-const PATIENCE: Duration = Duration::from_secs(10);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Error from taking over the ports.
 #[derive(Debug, thiserror::Error)]
-pub enum LockError {
+pub enum HandoverError {
     /// The PID file cannot be used.
     #[error("{}: {source}", path.display())]
     Path { path: PathBuf, source: std::io::Error },
@@ -40,8 +40,8 @@ pub enum LockError {
 
 /// Takes over from the process that owns the ports, if any. Ownership ends when the lock is
 /// dropped.
-pub(super) async fn take(path: &Path) -> Result<Flock<File>, LockError> {
-    let error = |source| LockError::Path { path: path.to_path_buf(), source };
+pub(super) async fn acquire_ports(path: &Path) -> Result<Flock<File>, HandoverError> {
+    let error = |source| HandoverError::Path { path: path.to_path_buf(), source };
     let open = OpenOptions::new()
         .read(true)
         .write(true)
@@ -50,12 +50,13 @@ pub(super) async fn take(path: &Path) -> Result<Flock<File>, LockError> {
         .mode(0o644)
         .open(path);
     let mut file = open.map_err(error)?;
-    let (deadline, mut told) = (Instant::now() + PATIENCE, None);
+    let (deadline, mut signaled) = (Instant::now() + HANDOVER_TIMEOUT, None);
     loop {
         file = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(mut lock) => {
-                let own = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
-                own.map_err(error)?;
+                let written =
+                    lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
+                written.map_err(error)?;
                 return Ok(lock);
             }
             Err((file, Errno::EWOULDBLOCK | Errno::EINTR)) => file,
@@ -66,18 +67,18 @@ pub(super) async fn take(path: &Path) -> Result<Flock<File>, LockError> {
         read.map_err(error)?;
         let pid = pid.trim().to_owned();
         if Instant::now() >= deadline {
-            return Err(LockError::Held { path: path.to_path_buf(), pid });
+            return Err(HandoverError::Held { path: path.to_path_buf(), pid });
         }
         // Signal each holder once. Another process may have taken the lock meanwhile.
-        if told.as_ref() != Some(&pid)
+        if signaled.as_ref() != Some(&pid)
             && let Ok(number) = pid.parse::<i32>()
             && number > 1
         {
             info!(pid, "taking over from the proxy before");
             let _ = kill(Pid::from_raw(number), Signal::SIGTERM);
-            told = Some(pid);
+            signaled = Some(pid);
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -86,13 +87,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_turn_is_free_after_its_holder() {
+    async fn lock_is_free_after_its_holder_drops_it() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(PID_FILE);
-        let first = take(&path).await.unwrap();
+        let first = acquire_ports(&path).await.unwrap();
         let text = std::fs::read_to_string(&path).unwrap();
         assert_eq!(text.trim(), std::process::id().to_string());
         drop(first);
-        assert!(take(&path).await.is_ok());
+        assert!(acquire_ports(&path).await.is_ok());
     }
 }

@@ -5,15 +5,15 @@
 
 use std::sync::Arc;
 
-use quorate_pgwire::refusal::Refusal;
+use quorate_pgwire::refusal::ErrorResponse;
 
-use super::matching::{Candidates, Login, Origin, ServerHost, Unknown};
-use super::rules::{Method, Rule, Rules};
-use crate::wire::Wire;
+use super::matching::{CandidateRules, ConnectionOrigin, LoginAttempt, ServerHost, Uncertainty};
+use super::rules::{AuthMethod, HbaRule, HbaRules};
+use crate::wire::MessageStream;
 
 /// The first authentication request of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Challenge {
+pub(crate) enum AuthChallenge {
     /// AuthenticationOk: the server trusts the proxy.
     None,
     Cleartext,
@@ -34,31 +34,33 @@ pub(crate) enum Authenticator {
 
 /// The result of checking a client against `pg_hba.conf`. The default demands nothing.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Admission(Option<Arc<Verdict>>);
+pub(crate) struct Admission(Option<Arc<HbaDecision>>);
 
 #[derive(Debug)]
-struct Verdict {
+struct HbaDecision {
     /// The client's method, or the refusal that applies unless the server uses the client's rule for the proxy too.
-    method: Result<Method, Refusal>,
-    rules: Arc<Rules>,
-    candidates: Candidates,
-    login: Login,
+    method: Result<AuthMethod, ErrorResponse>,
+    rules: Arc<HbaRules>,
+    candidates: CandidateRules,
+    login: LoginAttempt,
 }
 
 impl Admission {
     pub(super) async fn decide(
-        rules: Arc<Rules>,
-        origin: &Origin,
-        login: Login,
-    ) -> Result<Self, Refusal> {
-        let candidates = Candidates::find(&rules, origin, Some(&login)).await;
-        let possible: Vec<&Rule> = candidates.indexes().map(|index| &rules.rules[index]).collect();
-        if possible.iter().all(|rule| rule.method == Method::Reject) {
+        rules: Arc<HbaRules>,
+        origin: &ConnectionOrigin,
+        login: LoginAttempt,
+    ) -> Result<Self, ErrorResponse> {
+        let candidates = CandidateRules::find(&rules, origin, Some(&login)).await;
+        let possible: Vec<&HbaRule> =
+            candidates.indexes().map(|index| &rules.rules[index]).collect();
+        if possible.iter().all(|rule| rule.method == AuthMethod::Reject) {
             return Err(rejection(origin, Some(&login), candidates.certain.is_some()));
         }
         // If every candidate takes a password or less, the strictest of them is safe.
-        let strictness = |rule: &&Rule| {
-            let order = [Method::Trust, Method::Password, Method::Md5, Method::Scram];
+        let strictness = |rule: &&HbaRule| {
+            let order =
+                [AuthMethod::Trust, AuthMethod::Password, AuthMethod::Md5, AuthMethod::Scram];
             let rank = order.iter().position(|method| *method == rule.method)?;
             (!rule.requires_certificate()).then_some((rank, rule.method))
         };
@@ -66,25 +68,27 @@ impl Admission {
         let strictest = ranked.and_then(|ranked| ranked.into_iter().max_by_key(|(rank, _)| *rank));
         let method = match (strictest, candidates.certain, candidates.uncertain.first()) {
             (Some((_, method)), Some(_), _) => Ok(method),
-            (_, _, Some((_, why))) => {
-                let doubt = candidates.address_doubt();
-                let refusal = undecided(origin, doubt.unwrap_or(*why));
-                if doubt.is_some() || possible.iter().any(|rule| rule.method == Method::Ident) {
+            (_, _, Some((_, reason))) => {
+                let doubt = candidates.address_uncertainty();
+                let refusal = undecidable_error(origin, doubt.unwrap_or(*reason));
+                if doubt.is_some() || possible.iter().any(|rule| rule.method == AuthMethod::Ident) {
                     return Err(refusal);
                 }
                 Err(refusal)
             }
             _ if possible[0].requires_certificate() => {
-                return Err(refusal(
+                return Err(authorization_error(
                     "the client's pg_hba.conf rule requires a client certificate, which the proxy cannot check".into(),
                     "Connect to the server directly, or set encryption = \"pass\" for the proxy.",
                 ));
             }
             // The server would ask the ident service of the proxy's host.
-            _ if possible[0].method == Method::Ident => return Err(unsupported(Method::Ident)),
+            _ if possible[0].method == AuthMethod::Ident => {
+                return Err(unsupported(AuthMethod::Ident));
+            }
             _ => Err(unsupported(possible[0].method)),
         };
-        Ok(Self(Some(Arc::new(Verdict { method, rules, candidates, login }))))
+        Ok(Self(Some(Arc::new(HbaDecision { method, rules, candidates, login }))))
     }
 
     /// Whether a SCRAM exchange with the proxy satisfies the client's rule.
@@ -94,7 +98,7 @@ impl Admission {
 
     /// Checks that a SCRAM exchange with the proxy satisfies the client's rule, and returns the
     /// error if not.
-    pub(crate) fn check_scram(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_scram(&self) -> Result<(), ErrorResponse> {
         self.0.as_ref().map_or(Ok(()), |verdict| verdict.method.clone().map(drop))
     }
 
@@ -102,24 +106,26 @@ impl Admission {
     /// rule requires.
     pub(crate) async fn authenticator(
         &self,
-        challenge: Challenge,
-        server: &Wire,
-    ) -> Result<Authenticator, Refusal> {
+        challenge: AuthChallenge,
+        server: &MessageStream,
+    ) -> Result<Authenticator, ErrorResponse> {
         let Some(verdict) = &self.0 else { return Ok(Authenticator::Server) };
         match (&verdict.method, challenge) {
-            (Ok(Method::Trust), _)
-            | (Ok(_), Challenge::Scram)
-            | (Ok(Method::Password | Method::Md5), Challenge::Md5) => Ok(Authenticator::Server),
+            (Ok(AuthMethod::Trust), _)
+            | (Ok(_), AuthChallenge::Scram)
+            | (Ok(AuthMethod::Password | AuthMethod::Md5), AuthChallenge::Md5) => {
+                Ok(Authenticator::Server)
+            }
             _ if verdict.is_applied_by(server, challenge).await => Ok(Authenticator::Server),
-            (Ok(_), Challenge::None) => Ok(Authenticator::Proxy),
+            (Ok(_), AuthChallenge::None) => Ok(Authenticator::Proxy),
             (Ok(method), _) => Err(unsupported(*method)),
             (Err(refusal), _) => Err(refusal.clone()),
         }
     }
 
     /// The refusal for [`Authenticator::Proxy`] if the proxy cannot read verifiers.
-    pub(crate) fn unverifiable() -> Refusal {
-        refusal(
+    pub(crate) fn unverifiable() -> ErrorResponse {
+        authorization_error(
             "the client's pg_hba.conf rule requires a password, which the server does not ask of the proxy \
              and the proxy cannot verify without a running member on its host"
                 .into(),
@@ -128,49 +134,53 @@ impl Admission {
     }
 }
 
-impl Verdict {
+impl HbaDecision {
     /// Whether the server's decision for the proxy's connection is the one that it would make for the client.
-    async fn is_applied_by(&self, server: &Wire, challenge: Challenge) -> bool {
+    async fn is_applied_by(&self, server: &MessageStream, challenge: AuthChallenge) -> bool {
         let Ok((own, peer)) = server.stream.addresses() else { return false };
         let host = ServerHost::Remote(vec![peer.to_string()]);
-        let origin = Origin::new(own.ip(), server.stream.is_encrypted(), host);
-        let proxy = Candidates::find(&self.rules, &origin, Some(&self.login)).await;
+        let origin = ConnectionOrigin::new(own.ip(), server.stream.is_encrypted(), host);
+        let proxy = CandidateRules::find(&self.rules, &origin, Some(&self.login)).await;
         let rule = |index: usize| &self.rules.rules[index];
         let is_same = match (self.candidates.certain, proxy.certain) {
             (Some(a), Some(b)) if a != b => {
                 let (a, b) = (rule(a), rule(b));
-                let has_options = self.rules.has_options || a.method == Method::Password;
+                let has_options = self.rules.has_options || a.method == AuthMethod::Password;
                 a.method == b.method && has_options && a.options == b.options
             }
             (a, b) => a == b,
         };
         // Address translation can make the server apply another rule than the one found here.
-        let explains = |index| issues(rule(index).method, challenge);
+        let explains = |index| can_issue(rule(index).method, challenge);
         is_same
             && proxy.uncertain == self.candidates.uncertain
-            && proxy.address_doubt().is_none()
+            && proxy.address_uncertainty().is_none()
             && proxy.indexes().any(explains)
     }
 }
 
 /// Whether a server that applies `method` can begin with `challenge`.
-fn issues(method: Method, challenge: Challenge) -> bool {
+fn can_issue(method: AuthMethod, challenge: AuthChallenge) -> bool {
     match method {
-        Method::Trust => challenge == Challenge::None,
-        Method::Md5 => matches!(challenge, Challenge::Md5 | Challenge::Scram),
-        Method::Scram => challenge == Challenge::Scram,
-        Method::External("gss" | "sspi" | "oauth") => challenge == Challenge::Other,
-        Method::Password | Method::External(_) => challenge == Challenge::Cleartext,
-        Method::Reject | Method::Cert | Method::Ident => false,
+        AuthMethod::Trust => challenge == AuthChallenge::None,
+        AuthMethod::Md5 => matches!(challenge, AuthChallenge::Md5 | AuthChallenge::Scram),
+        AuthMethod::Scram => challenge == AuthChallenge::Scram,
+        AuthMethod::External("gss" | "sspi" | "oauth") => challenge == AuthChallenge::Other,
+        AuthMethod::Password | AuthMethod::External(_) => challenge == AuthChallenge::Cleartext,
+        AuthMethod::Reject | AuthMethod::Cert | AuthMethod::Ident => false,
     }
 }
 
-pub(super) fn refusal(message: String, hint: &str) -> Refusal {
-    Refusal { code: "28000", message, hint: hint.to_owned() }
+pub(super) fn authorization_error(message: String, hint: &str) -> ErrorResponse {
+    ErrorResponse { code: "28000", message, hint: hint.to_owned() }
 }
 
 /// PostgreSQL's own error for a `reject` rule (`is_explicit`), or for no matching rule.
-pub(super) fn rejection(origin: &Origin, login: Option<&Login>, is_explicit: bool) -> Refusal {
+pub(super) fn rejection(
+    origin: &ConnectionOrigin,
+    login: Option<&LoginAttempt>,
+    is_explicit: bool,
+) -> ErrorResponse {
     let lead = match (is_explicit, login.is_some_and(|login| login.is_replication)) {
         (true, false) => "pg_hba.conf rejects connection for",
         (true, true) => "pg_hba.conf rejects replication connection for",
@@ -185,24 +195,27 @@ pub(super) fn rejection(origin: &Origin, login: Option<&Login>, is_explicit: boo
         }
     }
     message += if origin.is_encrypted { "SSL encryption" } else { "no encryption" };
-    refusal(message, "The proxy applies the cluster's hba rules to the client's own address.")
+    authorization_error(
+        message,
+        "The proxy applies the cluster's hba rules to the client's own address.",
+    )
 }
 
-pub(super) fn undecided(origin: &Origin, why: Unknown) -> Refusal {
-    refusal(
-        format!("the proxy cannot evaluate pg_hba.conf for host \"{}\": {why}", origin.address),
+pub(super) fn undecidable_error(origin: &ConnectionOrigin, reason: Uncertainty) -> ErrorResponse {
+    authorization_error(
+        format!("the proxy cannot evaluate pg_hba.conf for host \"{}\": {reason}", origin.address),
         "Put a rule with plain names and an IP range for this client first.",
     )
 }
 
-fn unsupported(method: Method) -> Refusal {
+fn unsupported(method: AuthMethod) -> ErrorResponse {
     let message = format!(
         "the client's pg_hba.conf rule requires \"{}\" authentication, which the proxy cannot apply",
         method.name()
     );
     let hint = match method {
-        Method::Ident => "Connect to the server directly, or use scram-sha-256.",
+        AuthMethod::Ident => "Connect to the server directly, or use scram-sha-256.",
         _ => "Let the same rule cover the proxy's address, or connect to the server directly.",
     };
-    refusal(message, hint)
+    authorization_error(message, hint)
 }

@@ -9,13 +9,13 @@ use std::net::IpAddr;
 use tokio::sync::OnceCell;
 
 use super::network;
-use super::rules::{Address, Name, Rule, Rules, Subnet, Transport};
-use crate::opening::{Replication, Start};
-use crate::verifiers::Verifiers;
+use super::rules::{AddressEntry, HbaRule, HbaRules, NameEntry, Subnet, Transport};
+use crate::opening::{ReplicationMode, StartupMessage};
+use crate::verifiers::LocalCatalog;
 
 /// Why it is unknown whether a rule matches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Unknown {
+pub(super) enum Uncertainty {
     #[error("role membership is unknown without a running member on the proxy's host")]
     Membership,
     #[error("a regular expression uses syntax that the proxy does not support")]
@@ -30,60 +30,60 @@ pub(super) enum Unknown {
     Syntax,
 }
 
-impl Unknown {
+impl Uncertainty {
     /// Whether the answer can differ between the client's connection and the proxy's.
     fn depends_on_address(self) -> bool {
         matches!(self, Self::HostName | Self::Networks | Self::Syntax)
     }
 }
 
-type Matches = Result<bool, Unknown>;
+type MatchResult = Result<bool, Uncertainty>;
 
 /// The user and database of a connection attempt.
 #[derive(Debug)]
-pub(super) struct Login {
+pub(super) struct LoginAttempt {
     pub(super) user: Vec<u8>,
     pub(super) database: Vec<u8>,
     /// Physical replication. A connection for logical replication matches like an ordinary one.
     pub(super) is_replication: bool,
-    verifiers: Option<Verifiers>,
+    verifiers: Option<LocalCatalog>,
     /// The user and every role of which it is a member; `None` if unknown.
     roles: OnceCell<Option<BTreeSet<Vec<u8>>>>,
 }
 
-impl Login {
-    pub(super) fn new(start: &Start, verifiers: Option<Verifiers>) -> Self {
+impl LoginAttempt {
+    pub(super) fn new(start: &StartupMessage, verifiers: Option<LocalCatalog>) -> Self {
         let (user, database) = start.names();
         Self {
             user: user.to_vec(),
             database: database.to_vec(),
-            is_replication: start.replication == Replication::Physical,
+            is_replication: start.replication == ReplicationMode::Physical,
             verifiers,
             roles: OnceCell::new(),
         }
     }
 
-    async fn is_member_of(&self, role: &[u8]) -> Matches {
+    async fn is_member_of(&self, role: &[u8]) -> MatchResult {
         let fetch = || async {
             self.verifiers.as_ref()?.memberships(std::str::from_utf8(&self.user).ok()?).await
         };
         let roles = self.roles.get_or_init(fetch).await.as_ref();
-        roles.map(|roles| roles.contains(role)).ok_or(Unknown::Membership)
+        roles.map(|roles| roles.contains(role)).ok_or(Uncertainty::Membership)
     }
 
     /// Whether one entry of a list matches `own`, which is the user or the database.
-    async fn is_listed(&self, list: &[Name], own: &[u8]) -> Matches {
+    async fn is_listed(&self, list: &[NameEntry], own: &[u8]) -> MatchResult {
         let mut found = Ok(false);
         for name in list {
             let matches = match name {
-                Name::All => Ok(true),
-                Name::Replication => Ok(false),
-                Name::SameUser => Ok(self.user == self.database),
-                Name::SameRole => self.is_member_of(&self.database).await,
-                Name::MemberOf(role) => self.is_member_of(role).await,
-                Name::Exact(name) => Ok(name == own),
-                Name::Pattern(pattern) => {
-                    pattern.as_ref().and_then(|p| p.matches(own)).ok_or(Unknown::Pattern)
+                NameEntry::All => Ok(true),
+                NameEntry::Replication => Ok(false),
+                NameEntry::SameUser => Ok(self.user == self.database),
+                NameEntry::SameRole => self.is_member_of(&self.database).await,
+                NameEntry::MemberOf(role) => self.is_member_of(role).await,
+                NameEntry::Exact(name) => Ok(name == own),
+                NameEntry::Pattern(pattern) => {
+                    pattern.as_ref().and_then(|p| p.matches(own)).ok_or(Uncertainty::Pattern)
                 }
             };
             match matches {
@@ -95,9 +95,9 @@ impl Login {
         found
     }
 
-    async fn matches(&self, rule: &Rule) -> Matches {
+    async fn matches(&self, rule: &HbaRule) -> MatchResult {
         let database = match self.is_replication {
-            true => Ok(rule.databases.iter().any(|name| matches!(name, Name::Replication))),
+            true => Ok(rule.databases.iter().any(|name| matches!(name, NameEntry::Replication))),
             false => self.is_listed(&rule.databases, &self.database).await,
         };
         if database == Ok(false) {
@@ -108,7 +108,7 @@ impl Login {
 }
 
 /// Logical AND of two results that may be unknown. If both are unknown, the second reason is kept.
-fn both(first: Matches, second: Matches) -> Matches {
+fn both(first: MatchResult, second: MatchResult) -> MatchResult {
     match (first, second) {
         (Ok(false), _) | (_, Ok(false)) => Ok(false),
         (_, Err(unknown)) | (Err(unknown), _) => Err(unknown),
@@ -127,32 +127,32 @@ pub(super) enum ServerHost {
 
 /// Source address and encryption of a connection.
 #[derive(Debug)]
-pub(super) struct Origin {
+pub(super) struct ConnectionOrigin {
     pub(super) address: IpAddr,
     pub(super) is_encrypted: bool,
     server: ServerHost,
     host_name: OnceCell<Option<Option<String>>>,
 }
 
-impl Origin {
+impl ConnectionOrigin {
     pub(super) fn new(address: IpAddr, is_encrypted: bool, server: ServerHost) -> Self {
         // PostgreSQL listens on each address family separately, so it never sees an IPv4-mapped address.
         Self { address: address.to_canonical(), is_encrypted, server, host_name: OnceCell::new() }
     }
 
-    async fn matches(&self, address: &Address) -> Matches {
+    async fn matches(&self, address: &AddressEntry) -> MatchResult {
         match address {
-            Address::All => Ok(true),
-            Address::Subnet(subnet) => Ok(subnet.contains(self.address)),
-            Address::SameHost => self.is_near_server(false).await,
-            Address::SameNet => self.is_near_server(true).await,
-            Address::Host(name) => self.has_name(name).await,
-            Address::Unreadable => Err(Unknown::Syntax),
+            AddressEntry::All => Ok(true),
+            AddressEntry::Subnet(subnet) => Ok(subnet.contains(self.address)),
+            AddressEntry::SameHost => self.is_near_server(false).await,
+            AddressEntry::SameNet => self.is_near_server(true).await,
+            AddressEntry::Host(name) => self.has_name(name).await,
+            AddressEntry::Unreadable => Err(Uncertainty::Syntax),
         }
     }
 
-    async fn is_near_server(&self, whole_subnet: bool) -> Matches {
-        let interfaces = network::interfaces().ok_or(Unknown::Networks)?;
+    async fn is_near_server(&self, whole_subnet: bool) -> MatchResult {
+        let interfaces = network::interfaces().ok_or(Uncertainty::Networks)?;
         let ServerHost::Remote(servers) = &self.server else {
             let covers = |own: &Subnet| match whole_subnet {
                 true => own.contains(self.address),
@@ -161,10 +161,10 @@ impl Origin {
             return Ok(interfaces.iter().any(covers));
         };
         // A remote server's subnets are known only if this host is in them too.
-        let mut found = if whole_subnet { Err(Unknown::Networks) } else { Ok(false) };
+        let mut found = if whole_subnet { Err(Uncertainty::Networks) } else { Ok(false) };
         for server in servers {
             let Some(addresses) = network::resolve(server).await else {
-                found = Err(Unknown::HostName);
+                found = Err(Uncertainty::HostName);
                 continue;
             };
             for server in addresses.iter().map(|address| address.ip().to_canonical()) {
@@ -178,43 +178,49 @@ impl Origin {
     }
 
     /// A name counts only if it resolves back to the address: the owner of an address controls its reverse lookup.
-    async fn has_name(&self, wanted: &str) -> Matches {
+    async fn has_name(&self, wanted: &str) -> MatchResult {
         let found = self.host_name.get_or_init(|| network::host_name(self.address)).await;
-        let Some(name) = found.as_ref().ok_or(Unknown::HostName)? else { return Ok(false) };
+        let Some(name) = found.as_ref().ok_or(Uncertainty::HostName)? else { return Ok(false) };
         if !(name == wanted || (wanted.starts_with('.') && name.ends_with(wanted))) {
             return Ok(false);
         }
-        let addresses = network::resolve(&format!("{name}:0")).await.ok_or(Unknown::HostName)?;
+        let addresses =
+            network::resolve(&format!("{name}:0")).await.ok_or(Uncertainty::HostName)?;
         Ok(addresses.iter().any(|address| address.ip().to_canonical() == self.address))
     }
 }
 
 /// The rules that can be the first to match, by index.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Candidates {
+pub(super) struct CandidateRules {
     /// Rules that may match.
-    pub(super) uncertain: Vec<(usize, Unknown)>,
+    pub(super) uncertain: Vec<(usize, Uncertainty)>,
     /// The first rule after those that does match.
     pub(super) certain: Option<usize>,
 }
 
-impl Candidates {
+impl CandidateRules {
     /// `login` is `None` if user and database are encrypted.
-    pub(super) async fn find(rules: &Rules, origin: &Origin, login: Option<&Login>) -> Self {
+    pub(super) async fn find(
+        rules: &HbaRules,
+        origin: &ConnectionOrigin,
+        login: Option<&LoginAttempt>,
+    ) -> Self {
         let excluded = if origin.is_encrypted { Transport::Plain } else { Transport::Tls };
         let mut found = Self::default();
         for (index, rule) in rules.rules.iter().enumerate() {
             let is_elsewhere =
-                matches!(rule.address, Address::Subnet(s) if !s.contains(origin.address));
+                matches!(rule.address, AddressEntry::Subnet(s) if !s.contains(origin.address));
             if rule.transport == excluded || is_elsewhere {
                 continue;
             }
-            let is_for_all = |list: &[Name]| list.iter().any(|name| matches!(name, Name::All));
+            let is_for_all =
+                |list: &[NameEntry]| list.iter().any(|name| matches!(name, NameEntry::All));
             let names = match login {
                 Some(login) => login.matches(rule).await,
                 // `all` does not cover physical replication, which the server checks for the proxy's address.
                 None if is_for_all(&rule.databases) && is_for_all(&rule.users) => Ok(true),
-                None => Err(Unknown::Login),
+                None => Err(Uncertainty::Login),
             };
             if names == Ok(false) {
                 continue;
@@ -234,7 +240,7 @@ impl Candidates {
 
     /// Returns a reason for uncertainty that the server cannot resolve, because it does not see the
     /// client's address.
-    pub(super) fn address_doubt(&self) -> Option<Unknown> {
-        self.uncertain.iter().map(|(_, why)| *why).find(|why| why.depends_on_address())
+    pub(super) fn address_uncertainty(&self) -> Option<Uncertainty> {
+        self.uncertain.iter().map(|(_, reason)| *reason).find(|reason| reason.depends_on_address())
     }
 }

@@ -25,7 +25,9 @@ pub(super) fn interfaces() -> Option<Vec<Subnet>> {
     // SAFETY: each entry, and the addresses that it points to, are valid until the list is freed.
     unsafe {
         while let Some(entry) = next.as_ref() {
-            if let (Some(address), Some(mask)) = (ip(entry.ifa_addr), ip(entry.ifa_netmask)) {
+            if let (Some(address), Some(mask)) =
+                (sockaddr_to_ip(entry.ifa_addr), sockaddr_to_ip(entry.ifa_netmask))
+            {
                 // An interface without a mask has only its own address.
                 let mask = match mask {
                     IpAddr::V4(Ipv4Addr::UNSPECIFIED) => [0xff_u8; 4].into(),
@@ -43,7 +45,7 @@ pub(super) fn interfaces() -> Option<Vec<Subnet>> {
 
 /// # Safety
 /// `address` is null, or points to a complete socket address of the family that it names.
-unsafe fn ip(address: *const libc::sockaddr) -> Option<IpAddr> {
+unsafe fn sockaddr_to_ip(address: *const libc::sockaddr) -> Option<IpAddr> {
     // SAFETY: by the contract of this function.
     unsafe {
         match i32::from(address.as_ref()?.sa_family) {
@@ -59,7 +61,7 @@ unsafe fn ip(address: *const libc::sockaddr) -> Option<IpAddr> {
     }
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_lookup<T: Send + 'static>(
     lookup: impl FnOnce() -> Option<T> + Send + 'static,
 ) -> Option<T> {
     let run = async {
@@ -73,7 +75,7 @@ async fn blocking<T: Send + 'static>(
 
 /// The name of an address in lower case, by reverse lookup: `Some(None)` if it has none, `None` if the lookup failed.
 pub(super) async fn host_name(address: IpAddr) -> Option<Option<String>> {
-    blocking(move || {
+    run_lookup(move || {
         let address = SockAddr::from(SocketAddr::new(address, 0));
         let mut name = [0_u8; libc::NI_MAXHOST as usize];
         // SAFETY: both buffers have the lengths passed to the call, and no service name is
@@ -104,7 +106,7 @@ pub(super) async fn resolve(server: &str) -> Option<Vec<SocketAddr>> {
         return Some(vec![address]);
     }
     let server = server.to_owned();
-    blocking(move || server.to_socket_addrs().ok().map(Iterator::collect)).await
+    run_lookup(move || server.to_socket_addrs().ok().map(Iterator::collect)).await
 }
 
 /// The address from which this host connects to `server`. No packet is sent.

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_common_syntax_is_matched() {
+    fn portable_syntax_is_matched() {
         for (expression, yes, no) in [
             (r"^db\d{2,4}$", &b"db123"[..], &b"db1"[..]),
             ("helpdesk", b"my_helpdesk_2", b"Helpdesk"),
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn syntax_with_another_meaning_is_not_guessed() {
+    fn non_portable_syntax_is_rejected() {
         for expression in [
             r"\bx", r"\mx", r"(a)\1", "(?=a)", "(?x)a b", "[a&&b]", "[[.a.]]", "[[:<:]]a", "ü+",
             "***=a",

@@ -8,19 +8,19 @@ use super::pattern::Pattern;
 
 /// The rules for TCP connections, in order.
 #[derive(Debug)]
-pub(super) struct Rules {
-    pub(super) rules: Vec<Rule>,
+pub(super) struct HbaRules {
+    pub(super) rules: Vec<HbaRule>,
     /// Whether the rules have all options of their methods. The control plane omits those that may be secret.
     pub(super) has_options: bool,
 }
 
 #[derive(Debug)]
-pub(super) struct Rule {
+pub(super) struct HbaRule {
     pub(super) transport: Transport,
-    pub(super) databases: Vec<Name>,
-    pub(super) users: Vec<Name>,
-    pub(super) address: Address,
-    pub(super) method: Method,
+    pub(super) databases: Vec<NameEntry>,
+    pub(super) users: Vec<NameEntry>,
+    pub(super) address: AddressEntry,
+    pub(super) method: AuthMethod,
     pub(super) options: Vec<Vec<u8>>,
 }
 
@@ -34,7 +34,7 @@ pub(super) enum Transport {
 
 /// One entry of a list of databases or users.
 #[derive(Debug)]
-pub(super) enum Name {
+pub(super) enum NameEntry {
     All,
     SameUser,
     SameRole,
@@ -47,7 +47,7 @@ pub(super) enum Name {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Address {
+pub(super) enum AddressEntry {
     All,
     SameHost,
     SameNet,
@@ -77,7 +77,7 @@ impl Subnet {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Method {
+pub(super) enum AuthMethod {
     Reject,
     Trust,
     Password,
@@ -89,7 +89,7 @@ pub(super) enum Method {
     External(&'static str),
 }
 
-impl Method {
+impl AuthMethod {
     const EXTERNAL: [&str; 7] = ["gss", "sspi", "ldap", "radius", "pam", "bsd", "oauth"];
 
     fn parse(name: &[u8]) -> Option<Self> {
@@ -120,21 +120,21 @@ impl Method {
     }
 }
 
-impl Rule {
+impl HbaRule {
     pub(super) fn requires_certificate(&self) -> bool {
         // PostgreSQL 13 and older accept these two values for "not required".
         let requires = |value: &[u8]| !matches!(value, b"0" | b"no-verify");
-        self.method == Method::Cert
+        self.method == AuthMethod::Cert
             || self.options.iter().any(|o| o.strip_prefix(b"clientcert=").is_some_and(requires))
     }
 
     fn unreadable() -> Self {
         Self {
             transport: Transport::Any,
-            databases: vec![Name::All, Name::Replication],
-            users: vec![Name::All],
-            address: Address::Unreadable,
-            method: Method::External("unknown"),
+            databases: vec![NameEntry::All, NameEntry::Replication],
+            users: vec![NameEntry::All],
+            address: AddressEntry::Unreadable,
+            method: AuthMethod::External("unknown"),
             options: Vec::new(),
         }
     }
@@ -148,7 +148,7 @@ pub(super) struct Dialect {
     pub(super) has_options: bool,
 }
 
-impl Rules {
+impl HbaRules {
     /// Parses a file. A line that cannot be parsed becomes a rule that may match anything, and is never skipped.
     pub(super) fn parse(text: &[u8], dialect: Dialect) -> Self {
         let (mut rules, mut line) = (Vec::new(), Vec::new());
@@ -159,17 +159,17 @@ impl Rules {
                 continue;
             }
             line.extend(part);
-            let fields = fields(&std::mem::take(&mut line));
+            let fields = split_fields(&std::mem::take(&mut line));
             let Some([kind, ..]) = fields.first().map(Vec::as_slice) else { continue };
             if !matches!(kind.text.as_slice(), b"local" | b"hostgssenc") {
-                rules.push(rule(&fields, dialect).unwrap_or_else(Rule::unreadable));
+                rules.push(parse_rule(&fields, dialect).unwrap_or_else(HbaRule::unreadable));
             }
         }
         Self { rules, has_options: dialect.has_options }
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.rules.iter().all(|rule| rule.address != Address::Unreadable)
+        self.rules.iter().all(|rule| rule.address != AddressEntry::Unreadable)
     }
 }
 
@@ -181,7 +181,7 @@ struct Token {
 }
 
 /// Splits a line into fields, each a list of tokens that commas join.
-fn fields(line: &[u8]) -> Vec<Vec<Token>> {
+fn split_fields(line: &[u8]) -> Vec<Vec<Token>> {
     let (mut fields, mut field) = (Vec::new(), Vec::new());
     let (mut token, mut in_quotes) = (None::<Token>, false);
     let mut bytes = line.iter().copied().peekable();
@@ -213,69 +213,69 @@ fn fields(line: &[u8]) -> Vec<Vec<Token>> {
     fields
 }
 
-fn rule(fields: &[Vec<Token>], dialect: Dialect) -> Option<Rule> {
+fn parse_rule(fields: &[Vec<Token>], dialect: Dialect) -> Option<HbaRule> {
     let includes = |token: &Token| !token.is_quoted && matches!(token.text[..], [b'@', _, ..]);
     if fields.iter().flatten().any(includes) {
         return None;
     }
     let [kind, databases, users, rest @ ..] = fields else { return None };
-    let transport = match only(kind)?.text.as_slice() {
+    let transport = match single_token(kind)?.text.as_slice() {
         b"host" | b"hostnogssenc" => Transport::Any,
         b"hostssl" => Transport::Tls,
         b"hostnossl" => Transport::Plain,
         _ => return None,
     };
     let mut rest = rest.iter();
-    let address = address(&mut rest.by_ref().map(|field| only(field)))?;
-    let method = Method::parse(&only(rest.next()?)?.text)?;
-    Some(Rule {
+    let address = address(&mut rest.by_ref().map(|field| single_token(field)))?;
+    let method = AuthMethod::parse(&single_token(rest.next()?)?.text)?;
+    Some(HbaRule {
         transport,
-        databases: databases.iter().map(|token| database(token, dialect)).collect(),
-        users: users.iter().map(|token| user(token, dialect)).collect(),
+        databases: databases.iter().map(|token| parse_database(token, dialect)).collect(),
+        users: users.iter().map(|token| parse_user(token, dialect)).collect(),
         address,
         method,
         options: rest.flatten().map(|token| token.text.clone()).collect(),
     })
 }
 
-fn only(field: &[Token]) -> Option<&Token> {
+fn single_token(field: &[Token]) -> Option<&Token> {
     field.first().filter(|_| field.len() == 1)
 }
 
-fn database(token: &Token, dialect: Dialect) -> Name {
+fn parse_database(token: &Token, dialect: Dialect) -> NameEntry {
     match (token.is_quoted, token.text.as_slice()) {
-        (false, b"sameuser") => Name::SameUser,
-        (false, b"samerole" | b"samegroup") => Name::SameRole,
-        (false, b"replication") => Name::Replication,
+        (false, b"sameuser") => NameEntry::SameUser,
+        (false, b"samerole" | b"samegroup") => NameEntry::SameRole,
+        (false, b"replication") => NameEntry::Replication,
         _ => name(token, dialect),
     }
 }
 
-fn user(token: &Token, dialect: Dialect) -> Name {
+fn parse_user(token: &Token, dialect: Dialect) -> NameEntry {
     match (token.is_quoted, token.text.as_slice()) {
-        (false, [b'+', role @ ..]) => Name::MemberOf(role.to_vec()),
+        (false, [b'+', role @ ..]) => NameEntry::MemberOf(role.to_vec()),
         _ => name(token, dialect),
     }
 }
 
-fn name(token: &Token, dialect: Dialect) -> Name {
+fn name(token: &Token, dialect: Dialect) -> NameEntry {
     match token.text.as_slice() {
-        b"all" if !token.is_quoted => Name::All,
+        b"all" if !token.is_quoted => NameEntry::All,
         [b'/', pattern @ ..] if dialect.has_patterns => {
-            Name::Pattern(Pattern::compile(pattern).map(Box::new))
+            NameEntry::Pattern(Pattern::compile(pattern).map(Box::new))
         }
-        name => Name::Exact(name.to_vec()),
+        name => NameEntry::Exact(name.to_vec()),
     }
 }
 
 /// Takes the address, and its mask if that is a field of its own.
-fn address<'a>(fields: &mut impl Iterator<Item = Option<&'a Token>>) -> Option<Address> {
+fn address<'a>(fields: &mut impl Iterator<Item = Option<&'a Token>>) -> Option<AddressEntry> {
     let token = fields.next()??;
     let text = std::str::from_utf8(&token.text).ok()?;
     match text {
-        "all" if !token.is_quoted => return Some(Address::All),
-        "samehost" if !token.is_quoted => return Some(Address::SameHost),
-        "samenet" if !token.is_quoted => return Some(Address::SameNet),
+        "all" if !token.is_quoted => return Some(AddressEntry::All),
+        "samehost" if !token.is_quoted => return Some(AddressEntry::SameHost),
+        "samenet" if !token.is_quoted => return Some(AddressEntry::SameNet),
         _ => {}
     }
     if let Some((address, bits)) = text.split_once('/') {
@@ -285,14 +285,14 @@ fn address<'a>(fields: &mut impl Iterator<Item = Option<&'a Token>>) -> Option<A
             IpAddr::V6(_) if bits <= 128 => (!u128::MAX.unbounded_shr(bits)).to_be_bytes().into(),
             _ => return None,
         };
-        return Some(Address::Subnet(Subnet { address, mask }));
+        return Some(AddressEntry::Subnet(Subnet { address, mask }));
     }
     if let Ok(address) = text.parse::<IpAddr>() {
         let mask: IpAddr = std::str::from_utf8(&fields.next()??.text).ok()?.parse().ok()?;
-        return Some(Address::Subnet(Subnet { address, mask }));
+        return Some(AddressEntry::Subnet(Subnet { address, mask }));
     }
     // An address in a notation that only libc knows is followed by its mask, which is then no method.
-    Some(Address::Host(text.to_ascii_lowercase()))
+    Some(AddressEntry::Host(text.to_ascii_lowercase()))
 }
 
 #[cfg(test)]
@@ -301,8 +301,8 @@ mod tests {
 
     use super::*;
 
-    fn parse(text: &str) -> Rules {
-        Rules::parse(text.as_bytes(), Dialect { has_patterns: true, has_options: true })
+    fn parse(text: &str) -> HbaRules {
+        HbaRules::parse(text.as_bytes(), Dialect { has_patterns: true, has_options: true })
     }
 
     #[test]
@@ -310,7 +310,7 @@ mod tests {
         let text = "# host all all all trust\nlocal all all peer\nhostgssenc all all all gss\n\n\
                     hostssl a, \\\r\n b all ::/0 ldap ldapport=1 \"ldapprefix=a #b\" # why\n";
         let [rule] = &parse(text).rules[..] else { panic!("one rule") };
-        assert_eq!((rule.databases.len(), rule.method), (2, Method::External("ldap")));
+        assert_eq!((rule.databases.len(), rule.method), (2, AuthMethod::External("ldap")));
         assert_eq!(rule.options, [&b"ldapport=1"[..], b"ldapprefix=a #b"]);
     }
 
@@ -336,7 +336,7 @@ mod tests {
         .rules[0]
             .address
         {
-            Address::Subnet(subnet) => subnet.contains(address.parse().unwrap()),
+            AddressEntry::Subnet(subnet) => subnet.contains(address.parse().unwrap()),
             ref other => panic!("{other:?}"),
         };
         assert!(contains("0.0.0.0/0", "10.1.2.3") && !contains("0.0.0.0/0", "::1"));
@@ -350,7 +350,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..<_>::default() })]
 
         #[test]
-        fn a_line_is_one_rule_whatever_it_holds(rest in "[a-c0-9 ,\"#/+@.:(\\[*]{0,40}") {
+        fn any_host_line_yields_one_rule(rest in "[a-c0-9 ,\"#/+@.:(\\[*]{0,40}") {
             prop_assert_eq!(parse(&format!("host {rest}")).rules.len(), 1);
         }
     }

@@ -5,19 +5,19 @@ use std::sync::{Arc, Mutex};
 
 use tracing::warn;
 
-use super::rules::{Dialect, Rules};
+use super::rules::{Dialect, HbaRules};
 use crate::sessions::lock;
-use crate::verifiers::{Verifiers, unhex};
+use crate::verifiers::{LocalCatalog, unhex};
 
 /// Changes with every reload and restart.
-const LOAD_TIME: &str = "SELECT extract(epoch FROM pg_conf_load_time())";
+const LOAD_TIME_QUERY: &str = "SELECT extract(epoch FROM pg_conf_load_time())";
 /// The file itself is read because `pg_hba_file_rules` drops the quotes that distinguish `"all"` from `all`. A row
 /// without a type is an error for which PostgreSQL has refused the file.
-const FILE: &str = "SELECT current_setting('server_version_num')::int >= 160000, \
+const FILE_QUERY: &str = "SELECT current_setting('server_version_num')::int >= 160000, \
                     (SELECT bool_and(type IS NOT NULL) FROM pg_hba_file_rules), \
                     encode(pg_read_binary_file(current_setting('hba_file')), 'hex')";
 /// The rules as PostgreSQL has parsed them, as lines. Used for a file with includes or with an unusual notation.
-const EXPANDED: &str = r#"
+const EXPANDED_RULES_QUERY: &str = r#"
     SELECT concat_ws(' ', type,
         (SELECT string_agg(CASE WHEN n ~ '^[a-z]+$' THEN n ELSE '"' || replace(n, '"', '""') || '"' END, ',')
          FROM unnest(database) n),
@@ -29,61 +29,65 @@ const EXPANDED: &str = r#"
 
 /// The rules of the local member, as of its last reload.
 #[derive(Debug, Default)]
-pub(crate) struct MemberRules(Mutex<Loaded>);
+pub(crate) struct MemberRules(Mutex<LoadedRules>);
 
 #[derive(Debug, Default, Clone)]
-struct Loaded {
+struct LoadedRules {
     load_time: Option<Vec<u8>>,
-    rules: Option<Arc<Rules>>,
+    rules: Option<Arc<HbaRules>>,
 }
 
 impl MemberRules {
     /// The rules in force; `None` if the member is unreachable, or has had no valid file since the proxy started.
-    pub(super) async fn current(&self, member: &Verifiers) -> Option<Arc<Rules>> {
-        let load_time = member.query(LOAD_TIME.to_owned()).await?.pop()?.pop()?;
-        let known = lock(&self.0).clone();
-        if known.load_time == load_time {
-            return known.rules;
+    pub(super) async fn current(&self, member: &LocalCatalog) -> Option<Arc<HbaRules>> {
+        let load_time = member.query(LOAD_TIME_QUERY.to_owned()).await?.pop()?.pop()?;
+        let cached = lock(&self.0).clone();
+        if cached.load_time == load_time {
+            return cached.rules;
         }
-        let row = member.query(FILE.to_owned()).await?.pop()?;
+        let row = member.query(FILE_QUERY.to_owned()).await?.pop()?;
         let [has_patterns, is_valid, Some(file)] = &row[..] else { return None };
         let is_true = |value: &Option<Vec<u8>>| value.as_deref() == Some(b"t");
         let rules = if is_true(is_valid) {
             let dialect = Dialect { has_patterns: is_true(has_patterns), has_options: true };
-            let mut rules = Rules::parse(&unhex(file)?, dialect);
+            let mut rules = HbaRules::parse(&unhex(file)?, dialect);
             if !rules.is_complete() {
-                let rows = member.query(EXPANDED.to_owned()).await?;
+                let rows = member.query(EXPANDED_RULES_QUERY.to_owned()).await?;
                 let lines: Vec<Vec<u8>> = rows.into_iter().flatten().flatten().collect();
-                rules = Rules::parse(&lines.join(&b'\n'), dialect);
+                rules = HbaRules::parse(&lines.join(&b'\n'), dialect);
             }
             Some(Arc::new(rules))
         } else {
             warn!("pg_hba.conf of the local member has an error; the previous rules stay in force");
-            known.rules
+            cached.rules
         };
-        *lock(&self.0) = Loaded { load_time, rules: rules.clone() };
+        *lock(&self.0) = LoadedRules { load_time, rules: rules.clone() };
         rules
     }
 
     /// The rules that the member had when it last answered.
-    pub(super) fn last_known(&self) -> Option<Arc<Rules>> {
+    pub(super) fn last_known(&self) -> Option<Arc<HbaRules>> {
         lock(&self.0).rules.clone()
     }
 }
 
 /// Lines of the control plane, and the rules parsed from them.
-type Parsed = (Option<Vec<String>>, Option<Arc<Rules>>);
+type CachedRules = (Option<Vec<String>>, Option<Arc<HbaRules>>);
 
 /// Parses the control plane's rules for a cluster. `None` if it sends none, which is logged once.
-pub(super) fn of_control_plane(cluster: &str, lines: &Option<Vec<String>>) -> Option<Arc<Rules>> {
+pub(super) fn from_control_plane(
+    cluster: &str,
+    lines: &Option<Vec<String>>,
+) -> Option<Arc<HbaRules>> {
     // Only saves compiling the regular expressions at each login.
-    static PARSED: Mutex<BTreeMap<String, Parsed>> = Mutex::new(BTreeMap::new());
-    if let Some((_, rules)) = lock(&PARSED).get(cluster).filter(|(known, _)| known == lines) {
+    static PARSED: Mutex<BTreeMap<String, CachedRules>> = Mutex::new(BTreeMap::new());
+    if let Some((_, rules)) = lock(&PARSED).get(cluster).filter(|(cached, _)| cached == lines) {
         return rules.clone();
     }
     // The server's version is unknown. Before 16 a name with a leading slash has no plausible use.
     let dialect = Dialect { has_patterns: true, has_options: false };
-    let parse = |lines: &Vec<String>| Arc::new(Rules::parse(lines.join("\n").as_bytes(), dialect));
+    let parse =
+        |lines: &Vec<String>| Arc::new(HbaRules::parse(lines.join("\n").as_bytes(), dialect));
     let rules = lines.as_ref().map(parse);
     if rules.is_none() {
         warn!(

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::allocator::{PoolState, Pools};
 use super::limits::matches;
-use super::slot::{Status, Usage};
+use super::slot::{SlotStatus, SlotUsage};
 use crate::sessions::lock;
 
 /// The server connections of one user and database at one member.
@@ -73,7 +73,7 @@ pub enum ServerState {
 
 /// The counters behind [`PoolStats`].
 #[derive(Debug, Default)]
-pub(super) struct Counters {
+pub(super) struct PoolCounters {
     transactions: AtomicU64,
     handoffs: AtomicU64,
     connects: AtomicU64,
@@ -81,7 +81,7 @@ pub(super) struct Counters {
     wait_timeouts: AtomicU64,
 }
 
-impl Counters {
+impl PoolCounters {
     pub(super) fn count_transactions(&self, count: u64) {
         self.transactions.fetch_add(count, Ordering::Relaxed);
     }
@@ -119,13 +119,15 @@ impl Counters {
     }
 }
 
-fn server_info(status: &Arc<Status>) -> ServerInfo {
+fn server_info(status: &Arc<SlotStatus>) -> ServerInfo {
     let client = Some(status.client.load(Ordering::Relaxed)).filter(|pid| *pid != 0);
     let state = match status.usage() {
-        Usage::Active => ServerState::Active,
-        Usage::Pinned => ServerState::Pinned,
-        Usage::Idle | Usage::Releasing if client.is_some() => ServerState::Idle,
-        Usage::Idle | Usage::Releasing | Usage::Closing | Usage::Free => ServerState::Free,
+        SlotUsage::Active => ServerState::Active,
+        SlotUsage::Pinned => ServerState::Pinned,
+        SlotUsage::Idle | SlotUsage::Releasing if client.is_some() => ServerState::Idle,
+        SlotUsage::Idle | SlotUsage::Releasing | SlotUsage::Closing | SlotUsage::Free => {
+            ServerState::Free
+        }
     };
     let pid = status.backend.get().map_or(0, |(pid, _)| *pid);
     ServerInfo { pid, state, client, age: status.created.elapsed() }
@@ -163,14 +165,16 @@ impl Pools {
     }
 
     /// The connections to these addresses: how many are in use, and how many another client could get.
-    pub(crate) fn count(&self, addresses: &[&str]) -> (usize, usize) {
+    pub(crate) fn count_connections(&self, addresses: &[&str]) -> (usize, usize) {
         let registry = lock(&self.registry);
         let pools =
             registry.pools.values().filter(|state| addresses.contains(&&*state.pool.address));
         pools.flat_map(|state| state.slots.values()).fold((0, 0), |(busy, free), status| {
             match status.usage() {
-                Usage::Active | Usage::Pinned => (busy + 1, free),
-                Usage::Idle | Usage::Releasing | Usage::Closing | Usage::Free => (busy, free + 1),
+                SlotUsage::Active | SlotUsage::Pinned => (busy + 1, free),
+                SlotUsage::Idle | SlotUsage::Releasing | SlotUsage::Closing | SlotUsage::Free => {
+                    (busy, free + 1)
+                }
             }
         })
     }

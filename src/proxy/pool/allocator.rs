@@ -14,42 +14,42 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use super::admin::Counters;
-use super::group::{Group, Membership};
-use super::limits::{Limits, SharedLimit};
-use super::server::{Class, Server};
-use super::slot::{Slot, Status, Usage};
-use crate::opening::Start;
+use super::admin::PoolCounters;
+use super::group::{GroupMembership, PoolGroup};
+use super::limits::{PoolLimits, SharedLimit};
+use super::server::{ConnectionClass, PooledServer};
+use super::slot::{Slot, SlotStatus, SlotUsage};
+use crate::opening::StartupMessage;
 use crate::sessions::lock;
 use crate::settings::{PoolSettings, Settings};
 
 /// Interval at which free connections are checked for expiry, while there are pools.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Free connections are closed this long after the last client has left. `DROP DATABASE` waits 5 s for them.
-const DESERTED_TIMEOUT: Duration = Duration::from_secs(1);
+const NO_CLIENTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// An empty pool is listed, with its counters, for this long.
-const FORGET_TIMEOUT: Duration = Duration::from_secs(300);
+const EMPTY_POOL_TTL: Duration = Duration::from_secs(300);
 /// Time slices are suspended while a client has waited this long.
-const URGENT_WAIT: Duration = Duration::from_secs(1);
+const URGENT_WAIT_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The connections of one group to one member.
 #[derive(Debug)]
 pub(super) struct Pool {
     id: u64,
-    pub(super) group: Arc<Group>,
+    pub(super) group: Arc<PoolGroup>,
     pub(super) address: Arc<str>,
-    pub(super) limits: Limits,
-    pub(super) counters: Counters,
+    pub(super) limits: PoolLimits,
+    pub(super) counters: PoolCounters,
     /// A client waits for a connection of this pool to be released.
     pub(super) is_wanted: AtomicBool,
-    /// A client has waited for [`URGENT_WAIT`].
+    /// A client has waited for [`URGENT_WAIT_THRESHOLD`].
     pub(super) is_urgent: AtomicBool,
 }
 
 /// A client's request for a connection.
 #[derive(Debug, Clone)]
-pub(super) struct Request {
-    pub(super) class: Arc<Class>,
+pub(super) struct ConnectionRequest {
+    pub(super) class: Arc<ConnectionClass>,
     pub(super) epoch: Option<u64>,
     /// The slot that the client has had last in this pool.
     pub(super) previous: Option<u64>,
@@ -59,8 +59,8 @@ pub(super) struct Request {
     pub(super) needs_unused: bool,
 }
 
-impl Request {
-    fn accepts(&self, server: &Server) -> bool {
+impl ConnectionRequest {
+    fn accepts(&self, server: &PooledServer) -> bool {
         server.class == self.class
             && server.epoch == self.epoch
             && !(self.needs_unused && server.last_client.is_some())
@@ -69,8 +69,8 @@ impl Request {
 
 /// Result of a request for a connection.
 #[derive(Debug)]
-pub(super) enum Grant {
-    Server(Box<Server>),
+pub(super) enum Allocation {
+    Server(Box<PooledServer>),
     /// A slot in which to open a new connection.
     Slot(Slot),
 }
@@ -79,63 +79,63 @@ pub(super) enum Grant {
 pub(super) struct Waiter {
     id: u64,
     pub(super) since: Instant,
-    request: Request,
+    request: ConnectionRequest,
     thread: ThreadId,
-    reply: oneshot::Sender<Grant>,
+    reply: oneshot::Sender<Allocation>,
 }
 
 #[derive(Debug)]
 pub(super) struct PoolState {
     pub(super) pool: Arc<Pool>,
-    pub(super) slots: BTreeMap<u64, Arc<Status>>,
+    pub(super) slots: BTreeMap<u64, Arc<SlotStatus>>,
     /// The most recently used comes last.
     #[expect(clippy::vec_box, reason = "connections are large, and change hands in their boxes")]
-    pub(super) free: Vec<Box<Server>>,
+    pub(super) free: Vec<Box<PooledServer>>,
     pub(super) waiters: VecDeque<Waiter>,
 }
 
 impl PoolState {
-    fn count(&self, usage: Usage) -> usize {
+    fn count(&self, usage: SlotUsage) -> usize {
         self.slots.values().filter(|status| status.usage() == usage).count()
     }
 
     /// The number of connections that count against the pool size.
     fn shared(&self) -> usize {
-        self.slots.len() - self.count(Usage::Pinned).min(self.pool.limits.pinned_max)
+        self.slots.len() - self.count(SlotUsage::Pinned).min(self.pool.limits.pinned_max)
     }
 
     /// Removes a free connection that suits a waiter: its previous one, else one on its thread.
-    fn take_free(&mut self, waiter: usize) -> Option<Box<Server>> {
+    fn take_free(&mut self, waiter: usize) -> Option<Box<PooledServer>> {
         let Waiter { request, thread, .. } = &self.waiters[waiter];
         let suitable = self.free.iter().enumerate().filter(|(_, server)| request.accepts(server));
-        let rank = |server: &Server| {
-            (Some(server.slot.status.id) == request.previous, server.home == *thread)
+        let rank = |server: &PooledServer| {
+            (Some(server.slot.status.id) == request.previous, server.home_thread == *thread)
         };
         let (index, _) = suitable.max_by_key(|(_, server)| rank(server))?;
         let server = self.free.remove(index);
-        server.slot.status.set(Usage::Active);
+        server.slot.status.set(SlotUsage::Active);
         Some(server)
     }
 }
 
 /// Work that must wait until the lock is released, because it may drop a slot.
 #[derive(Default)]
-pub(super) struct Deferred {
-    grants: Vec<(oneshot::Sender<Grant>, Grant)>,
+pub(super) struct DeferredWork {
+    grants: Vec<(oneshot::Sender<Allocation>, Allocation)>,
     #[expect(clippy::vec_box, reason = "connections are large, and change hands in their boxes")]
-    closes: Vec<Box<Server>>,
+    closes: Vec<Box<PooledServer>>,
 }
 
-impl Deferred {
-    pub(super) fn close(&mut self, server: Box<Server>) {
-        server.slot.status.set(Usage::Closing);
+impl DeferredWork {
+    pub(super) fn close(&mut self, server: Box<PooledServer>) {
+        server.slot.status.set(SlotUsage::Closing);
         self.closes.push(server);
     }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Registry {
-    groups: BTreeMap<[String; 3], Arc<Group>>,
+pub(super) struct PoolRegistry {
+    groups: BTreeMap<[String; 3], Arc<PoolGroup>>,
     /// By cluster, user, database and address.
     ids: BTreeMap<[String; 4], u64>,
     pub(super) pools: BTreeMap<u64, PoolState>,
@@ -150,7 +150,7 @@ pub(super) struct Registry {
 pub(crate) struct Pools {
     size: usize,
     pub(super) settings: PoolSettings,
-    pub(super) registry: Mutex<Registry>,
+    pub(super) registry: Mutex<PoolRegistry>,
     /// The paused databases, with their clusters.
     pub(super) paused: watch::Sender<BTreeSet<(String, String)>>,
     next_id: AtomicU64,
@@ -175,17 +175,19 @@ impl Pools {
     }
 
     /// Counts a client for the user and database of its startup message.
-    pub(super) fn join(&self, cluster: &str, start: &Start) -> Membership {
+    pub(super) fn join(&self, cluster: &str, start: &StartupMessage) -> GroupMembership {
         let key = [cluster.to_owned(), start.user.clone(), start.database()];
         let mut registry = lock(&self.registry);
         self.first_group.notify_one();
-        let group =
-            registry.groups.entry(key).or_insert_with_key(|key| Arc::new(Group::new(key.clone())));
-        Membership::new(group.clone())
+        let group = registry
+            .groups
+            .entry(key)
+            .or_insert_with_key(|key| Arc::new(PoolGroup::new(key.clone())));
+        GroupMembership::new(group.clone())
     }
 
     /// A group's pool at a member. It exists for as long as the group has clients.
-    pub(super) fn pool(&self, group: &Arc<Group>, address: &str) -> Arc<Pool> {
+    pub(super) fn pool(&self, group: &Arc<PoolGroup>, address: &str) -> Arc<Pool> {
         let key = [&group.cluster, &group.user, &group.database, address].map(str::to_owned);
         let mut registry = lock(&self.registry);
         let id = *registry.ids.entry(key).or_insert_with(|| self.next_id());
@@ -194,8 +196,8 @@ impl Pools {
                 id,
                 group: group.clone(),
                 address: address.into(),
-                limits: Limits::new(self.size, &self.settings, group),
-                counters: Counters::default(),
+                limits: PoolLimits::new(self.size, &self.settings, group),
+                counters: PoolCounters::default(),
                 is_wanted: AtomicBool::new(false),
                 is_urgent: AtomicBool::new(false),
             }),
@@ -206,7 +208,7 @@ impl Pools {
         state.pool.clone()
     }
 
-    pub(super) fn is_paused(&self, group: &Group) -> bool {
+    pub(super) fn is_paused(&self, group: &PoolGroup) -> bool {
         self.paused
             .borrow()
             .iter()
@@ -222,18 +224,18 @@ impl Pools {
     /// Changes the registry, and then serves the clients that wait.
     pub(super) fn update<T>(
         self: &Arc<Self>,
-        change: impl FnOnce(&mut Registry, &mut Deferred) -> T,
+        change: impl FnOnce(&mut PoolRegistry, &mut DeferredWork) -> T,
     ) -> T {
-        let mut deferred = Deferred::default();
+        let mut deferred = DeferredWork::default();
         let result = {
             let mut registry = lock(&self.registry);
             let result = change(&mut registry, &mut deferred);
             self.dispatch(&mut registry, &mut deferred);
             result
         };
-        deferred.closes.into_iter().for_each(Server::close);
+        deferred.closes.into_iter().for_each(PooledServer::close);
         for (reply, grant) in deferred.grants {
-            if let Err(Grant::Server(server)) = reply.send(grant) {
+            if let Err(Allocation::Server(server)) = reply.send(grant) {
                 self.release(server);
             }
         }
@@ -241,10 +243,14 @@ impl Pools {
     }
 
     /// Waits for a connection, or for a slot to open one. Cancel safe.
-    pub(super) async fn acquire(self: &Arc<Self>, pool: &Pool, request: Request) -> Option<Grant> {
+    pub(super) async fn acquire(
+        self: &Arc<Self>,
+        pool: &Pool,
+        request: ConnectionRequest,
+    ) -> Option<Allocation> {
         let (reply, receiver) = oneshot::channel();
         let (id, since) = (self.next_id(), Instant::now());
-        let mut waiting = Waiting { pools: self, pool, id, since, receiver: Some(receiver) };
+        let mut waiting = WaiterGuard { pools: self, pool, id, since, receiver: Some(receiver) };
         self.update(|registry, _| {
             let waiter = Waiter { id, since, request, thread: thread::current().id(), reply };
             registry.pools.get_mut(&pool.id).map(|state| state.waiters.push_back(waiter))?;
@@ -262,7 +268,7 @@ impl Pools {
         let state = registry.pools.get(&pool.id)?;
         if !state.waiters.is_empty()
             || state.slots.len() >= pool.group.clients()
-            || registry.obstacle(pool).is_some()
+            || registry.reached_limit(pool).is_some()
         {
             return None;
         }
@@ -270,7 +276,7 @@ impl Pools {
     }
 
     fn new_slot(self: &Arc<Self>, state: &mut PoolState) -> Slot {
-        let status = Arc::new(Status::new(self.next_id()));
+        let status = Arc::new(SlotStatus::new(self.next_id()));
         state.slots.insert(status.id, status.clone());
         Slot { pools: self.clone(), pool: state.pool.clone(), status }
     }
@@ -282,11 +288,11 @@ impl Pools {
     }
 
     /// Takes back a connection that is unused, or that an inspection has found fit for another client.
-    pub(super) fn release(self: &Arc<Self>, server: Box<Server>) {
+    pub(super) fn release(self: &Arc<Self>, server: Box<PooledServer>) {
         self.update(|registry, deferred| {
             let status = &server.slot.status;
             status.client.store(0, Ordering::Relaxed);
-            status.set(Usage::Free);
+            status.set(SlotUsage::Free);
             let is_spent =
                 status.is_retired() || (server.is_tainted && server.last_client.is_some());
             match registry.pools.get_mut(&server.slot.pool.id) {
@@ -301,7 +307,7 @@ impl Pools {
     /// Records that a connection is pinned, or no longer is.
     pub(super) fn set_pinned(self: &Arc<Self>, slot: &Slot, is_pinned: bool) {
         self.update(|registry, _| {
-            slot.status.set(if is_pinned { Usage::Pinned } else { Usage::Active });
+            slot.status.set(if is_pinned { SlotUsage::Pinned } else { SlotUsage::Active });
             let state = registry.pools.get(&slot.pool.id);
             if !is_pinned && state.is_some_and(|state| state.shared() > state.pool.limits.size) {
                 slot.status.retire();
@@ -310,41 +316,42 @@ impl Pools {
     }
 
     /// Whether a pool has an open connection of this class that is not pinned.
-    pub(super) fn has_class(&self, pool: &Pool, class: &Arc<Class>) -> bool {
+    pub(super) fn has_class(&self, pool: &Pool, class: &Arc<ConnectionClass>) -> bool {
         let registry = lock(&self.registry);
         let mut slots =
             registry.pools.get(&pool.id).into_iter().flat_map(|state| state.slots.values());
         slots.any(|status| {
-            status.usage() != Usage::Pinned
+            status.usage() != SlotUsage::Pinned
                 && status.backend.get().is_some_and(|(_, own)| own == class)
         })
     }
 
     /// Removes the free connection to a member that was used least recently, for the caller to close. With `pool`
     /// itself preferred, since it counts against the same role and database.
-    pub(super) fn evict(&self, pool: &Pool) -> Option<Box<Server>> {
+    pub(super) fn evict(&self, pool: &Pool) -> Option<Box<PooledServer>> {
         let mut registry = lock(&self.registry);
         let candidates = registry
             .pools
             .values_mut()
             .filter(|s| s.pool.address == pool.address && !s.free.is_empty());
-        let related =
-            |other: &Group| (other.user == pool.group.user, other.database == pool.group.database);
+        let related = |other: &PoolGroup| {
+            (other.user == pool.group.user, other.database == pool.group.database)
+        };
         let server = candidates.max_by_key(|state| related(&state.pool.group))?.free.remove(0);
-        server.slot.status.set(Usage::Closing);
+        server.slot.status.set(SlotUsage::Closing);
         Some(server)
     }
 
     /// The option whose limit keeps a pool from opening a connection, and its value.
     pub(super) fn limit_reached(&self, pool: &Pool) -> (&'static str, usize) {
-        match lock(&self.registry).obstacle(pool) {
-            Some(Obstacle::Shared(limit)) => (limit.option, limit.max),
+        match lock(&self.registry).reached_limit(pool) {
+            Some(ReachedLimit::Shared(limit)) => (limit.option, limit.max),
             _ => ("pool_size", pool.limits.size),
         }
     }
 
     /// Serves the waiters that can be served, and asks idle clients to release connections for the others.
-    fn dispatch(self: &Arc<Self>, registry: &mut Registry, deferred: &mut Deferred) {
+    fn dispatch(self: &Arc<Self>, registry: &mut PoolRegistry, deferred: &mut DeferredWork) {
         for pool in registry.wanted.drain(..) {
             pool.is_wanted.store(false, Ordering::SeqCst);
             pool.is_urgent.store(false, Ordering::Relaxed);
@@ -370,21 +377,26 @@ impl Pools {
         }
     }
 
-    fn grant(self: &Arc<Self>, registry: &mut Registry, pool: &Pool, deferred: &mut Deferred) {
+    fn grant(
+        self: &Arc<Self>,
+        registry: &mut PoolRegistry,
+        pool: &Pool,
+        deferred: &mut DeferredWork,
+    ) {
         // `passed` counts the waiters for whom a connection of another class is being closed.
         let (mut index, mut passed) = (0, 0);
-        let mut has_room = registry.obstacle(pool).is_none();
+        let mut has_capacity = registry.reached_limit(pool).is_none();
         while let Some(state) =
             registry.pools.get_mut(&pool.id).filter(|state| index < state.waiters.len())
         {
             let can_open = state.waiters[index].request.can_open;
             let grant = match state.take_free(index) {
-                Some(server) => Grant::Server(server),
-                None if has_room && can_open => Grant::Slot(self.new_slot(state)),
-                None if !has_room && state.free.is_empty() => return,
+                Some(server) => Allocation::Server(server),
+                None if has_capacity && can_open => Allocation::Slot(self.new_slot(state)),
+                None if !has_capacity && state.free.is_empty() => return,
                 None => {
                     passed += usize::from(can_open);
-                    if passed > state.count(Usage::Closing) && !state.free.is_empty() {
+                    if passed > state.count(SlotUsage::Closing) && !state.free.is_empty() {
                         deferred.close(state.free.remove(0));
                     }
                     index += 1;
@@ -392,12 +404,12 @@ impl Pools {
                 }
             };
             deferred.grants.extend(state.waiters.remove(index).map(|waiter| (waiter.reply, grant)));
-            has_room = has_room && registry.obstacle(pool).is_none();
+            has_capacity = has_capacity && registry.reached_limit(pool).is_none();
         }
     }
 
     /// Closes free connections that have expired, for as long as the proxy runs.
-    pub(crate) async fn keep(self: Arc<Self>) {
+    pub(crate) async fn run_maintenance(self: Arc<Self>) {
         let _at_exit = DropFree(&self);
         loop {
             if lock(&self.registry).groups.is_empty() {
@@ -406,7 +418,7 @@ impl Pools {
             sleep(MAINTENANCE_INTERVAL).await;
             self.update(|registry, deferred| {
                 for state in registry.pools.values_mut() {
-                    let is_deserted = state.pool.group.is_deserted(DESERTED_TIMEOUT);
+                    let is_deserted = state.pool.group.is_unused_for(NO_CLIENTS_TIMEOUT);
                     let expired = state
                         .free
                         .extract_if(.., |server| is_deserted || self.has_expired(server, true));
@@ -418,7 +430,7 @@ impl Pools {
     }
 
     /// Whether a connection is to be closed. It is kept while it could not be replaced.
-    pub(super) fn has_expired(&self, server: &Server, is_idle: bool) -> bool {
+    pub(super) fn has_expired(&self, server: &PooledServer, is_idle: bool) -> bool {
         let status = &server.slot.status;
         (is_idle && status.idle_since().elapsed() >= self.settings.server_idle_timeout
             || status.created.elapsed() >= self.settings.server_lifetime)
@@ -440,12 +452,12 @@ impl Drop for DropFree<'_> {
 }
 
 /// The limit that keeps a pool from opening another connection.
-enum Obstacle<'a> {
+enum ReachedLimit<'a> {
     PoolSize,
     Shared(&'a SharedLimit),
 }
 
-impl Registry {
+impl PoolRegistry {
     /// The pools that count against a limit of `pool`.
     fn covered<'a>(
         &'a self,
@@ -457,26 +469,27 @@ impl Registry {
             .filter(|state| state.pool.address == pool.address && limit.covers(&state.pool.group))
     }
 
-    fn obstacle<'a>(&self, pool: &'a Pool) -> Option<Obstacle<'a>> {
+    fn reached_limit<'a>(&self, pool: &'a Pool) -> Option<ReachedLimit<'a>> {
         if self.pools.get(&pool.id).is_none_or(|state| state.shared() >= pool.limits.size) {
-            return Some(Obstacle::PoolSize);
+            return Some(ReachedLimit::PoolSize);
         }
         let is_reached = |limit: &&SharedLimit| {
             self.covered(pool, limit).map(|state| state.slots.len()).sum::<usize>() >= limit.max
         };
-        pool.limits.shared.iter().find(is_reached).map(Obstacle::Shared)
+        pool.limits.shared.iter().find(is_reached).map(ReachedLimit::Shared)
     }
 
     /// Releases or closes as many connections as the waiters of a pool need.
-    fn reclaim(&mut self, pool: &Pool, deferred: &mut Deferred) {
-        let scope: Vec<u64> = match self.obstacle(pool) {
-            Some(Obstacle::Shared(limit)) => {
+    fn reclaim(&mut self, pool: &Pool, deferred: &mut DeferredWork) {
+        let scope: Vec<u64> = match self.reached_limit(pool) {
+            Some(ReachedLimit::Shared(limit)) => {
                 self.covered(pool, limit).map(|state| state.pool.id).collect()
             }
             _ => vec![pool.id],
         };
         let Some(waiters) = self.pools.get(&pool.id).map(|state| &state.waiters) else { return };
-        let is_urgent = waiters.front().is_some_and(|waiter| waiter.since.elapsed() >= URGENT_WAIT);
+        let is_urgent =
+            waiters.front().is_some_and(|waiter| waiter.since.elapsed() >= URGENT_WAIT_THRESHOLD);
         let (mut releasing, mut unused) = (0, Vec::new());
         for state in scope.iter().filter_map(|id| self.pools.get(id)) {
             // The flag is set before the slots are read, and a client becomes idle before it reads the flag. So one
@@ -486,28 +499,28 @@ impl Registry {
             self.wanted.push(state.pool.clone());
             for status in state.slots.values() {
                 match status.usage() {
-                    Usage::Releasing | Usage::Closing => releasing += 1,
-                    usage @ (Usage::Idle | Usage::Free) => {
+                    SlotUsage::Releasing | SlotUsage::Closing => releasing += 1,
+                    usage @ (SlotUsage::Idle | SlotUsage::Free) => {
                         unused.push((usage, state.pool.id, status.clone()))
                     }
-                    Usage::Active | Usage::Pinned => {}
+                    SlotUsage::Active | SlotUsage::Pinned => {}
                 }
             }
         }
-        unused.sort_by_key(|(usage, _, status)| (*usage != Usage::Free, status.idle_since()));
+        unused.sort_by_key(|(usage, _, status)| (*usage != SlotUsage::Free, status.idle_since()));
         let mut to_close = Vec::new();
         for Waiter { request, .. } in waiters.iter().skip(releasing) {
-            let helps = |(usage, id, status): &(Usage, u64, Arc<Status>)| {
+            let helps = |(usage, id, status): &(SlotUsage, u64, Arc<SlotStatus>)| {
                 let is_same = *id == pool.id
                     && status.backend.get().is_some_and(|(_, own)| *own == request.class);
-                request.can_open || (is_same && *usage == Usage::Idle)
+                request.can_open || (is_same && *usage == SlotUsage::Idle)
             };
             while let Some(index) = unused.iter().position(helps) {
                 let (usage, id, status) = unused.remove(index);
-                if usage == Usage::Free {
+                if usage == SlotUsage::Free {
                     to_close.push((id, status.id));
                 }
-                if usage == Usage::Free || status.request_release() {
+                if usage == SlotUsage::Free || status.request_release() {
                     break;
                 }
             }
@@ -527,8 +540,8 @@ impl Registry {
         self.pools.retain(|_, state| {
             // Logins that have failed must not leave anything behind, whatever names they have used.
             let timeout =
-                if state.pool.counters.has_connected() { FORGET_TIMEOUT } else { Duration::ZERO };
-            !state.slots.is_empty() || !state.pool.group.is_deserted(timeout)
+                if state.pool.counters.has_connected() { EMPTY_POOL_TTL } else { Duration::ZERO };
+            !state.slots.is_empty() || !state.pool.group.is_unused_for(timeout)
         });
         self.ids.retain(|_, id| self.pools.contains_key(id));
         self.groups.retain(|_, group| Arc::strong_count(group) > 1);
@@ -537,15 +550,15 @@ impl Registry {
 
 /// Removes a waiter from the queue when its wait is canceled, and releases a connection that it was
 /// granted too late.
-struct Waiting<'a> {
+struct WaiterGuard<'a> {
     pools: &'a Arc<Pools>,
     pool: &'a Pool,
     id: u64,
     since: Instant,
-    receiver: Option<oneshot::Receiver<Grant>>,
+    receiver: Option<oneshot::Receiver<Allocation>>,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.pool.counters.count_wait(self.since.elapsed());
         let Some(mut receiver) = self.receiver.take() else { return };
@@ -554,7 +567,7 @@ impl Drop for Waiting<'_> {
             let waiters = &mut registry.pools.get_mut(&self.pool.id)?.waiters;
             waiters.remove(waiters.iter().position(|waiter| waiter.id == self.id)?)
         });
-        if let Ok(Grant::Server(server)) = receiver.try_recv() {
+        if let Ok(Allocation::Server(server)) = receiver.try_recv() {
             self.pools.release(server);
         }
     }

@@ -13,68 +13,68 @@ use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_pgwire::frames::batch;
-use quorate_pgwire::refusal::Refusal;
+use quorate_pgwire::frames::first_batch_end;
+use quorate_pgwire::refusal::ErrorResponse;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::client::{Client, Next, Resume, idle_timeout};
+use super::client::{NextInput, PooledClient, ResumeTransaction, idle_timeout_error};
 use super::exchange::{Exchange, IDLE};
-use super::reset::{self, Previous};
+use super::reset::{self, PreviousClient};
 use super::routing::Route;
-use super::server::Server;
+use super::server::PooledServer;
 use super::session_state::Mobility;
-use crate::flow::Backlog;
-use crate::login::Failure;
-use crate::place::Seat;
-use crate::session::Port;
-use crate::sessions::order;
-use forward::Event;
+use crate::flow::WriteBuffer;
+use crate::login::LoginFailure;
+use crate::place::LoadGuard;
+use crate::session::ProxyPort;
+use crate::sessions::signals;
+use forward::ForwardEvent;
 
 /// A session is inspected at most this long after it was used, so that it can continue after a failover.
 const INSPECTION_DELAY: Duration = Duration::from_secs(1);
 /// Maximum size in bytes of a batch that is kept for retrying on another connection.
-const REPLAY_MAX: usize = 256 * 1024;
+const RETRY_BYTES_MAX: usize = 256 * 1024;
 
 /// How an attachment ends.
 #[derive(Debug)]
-enum End {
+enum AttachmentEnd {
     /// The client continues without the connection, which an inspection has cleared for other
     /// clients.
     Release,
     /// The client continues without the connection, which is unusable.
     Discard,
     /// The session ends.
-    Session(Failure),
+    Session(LoginFailure),
 }
 
-impl From<Refusal> for End {
-    fn from(refusal: Refusal) -> Self {
+impl From<ErrorResponse> for AttachmentEnd {
+    fn from(refusal: ErrorResponse) -> Self {
         Self::Session(refusal.into())
     }
 }
 
 /// The client's position in the cycle of batches and transactions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum ClientPhase {
     /// Between two transactions.
     Idle,
     /// Between two batches of a transaction.
     InTransaction,
     /// The next batch has been routed to this connection and is about to be sent.
-    Cleared,
+    Admitted,
     /// A batch is unfinished or unanswered.
     Busy,
 }
 
 pub(super) struct Attachment<'a> {
-    client: &'a mut Client,
-    port: &'a Port,
-    server: Box<Server>,
+    client: &'a mut PooledClient,
+    port: &'a ProxyPort,
+    server: Box<PooledServer>,
     /// Counts the client as load on a standby.
-    _seat: Option<Seat>,
+    _load_guard: Option<LoadGuard>,
     exchange: Exchange,
-    to_server: Backlog,
-    phase: Phase,
+    to_server: WriteBuffer,
+    phase: ClientPhase,
     /// The client's buffered input must be examined again.
     has_input: bool,
     /// The client's next message is waiting for something other than more input.
@@ -108,7 +108,7 @@ pub(super) struct Attachment<'a> {
     /// Time of the client's last activity. Maintained only for `idle_in_transaction_timeout`.
     last_activity: Instant,
     /// Set once the client has disconnected. Requests that it has sent may run until this time.
-    leaves_at: Option<Instant>,
+    disconnect_deadline: Option<Instant>,
     /// Fires no later than the earliest of the deadlines above. It is postponed only after it has
     /// fired.
     timer: Pin<Box<Sleep>>,
@@ -119,10 +119,10 @@ pub(super) struct Attachment<'a> {
 
 impl<'a> Attachment<'a> {
     pub(super) fn new(
-        client: &'a mut Client,
-        port: &'a Port,
-        server: Box<Server>,
-        seat: Option<Seat>,
+        client: &'a mut PooledClient,
+        port: &'a ProxyPort,
+        server: Box<PooledServer>,
+        load_guard: Option<LoadGuard>,
     ) -> Self {
         let now = Instant::now();
         Self {
@@ -130,10 +130,10 @@ impl<'a> Attachment<'a> {
             client,
             port,
             server,
-            _seat: seat,
+            _load_guard: load_guard,
             exchange: Exchange::default(),
-            to_server: Backlog::default(),
-            phase: Phase::Idle,
+            to_server: WriteBuffer::default(),
+            phase: ClientPhase::Idle,
             has_input: true,
             is_blocked: false,
             has_replies: false,
@@ -148,7 +148,7 @@ impl<'a> Attachment<'a> {
             is_inspection_due: false,
             lingers_until: None,
             last_activity: now,
-            leaves_at: None,
+            disconnect_deadline: None,
             timer: Box::pin(sleep_until(now)),
             timer_deadline: None,
             transactions: 0,
@@ -156,38 +156,40 @@ impl<'a> Attachment<'a> {
     }
 
     /// Serves the client until it releases the connection or its session ends.
-    pub(super) async fn run(mut self) -> Result<(), Failure> {
+    pub(super) async fn run(mut self) -> Result<(), LoginFailure> {
         let mut result = self.attach().await;
         let end = loop {
             if let Err(end) = result {
                 break end;
             }
             result = match self.next_event().await {
-                Event::Orders(orders) => self.obey(orders).await,
-                Event::Timer => self.on_timer().await,
-                Event::TransactionEnd => self.finish_transaction().await,
-                Event::Release => self.release().await,
-                Event::Route => self.route().await,
-                Event::Interrupted(interruption) => Err(self.on_interruption(interruption).await),
-                Event::ServerLost => Err(self.on_server_lost(Vec::new()).await),
-                Event::End(failure) => Err(End::Session(failure)),
+                ForwardEvent::Signals(signals) => self.handle_signals(signals).await,
+                ForwardEvent::Timer => self.on_timer().await,
+                ForwardEvent::TransactionEnd => self.finish_transaction().await,
+                ForwardEvent::Release => self.release().await,
+                ForwardEvent::Route => self.route().await,
+                ForwardEvent::Interrupted(interruption) => {
+                    Err(self.on_interruption(interruption).await)
+                }
+                ForwardEvent::ServerLost => Err(self.on_server_lost(Vec::new()).await),
+                ForwardEvent::End(failure) => Err(AttachmentEnd::Session(failure)),
             };
             self.has_input = true;
         };
         let result = match end {
-            End::Release | End::Discard => Ok(()),
-            End::Session(_) => Err(Failure::Gone),
+            AttachmentEnd::Release | AttachmentEnd::Discard => Ok(()),
+            AttachmentEnd::Session(_) => Err(LoginFailure::ClientClosed),
         };
         let is_reusable = match end {
-            End::Release => true,
-            End::Discard => self.terminate().await,
-            End::Session(failure) => self.end_session(failure).await,
+            AttachmentEnd::Release => true,
+            AttachmentEnd::Discard => self.terminate().await,
+            AttachmentEnd::Session(failure) => self.end_session(failure).await,
         };
         let Self { client, server, transactions, .. } = self;
-        let note = &client.open.control.note;
-        note.backend(None);
-        note.open(false);
-        note.needs_primary(false);
+        let status = &client.open.control.status;
+        status.backend(None);
+        status.open(false);
+        status.needs_primary(false);
         client.guard.attach(None);
         server.slot.pool.counters.count_transactions(transactions);
         if is_reusable {
@@ -198,41 +200,41 @@ impl<'a> Attachment<'a> {
 
     /// Restores the client's session state on the backend, pipelined with the client's first batch
     /// if possible.
-    async fn attach(&mut self) -> Result<(), End> {
+    async fn attach(&mut self) -> Result<(), AttachmentEnd> {
         self.mark_uninspected();
-        if self.is_held || self.is_over() {
-            return Err(End::Release);
+        if self.is_held || self.is_epoch_over() {
+            return Err(AttachmentEnd::Release);
         }
         let (client, server) = (&mut *self.client, &mut self.server);
         let is_previous = client.connector.note_use(server);
         let previous = match server.last_client.replace(client.id) {
-            None => Previous::Nobody,
-            Some(id) if id == client.id && is_previous => Previous::SameClient,
-            Some(_) => Previous::OtherClient,
+            None => PreviousClient::Unused,
+            Some(id) if id == client.id && is_previous => PreviousClient::SameClient,
+            Some(_) => PreviousClient::OtherClient,
         };
-        if previous == Previous::OtherClient {
+        if previous == PreviousClient::OtherClient {
             server.slot.pool.counters.count_handoff();
         }
         server.slot.status.client.store(client.open.key.pid, Ordering::Relaxed);
         let pid = server.cancel_key.as_ref().map_or(0, |key| key.pid);
-        client.open.control.note.backend(Some((server.slot.pool.address.clone(), pid)));
+        client.open.control.status.backend(Some((server.slot.pool.address.clone(), pid)));
         client.guard.attach(server.epoch);
-        client.want_positions(self.port);
+        client.request_lsn_polling(self.port);
         // The next inspection determines the session's mobility on this connection.
         client.session.mobility = Mobility::Free;
         server.backend.parameters_changed = true;
         let handoff = reset::handoff(&client.session, &mut server.backend, previous);
 
-        let is_ready = client.next() == Next::Request
+        let is_ready = client.peek_input() == NextInput::Request
             && client.resume.is_none()
             && client.session.channels.is_empty()
-            && batch(&client.wire.rest).is_some_and(|end| end <= REPLAY_MAX);
+            && first_batch_end(&client.wire.unread).is_some_and(|end| end <= RETRY_BYTES_MAX);
         let is_routed = server.epoch.is_some()
             || matches!(client.route(self.port, false), Route::Standby(unchecked) if unchecked.is_empty());
         if is_ready && is_routed {
             self.exchange.resetting = handoff.commands;
-            self.to_server = Backlog::of(handoff.messages);
-            self.clear_batch(true);
+            self.to_server = WriteBuffer::new(handoff.messages);
+            self.admit_batch(true);
             return Ok(());
         }
         if handoff.commands > 0 {
@@ -243,29 +245,30 @@ impl<'a> Attachment<'a> {
         if let Some(resume) = resume {
             self.resume_transaction(resume).await?;
         }
-        match self.client.next() {
-            _ if matches!(resume, Some(Resume::Lost(_))) => {}
-            Next::Request if self.server.epoch.is_none() => return self.check_names().await,
-            Next::Request => self.clear_batch(false),
-            Next::Incomplete | Next::Terminate => {}
+        match self.client.peek_input() {
+            _ if matches!(resume, Some(ResumeTransaction::Lost(_))) => {}
+            NextInput::Request if self.server.epoch.is_none() => return self.check_names().await,
+            NextInput::Request => self.admit_batch(false),
+            NextInput::Incomplete | NextInput::Terminate => {}
         }
         // A session with `LISTEN` channels must not be asked to release the connection.
         self.is_inspection_due |= !self.client.session.channels.is_empty();
         match self.phase {
-            Phase::Idle => self.finish_transaction().await,
+            ClientPhase::Idle => self.finish_transaction().await,
             _ => Ok(()),
         }
     }
 
     /// Allows the next batch to be sent. With `may_repeat`, it is kept for a retry until the client
     /// gets a reply.
-    fn clear_batch(&mut self, may_repeat: bool) {
-        self.client.open.control.note.open(true);
-        if self.phase == Phase::Idle {
+    fn admit_batch(&mut self, may_repeat: bool) {
+        self.client.open.control.status.open(true);
+        if self.phase == ClientPhase::Idle {
             self.is_movable =
                 self.server.epoch.is_none() && !self.client.has_chosen_standby(self.port);
         }
-        (self.phase, self.is_canceled, self.exchange.has_executed) = (Phase::Cleared, false, false);
+        (self.phase, self.is_canceled, self.exchange.has_executed) =
+            (ClientPhase::Admitted, false, false);
         self.client.needs_primary &= self.server.epoch.is_none();
         if may_repeat {
             self.replay = Some(Vec::new());
@@ -278,30 +281,32 @@ impl<'a> Attachment<'a> {
         let now = Instant::now();
         self.uninspected_since = Some(now);
         self.arm(now + INSPECTION_DELAY);
-        self.look();
+        self.refresh_routing();
     }
 
     /// Updates the attachment from the cluster's current routing state.
-    fn look(&mut self) {
+    fn refresh_routing(&mut self) {
         let is_needed = self.server.epoch.is_some() && self.uninspected_since.is_some();
         // Before the gate is read: see `Note::needs_primary`.
-        self.client.open.control.note.needs_primary(is_needed);
-        let now = self.port.place.now();
+        self.client.open.control.status.needs_primary(is_needed);
+        let routes = self.port.cluster.snapshot();
         if self.server.epoch.is_none()
-            && let Some(epoch) = now.cluster.led_at(&self.server.slot.pool.address)
+            && let Some(epoch) = routes.cluster.primary_epoch_at(&self.server.slot.pool.address)
         {
             // The standby has been promoted. Statements there may now write, and the attachment
             // ends with this epoch.
             (self.server.epoch, self.replay, self.is_movable) = (Some(epoch), None, false);
             self.client.guard.attach(Some(epoch));
-            return self.look();
+            return self.refresh_routing();
         }
-        self.is_held = now.holds_statements() && self.server.epoch.is_some();
+        self.is_held = routes.holds_statements() && self.server.epoch.is_some();
     }
 
     /// Whether the server was primary in an epoch that has ended.
-    fn is_over(&self) -> bool {
-        self.server.epoch.is_some_and(|epoch| self.port.place.now().cluster.is_over(epoch))
+    fn is_epoch_over(&self) -> bool {
+        self.server
+            .epoch
+            .is_some_and(|epoch| self.port.cluster.snapshot().cluster.has_epoch_ended(epoch))
     }
 
     /// Whether all of the client's requests are answered and the replies delivered.
@@ -310,12 +315,12 @@ impl<'a> Attachment<'a> {
             && self.to_server.is_empty()
             && self.client.to_client.is_empty()
             && !self.client.guard.is_holding()
-            && self.server.wire.rest.is_empty()
+            && self.server.wire.unread.is_empty()
     }
 
     /// Whether the proxy can run statements of its own.
     fn is_at_rest(&self) -> bool {
-        self.phase == Phase::Idle && self.is_settled()
+        self.phase == ClientPhase::Idle && self.is_settled()
     }
 
     /// Whether the outstanding requests could commit a transaction.
@@ -339,26 +344,26 @@ impl<'a> Attachment<'a> {
         deadline.is_some_and(|deadline| deadline <= now)
     }
 
-    async fn on_timer(&mut self) -> Result<(), End> {
+    async fn on_timer(&mut self) -> Result<(), AttachmentEnd> {
         let (now, pools) = (Instant::now(), self.client.connector.pools.clone());
-        if self.is_due(self.leaves_at, now) {
-            return Err(End::Session(Failure::Gone));
+        if self.is_due(self.disconnect_deadline, now) {
+            return Err(AttachmentEnd::Session(LoginFailure::ClientClosed));
         }
-        let is_idle = self.phase == Phase::Idle;
+        let is_idle = self.phase == ClientPhase::Idle;
         let waits_for_client = !self.exchange.is_running() && !self.client.guard.is_holding();
         let limit =
             pools.settings.idle_in_transaction_timeout.filter(|_| !is_idle && waits_for_client);
         if self.is_due(limit.map(|limit| self.last_activity + limit), now) {
             let message = "terminating connection due to idle-in-transaction timeout".to_owned();
             let hint = "The limit is idle_in_transaction_timeout_ms in [proxy].".to_owned();
-            return Err(Refusal { code: "25P03", message, hint }.into());
+            return Err(ErrorResponse { code: "25P03", message, hint }.into());
         }
         let limit = pools
             .settings
             .client_idle_timeout
-            .filter(|_| is_idle && self.client.wire.rest.is_empty());
+            .filter(|_| is_idle && self.client.wire.unread.is_empty());
         if self.is_due(limit.map(|limit| self.client.idle_since + limit), now) {
-            return Err(idle_timeout().into());
+            return Err(idle_timeout_error().into());
         }
         self.is_inspection_due |=
             self.is_due(self.uninspected_since.map(|since| since + INSPECTION_DELAY), now);
@@ -380,26 +385,26 @@ impl<'a> Attachment<'a> {
         Ok(())
     }
 
-    async fn obey(&mut self, orders: u8) -> Result<(), End> {
+    async fn handle_signals(&mut self, signals: u8) -> Result<(), AttachmentEnd> {
         let control = self.client.open.control.clone();
-        if orders & order::END != 0 {
-            return Err(control.end_reason().into());
+        if signals & signals::TERMINATE != 0 {
+            return Err(control.termination_error().into());
         }
-        if orders & order::CANCEL != 0 {
+        if signals & signals::CANCEL != 0 {
             let canceled = self.cancel().await;
             control.cancelled();
             canceled?;
         }
-        self.look();
+        self.refresh_routing();
         // Completed replies reach the client first. The epoch is checked again at the end of that
         // transaction.
-        let is_answered = self.phase == Phase::Busy
+        let is_answered = self.phase == ClientPhase::Busy
             && self.exchange.is_settled()
             && self.exchange.status == IDLE
             && !self.client.guard.is_holding();
-        if self.is_over() && is_answered {
+        if self.is_epoch_over() && is_answered {
             self.is_inspection_due = true;
-        } else if self.is_over() {
+        } else if self.is_epoch_over() {
             return Err(self.on_server_lost(Vec::new()).await);
         } else if self.is_at_rest() && self.is_held {
             return self.finish_transaction().await;
@@ -409,7 +414,7 @@ impl<'a> Attachment<'a> {
 
     /// Handles a cancel request. Nothing is sent meanwhile, so that a late cancel request cannot
     /// hit the next statement.
-    async fn cancel(&mut self) -> Result<(), Refusal> {
+    async fn cancel(&mut self) -> Result<(), ErrorResponse> {
         let may_commit = self.may_commit();
         match &self.server.cancel_key {
             Some(key) if self.exchange.is_running() => {

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::internal::column;
 use crate::relay::Row;
 use crate::setting_names::custom_name;
-use crate::state::{identifier, literal};
+use crate::state::{quote_identifier, quote_literal};
 
 /// A scan is repeated after this multiple of its own duration, which bounds its share of a connection's time.
 const SCAN_INTERVAL_FACTOR: u32 = 100;
@@ -22,7 +22,7 @@ const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(5);
 const NAMES_MAX: usize = 1000;
 
 /// Extensions with C code whose session state is limited to settings and caches. Sorted.
-const STATELESS: &[&str] = &[
+const STATELESS_EXTENSIONS: &[&str] = &[
     "address_standardizer",
     "amcheck",
     "autoinc",
@@ -83,7 +83,7 @@ const STATELESS: &[&str] = &[
 ];
 
 /// Runs with `search_path = pg_catalog`. Functions 2077 and 3294 are `current_setting`, and 2078 is `set_config`.
-pub(super) const SCAN: &str = r#"
+pub(super) const SCAN_QUERY: &str = r#"
 WITH tree(nodes) AS (
   SELECT concat(polqual, polwithcheck) FROM pg_policy
   UNION ALL SELECT ev_action::text FROM pg_rewrite WHERE oid >= 16384
@@ -107,14 +107,14 @@ UNION SELECT 'constant', m[1], '' FROM tree, regexp_matches(nodes,
 UNION SELECT 'setter', '', '' FROM source WHERE code ~* $r$set_config|\mset\s+(session\s+)?"?\w+"?\.$r$
 UNION SELECT 'setter', '', '' FROM tree WHERE strpos(nodes, ':funcid 2078 ') > 0"#;
 
-/// The notice of [`Catalog::connection_check`] for a session that has a dblink connection.
+/// The notice of [`CatalogScan::connection_check`] for a session that has a dblink connection.
 pub(super) const HAS_DBLINK: &str = "quorate_proxy: dblink";
 /// The notice for a session that has, or may have, another connection to a remote server.
 pub(super) const HAS_REMOTE: &str = "quorate_proxy: remote";
 
 /// The result of a scan.
 #[derive(Debug)]
-pub(super) struct Catalog {
+pub(super) struct CatalogScan {
     /// Identifies the extensions and the newest function at the time of the scan.
     version: Vec<u8>,
     scanned: Instant,
@@ -128,7 +128,7 @@ pub(super) struct Catalog {
     pub(super) connection_check: Option<String>,
 }
 
-impl Catalog {
+impl CatalogScan {
     pub(super) fn new(
         rows: &[Row],
         version: &[u8],
@@ -142,9 +142,9 @@ impl Catalog {
             let text = |index| String::from_utf8_lossy(column(row, index)).into_owned();
             match (column(row, 0), text(1)) {
                 (b"library", name) if stateless.contains(&name) => {}
-                (b"library", name) => match remote_check(&name, &identifier(&text(2))) {
+                (b"library", name) => match remote_check(&name, &quote_identifier(&text(2))) {
                     Some(check) => checks.push_str(&check),
-                    None if STATELESS.binary_search(&name.as_str()).is_ok() => {}
+                    None if STATELESS_EXTENSIONS.binary_search(&name.as_str()).is_ok() => {}
                     None => _ = stateful.insert(name),
                 },
                 (b"setter", _) => has_setters = true,
@@ -153,7 +153,7 @@ impl Catalog {
                 (_, constant) => setting_names.extend(constant_name(&constant)),
             }
         }
-        let block = |checks| format!("DO {}", literal(&format!("BEGIN {checks} END")));
+        let block = |checks| format!("DO {}", quote_literal(&format!("BEGIN {checks} END")));
         let connection_check = (!checks.is_empty()).then(|| block(checks));
         Self {
             version: version.to_vec(),
@@ -207,13 +207,13 @@ mod tests {
 
     #[test]
     fn unknown_extensions_count_as_stateful() {
-        assert!(STATELESS.is_sorted());
+        assert!(STATELESS_EXTENSIONS.is_sorted());
         let row = |columns: [&str; 3]| columns.map(|c| Some(c.as_bytes().to_vec())).to_vec();
         let mut rows = ["hstore", "plperl", "mine", "dblink"]
             .map(|name| row(["library", name, "a\"'b"]))
             .to_vec();
         rows.push(row(["constant", "28 0 0 0 97 46 98", ""]));
-        let catalog = Catalog::new(&rows, b"{}", Instant::now(), &["mine".to_owned()]);
+        let catalog = CatalogScan::new(&rows, b"{}", Instant::now(), &["mine".to_owned()]);
         assert!(catalog.stateful.iter().eq(["plperl"]) && catalog.setting_names.iter().eq(["a.b"]));
         assert!(
             catalog.connection_check.is_some_and(|sql| sql.contains("\"a\"\"''b\".dblink_exec"))

@@ -5,35 +5,35 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use quorate_pgwire::frames::{self, batch, message};
+use quorate_pgwire::frames::{self, first_batch_end, message};
 use quorate_pgwire::protocol::{backend, frontend};
-use quorate_pgwire::refusal::Refusal;
+use quorate_pgwire::refusal::ErrorResponse;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
 use super::attachment::Attachment;
-use super::connect::Connector;
+use super::connect::PoolConnector;
 use super::exchange::is_complete;
-use super::group::Membership;
-use super::login::Welcome;
+use super::group::GroupMembership;
+use super::login::AdmittedClient;
 use super::routing::{self, Route};
-use super::server::Server;
+use super::server::PooledServer;
 use super::session_state::{Isolation, SessionState};
-use crate::account::count;
+use crate::account::increment;
 use crate::commit_guard::CommitGuard;
-use crate::flow::{BUFFER, Backlog, read};
-use crate::login::Failure;
-use crate::place::Seat;
-use crate::positions::{Sight, WANT, too_old};
-use crate::session::{Port, Spread};
-use crate::sessions::{Open, order};
-use crate::wire::{Wire, farewell};
+use crate::flow::{READ_BUFFER, WriteBuffer, poll_read_some};
+use crate::login::LoginFailure;
+use crate::place::LoadGuard;
+use crate::positions::{POLL_REQUEST_INTERVAL, ReadWatermark, lagging_standbys};
+use crate::session::{ProxyPort, StandbyRouting};
+use crate::sessions::{SessionRegistration, signals};
+use crate::wire::{MessageStream, send_and_close};
 
 /// Maximum number of bytes read ahead from a blocked client, in order to notice a disconnect.
 pub(super) const READ_AHEAD: usize = 64 * 1024;
 /// Time that requests sent just before a disconnect get to finish. Then they are canceled or
 /// dropped.
-pub(super) const LEAVE_GRACE: Duration = Duration::from_millis(200);
+pub(super) const DISCONNECT_GRACE: Duration = Duration::from_millis(200);
 /// A client whose reads have failed on standbys this often is served by the primary alone.
 const STANDBY_FAILURES_MAX: u8 = 3;
 /// The assumed duration of an inspection, until one has been measured.
@@ -41,7 +41,7 @@ const INITIAL_HANDOFF_COST: Duration = Duration::from_millis(1);
 
 /// State of the client's buffered input at the start of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum NextInput {
     /// Not enough of the next message has arrived.
     Incomplete,
     Request,
@@ -50,7 +50,7 @@ pub(super) enum Next {
 
 /// A transaction that has to be continued on the next connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Resume {
+pub(super) enum ResumeTransaction {
     /// A read-only transaction at `READ COMMITTED` that has left a standby between two statements.
     ReadOnly,
     /// A transaction that left a standby after an error.
@@ -60,18 +60,18 @@ pub(super) enum Resume {
     Lost(u32),
 }
 
-pub(super) struct Client {
+pub(super) struct PooledClient {
     pub(super) id: u64,
     /// The client connection. Its buffer holds input that has not been sent to a server.
-    pub(super) wire: Wire,
+    pub(super) wire: MessageStream,
     /// Bytes of an ignored message that are still to arrive.
     to_skip: usize,
-    pub(super) to_client: Backlog,
-    pub(super) open: Open,
-    pub(super) connector: Connector,
+    pub(super) to_client: WriteBuffer,
+    pub(super) open: SessionRegistration,
+    pub(super) connector: PoolConnector,
     pub(super) session: SessionState,
     pub(super) guard: CommitGuard,
-    pub(super) resume: Option<Resume>,
+    pub(super) resume: Option<ResumeTransaction>,
     /// When the client's latest transaction ended.
     pub(super) idle_since: Instant,
     /// When the latest inspection ended. A request that arrives during one is only noticed then.
@@ -84,25 +84,25 @@ pub(super) struct Client {
     /// Number of consecutive connections on which restoring the session state failed.
     pub(super) reset_failures: u8,
     /// The client's read watermark. `None` if its reads never go to a standby.
-    pub(super) sight: Option<Arc<Mutex<Sight>>>,
+    pub(super) watermark: Option<Arc<Mutex<ReadWatermark>>>,
     /// The next batch must run on the primary.
     pub(super) needs_primary: bool,
     standby_failures: u8,
     /// When the client last requested polling of the members' LSNs.
-    wanted_positions: Option<Instant>,
-    _membership: Membership,
+    lsns_requested_at: Option<Instant>,
+    _membership: GroupMembership,
 }
 
 /// Serves a client until it disconnects.
-pub(crate) async fn serve(wire: Wire, port: &Port, welcome: Welcome) {
-    let Some(sharing) = &port.sharing else { return };
-    let Welcome { class, keys, open, membership, session } = welcome;
-    let own_sight = || (sharing.spread != Spread::Nothing).then(Arc::default);
-    let mut client = Client {
+pub(crate) async fn serve(wire: MessageStream, port: &ProxyPort, admitted: AdmittedClient) {
+    let Some(sharing) = &port.pooling else { return };
+    let AdmittedClient { class, keys, open, membership, session } = admitted;
+    let own_watermark = || (sharing.standby_routing != StandbyRouting::Nothing).then(Arc::default);
+    let mut client = PooledClient {
         id: sharing.pools.next_id(),
         wire,
         to_skip: 0,
-        to_client: Backlog::default(),
+        to_client: WriteBuffer::default(),
         open,
         session,
         guard: CommitGuard::new(port, &class.start, Some(&keys)),
@@ -112,11 +112,11 @@ pub(crate) async fn serve(wire: Wire, port: &Port, welcome: Welcome) {
         handoff_cost: INITIAL_HANDOFF_COST,
         is_eager: false,
         reset_failures: 0,
-        sight: port.place.user_sight(&class.start).or_else(own_sight),
+        watermark: port.cluster.user_watermark(&class.start).or_else(own_watermark),
         needs_primary: false,
         standby_failures: 0,
-        wanted_positions: None,
-        connector: Connector::new(sharing.pools.clone(), membership.0.clone(), class, keys),
+        lsns_requested_at: None,
+        connector: PoolConnector::new(sharing.pools.clone(), membership.0.clone(), class, keys),
         _membership: membership,
     };
     let failure = loop {
@@ -128,27 +128,27 @@ pub(crate) async fn serve(wire: Wire, port: &Port, welcome: Welcome) {
             break failure;
         }
     };
-    let words = client.last_words(port, failure);
-    if !words.is_empty() {
-        farewell(&mut client.wire.stream, &words).await;
+    let messages = client.final_messages(port, failure);
+    if !messages.is_empty() {
+        send_and_close(&mut client.wire.stream, &messages).await;
     }
 }
 
-impl Client {
+impl PooledClient {
     /// Returns the bytes to send to the client when its session ends: pending replies and the final
     /// error.
-    pub(super) fn last_words(&mut self, port: &Port, failure: Failure) -> Vec<u8> {
+    pub(super) fn final_messages(&mut self, port: &ProxyPort, failure: LoginFailure) -> Vec<u8> {
         let error = match failure {
-            Failure::Gone => return Vec::new(),
-            Failure::Words(words) => words,
-            Failure::Refused(refusal) => {
-                debug!(cluster = port.place.settings.name, %refusal, "a pooled session ends");
+            LoginFailure::ClientClosed => return Vec::new(),
+            LoginFailure::ServerError(response) => response,
+            LoginFailure::Refused(refusal) => {
+                debug!(cluster = port.cluster.settings.name, %refusal, "a pooled session ends");
                 refusal.encode()
             }
-            Failure::Elsewhere(why) => Refusal::nobody(why).encode(),
+            LoginFailure::TryNextServer(reason) => ErrorResponse::no_server(reason).encode(),
         };
-        count(&port.place.counts.ended);
-        [std::mem::take(&mut self.to_client).left(), &error].concat()
+        increment(&port.cluster.counters.ended);
+        [std::mem::take(&mut self.to_client).remaining(), &error].concat()
     }
 
     /// Reads more input. A disconnect is an error.
@@ -156,22 +156,23 @@ impl Client {
         &mut self,
         cx: &mut Context<'_>,
         buffer: &mut [u8],
-    ) -> Poll<Result<(), Failure>> {
-        let count = ready!(read(&mut self.wire.stream, cx, buffer)).map_err(|_| Failure::Gone)?;
-        self.wire.rest.extend_from_slice(&buffer[..count]);
+    ) -> Poll<Result<(), LoginFailure>> {
+        let count = ready!(poll_read_some(&mut self.wire.stream, cx, buffer))
+            .map_err(|_| LoginFailure::ClientClosed)?;
+        self.wire.unread.extend_from_slice(&buffer[..count]);
         Poll::Ready(Ok(()))
     }
 
     /// Examines the input between two batches. Drops Flush and COPY messages, which have no effect
     /// there.
-    pub(super) fn next(&mut self) -> Next {
-        let (input, mut at) = (&mut self.wire.rest, 0);
+    pub(super) fn peek_input(&mut self) -> NextInput {
+        let (input, mut at) = (&mut self.wire.unread, 0);
         let next = loop {
             let skipped = self.to_skip.min(input.len() - at);
             (self.to_skip, at) = (self.to_skip - skipped, at + skipped);
-            match frames::head(&input[at..]) {
-                Ok(None) => break Next::Incomplete,
-                Ok(Some((frontend::TERMINATE, _))) => break Next::Terminate,
+            match frames::parse_header(&input[at..]) {
+                Ok(None) => break NextInput::Incomplete,
+                Ok(Some((frontend::TERMINATE, _))) => break NextInput::Terminate,
                 Ok(Some((
                     frontend::FLUSH
                     | frontend::COPY_DATA
@@ -180,9 +181,9 @@ impl Client {
                     length,
                 ))) => self.to_skip = length,
                 Ok(Some((tag, length))) if !is_complete(tag, length, input.len() - at) => {
-                    break Next::Incomplete;
+                    break NextInput::Incomplete;
                 }
-                Ok(Some(_)) | Err(_) => break Next::Request,
+                Ok(Some(_)) | Err(_) => break NextInput::Request,
             }
         };
         input.drain(..at);
@@ -195,51 +196,51 @@ impl Client {
     }
 
     /// Waits until the client needs a server connection.
-    async fn wait_for_request(&mut self) -> Result<(), Failure> {
+    async fn wait_for_request(&mut self) -> Result<(), LoginFailure> {
         let mut timer = None;
         loop {
             // A client with `LISTEN` channels needs a connection even without a request.
             let needs_server = self.resume.is_some() || !self.session.channels.is_empty();
-            match self.next() {
-                Next::Terminate => return Err(Failure::Gone),
-                Next::Incomplete if !needs_server => {}
-                Next::Request | Next::Incomplete => return Ok(()),
+            match self.peek_input() {
+                NextInput::Terminate => return Err(LoginFailure::ClientClosed),
+                NextInput::Incomplete if !needs_server => {}
+                NextInput::Request | NextInput::Incomplete => return Ok(()),
             }
-            if self.wire.rest.is_empty() {
-                self.wire.rest = Vec::new();
+            if self.wire.unread.is_empty() {
+                self.wire.unread = Vec::new();
             }
             if let Some(limit) = self.connector.pools.settings.client_idle_timeout {
                 timer.get_or_insert_with(|| Box::pin(sleep_until(self.idle_since + limit)));
             }
-            let orders = poll_fn(|cx| {
-                match self.open.control.take(cx) {
+            let signals = poll_fn(|cx| {
+                match self.open.control.take_signals(cx) {
                     0 => {}
-                    orders => return Poll::Ready(Ok(orders)),
+                    signals => return Poll::Ready(Ok(signals)),
                 }
                 if timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
-                    return Poll::Ready(Err(idle_timeout().into()));
+                    return Poll::Ready(Err(idle_timeout_error().into()));
                 }
                 ready!(self.to_client.flush(&mut self.wire.stream, cx))
-                    .map_err(|_| Failure::Gone)?;
-                BUFFER.with_borrow_mut(|buffer| self.poll_read(cx, buffer)).map_ok(|()| 0)
+                    .map_err(|_| LoginFailure::ClientClosed)?;
+                READ_BUFFER.with_borrow_mut(|buffer| self.poll_read(cx, buffer)).map_ok(|()| 0)
             });
-            match orders.await? {
+            match signals.await? {
                 0 => self.note_request(),
-                orders => _ = self.obey_while_waiting(orders).await?,
+                signals => _ = self.handle_signals_while_waiting(signals).await?,
             }
         }
     }
 
     /// Handles control signals while no server is working for the client. Returns whether its
     /// request was canceled.
-    async fn obey_while_waiting(&mut self, orders: u8) -> Result<bool, Failure> {
-        let is_canceled = orders & (order::CANCEL | order::END) == order::CANCEL
+    async fn handle_signals_while_waiting(&mut self, signals: u8) -> Result<bool, LoginFailure> {
+        let is_canceled = signals & (signals::CANCEL | signals::TERMINATE) == signals::CANCEL
             && self.resume.is_none()
             && self.cancel_waiting().await;
         self.open.control.cancelled();
-        match orders & order::END {
+        match signals & signals::TERMINATE {
             0 => Ok(is_canceled),
-            _ => Err(self.open.control.end_reason().into()),
+            _ => Err(self.open.control.termination_error().into()),
         }
     }
 
@@ -247,95 +248,108 @@ impl Client {
     pub(super) async fn cancel_waiting(&mut self) -> bool {
         poll_fn(|cx| {
             // A disconnect is noticed again at the next read.
-            while batch(&self.wire.rest).is_none()
+            while first_batch_end(&self.wire.unread).is_none()
                 && matches!(
-                    BUFFER.with_borrow_mut(|buffer| self.poll_read(cx, buffer)),
+                    READ_BUFFER.with_borrow_mut(|buffer| self.poll_read(cx, buffer)),
                     Poll::Ready(Ok(()))
                 )
-                && self.wire.rest.len() < super::exchange::TEXT_MAX
+                && self.wire.unread.len() < super::exchange::TEXT_MAX
             {}
             Poll::Ready(())
         })
         .await;
-        self.next() == Next::Request && self.reject_batch(&Refusal::cancelled())
+        self.peek_input() == NextInput::Request
+            && self.reject_batch(&ErrorResponse::query_canceled())
     }
 
     /// Answers the next query or batch with an error, outside a transaction. Returns `false` if it is incomplete.
-    pub(super) fn reject_batch(&mut self, error: &Refusal) -> bool {
-        let Some(end) = batch(&self.wire.rest) else { return false };
-        self.wire.rest.drain(..end);
+    pub(super) fn reject_batch(&mut self, error: &ErrorResponse) -> bool {
+        let Some(end) = first_batch_end(&self.wire.unread) else { return false };
+        self.wire.unread.drain(..end);
         self.to_client.bytes.extend(error.encode_error());
         self.to_client.bytes.extend(message(backend::READY_FOR_QUERY, b"I"));
         true
     }
 
     /// Obtains a connection, and serves the client on it until it is released.
-    async fn use_server(&mut self, port: &Port) -> Result<(), Failure> {
-        let obtained = match self.standby(port).await {
-            Some((server, seat)) => Some((server, Some(seat))),
-            None => self.primary(port).await?.map(|server| (server, None)),
+    async fn use_server(&mut self, port: &ProxyPort) -> Result<(), LoginFailure> {
+        let obtained = match self.acquire_standby(port).await {
+            Some((server, load_guard)) => Some((server, Some(load_guard))),
+            None => self.acquire_primary(port).await?.map(|server| (server, None)),
         };
         match obtained {
-            Some((server, seat)) => Attachment::new(self, port, server, seat).run().await,
+            Some((server, load_guard)) => {
+                Attachment::new(self, port, server, load_guard).run().await
+            }
             None => Ok(()),
         }
     }
 
     /// Waits for a connection to the primary. `None` if the client cancels its request.
-    async fn primary(&mut self, port: &Port) -> Result<Option<Box<Server>>, Failure> {
+    async fn acquire_primary(
+        &mut self,
+        port: &ProxyPort,
+    ) -> Result<Option<Box<PooledServer>>, LoginFailure> {
         loop {
             let Self { connector, wire, open, to_client, .. } = self;
-            open.control.note.waits(true);
-            let orders = poll_fn(|cx| match open.control.take(cx) & !order::LOOK {
-                0 => Poll::Pending,
-                orders => Poll::Ready(orders),
-            });
+            open.control.status.waiting(true);
+            let signals =
+                poll_fn(|cx| match open.control.take_signals(cx) & !signals::CHECK_ROUTES {
+                    0 => Poll::Pending,
+                    signals => Poll::Ready(signals),
+                });
             let disconnects = async {
                 poll_fn(|cx| {
                     // Replies to earlier requests are delivered without waiting for the next one.
                     let _ = to_client.flush(&mut wire.stream, cx);
-                    BUFFER.with_borrow_mut(|buffer| {
-                        while wire.rest.len() < READ_AHEAD {
-                            let Ok(count) = ready!(read(&mut wire.stream, cx, buffer)) else {
+                    READ_BUFFER.with_borrow_mut(|buffer| {
+                        while wire.unread.len() < READ_AHEAD {
+                            let Ok(count) = ready!(poll_read_some(&mut wire.stream, cx, buffer))
+                            else {
                                 return Poll::Ready(());
                             };
-                            wire.rest.extend_from_slice(&buffer[..count]);
+                            wire.unread.extend_from_slice(&buffer[..count]);
                         }
                         Poll::Pending
                     })
                 })
                 .await;
-                sleep(LEAVE_GRACE).await;
+                sleep(DISCONNECT_GRACE).await;
             };
             let obtained = tokio::select! {
                 biased;
                 server = connector.primary(port) => Ok(server),
-                orders = orders => Err(orders),
-                () = disconnects => Ok(Err(Failure::Gone)),
+                signals = signals => Err(signals),
+                () = disconnects => Ok(Err(LoginFailure::ClientClosed)),
             };
-            open.control.note.waits(false);
+            open.control.status.waiting(false);
             match obtained {
                 Ok(server) => return server.map(Some),
-                Err(orders) if self.obey_while_waiting(orders).await? => return Ok(None),
+                Err(signals) if self.handle_signals_while_waiting(signals).await? => {
+                    return Ok(None);
+                }
                 Err(_) => {}
             }
         }
     }
 
     /// Whether the client has chosen standbys for everything, by its port or by `quorate.route`.
-    pub(super) fn has_chosen_standby(&self, port: &Port) -> bool {
+    pub(super) fn has_chosen_standby(&self, port: &ProxyPort) -> bool {
         match self.session.custom_setting("quorate.route") {
             Some(b"standby") => true,
             Some(b"primary") => false,
-            _ => port.only_reads(),
+            _ => port.is_read_only(),
         }
     }
 
     /// Decides where the next batch can run. `in_transaction` means that a movable read-only
     /// transaction is open.
-    pub(super) fn route(&self, port: &Port, in_transaction: bool) -> Route {
+    pub(super) fn route(&self, port: &ProxyPort, in_transaction: bool) -> Route {
         let session = &self.session;
-        if port.sharing.as_ref().is_none_or(|sharing| sharing.spread == Spread::Nothing)
+        if port
+            .pooling
+            .as_ref()
+            .is_none_or(|sharing| sharing.standby_routing == StandbyRouting::Nothing)
             || self.needs_primary
             || self.standby_failures >= STANDBY_FAILURES_MAX
             || !session.channels.is_empty()
@@ -347,7 +361,7 @@ impl Client {
         if self.has_chosen_standby(port) {
             return Route::Standby(Vec::new());
         }
-        routing::route(&self.wire.rest, session, in_transaction, &self.connector.group)
+        routing::route(&self.wire.unread, session, in_transaction, &self.connector.group)
     }
 
     /// Routes the next batch to the primary, because it failed on a standby.
@@ -357,31 +371,38 @@ impl Client {
     }
 
     /// Requests polling of the members' LSNs, which the choice of a standby needs.
-    pub(super) fn want_positions(&mut self, port: &Port) {
-        if self.sight.is_none() || self.wanted_positions.is_some_and(|at| at.elapsed() <= WANT) {
+    pub(super) fn request_lsn_polling(&mut self, port: &ProxyPort) {
+        if self.watermark.is_none()
+            || self.lsns_requested_at.is_some_and(|at| at.elapsed() <= POLL_REQUEST_INTERVAL)
+        {
             return;
         }
-        self.wanted_positions = Some(Instant::now());
-        let Connector { pools, group, class, keys, .. } = &self.connector;
+        self.lsns_requested_at = Some(Instant::now());
+        let PoolConnector { pools, group, class, keys, .. } = &self.connector;
         let (pools, group) = (Arc::downgrade(pools), Arc::downgrade(group));
         // These connections must not keep a database from being dropped or paused either.
         let may_connect = move || {
             let both = pools.upgrade().zip(group.upgrade());
-            both.is_some_and(|(pools, group)| !group.is_deserted(WANT) && !pools.is_paused(&group))
+            both.is_some_and(|(pools, group)| {
+                !group.is_unused_for(POLL_REQUEST_INTERVAL) && !pools.is_paused(&group)
+            })
         };
-        port.place.positions.want(&class.start, keys, may_connect);
+        port.cluster.lsns.request_polling(&class.start, keys, may_connect);
     }
 
     /// Returns the standbys that have not replayed everything that the client has seen, or `None`
     /// if all of them lag.
-    pub(super) async fn lagging_standbys(&mut self, port: &Port) -> Option<Vec<String>> {
-        self.want_positions(port);
-        too_old(&port.place, self.sight.as_ref()?).await
+    pub(super) async fn lagging_standbys(&mut self, port: &ProxyPort) -> Option<Vec<String>> {
+        self.request_lsn_polling(port);
+        lagging_standbys(&port.cluster, self.watermark.as_ref()?).await
     }
 
     /// A connection to a standby, if one can answer the next batch.
-    async fn standby(&mut self, port: &Port) -> Option<(Box<Server>, Seat)> {
-        if matches!(self.resume, Some(Resume::Lost(_) | Resume::Failed))
+    async fn acquire_standby(
+        &mut self,
+        port: &ProxyPort,
+    ) -> Option<(Box<PooledServer>, LoadGuard)> {
+        if matches!(self.resume, Some(ResumeTransaction::Lost(_) | ResumeTransaction::Failed))
             || self.connector.pools.is_paused(&self.connector.group)
             || self.route(port, self.resume.is_some()) == Route::Primary
         {
@@ -389,14 +410,14 @@ impl Client {
         }
         let lagging = self.lagging_standbys(port).await?;
         let reader = port
-            .place
-            .reader(&port.place.now(), &lagging)
+            .cluster
+            .choose_read_server(&port.cluster.snapshot(), &lagging)
             .filter(|reader| reader.epoch.is_none())?;
         match self.connector.standby(port, &reader.server.address).await {
-            Ok(server) => Some((server?, reader.seat)),
-            Err(why) => {
-                debug!(server = reader.server.name, %why, "the primary answers for a standby");
-                if !matches!(why, Failure::Elsewhere(_)) {
+            Ok(server) => Some((server?, reader.load_guard)),
+            Err(reason) => {
+                debug!(server = reader.server.name, why = %reason, "the primary answers for a standby");
+                if !matches!(reason, LoginFailure::TryNextServer(_)) {
                     self.note_standby_failure();
                 }
                 None
@@ -407,9 +428,9 @@ impl Client {
 
 /// Returns the error for `client_idle_timeout_ms`, worded like PostgreSQL's for
 /// `idle_session_timeout`.
-pub(super) fn idle_timeout() -> Refusal {
+pub(super) fn idle_timeout_error() -> ErrorResponse {
     let message = "terminating connection due to idle-session timeout".to_owned();
-    Refusal {
+    ErrorResponse {
         code: "57P05",
         message,
         hint: "The limit is client_idle_timeout_ms in [proxy].".to_owned(),

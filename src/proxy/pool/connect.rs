@@ -3,46 +3,48 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_pgwire::frames::HEAD;
-use quorate_pgwire::refusal::{Refusal, field};
+use quorate_pgwire::frames::HEADER_BYTES;
+use quorate_pgwire::refusal::{ErrorResponse, error_field};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::allocator::{Grant, Pool, Pools, Request};
-use super::group::Group;
-use super::server::{CLOSE_TIMEOUT, Class, NewSession, Server, Target, terminate};
-use crate::login::Failure;
-use crate::scram::Keys;
-use crate::session::{Port, nobody};
+use super::allocator::{Allocation, ConnectionRequest, Pool, Pools};
+use super::group::PoolGroup;
+use super::server::{
+    CLOSE_TIMEOUT, ConnectTarget, ConnectionClass, NewSession, PooledServer, terminate,
+};
+use crate::login::LoginFailure;
+use crate::scram::ScramKeys;
+use crate::session::{ProxyPort, no_server_error};
 
 /// Delay before retrying an unavailable primary.
 pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// How long a client whose login was refused waits for an existing connection before it tries again.
 const LOGIN_BACKOFF: Duration = Duration::from_secs(1);
 /// How long a read waits for a connection to a standby to be released. Then the primary answers it.
-const STANDBY_WAIT: Duration = Duration::from_millis(50);
+const STANDBY_RELEASE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Timeout for obtaining a standby connection, including the time to open one.
 const STANDBY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Number of members for which a client remembers its previous connection.
 const POOLS_MAX: usize = 8;
 
 /// Whether a login was refused for `max_connections` or a `CONNECTION LIMIT`.
-pub(super) fn is_too_many_connections<T>(result: &Result<T, Failure>) -> bool {
-    matches!(result, Err(Failure::Words(words)) if words.get(HEAD..).and_then(|body| field(body, b'C')) == Some("53300"))
+pub(super) fn is_too_many_connections<T>(result: &Result<T, LoginFailure>) -> bool {
+    matches!(result, Err(LoginFailure::ServerError(error)) if error.get(HEADER_BYTES..).and_then(|body| error_field(body, b'C')) == Some("53300"))
 }
 
 /// Closes a free connection to the pool's member, and returns whether there was one.
-pub(super) async fn make_room(pools: &Pools, pool: &Pool) -> bool {
+pub(super) async fn evict_free_connection(pools: &Pools, pool: &Pool) -> bool {
     let Some(mut server) = pools.evict(pool) else { return false };
     let _ = timeout(CLOSE_TIMEOUT, terminate(&mut server.wire)).await;
     true
 }
 
 /// A client's credentials and its pools.
-pub(super) struct Connector {
+pub(super) struct PoolConnector {
     pub(super) pools: Arc<Pools>,
-    pub(super) group: Arc<Group>,
-    pub(super) class: Arc<Class>,
-    pub(super) keys: Keys,
+    pub(super) group: Arc<PoolGroup>,
+    pub(super) class: Arc<ConnectionClass>,
+    pub(super) keys: ScramKeys,
     /// The pools that the client has used, each with its last slot there.
     used: Vec<(Arc<Pool>, Option<u64>)>,
     /// Set when the session state could not be restored on a connection that another client had
@@ -50,8 +52,13 @@ pub(super) struct Connector {
     pub(super) needs_unused: bool,
 }
 
-impl Connector {
-    pub(super) fn new(pools: Arc<Pools>, group: Arc<Group>, class: Arc<Class>, keys: Keys) -> Self {
+impl PoolConnector {
+    pub(super) fn new(
+        pools: Arc<Pools>,
+        group: Arc<PoolGroup>,
+        class: Arc<ConnectionClass>,
+        keys: ScramKeys,
+    ) -> Self {
         Self { pools, group, class, keys, used: Vec::new(), needs_unused: false }
     }
 
@@ -68,7 +75,7 @@ impl Connector {
     }
 
     /// Records that the client uses a connection, and returns whether that is the one it had last in this pool.
-    pub(super) fn note_use(&mut self, server: &Server) -> bool {
+    pub(super) fn note_use(&mut self, server: &PooledServer) -> bool {
         let (slot, id) = (&server.slot, Some(server.slot.status.id));
         let known = self.used.iter_mut().find(|(pool, _)| Arc::ptr_eq(pool, &slot.pool));
         known.is_some_and(|(_, previous)| std::mem::replace(previous, id) == id)
@@ -76,34 +83,44 @@ impl Connector {
 
     /// Waits for a connection to the primary. Time during a database pause does not count toward
     /// the timeout.
-    pub(super) async fn primary(&mut self, port: &Port) -> Result<Box<Server>, Failure> {
+    pub(super) async fn primary(
+        &mut self,
+        port: &ProxyPort,
+    ) -> Result<Box<PooledServer>, LoginFailure> {
         let (pools, group) = (self.pools.clone(), self.group.clone());
         loop {
             pools.until_paused(&group.cluster, &group.database, false).await;
             tokio::select! {
                 biased;
-                server = self.primary_in_time(port) => return server,
+                server = self.primary_with_deadline(port) => return server,
                 () = pools.until_paused(&group.cluster, &group.database, true) => {}
             }
         }
     }
 
-    async fn primary_in_time(&mut self, port: &Port) -> Result<Box<Server>, Failure> {
-        let (mut deadline, mut last) = (port.deadline(), None);
-        while let Some((primary, epoch)) = port.place.primary(deadline).await {
+    async fn primary_with_deadline(
+        &mut self,
+        port: &ProxyPort,
+    ) -> Result<Box<PooledServer>, LoginFailure> {
+        let (mut deadline, mut last_error) = (port.deadline(), None);
+        while let Some((primary, epoch)) = port.cluster.wait_for_primary(deadline).await {
             let obtained = tokio::select! {
                 biased;
                 obtained = self.obtain(port, &primary.address, Some(epoch), deadline) => obtained,
-                () = port.place.over(epoch) => {
+                () = port.cluster.wait_for_epoch_end(epoch) => {
                     deadline = deadline.max(port.deadline());
                     continue;
                 }
             };
             match obtained {
                 Ok(Some(server)) => return Ok(server),
-                Ok(None) => return Err(self.exhausted(&primary.address, port.wait).into()),
-                Err(Failure::Elsewhere(why)) => {
-                    last = Some(format!("{} is not available: {why}", primary.name))
+                Ok(None) => {
+                    return Err(self
+                        .pool_exhausted_error(&primary.address, port.wait_timeout)
+                        .into());
+                }
+                Err(LoginFailure::TryNextServer(reason)) => {
+                    last_error = Some(format!("{} is not available: {reason}", primary.name))
                 }
                 Err(failure) => return Err(failure),
             }
@@ -112,20 +129,20 @@ impl Connector {
             }
             sleep_until(Instant::now() + RETRY_BACKOFF).await;
         }
-        Err(nobody(port, last).into())
+        Err(no_server_error(port, last_error).into())
     }
 
     /// A connection to a standby; `None` if that would take long.
     pub(super) async fn standby(
         &mut self,
-        port: &Port,
+        port: &ProxyPort,
         address: &str,
-    ) -> Result<Option<Box<Server>>, Failure> {
-        let obtain = self.obtain(port, address, None, Instant::now() + STANDBY_WAIT);
+    ) -> Result<Option<Box<PooledServer>>, LoginFailure> {
+        let obtain = self.obtain(port, address, None, Instant::now() + STANDBY_RELEASE_TIMEOUT);
         timeout(STANDBY_TIMEOUT, obtain).await.unwrap_or(Ok(None))
     }
 
-    fn exhausted(&mut self, address: &str, wait: Duration) -> Refusal {
+    fn pool_exhausted_error(&mut self, address: &str, wait: Duration) -> ErrorResponse {
         let (pool, _) = self.pool(address);
         pool.counters.count_wait_timeout();
         let (option, limit) = self.pools.limit_reached(&pool);
@@ -133,31 +150,39 @@ impl Connector {
         let text = format!(
             "all {limit} servers that user \"{user}\" may have are in use; waited {wait} ms"
         );
-        Refusal::full(text, &format!("Raise {option} in [proxy], or use shorter transactions."))
+        ErrorResponse::too_many_connections(
+            text,
+            &format!("Raise {option} in [proxy], or use shorter transactions."),
+        )
     }
 
     /// A connection to one member; `None` at the deadline.
     async fn obtain(
         &mut self,
-        port: &Port,
+        port: &ProxyPort,
         address: &str,
         epoch: Option<u64>,
         deadline: Instant,
-    ) -> Result<Option<Box<Server>>, Failure> {
+    ) -> Result<Option<Box<PooledServer>>, LoginFailure> {
         let (pool, previous) = self.pool(address);
         let mut can_open = !(self.keys.are_outdated() && self.pools.has_class(&pool, &self.class));
         loop {
             let needs_unused = self.needs_unused && can_open;
-            let request =
-                Request { class: self.class.clone(), epoch, previous, can_open, needs_unused };
+            let request = ConnectionRequest {
+                class: self.class.clone(),
+                epoch,
+                previous,
+                can_open,
+                needs_unused,
+            };
             let until =
                 if can_open { deadline } else { deadline.min(Instant::now() + LOGIN_BACKOFF) };
             let slot = match timeout_at(until, self.pools.acquire(&pool, request)).await {
-                Ok(Some(Grant::Server(server))) => match server.take_over().await {
+                Ok(Some(Allocation::Server(server))) => match server.claim_on_this_thread().await {
                     Some(server) => return Ok(Some(server)),
                     None => continue,
                 },
-                Ok(Some(Grant::Slot(slot))) => slot,
+                Ok(Some(Allocation::Slot(slot))) => slot,
                 Err(_) if until < deadline => {
                     can_open = true;
                     continue;
@@ -165,14 +190,19 @@ impl Connector {
                 Ok(None) | Err(_) => return Ok(None),
             };
             let start = self.class.start.clone();
-            let target =
-                Target { reach: &port.reach, address, epoch, start: &start, keys: &self.keys };
+            let target = ConnectTarget {
+                connector: &port.connector,
+                address,
+                epoch,
+                start: &start,
+                keys: &self.keys,
+            };
             let mut opened = NewSession::open(target).await;
-            if is_too_many_connections(&opened) && make_room(&self.pools, &pool).await {
+            if is_too_many_connections(&opened) && evict_free_connection(&self.pools, &pool).await {
                 opened = NewSession::open(target).await;
             }
             let is_full = is_too_many_connections(&opened);
-            let failure = match opened.map(|session| Server::new(session, target, slot)) {
+            let failure = match opened.map(|session| PooledServer::new(session, target, slot)) {
                 Ok(server) if server.class == self.class => return Ok(Some(server)),
                 // The defaults of the role or the database have changed since the client logged in.
                 Ok(server) if epoch.is_some() && server.class.objects == self.class.objects => {
@@ -183,16 +213,22 @@ impl Connector {
                     server.close();
                     let text =
                         "the role or the database of this session has been replaced".to_owned();
-                    Refusal { hint: "Connect again.".to_owned(), ..Refusal::over(text) }.into()
+                    ErrorResponse {
+                        hint: "Connect again.".to_owned(),
+                        ..ErrorResponse::primary_changed(text)
+                    }
+                    .into()
                 }
-                Err(failure @ (Failure::Elsewhere(_) | Failure::Gone)) => return Err(failure),
+                Err(failure @ (LoginFailure::TryNextServer(_) | LoginFailure::ClientClosed)) => {
+                    return Err(failure);
+                }
                 Err(failure) => failure,
             };
             // An established session does not depend on a later login while it can use an existing connection.
             if epoch.is_some() && self.pools.has_class(&pool, &self.class) {
                 can_open = false;
             } else if is_full {
-                return Err(Failure::Elsewhere(failure.to_string()));
+                return Err(LoginFailure::TryNextServer(failure.to_string()));
             } else {
                 return Err(failure);
             }

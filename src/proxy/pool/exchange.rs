@@ -10,10 +10,10 @@ mod requests;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::statements::{Loaded, Source};
+use super::statements::{LoadedStatement, StatementSource};
 
 pub(super) use replies::Interruption;
-pub(super) use requests::{Stop, TEXT_MAX, is_complete};
+pub(super) use requests::{SendStop, TEXT_MAX, is_complete};
 
 /// Transaction status in ReadyForQuery.
 pub(super) const IDLE: u8 = b'I';
@@ -24,9 +24,9 @@ type Name = Box<[u8]>;
 
 /// A request that the server has yet to answer.
 #[derive(Debug)]
-enum Request {
+enum PendingRequest {
     /// A client's Parse; without a source if it was too long to keep.
-    Parse(Name, Option<Arc<Source>>),
+    Parse(Name, Option<Arc<StatementSource>>),
     Bind,
     Describe,
     Execute,
@@ -38,7 +38,7 @@ enum Request {
     /// The proxy's Describe after a client's Parse, to record the types.
     Record(Name),
     /// The proxy's Parse of a statement that the backend lacks.
-    Load(Name, Loaded),
+    Load(Name, LoadedStatement),
     /// The proxy's Describe of that statement, to compare the result columns.
     Verify(Name),
     /// The proxy's Describe of a placeholder. It fails if the client has deallocated the name.
@@ -53,7 +53,7 @@ enum Request {
     InternalSync,
 }
 
-impl Request {
+impl PendingRequest {
     /// Whether the server answers it with ReadyForQuery.
     fn ends_batch(&self) -> bool {
         matches!(self, Self::Sync | Self::Query | Self::FunctionCall | Self::InternalSync)
@@ -71,7 +71,7 @@ struct CopyIn {
 
 /// Effects seen in command tags since the caller last cleared them.
 #[derive(Debug, Default, Clone, Copy)]
-pub(super) struct Observed {
+pub(super) struct ObservedCommands {
     /// A command may have changed functions, views or policies.
     pub(super) ddl: bool,
     /// `RESET` or `DISCARD ALL`.
@@ -104,7 +104,7 @@ impl Remainder {
 /// Protocol state between one client and one server connection.
 #[derive(Debug)]
 pub(super) struct Exchange {
-    pending: VecDeque<Request>,
+    pending: VecDeque<PendingRequest>,
     /// The transaction status of the latest ReadyForQuery.
     pub(super) status: u8,
     /// The client has sent extended-query messages and no Sync after them.
@@ -131,7 +131,7 @@ pub(super) struct Exchange {
     to_client: Remainder,
     /// Something has been sent for execution since the caller cleared this.
     pub(super) has_executed: bool,
-    pub(super) observed: Observed,
+    pub(super) observed: ObservedCommands,
 }
 
 impl Default for Exchange {
@@ -152,7 +152,7 @@ impl Default for Exchange {
             to_server: Remainder::default(),
             to_client: Remainder::default(),
             has_executed: false,
-            observed: Observed::default(),
+            observed: ObservedCommands::default(),
         }
     }
 }
@@ -175,18 +175,21 @@ impl Exchange {
 
     /// Whether neither stream is in the middle of a message.
     pub(super) fn is_between_messages(&self) -> bool {
-        self.to_server.bytes == 0 && self.can_tell_client()
+        self.to_server.bytes == 0 && self.can_send_to_client()
     }
 
     /// Whether a message can be sent to the client without corrupting another.
-    pub(super) fn can_tell_client(&self) -> bool {
+    pub(super) fn can_send_to_client(&self) -> bool {
         self.to_client.bytes == 0 || self.to_client.is_dropped
     }
 
     /// How many ReadyForQuery messages the client waits for; `None` in the middle of a batch.
     pub(super) fn awaited(&self) -> Option<u32> {
-        let is_awaited = |request: &&Request| {
-            matches!(request, Request::Sync | Request::Query | Request::FunctionCall)
+        let is_awaited = |request: &&PendingRequest| {
+            matches!(
+                request,
+                PendingRequest::Sync | PendingRequest::Query | PendingRequest::FunctionCall
+            )
         };
         let count = self.pending.iter().filter(is_awaited).count();
         (!self.in_batch && self.copy.is_none()).then(|| u32::try_from(count).unwrap_or(u32::MAX))

@@ -7,18 +7,18 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::catalog::Catalog;
-use super::login::Ticket;
-use super::routing::Verdicts;
+use super::catalog::CatalogScan;
+use super::login::LoginTicket;
+use super::routing::RoutingCache;
 use crate::sessions::lock;
 
 /// Number of logins at a time that are checked on a connection outside the pool.
 const LOGINS_MAX: usize = 2;
 /// How long the group is assumed to use `lastval` after a client has.
-const LASTVAL_MEMORY: Duration = Duration::from_secs(600);
+const LASTVAL_TTL: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
-pub(super) struct Group {
+pub(super) struct PoolGroup {
     pub(super) cluster: String,
     pub(super) user: String,
     pub(super) database: String,
@@ -29,12 +29,12 @@ pub(super) struct Group {
     /// When a client has last asked for `lastval` of an earlier transaction.
     last_lastval: Mutex<Option<Instant>>,
     pub(super) logins: Semaphore,
-    pub(super) tickets: Mutex<Vec<Ticket>>,
-    pub(super) catalog: Mutex<Option<Arc<Catalog>>>,
-    pub(super) verdicts: Mutex<Verdicts>,
+    pub(super) tickets: Mutex<Vec<LoginTicket>>,
+    pub(super) catalog: Mutex<Option<Arc<CatalogScan>>>,
+    pub(super) routing_cache: Mutex<RoutingCache>,
 }
 
-impl Group {
+impl PoolGroup {
     pub(super) fn new([cluster, user, database]: [String; 3]) -> Self {
         Self {
             cluster,
@@ -47,7 +47,7 @@ impl Group {
             logins: Semaphore::new(LOGINS_MAX),
             tickets: Mutex::default(),
             catalog: Mutex::default(),
-            verdicts: Mutex::default(),
+            routing_cache: Mutex::default(),
         }
     }
 
@@ -56,7 +56,7 @@ impl Group {
     }
 
     /// Whether no client has been connected for this long.
-    pub(super) fn is_deserted(&self, time: Duration) -> bool {
+    pub(super) fn is_unused_for(&self, time: Duration) -> bool {
         self.clients() == 0 && lock(&self.last_client).elapsed() >= time
     }
 
@@ -69,7 +69,7 @@ impl Group {
     }
 
     pub(super) fn uses_lastval(&self) -> bool {
-        lock(&self.last_lastval).is_some_and(|at| at.elapsed() < LASTVAL_MEMORY)
+        lock(&self.last_lastval).is_some_and(|at| at.elapsed() < LASTVAL_TTL)
     }
 
     pub(super) fn note_lastval(&self) {
@@ -79,16 +79,16 @@ impl Group {
 
 /// Counts one client of a group for as long as it exists.
 #[derive(Debug)]
-pub(super) struct Membership(pub(super) Arc<Group>);
+pub(super) struct GroupMembership(pub(super) Arc<PoolGroup>);
 
-impl Membership {
-    pub(super) fn new(group: Arc<Group>) -> Self {
+impl GroupMembership {
+    pub(super) fn new(group: Arc<PoolGroup>) -> Self {
         group.clients.fetch_add(1, Ordering::Relaxed);
         Self(group)
     }
 }
 
-impl Drop for Membership {
+impl Drop for GroupMembership {
     fn drop(&mut self) {
         *lock(&self.0.last_client) = Instant::now();
         self.0.clients.fetch_sub(1, Ordering::Relaxed);

@@ -11,25 +11,29 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::catalog::{self, Catalog};
-use super::group::Group;
-use super::internal::{self, Batch, Error, Internal, Prepared, Results, column};
-use super::server::Server;
-use super::session_state::{Isolation, Mobility, SessionState, Settings};
-use super::statements::{Description, Loaded, Source, Statement, result_columns};
+use super::catalog::{self, CatalogScan};
+use super::group::PoolGroup;
+use super::internal::{
+    self, BatchResults, Error, InternalBatch, InternalStatement, PreparedSet, column,
+};
+use super::server::PooledServer;
+use super::session_state::{Isolation, Mobility, SessionState, SettingValues};
+use super::statements::{
+    LoadedStatement, Statement, StatementDescription, StatementSource, result_columns,
+};
 use crate::prepared;
 use crate::sessions::lock;
-use crate::state::{TRANSACTION_SETTINGS, literal};
+use crate::state::{TRANSACTION_SETTINGS, quote_literal};
 
 /// Number of setting digests that a session remembers.
 const DIGESTS_MAX: usize = 4;
 
 /// The settings whose values are compared at each inspection. Reading `pg_settings` takes ten times as long.
-const WATCHED_SETTINGS: &str = "SELECT name FROM pg_catalog.pg_show_all_settings() \
+const WATCHED_SETTINGS_QUERY: &str = "SELECT name FROM pg_catalog.pg_show_all_settings() \
     WHERE context OPERATOR(pg_catalog.=) 'user' OR name OPERATOR(pg_catalog.=) 'session_replication_role'";
 
 /// The summary query. `{watched}` stands for an array of the watched setting names.
-const SUMMARY: &str = "SELECT \
+const SUMMARY_QUERY: &str = "SELECT \
     (SELECT pg_catalog.string_agg(pg_catalog.current_setting(n, true), E'\\n') \
        FROM (SELECT pg_catalog.unnest({watched}::pg_catalog.text[])) s(n)), \
     pg_catalog.pg_my_temp_schema(), \
@@ -44,7 +48,7 @@ const SUMMARY: &str = "SELECT \
     pg_catalog.current_setting('role'), \
     pg_catalog.current_setting('default_transaction_isolation')";
 
-/// Columns of [`SUMMARY`].
+/// Columns of [`SUMMARY_QUERY`].
 mod summary {
     pub(super) const SETTINGS: usize = 0;
     pub(super) const TEMP_SCHEMA: usize = 1;
@@ -59,15 +63,15 @@ mod summary {
     pub(super) const ISOLATION: usize = 8;
 }
 
-const GET: &str = "SELECT pg_catalog.current_setting($1, true)";
+const GET_SETTING_QUERY: &str = "SELECT pg_catalog.current_setting($1, true)";
 /// The session's settings, and those with a dot that are not custom because a library defines them.
 const SETTINGS: &str = "SELECT name, setting, source, context FROM pg_catalog.pg_show_all_settings() \
     WHERE source OPERATOR(pg_catalog.=) 'session' OR name OPERATOR(pg_catalog.~~) '%.%'";
 /// Every object in a schema depends on it, whatever its kind.
-const TEMPORARY: &str = "SELECT pg_catalog.pg_describe_object(classid, objid, 0) FROM pg_catalog.pg_depend \
+const TEMP_OBJECT_QUERY: &str = "SELECT pg_catalog.pg_describe_object(classid, objid, 0) FROM pg_catalog.pg_depend \
     WHERE refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_namespace'::pg_catalog.regclass \
     AND refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema() LIMIT 1";
-const CHANNELS: &str = "SELECT pg_catalog.pg_listening_channels()";
+const CHANNELS_QUERY: &str = "SELECT pg_catalog.pg_listening_channels()";
 const STATEMENTS: &str = "SELECT name, CASE WHEN from_sql THEN statement END, \
     pg_catalog.date_part('epoch', prepare_time) FROM pg_catalog.pg_prepared_statement() \
     WHERE from_sql OR NOT pg_catalog.starts_with(name, 'quorate_proxy_')";
@@ -77,18 +81,18 @@ const CATALOG_SETTINGS: &str = "SELECT pg_catalog.set_config('search_path', 'pg_
     pg_catalog.set_config('lock_timeout', '1s', true)";
 
 /// Starts a transaction for catalog queries without qualified names.
-pub(super) fn begin_catalog_query(prepared: &mut Prepared) -> Batch {
-    let mut batch = Batch::default();
+pub(super) fn begin_catalog_query(prepared: &mut PreparedSet) -> InternalBatch {
+    let mut batch = InternalBatch::default();
     batch.begin(prepared);
-    batch.execute(prepared, Internal::Once, CATALOG_SETTINGS, &[]);
+    batch.execute(prepared, InternalStatement::Once, CATALOG_SETTINGS, &[]);
     batch
 }
 
 /// One inspection.
 pub(super) struct Inspection<'a> {
-    pub(super) server: &'a mut Server,
+    pub(super) server: &'a mut PooledServer,
     pub(super) session: &'a mut SessionState,
-    pub(super) group: &'a Group,
+    pub(super) group: &'a PoolGroup,
     pub(super) stateless_extensions: &'a [String],
     /// The client has left, so its settings need not be saved.
     pub(super) is_final: bool,
@@ -106,14 +110,22 @@ impl Inspection<'_> {
             let known = catalog.iter().flat_map(|catalog| &catalog.setting_names);
             let names: BTreeSet<String> =
                 self.session.trace.names.iter().chain(known).cloned().collect();
-            let (mut batch, prepared) = (Batch::default(), &mut self.server.backend.internal);
+            let (mut batch, prepared) =
+                (InternalBatch::default(), &mut self.server.backend.internal);
             batch.begin(prepared);
-            let first = batch.execute(prepared, Internal::Summary, &sql, &[]);
+            let first = batch.execute(prepared, InternalStatement::Summary, &sql, &[]);
             names.iter().for_each(|name| {
-                _ = batch.execute(prepared, Internal::Get, GET, &[name.as_bytes()])
+                _ = batch.execute(
+                    prepared,
+                    InternalStatement::Get,
+                    GET_SETTING_QUERY,
+                    &[name.as_bytes()],
+                )
             });
             let check = catalog.as_ref().and_then(|catalog| catalog.connection_check.clone());
-            check.iter().for_each(|check| _ = batch.execute(prepared, Internal::Once, check, &[]));
+            check
+                .iter()
+                .for_each(|check| _ = batch.execute(prepared, InternalStatement::Once, check, &[]));
             let results = self.commit(batch).await?;
             let version = results.value(first, summary::CATALOG_VERSION).unwrap_or_default();
             if catalog
@@ -134,16 +146,16 @@ impl Inspection<'_> {
         let with_value = |(i, name): (usize, String)| {
             Some((name.into_bytes(), results.value(first + 1 + i, 0)?.to_vec()))
         };
-        let custom: Settings = names.into_iter().enumerate().filter_map(with_value).collect();
+        let custom: SettingValues = names.into_iter().enumerate().filter_map(with_value).collect();
         self.session
             .trace
             .names
-            .confirm(|name| custom.iter().any(|(set, _)| set == name.as_bytes()));
+            .drop_unset_guesses(|name| custom.iter().any(|(set, _)| set == name.as_bytes()));
         self.session.isolation = Isolation::parse(value(summary::ISOLATION));
         let role = value(summary::ROLE);
         self.session.role = (role != self.server.initial_role).then(|| role.to_vec());
 
-        let mut pin = self.details(&results, first, custom).await?;
+        let mut pin = self.fetch_details(&results, first, custom).await?;
         let has_notice = |text: &str| results.notices.iter().any(|notice| notice == text);
         let backend = &self.server.backend;
         if let Some(cursor) = results.value(first, summary::CURSOR) {
@@ -158,13 +170,13 @@ impl Inspection<'_> {
             ),
         ];
         let reason = reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason));
-        let pin = pin.or_else(|| reason.or(self.session.trace.pinned).map(str::to_owned));
+        let pin = pin.or_else(|| reason.or(self.session.trace.pin_reason).map(str::to_owned));
         // The temporary schema and its buffers outlive the objects.
         self.server.is_tainted |= value(summary::TEMP_SCHEMA) != b"0"
             || has_notice(catalog::HAS_REMOTE)
             || catalog.is_some_and(|catalog| !catalog.stateful.is_empty());
         let session = &mut *self.session;
-        session.trace.keep(|name| session.statements.get(name).is_some());
+        session.trace.retain_statements(|name| session.statements.get(name).is_some());
         let is_sticky = !session.channels.is_empty()
             || session.needs_sequences
             || session.trace.is_seeded
@@ -178,8 +190,8 @@ impl Inspection<'_> {
         Ok(())
     }
 
-    async fn commit(&mut self, mut batch: Batch) -> Result<Results, Error> {
-        let Server { wire, backend, .. } = self.server;
+    async fn commit(&mut self, mut batch: InternalBatch) -> Result<BatchResults, Error> {
+        let PooledServer { wire, backend, .. } = self.server;
         batch.commit(&mut backend.internal);
         internal::run(wire, backend, batch, self.for_client).await
     }
@@ -188,26 +200,31 @@ impl Inspection<'_> {
         if let Some(sql) = &self.server.summary_sql {
             return Ok(sql.clone());
         }
-        let (mut batch, prepared) = (Batch::default(), &mut self.server.backend.internal);
+        let (mut batch, prepared) = (InternalBatch::default(), &mut self.server.backend.internal);
         batch.begin(prepared);
-        let listed = batch.execute(prepared, Internal::Once, WATCHED_SETTINGS, &[]);
+        let listed = batch.execute(prepared, InternalStatement::Once, WATCHED_SETTINGS_QUERY, &[]);
         let results = self.commit(batch).await?;
         let names = results.rows(listed).iter().map(|row| String::from_utf8_lossy(column(row, 0)));
         // Exclude library settings: the loaded libraries differ between backends, and so would the
         // digests.
         let is_builtin = |name: &str| !name.contains('.') && !TRANSACTION_SETTINGS.contains(&name);
         let names: Vec<_> = names.filter(|name| is_builtin(name)).collect();
-        let sql = SUMMARY.replace("{watched}", &literal(&format!("{{{}}}", names.join(","))));
+        let sql =
+            SUMMARY_QUERY.replace("{watched}", &quote_literal(&format!("{{{}}}", names.join(","))));
         Ok(self.server.summary_sql.insert(sql.into()).clone())
     }
 
-    async fn scan(&mut self, version: &[u8]) -> Result<Arc<Catalog>, Error> {
+    async fn scan(&mut self, version: &[u8]) -> Result<Arc<CatalogScan>, Error> {
         let (started, prepared) = (Instant::now(), &mut self.server.backend.internal);
         let mut batch = begin_catalog_query(prepared);
-        let scan = batch.execute(prepared, Internal::Once, catalog::SCAN, &[]);
+        let scan = batch.execute(prepared, InternalStatement::Once, catalog::SCAN_QUERY, &[]);
         let results = self.commit(batch).await?;
-        let scanned =
-            Arc::new(Catalog::new(results.rows(scan), version, started, self.stateless_extensions));
+        let scanned = Arc::new(CatalogScan::new(
+            results.rows(scan),
+            version,
+            started,
+            self.stateless_extensions,
+        ));
         let previous = lock(&self.group.catalog).replace(scanned.clone());
         if !scanned.stateful.is_empty()
             && previous.is_none_or(|known| known.stateful != scanned.stateful)
@@ -224,11 +241,11 @@ impl Inspection<'_> {
 
     /// Fetches the details of state that the summary shows as present or changed. Returns a reason
     /// to pin the session, if any.
-    async fn details(
+    async fn fetch_details(
         &mut self,
-        summary: &Results,
+        summary: &BatchResults,
         row: usize,
-        custom: Settings,
+        custom: SettingValues,
     ) -> Result<Option<String>, Error> {
         let value = |column| summary.value(row, column).unwrap_or_default();
         let (session, backend) = (&mut *self.session, &mut self.server.backend);
@@ -248,12 +265,12 @@ impl Inspection<'_> {
         let statement_count =
             str::from_utf8(value(summary::STATEMENTS)).ok().and_then(|n| n.parse().ok());
         let wanted = [
-            (settings_changed, Internal::Settings, SETTINGS),
-            (value(summary::TEMP_SCHEMA) != b"0", Internal::Temporary, TEMPORARY),
-            (value(summary::LISTENS) == b"t", Internal::Channels, CHANNELS),
+            (settings_changed, InternalStatement::Settings, SETTINGS),
+            (value(summary::TEMP_SCHEMA) != b"0", InternalStatement::Temporary, TEMP_OBJECT_QUERY),
+            (value(summary::LISTENS) == b"t", InternalStatement::Channels, CHANNELS_QUERY),
             (
                 statement_count.unwrap_or(0) != backend.statements.len(),
-                Internal::Statements,
+                InternalStatement::Statements,
                 STATEMENTS,
             ),
         ];
@@ -265,7 +282,7 @@ impl Inspection<'_> {
         if wanted.iter().all(|(is_wanted, ..)| !is_wanted) {
             return Ok(None);
         }
-        let mut batch = Batch::default();
+        let mut batch = InternalBatch::default();
         batch.begin(&mut backend.internal);
         let [settings, temporary, channels, statements] =
             wanted.map(|(is_wanted, statement, sql)| {
@@ -293,9 +310,9 @@ impl Inspection<'_> {
 
     fn update_settings(
         &mut self,
-        results: &Results,
+        results: &BatchResults,
         command: usize,
-        mut custom: Settings,
+        mut custom: SettingValues,
         digest: u64,
     ) -> Option<String> {
         let rows = results.rows(command);
@@ -306,7 +323,7 @@ impl Inspection<'_> {
                 && !TRANSACTION_SETTINGS.iter().any(|name| name.as_bytes() == column(row, 0))
         };
         let rows = rows.iter().filter(is_of_session);
-        let settings: Settings =
+        let settings: SettingValues =
             rows.clone().map(|row| (column(row, 0).to_vec(), column(row, 1).to_vec())).collect();
         let session = &mut *self.session;
         if settings != session.settings || session.digests.len() >= DIGESTS_MAX {
@@ -327,7 +344,7 @@ impl Inspection<'_> {
     /// Synchronizes the session's prepared statements with changes made by SQL commands.
     async fn update_statements(
         &mut self,
-        results: &Results,
+        results: &BatchResults,
         command: usize,
     ) -> Result<Option<String>, Error> {
         let present: BTreeMap<_, _> =
@@ -339,7 +356,7 @@ impl Inspection<'_> {
             }
             present.contains_key(&**name)
         });
-        let (mut new, mut batch) = (Vec::new(), Batch::default());
+        let (mut new, mut batch) = (Vec::new(), InternalBatch::default());
         batch.begin(&mut self.server.backend.internal);
         for (name, row) in present {
             let prepare_time = Some(column(row, 2).to_vec());
@@ -351,7 +368,7 @@ impl Inspection<'_> {
                 continue;
             }
             let query = str::from_utf8(column(row, 1)).ok().zip(str::from_utf8(name).ok());
-            let query = query.and_then(|(text, name)| prepared::query(text, name));
+            let query = query.and_then(|(text, name)| prepared::extract_query(text, name));
             let Some(query) = query.filter(|_| !name.starts_with(internal::NAME_PREFIX.as_bytes()))
             else {
                 let name = String::from_utf8_lossy(name);
@@ -359,7 +376,7 @@ impl Inspection<'_> {
                     "its statement {name} cannot be told from what was sent with it: send PREPARE by itself"
                 )));
             };
-            let source = Arc::new(Source::new(&[query.as_bytes(), &[0; 3]].concat()));
+            let source = Arc::new(StatementSource::new(&[query.as_bytes(), &[0; 3]].concat()));
             let mut statement = Statement::new(source, self.session.parameters.clone());
             statement.prepare_time = prepare_time;
             batch.describe(name);
@@ -374,8 +391,11 @@ impl Inspection<'_> {
         {
             let (parameter_types, columns) =
                 (types[0].as_slice().into(), result_columns(&types[1]));
-            statement.description = Some(Description { parameter_types, columns });
-            self.server.backend.statements.insert(name.into(), Loaded::Statement(statement.id));
+            statement.description = Some(StatementDescription { parameter_types, columns });
+            self.server
+                .backend
+                .statements
+                .insert(name.into(), LoadedStatement::Statement(statement.id));
             self.session.trace.parse(name, statement.source.text(), statement.source.effect);
             self.session.statements.set(name, Some(statement));
         }

@@ -3,22 +3,22 @@
 //! They are prepared under names of their own, which leaves the client's unnamed statement alone and saves planning
 //! them at every handoff. They run with the client's settings, so every name in them is qualified.
 
-use quorate_pgwire::frames::{HEAD, message};
+use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend as reply, frontend};
-use quorate_pgwire::refusal::field;
+use quorate_pgwire::refusal::error_field;
 
-use crate::login::{Failure, columns, gone};
+use crate::login::{LoginFailure, parse_data_row, server_lost};
 use crate::pool::exchange::IDLE;
 use crate::pool::session_state::BackendState;
 use crate::relay::Row;
-use crate::wire::Wire;
+use crate::wire::MessageStream;
 
 /// Maximum length of a reply. A row can hold the text of a prepared statement.
 const REPLY_MAX: usize = 128 * 1024 * 1024;
 
 /// The statements that stay prepared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Internal {
+pub(super) enum InternalStatement {
     Begin,
     Commit,
     Rollback,
@@ -48,16 +48,16 @@ fn name(number: u32) -> String {
 
 /// Bit sets of the internal statements that are prepared on a backend.
 #[derive(Debug, Default, Clone, Copy)]
-pub(super) struct Prepared {
+pub(super) struct PreparedSet {
     /// Statements whose name may be in use.
     present: u32,
     /// Statements known to be prepared.
     usable: u32,
 }
 
-impl Prepared {
+impl PreparedSet {
     /// Forces each statement to be prepared again before its next use.
-    pub(super) fn distrust(&mut self) {
+    pub(super) fn invalidate(&mut self) {
         self.usable = 0;
     }
 
@@ -70,32 +70,37 @@ impl Prepared {
 
 /// Messages that run internal statements, without a Sync.
 #[derive(Debug, Default)]
-pub(super) struct Batch {
+pub(super) struct InternalBatch {
     pub(super) messages: Vec<u8>,
     /// The number of CommandComplete messages that the server will send.
     pub(super) commands: usize,
 }
 
-impl Batch {
+impl InternalBatch {
     /// Starts a transaction that neither the client's default isolation level nor a standby can get in the way of.
-    pub(super) fn begin(&mut self, prepared: &mut Prepared) {
-        self.execute(prepared, Internal::Begin, "BEGIN ISOLATION LEVEL READ COMMITTED", &[]);
+    pub(super) fn begin(&mut self, prepared: &mut PreparedSet) {
+        self.execute(
+            prepared,
+            InternalStatement::Begin,
+            "BEGIN ISOLATION LEVEL READ COMMITTED",
+            &[],
+        );
     }
 
-    pub(super) fn commit(&mut self, prepared: &mut Prepared) {
-        self.execute(prepared, Internal::Commit, "COMMIT", &[]);
+    pub(super) fn commit(&mut self, prepared: &mut PreparedSet) {
+        self.execute(prepared, InternalStatement::Commit, "COMMIT", &[]);
     }
 
     /// Adds a statement, and returns its index among the results.
     pub(super) fn execute(
         &mut self,
-        prepared: &mut Prepared,
-        statement: Internal,
+        prepared: &mut PreparedSet,
+        statement: InternalStatement,
         sql: &str,
         parameters: &[&[u8]],
     ) -> usize {
         let (name, bit) = (name(statement as u32), 1 << statement as u32);
-        if prepared.usable & bit == 0 || statement == Internal::Once {
+        if prepared.usable & bit == 0 || statement == InternalStatement::Once {
             self.close(name.as_bytes());
             self.push(frontend::PARSE, &[name.as_bytes(), b"\0", sql.as_bytes(), b"\0\0\0"]);
             prepared.present |= bit;
@@ -132,7 +137,7 @@ impl Batch {
 
 /// The replies to a batch.
 #[derive(Debug, Default)]
-pub(super) struct Results {
+pub(super) struct BatchResults {
     /// The rows of each command.
     commands: Vec<Vec<Row>>,
     /// The bodies of ParameterDescription and of RowDescription or NoData, alternating.
@@ -141,7 +146,7 @@ pub(super) struct Results {
     pub(super) notices: Vec<String>,
 }
 
-impl Results {
+impl BatchResults {
     pub(super) fn rows(&self, command: usize) -> &[Row] {
         self.commands.get(command).map_or(&[], |rows| rows)
     }
@@ -162,64 +167,69 @@ pub(super) fn column(row: &Row, index: usize) -> &[u8] {
 pub(super) enum Error {
     /// A statement has failed with this ErrorResponse. The connection is idle again.
     Statement(Vec<u8>),
-    /// The connection is unusable. [`Failure::Words`] has the server's last error.
-    Connection(Failure),
+    /// The connection is unusable. [`LoginFailure::ServerError`] has the server's last error.
+    Connection(LoginFailure),
 }
 
 /// Runs a batch on a connection that has nothing outstanding. Notifications are appended to `for_client`. The caller
 /// sets the deadline.
 pub(super) async fn run(
-    wire: &mut Wire,
+    wire: &mut MessageStream,
     backend: &mut BackendState,
-    batch: Batch,
+    batch: InternalBatch,
     for_client: &mut Vec<u8>,
-) -> Result<Results, Error> {
+) -> Result<BatchResults, Error> {
     let (results, error, mut status) = round_trip(wire, backend, batch, for_client).await?;
     let Some(error) = error else { return Ok(results) };
     // ROLLBACK itself can run into the client's statement_timeout.
     for _ in 0..3 {
-        backend.internal.distrust();
+        backend.internal.invalidate();
         if status == IDLE {
             return Err(Error::Statement(error));
         }
-        let mut rollback = Batch::default();
-        rollback.execute(&mut backend.internal, Internal::Rollback, "ROLLBACK", &[]);
+        let mut rollback = InternalBatch::default();
+        rollback.execute(&mut backend.internal, InternalStatement::Rollback, "ROLLBACK", &[]);
         status = round_trip(wire, backend, rollback, for_client).await?.2;
     }
-    Err(Error::Connection(Failure::Elsewhere("it does not roll back".to_owned())))
+    Err(Error::Connection(LoginFailure::TryNextServer("it does not roll back".to_owned())))
 }
 
 async fn round_trip(
-    wire: &mut Wire,
+    wire: &mut MessageStream,
     backend: &mut BackendState,
-    mut batch: Batch,
+    mut batch: InternalBatch,
     for_client: &mut Vec<u8>,
-) -> Result<(Results, Option<Vec<u8>>, u8), Error> {
-    let lost = |error| Error::Connection(gone(error));
+) -> Result<(BatchResults, Option<Vec<u8>>, u8), Error> {
+    let lost = |error| Error::Connection(server_lost(error));
     batch.messages.extend(message(frontend::SYNC, b""));
     wire.send(&batch.messages).await.map_err(lost)?;
-    let (mut results, mut rows, mut error) = (Results::default(), Vec::new(), None);
+    let (mut results, mut rows, mut error) = (BatchResults::default(), Vec::new(), None);
     loop {
-        let (tag, whole) = wire.message_within(REPLY_MAX).await.map_err(lost)?;
-        let body = &whole[HEAD..];
+        let (tag, whole) = wire.read_message_limited(REPLY_MAX).await.map_err(lost)?;
+        let body = &whole[HEADER_BYTES..];
         match tag {
             reply::READY_FOR_QUERY => {
                 return Ok((results, error, body.first().copied().unwrap_or(IDLE)));
             }
-            reply::ERROR_RESPONSE if matches!(field(body, b'V'), Some("FATAL" | "PANIC")) => {
-                return Err(Error::Connection(Failure::Words(whole)));
+            reply::ERROR_RESPONSE if matches!(error_field(body, b'V'), Some("FATAL" | "PANIC")) => {
+                return Err(Error::Connection(LoginFailure::ServerError(whole)));
             }
             reply::ERROR_RESPONSE => error = Some(whole),
             reply::DATA_ROW => {
                 rows.push(
-                    columns(body).into_iter().map(|value| value.map(<[u8]>::to_vec)).collect(),
+                    parse_data_row(body)
+                        .into_iter()
+                        .map(|value| value.map(<[u8]>::to_vec))
+                        .collect(),
                 );
             }
             reply::COMMAND_COMPLETE => results.commands.push(std::mem::take(&mut rows)),
             reply::PARAMETER_DESCRIPTION | reply::ROW_DESCRIPTION | reply::NO_DATA => {
                 results.descriptions.push(body.to_vec());
             }
-            reply::NOTICE_RESPONSE => results.notices.extend(field(body, b'M').map(str::to_owned)),
+            reply::NOTICE_RESPONSE => {
+                results.notices.extend(error_field(body, b'M').map(str::to_owned))
+            }
             reply::NOTIFICATION_RESPONSE => for_client.extend(whole),
             reply::PARAMETER_STATUS => {
                 backend.parameters.update(body);

@@ -1,6 +1,6 @@
 //! The configured limits that apply to one pool.
 
-use super::group::Group;
+use super::group::PoolGroup;
 use crate::settings::{PoolOverride, PoolSettings};
 
 /// A limit on the connections of several pools together, at one member.
@@ -16,25 +16,25 @@ pub(super) struct SharedLimit {
 }
 
 impl SharedLimit {
-    pub(super) fn covers(&self, group: &Group) -> bool {
+    pub(super) fn covers(&self, group: &PoolGroup) -> bool {
         matches(self.user.as_deref(), self.database.as_deref(), group)
     }
 }
 
 /// Whether a group has this user and this database, where `None` stands for any.
-pub(super) fn matches(user: Option<&str>, database: Option<&str>, group: &Group) -> bool {
+pub(super) fn matches(user: Option<&str>, database: Option<&str>, group: &PoolGroup) -> bool {
     user.is_none_or(|user| user == group.user) && database.is_none_or(|name| name == group.database)
 }
 
 #[derive(Debug)]
-pub(super) struct Limits {
+pub(super) struct PoolLimits {
     pub(super) size: usize,
     pub(super) pinned_max: usize,
     pub(super) shared: Vec<SharedLimit>,
 }
 
-impl Limits {
-    pub(super) fn new(pool_size: usize, settings: &PoolSettings, group: &Group) -> Self {
+impl PoolLimits {
+    pub(super) fn new(pool_size: usize, settings: &PoolSettings, group: &PoolGroup) -> Self {
         let applies = |o: &&PoolOverride| matches(o.user.as_deref(), o.database.as_deref(), group);
         let overrides = || settings.overrides.iter().filter(applies);
         let general = [

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_pgwire::frames::{self, HEAD, message};
+use quorate_pgwire::frames::{self, HEADER_BYTES, message};
 use quorate_pgwire::protocol::backend;
 use quorate_pgwire::sql::split_cstring;
 
@@ -14,16 +14,16 @@ pub(super) const APPLICATION_NAME: &str = "application_name";
 
 /// The latest value of each reported parameter.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Parameters(BTreeMap<Box<[u8]>, Box<[u8]>>);
+pub(super) struct ReportedParameters(BTreeMap<Box<[u8]>, Box<[u8]>>);
 
-impl Parameters {
+impl ReportedParameters {
     /// Collects the ParameterStatus messages of a login.
     pub(super) fn from_messages(mut messages: &[u8]) -> Self {
         let mut parameters = Self::default();
-        while let Ok(Some((tag, length))) = frames::head(messages) {
+        while let Ok(Some((tag, length))) = frames::parse_header(messages) {
             let Some((whole, rest)) = messages.split_at_checked(length) else { break };
             if tag == backend::PARAMETER_STATUS {
-                parameters.update(&whole[HEAD..]);
+                parameters.update(&whole[HEADER_BYTES..]);
             }
             messages = rest;
         }

@@ -4,26 +4,26 @@
 //! The reset itself is unconditional: it does not depend on what the proxy believes the previous
 //! client has set.
 
-use super::internal::{Batch, Internal};
+use super::internal::{InternalBatch, InternalStatement};
 use super::session_state::{BackendState, SessionState};
-use super::statements::Loaded;
-use crate::state::identifier;
+use super::statements::LoadedStatement;
+use crate::state::quote_identifier;
 
 /// The last user of a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Previous {
-    Nobody,
+pub(super) enum PreviousClient {
+    Unused,
     /// The client being attached, if it has used no other connection to this member since. Its
     /// statements and sequence values are still current.
     SameClient,
     OtherClient,
 }
 
-const SET: &str = "SELECT pg_catalog.set_config($1, $2, false)";
+const SET_QUERY: &str = "SELECT pg_catalog.set_config($1, $2, false)";
 /// Changing `temp_buffers` fails if the backend has had a temporary table, which a rollback hides from the inspection.
-const SEED: &str =
+const SEED_QUERY: &str =
     "SELECT pg_catalog.setseed($1), pg_catalog.set_config('temp_buffers', '101', true)";
-const RESET_ROLE: &str = "SELECT pg_catalog.set_config('role', NULL, false)";
+const RESET_ROLE_QUERY: &str = "SELECT pg_catalog.set_config('role', NULL, false)";
 
 /// The statements that reset a backend and give it a client's state; empty if there is nothing to do.
 ///
@@ -32,19 +32,20 @@ const RESET_ROLE: &str = "SELECT pg_catalog.set_config('role', NULL, false)";
 pub(super) fn handoff(
     session: &SessionState,
     backend: &mut BackendState,
-    previous: Previous,
-) -> Batch {
-    let mut batch = Batch::default();
+    previous: PreviousClient,
+) -> InternalBatch {
+    let mut batch = InternalBatch::default();
     let has_state = !session.settings.is_empty()
         || !session.custom_settings.is_empty()
         || session.role.is_some()
         || !session.channels.is_empty();
-    if previous == Previous::Nobody && !has_state {
+    if previous == PreviousClient::Unused && !has_state {
         return batch;
     }
     backend.statements.retain(|name, loaded| {
-        let own = session.statements.get(name).map(|statement| Loaded::Statement(statement.id));
-        let is_kept = previous == Previous::SameClient && own == Some(*loaded);
+        let own =
+            session.statements.get(name).map(|statement| LoadedStatement::Statement(statement.id));
+        let is_kept = previous == PreviousClient::SameClient && own == Some(*loaded);
         if !is_kept {
             batch.close(name);
         }
@@ -53,45 +54,50 @@ pub(super) fn handoff(
     batch.close(b"");
     let prepared = &mut backend.internal;
     batch.begin(prepared);
-    if previous != Previous::Nobody {
-        batch.execute(prepared, Internal::ResetAll, "RESET ALL", &[]);
-        batch.execute(prepared, Internal::ResetRole, RESET_ROLE, &[]);
+    if previous != PreviousClient::Unused {
+        batch.execute(prepared, InternalStatement::ResetAll, "RESET ALL", &[]);
+        batch.execute(prepared, InternalStatement::ResetRole, RESET_ROLE_QUERY, &[]);
     }
-    if previous == Previous::OtherClient {
-        batch.execute(prepared, Internal::DiscardSequences, "DISCARD SEQUENCES", &[]);
+    if previous == PreviousClient::OtherClient {
+        batch.execute(prepared, InternalStatement::DiscardSequences, "DISCARD SEQUENCES", &[]);
         // Cached PL/pgSQL plans contain constants that were parsed under the previous client's
         // settings.
         if std::mem::take(&mut backend.has_mixed_plans)
             || backend.parameters.affecting_constants(Some(&session.parameters)).next().is_some()
         {
-            batch.execute(prepared, Internal::DiscardPlans, "DISCARD PLANS", &[]);
+            batch.execute(prepared, InternalStatement::DiscardPlans, "DISCARD PLANS", &[]);
         }
         let seed = format!("{:e}", random_seed());
-        batch.execute(prepared, Internal::Seed, SEED, &[seed.as_bytes()]);
+        batch.execute(prepared, InternalStatement::Seed, SEED_QUERY, &[seed.as_bytes()]);
     }
     // The encoding comes first, because the other values are in it.
     let (encoding, others): (Vec<_>, Vec<_>) =
         session.settings.iter().partition(|(name, _)| name == b"client_encoding");
     for (name, value) in encoding.into_iter().chain(others).chain(&session.custom_settings) {
-        batch.execute(prepared, Internal::Set, SET, &[name, value]);
+        batch.execute(prepared, InternalStatement::Set, SET_QUERY, &[name, value]);
     }
     // The role comes last, because it may not be allowed to change those settings.
     if let Some(role) = &session.role {
-        batch.execute(prepared, Internal::Set, SET, &[b"role", role]);
+        batch.execute(prepared, InternalStatement::Set, SET_QUERY, &[b"role", role]);
     }
     for channel in &session.channels {
-        let listen = format!("LISTEN {}", identifier(&String::from_utf8_lossy(channel)));
-        batch.execute(prepared, Internal::Once, &listen, &[]);
+        let listen = format!("LISTEN {}", quote_identifier(&String::from_utf8_lossy(channel)));
+        batch.execute(prepared, InternalStatement::Once, &listen, &[]);
     }
     batch.commit(prepared);
     batch
 }
 
 /// The statement that changes one setting.
-pub(super) fn set(backend: &mut BackendState, name: &str, value: &[u8]) -> Batch {
-    let mut batch = Batch::default();
+pub(super) fn set(backend: &mut BackendState, name: &str, value: &[u8]) -> InternalBatch {
+    let mut batch = InternalBatch::default();
     batch.begin(&mut backend.internal);
-    batch.execute(&mut backend.internal, Internal::Set, SET, &[name.as_bytes(), value]);
+    batch.execute(
+        &mut backend.internal,
+        InternalStatement::Set,
+        SET_QUERY,
+        &[name.as_bytes(), value],
+    );
     batch.commit(&mut backend.internal);
     batch
 }

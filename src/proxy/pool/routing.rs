@@ -8,18 +8,18 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_pgwire::frames::{self, HEAD};
+use quorate_pgwire::frames::{self, HEADER_BYTES};
 use quorate_pgwire::protocol::frontend;
 use quorate_pgwire::sql::split_cstring;
 use tokio::time::Instant;
 
-use super::group::Group;
+use super::group::PoolGroup;
 use super::inspect::begin_catalog_query;
-use super::internal::{self, Internal, column};
-use super::server::Server;
+use super::internal::{self, InternalStatement, column};
+use super::server::PooledServer;
 use super::session_state::{Isolation, SessionState};
-use super::statements::significant;
-use crate::reads::{self, Reads};
+use super::statements::truncate_statement_name;
+use crate::reads::{self, ReadClass};
 use crate::sessions::lock;
 
 /// Cached results are checked again after this time, or after [`REFRESH_FACTOR`] times the duration
@@ -27,12 +27,12 @@ use crate::sessions::lock;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const REFRESH_FACTOR: u32 = 50;
 /// Maximum number of cached names.
-const VERDICTS_MAX: usize = 10_000;
+const CACHED_NAMES_MAX: usize = 10_000;
 
 /// Returns the names among `$1` that only the primary can answer for: sequences, unlogged and foreign tables, system
 /// views, user-defined functions that are not immutable, and views and policies that use any of these or a built-in
 /// function that depends on the server. Runs with `search_path = pg_catalog`.
-const PRIMARY_ONLY: &str = r#"
+const PRIMARY_ONLY_QUERY: &str = r#"
 WITH RECURSIVE wanted(name) AS (SELECT unnest($1::name[])),
 used(name, kind, id) AS (
   SELECT relname, 'relid' COLLATE "C", oid FROM pg_class JOIN wanted ON relname = name
@@ -58,14 +58,14 @@ pub(super) type Names = Vec<Box<[u8]>>;
 
 /// Cache of whether each checked name is safe to use on a standby.
 #[derive(Debug, Default)]
-pub(super) struct Verdicts {
-    is_fit: BTreeMap<Box<[u8]>, bool>,
+pub(super) struct RoutingCache {
+    is_standby_safe: BTreeMap<Box<[u8]>, bool>,
     /// When all of them were checked, and when they have to be checked again.
     checked: Option<(Instant, Instant)>,
 }
 
-impl Verdicts {
-    fn are_current(&self, group: &Group) -> bool {
+impl RoutingCache {
+    fn is_current(&self, group: &PoolGroup) -> bool {
         // A standby may not have replayed DDL yet when it is first asked after it.
         let saw_ddl = |at: Instant| group.last_ddl().is_none_or(|ddl| ddl + REFRESH_INTERVAL < at);
         self.checked.is_some_and(|(at, expires)| Instant::now() < expires && saw_ddl(at))
@@ -87,7 +87,7 @@ pub(super) fn route(
     input: &[u8],
     session: &SessionState,
     in_transaction: bool,
-    group: &Group,
+    group: &PoolGroup,
 ) -> Route {
     let mut names = Vec::new();
     match classify(input, session, in_transaction, &mut names) {
@@ -95,11 +95,11 @@ pub(super) fn route(
         Some(false) => return Route::Anywhere,
         Some(true) => {}
     }
-    let verdicts = lock(&group.verdicts);
-    let are_current = verdicts.are_current(group);
+    let cache = lock(&group.routing_cache);
+    let is_current = cache.is_current(group);
     let mut unchecked = Vec::new();
     for name in names {
-        match verdicts.is_fit.get(&*name).filter(|_| are_current) {
+        match cache.is_standby_safe.get(&*name).filter(|_| is_current) {
             Some(true) => {}
             Some(false) => return Route::Primary,
             None => unchecked.push(name.into()),
@@ -117,17 +117,17 @@ fn classify<'a>(
     names: &mut Vec<Cow<'a, [u8]>>,
 ) -> Option<bool> {
     let (mut has_read, mut has_ended, mut has_portal) = (false, false, false);
-    let mut parsed: BTreeMap<&[u8], Reads> = BTreeMap::new();
+    let mut parsed: BTreeMap<&[u8], ReadClass> = BTreeMap::new();
     loop {
-        let (tag, length) = frames::head(input).ok()??;
-        let (first, rest) = split_cstring(input.get(HEAD..length)?);
+        let (tag, length) = frames::parse_header(input).ok()??;
+        let (first, rest) = split_cstring(input.get(HEADER_BYTES..length)?);
         input = &input[length..];
         has_portal |= tag == frontend::BIND && !first.is_empty();
         let reads = match tag {
             frontend::QUERY if !has_portal => reads::classify(first, names),
             frontend::PARSE => {
                 let reads = reads::classify(split_cstring(rest).0, names);
-                if reads == Reads::No {
+                if reads == ReadClass::PrimaryOnly {
                     return None;
                 }
                 parsed.insert(first, reads);
@@ -136,7 +136,8 @@ fn classify<'a>(
             frontend::BIND => match parsed.get(split_cstring(rest).0) {
                 Some(reads) => *reads,
                 None => {
-                    let statement = session.statements.get(significant(split_cstring(rest).0))?;
+                    let statement =
+                        session.statements.get(truncate_statement_name(split_cstring(rest).0))?;
                     let (reads, used) = statement.source.routing();
                     names.extend(used.iter().map(|name| Cow::Borrowed(&**name)));
                     *reads
@@ -150,17 +151,17 @@ fn classify<'a>(
         };
         match reads {
             _ if has_ended => return None,
-            Reads::Query => has_read = true,
-            Reads::Timed if !in_transaction => has_read = true,
-            Reads::Introspection if in_transaction => has_read = true,
-            Reads::Begin { read_committed }
+            ReadClass::Query => has_read = true,
+            ReadClass::TimeDependent if !in_transaction => has_read = true,
+            ReadClass::Introspection if in_transaction => has_read = true,
+            ReadClass::Begin { read_committed }
                 if !in_transaction
                     && !has_read
                     && (read_committed || session.isolation == Isolation::ReadCommitted) =>
             {
                 (in_transaction, has_read) = (true, true);
             }
-            Reads::End if in_transaction => has_ended = true,
+            ReadClass::EndTransaction if in_transaction => has_ended = true,
             _ => return None,
         }
         if tag == frontend::QUERY {
@@ -172,19 +173,19 @@ fn classify<'a>(
 /// Looks names up in the catalogs, and returns whether all are safe for a standby. The caller sets
 /// the deadline.
 pub(super) async fn check(
-    server: &mut Server,
-    group: &Group,
+    server: &mut PooledServer,
+    group: &PoolGroup,
     wanted: &Names,
 ) -> Result<bool, internal::Error> {
     let started = Instant::now();
     let mut names = wanted.clone();
     let refreshes = {
-        let verdicts = lock(&group.verdicts);
+        let cache = lock(&group.routing_cache);
         let after_ddl = group.last_ddl().is_some_and(|ddl| started < ddl + REFRESH_INTERVAL);
-        let refreshes =
-            !after_ddl && (!verdicts.are_current(group) || verdicts.is_fit.len() >= VERDICTS_MAX);
-        if refreshes && verdicts.is_fit.len() < VERDICTS_MAX {
-            names.extend(verdicts.is_fit.keys().cloned());
+        let refreshes = !after_ddl
+            && (!cache.is_current(group) || cache.is_standby_safe.len() >= CACHED_NAMES_MAX);
+        if refreshes && cache.is_standby_safe.len() < CACHED_NAMES_MAX {
+            names.extend(cache.is_standby_safe.keys().cloned());
         }
         refreshes
     };
@@ -201,21 +202,23 @@ pub(super) async fn check(
     array.push(b'}');
     let prepared = &mut server.backend.internal;
     let mut batch = begin_catalog_query(prepared);
-    let asked = batch.execute(prepared, Internal::StandbyCheck, PRIMARY_ONLY, &[&array]);
+    let result_index =
+        batch.execute(prepared, InternalStatement::StandbyCheck, PRIMARY_ONLY_QUERY, &[&array]);
     batch.commit(prepared);
     let results =
         internal::run(&mut server.wire, &mut server.backend, batch, &mut Vec::new()).await?;
-    let mut is_fit: BTreeMap<_, _> = names.into_iter().map(|name| (name, true)).collect();
-    is_fit.extend(results.rows(asked).iter().map(|row| (column(row, 0).into(), false)));
-    let are_fit = wanted.iter().all(|name| is_fit.get(name) == Some(&true));
-    let mut verdicts = lock(&group.verdicts);
+    let mut is_standby_safe: BTreeMap<_, _> = names.into_iter().map(|name| (name, true)).collect();
+    is_standby_safe
+        .extend(results.rows(result_index).iter().map(|row| (column(row, 0).into(), false)));
+    let all_safe = wanted.iter().all(|name| is_standby_safe.get(name) == Some(&true));
+    let mut cache = lock(&group.routing_cache);
     if refreshes {
         let expires = Instant::now() + REFRESH_INTERVAL.max(started.elapsed() * REFRESH_FACTOR);
-        *verdicts = Verdicts { is_fit, checked: Some((started, expires)) };
-    } else if verdicts.is_fit.len() < VERDICTS_MAX {
-        verdicts.is_fit.extend(is_fit);
+        *cache = RoutingCache { is_standby_safe, checked: Some((started, expires)) };
+    } else if cache.is_standby_safe.len() < CACHED_NAMES_MAX {
+        cache.is_standby_safe.extend(is_standby_safe);
     }
-    Ok(are_fit)
+    Ok(all_safe)
 }
 
 #[cfg(test)]

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::internal::Prepared;
-use super::parameters::{APPLICATION_NAME, Parameters};
-use super::statements::{Loaded, Statements};
-use crate::touch::Trace;
+use super::internal::PreparedSet;
+use super::parameters::{APPLICATION_NAME, ReportedParameters};
+use super::statements::{LoadedStatement, Statements};
+use crate::touch::SessionTracker;
 
 /// Whether a session can leave its server connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -42,21 +42,21 @@ impl Isolation {
 }
 
 /// Setting names and values, in the session's client encoding.
-pub(super) type Settings = Vec<(Vec<u8>, Vec<u8>)>;
+pub(super) type SettingValues = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// The state that follows a client from one server connection to the next.
 #[derive(Debug, Default)]
 pub(super) struct SessionState {
     pub(super) statements: Statements,
-    pub(super) trace: Trace,
+    pub(super) trace: SessionTracker,
     /// The reported parameters as the client knows them.
-    pub(super) parameters: Arc<Parameters>,
+    pub(super) parameters: Arc<ReportedParameters>,
     /// The `application_name` of the login, which `RESET` returns to.
     pub(super) login_application: Option<Vec<u8>>,
     /// The settings that were changed in the session and that the server lists.
-    pub(super) settings: Settings,
+    pub(super) settings: SettingValues,
     /// The custom settings that have a value.
-    pub(super) custom_settings: Settings,
+    pub(super) custom_settings: SettingValues,
     /// The role, if it differs from that of a new session.
     pub(super) role: Option<Vec<u8>>,
     pub(super) channels: Vec<Vec<u8>>,
@@ -71,7 +71,7 @@ pub(super) struct SessionState {
 
 impl SessionState {
     pub(super) fn new(
-        parameters: Arc<Parameters>,
+        parameters: Arc<ReportedParameters>,
         login_application: Option<Vec<u8>>,
         isolation: Isolation,
     ) -> Self {
@@ -92,10 +92,10 @@ impl SessionState {
 #[derive(Debug, Default)]
 pub(super) struct BackendState {
     /// The named statements of the backend's latest client.
-    pub(super) statements: BTreeMap<Box<[u8]>, Loaded>,
+    pub(super) statements: BTreeMap<Box<[u8]>, LoadedStatement>,
     /// The proxy's own statements.
-    pub(super) internal: Prepared,
-    pub(super) parameters: Parameters,
+    pub(super) internal: PreparedSet,
+    pub(super) parameters: ReportedParameters,
     /// Whether `parameters` may differ from what the client was told.
     pub(super) parameters_changed: bool,
     /// The client has changed settings that affect how constants are parsed, so cached function

@@ -9,12 +9,12 @@ use futures_util::task::AtomicWaker;
 use tokio::time::Instant;
 
 use super::allocator::{Pool, Pools};
-use super::server::Class;
+use super::server::ConnectionClass;
 
 /// Usage state of a slot's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum Usage {
+pub(super) enum SlotUsage {
     /// Being opened or used, or its client is expected back in a moment.
     Active,
     /// The client is between transactions. The allocator may reclaim the connection.
@@ -31,7 +31,7 @@ pub(super) enum Usage {
 
 /// The state of a slot. Clients change it at each transaction boundary, without the allocator's lock.
 #[derive(Debug)]
-pub(super) struct Status {
+pub(super) struct SlotStatus {
     pub(super) id: u64,
     pub(super) created: Instant,
     usage: AtomicU8,
@@ -42,15 +42,15 @@ pub(super) struct Status {
     /// The process ID in the cancel key of its client; 0 for none.
     pub(super) client: AtomicU32,
     /// The backend's process ID and the connection's class, once it is open.
-    pub(super) backend: OnceLock<(u32, Arc<Class>)>,
+    pub(super) backend: OnceLock<(u32, Arc<ConnectionClass>)>,
 }
 
-impl Status {
+impl SlotStatus {
     pub(super) fn new(id: u64) -> Self {
         Self {
             id,
             created: Instant::now(),
-            usage: AtomicU8::new(Usage::Active as u8),
+            usage: AtomicU8::new(SlotUsage::Active as u8),
             idle_since: AtomicU64::new(0),
             is_retired: AtomicBool::new(false),
             waker: AtomicWaker::new(),
@@ -59,17 +59,23 @@ impl Status {
         }
     }
 
-    pub(super) fn usage(&self) -> Usage {
-        [Usage::Active, Usage::Idle, Usage::Releasing, Usage::Closing, Usage::Pinned, Usage::Free]
-            [usize::from(self.usage.load(Ordering::SeqCst))]
+    pub(super) fn usage(&self) -> SlotUsage {
+        [
+            SlotUsage::Active,
+            SlotUsage::Idle,
+            SlotUsage::Releasing,
+            SlotUsage::Closing,
+            SlotUsage::Pinned,
+            SlotUsage::Free,
+        ][usize::from(self.usage.load(Ordering::SeqCst))]
     }
 
-    pub(super) fn set(&self, usage: Usage) {
+    pub(super) fn set(&self, usage: SlotUsage) {
         self.usage.store(usage as u8, Ordering::SeqCst);
     }
 
     /// Changes the usage if it is `from`, and returns whether it was.
-    pub(super) fn change(&self, from: Usage, to: Usage) -> bool {
+    pub(super) fn change(&self, from: SlotUsage, to: SlotUsage) -> bool {
         self.usage
             .compare_exchange(from as u8, to as u8, Ordering::SeqCst, Ordering::SeqCst)
             .is_ok()
@@ -86,7 +92,7 @@ impl Status {
 
     /// Asks an idle client to release the connection. Returns whether it was idle.
     pub(super) fn request_release(&self) -> bool {
-        let was_idle = self.change(Usage::Idle, Usage::Releasing);
+        let was_idle = self.change(SlotUsage::Idle, SlotUsage::Releasing);
         if was_idle {
             self.waker.wake();
         }
@@ -107,7 +113,7 @@ impl Status {
     /// when it must.
     pub(super) fn poll_release(&self, cx: &Context<'_>) -> bool {
         self.waker.register(cx.waker());
-        self.usage() == Usage::Releasing
+        self.usage() == SlotUsage::Releasing
     }
 }
 
@@ -116,7 +122,7 @@ impl Status {
 pub(super) struct Slot {
     pub(super) pools: Arc<Pools>,
     pub(super) pool: Arc<Pool>,
-    pub(super) status: Arc<Status>,
+    pub(super) status: Arc<SlotStatus>,
 }
 
 impl Drop for Slot {

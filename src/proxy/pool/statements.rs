@@ -12,33 +12,33 @@ use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::frontend;
 use quorate_pgwire::sql::{self, Lexer, NAME_MAX, Token, is_relative_time, split_cstring};
 
-use super::parameters::Parameters;
-use crate::reads::{self, Reads};
-use crate::state::literal;
-use crate::touch::Effect;
+use super::parameters::ReportedParameters;
+use crate::reads::{self, ReadClass};
+use crate::state::quote_literal;
+use crate::touch::StatementEffect;
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 /// The part of a statement name that the server distinguishes.
-pub(super) fn significant(name: &[u8]) -> &[u8] {
+pub(super) fn truncate_statement_name(name: &[u8]) -> &[u8] {
     &name[..name.len().min(NAME_MAX)]
 }
 
 /// The content of a Parse message.
 #[derive(Debug)]
-pub(super) struct Source {
+pub(super) struct StatementSource {
     /// The message body after the name: the text, and the declared parameter types.
     body: Box<[u8]>,
-    pub(super) effect: Effect,
+    pub(super) effect: StatementEffect,
     /// The statements that the text refers to.
-    pub(super) references: Vec<Reference>,
-    routing: OnceLock<(Reads, Vec<Box<[u8]>>)>,
-    constants: OnceLock<Constants>,
+    pub(super) references: Vec<StatementReference>,
+    routing: OnceLock<(ReadClass, Vec<Box<[u8]>>)>,
+    constants: OnceLock<ConstantKind>,
 }
 
 /// How the meaning of a statement depends on the moment at which it is parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Constants {
+enum ConstantKind {
     None,
     /// String constants, which are parsed according to the session's settings.
     Strings,
@@ -46,10 +46,10 @@ enum Constants {
     RelativeTime,
 }
 
-impl Source {
+impl StatementSource {
     pub(super) fn new(body: &[u8]) -> Self {
         let text = split_cstring(body).0;
-        let effect = Effect::of(text);
+        let effect = StatementEffect::from_text(text);
         let references = references(text, effect);
         Self {
             body: body.into(),
@@ -60,7 +60,7 @@ impl Source {
         }
     }
 
-    pub(super) fn is(&self, body: &[u8]) -> bool {
+    pub(super) fn has_body(&self, body: &[u8]) -> bool {
         *self.body == *body
     }
 
@@ -69,7 +69,7 @@ impl Source {
     }
 
     /// Whether a standby could run it, and the identifiers in it.
-    pub(super) fn routing(&self) -> &(Reads, Vec<Box<[u8]>>) {
+    pub(super) fn routing(&self) -> &(ReadClass, Vec<Box<[u8]>>) {
         self.routing.get_or_init(|| {
             let mut names = Vec::new();
             let reads = reads::classify(self.text(), &mut names);
@@ -77,13 +77,13 @@ impl Source {
         })
     }
 
-    fn constants(&self) -> Constants {
+    fn constants(&self) -> ConstantKind {
         let of = |token: Token<'_>| {
             let is_relative = is_relative_time(&token.string()?);
-            Some(if is_relative { Constants::RelativeTime } else { Constants::Strings })
+            Some(if is_relative { ConstantKind::RelativeTime } else { ConstantKind::Strings })
         };
-        let all = || sql::readings(self.text()).flatten().filter_map(of).max();
-        *self.constants.get_or_init(|| all().unwrap_or(Constants::None))
+        let all = || sql::lexers(self.text()).flatten().filter_map(of).max();
+        *self.constants.get_or_init(|| all().unwrap_or(ConstantKind::None))
     }
 
     /// Whether PostgreSQL insists that the result columns stay the same. It does not for utility statements.
@@ -95,7 +95,7 @@ impl Source {
 
 /// A use of prepared statements in SQL text.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Reference {
+pub(super) enum StatementReference {
     /// The statement is executed or described.
     Definition(Box<[u8]>),
     /// Only the name has to be taken: it is deallocated, or prepared a second time.
@@ -105,20 +105,20 @@ pub(super) enum Reference {
 }
 
 /// The prepared statements that a text refers to.
-pub(super) fn references(text: &[u8], effect: Effect) -> Vec<Reference> {
+pub(super) fn references(text: &[u8], effect: StatementEffect) -> Vec<StatementReference> {
     let mut found = Vec::new();
-    for lexer in effect.names_statements.then(|| sql::readings(text)).into_iter().flatten() {
+    for lexer in effect.names_statements.then(|| sql::lexers(text)).into_iter().flatten() {
         let mut previous: Option<Token<'_>> = None;
         for token in lexer {
             match (previous.replace(token), token.name()) {
                 (_, Some(name)) if *name == *b"pg_prepared_statements" => {
-                    found.push(Reference::All)
+                    found.push(StatementReference::All)
                 }
                 (Some(word), Some(name)) if word.is("execute") => {
-                    found.push(Reference::Definition(name.into()));
+                    found.push(StatementReference::Definition(name.into()));
                 }
                 (Some(word), Some(name)) if word.is_any(&["deallocate", "prepare"]) => {
-                    found.push(Reference::Name(name.into()));
+                    found.push(StatementReference::Name(name.into()));
                 }
                 _ => {}
             }
@@ -129,7 +129,7 @@ pub(super) fn references(text: &[u8], effect: Effect) -> Vec<Reference> {
 
 /// The server's description of a statement when it was first prepared.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Description {
+pub(super) struct StatementDescription {
     /// The body of ParameterDescription, which has the layout of the types in Parse.
     pub(super) parameter_types: Box<[u8]>,
     /// See [`result_columns`]; empty for NoData.
@@ -153,16 +153,16 @@ pub(super) fn result_columns(body: &[u8]) -> Box<[u8]> {
 pub(super) struct Statement {
     /// Distinguishes it from earlier statements of the same name.
     pub(super) id: u64,
-    pub(super) source: Arc<Source>,
-    pub(super) description: Option<Description>,
+    pub(super) source: Arc<StatementSource>,
+    pub(super) description: Option<StatementDescription>,
     /// The reported parameters at the time of its Parse.
-    parsed_under: Arc<Parameters>,
+    parsed_under: Arc<ReportedParameters>,
     /// `prepare_time`, if it was prepared by SQL.
     pub(super) prepare_time: Option<Vec<u8>>,
 }
 
 impl Statement {
-    pub(super) fn new(source: Arc<Source>, parsed_under: Arc<Parameters>) -> Self {
+    pub(super) fn new(source: Arc<StatementSource>, parsed_under: Arc<ReportedParameters>) -> Self {
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         Self { id, source, description: None, parsed_under, prepare_time: None }
     }
@@ -176,14 +176,17 @@ impl Statement {
 
     /// Returns two queries that apply the settings of the statement's first Parse and revert them,
     /// if that is necessary.
-    pub(super) fn settings_swap(&self, current: Option<&Parameters>) -> Option<[String; 2]> {
+    pub(super) fn settings_swap(
+        &self,
+        current: Option<&ReportedParameters>,
+    ) -> Option<[String; 2]> {
         let (mut apply, mut revert) = (Vec::new(), Vec::new());
-        let has_strings = self.source.constants() != Constants::None;
+        let has_strings = self.source.constants() != ConstantKind::None;
         for (name, value) in self.parsed_under.affecting_constants(current).filter(|_| has_strings)
         {
             // The server keeps the current value: it does not report a change before the end of the batch.
             let (saved, value) =
-                (format!("quorate.saved_{name}"), literal(&String::from_utf8_lossy(value)));
+                (format!("quorate.saved_{name}"), quote_literal(&String::from_utf8_lossy(value)));
             let set =
                 |name: &str, value: &str| format!("pg_catalog.set_config('{name}', {value}, true)");
             let get = |name: &str| format!("pg_catalog.current_setting('{name}')");
@@ -202,14 +205,14 @@ impl Statement {
 }
 
 /// A name, and the statement that it had before.
-type Change = (Box<[u8]>, Option<Statement>);
+type UndoEntry = (Box<[u8]>, Option<Statement>);
 
 /// The statements of a client by name. The unnamed statement has the empty name.
 #[derive(Debug, Default)]
 pub(super) struct Statements {
     by_name: BTreeMap<Box<[u8]>, Statement>,
     /// Undo log of the changes since [`Self::checkpoint`].
-    undo: Option<Vec<Change>>,
+    undo: Option<Vec<UndoEntry>>,
 }
 
 impl Statements {
@@ -260,13 +263,13 @@ impl Statements {
         self.by_name
             .iter()
             .filter(|(name, _)| !name.is_empty())
-            .any(|(_, statement)| statement.source.constants() == Constants::RelativeTime)
+            .any(|(_, statement)| statement.source.constants() == ConstantKind::RelativeTime)
     }
 }
 
 /// The kind of statement that a server connection has under one of its client's statement names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Loaded {
+pub(super) enum LoadedStatement {
     /// The statement with this [`Statement::id`].
     Statement(u64),
     /// An empty statement that only occupies the name. Unlike the real one, it can always be prepared.
@@ -277,21 +280,25 @@ pub(super) enum Loaded {
 mod tests {
     use super::*;
 
-    fn statement(text: &str, parameters: &Arc<Parameters>) -> Option<Statement> {
-        let source = Source::new(format!("{text}\0\0\0").as_bytes());
+    fn statement(text: &str, parameters: &Arc<ReportedParameters>) -> Option<Statement> {
+        let source = StatementSource::new(format!("{text}\0\0\0").as_bytes());
         Some(Statement::new(Arc::new(source), parameters.clone()))
     }
 
     #[test]
     fn references_are_found_outside_strings_and_comments() {
         let text = b"EXPLAIN EXECUTE A(1); /* execute b */ DEALLOCATE \"C\"; SELECT 'execute d'";
-        let expected = [Reference::Definition(b"a"[..].into()), Reference::Name(b"C"[..].into())];
-        assert_eq!(references(text, Effect::of(text)), expected);
+        let expected = [
+            StatementReference::Definition(b"a"[..].into()),
+            StatementReference::Name(b"C"[..].into()),
+        ];
+        assert_eq!(references(text, StatementEffect::from_text(text)), expected);
     }
 
     #[test]
     fn only_constants_tie_a_statement_to_its_settings() {
-        let (before, mut after) = (Arc::new(Parameters::default()), Parameters::default());
+        let (before, mut after) =
+            (Arc::new(ReportedParameters::default()), ReportedParameters::default());
         after.set("TimeZone", b"Asia/Tokyo");
         let swaps = |text, current| {
             statement(text, &before).and_then(|s| s.settings_swap(Some(current))).is_some()

@@ -1,9 +1,9 @@
 //! Fuzzing entry point that runs a pooled client's protocol exchange without sockets. See
 //! [`crate::trial`].
 
-use super::exchange::{Exchange, Stop};
+use super::exchange::{Exchange, SendStop};
 use super::session_state::{BackendState, SessionState};
-pub(crate) use super::startup::Startup;
+pub(crate) use super::startup::PooledStartup;
 use quorate_pgwire::frames;
 
 /// Returns the bytes that a client receives for `input`, which both sides deliver in chunks of the
@@ -11,7 +11,7 @@ use quorate_pgwire::frames;
 /// batch. `None` if the input violates the protocol.
 pub(crate) fn exchange<S: FnMut(&[u8]) -> Vec<u8>>(
     mut input: &[u8],
-    piece: usize,
+    chunk_size: usize,
     moves: bool,
     connect: impl Fn() -> S,
 ) -> Option<Vec<u8>> {
@@ -24,16 +24,17 @@ pub(crate) fn exchange<S: FnMut(&[u8]) -> Vec<u8>>(
             exchange.send(&requests, (&mut session, &mut backend), moves, &mut sent).ok()?;
         requests.drain(..consumed);
         let mut answers = Vec::new();
-        while let Some((_, length)) =
-            frames::head(&sent).expect("messages").filter(|(_, length)| *length <= sent.len())
+        while let Some((_, length)) = frames::parse_header(&sent)
+            .expect("messages")
+            .filter(|(_, length)| *length <= sent.len())
         {
             answers.extend(server(&sent.drain(..length).collect::<Vec<_>>()));
         }
         assert!(
-            stop != Stop::NeedsReplies || !answers.is_empty(),
+            stop != SendStop::NeedsReplies || !answers.is_empty(),
             "it waits for replies that never come"
         );
-        for part in answers.chunks(piece) {
+        for part in answers.chunks(chunk_size) {
             replies.extend_from_slice(part);
             let states = (&mut session, &mut backend);
             let consumed = exchange.receive(&replies, states, (&[], |_, _| ()), &mut received);
@@ -41,17 +42,17 @@ pub(crate) fn exchange<S: FnMut(&[u8]) -> Vec<u8>>(
         }
         assert!(replies.is_empty(), "half a reply is left");
         // A placeholder may have been deallocated, which only an inspection would show.
-        if moves && exchange.is_settled() && !session.trace.is_touched {
+        if moves && exchange.is_settled() && !session.trace.is_dirty {
             (server, backend, exchange) = (connect(), BackendState::default(), Exchange::default());
         }
         match stop {
-            Stop::NeedsReplies => {}
-            Stop::NeedsInput if !input.is_empty() => {
-                let (part, rest) = input.split_at(piece.min(input.len()));
+            SendStop::NeedsReplies => {}
+            SendStop::NeedsInput if !input.is_empty() => {
+                let (part, rest) = input.split_at(chunk_size.min(input.len()));
                 requests.extend_from_slice(part);
                 input = rest;
             }
-            Stop::NeedsInput | Stop::Terminate => return Some(received),
+            SendStop::NeedsInput | SendStop::Terminate => return Some(received),
         }
     }
 }

@@ -7,11 +7,11 @@ use std::{fs, io};
 
 use quorate_domain::ControlState;
 use quorate_domain::generation::Generation;
-use quorate_domain::level::Level;
+use quorate_domain::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
-use super::sealed::{self, BYTES_MAX, SealError};
-pub use quorate_domain::nodes::Controller;
+use super::sealed::{self, BYTES_MAX, EnvelopeError};
+pub use quorate_domain::nodes::ControllerInfo;
 use quorate_types::WallMillis;
 
 const KIND: &str = "snapshot";
@@ -19,7 +19,7 @@ const KIND: &str = "snapshot";
 /// The committed state and its origin. Contains the whole cluster configuration and its history,
 /// including any secrets in parameters or HBA options, so it is stored like a secret.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Saved {
+pub struct SavedSnapshot {
     /// Name of the control plane.
     pub control_plane: String,
     pub generation: Generation,
@@ -34,7 +34,7 @@ pub struct Saved {
     pub term: u64,
     /// Raft log index of the last included entry.
     pub index: u64,
-    pub controllers: Vec<Controller>,
+    pub controllers: Vec<ControllerInfo>,
     pub state: ControlState,
 }
 
@@ -44,27 +44,27 @@ pub enum FileError {
     Io { path: PathBuf, source: io::Error },
     /// The file's content is invalid.
     #[error("{path}: {source}")]
-    Content { path: PathBuf, source: SealError },
+    Content { path: PathBuf, source: EnvelopeError },
 }
 
-impl Saved {
+impl SavedSnapshot {
     /// Returns the file content.
-    pub fn encode(&self) -> Result<Vec<u8>, SealError> {
+    pub fn encode(&self) -> Result<Vec<u8>, EnvelopeError> {
         let first = self.state.level.is_first();
-        let version = if first { sealed::VERSION } else { sealed::VERSION_OF_LEVELS };
-        sealed::seal((KIND, version), self)
+        let version = if first { sealed::VERSION } else { sealed::VERSION_WITH_LEVELS };
+        sealed::encode((KIND, version), self)
     }
 
     /// Parses file content. Rejects a state of an unsupported feature level.
-    pub fn decode(bytes: &[u8]) -> Result<Self, SealError> {
-        let saved: Self = sealed::unseal(KIND, bytes)?;
-        let (level, known) = (saved.state.level, Level::KNOWN);
+    pub fn decode(bytes: &[u8]) -> Result<Self, EnvelopeError> {
+        let saved: Self = sealed::decode(KIND, bytes)?;
+        let (level, known) = (saved.state.level, FeatureLevel::KNOWN);
         if level > known {
-            let why = format!(
+            let reason = format!(
                 "its state uses features of level {level}, and this version knows those up to level \
                  {known}: use the version that wrote it, or a newer one"
             );
-            return Err(SealError::Content(why));
+            return Err(EnvelopeError::Content(reason));
         }
         Ok(saved)
     }

@@ -7,20 +7,20 @@ use std::sync::Arc;
 use nix::fcntl::Flock;
 use nix::unistd::{Uid, User, geteuid};
 use quorate_raft::kv::{self, KvEngine};
-use quorate_raft::offline::{self, Contents, OfflineError};
+use quorate_raft::offline::{self, OfflineError, StoreContents};
 
 use super::lock::{LockError, lock};
 use crate::kv_rocks::KvRocks;
 
 /// A locked data directory and its Raft store.
-pub struct Place {
+pub struct OfflineStore {
     data_dir: PathBuf,
     engine: Arc<dyn KvEngine>,
     _lock: Flock<File>,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum PlaceError {
+pub enum OfflineStoreError {
     /// `hanode` is running, or the lock cannot be taken.
     #[error(transparent)]
     Lock(#[from] LockError),
@@ -33,12 +33,12 @@ pub enum PlaceError {
         "{0} holds a Raft store already: a state is never restored over one. Use `hactl recover` to \
          go on from it, or move its raft directory away"
     )]
-    Used(PathBuf),
+    StoreExists(PathBuf),
     #[error(
         "{path} belongs to user {owner}, and this runs as {me}: hanode could not use what would be \
          written"
     )]
-    User { path: PathBuf, owner: String, me: String },
+    WrongUser { path: PathBuf, owner: String, me: String },
     /// A directory cannot be created or inspected.
     #[error("{path}: {source}")]
     Path { path: PathBuf, source: std::io::Error },
@@ -46,7 +46,7 @@ pub enum PlaceError {
     Store(#[from] OfflineError),
 }
 
-impl From<kv::Error> for PlaceError {
+impl From<kv::Error> for OfflineStoreError {
     fn from(error: kv::Error) -> Self {
         Self::Store(error.into())
     }
@@ -54,9 +54,9 @@ impl From<kv::Error> for PlaceError {
 
 /// Checks that the current user owns `path`. Files created by another user, such as root, would
 /// lock the daemon out of its store.
-fn expect_owner(path: &Path) -> Result<(), PlaceError> {
+fn check_owner(path: &Path) -> Result<(), OfflineStoreError> {
     use std::os::unix::fs::MetadataExt as _;
-    let failed = |source| PlaceError::Path { path: path.to_owned(), source };
+    let failed = |source| OfflineStoreError::Path { path: path.to_owned(), source };
     let owner = Uid::from_raw(std::fs::metadata(path).map_err(failed)?.uid());
     let me = geteuid();
     if owner == me {
@@ -66,40 +66,40 @@ fn expect_owner(path: &Path) -> Result<(), PlaceError> {
         Ok(Some(user)) => user.name,
         _ => format!("#{uid}"),
     };
-    Err(PlaceError::User { path: path.to_owned(), owner: name(owner), me: name(me) })
+    Err(OfflineStoreError::WrongUser { path: path.to_owned(), owner: name(owner), me: name(me) })
 }
 
-impl Place {
+impl OfflineStore {
     /// Locks the data directory of a controller, and opens its store.
-    pub fn open(data_dir: &Path) -> Result<Self, PlaceError> {
+    pub fn open(data_dir: &Path) -> Result<Self, OfflineStoreError> {
         let raft = data_dir.join("raft");
         // Opening would create a store if none exists.
         if !raft.join("CURRENT").exists() {
-            return Err(PlaceError::NoStore(data_dir.to_owned()));
+            return Err(OfflineStoreError::NoStore(data_dir.to_owned()));
         }
-        expect_owner(data_dir)?;
+        check_owner(data_dir)?;
         let lock = lock(data_dir)?;
         let engine = Arc::new(KvRocks::open(&raft)?);
         Ok(Self { data_dir: data_dir.to_owned(), engine, _lock: lock })
     }
 
     /// Creates a store. Fails if the directory already has a used one.
-    pub fn create(data_dir: &Path) -> Result<Self, PlaceError> {
+    pub fn create(data_dir: &Path) -> Result<Self, OfflineStoreError> {
         use std::os::unix::fs::DirBuilderExt as _;
         let make = |path: &Path, mode: u32| {
-            let made = std::fs::DirBuilder::new().recursive(true).mode(mode).create(path);
-            made.map_err(|source| PlaceError::Path { path: path.to_owned(), source })
+            let created = std::fs::DirBuilder::new().recursive(true).mode(mode).create(path);
+            created.map_err(|source| OfflineStoreError::Path { path: path.to_owned(), source })
         };
         // The last ancestor of a relative path is empty and means the working directory.
-        let there = data_dir.ancestors().find(|dir| dir.exists());
-        expect_owner(there.unwrap_or(Path::new(".")))?;
+        let existing = data_dir.ancestors().find(|dir| dir.exists());
+        check_owner(existing.unwrap_or(Path::new(".")))?;
         make(data_dir, 0o755)?;
         let lock = lock(data_dir)?;
         let raft = data_dir.join("raft");
         make(&raft, 0o700)?;
         let engine = Arc::new(KvRocks::open(&raft)?);
         if offline::is_used(&*engine)? {
-            return Err(PlaceError::Used(data_dir.to_owned()));
+            return Err(OfflineStoreError::StoreExists(data_dir.to_owned()));
         }
         Ok(Self { data_dir: data_dir.to_owned(), engine, _lock: lock })
     }
@@ -113,7 +113,7 @@ impl Place {
     }
 
     /// Reads the whole store.
-    pub fn read(&self) -> Result<Contents, PlaceError> {
+    pub fn read(&self) -> Result<StoreContents, OfflineStoreError> {
         Ok(offline::read(&self.engine)?)
     }
 }

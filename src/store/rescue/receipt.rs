@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use quorate_domain::generation::Generation;
-use quorate_raft::identity::Beneficiary;
-use quorate_raft::offline::Contents;
+use quorate_raft::identity::RecoveringController;
+use quorate_raft::offline::StoreContents;
 use quorate_raft::wire::StoreId;
 use quorate_types::WallMillis;
 use serde::{Deserialize, Serialize};
 
-use super::recover::Refusal;
-use super::sealed::{self, SealError};
+use super::recover::RecoveryRefusal;
+use super::sealed::{self, EnvelopeError};
 
 const KIND: &str = "receipt";
 
@@ -33,20 +33,25 @@ pub struct Receipt {
     /// The only controller for whose recovery the receipt is valid. `None` in receipts from older
     /// versions.
     #[serde(default)]
-    pub beneficiary: Option<Beneficiary>,
+    pub beneficiary: Option<RecoveringController>,
     /// When the store was retired, by that machine's wall clock.
     pub at: WallMillis,
 }
 
 impl Receipt {
     /// Looks up the voter `name` as the controller for whose recovery this store is to be retired.
-    pub fn beneficiary(contents: &Contents, name: &str) -> Result<Beneficiary, Refusal> {
+    pub fn beneficiary(
+        contents: &StoreContents,
+        name: &str,
+    ) -> Result<RecoveringController, RecoveryRefusal> {
         let voters: BTreeSet<u64> = contents.voters.iter().flatten().copied().collect();
         let others = || contents.nodes.iter().filter(|(id, _)| voters.contains(id));
         match others().find(|(_, peer)| peer.name == name) {
-            Some((id, _)) if *id == contents.node_id => Err(Refusal::Itself(name.to_owned())),
-            Some((id, peer)) => Ok(Beneficiary { id: *id, name: peer.name.clone() }),
-            None => Err(Refusal::UnknownNode {
+            Some((id, _)) if *id == contents.node_id => {
+                Err(RecoveryRefusal::Itself(name.to_owned()))
+            }
+            Some((id, peer)) => Ok(RecoveringController { id: *id, name: peer.name.clone() }),
+            None => Err(RecoveryRefusal::UnknownNode {
                 name: name.to_owned(),
                 known: others().map(|(_, peer)| peer.name.clone()).collect(),
             }),
@@ -54,7 +59,11 @@ impl Receipt {
     }
 
     /// Creates the receipt of a store that is retired for `beneficiary`.
-    pub fn of(contents: &Contents, beneficiary: Beneficiary, at: WallMillis) -> Self {
+    pub fn new(
+        contents: &StoreContents,
+        beneficiary: RecoveringController,
+        at: WallMillis,
+    ) -> Self {
         let peer = contents.nodes.get(&contents.node_id);
         Self {
             control_plane: contents.control_plane.clone(),
@@ -69,11 +78,11 @@ impl Receipt {
         }
     }
 
-    pub fn encode(&self) -> Result<Vec<u8>, SealError> {
-        sealed::seal((KIND, sealed::VERSION), self)
+    pub fn encode(&self) -> Result<Vec<u8>, EnvelopeError> {
+        sealed::encode((KIND, sealed::VERSION), self)
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Self, SealError> {
-        sealed::unseal(KIND, bytes)
+    pub fn decode(bytes: &[u8]) -> Result<Self, EnvelopeError> {
+        sealed::decode(KIND, bytes)
     }
 }

@@ -9,12 +9,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_domain::generation::Generation;
-use quorate_domain::rescue::{self, Recovery, Source};
+use quorate_domain::rescue::{self, Recovery, RecoverySource};
 use quorate_domain::rule;
 use quorate_domain::rule::Rule;
 use quorate_raft::Peer;
-use quorate_raft::identity::Ended;
-use quorate_raft::offline::{Beginning, Contents};
+use quorate_raft::identity::EndOfService;
+use quorate_raft::offline::{NewGeneration, StoreContents};
 use quorate_types::WallMillis;
 
 use super::generation_after;
@@ -22,7 +22,7 @@ use super::receipt::Receipt;
 
 /// The operator's assertions for a recovery.
 #[derive(Debug, Clone, Default)]
-pub struct Statement {
+pub struct OperatorStatement {
     /// Receipts of retired controllers.
     pub receipts: Vec<Receipt>,
     /// Names of nodes whose machines are permanently off.
@@ -37,7 +37,7 @@ pub struct Statement {
 
 /// Why a recovery was refused. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum RecoveryRefusal {
     #[error(
         "this store is of generation {own}, and generation {by} of the control plane exists: it was \
          recovered elsewhere already"
@@ -57,13 +57,13 @@ pub enum Refusal {
     NotAVoter(String),
     #[error("no node is named {name}; nodes are {}", .known.join(", "))]
     UnknownNode { name: String, known: Vec<String> },
-    #[error("id {id} cannot be that of {name}: it is that of {of}, and no id is used twice")]
+    #[error("id {id} cannot be that of {name}: it is that of {holder}, and no id is used twice")]
     IdTaken {
         id: u64,
         /// The node that was to get the ID.
         name: String,
         /// The node that has or had the ID.
-        of: String,
+        holder: String,
     },
     /// This node cannot be declared lost.
     #[error("{0} is this node")]
@@ -82,8 +82,8 @@ pub enum Refusal {
     )]
     Unaccounted(Vec<String>),
     /// A receipt is not valid for this recovery.
-    #[error("the receipt of {node} does not count: {why}")]
-    Receipt { node: String, why: String },
+    #[error("the receipt of {node} does not count: {reason}")]
+    Receipt { node: String, reason: String },
     /// Another node's Raft log is more up to date.
     #[error(
         "the log of {node} ends at entry {} of term {}, this one at entry {} of term {}: recover on \
@@ -99,47 +99,55 @@ pub enum Refusal {
     },
 }
 
-impl Refusal {
+impl RecoveryRefusal {
     /// Returns the rule that was violated.
     pub fn rule(&self) -> Rule {
         match self {
-            Refusal::Superseded { .. } => rule!("recovery.newest-generation"),
-            Refusal::Removed { .. } => rule!("recovery.removed"),
-            Refusal::NotAVoter(_) => rule!("recovery.voter"),
-            Refusal::UnknownNode { .. } | Refusal::Itself(_) | Refusal::Twice(_) => {
+            RecoveryRefusal::Superseded { .. } => rule!("recovery.newest-generation"),
+            RecoveryRefusal::Removed { .. } => rule!("recovery.removed"),
+            RecoveryRefusal::NotAVoter(_) => rule!("recovery.voter"),
+            RecoveryRefusal::UnknownNode { .. }
+            | RecoveryRefusal::Itself(_)
+            | RecoveryRefusal::Twice(_) => {
                 rule!("recovery.statement")
             }
-            Refusal::Above { .. } => rule!("recovery.above"),
-            Refusal::IdTaken { .. } => rule!("recovery.id"),
-            Refusal::Unaccounted(_) => rule!("recovery.all-controllers"),
-            Refusal::Receipt { .. } => rule!("recovery.receipt"),
-            Refusal::Behind { .. } => rule!("recovery.longest-log"),
+            RecoveryRefusal::Above { .. } => rule!("recovery.above"),
+            RecoveryRefusal::IdTaken { .. } => rule!("recovery.id"),
+            RecoveryRefusal::Unaccounted(_) => rule!("recovery.all-controllers"),
+            RecoveryRefusal::Receipt { .. } => rule!("recovery.receipt"),
+            RecoveryRefusal::Behind { .. } => rule!("recovery.longest-log"),
         }
     }
 }
 
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct RecoveryPlan {
     /// The record added to the cluster histories.
     pub recovery: Recovery,
     /// The new contents of the store.
-    pub beginning: Beginning,
+    pub new_generation: NewGeneration,
 }
 
 /// Validates and plans a recovery from this store.
-pub fn plan(contents: &Contents, statement: &Statement) -> Result<Plan, Refusal> {
-    if let Some(Ended::Superseded { by }) = contents.ended {
-        return Err(Refusal::Superseded { own: contents.generation, by });
+pub fn plan(
+    contents: &StoreContents,
+    statement: &OperatorStatement,
+) -> Result<RecoveryPlan, RecoveryRefusal> {
+    if let Some(EndOfService::Superseded { by }) = contents.ended {
+        return Err(RecoveryRefusal::Superseded { own: contents.generation, by });
     }
     let name = |id: &u64| contents.nodes.get(id).map_or_else(|| id.to_string(), |p| p.name.clone());
     let own_name = name(&contents.node_id);
     if contents.removed {
         let others = contents.nodes.keys().filter(|id| **id != contents.node_id);
-        return Err(Refusal::Removed { node: own_name, others: others.map(name).collect() });
+        return Err(RecoveryRefusal::Removed {
+            node: own_name,
+            others: others.map(name).collect(),
+        });
     }
     let voters: BTreeSet<u64> = contents.voters.iter().flatten().copied().collect();
     if !voters.contains(&contents.node_id) {
-        return Err(Refusal::NotAVoter(own_name));
+        return Err(RecoveryRefusal::NotAVoter(own_name));
     }
     let mut retired = BTreeMap::new();
     for receipt in &statement.receipts {
@@ -152,34 +160,37 @@ pub fn plan(contents: &Contents, statement: &Statement) -> Result<Plan, Refusal>
     let lost: BTreeSet<&String> = statement.lost.iter().collect();
     for node in &lost {
         if **node == own_name {
-            return Err(Refusal::Itself(own_name));
+            return Err(RecoveryRefusal::Itself(own_name));
         }
         if !known.contains(*node) {
             let known = known.into_iter().collect();
-            return Err(Refusal::UnknownNode { name: (*node).clone(), known });
+            return Err(RecoveryRefusal::UnknownNode { name: (*node).clone(), known });
         }
         if retired.keys().any(|id| name(id) == **node) {
-            return Err(Refusal::Twice((*node).clone()));
+            return Err(RecoveryRefusal::Twice((*node).clone()));
         }
     }
-    let spoken_for =
+    let accounted_for =
         |id: &u64| *id == contents.node_id || retired.contains_key(id) || lost.contains(&name(id));
-    let silent: Vec<String> = voters.iter().filter(|id| !spoken_for(id)).map(name).collect();
-    if !silent.is_empty() {
-        return Err(Refusal::Unaccounted(silent));
+    let unaccounted: Vec<String> =
+        voters.iter().filter(|id| !accounted_for(id)).map(name).collect();
+    if !unaccounted.is_empty() {
+        return Err(RecoveryRefusal::Unaccounted(unaccounted));
     }
     // A receipt commits its store to this recovery, whereas a lost node's contents are unknown. A
     // store that is retired for another node counts only there. So at most one recovery is proven:
     // two majorities would overlap in a store that serves both.
     let free = contents.ended.is_none();
-    let held = |id: &u64| (*id == contents.node_id && free) || retired.contains_key(id);
-    let proven =
-        contents.voters.iter().all(|set| 2 * set.iter().filter(|id| held(id)).count() > set.len());
+    let counts = |id: &u64| (*id == contents.node_id && free) || retired.contains_key(id);
+    let proven = contents
+        .voters
+        .iter()
+        .all(|set| 2 * set.iter().filter(|id| counts(id)).count() > set.len());
     let terms = retired.values().map(|r| r.vote_term.max(r.last.0));
     let term = terms.fold(contents.vote_term.max(contents.last.0), u64::max) + 1;
     let recovery = Recovery {
         generation: generation_after(contents.generation, statement.at),
-        source: Source::Survivor,
+        source: RecoverySource::Survivor,
         node: own_name,
         by: statement.by.clone(),
         at: statement.at,
@@ -191,9 +202,15 @@ pub fn plan(contents: &Contents, statement: &Statement) -> Result<Plan, Refusal>
     let mut state = contents.state.clone();
     rescue::recover(&mut state, &recovery);
     let peer: Peer = contents.nodes.get(&contents.node_id).cloned().unwrap_or_default();
-    state.nodes.next_id = state.nodes.free_id(contents.nodes.keys().copied());
-    state.nodes.begin_anew(contents.node_id, &peer.name, &peer.address, statement.at, proven);
-    let beginning = Beginning {
+    state.nodes.next_id = state.nodes.next_free_id(contents.nodes.keys().copied());
+    state.nodes.start_new_generation(
+        contents.node_id,
+        &peer.name,
+        &peer.address,
+        statement.at,
+        proven,
+    );
+    let new_generation = NewGeneration {
         node_id: contents.node_id,
         peer,
         control_plane: contents.control_plane.clone(),
@@ -202,15 +219,16 @@ pub fn plan(contents: &Contents, statement: &Statement) -> Result<Plan, Refusal>
         at: (term, contents.last.1 + 1),
         state,
     };
-    Ok(Plan { recovery, beginning })
+    Ok(RecoveryPlan { recovery, new_generation })
 }
 
 fn check_receipt(
-    contents: &Contents,
+    contents: &StoreContents,
     voters: &BTreeSet<u64>,
     receipt: &Receipt,
-) -> Result<(), Refusal> {
-    let refused = |why: String| Err(Refusal::Receipt { node: receipt.node.clone(), why });
+) -> Result<(), RecoveryRefusal> {
+    let refused =
+        |reason: String| Err(RecoveryRefusal::Receipt { node: receipt.node.clone(), reason });
     if receipt.control_plane != contents.control_plane {
         return refused(format!("it is of control plane {:?}", receipt.control_plane));
     }
@@ -244,7 +262,7 @@ fn check_receipt(
         return refused("it is of another store than the one that voted in this group".to_owned());
     }
     if receipt.last > contents.last {
-        return Err(Refusal::Behind {
+        return Err(RecoveryRefusal::Behind {
             node: receipt.node.clone(),
             theirs: receipt.last,
             own: contents.last,

@@ -6,44 +6,47 @@
 use std::collections::BTreeSet;
 
 use quorate_domain::generation::Generation;
-use quorate_domain::rescue::{self, Recovery, Source};
+use quorate_domain::rescue::{self, Recovery, RecoverySource};
 use quorate_raft::Peer;
-use quorate_raft::offline::Beginning;
+use quorate_raft::offline::NewGeneration;
 use quorate_raft::wire::StoreId;
 
-use super::file::{Controller, Saved};
+use super::file::{ControllerInfo, SavedSnapshot};
 use super::generation_after;
-use super::recover::{Plan, Refusal, Statement};
+use super::recover::{OperatorStatement, RecoveryPlan, RecoveryRefusal};
 
 /// Tolerated clock skew, in seconds.
-const DAY_S: u64 = 24 * 60 * 60;
+const CLOCK_SKEW_MAX_SECS: u64 = 24 * 60 * 60;
 
 /// Validates and plans a restore of `saved` on the controller `node`. `store` is a new store ID.
 /// The old store of `node` needs no statement, because a state is restored only where no store
 /// exists.
 pub fn plan(
-    saved: &Saved,
-    node: &Controller,
+    saved: &SavedSnapshot,
+    node: &ControllerInfo,
     store: StoreId,
-    statement: &Statement,
+    statement: &OperatorStatement,
     above: Generation,
-) -> Result<Plan, Refusal> {
+) -> Result<RecoveryPlan, RecoveryRefusal> {
     let now = statement.at.0 / 1000;
     // A typo would use up the generation numbers that later recoveries need.
-    if above.0 > now.saturating_add(DAY_S) {
-        return Err(Refusal::Above { above, now });
+    if above.0 > now.saturating_add(CLOCK_SKEW_MAX_SECS) {
+        return Err(RecoveryRefusal::Above { above, now });
     }
     let voter = saved.controllers.iter().find(|c| c.id == node.id && c.name != node.name);
     let voter = voter.map(|c| format!("node {}", c.name));
-    if let Some(of) = voter.or_else(|| saved.state.nodes.id_taken(node.id, &node.name)) {
-        return Err(Refusal::IdTaken { id: node.id, name: node.name.clone(), of });
+    if let Some(holder) =
+        voter.or_else(|| saved.state.nodes.conflicting_id_owner(node.id, &node.name))
+    {
+        return Err(RecoveryRefusal::IdTaken { id: node.id, name: node.name.clone(), holder });
     }
     let members = saved.state.clusters.values().flat_map(|c| c.members.values());
     let mut known: BTreeSet<String> = members.map(|m| m.node.to_string()).collect();
     known.extend(saved.controllers.iter().map(|c| c.name.clone()));
     let mut retired = BTreeSet::new();
     for receipt in &statement.receipts {
-        let refused = |why: String| Err(Refusal::Receipt { node: receipt.node.clone(), why });
+        let refused =
+            |reason: String| Err(RecoveryRefusal::Receipt { node: receipt.node.clone(), reason });
         if receipt.control_plane != saved.control_plane {
             return refused(format!("it is of control plane {:?}", receipt.control_plane));
         }
@@ -59,21 +62,21 @@ pub fn plan(
     for name in &lost {
         if !known.contains(*name) {
             let known = known.into_iter().collect();
-            return Err(Refusal::UnknownNode { name: (*name).clone(), known });
+            return Err(RecoveryRefusal::UnknownNode { name: (*name).clone(), known });
         }
         if **name == node.name {
-            return Err(Refusal::Itself(node.name.clone()));
+            return Err(RecoveryRefusal::Itself(node.name.clone()));
         }
         if retired.contains(*name) {
-            return Err(Refusal::Twice((*name).clone()));
+            return Err(RecoveryRefusal::Twice((*name).clone()));
         }
     }
-    let spoken_for =
+    let accounted_for =
         |name: &String| *name == node.name || retired.contains(name) || lost.contains(name);
-    let silent: Vec<String> =
-        saved.controllers.iter().map(|c| c.name.clone()).filter(|n| !spoken_for(n)).collect();
-    if !silent.is_empty() {
-        return Err(Refusal::Unaccounted(silent));
+    let unaccounted: Vec<String> =
+        saved.controllers.iter().map(|c| c.name.clone()).filter(|n| !accounted_for(n)).collect();
+    if !unaccounted.is_empty() {
+        return Err(RecoveryRefusal::Unaccounted(unaccounted));
     }
     let receipts = &statement.receipts;
     let newest = receipts.iter().map(|r| r.generation).fold(saved.generation, Generation::max);
@@ -82,7 +85,7 @@ pub fn plan(
     let index = receipts.iter().map(|r| r.last.1).fold(saved.index, u64::max) + 1;
     let recovery = Recovery {
         generation: generation_after(newest.max(above), statement.at),
-        source: Source::Snapshot,
+        source: RecoverySource::Snapshot,
         node: node.name.clone(),
         by: statement.by.clone(),
         at: statement.at,
@@ -93,9 +96,9 @@ pub fn plan(
     };
     let mut state = saved.state.clone();
     rescue::recover(&mut state, &recovery);
-    state.nodes.next_id = state.nodes.free_id(saved.controllers.iter().map(|c| c.id));
-    state.nodes.begin_anew(node.id, &node.name, &node.address, statement.at, false);
-    let beginning = Beginning {
+    state.nodes.next_id = state.nodes.next_free_id(saved.controllers.iter().map(|c| c.id));
+    state.nodes.start_new_generation(node.id, &node.name, &node.address, statement.at, false);
+    let new_generation = NewGeneration {
         node_id: node.id,
         peer: Peer { name: node.name.clone(), address: node.address.clone() },
         control_plane: saved.control_plane.clone(),
@@ -104,5 +107,5 @@ pub fn plan(
         at: (term, index),
         state,
     };
-    Ok(Plan { recovery, beginning })
+    Ok(RecoveryPlan { recovery, new_generation })
 }

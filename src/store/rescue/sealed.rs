@@ -12,18 +12,18 @@ use sha2::{Digest, Sha256};
 pub(super) const VERSION: u32 = 1;
 /// Format version for a state above the first feature level. Versions that predate feature levels
 /// reject it, instead of silently dropping unknown fields.
-pub(super) const VERSION_OF_LEVELS: u32 = 2;
+pub(super) const VERSION_WITH_LEVELS: u32 = 2;
 /// Maximum size of an envelope, in bytes.
 pub(super) const BYTES_MAX: u64 = 256 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SealError {
+pub enum EnvelopeError {
     #[error("it is no {kind} of a control plane: its first line is not `quorate-{kind} ...`")]
     Kind {
         /// The expected kind.
         kind: &'static str,
     },
-    #[error("it is of version {got}, and this program reads up to {VERSION_OF_LEVELS}")]
+    #[error("it is of version {got}, and this program reads up to {VERSION_WITH_LEVELS}")]
     Version { got: String },
     #[error("it is damaged or cut off: its checksum does not match")]
     Damaged,
@@ -37,12 +37,12 @@ fn digest(body: &[u8]) -> String {
 }
 
 /// Serializes `value` in an envelope of this kind and version.
-pub(super) fn seal<T: Serialize>(
+pub(super) fn encode<T: Serialize>(
     (kind, version): (&str, u32),
     value: &T,
-) -> Result<Vec<u8>, SealError> {
+) -> Result<Vec<u8>, EnvelopeError> {
     let mut body =
-        serde_json::to_vec_pretty(value).map_err(|e| SealError::Content(e.to_string()))?;
+        serde_json::to_vec_pretty(value).map_err(|e| EnvelopeError::Content(e.to_string()))?;
     body.push(b'\n');
     let mut text = format!("quorate-{kind} {version} sha256={}\n", digest(&body)).into_bytes();
     text.append(&mut body);
@@ -50,20 +50,23 @@ pub(super) fn seal<T: Serialize>(
 }
 
 /// Verifies an envelope of this kind and deserializes its content.
-pub(super) fn unseal<T: DeserializeOwned>(kind: &'static str, text: &[u8]) -> Result<T, SealError> {
-    let end = text.iter().position(|b| *b == b'\n').ok_or(SealError::Kind { kind })?;
+pub(super) fn decode<T: DeserializeOwned>(
+    kind: &'static str,
+    text: &[u8],
+) -> Result<T, EnvelopeError> {
+    let end = text.iter().position(|b| *b == b'\n').ok_or(EnvelopeError::Kind { kind })?;
     let (head, body) = text.split_at(end + 1);
     let head = String::from_utf8_lossy(head);
     let mut words = head.split_ascii_whitespace();
     if words.next() != Some(&format!("quorate-{kind}")) {
-        return Err(SealError::Kind { kind });
+        return Err(EnvelopeError::Kind { kind });
     }
     match words.next() {
-        Some(word) if [VERSION, VERSION_OF_LEVELS].iter().any(|v| word == v.to_string()) => {}
-        other => return Err(SealError::Version { got: other.unwrap_or("-").to_owned() }),
+        Some(word) if [VERSION, VERSION_WITH_LEVELS].iter().any(|v| word == v.to_string()) => {}
+        other => return Err(EnvelopeError::Version { got: other.unwrap_or("-").to_owned() }),
     }
     if words.next() != Some(&format!("sha256={}", digest(body))) {
-        return Err(SealError::Damaged);
+        return Err(EnvelopeError::Damaged);
     }
-    serde_json::from_slice(body).map_err(|e| SealError::Content(e.to_string()))
+    serde_json::from_slice(body).map_err(|e| EnvelopeError::Content(e.to_string()))
 }

@@ -3,21 +3,21 @@
 use std::sync::Arc;
 
 use quorate_domain::generation::Generation;
-use quorate_domain::level::Level;
-use quorate_domain::nodes::{Node, Removed};
+use quorate_domain::level::FeatureLevel;
+use quorate_domain::nodes::{RaftMember, RemovedNode};
 use quorate_raft::Peer;
-use quorate_raft::identity::{Beneficiary, Ended};
+use quorate_raft::identity::{EndOfService, RecoveringController};
 use quorate_raft::kv::KvEngine;
 use quorate_raft::kv_mem::KvMem;
-use quorate_raft::offline::{self, Beginning, Contents};
+use quorate_raft::offline::{self, NewGeneration, StoreContents};
 use quorate_raft::wire::StoreId;
 use quorate_types::WallMillis;
 
-use super::file::{Controller, Saved};
-use super::place::{Place, PlaceError};
+use super::file::{ControllerInfo, SavedSnapshot};
+use super::place::{OfflineStore, OfflineStoreError};
 use super::receipt::Receipt;
-use super::recover::{Refusal, Statement, plan};
-use super::{SealError, generation_after, restore};
+use super::recover::{OperatorStatement, RecoveryRefusal, plan};
+use super::{EnvelopeError, generation_after, restore};
 
 const AT: WallMillis = WallMillis(1_700_000_000_000);
 
@@ -25,13 +25,13 @@ fn peer(id: u64) -> Peer {
     Peer { name: format!("n{id}"), address: format!("h{id}:1") }
 }
 
-fn for_node(id: u64) -> Beneficiary {
-    Beneficiary { id, name: format!("n{id}") }
+fn for_node(id: u64) -> RecoveringController {
+    RecoveringController { id, name: format!("n{id}") }
 }
 
 /// Returns the store contents of controller 1 of three.
-fn contents(last: (u64, u64)) -> Contents {
-    Contents {
+fn contents(last: (u64, u64)) -> StoreContents {
+    StoreContents {
         node_id: 1,
         control_plane: "cp".to_owned(),
         store: StoreId::from_bytes([1; 16]),
@@ -61,28 +61,28 @@ fn receipt(id: u8, last: (u64, u64)) -> Receipt {
     }
 }
 
-fn says(receipts: Vec<Receipt>, lost: &[&str]) -> Statement {
+fn statement(receipts: Vec<Receipt>, lost: &[&str]) -> OperatorStatement {
     let lost = lost.iter().map(|n| (*n).to_owned()).collect();
-    Statement { receipts, lost, members_complete: false, by: "me".to_owned(), at: AT }
+    OperatorStatement { receipts, lost, members_complete: false, by: "me".to_owned(), at: AT }
 }
 
 #[test]
 fn every_other_controller_is_accounted_for() {
     let own = contents((3, 10));
-    let rule = |s: &Statement| plan(&own, s).unwrap_err().rule().name;
-    assert_eq!(rule(&says(vec![], &["n2"])), "recovery.all-controllers");
-    assert_eq!(rule(&says(vec![], &["n2", "n1"])), "recovery.statement");
-    assert_eq!(rule(&says(vec![], &["n2", "nx"])), "recovery.statement");
-    assert_eq!(rule(&says(vec![receipt(2, (3, 9))], &["n2", "n3"])), "recovery.statement");
-    let stated = plan(&own, &says(vec![], &["n2", "n3"])).unwrap();
+    let rule = |s: &OperatorStatement| plan(&own, s).unwrap_err().rule().name;
+    assert_eq!(rule(&statement(vec![], &["n2"])), "recovery.all-controllers");
+    assert_eq!(rule(&statement(vec![], &["n2", "n1"])), "recovery.statement");
+    assert_eq!(rule(&statement(vec![], &["n2", "nx"])), "recovery.statement");
+    assert_eq!(rule(&statement(vec![receipt(2, (3, 9))], &["n2", "n3"])), "recovery.statement");
+    let stated = plan(&own, &statement(vec![], &["n2", "n3"])).unwrap();
     assert!(!stated.recovery.proven);
-    assert_eq!(stated.beginning.at, (4, 11));
-    assert_eq!(stated.beginning.state.nodes.next_id, 1004, "ids that it does not know of");
+    assert_eq!(stated.new_generation.at, (4, 11));
+    assert_eq!(stated.new_generation.state.nodes.next_id, 1004, "ids that it does not know of");
     assert_eq!(stated.recovery.generation, Generation(AT.0 / 1000));
-    let proven = plan(&own, &says(vec![receipt(2, (3, 10))], &["n3"])).unwrap();
+    let proven = plan(&own, &statement(vec![receipt(2, (3, 10))], &["n3"])).unwrap();
     assert!(proven.recovery.proven, "two of three are bound");
-    assert_eq!(proven.beginning.state.nodes.next_id, 4);
-    assert_eq!(proven.beginning.at, (5, 11), "no term that was voted in comes back");
+    assert_eq!(proven.new_generation.state.nodes.next_id, 4);
+    assert_eq!(proven.new_generation.at, (5, 11), "no term that was voted in comes back");
 }
 
 #[test]
@@ -91,21 +91,21 @@ fn both_halves_of_a_joint_membership_need_a_majority() {
     own.voters = vec![[1, 2, 3].into(), [3, 4, 5].into()];
     own.nodes.extend([(4, peer(4)), (5, peer(5))]);
     let receipts = vec![receipt(2, (3, 9)), receipt(4, (3, 9))];
-    let half = plan(&own, &says(receipts.clone(), &["n3", "n5"])).unwrap();
+    let half = plan(&own, &statement(receipts.clone(), &["n3", "n5"])).unwrap();
     assert!(!half.recovery.proven);
     let both = [receipts, vec![receipt(5, (3, 9))]].concat();
-    assert!(plan(&own, &says(both, &["n3"])).unwrap().recovery.proven);
+    assert!(plan(&own, &statement(both, &["n3"])).unwrap().recovery.proven);
 }
 
 #[test]
-fn the_longest_log_wins_and_strange_receipts_do_not_count() {
+fn longest_log_wins_and_foreign_receipts_are_rejected() {
     let own = contents((3, 10));
     for longer in [(3, 11), (4, 2)] {
-        let refused = plan(&own, &says(vec![receipt(2, longer)], &["n3"])).unwrap_err();
-        let Refusal::Behind { node, .. } = &refused else { panic!("{refused}") };
+        let refused = plan(&own, &statement(vec![receipt(2, longer)], &["n3"])).unwrap_err();
+        let RecoveryRefusal::Behind { node, .. } = &refused else { panic!("{refused}") };
         assert_eq!(node, "n2");
     }
-    let strange: [fn(&mut Receipt); 7] = [
+    let mutations: [fn(&mut Receipt); 7] = [
         |r| r.beneficiary = Some(for_node(3)),
         |r| r.beneficiary = None,
         |r| r.control_plane = "other".to_owned(),
@@ -114,19 +114,19 @@ fn the_longest_log_wins_and_strange_receipts_do_not_count() {
         |r| r.id = 1,
         |r| r.store = StoreId::from_bytes([9; 16]),
     ];
-    for change in strange {
+    for change in mutations {
         let mut receipt = receipt(2, (3, 9));
         change(&mut receipt);
-        let refused = plan(&own, &says(vec![receipt], &["n3"])).unwrap_err();
+        let refused = plan(&own, &statement(vec![receipt], &["n3"])).unwrap_err();
         assert_eq!(refused.rule().name, "recovery.receipt");
     }
 }
 
 #[test]
-fn an_old_generation_recovers_nothing() {
+fn superseded_store_cannot_recover() {
     let mut own = contents((3, 10));
-    own.ended = Some(quorate_raft::identity::Ended::Superseded { by: Generation(5) });
-    let refused = plan(&own, &says(vec![], &["n2", "n3"])).unwrap_err();
+    own.ended = Some(quorate_raft::identity::EndOfService::Superseded { by: Generation(5) });
+    let refused = plan(&own, &statement(vec![], &["n2", "n3"])).unwrap_err();
     assert_eq!(refused.rule().name, "recovery.newest-generation");
 }
 
@@ -134,11 +134,11 @@ fn an_old_generation_recovers_nothing() {
 fn at_most_one_recovery_of_a_generation_is_proven() {
     let own = contents((3, 10));
     let serves_one = receipt(3, (3, 10));
-    assert!(plan(&own, &says(vec![serves_one.clone()], &["n2"])).unwrap().recovery.proven);
+    assert!(plan(&own, &statement(vec![serves_one.clone()], &["n2"])).unwrap().recovery.proven);
     // The second controller is only partitioned, and has the same receipt.
     let mut second = contents((3, 10));
     (second.node_id, second.store) = (2, StoreId::from_bytes([2; 16]));
-    let refused = plan(&second, &says(vec![serves_one], &["n1"])).unwrap_err();
+    let refused = plan(&second, &statement(vec![serves_one], &["n1"])).unwrap_err();
     assert_eq!(refused.rule().name, "recovery.receipt");
     // A store that is retired for another node may recover on the operator's statement, but the
     // recovery is not proven.
@@ -146,11 +146,12 @@ fn at_most_one_recovery_of_a_generation_is_proven() {
     (third.node_id, third.store) = (3, StoreId::from_bytes([3; 16]));
     let mut of_two = receipt(2, (3, 10));
     of_two.beneficiary = Some(for_node(3));
-    let judged = |third: &Contents| plan(third, &says(vec![of_two.clone()], &["n1"])).unwrap();
-    assert!(judged(&third).recovery.proven);
-    for ended in [Ended::Retired, Ended::RetiredFor(for_node(1))] {
+    let planned =
+        |third: &StoreContents| plan(third, &statement(vec![of_two.clone()], &["n1"])).unwrap();
+    assert!(planned(&third).recovery.proven);
+    for ended in [EndOfService::Retired, EndOfService::RetiredFor(for_node(1))] {
         third.ended = Some(ended);
-        assert!(!judged(&third).recovery.proven);
+        assert!(!planned(&third).recovery.proven);
     }
 }
 
@@ -163,9 +164,9 @@ fn a_store_is_retired_for_another_voter() {
 }
 
 #[test]
-fn a_node_that_its_group_has_removed_recovers_nothing() {
-    let own = Contents { removed: true, ..contents((3, 10)) };
-    let refused = plan(&own, &says(vec![receipt(2, (3, 9))], &["n3"])).unwrap_err();
+fn removed_node_cannot_recover() {
+    let own = StoreContents { removed: true, ..contents((3, 10)) };
+    let refused = plan(&own, &statement(vec![receipt(2, (3, 9))], &["n3"])).unwrap_err();
     assert_eq!(refused.rule().name, "recovery.removed");
     assert!(refused.to_string().contains("n2, n3"), "{refused}");
 }
@@ -179,8 +180,8 @@ fn generations_only_grow_and_two_recoveries_differ() {
 }
 
 #[test]
-fn damage_of_a_file_is_noticed() {
-    let mut saved = Saved {
+fn file_corruption_is_detected() {
+    let mut saved = SavedSnapshot {
         control_plane: "cp".to_owned(),
         generation: Generation(1),
         node: "n1".to_owned(),
@@ -188,39 +189,43 @@ fn damage_of_a_file_is_noticed() {
         at: AT,
         term: 3,
         index: 10,
-        controllers: vec![Controller { id: 1, name: "n1".to_owned(), address: "h1:1".to_owned() }],
+        controllers: vec![ControllerInfo {
+            id: 1,
+            name: "n1".to_owned(),
+            address: "h1:1".to_owned(),
+        }],
         state: Default::default(),
     };
     let bytes = saved.encode().unwrap();
-    assert_eq!(Saved::decode(&bytes).unwrap(), saved);
+    assert_eq!(SavedSnapshot::decode(&bytes).unwrap(), saved);
     for cut in 0..bytes.len() {
-        assert!(Saved::decode(&bytes[..cut]).is_err(), "{cut}");
+        assert!(SavedSnapshot::decode(&bytes[..cut]).is_err(), "{cut}");
     }
     for at in 0..bytes.len() {
         let mut bad = bytes.clone();
         bad[at] ^= 1;
-        assert!(Saved::decode(&bad).is_err(), "{at}");
+        assert!(SavedSnapshot::decode(&bad).is_err(), "{at}");
     }
-    assert!(matches!(Receipt::decode(&bytes), Err(SealError::Kind { .. })));
+    assert!(matches!(Receipt::decode(&bytes), Err(EnvelopeError::Kind { .. })));
     let receipt = receipt(2, (3, 9));
     assert_eq!(Receipt::decode(&receipt.encode().unwrap()).unwrap(), receipt);
     // Older versions read only version 1, and would drop unknown fields of a state.
     assert!(bytes.starts_with(b"quorate-snapshot 1 "));
-    saved.state.level = Level::SECOND;
+    saved.state.level = FeatureLevel::SECOND;
     let bytes = saved.encode().unwrap();
     assert!(bytes.starts_with(b"quorate-snapshot 2 "));
-    assert_eq!(Saved::decode(&bytes).unwrap(), saved);
+    assert_eq!(SavedSnapshot::decode(&bytes).unwrap(), saved);
 }
 
 #[test]
 fn a_restored_state_is_in_doubt_and_above_everything_known() {
     let names = ["n1", "n2", "n3"];
-    let controller = |(i, name): (usize, &&str)| Controller {
+    let controller = |(i, name): (usize, &&str)| ControllerInfo {
         id: i as u64 + 1,
         name: (*name).to_owned(),
         address: format!("{name}:1"),
     };
-    let saved = Saved {
+    let saved = SavedSnapshot {
         control_plane: "cp".to_owned(),
         generation: Generation(3),
         node: "n2".to_owned(),
@@ -233,41 +238,43 @@ fn a_restored_state_is_in_doubt_and_above_everything_known() {
     };
     let store = StoreId::from_bytes([5; 16]);
     let node = saved.controllers[0].clone();
-    let restore = |s: &Statement, above| restore::plan(&saved, &node, store.clone(), s, above);
-    let refused = restore(&says(vec![], &["n2"]), Generation(0)).unwrap_err();
-    assert_eq!(refused, Refusal::Unaccounted(vec!["n3".to_owned()]));
-    let plan = restore(&says(vec![], &["n2", "n3"]), Generation(1_700_086_400)).unwrap();
+    let restore =
+        |s: &OperatorStatement, above| restore::plan(&saved, &node, store.clone(), s, above);
+    let refused = restore(&statement(vec![], &["n2"]), Generation(0)).unwrap_err();
+    assert_eq!(refused, RecoveryRefusal::Unaccounted(vec!["n3".to_owned()]));
+    let plan = restore(&statement(vec![], &["n2", "n3"]), Generation(1_700_086_400)).unwrap();
     assert!(!plan.recovery.proven);
     assert_eq!(plan.recovery.generation, Generation(1_700_086_401));
-    assert_eq!((plan.beginning.at, plan.beginning.node_id), ((8, 100), 1));
-    let refused = restore(&says(vec![], &["n2", "n3"]), Generation(1_700_086_401)).unwrap_err();
+    assert_eq!((plan.new_generation.at, plan.new_generation.node_id), ((8, 100), 1));
+    let refused =
+        restore(&statement(vec![], &["n2", "n3"]), Generation(1_700_086_401)).unwrap_err();
     assert_eq!(refused.rule().name, "recovery.above");
 
     // No ID that the snapshot knows of is reused.
     let mut saved = saved.clone();
-    let node = |id| Node { name: format!("n{id}"), address: format!("n{id}:1"), voter: true };
+    let node = |id| RaftMember { name: format!("n{id}"), address: format!("n{id}:1"), voter: true };
     saved.state.nodes.members = (1..=3).map(|id| (id, node(id))).collect();
     saved.state.nodes.removed =
-        [(5, Removed { name: "n5".to_owned(), at: AT })].into_iter().collect();
+        [(5, RemovedNode { name: "n5".to_owned(), at: AT })].into_iter().collect();
     saved.state.nodes.next_id = 7;
-    let lost = says(vec![], &["n2", "n3"]);
+    let lost = statement(vec![], &["n2", "n3"]);
     let restore = |id, name: &str| {
-        let node = Controller { id, name: name.to_owned(), address: "n1:1".to_owned() };
+        let node = ControllerInfo { id, name: name.to_owned(), address: "n1:1".to_owned() };
         restore::plan(&saved, &node, store.clone(), &lost, Generation(0))
     };
     for (id, name) in [(2, "n1"), (5, "n1"), (5, "n5"), (6, "n1")] {
         assert_eq!(restore(id, name).unwrap_err().rule().name, "recovery.id", "{id} {name}");
     }
-    assert_eq!(restore(1, "n1").unwrap().beginning.state.nodes.next_id, 1007);
-    assert_eq!(restore(9, "n1").unwrap().beginning.state.nodes.next_id, 1010);
+    assert_eq!(restore(1, "n1").unwrap().new_generation.state.nodes.next_id, 1007);
+    assert_eq!(restore(9, "n1").unwrap().new_generation.state.nodes.next_id, 1010);
 }
 
 #[test]
-fn a_store_is_begun_read_and_retired() {
+fn store_is_initialized_read_and_retired() {
     let engine: Arc<dyn KvEngine> = Arc::new(KvMem::new());
     assert!(offline::read(&engine).is_err());
     assert!(!offline::is_used(&*engine).unwrap());
-    let beginning = Beginning {
+    let beginning = NewGeneration {
         node_id: 4,
         peer: peer(4),
         control_plane: "cp".to_owned(),
@@ -276,7 +283,7 @@ fn a_store_is_begun_read_and_retired() {
         at: (5, 41),
         state: Default::default(),
     };
-    offline::begin(&*engine, &beginning).unwrap();
+    offline::begin_generation(&*engine, &beginning).unwrap();
     let read = offline::read(&engine).unwrap();
     assert_eq!(
         (read.node_id, read.generation, read.last, read.vote_term),
@@ -286,28 +293,28 @@ fn a_store_is_begun_read_and_retired() {
     assert_eq!(read.nodes, [(4, peer(4))].into());
     assert!(read.ended.is_none());
     // A store that predates generations.
-    let old = Beginning { generation: Generation::NONE, ..beginning };
-    offline::begin(&*engine, &old).unwrap();
+    let old = NewGeneration { generation: Generation::NONE, ..beginning };
+    offline::begin_generation(&*engine, &old).unwrap();
     assert_eq!(offline::read(&engine).unwrap().generation, Generation::FIRST);
     offline::retire(&*engine, &for_node(1)).unwrap();
     offline::retire(&*engine, &for_node(1)).unwrap();
     assert!(offline::retire(&*engine, &for_node(2)).is_err(), "it serves one recovery");
-    assert_eq!(offline::read(&engine).unwrap().ended, Some(Ended::RetiredFor(for_node(1))));
+    assert_eq!(offline::read(&engine).unwrap().ended, Some(EndOfService::RetiredFor(for_node(1))));
 }
 
 #[test]
-fn a_directory_of_another_user_is_left_alone() {
+fn directory_of_another_user_is_rejected() {
     if !nix::unistd::geteuid().is_root() {
         quorate_testkit::skip!("changing the owner of a directory needs root");
     }
     let dir = tempfile::tempdir().unwrap();
-    drop(Place::create(&dir.path().join("data/dir")).unwrap());
+    drop(OfflineStore::create(&dir.path().join("data/dir")).unwrap());
     std::os::unix::fs::chown(dir.path(), Some(1), None).unwrap();
     let other = dir.path().join("other/dir");
-    assert!(matches!(Place::create(&other), Err(PlaceError::User { .. })));
+    assert!(matches!(OfflineStore::create(&other), Err(OfflineStoreError::WrongUser { .. })));
     assert!(!dir.path().join("other").exists(), "nothing is made");
     let data_dir = dir.path().join("data/dir");
-    drop(Place::open(&data_dir));
+    drop(OfflineStore::open(&data_dir));
     std::os::unix::fs::chown(&data_dir, Some(1), None).unwrap();
-    assert!(matches!(Place::open(&data_dir), Err(PlaceError::User { .. })));
+    assert!(matches!(OfflineStore::open(&data_dir), Err(OfflineStoreError::WrongUser { .. })));
 }

@@ -8,12 +8,12 @@ use std::panic::AssertUnwindSafe;
 
 use futures_util::FutureExt as _;
 use quorate_backup::check::{self, Options};
-use quorate_backup::keep::{self, Catalog, Place, RestorePlan};
-use quorate_backup::log::{DamageStop, Gatherer, Piece, Shipper, Source, now};
+use quorate_backup::keep::{self, Catalog, OpenRepository, RestorePlan};
+use quorate_backup::log::{DamageStop, WalChunk, WalFetcher, WalSource, WalUploader, now};
 use quorate_backup::restore::WallMicros;
-use quorate_backup::trial::{self, Selection, Trial, Verification};
+use quorate_backup::trial::{self, RepositorySelection, TestRestoreRecord, Verification};
 use quorate_backup::{Error, retention};
-use quorate_domain::backup::Coverage;
+use quorate_domain::backup::BackupCoverage;
 use quorate_postgres::os_user::OsUser;
 use quorate_postgres::wal::Segment;
 use quorate_types::Lsn;
@@ -27,73 +27,84 @@ const REPOSITORIES: [&str; 2] = ["north", "south"];
 
 /// The time and LSN just after a commit.
 #[derive(Debug, Clone, Copy)]
-struct Point {
+struct CommitPoint {
     time: WallMicros,
     lsn: Lsn,
 }
 
 /// A small cluster that is archived into two directories.
-struct Cluster {
+struct ArchivedCluster {
     /// The server of each timeline. Their `pg_wal` directories are the reference.
     servers: Vec<Postgres>,
     /// In memory if possible: repositories and restores sync every file.
     dir: tempfile::TempDir,
-    place: Place,
-    shipper: Shipper,
+    repository: OpenRepository,
+    uploader: WalUploader,
     printed_key: String,
     prefix: String,
 }
 
-fn open_sites(dir: &Path) -> Sites {
-    let address = |name| text(&dir.join(name)).to_owned();
-    let place = |name| quorate_backup::Place { address: address(name), ..Default::default() };
-    Sites::open(&REPOSITORIES.map(place), 1).unwrap()
+fn open_repositories(dir: &Path) -> Repositories {
+    let address = |name| path_str(&dir.join(name)).to_owned();
+    let config =
+        |name| quorate_backup::RepositoryConfig { address: address(name), ..Default::default() };
+    Repositories::open(&REPOSITORIES.map(config), 1).unwrap()
 }
 
-fn flushed(server: &Postgres) -> Lsn {
-    server.ask("SELECT pg_current_wal_flush_lsn()").parse().unwrap()
+fn flush_lsn(server: &Postgres) -> Lsn {
+    server.psql("SELECT pg_current_wal_flush_lsn()").parse().unwrap()
 }
 
-async fn shipper(place: &Place, server: &Postgres, timeline: usize) -> Shipper {
-    let source = Source {
+async fn start_uploader(
+    repository: &OpenRepository,
+    server: &Postgres,
+    timeline: usize,
+) -> WalUploader {
+    let source = WalSource {
         wal: server.data.join("pg_wal"),
         segment_bytes: SEGMENT,
         user: OsUser::current().unwrap(),
     };
-    let (sites, seal, timeline) = (place.sites.clone(), place.seal.clone(), timeline as u32);
-    Shipper::begin(sites, seal, source, Timeline(timeline), flushed(server)).await.unwrap()
+    let (repositories, cipher, timeline) =
+        (repository.repositories.clone(), repository.cipher.clone(), timeline as u32);
+    WalUploader::start(repositories, cipher, source, Timeline(timeline), flush_lsn(server))
+        .await
+        .unwrap()
 }
 
-impl Cluster {
+impl ArchivedCluster {
     async fn start() -> Self {
         let root = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").unwrap();
         fs::set_permissions(root.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))
             .unwrap();
-        let data = directory(root.path().join("data"));
-        directory(root.path().join("archive"));
+        let data = create_server_dir(root.path().join("data"));
+        create_server_dir(root.path().join("archive"));
         let options = ["-U", "postgres", "-A", "trust", "--no-sync", "-k", "--wal-segsize=1"];
-        run("initdb", &[&["-D", text(&data)], &options[..]].concat());
+        run("initdb", &[&["-D", path_str(&data)], &options[..]].concat());
         let settings = "wal_keep_size = 128MB\nautovacuum = off\n";
         fs::write(data.join("postgresql.auto.conf"), settings).unwrap();
         let server = Postgres::start(data, Arc::new(root));
         // Without the templates a backup has a third of the files.
-        server.ask("UPDATE pg_database SET datistemplate = false; CREATE TABLE t (id int)");
-        server.ask("DROP DATABASE template0");
-        server.ask("DROP DATABASE template1");
+        server.psql("UPDATE pg_database SET datistemplate = false; CREATE TABLE t (id int)");
+        server.psql("DROP DATABASE template0");
+        server.psql("DROP DATABASE template1");
 
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         for name in REPOSITORIES {
             fs::create_dir(dir.path().join(name)).unwrap();
         }
-        let place = keep::place(&away::member(&server), &open_sites(dir.path())).await.unwrap();
-        let system = server.ask("SELECT system_identifier FROM pg_control_system()");
+        let repository =
+            keep::open_repository(&away::member(&server), &open_repositories(dir.path()))
+                .await
+                .unwrap();
+        let system = server.psql("SELECT system_identifier FROM pg_control_system()");
         Self {
-            shipper: shipper(&place, &server, 1).await,
-            printed_key: place.keys.export(&place.sites).await.unwrap(),
+            uploader: start_uploader(&repository, &server, 1).await,
+            printed_key: repository.keys.export(&repository.repositories).await.unwrap(),
             prefix: format!("main/{system}"),
             servers: vec![server],
             dir,
-            place,
+            repository,
         }
     }
 
@@ -101,51 +112,66 @@ impl Cluster {
         self.servers.last().unwrap()
     }
 
-    async fn ship(&mut self) -> Lsn {
-        let end = flushed(self.primary());
-        while self.shipper.until() < end {
-            self.shipper.ship(end).await.unwrap();
+    async fn upload_wal(&mut self) -> Lsn {
+        let end = flush_lsn(self.primary());
+        while self.uploader.archived_lsn() < end {
+            self.uploader.upload_next(end).await.unwrap();
         }
         end
     }
 
-    async fn commit(&mut self) -> Point {
-        self.primary().ask("INSERT INTO t SELECT generate_series(1, 200)");
-        let time = self.primary().ask("SELECT (extract(epoch FROM clock_timestamp()) * 1e6)::int8");
+    async fn commit(&mut self) -> CommitPoint {
+        self.primary().psql("INSERT INTO t SELECT generate_series(1, 200)");
+        let time =
+            self.primary().psql("SELECT (extract(epoch FROM clock_timestamp()) * 1e6)::int8");
         // Upload times are in milliseconds, and must not round to before this point.
         tokio::time::sleep(Duration::from_millis(2)).await;
-        Point { time: WallMicros(time.parse().unwrap()), lsn: self.ship().await }
+        CommitPoint { time: WallMicros(time.parse().unwrap()), lsn: self.upload_wal().await }
     }
 
-    async fn back_up(&mut self) -> Summary {
-        let (server, Place { sites, seal, .. }) = (self.primary(), &self.place);
-        let taken =
-            base::take(&backup(server), server.client().await, sites, seal, &Arc::default()).await;
-        self.ship().await;
-        taken.unwrap()
+    async fn back_up(&mut self) -> BackupSummary {
+        let (server, OpenRepository { repositories: sites, cipher, .. }) =
+            (self.primary(), &self.repository);
+        let summary = base::take_backup(
+            &backup_job(server),
+            server.client().await,
+            sites,
+            cipher,
+            &Arc::default(),
+        )
+        .await;
+        self.upload_wal().await;
+        summary.unwrap()
     }
 
     /// Recovers to a time on the first timeline, as `restore --in-place` does.
-    async fn go_back(&mut self, from: &Summary, to: Point) {
+    async fn restore_in_place(&mut self, from: &BackupSummary, to: CommitPoint) {
         let (old, timeline) = (self.primary(), self.servers.len() + 1);
-        archive(old);
-        let mut job = back(old, from, old.root.path().join(format!("timeline{timeline}")));
-        job.recovery.as_mut().unwrap().target = Target::time(to.time);
-        restore::restore(&job, &self.place.sites, &self.place.seal, &Arc::default()).await.unwrap();
+        wait_for_archiver(old);
+        let mut job = restore_job(old, from, old.root.path().join(format!("timeline{timeline}")));
+        job.recovery.as_mut().unwrap().target = RecoveryTarget::time(to.time);
+        restore::restore(
+            &job,
+            &self.repository.repositories,
+            &self.repository.cipher,
+            &Arc::default(),
+        )
+        .await
+        .unwrap();
         let server = Postgres::start(job.data, Arc::clone(&old.root));
-        let begun = std::time::Instant::now();
-        while server.ask("SELECT pg_is_in_recovery()") != "f" {
-            assert!(begun.elapsed() < SOON, "it is still in recovery");
+        let started = std::time::Instant::now();
+        while server.psql("SELECT pg_is_in_recovery()") != "f" {
+            assert!(started.elapsed() < WAIT_TIMEOUT, "it is still in recovery");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        self.shipper = shipper(&self.place, &server, timeline).await;
+        self.uploader = start_uploader(&self.repository, &server, timeline).await;
         self.servers.push(server);
     }
 
     /// Opens the repositories as a host without a node does.
-    async fn open(&self) -> Result<Place, Error> {
-        let sites = open_sites(self.dir.path()).below(&self.prefix);
-        Place::read(&sites, Some(&self.printed_key), &[]).await
+    async fn open(&self) -> Result<OpenRepository, Error> {
+        let repositories = open_repositories(self.dir.path()).with_prefix(&self.prefix);
+        OpenRepository::read(&repositories, Some(&self.printed_key), &[]).await
     }
 
     fn path(&self, repository: usize, object: &str) -> PathBuf {
@@ -153,47 +179,62 @@ impl Cluster {
     }
 
     /// Runs a test restore as far as it goes without PostgreSQL, and records it.
-    async fn test_restore(&self, place: &Place) -> Option<trial::Source> {
-        let backups = base::Backups::read(&place.sites, &place.seal).await.unwrap().readable;
-        let (began, reach) = (now(), place.reach().await.unwrap()?);
-        let backup = restore::choose(&backups, &reach, &Target::Latest).ok()?.backup;
-        let (options, progress) = (options(place), Progress::default());
-        let source =
-            trial::Source::check(place, (backup, &reach), Selection::All, options, &progress);
+    async fn test_restore(&self, repository: &OpenRepository) -> Option<trial::TestRestoreSource> {
+        let backups = base::BackupList::read(&repository.repositories, &repository.cipher)
+            .await
+            .unwrap()
+            .readable;
+        let (started, wal_range) = (now(), repository.latest_wal_range().await.unwrap()?);
+        let backup =
+            restore::select_backup(&backups, &wal_range, &RecoveryTarget::Latest).ok()?.backup;
+        let (options, progress) = (options(repository), Progress::default());
+        let source = trial::TestRestoreSource::check(
+            repository,
+            (backup, &wal_range),
+            RepositorySelection::All,
+            options,
+            &progress,
+        );
         let source = source.await.unwrap();
-        let trial = Trial {
+        let record = TestRestoreRecord {
             backup: backup.id.clone(),
             member: "a".to_owned(),
-            began,
+            began: started,
             ended: now(),
-            until: (reach.timeline(), reach.to),
+            until: (wal_range.timeline(), wal_range.to),
             checked: Vec::new(),
             damage: source.damage.clone(),
-            repositories: place.sites.names(),
+            repositories: repository.repositories.names(),
             verified_repositories: source.complete.clone(),
             skipped: None,
         };
-        trial.create(&place.sites, &place.seal).await.unwrap();
+        record.create(&repository.repositories, &repository.cipher).await.unwrap();
         Some(source)
     }
 
     /// Requests the WAL as a recovery does, compares it with the servers' own, and returns its end.
-    async fn replay(&self, place: &Place, plan: &RestorePlan, stop: &DamageStop) -> Lsn {
+    async fn replay(
+        &self,
+        repository: &OpenRepository,
+        plan: &RestorePlan,
+        stop: &DamageStop,
+    ) -> Lsn {
         let spool = tempfile::tempdir_in(self.dir.path()).unwrap();
-        let (sites, seal, timeline) =
-            (place.sites.clone(), place.seal.clone(), plan.reach.timeline());
-        let wal = Gatherer::new(sites, seal, timeline, SEGMENT, spool.path().to_owned()).await;
-        let mut wal = wal.unwrap().cut_at(plan.reach.cut()).stop_at_damage(stop);
-        let reference = |of: Timeline, name: &str| {
-            fs::read(self.servers[of.0 as usize - 1].data.join("pg_wal").join(name)).unwrap()
+        let (repositories, cipher, timeline) =
+            (repository.repositories.clone(), repository.cipher.clone(), plan.wal_range.timeline());
+        let wal =
+            WalFetcher::new(repositories, cipher, timeline, SEGMENT, spool.path().to_owned()).await;
+        let mut wal = wal.unwrap().cut_at(plan.wal_range.gap_lsn()).stop_at_damage(stop);
+        let reference = |tli: Timeline, name: &str| {
+            fs::read(self.servers[tli.0 as usize - 1].data.join("pg_wal").join(name)).unwrap()
         };
         if timeline > Timeline(1) {
             let name = format!("{:08X}.history", timeline.0);
-            let given = fs::read(wal.get(&name).await.unwrap().unwrap()).unwrap();
+            let fetched = fs::read(wal.get(&name).await.unwrap().unwrap()).unwrap();
             let fields = |file: &[u8]| {
                 str::from_utf8(file).unwrap().split_whitespace().take(2).collect::<String>()
             };
-            assert_eq!(fields(&given), fields(&reference(timeline, &name)));
+            assert_eq!(fields(&fetched), fields(&reference(timeline, &name)));
         }
         let mut number = plan.backup.start.0 / SEGMENT;
         loop {
@@ -201,15 +242,15 @@ impl Cluster {
                 (Segment { timeline: wal.timeline_of(number), number }, number * SEGMENT);
             let name = segment.file_name(SEGMENT);
             let Some(path) = wal.get(&name).await.unwrap() else { return Lsn(start) };
-            let end = stop.get().map_or(plan.reach.to, |damage| damage.at);
+            let end = stop.get().map_or(plan.wal_range.to, |damage| damage.at);
             let length = (end.0 - start).min(SEGMENT) as usize;
-            let given = fs::read(path).unwrap();
+            let fetched = fs::read(path).unwrap();
             assert!(
-                given[..length] == reference(segment.timeline, &name)[..length],
+                fetched[..length] == reference(segment.timeline, &name)[..length],
                 "{name} is wrong"
             );
             if end.0 <= start + SEGMENT {
-                assert!(given[length..] == vec![0; SEGMENT as usize - length], "{name} has more");
+                assert!(fetched[length..] == vec![0; SEGMENT as usize - length], "{name} has more");
                 return end;
             }
             number += 1;
@@ -217,17 +258,26 @@ impl Cluster {
     }
 
     /// Restores the files of a backup, and returns their content.
-    async fn files(&self, place: &Place, backup: &str) -> Result<Files, restore::Error> {
+    async fn restore_files(
+        &self,
+        repository: &OpenRepository,
+        backup: &str,
+    ) -> Result<Files, restore::Error> {
         let dir = tempfile::tempdir_in(self.dir.path()).unwrap();
         let (data, backup) = (dir.path().join("data"), backup.to_owned());
-        let job = restore::Job { data, backup, threads: 1, ..restore::Job::default() };
-        restore::restore(&job, &place.sites, &place.seal, &Arc::default()).await?;
+        let job =
+            restore::RestoreJob { data, backup, threads: 1, ..restore::RestoreJob::default() };
+        restore::restore(&job, &repository.repositories, &repository.cipher, &Arc::default())
+            .await?;
         Ok(read_tree(&job.data))
     }
 }
 
-fn options(place: &Place) -> Options {
-    Options { upload_delay: Duration::ZERO, ..Options::all(&place.sites, SOON * 60) }
+fn options(repository: &OpenRepository) -> Options {
+    Options {
+        upload_delay: Duration::ZERO,
+        ..Options::all(&repository.repositories, WAIT_TIMEOUT * 60)
+    }
 }
 
 type Files = BTreeMap<String, Vec<u8>>;
@@ -239,7 +289,7 @@ fn read_tree(root: &Path) -> Files {
             if path.is_dir() {
                 directories.push(path);
             } else {
-                let name = text(path.strip_prefix(root).unwrap()).to_owned();
+                let name = path_str(path.strip_prefix(root).unwrap()).to_owned();
                 files.insert(name, fs::read(&path).unwrap());
             }
         }
@@ -248,14 +298,14 @@ fn read_tree(root: &Path) -> Files {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Harm {
+enum Corruption {
     Flip(usize),
     Truncate(usize),
     Remove,
 }
 
-impl Harm {
-    fn draw(random: &mut StdRng, length: usize) -> Self {
+impl Corruption {
+    fn random(random: &mut StdRng, length: usize) -> Self {
         // The first and last bytes hold lengths and key numbers.
         let at = match random.random_range(0..4) {
             0 => random.random_range(0..length.min(8)),
@@ -278,16 +328,16 @@ impl Harm {
 }
 
 /// A recovery target to test, and the LSN that it needs.
-struct Goal {
-    target: Target,
+struct RestoreCase {
+    target: RecoveryTarget,
     backup: Option<String>,
-    needs: Lsn,
+    required_lsn: Lsn,
 }
 
 /// The cluster with its undamaged state.
 struct Fixture {
-    cluster: Cluster,
-    goals: Vec<Goal>,
+    cluster: ArchivedCluster,
+    goals: Vec<RestoreCase>,
     objects: [Files; 2],
     /// The objects that retention has marked for removal.
     expired: BTreeSet<String>,
@@ -297,39 +347,47 @@ struct Fixture {
 
 impl Fixture {
     async fn build() -> Self {
-        let mut cluster = Cluster::start().await;
+        let mut cluster = ArchivedCluster::start().await;
         let first = cluster.back_up().await;
         let (early, next) = (cluster.commit().await, cluster.commit().await);
         let fork = cluster.commit().await;
         cluster.commit().await;
-        cluster.go_back(&first, fork).await;
+        cluster.restore_in_place(&first, fork).await;
         let after_fork = cluster.commit().await;
         cluster.commit().await;
         let second = cluster.back_up().await;
         let (late, last) = (cluster.commit().await, cluster.commit().await);
 
-        let Place { sites, seal, .. } = &cluster.place;
-        let rules = retention::Rules { window_ms: u64::MAX / 2, ..Default::default() };
-        let expired =
-            retention::tidy(sites, seal, &rules, now()).await.unwrap().marks.into_keys().collect();
-        retention::manual::keep(sites, seal, &first.id).await.unwrap();
-        let source = cluster.test_restore(&cluster.place).await.unwrap();
+        let OpenRepository { repositories: sites, cipher, .. } = &cluster.repository;
+        let rules = retention::RetentionRules { window_ms: u64::MAX / 2, ..Default::default() };
+        let expired = retention::expire_backups(sites, cipher, &rules, now())
+            .await
+            .unwrap()
+            .marks
+            .into_keys()
+            .collect();
+        retention::manual::keep(sites, cipher, &first.id).await.unwrap();
+        let source = cluster.test_restore(&cluster.repository).await.unwrap();
         assert!(source.report.is_healthy() && source.complete.len() == 2, "{source:?}");
         let mut backups = BTreeMap::new();
-        for Summary { id, start, .. } in [&first, &second] {
-            let needs = base::needs(sites, seal, id).await.unwrap().unwrap();
-            let files = cluster.files(&cluster.place, id).await.unwrap();
+        for BackupSummary { id, start, .. } in [&first, &second] {
+            let needs = base::required_objects(sites, cipher, id).await.unwrap().unwrap();
+            let files = cluster.restore_files(&cluster.repository, id).await.unwrap();
             backups.insert(id.clone(), (files, needs, Lsn(start.0 - start.0 % SEGMENT)));
         }
-        let goal = |target, needs: Point| Goal { target, backup: None, needs: needs.lsn };
+        let goal = |target, needs: CommitPoint| RestoreCase {
+            target,
+            backup: None,
+            required_lsn: needs.lsn,
+        };
         let goals = vec![
-            goal(Target::Latest, last),
-            Goal { backup: Some(first.id), ..goal(Target::Latest, last) },
+            goal(RecoveryTarget::Latest, last),
+            RestoreCase { backup: Some(first.id), ..goal(RecoveryTarget::Latest, last) },
             // PostgreSQL stops at the first commit after a time.
-            goal(Target::time(early.time), next),
-            goal(Target::Lsn(next.lsn), next),
-            goal(Target::Lsn(after_fork.lsn), after_fork),
-            goal(Target::Lsn(late.lsn), late),
+            goal(RecoveryTarget::time(early.time), next),
+            goal(RecoveryTarget::Lsn(next.lsn), next),
+            goal(RecoveryTarget::Lsn(after_fork.lsn), after_fork),
+            goal(RecoveryTarget::Lsn(late.lsn), late),
         ];
         let objects = [0, 1].map(|repository| read_tree(&cluster.path(repository, "")));
         Self { cluster, goals, objects, expired, backups }
@@ -351,8 +409,8 @@ impl Fixture {
     /// Returns whether the goal was reached in full. Panics on a wrong or silently short restore.
     async fn restore(
         &self,
-        place: &Place,
-        goal: &Goal,
+        repository: &OpenRepository,
+        goal: &RestoreCase,
         object: &str,
         done: &mut BTreeSet<String>,
     ) -> bool {
@@ -366,10 +424,10 @@ impl Fixture {
             );
             false
         };
-        let is_lsn = matches!(goal.target, Target::Lsn(_));
-        let catalog = match place.catalog(is_lsn.then_some(Timeline(2))).await.unwrap() {
-            catalog if catalog.followed().is_some() => catalog,
-            _ => place.catalog(None).await.unwrap(),
+        let is_lsn = matches!(goal.target, RecoveryTarget::Lsn(_));
+        let catalog = match repository.catalog(is_lsn.then_some(Timeline(2))).await.unwrap() {
+            catalog if catalog.target_timeline().is_some() => catalog,
+            _ => repository.catalog(None).await.unwrap(),
         };
         let plan = match catalog.plan(&goal.target, goal.backup.as_deref()) {
             Ok(plan) => plan,
@@ -378,11 +436,13 @@ impl Fixture {
         let (id, reads_object) =
             (&plan.backup.id, object.starts_with("pack/") || object.starts_with("backup/"));
         if reads_object && !done.contains(id) {
-            match self.cluster.files(place, id).await {
+            match self.cluster.restore_files(repository, id).await {
                 Ok(files) => assert!(files == self.backups[id].0, "backup {id} is wrong"),
-                Err(restore::Error::Site(Error::Damaged { name, .. })) => {
+                Err(restore::Error::Repository(Error::Damaged { name, .. })) => {
                     return refused(
-                        catalog.advice_without(place, &goal.target, &plan, &name).await,
+                        catalog
+                            .hint_for_damaged_object(repository, &goal.target, &plan, &name)
+                            .await,
                     );
                 }
                 Err(error) => panic!("{error}"),
@@ -390,73 +450,76 @@ impl Fixture {
             done.insert(id.clone());
         }
         let stop = DamageStop::default();
-        let end = self.cluster.replay(place, &plan, &stop).await;
-        if end >= goal.needs
-            && (plan.reach.timeline() == Timeline(2) || goal.target != Target::Latest)
+        let end = self.cluster.replay(repository, &plan, &stop).await;
+        if end >= goal.required_lsn
+            && (plan.wal_range.timeline() == Timeline(2) || goal.target != RecoveryTarget::Latest)
         {
             return true;
         }
         match stop.get() {
-            Some(damage) if goal.target == Target::Latest && end >= plan.backup.stop => {
-                assert!(damage.note().contains("LACKS WHAT WAS COMMITTED"));
+            Some(damage) if goal.target == RecoveryTarget::Latest && end >= plan.backup.stop => {
+                assert!(damage.warning().contains("LACKS WHAT WAS COMMITTED"));
             }
             Some(damage) => {
-                refused(catalog.refusal_after(place, &goal.target, &damage, SEGMENT).await);
+                refused(
+                    catalog.explain_wal_damage(repository, &goal.target, &damage, SEGMENT).await,
+                );
             }
-            None if goal.target == Target::Latest => {
+            None if goal.target == RecoveryTarget::Latest => {
                 assert!(
                     plan.incomplete && plan.notes.concat().contains("LACKS WHAT WAS COMMITTED"),
                     "{plan:?}"
                 );
             }
             // PostgreSQL fails where the WAL is cut off, and the caller reports the gap.
-            None => assert!(plan.reach.is_cut, "{plan:?}"),
+            None => assert!(plan.wal_range.ends_at_gap, "{plan:?}"),
         }
         false
     }
 
     /// Checks whether the restore to `goal` requires `object`.
-    fn needs(&self, goal: &Goal, object: &str) -> bool {
+    fn requires_object(&self, goal: &RestoreCase, object: &str) -> bool {
         let mut backups = self.backups.values();
-        let is_late = goal.backup.is_none() && goal.needs >= self.goals[5].needs;
+        let is_late = goal.backup.is_none() && goal.required_lsn >= self.goals[5].required_lsn;
         let (_, needed, start) =
             if is_late { backups.next_back() } else { backups.next() }.unwrap();
-        let is_before = |piece: Piece| {
+        let is_before = |chunk: WalChunk| {
             // The first timeline's own copy of the segment of the fork is never needed.
-            piece.to > *start
-                && piece.from < goal.needs
-                && (piece.timeline == Timeline(2) || piece.from.0 < self.fork_segment())
-                && (piece.timeline == Timeline(1) || goal.needs > self.goals[3].needs)
+            chunk.to > *start
+                && chunk.from < goal.required_lsn
+                && (chunk.timeline == Timeline(2) || chunk.from.0 < self.fork_segment())
+                && (chunk.timeline == Timeline(1) || goal.required_lsn > self.goals[3].required_lsn)
         };
-        needed.iter().any(|name| name == object) || Piece::parse(object).is_some_and(is_before)
+        needed.iter().any(|name| name == object) || WalChunk::parse(object).is_some_and(is_before)
     }
 
     fn fork_segment(&self) -> u64 {
-        let pieces = self.objects[0].keys().filter_map(|name| Piece::parse(name));
-        pieces
-            .filter(|piece| piece.timeline == Timeline(2))
-            .map(|piece| piece.from.0)
+        let chunks = self.objects[0].keys().filter_map(|name| WalChunk::parse(name));
+        chunks
+            .filter(|chunk| chunk.timeline == Timeline(2))
+            .map(|chunk| chunk.from.0)
             .min()
             .unwrap()
     }
 
-    async fn case(&self, object: &str, harm: Harm, repositories: &[usize]) {
+    async fn run_case(&self, object: &str, corruption: Corruption, repositories: &[usize]) {
         self.reset();
-        repositories.iter().for_each(|index| harm.apply(&self.cluster.path(*index, object)));
-        let (place, is_single) = (self.cluster.open().await.unwrap(), repositories.len() == 1);
+        repositories.iter().for_each(|index| corruption.apply(&self.cluster.path(*index, object)));
+        let (repository, is_single) = (self.cluster.open().await.unwrap(), repositories.len() == 1);
         let (mut done, mut is_all_reached) = (BTreeSet::new(), true);
         for goal in &self.goals {
-            let is_reached = self.restore(&place, goal, object, &mut done).await;
+            let is_reached = self.restore(&repository, goal, object, &mut done).await;
             assert!(
-                is_reached || !is_single && self.needs(goal, object),
+                is_reached || !is_single && self.requires_object(goal, object),
                 "{:?} is blocked",
                 goal.target
             );
             is_all_reached &= is_reached;
         }
         if object == "id" {
-            let report =
-                check::check(&place, &options(&place), &Progress::default()).await.unwrap();
+            let report = check::check(&repository, &options(&repository), &Progress::default())
+                .await
+                .unwrap();
             let is_named = |index: &usize| report.repositories[*index].findings[0].object == "id";
             assert!(!report.is_healthy() && repositories.iter().all(is_named), "{report:?}");
         }
@@ -464,9 +527,12 @@ impl Fixture {
         if object == "id" || object.starts_with("key/") || self.expired.contains(object) {
             return;
         }
-        let source = self.cluster.test_restore(&place).await;
-        let mut status = Coverage::default();
-        Verification::read(&place.sites, &place.seal).await.unwrap().describe(&mut status);
+        let source = self.cluster.test_restore(&repository).await;
+        let mut status = BackupCoverage::default();
+        Verification::read(&repository.repositories, &repository.cipher)
+            .await
+            .unwrap()
+            .describe(&mut status);
         if is_single {
             let report = source.unwrap().report;
             assert!(report.is_healthy() && status.verified.is_some(), "{report:?}");
@@ -479,12 +545,17 @@ impl Fixture {
             assert!(source.unwrap().report.is_healthy(), "the history is rebuilt from the WAL");
         } else if !is_all_reached {
             // A removed manifest is indistinguishable from an expired backup.
-            let is_expired = harm == Harm::Remove && object.starts_with("backup/");
+            let is_expired = corruption == Corruption::Remove && object.starts_with("backup/");
             let report = match source {
                 Some(source) => source.report,
-                None => check::check(&place, &options(&place), &Progress::default()).await.unwrap(),
+                None => check::check(&repository, &options(&repository), &Progress::default())
+                    .await
+                    .unwrap(),
             };
-            Verification::read(&place.sites, &place.seal).await.unwrap().describe(&mut status);
+            Verification::read(&repository.repositories, &repository.cipher)
+                .await
+                .unwrap()
+                .describe(&mut status);
             assert!(is_expired || !report.is_healthy() && status.verified.is_none(), "{report:?}");
         }
     }
@@ -500,10 +571,11 @@ async fn damage_to_any_object_is_survived_or_refused() {
         for (object, content) in &fixture.objects[0] {
             for repositories in [&[random.random_range(0..2)][..], &[0, 1]] {
                 let length = content.len().min(fixture.objects[1][object].len());
-                let harm = Harm::draw(&mut random, length);
-                let case = AssertUnwindSafe(fixture.case(object, harm, repositories));
+                let corruption = Corruption::random(&mut random, length);
+                let case = AssertUnwindSafe(fixture.run_case(object, corruption, repositories));
                 if case.catch_unwind().await.is_err() {
-                    failed.push(format!("seed {seed}: {object}: {harm:?} in {repositories:?}"));
+                    failed
+                        .push(format!("seed {seed}: {object}: {corruption:?} in {repositories:?}"));
                 }
             }
         }
@@ -515,14 +587,14 @@ async fn damage_to_any_object_is_survived_or_refused() {
     let (pack, content) = packs.max_by_key(|(_, content)| content.len()).unwrap();
     let (pack, content) = (pack.clone(), content.clone());
     let paths = [0, 1].map(|index| fixture.cluster.path(index, &pack));
-    let place = fixture.cluster.open().await.unwrap();
+    let repository = fixture.cluster.open().await.unwrap();
     let check = async |repair| {
-        let options = Options { repair, ..options(&place) };
-        check::check(&place, &options, &Progress::default()).await.unwrap()
+        let options = Options { repair, ..options(&repository) };
+        check::check(&repository, &options, &Progress::default()).await.unwrap()
     };
     fixture.reset();
-    Harm::Flip(20).apply(&paths[0]);
-    Harm::Truncate(content.len() / 2).apply(&paths[1]);
+    Corruption::Flip(20).apply(&paths[0]);
+    Corruption::Truncate(content.len() / 2).apply(&paths[1]);
     let found = check(false).await;
     assert!(!found.is_healthy() && found.lost.is_empty(), "{found:?}");
     assert!(fs::read(&paths[0]).unwrap() != content, "nothing is written without repair");
@@ -530,46 +602,50 @@ async fn damage_to_any_object_is_survived_or_refused() {
     assert!(paths.iter().all(|path| fs::read(path).unwrap() == content));
 
     eprintln!("-- a new backup does not refer to a pack that is damaged everywhere");
-    paths.iter().for_each(|path| Harm::Flip(20).apply(path));
+    paths.iter().for_each(|path| Corruption::Flip(20).apply(path));
     assert_eq!(check(true).await.lost, [pack.clone()].into());
     let new = fixture.cluster.back_up().await;
-    let needs = base::needs(&place.sites, &place.seal, &new.id).await.unwrap().unwrap();
+    let needs = base::required_objects(&repository.repositories, &repository.cipher, &new.id)
+        .await
+        .unwrap()
+        .unwrap();
     assert!(!needs.contains(&pack));
-    fixture.cluster.files(&place, &new.id).await.unwrap();
+    fixture.cluster.restore_files(&repository, &new.id).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_target_on_an_abandoned_timeline_is_refused_with_that_timeline() {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = ArchivedCluster::start().await;
     let first = cluster.back_up().await;
     let (oldest, kept) = (cluster.commit().await, cluster.commit().await);
     let on_first = cluster.commit().await;
     cluster.commit().await;
-    cluster.go_back(&first, kept).await;
+    cluster.restore_in_place(&first, kept).await;
     let on_second = cluster.commit().await;
     cluster.commit().await;
-    cluster.go_back(&first, oldest).await;
+    cluster.restore_in_place(&first, oldest).await;
     let on_third = cluster.commit().await;
     let later = cluster.back_up().await;
     cluster.commit().await;
 
-    let catalog =
-        async |timeline: Option<u32>| cluster.place.catalog(timeline.map(Timeline)).await.unwrap();
+    let catalog = async |timeline: Option<u32>| {
+        cluster.repository.catalog(timeline.map(Timeline)).await.unwrap()
+    };
     let (newest, of_first, of_second) =
         (catalog(None).await, catalog(Some(1)).await, catalog(Some(2)).await);
-    let outcome = |catalog: &Catalog, target: Target| match catalog.plan(&target, None) {
-        Ok(plan) => format!("follows {}", plan.reach.timeline()),
+    let outcome = |catalog: &Catalog, target: RecoveryTarget| match catalog.plan(&target, None) {
+        Ok(plan) => format!("follows {}", plan.wal_range.timeline()),
         Err(refusal) => refusal.to_string(),
     };
-    let time = |point: Point| Target::time(point.time);
+    let time = |point: CommitPoint| RecoveryTarget::time(point.time);
     let cases = [
         (&newest, time(oldest), "follows 3"),
         (&newest, time(kept), "add --timeline 1,"),
         (&newest, time(on_first), "add --timeline 1,"),
         (&newest, time(on_second), "add --timeline 2,"),
         (&newest, time(on_third), "follows 3"),
-        (&newest, Target::Lsn(oldest.lsn), "follows 3"),
-        (&newest, Target::Lsn(kept.lsn), "add --timeline 1 or --timeline 3"),
+        (&newest, RecoveryTarget::Lsn(oldest.lsn), "follows 3"),
+        (&newest, RecoveryTarget::Lsn(kept.lsn), "add --timeline 1 or --timeline 3"),
         (&of_second, time(kept), "follows 2"),
         (&of_second, time(on_first), "add --timeline 1,"),
         (&of_second, time(on_second), "follows 2"),

@@ -1,106 +1,107 @@
 //! Tests of an idle cluster: the rate of repository requests, and which WAL must be archived
 //! without delay.
 
-use quorate_backup::keep::{self, Intervals, Member, Plan, Signals};
-use quorate_backup::log::{Gatherer, now};
-use quorate_domain::backup::{Coverage, Note};
-use quorate_postgres::probe::{self, Outcome};
-use quorate_postgres::sql::Session;
+use quorate_backup::keep::{self, BackupMember, BackupPolicy, Intervals, SchedulerSignals};
+use quorate_backup::log::{WalFetcher, now};
+use quorate_domain::backup::{BackupCoverage, BackupStatus};
+use quorate_postgres::probe::{self, ProbeOutcome};
+use quorate_postgres::sql::SqlSession;
 use quorate_types::Lsn;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::away::{PLAN, member, site};
+use crate::away::{POLICY, directory_repository, member};
 
 const NEVER: Duration = Duration::from_secs(86_400);
 
 /// Backup schedulers with the agent's write probe, and a mock control plane that relays their
 /// tokens.
-struct Keepers {
-    members: Vec<Member>,
+struct Schedulers {
+    members: Vec<BackupMember>,
     /// Shared by all members, and so are its request counters.
-    sites: Sites,
+    repositories: Repositories,
     /// Whether tokens are relayed, as they are once all nodes are upgraded.
     relay: watch::Sender<bool>,
     _tasks: JoinSet<()>,
 }
 
-fn read_note(member: &Member) -> Note {
-    let text = std::fs::read(&member.note).unwrap_or_default();
+fn read_status(member: &BackupMember) -> BackupStatus {
+    let text = std::fs::read(&member.status_file).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
-fn coverage(members: &[Member]) -> Coverage {
-    let notes: Vec<_> = members.iter().map(read_note).collect();
-    Coverage::of_all(notes.iter().map(|note| &note.coverage)).unwrap_or_default()
+fn coverage(members: &[BackupMember]) -> BackupCoverage {
+    let statuses: Vec<_> = members.iter().map(read_status).collect();
+    BackupCoverage::merge(statuses.iter().map(|status| &status.coverage)).unwrap_or_default()
 }
 
 async fn wait_for(what: &str, mut is_true: impl FnMut() -> bool) {
     let started = Instant::now();
     while !is_true() {
-        assert!(started.elapsed() < SOON, "timed out: {what}");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "timed out: {what}");
         sleep(Duration::from_millis(20)).await;
     }
 }
 
 fn quiet_primary() -> Postgres {
     let server = Postgres::primary();
-    server.ask("ALTER SYSTEM SET autovacuum = off");
-    server.ask("SELECT pg_reload_conf()");
-    server.ask("CREATE TABLE t (id int)");
-    directory(server.root.path().join("north"));
+    server.psql("ALTER SYSTEM SET autovacuum = off");
+    server.psql("SELECT pg_reload_conf()");
+    server.psql("CREATE TABLE t (id int)");
+    create_server_dir(server.root.path().join("north"));
     server
 }
 
-fn flushed(server: &Postgres) -> Lsn {
-    server.ask("SELECT pg_current_wal_flush_lsn()").parse().unwrap()
+fn flush_lsn(server: &Postgres) -> Lsn {
+    server.psql("SELECT pg_current_wal_flush_lsn()").parse().unwrap()
 }
 
-impl Keepers {
+impl Schedulers {
     /// The first server is the primary.
-    async fn start(servers: &[&Postgres], plan: Plan) -> Self {
-        let named = |(server, name): (&&Postgres, &str)| Member {
+    async fn start(servers: &[&Postgres], policy: BackupPolicy) -> Self {
+        let named = |(server, name): (&&Postgres, &str)| BackupMember {
             name: name.to_owned(),
-            note: server.root.path().join(format!("{name}.json")),
+            status_file: server.root.path().join(format!("{name}.json")),
             ..member(server)
         };
         let members: Vec<_> = servers.iter().zip(["a", "b", "c"]).map(named).collect();
-        let sites = Sites::open(&[site(servers[0], "north")], 1).unwrap();
-        keep::place(&members[0], &sites).await.unwrap();
+        let repositories =
+            Repositories::open(&[directory_repository(servers[0], "north")], 1).unwrap();
+        keep::open_repository(&members[0], &repositories).await.unwrap();
         let (mut tasks, (token, refresh_token)) = (JoinSet::new(), watch::channel(None));
-        let signals = Signals { refresh_token, stopping: watch::channel(false).1 };
+        let signals = SchedulerSignals { refresh_token, stopping: watch::channel(false).1 };
         for member in &members {
-            tasks.spawn(keep::keep(
+            tasks.spawn(keep::run_scheduler(
                 member.clone(),
-                sites.clone(),
-                plan.clone(),
+                repositories.clone(),
+                policy.clone(),
                 Arc::new(|_, _| unreachable!("test restores are off")),
                 Arc::new(|_, _| unreachable!("there is one control plane")),
                 signals.clone(),
             ));
         }
         let (all, (relay, relays)) = (members.clone(), watch::channel(true));
-        let mut session = Session::new(members[0].server.clone(), SOON);
+        let mut session = SqlSession::new(members[0].server.clone(), WAIT_TIMEOUT);
         tasks.spawn(async move {
-            while probe::write(&mut session, SOON).await == Outcome::Ok {
+            while probe::write(&mut session, WAIT_TIMEOUT).await == ProbeOutcome::Ok {
                 token.send_replace(coverage(&all).refresh_token.filter(|_| *relays.borrow()));
                 sleep(Duration::from_millis(20)).await;
             }
         });
-        let keepers = Self { members, sites, relay, _tasks: tasks };
-        let has_surveyed = |member| read_note(member).coverage.is_ours();
-        wait_for("the first surveys", || keepers.members.iter().all(has_surveyed)).await;
-        keepers
+        let schedulers = Self { members, repositories, relay, _tasks: tasks };
+        let has_inventory = |member| read_status(member).coverage.has_builtin_backups();
+        wait_for("the first surveys", || schedulers.members.iter().all(has_inventory)).await;
+        schedulers
     }
 
     fn requests(&self) -> u64 {
-        self.sites.requests().iter().map(|(_, requests)| requests.total()).sum()
+        self.repositories.requests().iter().map(|(_, requests)| requests.total()).sum()
     }
 
     fn archived(&self) -> Lsn {
-        read_note(&self.members[0]).log_wanted.unwrap_or_default()
+        read_status(&self.members[0]).log_wanted.unwrap_or_default()
     }
 
     /// Waits until the primary reports the present as recoverable although it has not archived its newest WAL.
@@ -109,11 +110,11 @@ impl Keepers {
         loop {
             let (archived, since) = (self.archived(), now());
             sleep(Duration::from_millis(500)).await;
-            if self.archived() == archived && flushed(primary) > archived {
+            if self.archived() == archived && flush_lsn(primary) > archived {
                 let is_covered = || coverage(&self.members).until > Some(since);
                 return wait_for("recoverable until now", is_covered).await;
             }
-            assert!(started.elapsed() < SOON, "idle WAL is uploaded continuously");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "idle WAL is uploaded continuously");
         }
     }
 }
@@ -134,63 +135,72 @@ async fn three_idle_members_make_under_sixty_requests_an_hour_and_lose_no_commit
         ..real
     };
     // A third server would behave like the second, so two members share one standby.
-    let keepers = Keepers::start(&[&a, &b, &b], Plan { intervals, ..PLAN }).await;
+    let schedulers = Schedulers::start(&[&a, &b, &b], BackupPolicy { intervals, ..POLICY }).await;
 
     // A backup from a standby ends in WAL that contains only probe records.
-    let place = keep::place(&keepers.members[1], &keepers.sites).await.unwrap();
-    let base = keep::take(&keepers.members[1], &place, &PLAN, true, &Arc::default()).await.unwrap();
-    let knows = |member| read_note(member).coverage.from.is_some();
-    wait_for("all members hear of the backup", || keepers.members.iter().all(knows)).await;
+    let repository =
+        keep::open_repository(&schedulers.members[1], &schedulers.repositories).await.unwrap();
+    let base =
+        keep::take_base_backup(&schedulers.members[1], &repository, &POLICY, true, &Arc::default())
+            .await
+            .unwrap();
+    let sees_backup = |member| read_status(member).coverage.from.is_some();
+    wait_for("all members hear of the backup", || schedulers.members.iter().all(sees_backup)).await;
 
     // The first hours can include surveys that the backup caused.
     let (hour, started) = (Duration::from_secs(3600) / TIME_LAPSE, Instant::now());
     loop {
-        let (before, archived, from) = (keepers.requests(), keepers.archived(), Instant::now());
+        let (before, archived, from) =
+            (schedulers.requests(), schedulers.archived(), Instant::now());
         sleep(hour / 2).await;
-        a.ask("CHECKPOINT");
+        a.psql("CHECKPOINT");
         sleep(hour / 2).await;
-        let per_hour = (keepers.requests() - before) as f64 / from.elapsed().div_duration_f64(hour);
+        let per_hour =
+            (schedulers.requests() - before) as f64 / from.elapsed().div_duration_f64(hour);
         eprintln!("{per_hour:.0} requests an hour");
-        if per_hour < 60.0 && keepers.archived() > archived {
+        if per_hour < 60.0 && schedulers.archived() > archived {
             break;
         }
-        assert!(started.elapsed() < SOON, "{per_hour} requests an hour");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{per_hour} requests an hour");
     }
 
-    a.ask("INSERT INTO t VALUES (7)");
-    let committed = flushed(&a);
-    wait_for("the commit is archived", || keepers.archived() >= committed).await;
-    let (sites, seal) = (place.sites.clone(), place.seal.clone());
-    let spool = directory(a.root.path().join("spool"));
-    let mut wal = Gatherer::new(sites, seal, Timeline(1), 16 << 20, spool).await.unwrap();
-    let fetched = directory(a.root.path().join("fetched"));
+    a.psql("INSERT INTO t VALUES (7)");
+    let committed = flush_lsn(&a);
+    wait_for("the commit is archived", || schedulers.archived() >= committed).await;
+    let (repositories, cipher) = (repository.repositories.clone(), repository.cipher.clone());
+    let spool = create_server_dir(a.root.path().join("spool"));
+    let mut wal =
+        WalFetcher::new(repositories, cipher, Timeline(1), 16 << 20, spool).await.unwrap();
+    let fetched = create_server_dir(a.root.path().join("fetched"));
     for number in base.start.0 >> 24..=(committed.0 - 1) >> 24 {
         let name = format!("0000000100000000{number:08X}");
         let file = wal.get(&name).await.unwrap().unwrap();
         std::fs::write(fetched.join(name), std::fs::read(file).unwrap()).unwrap();
     }
-    let mut job = back(&a, &base, a.root.path().join("restored"));
+    let mut job = restore_job(&a, &base, a.root.path().join("restored"));
     job.recovery.as_mut().unwrap().command = format!("cp {}/%f %p", fetched.display());
-    restore::restore(&job, &place.sites, &place.seal, &Arc::default()).await.unwrap();
-    assert_eq!(verify(&a, job.data), content(&a));
+    restore::restore(&job, &repository.repositories, &repository.cipher, &Arc::default())
+        .await
+        .unwrap();
+    assert_eq!(start_and_verify(&a, job.data), table_digests(&a));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_probes_and_checkpoints_wait() {
+async fn only_probe_and_checkpoint_wal_is_deferred() {
     let a = quiet_primary();
-    let intervals = Intervals { settle: Duration::ZERO, idle: NEVER, ..PLAN.intervals };
-    let keepers = Keepers::start(&[&a], Plan { intervals, ..PLAN }).await;
+    let intervals = Intervals { settle: Duration::ZERO, idle: NEVER, ..POLICY.intervals };
+    let schedulers = Schedulers::start(&[&a], BackupPolicy { intervals, ..POLICY }).await;
     let (client, other) = (a.client().await, a.client().await);
     let lsn = async |sql: &str| -> Lsn {
         let row = client.query_one(&format!("SELECT ({sql})::text"), &[]).await.unwrap();
         row.get::<_, &str>(0).parse().unwrap()
     };
     let is_archived =
-        async |what: &str, end: Lsn| wait_for(what, || keepers.archived() >= end).await;
-    let pause = async || {
+        async |what: &str, end: Lsn| wait_for(what, || schedulers.archived() >= end).await;
+    let wait_until_idle = async || {
         let (mut archived, started) = (Lsn(0), Instant::now());
-        while std::mem::replace(&mut archived, keepers.archived()) != archived {
-            assert!(started.elapsed() < SOON, "idle WAL is uploaded continuously");
+        while std::mem::replace(&mut archived, schedulers.archived()) != archived {
+            assert!(started.elapsed() < WAIT_TIMEOUT, "idle WAL is uploaded continuously");
             sleep(Duration::from_millis(400)).await;
         }
     };
@@ -198,13 +208,13 @@ async fn only_probes_and_checkpoints_wait() {
     // The server itself can write something else at any time, so one success in several attempts counts.
     let started = Instant::now();
     loop {
-        a.ask("CHECKPOINT");
+        a.psql("CHECKPOINT");
         let checkpoint = lsn("SELECT checkpoint_lsn FROM pg_control_checkpoint()").await;
-        keepers.wait_until_deferred(&a).await;
-        if keepers.archived() <= checkpoint {
+        schedulers.wait_until_deferred(&a).await;
+        if schedulers.archived() <= checkpoint {
             break;
         }
-        assert!(started.elapsed() < SOON, "checkpoints are uploaded at once");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "checkpoints are uploaded at once");
     }
     for sql in [
         "pg_create_restore_point('here')",
@@ -213,7 +223,7 @@ async fn only_probes_and_checkpoints_wait() {
         "pg_logical_emit_message(true, 'other', 'probe')",
         "pg_logical_emit_message(true, 'quorate', 'probe and more')",
     ] {
-        pause().await;
+        wait_until_idle().await;
         is_archived(sql, lsn(sql).await).await;
     }
     // Only the commit record of these transactions remains to be archived. In the second case it
@@ -222,26 +232,26 @@ async fn only_probes_and_checkpoints_wait() {
         let before = lsn("pg_current_wal_insert_lsn()").await;
         other.batch_execute("BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
         is_archived("an uncommitted row", Lsn(before.0 + 1)).await;
-        pause().await;
+        wait_until_idle().await;
         let before = lsn("pg_current_wal_insert_lsn()").await;
         other.batch_execute(end).await.unwrap();
         is_archived(end, Lsn(before.0 + 1)).await;
     }
 
-    pause().await;
-    let (member, target) = (&keepers.members[0], flushed(&a));
-    let place = keep::place(member, &keepers.sites).await.unwrap();
-    keep::archive_target(&member.note, &place, &Target::Lsn(target)).await;
+    wait_until_idle().await;
+    let (member, target) = (&schedulers.members[0], flush_lsn(&a));
+    let repository = keep::open_repository(member, &schedulers.repositories).await.unwrap();
+    keep::archive_target(&member.status_file, &repository, &RecoveryTarget::Lsn(target)).await;
     is_archived("a restore target", target).await;
 
-    pause().await;
-    keepers.relay.send_replace(false);
-    is_archived("probes, while a member is not upgraded", flushed(&a)).await;
-    keepers.relay.send_replace(true);
+    wait_until_idle().await;
+    schedulers.relay.send_replace(false);
+    is_archived("probes, while a member is not upgraded", flush_lsn(&a)).await;
+    schedulers.relay.send_replace(true);
 
-    pause().await;
+    wait_until_idle().await;
     a.stop();
-    let control = run("pg_controldata", &["-D", text(&a.data)]);
+    let control = run("pg_controldata", &["-D", path_str(&a.data)]);
     let line = control.lines().find(|line| line.starts_with("Latest checkpoint location")).unwrap();
     let checkpoint: Lsn = line.split_whitespace().last().unwrap().parse().unwrap();
     is_archived("the shutdown checkpoint", Lsn(checkpoint.0 + 1)).await;
@@ -251,26 +261,38 @@ async fn only_probes_and_checkpoints_wait() {
 async fn a_new_tablespace_gets_a_base_backup() {
     let a = quiet_primary();
     // The automatic backup spreads its checkpoint over this time.
-    a.ask("ALTER SYSTEM SET checkpoint_completion_target = 0");
-    a.ask("SELECT pg_reload_conf()");
-    let sites = Sites::open(&[site(&a, "north")], 1).unwrap();
-    let place = keep::place(&member(&a), &sites).await.unwrap();
+    a.psql("ALTER SYSTEM SET checkpoint_completion_target = 0");
+    a.psql("SELECT pg_reload_conf()");
+    let repositories = Repositories::open(&[directory_repository(&a, "north")], 1).unwrap();
+    let repository = keep::open_repository(&member(&a), &repositories).await.unwrap();
     let create = |name: &str| {
-        let location = directory(a.root.path().join(name));
-        a.ask(&format!("CREATE TABLESPACE {name} LOCATION '{}'", location.display()));
+        let location = create_server_dir(a.root.path().join(name));
+        a.psql(&format!("CREATE TABLESPACE {name} LOCATION '{}'", location.display()));
     };
-    keep::take(&member(&a), &place, &PLAN, true, &Arc::default()).await.unwrap();
+    keep::take_base_backup(&member(&a), &repository, &POLICY, true, &Arc::default()).await.unwrap();
     // One tablespace is created while no scheduler runs, and one while it does.
     create("early");
-    let keepers = Keepers::start(&[&a], Plan { every: Some(NEVER), ..PLAN }).await;
+    let schedulers =
+        Schedulers::start(&[&a], BackupPolicy { backup_interval: Some(NEVER), ..POLICY }).await;
     let has_backup_after = async |since: WallMillis| {
-        let is_newer = || coverage(&keepers.members).base.is_some_and(|base| base.ended > since);
+        let is_newer = || coverage(&schedulers.members).base.is_some_and(|base| base.ended > since);
         wait_for("a base backup", is_newer).await;
     };
-    let first = base::Backups::read(&place.sites, &place.seal).await.unwrap().readable[0].ended;
+    let first = base::BackupList::read(&repository.repositories, &repository.cipher)
+        .await
+        .unwrap()
+        .readable[0]
+        .ended;
     has_backup_after(first).await;
     let since = now();
     create("late");
     has_backup_after(since).await;
-    assert_eq!(base::Backups::read(&place.sites, &place.seal).await.unwrap().readable.len(), 3);
+    assert_eq!(
+        base::BackupList::read(&repository.repositories, &repository.cipher)
+            .await
+            .unwrap()
+            .readable
+            .len(),
+        3
+    );
 }

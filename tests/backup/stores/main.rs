@@ -14,49 +14,49 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_backup::{Error, Owner, Place, Seal, Sites};
-use quorate_servers::mock_s3::{Answer, Fault, Request, Server, refused};
+use quorate_backup::{Cipher, Error, Repositories, RepositoryConfig, RepositoryOwner};
+use quorate_servers::mock_s3::{Fault, MockResponse, MockStore, Request, error_response};
 
 const SECRET: &str = "the/secret+of=tests";
 
 /// Returns the configuration of an S3 repository on `server`.
-fn s3(server: &Server, address: &str) -> Place {
-    Place {
+fn s3(server: &MockStore, address: &str) -> RepositoryConfig {
+    RepositoryConfig {
         address: address.to_owned(),
         endpoint: Some(format!("http://{}", server.address)),
         account: Some("tester".to_owned()),
         secret: Some(SECRET.to_owned()),
-        ..Place::default()
+        ..RepositoryConfig::default()
     }
 }
 
-fn google(server: &Server) -> Place {
+fn google(server: &MockStore) -> RepositoryConfig {
     let key =
         r#"{"private_key": "", "private_key_id": "", "client_email": "", "disable_oauth": true}"#;
-    Place {
+    RepositoryConfig {
         address: "gs://bucket/path".to_owned(),
         endpoint: Some(format!("http://{}", server.address)),
         secret: Some(key.to_owned()),
-        ..Place::default()
+        ..RepositoryConfig::default()
     }
 }
 
-fn directory(path: &Path) -> Place {
-    Place { address: path.display().to_string(), ..Place::default() }
+fn directory(path: &Path) -> RepositoryConfig {
+    RepositoryConfig { address: path.display().to_string(), ..RepositoryConfig::default() }
 }
 
 /// Opens repositories with a short timeout, for tests that expect failures.
-fn open(places: &[Place], write_sites: usize) -> Sites {
-    Sites::open(places, write_sites).unwrap().patience(Duration::from_millis(300))
+fn open(configs: &[RepositoryConfig], write_quorum: usize) -> Repositories {
+    Repositories::open(configs, write_quorum).unwrap().retry_timeout(Duration::from_millis(300))
 }
 
-fn one() -> Bytes {
+fn sample_content() -> Bytes {
     Bytes::from_static(b"one")
 }
 
 /// Writes to a repository and returns the error message.
-async fn write_error(place: Place) -> String {
-    open(&[place], 1).create("wal/1", one()).await.unwrap_err().to_string()
+async fn write_error(config: RepositoryConfig) -> String {
+    open(&[config], 1).create("wal/1", sample_content()).await.unwrap_err().to_string()
 }
 
 #[track_caller]
@@ -65,79 +65,82 @@ fn assert_contains(text: &str, part: &str) {
 }
 
 /// Runs every operation against one store.
-async fn use_store(place: Place) {
-    assert!(exercise(open(&[place], 1)).await, "an existing object was overwritten");
+async fn assert_store_works(config: RepositoryConfig) {
+    assert!(exercise_store(open(&[config], 1)).await, "an existing object was overwritten");
 }
 
 /// Returns false if the store ignores conditional writes. That is tolerable, because no name is used twice.
-async fn exercise(sites: Sites) -> bool {
-    let sites = sites.below("main/7");
+async fn exercise_store(repositories: Repositories) -> bool {
+    let repositories = repositories.with_prefix("main/7");
     for name in ["wal/1", "wal/2", "wal/3", "pack/1", "wal/4/x"] {
-        sites.create(name, Bytes::from(name)).await.unwrap();
+        repositories.create(name, Bytes::from(name)).await.unwrap();
     }
-    sites.create("wal/1", Bytes::from_static(b"wal/1")).await.unwrap();
-    let taken = sites.create("wal/1", one()).await;
-    assert!(matches!(taken, Ok(()) | Err(Error::Taken { .. })), "{taken:?}");
-    assert_eq!(sites.read("wal/2").await.unwrap().unwrap(), "wal/2");
-    assert_eq!(sites.read("wal/9").await.unwrap(), None);
-    assert_eq!(sites.read_range("wal/2", 1..3).await.unwrap().unwrap(), "al");
+    repositories.create("wal/1", Bytes::from_static(b"wal/1")).await.unwrap();
+    let overwrite = repositories.create("wal/1", sample_content()).await;
+    assert!(matches!(overwrite, Ok(()) | Err(Error::Conflict { .. })), "{overwrite:?}");
+    assert_eq!(repositories.read("wal/2").await.unwrap().unwrap(), "wal/2");
+    assert_eq!(repositories.read("wal/9").await.unwrap(), None);
+    assert_eq!(repositories.read_range("wal/2", 1..3).await.unwrap().unwrap(), "al");
     for range in [3..9, 7..9] {
-        let short = sites.read_range("wal/2", range).await.unwrap_err();
+        let short = repositories.read_range("wal/2", range).await.unwrap_err();
         assert!(matches!(short, Error::Damaged { .. }), "{short}");
     }
     // An empty object left by a torn write does not count as conflicting content.
-    sites.create("torn", Bytes::new()).await.unwrap();
-    sites.create("torn", one()).await.unwrap();
-    assert_eq!(sites.read("torn").await.unwrap().unwrap(), one());
+    repositories.create("torn", Bytes::new()).await.unwrap();
+    repositories.create("torn", sample_content()).await.unwrap();
+    assert_eq!(repositories.read("torn").await.unwrap().unwrap(), sample_content());
     let names = async |after| {
-        let found = sites.list("wal", after).await.unwrap();
+        let found = repositories.list("wal", after).await.unwrap();
         found.into_iter().map(|object| object.name).collect::<Vec<_>>()
     };
     assert_eq!(names("").await, ["wal/1", "wal/2", "wal/3", "wal/4/x"]);
     assert_eq!(names("wal/2").await, ["wal/3", "wal/4/x"]);
-    assert_eq!(sites.folders("").await.unwrap(), ["pack", "wal"]);
-    sites.remove(&["wal/1".to_owned(), "wal/9".to_owned(), "wal/2".to_owned()]).await.unwrap();
+    assert_eq!(repositories.folders("").await.unwrap(), ["pack", "wal"]);
+    repositories
+        .remove(&["wal/1".to_owned(), "wal/9".to_owned(), "wal/2".to_owned()])
+        .await
+        .unwrap();
     assert_eq!(names("").await, ["wal/3", "wal/4/x"]);
-    taken.is_err()
+    overwrite.is_err()
 }
 
 #[tokio::test]
-async fn a_store_of_amazons_kind_does_all() {
-    let server = Server::start(SECRET);
-    server.state().page = 2;
-    use_store(s3(&server, "s3://bucket/path")).await;
+async fn s3_supports_all_operations() {
+    let server = MockStore::start(SECRET);
+    server.state().page_size = 2;
+    assert_store_works(s3(&server, "s3://bucket/path")).await;
     assert!(server.state().objects.contains_key("/bucket/path/main/7/wal/3"));
 }
 
 #[tokio::test]
-async fn a_store_of_googles_kind_does_all() {
-    let server = Server::start("");
-    server.state().page = 2;
-    use_store(google(&server)).await;
+async fn gcs_supports_all_operations() {
+    let server = MockStore::start("");
+    server.state().page_size = 2;
+    assert_store_works(google(&server)).await;
     assert!(server.state().objects.contains_key("/bucket/path/main/7/wal/3"));
 }
 
 #[tokio::test]
-async fn azurite_does_all() {
+async fn azurite_supports_all_operations() {
     let (root, port) =
         (Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."), quorate_testkit::port::free_port());
     let mut node = Command::new(root.join("scripts/node.sh"));
     node.arg(root.join("tests/clients/azurite.js")).arg(port.to_string());
     let mut node = node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let said =
+    let line =
         BufReader::new(node.stdout.take().unwrap()).lines().next().expect("it starts").unwrap();
-    let (account, key) = said.split_once(' ').unwrap();
-    let place = Place {
+    let (account, key) = line.split_once(' ').unwrap();
+    let config = RepositoryConfig {
         address: "az://bucket/path".to_owned(),
         endpoint: Some(format!("http://127.0.0.1:{port}/{account}")),
         account: Some(account.to_owned()),
         secret: Some(key.to_owned()),
-        ..Place::default()
+        ..RepositoryConfig::default()
     };
-    use_store(place.clone()).await;
-    let stranger = open(&[Place { secret: Some("AAAA".to_owned()), ..place }], 1);
+    assert_store_works(config.clone()).await;
+    let wrong_key = open(&[RepositoryConfig { secret: Some("AAAA".to_owned()), ..config }], 1);
     assert!(
-        stranger.read("main/7/wal/3").await.is_err(),
+        wrong_key.read("main/7/wal/3").await.is_err(),
         "who is refused has not heard that it is missing"
     );
     assert!(node.wait().unwrap().success());
@@ -146,108 +149,112 @@ async fn azurite_does_all() {
 #[tokio::test]
 #[ignore = "needs a store: BACKUP_SITE has its settings, as JSON"]
 async fn a_store_of_yours_does_all() {
-    let site = std::env::var("BACKUP_SITE").expect("BACKUP_SITE is set");
-    if !exercise(Sites::open(&[serde_json::from_str(&site).unwrap()], 1).unwrap()).await {
+    let json = std::env::var("BACKUP_SITE").expect("BACKUP_SITE is set");
+    if !exercise_store(Repositories::open(&[serde_json::from_str(&json).unwrap()], 1).unwrap())
+        .await
+    {
         eprintln!("this store ignores conditional writes");
     }
 }
 
 #[tokio::test]
-async fn a_write_survives_what_stores_do() {
-    let server = Server::start(SECRET);
-    let sites = open(&[s3(&server, "s3://bucket")], 1).patience(Duration::from_secs(10));
+async fn write_survives_store_faults() {
+    let server = MockStore::start(SECRET);
+    let repositories =
+        open(&[s3(&server, "s3://bucket")], 1).retry_timeout(Duration::from_secs(10));
     let slow = Fault::Slow(Duration::from_millis(50));
     let faults = [Fault::AnswerLost, Fault::Status(503, "SlowDown"), Fault::Down, slow];
     for (name, fault) in ["a", "b", "c", "d"].into_iter().zip(faults) {
-        server.state().next = Some((fault, 2));
-        sites.create(name, one()).await.unwrap();
-        server.state().next = Some((fault, 2));
-        assert_eq!(sites.read(name).await.unwrap().unwrap(), one());
+        server.state().next_fault = Some((fault, 2));
+        repositories.create(name, sample_content()).await.unwrap();
+        server.state().next_fault = Some((fault, 2));
+        assert_eq!(repositories.read(name).await.unwrap().unwrap(), sample_content());
     }
     // Stores that do not support conditional writes.
     server.state().conditions_ignored = true;
-    sites.create("e", one()).await.unwrap();
+    repositories.create("e", sample_content()).await.unwrap();
     server.state().conditions_ignored = false;
-    server.state().conditions_unknown = true;
-    sites.create("f", one()).await.unwrap();
-    sites.create("f", one()).await.unwrap();
-    sites.create("f", Bytes::from_static(b"two")).await.unwrap_err();
+    server.state().conditions_unsupported = true;
+    repositories.create("f", sample_content()).await.unwrap();
+    repositories.create("f", sample_content()).await.unwrap();
+    repositories.create("f", Bytes::from_static(b"two")).await.unwrap_err();
 }
 
 #[tokio::test]
-async fn a_refusal_says_what_to_do() {
-    let server = Server::start(SECRET);
-    let sites = open(&[s3(&server, "s3://bucket")], 1);
+async fn store_errors_include_hints() {
+    let server = MockStore::start(SECRET);
+    let repositories = open(&[s3(&server, "s3://bucket")], 1);
     let refusal = async || {
-        let error = sites.create("a", one()).await.unwrap_err().to_string();
+        let error = repositories.create("a", sample_content()).await.unwrap_err().to_string();
         assert!(error.starts_with("s3://bucket: ") && !error.contains(SECRET), "{error}");
         error
     };
-    server.state().clock_off_s = 1000;
+    server.state().clock_offset_s = 1000;
     assert!(refusal().await.contains("clock"), "{}", refusal().await);
-    server.state().clock_off_s = 0;
+    server.state().clock_offset_s = 0;
     server.state().secret = "another".to_owned();
     assert!(
         refusal().await.contains("`secret` is not the one of `account`"),
         "{}",
         refusal().await
     );
-    server.state().always = Some(Fault::Status(404, "NoSuchBucket"));
+    server.state().permanent_fault = Some(Fault::Status(404, "NoSuchBucket"));
     assert!(refusal().await.contains("make it"), "{}", refusal().await);
     // Neither a missing bucket nor a generic 404 page proves that an object is missing.
-    sites.read("a").await.unwrap_err();
-    server.state().always = Some(Fault::Status(404, "Page"));
-    sites.read("a").await.unwrap_err();
+    repositories.read("a").await.unwrap_err();
+    server.state().permanent_fault = Some(Fault::Status(404, "Page"));
+    repositories.read("a").await.unwrap_err();
 }
 
 #[tokio::test]
-async fn credentials_that_have_ended_are_read_anew() {
+async fn rejected_credentials_are_reloaded() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(SECRET);
+    let server = MockStore::start(SECRET);
     let file = dir.path().join("secret");
     std::fs::write(&file, SECRET).unwrap();
-    let place = s3(&server, "s3://bucket");
-    let sites = open(&[Place { secret: None, secret_file: Some(file.clone()), ..place }], 1);
-    sites.create("a", one()).await.unwrap();
+    let config = s3(&server, "s3://bucket");
+    let repositories =
+        open(&[RepositoryConfig { secret: None, secret_file: Some(file.clone()), ..config }], 1);
+    repositories.create("a", sample_content()).await.unwrap();
     server.state().secret = "another".to_owned();
-    sites.create("b", one()).await.unwrap_err();
+    repositories.create("b", sample_content()).await.unwrap_err();
     std::fs::write(&file, "another\n").unwrap();
-    sites.create("b", one()).await.unwrap();
+    repositories.create("b", sample_content()).await.unwrap();
 }
 
 #[tokio::test]
-async fn one_site_is_enough_to_go_on() {
+async fn one_reachable_repository_is_enough() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(SECRET);
-    let places = [s3(&server, "s3://bucket/path"), directory(dir.path())];
-    let (sites, strict) = (open(&places, 1), open(&places, 2));
-    sites.create("a", one()).await.unwrap();
+    let server = MockStore::start(SECRET);
+    let configs = [s3(&server, "s3://bucket/path"), directory(dir.path())];
+    let (repositories, strict) = (open(&configs, 1), open(&configs, 2));
+    repositories.create("a", sample_content()).await.unwrap();
     assert!(dir.path().join("a").exists() && server.state().objects.contains_key("/bucket/path/a"));
 
-    server.state().always = Some(Fault::Down);
+    server.state().permanent_fault = Some(Fault::Down);
     for name in ["b", "c", "d", "e"] {
-        sites.create(name, one()).await.unwrap();
+        repositories.create(name, sample_content()).await.unwrap();
     }
-    strict.create("f", one()).await.unwrap_err();
-    assert_eq!(sites.read("b").await.unwrap().unwrap(), one());
+    strict.create("f", sample_content()).await.unwrap_err();
+    assert_eq!(repositories.read("b").await.unwrap().unwrap(), sample_content());
     // One repository reports the object as missing, but the other is unreachable.
-    sites.read("z").await.unwrap_err();
-    sites.list("", "").await.unwrap_err();
-    let (rest, errors) = sites.answering().await.unwrap();
+    repositories.read("z").await.unwrap_err();
+    repositories.list("", "").await.unwrap_err();
+    let (rest, errors) = repositories.reachable().await.unwrap();
     assert_eq!((rest.list("", "").await.unwrap().len(), errors.len()), (6, 1));
-    assert_eq!(sites.health()[0].lacks, 4);
-    assert!(sites.health()[0].why.is_some());
+    assert_eq!(repositories.health()[0].missing_objects, 4);
+    assert!(repositories.health()[0].failure.is_some());
 
     // The unreachable repository may still have the object. The removal fails without waiting for
     // it.
-    sites.remove(&["e".to_owned()]).await.unwrap_err();
-    assert_eq!(sites.health()[0].lacks, 3);
-    server.state().always = None;
-    while sites.remove(&["c".to_owned()]).await.is_err() {
+    repositories.remove(&["e".to_owned()]).await.unwrap_err();
+    assert_eq!(repositories.health()[0].missing_objects, 3);
+    server.state().permanent_fault = None;
+    while repositories.remove(&["c".to_owned()]).await.is_err() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    while sites.health()[0].lacks > 0 {
-        sites.catch_up().await.unwrap();
+    while repositories.health()[0].missing_objects > 0 {
+        repositories.catch_up().await.unwrap();
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert!(
@@ -255,116 +262,123 @@ async fn one_site_is_enough_to_go_on() {
         "what is removed stays removed"
     );
     std::fs::remove_dir_all(dir.path()).unwrap();
-    assert_eq!(sites.read("b").await.unwrap().unwrap(), one());
-    sites.read("z").await.unwrap_err();
+    assert_eq!(repositories.read("b").await.unwrap().unwrap(), sample_content());
+    repositories.read("z").await.unwrap_err();
 }
 
 #[tokio::test]
-async fn whoever_is_in_a_hurry_leaves_a_silent_site_behind() {
+async fn quorum_only_mode_skips_unresponsive_repository() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(SECRET);
-    server.state().always = Some(Fault::Slow(Duration::from_secs(3600)));
-    let sites = open(&[s3(&server, "s3://bucket"), directory(dir.path())], 1).hurried(true);
+    let server = MockStore::start(SECRET);
+    server.state().permanent_fault = Some(Fault::Slow(Duration::from_secs(3600)));
+    let repositories =
+        open(&[s3(&server, "s3://bucket"), directory(dir.path())], 1).quorum_only(true);
     let [cluster, system, control_plane] = ["main", "7", "one"].map(str::to_owned);
-    let sites = sites.claim(Owner { cluster, system, control_plane }).await.unwrap();
-    sites.create("wal/1", one()).await.unwrap();
-    sites.confirm().await.unwrap();
-    assert_eq!(sites.available().list("wal", "").await.unwrap().len(), 1);
-    assert_eq!(sites.available().read("wal/2").await.unwrap(), None);
-    assert_eq!(sites.answering().await.unwrap().1.len(), 1);
-    assert_eq!(sites.health()[0].why, None, "somebody has waited until its time was over");
-    assert!(server.state().asked.len() <= 1, "it was asked again");
+    let repositories =
+        repositories.claim(RepositoryOwner { cluster, system, control_plane }).await.unwrap();
+    repositories.create("wal/1", sample_content()).await.unwrap();
+    repositories.verify_ownership().await.unwrap();
+    assert_eq!(repositories.skip_unreachable().list("wal", "").await.unwrap().len(), 1);
+    assert_eq!(repositories.skip_unreachable().read("wal/2").await.unwrap(), None);
+    assert_eq!(repositories.reachable().await.unwrap().1.len(), 1);
+    assert_eq!(
+        repositories.health()[0].failure,
+        None,
+        "somebody has waited until its time was over"
+    );
+    assert!(server.state().requests.len() <= 1, "it was asked again");
 
-    server.state().always = None;
-    assert_eq!(sites.hurried(false).catch_up().await.unwrap(), 1);
+    server.state().permanent_fault = None;
+    assert_eq!(repositories.quorum_only(false).catch_up().await.unwrap(), 1);
     assert!(server.state().objects.contains_key("/bucket/wal/1"));
 }
 
 #[tokio::test]
-async fn a_damaged_object_is_mended_from_the_other_site() {
+async fn damaged_object_is_repaired_from_other_repository() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let sites = open(&[directory(a.path()), directory(b.path())], 1);
-    let seal = Seal::new(&[7; 32]);
-    let sealed = Bytes::from(seal.close("x", b"plain"));
-    sites.create("x", sealed.clone()).await.unwrap();
+    let repositories = open(&[directory(a.path()), directory(b.path())], 1);
+    let cipher = Cipher::new(&[7; 32]);
+    let encrypted = Bytes::from(cipher.encrypt("x", b"plain"));
+    repositories.create("x", encrypted.clone()).await.unwrap();
     std::fs::write(a.path().join("x"), "rotten").unwrap();
-    assert_eq!(sites.open_sealed(&seal, "x", 100).await.unwrap().unwrap(), b"plain");
-    assert_eq!(sites.catch_up().await.unwrap(), 1);
-    assert_eq!(std::fs::read(a.path().join("x")).unwrap(), sealed);
+    assert_eq!(repositories.read_decrypted(&cipher, "x", 100).await.unwrap().unwrap(), b"plain");
+    assert_eq!(repositories.catch_up().await.unwrap(), 1);
+    assert_eq!(std::fs::read(a.path().join("x")).unwrap(), encrypted);
     // An object that one repository lacks is read from the other, and then copied.
     std::fs::remove_file(a.path().join("x")).unwrap();
-    assert_eq!(sites.open_sealed(&seal, "x", 100).await.unwrap().unwrap(), b"plain");
-    assert_eq!(sites.catch_up().await.unwrap(), 1);
+    assert_eq!(repositories.read_decrypted(&cipher, "x", 100).await.unwrap().unwrap(), b"plain");
+    assert_eq!(repositories.catch_up().await.unwrap(), 1);
     assert!(a.path().join("x").exists());
 }
 
 #[tokio::test]
-async fn sites_are_compared_and_removed_objects_do_not_come_back() {
+async fn repository_sync_does_not_restore_removed_objects() {
     let (a, b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let alone = |dir: &tempfile::TempDir| open(&[directory(dir.path())], 1);
     for name in ["id", "wal/1", "wal/2", "wal/torn"] {
-        alone(&a).create(name, one()).await.unwrap();
+        alone(&a).create(name, sample_content()).await.unwrap();
     }
-    alone(&b).create("pack/1", one()).await.unwrap();
+    alone(&b).create("pack/1", sample_content()).await.unwrap();
     alone(&b).create("wal/torn", Bytes::new()).await.unwrap();
     // A new process has no in-memory state.
-    let sites = open(&[directory(a.path()), directory(b.path())], 1);
-    sites.compare(|name| name != "wal/1").await.unwrap();
-    assert_eq!(sites.catch_up().await.unwrap(), 3);
-    assert_eq!(alone(&a).read("pack/1").await.unwrap(), Some(one()));
-    assert_eq!(alone(&b).read("wal/2").await.unwrap(), Some(one()));
-    assert_eq!(alone(&b).read("wal/torn").await.unwrap(), Some(one()));
+    let repositories = open(&[directory(a.path()), directory(b.path())], 1);
+    repositories.compare(|name| name != "wal/1").await.unwrap();
+    assert_eq!(repositories.catch_up().await.unwrap(), 3);
+    assert_eq!(alone(&a).read("pack/1").await.unwrap(), Some(sample_content()));
+    assert_eq!(alone(&b).read("wal/2").await.unwrap(), Some(sample_content()));
+    assert_eq!(alone(&b).read("wal/torn").await.unwrap(), Some(sample_content()));
     for own in ["id", "wal/1"] {
         assert_eq!(alone(&b).read(own).await.unwrap(), None, "{own}");
     }
 }
 
 #[tokio::test]
-async fn a_place_has_one_owner() {
+async fn repository_has_one_owner() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(SECRET);
-    let owner = |control_plane: &str| Owner {
+    let server = MockStore::start(SECRET);
+    let owner = |control_plane: &str| RepositoryOwner {
         cluster: "main".to_owned(),
         system: "7318000000000000001".to_owned(),
         control_plane: control_plane.to_owned(),
     };
-    let sites = open(&[s3(&server, "s3://bucket"), directory(dir.path())], 1).below("main/7");
+    let repositories =
+        open(&[s3(&server, "s3://bucket"), directory(dir.path())], 1).with_prefix("main/7");
     // One repository is unreachable. Its owner is checked before the first write to it.
-    server.state().always = Some(Fault::Down);
-    let mine = sites.claim(owner("one")).await.unwrap();
-    mine.create("a", one()).await.unwrap();
-    server.state().always = None;
-    while mine.health()[0].lacks > 0 {
+    server.state().permanent_fault = Some(Fault::Down);
+    let mine = repositories.claim(owner("one")).await.unwrap();
+    mine.create("a", sample_content()).await.unwrap();
+    server.state().permanent_fault = None;
+    while mine.health()[0].missing_objects > 0 {
         mine.catch_up().await.unwrap();
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert!(server.state().objects.contains_key("/bucket/main/7/id"));
-    let refusal = sites.claim(owner("two")).await.unwrap_err().to_string();
+    let refusal = repositories.claim(owner("two")).await.unwrap_err().to_string();
     assert!(refusal.contains("cluster main") && refusal.contains("control plane one"), "{refusal}");
-    let theirs = sites.take_over(owner("two"), 13).await.unwrap();
-    theirs.create("b", one()).await.unwrap();
-    sites.claim(owner("one")).await.unwrap_err();
-    let lost = mine.confirm().await.unwrap_err().to_string();
+    let theirs = repositories.take_ownership(owner("two"), 13).await.unwrap();
+    theirs.create("b", sample_content()).await.unwrap();
+    repositories.claim(owner("one")).await.unwrap_err();
+    let lost = mine.verify_ownership().await.unwrap_err().to_string();
     assert!(lost.contains("control plane two") && lost.contains("demote main"), "{lost}");
-    theirs.confirm().await.unwrap();
+    theirs.verify_ownership().await.unwrap();
 
     // The owner changes while a repository is unreachable. That repository is updated when it
     // returns.
-    server.state().always = Some(Fault::Down);
-    assert!(sites.first_timeline().await.unwrap() > 13 + 6);
-    sites.take_over(owner("three"), 13).await.unwrap();
-    server.state().always = None;
-    assert_eq!(sites.owner().await.unwrap(), Some(owner("three")));
-    sites.claim(owner("two")).await.unwrap_err();
-    sites.claim(owner("three")).await.unwrap();
-    assert!(sites.first_timeline().await.unwrap() > 13 + 13, "two may have used some");
-    let first = open(&[s3(&server, "s3://bucket")], 1).below("main/7");
+    server.state().permanent_fault = Some(Fault::Down);
+    assert!(repositories.first_timeline().await.unwrap() > 13 + 6);
+    repositories.take_ownership(owner("three"), 13).await.unwrap();
+    server.state().permanent_fault = None;
+    assert_eq!(repositories.owner().await.unwrap(), Some(owner("three")));
+    repositories.claim(owner("two")).await.unwrap_err();
+    repositories.claim(owner("three")).await.unwrap();
+    assert!(repositories.first_timeline().await.unwrap() > 13 + 13, "two may have used some");
+    let first = open(&[s3(&server, "s3://bucket")], 1).with_prefix("main/7");
     assert_eq!(first.owner().await.unwrap(), Some(owner("three")));
 
     // One repository under two addresses, which the configuration does not reveal.
     let mut alias = s3(&server, "s3://bucket");
     alias.endpoint = Some(format!("http://localhost:{}", server.address.port()));
-    let twice = open(&[s3(&server, "s3://bucket"), alias], 1).below("new/8");
+    let twice = open(&[s3(&server, "s3://bucket"), alias], 1).with_prefix("new/8");
     let refusal = twice.claim(owner("one")).await.unwrap_err().to_string();
     assert!(refusal.contains("the same place as s3://bucket"), "{refusal}");
 }

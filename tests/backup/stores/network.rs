@@ -34,12 +34,12 @@ impl Proxy {
     /// `login` is the Base64 text that clients must present.
     pub fn start(server: SocketAddr, login: Option<&'static str>) -> Self {
         let requests = Arc::new(Mutex::new(Vec::new()));
-        let seen = requests.clone();
+        let recorded = requests.clone();
         let address = listen(move |mut client| {
             let (mut reader, mut head) =
                 (BufReader::new(client.try_clone().unwrap()), String::new());
             while reader.read_line(&mut head).is_ok_and(|length| length > 2) {}
-            seen.lock().unwrap().push(head.lines().next().unwrap_or_default().to_owned());
+            recorded.lock().unwrap().push(head.lines().next().unwrap_or_default().to_owned());
             if login.is_some_and(|login| !head.contains(&format!("Basic {login}\r\n"))) {
                 _ = client.write_all(
                     b"HTTP/1.1 407 Login\r\nConnection: close\r\nContent-Length: 0\r\n\r\n",
@@ -72,13 +72,13 @@ impl Proxy {
 }
 
 /// Serves the store over TLS with a self-signed certificate. Returns its address and the certificate's file.
-fn serve_tls(server: &Server, dir: &Path) -> (SocketAddr, PathBuf) {
+fn serve_tls(server: &MockStore, dir: &Path) -> (SocketAddr, PathBuf) {
     let arguments = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=store \
                      -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE \
                      -keyout store.key -out store.crt";
-    let made =
+    let output =
         Command::new("openssl").args(arguments.split(' ')).current_dir(dir).output().unwrap();
-    assert!(made.status.success(), "{made:?}");
+    assert!(output.status.success(), "{output:?}");
     let certificate = CertificateDer::from_pem_file(dir.join("store.crt")).unwrap();
     let key = PrivateKeyDer::from_pem_file(dir.join("store.key")).unwrap();
     #[allow(deprecated, reason = "the product uses this provider")]
@@ -97,35 +97,35 @@ fn serve_tls(server: &Server, dir: &Path) -> (SocketAddr, PathBuf) {
 #[tokio::test]
 async fn a_proxy_carries_plain_requests_and_tunnels() {
     for is_tls in [false, true] {
-        let (server, dir) = (Server::start(SECRET), tempfile::tempdir().unwrap());
-        let (mut place, mut address) = (s3(&server, "s3://bucket"), server.address);
+        let (server, dir) = (MockStore::start(SECRET), tempfile::tempdir().unwrap());
+        let (mut config, mut address) = (s3(&server, "s3://bucket"), server.address);
         if is_tls {
             let (tls, certificate) = serve_tls(&server, dir.path());
             address = tls;
-            (place.endpoint, place.authority_file) =
+            (config.endpoint, config.authority_file) =
                 (Some(format!("https://{tls}")), Some(certificate));
             server.intercept(|request| {
                 request
                     .headers
                     .contains_key("proxy-authorization")
-                    .then(|| refused(400, "PasswordLeaked", ""))
+                    .then(|| error_response(400, "PasswordLeaked", ""))
             });
         }
         // Base64 of `user:p@ss:word`.
         let proxy = Proxy::start(address, Some("dXNlcjpwQHNzOndvcmQ="));
         let file = dir.path().join("proxy");
-        (place.proxy, place.proxy_secret_file) = (Some(proxy.url()), Some(file.clone()));
+        (config.proxy, config.proxy_secret_file) = (Some(proxy.url()), Some(file.clone()));
         for (wrong, hint) in
             [("user:hunter2", "requires authentication"), ("hunter2", "USER:PASSWORD")]
         {
             std::fs::write(&file, wrong).unwrap();
-            let error = write_error(place.clone()).await;
+            let error = write_error(config.clone()).await;
             assert_contains(&error, hint);
             assert!(!error.contains("hunter2"), "{error}");
         }
         assert_eq!(server.count(""), 0, "the proxy was bypassed");
         std::fs::write(&file, "user:p@ss:word\n").unwrap();
-        use_store(place).await;
+        assert_store_works(config).await;
         assert_contains(
             &proxy.requests()[0],
             if is_tls { "CONNECT 127.0.0.1:" } else { "PUT http://127.0.0.1:" },
@@ -146,15 +146,18 @@ async fn a_host_without_ca_certificates_needs_them_only_for_https() {
         let output = child.output().unwrap();
         return assert_contains(&String::from_utf8_lossy(&output.stdout), "ok. 1 passed");
     }
-    let server = Server::start(SECRET);
-    use_store(s3(&server, "s3://plain")).await;
+    let server = MockStore::start(SECRET);
+    assert_store_works(s3(&server, "s3://plain")).await;
     let (address, certificate) = serve_tls(&server, dir.path());
-    let https = Place { endpoint: Some(format!("https://{address}")), ..s3(&server, "s3://tls") };
+    let https = RepositoryConfig {
+        endpoint: Some(format!("https://{address}")),
+        ..s3(&server, "s3://tls")
+    };
     assert_contains(&write_error(https.clone()).await, "install the package ca-certificates");
-    let with = |file| Place { authority_file: Some(file), ..https.clone() };
+    let with = |file| RepositoryConfig { authority_file: Some(file), ..https.clone() };
     assert_contains(
         &write_error(with(dir.path().join("store.key"))).await,
         "contains no certificate",
     );
-    use_store(with(certificate)).await;
+    assert_store_works(with(certificate)).await;
 }

@@ -41,7 +41,7 @@ fn on_share(calls: &[(libc::c_long, i32)], test: impl AsyncFnOnce(&Path) + Send)
 const NO_ATOMIC_CREATE: [(libc::c_long, i32); 2] =
     [(libc::SYS_linkat, libc::ENOSYS), (libc::SYS_renameat2, libc::EINVAL)];
 
-fn age(path: &Path) {
+fn backdate(path: &Path) {
     let two_days_ago = SystemTime::now() - Duration::from_secs(48 * 3600);
     File::open(path).unwrap().set_modified(two_days_ago).unwrap();
 }
@@ -54,12 +54,13 @@ fn objects_are_written_once_without_hard_links() {
             std::fs::write(dir.join("file"), "").unwrap();
             let linked = std::fs::hard_link(dir.join("file"), dir.join("link"));
             assert_eq!(linked.unwrap_err().raw_os_error(), Some(calls[0].1));
-            use_store(directory(dir)).await;
+            assert_store_works(directory(dir)).await;
 
-            let sites = Sites::directory(dir).unwrap();
+            let repositories = Repositories::directory(dir).unwrap();
             for round in 0..5 {
                 let name = format!("race/{round}");
-                let writes = (0..4_u8).map(|writer| sites.create(&name, vec![writer; 100].into()));
+                let writes =
+                    (0..4_u8).map(|writer| repositories.create(&name, vec![writer; 100].into()));
                 let results = join_all(writes).await;
                 let stored = std::fs::read(dir.join(&name)).unwrap();
                 for (writer, result) in (0..).zip(results) {
@@ -81,10 +82,10 @@ fn the_lock_of_a_killed_writer_expires() {
         let lock = File::create(dir.join("a#0")).unwrap();
         // In the future, so that it stays fresh however slowly the test runs.
         lock.set_modified(SystemTime::now() + Duration::from_secs(3600)).unwrap();
-        let error = open(&[directory(dir)], 1).create("a", one()).await.unwrap_err();
+        let error = open(&[directory(dir)], 1).create("a", sample_content()).await.unwrap_err();
         assert_contains(&error.to_string(), "another process is writing it");
-        age(&dir.join("a#0"));
-        Sites::directory(dir).unwrap().create("a", one()).await.unwrap();
+        backdate(&dir.join("a#0"));
+        Repositories::directory(dir).unwrap().create("a", sample_content()).await.unwrap();
     });
 }
 
@@ -94,10 +95,10 @@ fn a_share_that_forbids_deletion_is_a_warning() {
     #[cfg(target_arch = "x86_64")]
     calls.push((libc::SYS_unlink, libc::EPERM));
     on_share(&calls, async |dir| {
-        let sites = open(&[directory(dir)], 1);
-        sites.create("a", one()).await.unwrap();
-        sites.remove(&["a".to_owned()]).await.unwrap();
-        assert_eq!((sites.warnings().len(), &sites.health()[0].why), (1, &None));
+        let repositories = open(&[directory(dir)], 1);
+        repositories.create("a", sample_content()).await.unwrap();
+        repositories.remove(&["a".to_owned()]).await.unwrap();
+        assert_eq!((repositories.warnings().len(), &repositories.health()[0].failure), (1, &None));
     });
 }
 
@@ -115,11 +116,11 @@ async fn old_leftovers_are_swept_from_the_clusters_own_folder() {
         }
     }
     std::os::unix::fs::symlink(path("other"), path("main/7/link")).unwrap();
-    swept.iter().chain(&old).for_each(|name| age(&path(name)));
+    swept.iter().chain(&old).for_each(|name| backdate(&path(name)));
 
-    let append_only = Place { append_only: true, ..directory(dir.path()) };
-    assert_eq!(open(&[append_only], 1).below("main/7").sweep().await, 0);
-    assert_eq!(open(&[directory(dir.path())], 1).below("main/7").sweep().await, swept.len());
+    let append_only = RepositoryConfig { append_only: true, ..directory(dir.path()) };
+    assert_eq!(open(&[append_only], 1).with_prefix("main/7").sweep().await, 0);
+    assert_eq!(open(&[directory(dir.path())], 1).with_prefix("main/7").sweep().await, swept.len());
     assert!(swept.iter().all(|name| !path(name).exists()));
     assert!(old.iter().chain(&recent).all(|name| path(name).exists()));
 }

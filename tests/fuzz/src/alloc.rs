@@ -3,10 +3,10 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-struct Counting;
+struct CountingAllocator;
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 thread_local! {
     /// Bytes that this thread has allocated and not freed. Negative if it frees another thread's
@@ -25,28 +25,28 @@ fn count(bytes: isize) {
 }
 
 // SAFETY: every call is forwarded unchanged to the system allocator.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size() as isize);
         // SAFETY: the caller upholds the same contract.
         unsafe { System.alloc(layout) }
     }
 
-    unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
+    unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
         count(-(layout.size() as isize));
         // SAFETY: the caller upholds the same contract.
-        unsafe { System.dealloc(at, layout) }
+        unsafe { System.dealloc(ptr, layout) }
     }
 
-    unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+    unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         count(size as isize - layout.size() as isize);
         // SAFETY: the caller upholds the same contract.
-        unsafe { System.realloc(at, layout, size) }
+        unsafe { System.realloc(ptr, layout, size) }
     }
 }
 
 /// Runs `work` and panics if its peak additional memory exceeds `bytes_max`.
-pub fn within<T>(bytes_max: usize, what: &str, work: impl FnOnce() -> T) -> T {
+pub fn with_memory_limit<T>(bytes_max: usize, what: &str, work: impl FnOnce() -> T) -> T {
     let before = LIVE.get();
     PEAK.set(before);
     let result = work();

@@ -7,12 +7,12 @@ mod operation;
 mod report;
 
 use quorate_domain::ClusterState;
-use quorate_domain::lineage::{Entry, Lineage};
-use quorate_domain::observation::Sealed;
+use quorate_domain::lineage::{Lineage, LineageEntry};
+use quorate_domain::observation::SealedState;
 use quorate_domain::sync::SyncConfig;
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId};
 
-use crate::input::Input;
+use crate::input::FuzzInput;
 
 pub use command::command;
 pub use local::local;
@@ -21,57 +21,57 @@ pub use report::report;
 /// Member names. The last two map to the same slot name.
 pub const MEMBERS: [&str; 6] = ["a", "b", "c", "d", "e-1", "e_1"];
 
-pub fn member(input: &mut Input<'_>) -> MemberName {
+pub fn member(input: &mut FuzzInput<'_>) -> MemberName {
     let name = input.pick(&MEMBERS);
     MemberName::new(name).expect("a valid name")
 }
 
 /// Generates a cluster name, usually "main".
-pub fn cluster(input: &mut Input<'_>) -> ClusterName {
-    let name = if input.stray() { input.pick(&["second", "third"]) } else { "main" };
+pub fn cluster(input: &mut FuzzInput<'_>) -> ClusterName {
+    let name = if input.rarely() { input.pick(&["second", "third"]) } else { "main" };
     ClusterName::new(name).expect("a valid name")
 }
 
 /// Generates a member's node name, usually derived from the member's name.
-pub fn node(input: &mut Input<'_>, member: &MemberName) -> NodeName {
-    let name = if input.stray() { "elsewhere" } else { member.as_str() };
+pub fn node(input: &mut FuzzInput<'_>, member: &MemberName) -> NodeName {
+    let name = if input.rarely() { "elsewhere" } else { member.as_str() };
     NodeName::new(format!("n-{name}")).expect("a valid name")
 }
 
 /// Generates one of a few guard IDs.
-pub fn guard(input: &mut Input<'_>) -> GuardId {
-    let life = input.below(4) as u8;
-    GuardId::from_bytes([life; 16])
+pub fn guard(input: &mut FuzzInput<'_>) -> GuardId {
+    let incarnation = input.below(4) as u8;
+    GuardId::from_bytes([incarnation; 16])
 }
 
 /// Generates a guard ID for `member`, usually the one in most of its reports.
-pub fn guard_of(input: &mut Input<'_>, member: &MemberName) -> GuardId {
-    if input.stray() {
+pub fn guard_of(input: &mut FuzzInput<'_>, member: &MemberName) -> GuardId {
+    if input.rarely() {
         return guard(input);
     }
     GuardId::from_bytes([member.as_str().bytes().fold(7, u8::wrapping_add); 16])
 }
 
 /// Generates a system identifier, usually the same one.
-pub fn system_id(input: &mut Input<'_>) -> SystemId {
-    SystemId(if input.stray() { input.word() } else { 7_000 })
+pub fn system_id(input: &mut FuzzInput<'_>) -> SystemId {
+    SystemId(if input.rarely() { input.word() } else { 7_000 })
 }
 
 /// Generates an epoch close to `near`.
-pub fn epoch(input: &mut Input<'_>, near: Epoch) -> Epoch {
+pub fn epoch(input: &mut FuzzInput<'_>, near: Epoch) -> Epoch {
     Epoch(input.number(near.0))
 }
 
 /// Generates an LSN, usually a multiple of 16 so that equal values are frequent.
-pub fn lsn(input: &mut Input<'_>) -> Lsn {
+pub fn lsn(input: &mut FuzzInput<'_>) -> Lsn {
     let steps = input.below(16) as u64 * 16;
-    Lsn(if input.stray() { input.number(steps) } else { steps })
+    Lsn(if input.rarely() { input.number(steps) } else { steps })
 }
 
 /// Generates a synchronous configuration close to what `state` would accept next for this primary
 /// and epoch.
 pub fn sync(
-    input: &mut Input<'_>,
+    input: &mut FuzzInput<'_>,
     state: &ClusterState,
     primary: Option<&MemberName>,
     at: Epoch,
@@ -95,7 +95,7 @@ pub fn sync(
     if input.flag() {
         config.order = config.members.iter().rev().cloned().collect();
     }
-    if input.stray() {
+    if input.rarely() {
         match input.below(5) {
             0 => config.epoch = epoch(input, at),
             1 => config.seq = input.number(state.next_sync),
@@ -108,26 +108,26 @@ pub fn sync(
 }
 
 /// Generates a lineage: usually that of `state`, possibly with one more epoch.
-pub fn lineage(input: &mut Input<'_>, state: &ClusterState) -> Lineage {
+pub fn lineage(input: &mut FuzzInput<'_>, state: &ClusterState) -> Lineage {
     let mut lineage = match input.byte() {
         0..=99 => state.lineage.clone(),
         100..=219 => {
             let start = lsn(input).max(state.lineage.last().map_or(Lsn(0), |e| e.start));
             state.lineage.with(state.epoch, start)
         }
-        _ => Lineage(input.list(5, |i| Entry { epoch: epoch(i, Epoch(2)), start: lsn(i) })),
+        _ => Lineage(input.list(5, |i| LineageEntry { epoch: epoch(i, Epoch(2)), start: lsn(i) })),
     };
-    if input.stray() {
+    if input.rarely() {
         lineage.0.pop();
     }
     lineage
 }
 
 /// Generates a sealed member's evidence for the next epoch.
-pub fn sealed(input: &mut Input<'_>, state: &ClusterState, member: MemberName) -> Sealed {
+pub fn sealed(input: &mut FuzzInput<'_>, state: &ClusterState, member: MemberName) -> SealedState {
     let last = state.lineage.last().map_or(Epoch(0), |e| e.epoch);
     let next = Epoch(state.epoch.0.saturating_add(1));
-    let mut sealed = Sealed {
+    let mut sealed = SealedState {
         guard: guard_of(input, &member),
         promised: next,
         wal_epoch: last,
@@ -140,7 +140,7 @@ pub fn sealed(input: &mut Input<'_>, state: &ClusterState, member: MemberName) -
     if input.below(4) == 1 {
         sealed.held = state.tenure.as_ref().map_or(Epoch(0), |t| t.epoch);
     }
-    if input.stray() {
+    if input.rarely() {
         match input.below(6) {
             0 => sealed.promised = epoch(input, next),
             1 => sealed.wal_epoch = epoch(input, last),

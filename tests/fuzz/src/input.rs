@@ -4,9 +4,9 @@
 //! decision. Once the input is exhausted, every decision returns its first alternative.
 
 /// Unconsumed bytes of a fuzzer input.
-pub struct Input<'a>(&'a [u8]);
+pub struct FuzzInput<'a>(&'a [u8]);
 
-impl<'a> Input<'a> {
+impl<'a> FuzzInput<'a> {
     pub fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
@@ -33,7 +33,7 @@ impl<'a> Input<'a> {
     }
 
     /// Returns true about one time in eleven, to select an unusual value.
-    pub fn stray(&mut self) -> bool {
+    pub fn rarely(&mut self) -> bool {
         self.byte() > 232
     }
 

@@ -1,20 +1,20 @@
 //! Applies domain commands and checks the properties that must hold after any of them.
 
-use quorate_domain::{Command, ControlState, Reply, invariants};
-use quorate_domain::{Position, apply};
+use quorate_domain::{Command, CommandReply, ControlState, invariants};
+use quorate_domain::{RaftPosition, apply};
 
 /// Applies a command and panics if `apply` violates its contract: a rejected or no-op command
 /// changes nothing, and all invariants hold afterward.
-pub fn step(state: &mut ControlState, position: Position, command: &Command) -> Reply {
+pub fn step(state: &mut ControlState, position: RaftPosition, command: &Command) -> CommandReply {
     let before = state.clone();
     let reply = apply(state, position, command);
-    if matches!(reply, Reply::Applied { .. }) {
+    if matches!(reply, CommandReply::Applied { .. }) {
         let violations = invariants::check_command(&before, command);
         assert!(violations.is_empty(), "{violations:?} by {command:?} on {before:?}");
     } else {
         assert!(*state == before, "{reply:?} changed the state: {command:?}");
     }
-    if let Reply::Rejected(rejection) = &reply {
+    if let CommandReply::Rejected(rejection) = &reply {
         assert!(!rejection.rule().name.is_empty() && !rejection.to_string().is_empty());
     }
     let violations = invariants::check(state);
@@ -26,15 +26,15 @@ pub fn step(state: &mut ControlState, position: Position, command: &Command) -> 
 
 /// Applies commands in order and replays them at the end, to check that every node would reach the
 /// same state.
-pub struct Log {
-    first: ControlState,
+pub struct CheckedLog {
+    initial: ControlState,
     state: ControlState,
-    applied: Vec<(Position, Command, Reply)>,
+    applied: Vec<(RaftPosition, Command, CommandReply)>,
 }
 
-impl Log {
+impl CheckedLog {
     pub fn new(state: ControlState) -> Self {
-        Self { first: state.clone(), state, applied: Vec::new() }
+        Self { initial: state.clone(), state, applied: Vec::new() }
     }
 
     pub fn state(&self) -> &ControlState {
@@ -42,7 +42,7 @@ impl Log {
     }
 
     /// Applies one command with the checks of [`step`].
-    pub fn apply(&mut self, position: Position, command: Command) -> &Reply {
+    pub fn apply(&mut self, position: RaftPosition, command: Command) -> &CommandReply {
         let reply = step(&mut self.state, position, &command);
         self.applied.push((position, command, reply));
         &self.applied[self.applied.len() - 1].2
@@ -51,18 +51,18 @@ impl Log {
     /// Replays all commands and returns the final state. Panics if the replay differs.
     pub fn finish(mut self) -> ControlState {
         for (position, command, reply) in &self.applied {
-            let again = apply(&mut self.first, *position, command);
-            assert!(again == *reply, "once {reply:?}, once {again:?} to {command:?}");
+            let replayed = apply(&mut self.initial, *position, command);
+            assert!(replayed == *reply, "once {reply:?}, once {replayed:?} to {command:?}");
         }
-        assert!(self.first == self.state, "two nodes apply the same and differ");
-        survives_a_snapshot(&self.state);
+        assert!(self.initial == self.state, "two nodes apply the same and differ");
+        assert_snapshot_round_trip(&self.state);
         self.state
     }
 }
 
 /// Asserts that the state survives a snapshot round trip.
-fn survives_a_snapshot(state: &ControlState) {
+fn assert_snapshot_round_trip(state: &ControlState) {
     let bytes = serde_json::to_vec(state).expect("a state can be written");
-    let again: ControlState = serde_json::from_slice(&bytes).expect("a state can be read");
-    assert!(again == *state, "a snapshot changes the state: {}", String::from_utf8_lossy(&bytes));
+    let decoded: ControlState = serde_json::from_slice(&bytes).expect("a state can be read");
+    assert!(decoded == *state, "a snapshot changes the state: {}", String::from_utf8_lossy(&bytes));
 }

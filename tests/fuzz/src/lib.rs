@@ -18,4 +18,4 @@ mod states;
 mod target;
 
 pub use seeds::seeds;
-pub use target::{TARGETS, Target, find};
+pub use target::{FuzzTarget, TARGETS, find};

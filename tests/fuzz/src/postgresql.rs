@@ -6,18 +6,18 @@ pub type Setting = (String, String);
 
 /// Parses a configuration file like `guc-file.l` in PostgreSQL 15. The error is the number of the
 /// first invalid line.
-pub fn settings(text: &str) -> Result<Vec<Setting>, usize> {
+pub fn parse_settings(text: &str) -> Result<Vec<Setting>, usize> {
     let mut found = Vec::new();
     for (number, line) in text.split('\n').enumerate() {
-        if let Some(setting) = setting(line).map_err(|()| number + 1)? {
+        if let Some(setting) = parse_setting(line).map_err(|()| number + 1)? {
             found.push(setting);
         }
     }
     Ok(found)
 }
 
-fn setting(line: &str) -> Result<Option<Setting>, ()> {
-    let line = skip(line);
+fn parse_setting(line: &str) -> Result<Option<Setting>, ()> {
+    let line = skip_whitespace(line);
     if line.is_empty() || line.starts_with('#') {
         return Ok(None);
     }
@@ -29,8 +29,8 @@ fn setting(line: &str) -> Result<Option<Setting>, ()> {
     if parts.len() > 2 || !parts.iter().all(|p| p.starts_with(letter)) {
         return Err(());
     }
-    let rest = skip(rest);
-    let rest = skip(rest.strip_prefix('=').unwrap_or(rest));
+    let rest = skip_whitespace(rest);
+    let rest = skip_whitespace(rest.strip_prefix('=').unwrap_or(rest));
     let (value, rest) = match rest.strip_prefix('\'') {
         Some(quoted) => quoted_value(quoted)?,
         None => {
@@ -39,7 +39,7 @@ fn setting(line: &str) -> Result<Option<Setting>, ()> {
             (rest[..end].to_owned(), &rest[end..])
         }
     };
-    let rest = skip(rest);
+    let rest = skip_whitespace(rest);
     if !rest.is_empty() && !rest.starts_with('#') {
         return Err(());
     }
@@ -47,7 +47,7 @@ fn setting(line: &str) -> Result<Option<Setting>, ()> {
 }
 
 /// Skips leading whitespace within a line.
-fn skip(text: &str) -> &str {
+fn skip_whitespace(text: &str) -> &str {
     text.trim_start_matches([' ', '\t', '\r'])
 }
 
@@ -80,7 +80,7 @@ fn quoted_value(text: &str) -> Result<(String, &str), ()> {
 }
 
 /// Parses a connection string like libpq's `conninfo_parse` in `fe-connect.c`.
-pub fn conninfo(text: &str) -> Option<Vec<(String, String)>> {
+pub fn parse_conninfo(text: &str) -> Option<Vec<(String, String)>> {
     let mut found = Vec::new();
     let mut chars = text.chars().peekable();
     loop {
@@ -113,7 +113,7 @@ pub fn conninfo(text: &str) -> Option<Vec<(String, String)>> {
 
 /// Checks the syntax of a `pg_hba.conf` rule like `parse_hba_line` in `hba.c`. The error says why
 /// PostgreSQL would reject the file.
-pub fn hba_problem(line: &str) -> Result<(), &'static str> {
+pub fn check_hba_line(line: &str) -> Result<(), &'static str> {
     use std::net::IpAddr;
     let fields = hba_fields(line);
     if fields.iter().flatten().any(|token| token.len() > 1 && token.starts_with('@')) {
@@ -138,8 +138,8 @@ pub fn hba_problem(line: &str) -> Result<(), &'static str> {
             (Err(_), Some(_)) => return Err("specifying both host name and CIDR mask is invalid"),
             (Err(_), None) => {}
             (Ok(ip), Some(bits)) => {
-                let most = if ip.is_ipv4() { 32 } else { 128 };
-                if bits.parse::<u32>().map_or(true, |bits| bits > most) {
+                let max_bits = if ip.is_ipv4() { 32 } else { 128 };
+                if bits.parse::<u32>().map_or(true, |bits| bits > max_bits) {
                     return Err("invalid CIDR mask in address");
                 }
             }

@@ -8,24 +8,24 @@ use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use openraft_rt_tokio::TokioRuntime;
 use prost::Message;
 use quorate_agent_rpc::wire::{
-    Claim, PollReply, PollRequest, RegisterRequest, RenewRequest, ReportRequest, SessionError,
+    LeaseClaim, PollReply, PollRequest, RegisterRequest, RenewRequest, ReportRequest, RpcError,
 };
 use quorate_domain::command::Change;
-use quorate_domain::observation::Report;
+use quorate_domain::observation::MemberReport;
 use quorate_domain::record::MemberRecord;
 use quorate_domain::{ClusterState, Command};
 use quorate_guard::protocol::{Reply, Request};
-use quorate_guard::status::{Exit, FencingKind, Status, TreeState};
+use quorate_guard::status::{FencingKind, GuardStatus, ProcessExit, TreeState};
 use quorate_guard::{Credentials, StartSpec};
 use quorate_pb::v1;
 use quorate_raft::types::{
     Entry, LeaderId, Peer, Proposal, SnapshotMeta, TypeConfig, Vote, log_id,
 };
-use quorate_raft::wire::{self, Chunk, Header, Hello, StoreId};
+use quorate_raft::wire::{self, Header, Hello, SnapshotChunk, StoreId};
 use quorate_types::{BootTime, Epoch, GuardId, MemberName, NodeName};
 use serde::Serialize;
 
-use crate::input::Input;
+use crate::input::FuzzInput;
 use crate::{generate, states};
 
 /// A seed input: target name, file name and bytes.
@@ -64,7 +64,7 @@ fn name(text: &str) -> MemberName {
 }
 
 fn command(change: Change) -> Command {
-    Command { cluster: states::main(), at: states::REACHED, change }
+    Command { cluster: states::main(), at: states::BASE_TIME, change }
 }
 
 fn commands(all: &mut Vec<Seed>) {
@@ -78,9 +78,9 @@ fn commands(all: &mut Vec<Seed>) {
     all.push(("apply", "json".to_owned(), [&[1][..], &json(&list)].concat()));
 }
 
-fn report(number: u8) -> Report {
+fn report(number: u8) -> MemberReport {
     let bytes = [number; 64];
-    generate::report(&mut Input::new(&bytes), &running(), &name("a"), 1)
+    generate::report(&mut FuzzInput::new(&bytes), &running(), &name("a"), 1)
 }
 
 fn session(all: &mut Vec<Seed>) {
@@ -122,10 +122,11 @@ fn session(all: &mut Vec<Seed>) {
         generation: Default::default(),
     };
     put(2, "poll", json(&poll));
-    let claim = Claim { cluster: cluster.clone(), member: member.clone(), guard, epoch: Epoch(2) };
+    let claim =
+        LeaseClaim { cluster: cluster.clone(), member: member.clone(), guard, epoch: Epoch(2) };
     let generation = Default::default();
     put(3, "renew", json(&RenewRequest { node, claims: vec![claim], generation }));
-    let answer = PollReply {
+    let reply = PollReply {
         crowd: 1,
         index: 7,
         clusters: [(cluster.clone(), running())].into(),
@@ -137,9 +138,9 @@ fn session(all: &mut Vec<Seed>) {
         former: Default::default(),
         access: None,
     };
-    put(6, "poll-reply", json(&Ok::<_, SessionError>(answer)));
-    let refused = SessionError::NotLeader { leader: Some("n2:7400".to_owned()) };
-    put(7, "not-the-leader", json(&Err::<(), _>(refused)));
+    put(6, "poll-reply", json(&Ok::<_, RpcError>(reply)));
+    let not_leader = RpcError::NotLeader { leader: Some("n2:7400".to_owned()) };
+    put(7, "not-the-leader", json(&Err::<(), _>(not_leader)));
     put(8, "record", json(&MemberRecord::new(cluster, member)));
 }
 
@@ -177,13 +178,14 @@ fn raft(all: &mut Vec<Seed>) {
         entries,
         leader_commit: Some(log_id(3, 4)),
     };
-    let written = |body: &dyn Fn() -> Result<Vec<u8>, wire::Refusal>| body().expect("written");
+    let written = |body: &dyn Fn() -> Result<Vec<u8>, wire::PeerRefusal>| body().expect("written");
     put(0, "append", written(&|| wire::encode(&header, &append, &[])));
-    let ask = VoteRequest::<Types>::new(vote, Some(log_id(3, 6)));
-    put(1, "vote", written(&|| wire::encode(&header, &ask, &[])));
+    let vote_request = VoteRequest::<Types>::new(vote, Some(log_id(3, 6)));
+    put(1, "vote", written(&|| wire::encode(&header, &vote_request, &[])));
     let transfer = TransferLeaderRequest::<Types>::new(vote, 2, Some(log_id(3, 6)));
     put(2, "transfer", written(&|| wire::encode(&header, &transfer, &[])));
-    let chunk = Chunk { about: (vote, SnapshotMeta::default()), total: 5, crc: 1, offset: 0 };
+    let chunk =
+        SnapshotChunk { about: (vote, SnapshotMeta::default()), total: 5, crc: 1, offset: 0 };
     put(3, "snapshot", written(&|| wire::encode(&header, &chunk, b"piece")));
     put(
         4,
@@ -207,12 +209,12 @@ fn guard(all: &mut Vec<Seed>) {
         only: Some(FencingKind::Cgroup),
     };
     let time = BootTime::from_nanos(1_000_000_000);
-    let status = Status {
+    let status = GuardStatus {
         guard_id: GuardId::from_bytes([1; 16]),
         guard_pid: 10,
         init_pid: Some(11),
         postmaster_pid: Some(12),
-        tree: TreeState::PostmasterExited(Exit::Code(0)),
+        tree: TreeState::PostmasterExited(ProcessExit::Code(0)),
         deadline: Some(time),
         fencing: Some(FencingKind::PidNamespace),
     };
@@ -229,7 +231,7 @@ fn guard(all: &mut Vec<Seed>) {
     let replies = [
         ("status", Reply::Status(Box::new(status))),
         ("armed", Reply::Armed(time)),
-        ("event", Reply::Event(TreeState::Empty(Some(Exit::Signal(9))))),
+        ("event", Reply::Event(TreeState::Empty(Some(ProcessExit::Signal(9))))),
     ];
     for (what, reply) in replies {
         reply.encode(1, &mut packet);

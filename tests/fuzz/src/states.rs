@@ -3,19 +3,19 @@
 use std::sync::LazyLock;
 
 use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_domain::command::{Basis, Change, Command, Grant};
+use quorate_domain::command::{Change, Command, Grant, GrantBasis};
 use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::{Sealed, Sequence};
+use quorate_domain::observation::{ReportSequence, SealedState};
 use quorate_domain::state::{CloseReason, ClusterSpec, SynchronousMode, Tags};
 use quorate_domain::sync::SyncConfig;
-use quorate_domain::{ControlState, Reply};
-use quorate_domain::{Position, apply};
+use quorate_domain::{CommandReply, ControlState};
+use quorate_domain::{RaftPosition, apply};
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
 
 use crate::generate::MEMBERS;
 
 /// Wall-clock time at which the states were built.
-pub const REACHED: WallMillis = WallMillis(1_000_000);
+pub const BASE_TIME: WallMillis = WallMillis(1_000_000);
 
 static STATES: LazyLock<Vec<ControlState>> = LazyLock::new(|| {
     vec![
@@ -26,8 +26,8 @@ static STATES: LazyLock<Vec<ControlState>> = LazyLock::new(|| {
         running(1, SynchronousMode::Async, true),
         running(5, SynchronousMode::Priority, true),
         running(3, SynchronousMode::Async, false),
-        full(running(3, SynchronousMode::Quorum, true)),
-        unfounded(),
+        with_full_history(running(3, SynchronousMode::Quorum, true)),
+        bootstrapping(),
     ]
 });
 
@@ -55,20 +55,20 @@ fn guard(member: &MemberName) -> GuardId {
     GuardId::from_bytes([member.as_str().bytes().fold(7, u8::wrapping_add); 16])
 }
 
-fn run(state: &mut ControlState, change: Change) {
-    let command = Command { cluster: main(), at: REACHED, change };
-    let reply = apply(state, Position { term: 1, index: 1 }, &command);
-    assert!(!matches!(reply, Reply::Rejected(_)), "{command:?}: {reply:?}");
+fn must_apply(state: &mut ControlState, change: Change) {
+    let command = Command { cluster: main(), at: BASE_TIME, change };
+    let reply = apply(state, RaftPosition { term: 1, index: 1 }, &command);
+    assert!(!matches!(reply, CommandReply::Rejected(_)), "{command:?}: {reply:?}");
 }
 
 fn created(members: usize, mode: SynchronousMode) -> ControlState {
     let mut state = ControlState::default();
     let names: Vec<MemberName> = (0..members).map(member).collect();
-    let mut spec = ClusterSpec { synchronous: mode, ..ClusterSpec::of(names.clone()) };
+    let mut spec = ClusterSpec { synchronous: mode, ..ClusterSpec::new(names.clone()) };
     if mode == SynchronousMode::Async {
         spec.max_lag_bytes = Some(64);
     }
-    run(&mut state, Change::CreateCluster { spec });
+    must_apply(&mut state, Change::CreateCluster { spec });
     for name in names {
         let change = Change::RegisterMember {
             node: NodeName::new(format!("n-{name}")).expect("a valid name"),
@@ -79,14 +79,14 @@ fn created(members: usize, mode: SynchronousMode) -> ControlState {
             system_id: None,
             member: name,
         };
-        run(&mut state, change);
+        must_apply(&mut state, change);
     }
     state
 }
 
-fn unfounded() -> ControlState {
+fn bootstrapping() -> ControlState {
     let mut state = created(3, SynchronousMode::Quorum);
-    run(&mut state, Change::BeginBootstrap { member: member(0) });
+    must_apply(&mut state, Change::BeginBootstrap { member: member(0) });
     state
 }
 
@@ -95,10 +95,10 @@ fn unfounded() -> ControlState {
 fn running(members: usize, mode: SynchronousMode, open: bool) -> ControlState {
     let mut state = created(members, mode);
     let first = member(0);
-    run(&mut state, Change::BeginBootstrap { member: first.clone() });
+    must_apply(&mut state, Change::BeginBootstrap { member: first.clone() });
     let system_id = SystemId(7_000);
     let epoch = Epoch(1);
-    run(&mut state, Change::FinishBootstrap { member: first.clone(), system_id, epoch });
+    must_apply(&mut state, Change::FinishBootstrap { member: first.clone(), system_id, epoch });
     let syncs = state.clusters[&main()].syncs.clone();
     let others: std::collections::BTreeSet<MemberName> = (1..members).map(member).collect();
     let sync = match mode {
@@ -121,7 +121,7 @@ fn running(members: usize, mode: SynchronousMode, open: bool) -> ControlState {
             private: false,
         },
     };
-    let evidence = Sealed {
+    let evidence = SealedState {
         member: first.clone(),
         guard: guard(&first),
         promised: Epoch(2),
@@ -136,7 +136,7 @@ fn running(members: usize, mode: SynchronousMode, open: bool) -> ControlState {
         expect_syncs: syncs,
         member: first.clone(),
         guard: guard(&first),
-        basis: Basis::Stopped,
+        basis: GrantBasis::Stopped,
         evidence: vec![evidence],
         sync,
         accept_data_loss: None,
@@ -144,10 +144,10 @@ fn running(members: usize, mode: SynchronousMode, open: bool) -> ControlState {
         within_lag_of: None,
         uncounted: Default::default(),
     };
-    run(&mut state, Change::Grant(grant));
+    must_apply(&mut state, Change::Grant(grant));
     let lineage = Lineage::root(Epoch(1)).with(Epoch(2), Lsn(16));
     let expect_epoch = Epoch(2);
-    run(&mut state, Change::RecordPromotion { expect_epoch, guard: guard(&first), lineage });
+    must_apply(&mut state, Change::RecordPromotion { expect_epoch, guard: guard(&first), lineage });
     let expect_syncs = state.clusters[&main()].syncs.clone();
     let change = Change::Activate {
         expect_epoch,
@@ -155,21 +155,21 @@ fn running(members: usize, mode: SynchronousMode, open: bool) -> ControlState {
         expect_syncs,
         postmaster_start_us: 1,
     };
-    run(&mut state, change);
+    must_apply(&mut state, change);
     if !open {
         let change = Change::Close { expect_epoch, reason: CloseReason::Crashed, stopped: true };
-        run(&mut state, change);
+        must_apply(&mut state, change);
     }
     state
 }
 
 /// Fills the event history of `state` to its maximum length.
-fn full(mut state: ControlState) -> ControlState {
+fn with_full_history(mut state: ControlState) -> ControlState {
     for number in 0..quorate_domain::state::HISTORY_MAX as u64 {
-        let alarms = vec![Alarm::about(AlarmCode::SpaceLow, number.to_string(), "full")];
-        let upto = Sequence { run: 1, number: 0 };
+        let alarms = vec![Alarm::with_subject(AlarmCode::SpaceLow, number.to_string(), "full")];
+        let upto = ReportSequence { run: 1, number: 0 };
         let change = Change::NoteHealth { member: member(1), alarms, notices: Vec::new(), upto };
-        run(&mut state, change);
+        must_apply(&mut state, change);
     }
     state
 }

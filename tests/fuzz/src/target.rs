@@ -14,7 +14,7 @@ mod request;
 mod session;
 mod tools;
 
-pub struct Target {
+pub struct FuzzTarget {
     /// Name of the target and of its input directories.
     pub name: &'static str,
     /// Maximum useful input length, in bytes.
@@ -23,11 +23,11 @@ pub struct Target {
     pub run: fn(&[u8]),
 }
 
-const fn target(name: &'static str, bytes_max: usize, run: fn(&[u8])) -> Target {
-    Target { name, bytes_max, run }
+const fn target(name: &'static str, bytes_max: usize, run: fn(&[u8])) -> FuzzTarget {
+    FuzzTarget { name, bytes_max, run }
 }
 
-pub const TARGETS: &[Target] = &[
+pub const TARGETS: &[FuzzTarget] = &[
     target("apply", 2048, apply::run),
     target("conf", 2048, conf::run),
     target("config", 8192, config::run),
@@ -44,6 +44,6 @@ pub const TARGETS: &[Target] = &[
 ];
 
 /// Looks up a target by name.
-pub fn find(name: &str) -> Option<&'static Target> {
+pub fn find(name: &str) -> Option<&'static FuzzTarget> {
     TARGETS.iter().find(|t| t.name == name)
 }

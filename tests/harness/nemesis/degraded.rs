@@ -8,7 +8,7 @@ use crate::address::SQL_PORT;
 use crate::cluster::Cluster;
 
 /// Longer than a failover for blocked replication takes, unless its rate limit applies.
-const BLOCKED_FOR: Duration = Duration::from_secs(30);
+const BLOCK_DURATION: Duration = Duration::from_secs(30);
 
 /// Drops the connections of all other nodes to PostgreSQL on the primary.
 pub(super) async fn block_replication(cluster: &Cluster) {
@@ -17,14 +17,14 @@ pub(super) async fn block_replication(cluster: &Cluster) {
         let rule = format!("-A INPUT -s {} -p tcp --dport {SQL_PORT} -j DROP", peer.host);
         cluster.network().filter(primary.index, &rule).expect("iptables");
     }
-    tokio::time::sleep(BLOCKED_FOR).await;
+    tokio::time::sleep(BLOCK_DURATION).await;
     cluster.network().heal(primary.index);
-    cluster.healed().await;
+    cluster.wait_healthy().await;
 }
 
 /// Reverts the Raft store of a follower to a copy taken before a configuration change.
 pub(super) async fn revert_controller(cluster: &Cluster, choice: u64) -> Option<()> {
-    let leader = cluster.settled_leader().await.index;
+    let leader = cluster.stable_leader().await.index;
     let node = cluster.standbys().await.into_iter().find(|node| node.index != leader)?;
     let (store, snapshot) = (node.state_dir().join("raft"), cluster.dir().join("raft-snapshot"));
     node.kill_daemon().await;
@@ -32,10 +32,10 @@ pub(super) async fn revert_controller(cluster: &Cluster, choice: u64) -> Option<
     node.start();
     let setting = format!("parameters.work_mem={}kB", 1025 + choice % 1000);
     cluster.hactl(&["config", "set", &setting, "--yes"]).await;
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     node.kill_everything().await;
     revert_directory(&snapshot, &store);
     node.start();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     Some(())
 }

@@ -6,12 +6,12 @@ use super::Fault;
 
 /// Seeded xorshift64 random number generator.
 #[derive(Debug, Clone)]
-pub struct Draw(u64);
+pub struct Xorshift(u64);
 
-impl Draw {
-    pub fn new(seed: u64) -> Draw {
+impl Xorshift {
+    pub fn new(seed: u64) -> Xorshift {
         // Scramble the seed, because adjacent seeds would start with similar numbers.
-        Draw(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
+        Xorshift(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
     /// Returns a number below `n`.
@@ -44,7 +44,7 @@ pub struct Step {
     /// Start time, relative to the start of the schedule.
     pub at: Duration,
     /// Duration, unless the fault ends automatically.
-    pub lasts: Duration,
+    pub duration: Duration,
     pub fault: Fault,
     pub target: Target,
     /// Random value that selects a process, link or similar detail.
@@ -55,29 +55,29 @@ pub struct Step {
 /// second hits the failover of the first, and in bursts, with gaps in which the cluster can
 /// recover.
 pub fn plan(seed: u64, length: Duration, nodes: usize, kinds: &[Fault]) -> Vec<Step> {
-    let mut draw = Draw::new(seed);
+    let mut rng = Xorshift::new(seed);
     let mut steps = Vec::new();
-    let mut at = draw.between(0, 1000);
+    let mut at = rng.between(0, 1000);
     // Use every kind once before repeating any.
     let mut left: Vec<Fault> = Vec::new();
     while at < length {
-        let together = [1, 1, 1, 2, 2, 3][draw.below(6) as usize];
+        let together = [1, 1, 1, 2, 2, 3][rng.below(6) as usize];
         for _ in 0..together {
             if left.is_empty() {
                 left = kinds.to_vec();
             }
-            let fault = left.swap_remove(draw.below(left.len() as u64) as usize);
-            let target = match draw.below(5) {
+            let fault = left.swap_remove(rng.below(left.len() as u64) as usize);
+            let target = match rng.below(5) {
                 0 | 1 => Target::Primary,
                 2 => Target::Leader,
-                _ => Target::Node(draw.below(nodes as u64) as usize),
+                _ => Target::Node(rng.below(nodes as u64) as usize),
             };
             // Durations range from below to above the lease TTL.
-            let lasts = draw.between(200, 7000);
-            steps.push(Step { at, lasts, fault, target, choice: draw.below(1 << 32) });
-            at += draw.between(0, 1500);
+            let duration = rng.between(200, 7000);
+            steps.push(Step { at, duration, fault, target, choice: rng.below(1 << 32) });
+            at += rng.between(0, 1500);
         }
-        at += draw.between(500, 8000);
+        at += rng.between(500, 8000);
     }
     steps
 }

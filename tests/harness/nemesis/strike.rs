@@ -8,8 +8,8 @@ use super::{FailingPromotion, Fault, degraded, witnesses};
 use crate::address::{API_PORT, SQL_PORT};
 use crate::client::{self, Conn};
 use crate::cluster::Cluster;
-use crate::disk::{HangingDisk, Stutter};
-use crate::line::LongLine;
+use crate::disk::{HangingDisk, SlowDiskGuard};
+use crate::line::DelayedLink;
 use crate::net::PrivateNetwork;
 use crate::node::Node;
 use crate::operator;
@@ -17,15 +17,15 @@ use crate::process::Proc;
 use crate::tree::Tree;
 
 /// Timeout for an action that a degraded cluster may never complete.
-const TRY: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Length of each up and down phase of a flapping link.
-const FLAP: Duration = Duration::from_millis(700);
+const FLAP_INTERVAL: Duration = Duration::from_millis(700);
 
 /// Clock offsets in seconds.
-const CLOCKS: [i64; 6] = [-86_400, -3_600, -7, 7, 3_600, 86_400];
+const CLOCK_OFFSETS_SECS: [i64; 6] = [-86_400, -3_600, -7, 7, 3_600, 86_400];
 
 /// A fault that is in effect.
-pub struct Struck {
+pub struct ActiveFault {
     node: usize,
     /// Whether the daemon stays down until the fault ends.
     pub is_down: bool,
@@ -37,17 +37,17 @@ pub struct Struck {
     is_full: bool,
     /// Whether the node's disk is frozen. Its processes can then be neither stopped nor started.
     pub is_hung: bool,
-    slow: Option<Stutter>,
+    slow: Option<SlowDiskGuard>,
     is_clock_set: bool,
-    line: Option<LongLine>,
+    line: Option<DelayedLink>,
     flaps: Option<tokio::task::JoinHandle<()>>,
     is_paused: bool,
     promotion: Option<FailingPromotion>,
 }
 
-impl Struck {
-    fn on(node: &Node) -> Struck {
-        Struck {
+impl ActiveFault {
+    fn new(node: &Node) -> ActiveFault {
+        ActiveFault {
             node: node.index,
             is_down: false,
             frozen: Vec::new(),
@@ -71,7 +71,7 @@ impl Struck {
     }
 
     /// Checks whether anything has to be undone.
-    pub fn lasts(&self) -> bool {
+    pub fn needs_cleanup(&self) -> bool {
         let disk = self.is_full || self.is_hung;
         let person = self.promotion.is_some() || self.is_paused || self.is_clock_set;
         let network = !self.cut.is_empty() || self.line.is_some();
@@ -93,7 +93,7 @@ impl Struck {
                 disk.thaw();
             }
             if self.is_full {
-                disk.empty();
+                disk.remove_ballast();
             }
         }
         for process in self.frozen {
@@ -113,15 +113,15 @@ impl Struck {
 }
 
 /// Starts `fault` on `node`. Returns `None` if that is not possible now.
-pub async fn strike(
+pub async fn inject(
     cluster: &Cluster,
     node: &Node,
     fault: Fault,
     choice: u64,
     disks: &[Option<HangingDisk>],
-) -> Option<Struck> {
-    let mut struck = Struck::on(node);
-    let runs = node.ended().is_none();
+) -> Option<ActiveFault> {
+    let mut active = ActiveFault::new(node);
+    let runs = node.exit_status().is_none();
     let tree = node.find_tree();
     match fault {
         Fault::PostmasterKilled => signal(tree, &["postgres -D"], libc::SIGKILL)?,
@@ -136,38 +136,46 @@ pub async fn strike(
         Fault::InitKilled => tree?.init.signal(libc::SIGKILL),
         Fault::DaemonKilled | Fault::DaemonGone if runs => {
             node.daemon().signal(libc::SIGKILL);
-            struck.is_down = fault == Fault::DaemonGone;
+            active.is_down = fault == Fault::DaemonGone;
         }
         Fault::DaemonRestarted if runs => node.daemon().signal(libc::SIGTERM),
         Fault::PowerLost if runs => {
             node.kill_everything().await;
-            struck.is_down = true;
+            active.is_down = true;
         }
         Fault::NodeStopped if runs => {
             let config = node.config();
             let mut stop = node.hanode(&["stop", "--config", config.to_str()?]);
             stop.stdout(Stdio::null()).stderr(Stdio::null());
-            struck.programs.push(stop.spawn().ok()?);
-            struck.is_down = true;
+            active.programs.push(stop.spawn().ok()?);
+            active.is_down = true;
         }
-        Fault::PostmasterFrozen => struck.frozen = freeze(of(&tree?, &["postgres -D"])).await?,
-        Fault::WalsendersFrozen => struck.frozen = freeze(of(&tree?, &[": walsender "])).await?,
-        Fault::WalreceiverFrozen => struck.frozen = freeze(of(&tree?, &[": walreceiver"])).await?,
-        Fault::StartupFrozen => struck.frozen = freeze(of(&tree?, &[": startup "])).await?,
+        Fault::PostmasterFrozen => {
+            active.frozen = freeze(processes_titled(&tree?, &["postgres -D"])).await?
+        }
+        Fault::WalsendersFrozen => {
+            active.frozen = freeze(processes_titled(&tree?, &[": walsender "])).await?
+        }
+        Fault::WalreceiverFrozen => {
+            active.frozen = freeze(processes_titled(&tree?, &[": walreceiver"])).await?
+        }
+        Fault::StartupFrozen => {
+            active.frozen = freeze(processes_titled(&tree?, &[": startup "])).await?
+        }
         Fault::CheckpointerFrozen => {
-            struck.frozen = freeze(of(&tree?, &[": checkpointer"])).await?;
+            active.frozen = freeze(processes_titled(&tree?, &[": checkpointer"])).await?;
         }
-        Fault::AnyFrozen => struck.frozen = freeze(vec![any(&tree?, choice)?]).await?,
-        Fault::PostgresFrozen => struck.frozen = freeze(inside(&tree?)).await?,
-        Fault::GuardFrozen => struck.frozen = freeze(vec![tree?.guard]).await?,
-        Fault::DaemonFrozen if runs => struck.frozen = freeze(vec![node.daemon()]).await?,
+        Fault::AnyFrozen => active.frozen = freeze(vec![any(&tree?, choice)?]).await?,
+        Fault::PostgresFrozen => active.frozen = freeze(postgres_processes(&tree?)).await?,
+        Fault::GuardFrozen => active.frozen = freeze(vec![tree?.guard]).await?,
+        Fault::DaemonFrozen if runs => active.frozen = freeze(vec![node.daemon()]).await?,
         Fault::NodeFrozen if runs => {
             let mut all = vec![node.daemon()];
             if let Some(tree) = tree {
                 all.push(tree.guard);
-                all.extend(inside(&tree));
+                all.extend(postgres_processes(&tree));
             }
-            struck.frozen = freeze(all).await?;
+            active.frozen = freeze(all).await?;
         }
         Fault::DaemonKilled
         | Fault::DaemonGone
@@ -177,8 +185,8 @@ pub async fn strike(
         | Fault::DaemonFrozen
         | Fault::NodeFrozen => return None,
         Fault::Flapping => {
-            struck.cut = vec![node.index];
-            struck.flaps = Some(flap(cluster, node.index));
+            active.cut = vec![node.index];
+            active.flaps = Some(flap(cluster, node.index));
         }
         Fault::Unplugged
         | Fault::CutFromPeers
@@ -189,61 +197,61 @@ pub async fn strike(
         | Fault::ControlCut
         | Fault::ReplicationCut
         | Fault::ConnectionsReset => {
-            struck.cut = vec![node.index];
+            active.cut = vec![node.index];
             if cut(cluster.network(), node.index, fault, choice).is_err() {
                 cluster.network().heal(node.index);
                 return None;
             }
         }
-        Fault::Split | Fault::Ring => struck.cut = divide(cluster.network(), node.index, fault)?,
+        Fault::Split | Fault::Ring => active.cut = partition(cluster.network(), node.index, fault)?,
         Fault::Slow => {
             let delay = Duration::from_millis(1 + choice % 80);
-            struck.line = Some(LongLine::lay(node.index, delay, delay / 2).ok()?);
+            active.line = Some(DelayedLink::install(node.index, delay, delay / 2).ok()?);
         }
         Fault::RepliesSlow => {
             let delay = Duration::from_millis(225);
-            struck.line = Some(LongLine::lay(node.index, delay, Duration::ZERO).ok()?);
+            active.line = Some(DelayedLink::install(node.index, delay, Duration::ZERO).ok()?);
         }
         Fault::ReplicationBlocked => degraded::block_replication(cluster).await,
         Fault::ControllerReverted => degraded::revert_controller(cluster, choice).await?,
         Fault::ProcessorsBusy => {
             let busy = || shell("while :; do :; done", cluster);
-            struck.programs = (0..4).filter_map(|_| busy()).collect();
+            active.programs = (0..4).filter_map(|_| busy()).collect();
         }
         Fault::DiskBusy => {
             // Use `exec`, so that killing the one PID stops the load.
             let text = "exec python3 -c 'import os\nwhile True:\n f = open(\"busy\", \"wb\")\n \
                         f.write(bytes(16 << 20)); f.flush(); os.fsync(f.fileno())'";
-            struck.programs = shell(text, cluster).into_iter().collect();
+            active.programs = shell(text, cluster).into_iter().collect();
         }
         Fault::DiskFull => {
             disks.get(node.index)?.as_ref()?.fill();
-            struck.is_full = true;
+            active.is_full = true;
         }
         Fault::DiskHangs => {
             disks.get(node.index)?.as_ref()?.freeze();
-            struck.is_hung = true;
+            active.is_hung = true;
         }
         Fault::DiskSlow => {
             let delay = Duration::from_millis(50 + choice % 400);
-            struck.slow = Some(disks.get(node.index)?.as_ref()?.stutter(delay));
-            struck.is_hung = true;
+            active.slow = Some(disks.get(node.index)?.as_ref()?.stutter(delay));
+            active.is_hung = true;
         }
-        Fault::DiskLies => lose_synced_log(cluster, choice).await?,
+        Fault::DiskLies => lose_synced_wal(cluster, choice).await?,
         Fault::WalDamaged => witnesses::damage_acknowledged_wal(cluster).await?,
         Fault::MemberReverted => witnesses::revert_member(cluster).await?,
         Fault::StandbyCloned => witnesses::clone_standby(cluster).await?,
         Fault::ClockSet => {
-            let apart = CLOCKS[choice as usize % CLOCKS.len()];
-            struck.is_clock_set = node.has_clock() && node.set_clock(apart);
-            struck.is_clock_set.then_some(())?;
+            let offset = CLOCK_OFFSETS_SECS[choice as usize % CLOCK_OFFSETS_SECS.len()];
+            active.is_clock_set = node.has_clock() && node.set_clock(offset);
+            active.is_clock_set.then_some(())?;
         }
         Fault::StoreDamaged => {
             node.kill_everything().await;
             damage(&node.state_dir().join("raft"), choice)?;
             // The node may or may not read the damaged bytes. It must do no harm in either case.
             node.start();
-            tokio::time::sleep(TRY).await;
+            tokio::time::sleep(ATTEMPT_TIMEOUT).await;
             node.kill_everything().await;
             operator::replace_controller(cluster, node).await;
         }
@@ -252,45 +260,49 @@ pub async fn strike(
             node.kill_everything().await;
             std::fs::remove_dir_all(node.data_dir()).ok()?;
         }
-        Fault::ConnectionsTaken => struck.held = take_all(node).await,
+        Fault::ConnectionsTaken => active.held = exhaust_connections(node).await,
         Fault::SessionsEnded => {
             let all = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity \
                        WHERE pid <> pg_backend_pid()";
-            by_hand(node, all).await?;
+            run_as_superuser(node, all).await?;
         }
         Fault::TableLocked => {
             let lock = "BEGIN; LOCK TABLE q_rows IN SHARE MODE";
-            struck.held.push(by_hand(node, lock).await?);
+            active.held.push(run_as_superuser(node, lock).await?);
         }
         Fault::SlotsDropped => {
             let all = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
                        WHERE NOT active";
-            by_hand(node, all).await?;
+            run_as_superuser(node, all).await?;
         }
-        Fault::PromotedByHand => drop(by_hand(node, "SELECT pg_promote(false)").await?),
+        Fault::PromotedByHand => drop(run_as_superuser(node, "SELECT pg_promote(false)").await?),
         Fault::PromotionFails => {
             let primary = cluster.node_of(&cluster.status().await?.primary()?);
             let standby = match node.index == primary.index {
                 true => cluster.member_nodes().iter().find(|other| other.index != node.index)?,
                 false => node,
             };
-            struck.promotion = Some(FailingPromotion::of(cluster, standby));
+            active.promotion = Some(FailingPromotion::new(cluster, standby));
             signal(primary.find_tree(), &["postgres -D"], libc::SIGKILL)?;
         }
-        Fault::Switchover => ask(cluster, &["switchover", "--to", &node.member, "--yes"]).await,
-        Fault::Failover => ask(cluster, &["failover", "--yes", "--no-wait"]).await,
-        Fault::MemberRestarted => {
-            ask(cluster, &["restart", &node.member, "--yes", "--no-wait"]).await;
+        Fault::Switchover => {
+            try_hactl(cluster, &["switchover", "--to", &node.member, "--yes"]).await
         }
-        Fault::AllRestarted => ask(cluster, &["restart", "--rolling", "--yes", "--no-wait"]).await,
-        Fault::Reloaded => ask(cluster, &["reload"]).await,
+        Fault::Failover => try_hactl(cluster, &["failover", "--yes", "--no-wait"]).await,
+        Fault::MemberRestarted => {
+            try_hactl(cluster, &["restart", &node.member, "--yes", "--no-wait"]).await;
+        }
+        Fault::AllRestarted => {
+            try_hactl(cluster, &["restart", "--rolling", "--yes", "--no-wait"]).await
+        }
+        Fault::Reloaded => try_hactl(cluster, &["reload"]).await,
         Fault::SettingChanged => {
             let setting = format!("parameters.work_mem={}MB", 1 + choice % 16);
-            ask(cluster, &["config", "set", &setting, "--yes"]).await;
+            try_hactl(cluster, &["config", "set", &setting, "--yes"]).await;
         }
         Fault::Paused => {
-            ask(cluster, &["pause", "--for", "1m", "--yes"]).await;
-            struck.is_paused = true;
+            try_hactl(cluster, &["pause", "--for", "1m", "--yes"]).await;
+            active.is_paused = true;
         }
         Fault::Upgraded => {
             node.install(None);
@@ -299,14 +311,14 @@ pub async fn strike(
             }
         }
         Fault::CopiedAnew => {
-            ask(cluster, &["reinit", &node.member, "--yes", "--no-wait"]).await;
+            try_hactl(cluster, &["reinit", &node.member, "--yes", "--no-wait"]).await;
         }
     }
-    Some(struck)
+    Some(active)
 }
 
 /// Returns the processes whose title contains one of `words`.
-fn of(tree: &Tree, words: &[&str]) -> Vec<Proc> {
+fn processes_titled(tree: &Tree, words: &[&str]) -> Vec<Proc> {
     let named = |p: &Proc| {
         let title = p.title();
         words.iter().any(|word| title.contains(word))
@@ -315,17 +327,17 @@ fn of(tree: &Tree, words: &[&str]) -> Vec<Proc> {
 }
 
 /// Returns all processes of the tree except init, which ignores signals.
-fn inside(tree: &Tree) -> Vec<Proc> {
+fn postgres_processes(tree: &Tree) -> Vec<Proc> {
     tree.processes().into_iter().filter(|p| *p != tree.init).collect()
 }
 
 fn any(tree: &Tree, choice: u64) -> Option<Proc> {
-    let all = inside(tree);
+    let all = postgres_processes(tree);
     all.get(choice as usize % all.len().max(1)).copied()
 }
 
 fn signal(tree: Option<Tree>, words: &[&str], signal: i32) -> Option<()> {
-    of(&tree?, words).first()?.signal(signal);
+    processes_titled(&tree?, words).first()?.signal(signal);
     Some(())
 }
 
@@ -367,7 +379,7 @@ fn cut(network: &PrivateNetwork, i: usize, fault: Fault, choice: u64) -> Result<
 
 /// Partitions the network relative to node `i` and returns the affected nodes. Needs more than
 /// three nodes: with three it would isolate one node or none.
-fn divide(network: &PrivateNetwork, i: usize, fault: Fault) -> Option<Vec<usize>> {
+fn partition(network: &PrivateNetwork, i: usize, fault: Fault) -> Option<Vec<usize>> {
     let count = network.count();
     (count > 3).then_some(())?;
     let is_cut = |a: usize, b: usize| match fault {
@@ -384,22 +396,22 @@ fn divide(network: &PrivateNetwork, i: usize, fault: Fault) -> Option<Vec<usize>
 
 /// Restarts a standby with the data it had a moment earlier. A commit that is on no other disk
 /// cannot be saved, so no other fault starts until the standby has caught up.
-async fn lose_synced_log(cluster: &Cluster, choice: u64) -> Option<()> {
+async fn lose_synced_wal(cluster: &Cluster, choice: u64) -> Option<()> {
     let standbys = cluster.standbys().await;
     let node = standbys.get(choice as usize % standbys.len().max(1))?;
     let (data, earlier) = (node.data_dir(), node.data_dir().with_extension("earlier"));
-    let frozen = freeze(inside(&node.find_tree()?)).await?;
+    let frozen = freeze(postgres_processes(&node.find_tree()?)).await?;
     let copied = Command::new("cp").arg("-a").args([&data, &earlier]).status();
     frozen.iter().for_each(|process| process.thaw());
     let is_copied = copied.is_ok_and(|status| status.success());
     if is_copied {
-        cluster.rows_flow(20).await;
+        cluster.wait_for_rows(20).await;
         node.kill_everything().await;
         std::fs::remove_dir_all(&data).expect("the data is removed");
         std::fs::rename(&earlier, &data).expect("the earlier data is there");
         node.start();
-        cluster.healed().await;
-        cluster.rows_flow(20).await;
+        cluster.wait_healthy().await;
+        cluster.wait_for_rows(20).await;
     }
     let _ = std::fs::remove_dir_all(&earlier);
     is_copied.then_some(())
@@ -411,7 +423,7 @@ fn flap(cluster: &Cluster, i: usize) -> tokio::task::JoinHandle<()> {
     tokio::spawn(async move {
         for on in [false, true].into_iter().cycle() {
             switch(on);
-            tokio::time::sleep(FLAP).await;
+            tokio::time::sleep(FLAP_INTERVAL).await;
         }
     })
 }
@@ -437,24 +449,27 @@ fn shell(text: &str, cluster: &Cluster) -> Option<Child> {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()
 }
 
-async fn take_all(node: &Node) -> Vec<Conn> {
+async fn exhaust_connections(node: &Node) -> Vec<Conn> {
     let config = client::application(&[node.sql()], false);
     let mut held = Vec::new();
-    while let Ok(Ok(conn)) = tokio::time::timeout(TRY, Conn::open(&config)).await {
+    while let Ok(Ok(conn)) = tokio::time::timeout(ATTEMPT_TIMEOUT, Conn::open(&config)).await {
         held.push(conn);
     }
     held
 }
 
 /// Runs `sql` as the superuser on the node and returns the session, still open.
-async fn by_hand(node: &Node, sql: &str) -> Option<Conn> {
-    let conn = tokio::time::timeout(TRY, Conn::open(&client::superuser(node))).await.ok()?.ok()?;
-    tokio::time::timeout(TRY, conn.rows(sql)).await.ok()?.ok()?;
+async fn run_as_superuser(node: &Node, sql: &str) -> Option<Conn> {
+    let conn = tokio::time::timeout(ATTEMPT_TIMEOUT, Conn::open(&client::superuser(node)))
+        .await
+        .ok()?
+        .ok()?;
+    tokio::time::timeout(ATTEMPT_TIMEOUT, conn.rows(sql)).await.ok()?.ok()?;
     Some(conn)
 }
 
-async fn ask(cluster: &Cluster, words: &[&str]) {
+async fn try_hactl(cluster: &Cluster, words: &[&str]) {
     // Refusals and timeouts are ignored, as they are expected under faults.
     let words = [&["--timeout", "5s"], words].concat();
-    let _ = tokio::time::timeout(TRY * 2, cluster.hactl(&words)).await;
+    let _ = tokio::time::timeout(ATTEMPT_TIMEOUT * 2, cluster.hactl(&words)).await;
 }

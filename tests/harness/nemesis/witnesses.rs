@@ -12,10 +12,10 @@ use std::time::Duration;
 use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::process::{self, Proc};
-use crate::{SOON, postgres_program, until};
+use crate::{STEP_TIMEOUT, postgres_program, until};
 
 /// Time for a wrong failover to happen before the primary returns.
-const WITHOUT_PRIMARY: Duration = Duration::from_secs(10);
+const PRIMARY_RESTART_DELAY: Duration = Duration::from_secs(10);
 /// Time for the primary's report to reach the leader.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 const MARKER: &str = "WAL-TO-BE-DAMAGED";
@@ -59,7 +59,7 @@ pub fn postgres_on_copy(data: &Path) -> Command {
 
 /// Picks a standby that is not on the leader's node.
 async fn choose_standby(cluster: &Cluster) -> Option<&Node> {
-    let leader = cluster.settled_leader().await.index;
+    let leader = cluster.stable_leader().await.index;
     cluster.standbys().await.into_iter().find(|node| node.index != leader)
 }
 
@@ -79,10 +79,10 @@ async fn lose_primary(cluster: &Cluster, receivers: Vec<Proc>) {
     let primary = cluster.primary().await;
     primary.kill_everything().await;
     receivers.iter().for_each(|receiver| receiver.signal(libc::SIGKILL));
-    tokio::time::sleep(WITHOUT_PRIMARY).await;
+    tokio::time::sleep(PRIMARY_RESTART_DELAY).await;
     primary.start();
-    cluster.healed().await;
-    cluster.rows_flow(20).await;
+    cluster.wait_healthy().await;
+    cluster.wait_for_rows(20).await;
 }
 
 /// Damages a record that a standby has acknowledged and not replayed.
@@ -94,7 +94,7 @@ pub(super) async fn damage_acknowledged_wal(cluster: &Cluster) -> Option<()> {
     let marker = format!("{MARKER}-{}", conn.must("SELECT pg_current_wal_lsn()").await);
     conn.must(&format!("SELECT pg_logical_emit_message(true, 'test', repeat('{marker}', 2))"))
         .await;
-    cluster.rows_flow(20).await;
+    cluster.wait_for_rows(20).await;
     let is_damaged = damage_wal(node, &marker);
     lose_primary(cluster, receivers).await;
     is_damaged.then_some(())
@@ -110,9 +110,9 @@ pub(super) async fn revert_member(cluster: &Cluster) -> Option<()> {
         assert!(copy_directory(directory, &snapshot(i)));
     }
     node.start();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     let receivers = freeze_other_receivers(cluster, node).await;
-    cluster.rows_flow(20).await;
+    cluster.wait_for_rows(20).await;
     tokio::time::sleep(REPORT_DELAY).await;
     // Only the leader can detect a revert, so the primary's controller has to continue voting. Its PostgreSQL cannot
     // restart without the control file.
@@ -129,10 +129,10 @@ pub(super) async fn revert_member(cluster: &Cluster) -> Option<()> {
         revert_directory(&snapshot(i), directory);
     }
     node.start();
-    tokio::time::sleep(WITHOUT_PRIMARY).await;
+    tokio::time::sleep(PRIMARY_RESTART_DELAY).await;
     std::fs::rename(&hidden, &control).expect("pg_control");
-    cluster.healed().await;
-    cluster.rows_flow(20).await;
+    cluster.wait_healthy().await;
+    cluster.wait_for_rows(20).await;
     Some(())
 }
 
@@ -143,14 +143,14 @@ pub(super) async fn clone_standby(cluster: &Cluster) -> Option<()> {
     node.stop().await;
     assert!(copy_directory(&node.data_dir(), &data));
     let mut copy = postgres_on_copy(&data).spawn().expect("postgres");
-    until("the copy has started", SOON, || async {
+    until("the copy has started", STEP_TIMEOUT, || async {
         data.join(".s.PGSQL.5599").exists().then_some(())
     })
     .await;
     node.start();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     let receivers = freeze_other_receivers(cluster, node).await;
-    cluster.rows_flow(20).await;
+    cluster.wait_for_rows(20).await;
     lose_primary(cluster, receivers).await;
     process::kill_directory(&data);
     let _ = copy.wait();

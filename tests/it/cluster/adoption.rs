@@ -6,51 +6,51 @@ mod old;
 use std::process::Command;
 use std::time::Instant;
 
-use quorate_harness::config::{CLUSTER, put};
-use quorate_harness::{Cluster, HEAL, Hactl, Mode, Node, Options, until};
+use quorate_harness::config::{CLUSTER, write_file};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Mode, Node, Options, until};
 use serde_json::Value;
 
-use old::{Debian, Old, path, postgres};
+use old::{DebianCluster, UnmanagedServer, path, postgres};
 
-fn adopting(nodes: usize) -> Options {
+fn adoption_options(nodes: usize) -> Options {
     let member = vec!["adopt = true".to_owned()];
     Options { nodes, member, prepared: false, ..Options::default() }
 }
 
 async fn findings(cluster: &Cluster) -> Vec<Value> {
-    let answer = cluster.hactl(&["explain", "-o", "json"]).await.json();
-    answer.and_then(|a| a["findings"].as_array().cloned()).unwrap_or_default()
+    let output = cluster.hactl(&["explain", "-o", "json"]).await.json();
+    output.and_then(|a| a["findings"].as_array().cloned()).unwrap_or_default()
 }
 
-async fn until_found(cluster: &Cluster, rule: &str, member: &str, words: &str) {
-    until(&format!("{rule} of {member}: {words}"), HEAL, || async {
+async fn wait_for_finding(cluster: &Cluster, rule: &str, member: &str, expected: &str) {
+    until(&format!("{rule} of {member}: {expected}"), HEAL_TIMEOUT, || async {
         let all = findings(cluster).await;
-        let fits = |f: &&Value| {
-            f["rule"] == rule && f["member"] == member && f["text"].to_string().contains(words)
+        let is_match = |f: &&Value| {
+            f["rule"] == rule && f["member"] == member && f["text"].to_string().contains(expected)
         };
-        all.iter().find(fits).map(drop)
+        all.iter().find(is_match).map(drop)
     })
     .await;
 }
 
-async fn goods(cluster: &Cluster, node: &Node) -> String {
+async fn goods_summary(cluster: &Cluster, node: &Node) -> String {
     cluster.superuser(node.index).await.must("SELECT count(*) || ' ' || max(id) FROM goods").await
 }
 
 /// Adopts one Debian server with data and settings. The other members are cloned from it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_single_server() {
+async fn adopts_a_single_debian_server() {
     if quorate_harness::given_bin_dir().is_some() {
         quorate_testkit::skip_version!(
             "pg_createcluster supports only the PostgreSQL version that Debian installed"
         );
     }
-    let options = adopting(3);
+    let options = adoption_options(3);
     // Declared first so that it is dropped after the cluster, whose data it refers to.
-    let debian = Debian::new();
+    let debian = DebianCluster::new();
     let cluster = Cluster::prepare("a_single_server", &options);
     let cluster = &cluster;
-    let old = Old::make_debian(cluster, &cluster.nodes[1], &debian);
+    let old = UnmanagedServer::create_debian(cluster, &cluster.nodes[1], &debian);
     old.start();
     old.fill();
     let id = old.sql("SELECT system_identifier FROM pg_control_system()");
@@ -59,19 +59,19 @@ async fn a_single_server() {
     }
 
     eprintln!("-- it still runs: that is said, and nothing is done to it");
-    until_found(cluster, "adopt.waits", "b", "PostgreSQL runs on").await;
+    wait_for_finding(cluster, "adopt.waits", "b", "PostgreSQL runs on").await;
     let dry = cluster.hactl(&["cluster", "adopt", "--dry-run"]).await;
     assert!(dry.code == 1 && dry.stdout.contains("adopt.ready"), "{dry:?}");
-    let answer = cluster.hactl(&["cluster", "adopt", "-y"]).await;
-    assert!(answer.code == 1 && answer.stderr.contains("stop it"), "{answer:?}");
+    let output = cluster.hactl(&["cluster", "adopt", "-y"]).await;
+    assert!(output.code == 1 && output.stderr.contains("stop it"), "{output:?}");
     assert_eq!(old.sql("SELECT count(*) FROM goods"), "1000");
 
     eprintln!("-- it is stopped, and adopted");
     old.stop();
-    until_found(cluster, "adopt.waits", "b", "was shut down cleanly as a primary").await;
-    until_found(cluster, "adopt.waits", "b", "turns off what would start this server").await;
+    wait_for_finding(cluster, "adopt.waits", "b", "was shut down cleanly as a primary").await;
+    wait_for_finding(cluster, "adopt.waits", "b", "turns off what would start this server").await;
     assert_eq!(debian.start_mode(), "auto", "nothing is changed before it is asked for");
-    let dry = until("all members have reported", HEAL, || async {
+    let dry = until("all members have reported", HEAL_TIMEOUT, || async {
         let dry = cluster.hactl(&["cluster", "adopt", "--dry-run"]).await;
         (dry.code == 0).then_some(dry)
     })
@@ -84,16 +84,16 @@ async fn a_single_server() {
     assert!(dry.stdout.contains("not taken over: max_connections = 77: the cluster"), "{dry:?}");
     let step = format!("turned off on b: write `disabled` into {}", path(&debian.start_conf()));
     assert!(dry.stdout.contains(&step), "{dry:?}");
-    let answer = cluster.hactl(&["cluster", "adopt", "-y"]).await;
-    assert_eq!(answer.code, 0, "{answer:?}");
-    let status = cluster.healed().await;
+    let output = cluster.hactl(&["cluster", "adopt", "-y"]).await;
+    assert_eq!(output.code, 0, "{output:?}");
+    let status = cluster.wait_healthy().await;
     assert_eq!(status.cluster()["system_id"], id.as_str());
     assert_eq!((status.epoch(), status.primary().as_deref()), (2, Some("b")));
 
     eprintln!("-- its rows, roles and settings are there, on all members");
     cluster.prepare_database().await;
     for node in &cluster.nodes {
-        assert_eq!(goods(cluster, node).await, "1000 1000");
+        assert_eq!(goods_summary(cluster, node).await, "1000 1000");
         let conn = cluster.superuser(node.index).await;
         for (name, value) in [
             ("work_mem", "7MB"),
@@ -127,26 +127,26 @@ async fn a_single_server() {
     eprintln!("-- it is a cluster like any other");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(10).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(10).await;
+    let before = cluster.wait_healthy().await;
     cluster.primary().await.kill_everything().await;
-    cluster.new_epoch(before.epoch()).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
     // Hand the server back to Debian, which would start it at boot.
     let given_back = Command::new("sh").arg(&undo).status().expect("sh");
     assert!(given_back.success() && debian.start_mode() == "auto");
     // The `adopt` option is no longer needed.
     let config = cluster.node_of("b").config();
     let text = std::fs::read_to_string(&config).expect("a configuration");
-    put(&config, &text.replace("adopt = true", ""), 0o644);
+    write_file(&config, &text.replace("adopt = true", ""), 0o644);
     cluster.node_of("b").start();
-    cluster.judge(writers, since).await;
-    until("it is an alarm that a second server would be started", HEAL, || async {
+    cluster.verify_rows(writers, since).await;
+    until("it is an alarm that a second server would be started", HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await;
         status.stdout.contains("starts-by-itself").then_some(())
     })
     .await;
     for node in &cluster.nodes {
-        assert_eq!(goods(cluster, node).await, "1000 1000");
+        assert_eq!(goods_summary(cluster, node).await, "1000 1000");
     }
 
     eprintln!(
@@ -156,7 +156,7 @@ async fn a_single_server() {
     let never_led = |n: &&Node| n.member != "b";
     let standby = cluster.standbys().await.into_iter().find(never_led).expect("a standby");
     standby.kill_everything().await;
-    let by_hand = Old::place(cluster, standby);
+    let by_hand = UnmanagedServer::prepare_dirs(cluster, standby);
     for file in ["standby.signal", "postmaster.pid"] {
         let _ = std::fs::remove_file(standby.data_dir().join(file));
     }
@@ -167,19 +167,23 @@ async fn a_single_server() {
     let dir = standby.data_dir();
     postgres("pg_ctl", &["start", "-w", "-s", "-D", path(&dir), "-l", &log, "-o", &options]);
     standby.start();
-    until("it is an alarm", HEAL, || async {
+    until("it is an alarm", HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await;
         status.stdout.contains("foreign-server").then_some(())
     })
     .await;
     assert!(standby.data_dir().join("postmaster.pid").exists(), "it runs on");
     by_hand.stop();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
 }
 
 /// Clones the primary and starts the clone as a streaming standby.
-fn copy<'a>(cluster: &Cluster, node: &'a Node, primary: &Old<'_>) -> Old<'a> {
-    let standby = Old::place(cluster, node);
+fn clone_standby<'a>(
+    cluster: &Cluster,
+    node: &'a Node,
+    primary: &UnmanagedServer<'_>,
+) -> UnmanagedServer<'a> {
+    let standby = UnmanagedServer::prepare_dirs(cluster, node);
     let into = node.data_dir();
     let from = ["-h", &primary.socket, "-p", "5433", "-U", "postgres", "-R", "-D", path(&into)];
     postgres("pg_basebackup", &[&from[..], &["-N", "-c", "fast"]].concat());
@@ -187,59 +191,59 @@ fn copy<'a>(cluster: &Cluster, node: &'a Node, primary: &Old<'_>) -> Old<'a> {
     standby
 }
 
-async fn dry_run(cluster: &Cluster, more: &[&str]) -> Hactl {
+async fn dry_run(cluster: &Cluster, more: &[&str]) -> HactlOutput {
     cluster.hactl(&[&["cluster", "adopt", "--dry-run"], more].concat()).await
 }
 
 /// Adopts a primary with standbys. The primary is determined from the data or named by the
 /// operator. Then a re-created cluster adopts the same data.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_with_a_standby() {
-    let options = adopting(3);
+async fn adopts_a_primary_with_standbys() {
+    let options = adoption_options(3);
     let cluster = Cluster::prepare("a_primary_with_a_standby", &options);
     let cluster = &cluster;
     let [a, b, c] = &cluster.nodes[..] else { panic!("three nodes") };
-    let primary = Old::make(cluster, c);
+    let primary = UnmanagedServer::create(cluster, c);
     primary.start();
     primary.fill();
-    let standby = copy(cluster, a, &primary);
-    let crashed = copy(cluster, b, &primary);
+    let standby = clone_standby(cluster, a, &primary);
+    let crashed = clone_standby(cluster, b, &primary);
     primary.sql("INSERT INTO goods VALUES (1001, 'later')");
-    until("it is on the standbys", HEAL, || async {
-        let there = |old: &Old<'_>| old.sql("SELECT count(*) FROM goods") == "1001";
+    until("it is on the standbys", HEAL_TIMEOUT, || async {
+        let there = |old: &UnmanagedServer<'_>| old.sql("SELECT count(*) FROM goods") == "1001";
         (there(&standby) && there(&crashed)).then_some(())
     })
     .await;
-    crashed.end("immediate");
+    crashed.stop_with_mode("immediate");
     // Stop the primary first, so that the standby receives its last record.
     primary.stop();
     standby.stop();
     for node in [a, b] {
-        put(&node.data_dir().join("a-file-of-the-standby"), "kept", 0o644);
+        write_file(&node.data_dir().join("a-file-of-the-standby"), "kept", 0o644);
     }
     for node in &cluster.nodes {
         node.start();
     }
-    until_found(cluster, "adopt.waits", "a", "was shut down cleanly as a standby").await;
-    until_found(cluster, "adopt.waits", "b", "was not shut down cleanly").await;
-    until_found(cluster, "adopt.waits", "c", "was shut down cleanly as a primary").await;
+    wait_for_finding(cluster, "adopt.waits", "a", "was shut down cleanly as a standby").await;
+    wait_for_finding(cluster, "adopt.waits", "b", "was not shut down cleanly").await;
+    wait_for_finding(cluster, "adopt.waits", "c", "was shut down cleanly as a primary").await;
 
     eprintln!("-- what one of them holds is not known, so the primary is named");
-    until("it is refused for that alone", HEAL, || async {
-        let said = dry_run(cluster, &[]).await.stdout;
-        (said.contains("adopt.newest") && !said.contains("adopt.all-members")).then_some(())
+    until("it is refused for that alone", HEAL_TIMEOUT, || async {
+        let stdout = dry_run(cluster, &[]).await.stdout;
+        (stdout.contains("adopt.newest") && !stdout.contains("adopt.all-members")).then_some(())
     })
     .await;
     for member in ["a", "b"] {
-        let answer = cluster.hactl(&["cluster", "adopt", "-y", "--primary", member]).await;
-        assert!(answer.code == 1 && answer.stderr.contains("adopt.standby"), "{answer:?}");
+        let output = cluster.hactl(&["cluster", "adopt", "-y", "--primary", member]).await;
+        assert!(output.code == 1 && output.stderr.contains("adopt.standby"), "{output:?}");
     }
-    let answer = cluster.hactl(&["cluster", "adopt", "-y", "--primary", "c"]).await;
-    assert_eq!(answer.code, 0, "{answer:?}");
-    let status = cluster.healed().await;
+    let output = cluster.hactl(&["cluster", "adopt", "-y", "--primary", "c"]).await;
+    assert_eq!(output.code, 0, "{output:?}");
+    let status = cluster.wait_healthy().await;
     assert_eq!((status.epoch(), status.primary().as_deref()), (2, Some("c")));
     for node in &cluster.nodes {
-        assert_eq!(goods(cluster, node).await, "1001 1001");
+        assert_eq!(goods_summary(cluster, node).await, "1001 1001");
     }
     let kept = |node: &Node| node.data_dir().join("a-file-of-the-standby").exists();
     assert!(kept(a), "the standby was not copied anew");
@@ -252,28 +256,28 @@ async fn a_primary_with_a_standby() {
     cluster.prepare_database().await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(10).await;
-    let answer = cluster.switchover("a").await;
-    assert_eq!(answer.code, 0, "{answer:?}");
-    cluster.judge(writers, since).await;
+    cluster.wait_for_rows(10).await;
+    let output = cluster.switchover("a").await;
+    assert_eq!(output.code, 0, "{output:?}");
+    cluster.verify_rows(writers, since).await;
 
     eprintln!("-- the cluster is removed, and its data adopted by one of the same name");
-    let before = cluster.healed().await;
+    let before = cluster.wait_healthy().await;
     let conn = cluster.superuser(a.index).await;
     conn.must("INSERT INTO goods VALUES (1002, 'of the first life')").await;
     let rules = conn.must("SELECT count(*) FROM pg_hba_file_rules").await;
     drop(conn);
-    let answer = cluster.hactl(&["cluster", "remove", "-y", "--force", CLUSTER]).await;
-    assert_eq!(answer.code, 0, "{answer:?}");
-    until("all PostgreSQL is stopped", HEAL, || async {
+    let output = cluster.hactl(&["cluster", "remove", "-y", "--force", CLUSTER]).await;
+    assert_eq!(output.code, 0, "{output:?}");
+    until("all PostgreSQL is stopped", HEAL_TIMEOUT, || async {
         cluster.nodes.iter().all(|n| n.find_tree().is_none()).then_some(())
     })
     .await;
     let spec = cluster.dir().join("again.toml");
-    put(&spec, "bootstrap_members = [\"a\", \"b\", \"c\"]\n", 0o644);
-    let answer = cluster.hactl(&["cluster", "create", CLUSTER, "-f", path(&spec)]).await;
-    assert_eq!(answer.code, 0, "{answer:?}");
-    let dry = until("all members have reported", HEAL, || async {
+    write_file(&spec, "bootstrap_members = [\"a\", \"b\", \"c\"]\n", 0o644);
+    let output = cluster.hactl(&["cluster", "create", CLUSTER, "-f", path(&spec)]).await;
+    assert_eq!(output.code, 0, "{output:?}");
+    let dry = until("all members have reported", HEAL_TIMEOUT, || async {
         let dry = dry_run(cluster, &[]).await;
         (dry.code == 0).then_some(dry)
     })
@@ -282,14 +286,14 @@ async fn a_primary_with_a_standby() {
     let first = format!("the first epoch is {}", before.epoch() + 1);
     assert!(dry.stdout.contains(&first), "{first}: {dry:?}");
     assert!(!dry.stdout.contains("rule host replication"), "{dry:?}");
-    let answer = cluster.hactl(&["cluster", "adopt", "-y"]).await;
-    assert_eq!(answer.code, 0, "{answer:?}");
-    let status = cluster.healed().await;
+    let output = cluster.hactl(&["cluster", "adopt", "-y"]).await;
+    assert_eq!(output.code, 0, "{output:?}");
+    let status = cluster.wait_healthy().await;
     assert_eq!(status.primary().as_deref(), Some("a"));
     assert!(status.epoch() > before.epoch(), "{} > {}", status.epoch(), before.epoch());
     assert_eq!(status.cluster()["system_id"], before.cluster()["system_id"]);
     for node in &cluster.nodes {
-        assert_eq!(goods(cluster, node).await, "1002 1002");
+        assert_eq!(goods_summary(cluster, node).await, "1002 1002");
     }
     let conn = cluster.superuser(a.index).await;
     assert_eq!(conn.must("SHOW work_mem").await, "7MB");

@@ -1,42 +1,44 @@
 //! Tests of in-place point-in-time recovery (PITR) of a whole cluster, including to an abandoned
 //! timeline.
 
-use quorate_harness::{Cluster, HEAL, Hactl, Options, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Options, until};
 
 /// Restores the cluster in place from this member's node.
-async fn restore(cluster: &Cluster, member: &str, aim: &[&str]) -> Hactl {
+async fn restore(cluster: &Cluster, member: &str, target: &[&str]) -> HactlOutput {
     let file = cluster.node_of(member).config();
     let file = file.to_str().expect("a path");
-    let command = [&["restore", "--in-place", "--config", file, "--cluster", "main"], aim].concat();
+    let command =
+        [&["restore", "--in-place", "--config", file, "--cluster", "main"], target].concat();
     // The latest WAL may not have reached the repository yet.
-    until("the moment can be reached", HEAL, || async {
-        let looked = cluster.hactl(&[&command[..], &["--dry-run"]].concat()).await;
-        (looked.code == 0).then(|| assert!(looked.stdout.contains("Unlogged"), "{looked:?}"))
+    until("the moment can be reached", HEAL_TIMEOUT, || async {
+        let dry_run = cluster.hactl(&[&command[..], &["--dry-run"]].concat()).await;
+        (dry_run.code == 0).then(|| assert!(dry_run.stdout.contains("Unlogged"), "{dry_run:?}"))
     })
     .await;
-    let back = cluster.hactl(&[&command[..], &["--yes"]].concat()).await;
-    assert_eq!(back.code, 0, "{back:?}");
-    let status = cluster.healed().await;
+    let output = cluster.hactl(&[&command[..], &["--yes"]].concat()).await;
+    assert_eq!(output.code, 0, "{output:?}");
+    let status = cluster.wait_healthy().await;
     assert_eq!(status.primary().as_deref(), Some(member));
-    back
+    output
 }
 
 /// Waits until every member has exactly these rows.
-async fn all_have(cluster: &Cluster, rows: &str) {
+async fn wait_for_rows(cluster: &Cluster, rows: &str) {
     for node in &cluster.nodes {
         let conn = cluster.superuser(node.index).await;
-        let ask = "SELECT string_agg(word, ' ' ORDER BY word) FROM story";
-        until(&format!("{} has {rows}", node.name), HEAL, || async {
-            (conn.must(ask).await == rows).then_some(())
+        let query = "SELECT string_agg(word, ' ' ORDER BY word) FROM story";
+        until(&format!("{} has {rows}", node.name), HEAL_TIMEOUT, || async {
+            (conn.must(query).await == rows).then_some(())
         })
         .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_goes_back_in_time_where_it_is() {
-    let site = tempfile::tempdir().expect("a directory");
-    let backup = format!("[backup]\n[[backup.site]]\naddress = \"{}\"", site.path().display());
+async fn cluster_is_restored_in_place_to_a_point_in_time() {
+    let repository = tempfile::tempdir().expect("a directory");
+    let backup =
+        format!("[backup]\n[[backup.site]]\naddress = \"{}\"", repository.path().display());
     let options = Options { member: vec![backup], ..Options::default() };
     let cluster = Cluster::start("back_in_time", &options).await;
     let primary = cluster.primary().await;
@@ -44,7 +46,7 @@ async fn a_cluster_goes_back_in_time_where_it_is() {
     let file = primary.config();
     let file = file.to_str().expect("a path");
     eprintln!("-- a first backup");
-    until("there is a backup", HEAL, || async {
+    until("there is a backup", HEAL_TIMEOUT, || async {
         let taken = cluster.hactl(&["backup", "now", "--fast", "--config", file]).await;
         (taken.code == 0).then_some(())
     })
@@ -53,12 +55,12 @@ async fn a_cluster_goes_back_in_time_where_it_is() {
     eprintln!("-- a member gets its data from there, and then follows the primary");
     let copied = cluster.hactl(&["reinit", &other, "--yes"]).await;
     assert_eq!(copied.code, 0, "{copied:?}");
-    until("it is told", HEAL, || async {
-        let told = cluster.hactl(&["history", "-n", "60"]).await;
-        told.stdout.contains("came from the backups").then_some(())
+    until("it is told", HEAL_TIMEOUT, || async {
+        let history = cluster.hactl(&["history", "-n", "60"]).await;
+        history.stdout.contains("came from the backups").then_some(())
     })
     .await;
-    let first_epoch = cluster.healed().await.epoch();
+    let first_epoch = cluster.wait_healthy().await.epoch();
     let conn = cluster.superuser(primary.index).await;
     let write = async |word: &str| {
         conn.must(&format!("INSERT INTO story VALUES ('{word}')")).await;
@@ -72,23 +74,23 @@ async fn a_cluster_goes_back_in_time_where_it_is() {
 
     eprintln!("-- back to the first moment, with a standby's node");
     restore(&cluster, &other, &["--time", &before]).await;
-    all_have(&cluster, "a").await;
+    wait_for_rows(&cluster, "a").await;
     let conn = cluster.superuser(cluster.primary().await.index).await;
     conn.must("INSERT INTO story VALUES ('x')").await;
     drop(conn);
-    all_have(&cluster, "a x").await;
+    wait_for_rows(&cluster, "a x").await;
 
     eprintln!("-- and to what was given up, with the node of the first primary");
     let epoch = first_epoch.to_string();
     restore(&cluster, &primary.member, &["--time", &between, "--timeline", &epoch]).await;
-    all_have(&cluster, "a b").await;
+    wait_for_rows(&cluster, "a b").await;
 
     eprintln!("-- and to a moment after the last commit");
     let conn = cluster.superuser(cluster.primary().await.index).await;
     let now = conn.must("SELECT clock_timestamp() FROM pg_sleep(0.01)").await;
     drop(conn);
     restore(&cluster, &other, &["--time", &now]).await;
-    all_have(&cluster, "a b").await;
+    wait_for_rows(&cluster, "a b").await;
     let aside = cluster.hactl(&["aside"]).await;
     assert!(aside.stdout.contains("before_restore"), "{aside:?}");
 }

@@ -4,18 +4,18 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use quorate_harness::{Cluster, HEAL, Hactl, Mode, Options, restored, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Mode, Options, restored, until};
 
 /// The query that a test restore runs.
-const QUERY: &str = "verify_query = \"SELECT count(*) > 0 FROM q_rows\"";
+const VERIFY_QUERY: &str = "verify_query = \"SELECT count(*) > 0 FROM q_rows\"";
 
 /// Corrupts the middle of every pack file in a repository.
-fn spoil(dir: &Path) {
+fn corrupt_packs(dir: &Path) {
     use std::os::unix::fs::FileExt as _;
     for entry in std::fs::read_dir(dir).expect("a directory").flatten() {
         let path = entry.path();
         if path.is_dir() {
-            spoil(&path);
+            corrupt_packs(&path);
         } else if path.parent().is_some_and(|above| above.ends_with("pack")) {
             let file = std::fs::File::options().write(true).open(&path).expect("a pack");
             let middle = file.metadata().expect("its length").len() / 2;
@@ -25,99 +25,106 @@ fn spoil(dir: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everything_comes_back_after_all_nodes_are_lost() {
-    let dir = restored::place();
-    let site = dir.path().join("site");
+async fn all_data_is_restored_after_all_nodes_are_lost() {
+    let dir = restored::repository_dir();
+    let repository = dir.path().join("site");
     // The operator's backup command runs as well.
     let tool = dir.path().join("tool");
     std::fs::create_dir(&tool).expect("mkdir");
     let all = std::os::unix::fs::PermissionsExt::from_mode(0o777);
     std::fs::set_permissions(&tool, all).expect("chmod");
     let backup = format!(
-        "[backup]\nevery_hours = 1\n{QUERY}\ncommand = \"touch {}/$QUORATE_ROLE\"\n\
+        "[backup]\nevery_hours = 1\n{VERIFY_QUERY}\ncommand = \"touch {}/$QUORATE_ROLE\"\n\
          [[backup.site]]\naddress = \"{}\"",
         tool.display(),
-        site.display()
+        repository.display()
     );
     let options = Options { member: vec![backup.clone()], ..Options::default() };
     let cluster = Cluster::start("everything_comes_back", &options).await;
     let writer = cluster.writer(Mode::Fresh);
-    cluster.rows_flow(10).await;
+    cluster.wait_for_rows(10).await;
 
     eprintln!("-- the daemon comes first for a processor, and nothing that it starts does");
     let node = &cluster.nodes[0];
-    let keeper = until("it runs", HEAL, || async { node.keeper() }).await;
+    let scheduler = until("it runs", HEAL_TIMEOUT, || async { node.backup_scheduler() }).await;
     // SAFETY: both calls take only integers.
-    let share = |pid: i32| unsafe {
+    let priority_and_session = |pid: i32| unsafe {
         (libc::getpriority(libc::PRIO_PROCESS, pid as u32), libc::getsid(pid) == pid)
     };
-    let may = std::thread::spawn(move || {
+    let raised_priority = std::thread::spawn(move || {
         quorate_host::priority::raise_daemon_thread();
-        share(0).0
+        priority_and_session(0).0
     });
-    assert_eq!(share(node.daemon().pid()), (may.join().expect("a thread"), true));
-    assert_eq!(share(keeper.pid()), (share(0).0, true));
+    assert_eq!(
+        priority_and_session(node.daemon().pid()),
+        (raised_priority.join().expect("a thread"), true)
+    );
+    assert_eq!(priority_and_session(scheduler.pid()), (priority_and_session(0).0, true));
 
     eprintln!("-- a standby takes the first backup by itself");
     let file = cluster.member_nodes()[0].config();
     let file = file.to_str().expect("UTF-8");
-    let list = until("a backup is there", HEAL, || async {
+    let list = until("a backup is there", HEAL_TIMEOUT, || async {
         let list =
             cluster.hactl(&["backup", "list", "--config", file, "-o", "json"]).await.json()?;
         list[0]["to_unix_ms"].is_u64().then_some(list)
     })
     .await;
     assert_eq!(list[0]["backups"][0]["standby"], true, "{list}");
-    until("everybody is told", HEAL, || async {
+    until("everybody is told", HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await.json()?;
         let backups = &status["clusters"][0]["backups"];
-        let said = backups["summary"].as_str()?.starts_with("recoverable from");
+        let recoverable = backups["summary"].as_str()?.starts_with("recoverable from");
         let by_tool = backups["command_ended_unix_ms"].is_u64();
-        (said && by_tool && backups["behind_ms"].as_u64()? < 60_000).then_some(())
+        (recoverable && by_tool && backups["behind_ms"].as_u64()? < 60_000).then_some(())
     })
     .await;
     assert!(tool.join("standby").exists() && !tool.join("primary").exists());
 
     eprintln!("-- it is restored on trial by itself, and found good");
-    let trial = until("a trial is over", HEAL, || async {
+    let test_restore = until("a trial is over", HEAL_TIMEOUT, || async {
         let list =
             cluster.hactl(&["backup", "list", "--config", file, "-o", "json"]).await.json()?;
         list[0]["trials"].get(0).cloned()
     })
     .await;
-    assert!(trial["damage"].is_null(), "{trial}");
-    assert_eq!(trial["checked"], serde_json::json!(["pg_amcheck", "verify_query"]), "{trial}");
+    assert!(test_restore["damage"].is_null(), "{test_restore}");
+    assert_eq!(
+        test_restore["checked"],
+        serde_json::json!(["pg_amcheck", "verify_query"]),
+        "{test_restore}"
+    );
 
     eprintln!(
         "-- a file of the site is damaged: the next trial says so, and the next backup mends it"
     );
-    spoil(&site);
+    corrupt_packs(&repository);
     let verify = ["backup", "verify", "--whole", "--config", file];
     let found = cluster.hactl(&verify).await;
     assert!(found.code != 0 && found.stderr.contains("cannot be trusted"), "{found:?}");
     // Only the control plane's relay tells the other members this soon.
     let failed_at = quorate_backup::log::now().0;
-    until("a new backup passes its test restore", 3 * HEAL, || async {
+    until("a new backup passes its test restore", 3 * HEAL_TIMEOUT, || async {
         let verified = backup_status(&cluster).await?["verified_unix_ms"].as_u64()?;
         (verified > failed_at && !has_test_restore_alarm(&cluster).await?).then_some(())
     })
     .await;
 
     eprintln!("-- a primary is lost with its node, and others go on sending");
-    let (first, epoch) = (cluster.primary().await, cluster.healed().await.epoch());
+    let (first, epoch) = (cluster.primary().await, cluster.wait_healthy().await.epoch());
     first.kill_everything().await;
-    cluster.new_epoch(epoch).await;
-    cluster.rows_flow(10).await;
+    cluster.wait_for_new_epoch(epoch).await;
+    cluster.wait_for_rows(10).await;
     writer.stop().await;
     let expected =
         restored::checksums(&cluster.superuser(cluster.primary().await.index).await).await;
-    restored::is_sent(&cluster).await;
+    restored::wait_for_archive(&cluster).await;
 
     eprintln!("-- all nodes are lost; there are the site and the secret");
     for node in cluster.member_nodes() {
         node.kill_everything().await;
     }
-    restored::has_all_rows(&cluster, dir.path(), &backup).await;
+    restored::assert_restores_all_rows(&cluster, dir.path(), &backup).await;
     assert_eq!(restored_checksums(dir.path()), expected);
 }
 
@@ -135,10 +142,15 @@ async fn has_test_restore_alarm(cluster: &Cluster) -> Option<bool> {
 }
 
 /// Restores into `dir/restored` where no node's files exist. `backup` is the section `[backup]`.
-async fn restore_elsewhere(cluster: &Cluster, dir: &Path, backup: &str, options: &[&str]) -> Hactl {
+async fn restore_elsewhere(
+    cluster: &Cluster,
+    dir: &Path,
+    backup: &str,
+    options: &[&str],
+) -> HactlOutput {
     let (file, into) = (restored::restore_config(cluster, dir, backup), dir.join("restored"));
     let restore = ["restore", "--into", into.to_str().expect("UTF-8"), "--config", &file];
-    restored::hactl_elsewhere(&[&restore, options].concat()).await
+    restored::isolated_hactl(&[&restore, options].concat()).await
 }
 
 fn restored_checksums(dir: &Path) -> String {
@@ -146,13 +158,13 @@ fn restored_checksums(dir: &Path) -> String {
 }
 
 /// Runs `hactl` on the primary's node.
-async fn on_primary(cluster: &Cluster, arguments: &[&str]) -> Hactl {
+async fn on_primary(cluster: &Cluster, arguments: &[&str]) -> HactlOutput {
     let file = cluster.primary().await.config();
     cluster.hactl(&[arguments, &["--config", file.to_str().expect("UTF-8")]].concat()).await
 }
 
-async fn take_one(cluster: &Cluster) -> Hactl {
-    until("there is a backup", HEAL, || async {
+async fn take_backup(cluster: &Cluster) -> HactlOutput {
+    until("there is a backup", HEAL_TIMEOUT, || async {
         Some(on_primary(cluster, &["backup", "now", "--fast"]).await)
             .filter(|taken| taken.code == 0)
     })
@@ -160,7 +172,7 @@ async fn take_one(cluster: &Cluster) -> Hactl {
 }
 
 /// Creates an empty tablespace directory owned by `postgres`.
-fn space(dir: &Path, name: &str) -> String {
+fn tablespace_dir(dir: &Path, name: &str) -> String {
     let path = dir.join(name).to_str().expect("UTF-8").to_owned();
     let made = std::process::Command::new("install").args(["-d", "-o", "postgres", &path]).status();
     assert!(made.expect("install").success());
@@ -168,17 +180,18 @@ fn space(dir: &Path, name: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_beside_a_member_reaches_every_kind_of_target_and_spares_its_files() {
-    let dir = restored::place();
-    let backup = restored::section(dir.path(), 0);
+async fn restore_reaches_every_target_kind_and_spares_member_files() {
+    let dir = restored::repository_dir();
+    let backup = restored::backup_section(dir.path(), 0);
     let member = vec![backup.clone()];
     // One member only, because a tablespace has the same path on all members.
     let options = Options { nodes: 1, member, ..Options::default() };
     let cluster = &Cluster::start("every_kind_of_target", &options).await;
     let conn = cluster.superuser(0).await;
-    conn.must(&format!("CREATE TABLESPACE one LOCATION '{}'", space(dir.path(), "one"))).await;
+    conn.must(&format!("CREATE TABLESPACE one LOCATION '{}'", tablespace_dir(dir.path(), "one")))
+        .await;
     conn.must("ALTER TABLE q_rows SET TABLESPACE one").await;
-    take_one(cluster).await;
+    take_backup(cluster).await;
     let write = async |id: i64| {
         let xid = conn.must(&format!("INSERT INTO q_rows (id) VALUES ({id}) RETURNING xmin")).await;
         (xid, restored::checksums(&conn).await)
@@ -193,17 +206,20 @@ async fn a_restore_beside_a_member_reaches_every_kind_of_target_and_spares_its_f
     let (into, below) = (into.to_str().expect("UTF-8"), below.to_str().expect("UTF-8"));
     let refused = on_primary(cluster, &["restore", "--into", into]).await;
     assert!(refused.code == 1 && refused.stderr.contains("--tablespaces"), "{refused:?}");
-    let restore = async |aim: &[&str]| {
-        on_primary(cluster, &[&["restore", "--into", into, "--tablespaces", below], aim].concat())
-            .await
+    let restore = async |target: &[&str]| {
+        on_primary(
+            cluster,
+            &[&["restore", "--into", into, "--tablespaces", below], target].concat(),
+        )
+        .await
     };
-    let reaches = async |aim: &[&str], expected: &str| {
-        let options = [&["--tablespaces", below], aim].concat();
+    let reaches = async |target: &[&str], expected: &str| {
+        let options = [&["--tablespaces", below], target].concat();
         let done = restore_elsewhere(cluster, dir.path(), &backup, &options).await;
-        assert_eq!(done.code, 0, "{aim:?}: {done:?}");
-        assert_eq!(restored_checksums(dir.path()), expected, "{aim:?}");
+        assert_eq!(done.code, 0, "{target:?}: {done:?}");
+        assert_eq!(restored_checksums(dir.path()), expected, "{target:?}");
     };
-    restored::is_sent(cluster).await;
+    restored::wait_for_archive(cluster).await;
     reaches(&["--lsn", &lsn, "--before"], &one).await;
     reaches(&["--xid", &xid, "--before"], &two).await;
     reaches(&["--xid", &xid], &three).await;
@@ -211,9 +227,9 @@ async fn a_restore_beside_a_member_reaches_every_kind_of_target_and_spares_its_f
     eprintln!("-- the cluster is idle, and a restore on its node has it archive up to the present");
     let idle = conn.must("SELECT clock_timestamp()").await;
     let end = conn.must("SELECT pg_current_wal_flush_lsn()").await;
-    for aim in [["--time", &idle, "--dry-run"], ["--lsn", &end, "--dry-run"]] {
-        until("the present can be reached", HEAL, || async {
-            (restore(&aim).await.code == 0).then_some(())
+    for target in [["--time", &idle, "--dry-run"], ["--lsn", &end, "--dry-run"]] {
+        until("the present can be reached", HEAL_TIMEOUT, || async {
+            (restore(&target).await.code == 0).then_some(())
         })
         .await;
     }
@@ -221,26 +237,27 @@ async fn a_restore_beside_a_member_reaches_every_kind_of_target_and_spares_its_f
 
     eprintln!("-- the status follows a test restore that fails, and one that passes");
     let verify = ["backup", "verify", "--whole"];
-    spoil(&dir.path().join("site"));
+    corrupt_packs(&dir.path().join("site"));
     let failed = on_primary(cluster, &verify).await;
     assert_eq!(failed.code, 1, "{failed:?}");
-    until("the alarm is raised", HEAL, || async {
+    until("the alarm is raised", HEAL_TIMEOUT, || async {
         has_test_restore_alarm(cluster).await?.then_some(())
     })
     .await;
-    take_one(cluster).await;
+    take_backup(cluster).await;
     let passed = on_primary(cluster, &verify).await;
     assert_eq!(passed.code, 0, "{passed:?}");
-    until("the backup is verified", HEAL, || async {
+    until("the backup is verified", HEAL_TIMEOUT, || async {
         let is_verified = backup_status(cluster).await?["verified_unix_ms"].is_u64();
         (is_verified && !has_test_restore_alarm(cluster).await?).then_some(())
     })
     .await;
 
     eprintln!("-- the log makes a tablespace, in the directory that the member has");
-    conn.must(&format!("CREATE TABLESPACE two LOCATION '{}'", space(dir.path(), "two"))).await;
+    conn.must(&format!("CREATE TABLESPACE two LOCATION '{}'", tablespace_dir(dir.path(), "two")))
+        .await;
     conn.must("CREATE TABLE late WITH (autovacuum_enabled = off) TABLESPACE two AS SELECT generate_series(1, 10000)").await;
-    restored::is_sent(cluster).await;
+    restored::wait_for_archive(cluster).await;
     let refused = restore(&[]).await;
     assert!(refused.code == 1 && refused.stderr.contains("another server has"), "{refused:?}");
     let (node, config) = (&cluster.nodes[0], cluster.nodes[0].config());
@@ -259,17 +276,17 @@ async fn a_restore_beside_a_member_reaches_every_kind_of_target_and_spares_its_f
     std::os::unix::fs::FileExt::write_all_at(&table.expect("a table"), b"spoiled", 8192 + 4000)
         .expect("a write");
     let page = format!("page 1 of {file}");
-    let taken = take_one(cluster).await;
+    let taken = take_backup(cluster).await;
     assert!(taken.stderr.contains(&page), "{taken:?}");
     let list = on_primary(cluster, &["backup", "list"]).await;
     assert!(list.stdout.contains("DAMAGED") && list.stdout.contains(&page), "{list:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_site_that_is_away_costs_no_more_log_than_the_operator_allows() {
-    let dir = restored::place();
+async fn unreachable_repository_retains_wal_only_up_to_the_limit() {
+    let dir = restored::repository_dir();
     let backup =
-        restored::section(dir.path(), 24).replacen("\n", "\nlog_bytes_max = 67108864\n", 1);
+        restored::backup_section(dir.path(), 24).replacen("\n", "\nlog_bytes_max = 67108864\n", 1);
     let parameters = ["wal_keep_size = 0", "min_wal_size = 32", "max_wal_size = 32"];
     let parameters = parameters.map(str::to_owned).into();
     let options =
@@ -278,33 +295,34 @@ async fn a_site_that_is_away_costs_no_more_log_than_the_operator_allows() {
     let conn = cluster.superuser(0).await;
     // So little WAL is retained by default that a checkpoint before the slot exists would remove
     // WAL that the first backup needs.
-    until("log is kept for the site", HEAL, || async {
-        let ask = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'quorate__archive'";
-        (conn.must(ask).await == "1").then_some(())
+    until("log is kept for the site", HEAL_TIMEOUT, || async {
+        let query =
+            "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'quorate__archive'";
+        (conn.must(query).await == "1").then_some(())
     })
     .await;
-    take_one(cluster).await;
+    take_backup(cluster).await;
     conn.must("INSERT INTO q_rows (id) VALUES (-2)").await;
     let between = conn.must("SELECT pg_current_wal_insert_lsn()").await;
     let at_between = restored::checksums(&conn).await;
     conn.must("INSERT INTO q_rows (id) VALUES (-1)").await;
     let before_gap = restored::checksums(&conn).await;
-    restored::is_sent(cluster).await;
+    restored::wait_for_archive(cluster).await;
     let has_alarm = async || {
         let status = cluster.hactl(&["status", "-o", "json"]).await;
         status.stdout.contains("the directory cannot be used")
     };
 
-    let (site, away) = (dir.path().join("site"), dir.path().join("away"));
-    std::fs::rename(&site, &away).expect("rename");
+    let (repository, away) = (dir.path().join("site"), dir.path().join("away"));
+    std::fs::rename(&repository, &away).expect("rename");
     let mut segments = Vec::new();
     for id in 1..=8 {
         conn.must(&format!("INSERT INTO q_rows (id) VALUES ({id})")).await;
         segments.push(conn.must("SELECT pg_walfile_name(pg_switch_wal())").await);
     }
-    until("the alarm is raised", HEAL, || async { has_alarm().await.then_some(()) }).await;
+    until("the alarm is raised", HEAL_TIMEOUT, || async { has_alarm().await.then_some(()) }).await;
     let wal = cluster.nodes[0].data_dir().join("pg_wal");
-    until("what is beyond the limit goes", HEAL, || async {
+    until("what is beyond the limit goes", HEAL_TIMEOUT, || async {
         conn.must("CHECKPOINT").await;
         (!wal.join(&segments[1]).exists()).then_some(())
     })
@@ -314,8 +332,8 @@ async fn a_site_that_is_away_costs_no_more_log_than_the_operator_allows() {
     eprintln!("-- the site is back: a new backup leads over the gap");
     let back = conn.must("SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)").await;
     let back: u64 = back.parse().expect("a number");
-    std::fs::rename(&away, &site).expect("rename");
-    until("it can be restored again", 2 * HEAL, || async {
+    std::fs::rename(&away, &repository).expect("rename");
+    until("it can be restored again", 2 * HEAL_TIMEOUT, || async {
         let from = backup_status(cluster).await?["from_unix_ms"].as_u64()?;
         (from > back && !has_alarm().await).then_some(())
     })
@@ -329,7 +347,8 @@ async fn a_site_that_is_away_costs_no_more_log_than_the_operator_allows() {
     let list = list.json().expect("JSON");
     assert!(list[0]["before_gaps"][0]["to_unix_ms"].is_u64(), "{list}");
     let first = list[0]["backups"][0]["id"].as_str().expect("a name");
-    let restore = async |aim: &[&str]| restore_elsewhere(cluster, dir.path(), &backup, aim).await;
+    let restore =
+        async |target: &[&str]| restore_elsewhere(cluster, dir.path(), &backup, target).await;
     let done = restore(&["--lsn", &between, "--before"]).await;
     assert_eq!(done.code, 0, "{done:?}");
     assert_eq!(restored_checksums(dir.path()), at_between);
@@ -342,47 +361,47 @@ async fn a_site_that_is_away_costs_no_more_log_than_the_operator_allows() {
 }
 
 /// Returns the names of a repository's objects in directories of this kind.
-fn objects(site: &Path, below: &Path, kind: &str) -> BTreeSet<PathBuf> {
-    let of = |name: PathBuf| match site.join(&name).is_dir() {
-        true => objects(site, &name, kind),
+fn objects(repository: &Path, below: &Path, kind: &str) -> BTreeSet<PathBuf> {
+    let of = |name: PathBuf| match repository.join(&name).is_dir() {
+        true => objects(repository, &name, kind),
         false => [name].into(),
     };
-    let entries = std::fs::read_dir(site.join(below)).into_iter().flatten().flatten();
+    let entries = std::fs::read_dir(repository.join(below)).into_iter().flatten().flatten();
     let mut all: BTreeSet<_> = entries.flat_map(|e| of(below.join(e.file_name()))).collect();
     all.retain(|name| name.iter().any(|part| part == kind));
     all
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_site_that_was_away_serves_alone_and_an_older_backup_for_a_damaged_one() {
-    let dir = restored::place();
+async fn repository_catches_up_and_older_backup_replaces_a_damaged_one() {
+    let dir = restored::repository_dir();
     let [north, south, away] = ["site", "south", "away"].map(|name| dir.path().join(name));
     std::fs::create_dir(&south).expect("mkdir");
     let second = format!("\n[[backup.site]]\naddress = {south:?}");
-    let backup = restored::section(dir.path(), 0) + &second;
+    let backup = restored::backup_section(dir.path(), 0) + &second;
     let options = Options { nodes: 1, member: vec![backup.clone()], ..Options::default() };
     let cluster = &Cluster::start("two_sites", &options).await;
     let conn = cluster.superuser(0).await;
-    restored::is_sent(cluster).await;
+    restored::wait_for_archive(cluster).await;
 
     eprintln!("-- one site misses a backup, whose process ends before it is back");
     std::fs::rename(&south, &away).expect("rename");
     conn.must("INSERT INTO q_rows (id) VALUES (1)").await;
-    take_one(cluster).await;
-    restored::is_sent(cluster).await;
+    take_backup(cluster).await;
+    restored::wait_for_archive(cluster).await;
     std::fs::rename(&away, &south).expect("rename");
-    let objects = |site, kind| objects(site, Path::new(""), kind);
+    let objects = |repository, kind| objects(repository, Path::new(""), kind);
     let has_all = || async {
         let has = |kind| objects(&north, kind).is_subset(&objects(&south, kind));
         ["wal", "pack", "backup"].into_iter().all(has).then_some(())
     };
-    until("it has got it", 2 * HEAL, has_all).await;
+    until("it has got it", 2 * HEAL_TIMEOUT, has_all).await;
     let first = objects(&south, "pack");
     conn.must("INSERT INTO q_rows (id) VALUES (2)").await;
-    take_one(cluster).await;
+    take_backup(cluster).await;
     conn.must("INSERT INTO q_rows (id) VALUES (3)").await;
-    restored::is_sent(cluster).await;
-    until("both have everything", HEAL, has_all).await;
+    restored::wait_for_archive(cluster).await;
+    until("both have everything", HEAL_TIMEOUT, has_all).await;
 
     eprintln!("-- the other is lost, and so are the packs of the newest backup");
     std::fs::rename(&north, &away).expect("rename");

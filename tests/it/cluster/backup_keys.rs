@@ -3,15 +3,15 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
-use quorate_harness::{Cluster, HEAL, Hactl, Options, put, restored, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Options, restored, until, write_file};
 
-async fn on_node(cluster: &Cluster, arguments: &[&str]) -> Hactl {
+async fn on_node(cluster: &Cluster, arguments: &[&str]) -> HactlOutput {
     let file = cluster.nodes[0].config();
     cluster.hactl(&[arguments, &["--config", file.to_str().unwrap()]].concat()).await
 }
 
 async fn take_backup(cluster: &Cluster) {
-    until("a backup is taken", HEAL, || async {
+    until("a backup is taken", HEAL_TIMEOUT, || async {
         (on_node(cluster, &["backup", "now", "--fast"]).await.code == 0).then_some(())
     })
     .await;
@@ -19,7 +19,7 @@ async fn take_backup(cluster: &Cluster) {
 
 /// Waits until `hactl status` does or does not promise a restore.
 async fn wait_for_status(cluster: &Cluster, is_recoverable: bool) {
-    until(&format!("recoverable is {is_recoverable}"), HEAL, || async {
+    until(&format!("recoverable is {is_recoverable}"), HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await.json()?;
         let summary = status["clusters"][0]["backups"]["summary"].as_str()?;
         let names_command = status.to_string().contains("hactl backup accept-repository");
@@ -30,7 +30,7 @@ async fn wait_for_status(cluster: &Cluster, is_recoverable: bool) {
 }
 
 async fn wait_for_key_warning(cluster: &Cluster, is_expected: bool) {
-    until(&format!("doctor's warning about the key is {is_expected}"), HEAL, || async {
+    until(&format!("doctor's warning about the key is {is_expected}"), HEAL_TIMEOUT, || async {
         let doctor = cluster.hactl(&["doctor"]).await;
         (doctor.stdout.contains("hactl backup key") == is_expected).then_some(())
     })
@@ -38,15 +38,15 @@ async fn wait_for_key_warning(cluster: &Cluster, is_expected: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backups_keep_privileges_apart_and_know_their_repository() {
-    let place = restored::place();
-    let (dir, section) = (place.path(), restored::section(place.path(), 0));
+async fn backups_separate_privileges_and_detect_a_missing_repository() {
+    let temp_dir = restored::repository_dir();
+    let (dir, section) = (temp_dir.path(), restored::backup_section(temp_dir.path(), 0));
     let (repository, disk) = (dir.join("site"), dir.join("disk"));
     let options = Options { nodes: 1, member: vec![section.clone()], ..Options::default() };
     let cluster = Cluster::start("backups_keep_privileges_apart", &options).await;
     let data = cluster.nodes[0].data_dir();
-    put(&dir.join("root-only"), "only for root", 0o600);
-    put(&dir.join("readable"), "for everybody", 0o644);
+    write_file(&dir.join("root-only"), "only for root", 0o600);
+    write_file(&dir.join("readable"), "for everybody", 0o644);
     symlink(dir.join("root-only"), data.join("note")).unwrap();
     symlink(dir.join("readable"), data.join("linked.conf")).unwrap();
     take_backup(&cluster).await;
@@ -56,14 +56,14 @@ async fn backups_keep_privileges_apart_and_know_their_repository() {
 
     eprintln!("-- the secret is changed, and nothing is restarted");
     let old_config = restored::restore_config(&cluster, dir, &section);
-    until("the first secret is agreed on", HEAL, || async {
+    until("the first secret is agreed on", HEAL_TIMEOUT, || async {
         let state = fs::read_to_string(cluster.nodes[0].state_dir().join("secret.json")).ok()?;
         state.contains("\"agreed\":true").then_some(())
     })
     .await;
-    put(&cluster.dir().join("secret"), &"fedcba9876543210".repeat(4), 0o600);
+    write_file(&cluster.dir().join("secret"), &"fedcba9876543210".repeat(4), 0o600);
     wait_for_key_warning(&cluster, true).await;
-    let refused = restored::hactl_elsewhere(&["backup", "list", "--config", &old_config]).await;
+    let refused = restored::isolated_hactl(&["backup", "list", "--config", &old_config]).await;
     assert!(refused.code != 0 && refused.stderr.contains("does not open"), "{refused:?}");
 
     eprintln!("-- the key is rotated");
@@ -71,13 +71,15 @@ async fn backups_keep_privileges_apart_and_know_their_repository() {
     assert_eq!(rotated.json().unwrap_or_default()["generation"], 3, "{rotated:?}");
 
     eprintln!("-- the disk is unmounted while the backup process restarts, and comes back");
-    let keeper =
-        until("the backup process runs", HEAL, || async { cluster.nodes[0].keeper() }).await;
+    let scheduler = until("the backup process runs", HEAL_TIMEOUT, || async {
+        cluster.nodes[0].backup_scheduler()
+    })
+    .await;
     // Unlike an unmount, a rename does not wait for a write in progress.
-    keeper.freeze().await;
+    scheduler.freeze().await;
     fs::rename(&repository, &disk).unwrap();
     fs::create_dir(&repository).unwrap();
-    keeper.kill().await;
+    scheduler.kill().await;
     let conn = cluster.superuser(0).await;
     conn.must("CREATE TABLE later AS SELECT generate_series(1, 100) AS id").await;
     wait_for_status(&cluster, false).await;
@@ -88,22 +90,24 @@ async fn backups_keep_privileges_apart_and_know_their_repository() {
     fs::remove_dir(&repository).expect("nothing was written below the mount point");
     fs::rename(&disk, &repository).unwrap();
     wait_for_status(&cluster, true).await;
-    restored::is_sent(&cluster).await;
+    restored::wait_for_archive(&cluster).await;
     let (config, into) = (restored::restore_config(&cluster, dir, &section), dir.join("restored"));
     let into_text = into.to_str().unwrap();
-    let answer =
-        restored::hactl_elsewhere(&["restore", "--into", into_text, "--config", &config]).await;
-    assert_eq!(answer.code, 0, "{answer:?}");
+    let output =
+        restored::isolated_hactl(&["restore", "--into", into_text, "--config", &config]).await;
+    assert_eq!(output.code, 0, "{output:?}");
     assert_eq!(restored::checksums_in(into_text), restored::checksums(&conn).await);
     assert!(into.join("note").is_symlink() && !into.join("linked.conf").is_symlink());
     assert_eq!(fs::read_to_string(into.join("linked.conf")).unwrap(), "for everybody");
 
     eprintln!("-- the disk is replaced by a new one");
-    let keeper =
-        until("the backup process runs", HEAL, || async { cluster.nodes[0].keeper() }).await;
-    keeper.freeze().await;
+    let scheduler = until("the backup process runs", HEAL_TIMEOUT, || async {
+        cluster.nodes[0].backup_scheduler()
+    })
+    .await;
+    scheduler.freeze().await;
     fs::rename(repository.join("main"), &disk).unwrap();
-    keeper.thaw();
+    scheduler.thaw();
     wait_for_status(&cluster, false).await;
     let accept = ["backup", "accept-repository", repository.to_str().unwrap(), "--yes"];
     let accepted = on_node(&cluster, &accept).await;

@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use quorate_harness::{Cluster, Mode, Options, SOON, until};
+use quorate_harness::{Cluster, Mode, Options, STEP_TIMEOUT, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_is_complete() {
@@ -19,7 +19,7 @@ async fn a_new_cluster_is_complete() {
     let count = |kind: &str| history.iter().filter(|e| !e["kind"][kind].is_null()).count();
     assert_eq!(count("bootstrap_started"), 1, "{history:#?}");
     assert_eq!(count("bootstrap_finished"), 1, "{history:#?}");
-    let status = cluster.leaders_status().await;
+    let status = cluster.leader_status().await;
     let system_id = status.system_id().expect("a system identifier");
 
     let names: Vec<&str> = cluster.nodes.iter().map(|n| n.member.as_str()).collect();
@@ -52,7 +52,7 @@ async fn a_new_cluster_is_complete() {
         let mut others: Vec<&str> = names.clone();
         others.retain(|n| *n != node.member);
         let what = format!("slots of {others:?} on {}", node.member);
-        until(&what, SOON, || async {
+        until(&what, STEP_TIMEOUT, || async {
             let sql = "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'physical' \
                        ORDER BY 1";
             let rows = conn.rows(sql).await.ok()?;
@@ -87,8 +87,8 @@ async fn a_new_cluster_is_complete() {
         assert_eq!(others, [&"local all \"quorate_agent\" peer map=quorate"]);
         assert_eq!(mode(&node.data_dir()), 0o700);
         assert!(node.postgres_log().contains("database system is ready to accept"), "no log");
-        no_secret_is_open(&node.state_dir(), &secrets(cluster.dir()));
-        let log = fs::read_to_string(node.log()).expect("a log");
+        assert_secrets_are_private(&node.state_dir(), &secrets(cluster.dir()));
+        let log = fs::read_to_string(node.log_path()).expect("a log");
         for secret in secrets(cluster.dir()) {
             assert!(!log.contains(&secret), "a secret in the log of {}", node.name);
             assert!(!node.postgres_log().contains(&secret), "a secret in a log of PostgreSQL");
@@ -99,8 +99,8 @@ async fn a_new_cluster_is_complete() {
             }
         }
     }
-    cluster.rows_flow(20).await;
-    cluster.judge(vec![writer], since).await;
+    cluster.wait_for_rows(20).await;
+    cluster.verify_rows(vec![writer], since).await;
 }
 
 fn mode(path: &Path) -> u32 {
@@ -114,7 +114,7 @@ pub(super) fn secrets(dir: &Path) -> Vec<String> {
 
 /// Checks that no file below `dir` that others can read contains a password, whether configured or
 /// derived. Derived passwords are in password files of the form `host:port:database:user:password`.
-fn no_secret_is_open(dir: &Path, secrets: &[String]) {
+fn assert_secrets_are_private(dir: &Path, secrets: &[String]) {
     let mut password_files = 0;
     for path in files(dir) {
         let Ok(meta) = fs::metadata(&path) else { continue };

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use quorate_harness::config::RO_PORT;
 use quorate_harness::{
-    Cluster, Conn, Endpoint, HEAL, Hactl, Mode, Node, Options, Proc, application, put, restored,
-    until,
+    Cluster, Conn, Endpoint, HEAL_TIMEOUT, HactlOutput, Mode, Node, Options, Proc, application,
+    restored, until, write_file,
 };
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -29,34 +29,38 @@ fn options(control_plane: &'static str, member: String) -> Options {
     }
 }
 
-async fn must(cluster: &Cluster, arguments: &[&str]) -> Hactl {
+async fn hactl_ok(cluster: &Cluster, arguments: &[&str]) -> HactlOutput {
     let done = cluster.hactl(arguments).await;
     assert_eq!(done.code, 0, "{arguments:?}: {done:?}");
     done
 }
 
-async fn set(cluster: &Cluster, assignments: &[&str]) {
-    must(cluster, &[&["config", "set", "--yes", "--no-validate"], assignments].concat()).await;
+async fn set_config(cluster: &Cluster, assignments: &[&str]) {
+    hactl_ok(cluster, &[&["config", "set", "--yes", "--no-validate"], assignments].concat()).await;
 }
 
 /// Waits until the first member's entry in the status satisfies `wanted`.
-async fn first_member(cluster: &Cluster, what: &str, wanted: impl Fn(&Value) -> bool) {
-    until(what, HEAL, || async {
+async fn wait_for_first_member(cluster: &Cluster, what: &str, wanted: impl Fn(&Value) -> bool) {
+    until(what, HEAL_TIMEOUT, || async {
         wanted(&cluster.status().await?.cluster()["members"][0]).then_some(())
     })
     .await;
 }
 
 /// Connects as the application, without asking for a primary.
-async fn reader(node: &Node, port: u16, database: &str) -> Result<Conn, tokio_postgres::Error> {
+async fn connect_reader(
+    node: &Node,
+    port: u16,
+    database: &str,
+) -> Result<Conn, tokio_postgres::Error> {
     let mut config = application(&[Endpoint { host: node.host.clone(), port }], false);
     Conn::open(config.dbname(database)).await
 }
 
 /// Waits until `sql` returns `expected` at this port of the node.
-async fn reads(node: &Node, port: u16, sql: &str, expected: &str) {
-    until(&format!("{sql} returns {expected} at port {port}"), HEAL, || async {
-        let rows = reader(node, port, "postgres").await.ok()?.rows(sql).await.ok()?;
+async fn wait_for_result(node: &Node, port: u16, sql: &str, expected: &str) {
+    until(&format!("{sql} returns {expected} at port {port}"), HEAL_TIMEOUT, || async {
+        let rows = connect_reader(node, port, "postgres").await.ok()?.rows(sql).await.ok()?;
         (rows.first()?.first()? == expected).then_some(())
     })
     .await;
@@ -66,30 +70,30 @@ async fn http(node: &Node, path: &str) -> String {
     let mut stream =
         tokio::net::TcpStream::connect((node.host.as_str(), HTTP_PORT)).await.expect("a port");
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.expect("a request");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.expect("an answer");
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.expect("an answer");
+    response
 }
 
 async fn checksums(cluster: &Cluster) -> String {
     restored::checksums(&cluster.superuser(cluster.primary().await.index).await).await
 }
 
-/// Waits until the backup summary in the status starts with `whom`, which says what the standby
+/// Waits until the backup summary in the status starts with `prefix`, which says what the standby
 /// cluster follows.
-async fn follows(cluster: &Cluster, whom: &str) {
-    until(&format!("it follows {whom}"), HEAL, || async {
+async fn wait_for_summary(cluster: &Cluster, prefix: &str) {
+    until(&format!("it follows {prefix}"), HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await.json()?;
-        let said = status["clusters"][0]["backups"]["summary"].as_str()?.to_owned();
-        said.starts_with(whom).then_some(())
+        let summary = status["clusters"][0]["backups"]["summary"].as_str()?.to_owned();
+        summary.starts_with(prefix).then_some(())
     })
     .await;
 }
 
 /// Waits until the member that will be promoted replays WAL. The summary may describe another
 /// member.
-async fn replays(cluster: &Cluster) {
-    first_member(cluster, "it replays", |member| member["following"].is_object()).await;
+async fn wait_for_replay(cluster: &Cluster) {
+    wait_for_first_member(cluster, "it replays", |member| member["following"].is_object()).await;
 }
 
 /// Demotes the cluster from its primary's node and returns the demotion token.
@@ -103,7 +107,7 @@ async fn demote(cluster: &Cluster) -> String {
     ended.json().expect("JSON")["token"].as_str().expect("a token").to_owned()
 }
 
-async fn promote(cluster: &Cluster, more: &[&str]) -> Hactl {
+async fn promote(cluster: &Cluster, more: &[&str]) -> HactlOutput {
     let config = cluster.nodes[0].config();
     let config = config.to_str().expect("UTF-8");
     cluster
@@ -114,12 +118,12 @@ async fn promote(cluster: &Cluster, more: &[&str]) -> Hactl {
 async fn export_key(cluster: &Cluster, file: &Path) {
     let config = cluster.nodes[0].config();
     let config = config.to_str().expect("UTF-8");
-    let printed = until("there is a key", HEAL, || async {
+    let printed = until("there is a key", HEAL_TIMEOUT, || async {
         let printed = cluster.hactl(&["backup", "key", "--config", config]).await;
         (printed.code == 0).then_some(printed.stdout)
     })
     .await;
-    put(file, &printed, 0o600);
+    write_file(file, &printed, 0o600);
 }
 
 async fn rows(cluster: &Cluster) -> BTreeSet<i64> {
@@ -129,12 +133,12 @@ async fn rows(cluster: &Cluster) -> BTreeSet<i64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_moves_to_another_data_centre_and_back() {
-    let dir = restored::place();
-    let site = dir.path().join("site");
+async fn cluster_moves_to_another_data_center_and_back() {
+    let dir = restored::repository_dir();
+    let repository = dir.path().join("site");
     let key = dir.path().join("key");
     let backup = |more: &str| {
-        format!("[backup]\nverify_days = 0\n{more}\n[[backup.site]]\naddress = {site:?}")
+        format!("[backup]\nverify_days = 0\n{more}\n[[backup.site]]\naddress = {repository:?}")
     };
 
     let one = options("one", backup(""));
@@ -145,24 +149,24 @@ async fn a_cluster_moves_to_another_data_centre_and_back() {
     let second = Cluster::prepare("the_second_data_centre", &two);
     first.bring_up(&one).await;
     let writer = first.writer(Mode::Fresh);
-    first.rows_flow(30).await;
+    first.wait_for_rows(30).await;
     export_key(&first, &key).await;
     // Once it exists, the first cluster may also become a standby cluster.
     for node in first.member_nodes() {
         let text = std::fs::read_to_string(node.config()).expect("a file");
-        put(&node.config(), &text.replace("[backup]", "follow = true\n[backup]"), 0o644);
+        write_file(&node.config(), &text.replace("[backup]", "follow = true\n[backup]"), 0o644);
         node.terminate_daemon().await;
         node.start();
     }
-    first.healed().await;
+    first.wait_healthy().await;
 
     eprintln!("-- the other one follows, and is not promoted while the first one leads");
     for node in &second.nodes {
         node.start();
     }
-    follows(&second, "follows one; recoverable from").await;
-    replays(&second).await;
-    serves_reads(&second).await;
+    wait_for_summary(&second, "follows one; recoverable from").await;
+    wait_for_replay(&second).await;
+    assert_serves_reads(&second).await;
     let refused = promote(&second, &[]).await;
     assert!(
         refused.code == 1 && refused.stderr.contains("led by control plane one"),
@@ -175,34 +179,41 @@ async fn a_cluster_moves_to_another_data_centre_and_back() {
     let libdir = on_primary(&first, "SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'").await;
     std::fs::copy(Path::new(&libdir).join("pgoutput.so"), &library).expect("a library");
     let (x, rule) = (&second.nodes[0], "host postgres all 127.0.0.0/8 scram-sha-256");
-    reader(x, x.sql().port, "template1").await.expect("the first rules allow every database");
-    set(&first, &["work_mem=9MB", "max_prepared_transactions=10", &format!("hba=[{rule:?}]")])
-        .await;
-    until("the primary restarts", HEAL, || async {
+    connect_reader(x, x.sql().port, "template1")
+        .await
+        .expect("the first rules allow every database");
+    set_config(
+        &first,
+        &["work_mem=9MB", "max_prepared_transactions=10", &format!("hba=[{rule:?}]")],
+    )
+    .await;
+    until("the primary restarts", HEAL_TIMEOUT, || async {
         (first.hactl(&["restart", "--rolling", "--yes"]).await.code == 0).then_some(())
     })
     .await;
-    first.healed().await;
+    first.wait_healthy().await;
     on_primary(&first, "BEGIN; CREATE TABLE prepared AS SELECT 1 AS i; PREPARE TRANSACTION 'p'")
         .await;
     on_primary(&first, "COMMIT PREPARED 'p'").await;
-    first.rows_flow(10).await;
+    first.wait_for_rows(10).await;
     writer.stop().await;
-    reads(
+    wait_for_result(
         x,
         x.sql().port,
         "SELECT current_setting('work_mem') || to_regclass('prepared')",
         "9MBprepared",
     )
     .await;
-    let removed = reader(x, x.sql().port, "template1").await.err().expect("the rule was removed");
+    let removed =
+        connect_reader(x, x.sql().port, "template1").await.err().expect("the rule was removed");
     assert!(format!("{removed:?}").contains("no pg_hba.conf entry"), "{removed:?}");
-    set(&first, &[&format!("shared_preload_libraries={}", library.display())]).await;
+    set_config(&first, &[&format!("shared_preload_libraries={}", library.display())]).await;
 
     eprintln!("-- a promotion that cannot finish is refused, and the repository keeps its owner");
-    let (sums, owner) = (checksums(&first).await, place_of(&first, dir.path()).await.join("id"));
+    let (sums, owner) =
+        (checksums(&first).await, repository_dir(&first, dir.path()).await.join("id"));
     let token = demote(&first).await;
-    follows(&second, "demoted, and led nowhere").await;
+    wait_for_summary(&second, "demoted, and led nowhere").await;
     let refused = promote(&second, &["--token", "77:0/1"]).await;
     assert!(refused.code == 1 && refused.stderr.contains("no log of timeline 77"), "{refused:?}");
     let demoted = std::fs::read(&owner).expect("an owner");
@@ -211,7 +222,7 @@ async fn a_cluster_moves_to_another_data_centre_and_back() {
     assert_eq!(std::fs::read(&owner).expect("an owner"), demoted);
     let possible = promote(&first, &["--token", &token, "--dry-run"]).await;
     assert_eq!(possible.code, 0, "{possible:?}");
-    first_member(&second, "it follows again, and says why it serves no reads", |member| {
+    wait_for_first_member(&second, "it follows again, and says why it serves no reads", |member| {
         member["following"].is_object() && member["problems"].to_string().contains("library.so")
     })
     .await;
@@ -220,40 +231,40 @@ async fn a_cluster_moves_to_another_data_centre_and_back() {
     let promoted =
         promote(&second, &["--token", &token, "--set", "shared_preload_libraries="]).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
-    second.healed().await;
+    second.wait_healthy().await;
     assert_eq!(checksums(&second).await, sums);
-    restored::has_all(&first, &rows(&second).await);
+    restored::assert_contains_acknowledged(&first, &rows(&second).await);
     assert_eq!(on_primary(&second, "SHOW work_mem").await, "9MB");
-    let shown = must(&second, &["config", "show", "-o", "json"]).await.json().expect("JSON");
+    let shown = hactl_ok(&second, &["config", "show", "-o", "json"]).await.json().expect("JSON");
     assert_eq!(shown["spec"]["hba"], serde_json::json!([rule]));
     assert!(!shown.to_string().contains("ssl"), "{shown}");
-    set(&second, &["work_mem=11MB"]).await;
+    set_config(&second, &["work_mem=11MB"]).await;
 
     eprintln!("-- the first one follows with the data that it has, and it moves back");
-    follows(&first, "follows two; recoverable from").await;
-    replays(&first).await;
+    wait_for_summary(&first, "follows two; recoverable from").await;
+    wait_for_replay(&first).await;
     let writer = second.writer(Mode::Fresh);
-    second.rows_flow(30).await;
+    second.wait_for_rows(30).await;
     writer.stop().await;
     let sums = checksums(&second).await;
     let token = demote(&second).await;
     let promoted = promote(&first, &["--token", &token]).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
-    first.healed().await;
+    first.wait_healthy().await;
     assert_eq!(checksums(&first).await, sums);
     assert_eq!(on_primary(&first, "SHOW work_mem").await, "9MB", "it keeps its own configuration");
     let all = rows(&first).await;
-    restored::has_all(&first, &all);
-    restored::has_all(&second, &all);
+    restored::assert_contains_acknowledged(&first, &all);
+    restored::assert_contains_acknowledged(&second, &all);
     for node in first.member_nodes() {
-        let log = std::fs::read_to_string(node.log()).expect("a log");
+        let log = std::fs::read_to_string(node.log_path()).expect("a log");
         assert!(!log.contains("is restored, to follow"), "{} was copied", node.member);
     }
 
     eprintln!("-- the first one is lost: the second one goes on with what it had sent");
-    follows(&second, "follows one; recoverable from").await;
-    let lost = first.healed().await.epoch();
-    restored::is_sent(&first).await;
+    wait_for_summary(&second, "follows one; recoverable from").await;
+    let lost = first.wait_healthy().await.epoch();
+    restored::wait_for_archive(&first).await;
     for node in &first.nodes {
         node.kill_everything().await;
     }
@@ -261,7 +272,7 @@ async fn a_cluster_moves_to_another_data_centre_and_back() {
     assert!(refused.code == 1 && refused.stderr.contains("--accept-data-loss"), "{refused:?}");
     let promoted = promote(&second, &["--accept-data-loss"]).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
-    let led = second.healed().await.epoch();
+    let led = second.wait_healthy().await.epoch();
     // Both data centers may have continued from the same end of WAL, and the first may still
     // advance its epoch.
     assert!(led > lost + 5, "{lost} and {led}");
@@ -271,7 +282,7 @@ async fn a_cluster_moves_to_another_data_centre_and_back() {
     for node in &first.nodes {
         node.start();
     }
-    until("no cluster is led there", HEAL, || async {
+    until("no cluster is led there", HEAL_TIMEOUT, || async {
         let status = first.hactl(&["cluster", "list", "-o", "json"]).await.json()?;
         status["clusters"].as_array()?.is_empty().then_some(())
     })
@@ -281,35 +292,40 @@ async fn a_cluster_moves_to_another_data_centre_and_back() {
     let demoted = first
         .hactl(&["cluster", "demote", "main", "--yes", "--config", config, "-o", "json"])
         .await;
-    assert!(demoted.json().is_some_and(|said| said["token"].is_null()), "{demoted:?}");
-    follows(&first, "follows two; recoverable from").await;
-    replays(&first).await;
+    assert!(demoted.json().is_some_and(|json| json["token"].is_null()), "{demoted:?}");
+    wait_for_summary(&first, "follows two; recoverable from").await;
+    wait_for_replay(&first).await;
     let writer = second.writer(Mode::Fresh);
-    second.rows_flow(30).await;
+    second.wait_for_rows(30).await;
     let token = demote(&second).await;
     writer.stop().await;
     let promoted = promote(&first, &["--token", &token]).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
-    first.healed().await;
-    restored::has_all(&second, &rows(&first).await);
+    first.wait_healthy().await;
+    restored::assert_contains_acknowledged(&second, &rows(&first).await);
 }
 
 /// Checks that a standby cluster serves reads, takes no writes, and looks healthy.
-async fn serves_reads(cluster: &Cluster) {
+async fn assert_serves_reads(cluster: &Cluster) {
     let (node, port) = (&cluster.nodes[0], cluster.nodes[0].sql().port);
-    reads(node, port, "SELECT count(*) > 30 AND current_setting('ssl')::bool FROM q_rows", "t")
-        .await;
-    reads(node, RO_PORT, "SELECT pg_is_in_recovery()", "t").await;
-    let conn = reader(node, port, "postgres").await.expect("a connection");
+    wait_for_result(
+        node,
+        port,
+        "SELECT count(*) > 30 AND current_setting('ssl')::bool FROM q_rows",
+        "t",
+    )
+    .await;
+    wait_for_result(node, RO_PORT, "SELECT pg_is_in_recovery()", "t").await;
+    let conn = connect_reader(node, port, "postgres").await.expect("a connection");
     conn.rows("BEGIN READ WRITE; INSERT INTO q_rows (id) VALUES (-1)").await.expect_err("a write");
     assert_eq!(cluster.writes_at(&node.host).await, None);
-    let status = until("both members serve reads", HEAL, || async {
+    let status = until("both members serve reads", HEAL_TIMEOUT, || async {
         let status = cluster.status().await?;
         (status.cluster()["standby"]["members_serving_reads"] == 2).then_some(status)
     })
     .await;
     eprintln!("{}", status.cluster()["backups"]["summary"]);
-    until("the status looks healthy", HEAL, || async {
+    until("the status looks healthy", HEAL_TIMEOUT, || async {
         let (shown, doctor) = (cluster.hactl(&["status"]).await, cluster.hactl(&["doctor"]).await);
         let text = shown.stdout + &doctor.stdout;
         let is_bad = ["NO PRIMARY", " down ", "cluster.primary", "member.follows"]
@@ -331,15 +347,15 @@ async fn serves_reads(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_cluster_configuration_comes_back_after_all_nodes_are_lost() {
-    let dir = restored::place();
-    let backup = restored::section(dir.path(), 0);
+async fn cluster_configuration_is_restored_after_all_nodes_are_lost() {
+    let dir = restored::repository_dir();
+    let backup = restored::backup_section(dir.path(), 0);
     let one = Options { nodes: 1, ..options("one", backup.clone()) };
     let lost = Cluster::start("a_cluster_that_is_lost", &one).await;
     let (config, key) = (lost.nodes[0].config(), dir.path().join("key"));
     let (config, key_file) = (config.to_str().expect("UTF-8"), key.to_str().expect("UTF-8"));
     export_key(&lost, &key).await;
-    must(&lost, &["backup", "now", "--fast", "--config", config]).await;
+    hactl_ok(&lost, &["backup", "now", "--fast", "--config", config]).await;
     let rule = "host all all 127.0.0.0/8 scram-sha-256";
     let changes = [
         "work_mem=9MB",
@@ -348,16 +364,16 @@ async fn the_cluster_configuration_comes_back_after_all_nodes_are_lost() {
         "--unset",
         "log_line_prefix",
     ];
-    set(&lost, &changes).await;
+    set_config(&lost, &changes).await;
     on_primary(&lost, "CREATE TABLE kept AS SELECT generate_series(1, 1000)").await;
-    restored::is_sent(&lost).await;
-    until("the change is stored", HEAL, || async {
+    restored::wait_for_archive(&lost).await;
+    until("the change is stored", HEAL_TIMEOUT, || async {
         let printed = lost.hactl(&["backup", "config", "--config", config]).await;
         printed.stdout.contains("work_mem = \"9MB\"").then_some(())
     })
     .await;
     let (sums, before) =
-        (checksums(&lost).await, must(&lost, &["config", "show", "-o", "json"]).await);
+        (checksums(&lost).await, hactl_ok(&lost, &["config", "show", "-o", "json"]).await);
     let file = restored::restore_config(&lost, dir.path(), &backup);
     lost.nodes[0].kill_everything().await;
 
@@ -366,7 +382,7 @@ async fn the_cluster_configuration_comes_back_after_all_nodes_are_lost() {
     let new = Cluster::prepare("a_cluster_on_new_nodes", &two);
     let (into, data) = (dir.path().join("restored"), new.nodes[0].data_dir());
     let restore = ["restore", "--into", into.to_str().expect("UTF-8"), "--config", &file];
-    let done = restored::hactl_elsewhere(&restore).await;
+    let done = restored::isolated_hactl(&restore).await;
     assert_eq!(done.code, 0, "{done:?}");
     std::fs::create_dir_all(data.parent().expect("a parent")).expect("mkdir");
     std::fs::rename(into, &data).expect("it is moved");
@@ -383,33 +399,34 @@ async fn the_cluster_configuration_comes_back_after_all_nodes_are_lost() {
     ];
     let early = new.hactl(&[&resume[..], &["--dry-run"]].concat()).await;
     assert!(early.code == 1 && early.stderr.contains("hactl cluster adopt"), "{early:?}");
-    until("it is adopted", HEAL, || async {
+    until("it is adopted", HEAL_TIMEOUT, || async {
         (new.hactl(&["cluster", "adopt", "--primary", "x", "--yes"]).await.code == 0).then_some(())
     })
     .await;
-    new.healed().await;
+    new.wait_healthy().await;
     assert_eq!(checksums(&new).await, sums);
     assert_eq!(on_primary(&new, "SHOW work_mem").await, "9MB");
-    let after = must(&new, &["config", "show", "-o", "json"]).await;
+    let after = hactl_ok(&new, &["config", "show", "-o", "json"]).await;
     let (before, after) = (before.json().expect("JSON"), after.json().expect("JSON"));
     for key in ["hba", "slot_ttl_ms"] {
         assert_eq!(after["spec"][key], before["spec"][key], "{key}");
     }
     assert!(!after.to_string().contains("%m [%p]"), "{after}");
     assert!(!data.join("quorate.cluster.json").exists());
-    must(&new, &resume).await;
+    hactl_ok(&new, &resume).await;
 }
 
 /// Waits until both members of the standby cluster stream from the primary and have flushed all its
 /// current WAL.
-async fn is_streamed(cluster: &Cluster) {
+async fn wait_for_streaming(cluster: &Cluster) {
     let conn = cluster.superuser(cluster.primary().await.index).await;
     let end = conn.must("SELECT pg_current_wal_flush_lsn()").await;
-    let ask = format!(
+    let query = format!(
         "SELECT count(*) FROM pg_stat_replication JOIN pg_stat_ssl USING (pid) \
          WHERE usename = 'centre' AND ssl AND sync_state = 'async' AND flush_lsn >= '{end}'"
     );
-    until("both stream", HEAL, || async { (conn.must(&ask).await == "2").then_some(()) }).await;
+    until("both stream", HEAL_TIMEOUT, || async { (conn.must(&query).await == "2").then_some(()) })
+        .await;
 }
 
 async fn on_primary(cluster: &Cluster, sql: &str) -> String {
@@ -419,21 +436,21 @@ async fn on_primary(cluster: &Cluster, sql: &str) -> String {
 const PASSWORD: &str = "it's: right";
 
 /// Starts a primary cluster, and a standby cluster that streams from it with the given password.
-async fn streaming(dir: &Path, given: &str) -> (Cluster, Cluster) {
+async fn start_streaming_pair(dir: &Path, given: &str) -> (Cluster, Cluster) {
     let [key, password] = ["key", "password"].map(|name| dir.join(name));
-    let backup = restored::section(dir, 24);
+    let backup = restored::backup_section(dir, 24);
     let one = options("one", backup.clone());
     let first = Cluster::prepare("a_data_centre_that_is_streamed", &one);
     for node in &first.nodes {
         let text = std::fs::read_to_string(node.config()).expect("a file");
         let rule = "hba = [\"hostssl replication centre 127.0.0.0/8 scram-sha-256\", ";
-        put(&node.config(), &text.replace("hba = [", rule), 0o644);
+        write_file(&node.config(), &text.replace("hba = [", rule), 0o644);
     }
     first.bring_up(&one).await;
     on_primary(&first, &format!("CREATE ROLE centre LOGIN REPLICATION PASSWORD $${PASSWORD}$$"))
         .await;
     export_key(&first, &key).await;
-    put(&password, given, 0o600);
+    write_file(&password, given, 0o600);
     let from: Vec<_> =
         first.nodes.iter().map(|node| format!("{}:{}", node.host, node.sql().port)).collect();
     let member = format!(
@@ -446,34 +463,34 @@ async fn streaming(dir: &Path, given: &str) -> (Cluster, Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_is_promoted_without_the_log_that_the_other_data_centre_gave_up() {
-    let dir = restored::place();
-    let (first, second) = streaming(dir.path(), PASSWORD).await;
-    is_streamed(&first).await;
+async fn promotion_discards_wal_abandoned_by_the_other_data_center() {
+    let dir = restored::repository_dir();
+    let (first, second) = start_streaming_pair(dir.path(), PASSWORD).await;
+    wait_for_streaming(&first).await;
     on_primary(&first, "CREATE TABLE kept ()").await;
     on_primary(&first, "SELECT pg_create_restore_point('before')").await;
     on_primary(&first, "DROP TABLE kept").await;
-    is_streamed(&first).await;
-    restored::is_sent(&first).await;
+    wait_for_streaming(&first).await;
+    restored::wait_for_archive(&first).await;
     // The standby learns of the next epoch only during its promotion.
-    let keeper = second.nodes[0].keeper().expect("a process for backups");
-    keeper.freeze().await;
+    let scheduler = second.nodes[0].backup_scheduler().expect("a process for backups");
+    scheduler.freeze().await;
     let config = first.nodes[0].config();
     let config = config.to_str().expect("UTF-8");
     let back = first
         .hactl(&["restore", "--in-place", "--name", "before", "--yes", "--config", config])
         .await;
     assert_eq!(back.code, 0, "{back:?}");
-    first.healed().await;
-    restored::is_sent(&first).await;
-    let promoted = promote_unaware(&second, keeper).await;
+    first.wait_healthy().await;
+    restored::wait_for_archive(&first).await;
+    let promoted = promote_unaware(&second, scheduler).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
-    second.healed().await;
+    second.wait_healthy().await;
     assert_eq!(on_primary(&second, "SELECT count(*) FROM kept").await, "0");
 }
 
 /// Returns the cluster's directory in the repository below `dir`.
-async fn place_of(cluster: &Cluster, dir: &Path) -> PathBuf {
+async fn repository_dir(cluster: &Cluster, dir: &Path) -> PathBuf {
     let system = on_primary(cluster, "SELECT system_identifier FROM pg_control_system()").await;
     dir.join("site/main").join(system)
 }
@@ -485,52 +502,53 @@ fn is_promoting(cluster: &Cluster) -> bool {
 }
 
 /// Promotes a member whose backup process is frozen until the promotion asks it to stop.
-async fn promote_unaware(cluster: &Cluster, keeper: Proc) -> Hactl {
-    let thaws = until("the promotion has begun", HEAL, || async {
-        is_promoting(cluster).then(|| keeper.thaw())
+async fn promote_unaware(cluster: &Cluster, scheduler: Proc) -> HactlOutput {
+    let thaws = until("the promotion has begun", HEAL_TIMEOUT, || async {
+        is_promoting(cluster).then(|| scheduler.thaw())
     });
     tokio::join!(promote(cluster, &["--accept-data-loss"]), thaws).0
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_before_a_hole_is_promoted_from_a_backup_even_if_that_is_interrupted() {
-    let dir = restored::place();
-    let (first, second) = streaming(dir.path(), "wrong").await;
+async fn promotion_across_a_wal_gap_uses_a_backup_even_if_interrupted() {
+    let dir = restored::repository_dir();
+    let (first, second) = start_streaming_pair(dir.path(), "wrong").await;
     let data = second.nodes[0].data_dir();
-    replays(&second).await;
-    let keeper = second.nodes[0].keeper().expect("a process for backups");
-    keeper.freeze().await;
-    let place = place_of(&first, dir.path()).await;
+    wait_for_replay(&second).await;
+    let scheduler = second.nodes[0].backup_scheduler().expect("a process for backups");
+    scheduler.freeze().await;
+    let cluster_dir = repository_dir(&first, dir.path()).await;
 
     eprintln!("-- log is lost that it has not got, and a backup follows");
     for table in ["missed", "lost"] {
         on_primary(&first, &format!("CREATE TABLE {table} ()")).await;
         on_primary(&first, "SELECT pg_switch_wal()").await;
     }
-    restored::is_sent(&first).await;
-    let lost = files(&place.join("wal"));
+    restored::wait_for_archive(&first).await;
+    let lost = files(&cluster_dir.join("wal"));
     on_primary(&first, "CREATE TABLE kept ()").await;
     on_primary(&first, "SELECT pg_switch_wal()").await;
-    let (known, config) = (files(&place), first.primary().await.config());
+    let (existing, config) = (files(&cluster_dir), first.primary().await.config());
     let config = config.to_str().expect("UTF-8");
     let taken = first.hactl(&["backup", "now", "--fast", "--config", config]).await;
     assert_eq!(taken.code, 0, "{taken:?}");
     for node in &first.nodes {
         node.kill_everything().await;
     }
-    lost.iter().for_each(|piece| drop(std::fs::remove_file(piece)));
+    lost.iter().for_each(|chunk| drop(std::fs::remove_file(chunk)));
 
     eprintln!("-- the restore ends midway, for want of a pack");
     let is_pack = |file: &&PathBuf| file.components().any(|part| part.as_os_str() == "pack");
-    let packs: Vec<_> = files(&place).difference(&known).filter(is_pack).cloned().collect();
+    let packs: Vec<_> =
+        files(&cluster_dir).difference(&existing).filter(is_pack).cloned().collect();
     let away = |pack: &Path| dir.path().join(pack.file_name().expect("a name"));
     packs.iter().for_each(|pack| std::fs::rename(pack, away(pack)).expect("it is moved"));
-    let owner = std::fs::read(place.join("id")).expect("an owner");
-    let broken = promote_unaware(&second, keeper).await;
+    let owner = std::fs::read(cluster_dir.join("id")).expect("an owner");
+    let broken = promote_unaware(&second, scheduler).await;
     assert!(broken.code == 1 && !data.join("global/pg_control").exists(), "{broken:?}");
-    assert_eq!(std::fs::read(place.join("id")).expect("an owner"), owner);
+    assert_eq!(std::fs::read(cluster_dir.join("id")).expect("an owner"), owner);
     packs.iter().for_each(|pack| std::fs::rename(away(pack), pack).expect("it is moved"));
-    until("the follower completes the restore", HEAL, || async {
+    until("the follower completes the restore", HEAL_TIMEOUT, || async {
         data.join("global/pg_control").exists().then_some(())
     })
     .await;
@@ -540,38 +558,38 @@ async fn a_member_before_a_hole_is_promoted_from_a_backup_even_if_that_is_interr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_promotion_that_is_killed_in_its_replay_or_just_after_it_is_typed_again() {
-    let dir = restored::place();
-    let (first, second) = streaming(dir.path(), PASSWORD).await;
+async fn promotion_killed_during_or_after_replay_can_be_repeated() {
+    let dir = restored::repository_dir();
+    let (first, second) = start_streaming_pair(dir.path(), PASSWORD).await;
     on_primary(&first, "CREATE TABLE kept AS SELECT generate_series(1, 1000)").await;
-    is_streamed(&first).await;
+    wait_for_streaming(&first).await;
     let sums = checksums(&first).await;
     for node in &first.nodes {
         node.kill_everything().await;
     }
     // Also kill the backup process that was following, once it is too late for it to restart.
-    let keeper = second.nodes[0].keeper().expect("a process for backups");
-    keeper.freeze().await;
+    let scheduler = second.nodes[0].backup_scheduler().expect("a process for backups");
+    scheduler.freeze().await;
     let (data, config) = (second.nodes[0].data_dir(), second.nodes[0].config());
     let replays = || {
         if is_promoting(&second) {
-            keeper.signal(libc::SIGKILL);
+            scheduler.signal(libc::SIGKILL);
         }
         data.join("recovery.signal").exists()
     };
     let opened = || {
-        let said = std::fs::read_to_string(data.join("postmaster.pid")).unwrap_or_default();
-        said.lines().nth(7).is_some_and(|state| state.trim() == "ready")
+        let pid_file = std::fs::read_to_string(data.join("postmaster.pid")).unwrap_or_default();
+        pid_file.lines().nth(7).is_some_and(|state| state.trim() == "ready")
             && !data.join("recovery.signal").exists()
     };
     let mut ended = false;
     for moment in [&replays as &dyn Fn() -> bool, &opened] {
-        let typed = ["cluster", "promote", "main", "--yes", "--accept-data-loss", "--config"];
-        let mut hactl = second.hactl_command(&typed).arg(&config).spawn().expect("hactl");
+        let arguments = ["cluster", "promote", "main", "--yes", "--accept-data-loss", "--config"];
+        let mut hactl = second.hactl_command(&arguments).arg(&config).spawn().expect("hactl");
         // Stop the process during each check, so that it barely gets past the target moment.
-        let (process, begun) = (Proc::find(hactl.id() as i32).expect("hactl"), Instant::now());
+        let (process, started) = (Proc::find(hactl.id() as i32).expect("hactl"), Instant::now());
         while !moment() && hactl.try_wait().expect("a child").is_none() {
-            assert!(begun.elapsed() < HEAL, "the promotion does not get on");
+            assert!(started.elapsed() < HEAL_TIMEOUT, "the promotion does not get on");
             process.thaw();
             std::thread::sleep(Duration::from_millis(2));
             process.signal(libc::SIGSTOP);
@@ -590,7 +608,7 @@ async fn a_promotion_that_is_killed_in_its_replay_or_just_after_it_is_typed_agai
         let promoted = promote(&second, &["--accept-data-loss"]).await;
         assert!(promoted.code == 0 || promoted.stderr.contains("led here already"), "{promoted:?}");
     }
-    second.healed().await;
+    second.wait_healthy().await;
     assert_eq!(checksums(&second).await, sums);
 }
 
@@ -601,44 +619,44 @@ fn files(dir: &Path) -> BTreeSet<PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_data_centre_that_streams_has_what_never_came_to_the_sites() {
-    let dir = restored::place();
-    let backup = restored::section(dir.path(), 24);
-    let (first, second) = streaming(dir.path(), "wrong").await;
+async fn streaming_standby_cluster_has_unarchived_wal() {
+    let dir = restored::repository_dir();
+    let backup = restored::backup_section(dir.path(), 24);
+    let (first, second) = start_streaming_pair(dir.path(), "wrong").await;
 
     eprintln!("-- it says why it does not stream, until that is mended");
-    until("it is told", HEAL, || async {
+    until("it is told", HEAL_TIMEOUT, || async {
         let status = second.hactl(&["status", "-o", "json"]).await;
         status.stdout.contains("password authentication failed").then_some(())
     })
     .await;
-    put(&dir.path().join("password"), &format!("{PASSWORD}\r\n"), 0o600);
-    follows(&second, "follows one by streaming; ").await;
+    write_file(&dir.path().join("password"), &format!("{PASSWORD}\r\n"), 0o600);
+    wait_for_summary(&second, "follows one by streaming; ").await;
 
     eprintln!("-- it finds the next primary");
     let writer = first.writer(Mode::Fresh);
     let switched = first.switchover(&first.standbys().await[0].member).await;
     assert_eq!(switched.code, 0, "{switched:?}");
-    is_streamed(&first).await;
+    wait_for_streaming(&first).await;
 
     eprintln!(
         "-- the sites get nothing more, and the first one is taken for lost while it goes on"
     );
-    restored::is_sent(&first).await;
+    restored::wait_for_archive(&first).await;
     for node in &first.nodes {
-        node.keeper().expect("a process for backups").freeze().await;
+        node.backup_scheduler().expect("a process for backups").freeze().await;
     }
-    first.rows_flow(10).await;
+    first.wait_for_rows(10).await;
     on_primary(&first, "SELECT pg_switch_wal()").await;
-    first.rows_flow(10).await;
+    first.wait_for_rows(10).await;
     let streamed = rows(&first).await;
-    is_streamed(&first).await;
+    wait_for_streaming(&first).await;
     let promoted = promote(&second, &["--accept-data-loss"]).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
     writer.stop().await;
-    second.healed().await;
+    second.wait_healthy().await;
     assert!(rows(&second).await.is_superset(&streamed));
-    restored::is_sent(&second).await;
+    restored::wait_for_archive(&second).await;
     assert!(!second.nodes[0].daemon_log().contains("the sites lack some of the log"));
     assert!(restored::restore(&second, dir.path(), &backup).await.is_superset(&streamed));
 }

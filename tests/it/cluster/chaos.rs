@@ -9,42 +9,42 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use quorate_harness::config::{AUTO_PORT, POOL_PORT, RW_PORT};
-use quorate_harness::nemesis::{self, Fault, Struck, Target};
-use quorate_harness::register::{self, Answer, Call, Register};
+use quorate_harness::nemesis::{self, ActiveFault, Fault, Target};
+use quorate_harness::register::{self, Call, CallOutcome, RegisterWorkload};
 use quorate_harness::{
-    Cluster, Endpoint, HEAL, HangingDisk, Lists, Mode, Node, Options, PrivateNetwork, Status,
-    Writer, restored,
+    Cluster, Endpoint, HEAL_TIMEOUT, HangingDisk, ListWorkload, Mode, Node, Options,
+    PrivateNetwork, Status, Writer, restored,
 };
 
 /// Interval for starting and ending faults and for restarting daemons.
-const TICK: Duration = Duration::from_millis(50);
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The timeline and artifacts of a run.
-struct Record<'a> {
+struct RunRecord<'a> {
     cluster: &'a Cluster,
-    begun: Instant,
+    started: Instant,
     text: String,
     /// Output directory; `None` if no output was requested.
     dir: Option<PathBuf>,
-    lists: Lists,
+    lists: ListWorkload,
     /// Fault kinds that have not been injected yet.
-    spared: Vec<Fault>,
+    unused_faults: Vec<Fault>,
 }
 
-impl Record<'_> {
-    fn say(&mut self, what: &str) {
-        let line = format!("{:8.2} {what}", self.begun.elapsed().as_secs_f32());
+impl RunRecord<'_> {
+    fn log(&mut self, what: &str) {
+        let line = format!("{:8.2} {what}", self.started.elapsed().as_secs_f32());
         eprintln!("{line}");
         let _ = writeln!(self.text, "{line}");
     }
 
-    fn keep(&self, name: &str, text: &str) {
+    fn save(&self, name: &str, text: &str) {
         let Some(dir) = &self.dir else { return };
         std::fs::write(dir.join(name), text).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
     }
 }
 
-impl Drop for Record<'_> {
+impl Drop for RunRecord<'_> {
     /// Also writes the artifacts after a failure, when they are needed most.
     fn drop(&mut self) {
         let Some(dir) = &self.dir else { return };
@@ -52,17 +52,17 @@ impl Drop for Record<'_> {
         let _ = std::fs::write(dir.join("timeline.txt"), format!("{}{verdict}\n", self.text));
         let _ = std::fs::write(dir.join("history.edn"), self.lists.history());
         for node in &self.cluster.nodes {
-            let _ = std::fs::copy(node.log(), dir.join(format!("{}.log", node.name)));
+            let _ = std::fs::copy(node.log_path(), dir.join(format!("{}.log", node.name)));
             let _ = std::fs::write(dir.join(format!("{}.log", node.member)), node.postgres_log());
         }
     }
 }
 
 /// Resolves the target of a fault from the current status. Falls back to the first node.
-async fn whom(cluster: &Cluster, target: Target) -> &Node {
+async fn resolve_target(cluster: &Cluster, target: Target) -> &Node {
     let status = match target {
         Target::Node(at) => return &cluster.nodes[at % cluster.nodes.len()],
-        _ => cluster.status().await.filter(Status::is_leaders),
+        _ => cluster.status().await.filter(Status::is_from_leader),
     };
     let of = |status: Status| match target {
         Target::Leader => {
@@ -73,15 +73,18 @@ async fn whom(cluster: &Cluster, target: Target) -> &Node {
     status.and_then(of).unwrap_or(&cluster.nodes[0])
 }
 
-async fn is_whole(cluster: &Cluster) -> bool {
-    cluster.status().await.is_some_and(|status| status.unhealthy(cluster.nodes.len()).is_none())
+async fn is_healthy(cluster: &Cluster) -> bool {
+    cluster
+        .status()
+        .await
+        .is_some_and(|status| status.unhealthy_reason(cluster.nodes.len()).is_none())
 }
 
 /// Restarts daemons that have exited, like a service manager, unless a fault keeps them down.
-fn supervise(cluster: &Cluster, struck: &[(Instant, Struck)]) {
+fn supervise(cluster: &Cluster, active: &[(Instant, ActiveFault)]) {
     for node in &cluster.nodes {
-        let is_down = struck.iter().any(|(_, fault)| fault.is_down && fault.node() == node.index);
-        if !is_down && node.ended().is_some() {
+        let is_down = active.iter().any(|(_, fault)| fault.is_down && fault.node() == node.index);
+        if !is_down && node.exit_status().is_some() {
             node.start();
         }
     }
@@ -89,62 +92,62 @@ fn supervise(cluster: &Cluster, struck: &[(Instant, Struck)]) {
 
 /// Runs a fault schedule to its end. Faults that only a healthy cluster tolerates wait until it is
 /// healthy.
-async fn run(record: &mut Record<'_>, steps: &[nemesis::Step], disks: &[Option<HangingDisk>]) {
+async fn run(record: &mut RunRecord<'_>, steps: &[nemesis::Step], disks: &[Option<HangingDisk>]) {
     let cluster = record.cluster;
     let last = steps.last().map_or(Duration::ZERO, |step| step.at);
     let mut steps = steps.iter().peekable();
-    let mut struck: Vec<(Instant, Struck)> = Vec::new();
+    let mut active: Vec<(Instant, ActiveFault)> = Vec::new();
     let mut waiting: Vec<&nemesis::Step> = Vec::new();
     // The schedule is delayed by the time that operator actions take.
-    let mut late = Duration::ZERO;
-    while steps.peek().is_some() || !struck.is_empty() || !waiting.is_empty() {
+    let mut delay = Duration::ZERO;
+    while steps.peek().is_some() || !active.is_empty() || !waiting.is_empty() {
         let now = Instant::now();
-        let (over, rest) = struck.into_iter().partition(|(until, _)| *until <= now);
-        struck = rest;
-        for (_, fault) in over {
+        let (expired, rest) = active.into_iter().partition(|(until, _)| *until <= now);
+        active = rest;
+        for (_, fault) in expired {
             let node = fault.node();
             fault.end(cluster, disks).await;
-            record.say(&format!("    {} goes on", cluster.nodes[node].name));
-            if let Some(why) = cluster.journal.second_writer() {
-                panic!("two writers: {why}");
+            record.log(&format!("    {} goes on", cluster.nodes[node].name));
+            if let Some(reason) = cluster.journal.find_split_brain() {
+                panic!("two writers: {reason}");
             }
         }
-        supervise(cluster, &struck);
-        let due = steps.next_if(|step| step.at + late <= record.begun.elapsed());
+        supervise(cluster, &active);
+        let due = steps.next_if(|step| step.at + delay <= record.started.elapsed());
         let step = match due {
-            Some(step) if step.fault.is_grave() => {
+            Some(step) if step.fault.is_destructive() => {
                 waiting.push(step);
                 continue;
             }
-            None if struck.is_empty() && !waiting.is_empty() && is_whole(cluster).await => {
+            None if active.is_empty() && !waiting.is_empty() && is_healthy(cluster).await => {
                 waiting.pop()
             }
             due => due,
         };
         let Some(step) = step else {
-            assert!(record.begun.elapsed() < last + late + 2 * HEAL, "it does not heal");
-            tokio::time::sleep(TICK).await;
+            assert!(record.started.elapsed() < last + delay + 2 * HEAL_TIMEOUT, "it does not heal");
+            tokio::time::sleep(TICK_INTERVAL).await;
             continue;
         };
         let node = match step.fault {
             // Only the first node has a disk that supports faults.
             fault if fault.is_of_disk() => &cluster.nodes[0],
-            _ => whom(cluster, step.target).await,
+            _ => resolve_target(cluster, step.target).await,
         };
-        let is_hung = struck.iter().any(|(_, fault)| fault.is_hung && fault.node() == node.index);
+        let is_hung = active.iter().any(|(_, fault)| fault.is_hung && fault.node() == node.index);
         let from = Instant::now();
-        let begun = match is_hung {
+        let injected = match is_hung {
             true => None,
-            false => nemesis::strike(cluster, node, step.fault, step.choice, disks).await,
+            false => nemesis::inject(cluster, node, step.fault, step.choice, disks).await,
         };
-        if step.fault.is_grave() {
-            late += from.elapsed();
+        if step.fault.is_destructive() {
+            delay += from.elapsed();
         }
-        let not = if begun.is_some() { "" } else { " (not now)" };
-        record.say(&format!("{}: {}{not}", node.name, step.fault.text()));
-        record.spared.retain(|fault| begun.is_none() || *fault != step.fault);
-        let begun = begun.filter(Struck::lasts);
-        struck.extend(begun.map(|fault| (Instant::now() + step.lasts, fault)));
+        let not = if injected.is_some() { "" } else { " (not now)" };
+        record.log(&format!("{}: {}{not}", node.name, step.fault.text()));
+        record.unused_faults.retain(|fault| injected.is_none() || *fault != step.fault);
+        let injected = injected.filter(ActiveFault::needs_cleanup);
+        active.extend(injected.map(|fault| (Instant::now() + step.duration, fault)));
     }
 }
 
@@ -171,11 +174,11 @@ fn it_survives_and_heals() {
         std::env::var_os("QUORATE_CHAOS_RELEASED").map(|dir| PathBuf::from(dir).join("hanode"));
     // Enable early failover in every other long run. The released version does not support it.
     let early = dir.is_some() && released.is_none() && seed % 2 == 1;
-    let is_asked_for = dir.is_some();
+    let is_requested = dir.is_some();
     let ran = PrivateNetwork::run(nodes, move |network| async move {
         // A long run also has backups and proxies, which the released version does not support.
-        let site = restored::place();
-        let backup = restored::section(site.path(), 1);
+        let repository = restored::repository_dir();
+        let backup = restored::backup_section(repository.path(), 1);
         let is_long = dir.is_some() && released.is_none();
         let mut keys = vec!["crash_failovers_max = 1000".to_owned()];
         keys.extend(early.then(|| "early_takeover = true".to_owned()));
@@ -224,17 +227,23 @@ fn it_survives_and_heals() {
                 at,
                 target,
                 fault: Fault::Upgraded,
-                lasts: Duration::ZERO,
+                duration: Duration::ZERO,
                 choice: 0,
             });
         }
         steps.sort_by_key(|step| step.at);
-        let begun = Instant::now();
-        let lists = Lists::start(&cluster, 3, seed).await;
-        let mut record =
-            Record { cluster: &cluster, begun, text: String::new(), dir, lists, spared: faults };
+        let started = Instant::now();
+        let lists = ListWorkload::start(&cluster, 3, seed).await;
+        let mut record = RunRecord {
+            cluster: &cluster,
+            started,
+            text: String::new(),
+            dir,
+            lists,
+            unused_faults: faults,
+        };
         let head = format!("seed {seed}, {seconds} s, early takeovers: {early}");
-        record.keep("schedule.txt", &format!("{head}\n{steps:#?}\n"));
+        record.save("schedule.txt", &format!("{head}\n{steps:#?}\n"));
         let mut writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
         writers.extend(cluster.probes());
         if is_long {
@@ -243,57 +252,59 @@ fn it_survives_and_heals() {
             let through = |way| Writer::start(Mode::Held, vec![at(way)], cluster.journal.clone());
             writers.extend(ways.map(through));
         }
-        let register = Register::start(&cluster);
+        let register = RegisterWorkload::start(&cluster);
 
         run(&mut record, &steps, &disks).await;
-        record.say(&format!("the faults end; these never struck: {:?}", record.spared));
+        record.log(&format!("the faults end; these never struck: {:?}", record.unused_faults));
         // A daemon that the last fault told to stop may not have exited yet.
         let supervisor = async {
             loop {
                 supervise(&cluster, &[]);
-                tokio::time::sleep(TICK).await;
+                tokio::time::sleep(TICK_INTERVAL).await;
             }
         };
         let heals = async {
-            cluster.rows_flow(20).await;
-            cluster.healed().await
+            cluster.wait_for_rows(20).await;
+            cluster.wait_healthy().await
         };
-        let whole = tokio::select! {
-            whole = heals => whole,
+        let healthy = tokio::select! {
+            healthy = heals => healthy,
             never = supervisor => never,
         };
-        record.say(&format!("it has healed, in epoch {}", whole.epoch()));
+        record.log(&format!("it has healed, in epoch {}", healthy.epoch()));
         record.lists.stop().await;
         let calls = register.stop().await;
-        let written = register::judge(&calls).unwrap_or_else(|why| panic!("the API: {why}"));
-        record.say(&format!(
+        let written = register::check_linearizable(&calls)
+            .unwrap_or_else(|reason| panic!("the API: {reason}"));
+        record.log(&format!(
             "{} calls of the API are linearizable, {written} changes among them",
             calls.len()
         ));
-        let verdict = cluster.judge(writers, begun).await;
-        let fit = record.lists.judge(&cluster).await.unwrap_or_else(|why| panic!("lists: {why}"));
-        record.say(&format!("{verdict:?}, lists: {fit:?}"));
+        let verdict = cluster.verify_rows(writers, started).await;
+        let fit =
+            record.lists.check(&cluster).await.unwrap_or_else(|reason| panic!("lists: {reason}"));
+        record.log(&format!("{verdict:?}, lists: {fit:?}"));
         if is_long {
-            restored::is_sent(&cluster).await;
-            restored::has_all_rows(&cluster, site.path(), &backup).await;
-            record.say("all of it can be restored");
+            restored::wait_for_archive(&cluster).await;
+            restored::assert_restores_all_rows(&cluster, repository.path(), &backup).await;
+            record.log("all of it can be restored");
         }
-        let told = cluster.hactl(&["history", "-n", "10000"]).await;
-        record.keep("history.txt", &told.stdout);
+        let history = cluster.hactl(&["history", "-n", "10000"]).await;
+        record.save("history.txt", &history.stdout);
     });
-    assert!(ran || !is_asked_for, "chaos needs network namespaces and iptables: run it as root");
+    assert!(ran || !is_requested, "chaos needs network namespaces and iptables: run it as root");
 }
 
 #[test]
-fn calls_that_fit_no_order_are_found() {
-    use Answer::{Read, Refused, Unknown, Written};
+fn checker_detects_non_linearizable_calls() {
+    use CallOutcome::{Read, Refused, Unknown, Written};
     let now = Instant::now();
-    let fit = |calls: &[(u64, Answer, u64, u64)]| {
+    let fit = |calls: &[(u64, CallOutcome, u64, u64)]| {
         let call = |&(second, answer, revision, value)| {
-            let begun = now + Duration::from_secs(second);
-            Call { begun, ended: begun + TICK, answer, revision, value }
+            let started = now + Duration::from_secs(second);
+            Call { started, ended: started + TICK_INTERVAL, outcome: answer, revision, value }
         };
-        register::judge(&calls.iter().map(call).collect::<Vec<_>>()).is_ok()
+        register::check_linearizable(&calls.iter().map(call).collect::<Vec<_>>()).is_ok()
     };
     assert!(fit(&[(1, Written, 2, 7), (2, Unknown, 3, 8), (3, Read, 2, 7), (4, Read, 4, 8)]));
     assert!(fit(&[(1, Written, 2, 7), (2, Written, 3, 8), (2, Read, 2, 7)]), "at the same time");

@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use quorate_client::{Client, Connection};
-use quorate_harness::{CLUSTER, Cluster, HEAL, Hactl, Options, until};
+use quorate_harness::{CLUSTER, Cluster, HEAL_TIMEOUT, HactlOutput, Options, until};
 use quorate_pb::v1;
 
 /// Retries `hactl config ... --yes` until it succeeds, because a new leader first needs a report
 /// from the member.
-async fn change(cluster: &Cluster, arguments: &[&str]) -> Hactl {
+async fn change(cluster: &Cluster, arguments: &[&str]) -> HactlOutput {
     let arguments = [&["config"], arguments, &["--yes"]].concat();
-    until(&format!("{arguments:?} succeeds"), HEAL, || async {
+    until(&format!("{arguments:?} succeeds"), HEAL_TIMEOUT, || async {
         Some(cluster.hactl(&arguments).await).filter(|done| done.code == 0)
     })
     .await
@@ -80,10 +80,12 @@ async fn old_clients_and_incomplete_files_lose_no_settings() {
     let path = cluster.dir().join("spec.toml");
     let file = path.to_str().unwrap();
     let truncated = before.split_once("[parameters]").unwrap().0;
-    for (text, told) in [("", "is empty"), ("# nothing\n", "is empty"), (truncated, "truncated")] {
+    for (text, expected) in
+        [("", "is empty"), ("# nothing\n", "is empty"), (truncated, "truncated")]
+    {
         std::fs::write(&path, text).unwrap();
         let refused = cluster.hactl(&["config", "apply", "-f", file, "--yes"]).await;
-        assert!(refused.code == 2 && refused.stderr.contains(told), "{text}: {refused:?}");
+        assert!(refused.code == 2 && refused.stderr.contains(expected), "{text}: {refused:?}");
     }
     let editor = [("VISUAL", "truncate -s 0")];
     let refused = cluster.hactl_with(&["config", "edit", "--yes"], &editor).await;
@@ -91,8 +93,8 @@ async fn old_clients_and_incomplete_files_lose_no_settings() {
 
     eprintln!("-- the last access rule is removed only with its own flag");
     std::fs::write(&path, "synchronous = \"async\"\n").unwrap();
-    for how in [&["apply", "-f", file][..], &["set", "hba=[]"], &["set", "--unset", "hba"]] {
-        let refused = cluster.hactl(&[&["config"], how, &["--yes"]].concat()).await;
+    for arguments in [&["apply", "-f", file][..], &["set", "hba=[]"], &["set", "--unset", "hba"]] {
+        let refused = cluster.hactl(&[&["config"], arguments, &["--yes"]].concat()).await;
         assert!(refused.code == 2 && refused.stderr.contains("--allow-empty-hba"), "{refused:?}");
     }
     assert_eq!(show(cluster).await.lines().next(), before.lines().next(), "the same revision");

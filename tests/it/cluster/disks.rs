@@ -4,12 +4,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
-use quorate_harness::{Cluster, HEAL, Mode, Node, Options, SOON, SmallDisk, until, until_seen};
+use quorate_harness::{
+    Cluster, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, SmallDisk, poll_until, until,
+};
 
 /// The primary's disk fills up. There is one failover, the other members are not affected, and the
 /// old primary rejoins automatically once it has space.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_primarys_disk_is_full() {
+async fn full_primary_disk_causes_one_failover() {
     let options = Options::default();
     let cluster = Cluster::prepare("the_primarys_disk_is_full", &options);
     // The first member runs initdb and becomes the first primary.
@@ -21,61 +23,61 @@ async fn the_primarys_disk_is_full() {
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
-    cluster.rows_flow(15).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(15).await;
+    let before = cluster.wait_healthy().await;
     assert_eq!(before.primary().as_ref(), Some(&node.member));
     let conn = cluster.superuser(node.index).await;
     conn.must("CREATE TABLE bulk (text text)").await;
-    let end = node.tree().watch_end();
+    let end = node.tree().watch_exit();
     disk.fill_to(0);
     let bulk = "INSERT INTO bulk SELECT repeat('x', 1000) FROM generate_series(1, 20000)";
-    while let Ok(Ok(_)) = tokio::time::timeout(SOON, conn.rows(bulk)).await {}
-    if cluster.leaders_status().await.epoch() == before.epoch() {
+    while let Ok(Ok(_)) = tokio::time::timeout(STEP_TIMEOUT, conn.rows(bulk)).await {}
+    if cluster.leader_status().await.epoch() == before.epoch() {
         // A table that cannot grow only causes an error, so the WAL has to grow. The server may
         // have crashed already, so no new connection is opened.
         for _ in 0..200 {
             let write = "SELECT pg_switch_wal(), pg_logical_emit_message(false, 'fill', repeat('x', 4000000))";
-            if !matches!(tokio::time::timeout(SOON, conn.rows(write)).await, Ok(Ok(_))) {
+            if !matches!(tokio::time::timeout(STEP_TIMEOUT, conn.rows(write)).await, Ok(Ok(_))) {
                 break;
             }
         }
     }
-    let after = cluster.new_epoch(before.epoch()).await;
+    let after = cluster.wait_for_new_epoch(before.epoch()).await;
     assert_ne!(after.primary(), before.primary());
-    let gone_at = end.at().await;
-    cluster.rows_flow(20).await;
+    let gone_at = end.exit_time().await;
+    cluster.wait_for_rows(20).await;
     let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
     assert!(gone_at < taken_at, "the old tree ran when the new primary acknowledged a row");
-    let epoch = cluster.leaders_status().await.epoch();
+    let epoch = cluster.leader_status().await.epoch();
     assert!(epoch <= before.epoch() + 2, "no loop of failovers: epoch {epoch}");
-    disk.empty();
-    until_seen("PostgreSQL runs there again", HEAL, || node.find_tree()).await;
-    assert!(node.ended().is_none(), "the daemon goes on, whatever became of its store");
-    cluster.judge(writers, since).await;
+    disk.remove_ballast();
+    poll_until("PostgreSQL runs there again", HEAL_TIMEOUT, || node.find_tree()).await;
+    assert!(node.exit_status().is_none(), "the daemon goes on, whatever became of its store");
+    cluster.verify_rows(writers, since).await;
 }
 
 /// Returns the path of the member's durable record.
-fn record_of(node: &Node) -> PathBuf {
+fn member_record_path(node: &Node) -> PathBuf {
     node.state_dir().join(format!("member/main.{}/member.json", node.member))
 }
 
 /// A bind mount that is unmounted on drop. Both directories are on one file system, so only the
 /// mount distinguishes them.
-struct Covered(PathBuf);
+struct BindMount(PathBuf);
 
-impl Covered {
+impl BindMount {
     /// Returns `None` if mounting is not permitted.
-    fn with(volume: &Path, at: &Path) -> Option<Covered> {
+    fn mount(volume: &Path, at: &Path) -> Option<BindMount> {
         for dir in [volume, at] {
             std::fs::create_dir_all(dir).expect("a directory");
         }
         let mut command = Command::new("mount");
         let mounted = command.arg("--bind").arg(volume).arg(at).status();
-        mounted.is_ok_and(|s| s.success()).then(|| Covered(at.to_owned()))
+        mounted.is_ok_and(|s| s.success()).then(|| BindMount(at.to_owned()))
     }
 }
 
-impl Drop for Covered {
+impl Drop for BindMount {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
     }
@@ -85,19 +87,19 @@ impl Drop for Covered {
 /// the node participates, and the member continues with its data once that appears. Only `hactl
 /// reinit` replaces the data.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_disk_of_a_member_comes_late() {
+async fn member_waits_for_a_late_mounted_volume() {
     let options = Options { data_dir: "disk/main", ..Options::default() };
     let cluster = Cluster::prepare("the_disk_comes_late", &options);
     // Use the last node, because the first is the initial primary.
     let node = &cluster.nodes[2];
-    let (volume, place) = (cluster.dir().join("volume"), node.state_dir().join("disk"));
-    let Some(mounted) = Covered::with(&volume, &place) else {
+    let (volume, mount_point) = (cluster.dir().join("volume"), node.state_dir().join("disk"));
+    let Some(mounted) = BindMount::mount(&volume, &mount_point) else {
         quorate_testkit::skip!("cannot bind-mount a directory");
     };
     cluster.bring_up(&options).await;
     let writer = cluster.writer(Mode::Fresh);
-    cluster.rows_flow(10).await;
-    let unseen = || async {
+    cluster.wait_for_rows(10).await;
+    let missing_volume_problem = || async {
         let member = cluster.status().await?.member(&node.member)?;
         member.problems.into_iter().find(|p| p.contains("file system"))
     };
@@ -113,45 +115,47 @@ async fn the_disk_of_a_member_comes_late() {
     assert!(copied.is_ok_and(|s| s.success()));
     drop(mounted);
     node.start();
-    let problem = until("it is told that the data is not to be seen", HEAL, unseen).await;
+    let problem =
+        until("it is told that the data is not to be seen", HEAL_TIMEOUT, missing_volume_problem)
+            .await;
     assert!(problem.contains(&format!("hactl reinit {}", node.member)), "{problem}");
-    cluster.rows_flow(10).await;
+    cluster.wait_for_rows(10).await;
     assert!(!node.data_dir().exists() && node.find_tree().is_none());
-    let mounted = Covered::with(&volume, &place).expect("it was mounted before");
-    cluster.healed().await;
+    let mounted = BindMount::mount(&volume, &mount_point).expect("it was mounted before");
+    cluster.wait_healthy().await;
     assert_eq!(copies().await, before, "it goes on with its data");
 
     // Switch over, then mount the volume as it was before the switchover.
     let standbys = cluster.standbys().await;
     let other = standbys.iter().find(|other| other.member != node.member).expect("two standbys");
     assert_eq!(cluster.switchover(&other.member).await.code, 0);
-    cluster.healed().await;
-    let record = || std::fs::read_to_string(record_of(node)).unwrap_or_default();
-    let epoch = cluster.leaders_status().await.epoch();
-    until_seen("it is written down how far it is", HEAL, || {
+    cluster.wait_healthy().await;
+    let record = || std::fs::read_to_string(member_record_path(node)).unwrap_or_default();
+    let epoch = cluster.leader_status().await.epoch();
+    poll_until("it is written down how far it is", HEAL_TIMEOUT, || {
         let record: serde_json::Value = serde_json::from_str(&record()).ok()?;
         (record["reached"]["epoch"] == epoch).then_some(())
     })
     .await;
     node.stop().await;
     drop(mounted);
-    let mounted = Covered::with(&old, &place).expect("it was mounted before");
+    let mounted = BindMount::mount(&old, &mount_point).expect("it was mounted before");
     node.start();
-    until_seen("old data is known", HEAL, || {
-        let log = std::fs::read_to_string(node.log()).ok()?;
+    poll_until("old data is known", HEAL_TIMEOUT, || {
+        let log = std::fs::read_to_string(node.log_path()).ok()?;
         log.contains("it is older than it was").then_some(())
     })
     .await;
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     assert_eq!(copies().await, before, "it has caught up");
 
     node.stop().await;
     drop(mounted);
     node.start();
-    until("it is told again", HEAL, unseen).await;
-    let asked = cluster.hactl(&["reinit", &node.member, "--yes", "--timeout", "2m"]).await;
-    assert_eq!(asked.code, 0, "{asked:?}");
-    cluster.healed().await;
+    until("it is told again", HEAL_TIMEOUT, missing_volume_problem).await;
+    let output = cluster.hactl(&["reinit", &node.member, "--yes", "--timeout", "2m"]).await;
+    assert_eq!(output.code, 0, "{output:?}");
+    cluster.wait_healthy().await;
     assert!(node.data_dir().join("PG_VERSION").exists(), "it is where the operator wants it now");
     writer.stop().await;
 }
@@ -159,7 +163,7 @@ async fn the_disk_of_a_member_comes_late() {
 /// The data directories of all members are reverted, but hanode's own state is not. No member's
 /// data is trusted, so the operator must force a failover.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_data_of_all_members_is_taken_back() {
+async fn reverting_all_members_requires_a_forced_failover() {
     let cluster = Cluster::start("the_data_is_taken_back", &Options::default()).await;
     let copy = |from: &Path, to: &Path| {
         let copied = Command::new("cp").arg("-a").arg(from).arg(to).status();
@@ -175,13 +179,13 @@ async fn the_data_of_all_members_is_taken_back() {
         copy(&node.data_dir(), &old(node));
         node.start();
     }
-    let epoch = cluster.healed().await.epoch();
+    let epoch = cluster.wait_healthy().await.epoch();
     let writer = cluster.writer(Mode::Fresh);
-    cluster.rows_flow(10).await;
+    cluster.wait_for_rows(10).await;
     writer.stop().await;
     for node in &cluster.nodes {
-        until_seen("it is written down how far it is", HEAL, || {
-            let text = std::fs::read_to_string(record_of(node)).ok()?;
+        poll_until("it is written down how far it is", HEAL_TIMEOUT, || {
+            let text = std::fs::read_to_string(member_record_path(node)).ok()?;
             let record: serde_json::Value = serde_json::from_str(&text).ok()?;
             (record["reached"]["epoch"] == epoch).then_some(())
         })
@@ -194,14 +198,14 @@ async fn the_data_of_all_members_is_taken_back() {
         node.start();
     }
     for node in &cluster.nodes {
-        until_seen("old data is known", HEAL, || {
-            let log = std::fs::read_to_string(node.log()).ok()?;
+        poll_until("old data is known", HEAL_TIMEOUT, || {
+            let log = std::fs::read_to_string(node.log_path()).ok()?;
             log.contains("it is older than it was").then_some(())
         })
         .await;
     }
-    let asked =
+    let output =
         cluster.hactl(&["failover", "--accept-data-loss", "--yes", "--timeout", "2m"]).await;
-    assert_eq!(asked.code, 0, "{asked:?}");
-    assert!(cluster.healed().await.epoch() > epoch);
+    assert_eq!(output.code, 0, "{output:?}");
+    assert!(cluster.wait_healthy().await.epoch() > epoch);
 }

@@ -6,7 +6,7 @@ use quorate_harness::{Cluster, Mode, Node, Options, PrivateNetwork};
 
 /// The primary is partitioned from the other nodes, while clients still reach it and write.
 #[test]
-fn a_primary_is_followed_before_its_lease_ends() {
+fn failover_completes_before_the_old_lease_expires() {
     PrivateNetwork::run(3, |network| async {
         let cluster = vec!["early_takeover = true".to_owned()];
         // Long enough for the slowest machine to fail over before the lease expires.
@@ -16,28 +16,32 @@ fn a_primary_is_followed_before_its_lease_ends() {
         let since = Instant::now();
         let mut writers = vec![cluster.writer(Mode::Fresh)];
         writers.extend(cluster.probes());
-        cluster.rows_flow(20).await;
-        let before = cluster.healed().await;
+        cluster.wait_for_rows(20).await;
+        let before = cluster.wait_healthy().await;
         assert_eq!(before.cluster()["sync_policy"]["early_takeover"], true);
         let node = cluster.primary().await;
         cluster.network().cut_from_peers(node.index);
-        cluster.new_epoch(before.epoch()).await;
-        cluster.rows_flow(20).await;
+        cluster.wait_for_new_epoch(before.epoch()).await;
+        cluster.wait_for_rows(20).await;
         cluster.network().heal(node.index);
         // No row is lost, and the old primary acknowledged none after the new one started.
-        let verdict = cluster.judge(writers, since).await;
+        let verdict = cluster.verify_rows(writers, since).await;
         eprintln!("no row for {:?}", verdict.outage);
-        let said = |n: &Node| n.daemon_log().contains("can acknowledge no commit any more");
-        assert!(cluster.nodes.iter().any(said), "the end of the lease was waited for");
+        let logged_early_failover =
+            |n: &Node| n.daemon_log().contains("can acknowledge no commit any more");
+        assert!(
+            cluster.nodes.iter().any(logged_early_failover),
+            "the end of the lease was waited for"
+        );
 
         eprintln!("-- the whole node of the primary is lost");
         let (since, writers) = (Instant::now(), vec![cluster.writer(Mode::Fresh)]);
-        cluster.rows_flow(20).await;
-        let (before, node) = (cluster.healed().await, cluster.primary().await);
+        cluster.wait_for_rows(20).await;
+        let (before, node) = (cluster.wait_healthy().await, cluster.primary().await);
         node.kill_everything().await;
-        cluster.new_epoch(before.epoch()).await;
-        cluster.rows_flow(20).await;
+        cluster.wait_for_new_epoch(before.epoch()).await;
+        cluster.wait_for_rows(20).await;
         node.start();
-        cluster.judge(writers, since).await;
+        cluster.verify_rows(writers, since).await;
     });
 }

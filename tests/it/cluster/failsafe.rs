@@ -3,13 +3,14 @@
 use std::time::Instant;
 
 use quorate_harness::{
-    Cluster, Entry, HEAL, Mode, Options, Outcome, PrivateNetwork, SOON, Status, until,
+    Cluster, Entry, HEAL_TIMEOUT, Mode, Options, Outcome, PrivateNetwork, STEP_TIMEOUT, Status,
+    until,
 };
 
 /// Options for three database nodes and three separate controllers.
-fn apart(lines: &[&str]) -> Options {
+fn separate_controllers(lines: &[&str]) -> Options {
     let cluster = lines.iter().map(|l| (*l).to_owned()).collect();
-    Options { nodes: 6, witnesses: 3, apart: true, cluster, ..Options::default() }
+    Options { nodes: 6, witnesses: 3, dedicated_controllers: true, cluster, ..Options::default() }
 }
 
 fn failsafe(status: &Status) -> String {
@@ -17,8 +18,8 @@ fn failsafe(status: &Status) -> String {
 }
 
 /// Waits until the history has a notice with this code.
-async fn told(cluster: &Cluster, code: &str) {
-    until(code, HEAL, || async {
+async fn wait_for_notice(cluster: &Cluster, code: &str) {
+    until(code, HEAL_TIMEOUT, || async {
         let events = cluster.history().await;
         events.iter().any(|e| e.to_string().contains(code)).then_some(())
     })
@@ -41,9 +42,9 @@ fn start_controllers(cluster: &Cluster) {
 /// It continues in the same epoch when they return.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_outlives_all_controllers() {
-    let options = apart(&["failsafe = true"]);
+    let options = separate_controllers(&["failsafe = true"]);
     let cluster = Cluster::start("a_primary_outlives_all_controllers", &options).await;
-    let before = cluster.healed().await;
+    let before = cluster.wait_healthy().await;
     assert_eq!(failsafe(&before), "armed");
     let primary = cluster.primary().await;
     let init = primary.tree().init;
@@ -51,13 +52,13 @@ async fn a_primary_outlives_all_controllers() {
     eprintln!("-- all controllers are killed");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
-    cluster.rows_flow(20).await;
+    cluster.wait_for_rows(20).await;
     kill_controllers(&cluster).await;
     let lost = Instant::now();
     // Much longer than a lease: rows that start several lease periods later are still acknowledged.
-    until("rows are acknowledged 12 s later", HEAL, || async {
+    until("rows are acknowledged 12 s later", HEAL_TIMEOUT, || async {
         let late = |e: &Entry| {
-            e.begun.duration_since(lost).as_secs() >= 12
+            e.started.duration_since(lost).as_secs() >= 12
                 && matches!(e.outcome, Outcome::Acknowledged { .. })
         };
         cluster.journal.entries().iter().any(late).then_some(())
@@ -65,53 +66,54 @@ async fn a_primary_outlives_all_controllers() {
     .await;
     assert_eq!(primary.tree().init, init, "the same PostgreSQL goes on");
     // The remaining nodes show the last known state, and that there is no leader.
-    let answer = cluster.hactl(&["--timeout", "3s", "status", "-o", "json"]).await;
-    let told_last = answer.json().map(Status).unwrap_or_else(|| panic!("{answer:?}"));
-    assert!(!told_last.is_leaders() && answer.code != 0, "{answer:?}");
-    assert_eq!((told_last.epoch(), failsafe(&told_last)), (before.epoch(), "armed".to_owned()));
+    let output = cluster.hactl(&["--timeout", "3s", "status", "-o", "json"]).await;
+    let last_known = output.json().map(Status).unwrap_or_else(|| panic!("{output:?}"));
+    assert!(!last_known.is_from_leader() && output.code != 0, "{output:?}");
+    assert_eq!((last_known.epoch(), failsafe(&last_known)), (before.epoch(), "armed".to_owned()));
 
     eprintln!("-- they come back");
     start_controllers(&cluster);
-    let after = cluster.healed().await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the same epoch goes on");
     assert_eq!(after.primary(), before.primary());
     assert_eq!(primary.tree().init, init);
-    told(&cluster, "failsafe-began").await;
-    told(&cluster, "failsafe-ended").await;
-    cluster.rows_flow(20).await;
-    cluster.judge(writers, since).await;
-    assert_eq!(failsafe(&cluster.leaders_status().await), "armed");
+    wait_for_notice(&cluster, "failsafe-began").await;
+    wait_for_notice(&cluster, "failsafe-ended").await;
+    cluster.wait_for_rows(20).await;
+    cluster.verify_rows(writers, since).await;
+    assert_eq!(failsafe(&cluster.leader_status().await), "armed");
 
     eprintln!("-- all controllers are killed, and then a standby");
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     let tree = primary.tree();
     let standby = cluster.standbys().await[0];
     kill_controllers(&cluster).await;
     let log = |text: &'static str| {
-        let path = primary.log();
+        let path = primary.log_path();
         move || std::fs::read_to_string(&path).unwrap_or_default().matches(text).count()
     };
     let began = log("failsafe-began");
-    until("its peers keep the lease", SOON, || async { (began() >= 2).then_some(()) }).await;
-    let end = tree.watch_end();
+    until("its peers keep the lease", STEP_TIMEOUT, || async { (began() >= 2).then_some(()) })
+        .await;
+    let end = tree.watch_exit();
     let stopped = Instant::now();
     standby.kill_daemon().await;
-    let gone = end.at().await;
+    let gone = end.exit_time().await;
     // The last round of promises may have completed just before.
     eprintln!("the primary was gone {:?} after its peer", gone.duration_since(stopped));
 
     eprintln!("-- they come back");
     start_controllers(&cluster);
     standby.start();
-    let after = cluster.new_epoch(before.epoch()).await;
+    let after = cluster.wait_for_new_epoch(before.epoch()).await;
     assert!(after.primary().is_some());
-    cluster.rows_flow(20).await;
-    cluster.judge(writers, since).await;
+    cluster.wait_for_rows(20).await;
+    cluster.verify_rows(writers, since).await;
 }
 
 /// Controllers that have a majority and reach the standbys, but not the primary, fail it over. Its
@@ -120,75 +122,76 @@ async fn a_primary_outlives_all_controllers() {
 #[test]
 fn a_primary_that_only_its_peers_reach_is_replaced() {
     PrivateNetwork::run(6, |network| async {
-        let options = apart(&["failsafe = true"]);
+        let options = separate_controllers(&["failsafe = true"]);
         let cluster =
             Cluster::start_on("a_primary_that_only_its_peers_reach", network, &options).await;
         let since = Instant::now();
         let mut writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
         writers.extend(cluster.probes());
-        cluster.rows_flow(20).await;
-        let before = cluster.healed().await;
+        cluster.wait_for_rows(20).await;
+        let before = cluster.wait_healthy().await;
         let primary = cluster.primary().await;
-        let end = primary.tree().watch_end();
+        let end = primary.tree().watch_exit();
         let cut = Instant::now();
         for controller in cluster.controllers() {
             cluster.network().cut(primary.index, controller.index);
         }
-        let after = cluster.new_epoch(before.epoch()).await;
-        let gone_at = end.at().await;
+        let after = cluster.wait_for_new_epoch(before.epoch()).await;
+        let gone_at = end.exit_time().await;
         assert_ne!(after.primary(), before.primary());
-        cluster.rows_flow(20).await;
+        cluster.wait_for_rows(20).await;
         let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
         eprintln!("gone {:?}, taken over {:?} after the cut", gone_at - cut, taken_at - cut);
         assert!(gone_at < taken_at, "the old tree ran when the new primary acknowledged a row");
         cluster.network().heal(primary.index);
-        cluster.judge(writers, since).await;
+        cluster.verify_rows(writers, since).await;
     });
 }
 
 /// Failsafe is off by default: without controllers, the primary stops when its lease expires.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_failsafe_the_primary_stops() {
-    let cluster = Cluster::start("without_failsafe_the_primary_stops", &apart(&[])).await;
+    let cluster =
+        Cluster::start("without_failsafe_the_primary_stops", &separate_controllers(&[])).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
     assert_eq!(failsafe(&before), "off");
-    let end = cluster.primary().await.tree().watch_end();
+    let end = cluster.primary().await.tree().watch_exit();
     kill_controllers(&cluster).await;
-    end.at().await;
+    end.exit_time().await;
     start_controllers(&cluster);
-    cluster.new_epoch(before.epoch()).await;
-    cluster.rows_flow(20).await;
-    cluster.judge(writers, since).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
+    cluster.wait_for_rows(20).await;
+    cluster.verify_rows(writers, since).await;
 
     eprintln!("-- it is switched on, and holds from the next epoch on");
     let set = cluster.hactl(&["config", "set", "failsafe=true", "--yes"]).await;
     assert_eq!(set.code, 0, "{set:?}");
-    let pending = cluster.healed().await;
+    let pending = cluster.wait_healthy().await;
     assert_eq!(failsafe(&pending), "pending");
     let doctor = cluster.hactl(&["doctor", "-o", "json"]).await;
     assert!(doctor.stdout.contains("was granted without"), "{doctor:?}");
     let target = cluster.standbys().await[0].member.clone();
     let moved = cluster.switchover(&target).await;
     assert_eq!(moved.code, 0, "{moved:?}");
-    let armed = cluster.healed().await;
+    let armed = cluster.wait_healthy().await;
     assert_eq!((failsafe(&armed), armed.primary()), ("armed".to_owned(), Some(target)));
     assert!(armed.epoch() > pending.epoch());
 
     eprintln!("-- and does hold: all controllers are killed once more");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(10).await;
+    cluster.wait_for_rows(10).await;
     let primary = cluster.primary().await;
     let init = primary.tree().init;
     kill_controllers(&cluster).await;
     let lost = Instant::now();
     // Longer than any lease that a controller granted.
-    until("rows are acknowledged 5 s later", HEAL, || async {
+    until("rows are acknowledged 5 s later", HEAL_TIMEOUT, || async {
         let late = |e: &Entry| {
-            e.begun.duration_since(lost).as_secs() >= 5
+            e.started.duration_since(lost).as_secs() >= 5
                 && matches!(e.outcome, Outcome::Acknowledged { .. })
         };
         cluster.journal.entries().iter().any(late).then_some(())
@@ -196,7 +199,7 @@ async fn without_failsafe_the_primary_stops() {
     .await;
     assert_eq!(primary.tree().init, init, "the same PostgreSQL goes on");
     start_controllers(&cluster);
-    let after = cluster.healed().await;
+    let after = cluster.wait_healthy().await;
     assert_eq!((after.epoch(), after.primary()), (armed.epoch(), armed.primary()));
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 }

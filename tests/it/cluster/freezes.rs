@@ -3,11 +3,11 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_harness::{Cluster, Entry, Mode, Options, Outcome, SOON, Verdict, until};
+use quorate_harness::{Cluster, Entry, Mode, Options, Outcome, STEP_TIMEOUT, Verdict, until};
 
 /// The processes to freeze.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Frozen {
+enum FreezeTarget {
     Daemon,
     Guard,
     DaemonAndGuard,
@@ -18,121 +18,126 @@ enum Frozen {
 /// Freezes processes on the primary's node until a failover happens, then resumes them and waits
 /// for the cluster to heal. The old process tree must be gone before the new primary acknowledges
 /// anything.
-async fn freeze_and_take_over(cluster: &Cluster, what: Frozen) -> Verdict {
-    eprintln!("-- {what:?} of the primary stands still");
+async fn freeze_and_fail_over(cluster: &Cluster, target: FreezeTarget) -> Verdict {
+    eprintln!("-- {target:?} of the primary stands still");
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
     let node = cluster.primary().await;
     let (tree, daemon) = (node.tree(), node.daemon());
-    let end = tree.watch_end();
-    match what {
-        Frozen::Daemon => daemon.freeze().await,
-        Frozen::Guard => tree.guard.freeze().await,
-        Frozen::DaemonAndGuard => {
+    let end = tree.watch_exit();
+    match target {
+        FreezeTarget::Daemon => daemon.freeze().await,
+        FreezeTarget::Guard => tree.guard.freeze().await,
+        FreezeTarget::DaemonAndGuard => {
             tree.guard.freeze().await;
             daemon.freeze().await;
         }
-        Frozen::Node => node.freeze_everything().await,
-        Frozen::Postmaster => tree.postmaster().freeze().await,
+        FreezeTarget::Node => node.freeze_everything().await,
+        FreezeTarget::Postmaster => tree.postmaster().freeze().await,
     }
-    let after = cluster.new_epoch(before.epoch()).await;
-    let gone_at = end.at().await;
+    let after = cluster.wait_for_new_epoch(before.epoch()).await;
+    let gone_at = end.exit_time().await;
     assert_ne!(after.primary().as_deref(), Some(node.member.as_str()), "another takes over");
-    cluster.rows_flow(15).await;
+    cluster.wait_for_rows(15).await;
     let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
     assert!(gone_at < taken_at, "the old tree ran when the new primary acknowledged a row");
     daemon.thaw();
-    cluster.judge(writers, since).await
+    cluster.verify_rows(writers, since).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_guards_the_primary_stands_still() {
+async fn frozen_daemon_or_guard_causes_a_fenced_failover() {
     let cluster = Cluster::start("guards_stand_still", &Options::default()).await;
-    for what in [Frozen::Daemon, Frozen::Guard, Frozen::DaemonAndGuard, Frozen::Node] {
-        freeze_and_take_over(&cluster, what).await;
+    for target in [
+        FreezeTarget::Daemon,
+        FreezeTarget::Guard,
+        FreezeTarget::DaemonAndGuard,
+        FreezeTarget::Node,
+    ] {
+        freeze_and_fail_over(&cluster, target).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn postgresql_stands_still() {
+async fn frozen_postmaster_fails_over_but_frozen_backend_or_standby_does_not() {
     let cluster = Cluster::start("postgresql_stands_still", &Options::default()).await;
 
     eprintln!("-- one backend stands still: no reason to fail over");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    let before = cluster.healed().await;
+    let before = cluster.wait_healthy().await;
     let node = cluster.primary().await;
     let conn = cluster.superuser(node.index).await;
     let inner = conn.must("SELECT pg_backend_pid()").await.parse().expect("a number");
-    let backend = node.tree().inner(inner).expect("a backend");
+    let backend = node.tree().find_by_inner_pid(inner).expect("a backend");
     backend.freeze().await;
     // Sleep for longer than a hung PostgreSQL is tolerated. There is no event to wait for.
     tokio::time::sleep(Duration::from_secs(13)).await;
-    cluster.rows_flow(10).await;
-    let after = cluster.healed().await;
+    cluster.wait_for_rows(10).await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "one slow client fails nobody over");
     backend.thaw();
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 
     eprintln!("-- a standby stands still: the primary goes on with the other");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Held)];
-    cluster.rows_flow(10).await;
+    cluster.wait_for_rows(10).await;
     let standby = cluster.standbys().await[0];
     standby.freeze_everything().await;
-    cluster.rows_flow(40).await;
+    cluster.wait_for_rows(40).await;
     standby.thaw_everything();
-    let after = cluster.healed().await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the loss of a standby fails nobody over");
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 
-    freeze_and_take_over(&cluster, Frozen::Postmaster).await;
+    freeze_and_fail_over(&cluster, FreezeTarget::Postmaster).await;
 }
 
 /// No standby can acknowledge commits: they wait, the primary stays, and `hactl explain` says why.
 /// A canceled wait is a write with unknown outcome, not an acknowledged one.
 #[tokio::test(flavor = "multi_thread")]
-async fn all_standbys_stand_still() {
+async fn commits_wait_while_all_standbys_are_frozen() {
     let cluster = Cluster::start("all_standbys_stand_still", &Options::default()).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Held), cluster.writer(Mode::Held)];
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
     let trees: Vec<_> = cluster.standbys().await.iter().map(|n| n.tree()).collect();
     for tree in &trees {
         tree.freeze_inside().await;
     }
-    until("the wait is told", SOON, || async {
-        let answer = cluster.hactl(&["explain", "-o", "json"]).await;
-        answer.stdout.contains("sync.write-quorum").then_some(())
+    until("the wait is told", STEP_TIMEOUT, || async {
+        let output = cluster.hactl(&["explain", "-o", "json"]).await;
+        output.stdout.contains("sync.write-quorum").then_some(())
     })
     .await;
     let waiting = "SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity \
                    WHERE wait_event = 'SyncRep' AND usename = 'app'";
-    until("a waiting commit is cancelled", SOON, || async {
+    until("a waiting commit is cancelled", STEP_TIMEOUT, || async {
         (conn.must(waiting).await != "0").then_some(())
     })
     .await;
-    until("its client takes it for unknown", SOON, || async {
+    until("its client takes it for unknown", STEP_TIMEOUT, || async {
         let unknown =
             |e: &Entry| matches!(&e.outcome, Outcome::Unknown(w) if w.contains("WARNING"));
         cluster.journal.entries().iter().any(unknown).then_some(())
     })
     .await;
-    let during = cluster.leaders_status().await;
+    let during = cluster.leader_status().await;
     assert_eq!(during.epoch(), before.epoch(), "the primary stays: {during:?}");
     for tree in &trees {
         tree.thaw();
     }
-    cluster.rows_flow(20).await;
-    let after = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the primary stays");
-    let verdict = cluster.judge(writers, since).await;
+    let verdict = cluster.verify_rows(writers, since).await;
     assert!(verdict.unknown >= 1, "{verdict:?}");
 }
 
@@ -140,12 +145,12 @@ async fn all_standbys_stand_still() {
 /// commits, so there is no promotion, and `hactl explain` says why. The cluster heals once the
 /// standby resumes.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_promotion_without_a_proof() {
+async fn no_promotion_without_a_read_quorum() {
     let cluster = Cluster::start("no_promotion_without_a_proof", &Options::default()).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     // Freeze only PostgreSQL on that node. Its daemon must keep running, so that two of three
     // controllers remain.
@@ -154,15 +159,15 @@ async fn no_promotion_without_a_proof() {
     tree.freeze_inside().await;
     primary.kill_everything().await;
     let rule = "quorum";
-    until("the reason is told", SOON, || async {
-        let answer = cluster.hactl(&["explain", "-o", "json"]).await;
-        answer.stdout.to_lowercase().contains(rule).then_some(())
+    until("the reason is told", STEP_TIMEOUT, || async {
+        let output = cluster.hactl(&["explain", "-o", "json"]).await;
+        output.stdout.to_lowercase().contains(rule).then_some(())
     })
     .await;
-    let status = cluster.leaders_status().await;
+    let status = cluster.leader_status().await;
     assert_eq!(status.epoch(), before.epoch(), "nobody was granted anything: {status:?}");
     tree.thaw();
-    cluster.new_epoch(before.epoch()).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
     primary.start();
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 }

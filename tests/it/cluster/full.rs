@@ -4,11 +4,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_agent_rpc::wire::RegisterRequest;
-use quorate_agent_rpc::{Client, Failure};
+use quorate_agent_rpc::{RpcClient, RpcFailure};
 use quorate_config::Config;
 use quorate_domain::state::{ClusterSpec, Tags};
 use quorate_harness::{
-    Cluster, Conn, HEAL, Mode, Node, Options, SOON, SmallDisk, Status, until, until_seen,
+    Cluster, Conn, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, SmallDisk, Status, poll_until,
+    until,
 };
 use quorate_host::clock::boot_now;
 use quorate_net::DialOptions;
@@ -49,10 +50,10 @@ fn has_alarm(status: &Status, name: &str, code: &str) -> bool {
     alarms.iter().any(|a| a["code"] == code)
 }
 
-async fn alarm(cluster: &Cluster, name: &str, code: &str, raised: bool) {
+async fn wait_for_alarm(cluster: &Cluster, name: &str, code: &str, raised: bool) {
     let what = format!("{code} of {name} is {}", if raised { "raised" } else { "cleared" });
-    until(&what, HEAL, || async {
-        let status = cluster.status().await.filter(Status::is_leaders)?;
+    until(&what, HEAL_TIMEOUT, || async {
+        let status = cluster.status().await.filter(Status::is_from_leader)?;
         (has_alarm(&status, name, code) == raised).then_some(())
     })
     .await;
@@ -60,18 +61,18 @@ async fn alarm(cluster: &Cluster, name: &str, code: &str, raised: bool) {
 
 /// Fills a member's disk until the low-space alarm is raised. Refills it, because PostgreSQL
 /// removes WAL meanwhile.
-async fn little_room(cluster: &Cluster, node: &Node, disk: &SmallDisk) {
-    until(&format!("little room of {} is an alarm", node.member), HEAL, || async {
+async fn fill_until_space_low(cluster: &Cluster, node: &Node, disk: &SmallDisk) {
+    until(&format!("little room of {} is an alarm", node.member), HEAL_TIMEOUT, || async {
         disk.fill_to(50 << 20);
-        let status = cluster.status().await.filter(Status::is_leaders)?;
+        let status = cluster.status().await.filter(Status::is_from_leader)?;
         has_alarm(&status, &node.member, "space-low").then_some(())
     })
     .await;
 }
 
 /// Waits until the history records this alarm for a member.
-async fn told(cluster: &Cluster, name: &str, code: &str) {
-    until(&format!("the history tells of {code} of {name}"), SOON, || async {
+async fn wait_for_alarm_event(cluster: &Cluster, name: &str, code: &str) {
+    until(&format!("the history tells of {code} of {name}"), STEP_TIMEOUT, || async {
         let events = cluster.history().await;
         let found = events
             .iter()
@@ -86,20 +87,20 @@ async fn told(cluster: &Cluster, name: &str, code: &str) {
 async fn write_wal(conn: &Conn, rounds: usize) {
     let sql = "SELECT pg_logical_emit_message(false, 'fill', repeat('x', 8000000))";
     for _ in 0..rounds {
-        if !matches!(tokio::time::timeout(SOON, conn.rows(sql)).await, Ok(Ok(_))) {
+        if !matches!(tokio::time::timeout(STEP_TIMEOUT, conn.rows(sql)).await, Ok(Ok(_))) {
             return;
         }
     }
 }
 
 /// Asserts that no data directory was set aside and replaced. Diverged WAL may have been set aside.
-fn not_copied(node: &Node) {
-    let names = replaced(node);
+fn assert_not_recloned(node: &Node) {
+    let names = set_aside_dirs(node);
     assert!(names.is_empty(), "{}: {names:?}", node.member);
 }
 
 /// Returns a node's data directories that were set aside.
-fn replaced(node: &Node) -> Vec<String> {
+fn set_aside_dirs(node: &Node) -> Vec<String> {
     let beside = node.data_dir();
     let entries = std::fs::read_dir(beside.parent().expect("a directory")).expect("listed");
     let names = entries.map(|e| e.expect("an entry").file_name().to_string_lossy().into_owned());
@@ -108,19 +109,19 @@ fn replaced(node: &Node) -> Vec<String> {
 
 /// Asserts that the node was not re-cloned, unless it was a standby waiting for the rest of a WAL
 /// record. The primary's full disk truncated that record, and no server ever completes it.
-fn copied_for_a_cut_record_only(node: &Node) {
-    let log = std::fs::read_to_string(node.log()).expect("a log");
+fn assert_recloned_only_for_truncated_record(node: &Node) {
+    let log = std::fs::read_to_string(node.log_path()).expect("a log");
     // If the new primary has reached the next segment by the time the standby asks for it, the
     // standby streams that one, goes back for the record's start, and finds no such file.
     let skipped_a_segment = node.postgres_log().contains("could not open file \"pg_wal/0");
     if !log.contains("has never written that") && !skipped_a_segment {
-        not_copied(node);
+        assert_not_recloned(node);
     }
 }
 
 /// A standby's disk fills up, then the primary's.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_disk_after_the_other() {
+async fn standby_disk_fills_then_primary_disk() {
     let options = options();
     let cluster = Cluster::prepare("one_disk_after_the_other", &options);
     let Some(disks) = data_disks(&cluster.nodes[..2]) else { return };
@@ -128,17 +129,17 @@ async fn one_disk_after_the_other() {
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
-    cluster.rows_flow(15).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(15).await;
+    let before = cluster.wait_healthy().await;
     let (first, second) = (&cluster.nodes[0], &cluster.nodes[1]);
     assert_eq!(before.primary().as_ref(), Some(&first.member), "the first one made the data");
 
     eprintln!("-- little room on a standby: an alarm");
-    little_room(&cluster, second, &disks[1]).await;
-    told(&cluster, &second.member, "space-low").await;
+    fill_until_space_low(&cluster, second, &disks[1]).await;
+    wait_for_alarm_event(&cluster, &second.member, "space-low").await;
     // A new Raft leader needs a new report first.
-    until("the room is shown", SOON, || async {
-        let status = cluster.leaders_status().await;
+    until("the room is shown", STEP_TIMEOUT, || async {
+        let status = cluster.leader_status().await;
         let space = &member(&status, &second.member)["data_space"];
         (!space["free_bytes"].is_null()).then_some(())
     })
@@ -146,50 +147,50 @@ async fn one_disk_after_the_other() {
 
     eprintln!("-- none: the primary goes on");
     disks[1].fill_to(0);
-    alarm(&cluster, &second.member, "space-critical", true).await;
-    told(&cluster, &second.member, "space-critical").await;
-    cluster.rows_flow(10).await;
+    wait_for_alarm(&cluster, &second.member, "space-critical", true).await;
+    wait_for_alarm_event(&cluster, &second.member, "space-critical").await;
+    cluster.wait_for_rows(10).await;
     let sql = "SELECT pg_logical_emit_message(false, 'fill', repeat('x', 8000000))";
     let conn = cluster.superuser(first.index).await;
-    until("the standby ends for want of room", HEAL, || async {
+    until("the standby ends for want of room", HEAL_TIMEOUT, || async {
         conn.must(sql).await;
-        let status = cluster.status().await.filter(Status::is_leaders)?;
+        let status = cluster.status().await.filter(Status::is_from_leader)?;
         let streaming = status.member(&second.member)?.streaming;
         (!streaming).then_some(())
     })
     .await;
     drop(conn);
-    cluster.rows_flow(20).await;
+    cluster.wait_for_rows(20).await;
     let target = cluster.hactl(&["switchover", "--to", &second.member, "--dry-run"]).await;
     assert_ne!(target.code, 0, "a full member is no target: {target:?}");
 
     eprintln!("-- room again: it comes back by itself");
-    disks[1].empty();
-    let after = cluster.healed().await;
+    disks[1].remove_ballast();
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the primary was never in question");
-    not_copied(second);
-    alarm(&cluster, &second.member, "space-critical", false).await;
+    assert_not_recloned(second);
+    wait_for_alarm(&cluster, &second.member, "space-critical", false).await;
 
     eprintln!("-- the primary's: it is replaced");
-    let end = first.tree().watch_end();
+    let end = first.tree().watch_exit();
     // The server may crash as soon as the disk is full.
     let conn = cluster.superuser(first.index).await;
-    little_room(&cluster, first, &disks[0]).await;
+    fill_until_space_low(&cluster, first, &disks[0]).await;
     disks[0].fill_to(0);
-    alarm(&cluster, &first.member, "space-critical", true).await;
+    wait_for_alarm(&cluster, &first.member, "space-critical", true).await;
     write_wal(&conn, 200).await;
-    let taken = cluster.new_epoch(before.epoch()).await;
+    let taken = cluster.wait_for_new_epoch(before.epoch()).await;
     assert_ne!(taken.primary().as_ref(), Some(&first.member));
-    let gone_at = end.at().await;
-    cluster.rows_flow(20).await;
+    let gone_at = end.exit_time().await;
+    cluster.wait_for_rows(20).await;
     let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
     assert!(gone_at < taken_at, "the old tree ran when the new primary acknowledged a row");
-    let epoch = cluster.leaders_status().await.epoch();
+    let epoch = cluster.leader_status().await.epoch();
     assert!(epoch <= before.epoch() + 2, "no loop of failovers: epoch {epoch}");
-    disks[0].empty();
-    cluster.healed().await;
-    copied_for_a_cut_record_only(first);
-    cluster.judge(writers, since).await;
+    disks[0].remove_ballast();
+    cluster.wait_healthy().await;
+    assert_recloned_only_for_truncated_record(first);
+    cluster.verify_rows(writers, since).await;
 }
 
 /// All disks are full. No member is promoted onto a full disk, and the cluster heals once there is
@@ -202,73 +203,73 @@ async fn all_disks_are_full() {
     cluster.bring_up(&options).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(15).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(15).await;
+    let before = cluster.wait_healthy().await;
     let first = cluster.primary().await;
     for disk in &disks {
         disk.fill_to(0);
     }
     for node in &cluster.nodes {
-        alarm(&cluster, &node.member, "space-critical", true).await;
+        wait_for_alarm(&cluster, &node.member, "space-critical", true).await;
     }
-    let room_is_waited_for = || async {
-        let answer = cluster.hactl(&["explain", "-o", "json"]).await;
-        answer.stdout.contains("takeover.room").then_some(())
+    let waits_for_space = || async {
+        let output = cluster.hactl(&["explain", "-o", "json"]).await;
+        output.stdout.contains("takeover.room").then_some(())
     };
-    until("the primary ends, and room is waited for", HEAL, || async {
+    until("the primary ends, and room is waited for", HEAL_TIMEOUT, || async {
         if first.find_tree().is_some() && cluster.status().await.is_some_and(|s| !s.is_closed()) {
-            write_wal_where_it_runs(&cluster, first).await;
+            try_write_wal(&cluster, first).await;
         }
-        room_is_waited_for().await
+        waits_for_space().await
     })
     .await;
-    let epoch = cluster.leaders_status().await.epoch();
+    let epoch = cluster.leader_status().await.epoch();
     assert!(epoch <= before.epoch() + 1, "no loop of promotions: epoch {epoch}");
     // Check that this holds for much longer than a failover takes.
-    let until_then = boot_now().plus(Duration::from_secs(8));
-    while boot_now() < until_then {
-        assert_eq!(cluster.leaders_status().await.epoch(), epoch, "nobody is promoted");
+    let deadline = boot_now().plus(Duration::from_secs(8));
+    while boot_now() < deadline {
+        assert_eq!(cluster.leader_status().await.epoch(), epoch, "nobody is promoted");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     for disk in &disks {
-        disk.empty();
+        disk.remove_ballast();
     }
-    let after = cluster.healed().await;
+    let after = cluster.wait_healthy().await;
     assert!(after.epoch() <= epoch + 2, "epoch {}", after.epoch());
     for node in &cluster.nodes {
         if after.primary().as_ref() == Some(&node.member) {
-            not_copied(node);
+            assert_not_recloned(node);
         } else {
-            copied_for_a_cut_record_only(node);
+            assert_recloned_only_for_truncated_record(node);
         }
     }
-    cluster.rows_flow(15).await;
-    cluster.judge(writers, since).await;
+    cluster.wait_for_rows(15).await;
+    cluster.verify_rows(writers, since).await;
 }
 
 /// Writes some WAL, if the server accepts it.
-async fn write_wal_where_it_runs(cluster: &Cluster, node: &Node) {
+async fn try_write_wal(cluster: &Cluster, node: &Node) {
     // A server that is about to exit may not accept connections.
     let write = async { write_wal(&cluster.superuser(node.index).await, 20).await };
     let _ = tokio::time::timeout(Duration::from_secs(3), write).await;
 }
 
 /// Fills the Raft log with large entries.
-struct Bulk {
-    client: Client<GrpcTransport>,
+struct RaftLogFiller {
+    client: RpcClient<GrpcTransport>,
     request: RegisterRequest,
     count: AtomicUsize,
 }
 
-impl Bulk {
-    fn new(node: &Node, cluster: &Cluster) -> Bulk {
+impl RaftLogFiller {
+    fn new(node: &Node, cluster: &Cluster) -> RaftLogFiller {
         let config = Config::load(&node.config()).expect("a configuration");
         let transport = GrpcTransport::new(node.identity(), DialOptions::default());
         let addresses = cluster.nodes.iter().map(Node::api).collect();
-        let client = Client::new(std::sync::Arc::new(transport), addresses);
+        let client = RpcClient::new(std::sync::Arc::new(transport), addresses);
         let own = &config.members[0];
         let name = MemberName::new("x").expect("a name");
-        let mut spec = ClusterSpec::of(vec![name.clone()]);
+        let mut spec = ClusterSpec::new(vec![name.clone()]);
         spec.parameters.insert("filler".to_owned(), "x".repeat(400 << 10));
         let request = RegisterRequest {
             cluster: own.cluster.clone(),
@@ -283,11 +284,11 @@ impl Bulk {
             system_id: None,
             generation: Default::default(),
         };
-        Bulk { client, request, count: AtomicUsize::new(0) }
+        RaftLogFiller { client, request, count: AtomicUsize::new(0) }
     }
 
     /// Writes one entry.
-    async fn write(&self) -> Result<(), Failure> {
+    async fn write(&self) -> Result<(), RpcFailure> {
         let name = format!("bulk-{}", self.count.fetch_add(1, Ordering::SeqCst));
         let cluster = ClusterName::new(&name).expect("a name");
         let request = RegisterRequest { cluster, ..self.request.clone() };
@@ -295,7 +296,7 @@ impl Bulk {
     }
 }
 
-fn down(node: &Node) -> bool {
+fn is_controller_down(node: &Node) -> bool {
     node.daemon_log().contains("takes no part: its store will be opened anew")
 }
 
@@ -313,54 +314,54 @@ async fn the_disk_of_a_raft_store_is_full() {
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
-    cluster.rows_flow(15).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(15).await;
+    let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
-    cluster.settled_leader().await;
-    let bulk = Bulk::new(primary, &cluster);
+    cluster.stable_leader().await;
+    let bulk = RaftLogFiller::new(primary, &cluster);
 
     for on_leader in [false, true] {
-        let struck = if on_leader { cluster.raft_leader().await } else { primary };
-        eprintln!("-- full on {}", struck.name);
-        let disk = &disks[struck.index];
+        let victim = if on_leader { cluster.raft_leader().await } else { primary };
+        eprintln!("-- full on {}", victim.name);
+        let disk = &disks[victim.index];
         disk.fill_to(50 << 20);
-        alarm(&cluster, &struck.member, "space-low", true).await;
-        until_seen("the reserve is spent, and its room taken", HEAL, || {
+        wait_for_alarm(&cluster, &victim.member, "space-low", true).await;
+        poll_until("the reserve is spent, and its room taken", HEAL_TIMEOUT, || {
             disk.fill_to(0);
-            let reserve = struck.state_dir().join("raft/quorate.reserve");
+            let reserve = victim.state_dir().join("raft/quorate.reserve");
             (!reserve.exists()).then_some(())
         })
         .await;
         disk.fill_to(0);
-        alarm(&cluster, &struck.member, "space-critical", true).await;
-        until("its controller fails", HEAL, || async {
+        wait_for_alarm(&cluster, &victim.member, "space-critical", true).await;
+        until("its controller fails", HEAL_TIMEOUT, || async {
             let _ = bulk.write().await;
-            down(struck).then_some(())
+            is_controller_down(victim).then_some(())
         })
         .await;
-        told(&cluster, &struck.member, "controller-down").await;
-        cluster.rows_flow(40).await;
-        assert!(struck.ended().is_none(), "the daemon goes on");
+        wait_for_alarm_event(&cluster, &victim.member, "controller-down").await;
+        cluster.wait_for_rows(40).await;
+        assert!(victim.exit_status().is_none(), "the daemon goes on");
 
         eprintln!("-- a restart finds it full");
-        struck.terminate_daemon().await;
+        victim.terminate_daemon().await;
         // Take any space that the store has freed meanwhile.
         disk.fill_to(0);
-        struck.start();
-        alarm(&cluster, &struck.member, "controller-down", true).await;
-        cluster.rows_flow(40).await;
-        let now = cluster.leaders_status().await;
+        victim.start();
+        wait_for_alarm(&cluster, &victim.member, "controller-down", true).await;
+        cluster.wait_for_rows(40).await;
+        let now = cluster.leader_status().await;
         assert_eq!(now.epoch(), before.epoch(), "a healthy primary goes on");
 
         eprintln!("-- room again");
-        disk.empty();
-        alarm(&cluster, &struck.member, "controller-down", false).await;
-        alarm(&cluster, &struck.member, "space-critical", false).await;
-        let after = cluster.healed().await;
+        disk.remove_ballast();
+        wait_for_alarm(&cluster, &victim.member, "controller-down", false).await;
+        wait_for_alarm(&cluster, &victim.member, "space-critical", false).await;
+        let after = cluster.wait_healthy().await;
         assert_eq!(after.epoch(), before.epoch());
         // The controller catches up, so it can replace another in the quorum.
         let write = || async { bulk.write().await.ok() };
-        until("the control plane takes entries", SOON, write).await;
+        until("the control plane takes entries", STEP_TIMEOUT, write).await;
     }
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 }

@@ -6,19 +6,21 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use quorate_harness::{CLUSTER, Cluster, HEAL, Node, Options, Proc, hactl_bin, until, until_seen};
+use quorate_harness::{
+    CLUSTER, Cluster, HEAL_TIMEOUT, Node, Options, Proc, hactl_bin, poll_until, until,
+};
 use serde_json::Value;
 
 /// One hook script for all members, which logs its invocations.
-struct Hooks {
+struct TestHooks {
     dir: tempfile::TempDir,
 }
 
-impl Hooks {
-    fn new() -> Hooks {
+impl TestHooks {
+    fn new() -> TestHooks {
         let dir =
             tempfile::Builder::new().prefix("quo-hooks-").tempdir_in("/tmp").expect("a place");
-        let hooks = Hooks { dir };
+        let hooks = TestHooks { dir };
         let mode = |path: &Path, mode| {
             std::fs::set_permissions(path, Permissions::from_mode(mode)).expect("chmod");
         };
@@ -71,16 +73,16 @@ esac
     }
 
     /// Creates a flag file that changes the script's behavior.
-    fn wish(&self, name: &str) {
+    fn set_flag(&self, name: &str) {
         std::fs::write(self.path("wish").join(name), "").expect("a wish");
     }
 
-    fn forget(&self, name: &str) {
+    fn clear_flag(&self, name: &str) {
         std::fs::remove_file(self.path("wish").join(name)).expect("a wish");
     }
 
     /// Returns the logged hook invocations of a member.
-    fn told(&self, member: &str) -> Vec<String> {
+    fn invocations(&self, member: &str) -> Vec<String> {
         let text = std::fs::read_to_string(self.path("log").join(member)).unwrap_or_default();
         text.lines().map(|l| l.trim().to_owned()).collect()
     }
@@ -88,7 +90,7 @@ esac
     /// Waits until the hook script sleeps, and returns its process.
     async fn sleeper(&self) -> Proc {
         let file = self.path("log").join("sleeper");
-        let sleeper = until_seen("the hook sleeps", HEAL, || {
+        let sleeper = poll_until("the hook sleeps", HEAL_TIMEOUT, || {
             let text = std::fs::read_to_string(&file).ok()?;
             Proc::find(text.trim().parse().ok()?)
         });
@@ -97,25 +99,25 @@ esac
         sleeper
     }
 
-    async fn until_told(&self, node: &Node, wanted: &str) {
+    async fn wait_for_invocation(&self, node: &Node, wanted: &str) {
         let what = format!(
             "{} is told {wanted:?}, and not only {:?}",
             node.member,
-            self.told(&node.member)
+            self.invocations(&node.member)
         );
-        let is_it = || self.told(&node.member).iter().any(|l| l == wanted).then_some(());
-        until_seen(&what, HEAL, is_it).await;
+        let is_it = || self.invocations(&node.member).iter().any(|l| l == wanted).then_some(());
+        poll_until(&what, HEAL_TIMEOUT, is_it).await;
     }
 }
 
 /// A running `hactl events --follow`, killed on drop.
-struct Follower {
+struct EventFollower {
     child: Child,
     out: PathBuf,
 }
 
-impl Follower {
-    fn start(cluster: &Cluster, dir: &Path) -> Follower {
+impl EventFollower {
+    fn start(cluster: &Cluster, dir: &Path) -> EventFollower {
         let endpoints: Vec<String> = cluster.nodes.iter().map(Node::api).collect();
         let (out, err) = (dir.join("events"), dir.join("events.err"));
         let child = Command::new(hactl_bin())
@@ -127,7 +129,7 @@ impl Follower {
             .stderr(File::create(&err).expect("a file"))
             .spawn()
             .expect("hactl");
-        Follower { child, out }
+        EventFollower { child, out }
     }
 
     /// Returns the events printed so far, one JSON object per line.
@@ -138,7 +140,7 @@ impl Follower {
     }
 }
 
-impl Drop for Follower {
+impl Drop for EventFollower {
     fn drop(&mut self) {
         drop(self.child.kill());
         drop(self.child.wait());
@@ -154,48 +156,50 @@ async fn notices(cluster: &Cluster, code: &str) -> Vec<(String, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn programs_of_the_operator_and_what_an_operator_sees() {
-    let hooks = Hooks::new();
+async fn hooks_run_and_events_and_doctor_report_them() {
+    let hooks = TestHooks::new();
     let options = hooks.options();
     let cluster = Cluster::start("programs_of_the_operator", &options).await;
     let cluster = &cluster;
-    let before = cluster.healed().await;
+    let before = cluster.wait_healthy().await;
     let first = cluster.primary().await;
 
     eprintln!("-- after the bootstrap, once, with a connection that works");
-    until("the hook's table is there", HEAL, || async {
+    until("the hook's table is there", HEAL_TIMEOUT, || async {
         let conn = cluster.superuser(first.index).await;
         let by = conn.rows("SELECT by FROM hooked").await.ok()?;
         (format!("{by:?}").contains(&first.member)).then_some(())
     })
     .await;
     let bootstraps =
-        |m: &Node| hooks.told(&m.member).iter().filter(|l| l.starts_with("after_b")).count();
+        |m: &Node| hooks.invocations(&m.member).iter().filter(|l| l.starts_with("after_b")).count();
     let runs: usize = cluster.nodes.iter().map(bootstraps).sum();
     assert_eq!(runs, 1);
-    hooks.until_told(first, &format!("on_role_change primary {}", before.epoch())).await;
+    hooks.wait_for_invocation(first, &format!("on_role_change primary {}", before.epoch())).await;
     for standby in cluster.standbys().await {
-        hooks.until_told(standby, &format!("on_role_change standby {}", before.epoch())).await;
+        hooks
+            .wait_for_invocation(standby, &format!("on_role_change standby {}", before.epoch()))
+            .await;
     }
 
     eprintln!("-- the doctor has nothing to say");
-    until("all is well", HEAL, || async {
-        let answer = cluster.hactl(&["doctor"]).await;
-        eprintln!("{}", answer.stdout);
-        (answer.code == 0 && answer.stdout.contains("all is well")).then_some(())
+    until("all is well", HEAL_TIMEOUT, || async {
+        let output = cluster.hactl(&["doctor"]).await;
+        eprintln!("{}", output.stdout);
+        (output.code == 0 && output.stdout.contains("all is well")).then_some(())
     })
     .await;
-    let follower = Follower::start(cluster, hooks.dir.path());
+    let follower = EventFollower::start(cluster, hooks.dir.path());
 
     eprintln!("-- a switchover: both are told, and the history says who asked for each step");
     let second = cluster.standbys().await[0];
-    let answer = cluster.switchover(&second.member).await;
-    assert_eq!(answer.code, 0, "{answer:?}");
-    let epoch = cluster.healed().await.epoch();
-    hooks.until_told(second, &format!("before_promotion {epoch}")).await;
-    hooks.until_told(second, &format!("on_role_change primary {epoch}")).await;
-    hooks.until_told(first, &format!("on_role_change stopped {}", before.epoch())).await;
-    hooks.until_told(first, &format!("on_role_change standby {epoch}")).await;
+    let output = cluster.switchover(&second.member).await;
+    assert_eq!(output.code, 0, "{output:?}");
+    let epoch = cluster.wait_healthy().await.epoch();
+    hooks.wait_for_invocation(second, &format!("before_promotion {epoch}")).await;
+    hooks.wait_for_invocation(second, &format!("on_role_change primary {epoch}")).await;
+    hooks.wait_for_invocation(first, &format!("on_role_change stopped {}", before.epoch())).await;
+    hooks.wait_for_invocation(first, &format!("on_role_change standby {epoch}")).await;
     let steps = cluster.hactl(&["events", CLUSTER, "--kind", "granted", "-o", "json"]).await;
     let steps = steps.json().expect("JSON");
     let granted = steps["events"].as_array().and_then(|e| e.last()).expect("a grant").clone();
@@ -205,68 +209,68 @@ async fn programs_of_the_operator_and_what_an_operator_sees() {
     eprintln!("-- a required hook that fails lets another member be promoted");
     let third = cluster.standbys().await.into_iter().find(|n| n.member != first.member);
     let third = third.expect("a third member");
-    hooks.wish(&format!("refuse.{}", third.member));
-    let answer = cluster.switchover(&third.member).await;
-    assert_ne!(answer.code, 0, "{answer:?}");
-    let after = cluster.new_epoch(epoch).await;
+    hooks.set_flag(&format!("refuse.{}", third.member));
+    let output = cluster.switchover(&third.member).await;
+    assert_ne!(output.code, 0, "{output:?}");
+    let after = cluster.wait_for_new_epoch(epoch).await;
     assert_ne!(after.primary().as_deref(), Some(third.member.as_str()));
-    until("the failure of the hook is an event", HEAL, || async {
+    until("the failure of the hook is an event", HEAL_TIMEOUT, || async {
         let failed = notices(cluster, "hook-failed").await;
         failed.iter().any(|(m, t)| *m == third.member && t.contains("exit status: 3")).then_some(())
     })
     .await;
-    hooks.forget(&format!("refuse.{}", third.member));
-    cluster.healed().await;
+    hooks.clear_flag(&format!("refuse.{}", third.member));
+    cluster.wait_healthy().await;
 
     eprintln!("-- a hook that never ends does not hold up a fence");
-    hooks.wish("sleep");
-    let answer = cluster.switchover(&third.member).await;
-    assert_eq!(answer.code, 0, "{answer:?}");
-    let epoch = cluster.healed().await.epoch();
+    hooks.set_flag("sleep");
+    let output = cluster.switchover(&third.member).await;
+    assert_eq!(output.code, 0, "{output:?}");
+    let epoch = cluster.wait_healthy().await.epoch();
     let sleeper = hooks.sleeper().await;
-    let end = third.tree().watch_end();
+    let end = third.tree().watch_exit();
     for node in cluster.nodes.iter().filter(|n| n.index != third.index) {
         node.kill_daemon().await;
     }
-    end.at().await;
+    end.exit_time().await;
     assert!(sleeper.is_alive(), "the fence did not wait for it");
-    until("the doctor says that there is no leader", HEAL, || async {
-        let answer = cluster.hactl(&["doctor", "--timeout", "3s", "-o", "json"]).await;
-        let checks = answer.json()?["findings"][0]["check"].clone();
-        (answer.code == 2 && checks == "control-plane.leader").then_some(())
+    until("the doctor says that there is no leader", HEAL_TIMEOUT, || async {
+        let output = cluster.hactl(&["doctor", "--timeout", "3s", "-o", "json"]).await;
+        let checks = output.json()?["findings"][0]["check"].clone();
+        (output.code == 2 && checks == "control-plane.leader").then_some(())
     })
     .await;
-    until_seen("its time is over", HEAL, || (!sleeper.is_alive()).then_some(())).await;
-    hooks.forget("sleep");
-    hooks.until_told(third, &format!("on_role_change fenced {epoch}")).await;
+    poll_until("its time is over", HEAL_TIMEOUT, || (!sleeper.is_alive()).then_some(())).await;
+    hooks.clear_flag("sleep");
+    hooks.wait_for_invocation(third, &format!("on_role_change fenced {epoch}")).await;
     for node in cluster.nodes.iter().filter(|n| n.index != third.index) {
         node.start();
     }
-    cluster.healed().await;
-    until("its failure is an event", HEAL, || async {
+    cluster.wait_healthy().await;
+    until("its failure is an event", HEAL_TIMEOUT, || async {
         let failed = notices(cluster, "hook-failed").await;
         failed.iter().any(|(m, t)| *m == third.member && t.contains("did not end")).then_some(())
     })
     .await;
 
     eprintln!("-- a hook that never ends does not hold up the end of the daemon, and ends with it");
-    hooks.wish("sleep");
+    hooks.set_flag("sleep");
     let last = cluster.standbys().await[0];
-    let answer = cluster.switchover(&last.member).await;
-    assert_eq!(answer.code, 0, "{answer:?}");
+    let output = cluster.switchover(&last.member).await;
+    assert_eq!(output.code, 0, "{output:?}");
     let sleeper = hooks.sleeper().await;
     last.daemon().signal(libc::SIGTERM);
     // Shorter than the hook's timeout.
-    let status = last.wait_end(Duration::from_secs(20)).await;
+    let status = last.wait_for_exit(Duration::from_secs(20)).await;
     assert!(status.success(), "{status:?}");
-    until_seen("it has ended", HEAL, || (!sleeper.is_alive()).then_some(())).await;
-    hooks.forget("sleep");
+    poll_until("it has ended", HEAL_TIMEOUT, || (!sleeper.is_alive()).then_some(())).await;
+    hooks.clear_flag("sleep");
     last.start();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
 
     eprintln!("-- events were followed over all of that, none twice and none left out");
     let newest = cluster.history().await.last().expect("an event")["id"].as_u64();
-    until_seen("the newest event is seen", HEAL, || {
+    poll_until("the newest event is seen", HEAL_TIMEOUT, || {
         let ids = follower.events().iter().map(|e| e["id"].as_u64()).max().flatten();
         (ids >= newest).then_some(())
     })

@@ -8,7 +8,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use quorate_harness::{API_PORT, Cluster, HEAL, Loopback, Node, Options, hanode_bin, put, until};
+use quorate_harness::{
+    API_PORT, Cluster, HEAL_TIMEOUT, Loopback, Node, Options, hanode_bin, until, write_file,
+};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -16,16 +18,18 @@ use tokio::net::TcpStream;
 const PORT: u16 = 8008;
 
 /// A child process that is killed on drop.
-struct Tool(Child);
+struct ChildProcess(Child);
 
-impl Tool {
-    fn start(mut command: Command) -> Tool {
+impl ChildProcess {
+    fn start(mut command: Command) -> ChildProcess {
         let child = command.stdin(Stdio::null()).spawn();
-        Tool(child.unwrap_or_else(|e| panic!("{command:?}: {e}; run scripts/setup.sh test")))
+        ChildProcess(
+            child.unwrap_or_else(|e| panic!("{command:?}: {e}; run scripts/setup.sh test")),
+        )
     }
 }
 
-impl Drop for Tool {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -49,32 +53,37 @@ fn example(kind: &str) -> String {
 
 /// Sends a GET request and returns the status code and body.
 async fn get(host: &str, port: u16, path: &str) -> Option<(u16, String)> {
-    ask(host, port, path, Duration::from_secs(5)).await
+    get_with_timeout(host, port, path, Duration::from_secs(5)).await
 }
 
-async fn ask(host: &str, port: u16, path: &str, patience: Duration) -> Option<(u16, String)> {
-    let talk = async {
+async fn get_with_timeout(
+    host: &str,
+    port: u16,
+    path: &str,
+    timeout: Duration,
+) -> Option<(u16, String)> {
+    let exchange = async {
         let mut stream = TcpStream::connect((host, port)).await.ok()?;
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.ok()?;
-        let (head, body) = answer.split_once("\r\n\r\n")?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.ok()?;
+        let (head, body) = response.split_once("\r\n\r\n")?;
         Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
     };
-    tokio::time::timeout(patience, talk).await.ok()?
+    tokio::time::timeout(timeout, exchange).await.ok()?
 }
 
 async fn status(node: &Node, path: &str) -> u16 {
     get(&node.host, PORT, path).await.unwrap_or_else(|| panic!("{} is silent", node.name)).0
 }
 
-async fn document(node: &Node, path: &str) -> Value {
+async fn get_json(node: &Node, path: &str) -> Value {
     let (_, body) = get(&node.host, PORT, path).await.expect("an answer");
     serde_json::from_str(&body).unwrap_or_else(|e| panic!("{path}: {e}: {body}"))
 }
 
 /// Runs `check_patroni` against these nodes. Returns whether it succeeded, and its output.
-async fn check(nodes: &[&Node], arguments: &str) -> (bool, String) {
+async fn check_patroni(nodes: &[&Node], arguments: &str) -> (bool, String) {
     let nodes: Vec<_> = nodes.iter().map(|node| format!("http://{}:{PORT}", node.host)).collect();
     let mut all = vec!["-m", "check_patroni"];
     all.extend(nodes.iter().flat_map(|node| ["-e", node]));
@@ -92,7 +101,7 @@ async fn python(arguments: &[&str]) -> (bool, String) {
 }
 
 /// Starts HAProxy with the configuration from the manual, listening on these addresses.
-fn haproxy(cluster: &Cluster, primary: &str, standbys: &str) -> Tool {
+fn haproxy(cluster: &Cluster, primary: &str, standbys: &str) -> ChildProcess {
     let sql = cluster.nodes[0].sql().port;
     let mut text = example("haproxy");
     text = text.replace("*:5000", &format!("{primary}:{sql}"));
@@ -104,33 +113,33 @@ fn haproxy(cluster: &Cluster, primary: &str, standbys: &str) -> Tool {
     std::fs::write(&file, text).expect("haproxy.cfg");
     let mut command = Command::new("haproxy");
     command.args(["-db", "-q", "-f"]).arg(file);
-    Tool::start(command)
+    ChildProcess::start(command)
 }
 
 /// Returns a command for a Prometheus binary.
-fn of_prometheus(program: &str) -> Command {
+fn prometheus_command(program: &str) -> Command {
     let found = Command::new(root().join("scripts/prometheus.sh")).output().expect("prometheus.sh");
-    let place = String::from_utf8(found.stdout).expect("a path");
-    Command::new(Path::new(place.trim()).join(program))
+    let dir = String::from_utf8(found.stdout).expect("a path");
+    Command::new(Path::new(dir.trim()).join(program))
 }
 
 /// Lints our metric names with `promtool`. The Patroni-compatible names are excluded.
-fn problems(metrics: &str) -> String {
+fn lint_metrics(metrics: &str) -> String {
     let own = metrics.lines().filter(|line| line.contains("quorate_"));
     let own: String = own.map(|line| format!("{line}\n")).collect();
-    let mut command = of_prometheus("promtool");
+    let mut command = prometheus_command("promtool");
     command.args(["check", "metrics"]).stdin(Stdio::piped());
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut lint = command.spawn().expect("promtool");
     let mut input = lint.stdin.take().expect("its input");
     input.write_all(own.as_bytes()).expect("it reads");
     drop(input);
-    let said = lint.wait_with_output().expect("an answer");
-    String::from_utf8_lossy(&[said.stdout, said.stderr].concat()).into_owned()
+    let output = lint.wait_with_output().expect("an answer");
+    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
 /// Starts Prometheus with the configuration and rules from the manual, changed to fire immediately.
-fn prometheus(cluster: &Cluster, address: &str) -> Tool {
+fn prometheus(cluster: &Cluster, address: &str) -> ChildProcess {
     let rules = read("packaging/prometheus/quorate.rules.yml");
     let at_once = |line: &str| match line.trim_start().starts_with("for: ") {
         true => format!("{}\n", line.replace(line.trim_start(), "for: 0s")),
@@ -148,21 +157,21 @@ fn prometheus(cluster: &Cluster, address: &str) -> Tool {
     }
     let times = "global:\n  scrape_interval: 1s\n  scrape_timeout: 1s\n  evaluation_interval: 1s\n";
     std::fs::write(dir.join("prometheus.yml"), format!("{times}{text}")).unwrap();
-    let mut command = of_prometheus("prometheus");
+    let mut command = prometheus_command("prometheus");
     command.arg(format!("--config.file={}", dir.join("prometheus.yml").display()));
     command.arg(format!("--storage.tsdb.path={}", dir.join("data").display()));
     command.args([&format!("--web.listen-address={address}:9090"), "--log.level=error"]);
-    Tool::start(command)
+    ChildProcess::start(command)
 }
 
 /// Checks whether the alert for a lost standby is firing.
-async fn misses_a_standby(address: &str) -> Option<bool> {
+async fn standby_lost_alert_fires(address: &str) -> Option<bool> {
     let (_, body) = get(address, 9090, "/api/v1/alerts").await?;
-    let answer: Value = serde_json::from_str(&body).ok()?;
+    let response: Value = serde_json::from_str(&body).ok()?;
     let fires = |alert: &Value| {
         alert["state"] == "firing" && alert["labels"]["alertname"] == "QuorateStandbyLost"
     };
-    Some(answer["data"]["alerts"].as_array()?.iter().any(fires))
+    Some(response["data"]["alerts"].as_array()?.iter().any(fires))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -175,15 +184,15 @@ async fn tools_made_for_patroni_follow_the_primary() {
     let _haproxy = haproxy(&cluster, &rw, &ro);
     let _prometheus = prometheus(&cluster, &rw);
     // Health checks and metrics change for a moment while Raft leadership moves.
-    cluster.settled_leader().await;
-    cluster.healed().await;
+    cluster.stable_leader().await;
+    cluster.wait_healthy().await;
     let first = cluster.primary().await;
 
     eprintln!("-- paths and documents");
     for node in &cluster.nodes {
-        let leads = node.name == first.name;
-        let (primary, standby) = if leads { (200, 503) } else { (503, 200) };
-        until("the node knows what it is", HEAL, || async {
+        let is_primary = node.name == first.name;
+        let (primary, standby) = if is_primary { (200, 503) } else { (503, 200) };
+        until("the node knows what it is", HEAL_TIMEOUT, || async {
             let codes = [status(node, "/").await, status(node, "/quorum").await];
             (codes == [primary, standby]).then_some(())
         })
@@ -191,12 +200,12 @@ async fn tools_made_for_patroni_follow_the_primary() {
         assert_eq!(status(node, "/replica?lag=1GB").await, standby, "{}", node.name);
         assert_eq!(status(node, "/read-only").await, 200, "{}", node.name);
         assert_eq!(status(node, "/liveness").await, 200, "{}", node.name);
-        let said = document(node, "/patroni").await;
-        assert_eq!(said["role"], if leads { "primary" } else { "replica" }, "{said}");
-        assert!(said["server_version"].as_u64() > Some(130_000), "{said}");
+        let json = get_json(node, "/patroni").await;
+        assert_eq!(json["role"], if is_primary { "primary" } else { "replica" }, "{json}");
+        assert!(json["server_version"].as_u64() > Some(130_000), "{json}");
         assert!(
-            said["postmaster_start_time"].as_str().is_some_and(|t| t.starts_with("20")),
-            "{said}"
+            json["postmaster_start_time"].as_str().is_some_and(|t| t.starts_with("20")),
+            "{json}"
         );
     }
     let secure = format!(
@@ -204,14 +213,14 @@ async fn tools_made_for_patroni_follow_the_primary() {
         first.host
     );
     assert!(python(&["-W", "ignore", "-c", &secure]).await.1.starts_with("200"), "by TLS");
-    let history = document(first, "/history").await;
+    let history = get_json(first, "/history").await;
     assert_eq!(history[0][4], first.member.as_str(), "{history}");
 
     eprintln!("-- metrics");
     for node in &cluster.nodes {
         let (_, metrics) = get(&node.host, PORT, "/metrics").await.expect("metrics");
         assert!(metrics.contains("\nquorate_raft_has_leader 1\n"), "{metrics}");
-        assert_eq!(problems(&metrics), "");
+        assert_eq!(lint_metrics(&metrics), "");
     }
     let (_, metrics) =
         get(&cluster.raft_leader().await.host, PORT, "/metrics").await.expect("them");
@@ -229,38 +238,39 @@ async fn tools_made_for_patroni_follow_the_primary() {
         (&[first], "node_is_primary"),
         (&[first], "node_is_alive"),
     ] {
-        until(&format!("check_patroni {arguments} finds all well"), HEAL, || async {
-            let (well, text) = check(nodes, arguments).await;
+        until(&format!("check_patroni {arguments} finds all well"), HEAL_TIMEOUT, || async {
+            let (ok, text) = check_patroni(nodes, arguments).await;
             eprintln!("{}", text.trim());
-            well.then_some(())
+            ok.then_some(())
         })
         .await;
     }
 
     eprintln!("-- HAProxy follows a switchover");
-    until("HAProxy leads to the primary", HEAL, || async {
+    until("HAProxy leads to the primary", HEAL_TIMEOUT, || async {
         (cluster.writes_at(&rw).await? == first.member).then_some(())
     })
     .await;
     let next = cluster.standbys().await[0].member.clone();
     assert_eq!(cluster.switchover(&next).await.code, 0);
-    until("HAProxy leads to the next primary", HEAL, || async {
+    until("HAProxy leads to the next primary", HEAL_TIMEOUT, || async {
         (cluster.writes_at(&rw).await? == next).then_some(())
     })
     .await;
-    until("HAProxy leads readers to a standby", HEAL, || async {
+    until("HAProxy leads readers to a standby", HEAL_TIMEOUT, || async {
         (cluster.reads_at(&ro).await? != next).then_some(())
     })
     .await;
 
     eprintln!("-- Prometheus fires the alert of a lost standby");
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     let address = rw.as_str();
-    let misses =
-        |wanted| async move { misses_a_standby(address).await.filter(|misses| *misses == wanted) };
-    until("no standby is missed", HEAL, || misses(false)).await;
+    let misses = |wanted| async move {
+        standby_lost_alert_fires(address).await.filter(|misses| *misses == wanted)
+    };
+    until("no standby is missed", HEAL_TIMEOUT, || misses(false)).await;
     cluster.standbys().await[0].kill_everything().await;
-    until("the alert fires", HEAL, || misses(true)).await;
+    until("the alert fires", HEAL_TIMEOUT, || misses(true)).await;
 }
 
 #[test]
@@ -272,15 +282,15 @@ fn each_alert_fires_where_it_should_and_none_for_a_healthy_cluster() {
     ] {
         std::fs::write(dir.path().join(to), read(from)).expect("a copy");
     }
-    let mut command = of_prometheus("promtool");
-    let said = command.args(["test", "rules", "alerts.yml"]).current_dir(dir.path()).output();
-    let said = said.expect("promtool");
-    let text = String::from_utf8_lossy(&[said.stdout, said.stderr].concat()).into_owned();
-    assert!(said.status.success(), "{text}");
+    let mut command = prometheus_command("promtool");
+    let output = command.args(["test", "rules", "alerts.yml"]).current_dir(dir.path()).output();
+    let output = output.expect("promtool");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{text}");
 }
 
 /// Receives the name and descriptor that the daemon stores with the service manager.
-fn kept(manager: &UnixDatagram) -> (String, OwnedFd) {
+fn receive_stored_fd(manager: &UnixDatagram) -> (String, OwnedFd) {
     use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
     loop {
         let mut text = [0; 512];
@@ -303,7 +313,7 @@ fn kept(manager: &UnixDatagram) -> (String, OwnedFd) {
 }
 
 /// Starts the daemon as a service manager would, passing the stored descriptor.
-fn start_managed(dir: &Path, kept: Option<&(String, OwnedFd)>) -> Tool {
+fn start_managed(dir: &Path, stored: Option<&(String, OwnedFd)>) -> ChildProcess {
     use std::os::unix::process::CommandExt;
     // Use a shell, because the PID is known only after the process exists.
     let script = "LISTEN_PID=$$ exec \"$0\" run --config \"$1\"";
@@ -312,7 +322,7 @@ fn start_managed(dir: &Path, kept: Option<&(String, OwnedFd)>) -> Tool {
     command.env("NOTIFY_SOCKET", dir.join("notify"));
     let log = std::fs::File::options().create(true).append(true).open(dir.join("log")).unwrap();
     command.stderr(log.try_clone().unwrap()).stdout(log);
-    if let Some((name, port)) = kept {
+    if let Some((name, port)) = stored {
         command.env("LISTEN_FDS", "1").env("LISTEN_FDNAMES", name);
         let port = port.as_raw_fd();
         // SAFETY: dup2 is async-signal-safe, and the descriptor is open in the child.
@@ -323,25 +333,25 @@ fn start_managed(dir: &Path, kept: Option<&(String, OwnedFd)>) -> Tool {
             })
         };
     }
-    Tool::start(command)
+    ChildProcess::start(command)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_port_is_waited_for_and_then_kept_while_the_daemon_is_restarted() {
+async fn port_is_bound_when_free_and_survives_a_daemon_restart() {
     let dir = tempfile::tempdir().expect("a directory");
     let dir = dir.path();
     let network = Loopback::take();
     let host = network.host(1);
-    put(&dir.join("secret"), &"0123456789abcdef".repeat(4), 0o600);
+    write_file(&dir.join("secret"), &"0123456789abcdef".repeat(4), 0o600);
     let text = format!(
         "control_plane = \"test\"\nsecret_file = \"secret\"\n\n[node]\nname = \"n1\"\n\
          roles = [\"controller\"]\nlisten = \"{host}:{API_PORT}\"\ndata_dir = \"n1\"\n\n\
          [raft]\nnode_id = 1\n\n[[controller]]\nid = 1\nname = \"n1\"\n\
          address = \"{host}:{API_PORT}\"\n"
     );
-    put(&dir.join("hanode.toml"), &text, 0o644);
+    write_file(&dir.join("hanode.toml"), &text, 0o644);
     let manager = UnixDatagram::bind(dir.join("notify")).expect("a socket");
-    manager.set_read_timeout(Some(HEAL)).expect("a timeout");
+    manager.set_read_timeout(Some(HEAL_TIMEOUT)).expect("a timeout");
 
     // Another program holds the port. The node starts without it and binds it once it is free.
     let other = std::net::TcpListener::bind((host.as_str(), PORT)).expect("a free port");
@@ -351,16 +361,17 @@ async fn the_port_is_waited_for_and_then_kept_while_the_daemon_is_restarted() {
         let read = manager.recv(&mut text).expect("a message of the daemon");
         assert!(text[..read].starts_with(b"READY=1"), "{}", String::from_utf8_lossy(&text));
         drop(other);
-        kept(&manager)
+        receive_stored_fd(&manager)
     });
     let port = port.await.expect("no panic");
     assert_eq!(get(&host, PORT, "/liveness").await.expect("an answer").0, 200);
     drop(daemon);
     // While no daemon runs, connections are queued rather than refused.
     TcpStream::connect((host.as_str(), PORT)).await.expect("the port is kept");
-    let asked = tokio::spawn(async move { ask(&host, PORT, "/liveness", HEAL).await });
+    let request =
+        tokio::spawn(async move { get_with_timeout(&host, PORT, "/liveness", HEAL_TIMEOUT).await });
     let _daemon = start_managed(dir, Some(&port));
-    let answer = asked.await.expect("no panic");
+    let response = request.await.expect("no panic");
     let log = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
-    assert_eq!(answer.unwrap_or_else(|| panic!("refused:\n{}", log())).0, 200);
+    assert_eq!(response.unwrap_or_else(|| panic!("refused:\n{}", log())).0, 200);
 }

@@ -5,11 +5,12 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use quorate_harness::{
-    APP_USER, Cluster, Conn, HEAL, HangingDisk, Mode, Node, Options, SOON, until, until_seen,
+    APP_USER, Cluster, Conn, HEAL_TIMEOUT, HangingDisk, Mode, Node, Options, STEP_TIMEOUT,
+    poll_until, until,
 };
 
 /// Returns the history entries that contain `what`.
-async fn told(cluster: &Cluster, what: &str) -> Vec<String> {
+async fn history_matching(cluster: &Cluster, what: &str) -> Vec<String> {
     let all: Vec<String> = cluster.history().await.iter().map(ToString::to_string).collect();
     all.into_iter().filter(|text| text.contains(what)).collect()
 }
@@ -23,27 +24,31 @@ async fn is_raised(cluster: &Cluster, member: &str, code: &str) -> bool {
     alarms.iter().any(|a| a["code"] == code)
 }
 
-async fn raised(cluster: &Cluster, member: &str, code: &str) {
-    until(code, HEAL, || async { is_raised(cluster, member, code).await.then_some(()) }).await;
+async fn wait_for_alarm(cluster: &Cluster, member: &str, code: &str) {
+    until(code, HEAL_TIMEOUT, || async { is_raised(cluster, member, code).await.then_some(()) })
+        .await;
 }
 
-async fn cleared(cluster: &Cluster, member: &str, code: &str) {
+async fn wait_for_alarm_cleared(cluster: &Cluster, member: &str, code: &str) {
     let what = format!("the end of {code}");
-    until(&what, HEAL, || async { (!is_raised(cluster, member, code).await).then_some(()) }).await;
+    until(&what, HEAL_TIMEOUT, || async {
+        (!is_raised(cluster, member, code).await).then_some(())
+    })
+    .await;
 }
 
 /// Freezes the primary's disk, so that it answers queries but commits nothing. The failover
 /// proceeds without a proof of exit, because nothing on that disk can be terminated or recorded.
-async fn freeze_disk(name: &str, data_alone: bool) {
+async fn freeze_disk(name: &str, data_only: bool) {
     let options = Options::default();
     let cluster = Cluster::prepare(name, &options);
     // The first member runs initdb and becomes the first primary.
     let node = &cluster.nodes[0];
-    let at = if data_alone { node.state_dir().join("disk") } else { node.state_dir() };
+    let at = if data_only { node.state_dir().join("disk") } else { node.state_dir() };
     let Some(disk) = HangingDisk::mount(&cluster.dir().join("disk.image"), &at) else {
         quorate_testkit::skip!("cannot mount a file system");
     };
-    if data_alone {
+    if data_only {
         let config = std::fs::read_to_string(node.config()).expect("a configuration");
         let moved = config.replace("/main\"", "/disk/main\"");
         assert_ne!(config, moved);
@@ -53,8 +58,8 @@ async fn freeze_disk(name: &str, data_alone: bool) {
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
     writers.extend(cluster.probes());
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
     assert_eq!(before.primary().as_ref(), Some(&node.member));
     let old = cluster.superuser(node.index).await;
 
@@ -63,107 +68,107 @@ async fn freeze_disk(name: &str, data_alone: bool) {
     assert_eq!(old.must("SELECT 1").await, "1", "an open connection is answered");
     let new = cluster.superuser(node.index).await;
     assert_eq!(new.must("SELECT 1").await, "1", "and so is a new one");
-    assert_eq!(cluster.leaders_status().await.epoch(), before.epoch(), "that was in time");
+    assert_eq!(cluster.leader_status().await.epoch(), before.epoch(), "that was in time");
 
-    let after = cluster.new_epoch(before.epoch()).await;
+    let after = cluster.wait_for_new_epoch(before.epoch()).await;
     assert_ne!(after.primary(), before.primary(), "another takes over");
-    cluster.rows_flow(20).await;
+    cluster.wait_for_rows(20).await;
     let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
     eprintln!("{name}: from the freeze to the first row: {:?}", taken_at - frozen_at);
     // If that node was the Raft leader, these events could not be recorded earlier.
     for what in ["given-up", "local-write"] {
-        until(what, HEAL, || async { told(&cluster, what).await.pop() }).await;
+        until(what, HEAL_TIMEOUT, || async { history_matching(&cluster, what).await.pop() }).await;
     }
 
     disk.thaw();
-    until_seen("PostgreSQL runs there again", HEAL, || {
+    poll_until("PostgreSQL runs there again", HEAL_TIMEOUT, || {
         // A daemon whose own store hung has exited. Restart it as a supervisor would.
-        if node.ended().is_some() {
+        if node.exit_status().is_some() {
             node.start();
         }
         node.find_tree()
     })
     .await;
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_disk_of_the_data_stands_still() {
+async fn frozen_data_disk_causes_failover() {
     freeze_disk("the_disk_of_the_data_stands_still", true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_disk_of_the_node_stands_still() {
+async fn frozen_node_disk_causes_failover() {
     freeze_disk("the_disk_of_the_node_stands_still", false).await;
 }
 
 /// Problems of a server that still serves its clients are reported, but cause no failover.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_hang() {
+async fn stalled_checkpointer_and_exhausted_connections_cause_no_failover() {
     let cluster = Cluster::start("what_is_no_hang", &Options::default()).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Held)];
-    cluster.rows_flow(15).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(15).await;
+    let before = cluster.wait_healthy().await;
     let node = cluster.primary().await;
     let conn = cluster.superuser(node.index).await;
 
     eprintln!("-- the checkpointer stands still");
     let sql = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'";
     let inner = conn.must(sql).await.parse().expect("a number");
-    let checkpointer = node.tree().inner(inner).expect("a process");
+    let checkpointer = node.tree().find_by_inner_pid(inner).expect("a process");
     checkpointer.freeze().await;
-    raised(&cluster, &node.member, "checkpointer").await;
+    wait_for_alarm(&cluster, &node.member, "checkpointer").await;
     // A switchover needs a clean shutdown and therefore a checkpoint. Nothing is stopped without
     // one.
-    let begun = Instant::now();
+    let started = Instant::now();
     let to = cluster.standbys().await[0].member.as_str();
-    let answer = cluster.hactl(&["switchover", "--to", to, "--yes"]).await;
-    eprintln!("a switchover took {:?}: {answer:?}", begun.elapsed());
-    assert_ne!(answer.code, 0, "it is refused, in time");
-    cluster.rows_flow(15).await;
+    let output = cluster.hactl(&["switchover", "--to", to, "--yes"]).await;
+    eprintln!("a switchover took {:?}: {output:?}", started.elapsed());
+    assert_ne!(output.code, 0, "it is refused, in time");
+    cluster.wait_for_rows(15).await;
     checkpointer.thaw();
-    cleared(&cluster, &node.member, "checkpointer").await;
-    assert_ne!(told(&cluster, "checkpointer").await, Vec::<String>::new());
-    let during = cluster.healed().await;
+    wait_for_alarm_cleared(&cluster, &node.member, "checkpointer").await;
+    assert_ne!(history_matching(&cluster, "checkpointer").await, Vec::<String>::new());
+    let during = cluster.wait_healthy().await;
     assert_eq!(during.epoch(), before.epoch(), "commits work: nobody fails over");
 
     eprintln!("-- clients take all connections");
     let held = take_all_connections(node).await;
-    raised(&cluster, &node.member, "connections-exhausted").await;
-    cluster.rows_flow(10).await;
+    wait_for_alarm(&cluster, &node.member, "connections-exhausted").await;
+    cluster.wait_for_rows(10).await;
     drop(held);
-    cleared(&cluster, &node.member, "connections-exhausted").await;
-    let after = cluster.healed().await;
+    wait_for_alarm_cleared(&cluster, &node.member, "connections-exhausted").await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "nobody fails over");
-    assert_eq!(told(&cluster, "given-up").await, Vec::<String>::new());
-    cluster.judge(writers, since).await;
+    assert_eq!(history_matching(&cluster, "given-up").await, Vec::<String>::new());
+    cluster.verify_rows(writers, since).await;
 }
 
 async fn take_all_connections(node: &Node) -> Vec<Conn> {
     let mut held = Vec::new();
     let config = quorate_harness::application(&[node.sql()], false);
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         match Conn::open(&config).await {
             Ok(conn) => held.push(conn),
             Err(_) if held.len() > 20 => return held,
-            Err(e) => assert!(begun.elapsed() < SOON, "{e}"),
+            Err(e) => assert!(started.elapsed() < STEP_TIMEOUT, "{e}"),
         }
     }
 }
 
 /// A CPU quota for a process tree.
-struct Limit(PathBuf);
+struct CpuQuota(PathBuf);
 
-impl Limit {
+impl CpuQuota {
     /// Limits these processes and their children to a tenth of one CPU. Returns `None` if that is
     /// not permitted.
-    fn put_on(pids: &[i32]) -> Option<Limit> {
+    fn apply(pids: &[i32]) -> Option<CpuQuota> {
         let at =
             Path::new("/sys/fs/cgroup/cpu").join(format!("quorate-test-{}", std::process::id()));
         std::fs::create_dir(&at).ok()?;
-        let limit = Limit(at);
+        let limit = CpuQuota(at);
         std::fs::write(limit.0.join("cpu.cfs_quota_us"), "10000").ok()?;
         for pid in pids {
             // Ignore processes that have exited meanwhile.
@@ -177,7 +182,7 @@ impl Limit {
     }
 }
 
-impl Drop for Limit {
+impl Drop for CpuQuota {
     fn drop(&mut self) {
         let pids = std::fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
         let root = self.0.parent().expect("a parent").join("cgroup.procs");
@@ -189,9 +194,9 @@ impl Drop for Limit {
 }
 
 /// A child process that is killed on drop.
-struct Program(Child);
+struct ChildProcess(Child);
 
-impl Drop for Program {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -200,15 +205,15 @@ impl Drop for Program {
 
 /// Many clients load a server that gets almost no CPU. It responds late, but is not failed over.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_busy_server_is_left_alone() {
+async fn busy_server_is_not_failed_over() {
     let cluster = Cluster::start("a_busy_server_is_left_alone", &Options::default()).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Held)];
-    cluster.rows_flow(10).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(10).await;
+    let before = cluster.wait_healthy().await;
     let node = cluster.primary().await;
     let pids: Vec<i32> = node.tree().processes().iter().map(|p| p.pid()).collect();
-    let Some(limit) = Limit::put_on(&pids) else {
+    let Some(limit) = CpuQuota::apply(&pids) else {
         quorate_testkit::skip!("cannot set a CPU quota (cgroup v1)");
     };
     let script = cluster.dir().join("busy.sql");
@@ -219,11 +224,11 @@ async fn a_busy_server_is_left_alone() {
     pgbench.arg(&script).args(["-p", &node.sql().port.to_string(), "postgres"]);
     pgbench.env("PGPASSWORD", quorate_harness::APP_PASSWORD);
     pgbench.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let pgbench = Program(pgbench.spawn().expect("pgbench"));
-    let begun = Instant::now();
+    let pgbench = ChildProcess(pgbench.spawn().expect("pgbench"));
+    let started = Instant::now();
     let mut late = Vec::new();
     // Wait three times as long as a hung PostgreSQL is tolerated. There is no event to wait for.
-    while begun.elapsed() < Duration::from_secs(40) {
+    while started.elapsed() < Duration::from_secs(40) {
         for code in ["held-connection", "new-connection", "local-write"] {
             if !late.contains(&code) && is_raised(&cluster, &node.member, code).await {
                 late.push(code);
@@ -234,8 +239,12 @@ async fn a_busy_server_is_left_alone() {
     eprintln!("late were: {late:?}");
     drop(pgbench);
     limit.lift();
-    let after = cluster.healed().await;
-    assert_eq!(told(&cluster, "given-up").await, Vec::<String>::new(), "busy is not hung");
+    let after = cluster.wait_healthy().await;
+    assert_eq!(
+        history_matching(&cluster, "given-up").await,
+        Vec::<String>::new(),
+        "busy is not hung"
+    );
     assert_eq!(after.epoch(), before.epoch(), "nobody fails over");
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 }

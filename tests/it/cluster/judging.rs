@@ -9,10 +9,10 @@ fn journal(rows: &[(u64, u64, u64, &str)]) -> (Journal, Instant) {
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
     let journal = Journal::default();
-    for (begun, ended, epoch, server) in rows {
+    for (started, ended, epoch, server) in rows {
         let outcome = Outcome::Acknowledged { epoch: *epoch, server: (*server).to_owned() };
         let id = journal.next_id();
-        journal.note(Entry { id, begun: at(*begun), ended: at(*ended), outcome });
+        journal.record(Entry { id, started: at(*started), ended: at(*ended), outcome });
     }
     (journal, start)
 }
@@ -20,14 +20,16 @@ fn journal(rows: &[(u64, u64, u64, &str)]) -> (Journal, Instant) {
 #[test]
 fn a_second_writer_is_found() {
     let fine = [(0, 10, 2, "a"), (10, 20, 2, "a"), (30, 40, 3, "b"), (50, 60, 4, "a")];
-    assert_eq!(journal(&fine).0.second_writer(), None);
+    assert_eq!(journal(&fine).0.find_split_brain(), None);
     // A write in flight when the next epoch started may have been acknowledged before that.
     let late = [(0, 10, 2, "a"), (10, 35, 2, "a"), (20, 30, 3, "b")];
-    assert_eq!(journal(&late).0.second_writer(), None);
+    assert_eq!(journal(&late).0.find_split_brain(), None);
     let two = [(0, 10, 2, "a"), (20, 30, 3, "b"), (31, 40, 2, "a")];
-    assert!(journal(&two).0.second_writer().is_some_and(|why| why.contains("was begun 1 ms")));
+    assert!(
+        journal(&two).0.find_split_brain().is_some_and(|reason| reason.contains("was begun 1 ms"))
+    );
     let shared = [(0, 10, 3, "a"), (20, 30, 3, "b")];
-    assert!(journal(&shared).0.second_writer().is_some_and(|why| why.contains("epoch 3")));
+    assert!(journal(&shared).0.find_split_brain().is_some_and(|reason| reason.contains("epoch 3")));
 }
 
 #[test]

@@ -2,7 +2,9 @@
 
 use std::time::Instant;
 
-use quorate_harness::{Cluster, HEAL, Mode, Options, SOON, restart_timing, until_seen};
+use quorate_harness::{
+    Cluster, HEAL_TIMEOUT, Mode, Options, STEP_TIMEOUT, poll_until, restart_timing,
+};
 
 /// A PostgreSQL crash ends the epoch, and the old primary rejoins automatically.
 #[tokio::test(flavor = "multi_thread")]
@@ -14,8 +16,8 @@ async fn postgresql_is_killed() {
         eprintln!("-- the {scenario} of the primary is killed");
         let since = Instant::now();
         let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
-        cluster.rows_flow(20).await;
-        let before = cluster.healed().await;
+        cluster.wait_for_rows(20).await;
+        let before = cluster.wait_healthy().await;
         let old = cluster.primary().await;
         let tree = old.tree();
         let daemon = old.daemon();
@@ -24,17 +26,17 @@ async fn postgresql_is_killed() {
             "backend" => {
                 let conn = cluster.superuser(old.index).await;
                 let pid = conn.must("SELECT pg_backend_pid()").await.parse().expect("a number");
-                tree.inner(pid).expect("a backend").signal(libc::SIGKILL);
+                tree.find_by_inner_pid(pid).expect("a backend").signal(libc::SIGKILL);
             }
             _ => tree.init.signal(libc::SIGKILL),
         }
-        let after = cluster.new_epoch(before.epoch()).await;
-        tree.gone(SOON).await;
+        let after = cluster.wait_for_new_epoch(before.epoch()).await;
+        tree.wait_for_exit(STEP_TIMEOUT).await;
         // The crashed member is a candidate too, and wins if it is back before the standbys have
         // reported their LSNs.
         failovers += usize::from(after.primary() != before.primary());
-        cluster.rows_flow(20).await;
-        cluster.judge(writers, since).await;
+        cluster.wait_for_rows(20).await;
+        cluster.verify_rows(writers, since).await;
         assert!(daemon.is_alive(), "the daemon outlives its PostgreSQL");
     }
     assert!(failovers > 0, "the cluster always waited for the crashed member");
@@ -50,35 +52,35 @@ async fn the_daemon_is_killed() {
     eprintln!("-- the daemon of the primary is killed and started again");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
     let node = cluster.primary().await;
     let tree = node.tree();
     node.kill_daemon().await;
     node.start();
-    let after = cluster.healed().await;
-    cluster.rows_flow(20).await;
+    let after = cluster.wait_healthy().await;
+    cluster.wait_for_rows(20).await;
     assert_eq!(after.epoch(), before.epoch(), "the same epoch goes on");
     assert_eq!(node.tree().init, tree.init, "the same PostgreSQL goes on");
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 
     eprintln!("-- the daemon of the primary is killed and stays away");
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
     let busy = tree.processes().len();
     assert!(busy > 5, "a whole tree is fenced: {busy} processes");
-    let end = tree.watch_end();
+    let end = tree.watch_exit();
     node.kill_daemon().await;
-    cluster.new_epoch(before.epoch()).await;
-    cluster.rows_flow(20).await;
-    let gone_at = end.at().await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
+    cluster.wait_for_rows(20).await;
+    let gone_at = end.exit_time().await;
     let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
     assert!(gone_at < taken_at, "the old tree ran when the new primary acknowledged a row");
     node.start();
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 }
 
 /// Kills the guard, with and without the daemon. No PostgreSQL process is left behind.
@@ -90,40 +92,40 @@ async fn the_guard_is_killed() {
         let since = Instant::now();
         let mut writers = vec![cluster.writer(Mode::Fresh)];
         writers.extend(cluster.probes());
-        cluster.rows_flow(20).await;
-        let before = cluster.healed().await;
+        cluster.wait_for_rows(20).await;
+        let before = cluster.wait_healthy().await;
         let node = cluster.primary().await;
         let tree = node.tree();
         if with_daemon {
             node.daemon().signal(libc::SIGKILL);
         }
         tree.guard.signal(libc::SIGKILL);
-        tree.gone(SOON).await;
+        tree.wait_for_exit(STEP_TIMEOUT).await;
         if with_daemon {
-            node.wait_end(SOON).await;
+            node.wait_for_exit(STEP_TIMEOUT).await;
         }
-        cluster.new_epoch(before.epoch()).await;
-        cluster.rows_flow(20).await;
+        cluster.wait_for_new_epoch(before.epoch()).await;
+        cluster.wait_for_rows(20).await;
         if with_daemon {
             node.start();
         }
-        cluster.judge(writers, since).await;
+        cluster.verify_rows(writers, since).await;
     }
 
     eprintln!("-- the guard of a standby is killed");
     let since = Instant::now();
     let writer = cluster.writer(Mode::Held);
-    cluster.rows_flow(10).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(10).await;
+    let before = cluster.wait_healthy().await;
     let node = cluster.standbys().await[0];
     let tree = node.tree();
     tree.guard.kill().await;
-    tree.gone(SOON).await;
-    until_seen("the standby runs again", HEAL, || node.find_tree()).await;
-    cluster.rows_flow(10).await;
-    let after = cluster.healed().await;
+    tree.wait_for_exit(STEP_TIMEOUT).await;
+    poll_until("the standby runs again", HEAL_TIMEOUT, || node.find_tree()).await;
+    cluster.wait_for_rows(10).await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the primary is not disturbed");
-    cluster.judge(vec![writer], since).await;
+    cluster.verify_rows(vec![writer], since).await;
 }
 
 /// Kills whole nodes: the primary's, the Raft leader's, and both.
@@ -135,60 +137,60 @@ async fn a_node_is_lost() {
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
     let node = cluster.primary().await;
     node.kill_everything().await;
-    cluster.new_epoch(before.epoch()).await;
-    cluster.rows_flow(20).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
+    cluster.wait_for_rows(20).await;
     node.start();
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 
     eprintln!("-- the daemon that leads the control plane");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
-    let leader = cluster.settled_leader().await;
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
+    let leader = cluster.stable_leader().await;
     leader.kill_daemon().await;
-    cluster.leaders_status().await;
+    cluster.leader_status().await;
     leader.start();
-    cluster.rows_flow(20).await;
-    let after = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "an election is no outage");
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 
     eprintln!(
         "-- both other nodes: without a majority the primary ends itself, and has a way back"
     );
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
     let tree = cluster.primary().await.tree();
     let others = cluster.standbys().await;
     for node in &others {
         node.kill_everything().await;
     }
-    tree.gone(SOON).await;
+    tree.wait_for_exit(STEP_TIMEOUT).await;
     for node in &others {
         node.start();
     }
-    cluster.new_epoch(before.epoch()).await;
-    cluster.rows_flow(20).await;
-    cluster.judge(writers, since).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
+    cluster.wait_for_rows(20).await;
+    cluster.verify_rows(writers, since).await;
 
     eprintln!("-- the nodes of the primary and of the Raft leader, one after the other");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
-    let (first, second) = (cluster.settled_leader().await, cluster.primary().await);
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
+    let (first, second) = (cluster.stable_leader().await, cluster.primary().await);
     first.kill_everything().await;
     second.kill_everything().await;
     second.start();
     first.start();
-    cluster.new_epoch(before.epoch()).await;
-    cluster.rows_flow(20).await;
-    cluster.judge(writers, since).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
+    cluster.wait_for_rows(20).await;
+    cluster.verify_rows(writers, since).await;
 }

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_harness::{Cluster, HEAL, LongLine, Mode, Options, PrivateNetwork, until};
+use quorate_harness::{Cluster, DelayedLink, HEAL_TIMEOUT, Mode, Options, PrivateNetwork, until};
 
 /// Longer than the lease in these tests, so a primary that cannot renew has stopped by then.
-const LEASE_AND_MORE: Duration = Duration::from_secs(7);
+const LEASE_EXPIRY_WAIT: Duration = Duration::from_secs(7);
 
 fn options() -> Options {
     let timing = vec!["ttl_ms = 6000".to_owned(), "suspect_ms = 5000".to_owned()];
@@ -13,32 +13,33 @@ fn options() -> Options {
 }
 
 #[test]
-fn only_blocked_replication_costs_the_primary() {
+fn only_blocked_replication_causes_a_failover() {
     PrivateNetwork::run(3, |network| async {
         let cluster = Cluster::start_on("slow_and_broken_links", network, &options()).await;
-        let leader = cluster.settled_leader().await.index;
+        let leader = cluster.stable_leader().await.index;
         let primary = cluster.primary().await.index;
-        let epoch = cluster.healed().await.epoch();
+        let epoch = cluster.wait_healthy().await.epoch();
         let (since, writers) = (Instant::now(), vec![cluster.writer(Mode::Held)]);
 
         eprintln!("-- every round trip to the Raft leader takes 0.45 s");
-        let line = LongLine::lay(leader, Duration::from_millis(225), Duration::ZERO).unwrap();
-        tokio::time::sleep(LEASE_AND_MORE).await;
+        let line =
+            DelayedLink::install(leader, Duration::from_millis(225), Duration::ZERO).unwrap();
+        tokio::time::sleep(LEASE_EXPIRY_WAIT).await;
         drop(line);
-        assert_eq!(cluster.healed().await.epoch(), epoch, "slow replies cost the primary");
+        assert_eq!(cluster.wait_healthy().await.epoch(), epoch, "slow replies cost the primary");
 
         eprintln!("-- the link between the primary and the Raft leader is cut");
-        let leader = cluster.settled_leader().await.index;
+        let leader = cluster.stable_leader().await.index;
         cluster.network().cut(primary, leader);
-        tokio::time::sleep(LEASE_AND_MORE).await;
-        cluster.rows_flow(20).await;
-        let during = cluster.leaders_status().await;
+        tokio::time::sleep(LEASE_EXPIRY_WAIT).await;
+        cluster.wait_for_rows(20).await;
+        let during = cluster.leader_status().await;
         assert_eq!(during.epoch(), epoch, "one broken link cost the primary: {during:?}");
         assert!(!during.is_closed(), "{during:?}");
         cluster.network().heal(primary);
 
         eprintln!("-- no standby can connect to the primary");
-        assert_eq!(cluster.healed().await.epoch(), epoch);
+        assert_eq!(cluster.wait_healthy().await.epoch(), epoch);
         let old = cluster.primary().await;
         for standby in cluster.standbys().await {
             // A reset ends the stream at once. Dropped packets only add the replication timeout.
@@ -48,15 +49,15 @@ fn only_blocked_replication_costs_the_primary() {
             );
             cluster.network().filter(old.index, &rule).unwrap();
         }
-        let after = cluster.new_epoch(epoch).await;
+        let after = cluster.wait_for_new_epoch(epoch).await;
         assert_ne!(after.primary(), Some(old.member.clone()));
-        cluster.rows_flow(20).await;
-        until("the history gives the reason", HEAL, || async {
+        cluster.wait_for_rows(20).await;
+        until("the history gives the reason", HEAL_TIMEOUT, || async {
             let history = cluster.hactl(&["history"]).await.stdout;
             history.contains("standbys could not connect").then_some(())
         })
         .await;
         cluster.network().heal(old.index);
-        cluster.judge(writers, since).await;
+        cluster.verify_rows(writers, since).await;
     });
 }

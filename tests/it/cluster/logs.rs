@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use quorate_harness::{Cluster, Options, SOON, restart_timing, until, until_seen};
+use quorate_harness::{Cluster, Options, STEP_TIMEOUT, poll_until, restart_timing, until};
 use serde_json::Value;
 
 fn texts(lines: &Value) -> Vec<&str> {
@@ -25,20 +25,20 @@ async fn logs_are_read_from_anywhere() {
     let primary = cluster.primary().await;
     let standby = &cluster.standbys().await[0].member.clone();
     let conn = cluster.superuser(primary.index).await;
-    let say = |text: &str| format!("DO $$BEGIN RAISE LOG '%', '{text}'; END$$");
+    let raise_log = |text: &str| format!("DO $$BEGIN RAISE LOG '%', '{text}'; END$$");
 
     eprintln!("-- of a member: PostgreSQL and its daemon, by whichever node is asked");
-    conn.must(&say("the first of them")).await;
-    until_seen("the logging collector has written the line", SOON, || {
+    conn.must(&raise_log("the first of them")).await;
+    poll_until("the logging collector has written the line", STEP_TIMEOUT, || {
         primary.postgres_log().contains("LOG:  the first of them").then_some(())
     })
     .await;
     for node in &cluster.nodes {
         let one = [("HACTL_ENDPOINTS", node.api())];
         let one = one.each_ref().map(|(key, value)| (*key, value.as_str()));
-        let answer =
+        let output =
             cluster.hactl_with(&["logs", &primary.member, "-n", "999", "-o", "json"], &one).await;
-        let lines = answer.json().unwrap_or_else(|| panic!("{answer:?}"));
+        let lines = output.json().unwrap_or_else(|| panic!("{output:?}"));
         let texts = texts(&lines);
         assert!(texts.iter().any(|text| text.contains("the first of them")), "{texts:?}");
         assert!(texts.iter().any(|text| text.contains("hanode is running")), "{texts:?}");
@@ -59,15 +59,15 @@ async fn logs_are_read_from_anywhere() {
     let (send, receive) = std::sync::mpsc::channel();
     let out = BufReader::new(follower.stdout.take().expect("piped"));
     std::thread::spawn(move || out.lines().map_while(Result::ok).try_for_each(|l| send.send(l)));
-    let mut shown = vec![until_seen("it follows", SOON, || receive.try_recv().ok()).await];
+    let mut shown = vec![poll_until("it follows", STEP_TIMEOUT, || receive.try_recv().ok()).await];
     for text in ["while it is followed", "after the daemon"] {
         if text == "after the daemon" {
             primary.terminate_daemon().await;
             primary.start();
-            cluster.healed().await;
+            cluster.wait_healthy().await;
         }
-        conn.must(&say(text)).await;
-        until_seen(text, SOON, || {
+        conn.must(&raise_log(text)).await;
+        poll_until(text, STEP_TIMEOUT, || {
             shown.extend(receive.try_iter());
             shown.iter().any(|line| line.contains(text)).then_some(())
         })
@@ -81,33 +81,33 @@ async fn logs_are_read_from_anywhere() {
     let own = cluster.hactl(&["logs", &primary.member, "--only", "hanode", "-n", "5000"]).await;
     assert_eq!(own.stdout.matches("hanode is running").count(), 2, "both runs: {own:?}");
 
-    let key = cluster.key("vera", "viewer").await;
+    let key = cluster.add_token("vera", "viewer").await;
     conn.must("CREATE ROLE app PASSWORD 'of-the-app'").await;
     conn.must("DO $$BEGIN PERFORM 'what a user has typed'; END$$").await;
-    conn.must(&say(&format!("authorization: Bearer {key}"))).await;
+    conn.must(&raise_log(&format!("authorization: Bearer {key}"))).await;
     let switched = cluster.switchover(standby).await;
     assert_eq!(switched.code, 0, "{switched:?}");
-    cluster.healed().await;
+    cluster.wait_healthy().await;
 
     eprintln!("-- a node that is away is named, and the others are shown");
     let standby = &cluster.standbys().await[0].member.clone();
-    let away = cluster.node_of(standby);
-    away.kill_everything().await;
-    until("the logs of the others", SOON, || async {
+    let down = cluster.node_of(standby);
+    down.kill_everything().await;
+    until("the logs of the others", STEP_TIMEOUT, || async {
         let rest = cluster.hactl(&["logs", "--timeout", "5s"]).await;
-        let named = rest.stderr.contains(&format!("{}: ", away.name));
+        let named = rest.stderr.contains(&format!("{}: ", down.name));
         (rest.code == 0 && named && rest.stdout.contains("hanode")).then_some(())
     })
     .await;
     let none = cluster.hactl(&["logs", standby]).await;
-    assert!(none.code != 0 && none.stderr.contains(&away.name), "{none:?}");
+    assert!(none.code != 0 && none.stderr.contains(&down.name), "{none:?}");
 
     eprintln!("-- a report has everything of those that answer, and no secret");
     let (dir, file) = (cluster.dir().join("report"), cluster.dir().join("report.tar.gz"));
     let written = cluster.hactl(&["report", file.to_str().unwrap(), "-o", "json"]).await;
     assert_eq!(written.code, 0, "{written:?}");
     let missing = written.json().expect("JSON")["missing"].to_string();
-    assert!(missing.contains(&away.name), "{missing}");
+    assert!(missing.contains(&down.name), "{missing}");
     std::fs::create_dir(&dir).expect("a directory");
     let mut tar = std::process::Command::new("tar");
     let unpacked = tar.arg("-xzf").arg(&file).arg("-C").arg(&dir).args(["--strip-components", "1"]);
@@ -116,13 +116,16 @@ async fn logs_are_read_from_anywhere() {
     let text = |name: &str| {
         files.get(name).unwrap_or_else(|| panic!("{name} is not among {:?}", files.keys()))
     };
-    assert!(text("README.txt").contains(&format!("the logs of {}", away.name)));
+    assert!(text("README.txt").contains(&format!("the logs of {}", down.name)));
     let timeline = text("timeline.txt");
     for part in ["a switchover, asked for by", "was promoted", "hanode", "action=Promote"] {
         assert!(timeline.contains(part), "{part}:\n{timeline}");
     }
-    let of = cluster.primary().await;
-    assert!(text(&format!("nodes/{}/main.{}.log", of.name, of.member)).contains("ready to accept"));
+    let current_primary = cluster.primary().await;
+    assert!(
+        text(&format!("nodes/{}/main.{}.log", current_primary.name, current_primary.member))
+            .contains("ready to accept")
+    );
     assert!(text("nodes.txt").contains(" free"), "{}", text("nodes.txt"));
     assert!(text("clusters/main/specification.json").contains("log_statement"));
     for name in [
@@ -146,8 +149,8 @@ async fn logs_are_read_from_anywhere() {
     }
     let again = cluster.hactl(&["report", file.to_str().unwrap()]).await;
     assert!(again.code == 2 && again.stderr.contains("exists"), "{again:?}");
-    away.start();
-    cluster.healed().await;
+    down.start();
+    cluster.wait_healthy().await;
 }
 
 /// Returns the replication and other internal passwords, from files of the form
@@ -156,18 +159,18 @@ fn passwords(dir: &Path) -> Vec<String> {
     let own = |path: &PathBuf| !path.components().any(|part| part.as_os_str() == "main");
     let files = super::bootstrap::files(dir).into_iter().filter(own);
     let texts = files.filter_map(|path| std::fs::read_to_string(path).ok());
-    let of = |line: &str| {
+    let password_of = |line: &str| {
         Some(line.split(':').nth(4)?.to_owned()).filter(|_| line.contains(":quorate_"))
     };
-    texts.flat_map(|text| text.lines().filter_map(of).collect::<Vec<_>>()).collect()
+    texts.flat_map(|text| text.lines().filter_map(password_of).collect::<Vec<_>>()).collect()
 }
 
 /// Returns the contents of all files below a directory, by relative path.
 fn files(dir: &Path) -> BTreeMap<String, String> {
-    let (mut found, mut to_see) = (BTreeMap::new(), vec![dir.to_owned()]);
-    while let Some(path) = to_see.pop() {
+    let (mut found, mut pending) = (BTreeMap::new(), vec![dir.to_owned()]);
+    while let Some(path) = pending.pop() {
         if path.is_dir() {
-            to_see.extend(std::fs::read_dir(&path).expect("readable").map(|e| e.unwrap().path()));
+            pending.extend(std::fs::read_dir(&path).expect("readable").map(|e| e.unwrap().path()));
             continue;
         }
         let name = path.strip_prefix(dir).unwrap().display().to_string();

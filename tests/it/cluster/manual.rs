@@ -2,11 +2,13 @@
 
 use std::time::Instant;
 
-use quorate_harness::config::put;
-use quorate_harness::{Cluster, Hactl, Mode, Node, Options, SUPERUSER_PASSWORD, restart_timing};
+use quorate_harness::config::write_file;
+use quorate_harness::{
+    Cluster, HactlOutput, Mode, Node, Options, SUPERUSER_PASSWORD, restart_timing,
+};
 
 /// Runs a statement on the primary as a user with a shell on this node and no password.
-async fn psql(cluster: &Cluster, node: &Node, sql: &str) -> Hactl {
+async fn psql(cluster: &Cluster, node: &Node, sql: &str) -> HactlOutput {
     let config = node.config();
     let config = config.to_str().expect("a path");
     let arguments = ["psql", "--config", config, "--", "-qAtc", sql];
@@ -20,14 +22,14 @@ async fn restart_daemons(cluster: &Cluster) {
     for node in nodes {
         node.terminate_daemon().await;
         node.start();
-        cluster.healed().await;
+        cluster.wait_healthy().await;
     }
 }
 
 /// Appends lines to the node's member section, which is the last in its file.
 fn add_to_member(node: &Node, lines: &str) {
     let text = std::fs::read_to_string(node.config()).expect("a configuration");
-    put(&node.config(), &format!("{text}\n{lines}\n"), 0o644);
+    write_file(&node.config(), &format!("{text}\n{lines}\n"), 0o644);
 }
 
 async fn stop_all(cluster: &Cluster) {
@@ -42,7 +44,7 @@ async fn every_password_is_changed() {
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    let before = cluster.healed().await;
+    let before = cluster.wait_healthy().await;
 
     eprintln!("-- the superuser's, there and back");
     for password in ["another-of-tests", SUPERUSER_PASSWORD] {
@@ -50,15 +52,15 @@ async fn every_password_is_changed() {
         let sql = format!("ALTER ROLE postgres PASSWORD '{password}'");
         let changed = psql(cluster, node, &sql).await;
         assert_eq!(changed.code, 0, "{changed:?}");
-        put(&cluster.dir().join("superuser"), &format!("{password}\n"), 0o600);
+        write_file(&cluster.dir().join("superuser"), &format!("{password}\n"), 0o600);
         restart_daemons(cluster).await;
-        let asked = psql(cluster, node, "SELECT current_user").await;
-        assert_eq!((asked.code, asked.stdout.as_str()), (0, "postgres\n"), "{asked:?}");
+        let output = psql(cluster, node, "SELECT current_user").await;
+        assert_eq!((output.code, output.stdout.as_str()), (0, "postgres\n"), "{output:?}");
     }
 
     eprintln!("-- those of the roles that members log in as");
     for name in ["replication", "rewind"] {
-        put(&cluster.dir().join(name), &format!("{name}-of-tests\n"), 0o600);
+        write_file(&cluster.dir().join(name), &format!("{name}-of-tests\n"), 0o600);
     }
     for node in &cluster.nodes {
         let lines =
@@ -66,7 +68,7 @@ async fn every_password_is_changed() {
         add_to_member(node, lines);
     }
     restart_daemons(cluster).await;
-    assert_eq!(cluster.healed().await.epoch(), before.epoch(), "the same primary goes on");
+    assert_eq!(cluster.wait_healthy().await.epoch(), before.epoch(), "the same primary goes on");
     let standby = &cluster.standbys().await[0].member;
     let copied = cluster.hactl(&["reinit", standby, "--yes"]).await;
     assert_eq!(copied.code, 0, "it logs in with the new ones: {copied:?}");
@@ -76,11 +78,11 @@ async fn every_password_is_changed() {
         let text = std::fs::read_to_string(node.config()).expect("a configuration");
         let kept =
             text.lines().filter(|l| !l.starts_with("replication_") && !l.starts_with("rewind_"));
-        put(&node.config(), &kept.collect::<Vec<_>>().join("\n"), 0o644);
+        write_file(&node.config(), &kept.collect::<Vec<_>>().join("\n"), 0o644);
     }
     stop_all(cluster).await;
-    put(&cluster.dir().join("secret"), &"fedcba9876543210".repeat(4), 0o600);
+    write_file(&cluster.dir().join("secret"), &"fedcba9876543210".repeat(4), 0o600);
     cluster.nodes.iter().for_each(Node::start);
-    cluster.rows_flow(10).await;
-    cluster.judge(writers, since).await;
+    cluster.wait_for_rows(10).await;
+    cluster.verify_rows(writers, since).await;
 }

@@ -1,6 +1,6 @@
 //! A cluster that backs up to a real S3 server, from the configuration file to a restore. `make test-s3` runs this.
 
-use quorate_harness::{Cluster, HEAL, Options, config, free_port, restored, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, config, free_port, restored, until};
 use quorate_servers::minio::{KMS_KEY, Minio, SECRET};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -10,13 +10,13 @@ async fn a_locked_bucket_restores_on_another_machine() {
     minio.mc("mb --with-lock local/company-backups");
     minio.mc("retention set --default compliance 1d local/company-backups");
     minio.add_user(false);
-    let dir = restored::place();
+    let dir = restored::repository_dir();
     let credentials = dir.path().join("credentials");
     let profiles = format!(
         "[default]\naws_access_key_id = other\naws_secret_access_key = other\naws_session_token = other\n\
          [backup]\naws_access_key_id = quorate\naws_secret_access_key = {SECRET}\n"
     );
-    config::put(&credentials, &profiles, 0o600);
+    config::write_file(&credentials, &profiles, 0o600);
     let backup = format!(
         "[backup]\nevery_hours = 0\nverify_days = 0\n[[backup.site]]\naddress = \"s3://company-backups/quorate\"\n\
          endpoint = \"http://localhost:{}\"\nvirtual_hosted = true\nsecret_file = {credentials:?}\n\
@@ -29,7 +29,7 @@ async fn a_locked_bucket_restores_on_another_machine() {
     conn.must("CREATE TABLE t AS SELECT g, md5(g::text) FROM generate_series(1, 20000) g").await;
     let file = cluster.nodes[0].config();
     let take = ["backup", "now", "--fast", "--config", file.to_str().expect("UTF-8")];
-    until("a base backup succeeds", HEAL, || async {
+    until("a base backup succeeds", HEAL_TIMEOUT, || async {
         let taken = cluster.hactl(&take).await;
         eprint!("{}", taken.stderr);
         (taken.code == 0).then_some(())
@@ -37,7 +37,7 @@ async fn a_locked_bucket_restores_on_another_machine() {
     .await;
     conn.must("DELETE FROM t WHERE g % 7 = 0").await;
     let expected = restored::checksums(&conn).await;
-    restored::is_sent(&cluster).await;
+    restored::wait_for_archive(&cluster).await;
     cluster.nodes[0].kill_everything().await;
 
     restored::restore(&cluster, dir.path(), &backup).await;

@@ -3,17 +3,17 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_harness::{Cluster, HEAL, Mode, Options, Status, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, Status, until};
 use serde_json::Value;
 
-fn with(lines: &[&str]) -> Options {
+fn cluster_options(lines: &[&str]) -> Options {
     let cluster = lines.iter().map(|l| (*l).to_owned()).collect();
     Options { cluster, ..Options::default() }
 }
 
 /// Returns the newest synchronous configuration: the number of acknowledgments required, and from
 /// which members.
-fn sync(status: &Status) -> (u64, Vec<String>) {
+fn sync_config(status: &Status) -> (u64, Vec<String>) {
     let newest = status.cluster()["syncs"].as_array().and_then(|s| s.last()).cloned();
     let newest = newest.unwrap_or(Value::Null);
     let members = newest["members"].as_array().cloned().unwrap_or_default();
@@ -21,11 +21,15 @@ fn sync(status: &Status) -> (u64, Vec<String>) {
     (newest["w"].as_u64().unwrap_or_default(), names)
 }
 
-async fn until_sync(cluster: &Cluster, what: &str, wanted: impl Fn(u64, &[String]) -> bool) {
-    until(what, HEAL, || async {
-        let status = cluster.leaders_status().await;
+async fn wait_for_sync_config(
+    cluster: &Cluster,
+    what: &str,
+    wanted: impl Fn(u64, &[String]) -> bool,
+) {
+    until(what, HEAL_TIMEOUT, || async {
+        let status = cluster.leader_status().await;
         let settled = status.cluster()["syncs"].as_array().is_some_and(|s| s.len() == 1);
-        let (w, members) = sync(&status);
+        let (w, members) = sync_config(&status);
         (settled && wanted(w, &members)).then_some(())
     })
     .await;
@@ -48,35 +52,35 @@ async fn two_members_and_a_witness() {
     eprintln!("-- the primary's node is lost: the standby takes over, and writes alone");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
-    assert_eq!(sync(&before).0, 1, "commits wait for the other: {before:?}");
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
+    assert_eq!(sync_config(&before).0, 1, "commits wait for the other: {before:?}");
     let lost = cluster.primary().await;
     lost.kill_everything().await;
-    cluster.new_epoch(before.epoch()).await;
-    cluster.rows_flow(20).await;
-    assert_eq!(sync(&cluster.leaders_status().await).0, 0, "it is alone");
+    cluster.wait_for_new_epoch(before.epoch()).await;
+    cluster.wait_for_rows(20).await;
+    assert_eq!(sync_config(&cluster.leader_status().await).0, 0, "it is alone");
     lost.start();
-    until_sync(cluster, "the other counts again", |w, _| w == 1).await;
-    cluster.judge(writers, since).await;
+    wait_for_sync_config(cluster, "the other counts again", |w, _| w == 1).await;
+    cluster.verify_rows(writers, since).await;
 
     eprintln!("-- the standby's node is lost: the primary goes on alone after a while");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     let standby = cluster.standbys().await[0];
     standby.kill_everything().await;
-    until_sync(cluster, "the primary goes on alone", |w, _| w == 0).await;
-    cluster.rows_flow(20).await;
+    wait_for_sync_config(cluster, "the primary goes on alone", |w, _| w == 0).await;
+    cluster.wait_for_rows(20).await;
 
     eprintln!("-- then it is lost as well: the other is never promoted over what it lacks");
     primary.kill_everything().await;
     standby.start();
-    let refused = until("it is said why nobody is promoted", HEAL, || async {
-        let answer = cluster.hactl(&["explain", "-o", "json"]).await.json()?;
-        let findings = answer["findings"].as_array()?.clone();
+    let refused = until("it is said why nobody is promoted", HEAL_TIMEOUT, || async {
+        let output = cluster.hactl(&["explain", "-o", "json"]).await.json()?;
+        let findings = output["findings"].as_array()?.clone();
         findings.into_iter().find(|f| f["rule"] == "takeover.likely-quorum")
     })
     .await;
@@ -84,12 +88,12 @@ async fn two_members_and_a_witness() {
     assert!(text.contains("needs the member that held epoch"), "{text}");
     // There is no event to wait for, so sleep.
     tokio::time::sleep(Duration::from_secs(6)).await;
-    assert_eq!(cluster.leaders_status().await.epoch(), before.epoch());
+    assert_eq!(cluster.leader_status().await.epoch(), before.epoch());
     primary.start();
-    cluster.new_epoch(before.epoch()).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
     assert_eq!(cluster.primary().await.member, primary.member, "it alone has everything");
-    until_sync(cluster, "the other counts again", |w, _| w == 1).await;
-    cluster.judge(writers, since).await;
+    wait_for_sync_config(cluster, "the other counts again", |w, _| w == 1).await;
+    cluster.verify_rows(writers, since).await;
 }
 
 /// The quorum shrinks to its minimum and grows again. Below the minimum, commits wait and are not
@@ -97,33 +101,34 @@ async fn two_members_and_a_witness() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_quorum_shrinks_and_grows() {
     // The control plane keeps its majority when both standbys are gone.
-    let lines = with(&["write_quorum = 2", "shrink_after_ms = 3000"]);
+    let lines = cluster_options(&["write_quorum = 2", "shrink_after_ms = 3000"]);
     let options = Options { nodes: 5, witnesses: 2, ..lines };
     let cluster = Cluster::start("the_quorum_shrinks_and_grows", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
-    cluster.rows_flow(20).await;
-    until_sync(cluster, "both standbys confirm", |w, m| w == 2 && m.len() == 2).await;
+    cluster.wait_for_rows(20).await;
+    wait_for_sync_config(cluster, "both standbys confirm", |w, m| w == 2 && m.len() == 2).await;
     let standbys = cluster.standbys().await;
     let (first, second) = (standbys[0], standbys[1]);
 
     eprintln!("-- one standby is gone: the other is enough");
     first.kill_everything().await;
     let left = second.member.clone();
-    until_sync(cluster, "the other one is enough", |w, m| w == 1 && *m == [left.clone()]).await;
-    cluster.rows_flow(20).await;
+    wait_for_sync_config(cluster, "the other one is enough", |w, m| w == 1 && *m == [left.clone()])
+        .await;
+    cluster.wait_for_rows(20).await;
 
     eprintln!("-- both are gone: commits wait, and a cancelled wait is unknown");
     second.kill_everything().await;
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
-    until("commits wait", HEAL, || async {
+    until("commits wait", HEAL_TIMEOUT, || async {
         let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
         (conn.must(waiting).await != "0").then_some(())
     })
     .await;
-    let alarms = until("it is an alarm", HEAL, || async {
+    let alarms = until("it is an alarm", HEAL_TIMEOUT, || async {
         let raised = events(cluster, "alarm_raised").await;
         raised.into_iter().find(|e| e["alarm"]["code"] == "commits-wait")
     })
@@ -131,29 +136,29 @@ async fn the_quorum_shrinks_and_grows() {
     assert_eq!(alarms["member"], primary.member);
     let unknown = cluster.journal.unknown();
     let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-    until("a cancelled wait is counted as unknown", HEAL, || async {
+    until("a cancelled wait is counted as unknown", HEAL_TIMEOUT, || async {
         let _ = conn.rows(cancel).await;
         (cluster.journal.unknown() > unknown).then_some(())
     })
     .await;
-    until("the canceled commit raises an alarm", HEAL, || async {
+    until("the canceled commit raises an alarm", HEAL_TIMEOUT, || async {
         let _ = conn.rows(cancel).await;
         let raised = events(cluster, "alarm_raised").await;
         raised.into_iter().find(|e| e["alarm"]["subject"] == "canceled commits")
     })
     .await;
-    let status = cluster.leaders_status().await;
-    assert_eq!(sync(&status).0, 1, "never below the floor: {status:?}");
+    let status = cluster.leader_status().await;
+    assert_eq!(sync_config(&status).0, 1, "never below the floor: {status:?}");
 
     eprintln!("-- both return: all is as it was");
     drop(conn);
     first.start();
     second.start();
-    until_sync(cluster, "both standbys confirm", |w, m| w == 2 && m.len() == 2).await;
-    cluster.rows_flow(20).await;
-    let verdict = cluster.judge(writers, since).await;
+    wait_for_sync_config(cluster, "both standbys confirm", |w, m| w == 2 && m.len() == 2).await;
+    cluster.wait_for_rows(20).await;
+    let verdict = cluster.verify_rows(writers, since).await;
     assert!(verdict.unknown > 0, "{verdict:?}");
-    until("the alarm is cleared", HEAL, || async {
+    until("the alarm is cleared", HEAL_TIMEOUT, || async {
         events(cluster, "alarm_cleared").await.into_iter().find(|e| e["code"] == "commits-wait")
     })
     .await;
@@ -161,39 +166,39 @@ async fn the_quorum_shrinks_and_grows() {
 
 /// With `strict`, commits and failovers wait indefinitely for the quorum.
 #[tokio::test(flavor = "multi_thread")]
-async fn strict_waits() {
-    let options = with(&["write_quorum = 2", "strict = true", "shrink_after_ms = 1000"]);
+async fn strict_mode_never_shrinks_the_quorum() {
+    let options = cluster_options(&["write_quorum = 2", "strict = true", "shrink_after_ms = 1000"]);
     let cluster = Cluster::start("strict_waits", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Held)];
-    cluster.rows_flow(10).await;
+    cluster.wait_for_rows(10).await;
     let standby = cluster.standbys().await[0];
     standby.kill_everything().await;
     let conn = cluster.superuser(cluster.primary().await.index).await;
-    until("commits wait", HEAL, || async {
+    until("commits wait", HEAL_TIMEOUT, || async {
         let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
         (conn.must(waiting).await != "0").then_some(())
     })
     .await;
     drop(conn);
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let status = cluster.leaders_status().await;
-    assert_eq!((sync(&status).0, sync(&status).1.len()), (2, 2), "{status:?}");
+    let status = cluster.leader_status().await;
+    assert_eq!((sync_config(&status).0, sync_config(&status).1.len()), (2, 2), "{status:?}");
     standby.start();
-    cluster.rows_flow(10).await;
-    cluster.judge(writers, since).await;
+    cluster.wait_for_rows(10).await;
+    cluster.verify_rows(writers, since).await;
 }
 
 /// With `priority`, the first available standby in the list is synchronous, then the next.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_of_a_list_confirms() {
-    let options = with(&["synchronous = \"priority\""]);
+async fn priority_mode_uses_the_first_available_standby() {
+    let options = cluster_options(&["synchronous = \"priority\""]);
     let cluster = Cluster::start("the_first_of_a_list_confirms", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(10).await;
+    cluster.wait_for_rows(10).await;
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
     let names = conn.must("SHOW synchronous_standby_names").await;
@@ -206,47 +211,47 @@ async fn the_first_of_a_list_confirms() {
     };
     let before = first().await;
     cluster.node_of(&before).kill_everything().await;
-    until("the next one confirms", HEAL, || async {
+    until("the next one confirms", HEAL_TIMEOUT, || async {
         let now = first().await;
         (!now.is_empty() && now != before).then_some(())
     })
     .await;
-    cluster.rows_flow(20).await;
+    cluster.wait_for_rows(20).await;
     drop(conn);
     cluster.node_of(&before).start();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
 
     eprintln!("-- the primary is lost: any of the list may have confirmed");
-    let before = cluster.healed().await;
+    let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     primary.kill_everything().await;
-    cluster.new_epoch(before.epoch()).await;
-    cluster.rows_flow(20).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
+    cluster.wait_for_rows(20).await;
     primary.start();
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 }
 
 /// In asynchronous mode, automatic failover happens only within the loss limit, and the possible
 /// loss is recorded.
 #[tokio::test(flavor = "multi_thread")]
-async fn asynchronous_takeovers_are_bounded() {
-    let options = with(&["synchronous = \"async\"", "max_lag_bytes = 1048576"]);
+async fn asynchronous_failover_bounds_data_loss() {
+    let options = cluster_options(&["synchronous = \"async\"", "max_lag_bytes = 1048576"]);
     let cluster = Cluster::start("asynchronous_takeovers_are_bounded", &options).await;
     let cluster = &cluster;
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
-    assert_eq!(sync(&before).0, 0);
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
+    assert_eq!(sync_config(&before).0, 0);
     let primary = cluster.primary().await;
     primary.kill_everything().await;
-    cluster.new_epoch(before.epoch()).await;
-    cluster.rows_flow(20).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
+    cluster.wait_for_rows(20).await;
     let granted = events(cluster, "granted").await;
     let last = granted.last().expect("a grant");
     assert_eq!(last["data_loss_accepted"], true, "{last}");
     assert_eq!(last["at_stake"]["by"], "max_lag_bytes", "{last}");
     primary.start();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     for writer in writers {
         writer.stop().await;
     }
@@ -256,20 +261,20 @@ async fn asynchronous_takeovers_are_bounded() {
 /// accept the loss, and the history records who did and what was at risk.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_accepts_a_loss() {
-    let options = with(&["synchronous = \"async\""]);
+    let options = cluster_options(&["synchronous = \"async\""]);
     let cluster = Cluster::start("an_operator_accepts_a_loss", &options).await;
     let cluster = &cluster;
-    let before = cluster.healed().await;
+    let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     primary.kill_everything().await;
-    until("it is said why nobody is promoted", HEAL, || async {
-        let answer = cluster.hactl(&["explain", "-o", "json"]).await.json()?;
-        let findings = answer["findings"].as_array()?.clone();
+    until("it is said why nobody is promoted", HEAL_TIMEOUT, || async {
+        let output = cluster.hactl(&["explain", "-o", "json"]).await.json()?;
+        let findings = output["findings"].as_array()?.clone();
         findings.into_iter().find(|f| f["rule"] == "takeover.likely-quorum")
     })
     .await;
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(cluster.leaders_status().await.epoch(), before.epoch());
+    assert_eq!(cluster.leader_status().await.epoch(), before.epoch());
     let refused = cluster.hactl(&["failover", "--dry-run"]).await;
     eprintln!("{refused:?}");
     let done = cluster.hactl(&["failover", "--accept-data-loss", "--yes"]).await;
@@ -279,5 +284,5 @@ async fn an_operator_accepts_a_loss() {
     assert!(stake["by"].as_str().is_some_and(|by| !by.is_empty()), "{stake}");
     assert_eq!(stake["uncovered"].as_array().map(Vec::len), Some(1), "{stake}");
     primary.start();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
 }

@@ -3,17 +3,18 @@
 use std::time::Instant;
 
 use quorate_harness::operator::{add, join, must_join, nodes, replace_controller};
-use quorate_harness::{Cluster, HEAL, Hactl, Mode, Options, SOON, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Mode, Options, STEP_TIMEOUT, until};
 use serde_json::Value;
 
 fn voters(nodes: &[Value]) -> Vec<(u64, String)> {
     let votes = |n: &&Value| n["roles"].as_array().is_some_and(|r| r.iter().any(|r| r == "voter"));
-    let of = |n: &Value| (n["id"].as_u64().unwrap(), n["name"].as_str().unwrap().to_owned());
-    nodes.iter().filter(votes).map(of).collect()
+    let id_and_name =
+        |n: &Value| (n["id"].as_u64().unwrap(), n["name"].as_str().unwrap().to_owned());
+    nodes.iter().filter(votes).map(id_and_name).collect()
 }
 
-async fn until_voters(cluster: &Cluster, what: &str, wanted: &[(u64, &str)]) {
-    until(what, HEAL, || async {
+async fn wait_for_voters(cluster: &Cluster, what: &str, wanted: &[(u64, &str)]) {
+    until(what, HEAL_TIMEOUT, || async {
         let listed = nodes(cluster).await;
         let now = voters(&listed);
         let same = now.iter().map(|(id, name)| (*id, name.as_str())).eq(wanted.iter().copied());
@@ -23,13 +24,13 @@ async fn until_voters(cluster: &Cluster, what: &str, wanted: &[(u64, &str)]) {
     .await;
 }
 
-fn must(answer: &Hactl) {
-    assert_eq!(answer.code, 0, "{answer:?}");
+fn assert_success(output: &HactlOutput) {
+    assert_eq!(output.code, 0, "{output:?}");
 }
 
-fn refused(answer: &Hactl, rule: &str) {
-    assert_eq!(answer.code, 1, "{answer:?}");
-    assert!(answer.stderr.contains(&format!("rule: {rule}")), "{answer:?}");
+fn assert_refused(output: &HactlOutput, rule: &str) {
+    assert_eq!(output.code, 1, "{output:?}");
+    assert!(output.stderr.contains(&format!("rule: {rule}")), "{output:?}");
 }
 
 /// Grows from the founding node to three voters, then shrinks back to one.
@@ -42,27 +43,27 @@ async fn one_node_grows_to_three_and_back_to_one() {
     let alone = Options { nodes: 1, ..options.clone() };
     let host = cluster.nodes[0].host.clone();
     let text = quorate_harness::text(0, &[host], &Options { witnesses: 0, ..alone });
-    quorate_harness::put(&cluster.nodes[0].config(), &text, 0o644);
+    quorate_harness::write_file(&cluster.nodes[0].config(), &text, 0o644);
     for node in &cluster.nodes[1..] {
         std::fs::remove_file(node.config()).unwrap();
     }
     let (n1, n2, n3) = (&cluster.nodes[0], &cluster.nodes[1], &cluster.nodes[2]);
     n1.start();
-    cluster.features_enabled().await;
+    cluster.wait_for_feature_level().await;
     cluster.prepare_database().await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
-    cluster.rows_flow(15).await;
-    until_voters(cluster, "there is one voter", &[(1, "n1")]).await;
-    refused(&cluster.hactl(&["node", "remove", "n1", "--yes"]).await, "node.no-members");
-    refused(&cluster.hactl(&["node", "remove", "n9", "--yes"]).await, "node.exists");
+    cluster.wait_for_rows(15).await;
+    wait_for_voters(cluster, "there is one voter", &[(1, "n1")]).await;
+    assert_refused(&cluster.hactl(&["node", "remove", "n1", "--yes"]).await, "node.no-members");
+    assert_refused(&cluster.hactl(&["node", "remove", "n9", "--yes"]).await, "node.exists");
 
     eprintln!("-- the second: one change at a time, and nothing is lost when it is cut short");
     let file = add(cluster, n2, "controller").await;
     let other = ["node", "add", "n3", "--address", "127.0.0.1:1", "--out", "/dev/null/x"];
     let secret = cluster.dir().join("secret");
     let other = [&other[..], &["--secret-file", secret.to_str().unwrap()]].concat();
-    refused(&cluster.hactl(&other).await, "node.one-change");
+    assert_refused(&cluster.hactl(&other).await, "node.one-change");
     must_join(cluster, n2, &file, &[]).await;
     // A copy of the join file cannot be used a second time.
     let stolen = join(cluster, n3, &file, &[]).await;
@@ -71,16 +72,16 @@ async fn one_node_grows_to_three_and_back_to_one() {
     // The leader's daemon dies during the change, which continues after its restart.
     n1.kill_daemon().await;
     n1.start();
-    until_voters(cluster, "the second votes", &[(1, "n1"), (2, "n2")]).await;
-    cluster.rows_flow(15).await;
+    wait_for_voters(cluster, "the second votes", &[(1, "n1"), (2, "n2")]).await;
+    cluster.wait_for_rows(15).await;
 
     eprintln!("-- the third");
     let file = add(cluster, n3, "controller").await;
     must_join(cluster, n3, &file, &[]).await;
-    until_voters(cluster, "the third votes", &[(1, "n1"), (2, "n2"), (3, "n3")]).await;
+    wait_for_voters(cluster, "the third votes", &[(1, "n1"), (2, "n2"), (3, "n3")]).await;
     let versions = nodes(cluster).await;
     assert!(versions.iter().all(|n| n["version"] == env!("CARGO_PKG_VERSION")), "{versions:?}");
-    cluster.rows_flow(15).await;
+    cluster.wait_for_rows(15).await;
 
     eprintln!("-- all daemons restart: the first finds the others, though its file names none");
     for node in &cluster.nodes {
@@ -89,55 +90,56 @@ async fn one_node_grows_to_three_and_back_to_one() {
     for node in &cluster.nodes {
         node.start();
     }
-    until_voters(cluster, "they are three", &[(1, "n1"), (2, "n2"), (3, "n3")]).await;
-    cluster.rows_flow(15).await;
+    wait_for_voters(cluster, "they are three", &[(1, "n1"), (2, "n2"), (3, "n3")]).await;
+    cluster.wait_for_rows(15).await;
 
     eprintln!("-- a wiped store does not vote again, whatever the file says");
     n2.kill_daemon().await;
     std::fs::rename(n2.state_dir().join("raft"), n2.state_dir().join("raft.gone")).unwrap();
     n2.start();
-    until("it is refused", HEAL, || async {
+    until("it is refused", HEAL_TIMEOUT, || async {
         n2.daemon_log().contains("its disk was wiped or replaced").then_some(())
     })
     .await;
-    n2.wait_end(HEAL).await;
+    n2.wait_for_exit(HEAL_TIMEOUT).await;
     // Until two election timeouts have passed, the leader would accept the removal of the third.
-    until("the second no longer counts as reachable", HEAL, || async {
-        let status = cluster.leaders_status().await;
+    until("the second no longer counts as reachable", HEAL_TIMEOUT, || async {
+        let status = cluster.leader_status().await;
         let controllers = status.0["raft"]["controllers"].as_array()?;
         let second = controllers.iter().find(|controller| controller["name"] == "n2")?;
         second["last_contact_ms"].as_u64().is_none_or(|ms| ms > 2000).then_some(())
     })
     .await;
     // The third node is alive and the second is not, so removing the third would lose the majority.
-    until("the dead one is noticed", HEAL, || async {
-        let answer = cluster.hactl(&["node", "remove", "n3", "--yes"]).await;
-        answer.stderr.contains("node.majority").then_some(())
+    until("the dead one is noticed", HEAL_TIMEOUT, || async {
+        let output = cluster.hactl(&["node", "remove", "n3", "--yes"]).await;
+        output.stderr.contains("node.majority").then_some(())
     })
     .await;
-    must(&cluster.hactl(&["node", "remove", "n2", "--yes"]).await);
-    until_voters(cluster, "two are left", &[(1, "n1"), (3, "n3")]).await;
-    cluster.rows_flow(15).await;
+    assert_success(&cluster.hactl(&["node", "remove", "n2", "--yes"]).await);
+    wait_for_voters(cluster, "two are left", &[(1, "n1"), (3, "n3")]).await;
+    cluster.wait_for_rows(15).await;
 
     eprintln!("-- the leader goes: it hands over first, and ends for good");
     let leader = cluster.raft_leader().await;
     eprintln!("   {} leads", leader.name);
-    must(&cluster.hactl(&["node", "remove", "n3", "--yes"]).await);
-    until_voters(cluster, "one is left", &[(1, "n1")]).await;
-    let said = "was removed from the control plane";
-    until("it says so", HEAL, || async { n3.daemon_log().contains(said).then_some(()) }).await;
-    n3.wait_end(HEAL).await;
+    assert_success(&cluster.hactl(&["node", "remove", "n3", "--yes"]).await);
+    wait_for_voters(cluster, "one is left", &[(1, "n1")]).await;
+    let message = "was removed from the control plane";
+    until("it says so", HEAL_TIMEOUT, || async { n3.daemon_log().contains(message).then_some(()) })
+        .await;
+    n3.wait_for_exit(HEAL_TIMEOUT).await;
     let before = n3.daemon_log().len();
     n3.start();
-    n3.wait_end(HEAL).await;
-    assert!(n3.daemon_log()[before..].contains(said), "{}", &n3.daemon_log()[before..]);
-    cluster.rows_flow(15).await;
+    n3.wait_for_exit(HEAL_TIMEOUT).await;
+    assert!(n3.daemon_log()[before..].contains(message), "{}", &n3.daemon_log()[before..]);
+    cluster.wait_for_rows(15).await;
     // The host cannot rejoin with its old join file while its store exists.
     std::fs::remove_file(n3.config()).unwrap();
     let again = join(cluster, n3, &file, &[]).await;
     let errors = String::from_utf8_lossy(&again.stderr).into_owned();
     assert!(!again.status.success() && errors.contains("holds a Raft store"), "{errors}");
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 }
 
 /// A node is lost permanently. Another machine takes its name, with a new node ID.
@@ -147,26 +149,26 @@ async fn a_dead_node_is_replaced() {
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
-    cluster.rows_flow(15).await;
+    cluster.wait_for_rows(15).await;
     let lost = cluster.standbys().await[0];
     let id = lost.index as u64 + 1;
     let refusal = cluster.hactl(&["node", "remove", &lost.name, "--yes"]).await;
-    refused(&refusal, "node.no-members");
+    assert_refused(&refusal, "node.no-members");
     assert!(refusal.stderr.contains(&format!("main/{}", lost.member)), "{refusal:?}");
     let refusal = cluster.hactl(&["node", "remove", &lost.name, "--yes", "--force"]).await;
-    refused(&refusal, "node.force-dead-only");
+    assert_refused(&refusal, "node.force-dead-only");
 
     lost.kill_everything().await;
     let old = std::fs::read_to_string(lost.config()).unwrap();
     std::fs::remove_file(lost.config()).unwrap();
     std::fs::remove_dir_all(lost.state_dir()).unwrap();
     let remove = ["node", "remove", &lost.name, "--yes", "--force"];
-    until("it counts as dead", HEAL, || async {
-        let answer = cluster.hactl(&remove).await;
-        (answer.code == 0).then_some(())
+    until("it counts as dead", HEAL_TIMEOUT, || async {
+        let output = cluster.hactl(&remove).await;
+        (output.code == 0).then_some(())
     })
     .await;
-    cluster.rows_flow(15).await;
+    cluster.wait_for_rows(15).await;
 
     let file = add(cluster, lost, "controller,agent").await;
     let sections = cluster.dir().join("sections.toml");
@@ -181,80 +183,83 @@ async fn a_dead_node_is_replaced() {
         .map(|n| (n.index as u64 + 1, n.name.as_str()))
         .collect();
     wanted.push((4, &lost.name));
-    until_voters(cluster, "the new one votes", &wanted).await;
+    wait_for_voters(cluster, "the new one votes", &wanted).await;
     assert!(wanted.iter().all(|(i, _)| *i != id), "the old identity is gone");
-    cluster.rows_flow(15).await;
+    cluster.wait_for_rows(15).await;
 
     eprintln!("-- it counts: the control plane survives the loss of another");
-    cluster.healed().await;
-    let leader = cluster.settled_leader().await;
+    cluster.wait_healthy().await;
+    let leader = cluster.stable_leader().await;
     leader.terminate_daemon().await;
-    until("another leads", SOON, || async {
-        let leader_now = cluster.status().await.filter(|s| s.is_leaders())?.raft_leader()?;
+    until("another leads", STEP_TIMEOUT, || async {
+        let leader_now = cluster.status().await.filter(|s| s.is_from_leader())?.raft_leader()?;
         (leader_now != leader.name).then_some(())
     })
     .await;
     leader.start();
-    let told = lost.state_dir().join("controllers.toml");
-    until("it has heard of all", HEAL, || async {
-        let text = std::fs::read_to_string(&told).ok()?;
+    let peer_cache = lost.state_dir().join("controllers.toml");
+    until("it has heard of all", HEAL_TIMEOUT, || async {
+        let text = std::fs::read_to_string(&peer_cache).ok()?;
         (text.matches("[[controller]]").count() == 3 && text.contains("id = 4")).then_some(())
     })
     .await;
-    cluster.judge(writers, since).await;
-    let happened = cluster.hactl(&["node", "history"]).await;
-    assert!(happened.stdout.contains("votes from now on"), "{happened:?}");
+    cluster.verify_rows(writers, since).await;
+    let history = cluster.hactl(&["node", "history"]).await;
+    assert!(history.stdout.contains("votes from now on"), "{history:?}");
 }
 
 /// Only a controller's store is lost. Its host rejoins with a new node ID, and its member keeps its
 /// data.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_controller_without_its_store_comes_back() {
+async fn controller_rejoins_after_losing_its_store() {
     let name = "a_controller_without_its_store_comes_back";
     let cluster = Cluster::start(name, &Options::default()).await;
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(15).await;
+    cluster.wait_for_rows(15).await;
     let node = cluster.standbys().await[0];
-    let kept = node.data_dir().join("a-copy-would-not-have-this");
-    std::fs::write(&kept, "").unwrap();
+    let marker = node.data_dir().join("a-copy-would-not-have-this");
+    std::fs::write(&marker, "").unwrap();
 
     node.stop().await;
     replace_controller(cluster, node).await;
-    until("it votes under a new id", HEAL, || async {
+    until("it votes under a new id", HEAL_TIMEOUT, || async {
         voters(&nodes(cluster).await).contains(&(4, node.name.clone())).then_some(())
     })
     .await;
-    cluster.judge(writers, since).await;
-    assert!(kept.exists(), "the member has its data still");
+    cluster.verify_rows(writers, since).await;
+    assert!(marker.exists(), "the member has its data still");
 }
 
 /// A controller that also runs a member is removed. Its `hanode` keeps running for the member, even
 /// after a restart.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_controller_goes_on_for_its_members() {
+async fn removed_controller_keeps_running_its_members() {
     let name = "a_removed_controller_goes_on_for_its_members";
     let cluster = Cluster::start(name, &Options::default()).await;
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
-    cluster.rows_flow(15).await;
-    cluster.healed().await;
+    cluster.wait_for_rows(15).await;
+    cluster.wait_healthy().await;
     let node = cluster.standbys().await[0];
-    must(&cluster.hactl(&["member", "remove", "-y", &node.member]).await);
-    must(&cluster.hactl(&["node", "remove", &node.name, "--yes"]).await);
-    let said = "this node's controller never takes part again";
-    until("it says so", HEAL, || async { node.daemon_log().contains(said).then_some(()) }).await;
+    assert_success(&cluster.hactl(&["member", "remove", "-y", &node.member]).await);
+    assert_success(&cluster.hactl(&["node", "remove", &node.name, "--yes"]).await);
+    let message = "this node's controller never takes part again";
+    until("it says so", HEAL_TIMEOUT, || async {
+        node.daemon_log().contains(message).then_some(())
+    })
+    .await;
     let before = node.daemon_log().len();
     node.kill_everything().await;
     node.start();
-    until("it says so again", HEAL, || async {
-        node.daemon_log()[before..].contains(said).then_some(())
+    until("it says so again", HEAL_TIMEOUT, || async {
+        node.daemon_log()[before..].contains(message).then_some(())
     })
     .await;
-    must(&cluster.hactl(&["member", "add", "main", &node.member]).await);
-    cluster.healed().await;
-    cluster.rows_flow(15).await;
-    cluster.judge(writers, since).await;
+    assert_success(&cluster.hactl(&["member", "add", "main", &node.member]).await);
+    cluster.wait_healthy().await;
+    cluster.wait_for_rows(15).await;
+    cluster.verify_rows(writers, since).await;
 }

@@ -2,67 +2,67 @@
 
 use std::time::Instant;
 
-use quorate_harness::{Cluster, HEAL, Mode, Options, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, until};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn things_are_changed_by_hand() {
+async fn manual_changes_are_detected_and_repaired() {
     let cluster = Cluster::start("things_are_changed_by_hand", &Options::default()).await;
 
     eprintln!("-- slots are dropped, and settings of ours overridden");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(10).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(10).await;
+    let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     let standbys = cluster.standbys().await;
     let conn = cluster.superuser(standbys[0].index).await;
     // A slot is in use while the agent advances it.
     let drop_all = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots";
-    until("the slots are dropped", HEAL, || async { conn.rows(drop_all).await.ok() }).await;
-    until("the slots are made again", HEAL, || async {
+    until("the slots are dropped", HEAL_TIMEOUT, || async { conn.rows(drop_all).await.ok() }).await;
+    until("the slots are made again", HEAL_TIMEOUT, || async {
         (conn.must("SELECT count(*) FROM pg_replication_slots").await == "2").then_some(())
     })
     .await;
     drop(conn);
-    let after = cluster.healed().await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "nothing of that is an outage");
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 
     eprintln!("-- a standby is promoted by hand: nothing that it takes is acknowledged");
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
-    cluster.rows_flow(10).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(10).await;
+    let before = cluster.wait_healthy().await;
     let standby = cluster.standbys().await[0];
     let conn = cluster.superuser(standby.index).await;
     conn.must_or_disconnect("SELECT pg_promote(false)").await;
     drop(conn);
-    until("it is noticed", HEAL, || async {
+    until("it is noticed", HEAL_TIMEOUT, || async {
         let events = cluster.history().await;
         events.iter().any(|event| event.to_string().contains("promoted-by-hand")).then_some(())
     })
     .await;
-    let after = cluster.healed().await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.primary(), before.primary(), "the primary goes on");
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 
     eprintln!("-- a standby's and the primary's PostgreSQL are stopped by hand");
     for node in [cluster.standbys().await[0], primary] {
         let since = Instant::now();
         let writers = vec![cluster.writer(Mode::Fresh)];
-        cluster.rows_flow(10).await;
-        let before = cluster.healed().await;
+        cluster.wait_for_rows(10).await;
+        let before = cluster.wait_healthy().await;
         let was_primary = before.primary().as_ref() == Some(&node.member);
         let tree = node.tree();
         tree.postmaster().signal(libc::SIGINT);
-        tree.gone(HEAL).await;
+        tree.wait_for_exit(HEAL_TIMEOUT).await;
         if was_primary {
-            cluster.new_epoch(before.epoch()).await;
+            cluster.wait_for_new_epoch(before.epoch()).await;
         }
-        cluster.rows_flow(10).await;
-        let after = cluster.healed().await;
+        cluster.wait_for_rows(10).await;
+        let after = cluster.wait_healthy().await;
         assert!(was_primary || after.epoch() == before.epoch(), "a standby is no outage");
-        cluster.judge(writers, since).await;
+        cluster.verify_rows(writers, since).await;
     }
 }

@@ -1,35 +1,35 @@
 //! Tests of the web UI on a real cluster: a browser starts a switchover and watches a failover
 //! live.
 
-use quorate_harness::{Browser, Cluster, HEAL, Options};
+use quorate_harness::{Browser, Cluster, HEAL_TIMEOUT, Options};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_browser_switches_over_and_sees_a_failover_as_it_happens() {
     let options = Options { prepared: false, ..Options::default() };
     let cluster = Cluster::start("page", &options).await;
-    let key = &cluster.key("ann", "operator").await;
-    cluster.healed().await;
+    let key = &cluster.add_token("ann", "operator").await;
+    cluster.wait_healthy().await;
     let (old, next) = (cluster.primary().await, cluster.standbys().await[0]);
 
     // Open the web UI of the node that will be killed.
     let mut browser = Browser::open(&format!("http://{}:8008", next.host));
-    browser.sees(&format!("{} takes writes; both standbys confirm", old.member));
-    browser.sees("survives the loss of one node");
+    browser.wait_for_text(&format!("{} takes writes; both standbys confirm", old.member));
+    browser.wait_for_text("survives the loss of one node");
     browser.click("[data-act=sign-in]");
-    browser.types(key);
+    browser.type_text(key);
     browser.click("dialog .main");
-    browser.sees("ann (operator)");
+    browser.wait_for_text("ann (operator)");
     browser.click("[data-act=switchover]");
-    browser.sees("the primary?");
+    browser.wait_for_text("the primary?");
     let other = format!("dialog [data-act=switchover][data-member={}]", next.member);
     if !browser.text().contains(&format!("Make {} the primary?", next.member)) {
         browser.click(&other);
-        browser.sees(&format!("Make {} the primary?", next.member));
+        browser.wait_for_text(&format!("Make {} the primary?", next.member));
     }
     browser.click("dialog [data-go]");
-    browser.sees(&format!("{} → {}", old.member, next.member));
-    browser.sees("switchover by ann");
-    browser.sees(&format!("{} takes writes; both standbys confirm", next.member));
+    browser.wait_for_text(&format!("{} → {}", old.member, next.member));
+    browser.wait_for_text("switchover by ann");
+    browser.wait_for_text(&format!("{} takes writes; both standbys confirm", next.member));
 
     // Record every headline from here on.
     browser.value(
@@ -41,9 +41,9 @@ async fn a_browser_switches_over_and_sees_a_failover_as_it_happens() {
         "said.at(-1)?.includes('takes writes') && !said.at(-1).startsWith('{} ')",
         next.member
     );
-    browser.until("another takes writes", HEAL, &last);
-    let said = browser.value("said").to_string();
-    assert!(said.contains("No primary for"), "{said}");
-    browser.sees(&format!("{} → ", next.member));
+    browser.until("another takes writes", HEAL_TIMEOUT, &last);
+    let headlines = browser.value("said").to_string();
+    assert!(headlines.contains("No primary for"), "{headlines}");
+    browser.wait_for_text(&format!("{} → ", next.member));
     assert_eq!(browser.problems, Vec::<String>::new());
 }

@@ -6,7 +6,7 @@ use quorate_harness::{Cluster, Mode, Node, Options, PrivateNetwork};
 
 /// How the primary is partitioned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Cut {
+enum Partition {
     /// From the other nodes only. Clients still reach it and write.
     FromPeers,
     /// From nodes and clients.
@@ -15,12 +15,12 @@ enum Cut {
     OneWay,
 }
 
-fn cut(cluster: &Cluster, node: &Node, how: Cut) {
+fn cut(cluster: &Cluster, node: &Node, partition: Partition) {
     let network = cluster.network();
-    match how {
-        Cut::FromPeers => network.cut_from_peers(node.index),
-        Cut::Unplugged => network.unplug(node.index),
-        Cut::OneWay => {
+    match partition {
+        Partition::FromPeers => network.cut_from_peers(node.index),
+        Partition::Unplugged => network.unplug(node.index),
+        Partition::OneWay => {
             for peer in cluster.nodes.iter().filter(|n| n.index != node.index) {
                 network.cut_one_way(node.index, peer.index);
             }
@@ -29,48 +29,48 @@ fn cut(cluster: &Cluster, node: &Node, how: Cut) {
 }
 
 #[test]
-fn the_primary_is_cut_off() {
+fn partitioned_primary_is_fenced_and_replaced() {
     PrivateNetwork::run(3, |network| async {
         let cluster =
             Cluster::start_on("the_primary_is_cut_off", network, &Options::default()).await;
-        for how in [Cut::FromPeers, Cut::Unplugged, Cut::OneWay] {
-            eprintln!("-- the primary is cut off: {how:?}");
+        for partition in [Partition::FromPeers, Partition::Unplugged, Partition::OneWay] {
+            eprintln!("-- the primary is cut off: {partition:?}");
             let since = Instant::now();
             let mut writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
             writers.extend(cluster.probes());
-            cluster.rows_flow(20).await;
-            let before = cluster.healed().await;
+            cluster.wait_for_rows(20).await;
+            let before = cluster.wait_healthy().await;
             let node = cluster.primary().await;
             let tree = node.tree();
-            let end = tree.watch_end();
-            cut(&cluster, node, how);
-            cluster.new_epoch(before.epoch()).await;
-            let gone_at = end.at().await;
-            cluster.rows_flow(20).await;
+            let end = tree.watch_exit();
+            cut(&cluster, node, partition);
+            cluster.wait_for_new_epoch(before.epoch()).await;
+            let gone_at = end.exit_time().await;
+            cluster.wait_for_rows(20).await;
             let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
             assert!(gone_at < taken_at, "the old tree ran when the new primary acknowledged a row");
             cluster.network().heal(node.index);
-            cluster.judge(writers, since).await;
+            cluster.verify_rows(writers, since).await;
         }
     });
 }
 
 /// Partitions that must not affect the primary.
 #[test]
-fn others_are_cut_off() {
+fn partitions_of_other_nodes_cause_no_failover() {
     PrivateNetwork::run(3, |network| async {
         let cluster = Cluster::start_on("others_are_cut_off", network, &Options::default()).await;
         let cluster = &cluster;
         // If the primary's node is the Raft leader, it transfers the leadership after a few
         // seconds.
-        cluster.settled_leader().await;
+        cluster.stable_leader().await;
 
         for scenario in ["Raft leader", "other standby", "link between the standbys"] {
             eprintln!("-- cut: {scenario}");
             let since = Instant::now();
             let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
-            cluster.rows_flow(20).await;
-            let before = cluster.healed().await;
+            cluster.wait_for_rows(20).await;
+            let before = cluster.wait_healthy().await;
             let leader = cluster.raft_leader().await.index;
             let primary = cluster.primary().await.index;
             let third = (0..3).find(|i| *i != leader && *i != primary).expect("a third");
@@ -81,15 +81,15 @@ fn others_are_cut_off() {
             }
             // Sleep for longer than two leases. There is no event to wait for.
             tokio::time::sleep(Duration::from_secs(7)).await;
-            cluster.rows_flow(20).await;
-            let during = cluster.leaders_status().await;
+            cluster.wait_for_rows(20).await;
+            let during = cluster.leader_status().await;
             assert_eq!(during.epoch(), before.epoch(), "the primary goes on: {during:?}");
             for i in [leader, third] {
                 cluster.network().heal(i);
             }
-            let after = cluster.healed().await;
+            let after = cluster.wait_healthy().await;
             assert_eq!(after.epoch(), before.epoch(), "the primary goes on");
-            cluster.judge(writers, since).await;
+            cluster.verify_rows(writers, since).await;
         }
     });
 }

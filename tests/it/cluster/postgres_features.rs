@@ -7,7 +7,8 @@ use std::path::Path;
 use std::process::Command;
 
 use quorate_harness::{
-    Cluster, Conn, HEAL, Node, Options, SUPERUSER_PASSWORD, postgres_program, superuser, until,
+    Cluster, Conn, HEAL_TIMEOUT, Node, Options, SUPERUSER_PASSWORD, postgres_program, superuser,
+    until,
 };
 use quorate_postgres::os_user::OsUser;
 
@@ -17,7 +18,7 @@ async fn connect(node: &Node, database: &str) -> Conn {
 
 /// Waits until the output of a `hactl` command contains all `parts`.
 async fn await_output(cluster: &Cluster, arguments: &[&str], parts: &[&str]) {
-    until(&format!("hactl {arguments:?} prints {parts:?}"), HEAL, || async {
+    until(&format!("hactl {arguments:?} prints {parts:?}"), HEAL_TIMEOUT, || async {
         let output = cluster.hactl(arguments).await.stdout;
         let output = output.split_whitespace().collect::<Vec<_>>().join(" ");
         parts.iter().all(|part| output.contains(part)).then_some(())
@@ -26,7 +27,7 @@ async fn await_output(cluster: &Cluster, arguments: &[&str], parts: &[&str]) {
 }
 
 async fn await_value(conn: &Conn, sql: &str, expected: &str) {
-    until(&format!("{sql} returns {expected}"), HEAL, || async {
+    until(&format!("{sql} returns {expected}"), HEAL_TIMEOUT, || async {
         (conn.must(sql).await == expected).then_some(())
     })
     .await;
@@ -65,7 +66,7 @@ fn dump_and_restore(cluster: &Cluster, node: &Node) -> Result<(), String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn dumps_load_and_failover_hazards_are_named() {
     let cluster = Cluster::start("dumps_load", &Options::default()).await;
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     let log_start = primary.postgres_log().len();
     let conn = connect(primary, "postgres").await;
@@ -96,7 +97,7 @@ async fn dumps_load_and_failover_hazards_are_named() {
     let fix = "ALTER SUBSCRIPTION \"orders\" SET (synchronous_commit = on)";
     await_output(&cluster, &["doctor"], &[fix, "in database shop"]).await;
     shop.must(fix).await;
-    until("the alarm is cleared", HEAL, || async {
+    until("the alarm is cleared", HEAL_TIMEOUT, || async {
         (!cluster.hactl(&["doctor"]).await.stdout.contains("orders")).then_some(())
     })
     .await;
@@ -122,7 +123,7 @@ async fn dumps_load_and_failover_hazards_are_named() {
 async fn a_primary_opens_at_the_wraparound_stop() {
     let parameters = vec!["max_prepared_transactions = 2".to_owned()];
     let cluster = Cluster::start("wraparound", &Options { parameters, ..Options::default() }).await;
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     let (old, new) = (cluster.primary().await, cluster.standbys().await[0]);
     let conn = connect(old, "postgres").await;
     // The agent's own catalog changes need transaction IDs.
@@ -154,8 +155,10 @@ async fn a_primary_opens_at_the_wraparound_stop() {
 
     conn.must("ROLLBACK PREPARED 'forgotten'").await;
     conn.must("VACUUM stuck").await;
-    until("writes work again", HEAL, || async { conn.rows("SELECT txid_current()").await.ok() })
-        .await;
+    until("writes work again", HEAL_TIMEOUT, || async {
+        conn.rows("SELECT txid_current()").await.ok()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,7 +167,7 @@ async fn a_failing_copy_changes_source_and_keeps_the_standby() {
     let parameters = vec!["wal_keep_size = 0".to_owned()];
     let cluster =
         Cluster::start("a_failing_copy", &Options { parameters, ..Options::default() }).await;
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     let (primary, standbys) = (cluster.primary().await, cluster.standbys().await);
     let (target, other) = (standbys[0], standbys[1]);
     let add_unreadable_file = |node: &Node| {
@@ -185,7 +188,7 @@ async fn a_failing_copy_changes_source_and_keeps_the_standby() {
     let output = format!("{}{}", failed.stdout, failed.stderr);
     assert!(failed.code != 0 && output.contains("unreadable.bak"), "{failed:?}");
     assert!(!output.contains("kB ("), "progress lines are left out: {output}");
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     assert!(marker.exists());
     assert_eq!(target.daemon_log().matches("pg_basebackup attempt failed").count(), 4);
 

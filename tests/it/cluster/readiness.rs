@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use quorate_harness::nemesis::{FailingPromotion, install_promotion_hook};
-use quorate_harness::{Cluster, HEAL, Node, Options, postgres_program, put, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Node, Options, postgres_program, until, write_file};
 
 /// Waits until the output of a command has all of these texts.
-async fn until_shown(cluster: &Cluster, command: &[&str], texts: &[&str]) {
-    until(&format!("hactl {command:?} shows {texts:?}"), HEAL, || async {
-        let answer = cluster.hactl(command).await;
+async fn wait_for_output(cluster: &Cluster, command: &[&str], texts: &[&str]) {
+    until(&format!("hactl {command:?} shows {texts:?}"), HEAL_TIMEOUT, || async {
+        let result = cluster.hactl(command).await;
         let words: Vec<&str> =
-            answer.stdout.split_whitespace().chain(answer.stderr.split_whitespace()).collect();
+            result.stdout.split_whitespace().chain(result.stderr.split_whitespace()).collect();
         let output = words.join(" ");
         texts.iter().all(|text| output.contains(text)).then_some(())
     })
@@ -29,31 +29,31 @@ async fn a_standby_catches_up_from_one_that_cannot_be_promoted() {
     let (ahead, behind) = (standbys[0], standbys[1]);
     let slot = format!("FROM pg_replication_slots WHERE slot_name = 'quorate_{}'", behind.member);
     let source = cluster.superuser(ahead.index).await;
-    until("the standbys have slots for each other", HEAL, || async {
+    until("the standbys have slots for each other", HEAL_TIMEOUT, || async {
         (source.must(&format!("SELECT count(*) {slot}")).await == "1").then_some(())
     })
     .await;
     drop(source);
-    let _always = FailingPromotion::of(&cluster, ahead);
-    let at_first = FailingPromotion::of(&cluster, behind);
+    let _always = FailingPromotion::new(&cluster, ahead);
+    let at_first = FailingPromotion::new(&cluster, behind);
 
     eprintln!("-- only the standby that cannot be promoted acknowledges the last commit");
     let conn = cluster.superuser(primary.index).await;
     let sender = conn.must(&format!("SELECT active_pid {slot}")).await.parse().expect("a pid");
-    primary.tree().inner(sender).expect("the WAL sender").freeze().await;
+    primary.tree().find_by_inner_pid(sender).expect("the WAL sender").freeze().await;
     conn.must("CREATE TABLE acknowledged AS SELECT generate_series(1, 1000)").await;
     primary.kill_everything().await;
 
     eprintln!("-- both are tried, and their errors are shown");
-    until_shown(&cluster, &["doctor"], &["promotion failed", "before_promotion"]).await;
-    until_shown(&cluster, &["explain"], &["promotion failed"]).await;
-    until_shown(&cluster, &["history"], &[&format!("granted to {}", behind.member)]).await;
+    wait_for_output(&cluster, &["doctor"], &["promotion failed", "before_promotion"]).await;
+    wait_for_output(&cluster, &["explain"], &["promotion failed"]).await;
+    wait_for_output(&cluster, &["history"], &[&format!("granted to {}", behind.member)]).await;
 
     drop(at_first);
     assert_eq!(cluster.primary().await.member, behind.member);
     let conn = cluster.superuser(behind.index).await;
     assert_eq!(conn.must("SELECT count(*) FROM acknowledged").await, "1000");
-    until_shown(&cluster, &["history"], &["fetched WAL up to"]).await;
+    wait_for_output(&cluster, &["history"], &["fetched WAL up to"]).await;
 }
 
 /// A per-node PostgreSQL installation: symlinks to the machine's, except for the files that tests
@@ -89,7 +89,7 @@ impl Installation {
         let config = std::fs::read_to_string(node.config()).expect("a configuration");
         let kept: Vec<&str> = config.lines().filter(|line| !line.starts_with("bin_dir")).collect();
         let config = format!("{}\nbin_dir = \"{}/bin\"\n", kept.join("\n"), own.display());
-        put(&node.config(), &config, 0o644);
+        write_file(&node.config(), &config, 0o644);
         Installation { server, libdir: libdir.expect("PostgreSQL's libraries") }
     }
 }
@@ -120,22 +120,22 @@ async fn standbys_prove_their_readiness_and_restart_after_an_update() {
     for installation in &installations {
         replace(&installation.server);
     }
-    until("both standbys have restarted", HEAL, || async {
+    until("both standbys have restarted", HEAL_TIMEOUT, || async {
         standbys.iter().all(|node| !servers[node.index].is_alive()).then_some(())
     })
     .await;
-    cluster.healed().await;
-    until_shown(&cluster, &["history"], &["binaries replaced"]).await;
+    cluster.wait_healthy().await;
+    wait_for_output(&cluster, &["history"], &["binaries replaced"]).await;
     let replaced = format!("{}: binaries-replaced", primary.member);
-    until_shown(&cluster, &["doctor"], &[&replaced, "could not access file", "citext"]).await;
+    wait_for_output(&cluster, &["doctor"], &[&replaced, "could not access file", "citext"]).await;
     let to_lacking = ["switchover", "--to", &lacking.member, "--dry-run"];
-    until_shown(&cluster, &to_lacking, &["not ready to be promoted", "citext"]).await;
+    wait_for_output(&cluster, &to_lacking, &["not ready to be promoted", "citext"]).await;
 
     eprintln!("-- paused replay refuses a switchover until it is resumed");
     let conn = cluster.superuser(paused.index).await;
     conn.must("SELECT pg_wal_replay_pause()").await;
     let to_paused = ["switchover", "--to", &paused.member, "--dry-run"];
-    until_shown(&cluster, &to_paused, &["WAL replay is paused"]).await;
+    wait_for_output(&cluster, &to_paused, &["WAL replay is paused"]).await;
     conn.must("SELECT pg_wal_replay_resume()").await;
 
     eprintln!(

@@ -5,22 +5,22 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use quorate_harness::{Cluster, Node, Options, until_seen};
+use quorate_harness::{Cluster, Node, Options, poll_until};
 
 /// Starts the daemon of a node, expects it to fail, and returns its log output.
-async fn refused(node: &Node) -> String {
-    let before = fs::read(node.log()).unwrap_or_default().len();
+async fn start_expecting_failure(node: &Node) -> String {
+    let before = fs::read(node.log_path()).unwrap_or_default().len();
     node.start();
     let what = format!("{} refuses to start", node.name);
-    let status = until_seen(&what, Duration::from_secs(20), || node.ended()).await;
-    let log = fs::read(node.log()).unwrap_or_default();
-    let said = String::from_utf8_lossy(&log[before..]).into_owned();
-    assert!(!status.success(), "{status}: {said}");
-    said
+    let status = poll_until(&what, Duration::from_secs(20), || node.exit_status()).await;
+    let log = fs::read(node.log_path()).unwrap_or_default();
+    let output = String::from_utf8_lossy(&log[before..]).into_owned();
+    assert!(!status.success(), "{status}: {output}");
+    output
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_daemon_does_not_start() {
+async fn daemon_refuses_to_start_with_invalid_setup() {
     let options = Options { prepared: false, ..Options::default() };
     let cluster = Cluster::prepare("a_daemon_does_not_start", &options);
     let node = &cluster.nodes[0];
@@ -45,32 +45,33 @@ async fn a_daemon_does_not_start() {
         (":17400\"\ndata_dir", ":17400x\"\ndata_dir", &["node.listen"]),
         ("[raft]\n", "[timing]\nttl_ms = 100\n[raft]\n", &["ttl_ms"]),
     ];
-    let mut wrong = Vec::new();
-    for (from, to, said) in table {
+    let mut failures = Vec::new();
+    for (from, to, expected_words) in table {
         assert!(good.contains(from), "{from}");
         fs::write(node.config(), good.replacen(from, to, 1)).expect("written");
-        let answer = refused(node).await;
-        let missing: Vec<&&str> = said.iter().filter(|word| !answer.contains(**word)).collect();
+        let error_log = start_expecting_failure(node).await;
+        let missing: Vec<&&str> =
+            expected_words.iter().filter(|word| !error_log.contains(**word)).collect();
         if !missing.is_empty() {
-            wrong.push(format!("{from} -> {to}: {missing:?} is missing in {answer}"));
+            failures.push(format!("{from} -> {to}: {missing:?} is missing in {error_log}"));
         }
         let config = node.config();
         let mut check = node.hanode(&["check", "--config", config.to_str().expect("UTF-8")]);
         let output = check.output().expect("hanode check");
         assert!(!output.status.success(), "hanode check accepts {to}");
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
     fs::write(node.config(), &good).expect("written");
 
     let secret = cluster.dir().join("secret");
     fs::set_permissions(&secret, fs::Permissions::from_mode(0o644)).expect("chmod");
-    let answer = refused(node).await;
-    assert!(answer.contains("0644") && answer.contains("chmod 0600"), "{answer}");
+    let error_log = start_expecting_failure(node).await;
+    assert!(error_log.contains("0644") && error_log.contains("chmod 0600"), "{error_log}");
     fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).expect("chmod");
 
     let taken = TcpListener::bind(node.api()).expect("the port is free");
-    let answer = refused(node).await;
-    assert!(answer.contains(&node.api()) && answer.contains("in use"), "{answer}");
+    let error_log = start_expecting_failure(node).await;
+    assert!(error_log.contains(&node.api()) && error_log.contains("in use"), "{error_log}");
     drop(taken);
 
     // Start a second daemon on the same directory with another port. The error names the PID of the
@@ -78,25 +79,25 @@ async fn a_daemon_does_not_start() {
     node.start();
     let lock = node.state_dir().join("hanode.pid");
     let pid = node.daemon().pid().to_string();
-    until_seen("the first one runs", Duration::from_secs(20), || {
+    poll_until("the first one runs", Duration::from_secs(20), || {
         fs::read_to_string(&lock).ok().filter(|text| text.trim() == pid)
     })
     .await;
     let second = &cluster.nodes[1];
     fs::write(second.config(), &good).expect("written");
-    let answer = refused(second).await;
+    let error_log = start_expecting_failure(second).await;
     assert!(
-        answer.contains("another hanode, or a tool, works") && answer.contains(&pid),
-        "{answer}"
+        error_log.contains("another hanode, or a tool, works") && error_log.contains(&pid),
+        "{error_log}"
     );
     assert!(node.daemon().is_alive());
 }
 
 /// A node that claims the member of another node is refused, and the real member keeps streaming.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_is_not_two() {
+async fn member_cannot_be_claimed_by_two_nodes() {
     let cluster = Cluster::start("a_member_is_not_two", &Options::default()).await;
-    let before = cluster.healed().await;
+    let before = cluster.wait_healthy().await;
     let third = cluster.standbys().await[1];
     let other = cluster.standbys().await[0];
     let good = fs::read_to_string(third.config()).expect("a configuration");
@@ -110,17 +111,17 @@ async fn a_member_is_not_two() {
         .replace(&format!("\"{}/main\"", third.name), &format!("\"{}/other\"", third.name));
     fs::write(third.config(), text).expect("written");
     third.start();
-    quorate_harness::until("the refusal is logged", quorate_harness::SOON, || async {
-        let log = fs::read_to_string(third.log()).ok()?;
+    quorate_harness::until("the refusal is logged", quorate_harness::STEP_TIMEOUT, || async {
+        let log = fs::read_to_string(third.log_path()).ok()?;
         log.contains("registration refused").then_some(())
     })
     .await;
-    let status = cluster.leaders_status().await;
+    let status = cluster.leader_status().await;
     let member = status.member(&other.member).expect("it is listed");
     assert!(member.streaming && member.role == "standby", "the true one goes on: {member:?}");
     third.stop().await;
     fs::write(third.config(), good).expect("written");
     third.start();
-    let after = cluster.healed().await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch());
 }

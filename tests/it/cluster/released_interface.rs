@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use quorate_harness::{Cluster, HEAL, Node, Options, SOON, restored, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Node, Options, STEP_TIMEOUT, restored, until};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -19,7 +19,7 @@ const RECORD: &str = "QUORATE_RECORD_INTERFACE";
 /// The part of an answer that does not depend on time, addresses or the choice of primary.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Shape {
+struct ResponseShape {
     /// Exit code or HTTP status.
     status: i32,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -29,7 +29,7 @@ struct Shape {
     fields: BTreeMap<String, String>,
 }
 
-impl Shape {
+impl ResponseShape {
     fn new(status: i32, content_type: Option<String>, body: &str) -> Self {
         let mut shape = Self { status, content_type, fields: BTreeMap::new() };
         for value in
@@ -85,21 +85,21 @@ impl Shape {
     }
 }
 
-async fn http(node: &Node, request: &str) -> Option<Shape> {
+async fn http(node: &Node, request: &str) -> Option<ResponseShape> {
     let mut stream = TcpStream::connect((node.host.as_str(), 8008)).await.ok()?;
     stream.write_all(format!("{request} HTTP/1.0\r\n\r\n").as_bytes()).await.ok()?;
     let mut answer = String::new();
-    tokio::time::timeout(SOON, stream.read_to_string(&mut answer)).await.ok()?.ok()?;
+    tokio::time::timeout(STEP_TIMEOUT, stream.read_to_string(&mut answer)).await.ok()?.ok()?;
     let (head, body) = answer.split_once("\r\n\r\n")?;
     let content_type = head.lines().find_map(|line| {
         let (name, value) = line.split_once(": ")?;
         name.eq_ignore_ascii_case("content-type").then(|| value.to_owned())
     });
-    Some(Shape::new(head.split(' ').nth(1)?.parse().ok()?, content_type, body))
+    Some(ResponseShape::new(head.split(' ').nth(1)?.parse().ok()?, content_type, body))
 }
 
 /// Sends `hactl ARGUMENTS`, `primary METHOD PATH` or `standby METHOD PATH`.
-async fn send(cluster: &Cluster, [primary, standby]: [&Node; 2], request: &str) -> Shape {
+async fn send(cluster: &Cluster, [primary, standby]: [&Node; 2], request: &str) -> ResponseShape {
     match request.split_once(' ') {
         Some(("primary", request)) => http(primary, request).await.unwrap_or_default(),
         Some(("standby", request)) => http(standby, request).await.unwrap_or_default(),
@@ -110,7 +110,7 @@ async fn send(cluster: &Cluster, [primary, standby]: [&Node; 2], request: &str) 
                 .replace("CONFIG", &primary.config().to_string_lossy());
             let arguments: Vec<&str> = arguments.split(' ').chain(["-o", "json"]).collect();
             let answer = cluster.hactl(&arguments).await;
-            Shape::new(answer.code, None, &answer.stdout)
+            ResponseShape::new(answer.code, None, &answer.stdout)
         }
         _ => panic!("unknown kind of request: {request}"),
     }
@@ -118,9 +118,9 @@ async fn send(cluster: &Cluster, [primary, standby]: [&Node; 2], request: &str) 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_and_endpoints_answer_as_released() {
-    let repository = restored::place();
+    let repository = restored::repository_dir();
     let options = Options {
-        member: vec![restored::section(repository.path(), 0)],
+        member: vec![restored::backup_section(repository.path(), 0)],
         proxies: true,
         // A failover on a slow machine would change the answers.
         timing: vec!["ttl_ms = 60000".to_owned(), "suspect_ms = 50000".to_owned()],
@@ -129,14 +129,14 @@ async fn commands_and_endpoints_answer_as_released() {
     let cluster = Cluster::start("released_interface", &options).await;
     let nodes = [cluster.primary().await, cluster.standbys().await[0]];
     // Put a backup and an operation into the listings.
-    restored::is_sent(&cluster).await;
+    restored::wait_for_archive(&cluster).await;
     for request in ["hactl backup now --fast --config CONFIG", "hactl reload STANDBY"] {
         let succeeds =
             || async { (send(&cluster, nodes, request).await.status == 0).then_some(()) };
-        until(request, HEAL, succeeds).await;
+        until(request, HEAL_TIMEOUT, succeeds).await;
     }
 
-    let mut expected: BTreeMap<String, Shape> = serde_json::from_str(EXPECTED).unwrap();
+    let mut expected: BTreeMap<String, ResponseShape> = serde_json::from_str(EXPECTED).unwrap();
     if let Some(file) = std::env::var_os(RECORD) {
         // The second round records a cluster that has settled.
         for _ in 0..2 {
@@ -148,7 +148,7 @@ async fn commands_and_endpoints_answer_as_released() {
         return;
     }
     // Some fields appear only after a member's next report.
-    let begun = Instant::now();
+    let started = Instant::now();
     while !expected.is_empty() {
         let mut broken = BTreeMap::new();
         for (request, shape) in &expected {
@@ -158,7 +158,7 @@ async fn commands_and_endpoints_answer_as_released() {
             }
         }
         expected.retain(|request, _| broken.contains_key(request));
-        assert!(broken.is_empty() || begun.elapsed() < HEAL, "{broken:#?}");
+        assert!(broken.is_empty() || started.elapsed() < HEAL_TIMEOUT, "{broken:#?}");
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     }
 }

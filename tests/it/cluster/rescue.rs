@@ -3,28 +3,28 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use quorate_harness::{Cluster, HEAL, Hactl, Mode, Node, Options, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Mode, Node, Options, until};
 use serde_json::Value;
 
 /// Runs `hactl` and asserts that it succeeds.
-async fn must(cluster: &Cluster, arguments: &[&str]) -> Hactl {
+async fn hactl_ok(cluster: &Cluster, arguments: &[&str]) -> HactlOutput {
     let answer = cluster.hactl(arguments).await;
     assert_eq!(answer.code, 0, "hactl {arguments:?}: {answer:?}");
     answer
 }
 
-fn text(path: PathBuf) -> String {
+fn path_string(path: PathBuf) -> String {
     path.into_os_string().into_string().expect("UTF-8")
 }
 
 /// Returns the node's `data_dir` setting.
 fn data_dir(node: &Node) -> String {
-    text(node.state_dir())
+    path_string(node.state_dir())
 }
 
 /// Waits until `hactl explain` has a finding for `rule`, and returns its text.
-async fn finding(cluster: &Cluster, rule: &str) -> String {
-    until(&format!("the rule {rule} is explained"), HEAL, || async {
+async fn wait_for_finding(cluster: &Cluster, rule: &str) -> String {
+    until(&format!("the rule {rule} is explained"), HEAL_TIMEOUT, || async {
         let answer = cluster.hactl(&["--timeout", "3s", "explain", "-o", "json"]).await.json()?;
         let findings = answer["findings"].as_array()?.clone();
         let found = findings.into_iter().find(|f| f["rule"] == rule)?;
@@ -39,19 +39,19 @@ async fn events(cluster: &Cluster, kind: &str) -> Vec<Value> {
     all.into_iter().filter_map(|e| e["kind"].get(kind).cloned()).collect()
 }
 
-fn logged(node: &Node, what: &str) -> bool {
+fn has_logged(node: &Node, what: &str) -> bool {
     node.daemon_log().contains(what)
 }
 
-async fn until_logged(node: &Node, what: &str) {
-    let look = || async { logged(node, what).then_some(()) };
-    until(&format!("{} says {what:?}", node.name), HEAL, look).await;
+async fn wait_for_log(node: &Node, what: &str) {
+    let check = || async { has_logged(node, what).then_some(()) };
+    until(&format!("{} says {what:?}", node.name), HEAL_TIMEOUT, check).await;
 }
 
 /// Two of three nodes are lost. After the operator's recovery the third continues with every row.
 /// When the two return with their old Raft stores, they take no part in decisions.
 #[tokio::test(flavor = "multi_thread")]
-async fn two_of_three_nodes_are_lost() {
+async fn recovery_after_losing_two_of_three_nodes() {
     // Every acknowledged row is on all three nodes until two have been down for a while.
     let lines = ["write_quorum = 2", "write_quorum_min = 0"].map(str::to_owned).to_vec();
     let options = Options { cluster: lines, ..Options::default() };
@@ -59,48 +59,48 @@ async fn two_of_three_nodes_are_lost() {
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
     let standbys = cluster.standbys().await;
-    let (left, lost) = (standbys[0], [cluster.primary().await, standbys[1]]);
+    let (survivor, lost) = (standbys[0], [cluster.primary().await, standbys[1]]);
 
     eprintln!("-- two nodes are lost: what is left says so, and decides nothing");
     for node in lost {
         node.kill_everything().await;
     }
-    let said = until("nobody leads", HEAL, || async {
+    let explained = until("nobody leads", HEAL_TIMEOUT, || async {
         let answer = cluster.hactl(&["--timeout", "3s", "explain"]).await;
         answer.stdout.contains("1 of 3 answer here").then_some(answer)
     })
     .await;
-    assert_eq!(said.code, 3, "{said:?}");
-    assert!(said.stdout.contains("hactl recover"), "{said:?}");
+    assert_eq!(explained.code, 3, "{explained:?}");
+    assert!(explained.stdout.contains("hactl recover"), "{explained:?}");
     let status = cluster.hactl(&["--timeout", "3s", "status"]).await;
     assert_eq!(status.code, 3, "{status:?}");
     assert!(status.stderr.contains("there is no leader"), "{status:?}");
-    let reader = cluster.superuser(left.index).await;
+    let reader = cluster.superuser(survivor.index).await;
     reader.must("SELECT count(*) FROM q_rows").await;
 
     eprintln!("-- a recovery is refused where anything is missing");
-    let dir = data_dir(left);
+    let dir = data_dir(survivor);
     let names: Vec<&str> = lost.iter().map(|n| n.name.as_str()).collect();
     let all = ["recover", "--data-dir", &dir, "--lost", names[0], "--lost", names[1]];
     let refused = cluster.hactl(&[&all[..], &["--yes"]].concat()).await;
     assert!(refused.code == 1 && refused.stderr.contains("is locked"), "{refused:?}");
-    left.terminate_daemon().await;
+    survivor.terminate_daemon().await;
     let refused = cluster.hactl(&all).await;
     assert!(refused.code == 2 && refused.stderr.contains("give --yes"), "{refused:?}");
     let refused = cluster.hactl(&[&all[..5], &["--yes"]].concat()).await;
     assert!(refused.stderr.contains("rule recovery.all-controllers"), "{refused:?}");
-    let dry = must(cluster, &[&all[..], &["--dry-run"]].concat()).await;
+    let dry = hactl_ok(cluster, &[&all[..], &["--dry-run"]].concat()).await;
     assert!(dry.stdout.contains("may not be the newest"), "{dry:?}");
 
     eprintln!("-- it is recovered: nobody is promoted over what the lost members may hold");
-    must(cluster, &[&all[..], &["--yes"]].concat()).await;
-    left.start();
-    let why = finding(cluster, "recovery.members-complete").await;
-    assert!(lost.iter().all(|n| why.contains(&n.member)), "{why}");
-    let status = cluster.leaders_status().await;
+    hactl_ok(cluster, &[&all[..], &["--yes"]].concat()).await;
+    survivor.start();
+    let reason = wait_for_finding(cluster, "recovery.members-complete").await;
+    assert!(lost.iter().all(|n| reason.contains(&n.member)), "{reason}");
+    let status = cluster.leader_status().await;
     assert_eq!(status.primary(), None);
     let events = events(cluster, "control_plane_recovered").await;
     assert_eq!(events.len(), 1, "{events:?}");
@@ -108,9 +108,9 @@ async fn two_of_three_nodes_are_lost() {
     assert!(events[0]["by"].as_str().is_some_and(|by| by.contains('@')), "{events:?}");
 
     eprintln!("-- the operator accepts it");
-    must(cluster, &["failover", "--accept-data-loss", "--yes"]).await;
-    let after = cluster.new_epoch(before.epoch()).await;
-    assert_eq!(after.primary().as_deref(), Some(left.member.as_str()));
+    hactl_ok(cluster, &["failover", "--accept-data-loss", "--yes"]).await;
+    let after = cluster.wait_for_new_epoch(before.epoch()).await;
+    assert_eq!(after.primary().as_deref(), Some(survivor.member.as_str()));
 
     eprintln!(
         "-- the two come back with the stores of before: a majority of the old control plane"
@@ -119,24 +119,24 @@ async fn two_of_three_nodes_are_lost() {
         node.start();
     }
     for node in lost {
-        until_logged(node, "a higher generation of the control plane exists").await;
+        wait_for_log(node, "a higher generation of the control plane exists").await;
     }
-    cluster.healed().await;
-    cluster.rows_flow(20).await;
-    let judged = cluster.leaders_status().await;
-    assert_eq!(judged.primary(), after.primary(), "nobody else was promoted");
-    cluster.judge(writers, since).await;
+    cluster.wait_healthy().await;
+    cluster.wait_for_rows(20).await;
+    let final_status = cluster.leader_status().await;
+    assert_eq!(final_status.primary(), after.primary(), "nobody else was promoted");
+    cluster.verify_rows(writers, since).await;
 
     eprintln!("-- they have ended for good, and say by which rule");
     for node in lost {
         node.terminate_daemon().await;
         node.start();
-        until_logged(node, "which never votes or leads again").await;
+        wait_for_log(node, "which never votes or leads again").await;
     }
-    cluster.healed().await;
-    let file = text(cluster.dir().join("state.snapshot"));
-    must(cluster, &["snapshot", "save", &file]).await;
-    let shown = must(cluster, &["snapshot", "show", &file, "-o", "json"]).await.json();
+    cluster.wait_healthy().await;
+    let file = path_string(cluster.dir().join("state.snapshot"));
+    hactl_ok(cluster, &["snapshot", "save", &file]).await;
+    let shown = hactl_ok(cluster, &["snapshot", "show", &file, "-o", "json"]).await.json();
     let controllers = shown.as_ref().and_then(|s| s["controllers"].as_array().cloned());
     assert_eq!(controllers.map(|c| c.len()), Some(1), "{shown:?}");
 }
@@ -145,28 +145,29 @@ async fn two_of_three_nodes_are_lost() {
 /// without a forced failover. Then all controllers are lost and the state is restored from an old
 /// snapshot.
 #[tokio::test(flavor = "multi_thread")]
-async fn all_members_live() {
+async fn recovery_with_all_members_alive_needs_no_forced_failover() {
     let options = Options { nodes: 5, witnesses: 3, ..Options::default() };
     let cluster = Cluster::start("all_members_live", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
     let [n1, n2, rest @ ..] = &cluster.nodes[..] else { panic!("five nodes") };
-    let file = text(cluster.dir().join("old.snapshot"));
-    must(cluster, &["snapshot", "save", &file]).await;
+    let file = path_string(cluster.dir().join("old.snapshot"));
+    hactl_ok(cluster, &["snapshot", "save", &file]).await;
 
     eprintln!("-- the witnesses are lost; one of two that are left is retired");
     for node in rest {
         node.kill_everything().await;
     }
     n2.terminate_daemon().await;
-    let receipt = text(cluster.dir().join("n2.receipt"));
+    let receipt = path_string(cluster.dir().join("n2.receipt"));
     let dir = data_dir(n2);
-    must(cluster, &["retire", "--data-dir", &dir, "--for", "n1", "--out", &receipt, "--yes"]).await;
+    hactl_ok(cluster, &["retire", "--data-dir", &dir, "--for", "n1", "--out", &receipt, "--yes"])
+        .await;
     n2.start();
-    until_logged(n2, "this controller's store was retired").await;
+    wait_for_log(n2, "this controller's store was retired").await;
     n1.terminate_daemon().await;
     let dir = data_dir(n1);
     let mut arguments =
@@ -181,16 +182,16 @@ async fn all_members_live() {
     }
     assert_eq!(refused.code, 0, "{refused:?}");
     n1.start();
-    cluster.new_epoch(before.epoch()).await;
-    cluster.healed().await;
-    cluster.rows_flow(20).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
+    cluster.wait_healthy().await;
+    cluster.wait_for_rows(20).await;
     let raised = events(cluster, "epoch_raised").await;
     assert_eq!(raised.len(), 1, "{raised:?}");
     let lost = events(cluster, "granted").await;
     assert!(lost.iter().all(|g| g["data_loss_accepted"] != true), "nothing was given up: {lost:?}");
 
     eprintln!("-- the last controller is lost, and the file is of the time before all that");
-    let recovered = cluster.healed().await;
+    let recovered = cluster.wait_healthy().await;
     n1.terminate_daemon().await;
     std::fs::rename(n1.state_dir().join("raft"), n1.state_dir().join("raft.broken"))
         .expect("moved");
@@ -201,13 +202,13 @@ async fn all_members_live() {
     for node in rest {
         arguments.extend(["--lost", &node.name]);
     }
-    must(cluster, &[&arguments[..], &["--yes"]].concat()).await;
+    hactl_ok(cluster, &[&arguments[..], &["--yes"]].concat()).await;
     let again = cluster.hactl(&[&arguments[..], &["--yes"]].concat()).await;
     assert!(again.stderr.contains("holds a Raft store already"), "{again:?}");
     n1.start();
-    let restored = cluster.new_epoch(recovered.epoch()).await;
+    let restored = cluster.wait_for_new_epoch(recovered.epoch()).await;
     assert!(restored.epoch() > recovered.epoch(), "no epoch is granted twice");
-    cluster.healed().await;
-    cluster.rows_flow(20).await;
-    cluster.judge(writers, since).await;
+    cluster.wait_healthy().await;
+    cluster.wait_for_rows(20).await;
+    cluster.verify_rows(writers, since).await;
 }

@@ -3,50 +3,52 @@
 use std::fs;
 use std::time::Instant;
 
-use quorate_harness::{Cluster, HEAL, Mode, Options, SOON, postgres_program, until, until_seen};
+use quorate_harness::{
+    Cluster, HEAL_TIMEOUT, Mode, Options, STEP_TIMEOUT, poll_until, postgres_program, until,
+};
 
-use super::takeovers::at_line;
+use super::takeovers::on_log_line;
 
 /// A rolling restart of all daemons causes no outage and restarts no PostgreSQL server.
 #[tokio::test(flavor = "multi_thread")]
-async fn every_daemon_is_restarted() {
+async fn rolling_daemon_restart_causes_no_outage() {
     // Long enough that a daemon is back before its member's lease expires, even on a slow machine.
     let timing = vec!["ttl_ms = 60000".to_owned(), "suspect_ms = 50000".to_owned()];
     let options = Options { timing, ..Options::default() };
     let cluster = Cluster::start("every_daemon_is_restarted", &options).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
-    cluster.rows_flow(15).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(15).await;
+    let before = cluster.wait_healthy().await;
     let inits: Vec<_> = cluster.nodes.iter().map(|n| n.tree().init).collect();
     for node in &cluster.nodes {
         node.terminate_daemon().await;
         assert!(node.tree().init.is_alive(), "PostgreSQL goes on without the daemon");
         node.start();
-        cluster.healed().await;
-        cluster.rows_flow(10).await;
+        cluster.wait_healthy().await;
+        cluster.wait_for_rows(10).await;
     }
-    let after = cluster.healed().await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the same epoch goes on");
     let now: Vec<_> = cluster.nodes.iter().map(|n| n.tree().init).collect();
     assert_eq!(now, inits, "the same PostgreSQL go on");
-    let verdict = cluster.judge(writers, since).await;
+    let verdict = cluster.verify_rows(writers, since).await;
     assert_eq!((verdict.refused, verdict.unknown), (0, 0), "no client noticed");
 }
 
 /// All nodes shut down cleanly at once, leave no process behind, and restart with their data. The
 /// second round kills them instead, as in a power failure.
 #[tokio::test(flavor = "multi_thread")]
-async fn everything_stops_and_starts() {
+async fn cluster_survives_full_shutdown_and_power_loss() {
     let cluster = Cluster::start("everything_stops", &Options::default()).await;
-    for in_order in [true, false] {
-        eprintln!("-- everything stops, in order: {in_order}");
+    for clean in [true, false] {
+        eprintln!("-- everything stops, in order: {clean}");
         let since = Instant::now();
         let writer = cluster.writer(Mode::Fresh);
-        cluster.rows_flow(20).await;
-        let before = cluster.healed().await;
+        cluster.wait_for_rows(20).await;
+        let before = cluster.wait_healthy().await;
         let trees: Vec<_> = cluster.nodes.iter().map(|n| n.tree()).collect();
-        if in_order {
+        if clean {
             let [a, b, c] = cluster.nodes.as_slice() else { panic!("three nodes") };
             tokio::join!(a.stop(), b.stop(), c.stop());
             for node in &cluster.nodes {
@@ -61,83 +63,83 @@ async fn everything_stops_and_starts() {
                 tree.guard.signal(libc::SIGKILL);
             }
             for node in &cluster.nodes {
-                node.wait_end(SOON).await;
+                node.wait_for_exit(STEP_TIMEOUT).await;
             }
         }
         for tree in &trees {
-            tree.gone(SOON).await;
+            tree.wait_for_exit(STEP_TIMEOUT).await;
         }
         for node in &cluster.nodes {
             node.start();
         }
-        cluster.rows_flow(15).await;
-        let after = cluster.healed().await;
+        cluster.wait_for_rows(15).await;
+        let after = cluster.wait_healthy().await;
         assert_eq!(after.system_id(), before.system_id(), "the same data");
         assert!(after.epoch() > before.epoch(), "another epoch");
-        cluster.judge(vec![writer], since).await;
+        cluster.verify_rows(vec![writer], since).await;
     }
 }
 
 /// Missing or foreign data on a node is detected and never silently replaced.
 #[tokio::test(flavor = "multi_thread")]
-async fn data_is_lost_or_foreign() {
+async fn lost_or_foreign_data_is_detected() {
     let cluster = Cluster::start("data_is_lost_or_foreign", &Options::default()).await;
     let writer = cluster.writer(Mode::Fresh);
-    cluster.rows_flow(15).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(15).await;
+    let before = cluster.wait_healthy().await;
 
     eprintln!("-- PGDATA of a standby is lost: it is copied anew");
     let standby = cluster.standbys().await[0];
     standby.stop().await;
     fs::remove_dir_all(standby.data_dir()).expect("it is removed");
     standby.start();
-    let after = cluster.healed().await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the primary is not disturbed");
 
     eprintln!("-- PGDATA of a standby is another cluster's: it is left alone");
     standby.stop().await;
     let own = standby.state_dir().join("own");
     fs::rename(standby.data_dir(), &own).expect("it is moved away");
-    let foreign = make_foreign(&standby.data_dir());
+    let foreign = init_foreign_cluster(&standby.data_dir());
     standby.start();
-    let problem = until("the foreign data is reported", SOON, || async {
-        let status = cluster.leaders_status().await;
+    let problem = until("the foreign data is reported", STEP_TIMEOUT, || async {
+        let status = cluster.leader_status().await;
         let member = status.member(&standby.member)?;
         member.problems.into_iter().find(|p| p.contains("system identifier"))
     })
     .await;
     assert!(problem.contains(&before.system_id().expect("an identifier")), "{problem}");
-    let identifier = foreign_identifier(&standby.data_dir());
+    let identifier = system_identifier(&standby.data_dir());
     assert_eq!(identifier, foreign, "the foreign data is still there");
     assert!(standby.find_tree().is_none(), "it was not even started");
     standby.stop().await;
     fs::remove_dir_all(standby.data_dir()).expect("it is removed");
     fs::rename(&own, standby.data_dir()).expect("it is moved back");
     standby.start();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
 
     eprintln!("-- a whole node is wiped, its Raft store too: it must not vote again");
     let wiped = standby;
     wiped.stop().await;
     fs::remove_dir_all(wiped.state_dir()).expect("it is removed");
     wiped.start();
-    let ended = until_seen("the wiped node is refused", HEAL, || wiped.ended()).await;
+    let ended = poll_until("the wiped node is refused", HEAL_TIMEOUT, || wiped.exit_status()).await;
     assert!(!ended.success(), "{ended}");
-    let log = fs::read_to_string(wiped.log()).expect("a log");
+    let log = fs::read_to_string(wiped.log_path()).expect("a log");
     let last = log.lines().last().unwrap_or_default();
     assert!(last.contains("wiped or replaced"), "{last}");
     assert!(last.contains("never used"), "what is to be done about it: {last}");
-    cluster.rows_flow(20).await;
-    let status = cluster.leaders_status().await;
+    cluster.wait_for_rows(20).await;
+    let status = cluster.leader_status().await;
     assert_eq!(status.primary(), before.primary(), "the others go on");
     writer.stop().await;
 }
 
 /// After all Raft stores are wiped, no new cluster is bootstrapped next to the surviving data.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_control_plane_is_wiped() {
+async fn wiped_control_plane_does_not_bootstrap_over_data() {
     let cluster = Cluster::start("the_control_plane_is_wiped", &Options::default()).await;
-    let before = cluster.healed().await.system_id().expect("an identifier");
+    let before = cluster.wait_healthy().await.system_id().expect("an identifier");
     let [a, b, c] = cluster.nodes.as_slice() else { panic!("three nodes") };
     tokio::join!(a.stop(), b.stop(), c.stop());
     for node in &cluster.nodes {
@@ -146,52 +148,55 @@ async fn the_control_plane_is_wiped() {
     }
     for node in &cluster.nodes {
         let what = format!("{} says what stands against a bootstrap", node.name);
-        until_seen(&what, HEAL, || {
-            fs::read_to_string(node.log()).ok()?.contains("data.no-bootstrap-beside").then_some(())
+        poll_until(&what, HEAL_TIMEOUT, || {
+            fs::read_to_string(node.log_path())
+                .ok()?
+                .contains("data.no-bootstrap-beside")
+                .then_some(())
         })
         .await;
     }
-    let status = cluster.leaders_status().await;
+    let status = cluster.leader_status().await;
     assert_eq!((status.epoch(), status.system_id()), (0, None), "{status:?}");
     for node in &cluster.nodes {
-        assert_eq!(foreign_identifier(&node.data_dir()), before, "{}", node.name);
+        assert_eq!(system_identifier(&node.data_dir()), before, "{}", node.name);
         assert!(node.find_tree().is_none(), "nothing runs that nobody granted");
     }
 }
 
 /// The source server crashes while a standby clones it.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_source_of_a_copy_is_lost() {
+async fn clone_survives_loss_of_its_source() {
     let cluster = Cluster::start("the_source_of_a_copy_is_lost", &Options::default()).await;
     let since = Instant::now();
     let writer = cluster.writer(Mode::Fresh);
-    cluster.rows_flow(15).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(15).await;
+    let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
     conn.must("CREATE TABLE bulk AS SELECT generate_series(1, 1000000) AS n").await;
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     let standby = cluster.standbys().await[0];
     standby.stop().await;
     fs::remove_dir_all(standby.data_dir()).expect("it is removed");
     standby.start();
-    let seen = tokio::task::block_in_place(|| {
-        at_line(&[standby], &["action=Clone"], SOON, |_| {
+    let killed = tokio::task::block_in_place(|| {
+        on_log_line(&[standby], &["action=Clone"], STEP_TIMEOUT, |_| {
             primary.tree().postmaster().signal(libc::SIGKILL);
         })
     });
-    assert!(seen.is_some(), "a copy begins");
-    cluster.new_epoch(before.epoch()).await;
-    cluster.judge(vec![writer], since).await;
+    assert!(killed.is_some(), "a copy begins");
+    cluster.wait_for_new_epoch(before.epoch()).await;
+    cluster.verify_rows(vec![writer], since).await;
 }
 
 /// Runs `initdb` in `pgdata` to create an unrelated cluster, and returns its system identifier.
-fn make_foreign(pgdata: &std::path::Path) -> String {
+fn init_foreign_cluster(pgdata: &std::path::Path) -> String {
     fs::create_dir(pgdata).expect("a directory");
-    let user = passwd("postgres");
+    let user = lookup_user("postgres");
     std::os::unix::fs::chown(pgdata, Some(user.0), Some(user.1)).expect("chown");
     use std::os::unix::process::CommandExt;
-    let made = std::process::Command::new(postgres_program("initdb"))
+    let status = std::process::Command::new(postgres_program("initdb"))
         .args(["-D"])
         .arg(pgdata)
         .args(["-N", "-A", "scram-sha-256", "--pwfile=/dev/stdin"])
@@ -202,8 +207,8 @@ fn make_foreign(pgdata: &std::path::Path) -> String {
         .uid(user.0)
         .status()
         .expect("initdb");
-    assert!(made.success(), "initdb: {made}");
-    foreign_identifier(pgdata)
+    assert!(status.success(), "initdb: {status}");
+    system_identifier(pgdata)
 }
 
 /// Returns a file with a throwaway password.
@@ -217,7 +222,7 @@ fn password_file() -> fs::File {
     file
 }
 
-fn foreign_identifier(pgdata: &std::path::Path) -> String {
+fn system_identifier(pgdata: &std::path::Path) -> String {
     let output = std::process::Command::new(postgres_program("pg_controldata"))
         .arg(pgdata)
         .env("LC_ALL", "C")
@@ -229,7 +234,7 @@ fn foreign_identifier(pgdata: &std::path::Path) -> String {
 }
 
 /// Looks up the UID and GID of a user in `/etc/passwd`.
-fn passwd(name: &str) -> (u32, u32) {
+fn lookup_user(name: &str) -> (u32, u32) {
     let text = fs::read_to_string("/etc/passwd").expect("/etc/passwd");
     let line = text.lines().find(|l| l.split(':').next() == Some(name)).expect("the user");
     let fields: Vec<&str> = line.split(':').collect();

@@ -5,12 +5,12 @@ use std::fs;
 use std::io::Write;
 use std::time::Instant;
 
-use quorate_harness::{Cluster, HEAL, Mode, Node, Options, SOON, Status, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, Status, until};
 
-use super::takeovers::at_line;
+use super::takeovers::on_log_line;
 
 /// Starts a cluster with member tags, given as pairs of node index and configuration line.
-async fn tagged(name: &str, options: &Options, tags: &[(usize, &str)]) -> Cluster {
+async fn start_with_tags(name: &str, options: &Options, tags: &[(usize, &str)]) -> Cluster {
     let cluster = Cluster::prepare(name, options);
     for (i, line) in tags {
         let path = cluster.nodes[*i].config();
@@ -23,14 +23,14 @@ async fn tagged(name: &str, options: &Options, tags: &[(usize, &str)]) -> Cluste
 }
 
 /// Switches over to `member` unless it is already the primary.
-async fn lead(cluster: &Cluster, member: &str) -> Status {
-    let before = cluster.healed().await;
+async fn make_primary(cluster: &Cluster, member: &str) -> Status {
+    let before = cluster.wait_healthy().await;
     if before.primary().as_deref() == Some(member) {
         return before;
     }
     let answer = cluster.switchover(member).await;
     assert_eq!(answer.code, 0, "{answer:?}");
-    let after = cluster.healed().await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.primary().as_deref(), Some(member));
     after
 }
@@ -38,25 +38,25 @@ async fn lead(cluster: &Cluster, member: &str) -> Status {
 /// Returns the standby that `member` streams from, an empty string for the primary, or `None` if it
 /// is not streaming.
 async fn upstream(cluster: &Cluster, member: &str) -> Option<String> {
-    let status = cluster.leaders_status().await;
+    let status = cluster.leader_status().await;
     let members = status.0["clusters"][0]["members"].as_array().cloned()?;
     let found = members.into_iter().find(|m| m["name"] == member)?;
     let streams = found["streaming"] == true && found["role"] == "standby";
     streams.then(|| found["upstream"].as_str().unwrap_or_default().to_owned())
 }
 
-async fn streams_from(cluster: &Cluster, member: &str, from: &str) {
+async fn wait_for_upstream(cluster: &Cluster, member: &str, from: &str) {
     let what = format!("{member} streams from {from:?}");
-    until(&what, HEAL, || async {
+    until(&what, HEAL_TIMEOUT, || async {
         (upstream(cluster, member).await.as_deref() == Some(from)).then_some(())
     })
     .await;
 }
 
 /// Waits for a history event about `member` that contains all of `words`.
-async fn noticed(cluster: &Cluster, member: &str, words: &[&str]) {
+async fn wait_for_event(cluster: &Cluster, member: &str, words: &[&str]) {
     let what = format!("{words:?} of {member} in the history");
-    until(&what, SOON, || async {
+    until(&what, STEP_TIMEOUT, || async {
         // A daemon that has just started may have no history yet.
         let answer = cluster.hactl(&["history", "-n", "400", "-o", "json"]).await.json()?;
         let events = answer.as_array().or(answer["events"].as_array())?.clone();
@@ -69,94 +69,95 @@ async fn noticed(cluster: &Cluster, member: &str, words: &[&str]) {
     .await;
 }
 
-fn log_since(node: &Node, seen: usize) -> String {
-    let log = fs::read(node.log()).expect("a log");
-    String::from_utf8_lossy(&log[seen.min(log.len())..]).into_owned()
+fn log_since(node: &Node, log_offset: usize) -> String {
+    let log = fs::read(node.log_path()).expect("a log");
+    String::from_utf8_lossy(&log[log_offset.min(log.len())..]).into_owned()
 }
 
 fn log_size(node: &Node) -> usize {
-    fs::metadata(node.log()).map_or(0, |m| m.len() as usize)
+    fs::metadata(node.log_path()).map_or(0, |m| m.len() as usize)
 }
 
 /// The third member streams from the second. It falls back to the primary while the second is down,
 /// and keeps streaming when the second is promoted.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_behind_a_standby() {
+async fn cascading_standby_follows_its_upstream() {
     // Only two members can be synchronous, as in a two-node cluster, so each must be able to
     // continue alone.
     let options = Options {
         cluster: vec!["write_quorum_min = 0".into(), "shrink_after_ms = 2000".into()],
         ..Options::default()
     };
-    let cluster = tagged("a_standby_behind_a_standby", &options, &[(2, "replicatefrom = \"b\"")]);
+    let cluster =
+        start_with_tags("a_standby_behind_a_standby", &options, &[(2, "replicatefrom = \"b\"")]);
     let cluster = cluster.await;
-    lead(&cluster, "a").await;
+    make_primary(&cluster, "a").await;
     let [a, b, c] = cluster.nodes.as_slice() else { panic!("three nodes") };
-    streams_from(&cluster, "c", "b").await;
+    wait_for_upstream(&cluster, "c", "b").await;
 
     eprintln!("-- its upstream dies, and comes back");
     let since = Instant::now();
     let writer = cluster.writer(Mode::Fresh);
-    cluster.rows_flow(15).await;
+    cluster.wait_for_rows(15).await;
     b.kill_everything().await;
-    streams_from(&cluster, "c", "").await;
-    until("that is an alarm", HEAL, || async {
-        let status = cluster.leaders_status().await.0.to_string();
+    wait_for_upstream(&cluster, "c", "").await;
+    until("that is an alarm", HEAL_TIMEOUT, || async {
+        let status = cluster.leader_status().await.0.to_string();
         status.contains("upstream-lost").then_some(())
     })
     .await;
-    cluster.rows_flow(15).await;
+    cluster.wait_for_rows(15).await;
     b.start();
-    streams_from(&cluster, "c", "b").await;
-    let before = cluster.healed().await;
-    cluster.rows_flow(15).await;
+    wait_for_upstream(&cluster, "c", "b").await;
+    let before = cluster.wait_healthy().await;
+    cluster.wait_for_rows(15).await;
 
     eprintln!("-- its upstream becomes the primary");
-    let seen = log_size(c);
+    let log_offset = log_size(c);
     a.kill_everything().await;
-    let after = cluster.new_epoch(before.epoch()).await;
+    let after = cluster.wait_for_new_epoch(before.epoch()).await;
     assert_eq!(after.primary().as_deref(), Some("b"));
-    streams_from(&cluster, "c", "").await;
-    cluster.rows_flow(15).await;
+    wait_for_upstream(&cluster, "c", "").await;
+    cluster.wait_for_rows(15).await;
     a.start();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
 
     eprintln!("-- and is its upstream again afterwards");
-    lead(&cluster, "a").await;
-    streams_from(&cluster, "c", "b").await;
-    cluster.judge(vec![writer], since).await;
-    let log = log_since(c, seen);
+    make_primary(&cluster, "a").await;
+    wait_for_upstream(&cluster, "c", "b").await;
+    cluster.verify_rows(vec![writer], since).await;
+    let log = log_since(c, log_offset);
     assert!(!log.contains("action=Clone") && !log.contains("action=Rewind"), "{log}");
 
     eprintln!("-- its upstream is promoted by hand: what that writes goes nowhere");
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
-    let before = cluster.healed().await;
+    let before = cluster.wait_healthy().await;
     cluster.superuser(b.index).await.must_or_disconnect("SELECT pg_promote(false)").await;
     // The history already has the regular promotion of b.
-    noticed(&cluster, "b", &["promoted-by-hand"]).await;
-    streams_from(&cluster, "c", "b").await;
-    let after = cluster.healed().await;
+    wait_for_event(&cluster, "b", &["promoted-by-hand"]).await;
+    wait_for_upstream(&cluster, "c", "b").await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the primary goes on");
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 }
 
 /// A member is cloned from a standby tagged `clonefrom`, or from the primary if that standby
 /// crashes during the clone.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_is_taken_from_a_standby() {
+async fn member_is_cloned_from_a_standby() {
     let options = Options::default();
     let tags = [(1, "clonefrom = true")];
-    let cluster = tagged("a_copy_is_taken_from_a_standby", &options, &tags).await;
-    lead(&cluster, "a").await;
+    let cluster = start_with_tags("a_copy_is_taken_from_a_standby", &options, &tags).await;
+    make_primary(&cluster, "a").await;
     let [a, b, c] = cluster.nodes.as_slice() else { panic!("three nodes") };
     let since = Instant::now();
     let writer = cluster.writer(Mode::Fresh);
-    cluster.rows_flow(15).await;
+    cluster.wait_for_rows(15).await;
     let conn = cluster.superuser(a.index).await;
     conn.must("CREATE TABLE bulk AS SELECT generate_series(1, 1000000) AS n").await;
-    let before = cluster.healed().await;
+    let before = cluster.wait_healthy().await;
     let wipe = || async {
         c.stop().await;
         fs::remove_dir_all(c.data_dir()).expect("it is removed");
@@ -165,52 +166,54 @@ async fn a_copy_is_taken_from_a_standby() {
 
     eprintln!("-- the standby serves");
     wipe().await;
-    cluster.healed().await;
-    noticed(&cluster, "c", &["copied from b"]).await;
+    cluster.wait_healthy().await;
+    wait_for_event(&cluster, "c", &["copied from b"]).await;
 
     eprintln!("-- the standby dies in the middle");
     wipe().await;
-    let struck = tokio::task::block_in_place(|| {
-        at_line(&[c], &["a copy is begun", "source=b"], SOON, |_| {
+    let killed = tokio::task::block_in_place(|| {
+        on_log_line(&[c], &["a copy is begun", "source=b"], STEP_TIMEOUT, |_| {
             let tree = b.tree();
             tree.guard.signal(libc::SIGKILL);
             tree.init.signal(libc::SIGKILL);
         })
     });
-    assert!(struck.is_some(), "a copy begins");
-    cluster.healed().await;
-    noticed(&cluster, "c", &["copied from a"]).await;
+    assert!(killed.is_some(), "a copy begins");
+    cluster.wait_healthy().await;
+    wait_for_event(&cluster, "c", &["copied from a"]).await;
 
     eprintln!("-- the daemon is killed in the middle");
     wipe().await;
-    let struck = tokio::task::block_in_place(|| {
-        at_line(&[c], &["a copy is begun"], SOON, |node| node.daemon().signal(libc::SIGKILL))
+    let killed = tokio::task::block_in_place(|| {
+        on_log_line(&[c], &["a copy is begun"], STEP_TIMEOUT, |node| {
+            node.daemon().signal(libc::SIGKILL)
+        })
     });
-    assert!(struck.is_some(), "a copy begins");
-    c.wait_end(SOON).await;
+    assert!(killed.is_some(), "a copy begins");
+    c.wait_for_exit(STEP_TIMEOUT).await;
     c.start();
-    let after = cluster.healed().await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the primary is not disturbed");
-    cluster.judge(vec![writer], since).await;
+    cluster.verify_rows(vec![writer], since).await;
 }
 
 /// A standby is promoted outside the control plane, once with its daemon running and once without.
 /// It acknowledges no commit, is rewound without a re-clone, and can later be the target of a
 /// switchover.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_is_promoted_by_hand() {
+async fn manually_promoted_standby_is_rewound() {
     let cluster = Cluster::start("a_standby_is_promoted_by_hand", &Options::default()).await;
-    for daemon_is_there in [true, false] {
-        eprintln!("-- the daemon is there: {daemon_is_there}");
+    for daemon_running in [true, false] {
+        eprintln!("-- the daemon is there: {daemon_running}");
         let since = Instant::now();
         let mut writers = vec![cluster.writer(Mode::Fresh)];
         writers.extend(cluster.probes());
-        cluster.rows_flow(15).await;
-        let before = cluster.healed().await;
+        cluster.wait_for_rows(15).await;
+        let before = cluster.wait_healthy().await;
         let standby = cluster.standbys().await[0];
-        let seen = log_size(standby);
+        let log_offset = log_size(standby);
         let conn = cluster.superuser(standby.index).await;
-        if !daemon_is_there {
+        if !daemon_running {
             standby.terminate_daemon().await;
         }
         conn.must_or_disconnect("SELECT pg_promote(true)").await;
@@ -219,27 +222,27 @@ async fn a_standby_is_promoted_by_hand() {
         let forced = "SET default_transaction_read_only = off; SET synchronous_commit = local; \
                       CREATE TABLE forced (n int)";
         let _ = conn.rows(forced).await;
-        if !daemon_is_there {
+        if !daemon_running {
             // Kill PostgreSQL and its guard before the daemon returns.
             let tree = standby.tree();
             tree.postmaster().signal(libc::SIGKILL);
             tree.guard.signal(libc::SIGKILL);
-            tree.gone(SOON).await;
+            tree.wait_for_exit(STEP_TIMEOUT).await;
             standby.start();
         }
-        noticed(&cluster, &standby.member, &["promoted"]).await;
-        noticed(&cluster, &standby.member, &["rewound"]).await;
-        let after = cluster.healed().await;
+        wait_for_event(&cluster, &standby.member, &["promoted"]).await;
+        wait_for_event(&cluster, &standby.member, &["rewound"]).await;
+        let after = cluster.wait_healthy().await;
         assert_eq!(after.epoch(), before.epoch(), "the primary goes on");
-        cluster.rows_flow(15).await;
-        cluster.judge(writers, since).await;
-        let log = log_since(standby, seen);
+        cluster.wait_for_rows(15).await;
+        cluster.verify_rows(writers, since).await;
+        let log = log_since(standby, log_offset);
         assert!(log.contains("action=Rewind") && !log.contains("action=Clone"), "{log}");
 
         // The next epoch has the timeline ID that the manual promotion used.
         let writer = cluster.writer(Mode::Fresh);
-        lead(&cluster, &standby.member).await;
-        cluster.judge(vec![writer], since).await;
+        make_primary(&cluster, &standby.member).await;
+        cluster.verify_rows(vec![writer], since).await;
         let conn = cluster.superuser(standby.index).await;
         assert_eq!(conn.must("SELECT to_regclass('forced') IS NULL").await, "t");
     }
@@ -247,7 +250,7 @@ async fn a_standby_is_promoted_by_hand() {
 
 /// A rewind is interrupted, once by a daemon crash and once by a failover.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rewind_is_cut_off() {
+async fn interrupted_rewind_recovers() {
     let options =
         Options { cluster: vec!["crash_failovers_max = 100".into()], ..Options::default() };
     let cluster = Cluster::start("a_rewind_is_cut_off", &options).await;
@@ -255,16 +258,16 @@ async fn a_rewind_is_cut_off() {
         eprintln!("-- with a failover: {with_failover}");
         let since = Instant::now();
         let writer = cluster.writer(Mode::Fresh);
-        cluster.rows_flow(15).await;
-        let before = cluster.healed().await;
+        cluster.wait_for_rows(15).await;
+        let before = cluster.wait_healthy().await;
         let primary = cluster.primary().await;
         let standby = cluster.standbys().await[0];
         let conn = cluster.superuser(standby.index).await;
         // Promote the standby so that it needs a rewind.
         let promote =
             tokio::spawn(async move { conn.must_or_disconnect("SELECT pg_promote(false)").await });
-        let struck = tokio::task::block_in_place(|| {
-            at_line(&[standby], &["action=Rewind"], SOON, |node| {
+        let killed = tokio::task::block_in_place(|| {
+            on_log_line(&[standby], &["action=Rewind"], STEP_TIMEOUT, |node| {
                 if with_failover {
                     primary.tree().postmaster().signal(libc::SIGKILL);
                 } else {
@@ -272,40 +275,40 @@ async fn a_rewind_is_cut_off() {
                 }
             })
         });
-        assert!(struck.is_some(), "a rewind begins");
+        assert!(killed.is_some(), "a rewind begins");
         promote.await.expect("no panic");
         if with_failover {
-            cluster.new_epoch(before.epoch()).await;
+            cluster.wait_for_new_epoch(before.epoch()).await;
         } else {
-            standby.wait_end(SOON).await;
+            standby.wait_for_exit(STEP_TIMEOUT).await;
             standby.start();
         }
-        cluster.rows_flow(15).await;
-        cluster.judge(vec![writer], since).await;
+        cluster.wait_for_rows(15).await;
+        cluster.verify_rows(vec![writer], since).await;
     }
 }
 
 /// A delayed standby has its replay delay set, is never synchronous and is never promoted.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_is_late() {
+async fn delayed_standby_is_never_promoted() {
     let options = Options {
         cluster: vec!["crash_failovers_max = 100".into(), "write_quorum_min = 0".into()],
         ..Options::default()
     };
-    let cluster = tagged("a_standby_is_late", &options, &[(2, "delay_ms = 1500")]).await;
+    let cluster = start_with_tags("a_standby_is_late", &options, &[(2, "delay_ms = 1500")]).await;
     let since = Instant::now();
     let writer = cluster.writer(Mode::Fresh);
     let c = &cluster.nodes[2];
     for _ in 0..3 {
-        cluster.rows_flow(15).await;
-        let before = cluster.healed().await;
+        cluster.wait_for_rows(15).await;
+        let before = cluster.wait_healthy().await;
         assert_ne!(before.primary().as_deref(), Some("c"));
         assert!(!before.synchronous().contains(&"c".to_owned()));
         let conn = cluster.superuser(c.index).await;
         let sql = "SELECT current_setting('recovery_min_apply_delay')";
         assert_eq!(conn.must(sql).await, "1500ms");
         cluster.primary().await.tree().postmaster().signal(libc::SIGKILL);
-        cluster.new_epoch(before.epoch()).await;
+        cluster.wait_for_new_epoch(before.epoch()).await;
     }
-    cluster.judge(vec![writer], since).await;
+    cluster.verify_rows(vec![writer], since).await;
 }

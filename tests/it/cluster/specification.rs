@@ -2,25 +2,29 @@
 
 use std::time::Instant;
 
-use quorate_harness::{Cluster, HEAL, Hactl, Mode, Options, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Mode, Options, until};
 use serde_json::Value;
 
 /// Shortcuts for changing and reading the cluster configuration.
 trait SpecCommands {
     /// Runs `hactl config` and asserts that it succeeds.
-    async fn config(&self, arguments: &[&str]) -> Hactl;
+    async fn config(&self, arguments: &[&str]) -> HactlOutput;
     async fn spec(&self) -> Value;
     /// Returns the current value of `setting` on each member. Retries members that are restarting.
     async fn running(&self, setting: &str) -> Vec<String>;
-    async fn until_running(&self, setting: &str, wanted: &str);
+    async fn wait_for_setting(&self, setting: &str, wanted: &str);
     /// Waits until `holds` accepts the per-member status in `hactl config show`, and returns that
     /// status.
-    async fn until_members(&self, what: &str, holds: impl Fn(&[Value]) -> bool) -> Vec<Value>;
+    async fn wait_for_member_specs(
+        &self,
+        what: &str,
+        holds: impl Fn(&[Value]) -> bool,
+    ) -> Vec<Value>;
     async fn kinds(&self, kind: &str) -> Vec<Value>;
 }
 
 impl SpecCommands for Cluster {
-    async fn config(&self, arguments: &[&str]) -> Hactl {
+    async fn config(&self, arguments: &[&str]) -> HactlOutput {
         let mut all = vec!["config"];
         all.extend(arguments);
         let done = self.hactl(&all).await;
@@ -41,20 +45,25 @@ impl SpecCommands for Cluster {
                 let rows = conn.rows(&format!("SHOW {setting}")).await.ok()?;
                 rows.into_iter().next()?.into_iter().next()
             };
-            values.push(until(&format!("{setting} of {}", node.member), HEAL, answer).await);
+            values
+                .push(until(&format!("{setting} of {}", node.member), HEAL_TIMEOUT, answer).await);
         }
         values
     }
 
-    async fn until_running(&self, setting: &str, wanted: &str) {
-        until(&format!("every member has {setting} = {wanted}"), HEAL, || async {
+    async fn wait_for_setting(&self, setting: &str, wanted: &str) {
+        until(&format!("every member has {setting} = {wanted}"), HEAL_TIMEOUT, || async {
             self.running(setting).await.iter().all(|v| v == wanted).then_some(())
         })
         .await;
     }
 
-    async fn until_members(&self, what: &str, holds: impl Fn(&[Value]) -> bool) -> Vec<Value> {
-        until(what, HEAL, || async {
+    async fn wait_for_member_specs(
+        &self,
+        what: &str,
+        holds: impl Fn(&[Value]) -> bool,
+    ) -> Vec<Value> {
+        until(what, HEAL_TIMEOUT, || async {
             let spec = self.spec().await;
             let members = spec["members"].as_array()?.clone();
             holds(&members).then_some(members)
@@ -68,7 +77,7 @@ impl SpecCommands for Cluster {
     }
 }
 
-fn pending(member: &Value) -> Vec<&str> {
+fn pending_restart_names(member: &Value) -> Vec<&str> {
     let all = member["pending_restart"].as_array().map(Vec::as_slice).unwrap_or_default();
     all.iter().filter_map(|p| p["name"].as_str()).collect()
 }
@@ -76,13 +85,13 @@ fn pending(member: &Value) -> Vec<&str> {
 /// Parameters, access rules and synchronous replication are changed while clients write. An invalid
 /// change is refused with the key, the value and a hint.
 #[tokio::test(flavor = "multi_thread")]
-async fn it_is_changed_while_clients_write() {
+async fn spec_is_changed_while_clients_write() {
     let cluster = Cluster::start("it_is_changed", &Options::default()).await;
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
-    cluster.rows_flow(15).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(15).await;
+    let before = cluster.wait_healthy().await;
     let first = cluster.spec().await["revision"].as_u64().expect("a revision");
 
     eprintln!("-- a parameter that takes a reload is on every member");
@@ -90,9 +99,11 @@ async fn it_is_changed_while_clients_write() {
     assert!(dry.stdout.contains("+ parameters.work_mem = 64MB"), "{dry:?}");
     assert_eq!(cluster.spec().await["revision"], first, "a dry run changes nothing");
     cluster.config(&["set", "parameters.work_mem=64MB", "--yes"]).await;
-    cluster.until_running("work_mem", "64MB").await;
+    cluster.wait_for_setting("work_mem", "64MB").await;
     cluster
-        .until_members("every member says so", |all| all.iter().all(|m| m["revision"] == first + 1))
+        .wait_for_member_specs("every member says so", |all| {
+            all.iter().all(|m| m["revision"] == first + 1)
+        })
         .await;
 
     eprintln!("-- rules of access are on every member");
@@ -103,16 +114,20 @@ async fn it_is_changed_while_clients_write() {
     for node in cluster.member_nodes() {
         let conn = cluster.superuser(node.index).await;
         let sql = "SELECT count(*) FROM pg_hba_file_rules WHERE address = '10.99.0.0'";
-        until("the rule is read", HEAL, || async { (conn.must(sql).await == "1").then_some(()) })
-            .await;
+        until("the rule is read", HEAL_TIMEOUT, || async {
+            (conn.must(sql).await == "1").then_some(())
+        })
+        .await;
         let sql = "SELECT count(*) FROM pg_ident_file_mappings WHERE map_name = 'map'";
-        until("the map is read", HEAL, || async { (conn.must(sql).await == "1").then_some(()) })
-            .await;
+        until("the map is read", HEAL_TIMEOUT, || async {
+            (conn.must(sql).await == "1").then_some(())
+        })
+        .await;
     }
 
     eprintln!("-- what is wrong is refused, and nothing of it is done");
     let revision = cluster.spec().await["revision"].clone();
-    for (assignment, told) in [
+    for (assignment, message) in [
         ("parameters.work_men=1MB", "did you mean work_mem?"),
         ("parameters.work_mem=4 mb", "upper and lower case differ"),
         ("parameters.shared_buffers=100TB", "16 to 1073741823"),
@@ -128,26 +143,26 @@ async fn it_is_changed_while_clients_write() {
     ] {
         let refused = cluster.hactl(&["config", "set", assignment, "--yes"]).await;
         assert_eq!(refused.code, 2, "{assignment}: {refused:?}");
-        assert!(refused.stderr.contains(told), "{assignment}: {refused:?}");
+        assert!(refused.stderr.contains(message), "{assignment}: {refused:?}");
     }
     assert_eq!(cluster.spec().await["revision"], revision);
 
     eprintln!("-- how commits wait changes by a joint change");
     cluster.config(&["set", "write_quorum=2", "synchronous=priority", "--yes"]).await;
-    until("two standbys confirm in order", HEAL, || async {
-        let status = cluster.leaders_status().await;
+    until("two standbys confirm in order", HEAL_TIMEOUT, || async {
+        let status = cluster.leader_status().await;
         let syncs = status.cluster()["syncs"].as_array()?.clone();
         let [only] = syncs.as_slice() else { return None };
         (only["w"] == 2 && only["first"] == true).then_some(())
     })
     .await;
-    cluster.rows_flow(15).await;
+    cluster.wait_for_rows(15).await;
 
     eprintln!("-- an earlier revision comes back");
     let target = (first + 1).to_string();
     cluster.config(&["rollback", &target, "--yes"]).await;
-    until("one standby confirms", HEAL, || async {
-        let status = cluster.leaders_status().await;
+    until("one standby confirms", HEAL_TIMEOUT, || async {
+        let status = cluster.leader_status().await;
         let syncs = status.cluster()["syncs"].as_array()?.clone();
         let [only] = syncs.as_slice() else { return None };
         (only["w"] == 1 && only["first"] == false).then_some(())
@@ -157,16 +172,16 @@ async fn it_is_changed_while_clients_write() {
     assert!(history.stdout.contains("write_quorum: 2 -> 1"), "{history:?}");
     assert_eq!(cluster.kinds("spec_changed").await.len(), 4, "one event each");
 
-    let after = cluster.healed().await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "no change cost an epoch");
-    let verdict = cluster.judge(writers, since).await;
+    let verdict = cluster.verify_rows(writers, since).await;
     assert_eq!((verdict.refused, verdict.unknown), (0, 0), "no client noticed");
 }
 
 /// A configuration file is applied as a whole. An edit is refused if a concurrent change was
 /// committed first.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_document_is_applied_for_the_revision_that_was_read() {
+async fn edit_of_a_stale_revision_is_refused() {
     let options = Options { prepared: false, ..Options::default() };
     let cluster = Cluster::start("a_document_is_applied", &options).await;
     let cluster = &cluster;
@@ -178,7 +193,7 @@ async fn a_document_is_applied_for_the_revision_that_was_read() {
     let unknown = cluster.hactl(&["config", "apply", "-f", file]).await;
     assert_eq!(unknown.code, 2, "nobody can be asked: {unknown:?}");
     cluster.config(&["apply", "-f", file, "--yes"]).await;
-    cluster.until_running("work_mem", "5MB").await;
+    cluster.wait_for_setting("work_mem", "5MB").await;
     let same = cluster.config(&["apply", "-f", file, "--yes"]).await;
     assert!(same.stdout.contains("nothing differs"), "{same:?}");
 
@@ -197,7 +212,7 @@ async fn a_document_is_applied_for_the_revision_that_was_read() {
         .await;
     assert_eq!(stale.code, 1, "{stale:?}");
     assert!(stale.stderr.contains("rule: spec.current"), "{stale:?}");
-    cluster.until_running("work_mem", "6MB").await;
+    cluster.wait_for_setting("work_mem", "6MB").await;
 }
 
 /// A setting that is pending a restart is shown with both values. In any restart order, no standby
@@ -208,20 +223,20 @@ async fn more_connections_are_rolled_out_in_any_order() {
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(10).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(10).await;
+    let before = cluster.wait_healthy().await;
     let dry = cluster.config(&["set", "parameters.max_connections=150", "--dry-run"]).await;
     assert!(dry.stdout.contains("at a restart of PostgreSQL"), "{dry:?}");
     cluster.config(&["set", "parameters.max_connections=150", "--yes"]).await;
-    let waits = |all: &[Value]| all.iter().all(|m| pending(m) == ["max_connections"]);
-    let members = cluster.until_members("all wait for a restart", waits).await;
+    let waits = |all: &[Value]| all.iter().all(|m| pending_restart_names(m) == ["max_connections"]);
+    let members = cluster.wait_for_member_specs("all wait for a restart", waits).await;
     let shown = &members[0]["pending_restart"][0];
     assert_eq!((&shown["running"], &shown["wanted"]), (&"60".into(), &"150".into()));
     for (command, text) in [
         (&["status"][..], "max_connections from 60 to 150"),
         (&["config", "show"][..], "max_connections runs with 60, wanted is 150"),
     ] {
-        until(text, HEAL, || async {
+        until(text, HEAL_TIMEOUT, || async {
             cluster.hactl(command).await.stdout.contains(text).then_some(())
         })
         .await;
@@ -230,34 +245,41 @@ async fn more_connections_are_rolled_out_in_any_order() {
     eprintln!("-- the primary is restarted first, and becomes primary again with more");
     let old = cluster.primary().await;
     old.stop().await;
-    cluster.new_epoch(before.epoch()).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
     old.start();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     let done = cluster.switchover(&old.member).await;
     assert_eq!(done.code, 0, "{done:?}");
     // The standbys now have a lower value than the primary, so they are restarted automatically.
-    cluster.until_running("max_connections", "150").await;
-    cluster.healed().await;
-    cluster.until_members("nothing waits", |all| all.iter().all(|m| pending(m).is_empty())).await;
+    cluster.wait_for_setting("max_connections", "150").await;
+    cluster.wait_healthy().await;
+    cluster
+        .wait_for_member_specs("nothing waits", |all| {
+            all.iter().all(|m| pending_restart_names(m).is_empty())
+        })
+        .await;
 
     eprintln!("-- less: nobody starts with less than a primary has run with");
     cluster.config(&["set", "parameters.max_connections=120", "--yes"]).await;
-    cluster.until_members("all wait for a restart", waits).await;
+    cluster.wait_for_member_specs("all wait for a restart", waits).await;
     let standby = cluster.standbys().await[0];
     standby.stop().await;
     standby.start();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     let conn = cluster.superuser(standby.index).await;
     assert_eq!(conn.must("SHOW max_connections").await, "150", "its data needs as much");
-    let told = cluster
-        .until_members("it says why", |all| {
+    let statuses = cluster
+        .wait_for_member_specs("it says why", |all| {
             let own = all.iter().find(|m| m["member"] == standby.member.as_str());
             own.and_then(|m| m["pending_restart"][0]["first"].as_str())
                 .is_some_and(|s| !s.is_empty())
         })
         .await;
-    assert!(format!("{told:?}").contains("no restart lowers it; set it to 150"), "{told:?}");
-    cluster.judge(writers, since).await;
+    assert!(
+        format!("{statuses:?}").contains("no restart lowers it; set it to 150"),
+        "{statuses:?}"
+    );
+    cluster.verify_rows(writers, since).await;
 }
 
 /// A value that PostgreSQL cannot start with is rolled back while the primary keeps running.
@@ -267,43 +289,45 @@ async fn a_value_that_postgresql_refuses_is_rolled_back() {
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
-    cluster.rows_flow(10).await;
+    cluster.wait_for_rows(10).await;
     cluster.config(&["set", "parameters.work_mem=9MB", "--yes"]).await;
-    cluster.until_running("work_mem", "9MB").await;
-    let before = cluster.healed().await;
+    cluster.wait_for_setting("work_mem", "9MB").await;
+    let before = cluster.wait_healthy().await;
     let good = cluster.spec().await["revision"].as_u64().expect("a revision");
-    let kept = |all: &[Value]| all.iter().all(|m| m["revision"] == good);
-    cluster.until_members("all run with it", kept).await;
+    let applied = |all: &[Value]| all.iter().all(|m| m["revision"] == good);
+    cluster.wait_for_member_specs("all run with it", applied).await;
 
     eprintln!("-- more memory than there is: a standby that restarts comes back with what it had");
     cluster.config(&["set", "parameters.shared_buffers=4TB", "--yes"]).await;
-    let waits = |all: &[Value]| all.iter().all(|m| pending(m) == ["shared_buffers"]);
-    cluster.until_members("all wait for a restart", waits).await;
+    let waits = |all: &[Value]| all.iter().all(|m| pending_restart_names(m) == ["shared_buffers"]);
+    cluster.wait_for_member_specs("all wait for a restart", waits).await;
     let standbys = cluster.standbys().await;
     standbys[0].stop().await;
     standbys[0].start();
     let refuses = |all: &[Value]| all.iter().any(|m| !m["refused"].is_null());
-    cluster.until_members("it refuses", refuses).await;
+    cluster.wait_for_member_specs("it refuses", refuses).await;
     assert!(cluster.kinds("spec_rolled_back").await.is_empty(), "one standby takes nobody along");
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     standbys[1].stop().await;
     standbys[1].start();
-    let event = until("it is rolled back", HEAL, || async {
+    let event = until("it is rolled back", HEAL_TIMEOUT, || async {
         cluster.kinds("spec_rolled_back").await.pop()
     })
     .await;
     assert_eq!(event["to"], good);
     assert!(standbys.iter().any(|s| event["member"] == s.member.as_str()), "{event}");
     assert_eq!(event["setting"], "shared_buffers", "{event}");
-    let why = event["why"].as_str().expect("a reason");
-    assert!(why.contains("memory"), "{why}");
-    let after = cluster.healed().await;
+    let reason = event["why"].as_str().expect("a reason");
+    assert!(reason.contains("memory"), "{reason}");
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the primary went on");
-    cluster.until_running("shared_buffers", "16MB").await;
+    cluster.wait_for_setting("shared_buffers", "16MB").await;
     cluster
-        .until_members("nothing waits, and nothing is refused", |all| {
+        .wait_for_member_specs("nothing waits, and nothing is refused", |all| {
             all.iter().all(|m| {
-                pending(m).is_empty() && m["refused"].is_null() && m["revision"] == good + 2
+                pending_restart_names(m).is_empty()
+                    && m["refused"].is_null()
+                    && m["revision"] == good + 2
             })
         })
         .await;
@@ -312,34 +336,34 @@ async fn a_value_that_postgresql_refuses_is_rolled_back() {
     let unchecked =
         ["set", "parameters.shared_buffers=100TB", "--yes", "--no-validate", "--no-wait"];
     cluster.config(&unchecked).await;
-    until("it is rolled back", HEAL, || async {
+    until("it is rolled back", HEAL_TIMEOUT, || async {
         (cluster.kinds("spec_rolled_back").await.len() == 2).then_some(())
     })
     .await;
     eprintln!("-- what a reload would only log: no member writes it");
     cluster.config(&["set", "parameters.ssl=on", "--yes", "--no-wait"]).await;
-    let event = until("it is rolled back", HEAL, || async {
+    let event = until("it is rolled back", HEAL_TIMEOUT, || async {
         let mut all = cluster.kinds("spec_rolled_back").await;
         if all.len() == 3 { all.pop() } else { None }
     })
     .await;
-    assert!(event["why"].as_str().is_some_and(|why| why.contains("server.crt")), "{event}");
-    cluster.until_running("work_mem", "9MB").await;
-    let after = cluster.healed().await;
+    assert!(event["why"].as_str().is_some_and(|reason| reason.contains("server.crt")), "{event}");
+    cluster.wait_for_setting("work_mem", "9MB").await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the primary went on");
-    let verdict = cluster.judge(writers, since).await;
+    let verdict = cluster.verify_rows(writers, since).await;
     assert_eq!((verdict.refused, verdict.unknown), (0, 0), "no client noticed");
 }
 
 /// Declared roles, databases and extensions are created and never dropped. Failures are reported.
 /// An extension is created only after every member has loaded its library.
 #[tokio::test(flavor = "multi_thread")]
-async fn roles_databases_and_extensions_are_made() {
+async fn roles_databases_and_extensions_are_created() {
     let cluster = Cluster::start("roles_and_databases", &Options::default()).await;
     let cluster = &cluster;
-    let before = cluster.healed().await;
+    let before = cluster.wait_healthy().await;
     let password = cluster.dir().join("app.password");
-    quorate_harness::put(&password, "a-password-of-a-test\n", 0o600);
+    quorate_harness::write_file(&password, "a-password-of-a-test\n", 0o600);
     let shown = cluster.config(&["show"]).await.stdout;
     let objects = format!(
         r#"
@@ -374,41 +398,41 @@ extensions = ["hstore", "pg_stat_statements"]
     let sql = "SELECT string_agg(g.rolname || '>' || r.rolname || '>' || r.rolcanlogin, ',') \
                FROM pg_auth_members m JOIN pg_roles g ON g.oid = m.roleid \
                JOIN pg_roles r ON r.oid = m.member WHERE r.rolname = 'web'";
-    until("the role is a member", HEAL, || async {
+    until("the role is a member", HEAL_TIMEOUT, || async {
         (conn.must(sql).await == "reader \"s>web>true").then_some(())
     })
     .await;
     let sql = "SELECT rolpassword LIKE 'SCRAM-SHA-256$%' FROM pg_authid WHERE rolname = 'web'";
     assert_eq!(conn.must(sql).await, "t");
     let sql = "SELECT pg_get_userbyid(datdba) FROM pg_database WHERE datname = 'web'";
-    until("the database is there", HEAL, || async {
+    until("the database is there", HEAL_TIMEOUT, || async {
         (conn.must(sql).await == "web").then_some(())
     })
     .await;
     drop(conn);
 
     eprintln!("-- what cannot be made is told, and what an extension waits for");
-    let told = until("the alarm says so", HEAL, || async {
-        let status = cluster.leaders_status().await;
+    let status_text = until("the alarm says so", HEAL_TIMEOUT, || async {
+        let status = cluster.leader_status().await;
         let text = status.cluster().to_string();
         (text.contains("/nonexistent/password") && text.contains("waits until")).then_some(text)
     })
     .await;
-    assert!(told.contains("objects-missing"), "{told}");
-    assert!(!told.contains("a-password-of-a-test"), "no password is told");
+    assert!(status_text.contains("objects-missing"), "{status_text}");
+    assert!(!status_text.contains("a-password-of-a-test"), "no password is told");
 
     eprintln!("-- every member restarts with the library: the extension is made");
     let primary = cluster.primary().await;
     for standby in cluster.standbys().await {
         standby.stop().await;
         standby.start();
-        cluster.healed().await;
+        cluster.wait_healthy().await;
     }
     primary.stop().await;
-    cluster.new_epoch(before.epoch()).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
     primary.start();
-    cluster.healed().await;
-    until("the extensions are there", HEAL, || async {
+    cluster.wait_healthy().await;
+    until("the extensions are there", HEAL_TIMEOUT, || async {
         let primary = cluster.primary().await;
         let mut config = quorate_harness::superuser(primary);
         config.dbname("web");
@@ -422,7 +446,9 @@ extensions = ["hstore", "pg_stat_statements"]
     eprintln!("-- what is taken out of the specification stays");
     std::fs::write(&path, &shown).expect("written");
     cluster.config(&["apply", "-f", file, "--yes"]).await;
-    cluster.until_members("it is applied", |all| all.iter().all(|m| m["revision"] == 4)).await;
+    cluster
+        .wait_for_member_specs("it is applied", |all| all.iter().all(|m| m["revision"] == 4))
+        .await;
     let conn = cluster.superuser(cluster.primary().await.index).await;
     assert_eq!(conn.must("SELECT count(*) FROM pg_roles WHERE rolname = 'web'").await, "1");
 }
@@ -430,10 +456,10 @@ extensions = ["hstore", "pg_stat_statements"]
 /// `hactl config set` returns only when the change has been applied or refused, so scripts need not
 /// poll.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_is_taken_or_refused_before_it_is_called_done() {
+async fn config_set_waits_until_applied_or_refused() {
     let cluster = Cluster::start("a_change_is_taken", &Options::default()).await;
     let cluster = &cluster;
-    cluster.healed().await;
+    cluster.wait_healthy().await;
 
     eprintln!("-- as everybody types it first, and done when it is done");
     cluster.config(&["set", "work_mem=7MB", "--yes"]).await;

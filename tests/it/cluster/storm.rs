@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
 use quorate_harness::nemesis::{self, Fault};
-use quorate_harness::{Cluster, Conn, Mode, Options, application, put, restored};
+use quorate_harness::{Cluster, Conn, Mode, Options, application, restored, write_file};
 
 const CONNECTIONS: usize = 2000;
 
@@ -14,38 +14,38 @@ const CONNECTIONS: usize = 2000;
 async fn load_is_no_failure() {
     let minutes =
         std::env::var("QUORATE_STORM_MINUTES").map_or(60, |n| n.parse().expect("minutes"));
-    let site = restored::place();
+    let repository = restored::repository_dir();
     let options = Options {
         cluster: vec!["early_takeover = true".to_owned()],
-        member: vec![restored::section(site.path(), 0)],
+        member: vec![restored::backup_section(repository.path(), 0)],
         ..Options::default()
     };
     let cluster = Cluster::prepare("storm", &options);
     for node in &cluster.nodes {
         let text = std::fs::read_to_string(node.config()).expect("a configuration");
-        let room = format!("max_connections = {}", CONNECTIONS + 60);
-        put(&node.config(), &text.replace("max_connections = 60", &room), 0o644);
+        let setting = format!("max_connections = {}", CONNECTIONS + 60);
+        write_file(&node.config(), &text.replace("max_connections = 60", &setting), 0o644);
     }
     cluster.bring_up(&options).await;
-    let (epoch, primary) = (cluster.healed().await.epoch(), cluster.primary().await);
+    let (epoch, primary) = (cluster.wait_healthy().await.epoch(), cluster.primary().await);
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
     let config = application(&[primary.sql()], false);
     let open = stream::iter(0..CONNECTIONS).map(|_| Conn::open(&config)).buffered(16);
     let sessions: Vec<Conn> = open.map(|opened| opened.expect("a session")).collect().await;
-    let mut struck = Vec::new();
+    let mut faults = Vec::new();
     for fault in [Fault::ProcessorsBusy, Fault::DiskBusy] {
-        struck.push(nemesis::strike(&cluster, primary, fault, 0, &[]).await.expect("programs"));
+        faults.push(nemesis::inject(&cluster, primary, fault, 0, &[]).await.expect("programs"));
     }
 
     let end = Instant::now() + Duration::from_secs(60 * minutes);
-    let asks = async {
+    let queries = async {
         while Instant::now() < end {
-            let ask = async |session: &Conn| _ = session.must("SELECT max(id) FROM q_rows").await;
-            stream::iter(&sessions).for_each_concurrent(16, ask).await;
+            let query = async |session: &Conn| _ = session.must("SELECT max(id) FROM q_rows").await;
+            stream::iter(&sessions).for_each_concurrent(16, query).await;
         }
     };
-    let backs_up = async {
+    let backup_loop = async {
         let (file, mut count) = (primary.config(), 0);
         while Instant::now() < end {
             let taken = cluster
@@ -56,11 +56,11 @@ async fn load_is_no_failure() {
         }
         count
     };
-    let ((), backups) = tokio::join!(asks, backs_up);
-    for fault in struck {
+    let ((), backups) = tokio::join!(queries, backup_loop);
+    for fault in faults {
         fault.end(&cluster, &[]).await;
     }
-    assert_eq!(cluster.healed().await.epoch(), epoch, "a false alarm");
-    let verdict = cluster.judge(writers, since).await;
+    assert_eq!(cluster.wait_healthy().await.epoch(), epoch, "a false alarm");
+    let verdict = cluster.verify_rows(writers, since).await;
     eprintln!("{minutes} minutes, {backups} base backups, no false alarm: {verdict:?}");
 }

@@ -3,17 +3,17 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use quorate_harness::{Cluster, Conn, HEAL, Hactl, Mode, Options, superuser, until};
+use quorate_harness::{Cluster, Conn, HEAL_TIMEOUT, HactlOutput, Mode, Options, superuser, until};
 
-async fn switch(cluster: &Cluster, target: &str) -> Hactl {
+async fn switch_to(cluster: &Cluster, target: &str) -> HactlOutput {
     cluster.hactl(&["switchover", "--to", target, "--yes", "-o", "json"]).await
 }
 
 /// Runs pgbench repeatedly against the current primary until dropped.
-struct Load(tokio::task::JoinHandle<()>);
+struct PgbenchLoad(tokio::task::JoinHandle<()>);
 
-impl Load {
-    async fn start(cluster: &Cluster) -> Load {
+impl PgbenchLoad {
+    async fn start(cluster: &Cluster) -> PgbenchLoad {
         let hosts: Vec<String> = cluster.endpoints().iter().map(|e| e.host.clone()).collect();
         let ports: Vec<String> = cluster.endpoints().iter().map(|e| e.port.to_string()).collect();
         let dsn = format!(
@@ -30,9 +30,9 @@ impl Load {
             command.kill_on_drop(true);
             command
         };
-        let made = pgbench(&["-i", "-q", "-s", "2"]).status().await.expect("pgbench");
-        assert!(made.success(), "pgbench -i: {made}");
-        Load(tokio::spawn(async move {
+        let status = pgbench(&["-i", "-q", "-s", "2"]).status().await.expect("pgbench");
+        assert!(status.success(), "pgbench -i: {status}");
+        PgbenchLoad(tokio::spawn(async move {
             loop {
                 // pgbench exits when its server stops, so start another run.
                 let _ = pgbench(&["-n", "-c", "8", "-j", "2", "-T", "600"]).status().await;
@@ -42,7 +42,7 @@ impl Load {
     }
 }
 
-impl Drop for Load {
+impl Drop for PgbenchLoad {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -53,31 +53,31 @@ impl Drop for Load {
 #[tokio::test(flavor = "multi_thread")]
 async fn there_and_back_under_load() {
     let cluster = Cluster::start("there_and_back_under_load", &Options::default()).await;
-    let load = Load::start(&cluster).await;
+    let load = PgbenchLoad::start(&cluster).await;
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
     writers.extend(cluster.probes());
-    cluster.rows_flow(20).await;
-    let first = cluster.healed().await.primary().expect("a primary");
+    cluster.wait_for_rows(20).await;
+    let first = cluster.wait_healthy().await.primary().expect("a primary");
     let second = cluster.standbys().await[0].member.clone();
     for target in [second, first] {
         eprintln!("-- to {target}");
-        let before = cluster.healed().await;
+        let before = cluster.wait_healthy().await;
         let old = cluster.primary().await;
-        let seen = std::fs::read_to_string(old.log()).expect("a log").len();
+        let log_offset = std::fs::read_to_string(old.log_path()).expect("a log").len();
         let answer = cluster.switchover(&target).await;
         assert_eq!(answer.code, 0, "{answer:?}");
-        let after = cluster.healed().await;
+        let after = cluster.wait_healthy().await;
         assert_eq!(after.primary(), Some(target), "{after:?}");
         assert_eq!(after.epoch(), before.epoch() + 1, "one epoch is enough");
-        let log = std::fs::read_to_string(old.log()).expect("a log");
+        let log = std::fs::read_to_string(old.log_path()).expect("a log");
         for word in ["action=Rewind", "action=Clone"] {
-            assert!(!log[seen..].contains(word), "{}: {word}", old.name);
+            assert!(!log[log_offset..].contains(word), "{}: {word}", old.name);
         }
-        cluster.rows_flow(20).await;
+        cluster.wait_for_rows(20).await;
     }
     drop(load);
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
     let conn = cluster.superuser(cluster.primary().await.index).await;
     let whole = "SELECT (SELECT sum(abalance) FROM pgbench_accounts) = (SELECT sum(delta) FROM \
                  pgbench_history) AND (SELECT sum(tbalance) FROM pgbench_tellers) = (SELECT \
@@ -90,28 +90,28 @@ async fn there_and_back_under_load() {
 /// creation or the previous switchover. Logical slots are synchronized only on PostgreSQL 17 and
 /// later.
 #[tokio::test(flavor = "multi_thread")]
-async fn slots_of_clients_are_there_after_quick_changes() {
+async fn client_slots_survive_quick_switchovers() {
     let parameters = vec!["wal_level = \"logical\"".to_owned()];
     let options = Options { parameters, ..Options::default() };
     let cluster = Cluster::start("slots_of_clients", &options).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(10).await;
-    let first = cluster.healed().await.primary().expect("a primary");
+    cluster.wait_for_rows(10).await;
+    let first = cluster.wait_healthy().await.primary().expect("a primary");
     let second = cluster.standbys().await[0].member.clone();
     let conn = cluster.superuser(cluster.node_of(&first).index).await;
     let version = conn.must("SHOW server_version_num").await;
-    let copies = version.parse::<u32>().expect("a number") >= 170_000;
+    let syncs_logical_slots = version.parse::<u32>().expect("a number") >= 170_000;
     conn.must("SELECT pg_create_physical_replication_slot('tool', true)").await;
-    let more = if copies { ", false, false, true" } else { "" };
+    let more = if syncs_logical_slots { ", false, false, true" } else { "" };
     let make = format!("SELECT pg_create_logical_replication_slot('app', 'test_decoding'{more})");
     conn.must(&make).await;
-    let told = until("the slots are named", HEAL, || async {
+    let output = until("the slots are named", HEAL_TIMEOUT, || async {
         let answer = cluster.hactl(&["switchover", "--to", &second, "--dry-run"]).await;
         answer.stdout.contains("app").then_some(answer.stdout)
     })
     .await;
-    eprintln!("{told}");
+    eprintln!("{output}");
     // PostgreSQL synchronizes a slot only while its consumer advances it.
     let reads = async {
         loop {
@@ -127,30 +127,30 @@ async fn slots_of_clients_are_there_after_quick_changes() {
     let changes = async {
         for target in [second, first] {
             eprintln!("-- to {target}");
-            cluster.healed().await;
-            let answer = switch(&cluster, &target).await;
+            cluster.wait_healthy().await;
+            let answer = switch_to(&cluster, &target).await;
             assert_eq!(answer.code, 0, "{answer:?}");
             let conn = cluster.superuser(cluster.node_of(&target).index).await;
-            let there = "SELECT string_agg(slot_name, ' ') FROM pg_replication_slots";
-            let there = conn.must(there).await;
-            let has = |name: &str| there.split(' ').any(|slot| slot == name);
-            assert!(has("tool") && (has("app") || !copies), "{there}: {answer:?}");
+            let slots = "SELECT string_agg(slot_name, ' ') FROM pg_replication_slots";
+            let slots = conn.must(slots).await;
+            let has = |name: &str| slots.split(' ').any(|slot| slot == name);
+            assert!(has("tool") && (has("app") || !syncs_logical_slots), "{slots}: {answer:?}");
         }
     };
     tokio::select! {
         () = changes => {}
         () = reads => {}
     }
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_is_refused_or_ends_with_one_primary() {
+async fn switchover_is_refused_or_ends_with_one_primary() {
     let cluster = Cluster::start("switchover_refused", &Options::default()).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(10).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(10).await;
+    let before = cluster.wait_healthy().await;
     let primary = before.primary().expect("a primary");
 
     eprintln!("-- refusals that name their rule and change nothing");
@@ -161,18 +161,18 @@ async fn it_is_refused_or_ends_with_one_primary() {
             let more = if dry { "--dry-run" } else { "--yes" };
             let answer = cluster.hactl(&["switchover", "--to", target, more]).await;
             assert_eq!(answer.code, 1, "{answer:?}");
-            let told = format!("{}{}", answer.stdout, answer.stderr);
-            assert!(told.contains(rule), "{rule}: {answer:?}");
+            let output = format!("{}{}", answer.stdout, answer.stderr);
+            assert!(output.contains(rule), "{rule}: {answer:?}");
         }
     }
     let standby = cluster.standbys().await[0].member.clone();
     let dry = cluster.hactl(&["switchover", "--to", &standby, "--dry-run"]).await;
     assert_eq!(dry.code, 0, "{dry:?}");
-    assert_eq!(cluster.healed().await.epoch(), before.epoch(), "a dry run changes nothing");
+    assert_eq!(cluster.wait_healthy().await.epoch(), before.epoch(), "a dry run changes nothing");
     // A new leader cannot call the primary healthy before its first lease renewal.
-    cluster.settled_leader().await;
-    until("the lease is renewed", HEAL, || async {
-        cluster.leaders_status().await.cluster()["lease_age_ms"].as_u64()
+    cluster.stable_leader().await;
+    until("the lease is renewed", HEAL_TIMEOUT, || async {
+        cluster.leader_status().await.cluster()["lease_age_ms"].as_u64()
     })
     .await;
     let failover = cluster.hactl(&["failover", "--yes"]).await;
@@ -181,8 +181,8 @@ async fn it_is_refused_or_ends_with_one_primary() {
 
     eprintln!("-- two at once");
     let targets: Vec<String> = cluster.standbys().await.iter().map(|n| n.member.clone()).collect();
-    let (a, b) = tokio::join!(switch(&cluster, &targets[0]), switch(&cluster, &targets[1]));
-    let after = cluster.healed().await;
+    let (a, b) = tokio::join!(switch_to(&cluster, &targets[0]), switch_to(&cluster, &targets[1]));
+    let after = cluster.wait_healthy().await;
     let done = [&a, &b].iter().filter(|h| h.code == 0).count() as u64;
     assert!(done >= 1, "{a:?} {b:?}");
     assert_eq!(after.epoch(), before.epoch() + done, "{a:?} {b:?}");
@@ -193,39 +193,39 @@ async fn it_is_refused_or_ends_with_one_primary() {
     eprintln!("-- the target's node is lost");
     let lost = cluster.standbys().await[0];
     lost.kill_everything().await;
-    until("its silence is noticed", quorate_harness::SOON, || async {
-        let status = cluster.leaders_status().await;
+    until("its silence is noticed", quorate_harness::STEP_TIMEOUT, || async {
+        let status = cluster.leader_status().await;
         let member = status.member(&lost.member)?;
         (member.reachability != "reporting").then_some(())
     })
     .await;
-    let epoch = cluster.leaders_status().await.epoch();
-    let answer = switch(&cluster, &lost.member).await;
+    let epoch = cluster.leader_status().await.epoch();
+    let answer = switch_to(&cluster, &lost.member).await;
     assert_eq!(answer.code, 1, "{answer:?}");
     assert!(answer.stderr.contains("switchover.target"), "{answer:?}");
-    assert_eq!(cluster.leaders_status().await.epoch(), epoch);
+    assert_eq!(cluster.leader_status().await.epoch(), epoch);
     lost.start();
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 }
 
 /// A standby is frozen during a switchover. A frozen bystander must not block it. With a frozen
 /// target, there must be exactly one primary afterward.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_stands_still_meanwhile() {
+async fn switchover_with_a_frozen_standby() {
     let cluster = Cluster::start("standby_stands_still", &Options::default()).await;
     for target_frozen in [false, true] {
         eprintln!("-- the target stands still: {target_frozen}");
         let since = Instant::now();
         let mut writers = vec![cluster.writer(Mode::Fresh)];
         writers.extend(cluster.probes());
-        cluster.rows_flow(20).await;
-        let before = cluster.healed().await;
+        cluster.wait_for_rows(20).await;
+        let before = cluster.wait_healthy().await;
         let standbys = cluster.standbys().await;
         let (target, other) = (standbys[0], standbys[1]);
         let frozen = if target_frozen { target } else { other };
         let tree = frozen.tree();
         tree.freeze().await;
-        let answer = switch(&cluster, &target.member).await;
+        let answer = switch_to(&cluster, &target.member).await;
         if target_frozen {
             // The switchover may be refused, fail, or complete after the freeze. Each is correct if
             // exactly one primary results.
@@ -233,11 +233,11 @@ async fn a_standby_stands_still_meanwhile() {
             eprintln!("{}", answer.stderr.trim());
         } else {
             assert_eq!(answer.code, 0, "{answer:?}");
-            let status = cluster.new_epoch(before.epoch()).await;
+            let status = cluster.wait_for_new_epoch(before.epoch()).await;
             assert_eq!(status.primary().as_ref(), Some(&target.member), "{status:?}");
         }
-        cluster.rows_flow(15).await;
+        cluster.wait_for_rows(15).await;
         tree.thaw();
-        cluster.judge(writers, since).await;
+        cluster.verify_rows(writers, since).await;
     }
 }

@@ -4,30 +4,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_harness::{Cluster, HEAL, Mode, Node, Options, SOON, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, until};
 
 /// Polls the daemon logs every millisecond until one line contains all of `words`, then calls `act`
 /// with that node. Returns the node's index, or `None` on timeout.
-pub(super) fn at_line(
+pub(super) fn on_log_line(
     nodes: &[&Node],
     words: &[&str],
     limit: Duration,
     mut act: impl FnMut(&Node),
 ) -> Option<usize> {
-    let size = |n: &Node| std::fs::metadata(n.log()).map_or(0, |m| m.len() as usize);
-    let mut seen: Vec<usize> = nodes.iter().map(|n| size(n)).collect();
-    let begun = Instant::now();
-    while begun.elapsed() < limit {
-        for (node, seen) in nodes.iter().zip(&mut seen) {
+    let size = |n: &Node| std::fs::metadata(n.log_path()).map_or(0, |m| m.len() as usize);
+    let mut log_offset: Vec<usize> = nodes.iter().map(|n| size(n)).collect();
+    let started = Instant::now();
+    while started.elapsed() < limit {
+        for (node, log_offset) in nodes.iter().zip(&mut log_offset) {
             let now = size(node);
-            if now == *seen {
+            if now == *log_offset {
                 continue;
             }
-            let text = std::fs::read(node.log()).unwrap_or_default();
-            let fresh = text.get(*seen..).unwrap_or_default();
+            let text = std::fs::read(node.log_path()).unwrap_or_default();
+            let fresh = text.get(*log_offset..).unwrap_or_default();
             // Consume whole lines only. The next poll reads the rest.
             let whole = fresh.iter().rposition(|b| *b == b'\n').map_or(0, |at| at + 1);
-            *seen += whole;
+            *log_offset += whole;
             let fresh = String::from_utf8_lossy(&fresh[..whole]);
             if fresh.lines().any(|l| words.iter().all(|w| l.contains(w))) {
                 act(node);
@@ -42,7 +42,7 @@ pub(super) fn at_line(
 /// The candidate crashes after accepting the grant, during promotion, or just before it opens for
 /// writes. Its successor starts at the same LSN, and no two primaries share a timeline.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_candidate_dies_on_its_way() {
+async fn failover_survives_candidate_crash() {
     let options =
         Options { cluster: vec!["crash_failovers_max = 100".into()], ..Options::default() };
     let cluster = Cluster::start("the_candidate_dies", &options).await;
@@ -56,14 +56,14 @@ async fn the_candidate_dies_on_its_way() {
         let since = Instant::now();
         let mut writers = vec![cluster.writer(Mode::Fresh)];
         writers.extend(cluster.probes());
-        cluster.rows_flow(15).await;
-        let before = cluster.healed().await;
+        cluster.wait_for_rows(15).await;
+        let before = cluster.wait_healthy().await;
         let primary = cluster.primary().await;
         // The crashed member is a candidate too.
         let candidates: Vec<&Node> = cluster.nodes.iter().collect();
-        let struck = tokio::task::block_in_place(|| {
+        let killed = tokio::task::block_in_place(|| {
             primary.tree().postmaster().signal(libc::SIGKILL);
-            at_line(&candidates, &[step], SOON, |node| {
+            on_log_line(&candidates, &[step], STEP_TIMEOUT, |node| {
                 if with_daemon {
                     node.daemon().signal(libc::SIGKILL);
                 }
@@ -72,22 +72,22 @@ async fn the_candidate_dies_on_its_way() {
                 tree.init.signal(libc::SIGKILL);
             })
         });
-        let struck = &cluster.nodes[struck.expect("a candidate that comes so far")];
+        let killed = &cluster.nodes[killed.expect("a candidate that comes so far")];
         if with_daemon {
-            struck.wait_end(SOON).await;
-            struck.start();
+            killed.wait_for_exit(STEP_TIMEOUT).await;
+            killed.start();
         }
         // The candidate's epoch may or may not have become active. Either way, a later one follows.
-        cluster.new_epoch(before.epoch() + 1).await;
-        cluster.rows_flow(15).await;
-        cluster.judge(writers, since).await;
-        lineage_is_unique(&cluster).await;
+        cluster.wait_for_new_epoch(before.epoch() + 1).await;
+        cluster.wait_for_rows(15).await;
+        cluster.verify_rows(writers, since).await;
+        assert_unique_timelines(&cluster).await;
     }
 }
 
 /// Asserts that epochs increase and that every member is on the timeline of the current epoch.
-async fn lineage_is_unique(cluster: &Cluster) {
-    let status = cluster.healed().await;
+async fn assert_unique_timelines(cluster: &Cluster) {
+    let status = cluster.wait_healthy().await;
     let lineage = status.0["clusters"][0]["lineage"].as_array().cloned().expect("a lineage");
     let epochs: Vec<u64> = lineage.iter().filter_map(|e| e["epoch"].as_u64()).collect();
     assert!(epochs.windows(2).all(|w| w[0] < w[1]), "{lineage:?}");
@@ -97,7 +97,7 @@ async fn lineage_is_unique(cluster: &Cluster) {
                    (SELECT timeline_id FROM pg_control_checkpoint()))";
         // A standby that is reconnecting has no WAL receiver, and its last checkpoint is older.
         let epoch = status.epoch().to_string();
-        until(&format!("{} is on timeline {epoch}", node.member), SOON, || async {
+        until(&format!("{} is on timeline {epoch}", node.member), STEP_TIMEOUT, || async {
             (cluster.superuser(node.index).await.must(sql).await == epoch).then_some(())
         })
         .await;
@@ -107,7 +107,7 @@ async fn lineage_is_unique(cluster: &Cluster) {
 /// The Raft leader crashes during a failover: after closing the epoch, granting the next one, or
 /// recording the promotion.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_raft_leader_changes_meanwhile() {
+async fn failover_survives_raft_leader_crash() {
     let cluster = Cluster::start("the_raft_leader_changes", &Options::default()).await;
     for step in ["change=\"close epoch\"", "change=\"grant epoch\"", "change=\"record promotion\""]
     {
@@ -115,22 +115,22 @@ async fn the_raft_leader_changes_meanwhile() {
         let since = Instant::now();
         let mut writers = vec![cluster.writer(Mode::Fresh)];
         writers.extend(cluster.probes());
-        cluster.rows_flow(15).await;
-        let before = cluster.healed().await;
+        cluster.wait_for_rows(15).await;
+        let before = cluster.wait_healthy().await;
         let primary = cluster.primary().await;
         let all: Vec<&Node> = cluster.nodes.iter().collect();
-        let struck = tokio::task::block_in_place(|| {
+        let killed = tokio::task::block_in_place(|| {
             primary.tree().postmaster().signal(libc::SIGKILL);
-            at_line(&all, &["decided", step], SOON, |leader| {
+            on_log_line(&all, &["decided", step], STEP_TIMEOUT, |leader| {
                 leader.daemon().signal(libc::SIGKILL);
             })
         });
-        let struck = &cluster.nodes[struck.expect("a leader that comes so far")];
-        struck.wait_end(SOON).await;
-        cluster.new_epoch(before.epoch()).await;
-        struck.start();
-        cluster.rows_flow(15).await;
-        cluster.judge(writers, since).await;
+        let killed = &cluster.nodes[killed.expect("a leader that comes so far")];
+        killed.wait_for_exit(STEP_TIMEOUT).await;
+        cluster.wait_for_new_epoch(before.epoch()).await;
+        killed.start();
+        cluster.wait_for_rows(15).await;
+        cluster.verify_rows(writers, since).await;
     }
 }
 
@@ -140,17 +140,18 @@ async fn a_diverged_primary_is_rewound() {
     let cluster = Cluster::start("a_diverged_primary_is_rewound", &Options::default()).await;
     let since = Instant::now();
     let writer = cluster.writer(Mode::Fresh);
-    cluster.rows_flow(20).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(20).await;
+    let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
     conn.must("CREATE TABLE alone (n int); INSERT INTO alone VALUES (0)").await;
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     let mut receivers = Vec::new();
     for standby in cluster.standbys().await {
         let own = cluster.superuser(standby.index).await;
         let pid = own.must("SELECT pid FROM pg_stat_wal_receiver").await;
-        let receiver = standby.tree().inner(pid.parse().expect("a number")).expect("a receiver");
+        let receiver =
+            standby.tree().find_by_inner_pid(pid.parse().expect("a number")).expect("a receiver");
         receiver.freeze().await;
         receivers.push(receiver);
     }
@@ -160,17 +161,17 @@ async fn a_diverged_primary_is_rewound() {
          INSERT INTO alone SELECT generate_series(1, 500000)",
     )
     .await;
-    let seen = std::fs::read(primary.log()).expect("a log").len();
+    let log_offset = std::fs::read(primary.log_path()).expect("a log").len();
     primary.kill_everything().await;
     for receiver in receivers {
         receiver.thaw();
     }
-    cluster.new_epoch(before.epoch()).await;
-    cluster.rows_flow(15).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
+    cluster.wait_for_rows(15).await;
     primary.start();
-    cluster.judge(vec![writer], since).await;
-    let log = std::fs::read(primary.log()).expect("a log");
-    let log = String::from_utf8_lossy(&log[seen..]).into_owned();
+    cluster.verify_rows(vec![writer], since).await;
+    let log = std::fs::read(primary.log_path()).expect("a log");
+    let log = String::from_utf8_lossy(&log[log_offset..]).into_owned();
     assert!(log.contains("action=Rewind"), "it was turned back, not copied:\n{log}");
     assert!(!log.contains("action=Clone"), "{log}");
     for node in &cluster.nodes {
@@ -181,7 +182,7 @@ async fn a_diverged_primary_is_rewound() {
 
 /// Failover succeeds although queries on the standbys would block replay indefinitely.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_query_on_the_candidate_holds_up_replay() {
+async fn failover_succeeds_when_a_query_blocks_replay() {
     let parameters = vec![
         "max_standby_streaming_delay = -1".to_owned(),
         "max_standby_archive_delay = -1".to_owned(),
@@ -190,17 +191,17 @@ async fn a_query_on_the_candidate_holds_up_replay() {
     let cluster = Cluster::start("a_query_holds_up_replay", &options).await;
     let since = Instant::now();
     let writer = cluster.writer(Mode::Fresh);
-    cluster.rows_flow(15).await;
-    let before = cluster.healed().await;
+    cluster.wait_for_rows(15).await;
+    let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
     conn.must("CREATE TABLE disputed AS SELECT generate_series(1, 1000) AS n").await;
     let mut readers = Vec::new();
     for standby in cluster.standbys().await {
         let reader = cluster.superuser(standby.index).await;
-        let look = "SELECT to_regclass('disputed') IS NOT NULL";
-        until("the table is there", SOON, || async {
-            (reader.must(look).await == "t").then_some(())
+        let exists_sql = "SELECT to_regclass('disputed') IS NOT NULL";
+        until("the table is there", STEP_TIMEOUT, || async {
+            (reader.must(exists_sql).await == "t").then_some(())
         })
         .await;
         reader.must("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM disputed").await;
@@ -209,26 +210,26 @@ async fn a_query_on_the_candidate_holds_up_replay() {
     conn.must("ALTER TABLE disputed ADD COLUMN m int; INSERT INTO disputed VALUES (0, 0)").await;
     for (standby, _) in &readers {
         let own = cluster.superuser(standby.index).await;
-        until("replay waits", SOON, || async {
+        until("replay waits", STEP_TIMEOUT, || async {
             let waits = "SELECT pg_last_wal_replay_lsn() < pg_last_wal_receive_lsn()";
             (own.must(waits).await == "t").then_some(())
         })
         .await;
     }
     primary.tree().postmaster().signal(libc::SIGKILL);
-    cluster.new_epoch(before.epoch()).await;
-    cluster.rows_flow(15).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
+    cluster.wait_for_rows(15).await;
     // A reader on the standby that was not promoted may legitimately still block its replay.
     drop(readers);
-    cluster.judge(vec![writer], since).await;
+    cluster.verify_rows(vec![writer], since).await;
 }
 
 /// The WAL of an idle cluster can end at a segment boundary, after padding. Failover must accept
 /// that LSN.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_primary_dies_after_a_switch_of_segments() {
+async fn failover_succeeds_at_a_wal_segment_boundary() {
     let cluster = Cluster::start("a_switch_of_segments", &Options::default()).await;
-    let before = cluster.healed().await;
+    let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
     // Checkpoint now, because a later background write would start the next segment.
@@ -237,39 +238,39 @@ async fn an_idle_primary_dies_after_a_switch_of_segments() {
     for standby in cluster.standbys().await {
         let own = cluster.superuser(standby.index).await;
         let sql = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
-        until("the switch is replayed", SOON, || async {
+        until("the switch is replayed", STEP_TIMEOUT, || async {
             (own.must(&sql).await == "t").then_some(())
         })
         .await;
     }
     primary.tree().postmaster().signal(libc::SIGKILL);
-    cluster.new_epoch(before.epoch()).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
     let since = Instant::now();
     let writer = cluster.writer(Mode::Fresh);
-    cluster.rows_flow(15).await;
-    cluster.judge(vec![writer], since).await;
+    cluster.wait_for_rows(15).await;
+    cluster.verify_rows(vec![writer], since).await;
 }
 
 /// A crash that recurs on every primary must not spread through the cluster. After
 /// `crash_failovers_max` failovers, the control plane waits for the crashed member.
 #[tokio::test(flavor = "multi_thread")]
-async fn crashes_do_not_walk_through_the_cluster() {
+async fn repeated_crashes_stop_triggering_failovers() {
     let options = Options { cluster: vec!["crash_failovers_max = 1".into()], ..Options::default() };
     let cluster = Cluster::start("crashes_do_not_walk", &options).await;
     let since = Instant::now();
     let writer = cluster.writer(Mode::Fresh);
     for round in 0..3 {
-        cluster.rows_flow(10).await;
-        let before = cluster.healed().await;
+        cluster.wait_for_rows(10).await;
+        let before = cluster.wait_healthy().await;
         let primary = cluster.primary().await;
         primary.tree().postmaster().signal(libc::SIGKILL);
-        let after = cluster.new_epoch(before.epoch()).await;
+        let after = cluster.wait_for_new_epoch(before.epoch()).await;
         // Within the limit any member may be promoted, including the crashed one.
         if round > 0 {
             assert_eq!(after.primary(), before.primary(), "crash {round} stays where it is");
         }
     }
-    cluster.judge(vec![writer], since).await;
+    cluster.verify_rows(vec![writer], since).await;
 }
 
 /// Fencing kills every process of a busy server before the lease expires, whatever its
@@ -280,7 +281,7 @@ async fn busy_backends_do_not_outlive_the_lease() {
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
-    let before = cluster.healed().await;
+    let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
     conn.must("CREATE TABLE busy (n int)").await;
@@ -301,25 +302,25 @@ async fn busy_backends_do_not_outlive_the_lease() {
             }
         }));
     }
-    cluster.rows_flow(20).await;
+    cluster.wait_for_rows(20).await;
     let tree = primary.tree();
     let all = tree.processes();
-    let end = tree.watch_end();
+    let end = tree.watch_exit();
     // Killing the postmaster orphans its busy backends. Killing the daemon leaves no agent to stop
     // them.
     primary.daemon().signal(libc::SIGKILL);
     tree.postmaster().signal(libc::SIGKILL);
-    primary.wait_end(SOON).await;
-    cluster.new_epoch(before.epoch()).await;
-    cluster.rows_flow(15).await;
-    let gone_at = end.at().await;
+    primary.wait_for_exit(STEP_TIMEOUT).await;
+    cluster.wait_for_new_epoch(before.epoch()).await;
+    cluster.wait_for_rows(15).await;
+    let gone_at = end.exit_time().await;
     let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
     assert!(gone_at < taken_at, "the old tree ran when the new primary acknowledged a row");
     assert!(all.iter().all(|p| !p.is_alive()), "{all:?}");
     stop.store(true, Ordering::SeqCst);
     for task in busy {
-        tokio::time::timeout(HEAL, task).await.expect("it ended").expect("no panic");
+        tokio::time::timeout(HEAL_TIMEOUT, task).await.expect("it ended").expect("no panic");
     }
     primary.start();
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 }

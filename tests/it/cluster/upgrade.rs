@@ -3,32 +3,33 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use quorate_domain::level::Level;
-use quorate_harness::{Cluster, HEAL, Mode, Node, Options, restored, until, until_seen};
+use quorate_domain::level::FeatureLevel;
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Options, poll_until, restored, until};
 
 use crate::released::is_first_release;
 
 /// Environment variable that names the directory with the released binaries.
 /// `scripts/upgrade-test.sh` builds them.
-const RELEASED: &str = "QUORATE_RELEASED_BIN";
+const RELEASED_BIN_ENV: &str = "QUORATE_RELEASED_BIN";
 
 /// Waits until the daemon log of one of the nodes contains `sentence`.
-async fn logged(nodes: &[&Node], sentence: &str) {
+async fn wait_for_log(nodes: &[&Node], sentence: &str) {
     let found = || nodes.iter().any(|node| node.daemon_log().contains(sentence)).then_some(());
-    until_seen(&format!("a log says {sentence:?}"), HEAL, found).await;
+    poll_until(&format!("a log says {sentence:?}"), HEAL_TIMEOUT, found).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the programs of the released version: scripts/upgrade-test.sh"]
 async fn a_cluster_is_upgraded_node_by_node() {
-    let dir = std::env::var_os(RELEASED).unwrap_or_else(|| panic!("set {RELEASED}"));
+    let dir =
+        std::env::var_os(RELEASED_BIN_ENV).unwrap_or_else(|| panic!("set {RELEASED_BIN_ENV}"));
     let dir = PathBuf::from(dir);
     let (released, is_first) = (dir.join("hanode"), is_first_release(&dir));
     // Long enough that a daemon is back before its member's lease expires, even on a slow machine.
     let timing = vec!["ttl_ms = 60000".to_owned(), "suspect_ms = 50000".to_owned()];
     let mut options = Options { timing, ..Options::default() };
-    let repository = restored::place();
-    let backup = restored::section(repository.path(), 24);
+    let repository = restored::repository_dir();
+    let backup = restored::backup_section(repository.path(), 24);
     if !is_first {
         (options.proxies, options.member) = (true, vec![backup.clone()]);
     }
@@ -39,12 +40,12 @@ async fn a_cluster_is_upgraded_node_by_node() {
     cluster.bring_up(&options).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
-    cluster.rows_flow(15).await;
+    cluster.wait_for_rows(15).await;
     if !is_first {
         eprintln!("-- the released version takes the base backup that is restored at the end");
         let config = cluster.nodes[0].config();
         let list = ["backup", "list", "-o", "json", "--config", config.to_str().expect("UTF-8")];
-        until("a base backup is listed", HEAL, || async {
+        until("a base backup is listed", HEAL_TIMEOUT, || async {
             cluster.hactl(&list).await.stdout.contains("\"id\"").then_some(())
         })
         .await;
@@ -52,38 +53,38 @@ async fn a_cluster_is_upgraded_node_by_node() {
 
     for node in &cluster.nodes {
         eprintln!("-- {} is upgraded", node.name);
-        let before = cluster.healed().await;
+        let before = cluster.wait_healthy().await;
         let init = node.tree().init;
         node.terminate_daemon().await;
         node.install(None);
         node.start();
-        let after = cluster.healed().await;
+        let after = cluster.wait_healthy().await;
         assert_eq!(after.epoch(), before.epoch(), "the same epoch goes on");
         assert!(init.is_alive(), "the same PostgreSQL goes on");
-        cluster.rows_flow(10).await;
+        cluster.wait_for_rows(10).await;
         // Each version switches over to the other, and each is the Raft leader at some point.
         let primary = after.primary().expect("a primary");
         let next = cluster.nodes.iter().find(|n| n.member != primary).expect("a standby");
         let answer = cluster.switchover(&next.member).await;
         assert_eq!(answer.code, 0, "{answer:?}");
-        let moved = cluster.healed().await;
+        let moved = cluster.wait_healthy().await;
         assert_eq!(moved.epoch(), before.epoch() + 1, "one switchover, and nothing else");
-        cluster.rows_flow(10).await;
+        cluster.wait_for_rows(10).await;
     }
 
     eprintln!("-- all are new: what is new may be used, and the old version is refused");
     let all: Vec<&Node> = cluster.nodes.iter().collect();
-    logged(&all, &format!("they are used to={}", Level::KNOWN)).await;
+    wait_for_log(&all, &format!("they are used to={}", FeatureLevel::KNOWN)).await;
     eprintln!(
         "-- and what was said in clear text is encrypted now, without a restart of PostgreSQL"
     );
     let primary = cluster.superuser(cluster.primary().await.index).await;
-    until("the server encrypts", HEAL, || async {
+    until("the server encrypts", HEAL_TIMEOUT, || async {
         (primary.must("SHOW ssl").await == "on").then_some(())
     })
     .await;
     primary.must("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_replication").await;
-    until("standbys stream encrypted", HEAL, || async {
+    until("standbys stream encrypted", HEAL_TIMEOUT, || async {
         let sql = "SELECT coalesce(bool_and(s.ssl), false) AND count(*) = 2 FROM pg_stat_replication r \
                    JOIN pg_stat_ssl s USING (pid)";
         (primary.must(sql).await == "t").then_some(())
@@ -101,16 +102,16 @@ async fn a_cluster_is_upgraded_node_by_node() {
     standby.start();
     let refusal = match is_first {
         true => "has format 2, and this version reads 1".to_owned(),
-        false => format!("uses features of level {}", Level::KNOWN),
+        false => format!("uses features of level {}", FeatureLevel::KNOWN),
     };
-    logged(&[standby], &refusal).await;
-    standby.wait_end(HEAL).await;
+    wait_for_log(&[standby], &refusal).await;
+    standby.wait_for_exit(HEAL_TIMEOUT).await;
     standby.install(None);
     standby.start();
-    let verdict = cluster.judge(writers, since).await;
+    let verdict = cluster.verify_rows(writers, since).await;
     assert!(verdict.acknowledged > 100, "{verdict:?}");
     if !is_first {
-        restored::is_sent(&cluster).await;
-        restored::has_all_rows(&cluster, repository.path(), &backup).await;
+        restored::wait_for_archive(&cluster).await;
+        restored::assert_restores_all_rows(&cluster, repository.path(), &backup).await;
     }
 }

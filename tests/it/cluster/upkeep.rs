@@ -4,11 +4,11 @@
 use std::fs;
 use std::time::Instant;
 
-use quorate_harness::{Cluster, HEAL, Mode, Options, SOON, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, STEP_TIMEOUT, until};
 
 /// Waits for a history notice that contains both `code` and `part`.
-async fn noticed(cluster: &Cluster, code: &str, part: &str) {
-    until(&format!("a notice of {code} with {part:?}"), HEAL, || async {
+async fn wait_for_notice(cluster: &Cluster, code: &str, part: &str) {
+    until(&format!("a notice of {code} with {part:?}"), HEAL_TIMEOUT, || async {
         let events = cluster.history().await;
         let found = events.iter().any(|e| {
             let text = e.to_string();
@@ -21,9 +21,9 @@ async fn noticed(cluster: &Cluster, code: &str, part: &str) {
 
 /// Waits until the leader's status has an alarm `code` that contains `part`. If `part` is `None`,
 /// waits until it has no such alarm.
-async fn alarm(cluster: &Cluster, code: &str, part: Option<&str>) {
-    until(&format!("the alarm {code} about {part:?}"), HEAL, || async {
-        let status = cluster.leaders_status().await;
+async fn wait_for_alarm(cluster: &Cluster, code: &str, part: Option<&str>) {
+    until(&format!("the alarm {code} about {part:?}"), HEAL_TIMEOUT, || async {
+        let status = cluster.leader_status().await;
         let members = status.0["clusters"][0]["members"].as_array().cloned().unwrap_or_default();
         let alarms = members.iter().filter_map(|m| m["alarms"].as_array()).flatten();
         let mut of_kind = alarms.map(ToString::to_string).filter(|a| a.contains(code));
@@ -38,12 +38,12 @@ async fn alarm(cluster: &Cluster, code: &str, part: Option<&str>) {
 
 /// Manual changes that bypass the control plane are detected and cause no outage or data loss.
 #[tokio::test(flavor = "multi_thread")]
-async fn hands_are_noticed_and_put_right() {
+async fn manual_changes_are_detected_and_reverted() {
     let cluster = Cluster::start("hands_are_noticed", &Options::default()).await;
-    let before = cluster.healed().await;
+    let before = cluster.wait_healthy().await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
-    cluster.rows_flow(10).await;
+    cluster.wait_for_rows(10).await;
     let (primary, standbys) = (cluster.primary().await, cluster.standbys().await);
     let on_primary = cluster.superuser(primary.index).await;
 
@@ -52,22 +52,24 @@ async fn hands_are_noticed_and_put_right() {
     let conn = cluster.superuser(standby.index).await;
     let name = format!("quorate_{}", primary.member);
     // Wait until the agent has observed the slot.
-    let look = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{name}'");
-    until("the slot is there", HEAL, || async { (conn.must(&look).await == "1").then_some(()) })
-        .await;
+    let count_sql = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{name}'");
+    until("the slot is there", HEAL_TIMEOUT, || async {
+        (conn.must(&count_sql).await == "1").then_some(())
+    })
+    .await;
     conn.must("SELECT pg_sleep(6)").await;
     // A slot is in use while the agent advances it.
     let drop_slot = format!("SELECT pg_drop_replication_slot('{name}')");
-    until("the slot is dropped", SOON, || async { conn.rows(&drop_slot).await.ok() }).await;
-    until("the slot is made again", SOON, || async {
-        (conn.must(&look).await == "1").then_some(())
+    until("the slot is dropped", STEP_TIMEOUT, || async { conn.rows(&drop_slot).await.ok() }).await;
+    until("the slot is made again", STEP_TIMEOUT, || async {
+        (conn.must(&count_sql).await == "1").then_some(())
     })
     .await;
-    noticed(&cluster, "slot", &primary.member).await;
+    wait_for_notice(&cluster, "slot", &primary.member).await;
 
     eprintln!("-- who confirms commits is changed");
     // All nodes run the current version, so standbys soon get private names.
-    let names = until("private names", HEAL, || async {
+    let names = until("private names", HEAL_TIMEOUT, || async {
         let names = on_primary.must("SHOW synchronous_standby_names").await;
         names.contains('.').then_some(names)
     })
@@ -78,7 +80,7 @@ async fn hands_are_noticed_and_put_right() {
         if reload {
             on_primary.must("SELECT pg_reload_conf()").await;
         }
-        until("it is put right", HEAL, || async {
+        until("it is put right", HEAL_TIMEOUT, || async {
             let conn = cluster.superuser(primary.index).await;
             let overridden = "SELECT count(*) FROM pg_file_settings \
                  WHERE name = 'synchronous_standby_names' AND sourcefile LIKE '%auto.conf'";
@@ -87,7 +89,7 @@ async fn hands_are_noticed_and_put_right() {
         })
         .await;
     }
-    noticed(&cluster, "settings", "synchronous_standby_names").await;
+    wait_for_notice(&cluster, "settings", "synchronous_standby_names").await;
 
     eprintln!("-- files are edited, on the primary and on a standby");
     let files = [primary, standby].map(|node| {
@@ -98,30 +100,30 @@ async fn hands_are_noticed_and_put_right() {
         (node, hba, good)
     });
     for (node, hba, good) in files {
-        until("the rules are written again", HEAL, || async {
+        until("the rules are written again", HEAL_TIMEOUT, || async {
             (fs::read_to_string(&hba).ok()? == good).then_some(())
         })
         .await;
         assert!(node.data_dir().join("pg_hba.conf.edited").exists());
     }
-    noticed(&cluster, "settings", "pg_hba.conf").await;
+    wait_for_notice(&cluster, "settings", "pg_hba.conf").await;
 
     eprintln!("-- a role and the server give the promise up");
     on_primary.must("CREATE ROLE lax").await;
     on_primary.must("ALTER ROLE lax IN DATABASE postgres SET synchronous_commit = off").await;
-    alarm(&cluster, "weakened", Some("role lax in database postgres")).await;
+    wait_for_alarm(&cluster, "weakened", Some("role lax in database postgres")).await;
     on_primary.must("ALTER ROLE lax IN DATABASE postgres RESET synchronous_commit").await;
-    alarm(&cluster, "weakened", None).await;
+    wait_for_alarm(&cluster, "weakened", None).await;
 
-    let after = cluster.healed().await;
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "nothing of that is an outage");
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 }
 
 /// The slot of a member that is down stops holding back vacuum and, later, retaining WAL. The
 /// member still rejoins automatically.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_is_away_for_long() {
+async fn slot_of_a_long_absent_member_expires() {
     let options = Options {
         cluster: vec!["slot_ttl_ms = 50000".to_owned()],
         parameters: vec!["wal_keep_size = 0".to_owned(), "max_wal_size = \"64MB\"".to_owned()],
@@ -130,48 +132,48 @@ async fn a_member_is_away_for_long() {
     let cluster = Cluster::start("a_member_is_away", &options).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
-    cluster.rows_flow(10).await;
-    let before = cluster.healed().await;
-    let (primary, away) = (cluster.primary().await, cluster.standbys().await[0]);
+    cluster.wait_for_rows(10).await;
+    let before = cluster.wait_healthy().await;
+    let (primary, absent) = (cluster.primary().await, cluster.standbys().await[0]);
     let conn = cluster.superuser(primary.index).await;
     let slot = |column: &str| {
         format!(
             "SELECT coalesce(({column})::text, '-') FROM pg_replication_slots \
              WHERE slot_name = 'quorate_{}'",
-            away.member
+            absent.member
         )
     };
-    until("its slot holds what its queries need", HEAL, || async {
+    until("its slot holds what its queries need", HEAL_TIMEOUT, || async {
         (conn.must(&slot("xmin")).await != "-").then_some(())
     })
     .await;
-    away.stop().await;
-    let kept = conn.must(&slot("restart_lsn")).await;
-    until("dead rows are not held back", HEAL, || async {
+    absent.stop().await;
+    let restart_lsn = conn.must(&slot("restart_lsn")).await;
+    until("dead rows are not held back", HEAL_TIMEOUT, || async {
         (conn.must(&slot("xmin")).await == "-").then_some(())
     })
     .await;
-    assert_eq!(conn.must(&slot("restart_lsn")).await, kept, "its WAL is still kept");
-    noticed(&cluster, "released", &away.member).await;
-    until("its slot is dropped", HEAL, || async {
+    assert_eq!(conn.must(&slot("restart_lsn")).await, restart_lsn, "its WAL is still kept");
+    wait_for_notice(&cluster, "released", &absent.member).await;
+    until("its slot is dropped", HEAL_TIMEOUT, || async {
         conn.must(&slot("slot_name")).await.is_empty().then_some(())
     })
     .await;
-    noticed(&cluster, "dropped", &away.member).await;
+    wait_for_notice(&cluster, "dropped", &absent.member).await;
     // Recycle the WAL that the member needs.
     for _ in 0..3 {
-        cluster.rows_flow(5).await;
+        cluster.wait_for_rows(5).await;
         conn.must("SELECT pg_switch_wal()").await;
         conn.must("CHECKPOINT").await;
     }
-    away.start();
-    let after = cluster.healed().await;
+    absent.start();
+    let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the primary is not disturbed");
-    noticed(&cluster, "does not have WAL", &away.member).await;
-    noticed(&cluster, "is heard of again", &away.member).await;
-    until("its slot is used again", HEAL, || async {
+    wait_for_notice(&cluster, "does not have WAL", &absent.member).await;
+    wait_for_notice(&cluster, "is heard of again", &absent.member).await;
+    until("its slot is used again", HEAL_TIMEOUT, || async {
         (conn.must(&slot("active")).await == "true").then_some(())
     })
     .await;
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 }

@@ -4,7 +4,7 @@
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use quorate_harness::{Cluster, HEAL, Options, restored, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, restored, until};
 
 /// Lists the objects of one kind in a repository, sorted by name.
 fn objects(dir: &Path, kind: &str) -> Vec<PathBuf> {
@@ -23,11 +23,11 @@ fn overwrite(object: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_is_found_repaired_and_restored_around() {
-    let dir = restored::place();
+    let dir = restored::repository_dir();
     let [north, south] = ["site", "south"].map(|name| dir.path().join(name));
     std::fs::create_dir(&south).expect("mkdir");
-    let backup =
-        restored::section(dir.path(), 0) + &format!("\n[[backup.site]]\naddress = {south:?}");
+    let backup = restored::backup_section(dir.path(), 0)
+        + &format!("\n[[backup.site]]\naddress = {south:?}");
     let options = Options { nodes: 1, member: vec![backup.clone()], ..Options::default() };
     let cluster = &Cluster::start("damage_is_found", &options).await;
     let (conn, config) = (cluster.superuser(0).await, cluster.nodes[0].config());
@@ -38,7 +38,7 @@ async fn damage_is_found_repaired_and_restored_around() {
     // Production limits that would stop pg_amcheck.
     conn.must("ALTER DATABASE template1 SET statement_timeout = 1").await;
     conn.must("ALTER DATABASE template1 SET default_transaction_read_only = on").await;
-    until("there is a backup", HEAL, || async {
+    until("there is a backup", HEAL_TIMEOUT, || async {
         (on_node(&["backup", "now", "--fast"]).await.code == 0).then_some(())
     })
     .await;
@@ -49,7 +49,7 @@ async fn damage_is_found_repaired_and_restored_around() {
     objects(&south, "pack").iter().for_each(|pack| overwrite(pack));
     let host = restored::restore_config(cluster, dir.path(), &backup);
     let on_host = async |arguments: &[&str]| {
-        restored::hactl_elsewhere(&[arguments, &["--config", &host]].concat()).await
+        restored::isolated_hactl(&[arguments, &["--config", &host]].concat()).await
     };
     let found = on_host(&["backup", "check", "--no-repair", "-o", "json"]).await;
     let report: serde_json::Value = serde_json::from_str(&found.stdout).expect("JSON");
@@ -60,7 +60,7 @@ async fn damage_is_found_repaired_and_restored_around() {
     assert!(verified.code == 0 && has_all, "{verified:?}");
     let list = on_host(&["backup", "list"]).await;
     assert!(list.stdout.contains("repaired"), "{list:?}");
-    until("the alarm names the repository", HEAL, || async {
+    until("the alarm names the repository", HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await;
         status.stdout.contains(&format!("repository {}: ", south.display())).then_some(())
     })
@@ -70,7 +70,7 @@ async fn damage_is_found_repaired_and_restored_around() {
     let write = async |id: i64| {
         conn.must(&format!("INSERT INTO q_rows (id) VALUES ({id})")).await;
         let time = conn.must("SELECT clock_timestamp()").await;
-        restored::is_sent(cluster).await;
+        restored::wait_for_archive(cluster).await;
         time
     };
     let time = write(1).await;

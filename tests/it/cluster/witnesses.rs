@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use quorate_harness::nemesis::witnesses::{copy_directory, damage_wal, postgres_on_copy};
-use quorate_harness::{Cluster, Conn, HEAL, Options, until};
+use quorate_harness::{Cluster, Conn, HEAL_TIMEOUT, Options, until};
 
 const MARKER: &str = "THE-FIRST-ROW";
 
 async fn await_explanation(cluster: &Cluster, text: &str) {
-    until(&format!("explain says {text:?}"), HEAL, || async {
+    until(&format!("explain says {text:?}"), HEAL_TIMEOUT, || async {
         cluster.hactl(&["explain"]).await.stdout.contains(text).then_some(())
     })
     .await;
@@ -28,7 +28,7 @@ async fn a_failover_waits_when_acknowledged_wal_is_unreadable() {
     behind.stop().await;
     let standby = cluster.superuser(damaged.index).await;
     standby.must("SELECT pg_wal_replay_pause()").await;
-    until("replay is paused", HEAL, || async {
+    until("replay is paused", HEAL_TIMEOUT, || async {
         (standby.must("SELECT pg_get_wal_replay_pause_state()").await == "paused").then_some(())
     })
     .await;
@@ -42,29 +42,29 @@ async fn a_failover_waits_when_acknowledged_wal_is_unreadable() {
     damaged.start();
     behind.start();
     await_explanation(&cluster, "cannot be replayed").await;
-    let status = cluster.leaders_status().await;
+    let status = cluster.leader_status().await;
     assert!(!status.member(&damaged.member).expect("a member").counts);
 
     primary.start();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     assert_eq!(count_rows(&cluster).await, "50");
 
     eprintln!("-- a running standby fetches a damaged record again");
     let damaged = cluster.standbys().await[0];
     let standby = cluster.superuser(damaged.index).await;
     standby.must("SELECT pg_wal_replay_pause()").await;
-    until("replay is paused", HEAL, || async {
+    until("replay is paused", HEAL_TIMEOUT, || async {
         (standby.must("SELECT pg_get_wal_replay_pause_state()").await == "paused").then_some(())
     })
     .await;
     let conn = cluster.superuser(cluster.primary().await.index).await;
     conn.must("INSERT INTO t VALUES (repeat('SECOND-DAMAGED-RECORD', 3))").await;
-    until("the standby has the record", HEAL, || async {
+    until("the standby has the record", HEAL_TIMEOUT, || async {
         damage_wal(damaged, "SECOND-DAMAGED-RECORD").then_some(())
     })
     .await;
     standby.must("SELECT pg_wal_replay_resume()").await;
-    until("the standby has replayed it", HEAL, || async {
+    until("the standby has replayed it", HEAL_TIMEOUT, || async {
         let standby = Conn::open(&quorate_harness::superuser(damaged)).await.ok()?;
         let rows = standby.rows("SELECT 1 FROM t").await.ok()?;
         (rows.len() == 51).then_some(())
@@ -80,7 +80,8 @@ async fn start_copy(data: &Path) -> Conn {
     let mut config = tokio_postgres::Config::new();
     config.host_path(data).port(5599).user("postgres").dbname("postgres");
     config.password(quorate_harness::SUPERUSER_PASSWORD);
-    until("the copy accepts connections", HEAL, || async { Conn::open(&config).await.ok() }).await
+    until("the copy accepts connections", HEAL_TIMEOUT, || async { Conn::open(&config).await.ok() })
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,13 +105,13 @@ async fn a_copy_of_a_standby_does_not_acknowledge_commits() {
     copy.must(&format!("ALTER SYSTEM SET primary_slot_name = '{slot}'")).await;
     copy.must(&format!("ALTER SYSTEM SET primary_conninfo = $q${conninfo}$q$")).await;
     copy.must("SELECT pg_reload_conf()").await;
-    until("the copy streams", HEAL, || async {
+    until("the copy streams", HEAL_TIMEOUT, || async {
         (copy.must("SELECT status FROM pg_stat_wal_receiver").await == "streaming").then_some(())
     })
     .await;
     original.start();
     let primary = cluster.superuser(cluster.primary().await.index).await;
-    until("the clone's walsender is terminated", HEAL, || async {
+    until("the clone's walsender is terminated", HEAL_TIMEOUT, || async {
         primary.must("SELECT pg_logical_emit_message(true, 'test', '')").await;
         let history = cluster.hactl(&["history", "-n", "60"]).await.stdout;
         history.contains(&format!("while {member} itself was not streaming")).then_some(())
@@ -119,13 +120,14 @@ async fn a_copy_of_a_standby_does_not_acknowledge_commits() {
 
     copy.must("ALTER SYSTEM RESET primary_conninfo").await;
     copy.must("SELECT pg_reload_conf()").await;
-    cluster.healed().await;
+    cluster.wait_healthy().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failover_waits_when_a_member_was_reverted() {
     // The controllers are separate, so that the leader outlives both members.
-    let options = Options { nodes: 3, witnesses: 1, apart: true, ..Options::default() };
+    let options =
+        Options { nodes: 3, witnesses: 1, dedicated_controllers: true, ..Options::default() };
     let cluster = Cluster::start("reverted_member", &options).await;
     let (primary, reverted) = (cluster.primary().await, cluster.standbys().await[0]);
     let conn = cluster.superuser(primary.index).await;
@@ -137,12 +139,12 @@ async fn a_failover_waits_when_a_member_was_reverted() {
         assert!(copy_directory(directory, &snapshot(i)));
     }
     reverted.start();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     conn.must("INSERT INTO t SELECT 'x' FROM generate_series(1, 50)").await;
     // A clean stop and start makes the member report its LSN before the revert.
     reverted.stop().await;
     reverted.start();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
 
     reverted.kill_everything().await;
     primary.kill_everything().await;
@@ -154,6 +156,6 @@ async fn a_failover_waits_when_a_member_was_reverted() {
     await_explanation(&cluster, "older than it was").await;
 
     primary.start();
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     assert_eq!(count_rows(&cluster).await, "50");
 }

@@ -4,7 +4,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use quorate_agent::driver::{Database, Seen, StartMode, Tree};
+use quorate_agent::driver::{Database, ProcessTree, ServerStatus, StartMode};
 use quorate_domain::alarm::AlarmCode;
 use quorate_types::Epoch;
 
@@ -16,30 +16,30 @@ fn append(path: &Path, text: &str) {
 }
 
 /// Starts a server that exits before it accepts connections, and returns its fatal error.
-async fn dies(member: &Member, promise: u64) -> Option<String> {
-    member.begin(StartMode::Sealed { promise: Epoch(promise) }).await;
+async fn start_expecting_failure(member: &DriverMember, promise: u64) -> Option<String> {
+    member.start_unchecked(StartMode::Sealed { promise: Epoch(promise) }).await;
     let mut tree = member.db.tree();
-    tree.wait_for(|t| matches!(t, Tree::Ending { .. })).await.unwrap();
+    tree.wait_for(|t| matches!(t, ProcessTree::Exiting { .. })).await.unwrap();
     member.kill_and_prove().await;
-    member.db.last_words().await.unwrap()
+    member.db.last_fatal_error().await.unwrap()
 }
 
 /// A missing certificate is not blamed on the data, and its error is found whatever the log
 /// destination or level.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_is_given_up_for_its_own_faults_only() {
-    let site = Site::new();
-    let (a, _, _) = first_primary(&site).await;
+async fn data_is_blamed_only_when_it_causes_the_failure() {
+    let env = DriverEnv::new();
+    let (a, _, _) = first_primary(&env).await;
     a.kill_and_prove().await;
     let pgdata = a.settings.layout.pgdata.clone();
     let base = pgdata.join("postgresql.base.conf");
     let healthy = std::fs::read_to_string(&base).unwrap();
     for more in ["", "log_destination = 'csvlog'\n", "log_min_messages = 'panic'\n"] {
         std::fs::write(&base, format!("{healthy}ssl = on\n{more}")).unwrap();
-        let _ = dies(&a, 3).await;
-        let words = dies(&a, 3).await.unwrap();
-        assert!(words.contains("server.crt"), "{more}: {words}");
-        assert!(!a.db.data_to_blame().await.unwrap(), "{more}: {words}");
+        let _ = start_expecting_failure(&a, 3).await;
+        let error = start_expecting_failure(&a, 3).await.unwrap();
+        assert!(error.contains("server.crt"), "{more}: {error}");
+        assert!(!a.db.is_data_corrupt().await.unwrap(), "{more}: {error}");
     }
     std::fs::write(&base, healthy).unwrap();
     a.start_sealed(3).await;
@@ -57,11 +57,11 @@ async fn data_is_given_up_for_its_own_faults_only() {
     for path in [&slot, &slot.join("state")] {
         std::os::unix::fs::chown(path, Some(owner.uid()), Some(owner.gid())).unwrap();
     }
-    let _ = dies(&a, 4).await;
-    let words = dies(&a, 4).await.unwrap();
-    assert!(words.contains("pg_replslot/broken/state"), "{words}");
-    assert!(a.db.data_to_blame().await.unwrap(), "{words}");
-    assert!(a.db.data_to_blame().await.unwrap(), "nothing was copied yet");
+    let _ = start_expecting_failure(&a, 4).await;
+    let error = start_expecting_failure(&a, 4).await.unwrap();
+    assert!(error.contains("pg_replslot/broken/state"), "{error}");
+    assert!(a.db.is_data_corrupt().await.unwrap(), "{error}");
+    assert!(a.db.is_data_corrupt().await.unwrap(), "nothing was copied yet");
     // A fresh copy that fails the same way proves that the data was not the cause, even after an
     // agent restart.
     let copy = pgdata.with_extension("copy");
@@ -69,55 +69,55 @@ async fn data_is_given_up_for_its_own_faults_only() {
     assert!(done.success());
     std::fs::rename(&pgdata, pgdata.with_extension("old")).unwrap();
     std::fs::rename(&copy, &pgdata).unwrap();
-    let a = Member::new(a.settings.clone()).await;
-    let _ = dies(&a, 4).await;
-    dies(&a, 4).await.unwrap();
-    assert!(!a.db.data_to_blame().await.unwrap());
+    let a = DriverMember::new(a.settings.clone()).await;
+    let _ = start_expecting_failure(&a, 4).await;
+    start_expecting_failure(&a, 4).await.unwrap();
+    assert!(!a.db.is_data_corrupt().await.unwrap());
 }
 
 /// Replay fails because a tablespace directory is missing. The report includes PostgreSQL's hint.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_ends_replay_is_told_with_the_way_out() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
-    let b = site.member("b").await;
-    let duty = a.duty(2, &lineage);
-    b.copy(&duty).await;
-    b.streams(2).await;
+async fn replay_failure_is_reported_with_its_hint() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let b = env.member("b").await;
+    let duty = a.follow_duty(2, &lineage);
+    b.clone_and_start(&duty).await;
+    b.wait_for_streaming(2).await;
     b.db.stop().await.unwrap();
-    b.prove().await;
-    let place = tempfile::tempdir().unwrap();
-    let space = place.path().join("space");
-    std::fs::create_dir(&space).unwrap();
+    b.prove_stopped().await;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let tablespace = temp_dir.path().join("space");
+    std::fs::create_dir(&tablespace).unwrap();
     // The owner of the data directory needs access.
     let owner = std::fs::metadata(&a.settings.layout.pgdata).unwrap();
-    for dir in [place.path(), &space] {
+    for dir in [temp_dir.path(), &tablespace] {
         std::os::unix::fs::chown(dir, Some(owner.uid()), Some(owner.gid())).unwrap();
     }
-    let sql = format!("CREATE TABLESPACE elsewhere LOCATION '{}'", space.display());
+    let sql = format!("CREATE TABLESPACE elsewhere LOCATION '{}'", tablespace.display());
     a.session().query(&sql).await.unwrap();
-    std::fs::rename(&space, place.path().join("gone")).unwrap();
+    std::fs::rename(&tablespace, temp_dir.path().join("gone")).unwrap();
 
     b.start(StartMode::Following(duty.clone())).await;
     let mut tree = b.db.tree();
-    tree.wait_for(|t| matches!(t, Tree::Ending { .. })).await.unwrap();
+    tree.wait_for(|t| matches!(t, ProcessTree::Exiting { .. })).await.unwrap();
     b.kill_and_prove().await;
-    let words = b.db.last_words().await.unwrap().unwrap();
-    assert!(words.contains("does not exist") && words.contains("HINT:"), "{words}");
-    assert!(!b.db.data_to_blame().await.unwrap());
+    let error = b.db.last_fatal_error().await.unwrap().unwrap();
+    assert!(error.contains("does not exist") && error.contains("HINT:"), "{error}");
+    assert!(!b.db.is_data_corrupt().await.unwrap());
     // With the directory back, replay can continue.
-    std::fs::rename(place.path().join("gone"), &space).unwrap();
+    std::fs::rename(temp_dir.path().join("gone"), &tablespace).unwrap();
 }
 
 /// A stuck start is reported with PostgreSQL's last log line. A start that makes progress is not,
 /// however long it takes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_start_that_does_not_get_on_is_told() {
-    let site = Site::new();
-    let (a, _, _) = first_primary(&site).await;
+async fn stuck_start_is_reported() {
+    let env = DriverEnv::new();
+    let (a, _, _) = first_primary(&env).await;
     a.db.stop().await.unwrap();
-    a.prove().await;
-    assert_eq!(a.db.survey().await.unwrap().stuck_start, None);
+    a.prove_stopped().await;
+    assert_eq!(a.db.scan_disks().await.unwrap().stuck_start, None);
     // PostgreSQL reads this file at every start. A FIFO without a writer blocks it forever.
     let file = a.settings.layout.pgdata.join("pg_logical/replorigin_checkpoint");
     let owner = std::fs::metadata(&file).unwrap();
@@ -126,53 +126,56 @@ async fn a_start_that_does_not_get_on_is_told() {
     assert!(std::process::Command::new("mkfifo").arg(&file).status().unwrap().success());
     std::os::unix::fs::chown(&file, Some(owner.uid()), Some(owner.gid())).unwrap();
     a.start_sealed(3).await;
-    let told = eventually("it is told", || async {
-        assert!(matches!(a.db.observe().await, Ok(Seen::Starting) | Err(_)));
-        a.db.survey().await.ok()?.stuck_start
+    let message = eventually("it is told", || async {
+        assert!(matches!(a.db.observe().await, Ok(ServerStatus::Starting) | Err(_)));
+        a.db.scan_disks().await.ok()?.stuck_start
     })
     .await;
-    assert!(told.contains("LOG:  ") && told.contains("does nothing"), "{told}");
+    assert!(message.contains("LOG:  ") && message.contains("does nothing"), "{message}");
     a.kill_and_prove().await;
     std::fs::rename(&whole, &file).unwrap();
     a.start_sealed(3).await;
     a.seal(3).await;
-    assert_eq!(a.db.survey().await.unwrap().stuck_start, None);
+    assert_eq!(a.db.scan_disks().await.unwrap().stuck_start, None);
     a.kill_and_prove().await;
 }
 
 /// Settings made with `ALTER SYSTEM` on one member raise an alarm. If the server cannot start with
 /// them, it is started without them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leftovers_of_alter_system_are_told_and_survived() {
-    let site = Site::new();
-    let (a, _, _) = first_primary(&site).await;
-    let upkeep_duty = upkeep_duty(&[]);
+async fn alter_system_settings_are_reported_and_survived() {
+    let env = DriverEnv::new();
+    let (a, _, _) = first_primary(&env).await;
+    let upkeep_duty = maintenance_duty(&[]);
     let alarm = async |subject: &str| {
-        let upkeep = settled("upkeep", || a.db.maintain(&upkeep_duty)).await;
+        let upkeep = retry_until_ready("upkeep", || a.db.maintain(&upkeep_duty)).await;
         let mut alarms = upkeep.alarms.into_iter();
         alarms.find(|a| a.code == AlarmCode::SettingsChanged && a.subject == subject)
     };
     assert_eq!(alarm("postgresql.auto.conf").await, None);
     let mut session = a.session();
     session.query("ALTER SYSTEM SET work_mem = '3MB'").await.unwrap();
-    let told = alarm("postgresql.auto.conf").await.unwrap().text;
-    assert!(told.contains("work_mem = 3MB") && told.contains("postgresql.auto.conf"), "{told}");
+    let message = alarm("postgresql.auto.conf").await.unwrap().text;
+    assert!(
+        message.contains("work_mem = 3MB") && message.contains("postgresql.auto.conf"),
+        "{message}"
+    );
 
     session.query("ALTER SYSTEM SET shared_preload_libraries = 'nope'").await.unwrap();
-    let upkeep = settled("upkeep", || a.db.maintain(&upkeep_duty)).await;
+    let upkeep = retry_until_ready("upkeep", || a.db.maintain(&upkeep_duty)).await;
     let restart = upkeep.alarms.iter().find(|a| a.code == AlarmCode::PendingRestart);
     assert_eq!(restart, None, "with it a restart would be the last");
     a.kill_and_prove().await;
     for _ in 0..2 {
-        let words = dies(&a, 3).await.unwrap();
-        assert!(words.contains("nope"), "{words}");
+        let error = start_expecting_failure(&a, 3).await.unwrap();
+        assert!(error.contains("nope"), "{error}");
     }
     a.start_sealed(3).await;
     a.seal(3).await;
-    let told = alarm("started without").await.unwrap().text;
-    assert!(told.contains("shared_preload_libraries = nope"), "{told}");
-    let kept = std::fs::read_to_string(a.settings.state_dir.join("postgresql.auto.conf")).unwrap();
-    assert!(kept.contains("work_mem") && kept.contains("nope"), "{kept}");
+    let message = alarm("started without").await.unwrap().text;
+    assert!(message.contains("shared_preload_libraries = nope"), "{message}");
+    let saved = std::fs::read_to_string(a.settings.state_dir.join("postgresql.auto.conf")).unwrap();
+    assert!(saved.contains("work_mem") && saved.contains("nope"), "{saved}");
     a.kill_and_prove().await;
 
     // If the server also fails without the settings, they were not the cause and are restored.
@@ -182,7 +185,7 @@ async fn leftovers_of_alter_system_are_told_and_survived() {
     let healthy = std::fs::read_to_string(&base).unwrap();
     std::fs::write(&base, format!("{healthy}ssl = on\n")).unwrap();
     for _ in 0..3 {
-        dies(&a, 3).await.unwrap();
+        start_expecting_failure(&a, 3).await.unwrap();
     }
     std::fs::write(&base, healthy).unwrap();
     a.start_sealed(3).await;
@@ -195,9 +198,9 @@ async fn leftovers_of_alter_system_are_told_and_survived() {
 
 /// On PostgreSQL 17 and later `ALTER SYSTEM` can be disabled, which affects the agent too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_ours_is_taken_back_where_alter_system_is_off() {
-    let site = Site::new();
-    let (a, _, _) = first_primary(&site).await;
+async fn managed_settings_are_restored_when_alter_system_is_off() {
+    let env = DriverEnv::new();
+    let (a, _, _) = first_primary(&env).await;
     a.kill_and_prove().await;
     let pgdata = &a.settings.layout.pgdata;
     if a.major() >= 17 {
@@ -226,12 +229,12 @@ async fn what_is_ours_is_taken_back_where_alter_system_is_off() {
 
 /// A killed server logs nothing, so an older log entry must not be reported as the cause.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_was_killed_has_no_last_words() {
-    let site = Site::new();
-    let (a, _, _) = first_primary(&site).await;
+async fn killed_server_has_no_exit_reason() {
+    let env = DriverEnv::new();
+    let (a, _, _) = first_primary(&env).await;
     let log = a.settings.layout.log_dir.join("of-some-session.log");
     std::fs::write(log, "FATAL:  connection to client lost\n").unwrap();
-    assert!(a.db.last_words().await.unwrap().is_some());
+    assert!(a.db.last_fatal_error().await.unwrap().is_some());
     a.kill_and_prove().await;
-    assert_eq!(a.db.last_words().await.unwrap(), None);
+    assert_eq!(a.db.last_fatal_error().await.unwrap(), None);
 }

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_agent::driver::{Database, Rewound, StartMode};
-use quorate_domain::desired::FollowDuty;
+use quorate_agent::driver::{Database, RewindOutcome, StartMode};
+use quorate_domain::desired::StandbyDuty;
 use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::Data;
-use quorate_domain::place::missing;
+use quorate_domain::observation::DataDirState;
+use quorate_domain::place::find_unmounted;
 use quorate_domain::record::DataMark;
 use quorate_harness::SmallDisk;
 use quorate_types::Epoch;
@@ -29,25 +29,25 @@ fn move_behind_link(from: &Path, to: &Path) {
 }
 
 /// Creates `dir` with the same owner as `like`.
-fn make_like(like: &Path, dir: &Path) {
+fn create_dir_owned_like(like: &Path, dir: &Path) {
     fs::create_dir_all(dir).unwrap();
     let meta = fs::metadata(like).unwrap();
     chown(dir, Some(meta.uid()), Some(meta.gid())).unwrap();
 }
 
-async fn stop(member: &Member) {
+async fn stop(member: &DriverMember) {
     member.db.stop().await.unwrap();
-    member.prove().await;
+    member.prove_stopped().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_stays_on_the_disks_where_the_data_is() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
-    let duty = a.duty(2, &lineage);
+async fn clone_keeps_the_disk_layout() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let duty = a.follow_duty(2, &lineage);
     let spaces = a.settings.layout.pgdata.parent().unwrap().join("spaces");
     for dir in [&spaces, &spaces.join("one")] {
-        make_like(&a.settings.layout.pgdata, dir);
+        create_dir_owned_like(&a.settings.layout.pgdata, dir);
     }
     let sql = format!("CREATE TABLESPACE one LOCATION '{}'", spaces.join("one").display());
     let mut session = a.session();
@@ -56,52 +56,52 @@ async fn a_copy_stays_on_the_disks_where_the_data_is() {
     session.query("INSERT INTO public.far VALUES (1)").await.unwrap();
 
     // The data directory is a symlink to its own disk. Its WAL is later moved to another disk.
-    let mut settings = site.settings("b");
+    let mut settings = env.settings("b");
     settings.aside_count_max = 1;
-    let named = settings.layout.pgdata.clone();
-    let disk = |name: &str| named.parent().unwrap().parent().unwrap().join(name);
+    let configured = settings.layout.pgdata.clone();
+    let disk = |name: &str| configured.parent().unwrap().parent().unwrap().join(name);
     let (Some(_data), Some(_wal)) =
         (SmallDisk::mount(&disk("disk"), 500), SmallDisk::mount(&disk("waldisk"), 300))
     else {
         quorate_testkit::skip!("cannot mount a file system");
     };
     let real = disk("disk").join("main");
-    fs::create_dir_all(named.parent().unwrap()).unwrap();
-    symlink(&real, &named).unwrap();
-    let b = Member::new(settings).await;
+    fs::create_dir_all(configured.parent().unwrap()).unwrap();
+    symlink(&real, &configured).unwrap();
+    let b = DriverMember::new(settings).await;
     assert!(b.db.inspect().await.is_err(), "a link that leads nowhere is no empty place");
-    make_like(&a.settings.layout.pgdata, &real);
-    assert_eq!(b.db.inspect().await.unwrap(), Data::Empty);
-    b.copy(&duty).await;
-    b.streams(2).await;
-    assert_eq!(fs::read_link(&named).unwrap(), real);
-    assert_eq!(b.rows("far").await, Some(1));
+    create_dir_owned_like(&a.settings.layout.pgdata, &real);
+    assert_eq!(b.db.inspect().await.unwrap(), DataDirState::Empty);
+    b.clone_and_start(&duty).await;
+    b.wait_for_streaming(2).await;
+    assert_eq!(fs::read_link(&configured).unwrap(), real);
+    assert_eq!(b.row_count("far").await, Some(1));
     stop(&b).await;
     let wal = disk("waldisk").join("wal");
     move_behind_link(&real.join("pg_wal"), &wal);
     fs::write(real.join("server.key"), "of b").unwrap();
-    let space = |pgdata: &Path| {
+    let tablespace_dir = |pgdata: &Path| {
         let link = fs::read_dir(pgdata.join("pg_tblspc")).unwrap().next().unwrap().unwrap();
         fs::read_link(link.path()).unwrap()
     };
-    let (old_space, device) = (space(&real), fs::metadata(&wal).unwrap().dev());
+    let (old_space, device) = (tablespace_dir(&real), fs::metadata(&wal).unwrap().dev());
 
     // Each clone gets its own directories on those disks. The old ones are removed with the old
     // data.
     fs::write(a.settings.layout.pgdata.join("server.key"), "of a").unwrap();
     for round in 0..2 {
-        let room = b.db.space_for_copy(&duty).await.unwrap();
-        assert!(room.free_bytes >= room.needed_bytes, "{room:?}");
-        b.copy(&duty).await;
-        b.streams(2).await;
-        assert_eq!(b.rows("far").await, Some(1));
-        assert_eq!(fs::read_link(&named).unwrap(), real, "the link is the operator's");
+        let estimate = b.db.space_for_copy(&duty).await.unwrap();
+        assert!(estimate.free_bytes >= estimate.needed_bytes, "{estimate:?}");
+        b.clone_and_start(&duty).await;
+        b.wait_for_streaming(2).await;
+        assert_eq!(b.row_count("far").await, Some(1));
+        assert_eq!(fs::read_link(&configured).unwrap(), real, "the link is the operator's");
         let now = fs::canonicalize(real.join("pg_wal")).unwrap();
         assert_eq!(fs::metadata(&now).unwrap().dev(), device, "{}", now.display());
         assert_eq!(fs::read_to_string(real.join("server.key")).unwrap(), "of b");
         if round == 0 {
             assert!(wal.join("archive_status").exists() && now != wal, "the old WAL is kept");
-            assert!(space(&real) != old_space && old_space.join(".").exists());
+            assert!(tablespace_dir(&real) != old_space && old_space.join(".").exists());
         } else {
             eventually("the first goes with what was kept aside", || async {
                 (!old_space.exists() && !wal.join("archive_status").exists()).then_some(())
@@ -114,19 +114,19 @@ async fn a_copy_stays_on_the_disks_where_the_data_is() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_data_directory_is_a_mount_point() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
-    let duty = a.duty(2, &lineage);
-    let settings = site.settings("b");
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let duty = a.follow_duty(2, &lineage);
+    let settings = env.settings("b");
     let mount = settings.layout.pgdata.clone();
     let Some(_disk) = SmallDisk::mount(&mount, 500) else {
         quorate_testkit::skip!("cannot mount a file system");
     };
     fs::create_dir(mount.join("lost+found")).unwrap();
-    let b = Member::new(settings.clone()).await;
-    assert_eq!(b.db.inspect().await.unwrap(), Data::Empty);
-    b.copy(&duty).await;
-    b.streams(2).await;
+    let b = DriverMember::new(settings.clone()).await;
+    assert_eq!(b.db.inspect().await.unwrap(), DataDirState::Empty);
+    b.clone_and_start(&duty).await;
+    b.wait_for_streaming(2).await;
     assert!(mount.join("pgdata/PG_VERSION").exists());
     stop(&b).await;
 
@@ -140,50 +140,54 @@ async fn the_data_directory_is_a_mount_point() {
     fs::remove_dir(mount.join("pgdata")).unwrap();
     chown(&mount, Some(meta.uid()), Some(meta.gid())).unwrap();
     fs::set_permissions(&mount, meta.permissions()).unwrap();
-    let b = Member::new(settings).await;
-    assert!(matches!(b.db.inspect().await.unwrap(), Data::Present { .. }));
+    let b = DriverMember::new(settings).await;
+    assert!(matches!(b.db.inspect().await.unwrap(), DataDirState::Present { .. }));
     b.start(StartMode::Following(duty.clone())).await;
-    b.streams(2).await;
+    b.wait_for_streaming(2).await;
     stop(&b).await;
-    b.copy(&duty).await;
-    b.streams(2).await;
+    b.clone_and_start(&duty).await;
+    b.wait_for_streaming(2).await;
     assert!(!mount.join("PG_VERSION").exists() && mount.join("lost+found").exists());
-    let aside = b.db.survey().await.unwrap().aside;
+    let aside = b.db.scan_disks().await.unwrap().aside;
     assert_eq!(aside.len(), 1, "{aside:?}");
     assert!(PathBuf::from(&aside[0].path).join("PG_VERSION").exists());
-    assert!(matches!(b.db.inspect().await.unwrap(), Data::Present { .. }));
+    assert!(matches!(b.db.inspect().await.unwrap(), DataDirState::Present { .. }));
     stop(&b).await;
 }
 
 /// A volume is mounted after `hanode` starts, and the data directory is a symlink to it. Later the
 /// WAL volume is missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_comes_late_is_followed() {
-    let site = Site::new();
-    let a = site.member("a").await;
-    let named = a.settings.layout.pgdata.clone();
-    let place = named.parent().unwrap().parent().unwrap().to_owned();
-    assert_eq!(a.db.inspect().await.unwrap(), Data::Empty);
-    let (real, wal) = (place.join("disk/main"), place.join("waldisk/wal"));
-    fs::create_dir_all(named.parent().unwrap()).unwrap();
+async fn late_mounted_volume_is_used() {
+    let env = DriverEnv::new();
+    let a = env.member("a").await;
+    let configured = a.settings.layout.pgdata.clone();
+    let base_dir = configured.parent().unwrap().parent().unwrap().to_owned();
+    assert_eq!(a.db.inspect().await.unwrap(), DataDirState::Empty);
+    let (real, wal) = (base_dir.join("disk/main"), base_dir.join("waldisk/wal"));
+    fs::create_dir_all(configured.parent().unwrap()).unwrap();
     fs::create_dir_all(real.parent().unwrap()).unwrap();
-    make_like(&a.settings.layout.run_dir, &real);
-    symlink(&real, &named).unwrap();
-    assert_eq!(a.db.inspect().await.unwrap(), Data::Empty);
-    let id = a.db.initialise(&spec()).await.unwrap();
+    create_dir_owned_like(&a.settings.layout.run_dir, &real);
+    symlink(&real, &configured).unwrap();
+    assert_eq!(a.db.inspect().await.unwrap(), DataDirState::Empty);
+    let id = a.db.initialize(&spec()).await.unwrap();
     assert!(real.join("PG_VERSION").exists(), "it is made where the link leads");
-    assert_eq!(fs::read_link(&named).unwrap(), real);
-    assert!(a.db.parts().await.unwrap().is_empty());
+    assert_eq!(fs::read_link(&configured).unwrap(), real);
+    assert!(a.db.external_dirs().await.unwrap().is_empty());
 
     move_behind_link(&real.join("pg_wal"), &wal);
-    let parts = a.db.parts().await.unwrap();
+    let parts = a.db.external_dirs().await.unwrap();
     assert!(parts.len() == 1 && parts[0].wal && parts[0].holds, "{parts:?}");
     let record = a.record(id);
-    assert_eq!(missing(&record, &parts), None);
-    fs::rename(place.join("waldisk"), place.join("elsewhere")).unwrap();
+    assert_eq!(find_unmounted(&record, &parts), None);
+    fs::rename(base_dir.join("waldisk"), base_dir.join("elsewhere")).unwrap();
     fs::create_dir_all(wal.join("archive_status")).unwrap();
-    let parts = a.db.parts().await.unwrap();
-    assert_eq!(missing(&record, &parts), parts.first(), "what PostgreSQL makes anew is no WAL");
+    let parts = a.db.external_dirs().await.unwrap();
+    assert_eq!(
+        find_unmounted(&record, &parts),
+        parts.first(),
+        "what PostgreSQL makes anew is no WAL"
+    );
 }
 
 /// Forwards the first `connections` connections to `address`. Later ones are refused or left
@@ -210,16 +214,16 @@ async fn relay(address: String, connections: usize, refuses: bool) -> String {
 /// The rewind source passes the check but is gone when `pg_rewind` connects. The data is unchanged,
 /// so it is not discarded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rewind_outlives_its_source() {
-    let site = Site::new();
-    let (a, _, lineage): (_, _, Lineage) = first_primary(&site).await;
-    let b = site.member("b").await;
-    let duty = a.duty(2, &lineage);
-    b.copy(&duty).await;
-    b.streams(2).await;
+async fn rewind_survives_loss_of_its_source() {
+    let env = DriverEnv::new();
+    let (a, _, lineage): (_, _, Lineage) = first_primary(&env).await;
+    let b = env.member("b").await;
+    let duty = a.follow_duty(2, &lineage);
+    b.clone_and_start(&duty).await;
+    b.wait_for_streaming(2).await;
     let id = b.db.load_record().await.unwrap().unwrap().system_id.unwrap();
     // A rewind needs WAL back to the last common checkpoint, and this setup retains none.
-    a.session().checkpoint(LONG).await.unwrap();
+    a.session().checkpoint(TEST_TIMEOUT).await.unwrap();
     a.session().query("INSERT INTO public.t VALUES (1)").await.unwrap();
     let end = a.session().primary_status().await.unwrap().flush.unwrap();
     eventually("it is replayed", || async {
@@ -231,55 +235,55 @@ async fn a_rewind_outlives_its_source() {
     let mut record = b.record(id);
     record.data = DataMark::Foreign;
     b.db.save_record(&record).await.unwrap();
-    a.session().checkpoint(LONG).await.unwrap();
+    a.session().checkpoint(TEST_TIMEOUT).await.unwrap();
 
-    let present = Data::Present { system_id: id };
-    let gone = FollowDuty { address: relay(a.address(), 1, true).await, ..duty.clone() };
+    let present = DataDirState::Present { system_id: id };
+    let gone = StandbyDuty { address: relay(a.address(), 1, true).await, ..duty.clone() };
     let outcome = b.db.rewind(&gone, &spec()).await.unwrap();
     assert!(
-        matches!(&outcome, Rewound::Untouched { why } if why.contains("refused")),
+        matches!(&outcome, RewindOutcome::Untouched { reason: why } if why.contains("refused")),
         "{outcome:?}"
     );
     assert_eq!(b.db.inspect().await.unwrap(), present);
 
     // The source hangs, and the rewind is canceled.
-    let silent = FollowDuty { address: relay(a.address(), 1, false).await, ..duty.clone() };
+    let hanging = StandbyDuty { address: relay(a.address(), 1, false).await, ..duty.clone() };
     let spec = spec();
-    let begun = tokio::time::timeout(Duration::from_secs(3), b.db.rewind(&silent, &spec)).await;
-    assert!(begun.is_err(), "{begun:?}");
+    let attempt = tokio::time::timeout(Duration::from_secs(3), b.db.rewind(&hanging, &spec)).await;
+    assert!(attempt.is_err(), "{attempt:?}");
     assert_eq!(b.db.inspect().await.unwrap(), present);
 
     // The WAL disk is full and no space can be freed, so the WAL is moved off it.
     let wal = b.settings.layout.wal_dir();
-    let place = wal.parent().unwrap().parent().unwrap().parent().unwrap().join("waldisk");
-    let disk = SmallDisk::mount(&place, 300);
+    let base_dir = wal.parent().unwrap().parent().unwrap().parent().unwrap().join("waldisk");
+    let disk = SmallDisk::mount(&base_dir, 300);
     if let Some(disk) = &disk {
-        move_behind_link(&wal, &place.join("wal"));
+        move_behind_link(&wal, &base_dir.join("wal"));
         disk.fill_to(20 << 20);
     } else {
         quorate_testkit::skip_part!("cannot mount a file system");
     }
-    assert_eq!(b.db.rewind(&duty, &spec).await.unwrap(), Rewound::Done);
+    assert_eq!(b.db.rewind(&duty, &spec).await.unwrap(), RewindOutcome::Done);
     assert!(!fs::symlink_metadata(&wal).unwrap().is_symlink());
     b.db.save_record(&b.record(id)).await.unwrap();
     b.start(StartMode::Following(duty)).await;
-    b.streams(2).await;
+    b.wait_for_streaming(2).await;
 }
 
 /// The agent marks the data as being replaced before the rewind. The driver must still remember
 /// that it was foreign.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn foreign_data_is_known_when_it_is_rewound() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
-    let b = site.member("b").await;
-    let duty = a.duty(2, &lineage);
-    b.copy(&duty).await;
-    b.streams(2).await;
+async fn foreign_data_is_remembered_during_rewind() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let b = env.member("b").await;
+    let duty = a.follow_duty(2, &lineage);
+    b.clone_and_start(&duty).await;
+    b.wait_for_streaming(2).await;
     let id = b.db.load_record().await.unwrap().unwrap().system_id.unwrap();
     b.session().query("SELECT pg_promote(true)").await.unwrap();
     stop(&b).await;
-    a.session().checkpoint(LONG).await.unwrap();
+    a.session().checkpoint(TEST_TIMEOUT).await.unwrap();
     let mut record = b.record(id);
     for mark in [DataMark::Foreign, DataMark::Replacing] {
         record.data = mark;
@@ -289,10 +293,10 @@ async fn foreign_data_is_known_when_it_is_rewound() {
         }
     }
     let end = a.session().primary_status().await.unwrap().flush.unwrap();
-    let granted = a.duty(2, &lineage.with(Epoch(3), end));
+    let granted = a.follow_duty(2, &lineage.with(Epoch(3), end));
     let outcome = b.db.rewind(&granted, &spec()).await.unwrap();
     assert!(
-        matches!(&outcome, Rewound::Impossible { why } if why.contains("number")),
+        matches!(&outcome, RewindOutcome::Impossible { reason: why } if why.contains("number")),
         "{outcome:?}"
     );
 }
@@ -300,8 +304,8 @@ async fn foreign_data_is_known_when_it_is_rewound() {
 /// The shared memory of a killed server is removed even if the server is never restarted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_server_leaves_no_shared_memory() {
-    let site = Site::new();
-    let (a, _, _) = first_primary(&site).await;
+    let env = DriverEnv::new();
+    let (a, _, _) = first_primary(&env).await;
     let lock = fs::read_to_string(a.settings.layout.pgdata.join("postmaster.pid")).unwrap();
     let of_a = || {
         let all = fs::read_dir("/dev/shm").unwrap().map(|e| e.unwrap().path());

@@ -3,28 +3,28 @@
 
 use std::os::unix::fs::{FileExt, MetadataExt, chown};
 
-use quorate_agent::driver::{Database, Error, Position};
+use quorate_agent::driver::{Database, Error, SealedWalEnd};
 use quorate_postgres::wal::Segment;
 use quorate_types::{Epoch, Timeline};
 
 use super::harness::*;
 
-const SEGMENT: u64 = 16 << 20;
+const SEGMENT_BYTES: u64 = 16 << 20;
 const ROWS: u64 = 20_001;
 
 /// Returns a sealed standby that has all rows, a sealed standby that has few of them, and the
 /// position of the first.
-async fn sealed_standby(site: &Site) -> (Member, Member, Position) {
-    let (a, _, lineage) = first_primary(site).await;
-    let (b, c) = (site.member("b").await, site.member("c").await);
+async fn sealed_standby(env: &DriverEnv) -> (DriverMember, DriverMember, SealedWalEnd) {
+    let (a, _, lineage) = first_primary(env).await;
+    let (b, c) = (env.member("b").await, env.member("c").await);
     for standby in [&b, &c] {
-        standby.copy(&a.duty(2, &lineage)).await;
-        standby.streams(2).await;
+        standby.clone_and_start(&a.follow_duty(2, &lineage)).await;
+        standby.wait_for_streaming(2).await;
     }
     c.seal(3).await;
     let sql = format!("INSERT INTO public.t SELECT generate_series(2, {ROWS})");
     a.session().query(&sql).await.unwrap();
-    eventually("all rows", || async { (b.rows("t").await == Some(ROWS)).then_some(()) }).await;
+    eventually("all rows", || async { (b.row_count("t").await == Some(ROWS)).then_some(()) }).await;
     a.kill_and_prove().await;
     let at = b.seal(3).await;
     (b, c, at)
@@ -32,13 +32,15 @@ async fn sealed_standby(site: &Site) -> (Member, Member, Position) {
 
 /// Creates the files that the walreceiver would have written after the first message of timeline 3,
 /// which starts at `at`.
-fn begin_next_timeline(standby: &Member, at: &Position) {
+fn begin_next_timeline(standby: &DriverMember, at: &SealedWalEnd) {
     let wal = standby.settings.layout.wal_dir();
-    let segment = |n| wal.join(Segment::of(Timeline(n), at.lsn, SEGMENT).file_name(SEGMENT));
+    let segment = |n| {
+        wal.join(Segment::containing(Timeline(n), at.lsn, SEGMENT_BYTES).file_name(SEGMENT_BYTES))
+    };
     let sent = &std::fs::read(segment(2)).unwrap()[..128 << 10];
-    assert!(at.lsn.0 % SEGMENT > sent.len() as u64, "{at:?}");
+    assert!(at.lsn.0 % SEGMENT_BYTES > sent.len() as u64, "{at:?}");
     let file = std::fs::File::create(segment(3)).unwrap();
-    file.set_len(SEGMENT).unwrap();
+    file.set_len(SEGMENT_BYTES).unwrap();
     file.write_all_at(sent, 0).unwrap();
     let before = std::fs::read_to_string(wal.join("00000002.history")).unwrap();
     let history = wal.join("00000003.history");
@@ -50,30 +52,30 @@ fn begin_next_timeline(standby: &Member, at: &Position) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_starts_with_all_that_it_has_confirmed() {
-    let site = Site::new();
-    let (b, _, at) = sealed_standby(&site).await;
+async fn standby_restarts_with_all_acknowledged_wal() {
+    let env = DriverEnv::new();
+    let (b, _, at) = sealed_standby(&env).await;
     b.kill_and_prove().await;
     begin_next_timeline(&b, &at);
     b.start_sealed(4).await;
     assert_eq!(b.seal(4).await, at);
-    assert_eq!(b.rows("t").await, Some(ROWS));
+    assert_eq!(b.row_count("t").await, Some(ROWS));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_is_promoted_with_all_that_it_has_confirmed() {
-    let site = Site::new();
-    let (b, c, at) = sealed_standby(&site).await;
+async fn standby_is_promoted_with_all_acknowledged_wal() {
+    let env = DriverEnv::new();
+    let (b, c, at) = sealed_standby(&env).await;
     begin_next_timeline(&b, &at);
     let sealed = b.db.seal(Epoch(4), &spec()).await;
-    assert!(matches!(sealed, Err(Error::Astray(_))), "{sealed:?}");
+    assert!(matches!(sealed, Err(Error::WrongTimeline(_))), "{sealed:?}");
     b.db.stop().await.unwrap();
-    b.prove().await;
+    b.prove_stopped().await;
     let guard = b.start_sealed(4).await;
     assert_eq!(b.seal(4).await, at);
-    let lineage = b.lead(&guard, 4, &sync(4, &[])).await;
+    let lineage = b.promote_and_open(&guard, 4, &sync_config(4, &[])).await;
     assert_eq!(lineage, at.lineage.with(Epoch(4), at.lsn));
-    b.db.maintain(&upkeep_duty(&["c"])).await.unwrap();
-    c.follow(&b.duty(4, &lineage)).await;
-    eventually("all rows", || async { (c.rows("t").await == Some(ROWS)).then_some(()) }).await;
+    b.db.maintain(&maintenance_duty(&["c"])).await.unwrap();
+    c.follow(&b.follow_duty(4, &lineage)).await;
+    eventually("all rows", || async { (c.row_count("t").await == Some(ROWS)).then_some(()) }).await;
 }

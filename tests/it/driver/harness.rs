@@ -7,9 +7,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_agent::driver::{Database, Error, Other, Position, Seen, StartMode, Tree, UpkeepDuty};
+use quorate_agent::driver::{
+    Database, Error, MaintenanceInput, PeerStatus, ProcessTree, SealedWalEnd, ServerStatus,
+    StartMode,
+};
 use quorate_config::{Config, Secret};
-use quorate_domain::desired::FollowDuty;
+use quorate_domain::desired::StandbyDuty;
 use quorate_domain::lineage::Lineage;
 use quorate_domain::record::MemberRecord;
 use quorate_domain::state::ClusterSpec;
@@ -17,16 +20,16 @@ use quorate_domain::sync::SyncConfig;
 use quorate_driver::{PgDatabase, Settings};
 use quorate_harness::free_port;
 use quorate_host::clock::boot_now;
-use quorate_postgres::access::Access;
-use quorate_postgres::connect::Target;
-use quorate_postgres::sql::Session;
+use quorate_postgres::access::LoginFallback;
+use quorate_postgres::connect::LocalTarget;
+use quorate_postgres::sql::SqlSession;
 use quorate_types::{Epoch, GuardId, MemberName, SystemId};
 use tempfile::TempDir;
 
 /// Timeout for every wait. It is reached only if something is broken.
-pub const LONG: Duration = Duration::from_secs(60);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Polls `ready` until it returns a value. Panics after [`LONG`].
+/// Polls `ready` until it returns a value. Panics after [`TEST_TIMEOUT`].
 pub async fn eventually<T, F: Future<Output = Option<T>>>(
     what: &str,
     mut ready: impl FnMut() -> F,
@@ -39,14 +42,14 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    match tokio::time::timeout(LONG, wait).await {
+    match tokio::time::timeout(TEST_TIMEOUT, wait).await {
         Ok(value) => value,
         Err(_) => panic!("waited too long for: {what}"),
     }
 }
 
 /// Retries `step` while it reports "not ready" or a timeout. Panics on any other error.
-pub async fn settled<T, F: Future<Output = Result<T, Error>>>(
+pub async fn retry_until_ready<T, F: Future<Output = Result<T, Error>>>(
     what: &str,
     mut step: impl FnMut() -> F,
 ) -> T {
@@ -61,7 +64,7 @@ pub async fn settled<T, F: Future<Output = Result<T, Error>>>(
             }
         }
     };
-    match tokio::time::timeout(LONG, wait).await {
+    match tokio::time::timeout(TEST_TIMEOUT, wait).await {
         Ok(value) => value,
         Err(_) => panic!("waited too long for: {what}"),
     }
@@ -85,11 +88,11 @@ pub fn spec() -> ClusterSpec {
         .map(parameter)
         .into(),
         hba: vec!["host all all 127.0.0.1/32 scram-sha-256".into()],
-        ..ClusterSpec::of(vec![member("a"), member("b")])
+        ..ClusterSpec::new(vec![member("a"), member("b")])
     }
 }
 
-pub fn sync(epoch: u64, members: &[&str]) -> SyncConfig {
+pub fn sync_config(epoch: u64, members: &[&str]) -> SyncConfig {
     let members: BTreeSet<_> = members.iter().map(|m| member(m)).collect();
     SyncConfig {
         epoch: Epoch(epoch),
@@ -102,12 +105,12 @@ pub fn sync(epoch: u64, members: &[&str]) -> SyncConfig {
 }
 
 /// Temporary directory of a test. Dropping it kills the processes of its guards.
-pub struct Site {
+pub struct DriverEnv {
     root: TempDir,
     guard_dirs: std::sync::Mutex<Vec<PathBuf>>,
 }
 
-impl Site {
+impl DriverEnv {
     pub fn new() -> Self {
         let root = tempfile::tempdir().unwrap();
         std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -158,12 +161,12 @@ impl Site {
         settings
     }
 
-    pub async fn member(&self, name: &str) -> Member {
-        Member::new(self.settings(name)).await
+    pub async fn member(&self, name: &str) -> DriverMember {
+        DriverMember::new(self.settings(name)).await
     }
 }
 
-impl Drop for Site {
+impl Drop for DriverEnv {
     fn drop(&mut self) {
         let dirs = self.guard_dirs.lock().unwrap().clone();
         let kill = move || {
@@ -193,13 +196,13 @@ impl Drop for Site {
 }
 
 /// A member and its driver under test.
-pub struct Member {
+pub struct DriverMember {
     pub name: MemberName,
     pub settings: Settings,
     pub db: PgDatabase,
 }
 
-impl Member {
+impl DriverMember {
     pub async fn new(settings: Settings) -> Self {
         let db = PgDatabase::new(settings.clone()).await.unwrap_or_else(|e| panic!("{e}"));
         Self { name: settings.member.clone(), settings, db }
@@ -216,8 +219,8 @@ impl Member {
     }
 
     /// Returns the duty with which another member follows this one.
-    pub fn duty(&self, epoch: u64, lineage: &Lineage) -> FollowDuty {
-        FollowDuty {
+    pub fn follow_duty(&self, epoch: u64, lineage: &Lineage) -> StandbyDuty {
+        StandbyDuty {
             epoch: Epoch(epoch),
             primary: self.name.clone(),
             address: self.address(),
@@ -227,10 +230,10 @@ impl Member {
             private: false,
             others: vec![],
             upstream: None,
-            sources: Vec::new(),
+            clone_sources: Vec::new(),
             delay_ms: 0,
             restart: None,
-            copy_anew: None,
+            reinitialize: None,
             expendable: false,
         }
     }
@@ -240,25 +243,25 @@ impl Member {
         self.db.version().split('.').next().unwrap().parse().unwrap()
     }
 
-    pub fn session(&self) -> Session {
-        let target = Target {
+    pub fn session(&self) -> SqlSession {
+        let target = LocalTarget {
             socket_dir: self.settings.layout.socket_dir.clone(),
             port: self.settings.port,
-            login: self.settings.keyring.logins.now().superuser.clone(),
+            login: self.settings.keyring.logins.active().superuser.clone(),
             dbname: "postgres".into(),
-            access: Access::new(self.major()),
+            fallback: LoginFallback::new(self.major()),
         };
-        Session::new(target, Duration::from_secs(10))
+        SqlSession::new(target, Duration::from_secs(10))
     }
 
     pub async fn start(&self, mode: StartMode) -> GuardId {
-        let guard = self.begin(mode).await;
-        assert_eq!(*self.db.tree().borrow(), Tree::Running);
+        let guard = self.start_unchecked(mode).await;
+        assert_eq!(*self.db.tree().borrow(), ProcessTree::Running);
         guard
     }
 
     /// Starts the server without asserting that it keeps running.
-    pub async fn begin(&self, mode: StartMode) -> GuardId {
+    pub async fn start_unchecked(&self, mode: StartMode) -> GuardId {
         self.db.start(&mode, &spec()).await.unwrap_or_else(|e| panic!("{e}")).guard
     }
 
@@ -266,9 +269,9 @@ impl Member {
         self.start(StartMode::Sealed { promise: Epoch(promise) }).await
     }
 
-    pub async fn seal(&self, promise: u64) -> Position {
+    pub async fn seal(&self, promise: u64) -> SealedWalEnd {
         let spec = spec();
-        settled("seal", || self.db.seal(Epoch(promise), &spec)).await
+        retry_until_ready("seal", || self.db.seal(Epoch(promise), &spec)).await
     }
 
     /// Arms the guard with a distant deadline, because these tests are not about leases.
@@ -277,23 +280,28 @@ impl Member {
     }
 
     /// Promotes a sealed member and opens it for writes.
-    pub async fn lead(&self, guard: &GuardId, epoch: u64, config: &SyncConfig) -> Lineage {
+    pub async fn promote_and_open(
+        &self,
+        guard: &GuardId,
+        epoch: u64,
+        config: &SyncConfig,
+    ) -> Lineage {
         self.arm(guard).await;
         let (epoch, spec) = (Epoch(epoch), spec());
-        let lineage = settled("promote", || self.db.promote(epoch, config, &spec)).await;
+        let lineage = retry_until_ready("promote", || self.db.promote(epoch, config, &spec)).await;
         let status = self.session().primary_status().await.unwrap();
         assert!(status.read_only && !status.in_recovery);
-        assert_eq!(status.synchronous_standby_names, config.setting());
-        settled("confirm", || self.db.confirm_sync(epoch, config, false, &spec)).await;
-        settled("open", || self.db.open_writes(epoch, config, &spec)).await;
+        assert_eq!(status.synchronous_standby_names, config.standby_names_setting());
+        retry_until_ready("confirm", || self.db.confirm_sync(epoch, config, false, &spec)).await;
+        retry_until_ready("open", || self.db.open_writes(epoch, config, &spec)).await;
         assert!(!self.session().primary_status().await.unwrap().read_only);
         lineage
     }
 
-    pub async fn streams(&self, epoch: u64) {
+    pub async fn wait_for_streaming(&self, epoch: u64) {
         eventually("streaming", || async {
             match self.db.observe().await {
-                Ok(Seen::Standby { streaming: Some(t), .. }) => {
+                Ok(ServerStatus::Standby { streaming: Some(t), .. }) => {
                     (t.epoch() == Epoch(epoch)).then_some(())
                 }
                 _ => None,
@@ -302,14 +310,14 @@ impl Member {
         .await;
     }
 
-    pub async fn follow(&self, duty: &FollowDuty) {
+    pub async fn follow(&self, duty: &StandbyDuty) {
         let spec = spec();
-        settled("follow", || self.db.follow(duty, &spec)).await;
-        self.streams(duty.epoch.0).await;
+        retry_until_ready("follow", || self.db.follow(duty, &spec)).await;
+        self.wait_for_streaming(duty.epoch.0).await;
     }
 
     /// Clones the primary of `duty` and starts as its standby.
-    pub async fn copy(&self, duty: &FollowDuty) -> GuardId {
+    pub async fn clone_and_start(&self, duty: &StandbyDuty) -> GuardId {
         let progress = Arc::new(|_, _| {});
         let id =
             self.db.clone_from(duty, &spec(), progress).await.unwrap_or_else(|e| panic!("{e}"));
@@ -319,34 +327,34 @@ impl Member {
 
     pub async fn kill_and_prove(&self) {
         self.db.kill().await.unwrap();
-        self.prove().await;
+        self.prove_stopped().await;
     }
 
-    pub async fn prove(&self) {
-        settled("proof", || self.db.prove_empty()).await;
-        assert_eq!(*self.db.tree().borrow(), Tree::None);
+    pub async fn prove_stopped(&self) {
+        retry_until_ready("proof", || self.db.prove_empty()).await;
+        assert_eq!(*self.db.tree().borrow(), ProcessTree::None);
     }
 
-    pub async fn rows(&self, table: &str) -> Option<u64> {
+    pub async fn row_count(&self, table: &str) -> Option<u64> {
         let rows = self.session().query(&format!("SELECT count(*) AS n FROM public.{table}")).await;
         rows.ok()?.first()?.parse("n").ok()
     }
 }
 
 /// Creates a member with new data that is the asynchronous primary of epoch 2.
-pub async fn first_primary(site: &Site) -> (Member, GuardId, Lineage) {
-    begin(site.member("a").await).await
+pub async fn first_primary(env: &DriverEnv) -> (DriverMember, GuardId, Lineage) {
+    init_primary(env.member("a").await).await
 }
 
 /// Initializes `a` and makes it the asynchronous primary of epoch 2.
-pub async fn begin(a: Member) -> (Member, GuardId, Lineage) {
-    let id = a.db.initialise(&spec()).await.unwrap_or_else(|e| panic!("{e}"));
+pub async fn init_primary(a: DriverMember) -> (DriverMember, GuardId, Lineage) {
+    let id = a.db.initialize(&spec()).await.unwrap_or_else(|e| panic!("{e}"));
     a.db.save_record(&a.record(id)).await.unwrap();
     let guard = a.start_sealed(2).await;
     let position = a.seal(2).await;
     assert_eq!(position.wal_epoch, Epoch(1));
     assert_eq!(position.lineage, Lineage::root(Epoch(1)));
-    let lineage = a.lead(&guard, 2, &sync(2, &[])).await;
+    let lineage = a.promote_and_open(&guard, 2, &sync_config(2, &[])).await;
     assert_eq!(lineage, Lineage::root(Epoch(1)).with(Epoch(2), position.lsn));
     a.session()
         .query("CREATE TABLE public.t (n int); INSERT INTO public.t VALUES (1)")
@@ -356,23 +364,23 @@ pub async fn begin(a: Member) -> (Member, GuardId, Lineage) {
 }
 
 /// Returns a maintenance duty in which all of `others` have just reported.
-pub fn upkeep_duty(others: &[&str]) -> UpkeepDuty {
-    upkeep_duty_for(&others.iter().map(|name| (*name, true, 0)).collect::<Vec<_>>())
+pub fn maintenance_duty(others: &[&str]) -> MaintenanceInput {
+    maintenance_duty_for(&others.iter().map(|name| (*name, true, 0)).collect::<Vec<_>>())
 }
 
 /// Returns a maintenance duty. Each of `others` is a member's name, whether it has reported, and
 /// the seconds since its last report.
-pub fn upkeep_duty_for(others: &[(&str, bool, u64)]) -> UpkeepDuty {
-    let other = |(name, heard, silent): &(&str, bool, u64)| Other {
+pub fn maintenance_duty_for(others: &[(&str, bool, u64)]) -> MaintenanceInput {
+    let other = |(name, heard, silent): &(&str, bool, u64)| PeerStatus {
         member: member(name),
-        position: None,
-        heard: *heard,
-        silent: Duration::from_secs(*silent),
+        lsn: None,
+        has_reported: *heard,
+        since_last_report: Duration::from_secs(*silent),
         preloaded: Vec::new(),
     };
-    UpkeepDuty {
+    MaintenanceInput {
         obsolete_slots: Vec::new(),
-        others: others.iter().map(other).collect(),
+        peers: others.iter().map(other).collect(),
         sync: None,
         spec: spec(),
         revision: 1,
@@ -382,6 +390,6 @@ pub fn upkeep_duty_for(others: &[(&str, bool, u64)]) -> UpkeepDuty {
 }
 
 /// Returns a callback that always reports the switchover as still requested.
-pub fn still_asked() -> quorate_agent::driver::Asked {
+pub fn always_requested() -> quorate_agent::driver::StillRequested {
     std::sync::Arc::new(|| true)
 }

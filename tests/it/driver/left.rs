@@ -3,34 +3,34 @@
 use std::future::{Future, poll_fn};
 use std::task::Poll;
 
-use quorate_agent::driver::{Database, Error, UpkeepDuty};
+use quorate_agent::driver::{Database, Error, MaintenanceInput};
 use quorate_types::Epoch;
 
 use super::harness::*;
 
 /// Polls `work` until the condition holds, then drops it.
-async fn leave_once<T>(work: impl Future<Output = T>, mut there: impl FnMut() -> bool) {
+async fn cancel_when<T>(work: impl Future<Output = T>, mut condition: impl FnMut() -> bool) {
     let mut work = Box::pin(work);
-    let left = poll_fn(|context| match there() {
+    let canceled = poll_fn(|context| match condition() {
         true => Poll::Ready(true),
         false => work.as_mut().poll(context).map(|_| false),
     });
-    assert!(left.await, "it ended before it could be left");
+    assert!(canceled.await, "it ended before it could be left");
 }
 
 /// A barrier that is canceled between the reload and the termination of the old walsenders does not
 /// count, and writes stay closed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_barrier_that_was_left_begins_walsenders_anew() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
-    let asked = upkeep_duty(&["b"]);
-    settled("upkeep", || a.db.maintain(&asked)).await;
-    let b = site.member("b").await;
-    b.copy(&a.duty(2, &lineage)).await;
-    b.streams(2).await;
-    let (config, spec) = (sync(2, &["b"]), spec());
-    settled("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
+async fn canceled_barrier_restarts_walsenders_on_retry() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let duty = maintenance_duty(&["b"]);
+    retry_until_ready("upkeep", || a.db.maintain(&duty)).await;
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
+    let (config, spec) = (sync_config(2, &["b"]), spec());
+    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
     let walsender = || async {
         let status = a.session().primary_status().await.unwrap();
         status.walsenders.iter().find(|w| w.application_name == "b").map(|w| w.pid)
@@ -58,7 +58,7 @@ async fn a_barrier_that_was_left_begins_walsenders_anew() {
         loop {
             tokio::select! {
                 found = session.setting(names) => {
-                    if found.unwrap() == Some(config.setting()) {
+                    if found.unwrap() == Some(config.standby_names_setting()) {
                         break;
                     }
                 }
@@ -67,13 +67,13 @@ async fn a_barrier_that_was_left_begins_walsenders_anew() {
         }
     }
     session.query("ROLLBACK").await.unwrap();
-    in_force(&config.setting()).await;
+    in_force(&config.standby_names_setting()).await;
     assert_eq!(walsender().await, Some(before), "it was left before that");
     let opened = a.db.open_writes(Epoch(2), &config, &spec).await;
     assert!(matches!(opened, Err(Error::Unconfirmed(_))), "{opened:?}");
-    settled("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
+    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
     assert_ne!(eventually("b streams again", walsender).await, before);
-    settled("open", || a.db.open_writes(Epoch(2), &config, &spec)).await;
+    retry_until_ready("open", || a.db.open_writes(Epoch(2), &config, &spec)).await;
 
     // Writes cannot be opened after the setting was changed, either.
     session.query(&format!("ALTER SYSTEM SET {names} = ''")).await.unwrap();
@@ -82,7 +82,7 @@ async fn a_barrier_that_was_left_begins_walsenders_anew() {
     let opened = a.db.open_writes(Epoch(2), &config, &spec).await;
     assert!(matches!(opened, Err(Error::Unconfirmed(_))), "{opened:?}");
     let before = walsender().await;
-    settled("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
+    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
     assert_ne!(walsender().await, before);
 }
 
@@ -90,18 +90,18 @@ async fn a_barrier_that_was_left_begins_walsenders_anew() {
 /// them. The revision is not reported as applied before that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settings_that_were_written_are_reloaded() {
-    let site = Site::new();
-    let (a, _, _) = first_primary(&site).await;
-    let asked = upkeep_duty(&[]);
-    let first = settled("upkeep", || a.db.maintain(&asked)).await;
+    let env = DriverEnv::new();
+    let (a, _, _) = first_primary(&env).await;
+    let duty = maintenance_duty(&[]);
+    let first = retry_until_ready("upkeep", || a.db.maintain(&duty)).await;
     assert_eq!(first.settings.revision, 1);
-    let mut wanted = UpkeepDuty { revision: 2, ..upkeep_duty(&[]) };
+    let mut wanted = MaintenanceInput { revision: 2, ..maintenance_duty(&[]) };
     wanted.spec.parameters.insert("work_mem".into(), "5MB".into());
     let file = a.settings.layout.pgdata.join("quorate.spec.conf");
     let written = || std::fs::read_to_string(&file).unwrap().contains("work_mem = '5MB'");
-    leave_once(a.db.maintain(&wanted), written).await;
+    cancel_when(a.db.maintain(&wanted), written).await;
     assert_ne!(a.session().setting("work_mem").await.unwrap().as_deref(), Some("5MB"));
-    let upkeep = settled("upkeep", || a.db.maintain(&wanted)).await;
+    let upkeep = retry_until_ready("upkeep", || a.db.maintain(&wanted)).await;
     assert_eq!(upkeep.settings.revision, 2);
     assert_eq!(a.session().setting("work_mem").await.unwrap().as_deref(), Some("5MB"));
 }

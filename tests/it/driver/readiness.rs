@@ -4,29 +4,29 @@ use std::os::unix::fs::PermissionsExt;
 
 use quorate_agent::driver::Database;
 use quorate_domain::fixture::Bench;
-use quorate_domain::readiness::{Check, Verdict};
+use quorate_domain::readiness::{CheckResult, ReadinessCheck};
 
 use super::harness::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_check_fails_with_the_error_of_postgresql() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
-    let b = site.member("b").await;
-    b.copy(&a.duty(2, &lineage)).await;
-    b.streams(2).await;
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
     let mut state = Bench::active("a b", 1).state().clone();
     state.members.get_mut(&a.name).unwrap().address = a.address();
     let (b, state) = (&b, &state);
-    let passes = async |check: &Check| {
+    let passes = async |check: &ReadinessCheck| {
         let passed = || async {
-            (b.db.check_readiness(check, state).await == Verdict::Passed).then_some(())
+            (b.db.check_readiness(check, state).await == CheckResult::Passed).then_some(())
         };
         eventually(&format!("{check:?} passes"), passed).await;
     };
-    let fails = async |check: &Check, text: &str| {
+    let fails = async |check: &ReadinessCheck, text: &str| {
         let failed = || async {
-            let Verdict::Failed(error) = b.db.check_readiness(check, state).await else {
+            let CheckResult::Failed(error) = b.db.check_readiness(check, state).await else {
                 return None;
             };
             error.contains(text).then_some(())
@@ -34,27 +34,29 @@ async fn each_check_fails_with_the_error_of_postgresql() {
         eventually(&format!("{check:?} fails with {text:?}"), failed).await;
     };
 
-    let found = settled("the installation", || b.db.check_installation(true)).await;
+    let found = retry_until_ready("the installation", || b.db.check_installation(true)).await;
     assert_eq!((found.replaced, found.receiver_error, found.defect), (Vec::new(), None, None));
     assert!(found.databases.contains(&"postgres".to_owned()));
     assert!(!found.databases.contains(&"template0".to_owned()));
-    let (replication, database) =
-        (Check::Replication(a.name.clone()), Check::Database("postgres".to_owned()));
-    for check in [&Check::Replay, &Check::Write, &replication, &database] {
+    let (replication, database) = (
+        ReadinessCheck::Replication(a.name.clone()),
+        ReadinessCheck::Database("postgres".to_owned()),
+    );
+    for check in [&ReadinessCheck::Replay, &ReadinessCheck::Write, &replication, &database] {
         passes(check).await;
     }
-    let dropped = Check::Database("dropped".to_owned());
-    assert_eq!(b.db.check_readiness(&dropped, state).await, Verdict::Unknown);
+    let dropped = ReadinessCheck::Database("dropped".to_owned());
+    assert_eq!(b.db.check_readiness(&dropped, state).await, CheckResult::Unknown);
 
     let wal = b.settings.layout.wal_dir();
     std::fs::set_permissions(&wal, std::fs::Permissions::from_mode(0o500)).unwrap();
-    fails(&Check::Write, "Permission denied").await;
+    fails(&ReadinessCheck::Write, "Permission denied").await;
     std::fs::set_permissions(&wal, std::fs::Permissions::from_mode(0o700)).unwrap();
-    passes(&Check::Write).await;
+    passes(&ReadinessCheck::Write).await;
     assert!(!wal.join("pgsql_tmp.quorate").exists());
 
     let mut primary = a.session();
-    let user = a.settings.keyring.logins.now().replication.user().to_owned();
+    let user = a.settings.keyring.logins.active().replication.user().to_owned();
     primary.query(&format!("ALTER ROLE \"{user}\" NOLOGIN")).await.unwrap();
     fails(&replication, "is not permitted to log in").await;
     primary.query(&format!("ALTER ROLE \"{user}\" LOGIN")).await.unwrap();
@@ -76,6 +78,6 @@ async fn each_check_fails_with_the_error_of_postgresql() {
     if a.major() >= 15 {
         let other = "UPDATE pg_database SET datcollversion = '0.2' WHERE datname = 'template1'";
         primary.query(other).await.unwrap();
-        fails(&Check::Database("template1".to_owned()), "version").await;
+        fails(&ReadinessCheck::Database("template1".to_owned()), "version").await;
     }
 }

@@ -3,79 +3,80 @@
 
 use std::time::Duration;
 
-use quorate_agent::driver::{Database, Tree, UpkeepDuty};
-use quorate_domain::health::{Answer, Question};
-use quorate_postgres::access::Access;
-use quorate_postgres::connect::{self, Target};
-use quorate_postgres::sql::Session;
+use quorate_agent::driver::{Database, MaintenanceInput, ProcessTree};
+use quorate_domain::health::{HealthProbe, HealthProbeResult};
+use quorate_postgres::access::LoginFallback;
+use quorate_postgres::connect::{self, LocalTarget};
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::{feedback, remote};
 use quorate_types::{Epoch, GuardId};
 
 use super::harness::*;
 
 /// A primary and its standby.
-struct Pair {
-    lead: Member,
-    other: Member,
+struct MemberPair {
+    primary: DriverMember,
+    standby: DriverMember,
     guard: GuardId,
     epoch: u64,
-    duty: quorate_domain::desired::FollowDuty,
+    duty: quorate_domain::desired::StandbyDuty,
 }
 
-impl Pair {
-    async fn new(site: &Site) -> Self {
-        let (lead, _, lineage) = first_primary(site).await;
-        let other = site.member("b").await;
-        let duty = lead.duty(2, &lineage);
-        let guard = other.copy(&duty).await;
-        other.streams(2).await;
-        Self { lead, other, guard, epoch: 2, duty }
+impl MemberPair {
+    async fn new(env: &DriverEnv) -> Self {
+        let (lead, _, lineage) = first_primary(env).await;
+        let other = env.member("b").await;
+        let duty = lead.follow_duty(2, &lineage);
+        let guard = other.clone_and_start(&duty).await;
+        other.wait_for_streaming(2).await;
+        Self { primary: lead, standby: other, guard, epoch: 2, duty }
     }
 
     /// Opens a session as an operator would, with only the superuser's password.
-    fn operator(&self, dbname: &str) -> Session {
-        let target = Target {
-            socket_dir: self.lead.settings.layout.socket_dir.clone(),
-            port: self.lead.settings.port,
-            login: self.lead.settings.keyring.logins.now().superuser.clone(),
+    fn operator_session(&self, dbname: &str) -> SqlSession {
+        let target = LocalTarget {
+            socket_dir: self.primary.settings.layout.socket_dir.clone(),
+            port: self.primary.settings.port,
+            login: self.primary.settings.keyring.logins.active().superuser.clone(),
             dbname: dbname.into(),
-            access: Access::default(),
+            fallback: LoginFallback::default(),
         };
-        Session::new(target, Duration::from_secs(10))
+        SqlSession::new(target, Duration::from_secs(10))
     }
 
     /// Performs a switchover.
-    async fn switch(&mut self) {
-        self.lead.db.hand_over(&self.other.name, &still_asked()).await.unwrap();
-        self.lead.prove().await;
+    async fn switch_over(&mut self) {
+        self.primary.db.stop_for_switchover(&self.standby.name, &always_requested()).await.unwrap();
+        self.primary.prove_stopped().await;
         self.epoch += 1;
-        let guard = self.lead.start_sealed(self.epoch).await;
-        self.lead.seal(self.epoch).await;
-        self.other.seal(self.epoch).await;
+        let guard = self.primary.start_sealed(self.epoch).await;
+        self.primary.seal(self.epoch).await;
+        self.standby.seal(self.epoch).await;
         // Opening for writes needs the other member's acknowledgment.
-        let (config, spec) = (sync(self.epoch, &[self.lead.name.as_str()]), spec());
-        let (epoch, new) = (Epoch(self.epoch), &self.other);
+        let (config, spec) = (sync_config(self.epoch, &[self.primary.name.as_str()]), spec());
+        let (epoch, new) = (Epoch(self.epoch), &self.standby);
         new.arm(&self.guard).await;
-        let lineage = settled("promote", || new.db.promote(epoch, &config, &spec)).await;
-        self.duty = new.duty(self.epoch, &lineage);
+        let lineage = retry_until_ready("promote", || new.db.promote(epoch, &config, &spec)).await;
+        self.duty = new.follow_duty(self.epoch, &lineage);
         tokio::join!(
-            self.lead.follow(&self.duty),
-            settled("confirm", || new.db.confirm_sync(epoch, &config, false, &spec)),
+            self.primary.follow(&self.duty),
+            retry_until_ready("confirm", || new.db.confirm_sync(epoch, &config, false, &spec)),
         );
-        settled("open", || new.db.open_writes(epoch, &config, &spec)).await;
-        std::mem::swap(&mut self.lead, &mut self.other);
+        retry_until_ready("open", || new.db.open_writes(epoch, &config, &spec)).await;
+        std::mem::swap(&mut self.primary, &mut self.standby);
         self.guard = guard;
     }
 
-    async fn look_after(&self) {
-        let upkeep_duty = UpkeepDuty { active: true, ..upkeep_duty(&[self.other.name.as_str()]) };
-        settled("upkeep", || self.lead.db.maintain(&upkeep_duty)).await;
+    async fn run_maintenance(&self) {
+        let upkeep_duty =
+            MaintenanceInput { active: true, ..maintenance_duty(&[self.standby.name.as_str()]) };
+        retry_until_ready("upkeep", || self.primary.db.maintain(&upkeep_duty)).await;
     }
 }
 
 /// Lockout statements, each with the statement that undoes it and whether the operator can still
 /// log in. No maintenance runs in between.
-const TAKEN: [(&str, &str, bool); 11] = [
+const LOCKOUTS: [(&str, &str, bool); 11] = [
     (
         "ALTER ROLE postgres PASSWORD 'another' VALID UNTIL '2020-01-01'",
         "ALTER ROLE postgres PASSWORD 'PASSWORD' VALID UNTIL 'infinity'",
@@ -105,38 +106,42 @@ const TAKEN: [(&str, &str, bool); 11] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_statement_keeps_us_out() {
-    let site = Site::new();
-    let mut pair = Pair::new(&site).await;
+async fn no_statement_locks_out_the_agent() {
+    let env = DriverEnv::new();
+    let mut pair = MemberPair::new(&env).await;
     // A role that owns objects cannot be dropped.
-    pair.lead.session().query("ALTER TABLE public.t OWNER TO postgres").await.unwrap();
-    for (taken, back, operator) in TAKEN {
-        eprintln!("-- {taken}");
-        let session = |pair: &Pair| match operator {
-            true => pair.operator("template1"),
-            false => pair.lead.session(),
+    pair.primary.session().query("ALTER TABLE public.t OWNER TO postgres").await.unwrap();
+    for (lockout, undo, operator) in LOCKOUTS {
+        eprintln!("-- {lockout}");
+        let session = |pair: &MemberPair| match operator {
+            true => pair.operator_session("template1"),
+            false => pair.primary.session(),
         };
-        session(&pair).query(taken).await.unwrap();
-        pair.switch().await;
-        let credentials = pair.lead.settings.keyring.logins.now();
+        session(&pair).query(lockout).await.unwrap();
+        pair.switch_over().await;
+        let credentials = pair.primary.settings.keyring.logins.active();
         let password = credentials.superuser.password().reveal().to_owned();
-        session(&pair).query(&back.replace("'PASSWORD'", &format!("'{password}'"))).await.unwrap();
+        session(&pair).query(&undo.replace("'PASSWORD'", &format!("'{password}'"))).await.unwrap();
     }
     // This setting is not replicated, so only one server has it.
     let sql = "ALTER SYSTEM SET session_preload_libraries = 'gone'";
-    pair.lead.session().query(sql).await.unwrap();
-    pair.lead.session().reload().await.unwrap();
-    let client = async |pair: &Pair| {
-        connect::Connection::open_as_client(pair.operator("postgres").target(), LONG).await
+    pair.primary.session().query(sql).await.unwrap();
+    pair.primary.session().reload().await.unwrap();
+    let client = async |pair: &MemberPair| {
+        connect::Connection::open_as_client(
+            pair.operator_session("postgres").target(),
+            TEST_TIMEOUT,
+        )
+        .await
     };
     eventually("clients are refused", || async { client(&pair).await.err() }).await;
-    pair.switch().await;
+    pair.switch_over().await;
     client(&pair).await.unwrap();
 }
 
 /// Statements that revoke access needed by other members, each with the database to run it in. The
 /// open primary restores the access.
-const OTHERS: [(&str, &str); 14] = [
+const PEER_LOCKOUTS: [(&str, &str); 14] = [
     (
         "postgres",
         "ALTER ROLE quorate_rewind PASSWORD 'x'; ALTER ROLE quorate_replication PASSWORD 'x'",
@@ -164,70 +169,74 @@ const OTHERS: [(&str, &str); 14] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_members_are_let_in_again() {
-    let site = Site::new();
-    let mut pair = Pair::new(&site).await;
-    let lets_in = async |pair: &Pair| {
-        let credentials = pair.lead.settings.keyring.logins.now();
-        let target = pair.operator("postgres").target().clone();
-        remote::try_login(&target, &credentials.rewind, LONG).await?;
-        feedback::try_login(&target, &credentials.replication, LONG).await
+async fn access_of_other_members_is_restored() {
+    let env = DriverEnv::new();
+    let mut pair = MemberPair::new(&env).await;
+    let try_logins = async |pair: &MemberPair| {
+        let credentials = pair.primary.settings.keyring.logins.active();
+        let target = pair.operator_session("postgres").target().clone();
+        remote::test_rewind_login(&target, &credentials.rewind, TEST_TIMEOUT).await?;
+        feedback::test_replication_login(&target, &credentials.replication, TEST_TIMEOUT).await
     };
-    pair.look_after().await;
-    for (dbname, taken) in OTHERS {
-        eprintln!("-- {taken}");
-        let session = Target { dbname: dbname.into(), ..pair.lead.session().target().clone() };
-        Session::new(session, LONG).query(taken).await.unwrap();
+    pair.run_maintenance().await;
+    for (dbname, lockout) in PEER_LOCKOUTS {
+        eprintln!("-- {lockout}");
+        let session =
+            LocalTarget { dbname: dbname.into(), ..pair.primary.session().target().clone() };
+        SqlSession::new(session, TEST_TIMEOUT).query(lockout).await.unwrap();
         eventually("other members are let in", || async {
-            pair.look_after().await;
-            lets_in(&pair).await.ok()
+            pair.run_maintenance().await;
+            try_logins(&pair).await.ok()
         })
         .await;
     }
     // All of it is needed now: for an ordered change, and for the way back after a crash.
-    pair.switch().await;
-    pair.other.db.may_rewind(&pair.duty).await.unwrap();
-    pair.other.db.stop().await.unwrap();
-    pair.other.prove().await;
-    pair.other.copy(&pair.duty).await;
-    pair.other.streams(pair.epoch).await;
+    pair.switch_over().await;
+    pair.standby.db.may_rewind(&pair.duty).await.unwrap();
+    pair.standby.db.stop().await.unwrap();
+    pair.standby.prove_stopped().await;
+    pair.standby.clone_and_start(&pair.duty).await;
+    pair.standby.wait_for_streaming(pair.epoch).await;
 }
 
 /// A login trigger that writes makes a standby refuse every session except the agent's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_trigger_on_logins_keeps_nobody_out() {
-    let site = Site::new();
-    let mut pair = Pair::new(&site).await;
-    if pair.lead.major() < 17 {
+async fn login_trigger_does_not_block_switchover() {
+    let env = DriverEnv::new();
+    let mut pair = MemberPair::new(&env).await;
+    if pair.primary.major() < 17 {
         quorate_testkit::skip_version!("login triggers need PostgreSQL 17");
     }
-    pair.look_after().await;
+    pair.run_maintenance().await;
     let sql = "CREATE TABLE public.logins (who text); \
                CREATE FUNCTION public.f() RETURNS event_trigger LANGUAGE plpgsql AS \
                'BEGIN INSERT INTO public.logins VALUES (session_user); END'; \
                CREATE EVENT TRIGGER t ON login EXECUTE FUNCTION public.f()";
-    pair.lead.session().query(sql).await.unwrap();
-    pair.switch().await;
-    pair.other.db.may_rewind(&pair.duty).await.unwrap();
-    let clients = pair.other.db.ask(Question::New, LONG).await;
-    assert!(matches!(&clients, Answer::Refused(why) if why.contains("read-only")), "{clients:?}");
-    pair.switch().await;
+    pair.primary.session().query(sql).await.unwrap();
+    pair.switch_over().await;
+    pair.standby.db.may_rewind(&pair.duty).await.unwrap();
+    let clients = pair.standby.db.probe(HealthProbe::New, TEST_TIMEOUT).await;
+    assert!(
+        matches!(&clients, HealthProbeResult::Refused(why) if why.contains("read-only")),
+        "{clients:?}"
+    );
+    pair.switch_over().await;
 }
 
 /// A server with no free connection slot, even for the agent, is still shut down cleanly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stop_needs_no_session() {
-    let site = Site::new();
-    let pair = Pair::new(&site).await;
-    let settings = pair.lead.settings.clone();
-    let target = pair.lead.session().target().clone();
+    let env = DriverEnv::new();
+    let pair = MemberPair::new(&env).await;
+    let settings = pair.primary.settings.clone();
+    let target = pair.primary.session().target().clone();
     // A restarted agent has no open session.
-    let Pair { lead, other, .. } = pair;
+    let MemberPair { primary: lead, standby: other, .. } = pair;
     drop(lead);
-    let lead = Member::new(settings).await;
+    let lead = DriverMember::new(settings).await;
     let mut taken = Vec::new();
     loop {
-        let mut session = Session::new(target.clone(), LONG);
+        let mut session = SqlSession::new(target.clone(), TEST_TIMEOUT);
         match session.query("SELECT 1").await {
             Ok(_) => taken.push(session),
             Err(connect::Error::TooManyConnections(_)) => break,
@@ -236,9 +245,11 @@ async fn a_stop_needs_no_session() {
         assert!(taken.len() < 100, "there is no end of sessions");
     }
     lead.db.reattach().await.unwrap().expect("it runs");
-    lead.db.hand_over(&other.name, &still_asked()).await.unwrap();
-    assert!(matches!(&*lead.db.tree().borrow(), Tree::Ending { how } if how.contains("code 0")));
-    lead.prove().await;
+    lead.db.stop_for_switchover(&other.name, &always_requested()).await.unwrap();
+    assert!(
+        matches!(&*lead.db.tree().borrow(), ProcessTree::Exiting { how } if how.contains("code 0"))
+    );
+    lead.prove_stopped().await;
     lead.start_sealed(3).await;
     assert_eq!(lead.seal(3).await, other.seal(3).await);
 }

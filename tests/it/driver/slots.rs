@@ -6,12 +6,12 @@ use quorate_types::Epoch;
 use super::harness::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slots_of_others_keep_no_member_from_being_promoted() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
-    let b = site.member("b").await;
-    let guard = b.copy(&a.duty(2, &lineage)).await;
-    b.streams(2).await;
+async fn external_slots_do_not_block_promotion() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let b = env.member("b").await;
+    let guard = b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
     // Use up all replication slots.
     let mut session = b.session();
     let mut tools = 0;
@@ -23,8 +23,8 @@ async fn slots_of_others_keep_no_member_from_being_promoted() {
     a.kill_and_prove().await;
     b.seal(3).await;
     b.arm(&guard).await;
-    let (spec, config) = (spec(), sync(3, &["a", "c", "d"]));
-    settled("promote", || b.db.promote(Epoch(3), &config, &spec)).await;
+    let (spec, config) = (spec(), sync_config(3, &["a", "c", "d"]));
+    retry_until_ready("promote", || b.db.promote(Epoch(3), &config, &spec)).await;
     let slots = b.session().slots().await.unwrap();
     for member in ["quorate_a", "quorate_c", "quorate_d"] {
         assert!(slots.contains_key(member), "{member}");

@@ -3,22 +3,25 @@
 use quorate_agent::driver::Database;
 
 use super::harness::*;
-use super::trouble::{Frozen, process};
+use super::trouble::{FrozenProcess, find_pid};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_checkpoint_before_a_stop_is_named_and_waited_for_while_it_gets_on() {
-    let site = Site::new();
-    let (a, ..) = first_primary(&site).await;
-    let frozen = Frozen::new(process(&a, "checkpointer"));
-    let waits = a.db.get_ready().await.unwrap().expect("the checkpoint is not done");
-    assert!(waits.what.contains("a checkpoint is written") && !waits.moves, "{waits:?}");
+async fn pre_checkpoint_is_awaited_only_while_it_progresses() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    let frozen = FrozenProcess::new(find_pid(&a, "checkpointer"));
+    let pending = a.db.prepare_shutdown().await.unwrap().expect("the checkpoint is not done");
+    assert!(
+        pending.description.contains("a checkpoint is written") && !pending.is_progressing,
+        "{pending:?}"
+    );
     // The wait for a checkpoint that makes no progress times out.
-    let error = eventually("it is left", || async { a.db.get_ready().await.err() }).await;
+    let error = eventually("it is left", || async { a.db.prepare_shutdown().await.err() }).await;
     assert!(error.to_string().contains("does nothing"), "{error}");
     a.session().query("INSERT INTO public.t VALUES (2)").await.unwrap();
     drop(frozen);
     eventually("it can be stopped", || async {
-        matches!(a.db.get_ready().await, Ok(None)).then_some(())
+        matches!(a.db.prepare_shutdown().await, Ok(None)).then_some(())
     })
     .await;
 }

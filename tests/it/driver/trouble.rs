@@ -4,9 +4,11 @@
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
-use quorate_agent::driver::{Database, Emptiness, Error, Seen, StartMode, Tree, UpkeepDuty};
+use quorate_agent::driver::{
+    Database, Error, ExitProof, MaintenanceInput, ProcessTree, ServerStatus, StartMode,
+};
 use quorate_domain::alarm::AlarmCode;
-use quorate_domain::observation::Data;
+use quorate_domain::observation::DataDirState;
 use quorate_domain::record::MemberRecord;
 use quorate_driver::PgDatabase;
 use quorate_types::{Epoch, SystemId};
@@ -15,8 +17,8 @@ use super::harness::*;
 
 #[tokio::test]
 async fn a_record_that_cannot_be_read_is_an_error() {
-    let site = Site::new();
-    let a = site.member("a").await;
+    let env = DriverEnv::new();
+    let a = env.member("a").await;
     assert_eq!(a.db.load_record().await.unwrap(), None);
     let mut record = a.record(SystemId(u64::MAX));
     record.promised = Epoch(7);
@@ -28,41 +30,44 @@ async fn a_record_that_cannot_be_read_is_an_error() {
     for bad in [serde_json::to_vec(&record).unwrap(), b"".to_vec(), b"{".to_vec()] {
         std::fs::write(&file, bad).unwrap();
         let error = a.db.load_record().await.unwrap_err();
-        assert!(matches!(&error, Error::Failed(why) if why.contains("member.json")), "{error}");
+        assert!(
+            matches!(&error, Error::Failed(reason) if reason.contains("member.json")),
+            "{error}"
+        );
     }
 }
 
 #[tokio::test]
-async fn places_that_postgresql_does_not_get_to_are_named() {
-    let site = Site::new();
-    let settings = site.settings("a");
+async fn directories_inaccessible_to_postgresql_are_reported() {
+    let env = DriverEnv::new();
+    let settings = env.settings("a");
     let data_dir = settings.state_dir.ancestors().nth(2).unwrap().to_owned();
     std::fs::create_dir(&data_dir).unwrap();
     std::fs::set_permissions(&data_dir, std::fs::Permissions::from_mode(0o700)).unwrap();
-    let made = PgDatabase::new(settings.clone()).await;
+    let result = PgDatabase::new(settings.clone()).await;
     // SAFETY: `geteuid` takes no arguments and cannot fail.
     if unsafe { libc::geteuid() } == 0 {
-        let Err(Error::Machine(why)) = made else { panic!("it was accepted") };
-        assert!(why.contains("chmod o+x"), "{why}");
+        let Err(Error::Host(reason)) = result else { panic!("it was accepted") };
+        assert!(reason.contains("chmod o+x"), "{reason}");
     } else {
         quorate_testkit::skip_part!("running PostgreSQL as another user needs root");
     }
     std::fs::set_permissions(&data_dir, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let a = Member::new(settings).await;
+    let a = DriverMember::new(settings).await;
     // Stopping is a no-op when no server runs.
-    assert_eq!(a.db.reattach().await.unwrap(), Err(Emptiness::Assumed));
+    assert_eq!(a.db.reattach().await.unwrap(), Err(ExitProof::Assumed));
     a.db.kill().await.unwrap();
     a.db.stop().await.unwrap();
-    a.prove().await;
+    a.prove_stopped().await;
     let mode = StartMode::Sealed { promise: Epoch(2) };
     assert!(matches!(a.db.start(&mode, &spec()).await, Err(Error::Failed(_))));
-    assert_eq!(*a.db.tree().borrow(), Tree::None);
+    assert_eq!(*a.db.tree().borrow(), ProcessTree::None);
 }
 
 /// Stops a process with SIGSTOP and resumes it on drop.
-pub(super) struct Frozen(i32);
+pub(super) struct FrozenProcess(i32);
 
-impl Frozen {
+impl FrozenProcess {
     pub(super) fn new(pid: i32) -> Self {
         // SAFETY: `kill` takes only integers.
         unsafe { libc::kill(pid, libc::SIGSTOP) };
@@ -70,7 +75,7 @@ impl Frozen {
     }
 }
 
-impl Drop for Frozen {
+impl Drop for FrozenProcess {
     fn drop(&mut self) {
         // SAFETY: `kill` takes only integers.
         unsafe { libc::kill(self.0, libc::SIGCONT) };
@@ -79,7 +84,7 @@ impl Drop for Frozen {
 
 /// Returns the PID of the member's PostgreSQL process whose title contains `part`. Other tests use
 /// the same member names, so the data directory must match too.
-pub(super) fn process(member: &Member, part: &str) -> i32 {
+pub(super) fn find_pid(member: &DriverMember, part: &str) -> i32 {
     let pids = std::fs::read_dir("/proc").unwrap();
     let mut pids = pids.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<i32>().ok());
     let is_wanted = |pid: &i32| {
@@ -91,54 +96,59 @@ pub(super) fn process(member: &Member, part: &str) -> i32 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frozen_standby_does_not_hold_a_switchover_up() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
-    let (b, c) = (site.member("b").await, site.member("c").await);
-    let duty = a.duty(2, &lineage);
+async fn frozen_standby_does_not_block_a_switchover() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let (b, c) = (env.member("b").await, env.member("c").await);
+    let duty = a.follow_duty(2, &lineage);
     for other in [&b, &c] {
-        other.copy(&duty).await;
-        other.streams(2).await;
+        other.clone_and_start(&duty).await;
+        other.wait_for_streaming(2).await;
     }
 
     // The switchover is canceled during preparation: the primary keeps running.
-    let off: quorate_agent::driver::Asked = std::sync::Arc::new(|| false);
-    let error = a.db.hand_over(&b.name, &off).await.unwrap_err();
+    let off: quorate_agent::driver::StillRequested = std::sync::Arc::new(|| false);
+    let error = a.db.stop_for_switchover(&b.name, &off).await.unwrap_err();
     assert!(matches!(&error, Error::NotReady(_)), "{error}");
     a.session().query("INSERT INTO public.t VALUES (1)").await.unwrap();
 
     // The target is frozen: the primary keeps running.
-    let frozen = Frozen::new(process(&b, "walreceiver"));
-    let error = a.db.hand_over(&b.name, &still_asked()).await.unwrap_err();
-    assert!(matches!(&error, Error::Failed(why) if why.contains("nothing was stopped")), "{error}");
+    let frozen = FrozenProcess::new(find_pid(&b, "walreceiver"));
+    let error = a.db.stop_for_switchover(&b.name, &always_requested()).await.unwrap_err();
+    assert!(
+        matches!(&error, Error::Failed(reason) if reason.contains("nothing was stopped")),
+        "{error}"
+    );
     a.session().query("INSERT INTO public.t VALUES (2)").await.unwrap();
     drop(frozen);
 
     // Another standby is frozen: the switchover proceeds.
-    let frozen = Frozen::new(process(&c, "walreceiver"));
-    a.db.hand_over(&b.name, &still_asked()).await.unwrap();
-    assert!(matches!(&*a.db.tree().borrow(), Tree::Ending { how } if how.contains("code 0")));
-    a.prove().await;
+    let frozen = FrozenProcess::new(find_pid(&c, "walreceiver"));
+    a.db.stop_for_switchover(&b.name, &always_requested()).await.unwrap();
+    assert!(
+        matches!(&*a.db.tree().borrow(), ProcessTree::Exiting { how } if how.contains("code 0"))
+    );
+    a.prove_stopped().await;
     drop(frozen);
     a.start_sealed(3).await;
     assert_eq!(a.seal(3).await, b.seal(3).await);
-    assert_eq!(b.rows("t").await, Some(3));
+    assert_eq!(b.row_count("t").await, Some(3));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_barrier_that_is_late_cuts_nobody_off_twice() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
-    let b = site.member("b").await;
-    b.copy(&a.duty(2, &lineage)).await;
-    b.streams(2).await;
+async fn retried_barrier_terminates_walsenders_only_once() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
     let walsender = || async {
         let status = a.session().primary_status().await.unwrap();
         status.walsenders.iter().find(|w| w.application_name == "b").map(|w| w.pid)
     };
-    let (config, spec) = (sync(2, &["b"]), spec());
+    let (config, spec) = (sync_config(2, &["b"]), spec());
     let before = walsender().await;
-    let frozen = Frozen::new(process(&b, "walreceiver"));
+    let frozen = FrozenProcess::new(find_pid(&b, "walreceiver"));
     // The walsender of the frozen standby was terminated, and the standby cannot reconnect.
     let late = a.db.confirm_sync(Epoch(2), &config, false, &spec).await.unwrap_err();
     assert!(matches!(late, Error::TimedOut { .. }), "{late}");
@@ -148,27 +158,27 @@ async fn a_barrier_that_is_late_cuts_nobody_off_twice() {
         (pid.is_some() && pid != before).then_some(pid)
     })
     .await;
-    settled("sync", || a.db.confirm_sync(Epoch(2), &config, false, &spec)).await;
-    settled("sync", || a.db.confirm_sync(Epoch(2), &config, false, &spec)).await;
+    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, false, &spec)).await;
+    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, false, &spec)).await;
     assert_eq!(walsender().await, back);
     // A different setting restarts the walsender.
-    let none = sync(2, &[]);
-    settled("sync", || a.db.confirm_sync(Epoch(2), &none, false, &spec)).await;
+    let none = sync_config(2, &[]);
+    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &none, false, &spec)).await;
     eventually("a new walsender", || async { walsender().await.filter(|pid| Some(*pid) != back) })
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hands_of_operators_are_no_way_to_a_primary() {
-    let site = Site::new();
-    let (a, _, _) = first_primary(&site).await;
+async fn manual_changes_cannot_start_a_primary() {
+    let env = DriverEnv::new();
+    let (a, _, _) = first_primary(&env).await;
     let alter = ["primary_conninfo = 'host=nowhere'", "synchronous_standby_names = '*'"];
     for setting in alter {
         a.session().query(&format!("ALTER SYSTEM SET {setting}")).await.unwrap();
     }
     // The settings are reverted while the server runs.
-    let (config, mut spec) = (sync(2, &[]), spec());
-    settled("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
+    let (config, mut spec) = (sync_config(2, &[]), spec());
+    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
     let status = a.session().primary_status().await.unwrap();
     assert_eq!(status.synchronous_standby_names, "");
     a.kill_and_prove().await;
@@ -182,13 +192,13 @@ async fn hands_of_operators_are_no_way_to_a_primary() {
     spec.parameters.insert("work_mem".into(), "much".into());
     let mode = StartMode::Sealed { promise: Epoch(3) };
     let started = a.db.start(&mode, &spec).await.unwrap();
-    let position = settled("seal", || a.db.seal(Epoch(3), &spec)).await;
+    let position = retry_until_ready("seal", || a.db.seal(Epoch(3), &spec)).await;
     assert_eq!(position.wal_epoch, Epoch(2));
     assert!(a.session().is_in_recovery().await.unwrap());
     let shared_buffers = a.session().setting("shared_buffers").await.unwrap();
     assert_eq!(shared_buffers.as_deref(), Some("16MB"));
-    let asked = UpkeepDuty { spec: spec.clone(), ..upkeep_duty(&[]) };
-    let alarms = a.db.maintain(&asked).await.unwrap().alarms;
+    let duty = MaintenanceInput { spec: spec.clone(), ..maintenance_duty(&[]) };
+    let alarms = a.db.maintain(&duty).await.unwrap().alarms;
     let refused = alarms.iter().find(|a| a.code == AlarmCode::ParametersRefused);
     assert!(refused.is_some_and(|a| a.text.contains("work_mem")), "{alarms:?}");
 
@@ -200,29 +210,32 @@ async fn hands_of_operators_are_no_way_to_a_primary() {
     let pid = i32::try_from(guard["guard_pid"].as_i64().unwrap()).unwrap();
     // SAFETY: `kill` takes only integers.
     unsafe { libc::kill(pid, libc::SIGKILL) };
-    tree.wait_for(|t| matches!(t, Tree::Ending { .. })).await.unwrap();
+    tree.wait_for(|t| matches!(t, ProcessTree::Exiting { .. })).await.unwrap();
     a.db.kill().await.unwrap();
-    a.prove().await;
+    a.prove_stopped().await;
     // Observing a server that was not started is an error, not proof of absence.
     assert!(a.db.observe().await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stranger_is_not_copied_and_lost_wal_is_told() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
-    let b = site.member("b").await;
-    let duty = a.duty(2, &lineage);
-    let stranger = MemberRecord { system_id: Some(SystemId(1)), ..b.record(SystemId(1)) };
-    b.db.save_record(&stranger).await.unwrap();
+async fn foreign_cluster_is_not_cloned_and_missing_wal_is_reported() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let b = env.member("b").await;
+    let duty = a.follow_duty(2, &lineage);
+    let foreign = MemberRecord { system_id: Some(SystemId(1)), ..b.record(SystemId(1)) };
+    b.db.save_record(&foreign).await.unwrap();
     let error = b.db.clone_from(&duty, &spec(), Arc::new(|_, _| {})).await.unwrap_err();
-    assert!(matches!(&error, Error::Failed(why) if why.contains("system identifier")), "{error}");
-    assert_eq!(b.db.inspect().await.unwrap(), Data::Empty);
+    assert!(
+        matches!(&error, Error::Failed(reason) if reason.contains("system identifier")),
+        "{error}"
+    );
+    assert_eq!(b.db.inspect().await.unwrap(), DataDirState::Empty);
     std::fs::remove_file(b.settings.state_dir.join("member.json")).unwrap();
-    b.copy(&duty).await;
-    b.streams(2).await;
+    b.clone_and_start(&duty).await;
+    b.wait_for_streaming(2).await;
     b.db.stop().await.unwrap();
-    b.prove().await;
+    b.prove_stopped().await;
 
     // Drop the standby's slot, so that the WAL it needs is recycled.
     let mut session = a.session();
@@ -231,44 +244,45 @@ async fn a_stranger_is_not_copied_and_lost_wal_is_told() {
         slots.get("quorate_b").is_some_and(|s| s.active_pid.is_none()).then_some(())
     })
     .await;
-    let removed = UpkeepDuty { obsolete_slots: vec!["quorate_b".to_owned()], ..upkeep_duty(&[]) };
+    let removed =
+        MaintenanceInput { obsolete_slots: vec!["quorate_b".to_owned()], ..maintenance_duty(&[]) };
     assert!(a.db.maintain(&removed).await.unwrap().problems.is_empty());
     assert!(a.session().slots().await.unwrap().is_empty());
     for n in 0..4 {
         let sql = format!("INSERT INTO public.t VALUES ({n}); SELECT pg_switch_wal()");
         session.query(&sql).await.unwrap();
-        session.checkpoint(LONG).await.unwrap();
+        session.checkpoint(TEST_TIMEOUT).await.unwrap();
     }
-    a.db.maintain(&upkeep_duty(&["b"])).await.unwrap();
+    a.db.maintain(&maintenance_duty(&["b"])).await.unwrap();
     b.start(StartMode::Following(duty.clone())).await;
-    let why = eventually("it is told that WAL is gone", || async {
+    let reason = eventually("it is told that WAL is gone", || async {
         match b.db.observe().await {
-            Ok(Seen::Standby { lacks_wal, .. }) => lacks_wal,
+            Ok(ServerStatus::Standby { lacks_wal, .. }) => lacks_wal,
             _ => None,
         }
     })
     .await;
-    assert!(why.contains("does not have WAL"), "{why}");
+    assert!(reason.contains("does not have WAL"), "{reason}");
 
     // A re-clone fixes the standby, and the old directory is kept aside.
     b.db.stop().await.unwrap();
-    b.prove().await;
-    b.copy(&duty).await;
-    b.streams(2).await;
-    let kept = b.settings.layout.list_aside().unwrap();
-    assert_eq!(kept.len(), 1, "{kept:?}");
+    b.prove_stopped().await;
+    b.clone_and_start(&duty).await;
+    b.wait_for_streaming(2).await;
+    let aside_dirs = b.settings.layout.list_aside().unwrap();
+    assert_eq!(aside_dirs.len(), 1, "{aside_dirs:?}");
 }
 
 /// The OOM killer should pick the offending backend, not the postmaster. The postmaster inherits
 /// the `oom_score_adj` of `hanode`, and its children do not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backends_are_not_spared_where_memory_is_short() {
+async fn backends_do_not_inherit_oom_score_adj() {
     // Stands in for the value of `hanode`. A negative value would need privileges.
     std::fs::write("/proc/self/oom_score_adj", "300").unwrap();
-    let site = Site::new();
-    let (a, _, _) = first_primary(&site).await;
+    let env = DriverEnv::new();
+    let (a, _, _) = first_primary(&env).await;
     let score = |part: &str| {
-        let file = format!("/proc/{}/oom_score_adj", process(&a, part));
+        let file = format!("/proc/{}/oom_score_adj", find_pid(&a, part));
         let text = std::fs::read_to_string(file).unwrap();
         text.trim().parse::<i32>().unwrap()
     };

@@ -6,34 +6,39 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use quorate_agent::driver::{Database, Seen, StartMode, Upkeep, UpkeepDuty};
+use quorate_agent::driver::{
+    Database, MaintenanceInput, MaintenanceResult, ServerStatus, StartMode,
+};
 use quorate_domain::alarm::{AlarmCode, NoticeCode};
-use quorate_domain::desired::FollowDuty;
+use quorate_domain::desired::StandbyDuty;
 use quorate_domain::sync::SyncConfig;
 use quorate_postgres::feedback;
-use quorate_postgres::sql::Session;
-use quorate_postgres::status::{Slot, Walsender};
+use quorate_postgres::sql::SqlSession;
+use quorate_postgres::status::{ReplicationSlot, Walsender};
 use quorate_types::Epoch;
 
 use super::harness::*;
 
 /// Seconds of absence, longer than the slot TTL.
-const AWAY: u64 = 5 * 3600;
+const LONG_ABSENCE_SECS: u64 = 5 * 3600;
 
-fn codes(upkeep: &Upkeep) -> Vec<NoticeCode> {
+fn notice_codes(upkeep: &MaintenanceResult) -> Vec<NoticeCode> {
     assert_eq!(upkeep.problems, Vec::<String>::new());
     upkeep.notices.iter().map(|n| n.0).collect()
 }
 
-async fn look(member: &Member, upkeep_duty: &UpkeepDuty) -> Upkeep {
+async fn run_maintenance(
+    member: &DriverMember,
+    upkeep_duty: &MaintenanceInput,
+) -> MaintenanceResult {
     member.db.maintain(upkeep_duty).await.unwrap_or_else(|e| panic!("{e}"))
 }
 
-async fn slot(member: &Member, name: &str) -> Option<Slot> {
+async fn slot(member: &DriverMember, name: &str) -> Option<ReplicationSlot> {
     member.session().slots().await.unwrap().remove(name)
 }
 
-async fn unused(member: &Member, name: &str) -> Slot {
+async fn wait_for_inactive_slot(member: &DriverMember, name: &str) -> ReplicationSlot {
     eventually("the slot is unused", || async {
         slot(member, name).await.filter(|s| s.active_pid.is_none())
     })
@@ -42,46 +47,73 @@ async fn unused(member: &Member, name: &str) -> Slot {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slots_are_kept_for_members_that_come_back() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
     // A new leader has no reports yet, so no slot is created or dropped.
-    assert!(codes(&look(&a, &upkeep_duty_for(&[("b", false, 0)])).await).is_empty());
+    assert!(
+        notice_codes(&run_maintenance(&a, &maintenance_duty_for(&[("b", false, 0)])).await)
+            .is_empty()
+    );
     assert_eq!(slot(&a, "quorate_b").await, None);
-    assert!(codes(&look(&a, &upkeep_duty(&["b"])).await).is_empty(), "the first one is no news");
+    assert!(
+        notice_codes(&run_maintenance(&a, &maintenance_duty(&["b"])).await).is_empty(),
+        "the first one is no news"
+    );
     assert!(slot(&a, "quorate_b").await.is_some());
-    let b = site.member("b").await;
-    b.copy(&a.duty(2, &lineage)).await;
-    b.streams(2).await;
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
     eventually("the slot is used", || async {
         slot(&a, "quorate_b").await.filter(|s| s.active_pid.is_some())
     })
     .await;
     // An active slot is kept even if the leader considers the member absent.
-    assert!(codes(&look(&a, &upkeep_duty_for(&[("b", true, AWAY)])).await).is_empty());
+    assert!(
+        notice_codes(
+            &run_maintenance(&a, &maintenance_duty_for(&[("b", true, LONG_ABSENCE_SECS)])).await
+        )
+        .is_empty()
+    );
     b.db.stop().await.unwrap();
-    b.prove().await;
-    unused(&a, "quorate_b").await;
+    b.prove_stopped().await;
+    wait_for_inactive_slot(&a, "quorate_b").await;
 
     // A manually dropped slot is recreated once the member reports.
     assert!(a.session().drop_slot("quorate_b").await.unwrap());
-    assert!(codes(&look(&a, &upkeep_duty_for(&[("b", false, 3)])).await).is_empty());
-    assert_eq!(codes(&look(&a, &upkeep_duty(&["b"])).await), [NoticeCode::SlotMade]);
+    assert!(
+        notice_codes(&run_maintenance(&a, &maintenance_duty_for(&[("b", false, 3)])).await)
+            .is_empty()
+    );
+    assert_eq!(
+        notice_codes(&run_maintenance(&a, &maintenance_duty(&["b"])).await),
+        [NoticeCode::SlotMade]
+    );
     assert!(slot(&a, "quorate_b").await.is_some());
 
     // The slot is dropped after a long absence, or after a short one if the disk is full.
-    let no_room = UpkeepDuty { out_of_space: true, ..upkeep_duty_for(&[("b", true, 31)]) };
-    for gone in [upkeep_duty_for(&[("b", true, AWAY)]), no_room] {
-        assert!(codes(&look(&a, &gone).await).is_empty(), "it may only connect anew");
+    let disk_full =
+        MaintenanceInput { out_of_space: true, ..maintenance_duty_for(&[("b", true, 31)]) };
+    for gone in [maintenance_duty_for(&[("b", true, LONG_ABSENCE_SECS)]), disk_full] {
+        assert!(
+            notice_codes(&run_maintenance(&a, &gone).await).is_empty(),
+            "it may only connect anew"
+        );
         let notices = eventually("it is dropped", || async {
-            Some(codes(&look(&a, &gone).await)).filter(|n| !n.is_empty())
+            Some(notice_codes(&run_maintenance(&a, &gone).await)).filter(|n| !n.is_empty())
         })
         .await;
         assert_eq!(notices, [NoticeCode::SlotDropped]);
         assert_eq!(slot(&a, "quorate_b").await, None);
-        assert!(codes(&look(&a, &gone).await).is_empty());
-        assert!(codes(&look(&a, &upkeep_duty_for(&[("b", false, 0)])).await).is_empty());
+        assert!(notice_codes(&run_maintenance(&a, &gone).await).is_empty());
+        assert!(
+            notice_codes(&run_maintenance(&a, &maintenance_duty_for(&[("b", false, 0)])).await)
+                .is_empty()
+        );
         assert_eq!(slot(&a, "quorate_b").await, None);
-        assert_eq!(codes(&look(&a, &upkeep_duty(&["b"])).await), [NoticeCode::SlotMade]);
+        assert_eq!(
+            notice_codes(&run_maintenance(&a, &maintenance_duty(&["b"])).await),
+            [NoticeCode::SlotMade]
+        );
     }
 
     // The operator limits `max_slot_wal_keep_size`, which invalidates the slot.
@@ -92,12 +124,18 @@ async fn slots_are_kept_for_members_that_come_back() {
     for n in 0..4 {
         let sql = format!("INSERT INTO public.t VALUES ({n}); SELECT pg_switch_wal()");
         session.query(&sql).await.unwrap();
-        session.checkpoint(LONG).await.unwrap();
+        session.checkpoint(TEST_TIMEOUT).await.unwrap();
     }
-    let lost = |s: &Slot| s.wal_status.as_deref() == Some("lost");
+    let lost = |s: &ReplicationSlot| s.wal_status.as_deref() == Some("lost");
     assert!(slot(&a, "quorate_b").await.is_some_and(|s| lost(&s)));
-    assert!(codes(&look(&a, &upkeep_duty_for(&[("b", true, 20)])).await).is_empty());
-    assert_eq!(codes(&look(&a, &upkeep_duty(&["b"])).await), [NoticeCode::SlotMade]);
+    assert!(
+        notice_codes(&run_maintenance(&a, &maintenance_duty_for(&[("b", true, 20)])).await)
+            .is_empty()
+    );
+    assert_eq!(
+        notice_codes(&run_maintenance(&a, &maintenance_duty(&["b"])).await),
+        [NoticeCode::SlotMade]
+    );
     assert!(slot(&a, "quorate_b").await.is_some_and(|s| !lost(&s)));
     // Creating a slot replaces an invalidated slot of the same name.
     assert!(slot(&a, "tool").await.is_some_and(|s| lost(&s)));
@@ -108,44 +146,44 @@ async fn slots_are_kept_for_members_that_come_back() {
     assert_eq!(kept.as_deref(), Some("1MB"), "the operator's word stands");
 
     // The standby detects that it needs a re-clone.
-    let begun = std::time::Instant::now();
-    b.start(StartMode::Following(a.duty(2, &lineage))).await;
-    let why = eventually("it is told that WAL is gone", || async {
+    let started = std::time::Instant::now();
+    b.start(StartMode::Following(a.follow_duty(2, &lineage))).await;
+    let reason = eventually("it is told that WAL is gone", || async {
         match b.db.observe().await {
-            Ok(Seen::Standby { lacks_wal, .. }) => lacks_wal,
+            Ok(ServerStatus::Standby { lacks_wal, .. }) => lacks_wal,
             _ => None,
         }
     })
     .await;
-    assert!(why.contains("does not have WAL"), "{why}");
-    eprintln!("told after {:?}", begun.elapsed());
+    assert!(reason.contains("does not have WAL"), "{reason}");
+    eprintln!("told after {:?}", started.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tools_slot_is_there_for_the_next_primary() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
-    look(&a, &upkeep_duty(&["b"])).await;
+async fn external_slot_is_copied_to_standbys() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    run_maintenance(&a, &maintenance_duty(&["b"])).await;
     a.session().create_slot("tool", true).await.unwrap();
-    let b = site.member("b").await;
-    b.copy(&a.duty(2, &lineage)).await;
-    b.streams(2).await;
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
     let copy = eventually("the standby has it", || async {
-        codes(&look(&b, &upkeep_duty(&["a"])).await);
+        notice_codes(&run_maintenance(&b, &maintenance_duty(&["a"])).await);
         slot(&b, "tool").await
     })
     .await;
-    assert!(copy.physical && copy.restart.is_some(), "{copy:?}");
+    assert!(copy.physical && copy.restart_lsn.is_some(), "{copy:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unused_slot_holds_no_dead_rows_back() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
-    look(&a, &upkeep_duty(&["b"])).await;
-    let b = site.member("b").await;
-    b.copy(&a.duty(2, &lineage)).await;
-    b.streams(2).await;
+async fn inactive_slot_releases_its_xmin() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    run_maintenance(&a, &maintenance_duty(&["b"])).await;
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
     let holds = |wanted: bool| {
         let a = &a;
         eventually("the slot holds back what its standby needs", move || async move {
@@ -154,66 +192,74 @@ async fn an_unused_slot_holds_no_dead_rows_back() {
     };
     holds(true).await;
     b.db.stop().await.unwrap();
-    b.prove().await;
-    let before = unused(&a, "quorate_b").await;
+    b.prove_stopped().await;
+    let before = wait_for_inactive_slot(&a, "quorate_b").await;
     assert!(before.holds_xmin);
     // Write WAL that only the slot retains.
     let mut session = a.session();
     for n in 0..2 {
         let sql = format!("INSERT INTO public.t VALUES ({n}); SELECT pg_switch_wal()");
         session.query(&sql).await.unwrap();
-        session.checkpoint(LONG).await.unwrap();
+        session.checkpoint(TEST_TIMEOUT).await.unwrap();
     }
     // Copying the slot would not help, because the copy has the same xmin.
     session.query("SELECT pg_copy_physical_replication_slot('quorate_b', 'copied')").await.unwrap();
     assert!(slot(&a, "copied").await.unwrap().holds_xmin);
     session.drop_slot("copied").await.unwrap();
 
-    let silent = upkeep_duty_for(&[("b", true, 20)]);
-    assert!(codes(&look(&a, &silent).await).is_empty(), "it may come back at once");
+    let absent = maintenance_duty_for(&[("b", true, 20)]);
+    assert!(
+        notice_codes(&run_maintenance(&a, &absent).await).is_empty(),
+        "it may come back at once"
+    );
     let notices = eventually("it is released", || async {
-        Some(codes(&look(&a, &silent).await)).filter(|n| !n.is_empty())
+        Some(notice_codes(&run_maintenance(&a, &absent).await)).filter(|n| !n.is_empty())
     })
     .await;
     assert_eq!(notices, [NoticeCode::SlotReleased]);
     let after = slot(&a, "quorate_b").await.unwrap();
-    assert_eq!(after, Slot { holds_xmin: false, ..before });
-    assert!(codes(&look(&a, &silent).await).is_empty());
+    assert_eq!(after, ReplicationSlot { holds_xmin: false, ..before });
+    assert!(notice_codes(&run_maintenance(&a, &absent).await).is_empty());
 
     // The WAL that the standby needs is still there.
-    b.start(StartMode::Following(a.duty(2, &lineage))).await;
-    b.streams(2).await;
+    b.start(StartMode::Following(a.follow_duty(2, &lineage))).await;
+    b.wait_for_streaming(2).await;
     let used = holds(true).await;
     // An active slot is never released.
-    let login = &a.settings.keyring.logins.now().replication.clone();
-    let taken = feedback::release_xmin(&mut session, login, "quorate_b", LONG).await;
+    let login = &a.settings.keyring.logins.active().replication.clone();
+    let taken = feedback::release_xmin(&mut session, login, "quorate_b", TEST_TIMEOUT).await;
     assert!(taken.unwrap_err().to_string().contains("55006"));
     assert_eq!(slot(&a, "quorate_b").await.map(|s| s.active_pid), Some(used.active_pid));
 
     // A former primary keeps its slots, and as a standby would send their xmin to the new primary.
-    a.db.hand_over(&b.name, &still_asked()).await.unwrap();
-    a.prove().await;
+    a.db.stop_for_switchover(&b.name, &always_requested()).await.unwrap();
+    a.prove_stopped().await;
     b.kill_and_prove().await;
     a.start_sealed(3).await;
     a.seal(3).await;
     let before = slot(&a, "quorate_b").await.unwrap();
     assert!(before.holds_xmin);
-    feedback::release_xmin(&mut a.session(), login, "quorate_b", LONG).await.unwrap();
-    assert_eq!(slot(&a, "quorate_b").await.unwrap(), Slot { holds_xmin: false, ..before });
+    feedback::release_xmin(&mut a.session(), login, "quorate_b", TEST_TIMEOUT).await.unwrap();
+    assert_eq!(
+        slot(&a, "quorate_b").await.unwrap(),
+        ReplicationSlot { holds_xmin: false, ..before }
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_changed_by_hand_is_put_right() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
-    look(&a, &upkeep_duty(&["b"])).await;
-    let b = site.member("b").await;
-    b.copy(&a.duty(2, &lineage)).await;
-    b.streams(2).await;
-    let (config, spec) = (sync(2, &["b"]), spec());
-    settled("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
+async fn manual_setting_changes_are_reverted() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    run_maintenance(&a, &maintenance_duty(&["b"])).await;
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
+    let (config, spec) = (sync_config(2, &["b"]), spec());
+    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
     for (member, other) in [(&a, "b"), (&b, "a")] {
-        assert!(codes(&look(member, &upkeep_duty(&[other])).await).is_empty());
+        assert!(
+            notice_codes(&run_maintenance(member, &maintenance_duty(&[other])).await).is_empty()
+        );
         let pgdata = &member.settings.layout.pgdata;
         let read = |name: &str| fs::read_to_string(pgdata.join(name)).unwrap();
         let files = ["quorate.conf", "quorate.spec.conf", "pg_hba.conf", "postgresql.conf"];
@@ -231,11 +277,15 @@ async fn what_is_changed_by_hand_is_put_right() {
         }
         session.query("ALTER SYSTEM SET log_statement = 'ddl'").await.unwrap();
         session.reload().await.unwrap();
-        let upkeep = look(member, &upkeep_duty(&[other])).await;
-        assert_eq!(codes(&upkeep), [NoticeCode::SettingsRepaired; 5], "{upkeep:?}");
-        let told: Vec<_> = upkeep.notices.iter().map(|n| n.1.as_str()).collect();
+        let upkeep = run_maintenance(member, &maintenance_duty(&[other])).await;
+        assert_eq!(notice_codes(&upkeep), [NoticeCode::SettingsRepaired; 5], "{upkeep:?}");
+        let messages: Vec<_> = upkeep.notices.iter().map(|n| n.1.as_str()).collect();
         for name in ["restart_after_crash", "wal_receiver_timeout"].iter().chain(&files[..3]) {
-            assert_eq!(told.iter().filter(|t| t.starts_with(name)).count(), 1, "{name}: {told:?}");
+            assert_eq!(
+                messages.iter().filter(|t| t.starts_with(name)).count(),
+                1,
+                "{name}: {messages:?}"
+            );
         }
         assert_eq!(files.map(read), before);
         assert!(read("pg_hba.conf.edited").ends_with("trust\n"));
@@ -252,15 +302,17 @@ async fn what_is_changed_by_hand_is_put_right() {
             })
             .await;
         }
-        assert!(codes(&look(member, &upkeep_duty(&[other])).await).is_empty());
+        assert!(
+            notice_codes(&run_maintenance(member, &maintenance_duty(&[other])).await).is_empty()
+        );
     }
-    b.streams(2).await;
+    b.wait_for_streaming(2).await;
 
     // Maintenance does not repair `synchronous_standby_names`. That needs a barrier, so that all
     // walsenders see the value again.
     let drift = || async {
         match a.db.observe().await {
-            Ok(Seen::Primary { drift, .. }) => drift,
+            Ok(ServerStatus::Primary { drift, .. }) => drift,
             other => panic!("{other:?}"),
         }
     };
@@ -282,25 +334,31 @@ async fn what_is_changed_by_hand_is_put_right() {
             })
             .await;
         }
-        let upkeep = look(&a, &upkeep_duty(&["b"])).await;
-        assert!(codes(&upkeep).is_empty(), "{upkeep:?}");
+        let upkeep = run_maintenance(&a, &maintenance_duty(&["b"])).await;
+        assert!(notice_codes(&upkeep).is_empty(), "{upkeep:?}");
         assert!(fs::read_to_string(&auto).unwrap().contains("synchronous_standby_names"));
         assert!(drift().await.is_some());
-        settled("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
+        retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
         assert_eq!(drift().await, None);
         assert!(!fs::read_to_string(&auto).unwrap().contains("synchronous_standby_names"));
         let status = a.session().primary_status().await.unwrap();
-        assert_eq!(status.synchronous_standby_names, config.setting());
+        assert_eq!(status.synchronous_standby_names, config.standby_names_setting());
         assert_ne!(walsender().await, before, "every walsender was begun anew");
-        assert_eq!(codes(&look(&a, &upkeep_duty(&["b"])).await), [NoticeCode::SettingsRepaired]);
+        assert_eq!(
+            notice_codes(&run_maintenance(&a, &maintenance_duty(&["b"])).await),
+            [NoticeCode::SettingsRepaired]
+        );
     }
     // A missing `quorate.conf` is handled as drift too.
     fs::remove_file(a.settings.layout.pgdata.join("quorate.conf")).unwrap();
-    assert!(codes(&look(&a, &upkeep_duty(&["b"])).await).is_empty());
+    assert!(notice_codes(&run_maintenance(&a, &maintenance_duty(&["b"])).await).is_empty());
     assert!(drift().await.is_some());
-    settled("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
-    assert_eq!(codes(&look(&a, &upkeep_duty(&["b"])).await), [NoticeCode::SettingsRepaired]);
-    assert!(codes(&look(&a, &upkeep_duty(&["b"])).await).is_empty());
+    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
+    assert_eq!(
+        notice_codes(&run_maintenance(&a, &maintenance_duty(&["b"])).await),
+        [NoticeCode::SettingsRepaired]
+    );
+    assert!(notice_codes(&run_maintenance(&a, &maintenance_duty(&["b"])).await).is_empty());
 
     // Maintenance also covers a standby that the driver has reattached to.
     let settings = b.settings.clone();
@@ -310,27 +368,30 @@ async fn what_is_changed_by_hand_is_put_right() {
     let run = quorate_agent::driver::RunState { guard: attached.guard, role, ready: true };
     b.db.save_run(&run).await.unwrap();
     drop(b);
-    let b = Member::new(settings).await;
+    let b = DriverMember::new(settings).await;
     b.db.reattach().await.unwrap().expect("it runs");
     b.session().query("ALTER SYSTEM SET primary_conninfo = 'host=nowhere'").await.unwrap();
-    assert_eq!(codes(&look(&b, &upkeep_duty(&["a"])).await), [NoticeCode::SettingsRepaired]);
-    assert!(codes(&look(&b, &upkeep_duty(&["a"])).await).is_empty());
-    b.streams(2).await;
+    assert_eq!(
+        notice_codes(&run_maintenance(&b, &maintenance_duty(&["a"])).await),
+        [NoticeCode::SettingsRepaired]
+    );
+    assert!(notice_codes(&run_maintenance(&b, &maintenance_duty(&["a"])).await).is_empty());
+    b.wait_for_streaming(2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn promises_that_do_not_hold_are_told() {
-    let site = Site::new();
-    let a = site.member("a").await;
+async fn weakened_guarantees_raise_alarms() {
+    let env = DriverEnv::new();
+    let a = env.member("a").await;
     // Start with `wal_level = logical`. Later duties omit it.
     let mut logical = spec();
     logical.parameters.insert("wal_level".into(), "logical".into());
-    let id = a.db.initialise(&logical).await.unwrap();
+    let id = a.db.initialize(&logical).await.unwrap();
     a.db.save_record(&a.record(id)).await.unwrap();
     let sealed = StartMode::Sealed { promise: Epoch(2) };
     let guard = a.db.start(&sealed, &logical).await.unwrap().guard;
-    settled("seal", || a.db.seal(Epoch(2), &logical)).await;
-    a.lead(&guard, 2, &sync(2, &[])).await;
+    retry_until_ready("seal", || a.db.seal(Epoch(2), &logical)).await;
+    a.promote_and_open(&guard, 2, &sync_config(2, &[])).await;
     let mut session = a.session();
     let slot = "SELECT pg_create_logical_replication_slot('changes', 'test_decoding')";
     for sql in [
@@ -350,12 +411,12 @@ async fn promises_that_do_not_hold_are_told() {
             session.query(one).await.unwrap_or_else(|e| panic!("{one}: {e}"));
         }
     }
-    let upkeep = look(&a, &upkeep_duty(&["b"])).await;
-    let of = |code| {
+    let upkeep = run_maintenance(&a, &maintenance_duty(&["b"])).await;
+    let alarms_with_code = |code| {
         let alarms = upkeep.alarms.iter().filter(move |a| a.code == code);
         alarms.map(|a| (a.subject.as_str(), a.text.as_str())).collect::<Vec<_>>()
     };
-    let weakened = of(AlarmCode::WeakenedCommits);
+    let weakened = alarms_with_code(AlarmCode::WeakenedCommits);
     let subjects: Vec<_> = weakened.iter().map(|w| w.0).collect();
     let expected =
         ["the server", "all roles", "database loose", "role La\"x in database loose", "role lax"];
@@ -363,29 +424,29 @@ async fn promises_that_do_not_hold_are_told() {
     let command = "ALTER ROLE \"La\"\"x\" IN DATABASE \"loose\" RESET synchronous_commit";
     assert!(weakened[3].1.contains(command), "{weakened:?}");
     assert!(weakened[1].1.contains("ALTER ROLE ALL RESET synchronous_commit"), "{weakened:?}");
-    let slots = of(AlarmCode::LogicalSlots);
+    let slots = alarms_with_code(AlarmCode::LogicalSlots);
     assert!(slots.len() == 1 && slots[0].1.contains("changes"), "{slots:?}");
-    let pending = of(AlarmCode::PendingRestart);
+    let pending = alarms_with_code(AlarmCode::PendingRestart);
     assert!(pending.len() == 1 && pending[0].1.contains("wal_level"), "{pending:?}");
-    assert!(of(AlarmCode::Impostor).is_empty());
+    assert!(alarms_with_code(AlarmCode::Impostor).is_empty());
 
     // An asynchronous cluster has no commit guarantee to weaken, and a single member cannot lose
     // slots in a failover.
-    let mut alone = upkeep_duty(&[]);
+    let mut alone = maintenance_duty(&[]);
     alone.spec.synchronous = quorate_domain::state::SynchronousMode::Async;
-    let upkeep = look(&a, &alone).await;
+    let upkeep = run_maintenance(&a, &alone).await;
     let codes: Vec<_> = upkeep.alarms.iter().map(|a| a.code).collect();
     // Settings made with `ALTER SYSTEM` are reported regardless of other members.
     assert_eq!(codes, [AlarmCode::PendingRestart, AlarmCode::SettingsChanged], "{upkeep:?}");
 }
 
 /// A `pg_receivewal` process that is killed on drop.
-struct Stranger(Child);
+struct ExternalReceiver(Child);
 
-impl Stranger {
+impl ExternalReceiver {
     /// Starts a synchronous `pg_receivewal` with `name` as its `application_name`.
-    fn new(primary: &Member, dir: &Path, name: &str) -> Self {
-        let login = &primary.settings.keyring.logins.now().replication.clone();
+    fn new(primary: &DriverMember, dir: &Path, name: &str) -> Self {
+        let login = &primary.settings.keyring.logins.active().replication.clone();
         let (port, user) = (primary.settings.port, login.user());
         let conninfo = format!("host=127.0.0.1 port={port} user={user} application_name={name}");
         let child = Command::new(quorate_harness::postgres_program("pg_receivewal"))
@@ -400,7 +461,7 @@ impl Stranger {
     }
 }
 
-impl Drop for Stranger {
+impl Drop for ExternalReceiver {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -408,15 +469,15 @@ impl Drop for Stranger {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stranger_confirms_nothing_for_long() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
-    look(&a, &upkeep_duty(&["b"])).await;
-    let b = site.member("b").await;
-    b.copy(&a.duty(2, &lineage)).await;
-    b.streams(2).await;
-    let (config, spec) = (sync(2, &["b"]), spec());
-    settled("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
+async fn impostor_standby_is_terminated() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    run_maintenance(&a, &maintenance_duty(&["b"])).await;
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
+    let (config, spec) = (sync_config(2, &["b"]), spec());
+    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
     let walsender = || async {
         let status = a.session().primary_status().await.unwrap();
         let held = status.walsenders.iter().find(|w| w.slot.as_deref() == Some("quorate_b"));
@@ -426,11 +487,11 @@ async fn a_stranger_confirms_nothing_for_long() {
     assert!(genuine.is_some());
 
     let dir = tempfile::tempdir().unwrap();
-    let receive = |name: &str| Stranger::new(&a, dir.path(), name);
+    let receive = |name: &str| ExternalReceiver::new(&a, dir.path(), name);
     for count in [1, 2] {
-        let mut stranger = receive("B");
+        let mut receiver = receive("B");
         eventually("it is cut off", || {
-            let ended = stranger.0.try_wait().unwrap();
+            let ended = receiver.0.try_wait().unwrap();
             let a = &a;
             async move {
                 a.db.observe().await.unwrap();
@@ -438,16 +499,16 @@ async fn a_stranger_confirms_nothing_for_long() {
             }
         })
         .await;
-        let upkeep = look(&a, &upkeep_duty(&["b"])).await;
+        let upkeep = run_maintenance(&a, &maintenance_duty(&["b"])).await;
         // A returning impostor causes no second notice.
-        assert_eq!(codes(&upkeep).len(), usize::from(count == 1), "{upkeep:?}");
+        assert_eq!(notice_codes(&upkeep).len(), usize::from(count == 1), "{upkeep:?}");
         let alarm = upkeep.alarms.iter().find(|a| a.code == AlarmCode::Impostor).unwrap();
         let times = format!("{count} times");
         assert!(alarm.subject == "b" && alarm.text.contains(&times), "{alarm:?}");
         assert!(alarm.text.contains("127.0.0.1"), "{alarm:?}");
     }
     // A receiver with its own name is left alone, and so is the member.
-    let mut stranger = receive("archive");
+    let mut receiver = receive("archive");
     eventually("it streams", || async {
         let status = a.session().primary_status().await.unwrap();
         let own = status.walsenders.iter().find(|w| w.application_name == "archive");
@@ -458,31 +519,31 @@ async fn a_stranger_confirms_nothing_for_long() {
         a.db.observe().await.unwrap();
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert!(stranger.0.try_wait().unwrap().is_none());
+    assert!(receiver.0.try_wait().unwrap().is_none());
     assert_eq!(walsender().await, genuine);
 }
 
 /// With private standby names, a receiver that uses a member's public name cannot acknowledge
 /// commits. Switching to private names is an ordinary change while the standby runs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_calls_itself_a_member_confirms_no_commit() {
-    let site = Site::new();
-    let (a, _, lineage) = first_primary(&site).await;
-    look(&a, &upkeep_duty(&["b"])).await;
-    let b = site.member("b").await;
-    let plain = a.duty(2, &lineage);
-    b.copy(&plain).await;
-    b.streams(2).await;
-    let (config, spec) = (sync(2, &["b"]), spec());
-    settled("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
-    let duty = FollowDuty { private: true, ..plain };
+async fn impostor_cannot_acknowledge_commits_with_private_names() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    run_maintenance(&a, &maintenance_duty(&["b"])).await;
+    let b = env.member("b").await;
+    let plain = a.follow_duty(2, &lineage);
+    b.clone_and_start(&plain).await;
+    b.wait_for_streaming(2).await;
+    let (config, spec) = (sync_config(2, &["b"]), spec());
+    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
+    let duty = StandbyDuty { private: true, ..plain };
     let config = SyncConfig { private: true, ..config };
     tokio::join!(
-        settled("following", || b.db.follow(&duty, &spec)),
-        settled("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)),
+        retry_until_ready("following", || b.db.follow(&duty, &spec)),
+        retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)),
     );
     eventually("the standby is seen as the member", || async {
-        let Ok(Seen::Primary { standbys, .. }) = a.db.observe().await else { return None };
+        let Ok(ServerStatus::Primary { standbys, .. }) = a.db.observe().await else { return None };
         standbys.get(&b.name).is_some_and(|s| s.streaming).then_some(())
     })
     .await;
@@ -491,8 +552,8 @@ async fn who_calls_itself_a_member_confirms_no_commit() {
 
     b.kill_and_prove().await;
     let dir = tempfile::tempdir().unwrap();
-    let mut stranger = Stranger::new(&a, dir.path(), "b");
-    let mut writer = Session::new(a.session().target().clone(), LONG);
+    let mut receiver = ExternalReceiver::new(&a, dir.path(), "b");
+    let mut writer = SqlSession::new(a.session().target().clone(), TEST_TIMEOUT);
     let commit = tokio::spawn(async move { writer.query(insert).await.map(drop) });
     // The receiver has flushed all WAL including the commit, but the commit still waits.
     eventually("the stranger has what the commit waits for", || async {
@@ -508,7 +569,7 @@ async fn who_calls_itself_a_member_confirms_no_commit() {
         a.db.observe().await.unwrap();
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert!(stranger.0.try_wait().unwrap().is_none() && !commit.is_finished());
+    assert!(receiver.0.try_wait().unwrap().is_none() && !commit.is_finished());
     b.start(StartMode::Following(duty)).await;
-    tokio::time::timeout(LONG, commit).await.unwrap().unwrap().unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, commit).await.unwrap().unwrap().unwrap();
 }

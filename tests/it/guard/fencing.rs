@@ -3,26 +3,28 @@
 
 use std::time::Duration;
 
-use quorate_guard::{Error, Refusal, TreeState};
+use quorate_guard::{Error, GuardRefusal, TreeState};
 use quorate_host::clock::boot_now;
 
-use super::harness::{Running, SOON, Scene, is_alive, send, stop, tree_is, until};
+use super::harness::{
+    GuardEnv, RunningTree, WAIT_TIMEOUT, is_alive, send_signal, stop, until, wait_for_tree,
+};
 
 #[tokio::test]
-async fn death_of_the_guard_ends_every_process() {
-    let scene = Scene::new();
-    let tree = Running::new(&scene).await;
-    send(tree.guard_pid, libc::SIGKILL);
+async fn guard_death_kills_every_process() {
+    let env = GuardEnv::new();
+    let tree = RunningTree::new(&env).await;
+    send_signal(tree.guard_pid, libc::SIGKILL);
     tree.assert_empties().await;
-    tree_is(&tree.client, |tree| *tree == TreeState::Lost).await;
+    wait_for_tree(&tree.client, |tree| *tree == TreeState::Lost).await;
     assert!(matches!(tree.client.status().await, Err(Error::Lost)));
 }
 
 #[tokio::test]
-async fn the_deadline_ends_every_process_whoever_is_stopped() {
+async fn deadline_kills_every_process_even_if_guard_or_init_is_stopped() {
     for (stop_guard, stop_init) in [(false, false), (true, false), (false, true), (true, true)] {
-        let scene = Scene::new();
-        let tree = Running::new(&scene).await;
+        let env = GuardEnv::new();
+        let tree = RunningTree::new(&env).await;
         let deadline = boot_now().plus(Duration::from_secs(1));
         assert_eq!(tree.client.arm(deadline).await.expect("arm"), deadline);
         if stop_guard {
@@ -38,14 +40,14 @@ async fn the_deadline_ends_every_process_whoever_is_stopped() {
 }
 
 #[tokio::test]
-async fn a_client_that_left_changes_nothing_about_the_deadline() {
-    let scene = Scene::new();
-    let tree = Running::new(&scene).await;
+async fn client_disconnect_keeps_the_deadline() {
+    let env = GuardEnv::new();
+    let tree = RunningTree::new(&env).await;
     tree.client.arm(boot_now().plus(Duration::from_millis(500))).await.expect("arm");
     let (init_pid, members) = (tree.init_pid, tree.members.clone());
     drop(tree);
     until("the tree dies", || {
-        let left = super::harness::left_of(&members);
+        let left = super::harness::remaining(&members);
         left.iter().all(|pid| *pid == init_pid).then_some(())
     })
     .await;
@@ -54,8 +56,8 @@ async fn a_client_that_left_changes_nothing_about_the_deadline() {
 
 #[tokio::test]
 async fn renewals_keep_the_tree_alive() {
-    let scene = Scene::new();
-    let tree = Running::new(&scene).await;
+    let env = GuardEnv::new();
+    let tree = RunningTree::new(&env).await;
     let ttl = Duration::from_millis(1500);
     let first = tree.client.arm(boot_now().plus(ttl)).await.expect("arm");
     while boot_now() < first.plus(Duration::from_millis(500)) {
@@ -71,48 +73,48 @@ async fn renewals_keep_the_tree_alive() {
 
 #[tokio::test]
 async fn a_deadline_moves_forward_only() {
-    let scene = Scene::new();
-    let tree = Running::new(&scene).await;
+    let env = GuardEnv::new();
+    let tree = RunningTree::new(&env).await;
     let now = boot_now();
     let far = now.plus(Duration::from_secs(600));
     let refused = |answer| match answer {
         Err(Error::Refused(refusal)) => refusal,
         other => panic!("not refused: {other:?}"),
     };
-    assert_eq!(refused(tree.client.arm(now).await), Refusal::DeadlinePassed);
+    assert_eq!(refused(tree.client.arm(now).await), GuardRefusal::DeadlinePassed);
     let too_far = now.plus(Duration::from_secs(4000));
-    assert_eq!(refused(tree.client.arm(too_far).await), Refusal::DeadlineTooFar);
+    assert_eq!(refused(tree.client.arm(too_far).await), GuardRefusal::DeadlineTooFar);
     assert_eq!(tree.client.status().await.expect("status").deadline, None);
     tree.client.arm(far).await.expect("arm");
     let earlier = now.plus(Duration::from_secs(300));
-    let backwards = Refusal::DeadlineBackwards { in_force: far };
+    let backwards = GuardRefusal::DeadlineBackwards { in_force: far };
     assert_eq!(refused(tree.client.arm(earlier).await), backwards);
     assert_eq!(tree.client.status().await.expect("status").deadline, Some(far));
     // Only the exit of the tree disarms the guard, and it cannot be armed afterward.
     tree.client.kill().await.expect("kill");
     tree.assert_empties().await;
-    tree_is(&tree.client, |tree| matches!(tree, TreeState::Empty(_))).await;
+    wait_for_tree(&tree.client, |tree| matches!(tree, TreeState::Empty(_))).await;
     assert_eq!(tree.client.status().await.expect("status").deadline, None);
     let later = now.plus(Duration::from_secs(900));
-    assert_eq!(refused(tree.client.arm(later).await), Refusal::TreeEnded);
+    assert_eq!(refused(tree.client.arm(later).await), GuardRefusal::TreeEnded);
 }
 
 #[tokio::test]
-async fn an_ended_tree_disarms_so_that_its_exit_status_stays() {
-    let scene = Scene::new();
-    let client = scene.spawn().await;
-    let armed = scene.dir().join("armed");
+async fn exited_tree_disarms_and_keeps_its_exit_status() {
+    let env = GuardEnv::new();
+    let client = env.spawn().await;
+    let armed = env.dir().join("armed");
     let script = format!("until [ -e {} ]; do sleep 0.01; done; exit 3", armed.display());
-    client.start(&scene.sh(&script)).await.expect("start");
+    client.start(&env.sh(&script)).await.expect("start");
     let deadline = client.arm(boot_now().plus(Duration::from_secs(2))).await.expect("arm");
     std::fs::write(&armed, "").expect("a file");
-    client.empty(SOON).await.expect("empty");
+    client.wait_empty(WAIT_TIMEOUT).await.expect("empty");
     until("the deadline passes", || {
         (boot_now() > deadline.plus(Duration::from_millis(100))).then_some(())
     })
     .await;
     let tree = client.status().await.expect("the guard lives").tree;
-    assert_eq!(tree, TreeState::Empty(Some(quorate_guard::Exit::Code(3))));
+    assert_eq!(tree, TreeState::Empty(Some(quorate_guard::ProcessExit::Code(3))));
 }
 
 /// Measures the time from the guard's death to an empty PID namespace.
@@ -122,17 +124,17 @@ async fn measure_time_to_empty() {
     let mut micros = Vec::new();
     let mut arm_micros = Vec::new();
     for _ in 0..20 {
-        let scene = Scene::new();
+        let env = GuardEnv::new();
         let script = "i=0; while [ $i -lt 100 ]; do sleep 1000 & i=$((i+1)); done; wait";
-        let tree = Running::with(scene.spawn().await, &scene.sh(script), 102).await;
+        let tree = RunningTree::start(env.spawn().await, &env.sh(script), 102).await;
         for _ in 0..50 {
             let start = boot_now();
             tree.client.arm(start.plus(Duration::from_secs(60))).await.expect("arm");
             arm_micros.push(boot_now().since(start).as_micros());
         }
         let start = boot_now();
-        send(tree.guard_pid, libc::SIGKILL);
-        tree.client.empty(SOON).await.expect("empty");
+        send_signal(tree.guard_pid, libc::SIGKILL);
+        tree.client.wait_empty(WAIT_TIMEOUT).await.expect("empty");
         micros.push(boot_now().since(start).as_micros());
         tree.assert_empties().await;
     }

@@ -10,33 +10,33 @@ use quorate_guard::{Credentials, GuardClient, RECORD_FILE, StartSpec, TreeState}
 use tempfile::TempDir;
 
 /// Timeout for every expected event.
-pub const SOON: Duration = Duration::from_secs(20);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Polls until the closure returns a value. Panics after [`SOON`].
-pub async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+/// Polls until the closure returns a value. Panics after [`WAIT_TIMEOUT`].
+pub async fn until<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let search = async {
         loop {
-            if let Some(found) = look() {
+            if let Some(found) = check() {
                 return found;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    match tokio::time::timeout(SOON, search).await {
+    match tokio::time::timeout(WAIT_TIMEOUT, search).await {
         Ok(found) => found,
-        Err(_) => panic!("waited {SOON:?} in vain: {what}"),
+        Err(_) => panic!("waited {WAIT_TIMEOUT:?} in vain: {what}"),
     }
 }
 
 /// Waits until the client sees a tree state that `wanted` accepts.
-pub async fn tree_is(client: &GuardClient, wanted: impl Fn(&TreeState) -> bool) -> TreeState {
+pub async fn wait_for_tree(client: &GuardClient, wanted: impl Fn(&TreeState) -> bool) -> TreeState {
     let mut tree = client.watch();
-    let waited = tokio::time::timeout(SOON, tree.wait_for(wanted)).await;
+    let waited = tokio::time::timeout(WAIT_TIMEOUT, tree.wait_for(wanted)).await;
     *waited.expect("the tree never got there").expect("the client lives")
 }
 
 /// Returns the state letter and start time of a process, or `None` if it does not exist.
-pub fn process(pid: i32) -> Option<(char, u64)> {
+pub fn process_state(pid: i32) -> Option<(char, u64)> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_ascii_whitespace();
@@ -50,7 +50,7 @@ pub fn members(pid: i32) -> BTreeMap<i32, u64> {
     let Some(wanted) = namespace(pid) else { return BTreeMap::new() };
     pids()
         .filter(|pid| namespace(*pid).as_ref() == Some(&wanted))
-        .filter_map(|pid| Some((pid, process(pid)?.1)))
+        .filter_map(|pid| Some((pid, process_state(pid)?.1)))
         .collect()
 }
 
@@ -62,17 +62,18 @@ pub fn pids() -> impl Iterator<Item = i32> {
 }
 
 /// Returns the processes that still exist, including zombies.
-pub fn left_of(members: &BTreeMap<i32, u64>) -> Vec<i32> {
-    let same = |(pid, start): &(&i32, &u64)| process(**pid).is_some_and(|(_, s)| s == **start);
+pub fn remaining(members: &BTreeMap<i32, u64>) -> Vec<i32> {
+    let same =
+        |(pid, start): &(&i32, &u64)| process_state(**pid).is_some_and(|(_, s)| s == **start);
     members.iter().filter(same).map(|(pid, _)| *pid).collect()
 }
 
 /// Checks whether the process with this PID and start time exists and is not a zombie.
 pub fn is_alive(pid: i32, start: u64) -> bool {
-    process(pid).is_some_and(|(state, s)| s == start && state != 'Z' && state != 'X')
+    process_state(pid).is_some_and(|(state, s)| s == start && state != 'Z' && state != 'X')
 }
 
-pub fn send(pid: i32, signal: i32) {
+pub fn send_signal(pid: i32, signal: i32) {
     // SAFETY: `kill` takes only integers.
     let rc = unsafe { libc::kill(pid, signal) };
     assert_eq!(rc, 0, "signal {signal} to {pid}: {}", std::io::Error::last_os_error());
@@ -80,21 +81,21 @@ pub fn send(pid: i32, signal: i32) {
 
 /// Sends SIGSTOP and waits until the process is stopped.
 pub async fn stop(pid: i32) {
-    send(pid, libc::SIGSTOP);
-    until("the process stops", || (process(pid)?.0 == 'T').then_some(())).await;
+    send_signal(pid, libc::SIGSTOP);
+    until("the process stops", || (process_state(pid)?.0 == 'T').then_some(())).await;
 }
 
 /// A temporary run directory. Dropping it kills its guard and process tree.
-pub struct Scene {
+pub struct GuardEnv {
     dir: TempDir,
 }
 
-impl Scene {
-    pub fn new() -> Scene {
+impl GuardEnv {
+    pub fn new() -> GuardEnv {
         let dir = TempDir::new().expect("a temporary directory");
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("chmod");
         fs::create_dir(dir.path().join("run")).expect("mkdir");
-        Scene { dir }
+        GuardEnv { dir }
     }
 
     pub fn dir(&self) -> &Path {
@@ -106,8 +107,8 @@ impl Scene {
     }
 
     /// Makes `user` the owner of the run directory and its parent.
-    pub fn give_to(&self, user: &str) -> Credentials {
-        let owner = Credentials::of_user(user).expect("the user exists");
+    pub fn chown_to(&self, user: &str) -> Credentials {
+        let owner = Credentials::for_user(user).expect("the user exists");
         for path in [self.dir().to_owned(), self.run_dir()] {
             std::os::unix::fs::chown(path, Some(owner.uid), Some(owner.gid)).expect("chown");
         }
@@ -115,11 +116,11 @@ impl Scene {
     }
 
     pub async fn spawn(&self) -> GuardClient {
-        self.spawn_by(Path::new(quorate_harness::hanode_bin())).await
+        self.spawn_with(Path::new(quorate_harness::hanode_bin())).await
     }
 
-    pub async fn spawn_by(&self, binary: &Path) -> GuardClient {
-        match GuardClient::spawn(binary, &self.run_dir(), SOON).await {
+    pub async fn spawn_with(&self, binary: &Path) -> GuardClient {
+        match GuardClient::spawn(binary, &self.run_dir(), WAIT_TIMEOUT).await {
             Ok(client) => client,
             Err(e) => panic!("{e}\n{}", self.guard_log()),
         }
@@ -141,7 +142,7 @@ impl Scene {
     }
 
     pub async fn attach(&self) -> Option<GuardClient> {
-        GuardClient::attach(&self.run_dir(), SOON).await.expect("attach")
+        GuardClient::attach(&self.run_dir(), WAIT_TIMEOUT).await.expect("attach")
     }
 
     /// Returns a start spec that runs a shell script.
@@ -182,12 +183,13 @@ impl Scene {
     }
 }
 
-impl Drop for Scene {
+impl Drop for GuardEnv {
     fn drop(&mut self) {
         let Some(record) = self.record() else { return };
-        for who in ["guard", "init"] {
-            let pid = record[format!("{who}_pid")].as_i64().and_then(|pid| i32::try_from(pid).ok());
-            let start = record[format!("{who}_starttime")].as_u64();
+        for role in ["guard", "init"] {
+            let pid =
+                record[format!("{role}_pid")].as_i64().and_then(|pid| i32::try_from(pid).ok());
+            let start = record[format!("{role}_starttime")].as_u64();
             if let (Some(pid), Some(start)) = (pid, start)
                 && is_alive(pid, start)
             {
@@ -199,7 +201,7 @@ impl Drop for Scene {
 }
 
 /// A started process tree and its processes, including the init process.
-pub struct Running {
+pub struct RunningTree {
     pub client: GuardClient,
     pub guard_pid: i32,
     pub guard_start: u64,
@@ -207,16 +209,16 @@ pub struct Running {
     pub members: BTreeMap<i32, u64>,
 }
 
-impl Running {
+impl RunningTree {
     /// Starts the stubborn tree under a new guard and waits for all its processes.
-    pub async fn new(scene: &Scene) -> Running {
-        let client = scene.spawn().await;
-        let spec = scene.stubborn();
-        Self::with(client, &spec, 6).await
+    pub async fn new(env: &GuardEnv) -> RunningTree {
+        let client = env.spawn().await;
+        let spec = env.stubborn();
+        Self::start(client, &spec, 6).await
     }
 
     /// Starts `spec` and waits until its namespace has `count` processes.
-    pub async fn with(client: GuardClient, spec: &StartSpec, count: usize) -> Running {
+    pub async fn start(client: GuardClient, spec: &StartSpec, count: usize) -> RunningTree {
         let status = client.start(spec).await.expect("start");
         assert_eq!(status.tree, TreeState::Running);
         let init_pid = status.init_pid.expect("an init");
@@ -227,16 +229,18 @@ impl Running {
             until(&what, || Some(members(init_pid)).filter(|members| members.len() >= count)).await;
         assert!(members.contains_key(&postmaster_pid), "{postmaster_pid} in {members:?}");
         assert!(!members.contains_key(&status.guard_pid));
-        let guard_start = process(status.guard_pid).expect("a guard").1;
-        Running { client, guard_pid: status.guard_pid, guard_start, init_pid, members }
+        let guard_start = process_state(status.guard_pid).expect("a guard").1;
+        RunningTree { client, guard_pid: status.guard_pid, guard_start, init_pid, members }
     }
 
     /// Waits for the exit proof and verifies at once that no process is left, except an init
     /// process that is still a zombie.
     pub async fn assert_empties(&self) {
-        self.client.empty(SOON).await.expect("proof of emptiness");
-        let mut left = left_of(&self.members);
-        left.retain(|pid| *pid != self.init_pid || process(*pid).is_some_and(|(s, _)| s != 'Z'));
+        self.client.wait_empty(WAIT_TIMEOUT).await.expect("proof of emptiness");
+        let mut left = remaining(&self.members);
+        left.retain(|pid| {
+            *pid != self.init_pid || process_state(*pid).is_some_and(|(s, _)| s != 'Z')
+        });
         assert_eq!(left, Vec::<i32>::new(), "alive after the proof");
     }
 }

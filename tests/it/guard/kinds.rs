@@ -6,12 +6,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_guard::{
-    Error, Exit, FencingKind, GuardClient, Proof, Refusal, StartSpec, TreeState, prove_empty,
+    Error, FencingKind, GuardClient, GuardRefusal, ProcessExit, StartSpec, TreeExitProof,
+    TreeState, prove_empty,
 };
 use quorate_host::clock::boot_now;
 
 use super::harness::{
-    Running, SOON, Scene, is_alive, left_of, pids, process, send, stop, tree_is, until,
+    GuardEnv, RunningTree, WAIT_TIMEOUT, is_alive, pids, process_state, remaining, send_signal,
+    stop, until, wait_for_tree,
 };
 
 fn user_namespace(pid: i32) -> PathBuf {
@@ -21,16 +23,16 @@ fn user_namespace(pid: i32) -> PathBuf {
 #[tokio::test]
 async fn an_ordinary_user_is_fenced_by_a_user_namespace() {
     for both_stopped in [false, true] {
-        let scene = Scene::new();
-        let postgres = scene.give_to("postgres");
-        let wrapper = scene.wrapper(
+        let env = GuardEnv::new();
+        let postgres = env.chown_to("postgres");
+        let wrapper = env.wrapper(
             "exec /usr/bin/setpriv --reuid=postgres --regid=postgres --init-groups HANODE",
         );
-        let client = scene.spawn_by(&wrapper).await;
-        let mut spec = scene.stubborn();
+        let client = env.spawn_with(&wrapper).await;
+        let mut spec = env.stubborn();
         // Requesting the current user is allowed.
         spec.credentials = Some(postgres.clone());
-        let tree = Running::with(client, &spec, 6).await;
+        let tree = RunningTree::start(client, &spec, 6).await;
         let status = tree.client.status().await.expect("status");
         assert_eq!(status.fencing, Some(FencingKind::PidNamespace));
         assert_ne!(user_namespace(tree.init_pid), user_namespace(tree.guard_pid));
@@ -45,7 +47,7 @@ async fn an_ordinary_user_is_fenced_by_a_user_namespace() {
             stop(tree.guard_pid).await;
             stop(tree.init_pid).await;
         } else {
-            send(tree.guard_pid, libc::SIGKILL);
+            send_signal(tree.guard_pid, libc::SIGKILL);
         }
         tree.assert_empties().await;
     }
@@ -53,37 +55,40 @@ async fn an_ordinary_user_is_fenced_by_a_user_namespace() {
 
 #[tokio::test]
 async fn root_without_sys_admin_changes_user_in_a_user_namespace() {
-    let scene = Scene::new();
-    let postgres = scene.give_to("postgres");
-    let wrapper = scene.wrapper("exec /usr/bin/setpriv --bounding-set=-sys_admin HANODE");
-    let mut spec = scene.stubborn();
+    let env = GuardEnv::new();
+    let postgres = env.chown_to("postgres");
+    let wrapper = env.wrapper("exec /usr/bin/setpriv --bounding-set=-sys_admin HANODE");
+    let mut spec = env.stubborn();
     spec.credentials = Some(postgres.clone());
-    let tree = Running::with(scene.spawn_by(&wrapper).await, &spec, 6).await;
+    let tree = RunningTree::start(env.spawn_with(&wrapper).await, &spec, 6).await;
     assert_ne!(user_namespace(tree.init_pid), user_namespace(tree.guard_pid));
     let postmaster = tree.client.status().await.expect("status").postmaster_pid.expect("pid");
     let facts = fs::read_to_string(format!("/proc/{postmaster}/status")).expect("status");
     assert!(facts.contains(&format!("Uid:\t{}\t", postgres.uid)), "{facts}");
-    send(tree.guard_pid, libc::SIGKILL);
+    send_signal(tree.guard_pid, libc::SIGKILL);
     tree.assert_empties().await;
 }
 
 /// Spawns a guard that cannot create PID namespaces but is otherwise unrestricted.
-async fn spawn_without_namespaces(scene: &Scene) -> GuardClient {
+async fn spawn_without_namespaces(env: &GuardEnv) -> GuardClient {
     let limit = "echo 0 > /proc/sys/user/max_pid_namespaces";
-    let wrapper = scene.wrapper(&format!(
+    let wrapper = env.wrapper(&format!(
         "[ -n \"$INSIDE\" ] || INSIDE=1 exec /usr/bin/unshare --user --map-root-user \"$0\" \"$@\"\n\
          {limit}\nexec HANODE"
     ));
-    scene.spawn_by(&wrapper).await
+    env.spawn_with(&wrapper).await
 }
 
 #[tokio::test]
 async fn without_a_fence_a_start_is_refused_unless_accepted() {
-    let scene = Scene::new();
-    let client = spawn_without_namespaces(&scene).await;
-    let no_fencing =
-        Refusal::NoFencing { pid_namespace: libc::ENOSPC, user_namespace: libc::ENOSPC, cgroup: 0 };
-    let spec = scene.sh("exit 4");
+    let env = GuardEnv::new();
+    let client = spawn_without_namespaces(&env).await;
+    let no_fencing = GuardRefusal::NoFencing {
+        pid_namespace: libc::ENOSPC,
+        user_namespace: libc::ENOSPC,
+        cgroup: 0,
+    };
+    let spec = env.sh("exit 4");
     match client.start(&spec).await {
         Err(Error::Refused(refusal)) => assert_eq!(refusal, no_fencing),
         other => panic!("not refused: {other:?}"),
@@ -92,8 +97,8 @@ async fn without_a_fence_a_start_is_refused_unless_accepted() {
     let spec = StartSpec { best_effort: true, ..spec };
     let status = client.start(&spec).await.expect("start");
     assert_eq!(status.fencing, Some(FencingKind::BestEffort));
-    client.empty(SOON).await.expect("the guard lives and knows");
-    tree_is(&client, |tree| *tree == TreeState::Empty(Some(Exit::Code(4)))).await;
+    client.wait_empty(WAIT_TIMEOUT).await.expect("the guard lives and knows");
+    wait_for_tree(&client, |tree| *tree == TreeState::Empty(Some(ProcessExit::Code(4)))).await;
 }
 
 /// Starts a tree without a namespace and returns its processes, identified by an environment
@@ -111,14 +116,14 @@ async fn start_marked(client: &GuardClient, spec: &StartSpec, count: usize) -> B
     until("the whole tree is there", || {
         let found = pids().filter(is_marked);
         let found: BTreeMap<i32, u64> =
-            found.filter_map(|pid| Some((pid, process(pid)?.1))).collect();
+            found.filter_map(|pid| Some((pid, process_state(pid)?.1))).collect();
         (found.len() >= count).then_some(found)
     })
     .await
 }
 
 fn alive_of(members: &BTreeMap<i32, u64>) -> Vec<i32> {
-    let mut left = left_of(members);
+    let mut left = remaining(members);
     left.retain(|pid| is_alive(*pid, members[pid]));
     left
 }
@@ -126,48 +131,49 @@ fn alive_of(members: &BTreeMap<i32, u64>) -> Vec<i32> {
 #[tokio::test]
 async fn best_effort_kills_all_on_request_and_the_postmaster_when_the_guard_dies() {
     let only = Some(FencingKind::BestEffort);
-    let scene = Scene::new();
-    let spec = StartSpec { only, best_effort: true, ..scene.stubborn() };
-    let client = scene.spawn().await;
+    let env = GuardEnv::new();
+    let spec = StartSpec { only, best_effort: true, ..env.stubborn() };
+    let client = env.spawn().await;
     let members = start_marked(&client, &spec, 5).await;
     client.kill().await.expect("kill");
-    client.empty(SOON).await.expect("the guard lives and knows");
+    client.wait_empty(WAIT_TIMEOUT).await.expect("the guard lives and knows");
     assert_eq!(alive_of(&members), Vec::<i32>::new());
 
-    let scene = Scene::new();
-    let spec = StartSpec { only, best_effort: true, ..scene.stubborn() };
-    let client = scene.spawn().await;
+    let env = GuardEnv::new();
+    let spec = StartSpec { only, best_effort: true, ..env.stubborn() };
+    let client = env.spawn().await;
     let members = start_marked(&client, &spec, 5).await;
     let status = client.status().await.expect("status");
     let postmaster = status.postmaster_pid.expect("pid");
-    send(status.guard_pid, libc::SIGKILL);
+    send_signal(status.guard_pid, libc::SIGKILL);
     until("the postmaster dies", || (!is_alive(postmaster, members[&postmaster])).then_some(()))
         .await;
-    assert!(matches!(client.empty(SOON).await, Err(Error::NoProof)));
-    let proof = prove_empty(&scene.run_dir(), false, SOON).await.expect("those on record ended");
-    assert_eq!(proof, Proof::Assumed);
+    assert!(matches!(client.wait_empty(WAIT_TIMEOUT).await, Err(Error::NoProof)));
+    let proof =
+        prove_empty(&env.run_dir(), false, WAIT_TIMEOUT).await.expect("those on record ended");
+    assert_eq!(proof, TreeExitProof::Assumed);
     // Best-effort fencing lets the other processes survive, so the test must kill them.
     for pid in alive_of(&members) {
-        send(pid, libc::SIGKILL);
+        send_signal(pid, libc::SIGKILL);
     }
 }
 
 /// A fresh cgroup v2, removed when dropped.
-struct Group(PathBuf);
+struct TestCgroup(PathBuf);
 
-impl Group {
+impl TestCgroup {
     /// Returns `None` if no cgroup v2 is available to this user.
-    fn new(name: &str) -> Option<Group> {
+    fn new(name: &str) -> Option<TestCgroup> {
         let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
         let mount = mounts.lines().find(|line| line.split(' ').nth(2) == Some("cgroup2"))?;
         let dir = Path::new(mount.split(' ').nth(1)?);
         let dir = dir.join(format!("quorate-test-{name}-{}", std::process::id()));
         fs::create_dir(&dir).ok()?;
-        dir.join("cgroup.kill").exists().then_some(Group(dir))
+        dir.join("cgroup.kill").exists().then_some(TestCgroup(dir))
     }
 }
 
-impl Drop for Group {
+impl Drop for TestCgroup {
     fn drop(&mut self) {
         let _ = fs::write(self.0.join("cgroup.kill"), "1");
         for _ in 0..1000 {
@@ -179,43 +185,43 @@ impl Drop for Group {
     }
 }
 
-fn in_cgroup(scene: &Scene, group: &Group) -> StartSpec {
+fn in_cgroup(env: &GuardEnv, group: &TestCgroup) -> StartSpec {
     let only = Some(FencingKind::Cgroup);
-    StartSpec { only, cgroup: Some(group.0.clone()), ..scene.stubborn() }
+    StartSpec { only, cgroup: Some(group.0.clone()), ..env.stubborn() }
 }
 
 #[tokio::test]
 async fn a_cgroup_is_killed_when_the_guard_dies() {
-    let Some(group) = Group::new("death") else {
+    let Some(group) = TestCgroup::new("death") else {
         quorate_testkit::skip!("no usable cgroup v2");
     };
     for by_deadline in [false, true] {
-        let scene = Scene::new();
-        let client = scene.spawn().await;
-        let members = start_marked(&client, &in_cgroup(&scene, &group), 5).await;
+        let env = GuardEnv::new();
+        let client = env.spawn().await;
+        let members = start_marked(&client, &in_cgroup(&env, &group), 5).await;
         let guard_pid = client.status().await.expect("status").guard_pid;
         if by_deadline {
             client.arm(boot_now().plus(Duration::from_millis(500))).await.expect("arm");
             stop(guard_pid).await;
         } else {
-            send(guard_pid, libc::SIGKILL);
+            send_signal(guard_pid, libc::SIGKILL);
         }
-        client.empty(SOON).await.expect("proof of emptiness");
+        client.wait_empty(WAIT_TIMEOUT).await.expect("proof of emptiness");
         assert_eq!(alive_of(&members), Vec::<i32>::new());
-        let proof = prove_empty(&scene.run_dir(), false, SOON).await.expect("proof");
-        assert_eq!(proof, Proof::Empty);
+        let proof = prove_empty(&env.run_dir(), false, WAIT_TIMEOUT).await.expect("proof");
+        assert_eq!(proof, TreeExitProof::Empty);
     }
 }
 
 #[tokio::test]
 async fn a_cgroup_is_killed_with_its_postmaster_its_watcher_or_on_request() {
-    let Some(group) = Group::new("end") else {
+    let Some(group) = TestCgroup::new("end") else {
         quorate_testkit::skip!("no usable cgroup v2");
     };
     for end in ["postmaster", "watcher", "request"] {
-        let scene = Scene::new();
-        let client = scene.spawn().await;
-        let members = start_marked(&client, &in_cgroup(&scene, &group), 5).await;
+        let env = GuardEnv::new();
+        let client = env.spawn().await;
+        let members = start_marked(&client, &in_cgroup(&env, &group), 5).await;
         let status = client.status().await.expect("status");
         match end {
             "postmaster" => client.signal(libc::SIGKILL).await.expect("signal"),
@@ -225,29 +231,29 @@ async fn a_cgroup_is_killed_with_its_postmaster_its_watcher_or_on_request() {
                     stat.contains("(quorate-watch)")
                         && stat.split(' ').nth(3) == Some(&status.guard_pid.to_string())
                 };
-                send(pids().find(is_watcher).expect("a watcher"), libc::SIGKILL);
+                send_signal(pids().find(is_watcher).expect("a watcher"), libc::SIGKILL);
             }
             _ => client.kill().await.expect("kill"),
         }
-        client.empty(SOON).await.expect("empty");
+        client.wait_empty(WAIT_TIMEOUT).await.expect("empty");
         assert_eq!(alive_of(&members), Vec::<i32>::new(), "{end}");
-        tree_is(&client, |tree| matches!(tree, TreeState::Empty(_))).await;
+        wait_for_tree(&client, |tree| matches!(tree, TreeState::Empty(_))).await;
         client.exit().await.expect("exit");
     }
 }
 
 #[tokio::test]
-async fn a_cgroup_with_somebody_elses_processes_is_refused() {
-    let Some(group) = Group::new("busy") else {
+async fn cgroup_with_foreign_processes_is_refused() {
+    let Some(group) = TestCgroup::new("busy") else {
         quorate_testkit::skip!("no usable cgroup v2");
     };
     let mut sleep = std::process::Command::new("sleep").arg("1000").spawn().expect("sleep");
     fs::write(group.0.join("cgroup.procs"), sleep.id().to_string()).expect("enter");
-    let scene = Scene::new();
-    let client = scene.spawn().await;
-    let answer = client.start(&in_cgroup(&scene, &group)).await;
+    let env = GuardEnv::new();
+    let client = env.spawn().await;
+    let answer = client.start(&in_cgroup(&env, &group)).await;
     sleep.kill().expect("kill");
     sleep.wait().expect("wait");
-    let busy = Refusal::NoFencing { pid_namespace: 0, user_namespace: 0, cgroup: libc::EBUSY };
+    let busy = GuardRefusal::NoFencing { pid_namespace: 0, user_namespace: 0, cgroup: libc::EBUSY };
     assert!(matches!(answer, Err(Error::Refused(refusal)) if refusal == busy), "{answer:?}");
 }

@@ -5,11 +5,14 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use quorate_guard::{Credentials, Exit, StartSpec, TreeState};
+use quorate_guard::{Credentials, ProcessExit, StartSpec, TreeState};
 use quorate_harness::postgres_program;
 use quorate_host::clock::boot_now;
 
-use super::harness::{Running, Scene, is_alive, members, process, send, stop, tree_is, until};
+use super::harness::{
+    GuardEnv, RunningTree, is_alive, members, process_state, send_signal, stop, until,
+    wait_for_tree,
+};
 
 fn as_user(user: &Credentials, program: &Path, args: &[&str]) -> Output {
     use std::os::unix::process::CommandExt;
@@ -18,24 +21,24 @@ fn as_user(user: &Credentials, program: &Path, args: &[&str]) -> Output {
     command.output().expect("the program runs")
 }
 
-struct Server {
-    scene: Scene,
+struct GuardedServer {
+    env: GuardEnv,
     user: Credentials,
 }
 
-impl Server {
-    fn new() -> Server {
-        let scene = Scene::new();
-        let user = scene.give_to("postgres");
-        let data = scene.dir().join("data");
+impl GuardedServer {
+    fn new() -> GuardedServer {
+        let env = GuardEnv::new();
+        let user = env.chown_to("postgres");
+        let data = env.dir().join("data");
         let args = ["-D", data.to_str().expect("text"), "-A", "trust", "-N"];
-        let made = as_user(&user, &postgres_program("initdb"), &args);
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-        Server { scene, user }
+        let output = as_user(&user, &postgres_program("initdb"), &args);
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        GuardedServer { env, user }
     }
 
     fn spec(&self, log: &str) -> StartSpec {
-        let dir = self.scene.dir().to_str().expect("text");
+        let dir = self.env.dir().to_str().expect("text");
         // PostgreSQL locates its installation from `argv[0]`.
         let program = postgres_program("postgres");
         let program = program.to_str().expect("text");
@@ -45,13 +48,13 @@ impl Server {
             program: program.into(),
             argv: argv.to_vec(),
             credentials: Some(self.user.clone()),
-            log_file: self.scene.dir().join(log),
-            ..self.scene.sh("")
+            log_file: self.env.dir().join(log),
+            ..self.env.sh("")
         }
     }
 
     fn sql_args<'a>(&'a self, sql: &'a str) -> [&'a str; 9] {
-        let dir = self.scene.dir().to_str().expect("text");
+        let dir = self.env.dir().to_str().expect("text");
         ["-X", "-A", "-t", "-h", dir, "-d", "postgres", "-c", sql]
     }
 
@@ -68,18 +71,18 @@ impl Server {
         command.stderr(std::process::Stdio::null()).spawn().expect("psql")
     }
 
-    async fn start(&self) -> Running {
-        let tree = Running::with(self.scene.spawn().await, &self.spec("log"), 3).await;
+    async fn start(&self) -> RunningTree {
+        let tree = RunningTree::start(self.env.spawn().await, &self.spec("log"), 3).await;
         until("PostgreSQL answers", || self.psql("select 1")).await;
         tree
     }
 }
 
-const WRITER: &str = "do $$ begin loop insert into t default values; commit; end loop; end $$";
+const WRITER_SQL: &str = "do $$ begin loop insert into t default values; commit; end loop; end $$";
 
 #[tokio::test]
 async fn busy_backends_die_with_the_guard() {
-    let server = Server::new();
+    let server = GuardedServer::new();
     for stopped in [false, true] {
         let mut tree = server.start().await;
         server
@@ -87,8 +90,8 @@ async fn busy_backends_die_with_the_guard() {
             .expect("create table");
         let mut sessions = [
             server.session("select pg_sleep(1000)"),
-            server.session(WRITER),
-            server.session(WRITER),
+            server.session(WRITER_SQL),
+            server.session(WRITER_SQL),
         ];
         until("the backends are busy", || {
             let busy = "select count(*) from pg_stat_activity where state = 'active' \
@@ -106,7 +109,7 @@ async fn busy_backends_die_with_the_guard() {
         } else {
             // This case needs fencing: a backend would keep running without its postmaster.
             stop(postmaster).await;
-            send(tree.guard_pid, libc::SIGKILL);
+            send_signal(tree.guard_pid, libc::SIGKILL);
         }
         tree.assert_empties().await;
         for session in &mut sessions {
@@ -114,50 +117,52 @@ async fn busy_backends_die_with_the_guard() {
         }
         // The data directory is in the state of an ordinary crash, and the stale `postmaster.pid`
         // is harmless.
-        quorate_guard::prove_empty(&server.scene.run_dir(), false, super::harness::SOON)
+        quorate_guard::prove_empty(&server.env.run_dir(), false, super::harness::WAIT_TIMEOUT)
             .await
             .expect("proof");
     }
     let tree = server.start().await;
     // SIGINT requests a fast shutdown (PostgreSQL manual, section 19.5).
     tree.client.signal(libc::SIGINT).await.expect("signal");
-    let ended = tree_is(&tree.client, |tree| matches!(tree, TreeState::Empty(_))).await;
-    assert_eq!(ended, TreeState::Empty(Some(Exit::Code(0))));
+    let ended = wait_for_tree(&tree.client, |tree| matches!(tree, TreeState::Empty(_))).await;
+    assert_eq!(ended, TreeState::Empty(Some(ProcessExit::Code(0))));
     tree.assert_empties().await;
 }
 
 #[tokio::test]
 async fn the_interlock_refuses_a_second_postmaster_of_another_namespace() {
-    let server = Server::new();
+    let server = GuardedServer::new();
     let tree = server.start().await;
-    let other = Scene::new();
-    let pid_file = server.scene.dir().join("data/postmaster.pid");
-    let honest = std::fs::read_to_string(&pid_file).expect("postmaster.pid");
-    let (pid, rest) = honest.split_once('\n').expect("lines");
+    let other = GuardEnv::new();
+    let pid_file = server.env.dir().join("data/postmaster.pid");
+    let original = std::fs::read_to_string(&pid_file).expect("postmaster.pid");
+    let (pid, rest) = original.split_once('\n').expect("lines");
     // The second postmaster is also PID 2 in its namespace and mistakes the lock file for its own.
     // Only the shared memory reveals the first one.
     assert_eq!(pid, "2");
-    for (case, text) in
-        [("as is", Some(honest.clone())), ("dead", Some(format!("999999\n{rest}"))), ("gone", None)]
-    {
+    for (case, text) in [
+        ("as is", Some(original.clone())),
+        ("dead", Some(format!("999999\n{rest}"))),
+        ("gone", None),
+    ] {
         match text {
             Some(text) => std::fs::write(&pid_file, text).expect("write"),
             None => std::fs::remove_file(&pid_file).expect("remove"),
         }
         let second = other.spawn().await;
         let guard_pid = second.status().await.expect("status").guard_pid;
-        let guard_start = process(guard_pid).expect("a guard").1;
+        let guard_start = process_state(guard_pid).expect("a guard").1;
         second.start(&server.spec(case)).await.expect("the program itself runs");
-        let ended = tree_is(&second, |tree| matches!(tree, TreeState::Empty(_))).await;
-        assert_eq!(ended, TreeState::Empty(Some(Exit::Code(1))), "{case}");
-        let log = std::fs::read_to_string(server.scene.dir().join(case)).expect("log");
+        let ended = wait_for_tree(&second, |tree| matches!(tree, TreeState::Empty(_))).await;
+        assert_eq!(ended, TreeState::Empty(Some(ProcessExit::Code(1))), "{case}");
+        let log = std::fs::read_to_string(server.env.dir().join(case)).expect("log");
         assert!(log.contains("pre-existing shared memory block"), "{case}: {log}");
         second.exit().await.expect("exit");
         until("the second guard leaves", || (!is_alive(guard_pid, guard_start)).then_some(()))
             .await;
     }
     // Restore the file, because the first postmaster checks it once a minute.
-    std::fs::write(&pid_file, &honest).expect("write");
+    std::fs::write(&pid_file, &original).expect("write");
     assert!(is_alive(tree.init_pid, tree.members[&tree.init_pid]));
     assert_eq!(server.psql("select 1").as_deref(), Some("1"));
     tree.client.signal(libc::SIGINT).await.expect("signal");

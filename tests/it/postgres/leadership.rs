@@ -4,27 +4,27 @@ use std::time::{Duration, Instant};
 
 use quorate_agent::steps::promote;
 use quorate_harness::free_port;
-use quorate_postgres::conf::Role;
-use quorate_postgres::controldata::{self, ClusterState};
+use quorate_postgres::conf::ReplicationRole;
+use quorate_postgres::controldata::{self, DbState};
 use quorate_postgres::layout::Layout;
-use quorate_postgres::rewind::{self, Outcome};
-use quorate_postgres::start::{self, Signal};
+use quorate_postgres::rewind::{self, PgRewindOutcome};
+use quorate_postgres::start::{self, SignalFile};
 use quorate_postgres::{basebackup, history, initdb, wal};
 use quorate_types::{Epoch, Lsn, Timeline, WallMillis};
 
-use super::server::{LONG, Member, SEGMENT, Site};
+use super::server::{PgEnv, PgMember, SEGMENT_BYTES, TEST_TIMEOUT};
 
-async fn current_lsn(member: &mut Member) -> Lsn {
-    member.session.emit_local().await.unwrap()
+async fn current_lsn(member: &mut PgMember) -> Lsn {
+    member.session.emit_barrier_locally().await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_begins_as_a_sealed_standby() {
-    let site = Site::new().await;
-    let (mut a, _) = Member::first(&site, "a").await;
+    let env = PgEnv::new().await;
+    let (mut a, _) = PgMember::bootstrap(&env, "a").await;
     // `initdb` never overwrites existing data.
     let options = initdb::Options::default();
-    let (binaries, user, credentials) = (&site.binaries, &site.user, &site.credentials);
+    let (binaries, user, credentials) = (&env.binaries, &env.user, &env.credentials);
     let again = initdb::create(binaries, user, &a.layout, credentials, &options, &a.settings);
     assert!(matches!(again.await, Err(initdb::Error::Occupied { .. })));
     let sealed = a.seal(2).await;
@@ -45,21 +45,21 @@ async fn a_new_cluster_begins_as_a_sealed_standby() {
     let logs = a.logs();
     assert!(passwords.iter().all(|p| !logs.contains(p)));
     // After a crash the server restarts as a standby on the same timeline.
-    a.session.checkpoint(LONG).await.unwrap();
+    a.session.checkpoint(TEST_TIMEOUT).await.unwrap();
     a.stop(libc::SIGQUIT).await;
-    a.start(Role::Sealed { promised: Epoch(3) }).await;
+    a.start(ReplicationRole::Sealed { promised: Epoch(3) }).await;
     assert_eq!(a.seal(3).await.timeline, Timeline(2));
     assert_eq!(a.promote(3).await.timeline, Timeline(3));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failover_skips_epochs_and_the_old_primary_returns() {
-    let site = Site::new().await;
-    let (mut a, id) = Member::first(&site, "a").await;
+    let env = PgEnv::new().await;
+    let (mut a, id) = PgMember::bootstrap(&env, "a").await;
     a.seal(2).await;
     a.promote(2).await;
-    let mut b = Member::copy_of(&site, "b", &mut a, id, 2).await;
-    let mut c = Member::copy_of(&site, "c", &mut a, id, 2).await;
+    let mut b = PgMember::copy_of(&env, "b", &mut a, id, 2).await;
+    let mut c = PgMember::copy_of(&env, "c", &mut a, id, 2).await;
     a.session.query("CREATE TABLE public.t (n int)").await.unwrap();
     let shared = current_lsn(&mut a).await;
     b.await_replay(shared).await;
@@ -87,14 +87,17 @@ async fn a_failover_skips_epochs_and_the_old_primary_returns() {
     // The other standby follows across the skipped timelines, and also after a restart.
     let role = c.role_following(&b, 5);
     c.become_role(role.clone()).await;
-    let position = current_lsn(&mut b).await;
-    c.await_replay(position).await;
+    let lsn = current_lsn(&mut b).await;
+    c.await_replay(lsn).await;
     assert_eq!(
-        wal::newest_timeline_at(&c.layout.wal_dir(), position, SEGMENT).unwrap(),
+        wal::newest_timeline_at(&c.layout.wal_dir(), lsn, SEGMENT_BYTES).unwrap(),
         Timeline(5)
     );
     let before = sealed_b.replay;
-    assert_eq!(wal::newest_timeline_at(&c.layout.wal_dir(), before, SEGMENT).unwrap(), Timeline(2));
+    assert_eq!(
+        wal::newest_timeline_at(&c.layout.wal_dir(), before, SEGMENT_BYTES).unwrap(),
+        Timeline(2)
+    );
     let fetched = history::list(&c.layout.wal_dir()).unwrap();
     assert!([3, 4, 5].iter().all(|t| fetched.contains(&Timeline(*t))), "{fetched:?}");
     c.stop(libc::SIGINT).await;
@@ -102,106 +105,109 @@ async fn a_failover_skips_epochs_and_the_old_primary_returns() {
 
     // The old primary has diverged: its WAL on timeline 2 extends past the switch point.
     let wal_dir = a.layout.wal_dir();
-    assert_eq!(wal::newest_timeline_at(&wal_dir, lost, SEGMENT).unwrap(), Timeline(2));
-    let control = controldata::read(&site.binaries, &site.user, &a.layout.pgdata).await.unwrap();
-    assert_eq!(control.state, ClusterState::InProduction);
-    let mut job = rewind::Job {
+    assert_eq!(wal::newest_timeline_at(&wal_dir, lost, SEGMENT_BYTES).unwrap(), Timeline(2));
+    let control = controldata::read(&env.binaries, &env.user, &a.layout.pgdata).await.unwrap();
+    assert_eq!(control.state, DbState::InProduction);
+    let mut job = rewind::RewindJob {
         source: b.source("rewinder"),
-        expected: id,
+        system_id: id,
         diverged_at: Some(promoted.start),
         lineage: Default::default(),
         foreign: false,
-        deadline: LONG,
+        timeout: TEST_TIMEOUT,
         at: WallMillis(0),
     };
     job.source.port = free_port();
-    let run = |job: rewind::Job, layout: Layout| {
-        let (binaries, user) = (site.binaries.clone(), site.user.clone());
+    let run = |job: rewind::RewindJob, layout: Layout| {
+        let (binaries, user) = (env.binaries.clone(), env.user.clone());
         async move { rewind::rewind(&binaries, &user, &layout, &job).await.unwrap() }
     };
     // The source is unreachable. Crash recovery of the target has already written a checkpoint that
     // no other member has, so the data is marked as changed, although it can still be rewound.
     let outcome = run(job.clone(), a.layout.clone()).await;
-    assert!(matches!(outcome, Outcome::Failed { touched: true, .. }), "{outcome:?}");
-    assert!(a.layout.incomplete().unwrap().is_some());
+    assert!(matches!(outcome, PgRewindOutcome::Failed { modified: true, .. }), "{outcome:?}");
+    assert!(a.layout.incomplete_reason().unwrap().is_some());
     a.layout.clear_incomplete().unwrap();
     // Foreign data counts in no quorum anyway, so it is not marked.
     job.foreign = true;
     let outcome = run(job.clone(), a.layout.clone()).await;
-    assert!(matches!(outcome, Outcome::Failed { touched: false, .. }), "{outcome:?}");
-    assert_eq!(a.layout.incomplete().unwrap(), None);
+    assert!(matches!(outcome, PgRewindOutcome::Failed { modified: false, .. }), "{outcome:?}");
+    assert_eq!(a.layout.incomplete_reason().unwrap(), None);
     job.foreign = false;
     job.source.port = b.settings.port;
-    b.session.checkpoint(LONG).await.unwrap();
+    b.session.checkpoint(TEST_TIMEOUT).await.unwrap();
     let outcome = run(job.clone(), a.layout.clone()).await;
-    let Outcome::Rewound { diverged_at, timeline, saved } = outcome else { panic!("{outcome:?}") };
+    let PgRewindOutcome::Rewound { diverged_at, timeline, saved } = outcome else {
+        panic!("{outcome:?}")
+    };
     assert_eq!((diverged_at, timeline), (promoted.start, Timeline(2)));
     let saved: Vec<_> = std::fs::read_dir(saved.unwrap()).unwrap().collect();
     assert!(!saved.is_empty());
     a.start(a.role_following(&b, 5)).await;
-    let position = current_lsn(&mut b).await;
-    a.await_replay(position).await;
-    c.await_replay(position).await;
+    let lsn = current_lsn(&mut b).await;
+    a.await_replay(lsn).await;
+    c.await_replay(lsn).await;
     let rows = a.session.row("SELECT count(*) AS n FROM public.t").await.unwrap();
     assert_eq!(rows.parse::<u64>("n").unwrap(), 0);
 
     // Data left by an unfinished rewind cannot be rewound again.
-    a.layout.mark_incomplete("x", &site.user).unwrap();
+    a.layout.mark_incomplete("x", &env.user).unwrap();
     let outcome = run(job.clone(), a.layout.clone()).await;
-    assert!(matches!(outcome, Outcome::Failed { touched: false, .. }), "{outcome:?}");
+    assert!(matches!(outcome, PgRewindOutcome::Failed { modified: false, .. }), "{outcome:?}");
     a.layout.clear_incomplete().unwrap();
 
     // A member that follows needs no rewind, and data of another cluster is never rewound.
     a.stop(libc::SIGINT).await;
-    assert_eq!(run(job.clone(), a.layout.clone()).await, Outcome::NotRequired);
-    job.expected.0 += 1;
+    assert_eq!(run(job.clone(), a.layout.clone()).await, PgRewindOutcome::NotRequired);
+    job.system_id.0 += 1;
     let outcome = run(job, a.layout.clone()).await;
-    assert!(matches!(outcome, Outcome::Failed { touched: false, .. }), "{outcome:?}");
+    assert!(matches!(outcome, PgRewindOutcome::Failed { modified: false, .. }), "{outcome:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn placeholders_do_not_stop_a_start() {
-    let site = Site::new().await;
-    let (mut a, _) = Member::first(&site, "a").await;
+    let env = PgEnv::new().await;
+    let (mut a, _) = PgMember::bootstrap(&env, "a").await;
     a.seal(2).await;
     a.promote(2).await;
-    a.session.checkpoint(LONG).await.unwrap();
+    a.session.checkpoint(TEST_TIMEOUT).await.unwrap();
     a.stop(libc::SIGINT).await;
-    a.start(Role::Sealed { promised: Epoch(9) }).await;
+    a.start(ReplicationRole::Sealed { promised: Epoch(9) }).await;
     let sealed = a.seal(9).await;
     // Simulate a crash between writing the placeholders and the promotion.
     let wal_dir = a.layout.wal_dir();
-    let written = history::fill_below(&wal_dir, Timeline(2), Timeline(9), &site.user).unwrap();
+    let written =
+        history::fill_history_gaps(&wal_dir, Timeline(2), Timeline(9), &env.user).unwrap();
     assert_eq!(written.len(), 6);
     // The running standby does not follow the placeholder timelines.
     assert_eq!(a.seal(9).await, sealed);
     a.stop(libc::SIGQUIT).await;
-    a.start(Role::Sealed { promised: Epoch(7) }).await;
+    a.start(ReplicationRole::Sealed { promised: Epoch(7) }).await;
     assert_eq!(a.seal(7).await, sealed);
     let promoted = a.promote(7).await;
     assert_eq!((promoted.timeline, promoted.history.parent()), (Timeline(7), Some(Timeline(2))));
     // An existing history file is never overwritten.
-    a.session.checkpoint(LONG).await.unwrap();
+    a.session.checkpoint(TEST_TIMEOUT).await.unwrap();
     a.stop(libc::SIGINT).await;
-    a.start(Role::Sealed { promised: Epoch(8) }).await;
+    a.start(ReplicationRole::Sealed { promised: Epoch(8) }).await;
     a.seal(8).await;
     std::fs::write(wal_dir.join("00000008.history"), "7\t0/1\tforeign\n").unwrap();
     let refused = a.try_promote(8).await;
-    let why = refused.unwrap_err().to_string();
-    assert_eq!(why, history::Error::Taken { timeline: Timeline(8) }.to_string());
+    let reason = refused.unwrap_err().to_string();
+    assert_eq!(reason, history::Error::TimelineInUse { timeline: Timeline(8) }.to_string());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_switch_is_not_a_record() {
-    let site = Site::new().await;
-    let (mut a, id) = Member::first(&site, "a").await;
+async fn timeline_without_wal_records_is_ignored() {
+    let env = PgEnv::new().await;
+    let (mut a, id) = PgMember::bootstrap(&env, "a").await;
     a.seal(2).await;
     a.promote(2).await;
-    let mut b = Member::copy_of(&site, "b", &mut a, id, 2).await;
-    let position = current_lsn(&mut a).await;
-    b.await_replay(position).await;
+    let mut b = PgMember::copy_of(&env, "b", &mut a, id, 2).await;
+    let lsn = current_lsn(&mut a).await;
+    b.await_replay(lsn).await;
     let sealed = b.seal(3).await;
-    assert!(sealed.replay >= position && sealed.timeline == Timeline(2));
+    assert!(sealed.replay >= lsn && sealed.timeline == Timeline(2));
     // Add the history file of a timeline that starts at the standby's LSN, without any of its WAL.
     let text = format!("1\t0/1000000\tx\n2\t{}\tx\n", sealed.replay);
     let history = b.layout.wal_dir().join("00000003.history");
@@ -209,7 +215,7 @@ async fn only_the_switch_is_not_a_record() {
     assert_eq!(b.seal(3).await, sealed);
     // After a restart, that timeline is not used as the parent of the next one.
     b.stop(libc::SIGQUIT).await;
-    b.start(Role::Sealed { promised: Epoch(4) }).await;
+    b.start(ReplicationRole::Sealed { promised: Epoch(4) }).await;
     assert!(!history.exists());
     let again = b.seal(4).await;
     assert_eq!(again.timeline, Timeline(2));
@@ -220,93 +226,93 @@ async fn only_the_switch_is_not_a_record() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_for_a_promotion_does_not_survive_a_start() {
-    let site = Site::new().await;
-    let (mut a, _) = Member::first(&site, "a").await;
+    let env = PgEnv::new().await;
+    let (mut a, _) = PgMember::bootstrap(&env, "a").await;
     a.stop(libc::SIGINT).await;
     // The file that `pg_ctl promote` leaves for the postmaster (`PROMOTE_SIGNAL_FILE`).
     std::fs::write(a.layout.pgdata.join("promote"), "").unwrap();
-    assert!(start::set_signal(&a.layout, &site.user, Signal::Standby).unwrap());
+    assert!(start::set_signal_file(&a.layout, &env.user, SignalFile::Standby).unwrap());
     assert!(!a.layout.pgdata.join("promote").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_replaces_only_when_it_is_whole() {
-    let site = Site::new().await;
-    let (mut a, id) = Member::first(&site, "a").await;
+async fn clone_replaces_data_only_when_complete() {
+    let env = PgEnv::new().await;
+    let (mut a, id) = PgMember::bootstrap(&env, "a").await;
     a.seal(2).await;
     a.promote(2).await;
-    let mut b = Member::copy_of(&site, "b", &mut a, id, 2).await;
+    let mut b = PgMember::copy_of(&env, "b", &mut a, id, 2).await;
     b.stop(libc::SIGINT).await;
-    let copy = |job: basebackup::Job, layout: Layout| {
-        let (binaries, user) = (site.binaries.clone(), site.user.clone());
+    let copy = |job: basebackup::CopyJob, layout: Layout| {
+        let (binaries, user) = (env.binaries.clone(), env.user.clone());
         async move { basebackup::copy(&binaries, &user, &layout, &job, |_| {}).await }
     };
     let job = b.copy_job(&a, id);
     // A clone from another cluster, from an unreachable source or past its deadline leaves the
     // existing data untouched.
     let mut foreign = job.clone();
-    foreign.expected.0 += 1;
+    foreign.system_id.0 += 1;
     let refused = copy(foreign, b.layout.clone()).await;
-    assert!(matches!(refused, Err(basebackup::Error::Foreign { .. })), "{refused:?}");
+    assert!(matches!(refused, Err(basebackup::Error::SystemIdMismatch { .. })), "{refused:?}");
     let mut nowhere = job.clone();
     nowhere.source.port = free_port();
     assert!(copy(nowhere, b.layout.clone()).await.is_err());
     let mut slow = job.clone();
-    slow.deadline = Duration::from_millis(1);
+    slow.timeout = Duration::from_millis(1);
     let refused = copy(slow, b.layout.clone()).await;
     assert!(matches!(refused, Err(basebackup::Error::Run(_))), "{refused:?}");
     assert!(b.layout.list_aside().unwrap().is_empty());
     assert!(b.layout.pgdata.join("PG_VERSION").exists());
 
-    b.layout.mark_incomplete("a rewind", &site.user).unwrap();
+    b.layout.mark_incomplete("a rewind", &env.user).unwrap();
     let copied = copy(job, b.layout.clone()).await.unwrap();
     assert_eq!(copied.timeline, Timeline(2));
     assert_eq!(b.layout.list_aside().unwrap().len(), 1);
-    assert!(copied.kept_aside.unwrap().join("PG_VERSION").exists());
-    assert_eq!(b.layout.incomplete().unwrap(), None);
+    assert!(copied.old_data_dir.unwrap().join("PG_VERSION").exists());
+    assert_eq!(b.layout.incomplete_reason().unwrap(), None);
     b.start(b.role_following(&a, 2)).await;
-    let position = current_lsn(&mut a).await;
-    b.await_replay(position).await;
+    let lsn = current_lsn(&mut a).await;
+    b.await_replay(lsn).await;
 }
 
 /// Prints how long seals and promotions take. It asserts no limit, because machines differ.
 #[tokio::test(flavor = "multi_thread")]
-async fn times_of_seal_and_promotion() {
-    let site = Site::new().await;
-    let (mut a, id) = Member::first(&site, "a").await;
+async fn measure_seal_and_promotion() {
+    let env = PgEnv::new().await;
+    let (mut a, id) = PgMember::bootstrap(&env, "a").await;
     a.seal(2).await;
     a.promote(2).await;
-    let mut b = Member::copy_of(&site, "b", &mut a, id, 2).await;
+    let mut b = PgMember::copy_of(&env, "b", &mut a, id, 2).await;
     let mut epoch = 2;
     let (mut seals, mut promotions) = (Vec::new(), Vec::new());
     for _ in 0..5 {
-        let position = current_lsn(&mut a).await;
-        b.await_replay(position).await;
+        let lsn = current_lsn(&mut a).await;
+        b.await_replay(lsn).await;
         epoch += 1;
-        let begin = Instant::now();
+        let started = Instant::now();
         let sealed = b.seal(epoch).await;
-        seals.push(begin.elapsed());
-        assert!(sealed.replay >= position);
+        seals.push(started.elapsed());
+        assert!(sealed.replay >= lsn);
         a.stop(libc::SIGINT).await;
-        b.become_role(Role::Primary { epoch: Epoch(epoch), read_only: true }).await;
-        let begin = Instant::now();
+        b.become_role(ReplicationRole::Primary { epoch: Epoch(epoch), read_only: true }).await;
+        let started = Instant::now();
         b.try_promote(epoch).await.unwrap();
-        promotions.push(begin.elapsed());
-        b.become_role(Role::Primary { epoch: Epoch(epoch), read_only: false }).await;
+        promotions.push(started.elapsed());
+        b.become_role(ReplicationRole::Primary { epoch: Epoch(epoch), read_only: false }).await;
         b.session.create_slot(&a.name.slot_name(), true).await.unwrap();
-        b.session.checkpoint(LONG).await.unwrap();
+        b.session.checkpoint(TEST_TIMEOUT).await.unwrap();
         // The old primary is ahead by its shutdown checkpoint and must be rewound.
-        let job = rewind::Job {
+        let job = rewind::RewindJob {
             source: b.source("rewinder"),
-            expected: id,
+            system_id: id,
             diverged_at: None,
             lineage: Default::default(),
             foreign: false,
-            deadline: LONG,
+            timeout: TEST_TIMEOUT,
             at: WallMillis(0),
         };
-        let outcome = rewind::rewind(&site.binaries, &site.user, &a.layout, &job).await.unwrap();
-        assert!(matches!(outcome, Outcome::Rewound { .. }), "{outcome:?}");
+        let outcome = rewind::rewind(&env.binaries, &env.user, &a.layout, &job).await.unwrap();
+        assert!(matches!(outcome, PgRewindOutcome::Rewound { .. }), "{outcome:?}");
         a.start(a.role_following(&b, epoch)).await;
         std::mem::swap(&mut a, &mut b);
     }

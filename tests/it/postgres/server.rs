@@ -8,32 +8,32 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use quorate_agent::steps::promote;
-use quorate_agent::steps::seal::settle;
-use quorate_driver::server::Server;
+use quorate_agent::steps::seal::await_replay_end;
+use quorate_driver::server::PgServer;
 use quorate_harness::free_port;
 use quorate_host::runtime::BootRuntime;
-use quorate_postgres::access::Access;
-use quorate_postgres::basebackup::{self, Source};
+use quorate_postgres::access::LoginFallback;
+use quorate_postgres::basebackup::{self, SourceServer};
 use quorate_postgres::binaries::Binaries;
-use quorate_postgres::conf::{Role, Settings, Synchronous};
-use quorate_postgres::connect::Target;
+use quorate_postgres::conf::{ManagedSettings, ReplicationRole, SyncStandbyNames};
+use quorate_postgres::connect::LocalTarget;
 use quorate_postgres::credentials::{Credentials, Login, Password};
-use quorate_postgres::hba::Rules;
+use quorate_postgres::hba::HbaConfig;
 use quorate_postgres::layout::Layout;
 use quorate_postgres::os_user::OsUser;
-use quorate_postgres::sql::Session;
-use quorate_postgres::start::{self, ServerIs, Signal};
+use quorate_postgres::sql::SqlSession;
+use quorate_postgres::start::{self, ServerRunState, SignalFile};
 use quorate_postgres::{files, history, initdb, manual_edits, wal};
 use quorate_types::shown::StandbyStatus;
 use quorate_types::{ClusterName, Epoch, Lsn, MemberName, SystemId, Timeline, WallMillis};
 
 /// Timeout for every wait. It is reached only if something is broken.
-pub const LONG: Duration = Duration::from_secs(60);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// WAL segment size. 1 MiB keeps the disk usage of the tests small.
-pub const SEGMENT: u64 = 1 << 20;
+pub const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// Polls `ready` until it returns a value. Panics after [`LONG`].
+/// Polls `ready` until it returns a value. Panics after [`TEST_TIMEOUT`].
 pub async fn eventually<T, F: Future<Output = Option<T>>>(
     what: &str,
     mut ready: impl FnMut() -> F,
@@ -46,21 +46,21 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    match tokio::time::timeout(LONG, wait).await {
+    match tokio::time::timeout(TEST_TIMEOUT, wait).await {
         Ok(value) => value,
         Err(_) => panic!("waited too long for: {what}"),
     }
 }
 
 /// Directory, OS user, binaries and credentials shared by all members of a test.
-pub struct Site {
+pub struct PgEnv {
     pub root: tempfile::TempDir,
     pub user: OsUser,
     pub binaries: Binaries,
     pub credentials: Credentials,
 }
 
-impl Site {
+impl PgEnv {
     pub async fn new() -> Self {
         let user = OsUser::resolve(None).unwrap();
         let given = quorate_harness::given_bin_dir();
@@ -81,45 +81,45 @@ impl Site {
 
 /// End of a sealed standby's WAL, and the timeline of the last byte before it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sealed {
+pub struct SealedAt {
     pub replay: Lsn,
     pub timeline: Timeline,
 }
 
 /// Result of a promotion: the new timeline, its start LSN and its history.
 #[derive(Debug)]
-pub struct Promoted {
+pub struct PromotedAt {
     pub timeline: Timeline,
     pub start: Lsn,
-    pub history: history::History,
+    pub history: history::TimelineHistory,
 }
 
 /// A test member. Its server is stopped on drop.
-pub struct Member {
+pub struct PgMember {
     pub name: MemberName,
     pub layout: Layout,
-    pub settings: Settings,
-    pub rules: Rules,
-    pub session: Session,
+    pub settings: ManagedSettings,
+    pub rules: HbaConfig,
+    pub session: SqlSession,
     user: OsUser,
     binaries: Binaries,
     server: Option<Child>,
 }
 
-impl Member {
+impl PgMember {
     /// A member without data.
-    pub fn new(site: &Site, name: &str) -> Self {
+    pub fn new(env: &PgEnv, name: &str) -> Self {
         let name = MemberName::new(name).unwrap();
-        let dir = site.root.path().join(name.as_str());
-        files::ensure_dir(&dir, 0o755, &site.user).unwrap();
+        let dir = env.root.path().join(name.as_str());
+        files::ensure_dir(&dir, 0o755, &env.user).unwrap();
         let run = dir.join("run");
         let layout =
             Layout::new(dir.join("data"), run.clone(), run.clone(), dir.join("log")).unwrap();
-        layout.prepare(&site.user).unwrap();
+        layout.prepare(&env.user).unwrap();
         let passfile = run.join("passfile");
-        site.credentials.write_passfile(&passfile, &site.user).unwrap();
+        env.credentials.write_passfile(&passfile, &env.user).unwrap();
         let port = free_port();
-        let settings = Settings {
+        let settings = ManagedSettings {
             cluster: ClusterName::new("test").unwrap(),
             member: name.clone(),
             listen_addresses: "127.0.0.1".into(),
@@ -127,11 +127,11 @@ impl Member {
             pgdata: layout.pgdata.clone(),
             socket_dir: run.clone(),
             log_dir: layout.log_dir.clone(),
-            encryption: None,
+            tls_files: None,
             passfile,
-            replication_user: site.credentials.replication.user().into(),
+            replication_user: env.credentials.replication.user().into(),
             connection: BTreeMap::new(),
-            major: site.binaries.major(),
+            major: env.binaries.major(),
             max_wal_senders: 10,
             max_replication_slots: 10,
             operator: BTreeMap::from([
@@ -139,55 +139,55 @@ impl Member {
                 ("max_connections".into(), "20".into()),
                 ("min_wal_size".into(), "4MB".into()),
             ]),
-            synchronous: Synchronous::Nobody,
-            role: Role::Sealed { promised: Epoch(2) },
-            waits_for_logical: false,
-            telling: false,
+            synchronous: SyncStandbyNames::Empty,
+            role: ReplicationRole::Sealed { promised: Epoch(2) },
+            logical_pending_restart: false,
+            startup_diagnostics: false,
         };
-        let rules = Rules {
-            agent: "root".into(),
-            superuser: site.credentials.superuser.user().into(),
-            replication: site.credentials.replication.user().into(),
-            rewind: site.credentials.rewind.user().into(),
+        let rules = HbaConfig {
+            agent_os_user: "root".into(),
+            superuser: env.credentials.superuser.user().into(),
+            replication: env.credentials.replication.user().into(),
+            rewind: env.credentials.rewind.user().into(),
             peers: vec![],
             peers_tls: false,
             slot_sync: false,
             operator: vec![],
             ident: vec![],
         };
-        let target = Target {
+        let target = LocalTarget {
             socket_dir: run,
             port,
-            login: site.credentials.superuser.clone(),
+            login: env.credentials.superuser.clone(),
             dbname: "postgres".into(),
-            access: Access::default(),
+            fallback: LoginFallback::default(),
         };
-        let session = Session::new(target, Duration::from_secs(10));
-        let (user, binaries) = (site.user.clone(), site.binaries.clone());
+        let session = SqlSession::new(target, Duration::from_secs(10));
+        let (user, binaries) = (env.user.clone(), env.binaries.clone());
         Self { name, layout, settings, rules, session, user, binaries, server: None }
     }
 
     /// Runs `initdb` for a new member and starts it as a sealed standby.
-    pub async fn first(site: &Site, name: &str) -> (Self, SystemId) {
-        let mut member = Self::new(site, name);
+    pub async fn bootstrap(env: &PgEnv, name: &str) -> (Self, SystemId) {
+        let mut member = Self::new(env, name);
         let options = initdb::Options { segment_mib: 1, ..initdb::Options::default() };
         let control = initdb::create(
-            &site.binaries,
-            &site.user,
+            &env.binaries,
+            &env.user,
             &member.layout,
-            &site.credentials,
+            &env.credentials,
             &options,
             &member.settings,
         )
         .await
         .unwrap();
-        member.start(Role::Sealed { promised: Epoch(2) }).await;
+        member.start(ReplicationRole::Sealed { promised: Epoch(2) }).await;
         (member, control.system_id)
     }
 
     /// Returns the connection parameters for cloning or rewinding from this member as `user`.
-    pub fn source(&self, user: &str) -> Source {
-        Source {
+    pub fn source(&self, user: &str) -> SourceServer {
+        SourceServer {
             host: "127.0.0.1".into(),
             port: self.settings.port,
             user: user.into(),
@@ -197,32 +197,32 @@ impl Member {
     }
 
     /// The role of a standby that follows `primary`.
-    pub fn role_following(&self, primary: &Member, epoch: u64) -> Role {
-        Role::Standby {
+    pub fn role_following(&self, primary: &PgMember, epoch: u64) -> ReplicationRole {
+        ReplicationRole::Standby {
             epoch: Epoch(epoch),
             host: "127.0.0.1".into(),
             port: primary.settings.port,
             addresses: vec![],
             slot: self.name.slot_name(),
             name: self.name.to_string(),
-            eager: false,
-            roomy: true,
+            fast_retry: false,
+            has_wal_space: true,
             delay_ms: 0,
         }
     }
 
     /// Returns a job that clones `primary` through this member's replication slot.
-    pub fn copy_job(&self, primary: &Member, expected: SystemId) -> basebackup::Job {
-        basebackup::Job {
+    pub fn copy_job(&self, primary: &PgMember, expected: SystemId) -> basebackup::CopyJob {
+        basebackup::CopyJob {
             source: primary.source("replicator"),
-            expected,
+            system_id: expected,
             slot: Some(self.name.slot_name()),
             create_slot: false,
             tablespaces: vec![],
             wal_dir: None,
             keep_settings: true,
-            instead: None,
-            deadline: LONG,
+            custom_command: None,
+            timeout: TEST_TIMEOUT,
             at: WallMillis(0),
             reason: "test".into(),
         }
@@ -230,21 +230,21 @@ impl Member {
 
     /// Clones `primary` through a new slot and starts as its standby.
     pub async fn copy_of(
-        site: &Site,
+        env: &PgEnv,
         name: &str,
-        primary: &mut Member,
+        primary: &mut PgMember,
         id: SystemId,
         epoch: u64,
     ) -> Self {
-        let mut member = Self::new(site, name);
+        let mut member = Self::new(env, name);
         primary.session.create_slot(&member.name.slot_name(), true).await.unwrap();
         let job = member.copy_job(primary, id);
         let mut last = None;
         let copied =
-            basebackup::copy(&site.binaries, &site.user, &member.layout, &job, |p| last = Some(p))
+            basebackup::copy(&env.binaries, &env.user, &member.layout, &job, |p| last = Some(p))
                 .await
                 .unwrap();
-        assert!(copied.end > copied.start && copied.kept_aside.is_none(), "{copied:?}");
+        assert!(copied.end > copied.start && copied.old_data_dir.is_none(), "{copied:?}");
         let last = last.expect("progress was reported");
         assert!(last.bytes_done > 0 && last.bytes_total >= last.bytes_done, "{last:?}");
         member.start(member.role_following(primary, epoch)).await;
@@ -252,13 +252,19 @@ impl Member {
     }
 
     /// Writes the configuration and starts the server as a standby, as the agent always does.
-    pub async fn start(&mut self, role: Role) {
+    pub async fn start(&mut self, role: ReplicationRole) {
         assert!(self.server.is_none());
         self.settings.role = role;
         start::remove_stale_locks(&self.layout, self.settings.port).unwrap();
-        start::install(&self.layout, &self.user, &self.settings, &self.rules, ServerIs::Stopped)
-            .unwrap();
-        start::set_signal(&self.layout, &self.user, Signal::Standby).unwrap();
+        start::install(
+            &self.layout,
+            &self.user,
+            &self.settings,
+            &self.rules,
+            ServerRunState::Stopped,
+        )
+        .unwrap();
+        start::set_signal_file(&self.layout, &self.user, SignalFile::Standby).unwrap();
         let (control, _) = start::preflight(
             &self.binaries,
             &self.user,
@@ -271,7 +277,7 @@ impl Member {
         .unwrap();
         start::raise_to_floor(&self.binaries, &self.user, &self.layout, &control).await.unwrap();
         self.spawn();
-        let answered = tokio::time::timeout(LONG, async {
+        let answered = tokio::time::timeout(TEST_TIMEOUT, async {
             while self.session.query("SELECT 1").await.is_err() {
                 let ended = self.server.as_mut().unwrap().try_wait().unwrap();
                 assert!(ended.is_none(), "the server ended:\n{}", read_logs(&self.layout.log_dir));
@@ -322,26 +328,27 @@ impl Member {
     }
 
     /// Writes the settings of `role` and reloads the running server.
-    pub async fn become_role(&mut self, role: Role) {
+    pub async fn become_role(&mut self, role: ReplicationRole) {
         self.settings.role = role;
         let installed = start::install(
             &self.layout,
             &self.user,
             &self.settings,
             &self.rules,
-            ServerIs::Running,
+            ServerRunState::Running,
         )
         .unwrap();
         // ALTER SYSTEM has precedence over our files.
         let (layout, user) = (&self.layout, &self.user);
-        let back = manual_edits::take_back(&mut self.session, layout, user, &installed.overridden);
+        let back =
+            manual_edits::reset_overrides(&mut self.session, layout, user, &installed.overridden);
         back.await.unwrap();
         self.session.reload().await.unwrap();
     }
 
     /// Seals the running standby for `epoch`.
-    pub async fn seal(&mut self, epoch: u64) -> Sealed {
-        self.try_seal(epoch, LONG).await.unwrap()
+    pub async fn seal(&mut self, epoch: u64) -> SealedAt {
+        self.try_seal(epoch, TEST_TIMEOUT).await.unwrap()
     }
 
     /// Seals the standby within `deadline`. On timeout, returns the last observed status.
@@ -349,51 +356,53 @@ impl Member {
         &mut self,
         epoch: u64,
         deadline: Duration,
-    ) -> Result<Sealed, Option<StandbyStatus>> {
-        self.become_role(Role::Sealed { promised: Epoch(epoch) }).await;
-        let mut another = Session::new(self.session.target().clone(), LONG);
+    ) -> Result<SealedAt, Option<StandbyStatus>> {
+        self.become_role(ReplicationRole::Sealed { promised: Epoch(epoch) }).await;
+        let mut another = SqlSession::new(self.session.target().clone(), TEST_TIMEOUT);
         let new_session = async { another.is_in_recovery().await.is_ok() };
         let mut server = self.server();
         let mut last = None;
-        let settled = settle::<BootRuntime, _>(&mut server, Epoch(epoch), &mut last, new_session);
+        let settled =
+            await_replay_end::<BootRuntime, _>(&mut server, Epoch(epoch), &mut last, new_session);
         let Ok(replay) = tokio::time::timeout(deadline, settled).await else { return Err(last) };
         let replay = replay.unwrap();
-        let timeline = wal::newest_timeline_at(&self.layout.wal_dir(), replay, SEGMENT).unwrap();
-        Ok(Sealed { replay, timeline })
+        let timeline =
+            wal::newest_timeline_at(&self.layout.wal_dir(), replay, SEGMENT_BYTES).unwrap();
+        Ok(SealedAt { replay, timeline })
     }
 
     /// Promotes the sealed standby to `epoch` and opens it for writes.
-    pub async fn promote(&mut self, epoch: u64) -> Promoted {
-        self.become_role(Role::Primary { epoch: Epoch(epoch), read_only: true }).await;
+    pub async fn promote(&mut self, epoch: u64) -> PromotedAt {
+        self.become_role(ReplicationRole::Primary { epoch: Epoch(epoch), read_only: true }).await;
         let promoted = self.try_promote(epoch).await.unwrap();
-        self.become_role(Role::Primary { epoch: Epoch(epoch), read_only: false }).await;
+        self.become_role(ReplicationRole::Primary { epoch: Epoch(epoch), read_only: false }).await;
         promoted
     }
 
     /// Promotes without changing the settings.
-    pub async fn try_promote(&mut self, epoch: u64) -> Result<Promoted, promote::Error> {
+    pub async fn try_promote(&mut self, epoch: u64) -> Result<PromotedAt, promote::Error> {
         let mut server = self.server();
-        let turned = promote::turn::<BootRuntime, _>(&mut server, Epoch(epoch));
-        tokio::time::timeout(LONG, turned).await.expect("the promotion ends")?;
+        let promotion = promote::promote_to_timeline::<BootRuntime, _>(&mut server, Epoch(epoch));
+        tokio::time::timeout(TEST_TIMEOUT, promotion).await.expect("the promotion ends")?;
         let timeline = Epoch(epoch).timeline();
         let history = history::read(&self.layout.wal_dir(), timeline).unwrap().unwrap();
-        Ok(Promoted { timeline, start: history.start(), history })
+        Ok(PromotedAt { timeline, start: history.start(), history })
     }
 
     /// Returns the server handle that the failover steps use.
-    pub fn server(&mut self) -> Server<'_> {
-        Server::new(&mut self.session, &self.layout, &self.user)
+    pub fn server(&mut self) -> PgServer<'_> {
+        PgServer::new(&mut self.session, &self.layout, &self.user)
     }
 
     /// Sets the synchronous standbys, without a barrier.
-    pub fn set_synchronous(&mut self, count: u32, members: &[&Member]) {
+    pub fn set_synchronous(&mut self, count: u32, members: &[&PgMember]) {
         let members = members.iter().map(|m| m.name.clone().into()).collect();
-        self.settings.synchronous = Synchronous::Any { count, members };
+        self.settings.synchronous = SyncStandbyNames::Any { count, members };
     }
 
     /// Waits until this standby has replayed to `lsn`.
     pub async fn await_replay(&mut self, lsn: Lsn) {
-        let reached = tokio::time::timeout(LONG, async {
+        let reached = tokio::time::timeout(TEST_TIMEOUT, async {
             loop {
                 let status = self.session.standby_status().await.unwrap();
                 if status.replay.is_some_and(|r| r >= lsn) {
@@ -420,7 +429,7 @@ fn read_logs(dir: &Path) -> String {
     files.map(|f| std::fs::read_to_string(f.unwrap().path()).unwrap_or_default()).collect()
 }
 
-impl Drop for Member {
+impl Drop for PgMember {
     fn drop(&mut self) {
         // A stopped process must be resumed before it can handle SIGQUIT.
         self.signal(libc::SIGCONT);

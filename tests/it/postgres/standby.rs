@@ -2,60 +2,60 @@
 
 use std::time::Duration;
 
-use quorate_agent::steps::barrier::{self, Confirmer, confirm_flush, refresh_walsenders};
+use quorate_agent::steps::barrier::{self, BarrierStandby, await_flush, refresh_walsenders};
 use quorate_host::runtime::BootRuntime;
-use quorate_postgres::conf::Role;
-use quorate_postgres::connect::{Connection, Error, Target};
+use quorate_postgres::conf::ReplicationRole;
+use quorate_postgres::connect::{Connection, Error, LocalTarget};
 use quorate_postgres::os_user::Command;
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use quorate_postgres::{files, replay};
 use quorate_types::{Epoch, Lsn};
 
-use super::server::{LONG, Member, Site, eventually};
+use super::server::{PgEnv, PgMember, TEST_TIMEOUT, eventually};
 
 /// Commits one WAL record, and waits for the synchronous standbys as a client does.
-async fn commit(session: &mut Session, deadline: Duration) -> Result<Lsn, Error> {
+async fn commit(session: &mut SqlSession, deadline: Duration) -> Result<Lsn, Error> {
     let sql = "BEGIN; SET LOCAL synchronous_commit = on; \
                SELECT pg_logical_emit_message(true, 'quorate', 'barrier') AS lsn; COMMIT";
-    let rows = session.query_within(sql, deadline).await.inspect_err(|_| session.close())?;
+    let rows = session.query_with_timeout(sql, deadline).await.inspect_err(|_| session.close())?;
     rows.last().unwrap().lsn("lsn")
 }
 
 /// Opens a client connection whose `application_name` is not the agent's.
-async fn stranger(target: &Target) -> Connection {
-    let connection = Connection::open(target, LONG).await.unwrap();
+async fn client_connection(target: &LocalTarget) -> Connection {
+    let connection = Connection::open(target, TEST_TIMEOUT).await.unwrap();
     let name = "SET application_name = 'stranger'; SET synchronous_commit = on; \
                 SET statement_timeout = 0; SET lock_timeout = 0";
-    connection.query(name, LONG).await.unwrap();
+    connection.query(name, TEST_TIMEOUT).await.unwrap();
     connection
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_seal_gets_past_sessions_and_pauses() {
-    let site = Site::new().await;
-    let (mut a, id) = Member::first(&site, "a").await;
+async fn seal_overcomes_blocking_sessions_and_paused_replay() {
+    let env = PgEnv::new().await;
+    let (mut a, id) = PgMember::bootstrap(&env, "a").await;
     a.seal(2).await;
     a.promote(2).await;
-    let mut b = Member::new(&site, "b");
+    let mut b = PgMember::new(&env, "b");
     b.settings.operator.insert("max_standby_streaming_delay".into(), "-1".into());
     let operator = b.settings.operator.clone();
     drop(b);
-    let mut b = Member::copy_of(&site, "b", &mut a, id, 2).await;
+    let mut b = PgMember::copy_of(&env, "b", &mut a, id, 2).await;
     b.settings.operator = operator;
     let role = b.role_following(&a, 2);
     b.become_role(role).await;
     a.session.query("CREATE TABLE public.t AS SELECT 1 AS n").await.unwrap();
-    let created = a.session.emit_local().await.unwrap();
+    let created = a.session.emit_barrier_locally().await.unwrap();
     b.await_replay(created).await;
 
     // A reader on the standby, and a lock on the primary that its replay needs.
-    let reader = stranger(b.session.target()).await;
-    reader.query("BEGIN; SELECT * FROM public.t", LONG).await.unwrap();
+    let reader = client_connection(b.session.target()).await;
+    reader.query("BEGIN; SELECT * FROM public.t", TEST_TIMEOUT).await.unwrap();
     a.session.query("BEGIN; LOCK TABLE public.t; COMMIT; DROP TABLE public.t").await.unwrap();
-    let dropped = a.session.emit_local().await.unwrap();
+    let dropped = a.session.emit_barrier_locally().await.unwrap();
     let target = b.session.target().clone();
     eventually("replay to be held up", || {
-        let mut session = Session::new(target.clone(), LONG);
+        let mut session = SqlSession::new(target.clone(), TEST_TIMEOUT);
         async move {
             let status = session.standby_status().await.unwrap();
             let held = status.startup_wait_type.as_deref() == Some("Lock");
@@ -74,7 +74,7 @@ async fn a_seal_gets_past_sessions_and_pauses() {
     assert!(!b.session.standby_status().await.unwrap().replay_paused);
 
     // A standby cannot write a barrier record, and the session stays usable after the error.
-    let refused = b.session.emit_local().await;
+    let refused = b.session.emit_barrier_locally().await;
     assert!(matches!(refused, Err(Error::Server { .. })), "{refused:?}");
     assert!(b.session.is_in_recovery().await.unwrap());
 
@@ -89,31 +89,31 @@ async fn a_seal_gets_past_sessions_and_pauses() {
 /// Replaying one record can take long. The LSN does not advance, but the standby is still seen to
 /// make progress.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_that_replays_one_long_record_is_seen_to_work() {
-    const LOOK: Duration = Duration::from_millis(50);
-    let site = Site::new().await;
-    let (mut a, id) = Member::first(&site, "a").await;
+async fn replay_of_one_long_record_counts_as_progress() {
+    const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+    let env = PgEnv::new().await;
+    let (mut a, id) = PgMember::bootstrap(&env, "a").await;
     a.seal(2).await;
     a.promote(2).await;
-    let mut b = Member::copy_of(&site, "b", &mut a, id, 2).await;
+    let mut b = PgMember::copy_of(&env, "b", &mut a, id, 2).await;
     // Create many files, each of which is fsynced when the database is copied.
     a.session.query("CREATE DATABASE many").await.unwrap();
-    let target = Target { dbname: "many".to_owned(), ..a.session.target().clone() };
+    let target = LocalTarget { dbname: "many".to_owned(), ..a.session.target().clone() };
     let tables = "DO $$ BEGIN FOR i IN 1..1500 LOOP \
                   EXECUTE format('CREATE TABLE public.t%s (a text PRIMARY KEY)', i); \
                   IF i % 50 = 0 THEN COMMIT; END IF; END LOOP; END $$";
-    let mut many = Session::new(target, LONG);
+    let mut many = SqlSession::new(target, TEST_TIMEOUT);
     // On a busy machine this exceeds the agent's statement timeout.
     many.query("SET statement_timeout = 0").await.unwrap();
     many.query(tables).await.unwrap();
     drop(many);
     a.session.query("SET statement_timeout = 0").await.unwrap();
-    let files = if site.binaries.major() >= 15 { "STRATEGY FILE_COPY" } else { "" };
+    let files = if env.binaries.major() >= 15 { "STRATEGY FILE_COPY" } else { "" };
     let copy = format!("CREATE DATABASE copied TEMPLATE many {files}");
-    a.session.query_within(&copy, LONG).await.unwrap();
-    let created = a.session.emit_local().await.unwrap();
+    a.session.query_with_timeout(&copy, TEST_TIMEOUT).await.unwrap();
+    let created = a.session.emit_barrier_locally().await.unwrap();
     eventually("the log to be there", || {
-        let mut session = Session::new(b.session.target().clone(), LONG);
+        let mut session = SqlSession::new(b.session.target().clone(), TEST_TIMEOUT);
         async move {
             let status = session.standby_status().await.unwrap();
             (status.receive >= Some(created)).then_some(())
@@ -121,34 +121,39 @@ async fn a_standby_that_replays_one_long_record_is_seen_to_work() {
     })
     .await;
 
-    let mut works = 0;
+    let mut progress_samples = 0;
     let sealed = loop {
-        match b.try_seal(3, LOOK * 2).await {
+        match b.try_seal(3, SAMPLE_INTERVAL * 2).await {
             Ok(sealed) => break sealed,
             // A busy machine may not respond within the deadline at all.
             Err(None) => {}
             Err(Some(last)) => {
-                works += u32::from(replay::gets_on(&last, b.pid(), None, LOOK).await.unwrap());
+                progress_samples += u32::from(
+                    replay::is_progressing(&last, b.pid(), None, SAMPLE_INTERVAL).await.unwrap(),
+                );
             }
         }
     };
-    assert!(works > 0 && sealed.replay >= created, "{works}, {sealed:?}");
+    assert!(progress_samples > 0 && sealed.replay >= created, "{progress_samples}, {sealed:?}");
     // A standby that waits for more WAL makes no progress.
-    let rests = b.session.standby_status().await.unwrap();
-    assert!(!replay::gets_on(&rests, b.pid(), None, LOOK).await.unwrap(), "{rests:?}");
+    let idle = b.session.standby_status().await.unwrap();
+    assert!(
+        !replay::is_progressing(&idle, b.pid(), None, SAMPLE_INTERVAL).await.unwrap(),
+        "{idle:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_barrier_counts_slots_and_not_names() {
-    let site = Site::new().await;
-    let (mut a, id) = Member::first(&site, "a").await;
+    let env = PgEnv::new().await;
+    let (mut a, id) = PgMember::bootstrap(&env, "a").await;
     a.seal(2).await;
     a.promote(2).await;
-    let mut b = Member::copy_of(&site, "b", &mut a, id, 2).await;
-    let c = Member::copy_of(&site, "c", &mut a, id, 2).await;
+    let mut b = PgMember::copy_of(&env, "b", &mut a, id, 2).await;
+    let c = PgMember::copy_of(&env, "c", &mut a, id, 2).await;
     let confirmers: Vec<_> = [&b, &c]
         .iter()
-        .map(|m| Confirmer {
+        .map(|m| BarrierStandby {
             member: m.name.clone(),
             slot: m.name.slot_name(),
             name: m.name.to_string(),
@@ -156,59 +161,68 @@ async fn the_barrier_counts_slots_and_not_names() {
         .collect();
 
     a.set_synchronous(2, &[&b, &c]);
-    a.become_role(Role::Primary { epoch: Epoch(2), read_only: false }).await;
+    a.become_role(ReplicationRole::Primary { epoch: Epoch(2), read_only: false }).await;
     let before = a.session.primary_status().await.unwrap();
     let names = a.settings.synchronous.render();
-    let mut old = barrier::Old::default();
-    let ended = refresh_walsenders::<BootRuntime, _>(&mut a.server(), &names, &mut old, LONG)
-        .await
-        .unwrap();
+    let mut old = barrier::StaleWalsenders::default();
+    let ended =
+        refresh_walsenders::<BootRuntime, _>(&mut a.server(), &names, &mut old, TEST_TIMEOUT)
+            .await
+            .unwrap();
     assert_eq!(ended.len(), 2);
     let after = a.session.primary_status().await.unwrap();
     assert!(after.walsenders.iter().all(|w| before.walsenders.iter().all(|o| o.pid != w.pid)));
     // No walsender from before the change is left.
-    let again = refresh_walsenders::<BootRuntime, _>(&mut a.server(), &names, &mut old, LONG)
-        .await
-        .unwrap();
+    let again =
+        refresh_walsenders::<BootRuntime, _>(&mut a.server(), &names, &mut old, TEST_TIMEOUT)
+            .await
+            .unwrap();
     assert!(again.is_empty(), "{again:?}");
     let limit = Duration::from_millis(200);
-    let mut old = barrier::Old::default();
+    let mut old = barrier::StaleWalsenders::default();
     let wrong = refresh_walsenders::<BootRuntime, _>(&mut a.server(), "x", &mut old, limit).await;
-    assert!(matches!(wrong, Err(barrier::Error::NotInForce { .. })), "{wrong:?}");
+    assert!(matches!(wrong, Err(barrier::Error::NotInEffect { .. })), "{wrong:?}");
 
-    let lsn = commit(&mut a.session, LONG).await.unwrap();
+    let lsn = commit(&mut a.session, TEST_TIMEOUT).await.unwrap();
     let confirmed =
-        confirm_flush::<BootRuntime, _>(&mut a.server(), lsn, 2, &confirmers, LONG).await.unwrap();
+        await_flush::<BootRuntime, _>(&mut a.server(), lsn, 2, &confirmers, TEST_TIMEOUT)
+            .await
+            .unwrap();
     assert_eq!(confirmed.len(), 2);
 
     // With one standby stopped, only one acknowledgment arrives.
     b.stop(libc::SIGINT).await;
-    let lsn = a.session.emit_local().await.unwrap();
+    let lsn = a.session.emit_barrier_locally().await.unwrap();
     let short = Duration::from_millis(300);
-    let two = confirm_flush::<BootRuntime, _>(&mut a.server(), lsn, 2, &confirmers, short).await;
-    let Err(barrier::Error::Unconfirmed { confirmed, .. }) = two else { panic!("{two:?}") };
+    let two = await_flush::<BootRuntime, _>(&mut a.server(), lsn, 2, &confirmers, short).await;
+    let Err(barrier::Error::Unacknowledged { acknowledged: confirmed, .. }) = two else {
+        panic!("{two:?}")
+    };
     assert_eq!(confirmed.iter().collect::<Vec<_>>(), [&c.name]);
-    confirm_flush::<BootRuntime, _>(&mut a.server(), lsn, 1, &confirmers, LONG).await.unwrap();
-    let three = confirm_flush::<BootRuntime, _>(&mut a.server(), lsn, 3, &confirmers, LONG).await;
+    await_flush::<BootRuntime, _>(&mut a.server(), lsn, 1, &confirmers, TEST_TIMEOUT)
+        .await
+        .unwrap();
+    let three =
+        await_flush::<BootRuntime, _>(&mut a.server(), lsn, 3, &confirmers, TEST_TIMEOUT).await;
     assert!(matches!(three, Err(barrier::Error::Impossible { .. })));
 
     // A synchronous commit blocks too.
     let late = commit(&mut a.session, short).await;
-    assert!(matches!(late, Err(Error::Deadline(_))), "{late:?}");
+    assert!(matches!(late, Err(Error::Timeout(_))), "{late:?}");
 
     // An impostor with the name of the stopped standby satisfies a synchronous commit, but does not
     // count for the barrier.
     let mut conninfo = a.source("replicator").conninfo(None, b.name.as_str());
     conninfo.push_str(" replication=true");
-    let to = site.root.path().join("stranger");
-    files::ensure_dir(&to, 0o700, &site.user).unwrap();
-    let receiver = Command::new(&site.binaries.program("pg_receivewal"), &site.user, LONG)
+    let to = env.root.path().join("stranger");
+    files::ensure_dir(&to, 0o700, &env.user).unwrap();
+    let receiver = Command::new(&env.binaries.program("pg_receivewal"), &env.user, TEST_TIMEOUT)
         .args(["--synchronous", "--no-loop", "--dbname", &conninfo, "--directory"])
         .arg(&to);
     let receiver = tokio::spawn(receiver.run());
     let target = a.session.target().clone();
     eventually("the stranger's connection", || {
-        let mut session = Session::new(target.clone(), LONG);
+        let mut session = SqlSession::new(target.clone(), TEST_TIMEOUT);
         async move {
             let status = session.primary_status().await.unwrap();
             status
@@ -219,9 +233,9 @@ async fn the_barrier_counts_slots_and_not_names() {
         }
     })
     .await;
-    let lsn = commit(&mut a.session, LONG).await.unwrap();
-    let two = confirm_flush::<BootRuntime, _>(&mut a.server(), lsn, 2, &confirmers, short).await;
-    assert!(matches!(two, Err(barrier::Error::Unconfirmed { .. })), "{two:?}");
+    let lsn = commit(&mut a.session, TEST_TIMEOUT).await.unwrap();
+    let two = await_flush::<BootRuntime, _>(&mut a.server(), lsn, 2, &confirmers, short).await;
+    assert!(matches!(two, Err(barrier::Error::Unacknowledged { .. })), "{two:?}");
     receiver.abort();
 
     // Creating, dropping and advancing slots.

@@ -4,26 +4,29 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::Duration;
 
-use quorate_postgres::conf::Role;
+use quorate_postgres::conf::ReplicationRole;
 use quorate_postgres::connect::{Connection, Error};
 use quorate_postgres::controldata::{self, DataDirectory};
-use quorate_postgres::probe::{self, Outcome};
+use quorate_postgres::probe::{self, ProbeOutcome};
 use quorate_postgres::{dry_start, start};
 use quorate_types::{Epoch, SystemId};
 
-use super::server::{LONG, Member, Site};
+use super::server::{PgEnv, PgMember, TEST_TIMEOUT};
 
 /// PostgreSQL accepts relative paths that leave the data directory, so validation must accept them
 /// too.
 #[tokio::test(flavor = "multi_thread")]
 async fn files_beside_the_data_are_found_by_a_relative_path() {
-    let site = Site::new().await;
-    let (a, _) = Member::first(&site, "a").await;
-    let made = rcgen::generate_simple_self_signed(["db".to_owned()]).unwrap();
+    let env = PgEnv::new().await;
+    let (a, _) = PgMember::bootstrap(&env, "a").await;
+    let certified = rcgen::generate_simple_self_signed(["db".to_owned()]).unwrap();
     let owner = std::fs::metadata(&a.layout.pgdata).unwrap();
     let tls = a.layout.pgdata.with_file_name("tls");
     std::fs::create_dir(&tls).unwrap();
-    let files = [("server.crt", made.cert.pem()), ("server.key", made.signing_key.serialize_pem())];
+    let files = [
+        ("server.crt", certified.cert.pem()),
+        ("server.key", certified.signing_key.serialize_pem()),
+    ];
     for (name, text) in files {
         let file = tls.join(name);
         std::fs::write(&file, text).unwrap();
@@ -37,7 +40,7 @@ async fn files_beside_the_data_are_found_by_a_relative_path() {
             ("ssl_cert_file".to_owned(), file("server.crt")),
             ("ssl_key_file".to_owned(), file("server.key")),
         ]);
-        let (binaries, user) = (&site.binaries, &site.user);
+        let (binaries, user) = (&env.binaries, &env.user);
         let none = BTreeMap::new();
         let checked = dry_start::check_settings(binaries, user, &a.layout, &operator, &none).await;
         assert_eq!(checked.is_ok(), found, "{dir}: {checked:?}");
@@ -45,18 +48,18 @@ async fn files_beside_the_data_are_found_by_a_relative_path() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn settings_arrive_as_they_were_meant() {
-    let site = Site::new().await;
-    let (mut a, _) = Member::first(&site, "a").await;
+async fn settings_are_quoted_and_validated() {
+    let env = PgEnv::new().await;
+    let (mut a, _) = PgMember::bootstrap(&env, "a").await;
     for value in
         ["", "'", "\\", "\\'", "''", "a\\nb", "# no comment", "tab\tß", "%1$s \"x\"", "\\\\'\\"]
     {
         a.settings.operator.insert("quorate_test.value".into(), value.into());
-        a.become_role(Role::Sealed { promised: Epoch(2) }).await;
+        a.become_role(ReplicationRole::Sealed { promised: Epoch(2) }).await;
         super::server::eventually(&format!("the value {value:?}"), || {
             let target = a.session.target().clone();
             async move {
-                let mut session = quorate_postgres::sql::Session::new(target, LONG);
+                let mut session = quorate_postgres::sql::SqlSession::new(target, TEST_TIMEOUT);
                 let found = session.setting("quorate_test.value").await.unwrap();
                 (found.as_deref() == Some(value)).then_some(())
             }
@@ -65,7 +68,7 @@ async fn settings_arrive_as_they_were_meant() {
     }
     let check = |name: &str, value: &str| {
         let operator = BTreeMap::from([(name.to_owned(), value.to_owned())]);
-        let (binaries, user, layout) = (site.binaries.clone(), site.user.clone(), a.layout.clone());
+        let (binaries, user, layout) = (env.binaries.clone(), env.user.clone(), a.layout.clone());
         async move {
             let none = BTreeMap::new();
             dry_start::check_settings(&binaries, &user, &layout, &operator, &none).await
@@ -80,7 +83,7 @@ async fn settings_arrive_as_they_were_meant() {
         );
     }
     // Errors that only a start would reveal are found while the server runs.
-    for (name, value, said) in [
+    for (name, value, output) in [
         ("ssl", "on", "server.crt"),
         ("shared_preload_libraries", "pg_stat_statements, nope", "names library \"nope\""),
         ("session_preload_libraries", "nope", "is not on this node"),
@@ -88,7 +91,7 @@ async fn settings_arrive_as_they_were_meant() {
     ] {
         let error = check(name, value).await.unwrap_err();
         assert!(
-            matches!(&error, start::Error::Settings { message } if message.contains(said)),
+            matches!(&error, start::Error::Settings { message } if message.contains(output)),
             "{error}"
         );
     }
@@ -96,15 +99,15 @@ async fn settings_arrive_as_they_were_meant() {
     check("session_preload_libraries", "auto_explain").await.unwrap();
     assert!(!a.layout.pgdata.join("quorate.check.conf").exists());
     assert!(!a.layout.run_dir.join("dry-start").exists());
-    assert_eq!(dry_start::would_say(&site.binaries, &site.user, &a.layout).await.unwrap(), None);
+    assert_eq!(dry_start::startup_error(&env.binaries, &env.user, &a.layout).await.unwrap(), None);
     // An existing error is reported, but is not blamed on an unrelated change.
     let base = a.layout.pgdata.join("postgresql.base.conf");
     let text = std::fs::read_to_string(&base).unwrap();
     std::fs::write(&base, format!("{text}ssl = on\n")).unwrap();
-    let said = dry_start::would_say(&site.binaries, &site.user, &a.layout).await.unwrap();
+    let output = dry_start::startup_error(&env.binaries, &env.user, &a.layout).await.unwrap();
     // Dry starts need PostgreSQL 15 or later.
-    let dry = site.binaries.major() >= 15;
-    assert_eq!(said.is_some_and(|said| said.contains("server.crt")), dry);
+    let dry = env.binaries.major() >= 15;
+    assert_eq!(output.is_some_and(|output| output.contains("server.crt")), dry);
     check("work_mem", "8MB").await.unwrap();
     std::fs::write(&base, text).unwrap();
 
@@ -112,14 +115,14 @@ async fn settings_arrive_as_they_were_meant() {
     // reported.
     a.stop(libc::SIGINT).await;
     a.settings.operator.insert("max_connections".into(), "15".into());
-    a.start(Role::Sealed { promised: Epoch(2) }).await;
+    a.start(ReplicationRole::Sealed { promised: Epoch(2) }).await;
     assert_eq!(a.session.setting("max_connections").await.unwrap().unwrap(), "20");
 
     // `ALTER SYSTEM` values of managed settings are removed at the next start.
     a.session.query("ALTER SYSTEM SET restart_after_crash = on").await.unwrap();
     a.session.query("ALTER SYSTEM SET work_mem = '7MB'").await.unwrap();
     a.stop(libc::SIGINT).await;
-    a.start(Role::Sealed { promised: Epoch(2) }).await;
+    a.start(ReplicationRole::Sealed { promised: Epoch(2) }).await;
     assert_eq!(a.session.setting("restart_after_crash").await.unwrap().unwrap(), "off");
     assert_eq!(a.session.setting("work_mem").await.unwrap().unwrap(), "7MB");
     assert_eq!(a.session.setting("search_path").await.unwrap().unwrap(), "pg_catalog");
@@ -127,53 +130,59 @@ async fn settings_arrive_as_they_were_meant() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn probes_tell_what_is_wrong() {
-    let site = Site::new().await;
-    let (mut a, _) = Member::first(&site, "a").await;
+async fn probes_identify_the_failure() {
+    let env = PgEnv::new().await;
+    let (mut a, _) = PgMember::bootstrap(&env, "a").await;
     a.seal(2).await;
-    assert_eq!(probe::write(&mut a.session, LONG).await, Outcome::Ok);
+    assert_eq!(probe::write(&mut a.session, TEST_TIMEOUT).await, ProbeOutcome::Ok);
     a.promote(2).await;
     let target = a.session.target().clone();
-    assert!(probe::held(&mut a.session, LONG).await.is_ok());
-    assert_eq!(probe::fresh(&target, LONG).await, Outcome::Ok);
-    assert_eq!(probe::write(&mut a.session, LONG).await, Outcome::Ok);
+    assert!(probe::existing_connection(&mut a.session, TEST_TIMEOUT).await.is_ok());
+    assert_eq!(probe::new_connection(&target, TEST_TIMEOUT).await, ProbeOutcome::Ok);
+    assert_eq!(probe::write(&mut a.session, TEST_TIMEOUT).await, ProbeOutcome::Ok);
 
     // A stopped postmaster answers on old connections only.
     let short = Duration::from_millis(300);
     a.signal(libc::SIGSTOP);
-    assert!(probe::held(&mut a.session, LONG).await.is_ok());
-    assert_eq!(probe::fresh(&target, short).await, Outcome::TimedOut);
-    assert_eq!(probe::write(&mut a.session, LONG).await, Outcome::Ok);
+    assert!(probe::existing_connection(&mut a.session, TEST_TIMEOUT).await.is_ok());
+    assert_eq!(probe::new_connection(&target, short).await, ProbeOutcome::TimedOut);
+    assert_eq!(probe::write(&mut a.session, TEST_TIMEOUT).await, ProbeOutcome::Ok);
     a.signal(libc::SIGCONT);
-    assert_eq!(probe::fresh(&target, LONG).await, Outcome::Ok);
+    assert_eq!(probe::new_connection(&target, TEST_TIMEOUT).await, ProbeOutcome::Ok);
 
     // All connections taken, those for superusers as well.
     let mut held = Vec::new();
     let refused = loop {
-        match Connection::open(&target, LONG).await {
+        match Connection::open(&target, TEST_TIMEOUT).await {
             Ok(connection) => held.push(connection),
-            Err(e) => break Outcome::from(e),
+            Err(e) => break ProbeOutcome::from(e),
         }
     };
-    assert_eq!(refused, Outcome::TooManyConnections);
-    assert_eq!(probe::fresh(&target, LONG).await, Outcome::TooManyConnections);
-    assert!(probe::held(&mut a.session, LONG).await.is_ok());
+    assert_eq!(refused, ProbeOutcome::TooManyConnections);
+    assert_eq!(
+        probe::new_connection(&target, TEST_TIMEOUT).await,
+        ProbeOutcome::TooManyConnections
+    );
+    assert!(probe::existing_connection(&mut a.session, TEST_TIMEOUT).await.is_ok());
     drop(held);
 
     a.stop(libc::SIGINT).await;
-    assert!(matches!(probe::fresh(&target, LONG).await, Outcome::Refused(_)));
-    assert!(matches!(probe::held(&mut a.session, LONG).await, Err(Error::Lost(_))));
+    assert!(matches!(probe::new_connection(&target, TEST_TIMEOUT).await, ProbeOutcome::Refused(_)));
+    assert!(matches!(
+        probe::existing_connection(&mut a.session, TEST_TIMEOUT).await,
+        Err(Error::ConnectionLost(_))
+    ));
     // The session comes back with the server.
-    a.start(Role::Sealed { promised: Epoch(3) }).await;
-    assert!(probe::held(&mut a.session, LONG).await.is_ok());
+    a.start(ReplicationRole::Sealed { promised: Epoch(3) }).await;
+    assert!(probe::existing_connection(&mut a.session, TEST_TIMEOUT).await.is_ok());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_start_is_refused_with_its_reason() {
-    let site = Site::new().await;
-    let (mut a, id) = Member::first(&site, "a").await;
+    let env = PgEnv::new().await;
+    let (mut a, id) = PgMember::bootstrap(&env, "a").await;
     let port = a.settings.port;
-    let (binaries, user, layout) = (&site.binaries, &site.user, a.layout.clone());
+    let (binaries, user, layout) = (&env.binaries, &env.user, a.layout.clone());
     let check = |expected| start::preflight(binaries, user, &layout, expected, "127.0.0.1", port);
     assert!(matches!(check(Some(id)).await, Err(start::Error::Port { .. })));
     a.stop(libc::SIGINT).await;

@@ -21,14 +21,14 @@ async fn await_proxies(cluster: &Cluster, count: usize) {
         let answer = cluster.hactl(&["proxy", "pools", "-o", "json"]).await;
         (answer.code == 0 && answer.json()?["results"].as_array()?.len() == count).then_some(())
     };
-    until("all proxies answer", HEAL, answer).await;
+    until("all proxies answer", HEAL_TIMEOUT, answer).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     let cluster = start("an_operator_administers").await;
     // Commands reach only the proxies that have reconnected to a new leader.
-    cluster.settled_leader().await;
+    cluster.stable_leader().await;
     let node = cluster.primary().await;
 
     // The proxy of an application host has a viewer's token, which cannot send commands.
@@ -36,7 +36,7 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
         let added = cluster.hactl(&["access", "add", "shop", "--role", "viewer"]).await;
         (added.code == 0).then_some(added.stdout)
     };
-    let access = until("a token is added", HEAL, add_token).await;
+    let access = until("a token is added", HEAL_TIMEOUT, add_token).await;
     let host = port(node, RW + 10);
     let text = format!(
         "{}\n[proxy]\nlisten = \"{}\"\n[[proxy.cluster]]\nname = \"{}\"\nrw_port = {}\n",
@@ -46,18 +46,18 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
         host.port
     );
     let file = cluster.dir().join("proxy.toml");
-    put(&file, &text, 0o600);
+    write_file(&file, &text, 0o600);
     let mut command = node.hanode(&["proxy", "--config", file.to_str().expect("UTF-8")]);
-    let _on_host = Program(command.spawn().expect("a proxy"));
+    let _on_host = ChildGuard(command.spawn().expect("a proxy"));
     await_proxies(&cluster, 4).await;
     fs::create_dir(cluster.dir().join("quorate")).expect("a directory");
-    put(&cluster.dir().join("quorate/hactl.toml"), &access, 0o600);
+    write_file(&cluster.dir().join("quorate/hactl.toml"), &access, 0o600);
     let as_viewer = [("XDG_CONFIG_HOME", cluster.dir().to_str().expect("UTF-8"))];
     let denied = cluster.hactl_with(&["proxy", "clients"], &as_viewer).await;
     assert!(denied.code == 1 && denied.stderr.contains("access.role"), "{denied:?}");
 
     eprintln!("-- a backend leads to its client, which can be terminated");
-    let (dedicated, pooled) = (enter(host).await, enter(port(node, POOL)).await);
+    let (dedicated, pooled) = (connect_client(host).await, connect_client(port(node, POOL)).await);
     pooled.must("BEGIN").await;
     let mut ids = Vec::new();
     for (client, by) in [(&dedicated, "rw"), (&pooled, "pool")] {
@@ -71,7 +71,8 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     let summary = cluster.hactl(&["clients", "-o", "json"]).await;
     assert!(summary.stdout.contains("\"port\": \"pool\""), "{summary:?}");
     run(&cluster, &["kill", &ids[0], "--yes"]).await;
-    until_seen("the client is disconnected", SOON, || dedicated.is_closed().then_some(())).await;
+    poll_until("the client is disconnected", STEP_TIMEOUT, || dedicated.is_closed().then_some(()))
+        .await;
     let again = cluster.hactl(&["proxy", "kill", &ids[0], "--yes"]).await;
     assert!(again.code == 1 && again.stderr.contains("there is no client"), "{again:?}");
 
@@ -87,9 +88,11 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     let old = proxy(leader).await;
     leader.terminate_daemon().await;
     leader.start();
-    until("its proxy is replaced", HEAL, || async { (proxy(leader).await != old).then_some(()) })
-        .await;
-    cluster.settled_leader().await;
+    until("its proxy is replaced", HEAL_TIMEOUT, || async {
+        (proxy(leader).await != old).then_some(())
+    })
+    .await;
+    cluster.stable_leader().await;
     let unpaused = || async {
         let answer = cluster.hactl(&["proxy", "pools", "-o", "json"]).await;
         let results = answer.json().filter(|_| answer.code == 0)?["results"].as_array()?.clone();
@@ -98,7 +101,7 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
         let is_new = unpaused.len() == 1 && unpaused[0]["proxy"] == *leader.name;
         (is_new && paused.len() >= 3).then_some(())
     };
-    until("all other proxies are still paused", HEAL, unpaused).await;
+    until("all other proxies are still paused", HEAL_TIMEOUT, unpaused).await;
     run(&cluster, &["resume", "postgres"]).await;
     let before = pooled.must("SELECT pg_backend_pid()").await;
 
@@ -110,14 +113,14 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     assert!(pools.iter().any(|pool| pool["usage"]["clients"] == 1), "{pools:?}");
 
     eprintln!("-- a session whose password has changed cannot move");
-    let _held = enter(port(node, RW)).await;
+    let _held = connect_client(port(node, RW)).await;
     let superuser = cluster.superuser(cluster.primary().await.index).await;
     superuser.must(&format!("ALTER ROLE {APP_USER} PASSWORD 'another-password'")).await;
     for command in [&["switchover", "--dry-run"][..], &["clients"], &["proxy", "clients"]] {
-        let says_so = || async {
+        let reported = || async {
             cluster.hactl(command).await.stdout.contains("password has changed").then_some(())
         };
-        until(&command.join(" "), HEAL, says_so).await;
+        until(&command.join(" "), HEAL_TIMEOUT, reported).await;
     }
 
     eprintln!("-- the leader exports metrics per user and database");
@@ -136,5 +139,5 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
         let value = text.lines().find_map(|line| line.strip_prefix(&series))?;
         (value != "0").then_some(())
     };
-    until("transactions are counted", HEAL, counted).await;
+    until("transactions are counted", HEAL_TIMEOUT, counted).await;
 }

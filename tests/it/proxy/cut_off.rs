@@ -2,20 +2,20 @@
 
 use futures_util::future::join_all;
 use quorate_harness::{
-    Cluster, Conn, HEAL, Node, Options, PrivateNetwork, SOON, application, until,
+    Cluster, Conn, HEAL_TIMEOUT, Node, Options, PrivateNetwork, STEP_TIMEOUT, application, until,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::{AUTO, POOL, RW, enter, port};
+use super::{AUTO, POOL, RW, connect_client, port};
 
 /// Returns the status code of `GET /primary`, or `None` while the daemon is not listening.
 async fn primary_check(node: &Node) -> Option<String> {
     let mut stream = TcpStream::connect((node.host.as_str(), 8008)).await.ok()?;
     stream.write_all(b"GET /primary HTTP/1.0\r\n\r\n").await.ok()?;
     let mut status_line = [0; 12];
-    timeout(SOON, stream.read_exact(&mut status_line)).await.ok()?.ok()?;
+    timeout(STEP_TIMEOUT, stream.read_exact(&mut status_line)).await.ok()?.ok()?;
     Some(String::from_utf8_lossy(&status_line[9..]).into_owned())
 }
 
@@ -28,8 +28,8 @@ fn a_cut_off_primary_answers_no_client_of_its_proxy() {
         let timing = vec!["ttl_ms = 30000".to_owned(), "suspect_ms = 20000".to_owned()];
         let options = Options { cluster, timing, proxies: true, ..Options::default() };
         let cluster = Cluster::start_on("a_cut_off_primary_answers", network, &options).await;
-        let (before, old) = (cluster.healed().await, cluster.primary().await);
-        let early = enter(port(old, RW)).await;
+        let (before, old) = (cluster.wait_healthy().await, cluster.primary().await);
+        let early = connect_client(port(old, RW)).await;
         early.must("CREATE TABLE grants (n int)").await;
 
         eprintln!("-- the daemon restarts, and the session stays with the proxy of the old one");
@@ -37,18 +37,18 @@ fn a_cut_off_primary_answers_no_client_of_its_proxy() {
         assert_eq!(early.must("SELECT count(*) FROM grants").await, "0");
         let logged = old.daemon_log().len();
         old.start();
-        until("the node says that it is primary", SOON, || async {
+        until("the node says that it is primary", STEP_TIMEOUT, || async {
             primary_check(old).await.filter(|code| code == "200")
         })
         .await;
-        cluster.healed().await;
+        cluster.wait_healthy().await;
         // A port that has never responded may be firewalled, so a timeout on it proves nothing.
-        until("the new daemon has reached both standbys", HEAL, || async {
+        until("the new daemon has reached both standbys", HEAL_TIMEOUT, || async {
             let log = old.daemon_log();
             (log[logged..].matches("monitoring the connection").count() == 2).then_some(())
         })
         .await;
-        let mut clients = join_all([RW, POOL, AUTO].map(|by| enter(port(old, by)))).await;
+        let mut clients = join_all([RW, POOL, AUTO].map(|by| connect_client(port(old, by)))).await;
         clients.push(early);
         for client in &clients {
             assert_eq!(client.must("SELECT count(*) FROM grants").await, "0");
@@ -59,9 +59,10 @@ fn a_cut_off_primary_answers_no_client_of_its_proxy() {
         cluster.network().cut_from_peers(old.index);
         let others = cluster.nodes.iter().filter(|node| node.index != old.index);
         let others = application(&others.map(Node::sql).collect::<Vec<_>>(), true);
-        let new =
-            until("another member takes writes", HEAL, || async { Conn::open(&others).await.ok() })
-                .await;
+        let new = until("another member takes writes", HEAL_TIMEOUT, || async {
+            Conn::open(&others).await.ok()
+        })
+        .await;
         new.must("INSERT INTO grants SELECT generate_series(0, 3)").await;
         assert_eq!(primary_check(old).await.as_deref(), Some("503"));
         let deletes = clients.iter().enumerate().map(async |(n, client)| {
@@ -70,17 +71,18 @@ fn a_cut_off_primary_answers_no_client_of_its_proxy() {
         let mut deletes = std::pin::pin!(join_all(deletes));
         // The old primary still runs and gives a direct client the stale answer that there is
         // nothing to delete.
-        let direct = async { enter(old.sql()).await.must("DELETE FROM grants RETURNING n").await };
+        let direct =
+            async { connect_client(old.sql()).await.must("DELETE FROM grants RETURNING n").await };
         tokio::select! {
             biased;
             early = &mut deletes => panic!("answered while cut off: {early:?}"),
             deleted = direct => assert_eq!(deleted, ""),
         }
         cluster.network().heal(old.index);
-        for deleted in timeout(HEAL, deletes).await.expect("an outcome") {
+        for deleted in timeout(HEAL_TIMEOUT, deletes).await.expect("an outcome") {
             // Each session either moves to the new primary or is closed.
             assert!(deleted.as_ref().map_or(true, |rows| rows.len() == 1), "{deleted:?}");
         }
-        assert!(cluster.healed().await.epoch() > before.epoch());
+        assert!(cluster.wait_healthy().await.epoch() > before.epoch());
     });
 }

@@ -9,16 +9,16 @@ use quorate_harness::{PrivateNetwork, free_port, hactl_bin};
 
 use super::*;
 
-const ADDRESS: &str = "10.99.0.200";
+const VIRTUAL_IP: &str = "10.99.0.200";
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 /// Returns the code block of the manual that contains the given text.
-fn manual(with: &str) -> String {
+fn manual_block(text: &str) -> String {
     let page = fs::read_to_string(root().join("docs/routing.md")).expect("the manual");
-    let block = page.split("\n```").find(|block| block.contains(with)).expect(with);
+    let block = page.split("\n```").find(|block| block.contains(text)).expect(text);
     block.split_once('\n').expect("lines").1.to_owned()
 }
 
@@ -26,7 +26,7 @@ fn manual(with: &str) -> String {
 async fn run(mut command: Command) -> Output {
     command.env("PGUSER", APP_USER).env("PGPASSWORD", APP_PASSWORD).stdin(Stdio::null());
     let runs = tokio::task::spawn_blocking(move || command.output());
-    tokio::time::timeout(2 * HEAL, runs)
+    tokio::time::timeout(2 * HEAL_TIMEOUT, runs)
         .await
         .expect("an end")
         .expect("no panic")
@@ -47,27 +47,27 @@ async fn jdbc_finds_the_primary_among_several_hosts() {
             "/usr/share/java/postgresql.jar",
         ]);
         java.arg(root().join("tests/clients/Hosts.java")).arg(&hosts);
-        let said = run(java).await;
-        eprintln!("{said:?}");
+        let output = run(java).await;
+        eprintln!("{output:?}");
         let wanted = format!("{}\nt\n", cluster.primary().await.host);
-        (said.stdout == wanted.as_bytes()).then_some(())
+        (output.stdout == wanted.as_bytes()).then_some(())
     };
-    until("it finds the primary and a standby", HEAL, finds).await;
+    until("it finds the primary and a standby", HEAL_TIMEOUT, finds).await;
     let answer = cluster.switchover(&cluster.standbys().await[0].member).await;
     assert_eq!(answer.code, 0, "{answer:?}");
-    until("it finds the next primary", HEAL, finds).await;
+    until("it finds the next primary", HEAL_TIMEOUT, finds).await;
 }
 
 /// Starts PgBouncer with the manual's configuration, adapted for addresses and users.
-fn pgbouncer(dir: &Path, port: u16, to: &Endpoint) -> Program {
+fn pgbouncer(dir: &Path, port: u16, to: &Endpoint) -> ChildGuard {
     let (users, file) = (dir.join("users"), dir.join("pgbouncer.ini"));
-    put(&users, &format!("\"{APP_USER}\" \"{APP_PASSWORD}\"\n"), 0o644);
-    let text = manual("[pgbouncer]")
+    write_file(&users, &format!("\"{APP_USER}\" \"{APP_PASSWORD}\"\n"), 0o644);
+    let text = manual_block("[pgbouncer]")
         .replace("host=127.0.0.1 port=6432", &format!("host={} port={}", to.host, to.port))
         .replace("listen_port = 6431", &format!("listen_port = {port}"))
         .replace("/etc/pgbouncer/userlist.txt", users.to_str().expect("UTF-8"))
         .replace("admin_users = postgres", &format!("admin_users = {APP_USER}"));
-    put(&file, &format!("{text}\nunix_socket_dir =\n"), 0o644);
+    write_file(&file, &format!("{text}\nunix_socket_dir =\n"), 0o644);
     let paths = ["/usr/sbin/pgbouncer", "/usr/bin/pgbouncer"].map(Path::new);
     let path = paths.into_iter().find(|path| path.exists()).expect("PgBouncer: make setup");
     let mut command = Command::new(path);
@@ -75,7 +75,7 @@ fn pgbouncer(dir: &Path, port: u16, to: &Endpoint) -> Program {
     if nix::unistd::geteuid().is_root() {
         command.args(["-u", "postgres"]);
     }
-    Program(command.arg(file).current_dir("/").stdin(Stdio::null()).spawn().expect("PgBouncer"))
+    ChildGuard(command.arg(file).current_dir("/").stdin(Stdio::null()).spawn().expect("PgBouncer"))
 }
 
 #[test]
@@ -84,27 +84,31 @@ fn pgbouncer_is_paused_around_a_switchover_and_no_client_notices() {
         let options = Options::default();
         let cluster = Cluster::prepare_on("pgbouncer_is_paused", network, &options);
         let more = format!(
-            "[[member]]\nvirtual_address = \"{ADDRESS}/24\"\nvirtual_interface = \"eth0\"\n\
+            "[[member]]\nvirtual_address = \"{VIRTUAL_IP}/24\"\nvirtual_interface = \"eth0\"\n\
              listen_addresses = \"*\"\n"
         );
         for node in &cluster.nodes {
             let text = fs::read_to_string(node.config()).expect("its file");
-            put(&node.config(), &text.replace("[[member]]\n", &more), 0o644);
+            write_file(&node.config(), &text.replace("[[member]]\n", &more), 0o644);
         }
         cluster.bring_up(&options).await;
-        let first = until("the address is there", HEAL, || cluster.writes_at(ADDRESS)).await;
-        let to = Endpoint { host: ADDRESS.to_owned(), ..cluster.nodes[0].sql() };
+        let first =
+            until("the address is there", HEAL_TIMEOUT, || cluster.writes_at(VIRTUAL_IP)).await;
+        let to = Endpoint { host: VIRTUAL_IP.to_owned(), ..cluster.nodes[0].sql() };
         let bouncer = Endpoint { host: "127.0.0.1".to_owned(), port: free_port() };
         let _pgbouncer = pgbouncer(cluster.dir(), bouncer.port, &to);
-        let client = enter(bouncer.clone()).await;
+        let client = connect_client(bouncer.clone()).await;
         client.must("CREATE TEMP TABLE works (n int); DROP TABLE works").await;
 
         let (stop, done) = (AtomicBool::new(false), AtomicUsize::new(0));
-        let works = async {
+        let workload = async {
             while !stop.load(Ordering::Relaxed) {
                 // Only a primary can assign a transaction ID.
                 let writes = client.rows("BEGIN; SELECT txid_current(), pg_sleep(0.01); COMMIT");
-                tokio::time::timeout(2 * HEAL, writes).await.expect("an answer").expect("no error");
+                tokio::time::timeout(2 * HEAL_TIMEOUT, writes)
+                    .await
+                    .expect("an answer")
+                    .expect("no error");
                 done.fetch_add(1, Ordering::Relaxed);
             }
         };
@@ -112,11 +116,14 @@ fn pgbouncer_is_paused_around_a_switchover_and_no_client_notices() {
             let possible = || async {
                 (cluster.hactl(&["switchover", "--dry-run"]).await.code == 0).then_some(())
             };
-            until("a switchover would be begun", HEAL, possible).await;
-            let script = manual("PAUSE")
+            until("a switchover would be begun", HEAL_TIMEOUT, possible).await;
+            let script = manual_block("PAUSE")
                 .replace("-p 6431", &format!("-p {}", bouncer.port))
                 .replace("-U postgres", &format!("-U {APP_USER}"))
-                .replace("host=10.0.0.100 port=5432", &format!("host={ADDRESS} port={}", to.port))
+                .replace(
+                    "host=10.0.0.100 port=5432",
+                    &format!("host={VIRTUAL_IP} port={}", to.port),
+                )
                 .replace("hactl ", &format!("{} ", hactl_bin()))
                 .replace("timeout 5", "timeout 60");
             let mut shell = Command::new("sh");
@@ -126,11 +133,11 @@ fn pgbouncer_is_paused_around_a_switchover_and_no_client_notices() {
             let ran = run(shell).await;
             assert!(ran.status.success(), "{ran:?}");
             let before = done.load(Ordering::Relaxed);
-            let goes_on = || (done.load(Ordering::Relaxed) > before + 5).then_some(());
-            until_seen("clients go on", HEAL, goes_on).await;
+            let progressed = || (done.load(Ordering::Relaxed) > before + 5).then_some(());
+            poll_until("clients go on", HEAL_TIMEOUT, progressed).await;
             stop.store(true, Ordering::Relaxed);
         };
-        tokio::join!(works, switches);
-        assert_ne!(cluster.writes_at(ADDRESS).await, Some(first));
+        tokio::join!(workload, switches);
+        assert_ne!(cluster.writes_at(VIRTUAL_IP).await, Some(first));
     });
 }

@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::process::Command;
 
-use quorate_harness::{put, restored};
+use quorate_harness::{restored, write_file};
 
 use super::repository::{CHECKSUM, has_fixture_major};
 use super::{dir, read};
 
-const FULL: &str = "20261226T114122Z-1250";
-const INCREMENTAL: &str = "20261226T114123Z-811b";
+const FULL_BACKUP_ID: &str = "20261226T114122Z-1250";
+const INCREMENTAL_BACKUP_ID: &str = "20261226T114123Z-811b";
 
 fn shell(root: &Path, script: &str) {
     let output = Command::new("sh").args(["-ec", script]).current_dir(root).output().unwrap();
@@ -21,34 +21,36 @@ async fn an_export_restores_across_timelines_and_backups_expire_by_hand() {
     if !has_fixture_major() {
         quorate_testkit::skip_version!("the released repository is of another major version");
     }
-    let place = restored::place();
-    let root = place.path();
+    let temp_dir = restored::repository_dir();
+    let root = temp_dir.path();
     let path = |name: &str| root.join(name).to_str().unwrap().to_owned();
     shell(root, &format!("tar -xzf {:?}", dir().join("repository/repository.tar.gz")));
     let section = format!("[backup]\n[[backup.site]]\naddress = {:?}\n", path("repository"));
-    put(&root.join("restore.toml"), &section, 0o600);
-    put(&root.join("key.txt"), &read("repository/key.txt"), 0o600);
+    write_file(&root.join("restore.toml"), &section, 0o600);
+    write_file(&root.join("key.txt"), &read("repository/key.txt"), 0o600);
     let backup = async |arguments: &[&str], code: i32| {
         let files = ["--config", &path("restore.toml"), "--key-file", &path("key.txt")];
-        let answer = restored::hactl_elsewhere(&[&["backup"], arguments, &files].concat()).await;
+        let answer = restored::isolated_hactl(&[&["backup"], arguments, &files].concat()).await;
         assert_eq!(answer.code, code, "{arguments:?}: {answer:?}");
         answer
     };
 
     shell(root, "install -d -o postgres -m 700 wal data");
-    backup(&["export", &path("base.tar"), "--backup", FULL], 0).await;
+    backup(&["export", &path("base.tar"), "--backup", FULL_BACKUP_ID], 0).await;
     assert!(backup(&["export", &path("base.tar")], 1).await.stderr.contains("exists"));
-    backup(&["export-wal", &path("wal"), "--backup", FULL], 0).await;
+    backup(&["export-wal", &path("wal"), "--backup", FULL_BACKUP_ID], 0).await;
     let beyond = backup(&["export-wal", &path("none"), "--to", "9/0"], 1).await;
     assert!(beyond.stderr.contains("they have 0/") && !root.join("none").exists(), "{beyond:?}");
 
-    backup(&["keep", FULL], 0).await;
+    backup(&["keep", FULL_BACKUP_ID], 0).await;
     let kept = backup(&["retention", "-o", "json"], 0).await.json().unwrap();
     assert!(kept[0]["kept_by"].as_array().unwrap().contains(&"manual".into()), "{kept}");
-    assert!(backup(&["expire", FULL, "--yes"], 1).await.stderr.contains("--release"));
-    backup(&["keep", FULL, "--release"], 0).await;
-    backup(&["expire", FULL, "--yes"], 0).await;
-    assert!(backup(&["expire", INCREMENTAL, "--yes"], 1).await.stderr.contains("last good"));
+    assert!(backup(&["expire", FULL_BACKUP_ID, "--yes"], 1).await.stderr.contains("--release"));
+    backup(&["keep", FULL_BACKUP_ID, "--release"], 0).await;
+    backup(&["expire", FULL_BACKUP_ID, "--yes"], 0).await;
+    assert!(
+        backup(&["expire", INCREMENTAL_BACKUP_ID, "--yes"], 1).await.stderr.contains("last good")
+    );
     backup(&["expire", "--yes"], 0).await;
     let left = backup(&["list", "-o", "json"], 0).await.json().unwrap();
     assert_eq!(left[0]["backups"].as_array().map(Vec::len), Some(1), "{left}");

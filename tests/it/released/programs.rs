@@ -14,16 +14,16 @@ use std::process::{Command, Output, Stdio};
 use serde_json::Value;
 
 use super::{json, read};
-use crate::fake_node::{Fake, Served};
+use crate::fake_node::{FakeNode, FakeServer};
 
 fn program(name: &str) -> Command {
-    let today = match name {
+    let current = match name {
         "hactl" => env!("CARGO_BIN_EXE_hactl"),
         _ => env!("CARGO_BIN_EXE_hanode"),
     };
     let released =
         std::env::var_os("QUORATE_RELEASED_BIN").map(|bin| PathBuf::from(bin).join(name));
-    let mut command = Command::new(released.unwrap_or_else(|| today.into()));
+    let mut command = Command::new(released.unwrap_or_else(|| current.into()));
     command.stdin(Stdio::null()).env_clear().env("XDG_CONFIG_HOME", "/nonexistent");
     command
 }
@@ -37,27 +37,27 @@ async fn hactl(endpoint: &str, arguments: &str) -> Output {
 
 /// Every JSON key of the released output still exists, with a value of the same type.
 #[tokio::test]
-async fn output_for_programs_keeps_its_shape() {
-    let leader = Served::new(Fake::leader()).await;
+async fn json_output_keeps_its_shape() {
+    let leader = FakeServer::new(FakeNode::leader()).await;
     let outputs: BTreeMap<String, Value> = serde_json::from_str(&read("hactl.json")).unwrap();
     assert!(outputs.len() >= 5);
     for (arguments, then) in outputs {
         let run = hactl(&leader.address.to_string(), &format!("{arguments} -o json")).await;
         let now = json(&String::from_utf8_lossy(&run.stdout));
-        assert_eq!(other_shape(&then, &now, &arguments), None);
+        assert_eq!(shape_difference(&then, &now, &arguments), None);
     }
 }
 
 /// Returns the first path at which `now` lacks a key of `then` or has another type. Arrays are
 /// compared by their first elements.
-fn other_shape(then: &Value, now: &Value, at: &str) -> Option<String> {
+fn shape_difference(then: &Value, now: &Value, at: &str) -> Option<String> {
     match (then, now) {
         (Value::Object(then), Value::Object(now)) => then.iter().find_map(|(key, then)| {
             let at = format!("{at}.{key}");
-            now.get(key).map_or_else(|| Some(at.clone()), |now| other_shape(then, now, &at))
+            now.get(key).map_or_else(|| Some(at.clone()), |now| shape_difference(then, now, &at))
         }),
         (Value::Array(then), Value::Array(now)) => match (then.first(), now.first()) {
-            (Some(then), Some(now)) => other_shape(then, now, &format!("{at}[0]")),
+            (Some(then), Some(now)) => shape_difference(then, now, &format!("{at}[0]")),
             (Some(_), None) => Some(format!("{at} is empty")),
             (None, _) => None,
         },
@@ -72,31 +72,31 @@ fn other_shape(then: &Value, now: &Value, at: &str) -> Option<String> {
 /// Each line of the file has an exit code, the target and the command. The lines run in order.
 #[tokio::test]
 async fn every_exit_code_is_kept() {
-    let leader = Served::new(Fake::leader()).await;
-    let alone = Served::new(Fake::follower_of(None)).await;
+    let leader = FakeServer::new(FakeNode::leader()).await;
+    let alone = FakeServer::new(FakeNode::follower_of(None)).await;
     let nobody = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let mut codes = BTreeSet::new();
     for line in read("exit-codes.txt").lines().filter(|line| !line.starts_with('#')) {
         let mut words = line.splitn(3, ' ');
         let mut word = || words.next().unwrap_or_else(|| panic!("{line}"));
-        let (code, whom, command) = (word().parse::<i32>().unwrap(), word(), word());
-        let run = match whom {
+        let (code, target, command) = (word().parse::<i32>().unwrap(), word(), word());
+        let run = match target {
             "leader" => hactl(&leader.address.to_string(), command).await,
             "alone" => hactl(&alone.address.to_string(), command).await,
             "nobody" => hactl(&nobody.to_string(), command).await,
             "hanode" => program("hanode").args(command.split(' ')).output().expect("hanode"),
             other => panic!("{other}: {line}"),
         };
-        let said = String::from_utf8_lossy(&run.stderr);
-        assert_eq!(run.status.code(), Some(code), "{line}: {said}");
+        let stderr = String::from_utf8_lossy(&run.stderr);
+        assert_eq!(run.status.code(), Some(code), "{line}: {stderr}");
         codes.insert(code);
     }
     assert_eq!(codes, (0..=4).collect());
 }
 
 #[tokio::test]
-async fn both_keys_of_its_configuration_are_taken() {
-    let leader = Served::new(Fake::leader()).await;
+async fn both_hactl_toml_options_are_accepted() {
+    let leader = FakeServer::new(FakeNode::leader()).await;
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("quorate/hactl.toml");
     std::fs::create_dir(home.path().join("quorate")).unwrap();
@@ -105,8 +105,8 @@ async fn both_keys_of_its_configuration_are_taken() {
     let mut command = program("hactl");
     command.arg("explain").env("XDG_CONFIG_HOME", home.path());
     let run = tokio::task::spawn_blocking(move || command.output().expect("hactl")).await.unwrap();
-    let said = String::from_utf8_lossy(&run.stderr);
-    assert!(said.contains("cluster.exists") && said.contains("nope"), "{said}");
+    let stderr = String::from_utf8_lossy(&run.stderr);
+    assert!(stderr.contains("cluster.exists") && stderr.contains("nope"), "{stderr}");
 }
 
 /// Returns the options of every command, parsed from the program's bash completions.

@@ -3,63 +3,68 @@
 use std::path::Path;
 use std::process::Command;
 
-use quorate_backup::Sites;
-use quorate_backup::keep::{Member, Place, RepositoryWatch};
-use quorate_backup::log::{Shipper, Source};
-use quorate_harness::{Hactl, postgres_program, put, restored};
-use quorate_postgres::access::Access;
-use quorate_postgres::connect::Target;
+use quorate_backup::Repositories;
+use quorate_backup::keep::{BackupMember, OpenRepository, RepositoryWatch};
+use quorate_backup::log::{WalSource, WalUploader};
+use quorate_harness::{HactlOutput, postgres_program, restored, write_file};
+use quorate_postgres::access::LoginFallback;
+use quorate_postgres::connect::LocalTarget;
 use quorate_postgres::credentials::{Login, Password};
 use quorate_postgres::os_user::OsUser;
 use quorate_types::Timeline;
 
 use super::{dir, read};
 
-const MAJOR: u32 = 15;
-const SYSTEM: &str = "7723576437890007075";
+const FIXTURE_MAJOR: u32 = 15;
+const SYSTEM_ID: &str = "7723576437890007075";
 const SECRET: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 pub(super) const CHECKSUM: &str =
     "SELECT count(*), md5(string_agg(t::text, ',' ORDER BY id)) FROM accounts t";
 
 pub(super) fn has_fixture_major() -> bool {
     let version = Command::new(postgres_program("postgres")).arg("--version").output().unwrap();
-    String::from_utf8_lossy(&version.stdout).contains(&format!("(PostgreSQL) {MAJOR}."))
+    String::from_utf8_lossy(&version.stdout).contains(&format!("(PostgreSQL) {FIXTURE_MAJOR}."))
 }
 
 /// Restores with only an exported encryption key, and returns the data directory.
-async fn restore(root: &Path, name: &str, key: &str, target: &[&str]) -> Result<String, Hactl> {
+async fn restore(
+    root: &Path,
+    name: &str,
+    key: &str,
+    target: &[&str],
+) -> Result<String, HactlOutput> {
     let path = |name: &str| root.join(name).to_str().unwrap().to_owned();
     let (config, key_file, data) = (path("restore.toml"), path("key.txt"), path(name));
     let section = format!("[backup]\n[[backup.site]]\naddress = {:?}\n", path("repository"));
-    put(Path::new(&config), &section, 0o600);
-    put(Path::new(&key_file), key, 0o600);
+    write_file(Path::new(&config), &section, 0o600);
+    write_file(Path::new(&key_file), key, 0o600);
     let arguments = ["restore", "--into", &data, "--config", &config, "--key-file", &key_file];
-    let answer = restored::hactl_elsewhere(&[&arguments, target].concat()).await;
+    let answer = restored::isolated_hactl(&[&arguments, target].concat()).await;
     if answer.code == 0 { Ok(data) } else { Err(answer) }
 }
 
-fn member(root: &Path, data: &str) -> Member {
-    Member {
+fn member(root: &Path, data: &str) -> BackupMember {
+    BackupMember {
         name: "b".to_owned(),
         cluster: "main".to_owned(),
         control_plane: "test".to_owned(),
         data: data.into(),
         user: OsUser::resolve(None).unwrap(),
-        server: Target {
+        server: LocalTarget {
             socket_dir: data.into(),
             port: 5432,
             login: Login::new("postgres", Password::new("none").unwrap()).unwrap(),
             dbname: "postgres".to_owned(),
-            access: Access::new(MAJOR),
+            fallback: LoginFallback::new(FIXTURE_MAJOR),
         },
         secrets: vec![SECRET.to_owned()],
         secret_source: None,
-        note: root.join("backup.json"),
+        status_file: root.join("backup.json"),
     }
 }
 
 /// Changes the table, archives the resulting WAL, and returns the new checksum.
-async fn change_and_archive(member: &Member, place: &Place, id: u32) -> String {
+async fn change_and_archive(member: &BackupMember, repository: &OpenRepository, id: u32) -> String {
     let sql = format!(
         "BEGIN; INSERT INTO accounts VALUES ({id}, 'new'); COMMIT; {CHECKSUM}; SELECT pg_current_wal_flush_lsn(); \
          SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
@@ -70,15 +75,21 @@ async fn change_and_archive(member: &Member, place: &Place, id: u32) -> String {
     };
     let (end, timeline) =
         (end.parse().unwrap(), Timeline(u32::from_str_radix(timeline, 16).unwrap()));
-    let source = Source {
+    let source = WalSource {
         wal: member.data.join("pg_wal"),
         user: member.user.clone(),
         segment_bytes: 16 << 20,
     };
-    let shipper = Shipper::begin(place.sites.clone(), place.seal.clone(), source, timeline, end);
-    let mut shipper = shipper.await.unwrap();
-    while shipper.until() < end {
-        shipper.ship(end).await.unwrap();
+    let uploader = WalUploader::start(
+        repository.repositories.clone(),
+        repository.cipher.clone(),
+        source,
+        timeline,
+        end,
+    );
+    let mut uploader = uploader.await.unwrap();
+    while uploader.archived_lsn() < end {
+        uploader.upload_next(end).await.unwrap();
     }
     checksum.to_owned()
 }
@@ -86,9 +97,9 @@ async fn change_and_archive(member: &Member, place: &Place, id: u32) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_released_repository_restores_and_takes_new_wal_and_a_new_key() {
     if !has_fixture_major() {
-        quorate_testkit::skip_version!("the released repository is of PostgreSQL {MAJOR}");
+        quorate_testkit::skip_version!("the released repository is of PostgreSQL {FIXTURE_MAJOR}");
     }
-    let place = restored::place();
+    let place = restored::repository_dir();
     let root = place.path();
     let archive = dir().join("repository/repository.tar.gz");
     assert!(
@@ -109,16 +120,16 @@ async fn a_released_repository_restores_and_takes_new_wal_and_a_new_key() {
     assert_eq!(restored::query(&data, CHECKSUM), latest);
 
     let (member, sites) =
-        (member(root, &data), Sites::directory(&root.join("repository")).unwrap());
-    let watch = RepositoryWatch::open(&member, SYSTEM, &sites).await.unwrap();
-    let place = watch.place();
+        (member(root, &data), Repositories::directory(&root.join("repository")).unwrap());
+    let watch = RepositoryWatch::open(&member, SYSTEM_ID, &sites).await.unwrap();
+    let place = watch.repository();
     change_and_archive(&member, place, 3001).await;
-    let printed = place.keys.export(&place.sites).await.unwrap();
+    let printed = place.keys.export(&place.repositories).await.unwrap();
     assert_eq!(printed, key.trim_end(), "nodes that are not upgraded yet need the same key");
 
     watch.rotate_key().await.unwrap();
     let checksum = change_and_archive(&member, place, 3002).await;
-    let printed = place.keys.export(&place.sites).await.unwrap();
+    let printed = place.keys.export(&place.repositories).await.unwrap();
     let data = restore(root, "rotated", &printed, &[]).await.unwrap();
     assert_eq!(restored::query(&data, CHECKSUM), checksum);
 

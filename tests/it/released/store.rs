@@ -5,24 +5,24 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_config::read_learned;
-use quorate_domain::Reply;
+use quorate_config::read_peer_cache;
+use quorate_domain::CommandReply;
 use quorate_domain::generation::Generation;
 use quorate_host::clock::BootClock;
 use quorate_raft::kv::KvEngine;
 use quorate_raft::{Method, Options, Peer, Transport, TransportError, offline};
 use quorate_store::kv_rocks::KvRocks;
-use quorate_store::rescue::file::Saved;
+use quorate_store::rescue::file::SavedSnapshot;
 use quorate_store::rescue::receipt::Receipt;
 use tempfile::TempDir;
 
-use super::{dir, json, missing};
-use crate::raft_group::{Rt, SHORT, add, run, until};
+use super::{dir, first_difference, json};
+use crate::raft_group::{Rt, SHORT_TIMEOUT, add, run, until};
 
 /// Transport of a single-node group. Every call fails.
-struct Nobody;
+struct NoPeers;
 
-impl Transport for Nobody {
+impl Transport for NoPeers {
     async fn call(
         &self,
         _: &Peer,
@@ -35,7 +35,7 @@ impl Transport for Nobody {
 }
 
 #[test]
-fn a_controller_goes_on_from_its_store() {
+fn a_controller_starts_from_a_released_store() {
     start_controller_from("controller.tar.gz");
 }
 
@@ -45,23 +45,24 @@ fn a_controller_starts_from_the_store_of_b3ad1af() {
 }
 
 fn start_controller_from(archive: &str) {
-    let place = TempDir::new().unwrap();
-    let unpack = ["-xzf".into(), dir().join(archive), "-C".into(), place.path().into()];
+    let temp_dir = TempDir::new().unwrap();
+    let unpack = ["-xzf".into(), dir().join(archive), "-C".into(), temp_dir.path().into()];
     assert!(Command::new("tar").args(unpack).status().expect("tar").success());
-    let known = read_learned(place.path()).unwrap();
-    assert_eq!((known.len(), known[0].id, known[0].name.as_str()), (1, 1, "n1"));
+    let peers = read_peer_cache(temp_dir.path()).unwrap();
+    assert_eq!((peers.len(), peers[0].id, peers[0].name.as_str()), (1, 1, "n1"));
 
     // The released `hactl` saved this snapshot of the store.
-    let saved = Saved::load(&place.path().join("main.snapshot")).unwrap_or_else(|e| panic!("{e}"));
-    let engine = KvRocks::open(&place.path().join("raft")).unwrap_or_else(|e| panic!("{e}"));
+    let saved = SavedSnapshot::load(&temp_dir.path().join("main.snapshot"))
+        .unwrap_or_else(|e| panic!("{e}"));
+    let engine = KvRocks::open(&temp_dir.path().join("raft")).unwrap_or_else(|e| panic!("{e}"));
     let engine: Arc<dyn KvEngine> = Arc::new(engine);
     let found = offline::read(&engine).unwrap_or_else(|e| panic!("{e}"));
     assert_eq!(found.state, saved.state, "log and snapshot give another state");
     // Comparing parsed states would miss a field that is dropped, or added without a feature level.
-    let text = std::fs::read_to_string(place.path().join("main.snapshot")).unwrap();
+    let text = std::fs::read_to_string(temp_dir.path().join("main.snapshot")).unwrap();
     let then = &json(text.split_once('\n').unwrap().1)["state"];
     let now = serde_json::to_value(&found.state).unwrap();
-    assert_eq!(missing(then, &now, "").or_else(|| missing(&now, then, "")), None);
+    assert_eq!(first_difference(then, &now, "").or_else(|| first_difference(&now, then, "")), None);
     assert_eq!((found.last, found.generation), ((saved.term, saved.index), Generation::FIRST));
     assert_eq!((found.node_id, found.control_plane.as_str()), (1, saved.control_plane.as_str()));
     assert!(found.vote_term >= found.last.0);
@@ -69,19 +70,19 @@ fn start_controller_from(archive: &str) {
     run(async {
         let options = Options::new(1, found.nodes.clone(), &found.control_plane);
         let clock = Arc::new(BootClock);
-        let opened = quorate_raft::open::<Rt, _>(options, engine, Nobody, clock).await;
+        let opened = quorate_raft::open::<Rt, _>(options, engine, NoPeers, clock).await;
         let node = opened.unwrap_or_else(|e| panic!("{e}")).start().await.unwrap();
         until("it leads", || node.role().get().established).await;
         assert!(node.metrics().term > found.vote_term, "it votes once a term");
         assert_eq!(*node.applied().get().state, saved.state);
-        let reply = node.propose(add(), SHORT).await.unwrap();
-        assert!(matches!(reply, Reply::Applied { .. }), "{reply:?}");
+        let reply = node.propose(add(), SHORT_TIMEOUT).await.unwrap();
+        assert!(matches!(reply, CommandReply::Applied { .. }), "{reply:?}");
         node.shutdown().await;
     });
 }
 
 #[test]
-fn the_receipt_of_a_retired_controller_is_taken() {
+fn released_retirement_receipt_round_trips() {
     let text = std::fs::read(dir().join("retired.receipt")).unwrap();
     let receipt = Receipt::decode(&text).unwrap_or_else(|e| panic!("{e}"));
     assert_eq!((receipt.id, receipt.node.as_str()), (2, "n2"));

@@ -26,21 +26,24 @@ use std::sync::Arc;
 use stateright::{Model, Property};
 
 use clocks::Clocks;
-use heal::Heal;
-use logs::{Cmd, Entry, FIRST_EPOCH, Logs, ROOT};
-use state::{Ledger, Member, Node, Phase, Proc, Record, Renewal, State, Tree};
+use heal::LivenessCheck;
+use logs::{Cmd, Entry, FIRST_EPOCH, ROOT, RaftLogs};
+use state::{
+    CompactLedger, CompactRecord, ControllerState, LeaseMember, LeaseState, ProcessTree,
+    ProcessView, Renewal, TreePhase,
+};
 
 pub use runs::{mutations, run};
 
 /// A rule outside the domain code that the model can disable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rule {
+pub enum LeaseRule {
     /// A proven stop is final: the epoch is never run again.
     StopFinal,
     /// A stop is reported only once the process tree is proven empty.
     ProofBeforeReport,
     /// A leader acknowledges renewals only after an entry of its own term is committed.
-    OwnTermBeforeAnswer,
+    OwnTermBeforeReply,
     /// Raft: a new leader appends an entry of its own at once.
     FirstEntry,
     /// Raft: a leader counts replicas of entries of its own term only.
@@ -67,7 +70,7 @@ pub enum Rule {
 
 /// Initial states of an exploration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Start {
+pub enum StartStates {
     /// The grant of [`FIRST_EPOCH`], plus two states reachable from it that shorten later traces.
     Anywhere,
     /// That epoch is already closed, and its holder does not know it yet.
@@ -89,7 +92,7 @@ pub struct Bounds {
     pub restarts: u8,
     /// Length of a lease, in ticks.
     pub ttl: u8,
-    pub start: Start,
+    pub start: StartStates,
     /// Whether a leader's grant may be delayed and appended in a later term of the same node.
     pub late: bool,
     /// Whether process trees may crash spontaneously.
@@ -109,18 +112,18 @@ pub struct Bounds {
 }
 
 #[derive(Debug)]
-pub struct Lease {
+pub struct LeaseModel {
     bounds: Bounds,
     /// Disabled rule, if any.
-    left_out: Option<Rule>,
+    disabled_rule: Option<LeaseRule>,
     /// Settings of the liveness check.
-    heal: Option<Heal>,
+    liveness: Option<LivenessCheck>,
     clocks: Clocks,
-    logs: Arc<Logs>,
-    steps: member::Steps,
-    ends: member::Ends,
-    passes: planner::Passes,
-    settlings: planner::Settlings,
+    logs: Arc<RaftLogs>,
+    action_cache: member::ActionCache,
+    exit_cache: member::ExitCache,
+    plan_cache: planner::PlanCache,
+    ack_cache: planner::AckCache,
 }
 
 /// A transition of the lease model.
@@ -194,43 +197,44 @@ impl Action {
     }
 }
 
-impl Lease {
-    /// Creates a model within `bounds`. One in `heal_every` states is checked for liveness; 0
+impl LeaseModel {
+    /// Creates a model within `bounds`. One in `liveness_every` states is checked for liveness; 0
     /// disables the check.
-    fn new(bounds: Bounds, left_out: Option<Rule>, heal_every: u64) -> Self {
+    fn new(bounds: Bounds, disabled_rule: Option<LeaseRule>, liveness_every: u64) -> Self {
         let clocks = Clocks::new(bounds.ttl);
-        let logs = Arc::new(Logs::new(bounds.members, clocks.timing));
-        let model = |bounds, heal| Self {
+        let logs = Arc::new(RaftLogs::new(bounds.members, clocks.timing));
+        let model = |bounds, liveness| Self {
             bounds,
-            left_out,
-            heal,
+            disabled_rule,
+            liveness,
             clocks: clocks.clone(),
             logs: logs.clone(),
-            steps: member::Steps::default(),
-            ends: member::Ends::default(),
-            passes: planner::Passes::default(),
-            settlings: planner::Settlings::default(),
+            action_cache: member::ActionCache::default(),
+            exit_cache: member::ExitCache::default(),
+            plan_cache: planner::PlanCache::default(),
+            ack_cache: planner::AckCache::default(),
         };
-        let heal = (heal_every > 0).then(|| {
+        let liveness = (liveness_every > 0).then(|| {
             let unbounded = Bounds { terms: 14, epochs: 14, guards: 14, restarts: 0, ..bounds };
-            Heal { every: heal_every, unbounded: Box::new(model(unbounded, None)) }
+            LivenessCheck { every: liveness_every, unbounded: Box::new(model(unbounded, None)) }
         });
-        model(bounds, heal)
+        model(bounds, liveness)
     }
 
-    fn without(&self, rule: Rule) -> bool {
-        self.left_out == Some(rule)
+    fn without(&self, rule: LeaseRule) -> bool {
+        self.disabled_rule == Some(rule)
     }
 
     /// Returns the state in which the first leader has granted [`FIRST_EPOCH`] to the first member.
     /// All nodes know of the grant, but it is not yet accepted.
-    fn beginning(&self) -> State {
-        let node = |name: u8| Node {
+    fn granted_state(&self) -> LeaseState {
+        let node = |name: u8| ControllerState {
             term: 1,
             log: ROOT,
             commit: ROOT,
-            leads: name == 0,
-            ledger: (name == 0).then_some(Ledger { elected: self.clocks.old, acked: None }),
+            is_leader: name == 0,
+            ledger: (name == 0)
+                .then_some(CompactLedger { elected: self.clocks.max_age, acked: None }),
             early: false,
             intent: None,
             name,
@@ -239,23 +243,24 @@ impl Lease {
             let exists = m < usize::from(self.bounds.members);
             let promised = FIRST_EPOCH;
             let before = if m == 0 { FIRST_EPOCH - 1 } else { 0 };
-            let record = Record { promised, held: before, ended: before, running: 1, emptied: 0 };
-            Member {
+            let record =
+                CompactRecord { promised, held: before, ended: before, running: 1, emptied: 0 };
+            LeaseMember {
                 record,
                 reported: (record.ended, record.emptied),
-                tree: Tree {
-                    phase: if exists { Phase::Running } else { Phase::Gone },
+                tree: ProcessTree {
+                    phase: if exists { TreePhase::Running } else { TreePhase::Gone },
                     guard: 1,
-                    ..Tree::none()
+                    ..ProcessTree::none()
                 },
                 view: self.logs.get(ROOT).views.get(m).copied().unwrap_or(ROOT),
-                process: Proc::Sealed { promise: FIRST_EPOCH, settled: true },
+                process: ProcessView::Sealed { promise: FIRST_EPOCH, settled: true },
                 lease: None,
                 claim: 0,
                 renewal: Renewal::None,
             }
         };
-        State {
+        LeaseState {
             nodes: [0, 1, 2].map(node),
             members: [0, 1, 2].map(member),
             restarts: self.bounds.restarts,
@@ -266,31 +271,32 @@ impl Lease {
 
     /// Returns a later state in which the first member is primary with a fresh lease. It is
     /// reachable from the initial state and shortens later traces.
-    fn settled(&self) -> State {
-        let mut state = self.beginning();
+    fn promoted_state(&self) -> LeaseState {
+        let mut state = self.granted_state();
         let epoch = FIRST_EPOCH;
-        for node in state.nodes.iter_mut().filter(|n| n.leads) {
-            node.ledger = Some(Ledger { elected: self.clocks.old, acked: Some((epoch, 0)) });
+        for node in state.nodes.iter_mut().filter(|n| n.is_leader) {
+            node.ledger =
+                Some(CompactLedger { elected: self.clocks.max_age, acked: Some((epoch, 0)) });
         }
         let [member, ..] = &mut state.members;
         member.record.held = epoch;
         member.tree.role = epoch;
         member.tree.promoted = epoch;
         member.tree.armed = Some(0);
-        member.process = Proc::Primary { epoch, promoted: true };
+        member.process = ProcessView::Primary { epoch, promoted: true };
         member.claim = epoch;
         member.lease = Some((epoch, 0));
         state.sorted()
     }
 
     /// Returns a later state in which the epoch is closed without having been accepted.
-    fn closed(&self) -> State {
-        let mut state = self.beginning();
+    fn closed_state(&self) -> LeaseState {
+        let mut state = self.granted_state();
         let cmd = Cmd::Close { epoch: FIRST_EPOCH, stopped: false };
         let log = self.logs.append(ROOT, Entry { term: 1, cmd });
         for node in &mut state.nodes {
             node.log = log;
-            if node.leads {
+            if node.is_leader {
                 node.commit = log;
             }
         }
@@ -298,7 +304,7 @@ impl Lease {
     }
 
     /// Advances time by one tick: all ages grow, and due kernel timers fire.
-    fn tick(&self, state: &mut State) {
+    fn tick(&self, state: &mut LeaseState) {
         let older = |age| self.clocks.older(age);
         for node in &mut state.nodes {
             if let Some(ledger) = &mut node.ledger {
@@ -309,42 +315,43 @@ impl Lease {
         for member in &mut state.members {
             member.lease = member.lease.map(|(epoch, age)| (epoch, older(age)));
             member.tree.armed = member.tree.armed.map(older);
-            if member.tree.armed.is_some_and(|age| age >= self.clocks.dead)
-                && !self.without(Rule::GuardTimer)
+            if member.tree.armed.is_some_and(|age| age >= self.clocks.kill_age)
+                && !self.without(LeaseRule::GuardTimer)
             {
-                self.end_tree(member);
+                self.terminate_tree(member);
             }
             match &mut member.renewal {
                 Renewal::None => {}
-                Renewal::Arrived { claim, since, .. } | Renewal::Judged { claim, since, .. } => {
+                Renewal::Arrived { claim, since, .. } | Renewal::Approved { claim, since, .. } => {
                     claim.age = older(claim.age);
                     *since = older(*since);
                 }
                 Renewal::Sent { claim }
-                | Renewal::Prejudged { claim, .. }
+                | Renewal::ApprovedEarly { claim, .. }
                 | Renewal::Acknowledged { claim } => claim.age = older(claim.age),
             }
         }
     }
 
     /// Clears state that can no longer make a difference.
-    fn tidy(&self, state: &mut State) {
+    fn clear_irrelevant(&self, state: &mut LeaseState) {
         for node in &mut state.nodes {
             let Some(ledger) = &mut node.ledger else { continue };
             let epoch = self.logs.get(node.commit).tenure.epoch;
             ledger.acked = ledger.acked.filter(|(e, age)| *e >= epoch && *age < ledger.elected);
         }
         for member in &mut state.members {
-            let over = |age| age >= self.clocks.dead;
+            let is_expired = |age| age >= self.clocks.kill_age;
             if member.lease.is_some_and(|(epoch, age)| {
-                let counts = matches!(member.process, Proc::Primary { epoch: e, .. } if e == epoch);
-                over(age) && !counts
+                let counts =
+                    matches!(member.process, ProcessView::Primary { epoch: e, .. } if e == epoch);
+                is_expired(age) && !counts
             }) {
                 member.lease = None;
             }
             // Both sides have abandoned the renewal, since it could not yield a lease.
-            if member.renewal.claim().is_some_and(|c| over(c.age))
-                && !self.without(Rule::LeaseFromSending)
+            if member.renewal.claim().is_some_and(|c| is_expired(c.age))
+                && !self.without(LeaseRule::LeaseFromSending)
             {
                 member.renewal = Renewal::None;
             }
@@ -352,18 +359,18 @@ impl Lease {
     }
 
     /// Returns the state after `action`, before it is put in canonical order.
-    fn step(&self, last: &State, action: Action) -> Option<State> {
+    fn step(&self, last: &LeaseState, action: Action) -> Option<LeaseState> {
         let mut state = *last;
         match action {
             Action::Tick => self.tick(&mut state),
             _ if action.member().is_some() => self.member_step(&mut state, action)?,
             _ => self.raft_step(&mut state, action)?,
         }
-        self.tidy(&mut state);
+        self.clear_irrelevant(&mut state);
         Some(state)
     }
 
-    fn all_actions(&self, state: &State, actions: &mut Vec<Action>) {
+    fn all_actions(&self, state: &LeaseState, actions: &mut Vec<Action>) {
         actions.push(Action::Tick);
         self.raft_actions(state, actions);
         for m in 0..self.bounds.members {
@@ -374,45 +381,49 @@ impl Lease {
 
 const ONE_WRITER: &str = "one writer";
 const INVARIANTS: &str = "invariants of the agreed state";
-const RAFT: &str = "committed logs agree";
-const KNOWN: &str = "only modelled actions";
-const HEALS: &str = "it heals";
+const RAFT_LOGS_AGREE: &str = "committed logs agree";
+const ONLY_MODELED_ACTIONS: &str = "only modelled actions";
+const RECOVERS: &str = "it heals";
 
-impl Model for Lease {
-    type State = State;
+impl Model for LeaseModel {
+    type State = LeaseState;
     type Action = Action;
 
-    fn init_states(&self) -> Vec<State> {
+    fn init_states(&self) -> Vec<LeaseState> {
         match self.bounds.start {
-            Start::Anywhere => vec![self.beginning(), self.settled(), self.closed()],
-            Start::Closed => vec![self.closed()],
+            StartStates::Anywhere => {
+                vec![self.granted_state(), self.promoted_state(), self.closed_state()]
+            }
+            StartStates::Closed => vec![self.closed_state()],
         }
     }
 
-    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+    fn actions(&self, state: &LeaseState, actions: &mut Vec<Action>) {
         self.all_actions(state, actions);
     }
 
-    fn next_state(&self, last: &State, action: Action) -> Option<State> {
+    fn next_state(&self, last: &LeaseState, action: Action) -> Option<LeaseState> {
         let next = self.step(last, action)?.sorted();
         (next != *last).then_some(next)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(ONE_WRITER, |_, state: &State| {
-                state.members.iter().filter(|m| m.writes()).count() <= 1
+            Property::always(ONE_WRITER, |_, state: &LeaseState| {
+                state.members.iter().filter(|m| m.can_write()).count() <= 1
             }),
-            Property::always(INVARIANTS, |model: &Lease, state: &State| {
-                state.nodes.iter().all(|n| model.logs.get(n.commit).broken.is_none())
+            Property::always(INVARIANTS, |model: &LeaseModel, state: &LeaseState| {
+                state.nodes.iter().all(|n| model.logs.get(n.commit).violation.is_none())
             }),
-            Property::always(RAFT, |model: &Lease, state: &State| {
+            Property::always(RAFT_LOGS_AGREE, |model: &LeaseModel, state: &LeaseState| {
                 let [a, b, c] = state.nodes.map(|n| n.commit);
                 let agree = |a, b| a == b || model.logs.agree(a, b);
                 agree(a, b) && agree(b, c) && agree(a, c)
             }),
-            Property::always(KNOWN, |_, state: &State| !state.unexpected),
-            Property::always(HEALS, |model: &Lease, state: &State| model.heals_if_asked(state)),
+            Property::always(ONLY_MODELED_ACTIONS, |_, state: &LeaseState| !state.unexpected),
+            Property::always(RECOVERS, |model: &LeaseModel, state: &LeaseState| {
+                model.recovers_if_sampled(state)
+            }),
         ]
     }
 }

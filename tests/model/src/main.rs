@@ -17,7 +17,7 @@ mod report;
 
 use std::process::ExitCode;
 
-use report::{Expected, Outcome, Scale, Selection};
+use report::{Expected, ExplorationResult, Scale, Selection};
 
 fn main() -> ExitCode {
     let mut scale = None;
@@ -38,14 +38,15 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     };
     report::select(Selection { only, trace });
-    let parts: [fn(Scale) -> Vec<Outcome>; 4] =
+    let parts: [fn(Scale) -> Vec<ExplorationResult>; 4] =
         [lease::run, data::run, lease::mutations, data::mutations];
-    let outcomes: Vec<Outcome> = parts.iter().flat_map(|part| part(scale)).collect();
-    let wrong: Vec<&Outcome> = outcomes.iter().filter(|o| !o.as_expected()).collect();
+    let outcomes: Vec<ExplorationResult> = parts.iter().flat_map(|part| part(scale)).collect();
+    let unexpected: Vec<&ExplorationResult> =
+        outcomes.iter().filter(|o| !o.as_expected()).collect();
     let states: usize = outcomes.iter().map(|o| o.states).sum();
     let seconds: f64 = outcomes.iter().map(|o| o.seconds).sum();
     println!("{} explorations, {states} states, {seconds:.1} s", outcomes.len());
-    for outcome in &wrong {
+    for outcome in &unexpected {
         match outcome.expected {
             Expected::Holds => println!("NOT SHOWN: {} holds", outcome.name),
             Expected::Violated => println!("NOT SHOWN: {} has a counterexample", outcome.name),
@@ -55,5 +56,5 @@ fn main() -> ExitCode {
         eprintln!("no exploration has such a name");
         return ExitCode::from(2);
     }
-    if wrong.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if unexpected.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

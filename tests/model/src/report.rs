@@ -22,7 +22,7 @@ pub enum Expected {
 
 /// A violated property and the shortest trace that leads to the violation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
+pub struct Counterexample {
     /// Name of the property.
     pub property: String,
     /// Number of steps from the start.
@@ -33,12 +33,12 @@ pub struct Found {
 
 /// Result of one exploration.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Outcome {
+pub struct ExplorationResult {
     /// Name of the exploration, unique in the program.
     pub name: String,
     pub expected: Expected,
     /// The counterexample, if there is one.
-    pub found: Option<Found>,
+    pub counterexample: Option<Counterexample>,
     /// Number of distinct states seen.
     pub states: usize,
     /// Length of the longest shortest path seen, in steps.
@@ -50,13 +50,13 @@ pub struct Outcome {
     pub seconds: f64,
 }
 
-impl Outcome {
+impl ExplorationResult {
     /// Checks whether the result is the expected one. An exploration that must hold also has to be
     /// complete.
     pub fn as_expected(&self) -> bool {
         match self.expected {
-            Expected::Holds => self.found.is_none() && self.complete,
-            Expected::Violated => self.found.is_some(),
+            Expected::Holds => self.counterexample.is_none() && self.complete,
+            Expected::Violated => self.counterexample.is_some(),
         }
     }
 
@@ -68,7 +68,7 @@ impl Outcome {
             Expected::Holds => "holds",
             Expected::Violated => "violated",
         };
-        let found = match &self.found {
+        let found = match &self.counterexample {
             Some(found) => format!("{} in {} steps", found.property, found.steps),
             None => "nothing".to_owned(),
         };
@@ -77,7 +77,7 @@ impl Outcome {
             "{verdict} {:<44} expected {expected:<8} found {found}; {} states, depth {}, {extent}, {:.1} s",
             self.name, self.states, self.depth, self.seconds
         );
-        if let (true, Some(found)) = (selection().trace, &self.found) {
+        if let (true, Some(found)) = (selection().trace, &self.counterexample) {
             for (number, step) in found.trace.iter().enumerate() {
                 println!("     {:>3}  {step}", number + 1);
             }
@@ -107,6 +107,6 @@ pub fn selection() -> &'static Selection {
 }
 
 /// Checks whether the exploration with this name is selected.
-pub fn wanted(name: &str) -> bool {
+pub fn is_selected(name: &str) -> bool {
     selection().only.as_ref().is_none_or(|only| name.starts_with(only.as_str()))
 }

@@ -3,20 +3,20 @@
 
 use std::process::Command;
 
-fn refused(args: &[&str]) -> String {
+fn usage_error(args: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_quorate-model")).args(args).output().unwrap();
     assert_eq!(output.status.code(), Some(2), "{args:?}: {output:?}");
     String::from_utf8(output.stderr).unwrap()
 }
 
 #[test]
-fn a_scale_is_needed() {
+fn scale_argument_is_required() {
     for args in [&[][..], &["--trace"], &["quick", "slow"]] {
-        assert!(refused(args).starts_with("usage: quorate-model quick|full"), "{args:?}");
+        assert!(usage_error(args).starts_with("usage: quorate-model quick|full"), "{args:?}");
     }
 }
 
 #[test]
-fn an_exploration_that_does_not_exist_is_no_success() {
-    assert_eq!(refused(&["quick", "--only", "nothing"]), "no exploration has such a name\n");
+fn unknown_exploration_name_fails() {
+    assert_eq!(usage_error(&["quick", "--only", "nothing"]), "no exploration has such a name\n");
 }

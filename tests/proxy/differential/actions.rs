@@ -15,7 +15,7 @@ const NAMED_PORTAL: &str = "p1";
 /// The OID of `pg_try_advisory_lock(bigint)`.
 const TRY_ADVISORY_LOCK: u32 = 2884;
 
-pub struct Chooser<'a> {
+pub struct ActionChooser<'a> {
     pub random: &'a mut Random,
     pub features: &'a [Feature],
     pub client: usize,
@@ -39,7 +39,7 @@ fn unnamed(sql: String) -> Vec<Request> {
     [&[Request::Parse { name: "", sql }][..], &bind_and_execute("")].concat()
 }
 
-impl Chooser<'_> {
+impl ActionChooser<'_> {
     fn uses(&mut self, feature: Feature, chance: usize) -> bool {
         self.features.contains(&feature) && self.random.percent(chance)
     }

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use quorate_proxy::{
     ClusterSettings, Consistency, Encryption, PoolSettings, PrimaryReads, Proxy, Routes,
-    ServerEncryption, Settings, Standby, Trust,
+    ServerEncryption, Settings, StandbyRoute, TlsSources,
 };
 use quorate_servers::proxied_postgres::{PASSWORD, Postgres, USER, free_port};
 use sha2::{Digest as _, Sha256};
@@ -141,7 +141,7 @@ impl Cluster {
             consistency: Consistency::Session,
             encryption: Encryption::Terminate,
             enforce_hba: true,
-            verifiers: Some(self.primary.source()),
+            verifiers: Some(self.primary.verifier_source()),
         };
         let settings = Settings {
             clusters: vec![cluster],
@@ -151,30 +151,30 @@ impl Cluster {
             pool_size: POOL_SIZE,
             pool: PoolSettings::default(),
             // Shorter than the clients' timeout, so that an exhausted pool reports itself.
-            wait: timeout() * 3 / 4,
-            login: timeout(),
-            drain: timeout(),
+            wait_timeout: timeout() * 3 / 4,
+            login_timeout: timeout(),
+            drain_timeout: timeout(),
             encryption_required: false,
             server_encryption: ServerEncryption::Disable,
-            balancers: Vec::new(),
+            proxy_protocol_from: Vec::new(),
             threads: 2,
         };
-        let standbys = self.standby.iter().map(|standby| Standby {
-            server: standby.server(),
+        let standbys = self.standby.iter().map(|standby| StandbyRoute {
+            server: standby.endpoint(),
             lag_bytes: Some(0),
             lag_ms: Some(0),
             noloadbalance: false,
         });
-        let cluster = quorate_proxy::Cluster {
+        let cluster = quorate_proxy::ClusterRoutes {
             epoch: 1,
-            primary: Some(self.primary.server()),
+            primary: Some(self.primary.endpoint()),
             standbys: standbys.collect(),
             ..Default::default()
         };
         let clusters = [("main".to_owned(), cluster)].into();
         let (routes, receiver) = watch::channel(Arc::new(Routes { clusters }));
         let trust =
-            Trust { certificate: watch::channel(None).1, authority: watch::channel(None).1 };
+            TlsSources { certificate: watch::channel(None).1, authority: watch::channel(None).1 };
         let proxy = Proxy::start(&settings, receiver, trust, false).expect("a proxy");
         Endpoint { address, proxy: Some(proxy), _routes: Some(routes) }
     }
@@ -184,7 +184,7 @@ impl Drop for Endpoint {
     fn drop(&mut self) {
         if let Some(proxy) = self.proxy.take() {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.expect("a runtime").block_on(proxy.end());
+            runtime.expect("a runtime").block_on(proxy.shutdown());
         }
     }
 }

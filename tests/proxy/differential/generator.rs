@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use quorate_servers::proxied_postgres::{PASSWORD, USER};
 
-use crate::actions::{Chooser, query};
+use crate::actions::{ActionChooser, query};
 use crate::allowed::ROLE_DEFAULT;
 use crate::cluster::{GUEST, POOL_SIZE, create_guest};
 use crate::random::Random;
@@ -98,7 +98,7 @@ impl Generator {
             None => Action::Connect(self.login(client)),
             Some(session) => {
                 let (random, features) = (&mut self.random, &self.features[..]);
-                Chooser { random, features, client, session, alone: busy == 0 }.action()
+                ActionChooser { random, features, client, session, alone: busy == 0 }.action()
             }
         };
         Step { client, action }

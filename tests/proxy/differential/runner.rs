@@ -121,7 +121,7 @@ impl Run<'_> {
             if found != *expected {
                 return Err(format!("sessions hold {found:?} instead of {expected:?}"));
             }
-            match self.endpoint.proxy.as_ref().map(|proxy| proxy.clients()) {
+            match self.endpoint.proxy.as_ref().map(|proxy| proxy.client_count()) {
                 Some(clients) if clients != record.usage.connected => {
                     Err(format!("the proxy has {clients} clients, not {}", record.usage.connected))
                 }

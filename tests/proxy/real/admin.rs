@@ -1,6 +1,8 @@
 //! Tests of administrative commands: list, kill, reconnect and pause.
 
-use quorate_proxy::{ClientInfo, ClientState, Filter, Ledger, ServerState, UsageTracker};
+use quorate_proxy::{
+    ClientFilter, ClientInfo, ClientState, ServerState, StatsHandle, UsageTracker,
+};
 
 use super::*;
 
@@ -8,8 +10,8 @@ const CLUSTER: &str = "main";
 
 /// A proxy with `rw_port` and `pool_port` in front of one primary.
 struct Setup {
-    way: Way,
-    ledger: Ledger,
+    proxy: TestProxy,
+    stats: StatsHandle,
     pool: SocketAddr,
     superuser: Client,
     postgres: Postgres,
@@ -17,23 +19,23 @@ struct Setup {
 
 impl Setup {
     async fn new(pool_size: usize) -> Self {
-        let (postgres, pool) = (Postgres::primary(), free());
-        let way = Way::with(|settings| {
+        let (postgres, pool) = (Postgres::primary(), free_address());
+        let proxy = TestProxy::start(|settings| {
             settings.pool_size = pool_size;
             settings.clusters[0].pool = Some(pool);
-            settings.clusters[0].verifiers = Some(postgres.source());
+            settings.clusters[0].verifiers = Some(postgres.verifier_source());
         });
-        way.tell(led_by(1, &postgres.server()));
-        let (ledger, superuser) = (way.proxy.ledger(), postgres.superuser().await);
-        Self { way, ledger, pool, superuser, postgres }
+        proxy.set_routes(routes_with_primary(1, &postgres.endpoint()));
+        let (stats, superuser) = (proxy.inner.stats(), postgres.superuser().await);
+        Self { proxy, stats, pool, superuser, postgres }
     }
 
     /// Waits until the client with this `application_name` is listed and meets a condition.
     async fn client(&self, name: &str, condition: impl Fn(&ClientInfo) -> bool) -> ClientInfo {
         let mut found = None;
         until(name, async || {
-            let clients = self.ledger.clients(CLUSTER, &Filter::default());
-            found = clients.into_iter().find(|c| c.who.application == name && condition(c));
+            let clients = self.stats.clients(CLUSTER, &ClientFilter::default());
+            found = clients.into_iter().find(|c| c.identity.application == name && condition(c));
             found.is_some()
         })
         .await;
@@ -45,17 +47,18 @@ impl Setup {
         let sql = format!(
             "SELECT count(*)::text FROM pg_stat_activity WHERE usename = '{USER}' AND {condition}"
         );
-        until(condition, async || ask(&self.superuser, &sql).await == count.to_string()).await;
+        until(condition, async || query_value(&self.superuser, &sql).await == count.to_string())
+            .await;
     }
 
     fn servers(&self, database: &str) -> Vec<(u32, ServerState)> {
-        let pools = self.ledger.pools(CLUSTER, &Filter::database(database));
+        let pools = self.stats.pools(CLUSTER, &ClientFilter::database(database));
         pools.iter().flat_map(|pool| &pool.servers).map(|s| (s.pid, s.state)).collect()
     }
 
     fn kill(&self, client: &ClientInfo) {
-        let filter = Filter { client: Some(client.id), ..Filter::default() };
-        assert_eq!(self.ledger.kill(CLUSTER, &filter), [client.id].into());
+        let filter = ClientFilter { client: Some(client.id), ..ClientFilter::default() };
+        assert_eq!(self.stats.kill(CLUSTER, &filter), [client.id].into());
     }
 }
 
@@ -72,24 +75,27 @@ async fn connect(port: SocketAddr, database: &str, name: &str) -> Connected {
 }
 
 async fn backend_pid(client: &Client) -> u32 {
-    ask(client, "SELECT pg_backend_pid()::text").await.parse().expect("a number")
+    query_value(client, "SELECT pg_backend_pid()::text").await.parse().expect("a number")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backend_leads_to_its_client_on_every_port() {
+async fn backend_pid_identifies_its_client_on_every_port() {
     let setup = Setup::new(1).await;
     let mut connected = Vec::new();
-    for (name, port) in [("rw", setup.way.rw), ("ro", setup.way.ro), ("pool", setup.pool)] {
+    for (name, port) in [("rw", setup.proxy.rw), ("ro", setup.proxy.ro), ("pool", setup.pool)] {
         let (client, local, _) = connect(port, "postgres", name).await;
         client.batch_execute("BEGIN").await.expect("a transaction");
         let pid = backend_pid(&client).await;
         setup.client(name, |c| c.state == ClientState::Active).await;
-        let filter = Filter { backend_pid: Some(pid), ..Filter::default() };
-        let found = setup.ledger.clients(CLUSTER, &filter);
+        let filter = ClientFilter { backend_pid: Some(pid), ..ClientFilter::default() };
+        let found = setup.stats.clients(CLUSTER, &filter);
         let [found] = found.as_slice() else { panic!("{name}: {found:?}") };
-        assert_eq!(SocketAddr::new(found.who.address, found.client_port), local);
-        assert_eq!((found.who.port, &*found.who.user, &*found.database), (name, USER, "postgres"));
-        assert_eq!(found.backend, Some((setup.postgres.server().address, pid)));
+        assert_eq!(SocketAddr::new(found.identity.address, found.client_port), local);
+        assert_eq!(
+            (found.identity.port, &*found.identity.user, &*found.database),
+            (name, USER, "postgres")
+        );
+        assert_eq!(found.backend, Some((setup.postgres.endpoint().address, pid)));
         assert_eq!(found.pooled, name == "pool");
         connected.push((client, pid));
     }
@@ -102,8 +108,8 @@ async fn a_backend_leads_to_its_client_on_every_port() {
     let release = async {
         setup.client("next", |c| c.state == ClientState::Waiting).await;
         let mut tracker = UsageTracker::new(10);
-        let all = &Filter::default();
-        tracker.sample(&setup.ledger.clients(CLUSTER, all), &setup.ledger.pools(CLUSTER, all));
+        let all = &ClientFilter::default();
+        tracker.sample(&setup.stats.clients(CLUSTER, all), &setup.stats.pools(CLUSTER, all));
         let (user, database, usage) = tracker.entries().next().expect("an entry");
         assert_eq!((user, database), (USER, "postgres"));
         assert_eq!((usage.clients, usage.waiting, usage.active), (4, 1, 1));
@@ -112,16 +118,20 @@ async fn a_backend_leads_to_its_client_on_every_port() {
     };
     tokio::join!(next.batch_execute("BEGIN"), release).0.expect("a transaction");
     assert_eq!(backend_pid(&next).await, pid);
-    let found =
-        setup.ledger.clients(CLUSTER, &Filter { backend_pid: Some(pid), ..Filter::default() });
-    assert!(found.iter().map(|c| &c.who.application).eq(["next"]), "{found:?}");
+    let found = setup
+        .stats
+        .clients(CLUSTER, &ClientFilter { backend_pid: Some(pid), ..ClientFilter::default() });
+    assert!(found.iter().map(|c| &c.identity.application).eq(["next"]), "{found:?}");
     assert!(setup.client("pool", |c| c.state == ClientState::Idle).await.pooled);
 
     // A temporary table pins the connection at the latest when another client wants it.
     next.batch_execute("CREATE TEMP TABLE mine (n int); COMMIT").await.expect("a table");
     assert_ne!(backend_pid(&holder).await, pid);
-    let pinned = setup.client("next", |c| c.pinned && c.bound.is_some()).await;
-    assert!(pinned.bound.as_ref().is_some_and(|why| why.contains("temporary")), "{pinned:?}");
+    let pinned = setup.client("next", |c| c.pinned && c.unmovable_reason.is_some()).await;
+    assert!(
+        pinned.unmovable_reason.as_ref().is_some_and(|reason| reason.contains("temporary")),
+        "{pinned:?}"
+    );
     assert!(setup.servers("postgres").contains(&(pid, ServerState::Pinned)));
 }
 
@@ -131,18 +141,18 @@ async fn kill_terminates_a_client_in_every_state() {
     let (bystander, ..) = connect(setup.pool, "postgres", "bystander").await;
     bystander.batch_execute("CREATE TABLE t (n int)").await.expect("a table");
     let terminated = |error: tokio_postgres::Error| {
-        let (code, message) = told(&error);
+        let (code, message) = db_error(&error);
         assert!(code == "57P01" && message.contains("administrator"), "{code} {message}");
     };
-    for port in [setup.way.rw, setup.pool] {
+    for port in [setup.proxy.rw, setup.pool] {
         for (name, sql) in [("idle", "SELECT 1"), ("open", "BEGIN; INSERT INTO t VALUES (1)")] {
             let (client, _, end) = connect(port, "postgres", name).await;
             client.batch_execute(sql).await.expect(sql);
             setup.kill(&setup.client(name, |_| true).await);
-            let end = tokio::time::timeout(SOON, end).await.expect("a disconnect");
+            let end = tokio::time::timeout(TEST_TIMEOUT, end).await.expect("a disconnect");
             terminated(end.expect("no panic").unwrap_err());
             until("it is not listed", async || {
-                setup.ledger.clients(CLUSTER, &Filter::default()).len() == 1
+                setup.stats.clients(CLUSTER, &ClientFilter::default()).len() == 1
             })
             .await;
             setup.backends("xact_start IS NOT NULL", 0).await;
@@ -156,7 +166,7 @@ async fn kill_terminates_a_client_in_every_state() {
         terminated(tokio::join!(client.batch_execute(sql), kill).0.unwrap_err());
         setup.backends("wait_event = 'PgSleep'", 0).await;
         until("it is not listed", async || {
-            setup.ledger.clients(CLUSTER, &Filter::default()).len() == 1
+            setup.stats.clients(CLUSTER, &ClientFilter::default()).len() == 1
         })
         .await;
     }
@@ -166,29 +176,30 @@ async fn kill_terminates_a_client_in_every_state() {
     let kill =
         async { setup.kill(&setup.client("waiter", |c| c.state == ClientState::Waiting).await) };
     terminated(tokio::join!(waiter.batch_execute("INSERT INTO t VALUES (3)"), kill).0.unwrap_err());
-    assert_eq!(ask(&bystander, "SELECT count(*)::text FROM t").await, "0");
+    assert_eq!(query_value(&bystander, "SELECT count(*)::text FROM t").await, "0");
 
-    let of = |user: &str| Filter { user: Some(user.to_owned()), ..Filter::default() };
-    let dedicated = enter(setup.way.rw).await;
-    assert!(setup.ledger.kill(CLUSTER, &of("other")).is_empty());
-    assert!(setup.ledger.kill("other", &of(USER)).is_empty());
-    setup.ledger.kill(CLUSTER, &of(USER));
+    let by_user =
+        |user: &str| ClientFilter { user: Some(user.to_owned()), ..ClientFilter::default() };
+    let dedicated = connect_app(setup.proxy.rw).await;
+    assert!(setup.stats.kill(CLUSTER, &by_user("other")).is_empty());
+    assert!(setup.stats.kill("other", &by_user(USER)).is_empty());
+    setup.stats.kill(CLUSTER, &by_user(USER));
     until("all are disconnected", async || bystander.is_closed() && dedicated.is_closed()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reconnect_replaces_connections_and_keeps_sessions() {
     let setup = Setup::new(2).await;
-    let (busy, idle) = (enter(setup.pool).await, enter(setup.pool).await);
+    let (busy, idle) = (connect_app(setup.pool).await, connect_app(setup.pool).await);
     let (elsewhere, ..) = connect(setup.pool, "template1", "elsewhere").await;
     busy.batch_execute("BEGIN").await.expect("a transaction");
     idle.batch_execute("SET work_mem = '3MB'").await.expect("a setting");
     let before =
         [backend_pid(&busy).await, backend_pid(&idle).await, backend_pid(&elsewhere).await];
 
-    assert_eq!(setup.ledger.reconnect(CLUSTER, &Filter::database("postgres")), 2);
+    assert_eq!(setup.stats.reconnect(CLUSTER, &ClientFilter::database("postgres")), 2);
     setup.backends(&format!("pid = {}", before[1]), 0).await;
-    assert_eq!(ask(&idle, "SHOW work_mem").await, "3MB");
+    assert_eq!(query_value(&idle, "SHOW work_mem").await, "3MB");
     assert_eq!(backend_pid(&busy).await, before[0]);
     busy.batch_execute("COMMIT").await.expect("a commit");
     setup.backends(&format!("pid = {}", before[0]), 0).await;
@@ -206,13 +217,16 @@ async fn pause_closes_the_connections_of_one_database_and_holds_its_clients() {
     held.batch_execute("SET work_mem = '3MB'").await.expect("a setting");
     let pid = backend_pid(&busy).await;
 
-    setup.ledger.pause(CLUSTER, "shop");
-    assert_eq!(setup.ledger.paused(CLUSTER), ["shop"]);
+    setup.stats.pause(CLUSTER, "shop");
+    assert_eq!(setup.stats.paused(CLUSTER), ["shop"]);
     let administer = async {
         setup.client("held", |c| c.state == ClientState::Waiting).await;
         let only_busy = async || setup.servers("shop") == [(pid, ServerState::Active)];
         until("only the open transaction has a connection", only_busy).await;
-        assert_eq!(ask(&enter(setup.pool).await, "SELECT 'not paused'").await, "not paused");
+        assert_eq!(
+            query_value(&connect_app(setup.pool).await, "SELECT 'not paused'").await,
+            "not paused"
+        );
         busy.batch_execute("SELECT 1; COMMIT").await.expect("an open transaction finishes");
         until("all connections are closed", async || setup.servers("shop").is_empty()).await;
         // PostgreSQL refuses this while the database has a connection.
@@ -220,9 +234,9 @@ async fn pause_closes_the_connections_of_one_database_and_holds_its_clients() {
             setup.superuser.batch_execute(sql).await.expect(sql);
         }
         setup.client("held", |c| c.state == ClientState::Waiting).await;
-        setup.ledger.resume(CLUSTER, "shop");
+        setup.stats.resume(CLUSTER, "shop");
     };
     let sql = "SELECT current_database() || ' ' || current_setting('work_mem')";
-    assert_eq!(tokio::join!(ask(&held, sql), administer).0, "shop 3MB");
-    assert!(setup.ledger.paused(CLUSTER).is_empty());
+    assert_eq!(tokio::join!(query_value(&held, sql), administer).0, "shop 3MB");
+    assert!(setup.stats.paused(CLUSTER).is_empty());
 }

@@ -18,26 +18,26 @@ enum Credentials {
 }
 
 /// A primary whose only synchronous standby is missing, and a proxy.
-struct Stalled {
+struct StalledPrimary {
     primary: Postgres,
     admin: Client,
-    way: Way,
+    proxy: TestProxy,
     /// The port that clients connect to.
     port: SocketAddr,
 }
 
-impl Stalled {
-    async fn start(credentials: Credentials) -> Stalled {
-        Stalled::with(credentials, |_| {}).await
+impl StalledPrimary {
+    async fn start(credentials: Credentials) -> StalledPrimary {
+        StalledPrimary::with(credentials, |_| {}).await
     }
 
-    async fn pooled() -> Stalled {
-        let port = free();
+    async fn pooled() -> StalledPrimary {
+        let port = free_address();
         let pool = |settings: &mut Settings| settings.clusters[0].pool = Some(port);
-        Stalled { port, ..Stalled::with(Credentials::Known, pool).await }
+        StalledPrimary { port, ..StalledPrimary::with(Credentials::Known, pool).await }
     }
 
-    async fn with(credentials: Credentials, change: impl FnOnce(&mut Settings)) -> Stalled {
+    async fn with(credentials: Credentials, change: impl FnOnce(&mut Settings)) -> StalledPrimary {
         let primary = Postgres::primary();
         quorate_servers::proxied_postgres::psql(
             primary.port,
@@ -45,16 +45,16 @@ impl Stalled {
             "CREATE TABLE t (k int PRIMARY KEY)",
         )
         .expect("a table");
-        let way = Way::with(|settings| {
-            settings.wait = 10 * SOON;
-            let source = (credentials == Credentials::Known).then(|| primary.source());
+        let proxy = TestProxy::start(|settings| {
+            settings.wait_timeout = 10 * TEST_TIMEOUT;
+            let source = (credentials == Credentials::Known).then(|| primary.verifier_source());
             settings.clusters[0].verifiers = source;
             change(settings);
         });
-        way.tell(led_by(1, &primary.server()));
+        proxy.set_routes(routes_with_primary(1, &primary.endpoint()));
         let admin = primary.superuser().await;
         admin.batch_execute("SET synchronous_commit = local").await.expect("a setting");
-        let stalled = Stalled { primary, admin, port: way.rw, way };
+        let stalled = StalledPrimary { primary, admin, port: proxy.rw, proxy };
         stalled.stall().await;
         stalled
     }
@@ -85,7 +85,7 @@ impl Stalled {
 
     async fn until_backends(&self, count: usize, condition: &str) {
         let sql = format!("SELECT count(*)::text FROM pg_stat_activity WHERE {condition}");
-        until(condition, async || ask(&self.admin, &sql).await == count.to_string()).await;
+        until(condition, async || query_value(&self.admin, &sql).await == count.to_string()).await;
     }
 
     async fn signal(&self, function: &str, condition: &str) {
@@ -94,7 +94,7 @@ impl Stalled {
     }
 
     async fn client(&self, setup: &str) -> Arc<Client> {
-        let client = enter(self.port).await;
+        let client = connect_app(self.port).await;
         client.batch_execute(setup).await.expect(setup);
         Arc::new(client)
     }
@@ -109,7 +109,7 @@ impl Stalled {
 
     /// Repeats the insert in another session, which PostgreSQL acknowledges at once, and checks that the proxy does not.
     async fn held_repetition(&self, client: &Arc<Client>) -> JoinHandle<Outcome> {
-        assert_eq!(ask(&self.admin, COUNT).await, "1");
+        assert_eq!(query_value(&self.admin, COUNT).await, "1");
         let mut repetition = run(client, &format!("{INSERT} -- again"));
         self.until_backends(1, "state LIKE 'idle%' AND query LIKE '%again'").await;
         assert_pending(&mut repetition).await;
@@ -123,32 +123,32 @@ fn run(client: &Arc<Client>, sql: &str) -> JoinHandle<Outcome> {
 }
 
 async fn outcome(statement: JoinHandle<Outcome>) -> String {
-    match timeout(SOON, statement).await.expect("an outcome").expect("a task") {
+    match timeout(TEST_TIMEOUT, statement).await.expect("an outcome").expect("a task") {
         Ok(()) => "success".to_owned(),
-        Err(error) => told(&error).0,
+        Err(error) => db_error(&error).0,
     }
 }
 
 async fn assert_pending(statement: &mut JoinHandle<Outcome>) {
-    let early = timeout(SOON / 100, statement).await;
+    let early = timeout(TEST_TIMEOUT / 100, statement).await;
     assert!(early.is_err(), "answered: {early:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_that_waits_for_standbys_is_not_cancelled() {
-    cancel_waiting_commits(Stalled::start(Credentials::Known).await).await;
+async fn commit_that_waits_for_standbys_is_not_canceled() {
+    cancel_waiting_commits(StalledPrimary::start(Credentials::Known).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pooled_commit_that_waits_for_standbys_is_not_cancelled() {
-    cancel_waiting_commits(Stalled::pooled().await).await;
+async fn pooled_commit_that_waits_for_standbys_is_not_canceled() {
+    cancel_waiting_commits(StalledPrimary::pooled().await).await;
 }
 
-async fn cancel_waiting_commits(stalled: Stalled) {
-    let way = &stalled.way;
+async fn cancel_waiting_commits(stalled: StalledPrimary) {
+    let proxy = &stalled.proxy;
     // The local member is on timeline 1, so in epoch 2 the proxy has to log in as the client.
     for epoch in [1, 2] {
-        way.tell(led_by(epoch, &stalled.primary.server()));
+        proxy.set_routes(routes_with_primary(epoch, &stalled.primary.endpoint()));
         let cases = [
             ("", "INSERT INTO t VALUES (#)"),
             ("SET client_min_messages = error", "INSERT INTO t VALUES (#)"),
@@ -164,26 +164,26 @@ async fn cancel_waiting_commits(stalled: Stalled) {
         let waiting = cases.len() * epoch as usize;
         stalled.until_commits_wait(waiting).await;
         let cancels = commits.into_iter().map(async |(token, commit)| {
-            cancel_by(stalled.port, &token).await;
+            send_cancel(stalled.port, &token).await;
             outcome(commit).await
         });
         assert_eq!(futures_util::future::join_all(cancels).await, ["08007"; 4]);
         stalled.until_commits_wait(waiting).await;
-        assert_eq!(ask(&stalled.admin, COUNT).await, "0");
+        assert_eq!(query_value(&stalled.admin, COUNT).await, "0");
     }
-    assert_eq!(ask(&enter(way.rw).await, COUNT).await, "0");
+    assert_eq!(query_value(&connect_app(proxy.rw).await, COUNT).await, "0");
     stalled.until_backends(0, "usename = 'app' AND application_name = 'hanode proxy'").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_statements_are_cancelled_while_standbys_are_missing() {
+async fn other_statements_are_canceled_while_standbys_are_missing() {
     for credentials in [Credentials::Known, Credentials::Unknown] {
-        let stalled = Stalled::start(credentials).await;
+        let stalled = StalledPrimary::start(credentials).await;
         for setup in ["", "BEGIN; INSERT INTO t VALUES (1)"] {
             let client = stalled.client(setup).await;
             let sleep = run(&client, "SELECT generate_series(1, 20000); SELECT pg_sleep(600)");
             stalled.until_backends(1, "wait_event = 'PgSleep'").await;
-            cancel_by(stalled.way.rw, &client.cancel_token()).await;
+            send_cancel(stalled.proxy.rw, &client.cancel_token()).await;
             assert_eq!(outcome(sleep).await, "57014");
             assert_eq!(outcome(run(&stalled.client("").await, COUNT)).await, "success");
         }
@@ -194,14 +194,14 @@ async fn other_statements_are_cancelled_while_standbys_are_missing() {
 /// interrupts the wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn replies_are_held_after_a_cancel_has_interrupted_a_commit() {
-    let stalled = Stalled::start(Credentials::Unknown).await;
+    let stalled = StalledPrimary::start(Credentials::Unknown).await;
     let (writer, other) =
         (stalled.client("SET client_min_messages = error").await, stalled.client("").await);
     let mut commit = run(&writer, INSERT);
     stalled.until_commits_wait(1).await;
     // The barrier runs on the only idle session.
     other.batch_execute("BEGIN").await.expect("a transaction");
-    cancel_by(stalled.way.rw, &writer.cancel_token()).await;
+    send_cancel(stalled.proxy.rw, &writer.cancel_token()).await;
     stalled.until_barrier_waits().await;
     let repetition = stalled.held_repetition(&other).await;
     assert_pending(&mut commit).await;
@@ -209,20 +209,20 @@ async fn replies_are_held_after_a_cancel_has_interrupted_a_commit() {
     assert_eq!([outcome(commit).await, outcome(repetition).await], ["success"; 2]);
     let left = "SELECT count(*) || current_setting('client_min_messages') \
                 FROM pg_prepared_statements WHERE name LIKE 'quorate%'";
-    assert_eq!(ask(&writer, left).await, "0error");
+    assert_eq!(query_value(&writer, left).await, "0error");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replies_are_held_after_a_waiting_backend_is_terminated() {
-    terminate_waiting_backend(Stalled::start(Credentials::Known).await).await;
+    terminate_waiting_backend(StalledPrimary::start(Credentials::Known).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pooled_replies_are_held_after_a_waiting_backend_is_terminated() {
-    terminate_waiting_backend(Stalled::pooled().await).await;
+    terminate_waiting_backend(StalledPrimary::pooled().await).await;
 }
 
-async fn terminate_waiting_backend(stalled: Stalled) {
+async fn terminate_waiting_backend(stalled: StalledPrimary) {
     let (writer, other) =
         (stalled.client("SET client_min_messages = error").await, stalled.client("").await);
     let commit = run(&writer, INSERT);
@@ -236,22 +236,22 @@ async fn terminate_waiting_backend(stalled: Stalled) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replies_that_are_held_when_the_epoch_ends_are_never_delivered() {
-    end_epoch_with_held_replies(Stalled::start(Credentials::Known).await).await;
+    end_epoch_with_held_replies(StalledPrimary::start(Credentials::Known).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pooled_replies_that_are_held_when_the_epoch_ends_are_never_delivered() {
-    end_epoch_with_held_replies(Stalled::pooled().await).await;
+    end_epoch_with_held_replies(StalledPrimary::pooled().await).await;
 }
 
-async fn end_epoch_with_held_replies(stalled: Stalled) {
+async fn end_epoch_with_held_replies(stalled: StalledPrimary) {
     let (writer, other) = (stalled.client("").await, stalled.client("").await);
     let idle = stalled.client("").await;
     writer.batch_execute("SET statement_timeout = '1s'").await.expect("a setting");
     let commit = run(&writer, &format!("DO $$BEGIN {INSERT}; COMMIT; END$$"));
     stalled.until_barrier_waits().await;
     let repetition = stalled.held_repetition(&other).await;
-    stalled.way.tell(led_by(2, &stalled.primary.server()));
+    stalled.proxy.set_routes(routes_with_primary(2, &stalled.primary.endpoint()));
     assert_eq!([outcome(commit).await, outcome(repetition).await], ["08007"; 2]);
     // The gate is open in the next epoch.
     assert_eq!(outcome(run(&idle, COUNT)).await, "success");
@@ -259,7 +259,10 @@ async fn end_epoch_with_held_replies(stalled: Stalled) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_does_not_wait_for_held_replies_forever() {
-    let stalled = Stalled::with(Credentials::Known, |settings| settings.wait = SOON / 10).await;
+    let stalled = StalledPrimary::with(Credentials::Known, |settings| {
+        settings.wait_timeout = TEST_TIMEOUT / 10
+    })
+    .await;
     let commit = run(&stalled.client("").await, INSERT);
     stalled.until_commits_wait(1).await;
     stalled.signal("pg_cancel_backend", "wait_event = 'SyncRep'").await;
@@ -267,25 +270,25 @@ async fn a_client_does_not_wait_for_held_replies_forever() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backend_that_ignores_a_cancel_stalls_nobody() {
-    let stalled = Stalled::start(Credentials::Known).await;
+async fn backend_that_ignores_a_cancel_stalls_no_client() {
+    let stalled = StalledPrimary::start(Credentials::Known).await;
     stalled.resume().await;
     // The barrier must also work where its first choice is forbidden.
     let revoke = "DO $$DECLARE f regprocedure; BEGIN \
                   FOR f IN SELECT oid FROM pg_proc WHERE proname = 'pg_logical_emit_message' LOOP \
                   EXECUTE 'REVOKE EXECUTE ON FUNCTION ' || f || ' FROM PUBLIC'; END LOOP; END$$";
     stalled.admin.batch_execute(revoke).await.expect("a revocation");
-    let (deaf, other) = (stalled.client("").await, stalled.client("").await);
+    let (ignoring, other) = (stalled.client("").await, stalled.client("").await);
     let ignores = "DO $$BEGIN LOOP BEGIN PERFORM pg_sleep(600); \
                    EXCEPTION WHEN query_canceled THEN NULL; END; END LOOP; END$$";
-    run(&deaf, ignores);
+    run(&ignoring, ignores);
     stalled.until_backends(1, "wait_event = 'PgSleep'").await;
-    let token = deaf.cancel_token();
-    cancel_by(stalled.port, &token).await;
+    let token = ignoring.cancel_token();
+    send_cancel(stalled.port, &token).await;
     // Repeated requests must not postpone the barrier.
     let repeat = async {
         loop {
-            cancel_by(stalled.port, &token).await;
+            send_cancel(stalled.port, &token).await;
         }
     };
     tokio::select! {
@@ -295,33 +298,33 @@ async fn a_backend_that_ignores_a_cancel_stalls_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cut_off_primary_answers_nobody_until_contact_returns() {
-    let stalled = Stalled::start(Credentials::Known).await;
+async fn isolated_primary_holds_replies_until_reconnected() {
+    let stalled = StalledPrimary::start(Credentials::Known).await;
     stalled.resume().await;
-    let hasty = Way::with(|settings| settings.wait = SOON / 100);
-    let (way, connected) = (&stalled.way, led_by(1, &stalled.primary.server()));
-    let cut_off = Cluster { cut_off: true, ..connected.clone() };
-    hasty.tell(cut_off.clone());
+    let short_timeout = TestProxy::start(|settings| settings.wait_timeout = TEST_TIMEOUT / 100);
+    let (proxy, connected) = (&stalled.proxy, routes_with_primary(1, &stalled.primary.endpoint()));
+    let cut_off = ClusterRoutes { primary_isolated: true, ..connected.clone() };
+    short_timeout.set_routes(cut_off.clone());
     let (idle, open) = (stalled.client("").await, stalled.client("BEGIN").await);
-    way.tell(cut_off.clone());
-    for port in [hasty.rw, hasty.ro] {
-        let (code, text) = refused(port, USER).await;
+    proxy.set_routes(cut_off.clone());
+    for port in [short_timeout.rw, short_timeout.ro] {
+        let (code, text) = login_error(port, USER).await;
         assert!(code == "57P03" && text.contains("cut off"), "{code} {text}");
     }
-    trouble::until_clients_wait(way).await;
+    trouble::until_clients_wait(proxy).await;
     let (mut insert, mut read) = (run(&idle, INSERT), run(&open, COUNT));
     assert_pending(&mut insert).await;
     assert_pending(&mut read).await;
-    assert_eq!(ask(&stalled.admin, COUNT).await, "0");
-    way.tell(connected.clone());
+    assert_eq!(query_value(&stalled.admin, COUNT).await, "0");
+    proxy.set_routes(connected.clone());
     assert_eq!([outcome(insert).await, outcome(read).await], ["success"; 2]);
 
-    way.tell(cut_off);
-    trouble::until_clients_wait(way).await;
+    proxy.set_routes(cut_off);
+    trouble::until_clients_wait(proxy).await;
     let read = run(&open, "SELECT 'late'");
     stalled.until_backends(1, "state = 'idle in transaction' AND query LIKE '%late%'").await;
-    way.tell(Cluster { ended: true, ..connected });
-    way.tell(led_by(2, &stalled.primary.server()));
+    proxy.set_routes(ClusterRoutes { ended: true, ..connected });
+    proxy.set_routes(routes_with_primary(2, &stalled.primary.endpoint()));
     // The transaction cannot have committed, so the session continues.
     assert_eq!(outcome(read).await, "40001");
     assert_eq!(outcome(run(&open, "ROLLBACK")).await, "success");
@@ -329,13 +332,14 @@ async fn a_cut_off_primary_answers_nobody_until_contact_returns() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_terminated_backend_is_reported_as_postgresql_does() {
-    let stalled = Stalled::start(Credentials::Known).await;
+    let stalled = StalledPrimary::start(Credentials::Known).await;
     for setup in ["", "BEGIN"] {
         let sleep = run(&stalled.client(setup).await, "SELECT pg_sleep(600)");
         stalled.until_backends(1, "wait_event = 'PgSleep'").await;
         stalled.signal("pg_terminate_backend", "wait_event = 'PgSleep'").await;
-        let error = timeout(SOON, sleep).await.expect("an end").expect("a task").unwrap_err();
-        let (code, text) = told(&error);
+        let error =
+            timeout(TEST_TIMEOUT, sleep).await.expect("an end").expect("a task").unwrap_err();
+        let (code, text) = db_error(&error);
         assert!(code == "57P01" && text.contains("administrator command"), "{code} {text}");
     }
     // No commit was interrupted, so nothing is held.
@@ -343,12 +347,15 @@ async fn a_terminated_backend_is_reported_as_postgresql_does() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_is_told_the_process_id_of_its_backend() {
+async fn client_receives_its_backend_pid() {
     let primary = Postgres::primary();
-    let way = Way::with(|_| {});
-    way.tell(led_by(1, &primary.server()));
-    let mut stream = TcpStream::connect(way.rw).await.expect("a connection");
-    stream.write_all(&start(b"user\0postgres\0application_name\0me\0\0")).await.expect("a login");
+    let proxy = TestProxy::start(|_| {});
+    proxy.set_routes(routes_with_primary(1, &primary.endpoint()));
+    let mut stream = TcpStream::connect(proxy.rw).await.expect("a connection");
+    stream
+        .write_all(&startup_packet(b"user\0postgres\0application_name\0me\0\0"))
+        .await
+        .expect("a login");
     let pid = loop {
         let tag = stream.read_u8().await.expect("a message");
         let mut body = vec![0; stream.read_u32().await.expect("a length") as usize - 4];
@@ -358,12 +365,12 @@ async fn a_client_is_told_the_process_id_of_its_backend() {
         }
     };
     let real = "SELECT pid::text FROM pg_stat_activity WHERE application_name = 'me'";
-    assert_eq!(ask(&primary.superuser().await, real).await, pid.to_string());
+    assert_eq!(query_value(&primary.superuser().await, real).await, pid.to_string());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_state_query_that_hangs_does_not_end_the_session() {
-    let stalled = Stalled::start(Credentials::Known).await;
+    let stalled = StalledPrimary::start(Credentials::Known).await;
     let client = stalled.client("").await;
     let locker = stalled.primary.superuser().await;
     let lock = "BEGIN; LOCK pg_catalog.pg_prepared_statements IN ACCESS EXCLUSIVE MODE";
@@ -371,12 +378,12 @@ async fn a_state_query_that_hangs_does_not_end_the_session() {
     client.batch_execute("SET work_mem = '3MB'").await.expect("a setting");
     stalled.until_backends(1, "wait_event_type = 'Lock'").await;
     assert_eq!(outcome(run(&client, "SELECT 1")).await, "success");
-    let bound = || stalled.way.proxy.ledger().accounts()[0].bound;
+    let bound = || stalled.proxy.inner.stats().cluster_stats()[0].unmovable;
     assert_eq!(bound(), 1);
     locker.batch_execute("ROLLBACK").await.expect("a rollback");
     client.batch_execute("SET work_mem = '4MB'").await.expect("a setting");
     until("the session can move again", async || bound() == 0).await;
-    assert_eq!(ask(&client, "SHOW work_mem").await, "4MB");
+    assert_eq!(query_value(&client, "SHOW work_mem").await, "4MB");
 }
 
 /// Sends messages, and returns the types of the replies up to the first with type `last`.
@@ -388,7 +395,7 @@ async fn exchange(stream: &mut TcpStream, messages: &[(u8, &str)], last: char) -
     stream.write_all(&messages).await.expect("a connection");
     let mut tags = String::new();
     while !tags.ends_with(last) {
-        tags.push(timeout(SOON, stream.read_u8()).await.expect(&tags).expect(&tags).into());
+        tags.push(timeout(TEST_TIMEOUT, stream.read_u8()).await.expect(&tags).expect(&tags).into());
         let mut body = vec![0; stream.read_u32().await.expect("a length") as usize - 4];
         stream.read_exact(&mut body).await.expect("a body");
     }
@@ -397,17 +404,17 @@ async fn exchange(stream: &mut TcpStream, messages: &[(u8, &str)], last: char) -
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_is_idle_after_a_flush_or_a_failed_copy() {
-    let stalled = Stalled::start(Credentials::Known).await;
+    let stalled = StalledPrimary::start(Credentials::Known).await;
     stalled.resume().await;
     let tables = "CREATE TABLE early (k int); \
                   CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''no''; END'; \
                   CREATE TRIGGER fail BEFORE INSERT ON early EXECUTE FUNCTION fail()";
     stalled.client(tables).await;
-    let way = &stalled.way;
+    let proxy = &stalled.proxy;
     // An error before the first row has both Syncs answered, an error in a row only the second.
     for (epoch, table, replies) in [(1, "early", "12GEZZ"), (2, "t", "12GEZ")] {
-        let mut stream = TcpStream::connect(way.rw).await.expect("a connection");
-        drop(config(way.rw, USER).connect_raw(&mut stream, NoTls).await.expect("a session"));
+        let mut stream = TcpStream::connect(proxy.rw).await.expect("a connection");
+        drop(config(proxy.rw, USER).connect_raw(&mut stream, NoTls).await.expect("a session"));
         // The name makes the proxy query the session's state as soon as it believes it idle.
         let parse = format!("load\0COPY {table} FROM STDIN\0\0\0");
         let copy = [
@@ -423,16 +430,16 @@ async fn a_session_is_idle_after_a_flush_or_a_failed_copy() {
         received += &exchange(&mut stream, &[(b'Q', "SELECT 1\0"), (b'H', "")], 'C').await;
         received += &exchange(&mut stream, &[], 'Z').await;
         assert_eq!(received, format!("{replies}TDCZ"));
-        way.drain(led_by(epoch, &stalled.primary.server())).await;
-        way.tell(led_by(epoch + 1, &stalled.primary.server()));
+        proxy.drain(routes_with_primary(epoch, &stalled.primary.endpoint())).await;
+        proxy.set_routes(routes_with_primary(epoch + 1, &stalled.primary.endpoint()));
         let after_move = exchange(&mut stream, &[(b'Q', "SELECT 1\0")], 'Z').await;
         assert_eq!(after_move.trim_start_matches('S'), "TDCZ");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_cancels_a_read_and_leaves_stalls_nobody() {
-    let stalled = Stalled::start(Credentials::Known).await;
+async fn canceling_a_read_and_disconnecting_stalls_no_client() {
+    let stalled = StalledPrimary::start(Credentials::Known).await;
     let (client, connection) = config(stalled.port, USER).connect(NoTls).await.expect("a session");
     let (client, connection) = (Arc::new(client), tokio::spawn(connection));
     // The statement reports the cancellation only after the client has left.
@@ -441,7 +448,7 @@ async fn a_client_that_cancels_a_read_and_leaves_stalls_nobody() {
     stalled.admin.batch_execute("SELECT pg_advisory_lock(1)").await.expect("a lock");
     run(&client, slow);
     stalled.until_backends(1, "wait_event = 'PgSleep'").await;
-    cancel_by(stalled.port, &client.cancel_token()).await;
+    send_cancel(stalled.port, &client.cancel_token()).await;
     connection.abort();
     let _ = connection.await;
     stalled.admin.batch_execute("SELECT pg_advisory_unlock(1)").await.expect("an unlock");
@@ -450,14 +457,14 @@ async fn a_client_that_cancels_a_read_and_leaves_stalls_nobody() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_that_is_created_again_starts_with_an_open_gate() {
-    let stalled = Stalled::start(Credentials::Known).await;
+    let stalled = StalledPrimary::start(Credentials::Known).await;
     let commit = run(&stalled.client("").await, INSERT);
     stalled.until_commits_wait(1).await;
     stalled.signal("pg_cancel_backend", "wait_event = 'SyncRep'").await;
     stalled.until_barrier_waits().await;
-    let active = led_by(1, &stalled.primary.server());
-    stalled.way.tell(Cluster { ended: true, ..active.clone() });
+    let active = routes_with_primary(1, &stalled.primary.endpoint());
+    stalled.proxy.set_routes(ClusterRoutes { ended: true, ..active.clone() });
     assert_eq!(outcome(commit).await, "08007");
-    stalled.way.tell(active);
+    stalled.proxy.set_routes(active);
     assert_eq!(outcome(run(&stalled.client("").await, COUNT)).await, "success");
 }

@@ -8,14 +8,14 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use super::*;
 
 /// A running driver test program that uses the proxy's ports.
-struct Program {
+struct DriverProgram {
     name: &'static str,
     child: Child,
-    says: std::io::Lines<BufReader<ChildStdout>>,
+    output: std::io::Lines<BufReader<ChildStdout>>,
 }
 
-impl Program {
-    fn start(name: &'static str, ports: &[String]) -> Program {
+impl DriverProgram {
+    fn start(name: &'static str, ports: &[String]) -> DriverProgram {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let mut command = match name.rsplit_once('.') {
             Some((_, "java")) => {
@@ -33,26 +33,26 @@ impl Program {
         command.env("PGHOST", "127.0.0.1").envs(user).env("PGCONNECT_TIMEOUT", "20");
         let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = spawned.unwrap_or_else(|error| panic!("{name}: {error}"));
-        let says = BufReader::new(child.stdout.take().expect("its output")).lines();
-        Program { name, child, says }
+        let output = BufReader::new(child.stdout.take().expect("its output")).lines();
+        DriverProgram { name, child, output }
     }
 
     /// Waits until the program has exercised its driver's features and started its workload.
-    fn works(&mut self) {
-        let line = self.says.next().and_then(Result::ok).unwrap_or_default();
+    fn wait_until_ready(&mut self) {
+        let line = self.output.next().and_then(Result::ok).unwrap_or_default();
         assert_eq!(line, "ready", "{}", self.name);
     }
 
     /// Stops the program and returns its remaining output.
-    fn end(mut self) -> Vec<String> {
+    fn finish(mut self) -> Vec<String> {
         drop(self.child.stdin.take());
-        let said: Vec<String> = self.says.by_ref().map_while(Result::ok).collect();
-        assert!(self.child.wait().expect("an end").success(), "{}: {said:?}", self.name);
-        said
+        let lines: Vec<String> = self.output.by_ref().map_while(Result::ok).collect();
+        assert!(self.child.wait().expect("an end").success(), "{}: {lines:?}", self.name);
+        lines
     }
 }
 
-impl Drop for Program {
+impl Drop for DriverProgram {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -64,35 +64,36 @@ impl Drop for Program {
 async fn drivers_work_and_do_not_notice_a_switchover() {
     let a = Postgres::primary();
     let b = a.standby();
-    let (pool, auto) = (free(), free());
-    let way = Way::with(|settings| {
+    let (pool, auto) = (free_address(), free_address());
+    let proxy = TestProxy::start(|settings| {
         let cluster = &mut settings.clusters[0];
         (cluster.pool, cluster.auto) = (Some(pool), Some(auto));
-        cluster.verifiers = Some(a.source());
+        cluster.verifiers = Some(a.verifier_source());
     });
-    let led = || {
-        let standbys = vec![follows(b.server())];
-        Cluster { standbys, ..led_by(1, &a.server()) }
+    let routes = || {
+        let standbys = vec![standby_route(b.endpoint())];
+        ClusterRoutes { standbys, ..routes_with_primary(1, &a.endpoint()) }
     };
-    way.tell(led());
-    let ports = [("rw", way.rw), ("pool", pool), ("auto", auto)];
+    proxy.set_routes(routes());
+    let ports = [("rw", proxy.rw), ("pool", pool), ("auto", auto)];
     let ports = ports.map(|(name, at)| format!("{name}={}", at.port()));
-    let start = |name| Program::start(name, &ports);
+    let start = |name| DriverProgram::start(name, &ports);
     let mut programs = ["psycopg3.py", "node-postgres.js", "Jdbc.java"].map(start);
-    programs.iter_mut().for_each(Program::works);
+    programs.iter_mut().for_each(DriverProgram::wait_until_ready);
 
-    way.drain(led()).await;
+    proxy.drain(routes()).await;
     a.stop();
-    way.tell(Cluster { ended: true, ..led_by(1, &a.server()) });
+    proxy.set_routes(ClusterRoutes { ended: true, ..routes_with_primary(1, &a.endpoint()) });
     b.promote();
-    way.tell(led_by(2, &b.server()));
+    proxy.set_routes(routes_with_primary(2, &b.endpoint()));
     // Let all programs run against the new primary for a while.
-    let client = enter(way.rw).await;
+    let client = connect_app(proxy.rw).await;
     let rows = "SELECT sum(n_tup_ins)::text FROM pg_stat_user_tables WHERE relname LIKE '%\\_work'";
-    let many =
-        async { while ask(&client, rows).await.parse::<u32>().unwrap_or_default() < 1000 {} };
-    tokio::time::timeout(SOON, many).await.expect("they write at the next primary");
+    let many = async {
+        while query_value(&client, rows).await.parse::<u32>().unwrap_or_default() < 1000 {}
+    };
+    tokio::time::timeout(TEST_TIMEOUT, many).await.expect("they write at the next primary");
     for program in programs {
-        assert_eq!(program.end().len(), 3);
+        assert_eq!(program.finish().len(), 3);
     }
 }

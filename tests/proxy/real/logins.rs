@@ -6,14 +6,17 @@ use std::time::Duration;
 
 use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{ChannelBinding, ScramSha256};
-use quorate_proxy::{Cluster, Encryption, Network, Settings};
+use quorate_proxy::{ClusterRoutes, Encryption, Network, Settings};
 use quorate_servers::proxied_postgres::{PASSWORD, Postgres, USER};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio_postgres::Client;
 
-use crate::encrypted::{ASKS, Own};
-use crate::{PORT, SOON, Way, ask, config, enter, free, led_by, raw, until};
+use crate::encrypted::{SSL_REQUEST, TestCertificate};
+use crate::{
+    PORT_QUERY, TEST_TIMEOUT, TestProxy, config, connect_app, free_address, query_value,
+    routes_with_primary, send_raw, until,
+};
 
 trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
@@ -29,7 +32,7 @@ struct Login<'a> {
     user: &'a str,
     database: &'a str,
     password: &'a [u8],
-    tls: Option<&'a Own>,
+    tls: Option<&'a TestCertificate>,
     minor_version: u8,
     parameters: &'a [(&'a str, &'a str)],
     proxy_header: &'a str,
@@ -47,7 +50,7 @@ const LOGIN: Login<'static> = Login {
 };
 
 /// A login as observed by the client.
-struct Seen {
+struct ObservedLogin {
     stream: Box<dyn Duplex>,
     /// The bodies of NegotiateProtocolVersion messages.
     negotiations: Vec<Vec<u8>>,
@@ -61,7 +64,7 @@ struct Seen {
     result: Result<(), Error>,
 }
 
-impl Seen {
+impl ObservedLogin {
     async fn send(&mut self, tag: u8, body: &[u8]) {
         let length = (body.len() as u32 + 4).to_be_bytes();
         self.stream.write_all(&[&[tag], &length[..], body].concat()).await.expect("a write");
@@ -74,7 +77,10 @@ impl Seen {
             let mut body = vec![0; self.stream.read_u32().await? as usize - 4];
             self.stream.read_exact(&mut body).await.map(|_| (tag, body))
         };
-        tokio::time::timeout(SOON, read).await.expect("a message in time").expect("a message")
+        tokio::time::timeout(TEST_TIMEOUT, read)
+            .await
+            .expect("a message in time")
+            .expect("a message")
     }
 
     fn was_asked_for_password(&self) -> bool {
@@ -97,25 +103,25 @@ async fn connect_from(host: u8, to: SocketAddr) -> TcpStream {
 }
 
 impl Login<'_> {
-    async fn at(&self, to: SocketAddr) -> Seen {
+    async fn attempt(&self, to: SocketAddr) -> ObservedLogin {
         let mut tcp = connect_from(self.host, to).await;
         tcp.write_all(self.proxy_header.as_bytes()).await.expect("a write");
         let mut stream: Box<dyn Duplex> = match self.tls {
             Some(certificate) => {
-                tcp.write_all(ASKS).await.expect("a write");
+                tcp.write_all(SSL_REQUEST).await.expect("a write");
                 assert_eq!(tcp.read_u8().await.expect("an answer"), b'S');
-                Box::new(certificate.greet(tcp, &[]).await.expect("TLS"))
+                Box::new(certificate.handshake(tcp, &[]).await.expect("TLS"))
             }
             None => Box::new(tcp),
         };
         let pairs = [&[("user", self.user), ("database", self.database)], self.parameters].concat();
         let pairs: String =
             pairs.iter().map(|(name, value)| format!("{name}\0{value}\0")).collect();
-        let mut packet = crate::start(format!("{pairs}\0").as_bytes());
+        let mut packet = crate::startup_packet(format!("{pairs}\0").as_bytes());
         packet[7] = self.minor_version;
         stream.write_all(&packet).await.expect("a write");
         stream.flush().await.expect("a flush");
-        let mut seen = Seen {
+        let mut outcome = ObservedLogin {
             stream,
             negotiations: Vec::new(),
             request: Vec::new(),
@@ -126,28 +132,29 @@ impl Login<'_> {
         };
         let mut scram = ScramSha256::new(self.password, ChannelBinding::unsupported());
         loop {
-            match seen.receive().await {
+            match outcome.receive().await {
                 (b'v', body) => {
-                    assert!(seen.request.is_empty(), "the negotiation comes first");
-                    seen.negotiations.push(body);
+                    assert!(outcome.request.is_empty(), "the negotiation comes first");
+                    outcome.negotiations.push(body);
                 }
-                (b'R', body) => self.answer(&mut seen, &mut scram, &body).await,
-                (b'K', body) => seen.cancel_key = body,
+                (b'R', body) => self.answer(&mut outcome, &mut scram, &body).await,
+                (b'K', body) => outcome.cancel_key = body,
                 (b'E', body) => {
                     let fields = body.split(|b| *b == 0);
-                    seen.error_fields = fields.filter_map(|field| field.first().copied()).collect();
-                    seen.result = Err(error(&body));
-                    return seen;
+                    outcome.error_fields =
+                        fields.filter_map(|field| field.first().copied()).collect();
+                    outcome.result = Err(error(&body));
+                    return outcome;
                 }
-                (b'Z', _) => return seen,
+                (b'Z', _) => return outcome,
                 _ => {}
             }
         }
     }
 
-    async fn answer(&self, seen: &mut Seen, scram: &mut ScramSha256, request: &[u8]) {
-        if seen.request.is_empty() {
-            seen.request = request.to_vec();
+    async fn answer(&self, outcome: &mut ObservedLogin, scram: &mut ScramSha256, request: &[u8]) {
+        if outcome.request.is_empty() {
+            outcome.request = request.to_vec();
         }
         let data = &request[4..];
         let answer = match request[3] {
@@ -165,22 +172,22 @@ impl Login<'_> {
             }
             11 => {
                 let text = String::from_utf8_lossy(data);
-                seen.salt = text.split_once(',').expect("a salt").1.to_owned();
+                outcome.salt = text.split_once(',').expect("a salt").1.to_owned();
                 scram.update(data).expect("a server-first-message");
                 scram.message().to_vec()
             }
             12 => return scram.finish(data).expect("the server's signature"),
             other => panic!("authentication request {other}"),
         };
-        seen.send(b'p', &answer).await;
+        outcome.send(b'p', &answer).await;
     }
 
     async fn result(&self, to: SocketAddr) -> Result<(), Error> {
-        self.at(to).await.result
+        self.attempt(to).await.result
     }
 
     /// Asserts that the login is refused with 28000 and a message that contains `text`.
-    async fn is_refused(&self, to: SocketAddr, text: &str) {
+    async fn assert_refused(&self, to: SocketAddr, text: &str) {
         let (code, message) = self.result(to).await.expect_err(text);
         assert!(code == "28000" && message.contains(text), "{code} {message}");
     }
@@ -190,20 +197,20 @@ impl Login<'_> {
 struct Fixture {
     postgres: Postgres,
     admin: Client,
-    certificate: Own,
+    certificate: TestCertificate,
     direct: SocketAddr,
 }
 
 /// A proxy and all its ports.
 struct Ports {
-    way: Way,
+    proxy: TestProxy,
     all: [SocketAddr; 4],
 }
 
 impl Fixture {
     async fn new(setup: &str) -> Self {
-        let (postgres, certificate) = (Postgres::primary(), Own::new());
-        postgres.encrypt(&certificate.pem, &certificate.key);
+        let (postgres, certificate) = (Postgres::primary(), TestCertificate::new());
+        postgres.require_tls(&certificate.pem, &certificate.key);
         let admin = postgres.superuser().await;
         for statement in setup.replace("$PW", &format!("PASSWORD '{PASSWORD}'")).split(';') {
             admin.batch_execute(statement).await.expect(statement);
@@ -215,50 +222,50 @@ impl Fixture {
     }
 
     async fn write_rules(&self, rules: &str) {
-        let file = ask(&self.admin, "SHOW hba_file").await;
+        let file = query_value(&self.admin, "SHOW hba_file").await;
         std::fs::write(file, format!("local all all trust\n{rules}\n")).expect("pg_hba.conf");
     }
 
     async fn set_rules(&self, rules: &str) {
         const LOADED: &str = "SELECT pg_conf_load_time()::text";
         self.write_rules(rules).await;
-        let before = ask(&self.admin, LOADED).await;
+        let before = query_value(&self.admin, LOADED).await;
         self.admin.batch_execute("SELECT pg_reload_conf()").await.expect("a reload");
-        until("the reload", async || ask(&self.admin, LOADED).await != before).await;
+        until("the reload", async || query_value(&self.admin, LOADED).await != before).await;
         // The postmaster accepts a connection only after it has signaled every backend.
         let mut probe = connect_from(1, self.direct).await;
-        probe.write_all(ASKS).await.expect("a write");
+        probe.write_all(SSL_REQUEST).await.expect("a write");
         probe.read_u8().await.expect("an answer");
     }
 
     /// A proxy on the host of the member.
     fn node(&self, change: impl FnOnce(&mut Settings)) -> Ports {
         self.proxy(None, |settings| {
-            settings.clusters[0].verifiers = Some(self.postgres.source());
+            settings.clusters[0].verifiers = Some(self.postgres.verifier_source());
             change(settings);
         })
     }
 
     /// A proxy that gets `rules` from the control plane.
     fn proxy(&self, rules: Option<&str>, change: impl FnOnce(&mut Settings)) -> Ports {
-        let (pool, auto) = (free(), free());
-        let way = Way::with(|settings| {
+        let (pool, auto) = (free_address(), free_address());
+        let proxy = TestProxy::start(|settings| {
             (settings.clusters[0].pool, settings.clusters[0].auto) = (Some(pool), Some(auto));
             change(settings);
         });
-        way.certificate.send_replace(Some(self.certificate.shown.clone()));
-        way.tell(self.cluster(rules));
-        Ports { all: [way.rw, way.ro, pool, auto], way }
+        proxy.certificate.send_replace(Some(self.certificate.certificate.clone()));
+        proxy.set_routes(self.cluster(rules));
+        Ports { all: [proxy.rw, proxy.ro, pool, auto], proxy }
     }
 
-    fn cluster(&self, rules: Option<&str>) -> Cluster {
+    fn cluster(&self, rules: Option<&str>) -> ClusterRoutes {
         let hba = rules.map(|rules| rules.lines().map(str::to_owned).collect());
-        Cluster { hba, ..led_by(1, &self.postgres.server()) }
+        ClusterRoutes { hba, ..routes_with_primary(1, &self.postgres.endpoint()) }
     }
 }
 
 fn behind_balancer(settings: &mut Settings) {
-    settings.balancers = vec![Network { address: [127, 0, 0, 99].into(), bits: 32 }];
+    settings.proxy_protocol_from = vec![Network { address: [127, 0, 0, 99].into(), bits: 32 }];
 }
 
 fn balanced(proxy_header: &str) -> Login<'_> {
@@ -348,14 +355,14 @@ async fn rules_change_when_postgresql_reloads_them() {
     let agree = async |login: &Login<'_>, is_admitted: bool| {
         let expected = login.result(fixture.direct).await;
         assert_eq!(expected.is_ok(), is_admitted, "{expected:?}");
-        assert_eq!(login.result(node.way.rw).await, expected);
+        assert_eq!(login.result(node.proxy.rw).await, expected);
     };
     agree(&other, true).await;
     fixture.write_rules(PROXY).await;
     agree(&other, true).await;
     fixture.set_rules(PROXY).await;
     agree(&other, false).await;
-    assert_eq!(other.result(lax.way.rw).await, Ok(()));
+    assert_eq!(other.result(lax.proxy.rw).await, Ok(()));
     // The proxy replaces a dead connection to its member at once, whatever settings the superuser has.
     let disturb = "ALTER ROLE postgres SET search_path = none; ALTER ROLE postgres SET role = app; \
                    SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'hanode proxy'";
@@ -368,7 +375,7 @@ async fn rules_change_when_postgresql_reloads_them() {
     fixture.set_rules("host all all all scram-sha-256\nhost all all all nonsense").await;
     agree(&other, false).await;
 
-    let names = std::path::PathBuf::from(ask(&fixture.admin, "SHOW data_directory").await);
+    let names = std::path::PathBuf::from(query_value(&fixture.admin, "SHOW data_directory").await);
     std::fs::write(names.join("names"), "app\n").expect("a file");
     fixture.set_rules(&format!("{PROXY}\nhost all @names 127.0.0.2/32 scram-sha-256")).await;
     agree(&other, true).await;
@@ -386,7 +393,7 @@ async fn rules_change_when_postgresql_reloads_them() {
     assert_eq!(sqlstate(LOGIN.result(fixture.direct).await), "28000");
     // The server admits the proxy, so the refusal is the proxy's own.
     fixture.set_rules(&format!("hostssl all all all scram-sha-256\n{named}")).await;
-    LOGIN.is_refused(node.way.rw, "pg_hba.conf rejects connection").await;
+    LOGIN.assert_refused(node.proxy.rw, "pg_hba.conf rejects connection").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -411,23 +418,23 @@ async fn no_client_authenticates_more_weakly_than_its_rule_demands() {
             let intruder = Login { host: 2, user, password: b"wrong", ..LOGIN };
             assert_eq!(intruder.result(port).await, intruder.result(fixture.direct).await);
         }
-        let seen = Login { host: 2, ..LOGIN }.at(port).await;
-        assert!(seen.result.is_ok() && seen.was_asked_for_password());
+        let outcome = Login { host: 2, ..LOGIN }.attempt(port).await;
+        assert!(outcome.result.is_ok() && outcome.was_asked_for_password());
         let tls = Some(&fixture.certificate);
-        Login { host: 4, tls, ..LOGIN }.is_refused(port, "client certificate").await;
-        Login { host: 5, ..LOGIN }.is_refused(port, "\"radius\"").await;
-        Login { host: 6, ..LOGIN }.is_refused(port, "\"ident\"").await;
-        Login { host: 2, user: "old", ..LOGIN }.is_refused(port, "\"scram-sha-256\"").await;
+        Login { host: 4, tls, ..LOGIN }.assert_refused(port, "client certificate").await;
+        Login { host: 5, ..LOGIN }.assert_refused(port, "\"radius\"").await;
+        Login { host: 6, ..LOGIN }.assert_refused(port, "\"ident\"").await;
+        Login { host: 2, user: "old", ..LOGIN }.assert_refused(port, "\"scram-sha-256\"").await;
         assert_eq!(Login { host: 3, user: "old", ..LOGIN }.result(port).await, Ok(()));
         assert_eq!(Login { host: 2, user: "plain", ..LOGIN }.result(port).await, Ok(()));
     }
-    let trusted = Login { host: 3, ..LOGIN }.at(node.way.rw).await;
+    let trusted = Login { host: 3, ..LOGIN }.attempt(node.proxy.rw).await;
     assert!(trusted.result.is_ok() && !trusted.was_asked_for_password());
 
     // Without a member the proxy has no verifiers.
     let host = fixture.proxy(Some(rules), behind_balancer);
     for port in host.all {
-        balanced(REMOTE).is_refused(port, "cannot verify").await;
+        balanced(REMOTE).assert_refused(port, "cannot verify").await;
     }
 }
 
@@ -444,13 +451,13 @@ async fn an_external_method_is_used_if_the_server_applies_the_same() {
         ))
         .await;
     let node = fixture.node(|_| {});
-    Login { host: 3, ..LOGIN }.is_refused(node.way.rw, "\"radius\"").await;
-    Login { host: 4, ..LOGIN }.is_refused(node.way.rw, "\"password\"").await;
+    Login { host: 3, ..LOGIN }.assert_refused(node.proxy.rw, "\"radius\"").await;
+    Login { host: 4, ..LOGIN }.assert_refused(node.proxy.rw, "\"password\"").await;
     let (login, mut request) = (Login { host: 2, ..LOGIN }, [0; 1024]);
     tokio::select! {
         biased;
         received = service.recv(&mut request) => assert!(received.expect("a RADIUS request") > 0),
-        result = login.result(node.way.rw) => panic!("the service was not asked: {result:?}"),
+        result = login.result(node.proxy.rw) => panic!("the service was not asked: {result:?}"),
     }
 }
 
@@ -460,7 +467,7 @@ async fn without_a_member_the_rules_of_the_control_plane_apply() {
     let rules = "host all app 10.1.0.0/16 scram-sha-256\nhost all +staff 10.2.0.0/16 scram-sha-256";
     let host = fixture.proxy(Some(rules), behind_balancer);
     let down = fixture.proxy(Some(rules), |settings| {
-        let mut source = fixture.postgres.source();
+        let mut source = fixture.postgres.verifier_source();
         source.socket.set_file_name("no-socket");
         settings.clusters[0].verifiers = Some(source);
         behind_balancer(settings);
@@ -470,32 +477,34 @@ async fn without_a_member_the_rules_of_the_control_plane_apply() {
     for port in host.all.into_iter().chain(down.all) {
         assert_eq!(balanced(REMOTE).result(port).await, Ok(()));
         assert_eq!(balanced(mapped).result(port).await, Ok(()));
-        balanced(&stranger).is_refused(port, "no pg_hba.conf entry for host \"10.3.2.3\"").await;
-        balanced(&staff).is_refused(port, "role membership").await;
+        balanced(&stranger)
+            .assert_refused(port, "no pg_hba.conf entry for host \"10.3.2.3\"")
+            .await;
+        balanced(&staff).assert_refused(port, "role membership").await;
     }
     // Loopback clients of an application host count as that host. Those of a node do not.
-    assert_eq!(LOGIN.result(host.way.rw).await, Ok(()));
-    LOGIN.is_refused(down.way.rw, "no pg_hba.conf entry for host \"127.0.0.1\"").await;
+    assert_eq!(LOGIN.result(host.proxy.rw).await, Ok(()));
+    LOGIN.assert_refused(down.proxy.rw, "no pg_hba.conf entry for host \"127.0.0.1\"").await;
 
     // The server decides a rule that the proxy cannot, if it matches the proxy's connection too.
     let shared = "host all +staff all scram-sha-256";
     fixture.set_rules(shared).await;
     let host = fixture.proxy(Some(shared), behind_balancer);
-    assert_eq!(balanced(REMOTE).result(host.way.rw).await, Ok(()));
+    assert_eq!(balanced(REMOTE).result(host.proxy.rw).await, Ok(()));
     let outsider = Login { user: "postgres", ..balanced(REMOTE) };
-    outsider.is_refused(host.way.rw, "no pg_hba.conf entry").await;
+    outsider.assert_refused(host.proxy.rw, "no pg_hba.conf entry").await;
 
     // An older control plane sends no rules.
     let older = fixture.proxy(None, behind_balancer);
-    assert_eq!(balanced(&stranger).result(older.way.rw).await, Ok(()));
+    assert_eq!(balanced(&stranger).result(older.proxy.rw).await, Ok(()));
 
     // A client that arrives before the rules does not escape them.
-    let starting = Way::with(behind_balancer);
+    let starting = TestProxy::start(behind_balancer);
     let early = balanced(&stranger);
-    tokio::join!(early.is_refused(starting.rw, "no pg_hba.conf entry"), async {
-        until("the client waits", async || starting.proxy.ledger().accounts()[0].waiting == 1)
+    tokio::join!(early.assert_refused(starting.rw, "no pg_hba.conf entry"), async {
+        until("the client waits", async || starting.inner.stats().cluster_stats()[0].waiting == 1)
             .await;
-        starting.tell(fixture.cluster(Some(rules)));
+        starting.set_routes(fixture.cluster(Some(rules)));
     });
 }
 
@@ -505,22 +514,22 @@ async fn passed_through_tls_is_checked_by_address() {
     let rules = "host all all 127.0.0.1/32 scram-sha-256\nhostssl all app 127.0.0.2/32 scram-sha-256\n\
                  hostnossl all app 127.0.0.3/32 scram-sha-256";
     fixture.set_rules(rules).await;
-    let node = fixture.node(|settings| settings.clusters[0].encryption = Encryption::Pass);
+    let node = fixture.node(|settings| settings.clusters[0].encryption = Encryption::Passthrough);
     let answer = async |host| {
-        let mut stream = connect_from(host, node.way.rw).await;
-        stream.write_all(ASKS).await.expect("a write");
+        let mut stream = connect_from(host, node.proxy.rw).await;
+        stream.write_all(SSL_REQUEST).await.expect("a write");
         stream.read_u8().await.expect("an answer")
     };
     assert_eq!([answer(2).await, answer(3).await, answer(4).await], *b"SNE");
     let encrypted = Login { host: 2, tls: Some(&fixture.certificate), ..LOGIN };
-    assert_eq!(encrypted.result(node.way.rw).await, Ok(()));
-    assert_eq!(Login { host: 3, ..LOGIN }.result(node.way.rw).await, Ok(()));
+    assert_eq!(encrypted.result(node.proxy.rw).await, Ok(()));
+    assert_eq!(Login { host: 3, ..LOGIN }.result(node.proxy.rw).await, Ok(()));
     // Inside the tunnel the client could name the role that the server trusts the proxy for.
     fixture.set_rules(&format!("host all postgres 127.0.0.1/32 trust\n{rules}")).await;
     assert_eq!([answer(1).await, answer(2).await], *b"SE");
     // Quorate's own rule for replication does not open the tunnel to every address.
     fixture.set_rules(&format!("host replication replicator all scram-sha-256\n{rules}")).await;
-    node.way.tell(fixture.cluster(Some(rules)));
+    node.proxy.set_routes(fixture.cluster(Some(rules)));
     until("the address is refused", async || answer(4).await == b'E').await;
     assert_eq!(answer(2).await, b'S');
 }
@@ -535,29 +544,29 @@ async fn protocol_negotiation_and_cancel_keys_are_those_of_postgresql() {
         fixture.set_rules(&format!("{kind} all all all scram-sha-256")).await;
         for (minor_version, parameters) in [(2, &[][..]), (0, &option), (9, &option)] {
             let login = Login { minor_version, parameters, tls, ..LOGIN };
-            let expected = login.at(fixture.direct).await;
-            for port in [node.way.rw, node.way.ro, host.way.rw] {
-                let mut seen = login.at(port).await;
-                assert_eq!(seen.result, Ok(()));
-                assert_eq!(seen.negotiations, expected.negotiations);
-                assert_eq!(seen.cancel_key.len(), expected.cancel_key.len());
+            let expected = login.attempt(fixture.direct).await;
+            for port in [node.proxy.rw, node.proxy.ro, host.proxy.rw] {
+                let mut outcome = login.attempt(port).await;
+                assert_eq!(outcome.result, Ok(()));
+                assert_eq!(outcome.negotiations, expected.negotiations);
+                assert_eq!(outcome.cancel_key.len(), expected.cancel_key.len());
                 if minor_version == 2 {
-                    cancel_sleep(&fixture.admin, port, &mut seen).await;
+                    cancel_sleep(&fixture.admin, port, &mut outcome).await;
                 }
             }
         }
     }
 }
 
-async fn cancel_sleep(admin: &Client, port: SocketAddr, seen: &mut Seen) {
+async fn cancel_sleep(admin: &Client, port: SocketAddr, outcome: &mut ObservedLogin) {
     const SLEEPING: &str =
         "SELECT count(*)::text FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
-    seen.send(b'Q', b"SELECT pg_sleep(60)\0").await;
-    until("the query runs", async || ask(admin, SLEEPING).await == "1").await;
-    let length = (8 + seen.cancel_key.len() as u32).to_be_bytes();
-    raw(port, &[&length[..], b"\x04\xd2\x16\x2e", &seen.cancel_key].concat()).await;
+    outcome.send(b'Q', b"SELECT pg_sleep(60)\0").await;
+    until("the query runs", async || query_value(admin, SLEEPING).await == "1").await;
+    let length = (8 + outcome.cancel_key.len() as u32).to_be_bytes();
+    send_raw(port, &[&length[..], b"\x04\xd2\x16\x2e", &outcome.cancel_key].concat()).await;
     loop {
-        if let (b'E', body) = seen.receive().await {
+        if let (b'E', body) = outcome.receive().await {
             return assert_eq!(error(&body).0, "57014");
         }
     }
@@ -573,14 +582,15 @@ async fn a_failed_login_does_not_reveal_whether_the_role_exists() {
     let node = fixture.node(|_| {});
     for tls in [None, Some(&fixture.certificate)] {
         let wrong = Login { password: b"wrong", tls, ..LOGIN };
-        for port in [node.way.rw, node.all[2]] {
-            let existing = wrong.at(port).await;
+        for port in [node.proxy.rw, node.all[2]] {
+            let existing = wrong.attempt(port).await;
             for user in ["nobody", "expired", "locked", "passwordless"] {
                 let login = Login { user, ..wrong };
-                let (seen, direct) = (login.at(port).await, login.at(fixture.direct).await);
-                assert_eq!(seen.request, existing.request, "{user}");
-                assert_eq!(seen.error_fields, existing.error_fields, "{user}");
-                assert_eq!((seen.salt, seen.result), (direct.salt, direct.result), "{user}");
+                let (outcome, direct) =
+                    (login.attempt(port).await, login.attempt(fixture.direct).await);
+                assert_eq!(outcome.request, existing.request, "{user}");
+                assert_eq!(outcome.error_fields, existing.error_fields, "{user}");
+                assert_eq!((outcome.salt, outcome.result), (direct.salt, direct.result), "{user}");
             }
         }
     }
@@ -597,9 +607,9 @@ async fn a_role_that_the_local_standby_has_not_replayed_can_log_in() {
     paused.batch_execute("SELECT pg_wal_replay_pause()").await.expect("a pause");
     let create = format!("CREATE ROLE late LOGIN PASSWORD '{PASSWORD}'");
     fixture.admin.batch_execute(&create).await.expect("a role");
-    let node = fixture.proxy(None, |s| s.clusters[0].verifiers = Some(standby.source()));
+    let node = fixture.proxy(None, |s| s.clusters[0].verifiers = Some(standby.verifier_source()));
     for tls in [None, Some(&fixture.certificate)] {
-        assert_eq!(Login { user: "late", tls, ..LOGIN }.result(node.way.rw).await, Ok(()));
+        assert_eq!(Login { user: "late", tls, ..LOGIN }.result(node.proxy.rw).await, Ok(()));
     }
 }
 
@@ -609,12 +619,12 @@ async fn a_password_need_not_be_utf8() {
     let verifier = postgres_protocol::password::scram_sha_256(password);
     let fixture = Fixture::new(&format!("ALTER ROLE app PASSWORD '{verifier}'")).await;
     let login = Login { password, tls: Some(&fixture.certificate), ..LOGIN };
-    assert_eq!(login.result(fixture.proxy(None, |_| {}).way.rw).await, Ok(()));
+    assert_eq!(login.result(fixture.proxy(None, |_| {}).proxy.rw).await, Ok(()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn terminate_instead_of_a_startup_message_closes_silently() {
-    assert_eq!(raw(Way::with(|_| {}).rw, b"X\0\0\0\x04").await, b"");
+    assert_eq!(send_raw(TestProxy::start(|_| {}).rw, b"X\0\0\0\x04").await, b"");
 }
 
 /// The messages of all warnings in this process.
@@ -651,7 +661,7 @@ async fn refused_logins_are_logged_with_the_address_of_the_client() {
     let node = fixture.node(behind_balancer);
     let header = REMOTE.replace("10.1.2.3", "10.7.7.7");
     let client = balanced(&header);
-    assert_eq!(client.result(node.way.rw).await, Ok(()));
+    assert_eq!(client.result(node.proxy.rw).await, Ok(()));
     let mut expected = Vec::new();
     for (port, name) in node.all.into_iter().zip(["rw", "ro", "pool", "auto"]) {
         assert!(Login { password: b"wrong", ..client }.result(port).await.is_err());
@@ -659,9 +669,9 @@ async fn refused_logins_are_logged_with_the_address_of_the_client() {
             r#"28P01 cluster=main port={name} user="app" database="postgres" reason="password authentication failed for user \"app\"""#
         ));
     }
-    assert!(Login { database: "none", ..client }.result(node.way.rw).await.is_err());
+    assert!(Login { database: "none", ..client }.result(node.proxy.rw).await.is_err());
     expected.push(r#"3D000 cluster=main port=rw user="app" database="none" reason="#.to_owned());
-    assert!(Login { user: "x\nclient=10.0.0.1", ..client }.result(node.way.rw).await.is_err());
+    assert!(Login { user: "x\nclient=10.0.0.1", ..client }.result(node.proxy.rw).await.is_err());
     expected.push(r#"28000 cluster=main port=rw user="x\nclient\x3d10.0.0.1" "#.to_owned());
     let warnings = WARNINGS.lock().expect("the warnings").clone();
     let prefix = "login refused: client=10.7.7.7 sqlstate=";
@@ -675,17 +685,21 @@ async fn refused_logins_are_logged_with_the_address_of_the_client() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sessions_are_reported_while_their_credentials_are_outdated() {
     let fixture = Fixture::new("CREATE ROLE anna LOGIN $PW").await;
-    let way = fixture.node(|_| {}).way;
-    let _sessions = (enter(way.rw).await, enter_with(way.rw, "anna", PASSWORD).await);
+    let proxy = fixture.node(|_| {}).proxy;
+    let _sessions =
+        (connect_app(proxy.rw).await, connect_with_password(proxy.rw, "anna", PASSWORD).await);
     let reported = || {
-        let sessions = way.proxy.ledger().accounts().remove(0).sessions.into_iter();
-        sessions.filter(|told| told.bound.is_some()).map(|told| told.who.user).collect::<Vec<_>>()
+        let sessions = proxy.inner.stats().cluster_stats().remove(0).sessions.into_iter();
+        sessions
+            .filter(|session| session.unmovable_reason.is_some())
+            .map(|session| session.client.user)
+            .collect::<Vec<_>>()
     };
     assert!(reported().is_empty());
     let changes = "ALTER ROLE app PASSWORD 'new'; ALTER ROLE anna VALID UNTIL '2001-01-01'";
     fixture.admin.batch_execute(changes).await.expect("the changes");
     until("both are reported", async || reported().len() == 2).await;
-    let _newer = enter_with(way.rw, USER, "new").await;
+    let _newer = connect_with_password(proxy.rw, USER, "new").await;
     until("the new login renews the keys", async || reported() == ["anna"]).await;
     fixture.admin.batch_execute("ALTER ROLE anna VALID UNTIL 'infinity'").await.expect("a change");
     until("the password is valid again", async || reported().is_empty()).await;
@@ -697,16 +711,16 @@ async fn clients_are_served_while_the_local_member_hangs() {
     let directory = tempfile::tempdir().expect("a directory");
     let socket = directory.path().join("socket");
     let _never_accepts = tokio::net::UnixListener::bind(&socket).expect("a socket");
-    let source = quorate_proxy::Source { socket, ..fixture.postgres.source() };
+    let source = quorate_proxy::VerifierSource { socket, ..fixture.postgres.verifier_source() };
     let rules = "host all all 127.0.0.1/32 scram-sha-256";
     let node = fixture.proxy(Some(rules), |s| s.clusters[0].verifiers = Some(source));
     for port in node.all {
         assert_eq!(LOGIN.result(port).await, Ok(()));
-        Login { host: 2, ..LOGIN }.is_refused(port, "no pg_hba.conf entry").await;
+        Login { host: 2, ..LOGIN }.assert_refused(port, "no pg_hba.conf entry").await;
     }
 }
 
-async fn enter_with(port: SocketAddr, user: &str, password: &str) -> Client {
+async fn connect_with_password(port: SocketAddr, user: &str, password: &str) -> Client {
     let connected = config(port, user).password(password).connect(tokio_postgres::NoTls).await;
     let (client, connection) = connected.expect("a session");
     tokio::spawn(connection);
@@ -714,34 +728,38 @@ async fn enter_with(port: SocketAddr, user: &str, password: &str) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sessions_move_with_the_newest_keys_of_their_own_role() {
+async fn sessions_migrate_with_the_newest_keys_of_their_role() {
     let fixture = Fixture::new("CREATE ROLE anna LOGIN $PW; CREATE ROLE bert LOGIN $PW").await;
     fixture
         .set_rules("host all,replication postgres all trust\nhost all all all scram-sha-256")
         .await;
     let (a, b) = (&fixture.postgres, fixture.postgres.standby());
-    let way = Way::with(|settings| {
-        settings.clusters[0].verifiers = Some(a.source());
-        settings.wait = Duration::from_secs(10);
+    let proxy = TestProxy::start(|settings| {
+        settings.clusters[0].verifiers = Some(a.verifier_source());
+        settings.wait_timeout = Duration::from_secs(10);
     });
-    way.tell(led_by(1, &a.server()));
-    let same = enter(way.rw).await;
-    let anna = enter_with(way.rw, "anna", PASSWORD).await;
-    let bert = enter_with(way.rw, "bert", PASSWORD).await;
+    proxy.set_routes(routes_with_primary(1, &a.endpoint()));
+    let same = connect_app(proxy.rw).await;
+    let anna = connect_with_password(proxy.rw, "anna", PASSWORD).await;
+    let bert = connect_with_password(proxy.rw, "bert", PASSWORD).await;
     let hash =
-        ask(&fixture.admin, "SELECT rolpassword FROM pg_authid WHERE rolname = 'bert'").await;
+        query_value(&fixture.admin, "SELECT rolpassword FROM pg_authid WHERE rolname = 'bert'")
+            .await;
     let changes = format!(
         "ALTER ROLE app PASSWORD 'new'; \
          ALTER ROLE anna RENAME TO anna_old; CREATE ROLE anna LOGIN PASSWORD 'other'; \
          ALTER ROLE bert RENAME TO bert_old; CREATE ROLE bert LOGIN PASSWORD '{hash}'"
     );
     fixture.admin.batch_execute(&changes).await.expect("the changes");
-    let _newer = (enter_with(way.rw, USER, "new").await, enter_with(way.rw, "anna", "other").await);
-    way.drain(led_by(1, &a.server())).await;
+    let _newer = (
+        connect_with_password(proxy.rw, USER, "new").await,
+        connect_with_password(proxy.rw, "anna", "other").await,
+    );
+    proxy.drain(routes_with_primary(1, &a.endpoint())).await;
     a.stop();
     b.promote();
-    way.tell(led_by(2, &b.server()));
-    assert_eq!(ask(&same, PORT).await, b.port.to_string());
+    proxy.set_routes(routes_with_primary(2, &b.endpoint()));
+    assert_eq!(query_value(&same, PORT_QUERY).await, b.port.to_string());
     for replaced in [anna, bert] {
         assert!(replaced.simple_query("SELECT 1").await.is_err());
     }

@@ -25,8 +25,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proxy::{
-    Authority, Certificate, Cluster, ClusterSettings, Consistency, Encryption, PoolSettings,
-    PrimaryReads, Proxy, Routes, Server, ServerEncryption, Settings, Standby, Trust,
+    CaBundle, Certificate, ClusterRoutes, ClusterSettings, Consistency, Encryption, PoolSettings,
+    PrimaryReads, Proxy, Routes, ServerEncryption, ServerEndpoint, Settings, StandbyRoute,
+    TlsSources,
 };
 use quorate_servers::proxied_postgres::{PASSWORD, Postgres, USER};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -35,33 +36,33 @@ use tokio::sync::watch;
 use tokio_postgres::{Client, Config, NoTls};
 
 /// Timeout for anything that is expected to happen promptly.
-const SOON: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A proxy under test, with its inputs and ports.
-struct Way {
-    proxy: Proxy,
+struct TestProxy {
+    inner: Proxy,
     routes: watch::Sender<Arc<Routes>>,
     certificate: watch::Sender<Option<Certificate>>,
-    authority: watch::Sender<Option<Authority>>,
+    authority: watch::Sender<Option<CaBundle>>,
     rw: SocketAddr,
     ro: SocketAddr,
 }
 
-fn free() -> SocketAddr {
+fn free_address() -> SocketAddr {
     ([127, 0, 0, 1], quorate_servers::proxied_postgres::free_port()).into()
 }
 
-impl Way {
-    fn with(change: impl FnOnce(&mut Settings)) -> Way {
-        Way::on((free(), free()), false, change)
+impl TestProxy {
+    fn start(change: impl FnOnce(&mut Settings)) -> TestProxy {
+        TestProxy::start_on((free_address(), free_address()), false, change)
     }
 
     /// Starts a proxy on these ports. With `shared`, another proxy already listens on them.
-    fn on(
+    fn start_on(
         (rw, ro): (SocketAddr, SocketAddr),
         shared: bool,
         change: impl FnOnce(&mut Settings),
-    ) -> Way {
+    ) -> TestProxy {
         let cluster = ClusterSettings {
             name: "main".to_owned(),
             rw: Some(rw),
@@ -83,47 +84,47 @@ impl Way {
             address_clients_max: None,
             pool_size: 20,
             pool: PoolSettings::default(),
-            wait: SOON,
-            login: SOON,
-            drain: SOON,
+            wait_timeout: TEST_TIMEOUT,
+            login_timeout: TEST_TIMEOUT,
+            drain_timeout: TEST_TIMEOUT,
             encryption_required: false,
             server_encryption: ServerEncryption::Prefer,
-            balancers: Vec::new(),
+            proxy_protocol_from: Vec::new(),
             threads: 2,
         };
         change(&mut settings);
-        let (routes, told) = watch::channel(Arc::default());
-        let (certificate, shown) = watch::channel(None);
-        let (authority, known) = watch::channel(None);
-        let trust = Trust { certificate: shown, authority: known };
-        let proxy = Proxy::start(&settings, told, trust, shared).expect("a proxy");
-        Way { proxy, routes, certificate, authority, rw, ro }
+        let (routes, routes_rx) = watch::channel(Arc::default());
+        let (certificate, certificate_rx) = watch::channel(None);
+        let (authority, authority_rx) = watch::channel(None);
+        let tls = TlsSources { certificate: certificate_rx, authority: authority_rx };
+        let proxy = Proxy::start(&settings, routes_rx, tls, shared).expect("a proxy");
+        TestProxy { inner: proxy, routes, certificate, authority, rw, ro }
     }
 
-    fn tell(&self, cluster: Cluster) {
+    fn set_routes(&self, cluster: ClusterRoutes) {
         let clusters = [("main".to_owned(), cluster)].into();
         self.routes.send_replace(Arc::new(Routes { clusters }));
     }
 
     /// Returns the epoch that the proxy reports as drained.
-    fn drained(&self) -> Option<u64> {
-        self.proxy.ledger().accounts()[0].drained
+    fn drained_epoch(&self) -> Option<u64> {
+        self.inner.stats().cluster_stats()[0].drained_epoch
     }
 
     /// Announces a switchover and waits for the proxy to drain, as the primary's agent does.
-    async fn drain(&self, cluster: Cluster) {
+    async fn drain(&self, cluster: ClusterRoutes) {
         let epoch = cluster.epoch;
-        self.tell(Cluster { handover: true, ..cluster });
-        until("the primary can stop", async || self.drained() == Some(epoch)).await;
+        self.set_routes(ClusterRoutes { switchover_pending: true, ..cluster });
+        until("the primary can stop", async || self.drained_epoch() == Some(epoch)).await;
     }
 }
 
-fn led_by(epoch: u64, primary: &Server) -> Cluster {
-    Cluster { epoch, primary: Some(primary.clone()), ..Cluster::default() }
+fn routes_with_primary(epoch: u64, primary: &ServerEndpoint) -> ClusterRoutes {
+    ClusterRoutes { epoch, primary: Some(primary.clone()), ..ClusterRoutes::default() }
 }
 
-fn follows(server: Server) -> Standby {
-    Standby { server, lag_bytes: Some(0), lag_ms: Some(0), noloadbalance: false }
+fn standby_route(server: ServerEndpoint) -> StandbyRoute {
+    StandbyRoute { server, lag_bytes: Some(0), lag_ms: Some(0), noloadbalance: false }
 }
 
 fn config(port: SocketAddr, user: &str) -> Config {
@@ -133,84 +134,86 @@ fn config(port: SocketAddr, user: &str) -> Config {
     config
 }
 
-async fn open(port: SocketAddr, user: &str) -> Result<Client, tokio_postgres::Error> {
+async fn try_connect(port: SocketAddr, user: &str) -> Result<Client, tokio_postgres::Error> {
     let (client, connection) = config(port, user).connect(NoTls).await?;
     tokio::spawn(connection);
     Ok(client)
 }
 
-async fn enter(port: SocketAddr) -> Client {
-    open(port, USER).await.unwrap_or_else(|e| panic!("{port}: {e:?}"))
+async fn connect_app(port: SocketAddr) -> Client {
+    try_connect(port, USER).await.unwrap_or_else(|e| panic!("{port}: {e:?}"))
 }
 
-async fn ask(client: &Client, sql: &str) -> String {
+async fn query_value(client: &Client, sql: &str) -> String {
     let row = client.query_one(sql, &[]).await.unwrap_or_else(|e| panic!("{sql}: {e:?}"));
     row.get::<_, String>(0)
 }
 
 /// Returns the SQLSTATE and message of a server error.
-fn told(error: &tokio_postgres::Error) -> (String, String) {
+fn db_error(error: &tokio_postgres::Error) -> (String, String) {
     let error = error.as_db_error().unwrap_or_else(|| panic!("no word of a server: {error:?}"));
     (error.code().code().to_owned(), error.message().to_owned())
 }
 
-async fn refused(port: SocketAddr, user: &str) -> (String, String) {
-    match open(port, user).await {
+async fn login_error(port: SocketAddr, user: &str) -> (String, String) {
+    match try_connect(port, user).await {
         Ok(_) => panic!("{user} was let in"),
-        Err(error) => told(&error),
+        Err(error) => db_error(&error),
     }
 }
 
 /// Polls a condition until it holds, and panics on timeout.
-async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
-    let waits = async {
-        while !is_so().await {
+async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let waiting = async {
+        while !condition().await {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(SOON, waits).await.expect(what);
+    tokio::time::timeout(TEST_TIMEOUT, waiting).await.expect(what);
 }
 
-const PORT: &str = "SELECT current_setting('port')";
+const PORT_QUERY: &str = "SELECT current_setting('port')";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_reach_the_right_server_and_speak_to_it() {
+async fn clients_are_routed_and_relayed() {
     let a = Postgres::primary();
     let b = a.standby();
-    let way = Way::with(|_| {});
+    let proxy = TestProxy::start(|_| {});
     // A client that connects before there are routes waits.
-    let early = tokio::spawn(enter(way.rw));
-    let standbys = vec![follows(b.server())];
-    way.tell(Cluster { standbys, ..led_by(1, &a.server()) });
+    let early = tokio::spawn(connect_app(proxy.rw));
+    let standbys = vec![standby_route(b.endpoint())];
+    proxy.set_routes(ClusterRoutes { standbys, ..routes_with_primary(1, &a.endpoint()) });
     let early = early.await.expect("a client");
-    assert_eq!(ask(&early, PORT).await, a.port.to_string());
-    let reader = enter(way.ro).await;
-    assert_eq!(ask(&reader, PORT).await, b.port.to_string());
+    assert_eq!(query_value(&early, PORT_QUERY).await, a.port.to_string());
+    let reader = connect_app(proxy.ro).await;
+    assert_eq!(query_value(&reader, PORT_QUERY).await, b.port.to_string());
     // A server's rejection is passed through unchanged.
-    assert_eq!(refused(way.rw, "nobody").await.0, "28000");
+    assert_eq!(login_error(proxy.rw, "nobody").await.0, "28000");
 
     // Large values and COPY in both directions, and pipelined statements.
     let large = "x".repeat(3_000_000);
     let echo = early.query_one("SELECT $1::text || 'y'", &[&large]).await.expect("an answer");
     assert_eq!(echo.get::<_, String>(0).len(), large.len() + 1);
     early.batch_execute("CREATE TABLE t (n int, s text)").await.expect("a table");
-    copy(&early).await;
+    check_copy(&early).await;
     let statement = early.prepare("SELECT $1::int + 1").await.expect("a statement");
-    let asked = (0..500).map(|i| {
+    let queries = (0..500).map(|i| {
         let (client, statement) = (&early, &statement);
         async move { client.query_one(statement, &[&i]).await.expect("an answer").get::<_, i32>(0) }
     });
-    let sums = futures_util::future::join_all(asked).await;
+    let sums = futures_util::future::join_all(queries).await;
     assert_eq!(sums, (1..=500).collect::<Vec<_>>());
 
-    cancel(way.rw, &early).await;
+    check_cancel(proxy.rw, &early).await;
     // Connections for cancel requests may still be closing.
-    until("two clients are left", async || way.proxy.clients() == 2).await;
+    until("two clients are left", async || proxy.inner.client_count() == 2).await;
     drop((early, reader));
-    tokio::time::timeout(SOON, way.proxy.emptied()).await.expect("nobody is left");
+    tokio::time::timeout(TEST_TIMEOUT, proxy.inner.wait_until_empty())
+        .await
+        .expect("nobody is left");
 }
 
-async fn copy(client: &Client) {
+async fn check_copy(client: &Client) {
     use futures_util::{SinkExt as _, StreamExt as _};
     let sink = client.copy_in("COPY t FROM STDIN").await.expect("a copy");
     let mut sink = std::pin::pin!(sink);
@@ -225,51 +228,51 @@ async fn copy(client: &Client) {
 }
 
 /// Sends a cancel request. The proxy closes the connection once it has handled it.
-async fn cancel_by(port: SocketAddr, token: &tokio_postgres::CancelToken) {
+async fn send_cancel(port: SocketAddr, token: &tokio_postgres::CancelToken) {
     let mut stream = TcpStream::connect(port).await.expect("a way");
     token.cancel_query_raw(&mut stream, NoTls).await.expect("a way");
     stream.read_to_end(&mut Vec::new()).await.expect("an end");
 }
 
 /// Runs a query and cancels it. No cancel request is in flight afterward.
-async fn cancelled(port: SocketAddr, client: &Client, sql: &str) {
+async fn run_and_cancel(port: SocketAddr, client: &Client, sql: &str) {
     let (token, ended) = (client.cancel_token(), std::sync::OnceLock::new());
-    let asks = async {
+    let query = async {
         let end = client.batch_execute(sql).await;
         ended.get_or_init(|| end)
     };
     // The request may arrive too early, so repeat it until it works.
     let cancels = until("it is cancelled", async || {
-        cancel_by(port, &token).await;
+        send_cancel(port, &token).await;
         ended.get().is_some()
     });
-    let (ended, ()) = tokio::join!(asks, cancels);
-    assert_eq!(told(ended.as_ref().unwrap_err()).0, "57014");
+    let (ended, ()) = tokio::join!(query, cancels);
+    assert_eq!(db_error(ended.as_ref().unwrap_err()).0, "57014");
 }
 
 /// Checks that the proxy's cancel key cancels a running query, and not the next one.
-async fn cancel(port: SocketAddr, client: &Client) {
-    cancelled(port, client, "SELECT pg_sleep(60)").await;
+async fn check_cancel(port: SocketAddr, client: &Client) {
+    run_and_cancel(port, client, "SELECT pg_sleep(60)").await;
     for _ in 0..20 {
         // A late cancel request must not hit the next query.
-        cancel_by(port, &client.cancel_token()).await;
+        send_cancel(port, &client.cancel_token()).await;
         client.batch_execute("SELECT 1").await.expect("it is not cancelled");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_stays_with_a_deposed_primary() {
+async fn sessions_end_when_primary_is_deposed() {
     let a = Postgres::primary();
     let b = a.standby();
-    let way = Way::with(|settings| settings.wait = Duration::from_millis(300));
-    let (old, new) = (a.server(), b.server());
-    way.tell(led_by(1, &old));
-    let client = enter(way.rw).await;
-    assert_eq!(ask(&client, PORT).await, a.port.to_string());
+    let proxy = TestProxy::start(|settings| settings.wait_timeout = Duration::from_millis(300));
+    let (old, new) = (a.endpoint(), b.endpoint());
+    proxy.set_routes(routes_with_primary(1, &old));
+    let client = connect_app(proxy.rw).await;
+    assert_eq!(query_value(&client, PORT_QUERY).await, a.port.to_string());
 
     // The primary's epoch ends although it keeps running.
-    way.tell(Cluster { ended: true, ..led_by(1, &old) });
-    let ended = tokio::time::timeout(SOON, async {
+    proxy.set_routes(ClusterRoutes { ended: true, ..routes_with_primary(1, &old) });
+    let ended = tokio::time::timeout(TEST_TIMEOUT, async {
         loop {
             if let Err(error) = client.simple_query("SELECT 1").await {
                 return error;
@@ -279,52 +282,56 @@ async fn nobody_stays_with_a_deposed_primary() {
     let error = ended.await.expect("it is told");
     // The query may have raced with the termination.
     if error.as_db_error().is_some() {
-        assert_eq!(told(&error).0, "57P01");
+        assert_eq!(db_error(&error).0, "57P01");
     }
     // There is no primary yet: a client waits, and then gets the reason.
-    let (code, text) = refused(way.rw, USER).await;
+    let (code, text) = login_error(proxy.rw, USER).await;
     assert!(code == "57P03" && text.contains("epoch 1"), "{code} {text}");
 
     // A route to a server that reports itself as a standby is not used.
-    way.tell(led_by(2, &new));
-    let (code, text) = refused(way.rw, USER).await;
+    proxy.set_routes(routes_with_primary(2, &new));
+    let (code, text) = login_error(proxy.rw, USER).await;
     assert!(code == "57P03" && text.contains("standby"), "{code} {text}");
     b.promote();
-    let client = enter(way.rw).await;
-    assert_eq!(ask(&client, PORT).await, b.port.to_string());
+    let client = connect_app(proxy.rw).await;
+    assert_eq!(query_value(&client, PORT_QUERY).await, b.port.to_string());
 
     // Reads fall back to the primary, and also end with its epoch.
-    let reader = enter(way.ro).await;
-    assert_eq!(ask(&reader, PORT).await, b.port.to_string());
-    way.tell(Cluster { epoch: 3, ..Cluster::default() });
+    let reader = connect_app(proxy.ro).await;
+    assert_eq!(query_value(&reader, PORT_QUERY).await, b.port.to_string());
+    proxy.set_routes(ClusterRoutes { epoch: 3, ..ClusterRoutes::default() });
     let gone = async {
         while !reader.is_closed() || !client.is_closed() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(SOON, gone).await.expect("both are closed");
+    tokio::time::timeout(TEST_TIMEOUT, gone).await.expect("both are closed");
 
     // A promoted server is not used as a standby.
-    way.tell(Cluster { epoch: 3, standbys: vec![follows(new.clone())], ..Cluster::default() });
-    let (code, text) = refused(way.ro, USER).await;
+    proxy.set_routes(ClusterRoutes {
+        epoch: 3,
+        standbys: vec![standby_route(new.clone())],
+        ..ClusterRoutes::default()
+    });
+    let (code, text) = login_error(proxy.ro, USER).await;
     assert!(code == "57P03" && text.contains("standby"), "{code} {text}");
-    way.tell(led_by(3, &new));
-    let reader = enter(way.ro).await;
-    way.proxy.end().await;
+    proxy.set_routes(routes_with_primary(3, &new));
+    let reader = connect_app(proxy.ro).await;
+    proxy.inner.shutdown().await;
     assert!(reader.simple_query("SELECT 1").await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_transactions_wait_while_a_primary_hands_over() {
+async fn new_transactions_wait_during_switchover() {
     let a = Postgres::primary();
-    let way = Way::with(|settings| settings.drain = Duration::from_secs(600));
-    let old = a.server();
-    way.tell(led_by(1, &old));
-    let (idle, busy) = (enter(way.rw).await, enter(way.rw).await);
+    let proxy = TestProxy::start(|settings| settings.drain_timeout = Duration::from_secs(600));
+    let old = a.endpoint();
+    proxy.set_routes(routes_with_primary(1, &old));
+    let (idle, busy) = (connect_app(proxy.rw).await, connect_app(proxy.rw).await);
     idle.batch_execute("CREATE TABLE t (n int)").await.expect("a table");
     busy.batch_execute("BEGIN; INSERT INTO t VALUES (1)").await.expect("a transaction");
-    way.tell(Cluster { handover: true, ..led_by(1, &old) });
-    let waits = tokio::spawn(async move {
+    proxy.set_routes(ClusterRoutes { switchover_pending: true, ..routes_with_primary(1, &old) });
+    let waiting = tokio::spawn(async move {
         for n in 2.. {
             idle.execute("INSERT INTO t VALUES ($1)", &[&n]).await.expect("it goes on");
         }
@@ -335,73 +342,76 @@ async fn new_transactions_wait_while_a_primary_hands_over() {
     let quiet = async {
         let mut same = 0;
         while same < 10 {
-            let now = ask(&busy, rows).await;
+            let now = query_value(&busy, rows).await;
             same = if now == before { same + 1 } else { 0 };
             before = now;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(SOON, quiet).await.expect("others wait");
+    tokio::time::timeout(TEST_TIMEOUT, quiet).await.expect("others wait");
     busy.batch_execute("COMMIT").await.expect("it ends in peace");
-    assert!(!waits.is_finished());
+    assert!(!waiting.is_finished());
     // A new client waits as well. Then the switchover is aborted.
-    let late = tokio::spawn(enter(way.rw));
-    way.tell(led_by(1, &old));
+    let late = tokio::spawn(connect_app(proxy.rw));
+    proxy.set_routes(routes_with_primary(1, &old));
     let late = late.await.expect("a client");
-    let more = async { while ask(&late, rows).await == before {} };
-    tokio::time::timeout(SOON, more).await.expect("those who waited go on");
-    waits.abort();
+    let more = async { while query_value(&late, rows).await == before {} };
+    tokio::time::timeout(TEST_TIMEOUT, more).await.expect("those who waited go on");
+    waiting.abort();
     // The server's shutdown reaches the client.
     a.stop();
     assert!(late.simple_query("SELECT 1").await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_can_stop_once_nothing_is_open_or_the_time_is_up() {
-    let (a, pool) = (Postgres::primary(), free());
-    let way = Way::with(|settings| {
-        settings.drain = Duration::from_secs(600);
+async fn drain_completes_when_idle_or_timed_out() {
+    let (a, pool) = (Postgres::primary(), free_address());
+    let proxy = TestProxy::start(|settings| {
+        settings.drain_timeout = Duration::from_secs(600);
         settings.clusters[0].pool = Some(pool);
-        settings.clusters[0].verifiers = Some(a.source());
+        settings.clusters[0].verifiers = Some(a.verifier_source());
     });
-    let led = || led_by(1, &a.server());
-    way.tell(led());
-    let (_idle, listens) = (enter(way.rw).await, enter(pool).await);
-    listens.batch_execute("LISTEN news").await.expect("a channel");
-    for port in [way.rw, pool] {
-        let busy = enter(port).await;
+    let routes = || routes_with_primary(1, &a.endpoint());
+    proxy.set_routes(routes());
+    let (_idle, listener) = (connect_app(proxy.rw).await, connect_app(pool).await);
+    listener.batch_execute("LISTEN news").await.expect("a channel");
+    for port in [proxy.rw, pool] {
+        let busy = connect_app(port).await;
         busy.batch_execute("BEGIN").await.expect("a transaction");
-        way.tell(Cluster { handover: true, ..led() });
-        trouble::until_clients_wait(&way).await;
+        proxy.set_routes(ClusterRoutes { switchover_pending: true, ..routes() });
+        trouble::until_clients_wait(&proxy).await;
         busy.batch_execute("SET work_mem = '3MB'").await.expect("it goes on");
-        assert_eq!(way.drained(), None);
+        assert_eq!(proxy.drained_epoch(), None);
         busy.batch_execute("COMMIT").await.expect("it ends in peace");
-        way.drain(led()).await;
+        proxy.drain(routes()).await;
         // The switchover is aborted, so the next one has to wait again.
-        way.tell(led());
-        until("the word is taken back", async || way.drained().is_none()).await;
+        proxy.set_routes(routes());
+        until("the word is taken back", async || proxy.drained_epoch().is_none()).await;
     }
-    let hasty = Way::with(|settings| settings.drain = Duration::from_millis(50));
-    hasty.tell(led());
-    let endless = enter(hasty.rw).await;
+    let short_drain =
+        TestProxy::start(|settings| settings.drain_timeout = Duration::from_millis(50));
+    short_drain.set_routes(routes());
+    let endless = connect_app(short_drain.rw).await;
     endless.batch_execute("BEGIN").await.expect("a transaction");
-    hasty.drain(led()).await;
+    short_drain.drain(routes()).await;
     // A primary that does not stop serves clients again.
-    enter(hasty.rw).await;
+    connect_app(short_drain.rw).await;
 }
 
 /// Reads the server's port and the session state that a client can observe.
-const MINE: &str = "SELECT concat_ws(' ', current_setting('port'), current_setting('work_mem'), \
+const SESSION_STATE_QUERY: &str = "SELECT concat_ws(' ', current_setting('port'), current_setting('work_mem'), \
                     current_setting('app.tenant'), current_setting('role'))";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sessions_go_on_at_the_next_primary() {
+async fn sessions_migrate_to_the_next_primary() {
     let a = Postgres::primary();
     let b = a.standby();
-    let way = Way::with(|settings| settings.clusters[0].verifiers = Some(a.source()));
-    way.tell(led_by(1, &a.server()));
-    assert_eq!(refused_with(way.rw, USER, "wrong").await.0, "28P01");
-    let (plain, rich, pinned) = (enter(way.rw).await, enter(way.rw).await, enter(way.rw).await);
+    let proxy =
+        TestProxy::start(|settings| settings.clusters[0].verifiers = Some(a.verifier_source()));
+    proxy.set_routes(routes_with_primary(1, &a.endpoint()));
+    assert_eq!(login_error_with_password(proxy.rw, USER, "wrong").await.0, "28P01");
+    let (plain, rich, pinned) =
+        (connect_app(proxy.rw).await, connect_app(proxy.rw).await, connect_app(proxy.rw).await);
     plain.batch_execute("CREATE TABLE t (n int)").await.expect("a table");
     let insert = plain.prepare("INSERT INTO t VALUES ($1)").await.expect("a statement");
     plain.execute(&insert, &[&1]).await.expect("a row");
@@ -409,34 +419,34 @@ async fn sessions_go_on_at_the_next_primary() {
     rich.batch_execute(enrich).await.expect("a state");
     pinned.batch_execute("CREATE TEMP TABLE x (n int)").await.expect("a table");
 
-    way.drain(led_by(1, &a.server())).await;
+    proxy.drain(routes_with_primary(1, &a.endpoint())).await;
     a.stop();
     // A query sent now is answered by the next primary.
-    let waits = tokio::spawn(async move {
+    let waiting = tokio::spawn(async move {
         plain.execute(&insert, &[&2]).await.expect("it is taken along");
         plain
     });
-    way.tell(Cluster { ended: true, ..led_by(1, &a.server()) });
+    proxy.set_routes(ClusterRoutes { ended: true, ..routes_with_primary(1, &a.endpoint()) });
     // An authenticated client also waits if the route is published before the promotion.
-    way.tell(led_by(2, &b.server()));
-    let late = tokio::spawn(enter(way.rw));
+    proxy.set_routes(routes_with_primary(2, &b.endpoint()));
+    let late = tokio::spawn(connect_app(proxy.rw));
     b.promote();
-    assert_eq!(ask(&late.await.expect("a client"), PORT).await, b.port.to_string());
-    let plain = waits.await.expect("a client");
-    assert_eq!(ask(&plain, "SELECT count(*)::text FROM t").await, "2");
-    assert_eq!(ask(&plain, PORT).await, b.port.to_string());
-    assert_eq!(ask(&rich, MINE).await, format!("{} 3MB 7 app", b.port));
+    assert_eq!(query_value(&late.await.expect("a client"), PORT_QUERY).await, b.port.to_string());
+    let plain = waiting.await.expect("a client");
+    assert_eq!(query_value(&plain, "SELECT count(*)::text FROM t").await, "2");
+    assert_eq!(query_value(&plain, PORT_QUERY).await, b.port.to_string());
+    assert_eq!(query_value(&rich, SESSION_STATE_QUERY).await, format!("{} 3MB 7 app", b.port));
     let five = rich.simple_query("EXECUTE x").await.expect("a statement");
     assert!(five.len() > 1);
-    assert_eq!(ask(&rich, "SELECT pg_listening_channels()").await, "news");
+    assert_eq!(query_value(&rich, "SELECT pg_listening_channels()").await, "news");
     let gone = async {
         while !pinned.is_closed() {
             tokio::time::sleep(Duration::from_millis(5)).await
         }
     };
-    tokio::time::timeout(SOON, gone).await.expect("a temporary table stays where it was");
+    tokio::time::timeout(TEST_TIMEOUT, gone).await.expect("a temporary table stays where it was");
     // The client's cancel key is still valid.
-    cancel(way.rw, &plain).await;
+    check_cancel(proxy.rw, &plain).await;
 }
 
 /// An open transaction is lost with its primary, but the session survives.
@@ -444,111 +454,123 @@ async fn sessions_go_on_at_the_next_primary() {
 async fn a_lost_transaction_is_repeated_in_the_same_session() {
     let a = Postgres::primary();
     let b = a.standby();
-    let way = Way::with(|settings| settings.clusters[0].verifiers = Some(a.source()));
-    way.tell(led_by(1, &a.server()));
-    let (silent, busy, commits) = (enter(way.rw).await, enter(way.rw).await, enter(way.rw).await);
-    silent.batch_execute("CREATE TABLE t (n int)").await.expect("a table");
-    let insert = silent.prepare("INSERT INTO t VALUES ($1)").await.expect("a statement");
+    let proxy =
+        TestProxy::start(|settings| settings.clusters[0].verifiers = Some(a.verifier_source()));
+    proxy.set_routes(routes_with_primary(1, &a.endpoint()));
+    let (idle, busy, commits) =
+        (connect_app(proxy.rw).await, connect_app(proxy.rw).await, connect_app(proxy.rw).await);
+    idle.batch_execute("CREATE TABLE t (n int)").await.expect("a table");
+    let insert = idle.prepare("INSERT INTO t VALUES ($1)").await.expect("a statement");
     // Draining makes the proxy capture the state of all sessions.
-    way.drain(led_by(1, &a.server())).await;
-    way.tell(led_by(1, &a.server()));
-    silent.batch_execute("BEGIN").await.expect("a transaction");
-    silent.execute(&insert, &[&1]).await.expect("a row");
+    proxy.drain(routes_with_primary(1, &a.endpoint())).await;
+    proxy.set_routes(routes_with_primary(1, &a.endpoint()));
+    idle.batch_execute("BEGIN").await.expect("a transaction");
+    idle.execute(&insert, &[&1]).await.expect("a row");
     busy.batch_execute("BEGIN; INSERT INTO t VALUES (2)").await.expect("a row");
-    let waits = async {
+    let waiting = async {
         let error = busy.batch_execute("SELECT pg_sleep(60)").await.unwrap_err();
-        assert_eq!(told(&error).0, "40001", "{error:?}");
+        assert_eq!(db_error(&error).0, "40001", "{error:?}");
         busy.batch_execute("ROLLBACK; INSERT INTO t VALUES (3)").await.expect("it goes on");
     };
     let unknown = async {
         let error = commits.batch_execute("SELECT pg_sleep(60)").await.unwrap_err();
-        assert_eq!(told(&error).0, "08007", "{error:?}");
+        assert_eq!(db_error(&error).0, "08007", "{error:?}");
     };
     let changes = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
         a.crash();
         b.promote();
-        way.tell(led_by(2, &b.server()));
+        proxy.set_routes(routes_with_primary(2, &b.endpoint()));
         // Even COMMIT fails, because there is nothing left to commit.
-        let error = silent.batch_execute("COMMIT").await.unwrap_err();
-        assert_eq!(told(&error).0, "40001", "{error:?}");
-        let error = silent.execute(&insert, &[&4]).await.unwrap_err();
-        assert_eq!(told(&error).0, "25P02", "{error:?}");
-        silent.batch_execute("ROLLBACK").await.expect("an end");
-        silent.execute(&insert, &[&5]).await.expect("the same session");
+        let error = idle.batch_execute("COMMIT").await.unwrap_err();
+        assert_eq!(db_error(&error).0, "40001", "{error:?}");
+        let error = idle.execute(&insert, &[&4]).await.unwrap_err();
+        assert_eq!(db_error(&error).0, "25P02", "{error:?}");
+        idle.batch_execute("ROLLBACK").await.expect("an end");
+        idle.execute(&insert, &[&5]).await.expect("the same session");
     };
-    tokio::join!(waits, unknown, changes);
-    let rows = ask(&silent, "SELECT string_agg(n::text, ' ' ORDER BY n) FROM t").await;
+    tokio::join!(waiting, unknown, changes);
+    let rows = query_value(&idle, "SELECT string_agg(n::text, ' ' ORDER BY n) FROM t").await;
     assert_eq!(rows, "3 5");
 }
 
-async fn refused_with(port: SocketAddr, user: &str, password: &str) -> (String, String) {
+async fn login_error_with_password(
+    port: SocketAddr,
+    user: &str,
+    password: &str,
+) -> (String, String) {
     let mut config = Config::new();
     config.host(port.ip().to_string()).port(port.port()).user(user).password(password);
     match config.connect(NoTls).await {
         Ok(_) => panic!("{user} was let in"),
-        Err(error) => told(&error),
+        Err(error) => db_error(&error),
     }
 }
 
-async fn raw(port: SocketAddr, bytes: &[u8]) -> Vec<u8> {
+async fn send_raw(port: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(port).await.expect("a way");
     stream.write_all(bytes).await.expect("room");
     let mut answer = Vec::new();
-    let read = tokio::time::timeout(SOON, stream.read_to_end(&mut answer)).await;
+    let read = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut answer)).await;
     read.expect("an end").expect("an answer");
     answer
 }
 
-fn code(answer: &[u8]) -> String {
+fn response_sqlstate(answer: &[u8]) -> String {
     let mut fields = answer.get(5..).unwrap_or_default().split(|b| *b == 0);
     let found = fields.find_map(|f| f.strip_prefix(b"C"));
     String::from_utf8_lossy(found.unwrap_or_default()).into_owned()
 }
 
-fn start(pairs: &[u8]) -> Vec<u8> {
+fn startup_packet(pairs: &[u8]) -> Vec<u8> {
     let length = (8 + pairs.len()) as u32;
     [&length.to_be_bytes()[..], &[0, 3, 0, 0], pairs].concat()
 }
 
 /// These errors need no server.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_wrong_is_refused_in_the_words_of_postgresql() {
-    let way = Way::with(|settings| {
-        settings.login = Duration::from_millis(300);
-        settings.wait = Duration::from_millis(100);
+async fn invalid_startup_gets_postgresql_errors() {
+    let proxy = TestProxy::start(|settings| {
+        settings.login_timeout = Duration::from_millis(300);
+        settings.wait_timeout = Duration::from_millis(100);
     });
-    assert_eq!(code(&raw(way.rw, b"GET / HTTP/1.1\r\n\r\n").await), "08P01");
-    assert_eq!(code(&raw(way.rw, &start(b"user\0app\0")).await), "08P01");
-    assert_eq!(code(&raw(way.rw, &start(b"\0")).await), "28000");
-    assert_eq!(code(&raw(way.rw, b"\0\0\0\x08\0\x02\0\0").await), "0A000");
+    assert_eq!(response_sqlstate(&send_raw(proxy.rw, b"GET / HTTP/1.1\r\n\r\n").await), "08P01");
+    assert_eq!(
+        response_sqlstate(&send_raw(proxy.rw, &startup_packet(b"user\0app\0")).await),
+        "08P01"
+    );
+    assert_eq!(response_sqlstate(&send_raw(proxy.rw, &startup_packet(b"\0")).await), "28000");
+    assert_eq!(response_sqlstate(&send_raw(proxy.rw, b"\0\0\0\x08\0\x02\0\0").await), "0A000");
     // The startup packet times out.
-    assert_eq!(code(&raw(way.rw, b"\0\0").await), "08P01");
-    let replicates = start(b"user\0app\0replication\0database\0\0");
-    assert_eq!(code(&raw(way.ro, &replicates).await), "0A000");
+    assert_eq!(response_sqlstate(&send_raw(proxy.rw, b"\0\0").await), "08P01");
+    let replicates = startup_packet(b"user\0app\0replication\0database\0\0");
+    assert_eq!(response_sqlstate(&send_raw(proxy.ro, &replicates).await), "0A000");
     // An SSLRequest comes first and is declined.
-    let encrypted = [&b"\0\0\0\x08\x04\xd2\x16\x2f"[..], &start(b"user\0app\0\0")].concat();
-    let answer = raw(way.rw, &encrypted).await;
-    assert_eq!((answer[0], code(&answer[1..]).as_str()), (b'N', "57P03"));
+    let encrypted =
+        [&b"\0\0\0\x08\x04\xd2\x16\x2f"[..], &startup_packet(b"user\0app\0\0")].concat();
+    let answer = send_raw(proxy.rw, &encrypted).await;
+    assert_eq!((answer[0], response_sqlstate(&answer[1..]).as_str()), (b'N', "57P03"));
 }
 
 /// Connects as each of these users, and returns the SQLSTATE of the first response.
-async fn first_answer(port: SocketAddr, users: &[&str]) -> String {
+async fn first_sqlstate(port: SocketAddr, users: &[&str]) -> String {
     let ask = |user: &&str| {
-        let packet = start(format!("user\0{user}\0\0").as_bytes());
-        Box::pin(async move { code(&raw(port, &packet).await) })
+        let packet = startup_packet(format!("user\0{user}\0\0").as_bytes());
+        Box::pin(async move { response_sqlstate(&send_raw(port, &packet).await) })
     };
     futures_util::future::select_all(users.iter().map(ask)).await.0
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_too_many_is_told_so() {
+async fn client_over_the_limit_gets_an_error() {
     // There is no server, so admitted clients wait.
-    let way = Way::with(|settings| {
+    let proxy = TestProxy::start(|settings| {
         settings.clients_max = 3;
         settings.user_clients_max = Some(2);
     });
-    assert_eq!(first_answer(way.rw, &["a", "a", "a"]).await, "53300");
-    tokio::time::timeout(SOON, way.proxy.emptied()).await.expect("who leaves is forgotten");
-    assert_eq!(first_answer(way.rw, &["a", "b", "c", "d"]).await, "53300");
+    assert_eq!(first_sqlstate(proxy.rw, &["a", "a", "a"]).await, "53300");
+    tokio::time::timeout(TEST_TIMEOUT, proxy.inner.wait_until_empty())
+        .await
+        .expect("who leaves is forgotten");
+    assert_eq!(first_sqlstate(proxy.rw, &["a", "b", "c", "d"]).await, "53300");
 }

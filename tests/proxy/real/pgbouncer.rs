@@ -19,23 +19,23 @@ impl Drop for PgBouncer {
 }
 
 /// Returns the manual's code block that contains this text.
-fn manual(with: &str) -> String {
+fn manual_block(with: &str) -> String {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/routing.md");
     let page = std::fs::read_to_string(page).expect("the manual");
     let block = page.split("\n```").find(|block| block.contains(with)).expect(with);
     block.split_once('\n').expect("lines").1.to_owned()
 }
 
-fn program(path: &Path, text: &str) {
+fn write_script(path: &Path, text: &str) {
     std::fs::write(path, text).expect("a file");
     std::fs::set_permissions(path, PermissionsExt::from_mode(0o755)).expect("chmod");
 }
 
 /// Starts PgBouncer with the manual's configuration, except for the ports and a local user list.
-fn start(dir: &Path, port: SocketAddr, to: SocketAddr) -> PgBouncer {
+fn start_pgbouncer(dir: &Path, port: SocketAddr, to: SocketAddr) -> PgBouncer {
     let users = dir.join("users");
     std::fs::write(&users, format!("\"{USER}\" \"{PASSWORD}\"\n")).expect("a file");
-    let text = manual("[pgbouncer]")
+    let text = manual_block("[pgbouncer]")
         .replace("port=6432", &format!("port={}", to.port()))
         .replace("listen_port = 6431", &format!("listen_port = {}", port.port()))
         .replace("/etc/pgbouncer/userlist.txt", users.to_str().expect("UTF-8"))
@@ -45,7 +45,7 @@ fn start(dir: &Path, port: SocketAddr, to: SocketAddr) -> PgBouncer {
     std::fs::write(&file, text).expect("a file");
     let path = ["/usr/sbin/pgbouncer", "/usr/bin/pgbouncer"].map(Path::new);
     let path = path.into_iter().find(|path| path.exists()).expect("PgBouncer: make setup");
-    let mut command = match quorate_servers::proxied_postgres::user() {
+    let mut command = match quorate_servers::proxied_postgres::server_uid() {
         // PgBouncer refuses to run as root.
         Some(user) => {
             let mut command = Command::new("setpriv");
@@ -65,24 +65,24 @@ fn start(dir: &Path, port: SocketAddr, to: SocketAddr) -> PgBouncer {
 async fn clients_of_pgbouncer_do_not_notice_a_switchover() {
     let a = Postgres::primary();
     let b = a.standby();
-    let way = Way::with(|settings| {
-        settings.drain = Duration::from_secs(2);
-        settings.clusters[0].verifiers = Some(a.source());
+    let proxy = TestProxy::start(|settings| {
+        settings.drain_timeout = Duration::from_secs(2);
+        settings.clusters[0].verifiers = Some(a.verifier_source());
     });
-    way.tell(led_by(1, &a.server()));
+    proxy.set_routes(routes_with_primary(1, &a.endpoint()));
     let dir = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
     std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o755)).expect("chmod");
-    let port = free();
-    let _pgbouncer = start(dir.path(), port, way.rw);
-    let there = async { while TcpStream::connect(port).await.is_err() {} };
-    tokio::time::timeout(SOON, there).await.expect("PgBouncer listens");
+    let port = free_address();
+    let _pgbouncer = start_pgbouncer(dir.path(), port, proxy.rw);
+    let listening = async { while TcpStream::connect(port).await.is_err() {} };
+    tokio::time::timeout(TEST_TIMEOUT, listening).await.expect("PgBouncer listens");
 
-    enter(port).await.batch_execute("CREATE TABLE t (n int)").await.expect("a table");
+    connect_app(port).await.batch_execute("CREATE TABLE t (n int)").await.expect("a table");
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
-    let works = (0..4).map(|_| {
+    let workers = (0..4).map(|_| {
         let stop = stop.clone();
         tokio::spawn(async move {
-            let (client, mut done) = (enter(port).await, 0);
+            let (client, mut done) = (connect_app(port).await, 0);
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
                 client
                     .simple_query("BEGIN; INSERT INTO t VALUES (1); COMMIT")
@@ -93,55 +93,57 @@ async fn clients_of_pgbouncer_do_not_notice_a_switchover() {
             done
         })
     });
-    let works: Vec<_> = works.collect();
-    let slow = enter(port).await;
+    let workers: Vec<_> = workers.collect();
+    let slow = connect_app(port).await;
     slow.batch_execute("BEGIN; INSERT INTO t VALUES (2)").await.expect("a transaction");
 
     // The test performs the switchover. The fake `hactl` only waits for it to finish.
-    let (begun, over) = (dir.path().join("begun"), dir.path().join("over"));
-    let (touched, awaited) = (begun.display(), over.display());
+    let (started, finished) = (dir.path().join("begun"), dir.path().join("over"));
+    let (touched, awaited) = (started.display(), finished.display());
     let text =
         format!("#!/bin/sh\ntouch {touched}\nwhile ! test -e {awaited}; do sleep 0.05; done\n");
-    program(&dir.path().join("hactl"), &text);
+    write_script(&dir.path().join("hactl"), &text);
     let script = dir.path().join("switchover");
-    let text = manual("PAUSE").replace("-p 6431", &format!("-p {}", port.port()));
+    let text = manual_block("PAUSE").replace("-p 6431", &format!("-p {}", port.port()));
     let text = text.replace("-U postgres", &format!("-U {USER}"));
     let text = text
-        .replace("host=10.0.0.100 port=5432", &format!("host=127.0.0.1 port={}", way.rw.port()));
-    program(&script, &text.replace("timeout 5", "timeout 1"));
+        .replace("host=10.0.0.100 port=5432", &format!("host=127.0.0.1 port={}", proxy.rw.port()));
+    write_script(&script, &text.replace("timeout 5", "timeout 1"));
     let path = format!("{}:{}", dir.path().display(), std::env::var("PATH").expect("PATH"));
     let mut command = Command::new(&script);
     command.env("PATH", path).env("PGPASSWORD", PASSWORD);
     let run = tokio::task::spawn_blocking(move || command.output().expect("the script"));
     let begins = async {
-        while !begun.exists() {
+        while !started.exists() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(SOON, begins).await.expect("the script goes on after its deadline");
-    way.drain(led_by(1, &a.server())).await;
+    tokio::time::timeout(TEST_TIMEOUT, begins)
+        .await
+        .expect("the script goes on after its deadline");
+    proxy.drain(routes_with_primary(1, &a.endpoint())).await;
     a.stop();
     b.promote();
-    way.tell(led_by(2, &b.server()));
-    std::fs::write(&over, "").expect("a file");
-    let ran = run.await.expect("an end");
-    assert!(ran.status.success(), "{ran:?}");
+    proxy.set_routes(routes_with_primary(2, &b.endpoint()));
+    std::fs::write(&finished, "").expect("a file");
+    let output = run.await.expect("an end");
+    assert!(output.status.success(), "{output:?}");
     assert!(slow.batch_execute("COMMIT").await.is_err(), "it was lost with its primary");
 
     // Debian's PgBouncer has no prepared statements in this mode.
-    let client = enter(port).await;
+    let client = connect_app(port).await;
     let ask = async |sql| {
-        let said = client.simple_query(sql).await.expect("an answer");
+        let messages = client.simple_query(sql).await.expect("an answer");
         let value = |message: &SimpleQueryMessage| match message {
             SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
             _ => None,
         };
-        said.iter().find_map(value).expect("a value")
+        messages.iter().find_map(value).expect("a value")
     };
-    assert_eq!(ask(PORT).await, b.port.to_string());
+    assert_eq!(ask(PORT_QUERY).await, b.port.to_string());
     stop.store(true, std::sync::atomic::Ordering::Relaxed);
     let mut done = 0;
-    for work in works {
+    for work in workers {
         done += work.await.expect("no error");
     }
     assert_eq!(ask("SELECT count(*) FROM t").await, done.to_string());

@@ -4,28 +4,28 @@ use tokio_postgres::SimpleQueryMessage;
 
 use super::*;
 
-pub(super) struct Pooled {
+pub(super) struct PoolFixture {
     pub(super) primary: Postgres,
     /// A direct session of the superuser.
     pub(super) admin: Client,
-    pub(super) way: Way,
+    pub(super) proxy: TestProxy,
     pub(super) port: SocketAddr,
 }
 
-impl Pooled {
+impl PoolFixture {
     /// The pool has one connection, unless `change` says otherwise. The user owns what `schema` creates.
-    pub(super) async fn start(schema: &str, change: impl FnOnce(&mut Settings)) -> Pooled {
+    pub(super) async fn start(schema: &str, change: impl FnOnce(&mut Settings)) -> PoolFixture {
         let primary = Postgres::primary();
         quorate_servers::proxied_postgres::psql(primary.port, "", schema).expect("a schema");
-        let (way, port) = pool::shares(&primary, |settings| {
+        let (proxy, port) = pool::start_pool(&primary, |settings| {
             settings.pool_size = 1;
             change(settings);
         });
-        Pooled { admin: primary.superuser().await, primary, way, port }
+        PoolFixture { admin: primary.superuser().await, primary, proxy, port }
     }
 
     pub(super) async fn client(&self, setup: &str) -> Client {
-        let client = enter(self.port).await;
+        let client = connect_app(self.port).await;
         client.batch_execute(setup).await.expect(setup);
         client
     }
@@ -44,7 +44,7 @@ impl Pooled {
         let sql = format!(
             "SELECT count(*)::text FROM pg_stat_activity WHERE usename = 'app' AND {condition}"
         );
-        ask(&self.admin, &sql).await.parse().expect("a number")
+        query_value(&self.admin, &sql).await.parse().expect("a number")
     }
 
     pub(super) async fn until_backends(&self, count: usize, condition: &str) {
@@ -53,13 +53,13 @@ impl Pooled {
 }
 
 /// The first value that a simple query returns, or the SQLSTATE of its error.
-pub(super) async fn answer(client: &Client, sql: &str) -> String {
+pub(super) async fn value_or_sqlstate(client: &Client, sql: &str) -> String {
     let first = |message: &SimpleQueryMessage| match message {
         SimpleQueryMessage::Row(row) => Some(row.get(0).unwrap_or_default().to_owned()),
         _ => None,
     };
-    match tokio::time::timeout(2 * SOON, client.simple_query(sql)).await.expect(sql) {
+    match tokio::time::timeout(2 * TEST_TIMEOUT, client.simple_query(sql)).await.expect(sql) {
         Ok(messages) => messages.iter().find_map(first).unwrap_or_default(),
-        Err(error) => told(&error).0,
+        Err(error) => db_error(&error).0,
     }
 }

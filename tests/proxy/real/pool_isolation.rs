@@ -1,7 +1,7 @@
 //! Tests that session state stays with its client, however it was created.
 
 use super::*;
-use crate::pool_fixture::{Pooled, answer};
+use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
 
 /// An INSERT into `run` executes its value, so the statement's text does not show what it does.
 const HIDDEN: &str = "CREATE TABLE run (command bytea); CREATE SEQUENCE s; \
@@ -15,11 +15,11 @@ fn hidden(command: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_trigger_leaves_stays_with_its_client() {
+async fn state_set_by_a_trigger_stays_with_its_client() {
     let policy = "CREATE TABLE docs (tenant text); INSERT INTO docs VALUES ('a'); \
         ALTER TABLE docs ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; \
         CREATE POLICY own ON docs USING (tenant = current_setting('app.tenant', true))";
-    let pooled = Pooled::start(&format!("{HIDDEN}; {policy}"), |_| {}).await;
+    let pooled = PoolFixture::start(&format!("{HIDDEN}; {policy}"), |_| {}).await;
     pooled.administer("CREATE ROLE reader; GRANT reader TO app; CREATE EXTENSION dblink").await;
     pooled
         .administer(
@@ -64,28 +64,35 @@ async fn what_a_trigger_leaves_stays_with_its_client() {
         // Once the first client stays, and once it leaves.
         for stays in [true, false] {
             let first = Some(pooled.client(&hidden(command)).await).filter(|_| stays);
-            let second = enter(pooled.port).await;
+            let second = connect_app(pooled.port).await;
             // dblink takes an unknown name for a connection string.
             let unify = |answer: String| match answer.as_str() {
                 "2F003" => "08001".to_owned(),
                 _ => answer,
             };
             if !stays && other == "f" {
-                until("the lock is released", async || answer(&second, query).await == "t").await;
+                until("the lock is released", async || {
+                    value_or_sqlstate(&second, query).await == "t"
+                })
+                .await;
             } else {
-                assert_eq!(unify(answer(&second, query).await), other, "{command}, stays: {stays}");
+                assert_eq!(
+                    unify(value_or_sqlstate(&second, query).await),
+                    other,
+                    "{command}, stays: {stays}"
+                );
             }
             drop(second);
             if let Some(first) = first {
-                assert_eq!(answer(&first, query).await, own, "{command}");
+                assert_eq!(value_or_sqlstate(&first, query).await, own, "{command}");
             }
-            until("all have left", async || pooled.way.proxy.clients() == 0).await;
+            until("all have left", async || pooled.proxy.inner.client_count() == 0).await;
         }
     }
     let mut numbers = Vec::new();
     for _ in 0..2 {
         drop(pooled.client(&hidden("SELECT setseed(0.5)")).await);
-        numbers.push(answer(&enter(pooled.port).await, "SELECT random()").await);
+        numbers.push(value_or_sqlstate(&connect_app(pooled.port).await, "SELECT random()").await);
     }
     assert_ne!(numbers[0], numbers[1]);
 }
@@ -95,10 +102,12 @@ async fn a_client_never_gets_its_outdated_state_back() {
     let enter_tenant = "CREATE FUNCTION enter(text) RETURNS text LANGUAGE sql AS \
         $$SELECT set_config('app.tenant', $1, false)$$";
     let pooled =
-        Pooled::start(&format!("{HIDDEN}; {enter_tenant}"), |settings| settings.pool_size = 2)
+        PoolFixture::start(&format!("{HIDDEN}; {enter_tenant}"), |settings| settings.pool_size = 2)
             .await;
-    let (client, others) =
-        (enter(pooled.port).await, [enter(pooled.port).await, enter(pooled.port).await]);
+    let (client, others) = (
+        connect_app(pooled.port).await,
+        [connect_app(pooled.port).await, connect_app(pooled.port).await],
+    );
     let long = format!("SELECT '{}'; SET \"app\".\"tenant\" = 'd'", "x".repeat(300_000));
     for (change, tenant) in [
         ("SELECT enter('a')", "a"),
@@ -114,7 +123,7 @@ async fn a_client_never_gets_its_outdated_state_back() {
                 other.batch_execute("BEGIN").await.expect("a transaction");
             }
             others[1 - kept].batch_execute("COMMIT").await.expect("an end");
-            assert_eq!(answer(&client, "SHOW app.tenant").await, tenant);
+            assert_eq!(value_or_sqlstate(&client, "SHOW app.tenant").await, tenant);
             others[kept].batch_execute("COMMIT").await.expect("an end");
         }
     }
@@ -126,21 +135,25 @@ async fn a_connection_is_not_passed_on_where_an_extension_may_keep_state() {
     for is_declared in [false, true] {
         let stateless = is_declared.then(|| "isn".to_owned());
         let pooled =
-            Pooled::start("", |settings| settings.pool.stateless_extensions.extend(stateless))
+            PoolFixture::start("", |settings| settings.pool.stateless_extensions.extend(stateless))
                 .await;
         pooled.interpose().await;
         pooled.administer("CREATE EXTENSION isn").await;
         let (first, second) =
-            (pooled.client("SELECT isn_weak(true)").await, enter(pooled.port).await);
-        let backend = answer(&first, "SELECT pg_backend_pid()").await;
-        assert_eq!(answer(&second, "SELECT pg_backend_pid()").await == backend, is_declared);
-        assert!(is_declared || answer(&second, "SELECT isn_weak()").await == "f");
+            (pooled.client("SELECT isn_weak(true)").await, connect_app(pooled.port).await);
+        let backend = value_or_sqlstate(&first, "SELECT pg_backend_pid()").await;
+        assert_eq!(
+            value_or_sqlstate(&second, "SELECT pg_backend_pid()").await == backend,
+            is_declared
+        );
+        assert!(is_declared || value_or_sqlstate(&second, "SELECT isn_weak()").await == "f");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_statement_means_what_it_meant_at_its_parse() {
-    let pooled = Pooled::start("CREATE TABLE m (v date); CREATE TABLE r (a int)", |_| {}).await;
+async fn prepared_statement_keeps_its_parse_time_meaning() {
+    let pooled =
+        PoolFixture::start("CREATE TABLE m (v date); CREATE TABLE r (a int)", |_| {}).await;
     let epoch = "SELECT date_part('epoch', timestamptz '1970-01-01 00:00')::text";
     let (utc, tokyo) = (
         pooled.client("SET timezone = UTC").await,
@@ -164,65 +177,68 @@ async fn a_statement_means_what_it_meant_at_its_parse() {
     let function = format!(
         "CREATE FUNCTION seconds() RETURNS text LANGUAGE plpgsql AS $$BEGIN RETURN ({epoch}); END$$"
     );
-    assert_eq!(answer(&tokyo, &format!("{function}; SELECT seconds()")).await, "-32400");
-    assert_eq!(answer(&utc, "SELECT seconds()").await, "18000");
+    assert_eq!(value_or_sqlstate(&tokyo, &format!("{function}; SELECT seconds()")).await, "-32400");
+    assert_eq!(value_or_sqlstate(&utc, "SELECT seconds()").await, "18000");
 
-    let (old, insert) = (enter(pooled.port).await, "INSERT INTO m VALUES ($1)");
+    let (old, insert) = (connect_app(pooled.port).await, "INSERT INTO m VALUES ($1)");
     let (before, all) =
         (old.prepare(insert).await.expect("it"), old.prepare("TABLE r").await.expect("it"));
     pooled
         .administer("ALTER TABLE m ALTER v TYPE timestamp; ALTER TABLE r ALTER a TYPE real")
         .await;
-    let new = enter(pooled.port).await;
+    let new = connect_app(pooled.port).await;
     assert_eq!(new.prepare(insert).await.expect("it").params()[0].name(), "timestamp");
     assert_eq!(before.params()[0].name(), "date");
     // The old statement's rows would be misread as integers.
     for _ in 0..2 {
         let error = old.query(&all, &[]).await.unwrap_err();
         let routine = error.as_db_error().and_then(|error| error.routine());
-        assert_eq!((told(&error).0.as_str(), routine), ("0A000", Some("RevalidateCachedQuery")));
+        assert_eq!(
+            (db_error(&error).0.as_str(), routine),
+            ("0A000", Some("RevalidateCachedQuery"))
+        );
     }
-    let mut bare = sessions::Bare::enter(pooled.port).await;
+    let mut bare = sessions::RawClient::connect(pooled.port).await;
     let run = [sessions::BIND, sessions::EXECUTE, sessions::SYNC];
-    assert_eq!(bare.ask(&[&[(b'P', &b"\0TABLE r\0\0\0"[..])], &run[..]].concat()).await, "");
+    assert_eq!(bare.exchange(&[&[(b'P', &b"\0TABLE r\0\0\0"[..])], &run[..]].concat()).await, "");
     pooled.client("ALTER TABLE r ADD b int").await;
-    assert_eq!(bare.ask(&run).await, "0A000", "the unnamed statement too");
+    assert_eq!(bare.exchange(&run).await, "0A000", "the unnamed statement too");
 
     let listed = "SELECT string_agg(parameter_types::text, ' ') FROM pg_prepared_statements";
     drop(all);
-    assert_eq!(answer(&old, listed).await, "{date}");
-    assert_eq!(answer(&enter(pooled.port).await, listed).await, "");
+    assert_eq!(value_or_sqlstate(&old, listed).await, "{date}");
+    assert_eq!(value_or_sqlstate(&connect_app(pooled.port).await, listed).await, "");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_cannot_replace_the_statements_of_the_reset() {
-    let pooled = Pooled::start("", |_| {}).await;
+    let pooled = PoolFixture::start("", |_| {}).await;
     pooled.interpose().await;
-    let mut client = sessions::Bare::enter(pooled.port).await;
-    assert_eq!(client.ask(&[(b'Q', b"SET work_mem = '3MB'\0")]).await, "");
+    let mut client = sessions::RawClient::connect(pooled.port).await;
+    assert_eq!(client.exchange(&[(b'Q', b"SET work_mem = '3MB'\0")]).await, "");
     let (close, parse) =
         ((b'C', &b"Squorate_proxy_3\0"[..]), (b'P', &b"quorate_proxy_3\0SELECT\0\0\0"[..]));
-    assert_eq!(client.ask(&[close, parse, sessions::SYNC]).await, "");
+    assert_eq!(client.exchange(&[close, parse, sessions::SYNC]).await, "");
     drop(client);
-    assert_eq!(answer(&enter(pooled.port).await, "SHOW work_mem").await, "4MB");
+    assert_eq!(value_or_sqlstate(&connect_app(pooled.port).await, "SHOW work_mem").await, "4MB");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lastval_follows_an_insert_once_a_client_has_used_it() {
-    let pooled = Pooled::start("CREATE TABLE t (id serial)", |_| {}).await;
+    let pooled = PoolFixture::start("CREATE TABLE t (id serial)", |_| {}).await;
     let insert = "INSERT INTO t DEFAULT VALUES RETURNING id";
-    let (client, other) = (pooled.client(insert).await, enter(pooled.port).await);
-    assert_eq!(answer(&client, "SELECT lastval()").await, "1");
+    let (client, other) = (pooled.client(insert).await, connect_app(pooled.port).await);
+    assert_eq!(value_or_sqlstate(&client, "SELECT lastval()").await, "1");
     for _ in 0..3 {
-        let id = answer(&client, insert).await;
+        let id = value_or_sqlstate(&client, insert).await;
         other.batch_execute(insert).await.expect("a row");
-        assert_eq!(answer(&client, "SELECT lastval()").await, id);
+        assert_eq!(value_or_sqlstate(&client, "SELECT lastval()").await, id);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failure_of_the_proxys_statements_does_not_end_the_session() {
-    let pooled = Pooled::start("CREATE TABLE t (n int)", |_| {}).await;
+    let pooled = PoolFixture::start("CREATE TABLE t (n int)", |_| {}).await;
     pooled
         .administer("REVOKE SELECT ON pg_settings, pg_locks, pg_roles, pg_database FROM PUBLIC")
         .await;
@@ -230,15 +246,15 @@ async fn a_failure_of_the_proxys_statements_does_not_end_the_session() {
 
     let client = pooled.client("SET work_mem = '3MB'; PREPARE p AS TABLE t").await;
     pooled.client("DROP TABLE t").await;
-    assert_eq!(answer(&client, "SHOW work_mem").await, "3MB");
-    assert_eq!(answer(&client, "EXECUTE p").await, "42P01");
-    assert_eq!(answer(&client, "DEALLOCATE p").await, "");
-    assert_eq!(answer(&client, "EXECUTE p").await, "26000");
+    assert_eq!(value_or_sqlstate(&client, "SHOW work_mem").await, "3MB");
+    assert_eq!(value_or_sqlstate(&client, "EXECUTE p").await, "42P01");
+    assert_eq!(value_or_sqlstate(&client, "DEALLOCATE p").await, "");
+    assert_eq!(value_or_sqlstate(&client, "EXECUTE p").await, "26000");
 
     // This cannot be set on a connection that has used a temporary table.
     client.batch_execute("SET temp_buffers = '16MB'").await.expect("a setting");
     pooled.client("BEGIN; CREATE TEMP TABLE x ON COMMIT DROP AS SELECT 1; COMMIT").await;
-    assert_eq!(answer(&client, "SHOW temp_buffers").await, "16MB");
+    assert_eq!(value_or_sqlstate(&client, "SHOW temp_buffers").await, "16MB");
 
     pooled.client("BEGIN; CREATE TEMP TABLE x AS SELECT 1; ROLLBACK").await;
     pooled.client("SET temp_buffers = '2MB'").await;
@@ -246,27 +262,31 @@ async fn a_failure_of_the_proxys_statements_does_not_end_the_session() {
     client.batch_execute("SET statement_timeout = 1").await.expect("a setting");
     pooled.interpose().await;
     until("a statement is quick enough", async || {
-        answer(&client, "SHOW statement_timeout").await == "1ms"
+        value_or_sqlstate(&client, "SHOW statement_timeout").await == "1ms"
     })
     .await;
 
     pooled.administer("BEGIN; LOCK pg_catalog.pg_policy").await;
     let client = pooled.client("DO 'BEGIN END'").await;
-    assert_eq!(answer(&client, "SELECT 1").await, "1", "its inspection waits for the lock");
+    assert_eq!(
+        value_or_sqlstate(&client, "SELECT 1").await,
+        "1",
+        "its inspection waits for the lock"
+    );
     pooled.administer("COMMIT").await;
 
     // No connection can be given this role any more. The statement must not run as the user instead.
     let client = pooled.client("SET ROLE reader").await;
     pooled.interpose().await;
     pooled.administer("REVOKE reader FROM app").await;
-    assert_eq!(answer(&client, "SELECT current_user").await, "55000");
-    assert_eq!(answer(&client, "RESET ROLE").await, "");
-    assert_eq!(answer(&client, "SELECT current_user").await, "app");
+    assert_eq!(value_or_sqlstate(&client, "SELECT current_user").await, "55000");
+    assert_eq!(value_or_sqlstate(&client, "RESET ROLE").await, "");
+    assert_eq!(value_or_sqlstate(&client, "SELECT current_user").await, "app");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reset_returns_to_the_application_name_of_the_login() {
-    let pooled = Pooled::start("", |_| {}).await;
+    let pooled = PoolFixture::start("", |_| {}).await;
     let mut config = config(pooled.port, USER);
     let (client, connection) =
         config.application_name("shop").connect(NoTls).await.expect("a session");
@@ -274,7 +294,10 @@ async fn a_reset_returns_to_the_application_name_of_the_login() {
     for reset in ["DISCARD ALL", "RESET ALL", "RESET application_name"] {
         client.batch_execute("SET application_name = other").await.expect("a name");
         client.batch_execute(reset).await.expect(reset);
-        assert_eq!(answer(&client, "SHOW application_name").await, "shop", "{reset}");
-        assert_eq!(answer(&enter(pooled.port).await, "SHOW application_name").await, "");
+        assert_eq!(value_or_sqlstate(&client, "SHOW application_name").await, "shop", "{reset}");
+        assert_eq!(
+            value_or_sqlstate(&connect_app(pooled.port).await, "SHOW application_name").await,
+            ""
+        );
     }
 }

@@ -3,9 +3,9 @@
 use quorate_proxy::PoolOverride;
 
 use super::*;
-use crate::pool_fixture::{Pooled, answer};
+use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
 
-async fn enter_database(port: SocketAddr, database: &str) -> Client {
+async fn connect_to_database(port: SocketAddr, database: &str) -> Client {
     let (client, connection) =
         config(port, USER).dbname(database).connect(NoTls).await.expect("a session");
     tokio::spawn(connection);
@@ -13,24 +13,24 @@ async fn enter_database(port: SocketAddr, database: &str) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pinned_sessions_starve_nobody() {
-    let pooled = Pooled::start("CREATE PROCEDURE p(text) LANGUAGE sql AS ''", |settings| {
-        (settings.pool.pinned_max, settings.wait) = (3, Duration::from_secs(3));
+async fn pinned_sessions_do_not_starve_the_pool() {
+    let pooled = PoolFixture::start("CREATE PROCEDURE p(text) LANGUAGE sql AS ''", |settings| {
+        (settings.pool.pinned_max, settings.wait_timeout) = (3, Duration::from_secs(3));
     })
     .await;
-    let client = enter(pooled.port).await;
+    let client = connect_app(pooled.port).await;
     let addresses: Vec<_> =
         (0..200).map(|i| format!("first{i}.last@mail{i}.example.org")).collect();
     client.execute("CALL p($1)", &[&addresses.join(",")]).await.expect("data that pins nothing");
     let mut listeners = Vec::new();
     for _ in 0..3 {
         listeners.push(pooled.client("LISTEN jobs").await);
-        assert_eq!(answer(&client, "SELECT 1").await, "1");
+        assert_eq!(value_or_sqlstate(&client, "SELECT 1").await, "1");
     }
     pooled.until_backends(4, "true").await;
     // Beyond their own limit they count against the pool size.
     listeners.push(pooled.client("LISTEN jobs").await);
-    assert_eq!(answer(&client, "SELECT 1").await, "53300");
+    assert_eq!(value_or_sqlstate(&client, "SELECT 1").await, "53300");
     for listener in &listeners {
         listener.batch_execute("UNLISTEN *").await.expect("no channel");
     }
@@ -39,7 +39,7 @@ async fn pinned_sessions_starve_nobody() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pools_take_connections_from_each_other_under_a_common_limit() {
-    let pooled = Pooled::start("", |settings| {
+    let pooled = PoolFixture::start("", |settings| {
         settings.pool.user_servers_max = Some(2);
         let database = Some("other".to_owned());
         settings.pool.overrides.push(PoolOverride {
@@ -51,17 +51,20 @@ async fn pools_take_connections_from_each_other_under_a_common_limit() {
     .await;
     pooled.administer("CREATE DATABASE other").await;
     let here = pooled.client("SET work_mem = '3MB'").await;
-    let there =
-        [enter_database(pooled.port, "other").await, enter_database(pooled.port, "other").await];
+    let there = [
+        connect_to_database(pooled.port, "other").await,
+        connect_to_database(pooled.port, "other").await,
+    ];
     for client in &there {
         client.batch_execute("BEGIN").await.expect("a transaction");
     }
     assert_eq!((pooled.backends("datname = 'other'").await, pooled.backends("true").await), (2, 2));
     let commits = async {
-        until("it waits", async || pooled.way.proxy.ledger().accounts()[0].waiting == 1).await;
+        until("it waits", async || pooled.proxy.inner.stats().cluster_stats()[0].waiting == 1)
+            .await;
         there[0].batch_execute("COMMIT").await.expect("an end");
     };
-    assert_eq!(tokio::join!(answer(&here, "SHOW work_mem"), commits).0, "3MB");
+    assert_eq!(tokio::join!(value_or_sqlstate(&here, "SHOW work_mem"), commits).0, "3MB");
     assert_eq!(pooled.backends("true").await, 2);
 
     drop(there);
@@ -73,8 +76,8 @@ async fn pools_take_connections_from_each_other_under_a_common_limit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_never_pauses_takes_turns() {
-    let pooled = Pooled::start("", |_| {}).await;
-    let busy = enter(pooled.port).await;
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let busy = connect_app(pooled.port).await;
     let pipeline = futures_util::future::join_all((0..4).map(|_| async {
         loop {
             busy.batch_execute("SELECT pg_sleep(0.001)").await.expect("an answer");
@@ -95,21 +98,21 @@ async fn a_client_that_never_pauses_takes_turns() {
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_expire_and_their_sessions_continue() {
     let short = Duration::from_millis(200);
-    let pooled = Pooled::start("", |settings| settings.pool.server_idle_timeout = short).await;
+    let pooled = PoolFixture::start("", |settings| settings.pool.server_idle_timeout = short).await;
     let client = pooled.client("SET work_mem = '3MB'").await;
     pooled.until_backends(0, "true").await;
-    assert_eq!(answer(&client, "SHOW work_mem").await, "3MB");
+    assert_eq!(value_or_sqlstate(&client, "SHOW work_mem").await, "3MB");
 
-    let (_way, port) =
-        pool::shares(&pooled.primary, |settings| settings.pool.server_lifetime = short);
-    let client = enter(port).await;
+    let (_proxy, port) =
+        pool::start_pool(&pooled.primary, |settings| settings.pool.server_lifetime = short);
+    let client = connect_app(port).await;
     client.batch_execute("SET work_mem = '3MB'").await.expect("a setting");
-    let first = answer(&client, "SELECT pg_backend_pid()").await;
+    let first = value_or_sqlstate(&client, "SELECT pg_backend_pid()").await;
     until("a busy one is replaced", async || {
-        answer(&client, "SELECT pg_backend_pid()").await != first
+        value_or_sqlstate(&client, "SELECT pg_backend_pid()").await != first
     })
     .await;
-    assert_eq!(answer(&client, "SHOW work_mem").await, "3MB");
+    assert_eq!(value_or_sqlstate(&client, "SHOW work_mem").await, "3MB");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -117,13 +120,13 @@ async fn idle_clients_are_disconnected() {
     let (primary, limit) = (Postgres::primary(), Some(Duration::from_secs(1)));
     for (code, sql) in [("57P05", "SELECT pg_sleep(1.5)"), ("25P03", "BEGIN; SELECT pg_sleep(1.5)")]
     {
-        let (_way, port) = pool::shares(&primary, |settings| match code {
+        let (_proxy, port) = pool::start_pool(&primary, |settings| match code {
             "57P05" => settings.pool.client_idle_timeout = limit,
             _ => settings.pool.idle_in_transaction_timeout = limit,
         });
-        let mut client = sessions::Bare::enter(port).await;
+        let mut client = sessions::RawClient::connect(port).await;
         assert_eq!(
-            client.ask(&[(b'Q', format!("{sql}\0").as_bytes())]).await,
+            client.exchange(&[(b'Q', format!("{sql}\0").as_bytes())]).await,
             "",
             "running is not idle"
         );
@@ -133,15 +136,15 @@ async fn idle_clients_are_disconnected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pipeline_continues_behind_a_reply_that_the_client_reads_late() {
-    let pooled = Pooled::start("", |_| {}).await;
-    let mut client = sessions::Bare::enter(pooled.port).await;
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let mut client = sessions::RawClient::connect(pooled.port).await;
     // After a second the session is due for an inspection, and the proxy stops at each batch boundary.
-    assert_eq!(client.ask(&[(b'Q', b"BEGIN; SELECT pg_sleep(1.1)\0")]).await, "");
-    client.say(&[(b'Q', &b"SELECT repeat('x', 30000)\0"[..]); 1000]).await;
+    assert_eq!(client.exchange(&[(b'Q', b"BEGIN; SELECT pg_sleep(1.1)\0")]).await, "");
+    client.send(&[(b'Q', &b"SELECT repeat('x', 30000)\0"[..]); 1000]).await;
     let count = "SELECT max(query_start)::text FROM pg_stat_activity WHERE usename = 'app'";
     let mut latest = String::new();
     until("the socket is full", async || {
-        let started = ask(&pooled.admin, count).await;
+        let started = query_value(&pooled.admin, count).await;
         std::mem::replace(&mut latest, started.clone()) == started
     })
     .await;

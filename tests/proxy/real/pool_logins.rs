@@ -2,25 +2,25 @@
 //! sessions are unaffected.
 
 use super::*;
-use crate::pool_fixture::{Pooled, answer};
+use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
 
 /// Runs a query on a new connection. Returns its value, or the SQLSTATE of the failure.
-async fn on_login(port: SocketAddr, sql: &str) -> String {
-    match open(port, USER).await {
-        Ok(client) => answer(&client, sql).await,
-        Err(error) => told(&error).0,
+async fn query_after_login(port: SocketAddr, sql: &str) -> String {
+    match try_connect(port, USER).await {
+        Ok(client) => value_or_sqlstate(&client, sql).await,
+        Err(error) => db_error(&error).0,
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_login_gets_what_a_direct_login_gets() {
-    let pooled = Pooled::start("CREATE TABLE own AS SELECT 7", |_| {}).await;
+    let pooled = PoolFixture::start("CREATE TABLE own AS SELECT 7", |_| {}).await;
     let direct = SocketAddr::from(([127, 0, 0, 1], pooled.primary.port));
     let replace =
         format!("ALTER ROLE app RENAME TO former; CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'");
     let become_superuser = "SET SESSION AUTHORIZATION postgres; SELECT current_user";
     // This session keeps the pool and its connection in use.
-    let established = enter(pooled.port).await;
+    let established = connect_app(pooled.port).await;
     for (change, query) in [
         ("ALTER ROLE app SUPERUSER", become_superuser),
         ("ALTER ROLE app NOSUPERUSER", become_superuser),
@@ -35,23 +35,30 @@ async fn a_new_login_gets_what_a_direct_login_gets() {
         ("ALTER DATABASE postgres CONNECTION LIMIT -1", "SELECT 1"),
         (&replace, "TABLE own"),
     ] {
-        assert_eq!(on_login(pooled.port, "SELECT 1").await, on_login(direct, "SELECT 1").await);
+        assert_eq!(
+            query_after_login(pooled.port, "SELECT 1").await,
+            query_after_login(direct, "SELECT 1").await
+        );
         pooled.administer(change).await;
         for _ in 0..2 {
             assert_eq!(
-                on_login(pooled.port, query).await,
-                on_login(direct, query).await,
+                query_after_login(pooled.port, query).await,
+                query_after_login(direct, query).await,
                 "{change}"
             );
         }
     }
-    assert_ne!(answer(&established, "SELECT current_user").await, "app", "it is not the new role");
+    assert_ne!(
+        value_or_sqlstate(&established, "SELECT current_user").await,
+        "app",
+        "it is not the new role"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_is_told_the_parameters_of_its_own_login() {
-    let pooled = Pooled::start("", |_| {}).await;
-    let _established = enter(pooled.port).await;
+async fn client_receives_the_parameters_of_its_own_login() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let _established = connect_app(pooled.port).await;
     for style in ["SQL, DMY", "SQL, MDY"] {
         pooled.administer(&format!("ALTER ROLE app SET datestyle = '{style}'")).await;
         let (_client, connection) =
@@ -62,31 +69,35 @@ async fn a_client_is_told_the_parameters_of_its_own_login() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_password_does_not_end_established_sessions() {
-    let pooled = Pooled::start("", |settings| settings.pool_size = 3).await;
-    let (first, second) = (enter(pooled.port).await, enter(pooled.port).await);
+    let pooled = PoolFixture::start("", |settings| settings.pool_size = 3).await;
+    let (first, second) = (connect_app(pooled.port).await, connect_app(pooled.port).await);
     pooled.administer("ALTER ROLE app PASSWORD 'another'").await;
     for client in [&first, &second] {
-        assert_eq!(answer(client, "BEGIN; SELECT 1").await, "1");
+        assert_eq!(value_or_sqlstate(client, "BEGIN; SELECT 1").await, "1");
     }
-    assert_eq!(on_login(pooled.port, "SELECT 1").await, "28P01");
+    assert_eq!(query_after_login(pooled.port, "SELECT 1").await, "28P01");
     // With one connection left and no way to open another, they take turns.
-    let backend = answer(&second, "COMMIT; SELECT pg_backend_pid()").await;
+    let backend = value_or_sqlstate(&second, "COMMIT; SELECT pg_backend_pid()").await;
     pooled.until_backends(1, "query = 'COMMIT'").await;
     pooled.administer(&format!("SELECT pg_terminate_backend({backend})")).await;
     pooled.until_backends(1, "true").await;
-    let (waited, _) = tokio::join!(answer(&second, "SELECT 2"), answer(&first, "COMMIT"));
-    assert_eq!((waited, answer(&first, "SELECT 3").await), ("2".to_owned(), "3".to_owned()));
+    let (waited, _) =
+        tokio::join!(value_or_sqlstate(&second, "SELECT 2"), value_or_sqlstate(&first, "COMMIT"));
+    assert_eq!(
+        (waited, value_or_sqlstate(&first, "SELECT 3").await),
+        ("2".to_owned(), "3".to_owned())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_vouches_for_a_login_only_while_it_is_current() {
+async fn standby_authorizes_logins_only_while_caught_up() {
     let primary = Postgres::primary();
     let standby = primary.standby();
-    let (_way, port) = pool::shares(&primary, |settings| {
-        (settings.pool_size, settings.clusters[0].verifiers) = (1, Some(standby.source()));
+    let (_proxy, port) = pool::start_pool(&primary, |settings| {
+        (settings.pool_size, settings.clusters[0].verifiers) = (1, Some(standby.verifier_source()));
     });
     let (admin, replay, _established) =
-        (primary.superuser().await, standby.superuser().await, enter(port).await);
+        (primary.superuser().await, standby.superuser().await, connect_app(port).await);
     for sql in ["ALTER SYSTEM SET log_connections = on", "SELECT pg_reload_conf()"] {
         admin.batch_execute(sql).await.expect(sql);
     }
@@ -98,10 +109,10 @@ async fn a_standby_vouches_for_a_login_only_while_it_is_current() {
     let logins = || primary.log().matches("authorized: user=app").count();
     until("a login needs no new backend", async || {
         let before = logins();
-        on_login(port, "SELECT 1").await == "1" && logins() == before
+        query_after_login(port, "SELECT 1").await == "1" && logins() == before
     })
     .await;
     replay.batch_execute("SELECT pg_wal_replay_pause()").await.expect("a pause");
     admin.batch_execute("REVOKE CONNECT ON DATABASE postgres FROM PUBLIC").await.expect("a change");
-    assert_eq!(on_login(port, "SELECT 1").await, "42501");
+    assert_eq!(query_after_login(port, "SELECT 1").await, "42501");
 }

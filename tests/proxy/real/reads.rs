@@ -3,7 +3,9 @@
 use super::*;
 
 /// Starts a primary with tables, its standby, and a proxy with the `auto` port.
-async fn spread(consistency: Consistency) -> (Postgres, Postgres, Way, SocketAddr) {
+async fn start_with_standby(
+    consistency: Consistency,
+) -> (Postgres, Postgres, TestProxy, SocketAddr) {
     let a = Postgres::primary();
     let tables = "CREATE TABLE t (n int); CREATE SEQUENCE s; CREATE UNLOGGED TABLE unlogged (n int); \
                   INSERT INTO t VALUES (0); INSERT INTO unlogged VALUES (0); \
@@ -12,28 +14,33 @@ async fn spread(consistency: Consistency) -> (Postgres, Postgres, Way, SocketAdd
                   CREATE VIEW locks AS SELECT n FROM t FOR UPDATE; \
                   CREATE VIEW place AS SELECT current_setting('port') AS port";
     quorate_servers::proxied_postgres::psql(a.port, "", tables).expect("tables");
-    let (b, auto) = (a.standby(), free());
-    let way = Way::with(|settings| {
+    let (b, auto) = (a.standby(), free_address());
+    let proxy = TestProxy::start(|settings| {
         let cluster = &mut settings.clusters[0];
         (cluster.auto, cluster.consistency) = (Some(auto), consistency);
-        cluster.verifiers = Some(a.source());
+        cluster.verifiers = Some(a.verifier_source());
     });
-    way.tell(Cluster { standbys: vec![follows(b.server())], ..led_by(1, &a.server()) });
-    (a, b, way, auto)
+    proxy.set_routes(ClusterRoutes {
+        standbys: vec![standby_route(b.endpoint())],
+        ..routes_with_primary(1, &a.endpoint())
+    });
+    (a, b, proxy, auto)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_user_reads_by_any_port_what_it_has_written_by_another() {
-    let (a, b, way, auto) = spread(Consistency::User).await;
-    let (alone, sharing, pinned) = (enter(way.rw).await, enter(auto).await, enter(auto).await);
+async fn user_reads_its_writes_across_ports() {
+    let (a, b, proxy, auto) = start_with_standby(Consistency::User).await;
+    let (dedicated, pooled, pinned) =
+        (connect_app(proxy.rw).await, connect_app(auto).await, connect_app(auto).await);
     pinned.batch_execute("CREATE TEMP TABLE mine (n int)").await.expect("a table");
-    let (readers, replay) = ([enter(way.ro).await, enter(auto).await], b.superuser().await);
+    let (readers, replay) =
+        ([connect_app(proxy.ro).await, connect_app(auto).await], b.superuser().await);
     let last = "SELECT port || ' ' || (SELECT max(n) FROM t) FROM place";
     let mut n = 0;
     for reader in &readers {
-        for writer in [Some(&alone), Some(&sharing), Some(&pinned), None] {
+        for writer in [Some(&dedicated), Some(&pooled), Some(&pinned), None] {
             until("the standby reads", async || {
-                ask(reader, last).await == format!("{} {n}", b.port)
+                query_value(reader, last).await == format!("{} {n}", b.port)
             })
             .await;
             replay.batch_execute("SELECT pg_wal_replay_pause()").await.expect("it stands still");
@@ -52,18 +59,22 @@ async fn a_user_reads_by_any_port_what_it_has_written_by_another() {
                 }
             }
             for _ in 0..20 {
-                assert_eq!(ask(reader, last).await, format!("{} {n}", a.port));
+                assert_eq!(query_value(reader, last).await, format!("{} {n}", a.port));
             }
             replay.batch_execute("SELECT pg_wal_replay_resume()").await.expect("it goes on");
         }
     }
     let wrote = readers[0].batch_execute("INSERT INTO t VALUES (99)").await;
-    assert_eq!(told(&wrote.unwrap_err()).0, "25006", "not even the primary writes for that port");
+    assert_eq!(
+        db_error(&wrote.unwrap_err()).0,
+        "25006",
+        "not even the primary writes for that port"
+    );
 
     eprintln!("-- a session that has to stay with its standby waits for that");
     let [stays, reader] = &readers;
     let at_standby = async |reader| {
-        let there = async || ask(reader, last).await.starts_with(&b.port.to_string());
+        let there = async || query_value(reader, last).await.starts_with(&b.port.to_string());
         until("the standby reads", there).await;
     };
     at_standby(stays).await;
@@ -73,21 +84,21 @@ async fn a_user_reads_by_any_port_what_it_has_written_by_another() {
         replay.batch_execute(sql).await.expect("it lags");
     }
     for n in 100..103 {
-        alone.batch_execute(&format!("INSERT INTO t VALUES ({n})")).await.expect("a row");
-        assert!(ask(stays, last).await.ends_with(&format!(" {n}")));
+        dedicated.batch_execute(&format!("INSERT INTO t VALUES ({n})")).await.expect("a row");
+        assert!(query_value(stays, last).await.ends_with(&format!(" {n}")));
     }
     // The session does not wait for uncommitted writes, which may not reach the standby.
-    alone.batch_execute("BEGIN; INSERT INTO t VALUES (103)").await.expect("a row");
-    assert!(ask(stays, last).await.ends_with(" 102"));
-    alone.batch_execute("COMMIT").await.expect("an end");
+    dedicated.batch_execute("BEGIN; INSERT INTO t VALUES (103)").await.expect("a row");
+    assert!(query_value(stays, last).await.ends_with(" 102"));
+    dedicated.batch_execute("COMMIT").await.expect("an end");
 
     eprintln!("-- what is written by the proxy of a reload is seen too");
     at_standby(reader).await;
-    let next = Way::on((free(), way.ro), true, |_| {});
-    next.tell(led_by(1, &a.server()));
-    enter(next.rw).await.batch_execute("INSERT INTO t VALUES (200)").await.expect("a row");
-    assert!(ask(reader, last).await.ends_with(" 200"));
-    next.proxy.end().await;
+    let next = TestProxy::start_on((free_address(), proxy.ro), true, |_| {});
+    next.set_routes(routes_with_primary(1, &a.endpoint()));
+    connect_app(next.rw).await.batch_execute("INSERT INTO t VALUES (200)").await.expect("a row");
+    assert!(query_value(reader, last).await.ends_with(" 200"));
+    next.inner.shutdown().await;
     at_standby(reader).await;
 }
 
@@ -95,11 +106,11 @@ async fn a_user_reads_by_any_port_what_it_has_written_by_another() {
 /// without effect and runs once on the primary.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_statement_works_and_has_its_effect_once() {
-    let (a, b, _way, auto) = spread(Consistency::Session).await;
+    let (a, b, _proxy, auto) = start_with_standby(Consistency::Session).await;
     let primary = a.superuser().await;
     let effects =
         "SELECT (count(*) + (SELECT last_value + is_called::int FROM s))::text FROM unlogged";
-    let effects = async || ask(&primary, effects).await.parse::<i32>().expect("a number");
+    let effects = async || query_value(&primary, effects).await.parse::<i32>().expect("a number");
     // The source to read from, whether a standby can serve it, and the number of changes it makes.
     for (source, reads, changes) in [
         ("t", true, 0),
@@ -121,7 +132,7 @@ async fn every_statement_works_and_has_its_effect_once() {
         ] {
             for is_simple in [false, true] {
                 // A new client has seen nothing, so any standby qualifies.
-                let (client, before) = (enter(auto).await, effects().await);
+                let (client, before) = (connect_app(auto).await, effects().await);
                 let port = if is_simple {
                     let answers = client.simple_query(&sql).await.expect(&sql);
                     let first = answers.iter().find_map(|answer| match answer {
@@ -130,7 +141,7 @@ async fn every_statement_works_and_has_its_effect_once() {
                     });
                     first.expect("a row").to_owned()
                 } else {
-                    ask(&client, &sql).await
+                    query_value(&client, &sql).await
                 };
                 assert_eq!(port, if reads { b.port } else { a.port }.to_string(), "{sql}");
                 assert_eq!(effects().await - before, changes, "{sql}");
@@ -140,10 +151,10 @@ async fn every_statement_works_and_has_its_effect_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_only_the_primary_knows_is_answered_by_the_primary() {
-    use crate::pool_fixture::answer;
-    let (a, b, _way, auto) = spread(Consistency::Session).await;
-    let holder = enter(SocketAddr::from(([127, 0, 0, 1], a.port))).await;
+async fn primary_only_state_is_read_on_the_primary() {
+    use crate::pool_fixture::value_or_sqlstate;
+    let (a, b, _proxy, auto) = start_with_standby(Consistency::Session).await;
+    let holder = connect_app(SocketAddr::from(([127, 0, 0, 1], a.port))).await;
     let views = "SELECT pg_advisory_lock(9), nextval('s'); \
         CREATE VIEW senders AS SELECT count(*) FROM pg_stat_replication; \
         CREATE VIEW nested AS TABLE senders; \
@@ -154,7 +165,7 @@ async fn what_only_the_primary_knows_is_answered_by_the_primary() {
     holder.batch_execute(views).await.expect("views");
     let standby = b.superuser().await;
     until("it has replayed them", async || {
-        answer(&standby, "SELECT count(*) FROM pg_policy").await == "1"
+        value_or_sqlstate(&standby, "SELECT count(*) FROM pg_policy").await == "1"
     })
     .await;
     let read_only = ["BEGIN READ ONLY", "TABLE place"];
@@ -188,14 +199,14 @@ async fn what_only_the_primary_knows_is_answered_by_the_primary() {
             "0",
         ),
     ] {
-        let client = enter(auto).await;
+        let client = connect_app(auto).await;
         for sql in before {
-            let answered = answer(&client, sql).await;
+            let answered = value_or_sqlstate(&client, sql).await;
             assert!(
                 *sql != "TABLE place" || answered == b.port.to_string(),
                 "it began on the standby"
             );
         }
-        assert_eq!(answer(&client, query).await, expected, "{before:?} {query}");
+        assert_eq!(value_or_sqlstate(&client, query).await, expected, "{before:?} {query}");
     }
 }

@@ -5,44 +5,44 @@ use tokio::sync::mpsc;
 use tokio_postgres::AsyncMessage;
 
 use super::*;
-use crate::pool::shares;
+use crate::pool::start_pool;
 
 fn message(tag: u8, body: &[u8]) -> Vec<u8> {
     [&[tag][..], &(body.len() as u32 + 4).to_be_bytes(), body].concat()
 }
 
 /// Reads the next backend message. Returns its type and its full encoding.
-async fn hear(stream: &mut TcpStream) -> Option<(u8, Vec<u8>)> {
-    let heard = async {
+async fn read_message(stream: &mut TcpStream) -> Option<(u8, Vec<u8>)> {
+    let read = async {
         let (tag, length) = (stream.read_u8().await.ok()?, stream.read_u32().await.ok()?);
         let mut body = vec![0; length as usize - 4];
         stream.read_exact(&mut body).await.ok()?;
         Some((tag, message(tag, &body)))
     };
-    tokio::time::timeout(SOON, heard).await.expect("an answer")
+    tokio::time::timeout(TEST_TIMEOUT, read).await.expect("an answer")
 }
 
 /// A client that sends raw protocol messages, including ones that no driver would.
-pub(super) struct Bare(TcpStream);
+pub(super) struct RawClient(TcpStream);
 
-impl Bare {
-    pub(super) async fn enter(port: SocketAddr) -> Bare {
+impl RawClient {
+    pub(super) async fn connect(port: SocketAddr) -> RawClient {
         let mut stream = TcpStream::connect(port).await.expect("a way");
         drop(config(port, USER).connect_raw(&mut stream, NoTls).await.expect("a session"));
-        Bare(stream)
+        RawClient(stream)
     }
 
-    pub(super) async fn say(&mut self, messages: &[(u8, &[u8])]) {
-        let said: Vec<u8> = messages.iter().flat_map(|(tag, body)| message(*tag, body)).collect();
-        self.0.write_all(&said).await.expect("room");
+    pub(super) async fn send(&mut self, messages: &[(u8, &[u8])]) {
+        let bytes: Vec<u8> = messages.iter().flat_map(|(tag, body)| message(*tag, body)).collect();
+        self.0.write_all(&bytes).await.expect("room");
     }
 
     /// Reads up to ReadyForQuery. Returns the SQLSTATE of the error, or an empty string on success.
     pub(super) async fn outcome(&mut self) -> String {
         let mut outcome = String::new();
-        while let Some((tag, whole)) = hear(&mut self.0).await {
+        while let Some((tag, whole)) = read_message(&mut self.0).await {
             match tag {
-                b'E' => outcome = code(&whole),
+                b'E' => outcome = response_sqlstate(&whole),
                 b'Z' => break,
                 _ => {}
             }
@@ -50,8 +50,8 @@ impl Bare {
         outcome
     }
 
-    pub(super) async fn ask(&mut self, messages: &[(u8, &[u8])]) -> String {
-        self.say(messages).await;
+    pub(super) async fn exchange(&mut self, messages: &[(u8, &[u8])]) -> String {
+        self.send(messages).await;
         self.outcome().await
     }
 }
@@ -61,49 +61,49 @@ pub(super) const EXECUTE: (u8, &[u8]) = (b'E', b"\0\0\0\0\0");
 pub(super) const SYNC: (u8, &[u8]) = (b'S', b"");
 
 /// Connects a client, and returns a channel of its notices and notifications.
-async fn attentive(port: SocketAddr) -> (Client, mpsc::UnboundedReceiver<String>) {
-    let (client, mut line) = config(port, USER).connect(NoTls).await.expect("a session");
-    let (tell, told) = mpsc::unbounded_channel();
+async fn connect_with_notices(port: SocketAddr) -> (Client, mpsc::UnboundedReceiver<String>) {
+    let (client, mut connection) = config(port, USER).connect(NoTls).await.expect("a session");
+    let (sender, receiver) = mpsc::unbounded_channel();
     tokio::spawn(async move {
-        while let Some(Ok(said)) = std::future::poll_fn(|cx| line.poll_message(cx)).await {
-            let _ = tell.send(match said {
+        while let Some(Ok(event)) = std::future::poll_fn(|cx| connection.poll_message(cx)).await {
+            let _ = sender.send(match event {
                 AsyncMessage::Notice(notice) => notice.message().to_owned(),
-                AsyncMessage::Notification(news) => news.payload().to_owned(),
+                AsyncMessage::Notification(notification) => notification.payload().to_owned(),
                 _ => String::new(),
             });
         }
     });
-    (client, told)
+    (client, receiver)
 }
 
-async fn next(told: &mut mpsc::UnboundedReceiver<String>) -> String {
-    tokio::time::timeout(SOON, told.recv()).await.expect("news").expect("a session")
+async fn next_notice(receiver: &mut mpsc::UnboundedReceiver<String>) -> String {
+    tokio::time::timeout(TEST_TIMEOUT, receiver.recv()).await.expect("news").expect("a session")
 }
 
 /// Waits until this many sessions meet a condition on `pg_stat_activity`.
-async fn until_there(superuser: &Client, sessions: usize, condition: &str) {
+async fn until_backends(superuser: &Client, sessions: usize, condition: &str) {
     let count = format!(
         "SELECT count(*)::text FROM pg_stat_activity WHERE usename = 'app' AND {condition}"
     );
-    until(condition, async || ask(superuser, &count).await == sessions.to_string()).await;
+    until(condition, async || query_value(superuser, &count).await == sessions.to_string()).await;
 }
 
 /// Matches sessions that are idle after the proxy's state query.
-const ASKED: &str = "state = 'idle' AND query LIKE 'SELECT ''setting''%'";
+const IDLE_AFTER_STATE_QUERY: &str = "state = 'idle' AND query LIKE 'SELECT ''setting''%'";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_stood_beside_a_prepare_is_not_repeated() {
+async fn statements_sent_with_a_prepare_are_not_repeated() {
     let a = Postgres::primary();
-    let (_way, port) = shares(&a, |settings| settings.pool_size = 1);
-    let (one, two) = (enter(port).await, enter(port).await);
+    let (_proxy, port) = start_pool(&a, |settings| settings.pool_size = 1);
+    let (one, two) = (connect_app(port).await, connect_app(port).await);
     one.batch_execute("CREATE TABLE t (s text)").await.expect("a table");
     let text = "INSERT INTO t VALUES ('; PREPARE x AS SELECT 0;'); \
                 PREPARE X AS SELECT $a$;$a$ /* ; */; PREPARE \"Y\" (int) AS SELECT $1";
     one.batch_execute(text).await.expect("two statements");
     for _ in 0..2 {
         // Another client uses the connection in between.
-        assert_eq!(ask(&two, "SELECT count(*)::text FROM t").await, "1");
-        assert_eq!(ask(&one, "EXECUTE x").await, ";");
+        assert_eq!(query_value(&two, "SELECT count(*)::text FROM t").await, "1");
+        assert_eq!(query_value(&one, "EXECUTE x").await, ";");
         one.batch_execute("EXECUTE \"Y\" (1)").await.expect("it has come along");
     }
 }
@@ -111,28 +111,28 @@ async fn what_stood_beside_a_prepare_is_not_repeated() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_busy_session_outlives_its_primary() {
     let a = Postgres::primary();
-    let (way, _) = shares(&a, |_| {});
-    let (mut client, superuser) = (Bare::enter(way.rw).await, a.superuser().await);
+    let (proxy, _) = start_pool(&a, |_| {});
+    let (mut client, superuser) = (RawClient::connect(proxy.rw).await, a.superuser().await);
     let set = (b'P', &b"\0SET work_mem = '3MB'\0\0\0"[..]);
-    assert_eq!(client.ask(&[set, BIND, EXECUTE, SYNC]).await, "");
-    until_there(&superuser, 1, ASKED).await;
+    assert_eq!(client.exchange(&[set, BIND, EXECUTE, SYNC]).await, "");
+    until_backends(&superuser, 1, IDLE_AFTER_STATE_QUERY).await;
     let read = [(b'P', &b"\0SELECT 1\0\0\0"[..]), BIND, EXECUTE, (b'C', b"P\0"), SYNC];
-    assert_eq!(client.ask(&[(b'Q', b"BEGIN\0")]).await, "");
-    assert_eq!(client.ask(&read).await, "");
-    way.tell(led_by(2, &a.server()));
+    assert_eq!(client.exchange(&[(b'Q', b"BEGIN\0")]).await, "");
+    assert_eq!(client.exchange(&read).await, "");
+    proxy.set_routes(routes_with_primary(2, &a.endpoint()));
     until("it has moved or ended", async || {
-        let tally = way.proxy.ledger().accounts()[0].tally;
-        tally.moved + tally.ended > 0
+        let counters = proxy.inner.stats().cluster_stats()[0].counters;
+        counters.moved + counters.ended > 0
     })
     .await;
-    assert_eq!(client.ask(&read).await, "40001");
-    assert_eq!(client.ask(&[(b'Q', b"ROLLBACK\0")]).await, "");
+    assert_eq!(client.exchange(&read).await, "40001");
+    assert_eq!(client.exchange(&[(b'Q', b"ROLLBACK\0")]).await, "");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_may_have_been_committed_is_never_said_to_be_lost() {
+async fn possible_commit_is_never_reported_as_lost() {
     let a = Postgres::primary();
-    let (way, pool) = shares(&a, |settings| settings.pool_size = 10);
+    let (proxy, pool) = start_pool(&a, |settings| settings.pool_size = 10);
     let tables = "CREATE TABLE t (n int); \
                   CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS \
                   'BEGIN PERFORM pg_sleep(600); RETURN NULL; END'; \
@@ -140,32 +140,32 @@ async fn what_may_have_been_committed_is_never_said_to_be_lost() {
                   FOR EACH ROW EXECUTE FUNCTION slow()";
     quorate_servers::proxied_postgres::psql(a.port, "", tables).expect("a commit that takes long");
     let commit = (b'P', &b"\0COMMIT\0\0\0"[..]);
-    let anew = (b'Q', &b"ROLLBACK; INSERT INTO t VALUES (2)\0"[..]);
+    let rollback_and_insert = (b'Q', &b"ROLLBACK; INSERT INTO t VALUES (2)\0"[..]);
     let mut clients = Vec::new();
-    for port in [way.rw, pool] {
+    for port in [proxy.rw, pool] {
         for (first, then) in [
             (&[commit, SYNC][..], &[BIND, EXECUTE, SYNC][..]),
             (&[commit, BIND, SYNC], &[EXECUTE, SYNC]),
-            (&[SYNC], &[anew]),
+            (&[SYNC], &[rollback_and_insert]),
         ] {
-            let mut client = Bare::enter(port).await;
-            assert_eq!(client.ask(&[(b'Q', b"BEGIN; INSERT INTO t VALUES (1)\0")]).await, "");
-            assert_eq!(client.ask(first).await, "");
-            client.say(then).await;
+            let mut client = RawClient::connect(port).await;
+            assert_eq!(client.exchange(&[(b'Q', b"BEGIN; INSERT INTO t VALUES (1)\0")]).await, "");
+            assert_eq!(client.exchange(first).await, "");
+            client.send(then).await;
             clients.push(client);
         }
     }
-    until_there(&a.superuser().await, clients.len(), "wait_event = 'PgSleep'").await;
-    way.tell(led_by(2, &a.server()));
-    let outcomes = futures_util::future::join_all(clients.iter_mut().map(Bare::outcome)).await;
+    until_backends(&a.superuser().await, clients.len(), "wait_event = 'PgSleep'").await;
+    proxy.set_routes(routes_with_primary(2, &a.endpoint()));
+    let outcomes = futures_util::future::join_all(clients.iter_mut().map(RawClient::outcome)).await;
     assert_eq!(outcomes, ["08007"; 6]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_gets_the_number_of_another_client() {
+async fn sequence_values_do_not_leak_between_clients() {
     let a = Postgres::primary();
-    let (_way, port) = shares(&a, |settings| settings.pool_size = 1);
-    let (one, two) = (enter(port).await, enter(port).await);
+    let (_proxy, port) = start_pool(&a, |settings| settings.pool_size = 1);
+    let (one, two) = (connect_app(port).await, connect_app(port).await);
     let tables = "CREATE TABLE t (id serial, lastvalue text); CREATE TABLE plain (n bigint)";
     one.batch_execute(tables).await.expect("tables");
     let take = async || one.batch_execute("INSERT INTO t DEFAULT VALUES").await.expect("a row");
@@ -176,15 +176,15 @@ async fn nobody_gets_the_number_of_another_client() {
         "BEGIN; INSERT INTO plain VALUES (0); SELECT lastval()",
     ] {
         take().await;
-        assert_eq!(told(&two.batch_execute(sql).await.expect_err(sql)).0, "55000", "{sql}");
+        assert_eq!(db_error(&two.batch_execute(sql).await.expect_err(sql)).0, "55000", "{sql}");
         two.batch_execute("ROLLBACK").await.expect("an end");
     }
     let last = two.prepare("SELECT lastval()").await.expect("it is only prepared");
     take().await;
     two.batch_execute("BEGIN").await.expect("a transaction");
-    assert_eq!(told(&two.query_one(&last, &[]).await.unwrap_err()).0, "55000");
-    assert_eq!(told(&two.query_one(&last, &[]).await.unwrap_err()).0, "25P02");
-    assert_eq!(told(&two.batch_execute("SELECT lastval()").await.unwrap_err()).0, "25P02");
+    assert_eq!(db_error(&two.query_one(&last, &[]).await.unwrap_err()).0, "55000");
+    assert_eq!(db_error(&two.query_one(&last, &[]).await.unwrap_err()).0, "25P02");
+    assert_eq!(db_error(&two.batch_execute("SELECT lastval()").await.unwrap_err()).0, "25P02");
     two.batch_execute("ROLLBACK; BEGIN").await.expect("a transaction");
     assert_eq!(two.execute("INSERT INTO t DEFAULT VALUES", &[]).await.expect("a row"), 1);
     assert_eq!(two.query_one(&last, &[]).await.expect("its own").get::<_, i64>(0), 6);
@@ -199,130 +199,144 @@ async fn nobody_gets_the_number_of_another_client() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_joined_function_sets_reaches_nobody_else() {
+async fn setting_from_a_joined_function_does_not_leak() {
     let a = Postgres::primary();
-    let (_way, port) = shares(&a, |settings| settings.pool_size = 1);
-    let (one, two) = (enter(port).await, enter(port).await);
+    let (_proxy, port) = start_pool(&a, |settings| settings.pool_size = 1);
+    let (one, two) = (connect_app(port).await, connect_app(port).await);
     let sets = "SELECT 1 FROM (VALUES (1)) v CROSS JOIN set_config('app.tenant', '7', false)";
     one.batch_execute(sets).await.expect("a setting");
     let tenant = "SELECT coalesce(current_setting('app.tenant', true), '')";
-    assert_eq!((ask(&two, tenant).await, ask(&one, tenant).await), (String::new(), "7".into()));
+    assert_eq!(
+        (query_value(&two, tenant).await, query_value(&one, tenant).await),
+        (String::new(), "7".into())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_port_for_reads_writes_at_no_primary() {
+async fn read_only_port_rejects_writes_on_a_primary() {
     let a = Postgres::primary();
-    let (b, way) = (a.standby(), Way::with(|_| {}));
+    let (b, proxy) = (a.standby(), TestProxy::start(|_| {}));
     let write = async |client: &Client| {
-        told(&client.batch_execute("CREATE TABLE t (n int)").await.expect_err("no write")).0
+        db_error(&client.batch_execute("CREATE TABLE t (n int)").await.expect_err("no write")).0
     };
-    way.tell(Cluster { standbys: vec![follows(b.server())], ..led_by(1, &a.server()) });
-    let stays = enter(way.ro).await;
-    assert_eq!(ask(&stays, PORT).await, b.port.to_string());
+    proxy.set_routes(ClusterRoutes {
+        standbys: vec![standby_route(b.endpoint())],
+        ..routes_with_primary(1, &a.endpoint())
+    });
+    let stays = connect_app(proxy.ro).await;
+    assert_eq!(query_value(&stays, PORT_QUERY).await, b.port.to_string());
     b.promote();
     assert_eq!(write(&stays).await, "25006");
-    way.tell(led_by(2, &b.server()));
+    proxy.set_routes(routes_with_primary(2, &b.endpoint()));
     until("it is known to be with the primary", async || {
-        way.proxy.ledger().accounts()[0].bound == 1
+        proxy.inner.stats().cluster_stats()[0].unmovable == 1
     })
     .await;
-    assert_eq!(write(&enter(way.ro).await).await, "25006");
-    way.tell(Cluster { ended: true, ..led_by(2, &b.server()) });
+    assert_eq!(write(&connect_app(proxy.ro).await).await, "25006");
+    proxy.set_routes(ClusterRoutes { ended: true, ..routes_with_primary(2, &b.endpoint()) });
     until("it ends with that epoch", async || stays.is_closed()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_parameters_are_not_kept() {
+async fn large_parameters_are_not_buffered() {
     let a = Postgres::primary();
     quorate_servers::proxied_postgres::psql(a.port, "", "CREATE TABLE t (s text)")
         .expect("a table");
-    let (b, auto) = (a.standby(), free());
-    let (way, pool) = shares(&a, |settings| settings.clusters[0].auto = Some(auto));
-    way.tell(Cluster { standbys: vec![follows(b.server())], ..led_by(1, &a.server()) });
+    let (b, auto) = (a.standby(), free_address());
+    let (proxy, pool) = start_pool(&a, |settings| settings.clusters[0].auto = Some(auto));
+    proxy.set_routes(ClusterRoutes {
+        standbys: vec![standby_route(b.endpoint())],
+        ..routes_with_primary(1, &a.endpoint())
+    });
     // A Bind message of 500 MB whose names are not terminated.
-    let mut endless = Bare::enter(pool).await;
-    let begun = [&b"B\x20\0\0\0"[..], &[b'x'; 9000]].concat();
-    endless.0.write_all(&begun).await.expect("room");
+    let mut endless = RawClient::connect(pool).await;
+    let prefix = [&b"B\x20\0\0\0"[..], &[b'x'; 9000]].concat();
+    endless.0.write_all(&prefix).await.expect("room");
     assert_eq!(endless.outcome().await, "08P01");
 
     // A statement that a standby rejects is retried on the primary only if it was small enough to
     // buffer.
     let large = format!("INSERT INTO t VALUES ('{}')", "x".repeat(2_000_000));
     until("a standby refuses what is too large to be kept", async || {
-        let client = enter(auto).await;
+        let client = connect_app(auto).await;
         client.batch_execute("SET quorate.route = 'standby'").await.expect("a wish");
-        until("a standby reads", async || ask(&client, PORT).await == b.port.to_string()).await;
+        until("a standby reads", async || {
+            query_value(&client, PORT_QUERY).await == b.port.to_string()
+        })
+        .await;
         client.batch_execute(&large.replace("INSERT INTO t", "")).await.expect("a long read");
-        client.batch_execute(&large).await.is_err_and(|error| told(&error).0 == "25006")
+        client.batch_execute(&large).await.is_err_and(|error| db_error(&error).0 == "25006")
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_shares_goes_on_listening_at_the_next_primary() {
+async fn pooled_listen_survives_switchover() {
     let a = Postgres::primary();
     let b = a.standby();
-    let (way, port) = shares(&a, |_| {});
-    let (client, mut news) = attentive(port).await;
+    let (proxy, port) = start_pool(&a, |_| {});
+    let (client, mut notifications) = connect_with_notices(port).await;
     client.batch_execute("LISTEN news").await.expect("a channel");
     // This is forwarded after the state query has run.
     client.batch_execute("NOTIFY news, 'first'").await.expect("news");
-    assert_eq!(next(&mut news).await, "first");
-    assert_eq!(way.proxy.ledger().accounts()[0].bound, 0);
-    way.drain(led_by(1, &a.server())).await;
+    assert_eq!(next_notice(&mut notifications).await, "first");
+    assert_eq!(proxy.inner.stats().cluster_stats()[0].unmovable, 0);
+    proxy.drain(routes_with_primary(1, &a.endpoint())).await;
     a.stop();
     b.promote();
-    way.tell(led_by(2, &b.server()));
+    proxy.set_routes(routes_with_primary(2, &b.endpoint()));
     // The client itself sends nothing.
     let other = b.superuser().await;
     until("it hears the next primary", async || {
         other.batch_execute("NOTIFY news, 'second'").await.expect("news");
-        news.try_recv().is_ok_and(|news| news == "second")
+        notifications.try_recv().is_ok_and(|notifications| notifications == "second")
     })
     .await;
-    assert_eq!(ask(&client, "SELECT pg_listening_channels()").await, "news");
+    assert_eq!(query_value(&client, "SELECT pg_listening_channels()").await, "news");
     assert_eq!(
-        ask(&enter(port).await, "SELECT count(*)::text FROM pg_listening_channels()").await,
+        query_value(&connect_app(port).await, "SELECT count(*)::text FROM pg_listening_channels()")
+            .await,
         "0"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_pool_is_for_a_user_and_a_database_whatever_else_clients_say() {
+async fn one_pool_per_user_and_database_regardless_of_options() {
     let a = Postgres::primary();
-    let (_way, port) = shares(&a, |_| {});
+    let (_proxy, port) = start_pool(&a, |_| {});
     let mut clients = Vec::new();
     for megabytes in 1..=5 {
         let mut config = config(port, USER);
         config.options(format!("-cwork_mem={megabytes}MB"));
-        let (client, line) = config.connect(NoTls).await.expect("a session");
-        tokio::spawn(line);
+        let (client, connection) = config.connect(NoTls).await.expect("a session");
+        tokio::spawn(connection);
         clients.push((client, format!("{megabytes}MB")));
     }
     for (client, own) in clients.iter().chain(&clients) {
-        assert_eq!(ask(client, "SHOW work_mem").await, *own);
+        assert_eq!(query_value(client, "SHOW work_mem").await, *own);
     }
     let superuser = a.superuser().await;
     let few = "SELECT (count(*) <= 2)::text FROM pg_stat_activity WHERE usename = 'app'";
-    until("free servers have made room", async || ask(&superuser, few).await == "true").await;
+    until("free servers have made room", async || query_value(&superuser, few).await == "true")
+        .await;
 }
 
 /// The driver speaks protocol 3.0, so the test rewrites its startup packet and intercepts its
 /// cancel key.
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_share_may_speak_the_protocol_of_postgresql_18() {
+async fn pooled_clients_may_use_protocol_3_2() {
     let a = Postgres::primary();
-    let (_way, port) = shares(&a, |_| {});
+    let (_proxy, port) = start_pool(&a, |_| {});
     let mut stream = TcpStream::connect(port).await.expect("a way");
     let (near, mut far) = tokio::io::duplex(4096);
     let between = async {
-        let mut said = [0; 1024];
-        let mut length = far.read(&mut said).await.expect("a first packet");
-        said[7] = 2;
+        let mut bytes = [0; 1024];
+        let mut length = far.read(&mut bytes).await.expect("a first packet");
+        bytes[7] = 2;
         let mut key = Vec::new();
         loop {
-            stream.write_all(&said[..std::mem::take(&mut length)]).await.expect("room");
-            let (tag, whole) = hear(&mut stream).await.expect("a greeting");
+            stream.write_all(&bytes[..std::mem::take(&mut length)]).await.expect("room");
+            let (tag, whole) = read_message(&mut stream).await.expect("a greeting");
             assert_ne!(tag, b'v', "it is declined");
             match tag {
                 b'K' => key = whole[5..].to_vec(),
@@ -331,38 +345,41 @@ async fn clients_that_share_may_speak_the_protocol_of_postgresql_18() {
             match (tag, whole.get(8)) {
                 (b'Z', _) => return key,
                 // The two SCRAM challenges.
-                (b'R', Some(10 | 11)) => length = far.read(&mut said).await.expect("an answer"),
+                (b'R', Some(10 | 11)) => length = far.read(&mut bytes).await.expect("an answer"),
                 _ => {}
             }
         }
     };
     let config = config(port, USER);
-    let (key, entered) = tokio::join!(between, config.connect_raw(near, NoTls));
-    drop(entered.expect("a session"));
+    let (key, login) = tokio::join!(between, config.connect_raw(near, NoTls));
+    drop(login.expect("a session"));
     assert_eq!(key.len(), 4 + 32);
-    let mut client = Bare(stream);
-    client.say(&[(b'Q', b"SELECT pg_sleep(600)\0")]).await;
-    until_there(&a.superuser().await, 1, "wait_event = 'PgSleep'").await;
-    raw(port, &[&b"\0\0\0\x2c\x04\xd2\x16\x2e"[..], &key].concat()).await;
+    let mut client = RawClient(stream);
+    client.send(&[(b'Q', b"SELECT pg_sleep(600)\0")]).await;
+    until_backends(&a.superuser().await, 1, "wait_event = 'PgSleep'").await;
+    send_raw(port, &[&b"\0\0\0\x2c\x04\xd2\x16\x2e"[..], &key].concat()).await;
     assert_eq!(client.outcome().await, "57014");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_port_passes_on_notices_and_that_a_database_is_unknown() {
+async fn every_port_forwards_notices_and_unknown_database_error() {
     let a = Postgres::primary();
-    let (b, auto) = (a.standby(), free());
-    let (way, pool) = shares(&a, |settings| settings.clusters[0].auto = Some(auto));
-    way.tell(Cluster { standbys: vec![follows(b.server())], ..led_by(1, &a.server()) });
-    for port in [way.rw, way.ro, pool, auto] {
+    let (b, auto) = (a.standby(), free_address());
+    let (proxy, pool) = start_pool(&a, |settings| settings.clusters[0].auto = Some(auto));
+    proxy.set_routes(ClusterRoutes {
+        standbys: vec![standby_route(b.endpoint())],
+        ..routes_with_primary(1, &a.endpoint())
+    });
+    for port in [proxy.rw, proxy.ro, pool, auto] {
         let unknown = config(port, USER).dbname("nowhere").connect(NoTls).await;
-        let (code, text) = told(&unknown.err().expect("no session"));
+        let (code, text) = db_error(&unknown.err().expect("no session"));
         assert!(code == "3D000" && text.contains("nowhere"), "{code} {text}");
-        let (client, mut notices) = attentive(port).await;
+        let (client, mut notices) = connect_with_notices(port).await;
         let raise = "DO $$BEGIN RAISE NOTICE 'one'; RAISE WARNING 'two'; END$$";
         client.batch_execute(raise).await.expect("notices");
         client.execute(raise, &[]).await.expect("notices");
         for wanted in ["one", "two", "one", "two"] {
-            assert_eq!(next(&mut notices).await, wanted);
+            assert_eq!(next_notice(&mut notices).await, wanted);
         }
     }
 }

@@ -12,162 +12,184 @@ async fn connect_from(host: u8, port: SocketAddr) -> TcpStream {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flood_from_one_machine_keeps_nobody_else_out() {
+async fn flood_from_one_host_does_not_block_others() {
     let a = Postgres::primary();
-    let way = Way::with(|settings| {
+    let proxy = TestProxy::start(|settings| {
         (settings.clients_max, settings.address_clients_max) = (20, Some(2));
-        settings.login = 10 * SOON;
+        settings.login_timeout = 10 * TEST_TIMEOUT;
     });
-    way.tell(led_by(1, &a.server()));
-    let before = enter(way.rw).await;
+    proxy.set_routes(routes_with_primary(1, &a.endpoint()));
+    let before = connect_app(proxy.rw).await;
     let mut flood = Vec::new();
     for _ in 0..10 {
-        flood.push(connect_from(2, way.rw).await);
+        flood.push(connect_from(2, proxy.rw).await);
     }
-    until("they are there", async || way.proxy.clients() == 11).await;
+    until("they are there", async || proxy.inner.client_count() == 11).await;
     for _ in 0..300 {
-        let mut more = connect_from(2, way.rw).await;
-        let end = tokio::time::timeout(SOON, more.read_u8()).await;
+        let mut more = connect_from(2, proxy.rw).await;
+        let end = tokio::time::timeout(TEST_TIMEOUT, more.read_u8()).await;
         assert!(end.expect("it is closed at once").is_err());
     }
-    let after = enter(way.rw).await;
-    assert_eq!(ask(&before, PORT).await, ask(&after, PORT).await);
-    let (code, text) = refused(way.rw, USER).await;
+    let after = connect_app(proxy.rw).await;
+    assert_eq!(query_value(&before, PORT_QUERY).await, query_value(&after, PORT_QUERY).await);
+    let (code, text) = login_error(proxy.rw, USER).await;
     assert!(code == "53300" && text.contains("from 127.0.0.1"), "{code} {text}");
     drop((flood, after));
-    until("who has left is forgotten", async || way.proxy.clients() == 1).await;
-    enter(way.rw).await;
+    until("who has left is forgotten", async || proxy.inner.client_count() == 1).await;
+    connect_app(proxy.rw).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_does_not_listen_holds_up_its_own_server_alone() {
+async fn client_that_does_not_read_blocks_only_its_backend() {
     let a = Postgres::primary();
-    let way = Way::with(|settings| settings.threads = 1);
-    way.tell(led_by(1, &a.server()));
-    let other = open(way.rw, "postgres").await.expect("a session");
-    let mut deaf = TcpStream::connect(way.rw).await.expect("a way");
-    deaf.write_all(&start(b"user\0postgres\0application_name\0deaf\0\0")).await.expect("room");
-    deaf.read_u8().await.expect("it is in");
+    let proxy = TestProxy::start(|settings| settings.threads = 1);
+    proxy.set_routes(routes_with_primary(1, &a.endpoint()));
+    let other = try_connect(proxy.rw, "postgres").await.expect("a session");
+    let mut not_reading = TcpStream::connect(proxy.rw).await.expect("a way");
+    not_reading
+        .write_all(&startup_packet(b"user\0postgres\0application_name\0deaf\0\0"))
+        .await
+        .expect("room");
+    not_reading.read_u8().await.expect("it is in");
     let sql = b"SELECT repeat('x', 100000) FROM generate_series(1, 100000)\0";
     let query = [&b"Q"[..], &(sql.len() as u32 + 4).to_be_bytes(), sql].concat();
-    deaf.write_all(&query).await.expect("room");
-    let waits = "SELECT count(*) || coalesce(min(wait_event), '') FROM pg_stat_activity \
+    not_reading.write_all(&query).await.expect("room");
+    let wait_query = "SELECT count(*) || coalesce(min(wait_event), '') FROM pg_stat_activity \
                  WHERE application_name = 'deaf'";
-    until("its server waits", async || ask(&other, waits).await == "1ClientWrite").await;
+    until("its server waits", async || query_value(&other, wait_query).await == "1ClientWrite")
+        .await;
     // The client half-closes its connection.
-    deaf.shutdown().await.expect("an end");
-    until("its server is left", async || ask(&other, waits).await == "0").await;
-    assert_eq!(way.proxy.clients(), 1);
+    not_reading.shutdown().await.expect("an end");
+    until("its server is left", async || query_value(&other, wait_query).await == "0").await;
+    assert_eq!(proxy.inner.client_count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_query_is_cancelled_after_another_proxy_has_taken_the_ports() {
+async fn cancel_works_after_port_handover() {
     let a = Postgres::primary();
-    let old = Way::with(|_| {});
-    old.tell(led_by(1, &a.server()));
-    let client = enter(old.rw).await;
-    let new = Way::on((old.rw, free()), true, |_| {});
-    old.proxy.close();
-    new.tell(led_by(1, &a.server()));
+    let old = TestProxy::start(|_| {});
+    old.set_routes(routes_with_primary(1, &a.endpoint()));
+    let client = connect_app(old.rw).await;
+    let new = TestProxy::start_on((old.rw, free_address()), true, |_| {});
+    old.inner.stop_accepting();
+    new.set_routes(routes_with_primary(1, &a.endpoint()));
     until("the new one has the port alone", async || {
-        let all = futures_util::future::join_all((0..16).map(|_| enter(old.rw))).await;
-        new.proxy.clients() == all.len() && old.proxy.clients() == 1
+        let all = futures_util::future::join_all((0..16).map(|_| connect_app(old.rw))).await;
+        new.inner.client_count() == all.len() && old.inner.client_count() == 1
     })
     .await;
-    cancel(old.rw, &client).await;
+    check_cancel(old.rw, &client).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_is_reset_while_one_proxy_follows_another() {
+async fn port_handover_resets_no_connection() {
     use std::io::{Read as _, Write as _};
-    let mut way = Way::with(|_| {});
-    let (port, over) = (way.rw, std::sync::Arc::new(std::sync::OnceLock::new()));
+    let mut proxy = TestProxy::start(|_| {});
+    let (port, done) = (proxy.rw, std::sync::Arc::new(std::sync::OnceLock::new()));
     // Each client sends an SSLRequest, which needs no server.
-    let knock = move || {
-        let mut line = std::net::TcpStream::connect(port)?;
-        line.set_read_timeout(Some(SOON))?;
-        line.write_all(&[0, 0, 0, 8, 4, 210, 22, 47])?;
-        line.read_exact(&mut [0])
+    let probe = move || {
+        let mut connection = std::net::TcpStream::connect(port)?;
+        connection.set_read_timeout(Some(TEST_TIMEOUT))?;
+        connection.write_all(&[0, 0, 0, 8, 4, 210, 22, 47])?;
+        connection.read_exact(&mut [0])
     };
-    let clients = [(); 4].map(|()| over.clone()).map(|over| {
+    let clients = [(); 4].map(|()| done.clone()).map(|done| {
         tokio::task::spawn_blocking(move || {
-            while over.get().is_none() {
-                knock()?;
+            while done.get().is_none() {
+                probe()?;
                 // Avoids exhausting the ephemeral ports.
                 std::thread::sleep(Duration::from_millis(1));
             }
             Ok::<_, std::io::Error>(())
         })
     });
-    let follow = async {
+    let handovers = async {
         for _ in 0..10 {
-            let old = std::mem::replace(&mut way, Way::on((port, free()), true, |_| {}));
-            old.proxy.close();
-            old.proxy.emptied().await;
+            let old = std::mem::replace(
+                &mut proxy,
+                TestProxy::start_on((port, free_address()), true, |_| {}),
+            );
+            old.inner.stop_accepting();
+            old.inner.wait_until_empty().await;
         }
     };
-    let followed = tokio::time::timeout(SOON, follow).await;
-    over.get_or_init(|| ());
-    followed.expect("each has let go");
+    let outcome = tokio::time::timeout(TEST_TIMEOUT, handovers).await;
+    done.get_or_init(|| ());
+    outcome.expect("each has let go");
     for client in clients {
         client.await.expect("a thread").expect("an answer");
     }
 }
 
-pub(super) async fn until_clients_wait(way: &Way) {
-    let newcomer = async || tokio::time::timeout(SOON / 50, enter(way.rw)).await;
+pub(super) async fn until_clients_wait(proxy: &TestProxy) {
+    let newcomer = async || tokio::time::timeout(TEST_TIMEOUT / 50, connect_app(proxy.rw)).await;
     until("clients wait", async || newcomer().await.is_err()).await;
 }
 
 /// Otherwise, applications that time out and reconnect would fill the proxy and have their
 /// statements run twice.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_leaves_during_a_switchover_frees_its_place() {
+async fn disconnect_during_switchover_frees_its_slot() {
     let a = Postgres::primary();
-    let way = Way::with(|settings| {
-        (settings.drain, settings.wait) = (10 * SOON, 10 * SOON);
-        settings.clusters[0].verifiers = Some(a.source());
+    let proxy = TestProxy::start(|settings| {
+        (settings.drain_timeout, settings.wait_timeout) = (10 * TEST_TIMEOUT, 10 * TEST_TIMEOUT);
+        settings.clusters[0].verifiers = Some(a.verifier_source());
     });
     for (epoch, ended) in [(1, false), (2, true)] {
-        way.tell(led_by(epoch, &a.server()));
-        let polite = enter(way.rw).await;
-        let (hasty, line) = config(way.rw, USER).connect(NoTls).await.expect("a session");
-        let line = tokio::spawn(line);
-        way.tell(Cluster { handover: true, ended, ..led_by(epoch, &a.server()) });
-        until_clients_wait(&way).await;
-        let asks = hasty.batch_execute("CREATE TABLE t (n int)");
-        tokio::time::timeout(SOON / 50, asks).await.expect_err("it waits");
-        line.abort();
-        drop(polite);
-        until("both are forgotten", async || way.proxy.clients() == 0).await;
+        proxy.set_routes(routes_with_primary(epoch, &a.endpoint()));
+        let idle = connect_app(proxy.rw).await;
+        let (aborting, connection) =
+            config(proxy.rw, USER).connect(NoTls).await.expect("a session");
+        let connection = tokio::spawn(connection);
+        proxy.set_routes(ClusterRoutes {
+            switchover_pending: true,
+            ended,
+            ..routes_with_primary(epoch, &a.endpoint())
+        });
+        until_clients_wait(&proxy).await;
+        let query = aborting.batch_execute("CREATE TABLE t (n int)");
+        tokio::time::timeout(TEST_TIMEOUT / 50, query).await.expect_err("it waits");
+        connection.abort();
+        drop(idle);
+        until("both are forgotten", async || proxy.inner.client_count() == 0).await;
     }
-    way.tell(led_by(3, &a.server()));
-    assert_eq!(ask(&enter(way.rw).await, "SELECT (to_regclass('t') IS NULL)::text").await, "true");
+    proxy.set_routes(routes_with_primary(3, &a.endpoint()));
+    assert_eq!(
+        query_value(&connect_app(proxy.rw).await, "SELECT (to_regclass('t') IS NULL)::text").await,
+        "true"
+    );
 }
 
 /// The client has canceled the query, so the next primary must not run it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_query_is_cancelled_while_it_waits_for_a_switchover() {
-    let (a, pool) = (Postgres::primary(), free());
-    let way = Way::with(|settings| {
-        (settings.drain, settings.wait) = (10 * SOON, 10 * SOON);
+async fn query_waiting_for_switchover_can_be_canceled() {
+    let (a, pool) = (Postgres::primary(), free_address());
+    let proxy = TestProxy::start(|settings| {
+        (settings.drain_timeout, settings.wait_timeout) = (10 * TEST_TIMEOUT, 10 * TEST_TIMEOUT);
         settings.clusters[0].pool = Some(pool);
-        settings.clusters[0].verifiers = Some(a.source());
+        settings.clusters[0].verifiers = Some(a.verifier_source());
     });
     let mut epoch = 1;
-    way.tell(led_by(epoch, &a.server()));
-    for port in [way.rw, pool] {
+    proxy.set_routes(routes_with_primary(epoch, &a.endpoint()));
+    for port in [proxy.rw, pool] {
         for (ended, length) in [(false, 0), (false, 20_000), (true, 0)] {
             let sql = format!("CREATE TABLE t (n int){}", " ".repeat(length));
-            let client = enter(port).await;
-            way.tell(Cluster { handover: true, ended, ..led_by(epoch, &a.server()) });
-            until_clients_wait(&way).await;
-            cancelled(port, &client, &sql).await;
+            let client = connect_app(port).await;
+            proxy.set_routes(ClusterRoutes {
+                switchover_pending: true,
+                ended,
+                ..routes_with_primary(epoch, &a.endpoint())
+            });
+            until_clients_wait(&proxy).await;
+            run_and_cancel(port, &client, &sql).await;
             epoch += 1;
-            way.tell(led_by(epoch, &a.server()));
-            assert_eq!(ask(&client, "SELECT (to_regclass('t') IS NULL)::text").await, "true");
+            proxy.set_routes(routes_with_primary(epoch, &a.endpoint()));
+            assert_eq!(
+                query_value(&client, "SELECT (to_regclass('t') IS NULL)::text").await,
+                "true"
+            );
             drop(client);
-            until("it has left", async || way.proxy.clients() == 0).await;
+            until("it has left", async || proxy.inner.client_count() == 0).await;
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! [`SimDatabase`] implements [`Database`]. It mirrors production's driver, with the same timeouts,
 //! and makes no decisions. Promotions and switchovers run production's own steps. Running processes
-//! outlive the daemon, because they belong to a [`Machine`]. [`Databases`] holds all machines and
+//! outlive the daemon, because they belong to a [`Machine`]. [`SimMachines`] holds all machines and
 //! is notified of their power events and faults.
 
 mod faults;
@@ -28,29 +28,30 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_agent::Member;
+use quorate_agent::ManagedMember;
 use quorate_agent::driver::{
-    Asked, Attached, CopySpace, Database, Emptiness, Error, Examined, Position, Progress, Rewound,
-    RunState, Seen, StartMode, Started, Survey, Tree, Unready, Upkeep, UpkeepDuty,
+    AttachedTree, ControlInfo, CopySpace, Database, DiskUsage, Error, ExitProof, MaintenanceInput,
+    MaintenanceResult, PendingShutdown, ProcessTree, ProgressCallback, RewindOutcome, RunState,
+    SealedWalEnd, ServerStatus, StartMode, StartedTree, StillRequested,
 };
-use quorate_agent::steps::following::Following;
-use quorate_agent::steps::{Readying, Walsenders, source};
+use quorate_agent::steps::following::FollowProgress;
+use quorate_agent::steps::{PreCheckpoint, WalsenderState, source};
 use quorate_domain::alarm::NoticeCode;
-use quorate_domain::desired::{FollowDuty, Upstream};
-use quorate_domain::health::{Activity, Answer, Question, Vitals};
+use quorate_domain::desired::{StandbyDuty, Upstream};
+use quorate_domain::health::{HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot};
 use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::Data;
+use quorate_domain::observation::DataDirState;
 use quorate_domain::record::MemberRecord;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::sync::SyncConfig;
 use quorate_host::watch;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
 use quorate_world::exec;
-use quorate_world::pg::{Settings, Tail};
-use quorate_world::schedule::{self, Node, Topology};
+use quorate_world::pg::{Settings, SurvivingTail};
+use quorate_world::schedule::{self, NodeIndex, Topology};
 
 use crate::Rt;
-use crate::node::Place;
+use crate::node::NodeLocation;
 use crate::world::Observer;
 
 pub use machine::Machine;
@@ -64,21 +65,21 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// State cached between calls, for one run of the daemon. None of it is needed for safety.
 #[derive(Default)]
-struct Memory {
+struct DriverCache {
     /// Guard that this driver is attached to.
     guard: Option<GuardId>,
     /// Setting that the walsenders run with.
-    walsenders: Walsenders,
+    walsenders: WalsenderState,
     /// Whether the first checkpoint after this tree's promotion was requested.
     checkpointed: bool,
     /// Checkpoints that precede a clean shutdown.
-    readying: Option<Readying>,
-    following: Option<Following>,
+    pre_checkpoint: Option<PreCheckpoint>,
+    following: Option<FollowProgress>,
     /// Settings to apply to the running standby once it has connected to its primary.
-    settled: Option<Settings>,
+    connected_settings: Option<Settings>,
     installed: Option<Settings>,
     known_primary: bool,
-    slots: quorate_agent::steps::slots::Watch,
+    slots: quorate_agent::steps::slots::SlotState,
     notices: Vec<(NoticeCode, String)>,
 }
 
@@ -86,11 +87,11 @@ struct Memory {
 pub struct SimDatabase {
     member: MemberName,
     machine: Machine,
-    tree: Arc<watch::Sender<Tree>>,
+    tree: Arc<watch::Sender<ProcessTree>>,
     /// Whether a clean shutdown was requested and is making progress.
     stopping: AtomicBool,
-    memory: Arc<Mutex<Memory>>,
-    turn: Arc<files::Turn>,
+    memory: Arc<Mutex<DriverCache>>,
+    write_order: Arc<files::WriteOrder>,
 }
 
 impl SimDatabase {
@@ -98,18 +99,18 @@ impl SimDatabase {
         Self {
             member,
             machine,
-            tree: Arc::new(watch::Sender::new(Tree::None)),
+            tree: Arc::new(watch::Sender::new(ProcessTree::None)),
             stopping: AtomicBool::new(false),
             memory: Arc::default(),
-            turn: Arc::default(),
+            write_order: Arc::default(),
         }
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
+    fn memory(&self) -> MutexGuard<'_, DriverCache> {
         lock(&self.memory)
     }
 
-    fn shared_memory(&self) -> Arc<Mutex<Memory>> {
+    fn shared_memory(&self) -> Arc<Mutex<DriverCache>> {
         self.memory.clone()
     }
 
@@ -117,27 +118,27 @@ impl SimDatabase {
     fn forget_tree(&self) {
         let mut memory = self.memory();
         let (guard, notices) = (memory.guard.take(), std::mem::take(&mut memory.notices));
-        *memory = Memory { guard, notices, ..Memory::default() };
+        *memory = DriverCache { guard, notices, ..DriverCache::default() };
     }
 
-    fn note(&self, code: NoticeCode, text: String) {
+    fn add_notice(&self, code: NoticeCode, text: String) {
         self.memory().notices.push((code, text));
     }
 }
 
 /// All simulated machines that host a member. Clones share the same machines.
 #[derive(Clone)]
-pub struct Databases {
+pub struct SimMachines {
     registry: registry::Registry,
-    machines: Arc<BTreeMap<Node, Machine>>,
+    machines: Arc<BTreeMap<NodeIndex, Machine>>,
 }
 
-impl Databases {
+impl SimMachines {
     /// Creates a machine for each node that has a member.
-    pub fn new(topology: &Topology, places: &[Place], observer: &Observer) -> Self {
+    pub fn new(topology: &Topology, places: &[NodeLocation], observer: &Observer) -> Self {
         let registry = registry::Registry::default();
-        let machine = |node: Node| {
-            registry.host(Topology::node_name(node).as_str(), places[node].machine);
+        let machine = |node: NodeIndex| {
+            registry.register_host(Topology::node_name(node).as_str(), places[node].machine);
             (node, Machine::new(&places[node], observer.clone(), registry.clone()))
         };
         let machines = Arc::new(topology.members().into_iter().map(machine).collect());
@@ -145,46 +146,50 @@ impl Databases {
     }
 
     /// Returns the machine of a node, if it has a member.
-    pub fn machine(&self, node: Node) -> Option<Machine> {
+    pub fn machine(&self, node: NodeIndex) -> Option<Machine> {
         self.machines.get(&node).cloned()
     }
 
     /// Creates the database driver for a starting agent. Runs on a task of its daemon.
-    pub async fn take_on(&self, place: &Place, member: &Member) -> Result<Arc<SimDatabase>> {
+    pub async fn attach(
+        &self,
+        place: &NodeLocation,
+        member: &ManagedMember,
+    ) -> Result<Arc<SimDatabase>> {
         let Some(machine) = self.machine(place.node) else {
-            return Err(Error::Machine(format!("there is no place for {}", member.name)));
+            return Err(Error::Host(format!("there is no place for {}", member.name)));
         };
         machine.lag((1_000, 20_000)).await;
         Ok(Arc::new(SimDatabase::new(member.name.clone(), machine)))
     }
 
     /// Handles a machine's power loss, which drops all its tasks.
-    pub fn machine_died(&self, place: &Place, torn: bool) {
+    pub fn machine_died(&self, place: &NodeLocation, torn: bool) {
         if let Some(machine) = self.machine(place.node) {
             // Some unsynced WAL may have reached the disk anyway.
-            let most = if torn { 8 } else { 0 };
-            let records = exec::with_rng(place.machine, |rng| rng.between(0, most)) as usize;
-            machine.power_lost(Tail { records });
+            let max_records = if torn { 8 } else { 0 };
+            let records = exec::with_rng(place.machine, |rng| rng.between(0, max_records)) as usize;
+            machine.power_lost(SurvivingTail { records });
         }
     }
 
     /// Handles a machine's boot.
-    pub fn machine_started(&self, place: &Place) {
+    pub fn machine_started(&self, place: &NodeLocation) {
         if let Some(machine) = self.machine(place.node) {
-            machine.power_back();
+            machine.power_restored();
         }
     }
 
     /// Starts the fault with this index in the schedule on a node. Faults that do not affect the
     /// guard, PostgreSQL or its disk are passed in too.
-    pub fn begin(&self, place: &Place, number: usize, fault: &schedule::Kind) {
+    pub fn begin_fault(&self, place: &NodeLocation, number: usize, fault: &schedule::FaultKind) {
         if let Some(machine) = self.machine(place.node) {
             machine.begin_fault(number, fault);
         }
     }
 
     /// Ends an ongoing fault.
-    pub fn end(&self, place: &Place, number: usize) {
+    pub fn end_fault(&self, place: &NodeLocation, number: usize) {
         if let Some(machine) = self.machine(place.node) {
             machine.end_fault(number);
         }
@@ -202,34 +207,34 @@ impl Database for SimDatabase {
     }
 
     async fn save_record(&self, record: &MemberRecord) -> Result<()> {
-        self.machine.write_record(&self.turn, record).await
+        self.machine.write_record(&self.write_order, record).await
     }
 
     async fn save_run(&self, run: &RunState) -> Result<()> {
         self.machine.write_run(run).await
     }
 
-    async fn inspect(&self) -> Result<Data> {
+    async fn inspect(&self) -> Result<DataDirState> {
         self.inspect().await
     }
 
-    async fn reattach(&self) -> Result<std::result::Result<Attached, Emptiness>> {
+    async fn reattach(&self) -> Result<std::result::Result<AttachedTree, ExitProof>> {
         self.reattach().await
     }
 
-    async fn initialise(&self, _spec: &ClusterSpec) -> Result<SystemId> {
-        self.initialise().await
+    async fn initialize(&self, _spec: &ClusterSpec) -> Result<SystemId> {
+        self.initialize().await
     }
 
-    async fn examine(&self) -> Result<Examined> {
-        self.examine().await
+    async fn control_info(&self) -> Result<ControlInfo> {
+        self.read_control_info().await
     }
 
-    async fn start(&self, mode: &StartMode, _spec: &ClusterSpec) -> Result<Started> {
+    async fn start(&self, mode: &StartMode, _spec: &ClusterSpec) -> Result<StartedTree> {
         self.start(mode).await
     }
 
-    fn tree(&self) -> watch::Receiver<Tree> {
+    fn tree(&self) -> watch::Receiver<ProcessTree> {
         self.tree.subscribe()
     }
 
@@ -245,24 +250,24 @@ impl Database for SimDatabase {
         self.stop().await
     }
 
-    async fn prove_empty(&self) -> Result<Emptiness> {
+    async fn prove_empty(&self) -> Result<ExitProof> {
         self.prove_empty().await
     }
 
-    async fn seal(&self, promise: Epoch, _spec: &ClusterSpec) -> Result<Position> {
+    async fn seal(&self, promise: Epoch, _spec: &ClusterSpec) -> Result<SealedWalEnd> {
         self.seal(promise).await
     }
 
     async fn check_standby(
         &self,
-        duty: &FollowDuty,
+        duty: &StandbyDuty,
         standby: &Upstream,
         spec: &ClusterSpec,
     ) -> Result<()> {
         source::check_standby(self, duty, standby, spec).await
     }
 
-    async fn follow(&self, duty: &FollowDuty, _spec: &ClusterSpec) -> Result<()> {
+    async fn follow(&self, duty: &StandbyDuty, _spec: &ClusterSpec) -> Result<()> {
         self.follow(duty).await
     }
 
@@ -294,64 +299,64 @@ impl Database for SimDatabase {
         self.open_writes(epoch, sync).await
     }
 
-    async fn get_ready(&self) -> Result<Option<Unready>> {
-        self.get_ready().await
+    async fn prepare_shutdown(&self) -> Result<Option<PendingShutdown>> {
+        self.pre_checkpoint().await
     }
 
     fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    async fn hand_over(&self, target: &MemberName, asked: &Asked) -> Result<()> {
+    async fn stop_for_switchover(&self, target: &MemberName, asked: &StillRequested) -> Result<()> {
         SimDatabase::hand_over(self, target, asked).await
     }
 
-    async fn may_rewind(&self, duty: &FollowDuty) -> Result<()> {
+    async fn may_rewind(&self, duty: &StandbyDuty) -> Result<()> {
         source::await_primary::<Rt>(self, duty, true).await.map(drop)
     }
 
-    async fn rewind(&self, duty: &FollowDuty, _spec: &ClusterSpec) -> Result<Rewound> {
+    async fn rewind(&self, duty: &StandbyDuty, _spec: &ClusterSpec) -> Result<RewindOutcome> {
         self.rewind(duty).await
     }
 
     async fn clone_from(
         &self,
-        duty: &FollowDuty,
+        duty: &StandbyDuty,
         _spec: &ClusterSpec,
-        progress: Progress,
+        progress: ProgressCallback,
     ) -> Result<SystemId> {
         self.clone_from(duty, progress).await
     }
 
-    async fn space_for_copy(&self, _duty: &FollowDuty) -> Result<CopySpace> {
+    async fn space_for_copy(&self, _duty: &StandbyDuty) -> Result<CopySpace> {
         self.space_for_copy().await
     }
 
-    async fn survey(&self) -> Result<Survey> {
-        self.survey().await
+    async fn scan_disks(&self) -> Result<DiskUsage> {
+        self.disk_usage().await
     }
 
-    async fn said_no_space(&self) -> Result<bool> {
-        Ok(self.machine.lock().said_no_space)
+    async fn logged_disk_full(&self) -> Result<bool> {
+        Ok(self.machine.lock().out_of_space)
     }
 
-    async fn primary_position(&self, duty: &FollowDuty) -> Result<(Epoch, Lsn)> {
-        source::primary_position(self, duty).await
+    async fn primary_lsn(&self, duty: &StandbyDuty) -> Result<(Epoch, Lsn)> {
+        source::primary_lsn(self, duty).await
     }
 
-    async fn observe(&self) -> Result<Seen> {
+    async fn observe(&self) -> Result<ServerStatus> {
         self.observe().await
     }
 
-    async fn ask(&self, question: Question, patience: Duration) -> Answer {
-        self.ask(question, patience).await
+    async fn probe(&self, probe: HealthProbe, timeout: Duration) -> HealthProbeResult {
+        self.run_probe(probe, timeout).await
     }
 
-    async fn vitals(&self, _since: Option<BootTime>) -> Vitals {
+    async fn vitals(&self, _since: Option<BootTime>) -> ProcessSnapshot {
         self.vitals().await
     }
 
-    async fn checkpointer(&self) -> (Activity, bool) {
+    async fn checkpointer(&self) -> (ProcessActivity, bool) {
         self.checkpointer()
     }
 
@@ -359,7 +364,7 @@ impl Database for SimDatabase {
         self.advance_slots(members).await
     }
 
-    async fn maintain(&self, upkeep_duty: &UpkeepDuty) -> Result<Upkeep> {
+    async fn maintain(&self, upkeep_duty: &MaintenanceInput) -> Result<MaintenanceResult> {
         self.maintain(upkeep_duty).await
     }
 }

@@ -1,6 +1,6 @@
 //! Simulated disk under a Raft store.
 //!
-//! A [`Disk`] outlives processes and machines. An [`Engine`] is the key-value engine that one
+//! A [`Disk`] outlives processes and machines. An [`SimKvEngine`] is the key-value engine that one
 //! process has open on it. It gives RocksDB's guarantees and no more:
 //! - One writer takes all queued batches, writes them, syncs once if any batch asked for it, and
 //!   reports completion. Nothing is readable before that.
@@ -11,16 +11,18 @@
 //!   persisted.
 //!
 //! Two faults violate these guarantees, for experiments that must be evaluated separately:
-//! reporting a sync without doing it ([`Disk::lie`]) and keeping part of a batch ([`Disk::tear`]).
+//! reporting a sync without doing it ([`Disk::set_fake_sync`]) and keeping part of a batch ([`Disk::set_torn_writes`]).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_raft::AsyncRuntime as _;
-use quorate_raft::kv::{Batch, Done, Error, KvEngine, Pair, Space, Visit, Write};
+use quorate_raft::kv::{
+    Batch, Error, Keyspace, KvEngine, KvPair, RangeVisitor, WriteCallback, WriteOp,
+};
 use quorate_raft::kv_mem::{last_pair, pairs};
-use quorate_world::exec::Stream;
+use quorate_world::exec::RngStream;
 use tokio::sync::Notify;
 
 use crate::Rt;
@@ -29,14 +31,14 @@ use crate::Rt;
 const GROUP_JOBS_MAX: usize = 256;
 
 type Value = Arc<Vec<u8>>;
-type Image = BTreeMap<(Space, Vec<u8>), Value>;
+type Image = BTreeMap<(Keyspace, Vec<u8>), Value>;
 
 /// One put or delete. The value is shared between images.
-type Put = ((Space, Vec<u8>), Option<Value>);
+type Put = ((Keyspace, Vec<u8>), Option<Value>);
 
 /// Disk latency ranges in microseconds. Each duration is drawn from its range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Speed {
+pub struct DiskLatency {
     /// Time to write a group.
     pub write_us: (u64, u64),
     /// Time to sync a group.
@@ -45,7 +47,7 @@ pub struct Speed {
     pub open_us: (u64, u64),
 }
 
-impl Default for Speed {
+impl Default for DiskLatency {
     /// Latencies of a solid-state disk.
     fn default() -> Self {
         Self { write_us: (10, 60), sync_us: (200, 2_500), open_us: (5_000, 40_000) }
@@ -53,18 +55,18 @@ impl Default for Speed {
 }
 
 struct Inner {
-    rng: Stream,
-    speed: Speed,
+    rng: RngStream,
+    latency: DiskLatency,
     durable: Image,
     snapshot: Option<Image>,
     /// Batches in the page cache: written but not synced.
     dirty: Vec<Vec<Put>>,
     /// Minimum duration of a sync.
-    slowness: Duration,
+    min_sync_time: Duration,
     stuck: bool,
     failing: bool,
-    lying: bool,
-    tearing: bool,
+    fake_sync: bool,
+    torn_writes: bool,
     /// ID of the process that has the disk open.
     holder: Option<u64>,
     opened: u64,
@@ -87,30 +89,30 @@ fn apply(image: &mut Image, puts: &[Put]) {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Work {
+enum DiskOp {
     Write,
     Sync,
     Open,
 }
 
-fn io(text: &str) -> Error {
+fn io_error(text: &str) -> Error {
     Error::Io(text.to_owned())
 }
 
 impl Disk {
     /// Creates an empty disk whose latencies and losses are drawn from `rng`.
-    pub fn new(rng: Stream, speed: Speed) -> Self {
+    pub fn new(rng: RngStream, latency: DiskLatency) -> Self {
         let inner = Inner {
             rng,
-            speed,
+            latency,
             durable: Image::new(),
             snapshot: None,
             dirty: Vec::new(),
-            slowness: Duration::ZERO,
+            min_sync_time: Duration::ZERO,
             stuck: false,
             failing: false,
-            lying: false,
-            tearing: false,
+            fake_sync: false,
+            torn_writes: false,
             holder: None,
             opened: 0,
         };
@@ -124,12 +126,12 @@ impl Disk {
     // ---- faults ----
 
     /// Sets the minimum duration of each sync. Zero ends the fault.
-    pub fn slow(&self, sync: Duration) {
-        self.lock().slowness = sync;
+    pub fn set_sync_delay(&self, sync: Duration) {
+        self.lock().min_sync_time = sync;
     }
 
     /// While set, no write, sync or open completes.
-    pub fn stick(&self, stuck: bool) {
+    pub fn set_stuck(&self, stuck: bool) {
         self.lock().stuck = stuck;
         if !stuck {
             self.released.notify_waiters();
@@ -137,19 +139,19 @@ impl Disk {
     }
 
     /// While set, every write, sync and open fails.
-    pub fn fail(&self, failing: bool) {
+    pub fn set_failing(&self, failing: bool) {
         self.lock().failing = failing;
     }
 
     /// While set, syncs report success but do nothing. This is outside the product's fault model.
-    pub fn lie(&self, lying: bool) {
-        self.lock().lying = lying;
+    pub fn set_fake_sync(&self, fake_sync: bool) {
+        self.lock().fake_sync = fake_sync;
     }
 
     /// While set, a machine crash may keep part of a batch. This is outside the product's fault
     /// model.
-    pub fn tear(&self, tearing: bool) {
-        self.lock().tearing = tearing;
+    pub fn set_torn_writes(&self, torn_writes: bool) {
+        self.lock().torn_writes = torn_writes;
     }
 
     /// Releases the disk after its process has exited. Call this after the process's tasks are
@@ -165,11 +167,11 @@ impl Disk {
         inner.holder = None;
         let dirty = std::mem::take(&mut inner.dirty);
         let keep = inner.rng.below(dirty.len() as u64 + 1) as usize;
-        let Inner { rng, durable, tearing, .. } = &mut *inner;
+        let Inner { rng, durable, torn_writes, .. } = &mut *inner;
         for (number, batch) in dirty.iter().enumerate() {
             if number < keep {
                 apply(durable, batch);
-            } else if *tearing && number == keep && !batch.is_empty() {
+            } else if *torn_writes && number == keep && !batch.is_empty() {
                 let part = rng.below(batch.len() as u64) as usize;
                 apply(durable, &batch[..part]);
             }
@@ -208,18 +210,18 @@ impl Disk {
     // ---- I/O ----
 
     /// Waits for the operation's latency, and then for as long as the disk is stuck.
-    async fn work(&self, work: Work) {
-        let takes = {
+    async fn simulate_latency(&self, op: DiskOp) {
+        let latency = {
             let mut inner = self.lock();
-            let (least, most) = match work {
-                Work::Write => inner.speed.write_us,
-                Work::Sync => inner.speed.sync_us,
-                Work::Open => inner.speed.open_us,
+            let (min, max) = match op {
+                DiskOp::Write => inner.latency.write_us,
+                DiskOp::Sync => inner.latency.sync_us,
+                DiskOp::Open => inner.latency.open_us,
             };
-            let drawn = Duration::from_micros(inner.rng.between(least, most.max(least)));
-            if work == Work::Sync { drawn.max(inner.slowness) } else { drawn }
+            let drawn = Duration::from_micros(inner.rng.between(min, max.max(min)));
+            if op == DiskOp::Sync { drawn.max(inner.min_sync_time) } else { drawn }
         };
-        Rt::sleep(takes).await;
+        Rt::sleep(latency).await;
         loop {
             // Register before the check so that a release in between is not missed.
             let released = self.released.notified();
@@ -234,7 +236,7 @@ impl Disk {
     ///
     /// # Errors
     /// The disk is failing, or another process has it open.
-    pub async fn open(&self) -> Result<Arc<Engine>, Error> {
+    pub async fn open(&self) -> Result<Arc<SimKvEngine>, Error> {
         let error =
             |reason: &str| Error::Open { path: "raft".to_owned(), reason: reason.to_owned() };
         let number = {
@@ -246,16 +248,16 @@ impl Disk {
             inner.holder = Some(inner.opened);
             inner.opened
         };
-        let held = Held { disk: self.clone(), number };
-        self.work(Work::Open).await;
-        self.work(Work::Sync).await;
+        let store_lock = StoreLock { disk: self.clone(), holder: number };
+        self.simulate_latency(DiskOp::Open).await;
+        self.simulate_latency(DiskOp::Sync).await;
         let readable = {
             let mut inner = self.lock();
             if inner.failing {
                 return Err(error("input/output error"));
             }
             // Recovery flushes and syncs the data found in the store's log before serving requests.
-            if !inner.lying {
+            if !inner.fake_sync {
                 inner.sync();
                 inner.durable.clone()
             } else {
@@ -264,10 +266,10 @@ impl Disk {
                 readable
             }
         };
-        let state = State { queue: VecDeque::new(), readable, closed: false };
+        let state = EngineState { queue: VecDeque::new(), readable, closed: false };
         let shared = Arc::new(Shared { state: Mutex::new(state), submitted: Notify::new() });
-        drop(Rt::spawn(write(shared.clone(), held)));
-        Ok(Arc::new(Engine(shared)))
+        drop(Rt::spawn(run_writer(shared.clone(), store_lock)));
+        Ok(Arc::new(SimKvEngine(shared)))
     }
 
     /// Returns whether a process has the disk open.
@@ -284,47 +286,47 @@ impl Inner {
     }
 }
 
-struct Held {
+struct StoreLock {
     disk: Disk,
-    number: u64,
+    holder: u64,
 }
 
-impl Drop for Held {
+impl Drop for StoreLock {
     fn drop(&mut self) {
         let mut inner = self.disk.lock();
-        if inner.holder == Some(self.number) {
+        if inner.holder == Some(self.holder) {
             inner.holder = None;
         }
     }
 }
 
-struct Job {
+struct WriteJob {
     puts: Vec<Put>,
     sync: bool,
-    done: Done,
+    done: WriteCallback,
 }
 
-struct State {
-    queue: VecDeque<Job>,
+struct EngineState {
+    queue: VecDeque<WriteJob>,
     readable: Image,
     closed: bool,
 }
 
 struct Shared {
-    state: Mutex<State>,
+    state: Mutex<EngineState>,
     submitted: Notify,
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, EngineState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A store opened by one process. Dropping it completes the queued writes and releases the disk.
-pub struct Engine(Arc<Shared>);
+pub struct SimKvEngine(Arc<Shared>);
 
-impl Drop for Engine {
+impl Drop for SimKvEngine {
     fn drop(&mut self) {
         self.0.lock().closed = true;
         self.0.submitted.notify_one();
@@ -356,13 +358,13 @@ impl Drop for InFlight<'_> {
 }
 
 /// Runs the writer until the engine is closed and the queue is empty.
-async fn write(shared: Arc<Shared>, held: Held) {
+async fn run_writer(shared: Arc<Shared>, store_lock: StoreLock) {
     let mut failed: Option<Error> = None;
     loop {
         let (group, closed) = {
             let mut state = shared.lock();
             let count = state.queue.len().min(GROUP_JOBS_MAX);
-            (state.queue.drain(..count).collect::<Vec<Job>>(), state.closed)
+            (state.queue.drain(..count).collect::<Vec<WriteJob>>(), state.closed)
         };
         if group.is_empty() {
             if closed {
@@ -374,7 +376,7 @@ async fn write(shared: Arc<Shared>, held: Held) {
         if failed.is_none() {
             let batches = group.iter().map(|job| job.puts.clone()).collect();
             let sync = group.iter().any(|job| job.sync);
-            failed = carry_out(&held.disk, batches, sync).await.err();
+            failed = write_group(&store_lock.disk, batches, sync).await.err();
         }
         if failed.is_none() {
             let mut state = shared.lock();
@@ -387,54 +389,56 @@ async fn write(shared: Arc<Shared>, held: Held) {
     }
 }
 
-async fn carry_out(disk: &Disk, batches: Vec<Vec<Put>>, sync: bool) -> Result<(), Error> {
+async fn write_group(disk: &Disk, batches: Vec<Vec<Put>>, sync: bool) -> Result<(), Error> {
     let group = batches.len();
     let mut in_flight = InFlight { disk, batches, written: false };
-    disk.work(Work::Write).await;
+    disk.simulate_latency(DiskOp::Write).await;
     if disk.lock().failing {
-        return Err(io("write: input/output error"));
+        return Err(io_error("write: input/output error"));
     }
     in_flight.written();
     if !sync {
         return Ok(());
     }
-    disk.work(Work::Sync).await;
+    disk.simulate_latency(DiskOp::Sync).await;
     let mut inner = disk.lock();
     if inner.failing {
         // The kernel may have dropped any suffix of the data to be synced.
         let whole = inner.dirty.len();
         let lost = inner.rng.below(whole.min(group) as u64 + 1) as usize;
         inner.dirty.truncate(whole - lost);
-        return Err(io("sync: input/output error"));
+        return Err(io_error("sync: input/output error"));
     }
-    if !inner.lying {
+    if !inner.fake_sync {
         inner.sync();
     }
     Ok(())
 }
 
-impl KvEngine for Engine {
-    fn submit(&self, batch: Batch, sync: bool, done: Done) {
-        let put = |write: &Write| match write {
-            Write::Put(space, key, value) => ((*space, key.clone()), Some(Arc::new(value.clone()))),
-            Write::Delete(space, key) => ((*space, key.clone()), None),
+impl KvEngine for SimKvEngine {
+    fn submit(&self, batch: Batch, sync: bool, done: WriteCallback) {
+        let put = |write: &WriteOp| match write {
+            WriteOp::Put(space, key, value) => {
+                ((*space, key.clone()), Some(Arc::new(value.clone())))
+            }
+            WriteOp::Delete(space, key) => ((*space, key.clone()), None),
         };
         let puts = batch.writes().iter().map(put).collect();
-        self.0.lock().queue.push_back(Job { puts, sync, done });
+        self.0.lock().queue.push_back(WriteJob { puts, sync, done });
         self.0.submitted.notify_one();
     }
 
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let state = self.0.lock();
         Ok(state.readable.get(&(space, key.to_vec())).map(|value| value.to_vec()))
     }
 
     fn range(
         &self,
-        space: Space,
+        space: Keyspace,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut Visit<'_>,
+        visit: &mut RangeVisitor<'_>,
     ) -> Result<(), Error> {
         let found = pairs(&self.0.lock().readable, space, from, to);
         for (key, value) in &found {
@@ -445,7 +449,7 @@ impl KvEngine for Engine {
         Ok(())
     }
 
-    fn last(&self, space: Space) -> Result<Option<Pair>, Error> {
+    fn last(&self, space: Keyspace) -> Result<Option<KvPair>, Error> {
         let state = self.0.lock();
         Ok(last_pair(&state.readable, space).map(|(key, value)| (key.clone(), value.to_vec())))
     }

@@ -1,6 +1,6 @@
 //! Fault injection: executes the faults and operator actions of a plan.
 //!
-//! [`Faults`] decides when each fault starts and ends and which node it targets. Faults overlap in
+//! [`FaultInjector`] decides when each fault starts and ends and which node it targets. Faults overlap in
 //! any order, so a node's state is always recomputed from all active faults. Every fault ends at
 //! the plan's horizon.
 //!
@@ -16,13 +16,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_world::exec::{self, MachineId, Nanos};
-use quorate_world::net::Quality;
-use quorate_world::schedule::{self, Event, Kind, Plan, Roles, Traffic, Trigger, Who};
+use quorate_world::net::LinkQuality;
+use quorate_world::schedule::{
+    self, FaultKind, FaultPlan, NodeSelector, Roles, Traffic, Trigger, TriggerEvent,
+};
 
-use crate::node::Node;
+use crate::node::SimNode;
 use crate::world::Observer;
-use links::{Effect, Links, Rule};
-use machines::Machines;
+use links::{LinkEffect, LinkRule, NetworkFaults};
+use machines::MachineFaults;
 
 pub(crate) use roles::events;
 
@@ -30,45 +32,45 @@ const MILLI: Nanos = 1_000_000;
 
 /// A fault or operator action that waits for an event: its index in the plan and its trigger.
 #[derive(Debug, Clone, Copy)]
-enum Waiting {
+enum PendingTrigger {
     Fault(usize, Trigger),
-    Act(usize, Trigger),
+    Operation(usize, Trigger),
 }
 
 struct Inner {
-    plan: Plan,
-    nodes: Vec<Node>,
+    plan: FaultPlan,
+    nodes: Vec<SimNode>,
     clients: Vec<MachineId>,
     observer: Observer,
-    state: Mutex<State>,
-    waiting: Mutex<Vec<Waiting>>,
+    state: Mutex<FaultState>,
+    waiting: Mutex<Vec<PendingTrigger>>,
 }
 
-struct State {
-    links: Links,
-    machines: Machines,
+struct FaultState {
+    links: NetworkFaults,
+    machines: MachineFaults,
     /// Active faults, keyed by index in the plan.
-    active: BTreeMap<usize, schedule::Node>,
+    active: BTreeMap<usize, schedule::NodeIndex>,
 }
 
 /// The fault injector of a run. Clones share state.
 #[derive(Clone)]
-pub struct Faults(Arc<Inner>);
+pub struct FaultInjector(Arc<Inner>);
 
-impl Faults {
+impl FaultInjector {
     /// Creates the injector for a plan, given the nodes, the client machines and the baseline
     /// network quality.
     pub fn new(
-        plan: &Plan,
-        nodes: &[Node],
+        plan: &FaultPlan,
+        nodes: &[SimNode],
         clients: Vec<MachineId>,
         observer: Observer,
-        usual: Quality,
+        baseline: LinkQuality,
     ) -> Self {
         let rates = plan.topology.nodes.iter().map(|node| node.clock_ppm).collect();
-        let state = State {
-            links: Links::new(usual),
-            machines: Machines::new(nodes.to_vec(), rates),
+        let state = FaultState {
+            links: NetworkFaults::new(baseline),
+            machines: MachineFaults::new(nodes.to_vec(), rates),
             active: BTreeMap::new(),
         };
         Self(Arc::new(Inner {
@@ -81,11 +83,11 @@ impl Faults {
         }))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, FaultState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Vec<Waiting>> {
+    fn waiting(&self) -> MutexGuard<'_, Vec<PendingTrigger>> {
         self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -95,169 +97,180 @@ impl Faults {
 
     /// Schedules every fault and operator action of the plan.
     pub fn start(&self) {
-        for (number, fault) in self.0.plan.faults.iter().enumerate() {
-            let own = self.clone();
+        for (index, fault) in self.0.plan.faults.iter().enumerate() {
+            let injector = self.clone();
             let on = fault.on;
             exec::at(fault.at_ms * MILLI, move || match on {
-                Some(trigger) => own.waiting().push(Waiting::Fault(number, trigger)),
-                None => own.begin(number),
+                Some(trigger) => injector.waiting().push(PendingTrigger::Fault(index, trigger)),
+                None => injector.begin(index),
             });
         }
-        for (number, operation) in self.0.plan.operations.iter().enumerate() {
-            let own = self.clone();
+        for (index, operation) in self.0.plan.operations.iter().enumerate() {
+            let injector = self.clone();
             let on = operation.on;
             exec::at(operation.at_ms * MILLI, move || match on {
-                Some(trigger) => own.waiting().push(Waiting::Act(number, trigger)),
-                None => own.act(number),
+                Some(trigger) => injector.waiting().push(PendingTrigger::Operation(index, trigger)),
+                None => injector.start_operation(index),
             });
         }
-        let own = self.clone();
-        exec::at(self.horizon(), move || own.end_all());
+        let injector = self.clone();
+        exec::at(self.horizon(), move || injector.end_all());
     }
 
     /// Fires the faults and operator actions that wait for this event.
-    pub fn note(&self, event: Event) {
-        let due: Vec<Waiting> = {
+    pub fn on_event(&self, event: TriggerEvent) {
+        let due: Vec<PendingTrigger> = {
             let mut waiting = self.waiting();
-            let is_due = |w: &mut Waiting| {
-                let (Waiting::Fault(_, trigger) | Waiting::Act(_, trigger)) = w;
+            let is_due = |w: &mut PendingTrigger| {
+                let (PendingTrigger::Fault(_, trigger) | PendingTrigger::Operation(_, trigger)) = w;
                 trigger.event == event
             };
             waiting.extract_if(.., is_due).collect()
         };
-        for waited in due {
-            let own = self.clone();
-            let (Waiting::Fault(_, trigger) | Waiting::Act(_, trigger)) = waited;
-            exec::at(exec::now() + trigger.after_ms * MILLI, move || match waited {
-                Waiting::Fault(number, _) => own.begin(number),
-                Waiting::Act(number, _) => own.act(number),
+        for pending in due {
+            let injector = self.clone();
+            let (PendingTrigger::Fault(_, trigger) | PendingTrigger::Operation(_, trigger)) =
+                pending;
+            exec::at(exec::now() + trigger.after_ms * MILLI, move || match pending {
+                PendingTrigger::Fault(index, _) => injector.begin(index),
+                PendingTrigger::Operation(index, _) => injector.start_operation(index),
             });
         }
     }
 
     fn roles(&self) -> Roles {
         let topology = &self.0.plan.topology;
-        roles::roles(&self.0.observer.seen(), topology.members(), topology.voters())
+        roles::roles(&self.0.observer.observed(), topology.members(), topology.voters())
     }
 
-    fn begin(&self, number: usize) {
+    fn begin(&self, index: usize) {
         if exec::now() >= self.horizon() {
             return;
         }
-        let fault = &self.0.plan.faults[number];
+        let fault = &self.0.plan.faults[index];
         let roles = self.roles();
         let kind = roles::resolve(&fault.what, &roles);
-        let at = roles::place_of(&kind);
-        crate::trace(|| format!("fault {number} begins: {kind}"));
-        self.0.observer.fault(number, at, || format!("begins: {kind}"));
+        let at = roles::target_node(&kind);
+        crate::trace(|| format!("fault {index} begins: {kind}"));
+        self.0.observer.log_fault(index, at, || format!("begins: {kind}"));
         {
             let mut state = self.state();
             let state = &mut *state;
-            if let Some(rules) = self.rule(&kind) {
-                state.links.begin(number, rules);
+            if let Some(rules) = self.link_rule(&kind) {
+                state.links.begin(index, rules);
             }
             if let Some(node) = at {
-                state.machines.begin(number, node, &kind);
+                state.machines.begin(index, node, &kind);
             }
             if fault.what.lasts() {
-                state.active.insert(number, at.unwrap_or_default());
+                state.active.insert(index, at.unwrap_or_default());
             }
         }
         if let (true, Some(length)) = (fault.what.lasts(), fault.for_ms) {
-            let own = self.clone();
-            exec::at(exec::now() + length * MILLI, move || own.end(number));
+            let injector = self.clone();
+            exec::at(exec::now() + length * MILLI, move || injector.end(index));
         }
     }
 
-    fn end(&self, number: usize) {
+    fn end(&self, index: usize) {
         let mut state = self.state();
-        if state.active.remove(&number).is_none() {
+        if state.active.remove(&index).is_none() {
             return;
         }
-        crate::trace(|| format!("fault {number} ends"));
-        let kind = &self.0.plan.faults[number].what;
-        self.0.observer.fault(number, None, || format!("ends: {kind}"));
-        state.links.end(number);
-        state.machines.end(number);
+        crate::trace(|| format!("fault {index} ends"));
+        let kind = &self.0.plan.faults[index].what;
+        self.0.observer.log_fault(index, None, || format!("ends: {kind}"));
+        state.links.end(index);
+        state.machines.end(index);
     }
 
     fn end_all(&self) {
         crate::trace(|| "faults are over".to_owned());
         self.waiting().clear();
         let active: Vec<usize> = self.state().active.keys().copied().collect();
-        for number in active {
-            self.end(number);
+        for index in active {
+            self.end(index);
         }
     }
 
     /// Returns the link rule of a network fault, or `None` for other faults.
-    fn rule(&self, kind: &Kind) -> Option<Rule> {
-        let all: Vec<schedule::Node> = (0..self.0.nodes.len()).collect();
-        let machine = |n: schedule::Node| self.0.nodes[n].place().machine;
-        let named = |who: &[Who]| -> Vec<schedule::Node> {
-            let nodes: Vec<_> = who.iter().filter_map(|w| node(*w)).collect();
+    fn link_rule(&self, kind: &FaultKind) -> Option<LinkRule> {
+        let all: Vec<schedule::NodeIndex> = (0..self.0.nodes.len()).collect();
+        let machine = |n: schedule::NodeIndex| self.0.nodes[n].location().machine;
+        let named = |target: &[NodeSelector]| -> Vec<schedule::NodeIndex> {
+            let nodes: Vec<_> = target.iter().filter_map(|w| resolved_node(*w)).collect();
             if nodes.is_empty() { all.clone() } else { nodes }
         };
-        let ways = |links: &schedule::Links| {
+        let directed_links = |links: &schedule::Links| {
             let (from, to) = (named(&links.from), named(&links.to));
             let pairs = from.iter().flat_map(|f| to.iter().map(move |t| (*f, *t)));
             pairs.filter(|(f, t)| f != t).map(|(f, t)| (machine(f), machine(t))).collect()
         };
-        let of = |links: &schedule::Links, effect| {
-            Some(Rule { ways: ways(links), traffic: links.traffic, effect })
+        let rule_for = |links: &schedule::Links, effect| {
+            Some(LinkRule { directions: directed_links(links), traffic: links.traffic, effect })
         };
-        let both = |pairs: Vec<(MachineId, MachineId)>| {
-            let ways = pairs.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]).collect();
-            Some(Rule { ways, traffic: Traffic::All, effect: Effect::Cut })
+        let cut_both_ways = |pairs: Vec<(MachineId, MachineId)>| {
+            let directed_links = pairs.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]).collect();
+            Some(LinkRule {
+                directions: directed_links,
+                traffic: Traffic::All,
+                effect: LinkEffect::Cut,
+            })
         };
-        let clients_of = |node: schedule::Node| {
+        let clients_of = |node: schedule::NodeIndex| {
             self.0.clients.iter().map(move |client| (*client, machine(node)))
         };
         match kind {
-            Kind::Loss { links, permille } => of(links, Effect::Loss(*permille)),
-            Kind::Delay { links, add_ms, jitter_ms } => {
-                of(links, Effect::Delay(*add_ms, add_ms + jitter_ms))
+            FaultKind::Loss { links, permille } => rule_for(links, LinkEffect::Loss(*permille)),
+            FaultKind::Delay { links, add_ms, jitter_ms } => {
+                rule_for(links, LinkEffect::Delay(*add_ms, add_ms + jitter_ms))
             }
-            Kind::Duplicate { links, permille } => of(links, Effect::Duplicate(*permille)),
-            Kind::Reorder { links, permille, by_ms } => {
-                of(links, Effect::Reorder(*permille, *by_ms))
+            FaultKind::Duplicate { links, permille } => {
+                rule_for(links, LinkEffect::Duplicate(*permille))
             }
-            Kind::Cut { links } => of(links, Effect::Cut),
-            Kind::Isolate { node: who, clients } => {
-                let own = node(*who)?;
-                let others = all.iter().filter(|n| **n != own);
-                let mut pairs: Vec<_> = others.map(|n| (machine(*n), machine(own))).collect();
+            FaultKind::Reorder { links, permille, by_ms } => {
+                rule_for(links, LinkEffect::Reorder(*permille, *by_ms))
+            }
+            FaultKind::Cut { links } => rule_for(links, LinkEffect::Cut),
+            FaultKind::Isolate { node: target, clients } => {
+                let isolated = resolved_node(*target)?;
+                let others = all.iter().filter(|n| **n != isolated);
+                let mut pairs: Vec<_> = others.map(|n| (machine(*n), machine(isolated))).collect();
                 if *clients {
-                    pairs.extend(clients_of(own));
+                    pairs.extend(clients_of(isolated));
                 }
-                both(pairs)
+                cut_both_ways(pairs)
             }
-            Kind::Split { left, right } => {
+            FaultKind::Split { left, right } => {
                 let (left, right): (Vec<_>, Vec<_>) = (
-                    left.iter().filter_map(|w| node(*w)).collect(),
-                    right.iter().filter_map(|w| node(*w)).collect(),
+                    left.iter().filter_map(|w| resolved_node(*w)).collect(),
+                    right.iter().filter_map(|w| resolved_node(*w)).collect(),
                 );
                 let pairs = left.iter().flat_map(|l| right.iter().map(move |r| (*l, *r)));
-                both(pairs.filter(|(l, r)| l != r).map(|(l, r)| (machine(l), machine(r))).collect())
+                cut_both_ways(
+                    pairs.filter(|(l, r)| l != r).map(|(l, r)| (machine(l), machine(r))).collect(),
+                )
             }
-            Kind::Ring => {
+            FaultKind::Ring => {
                 let count = all.len();
                 let near =
                     |a: usize, b: usize| a == b || (a + 1) % count == b || (b + 1) % count == a;
                 let pairs = all.iter().flat_map(|a| all.iter().map(move |b| (*a, *b)));
                 let apart = pairs.filter(|(a, b)| a < b && !near(*a, *b));
-                both(apart.map(|(a, b)| (machine(a), machine(b))).collect())
+                cut_both_ways(apart.map(|(a, b)| (machine(a), machine(b))).collect())
             }
-            Kind::CutClients { node: who } => both(clients_of(node(*who)?).collect()),
+            FaultKind::CutClients { node: target } => {
+                cut_both_ways(clients_of(resolved_node(*target)?).collect())
+            }
             _ => None,
         }
     }
 }
 
 /// Returns the node of an already resolved fault target.
-fn node(who: Who) -> Option<schedule::Node> {
-    match who {
-        Who::Node(node) => Some(node),
+fn resolved_node(target: NodeSelector) -> Option<schedule::NodeIndex> {
+    match target {
+        NodeSelector::Node(node) => Some(node),
         _ => None,
     }
 }

@@ -27,7 +27,7 @@ pub type SimClock = quorate_world::exec::MachineClock;
 
 /// Adds a line to the trace of this thread's world, if there is one.
 pub fn trace(line: impl FnOnce() -> String) {
-    if quorate_world::exec::is_there() {
+    if quorate_world::exec::in_world() {
         quorate_world::exec::trace(&line());
     }
 }

@@ -13,18 +13,18 @@ use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
 
 /// Module paths of the production code in this crate.
-const PRODUCTION: [&str; 4] =
+const PRODUCTION_TARGETS: [&str; 4] =
     ["quorate_agent::", "quorate_controller::", "quorate_raft::", "quorate_agent_rpc::"];
 /// Module paths of the simulated node and database.
-const STAND_INS: [&str; 2] = ["quorate_sim::node", "quorate_sim::database"];
+const SIMULATED_TARGETS: [&str; 2] = ["quorate_sim::node", "quorate_sim::database"];
 
-struct Log;
+struct TraceSubscriber;
 
-fn wanted(metadata: &Metadata<'_>) -> bool {
+fn is_traced(metadata: &Metadata<'_>) -> bool {
     let ours = |prefix: &&str| metadata.target().starts_with(prefix);
     metadata.is_event()
         && *metadata.level() <= Level::INFO
-        && (PRODUCTION.iter().any(&ours) || STAND_INS.iter().any(ours))
+        && (PRODUCTION_TARGETS.iter().any(&ours) || SIMULATED_TARGETS.iter().any(ours))
 }
 
 /// Installs the subscriber for this process. Later calls do nothing.
@@ -32,17 +32,17 @@ pub fn install() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         // Fails only if a test has installed its own subscriber, which then takes precedence.
-        drop(tracing::subscriber::set_global_default(Log));
+        drop(tracing::subscriber::set_global_default(TraceSubscriber));
     });
 }
 
 #[derive(Default)]
-struct Line {
+struct LogLine {
     message: String,
     fields: String,
 }
 
-impl Visit for Line {
+impl Visit for LogLine {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         // Writing to a `String` cannot fail.
         let _ = match field.name() {
@@ -59,13 +59,13 @@ impl Visit for Line {
     }
 }
 
-impl Subscriber for Log {
+impl Subscriber for TraceSubscriber {
     fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
-        if wanted(metadata) { Interest::always() } else { Interest::never() }
+        if is_traced(metadata) { Interest::always() } else { Interest::never() }
     }
 
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        wanted(metadata)
+        is_traced(metadata)
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
@@ -82,16 +82,16 @@ impl Subscriber for Log {
     fn record_follows_from(&self, _: &Id, _: &Id) {}
 
     fn event(&self, event: &Event<'_>) {
-        let mut line = Line::default();
+        let mut line = LogLine::default();
         event.record(&mut line);
         let target = event.metadata().target();
-        let place = target.trim_start_matches("quorate_sim::").trim_start_matches("quorate_");
+        let module = target.trim_start_matches("quorate_sim::").trim_start_matches("quorate_");
         let level = match *event.metadata().level() {
             Level::ERROR => "ERROR ",
             Level::WARN => "WARN ",
             _ => "",
         };
-        crate::trace(|| format!("log {level}{place}: {}{}", line.message, line.fields));
+        crate::trace(|| format!("log {level}{module}: {}{}", line.message, line.fields));
     }
 
     fn enter(&self, _: &Id) {}

@@ -6,12 +6,12 @@ use std::time::Instant;
 
 use clap::{Parser, Subcommand, ValueEnum};
 
-use quorate_sim::run::campaign::{Campaign, guarded};
-use quorate_sim::run::failure::{keep, kept, smaller, told};
-use quorate_sim::run::outcome::Found;
-use quorate_sim::run::play::{Told, play};
-use quorate_sim::run::{hunt, outcome::Outcome};
-use quorate_world::schedule::{self, Plan, Profile};
+use quorate_sim::run::campaign::{Campaign, run_catching_panics};
+use quorate_sim::run::failure::{load_plan, run_and_report, save_plan, shrink_failing_plan};
+use quorate_sim::run::outcome::ViolationSummary;
+use quorate_sim::run::play::{Verbosity, run_plan};
+use quorate_sim::run::{hunt, outcome::RunOutcome};
+use quorate_world::schedule::{self, FaultPlan, Profile};
 
 // Abort the process if simulated code uses real time or real randomness.
 quorate_world::tripwire!();
@@ -21,7 +21,7 @@ quorate_world::tripwire!();
 #[command(version)]
 struct Arguments {
     #[command(subcommand)]
-    command: Sub,
+    command: SimCommand,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl ValueEnum for ProfileName {
 }
 
 #[derive(Debug, Subcommand)]
-enum Sub {
+enum SimCommand {
     /// Run many seeds.
     Run {
         /// Number of seeds to run.
@@ -81,7 +81,7 @@ enum Sub {
     /// Run one seed or plan file, and print a report.
     Replay {
         #[command(flatten)]
-        which: Which,
+        which: PlanSelection,
         /// Print every line of the trace.
         #[arg(long)]
         trace: bool,
@@ -89,7 +89,7 @@ enum Sub {
     /// Shrink a failing plan, and print a report of the result.
     Shrink {
         #[command(flatten)]
-        which: Which,
+        which: PlanSelection,
         /// Maximum number of runs.
         #[arg(long, default_value_t = 500)]
         runs: u32,
@@ -100,7 +100,7 @@ enum Sub {
     /// Print the plan of a seed.
     Plan {
         #[command(flatten)]
-        which: Which,
+        which: PlanSelection,
     },
     /// Run every plan in a directory twice, and compare the hashes.
     Regressions {
@@ -130,7 +130,7 @@ enum Sub {
     #[command(hide = true)]
     Outcome {
         #[command(flatten)]
-        which: Which,
+        which: PlanSelection,
     },
     /// Search for one mutant, and print the result as JSON.
     #[command(hide = true)]
@@ -148,7 +148,7 @@ enum Sub {
 
 /// Selects the plan to run.
 #[derive(Debug, clap::Args)]
-struct Which {
+struct PlanSelection {
     /// Generate the plan from this seed.
     #[arg(long, required_unless_present = "plan")]
     seed: Option<u64>,
@@ -166,14 +166,14 @@ struct Which {
     without: Option<String>,
 }
 
-impl Which {
-    fn plan(&self) -> Result<Plan, String> {
+impl PlanSelection {
+    fn plan(&self) -> Result<FaultPlan, String> {
         if let Some(name) = &self.without {
-            let case = hunt::case(name).ok_or_else(|| format!("there is no mutant {name}"))?;
-            quorate_domain::mutant::leave_out(Some(case.mutant));
+            let case = hunt::find_case(name).ok_or_else(|| format!("there is no mutant {name}"))?;
+            quorate_domain::mutant::disable_rule(Some(case.mutant));
         }
         match (&self.plan, self.seed) {
-            (Some(path), _) => kept(path),
+            (Some(path), _) => load_plan(path),
             (None, Some(seed)) => Ok(schedule::generate(seed, self.profile.0).fast(self.fast)),
             (None, None) => Err("name a seed or a plan".to_owned()),
         }
@@ -184,69 +184,79 @@ fn main() -> ExitCode {
     match run(Arguments::parse().command) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
-        Err(why) => {
-            eprintln!("quorate-sim: {why}");
+        Err(reason) => {
+            eprintln!("quorate-sim: {reason}");
             ExitCode::from(2)
         }
     }
 }
 
-fn run(command: Sub) -> Result<bool, String> {
+fn run(command: SimCommand) -> Result<bool, String> {
     match command {
-        Sub::Run { seeds, from, jobs, verify, profile, fast, violations_max, shrink_runs, out } => {
+        SimCommand::Run {
+            seeds,
+            from,
+            jobs,
+            verify,
+            profile,
+            fast,
+            violations_max,
+            shrink_runs,
+            out,
+        } => {
             let profile = profile.0;
             let campaign = Campaign { from, seeds, jobs, profile, fast, verify, violations_max };
-            many(&campaign, shrink_runs, &out)
+            run_campaign(&campaign, shrink_runs, &out)
         }
-        Sub::Replay { which, trace } => {
+        SimCommand::Replay { which, trace } => {
             let plan = which.plan()?;
             if trace {
-                play(&plan, Told::Printed);
+                run_plan(&plan, Verbosity::Printed);
             }
-            print!("{}", told(&plan));
-            Ok(guarded(&plan).found.is_none())
+            print!("{}", run_and_report(&plan));
+            Ok(run_catching_panics(&plan).found.is_none())
         }
-        Sub::Shrink { which, runs, out } => {
+        SimCommand::Shrink { which, runs, out } => {
             let plan = which.plan()?;
-            match guarded(&plan).found {
+            match run_catching_panics(&plan).found {
                 None => Err("nothing is wrong with this plan".to_owned()),
-                Some(found) => made_small(&plan, &found, runs, &out).map(|()| false),
+                Some(found) => shrink_and_report(&plan, &found, runs, &out).map(|()| false),
             }
         }
-        Sub::Plan { which } => {
+        SimCommand::Plan { which } => {
             print!("{}", schedule::write(&which.plan()?));
             Ok(true)
         }
-        Sub::Regressions { dir } => regressions(&dir),
-        Sub::Mutants { only, from, seeds_max, wall_s_max, jobs } => {
-            println!("{}", hunt::HEAD);
-            let bounds = hunt::Bounds { from, seeds_max, wall_s_max };
-            hunt::all(&only, bounds, jobs, |case, result| {
-                println!("{}", hunt::line(case, result));
+        SimCommand::Regressions { dir } => run_regressions(&dir),
+        SimCommand::Mutants { only, from, seeds_max, wall_s_max, jobs } => {
+            println!("{}", hunt::TABLE_HEADER);
+            let bounds = hunt::SearchLimits { from, seeds_max, wall_s_max };
+            hunt::search_all(&only, bounds, jobs, |case, result| {
+                println!("{}", hunt::table_row(case, result));
             })
         }
-        Sub::Outcome { which } => {
-            let outcome = guarded(&which.plan()?);
-            println!("{}", json(&outcome)?);
+        SimCommand::Outcome { which } => {
+            let outcome = run_catching_panics(&which.plan()?);
+            println!("{}", to_json(&outcome)?);
             Ok(true)
         }
-        Sub::Hunt { case, from, seeds_max, wall_s_max } => {
-            let case = hunt::case(&case).ok_or("there is no such mutant")?;
+        SimCommand::Hunt { case, from, seeds_max, wall_s_max } => {
+            let case = hunt::find_case(&case).ok_or("there is no such mutant")?;
             println!(
                 "{}",
-                json(&hunt::search(case, hunt::Bounds { from, seeds_max, wall_s_max })?)?
+                to_json(&hunt::search(case, hunt::SearchLimits { from, seeds_max, wall_s_max })?)?
             );
             Ok(true)
         }
     }
 }
 
-fn json<T: serde::Serialize>(value: &T) -> Result<String, String> {
+fn to_json<T: serde::Serialize>(value: &T) -> Result<String, String> {
     serde_json::to_string(value).map_err(|e| e.to_string())
 }
 
-fn report(outcome: &Outcome, campaign: &Campaign) {
-    if let Some(Found { rule, at_us, what }) = &outcome.found {
+fn print_violation(outcome: &RunOutcome, campaign: &Campaign) {
+    if let Some(ViolationSummary { rule, at_us, what }) = &outcome.found {
         let (seed, seconds) = (outcome.seed, *at_us as f64 / 1e6);
         println!("seed {seed}: {rule} is broken at {seconds:.3} s: {what}");
         let fast = if campaign.fast { " FAST=1" } else { "" };
@@ -255,42 +265,47 @@ fn report(outcome: &Outcome, campaign: &Campaign) {
 }
 
 #[allow(clippy::disallowed_methods)] // elapsed time is measured in real time
-fn many(campaign: &Campaign, shrink_runs: u32, out: &Path) -> Result<bool, String> {
-    let begun = Instant::now();
-    let (figures, failed) = campaign.run(|outcome| report(outcome, campaign));
-    println!("{}", figures.text(begun.elapsed().as_secs_f64()));
+fn run_campaign(campaign: &Campaign, shrink_runs: u32, out: &Path) -> Result<bool, String> {
+    let started = Instant::now();
+    let (stats, failed) = campaign.run(|outcome| print_violation(outcome, campaign));
+    println!("{}", stats.summary(started.elapsed().as_secs_f64()));
     let Some(first) = failed.first() else { return Ok(true) };
     let plan = campaign.plan(first.seed);
-    keep_plan(&plan, out, &format!("seed-{}", plan.seed))?;
+    save_and_print_path(&plan, out, &format!("seed-{}", plan.seed))?;
     if let Some(found) = first.found.as_ref().filter(|f| f.rule().is_some() && shrink_runs > 0) {
-        made_small(&plan, found, shrink_runs, out)?;
+        shrink_and_report(&plan, found, shrink_runs, out)?;
     }
     Ok(false)
 }
 
-fn keep_plan(plan: &Plan, out: &Path, name: &str) -> Result<(), String> {
-    let path = keep(plan, out, name).map_err(|e| format!("{}: {e}", out.display()))?;
+fn save_and_print_path(plan: &FaultPlan, out: &Path, name: &str) -> Result<(), String> {
+    let path = save_plan(plan, out, name).map_err(|e| format!("{}: {e}", out.display()))?;
     println!("written to {}", path.display());
     Ok(())
 }
 
-fn made_small(plan: &Plan, found: &Found, runs: u32, out: &Path) -> Result<(), String> {
-    let small = smaller(plan, found, runs);
+fn shrink_and_report(
+    plan: &FaultPlan,
+    found: &ViolationSummary,
+    runs: u32,
+    out: &Path,
+) -> Result<(), String> {
+    let shrunk = shrink_failing_plan(plan, found, runs);
     println!(
         "{} faults and {} operations are left of {} and {}, after {} runs{}",
-        small.plan.faults.len(),
-        small.plan.operations.len(),
+        shrunk.plan.faults.len(),
+        shrunk.plan.operations.len(),
         plan.faults.len(),
         plan.operations.len(),
-        small.runs,
-        if small.complete { "" } else { ", which were used up" }
+        shrunk.runs,
+        if shrunk.complete { "" } else { ", which were used up" }
     );
-    keep_plan(&small.plan, out, &format!("seed-{}-small", plan.seed))?;
-    print!("{}", told(&small.plan));
+    save_and_print_path(&shrunk.plan, out, &format!("seed-{}-small", plan.seed))?;
+    print!("{}", run_and_report(&shrunk.plan));
     Ok(())
 }
 
-fn regressions(dir: &Path) -> Result<bool, String> {
+fn run_regressions(dir: &Path) -> Result<bool, String> {
     let unreadable = |e: std::io::Error| format!("{}: {e}", dir.display());
     let mut paths = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(unreadable)? {
@@ -298,22 +313,22 @@ fn regressions(dir: &Path) -> Result<bool, String> {
         paths.extend(path.extension().is_some_and(|e| e == "json").then_some(path));
     }
     paths.sort();
-    let mut right = true;
+    let mut all_passed = true;
     for path in &paths {
-        let plan = kept(path)?;
-        let (first, second) = (guarded(&plan), guarded(&plan));
+        let plan = load_plan(path)?;
+        let (first, second) = (run_catching_panics(&plan), run_catching_panics(&plan));
         let name = path.display();
         match &first.found {
             Some(found) => println!("{name}: {} is broken: {}", found.rule, found.what),
             None if first != second => println!("{name}: two runs of it differ"),
             None => continue,
         }
-        right = false;
+        all_passed = false;
     }
     println!(
         "{} plans that once failed: {}",
         paths.len(),
-        if right { "all right" } else { "WRONG" }
+        if all_passed { "all right" } else { "WRONG" }
     );
-    Ok(right)
+    Ok(all_passed)
 }

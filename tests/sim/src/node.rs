@@ -11,72 +11,72 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_agent::Member;
+use quorate_agent::ManagedMember;
 use quorate_host::watch;
 use quorate_types::{NodeName, Tags};
 use quorate_world::exec::{self, MachineClock, MachineId, ScopeId};
 use quorate_world::{net, schedule};
 
 use crate::Rt;
-use crate::database::Databases;
+use crate::database::SimMachines;
 use crate::disk::Disk;
 use crate::node::alarms::NodeAlarms;
-use crate::node::controller::Controller;
-use crate::node::daemon::{Daemon, Failed, Signal};
-use crate::node::front::{Fronts, Part};
-use crate::raft::{self, Agreement, AsyncRuntime as _, Peer};
-use crate::transport::{self, Wire};
+use crate::node::controller::SimController;
+use crate::node::daemon::{Daemon, DaemonError, Signal};
+use crate::node::front::{ActiveController, NodeServices};
+use crate::raft::{self, AsyncRuntime as _, FastConsensus, Peer};
+use crate::transport::{self, SimTransport};
 use crate::world::Observer;
 
 /// Delay before the service manager restarts a daemon that has exited (the unit's `RestartSec`).
-const RESTART_AFTER: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Location of a node in the simulation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct NodeLocation {
     /// Index of the node in the topology.
-    pub node: schedule::Node,
+    pub node: schedule::NodeIndex,
     pub machine: MachineId,
 }
 
 /// Initial configuration of a node.
 #[derive(Clone)]
-pub struct Setup {
-    pub place: Place,
+pub struct NodeSetup {
+    pub location: NodeLocation,
     pub name: NodeName,
     /// Raft settings, if the node is a controller. Reconfiguration may change the Raft members.
     pub raft: Option<raft::Options>,
     /// The consensus model that replaces Raft in a fast run.
-    pub agreement: Option<Agreement>,
+    pub fast_consensus: Option<FastConsensus>,
     /// The node's cluster member, if it has one.
-    pub member: Option<Member>,
+    pub member: Option<ManagedMember>,
     /// Addresses of the controllers.
     pub controllers: Vec<String>,
     /// Interval between the agent's status reports.
-    pub report_every: Duration,
+    pub report_interval: Duration,
     /// Transport to the other nodes.
-    pub wire: Wire,
+    pub transport: SimTransport,
 }
 
-struct State {
+struct NodeState {
     raft: Option<raft::Options>,
-    member: Option<Member>,
-    fronts: Fronts,
+    member: Option<ManagedMember>,
+    services: NodeServices,
     daemon: Option<ScopeId>,
     signal: Option<watch::Sender<Option<Signal>>>,
     /// Number of daemons started so far.
-    lives: u64,
+    daemon_starts: u64,
     /// Whether the service manager is running, or was running at power loss.
     started: bool,
     up: bool,
 }
 
 struct Inner {
-    setup: Setup,
+    setup: NodeSetup,
     disk: Disk,
-    databases: Databases,
+    databases: SimMachines,
     observer: Observer,
-    state: Mutex<State>,
+    state: Mutex<NodeState>,
     /// Number of faults that prevent the daemon from starting.
     held: watch::Sender<u32>,
 }
@@ -84,18 +84,18 @@ struct Inner {
 /// A simulated node. Clones are handles to the same node. Only the simulation driver may call its
 /// methods, never code that runs on the node.
 #[derive(Clone)]
-pub struct Node(Arc<Inner>);
+pub struct SimNode(Arc<Inner>);
 
-impl Node {
+impl SimNode {
     /// Creates a node whose machine is up and whose daemon is not yet running.
-    pub fn new(setup: Setup, disk: Disk, databases: Databases, observer: Observer) -> Self {
-        let state = State {
+    pub fn new(setup: NodeSetup, disk: Disk, databases: SimMachines, observer: Observer) -> Self {
+        let state = NodeState {
             raft: setup.raft.clone(),
             member: setup.member.clone(),
-            fronts: Fronts::default(),
+            services: NodeServices::default(),
             daemon: None,
             signal: None,
-            lives: 0,
+            daemon_starts: 0,
             started: false,
             up: true,
         };
@@ -104,12 +104,12 @@ impl Node {
         Self(Arc::new(Inner { setup, disk, databases, observer, state, held }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, NodeState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn place(&self) -> &Place {
-        &self.0.setup.place
+    pub fn location(&self) -> &NodeLocation {
+        &self.0.setup.location
     }
 
     /// Returns the disk of the Raft store.
@@ -118,13 +118,13 @@ impl Node {
     }
 
     /// Returns the databases of all nodes.
-    pub fn databases(&self) -> &Databases {
+    pub fn databases(&self) -> &SimMachines {
         &self.0.databases
     }
 
     /// Returns the node's controller, if it currently participates in the Raft group.
-    pub fn part(&self) -> Option<Part> {
-        self.lock().fronts.part()
+    pub fn active_controller(&self) -> Option<ActiveController> {
+        self.lock().services.active_controller()
     }
 
     /// Returns the daemon's process, if it is running.
@@ -168,7 +168,7 @@ impl Node {
         if started || !self.is_up() {
             return;
         }
-        let scope = exec::scope(self.place().machine, "init");
+        let scope = exec::scope(self.location().machine, "init");
         drop(exec::spawn_on(scope, supervise(self.clone())));
     }
 
@@ -186,9 +186,9 @@ impl Node {
     }
 
     /// Adds or releases a hold that prevents the daemon from starting. Holds are counted.
-    pub fn hold(&self, is: bool) {
+    pub fn hold(&self, add: bool) {
         self.0.held.send_if_modified(|held| {
-            *held = if is { *held + 1 } else { held.saturating_sub(1) };
+            *held = if add { *held + 1 } else { held.saturating_sub(1) };
             true
         });
     }
@@ -199,18 +199,18 @@ impl Node {
         if !std::mem::replace(&mut self.lock().up, false) {
             return;
         }
-        let place = self.place().clone();
-        net::set_off(place.machine, true);
-        exec::crash(place.machine);
-        self.daemon_over();
+        let location = self.location().clone();
+        net::set_off(location.machine, true);
+        exec::crash(location.machine);
+        self.on_daemon_exit();
         if torn {
-            self.0.disk.tear(true);
+            self.0.disk.set_torn_writes(true);
         }
         let (kept, lost) = self.0.disk.machine_died();
         if torn {
-            self.0.disk.tear(false);
+            self.0.disk.set_torn_writes(false);
         }
-        self.0.databases.machine_died(&place, torn);
+        self.0.databases.machine_died(&location, torn);
         let name = &self.0.setup.name;
         crate::trace(|| {
             format!("{name} has no power; of unsynced batches {kept} kept, {lost} lost")
@@ -222,9 +222,9 @@ impl Node {
         if std::mem::replace(&mut self.lock().up, true) {
             return;
         }
-        net::set_off(self.place().machine, false);
+        net::set_off(self.location().machine, false);
         self.lock().started = false;
-        self.0.databases.machine_started(self.place());
+        self.0.databases.machine_started(self.location());
         let name = &self.0.setup.name;
         crate::trace(|| format!("{name} boots"));
         self.start();
@@ -232,77 +232,77 @@ impl Node {
 
     fn kill_scope(&self, scope: ScopeId) {
         exec::kill(scope);
-        self.daemon_over();
+        self.on_daemon_exit();
     }
 
     /// Releases the daemon's resources after its tasks are dropped.
-    fn daemon_over(&self) {
-        let fronts = {
+    fn on_daemon_exit(&self) {
+        let services = {
             let mut state = self.lock();
             if state.daemon.take().is_none() {
                 return;
             }
             state.signal = None;
-            std::mem::take(&mut state.fronts)
+            std::mem::take(&mut state.services)
         };
-        fronts.clear();
+        services.clear();
         self.0.disk.process_died();
-        self.0.observer.ended(self.place().node);
+        self.0.observer.controller_exited(self.location().node);
         let name = &self.0.setup.name;
         crate::trace(|| format!("{name}: hanode is gone"));
     }
 
     /// Starts a daemon and returns its scope and join handle.
-    fn launch(&self) -> (ScopeId, exec::JoinHandle<Result<(), Failed>>) {
+    fn launch(&self) -> (ScopeId, exec::JoinHandle<Result<(), DaemonError>>) {
         let setup = &self.0.setup;
-        let machine = setup.place.machine;
+        let machine = setup.location.machine;
         let clock = Arc::new(MachineClock(machine));
-        let (signal, signalled) = watch::channel(None);
-        let (shutdown, ending) = watch::channel(false);
-        let (alarms, seen) = NodeAlarms::new();
-        let fronts = Fronts::default();
+        let (signal, signal_rx) = watch::channel(None);
+        let (shutdown, shutdown_rx) = watch::channel(false);
+        let (alarms, alarms_rx) = NodeAlarms::new();
+        let services = NodeServices::default();
         let (scope, raft, member) = {
             let mut state = self.lock();
-            state.lives += 1;
-            let scope = exec::scope(machine, &format!("hanode.{}", state.lives));
+            state.daemon_starts += 1;
+            let scope = exec::scope(machine, &format!("hanode.{}", state.daemon_starts));
             state.daemon = Some(scope);
             state.signal = Some(signal);
-            state.fronts = fronts.clone();
+            state.services = services.clone();
             (scope, state.raft.clone(), state.member.clone())
         };
-        let controller = raft.map(|options| Controller {
+        let controller = raft.map(|options| SimController {
             options,
             node: setup.name.to_string(),
             has_agent: member.is_some(),
             disk: self.0.disk.clone(),
-            agreement: setup.agreement.clone(),
-            wire: setup.wire.clone(),
+            fast_consensus: setup.fast_consensus.clone(),
+            transport: setup.transport.clone(),
             clock: clock.clone(),
-            fronts: fronts.clone(),
+            services: services.clone(),
             alarms: alarms.clone(),
-            observer: self.0.observer.of(setup.place.node),
-            ending,
+            observer: self.0.observer.for_node(setup.location.node),
+            shutdown_rx,
         });
-        transport::serve(scope, &fronts);
-        let own = address(setup.name.as_str());
+        transport::serve(scope, &services);
+        let own_address = address(setup.name.as_str());
         let mut controllers = setup.controllers.clone();
         // Try the local controller first, if there is one: it learns of the leader as early as any
         // other.
-        controllers.sort_by_key(|address| *address != own);
+        controllers.sort_by_key(|address| *address != own_address);
         let daemon = Daemon {
             node: setup.name.clone(),
             controller,
             members: member.into_iter().collect(),
             databases: self.0.databases.clone(),
-            place: setup.place.clone(),
-            wire: setup.wire.clone(),
-            fronts: fronts.clone(),
+            location: setup.location.clone(),
+            transport: setup.transport.clone(),
+            services: services.clone(),
             controllers,
             clock,
-            report_every: setup.report_every,
-            alarms: seen,
+            report_interval: setup.report_interval,
+            alarms: alarms_rx,
             shutdown,
-            signal: signalled,
+            signal: signal_rx,
         };
         (scope, exec::spawn_on(scope, daemon.run()))
     }
@@ -314,7 +314,7 @@ pub fn address(name: &str) -> String {
 }
 
 /// Runs a node's service manager.
-async fn supervise(node: Node) {
+async fn supervise(node: SimNode) {
     let mut held = node.0.held.subscribe();
     loop {
         if held.wait_for(|held| *held == 0).await.is_err() {
@@ -331,17 +331,19 @@ async fn supervise(node: Node) {
         if node.lock().daemon == Some(scope) {
             node.kill_scope(scope);
         }
-        Rt::sleep(RESTART_AFTER).await;
+        Rt::sleep(RESTART_DELAY).await;
     }
 }
 
 /// Builds the members of a Raft group, with IDs from 1 in node order.
-pub fn peers(nodes: impl IntoIterator<Item = (schedule::Node, NodeName)>) -> BTreeMap<u64, Peer> {
+pub fn peers(
+    nodes: impl IntoIterator<Item = (schedule::NodeIndex, NodeName)>,
+) -> BTreeMap<u64, Peer> {
     let peer = |name: NodeName| Peer { address: address(name.as_str()), name: name.to_string() };
-    nodes.into_iter().map(|(node, name)| (first_id(node), peer(name))).collect()
+    nodes.into_iter().map(|(node, name)| (initial_raft_id(node), peer(name))).collect()
 }
 
 /// Returns a node's initial Raft ID.
-pub fn first_id(node: schedule::Node) -> u64 {
+pub fn initial_raft_id(node: schedule::NodeIndex) -> u64 {
     node as u64 + 1
 }

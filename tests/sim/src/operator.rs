@@ -13,32 +13,32 @@ use quorate_controller::Consensus as _;
 use quorate_domain::command::Change;
 use quorate_domain::invariants::spec_problem;
 use quorate_domain::membership::MembershipChange;
-use quorate_domain::nodes::{NodeChange, NodesAct, NodesCommand};
+use quorate_domain::nodes::{NodeChange, NodesAction, NodesCommand};
 use quorate_domain::state::ClusterState;
 use quorate_domain::view::ClusterView;
-use quorate_domain::{Command, ControlState, Reply, plan};
+use quorate_domain::{Command, CommandReply, ControlState, plan};
 use quorate_host::clock::Clock as _;
 use quorate_types::{BootTime, ClusterName, MemberName, NodeName, WallMillis};
-use quorate_world::schedule::Setting;
+use quorate_world::schedule::SpecChange;
 
 use crate::SimClock;
 use crate::node;
-use crate::node::front::Part;
-use crate::raft::{Metrics, ProposeError};
+use crate::node::front::ActiveController;
+use crate::raft::{ProposeError, RaftNodeMetrics};
 
 /// Timeout of a read barrier, as in the API.
-const BARRIER_MAX: Duration = Duration::from_secs(2);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a proposal, as in the API.
-const PROPOSAL_MAX: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time to wait for a node being added. This is the minimum that the API accepts, so that a run can
 /// see it expire.
-const EXPIRES_MS: u64 = 60_000;
+const INVITATION_TTL_MS: u64 = 60_000;
 /// Timeout of a Raft leadership transfer.
-const TRANSFER_MAX: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An operator request.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Request {
+pub enum OperatorRequest {
     /// Switches the primary over to another member.
     Switchover {
         /// The new primary, or `None` for the best candidate.
@@ -57,28 +57,28 @@ pub enum Request {
         member: Option<MemberName>,
     },
     /// Re-clones a standby.
-    Reinitialise { member: MemberName },
+    Reinitialize { member: MemberName },
     /// Pauses the cluster.
     Pause,
     /// Ends a pause.
     Resume,
     /// Removes a standby.
-    Leave { member: MemberName },
+    RemoveMember { member: MemberName },
     /// Changes the cluster configuration.
-    Set(Setting),
+    UpdateSpec(SpecChange),
     /// Permits a removed member to rejoin.
     Permit { member: MemberName },
     /// Checks whether a member has been removed. Refused if it still belongs to the cluster.
-    Gone { member: MemberName },
+    CheckRemoved { member: MemberName },
     /// Transfers the Raft leadership.
-    Transfer {
+    TransferLeadership {
         /// Raft ID of the new leader.
         to: u64,
     },
     /// Adds a controller with the next free Raft ID.
-    Add { name: NodeName },
+    AddController { name: NodeName },
     /// Removes a controller permanently.
-    Remove {
+    RemoveController {
         /// Raft ID of the controller.
         id: u64,
     },
@@ -86,9 +86,9 @@ pub enum Request {
 
 /// Result of a request, as seen by the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum OperatorOutcome {
     /// The request was started or completed.
-    Begun {
+    Accepted {
         /// Text of the response.
         text: String,
     },
@@ -100,241 +100,271 @@ pub enum Outcome {
     /// This node is not the leader. Nothing was started.
     NotLeader,
     /// The request was refused. Nothing was started.
-    Refused { why: String },
+    Refused { reason: String },
     /// The outcome is unknown.
-    Unknown { why: String },
+    Unknown { reason: String },
 }
 
-fn refused(why: impl ToString) -> Outcome {
-    Outcome::Refused { why: why.to_string() }
+fn refused(reason: impl ToString) -> OperatorOutcome {
+    OperatorOutcome::Refused { reason: reason.to_string() }
 }
 
 /// Executes a request on the given controller.
-pub async fn ask(
-    part: &Part,
+pub async fn execute(
+    controller: &ActiveController,
     clock: &SimClock,
     cluster: &ClusterName,
-    request: Request,
-) -> Outcome {
+    request: OperatorRequest,
+) -> OperatorOutcome {
     match request {
-        Request::Switchover { target } => switchover(part, clock, cluster, target).await,
-        Request::Failover { target, accept_data_loss } => {
-            failover(part, clock, cluster, target, accept_data_loss).await
+        OperatorRequest::Switchover { target } => {
+            switchover(controller, clock, cluster, target).await
         }
-        Request::Restart { member } => restart(part, clock, cluster, member).await,
-        Request::Reinitialise { member } => reinitialise(part, clock, cluster, member).await,
-        Request::Pause => {
-            let change = Change::Pause { until: None, by: by() };
-            propose(part, clock, cluster, change).await
+        OperatorRequest::Failover { target, accept_data_loss } => {
+            failover(controller, clock, cluster, target, accept_data_loss).await
         }
-        Request::Resume => {
-            let change = Change::Resume { over: None, by: by() };
-            propose(part, clock, cluster, change).await
+        OperatorRequest::Restart { member } => restart(controller, clock, cluster, member).await,
+        OperatorRequest::Reinitialize { member } => {
+            reinitialize(controller, clock, cluster, member).await
         }
-        Request::Leave { member } => leave(part, clock, cluster, member).await,
-        Request::Set(setting) => {
-            decided(part, clock, cluster, |agreed, _, _| {
-                let spec = setting.within(&agreed.spec);
-                let expect_revision = agreed.spec_revision;
+        OperatorRequest::Pause => {
+            let change = Change::Pause { until: None, by: actor() };
+            propose(controller, clock, cluster, change).await
+        }
+        OperatorRequest::Resume => {
+            let change = Change::Resume { over: None, by: actor() };
+            propose(controller, clock, cluster, change).await
+        }
+        OperatorRequest::RemoveMember { member } => {
+            remove_member(controller, clock, cluster, member).await
+        }
+        OperatorRequest::UpdateSpec(setting) => {
+            check_and_propose(controller, clock, cluster, |committed, _, _| {
+                let spec = setting.applied_to(&committed.spec);
+                let expect_revision = committed.spec_revision;
                 match spec_problem(&spec) {
-                    Some(why) => Err(why),
-                    None => Ok(Change::UpdateSpec { expect_revision, spec, by: by() }),
+                    Some(reason) => Err(reason),
+                    None => Ok(Change::UpdateSpec { expect_revision, spec, by: actor() }),
                 }
             })
             .await
         }
-        Request::Permit { member } => {
-            let change = Change::Membership(MembershipChange::Permit { member, by: by() });
-            propose(part, clock, cluster, change).await
+        OperatorRequest::Permit { member } => {
+            let change = Change::Membership(MembershipChange::Permit { member, by: actor() });
+            propose(controller, clock, cluster, change).await
         }
-        Request::Gone { member } => match confirmed(part, clock, cluster).await {
-            Ok((agreed, _)) if agreed.removed.contains_key(&member) => {
-                Outcome::Begun { text: "it is removed".to_owned() }
+        OperatorRequest::CheckRemoved { member } => {
+            match read_cluster(controller, clock, cluster).await {
+                Ok((committed, _)) if committed.removed.contains_key(&member) => {
+                    OperatorOutcome::Accepted { text: "it is removed".to_owned() }
+                }
+                Ok((committed, _)) if committed.leaving.contains_key(&member) => {
+                    OperatorOutcome::Unknown { reason: "it is leaving still".to_owned() }
+                }
+                Ok(_) => refused("it stays"),
+                Err(outcome) => outcome,
             }
-            Ok((agreed, _)) if agreed.leaving.contains_key(&member) => {
-                Outcome::Unknown { why: "it is leaving still".to_owned() }
+        }
+        OperatorRequest::TransferLeadership { to } => {
+            match controller.raft.transfer_leadership(to, TRANSFER_TIMEOUT).await {
+                Ok(()) => OperatorOutcome::Accepted { text: format!("controller {to} leads") },
+                Err(error) => refused(error),
             }
-            Ok(_) => refused("it stays"),
-            Err(outcome) => outcome,
-        },
-        Request::Transfer { to } => match part.raft.transfer_leadership(to, TRANSFER_MAX).await {
-            Ok(()) => Outcome::Begun { text: format!("controller {to} leads") },
-            Err(error) => refused(error),
-        },
-        Request::Add { name } => add_node(part, clock, name).await.unwrap_or_else(|ended| ended),
-        Request::Remove { id } => match leading(part).await {
+        }
+        OperatorRequest::AddController { name } => {
+            add_node(controller, clock, name).await.unwrap_or_else(|ended| ended)
+        }
+        OperatorRequest::RemoveController { id } => match read_as_leader(controller).await {
             // An earlier attempt succeeded, but its response was lost.
             Ok(state) if state.nodes.is_removed(id) => {
-                Outcome::Begun { text: "it goes".to_owned() }
+                OperatorOutcome::Accepted { text: "it goes".to_owned() }
             }
-            Ok(_) => propose_nodes(part, clock, NodesAct::Remove { id }).await,
+            Ok(_) => propose_nodes(controller, clock, NodesAction::Remove { id }).await,
             Err(outcome) => outcome,
         },
     }
 }
 
-async fn add_node(part: &Part, clock: &SimClock, name: NodeName) -> Result<Outcome, Outcome> {
-    let state = leading(part).await?;
+async fn add_node(
+    controller: &ActiveController,
+    clock: &SimClock,
+    name: NodeName,
+) -> Result<OperatorOutcome, OperatorOutcome> {
+    let state = read_as_leader(controller).await?;
     if let Some(NodeChange::Add { id, name: coming, .. }) = &state.nodes.change
         && *coming == name
     {
-        return Ok(Outcome::Invited { id: *id });
+        return Ok(OperatorOutcome::Invited { id: *id });
     }
-    let Metrics { voters, learners, .. } = part.raft.metrics();
-    let id = state.nodes.free_id(voters.into_keys().chain(learners.into_keys()));
+    let RaftNodeMetrics { voters, learners, .. } = controller.raft.metrics();
+    let id = state.nodes.next_free_id(voters.into_keys().chain(learners.into_keys()));
     let address = node::address(name.as_str());
-    let expires_at = WallMillis(clock.wall().0.saturating_add(EXPIRES_MS));
-    match propose_nodes(part, clock, NodesAct::Add { id, name, address, expires_at }).await {
-        Outcome::Begun { .. } => Ok(Outcome::Invited { id }),
+    let expires_at = WallMillis(clock.wall().0.saturating_add(INVITATION_TTL_MS));
+    match propose_nodes(controller, clock, NodesAction::Add { id, name, address, expires_at }).await
+    {
+        OperatorOutcome::Accepted { .. } => Ok(OperatorOutcome::Invited { id }),
         outcome => Err(outcome),
     }
 }
 
-async fn propose_nodes(part: &Part, clock: &SimClock, act: NodesAct) -> Outcome {
-    let command = NodesCommand { nodes_at: clock.wall(), by: by(), act };
-    outcome(part.raft.propose_nodes(command, PROPOSAL_MAX).await)
+async fn propose_nodes(
+    controller: &ActiveController,
+    clock: &SimClock,
+    act: NodesAction,
+) -> OperatorOutcome {
+    let command = NodesCommand { nodes_at: clock.wall(), by: actor(), act };
+    to_outcome(controller.raft.propose_nodes(command, PROPOSAL_TIMEOUT).await)
 }
 
 /// Returns the committed state after a read barrier confirms this node as the leader.
-async fn leading(part: &Part) -> Result<Arc<ControlState>, Outcome> {
-    if !part.raft.role().get().is_leader {
-        return Err(Outcome::NotLeader);
+async fn read_as_leader(
+    controller: &ActiveController,
+) -> Result<Arc<ControlState>, OperatorOutcome> {
+    if !controller.raft.role().get().is_leader {
+        return Err(OperatorOutcome::NotLeader);
     }
-    part.raft.read_barrier(BARRIER_MAX).await.map_err(refused)?;
-    Ok(part.raft.applied().get().state.clone())
+    controller.raft.read_barrier(BARRIER_TIMEOUT).await.map_err(refused)?;
+    Ok(controller.raft.applied().get().state.clone())
 }
 
 /// Returns the cluster state and the leader's observations after confirming leadership.
-async fn confirmed(
-    part: &Part,
+async fn read_cluster(
+    controller: &ActiveController,
     clock: &SimClock,
     cluster: &ClusterName,
-) -> Result<(ClusterState, ClusterView), Outcome> {
-    let state = leading(part).await?;
-    let agreed = state.cluster(cluster).ok_or_else(|| refused("there is no such cluster"))?;
-    let seen = part.memory.clusters(clock.now()).remove(cluster).unwrap_or_default();
-    Ok((agreed.clone(), seen))
+) -> Result<(ClusterState, ClusterView), OperatorOutcome> {
+    let state = read_as_leader(controller).await?;
+    let committed = state.cluster(cluster).ok_or_else(|| refused("there is no such cluster"))?;
+    let view = controller.memory.clusters(clock.now()).remove(cluster).unwrap_or_default();
+    Ok((committed.clone(), view))
 }
 
 /// Proposes the change that `decide` derives from the committed state and the leader's
 /// observations. An error from `decide` is the reason for refusal.
-async fn decided(
-    part: &Part,
+async fn check_and_propose(
+    controller: &ActiveController,
     clock: &SimClock,
     cluster: &ClusterName,
     decide: impl FnOnce(&ClusterState, &ClusterView, BootTime) -> Result<Change, String>,
-) -> Outcome {
-    let (agreed, seen) = match confirmed(part, clock, cluster).await {
+) -> OperatorOutcome {
+    let (committed, view) = match read_cluster(controller, clock, cluster).await {
         Ok(found) => found,
         Err(outcome) => return outcome,
     };
-    match decide(&agreed, &seen, clock.now()) {
-        Err(why) => refused(why),
-        Ok(change) => propose(part, clock, cluster, change).await,
+    match decide(&committed, &view, clock.now()) {
+        Err(reason) => refused(reason),
+        Ok(change) => propose(controller, clock, cluster, change).await,
     }
 }
 
-fn by() -> String {
+fn actor() -> String {
     "operator".to_owned()
 }
 
 async fn switchover(
-    part: &Part,
+    controller: &ActiveController,
     clock: &SimClock,
     cluster: &ClusterName,
     target: Option<MemberName>,
-) -> Outcome {
-    decided(part, clock, cluster, |agreed, seen, now| {
-        let checked = plan::switchover_check(agreed, &seen.observations, target.as_ref(), now);
-        let target = checked.map_err(|problems| list(&problems))?;
-        Ok(Change::StartSwitchover { expect_epoch: agreed.epoch, target, by: by() })
+) -> OperatorOutcome {
+    check_and_propose(controller, clock, cluster, |committed, view, now| {
+        let checked = plan::check_switchover(committed, &view.observations, target.as_ref(), now);
+        let target = checked.map_err(|problems| join_problems(&problems))?;
+        Ok(Change::StartSwitchover { expect_epoch: committed.epoch, target, by: actor() })
     })
     .await
 }
 
 async fn restart(
-    part: &Part,
+    controller: &ActiveController,
     clock: &SimClock,
     cluster: &ClusterName,
     member: Option<MemberName>,
-) -> Outcome {
-    decided(part, clock, cluster, |agreed, seen, now| {
-        let seen = &seen.observations;
-        let checked = plan::restart_check(agreed, seen, member.as_ref(), false, true, now);
-        let restart = checked.map_err(|problems| list(&problems))?;
-        let expect_epoch = agreed.epoch;
-        Ok(Change::StartRestart { expect_epoch, restart, deadline_ms: 0, by: by() })
+) -> OperatorOutcome {
+    check_and_propose(controller, clock, cluster, |committed, observed, now| {
+        let observed = &observed.observations;
+        let checked = plan::check_restart(committed, observed, member.as_ref(), false, true, now);
+        let restart = checked.map_err(|problems| join_problems(&problems))?;
+        let expect_epoch = committed.epoch;
+        Ok(Change::StartRestart { expect_epoch, restart, deadline_ms: 0, by: actor() })
     })
     .await
 }
 
-async fn reinitialise(
-    part: &Part,
+async fn reinitialize(
+    controller: &ActiveController,
     clock: &SimClock,
     cluster: &ClusterName,
     member: MemberName,
-) -> Outcome {
-    decided(part, clock, cluster, |agreed, seen, now| {
-        plan::reinitialise_check(agreed, &seen.observations, &member, now)
-            .map_err(|problems| list(&problems))?;
-        let expect_epoch = agreed.epoch;
-        Ok(Change::StartReinitialise { expect_epoch, member, deadline_ms: 0, by: by() })
+) -> OperatorOutcome {
+    check_and_propose(controller, clock, cluster, |committed, view, now| {
+        plan::check_reinitialize(committed, &view.observations, &member, now)
+            .map_err(|problems| join_problems(&problems))?;
+        let expect_epoch = committed.epoch;
+        Ok(Change::StartReinitialise { expect_epoch, member, deadline_ms: 0, by: actor() })
     })
     .await
 }
 
-async fn leave(
-    part: &Part,
+async fn remove_member(
+    controller: &ActiveController,
     clock: &SimClock,
     cluster: &ClusterName,
     member: MemberName,
-) -> Outcome {
-    decided(part, clock, cluster, |agreed, seen, now| {
-        plan::member_removal_check(agreed, &seen.observations, &member, now)
+) -> OperatorOutcome {
+    check_and_propose(controller, clock, cluster, |committed, view, now| {
+        plan::check_member_removal(committed, &view.observations, &member, now)
             .map_err(|problem| problem.to_string())?;
-        let expect_epoch = agreed.epoch;
-        let change = MembershipChange::BeginRemoval { expect_epoch, member, by: by() };
+        let expect_epoch = committed.epoch;
+        let change = MembershipChange::BeginRemoval { expect_epoch, member, by: actor() };
         Ok(Change::Membership(change))
     })
     .await
 }
 
 async fn failover(
-    part: &Part,
+    controller: &ActiveController,
     clock: &SimClock,
     cluster: &ClusterName,
     target: Option<MemberName>,
     accept_data_loss: bool,
-) -> Outcome {
-    decided(part, clock, cluster, |agreed, seen, now| {
-        let (observed, age) = (&seen.observations, seen.lease_age);
-        plan::failover_check(agreed, observed, age, target.as_ref(), accept_data_loss, now)
-            .map_err(|problems| list(&problems))?;
-        let expect_epoch = agreed.epoch;
-        Ok(Change::StartFailover { expect_epoch, target, accept_data_loss, by: by() })
+) -> OperatorOutcome {
+    check_and_propose(controller, clock, cluster, |committed, view, now| {
+        let (observed, age) = (&view.observations, view.lease_age);
+        plan::check_failover(committed, observed, age, target.as_ref(), accept_data_loss, now)
+            .map_err(|problems| join_problems(&problems))?;
+        let expect_epoch = committed.epoch;
+        Ok(Change::StartFailover { expect_epoch, target, accept_data_loss, by: actor() })
     })
     .await
 }
 
-fn list(problems: &[plan::OperationProblem]) -> String {
+fn join_problems(problems: &[plan::OperationProblem]) -> String {
     problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
-async fn propose(part: &Part, clock: &SimClock, cluster: &ClusterName, change: Change) -> Outcome {
+async fn propose(
+    controller: &ActiveController,
+    clock: &SimClock,
+    cluster: &ClusterName,
+    change: Change,
+) -> OperatorOutcome {
     let command = Command { cluster: cluster.clone(), at: clock.wall(), change };
-    outcome(part.raft.propose(command, PROPOSAL_MAX).await)
+    to_outcome(controller.raft.propose(command, PROPOSAL_TIMEOUT).await)
 }
 
-fn outcome(proposed: Result<Reply, ProposeError>) -> Outcome {
+fn to_outcome(proposed: Result<CommandReply, ProposeError>) -> OperatorOutcome {
     match proposed {
-        Ok(Reply::Applied { operation: Some(id) }) => {
-            Outcome::Begun { text: format!("operation {id}") }
+        Ok(CommandReply::Applied { operation: Some(id) }) => {
+            OperatorOutcome::Accepted { text: format!("operation {id}") }
         }
-        Ok(Reply::Applied { operation: None }) => Outcome::Begun { text: "it is done".to_owned() },
-        Ok(Reply::Nothing) => refused("it has no effect"),
-        Ok(Reply::Rejected(rejection)) => refused(rejection),
-        Err(ProposeError::NotLeader { .. }) => Outcome::NotLeader,
-        Err(error) if error.is_unknown() => Outcome::Unknown { why: error.to_string() },
+        Ok(CommandReply::Applied { operation: None }) => {
+            OperatorOutcome::Accepted { text: "it is done".to_owned() }
+        }
+        Ok(CommandReply::Nothing) => refused("it has no effect"),
+        Ok(CommandReply::Rejected(rejection)) => refused(rejection),
+        Err(ProposeError::NotLeader { .. }) => OperatorOutcome::NotLeader,
+        Err(error) if error.is_unknown() => OperatorOutcome::Unknown { reason: error.to_string() },
         Err(error) => refused(error),
     }
 }

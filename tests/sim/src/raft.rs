@@ -1,7 +1,7 @@
 //! Raft interface of the simulated controllers: production Raft, or a simplified consensus model in
 //! fast runs.
 //!
-//! The production controller and RPC code see one [`Handle`] with the same methods and results as
+//! The production controller and RPC code see one [`RaftHandle`] with the same methods and results as
 //! the real one, and are identical in both modes.
 
 mod agreement;
@@ -11,26 +11,26 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use agreement::Agreement;
+pub use agreement::FastConsensus;
 pub use quorate_raft::*;
-pub use seat::Seat;
+pub use seat::FastHandle;
 
 use quorate_controller::Consensus;
 use quorate_domain::generation::Generation;
-use quorate_domain::level::{Level, Raise};
-use quorate_domain::nodes::{Group, NodesCommand, Step};
-use quorate_domain::{Command, Reply};
+use quorate_domain::level::{FeatureLevel, RaiseLevelCommand};
+use quorate_domain::nodes::{MembershipStep, NodesCommand, RaftGroupView};
+use quorate_domain::{Command, CommandReply};
 use quorate_host::watch;
 
 /// Handle of a controller that participates in consensus.
-pub enum Handle<RT: AsyncRuntime> {
+pub enum RaftHandle<RT: AsyncRuntime> {
     /// Backed by production Raft.
-    Raft(quorate_raft::Handle<RT>),
+    Raft(quorate_raft::RaftHandle<RT>),
     /// Backed by the consensus model of a fast run.
-    Fast(Seat),
+    Fast(FastHandle),
 }
 
-impl<RT: AsyncRuntime> Clone for Handle<RT> {
+impl<RT: AsyncRuntime> Clone for RaftHandle<RT> {
     fn clone(&self) -> Self {
         match self {
             Self::Raft(raft) => Self::Raft(raft.clone()),
@@ -41,21 +41,21 @@ impl<RT: AsyncRuntime> Clone for Handle<RT> {
 
 /// The leadership that a membership change step is bound to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Anchor {
+pub enum MembershipPrecondition {
     /// The anchor of production Raft.
-    Raft(quorate_raft::Anchor),
+    Raft(quorate_raft::MembershipPrecondition),
     /// The leader's term in a fast run.
     Fast(u64),
 }
 
-impl<RT: AsyncRuntime> Consensus for Handle<RT> {
+impl<RT: AsyncRuntime> Consensus for RaftHandle<RT> {
     type Runtime = RT;
-    type Anchor = Anchor;
+    type Anchor = MembershipPrecondition;
 
-    fn term(anchor: Anchor) -> u64 {
+    fn term(anchor: MembershipPrecondition) -> u64 {
         match anchor {
-            Anchor::Raft(anchor) => anchor.term(),
-            Anchor::Fast(term) => term,
+            MembershipPrecondition::Raft(anchor) => anchor.term(),
+            MembershipPrecondition::Fast(term) => term,
         }
     }
 
@@ -73,9 +73,9 @@ impl<RT: AsyncRuntime> Consensus for Handle<RT> {
         }
     }
 
-    fn hear(&self, generation: Generation) {
+    fn observe_generation(&self, generation: Generation) {
         if let Self::Raft(raft) = self {
-            raft.hear(generation);
+            raft.observe_generation(generation);
         }
     }
 
@@ -86,7 +86,11 @@ impl<RT: AsyncRuntime> Consensus for Handle<RT> {
         }
     }
 
-    async fn propose(&self, command: Command, deadline: Duration) -> Result<Reply, ProposeError> {
+    async fn propose(
+        &self,
+        command: Command,
+        deadline: Duration,
+    ) -> Result<CommandReply, ProposeError> {
         match self {
             Self::Raft(raft) => raft.propose(command, deadline).await,
             Self::Fast(seat) => seat.propose(Proposal::Cluster(command), deadline).await,
@@ -97,37 +101,41 @@ impl<RT: AsyncRuntime> Consensus for Handle<RT> {
         &self,
         command: NodesCommand,
         deadline: Duration,
-    ) -> Result<Reply, ProposeError> {
+    ) -> Result<CommandReply, ProposeError> {
         match self {
             Self::Raft(raft) => raft.propose_nodes(command, deadline).await,
             Self::Fast(seat) => seat.propose(Proposal::Nodes(command), deadline).await,
         }
     }
 
-    async fn raise_level(&self, to: Level, deadline: Duration) -> Result<Reply, ProposeError> {
+    async fn raise_level(
+        &self,
+        to: FeatureLevel,
+        deadline: Duration,
+    ) -> Result<CommandReply, ProposeError> {
         match self {
             Self::Raft(raft) => raft.raise_level(to, deadline).await,
             Self::Fast(seat) => {
-                seat.propose(Proposal::Level(Raise { raise_level: to }), deadline).await
+                seat.propose(Proposal::Level(RaiseLevelCommand { raise_level: to }), deadline).await
             }
         }
     }
 
-    async fn read_barrier(&self, deadline: Duration) -> Result<Arc<Applied>, BarrierError> {
+    async fn read_barrier(&self, deadline: Duration) -> Result<Arc<AppliedState>, BarrierError> {
         match self {
             Self::Raft(raft) => raft.read_barrier(deadline).await,
             Self::Fast(seat) => seat.read_barrier(deadline).await,
         }
     }
 
-    async fn disk_answers(&self, within: Duration) -> bool {
+    async fn probe_disk(&self, within: Duration) -> bool {
         match self {
-            Self::Raft(raft) => raft.disk_answers(within).await,
-            Self::Fast(seat) => seat.disk_answers(within).await,
+            Self::Raft(raft) => raft.probe_disk(within).await,
+            Self::Fast(seat) => seat.probe_disk(within).await,
         }
     }
 
-    fn applied(&self) -> watch::Receiver<Arc<Applied>> {
+    fn applied(&self) -> watch::Receiver<Arc<AppliedState>> {
         match self {
             Self::Raft(raft) => raft.applied(),
             Self::Fast(seat) => seat.applied(),
@@ -141,7 +149,7 @@ impl<RT: AsyncRuntime> Consensus for Handle<RT> {
         }
     }
 
-    fn known_leader(&self) -> Option<Leader> {
+    fn known_leader(&self) -> Option<LeaderInfo> {
         match self {
             Self::Raft(raft) => raft.known_leader(),
             Self::Fast(seat) => seat.known_leader(),
@@ -152,31 +160,31 @@ impl<RT: AsyncRuntime> Consensus for Handle<RT> {
         self.fitness().get().is_fit()
     }
 
-    fn fitness(&self) -> watch::Receiver<Fitness> {
+    fn fitness(&self) -> watch::Receiver<LeaderFitness> {
         match self {
             Self::Raft(raft) => raft.fitness(),
             Self::Fast(seat) => seat.fitness(),
         }
     }
 
-    fn metrics(&self) -> Metrics {
+    fn metrics(&self) -> RaftNodeMetrics {
         match self {
             Self::Raft(raft) => raft.metrics(),
             Self::Fast(seat) => seat.metrics(),
         }
     }
 
-    fn level(&self) -> Level {
+    fn level(&self) -> FeatureLevel {
         match self {
             Self::Raft(raft) => raft.level(),
             Self::Fast(seat) => seat.options().level,
         }
     }
 
-    async fn levels(&self, further: Option<(u64, Peer)>) -> BTreeMap<u64, Level> {
+    async fn peer_levels(&self, further: Option<(u64, Peer)>) -> BTreeMap<u64, FeatureLevel> {
         match self {
-            Self::Raft(raft) => raft.levels(further).await,
-            Self::Fast(seat) => seat.levels(further),
+            Self::Raft(raft) => raft.peer_levels(further).await,
+            Self::Fast(seat) => seat.peer_levels(further),
         }
     }
 
@@ -194,25 +202,29 @@ impl<RT: AsyncRuntime> Consensus for Handle<RT> {
         }
     }
 
-    fn group(&self) -> Option<(Group, Anchor)> {
+    fn group(&self) -> Option<(RaftGroupView, MembershipPrecondition)> {
         match self {
-            Self::Raft(raft) => raft.group().map(|(group, anchor)| (group, Anchor::Raft(anchor))),
-            Self::Fast(seat) => seat.group().map(|(group, term)| (group, Anchor::Fast(term))),
+            Self::Raft(raft) => {
+                raft.group().map(|(group, anchor)| (group, MembershipPrecondition::Raft(anchor)))
+            }
+            Self::Fast(seat) => {
+                seat.group().map(|(group, term)| (group, MembershipPrecondition::Fast(term)))
+            }
         }
     }
 
     async fn change_nodes(
         &self,
-        step: Step,
+        step: MembershipStep,
         peer: Peer,
-        anchor: Anchor,
+        anchor: MembershipPrecondition,
         deadline: Duration,
     ) -> Result<(), MembershipError> {
         match (self, anchor) {
-            (Self::Raft(raft), Anchor::Raft(anchor)) => {
+            (Self::Raft(raft), MembershipPrecondition::Raft(anchor)) => {
                 raft.change_nodes(step, peer, anchor, deadline).await
             }
-            (Self::Fast(seat), Anchor::Fast(term)) => {
+            (Self::Fast(seat), MembershipPrecondition::Fast(term)) => {
                 seat.change_nodes(step, peer, term, deadline).await
             }
             _ => unreachable!("a run has one kind of agreement"),
@@ -220,7 +232,7 @@ impl<RT: AsyncRuntime> Consensus for Handle<RT> {
     }
 }
 
-impl<RT: AsyncRuntime> Handle<RT> {
+impl<RT: AsyncRuntime> RaftHandle<RT> {
     pub async fn shutdown(&self) {
         match self {
             Self::Raft(raft) => raft.shutdown().await,
@@ -228,9 +240,9 @@ impl<RT: AsyncRuntime> Handle<RT> {
         }
     }
 
-    pub async fn fatal(&self) -> FatalReason {
+    pub async fn wait_for_fatal(&self) -> FatalReason {
         match self {
-            Self::Raft(raft) => raft.fatal().await,
+            Self::Raft(raft) => raft.wait_for_fatal().await,
             Self::Fast(seat) => {
                 let ended = seat.role().wait_for(|role| role.ended.is_some()).await;
                 ended.ok().and_then(|role| role.ended).unwrap_or(FatalReason::Stopped)
@@ -238,9 +250,9 @@ impl<RT: AsyncRuntime> Handle<RT> {
         }
     }
 
-    pub async fn removed(&self) {
+    pub async fn wait_for_removal(&self) {
         match self {
-            Self::Raft(raft) => raft.removed().await,
+            Self::Raft(raft) => raft.wait_for_removal().await,
             // In a fast run, a removed controller just receives no messages and its vote is not
             // counted.
             Self::Fast(_) => std::future::pending().await,

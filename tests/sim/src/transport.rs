@@ -11,39 +11,39 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::lookout::Knock;
+use quorate_domain::lookout::ProbeResult;
 use quorate_world::exec::{self, MachineId, ScopeId};
-use quorate_world::net::{self, Failure, Port};
+use quorate_world::net::{self, Port, RequestError};
 
 use crate::Rt;
-use crate::node::front::{Absent, Fronts};
+use crate::node::front::{NodeServices, ServiceUnavailable};
 use crate::raft::{self, AsyncRuntime as _, Peer};
 
 /// Port for Raft.
-pub const RAFT: Port = 1;
+pub const RAFT_PORT: Port = 1;
 /// Port for agent RPC.
-pub const SESSION: Port = 2;
+pub const RPC_PORT: Port = 2;
 /// Port that accepts connections and sends nothing. Models the kernel's TCP handshake on a daemon's
 /// port.
-pub const DOOR: Port = 3;
+pub const PROBE_PORT: Port = 3;
 
 /// The port on which simulated servers accept connections from each other.
-pub const REPLICATION: Port = 5433;
+pub const REPLICATION_PORT: Port = 5433;
 
-const ANSWERED: u8 = 1;
-const ABSENT: u8 = 0;
+const STATUS_OK: u8 = 1;
+const STATUS_UNAVAILABLE: u8 = 0;
 
 /// Maps host names to machines.
 #[derive(Debug, Clone, Default)]
-pub struct Book(Arc<BTreeMap<String, MachineId>>);
+pub struct AddressBook(Arc<BTreeMap<String, MachineId>>);
 
-impl Book {
+impl AddressBook {
     pub fn new(machines: impl IntoIterator<Item = (String, MachineId)>) -> Self {
         Self(Arc::new(machines.into_iter().collect()))
     }
 
     /// Resolves an address to its machine.
-    pub fn find(&self, address: &str) -> Option<MachineId> {
+    pub fn resolve(&self, address: &str) -> Option<MachineId> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         self.0.get(host).copied()
     }
@@ -51,18 +51,18 @@ impl Book {
 
 /// Client for calls to other nodes. Implements both the Raft and the agent RPC transport.
 #[derive(Debug, Clone, Default)]
-pub struct Wire {
-    book: Book,
+pub struct SimTransport {
+    addresses: AddressBook,
 }
 
-enum Failed {
+enum CallError {
     TimedOut,
     Unreachable(&'static str),
 }
 
-impl Wire {
-    pub fn new(book: Book) -> Self {
-        Self { book }
+impl SimTransport {
+    pub fn new(addresses: AddressBook) -> Self {
+        Self { addresses }
     }
 
     async fn call(
@@ -71,28 +71,32 @@ impl Wire {
         (method, name): (u8, &'static str),
         request: Vec<u8>,
         deadline: Duration,
-    ) -> Result<Vec<u8>, Failed> {
-        let to = self.book.find(address).ok_or(Failed::Unreachable("no such host"))?;
+    ) -> Result<Vec<u8>, CallError> {
+        let to = self.addresses.resolve(address).ok_or(CallError::Unreachable("no such host"))?;
         crate::trace(|| {
             format!("ask {address} {name} {} {:08x}", request.len(), crc32c::crc32c(&request))
         });
-        let frame = Frame { method, deadline };
-        let outcome = net::call(to, port, frame.before(&request), deadline).await;
+        let header = RequestHeader { method, deadline };
+        let outcome = net::call(to, port, header.encode(&request), deadline).await;
         let outcome = match outcome {
             Ok(mut reply) => match reply.first() {
-                Some(&ANSWERED) => Ok(reply.split_off(1)),
-                _ => Err(Failed::Unreachable("this controller takes no part now")),
+                Some(&STATUS_OK) => Ok(reply.split_off(1)),
+                _ => Err(CallError::Unreachable("this controller takes no part now")),
             },
-            Err(Failure::TimedOut) => Err(Failed::TimedOut),
-            Err(Failure::Refused) => Err(Failed::Unreachable("connection refused or reset")),
+            Err(RequestError::TimedOut) => Err(CallError::TimedOut),
+            Err(RequestError::Refused) => {
+                Err(CallError::Unreachable("connection refused or reset"))
+            }
         };
         crate::trace(|| match &outcome {
             Ok(reply) => {
                 let sum = crc32c::crc32c(reply);
                 format!("answer of {address} {name} {} {sum:08x}", reply.len())
             }
-            Err(Failed::TimedOut) => format!("no answer of {address} {name}"),
-            Err(Failed::Unreachable(why)) => format!("no answer of {address} {name}: {why}"),
+            Err(CallError::TimedOut) => format!("no answer of {address} {name}"),
+            Err(CallError::Unreachable(reason)) => {
+                format!("no answer of {address} {name}: {reason}")
+            }
         });
         outcome
     }
@@ -107,21 +111,24 @@ const RAFT_METHODS: [(raft::Method, &str); 6] = [
     (raft::Method::TransferLeader, "transfer-leader"),
 ];
 
-const SESSION_METHODS: [(quorate_agent_rpc::Method, &str); 6] = [
+const RPC_METHODS: [(quorate_agent_rpc::Method, &str); 6] = [
     (quorate_agent_rpc::Method::Register, "register"),
     (quorate_agent_rpc::Method::Report, "report"),
     (quorate_agent_rpc::Method::Poll, "poll"),
     (quorate_agent_rpc::Method::Renew, "renew"),
-    (quorate_agent_rpc::Method::Catalogue, "catalogue"),
+    (quorate_agent_rpc::Method::Catalog, "catalogue"),
     (quorate_agent_rpc::Method::Promise, "promise"),
 ];
 
-fn number<M: Copy + PartialEq>(methods: &[(M, &'static str)], method: M) -> (u8, &'static str) {
+fn method_code<M: Copy + PartialEq>(
+    methods: &[(M, &'static str)],
+    method: M,
+) -> (u8, &'static str) {
     let at = methods.iter().position(|(m, _)| *m == method).unwrap_or(methods.len());
     (u8::try_from(at).unwrap_or(u8::MAX), methods.get(at).map_or("", |(_, name)| *name))
 }
 
-impl raft::Transport for Wire {
+impl raft::Transport for SimTransport {
     async fn call(
         &self,
         target: &Peer,
@@ -129,16 +136,16 @@ impl raft::Transport for Wire {
         payload: Vec<u8>,
         deadline: Duration,
     ) -> Result<Vec<u8>, raft::TransportError> {
-        let method = number(&RAFT_METHODS, method);
-        let outcome = self.call((&target.address, RAFT), method, payload, deadline).await;
+        let method = method_code(&RAFT_METHODS, method);
+        let outcome = self.call((&target.address, RAFT_PORT), method, payload, deadline).await;
         outcome.map_err(|e| match e {
-            Failed::TimedOut => raft::TransportError::Timeout,
-            Failed::Unreachable(why) => raft::TransportError::Unreachable(why.to_owned()),
+            CallError::TimedOut => raft::TransportError::Timeout,
+            CallError::Unreachable(reason) => raft::TransportError::Unreachable(reason.to_owned()),
         })
     }
 }
 
-impl quorate_agent_rpc::Transport for Wire {
+impl quorate_agent_rpc::Transport for SimTransport {
     async fn call(
         &self,
         address: &str,
@@ -146,46 +153,46 @@ impl quorate_agent_rpc::Transport for Wire {
         body: Vec<u8>,
         deadline: Duration,
     ) -> Result<Vec<u8>, quorate_agent_rpc::TransportError> {
-        let method = number(&SESSION_METHODS, method);
-        let outcome = self.call((address, SESSION), method, body, deadline).await;
+        let method = method_code(&RPC_METHODS, method);
+        let outcome = self.call((address, RPC_PORT), method, body, deadline).await;
         outcome.map_err(|e| match e {
-            Failed::TimedOut => quorate_agent_rpc::TransportError::TimedOut,
-            Failed::Unreachable(why) => {
-                quorate_agent_rpc::TransportError::Unreachable(why.to_owned())
+            CallError::TimedOut => quorate_agent_rpc::TransportError::TimedOut,
+            CallError::Unreachable(reason) => {
+                quorate_agent_rpc::TransportError::Unreachable(reason.to_owned())
             }
         })
     }
 
-    async fn knock(&self, address: &str, deadline: Duration) -> Knock {
-        let Some(to) = self.book.find(address) else { return Knock::Answered };
-        let port = if address.ends_with(":5432") { REPLICATION } else { DOOR };
+    async fn probe(&self, address: &str, deadline: Duration) -> ProbeResult {
+        let Some(to) = self.addresses.resolve(address) else { return ProbeResult::Accepted };
+        let port = if address.ends_with(":5432") { REPLICATION_PORT } else { PROBE_PORT };
         match net::connect(to, port, deadline).await {
-            Ok(_) => Knock::Answered,
-            Err(net::Refused::Nobody) => Knock::Refused,
-            Err(net::Refused::TimedOut) => Knock::Silent,
+            Ok(_) => ProbeResult::Accepted,
+            Err(net::ConnectError::Refused) => ProbeResult::Refused,
+            Err(net::ConnectError::TimedOut) => ProbeResult::TimedOut,
         }
     }
 }
 
 /// Header that precedes a request.
-struct Frame {
+struct RequestHeader {
     method: u8,
     deadline: Duration,
 }
 
-const FRAME_BYTES: usize = 9;
+const HEADER_BYTES: usize = 9;
 
-impl Frame {
-    fn before(&self, request: &[u8]) -> Vec<u8> {
+impl RequestHeader {
+    fn encode(&self, request: &[u8]) -> Vec<u8> {
         let micros = u64::try_from(self.deadline.as_micros()).unwrap_or(u64::MAX);
-        let mut bytes = Vec::with_capacity(request.len() + FRAME_BYTES);
+        let mut bytes = Vec::with_capacity(request.len() + HEADER_BYTES);
         bytes.push(self.method);
         bytes.extend_from_slice(&micros.to_le_bytes());
         bytes.extend_from_slice(request);
         bytes
     }
 
-    fn read(bytes: &[u8]) -> Option<(Self, &[u8])> {
+    fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (method, rest) = bytes.split_first()?;
         let (micros, request) = rest.split_first_chunk()?;
         let deadline = Duration::from_micros(u64::from_le_bytes(*micros));
@@ -194,54 +201,54 @@ impl Frame {
 }
 
 /// Runs a handler until it completes or its deadline passes on this machine.
-async fn within(
+async fn handle_with_deadline(
     deadline: Duration,
-    answer: impl Future<Output = Result<Vec<u8>, Absent>> + Send,
+    response: impl Future<Output = Result<Vec<u8>, ServiceUnavailable>> + Send,
 ) -> Option<Vec<u8>> {
-    framed(Rt::timeout(deadline, answer).await.ok()?)
+    encode_reply(Rt::timeout(deadline, response).await.ok()?)
 }
 
-fn framed(answer: Result<Vec<u8>, Absent>) -> Option<Vec<u8>> {
-    Some(match answer {
+fn encode_reply(response: Result<Vec<u8>, ServiceUnavailable>) -> Option<Vec<u8>> {
+    Some(match response {
         Ok(body) => {
             let mut reply = Vec::with_capacity(body.len() + 1);
-            reply.push(ANSWERED);
+            reply.push(STATUS_OK);
             reply.extend_from_slice(&body);
             reply
         }
-        Err(_) => vec![ABSENT],
+        Err(_) => vec![STATUS_UNAVAILABLE],
     })
 }
 
 /// Serves the Raft and RPC ports of the scope's machine, with tasks of that scope, for as long as
 /// the scope lives.
-pub fn serve(scope: ScopeId, fronts: &Fronts) {
+pub fn serve(scope: ScopeId, services: &NodeServices) {
     debug_assert!(exec::is_alive(scope));
-    let mut knocks = net::listen(scope, DOOR);
-    drop(exec::spawn_on(scope, async move { while knocks.recv().await.is_some() {} }));
-    let peers = fronts.clone();
+    let mut probes = net::listen(scope, PROBE_PORT);
+    drop(exec::spawn_on(scope, async move { while probes.recv().await.is_some() {} }));
+    let peers = services.clone();
     net::serve(
         scope,
-        RAFT,
+        RAFT_PORT,
         Arc::new(move |_, request: Vec<u8>| {
-            let fronts = peers.clone();
+            let services = peers.clone();
             Box::pin(async move {
-                let (frame, body) = Frame::read(&request)?;
-                let (method, _) = *RAFT_METHODS.get(usize::from(frame.method))?;
-                within(frame.deadline, fronts.peer(method, body)).await
+                let (header, body) = RequestHeader::decode(&request)?;
+                let (method, _) = *RAFT_METHODS.get(usize::from(header.method))?;
+                handle_with_deadline(header.deadline, services.handle_peer(method, body)).await
             })
         }),
     );
-    let agents = fronts.clone();
+    let agents = services.clone();
     net::serve(
         scope,
-        SESSION,
+        RPC_PORT,
         Arc::new(move |_, request: Vec<u8>| {
-            let fronts = agents.clone();
+            let services = agents.clone();
             Box::pin(async move {
-                let (frame, body) = Frame::read(&request)?;
-                let (method, _) = *SESSION_METHODS.get(usize::from(frame.method))?;
-                within(frame.deadline, fronts.agent(method, body)).await
+                let (header, body) = RequestHeader::decode(&request)?;
+                let (method, _) = *RPC_METHODS.get(usize::from(header.method))?;
+                handle_with_deadline(header.deadline, services.handle_agent(method, body)).await
             })
         }),
     );

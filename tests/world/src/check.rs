@@ -2,7 +2,7 @@
 //! applied.
 //!
 //! They check durability and ordering of writes, the single-writer rule, agreement on the
-//! replicated state, and convergence at the end. [`Judge`] combines them. No checker depends on
+//! replicated state, and convergence at the end. [`RunChecker`] combines them. No checker depends on
 //! implementation details.
 
 mod agreement;
@@ -14,10 +14,13 @@ mod rows;
 mod violation;
 mod writers;
 
-pub use agreement::Agreement;
-pub use finale::{Final, Health, finale};
-pub use judge::Judge;
-pub use promises::{Asked, Counts, Guard, Outcome, Promises, Read, Session};
-pub use rows::{Rows, Value};
-pub use violation::{Micros, Rule, Violation};
-pub use writers::{Acknowledged, Writers};
+pub use agreement::AgreementChecker;
+pub use finale::{Convergence, FinalState, check_convergence};
+pub use judge::RunChecker;
+pub use promises::{
+    HistoryChecker, ReadGuarantees, ReadObservation, SessionId, SyncCoverage, WriteCounts,
+    WriteOutcome,
+};
+pub use rows::{RowId, RowSet};
+pub use violation::{CheckRule, Micros, Violation};
+pub use writers::{AcknowledgedWrite, SingleWriterChecker};

@@ -22,33 +22,33 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::check::{Final, Judge, Rows, Value};
+use crate::check::{FinalState, RowId, RowSet, RunChecker};
 use crate::exec::{self, MachineId, ScopeId};
-use crate::schedule::{Node, Workload};
+use crate::schedule::{NodeIndex, Workload};
 
-pub use front::attend;
-pub use wire::Role;
+pub use front::start_listener;
+pub use wire::SessionRole;
 
 /// PostgreSQL's port.
 pub const PORT: u16 = 5432;
 
 /// ID of a session, assigned by the server.
-pub type Backend = u64;
+pub type BackendId = u64;
 
 /// Reason why a server did not execute a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refused {
+pub enum SessionError {
     /// The server returned an error. Nothing was done.
-    Said(String),
+    Rejected(String),
     /// The process that would respond is suspended. Retry later.
-    Silent,
+    Unresponsive,
     /// The session has ended.
     Gone,
 }
 
 /// Result of a commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Commit {
+pub enum CommitResult {
     /// Acknowledged without a notice, on this timeline.
     Acknowledged(u64),
     /// Committed locally, with a notice that the wait for standbys was canceled.
@@ -64,14 +64,14 @@ pub trait Servers: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// The server is not running or is not accepting connections.
-    fn open(&self, node: Node, rude: bool) -> Result<Backend, Refused>;
+    fn open(&self, node: NodeIndex, override_read_only: bool) -> Result<BackendId, SessionError>;
 
     /// Returns the server's role in this session: `pg_is_in_recovery()`, `SHOW
     /// transaction_read_only`, and the timeline ID.
     ///
     /// # Errors
     /// The session has ended.
-    fn role(&self, node: Node, session: Backend) -> Result<Role, Refused>;
+    fn role(&self, node: NodeIndex, session: BackendId) -> Result<SessionRole, SessionError>;
 
     /// Returns all rows visible to a new transaction, as ranges, with the server's role in that
     /// transaction.
@@ -79,33 +79,37 @@ pub trait Servers: Clone + Send + Sync + 'static {
     /// # Errors
     /// The session has ended or does not accept statements.
     #[allow(clippy::type_complexity)]
-    fn rows(&self, node: Node, session: Backend) -> Result<(Role, Vec<(Value, Value)>), Refused>;
+    fn rows(
+        &self,
+        node: NodeIndex,
+        session: BackendId,
+    ) -> Result<(SessionRole, Vec<(RowId, RowId)>), SessionError>;
 
     /// Inserts a row and commits. Never completes if the session does not respond.
     fn insert(
         &self,
-        node: Node,
-        session: Backend,
-        value: Value,
-    ) -> impl Future<Output = Result<Commit, Refused>> + Send;
+        node: NodeIndex,
+        session: BackendId,
+        value: RowId,
+    ) -> impl Future<Output = Result<CommitResult, SessionError>> + Send;
 
     /// Cancels the session's current statement.
-    fn cancel(&self, node: Node, session: Backend);
+    fn cancel(&self, node: NodeIndex, session: BackendId);
 
     /// Closes a session.
-    fn close(&self, node: Node, session: Backend);
+    fn close(&self, node: NodeIndex, session: BackendId);
 
     /// Completes when the server terminates the session or its processes exit.
-    fn ended(&self, node: Node, session: Backend) -> impl Future<Output = ()> + Send;
+    fn ended(&self, node: NodeIndex, session: BackendId) -> impl Future<Output = ()> + Send;
 }
 
 /// Receiver of the clients' observations.
-pub trait Notes: Clone + Send + Sync + 'static {
+pub trait Recorder: Clone + Send + Sync + 'static {
     /// Runs a closure on the checker.
-    fn judge<R>(&self, tell: impl FnOnce(&mut Judge) -> R) -> R;
+    fn with_checker<R>(&self, f: impl FnOnce(&mut RunChecker) -> R) -> R;
 
     /// Records a human-readable line, if a report was requested.
-    fn tell(&self, node: Option<Node>, row: Option<Value>, text: impl FnOnce() -> String);
+    fn log(&self, node: Option<NodeIndex>, row: Option<RowId>, text: impl FnOnce() -> String);
 }
 
 /// Returns true time in microseconds.
@@ -115,15 +119,15 @@ fn now() -> u64 {
 
 /// State shared by all clients.
 pub(crate) struct Shared<N> {
-    pub(crate) notes: N,
+    pub(crate) recorder: N,
     /// Node and machine of each member.
-    pub(crate) servers: Vec<(Node, MachineId)>,
+    pub(crate) servers: Vec<(NodeIndex, MachineId)>,
     pub(crate) workload: Workload,
     stop: AtomicBool,
     /// Number of acknowledged writes.
     acknowledged: AtomicU64,
     /// Number of writers still running.
-    writing: AtomicU64,
+    active_writers: AtomicU64,
 }
 
 impl<N> Shared<N> {
@@ -131,7 +135,7 @@ impl<N> Shared<N> {
         self.stop.load(Ordering::Relaxed)
     }
 
-    fn patience(&self) -> Duration {
+    fn timeout(&self) -> Duration {
         Duration::from_millis(self.workload.timeout_ms)
     }
 }
@@ -142,21 +146,21 @@ pub struct Clients<N> {
     scope: ScopeId,
 }
 
-impl<N: Notes> Clients<N> {
+impl<N: Recorder> Clients<N> {
     /// Starts the clients of a workload in a scope on their own machine.
     pub fn start(
         scope: ScopeId,
         workload: &Workload,
-        servers: &[(Node, MachineId)],
-        notes: N,
+        servers: &[(NodeIndex, MachineId)],
+        recorder: N,
     ) -> Self {
         let shared = Arc::new(Shared {
-            notes,
+            recorder,
             servers: servers.to_vec(),
             workload: workload.clone(),
             stop: AtomicBool::new(false),
             acknowledged: AtomicU64::new(0),
-            writing: AtomicU64::new(0),
+            active_writers: AtomicU64::new(0),
         });
         let clients = Self { shared, scope };
         clients.start_writers();
@@ -171,13 +175,16 @@ impl<N: Notes> Clients<N> {
 
     fn start_writers(&self) {
         let workload = &self.shared.workload;
-        let mut kinds = vec![writer::Kind::Fresh; workload.fresh_writers as usize];
-        kinds.extend(vec![writer::Kind::Held; workload.held_writers as usize]);
+        let mut kinds = vec![writer::WriterKind::Fresh; workload.fresh_writers as usize];
+        kinds.extend(vec![writer::WriterKind::Persistent; workload.held_writers as usize]);
         if workload.probes {
             let servers = 0..self.shared.servers.len();
-            kinds.extend(servers.map(|server| writer::Kind::Probe { server, rude: workload.rude }));
+            kinds.extend(servers.map(|server| writer::WriterKind::Probe {
+                server,
+                override_read_only: workload.rude,
+            }));
         }
-        self.shared.writing.store(kinds.len() as u64, Ordering::Relaxed);
+        self.shared.active_writers.store(kinds.len() as u64, Ordering::Relaxed);
         for (i, kind) in kinds.into_iter().enumerate() {
             let task = writer::run(self.shared.clone(), kind, i as u64);
             drop(exec::spawn_on(self.scope, task));
@@ -190,8 +197,8 @@ impl<N: Notes> Clients<N> {
     }
 
     /// Returns the number of writers still running.
-    pub fn writing(&self) -> u64 {
-        self.shared.writing.load(Ordering::Relaxed)
+    pub fn active_writers(&self) -> u64 {
+        self.shared.active_writers.load(Ordering::Relaxed)
     }
 
     /// Returns the number of writes acknowledged so far.
@@ -200,30 +207,30 @@ impl<N: Notes> Clients<N> {
     }
 
     /// Queries every member once for all rows. Runs on the clients' machine.
-    pub fn ask_all(&self) -> oneshot::Receiver<Vec<Final>> {
+    pub fn query_all(&self) -> oneshot::Receiver<Vec<FinalState>> {
         let shared = self.shared.clone();
-        let (answer, answered) = oneshot::channel();
+        let (answer, result_rx) = oneshot::channel();
         drop(exec::spawn_on(self.scope, async move {
-            let asks = shared.servers.iter().map(|(node, machine)| {
-                let ask = reader::once(*machine, shared.patience());
+            let queries = shared.servers.iter().map(|(node, machine)| {
+                let query = reader::read_once(*machine, shared.timeout());
                 let node = *node;
                 exec::spawn_on(exec::current_scope(), async move {
-                    let answer = ask.await.and_then(|(role, ranges)| {
-                        let rows = Rows::of_ranges(ranges)
-                            .map_err(|twice| format!("write {twice} is there twice"))?;
-                        Ok((role.open(), rows))
+                    let answer = query.await.and_then(|(role, ranges)| {
+                        let rows = RowSet::from_ranges(ranges)
+                            .map_err(|duplicate| format!("write {duplicate} is there twice"))?;
+                        Ok((role.writable_epoch(), rows))
                     });
-                    Final { node, answer }
+                    FinalState { node, response: answer }
                 })
             });
-            let asks: Vec<_> = asks.collect();
-            let mut finals = Vec::new();
-            for ask in asks {
-                finals.extend(ask.await.ok());
+            let queries: Vec<_> = queries.collect();
+            let mut final_states = Vec::new();
+            for query in queries {
+                final_states.extend(query.await.ok());
             }
             // The receiver is gone if the run has ended.
-            drop(answer.send(finals));
+            drop(answer.send(final_states));
         }));
-        answered
+        result_rx
     }
 }

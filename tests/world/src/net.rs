@@ -19,33 +19,35 @@ use std::time::Duration;
 
 use crate::exec::{self, MachineId, Nanos};
 
-pub use call::{Failure, Handler, call, close, serve};
-pub use faults::{counts, cut, cut_lane, is_cut, set_lane, set_lane_quality, set_off, set_usual};
-pub use link::{Lane, Link, Quality};
-pub use stream::{Connection, GIVE_UP, Incoming, Refused, StreamEnd, connect, listen};
+pub use call::{Handler, RequestError, call, close, serve};
+pub use faults::{
+    counts, cut, cut_lane, is_cut, set_baseline, set_lane, set_lane_quality, set_off,
+};
+pub use link::{Lane, LinkQuality, LinkState};
+pub use stream::{ConnectError, Connection, Incoming, SEND_TIMEOUT, StreamEnd, connect, listen};
 
 /// A port of a machine.
 pub type Port = u16;
 
 /// Initial retransmission timeout.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Source and destination of a packet, and the service port (on either machine) that it belongs to.
 #[derive(Debug, Clone, Copy)]
-struct Way {
+struct Route {
     from: MachineId,
     to: MachineId,
     port: Port,
 }
 
-impl Way {
-    fn back(self) -> Self {
+impl Route {
+    fn reversed(self) -> Self {
         Self { from: self.to, to: self.from, port: self.port }
     }
 }
 
-struct State {
-    links: link::Links,
+struct NetState {
+    links: link::LinkTable,
     calls: call::Calls,
     listeners: BTreeMap<(MachineId, Port), stream::Listener>,
     streams: stream::Streams,
@@ -55,10 +57,10 @@ struct State {
     lost: u64,
 }
 
-impl State {
+impl NetState {
     fn new() -> RefCell<Self> {
         RefCell::new(Self {
-            links: link::Links::default(),
+            links: link::LinkTable::default(),
             calls: call::Calls::default(),
             listeners: BTreeMap::new(),
             streams: stream::Streams::default(),
@@ -74,30 +76,30 @@ impl State {
     }
 
     /// Returns whether packets now in flight on this route are dropped.
-    fn is_closed(&self, way: Way) -> bool {
-        self.is_off(way.to) || self.links.is_cut(way)
+    fn is_blocked(&self, route: Route) -> bool {
+        self.is_off(route.to) || self.links.is_cut(route)
     }
 
     /// Returns the delay of one packet, or `None` if it is lost.
-    fn packet(&mut self, way: Way) -> Option<Nanos> {
+    fn packet_delay(&mut self, route: Route) -> Option<Nanos> {
         self.sent += 1;
-        let closed = self.is_off(way.from) || self.is_closed(way);
-        let delay = self.links.packet(way).filter(|_| !closed);
+        let blocked = self.is_off(route.from) || self.is_blocked(route);
+        let delay = self.links.packet_delay(route).filter(|_| !blocked);
         self.lost += u64::from(delay.is_none());
         delay
     }
 
     /// Returns the delay of each delivered copy of a message: none if lost, two if duplicated.
-    fn copies(&mut self, way: Way) -> [Option<Nanos>; 2] {
-        let first = self.packet(way);
-        let twice = first.is_some() && self.links.is_doubled(way);
-        let second = if twice { self.links.packet(way) } else { None };
+    fn delivery_delays(&mut self, route: Route) -> [Option<Nanos>; 2] {
+        let first = self.packet_delay(route);
+        let twice = first.is_some() && self.links.is_duplicated(route);
+        let second = if twice { self.links.packet_delay(route) } else { None };
         [first, second]
     }
 }
 
-fn net() -> Rc<RefCell<State>> {
-    exec::local(State::new)
+fn net() -> Rc<RefCell<NetState>> {
+    exec::local(NetState::new)
 }
 
 /// Token for a world's network. The network always exists, initially without faults. This type is
@@ -114,8 +116,8 @@ impl Network {
 
 /// Returns the delay of a packet sent now, or `None` if it is lost. For messages whose payload is
 /// not needed.
-pub fn packet(from: MachineId, to: MachineId, port: Port) -> Option<Nanos> {
-    net().borrow_mut().packet(Way { from, to, port })
+pub fn packet_delay(from: MachineId, to: MachineId, port: Port) -> Option<Nanos> {
+    net().borrow_mut().packet_delay(Route { from, to, port })
 }
 
 /// Sends bytes to another machine and calls `deliver` in the world's scope for each copy that
@@ -127,14 +129,14 @@ pub fn send(
     payload: Vec<u8>,
     deliver: impl Fn(Vec<u8>) + 'static,
 ) {
-    let way = Way { from, to, port };
-    let copies = net().borrow_mut().copies(way);
+    let route = Route { from, to, port };
+    let copies = net().borrow_mut().delivery_delays(route);
     let deliver = Rc::new(deliver);
-    for (delay, payload) in with_each(copies, payload) {
+    for (delay, payload) in with_payload(copies, payload) {
         let deliver = deliver.clone();
         exec::at(exec::now() + delay, move || {
-            let closed = net().borrow().is_closed(way);
-            if !closed {
+            let blocked = net().borrow().is_blocked(route);
+            if !blocked {
                 deliver(payload);
             }
         });
@@ -142,7 +144,7 @@ pub fn send(
 }
 
 /// Pairs each copy's delay with the payload, cloning it only for a duplicate.
-fn with_each(
+fn with_payload(
     [first, second]: [Option<Nanos>; 2],
     payload: Vec<u8>,
 ) -> impl Iterator<Item = (Nanos, Vec<u8>)> {

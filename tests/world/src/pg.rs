@@ -3,8 +3,8 @@
 //! and crashes.
 //!
 //! The model is pure: it reads no clock and has no randomness of its own. Time is a parameter. Work
-//! that takes time becomes due later ([`server::Server::due`]), with durations drawn from a stream
-//! seeded by the world. Servers exchange values ([`stream::Wire`]), and the code that transports
+//! that takes time becomes due later ([`server::Server::next_due`]), with durations drawn from a stream
+//! seeded by the world. Servers exchange values ([`stream::ReplicationMessage`]), and the code that transports
 //! them decides what is delayed or lost.
 //!
 //! Submodules model the data directory, each server process, the external tools (`pg_basebackup`,
@@ -34,12 +34,15 @@ pub mod tools;
 pub mod view;
 pub mod wal;
 
-pub use base::{Conn, Disk, Event, Outcome, Pace, Pid, Refused, Span, Stopped, Ticket};
-pub use conf::{Level, Settings, SyncNames, Upstream};
-pub use directory::{DataDir, State};
+pub use base::{
+    ConnId, DiskFaults, DurationRange, Latencies, Pid, RequestOutcome, ServerError, ServerEvent,
+    StoppedProcesses, Ticket,
+};
+pub use conf::{Settings, SyncNames, SynchronousCommit, Upstream};
+pub use directory::{DataDir, DbState};
 pub use harness::Harness;
-pub use history::History;
+pub use history::TimelineHistory;
 pub use server::Server;
-pub use stop::{Mode, Tail};
-pub use tools::Rewound;
-pub use view::Status;
+pub use stop::{ShutdownMode, SurvivingTail};
+pub use tools::RewindOutcome;
+pub use view::SimStatus;

@@ -19,13 +19,15 @@ mod who;
 mod witnesses;
 mod words;
 
-pub use fault::{Fault, Kind};
+pub use fault::{Fault, FaultKind};
 pub use generate::{Profile, generate};
-pub use operation::{Act, Event, Operation, Setting, Trigger};
+pub use operation::{OperatorAction, PlannedOperation, SpecChange, Trigger, TriggerEvent};
 pub use plan::{
-    ClockClass, Controller, DiskClass, Failovers, Guarantees, MemberPlan, NodePlan, Plan, Settings,
-    Topology, Workload,
+    ClockClass, ControllerRole, DiskClass, FailoverBounds, FaultPlan, Guarantees, MemberPlan,
+    NodePlan, PlanSettings, Topology, Workload,
 };
 pub use rng::Rng;
 pub use text::{ReadError, read, write};
-pub use who::{Disk, Links, Node, Processes, Roles, Traffic, Who, Wipe};
+pub use who::{
+    DiskSelector, Links, NodeIndex, NodeSelector, ProcessSelector, Roles, Traffic, WipeScope,
+};

@@ -6,5 +6,5 @@
 mod entry;
 mod text;
 
-pub use entry::{Class, Entry, Timeline};
-pub use text::Story;
+pub use entry::{EventClass, EventLog, LogEntry};
+pub use text::RunReport;

@@ -61,7 +61,7 @@ const LEAKS: [(&str, &str, fn()); 8] = [
     }),
 ];
 
-fn child(test: &str, leak: &str) -> Output {
+fn run_in_child(test: &str, leak: &str) -> Output {
     Command::new(std::env::current_exe().unwrap())
         .args(["--exact", test, "--nocapture"])
         .env(LEAK, leak)
@@ -77,17 +77,17 @@ fn every_leak_is_caught() {
         return;
     }
     for (name, function, _) in LEAKS {
-        let output = child("every_leak_is_caught", name);
+        let output = run_in_child("every_leak_is_caught", name);
         let text = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.signal(), Some(libc::SIGABRT), "{name}: {text}");
-        let said = "tripwire: simulated code of a/daemon at 3000000000 ns calls ";
-        let line = text.lines().find(|line| line.starts_with(said)).unwrap_or_default();
+        let prefix = "tripwire: simulated code of a/daemon at 3000000000 ns calls ";
+        let line = text.lines().find(|line| line.starts_with(prefix)).unwrap_or_default();
         assert!(line.contains(function), "{name}: {text}");
     }
 }
 
 #[test]
-fn what_is_not_simulated_may_ask() {
+fn unsimulated_code_may_use_real_clocks() {
     let before = Instant::now();
     let world = World::new(1);
     let scope = world.scope(world.machine("a", 0), "daemon");
@@ -127,7 +127,7 @@ fn what_is_not_simulated_may_ask() {
 }
 
 /// Returns the iteration order of the first hash map that simulated code creates on a new thread.
-fn order() -> Vec<u32> {
+fn hash_map_order() -> Vec<u32> {
     static ORDER: std::sync::Mutex<Vec<u32>> = std::sync::Mutex::new(Vec::new());
     std::thread::spawn(|| {
         drop(simulate(|| {
@@ -143,13 +143,13 @@ fn order() -> Vec<u32> {
 #[test]
 fn hash_maps_have_one_order_and_are_counted() {
     if std::env::var_os(LEAK).is_some() {
-        println!("order={:?}", order());
+        println!("order={:?}", hash_map_order());
         return;
     }
     let before = tripwire::hash_keys();
-    let expected = format!("order={:?}", order());
+    let expected = format!("order={:?}", hash_map_order());
     assert!(tripwire::hash_keys() > before);
-    let output = child("hash_maps_have_one_order_and_are_counted", "none");
+    let output = run_in_child("hash_maps_have_one_order_and_are_counted", "none");
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.contains(&expected), "{text}");
 }

@@ -2,10 +2,10 @@ use std::future::pending;
 use std::sync::{Mutex, PoisonError};
 
 use quorate_domain::command::Change;
-use quorate_domain::fixture::{Bench, SYSTEM, cluster, follow_duty, guard, m};
+use quorate_domain::fixture::{Bench, SYSTEM, cluster, guard, m, standby_duty};
 use quorate_domain::lease::HolderLease;
 use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::{Confirmed, Data};
+use quorate_domain::observation::{ConfirmedSync, DataDirState};
 use quorate_domain::record::MemberRecord;
 use quorate_domain::state::{CloseReason, ClusterSpec, ClusterState};
 use quorate_domain::sync::SyncConfig;
@@ -15,34 +15,35 @@ use quorate_types::{Epoch, GuardId, Lsn, SystemId};
 
 use super::*;
 use crate::driver::{
-    Asked, Attached, CopySpace, Emptiness, Position, Progress, Rewound, RunState, Seen, StartMode,
-    Started, Survey, Upkeep, UpkeepDuty,
+    AttachedTree, CopySpace, DiskUsage, ExitProof, MaintenanceInput, MaintenanceResult,
+    ProgressCallback, RewindOutcome, RunState, SealedWalEnd, ServerStatus, StartMode, StartedTree,
+    StillRequested,
 };
-use crate::poll::Known;
-use crate::worker::fixture::{self, Surroundings, surround, unwatched};
+use crate::poll::StateCache;
+use crate::worker::fixture::{self, WorkerFixture, stub_health_probes, worker_fixture};
 
 type Outcome<T> = std::result::Result<T, Error>;
 
 /// A mock database whose maintenance, barrier and follow calls hang. All other calls return
 /// immediately.
-struct Hangs {
-    tree: watch::Sender<Tree>,
-    begun: watch::Sender<u32>,
+struct HangingDatabase {
+    tree: watch::Sender<ProcessTree>,
+    hangs_started: watch::Sender<u32>,
     /// Recorded calls and cancellations.
     calls: Mutex<Vec<&'static str>>,
 }
 
 /// Records a cancellation when dropped.
-struct Dropped<'a>(&'a Hangs);
+struct DropRecorder<'a>(&'a HangingDatabase);
 
-impl Drop for Dropped<'_> {
+impl Drop for DropRecorder<'_> {
     fn drop(&mut self) {
-        self.0.call("dropped");
+        self.0.record_call("dropped");
     }
 }
 
-impl Hangs {
-    fn call(&self, what: &'static str) {
+impl HangingDatabase {
+    fn record_call(&self, what: &'static str) {
         self.calls.lock().unwrap_or_else(PoisonError::into_inner).push(what);
     }
 
@@ -51,8 +52,8 @@ impl Hangs {
     }
 
     async fn hang<V>(&self) -> V {
-        let _dropped = Dropped(self);
-        self.begun.send_if_modified(|n| {
+        let _dropped = DropRecorder(self);
+        self.hangs_started.send_if_modified(|n| {
             *n += 1;
             true
         });
@@ -60,13 +61,13 @@ impl Hangs {
     }
 }
 
-fn no<V>() -> Outcome<V> {
+fn unexpected_call<V>() -> Outcome<V> {
     Err(Error::Failed("no test asks for it".to_owned()))
 }
 
-impl Database for Hangs {
+impl Database for HangingDatabase {
     async fn load_record(&self) -> Outcome<Option<MemberRecord>> {
-        no()
+        unexpected_call()
     }
     async fn save_record(&self, _: &MemberRecord) -> Outcome<()> {
         Ok(())
@@ -74,44 +75,44 @@ impl Database for Hangs {
     async fn save_run(&self, _: &RunState) -> Outcome<()> {
         Ok(())
     }
-    async fn inspect(&self) -> Outcome<Data> {
-        Ok(Data::Present { system_id: SYSTEM })
+    async fn inspect(&self) -> Outcome<DataDirState> {
+        Ok(DataDirState::Present { system_id: SYSTEM })
     }
-    async fn reattach(&self) -> Outcome<std::result::Result<Attached, Emptiness>> {
-        no()
+    async fn reattach(&self) -> Outcome<std::result::Result<AttachedTree, ExitProof>> {
+        unexpected_call()
     }
-    async fn initialise(&self, _: &ClusterSpec) -> Outcome<SystemId> {
-        no()
+    async fn initialize(&self, _: &ClusterSpec) -> Outcome<SystemId> {
+        unexpected_call()
     }
-    async fn start(&self, _: &StartMode, _: &ClusterSpec) -> Outcome<Started> {
-        no()
+    async fn start(&self, _: &StartMode, _: &ClusterSpec) -> Outcome<StartedTree> {
+        unexpected_call()
     }
-    fn tree(&self) -> watch::Receiver<Tree> {
+    fn tree(&self) -> watch::Receiver<ProcessTree> {
         self.tree.subscribe()
     }
     async fn arm(&self, _: &GuardId, _: BootTime) -> Outcome<()> {
         Ok(())
     }
     async fn kill(&self) -> Outcome<()> {
-        self.call("kill");
+        self.record_call("kill");
         Ok(())
     }
     async fn stop(&self) -> Outcome<()> {
-        self.call("stop");
+        self.record_call("stop");
         Ok(())
     }
-    async fn prove_empty(&self) -> Outcome<Emptiness> {
-        self.tree.send_replace(Tree::None);
-        Ok(Emptiness::Proven)
+    async fn prove_empty(&self) -> Outcome<ExitProof> {
+        self.tree.send_replace(ProcessTree::None);
+        Ok(ExitProof::Proven)
     }
-    async fn seal(&self, _: Epoch, _: &ClusterSpec) -> Outcome<Position> {
-        no()
+    async fn seal(&self, _: Epoch, _: &ClusterSpec) -> Outcome<SealedWalEnd> {
+        unexpected_call()
     }
-    async fn follow(&self, _: &FollowDuty, _: &ClusterSpec) -> Outcome<()> {
+    async fn follow(&self, _: &StandbyDuty, _: &ClusterSpec) -> Outcome<()> {
         self.hang().await
     }
     async fn promote(&self, _: Epoch, _: &SyncConfig, _: &ClusterSpec) -> Outcome<Lineage> {
-        no()
+        unexpected_call()
     }
     async fn confirm_sync(
         &self,
@@ -125,91 +126,100 @@ impl Database for Hangs {
     async fn open_writes(&self, _: Epoch, _: &SyncConfig, _: &ClusterSpec) -> Outcome<()> {
         Err(Error::Unconfirmed("a test".to_owned()))
     }
-    async fn hand_over(&self, _: &quorate_types::MemberName, _: &Asked) -> Outcome<()> {
-        self.call("hand_over");
+    async fn stop_for_switchover(
+        &self,
+        _: &quorate_types::MemberName,
+        _: &StillRequested,
+    ) -> Outcome<()> {
+        self.record_call("hand_over");
         Ok(())
     }
-    async fn may_rewind(&self, _: &FollowDuty) -> Outcome<()> {
-        no()
+    async fn may_rewind(&self, _: &StandbyDuty) -> Outcome<()> {
+        unexpected_call()
     }
-    async fn rewind(&self, _: &FollowDuty, _: &ClusterSpec) -> Outcome<Rewound> {
-        no()
+    async fn rewind(&self, _: &StandbyDuty, _: &ClusterSpec) -> Outcome<RewindOutcome> {
+        unexpected_call()
     }
-    async fn clone_from(&self, _: &FollowDuty, _: &ClusterSpec, _: Progress) -> Outcome<SystemId> {
-        no()
+    async fn clone_from(
+        &self,
+        _: &StandbyDuty,
+        _: &ClusterSpec,
+        _: ProgressCallback,
+    ) -> Outcome<SystemId> {
+        unexpected_call()
     }
-    async fn space_for_copy(&self, _: &FollowDuty) -> Outcome<CopySpace> {
-        no()
+    async fn space_for_copy(&self, _: &StandbyDuty) -> Outcome<CopySpace> {
+        unexpected_call()
     }
-    async fn survey(&self) -> Outcome<Survey> {
-        no()
+    async fn scan_disks(&self) -> Outcome<DiskUsage> {
+        unexpected_call()
     }
-    async fn said_no_space(&self) -> Outcome<bool> {
+    async fn logged_disk_full(&self) -> Outcome<bool> {
         Ok(false)
     }
-    async fn primary_position(&self, _: &FollowDuty) -> Outcome<(Epoch, Lsn)> {
-        no()
+    async fn primary_lsn(&self, _: &StandbyDuty) -> Outcome<(Epoch, Lsn)> {
+        unexpected_call()
     }
-    async fn observe(&self) -> Outcome<Seen> {
-        no()
+    async fn observe(&self) -> Outcome<ServerStatus> {
+        unexpected_call()
     }
-    unwatched!();
-    async fn maintain(&self, _: &UpkeepDuty) -> Outcome<Upkeep> {
+    stub_health_probes!();
+    async fn maintain(&self, _: &MaintenanceInput) -> Outcome<MaintenanceResult> {
         self.hang().await
     }
 }
 
-type OneWorker = fixture::OneWorker<Hangs>;
+type TestWorker = fixture::TestWorker<HangingDatabase>;
 
 /// Member `a` and the handles that drive its worker.
-struct World {
+struct Harness {
     bench: Bench,
-    database: Arc<Hangs>,
-    shared: Arc<Shared<Hangs, BootClock>>,
-    known: Known,
+    database: Arc<HangingDatabase>,
+    shared: Arc<MemberContext<HangingDatabase, BootClock>>,
+    cache: StateCache,
     stop: watch::Sender<bool>,
     index: u64,
 }
 
-impl World {
+impl Harness {
     /// Makes `a` the writable primary of epoch 2, with a one-hour lease.
-    fn primary() -> (Self, OneWorker) {
+    fn primary() -> (Self, TestWorker) {
         let bench = Bench::active("a b c", 1);
         let state = bench.state();
-        let database = Arc::new(Hangs {
-            tree: watch::Sender::new(Tree::Running),
-            begun: watch::Sender::new(0),
+        let database = Arc::new(HangingDatabase {
+            tree: watch::Sender::new(ProcessTree::Running),
+            hangs_started: watch::Sender::new(0),
             calls: Mutex::default(),
         });
-        let Surroundings { shared, known, stop, worker } = surround(state, database.clone());
+        let WorkerFixture { shared, cache, stop, worker } = worker_fixture(state, database.clone());
         {
             let mut inner = shared.lock();
             inner.record.held = Epoch(2);
             inner.record.promised = Epoch(2);
             inner.record.system_id = Some(SYSTEM);
-            inner.data = Data::Present { system_id: SYSTEM };
-            inner.life.guard = Some(guard(b'a'));
+            inner.data = DataDirState::Present { system_id: SYSTEM };
+            inner.postmaster.guard = Some(guard(b'a'));
             inner.loaded = true;
-            inner.life.was_ready = true;
-            inner.life.claim = Some((Epoch(2), guard(b'a')));
-            let confirmed = Confirmed { syncs: state.syncs.clone(), postmaster_start_us: 1 };
-            inner.process = Process::Primary {
+            inner.postmaster.was_ready = true;
+            inner.postmaster.claim = Some((Epoch(2), guard(b'a')));
+            let confirmed = ConfirmedSync { syncs: state.syncs.clone(), postmaster_start_us: 1 };
+            inner.process = ProcessState::Primary {
                 epoch: Epoch(2),
                 promoted: true,
                 confirmed: Some(confirmed),
                 writes_open: true,
             };
         }
-        let mut world = Self { bench, database, shared, known, stop, index: 0 };
-        world.lease_for(Duration::from_secs(3600));
-        world.publish();
-        (world, worker)
+        let mut harness = Self { bench, database, shared, cache, stop, index: 0 };
+        harness.lease_for(Duration::from_secs(3600));
+        harness.publish();
+        (harness, worker)
     }
 
     fn lease_for(&self, left: Duration) {
         let at = self.shared.clock.now().plus(left);
         let lease = HolderLease { epoch: Epoch(2), stop_at: at, kill_at: at };
-        self.shared.lock().life.lease = Some(lease);
+        self.shared.lock().postmaster.lease = Some(lease);
         self.shared.wake.notify_one();
     }
 
@@ -221,193 +231,208 @@ impl World {
     fn publish_state(&mut self, state: ClusterState) {
         self.index += 1;
         let clusters = [(cluster(), Arc::new(state))].into();
-        self.known.take(Snapshot { index: self.index, clusters, ..Snapshot::default() });
+        self.cache.update(AgentSnapshot {
+            index: self.index,
+            clusters,
+            ..AgentSnapshot::default()
+        });
     }
 
     /// Runs a worker step whose work hangs, and applies `change` meanwhile.
-    async fn step_overtaken(&mut self, worker: &mut OneWorker, change: impl FnOnce(&mut Self)) {
-        let mut begun = self.database.begun.subscribe();
-        let mut pause = None;
+    async fn step_interrupted(&mut self, worker: &mut TestWorker, change: impl FnOnce(&mut Self)) {
+        let mut started = self.database.hangs_started.subscribe();
+        let mut delay = None;
         let step = async {
-            pause = Some(worker.step().await);
+            delay = Some(worker.step().await);
         };
         tokio::join!(step, async {
-            begun.another().await;
+            started.changed_or_pending().await;
             change(self);
         });
-        assert!(matches!(pause, Some(crate::worker::Pause::None | crate::worker::Pause::For(_))));
+        assert!(matches!(
+            delay,
+            Some(crate::worker::StepDelay::None | crate::worker::StepDelay::For(_))
+        ));
         assert_eq!(self.database.calls(), ["dropped"]);
         // A timeout is reported as a problem, but an interruption is not.
         assert_eq!(self.shared.lock().problems.get("maintenance"), None);
         assert_eq!(self.shared.lock().problems.get("action"), None);
     }
 
-    async fn then(&self, worker: &mut OneWorker, call: &str) {
+    async fn expect_next_call(&self, worker: &mut TestWorker, call: &str) {
         worker.step().await;
         assert_eq!(self.database.calls()[1], call);
     }
 }
 
 #[tokio::test]
-async fn upkeep_is_left_for_a_switchover() {
-    let (mut world, mut worker) = World::primary();
-    world
-        .step_overtaken(&mut worker, |world| {
-            world.bench.ok(Change::StartSwitchover {
+async fn switchover_interrupts_maintenance() {
+    let (mut harness, mut worker) = Harness::primary();
+    harness
+        .step_interrupted(&mut worker, |harness| {
+            harness.bench.ok(Change::StartSwitchover {
                 expect_epoch: Epoch(2),
                 target: m("b"),
                 by: "test".to_owned(),
             });
-            world.publish();
+            harness.publish();
         })
         .await;
-    world.then(&mut worker, "hand_over").await;
+    harness.expect_next_call(&mut worker, "hand_over").await;
 }
 
 #[tokio::test]
-async fn upkeep_is_left_when_the_epoch_is_closed() {
-    let (mut world, mut worker) = World::primary();
-    world
-        .step_overtaken(&mut worker, |world| {
-            world.bench.close(CloseReason::Failover, false);
-            world.publish();
+async fn closed_epoch_interrupts_maintenance() {
+    let (mut harness, mut worker) = Harness::primary();
+    harness
+        .step_interrupted(&mut worker, |harness| {
+            harness.bench.close(CloseReason::Failover, false);
+            harness.publish();
         })
         .await;
-    world.then(&mut worker, "kill").await;
+    harness.expect_next_call(&mut worker, "kill").await;
 }
 
 #[tokio::test]
-async fn upkeep_is_left_when_the_tree_ends() {
-    let (mut world, mut worker) = World::primary();
-    world
-        .step_overtaken(&mut worker, |world| {
-            world.database.tree.send_replace(Tree::Ending { how: "a test".to_owned() });
+async fn server_exit_interrupts_maintenance() {
+    let (mut harness, mut worker) = Harness::primary();
+    harness
+        .step_interrupted(&mut worker, |harness| {
+            harness.database.tree.send_replace(ProcessTree::Exiting { how: "a test".to_owned() });
         })
         .await;
-    world.then(&mut worker, "kill").await;
-    assert_eq!(world.shared.lock().process, Process::Down);
+    harness.expect_next_call(&mut worker, "kill").await;
+    assert_eq!(harness.shared.lock().process, ProcessState::Down);
     // An exit that was already handled interrupts nothing.
-    assert!(worker.unless_ended(async {}).await.is_some());
+    assert!(worker.unless_stopped(async {}).await.is_some());
 }
 
 #[tokio::test]
-async fn upkeep_is_left_when_the_lease_runs_out() {
-    let (mut world, mut worker) = World::primary();
-    world.step_overtaken(&mut worker, |world| world.lease_for(Duration::from_millis(20))).await;
-    world.then(&mut worker, "kill").await;
+async fn lease_expiry_interrupts_maintenance() {
+    let (mut harness, mut worker) = Harness::primary();
+    harness
+        .step_interrupted(&mut worker, |harness| harness.lease_for(Duration::from_millis(20)))
+        .await;
+    harness.expect_next_call(&mut worker, "kill").await;
 }
 
 #[tokio::test]
-async fn upkeep_is_left_when_postgresql_is_given_up() {
-    let (mut world, mut worker) = World::primary();
-    world
-        .step_overtaken(&mut worker, |world| {
-            world.shared.lock().life.hung = true;
-            world.shared.wake.notify_one();
+async fn hung_server_interrupts_maintenance() {
+    let (mut harness, mut worker) = Harness::primary();
+    harness
+        .step_interrupted(&mut worker, |harness| {
+            harness.shared.lock().postmaster.hung = true;
+            harness.shared.wake.notify_one();
         })
         .await;
-    world.then(&mut worker, "kill").await;
+    harness.expect_next_call(&mut worker, "kill").await;
 }
 
 #[tokio::test]
-async fn upkeep_is_left_when_the_agent_stops() {
-    let (mut world, mut worker) = World::primary();
-    world.step_overtaken(&mut worker, |world| _ = world.stop.send_replace(true)).await;
+async fn agent_shutdown_interrupts_maintenance() {
+    let (mut harness, mut worker) = Harness::primary();
+    harness.step_interrupted(&mut worker, |harness| _ = harness.stop.send_replace(true)).await;
 }
 
 #[tokio::test]
-async fn a_barrier_is_left_when_the_epoch_is_closed() {
-    let (mut world, mut worker) = World::primary();
-    if let Process::Primary { confirmed, .. } = &mut world.shared.lock().process {
+async fn closed_epoch_interrupts_barrier() {
+    let (mut harness, mut worker) = Harness::primary();
+    if let ProcessState::Primary { confirmed, .. } = &mut harness.shared.lock().process {
         *confirmed = None;
     }
-    world
-        .step_overtaken(&mut worker, |world| {
-            world.bench.close(CloseReason::Failover, false);
-            world.publish();
+    harness
+        .step_interrupted(&mut worker, |harness| {
+            harness.bench.close(CloseReason::Failover, false);
+            harness.publish();
         })
         .await;
-    world.then(&mut worker, "kill").await;
+    harness.expect_next_call(&mut worker, "kill").await;
 }
 
 #[tokio::test]
-async fn what_puts_a_drift_right_is_not_left_for_it() {
-    let (world, worker) = World::primary();
-    let now = world.shared.clock.now();
-    if let Process::Primary { confirmed, .. } = &mut world.shared.lock().process {
+async fn drift_does_not_interrupt_its_own_repair() {
+    let (harness, worker) = Harness::primary();
+    let now = harness.shared.clock.now();
+    if let ProcessState::Primary { confirmed, .. } = &mut harness.shared.lock().process {
         *confirmed = None;
     }
-    let syncs = world.bench.state().syncs.clone();
-    let mut interrupt = worker.interrupt(Some(Action::ConfirmSync { syncs }));
-    assert!(!interrupt.is_overtaken(now));
-    assert!(worker.interrupt(Some(Action::Nothing { why: "a test" })).is_overtaken(now));
+    let syncs = harness.bench.state().syncs.clone();
+    let mut interrupt = worker.interrupt_watcher(Some(Action::ConfirmSync { syncs }));
+    assert!(!interrupt.is_superseded(now));
+    assert!(worker.interrupt_watcher(Some(Action::Nothing { why: "a test" })).is_superseded(now));
 }
 
 #[tokio::test]
-async fn what_is_not_in_force_after_all_is_confirmed_before_writes_are_opened() {
-    let (world, mut worker) = World::primary();
-    if let Process::Primary { writes_open, .. } = &mut world.shared.lock().process {
+async fn unconfirmed_sync_config_blocks_opening_writes() {
+    let (harness, mut worker) = Harness::primary();
+    if let ProcessState::Primary { writes_open, .. } = &mut harness.shared.lock().process {
         *writes_open = false;
     }
     worker.step().await;
-    let process = world.shared.lock().process.clone();
-    let waits = matches!(process, Process::Primary { confirmed: None, writes_open: false, .. });
+    let process = harness.shared.lock().process.clone();
+    let waits =
+        matches!(process, ProcessState::Primary { confirmed: None, writes_open: false, .. });
     assert!(waits, "{process:?}");
 }
 
 #[tokio::test]
-async fn nothing_of_a_generation_is_done_before_it_is_on_disk() {
-    let (world, _worker) = World::primary();
-    let mut snapshot = Snapshot { removed: [cluster()].into(), ..Snapshot::default() };
-    assert!(matches!(world.shared.course(&snapshot), Course::Leave(_)));
+async fn generation_is_ignored_until_persisted() {
+    let (harness, _worker) = Harness::primary();
+    let mut snapshot = AgentSnapshot { removed: [cluster()].into(), ..AgentSnapshot::default() };
+    assert!(matches!(harness.shared.check_preconditions(&snapshot), Precondition::Leave(_)));
     snapshot.generation = snapshot.generation.next();
-    assert!(matches!(world.shared.course(&snapshot), Course::Blind));
+    assert!(matches!(harness.shared.check_preconditions(&snapshot), Precondition::NoState));
 }
 
 #[tokio::test]
-async fn news_that_ask_for_nothing_else_leave_the_work_alone() {
-    let (mut world, mut worker) = World::primary();
-    let mut interrupt = worker.interrupt(Some(Action::Nothing { why: "a test" }));
-    assert!(!interrupt.is_overtaken(world.shared.clock.now()));
-    let mut state = world.bench.state().clone();
+async fn irrelevant_updates_do_not_interrupt() {
+    let (mut harness, mut worker) = Harness::primary();
+    let mut interrupt = worker.interrupt_watcher(Some(Action::Nothing { why: "a test" }));
+    assert!(!interrupt.is_superseded(harness.shared.clock.now()));
+    let mut state = harness.bench.state().clone();
     state.spec_revision += 1;
-    world.publish_state(state);
-    world.shared.wake.notify_one();
-    let quiet =
-        BootRuntime::timeout(Duration::from_millis(50), interrupt.overtaken::<BootRuntime>());
+    harness.publish_state(state);
+    harness.shared.wake.notify_one();
+    let quiet = BootRuntime::timeout(
+        Duration::from_millis(50),
+        interrupt.await_superseded::<BootRuntime>(),
+    );
     assert!(quiet.await.is_err());
     // The consumed wakeup is forwarded to the worker.
     drop(interrupt);
-    let woken = BootRuntime::timeout(Duration::from_secs(60), world.shared.wake.notified());
+    let woken = BootRuntime::timeout(Duration::from_secs(60), harness.shared.wake.notified());
     assert!(woken.await.is_ok());
     // A follow action continues only while its duty is still desired.
-    let following = Some(Action::Follow(follow_duty(2)));
-    assert!(worker.interrupt(following).is_overtaken(world.shared.clock.now()), "it leads itself");
-    worker.doing = None;
-    assert!(!worker.is_overtaken());
+    let following = Some(Action::Follow(standby_duty(2)));
+    assert!(
+        worker.interrupt_watcher(following).is_superseded(harness.shared.clock.now()),
+        "it leads itself"
+    );
+    worker.current_action = None;
+    assert!(!worker.is_superseded());
 }
 
 #[tokio::test]
-async fn a_server_that_ends_each_time_is_started_again_after_a_pause() {
-    let (mut world, mut worker) = World::primary();
+async fn crash_loop_restarts_with_backoff() {
+    let (mut harness, mut worker) = Harness::primary();
     {
-        let mut inner = world.shared.lock();
-        (inner.life.was_ready, inner.life.claim) = (false, None);
-        inner.process = Process::Sealed { promise: Epoch(2), position: None };
+        let mut inner = harness.shared.lock();
+        (inner.postmaster.was_ready, inner.postmaster.claim) = (false, None);
+        inner.process = ProcessState::Sealed { promise: Epoch(2), position: None };
     }
-    world.shared.lock().symptoms.startup_deaths = 3;
-    world.database.tree.send_replace(Tree::Ending { how: "exit code 1".to_owned() });
-    let pause = worker.step().await;
-    assert!(matches!(pause, crate::worker::Pause::Firmly(_)));
-    assert!(world.shared.lock().problems["end"].contains("exit code 1"));
+    harness.shared.lock().findings.start_failures = 3;
+    harness.database.tree.send_replace(ProcessTree::Exiting { how: "exit code 1".to_owned() });
+    let delay = worker.step().await;
+    assert!(matches!(delay, crate::worker::StepDelay::Backoff(_)));
+    assert!(harness.shared.lock().problems["end"].contains("exit code 1"));
     // The worker removed the process tree itself, so that must not end the backoff.
-    let quiet = BootRuntime::timeout(Duration::from_millis(50), worker.wait(pause));
+    let quiet = BootRuntime::timeout(Duration::from_millis(50), worker.wait(delay));
     assert!(quiet.await.is_err());
     // A new spec may fix the failure, so it ends the backoff.
-    let mut state = world.bench.state().clone();
+    let mut state = harness.bench.state().clone();
     state.spec_revision += 1;
-    world.publish_state(state);
-    let long = crate::worker::Pause::Firmly(Duration::from_secs(3600));
+    harness.publish_state(state);
+    let long = crate::worker::StepDelay::Backoff(Duration::from_secs(3600));
     let woken = BootRuntime::timeout(Duration::from_secs(60), worker.wait(long));
     assert!(woken.await.is_ok());
 }

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_domain::command::Change;
-use quorate_domain::desired::FollowDuty;
-use quorate_domain::fixture::{Bench, SYSTEM, cluster, follow_duty, m, sealed};
+use quorate_domain::desired::StandbyDuty;
+use quorate_domain::fixture::{Bench, SYSTEM, cluster, m, sealed, standby_duty};
 use quorate_domain::lineage::Lineage;
-use quorate_domain::place::Part;
+use quorate_domain::place::ExternalVolume;
 use quorate_domain::state::{CloseReason, ClusterSpec, SynchronousMode};
 use quorate_domain::sync::SyncConfig;
 use quorate_host::clock::BootClock;
@@ -16,40 +16,41 @@ use quorate_types::{BootTime, GuardId, Lsn, MemberName};
 
 use super::*;
 use crate::driver::{
-    Asked, Attached, CopySpace, Emptiness, Position, Progress, Rewound, RunState, Seen, StartMode,
-    Started, Survey, Tree, Upkeep, UpkeepDuty,
+    AttachedTree, CopySpace, DiskUsage, ExitProof, MaintenanceInput, MaintenanceResult,
+    ProcessTree, ProgressCallback, RewindOutcome, RunState, SealedWalEnd, ServerStatus, StartMode,
+    StartedTree, StillRequested,
 };
-use crate::poll::{Known, Snapshot};
-use crate::shared::Shared;
-use crate::worker::fixture::{self, Surroundings, surround, unwatched};
+use crate::poll::{AgentSnapshot, StateCache};
+use crate::shared::MemberContext;
+use crate::worker::fixture::{self, WorkerFixture, stub_health_probes, worker_fixture};
 
 type Outcome<T> = std::result::Result<T, Error>;
 
 /// Simulated contents of the member's disks.
 #[derive(Clone)]
-struct Disk {
-    data: Data,
-    place: &'static str,
+struct MockDisk {
+    data: DataDirState,
+    volume: &'static str,
     record: Option<MemberRecord>,
     prepared: Outcome<Option<String>>,
-    rewound: Outcome<Rewound>,
-    made: u32,
-    parts: Vec<Part>,
+    rewound: Outcome<RewindOutcome>,
+    initdb_calls: u32,
+    parts: Vec<ExternalVolume>,
 }
 
-struct Disks(Mutex<Disk>, watch::Sender<Tree>);
+struct MockDatabase(Mutex<MockDisk>, watch::Sender<ProcessTree>);
 
-impl Disks {
-    fn lock(&self) -> MutexGuard<'_, Disk> {
+impl MockDatabase {
+    fn lock(&self) -> MutexGuard<'_, MockDisk> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn place(uuid: &str) -> Place {
-    Place { uuid: uuid.to_owned(), path: "/main".to_owned(), ..Place::default() }
+fn place(uuid: &str) -> VolumeIdentity {
+    VolumeIdentity { uuid: uuid.to_owned(), path: "/main".to_owned(), ..VolumeIdentity::default() }
 }
 
-macro_rules! no {
+macro_rules! failing_methods {
     ($(fn $name:ident($($type:ty),*) -> $result:ty;)*) => {
         $(async fn $name(&self $(, _: $type)*) -> Outcome<$result> {
             Err(Error::Failed("no test asks for it".to_owned()))
@@ -57,7 +58,7 @@ macro_rules! no {
     };
 }
 
-impl Database for Disks {
+impl Database for MockDatabase {
     async fn load_record(&self) -> Outcome<Option<MemberRecord>> {
         Ok(self.lock().record.clone())
     }
@@ -68,100 +69,110 @@ impl Database for Disks {
     async fn save_run(&self, _: &RunState) -> Outcome<()> {
         Ok(())
     }
-    async fn inspect(&self) -> Outcome<Data> {
+    async fn inspect(&self) -> Outcome<DataDirState> {
         Ok(self.lock().data.clone())
     }
-    async fn place(&self) -> Outcome<(Place, bool)> {
+    async fn data_location(&self) -> Outcome<(VolumeIdentity, bool)> {
         let disk = self.lock();
-        Ok((place(disk.place), !matches!(disk.data, Data::Unknown | Data::Empty)))
+        Ok((place(disk.volume), !matches!(disk.data, DataDirState::Unknown | DataDirState::Empty)))
     }
-    async fn parts(&self) -> Outcome<Vec<Part>> {
+    async fn external_dirs(&self) -> Outcome<Vec<ExternalVolume>> {
         Ok(self.lock().parts.clone())
     }
-    async fn reattach(&self) -> Outcome<std::result::Result<Attached, Emptiness>> {
-        Ok(Err(Emptiness::Assumed))
+    async fn reattach(&self) -> Outcome<std::result::Result<AttachedTree, ExitProof>> {
+        Ok(Err(ExitProof::Assumed))
     }
     fn record_path(&self) -> String {
         "/own/member.json".to_owned()
     }
-    async fn initialise(&self, _: &ClusterSpec) -> Outcome<SystemId> {
-        self.lock().made += 1;
+    async fn initialize(&self, _: &ClusterSpec) -> Outcome<SystemId> {
+        self.lock().initdb_calls += 1;
         Err(Error::Failed("a test".to_owned()))
     }
-    async fn may_rewind(&self, _: &FollowDuty) -> Outcome<()> {
+    async fn may_rewind(&self, _: &StandbyDuty) -> Outcome<()> {
         Ok(())
     }
-    async fn prepare_rewind(&self, _: &FollowDuty) -> Outcome<Option<String>> {
+    async fn prepare_rewind(&self, _: &StandbyDuty) -> Outcome<Option<String>> {
         self.lock().prepared.clone()
     }
-    async fn rewind(&self, _: &FollowDuty, _: &ClusterSpec) -> Outcome<Rewound> {
+    async fn rewind(&self, _: &StandbyDuty, _: &ClusterSpec) -> Outcome<RewindOutcome> {
         self.lock().rewound.clone()
     }
-    fn tree(&self) -> watch::Receiver<Tree> {
+    fn tree(&self) -> watch::Receiver<ProcessTree> {
         self.1.subscribe()
     }
-    unwatched!();
-    no! {
-        fn start(&StartMode, &ClusterSpec) -> Started;
+    stub_health_probes!();
+    failing_methods! {
+        fn start(&StartMode, &ClusterSpec) -> StartedTree;
         fn arm(&GuardId, BootTime) -> ();
         fn kill() -> ();
         fn stop() -> ();
-        fn prove_empty() -> Emptiness;
-        fn seal(Epoch, &ClusterSpec) -> Position;
-        fn follow(&FollowDuty, &ClusterSpec) -> ();
+        fn prove_empty() -> ExitProof;
+        fn seal(Epoch, &ClusterSpec) -> SealedWalEnd;
+        fn follow(&StandbyDuty, &ClusterSpec) -> ();
         fn promote(Epoch, &SyncConfig, &ClusterSpec) -> Lineage;
         fn confirm_sync(Epoch, &SyncConfig, bool, &ClusterSpec) -> i64;
         fn open_writes(Epoch, &SyncConfig, &ClusterSpec) -> ();
-        fn hand_over(&MemberName, &Asked) -> ();
-        fn clone_from(&FollowDuty, &ClusterSpec, Progress) -> SystemId;
-        fn space_for_copy(&FollowDuty) -> CopySpace;
-        fn survey() -> Survey;
-        fn said_no_space() -> bool;
-        fn primary_position(&FollowDuty) -> (Epoch, Lsn);
-        fn observe() -> Seen;
-        fn maintain(&UpkeepDuty) -> Upkeep;
+        fn stop_for_switchover(&MemberName, &StillRequested) -> ();
+        fn clone_from(&StandbyDuty, &ClusterSpec, ProgressCallback) -> SystemId;
+        fn space_for_copy(&StandbyDuty) -> CopySpace;
+        fn scan_disks() -> DiskUsage;
+        fn logged_disk_full() -> bool;
+        fn primary_lsn(&StandbyDuty) -> (Epoch, Lsn);
+        fn observe() -> ServerStatus;
+        fn maintain(&MaintenanceInput) -> MaintenanceResult;
     }
 }
 
-type OneWorker = fixture::OneWorker<Disks>;
+type TestWorker = fixture::TestWorker<MockDatabase>;
 
 /// Member `a` and its simulated disks.
-struct World {
+struct Harness {
     bench: Bench,
-    database: Arc<Disks>,
-    shared: Arc<Shared<Disks, BootClock>>,
-    known: Known,
+    database: Arc<MockDatabase>,
+    shared: Arc<MemberContext<MockDatabase, BootClock>>,
+    cache: StateCache,
     index: u64,
-    level: Level,
+    level: FeatureLevel,
     _stop: watch::Sender<bool>,
 }
 
-impl World {
-    fn new(bench: Bench, record: MemberRecord, data: Data) -> (Self, OneWorker) {
+impl Harness {
+    fn new(bench: Bench, record: MemberRecord, data: DataDirState) -> (Self, TestWorker) {
         let state = bench.state();
         // Data that has not been inspected is simulated as an empty directory.
-        let there = if data == Data::Unknown { Data::Empty } else { data.clone() };
-        let disk = Disk {
-            data: there,
-            place: "new",
+        let on_disk =
+            if data == DataDirState::Unknown { DataDirState::Empty } else { data.clone() };
+        let disk = MockDisk {
+            data: on_disk,
+            volume: "new",
             record: Some(record.clone()),
             prepared: Ok(None),
-            rewound: Ok(Rewound::Done),
-            made: 0,
+            rewound: Ok(RewindOutcome::Done),
+            initdb_calls: 0,
             parts: Vec::new(),
         };
-        let database = Arc::new(Disks(Mutex::new(disk), watch::Sender::new(Tree::None)));
-        let Surroundings { shared, known, stop, mut worker } = surround(state, database.clone());
+        let database =
+            Arc::new(MockDatabase(Mutex::new(disk), watch::Sender::new(ProcessTree::None)));
+        let WorkerFixture { shared, cache, stop, mut worker } =
+            worker_fixture(state, database.clone());
         {
             let mut inner = shared.lock();
             (inner.record, inner.data, inner.loaded) = (record, data, true);
         }
         // There is no control plane to register with.
         worker.register_at = shared.clock.now().plus(Duration::from_secs(3600));
-        let mut world =
-            Self { bench, database, shared, known, index: 0, level: Level::FIRST, _stop: stop };
-        world.publish(&[]);
-        (world, worker)
+        let mut harness = Self {
+            bench,
+            database,
+            shared,
+            cache,
+            index: 0,
+            level: FeatureLevel::FIRST,
+            _stop: stop,
+        };
+        harness.publish(&[]);
+        (harness, worker)
     }
 
     /// Delivers the committed state and the system identifiers of removed clusters to the agent.
@@ -171,10 +182,16 @@ impl World {
         let former: BTreeSet<SystemId> = former.iter().copied().collect();
         let former = [(cluster(), former)].into();
         let (index, level) = (self.index, self.level);
-        self.known.take(Snapshot { index, clusters, former, level, ..Snapshot::default() });
+        self.cache.update(AgentSnapshot {
+            index,
+            clusters,
+            former,
+            level,
+            ..AgentSnapshot::default()
+        });
     }
 
-    fn data(&self) -> Data {
+    fn data(&self) -> DataDirState {
         self.shared.lock().data.clone()
     }
 
@@ -183,12 +200,12 @@ impl World {
     }
 
     fn problem(&self) -> String {
-        self.shared.lock().problems.get(CONCERN).cloned().unwrap_or_default()
+        self.shared.lock().problems.get(PROBLEM_KEY).cloned().unwrap_or_default()
     }
 }
 
 /// Returns the record of a former primary whose data volume is missing.
-fn of(system_id: SystemId) -> MemberRecord {
+fn former_primary_record(system_id: SystemId) -> MemberRecord {
     let mut record = MemberRecord::new(cluster(), m("a"));
     record.system_id = Some(system_id);
     (record.promised, record.held, record.ended) = (Epoch(7), Epoch(7), Epoch(7));
@@ -204,184 +221,208 @@ const OLD: SystemId = SystemId(9);
 
 #[tokio::test]
 async fn data_of_a_removed_cluster_is_not_waited_for() {
-    let (mut world, mut worker) = World::new(new_cluster(), of(OLD), Data::Unknown);
+    let (mut harness, mut worker) =
+        Harness::new(new_cluster(), former_primary_record(OLD), DataDirState::Unknown);
     worker.step().await;
-    assert_eq!(world.data(), Data::Unknown, "nothing says that it is of another cluster");
-    assert!(world.problem().contains("remove /own/member.json"), "{}", world.problem());
-    world.publish(&[OLD]);
+    assert_eq!(harness.data(), DataDirState::Unknown, "nothing says that it is of another cluster");
+    assert!(harness.problem().contains("remove /own/member.json"), "{}", harness.problem());
+    harness.publish(&[OLD]);
     worker.step().await;
-    assert_eq!((world.data(), world.problem()), (Data::Empty, String::new()));
+    assert_eq!((harness.data(), harness.problem()), (DataDirState::Empty, String::new()));
 
     // Another member has initialized the new cluster, so promises to the old one are void.
-    let (world, mut worker) = World::new(Bench::active("b a", 1), of(OLD), Data::Unknown);
+    let (harness, mut worker) =
+        Harness::new(Bench::active("b a", 1), former_primary_record(OLD), DataDirState::Unknown);
     worker.step().await;
-    assert_eq!((world.data(), world.record().promised), (Data::Empty, Epoch(0)));
+    assert_eq!((harness.data(), harness.record().promised), (DataDirState::Empty, Epoch(0)));
 }
 
 #[tokio::test]
-async fn to_remove_the_record_says_that_the_data_is_gone() {
-    let (world, mut worker) = World::new(new_cluster(), of(OLD), Data::Unknown);
-    world.database.lock().record = None;
+async fn deleting_record_declares_data_lost() {
+    let (harness, mut worker) =
+        Harness::new(new_cluster(), former_primary_record(OLD), DataDirState::Unknown);
+    harness.database.lock().record = None;
     worker.step().await;
-    assert_eq!((world.data(), world.record().promised), (Data::Empty, Epoch(0)));
-    assert!(world.database.lock().record.is_some());
+    assert_eq!((harness.data(), harness.record().promised), (DataDirState::Empty, Epoch(0)));
+    assert!(harness.database.lock().record.is_some());
 }
 
 const UNKNOWN: DataMark = DataMark::Copied { source: Epoch(0), until: None };
 
 #[tokio::test]
-async fn data_that_is_restored_after_its_record_was_removed_counts_for_nothing() {
-    let (world, mut worker) = World::new(Bench::active("b a", 1), of(SYSTEM), Data::Unknown);
-    world.database.lock().record = None;
-    worker.look_again(&Desired::Sealed { promise: Epoch(8) }).await;
-    assert_eq!((world.data(), world.record().data), (Data::Empty, DataMark::Intact));
+async fn data_restored_after_record_deletion_is_untrusted() {
+    let (harness, mut worker) =
+        Harness::new(Bench::active("b a", 1), former_primary_record(SYSTEM), DataDirState::Unknown);
+    harness.database.lock().record = None;
+    worker.recheck_data(&DesiredState::Sealed { promise: Epoch(8) }).await;
+    assert_eq!((harness.data(), harness.record().data), (DataDirState::Empty, DataMark::Intact));
     // Stop the agent, mount last night's volume, and start the agent.
-    let present = Data::Present { system_id: SYSTEM };
-    world.database.lock().data = present.clone();
+    let present = DataDirState::Present { system_id: SYSTEM };
+    harness.database.lock().data = present.clone();
     worker.reattach().await.unwrap();
-    assert_eq!((world.data(), world.record().data), (present, UNKNOWN));
-    assert_eq!(world.database.lock().record, Some(world.record()));
+    assert_eq!((harness.data(), harness.record().data), (present, UNKNOWN));
+    assert_eq!(harness.database.lock().record, Some(harness.record()));
 }
 
 #[tokio::test]
-async fn data_that_ran_under_a_record_without_its_name_goes_on_to_count() {
-    let present = Data::Present { system_id: SYSTEM };
+async fn record_without_system_id_keeps_data_trusted() {
+    let present = DataDirState::Present { system_id: SYSTEM };
     let released = MemberRecord { promised: Epoch(4), ..MemberRecord::new(cluster(), m("a")) };
-    let (world, mut worker) = World::new(Bench::active("b a", 1), released, present);
+    let (harness, mut worker) = Harness::new(Bench::active("b a", 1), released, present);
     worker.reattach().await.unwrap();
-    let record = world.record();
+    let record = harness.record();
     assert_eq!((record.data, record.system_id), (DataMark::Intact, Some(SYSTEM)));
-    assert_eq!(world.database.lock().record, Some(record));
+    assert_eq!(harness.database.lock().record, Some(record));
 }
 
 #[tokio::test]
-async fn data_that_has_lost_a_tablespace_is_not_whole_after_a_restart() {
-    let space = |uuid: &str, holds| Part {
+async fn lost_tablespace_stays_incomplete_after_restart() {
+    let space = |uuid: &str, holds| ExternalVolume {
         dir: "/space".to_owned(),
         place: place(uuid),
         wal: false,
         holds,
     };
-    let record = MemberRecord { parts: vec![space("disk", true).known()], ..of(SYSTEM) };
-    let (world, mut worker) = World::new(Bench::active("b a", 1), record, Data::Unknown);
+    let record = MemberRecord {
+        parts: vec![space("disk", true).to_persisted()],
+        ..former_primary_record(SYSTEM)
+    };
+    let (harness, mut worker) =
+        Harness::new(Bench::active("b a", 1), record, DataDirState::Unknown);
     {
-        let disk = &mut *world.database.lock();
-        (disk.data, disk.record) = (Data::Present { system_id: SYSTEM }, None);
+        let disk = &mut *harness.database.lock();
+        (disk.data, disk.record) = (DataDirState::Present { system_id: SYSTEM }, None);
         disk.parts = vec![space("root", false)];
     }
-    worker.look_again(&Desired::Sealed { promise: Epoch(8) }).await;
-    assert_eq!(world.data(), Data::Incomplete);
-    world.database.lock().parts = vec![space("new disk", false)];
+    worker.recheck_data(&DesiredState::Sealed { promise: Epoch(8) }).await;
+    assert_eq!(harness.data(), DataDirState::Incomplete);
+    harness.database.lock().parts = vec![space("new disk", false)];
     worker.reattach().await.unwrap();
-    let record = world.record();
-    assert_eq!((record.data, record.may_be_whole()), (DataMark::Replacing, false));
+    let record = harness.record();
+    assert_eq!((record.data, record.may_be_complete()), (DataMark::Replacing, false));
 }
 
 #[tokio::test]
-async fn released_controllers_hear_that_data_counts_by_the_operators_word() {
-    let sealed_for = Desired::Sealed { promise: Epoch(3) };
+async fn accepted_loss_trusts_data_for_older_controllers() {
+    let sealed_for = DesiredState::Sealed { promise: Epoch(3) };
     for (level, target, counts) in [
-        (Level::FIRST, Some("a"), true),
-        (Level::FIRST, Some("b"), false),
-        (Level::SECOND, Some("a"), false),
-        (Level::FIRST, None, false),
+        (FeatureLevel::FIRST, Some("a"), true),
+        (FeatureLevel::FIRST, Some("b"), false),
+        (FeatureLevel::SECOND, Some("a"), false),
+        (FeatureLevel::FIRST, None, false),
     ] {
         let mut bench = Bench::active("b a", 1);
         bench.close(CloseReason::LeaseLost, false);
         let older = DataMark::Copied { source: Epoch(2), until: None };
-        let record = MemberRecord { data: older, ..of(SYSTEM) };
-        let (mut world, mut worker) =
-            World::new(bench, record, Data::Present { system_id: SYSTEM });
+        let record = MemberRecord { data: older, ..former_primary_record(SYSTEM) };
+        let (mut harness, mut worker) =
+            Harness::new(bench, record, DataDirState::Present { system_id: SYSTEM });
         let position = Some(sealed("a", 3, 2, 100));
-        world.shared.lock().process = Process::Sealed { promise: Epoch(3), position };
-        worker.offer_data(world.bench.state(), &sealed_for).await.unwrap();
-        assert_eq!(world.record().data, older, "nobody has accepted loss");
+        harness.shared.lock().process = ProcessState::Sealed { promise: Epoch(3), position };
+        worker.offer_data(harness.bench.state(), &sealed_for).await.unwrap();
+        assert_eq!(harness.record().data, older, "nobody has accepted loss");
 
         let (expect_epoch, target) = (Epoch(2), target.map(m));
         let by = "test".to_owned();
-        world.bench.ok(Change::StartFailover { expect_epoch, target, accept_data_loss: true, by });
-        world.level = level;
-        world.publish(&[]);
-        worker.offer_data(world.bench.state(), &sealed_for).await.unwrap();
-        assert_eq!(world.record().data == DataMark::Intact, counts, "{level}");
-        if world.bench.state().operation.as_ref().is_some_and(|op| wished(op).is_none()) {
+        harness.bench.ok(Change::StartFailover {
+            expect_epoch,
+            target,
+            accept_data_loss: true,
+            by,
+        });
+        harness.level = level;
+        harness.publish(&[]);
+        worker.offer_data(harness.bench.state(), &sealed_for).await.unwrap();
+        assert_eq!(harness.record().data == DataMark::Intact, counts, "{level}");
+        if harness
+            .bench
+            .state()
+            .operation
+            .as_ref()
+            .is_some_and(|op| requested_primary(op).is_none())
+        {
             // No member with trusted data took over during the head start.
-            if let Some((_, since)) = &mut world.shared.lock().past.word {
+            if let Some((_, since)) = &mut harness.shared.lock().epoch_memory.accepted_loss {
                 *since = BootTime::default();
             }
-            worker.offer_data(world.bench.state(), &sealed_for).await.unwrap();
-            assert_eq!(world.record().data, DataMark::Intact);
+            worker.offer_data(harness.bench.state(), &sealed_for).await.unwrap();
+            assert_eq!(harness.record().data, DataMark::Intact);
         }
     }
 }
 
 #[tokio::test]
-async fn data_that_comes_late_is_not_taken_for_what_was_made() {
-    let nothing = MemberRecord::new(cluster(), m("a"));
-    let (mut world, mut worker) = World::new(new_cluster(), nothing, Data::Empty);
+async fn late_data_is_not_mistaken_for_initdb_output() {
+    let blank_record = MemberRecord::new(cluster(), m("a"));
+    let (mut harness, mut worker) = Harness::new(new_cluster(), blank_record, DataDirState::Empty);
     worker.step().await;
-    let restored = Data::Present { system_id: OLD };
-    world.database.lock().data = restored.clone();
+    let restored = DataDirState::Present { system_id: OLD };
+    harness.database.lock().data = restored.clone();
     worker.step().await;
-    assert_eq!(world.data(), restored, "the leader hears of it, and makes none beside it");
+    assert_eq!(harness.data(), restored, "the leader hears of it, and makes none beside it");
 
     // The data appears after the leader was told that there is none.
-    world.bench.ok(Change::BeginBootstrap { member: m("a") });
-    world.publish(&[]);
+    harness.bench.ok(Change::BeginBootstrap { member: m("a") });
+    harness.publish(&[]);
     worker.step().await;
-    assert_eq!((world.database.lock().made, world.data()), (0, Data::Unknown));
-    assert!(world.problem().contains("has not made"), "{}", world.problem());
-    world.database.lock().data = Data::Empty;
+    assert_eq!((harness.database.lock().initdb_calls, harness.data()), (0, DataDirState::Unknown));
+    assert!(harness.problem().contains("has not made"), "{}", harness.problem());
+    harness.database.lock().data = DataDirState::Empty;
     worker.step().await;
-    assert_eq!(world.database.lock().made, 1, "it was moved away");
+    assert_eq!(harness.database.lock().initdb_calls, 1, "it was moved away");
     // The failed attempt left nothing, so data that appears now is not its own either.
-    world.database.lock().data = restored;
+    harness.database.lock().data = restored;
     worker.step().await;
-    assert_eq!((world.database.lock().made, world.data()), (1, Data::Unknown));
+    assert_eq!((harness.database.lock().initdb_calls, harness.data()), (1, DataDirState::Unknown));
 }
 
 #[tokio::test]
-async fn a_copy_is_not_made_over_a_volume_that_was_mounted_late() {
-    let nothing = MemberRecord::new(cluster(), m("a"));
-    let (world, mut worker) = World::new(Bench::active("b a", 1), nothing, Data::Empty);
-    world.database.lock().data = Data::Present { system_id: OLD };
+async fn clone_does_not_overwrite_late_mounted_volume() {
+    let blank_record = MemberRecord::new(cluster(), m("a"));
+    let (harness, mut worker) =
+        Harness::new(Bench::active("b a", 1), blank_record, DataDirState::Empty);
+    harness.database.lock().data = DataDirState::Present { system_id: OLD };
     worker.step().await;
     worker.step().await;
-    let problems = world.shared.lock().problems.clone();
+    let problems = harness.shared.lock().problems.clone();
     assert!(problems.get("foreign").is_some_and(|p| p.contains("move it away")), "{problems:?}");
 }
 
 #[tokio::test]
-async fn data_is_not_given_up_for_a_rewind_that_changed_nothing() {
-    let record = MemberRecord { place: None, ..of(SYSTEM) };
-    let present = Data::Present { system_id: SYSTEM };
-    let (world, mut worker) = World::new(Bench::active("b a", 1), record.clone(), present.clone());
-    let (duty, spec) = (follow_duty(8), world.bench.state().spec.clone());
+async fn rewind_that_changed_nothing_keeps_data() {
+    let record = MemberRecord { place: None, ..former_primary_record(SYSTEM) };
+    let present = DataDirState::Present { system_id: SYSTEM };
+    let (harness, mut worker) =
+        Harness::new(Bench::active("b a", 1), record.clone(), present.clone());
+    let (duty, spec) = (standby_duty(8), harness.bench.state().spec.clone());
     for error in [Error::NotReady("gone".to_owned()), Error::Failed("no room".to_owned())] {
-        world.database.lock().prepared = Err(error);
+        harness.database.lock().prepared = Err(error);
         assert!(worker.rewind(&duty, &spec).await.is_err());
         assert_eq!(
-            (world.record(), world.shared.lock().symptoms.rewind_failed),
+            (harness.record(), harness.shared.lock().findings.rewind_failed),
             (record.clone(), false)
         );
     }
     // The primary changes while `pg_rewind` runs, and its effect is briefly unknown.
-    world.database.lock().prepared = Ok(None);
-    world.database.lock().rewound = Err(Error::NotReady("another primary".to_owned()));
+    harness.database.lock().prepared = Ok(None);
+    harness.database.lock().rewound = Err(Error::NotReady("another primary".to_owned()));
     assert!(worker.rewind(&duty, &spec).await.is_err());
-    assert_eq!(world.record().data, DataMark::Replacing);
-    let wanted = Desired::Follow(duty.clone());
-    world.database.lock().data = Data::Unknown;
-    worker.look_for_data(&wanted).await;
-    world.database.lock().data = present.clone();
-    worker.look_for_data(&wanted).await;
-    let kept = world.record();
-    assert_eq!((kept.data, kept.held, world.data()), (DataMark::Intact, Epoch(7), present));
-    assert_eq!(kept.promised, Epoch(8));
+    assert_eq!(harness.record().data, DataMark::Replacing);
+    let desired = DesiredState::Follow(duty.clone());
+    harness.database.lock().data = DataDirState::Unknown;
+    worker.poll_data(&desired).await;
+    harness.database.lock().data = present.clone();
+    worker.poll_data(&desired).await;
+    let after = harness.record();
+    assert_eq!((after.data, after.held, harness.data()), (DataMark::Intact, Epoch(7), present));
+    assert_eq!(after.promised, Epoch(8));
 
     // Once the rewind has started writing, the data is invalid.
     assert!(worker.rewind(&duty, &spec).await.is_err());
-    world.database.lock().data = Data::Incomplete;
-    worker.look_for_data(&wanted).await;
-    assert_eq!((world.record().data, world.data()), (DataMark::Replacing, Data::Incomplete));
+    harness.database.lock().data = DataDirState::Incomplete;
+    worker.poll_data(&desired).await;
+    assert_eq!(
+        (harness.record().data, harness.data()),
+        (DataMark::Replacing, DataDirState::Incomplete)
+    );
 }

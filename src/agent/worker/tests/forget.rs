@@ -3,66 +3,66 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_agent_rpc::wire::{Claim, Renewal};
-use quorate_domain::adoption::Adopted;
+use quorate_agent_rpc::wire::{LeaseClaim, Renewal};
+use quorate_domain::adoption::AdoptedData;
 use quorate_domain::alarm::AlarmCode;
-use quorate_domain::desired::FollowDuty;
-use quorate_domain::fixture::{Bench, SYSTEM, cluster, follow_duty, guard, m};
-use quorate_domain::lease::Timing;
+use quorate_domain::desired::StandbyDuty;
+use quorate_domain::fixture::{Bench, SYSTEM, cluster, guard, m, standby_duty};
+use quorate_domain::lease::LeaseTiming;
 use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::{Condition, Fencing, Reloaded};
-use quorate_domain::place::Place;
+use quorate_domain::observation::{Fencing, MemberCondition, ReloadResult};
+use quorate_domain::place::VolumeIdentity;
 use quorate_domain::record::DataMark;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::sync::SyncConfig;
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
-use quorate_types::space::{Disks, Space};
+use quorate_types::space::{DiskSpace, Disks};
 
 use crate::driver::{
-    Asked, Attached, CopySpace, Emptiness, Position, Progress, Rewound, Seen, Started, Survey,
-    Upkeep, UpkeepDuty,
+    AttachedTree, CopySpace, DiskUsage, ExitProof, MaintenanceInput, MaintenanceResult,
+    ProgressCallback, RewindOutcome, SealedWalEnd, ServerStatus, StartedTree, StillRequested,
 };
-use crate::hooks::Role;
-use crate::worker::fixture::{self, Surroundings, surround, unwatched};
+use crate::hooks::HookRole;
+use crate::worker::fixture::{self, WorkerFixture, stub_health_probes, worker_fixture};
 use crate::worker::*;
 use crate::{renew, survey};
 
 type Outcome<T> = std::result::Result<T, Error>;
 
 /// Configured behavior and recorded state of the mock.
-struct State {
-    sealed: Outcome<Position>,
+struct MockState {
+    sealed: Outcome<SealedWalEnd>,
     disk: &'static str,
     record: Option<MemberRecord>,
-    no_room: bool,
-    life: u8,
+    out_of_space: bool,
+    guard_id: u8,
 }
 
 /// A mock database that completes every call immediately.
-struct Server(Mutex<State>, watch::Sender<Tree>);
+struct MockDatabase(Mutex<MockState>, watch::Sender<ProcessTree>);
 
-impl Server {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl MockDatabase {
+    fn lock(&self) -> MutexGuard<'_, MockState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn end(&self) {
-        self.1.send_replace(Tree::Ending { how: "a test".to_owned() });
+    fn exit(&self) {
+        self.1.send_replace(ProcessTree::Exiting { how: "a test".to_owned() });
     }
 }
 
-fn place(uuid: &str) -> Place {
-    Place { uuid: uuid.to_owned(), path: "/main".to_owned(), ..Place::default() }
+fn place(uuid: &str) -> VolumeIdentity {
+    VolumeIdentity { uuid: uuid.to_owned(), path: "/main".to_owned(), ..VolumeIdentity::default() }
 }
 
-macro_rules! does {
+macro_rules! stub_methods {
     ($(fn $name:ident($($type:ty),*) -> $result:ty { $value:expr })*) => {
         $(async fn $name(&self $(, _: $type)*) -> Outcome<$result> { Ok($value) })*
     };
 }
 
-impl Database for Server {
+impl Database for MockDatabase {
     async fn load_record(&self) -> Outcome<Option<MemberRecord>> {
         Ok(self.lock().record.clone())
     }
@@ -70,279 +70,290 @@ impl Database for Server {
         self.lock().record = Some(record.clone());
         Ok(())
     }
-    async fn place(&self) -> Outcome<(Place, bool)> {
+    async fn data_location(&self) -> Outcome<(VolumeIdentity, bool)> {
         Ok((place(self.lock().disk), true))
     }
-    async fn start(&self, _: &StartMode, _: &ClusterSpec) -> Outcome<Started> {
-        self.1.send_replace(Tree::Running);
-        self.lock().life += 1;
-        Ok(Started { guard: guard(self.lock().life), fencing: Fencing::PidNamespace })
+    async fn start(&self, _: &StartMode, _: &ClusterSpec) -> Outcome<StartedTree> {
+        self.1.send_replace(ProcessTree::Running);
+        self.lock().guard_id += 1;
+        Ok(StartedTree { guard: guard(self.lock().guard_id), fencing: Fencing::PidNamespace })
     }
-    fn tree(&self) -> watch::Receiver<Tree> {
+    fn tree(&self) -> watch::Receiver<ProcessTree> {
         self.1.subscribe()
     }
-    async fn prove_empty(&self) -> Outcome<Emptiness> {
-        self.1.send_replace(Tree::None);
-        Ok(Emptiness::Proven)
+    async fn prove_empty(&self) -> Outcome<ExitProof> {
+        self.1.send_replace(ProcessTree::None);
+        Ok(ExitProof::Proven)
     }
-    async fn seal(&self, _: Epoch, _: &ClusterSpec) -> Outcome<Position> {
+    async fn seal(&self, _: Epoch, _: &ClusterSpec) -> Outcome<SealedWalEnd> {
         self.lock().sealed.clone()
     }
-    async fn said_no_space(&self) -> Outcome<bool> {
-        Ok(self.lock().no_room)
+    async fn logged_disk_full(&self) -> Outcome<bool> {
+        Ok(self.lock().out_of_space)
     }
-    unwatched!();
-    does! {
+    stub_health_probes!();
+    stub_methods! {
         fn save_run(&RunState) -> () { () }
-        fn inspect() -> Data { Data::Present { system_id: SYSTEM } }
-        fn reattach() -> std::result::Result<Attached, Emptiness> { Err(Emptiness::Assumed) }
-        fn initialise(&ClusterSpec) -> SystemId { SYSTEM }
+        fn inspect() -> DataDirState { DataDirState::Present { system_id: SYSTEM } }
+        fn reattach() -> std::result::Result<AttachedTree, ExitProof> { Err(ExitProof::Assumed) }
+        fn initialize(&ClusterSpec) -> SystemId { SYSTEM }
         fn arm(&GuardId, BootTime) -> () { () }
         fn kill() -> () { () }
         fn stop() -> () { () }
-        fn follow(&FollowDuty, &ClusterSpec) -> () { () }
+        fn follow(&StandbyDuty, &ClusterSpec) -> () { () }
         fn promote(Epoch, &SyncConfig, &ClusterSpec) -> Lineage { Lineage::root(Epoch(1)) }
         fn confirm_sync(Epoch, &SyncConfig, bool, &ClusterSpec) -> i64 { 1 }
         fn open_writes(Epoch, &SyncConfig, &ClusterSpec) -> () { () }
-        fn hand_over(&MemberName, &Asked) -> () { () }
-        fn may_rewind(&FollowDuty) -> () { () }
-        fn rewind(&FollowDuty, &ClusterSpec) -> Rewound { Rewound::Done }
-        fn clone_from(&FollowDuty, &ClusterSpec, Progress) -> SystemId { SYSTEM }
-        fn space_for_copy(&FollowDuty) -> CopySpace { CopySpace::default() }
-        fn survey() -> Survey { roomy() }
-        fn primary_position(&FollowDuty) -> (Epoch, Lsn) { (Epoch(2), Lsn(200)) }
-        fn observe() -> Seen { Seen::Starting }
-        fn maintain(&UpkeepDuty) -> Upkeep { Upkeep { restart: Some("a test".to_owned()), ..Upkeep::default() } }
+        fn stop_for_switchover(&MemberName, &StillRequested) -> () { () }
+        fn may_rewind(&StandbyDuty) -> () { () }
+        fn rewind(&StandbyDuty, &ClusterSpec) -> RewindOutcome { RewindOutcome::Done }
+        fn clone_from(&StandbyDuty, &ClusterSpec, ProgressCallback) -> SystemId { SYSTEM }
+        fn space_for_copy(&StandbyDuty) -> CopySpace { CopySpace::default() }
+        fn scan_disks() -> DiskUsage { ample_space() }
+        fn primary_lsn(&StandbyDuty) -> (Epoch, Lsn) { (Epoch(2), Lsn(200)) }
+        fn observe() -> ServerStatus { ServerStatus::Starting }
+        fn maintain(&MaintenanceInput) -> MaintenanceResult { MaintenanceResult { restart: Some("a test".to_owned()), ..MaintenanceResult::default() } }
     }
 }
 
-fn roomy() -> Survey {
-    let space = Space { free_bytes: 1 << 40, total_bytes: 1 << 41, inodes: None };
+fn ample_space() -> DiskUsage {
+    let space = DiskSpace { free_bytes: 1 << 40, total_bytes: 1 << 41, inodes: None };
     let disks = Disks { data: Some(space), ..Disks::default() };
-    Survey { disks, data_path: "/main".to_owned(), ..Survey::default() }
+    DiskUsage { disks, data_path: "/main".to_owned(), ..DiskUsage::default() }
 }
 
 /// Member `a` in a cluster whose primary is `b`, in epoch 2.
-struct World {
+struct Harness {
     bench: Bench,
-    database: Arc<Server>,
-    shared: Arc<Shared<Server, BootClock>>,
+    database: Arc<MockDatabase>,
+    shared: Arc<MemberContext<MockDatabase, BootClock>>,
     _stop: watch::Sender<bool>,
 }
 
-type OneWorker = fixture::OneWorker<Server>;
+type TestWorker = fixture::TestWorker<MockDatabase>;
 
-impl World {
-    fn new() -> (Self, OneWorker) {
+impl Harness {
+    fn new() -> (Self, TestWorker) {
         let bench = Bench::active("b a", 1);
-        let position = Position {
+        let position = SealedWalEnd {
             wal_epoch: Epoch(1),
             lsn: Lsn(100),
             lineage: Lineage::root(Epoch(1)),
             unreadable: None,
         };
-        let state =
-            State { sealed: Ok(position), disk: "old", record: None, no_room: false, life: b'a' };
-        let database = Arc::new(Server(Mutex::new(state), watch::Sender::new(Tree::None)));
-        let Surroundings { shared, known, stop, mut worker } =
-            surround(bench.state(), database.clone());
+        let state = MockState {
+            sealed: Ok(position),
+            disk: "old",
+            record: None,
+            out_of_space: false,
+            guard_id: b'a',
+        };
+        let database =
+            Arc::new(MockDatabase(Mutex::new(state), watch::Sender::new(ProcessTree::None)));
+        let WorkerFixture { shared, cache, stop, mut worker } =
+            worker_fixture(bench.state(), database.clone());
         {
             let inner = &mut *shared.lock();
             inner.record.system_id = Some(SYSTEM);
-            (inner.data, inner.loaded) = (Data::Present { system_id: SYSTEM }, true);
+            (inner.data, inner.loaded) = (DataDirState::Present { system_id: SYSTEM }, true);
         }
         worker.register_at = shared.clock.now().plus(Duration::from_secs(3600));
         let clusters = [(cluster(), Arc::new(bench.state().clone()))].into();
-        known.take(Snapshot { index: 1, clusters, ..Snapshot::default() });
+        cache.update(AgentSnapshot { index: 1, clusters, ..AgentSnapshot::default() });
         (Self { bench, database, shared, _stop: stop }, worker)
     }
 
     /// Starts the server in sealed mode, without completing the seal.
-    async fn started() -> (Self, OneWorker) {
-        let (world, mut worker) = Self::new();
-        world.start(&mut worker).await;
-        (world, worker)
+    async fn started() -> (Self, TestWorker) {
+        let (harness, mut worker) = Self::new();
+        harness.start(&mut worker).await;
+        (harness, worker)
     }
 
-    async fn start(&self, worker: &mut OneWorker) {
+    async fn start(&self, worker: &mut TestWorker) {
         let mode = StartMode::Sealed { promise: Epoch(2) };
         worker.start(mode, Epoch(2), self.bench.state()).await.unwrap();
         // No current action, so nothing interrupts the work.
-        worker.doing = None;
+        worker.current_action = None;
     }
 
     /// Simulates an unexpected exit and lets the worker confirm that the process tree is gone.
-    async fn end(&self, worker: &mut OneWorker) {
-        self.database.end();
+    async fn crash(&self, worker: &mut TestWorker) {
+        self.database.exit();
         worker.step().await;
-        assert_eq!(self.shared.lock().process, Process::Down);
+        assert_eq!(self.shared.lock().process, ProcessState::Down);
     }
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_server_is_not_said_of_the_next() {
-    let (world, mut worker) = World::started().await;
-    for concern in ["settings", "maintenance", "handover"] {
-        world.shared.problem(concern, Some("a test".to_owned()));
+async fn server_problems_are_cleared_on_exit() {
+    let (harness, mut worker) = Harness::started().await;
+    for key in ["settings", "maintenance", "handover"] {
+        harness.shared.set_problem(key, Some("a test".to_owned()));
     }
-    world.end(&mut worker).await;
-    let problems = world.shared.lock().problems.clone();
+    harness.crash(&mut worker).await;
+    let problems = harness.shared.lock().problems.clone();
     assert_eq!(problems.keys().collect::<Vec<_>>(), [&"end"]);
 }
 
 #[tokio::test]
-async fn want_of_room_is_told_of_a_server_that_ran() {
-    let (world, mut worker) = World::started().await;
-    worker.seal(Epoch(2), world.bench.state()).await.unwrap();
-    world.database.lock().no_room = true;
-    world.end(&mut worker).await;
-    let look = survey::run::<BootRuntime, _, _>(world.shared.clone());
-    assert!(BootRuntime::timeout(Duration::from_millis(50), look).await.is_err());
-    let alarms = world.shared.lock().alarms.clone();
+async fn out_of_space_exit_raises_alarm() {
+    let (harness, mut worker) = Harness::started().await;
+    worker.seal(Epoch(2), harness.bench.state()).await.unwrap();
+    harness.database.lock().out_of_space = true;
+    harness.crash(&mut worker).await;
+    let scan = survey::run::<BootRuntime, _, _>(harness.shared.clone());
+    assert!(BootRuntime::timeout(Duration::from_millis(50), scan).await.is_err());
+    let alarms = harness.shared.lock().alarms.clone();
     assert!(alarms.keys().any(|(code, _)| *code == AlarmCode::SpaceCritical), "{alarms:?}");
 }
 
 #[tokio::test]
-async fn a_server_has_its_own_time_to_be_sealed() {
-    let (world, mut worker) = World::started().await;
-    world.shared.lock().record.data = DataMark::Copied { source: Epoch(1), until: None };
-    world.database.lock().sealed = Err(Error::Failed("a test".to_owned()));
-    let state = world.bench.state();
+async fn seal_timeout_resets_on_restart() {
+    let (harness, mut worker) = Harness::started().await;
+    harness.shared.lock().record.data = DataMark::Copied { source: Epoch(1), until: None };
+    harness.database.lock().sealed = Err(Error::Failed("a test".to_owned()));
+    let state = harness.bench.state();
     assert!(worker.seal(Epoch(2), state).await.is_err());
     // Pretend that the seal started long ago.
     worker.running.sealing.as_mut().unwrap().since = BootTime::default();
-    world.end(&mut worker).await;
-    world.start(&mut worker).await;
+    harness.crash(&mut worker).await;
+    harness.start(&mut worker).await;
     assert!(worker.seal(Epoch(2), state).await.is_err());
-    let inner = world.shared.lock();
-    assert!(matches!(inner.process, Process::Sealed { .. }) && !inner.symptoms.unstartable);
+    let inner = harness.shared.lock();
+    assert!(matches!(inner.process, ProcessState::Sealed { .. }) && !inner.findings.unstartable);
 }
 
 #[tokio::test]
-async fn data_that_a_server_has_started_from_is_not_given_up() {
-    let (world, mut worker) = World::started().await;
-    world.shared.lock().symptoms.unstartable = true;
-    worker.seal(Epoch(2), world.bench.state()).await.unwrap();
-    assert!(!world.shared.lock().symptoms.unstartable);
+async fn successful_seal_clears_unstartable() {
+    let (harness, mut worker) = Harness::started().await;
+    harness.shared.lock().findings.unstartable = true;
+    worker.seal(Epoch(2), harness.bench.state()).await.unwrap();
+    assert!(!harness.shared.lock().findings.unstartable);
 }
 
 #[tokio::test]
-async fn a_copy_is_not_blamed_for_the_data_before_it() {
-    let (world, mut worker) = World::new();
-    world.shared.lock().symptoms.astray = 1;
-    let spec = world.bench.state().spec.clone();
-    worker.clone_from(&follow_duty(2), &spec).await.unwrap();
-    assert_eq!(world.shared.lock().symptoms.astray, 0);
+async fn clone_clears_symptoms_of_old_data() {
+    let (harness, mut worker) = Harness::new();
+    harness.shared.lock().findings.wrong_timeline_count = 1;
+    let spec = harness.bench.state().spec.clone();
+    worker.clone_from(&standby_duty(2), &spec).await.unwrap();
+    assert_eq!(harness.shared.lock().findings.wrong_timeline_count, 0);
 }
 
 #[tokio::test]
-async fn a_volume_is_known_that_was_mounted_between_two_starts() {
-    let (world, mut worker) = World::started().await;
-    worker.keep_record(world.bench.state()).await;
-    assert_eq!(world.shared.lock().record.place, Some(place("old")));
-    world.end(&mut worker).await;
-    world.database.lock().disk = "new";
-    world.start(&mut worker).await;
-    worker.keep_record(world.bench.state()).await;
+async fn volume_mounted_between_starts_is_recorded() {
+    let (harness, mut worker) = Harness::started().await;
+    worker.persist_progress(harness.bench.state()).await;
+    assert_eq!(harness.shared.lock().record.place, Some(place("old")));
+    harness.crash(&mut worker).await;
+    harness.database.lock().disk = "new";
+    harness.start(&mut worker).await;
+    worker.persist_progress(harness.bench.state()).await;
     // Otherwise an empty mount point would look like the volume of deleted data.
-    assert_eq!(world.shared.lock().record.place, Some(place("new")));
+    assert_eq!(harness.shared.lock().record.place, Some(place("new")));
 }
 
 #[tokio::test]
-async fn a_restart_that_does_not_help_is_not_made_without_a_pause() {
-    let (world, mut worker) = World::new();
+async fn ineffective_restart_backs_off() {
+    let (harness, mut worker) = Harness::new();
     for _ in 0..20 {
         worker.step().await;
     }
-    let inner = world.shared.lock();
-    assert!(matches!(inner.process, Process::Following { .. }), "{:?}", inner.process);
+    let inner = harness.shared.lock();
+    assert!(matches!(inner.process, ProcessState::Following { .. }), "{:?}", inner.process);
     let restarts = inner.notices.iter().filter(|n| n.code == NoticeCode::SettingsRepaired);
     assert_eq!(restarts.count(), 1);
 }
 
 #[tokio::test]
-async fn a_failed_attempt_to_make_data_is_not_said_of_a_server_that_runs() {
-    let (world, mut worker) = World::new();
-    world.shared.lock().busy = Some(Condition::BootstrapFailed { why: "a test".to_owned() });
-    world.start(&mut worker).await;
-    assert_eq!(world.shared.lock().busy, None);
+async fn start_clears_bootstrap_failure() {
+    let (harness, mut worker) = Harness::new();
+    harness.shared.lock().busy =
+        Some(MemberCondition::BootstrapFailed { why: "a test".to_owned() });
+    harness.start(&mut worker).await;
+    assert_eq!(harness.shared.lock().busy, None);
 }
 
 #[tokio::test]
-async fn foreign_wal_is_not_forgotten_over_a_stop() {
-    let (world, mut worker) = World::started().await;
-    world.shared.lock().symptoms.distrusted = Some((None, "a test".to_owned()));
+async fn foreign_wal_mark_survives_stop() {
+    let (harness, mut worker) = Harness::started().await;
+    harness.shared.lock().findings.distrusted = Some((None, "a test".to_owned()));
     worker.stop_server().await.unwrap();
     worker.step().await;
-    assert_eq!(world.shared.lock().record.data, DataMark::Foreign);
+    assert_eq!(harness.shared.lock().record.data, DataMark::Foreign);
 }
 
 #[tokio::test]
-async fn a_primary_whose_data_is_not_trusted_claims_no_lease() {
-    let (world, mut worker) = World::started().await;
-    worker.seal(Epoch(2), world.bench.state()).await.unwrap();
-    worker.accept(Epoch(3)).await.unwrap();
-    worker.disown_data("a test").await.unwrap();
-    assert_eq!(world.shared.lock().life.claim, None);
+async fn primary_with_untrusted_data_claims_no_lease() {
+    let (harness, mut worker) = Harness::started().await;
+    worker.seal(Epoch(2), harness.bench.state()).await.unwrap();
+    worker.accept_epoch(Epoch(3)).await.unwrap();
+    worker.distrust_data("a test").await.unwrap();
+    assert_eq!(harness.shared.lock().postmaster.claim, None);
     worker.step().await;
-    assert_eq!(world.shared.lock().record.ended, Epoch(3));
+    assert_eq!(harness.shared.lock().record.ended, Epoch(3));
 }
 
 /// Gives the member the record and the empty data directory left by a removed cluster.
-fn remove_cluster(world: &World) {
-    let inner = &mut *world.shared.lock();
+fn remove_cluster(harness: &Harness) {
+    let inner = &mut *harness.shared.lock();
     inner.record.system_id = Some(SystemId(9));
-    inner.data = Data::Empty;
+    inner.data = DataDirState::Empty;
 }
 
 #[tokio::test]
-async fn a_cluster_that_is_made_anew_counts_from_the_beginning() {
-    let (world, mut worker) = World::new();
-    remove_cluster(&world);
+async fn recreated_cluster_resets_epoch_state() {
+    let (harness, mut worker) = Harness::new();
+    remove_cluster(&harness);
     {
-        let inner = &mut *world.shared.lock();
-        inner.past.primary_end = Some((Epoch(7), Lsn(7000)));
-        inner.past.hooked = Some(Epoch(2));
-        inner.past.role_ended = Some((Role::Stopped, Epoch(2)));
-        inner.past.reloaded = Some(Reloaded { operation: 9, problem: String::new() });
+        let inner = &mut *harness.shared.lock();
+        inner.epoch_memory.primary_end = Some((Epoch(7), Lsn(7000)));
+        inner.epoch_memory.promotion_hook_epoch = Some(Epoch(2));
+        inner.epoch_memory.role_ended = Some((HookRole::Stopped, Epoch(2)));
+        inner.epoch_memory.reloaded = Some(ReloadResult { operation: 9, problem: String::new() });
     }
-    worker.forget_another_life(world.bench.state()).await;
-    let inner = world.shared.lock();
-    assert_eq!((inner.past.primary_end, inner.past.role_ended), (None, None));
-    assert_eq!((&inner.past.reloaded, inner.past.hooked), (&None, None));
+    worker.reset_stale_record(harness.bench.state()).await;
+    let inner = harness.shared.lock();
+    assert_eq!((inner.epoch_memory.primary_end, inner.epoch_memory.role_ended), (None, None));
+    assert_eq!(
+        (&inner.epoch_memory.reloaded, inner.epoch_memory.promotion_hook_epoch),
+        (&None, None)
+    );
 }
 
 #[tokio::test]
-async fn a_lease_of_a_removed_cluster_is_not_in_the_way_of_the_next() {
-    let (world, mut worker) = World::started().await;
-    worker.accept(Epoch(7)).await.unwrap();
+async fn lease_of_removed_cluster_does_not_block_next() {
+    let (harness, mut worker) = Harness::started().await;
+    worker.accept_epoch(Epoch(7)).await.unwrap();
     let renew = async || {
-        let (epoch, guard) = world.shared.lock().life.claim.clone().unwrap();
-        let claim = Claim { cluster: cluster(), member: m("a"), guard, epoch };
-        let (now, timing) = (world.shared.clock.now(), Timing::default());
+        let (epoch, guard) = harness.shared.lock().postmaster.claim.clone().unwrap();
+        let claim = LeaseClaim { cluster: cluster(), member: m("a"), guard, epoch };
+        let (now, timing) = (harness.shared.clock.now(), LeaseTiming::default());
         let renewal = Renewal::Acknowledged;
-        renew::take_answer::<BootRuntime, _, _>(&world.shared, &claim, renewal, now, &timing).await;
-        world.shared.lock().life.lease.map(|lease| lease.epoch)
+        renew::apply_renewal::<BootRuntime, _, _>(&harness.shared, &claim, renewal, now, &timing)
+            .await;
+        harness.shared.lock().postmaster.lease.map(|lease| lease.epoch)
     };
     assert_eq!(renew().await, Some(Epoch(7)));
-    world.end(&mut worker).await;
-    remove_cluster(&world);
-    worker.forget_another_life(world.bench.state()).await;
-    world.start(&mut worker).await;
-    worker.accept(Epoch(2)).await.unwrap();
+    harness.crash(&mut worker).await;
+    remove_cluster(&harness);
+    worker.reset_stale_record(harness.bench.state()).await;
+    harness.start(&mut worker).await;
+    worker.accept_epoch(Epoch(2)).await.unwrap();
     assert_eq!(renew().await, Some(Epoch(2)));
 }
 
 #[tokio::test]
-async fn data_is_taken_over_again_in_another_life_of_the_cluster() {
-    let (world, mut worker) = World::new();
+async fn data_is_adopted_again_in_new_incarnation() {
+    let (harness, mut worker) = Harness::new();
     {
-        let record = &mut world.shared.lock().record;
+        let record = &mut harness.shared.lock().record;
         (record.held, record.ended, record.life) = (Epoch(1), Epoch(1), 1);
     }
-    let mut state = world.bench.state().clone();
+    let mut state = harness.bench.state().clone();
     for (life, tried) in [(1, false), (2, true)] {
-        state.adopted = Some(Adopted {
+        state.adopted = Some(AdoptedData {
             life,
             member: m("a"),
             system_id: SYSTEM,
@@ -353,42 +364,47 @@ async fn data_is_taken_over_again_in_another_life_of_the_cluster() {
         });
         worker.adopt(SYSTEM, Epoch(1), &state).await;
         // Adoption fails because the member is not configured for it.
-        let busy = world.shared.lock().busy.clone();
-        assert_eq!(matches!(busy, Some(Condition::BootstrapFailed { .. })), tried, "{busy:?}");
+        let busy = harness.shared.lock().busy.clone();
+        assert_eq!(
+            matches!(busy, Some(MemberCondition::BootstrapFailed { .. })),
+            tried,
+            "{busy:?}"
+        );
     }
 }
 
 #[tokio::test]
-async fn data_that_was_in_the_way_is_not_told_of_once_it_is_gone() {
-    let (world, mut worker) = World::new();
-    world.shared.lock().data = Data::Present { system_id: SystemId(9) };
+async fn foreign_data_problem_clears_after_removal() {
+    let (harness, mut worker) = Harness::new();
+    harness.shared.lock().data = DataDirState::Present { system_id: SystemId(9) };
     worker.step().await;
-    let is_told = |text: &String| text.contains("move it away");
-    assert!(world.shared.lock().problems.values().any(is_told));
+    let is_reported = |text: &String| text.contains("move it away");
+    assert!(harness.shared.lock().problems.values().any(is_reported));
     // The cluster's own data is present now.
     worker.step().await;
-    let inner = world.shared.lock();
-    assert!(!inner.problems.values().any(is_told) && inner.process != Process::Down);
+    let inner = harness.shared.lock();
+    assert!(!inner.problems.values().any(is_reported) && inner.process != ProcessState::Down);
 }
 
 #[tokio::test]
-async fn an_action_that_is_not_asked_for_any_more_has_not_failed() {
-    let (world, mut worker) = World::started().await;
-    worker.seal(Epoch(2), world.bench.state()).await.unwrap();
-    world.shared.problem("action", Some("a test".to_owned()));
+async fn obsolete_action_failure_is_cleared() {
+    let (harness, mut worker) = Harness::started().await;
+    worker.seal(Epoch(2), harness.bench.state()).await.unwrap();
+    harness.shared.set_problem("action", Some("a test".to_owned()));
     let nothing = Action::Nothing { why: "a test" };
-    worker.carry_out(nothing, world.bench.state(), &Snapshot::default()).await;
-    assert_eq!(world.shared.lock().problems.get("action"), None);
+    worker.execute(nothing, harness.bench.state(), &AgentSnapshot::default()).await;
+    assert_eq!(harness.shared.lock().problems.get("action"), None);
 }
 
 #[tokio::test]
-async fn the_hook_after_a_bootstrap_runs_for_each_cluster() {
-    let (world, mut worker) = World::new();
+async fn bootstrap_hook_runs_for_each_cluster() {
+    let (harness, mut worker) = Harness::new();
     {
-        let inner = &mut *world.shared.lock();
-        (inner.past.bootstrap_hook_ran, inner.past.bootstrap_hook_done) = (true, true);
+        let inner = &mut *harness.shared.lock();
+        (inner.epoch_memory.bootstrap_hook_ran, inner.epoch_memory.bootstrap_hook_done) =
+            (true, true);
     }
-    worker.initialise(world.bench.state()).await;
-    let inner = world.shared.lock();
-    assert!(!inner.past.bootstrap_hook_ran && !inner.past.bootstrap_hook_done);
+    worker.initialize(harness.bench.state()).await;
+    let inner = harness.shared.lock();
+    assert!(!inner.epoch_memory.bootstrap_hook_ran && !inner.epoch_memory.bootstrap_hook_done);
 }

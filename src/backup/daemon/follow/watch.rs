@@ -9,29 +9,29 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_domain::backup::{Coverage, Note};
+use quorate_domain::backup::{BackupCoverage, BackupStatus};
 use quorate_domain::specification::StoredSpec;
-use quorate_domain::standby::Following;
+use quorate_domain::standby::StandbyClusterMember;
 use quorate_domain::state::ClusterSpec;
-use quorate_postgres::sql::Session;
+use quorate_postgres::sql::SqlSession;
 use quorate_types::{Lsn, WallMillis};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use super::{CONTROL_INTERVAL, Course, Follower, REQUEST_TIMEOUT};
+use super::{CONTROL_POLL_INTERVAL, PrimaryCluster, REQUEST_TIMEOUT, StandbyClusterTask};
 use crate::configuration;
-use crate::daemon::configuration::Current;
+use crate::daemon::configuration::CurrentSpec;
 use crate::daemon::hot_standby::HotStandby;
-use crate::daemon::polling::{Polling, WAL_INTERVAL_MAX};
+use crate::daemon::polling::{PollSchedule, WAL_INTERVAL_MAX};
 use crate::daemon::promotion;
-use crate::daemon::recover::Watched;
-use crate::daemon::replay_state::{Progress, Sample};
-use crate::daemon::stream::Stream;
+use crate::daemon::recover::RecoveryProgress;
+use crate::daemon::replay_state::{ReplayProgress, ReplaySample};
+use crate::daemon::stream::RemoteStreaming;
 use crate::log::{IDLE_UPLOAD_INTERVAL, now, timelines};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// After another member's promotion, replay that does not advance for this long is complete.
-const END_OF_WAL: Duration = Duration::from_secs(4);
+const END_OF_WAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Bounds of the interval between searches for a WAL gap. Each search lists all archived WAL.
 const GAP_INTERVAL_MIN: Duration = Duration::from_secs(60);
 const GAP_INTERVAL_MAX: Duration = Duration::from_secs(3600);
@@ -41,56 +41,56 @@ const ERROR_GRACE: Duration = Duration::from_secs(45);
 
 /// The two sources of the configuration that the server runs with.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Sources {
-    pub(super) own: Option<Current>,
+pub(super) struct SpecSources {
+    pub(super) local: Option<CurrentSpec>,
     pub(super) stored: Option<StoredSpec>,
 }
 
-impl Sources {
+impl SpecSources {
     /// The configuration that a promotion would give the cluster. Without both sources the hba rules are unknown.
     pub(super) fn merged(&self) -> Option<ClusterSpec> {
-        Some(self.stored.as_ref()?.merge_into(self.own.as_ref()?.destination()).spec)
+        Some(self.stored.as_ref()?.merge_into(self.local.as_ref()?.destination()).spec)
     }
 }
 
 /// The state that the loops share.
-struct Shared {
-    sources: Sources,
+struct MonitorState {
+    sources: SpecSources,
     /// The merged configuration.
     spec: Option<ClusterSpec>,
     /// The control plane that owns the repository.
-    leader: String,
-    polling: Polling,
-    progress: Progress,
+    owner: String,
+    polling: PollSchedule,
+    progress: ReplayProgress,
     streaming: bool,
     stream_problem: Option<String>,
 }
 
 /// Monitors one run of the server.
-pub(super) struct Watch<'a> {
-    pub(super) follower: &'a Follower,
-    pub(super) course: &'a Course,
+pub(super) struct StandbyMonitor<'a> {
+    pub(super) follower: &'a StandbyClusterTask,
+    pub(super) primary: &'a PrimaryCluster,
     pub(super) server: &'a HotStandby<'a>,
-    pub(super) watched: &'a Watched,
-    pub(super) sources: &'a Sources,
+    pub(super) recovery: &'a RecoveryProgress,
+    pub(super) sources: &'a SpecSources,
     /// LSN at which replay started.
     pub(super) start: Lsn,
     /// Set once the server has responded to a query.
-    pub(super) answered: &'a AtomicBool,
+    pub(super) responded: &'a AtomicBool,
 }
 
-fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
+fn lock(shared: &Mutex<MonitorState>) -> MutexGuard<'_, MonitorState> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Watch<'_> {
-    pub(super) async fn run(&self, spool: PathBuf, stream: Option<Stream<'_>>) {
-        let shared = Mutex::new(Shared {
+impl StandbyMonitor<'_> {
+    pub(super) async fn run(&self, spool: PathBuf, stream: Option<RemoteStreaming<'_>>) {
+        let shared = Mutex::new(MonitorState {
             sources: self.sources.clone(),
             spec: self.sources.merged(),
-            leader: self.course.leader.clone(),
-            polling: Polling::new(self.follower.archive_interval, Instant::now()),
-            progress: Progress::new(Instant::now()),
+            owner: self.primary.owner.clone(),
+            polling: PollSchedule::new(self.follower.archive_interval, Instant::now()),
+            progress: ReplayProgress::new(Instant::now()),
             streaming: false,
             stream_problem: None,
         });
@@ -100,20 +100,20 @@ impl Watch<'_> {
             () = self.watch_repository(&shared) => {}
         }
         // Health checks fail before the server stops.
-        let coverage = self.course.coverage(&lock(&shared).leader);
-        self.follower.say(Note { coverage, ..Note::default() }).await;
+        let coverage = self.primary.coverage(&lock(&shared).owner);
+        self.follower.write_status(BackupStatus { coverage, ..BackupStatus::default() }).await;
     }
 
-    async fn watch_server(&self, shared: &Mutex<Shared>, spool: PathBuf) {
+    async fn watch_server(&self, shared: &Mutex<MonitorState>, spool: PathBuf) {
         let follower = self.follower;
-        let mut session = Session::new(self.server.target(spool.clone()), REQUEST_TIMEOUT);
+        let mut session = SqlSession::new(self.server.target(spool.clone()), REQUEST_TIMEOUT);
         let (mut fetch_error, mut reload_due) = (None::<(String, Instant)>, false);
-        let (mut last, initial) = (None::<(Sample, Instant)>, self.sources.merged());
+        let (mut last, initial) = (None::<(ReplaySample, Instant)>, self.sources.merged());
         while !promotion::is_requested(&follower.state_dir) {
-            let sample = Sample::take(&mut session).await.ok();
+            let sample = ReplaySample::take(&mut session).await.ok();
             let at = Instant::now();
             if let Some(sample) = sample {
-                self.answered.store(true, Ordering::Relaxed);
+                self.responded.store(true, Ordering::Relaxed);
                 if !sample.in_recovery {
                     warn!(
                         member = follower.member.name,
@@ -130,23 +130,23 @@ impl Watch<'_> {
                 fetch_error.take_if(|_| advanced);
                 last = Some((sample, at));
             }
-            let (spec, leader, progress, interval, stream_problem) = {
+            let (spec, repository_owner, progress, interval, stream_problem) = {
                 let state = lock(shared);
                 let interval = state.polling.wal_interval(at);
                 (
                     state.spec.clone(),
-                    state.leader.clone(),
+                    state.owner.clone(),
                     state.progress,
                     interval,
                     state.stream_problem.clone(),
                 )
             };
             // The next attempt reads the key file again, and reports a key that is too old.
-            if self.course.place.keys.require_newest().is_err() {
+            if self.primary.repository.keys.require_newest().is_err() {
                 return;
             }
-            let is_promoted_here = leader == follower.member.control_plane;
-            if is_promoted_here && progress.advanced_at.elapsed() > END_OF_WAL {
+            let is_promoted_here = repository_owner == follower.member.control_plane;
+            if is_promoted_here && progress.advanced_at.elapsed() > END_OF_WAL_TIMEOUT {
                 return;
             }
             if !self.server.serves_reads()
@@ -154,12 +154,13 @@ impl Watch<'_> {
             {
                 return;
             }
-            fetch_error = self.watched.told().map(|why| (why, at)).or(fetch_error);
+            fetch_error = self.recovery.take_error().map(|reason| (reason, at)).or(fetch_error);
             fetch_error.take_if(|(_, since)| since.elapsed() > interval + ERROR_GRACE);
-            let mut problems: Vec<_> = fetch_error.iter().map(|(why, _)| why.clone()).collect();
+            let mut problems: Vec<_> =
+                fetch_error.iter().map(|(reason, _)| reason.clone()).collect();
             problems.extend(stream_problem.into_iter().chain(follower.reads_problem()));
 
-            let spec = spec.unwrap_or_else(|| ClusterSpec::of(Vec::new()));
+            let spec = spec.unwrap_or_else(|| ClusterSpec::new(Vec::new()));
             match self.server.write_files(&spool, &spec, interval) {
                 Ok(changed) => reload_due |= changed,
                 Err(error) => {
@@ -170,18 +171,24 @@ impl Watch<'_> {
                 reload_due = session.reload().await.is_err();
             }
 
-            let mut coverage = self.course.coverage(&leader);
+            let mut coverage = self.primary.coverage(&repository_owner);
             // One failed sample does not take the member out of a load balancer.
             if let Some((sample, _)) = last.filter(|(_, at)| at.elapsed() < 2 * REQUEST_TIMEOUT) {
-                let settle = 2 * follower.archive_interval + SAMPLE_INTERVAL;
-                let is_exhausted = fetch_error.is_none() && progress.is_exhausted_for(settle, at);
-                let (lag_bytes, lag_ms) =
-                    lag(&sample, self.course.end(), is_exhausted, leader.is_empty(), now());
+                let quiet_period = 2 * follower.archive_interval + SAMPLE_INTERVAL;
+                let is_exhausted =
+                    fetch_error.is_none() && progress.is_exhausted_for(quiet_period, at);
+                let (lag_bytes, lag_ms) = lag(
+                    &sample,
+                    self.primary.archive_end(),
+                    is_exhausted,
+                    repository_owner.is_empty(),
+                    now(),
+                );
                 coverage.until = coverage.until.max(sample.committed);
                 coverage.streams = sample.source_end.is_some();
-                coverage = Coverage {
-                    following: Some(Following {
-                        timeline: Some(self.course.reach.timeline()),
+                coverage = BackupCoverage {
+                    following: Some(StandbyClusterMember {
+                        timeline: Some(self.primary.wal_range.timeline()),
                         replayed: sample.replayed,
                         lag_bytes,
                         lag_ms,
@@ -192,42 +199,45 @@ impl Watch<'_> {
                     ..coverage
                 };
             }
-            follower.say(Note { coverage, problems, ..Note::default() }).await;
+            follower
+                .write_status(BackupStatus { coverage, problems, ..BackupStatus::default() })
+                .await;
             sleep(SAMPLE_INTERVAL).await;
         }
     }
 
     async fn watch_control_plane(
         &self,
-        shared: &Mutex<Shared>,
+        shared: &Mutex<MonitorState>,
         spool: PathBuf,
-        mut stream: Option<Stream<'_>>,
+        mut stream: Option<RemoteStreaming<'_>>,
     ) {
         let follower = self.follower;
-        let mut session = Session::new(self.server.target(spool), REQUEST_TIMEOUT);
+        let mut session = SqlSession::new(self.server.target(spool), REQUEST_TIMEOUT);
         loop {
-            sleep(CONTROL_INTERVAL).await;
-            if !follower.awaits().await {
+            sleep(CONTROL_POLL_INTERVAL).await;
+            if !follower.is_awaiting_members().await {
                 return;
             }
-            let (leader, streaming) = {
+            let (repository_owner, streaming) = {
                 let state = &mut *lock(shared);
-                state.sources.own = follower.own_configuration();
+                state.sources.local = follower.local_configuration();
                 state.spec = state.sources.merged();
-                (state.leader.clone(), state.streaming)
+                (state.owner.clone(), state.streaming)
             };
-            if let Some(stream) = stream.as_mut().filter(|_| self.answered.load(Ordering::Relaxed))
+            if let Some(stream) = stream.as_mut().filter(|_| self.responded.load(Ordering::Relaxed))
             {
                 // A data center that was declared lost may still be writing.
-                let wanted = !leader.is_empty() && leader != follower.member.control_plane;
-                stream.keep(&mut session, wanted, streaming).await;
+                let wanted = !repository_owner.is_empty()
+                    && repository_owner != follower.member.control_plane;
+                stream.reconcile(&mut session, wanted, streaming).await;
                 lock(shared).stream_problem = stream.problem();
             }
         }
     }
 
-    async fn watch_repository(&self, shared: &Mutex<Shared>) {
-        let (place, timeline) = (&self.course.place, self.course.reach.timeline());
+    async fn watch_repository(&self, shared: &Mutex<MonitorState>) {
+        let (repository, timeline) = (&self.primary.repository, self.primary.wal_range.timeline());
         let (mut gap_searched_at, mut gap_interval) = (Instant::now(), GAP_INTERVAL_MIN);
         let mut version = None;
         loop {
@@ -235,22 +245,25 @@ impl Watch<'_> {
             if !lock(shared).polling.take_metadata_turn(Instant::now()) {
                 continue;
             }
-            if let Ok(Some(owner)) = place.sites.owner().await {
-                lock(shared).leader = owner.control_plane;
+            if let Ok(Some(owner)) = repository.repositories.owner().await {
+                lock(shared).owner = owner.control_plane;
             }
-            if lock(shared).leader == self.follower.member.control_plane {
+            if lock(shared).owner == self.follower.member.control_plane {
                 continue;
             }
-            if timelines(&place.sites).await.ok().and_then(|mut all| all.pop_last())
+            if timelines(&repository.repositories).await.ok().and_then(|mut all| all.pop_last())
                 > Some(timeline)
             {
                 return;
             }
             // An unreachable repository may hide the newest version: never go back to an older one.
-            let newest =
-                configuration::names(&place.sites).await.ok().and_then(|mut all| all.pop());
+            let newest = configuration::names(&repository.repositories)
+                .await
+                .ok()
+                .and_then(|mut all| all.pop());
             if let Some(name) = newest.filter(|name| Some(name) > version.as_ref())
-                && let Ok(stored) = configuration::read(&place.sites, &place.seal, &name).await
+                && let Ok(stored) =
+                    configuration::read(&repository.repositories, &repository.cipher, &name).await
             {
                 version = Some(name);
                 let state = &mut *lock(shared);
@@ -263,8 +276,10 @@ impl Watch<'_> {
             {
                 (gap_searched_at, gap_interval) =
                     (Instant::now(), (gap_interval * 2).min(GAP_INTERVAL_MAX));
-                let reach = place.reach().await.ok().flatten();
-                if reach.is_some_and(|reach| progress.replayed.max(self.start) < reach.from) {
+                let wal_range = repository.latest_wal_range().await.ok().flatten();
+                if wal_range
+                    .is_some_and(|wal_range| progress.replayed.max(self.start) < wal_range.from)
+                {
                     return;
                 }
             }
@@ -274,7 +289,7 @@ impl Watch<'_> {
 
 /// The end of the archived WAL when the server was started.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct KnownEnd {
+pub(super) struct ArchiveEnd {
     pub(super) lsn: Lsn,
     pub(super) time: WallMillis,
     /// When the newest base backup ended.
@@ -283,8 +298,8 @@ pub(super) struct KnownEnd {
 
 /// The lag in bytes and in milliseconds.
 fn lag(
-    sample: &Sample,
-    end: KnownEnd,
+    sample: &ReplaySample,
+    end: ArchiveEnd,
     is_exhausted: bool,
     is_demoted: bool,
     now: WallMillis,
@@ -312,13 +327,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_idle_primary_is_no_lag_and_a_silent_one_is() {
-        let end = KnownEnd { lsn: Lsn(100), time: WallMillis(5000), backup_time: WallMillis(0) };
-        let at = |replayed, source_end: Option<u64>| Sample {
+    fn idle_primary_has_no_lag_but_unreachable_one_does() {
+        let end = ArchiveEnd { lsn: Lsn(100), time: WallMillis(5000), backup_time: WallMillis(0) };
+        let at = |replayed, source_end: Option<u64>| ReplaySample {
             replayed: Lsn(replayed),
             source_end: source_end.map(Lsn),
             committed: Some(WallMillis(replayed * 50)),
-            ..Sample::default()
+            ..ReplaySample::default()
         };
         let (soon, late) = (WallMillis(60_000), WallMillis(3_600_000));
         assert_eq!(lag(&at(40, None), end, false, false, soon), (60, 58_000));

@@ -5,27 +5,27 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_postgres::access::Access;
+use quorate_postgres::access::LoginFallback;
 use quorate_postgres::credentials::{Login, Password};
-use quorate_postgres::history::History;
+use quorate_postgres::history::TimelineHistory;
 use quorate_postgres::os_user::OsUser;
 use quorate_types::Timeline;
 
 use super::*;
-use crate::keys::wrapping::mark;
+use crate::keys::wrapping::secret_fingerprint;
 use crate::log;
 use crate::member_state::PGDATA_FILE;
 
 const SYSTEM: &str = "7";
 
-struct World {
+struct Fixture {
     dir: tempfile::TempDir,
     repositories: usize,
 }
 
 /// A member, and the secrets of its node.
 struct Node {
-    member: Member,
+    member: BackupMember,
     secrets: Arc<Mutex<Secrets>>,
 }
 
@@ -36,12 +36,12 @@ impl Node {
     }
 }
 
-impl World {
+impl Fixture {
     fn new(repositories: usize) -> Self {
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        let world = Self { dir, repositories };
-        (0..2).for_each(|index| fs::create_dir(world.repository(index)).unwrap());
-        world
+        let fixture = Self { dir, repositories };
+        (0..2).for_each(|index| fs::create_dir(fixture.repository(index)).unwrap());
+        fixture
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -69,11 +69,12 @@ impl World {
     }
 
     /// Opens the repositories as a new process would.
-    fn sites(&self) -> Sites {
+    fn open_repositories(&self) -> Repositories {
         let address = |index| self.repository(index).display().to_string();
-        let place = |index| crate::Place { address: address(index), ..Default::default() };
-        let places: Vec<_> = (0..self.repositories).map(place).collect();
-        Sites::open(&places, 1).unwrap().patience(Duration::ZERO)
+        let config =
+            |index| crate::RepositoryConfig { address: address(index), ..Default::default() };
+        let configs: Vec<_> = (0..self.repositories).map(config).collect();
+        Repositories::open(&configs, 1).unwrap().retry_timeout(Duration::ZERO)
     }
 
     fn node(&self, name: &str) -> Node {
@@ -83,16 +84,16 @@ impl World {
         let secrets =
             Arc::new(Mutex::new(Secrets { accepted: vec!["s1".to_owned()], former: None }));
         let shared = Arc::clone(&secrets);
-        let member = Member {
+        let member = BackupMember {
             name: name.to_owned(),
             cluster: "main".to_owned(),
             control_plane: "north".to_owned(),
-            server: connect::Target {
+            server: connect::LocalTarget {
                 socket_dir: data.clone(),
                 port: 1,
                 login: Login::new("postgres", Password::new("none").unwrap()).unwrap(),
                 dbname: "postgres".to_owned(),
-                access: Access::new(15),
+                fallback: LoginFallback::new(15),
             },
             data,
             user: OsUser::current().unwrap(),
@@ -100,13 +101,13 @@ impl World {
             secret_source: Some(SecretSource(Arc::new(move || {
                 Some(shared.lock().unwrap().clone())
             }))),
-            note: self.path(name).join("backup.json"),
+            status_file: self.path(name).join("backup.json"),
         };
         Node { member, secrets }
     }
 
     async fn try_open(&self, node: &Node) -> Result<RepositoryWatch, Error> {
-        RepositoryWatch::open(&node.member, SYSTEM, &self.sites()).await
+        RepositoryWatch::open(&node.member, SYSTEM, &self.open_repositories()).await
     }
 
     async fn open(&self, node: &Node) -> RepositoryWatch {
@@ -114,57 +115,67 @@ impl World {
     }
 
     async fn accept(&self, node: &Node, index: usize) -> Result<(), Error> {
-        let sites = self.sites();
-        RepositoryWatch::open_for(Purpose::Accept(index), &node.member, SYSTEM, &sites)
+        let repositories = self.open_repositories();
+        RepositoryWatch::open_for(OpenMode::Accept(index), &node.member, SYSTEM, &repositories)
             .await
             .map(drop)
     }
 
-    async fn reader(&self, printed: Option<&str>, secret: Option<&str>) -> Result<Place, Error> {
+    async fn reader(
+        &self,
+        printed: Option<&str>,
+        secret: Option<&str>,
+    ) -> Result<OpenRepository, Error> {
         let secrets = Vec::from_iter(secret.map(str::to_owned));
-        Place::read(&self.sites().below("main/7"), printed, &secrets).await
+        OpenRepository::read(&self.open_repositories().with_prefix("main/7"), printed, &secrets)
+            .await
     }
 
     /// Checks whether this secret alone decrypts an object.
-    async fn opens(&self, secret: &str, name: &str) -> bool {
+    async fn decrypts(&self, secret: &str, name: &str) -> bool {
         match self.reader(None, Some(secret)).await {
-            Ok(place) => can_read(&place, name).await,
+            Ok(repository) => can_read(&repository, name).await,
             Err(_) => false,
         }
     }
 
     /// A repository with a format 1 key and unsigned control objects.
     async fn with_format_1(self) -> Self {
-        let sites = self.sites().below("main/7").claim(owner("north")).await.unwrap();
-        let printed = Keys::new(&[[7; 32]], Default::default()).export(&sites).await.unwrap();
-        Keys::typed(&sites, &printed, &[b"s1"]).await.unwrap();
-        sites.create("timeline/00000002", HISTORY.into()).await.unwrap();
+        let repositories =
+            self.open_repositories().with_prefix("main/7").claim(owner("north")).await.unwrap();
+        let printed =
+            Keys::new(&[[7; 32]], Default::default()).export(&repositories).await.unwrap();
+        Keys::import_printed(&repositories, &printed, &[b"s1"]).await.unwrap();
+        repositories.create("timeline/00000002", HISTORY.into()).await.unwrap();
         self
     }
 }
 
 const HISTORY: &str = "1\t0/3000000\tno recovery target specified\n";
 
-fn owner(control_plane: &str) -> Owner {
+fn owner(control_plane: &str) -> RepositoryOwner {
     let (cluster, system) = ("main".to_owned(), SYSTEM.to_owned());
-    Owner { cluster, system, control_plane: control_plane.to_owned() }
+    RepositoryOwner { cluster, system, control_plane: control_plane.to_owned() }
 }
 
 async fn write(watch: &RepositoryWatch, name: &str) -> Result<(), Error> {
-    let Place { sites, seal, .. } = watch.place();
-    sites.create(name, seal.close(name, b"plain").into()).await
+    let OpenRepository { repositories, cipher, .. } = watch.repository();
+    repositories.create(name, cipher.encrypt(name, b"plain").into()).await
 }
 
-async fn can_read(place: &Place, name: &str) -> bool {
-    matches!(place.sites.open_sealed(&place.seal, name, 10).await, Ok(Some(_)))
+async fn can_read(repository: &OpenRepository, name: &str) -> bool {
+    matches!(
+        repository.repositories.read_decrypted(&repository.cipher, name, 10).await,
+        Ok(Some(_))
+    )
 }
 
 async fn export(watch: &RepositoryWatch) -> String {
-    watch.place().keys.export(&watch.place().sites).await.unwrap()
+    watch.repository().keys.export(&watch.repository().repositories).await.unwrap()
 }
 
 async fn is_exported(watch: &RepositoryWatch) -> bool {
-    watch.place().keys.are_exported(&watch.place().sites).await.unwrap()
+    watch.repository().keys.are_exported(&watch.repository().repositories).await.unwrap()
 }
 
 fn files(dir: &Path) -> Vec<PathBuf> {
@@ -173,15 +184,16 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn wrappings(dir: &Path, secret: &str) -> Vec<PathBuf> {
-    let is_for = |path: &PathBuf| path.to_str().unwrap().ends_with(&mark(secret.as_bytes()));
+    let is_for =
+        |path: &PathBuf| path.to_str().unwrap().ends_with(&secret_fingerprint(secret.as_bytes()));
     files(dir).into_iter().filter(is_for).collect()
 }
 
 #[track_caller]
-fn assert_wrong<T>(result: Result<T, Error>) {
+fn assert_wrong_repository<T>(result: Result<T, Error>) {
     match result.map(drop) {
-        Err(Error::WrongRepository { why, .. }) => {
-            assert!(why.contains("accept-repository"), "{why}")
+        Err(Error::WrongRepository { reason, .. }) => {
+            assert!(reason.contains("accept-repository"), "{reason}")
         }
         other => panic!("{other:?}"),
     }
@@ -189,46 +201,48 @@ fn assert_wrong<T>(result: Result<T, Error>) {
 
 #[tokio::test]
 async fn an_empty_mount_point_is_never_a_new_repository() {
-    let world = World::new(1);
-    let a = world.node("a");
-    let running = world.open(&a).await;
+    let fixture = Fixture::new(1);
+    let a = fixture.node("a");
+    let running = fixture.open(&a).await;
     write(&running, "wal/1").await.unwrap();
-    world.unmount(0);
-    assert_wrong(world.try_open(&a).await);
-    assert_wrong(Place::read_for(&a.member, SYSTEM, &world.sites()).await);
+    fixture.unmount(0);
+    assert_wrong_repository(fixture.try_open(&a).await);
+    assert_wrong_repository(
+        OpenRepository::read_for(&a.member, SYSTEM, &fixture.open_repositories()).await,
+    );
     write(&running, "wal/2").await.unwrap_err();
 
     // A new member has only the file in its copy of PGDATA, and an upgraded one only its status
     // file.
-    let (joined, upgraded) = (world.node("b"), world.node("c"));
+    let (joined, upgraded) = (fixture.node("b"), fixture.node("c"));
     fs::copy(a.member.data.join(PGDATA_FILE), joined.member.data.join(PGDATA_FILE)).unwrap();
-    fs::write(&upgraded.member.note, r#"{"log_until": [2, "0/3000000"]}"#).unwrap();
-    assert_wrong(world.try_open(&joined).await);
-    assert_wrong(world.try_open(&upgraded).await);
+    fs::write(&upgraded.member.status_file, r#"{"log_until": [2, "0/3000000"]}"#).unwrap();
+    assert_wrong_repository(fixture.try_open(&joined).await);
+    assert_wrong_repository(fixture.try_open(&upgraded).await);
 
-    world.mount(0);
+    fixture.mount(0);
     for node in [&a, &joined, &upgraded] {
-        assert!(can_read(world.open(node).await.place(), "wal/1").await);
+        assert!(can_read(fixture.open(node).await.repository(), "wal/1").await);
     }
 }
 
 #[tokio::test]
 async fn a_running_member_notices_an_emptied_or_different_repository_and_its_return() {
-    let (world, other) = (World::new(1), World::new(1));
+    let (fixture, other) = (Fixture::new(1), Fixture::new(1));
     other.open(&other.node("a")).await;
-    let watch = world.open(&world.node("a")).await;
-    let (prefix, away) = (world.repository(0).join("main"), world.path("away"));
+    let watch = fixture.open(&fixture.node("a")).await;
+    let (prefix, away) = (fixture.repository(0).join("main"), fixture.path("away"));
     fs::rename(&prefix, &away).unwrap();
-    assert_wrong(watch.poll().await);
+    assert_wrong_repository(watch.poll().await);
     write(&watch, "wal/1").await.unwrap_err();
     assert!(!prefix.exists());
 
     fs::rename(other.repository(0).join("main"), &prefix).unwrap();
     let before = files(&prefix);
-    assert_wrong(watch.poll().await);
+    assert_wrong_repository(watch.poll().await);
     write(&watch, "wal/1").await.unwrap_err();
-    watch.place().sites.remove(&["id".to_owned()]).await.unwrap_err();
-    assert_eq!((files(&prefix), watch.place().keys.count()), (before, 1));
+    watch.repository().repositories.remove(&["id".to_owned()]).await.unwrap_err();
+    assert_eq!((files(&prefix), watch.repository().keys.count()), (before, 1));
 
     fs::remove_dir_all(&prefix).unwrap();
     fs::rename(&away, &prefix).unwrap();
@@ -238,60 +252,68 @@ async fn a_running_member_notices_an_emptied_or_different_repository_and_its_ret
 
 #[tokio::test]
 async fn a_second_repository_can_be_added_and_one_of_two_can_be_missing() {
-    let mut world = World::new(1);
-    let a = world.node("a");
-    world.open(&a).await;
-    world.repositories = 2;
-    assert!(world.open(&a).await.place().sites.may_differ(), "it gets the existing backups");
-    assert_eq!(wrappings(&world.repository(1), "s1").len(), 1);
-    world.unmount(0);
-    let watch = world.open(&a).await;
+    let mut fixture = Fixture::new(1);
+    let a = fixture.node("a");
+    fixture.open(&a).await;
+    fixture.repositories = 2;
+    assert!(
+        fixture.open(&a).await.repository().repositories.may_differ(),
+        "it gets the existing backups"
+    );
+    assert_eq!(wrappings(&fixture.repository(1), "s1").len(), 1);
+    fixture.unmount(0);
+    let watch = fixture.open(&a).await;
     write(&watch, "wal/1").await.unwrap();
-    let health = watch.place().sites.health();
-    assert!(health[0].why.as_ref().unwrap().contains("is missing") && health[1].why.is_none());
-    world.mount(0);
+    let health = watch.repository().repositories.health();
+    assert!(
+        health[0].failure.as_ref().unwrap().contains("is missing") && health[1].failure.is_none()
+    );
+    fixture.mount(0);
 }
 
 #[tokio::test]
 async fn one_member_accepts_a_replaced_disk_for_all() {
-    let world = World::new(1);
-    let (a, b, down) = (world.node("a"), world.node("b"), world.node("c"));
-    let printed = export(&world.open(&a).await).await;
-    let running = world.open(&b).await;
-    world.open(&down).await;
-    fs::rename(world.repository(0).join("main"), world.path("old")).unwrap();
-    assert_wrong(running.poll().await);
-    world.accept(&a, 0).await.unwrap();
+    let fixture = Fixture::new(1);
+    let (a, b, down) = (fixture.node("a"), fixture.node("b"), fixture.node("c"));
+    let printed = export(&fixture.open(&a).await).await;
+    let running = fixture.open(&b).await;
+    fixture.open(&down).await;
+    fs::rename(fixture.repository(0).join("main"), fixture.path("old")).unwrap();
+    assert_wrong_repository(running.poll().await);
+    fixture.accept(&a, 0).await.unwrap();
     assert!(running.poll().await.unwrap_err().to_string().contains("archiving restarts"));
-    write(&world.open(&b).await, "wal/1").await.unwrap();
-    write(&world.open(&down).await, "wal/2").await.unwrap();
-    assert!(can_read(&world.reader(Some(&printed), None).await.unwrap(), "wal/2").await);
+    write(&fixture.open(&b).await, "wal/1").await.unwrap();
+    write(&fixture.open(&down).await, "wal/2").await.unwrap();
+    assert!(can_read(&fixture.reader(Some(&printed), None).await.unwrap(), "wal/2").await);
 
     // Now the old disk is the wrong one, until it is accepted in turn.
-    fs::remove_dir_all(world.repository(0).join("main")).unwrap();
-    fs::rename(world.path("old"), world.repository(0).join("main")).unwrap();
-    assert_wrong(world.try_open(&b).await);
-    world.accept(&down, 0).await.unwrap();
-    world.open(&b).await;
-    let mut stranger = world.node("d");
+    fs::remove_dir_all(fixture.repository(0).join("main")).unwrap();
+    fs::rename(fixture.path("old"), fixture.repository(0).join("main")).unwrap();
+    assert_wrong_repository(fixture.try_open(&b).await);
+    fixture.accept(&down, 0).await.unwrap();
+    fixture.open(&b).await;
+    let mut stranger = fixture.node("d");
     stranger.member.control_plane = "south".to_owned();
-    assert!(world.accept(&stranger, 0).await.unwrap_err().to_string().contains("belongs to"));
+    assert!(fixture.accept(&stranger, 0).await.unwrap_err().to_string().contains("belongs to"));
 }
 
 #[tokio::test]
-async fn the_old_secret_opens_nothing_written_after_the_change() {
-    for world in [World::new(1), World::new(1).with_format_1().await] {
-        let (a, b) = (world.node("a"), world.node("b"));
-        let (first, second) = (world.open(&a).await, world.open(&b).await);
+async fn old_secret_cannot_decrypt_objects_written_after_the_change() {
+    for fixture in [Fixture::new(1), Fixture::new(1).with_format_1().await] {
+        let (a, b) = (fixture.node("a"), fixture.node("b"));
+        let (first, second) = (fixture.open(&a).await, fixture.open(&b).await);
         write(&first, "wal/before").await.unwrap();
         let printed = export(&first).await;
-        let old: Vec<_> = wrappings(&world.repository(0), "s1");
+        let old: Vec<_> = wrappings(&fixture.repository(0), "s1");
         let old: Vec<_> = old.iter().map(|path| (path, fs::read(path).unwrap())).collect();
         for (node, watch) in [(&a, &first), (&b, &second)] {
             node.set_secrets(&["s2", "s1"], None);
             assert!(!watch.poll().await.unwrap());
         }
-        assert!(world.opens("s1", "wal/before").await && world.opens("s2", "wal/before").await);
+        assert!(
+            fixture.decrypts("s1", "wal/before").await
+                && fixture.decrypts("s2", "wal/before").await
+        );
 
         a.set_secrets(&["s2"], Some("s1"));
         assert!(first.poll().await.unwrap());
@@ -303,131 +325,149 @@ async fn the_old_secret_opens_nothing_written_after_the_change() {
         // An operator puts the old secret back on one node.
         b.set_secrets(&["s1", "s2"], Some("s1"));
         assert!(!second.poll().await.unwrap());
-        assert!(wrappings(&world.repository(0), "s1").is_empty());
-        assert!(world.opens("s2", "wal/before").await && world.opens("s2", "wal/after").await);
+        assert!(wrappings(&fixture.repository(0), "s1").is_empty());
+        assert!(
+            fixture.decrypts("s2", "wal/before").await && fixture.decrypts("s2", "wal/after").await
+        );
         assert!(!is_exported(&first).await);
 
         // As in a repository that forbids deletion.
         for (path, content) in &old {
             fs::write(path, content).unwrap();
         }
-        assert!(world.opens("s1", "wal/before").await && !world.opens("s1", "wal/after").await);
+        assert!(
+            fixture.decrypts("s1", "wal/before").await
+                && !fixture.decrypts("s1", "wal/after").await
+        );
         assert!(!first.poll().await.unwrap());
-        let stale = world.reader(Some(&printed), None).await.unwrap();
+        let stale = fixture.reader(Some(&printed), None).await.unwrap();
         assert!(can_read(&stale, "wal/before").await && !can_read(&stale, "wal/after").await);
         stale.keys.require_newest().unwrap_err();
-        let removed_host = world.try_open(&world.node("c")).await.map(drop).unwrap_err();
+        let removed_host = fixture.try_open(&fixture.node("c")).await.map(drop).unwrap_err();
         assert!(removed_host.to_string().contains("newer encryption key"), "{removed_host}");
     }
 }
 
 #[tokio::test]
 async fn two_changes_of_the_secret_survive_an_absent_repository_and_restarts() {
-    let world = World::new(1);
-    let a = world.node("a");
-    write(&world.open(&a).await, "wal/before").await.unwrap();
-    world.unmount(0);
+    let fixture = Fixture::new(1);
+    let a = fixture.node("a");
+    write(&fixture.open(&a).await, "wal/before").await.unwrap();
+    fixture.unmount(0);
     for (new, former) in [("s2", "s1"), ("s3", "s2")] {
         a.set_secrets(&[new], Some(former));
-        assert_wrong(world.try_open(&a).await);
+        assert_wrong_repository(fixture.try_open(&a).await);
     }
-    world.mount(0);
-    write(&world.open(&a).await, "wal/after").await.unwrap();
-    assert!(world.opens("s3", "wal/before").await && world.opens("s3", "wal/after").await);
-    assert!(!world.opens("s1", "wal/after").await && !world.opens("s2", "wal/after").await);
+    fixture.mount(0);
+    write(&fixture.open(&a).await, "wal/after").await.unwrap();
+    assert!(
+        fixture.decrypts("s3", "wal/before").await && fixture.decrypts("s3", "wal/after").await
+    );
+    assert!(
+        !fixture.decrypts("s1", "wal/after").await && !fixture.decrypts("s2", "wal/after").await
+    );
 }
 
 #[tokio::test]
 async fn an_interrupted_rotation_is_completed_with_the_same_key() {
-    let world = World::new(1);
-    let a = world.node("a");
-    world.open(&a).await;
-    let state = a.member.note.with_file_name("repositories.json");
-    let old = [state, wrappings(&world.repository(0), "s1").remove(0)];
+    let fixture = Fixture::new(1);
+    let a = fixture.node("a");
+    fixture.open(&a).await;
+    let state = a.member.status_file.with_file_name("repositories.json");
+    let old = [state, wrappings(&fixture.repository(0), "s1").remove(0)];
     let old = old.map(|path| (fs::read(&path).unwrap(), path));
     a.set_secrets(&["s2"], Some("s1"));
-    let key = world.open(&a).await.place().keys.number();
+    let key = fixture.open(&a).await.repository().keys.number();
     // As after a crash before and after the new wrapping was written.
     for is_wrapped in [true, false] {
         for (content, path) in &old {
             fs::write(path, content).unwrap();
         }
         if !is_wrapped {
-            wrappings(&world.object(&format!("key/{key}")), "s2")
+            wrappings(&fixture.object(&format!("key/{key}")), "s2")
                 .iter()
                 .for_each(|path| fs::remove_file(path).unwrap());
         }
-        assert_eq!(world.open(&a).await.place().keys.number(), key);
-        assert!(wrappings(&world.repository(0), "s1").is_empty());
+        assert_eq!(fixture.open(&a).await.repository().keys.number(), key);
+        assert!(wrappings(&fixture.repository(0), "s1").is_empty());
     }
 }
 
 #[tokio::test]
 async fn neither_an_upgrade_nor_an_abandoned_change_begins_a_new_key() {
-    let world = World::new(1).with_format_1().await;
-    let a = world.node("a");
+    let fixture = Fixture::new(1).with_format_1().await;
+    let a = fixture.node("a");
     // The secret was changed before the upgrade.
     a.set_secrets(&["s2"], Some("s1"));
-    let watch = world.open(&a).await;
+    let watch = fixture.open(&a).await;
     for accepted in [&["typo", "s2"][..], &["s2"]] {
         a.set_secrets(accepted, Some("s1"));
         watch.poll().await.unwrap();
     }
-    assert_eq!(world.open(&a).await.place().keys.generation(), 0);
-    assert!(wrappings(&world.repository(0), "typo").is_empty());
+    assert_eq!(fixture.open(&a).await.repository().keys.generation(), 0);
+    assert!(wrappings(&fixture.repository(0), "typo").is_empty());
 }
 
 #[tokio::test]
 async fn running_members_and_readers_follow_a_rotation() {
-    let world = World::new(2);
-    let (a, b) = (world.node("a"), world.node("b"));
-    let (first, second) = (world.open(&a).await, world.open(&b).await);
+    let fixture = Fixture::new(2);
+    let (a, b) = (fixture.node("a"), fixture.node("b"));
+    let (first, second) = (fixture.open(&a).await, fixture.open(&b).await);
     let leaked = export(&first).await;
-    let reader = world.reader(None, Some("s1")).await.unwrap();
-    let follower = world.reader(Some(&leaked), None).await.unwrap();
+    let reader = fixture.reader(None, Some("s1")).await.unwrap();
+    let follower = fixture.reader(Some(&leaked), None).await.unwrap();
     write(&first, "wal/0").await.unwrap();
     for generation in 2..6 {
         first.rotate_key().await.unwrap();
         assert!(second.poll().await.unwrap());
-        assert_eq!(second.place().keys.generation(), generation);
+        assert_eq!(second.repository().keys.generation(), generation);
         let name = format!("wal/{generation}");
         write(&second, &name).await.unwrap();
         assert!(can_read(&reader, &name).await && !can_read(&follower, &name).await);
     }
     follower.keys.require_newest().unwrap_err();
     assert!(!is_exported(&second).await);
-    let current = world.reader(Some(&export(&first).await), None).await.unwrap();
+    let current = fixture.reader(Some(&export(&first).await), None).await.unwrap();
     assert!(can_read(&current, "wal/0").await && can_read(&current, "wal/5").await);
 
     // A member that has seen a key does not fall back to the leaked one when it is removed, and repairs the repositories.
-    let key = first.place().keys.number();
+    let key = first.repository().keys.number();
     for index in 0..2 {
-        let folder = world.repository(index).join("main/7/key").join(&key);
+        let folder = fixture.repository(index).join("main/7/key").join(&key);
         files(&folder).iter().for_each(|path| fs::write(path, "x").unwrap());
         if index == 1 {
             fs::remove_dir_all(folder).unwrap();
         }
     }
-    assert!(!world.opens("s1", "wal/5").await);
-    assert_eq!(world.open(&b).await.place().keys.number(), key);
-    assert_eq!(wrappings(&world.repository(1), "s1").len(), 5);
-    fs::remove_dir_all(world.repository(1).join("main/7/key")).unwrap();
-    assert!(world.opens("s1", "wal/5").await);
+    assert!(!fixture.decrypts("s1", "wal/5").await);
+    assert_eq!(fixture.open(&b).await.repository().keys.number(), key);
+    assert_eq!(wrappings(&fixture.repository(1), "s1").len(), 5);
+    fs::remove_dir_all(fixture.repository(1).join("main/7/key")).unwrap();
+    assert!(fixture.decrypts("s1", "wal/5").await);
 }
 
 #[tokio::test]
 async fn forged_control_objects_are_refused_with_or_without_a_signature() {
-    let world = World::new(1).with_format_1().await;
-    let a = world.node("a");
-    let watch = world.open(&a).await;
-    let sites = &watch.place().sites;
-    let third = History::parse(Timeline(3), &format!("{HISTORY}2\t0/4000000\tx\n")).unwrap();
-    sites.create("timeline/00000003", log::signed_history(sites, &third)).await.unwrap();
-    let signed = fs::read_to_string(world.object("timeline/00000003")).unwrap();
-    assert_eq!(History::parse(Timeline(3), &signed).unwrap(), third, "a comment to older versions");
+    let fixture = Fixture::new(1).with_format_1().await;
+    let a = fixture.node("a");
+    let watch = fixture.open(&a).await;
+    let repositories = &watch.repository().repositories;
+    let third =
+        TimelineHistory::parse(Timeline(3), &format!("{HISTORY}2\t0/4000000\tx\n")).unwrap();
+    repositories
+        .create("timeline/00000003", log::signed_history(repositories, &third))
+        .await
+        .unwrap();
+    let signed = fs::read_to_string(fixture.object("timeline/00000003")).unwrap();
+    assert_eq!(
+        TimelineHistory::parse(Timeline(3), &signed).unwrap(),
+        third,
+        "a comment to older versions"
+    );
     watch.rotate_key().await.unwrap();
-    let reader = world.reader(Some(&export(&watch).await), None).await.unwrap();
-    let history = async |timeline| log::history_text(&reader.sites, Timeline(timeline)).await;
+    let reader = fixture.reader(Some(&export(&watch).await), None).await.unwrap();
+    let history =
+        async |timeline| log::history_text(&reader.repositories, Timeline(timeline)).await;
     assert_eq!(history(2).await.unwrap().unwrap(), HISTORY);
     assert_eq!(history(3).await.unwrap().unwrap(), third.render());
     let forgeries = [
@@ -439,67 +479,77 @@ async fn forged_control_objects_are_refused_with_or_without_a_signature() {
         (4, third.render()),
     ];
     for (timeline, forged) in forgeries {
-        fs::write(world.object(&format!("timeline/{timeline:08X}")), &forged).unwrap();
+        fs::write(fixture.object(&format!("timeline/{timeline:08X}")), &forged).unwrap();
         assert!(matches!(history(timeline).await, Err(Error::Damaged { .. })), "{forged}");
     }
 
-    let unsigned = fs::read_to_string(world.object("id")).unwrap();
+    let unsigned = fs::read_to_string(fixture.object("id")).unwrap();
     let deposing = unsigned.replace("\"north\"", "\"south\",\"turn\":9");
-    fs::write(world.object("id"), &deposing).unwrap();
-    sites.confirm().await.unwrap();
-    assert_wrong(watch.poll().await);
-    assert_wrong(world.try_open(&world.node("new")).await);
-    reader.sites.owner().await.unwrap_err();
+    fs::write(fixture.object("id"), &deposing).unwrap();
+    repositories.verify_ownership().await.unwrap();
+    assert_wrong_repository(watch.poll().await);
+    assert_wrong_repository(fixture.try_open(&fixture.node("new")).await);
+    reader.repositories.owner().await.unwrap_err();
 
     // A real promotion deposes the owner, and its `id` cannot be replayed after ownership has
     // returned.
-    fs::write(world.object("id"), &unsigned).unwrap();
-    reader.sites.take_over(owner("south"), 3).await.unwrap();
+    fs::write(fixture.object("id"), &unsigned).unwrap();
+    reader.repositories.take_ownership(owner("south"), 3).await.unwrap();
     assert!(matches!(watch.poll().await, Err(Error::Deposed { .. })));
-    let replayed = fs::read_to_string(world.object("id")).unwrap();
-    reader.sites.take_over(owner("north"), 3).await.unwrap();
-    world.open(&a).await;
+    let replayed = fs::read_to_string(fixture.object("id")).unwrap();
+    reader.repositories.take_ownership(owner("north"), 3).await.unwrap();
+    fixture.open(&a).await;
     for forged in [replayed.clone(), replayed.replace("\"turn\":", "\"turn\":9")] {
-        fs::write(world.object("id"), forged).unwrap();
-        assert_wrong(world.try_open(&a).await);
+        fs::write(fixture.object("id"), forged).unwrap();
+        assert_wrong_repository(fixture.try_open(&a).await);
     }
 }
 
 #[tokio::test]
 async fn printed_keys_of_other_clusters_do_not_count_and_removed_ones_still_do() {
-    let world = World::new(1).with_format_1().await;
-    let watch = world.open(&world.node("a")).await;
-    let mut other = world.node("b");
+    let fixture = Fixture::new(1).with_format_1().await;
+    let watch = fixture.open(&fixture.node("a")).await;
+    let mut other = fixture.node("b");
     other.member.cluster = "other".to_owned();
-    let foreign = export(&world.open(&other).await).await;
+    let foreign = export(&fixture.open(&other).await).await;
     let printed = format!("{foreign}\n{}", export(&watch).await);
-    let reader = world.reader(Some(&printed), None).await.unwrap();
+    let reader = fixture.reader(Some(&printed), None).await.unwrap();
     assert_eq!((reader.keys.count(), reader.keys.generation()), (1, 0));
-    log::history(&reader.sites, Timeline(2)).await.unwrap().unwrap();
+    log::history(&reader.repositories, Timeline(2)).await.unwrap().unwrap();
 
     watch.rotate_key().await.unwrap();
     let printed = format!("{foreign}\n{}", export(&watch).await);
-    fs::remove_dir_all(world.object(&format!("key/{}", watch.place().keys.number()))).unwrap();
-    fs::write(world.object("timeline/00000002"), HISTORY.replace("0/3", "0/2")).unwrap();
-    let reader = world.reader(Some(&printed), None).await.unwrap();
+    fs::remove_dir_all(fixture.object(&format!("key/{}", watch.repository().keys.number())))
+        .unwrap();
+    fs::write(fixture.object("timeline/00000002"), HISTORY.replace("0/3", "0/2")).unwrap();
+    let reader = fixture.reader(Some(&printed), None).await.unwrap();
     assert_eq!(reader.keys.count(), 2);
-    log::history(&reader.sites, Timeline(2)).await.unwrap_err();
+    log::history(&reader.repositories, Timeline(2)).await.unwrap_err();
 }
 
 #[tokio::test]
 async fn a_copy_starts_over_as_another_cluster_and_two_lost_repositories_can_be_accepted() {
-    let world = World::new(2);
-    let (a, joined, mut renamed) = (world.node("a"), world.node("b"), world.node("c"));
-    world.open(&a).await;
+    let fixture = Fixture::new(2);
+    let (a, joined, mut renamed) = (fixture.node("a"), fixture.node("b"), fixture.node("c"));
+    fixture.open(&a).await;
     for copy in [&joined, &renamed] {
         fs::copy(a.member.data.join(PGDATA_FILE), copy.member.data.join(PGDATA_FILE)).unwrap();
     }
     renamed.member.cluster = "other".to_owned();
-    world.open(&renamed).await;
-    (0..2).for_each(|index| fs::remove_dir_all(world.repository(index).join("main")).unwrap());
-    assert_wrong(world.try_open(&joined).await);
+    fixture.open(&renamed).await;
+    (0..2).for_each(|index| fs::remove_dir_all(fixture.repository(index).join("main")).unwrap());
+    assert_wrong_repository(fixture.try_open(&joined).await);
     for index in 0..2 {
-        world.accept(&joined, index).await.unwrap();
+        fixture.accept(&joined, index).await.unwrap();
     }
-    assert!(world.open(&a).await.place().sites.health().iter().all(|health| health.why.is_none()));
+    assert!(
+        fixture
+            .open(&a)
+            .await
+            .repository()
+            .repositories
+            .health()
+            .iter()
+            .all(|health| health.failure.is_none())
+    );
 }

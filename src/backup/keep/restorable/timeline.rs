@@ -10,20 +10,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use quorate_postgres::history::History;
+use quorate_postgres::history::TimelineHistory;
 use quorate_types::{Lsn, Timeline, WallMillis};
 
-use crate::log::{self, Reach, Search};
-use crate::restore::{WallMicros, Window};
-use crate::{Error, Seal, Sites};
+use crate::log::{self, SearchResult, WalRange};
+use crate::restore::{RecoveryWindow, WallMicros};
+use crate::{Cipher, Error, Repositories};
 
 /// The history and archived WAL of one timeline.
 #[derive(Debug, Clone)]
 pub struct TimelineInfo {
     /// The timeline's ancestors.
-    pub history: History,
+    pub history: TimelineHistory,
     /// The contiguous WAL ranges that lead to the timeline, newest first.
-    pub reaches: Vec<Reach>,
+    pub wal_ranges: Vec<WalRange>,
     /// Time of the promotion; `None` for the first timeline, or if that WAL has expired.
     pub began: Option<WallMicros>,
     /// The period before `began` in which the cluster committed on other timelines.
@@ -36,24 +36,27 @@ impl TimelineInfo {
     /// Finds the times of the fork. `earlier` holds the timelines with lower numbers that have WAL,
     /// and `all` also those of which only the history file is left.
     pub(super) async fn read(
-        (sites, seal): (&Sites, &Seal),
-        history: History,
-        reaches: Vec<Reach>,
+        (repositories, cipher): (&Repositories, &Cipher),
+        history: TimelineHistory,
+        wal_ranges: Vec<WalRange>,
         earlier: &BTreeMap<Timeline, Self>,
         all: &BTreeSet<Timeline>,
     ) -> Result<Self, Error> {
         let (timeline, fork) = (history.timeline, history.start());
         let mut info =
-            Self { history, reaches, began: None, skipped: None, abandons_parent: false };
+            Self { history, wal_ranges, began: None, skipped: None, abandons_parent: false };
         let Some(parent) = info.history.parent() else { return Ok(info) };
-        if let Search::Found(at) = log::first_time(sites, seal, (timeline, fork)).await? {
+        if let SearchResult::Found(at) =
+            log::first_time(repositories, cipher, (timeline, fork)).await?
+        {
             info.began = Some(at);
         }
-        let on_parent = log::first_time(sites, seal, (parent, fork)).await?;
-        info.abandons_parent = on_parent != Search::Absent;
-        let spans_fork = |reach: &&Reach| reach.from <= fork && reach.timeline() == timeline;
-        let Some(reach) = info.reaches.iter().find(spans_fork) else { return Ok(info) };
-        let end = info.began.unwrap_or_else(|| reach.until.into());
+        let on_parent = log::first_time(repositories, cipher, (parent, fork)).await?;
+        info.abandons_parent = on_parent != SearchResult::Absent;
+        let spans_fork =
+            |wal_range: &&WalRange| wal_range.from <= fork && wal_range.timeline() == timeline;
+        let Some(wal_range) = info.wal_ranges.iter().find(spans_fork) else { return Ok(info) };
+        let end = info.began.unwrap_or_else(|| wal_range.until.into());
         // When each timeline between the parent and this one was promoted.
         let between: Vec<Option<WallMicros>> = all
             .iter()
@@ -61,11 +64,12 @@ impl TimelineInfo {
             .map(|other| earlier.get(other).and_then(|other| other.began))
             .collect();
         let first_abandoned = match on_parent {
-            Search::Found(at) => Some(at),
-            Search::Absent if !between.contains(&None) => None,
+            SearchResult::Found(at) => Some(at),
+            SearchResult::Absent if !between.contains(&None) => None,
             // The cluster continued elsewhere, but when is unknown: assume the earliest possible time.
-            Search::Absent | Search::Unknown => {
-                let last = log::last_time_before(sites, seal, (parent, timeline), fork).await?;
+            SearchResult::Absent | SearchResult::Unknown => {
+                let last =
+                    log::last_time_before(repositories, cipher, (parent, timeline), fork).await?;
                 Some(WallMicros(last.map_or(0, |at| at.0.saturating_add(1))))
             }
         };
@@ -77,15 +81,15 @@ impl TimelineInfo {
 
 /// A period that a lineage skips, and the LSN of the fork that skips it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Skip {
+pub(super) struct SkippedPeriod {
     pub(super) fork: Lsn,
     pub(super) period: Range<WallMicros>,
 }
 
 /// The parts of a window outside the skipped periods, which are in order. Oldest first.
-pub(super) fn split(window: Window, skips: &[Skip]) -> Vec<Window> {
+pub(super) fn split_window(window: RecoveryWindow, skips: &[SkippedPeriod]) -> Vec<RecoveryWindow> {
     let (mut parts, mut rest) = (Vec::new(), window);
-    for Skip { fork, period } in skips {
+    for SkippedPeriod { fork, period } in skips {
         let before = WallMillis(period.start.0.saturating_sub(1) / 1000);
         let after = WallMillis(period.end.0.div_ceil(1000));
         if after <= rest.times.0 || rest.times.1 <= before {
@@ -93,12 +97,12 @@ pub(super) fn split(window: Window, skips: &[Skip]) -> Vec<Window> {
         }
         if rest.times.0 <= before {
             let times = (rest.times.0, before);
-            parts.push(Window { times, positions: (rest.positions.0, *fork) });
+            parts.push(RecoveryWindow { times, lsns: (rest.lsns.0, *fork) });
         }
         if rest.times.1 < after {
             return parts;
         }
-        (rest.times.0, rest.positions.0) = (after, rest.positions.0.max(*fork));
+        (rest.times.0, rest.lsns.0) = (after, rest.lsns.0.max(*fork));
     }
     parts.push(rest);
     parts
@@ -110,14 +114,14 @@ mod tests {
 
     #[test]
     fn skipped_periods_are_cut_out_of_a_window() {
-        let skip = |fork, from: u64, to: u64| Skip {
+        let skip = |fork, from: u64, to: u64| SkippedPeriod {
             fork: Lsn(fork),
             period: WallMicros(from * 1000 + 1)..WallMicros(to * 1000),
         };
         let skips = [skip(5, 50, 100), skip(8, 150, 200)];
         let parts = |from, to| {
             let times = (WallMillis(from), WallMillis(to));
-            let parts = split(Window { positions: (Lsn(1), Lsn(9)), times }, &skips);
+            let parts = split_window(RecoveryWindow { lsns: (Lsn(1), Lsn(9)), times }, &skips);
             parts.iter().map(|part| (part.times.0.0, part.times.1.0)).collect::<Vec<_>>()
         };
         assert_eq!(parts(10, 300), [(10, 50), (100, 150), (200, 300)]);

@@ -2,22 +2,24 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_postgres::history::{Entry, History};
+use quorate_postgres::history::{HistoryEntry, TimelineHistory};
 use quorate_types::{Lsn, Timeline, WallMillis};
 
-use super::record::{Decoder, Event, PAGE_BYTES};
-use crate::log::gather::read;
-use crate::log::piece::{LOG, Piece, SLICE_BYTES, above, below, chain, folder};
-use crate::log::{history, pieces, timelines};
+use super::record::{EventDecoder, PAGE_BYTES, WalEvent};
+use crate::log::gather::read_chunk;
+use crate::log::piece::{
+    SLICE_BYTES, WAL_PREFIX, WalChunk, align_down, covering_chunks, folder, next_boundary,
+};
+use crate::log::{history, list_chunks, timelines};
 use crate::restore::WallMicros;
-use crate::{Error, Seal, Sites};
+use crate::{Cipher, Error, Repositories};
 
 /// WAL is decoded in batches of at least this size, if that much is archived.
-const CHUNK_BYTES: usize = 8 * PAGE_BYTES;
+const BATCH_BYTES: usize = 8 * PAGE_BYTES;
 
 /// The result of searching a timeline's WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Search<T> {
+pub(crate) enum SearchResult<T> {
     Found(T),
     /// The WAL ends without a match.
     Absent,
@@ -27,17 +29,17 @@ pub(crate) enum Search<T> {
 
 /// Decodes a timeline's WAL from `from` until `select` accepts an event.
 async fn search<T>(
-    sites: &Sites,
-    seal: &Seal,
+    repositories: &Repositories,
+    cipher: &Cipher,
     (timeline, from): (Timeline, Lsn),
-    select: impl Fn(Lsn, Event) -> Option<T>,
-) -> Result<Search<T>, Error> {
-    let (mut decoder, mut at) = (Decoder::default(), below(from, PAGE_BYTES as u64));
+    select: impl Fn(Lsn, WalEvent) -> Option<T>,
+) -> Result<SearchResult<T>, Error> {
+    let (mut decoder, mut at) = (EventDecoder::default(), align_down(from, PAGE_BYTES as u64));
     loop {
-        let listed = pieces(sites, &folder(timeline, at)).await?;
-        let (mut chunk, mut is_damaged) = (Vec::new(), false);
-        for (piece, range) in chain(&listed, at, above(at, SLICE_BYTES)) {
-            let wal = match read(sites, seal, piece).await {
+        let listed = list_chunks(repositories, &folder(timeline, at)).await?;
+        let (mut batch, mut is_damaged) = (Vec::new(), false);
+        for (object, range) in covering_chunks(&listed, at, next_boundary(at, SLICE_BYTES)) {
+            let wal = match read_chunk(repositories, cipher, object).await {
                 Ok(Some((_, wal))) => wal,
                 Ok(None) | Err(Error::Damaged { .. }) => {
                     is_damaged = true;
@@ -45,35 +47,40 @@ async fn search<T>(
                 }
                 Err(error) => return Err(error),
             };
-            let offset = |lsn: Lsn| (lsn.0 - piece.from.0) as usize;
-            chunk.extend_from_slice(&wal[offset(range.start)..offset(range.end)]);
-            if chunk.len() >= CHUNK_BYTES {
-                chunk.truncate(chunk.len() - chunk.len() % PAGE_BYTES);
+            let offset = |lsn: Lsn| (lsn.0 - object.from.0) as usize;
+            batch.extend_from_slice(&wal[offset(range.start)..offset(range.end)]);
+            if batch.len() >= BATCH_BYTES {
+                batch.truncate(batch.len() - batch.len() % PAGE_BYTES);
                 break;
             }
         }
-        for page in chunk.chunks(PAGE_BYTES) {
-            let mut events = decoder.page(at, page).into_iter().filter(|(lsn, _)| *lsn >= from);
+        for page in batch.chunks(PAGE_BYTES) {
+            let mut events =
+                decoder.decode_page(at, page).into_iter().filter(|(lsn, _)| *lsn >= from);
             if let Some(found) = events.find_map(|(lsn, event)| select(lsn, event)) {
-                return Ok(Search::Found(found));
+                return Ok(SearchResult::Found(found));
             }
             at = Lsn(at.0 + page.len() as u64);
         }
-        if is_damaged || chunk.is_empty() || chunk.len() % PAGE_BYTES != 0 {
+        if is_damaged || batch.is_empty() || batch.len() % PAGE_BYTES != 0 {
             let continues = is_damaged
-                || listed.iter().any(|piece| piece.to > at.max(from))
-                || has_later_folder(sites, timeline, at).await?;
-            return Ok(if continues { Search::Unknown } else { Search::Absent });
+                || listed.iter().any(|object| object.to > at.max(from))
+                || has_later_folder(repositories, timeline, at).await?;
+            return Ok(if continues { SearchResult::Unknown } else { SearchResult::Absent });
         }
     }
 }
 
 /// Whether a timeline has WAL in a folder after that of `lsn`.
-async fn has_later_folder(sites: &Sites, timeline: Timeline, lsn: Lsn) -> Result<bool, Error> {
-    let (prefix, own) = (format!("{LOG}/{:08X}", timeline.0), folder(timeline, lsn));
-    for name in sites.folders(&prefix).await? {
+async fn has_later_folder(
+    repositories: &Repositories,
+    timeline: Timeline,
+    lsn: Lsn,
+) -> Result<bool, Error> {
+    let (prefix, own) = (format!("{WAL_PREFIX}/{:08X}", timeline.0), folder(timeline, lsn));
+    for name in repositories.folders(&prefix).await? {
         let other = format!("{prefix}/{name}");
-        if other > own && !pieces(sites, &other).await?.is_empty() {
+        if other > own && !list_chunks(repositories, &other).await?.is_empty() {
             return Ok(true);
         }
     }
@@ -82,15 +89,15 @@ async fn has_later_folder(sites: &Sites, timeline: Timeline, lsn: Lsn) -> Result
 
 /// The time of the first commit or promotion at or after an LSN of a timeline.
 pub(crate) async fn first_time(
-    sites: &Sites,
-    seal: &Seal,
+    repositories: &Repositories,
+    cipher: &Cipher,
     from: (Timeline, Lsn),
-) -> Result<Search<WallMicros>, Error> {
+) -> Result<SearchResult<WallMicros>, Error> {
     let time = |_, event| match event {
-        Event::Commit(at) => Some(at),
-        Event::Switch { at, .. } => at,
+        WalEvent::Commit(at) => Some(at),
+        WalEvent::Switch { at, .. } => at,
     };
-    search(sites, seal, from, time).await
+    search(repositories, cipher, from, time).await
 }
 
 /// A time up to which all commits are before a fork: that of the last commit found before it.
@@ -98,64 +105,66 @@ pub(crate) async fn first_time(
 /// Both timelines are searched, since the child's first segment repeats the end of the parent.
 /// Upload times are the last resort, because archiving may have lagged behind the commits.
 pub(crate) async fn last_time_before(
-    sites: &Sites,
-    seal: &Seal,
+    repositories: &Repositories,
+    cipher: &Cipher,
     (parent, child): (Timeline, Timeline),
     fork: Lsn,
 ) -> Result<Option<WallMicros>, Error> {
     const SLICES_MAX: usize = 4;
     let mut end = fork;
     for _ in 0..SLICES_MAX {
-        let slice = below(Lsn(end.0.saturating_sub(1)), SLICE_BYTES);
-        let on_parent = last_commit(sites, seal, parent, (slice, end)).await?;
-        let on_child = last_commit(sites, seal, child, (slice, end)).await?;
+        let slice = align_down(Lsn(end.0.saturating_sub(1)), SLICE_BYTES);
+        let on_parent = last_commit(repositories, cipher, parent, (slice, end)).await?;
+        let on_child = last_commit(repositories, cipher, child, (slice, end)).await?;
         if let Some(at) = on_parent.max(on_child) {
             return Ok(Some(at));
         }
         end = slice;
     }
-    Ok(upload_time_before(sites, seal, (parent, fork)).await?.map(WallMicros::from))
+    Ok(upload_time_before(repositories, cipher, (parent, fork)).await?.map(WallMicros::from))
 }
 
 /// The latest commit time in a part of one slice, up to the first gap or damaged object in it.
 async fn last_commit(
-    sites: &Sites,
-    seal: &Seal,
+    repositories: &Repositories,
+    cipher: &Cipher,
     timeline: Timeline,
     (from, to): (Lsn, Lsn),
 ) -> Result<Option<WallMicros>, Error> {
-    let listed = pieces(sites, &folder(timeline, from)).await?;
-    let overlapping = listed.iter().filter(|piece| from < piece.to && piece.from < to);
-    let Some(first) = overlapping.map(|piece| piece.from.max(from)).min() else { return Ok(None) };
+    let listed = list_chunks(repositories, &folder(timeline, from)).await?;
+    let overlapping = listed.iter().filter(|object| from < object.to && object.from < to);
+    let Some(first) = overlapping.map(|object| object.from.max(from)).min() else {
+        return Ok(None);
+    };
     let start = Lsn(first.0.next_multiple_of(PAGE_BYTES as u64));
     // A `Cell` would keep the future from being `Send`.
     let latest = AtomicU64::new(0);
-    let record = |lsn: Lsn, event: Event| {
+    let record = |lsn: Lsn, event: WalEvent| {
         if lsn >= to {
             return Some(());
         }
-        if let Event::Commit(at) = event {
+        if let WalEvent::Commit(at) = event {
             latest.fetch_max(at.0, Ordering::Relaxed);
         }
         None
     };
-    search(sites, seal, (timeline, start), record).await?;
+    search(repositories, cipher, (timeline, start), record).await?;
     let latest = latest.load(Ordering::Relaxed);
     Ok((latest > 0).then_some(WallMicros(latest)))
 }
 
 /// The upload time of the last readable object that ends at or before an LSN.
 async fn upload_time_before(
-    sites: &Sites,
-    seal: &Seal,
+    repositories: &Repositories,
+    cipher: &Cipher,
     (timeline, lsn): (Timeline, Lsn),
 ) -> Result<Option<WallMillis>, Error> {
     const ATTEMPTS: usize = 4;
-    let mut listed = pieces(sites, &folder(timeline, lsn)).await?;
-    listed.retain(|piece| piece.to <= lsn);
-    listed.sort_by_key(|piece| std::cmp::Reverse(piece.to));
-    for piece in listed.iter().take(ATTEMPTS) {
-        match read(sites, seal, piece).await {
+    let mut listed = list_chunks(repositories, &folder(timeline, lsn)).await?;
+    listed.retain(|object| object.to <= lsn);
+    listed.sort_by_key(|object| std::cmp::Reverse(object.to));
+    for object in listed.iter().take(ATTEMPTS) {
+        match read_chunk(repositories, cipher, object).await {
             Ok(Some((time, _))) => return Ok(Some(time)),
             Ok(None) | Err(Error::Damaged { .. }) => {}
             Err(error) => return Err(error),
@@ -165,8 +174,11 @@ async fn upload_time_before(
 }
 
 /// The stored history of a timeline, unless it is missing, damaged or empty.
-async fn intact_history(sites: &Sites, timeline: Timeline) -> Result<Option<History>, Error> {
-    match history(sites, timeline).await {
+async fn intact_history(
+    repositories: &Repositories,
+    timeline: Timeline,
+) -> Result<Option<TimelineHistory>, Error> {
+    match history(repositories, timeline).await {
         Ok(found) => Ok(found.filter(|history| !history.entries.is_empty())),
         Err(Error::Damaged { .. }) => Ok(None),
         Err(error) => Err(error),
@@ -180,33 +192,37 @@ async fn intact_history(sites: &Sites, timeline: Timeline) -> Result<Option<Hist
 /// # Errors
 /// A repository does not respond.
 pub async fn usable_ancestry(
-    sites: &Sites,
-    seal: &Seal,
+    repositories: &Repositories,
+    cipher: &Cipher,
     timeline: Timeline,
-) -> Result<History, Error> {
+) -> Result<TimelineHistory, Error> {
     // The rebuilt entries, newest first.
     let (mut rebuilt, mut current) = (Vec::new(), timeline);
     let mut entries = loop {
         if current <= Timeline(1) {
             break Vec::new();
         }
-        if let Some(history) = intact_history(sites, current).await? {
+        if let Some(history) = intact_history(repositories, current).await? {
             break history.entries;
         }
-        if let Some(entries) = from_descendant(sites, current).await? {
+        if let Some(entries) = from_descendant(repositories, current).await? {
             break entries;
         }
-        let Some(entry) = from_wal(sites, seal, current).await? else { break Vec::new() };
+        let Some(entry) = from_wal(repositories, cipher, current).await? else { break Vec::new() };
         current = entry.timeline;
         rebuilt.push(entry);
     };
     entries.extend(rebuilt.into_iter().rev());
-    Ok(History { timeline, entries })
+    Ok(TimelineHistory { timeline, entries })
 }
 
-async fn from_descendant(sites: &Sites, timeline: Timeline) -> Result<Option<Vec<Entry>>, Error> {
-    for later in timelines(sites).await?.into_iter().filter(|later| *later > timeline) {
-        if let Some(History { mut entries, .. }) = intact_history(sites, later).await?
+async fn from_descendant(
+    repositories: &Repositories,
+    timeline: Timeline,
+) -> Result<Option<Vec<HistoryEntry>>, Error> {
+    for later in timelines(repositories).await?.into_iter().filter(|later| *later > timeline) {
+        if let Some(TimelineHistory { mut entries, .. }) =
+            intact_history(repositories, later).await?
             && let Some(index) = entries.iter().position(|entry| entry.timeline == timeline)
         {
             entries.truncate(index);
@@ -216,34 +232,45 @@ async fn from_descendant(sites: &Sites, timeline: Timeline) -> Result<Option<Vec
     Ok(None)
 }
 
-async fn from_wal(sites: &Sites, seal: &Seal, timeline: Timeline) -> Result<Option<Entry>, Error> {
-    let prefix = format!("{LOG}/{:08X}", timeline.0);
-    let Some(first) = sites.folders(&prefix).await?.into_iter().next() else { return Ok(None) };
-    let listed = pieces(sites, &format!("{prefix}/{first}")).await?;
-    let Some(Piece { from, .. }) = listed.into_iter().min() else { return Ok(None) };
+async fn from_wal(
+    repositories: &Repositories,
+    cipher: &Cipher,
+    timeline: Timeline,
+) -> Result<Option<HistoryEntry>, Error> {
+    let prefix = format!("{WAL_PREFIX}/{:08X}", timeline.0);
+    let Some(first) = repositories.folders(&prefix).await?.into_iter().next() else {
+        return Ok(None);
+    };
+    let listed = list_chunks(repositories, &format!("{prefix}/{first}")).await?;
+    let Some(WalChunk { from, .. }) = listed.into_iter().min() else { return Ok(None) };
     // The switch is in the first segment. Where that has expired, the search must not read the
     // whole timeline: it ends at the first event in a later segment.
-    let Some(limit) = segment_end(sites, seal, (timeline, from)).await? else { return Ok(None) };
+    let Some(limit) = segment_end(repositories, cipher, (timeline, from)).await? else {
+        return Ok(None);
+    };
     let switch = |lsn, event| match event {
-        Event::Switch { from, to, .. } if to == timeline && from < to => Some(Some((from, lsn))),
+        WalEvent::Switch { from, to, .. } if to == timeline && from < to => Some(Some((from, lsn))),
         _ => (lsn >= limit).then_some(None),
     };
-    let Search::Found(Some((parent, end))) = search(sites, seal, (timeline, from), switch).await?
+    let SearchResult::Found(Some((parent, end))) =
+        search(repositories, cipher, (timeline, from), switch).await?
     else {
         return Ok(None);
     };
-    Ok(Some(Entry { timeline: parent, end, reason: "rebuilt from the WAL".to_owned() }))
+    Ok(Some(HistoryEntry { timeline: parent, end, reason: "rebuilt from the WAL".to_owned() }))
 }
 
 /// The end of the segment that begins at `from`; `None` if none begins there, or it is unreadable.
 async fn segment_end(
-    sites: &Sites,
-    seal: &Seal,
+    repositories: &Repositories,
+    cipher: &Cipher,
     (timeline, from): (Timeline, Lsn),
 ) -> Result<Option<Lsn>, Error> {
-    let listed = pieces(sites, &folder(timeline, from)).await?;
-    let Some((piece, _)) = chain(&listed, from, Lsn(from.0 + 1)).pop() else { return Ok(None) };
-    let wal = match read(sites, seal, piece).await {
+    let listed = list_chunks(repositories, &folder(timeline, from)).await?;
+    let Some((object, _)) = covering_chunks(&listed, from, Lsn(from.0 + 1)).pop() else {
+        return Ok(None);
+    };
+    let wal = match read_chunk(repositories, cipher, object).await {
         Ok(Some((_, wal))) => wal,
         Ok(None) | Err(Error::Damaged { .. }) => return Ok(None),
         Err(error) => return Err(error),

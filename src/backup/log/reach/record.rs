@@ -32,7 +32,7 @@ const POSTGRES_EPOCH_MICROS: u64 = 946_684_800_000_000;
 
 /// A decoded record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Event {
+pub(super) enum WalEvent {
     Commit(WallMicros),
     /// The end of a recovery. Only a fast promotion records its time.
     Switch {
@@ -44,15 +44,15 @@ pub(super) enum Event {
 
 /// A record that continues on the next page.
 #[derive(Debug)]
-struct Partial {
+struct PartialRecord {
     remaining: usize,
     prefix: Vec<u8>,
 }
 
 /// Finds events in consecutive WAL pages.
 #[derive(Debug, Default)]
-pub(super) struct Decoder {
-    partial: Option<Partial>,
+pub(super) struct EventDecoder {
+    partial: Option<PartialRecord>,
     /// The end of the previous record, which is how a timeline history names a switch point.
     previous_end: Lsn,
 }
@@ -61,10 +61,10 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk().copied()
 }
 
-impl Decoder {
+impl EventDecoder {
     /// The events that end on this page, each with the end of the record before it. Only the last
     /// page of the WAL may be incomplete.
-    pub(super) fn page(&mut self, lsn: Lsn, page: &[u8]) -> Vec<(Lsn, Event)> {
+    pub(super) fn decode_page(&mut self, lsn: Lsn, page: &[u8]) -> Vec<(Lsn, WalEvent)> {
         let mut events = Vec::new();
         let (Some(flags), Some(continued)) = (field(page, 2), field(page, 16)) else {
             return events;
@@ -84,7 +84,7 @@ impl Decoder {
                 Some(record) => record,
                 // Zeros follow a segment switch.
                 None if length < RECORD_HEADER => break,
-                None => Partial { remaining: length, prefix: Vec::new() },
+                None => PartialRecord { remaining: length, prefix: Vec::new() },
             };
             let bytes = &page[at..page.len().min(at + record.remaining)];
             record.prefix.extend(bytes.iter().take(PREFIX_BYTES - record.prefix.len()));
@@ -94,14 +94,14 @@ impl Decoder {
                 break;
             }
             at = (at + bytes.len()).next_multiple_of(8);
-            events.extend(event(&record.prefix).map(|event| (self.previous_end, event)));
+            events.extend(decode_event(&record.prefix).map(|event| (self.previous_end, event)));
             self.previous_end = Lsn(lsn.0 + at as u64);
         }
         events
     }
 }
 
-fn event(record: &[u8]) -> Option<Event> {
+fn decode_event(record: &[u8]) -> Option<WalEvent> {
     let (info, manager) = (*record.get(16)? & 0xF0, *record.get(17)?);
     let mut at = RECORD_HEADER;
     let data = loop {
@@ -121,13 +121,13 @@ fn event(record: &[u8]) -> Option<Event> {
     let timeline = |at| field(data, at).map(u32::from_ne_bytes).map(Timeline);
     match (manager, info) {
         (RM_XACT_ID, _) => match info & XLOG_XACT_OPMASK {
-            XLOG_XACT_COMMIT | XLOG_XACT_COMMIT_PREPARED => time().map(Event::Commit),
+            XLOG_XACT_COMMIT | XLOG_XACT_COMMIT_PREPARED => time().map(WalEvent::Commit),
             _ => None,
         },
         (RM_XLOG_ID, XLOG_END_OF_RECOVERY | XLOG_CHECKPOINT_SHUTDOWN) => {
             let (to, from) = (timeline(8)?, timeline(12)?);
             let at = time().filter(|_| info == XLOG_END_OF_RECOVERY);
-            (from != to).then_some(Event::Switch { from, to, at })
+            (from != to).then_some(WalEvent::Switch { from, to, at })
         }
         _ => None,
     }
@@ -174,10 +174,12 @@ mod tests {
         wal
     }
 
-    fn decode(wal: &[u8], first_page: usize) -> Vec<(Lsn, Event)> {
-        let mut decoder = Decoder::default();
+    fn decode(wal: &[u8], first_page: usize) -> Vec<(Lsn, WalEvent)> {
+        let mut decoder = EventDecoder::default();
         let pages = wal.chunks(PAGE_BYTES).enumerate().skip(first_page);
-        pages.flat_map(|(n, page)| decoder.page(Lsn((n * PAGE_BYTES) as u64), page)).collect()
+        pages
+            .flat_map(|(n, page)| decoder.decode_page(Lsn((n * PAGE_BYTES) as u64), page))
+            .collect()
     }
 
     proptest! {
@@ -191,14 +193,14 @@ mod tests {
             let wal = commits(&lengths);
             let mut all = decode(&wal, 0);
             let times = (POSTGRES_EPOCH_MICROS..).take(lengths.len());
-            let expected: Vec<_> = times.map(|at| Event::Commit(WallMicros(at))).collect();
+            let expected: Vec<_> = times.map(|at| WalEvent::Commit(WallMicros(at))).collect();
             prop_assert_eq!(all.iter().map(|(_, event)| *event).collect::<Vec<_>>(), expected);
             all.retain(|(lsn, _)| lsn.0 >= (first_page * PAGE_BYTES) as u64);
             prop_assert_eq!(decode(&wal, first_page), all);
         }
 
         #[test]
-        fn any_bytes_are_survived(wal in prop::collection::vec(any::<u8>(), 0..9000)) {
+        fn arbitrary_bytes_do_not_panic(wal in prop::collection::vec(any::<u8>(), 0..9000)) {
             decode(&wal, 0);
             segment_bytes(Lsn(0), &wal);
         }

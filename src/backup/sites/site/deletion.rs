@@ -8,13 +8,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
-use super::{ANSWER, Site, WHOLE, lock};
-use crate::sites::store::Store;
-use crate::sites::trouble::{Refusal, Trouble};
-use crate::{Error, Sites};
+use super::{RESPONSE_TIMEOUT, Repository, TOTAL_TIMEOUT, lock};
+use crate::sites::store::StoreClient;
+use crate::sites::trouble::{StoreError, StoreRefusal};
+use crate::{Error, Repositories};
 
 /// Objects per batch. Each batch has its own timeout.
-const BATCH: usize = 200;
+const BATCH_SIZE: usize = 200;
 /// How often credentials are read again while deletions are refused.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -26,15 +26,15 @@ pub(super) struct DeletionState {
     reloaded: Option<Instant>,
 }
 
-impl Site {
+impl Repository {
     /// False if the repository is append-only, or refused the last deletion.
     pub fn can_delete(&self) -> bool {
-        !self.place.append_only && lock(&self.deletion).refused.is_none()
+        !self.config.append_only && lock(&self.deletion).refused.is_none()
     }
 
-    /// Deletes objects. It is not an error if one is missing, or if the repository keeps them: see [`Site::can_delete`].
-    pub async fn remove(&self, names: &[String]) -> Result<(), Trouble> {
-        if self.place.append_only || names.is_empty() {
+    /// Deletes objects. It is not an error if one is missing, or if the repository keeps them: see [`Repository::can_delete`].
+    pub async fn remove(&self, names: &[String]) -> Result<(), StoreError> {
+        if self.config.append_only || names.is_empty() {
             return Ok(());
         }
         let was_refused = {
@@ -47,26 +47,26 @@ impl Site {
         };
         // One request is enough to find out that deletions are still refused.
         let (first, rest) = names.split_at(usize::from(was_refused));
-        let batches: Vec<&[String]> = first.chunks(1).chain(rest.chunks(BATCH)).collect();
+        let batches: Vec<&[String]> = first.chunks(1).chain(rest.chunks(BATCH_SIZE)).collect();
         for batch in batches {
-            let delete = |store: Arc<Store>| async move { store.delete(batch).await };
-            let result = self.request(ANSWER * 6, !was_refused, delete).await;
+            let delete = |store: Arc<StoreClient>| async move { store.delete(batch).await };
+            let result = self.request(RESPONSE_TIMEOUT * 6, !was_refused, delete).await;
             let mut state = lock(&self.deletion);
             match result {
                 Ok(deleted) => {
                     if deleted > 0 {
                         (state.refused, state.reloaded) = (None, None);
                     }
-                    self.judge(None);
+                    self.record_outcome(None);
                 }
-                Err(Trouble { refusal: Some(Refusal::Denied(code)), .. }) => {
+                Err(StoreError { refusal: Some(StoreRefusal::Denied(code)), .. }) => {
                     state.refused = Some(code);
                     state.reloaded.get_or_insert_with(Instant::now);
                     return Ok(());
                 }
-                Err(trouble) => {
-                    self.judge(Some(&trouble));
-                    return Err(trouble);
+                Err(store_error) => {
+                    self.record_outcome(Some(&store_error));
+                    return Err(store_error);
                 }
             }
         }
@@ -74,20 +74,20 @@ impl Site {
     }
 
     async fn sweep(&self, prefix: &str) -> usize {
-        if self.place.append_only || self.rests() {
+        if self.config.append_only || self.is_backing_off() {
             return 0;
         }
         let swept = async { self.store().await.ok()?.sweep(prefix).await.ok() };
-        timeout(WHOLE, swept).await.ok().flatten().unwrap_or(0)
+        timeout(TOTAL_TIMEOUT, swept).await.ok().flatten().unwrap_or(0)
     }
 }
 
-impl Sites {
+impl Repositories {
     /// Deletes `first`, and then `rest` except in repositories that have kept `first`. This keeps the data of a backup
     /// whose manifest cannot be deleted yet.
     ///
     /// # Errors
-    /// As with [`Sites::remove`].
+    /// As with [`Repositories::remove`].
     pub async fn remove_in_order(&self, first: &[String], rest: &[String]) -> Result<(), Error> {
         if !first.is_empty() {
             self.remove(first).await?;
@@ -95,33 +95,36 @@ impl Sites {
         if rest.is_empty() {
             return Ok(());
         }
-        self.remove_where(rest, |site| first.is_empty() || site.can_delete()).await
+        self.remove_where(rest, |repository| first.is_empty() || repository.can_delete()).await
     }
 
-    /// Addresses of the repositories that keep what [`Sites::remove`] was asked to delete: they are append-only, or
+    /// Addresses of the repositories that keep what [`Repositories::remove`] was asked to delete: they are append-only, or
     /// they refused the last deletion. Neither is an error of `remove`, so call this after it.
     pub fn undeletable(&self) -> Vec<String> {
-        let keeping = self.sites.iter().filter(|site| !site.can_delete());
-        keeping.map(|site| site.address().to_owned()).collect()
+        let keeping = self.repositories.iter().filter(|repository| !repository.can_delete());
+        keeping.map(|repository| repository.address().to_owned()).collect()
     }
 
     /// One warning for each repository that refuses deletions and is not configured as append-only.
     pub fn warnings(&self) -> Vec<String> {
-        let warning = |site: &Site| {
-            let code = lock(&site.deletion).refused.clone()?;
+        let warning = |repository: &Repository| {
+            let code = lock(&repository.deletion).refused.clone()?;
             Some(format!(
                 "{}: deleting objects is not permitted ({code}). Backups continue, but nothing expires there: \
                  allow deletion, or set `append_only = true`",
-                site.address()
+                repository.address()
             ))
         };
-        self.sites.iter().filter_map(warning).collect()
+        self.repositories.iter().filter_map(warning).collect()
     }
 
     /// Removes temporary files of killed writes, and empty folders, from directory repositories
     /// once they are a day old. Returns their number. Entries that cannot be removed stay until the
     /// next call.
     pub async fn sweep(&self) -> usize {
-        join_all(self.sites.iter().map(|site| site.sweep(&self.base))).await.into_iter().sum()
+        join_all(self.repositories.iter().map(|repository| repository.sweep(&self.base)))
+            .await
+            .into_iter()
+            .sum()
     }
 }

@@ -13,9 +13,9 @@ use object_store::path::Path as Name;
 use object_store::{GetOptions, GetResultPayload};
 
 use super::requests::RequestKind;
-use super::{ANSWER, Site, WHOLE, limit, lock, within};
-use crate::sites::store::{Store, blocking};
-use crate::sites::trouble::{Cause, Trouble};
+use super::{RESPONSE_TIMEOUT, Repository, TOTAL_TIMEOUT, lock, transfer_timeout, with_timeout};
+use crate::sites::store::{StoreClient, blocking};
+use crate::sites::trouble::{FailureKind, StoreError};
 
 /// Smallest object with a range that touches neither of its ends.
 const RANGE_OBJECT_MIN: usize = 3;
@@ -28,57 +28,57 @@ pub(super) enum ReadBack {
     /// Kept apart from other failures, which any successful request clears.
     Failed {
         object: String,
-        why: String,
+        reason: String,
     },
     Passed,
 }
 
-impl Site {
+impl Repository {
     /// Checks an object that has just been written, unless an earlier one has passed.
-    pub(super) async fn read_back(&self, name: &str, content: &Bytes) -> Result<(), Trouble> {
+    pub(super) async fn read_back(&self, name: &str, content: &Bytes) -> Result<(), StoreError> {
         if matches!(*lock(&self.read_back), ReadBack::Passed) {
             return Ok(());
         }
-        let trouble = match self.find_fault(name, content).await {
+        let store_error = match self.find_fault(name, content).await {
             Ok(None) => {
                 let mut state = lock(&self.read_back);
                 match *state {
                     _ if content.len() >= RANGE_OBJECT_MIN => *state = ReadBack::Passed,
                     // This object is too small to show that the fault is gone.
-                    ReadBack::Failed { ref why, .. } => {
-                        return Err(Trouble::new(Cause::Lasting, why));
+                    ReadBack::Failed { ref reason, .. } => {
+                        return Err(StoreError::new(FailureKind::Permanent, reason));
                     }
                     _ => {}
                 }
                 return Ok(());
             }
             // Worth a retry: the store may be eventually consistent, or another process may have deleted the object.
-            Ok(Some(fault)) => Trouble::new(Cause::Soon, fault),
-            Err(trouble) if trouble.cause == Cause::Lasting => trouble,
+            Ok(Some(fault)) => StoreError::new(FailureKind::Transient, fault),
+            Err(store_error) if store_error.kind == FailureKind::Permanent => store_error,
             // An outage says nothing about how the store treats objects.
-            Err(trouble) => return Err(trouble),
+            Err(store_error) => return Err(store_error),
         };
-        let why = format!("a write could not be read back: {}", trouble.why);
+        let reason = format!("a write could not be read back: {}", store_error.message);
         let mut state = lock(&self.read_back);
         if !matches!(*state, ReadBack::Passed) {
-            *state = ReadBack::Failed { object: name.to_owned(), why: why.clone() };
+            *state = ReadBack::Failed { object: name.to_owned(), reason: reason.clone() };
         }
-        Err(Trouble { why, ..trouble })
+        Err(StoreError { message: reason, ..store_error })
     }
 
     /// The reason why the last check failed.
     pub(super) fn read_back_failure(&self) -> Option<String> {
         match &*lock(&self.read_back) {
-            ReadBack::Failed { why, .. } => Some(why.clone()),
+            ReadBack::Failed { reason, .. } => Some(reason.clone()),
             _ => None,
         }
     }
 
     /// The failure of the last check, if that was a check of this object.
-    pub(super) fn read_back_failure_of(&self, name: &str) -> Option<Trouble> {
+    pub(super) fn read_back_failure_of(&self, name: &str) -> Option<StoreError> {
         match &*lock(&self.read_back) {
-            ReadBack::Failed { object, why } if object == name => {
-                Some(Trouble::new(Cause::Soon, why))
+            ReadBack::Failed { object, reason } if object == name => {
+                Some(StoreError::new(FailureKind::Transient, reason))
             }
             _ => None,
         }
@@ -89,14 +89,14 @@ impl Site {
         &self,
         name: &str,
         content: &Bytes,
-    ) -> Result<Option<&'static str>, Trouble> {
+    ) -> Result<Option<&'static str>, StoreError> {
         match self.has_content(name, content).await {
             Ok(true) => {}
             Ok(false) => return Ok(Some("the store returned different content than was written")),
-            Err(trouble) if trouble.cause == Cause::Missing => {
+            Err(store_error) if store_error.kind == FailureKind::Missing => {
                 return Ok(Some("the store accepted an object and then reported it as missing"));
             }
-            Err(trouble) => return Err(trouble),
+            Err(store_error) => return Err(store_error),
         }
         if content.len() >= RANGE_OBJECT_MIN {
             let start = content.len() / 2;
@@ -116,8 +116,8 @@ impl Site {
     }
 
     /// Compares while reading, so that large objects are not in memory twice.
-    async fn has_content(&self, name: &str, content: &Bytes) -> Result<bool, Trouble> {
-        let compare = |store: Arc<Store>| async move {
+    async fn has_content(&self, name: &str, content: &Bytes) -> Result<bool, StoreError> {
+        let compare = |store: Arc<StoreClient>| async move {
             store.count(RequestKind::Get, 1);
             let found = store.objects.get_opts(&Name::from(name), GetOptions::new()).await?;
             let mut rest = content.clone();
@@ -134,28 +134,30 @@ impl Site {
                 }
             }
         };
-        self.ask(limit(content.len() as u64), compare).await
+        self.tracked_request(transfer_timeout(content.len() as u64), compare).await
     }
 
     /// Lists from just before `name`, which takes one request however many objects there are.
-    async fn listed_size(&self, name: &str) -> Result<Option<u64>, Trouble> {
+    async fn listed_size(&self, name: &str) -> Result<Option<u64>, StoreError> {
         let folder = &name.rsplit_once('/').map(|(folder, _)| Name::from(folder));
         let last = name.char_indices().next_back().map_or(0, |(at, _)| at);
         let (before, name) = (&Name::from(&name[..last]), &Name::from(name));
-        let list = |store: Arc<Store>| async move {
+        let list = |store: Arc<StoreClient>| async move {
             store.count(RequestKind::List, 1);
             let mut objects = match before.is_root() || Some(before) == folder.as_ref() {
                 true => store.objects.list(folder.as_ref()),
                 false => store.objects.list_with_offset(folder.as_ref(), before),
             };
-            while let Some(object) = within(ANSWER * 3, objects.next()).await?.transpose()? {
+            while let Some(object) =
+                with_timeout(RESPONSE_TIMEOUT * 3, objects.next()).await?.transpose()?
+            {
                 if object.location == *name {
                     return Ok(Some(object.size));
                 }
             }
             Ok(None)
         };
-        self.ask(WHOLE, list).await
+        self.tracked_request(TOTAL_TIMEOUT, list).await
     }
 }
 

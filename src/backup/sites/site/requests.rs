@@ -2,13 +2,13 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::Sites;
+use crate::Repositories;
 
 /// Requests that this process has sent to one repository, including retries and failed requests.
 ///
 /// For an object store these are HTTP requests, so each page of a listing counts. For a directory they are operations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Requests {
+pub struct RequestCounts {
     /// Writes.
     pub put: u64,
     /// Listings.
@@ -19,7 +19,7 @@ pub struct Requests {
     pub delete: u64,
 }
 
-impl Requests {
+impl RequestCounts {
     /// Requests of all kinds.
     pub fn total(&self) -> u64 {
         self.put + self.list + self.get + self.delete
@@ -35,7 +35,7 @@ pub(crate) enum RequestKind {
     Delete,
 }
 
-/// The live counters behind [`Requests`].
+/// The live counters behind [`RequestCounts`].
 #[derive(Debug, Default)]
 pub(crate) struct RequestCounters([AtomicU64; 4]);
 
@@ -44,16 +44,18 @@ impl RequestCounters {
         self.0[kind as usize].fetch_add(count, Ordering::Relaxed);
     }
 
-    fn snapshot(&self) -> Requests {
+    fn snapshot(&self) -> RequestCounts {
         let [put, list, get, delete] = self.0.each_ref().map(|n| n.load(Ordering::Relaxed));
-        Requests { put, list, get, delete }
+        RequestCounts { put, list, get, delete }
     }
 }
 
-impl Sites {
-    /// The address of each repository, and the requests sent to it since [`Sites::open`]. Clones share the counters.
-    pub fn requests(&self) -> Vec<(String, Requests)> {
-        let counted = |site: &super::Site| (site.address().to_owned(), site.requests.snapshot());
-        self.sites.iter().map(counted).collect()
+impl Repositories {
+    /// The address of each repository, and the requests sent to it since [`Repositories::open`]. Clones share the counters.
+    pub fn requests(&self) -> Vec<(String, RequestCounts)> {
+        let counted = |repository: &super::Repository| {
+            (repository.address().to_owned(), repository.requests.snapshot())
+        };
+        self.repositories.iter().map(counted).collect()
     }
 }

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 /// A publish lock is held for two system calls. One of this age belongs to a process that was killed.
-const LOCK_EXPIRY: Duration = Duration::from_secs(20);
+const LOCK_TTL: Duration = Duration::from_secs(20);
 /// Age at which temporary files and empty folders are swept. It allows for any clock skew of a file server.
-const LEFTOVER_AGE: Duration = Duration::from_secs(24 * 3600);
+const LEFTOVER_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// Writes a file durably. Unless `overwrite` is set, fails with `AlreadyExists` if the file exists.
 pub(super) fn write(root: &Path, path: &Path, content: &[u8], overwrite: bool) -> io::Result<()> {
@@ -78,7 +78,7 @@ fn rename_under_lock(temporary: &Path, path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             // Both times come from the file server's clock.
             let now = fs::metadata(temporary)?.modified()?;
-            if fs::metadata(&lock).is_ok_and(|lock| is_older(&lock, now, LOCK_EXPIRY)) {
+            if fs::metadata(&lock).is_ok_and(|lock| is_older(&lock, now, LOCK_TTL)) {
                 fs::remove_file(&lock)?;
             }
             return Err(io::Error::new(ErrorKind::ResourceBusy, "another process is writing it"));
@@ -136,7 +136,7 @@ pub(super) fn delete(paths: &[PathBuf]) -> io::Result<usize> {
 pub(super) fn sweep(folder: &Path, now: SystemTime) -> usize {
     let mut removed = 0;
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-        let is_old = || entry.metadata().is_ok_and(|found| is_older(&found, now, LEFTOVER_AGE));
+        let is_old = || entry.metadata().is_ok_and(|found| is_older(&found, now, LEFTOVER_TTL));
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             // Sweeping a folder updates its time.
             let was_old = is_old();

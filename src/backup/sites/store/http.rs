@@ -109,18 +109,18 @@ impl ClientSettings {
 
 /// Gives `object_store` our client in place of one that it would configure from the environment.
 #[derive(Debug, Clone)]
-pub(super) struct Connector {
+pub(super) struct StoreConnector {
     pub client: Client,
     pub requests: Arc<RequestCounters>,
 }
 
-impl HttpConnector for Connector {
+impl HttpConnector for StoreConnector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(self.clone()))
     }
 }
 
-impl HttpService for Connector {
+impl HttpService for StoreConnector {
     fn call<'a, 'f>(
         &'a self,
         request: HttpRequest,

@@ -1,6 +1,6 @@
 //! Static credentials: a secret alone, or one profile of a file in the format of `~/.aws/credentials`.
 
-use super::{OpenError, Place};
+use super::{OpenError, RepositoryConfig};
 
 #[derive(Default)]
 pub(super) struct StaticCredentials {
@@ -41,18 +41,18 @@ fn profiles(text: &str) -> Vec<Profile<'_>> {
 
 impl StaticCredentials {
     /// Builds the credentials from the settings and the content of their `secret_file`.
-    pub fn new(place: &Place, file: Option<&str>) -> Result<Self, OpenError> {
-        let account = place.account.clone();
+    pub fn new(config: &RepositoryConfig, file: Option<&str>) -> Result<Self, OpenError> {
+        let account = config.account.clone();
         let Some(text) = file else {
             return Ok(Self {
                 account,
-                secret: place.secret.clone().unwrap_or_default(),
+                secret: config.secret.clone().unwrap_or_default(),
                 token: None,
             });
         };
         let profiles = profiles(text);
         let named = |name: &str| profiles.iter().find(|profile| profile.name == name);
-        let profile = match &place.profile {
+        let profile = match &config.profile {
             Some(name) => Some(named(name).ok_or_else(|| OpenError::NoProfile(name.clone()))?),
             None => named("default").or(profiles.first()),
         };
@@ -73,9 +73,9 @@ mod tests {
 
     fn read(profile: Option<&str>, text: &str) -> Result<String, OpenError> {
         let (account, profile) = (Some("mine".to_owned()), profile.map(str::to_owned));
-        let place = Place { account, profile, ..Place::default() };
+        let config = RepositoryConfig { account, profile, ..RepositoryConfig::default() };
         let StaticCredentials { account, secret, token } =
-            StaticCredentials::new(&place, Some(text))?;
+            StaticCredentials::new(&config, Some(text))?;
         Ok(format!("{} {secret} {}", account.unwrap(), token.as_deref().unwrap_or("-")))
     }
 

@@ -16,7 +16,7 @@ use reqwest::header::{AUTHORIZATION, CONTENT_TYPE};
 use reqwest::{Client, RequestBuilder, Url};
 
 use super::http::ClientSettings;
-use super::{OpenError, Place};
+use super::{OpenError, RepositoryConfig};
 use crate::sites::trouble::{between, root_cause};
 
 /// Shorter than the timeout of the request that waits for the credentials, so that the error names their source.
@@ -56,27 +56,27 @@ enum Method {
 
 /// The source of temporary credentials.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Source {
+pub(super) struct CredentialSource {
     method: Method,
     endpoint: String,
 }
 
-impl Source {
+impl CredentialSource {
     /// The source that the settings name, or `None` for static credentials. Options take precedence over the
     /// environment variables that ECS and EKS set.
     pub fn new(
-        place: &Place,
+        config: &RepositoryConfig,
         env: impl Fn(&str) -> Option<String>,
     ) -> Result<Option<Self>, OpenError> {
         let env = |name: &str| env(name).filter(|value| !value.is_empty());
         let missing = |option, variable| OpenError::MissingOption { option, variable };
         let token_file =
-            |variable| place.token_file.clone().or_else(|| env(variable).map(PathBuf::from));
-        let endpoint = place.credentials_endpoint.clone();
-        let (method, endpoint) = match place.credentials.as_deref() {
+            |variable| config.token_file.clone().or_else(|| env(variable).map(PathBuf::from));
+        let endpoint = config.credentials_endpoint.clone();
+        let (method, endpoint) = match config.credentials.as_deref() {
             None => return Ok(None),
             Some("web_identity") => {
-                let role_arn = place.role_arn.clone().or_else(|| env("AWS_ROLE_ARN"));
+                let role_arn = config.role_arn.clone().or_else(|| env("AWS_ROLE_ARN"));
                 let variable = "AWS_WEB_IDENTITY_TOKEN_FILE";
                 let method = Method::WebIdentity {
                     role_arn: role_arn.ok_or(missing("role_arn", "AWS_ROLE_ARN"))?,
@@ -84,7 +84,7 @@ impl Source {
                         .unwrap_or_else(|| "quorate".to_owned()),
                     token_file: token_file(variable).ok_or(missing("token_file", variable))?,
                 };
-                (method, endpoint.unwrap_or_else(|| super::aws_endpoint("sts", place)))
+                (method, endpoint.unwrap_or_else(|| super::aws_endpoint("sts", config)))
             }
             Some("container") => {
                 let relative = env("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI");
@@ -95,7 +95,7 @@ impl Source {
                     })
                     .or_else(|| env(variable))
                     .ok_or(missing("credentials_endpoint", variable))?;
-                if !place.plain_http && !is_container_endpoint(&endpoint) {
+                if !config.plain_http && !is_container_endpoint(&endpoint) {
                     return Err(OpenError::ContainerEndpoint);
                 }
                 let token = token_file("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
@@ -124,27 +124,27 @@ impl Source {
 }
 
 #[derive(Clone)]
-struct Cached {
+struct CachedCredentials {
     credential: Arc<AwsCredential>,
     expires: SystemTime,
     refresh_at: SystemTime,
 }
 
-/// Fetches credentials from a [`Source`] and caches them until shortly before they expire.
-pub(super) struct Provider {
-    source: Source,
+/// Fetches credentials from a [`CredentialSource`] and caches them until shortly before they expire.
+pub(super) struct TemporaryCredentials {
+    source: CredentialSource,
     client: Client,
-    cached: Mutex<Option<Cached>>,
+    cached: Mutex<Option<CachedCredentials>>,
 }
 
-impl std::fmt::Debug for Provider {
+impl std::fmt::Debug for TemporaryCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Provider")
     }
 }
 
-impl Provider {
-    pub fn new(source: Source, settings: &ClientSettings) -> Result<Self, OpenError> {
+impl TemporaryCredentials {
+    pub fn new(source: CredentialSource, settings: &ClientSettings) -> Result<Self, OpenError> {
         let client = match source.method {
             Method::WebIdentity { .. } => settings.client(Some(&source.endpoint))?,
             // These endpoints belong to the machine.
@@ -169,7 +169,8 @@ impl Provider {
             Ok((credential, expires)) => {
                 let refresh_at = (expires - REFRESH_MARGIN).max(now + REFRESH_INTERVAL);
                 let credential = Arc::new(credential);
-                *cache() = Some(Cached { credential: credential.clone(), expires, refresh_at });
+                *cache() =
+                    Some(CachedCredentials { credential: credential.clone(), expires, refresh_at });
                 Ok(credential)
             }
             Err(error) => valid.ok_or(error),
@@ -252,7 +253,7 @@ impl Provider {
     }
 }
 
-impl CredentialProvider for Provider {
+impl CredentialProvider for TemporaryCredentials {
     type Credential = AwsCredential;
 
     fn get_credential<'a, 'f>(&'a self) -> BoxFuture<'f, object_store::Result<Arc<AwsCredential>>>
@@ -314,14 +315,14 @@ fn parse_rfc3339(text: &str) -> Option<SystemTime> {
 mod tests {
     use super::*;
 
-    fn resolve(credentials: &str, env: &[(&str, &str)]) -> Result<Source, String> {
-        let place = Place {
+    fn resolve(credentials: &str, env: &[(&str, &str)]) -> Result<CredentialSource, String> {
+        let config = RepositoryConfig {
             credentials: Some(credentials.to_owned()),
             region: Some("eu-west-1".to_owned()),
-            ..Place::default()
+            ..RepositoryConfig::default()
         };
         let env = |name: &str| Some(env.iter().find(|(key, _)| *key == name)?.1.to_owned());
-        Source::new(&place, env).map(Option::unwrap).map_err(|error| error.to_string())
+        CredentialSource::new(&config, env).map(Option::unwrap).map_err(|error| error.to_string())
     }
 
     #[test]

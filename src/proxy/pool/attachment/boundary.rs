@@ -4,28 +4,28 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_pgwire::refusal::Refusal;
+use quorate_pgwire::refusal::ErrorResponse;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::failure::{QUERY_CANCELED, sqlstate};
-use super::{Attachment, End, Phase};
-use crate::login::{Failure, gone};
-use crate::opening::Key;
-use crate::pool::client::Resume;
+use super::{Attachment, AttachmentEnd, ClientPhase};
+use crate::login::{LoginFailure, server_lost};
+use crate::opening::CancelKey;
+use crate::pool::client::ResumeTransaction;
 use crate::pool::exchange::{FAILED, IDLE, IN_TRANSACTION};
 use crate::pool::inspect::Inspection;
-use crate::pool::internal::{self, Batch, Error, Internal};
+use crate::pool::internal::{self, Error, InternalBatch, InternalStatement};
 use crate::pool::parameters::APPLICATION_NAME;
 use crate::pool::reset;
 use crate::pool::routing::{self, Route};
 use crate::pool::server::timed_out;
 use crate::pool::session_state::Mobility;
-use crate::pool::slot::Usage;
-use crate::positions::catches_up;
-use crate::relay::{fail, lost};
-use crate::session::{Port, cancel, over};
-use crate::sessions::order;
+use crate::pool::slot::SlotUsage;
+use crate::positions::wait_for_catch_up;
+use crate::relay::{enter_failed_transaction, transaction_lost_response};
+use crate::session::{ProxyPort, cancel, wait_for_epoch_end};
+use crate::sessions::signals;
 use crate::settings::Consistency;
 
 /// The proxy's own statements are canceled after this time, and the connection counts as lost after twice as long.
@@ -36,20 +36,20 @@ const LINGER_MAX: Duration = Duration::from_millis(20);
 const LASTVAL_LINGER: Duration = Duration::from_millis(50);
 
 /// Identifies the backend on which the proxy's own statements run.
-struct Backend {
+struct BackendRef {
     address: std::sync::Arc<str>,
-    key: Option<Key>,
+    key: Option<CancelKey>,
     epoch: Option<u64>,
 }
 
-impl Backend {
+impl BackendRef {
     /// Bounds work on the connection by [`INTERNAL_TIMEOUT`] and by the end of the epoch.
-    async fn bound<T>(
+    async fn with_timeout<T>(
         self,
-        port: &Port,
+        port: &ProxyPort,
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
-        let gives_up = async {
+        let deadline = async {
             sleep(INTERNAL_TIMEOUT).await;
             // These statements write nothing, so there is no commit to interrupt.
             if let Some(key) = &self.key {
@@ -60,23 +60,23 @@ impl Backend {
         tokio::select! {
             biased;
             result = work => result,
-            () = gives_up => Err(Error::Connection(timed_out())),
-            () = over(&port.place, self.epoch) => Err(Error::Connection(Failure::Gone)),
+            () = deadline => Err(Error::Connection(timed_out())),
+            () = wait_for_epoch_end(&port.cluster, self.epoch) => Err(Error::Connection(LoginFailure::ClientClosed)),
         }
     }
 }
 
 impl Attachment<'_> {
-    fn backend(&self) -> Backend {
+    fn backend(&self) -> BackendRef {
         let address = self.server.slot.pool.address.clone();
-        Backend { address, key: self.server.cancel_key.clone(), epoch: self.server.epoch }
+        BackendRef { address, key: self.server.cancel_key.clone(), epoch: self.server.epoch }
     }
 
     /// Runs statements of the proxy.
-    pub(super) async fn run_internal(&mut self, batch: Batch) -> Result<(), Error> {
+    pub(super) async fn run_internal(&mut self, batch: InternalBatch) -> Result<(), Error> {
         let (backend, server, mut notifications) = (self.backend(), &mut *self.server, Vec::new());
         let run = internal::run(&mut server.wire, &mut server.backend, batch, &mut notifications);
-        let result = backend.bound(self.port, run).await;
+        let result = backend.with_timeout(self.port, run).await;
         self.after_internal(notifications, result.map(drop))
     }
 
@@ -88,15 +88,20 @@ impl Attachment<'_> {
         if !notifications.is_empty() && !self.client.guard.intercept(&notifications) {
             self.client.to_client.bytes.extend(notifications);
         }
-        self.has_replies = !self.server.wire.rest.is_empty();
+        self.has_replies = !self.server.wire.unread.is_empty();
         self.is_broken |= matches!(result, Err(Error::Connection(_)));
         result
     }
 
     /// Rolls back the client's transaction.
     pub(super) async fn roll_back(&mut self) -> Result<(), Error> {
-        let mut batch = Batch::default();
-        batch.execute(&mut self.server.backend.internal, Internal::Rollback, "ROLLBACK", &[]);
+        let mut batch = InternalBatch::default();
+        batch.execute(
+            &mut self.server.backend.internal,
+            InternalStatement::Rollback,
+            "ROLLBACK",
+            &[],
+        );
         self.exchange.status = IDLE;
         match self.run_internal(batch).await {
             // The transaction was rolled back after the error.
@@ -141,17 +146,17 @@ impl Attachment<'_> {
                 result => result,
             }
         };
-        let result = backend.bound(self.port, attempts).await;
+        let result = backend.with_timeout(self.port, attempts).await;
         let result = self.after_internal(notifications, result);
         let session = &mut self.client.session;
         match result {
             Ok(()) => {}
             // Only plain reads have run there, and a pinned client could not write.
             Err(Error::Statement(_)) if self.is_movable => {
-                return Err(Error::Connection(Failure::Gone));
+                return Err(Error::Connection(LoginFailure::ClientClosed));
             }
             Err(Error::Statement(error)) => {
-                let error = Failure::Words(error);
+                let error = LoginFailure::ServerError(error);
                 debug!(%error, "a pooled session could not be inspected, and keeps its connection");
                 session.mobility =
                     Mobility::Pinned(format!("the query for its state has failed: {error}"));
@@ -159,7 +164,7 @@ impl Attachment<'_> {
             }
             Err(error) => return Err(error),
         }
-        (session.trace.is_touched, self.exchange.observed) = (false, Default::default());
+        (session.trace.is_dirty, self.exchange.observed) = (false, Default::default());
         (self.uninspected_since, self.is_inspection_due) = (None, false);
         self.client.inspected_at = Instant::now();
         self.client.handoff_cost = (self.client.inspected_at - started).min(LINGER_MAX / 2);
@@ -168,7 +173,7 @@ impl Attachment<'_> {
     }
 
     /// Inspects the session unless that has been done since it was last used, and publishes the result.
-    async fn update_mobility(&mut self) -> Result<(), End> {
+    async fn update_mobility(&mut self) -> Result<(), AttachmentEnd> {
         if self.uninspected_since.is_some()
             && let Err(error) = self.inspect(false).await
         {
@@ -176,21 +181,21 @@ impl Attachment<'_> {
         }
         let (client, slot) = (&*self.client, &self.server.slot);
         let is_pinned = client.session.mobility != Mobility::Free;
-        if is_pinned != (slot.status.usage() == Usage::Pinned) {
+        if is_pinned != (slot.status.usage() == SlotUsage::Pinned) {
             client.connector.pools.set_pinned(slot, is_pinned);
         }
-        let note = &client.open.control.note;
-        note.bound(if let Mobility::Pinned(reason) = &client.session.mobility {
+        let status = &client.open.control.status;
+        status.unmovable_reason(if let Mobility::Pinned(reason) = &client.session.mobility {
             Some(reason)
         } else {
             None
         });
-        note.needs_primary(false);
+        status.needs_primary(false);
         Ok(())
     }
 
     /// Inspects a session that keeps its connection, unless the allocator asks for it in the meantime.
-    pub(super) async fn inspect_in_place(&mut self) -> Result<(), End> {
+    pub(super) async fn inspect_in_place(&mut self) -> Result<(), AttachmentEnd> {
         if !self.claim() {
             return self.release().await;
         }
@@ -199,12 +204,12 @@ impl Attachment<'_> {
         Ok(())
     }
 
-    pub(super) async fn finish_transaction(&mut self) -> Result<(), End> {
-        if self.is_over() {
+    pub(super) async fn finish_transaction(&mut self) -> Result<(), AttachmentEnd> {
+        if self.is_epoch_over() {
             return Err(self.on_server_lost(Vec::new()).await);
         }
         let (session, observed) = (&mut self.client.session, self.exchange.observed);
-        if std::mem::take(&mut session.trace.asked_number) {
+        if std::mem::take(&mut session.trace.read_earlier_sequence) {
             self.client.connector.group.note_lastval();
             session.needs_sequences = true;
         }
@@ -219,11 +224,11 @@ impl Attachment<'_> {
     }
 
     /// Releases the connection unless the session needs it.
-    pub(super) async fn release(&mut self) -> Result<(), End> {
+    pub(super) async fn release(&mut self) -> Result<(), AttachmentEnd> {
         self.lingers_until = None;
         self.update_mobility().await?;
         match self.client.session.mobility {
-            Mobility::Free => Err(End::Release),
+            Mobility::Free => Err(AttachmentEnd::Release),
             Mobility::Sticky | Mobility::Pinned(_) => Ok(()),
         }
     }
@@ -259,7 +264,7 @@ impl Attachment<'_> {
     /// Marks the connection as idle, so that the allocator may reclaim it.
     pub(super) fn offer(&mut self) {
         let slot = &self.server.slot;
-        if !slot.status.change(Usage::Active, Usage::Idle) {
+        if !slot.status.change(SlotUsage::Active, SlotUsage::Idle) {
             return;
         }
         if slot.status.is_retired() {
@@ -270,42 +275,43 @@ impl Attachment<'_> {
     }
 
     /// Runs the commit guard's barrier, if the guard cannot open a connection for it.
-    pub(super) async fn offer_barrier(&mut self) -> Result<(), End> {
+    pub(super) async fn offer_barrier(&mut self) -> Result<(), AttachmentEnd> {
         // The client may be waiting for this very barrier. It would lose notifications that arrive during it.
         let is_spare = self.exchange.is_settled()
             && self.exchange.status == IDLE
             && self.to_server.is_empty()
-            && self.server.wire.rest.is_empty()
+            && self.server.wire.unread.is_empty()
             && self.client.session.channels.is_empty();
         let Some(barrier) = is_spare.then(|| self.client.guard.take_barrier()).flatten() else {
             return Ok(());
         };
         let is_done = tokio::select! {
-            done = timeout(self.port.wait, barrier.run(&mut self.server.wire)) => matches!(done, Ok(Ok(()))),
-            () = over(&self.port.place, self.server.epoch) => false,
+            done = timeout(self.port.wait_timeout, barrier.run(&mut self.server.wire)) => matches!(done, Ok(Ok(()))),
+            () = wait_for_epoch_end(&self.port.cluster, self.server.epoch) => false,
         };
-        self.has_replies = !self.server.wire.rest.is_empty();
+        self.has_replies = !self.server.wire.unread.is_empty();
         if is_done { Ok(()) } else { Err(self.on_server_lost(Vec::new()).await) }
     }
 
     /// Decides whether the next batch runs on this connection.
-    pub(super) async fn route(&mut self) -> Result<(), End> {
+    pub(super) async fn route(&mut self) -> Result<(), AttachmentEnd> {
         let (port, is_standby) = (self.port, self.server.epoch.is_none());
-        self.client.want_positions(port);
+        self.client.request_lsn_polling(port);
         if self.client.session.mobility != Mobility::Free {
             return self.stay_pinned().await;
         }
-        let stays = match self.client.route(port, self.phase == Phase::InTransaction) {
+        let stays = match self.client.route(port, self.phase == ClientPhase::InTransaction) {
             Route::Primary => !is_standby,
             Route::Anywhere => true,
             Route::Standby(_) if self.exchange.status == FAILED => true,
             Route::Standby(unchecked) => {
                 let lagging = self.client.lagging_standbys(port).await;
-                let (now, here) = (port.place.now(), &*self.server.slot.pool.address);
+                let (routes, here) = (port.cluster.snapshot(), &*self.server.slot.pool.address);
                 // Prefer the standby that the client is already on.
                 let load = |address: &str| usize::from(address != here);
-                let best = lagging
-                    .and_then(|lagging| now.cluster.reader(&port.place.settings, load, &lagging));
+                let best = lagging.and_then(|lagging| {
+                    routes.cluster.choose_read_server(&port.cluster.settings, load, &lagging)
+                });
                 let stays = best.map_or(!is_standby, |best| best.address == here);
                 if stays && is_standby && !unchecked.is_empty() {
                     return self.check_names().await;
@@ -314,17 +320,17 @@ impl Attachment<'_> {
             }
         };
         if stays {
-            self.clear_batch(is_standby);
+            self.admit_batch(is_standby);
             return Ok(());
         }
-        self.move_away().await
+        self.move_to_other_member().await
     }
 
     /// On a standby, admits the next batch if the catalog check of its names passes.
-    pub(super) async fn check_names(&mut self) -> Result<(), End> {
-        let in_transaction = self.phase == Phase::InTransaction;
+    pub(super) async fn check_names(&mut self) -> Result<(), AttachmentEnd> {
+        let in_transaction = self.phase == ClientPhase::InTransaction;
         let unchecked = match self.client.route(self.port, in_transaction) {
-            Route::Primary => return self.move_away().await,
+            Route::Primary => return self.move_to_other_member().await,
             Route::Anywhere => Vec::new(),
             Route::Standby(unchecked) => unchecked,
         };
@@ -333,7 +339,7 @@ impl Attachment<'_> {
             if in_transaction && let Err(error) = self.suspend_transaction().await {
                 return Err(self.on_internal_error(error).await);
             }
-            let check = self.backend().bound(
+            let check = self.backend().with_timeout(
                 self.port,
                 routing::check(&mut self.server, &self.client.connector.group, &unchecked),
             );
@@ -345,27 +351,30 @@ impl Attachment<'_> {
                 Err(error) => return Err(self.on_internal_error(error).await),
             }
             if self.client.needs_primary {
-                return self.move_away().await;
+                return self.move_to_other_member().await;
             }
             if let Some(resume) = self.client.resume {
                 self.resume_transaction(resume).await?;
             }
         }
-        self.clear_batch(true);
+        self.admit_batch(true);
         Ok(())
     }
 
     /// Ends a movable transaction on the server, to be resumed later.
     async fn suspend_transaction(&mut self) -> Result<(), Error> {
-        self.client.resume =
-            Some(if self.exchange.status == FAILED { Resume::Failed } else { Resume::ReadOnly });
-        self.phase = Phase::Idle;
+        self.client.resume = Some(if self.exchange.status == FAILED {
+            ResumeTransaction::Failed
+        } else {
+            ResumeTransaction::ReadOnly
+        });
+        self.phase = ClientPhase::Idle;
         self.roll_back().await
     }
 
     /// Leaves the connection for one to another member, unless the session turns out to be pinned.
-    async fn move_away(&mut self) -> Result<(), End> {
-        if self.phase == Phase::InTransaction
+    async fn move_to_other_member(&mut self) -> Result<(), AttachmentEnd> {
+        if self.phase == ClientPhase::InTransaction
             && let Err(error) = self.suspend_transaction().await
         {
             return Err(self.on_internal_error(error).await);
@@ -380,59 +389,66 @@ impl Attachment<'_> {
 
     /// Admits the next batch of a pinned session. A standby must first replay the WAL that the
     /// session's user has seen.
-    async fn stay_pinned(&mut self) -> Result<(), End> {
-        let (place, wait) = (&self.port.place, self.port.wait);
+    async fn stay_pinned(&mut self) -> Result<(), AttachmentEnd> {
+        let (cluster, wait) = (&self.port.cluster, self.port.wait_timeout);
         let may_lag =
-            self.server.epoch.is_none() && place.settings.consistency == Consistency::User;
-        if let Some(sight) =
-            self.client.sight.clone().filter(|_| may_lag && self.phase == Phase::Idle)
+            self.server.epoch.is_none() && cluster.settings.consistency == Consistency::User;
+        if let Some(watermark) =
+            self.client.watermark.clone().filter(|_| may_lag && self.phase == ClientPhase::Idle)
         {
             let control = self.client.open.control.clone();
             tokio::select! {
-                is_current = Box::pin(catches_up(place, &sight, &self.server.slot.pool.address, wait)) => if !is_current {
+                is_current = Box::pin(wait_for_catch_up(cluster, &watermark, &self.server.slot.pool.address, wait)) => if !is_current {
                     let wait = wait.as_millis();
-                    return Err(Refusal::nobody(format!(
+                    return Err(ErrorResponse::no_server(format!(
                         "the session is pinned to a standby that has not replayed its user's writes; waited {wait} ms"
                     )).into());
                 },
-                () = control.ordered(order::END) => return Err(control.end_reason().into()),
-                () = control.ordered(order::CANCEL) => {
+                () = control.wait_for_signal(signals::TERMINATE) => return Err(control.termination_error().into()),
+                () = control.wait_for_signal(signals::CANCEL) => {
                     self.client.cancel_waiting().await;
                     control.cancelled();
                     return Ok(());
                 }
             }
         }
-        self.clear_batch(false);
+        self.admit_batch(false);
         self.is_movable = false;
         Ok(())
     }
 
     /// Puts the backend into the transaction state that the client believes it is in.
-    pub(super) async fn resume_transaction(&mut self, resume: Resume) -> Result<(), End> {
-        let result = if resume == Resume::ReadOnly {
+    pub(super) async fn resume_transaction(
+        &mut self,
+        resume: ResumeTransaction,
+    ) -> Result<(), AttachmentEnd> {
+        let result = if resume == ResumeTransaction::ReadOnly {
             let (mut batch, begin) =
-                (Batch::default(), "BEGIN ISOLATION LEVEL READ COMMITTED READ ONLY");
-            batch.execute(&mut self.server.backend.internal, Internal::Once, begin, &[]);
+                (InternalBatch::default(), "BEGIN ISOLATION LEVEL READ COMMITTED READ ONLY");
+            batch.execute(&mut self.server.backend.internal, InternalStatement::Once, begin, &[]);
             self.run_internal(batch).await
         } else {
             self.exchange.forget_unnamed();
             let backend = self.backend();
             let fails = async {
-                fail(&mut self.server.wire).await.map_err(|error| Error::Connection(gone(error)))
+                enter_failed_transaction(&mut self.server.wire)
+                    .await
+                    .map_err(|error| Error::Connection(server_lost(error)))
             };
-            let result = backend.bound(self.port, fails).await;
+            let result = backend.with_timeout(self.port, fails).await;
             self.after_internal(Vec::new(), result)
         };
         if let Err(error) = result {
             return Err(self.on_internal_error(error).await);
         }
-        self.exchange.status = if resume == Resume::ReadOnly { IN_TRANSACTION } else { FAILED };
-        (self.phase, self.client.resume) = (Phase::InTransaction, None);
+        self.exchange.status =
+            if resume == ResumeTransaction::ReadOnly { IN_TRANSACTION } else { FAILED };
+        (self.phase, self.client.resume) = (ClientPhase::InTransaction, None);
         self.is_movable = self.server.epoch.is_none();
-        self.client.open.control.note.open(true);
-        if let Resume::Lost(awaited) = resume {
-            (0..awaited).for_each(|_| self.client.to_client.bytes.extend(lost()));
+        self.client.open.control.status.open(true);
+        if let ResumeTransaction::Lost(awaited) = resume {
+            (0..awaited)
+                .for_each(|_| self.client.to_client.bytes.extend(transaction_lost_response()));
             self.is_lost = awaited == 0;
         }
         Ok(())

@@ -3,21 +3,21 @@
 
 use std::time::Duration;
 
-use quorate_pgwire::frames::{self, HEAD};
+use quorate_pgwire::frames::{self, HEADER_BYTES};
 use quorate_pgwire::protocol::frontend;
-use quorate_pgwire::refusal::{Refusal, field};
+use quorate_pgwire::refusal::{ErrorResponse, error_field};
 use quorate_pgwire::sql::{Lexer, split_cstring};
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::{Attachment, End, Phase};
-use crate::account::count;
-use crate::login::Failure;
+use super::{Attachment, AttachmentEnd, ClientPhase};
+use crate::account::increment;
+use crate::login::LoginFailure;
 use crate::moving::accepts_logins;
-use crate::place::Now;
-use crate::pool::client::Resume;
+use crate::place::RouteSnapshot;
+use crate::pool::client::ResumeTransaction;
 use crate::pool::exchange::{FAILED, IDLE, Interruption};
-use crate::pool::internal::{Batch, Error};
+use crate::pool::internal::{Error, InternalBatch};
 use crate::pool::parameters::APPLICATION_NAME;
 use crate::pool::session_state::Mobility;
 use crate::sessions::lock;
@@ -26,32 +26,34 @@ use crate::sessions::lock;
 /// client's statement fails.
 const RESET_ATTEMPTS: u8 = 3;
 /// How long to wait for a routing change that explains a server shutdown.
-const NEWS_TIMEOUT: Duration = Duration::from_millis(1500);
+const ROUTE_CHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const ADMIN_SHUTDOWN: &str = "57P01";
 const CRASH_SHUTDOWN: &str = "57P02";
 pub(super) const QUERY_CANCELED: &str = "57014";
 
 pub(super) fn sqlstate(error: &[u8]) -> &str {
-    error.get(HEAD..).and_then(|body| field(body, b'C')).unwrap_or_default()
+    error.get(HEADER_BYTES..).and_then(|body| error_field(body, b'C')).unwrap_or_default()
 }
 
 impl Attachment<'_> {
-    pub(super) async fn on_interruption(&mut self, interruption: Interruption) -> End {
+    pub(super) async fn on_interruption(&mut self, interruption: Interruption) -> AttachmentEnd {
         self.is_broken = true;
         match interruption {
             Interruption::Fatal(error) => self.on_server_lost(error).await,
-            Interruption::ResetFailed(error) if self.rewind() => self.on_reset_failure(error),
-            Interruption::Refused if self.rewind() => {
+            Interruption::ResetFailed(error) if self.requeue_batch() => {
+                self.on_reset_failure(error)
+            }
+            Interruption::Refused if self.requeue_batch() => {
                 self.client.note_standby_failure();
-                End::Discard
+                AttachmentEnd::Discard
             }
             _ => {
                 warn!(
-                    cluster = &*self.port.place.name,
+                    cluster = &*self.port.cluster.name,
                     "a server's replies do not match the requests"
                 );
-                Refusal::protocol(
+                ErrorResponse::protocol_violation(
                     "terminating connection because protocol synchronization was lost",
                 )
                 .into()
@@ -59,36 +61,36 @@ impl Attachment<'_> {
         }
     }
 
-    pub(super) async fn on_internal_error(&mut self, error: Error) -> End {
+    pub(super) async fn on_internal_error(&mut self, error: Error) -> AttachmentEnd {
         match error {
-            Error::Connection(Failure::Words(error)) => self.on_server_lost(error).await,
+            Error::Connection(LoginFailure::ServerError(error)) => self.on_server_lost(error).await,
             Error::Connection(_) | Error::Statement(_) => self.on_server_lost(Vec::new()).await,
         }
     }
 
     /// Runs a reset in its own round trip. Used when the client's batch could not be retried after
     /// a failed reset.
-    pub(super) async fn reset_now(&mut self, handoff: Batch) -> Result<(), End> {
+    pub(super) async fn reset_now(&mut self, handoff: InternalBatch) -> Result<(), AttachmentEnd> {
         match self.run_internal(handoff).await {
             Ok(()) => Ok(()),
             Err(Error::Statement(error)) => Err(self.on_reset_failure(error)),
-            Err(Error::Connection(_)) => Err(End::Discard),
+            Err(Error::Connection(_)) => Err(AttachmentEnd::Discard),
         }
     }
 
     /// Puts the current batch back into the client's input. Returns `false` if it cannot be repeated.
-    fn rewind(&mut self) -> bool {
+    fn requeue_batch(&mut self) -> bool {
         let Some(mut replay) = self.replay.take() else { return false };
         let client = &mut *self.client;
-        replay.append(&mut client.wire.rest);
-        client.wire.rest = replay;
+        replay.append(&mut client.wire.unread);
+        client.wire.unread = replay;
         client.session.statements.rollback();
-        client.session.trace.answered(false);
+        client.session.trace.all_answered(false);
         if self.is_movable && self.exchange.status != IDLE {
             client.resume = Some(if self.exchange.status == FAILED {
-                Resume::Failed
+                ResumeTransaction::Failed
             } else {
-                Resume::ReadOnly
+                ResumeTransaction::ReadOnly
             });
         }
         true
@@ -96,25 +98,25 @@ impl Attachment<'_> {
 
     /// Tries another connection. If the state cannot be restored on any, the statement fails and
     /// the session continues.
-    fn on_reset_failure(&mut self, error: Vec<u8>) -> End {
+    fn on_reset_failure(&mut self, error: Vec<u8>) -> AttachmentEnd {
         let client = &mut *self.client;
         if self.is_canceled && sqlstate(&error) == QUERY_CANCELED {
-            client.reject_batch(&Refusal::cancelled());
-            return End::Discard;
+            client.reject_batch(&ErrorResponse::query_canceled());
+            return AttachmentEnd::Discard;
         }
         if self.server.epoch.is_none() {
             client.note_standby_failure();
-            return End::Discard;
+            return AttachmentEnd::Discard;
         }
         (client.reset_failures, client.connector.needs_unused) = (client.reset_failures + 1, true);
         if client.reset_failures < RESET_ATTEMPTS {
-            return End::Discard;
+            return AttachmentEnd::Discard;
         }
         client.reset_failures = 0;
-        let (resets_settings, resets_role) = resets(&client.wire.rest);
+        let (resets_settings, resets_role) = classify_reset(&client.wire.unread);
         let session = &mut client.session;
         if resets_role && session.role.take().is_some() {
-            return End::Discard;
+            return AttachmentEnd::Discard;
         }
         let is_kept = |(name, _): &(Vec<u8>, Vec<u8>)| name == APPLICATION_NAME.as_bytes();
         if resets_settings
@@ -122,17 +124,20 @@ impl Attachment<'_> {
         {
             session.settings.retain(is_kept);
             session.custom_settings.clear();
-            return End::Discard;
+            return AttachmentEnd::Discard;
         }
         // Running the statement without the session's role or settings could expose another
         // tenant's rows.
-        let refusal = Refusal {
+        let refusal = ErrorResponse {
             code: "55000",
-            message: format!("could not restore the session's state: {}", Failure::Words(error)),
+            message: format!(
+                "could not restore the session's state: {}",
+                LoginFailure::ServerError(error)
+            ),
             hint: "Run RESET ROLE or DISCARD ALL, or connect again.".to_owned(),
         };
         match client.resume.is_none() && client.reject_batch(&refusal) {
-            true => End::Discard,
+            true => AttachmentEnd::Discard,
             false => refusal.into(),
         }
     }
@@ -155,46 +160,49 @@ impl Attachment<'_> {
         let (Some(epoch), ADMIN_SHUTDOWN) = (self.server.epoch, sqlstate(error)) else {
             return false;
         };
-        let stops = |now: &Now| (now.cluster.handover || now.cluster.is_over(epoch)).then_some(());
+        let primary_is_stopping = |routes: &RouteSnapshot| {
+            (routes.cluster.switchover_pending || routes.cluster.has_epoch_ended(epoch))
+                .then_some(())
+        };
         let address = &self.server.slot.pool.address;
         tokio::select! {
             biased;
-            news = self.port.place.find(Instant::now() + NEWS_TIMEOUT, stops) => news.is_none(),
+            change = self.port.cluster.wait_for(Instant::now() + ROUTE_CHANGE_TIMEOUT, primary_is_stopping) => change.is_none(),
             accepts = accepts_logins(self.port, address, &self.server.class.start) => accepts,
         }
     }
 
     /// Handles a broken connection, a fatal `error` from the server, or the end of the server's
     /// epoch.
-    pub(super) async fn on_server_lost(&mut self, error: Vec<u8>) -> End {
+    pub(super) async fn on_server_lost(&mut self, error: Vec<u8>) -> AttachmentEnd {
         self.is_broken = true;
         let (may_commit, is_primary) = (self.may_commit(), self.server.epoch.is_some());
-        if may_commit && error.is_empty() && !self.is_over() {
+        if may_commit && error.is_empty() && !self.is_epoch_over() {
             self.client.guard.backend_lost();
         }
         let unknown = || {
-            Refusal::unknown(
+            ErrorResponse::commit_outcome_unknown(
                 "lost the session on the primary; the outcome of the last statement is unknown"
                     .to_owned(),
             )
         };
-        if self.leaves_at.is_some() {
-            return End::Session(Failure::Gone);
+        if self.disconnect_deadline.is_some() {
+            return AttachmentEnd::Session(LoginFailure::ClientClosed);
         }
-        if self.client.guard.is_holding() && self.phase != Phase::Idle {
+        if self.client.guard.is_holding() && self.phase != ClientPhase::Idle {
             return unknown().into();
         }
         self.client.guard.discard_held();
         if !matches!(sqlstate(&error), "" | ADMIN_SHUTDOWN | CRASH_SHUTDOWN) {
-            return End::Session(Failure::Words(error));
+            return AttachmentEnd::Session(LoginFailure::ServerError(error));
         }
         // A fatal error comes after the replies to everything that has run. A read that crashed its
         // server could crash the next one too.
         let has_not_run =
             !self.exchange.has_executed || (!error.is_empty() && self.exchange.resetting > 0);
-        if (has_not_run || (!is_primary && !error.is_empty())) && self.rewind() {
+        if (has_not_run || (!is_primary && !error.is_empty())) && self.requeue_batch() {
             self.client.needs_primary = true;
-            return End::Discard;
+            return AttachmentEnd::Discard;
         }
         let is_whole = self.exchange.is_between_messages() && self.to_server.is_empty();
         let is_idle = self.exchange.is_settled() && self.exchange.status == IDLE;
@@ -205,48 +213,51 @@ impl Attachment<'_> {
                 .then(|| "there was no time to ask for its state".to_owned()),
         };
         if (!is_idle || obstacle.is_some()) && self.is_terminated(&error).await {
-            return End::Session(Failure::Words(error));
+            return AttachmentEnd::Session(LoginFailure::ServerError(error));
         }
         if is_primary && (may_commit || self.exchange.status == IDLE && !is_idle) {
             return unknown().into();
         }
         if let Some(reason) = obstacle {
-            return Refusal::over(format!(
+            return ErrorResponse::primary_changed(format!(
                 "the session has lost its server and cannot continue: {reason}"
             ))
             .into();
         }
         let client = &mut *self.client;
-        client.session.trace.answered(false);
+        client.session.trace.all_answered(false);
         (client.session.needs_sequences, client.session.trace.is_seeded) = (false, false);
         match self.exchange.awaited() {
             _ if is_idle => {}
             Some(0) if self.is_movable && is_whole => {
                 client.resume = Some(if self.exchange.status == FAILED {
-                    Resume::Failed
+                    ResumeTransaction::Failed
                 } else {
-                    Resume::ReadOnly
+                    ResumeTransaction::ReadOnly
                 });
             }
             _ if !is_primary => {
-                return Refusal::over("the session has lost its standby".to_owned()).into();
+                return ErrorResponse::primary_changed(
+                    "the session has lost its standby".to_owned(),
+                )
+                .into();
             }
             Some(awaited) if is_whole => {
-                count(&self.port.place.counts.lost);
-                client.resume = Some(Resume::Lost(awaited));
+                increment(&self.port.cluster.counters.lost);
+                client.resume = Some(ResumeTransaction::Lost(awaited));
             }
             _ => return unknown().into(),
         }
-        End::Discard
+        AttachmentEnd::Discard
     }
 }
 
 /// Whether the statement at the start of the input resets all settings, and whether it replaces the role.
-fn resets(input: &[u8]) -> (bool, bool) {
-    let text = match frames::head(input) {
-        Ok(Some((frontend::QUERY, length))) => input.get(HEAD..length),
+fn classify_reset(input: &[u8]) -> (bool, bool) {
+    let text = match frames::parse_header(input) {
+        Ok(Some((frontend::QUERY, length))) => input.get(HEADER_BYTES..length),
         Ok(Some((frontend::PARSE, length))) => {
-            input.get(HEAD..length).map(|body| split_cstring(body).1)
+            input.get(HEADER_BYTES..length).map(|body| split_cstring(body).1)
         }
         _ => None,
     };

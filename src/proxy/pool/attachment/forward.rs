@@ -5,22 +5,22 @@ use std::future::poll_fn;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
-use quorate_pgwire::frames::{self, HEAD, batch};
+use quorate_pgwire::frames::{self, HEADER_BYTES, first_batch_end};
 use quorate_pgwire::protocol::frontend;
-use quorate_pgwire::refusal::Refusal;
+use quorate_pgwire::refusal::ErrorResponse;
 use tokio::time::Instant;
 
-use super::{Attachment, Phase, REPLAY_MAX};
-use crate::flow::{BUFFER, Backlog, read};
-use crate::login::Failure;
-use crate::pool::client::{LEAVE_GRACE, Next, READ_AHEAD};
-use crate::pool::exchange::{IDLE, Interruption, Stop};
+use super::{Attachment, ClientPhase, RETRY_BYTES_MAX};
+use crate::flow::{READ_BUFFER, WriteBuffer, poll_read_some};
+use crate::login::LoginFailure;
+use crate::pool::client::{DISCONNECT_GRACE, NextInput, READ_AHEAD};
+use crate::pool::exchange::{IDLE, Interruption, SendStop};
 use crate::pool::session_state::Mobility;
-use crate::pool::slot::Usage;
-use crate::relay::lost;
-use crate::session::Spread;
-use crate::sessions::{lock, order};
-use crate::touch::gives_up;
+use crate::pool::slot::SlotUsage;
+use crate::relay::transaction_lost_response;
+use crate::session::StandbyRouting;
+use crate::sessions::{lock, signals};
+use crate::touch::is_rollback;
 
 /// Buffers that have grown beyond this are not kept.
 const BUFFER_MAX: usize = 128 * 1024;
@@ -28,12 +28,12 @@ const BUFFER_MAX: usize = 128 * 1024;
 const REJECT_MAX: usize = 16 * 1024 * 1024;
 
 thread_local! {
-    static OUTPUT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+    static OUTPUT_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
 /// An event that interrupts forwarding.
-pub(super) enum Event {
-    Orders(u8),
+pub(super) enum ForwardEvent {
+    Signals(u8),
     Timer,
     /// A transaction has ended, and the session needs attention before the next one.
     TransactionEnd,
@@ -43,7 +43,7 @@ pub(super) enum Event {
     Route,
     Interrupted(Interruption),
     ServerLost,
-    End(Failure),
+    End(LoginFailure),
 }
 
 /// Removes the consumed bytes from an input buffer.
@@ -55,10 +55,10 @@ fn consume(buffer: &mut Vec<u8>, count: usize) {
 }
 
 impl Attachment<'_> {
-    pub(super) async fn next_event(&mut self) -> Event {
+    pub(super) async fn next_event(&mut self) -> ForwardEvent {
         poll_fn(|cx| {
-            BUFFER.with_borrow_mut(|buffer| {
-                OUTPUT.with_borrow_mut(|out| {
+            READ_BUFFER.with_borrow_mut(|buffer| {
+                OUTPUT_BUFFER.with_borrow_mut(|out| {
                     let polled = self.poll(cx, buffer, out);
                     consume(out, out.len());
                     polled.err().map_or(Poll::Pending, Poll::Ready)
@@ -74,35 +74,35 @@ impl Attachment<'_> {
         cx: &mut Context<'_>,
         buffer: &mut [u8],
         out: &mut Vec<u8>,
-    ) -> Result<(), Event> {
+    ) -> Result<(), ForwardEvent> {
         // An admitted batch is sent first, because a pipelined reset may be waiting for it.
-        if self.phase == Phase::Cleared {
+        if self.phase == ClientPhase::Admitted {
             self.send(cx, out)?;
         }
-        match self.client.open.control.take(cx) {
+        match self.client.open.control.take_signals(cx) {
             0 => {}
-            orders => return Err(Event::Orders(orders)),
+            signals => return Err(ForwardEvent::Signals(signals)),
         }
 
         loop {
             let has_received = self.poll_replies(cx, buffer, out)?.is_ready();
-            if self.phase == Phase::Busy && self.is_settled() {
+            if self.phase == ClientPhase::Busy && self.is_settled() {
                 self.finish_batch()?;
             }
             let may_release = self.is_at_rest() && self.lingers_until.is_none();
             if may_release && self.server.slot.status.poll_release(cx) {
-                return Err(Event::Release);
+                return Err(ForwardEvent::Release);
             }
             if !self.poll_requests(cx, buffer, out)?.is_ready() && !has_received {
                 break;
             }
         }
-        if self.leaves_at.is_some() && self.has_nothing_to_finish() {
-            return Err(Event::End(Failure::Gone));
+        if self.disconnect_deadline.is_some() && self.has_nothing_to_finish() {
+            return Err(ForwardEvent::End(LoginFailure::ClientClosed));
         }
         if self.timer_deadline.is_some() && self.timer.as_mut().poll(cx).is_ready() {
             self.timer_deadline = None;
-            return Err(Event::Timer);
+            return Err(ForwardEvent::Timer);
         }
         Ok(())
     }
@@ -122,32 +122,33 @@ impl Attachment<'_> {
     }
 
     fn note_disconnect(&mut self) {
-        let deadline = *self.leaves_at.get_or_insert_with(|| Instant::now() + LEAVE_GRACE);
-        self.client.to_client = Backlog::default();
+        let deadline =
+            *self.disconnect_deadline.get_or_insert_with(|| Instant::now() + DISCONNECT_GRACE);
+        self.client.to_client = WriteBuffer::default();
         self.client.guard.discard_held();
         self.arm(deadline);
     }
 
     /// Completes a batch once all of the client's requests are answered.
-    fn finish_batch(&mut self) -> Result<(), Event> {
+    fn finish_batch(&mut self) -> Result<(), ForwardEvent> {
         if self.exchange.status != IDLE {
-            self.phase = Phase::InTransaction;
+            self.phase = ClientPhase::InTransaction;
             return Ok(());
         }
         let (client, status) = (&mut *self.client, &self.server.slot.status);
-        (self.phase, client.idle_since) = (Phase::Idle, Instant::now());
+        (self.phase, client.idle_since) = (ClientPhase::Idle, Instant::now());
         status.set_idle_since(client.idle_since);
-        client.open.control.note.open(false);
+        client.open.control.status.open(false);
         self.transactions += 1;
         if let Some(limit) = client.connector.pools.settings.client_idle_timeout {
             self.arm(self.client.idle_since + limit);
         }
-        if self.client.session.trace.is_touched
+        if self.client.session.trace.is_dirty
             || self.is_inspection_due
             || self.is_held
             || self.exchange.observed.ddl
         {
-            return Err(Event::TransactionEnd);
+            return Err(ForwardEvent::TransactionEnd);
         }
         self.linger_or_offer();
         Ok(())
@@ -158,9 +159,9 @@ impl Attachment<'_> {
         cx: &mut Context<'_>,
         buffer: &mut [u8],
         out: &mut Vec<u8>,
-    ) -> Poll<Result<(), Event>> {
+    ) -> Poll<Result<(), ForwardEvent>> {
         if let Poll::Ready(released) = self.client.guard.poll_release(cx) {
-            let replies = released.map_err(|refusal| Event::End(refusal.into()))?;
+            let replies = released.map_err(|refusal| ForwardEvent::End(refusal.into()))?;
             self.client.to_client.bytes.extend(replies);
         }
         // The next batch may have been waiting for these replies to be delivered.
@@ -175,10 +176,10 @@ impl Attachment<'_> {
         let Self { client, server, exchange, port, .. } = self;
         let mut count = 0;
         if !std::mem::take(&mut self.has_replies) {
-            count =
-                ready!(read(&mut server.wire.stream, cx, buffer)).map_err(|_| Event::ServerLost)?;
+            count = ready!(poll_read_some(&mut server.wire.stream, cx, buffer))
+                .map_err(|_| ForwardEvent::ServerLost)?;
         }
-        let rest = &mut server.wire.rest;
+        let rest = &mut server.wire.unread;
         let is_buffered = !rest.is_empty();
         if is_buffered {
             rest.extend_from_slice(&buffer[..count]);
@@ -187,7 +188,7 @@ impl Attachment<'_> {
         let refusals: &[&str] = match self.replay {
             // A recovery conflict, a write, and a feature that a standby lacks.
             Some(_) if server.epoch.is_none() => {
-                &["40001", "25006", "0A000"][..if port.only_reads() { 1 } else { 3 }]
+                &["40001", "25006", "0A000"][..if port.is_read_only() { 1 } else { 3 }]
             }
             _ => &[],
         };
@@ -204,14 +205,14 @@ impl Attachment<'_> {
             Err(_) => out.clear(),
         }
         if !exchange.is_running() {
-            client.guard.settle();
+            client.guard.all_answered();
         }
         self.has_input = true;
         self.note_activity();
         if !out.is_empty() {
             self.deliver(cx, out);
         }
-        Poll::Ready(received.map(drop).map_err(Event::Interrupted))
+        Poll::Ready(received.map(drop).map_err(ForwardEvent::Interrupted))
     }
 
     fn deliver(&mut self, cx: &mut Context<'_>, replies: &[u8]) {
@@ -221,12 +222,14 @@ impl Attachment<'_> {
             (client.reset_failures, client.connector.needs_unused) = (0, false);
         }
         // Update the watermark before the client sees the reply and reads through another session.
-        match (&client.sight, self.server.epoch) {
-            (Some(sight), Some(_)) => lock(sight).was_at_primary(),
-            (Some(sight), None) => lock(sight).was_at_standby(&self.server.slot.pool.address),
+        match (&client.watermark, self.server.epoch) {
+            (Some(watermark), Some(_)) => lock(watermark).record_primary_use(),
+            (Some(watermark), None) => {
+                lock(watermark).record_standby_read(&self.server.slot.pool.address)
+            }
             (None, _) => {}
         }
-        if self.leaves_at.is_some() {
+        if self.disconnect_deadline.is_some() {
             return;
         }
         if client.guard.intercept(replies) {
@@ -242,7 +245,7 @@ impl Attachment<'_> {
         cx: &mut Context<'_>,
         buffer: &mut [u8],
         out: &mut Vec<u8>,
-    ) -> Poll<Result<(), Event>> {
+    ) -> Poll<Result<(), ForwardEvent>> {
         let has_backlog = !self.to_server.is_empty();
         if ready!(self.to_server.flush(&mut self.server.wire.stream, cx)).is_err() {
             // The server's last error is still to be read.
@@ -253,8 +256,8 @@ impl Attachment<'_> {
             return Poll::Ready(Ok(()));
         }
         if !std::mem::take(&mut self.has_input) {
-            if self.leaves_at.is_some()
-                || (self.is_blocked && self.client.wire.rest.len() >= READ_AHEAD)
+            if self.disconnect_deadline.is_some()
+                || (self.is_blocked && self.client.wire.unread.len() >= READ_AHEAD)
             {
                 return Poll::Pending;
             }
@@ -263,56 +266,61 @@ impl Attachment<'_> {
                 Err(_) => self.note_disconnect(),
             }
         }
-        if matches!(self.phase, Phase::Idle | Phase::InTransaction) && !self.begin_batch()? {
+        if matches!(self.phase, ClientPhase::Idle | ClientPhase::InTransaction)
+            && !self.begin_batch()?
+        {
             return Poll::Ready(Ok(()));
         }
         Poll::Ready(self.send(cx, out))
     }
 
     /// Decides whether the next batch can be sent now.
-    fn begin_batch(&mut self) -> Result<bool, Event> {
-        let next = self.client.next();
-        self.is_blocked = next != Next::Incomplete;
+    fn begin_batch(&mut self) -> Result<bool, ForwardEvent> {
+        let next = self.client.peek_input();
+        self.is_blocked = next != NextInput::Incomplete;
         match next {
-            Next::Incomplete => return Ok(false),
-            Next::Terminate => return Err(Event::End(Failure::Gone)),
+            NextInput::Incomplete => return Ok(false),
+            NextInput::Terminate => return Err(ForwardEvent::End(LoginFailure::ClientClosed)),
             // Only a notification or a notice is in the way.
-            Next::Request if !self.is_settled() => return Ok(false),
-            Next::Request => {}
+            NextInput::Request if !self.is_settled() => return Ok(false),
+            NextInput::Request => {}
         }
-        if self.phase == Phase::Idle {
+        if self.phase == ClientPhase::Idle {
             if self.is_held {
                 return Ok(false);
             }
             if self.lingers_until.take().is_none() && !self.claim() {
-                return Err(Event::Release);
+                return Err(ForwardEvent::Release);
             }
             self.client.note_request();
             if self.uninspected_since.is_none() {
                 self.mark_uninspected();
-                if self.is_held || self.is_over() {
-                    return Err(Event::Orders(order::LOOK));
+                if self.is_held || self.is_epoch_over() {
+                    return Err(ForwardEvent::Signals(signals::CHECK_ROUTES));
                 }
             }
         }
         if self.is_lost && !self.reject_lost() {
             return Ok(false);
         }
-        if self.is_routed() && (self.phase == Phase::Idle || self.is_movable) {
-            return Err(Event::Route);
+        if self.is_routed() && (self.phase == ClientPhase::Idle || self.is_movable) {
+            return Err(ForwardEvent::Route);
         }
-        self.clear_batch(false);
+        self.admit_batch(false);
         Ok(true)
     }
 
     /// Keeps the allocator from asking for the connection. Returns `false` if it has asked already.
     pub(super) fn claim(&self) -> bool {
         let status = &self.server.slot.status;
-        status.change(Usage::Idle, Usage::Active) || status.usage() != Usage::Releasing
+        status.change(SlotUsage::Idle, SlotUsage::Active) || status.usage() != SlotUsage::Releasing
     }
 
     fn is_routed(&self) -> bool {
-        self.port.sharing.as_ref().is_some_and(|sharing| sharing.spread != Spread::Nothing)
+        self.port
+            .pooling
+            .as_ref()
+            .is_some_and(|sharing| sharing.standby_routing != StandbyRouting::Nothing)
     }
 
     /// Whether a client that pipelines has to stop at the next batch boundary.
@@ -328,35 +336,36 @@ impl Attachment<'_> {
                 && (is_wanted || slot.status.is_retired()))
     }
 
-    fn send(&mut self, cx: &mut Context<'_>, out: &mut Vec<u8>) -> Result<(), Event> {
+    fn send(&mut self, cx: &mut Context<'_>, out: &mut Vec<u8>) -> Result<(), ForwardEvent> {
         let one_batch = self.wants_boundary();
         let Self { client, server, exchange, .. } = self;
         // The reset, if any, goes out in the same write.
-        *out = if self.phase == Phase::Cleared && !self.to_server.is_empty() {
+        *out = if self.phase == ClientPhase::Admitted && !self.to_server.is_empty() {
             std::mem::take(&mut self.to_server).bytes
         } else {
             out.clear();
             std::mem::take(out)
         };
-        if self.phase == Phase::Busy && one_batch && exchange.is_settled() {
+        if self.phase == ClientPhase::Busy && one_batch && exchange.is_settled() {
             // The replies are still on their way to the client. The boundary comes after them.
             self.is_blocked = true;
             return Ok(());
         }
-        self.phase = Phase::Busy;
-        let input = &mut client.wire.rest;
+        self.phase = ClientPhase::Busy;
+        let input = &mut client.wire.unread;
         let sent = exchange.send(input, (&mut client.session, &mut server.backend), one_batch, out);
-        let (consumed, stop) =
-            sent.map_err(|_| Event::End(Refusal::protocol("invalid frontend message").into()))?;
-        self.replay.take_if(|replay| replay.len() + consumed > REPLAY_MAX);
+        let (consumed, stop) = sent.map_err(|_| {
+            ForwardEvent::End(ErrorResponse::protocol_violation("invalid frontend message").into())
+        })?;
+        self.replay.take_if(|replay| replay.len() + consumed > RETRY_BYTES_MAX);
         self.replay.iter_mut().for_each(|replay| replay.extend_from_slice(&input[..consumed]));
         consume(input, consumed);
-        self.is_blocked = stop == Stop::NeedsReplies;
+        self.is_blocked = stop == SendStop::NeedsReplies;
         if !out.is_empty() {
             // If this fails, the server's last error is still to be read.
             let _ = self.to_server.send(out, &mut server.wire.stream, cx);
         }
-        if stop == Stop::Terminate && self.leaves_at.is_none() {
+        if stop == SendStop::Terminate && self.disconnect_deadline.is_none() {
             self.note_disconnect();
         }
         Ok(())
@@ -365,19 +374,19 @@ impl Attachment<'_> {
     /// Reports a lost transaction to the client when it tries to continue it. Returns whether the
     /// next batch goes to the server instead.
     fn reject_lost(&mut self) -> bool {
-        let input = &mut self.client.wire.rest;
-        let first = frames::head(input).ok().flatten();
-        let rolls_back =
-            first.and_then(|(tag, length)| Some(gives_up(tag, input.get(HEAD..length)?)));
+        let input = &mut self.client.wire.unread;
+        let first = frames::parse_header(input).ok().flatten();
+        let rolls_back = first
+            .and_then(|(tag, length)| Some(is_rollback(tag, input.get(HEADER_BYTES..length)?)));
         // A client that wants a reply within its batch gets it from the server, which rejects it too.
         if rolls_back == Some(true) || has_flush(input) || input.len() > REJECT_MAX {
             self.is_lost = false;
             return true;
         }
         self.is_blocked = false;
-        if let Some(end) = batch(input) {
+        if let Some(end) = first_batch_end(input) {
             input.drain(..end);
-            self.client.to_client.bytes.extend(lost());
+            self.client.to_client.bytes.extend(transaction_lost_response());
             (self.is_lost, self.has_input) = (false, true);
         }
         false
@@ -387,7 +396,7 @@ impl Attachment<'_> {
 /// Whether the batch at the start of `input` contains a Flush.
 fn has_flush(input: &[u8]) -> bool {
     let mut at = 0;
-    while let Some(Ok(Some((tag, length)))) = input.get(at..).map(frames::head) {
+    while let Some(Ok(Some((tag, length)))) = input.get(at..).map(frames::parse_header) {
         match tag {
             frontend::FLUSH => return true,
             frontend::QUERY | frontend::FUNCTION_CALL | frontend::SYNC => return false,

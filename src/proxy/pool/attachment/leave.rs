@@ -8,13 +8,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Attachment;
-use crate::login::Failure;
+use crate::login::LoginFailure;
 use crate::pool::exchange::IDLE;
 use crate::pool::server::CLOSE_TIMEOUT;
 use crate::pool::session_state::Mobility;
-use crate::pool::slot::Usage;
-use crate::session::over;
-use crate::wire::farewell;
+use crate::pool::slot::SlotUsage;
+use crate::session::wait_for_epoch_end;
+use crate::wire::send_and_close;
 
 /// Timeout for sending the final error to the client, so that it cannot delay the cleanup.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -28,32 +28,32 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Attachment<'_> {
     /// Sends the client its last error and cleans up. Returns whether the connection can be reused.
-    pub(super) async fn end_session(&mut self, failure: Failure) -> bool {
-        let mut words = self.client.last_words(self.port, failure);
+    pub(super) async fn end_session(&mut self, failure: LoginFailure) -> bool {
+        let mut final_messages = self.client.final_messages(self.port, failure);
         // An error cannot be sent in the middle of another message.
-        if !self.exchange.can_tell_client() || self.leaves_at.is_some() {
-            words.clear();
+        if !self.exchange.can_send_to_client() || self.disconnect_deadline.is_some() {
+            final_messages.clear();
         }
         let stream = &mut self.client.wire.stream;
-        let tell = async { stream.write_all(&words).await.and(stream.shutdown().await) };
-        let _ = timeout(WRITE_TIMEOUT, tell).await;
-        if words.is_empty() {
-            return self.clean().await || self.terminate().await;
+        let send = async { stream.write_all(&final_messages).await.and(stream.shutdown().await) };
+        let _ = timeout(WRITE_TIMEOUT, send).await;
+        if final_messages.is_empty() {
+            return self.clean_for_reuse().await || self.terminate().await;
         }
         self.terminate().await;
         // Closing with unread input would reset the connection, and the client could lose its error.
-        farewell(&mut self.client.wire.stream, &[]).await;
+        send_and_close(&mut self.client.wire.stream, &[]).await;
         false
     }
 
     /// Rolls back and inspects. Returns whether nothing is left that a reset could not remove.
-    async fn clean(&mut self) -> bool {
+    async fn clean_for_reuse(&mut self) -> bool {
         let is_pinned = matches!(self.client.session.mobility, Mobility::Pinned(_));
         if self.is_broken || is_pinned || !self.exchange.is_settled() || self.exchange.resetting > 0
         {
             return false;
         }
-        self.server.slot.status.set(Usage::Releasing);
+        self.server.slot.status.set(SlotUsage::Releasing);
         if self.exchange.status != IDLE && self.roll_back().await.is_err() {
             return false;
         }
@@ -72,7 +72,7 @@ impl Attachment<'_> {
         let limit = if self.is_broken { WRITE_TIMEOUT } else { EXIT_TIMEOUT };
         tokio::select! {
             _ = timeout(limit, self.wait_for_exit()) => {}
-            () = over(&port.place, epoch) => {}
+            () = wait_for_epoch_end(&port.cluster, epoch) => {}
         }
         false
     }
@@ -103,8 +103,9 @@ impl Attachment<'_> {
                 Instant::now() + if is_running { CANCEL_INTERVAL } else { CLOSE_TIMEOUT };
 
             loop {
-                server.wire.rest.reserve(16 * 1024);
-                match timeout_at(deadline, server.wire.stream.read_buf(&mut server.wire.rest)).await
+                server.wire.unread.reserve(16 * 1024);
+                match timeout_at(deadline, server.wire.stream.read_buf(&mut server.wire.unread))
+                    .await
                 {
                     Ok(Ok(1..)) => {}
                     Err(_) if is_running => break,
@@ -120,11 +121,11 @@ impl Attachment<'_> {
                     }
                 });
                 let consumed =
-                    self.exchange.receive(&server.wire.rest, states, observer, &mut replies);
-                server.wire.rest.drain(..consumed.unwrap_or(server.wire.rest.len()));
+                    self.exchange.receive(&server.wire.unread, states, observer, &mut replies);
+                server.wire.unread.drain(..consumed.unwrap_or(server.wire.unread.len()));
                 replies.clear();
                 if !self.exchange.is_running() {
-                    client.guard.settle();
+                    client.guard.all_answered();
                 }
                 if Instant::now() >= deadline {
                     break;

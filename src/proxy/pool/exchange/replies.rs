@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use quorate_pgwire::frames::{self, HEAD, WHOLE_MAX, message};
+use quorate_pgwire::frames::{self, HEADER_BYTES, INSPECT_BYTES_MAX, message};
 use quorate_pgwire::protocol::{backend as reply, frontend};
-use quorate_pgwire::refusal::field;
+use quorate_pgwire::refusal::error_field;
 use quorate_pgwire::sql::split_cstring;
 
-use super::{CopyIn, Exchange, IDLE, Remainder, Request};
-use crate::commit_guard::inspects;
+use super::{CopyIn, Exchange, IDLE, PendingRequest, Remainder};
+use crate::commit_guard::needs_body;
 use crate::pool::parameters::APPLICATION_NAME;
 use crate::pool::session_state::{BackendState, SessionState};
-use crate::pool::statements::{Description, Loaded, Statement, result_columns};
+use crate::pool::statements::{LoadedStatement, Statement, StatementDescription, result_columns};
 
 /// The fields of PostgreSQL's error for a statement whose result columns have changed. Drivers recognize it by its
 /// routine, and prepare the statement again.
@@ -45,20 +45,20 @@ impl Exchange {
     ) -> Result<usize, Interruption> {
         let mut at = self.to_client.advance(input, out);
         while let Some((tag, length)) =
-            frames::head(&input[at..]).map_err(|_| Interruption::OutOfSync)?
+            frames::parse_header(&input[at..]).map_err(|_| Interruption::OutOfSync)?
         {
             let available = length.min(input.len() - at);
             let needed = match tag {
-                reply::DATA_ROW | frontend::COPY_DATA => HEAD,
-                reply::ERROR_RESPONSE | reply::NOTICE_RESPONSE => length.min(WHOLE_MAX),
-                reply::FUNCTION_CALL_RESPONSE => HEAD,
+                reply::DATA_ROW | frontend::COPY_DATA => HEADER_BYTES,
+                reply::ERROR_RESPONSE | reply::NOTICE_RESPONSE => length.min(INSPECT_BYTES_MAX),
+                reply::FUNCTION_CALL_RESPONSE => HEADER_BYTES,
                 _ => length,
             };
             if available < needed {
                 break;
             }
-            let body = &input[at + HEAD..at + available];
-            if inspects(tag) && (self.resetting == 0 || tag == reply::ERROR_RESPONSE) {
+            let body = &input[at + HEADER_BYTES..at + available];
+            if needs_body(tag) && (self.resetting == 0 || tag == reply::ERROR_RESPONSE) {
                 observe(tag, body);
             }
             let is_forwarded = match tag {
@@ -68,7 +68,7 @@ impl Exchange {
                     backend.parameters_changed = true;
                     false
                 }
-                reply::ERROR_RESPONSE => self.error(body, session, refusals, out)?,
+                reply::ERROR_RESPONSE => self.handle_error(body, session, refusals, out)?,
                 _ if self.resetting > 0 => {
                     self.resetting -= usize::from(tag == reply::COMMAND_COMPLETE);
                     false
@@ -76,11 +76,13 @@ impl Exchange {
                 reply::NOTICE_RESPONSE => {
                     // The client already received this statement's notices when it first prepared
                     // it.
-                    !matches!(self.pending.front(), Some(Request::Load(..)))
+                    !matches!(self.pending.front(), Some(PendingRequest::Load(..)))
                 }
                 reply::NOTIFICATION_RESPONSE => true,
                 _ if self.resync.is_some() => self.resynchronize(tag, body, out),
-                _ => self.reply(tag, body, session, backend, out).ok_or(Interruption::OutOfSync)?,
+                _ => self
+                    .match_reply(tag, body, session, backend, out)
+                    .ok_or(Interruption::OutOfSync)?,
             };
             if is_forwarded {
                 out.extend_from_slice(&input[at..at + available]);
@@ -92,7 +94,7 @@ impl Exchange {
     }
 
     /// Matches a reply with the oldest request. Returns whether it is for the client; `None` if it does not match.
-    fn reply(
+    fn match_reply(
         &mut self,
         tag: u8,
         body: &[u8],
@@ -100,13 +102,14 @@ impl Exchange {
         backend: &mut BackendState,
         out: &mut Vec<u8>,
     ) -> Option<bool> {
-        if matches!(self.pending.front()?, Request::InternalQuery) {
+        if matches!(self.pending.front()?, PendingRequest::InternalQuery) {
             if tag == reply::COMMAND_COMPLETE {
                 self.pending.pop_front();
             }
             return Some(false);
         }
-        let in_query = matches!(self.pending.front()?, Request::Query | Request::FunctionCall);
+        let in_query =
+            matches!(self.pending.front()?, PendingRequest::Query | PendingRequest::FunctionCall);
         match tag {
             reply::COMMAND_COMPLETE => {
                 self.copy = None;
@@ -118,18 +121,23 @@ impl Exchange {
             reply::COPY_IN_RESPONSE => {
                 // The server reads what was sent behind the COPY as part of it, and ignores only Sync.
                 let behind = self.pending.split_off(1);
-                behind.iter().all(|request| matches!(request, Request::Sync)).then_some(())?;
+                behind
+                    .iter()
+                    .all(|request| matches!(request, PendingRequest::Sync))
+                    .then_some(())?;
                 self.copy = Some(CopyIn { has_early_sync: !behind.is_empty(), is_done: false });
                 self.in_batch = !in_query;
                 return Some(true);
             }
             reply::PARAMETER_DESCRIPTION => {
-                if let Some(Request::Record(name)) = self.pending.front() {
-                    let description =
-                        Description { parameter_types: body.into(), ..Description::default() };
+                if let Some(PendingRequest::Record(name)) = self.pending.front() {
+                    let description = StatementDescription {
+                        parameter_types: body.into(),
+                        ..StatementDescription::default()
+                    };
                     session.statements.get_mut(name)?.description = Some(description);
                 }
-                return Some(matches!(self.pending.front(), Some(Request::Describe)));
+                return Some(matches!(self.pending.front(), Some(PendingRequest::Describe)));
             }
             reply::READY_FOR_QUERY => {}
             _ if in_query => return Some(true),
@@ -141,26 +149,31 @@ impl Exchange {
             | reply::EMPTY_QUERY_RESPONSE
             | reply::PORTAL_SUSPENDED => {}
             // CopyOutResponse and CopyDone, in the course of an Execute.
-            _ => return matches!(self.pending.front(), Some(Request::Execute)).then_some(true),
+            _ => {
+                return matches!(self.pending.front(), Some(PendingRequest::Execute))
+                    .then_some(true);
+            }
         }
         let is_description = matches!(tag, reply::ROW_DESCRIPTION | reply::NO_DATA);
         let is_for_client = match (self.pending.pop_front()?, tag) {
-            (Request::Parse(name, source), reply::PARSE_COMPLETE) => {
+            (PendingRequest::Parse(name, source), reply::PARSE_COMPLETE) => {
                 let statement =
                     source.map(|source| Statement::new(source, session.parameters.clone()));
                 if let Some(statement) = statement.as_ref().filter(|_| !name.is_empty()) {
-                    backend.statements.insert(name.clone(), Loaded::Statement(statement.id));
+                    backend
+                        .statements
+                        .insert(name.clone(), LoadedStatement::Statement(statement.id));
                 }
                 session.statements.set(&name, statement);
                 true
             }
-            (Request::Bind, reply::BIND_COMPLETE) => true,
-            (Request::Describe, _) if is_description => true,
+            (PendingRequest::Bind, reply::BIND_COMPLETE) => true,
+            (PendingRequest::Describe, _) if is_description => true,
             (
-                Request::Execute,
+                PendingRequest::Execute,
                 reply::COMMAND_COMPLETE | reply::EMPTY_QUERY_RESPONSE | reply::PORTAL_SUSPENDED,
             ) => true,
-            (Request::Close(name), reply::CLOSE_COMPLETE) => {
+            (PendingRequest::Close(name), reply::CLOSE_COMPLETE) => {
                 if let Some(name) = name {
                     backend.statements.remove(&name);
                     session.statements.set(&name, None);
@@ -170,44 +183,45 @@ impl Exchange {
             (request, reply::READY_FOR_QUERY) if request.ends_batch() => {
                 self.status = *body.first()?;
                 self.observed.touched_and_committed |=
-                    self.status == IDLE && session.trace.is_touched;
-                if matches!(request, Request::Query) && session.statements.get(b"").is_some() {
+                    self.status == IDLE && session.trace.is_dirty;
+                if matches!(request, PendingRequest::Query) && session.statements.get(b"").is_some()
+                {
                     session.statements.set(b"", None);
                 }
-                let is_for_client = !matches!(request, Request::InternalSync);
+                let is_for_client = !matches!(request, PendingRequest::InternalSync);
                 if is_for_client && backend.parameters_changed {
                     self.report_parameters(session, backend, out);
                 }
                 if self.pending.is_empty() && !self.in_batch {
-                    session.trace.answered(self.status != IDLE);
+                    session.trace.all_answered(self.status != IDLE);
                 }
                 is_for_client
             }
-            (Request::Record(name), _) if is_description => {
+            (PendingRequest::Record(name), _) if is_description => {
                 let description = session.statements.get_mut(&name)?.description.as_mut()?;
                 description.columns = result_columns(body);
                 false
             }
-            (Request::Load(name, loaded), reply::PARSE_COMPLETE) => {
+            (PendingRequest::Load(name, loaded), reply::PARSE_COMPLETE) => {
                 match name.is_empty() {
                     true => self.has_unnamed = true,
                     false => _ = backend.statements.insert(name, loaded),
                 }
                 false
             }
-            (Request::Verify(name), _) if is_description => {
+            (PendingRequest::Verify(name), _) if is_description => {
                 if session.statements.get(&name)?.conflicts_with(&result_columns(body)) {
                     // Until it is closed it counts as a placeholder, so that it is never used.
                     if let Some(loaded) = backend.statements.get_mut(&name) {
-                        *loaded = Loaded::Placeholder;
+                        *loaded = LoadedStatement::Placeholder;
                     }
                     self.has_unnamed &= !name.is_empty();
                     self.stale = Some(name);
                 }
                 false
             }
-            (Request::Exists, _) if is_description => false,
-            (Request::Unload(name), reply::CLOSE_COMPLETE) => {
+            (PendingRequest::Exists, _) if is_description => false,
+            (PendingRequest::Unload(name), reply::CLOSE_COMPLETE) => {
                 name.and_then(|name| backend.statements.remove(&name));
                 false
             }
@@ -225,8 +239,10 @@ impl Exchange {
     ) {
         match tag {
             [b'S', b'E', b'L', ..] | [b'U', b'P', ..] | b"BEGIN" => {}
-            b"COMMIT" => self.observed.touched_and_committed |= session.trace.is_touched,
-            [b'I', b'N', ..] => (self.observed.insert, session.trace.took_number) = (true, true),
+            b"COMMIT" => self.observed.touched_and_committed |= session.trace.is_dirty,
+            [b'I', b'N', ..] => {
+                (self.observed.insert, session.trace.advanced_sequence) = (true, true)
+            }
             b"DEALLOCATE ALL" | b"DISCARD ALL" => {
                 let names: Vec<Box<[u8]>> = session.statements.names().map(Into::into).collect();
                 names.iter().for_each(|name| session.statements.set(name, None));
@@ -238,10 +254,10 @@ impl Exchange {
                 }
             }
             b"RESET" => (self.observed.reset, session.trace.names.saw_builtin) = (true, true),
-            b"LOAD" => session.trace.pinned = Some("it has loaded a library"),
+            b"LOAD" => session.trace.pin_reason = Some("it has loaded a library"),
             // These could have put something else under the name of a statement of the proxy.
             b"PREPARE" | b"DO" => {
-                backend.internal.distrust();
+                backend.internal.invalidate();
                 self.observed.ddl |= tag == b"DO";
             }
             _ => {
@@ -290,7 +306,7 @@ impl Exchange {
     }
 
     /// Handles an ErrorResponse, and returns whether it is for the client.
-    fn error(
+    fn handle_error(
         &mut self,
         body: &[u8],
         session: &mut SessionState,
@@ -305,28 +321,30 @@ impl Exchange {
                 &[body.strip_suffix(&[0]).unwrap_or(body), &[0, 0]].concat(),
             ),
         };
-        if matches!(field(body, b'V'), Some("FATAL" | "PANIC")) {
+        if matches!(error_field(body, b'V'), Some("FATAL" | "PANIC")) {
             return Err(Interruption::Fatal(whole()));
         }
         if self.resetting > 0 {
             return Err(Interruption::ResetFailed(whole()));
         }
-        if field(body, b'C').is_some_and(|code| refusals.contains(&code)) {
+        if error_field(body, b'C').is_some_and(|code| refusals.contains(&code)) {
             return Err(Interruption::Refused);
         }
         let failed = self.pending.front().ok_or(Interruption::OutOfSync)?;
-        if matches!(failed, Request::Parse(name, _) if name.is_empty()) {
+        if matches!(failed, PendingRequest::Parse(name, _) if name.is_empty()) {
             session.statements.set(b"", None);
         }
-        let (is_rejection, ends_batch) = (matches!(failed, Request::Reject), failed.ends_batch());
+        let (is_rejection, ends_batch) =
+            (matches!(failed, PendingRequest::Reject), failed.ends_batch());
         self.stale = None;
         if self.copy.take().is_some_and(|copy| copy.has_early_sync) {
             // Only the server knows whether it has read the early Sync as part of the COPY.
             self.pending.clear();
             (self.resync, self.resync_due) = (Some(0), true);
         } else if !ends_batch {
-            let is_sync =
-                |request: &Request| matches!(request, Request::Sync | Request::InternalSync);
+            let is_sync = |request: &PendingRequest| {
+                matches!(request, PendingRequest::Sync | PendingRequest::InternalSync)
+            };
             let sync = self.pending.iter().position(is_sync);
             self.pending.drain(..sync.unwrap_or(self.pending.len()));
             if sync.is_none() {

@@ -3,22 +3,24 @@
 
 use std::sync::Arc;
 
-use quorate_pgwire::frames::{self, Broken, HEAD, WHOLE_MAX, message};
+use quorate_pgwire::frames::{self, FramingError, HEADER_BYTES, INSPECT_BYTES_MAX, message};
 use quorate_pgwire::protocol::frontend;
 use quorate_pgwire::sql::split_cstring;
 
-use super::{Exchange, Remainder, Request};
+use super::{Exchange, PendingRequest, Remainder};
 use crate::pool::internal::NAME_PREFIX;
 use crate::pool::session_state::{BackendState, SessionState};
-use crate::pool::statements::{Loaded, Reference, Source, references, significant};
-use crate::touch::Effect;
+use crate::pool::statements::{
+    LoadedStatement, StatementReference, StatementSource, references, truncate_statement_name,
+};
+use crate::touch::StatementEffect;
 
 /// Maximum length of a Query or Parse that is examined. A longer one is passed on as it arrives, and pins the session.
 pub(crate) const TEXT_MAX: usize = 64 * 1024 * 1024;
 
 /// Why [`Exchange::send`] has stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stop {
+pub(crate) enum SendStop {
     /// The next message has not arrived, or not enough of it.
     NeedsInput,
     /// The next message has to wait for replies.
@@ -32,8 +34,8 @@ pub(crate) fn is_complete(tag: u8, length: usize, available: usize) -> bool {
     available
         >= match tag {
             frontend::QUERY | frontend::PARSE if length <= TEXT_MAX => length,
-            frontend::COPY_DATA => HEAD,
-            _ => length.min(WHOLE_MAX),
+            frontend::COPY_DATA => HEADER_BYTES,
+            _ => length.min(INSPECT_BYTES_MAX),
         }
 }
 
@@ -42,7 +44,7 @@ fn statement_message(tag: u8, name: &[u8]) -> Vec<u8> {
 }
 
 /// Decision about a client message.
-enum Action {
+enum MessageAction {
     Forward,
     Drop,
     Wait,
@@ -50,7 +52,7 @@ enum Action {
 
 /// One message of the client.
 #[derive(Clone, Copy)]
-struct Message<'a> {
+struct ClientMessage<'a> {
     tag: u8,
     /// As much of the body as has arrived.
     body: &'a [u8],
@@ -66,31 +68,31 @@ impl Exchange {
         (session, backend): (&mut SessionState, &mut BackendState),
         one_batch: bool,
         out: &mut Vec<u8>,
-    ) -> Result<(usize, Stop), Broken> {
+    ) -> Result<(usize, SendStop), FramingError> {
         let mut at = self.to_server.advance(input, out);
         if self.to_server.bytes == 0 && std::mem::take(&mut self.resync_due) {
             out.extend(message(frontend::SYNC, b""));
             out.extend(message(frontend::CLOSE, b"Pquorate_proxy\0"));
             self.push_flush(out);
         }
-        while let Some((tag, length)) = frames::head(&input[at..])? {
+        while let Some((tag, length)) = frames::parse_header(&input[at..])? {
             let available = length.min(input.len() - at);
             if tag == frontend::TERMINATE {
-                return Ok((at, Stop::Terminate));
+                return Ok((at, SendStop::Terminate));
             }
             if !is_complete(tag, length, available) {
                 break;
             }
-            let body = &input[at + HEAD..at + available];
-            let message = Message { tag, body, is_whole: available == length };
+            let body = &input[at + HEADER_BYTES..at + available];
+            let message = ClientMessage { tag, body, is_whole: available == length };
             let action = self.admit(message, session, backend, one_batch, out)?;
-            if matches!(action, Action::Wait) {
+            if matches!(action, MessageAction::Wait) {
                 if !self.is_flushed && self.to_server.bytes == 0 {
                     self.push_flush(out);
                 }
-                return Ok((at, Stop::NeedsReplies));
+                return Ok((at, SendStop::NeedsReplies));
             }
-            let is_dropped = matches!(action, Action::Drop);
+            let is_dropped = matches!(action, MessageAction::Drop);
             if !is_dropped {
                 out.extend_from_slice(&input[at..at + available]);
                 self.record_types(message, out);
@@ -98,7 +100,7 @@ impl Exchange {
             self.to_server = Remainder { bytes: length - available, is_dropped };
             at += available;
         }
-        Ok((at, Stop::NeedsInput))
+        Ok((at, SendStop::NeedsInput))
     }
 
     fn push_flush(&mut self, out: &mut Vec<u8>) {
@@ -106,7 +108,7 @@ impl Exchange {
         self.is_flushed = true;
     }
 
-    fn push(&mut self, request: Request) {
+    fn push(&mut self, request: PendingRequest) {
         self.is_flushed = request.ends_batch();
         self.pending.push_back(request);
     }
@@ -122,10 +124,10 @@ impl Exchange {
         out.extend(message(frontend::EXECUTE, format!("{NAME}\0\0\0\0\0").as_bytes()));
         out.extend([close('P'), close('S')].concat());
         for request in [
-            Request::Unload(None),
-            Request::InternalQuery,
-            Request::Unload(None),
-            Request::Unload(None),
+            PendingRequest::Unload(None),
+            PendingRequest::InternalQuery,
+            PendingRequest::Unload(None),
+            PendingRequest::Unload(None),
         ] {
             self.push(request);
         }
@@ -134,39 +136,39 @@ impl Exchange {
     /// Decides whether to forward, drop or delay a message, and queues its request.
     fn admit(
         &mut self,
-        message: Message<'_>,
+        message: ClientMessage<'_>,
         session: &mut SessionState,
         backend: &mut BackendState,
         one_batch: bool,
         out: &mut Vec<u8>,
-    ) -> Result<Action, Broken> {
-        let Message { tag, body, is_whole, .. } = message;
+    ) -> Result<MessageAction, FramingError> {
+        let ClientMessage { tag, body, is_whole, .. } = message;
         let is_copy =
             matches!(tag, frontend::COPY_DATA | frontend::COPY_DONE | frontend::COPY_FAIL);
         if self.resync.is_some() {
-            return Ok(Action::Wait);
+            return Ok(MessageAction::Wait);
         }
         if let Some(copy) = &mut self.copy {
             return Ok(match tag {
                 // The server interprets the messages after a COPY differently if it fails, so its
                 // outcome must be known first.
-                _ if copy.is_done => Action::Wait,
-                frontend::SYNC | frontend::FLUSH => Action::Drop,
-                frontend::COPY_DATA => Action::Forward,
+                _ if copy.is_done => MessageAction::Wait,
+                frontend::SYNC | frontend::FLUSH => MessageAction::Drop,
+                frontend::COPY_DATA => MessageAction::Forward,
                 frontend::COPY_DONE | frontend::COPY_FAIL => {
                     (copy.is_done, self.is_flushed) = (true, false);
-                    Action::Forward
+                    MessageAction::Forward
                 }
-                _ => return Err(Broken),
+                _ => return Err(FramingError),
             });
         }
         if is_copy {
             // Outside a COPY the server ignores these.
-            return Ok(if self.is_running() { Action::Wait } else { Action::Drop });
+            return Ok(if self.is_running() { MessageAction::Wait } else { MessageAction::Drop });
         }
         if tag == frontend::FLUSH {
             self.is_flushed = true;
-            return Ok(Action::Forward);
+            return Ok(MessageAction::Forward);
         }
         if self.is_skipping {
             let was_loading = std::mem::take(&mut self.is_loading);
@@ -174,81 +176,82 @@ impl Exchange {
                 // The error of the load is the result of this query, and ReadyForQuery has to follow it.
                 out.extend(frames::message(frontend::SYNC, b""));
                 (self.is_skipping, self.in_batch) = (false, false);
-                self.push(Request::Sync);
-                return Ok(Action::Drop);
+                self.push(PendingRequest::Sync);
+                return Ok(MessageAction::Drop);
             }
             if tag != frontend::SYNC {
                 self.in_batch = true;
-                return Ok(Action::Drop);
+                return Ok(MessageAction::Drop);
             }
             self.is_skipping = false;
         }
         if (one_batch && !self.in_batch || self.is_loading) && self.is_running() {
-            return Ok(Action::Wait);
+            return Ok(MessageAction::Wait);
         }
         if let Some(name) = self.stale.take() {
             out.extend(statement_message(frontend::CLOSE, &name));
             out.extend(statement_message(frontend::DESCRIBE, &name));
-            self.push(Request::Unload(Some(name)));
-            self.push(Request::Reject);
-            return Ok(Action::Wait);
+            self.push(PendingRequest::Unload(Some(name)));
+            self.push(PendingRequest::Reject);
+            return Ok(MessageAction::Wait);
         }
         let (first, rest) = split_cstring(body);
-        let (mut used, mut source, mut effect) = (None, None, Effect::default());
+        let (mut used, mut source, mut effect) = (None, None, StatementEffect::default());
         let mut referenced = Vec::new();
         match tag {
             frontend::QUERY => {
-                effect = Effect::of_part(first, is_whole);
+                effect = StatementEffect::from_prefix(first, is_whole);
                 referenced = references(first, effect);
             }
             frontend::PARSE if is_whole => {
                 // Many clients send the same unnamed statement again and again.
-                let known = session.statements.get(b"").filter(|known| known.source.is(rest));
-                let parsed =
-                    known.map_or_else(|| Arc::new(Source::new(rest)), |k| k.source.clone());
+                let known = session.statements.get(b"").filter(|known| known.source.has_body(rest));
+                let parsed = known
+                    .map_or_else(|| Arc::new(StatementSource::new(rest)), |k| k.source.clone());
                 referenced.clone_from(&parsed.references);
                 if !first.is_empty() {
-                    referenced.push(Reference::Name(significant(first).into()));
+                    referenced
+                        .push(StatementReference::Name(truncate_statement_name(first).into()));
                 }
                 source = Some(parsed);
             }
-            frontend::BIND if !is_whole && !rest.contains(&0) => return Err(Broken),
-            frontend::BIND => used = Some(significant(split_cstring(rest).0)),
-            frontend::DESCRIBE => used = first.strip_prefix(b"S").map(significant),
+            frontend::BIND if !is_whole && !rest.contains(&0) => return Err(FramingError),
+            frontend::BIND => used = Some(truncate_statement_name(split_cstring(rest).0)),
+            frontend::DESCRIBE => used = first.strip_prefix(b"S").map(truncate_statement_name),
             frontend::PARSE
             | frontend::EXECUTE
             | frontend::CLOSE
             | frontend::SYNC
             | frontend::FUNCTION_CALL => {}
-            _ => return Err(Broken),
+            _ => return Err(FramingError),
         }
         if let Some((name, statement)) =
             used.and_then(|name| Some((name, session.statements.get(name)?)))
             && !(name.is_empty() && self.has_unnamed)
         {
             referenced.clone_from(&statement.source.references);
-            if backend.statements.get(name) != Some(&Loaded::Statement(statement.id)) {
-                referenced.push(Reference::Definition(name.into()));
+            if backend.statements.get(name) != Some(&LoadedStatement::Statement(statement.id)) {
+                referenced.push(StatementReference::Definition(name.into()));
             }
         }
         if !self.is_loading
             && !referenced.is_empty()
             && self.load(&referenced, session, backend, out)
         {
-            return Ok(Action::Wait);
+            return Ok(MessageAction::Wait);
         }
         if std::mem::take(&mut self.is_loading) && !self.in_batch {
             // Loading has taken a snapshot, which must not become that of the client's transaction.
             out.extend(frames::message(frontend::SYNC, b""));
-            self.push(Request::InternalSync);
+            self.push(PendingRequest::InternalSync);
         }
         if tag == frontend::PARSE && first.starts_with(NAME_PREFIX.as_bytes()) {
-            session.trace.pinned =
+            session.trace.pin_reason =
                 Some("it has used a statement name that is reserved for the proxy");
-            backend.internal.distrust();
+            backend.internal.invalidate();
         }
         if !is_whole && matches!(tag, frontend::QUERY | frontend::PARSE) {
-            session.trace.pinned = Some("it has sent a statement that is too long to examine");
+            session.trace.pin_reason = Some("it has sent a statement that is too long to examine");
         }
         match (tag, &source) {
             (frontend::QUERY, _) => session.trace.query(first, effect),
@@ -256,55 +259,57 @@ impl Exchange {
             _ => session.trace.sent(tag, body, is_whole),
         }
         let request = match tag {
-            frontend::QUERY => Request::Query,
-            frontend::PARSE => Request::Parse(significant(first).into(), source),
-            frontend::BIND => Request::Bind,
-            frontend::DESCRIBE => Request::Describe,
-            frontend::EXECUTE => Request::Execute,
-            frontend::CLOSE => {
-                Request::Close(first.strip_prefix(b"S").map(|n| significant(n).into()))
-            }
-            frontend::SYNC => Request::Sync,
-            _ => Request::FunctionCall,
+            frontend::QUERY => PendingRequest::Query,
+            frontend::PARSE => PendingRequest::Parse(truncate_statement_name(first).into(), source),
+            frontend::BIND => PendingRequest::Bind,
+            frontend::DESCRIBE => PendingRequest::Describe,
+            frontend::EXECUTE => PendingRequest::Execute,
+            frontend::CLOSE => PendingRequest::Close(
+                first.strip_prefix(b"S").map(|n| truncate_statement_name(n).into()),
+            ),
+            frontend::SYNC => PendingRequest::Sync,
+            _ => PendingRequest::FunctionCall,
         };
         self.has_unnamed |= tag == frontend::QUERY || (tag == frontend::PARSE && first.is_empty());
-        self.has_executed |=
-            matches!(request, Request::Query | Request::Execute | Request::FunctionCall);
+        self.has_executed |= matches!(
+            request,
+            PendingRequest::Query | PendingRequest::Execute | PendingRequest::FunctionCall
+        );
         self.in_batch = !request.ends_batch();
         self.push(request);
-        Ok(Action::Forward)
+        Ok(MessageAction::Forward)
     }
 
     /// Asks for the types of a statement, which may be used again after the client has moved.
-    fn record_types(&mut self, message: Message<'_>, out: &mut Vec<u8>) {
+    fn record_types(&mut self, message: ClientMessage<'_>, out: &mut Vec<u8>) {
         if message.tag != frontend::PARSE || !message.is_whole {
             return;
         }
-        let name = significant(split_cstring(message.body).0);
+        let name = truncate_statement_name(split_cstring(message.body).0);
         out.extend(statement_message(frontend::DESCRIBE, name));
-        self.push(Request::Record(name.into()));
+        self.push(PendingRequest::Record(name.into()));
     }
 
     /// Prepares those of the referenced statements that the backend lacks. Returns whether the client has to wait.
     fn load(
         &mut self,
-        referenced: &[Reference],
+        referenced: &[StatementReference],
         session: &SessionState,
         backend: &mut BackendState,
         out: &mut Vec<u8>,
     ) -> bool {
-        let lists = referenced.contains(&Reference::All);
+        let lists = referenced.contains(&StatementReference::All);
         let all = session.statements.names().filter(|_| lists).map(|name| (name, true));
         let named = referenced.iter().filter_map(|reference| match reference {
-            Reference::Definition(name) => Some((&**name, true)),
-            Reference::Name(name) => Some((&**name, false)),
-            Reference::All => None,
+            StatementReference::Definition(name) => Some((&**name, true)),
+            StatementReference::Name(name) => Some((&**name, false)),
+            StatementReference::All => None,
         });
         let lacks = |(name, needs_definition): (&[u8], bool)| {
             let statement = session.statements.get(name)?;
             let is_loaded = match backend.statements.get(name) {
-                Some(Loaded::Statement(_)) => true,
-                Some(Loaded::Placeholder) => !needs_definition || lists,
+                Some(LoadedStatement::Statement(_)) => true,
+                Some(LoadedStatement::Placeholder) => !needs_definition || lists,
                 None => false,
             };
             (!is_loaded).then(|| (Box::<[u8]>::from(name), !needs_definition, statement))
@@ -320,7 +325,7 @@ impl Exchange {
         if lists {
             for name in backend.internal.take_names() {
                 out.extend(statement_message(frontend::CLOSE, name.as_bytes()));
-                self.push(Request::Unload(None));
+                self.push(PendingRequest::Unload(None));
             }
         }
         self.is_loading = !missing.is_empty();
@@ -329,23 +334,23 @@ impl Exchange {
         for (name, name_only, statement) in missing {
             if name_only {
                 out.extend(message(frontend::PARSE, &[&name[..], &[0; 4]].concat()));
-                self.push(Request::Load(name, Loaded::Placeholder));
+                self.push(PendingRequest::Load(name, LoadedStatement::Placeholder));
                 continue;
             }
             if backend.statements.contains_key(&name) {
                 out.extend(statement_message(frontend::DESCRIBE, &name));
                 out.extend(statement_message(frontend::CLOSE, &name));
-                self.push(Request::Exists);
-                self.push(Request::Unload(Some(name.clone())));
+                self.push(PendingRequest::Exists);
+                self.push(PendingRequest::Unload(Some(name.clone())));
             }
             // Settings changed by the current batch are not reported until it ends.
-            let is_known = !(self.in_batch && session.trace.is_touched);
+            let is_known = !(self.in_batch && session.trace.is_dirty);
             let swap = statement.settings_swap(is_known.then_some(&session.parameters));
             swap.iter().for_each(|[apply, _]| self.push_query(apply, out));
             out.extend(statement.encode_parse(&name));
             out.extend(statement_message(frontend::DESCRIBE, &name));
-            self.push(Request::Load(name.clone(), Loaded::Statement(statement.id)));
-            self.push(Request::Verify(name));
+            self.push(PendingRequest::Load(name.clone(), LoadedStatement::Statement(statement.id)));
+            self.push(PendingRequest::Verify(name));
             swap.iter().for_each(|[_, revert]| self.push_query(revert, out));
         }
         self.is_loading

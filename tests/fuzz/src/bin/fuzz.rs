@@ -5,9 +5,9 @@
 
 use std::sync::LazyLock;
 
-use quorate_fuzz::{TARGETS, Target, find};
+use quorate_fuzz::{FuzzTarget, TARGETS, find};
 
-static TARGET: LazyLock<&'static Target> = LazyLock::new(|| {
+static TARGET: LazyLock<&'static FuzzTarget> = LazyLock::new(|| {
     let name = std::env::var("QUORATE_FUZZ_TARGET").unwrap_or_default();
     find(&name).unwrap_or_else(|| {
         let names: Vec<&str> = TARGETS.iter().map(|t| t.name).collect();

@@ -1,19 +1,19 @@
 //! Generates commands close to what a given state would accept.
 
 use quorate_domain::alarm::{Alarm, AlarmCode, Notice, NoticeCode};
-use quorate_domain::candidate::{self, Proof};
+use quorate_domain::candidate::{self, GrantProof};
 use quorate_domain::clusters::ClustersChange;
-use quorate_domain::command::{Basis, Change, Command, Grant};
+use quorate_domain::command::{Change, Command, Grant, GrantBasis};
 use quorate_domain::membership::MembershipChange;
-use quorate_domain::observation::{Sealed, Sequence};
-use quorate_domain::state::{CloseReason, ClusterSpec, Outcome, SynchronousMode, Tags};
+use quorate_domain::observation::{ReportSequence, SealedState};
+use quorate_domain::state::{CloseReason, ClusterSpec, OperationOutcome, SynchronousMode, Tags};
 use quorate_domain::sync::SyncConfig;
 use quorate_domain::{ClusterState, ControlState};
 use quorate_types::{Epoch, MemberName, WallMillis};
 
 use super::operation::operation;
 use super::{cluster, epoch, guard, lineage, lsn, member, node, sealed, sync, system_id};
-use crate::input::Input;
+use crate::input::FuzzInput;
 
 const REASONS: [CloseReason; 6] = [
     CloseReason::Initial,
@@ -25,9 +25,14 @@ const REASONS: [CloseReason; 6] = [
 ];
 
 /// Generates a command that `state` might accept at time `at` in Raft term `term`.
-pub fn command(input: &mut Input<'_>, state: &ControlState, at: WallMillis, term: u64) -> Command {
+pub fn command(
+    input: &mut FuzzInput<'_>,
+    state: &ControlState,
+    at: WallMillis,
+    term: u64,
+) -> Command {
     let cluster = cluster(input);
-    let at = if input.stray() { WallMillis(input.number(at.0)) } else { at };
+    let at = if input.rarely() { WallMillis(input.number(at.0)) } else { at };
     let change = match state.clusters.get(&cluster) {
         None => match input.flag() {
             true => Change::CreateCluster { spec: spec(input) },
@@ -36,18 +41,18 @@ pub fn command(input: &mut Input<'_>, state: &ControlState, at: WallMillis, term
                 Change::Clusters(ClustersChange::Create { spec, by })
             }
         },
-        Some(agreed) => change(input, agreed, term),
+        Some(cluster_state) => change(input, cluster_state, term),
     };
     Command { cluster, at, change }
 }
 
-fn spec(input: &mut Input<'_>) -> ClusterSpec {
+fn spec(input: &mut FuzzInput<'_>) -> ClusterSpec {
     let names: Vec<MemberName> = super::MEMBERS
         .iter()
         .take(1 + input.below(4))
         .filter_map(|n| MemberName::new(*n).ok())
         .collect();
-    let mut spec = ClusterSpec::of(names);
+    let mut spec = ClusterSpec::new(names);
     if input.flag() {
         let modes = [SynchronousMode::Quorum, SynchronousMode::Priority, SynchronousMode::Async];
         spec.synchronous = input.pick(&modes);
@@ -56,7 +61,7 @@ fn spec(input: &mut Input<'_>) -> ClusterSpec {
         spec.max_lag_bytes = input.option(|i| i.number(64));
         spec.crash_failovers_max = input.below(4) as u32;
     }
-    if input.stray() {
+    if input.rarely() {
         let t = &mut spec.timing;
         match input.below(14) {
             0 => t.renew_ms = input.number(t.renew_ms),
@@ -78,7 +83,7 @@ fn spec(input: &mut Input<'_>) -> ClusterSpec {
     spec
 }
 
-fn tags(input: &mut Input<'_>) -> Tags {
+fn tags(input: &mut FuzzInput<'_>) -> Tags {
     let bits = input.byte();
     if bits < 200 {
         return Tags::default();
@@ -93,25 +98,25 @@ fn tags(input: &mut Input<'_>) -> Tags {
     }
 }
 
-fn alarm(input: &mut Input<'_>) -> Alarm {
+fn alarm(input: &mut FuzzInput<'_>) -> Alarm {
     let codes = [AlarmCode::SpaceLow, AlarmCode::HeldConnection, AlarmCode::Impostor];
-    Alarm::about(input.pick(&codes), input.text(), input.text())
+    Alarm::with_subject(input.pick(&codes), input.text(), input.text())
 }
 
-fn change(input: &mut Input<'_>, state: &ClusterState, term: u64) -> Change {
+fn change(input: &mut FuzzInput<'_>, state: &ClusterState, term: u64) -> Change {
     // One byte selects the command. The weights approximate the life cycle of a cluster.
     let kind = input.byte();
     let current = epoch(input, state.epoch);
     let syncs = syncs(input, state);
     let tenure = state.tenure.as_ref();
     let guard = match tenure {
-        Some(t) if !input.stray() => t.guard.clone(),
+        Some(t) if !input.rarely() => t.guard.clone(),
         _ => guard(input),
     };
     match kind {
         0..=31 => {
             let member = member(input);
-            let address = match input.stray() {
+            let address = match input.rarely() {
                 true => input.text(),
                 false => format!("{member}:5432"),
             };
@@ -174,27 +179,27 @@ fn change(input: &mut Input<'_>, state: &ClusterState, term: u64) -> Change {
         224..=229 => Change::NotePosition { expect_epoch: current, lsn: lsn(input) },
         230..=245 => Change::NoteHealth {
             member: member(input),
-            alarms: many(input, alarm),
-            notices: many(input, |i| Notice {
+            alarms: possibly_long_list(input, alarm),
+            notices: possibly_long_list(input, |i| Notice {
                 number: i.number(1),
                 code: i.pick(&[NoticeCode::Rewound, NoticeCode::Ended]),
                 text: i.text(),
             }),
-            upto: Sequence { run: input.number(1), number: input.number(5) },
+            upto: ReportSequence { run: input.number(1), number: input.number(5) },
         },
         246..=249 => membership(input, current),
         250..=253 => Change::FinishOperation {
             operation: input.number(state.operation.as_ref().map_or(0, |o| o.id)),
             outcome: match input.flag() {
-                true => Outcome::Done { primary: member(input) },
-                false => Outcome::Failed { why: input.text() },
+                true => OperationOutcome::Done { primary: member(input) },
+                false => OperationOutcome::Failed { why: input.text() },
             },
         },
         _ => Change::CreateCluster { spec: spec(input) },
     }
 }
 
-fn membership(input: &mut Input<'_>, expect_epoch: Epoch) -> Change {
+fn membership(input: &mut FuzzInput<'_>, expect_epoch: Epoch) -> Change {
     let member = member(input);
     Change::Membership(match input.below(5) {
         0 | 1 => MembershipChange::BeginRemoval { expect_epoch, member, by: input.text() },
@@ -211,54 +216,59 @@ fn membership(input: &mut Input<'_>, expect_epoch: Epoch) -> Change {
 }
 
 /// Generates a list that occasionally exceeds the length that the product keeps.
-fn many<T: Clone>(input: &mut Input<'_>, mut item: impl FnMut(&mut Input<'_>) -> T) -> Vec<T> {
+fn possibly_long_list<T: Clone>(
+    input: &mut FuzzInput<'_>,
+    mut item: impl FnMut(&mut FuzzInput<'_>) -> T,
+) -> Vec<T> {
     let mut list = input.list(4, &mut item);
-    if input.stray() {
+    if input.rarely() {
         let repeated = list.clone();
         list.extend(repeated.iter().cycle().take(40).cloned());
     }
     list
 }
 
-fn bootstrapper(input: &mut Input<'_>, state: &ClusterState) -> MemberName {
+fn bootstrapper(input: &mut FuzzInput<'_>, state: &ClusterState) -> MemberName {
     match &state.phase {
-        quorate_domain::state::Phase::Bootstrapping { member } if !input.stray() => member.clone(),
+        quorate_domain::state::ClusterPhase::Bootstrapping { member } if !input.rarely() => {
+            member.clone()
+        }
         _ => member(input),
     }
 }
 
-fn syncs(input: &mut Input<'_>, state: &ClusterState) -> Vec<SyncConfig> {
+fn syncs(input: &mut FuzzInput<'_>, state: &ClusterState) -> Vec<SyncConfig> {
     let mut syncs = state.syncs.clone();
-    if input.stray() {
+    if input.rarely() {
         syncs.pop();
     }
     syncs
 }
 
 fn grant(
-    input: &mut Input<'_>,
+    input: &mut FuzzInput<'_>,
     state: &ClusterState,
     expect_epoch: Epoch,
     expect_syncs: Vec<SyncConfig>,
     term: u64,
 ) -> Grant {
-    let there = input.byte();
-    let mut evidence: Vec<Sealed> = Vec::new();
+    let member_mask = input.byte();
+    let mut evidence: Vec<SealedState> = Vec::new();
     for (i, name) in state.members.keys().enumerate() {
-        if there & (1 << (i % 8)) != 0 {
+        if member_mask & (1 << (i % 8)) != 0 {
             evidence.push(sealed(input, state, name.clone()));
         }
     }
-    if input.stray() {
+    if input.rarely() {
         let name = member(input);
         evidence.push(sealed(input, state, name));
     }
-    let proof = Proof::Waived;
+    let proof = GrantProof::Waived;
     // Usually pick the candidate that the failover rules choose.
-    let wish = candidate::wish(state, WallMillis(0));
-    let best = candidate::choose(state, &evidence, wish.as_ref(), proof).ok();
+    let preference = candidate::preferred_candidate(state, WallMillis(0));
+    let best = candidate::choose(state, &evidence, preference.as_ref(), proof).ok();
     let (member, guard) = match best {
-        Some(best) if !input.stray() => (best.member.clone(), best.guard.clone()),
+        Some(best) if !input.rarely() => (best.member.clone(), best.guard.clone()),
         _ => (member(input), guard(input)),
     };
     let next = Epoch(state.epoch.0.saturating_add(1));
@@ -266,13 +276,13 @@ fn grant(
     Grant {
         sync: sync(input, state, Some(&member), next),
         basis: match input.flag() {
-            true => Basis::Stopped,
-            false if state.spec.early_takeover && input.flag() => Basis::Sealed,
-            false => Basis::Expired { term: input.number(term) },
+            true => GrantBasis::Stopped,
+            false if state.spec.early_takeover && input.flag() => GrantBasis::Sealed,
+            false => GrantBasis::Expired { term: input.number(term) },
         },
         accept_data_loss: if input.flag() { operation } else { None },
-        within_lag_of: if input.stray() { Some(lsn(input)) } else { None },
-        witnesses: match input.stray() {
+        within_lag_of: if input.rarely() { Some(lsn(input)) } else { None },
+        witnesses: match input.rarely() {
             true => state.members.keys().map(|m| (m.clone(), next)).collect(),
             false => Default::default(),
         },

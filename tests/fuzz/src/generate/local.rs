@@ -2,24 +2,24 @@
 
 use quorate_domain::ClusterState;
 use quorate_domain::lease::HolderLease;
-use quorate_domain::observation::{Confirmed, Data};
-use quorate_domain::reconcile::{Local, Process};
+use quorate_domain::observation::{ConfirmedSync, DataDirState};
+use quorate_domain::reconcile::{LocalState, ProcessState};
 use quorate_domain::record::{DataMark, MemberRecord};
 use quorate_types::{BootTime, ClusterName, Epoch, MemberName};
 
 use super::{epoch, guard, lsn, sealed, system_id};
-use crate::input::Input;
+use crate::input::FuzzInput;
 
 /// Generates a possible local state of `member` for the cluster state `state`.
 pub fn local(
-    input: &mut Input<'_>,
+    input: &mut FuzzInput<'_>,
     cluster: &ClusterName,
     state: &ClusterState,
     member: &MemberName,
     now: BootTime,
-) -> Local {
+) -> LocalState {
     let guard = match &state.tenure {
-        Some(t) if !input.stray() => t.guard.clone(),
+        Some(t) if !input.rarely() => t.guard.clone(),
         _ => guard(input),
     };
     let record = MemberRecord {
@@ -29,7 +29,7 @@ pub fn local(
         promised: epoch(input, state.epoch),
         held: epoch(input, state.epoch),
         led: Vec::new(),
-        ended: if input.stray() { epoch(input, state.epoch) } else { Epoch(0) },
+        ended: if input.rarely() { epoch(input, state.epoch) } else { Epoch(0) },
         data: match input.byte() {
             0..=159 => DataMark::Intact,
             160..=179 => DataMark::Initialising,
@@ -42,38 +42,38 @@ pub fn local(
         },
         running: input.option(|_| guard.clone()),
         emptied: Vec::new(),
-        copied_for: if input.stray() { input.number(1) } else { 0 },
-        bootstrap_hook: input.stray(),
+        copied_for: if input.rarely() { input.number(1) } else { 0 },
+        bootstrap_hook: input.rarely(),
         generation: Default::default(),
-        life: if input.stray() { input.number(1) } else { 0 },
-        users_from: if input.stray() { epoch(input, state.epoch) } else { Epoch(0) },
+        life: if input.rarely() { input.number(1) } else { 0 },
+        users_from: if input.rarely() { epoch(input, state.epoch) } else { Epoch(0) },
         place: None,
         reached: None,
         parts: Vec::new(),
         offered: false,
         displaced: None,
     };
-    let of = epoch(input, state.epoch);
+    let process_epoch = epoch(input, state.epoch);
     let lease = input.option(|i| HolderLease {
         epoch: epoch(i, state.epoch),
         stop_at: BootTime::from_nanos(i.number(now.as_nanos())),
         kill_at: BootTime::from_nanos(i.number(now.as_nanos())),
     });
     let bits = input.byte();
-    Local {
+    LocalState {
         record,
         data: match input.byte() {
-            0..=199 => Data::Present { system_id: system_id(input) },
-            200..=229 => Data::Empty,
-            230..=239 => Data::Unknown,
-            _ => Data::Incomplete,
+            0..=199 => DataDirState::Present { system_id: system_id(input) },
+            200..=229 => DataDirState::Empty,
+            230..=239 => DataDirState::Unknown,
+            _ => DataDirState::Incomplete,
         },
-        guard: if input.stray() { None } else { Some(guard) },
+        guard: if input.rarely() { None } else { Some(guard) },
         process: match input.below(8) {
-            0 | 1 => Process::Down,
-            2 => Process::Ending,
-            3 | 4 => Process::Sealed {
-                promise: of,
+            0 | 1 => ProcessState::Down,
+            2 => ProcessState::Exiting,
+            3 | 4 => ProcessState::Sealed {
+                promise: process_epoch,
                 position: input.option(|i| sealed(i, state, member.clone())),
             },
             5 => {
@@ -81,13 +81,15 @@ pub fn local(
                     Some(t) => format!("{}:5432", t.member),
                     None => String::new(),
                 };
-                Process::Following { epoch: of, address }
+                ProcessState::Following { epoch: process_epoch, address }
             }
-            _ => Process::Primary {
-                epoch: of,
+            _ => ProcessState::Primary {
+                epoch: process_epoch,
                 promoted: input.flag(),
-                confirmed: input
-                    .option(|_| Confirmed { syncs: state.syncs.clone(), postmaster_start_us: 1 }),
+                confirmed: input.option(|_| ConfirmedSync {
+                    syncs: state.syncs.clone(),
+                    postmaster_start_us: 1,
+                }),
                 writes_open: input.flag(),
             },
         },
@@ -98,6 +100,6 @@ pub fn local(
         unstartable: bits & 8 != 0,
         consistent: bits & 16 == 0,
         upstream_lost: bits & 32 != 0,
-        no_part_until: BootTime::from_nanos(if input.stray() { u64::MAX } else { 0 }),
+        failsafe_promise_until: BootTime::from_nanos(if input.rarely() { u64::MAX } else { 0 }),
     }
 }

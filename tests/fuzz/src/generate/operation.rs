@@ -2,16 +2,16 @@
 
 use quorate_domain::ClusterState;
 use quorate_domain::command::Change;
-use quorate_domain::operation::{Later, Restart, Step};
-use quorate_domain::token::Token;
+use quorate_domain::operation::{OperationStep, Restart, ScheduledAction};
+use quorate_domain::token::RequestToken;
 use quorate_types::{Epoch, WallMillis};
 
 use super::{guard, member};
-use crate::input::Input;
+use crate::input::FuzzInput;
 
 /// Generates a command that starts, advances or finishes an operation or a pause.
-pub fn operation(input: &mut Input<'_>, state: &ClusterState, current: Epoch) -> Change {
-    let known = state.next_operation;
+pub fn operation(input: &mut FuzzInput<'_>, state: &ClusterState, current: Epoch) -> Change {
+    let next_operation = state.next_operation;
     match input.below(12) {
         0 => Change::StartRestart {
             expect_epoch: current,
@@ -27,16 +27,16 @@ pub fn operation(input: &mut Input<'_>, state: &ClusterState, current: Epoch) ->
             by: input.text(),
         },
         3 => Change::StepOperation {
-            operation: input.number(known),
+            operation: input.number(next_operation),
             step: match input.below(3) {
-                0 => Step::Restart(member(input)),
-                1 => Step::HandOver(member(input)),
-                _ => Step::Copy,
+                0 => OperationStep::Restart(member(input)),
+                1 => OperationStep::HandOver(member(input)),
+                _ => OperationStep::Copy,
             },
         },
         4 => Change::Schedule {
             at: WallMillis(input.number(1)),
-            what: later(input),
+            what: scheduled_operation(input),
             by: input.text(),
         },
         5 => {
@@ -57,14 +57,14 @@ pub fn operation(input: &mut Input<'_>, state: &ClusterState, current: Epoch) ->
                     by: input.text(),
                 },
             });
-            Change::StartScheduled { operation: input.number(known), change }
+            Change::StartScheduled { operation: input.number(next_operation), change }
         }
-        6 => Change::CancelOperation { operation: input.number(known), by: input.text() },
+        6 => Change::CancelOperation { operation: input.number(next_operation), by: input.text() },
         7 => Change::Pause { until: input.option(|i| WallMillis(i.number(1))), by: input.text() },
         8 => Change::Resume { over: input.option(|i| WallMillis(i.number(1))), by: input.text() },
         9 => Change::Requested {
             // Few distinct IDs, so that some repeat.
-            token: Token { id: input.below(3).to_string(), content: input.number(1) },
+            token: RequestToken { id: input.below(3).to_string(), content: input.number(1) },
             change: Box::new(Change::Resume { over: None, by: input.text() }),
         },
         10 => {
@@ -78,7 +78,7 @@ pub fn operation(input: &mut Input<'_>, state: &ClusterState, current: Epoch) ->
     }
 }
 
-fn restart(input: &mut Input<'_>) -> Restart {
+fn restart(input: &mut FuzzInput<'_>) -> Restart {
     match input.below(3) {
         0 => Restart::Member { member: member(input), guard: guard(input) },
         1 => Restart::Primary { member: member(input) },
@@ -89,10 +89,10 @@ fn restart(input: &mut Input<'_>) -> Restart {
     }
 }
 
-fn later(input: &mut Input<'_>) -> Later {
+fn scheduled_operation(input: &mut FuzzInput<'_>) -> ScheduledAction {
     match input.flag() {
-        true => Later::Switchover { target: input.option(member) },
-        false => Later::Restart {
+        true => ScheduledAction::Switchover { target: input.option(member) },
+        false => ScheduledAction::Restart {
             member: input.option(member),
             pending_only: input.flag(),
             in_place: input.flag(),

@@ -5,48 +5,55 @@ use std::collections::BTreeMap;
 use quorate_domain::ClusterState;
 use quorate_domain::alarm::{Alarm, AlarmCode, Notice, NoticeCode};
 use quorate_domain::observation::{
-    Condition, Confirmed, Data, Fencing, PrimaryView, Progress, Report, Sequence, StandbyProgress,
-    StandbyView,
+    ConfirmedSync, DataDirState, Fencing, MemberCondition, MemberReport, PrimaryView,
+    PromotionProgress, ReportSequence, StandbyProgress, StandbyView,
 };
-use quorate_types::space::{Aside, Disks, Space};
+use quorate_types::space::{DiskSpace, Disks, SetAsideDir};
 use quorate_types::{Epoch, MemberName};
 
 use super::{epoch, guard_of, lineage, lsn, member, sealed, system_id};
-use crate::input::Input;
+use crate::input::FuzzInput;
 
-fn space(input: &mut Input<'_>) -> Space {
+fn space(input: &mut FuzzInput<'_>) -> DiskSpace {
     const GIB: u64 = 1 << 30;
-    Space { free_bytes: input.number(10 * GIB), total_bytes: input.number(100 * GIB), inodes: None }
+    DiskSpace {
+        free_bytes: input.number(10 * GIB),
+        total_bytes: input.number(100 * GIB),
+        inodes: None,
+    }
 }
 
 /// Generates a report of `member` with a sequence number close to `number`.
 pub fn report(
-    input: &mut Input<'_>,
+    input: &mut FuzzInput<'_>,
     state: &ClusterState,
     member: &MemberName,
     number: u64,
-) -> Report {
+) -> MemberReport {
     let guard = input.byte();
     let guard = if guard > 240 { None } else { Some(guard_of(input, member)) };
     let held = state.tenure.as_ref().filter(|t| t.member == *member);
     // Occasionally the member has stopped in its epoch and reports the proof.
-    let ends = held.filter(|_| input.below(6) == 1);
-    Report {
+    let ended_tenure = held.filter(|_| input.below(6) == 1);
+    MemberReport {
         guard,
-        sequence: Sequence { run: if input.stray() { 2 } else { 1 }, number: input.number(number) },
-        ended: match ends {
+        sequence: ReportSequence {
+            run: if input.rarely() { 2 } else { 1 },
+            number: input.number(number),
+        },
+        ended: match ended_tenure {
             Some(t) => t.epoch,
-            None if input.stray() => epoch(input, state.epoch),
+            None if input.rarely() => epoch(input, state.epoch),
             None => Epoch(0),
         },
-        promised: if input.stray() { epoch(input, state.epoch.next()) } else { Epoch(0) },
-        emptied: ends.map(|t| t.guard.clone()).into_iter().collect(),
+        promised: if input.rarely() { epoch(input, state.epoch.next()) } else { Epoch(0) },
+        emptied: ended_tenure.map(|t| t.guard.clone()).into_iter().collect(),
         crashed: input.flag(),
         data: match input.byte() {
-            0..=159 => Data::Present { system_id: system_id(input) },
-            160..=219 => Data::Empty,
-            220..=239 => Data::Unknown,
-            _ => Data::Incomplete,
+            0..=159 => DataDirState::Present { system_id: system_id(input) },
+            160..=219 => DataDirState::Empty,
+            220..=239 => DataDirState::Unknown,
+            _ => DataDirState::Incomplete,
         },
         condition: condition(input, state, member),
         fencing: input.pick(&[
@@ -55,15 +62,15 @@ pub fn report(
             Fencing::Cgroup,
             Fencing::BestEffort,
         ]),
-        problems: if input.stray() { vec![input.text()] } else { Vec::new() },
-        alarms: if input.stray() { input.list(3, alarm) } else { Vec::new() },
-        notices: if input.stray() { input.list(3, notice) } else { Vec::new() },
+        problems: if input.rarely() { vec![input.text()] } else { Vec::new() },
+        alarms: if input.rarely() { input.list(3, alarm) } else { Vec::new() },
+        notices: if input.rarely() { input.list(3, notice) } else { Vec::new() },
         disks: Disks {
-            data: if input.stray() { Some(space(input)) } else { None },
-            wal: if input.stray() { Some(space(input)) } else { None },
+            data: if input.rarely() { Some(space(input)) } else { None },
+            wal: if input.rarely() { Some(space(input)) } else { None },
         },
-        life: if input.stray() { input.number(1) } else { 0 },
-        copied_for: if input.stray() { input.number(1) } else { 0 },
+        life: if input.rarely() { input.number(1) } else { 0 },
+        copied_for: if input.rarely() { input.number(1) } else { 0 },
         oldest: None,
         connectivity: Default::default(),
         abandoned_copy: None,
@@ -76,8 +83,8 @@ pub fn report(
         about: Default::default(),
         archived: None,
         replaying: None,
-        aside: match input.stray() {
-            true => vec![Aside {
+        aside: match input.rarely() {
+            true => vec![SetAsideDir {
                 path: input.text(),
                 bytes: input.word(),
                 reason: input.text(),
@@ -89,28 +96,36 @@ pub fn report(
     }
 }
 
-fn alarm(input: &mut Input<'_>) -> Alarm {
-    Alarm::about(input.pick(&[AlarmCode::SpaceLow, AlarmCode::NewConnection]), "x", input.text())
+fn alarm(input: &mut FuzzInput<'_>) -> Alarm {
+    Alarm::with_subject(
+        input.pick(&[AlarmCode::SpaceLow, AlarmCode::NewConnection]),
+        "x",
+        input.text(),
+    )
 }
 
-fn notice(input: &mut Input<'_>) -> Notice {
+fn notice(input: &mut FuzzInput<'_>) -> Notice {
     Notice { number: input.number(1), code: NoticeCode::Copied, text: input.text() }
 }
 
-fn condition(input: &mut Input<'_>, state: &ClusterState, name: &MemberName) -> Condition {
-    let leads = state.open_tenure().is_some_and(|t| t.member == *name);
+fn condition(
+    input: &mut FuzzInput<'_>,
+    state: &ClusterState,
+    name: &MemberName,
+) -> MemberCondition {
+    let is_primary = state.open_tenure().is_some_and(|t| t.member == *name);
     match input.byte() {
-        0..=199 if leads => Condition::Primary(primary(input, state)),
-        0..=199 => Condition::Standby(standby(input, state, name)),
-        200..=209 => Condition::Primary(primary(input, state)),
-        210..=219 => Condition::Standby(standby(input, state, name)),
-        220..=225 => Condition::Unknown,
-        226..=231 => Condition::Down,
-        232..=235 => Condition::Starting,
-        236..=239 => Condition::Initialising,
-        240..=243 => Condition::BootstrapFailed { why: input.text() },
-        244..=247 => Condition::Rewinding,
-        _ => Condition::Cloning {
+        0..=199 if is_primary => MemberCondition::Primary(primary(input, state)),
+        0..=199 => MemberCondition::Standby(standby(input, state, name)),
+        200..=209 => MemberCondition::Primary(primary(input, state)),
+        210..=219 => MemberCondition::Standby(standby(input, state, name)),
+        220..=225 => MemberCondition::Unknown,
+        226..=231 => MemberCondition::Down,
+        232..=235 => MemberCondition::Starting,
+        236..=239 => MemberCondition::Initialising,
+        240..=243 => MemberCondition::BootstrapFailed { why: input.text() },
+        244..=247 => MemberCondition::Rewinding,
+        _ => MemberCondition::Cloning {
             source: member(input),
             done_bytes: input.number(10),
             total_bytes: input.number(100),
@@ -118,30 +133,30 @@ fn condition(input: &mut Input<'_>, state: &ClusterState, name: &MemberName) -> 
     }
 }
 
-fn standby(input: &mut Input<'_>, state: &ClusterState, name: &MemberName) -> StandbyView {
+fn standby(input: &mut FuzzInput<'_>, state: &ClusterState, name: &MemberName) -> StandbyView {
     let last = state.lineage.last().map_or(Epoch(0), |e| e.epoch);
-    let is_sealed = state.open_tenure().is_none() != input.stray();
+    let is_sealed = state.open_tenure().is_none() != input.rarely();
     StandbyView {
         streaming: if is_sealed { None } else { Some(epoch(input, state.epoch)) },
         replay: lsn(input),
         flushed: lsn(input),
         wal_epoch: epoch(input, last),
-        held: if input.stray() { epoch(input, last) } else { Epoch(0) },
+        held: if input.rarely() { epoch(input, last) } else { Epoch(0) },
         sealed: is_sealed.then(|| sealed(input, state, name.clone())),
-        counts: !input.stray(),
-        primary_end: if input.stray() { Some((epoch(input, last), lsn(input))) } else { None },
-        upstream: if input.stray() { Some(member(input)) } else { None },
-        gone: if input.stray() { Some(epoch(input, last)) } else { None },
+        counts: !input.rarely(),
+        primary_end: if input.rarely() { Some((epoch(input, last), lsn(input))) } else { None },
+        upstream: if input.rarely() { Some(member(input)) } else { None },
+        gone: if input.rarely() { Some(epoch(input, last)) } else { None },
     }
 }
 
-fn primary(input: &mut Input<'_>, state: &ClusterState) -> PrimaryView {
+fn primary(input: &mut FuzzInput<'_>, state: &ClusterState) -> PrimaryView {
     let mut standbys = BTreeMap::new();
-    let there = input.byte();
+    let member_mask = input.byte();
     for (i, name) in state.members.keys().enumerate() {
-        if there & (1 << (i % 8)) != 0 {
+        if member_mask & (1 << (i % 8)) != 0 {
             let progress = StandbyProgress {
-                streaming: !input.stray(),
+                streaming: !input.rarely(),
                 flushed: lsn(input),
                 replayed: lsn(input),
             };
@@ -149,15 +164,15 @@ fn primary(input: &mut Input<'_>, state: &ClusterState) -> PrimaryView {
         }
     }
     let mut syncs = state.syncs.clone();
-    if input.stray() {
+    if input.rarely() {
         syncs.pop();
     }
     PrimaryView {
         epoch: epoch(input, state.epoch),
         progress: match input.below(4) {
-            1 => Progress::Accepted,
-            _ => Progress::Promoted {
-                lineage: match input.stray() {
+            1 => PromotionProgress::Accepted,
+            _ => PromotionProgress::Promoted {
+                lineage: match input.rarely() {
                     true => lineage(input, state),
                     false => {
                         let start = state.lineage.last().map(|e| e.start).unwrap_or_default();
@@ -169,7 +184,7 @@ fn primary(input: &mut Input<'_>, state: &ClusterState) -> PrimaryView {
         flushed: lsn(input),
         standbys,
         confirmed: if input.flag() {
-            Some(Confirmed { syncs, postmaster_start_us: input.number(1) as i64 })
+            Some(ConfirmedSync { syncs, postmaster_start_us: input.number(1) as i64 })
         } else {
             None
         },

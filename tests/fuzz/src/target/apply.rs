@@ -1,11 +1,11 @@
 //! Fuzz target for `domain::apply`: arbitrary commands on any reachable state.
 
 use quorate_domain::Command;
-use quorate_domain::apply::Position;
+use quorate_domain::apply::RaftPosition;
 use quorate_types::WallMillis;
 
-use crate::input::Input;
-use crate::judge::Log;
+use crate::input::FuzzInput;
+use crate::judge::CheckedLog;
 use crate::{generate, states};
 
 /// Maximum number of commands per input. More would only slow fuzzing down, since few commands
@@ -15,38 +15,38 @@ const STEPS_MAX: usize = 48;
 /// The first byte selects the initial state. The rest is a list of commands: JSON if it starts with
 /// `[`, otherwise generated from the bytes.
 pub fn run(bytes: &[u8]) {
-    let mut input = Input::new(bytes);
-    let mut log = Log::new(states::state(input.byte()));
+    let mut input = FuzzInput::new(bytes);
+    let mut log = CheckedLog::new(states::state(input.byte()));
     let rest = input.rest();
     if rest.first() == Some(&b'[') {
-        json(&mut log, rest);
+        apply_json(&mut log, rest);
     } else {
-        drawn(&mut log, &mut Input::new(rest));
+        apply_generated(&mut log, &mut FuzzInput::new(rest));
     }
     log.finish();
 }
 
-fn json(log: &mut Log, text: &[u8]) {
+fn apply_json(log: &mut CheckedLog, text: &[u8]) {
     let Ok(commands) = serde_json::from_slice::<Vec<Command>>(text) else { return };
     for (index, command) in commands.into_iter().take(STEPS_MAX).enumerate() {
         let again = serde_json::to_vec(&command).expect("a command can be written");
         let again: Command = serde_json::from_slice(&again).expect("a command can be read");
         assert_eq!(command, again, "the log changes a command");
-        log.apply(Position { term: 1, index: index as u64 }, command);
+        log.apply(RaftPosition { term: 1, index: index as u64 }, command);
     }
 }
 
-fn drawn(log: &mut Log, input: &mut Input<'_>) {
+fn apply_generated(log: &mut CheckedLog, input: &mut FuzzInput<'_>) {
     let mut term = 1;
     for index in 0..STEPS_MAX {
         if input.is_empty() {
             break;
         }
-        if input.stray() {
+        if input.rarely() {
             term += 1;
         }
-        let at = WallMillis(states::REACHED.0 + index as u64 * 1000);
+        let at = WallMillis(states::BASE_TIME.0 + index as u64 * 1000);
         let command = generate::command(input, log.state(), at, term);
-        log.apply(Position { term, index: index as u64 }, command);
+        log.apply(RaftPosition { term, index: index as u64 }, command);
     }
 }

@@ -5,38 +5,41 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use quorate_postgres::conf::{
-    self, Role, Settings, Standby, Synchronous, check_operator, is_owned, render, render_operator,
-    render_replication, strip_owned,
+    self, ManagedSettings, ReplicationRole, Standby, SyncStandbyNames, is_managed, render,
+    render_operator, render_replication, strip_managed, validate_operator_settings,
 };
-use quorate_postgres::hba::{self, Rules};
+use quorate_postgres::hba::{self, HbaConfig};
 use quorate_types::{ClusterName, Epoch};
 
-use crate::input::Input;
+use crate::input::FuzzInput;
 use crate::{generate, postgresql};
 
 /// The first byte selects how the rest is interpreted.
 pub fn run(bytes: &[u8]) {
-    let mut input = Input::new(bytes);
+    let mut input = FuzzInput::new(bytes);
     match input.byte() % 4 {
-        0 => operator(&mut input),
-        1 => ours(&mut input),
-        2 => altered(&String::from_utf8_lossy(input.rest())),
-        _ => access(&mut input),
+        0 => check_operator_settings(&mut input),
+        1 => check_managed_settings(&mut input),
+        2 => check_alter_system(&String::from_utf8_lossy(input.rest())),
+        _ => check_hba(&mut input),
     }
 }
 
-fn words(input: &mut Input<'_>) -> String {
+fn short_string(input: &mut FuzzInput<'_>) -> String {
     let n = input.below(48);
     String::from_utf8_lossy(input.bytes(n)).into_owned()
 }
 
-fn parameters(input: &mut Input<'_>) -> BTreeMap<String, String> {
+fn parameters(input: &mut FuzzInput<'_>) -> BTreeMap<String, String> {
     let names = ["work_mem", "wal_level", "fsync", "max_wal_senders", "port", "x.y", "Search_Path"];
     input
         .list(4, |i| {
-            let name = if i.stray() { words(i) } else { i.pick(&names).to_owned() };
-            let value =
-                if i.flag() { words(i) } else { i.pick(&["4MB", "logical", "on"]).to_owned() };
+            let name = if i.rarely() { short_string(i) } else { i.pick(&names).to_owned() };
+            let value = if i.flag() {
+                short_string(i)
+            } else {
+                i.pick(&["4MB", "logical", "on"]).to_owned()
+            };
             (name, value)
         })
         .into_iter()
@@ -45,68 +48,68 @@ fn parameters(input: &mut Input<'_>) -> BTreeMap<String, String> {
 
 /// Checks that PostgreSQL reads back exactly the operator's parameters, minus those that Quorate
 /// owns.
-fn operator(input: &mut Input<'_>) {
+fn check_operator_settings(input: &mut FuzzInput<'_>) {
     let given = parameters(input);
     let Ok(text) = render_operator(&given) else {
-        assert!(check_operator(&given).is_err());
+        assert!(validate_operator_settings(&given).is_err());
         return;
     };
-    let read = postgresql::settings(&text)
+    let read = postgresql::parse_settings(&text)
         .unwrap_or_else(|line| panic!("PostgreSQL refuses line {line} of {text:?}"));
     let read: BTreeMap<String, String> = read.into_iter().collect();
     for (name, value) in &given {
-        if !is_owned(name) {
+        if !is_managed(name) {
             // Names are case-insensitive in PostgreSQL, and the last occurrence wins.
             let last = given.iter().rfind(|(n, _)| n.eq_ignore_ascii_case(name));
-            let wanted = last.map_or(value, |(_, value)| value);
-            assert_eq!(read.get(&name.to_ascii_lowercase()), Some(wanted), "{text:?}");
+            let expected = last.map_or(value, |(_, value)| value);
+            assert_eq!(read.get(&name.to_ascii_lowercase()), Some(expected), "{text:?}");
         }
     }
     for name in read.keys() {
-        assert!(!is_owned(name), "{name} is ours: {text:?}");
+        assert!(!is_managed(name), "{name} is ours: {text:?}");
     }
 }
 
-fn members(input: &mut Input<'_>) -> Vec<Standby> {
+fn members(input: &mut FuzzInput<'_>) -> Vec<Standby> {
     input.list(3, |i| generate::member(i).into())
 }
 
-fn ours(input: &mut Input<'_>) {
+fn check_managed_settings(input: &mut FuzzInput<'_>) {
     let count = input.below(4) as u32;
     let synchronous = match input.below(3) {
-        0 => Synchronous::Nobody,
-        1 => Synchronous::Any { count, members: members(input) },
-        _ => Synchronous::First { count, members: members(input) },
+        0 => SyncStandbyNames::Empty,
+        1 => SyncStandbyNames::Any { count, members: members(input) },
+        _ => SyncStandbyNames::First { count, members: members(input) },
     };
     let epoch = Epoch(input.number(3));
     let role = match input.below(3) {
-        0 => Role::Sealed { promised: epoch },
-        1 => Role::Standby {
+        0 => ReplicationRole::Sealed { promised: epoch },
+        1 => ReplicationRole::Standby {
             epoch,
-            host: words(input),
+            host: short_string(input),
             port: input.word() as u16,
             addresses: vec![],
             slot: "quorate_a".to_owned(),
-            name: words(input),
-            eager: input.flag(),
-            roomy: true,
+            name: short_string(input),
+            fast_retry: input.flag(),
+            has_wal_space: true,
             delay_ms: input.number(0),
         },
-        _ => Role::Primary { epoch, read_only: input.flag() },
+        _ => ReplicationRole::Primary { epoch, read_only: input.flag() },
     };
-    let settings = Settings {
+    let settings = ManagedSettings {
         cluster: ClusterName::new("main").expect("a valid name"),
         member: generate::member(input),
-        listen_addresses: words(input),
+        listen_addresses: short_string(input),
         port: input.word() as u16,
-        pgdata: PathBuf::from(words(input)),
-        socket_dir: PathBuf::from(words(input)),
-        log_dir: PathBuf::from(words(input)),
-        encryption: None,
-        passfile: PathBuf::from(words(input)),
-        replication_user: words(input),
+        pgdata: PathBuf::from(short_string(input)),
+        socket_dir: PathBuf::from(short_string(input)),
+        log_dir: PathBuf::from(short_string(input)),
+        tls_files: None,
+        passfile: PathBuf::from(short_string(input)),
+        replication_user: short_string(input),
         connection: input
-            .list(2, |i| (i.pick(&["sslmode", "sslrootcert"]).to_owned(), words(i)))
+            .list(2, |i| (i.pick(&["sslmode", "sslrootcert"]).to_owned(), short_string(i)))
             .into_iter()
             .collect(),
         major: 14 + input.below(5) as u32,
@@ -115,11 +118,11 @@ fn ours(input: &mut Input<'_>) {
         operator: parameters(input),
         synchronous,
         role,
-        telling: input.flag(),
-        waits_for_logical: input.flag(),
+        startup_diagnostics: input.flag(),
+        logical_pending_restart: input.flag(),
     };
     let Ok(text) = render(&settings) else { return };
-    let read = postgresql::settings(&text)
+    let read = postgresql::parse_settings(&text)
         .unwrap_or_else(|line| panic!("PostgreSQL refuses line {line} of {text:?}"));
     let get = |name: &str| {
         let found: Vec<&String> = read.iter().filter(|(n, _)| n == name).map(|(_, v)| v).collect();
@@ -134,12 +137,13 @@ fn ours(input: &mut Input<'_>) {
     assert_eq!(get("restore_command"), "");
     assert_eq!(get("primary_conninfo"), "", "the data directory has no replication identity");
     let Ok(text) = render_replication(&settings) else { return };
-    let read = postgresql::settings(&text)
+    let read = postgresql::parse_settings(&text)
         .unwrap_or_else(|line| panic!("PostgreSQL refuses line {line} of {text:?}"));
     let (_, line) = read.into_iter().find(|(n, _)| n == "primary_conninfo").expect("a conninfo");
     match &settings.role {
-        Role::Standby { host, name, .. } => {
-            let read = postgresql::conninfo(&line).unwrap_or_else(|| panic!("libpq: {line:?}"));
+        ReplicationRole::Standby { host, name, .. } => {
+            let read =
+                postgresql::parse_conninfo(&line).unwrap_or_else(|| panic!("libpq: {line:?}"));
             let last = |name: &str| read.iter().rfind(|(n, _)| n == name).map(|(_, v)| v.as_str());
             assert_eq!(last("host"), Some(host.as_str()), "{line:?}");
             assert_eq!(last("user"), Some(settings.replication_user.as_str()), "{line:?}");
@@ -150,37 +154,41 @@ fn ours(input: &mut Input<'_>) {
 }
 
 /// Checks that stripping removes every Quorate-owned setting from whatever `ALTER SYSTEM` wrote.
-fn altered(text: &str) {
-    let (kept, removed) = strip_owned(text);
-    assert!(removed.iter().all(|name| conf::is_owned(name)));
-    assert_eq!(strip_owned(&kept), (kept.clone(), Default::default()), "{text:?}");
-    if let Ok(read) = postgresql::settings(&kept) {
+fn check_alter_system(text: &str) {
+    let (stripped, removed) = strip_managed(text);
+    assert!(removed.iter().all(|name| conf::is_managed(name)));
+    assert_eq!(strip_managed(&stripped), (stripped.clone(), Default::default()), "{text:?}");
+    if let Ok(read) = postgresql::parse_settings(&stripped) {
         for (name, _) in read {
-            assert!(!is_owned(&name), "{name} is ours, and is kept of {text:?}");
+            assert!(!is_managed(&name), "{name} is ours, and is kept of {text:?}");
         }
     }
-    if let Ok(read) = postgresql::settings(text) {
-        let others = read.iter().filter(|(name, _)| !is_owned(name)).count();
-        let left = postgresql::settings(&kept).map(|read| read.len());
-        assert_eq!(left, Ok(others), "{text:?} becomes {kept:?}");
+    if let Ok(read) = postgresql::parse_settings(text) {
+        let others = read.iter().filter(|(name, _)| !is_managed(name)).count();
+        let left = postgresql::parse_settings(&stripped).map(|read| read.len());
+        assert_eq!(left, Ok(others), "{text:?} becomes {stripped:?}");
     }
 }
 
 /// Checks that Quorate's HBA rules come first and that the number of operator rules is unchanged.
-fn access(input: &mut Input<'_>) {
-    let rules = Rules {
-        agent: "root".to_owned(),
+fn check_hba(input: &mut FuzzInput<'_>) {
+    let rules = HbaConfig {
+        agent_os_user: "root".to_owned(),
         superuser: "admin".to_owned(),
         replication: "replicator".to_owned(),
         rewind: "rewinder".to_owned(),
         peers: input.list(2, |i| {
-            if i.flag() { words(i) } else { i.pick(&["10.0.0.1", "fd00::1", "db"]).to_owned() }
+            if i.flag() {
+                short_string(i)
+            } else {
+                i.pick(&["10.0.0.1", "fd00::1", "db"]).to_owned()
+            }
         }),
         peers_tls: input.flag(),
         slot_sync: input.flag(),
         operator: input.list(3, |i| {
             let line = i.pick(&["host all all 10.0.0.0/8 md5", "local all all peer", ""]);
-            if i.flag() { words(i) } else { format!("{line}{}", words(i)) }
+            if i.flag() { short_string(i) } else { format!("{line}{}", short_string(i)) }
         }),
         ident: Vec::new(),
     };
@@ -191,7 +199,7 @@ fn access(input: &mut Input<'_>) {
     let operator = if rules.operator.is_empty() { 2 } else { rules.operator.len() };
     assert_eq!(lines.len(), 4 + peers + operator, "{text:?}");
     for line in text.split('\n').filter(|line| !postgresql::hba_fields(line).is_empty()) {
-        assert_eq!(postgresql::hba_problem(line), Ok(()), "{line:?}");
+        assert_eq!(postgresql::check_hba_line(line), Ok(()), "{line:?}");
     }
     let first: Vec<&str> = lines[0].iter().filter_map(|f| f.first()).map(String::as_str).collect();
     assert_eq!(first, ["local", "all", "quorate_agent", "peer", "map=quorate"]);

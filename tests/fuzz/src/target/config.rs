@@ -5,7 +5,7 @@ use std::path::Path;
 
 use quorate_config::{Config, Error};
 use quorate_domain::invariants::spec_problem;
-use quorate_postgres::conf::check_operator;
+use quorate_postgres::conf::validate_operator_settings;
 
 use crate::{alloc, postgresql};
 
@@ -14,46 +14,51 @@ pub fn run(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let file = Path::new("/etc/quorate/hanode.toml");
     let bytes_max = 256 * 1024 + 512 * text.len();
-    let read = alloc::within(bytes_max, "a configuration", || Config::parse(text, file));
+    let read = alloc::with_memory_limit(bytes_max, "a configuration", || Config::parse(text, file));
     match read {
-        Ok(config) => accepted(text, file, &config),
-        Err(error) => refused(&error),
+        Ok(config) => check_accepted(text, file, &config),
+        Err(error) => check_rejected(&error),
     }
 }
 
 /// Checks that an error names the key and gives a hint, and that the input cannot inject line
 /// breaks.
-fn refused(error: &Error) {
-    let told = error.to_string();
-    assert!(told.contains("hanode.toml") && told.contains("To mend it: "), "{told:?}");
-    assert!(!told.chars().any(|c| c.is_control() && c != '\n'), "{told:?}");
+fn check_rejected(error: &Error) {
+    let message = error.to_string();
+    assert!(message.contains("hanode.toml") && message.contains("To mend it: "), "{message:?}");
+    assert!(!message.chars().any(|c| c.is_control() && c != '\n'), "{message:?}");
     let problems = error.problems();
-    assert_eq!(problems.is_empty(), matches!(error, Error::Syntax { .. }), "{told:?}");
+    assert_eq!(problems.is_empty(), matches!(error, Error::Syntax { .. }), "{message:?}");
     for problem in problems {
-        let told = problem.to_string();
+        let message = problem.to_string();
         assert!(!problem.key.is_empty() && !problem.problem.is_empty(), "{problem:?}");
-        assert!(!problem.mend.is_empty(), "{problem:?}");
-        assert!(told.contains(&problem.key) && told.contains(&problem.value), "{problem:?}");
-        assert!(!told.chars().any(char::is_control), "{problem:?}");
+        assert!(!problem.hint.is_empty(), "{problem:?}");
+        assert!(message.contains(&problem.key) && message.contains(&problem.value), "{problem:?}");
+        assert!(!message.chars().any(char::is_control), "{problem:?}");
     }
 }
 
-fn accepted(text: &str, file: &Path, config: &Config) {
+fn check_accepted(text: &str, file: &Path, config: &Config) {
     let table: toml::Table = text.parse().expect("it was read as TOML");
-    let again = Config::parse(&table.to_string(), file).expect("the same in another form");
-    assert_eq!(again, *config);
+    let reparsed = Config::parse(&table.to_string(), file).expect("the same in another form");
+    assert_eq!(reparsed, *config);
     for cluster in config.clusters.values() {
         // Later stages must not reject what the parser accepted. That would show only when the
         // cluster fails to start.
         assert_eq!(spec_problem(cluster), None, "{cluster:?}");
         for line in &cluster.hba {
             assert_eq!(
-                postgresql::hba_problem(line),
+                postgresql::check_hba_line(line),
                 Ok(()),
                 "accepted by the configuration: {line}"
             );
         }
-        assert_eq!(check_operator(&cluster.parameters), Ok(()), "{:?}", cluster.parameters);
+        assert_eq!(
+            validate_operator_settings(&cluster.parameters),
+            Ok(()),
+            "{:?}",
+            cluster.parameters
+        );
     }
     for member in &config.members {
         assert!(config.clusters.contains_key(&member.cluster));

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use quorate_postgres::controldata::{ClusterState, ControlData, Error, FLOOR, parse};
+use quorate_postgres::controldata::{ControlData, DbState, Error, FLOOR_SETTINGS, parse};
 use quorate_postgres::wal::is_segment_size;
 use quorate_types::Lsn;
 
@@ -13,7 +13,7 @@ pub fn run(bytes: &[u8]) {
     // The product also decodes it lossily.
     let text = String::from_utf8_lossy(bytes);
     let bytes_max = 64 * 1024 + 64 * text.len();
-    let data = match alloc::within(bytes_max, "pg_controldata", || parse(&text)) {
+    let data = match alloc::with_memory_limit(bytes_max, "pg_controldata", || parse(&text)) {
         Ok(data) => data,
         Err(error) => {
             assert!(!error.to_string().is_empty());
@@ -24,8 +24,8 @@ pub fn run(bytes: &[u8]) {
     assert!(!warned, "a control file is believed that the program warns of");
     assert!(is_segment_size(data.segment_bytes));
     assert!(data.newest_timeline() >= data.timeline);
-    match parse(&printed(&data)) {
-        Ok(again) => assert_eq!(again, data),
+    match parse(&format_output(&data)) {
+        Ok(reparsed) => assert_eq!(reparsed, data),
         Err(error) => panic!("{error} in what says the same: {data:?}"),
     }
     let damaged = format!("WARNING: Calculated CRC checksum does not match\n{text}");
@@ -33,15 +33,15 @@ pub fn run(bytes: &[u8]) {
 }
 
 /// Formats `data` as `pg_controldata` would print it.
-fn printed(data: &ControlData) -> String {
+fn format_output(data: &ControlData) -> String {
     let state = match data.state {
-        ClusterState::StartingUp => "starting up",
-        ClusterState::ShutDown => "shut down",
-        ClusterState::ShutDownInRecovery => "shut down in recovery",
-        ClusterState::ShuttingDown => "shutting down",
-        ClusterState::InCrashRecovery => "in crash recovery",
-        ClusterState::InArchiveRecovery => "in archive recovery",
-        ClusterState::InProduction => "in production",
+        DbState::StartingUp => "starting up",
+        DbState::ShutDown => "shut down",
+        DbState::ShutDownInRecovery => "shut down in recovery",
+        DbState::ShuttingDown => "shutting down",
+        DbState::InCrashRecovery => "in crash recovery",
+        DbState::InArchiveRecovery => "in archive recovery",
+        DbState::InProduction => "in production",
     };
     let on = |b: bool, yes: &str, no: &str| if b { yes.to_owned() } else { no.to_owned() };
     let mut lines = vec![
@@ -60,7 +60,7 @@ fn printed(data: &ControlData) -> String {
         ("Bytes per WAL segment", data.segment_bytes.to_string()),
         ("Data page checksum version", data.checksum_version.to_string()),
     ];
-    for (setting, line) in FLOOR {
+    for (setting, line) in FLOOR_SETTINGS {
         lines.push((line, data.floor[setting].to_string()));
     }
     lines.iter().fold(String::new(), |mut text, (name, value)| {

@@ -1,21 +1,23 @@
 //! Fuzz target for timeline history files and the lineage derived from them.
 
-use quorate_postgres::history::{History, file_name, parse_file_name};
+use quorate_postgres::history::{TimelineHistory, file_name, parse_file_name};
 use quorate_postgres::wal::Segment;
 use quorate_types::{Lsn, Timeline};
 
 use crate::alloc;
-use crate::input::Input;
+use crate::input::FuzzInput;
 
 /// The input is a four-byte timeline ID followed by the file's contents.
 pub fn run(bytes: &[u8]) {
-    let mut input = Input::new(bytes);
+    let mut input = FuzzInput::new(bytes);
     let number = (0..4).fold(0_u32, |n, _| n << 8 | u32::from(input.byte()));
     let timeline = Timeline(number);
     let text = String::from_utf8_lossy(input.rest());
-    names(&text);
+    check_file_names(&text);
     let bytes_max = 64 * 1024 + 64 * text.len();
-    let parsed = alloc::within(bytes_max, "a history", || History::parse(timeline, &text));
+    let parsed = alloc::with_memory_limit(bytes_max, "a history", || {
+        TimelineHistory::parse(timeline, &text)
+    });
     let history = match parsed {
         Ok(history) => history,
         Err(error) => {
@@ -24,7 +26,7 @@ pub fn run(bytes: &[u8]) {
         }
     };
     let rendered = history.render();
-    let again = History::parse(timeline, &rendered).expect("what was written can be read");
+    let again = TimelineHistory::parse(timeline, &rendered).expect("what was written can be read");
     assert_eq!(again, history, "{rendered:?}");
     assert!(history.parent().is_none_or(|parent| parent < timeline));
     let mut probes = vec![Lsn(0), Lsn(u64::MAX)];
@@ -33,7 +35,7 @@ pub fn run(bytes: &[u8]) {
     }
     for lsn in probes {
         let owner = history.timeline_of(lsn);
-        assert_eq!(owner, as_postgresql_finds_it(&history, lsn), "{lsn} in {history:?}");
+        assert_eq!(owner, reference_timeline_of(&history, lsn), "{lsn} in {history:?}");
     }
     let start = history.start();
     assert_eq!(history.timeline_of(Lsn(start.0.max(1))), timeline);
@@ -41,7 +43,7 @@ pub fn run(bytes: &[u8]) {
 
 /// Model of `tliOfPointInHistory` in PostgreSQL's `timeline.c`: the newest entry whose range
 /// contains `lsn`.
-fn as_postgresql_finds_it(history: &History, lsn: Lsn) -> Timeline {
+fn reference_timeline_of(history: &TimelineHistory, lsn: Lsn) -> Timeline {
     let mut begin = Lsn(0);
     let mut ranges = Vec::new();
     for entry in &history.entries {
@@ -57,7 +59,7 @@ fn as_postgresql_finds_it(history: &History, lsn: Lsn) -> Timeline {
 }
 
 /// Checks that `text` round-trips if it parses as a history file or WAL segment name.
-fn names(text: &str) {
+fn check_file_names(text: &str) {
     if let Some(timeline) = parse_file_name(text) {
         assert_eq!(file_name(timeline), text);
     }
@@ -65,7 +67,8 @@ fn names(text: &str) {
         let segment_bytes = 1 << bits;
         if let Some(segment) = Segment::parse(text, segment_bytes) {
             assert_eq!(segment.file_name(segment_bytes), text);
-            let again = Segment::of(segment.timeline, segment.start(segment_bytes), segment_bytes);
+            let again =
+                Segment::containing(segment.timeline, segment.start(segment_bytes), segment_bytes);
             assert_eq!(again, segment);
         }
     }

@@ -3,26 +3,26 @@
 
 use std::time::Duration;
 
-use quorate_api::convert::{self, Seen};
-use quorate_domain::apply::Position;
-use quorate_domain::desired::{Desired, desired};
+use quorate_api::convert::{self, LeaderView};
+use quorate_domain::apply::RaftPosition;
+use quorate_domain::desired::{DesiredState, desired};
 use quorate_domain::lease::LeaderLedger;
 use quorate_domain::observation::Observations;
-use quorate_domain::plan::{failover_check, plan, switchover_check};
-use quorate_domain::reconcile::{Action, Local, Process, reconcile};
-use quorate_domain::state::Stage;
-use quorate_domain::{ClusterState, Command, Reply};
+use quorate_domain::plan::{check_failover, check_switchover, plan};
+use quorate_domain::reconcile::{Action, LocalState, ProcessState, reconcile};
+use quorate_domain::state::TenureStage;
+use quorate_domain::{ClusterState, Command, CommandReply};
 use quorate_types::{BootTime, MemberName, WallMillis};
 
-use crate::input::Input;
-use crate::judge::Log;
+use crate::input::FuzzInput;
+use crate::judge::CheckedLog;
 use crate::{generate, states};
 
 const STEPS_MAX: usize = 96;
 
 /// Simulated control plane leader with one cluster.
-struct Leader {
-    log: Log,
+struct SimulatedLeader {
+    log: CheckedLog,
     observed: Observations,
     ledger: LeaderLedger,
     now: BootTime,
@@ -32,10 +32,10 @@ struct Leader {
 
 /// The first byte selects the initial state. The rest is a sequence of events.
 pub fn run(bytes: &[u8]) {
-    let mut input = Input::new(bytes);
+    let mut input = FuzzInput::new(bytes);
     let now = BootTime::from_nanos(1_000_000_000_000);
-    let mut leader = Leader {
-        log: Log::new(states::state(input.byte())),
+    let mut leader = SimulatedLeader {
+        log: CheckedLog::new(states::state(input.byte())),
         observed: Observations::default(),
         ledger: LeaderLedger::new(1, now),
         now,
@@ -46,35 +46,35 @@ pub fn run(bytes: &[u8]) {
         if input.is_empty() {
             break;
         }
-        leader.happens(&mut input);
+        leader.run_event(&mut input);
     }
-    leader.plans();
-    leader.shows();
+    leader.run_planner();
+    leader.check_status();
     leader.log.finish();
 }
 
-impl Leader {
+impl SimulatedLeader {
     fn cluster(&self) -> Option<&ClusterState> {
         self.log.state().cluster(&states::main())
     }
 
     fn wall(&self) -> WallMillis {
-        WallMillis(states::REACHED.0 + (self.now.as_nanos() / 1_000_000 - 1_000_000))
+        WallMillis(states::BASE_TIME.0 + (self.now.as_nanos() / 1_000_000 - 1_000_000))
     }
 
-    fn happens(&mut self, input: &mut Input<'_>) {
+    fn run_event(&mut self, input: &mut FuzzInput<'_>) {
         match input.byte() {
-            0..=79 => self.hears(input),
+            0..=79 => self.receive_report(input),
             80..=119 => {
-                let ms = input.below(16) as u64 * if input.stray() { 10_000 } else { 250 };
+                let ms = input.below(16) as u64 * if input.rarely() { 10_000 } else { 250 };
                 self.now = self.now.plus(Duration::from_millis(ms));
             }
-            120..=191 => self.plans(),
-            192..=207 => self.renews(input),
-            208..=231 => self.obeys(input),
+            120..=191 => self.run_planner(),
+            192..=207 => self.renew_lease(input),
+            208..=231 => self.reconcile_member(input),
             232..=247 => {
                 let command = generate::command(input, self.log.state(), self.wall(), self.term);
-                self.proposes(command);
+                self.propose(command);
             }
             _ => {
                 self.term += 1;
@@ -84,19 +84,19 @@ impl Leader {
         }
     }
 
-    fn hears(&mut self, input: &mut Input<'_>) {
+    fn receive_report(&mut self, input: &mut FuzzInput<'_>) {
         let member = generate::member(input);
         self.index += 1;
         let Some(cluster) = self.log.state().clusters.get(&states::main()) else { return };
         let report = generate::report(input, cluster, &member, self.index);
-        self.observed.note_state(cluster, self.now);
+        self.observed.observe_state(cluster, self.now);
         self.observed.record(member, report, self.now);
     }
 
-    fn renews(&mut self, input: &mut Input<'_>) {
+    fn renew_lease(&mut self, input: &mut FuzzInput<'_>) {
         let Some(epoch) = self.cluster().map(|c| c.epoch) else { return };
         let epoch = generate::epoch(input, epoch);
-        let ticket = self.ledger.arrive(states::main(), epoch, self.now);
+        let ticket = self.ledger.record_arrival(states::main(), epoch, self.now);
         match input.below(3) {
             0 => assert!(self.ledger.acknowledge(ticket)),
             1 => self.ledger.refuse(ticket),
@@ -104,16 +104,16 @@ impl Leader {
         }
     }
 
-    fn proposes(&mut self, command: Command) -> &Reply {
+    fn propose(&mut self, command: Command) -> &CommandReply {
         self.index += 1;
-        self.log.apply(Position { term: self.term, index: self.index }, command)
+        self.log.apply(RaftPosition { term: self.term, index: self.index }, command)
     }
 
-    fn plans(&mut self) {
+    fn run_planner(&mut self) {
         let main = states::main();
         let (now, wall) = (self.now, self.wall());
         let Some(cluster) = self.log.state().clusters.get(&main) else { return };
-        self.observed.note_state(cluster, now);
+        self.observed.observe_state(cluster, now);
         let planned = plan(&main, cluster, &self.observed, &self.ledger, now, wall);
         let again = plan(&main, cluster, &self.observed, &self.ledger, now, wall);
         assert_eq!(planned, again, "the planner is not deterministic");
@@ -122,50 +122,50 @@ impl Leader {
             assert!(!finding.rule().name.is_empty() && !finding.to_string().is_empty());
         }
         if let Some(change) = planned.proposal {
-            let told = format!("{change:?}");
-            let reply = self.proposes(Command { cluster: main, at: wall, change });
+            let description = format!("{change:?}");
+            let reply = self.propose(Command { cluster: main, at: wall, change });
             assert!(
-                !matches!(reply, Reply::Nothing),
-                "the planner proposes what has no effect, and would do so for ever: {told}"
+                !matches!(reply, CommandReply::Nothing),
+                "the planner proposes what has no effect, and would do so for ever: {description}"
             );
         }
     }
 
     /// Reconciles one member and checks the resulting action.
-    fn obeys(&self, input: &mut Input<'_>) {
+    fn reconcile_member(&self, input: &mut FuzzInput<'_>) {
         let Some(cluster) = self.cluster() else { return };
         let member = generate::member(input);
         let local = generate::local(input, &states::main(), cluster, &member, self.now);
-        let wanted = desired(cluster, &member);
-        let action = reconcile(&member, &wanted, &local, self.now);
-        assert_eq!(action, reconcile(&member, &wanted, &local, self.now));
-        judge_action(&member, &wanted, &local, self.now, &action);
+        let desired_state = desired(cluster, &member);
+        let action = reconcile(&member, &desired_state, &local, self.now);
+        assert_eq!(action, reconcile(&member, &desired_state, &local, self.now));
+        check_action(&member, &desired_state, &local, self.now, &action);
     }
 
     /// Checks that the status and history can always be converted for the API.
-    fn shows(&self) {
+    fn check_status(&self) {
         for (name, cluster) in &self.log.state().clusters {
             let (observations, now, wall) = (&self.observed, self.now, self.wall());
-            let seen = Seen { observations, lease_age: None, now, wall };
-            let shown = convert::cluster(name, cluster, Some(seen));
-            serde_json::to_vec(&shown).expect("a status can be written as JSON");
-            assert!(!convert::summary(cluster).is_empty());
+            let live = LeaderView { observations, lease_age: None, now, wall };
+            let converted = convert::cluster(name, cluster, Some(live));
+            serde_json::to_vec(&converted).expect("a status can be written as JSON");
+            assert!(!convert::committed_status_text(cluster).is_empty());
             for event in &cluster.history {
-                let shown = convert::event(event);
-                serde_json::to_vec(&shown).expect("an event can be written as JSON");
+                let converted = convert::event(event);
+                serde_json::to_vec(&converted).expect("an event can be written as JSON");
             }
             convert::hosts(cluster);
             for member in cluster.members.keys() {
                 // Every target either passes the checks or gets a reason for the rejection.
                 for target in [None, Some(member)] {
                     if let Err(problems) =
-                        switchover_check(cluster, &self.observed, target, self.now)
+                        check_switchover(cluster, &self.observed, target, self.now)
                     {
                         assert!(!problems.is_empty());
                     }
                     let lease = Some(Duration::from_millis(1));
                     let checked =
-                        failover_check(cluster, &self.observed, lease, target, false, self.now);
+                        check_failover(cluster, &self.observed, lease, target, false, self.now);
                     assert!(checked.is_ok() || !checked.unwrap_err().is_empty());
                 }
             }
@@ -174,16 +174,16 @@ impl Leader {
 }
 
 /// Asserts that dangerous actions occur only under the conditions that the protocol requires.
-fn judge_action(
+fn check_action(
     member: &MemberName,
-    wanted: &Desired,
-    local: &Local,
+    desired_state: &DesiredState,
+    local: &LocalState,
     now: BootTime,
     action: &Action,
 ) {
-    let told = || format!("{member}: {action:?} of {wanted:?} and {local:?}");
-    let duty = match wanted {
-        Desired::Primary(duty) => Some(duty),
+    let description = || format!("{member}: {action:?} of {desired_state:?} and {local:?}");
+    let duty = match desired_state {
+        DesiredState::Primary(duty) => Some(duty),
         _ => None,
     };
     let leased = |epoch| local.lease.is_some_and(|l| l.epoch == epoch && now < l.stop_at);
@@ -193,31 +193,41 @@ fn judge_action(
     };
     match action {
         Action::Accept { epoch } => {
-            let granted = duty.is_some_and(|d| d.stage == Stage::Granted);
-            assert!(is_ours(*epoch) && granted && local.record.may_hold(*epoch), "{}", told());
-            let sealed = matches!(local.process, Process::Sealed { position: Some(_), .. });
-            assert!(sealed, "{}", told());
+            let granted = duty.is_some_and(|d| d.stage == TenureStage::Granted);
+            assert!(
+                is_ours(*epoch) && granted && local.record.may_hold(*epoch),
+                "{}",
+                description()
+            );
+            let sealed = matches!(local.process, ProcessState::Sealed { position: Some(_), .. });
+            assert!(sealed, "{}", description());
         }
         Action::Promote { epoch, .. } => {
-            assert!(is_ours(*epoch) && leased(*epoch), "{}", told());
+            assert!(is_ours(*epoch) && leased(*epoch), "{}", description());
         }
         Action::OpenWrites { epoch, sync } => {
-            let active = duty.is_some_and(|d| matches!(d.stage, Stage::Active { .. }));
-            assert!(is_ours(*epoch) && leased(*epoch) && active, "{}", told());
-            let Process::Primary { confirmed: Some(confirmed), .. } = &local.process else {
-                panic!("it opens with what nobody confirmed: {}", told());
+            let active = duty.is_some_and(|d| matches!(d.stage, TenureStage::Active { .. }));
+            assert!(is_ours(*epoch) && leased(*epoch) && active, "{}", description());
+            let ProcessState::Primary { confirmed: Some(confirmed), .. } = &local.process else {
+                panic!("it opens with what nobody confirmed: {}", description());
             };
-            assert_eq!(confirmed.syncs.last(), Some(sync), "{}", told());
+            assert_eq!(confirmed.syncs.last(), Some(sync), "{}", description());
         }
-        Action::Initialise => assert_eq!(*wanted, Desired::Bootstrap, "{}", told()),
+        Action::Initialise => {
+            assert_eq!(*desired_state, DesiredState::Bootstrap, "{}", description())
+        }
         Action::Rewind(_) | Action::Clone(_) => {
-            assert!(matches!(wanted, Desired::Follow(_)), "{}", told());
+            assert!(matches!(desired_state, DesiredState::Follow(_)), "{}", description());
         }
         _ => {}
     }
-    if let Process::Primary { epoch, .. } = local.process
+    if let ProcessState::Primary { epoch, .. } = local.process
         && local.lease.is_some_and(|l| l.epoch == epoch && now >= l.stop_at)
     {
-        assert!(matches!(action, Action::EndEpoch { .. }), "it outlives its lease: {}", told());
+        assert!(
+            matches!(action, Action::EndEpoch { .. }),
+            "it outlives its lease: {}",
+            description()
+        );
     }
 }

@@ -3,18 +3,18 @@
 
 use quorate_proxy::trial;
 
-use crate::input::Input;
+use crate::input::FuzzInput;
 
 /// The first byte selects how the rest is interpreted.
 pub fn run(bytes: &[u8]) {
-    let mut input = Input::new(bytes);
+    let mut input = FuzzInput::new(bytes);
     match input.byte() % 3 {
-        0 => trial::opens(input.rest()),
-        1 => trial::reads(input.rest()),
+        0 => trial::fuzz_startup(input.rest()),
+        1 => trial::fuzz_sql(input.rest()),
         _ => {
-            let piece = 1 + input.below(200);
-            let said = said(&mut input);
-            trial::talks(&said, piece);
+            let chunk_size = 1 + input.below(200);
+            let messages = frontend_messages(&mut input);
+            trial::fuzz_pool(&messages, chunk_size);
         }
     }
 }
@@ -24,7 +24,7 @@ const TEXTS: [&str; 6] =
     ["SELECT 1", "SELECT $1", "DEALLOCATE a", "DEALLOCATE ALL", "SELECT !", "SET a.b = 'c'"];
 
 /// Generates well-formed frontend messages in arbitrary order.
-fn said(input: &mut Input<'_>) -> Vec<u8> {
+fn frontend_messages(input: &mut FuzzInput<'_>) -> Vec<u8> {
     let messages = input.list(24, |input| {
         let (name, text) = (input.pick(&NAMES), input.pick(&TEXTS));
         let (tag, body) = match input.below(9) {

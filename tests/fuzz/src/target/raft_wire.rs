@@ -6,45 +6,49 @@ use openraft::raft::{
 };
 use openraft_rt_tokio::TokioRuntime;
 use quorate_raft::types::{SnapshotMeta, TypeConfig, Vote};
-use quorate_raft::wire::{self, Chunk, ChunkReply, Hello, HelloReply, Message, Refusal};
+use quorate_raft::wire::{
+    self, ChunkReply, Hello, HelloReply, Message, PeerRefusal, SnapshotChunk,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::alloc;
-use crate::input::Input;
+use crate::input::FuzzInput;
 
 type Types = TypeConfig<TokioRuntime>;
 
 /// The first byte selects the body type. The rest is the message.
 pub fn run(bytes: &[u8]) {
-    let mut input = Input::new(bytes);
+    let mut input = FuzzInput::new(bytes);
     let kind = input.byte();
     let whole = input.rest();
     let bytes_max = 128 * 1024 + 128 * whole.len();
-    alloc::within(bytes_max, "a message", || {
+    alloc::with_memory_limit(bytes_max, "a message", || {
         let Ok(message) = wire::decode(whole) else { return };
         match kind % 10 {
-            0 => body::<AppendEntriesRequest<Types>>(&message),
-            1 => body::<VoteRequest<Types>>(&message),
-            2 => body::<TransferLeaderRequest<Types>>(&message),
-            3 => body::<Chunk<(Vote, SnapshotMeta)>>(&message),
-            4 => body::<Hello>(&message),
-            5 => body::<Result<AppendEntriesResponse<Types>, Refusal>>(&message),
-            6 => body::<Result<VoteResponse<Types>, Refusal>>(&message),
-            7 => body::<Result<ChunkReply<SnapshotResponse<Types>>, Refusal>>(&message),
-            8 => body::<Result<HelloReply, Refusal>>(&message),
-            _ => body::<Result<(), Refusal>>(&message),
+            0 => check_round_trip::<AppendEntriesRequest<Types>>(&message),
+            1 => check_round_trip::<VoteRequest<Types>>(&message),
+            2 => check_round_trip::<TransferLeaderRequest<Types>>(&message),
+            3 => check_round_trip::<SnapshotChunk<(Vote, SnapshotMeta)>>(&message),
+            4 => check_round_trip::<Hello>(&message),
+            5 => check_round_trip::<Result<AppendEntriesResponse<Types>, PeerRefusal>>(&message),
+            6 => check_round_trip::<Result<VoteResponse<Types>, PeerRefusal>>(&message),
+            7 => check_round_trip::<Result<ChunkReply<SnapshotResponse<Types>>, PeerRefusal>>(
+                &message,
+            ),
+            8 => check_round_trip::<Result<HelloReply, PeerRefusal>>(&message),
+            _ => check_round_trip::<Result<(), PeerRefusal>>(&message),
         }
     });
 }
 
-fn body<T: Serialize + DeserializeOwned>(message: &Message<'_>) {
+fn check_round_trip<T: Serialize + DeserializeOwned>(message: &Message<'_>) {
     let Ok(body) = message.body::<T>() else { return };
     let written = wire::encode(&message.header, &body, message.raw).expect("it can be written");
-    let again = wire::decode(&written).expect("what was written can be read");
-    assert_eq!(again.header, message.header);
-    assert_eq!(again.raw, message.raw);
-    let same: T = again.body().expect("what was written can be read");
+    let decoded = wire::decode(&written).expect("what was written can be read");
+    assert_eq!(decoded.header, message.header);
+    assert_eq!(decoded.raw, message.raw);
+    let same: T = decoded.body().expect("what was written can be read");
     // openraft's messages cannot be compared directly, so compare their JSON.
     let text = |body: &T| serde_json::to_vec(body).expect("it can be written");
     assert_eq!(text(&same), text(&body), "a message changes on its way");

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use prost::Message;
-use quorate_api::{Api, ProposeError, Source};
-use quorate_domain::apply::Position;
+use quorate_api::{Api, NodeSource, ProposeError};
+use quorate_domain::apply::RaftPosition;
 use quorate_domain::observation::Observations;
-use quorate_domain::view::{ClusterView, Leadership, View};
-use quorate_domain::{Command, Reply};
+use quorate_domain::view::{ClusterView, NodeView, RaftLeadership};
+use quorate_domain::{Command, CommandReply};
 use quorate_host::watch::{Receiver, Sender};
 use quorate_pb::v1::control_plane_server::ControlPlane;
 use quorate_pb::{details, v1};
@@ -17,7 +17,7 @@ use quorate_types::{BootTime, WallMillis};
 use tokio::sync::watch;
 use tonic::{Code, Request, Response, Status};
 
-use crate::input::Input;
+use crate::input::FuzzInput;
 use crate::run::block_on;
 use crate::{generate, judge, states};
 
@@ -27,12 +27,12 @@ const MESSAGES_MAX: usize = 2;
 /// The input selects a state, reports and the node's Raft role, followed by the method and its
 /// request.
 pub fn run(bytes: &[u8]) {
-    let mut input = Input::new(bytes);
+    let mut input = FuzzInput::new(bytes);
     let state = states::state(input.byte());
     let now = BootTime::from_nanos(1_000_000_000_000);
     let mut observations = Observations::default();
     if let Some(cluster) = state.clusters.get(&states::main()) {
-        observations.note_state(cluster, now);
+        observations.observe_state(cluster, now);
         for number in 0..input.below(6) {
             let member = generate::member(&mut input);
             let report = generate::report(&mut input, cluster, &member, number as u64);
@@ -45,13 +45,13 @@ pub fn run(bytes: &[u8]) {
         .keys()
         .map(|name| {
             let observations = observations.clone();
-            let (findings, catalogue) = (Vec::new(), None);
-            (name.clone(), ClusterView { observations, findings, lease_age, catalogue })
+            let (findings, catalog) = (Vec::new(), None);
+            (name.clone(), ClusterView { observations, findings, lease_age, catalog })
         })
         .collect();
-    let leads = !input.stray();
-    let leadership = Leadership { is_leader: leads, established: true, ..Leadership::default() };
-    let view = View {
+    let is_leader = !input.rarely();
+    let leadership = RaftLeadership { is_leader, established: true, ..RaftLeadership::default() };
+    let view = NodeView {
         now,
         control_plane: "demo".to_owned(),
         node: "n1".to_owned(),
@@ -60,35 +60,35 @@ pub fn run(bytes: &[u8]) {
         index: 7,
         leadership,
         clusters: Arc::new(clusters),
-        ..View::default()
+        ..NodeView::default()
     };
-    let node = Node(Sender::new(Arc::new(view)));
+    let node = FakeNode(Sender::new(Arc::new(view)));
     let (shutdown, stop) = watch::channel(false);
     let api = Api::new(Arc::new(node), stop);
     let method = input.byte();
     let body = input.rest();
-    block_on(ask(&api, method, body));
+    block_on(call_method(&api, method, body));
     drop(shutdown);
 }
 
-async fn ask(api: &Api, method: u8, body: &[u8]) {
+async fn call_method(api: &Api, method: u8, body: &[u8]) {
     match method % 11 {
-        8 => answer(api.get_spec(request(body)).await),
-        9 => answer(api.update_spec(request(body)).await),
-        10 => answer(api.spec_history(request(body)).await),
-        0 => answer(api.get_status(request(body)).await),
-        1 => answer(api.switchover(request(body)).await),
-        2 => answer(api.failover(request(body)).await),
-        3 => answer(api.get_operation(request(body)).await),
-        4 => answer(api.history(request(body)).await),
-        5 => answer(api.explain(request(body)).await),
-        6 => answer(api.get_connection(request(body)).await),
+        8 => check_response(api.get_spec(request(body)).await),
+        9 => check_response(api.update_spec(request(body)).await),
+        10 => check_response(api.spec_history(request(body)).await),
+        0 => check_response(api.get_status(request(body)).await),
+        1 => check_response(api.switchover(request(body)).await),
+        2 => check_response(api.failover(request(body)).await),
+        3 => check_response(api.get_operation(request(body)).await),
+        4 => check_response(api.history(request(body)).await),
+        5 => check_response(api.explain(request(body)).await),
+        6 => check_response(api.get_connection(request(body)).await),
         _ => match api.watch_status(request(body)).await {
-            Err(status) => refusal(&status),
+            Err(status) => check_error(&status),
             Ok(stream) => {
                 let mut stream = stream.into_inner().take(MESSAGES_MAX);
                 while let Some(message) = stream.next().await {
-                    answer(message.map(Response::new));
+                    check_response(message.map(Response::new));
                 }
             }
         },
@@ -103,23 +103,23 @@ fn request<T: Message + Default>(body: &[u8]) -> Request<T> {
     Request::new(message)
 }
 
-fn answer<T>(answer: Result<Response<T>, Status>)
+fn check_response<T>(result: Result<Response<T>, Status>)
 where
     T: Message + Default + PartialEq + std::fmt::Debug + serde::Serialize,
 {
-    match answer {
-        Err(status) => refusal(&status),
+    match result {
+        Err(status) => check_error(&status),
         Ok(response) => {
             let message = response.into_inner();
-            let again = T::decode(message.encode_to_vec().as_slice()).expect("it can be read");
-            assert_eq!(message, again);
+            let decoded = T::decode(message.encode_to_vec().as_slice()).expect("it can be read");
+            assert_eq!(message, decoded);
             serde_json::to_vec(&message).expect("it can be written as JSON");
         }
     }
 }
 
 /// Checks that an error has a message, a machine-readable rule and a specific status code.
-fn refusal(status: &Status) {
+fn check_error(status: &Status) {
     assert!(!status.message().is_empty(), "{status:?}");
     assert!(status.message().len() < 4096, "{status:?}");
     assert!(!matches!(status.code(), Code::Unknown | Code::Internal | Code::Ok), "{status:?}");
@@ -132,19 +132,19 @@ fn refusal(status: &Status) {
 }
 
 /// Fake node that applies proposals immediately.
-struct Node(Sender<Arc<View>>);
+struct FakeNode(Sender<Arc<NodeView>>);
 
 #[tonic::async_trait]
-impl Source for Node {
-    fn follow(&self) -> Receiver<Arc<View>> {
+impl NodeSource for FakeNode {
+    fn watch_view(&self) -> Receiver<Arc<NodeView>> {
         self.0.subscribe()
     }
 
-    async fn propose(&self, command: Command) -> Result<Reply, ProposeError> {
-        let mut reply = Reply::Nothing;
+    async fn propose(&self, command: Command) -> Result<CommandReply, ProposeError> {
+        let mut reply = CommandReply::Nothing;
         self.0.send_if_modified(|view| {
             let view = Arc::make_mut(view);
-            let position = Position { term: 1, index: 8 };
+            let position = RaftPosition { term: 1, index: 8 };
             (view.index, reply) =
                 (8, judge::step(Arc::make_mut(&mut view.state), position, &command));
             true
@@ -153,11 +153,11 @@ impl Source for Node {
     }
 
     async fn read_barrier(&self) -> Result<(), ProposeError> {
-        let leads = self.view().leadership.is_leader;
-        if leads { Ok(()) } else { Err(ProposeError::NotLeader { leader: None }) }
+        let is_leader = self.view().leadership.is_leader;
+        if is_leader { Ok(()) } else { Err(ProposeError::NotLeader { leader: None }) }
     }
 
     fn wall(&self) -> WallMillis {
-        states::REACHED
+        states::BASE_TIME
     }
 }

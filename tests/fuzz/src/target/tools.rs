@@ -1,7 +1,7 @@
 //! Fuzz target for the parsers of PostgreSQL tool output and of the kernel's process information.
 
-use quorate_postgres::aside::{Aside, utc_stamp};
-use quorate_postgres::basebackup::{parse_positions, parse_progress};
+use quorate_postgres::aside::{SetAsideDir, utc_timestamp};
+use quorate_postgres::basebackup::{parse_lsns, parse_progress};
 use quorate_postgres::binaries::Version;
 use quorate_postgres::{activity, rewind};
 use quorate_types::WallMillis;
@@ -13,7 +13,7 @@ pub fn run(bytes: &[u8]) {
     if let Some(progress) = parse_progress(&text) {
         assert!(progress.bytes_done % 1024 == 0 && progress.bytes_total % 1024 == 0);
     }
-    parse_positions(&text);
+    parse_lsns(&text);
     rewind::parse_divergence(&text);
     if let Some(version) = Version::parse(&text) {
         assert!(
@@ -23,14 +23,15 @@ pub fn run(bytes: &[u8]) {
     let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
     activity::parse(first, rest);
     let aside = |stamp: String| {
-        Aside { path: "/x".into(), stamp, reason: String::new(), bytes: 0 }.at_unix_ms()
+        SetAsideDir { path: "/x".into(), timestamp: stamp, reason: String::new(), bytes: 0 }
+            .at_unix_ms()
     };
     aside(first.to_owned());
     // Every timestamp must round-trip with a precision of one second.
     let mut number = [0; 8];
     number.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
     let at = u64::from_le_bytes(number);
-    let stamp = utc_stamp(WallMillis(at));
+    let stamp = utc_timestamp(WallMillis(at));
     if stamp.len() == 16 {
         assert_eq!(aside(stamp.clone()), at / 1000 * 1000, "{stamp}");
     }

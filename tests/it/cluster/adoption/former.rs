@@ -9,26 +9,26 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use quorate_harness::config::put;
-use quorate_harness::{APP_PASSWORD, APP_USER, Cluster, HEAL, Mode, Node, until};
+use quorate_harness::config::write_file;
+use quorate_harness::{APP_PASSWORD, APP_USER, Cluster, HEAL_TIMEOUT, Mode, Node, until};
 
-use super::old::{Old, path, postgres};
-use super::{adopting, dry_run, goods};
+use super::old::{UnmanagedServer, path, postgres};
+use super::{adoption_options, dry_run, goods_summary};
 
 /// Writes a file owned by the `postgres` user.
-fn give(dir: &Path, name: &str, text: &str) {
-    put(&dir.join(name), text, 0o600);
+fn write_as_postgres(dir: &Path, name: &str, text: &str) {
+    write_file(&dir.join(name), text, 0o600);
     let owned = Command::new("chown").arg("postgres:postgres").arg(dir.join(name)).status();
     assert!(owned.expect("chown").success());
 }
 
-fn add(dir: &Path, name: &str, text: &str) {
+fn append_as_postgres(dir: &Path, name: &str, text: &str) {
     let before = fs::read_to_string(dir.join(name)).expect("a configuration");
-    give(dir, name, &format!("{before}{text}"));
+    write_as_postgres(dir, name, &format!("{before}{text}"));
 }
 
 /// Creates a host-specific certificate in the data directory.
-fn certify(dir: &Path, name: &str) {
+fn create_certificate(dir: &Path, name: &str) {
     let subject = format!("/CN={name}");
     let mut command = Command::new("openssl");
     command.args(["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj"]);
@@ -37,7 +37,7 @@ fn certify(dir: &Path, name: &str) {
     assert!(made.status.success(), "{made:?}");
     for file in ["server.key", "server.crt"] {
         let text = fs::read_to_string(dir.join(file)).expect("what was made");
-        give(dir, file, &text);
+        write_as_postgres(dir, file, &text);
     }
 }
 
@@ -46,45 +46,50 @@ fn certificate(node: &Node) -> String {
 }
 
 /// Clones the primary with `pg_basebackup`, passing the extra arguments in `more`.
-fn copy<'a>(cluster: &Cluster, node: &'a Node, primary: &Old<'_>, more: &[&str]) -> Old<'a> {
-    let standby = Old::place(cluster, node);
+fn clone_with_basebackup<'a>(
+    cluster: &Cluster,
+    node: &'a Node,
+    primary: &UnmanagedServer<'_>,
+    more: &[&str],
+) -> UnmanagedServer<'a> {
+    let standby = UnmanagedServer::prepare_dirs(cluster, node);
     let into = node.data_dir();
     let from = ["-h", &primary.socket, "-p", "5433", "-D", path(&into), "-X", "stream"];
     postgres("pg_basebackup", &[&from[..], &["-c", "fast"], more].concat());
-    give(&into, "standby.signal", "");
+    write_as_postgres(&into, "standby.signal", "");
     standby
 }
 
 /// Returns `t` if a client connection to this member uses TLS.
-fn encrypted(node: &Node) -> String {
+fn uses_tls(node: &Node) -> String {
     let sql = node.sql();
     let to = format!(
         "host={} port={} user={APP_USER} password={APP_PASSWORD} dbname=postgres sslmode=require",
         sql.host, sql.port
     );
-    let question = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
-    postgres("psql", &[&to, "-qAtc", question]).trim().to_owned()
+    let query = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
+    postgres("psql", &[&to, "-qAtc", query]).trim().to_owned()
 }
 
 /// Adopts the stopped data with `a` as primary, following the manual.
-async fn adopt(cluster: &Cluster, told: &[&str]) {
-    let dry = until("nothing stands against the adoption", HEAL, || async {
+async fn adopt(cluster: &Cluster, expected: &[&str]) {
+    let dry = until("nothing stands against the adoption", HEAL_TIMEOUT, || async {
         let dry = dry_run(cluster, &[]).await;
         (dry.code == 0).then_some(dry)
     })
     .await;
-    for text in told {
+    for text in expected {
         assert!(dry.stdout.contains(text), "{text}: {}", dry.stdout);
     }
-    let answer = cluster.hactl(&["cluster", "adopt", "-y"]).await;
-    assert_eq!(answer.code, 0, "{answer:?}");
-    let status = cluster.healed().await;
+    let output = cluster.hactl(&["cluster", "adopt", "-y"]).await;
+    assert_eq!(output.code, 0, "{output:?}");
+    let status = cluster.wait_healthy().await;
     assert_eq!(status.primary().as_deref(), Some("a"));
-    let said = cluster.hactl(&["status"]).await.stdout;
-    eprintln!("{said}");
+    let stdout = cluster.hactl(&["status"]).await.stdout;
+    eprintln!("{stdout}");
     // The tests configure fewer connections than these servers had, which raises its own alarm.
     for alarm in ["settings-changed", "next-start"] {
-        assert!(!said.contains(alarm), "{said}");
+        assert!(!stdout.contains(alarm), "{stdout}");
     }
     cluster.prepare_database().await;
 }
@@ -94,17 +99,22 @@ async fn switch_over(cluster: &Cluster) {
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
     for to in ["b", "a"] {
-        cluster.rows_flow(10).await;
-        let answer = cluster.switchover(to).await;
-        assert_eq!(answer.code, 0, "{answer:?}");
-        cluster.healed().await;
+        cluster.wait_for_rows(10).await;
+        let output = cluster.switchover(to).await;
+        assert_eq!(output.code, 0, "{output:?}");
+        cluster.wait_healthy().await;
     }
-    cluster.judge(writers, since).await;
+    cluster.verify_rows(writers, since).await;
 }
 
 /// Rolls back the adoption. With the primary on its original node, stops everything without a
 /// failover and starts the old servers with their original configuration.
-async fn go_back(cluster: &Cluster, primary: &Old<'_>, standby: &Old<'_>, slot: &str) {
+async fn roll_back(
+    cluster: &Cluster,
+    primary: &UnmanagedServer<'_>,
+    standby: &UnmanagedServer<'_>,
+    slot: &str,
+) {
     let paused = cluster.hactl(&["pause", "--yes"]).await;
     assert_eq!(paused.code, 0, "{paused:?}");
     let [a, b, c] = &cluster.nodes[..] else { panic!("three nodes") };
@@ -126,7 +136,7 @@ async fn go_back(cluster: &Cluster, primary: &Old<'_>, standby: &Old<'_>, slot: 
     ));
     standby.start();
     primary.sql("INSERT INTO goods VALUES (1002, 'after the way back')");
-    until("the old standby follows the old primary", HEAL, || async {
+    until("the old standby follows the old primary", HEAL_TIMEOUT, || async {
         (standby.sql("SELECT max(id) FROM goods") == "1002").then_some(())
     })
     .await;
@@ -140,7 +150,7 @@ async fn go_back(cluster: &Cluster, primary: &Old<'_>, standby: &Old<'_>, slot: 
 
 /// Writes `postgresql.conf` as Patroni does at each start. The file from `initdb` is
 /// `postgresql.base.conf`.
-fn patroni_conf(old: &Old<'_>, dir: &Path, more: &str) {
+fn patroni_conf(old: &UnmanagedServer<'_>, dir: &Path, more: &str) {
     let (data, socket) = (path(dir), &old.socket);
     let text = format!(
         "# Do not edit this file manually!\n# It will be overwritten by Patroni!\n\
@@ -154,33 +164,33 @@ fn patroni_conf(old: &Old<'_>, dir: &Path, more: &str) {
          wal_keep_size = '128MB'\nwal_level = 'replica'\nwal_log_hints = 'on'\nwork_mem = '7MB'\n\
          hba_file = '{data}/pg_hba.conf'\nident_file = '{data}/pg_ident.conf'\n{more}"
     );
-    give(dir, "postgresql.conf", &text);
+    write_as_postgres(dir, "postgresql.conf", &text);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_patroni_leaves_is_taken_over_and_given_back() {
+async fn patroni_cluster_is_adopted_and_rolled_back() {
     let name = "what_patroni_leaves_is_taken_over_and_given_back";
-    let cluster = Cluster::prepare(name, &adopting(3));
+    let cluster = Cluster::prepare(name, &adoption_options(3));
     let cluster = &cluster;
     let [a, b, c] = &cluster.nodes[..] else { panic!("three nodes") };
-    let primary = Old::place(cluster, a);
+    let primary = UnmanagedServer::prepare_dirs(cluster, a);
     let dir = a.data_dir();
     postgres("initdb", &["-A", "trust", "-U", "postgres", "-kN", "-D", path(&dir)]);
     fs::rename(dir.join("postgresql.conf"), dir.join("postgresql.base.conf")).expect("a file");
-    certify(&dir, "a");
+    create_certificate(&dir, "a");
     let rules = "# Do not edit this file manually!\n# It will be overwritten by Patroni!\n\
                  local all all trust\nlocal replication replicator trust\n\
                  host replication replicator 127.0.0.1/32 md5\nhost shop all 192.0.2.0/24 md5\n";
-    give(&dir, "pg_hba.conf", rules);
-    let agreed = r#"{"ttl": 30, "synchronous_mode": true, "pause": true,
+    write_as_postgres(&dir, "pg_hba.conf", rules);
+    let dynamic_config = r#"{"ttl": 30, "synchronous_mode": true, "pause": true,
         "postgresql": {"use_pg_rewind": true, "use_slots": true,
                        "parameters": {"work_mem": "7MB", "max_connections": 120}},
         "slots": {"reader": {"type": "physical"}}}"#;
-    give(&dir, "patroni.dynamic.json", agreed);
+    write_as_postgres(&dir, "patroni.dynamic.json", dynamic_config);
     patroni_conf(&primary, &dir, "");
     for file in ["postgresql.conf", "postgresql.base.conf", "pg_hba.conf", "pg_ident.conf"] {
         let text = fs::read_to_string(dir.join(file)).expect("a configuration");
-        give(&dir, &format!("{file}.backup"), &text);
+        write_as_postgres(&dir, &format!("{file}.backup"), &text);
     }
     primary.start();
     primary.fill();
@@ -199,10 +209,10 @@ async fn what_patroni_leaves_is_taken_over_and_given_back() {
     primary.sql("CREATE TABLE far TABLESPACE depot AS SELECT 1 AS n");
 
     let mapped = format!("{}={}", path(&spaces[0]), path(&spaces[1]));
-    let standby = copy(cluster, b, &primary, &["-U", "replicator", "-T", &mapped]);
+    let standby = clone_with_basebackup(cluster, b, &primary, &["-U", "replicator", "-T", &mapped]);
     let into = b.data_dir();
-    certify(&into, "b");
-    let follows = format!(
+    create_certificate(&into, "b");
+    let standby_settings = format!(
         "primary_conninfo = 'dbname=postgres user=replicator passfile=/nonexistent/pgpass0 host={} \
          port=5433 sslmode=prefer application_name=pg2 gssencmode=prefer \
          channel_binding=prefer'\nprimary_slot_name = 'pg2'\nrecovery_target = ''\n\
@@ -210,7 +220,7 @@ async fn what_patroni_leaves_is_taken_over_and_given_back() {
          recovery_target_timeline = 'latest'\nrecovery_target_xid = ''\n",
         primary.socket
     );
-    patroni_conf(&standby, &into, &follows);
+    patroni_conf(&standby, &into, &standby_settings);
     standby.start();
     for slot in ["pg1", "reader"] {
         standby.sql(&format!("SELECT pg_create_physical_replication_slot('{slot}', true)"));
@@ -220,32 +230,32 @@ async fn what_patroni_leaves_is_taken_over_and_given_back() {
     primary.sql("SELECT pg_reload_conf()");
     primary.sql("INSERT INTO goods VALUES (1001, 'later')");
     let (theirs, own) = (certificate(a), certificate(b));
-    put(&into.join("a-file-of-the-standby"), "kept", 0o644);
+    write_file(&into.join("a-file-of-the-standby"), "kept", 0o644);
 
     eprintln!("-- the nodes are started while Patroni, which is paused, still has its servers");
     cluster.nodes.iter().for_each(Node::start);
-    until("what runs stands against it", HEAL, || async {
-        let said = dry_run(cluster, &[]).await.stdout;
-        (said.matches("PostgreSQL runs on").count() == 2).then_some(())
+    until("what runs stands against it", HEAL_TIMEOUT, || async {
+        let stdout = dry_run(cluster, &[]).await.stdout;
+        (stdout.matches("PostgreSQL runs on").count() == 2).then_some(())
     })
     .await;
     primary.stop();
     standby.stop();
-    let told = [
+    let expected = [
         "setting work_mem = 7MB",
         "setting ssl_cert_file = server.crt",
         "rule host shop all 192.0.2.0/24 md5",
         "not taken over: cluster_name",
         "not taken over: synchronous_standby_names",
     ];
-    adopt(cluster, &told).await;
+    adopt(cluster, &expected).await;
     assert!(into.join("a-file-of-the-standby").exists(), "the standby was not copied anew");
     for node in &cluster.nodes {
-        assert_eq!(goods(cluster, node).await, "1001 1001");
+        assert_eq!(goods_summary(cluster, node).await, "1001 1001");
         let conn = cluster.superuser(node.index).await;
         assert_eq!(conn.must("SELECT n FROM far").await, "1", "a tablespace comes along");
         assert_eq!(conn.must("SHOW work_mem").await, "7MB");
-        assert_eq!(encrypted(node), "t", "certificates whose paths are relative");
+        assert_eq!(uses_tls(node), "t", "certificates whose paths are relative");
     }
     assert_eq!([certificate(a), certificate(b), certificate(c)], [&*theirs, &*own, &*theirs]);
     switch_over(cluster).await;
@@ -253,10 +263,10 @@ async fn what_patroni_leaves_is_taken_over_and_given_back() {
     eprintln!("-- a copy leaves a member its own certificate");
     let copied = cluster.hactl(&["reinit", "b", "--yes"]).await;
     assert_eq!(copied.code, 0, "{copied:?}");
-    cluster.healed().await;
-    assert_eq!((certificate(b), encrypted(b).as_str()), (own, "t"));
+    cluster.wait_healthy().await;
+    assert_eq!((certificate(b), uses_tls(b).as_str()), (own, "t"));
 
-    go_back(cluster, &primary, &standby, "pg2").await;
+    roll_back(cluster, &primary, &standby, "pg2").await;
 }
 
 /// Creates a directory owned by the `postgres` user.
@@ -267,17 +277,17 @@ fn postgres_dir(dir: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_repmgr_leaves_is_taken_over_and_given_back() {
+async fn repmgr_cluster_is_adopted_and_rolled_back() {
     let name = "what_repmgr_leaves_is_taken_over_and_given_back";
-    let cluster = Cluster::prepare(name, &adopting(3));
+    let cluster = Cluster::prepare(name, &adoption_options(3));
     let cluster = &cluster;
     let [a, b, _] = &cluster.nodes[..] else { panic!("three nodes") };
-    let primary = Old::place(cluster, a);
+    let primary = UnmanagedServer::prepare_dirs(cluster, a);
     let dir = a.data_dir();
     postgres("initdb", &["-A", "trust", "-U", "postgres", "-kN", "-D", path(&dir)]);
     let settings = "port = 5433\nwal_log_hints = on\nhot_standby = on\nwork_mem = '7MB'\n\
                     cluster_name = 'shop'\nmax_wal_senders = 10\nmax_replication_slots = 10\n";
-    add(&dir, "postgresql.conf", settings);
+    append_as_postgres(&dir, "postgresql.conf", settings);
     primary.start();
     primary.fill();
     primary.sql("CREATE ROLE repmgr LOGIN SUPERUSER");
@@ -287,31 +297,32 @@ async fn what_repmgr_leaves_is_taken_over_and_given_back() {
     let nodes = "CREATE SCHEMA repmgr; CREATE TABLE repmgr.nodes (node_id int PRIMARY KEY)";
     postgres("psql", &[&database[..], &[nodes, "repmgr"]].concat());
     primary.sql("SELECT pg_create_physical_replication_slot('repmgr_slot_2', true)");
-    let standby = copy(cluster, b, &primary, &["-U", "repmgr", "-S", "repmgr_slot_2"]);
+    let standby =
+        clone_with_basebackup(cluster, b, &primary, &["-U", "repmgr", "-S", "repmgr_slot_2"]);
     let into = b.data_dir();
-    let follows = format!(
+    let standby_settings = format!(
         "primary_conninfo = 'host={} port=5433 user=repmgr application_name=node2 \
          connect_timeout=2'\nprimary_slot_name = 'repmgr_slot_2'\n",
         primary.socket
     );
-    add(&into, "postgresql.auto.conf", &follows);
+    append_as_postgres(&into, "postgresql.auto.conf", &standby_settings);
     standby.start();
     primary.sql("INSERT INTO goods VALUES (1001, 'later')");
-    put(&into.join("a-file-of-the-standby"), "kept", 0o644);
+    write_file(&into.join("a-file-of-the-standby"), "kept", 0o644);
     primary.stop();
     standby.stop();
     // The configuration still preloads repmgr's library, but the package has been removed.
     let plain = [&dir, &into].map(|dir| fs::read_to_string(dir.join("postgresql.conf")).unwrap());
     for dir in [&dir, &into] {
-        add(dir, "postgresql.conf", "shared_preload_libraries = 'repmgr'\n");
+        append_as_postgres(dir, "postgresql.conf", "shared_preload_libraries = 'repmgr'\n");
     }
 
     cluster.nodes.iter().for_each(Node::start);
-    let told = ["setting work_mem = 7MB", "not taken over: shared_preload_libraries: repmgr"];
-    adopt(cluster, &told).await;
+    let expected = ["setting work_mem = 7MB", "not taken over: shared_preload_libraries: repmgr"];
+    adopt(cluster, &expected).await;
     assert!(into.join("a-file-of-the-standby").exists(), "the standby was not copied anew");
     for node in &cluster.nodes {
-        assert_eq!(goods(cluster, node).await, "1001 1001");
+        assert_eq!(goods_summary(cluster, node).await, "1001 1001");
         let conn = cluster.superuser(node.index).await;
         assert_eq!(conn.must("SHOW shared_preload_libraries").await, "");
     }
@@ -322,7 +333,7 @@ async fn what_repmgr_leaves_is_taken_over_and_given_back() {
         let kept = node.state_dir().join("member").join(format!("main.{}", node.member));
         let kept = kept.join("adopted/postgresql.conf");
         assert!(fs::read_to_string(&kept).expect("it is kept").ends_with("'repmgr'\n"));
-        put(&kept, plain, 0o600);
+        write_file(&kept, plain, 0o600);
     }
-    go_back(cluster, &primary, &standby, "repmgr_slot_2").await;
+    roll_back(cluster, &primary, &standby, "repmgr_slot_2").await;
 }

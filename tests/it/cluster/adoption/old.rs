@@ -6,7 +6,7 @@ use std::process::Command;
 
 use quorate_harness::{Cluster, Node, postgres_program};
 
-const INSTALL: &str = "pg_createcluster, of the package postgresql-common";
+const INSTALL_HINT: &str = "pg_createcluster, of the package postgresql-common";
 /// Name prefix of test clusters.
 const PREFIX: &str = "quoratetest";
 
@@ -19,8 +19,8 @@ pub fn postgres(program: &str, arguments: &[&str]) -> String {
     command.env("LC_ALL", "C.UTF-8").env("HOME", "/nonexistent");
     let output = command.output().expect("a program of PostgreSQL");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.success(), "{program} {arguments:?}: {text}{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success(), "{program} {arguments:?}: {text}{stderr}");
     text
 }
 
@@ -29,27 +29,27 @@ pub fn path(path: &Path) -> &str {
 }
 
 /// An unmanaged server in a data directory that a node will adopt.
-pub struct Old<'a> {
+pub struct UnmanagedServer<'a> {
     node: &'a Node,
     /// Directory of the server's socket and log.
     pub socket: String,
-    debian: Option<&'a Debian>,
+    debian: Option<&'a DebianCluster>,
 }
 
-impl<'a> Old<'a> {
-    pub fn place(cluster: &Cluster, node: &'a Node) -> Self {
+impl<'a> UnmanagedServer<'a> {
+    pub fn prepare_dirs(cluster: &Cluster, node: &'a Node) -> Self {
         let socket = cluster.dir().join(format!("old-{}", node.name));
         for dir in [&node.state_dir(), &socket] {
             std::fs::create_dir_all(dir).expect("a directory");
             let chown = Command::new("chown").arg("postgres:postgres").arg(dir).status();
             assert!(chown.expect("chown").success());
         }
-        Old { node, socket: path(&socket).to_owned(), debian: None }
+        UnmanagedServer { node, socket: path(&socket).to_owned(), debian: None }
     }
 
     /// Creates a server with `initdb`, with custom settings and HBA rules.
-    pub fn make(cluster: &Cluster, node: &'a Node) -> Self {
-        let old = Self::place(cluster, node);
+    pub fn create(cluster: &Cluster, node: &'a Node) -> Self {
+        let old = Self::prepare_dirs(cluster, node);
         let dir = node.data_dir();
         postgres("initdb", &["-A", "trust", "-U", "postgres", "-kN", "-D", path(&dir)]);
         configure(&dir);
@@ -57,8 +57,8 @@ impl<'a> Old<'a> {
     }
 
     /// Creates a server with `pg_createcluster`, with its configuration in Debian's location.
-    pub fn make_debian(cluster: &Cluster, node: &'a Node, debian: &'a Debian) -> Self {
-        let old = Self { debian: Some(debian), ..Self::place(cluster, node) };
+    pub fn create_debian(cluster: &Cluster, node: &'a Node, debian: &'a DebianCluster) -> Self {
+        let old = Self { debian: Some(debian), ..Self::prepare_dirs(cluster, node) };
         let (data, log) = (node.data_dir(), format!("{}/log", old.socket));
         let places = ["-d", path(&data), "-s", &old.socket, "-l", &log, "-p", "5433"];
         let mut command = Command::new("pg_createcluster");
@@ -73,7 +73,8 @@ impl<'a> Old<'a> {
             "postgres",
             "-kN",
         ]);
-        let output = command.env("LC_ALL", "C.UTF-8").current_dir("/").output().expect(INSTALL);
+        let output =
+            command.env("LC_ALL", "C.UTF-8").current_dir("/").output().expect(INSTALL_HINT);
         assert!(output.status.success(), "pg_createcluster: {output:?}");
         configure(&debian.dir());
         let quiet = debian.dir().join("conf.d/quiet.conf");
@@ -84,8 +85,8 @@ impl<'a> Old<'a> {
 
     pub fn start(&self) {
         if let Some(debian) = self.debian {
-            let said = debian.ctl("start");
-            return assert!(said.is_empty(), "{said}");
+            let error = debian.ctl("start");
+            return assert!(error.is_empty(), "{error}");
         }
         let options = format!("-c listen_addresses= -c unix_socket_directories={}", self.socket);
         let dir = self.node.data_dir();
@@ -95,14 +96,14 @@ impl<'a> Old<'a> {
 
     pub fn stop(&self) {
         if let Some(debian) = self.debian {
-            let said = debian.ctl("stop");
-            return assert!(said.is_empty(), "{said}");
+            let error = debian.ctl("stop");
+            return assert!(error.is_empty(), "{error}");
         }
-        self.end("fast");
+        self.stop_with_mode("fast");
     }
 
     /// Stops the server with `pg_ctl stop -m`.
-    pub fn end(&self, mode: &str) {
+    pub fn stop_with_mode(&self, mode: &str) {
         postgres("pg_ctl", &["stop", "-w", "-s", "-m", mode, "-D", path(&self.node.data_dir())]);
     }
 
@@ -136,21 +137,21 @@ fn configure(dir: &Path) {
 
 /// A cluster name for Debian's `pg_createcluster` on this machine. Dropping it removes that
 /// cluster.
-pub struct Debian {
+pub struct DebianCluster {
     name: String,
 }
 
-impl Debian {
+impl DebianCluster {
     /// Picks an unused name, and removes the clusters left by killed tests.
-    pub fn new() -> Debian {
+    pub fn new() -> DebianCluster {
         for entry in std::fs::read_dir("/etc/postgresql/15").into_iter().flatten().flatten() {
             let name = entry.file_name().into_string().unwrap_or_default();
             let pid = name.strip_prefix(PREFIX).and_then(|pid| pid.parse::<u32>().ok());
             if pid.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
-                drop(Debian { name });
+                drop(DebianCluster { name });
             }
         }
-        Debian { name: format!("{PREFIX}{}", std::process::id()) }
+        DebianCluster { name: format!("{PREFIX}{}", std::process::id()) }
     }
 
     /// Returns the configuration directory.
@@ -166,22 +167,23 @@ impl Debian {
     /// Returns the mode in `start.conf`.
     pub fn start_mode(&self) -> String {
         let text = std::fs::read_to_string(self.start_conf()).expect("start.conf");
-        let said: Vec<&str> =
+        let lines: Vec<&str> =
             text.lines().filter(|l| !l.is_empty() && !l.starts_with('#')).collect();
-        said.join(" ")
+        lines.join(" ")
     }
 
     /// Runs `pg_ctlcluster`. Returns its error output, or an empty string on success.
     pub fn ctl(&self, action: &str) -> String {
         let mut command = Command::new("pg_ctlcluster");
         command.args(["--skip-systemctl-redirect", "15", &self.name, action]);
-        let output = command.env("LC_ALL", "C.UTF-8").current_dir("/").output().expect(INSTALL);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        if output.status.success() { String::new() } else { format!("{}: {said}", output.status) }
+        let output =
+            command.env("LC_ALL", "C.UTF-8").current_dir("/").output().expect(INSTALL_HINT);
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        if output.status.success() { String::new() } else { format!("{}: {stderr}", output.status) }
     }
 }
 
-impl Drop for Debian {
+impl Drop for DebianCluster {
     fn drop(&mut self) {
         if self.dir().exists() {
             let _ = Command::new("pg_dropcluster").args(["--stop", "15", &self.name]).output();

@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::process::Command;
 
-use quorate_harness::{Cluster, HEAL, Mode, Node, Options, restored, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Options, restored, until};
 
-use super::store::Store;
+use super::store::TestArchive;
 
 /// Returns the shell blocks of a manual section, each with its first line, which says where to run
 /// it.
-pub(super) fn blocks<'a>(manual: &'a str, heading: &str) -> Vec<(&'a str, Vec<&'a str>)> {
+pub(super) fn shell_blocks<'a>(manual: &'a str, heading: &str) -> Vec<(&'a str, Vec<&'a str>)> {
     let section = manual.split(heading).nth(1).expect("the section");
     let mut blocks = Vec::new();
     let mut block: Option<Vec<&str>> = None;
@@ -32,17 +32,17 @@ pub(super) fn blocks<'a>(manual: &'a str, heading: &str) -> Vec<(&'a str, Vec<&'
 }
 
 /// Replaces the manual's example paths and time with those of this test.
-struct Places<'a> {
-    store: &'a Store,
+struct Substitutions<'a> {
+    store: &'a TestArchive,
     node: &'a Node,
     time: &'a str,
 }
 
-impl Places<'_> {
-    fn put_into(&self, text: &str) -> String {
+impl Substitutions<'_> {
+    fn substitute(&self, text: &str) -> String {
         let path = |path: &Path| path.to_str().expect("a path").to_owned();
         let data = self.node.data_dir();
-        let run = path(&self.store.run());
+        let run = path(&self.store.run_dir());
         let mut text = text.to_owned();
         for (manual, here) in [
             ("'/tmp'", format!("'{run}'")),
@@ -63,12 +63,12 @@ impl Places<'_> {
 
     /// Runs commands as root, preceded by the variable definitions in `names`.
     async fn shell(&self, names: &str, commands: &str) {
-        let script = self.put_into(&format!("{names}\n{commands}"));
+        let script = self.substitute(&format!("{names}\n{commands}"));
         let mut command = Command::new("timeout");
         command.args(["60", "bash", "-e", "-c", &script]).current_dir("/");
         let output = tokio::task::spawn_blocking(move || command.output().expect("bash")).await;
         let output = output.expect("no panic");
-        let log = std::fs::read_to_string(self.store.run().join("restored.log"));
+        let log = std::fs::read_to_string(self.store.run_dir().join("restored.log"));
         assert!(output.status.success(), "{script}\n{output:?}\n{}", log.unwrap_or_default());
     }
 }
@@ -82,12 +82,12 @@ async fn hactl(cluster: &Cluster, line: &str) {
     if matches!(arguments[..], ["cluster", "remove" | "adopt", ..] | ["backup", "resume", ..]) {
         arguments.push("--yes");
     }
-    let done = until(line, HEAL, || async {
-        let answer = cluster.hactl(&arguments).await;
-        if answer.code != 0 {
-            eprintln!("{line}: {}", answer.stderr);
+    let done = until(line, HEAL_TIMEOUT, || async {
+        let output = cluster.hactl(&arguments).await;
+        if output.code != 0 {
+            eprintln!("{line}: {}", output.stderr);
         }
-        (answer.code == 0).then_some(answer)
+        (output.code == 0).then_some(output)
     })
     .await;
     if !into.is_empty() {
@@ -95,28 +95,28 @@ async fn hactl(cluster: &Cluster, line: &str) {
     }
 }
 
-pub(super) fn manual(page: &str) -> String {
+pub(super) fn read_manual(page: &str) -> String {
     let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(page);
     std::fs::read_to_string(manual).expect("the manual")
 }
 
 /// Runs blocks of the manual on the nodes that they specify. `names` is the line that defines the
 /// path variables.
-async fn perform(
+async fn run_blocks(
     cluster: &Cluster,
-    store: &Store,
+    store: &TestArchive,
     time: &str,
     names: &str,
     blocks: &[(&str, Vec<&str>)],
 ) {
     let a = cluster.node_of("a");
-    let at = |node| Places { store, node, time };
+    let at = |node| Substitutions { store, node, time };
     for (place, lines) in blocks {
         eprintln!("-- {place}: {lines:#?}");
         match *place {
             "on the node of a, as root" if lines[0].starts_with("hactl ") => {
                 for line in lines {
-                    let line = at(a).put_into(line);
+                    let line = at(a).substitute(line);
                     match line.starts_with("hactl ") {
                         true => {
                             hactl(cluster, &format!("{line} --config {}", a.config().display()))
@@ -160,27 +160,27 @@ async fn perform(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_whole_cluster_is_taken_back_by_the_words_of_the_manual() {
-    let store = Store::new();
+async fn documented_pitr_from_archive_works() {
+    let store = TestArchive::new();
     let options = Options { parameters: store.parameters(), ..Options::default() };
     let cluster = Cluster::start("the_whole_cluster_is_taken_back", &options).await;
     let cluster = &cluster;
-    store.take_base(cluster).await;
+    store.take_base_backup(cluster).await;
     let conn = cluster.superuser(cluster.primary().await.index).await;
     conn.must("CREATE TABLE goods AS SELECT generate_series(1, 1000) AS id").await;
     let time = conn.must("SELECT clock_timestamp()").await;
     let sums = restored::checksums(&conn).await;
     conn.must("DELETE FROM goods WHERE id > 10").await;
     drop(conn);
-    store.archive_all(cluster).await;
+    store.wait_until_archived(cluster).await;
 
-    let manual = manual("backup-tools.md");
-    let restore = blocks(&manual, "### Restore to a point in time");
-    let back = blocks(&manual, "### Take the whole cluster back from your archive");
+    let manual = read_manual("backup-tools.md");
+    let restore = shell_blocks(&manual, "### Restore to a point in time");
+    let back = shell_blocks(&manual, "### Take the whole cluster back from your archive");
     assert_eq!((restore.len(), back.len()), (1, 6), "the manual has other steps");
     let names = restore[0].1[0];
-    perform(cluster, &store, &time, names, &[&restore[..], &back].concat()).await;
-    let status = cluster.healed().await;
+    run_blocks(cluster, &store, &time, names, &[&restore[..], &back].concat()).await;
+    let status = cluster.wait_healthy().await;
     assert_eq!(status.primary().as_deref(), Some("a"));
     for node in &cluster.nodes {
         let conn = cluster.superuser(node.index).await;
@@ -189,9 +189,9 @@ async fn the_whole_cluster_is_taken_back_by_the_words_of_the_manual() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_is_made_anew_from_its_backups_by_the_words_of_the_manual() {
-    let (store, dir) = (Store::new(), restored::place());
-    let backup = restored::section(dir.path(), 0);
+async fn documented_restore_after_total_loss_works() {
+    let (store, dir) = (TestArchive::new(), restored::repository_dir());
+    let backup = restored::backup_section(dir.path(), 0);
     let options = Options { nodes: 2, member: vec![backup.clone()], ..Options::default() };
     let old = Options {
         member_names: "xy",
@@ -203,13 +203,13 @@ async fn a_cluster_is_made_anew_from_its_backups_by_the_words_of_the_manual() {
     let writer = lost.writer(Mode::Fresh);
     let config = lost.standbys().await[0].config();
     hactl(&lost, &format!("hactl backup now --fast --config {}", config.display())).await;
-    let key = store.run().join("key.txt");
+    let key = store.run_dir().join("key.txt");
     hactl(&lost, &format!("hactl backup key --config {} > {}", config.display(), key.display()))
         .await;
-    lost.rows_flow(30).await;
+    lost.wait_for_rows(30).await;
     writer.stop().await;
     let sums = restored::checksums(&lost.superuser(lost.primary().await.index).await).await;
-    restored::is_sent(&lost).await;
+    restored::wait_for_archive(&lost).await;
     for node in &lost.nodes {
         node.kill_everything().await;
     }
@@ -219,37 +219,37 @@ async fn a_cluster_is_made_anew_from_its_backups_by_the_words_of_the_manual() {
         "a_cluster_that_is_made_anew",
         &Options { control_plane: "new", isolated: true, ..options },
     );
-    let manual = manual("restore.md");
-    let steps = blocks(&manual, "## After all nodes are lost");
+    let manual = read_manual("restore.md");
+    let steps = shell_blocks(&manual, "## After all nodes are lost");
     assert_eq!(steps.len(), 5, "the manual has other steps");
-    perform(&new, &store, "", "", &steps[..4]).await;
-    new.healed().await;
+    run_blocks(&new, &store, "", "", &steps[..4]).await;
+    new.wait_healthy().await;
     for node in &new.nodes {
         let conn = new.superuser(node.index).await;
         assert_eq!(restored::checksums(&conn).await, sums);
-        let ask = "SELECT current_setting('work_mem') || current_setting('wal_level') || \
+        let query = "SELECT current_setting('work_mem') || current_setting('wal_level') || \
                    current_setting('max_logical_replication_workers')";
         assert_eq!(
-            conn.must(ask).await,
+            conn.must(query).await,
             "9MBlogical4",
             "the operator's parameters, and no override"
         );
         let certificate = conn.must("SHOW ssl_cert_file").await;
         assert!(Path::new(&certificate).starts_with(node.member_dir()), "{certificate}");
     }
-    until("it is told what to do", HEAL, || async {
+    until("it is told what to do", HEAL_TIMEOUT, || async {
         let status = new.hactl(&["status", "-o", "json"]).await;
         status.stdout.contains("hactl backup resume").then_some(())
     })
     .await;
-    perform(&new, &store, "", "", &steps[4..]).await;
+    run_blocks(&new, &store, "", "", &steps[4..]).await;
 
     eprintln!("-- the new secret opens what both have written");
     let conn = new.superuser(new.primary().await.index).await;
     conn.must("INSERT INTO q_rows (id) VALUES (-1)").await;
-    restored::is_sent(&new).await;
+    restored::wait_for_archive(&new).await;
     let rows = restored::restore(&new, dir.path(), &backup).await;
-    restored::has_all(&lost, &rows);
+    restored::assert_contains_acknowledged(&lost, &rows);
     assert!(rows.contains(&-1));
 
     eprintln!("-- the old data does not get them back");

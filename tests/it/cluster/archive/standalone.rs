@@ -4,15 +4,16 @@
 use std::path::Path;
 
 use quorate_harness::{
-    Cluster, HEAL, Options, SUPERUSER_PASSWORD, hactl_bin, postgres_program, restored, until,
+    Cluster, HEAL_TIMEOUT, Options, SUPERUSER_PASSWORD, hactl_bin, postgres_program, restored,
+    until,
 };
 use serde_json::Value;
 
-use super::back::{blocks, manual};
+use super::back::{read_manual, shell_blocks};
 
 /// Runs a script where no node's files exist, and returns its output.
 fn shell(script: &str) -> String {
-    let output = restored::command_elsewhere("bash").args(["-ec", script]).output().expect("bash");
+    let output = restored::isolated_command("bash").args(["-ec", script]).output().expect("bash");
     assert!(output.status.success(), "{script}\n{output:?}");
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
@@ -26,8 +27,8 @@ fn query_as_printed(restored: &Value, sql: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_on_another_machine_is_a_standalone_server() {
-    let dir = restored::place();
-    let backup = restored::section(dir.path(), 0);
+    let dir = restored::repository_dir();
+    let backup = restored::backup_section(dir.path(), 0);
     let parameters = vec!["track_commit_timestamp = \"on\"".to_owned()];
     let options =
         Options { nodes: 1, member: vec![backup.clone()], parameters, ..Options::default() };
@@ -44,7 +45,7 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
         .await;
     let config = node.config();
     let now = ["backup", "now", "--fast", "--config", config.to_str().expect("UTF-8")];
-    until("there is a backup", HEAL, || async {
+    until("there is a backup", HEAL_TIMEOUT, || async {
         (cluster.hactl(&now).await.code == 0).then_some(())
     })
     .await;
@@ -53,9 +54,10 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
     let limits = ["max_prepared_transactions=10", "max_locks_per_transaction=100"];
     let set = cluster.hactl(&[&["config", "set", "--yes"][..], &limits].concat()).await;
     assert_eq!(set.code, 0, "{set:?}");
-    until("the member has them", HEAL, || async {
-        let ask = "SELECT count(*) FROM pg_file_settings WHERE name = 'max_prepared_transactions'";
-        (conn.must(ask).await != "0").then_some(())
+    until("the member has them", HEAL_TIMEOUT, || async {
+        let query =
+            "SELECT count(*) FROM pg_file_settings WHERE name = 'max_prepared_transactions'";
+        (conn.must(query).await != "0").then_some(())
     })
     .await;
     node.stop().await;
@@ -71,14 +73,14 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
     let (second, second_sums) = commit("INSERT INTO orders VALUES (-2)").await;
     conn.must("DELETE FROM orders WHERE id > 10").await;
     let last_sums = restored::checksums(&conn).await;
-    restored::is_sent(cluster).await;
+    restored::wait_for_archive(cluster).await;
 
     let file = restored::restore_config(cluster, dir.path(), &backup);
     let into = dir.path().join("restored");
     let data = into.to_str().expect("UTF-8");
     let attempt = async |more: &[&str]| {
         let command = ["restore", "--into", data, "--config", &file, "-o", "json"];
-        restored::hactl_elsewhere(&[&command[..], more].concat()).await
+        restored::isolated_hactl(&[&command[..], more].concat()).await
     };
     let restore = async |more: &[&str]| {
         let done = attempt(&[more, &["--set", "shared_preload_libraries="]].concat()).await;
@@ -109,11 +111,11 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
     let (printed, is_continued) = restore(&["--time", &second]).await;
     assert!(is_continued);
     assert_eq!(restored::checksums_in(data), second_sums);
-    let ask = "COMMIT PREPARED 'open'";
-    assert_eq!(query_as_printed(&printed, ask), "");
-    let ask = "SELECT string_agg(setting, ',' ORDER BY name) FROM pg_settings WHERE name IN ('archive_mode', \
+    let query = "COMMIT PREPARED 'open'";
+    assert_eq!(query_as_printed(&printed, query), "");
+    let query = "SELECT string_agg(setting, ',' ORDER BY name) FROM pg_settings WHERE name IN ('archive_mode', \
                'huge_pages', 'listen_addresses', 'max_locks_per_transaction', 'max_logical_replication_workers')";
-    assert_eq!(query_as_printed(&printed, ask), "off,off,,100,0");
+    assert_eq!(query_as_printed(&printed, query), "off,off,,100,0");
     let (old, host) = (node.state_dir(), &node.host);
     assert_eq!(
         shell(&format!("grep -lF -e {} -e {host} {data}/*.conf || true", old.display())),
@@ -123,8 +125,8 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
     eprintln!(
         "-- one table comes back as the manual says, with limits that the backup does not have"
     );
-    let manual = manual("restore.md");
-    let recipe = blocks(&manual, "## Restore one table").remove(0).1.join("\n");
+    let manual = read_manual("restore.md");
+    let recipe = shell_blocks(&manual, "## Restore one table").remove(0).1.join("\n");
     let bin = postgres_program("psql");
     let recipe = recipe
         .replace("/var/lib/postgresql/15", dir.path().to_str().expect("UTF-8"))
@@ -154,7 +156,7 @@ async fn data_that_forbids_the_default_parameters_is_adopted() {
     let cluster =
         Cluster::prepare("large_segments", &Options { nodes: 1, member, ..Options::default() });
     let node = &cluster.nodes[0];
-    let dir = restored::place();
+    let dir = restored::repository_dir();
     let made = dir.path().join("data");
     let data = made.to_str().expect("UTF-8");
     shell(&format!(
@@ -170,11 +172,11 @@ async fn data_that_forbids_the_default_parameters_is_adopted() {
     std::fs::create_dir(node.state_dir()).expect("mkdir");
     std::fs::rename(&made, node.data_dir()).expect("rename");
     node.start();
-    until("it is adopted", HEAL, || async {
+    until("it is adopted", HEAL_TIMEOUT, || async {
         (cluster.hactl(&["cluster", "adopt", "--yes"]).await.code == 0).then_some(())
     })
     .await;
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     let conn = cluster.superuser(0).await;
     assert_eq!(conn.must("SHOW wal_segment_size").await, "64MB");
     assert_eq!(conn.must(committed).await, "t");

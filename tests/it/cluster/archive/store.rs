@@ -6,11 +6,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use quorate_harness::{Cluster, HEAL, Outcome, postgres_program, restored, until, until_seen};
+use quorate_harness::{
+    Cluster, HEAL_TIMEOUT, Outcome, poll_until, postgres_program, restored, until,
+};
 
 /// Runs a PostgreSQL program as the `postgres` user and returns its output.
 fn postgres(program: &str, arguments: &[&str]) -> Result<String, String> {
-    let mut command = restored::command_elsewhere("setpriv");
+    let mut command = restored::isolated_command("setpriv");
     command.args(["--reuid=postgres", "--regid=postgres", "--init-groups"]);
     command
         .arg(postgres_program(program))
@@ -30,19 +32,19 @@ fn path(path: &Path) -> &str {
 }
 
 /// A temporary directory that holds the WAL archive and base backup.
-pub struct Store {
+pub struct TestArchive {
     dir: tempfile::TempDir,
 }
 
-impl Store {
+impl TestArchive {
     pub fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("quo-archive-").tempdir_in("/tmp");
-        let store = Store { dir: dir.expect("a place") };
+        let store = TestArchive { dir: dir.expect("a place") };
         let mode = |path: &Path, mode| {
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).expect("chmod");
         };
         mode(store.dir(), 0o755);
-        for dir in [store.wal(), store.run()] {
+        for dir in [store.wal(), store.run_dir()] {
             std::fs::create_dir(&dir).expect("mkdir");
             mode(&dir, 0o777);
         }
@@ -58,7 +60,7 @@ impl Store {
     }
 
     /// Directory of the restored server's socket and log.
-    pub fn run(&self) -> PathBuf {
+    pub fn run_dir(&self) -> PathBuf {
         self.dir().join("run")
     }
 
@@ -78,11 +80,11 @@ impl Store {
     }
 
     /// Makes the archive unavailable, so that every archive attempt fails.
-    pub fn leave(&self) {
+    pub fn make_unavailable(&self) {
         std::fs::rename(self.wal(), self.dir().join("away")).expect("rename");
     }
 
-    pub fn come_back(&self) {
+    pub fn make_available(&self) {
         std::fs::rename(self.dir().join("away"), self.wal()).expect("rename");
     }
 
@@ -93,7 +95,7 @@ impl Store {
     }
 
     /// Takes a base backup of the primary (manual, section 26.3.3).
-    pub async fn take_base(&self, cluster: &Cluster) {
+    pub async fn take_base_backup(&self, cluster: &Cluster) {
         let primary = cluster.primary().await;
         let conn = cluster.superuser(primary.index).await;
         let major: u32 = conn.must("SHOW server_version_num").await.parse().expect("a number");
@@ -121,7 +123,7 @@ impl Store {
              unix_socket_directories = '{}'\nmax_connections = 60\nmax_wal_senders = 32\n\
              shared_buffers = '16MB'\n",
             path(&self.wal()),
-            path(&self.run())
+            path(&self.run_dir())
         );
         std::fs::write(base.join("postgresql.conf"), settings).expect("settings");
         let chown = Command::new("chown").args(["-R", "postgres:postgres", path(&base)]).status();
@@ -130,64 +132,71 @@ impl Store {
 
     /// Waits until the archive has all WAL of the primary, including the backlog of earlier
     /// primaries.
-    pub async fn archive_all(&self, cluster: &Cluster) {
+    pub async fn wait_until_archived(&self, cluster: &Cluster) {
         let primary = cluster.primary().await;
         let conn = cluster.superuser(primary.index).await;
         let last = conn.must("SELECT pg_walfile_name(pg_switch_wal())").await;
         let timeline = u32::from_str_radix(&last[..8], 16).expect("a timeline");
         // The previous primary's report may arrive late, and the backfill is incomplete until then.
-        let book = primary.member_dir().join("archive.json");
-        until("all that was owed is handed over", HEAL, || async {
-            let book = std::fs::read(&book).ok()?;
-            let book: serde_json::Value = serde_json::from_slice(&book).ok()?;
-            (book["segments_of"] == timeline).then_some(())
+        let record = primary.member_dir().join("archive.json");
+        until("all that was owed is handed over", HEAL_TIMEOUT, || async {
+            let record = std::fs::read(&record).ok()?;
+            let record: serde_json::Value = serde_json::from_slice(&record).ok()?;
+            (record["segments_of"] == timeline).then_some(())
         })
         .await;
         let all = || async {
-            let waits = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
-            let waits = conn.must(waits).await;
-            (self.files().contains(&last) && waits == "0").then_some(())
+            let pending =
+                "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
+            let pending = conn.must(pending).await;
+            (self.files().contains(&last) && pending == "0").then_some(())
         };
-        until(&format!("{last} is archived, and nothing waits"), HEAL, all).await;
+        until(&format!("{last} is archived, and nothing waits"), HEAL_TIMEOUT, all).await;
     }
 
     /// Restores a plain server to the end of the WAL and checks that it has every acknowledged row.
-    pub async fn restored(&self, cluster: &Cluster) {
-        let (base, run) = (self.base(), self.run());
+    pub async fn verify_restore(&self, cluster: &Cluster) {
+        let (base, run) = (self.base(), self.run_dir());
         let log = run.join("log");
-        let server = Restored { base: path(&base).to_owned() };
+        let server = RestoredServer { base: path(&base).to_owned() };
         let start = ["start", "-w", "-s", "-t", "60", "-D", &server.base, "-l", path(&log)];
         let started = postgres("pg_ctl", &start);
-        let said = || std::fs::read_to_string(&log).unwrap_or_default();
-        assert!(started.is_ok(), "{started:?}: {}", said());
-        let ask = |sql: &str| {
+        let server_log = || std::fs::read_to_string(&log).unwrap_or_default();
+        assert!(started.is_ok(), "{started:?}: {}", server_log());
+        let query = |sql: &str| {
             let arguments = ["-h", path(&run), "-U", "postgres", "-d", "postgres", "-qAtc", sql];
             postgres("psql", &arguments)
         };
-        until_seen("the recovery ends", HEAL, || {
-            (ask("SELECT pg_is_in_recovery()").ok()?.trim() == "f").then_some(())
+        poll_until("the recovery ends", HEAL_TIMEOUT, || {
+            (query("SELECT pg_is_in_recovery()").ok()?.trim() == "f").then_some(())
         })
         .await;
         let sums =
             restored::checksums(&cluster.superuser(cluster.primary().await.index).await).await;
-        assert_eq!(ask(restored::CHECKSUMS).expect("checksums").trim(), sums);
-        let rows = ask("SELECT id FROM q_rows").expect("the rows");
+        assert_eq!(query(restored::CHECKSUMS).expect("checksums").trim(), sums);
+        let rows = query("SELECT id FROM q_rows").expect("the rows");
         let rows: BTreeSet<i64> = rows.lines().filter_map(|l| l.parse().ok()).collect();
-        let told = cluster.journal.entries().into_iter();
-        let told = told.filter(|e| matches!(e.outcome, Outcome::Acknowledged { .. }));
-        let told: BTreeSet<i64> = told.map(|e| e.id).collect();
-        let missing: Vec<_> = told.difference(&rows).collect();
-        let (files, said) = (self.files(), said());
-        assert!(missing.is_empty(), "{} of {} rows: {files:#?}\n{said}", missing.len(), told.len());
+        let acknowledged = cluster.journal.entries().into_iter();
+        let acknowledged =
+            acknowledged.filter(|e| matches!(e.outcome, Outcome::Acknowledged { .. }));
+        let acknowledged: BTreeSet<i64> = acknowledged.map(|e| e.id).collect();
+        let missing: Vec<_> = acknowledged.difference(&rows).collect();
+        let (files, server_log) = (self.files(), server_log());
+        assert!(
+            missing.is_empty(),
+            "{} of {} rows: {files:#?}\n{server_log}",
+            missing.len(),
+            acknowledged.len()
+        );
     }
 }
 
 /// Stops the restored server when dropped.
-struct Restored {
+struct RestoredServer {
     base: String,
 }
 
-impl Drop for Restored {
+impl Drop for RestoredServer {
     fn drop(&mut self) {
         let stop = ["stop", "-w", "-s", "-m", "immediate", "-D", &self.base];
         drop(postgres("pg_ctl", &stop));

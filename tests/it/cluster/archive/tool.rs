@@ -1,13 +1,13 @@
 //! Tests of pgBackRest with a cluster: WAL archiving, base backups and reinitializing a member.
 
-use quorate_harness::{Cluster, HEAL, Options, SUPERUSER_PASSWORD, put, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, SUPERUSER_PASSWORD, until, write_file};
 
-use super::store::Store;
+use super::store::TestArchive;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pgbackrest_takes_the_backups_and_makes_a_member() {
-    let store = Store::new();
-    let (dir, run) = (store.dir().display(), store.run());
+async fn pgbackrest_backs_up_and_reinitializes_a_member() {
+    let store = TestArchive::new();
+    let (dir, run) = (store.dir().display(), store.run_dir());
     let tool = |file: &str| format!("pgbackrest --config={dir}/{file} --stanza=main");
     let (alone, all) = (tool("alone"), tool("all"));
     let parameters = vec![
@@ -27,7 +27,7 @@ async fn pgbackrest_takes_the_backups_and_makes_a_member() {
         store.wal().display(),
         run.display()
     );
-    put(&store.dir().join("alone"), &settings, 0o644);
+    write_file(&store.dir().join("alone"), &settings, 0o644);
     // List all members, so that pgBackRest finds the primary from any node.
     settings += "[main]\n";
     for (nth, node) in (1..).zip(&cluster.nodes) {
@@ -36,9 +36,9 @@ async fn pgbackrest_takes_the_backups_and_makes_a_member() {
         settings +=
             &format!("pg{nth}-path={data}\npg{nth}-socket-path={socket}\npg{nth}-port={port}\n");
     }
-    put(&store.dir().join("all"), &settings, 0o644);
+    write_file(&store.dir().join("all"), &settings, 0o644);
     cluster.bring_up(&options).await;
-    until("it has taken a backup", 2 * HEAL, || async {
+    until("it has taken a backup", 2 * HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await;
         assert!(!status.stdout.contains("the command for base backups failed"), "{status:?}");
         status.json()?["clusters"][0]["backups"]["command_ended_unix_ms"].as_u64()
@@ -49,26 +49,26 @@ async fn pgbackrest_takes_the_backups_and_makes_a_member() {
     let old = cluster.primary().await;
     let switched = cluster.switchover(&cluster.standbys().await[0].member).await;
     assert_eq!(switched.code, 0, "{switched:?}");
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     let conn = cluster.superuser(cluster.primary().await.index).await;
     conn.must("CREATE TABLE goods AS SELECT generate_series(1, 1000) AS id").await;
     let last = conn.must("SELECT pg_walfile_name(pg_switch_wal())").await;
-    let waits = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
+    let pending = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
     let archived = format!("SELECT last_archived_wal >= '{last}' FROM pg_stat_archiver");
-    until("all is archived", HEAL, || async {
-        (conn.must(&archived).await == "t" && conn.must(waits).await == "0").then_some(())
+    until("all is archived", HEAL_TIMEOUT, || async {
+        (conn.must(&archived).await == "t" && conn.must(pending).await == "0").then_some(())
     })
     .await;
     let copied = cluster.hactl(&["reinit", &old.member, "--yes"]).await;
     assert_eq!(copied.code, 0, "{copied:?}");
-    until("it is told", HEAL, || async {
-        let told = cluster.hactl(&["history", "-n", "60"]).await;
-        told.stdout.contains("came from the backups").then_some(())
+    until("it is told", HEAL_TIMEOUT, || async {
+        let history = cluster.hactl(&["history", "-n", "60"]).await;
+        history.stdout.contains("came from the backups").then_some(())
     })
     .await;
-    cluster.healed().await;
+    cluster.wait_healthy().await;
     let conn = cluster.superuser(old.index).await;
-    until("it has all rows", HEAL, || async {
+    until("it has all rows", HEAL_TIMEOUT, || async {
         let rows = conn.rows("SELECT count(*) FROM goods").await.ok()?;
         (rows[0][0] == "1000").then_some(())
     })

@@ -6,225 +6,232 @@
 
 use quorate_domain::flushed::has_regressed;
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::place::Reached;
+use quorate_domain::place::DurableLsn;
 use quorate_types::Lsn;
 
-use super::asked::Step;
-use super::bounds::Twist;
-use super::log::Log;
-use super::state::{Mark, Run, Sender, State};
-use super::world::{Label, Next, can_stream, connect_if_possible};
+use super::asked::MemberStep;
+use super::bounds::MemberMutant;
+use super::log::ModelWal;
+use super::state::{DataCondition, DataState, ModelProcess, WalSender};
+use super::world::{Successors, TransitionLabel, can_stream, connect_if_possible};
 use super::{oracle, tables};
 
 /// Adds the successor states in which member `i` has executed `step`.
-pub fn act(next: &mut Next<'_>, i: usize, step: &Step) {
+pub fn execute_step(next: &mut Successors<'_>, i: usize, step: &MemberStep) {
     let mut to = *next.from;
     match *step {
-        Step::Nothing => {}
-        Step::End => {
+        MemberStep::Nothing => {}
+        MemberStep::End => {
             to.members[i].stop();
-            next.add(Label::Member(i, "ends its epoch"), to);
+            next.add(TransitionLabel::Member(i, "ends its epoch"), to);
         }
-        Step::Disown(epoch) => {
+        MemberStep::Disown(epoch) => {
             let member = &mut to.members[i];
             member.ended = member.ended.max(epoch);
-            next.add(Label::Numbered(i, "disowns epoch", epoch), to);
+            next.add(TransitionLabel::Numbered(i, "disowns epoch", epoch), to);
         }
-        Step::StartSealed(promise) => {
+        MemberStep::StartSealed(promise) => {
             let guard = free_guard(next, i);
             to.members[i].guard = guard;
             seal(next, &mut to, i, promise);
-            next.add(Label::Numbered(i, "starts sealed for", promise), to);
+            next.add(TransitionLabel::Numbered(i, "starts sealed for", promise), to);
         }
-        Step::Seal(promise) => {
+        MemberStep::Seal(promise) => {
             seal(next, &mut to, i, promise);
-            next.add(Label::Numbered(i, "seals for", promise), to);
+            next.add(TransitionLabel::Numbered(i, "seals for", promise), to);
         }
-        Step::Accept(epoch) => {
+        MemberStep::Accept(epoch) => {
             let cluster = next.tables.cluster(to.cluster);
             let member = &mut to.members[i];
             member.held = member.held.max(epoch);
             member.promised = member.promised.max(epoch);
             // A closed epoch never reopens, so a renewal is acknowledged now or never.
             let leased = cluster.open && cluster.epoch == epoch && cluster.guard == member.guard;
-            member.run = Run::Primary {
+            member.process = ModelProcess::Primary {
                 epoch,
                 leased: leased || without(Mutant::NoLease),
                 promoted: false,
                 open: false,
                 confirmed: 0,
             };
-            next.add(Label::Numbered(i, "accepts epoch", epoch), to);
+            next.add(TransitionLabel::Numbered(i, "accepts epoch", epoch), to);
         }
-        Step::Promote(epoch, config) => {
+        MemberStep::Promote(epoch, config) => {
             promote(next, to, i, epoch, config);
             if next.bounds.catch_up {
                 to.members[i].stop();
-                next.add_fault(Label::Numbered(i, "fails its promotion to", epoch), to);
+                next.add_fault(TransitionLabel::Numbered(i, "fails its promotion to", epoch), to);
             }
         }
-        Step::Confirm(config, list) => confirm(next, to, i, config, list),
-        Step::Open(config) => {
+        MemberStep::Confirm(config, list) => confirm_sync(next, to, i, config, list),
+        MemberStep::Open(config) => {
             let member = &mut to.members[i];
-            if let Run::Primary { open, .. } = &mut member.run {
+            if let ModelProcess::Primary { open, .. } = &mut member.process {
                 *open = true;
             }
             member.config = config;
-            next.add(Label::Member(i, "opens for writes"), to);
+            next.add(TransitionLabel::Member(i, "opens for writes"), to);
         }
-        Step::HandOver(target) => {
+        MemberStep::HandOver(target) => {
             // The stop is either clean, sending all WAL to a connected target, or a kill.
             let target = usize::from(target);
             if oracle::streams(&to, target, i) {
-                to.members[target].log =
-                    to.members[target].log.continued(to.members[i].log, to.members[i].log.len());
+                to.members[target].wal =
+                    to.members[target].wal.continued(to.members[i].wal, to.members[i].wal.len());
             }
             oracle::acknowledge(next.bounds, next.tables, &mut to);
             to.members[i].stop();
-            next.add(Label::With(i, "hands over to", target), to);
+            next.add(TransitionLabel::With(i, "hands over to", target), to);
             let mut to = *next.from;
             to.members[i].stop();
-            next.add(Label::With(i, "is killed while it hands over to", target), to);
+            next.add(TransitionLabel::With(i, "is killed while it hands over to", target), to);
         }
-        Step::Follow(epoch, source) => {
+        MemberStep::Follow(epoch, source) => {
             follow(next, &mut to, i, epoch, source);
-            next.add(Label::With(i, "follows", usize::from(source)), to);
+            next.add(TransitionLabel::With(i, "follows", usize::from(source)), to);
         }
-        Step::StartFollowing(epoch, source) => {
+        MemberStep::StartFollowing(epoch, source) => {
             to.members[i].guard = free_guard(next, i);
             to.members[i].promised = to.members[i].promised.max(epoch);
             follow(next, &mut to, i, epoch, source);
-            next.add(Label::With(i, "starts as a follower of", usize::from(source)), to);
+            next.add(TransitionLabel::With(i, "starts as a follower of", usize::from(source)), to);
         }
-        Step::Rewind(epoch, source) => replace(next, i, epoch, usize::from(source), true),
-        Step::Clone(epoch, source) => replace(next, i, epoch, usize::from(source), false),
-        Step::Care => prove(next, to, i),
+        MemberStep::Rewind(epoch, source) => {
+            replace_data(next, i, epoch, usize::from(source), true)
+        }
+        MemberStep::Clone(epoch, source) => {
+            replace_data(next, i, epoch, usize::from(source), false)
+        }
+        MemberStep::ProveCopy => prove_copy(next, to, i),
     }
 }
 
 /// Returns the smallest guard incarnation number that nothing refers to.
-fn free_guard(next: &Next<'_>, i: usize) -> u8 {
+fn free_guard(next: &Successors<'_>, i: usize) -> u8 {
     let member = &next.from.members[i];
     let cluster = next.tables.cluster(next.from.cluster);
     let granted = if cluster.holder == i { cluster.guard } else { 0 };
-    let told = if member.evidence == 0 { 0 } else { next.tables.guard_of(member.evidence) };
+    let reported = if member.evidence == 0 { 0 } else { next.tables.guard_of(member.evidence) };
     let viewed = next.tables.guard_in_view(member.view);
-    (1..).find(|n| ![granted, told, viewed, member.guard].contains(n)).unwrap_or(u8::MAX)
+    (1..).find(|n| ![granted, reported, viewed, member.guard].contains(n)).unwrap_or(u8::MAX)
 }
 
 /// Checks whether data with this mark counts in quorums.
-fn counts(mark: Mark) -> bool {
-    mark == Mark::Intact || without(Mutant::ReplacedCounts)
+fn counts_in_quorum(mark: DataCondition) -> bool {
+    mark == DataCondition::Intact || without(Mutant::ReplacedCounts)
 }
 
 /// Records the promise, seals the standby and reports its LSN.
-fn seal(next: &mut Next<'_>, to: &mut State, i: usize, promise: u8) {
+fn seal(next: &mut Successors<'_>, to: &mut DataState, i: usize, promise: u8) {
     let member = &mut to.members[i];
     member.promised = member.promised.max(promise);
-    member.run = Run::Sealed { promise };
-    if member.log.epoch() > member.promised {
+    member.process = ModelProcess::Sealed { promise };
+    if member.wal.epoch() > member.promised {
         // The member has WAL of an epoch that it never promised, so none of its data is trusted.
         member.stop();
-        (member.mark, member.held) = (Mark::Replacing, 0);
+        (member.mark, member.held) = (DataCondition::Replacing, 0);
         return;
     }
     let is_damaged =
         std::mem::take(&mut member.unreadable) && !without(Mutant::UnreadableWalCounts);
     let (epoch, lsn) = std::mem::take(&mut member.flush_mark);
-    let flushed = Reached { epoch: tables::epoch(epoch), lsn: Lsn(lsn.into()) };
-    let end = Lsn(member.log.len().into());
-    let is_short = is_damaged || has_regressed(flushed, tables::epoch(member.log.epoch()), end);
-    if is_short && member.mark == Mark::Intact {
-        (member.mark, member.held) = (Mark::Copied(member.log.epoch()), 0);
+    let flushed = DurableLsn { epoch: tables::epoch(epoch), lsn: Lsn(lsn.into()) };
+    let end = Lsn(member.wal.len().into());
+    let is_short = is_damaged || has_regressed(flushed, tables::epoch(member.wal.epoch()), end);
+    if is_short && member.mark == DataCondition::Intact {
+        (member.mark, member.held) = (DataCondition::Copied(member.wal.epoch()), 0);
     }
-    if counts(member.mark) {
-        let wal_epoch = if next.bounds.without(Twist::FollowedEpochCounts) {
-            member.log.epoch().max(member.followed)
+    if counts_in_quorum(member.mark) {
+        let wal_epoch = if next.bounds.without(MemberMutant::FollowedEpochCounts) {
+            member.wal.epoch().max(member.followed)
         } else {
-            member.log.epoch()
+            member.wal.epoch()
         };
-        let (guard, promised, held, log) = (member.guard, member.promised, member.held, member.log);
-        member.evidence = next.tables.evidence_id(i, guard, promised, held, wal_epoch, log);
+        let (guard, promised, held, wal) = (member.guard, member.promised, member.held, member.wal);
+        member.evidence = next.tables.evidence_id(i, guard, promised, held, wal_epoch, wal);
     }
 }
 
-fn follow(next: &Next<'_>, to: &mut State, i: usize, epoch: u8, source: u8) {
+fn follow(next: &Successors<'_>, to: &mut DataState, i: usize, epoch: u8, source: u8) {
     let member = &mut to.members[i];
-    member.run = Run::Following { epoch, source };
-    if next.bounds.without(Twist::FollowedEpochCounts) || without(Mutant::NoSeal) {
+    member.process = ModelProcess::Following { epoch, source };
+    if next.bounds.without(MemberMutant::FollowedEpochCounts) || without(Mutant::NoSeal) {
         member.followed = epoch;
     }
     connect_if_possible(next.bounds, to, i, usize::from(source));
 }
 
-fn promote(next: &mut Next<'_>, mut to: State, i: usize, epoch: u8, config: u16) {
+fn promote(next: &mut Successors<'_>, mut to: DataState, i: usize, epoch: u8, config: u16) {
     let asynchronous = next.tables.asynchronous();
     let member = &mut to.members[i];
-    let number = match next.bounds.without(Twist::NextFreeTimeline) {
-        true => member.log.epoch() + 1,
+    let number = match next.bounds.without(MemberMutant::NextFreeTimeline) {
+        true => member.wal.epoch() + 1,
         false => epoch,
     };
-    member.log = member.log.with_start(number);
-    member.config = match next.bounds.without(Twist::NamesAfterPromotion) {
+    member.wal = member.wal.with_start(number);
+    member.config = match next.bounds.without(MemberMutant::NamesAfterPromotion) {
         true => asynchronous,
         false => config,
     };
     member.senders = Default::default();
-    let log = member.log;
-    if let Run::Primary { promoted, .. } = &mut member.run {
+    let wal = member.wal;
+    if let ModelProcess::Primary { promoted, .. } = &mut member.process {
         *promoted = true;
     }
     let cluster = next.tables.cluster(to.cluster);
     if cluster.open && cluster.epoch == epoch && cluster.holder == i {
-        to.told_promotion = log;
+        to.reported_promotion = wal;
     }
-    next.add(Label::Numbered(i, "promotes to", number), to);
+    next.add(TransitionLabel::Numbered(i, "promotes to", number), to);
 }
 
 /// Writes the newest synchronous configuration or, if it is already written, tries to pass the
 /// barrier.
-fn confirm(next: &mut Next<'_>, mut to: State, i: usize, config: u16, list: u16) {
+fn confirm_sync(next: &mut Successors<'_>, mut to: DataState, i: usize, config: u16, list: u16) {
     if to.members[i].config != config {
         to.members[i].config = config;
-        next.add(Label::Member(i, "writes the newest configuration"), to);
+        next.add(TransitionLabel::Member(i, "writes the newest configuration"), to);
         return;
     }
     let (w, members) = next.tables.config(config);
     let own = to.members[i];
-    let Run::Primary { epoch, open, .. } = own.run else { return };
-    let senders: Vec<(usize, Sender)> =
+    let ModelProcess::Primary { epoch, open, .. } = own.process else { return };
+    let senders: Vec<(usize, WalSender)> =
         own.senders.iter().copied().enumerate().filter(|(_, s)| s.config != 0).collect();
     let refreshed = senders.iter().all(|(_, s)| s.config == config)
-        || next.bounds.without(Twist::BarrierBeforeRefresh);
+        || next.bounds.without(MemberMutant::BarrierBeforeRefresh);
     let confirmed = senders
         .iter()
         .filter(|(j, _)| members[*j] && oracle::streams(&to, *j, i))
-        .filter(|(j, _)| to.members[*j].log.len() >= own.log.len())
+        .filter(|(j, _)| to.members[*j].wal.len() >= own.wal.len())
         .count();
-    let left_out = match open {
+    let skip_barrier = match open {
         true => without(Mutant::ChangeEndsUnconfirmed),
         false => without(Mutant::NoBarrier),
     };
-    if !(left_out || refreshed && confirmed >= w) {
+    if !(skip_barrier || refreshed && confirmed >= w) {
         return;
     }
-    if let Run::Primary { confirmed, .. } = &mut to.members[i].run {
+    if let ModelProcess::Primary { confirmed, .. } = &mut to.members[i].process {
         *confirmed = list;
     }
     let cluster = next.tables.cluster(to.cluster);
     if cluster.open && cluster.epoch == epoch && cluster.holder == i {
-        to.told_confirmed = list;
+        to.reported_confirmed = list;
     }
-    next.add(Label::Member(i, "has confirmed the newest configuration by a barrier"), to);
+    next.add(TransitionLabel::Member(i, "has confirmed the newest configuration by a barrier"), to);
 }
 
 /// Stops the member and rewinds or clones its data, possibly with an interruption halfway.
-fn replace(next: &mut Next<'_>, i: usize, epoch: u8, source: usize, rewind: bool) {
-    let anybody = next.bounds.cascade && !rewind;
+fn replace_data(next: &mut Successors<'_>, i: usize, epoch: u8, source: usize, rewind: bool) {
+    let any_source = next.bounds.cascade && !rewind;
     for from in 0..next.bounds.members {
         let data = next.from.members[from];
         let good = from == source && data.primary() == Some(epoch);
-        let other = anybody && data.mark == Mark::Intact && data.present && data.run != Run::Down;
+        let other = any_source
+            && data.mark == DataCondition::Intact
+            && data.present
+            && data.process != ModelProcess::Down;
         if from == i || data.lost || !(good || other) {
             continue;
         }
@@ -233,29 +240,32 @@ fn replace(next: &mut Next<'_>, i: usize, epoch: u8, source: usize, rewind: bool
         member.stop();
         member.promised = member.promised.max(epoch);
         member.held = 0;
-        let own = member.log;
-        (member.log, member.present) = (Log::default(), true);
+        let own = member.wal;
+        (member.wal, member.present) = (ModelWal::default(), true);
         if next.bounds.interrupt && to.faults < next.bounds.faults {
             let mut half = to;
             half.faults += 1;
-            half.members[i].mark = Mark::Replacing;
+            half.members[i].mark = DataCondition::Replacing;
             // The partial data is worthless, but the start of the WAL may be readable.
-            half.members[i].log = data.log.prefix(1);
-            next.add_fault(Label::Member(i, "is interrupted while it replaces its data"), half);
+            half.members[i].wal = data.wal.prefix(1);
+            next.add_fault(
+                TransitionLabel::Member(i, "is interrupted while it replaces its data"),
+                half,
+            );
         }
         let member = &mut to.members[i];
-        member.log = if rewind && good { common(own, data.log) } else { data.log };
+        member.wal = if rewind && good { common_prefix(own, data.wal) } else { data.wal };
         member.mark = match without(Mutant::CopyCountsAtOnce) {
-            true => Mark::Intact,
-            false => Mark::Copied(epoch),
+            true => DataCondition::Intact,
+            false => DataCondition::Copied(epoch),
         };
         let what = if rewind { "is rewound to" } else { "is copied from" };
-        next.add(Label::With(i, what, from), to);
+        next.add(TransitionLabel::With(i, what, from), to);
     }
 }
 
 /// Returns the longest common prefix of two WALs.
-fn common(own: Log, other: Log) -> Log {
+fn common_prefix(own: ModelWal, other: ModelWal) -> ModelWal {
     let len = (0..=own.len().min(other.len()))
         .rev()
         .find(|len| own.prefix(*len) == other.prefix(*len))
@@ -266,12 +276,12 @@ fn common(own: Log, other: Log) -> Log {
 /// A copy counts once it has flushed past an LSN that the primary had after the copy finished.
 /// Querying that LSN and reaching it in one step loses no behavior: the standby could have streamed
 /// up to it before the primary continued.
-fn prove(next: &mut Next<'_>, mut to: State, i: usize) {
-    let Run::Following { epoch, source } = to.members[i].run else { return };
+fn prove_copy(next: &mut Successors<'_>, mut to: DataState, i: usize) {
+    let ModelProcess::Following { epoch, source } = to.members[i].process else { return };
     let primary = to.members[usize::from(source)];
     let streams = can_stream(next.bounds, &to.members[i], &primary);
-    if primary.primary() == Some(epoch) && streams && to.members[i].log.len() >= primary.log.len() {
-        to.members[i].mark = Mark::Intact;
-        next.add(Label::Member(i, "has proven its copy"), to);
+    if primary.primary() == Some(epoch) && streams && to.members[i].wal.len() >= primary.wal.len() {
+        to.members[i].mark = DataCondition::Intact;
+        next.add(TransitionLabel::Member(i, "has proven its copy"), to);
     }
 }

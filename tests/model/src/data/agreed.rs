@@ -4,20 +4,21 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_domain::apply::{Position, apply};
-use quorate_domain::command::{Basis, Change, Command, Grant, Reply};
+use quorate_domain::apply::{RaftPosition, apply};
+use quorate_domain::command::{Change, Command, CommandReply, Grant, GrantBasis};
 use quorate_domain::invariants;
-use quorate_domain::observation::Sealed;
+use quorate_domain::observation::SealedState;
 use quorate_domain::state::{
-    CloseReason, ClusterSpec, ControlState, Outcome, Stage, SynchronousMode, Tags, Tenure,
+    CloseReason, ClusterSpec, ControlState, OperationOutcome, SynchronousMode, Tags, Tenure,
+    TenureStage,
 };
 use quorate_domain::sync::SyncConfig;
 use quorate_types::{Epoch, MemberName, NodeName, WallMillis};
 
-use super::bounds::{Choice, MEMBERS_MAX};
-use super::log::Log;
+use super::bounds::{MEMBERS_MAX, SyncChoice};
+use super::log::ModelWal;
 use super::state::Id;
-use super::tables::{SYSTEM, TERM, Tables, cluster_name, epoch, small};
+use super::tables::{InternTables, SYSTEM, TERM, cluster_name, epoch, epoch_to_u8};
 
 /// A proposal that `apply` accepted.
 #[derive(Debug, Clone)]
@@ -26,12 +27,12 @@ pub struct Proposal {
     pub text: Arc<str>,
     /// Resulting cluster state.
     pub to: Id,
-    pub kind: Kind,
+    pub kind: ProposalKind,
 }
 
 /// Kind of proposal, which determines the bound that it counts against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum ProposalKind {
     /// Closes an epoch, whichever member holds it.
     Close,
     /// A step that production takes automatically.
@@ -45,11 +46,11 @@ pub enum Kind {
 /// Input for enumerating proposals: the reports that the leader received, and what the bounds still
 /// allow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Told {
+pub struct ProposalInput {
     /// Committed cluster state.
     pub cluster: Id,
     /// WAL of the epoch's holder at its promotion.
-    pub promotion: Log,
+    pub promotion: ModelWal,
     /// List of configurations that the holder's barrier confirmed.
     pub confirmed: Id,
     /// Seal evidence of each member.
@@ -62,7 +63,7 @@ pub struct Told {
     pub may_operate: bool,
 }
 
-impl Tables {
+impl InternTables {
     /// Returns the initial cluster state: the first member has bootstrapped, and no epoch has been
     /// granted since.
     pub fn initial(&mut self) -> Id {
@@ -70,7 +71,7 @@ impl Tables {
             synchronous: SynchronousMode::Quorum,
             write_quorum: self.bounds.write_quorum,
             early_takeover: self.bounds.early,
-            ..ClusterSpec::of(self.names.clone())
+            ..ClusterSpec::new(self.names.clone())
         };
         let mut control = ControlState::default();
         let first = self.names[0].clone();
@@ -87,7 +88,10 @@ impl Tables {
         changes.push(Change::BeginBootstrap { member: first.clone() });
         changes.push(Change::FinishBootstrap { member: first, system_id: SYSTEM, epoch: Epoch(1) });
         for change in changes {
-            assert!(matches!(run(&mut control, change), Reply::Applied { .. }), "a good beginning");
+            assert!(
+                matches!(apply_change(&mut control, change), CommandReply::Applied { .. }),
+                "a good beginning"
+            );
         }
         self.cluster_id(control, false)
     }
@@ -96,7 +100,7 @@ impl Tables {
     pub fn apply(&mut self, id: Id, change: Change) -> Option<Id> {
         let before = &self.cluster(id).control;
         let mut after = before.clone();
-        if !matches!(run(&mut after, change), Reply::Applied { .. }) {
+        if !matches!(apply_change(&mut after, change), CommandReply::Applied { .. }) {
             return None;
         }
         let broken = !invariants::check(&after).is_empty()
@@ -106,14 +110,14 @@ impl Tables {
     }
 
     /// Returns all proposals that change the state, a superset of what production would propose.
-    pub fn proposals(&mut self, told: Told) -> Arc<Vec<Proposal>> {
-        if let Some(known) = self.proposals.get(&told) {
-            return known.clone();
+    pub fn proposals(&mut self, input: ProposalInput) -> Arc<Vec<Proposal>> {
+        if let Some(cached) = self.proposals.get(&input) {
+            return cached.clone();
         }
-        let Told { cluster: id, evidence, may_operate, .. } = told;
+        let ProposalInput { cluster: id, evidence, may_operate, .. } = input;
         let mut found = Vec::new();
         if self.cluster(id).open {
-            self.open_proposals(&told, &mut found);
+            self.open_proposals(&input, &mut found);
         } else {
             self.grants(id, evidence, &mut found);
         }
@@ -121,11 +125,18 @@ impl Tables {
             self.operations(id, may_operate, &mut found);
         }
         let found = Arc::new(found);
-        self.proposals.insert(told, found.clone());
+        self.proposals.insert(input, found.clone());
         found
     }
 
-    fn propose(&mut self, id: Id, change: Change, kind: Kind, text: &str, out: &mut Vec<Proposal>) {
+    fn propose(
+        &mut self,
+        id: Id,
+        change: Change,
+        kind: ProposalKind,
+        text: &str,
+        out: &mut Vec<Proposal>,
+    ) {
         if let Some(to) = self.apply(id, change)
             && out.iter().all(|p| p.to != to)
         {
@@ -138,23 +149,23 @@ impl Tables {
         (state.tenure.clone().expect("there is data"), state.syncs.clone(), state.next_sync)
     }
 
-    fn open_proposals(&mut self, told: &Told, out: &mut Vec<Proposal>) {
-        let Told { cluster: id, promotion, confirmed, may_change, .. } = *told;
+    fn open_proposals(&mut self, input: &ProposalInput, out: &mut Vec<Proposal>) {
+        let ProposalInput { cluster: id, promotion, confirmed, may_change, .. } = *input;
         let (tenure, syncs, next_sync) = self.tenure(id);
         let (expect_epoch, guard) = (tenure.epoch, tenure.guard.clone());
-        if small(expect_epoch) < self.bounds.last_epoch {
+        if epoch_to_u8(expect_epoch) < self.bounds.last_epoch {
             let close =
                 Change::Close { expect_epoch, reason: CloseReason::LeaseLost, stopped: false };
-            self.propose(id, close, Kind::Close, "agreed: the epoch is closed", out);
+            self.propose(id, close, ProposalKind::Close, "agreed: the epoch is closed", out);
         }
-        if promotion != Log::default() {
+        if promotion != ModelWal::default() {
             let mut lineage = promotion.lineage();
             if let Some(last) = lineage.0.last_mut() {
                 // This changes nothing unless a promotion may choose any timeline ID.
                 last.epoch = expect_epoch;
             }
             let change = Change::RecordPromotion { expect_epoch, guard: guard.clone(), lineage };
-            self.propose(id, change, Kind::Step, "agreed: it is promoted", out);
+            self.propose(id, change, ProposalKind::Step, "agreed: it is promoted", out);
         }
         if confirmed != 0 {
             let expect_syncs = self.lists[usize::from(confirmed)].clone();
@@ -164,25 +175,31 @@ impl Tables {
                 expect_syncs: expect_syncs.clone(),
                 postmaster_start_us: 0,
             };
-            self.propose(id, change, Kind::Step, "agreed: it is active", out);
+            self.propose(id, change, ProposalKind::Step, "agreed: it is active", out);
             let change = Change::FinishSyncChange { expect_epoch, expect_syncs };
-            self.propose(id, change, Kind::Step, "agreed: the newest configuration alone", out);
+            self.propose(
+                id,
+                change,
+                ProposalKind::Step,
+                "agreed: the newest configuration alone",
+                out,
+            );
         }
-        if may_change && tenure.stage != Stage::Granted {
+        if may_change && tenure.stage != TenureStage::Granted {
             let primary = self.member(&tenure.member);
             for mut to in self.choices(primary, tenure.epoch) {
                 to.seq = next_sync;
                 let same = |c: &SyncConfig| c.w == to.w && c.members == to.members;
                 let Some(current) = syncs.last() else { continue };
-                let planned = self.bounds.choice != Choice::Planned
-                    || self.planned(current, &to, &told.streaming, tenure.stage);
+                let planned = self.bounds.choice != SyncChoice::Planned
+                    || self.is_plannable(current, &to, &input.streaming, tenure.stage);
                 if same(current) || !planned {
                     continue;
                 }
                 let text = format!("agreed: changing to {to}");
                 let expect_syncs = syncs.clone();
                 let change = Change::BeginSyncChange { expect_epoch, expect_syncs, to };
-                self.propose(id, change, Kind::Change, &text, out);
+                self.propose(id, change, ProposalKind::Change, &text, out);
             }
         }
     }
@@ -190,22 +207,23 @@ impl Tables {
     /// Checks whether production could propose this change. It adds members that stream and count,
     /// and removes those that are gone. Before activation, it adds responsive members only if too
     /// few stream.
-    fn planned(
+    fn is_plannable(
         &self,
         current: &SyncConfig,
         to: &SyncConfig,
         streaming: &[bool; MEMBERS_MAX],
-        stage: Stage,
+        stage: TenureStage,
     ) -> bool {
         let streams = |m: &MemberName| streaming[self.member(m)];
-        let able = current.members.iter().filter(|m| streams(m)).count();
+        let streaming_count = current.members.iter().filter(|m| streams(m)).count();
         let named = |i: &usize| streaming[*i];
-        let everybody_there =
+        let includes_all_streaming =
             (0..self.names.len()).filter(named).all(|i| to.members.contains(&self.names[i]));
-        let known = to.members.iter().all(|m| streams(m) || current.members.contains(m));
+        let adds_only_streaming =
+            to.members.iter().all(|m| streams(m) || current.members.contains(m));
         match stage {
-            Stage::Active { .. } => everybody_there && known,
-            _ => everybody_there && able < current.w as usize,
+            TenureStage::Active { .. } => includes_all_streaming && adds_only_streaming,
+            _ => includes_all_streaming && streaming_count < current.w as usize,
         }
     }
 
@@ -215,9 +233,9 @@ impl Tables {
             self.names.iter().enumerate().filter(|(i, _)| *i != primary).map(|(_, n)| n).collect();
         let all = (1u32 << others.len()) - 1;
         let sets: Vec<u32> = match self.bounds.choice {
-            Choice::Others => vec![all],
-            Choice::Planned | Choice::Subsets => (1..=all).rev().collect(),
-            Choice::WithAsync => (0..=all).rev().collect(),
+            SyncChoice::Others => vec![all],
+            SyncChoice::Planned | SyncChoice::Subsets => (1..=all).rev().collect(),
+            SyncChoice::WithAsync => (0..=all).rev().collect(),
         };
         let config = |set: u32| {
             let members = others.iter().enumerate().filter(|(i, _)| set & (1 << i) != 0);
@@ -230,33 +248,34 @@ impl Tables {
 
     /// Proposes grants for every subset of the evidence, since any report may have arrived too
     /// late.
-    fn grants(&mut self, id: Id, told: [Id; MEMBERS_MAX], out: &mut Vec<Proposal>) {
+    fn grants(&mut self, id: Id, reported: [Id; MEMBERS_MAX], out: &mut Vec<Proposal>) {
         let (tenure, expect_syncs, next_sync) = self.tenure(id);
         // The first epoch never had a primary.
         let basis = match self.bounds.early && tenure.epoch > Epoch(1) {
-            true => Basis::Sealed,
-            false => Basis::Expired { term: TERM },
+            true => GrantBasis::Sealed,
+            false => GrantBasis::Expired { term: TERM },
         };
-        let usable: Vec<usize> = (0..self.bounds.members).filter(|i| told[*i] != 0).collect();
-        for part in 1..1u32 << usable.len() {
-            let evidence: Vec<Sealed> = usable
+        let usable: Vec<usize> = (0..self.bounds.members).filter(|i| reported[*i] != 0).collect();
+        for subset in 1..1u32 << usable.len() {
+            let evidence: Vec<SealedState> = usable
                 .iter()
                 .enumerate()
-                .filter(|(bit, _)| part & (1 << bit) != 0)
-                .map(|(_, i)| self.evidence[usize::from(told[*i])].clone())
+                .filter(|(bit, _)| subset & (1 << bit) != 0)
+                .map(|(_, i)| self.evidence[usize::from(reported[*i])].clone())
                 .collect();
             // Try every candidate: `apply` rejects all but the best.
             for best in evidence.clone() {
                 let member = self.member(&best.member);
-                let here = evidence.iter().map(|s| &s.member).filter(|m| **m != best.member);
-                let here: BTreeSet<MemberName> = here.cloned().collect();
+                let sealed_others =
+                    evidence.iter().map(|s| &s.member).filter(|m| **m != best.member);
+                let sealed_others: BTreeSet<MemberName> = sealed_others.cloned().collect();
                 for mut sync in self.choices(member, tenure.epoch.next()) {
                     sync.seq = next_sync;
                     // Production picks the other sealed members, or all standbys if there are none.
                     let all = self.bounds.members - 1;
-                    let planned =
-                        sync.members == here || here.is_empty() && sync.members.len() == all;
-                    if self.bounds.choice == Choice::Planned && !planned {
+                    let planned = sync.members == sealed_others
+                        || sealed_others.is_empty() && sync.members.len() == all;
+                    if self.bounds.choice == SyncChoice::Planned && !planned {
                         continue;
                     }
                     let text =
@@ -274,7 +293,7 @@ impl Tables {
                         within_lag_of: None,
                         uncounted: Default::default(),
                     });
-                    self.propose(id, grant, Kind::Step, &text, out);
+                    self.propose(id, grant, ProposalKind::Step, &text, out);
                 }
             }
         }
@@ -282,9 +301,9 @@ impl Tables {
 
     fn operations(&mut self, id: Id, may_operate: bool, out: &mut Vec<Proposal>) {
         let expect_epoch = epoch(self.cluster(id).epoch);
-        let outcome = Outcome::Failed { why: String::new() };
+        let outcome = OperationOutcome::Failed { why: String::new() };
         let change = Change::FinishOperation { operation: 0, outcome };
-        self.propose(id, change, Kind::Step, "agreed: the operation is given up", out);
+        self.propose(id, change, ProposalKind::Step, "agreed: the operation is given up", out);
         if !may_operate {
             return;
         }
@@ -293,18 +312,18 @@ impl Tables {
             let text = format!("operator: switchover to {target}");
             let change =
                 Change::StartSwitchover { expect_epoch, target: target.clone(), by: by.clone() };
-            self.propose(id, change, Kind::Operation, &text, out);
-            if small(expect_epoch) < self.bounds.last_epoch {
+            self.propose(id, change, ProposalKind::Operation, &text, out);
+            if epoch_to_u8(expect_epoch) < self.bounds.last_epoch {
                 let text = format!("operator: failover to {target}");
                 let (target, accept_data_loss) = (Some(target), false);
                 let change = Change::StartFailover { expect_epoch, target, accept_data_loss, by };
-                self.propose(id, change, Kind::Operation, &text, out);
+                self.propose(id, change, ProposalKind::Operation, &text, out);
             }
         }
     }
 }
 
-fn run(control: &mut ControlState, change: Change) -> Reply {
+fn apply_change(control: &mut ControlState, change: Change) -> CommandReply {
     let command = Command { cluster: cluster_name(), at: WallMillis(0), change };
-    apply(control, Position { term: TERM, index: 0 }, &command)
+    apply(control, RaftPosition { term: TERM, index: 0 }, &command)
 }

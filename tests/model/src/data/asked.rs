@@ -1,20 +1,20 @@
 //! Chooses a member's next step by converting its model state to production types and calling
 //! `reconcile`.
 
-use quorate_domain::desired::{Desired, FollowDuty};
+use quorate_domain::desired::{DesiredState, StandbyDuty};
 use quorate_domain::lease::HolderLease;
-use quorate_domain::observation::{Confirmed, Data};
-use quorate_domain::reconcile::{Action, Local, Process, reconcile};
+use quorate_domain::observation::{ConfirmedSync, DataDirState};
+use quorate_domain::reconcile::{Action, LocalState, ProcessState, reconcile};
 use quorate_domain::record::{DataMark, MemberRecord};
 use quorate_types::BootTime;
 
-use super::log::Log;
-use super::state::{Id, Mark, Member, Run};
-use super::tables::{SYSTEM, Tables, cluster_name, epoch, guard_id, small};
+use super::log::ModelWal;
+use super::state::{DataCondition, Id, ModelMember, ModelProcess};
+use super::tables::{InternTables, SYSTEM, cluster_name, epoch, epoch_to_u8, guard_id};
 
 /// Next step of a member, as chosen by production's `reconcile`.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Step {
+pub enum MemberStep {
     Nothing,
     /// End the epoch.
     End,
@@ -43,112 +43,134 @@ pub enum Step {
     /// Clone: epoch and source member.
     Clone(u8, u8),
     /// No action, but a copy may be proven to have caught up.
-    Care,
+    ProveCopy,
 }
 
-impl Tables {
+impl InternTables {
     /// Returns the member's next step, with caching.
-    pub fn step(&mut self, i: usize, member: &Member) -> Step {
+    pub fn step(&mut self, i: usize, member: &ModelMember) -> MemberStep {
         let mut key = *member;
         (key.evidence, key.config, key.senders, key.followed) = (0, 0, Default::default(), 0);
-        if !matches!(key.run, Run::Sealed { .. }) {
-            key.log = Log::default();
+        if !matches!(key.process, ModelProcess::Sealed { .. }) {
+            key.wal = ModelWal::default();
         }
-        if let Some(known) = self.steps.get(&(i, key)) {
-            return known.clone();
+        if let Some(cached) = self.steps.get(&(i, key)) {
+            return cached.clone();
         }
         let local = self.local(i, &key);
         let view = self.views[usize::from(member.view)].clone();
         let action = reconcile(&self.names[i], &view, &local, BootTime::from_nanos(0));
-        let step = self.as_step(action, &view, &key);
+        let step = self.step_for_action(action, &view, &key);
         self.steps.insert((i, key), step.clone());
         step
     }
 
-    fn local(&self, i: usize, member: &Member) -> Local {
+    fn local(&self, i: usize, member: &ModelMember) -> LocalState {
         let mut record = MemberRecord::new(cluster_name(), self.names[i].clone());
         record.promised = epoch(member.promised);
         record.held = epoch(member.held);
         record.ended = epoch(member.ended);
         record.data = match member.mark {
-            Mark::Intact => DataMark::Intact,
-            Mark::Replacing => DataMark::Replacing,
-            Mark::Copied(source) => DataMark::Copied { source: epoch(source), until: None },
+            DataCondition::Intact => DataMark::Intact,
+            DataCondition::Replacing => DataMark::Replacing,
+            DataCondition::Copied(source) => {
+                DataMark::Copied { source: epoch(source), until: None }
+            }
         };
-        let (mut lease, mut process) = (None, Process::Down);
-        match member.run {
-            Run::Down => {}
-            Run::Sealed { promise } => {
-                let (log, guard) = (member.log, member.guard);
-                let at = self.sealed(i, guard, member.promised, member.held, log.epoch(), log);
-                process = Process::Sealed { promise: epoch(promise), position: Some(at) };
+        let (mut lease, mut process) = (None, ProcessState::Down);
+        match member.process {
+            ModelProcess::Down => {}
+            ModelProcess::Sealed { promise } => {
+                let (wal, guard) = (member.wal, member.guard);
+                let at = self.sealed(i, guard, member.promised, member.held, wal.epoch(), wal);
+                process = ProcessState::Sealed { promise: epoch(promise), position: Some(at) };
             }
-            Run::Following { epoch: e, source } => {
+            ModelProcess::Following { epoch: e, source } => {
                 let address = self.names[usize::from(source)].to_string();
-                process = Process::Following { epoch: epoch(e), address };
+                process = ProcessState::Following { epoch: epoch(e), address };
             }
-            Run::Primary { epoch: e, leased, promoted, open, confirmed } => {
+            ModelProcess::Primary { epoch: e, leased, promoted, open, confirmed } => {
                 let far = BootTime::from_nanos(u64::MAX);
                 lease =
                     leased.then_some(HolderLease { epoch: epoch(e), stop_at: far, kill_at: far });
                 let list = &self.lists[usize::from(confirmed)];
                 let confirmed = (confirmed != 0)
-                    .then(|| Confirmed { syncs: list.clone(), postmaster_start_us: 0 });
-                process =
-                    Process::Primary { epoch: epoch(e), promoted, confirmed, writes_open: open };
+                    .then(|| ConfirmedSync { syncs: list.clone(), postmaster_start_us: 0 });
+                process = ProcessState::Primary {
+                    epoch: epoch(e),
+                    promoted,
+                    confirmed,
+                    writes_open: open,
+                };
             }
         }
-        let data = if member.present { Data::Present { system_id: SYSTEM } } else { Data::Empty };
-        Local {
+        let data = if member.present {
+            DataDirState::Present { system_id: SYSTEM }
+        } else {
+            DataDirState::Empty
+        };
+        LocalState {
             guard: (member.guard != 0).then(|| guard_id(i, member.guard)),
             process,
             lease,
             consistent: true,
-            ..Local::new(record, data)
+            ..LocalState::new(record, data)
         }
     }
 
-    fn as_step(&mut self, action: Action, view: &Desired, member: &Member) -> Step {
-        let duty =
-            |d: &FollowDuty, tables: &Self| (small(d.epoch), tables.member(&d.primary) as u8);
+    fn step_for_action(
+        &mut self,
+        action: Action,
+        view: &DesiredState,
+        member: &ModelMember,
+    ) -> MemberStep {
+        let duty = |d: &StandbyDuty, tables: &Self| {
+            (epoch_to_u8(d.epoch), tables.member(&d.primary) as u8)
+        };
         match action {
-            Action::Nothing { .. } => match (view, member.run, member.mark) {
-                (Desired::Follow(_), Run::Following { .. }, Mark::Copied(_)) => Step::Care,
-                _ => Step::Nothing,
+            Action::Nothing { .. } => match (view, member.process, member.mark) {
+                (
+                    DesiredState::Follow(_),
+                    ModelProcess::Following { .. },
+                    DataCondition::Copied(_),
+                ) => MemberStep::ProveCopy,
+                _ => MemberStep::Nothing,
             },
             // The model has no operator commands that restart, remove or adopt a member.
             Action::Initialise
             | Action::ProveEnd
             | Action::Restart
             | Action::Retire
-            | Action::Adopt { .. } => Step::Nothing,
-            Action::EndEpoch { .. } => Step::End,
-            Action::Disown { epoch } => Step::Disown(small(epoch)),
-            Action::StartSealed { promise } => Step::StartSealed(small(promise)),
-            Action::Seal { promise } => Step::Seal(small(promise)),
-            Action::Accept { epoch } => Step::Accept(small(epoch)),
-            Action::Promote { epoch, sync } => Step::Promote(small(epoch), self.config_id(&sync)),
+            | Action::Adopt { .. } => MemberStep::Nothing,
+            Action::EndEpoch { .. } => MemberStep::End,
+            Action::Disown { epoch } => MemberStep::Disown(epoch_to_u8(epoch)),
+            Action::StartSealed { promise } => MemberStep::StartSealed(epoch_to_u8(promise)),
+            Action::Seal { promise } => MemberStep::Seal(epoch_to_u8(promise)),
+            Action::Accept { epoch } => MemberStep::Accept(epoch_to_u8(epoch)),
+            Action::Promote { epoch, sync } => {
+                MemberStep::Promote(epoch_to_u8(epoch), self.config_id(&sync))
+            }
             Action::ConfirmSync { syncs } => match syncs.last() {
-                Some(newest) => Step::Confirm(self.config_id(newest), self.list_id(&syncs)),
-                None => Step::Nothing,
+                Some(newest) => MemberStep::Confirm(self.config_id(newest), self.list_id(&syncs)),
+                None => MemberStep::Nothing,
             },
-            Action::OpenWrites { sync, .. } => Step::Open(self.config_id(&sync)),
-            Action::HandOver { target, .. } => Step::HandOver(self.member(&target) as u8),
+            Action::OpenWrites { sync, .. } => MemberStep::Open(self.config_id(&sync)),
+            Action::HandOver { target, .. } => MemberStep::HandOver(self.member(&target) as u8),
             Action::Follow(d) => {
                 let (epoch, source) = duty(&d, self);
-                Step::Follow(epoch, source)
+                MemberStep::Follow(epoch, source)
             }
             Action::StartFollowing(d) => {
                 let (epoch, source) = duty(&d, self);
-                Step::StartFollowing(epoch, source)
+                MemberStep::StartFollowing(epoch, source)
             }
             Action::Rewind(d) => {
                 let (epoch, source) = duty(&d, self);
-                Step::Rewind(epoch, source)
+                MemberStep::Rewind(epoch, source)
             }
             Action::Clone(d) => {
                 let (epoch, source) = duty(&d, self);
-                Step::Clone(epoch, source)
+                MemberStep::Clone(epoch, source)
             }
         }
     }

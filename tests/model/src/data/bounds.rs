@@ -5,7 +5,7 @@ pub const MEMBERS_MAX: usize = 3;
 
 /// Synchronous configurations that may be proposed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Choice {
+pub enum SyncChoice {
     /// All other members.
     Others,
     /// For grants, what production would propose. For changes, every subset.
@@ -18,7 +18,7 @@ pub enum Choice {
 
 /// Mutant that disables one rule which members enforce locally, outside the committed state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Twist {
+pub enum MemberMutant {
     /// A promotion takes the next free timeline ID, as PostgreSQL does by default.
     NextFreeTimeline,
     /// Having followed an epoch counts as holding a record of it.
@@ -53,7 +53,7 @@ pub struct Bounds {
     /// Maximum number of operator operations.
     pub operations: u8,
     /// Configurations that a grant or a change may propose.
-    pub choice: Choice,
+    pub choice: SyncChoice,
     /// Whether PostgreSQL, an agent or a node may crash.
     pub crash: bool,
     /// Whether a data directory may be lost while the member record survives.
@@ -80,10 +80,10 @@ pub struct Bounds {
     pub cascade: bool,
     /// Whether the leader waits for a new primary's synchronous standbys, unless they are
     /// permanently lost, before it replaces them.
-    pub patient: bool,
+    pub waits_for_standbys: bool,
     /// Whether an active primary is not required while a majority of members is lost or has no data
     /// that counts.
-    pub forgiving: bool,
+    pub excuses_majority_loss: bool,
     /// Number of writes that initially exist only on the first member.
     pub ahead: u8,
     /// Whether the cluster starts right after bootstrap, before it has had a primary.
@@ -91,12 +91,12 @@ pub struct Bounds {
     /// Whether every grant is an early failover, based only on sealed standbys.
     pub early: bool,
     /// Disabled member rule, if any.
-    pub twist: Option<Twist>,
+    pub member_mutant: Option<MemberMutant>,
 }
 
 impl Bounds {
     /// Checks whether this mutant is active.
-    pub fn without(&self, twist: Twist) -> bool {
-        self.twist == Some(twist)
+    pub fn without(&self, member_mutant: MemberMutant) -> bool {
+        self.member_mutant == Some(member_mutant)
     }
 }

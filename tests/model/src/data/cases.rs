@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_domain::mutant::{self, Mutant};
 
-use super::bounds::{Bounds, Choice, Twist};
-use super::explore::{Case, Search};
-use crate::report::{self, Expected, Outcome, Scale};
+use super::bounds::{Bounds, MemberMutant, SyncChoice};
+use super::explore::{Case, SearchKind};
+use crate::report::{self, Expected, ExplorationResult, Scale};
 
 /// Three members with one synchronous standby, and only clock and message faults. An epoch may be
 /// closed under a healthy primary, which runs forever unless it learns of that.
@@ -19,7 +19,7 @@ const BASE: Bounds = Bounds {
     faults: 0,
     changes: 0,
     operations: 0,
-    choice: Choice::Others,
+    choice: SyncChoice::Others,
     crash: false,
     wipe: false,
     wipe_all: false,
@@ -31,92 +31,112 @@ const BASE: Bounds = Bounds {
     half_open: false,
     cascade: false,
     catch_up: false,
-    patient: false,
-    forgiving: false,
+    waits_for_standbys: false,
+    excuses_majority_loss: false,
     ahead: 0,
     fresh: false,
     early: false,
-    twist: None,
+    member_mutant: None,
 };
 
 /// The base case with one more epoch.
 const LONG: Bounds = Bounds { last_epoch: 4, ..BASE };
 
 /// With changes of the synchronous configuration, to any set of members.
-const CHANGES: Bounds = Bounds { changes: 1, choice: Choice::Subsets, ..BASE };
+const CHANGES: Bounds = Bounds { changes: 1, choice: SyncChoice::Subsets, ..BASE };
 
 /// One member may be lost permanently, and the leader waits for the others as long as necessary.
-const LOSES: Bounds =
-    Bounds { faults: 1, lose: true, changes: 1, choice: Choice::Planned, patient: true, ..BASE };
+const MEMBER_LOSS: Bounds = Bounds {
+    faults: 1,
+    lose: true,
+    changes: 1,
+    choice: SyncChoice::Planned,
+    waits_for_standbys: true,
+    ..BASE
+};
 
 /// One member may lose its data, and one may be lost permanently. No primary is required while a
 /// majority has no data that counts.
-const REPLACED: Bounds = Bounds { faults: 2, lose: true, wipe: true, forgiving: true, ..BASE };
+const REPLACED: Bounds =
+    Bounds { faults: 2, lose: true, wipe: true, excuses_majority_loss: true, ..BASE };
 
 /// An epoch begins while the previous primary still runs, forever unless it learns of that.
 const EARLY: Bounds = Bounds { early: true, ..CHANGES };
 
 /// One member may lack WAL that was acknowledged in its name.
-const SHORT: Bounds = Bounds { faults: 1, damage: true, revert: true, clone: true, ..BASE };
+const LOST_WAL: Bounds = Bounds { faults: 1, damage: true, revert: true, clone: true, ..BASE };
 
 /// Maximum number of states per exploration. Exceeding it means that the bounds are wrong.
 const STATES_MAX: usize = 40_000_000;
 
-fn case(name: &'static str, search: Search, bounds: Bounds) -> Case {
+fn case(name: &'static str, search: SearchKind, bounds: Bounds) -> Case {
     let expected = Expected::Holds;
     Case { name, search, bounds, mutant: None, expected, states_max: STATES_MAX }
 }
 
-fn safe(name: &'static str, bounds: Bounds) -> Case {
-    case(name, Search::Broken, bounds)
+fn safety_case(name: &'static str, bounds: Bounds) -> Case {
+    case(name, SearchKind::Safety, bounds)
 }
 
-fn heals(name: &'static str, bounds: Bounds) -> Case {
-    case(name, Search::Stuck, bounds)
+fn liveness_case(name: &'static str, bounds: Bounds) -> Case {
+    case(name, SearchKind::Liveness, bounds)
 }
 
-fn without(name: &'static str, mutant: Mutant, bounds: Bounds) -> Case {
+fn mutant_case(name: &'static str, mutant: Mutant, bounds: Bounds) -> Case {
     let expected = Expected::Violated;
-    Case { mutant: Some(mutant), expected, ..safe(name, bounds) }
+    Case { mutant: Some(mutant), expected, ..safety_case(name, bounds) }
 }
 
-fn twisted(name: &'static str, twist: Twist, bounds: Bounds) -> Case {
-    let bounds = Bounds { twist: Some(twist), ..bounds };
-    Case { expected: Expected::Violated, ..safe(name, bounds) }
+fn member_mutant_case(name: &'static str, member_mutant: MemberMutant, bounds: Bounds) -> Case {
+    let bounds = Bounds { member_mutant: Some(member_mutant), ..bounds };
+    Case { expected: Expected::Violated, ..safety_case(name, bounds) }
 }
 
-fn stuck(name: &'static str, mutant: Mutant, bounds: Bounds, states_max: usize) -> Case {
+fn liveness_mutant_case(
+    name: &'static str,
+    mutant: Mutant,
+    bounds: Bounds,
+    states_max: usize,
+) -> Case {
     let expected = Expected::Violated;
-    Case { mutant: Some(mutant), expected, states_max, ..heals(name, bounds) }
+    Case { mutant: Some(mutant), expected, states_max, ..liveness_case(name, bounds) }
 }
 
 fn quick() -> Vec<Case> {
     let all_faults = Bounds { crash: true, wipe: true, wipe_all: true, interrupt: true, ..BASE };
     vec![
-        safe("data-faults", Bounds { faults: 1, ..all_faults }),
-        safe("data-epochs", LONG),
-        safe("data-lost-wal", SHORT),
-        safe("data-writes", Bounds { writes: 2, faults: 1, ..all_faults }),
-        safe("data-changes", CHANGES),
-        safe("data-two-confirm", Bounds { write_quorum: 2, half_open: true, ..CHANGES }),
-        safe(
+        safety_case("data-faults", Bounds { faults: 1, ..all_faults }),
+        safety_case("data-epochs", LONG),
+        safety_case("data-lost-wal", LOST_WAL),
+        safety_case("data-writes", Bounds { writes: 2, faults: 1, ..all_faults }),
+        safety_case("data-changes", CHANGES),
+        safety_case("data-two-confirm", Bounds { write_quorum: 2, half_open: true, ..CHANGES }),
+        safety_case(
             "data-two-members",
-            Bounds { members: 2, changes: 1, choice: Choice::WithAsync, ..LONG },
+            Bounds { members: 2, changes: 1, choice: SyncChoice::WithAsync, ..LONG },
         ),
-        safe("data-cascade", Bounds { cascade: true, faults: 1, wipe: true, ..BASE }),
-        safe("data-catch-up", Bounds { catch_up: true, ..BASE }),
-        safe("data-operations", Bounds { operations: 1, ..BASE }),
-        safe("data-early", EARLY),
-        safe("data-early-faults", Bounds { early: true, faults: 1, ..all_faults }),
-        safe("data-early-two-members", Bounds { members: 2, choice: Choice::WithAsync, ..EARLY }),
-        safe("data-beginning", Bounds { fresh: true, ..BASE }),
-        safe(
+        safety_case("data-cascade", Bounds { cascade: true, faults: 1, wipe: true, ..BASE }),
+        safety_case("data-catch-up", Bounds { catch_up: true, ..BASE }),
+        safety_case("data-operations", Bounds { operations: 1, ..BASE }),
+        safety_case("data-early", EARLY),
+        safety_case("data-early-faults", Bounds { early: true, faults: 1, ..all_faults }),
+        safety_case(
+            "data-early-two-members",
+            Bounds { members: 2, choice: SyncChoice::WithAsync, ..EARLY },
+        ),
+        safety_case("data-beginning", Bounds { fresh: true, ..BASE }),
+        safety_case(
             "data-old-view-after-crash",
-            Bounds { twist: Some(Twist::OldViewAfterCrash), faults: 1, crash: true, ..BASE },
+            Bounds {
+                member_mutant: Some(MemberMutant::OldViewAfterCrash),
+                faults: 1,
+                crash: true,
+                ..BASE
+            },
         ),
-        heals("data-heals-crashes", Bounds { faults: 2, crash: true, ..BASE }),
-        heals("data-heals-loss", LOSES),
-        heals("data-heals-wipe-and-loss", REPLACED),
+        liveness_case("data-heals-crashes", Bounds { faults: 2, crash: true, ..BASE }),
+        liveness_case("data-heals-loss", MEMBER_LOSS),
+        liveness_case("data-heals-wipe-and-loss", REPLACED),
     ]
 }
 
@@ -124,35 +144,50 @@ fn full() -> Vec<Case> {
     let crash = Bounds { faults: 1, crash: true, ..BASE };
     let all_faults = Bounds { wipe: true, wipe_all: true, interrupt: true, ..crash };
     vec![
-        safe("data-full-faults", Bounds { faults: 2, crash: true, wipe: true, ..LONG }),
-        safe("data-full-all-faults", Bounds { faults: 2, last_epoch: 3, writes: 2, ..all_faults }),
-        safe("data-full-writes", Bounds { writes: 2, last_epoch: 4, ..crash }),
-        safe("data-full-two-confirm", Bounds { write_quorum: 2, last_epoch: 4, ..crash }),
-        safe("data-full-changes", Bounds { changes: 2, ..CHANGES }),
-        safe("data-full-planned-changes", Bounds { changes: 1, choice: Choice::Planned, ..LONG }),
-        safe(
+        safety_case("data-full-faults", Bounds { faults: 2, crash: true, wipe: true, ..LONG }),
+        safety_case(
+            "data-full-all-faults",
+            Bounds { faults: 2, last_epoch: 3, writes: 2, ..all_faults },
+        ),
+        safety_case("data-full-writes", Bounds { writes: 2, last_epoch: 4, ..crash }),
+        safety_case("data-full-two-confirm", Bounds { write_quorum: 2, last_epoch: 4, ..crash }),
+        safety_case("data-full-changes", Bounds { changes: 2, ..CHANGES }),
+        safety_case(
+            "data-full-planned-changes",
+            Bounds { changes: 1, choice: SyncChoice::Planned, ..LONG },
+        ),
+        safety_case(
             "data-full-two-confirm-changes",
             Bounds { write_quorum: 2, half_open: true, faults: 1, crash: true, ..CHANGES },
         ),
-        safe(
+        safety_case(
             "data-full-two-members",
-            Bounds { members: 2, changes: 1, choice: Choice::WithAsync, last_epoch: 4, ..crash },
+            Bounds {
+                members: 2,
+                changes: 1,
+                choice: SyncChoice::WithAsync,
+                last_epoch: 4,
+                ..crash
+            },
         ),
-        safe(
+        safety_case(
             "data-full-cascade",
             Bounds { cascade: true, faults: 2, wipe: true, interrupt: true, ..crash },
         ),
-        safe("data-full-lost-wal", Bounds { faults: 2, crash: true, ..SHORT }),
-        safe("data-full-operations", Bounds { operations: 1, ..LONG }),
-        safe("data-full-beginning", Bounds { fresh: true, ..crash }),
-        safe("data-full-early", Bounds { last_epoch: 4, choice: Choice::Planned, ..EARLY }),
-        safe(
+        safety_case("data-full-lost-wal", Bounds { faults: 2, crash: true, ..LOST_WAL }),
+        safety_case("data-full-operations", Bounds { operations: 1, ..LONG }),
+        safety_case("data-full-beginning", Bounds { fresh: true, ..crash }),
+        safety_case(
+            "data-full-early",
+            Bounds { last_epoch: 4, choice: SyncChoice::Planned, ..EARLY },
+        ),
+        safety_case(
             "data-full-early-two-confirm",
             Bounds { write_quorum: 2, half_open: true, faults: 1, crash: true, ..EARLY },
         ),
-        safe("data-full-catch-up", Bounds { catch_up: true, ahead: 1, ..LONG }),
-        heals("data-full-heals-crashes", Bounds { last_epoch: 4, ..crash }),
-        heals("data-full-heals-loss", Bounds { last_epoch: 4, ..LOSES }),
+        safety_case("data-full-catch-up", Bounds { catch_up: true, ahead: 1, ..LONG }),
+        liveness_case("data-full-heals-crashes", Bounds { last_epoch: 4, ..crash }),
+        liveness_case("data-full-heals-loss", Bounds { last_epoch: 4, ..MEMBER_LOSS }),
     ]
 }
 
@@ -160,97 +195,109 @@ fn mutants() -> Vec<Case> {
     let crash = Bounds { faults: 1, crash: true, ..BASE };
     let ahead = Bounds { ahead: 1, ..LONG };
     vec![
-        without("data-without-read-quorum", Mutant::NoReadQuorum, BASE),
-        without("data-without-seal", Mutant::NoSeal, BASE),
-        without(
+        mutant_case("data-without-read-quorum", Mutant::NoReadQuorum, BASE),
+        mutant_case("data-without-seal", Mutant::NoSeal, BASE),
+        mutant_case(
             "data-without-order-by-epoch",
             Mutant::OrderByPosition,
             Bounds { writes: 3, ahead: 2, ..LONG },
         ),
-        without("data-without-joint-change", Mutant::NoJointChange, CHANGES),
-        without("data-without-compare-and-set", Mutant::NoCompareAndSet, CHANGES),
-        without("data-without-barrier-after-change", Mutant::ChangeEndsUnconfirmed, CHANGES),
-        without(
+        mutant_case("data-without-joint-change", Mutant::NoJointChange, CHANGES),
+        mutant_case("data-without-compare-and-set", Mutant::NoCompareAndSet, CHANGES),
+        mutant_case("data-without-barrier-after-change", Mutant::ChangeEndsUnconfirmed, CHANGES),
+        mutant_case(
             "data-without-mixture",
             Mutant::NoMixture,
             Bounds { write_quorum: 2, ahead: 1, ..CHANGES },
         ),
-        without("data-without-barrier", Mutant::NoBarrier, ahead),
-        without(
+        mutant_case("data-without-barrier", Mutant::NoBarrier, ahead),
+        mutant_case(
             "data-without-older-configurations",
             Mutant::GrantReplacesSyncs,
-            Bounds { choice: Choice::Planned, ..ahead },
+            Bounds { choice: SyncChoice::Planned, ..ahead },
         ),
-        without(
+        mutant_case(
             "data-without-proof-of-implication",
             Mutant::OlderIsImplied,
-            Bounds { choice: Choice::Planned, ..ahead },
+            Bounds { choice: SyncChoice::Planned, ..ahead },
         ),
-        without("data-without-epoch-of-holder", Mutant::AnyHolderCovers, LONG),
-        without(
+        mutant_case("data-without-epoch-of-holder", Mutant::AnyHolderCovers, LONG),
+        mutant_case(
             "data-catch-up-without-prefix",
             Mutant::CatchUpDiverged,
             Bounds { catch_up: true, writes: 2, ..ahead },
         ),
-        without("data-without-lineage", Mutant::ForeignEpochIsPrefix, ahead),
-        without(
+        mutant_case("data-without-lineage", Mutant::ForeignEpochIsPrefix, ahead),
+        mutant_case(
             "data-without-proof-of-copy",
             Mutant::CopyCountsAtOnce,
             Bounds { cascade: true, faults: 1, wipe: true, ahead: 1, ..BASE },
         ),
-        without(
+        mutant_case(
             "data-without-mark-of-replacement",
             Mutant::ReplacedCounts,
             Bounds { faults: 2, wipe: true, interrupt: true, ..BASE },
         ),
-        without(
+        mutant_case(
             "data-lost-wal-without-damage-check",
             Mutant::UnreadableWalCounts,
             Bounds { faults: 1, damage: true, ..BASE },
         ),
-        without(
+        mutant_case(
             "data-lost-wal-without-flush-mark",
             Mutant::RegressedCounts,
             Bounds { faults: 1, revert: true, ..BASE },
         ),
-        without(
+        mutant_case(
             "data-lost-wal-without-mark-of-clone",
             Mutant::RegressedCounts,
             Bounds { faults: 1, clone: true, ..BASE },
         ),
-        without("data-early-without-new-seal", Mutant::OldSealCounts, EARLY),
-        without("data-early-without-older-configuration", Mutant::NewestIsSilenced, EARLY),
-        without(
+        mutant_case("data-early-without-new-seal", Mutant::OldSealCounts, EARLY),
+        mutant_case("data-early-without-older-configuration", Mutant::NewestIsSilenced, EARLY),
+        mutant_case(
             "data-early-without-standbys",
             Mutant::AsyncIsSilenced,
-            Bounds { members: 2, choice: Choice::WithAsync, ..EARLY },
+            Bounds { members: 2, choice: SyncChoice::WithAsync, ..EARLY },
         ),
-        twisted(
+        member_mutant_case(
             "data-without-unique-timelines",
-            Twist::NextFreeTimeline,
+            MemberMutant::NextFreeTimeline,
             Bounds { writes: 2, ahead: 1, ..LONG },
         ),
-        twisted("data-without-names-before-promotion", Twist::NamesAfterPromotion, LONG),
-        twisted("data-without-refresh-before-barrier", Twist::BarrierBeforeRefresh, CHANGES),
-        twisted("data-without-durable-promise", Twist::VolatilePromise, crash),
-        twisted("data-without-end-by-crash", Twist::ReopensAfterCrash, crash),
-        twisted("data-without-epoch-of-flushed-wal", Twist::FollowedEpochCounts, ahead),
-        stuck(
+        member_mutant_case(
+            "data-without-names-before-promotion",
+            MemberMutant::NamesAfterPromotion,
+            LONG,
+        ),
+        member_mutant_case(
+            "data-without-refresh-before-barrier",
+            MemberMutant::BarrierBeforeRefresh,
+            CHANGES,
+        ),
+        member_mutant_case("data-without-durable-promise", MemberMutant::VolatilePromise, crash),
+        member_mutant_case("data-without-end-by-crash", MemberMutant::ReopensAfterCrash, crash),
+        member_mutant_case(
+            "data-without-epoch-of-flushed-wal",
+            MemberMutant::FollowedEpochCounts,
+            ahead,
+        ),
+        liveness_mutant_case(
             "data-without-cover-by-record",
             Mutant::NoCoverageByRecord,
             Bounds { last_epoch: 4, writes: 0, ..REPLACED },
             200_000,
         ),
-        stuck(
+        liveness_mutant_case(
             "data-without-cover-by-grantee",
             Mutant::GranteeIsNoHolder,
-            Bounds { last_epoch: 4, ..LOSES },
+            Bounds { last_epoch: 4, ..MEMBER_LOSS },
             100_000,
         ),
-        stuck(
+        liveness_mutant_case(
             "data-without-patience-of-diverged",
             Mutant::RewindAtOnce,
-            Bounds { last_epoch: 4, ..LOSES },
+            Bounds { last_epoch: 4, ..MEMBER_LOSS },
             300_000,
         ),
     ]
@@ -258,12 +305,12 @@ fn mutants() -> Vec<Case> {
 
 /// Checks the unmodified protocol, in which every property must hold. Runs two explorations at a
 /// time.
-pub fn run(scale: Scale) -> Vec<Outcome> {
+pub fn run(scale: Scale) -> Vec<ExplorationResult> {
     let cases = match scale {
         Scale::Quick => quick(),
         Scale::Full => full(),
     };
-    let cases: Vec<Case> = cases.into_iter().filter(|c| report::wanted(c.name)).collect();
+    let cases: Vec<Case> = cases.into_iter().filter(|c| report::is_selected(c.name)).collect();
     let (next, outcomes) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..2 {
@@ -282,13 +329,13 @@ pub fn run(scale: Scale) -> Vec<Outcome> {
 }
 
 /// Checks the protocol with one rule disabled at a time. Each mutant must have a counterexample.
-pub fn mutations(_: Scale) -> Vec<Outcome> {
-    let cases = mutants().into_iter().filter(|c| report::wanted(c.name));
+pub fn mutations(_: Scale) -> Vec<ExplorationResult> {
+    let cases = mutants().into_iter().filter(|c| report::is_selected(c.name));
     let explore = |case: Case| {
         // Run one at a time, because the mutant switch is process-wide.
-        mutant::leave_out(case.mutant);
+        mutant::disable_rule(case.mutant);
         let outcome = case.explore();
-        mutant::leave_out(None);
+        mutant::disable_rule(None);
         outcome.print();
         outcome
     };

@@ -8,62 +8,72 @@ use quorate_domain::mutant::Mutant;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use super::bounds::Bounds;
-use super::state::{Bad, State};
-use super::world::{Label, World};
-use crate::report::{Expected, Found, Outcome};
+use super::state::{DataState, Violation};
+use super::world::{DataModel, TransitionLabel};
+use crate::report::{Counterexample, Expected, ExplorationResult};
 
 /// A labeled transition and its target state.
 #[derive(Clone, PartialEq)]
-pub struct Taken {
-    label: Label,
-    to: State,
+pub struct Transition {
+    label: TransitionLabel,
+    to: DataState,
 }
 
-impl std::fmt::Debug for Taken {
+impl std::fmt::Debug for Transition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.label)
     }
 }
 
-const KEPT: &str = "every acknowledged write is on the active primary";
-const STAYS: &str = "what was seen on an active primary stays";
-const AGREED: &str = "the invariants of the agreed state hold";
-const ONE: &str = "no two members write one timeline";
-const HEALS: &str = "from every state an active primary can be reached without a fault";
+const ACKNOWLEDGED_WRITES_KEPT: &str = "every acknowledged write is on the active primary";
+const OBSERVED_WRITES_KEPT: &str = "what was seen on an active primary stays";
+const INVARIANTS_HOLD: &str = "the invariants of the agreed state hold";
+const ONE_WRITER_PER_TIMELINE: &str = "no two members write one timeline";
+const RECOVERABLE: &str = "from every state an active primary can be reached without a fault";
 
-impl Model for World {
-    type State = State;
-    type Action = Taken;
+impl Model for DataModel {
+    type State = DataState;
+    type Action = Transition;
 
-    fn init_states(&self) -> Vec<State> {
-        vec![self.beginning()]
+    fn init_states(&self) -> Vec<DataState> {
+        vec![self.initial_state()]
     }
 
-    fn actions(&self, state: &State, actions: &mut Vec<Taken>) {
-        actions.extend(self.next(state).into_iter().map(|(label, to, _)| Taken { label, to }));
+    fn actions(&self, state: &DataState, actions: &mut Vec<Transition>) {
+        actions.extend(
+            self.successors(state).into_iter().map(|(label, to, _)| Transition { label, to }),
+        );
     }
 
-    fn next_state(&self, _: &State, action: Taken) -> Option<State> {
+    fn next_state(&self, _: &DataState, action: Transition) -> Option<DataState> {
         Some(action.to)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(KEPT, |_, s: &State| s.bad != Bad::AcknowledgedLost),
-            Property::always(STAYS, |_, s: &State| s.bad != Bad::SeenLost),
-            Property::always(AGREED, |_, s: &State| s.bad != Bad::Invariant),
-            Property::always(ONE, |_, s: &State| s.bad != Bad::Fork),
+            Property::always(ACKNOWLEDGED_WRITES_KEPT, |_, s: &DataState| {
+                s.violation != Violation::AcknowledgedLost
+            }),
+            Property::always(OBSERVED_WRITES_KEPT, |_, s: &DataState| {
+                s.violation != Violation::SeenLost
+            }),
+            Property::always(INVARIANTS_HOLD, |_, s: &DataState| {
+                s.violation != Violation::Invariant
+            }),
+            Property::always(ONE_WRITER_PER_TIMELINE, |_, s: &DataState| {
+                s.violation != Violation::Fork
+            }),
         ]
     }
 }
 
 /// Kind of counterexample to search for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Search {
+pub enum SearchKind {
     /// A state that violates a safety property.
-    Broken,
+    Safety,
     /// A state from which no active primary can be reached without a further fault.
-    Stuck,
+    Liveness,
 }
 
 /// One exploration.
@@ -71,7 +81,7 @@ pub enum Search {
 pub struct Case {
     /// Name, unique within the program.
     pub name: &'static str,
-    pub search: Search,
+    pub search: SearchKind,
     pub bounds: Bounds,
     /// Domain rule to disable. The caller of `explore` must disable it.
     pub mutant: Option<Mutant>,
@@ -82,61 +92,76 @@ pub struct Case {
 
 impl Case {
     /// Explores all states within the bounds, stopping at the first counterexample.
-    pub fn explore(&self) -> Outcome {
-        let begun = clock();
+    pub fn explore(&self) -> ExplorationResult {
+        let started = clock();
         let outcome = match self.search {
-            Search::Broken => self.search_broken(),
-            Search::Stuck => self.search_stuck(),
+            SearchKind::Safety => self.check_safety(),
+            SearchKind::Liveness => self.check_liveness(),
         };
-        Outcome { seconds: begun.elapsed().as_secs_f64(), ..outcome }
+        ExplorationResult { seconds: started.elapsed().as_secs_f64(), ..outcome }
     }
 
-    fn outcome(&self, found: Option<Found>, states: usize, depth: usize) -> Outcome {
+    fn outcome(
+        &self,
+        found: Option<Counterexample>,
+        states: usize,
+        depth: usize,
+    ) -> ExplorationResult {
         let complete = found.is_none() && states < self.states_max;
         let (name, expected) = (self.name.to_owned(), self.expected);
-        Outcome { name, expected, found, states, depth, complete, seconds: 0.0 }
+        ExplorationResult {
+            name,
+            expected,
+            counterexample: found,
+            states,
+            depth,
+            complete,
+            seconds: 0.0,
+        }
     }
 
     // Runs on one thread, so that it finds the shortest counterexample.
-    fn search_broken(&self) -> Outcome {
+    fn check_safety(&self) -> ExplorationResult {
         // The checker counts every visit, and each state is visited many times.
-        let met_max = self.states_max.saturating_mul(10);
-        let checker = World::new(self.bounds)
+        let visits_max = self.states_max.saturating_mul(10);
+        let checker = DataModel::new(self.bounds)
             .checker()
             .finish_when(HasDiscoveries::Any)
-            .target_state_count(met_max)
+            .target_state_count(visits_max)
             .spawn_bfs()
             .join();
         let found = checker.discoveries().into_iter().min_by_key(|(name, _)| *name);
         let found = found.map(|(property, path)| {
             let steps = path.into_vec();
-            let told = steps.windows(2).filter_map(|pair| match pair {
-                [(_, Some(taken)), (after, _)] => Some(format!("{taken:?}  |  {after:?}")),
+            let lines = steps.windows(2).filter_map(|pair| match pair {
+                [(_, Some(transition)), (after, _)] => {
+                    Some(format!("{transition:?}  |  {after:?}"))
+                }
                 _ => None,
             });
-            let trace: Vec<String> = told.collect();
-            Found { property: property.to_owned(), steps: trace.len(), trace }
+            let trace: Vec<String> = lines.collect();
+            Counterexample { property: property.to_owned(), steps: trace.len(), trace }
         });
-        let complete = found.is_none() && checker.state_count() < met_max;
+        let complete = found.is_none() && checker.state_count() < visits_max;
         let outcome = self.outcome(found, checker.unique_state_count(), checker.max_depth());
-        Outcome { complete, ..outcome }
+        ExplorationResult { complete, ..outcome }
     }
 
-    fn search_stuck(&self) -> Outcome {
-        let world = World::new(self.bounds);
-        let mut graph = Graph::default();
-        let mut waiting = VecDeque::from([(0, world.beginning())]);
-        graph.meet(&world, &world.beginning(), 0, 0);
-        while let Some((at, state)) = waiting.pop_front() {
+    fn check_liveness(&self) -> ExplorationResult {
+        let model = DataModel::new(self.bounds);
+        let mut graph = StateGraph::default();
+        let mut queue = VecDeque::from([(0, model.initial_state())]);
+        graph.visit(&model, &model.initial_state(), 0, 0);
+        while let Some((at, state)) = queue.pop_front() {
             if graph.reached.len() >= self.states_max {
-                waiting.push_front((at, state));
+                queue.push_front((at, state));
                 break;
             }
-            for (index, (_, to, fault)) in world.next(&state).into_iter().enumerate() {
-                let known = graph.reached.len();
-                let id = graph.meet(&world, &to, at, index);
-                if id as usize == known {
-                    waiting.push_back((id, to));
+            for (index, (_, to, fault)) in model.successors(&state).into_iter().enumerate() {
+                let state_count = graph.reached.len();
+                let id = graph.visit(&model, &to, at, index);
+                if id as usize == state_count {
+                    queue.push_back((id, to));
                 }
                 if !fault {
                     graph.edges.push((id, at));
@@ -144,12 +169,12 @@ impl Case {
             }
         }
         // Unexplored states are assumed to recover.
-        for (at, _) in waiting {
+        for (at, _) in queue {
             graph.good[at as usize] = true;
         }
-        let found = graph.stuck().map(|stuck| {
-            let trace = graph.trace(&world, stuck);
-            Found { property: HEALS.to_owned(), steps: trace.len(), trace }
+        let found = graph.find_stuck_state().map(|stuck| {
+            let trace = graph.trace(&model, stuck);
+            Counterexample { property: RECOVERABLE.to_owned(), steps: trace.len(), trace }
         });
         self.outcome(found, graph.reached.len(), graph.depth)
     }
@@ -157,7 +182,7 @@ impl Case {
 
 /// Graph of all reached states, by index.
 #[derive(Default)]
-struct Graph {
+struct StateGraph {
     ids: BTreeMap<u64, u32>,
     /// For each state: the state it was first reached from, and its index among that state's
     /// successors.
@@ -170,15 +195,15 @@ struct Graph {
     edges: Vec<(u32, u32)>,
 }
 
-impl Graph {
-    fn meet(&mut self, world: &World, state: &State, from: u32, index: usize) -> u32 {
+impl StateGraph {
+    fn visit(&mut self, model: &DataModel, state: &DataState, from: u32, index: usize) -> u32 {
         let mut hasher = DefaultHasher::new();
         state.hash(&mut hasher);
         let new = self.reached.len() as u32;
         let id = *self.ids.entry(hasher.finish()).or_insert(new);
         if id == new {
             self.reached.push((from, index as u16));
-            self.good.push(world.healed(state) || world.at_the_bound(state));
+            self.good.push(model.is_recovered(state) || model.is_at_bound(state));
             let depth = if new == 0 { 0 } else { self.depths[from as usize].saturating_add(1) };
             self.depths.push(depth);
             self.depth = self.depth.max(usize::from(depth));
@@ -187,7 +212,7 @@ impl Graph {
     }
 
     /// Returns the first state from which no good state is reachable.
-    fn stuck(&mut self) -> Option<u32> {
+    fn find_stuck_state(&mut self) -> Option<u32> {
         self.edges.sort_unstable();
         let numbers = 0..self.reached.len() as u32;
         let mut work: Vec<u32> = numbers.filter(|i| self.good[*i as usize]).collect();
@@ -202,17 +227,17 @@ impl Graph {
         self.good.iter().position(|good| !good).map(|i| i as u32)
     }
 
-    fn trace(&self, world: &World, mut at: u32) -> Vec<String> {
+    fn trace(&self, model: &DataModel, mut at: u32) -> Vec<String> {
         let mut indices = Vec::new();
         while at != 0 {
             let (from, index) = self.reached[at as usize];
             indices.push(index);
             at = from;
         }
-        let mut state = world.beginning();
+        let mut state = model.initial_state();
         let mut trace = Vec::new();
         for index in indices.into_iter().rev() {
-            let Some((label, to, _)) = world.next(&state).into_iter().nth(usize::from(index))
+            let Some((label, to, _)) = model.successors(&state).into_iter().nth(usize::from(index))
             else {
                 break;
             };

@@ -4,20 +4,20 @@
 
 use std::fmt;
 
-use quorate_domain::lineage::{Entry, Lineage};
+use quorate_domain::lineage::{Lineage, LineageEntry};
 use quorate_types::{Epoch, Lsn};
 
 /// WAL of one member. Byte `i` is record `i`, and no record is zero.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Log(u64);
+pub struct ModelWal(u64);
 
 /// Maximum number of records in a WAL.
 pub const RECORDS_MAX: u8 = 8;
 
-impl Log {
+impl ModelWal {
     /// Returns the WAL of a freshly initialized data directory.
     pub fn initial() -> Self {
-        Log::default().with_start(1)
+        ModelWal::default().with_start(1)
     }
 
     /// Returns the number of records, which is the end LSN.
@@ -32,7 +32,7 @@ impl Log {
     fn with(self, record: u8) -> Self {
         let len = self.len();
         assert!(len < RECORDS_MAX, "the bounds allow more records than a log can hold");
-        Log(self.0 | u64::from(record) << (8 * len))
+        ModelWal(self.0 | u64::from(record) << (8 * len))
     }
 
     /// Appends the first record of an epoch.
@@ -47,15 +47,15 @@ impl Log {
 
     /// The first `len` records.
     pub fn prefix(self, len: u8) -> Self {
-        if len >= RECORDS_MAX { self } else { Log(self.0 & ((1 << (8 * len)) - 1)) }
+        if len >= RECORDS_MAX { self } else { ModelWal(self.0 & ((1 << (8 * len)) - 1)) }
     }
 
     /// Appends the records of `source` from this WAL's end up to `len`. PostgreSQL does this once
     /// it takes this WAL for a prefix, whether or not it is one.
-    pub fn continued(self, source: Log, len: u8) -> Self {
+    pub fn continued(self, source: ModelWal, len: u8) -> Self {
         let own = self.prefix(self.len()).0;
         let shared = source.prefix(self.len()).0;
-        Log(own | (source.prefix(len).0 & !shared))
+        ModelWal(own | (source.prefix(len).0 & !shared))
     }
 
     /// Returns the epoch of the last record, or 0 if the WAL is empty.
@@ -81,11 +81,11 @@ impl Log {
 
     /// Returns the start LSN of each epoch.
     pub fn lineage(self) -> Lineage {
-        let mut entries: Vec<Entry> = Vec::new();
+        let mut entries: Vec<LineageEntry> = Vec::new();
         for at in 0..self.len() {
             let epoch = Epoch(u64::from(self.get(at) >> 4));
             if entries.last().is_none_or(|e| e.epoch != epoch) {
-                entries.push(Entry { epoch, start: Lsn(u64::from(at)) });
+                entries.push(LineageEntry { epoch, start: Lsn(u64::from(at)) });
             }
         }
         Lineage(entries)
@@ -93,7 +93,7 @@ impl Log {
 
     /// Checks whether two members wrote the same timeline: both WALs have a record of the same
     /// epoch at some LSN, but differ up to it.
-    pub fn forks_from(self, other: Log) -> bool {
+    pub fn forks_from(self, other: ModelWal) -> bool {
         let both = self.len().min(other.len());
         let Some(last) = (0..both).rev().find(|at| self.get(*at) >> 4 == other.get(*at) >> 4)
         else {
@@ -103,7 +103,7 @@ impl Log {
     }
 }
 
-impl fmt::Debug for Log {
+impl fmt::Debug for ModelWal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for at in 0..self.len() {
             let record = self.get(at);

@@ -3,39 +3,39 @@
 use quorate_domain::mutant::{Mutant, without};
 
 use super::bounds::Bounds;
-use super::log::Log;
-use super::state::{Bad, Run, Sender, State};
-use super::tables::Tables;
+use super::log::ModelWal;
+use super::state::{DataState, ModelProcess, Violation, WalSender};
+use super::tables::InternTables;
 
 /// Checks whether `standby` is connected to `primary` and receives its WAL.
-pub fn streams(s: &State, standby: usize, primary: usize) -> bool {
+pub fn streams(s: &DataState, standby: usize, primary: usize) -> bool {
     let member = &s.members[standby];
     let connected = s.members[primary].senders[standby].config != 0;
-    let takes = match member.run {
-        Run::Following { source, .. } => usize::from(source) == primary,
-        Run::Sealed { .. } => {
+    let receives = match member.process {
+        ModelProcess::Following { source, .. } => usize::from(source) == primary,
+        ModelProcess::Sealed { .. } => {
             without(Mutant::NoSeal) && s.members[primary].primary() == Some(member.followed)
         }
         _ => false,
     };
-    connected && takes
+    connected && receives
 }
 
 /// Brings a state into canonical form and checks it for violations.
-pub fn settle(bounds: &Bounds, tables: &mut Tables, s: &mut State) {
+pub fn normalize_and_check(bounds: &Bounds, tables: &mut InternTables, s: &mut DataState) {
     drop_senders(bounds, s);
     acknowledge(bounds, tables, s);
-    forget(tables, s);
-    s.bad = judge(tables, s);
+    clear_irrelevant(tables, s);
+    s.violation = find_violation(tables, s);
 }
 
-fn drop_senders(bounds: &Bounds, s: &mut State) {
+fn drop_senders(bounds: &Bounds, s: &mut DataState) {
     for p in 0..bounds.members {
         for j in 0..bounds.members {
             let gone = s.members[p].primary().is_none() || s.members[j].lost;
-            let deaf = !bounds.half_open && !streams(s, j, p);
-            if gone || deaf {
-                s.members[p].senders[j] = Sender::default();
+            let disconnected = !bounds.half_open && !streams(s, j, p);
+            if gone || disconnected {
+                s.members[p].senders[j] = WalSender::default();
             }
         }
     }
@@ -43,19 +43,19 @@ fn drop_senders(bounds: &Bounds, s: &mut State) {
 
 /// Immediately acknowledges every write that PostgreSQL would acknowledge. Each walsender takes W
 /// from its own setting, and every walsender's own setting decides whether it counts.
-pub fn acknowledge(bounds: &Bounds, tables: &Tables, s: &mut State) {
+pub fn acknowledge(bounds: &Bounds, tables: &InternTables, s: &mut DataState) {
     for p in 0..bounds.members {
         let primary = s.members[p];
-        let Run::Primary { promoted: true, .. } = primary.run else { continue };
-        let epoch = primary.log.epoch();
-        let own = primary.log.writes_of(epoch, primary.log.len());
+        let ModelProcess::Primary { promoted: true, .. } = primary.process else { continue };
+        let epoch = primary.wal.epoch();
+        let own = primary.wal.writes_of(epoch, primary.wal.len());
         if own & !s.acknowledged == 0 {
             continue;
         }
         let mut flushed: Vec<u8> = Vec::new();
-        let mut asked: Vec<usize> = Vec::new();
+        let mut required_counts: Vec<usize> = Vec::new();
         if tables.config(primary.config).0 == 0 {
-            asked.push(0);
+            required_counts.push(0);
         }
         for (j, sender) in primary.senders.iter().enumerate() {
             let (w, members) = tables.config(sender.config);
@@ -63,33 +63,33 @@ pub fn acknowledge(bounds: &Bounds, tables: &Tables, s: &mut State) {
                 continue;
             }
             if w == 0 {
-                asked.push(0);
+                required_counts.push(0);
             } else if members[j] {
                 let live = streams(s, j, p);
-                let len = if live { s.members[j].log.len() } else { sender.flushed };
+                let len = if live { s.members[j].wal.len() } else { sender.flushed };
                 flushed.push(len);
-                asked.push(w);
+                required_counts.push(w);
             }
         }
         flushed.sort_unstable_by(|a, b| b.cmp(a));
-        for w in asked {
+        for w in required_counts {
             let upto = match w {
-                0 => primary.log.len(),
+                0 => primary.wal.len(),
                 w => flushed.get(w - 1).copied().unwrap_or(0),
             };
-            s.acknowledged |= primary.log.writes_of(epoch, upto);
+            s.acknowledged |= primary.wal.writes_of(epoch, upto);
         }
     }
 }
 
 /// Clears fields that can no longer affect any decision.
-fn forget(tables: &Tables, s: &mut State) {
+fn clear_irrelevant(tables: &InternTables, s: &mut DataState) {
     let cluster = tables.cluster(s.cluster);
     if !cluster.open || cluster.promoted || cluster.active {
-        s.told_promotion = Log::default();
+        s.reported_promotion = ModelWal::default();
     }
     if !cluster.open {
-        s.told_confirmed = 0;
+        s.reported_confirmed = 0;
     }
     for member in &mut s.members {
         if member.evidence != 0
@@ -104,7 +104,7 @@ fn forget(tables: &Tables, s: &mut State) {
         // No configuration of that epoch or an older one is in force, or ever can be again.
         if member.held < cluster.oldest_sync
             && member.held < cluster.epoch
-            && !matches!(member.run, Run::Primary { .. })
+            && !matches!(member.process, ModelProcess::Primary { .. })
             && !without(Mutant::AnyHolderCovers)
         {
             member.held = 0;
@@ -112,32 +112,32 @@ fn forget(tables: &Tables, s: &mut State) {
     }
 }
 
-fn judge(tables: &Tables, s: &mut State) -> Bad {
+fn find_violation(tables: &InternTables, s: &mut DataState) -> Violation {
     let cluster = tables.cluster(s.cluster);
     if cluster.broken {
-        return Bad::Invariant;
+        return Violation::Invariant;
     }
     for (i, a) in s.members.iter().enumerate() {
-        if s.members[..i].iter().any(|b| a.log.forks_from(b.log)) {
-            return Bad::Fork;
+        if s.members[..i].iter().any(|b| a.wal.forks_from(b.wal)) {
+            return Violation::Fork;
         }
     }
     if !cluster.active {
-        return Bad::No;
+        return Violation::No;
     }
     let primary = &s.members[cluster.holder];
     if primary.primary() != Some(cluster.epoch) {
-        return Bad::No;
+        return Violation::No;
     }
-    let has = primary.log.writes();
+    let has = primary.wal.writes();
     if s.acknowledged & !has != 0 {
-        return Bad::AcknowledgedLost;
+        return Violation::AcknowledgedLost;
     }
-    if s.seen & !has != 0 {
-        return Bad::SeenLost;
+    if s.observed & !has != 0 {
+        return Violation::SeenLost;
     }
     // A session can read everything from before the promotion. Of later writes it reads only
     // acknowledged ones, which are tracked anyway.
-    s.seen |= has & !primary.log.writes_of(primary.log.epoch(), primary.log.len());
-    Bad::No
+    s.observed |= has & !primary.wal.writes_of(primary.wal.epoch(), primary.wal.len());
+    Violation::No
 }

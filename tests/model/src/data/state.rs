@@ -7,7 +7,7 @@
 use std::fmt;
 
 use super::bounds::MEMBERS_MAX;
-use super::log::Log;
+use super::log::ModelWal;
 
 /// Index of an interned cluster state, synchronous configuration, configuration list or desired
 /// state.
@@ -15,7 +15,7 @@ pub type Id = u16;
 
 /// Condition of a data directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Mark {
+pub enum DataCondition {
     /// No copy or rewind is unfinished.
     #[default]
     Intact,
@@ -27,7 +27,7 @@ pub enum Mark {
 
 /// State of a member's PostgreSQL.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Run {
+pub enum ModelProcess {
     #[default]
     Down,
     /// A sealed standby whose LSN is known.
@@ -56,7 +56,7 @@ pub enum Run {
 
 /// A standby's walsender on the primary.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Sender {
+pub struct WalSender {
     /// Configuration that the walsender runs with, or 0 if there is no walsender.
     pub config: Id,
     /// Flush LSN that the standby last reported. Tracked only if a connection may outlive its
@@ -65,21 +65,21 @@ pub struct Sender {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Member {
+pub struct ModelMember {
     /// Flushed WAL.
-    pub log: Log,
+    pub wal: ModelWal,
     /// Epoch promised on disk.
     pub promised: u8,
     /// Epoch that the member held, if its data is untouched since.
     pub held: u8,
     /// Last epoch that the member has ended.
     pub ended: u8,
-    pub mark: Mark,
+    pub mark: DataCondition,
     /// Whether there is a data directory.
     pub present: bool,
     /// Incarnation of the guard, or 0 if none runs.
     pub guard: u8,
-    pub run: Run,
+    pub process: ModelProcess,
     /// Last desired state that the member received, or 0.
     pub view: Id,
     /// Last seal evidence reported to the leader, as long as it can still count.
@@ -87,7 +87,7 @@ pub struct Member {
     /// Configuration written for the walsenders, or 0.
     pub config: Id,
     /// Walsenders, indexed by standby.
-    pub senders: [Sender; MEMBERS_MAX],
+    pub senders: [WalSender; MEMBERS_MAX],
     /// Last epoch that the member followed. Tracked only for mutants that use it.
     pub followed: u8,
     /// Whether a damaged record follows `log`. The next seal detects it.
@@ -100,7 +100,7 @@ pub struct Member {
 
 /// Violated safety property.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Bad {
+pub enum Violation {
     /// No violation.
     #[default]
     No,
@@ -116,20 +116,20 @@ pub enum Bad {
 
 /// One state of the model.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct State {
+pub struct DataState {
     /// Committed cluster state.
     pub cluster: Id,
     /// Reported WAL of the open epoch's holder at its promotion, or empty.
-    pub told_promotion: Log,
+    pub reported_promotion: ModelWal,
     /// Reported configuration list that the barrier of the open epoch's holder confirmed, or 0.
-    pub told_confirmed: Id,
-    pub members: [Member; MEMBERS_MAX],
+    pub reported_confirmed: Id,
+    pub members: [ModelMember; MEMBERS_MAX],
     /// Number of writes so far.
     pub writes: u8,
     /// Bit mask of acknowledged writes.
     pub acknowledged: u8,
     /// Bit mask of writes that a session on an active primary could have read.
-    pub seen: u8,
+    pub observed: u8,
     /// Number of faults so far.
     pub faults: u8,
     /// Number of synchronous configuration changes started.
@@ -137,7 +137,7 @@ pub struct State {
     /// Number of operations started.
     pub operations: u8,
     /// Violation in this state, if any.
-    pub bad: Bad,
+    pub violation: Violation,
 }
 
 /// Returns the name of member `i`.
@@ -145,11 +145,11 @@ pub fn name(i: usize) -> char {
     char::from(b'a' + i as u8)
 }
 
-impl Member {
+impl ModelMember {
     /// Returns the epoch in which the member runs as a promoted primary.
     pub fn primary(&self) -> Option<u8> {
-        match self.run {
-            Run::Primary { epoch, promoted: true, .. } => Some(epoch),
+        match self.process {
+            ModelProcess::Primary { epoch, promoted: true, .. } => Some(epoch),
             _ => None,
         }
     }
@@ -158,21 +158,21 @@ impl Member {
     pub fn stop(&mut self) {
         self.ended = self.ended.max(self.held);
         self.guard = 0;
-        self.run = Run::Down;
+        self.process = ModelProcess::Down;
         self.config = 0;
         self.senders = Default::default();
     }
 }
 
-impl fmt::Display for Member {
+impl fmt::Display for ModelMember {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.run {
-            Run::Down => write!(f, "down")?,
-            Run::Sealed { promise } => write!(f, "sealed {promise}")?,
-            Run::Following { epoch, source } => {
+        match self.process {
+            ModelProcess::Down => write!(f, "down")?,
+            ModelProcess::Sealed { promise } => write!(f, "sealed {promise}")?,
+            ModelProcess::Following { epoch, source } => {
                 write!(f, "follows {} in {epoch}", name(usize::from(source)))?;
             }
-            Run::Primary { epoch, promoted, open, .. } => {
+            ModelProcess::Primary { epoch, promoted, open, .. } => {
                 let how = match (promoted, open) {
                     (false, _) => "accepted",
                     (true, false) => "promoted",
@@ -181,21 +181,21 @@ impl fmt::Display for Member {
                 write!(f, "primary {epoch} {how}")?;
             }
         }
-        write!(f, " [{:?}]", self.log)?;
+        write!(f, " [{:?}]", self.wal)?;
         match self.mark {
-            Mark::Intact if !self.present => write!(f, " empty"),
-            Mark::Intact => Ok(()),
-            Mark::Replacing => write!(f, " replacing"),
-            Mark::Copied(epoch) => write!(f, " copied {epoch}"),
+            DataCondition::Intact if !self.present => write!(f, " empty"),
+            DataCondition::Intact => Ok(()),
+            DataCondition::Replacing => write!(f, " replacing"),
+            DataCondition::Copied(epoch) => write!(f, " copied {epoch}"),
         }
     }
 }
 
-impl fmt::Debug for State {
+impl fmt::Debug for DataState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, member) in self.members.iter().enumerate() {
             write!(f, "{} {member}; ", name(i))?;
         }
-        write!(f, "acknowledged {:b}, seen {:b}", self.acknowledged, self.seen)
+        write!(f, "acknowledged {:b}, seen {:b}", self.acknowledged, self.observed)
     }
 }

@@ -6,17 +6,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_domain::desired::{Desired, desired};
-use quorate_domain::observation::Sealed;
-use quorate_domain::state::{CloseReason, ControlState, Stage};
+use quorate_domain::desired::{DesiredState, desired};
+use quorate_domain::observation::SealedState;
+use quorate_domain::state::{CloseReason, ControlState, TenureStage};
 use quorate_domain::sync::SyncConfig;
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, SystemId, WallMillis};
 
-use super::agreed::{Proposal, Told};
-use super::asked::Step;
+use super::agreed::{Proposal, ProposalInput};
+use super::asked::MemberStep;
 use super::bounds::{Bounds, MEMBERS_MAX};
-use super::log::Log;
-use super::state::{Id, Member, name};
+use super::log::ModelWal;
+use super::state::{Id, ModelMember, name};
 
 /// The only Raft term. Terms and leases belong to the lease model.
 pub(super) const TERM: u64 = 1;
@@ -24,7 +24,7 @@ pub(super) const SYSTEM: SystemId = SystemId(1);
 
 /// A committed cluster state, with its frequently used properties precomputed.
 #[derive(Debug, Clone)]
-pub struct Cluster {
+pub struct InternedCluster {
     pub(super) control: ControlState,
     /// The highest granted epoch.
     pub epoch: u8,
@@ -48,52 +48,52 @@ pub struct Cluster {
 
 /// Intern tables and caches of one exploration.
 #[derive(Debug)]
-pub struct Tables {
+pub struct InternTables {
     pub(super) bounds: Bounds,
     pub(super) names: Vec<MemberName>,
     /// Desired state of each member at the start of the exploration.
     pub first_views: [Id; MEMBERS_MAX],
-    clusters: Vec<Cluster>,
+    clusters: Vec<InternedCluster>,
     cluster_ids: BTreeMap<Vec<u8>, Id>,
-    pub(super) views: Vec<Desired>,
+    pub(super) views: Vec<DesiredState>,
     view_ids: BTreeMap<String, Id>,
     configs: Vec<SyncConfig>,
     config_ids: BTreeMap<SyncConfig, Id>,
     pub(super) lists: Vec<Vec<SyncConfig>>,
     list_ids: BTreeMap<Vec<SyncConfig>, Id>,
-    pub(super) evidence: Vec<Sealed>,
-    evidence_ids: BTreeMap<(usize, u8, u8, u8, u8, Log), Id>,
-    pub(super) proposals: BTreeMap<Told, Arc<Vec<Proposal>>>,
-    pub(super) steps: BTreeMap<(usize, Member), Step>,
+    pub(super) evidence: Vec<SealedState>,
+    evidence_ids: BTreeMap<(usize, u8, u8, u8, u8, ModelWal), Id>,
+    pub(super) proposals: BTreeMap<ProposalInput, Arc<Vec<Proposal>>>,
+    pub(super) steps: BTreeMap<(usize, ModelMember), MemberStep>,
 }
 
 pub(super) fn cluster_name() -> ClusterName {
     ClusterName::new("main").expect("a valid name")
 }
 
-pub(super) fn guard_id(member: usize, life: u8) -> GuardId {
+pub(super) fn guard_id(member: usize, incarnation: u8) -> GuardId {
     let mut bytes = [0; 16];
-    (bytes[0], bytes[1]) = (member as u8 + 1, life);
+    (bytes[0], bytes[1]) = (member as u8 + 1, incarnation);
     GuardId::from_bytes(bytes)
 }
 
-fn life_of(guard: &GuardId) -> u8 {
+fn incarnation_of(guard: &GuardId) -> u8 {
     u8::from_str_radix(&guard.as_str()[2..4], 16).unwrap_or(0)
 }
 
-pub(super) fn small(epoch: Epoch) -> u8 {
+pub(super) fn epoch_to_u8(epoch: Epoch) -> u8 {
     u8::try_from(epoch.0).expect("epochs are bounded")
 }
 
-pub(super) fn epoch(small: u8) -> Epoch {
-    Epoch(u64::from(small))
+pub(super) fn epoch(number: u8) -> Epoch {
+    Epoch(u64::from(number))
 }
 
 fn as_id(number: usize) -> Id {
     Id::try_from(number).expect("the bounds give more different values than a table can hold")
 }
 
-impl Tables {
+impl InternTables {
     /// Creates the tables. Index 0 of each holds a placeholder that a state can refer to from the
     /// start.
     pub fn new(bounds: &Bounds) -> Self {
@@ -107,7 +107,7 @@ impl Tables {
             first_views: [0; MEMBERS_MAX],
             clusters: Vec::new(),
             cluster_ids: BTreeMap::new(),
-            views: vec![Desired::Register],
+            views: vec![DesiredState::Register],
             view_ids: BTreeMap::new(),
             configs: Vec::new(),
             config_ids: BTreeMap::new(),
@@ -120,7 +120,7 @@ impl Tables {
         };
         tables.config_id(&none);
         tables.list_id(&[]);
-        tables.evidence_id(0, 0, 0, 0, 0, Log::default());
+        tables.evidence_id(0, 0, 0, 0, 0, ModelWal::default());
         tables
     }
 
@@ -152,14 +152,14 @@ impl Tables {
         promised: u8,
         held: u8,
         wal_epoch: u8,
-        log: Log,
+        wal: ModelWal,
     ) -> Id {
-        let key = (member, guard, promised, held, wal_epoch, log);
+        let key = (member, guard, promised, held, wal_epoch, wal);
         if let Some(id) = self.evidence_ids.get(&key) {
             return *id;
         }
         let id = as_id(self.evidence.len());
-        self.evidence.push(self.sealed(member, guard, promised, held, wal_epoch, log));
+        self.evidence.push(self.sealed(member, guard, promised, held, wal_epoch, wal));
         self.evidence_ids.insert(key, id);
         id
     }
@@ -171,28 +171,28 @@ impl Tables {
         promised: u8,
         held: u8,
         wal_epoch: u8,
-        log: Log,
-    ) -> Sealed {
-        Sealed {
+        wal: ModelWal,
+    ) -> SealedState {
+        SealedState {
             no_room: false,
             member: self.names[member].clone(),
             guard: guard_id(member, guard),
             promised: epoch(promised),
             wal_epoch: epoch(wal_epoch),
-            lsn: Lsn(u64::from(log.len())),
+            lsn: Lsn(u64::from(wal.len())),
             held: epoch(held),
-            lineage: log.lineage(),
+            lineage: wal.lineage(),
         }
     }
 
     /// Returns the promised epoch in the given seal evidence.
     pub fn promise_of(&self, evidence: Id) -> u8 {
-        small(self.evidence[usize::from(evidence)].promised)
+        epoch_to_u8(self.evidence[usize::from(evidence)].promised)
     }
 
     /// Returns the guard incarnation in the given seal evidence.
     pub fn guard_of(&self, evidence: Id) -> u8 {
-        life_of(&self.evidence[usize::from(evidence)].guard)
+        incarnation_of(&self.evidence[usize::from(evidence)].guard)
     }
 
     /// Interns the asynchronous configuration.
@@ -210,14 +210,14 @@ impl Tables {
         (config.w as usize, members)
     }
 
-    pub fn cluster(&self, id: Id) -> &Cluster {
+    pub fn cluster(&self, id: Id) -> &InternedCluster {
         &self.clusters[usize::from(id)]
     }
 
     /// Returns the guard incarnation that a desired state names, or 0.
     pub fn guard_in_view(&self, view: Id) -> u8 {
         match &self.views[usize::from(view)] {
-            Desired::Primary(duty) => life_of(&duty.guard),
+            DesiredState::Primary(duty) => incarnation_of(&duty.guard),
             _ => 0,
         }
     }
@@ -233,7 +233,7 @@ impl Tables {
             (cluster.next_event, cluster.next_operation) = (1, 1);
             if let Some(tenure) = &mut cluster.tenure {
                 tenure.stopped = false;
-                if let Stage::Active { postmaster_start_us } = &mut tenure.stage {
+                if let TenureStage::Active { postmaster_start_us } = &mut tenure.stage {
                     *postmaster_start_us = 0;
                 }
                 if let Some(closed) = &mut tenure.closed {
@@ -256,28 +256,28 @@ impl Tables {
         id
     }
 
-    fn describe(&mut self, control: ControlState, broken: bool) -> Cluster {
+    fn describe(&mut self, control: ControlState, broken: bool) -> InternedCluster {
         let state = control.cluster(&cluster_name()).expect("there is one cluster").clone();
         let tenure = state.tenure.clone().expect("there is data");
         let mut views = [0; MEMBERS_MAX];
         for (i, view) in views.iter_mut().enumerate().take(self.bounds.members) {
             *view = self.view_id(desired(&state, &self.names[i]));
         }
-        Cluster {
-            epoch: small(state.epoch),
+        InternedCluster {
+            epoch: epoch_to_u8(state.epoch),
             holder: self.member(&tenure.member),
-            guard: life_of(&tenure.guard),
+            guard: incarnation_of(&tenure.guard),
             open: tenure.closed.is_none(),
-            promoted: tenure.stage == Stage::Promoted,
-            active: matches!(tenure.stage, Stage::Active { .. }),
-            oldest_sync: state.syncs.iter().map(|c| small(c.epoch)).min().unwrap_or(0),
+            promoted: tenure.stage == TenureStage::Promoted,
+            active: matches!(tenure.stage, TenureStage::Active { .. }),
+            oldest_sync: state.syncs.iter().map(|c| epoch_to_u8(c.epoch)).min().unwrap_or(0),
             views,
             broken,
             control,
         }
     }
 
-    fn view_id(&mut self, view: Desired) -> Id {
+    fn view_id(&mut self, view: DesiredState) -> Id {
         let key = format!("{view:?}");
         if let Some(id) = self.view_ids.get(&key) {
             return *id;

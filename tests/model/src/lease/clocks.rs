@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use quorate_domain::lease::{HolderLease, Timing};
+use quorate_domain::lease::{HolderLease, LeaseTiming};
 use quorate_types::{BootTime, Epoch};
 
 /// Ticks of real time since an event. It saturates once further growth makes no difference.
@@ -25,18 +25,18 @@ const RHO_PPM: u64 = 100_000;
 #[derive(Debug, Clone)]
 pub struct Clocks {
     /// Timing settings of the cluster.
-    pub timing: Timing,
+    pub timing: LeaseTiming,
     /// Age of a renewal at which the holder's process tree is dead, whatever the agent does.
-    pub dead: Age,
+    pub kill_age: Age,
     /// Age at which ages saturate.
-    pub old: Age,
+    pub max_age: Age,
 }
 
 impl Clocks {
     /// Creates clocks for leases of `ttl` ticks.
     pub fn new(ttl: u8) -> Self {
         let ttl_ms = u64::from(ttl) * TICK_NANOS / 1_000_000;
-        let timing = Timing {
+        let timing = LeaseTiming {
             renew_ms: ttl_ms / 4,
             ttl_ms,
             // The minimum allowed margins. Acting earlier is always safe.
@@ -45,12 +45,12 @@ impl Clocks {
             suspect_ms: ttl_ms / 2,
             clock_error_ppm: RHO_PPM,
         };
-        let mut clocks = Self { timing, dead: 0, old: 0 };
-        clocks.dead = (0..Age::MAX).find(|age| clocks.is_dead(*age)).unwrap_or(Age::MAX);
-        let wait = timing.takeover_wait();
+        let mut clocks = Self { timing, kill_age: 0, max_age: 0 };
+        clocks.kill_age = (0..Age::MAX).find(|age| clocks.is_dead(*age)).unwrap_or(Age::MAX);
+        let wait = timing.failover_wait();
         let expired = |age: &Age| clocks.leader_now().since(clocks.leader_at(*age)) >= wait;
         let expired = (0..Age::MAX).find(expired).unwrap_or(Age::MAX);
-        clocks.old = expired.max(clocks.dead);
+        clocks.max_age = expired.max(clocks.kill_age);
         clocks
     }
 
@@ -89,6 +89,6 @@ impl Clocks {
 
     /// Returns `age` one tick later, saturating.
     pub fn older(&self, age: Age) -> Age {
-        (age + 1).min(self.old)
+        (age + 1).min(self.max_age)
     }
 }

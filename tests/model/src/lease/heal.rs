@@ -6,47 +6,47 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::logs::Cmd;
-use super::state::{Node, Renewal, State};
-use super::{Action, Lease};
+use super::state::{ControllerState, LeaseState, Renewal};
+use super::{Action, LeaseModel};
 
 /// Settings of the liveness check.
 #[derive(Debug)]
-pub struct Heal {
+pub struct LivenessCheck {
     /// One in this many states is checked.
     pub every: u64,
     /// A copy of the model without bounds.
-    pub unbounded: Box<Lease>,
+    pub unbounded: Box<LeaseModel>,
 }
 
 /// Maximum number of steps until a member must be primary. Recovery takes about thirty, plus some
 /// ticks.
 const STEPS_MAX: usize = 400;
 /// Ticks after which a leader closes an epoch whose holder does not become primary.
-const PATIENCE: usize = 3;
+const CLOSE_TIMEOUT_TICKS: usize = 3;
 
-impl Lease {
+impl LeaseModel {
     /// Returns true if the state recovers or is not in the sample.
-    pub fn heals_if_asked(&self, state: &State) -> bool {
-        let Some(heal) = &self.heal else { return true };
+    pub fn recovers_if_sampled(&self, state: &LeaseState) -> bool {
+        let Some(liveness) = &self.liveness else { return true };
         let mut hasher = DefaultHasher::new();
         state.hash(&mut hasher);
-        !hasher.finish().is_multiple_of(heal.every) || heal.unbounded.heals(*state)
+        !hasher.finish().is_multiple_of(liveness.every) || liveness.unbounded.recovers(*state)
     }
 
-    fn heals(&self, mut state: State) -> bool {
+    fn recovers(&self, mut state: LeaseState) -> bool {
         let mut ticks = 0;
         let mut actions = Vec::new();
         for _ in 0..STEPS_MAX {
-            if self.is_well(&state) {
+            if self.has_stable_primary(&state) {
                 return true;
             }
             self.all_actions(&state, &mut actions);
-            let wanted = actions
-                .drain(..)
-                .filter_map(|action| Some((self.rank(&state, action, ticks >= PATIENCE)?, action)));
-            let mut wanted: Vec<(u8, Action)> = wanted.collect();
-            wanted.sort_by_key(|(rank, _)| *rank);
-            let next = wanted.into_iter().find_map(|(_, action)| {
+            let candidates = actions.drain(..).filter_map(|action| {
+                Some((self.rank(&state, action, ticks >= CLOSE_TIMEOUT_TICKS)?, action))
+            });
+            let mut candidates: Vec<(u8, Action)> = candidates.collect();
+            candidates.sort_by_key(|(rank, _)| *rank);
+            let next = candidates.into_iter().find_map(|(_, action)| {
                 let next = self.step(&state, action)?;
                 (next != state).then_some((action, next))
             });
@@ -61,20 +61,20 @@ impl Lease {
         false
     }
 
-    fn leader<'a>(&self, state: &'a State) -> Option<(u8, &'a Node)> {
+    fn leader<'a>(&self, state: &'a LeaseState) -> Option<(u8, &'a ControllerState)> {
         let highest = state.nodes.iter().map(|n| n.term).max()?;
-        (0..).zip(&state.nodes).find(|(_, n)| n.leads && n.term == highest)
+        (0..).zip(&state.nodes).find(|(_, n)| n.is_leader && n.term == highest)
     }
 
     /// Checks whether the holder of an open epoch is primary and can remain so.
-    fn is_well(&self, state: &State) -> bool {
+    fn has_stable_primary(&self, state: &LeaseState) -> bool {
         let Some((_, leader)) = self.leader(state) else { return false };
         let tenure = self.logs.get(leader.commit).tenure;
         let holder = &state.members[usize::from(tenure.member)];
         leader.ledger.is_some()
             && leader.log == leader.commit
             && !tenure.closed
-            && holder.writes()
+            && holder.can_write()
             && holder.tree.promoted == tenure.epoch
             && holder.claim == tenure.epoch
             && holder.lease == Some((tenure.epoch, 0))
@@ -82,7 +82,7 @@ impl Lease {
 
     /// Returns the priority of an action once faults have stopped, or `None` if the action is a
     /// fault.
-    fn rank(&self, state: &State, action: Action, impatient: bool) -> Option<u8> {
+    fn rank(&self, state: &LeaseState, action: Action, timed_out: bool) -> Option<u8> {
         let leader = self.leader(state).map(|(n, _)| n);
         match action {
             Action::Elect { .. } => leader.is_none().then_some(0),
@@ -102,15 +102,15 @@ impl Lease {
             Action::Arrive { leader: n, .. } => (leader == Some(n)).then_some(5),
             Action::RenewAt { leader: n, .. } => (leader == Some(n)).then_some(6),
             Action::Renew { member } => {
-                let under_way = match state.members[usize::from(member)].renewal {
+                let in_flight = match state.members[usize::from(member)].renewal {
                     Renewal::None => false,
                     Renewal::Sent { .. } | Renewal::Acknowledged { .. } => true,
                     other => other.node() == leader,
                 };
-                (!under_way).then_some(6)
+                (!in_flight).then_some(6)
             }
             Action::Append { leader: n, cmd } if leader == Some(n) => match cmd {
-                Cmd::Close { stopped: false, .. } => impatient.then_some(7),
+                Cmd::Close { stopped: false, .. } => timed_out.then_some(7),
                 _ => Some(7),
             },
             Action::Decide { leader: n, .. } => (leader == Some(n)).then_some(7),

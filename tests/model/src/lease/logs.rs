@@ -5,12 +5,12 @@
 
 use std::sync::{Mutex, OnceLock, PoisonError, RwLock};
 
-use quorate_domain::apply::{Position, apply};
-use quorate_domain::command::{Basis, Change, Command, Grant};
-use quorate_domain::desired::{Desired, desired};
+use quorate_domain::apply::{RaftPosition, apply};
+use quorate_domain::command::{Change, Command, Grant, GrantBasis};
+use quorate_domain::desired::{DesiredState, desired};
 use quorate_domain::invariants;
-use quorate_domain::lease::Timing;
-use quorate_domain::observation::Sealed;
+use quorate_domain::lease::LeaseTiming;
+use quorate_domain::observation::SealedState;
 use quorate_domain::state::{
     CloseReason, ClusterSpec, ClusterState, ControlState, SynchronousMode, Tags,
 };
@@ -68,7 +68,7 @@ pub struct Tenure {
 
 /// A Raft log and the state derived from it.
 #[derive(Debug)]
-pub struct Log {
+pub struct RaftLog {
     pub id: LogId,
     /// The log without its last entry.
     pub parent: LogId,
@@ -80,21 +80,21 @@ pub struct Log {
     pub state: ControlState,
     pub tenure: Tenure,
     /// Desired state of each member.
-    pub desired: Vec<Desired>,
+    pub desired: Vec<DesiredState>,
     /// For each member, the shortest prefix of this log with the same desired state.
     pub views: Vec<LogId>,
     /// First violation of the production invariants, if any.
-    pub broken: Option<String>,
+    pub violation: Option<String>,
     /// The logs with one entry more.
     children: RwLock<Vec<(Entry, LogId)>>,
 }
 
 /// All Raft logs of one exploration.
 #[derive(Debug)]
-pub struct Logs {
+pub struct RaftLogs {
     members: u8,
     // Read constantly, so it has no lock.
-    all: Vec<OnceLock<Log>>,
+    all: Vec<OnceLock<RaftLog>>,
     next: Mutex<LogId>,
 }
 
@@ -122,8 +122,8 @@ pub fn guard_id(member: u8, guard: u8) -> GuardId {
 }
 
 /// Returns seal evidence of a member that has all WAL. Data loss belongs to the data model.
-pub fn evidence(state: &ClusterState, member: u8, guard: u8, promised: u64) -> Sealed {
-    Sealed {
+pub fn evidence(state: &ClusterState, member: u8, guard: u8, promised: u64) -> SealedState {
+    SealedState {
         no_room: false,
         member: member_name(member),
         guard: guard_id(member, guard),
@@ -135,10 +135,10 @@ pub fn evidence(state: &ClusterState, member: u8, guard: u8, promised: u64) -> S
     }
 }
 
-impl Logs {
+impl RaftLogs {
     /// Creates the logs of a cluster with `members` members, the first of which is granted
     /// [`FIRST_EPOCH`].
-    pub fn new(members: u8, timing: Timing) -> Self {
+    pub fn new(members: u8, timing: LeaseTiming) -> Self {
         let all = (0..LOGS_MAX).map(|_| OnceLock::new()).collect();
         let logs = Self { members, all, next: Mutex::new(ROOT + 1) };
         let mut state = ControlState::default();
@@ -167,45 +167,45 @@ impl Logs {
         changes.push(Change::BeginBootstrap { member: first.clone() });
         changes.push(Change::FinishBootstrap { member: first, system_id, epoch: Epoch(1) });
         for change in changes {
-            run(&mut state, 1, change);
+            apply_change(&mut state, 1, change);
         }
         let grant = Cmd::Grant { epoch: FIRST_EPOCH - 1, member: 0, guard: 1, expired_in: 0 };
         let entry = Entry { term: 1, cmd: grant };
         logs.put(logs.derive(UNKNOWN, None, entry, state.clone()));
         let change = logs.change(&state, grant).expect("a command");
-        run(&mut state, 1, change);
+        apply_change(&mut state, 1, change);
         logs.put(logs.derive(ROOT, None, entry, state));
         logs
     }
 
-    fn put(&self, log: Log) {
+    fn put(&self, log: RaftLog) {
         let slot = self.all.get(usize::from(log.id)).expect("fewer logs than there is room for");
         assert!(slot.set(log).is_ok(), "a number is given once");
     }
 
-    pub fn get(&self, id: LogId) -> &Log {
+    pub fn get(&self, id: LogId) -> &RaftLog {
         self.all.get(usize::from(id)).and_then(OnceLock::get).expect("a number that was given")
     }
 
     /// Returns the log that extends `id` by `entry`.
     pub fn append(&self, id: LogId, entry: Entry) -> LogId {
         let parent = self.get(id);
-        let known = |children: &[(Entry, LogId)]| {
+        let find_child = |children: &[(Entry, LogId)]| {
             children.iter().find(|(e, _)| *e == entry).map(|(_, id)| *id)
         };
         let children = parent.children.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(child) = known(&children) {
+        if let Some(child) = find_child(&children) {
             return child;
         }
         drop(children);
         let mut children = parent.children.write().unwrap_or_else(PoisonError::into_inner);
         // Another thread may have been faster.
-        if let Some(child) = known(&children) {
+        if let Some(child) = find_child(&children) {
             return child;
         }
         let mut state = parent.state.clone();
         if let Some(change) = self.change(&state, entry.cmd) {
-            run(&mut state, entry.term, change);
+            apply_change(&mut state, entry.term, change);
         }
         let child = {
             let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
@@ -218,7 +218,7 @@ impl Logs {
     }
 
     /// Returns the longest common prefix of two logs.
-    pub fn common(&self, a: LogId, b: LogId) -> LogId {
+    pub fn common_prefix(&self, a: LogId, b: LogId) -> LogId {
         let (mut a, mut b) = (a, b);
         while a != b {
             let (la, lb) = (self.get(a), self.get(b));
@@ -234,12 +234,12 @@ impl Logs {
 
     /// Checks whether one log is a prefix of the other.
     pub fn agree(&self, a: LogId, b: LogId) -> bool {
-        let common = self.common(a, b);
+        let common = self.common_prefix(a, b);
         common == a || common == b
     }
 
     fn change(&self, state: &ControlState, cmd: Cmd) -> Option<Change> {
-        let now = state.cluster(&cluster())?;
+        let cluster_state = state.cluster(&cluster())?;
         Some(match cmd {
             Cmd::Noop => return None,
             Cmd::Close { epoch, stopped } => Change::Close {
@@ -254,15 +254,15 @@ impl Logs {
                 let expect_epoch = Epoch(u64::from(epoch));
                 Change::Grant(Grant {
                     expect_epoch,
-                    expect_syncs: now.syncs.clone(),
+                    expect_syncs: cluster_state.syncs.clone(),
                     member: member_name(member),
                     guard: guard_id(member, guard),
                     basis: match expired_in {
-                        0 => Basis::Stopped,
-                        term => Basis::Expired { term: u64::from(term) },
+                        0 => GrantBasis::Stopped,
+                        term => GrantBasis::Expired { term: u64::from(term) },
                     },
-                    evidence: vec![evidence(now, member, guard, u64::from(epoch) + 1)],
-                    sync: SyncConfig::asynchronous(expect_epoch.next(), now.next_sync),
+                    evidence: vec![evidence(cluster_state, member, guard, u64::from(epoch) + 1)],
+                    sync: SyncConfig::asynchronous(expect_epoch.next(), cluster_state.next_sync),
                     accept_data_loss: None,
                     witnesses: Default::default(),
                     within_lag_of: None,
@@ -272,16 +272,24 @@ impl Logs {
         })
     }
 
-    fn derive(&self, id: LogId, parent: Option<&Log>, entry: Entry, state: ControlState) -> Log {
-        let mut broken: Vec<String> =
+    fn derive(
+        &self,
+        id: LogId,
+        parent: Option<&RaftLog>,
+        entry: Entry,
+        state: ControlState,
+    ) -> RaftLog {
+        let mut violations: Vec<String> =
             invariants::check(&state).iter().map(|v| v.to_string()).collect();
         if let Some(parent) = parent {
             let step = invariants::check_step(&parent.state, &state);
-            broken.extend(step.iter().map(|v| v.to_string()));
-            broken.extend(parent.broken.clone());
+            violations.extend(step.iter().map(|v| v.to_string()));
+            violations.extend(parent.violation.clone());
         }
-        let desired: Vec<Desired> = match state.cluster(&cluster()) {
-            Some(now) => (0..self.members).map(|m| desired(now, &member_name(m))).collect(),
+        let desired: Vec<DesiredState> = match state.cluster(&cluster()) {
+            Some(cluster_state) => {
+                (0..self.members).map(|m| desired(cluster_state, &member_name(m))).collect()
+            }
             None => Vec::new(),
         };
         let views = desired.iter().enumerate().map(|(member, wanted)| match parent {
@@ -290,7 +298,7 @@ impl Logs {
             }
             _ => id,
         });
-        Log {
+        RaftLog {
             id,
             parent: parent.map_or(id, |p| p.id),
             depth: parent.map_or(0, |p| p.depth + 1),
@@ -298,7 +306,7 @@ impl Logs {
             tenure: self.tenure(&state),
             views: views.collect(),
             desired,
-            broken: broken.into_iter().next(),
+            violation: violations.into_iter().next(),
             children: RwLock::default(),
             state,
         }
@@ -323,8 +331,8 @@ impl Logs {
     }
 }
 
-fn run(state: &mut ControlState, term: u8, change: Change) {
+fn apply_change(state: &mut ControlState, term: u8, change: Change) {
     let command = Command { cluster: cluster(), at: WallMillis(0), change };
     // A rejection is a normal result: the entry stays in the log and changes nothing.
-    let _ = apply(state, Position { term: u64::from(term), index: 0 }, &command);
+    let _ = apply(state, RaftPosition { term: u64::from(term), index: 0 }, &command);
 }

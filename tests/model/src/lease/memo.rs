@@ -19,11 +19,11 @@ impl<K, V> Default for Memo<K, V> {
 
 impl<K: Eq + Hash + Copy, V: Copy> Memo<K, V> {
     /// Returns the cached value for `key`, computing it on first use.
-    pub fn get(&self, key: K, ask: impl FnOnce() -> V) -> V {
+    pub fn get(&self, key: K, compute: impl FnOnce() -> V) -> V {
         if let Some(value) = self.0.read().unwrap_or_else(PoisonError::into_inner).get(&key) {
             return *value;
         }
-        let value = ask();
+        let value = compute();
         self.0.write().unwrap_or_else(PoisonError::into_inner).insert(key, value);
         value
     }

@@ -1,10 +1,10 @@
 //! The leader's decisions, made by production's planner and lease ledger.
 
-use quorate_domain::command::{Basis, Change};
-use quorate_domain::lease::{LeaderLedger, Ticket};
+use quorate_domain::command::{Change, GrantBasis};
+use quorate_domain::lease::{LeaderLedger, RenewalTicket};
 use quorate_domain::lineage::Lineage;
 use quorate_domain::observation::{
-    Condition, Data, Fencing, Observations, Report, Sequence, StandbyView,
+    DataDirState, Fencing, MemberCondition, MemberReport, Observations, ReportSequence, StandbyView,
 };
 use quorate_domain::plan::plan;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, SystemId, WallMillis};
@@ -13,22 +13,22 @@ use serde_json::json;
 use super::clocks::Age;
 use super::logs::{Cmd, LogId, cluster, evidence, from_json, guard_id, member_name};
 use super::memo::Memo;
-use super::state::{Ledger, MEMBERS_MAX, Phase, Proc, State};
-use super::{Action, Lease, Rule};
+use super::state::{CompactLedger, LeaseState, MEMBERS_MAX, ProcessView, TreePhase};
+use super::{Action, LeaseModel, LeaseRule};
 
 /// All inputs that one planner pass depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Pass {
+pub struct PlannerInput {
     log: LogId,
     term: u8,
-    ledger: Ledger,
-    pending: Pending,
-    heard: Heard,
+    ledger: CompactLedger,
+    pending: PendingRenewals,
+    received: ReceivedReport,
 }
 
 /// The report that the leader has received. Only one report at a time makes a difference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Heard {
+struct ReceivedReport {
     member: u8,
     ended: u8,
     emptied: u16,
@@ -37,20 +37,20 @@ struct Heard {
 }
 
 /// The pending renewals of a leader, by member.
-type Pending = [Option<(u8, Age)>; MEMBERS_MAX];
+type PendingRenewals = [Option<(u8, Age)>; MEMBERS_MAX];
 
 /// Cache of ledgers after a member's pending renewal is acknowledged.
-pub type Settlings = Memo<(Ledger, Pending, u8), Option<Ledger>>;
+pub type AckCache = Memo<(CompactLedger, PendingRenewals, u8), Option<CompactLedger>>;
 
 /// Cache of planner results.
-pub type Passes = Memo<Pass, Option<Cmd>>;
+pub type PlanCache = Memo<PlannerInput, Option<Cmd>>;
 
-impl Lease {
+impl LeaseModel {
     /// Adds the commands that leader `n` may append now.
-    pub fn proposals(&self, state: &State, n: u8, actions: &mut Vec<Action>) {
+    pub fn proposals(&self, state: &LeaseState, n: u8, actions: &mut Vec<Action>) {
         let node = &state.nodes[usize::from(n)];
         let Some(ledger) = node.ledger else { return };
-        let applied = match self.without(Rule::CloseCommitted) {
+        let applied = match self.without(LeaseRule::CloseCommitted) {
             true => node.log,
             // Only one proposal is in flight at a time.
             false if node.log != node.commit => return,
@@ -71,9 +71,9 @@ impl Lease {
             *slot = member.renewal.pending(n);
         }
         let mut found: Vec<Cmd> = Vec::new();
-        let mut pass = |heard: Heard| {
-            let pass = Pass { log: applied, term: node.term, ledger, pending, heard };
-            let cmd = self.passes.get(pass, || self.plan(pass));
+        let mut pass = |received: ReceivedReport| {
+            let pass = PlannerInput { log: applied, term: node.term, ledger, pending, received };
+            let cmd = self.plan_cache.get(pass, || self.plan(pass));
             if let Some(cmd) = cmd.filter(|c| !found.contains(c)) {
                 found.push(cmd);
             }
@@ -82,7 +82,7 @@ impl Lease {
             let member = &state.members[usize::from(m)];
             let (ended, emptied) = member.reported;
             let sealed = match (member.process, member.tree.phase) {
-                (Proc::Sealed { settled: true, .. }, Phase::Running) => {
+                (ProcessView::Sealed { settled: true, .. }, TreePhase::Running) => {
                     let promised = match self.bounds.stepwise {
                         true => member.record.promised,
                         false => member.record.promised.max(tenure.epoch + 1),
@@ -91,12 +91,12 @@ impl Lease {
                 }
                 _ => None,
             };
-            pass(Heard { member: m, ended, emptied, sealed });
+            pass(ReceivedReport { member: m, ended, emptied, sealed });
         }
         // Another machine with the same configuration, which never ran the epoch, reports it as
         // ended.
         let (member, ended) = (tenure.member, tenure.epoch);
-        pass(Heard { member, ended, emptied: 0, sealed: None });
+        pass(ReceivedReport { member, ended, emptied: 0, sealed: None });
         for cmd in found {
             match cmd {
                 Cmd::Close { stopped: false, .. } => {}
@@ -108,15 +108,15 @@ impl Lease {
         }
     }
 
-    fn plan(&self, pass: Pass) -> Option<Cmd> {
+    fn plan(&self, pass: PlannerInput) -> Option<Cmd> {
         let log = self.logs.get(pass.log);
         let name = cluster();
         let state = log.state.cluster(&name)?;
         let now = self.clocks.leader_now();
-        let heard = pass.heard;
-        let condition = match heard.sealed {
+        let received = pass.received;
+        let condition = match received.sealed {
             Some((guard, promised)) => {
-                let sealed = evidence(state, heard.member, guard, u64::from(promised));
+                let sealed = evidence(state, received.member, guard, u64::from(promised));
                 let view: StandbyView = from_json(json!({
                     "streaming": null,
                     "replay": sealed.lsn,
@@ -126,27 +126,27 @@ impl Lease {
                     "sealed": sealed,
                     "counts": true,
                 }));
-                Condition::Standby(view)
+                MemberCondition::Standby(view)
             }
-            None => Condition::Unknown,
+            None => MemberCondition::Unknown,
         };
         let emptied: Vec<GuardId> = (1..16)
-            .filter(|g| heard.emptied & (1 << g) != 0)
-            .map(|g| guard_id(heard.member, g))
+            .filter(|g| received.emptied & (1 << g) != 0)
+            .map(|g| guard_id(received.member, g))
             .collect();
-        let report: Report = from_json(json!({
-            "guard": heard.sealed.map(|(guard, _)| guard_id(heard.member, guard)),
-            "sequence": Sequence { run: 1, number: 1 },
-            "ended": heard.ended,
+        let report: MemberReport = from_json(json!({
+            "guard": received.sealed.map(|(guard, _)| guard_id(received.member, guard)),
+            "sequence": ReportSequence { run: 1, number: 1 },
+            "ended": received.ended,
             "emptied": emptied,
             "crashed": false,
-            "data": Data::Present { system_id: SystemId(7) },
+            "data": DataDirState::Present { system_id: SystemId(7) },
             "condition": condition,
             "fencing": Fencing::PidNamespace,
         }));
         let mut observed = Observations::default();
-        observed.note_state(state, BootTime::default());
-        observed.record(member_name(heard.member), report, now);
+        observed.observe_state(state, BootTime::default());
+        observed.record(member_name(received.member), report, now);
         let (ledger, _) = self.ledger(pass.term, pass.ledger, &pass.pending);
         let proposal = plan(&name, state, &observed, &ledger, now, WallMillis(0)).proposal?;
         let small = |epoch: Epoch| u8::try_from(epoch.0).unwrap_or(u8::MAX);
@@ -159,13 +159,13 @@ impl Lease {
             }
             Change::Grant(grant) => Some(Cmd::Grant {
                 epoch: small(grant.expect_epoch),
-                member: heard.member,
-                guard: heard.sealed.map_or(0, |(guard, _)| guard),
+                member: received.member,
+                guard: received.sealed.map_or(0, |(guard, _)| guard),
                 expired_in: match grant.basis {
-                    Basis::Stopped => 0,
-                    Basis::Expired { term } => u8::try_from(term).unwrap_or(u8::MAX),
+                    GrantBasis::Stopped => 0,
+                    GrantBasis::Expired { term } => u8::try_from(term).unwrap_or(u8::MAX),
                     // Replication is asynchronous here, so early failover never applies.
-                    Basis::Sealed => return None,
+                    GrantBasis::Sealed => return None,
                 },
             }),
             // Irrelevant to leases.
@@ -177,13 +177,13 @@ impl Lease {
     fn ledger(
         &self,
         term: u8,
-        ledger: Ledger,
-        pending: &Pending,
-    ) -> (LeaderLedger, [Option<Ticket>; MEMBERS_MAX]) {
+        ledger: CompactLedger,
+        pending: &PendingRenewals,
+    ) -> (LeaderLedger, [Option<RenewalTicket>; MEMBERS_MAX]) {
         let at = |age: Age| self.clocks.leader_at(age);
         let mut full = LeaderLedger::new(u64::from(term), at(ledger.elected));
         let mut arrive =
-            |epoch: u8, age: Age| full.arrive(cluster(), Epoch(u64::from(epoch)), at(age));
+            |epoch: u8, age: Age| full.record_arrival(cluster(), Epoch(u64::from(epoch)), at(age));
         let acked = ledger.acked.map(|(epoch, age)| arrive(epoch, age));
         let tickets = pending.map(|p| p.map(|(epoch, age)| arrive(epoch, age)));
         if let Some(ticket) = acked {
@@ -193,14 +193,14 @@ impl Lease {
     }
 
     /// Returns the ledger after a pending renewal is acknowledged, or `None` if it may not be.
-    pub fn acknowledge(&self, state: &State, n: u8, member: u8) -> Option<Ledger> {
+    pub fn acknowledge(&self, state: &LeaseState, n: u8, member: u8) -> Option<CompactLedger> {
         let node = &state.nodes[usize::from(n)];
         let ledger = node.ledger?;
         let mut pending = [None; MEMBERS_MAX];
         for (slot, member) in pending.iter_mut().zip(&state.members) {
             *slot = member.renewal.pending(n);
         }
-        self.settlings.get((ledger, pending, member), || {
+        self.ack_cache.get((ledger, pending, member), || {
             let (mut full, tickets) = self.ledger(1, ledger, &pending);
             let ticket = tickets[usize::from(member)]?;
             if !full.acknowledge(ticket) {
@@ -212,7 +212,7 @@ impl Lease {
                 let epoch = Epoch(u64::from(*epoch));
                 full.last_acknowledged(&cluster(), epoch) == Some(self.clocks.leader_at(*age))
             });
-            Some(Ledger { acked, ..ledger })
+            Some(CompactLedger { acked, ..ledger })
         })
     }
 }
@@ -223,6 +223,6 @@ pub fn lineage() -> Lineage {
 }
 
 /// Returns a fixed LSN, since this model ignores members' data.
-pub fn position() -> Lsn {
+pub fn fixed_lsn() -> Lsn {
     Lsn(1000)
 }

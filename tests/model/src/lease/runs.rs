@@ -5,52 +5,52 @@ use std::time::Instant;
 use quorate_domain::mutant::{self, Mutant};
 use stateright::{Checker, HasDiscoveries, Model};
 
-use super::told::Told;
-use super::{Bounds, Lease, Rule, Start};
-use crate::report::{self, Expected, Found, Outcome, Scale};
+use super::told::TraceStep;
+use super::{Bounds, LeaseModel, LeaseRule, StartStates};
+use crate::report::{self, Counterexample, Expected, ExplorationResult, Scale};
 
 /// Maximum number of transitions per exploration. Several lead to each state.
 const STEPS_MAX: usize = 400_000_000;
 
 /// Rule that an exploration disables.
 #[derive(Debug, Clone, Copy)]
-enum Without {
+enum DisabledRule {
     Nothing,
     /// A rule outside the domain code.
-    Rule(Rule),
+    Rule(LeaseRule),
     /// A rule of the domain code.
     Mutant(Mutant),
 }
 
 /// One exploration.
 #[derive(Debug, Clone, Copy)]
-struct Run {
+struct LeaseCase {
     /// Name, unique within the program.
     name: &'static str,
     bounds: Bounds,
-    without: Without,
+    disabled: DisabledRule,
     expected: Expected,
     /// One in this many states is checked for liveness. 0 disables the check.
-    heal_every: u64,
+    liveness_every: u64,
 }
 
-impl Run {
+impl LeaseCase {
     #[allow(clippy::disallowed_methods)] // The duration of the search is only displayed.
-    fn explore(&self) -> Option<Outcome> {
-        let Run { name, expected, bounds, without, heal_every } = *self;
-        if !report::wanted(name) {
+    fn explore(&self) -> Option<ExplorationResult> {
+        let LeaseCase { name, expected, bounds, disabled, liveness_every } = *self;
+        if !report::is_selected(name) {
             return None;
         }
-        let begun = Instant::now();
-        let (rule, mutant) = match without {
-            Without::Nothing => (None, None),
-            Without::Rule(rule) => (Some(rule), None),
-            Without::Mutant(mutant) => (None, Some(mutant)),
+        let started = Instant::now();
+        let (rule, mutant) = match disabled {
+            DisabledRule::Nothing => (None, None),
+            DisabledRule::Rule(rule) => (Some(rule), None),
+            DisabledRule::Mutant(mutant) => (None, Some(mutant)),
         };
-        mutant::leave_out(mutant);
+        mutant::disable_rule(mutant);
         // With one thread the counterexample is the shortest.
         let threads = if expected == Expected::Holds { 2 } else { 1 };
-        let checker = Lease::new(bounds, rule, heal_every)
+        let checker = LeaseModel::new(bounds, rule, liveness_every)
             .checker()
             .threads(threads)
             .finish_when(HasDiscoveries::AnyFailures)
@@ -60,19 +60,19 @@ impl Run {
         let discoveries = checker.discoveries().into_iter();
         let found = discoveries.min_by_key(|(name, _)| *name).map(|(property, path)| {
             let steps = path.into_vec();
-            let told = |(state, action)| Some(Told(&state, action?).to_string());
-            let trace: Vec<String> = steps.into_iter().filter_map(told).collect();
-            Found { property: property.to_owned(), steps: trace.len(), trace }
+            let describe = |(state, action)| Some(TraceStep(&state, action?).to_string());
+            let trace: Vec<String> = steps.into_iter().filter_map(describe).collect();
+            Counterexample { property: property.to_owned(), steps: trace.len(), trace }
         });
-        mutant::leave_out(None);
-        let outcome = Outcome {
+        mutant::disable_rule(None);
+        let outcome = ExplorationResult {
             name: name.to_owned(),
             expected,
             states: checker.unique_state_count(),
             depth: checker.max_depth(),
             complete: found.is_none() && checker.state_count() < STEPS_MAX,
-            found,
-            seconds: begun.elapsed().as_secs_f64(),
+            counterexample: found,
+            seconds: started.elapsed().as_secs_f64(),
         };
         outcome.print();
         Some(outcome)
@@ -86,53 +86,59 @@ const SMALL: Bounds = Bounds {
     guards: 1,
     restarts: 0,
     ttl: 2,
-    start: Start::Anywhere,
+    start: StartStates::Anywhere,
     late: false,
     deaths: true,
     stepwise: false,
 };
-const CLOSED: Bounds = Bounds { start: Start::Closed, terms: 2, deaths: false, ..SMALL };
+const CLOSED: Bounds = Bounds { start: StartStates::Closed, terms: 2, deaths: false, ..SMALL };
 const TWO_TERMS: Bounds = Bounds { terms: 2, ..SMALL };
 const THREE_TERMS: Bounds = Bounds { terms: 3, ..SMALL };
 const FOUR_TERMS: Bounds = Bounds { terms: 4, deaths: false, ..SMALL };
 const NO_DEATHS: Bounds = Bounds { terms: 2, deaths: false, ..SMALL };
-const TWO_LIVES: Bounds = Bounds { guards: 2, ..SMALL };
+const TWO_GUARDS: Bounds = Bounds { guards: 2, ..SMALL };
 
-fn holds(name: &'static str, bounds: Bounds, heal_every: u64) -> Run {
-    Run { name, bounds, without: Without::Nothing, expected: Expected::Holds, heal_every }
+fn holds(name: &'static str, bounds: Bounds, liveness_every: u64) -> LeaseCase {
+    LeaseCase {
+        name,
+        bounds,
+        disabled: DisabledRule::Nothing,
+        expected: Expected::Holds,
+        liveness_every,
+    }
 }
 
-fn left_out(name: &'static str, bounds: Bounds, rule: Rule) -> Run {
-    let without = Without::Rule(rule);
-    Run { name, bounds, without, expected: Expected::Violated, heal_every: 0 }
+fn without_rule(name: &'static str, bounds: Bounds, rule: LeaseRule) -> LeaseCase {
+    let disabled = DisabledRule::Rule(rule);
+    LeaseCase { name, bounds, disabled, expected: Expected::Violated, liveness_every: 0 }
 }
 
-fn mutant(name: &'static str, bounds: Bounds, mutant: Mutant) -> Run {
-    let without = Without::Mutant(mutant);
-    Run { name, bounds, without, expected: Expected::Violated, heal_every: 0 }
+fn mutant(name: &'static str, bounds: Bounds, mutant: Mutant) -> LeaseCase {
+    let disabled = DisabledRule::Mutant(mutant);
+    LeaseCase { name, bounds, disabled, expected: Expected::Violated, liveness_every: 0 }
 }
 
 /// Creates a case for a redundant rule, whose absence another rule compensates for.
-fn made_up_for(name: &'static str, bounds: Bounds, without: Without) -> Run {
-    Run { name, bounds, without, expected: Expected::Holds, heal_every: 0 }
+fn redundant(name: &'static str, bounds: Bounds, disabled: DisabledRule) -> LeaseCase {
+    LeaseCase { name, bounds, disabled, expected: Expected::Holds, liveness_every: 0 }
 }
 
-fn explore(runs: &[Run]) -> Vec<Outcome> {
-    runs.iter().filter_map(Run::explore).collect()
+fn explore(runs: &[LeaseCase]) -> Vec<ExplorationResult> {
+    runs.iter().filter_map(LeaseCase::explore).collect()
 }
 
 /// Checks the unmodified protocol.
-pub fn run(scale: Scale) -> Vec<Outcome> {
+pub fn run(scale: Scale) -> Vec<ExplorationResult> {
     let mut runs = vec![
         holds("lease-holds", TWO_TERMS, 64),
-        holds("lease-holds-lives", Bounds { restarts: 1, ..TWO_LIVES }, 64),
+        holds("lease-holds-lives", Bounds { restarts: 1, ..TWO_GUARDS }, 64),
     ];
     if scale == Scale::Full {
         runs.extend([
             holds("lease-holds-stepwise", Bounds { stepwise: true, ..SMALL }, 0),
-            holds("lease-holds-heal", Bounds { restarts: 1, ..TWO_LIVES }, 1),
+            holds("lease-holds-heal", Bounds { restarts: 1, ..TWO_GUARDS }, 1),
             holds("lease-holds-terms", THREE_TERMS, 256),
-            holds("lease-holds-both", Bounds { terms: 2, restarts: 1, ..TWO_LIVES }, 256),
+            holds("lease-holds-both", Bounds { terms: 2, restarts: 1, ..TWO_GUARDS }, 256),
             holds("lease-holds-epochs", Bounds { epochs: 4, guards: 3, ..SMALL }, 256),
             holds("lease-holds-members", Bounds { members: 3, ..TWO_TERMS }, 256),
             holds("lease-holds-ttl", Bounds { ttl: 3, ..TWO_TERMS }, 256),
@@ -142,53 +148,57 @@ pub fn run(scale: Scale) -> Vec<Outcome> {
 }
 
 /// Checks the protocol with one rule disabled at a time.
-pub fn mutations(scale: Scale) -> Vec<Outcome> {
+pub fn mutations(scale: Scale) -> Vec<ExplorationResult> {
     let mut runs = vec![
         mutant("lease-without-full-window", TWO_TERMS, Mutant::NoFullWindow),
         mutant("lease-without-pending-counted", SMALL, Mutant::PendingNotCounted),
         mutant("lease-without-clock-factor", SMALL, Mutant::NoClockFactor),
         mutant("lease-without-lease-to-promote", SMALL, Mutant::NoLease),
         mutant("lease-without-proof-of-the-guard", SMALL, Mutant::ProofOfAnyGuard),
-        left_out("lease-without-stop-final", TWO_LIVES, Rule::StopFinal),
-        left_out("lease-without-proof-before-report", SMALL, Rule::ProofBeforeReport),
-        left_out("lease-without-own-term-before-answer", CLOSED, Rule::OwnTermBeforeAnswer),
-        left_out("lease-without-own-term-commit", FOUR_TERMS, Rule::OwnTermCommit),
-        left_out("lease-without-first-entry", TWO_TERMS, Rule::FirstEntry),
-        left_out("lease-without-check-after-barrier", CLOSED, Rule::CheckAfterBarrier),
-        left_out("lease-without-barrier-after-arrival", NO_DEATHS, Rule::BarrierAfterArrival),
-        left_out("lease-without-wait-for-barrier", NO_DEATHS, Rule::WaitForBarrier),
-        left_out("lease-without-counting-from-sending", SMALL, Rule::LeaseFromSending),
-        left_out("lease-without-first-renewal", SMALL, Rule::LeaseByRenewal),
-        left_out("lease-without-close-committed", SMALL, Rule::CloseCommitted),
-        left_out("lease-without-kernel-timer", SMALL, Rule::GuardTimer),
-        left_out("lease-without-arming-first", SMALL, Rule::ArmBeforeLease),
+        without_rule("lease-without-stop-final", TWO_GUARDS, LeaseRule::StopFinal),
+        without_rule("lease-without-proof-before-report", SMALL, LeaseRule::ProofBeforeReport),
+        without_rule("lease-without-own-term-before-answer", CLOSED, LeaseRule::OwnTermBeforeReply),
+        without_rule("lease-without-own-term-commit", FOUR_TERMS, LeaseRule::OwnTermCommit),
+        without_rule("lease-without-first-entry", TWO_TERMS, LeaseRule::FirstEntry),
+        without_rule("lease-without-check-after-barrier", CLOSED, LeaseRule::CheckAfterBarrier),
+        without_rule(
+            "lease-without-barrier-after-arrival",
+            NO_DEATHS,
+            LeaseRule::BarrierAfterArrival,
+        ),
+        without_rule("lease-without-wait-for-barrier", NO_DEATHS, LeaseRule::WaitForBarrier),
+        without_rule("lease-without-counting-from-sending", SMALL, LeaseRule::LeaseFromSending),
+        without_rule("lease-without-first-renewal", SMALL, LeaseRule::LeaseByRenewal),
+        without_rule("lease-without-close-committed", SMALL, LeaseRule::CloseCommitted),
+        without_rule("lease-without-kernel-timer", SMALL, LeaseRule::GuardTimer),
+        without_rule("lease-without-arming-first", SMALL, LeaseRule::ArmBeforeLease),
     ];
     for run in &mut runs {
         // Without this rule no member ever becomes primary, so it needs the liveness check.
-        if let Without::Rule(Rule::FirstEntry) = run.without {
-            run.heal_every = 1;
+        if let DisabledRule::Rule(LeaseRule::FirstEntry) = run.disabled {
+            run.liveness_every = 1;
         }
     }
     if scale == Scale::Full {
         let late = Bounds { terms: 3, late: true, deaths: false, ..SMALL };
-        let one_term = Bounds { restarts: 1, ..TWO_LIVES };
-        let mutant = Without::Mutant;
+        let one_term = Bounds { restarts: 1, ..TWO_GUARDS };
+        let mutant = DisabledRule::Mutant;
         runs.extend([
             // A close is committed before any expiry is evaluated, and no later leader renews the
             // epoch.
-            made_up_for("lease-spare-expiry-of-the-term", late, mutant(Mutant::ExpiryOfAnyTerm)),
+            redundant("lease-spare-expiry-of-the-term", late, mutant(Mutant::ExpiryOfAnyTerm)),
             // The kernel's timer compensates.
-            made_up_for("lease-spare-clock-of-the-agent", one_term, mutant(Mutant::LeaseNeverEnds)),
+            redundant("lease-spare-clock-of-the-agent", one_term, mutant(Mutant::LeaseNeverEnds)),
             // The guard incarnation compensates: the epoch belongs to the one that is proven dead.
-            made_up_for("lease-spare-ended", one_term, mutant(Mutant::StopNotFinal)),
+            redundant("lease-spare-ended", one_term, mutant(Mutant::StopNotFinal)),
             // The agent compares the guard incarnation too.
-            made_up_for(
+            redundant(
                 "lease-spare-guard-in-renewal",
                 one_term,
-                Without::Rule(Rule::GuardInRenewal),
+                DisabledRule::Rule(LeaseRule::GuardInRenewal),
             ),
             // The recorded end of the epoch compensates.
-            made_up_for("lease-spare-guard-of-grant", one_term, mutant(Mutant::GuardNotCompared)),
+            redundant("lease-spare-guard-of-grant", one_term, mutant(Mutant::GuardNotCompared)),
         ]);
     }
     explore(&runs)

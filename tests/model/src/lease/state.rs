@@ -14,11 +14,11 @@ pub const NODES: usize = 3;
 pub const MEMBERS_MAX: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct State {
+pub struct LeaseState {
     /// The Raft group. Node order is irrelevant, so states are stored with the nodes sorted.
-    pub nodes: [Node; NODES],
+    pub nodes: [ControllerState; NODES],
     /// The members. Those beyond the exploration's bounds never change.
-    pub members: [Member; MEMBERS_MAX],
+    pub members: [LeaseMember; MEMBERS_MAX],
     /// Number of agent restarts that may still happen.
     pub restarts: u8,
     /// Set if production code chose an action that the model does not cover.
@@ -26,16 +26,16 @@ pub struct State {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Node {
+pub struct ControllerState {
     /// Current Raft term. The term and the log are durable.
     pub term: u8,
     pub log: LogId,
     /// Prefix of the log that the node knows to be committed and has applied.
     pub commit: LogId,
     /// Whether the node believes that it is the leader of its term.
-    pub leads: bool,
+    pub is_leader: bool,
     /// The leader's lease ledger, once an entry of its own term is committed.
-    pub ledger: Option<Ledger>,
+    pub ledger: Option<CompactLedger>,
     /// Whether it has passed a read barrier. Used only if one barrier may serve later renewals.
     pub early: bool,
     /// Grant that it has decided on but not appended. Used only if grants may be late.
@@ -47,7 +47,7 @@ pub struct Node {
 /// Compact form of production's `LeaderLedger`, without the pending renewals, which are in
 /// [`Renewal`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ledger {
+pub struct CompactLedger {
     /// Age of the leadership.
     pub elected: Age,
     /// Epoch of the last acknowledged renewal, and the time since it arrived.
@@ -56,18 +56,18 @@ pub struct Ledger {
 
 /// A member with its machine, guard and agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Member {
+pub struct LeaseMember {
     /// Member record on disk.
-    pub record: Record,
+    pub record: CompactRecord,
     /// Values of `ended` and `emptied` that the controllers may have received. They equal the
     /// record unless a rule about reports is disabled.
     pub reported: (u8, u16),
     /// Actual state of the processes.
-    pub tree: Tree,
+    pub tree: ProcessTree,
     /// Committed state that the agent has received.
     pub view: LogId,
     /// The agent's view of the processes.
-    pub process: Proc,
+    pub process: ProcessView,
     /// Lease that the agent relies on: its epoch and the age of its renewal.
     pub lease: Option<(u8, Age)>,
     /// Epoch that the agent renews, or 0.
@@ -79,7 +79,7 @@ pub struct Member {
 /// Compact form of production's `MemberRecord`: epochs, the running guard incarnation, and one bit
 /// per incarnation that was proven empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Record {
+pub struct CompactRecord {
     pub promised: u8,
     pub held: u8,
     pub ended: u8,
@@ -89,7 +89,7 @@ pub struct Record {
 
 /// Life cycle phase of a process tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Phase {
+pub enum TreePhase {
     /// No process is left, and the agent has recorded that.
     Gone,
     /// PostgreSQL runs.
@@ -102,8 +102,8 @@ pub enum Phase {
 
 /// A process tree, its guard, and the state that it keeps for the next agent process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Tree {
-    pub phase: Phase,
+pub struct ProcessTree {
+    pub phase: TreePhase,
     /// Current or last incarnation of the guard.
     pub guard: u8,
     /// The age of the renewal that the kernel's timer was armed with.
@@ -118,7 +118,7 @@ pub struct Tree {
 
 /// The agent's view of its member's processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Proc {
+pub enum ProcessView {
     Down,
     /// Terminating, which also ends this epoch (0 for none).
     Ending(u8),
@@ -143,7 +143,7 @@ pub enum Renewal {
     },
     /// Checked by a controller before its arrival was recorded. Occurs only if that rule is
     /// disabled.
-    Prejudged {
+    ApprovedEarly {
         claim: Claim,
         node: u8,
     },
@@ -153,10 +153,10 @@ pub enum Renewal {
         claim: Claim,
         node: u8,
         since: Age,
-        good: bool,
+        valid: bool,
     },
     /// Passed the barrier and approved, but not yet completed by the controller.
-    Judged {
+    Approved {
         claim: Claim,
         node: u8,
         since: Age,
@@ -180,9 +180,9 @@ impl Renewal {
         match self {
             Renewal::None => None,
             Renewal::Sent { claim }
-            | Renewal::Prejudged { claim, .. }
+            | Renewal::ApprovedEarly { claim, .. }
             | Renewal::Arrived { claim, .. }
-            | Renewal::Judged { claim, .. }
+            | Renewal::Approved { claim, .. }
             | Renewal::Acknowledged { claim } => Some(*claim),
         }
     }
@@ -190,9 +190,9 @@ impl Renewal {
     /// Returns the controller that is processing the renewal.
     pub fn node(&self) -> Option<u8> {
         match self {
-            Renewal::Prejudged { node, .. }
+            Renewal::ApprovedEarly { node, .. }
             | Renewal::Arrived { node, .. }
-            | Renewal::Judged { node, .. } => Some(*node),
+            | Renewal::Approved { node, .. } => Some(*node),
             _ => None,
         }
     }
@@ -201,7 +201,7 @@ impl Renewal {
     pub fn pending(&self, at: u8) -> Option<(u8, Age)> {
         match self {
             Renewal::Arrived { claim, node, since, .. }
-            | Renewal::Judged { claim, node, since }
+            | Renewal::Approved { claim, node, since }
                 if *node == at =>
             {
                 Some((claim.epoch, *since))
@@ -211,49 +211,49 @@ impl Renewal {
     }
 }
 
-impl Member {
+impl LeaseMember {
     /// Checks whether the member's PostgreSQL may acknowledge a write now.
-    pub fn writes(&self) -> bool {
-        matches!(self.tree.phase, Phase::Running | Phase::Ending) && self.tree.promoted != 0
+    pub fn can_write(&self) -> bool {
+        matches!(self.tree.phase, TreePhase::Running | TreePhase::Ending) && self.tree.promoted != 0
     }
 }
 
-impl Node {
+impl ControllerState {
     fn key(&self) -> impl Ord + Hash + use<> {
-        (self.term, self.log, self.commit, self.leads, self.ledger, self.early, self.intent)
+        (self.term, self.log, self.commit, self.is_leader, self.ledger, self.early, self.intent)
     }
 }
 
-impl PartialEq for Node {
+impl PartialEq for ControllerState {
     fn eq(&self, other: &Self) -> bool {
         self.key() == other.key()
     }
 }
 
-impl Eq for Node {}
+impl Eq for ControllerState {}
 
-impl Hash for Node {
+impl Hash for ControllerState {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         self.key().hash(hasher);
     }
 }
 
-impl State {
+impl LeaseState {
     /// Returns the state with its nodes in canonical order, since nodes are interchangeable.
     pub fn sorted(mut self) -> Self {
         // Order otherwise equal nodes by their pending renewals.
-        let in_hand =
+        let pending_renewals =
             |node: u8| self.members.map(|m| (m.renewal.node() == Some(node)).then_some(m.renewal));
         let mut order: [u8; NODES] = [0, 1, 2];
-        order.sort_by_key(|n| (self.nodes[usize::from(*n)].key(), in_hand(*n)));
+        order.sort_by_key(|n| (self.nodes[usize::from(*n)].key(), pending_renewals(*n)));
         self.nodes = order.map(|n| self.nodes[usize::from(n)]);
         for member in &mut self.members {
-            if let Renewal::Prejudged { node, .. }
+            if let Renewal::ApprovedEarly { node, .. }
             | Renewal::Arrived { node, .. }
-            | Renewal::Judged { node, .. } = &mut member.renewal
+            | Renewal::Approved { node, .. } = &mut member.renewal
             {
-                let place = order.iter().position(|n| n == node).unwrap_or(0);
-                *node = u8::try_from(place).unwrap_or(0);
+                let index = order.iter().position(|n| n == node).unwrap_or(0);
+                *node = u8::try_from(index).unwrap_or(0);
             }
         }
         self

@@ -4,14 +4,14 @@ use std::fmt;
 
 use super::Action;
 use super::logs::Cmd;
-use super::state::{MEMBERS_MAX, NODES, State};
+use super::state::{LeaseState, MEMBERS_MAX, NODES};
 
 /// Displays an action, given the state in which it is taken.
-pub struct Told<'a>(pub &'a State, pub Action);
+pub struct TraceStep<'a>(pub &'a LeaseState, pub Action);
 
-impl fmt::Display for Told<'_> {
+impl fmt::Display for TraceStep<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Told(state, action) = self;
+        let TraceStep(state, action) = self;
         let n = |node: u8| {
             let node = &state.nodes[usize::from(node) % NODES];
             format!("n{} (term {})", node.name + 1, node.term)
@@ -45,13 +45,18 @@ impl fmt::Display for Told<'_> {
                 write!(f, "{}'s renewal {} arrives at {}", m(member), renewal(member), n(leader))
             }
             Action::Confirm { member, by } => {
-                let held = state.members[usize::from(member)].renewal.node().map(n);
-                let held = held.unwrap_or_default();
-                write!(f, "{} confirms {held}, which judges {}'s renewal", n(by), m(member))
+                let leader_name = state.members[usize::from(member)].renewal.node().map(n);
+                let leader_name = leader_name.unwrap_or_default();
+                write!(f, "{} confirms {leader_name}, which judges {}'s renewal", n(by), m(member))
             }
             Action::Settle { member } => {
-                let held = state.members[usize::from(member)].renewal.node().map(n);
-                write!(f, "{} acknowledges {}'s renewal", held.unwrap_or_default(), m(member))
+                let leader_name = state.members[usize::from(member)].renewal.node().map(n);
+                write!(
+                    f,
+                    "{} acknowledges {}'s renewal",
+                    leader_name.unwrap_or_default(),
+                    m(member)
+                )
             }
             Action::TakeLease { member } => {
                 write!(f, "{} takes the lease {}", m(member), renewal(member))

@@ -6,19 +6,21 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_types::{BootTime, MemberName};
-use quorate_world::pg::{DataDir, Disk, Mode, Span, Status, Stopped};
-use quorate_world::schedule::{Kind, Processes, Topology, Who, Wipe};
+use quorate_world::pg::{
+    DataDir, DiskFaults, DurationRange, ShutdownMode, SimStatus, StoppedProcesses,
+};
+use quorate_world::schedule::{FaultKind, NodeSelector, ProcessSelector, Topology, WipeScope};
 
-use super::files::Files;
-use super::machine::{Inner, Machine};
-use super::settings::member_of;
+use super::files::MemberFiles;
+use super::machine::{Machine, MachineState};
+use super::settings::member_for_standby_name;
 
 /// Active faults, by their index in the schedule.
 #[derive(Debug, Default)]
-pub(super) struct Active {
-    kinds: BTreeMap<usize, Kind>,
+pub(super) struct ActiveFaults {
+    kinds: BTreeMap<usize, FaultKind>,
     /// Processes that faults have stopped.
-    stopped: Stopped,
+    stopped: StoppedProcesses,
     guard_stopped: bool,
     /// Whether the postmaster hangs until it is killed.
     hung: bool,
@@ -28,44 +30,45 @@ pub(super) struct Active {
     /// Time at which the machine was suspended.
     suspended: Option<BootTime>,
     /// The last snapshot of the data directory and the record.
-    snapshot: Option<(DataDir, Files)>,
+    snapshot: Option<(DataDir, MemberFiles)>,
 }
 
 /// Returns the disk behavior that the active faults cause.
-fn disk(kinds: &BTreeMap<usize, Kind>) -> Disk {
-    let mut made = Disk::default();
+fn disk(kinds: &BTreeMap<usize, FaultKind>) -> DiskFaults {
+    let mut effect = DiskFaults::default();
     for kind in kinds.values() {
         match kind {
-            Kind::SlowDisk { disk, sync_ms, .. } if disk.data() => {
-                made.slower = made.slower.max(Duration::from_millis(*sync_ms));
+            FaultKind::SlowDisk { disk, sync_ms, .. } if disk.affects_data() => {
+                effect.extra_flush_time =
+                    effect.extra_flush_time.max(Duration::from_millis(*sync_ms));
             }
-            Kind::StuckDisk { disk, .. } => made.hung |= disk.data(),
-            Kind::FailingDisk { disk, .. } => made.fails |= disk.data(),
-            Kind::FullDisk { disk, .. } => made.full |= disk.data(),
-            Kind::LyingDisk { disk, .. } => made.lies |= disk.data(),
+            FaultKind::StuckDisk { disk, .. } => effect.hung |= disk.affects_data(),
+            FaultKind::FailingDisk { disk, .. } => effect.fails |= disk.affects_data(),
+            FaultKind::FullDisk { disk, .. } => effect.full |= disk.affects_data(),
+            FaultKind::LyingDisk { disk, .. } => effect.fake_sync |= disk.affects_data(),
             _ => {}
         }
     }
-    made
+    effect
 }
 
 /// Returns the PostgreSQL processes that the active faults stop, and whether they stop the guard.
-fn stopped(kinds: &BTreeMap<usize, Kind>) -> (Stopped, bool) {
-    let (mut made, mut guard) = (Stopped::default(), false);
+fn stopped(kinds: &BTreeMap<usize, FaultKind>) -> (StoppedProcesses, bool) {
+    let (mut effect, mut guard) = (StoppedProcesses::default(), false);
     for kind in kinds.values() {
-        let Kind::Pause { processes, .. } = kind else { continue };
+        let FaultKind::Pause { processes, .. } = kind else { continue };
         match processes {
-            Processes::Daemon => {}
-            Processes::Guard => guard = true,
-            Processes::Postmaster => made.postmaster = true,
-            Processes::Postgres => made.all = true,
-            Processes::All => (made.all, guard) = (true, true),
+            ProcessSelector::Daemon => {}
+            ProcessSelector::Guard => guard = true,
+            ProcessSelector::Postmaster => effect.postmaster = true,
+            ProcessSelector::Postgres => effect.all = true,
+            ProcessSelector::All => (effect.all, guard) = (true, true),
         }
     }
-    (made, guard)
+    (effect, guard)
 }
 
-impl Active {
+impl ActiveFaults {
     /// Checks whether the fault with this index is still active.
     pub(super) fn is_active(&self, number: usize) -> bool {
         self.kinds.contains_key(&number)
@@ -79,96 +82,98 @@ impl Active {
 
 impl Machine {
     /// Starts a fault on this machine.
-    pub(super) fn begin_fault(&self, number: usize, kind: &Kind) {
+    pub(super) fn begin_fault(&self, number: usize, kind: &FaultKind) {
         self.with(|inner, now| {
             let server = &mut inner.host.server;
             match kind {
-                Kind::KillPostmaster { orphans_ms, .. } => {
-                    server.env_mut().pace.orphan = Span::millis(0, *orphans_ms);
+                FaultKind::KillPostmaster { orphans_ms, .. } => {
+                    server.env_mut().latencies.orphan = DurationRange::millis(0, *orphans_ms);
                     server.kill_postmaster(now);
                 }
-                Kind::CrashBackend { .. } => server.crash_backend(now),
-                Kind::KillGuard { .. } => inner.host.kill_guard(),
-                Kind::StopByHand { .. } => server.stop(now, Mode::Fast),
-                Kind::HangPostmaster { .. } => inner.active.hung = server.run().is_some(),
-                Kind::StuckWalsender { to, .. } => {
-                    let member = member_meant(*to);
-                    let meant = |name: &str| member.is_none() || member == member_of(name);
-                    server.stick_senders(now, true, meant);
+                FaultKind::CrashBackend { .. } => server.crash_backend(now),
+                FaultKind::KillGuard { .. } => inner.host.kill_guard(),
+                FaultKind::StopByHand { .. } => server.stop(now, ShutdownMode::Fast),
+                FaultKind::HangPostmaster { .. } => inner.faults.hung = server.run().is_some(),
+                FaultKind::StuckWalsender { to, .. } => {
+                    let member = target_member(*to);
+                    let is_target =
+                        |name: &str| member.is_none() || member == member_for_standby_name(name);
+                    server.set_senders_stuck(now, true, is_target);
                 }
-                Kind::FailingPromotion { permanent: true, .. } => {
-                    inner.active.never_promotes = true
+                FaultKind::FailingPromotion { permanent: true, .. } => {
+                    inner.faults.never_promotes = true
                 }
-                Kind::WipeDisk { what, .. } => wipe(inner, *what),
-                Kind::DamageWal { records, .. } => {
+                FaultKind::WipeDisk { what, .. } => wipe(inner, *what),
+                FaultKind::DamageWal { records, .. } => {
                     if let Some(dir) = server.dir_mut() {
                         // The server would not start with damage before these LSNs.
                         let needed = dir.control.checkpoint.max(dir.control.min_recovery);
                         dir.wal.damage(needed, *records as usize);
                     }
                 }
-                Kind::Snapshot { .. } => {
-                    inner.active.snapshot =
+                FaultKind::Snapshot { .. } => {
+                    inner.faults.snapshot =
                         server.dir().map(|dir| (dir.clone(), inner.files.clone()));
                 }
-                Kind::Revert { .. } => revert(inner),
+                FaultKind::Revert { .. } => revert(inner),
                 _ => {}
             }
             if kind.lasts() {
-                inner.active.kinds.insert(number, kind.clone());
+                inner.faults.kinds.insert(number, kind.clone());
             }
         });
-        if let Kind::CloneStandby { of, .. } = kind
-            && let Some(member) = member_meant(Some(*of))
+        if let FaultKind::CloneStandby { of, .. } = kind
+            && let Some(member) = target_member(Some(*of))
         {
             self.start_clone(number, member);
         }
-        self.work_out();
+        self.apply_active_faults();
     }
 
     /// Ends an ongoing fault.
     pub(super) fn end_fault(&self, number: usize) {
         self.with(|inner, now| {
-            let over = inner.active.kinds.remove(&number);
-            if let Some(Kind::StuckWalsender { to, .. }) = over {
-                let member = member_meant(to);
-                let meant = |name: &str| member.is_none() || member == member_of(name);
-                inner.host.server.stick_senders(now, false, meant);
+            let ended = inner.faults.kinds.remove(&number);
+            if let Some(FaultKind::StuckWalsender { to, .. }) = ended {
+                let member = target_member(to);
+                let is_target =
+                    |name: &str| member.is_none() || member == member_for_standby_name(name);
+                inner.host.server.set_senders_stuck(now, false, is_target);
             }
         });
-        self.work_out();
+        self.apply_active_faults();
     }
 
-    fn work_out(&self) {
+    fn apply_active_faults(&self) {
         self.with(|inner, now| {
-            let kinds = &inner.active.kinds;
+            let kinds = &inner.faults.kinds;
             let disk = disk(kinds);
             let (mut stopped, guard) = stopped(kinds);
-            stopped.postmaster |= inner.active.hung;
-            let held = kinds.values().any(|k| matches!(k, Kind::StuckReplay { .. }));
+            stopped.postmaster |= inner.faults.hung;
+            let held = kinds.values().any(|k| matches!(k, FaultKind::StuckReplay { .. }));
             let server = &mut inner.host.server;
             if server.env().disk != disk {
                 server.set_disk(now, disk);
             }
             // Processes that started after the pause are not stopped.
-            if inner.active.stopped != stopped {
-                inner.active.stopped = stopped;
+            if inner.faults.stopped != stopped {
+                inner.faults.stopped = stopped;
                 server.set_stopped(now, stopped);
             }
-            if inner.active.replay_held != held {
-                inner.active.replay_held = held;
+            if inner.faults.replay_held != held {
+                inner.faults.replay_held = held;
                 server.pause_replay(now, held);
             }
-            if inner.active.guard_stopped != guard {
-                inner.active.guard_stopped = guard;
-                inner.host.set_guard_answers(!guard);
+            if inner.faults.guard_stopped != guard {
+                inner.faults.guard_stopped = guard;
+                inner.host.set_guard_responsive(!guard);
             }
-            let suspended = kinds.values().any(|k| matches!(k, Kind::Suspend { .. }));
-            match (suspended, inner.active.suspended) {
-                (true, None) => inner.active.suspended = Some(now),
+            let suspended = kinds.values().any(|k| matches!(k, FaultKind::Suspend { .. }));
+            match (suspended, inner.faults.suspended) {
+                (true, None) => inner.faults.suspended = Some(now),
                 (false, Some(since)) => {
-                    inner.active.suspended = None;
-                    inner.host.woke(now.since(since));
+                    inner.faults.suspended = None;
+                    inner.host.resume(now.since(since));
                 }
                 _ => {}
             }
@@ -177,46 +182,46 @@ impl Machine {
 
     /// Checks whether a fault makes promotions fail.
     pub(super) fn fails_promotion(&self) -> bool {
-        let fails = |kind: &Kind| matches!(kind, Kind::FailingPromotion { .. });
+        let fails = |kind: &FaultKind| matches!(kind, FaultKind::FailingPromotion { .. });
         let inner = self.lock();
-        inner.active.never_promotes || inner.active.kinds.values().any(fails)
+        inner.faults.never_promotes || inner.faults.kinds.values().any(fails)
     }
 
     /// Checks whether a fault prevents changes to PostgreSQL's settings.
-    pub(super) fn keeps_settings(&self) -> bool {
-        let keeps = |kind: &Kind| matches!(kind, Kind::FailingSettings { .. });
-        self.lock().active.kinds.values().any(keeps)
+    pub(super) fn fails_settings_change(&self) -> bool {
+        let fails = |kind: &FaultKind| matches!(kind, FaultKind::FailingSettings { .. });
+        self.lock().faults.kinds.values().any(fails)
     }
 
     /// Returns PostgreSQL's status for an outside observer, or `None` if it accepts no statements.
-    pub fn look(&self) -> Option<Status> {
+    pub fn peek_status(&self) -> Option<SimStatus> {
         self.lock().host.server.status().ok()
     }
 }
 
 /// Returns the member whose connections a fault targets, or `None` for all members.
-fn member_meant(who: Option<Who>) -> Option<MemberName> {
-    match who {
-        Some(Who::Node(node)) => Some(Topology::member_name(node)),
+fn target_member(target: Option<NodeSelector>) -> Option<MemberName> {
+    match target {
+        Some(NodeSelector::Node(node)) => Some(Topology::member_name(node)),
         _ => None,
     }
 }
 
 /// Replaces the disk with an empty one, while the machine is off.
-fn wipe(inner: &mut Inner, what: Wipe) {
-    if what == Wipe::Raft {
+fn wipe(inner: &mut MachineState, what: WipeScope) {
+    if what == WipeScope::Raft {
         return;
     }
     inner.host.server.set_dir(None);
-    if what != Wipe::Data {
+    if what != WipeScope::Data {
         inner.files.wipe();
     }
 }
 
 /// Restores the last snapshot, while the machine is off.
-fn revert(inner: &mut Inner) {
-    let Some((mut dir, mut files)) = inner.active.snapshot.clone() else { return };
-    dir.slots.values_mut().for_each(|slot| slot.active = None);
+fn revert(inner: &mut MachineState) {
+    let Some((mut dir, mut files)) = inner.faults.snapshot.clone() else { return };
+    dir.slots.values_mut().for_each(|slot| slot.active_pid = None);
     files.crash();
     inner.host.server.set_dir(Some(dir));
     inner.files = files;

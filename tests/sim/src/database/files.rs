@@ -11,7 +11,7 @@ use std::time::Duration;
 use quorate_agent::driver::{Error, RunState};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::record::MemberRecord;
-use quorate_types::space::Aside;
+use quorate_types::space::SetAsideDir;
 use quorate_types::{Epoch, GuardId};
 use quorate_world::exec;
 
@@ -20,10 +20,10 @@ use crate::Rt;
 use crate::raft::AsyncRuntime as _;
 
 /// Time after which the kernel writes back unsynced data: at most `dirty_expire_centisecs`.
-const WRITE_BACK: Duration = Duration::from_secs(20);
+const WRITE_BACK_DELAY: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Files {
+pub(super) struct MemberFiles {
     record: Option<MemberRecord>,
     /// Version of the record that survives a machine crash.
     synced: Option<MemberRecord>,
@@ -35,10 +35,10 @@ pub(super) struct Files {
     /// Whether a process tree ever ran here, as recorded by the guard.
     pub ran: bool,
     /// Set-aside data directories, oldest first.
-    pub aside: Vec<Aside>,
+    pub aside: Vec<SetAsideDir>,
 }
 
-impl Files {
+impl MemberFiles {
     /// Returns the record as a process would read it.
     pub fn record(&self) -> Option<&MemberRecord> {
         self.record.as_ref()
@@ -65,7 +65,7 @@ impl Files {
 /// Orders writes of the record. A write continues after its caller abandons it, and must not land
 /// after a later one.
 #[derive(Debug, Default)]
-pub(super) struct Turn {
+pub(super) struct WriteOrder {
     newest: AtomicU64,
 }
 
@@ -73,14 +73,14 @@ impl Machine {
     /// Writes the record, and returns once it is on disk.
     pub(super) async fn write_record(
         &self,
-        turn: &Arc<Turn>,
+        write_order: &Arc<WriteOrder>,
         record: &MemberRecord,
     ) -> Result<(), Error> {
-        let number = turn.newest.fetch_add(1, Ordering::SeqCst) + 1;
-        let (machine, turn, record) = (self.clone(), turn.clone(), record.clone());
+        let number = write_order.newest.fetch_add(1, Ordering::SeqCst) + 1;
+        let (machine, write_order, record) = (self.clone(), write_order.clone(), record.clone());
         let write = Rt::spawn(async move {
             machine.write_disk(true).await?;
-            if turn.newest.load(Ordering::SeqCst) != number {
+            if write_order.newest.load(Ordering::SeqCst) != number {
                 return Err(Error::NotReady("a later write has overtaken this".to_owned()));
             }
             // After the rename, readers see the new record. It is durable only once the directory
@@ -92,12 +92,14 @@ impl Machine {
             }
             machine.write_disk(true).await?;
             let mut inner = machine.lock();
-            if !inner.host.server.env().disk.lies && inner.files.record.as_ref() == Some(&record) {
+            if !inner.host.server.env().disk.fake_sync
+                && inner.files.record.as_ref() == Some(&record)
+            {
                 inner.files.synced = Some(record);
             }
             Ok(())
         });
-        write.await.map_err(|_| Error::Machine("a file operation was not finished".to_owned()))?
+        write.await.map_err(|_| Error::Host("a file operation was not finished".to_owned()))?
     }
 
     /// Simulates the kernel's eventual write-back of an unsynced record.
@@ -105,7 +107,7 @@ impl Machine {
         let machine = self.clone();
         let scope = self.lock().scope;
         drop(exec::spawn_on(scope, async move {
-            Rt::sleep(WRITE_BACK).await;
+            Rt::sleep(WRITE_BACK_DELAY).await;
             let mut inner = machine.lock();
             if inner.files.record.as_ref() == Some(&record) {
                 inner.files.synced = Some(record);

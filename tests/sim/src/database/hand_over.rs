@@ -4,40 +4,44 @@
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use quorate_agent::driver::{Asked, Unready};
-use quorate_agent::steps::{Checkpoints, Postmaster, Readying, Sight, ready, stop};
+use quorate_agent::driver::{PendingShutdown, StillRequested};
+use quorate_agent::steps::{CheckpointSample, Checkpoints, Postmaster, PreCheckpoint, ready, stop};
 use quorate_types::MemberName;
 use quorate_types::shown::Walsender;
-use quorate_world::pg::{Mode, State};
-use quorate_world::schedule::Event;
+use quorate_world::pg::{DbState, ShutdownMode};
+use quorate_world::schedule::TriggerEvent;
 
 use super::lead::checkpoint;
 use super::machine::{Machine, timed_out};
-use super::server::Session;
-use super::settings::member_of;
+use super::server::SimSession;
+use super::settings::member_for_standby_name;
 use super::{Result, SimDatabase};
 use crate::raft::AsyncRuntime as _;
 use crate::{Rt, SimClock};
 
 /// Timeout for a standby's clean shutdown.
-const STOP: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl SimDatabase {
-    pub(super) async fn get_ready(&self) -> Result<Option<Unready>> {
+    pub(super) async fn pre_checkpoint(&self) -> Result<Option<PendingShutdown>> {
         self.running()?;
-        ready::get_ready::<Rt, _>(self).await
+        ready::prepare_shutdown::<Rt, _>(self).await
     }
 
-    pub(super) async fn hand_over(&self, target: &MemberName, asked: &Asked) -> Result<()> {
+    pub(super) async fn hand_over(
+        &self,
+        target: &MemberName,
+        asked: &StillRequested,
+    ) -> Result<()> {
         self.running()?;
-        self.machine.step(Event::HandOver, format!("it hands over to {target}"));
-        let mut server = Session(&self.machine);
-        stop::hand_over::<Rt, _, _>(self, &mut server, target, asked).await
+        self.machine.step(TriggerEvent::HandOver, format!("it hands over to {target}"));
+        let mut server = SimSession(&self.machine);
+        stop::stop_for_switchover::<Rt, _, _>(self, &mut server, target, asked).await
     }
 
     pub(super) async fn stop(&self) -> Result<()> {
         match self.running() {
-            Ok(_) => stop::stop(self, STOP).await,
+            Ok(_) => stop::stop(self, STOP_TIMEOUT).await,
             Err(_) => Ok(()),
         }
     }
@@ -57,19 +61,19 @@ impl Postmaster for SimDatabase {
 
     fn serves(&self, walsender: &Walsender, member: &MemberName) -> bool {
         walsender.slot.as_deref() == Some(member.slot_name().as_str())
-            && member_of(&walsender.application_name).as_ref() == Some(member)
+            && member_for_standby_name(&walsender.application_name).as_ref() == Some(member)
     }
 
     fn checkpoints(&self) -> Machine {
         self.machine.clone()
     }
 
-    fn readying<T>(&self, look: impl FnOnce(&mut Option<Readying>) -> T) -> T {
-        look(&mut self.memory().readying)
+    fn with_pre_checkpoint<T>(&self, access: impl FnOnce(&mut Option<PreCheckpoint>) -> T) -> T {
+        access(&mut self.memory().pre_checkpoint)
     }
 
-    async fn see_checkpoint(&self) -> Sight {
-        Sight { activity: self.checkpointer().0, writes: None }
+    async fn sample_checkpoint(&self) -> CheckpointSample {
+        CheckpointSample { activity: self.checkpointer().0, writes: None }
     }
 
     fn stopping(&self) -> &AtomicBool {
@@ -77,19 +81,19 @@ impl Postmaster for SimDatabase {
     }
 
     async fn begin_stop(&self) -> Result<()> {
-        self.ask_guard().await?;
+        self.wait_for_guard().await?;
         self.machine.trace(|| "it is told to stop in order".to_owned());
-        self.machine.with(|inner, now| inner.host.server.stop(now, Mode::Fast));
+        self.machine.with(|inner, now| inner.host.server.stop(now, ShutdownMode::Fast));
         Ok(())
     }
 
-    async fn ends_within(&self, wait: Duration) -> bool {
+    async fn exits_within(&self, wait: Duration) -> bool {
         SimDatabase::ends_within(self, wait).await
     }
 
     async fn is_shut_down(&self) -> Result<bool> {
         let inner = self.machine.lock();
-        Ok(inner.host.server.dir().is_some_and(|dir| dir.control.state == State::ShutDown))
+        Ok(inner.host.server.dir().is_some_and(|dir| dir.control.state == DbState::ShutDown))
     }
 
     async fn kill_and_wait(&self) -> Result<()> {
@@ -99,10 +103,10 @@ impl Postmaster for SimDatabase {
 }
 
 impl Checkpoints for Machine {
-    async fn checkpoint(&mut self, patience: Duration) -> Result<bool> {
-        match Rt::timeout(patience, checkpoint(self)).await {
-            Ok(done) => done.map(|()| true),
-            Err(_) => Err(timed_out("a statement", patience)),
+    async fn checkpoint(&mut self, timeout: Duration) -> Result<bool> {
+        match Rt::timeout(timeout, checkpoint(self)).await {
+            Ok(result) => result.map(|()| true),
+            Err(_) => Err(timed_out("a statement", timeout)),
         }
     }
 }

@@ -10,36 +10,36 @@ use std::time::Duration;
 use quorate_host::runtime;
 use quorate_world::exec::{self, ScopeId};
 use quorate_world::net::{self, Connection, Incoming};
-use quorate_world::pg::stream::{Hello, Wire};
-use quorate_world::pg::{Conn, Refused};
+use quorate_world::pg::stream::{ReplicationHello, ReplicationMessage};
+use quorate_world::pg::{ConnId, ServerError};
 use tokio::sync::Notify;
 
-use super::machine::{Inner, Machine, REPLICATION};
-use super::registry::{Registry, Way};
+use super::machine::{Machine, MachineState, REPLICATION_PORT};
+use super::registry::{Direction, Registry};
 
 /// Connection timeout. It is longer than the connecting process waits.
-const CONNECT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 struct Link {
     connection: Arc<Connection>,
-    way: Way,
+    direction: Direction,
     closed: Arc<Notify>,
 }
 
 /// Replication connections of one machine.
 #[derive(Default)]
-pub(super) struct Links(BTreeMap<Conn, Link>);
+pub(super) struct ReplicationLinks(BTreeMap<ConnId, Link>);
 
-impl Links {
+impl ReplicationLinks {
     /// Sends a message on a connection, if it still exists.
-    pub fn send(&mut self, registry: &Registry, conn: Conn, wire: Wire) {
+    pub fn send(&mut self, registry: &Registry, conn: ConnId, wire: ReplicationMessage) {
         let Some(link) = self.0.get(&conn) else { return };
         if link.connection.send(Vec::new()).is_ok() {
-            registry.post(conn, link.way, wire);
+            registry.enqueue(conn, link.direction, wire);
         }
     }
 
-    pub fn close(&mut self, conn: Conn) {
+    pub fn close(&mut self, conn: ConnId) {
         if let Some(link) = self.0.remove(&conn) {
             link.closed.notify_one();
         }
@@ -48,57 +48,68 @@ impl Links {
 
 /// Listens on a machine's replication port.
 pub(super) fn serve(machine: &Machine, scope: ScopeId) {
-    let mut incoming = net::listen(scope, REPLICATION);
+    let mut incoming = net::listen(scope, REPLICATION_PORT);
     let machine = machine.clone();
     drop(exec::spawn_on(scope, async move {
         while let Some(Incoming { connection, .. }) = incoming.recv().await {
-            drop(exec::spawn_on(scope, answer(machine.clone(), connection)));
+            drop(exec::spawn_on(scope, accept_connection(machine.clone(), connection)));
         }
     }));
 }
 
 /// Opens a connection for a walreceiver.
-pub(super) fn dial(machine: &Machine, inner: &Inner, conn: Conn, address: String, hello: Hello) {
+pub(super) fn dial(
+    machine: &Machine,
+    inner: &MachineState,
+    conn: ConnId,
+    address: String,
+    hello: ReplicationHello,
+) {
     let machine = machine.clone();
     drop(exec::spawn_on(inner.scope, async move {
-        let to = machine.registry().find(&address);
+        let to = machine.registry().resolve(&address);
         let connected = match to {
-            Some(to) => net::connect(to, REPLICATION, CONNECT).await.ok(),
+            Some(to) => net::connect(to, REPLICATION_PORT, CONNECT_TIMEOUT).await.ok(),
             None => None,
         };
         let Some(connection) = connected else {
-            machine.with(|inner, now| inner.host.server.closed(now, conn));
+            machine.with(|inner, now| inner.host.server.on_connection_closed(now, conn));
             return;
         };
-        if !machine.lock().host.server.knows(conn) {
+        if !machine.lock().host.server.has_connection(conn) {
             // The walreceiver abandoned the connection in the meantime.
             return;
         }
         machine.registry().put_hello(conn, hello);
-        let mut name = conn.dialler.to_le_bytes().to_vec();
+        let mut name = conn.initiator.to_le_bytes().to_vec();
         name.extend_from_slice(&conn.number.to_le_bytes());
         if connection.send(name).is_ok() {
-            read(machine, connection, conn, Way::There).await;
+            run_receiver(machine, connection, conn, Direction::ToServer).await;
         }
     }));
 }
 
 /// Accepts a connection. Its first message identifies the initiator.
-async fn answer(machine: Machine, connection: Connection) {
+async fn accept_connection(machine: Machine, connection: Connection) {
     let Ok(name) = connection.receive().await else { return };
-    let Some((dialler, number)) = name.split_first_chunk::<4>() else { return };
+    let Some((dialer, number)) = name.split_first_chunk::<4>() else { return };
     let Ok(number) = <[u8; 8]>::try_from(number) else { return };
-    let conn = Conn { dialler: u32::from_le_bytes(*dialler), number: u64::from_le_bytes(number) };
+    let conn =
+        ConnId { initiator: u32::from_le_bytes(*dialer), number: u64::from_le_bytes(number) };
     let Some(hello) = machine.registry().take_hello(conn) else { return };
     let connection = Arc::new(connection);
     let closed = Arc::new(Notify::new());
     // Register the link first, because the server's first messages are sent on it.
-    let link = Link { connection: connection.clone(), way: Way::Back, closed: closed.clone() };
+    let link = Link {
+        connection: connection.clone(),
+        direction: Direction::ToClient,
+        closed: closed.clone(),
+    };
     machine.lock().links.0.insert(conn, link);
     let accepted = machine.with(|inner, now| inner.host.server.accept(now, conn, &hello));
     match accepted {
-        Ok(()) => carry(machine, connection, closed, conn, Way::There).await,
-        Err(Refused::Silent) => {
+        Ok(()) => deliver_messages(machine, connection, closed, conn, Direction::ToServer).await,
+        Err(ServerError::Unresponsive) => {
             // The kernel has accepted the connection, but no process reads from it.
             closed.notified().await;
         }
@@ -107,33 +118,38 @@ async fn answer(machine: Machine, connection: Connection) {
 }
 
 /// Runs a walreceiver's connection until it closes.
-async fn read(machine: Machine, connection: Connection, conn: Conn, way: Way) {
+async fn run_receiver(
+    machine: Machine,
+    connection: Connection,
+    conn: ConnId,
+    direction: Direction,
+) {
     let connection = Arc::new(connection);
     let closed = Arc::new(Notify::new());
-    let link = Link { connection: connection.clone(), way, closed: closed.clone() };
+    let link = Link { connection: connection.clone(), direction, closed: closed.clone() };
     machine.lock().links.0.insert(conn, link);
-    carry(machine, connection, closed, conn, Way::Back).await;
+    deliver_messages(machine, connection, closed, conn, Direction::ToClient).await;
 }
 
 /// Discards a connection's unread messages on drop, including when its task is canceled.
-struct Reading<'a>(&'a Registry, Conn, Way);
+struct DiscardOnDrop<'a>(&'a Registry, ConnId, Direction);
 
-impl Drop for Reading<'_> {
+impl Drop for DiscardOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.forget(self.1, self.2);
+        self.0.discard_queue(self.1, self.2);
     }
 }
 
 /// Delivers incoming messages to the server until either side closes the connection.
-async fn carry(
+async fn deliver_messages(
     machine: Machine,
     connection: Arc<Connection>,
     closed: Arc<Notify>,
-    conn: Conn,
-    way: Way,
+    conn: ConnId,
+    direction: Direction,
 ) {
     let registry = machine.registry().clone();
-    let _reading = Reading(&registry, conn, way);
+    let _discard = DiscardOnDrop(&registry, conn, direction);
     loop {
         let arrived = runtime::first_of(vec![
             Box::pin(async { connection.receive().await.ok() }) as runtime::Boxed<'_, _>,
@@ -143,16 +159,16 @@ async fn carry(
             }),
         ])
         .await;
-        let wire = arrived.and_then(|_| registry.arrive(conn, way));
+        let wire = arrived.and_then(|_| registry.dequeue(conn, direction));
         let Some(wire) = wire else {
             machine.with(|inner, now| {
                 inner.links.0.remove(&conn);
-                inner.host.server.closed(now, conn);
+                inner.host.server.on_connection_closed(now, conn);
             });
             return;
         };
         machine.with(|inner, now| {
-            if inner.host.server.knows(conn) {
+            if inner.host.server.has_connection(conn) {
                 inner.host.server.receive(now, conn, wire);
             }
         });

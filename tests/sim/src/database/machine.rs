@@ -13,51 +13,52 @@ use quorate_host::{runtime, watch};
 use quorate_types::{BootTime, MemberName};
 use quorate_world::exec::{self, MachineId, ScopeId};
 use quorate_world::net;
-use quorate_world::pg::guard::Host;
-use quorate_world::pg::server::Phase;
+use quorate_world::pg::guard::SimHost;
+use quorate_world::pg::server::ServerPhase;
 use quorate_world::pg::{
-    Disk, Event, Outcome, Pace, Pid, Refused, Server, Span, Status, Tail, Ticket,
+    DiskFaults, DurationRange, Latencies, Pid, RequestOutcome, Server, ServerError, ServerEvent,
+    SimStatus, SurvivingTail, Ticket,
 };
-use quorate_world::schedule::{self, Node, Topology};
-use quorate_world::timeline::Class;
+use quorate_world::schedule::{self, NodeIndex, Topology};
+use quorate_world::timeline::EventClass;
 use tokio::sync::{Notify, oneshot};
 
-use super::faults::Active;
-use super::files::Files;
-use super::links::Links;
+use super::faults::ActiveFaults;
+use super::files::MemberFiles;
+use super::links::ReplicationLinks;
 use super::registry::Registry;
 use super::remote;
 use crate::Rt;
-use crate::node::Place;
+use crate::node::NodeLocation;
 use crate::raft::AsyncRuntime as _;
 use crate::world::Observer;
 
 /// Durations of PostgreSQL's work on a simulated machine, as measured on a real one.
-pub const PACE: Pace = Pace {
-    start: Span::millis(20, 120),
-    recover: Span::millis(20, 350),
-    reload: Span::micros(500, 6_000),
-    fsync: Span::micros(150, 1_500),
-    apply: Span::micros(100, 1_500),
-    checkpoint: Span::millis(10, 250),
-    spread: Span::millis(500, 25_000),
-    promote: Span::millis(8, 50),
-    stop: Span::millis(30, 250),
-    orphan: Span::millis(100, 15_000),
+pub const PACE: Latencies = Latencies {
+    start: DurationRange::millis(20, 120),
+    recover: DurationRange::millis(20, 350),
+    reload: DurationRange::micros(500, 6_000),
+    fsync: DurationRange::micros(150, 1_500),
+    apply: DurationRange::micros(100, 1_500),
+    checkpoint: DurationRange::millis(10, 250),
+    spread: DurationRange::millis(500, 25_000),
+    promote: DurationRange::millis(8, 50),
+    stop: DurationRange::millis(30, 250),
+    orphan: DurationRange::millis(100, 15_000),
 };
 
 /// Default statement timeout, as in production.
-pub const STATEMENT: Duration = Duration::from_secs(2);
+pub const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Range of normal statement latency, in microseconds.
 const STATEMENT_US: (u64, u64) = (80, 700);
 /// Delay before overdue work is retried.
-const HELD_UP: Duration = Duration::from_millis(1);
+const OVERDUE_RETRY_DELAY: Duration = Duration::from_millis(1);
 /// Polling interval for a hung disk.
-const HUNG: Duration = Duration::from_millis(20);
+const HUNG_DISK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Status of the process tree under the guard.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum TreeNews {
+pub(super) enum TreeStatus {
     /// There is no process tree.
     Empty,
     /// The postmaster runs.
@@ -69,38 +70,38 @@ pub(super) enum TreeNews {
     },
 }
 
-pub(super) struct Inner {
-    pub host: Host,
-    pub files: Files,
-    pub links: Links,
+pub(super) struct MachineState {
+    pub host: SimHost,
+    pub files: MemberFiles,
+    pub links: ReplicationLinks,
     /// Executor scope of all PostgreSQL tasks.
     pub scope: ScopeId,
     tickets: Ticket,
-    waiting: BTreeMap<Ticket, oneshot::Sender<Outcome>>,
+    waiting: BTreeMap<Ticket, oneshot::Sender<RequestOutcome>>,
     /// Waiters to notify when a session ends.
     pub sessions: BTreeMap<Pid, Arc<Notify>>,
     /// Next wake-up time of the machine's task.
-    armed: Option<BootTime>,
-    on: bool,
+    next_wake: Option<BootTime>,
+    powered: bool,
     /// Counter of PostgreSQL's work, for activity checks on its processes.
     pub work: u64,
     /// Whether PostgreSQL exited for lack of disk space since its last start.
-    pub said_no_space: bool,
-    pub tree: watch::Sender<TreeNews>,
+    pub out_of_space: bool,
+    pub tree: watch::Sender<TreeStatus>,
     /// Timeline on which PostgreSQL accepts writes, if any.
-    writes: Option<u64>,
+    writable_timeline: Option<u64>,
     /// Whether PostgreSQL has left recovery.
     is_promoted: bool,
-    pub active: Active,
+    pub faults: ActiveFaults,
 }
 
-struct Shared {
-    node: Node,
+struct MachineShared {
+    node: NodeIndex,
     observer: Observer,
     name: MemberName,
     id: MachineId,
     registry: Registry,
-    inner: Mutex<Inner>,
+    inner: Mutex<MachineState>,
     wake: Notify,
     /// Version counter that increases with every change.
     changes: watch::Sender<u64>,
@@ -108,33 +109,33 @@ struct Shared {
 
 /// Simulated machine of a member. Clones share the same machine.
 #[derive(Clone)]
-pub struct Machine(Arc<Shared>);
+pub struct Machine(Arc<MachineShared>);
 
 impl Machine {
     /// Creates a powered-on machine on which nothing has run yet.
-    pub(super) fn new(place: &Place, observer: Observer, registry: Registry) -> Self {
+    pub(super) fn new(place: &NodeLocation, observer: Observer, registry: Registry) -> Self {
         let (name, id) = (Topology::member_name(place.node), place.machine);
-        let seed = exec::stream(&format!("postgres/{name}")).draw();
+        let seed = exec::rng_stream(&format!("postgres/{name}")).draw();
         let mut server = Server::new(place.node as u32 + 1, seed);
-        server.env_mut().pace = PACE;
-        let inner = Inner {
-            host: Host::new(server),
-            files: Files::default(),
-            links: Links::default(),
+        server.env_mut().latencies = PACE;
+        let inner = MachineState {
+            host: SimHost::new(server),
+            files: MemberFiles::default(),
+            links: ReplicationLinks::default(),
             scope: exec::scope(id, "postgres"),
             tickets: 0,
             waiting: BTreeMap::new(),
             sessions: BTreeMap::new(),
-            armed: None,
-            on: true,
+            next_wake: None,
+            powered: true,
             work: 0,
-            said_no_space: false,
-            tree: watch::Sender::new(TreeNews::Empty),
-            writes: None,
+            out_of_space: false,
+            tree: watch::Sender::new(TreeStatus::Empty),
+            writable_timeline: None,
             is_promoted: false,
-            active: Active::default(),
+            faults: ActiveFaults::default(),
         };
-        let machine = Self(Arc::new(Shared {
+        let machine = Self(Arc::new(MachineShared {
             node: place.node,
             observer,
             name,
@@ -144,7 +145,7 @@ impl Machine {
             wake: Notify::new(),
             changes: watch::Sender::new(0),
         }));
-        machine.begin();
+        machine.spawn_tasks();
         machine
     }
 
@@ -167,11 +168,11 @@ impl Machine {
     }
 
     /// Returns this machine's `CLOCK_MONOTONIC`.
-    pub(super) fn awake_for(&self) -> quorate_agent::steps::Awake {
+    pub(super) fn monotonic_now(&self) -> quorate_agent::steps::MonotonicTime {
         Duration::from_nanos(exec::monotonic(self.0.id))
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, MachineState> {
         // Code that runs under this lock never leaves the data half-updated.
         self.0.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -179,24 +180,29 @@ impl Machine {
     /// Returns the timeline on which PostgreSQL accepts writes, if it does. That requires a running
     /// primary that is not read-only, with neither it nor its machine stopped and the kernel's
     /// timer not expired.
-    pub fn writes(&self) -> Option<u64> {
+    pub fn writable_timeline(&self) -> Option<u64> {
         let inner = self.lock();
-        let runs = || exec::is_running(inner.scope) && !inner.host.is_over(self.now());
-        inner.writes.filter(|_| runs())
+        let runs = || exec::is_running(inner.scope) && !inner.host.is_timer_expired(self.now());
+        inner.writable_timeline.filter(|_| runs())
     }
 
     /// Records a message for the run's report, and optionally an event that faults may wait for.
-    pub(super) fn note(&self, event: Option<schedule::Event>, class: Class, text: String) {
+    pub(super) fn note(
+        &self,
+        event: Option<schedule::TriggerEvent>,
+        class: EventClass,
+        text: String,
+    ) {
         self.trace(|| text.clone());
-        self.0.observer.note(Some(self.0.node), class, format!("{}: {text}", self.0.name));
+        self.0.observer.log_event(Some(self.0.node), class, format!("{}: {text}", self.0.name));
         if let Some(event) = event {
-            self.0.observer.event(event);
+            self.0.observer.emit_trigger(event);
         }
     }
 
     /// Records a step of the member that faults may wait for.
-    pub(super) fn step(&self, event: schedule::Event, text: impl Into<String>) {
-        self.note(Some(event), Class::Member, text.into());
+    pub(super) fn step(&self, event: schedule::TriggerEvent, text: impl Into<String>) {
+        self.note(Some(event), EventClass::Member, text.into());
     }
 
     /// Writes a line to the trace.
@@ -207,66 +213,66 @@ impl Machine {
     // ---- power ----
 
     /// Starts the machine's background tasks in their own scope.
-    fn begin(&self) {
+    fn spawn_tasks(&self) {
         let scope = self.lock().scope;
-        drop(exec::spawn_on(scope, pump(self.clone())));
+        drop(exec::spawn_on(scope, run_due_work(self.clone())));
         super::links::serve(self, scope);
         remote::serve(self, scope);
     }
 
     /// Handles a power loss, which drops all tasks of the machine. `tail` is the number of unsynced
     /// WAL records that survive.
-    pub(super) fn power_lost(&self, tail: Tail) {
+    pub(super) fn power_lost(&self, tail: SurvivingTail) {
         let mut inner = self.lock();
-        inner.on = false;
+        inner.powered = false;
         inner.host.crash(tail);
         inner.files.crash();
-        inner.links = Links::default();
+        inner.links = ReplicationLinks::default();
         // No task is left to receive these events.
         drop(inner.host.server.take_events());
         let waiting = std::mem::take(&mut inner.waiting);
         inner.sessions.clear();
-        inner.tree.send_replace(TreeNews::Empty);
-        inner.writes = None;
+        inner.tree.send_replace(TreeStatus::Empty);
+        inner.writable_timeline = None;
         drop(inner);
         drop(waiting);
     }
 
     /// Handles the machine's boot.
-    pub(super) fn power_back(&self) {
+    pub(super) fn power_restored(&self) {
         {
             let mut inner = self.lock();
-            inner.on = true;
-            inner.armed = None;
+            inner.powered = true;
+            inner.next_wake = None;
             inner.scope = exec::scope(self.0.id, "postgres");
         }
-        self.begin();
+        self.spawn_tasks();
     }
 
     // ---- changes ----
 
     /// Applies a change and processes all its immediate consequences.
-    pub(super) fn with<T>(&self, act: impl FnOnce(&mut Inner, BootTime) -> T) -> T {
+    pub(super) fn with<T>(&self, act: impl FnOnce(&mut MachineState, BootTime) -> T) -> T {
         let now = self.now();
         let mut inner = self.lock();
         // Kernel timers fire before any task that woke late.
-        if inner.on && exec::is_running(inner.scope) && inner.host.is_over(now) {
+        if inner.powered && exec::is_running(inner.scope) && inner.host.is_timer_expired(now) {
             inner.host.tick(now);
         }
-        let done = act(&mut inner, now);
-        self.settle(&mut inner, now);
+        let result = act(&mut inner, now);
+        self.process_events(&mut inner, now);
         drop(inner);
         self.0.changes.send_if_modified(|version| {
             *version += 1;
             true
         });
-        done
+        result
     }
 
     /// Dispatches PostgreSQL's events and schedules the machine's task for the next due work.
-    fn settle(&self, inner: &mut Inner, now: BootTime) {
+    fn process_events(&self, inner: &mut MachineState, now: BootTime) {
         loop {
-            if inner.on && exec::is_running(inner.scope) {
+            if inner.powered && exec::is_running(inner.scope) {
                 inner.host.tick(now);
             }
             let events = inner.host.server.take_events();
@@ -275,66 +281,67 @@ impl Machine {
             }
             inner.work += events.len() as u64;
             for event in events {
-                self.happened(inner, event);
+                self.handle_event(inner, event);
             }
         }
-        inner.writes = writes(&inner.host.server);
-        let is = inner.host.server.run().is_some_and(|run| matches!(run.phase, Phase::Primary));
-        if !std::mem::replace(&mut inner.is_promoted, is) && is {
-            self.step(schedule::Event::Promoted, "it has left recovery");
+        inner.writable_timeline = writes(&inner.host.server);
+        let is_primary =
+            inner.host.server.run().is_some_and(|run| matches!(run.phase, ServerPhase::Primary));
+        if !std::mem::replace(&mut inner.is_promoted, is_primary) && is_primary {
+            self.step(schedule::TriggerEvent::Promoted, "it has left recovery");
         }
-        let due = inner.host.due();
-        if due.is_some_and(|due| inner.armed.is_none_or(|armed| due < armed)) {
-            inner.armed = due;
+        let due = inner.host.next_due();
+        if due.is_some_and(|due| inner.next_wake.is_none_or(|armed| due < armed)) {
+            inner.next_wake = due;
             self.0.wake.notify_one();
         }
     }
 
-    fn happened(&self, inner: &mut Inner, event: Event) {
+    fn handle_event(&self, inner: &mut MachineState, event: ServerEvent) {
         match event {
-            Event::Dial { conn, address, hello } => {
+            ServerEvent::Connect { conn, address, hello } => {
                 super::links::dial(self, inner, conn, address, hello);
             }
-            Event::Send { conn, wire } => inner.links.send(&self.0.registry, conn, wire),
-            Event::Close { conn } => inner.links.close(conn),
-            Event::Answered { ticket, outcome } => {
+            ServerEvent::Send { conn, wire } => inner.links.send(&self.0.registry, conn, wire),
+            ServerEvent::Close { conn } => inner.links.close(conn),
+            ServerEvent::Answered { ticket, outcome } => {
                 if let Some(waiting) = inner.waiting.remove(&ticket) {
                     // The receiver is gone if the request was abandoned.
                     let _ = waiting.send(outcome);
                 }
             }
-            Event::SessionEnded { session } => {
+            ServerEvent::SessionEnded { session } => {
                 if let Some(ended) = inner.sessions.remove(&session) {
                     ended.notify_one();
                 }
             }
-            Event::Ended { how } => {
-                inner.said_no_space |= how.contains("No space left");
-                self.note(None, Class::Member, format!("PostgreSQL ends: {how}"));
-                inner.tree.send_replace(TreeNews::Ended { how });
+            ServerEvent::PostmasterExited { cause: how } => {
+                inner.out_of_space |= how.contains("No space left");
+                self.note(None, EventClass::Member, format!("PostgreSQL ends: {how}"));
+                inner.tree.send_replace(TreeStatus::Ended { how });
             }
-            Event::Empty => {
+            ServerEvent::AllExited => {
                 self.trace(|| "no process of PostgreSQL is left".to_owned());
-                inner.active.tree_ended();
+                inner.faults.tree_ended();
                 inner.tree.send_if_modified(|tree| {
-                    let unheard = *tree == TreeNews::Running;
-                    if unheard {
-                        *tree = TreeNews::Ended { how: "the process tree was killed".to_owned() };
+                    let unreported = *tree == TreeStatus::Running;
+                    if unreported {
+                        *tree = TreeStatus::Ended { how: "the process tree was killed".to_owned() };
                     }
                     true
                 });
             }
-            Event::GivenUp { rows } => self.0.registry.cancelled(rows),
-            Event::Streams { timeline } => {
+            ServerEvent::SyncWaitCanceled { rows } => self.0.registry.record_canceled(rows),
+            ServerEvent::StreamingStarted { timeline } => {
                 let text = format!("it streams timeline {timeline}");
-                self.step(schedule::Event::Streams, text);
+                self.step(schedule::TriggerEvent::Streams, text);
             }
-            Event::Said { text } => self.trace(|| format!("PostgreSQL: {text}")),
+            ServerEvent::Log { text } => self.trace(|| format!("PostgreSQL: {text}")),
         }
     }
 
     /// Allocates a request ticket and a receiver for its result.
-    pub(super) fn ticket(inner: &mut Inner) -> (Ticket, oneshot::Receiver<Outcome>) {
+    pub(super) fn ticket(inner: &mut MachineState) -> (Ticket, oneshot::Receiver<RequestOutcome>) {
         inner.tickets += 1;
         let (sender, receiver) = oneshot::channel();
         inner.waiting.insert(inner.tickets, sender);
@@ -352,47 +359,47 @@ impl Machine {
     /// Runs a statement on an open session with the local server.
     pub(super) async fn sql<T>(
         &self,
-        act: impl FnOnce(&mut Server, BootTime) -> Result<T, Refused>,
+        act: impl FnOnce(&mut Server, BootTime) -> Result<T, ServerError>,
     ) -> Result<T, Error> {
         self.lag(STATEMENT_US).await;
-        let done = self.with(|inner, now| {
+        let result = self.with(|inner, now| {
             if inner.host.server.stopped().all {
-                return Err(Refused::Silent);
+                return Err(ServerError::Unresponsive);
             }
             act(&mut inner.host.server, now)
         });
-        match done {
-            Err(Refused::Silent) => {
-                Rt::sleep(STATEMENT).await;
-                Err(timed_out("a statement", STATEMENT))
+        match result {
+            Err(ServerError::Unresponsive) => {
+                Rt::sleep(STATEMENT_TIMEOUT).await;
+                Err(timed_out("a statement", STATEMENT_TIMEOUT))
             }
-            other => other.map_err(refused),
+            other => other.map_err(refusal_to_error),
         }
     }
 
     /// Queries the local server's status.
-    pub(super) async fn status(&self) -> Result<Status, Error> {
+    pub(super) async fn status(&self) -> Result<SimStatus, Error> {
         self.sql(|server, _| server.status()).await
     }
 
-    /// Waits until `seen` returns a value, checking after every change on the machine. Returns
-    /// `None` if `limit` passes first.
+    /// Waits until `check` returns a value, checking after every change on the machine. Returns
+    /// `None` if `timeout` passes first.
     pub(super) async fn until<T>(
         &self,
-        limit: Duration,
-        mut seen: impl FnMut(&Server, BootTime) -> Option<T>,
+        timeout: Duration,
+        mut check: impl FnMut(&Server, BootTime) -> Option<T>,
     ) -> Option<T> {
-        let end = self.now().plus(limit);
+        let deadline = self.now().plus(timeout);
         let mut changes = self.0.changes.subscribe();
         loop {
             let now = self.now();
-            if let Some(value) = seen(&self.lock().host.server, now) {
+            if let Some(value) = check(&self.lock().host.server, now) {
                 return Some(value);
             }
-            if now >= end {
+            if now >= deadline {
                 return None;
             }
-            let wait = end.since(now);
+            let wait = deadline.since(now);
             runtime::first_of(vec![
                 Box::pin(async { drop(changes.changed().await) }),
                 Box::pin(Rt::sleep(wait)),
@@ -404,7 +411,7 @@ impl Machine {
     }
 
     /// Waits while all processes of PostgreSQL are stopped.
-    pub(super) async fn awake(&self) {
+    pub(super) async fn wait_until_resumed(&self) {
         let mut changes = self.0.changes.subscribe();
         while self.lock().host.server.stopped().all {
             if changes.changed().await.is_err() {
@@ -416,17 +423,17 @@ impl Machine {
     /// Waits for a small disk write, with or without a sync.
     pub(super) async fn write_disk(&self, sync: bool) -> Result<(), Error> {
         self.lag((20, 200)).await;
-        let disk = || -> Disk { self.lock().host.server.env().disk };
+        let disk = || -> DiskFaults { self.lock().host.server.env().disk };
         if sync {
-            let slower = disk().slower;
+            let slower = disk().extra_flush_time;
             Rt::sleep(slower).await;
             self.lag((150, 1_500)).await;
         }
         while disk().hung {
-            Rt::sleep(HUNG).await;
+            Rt::sleep(HUNG_DISK_POLL_INTERVAL).await;
         }
         match disk() {
-            Disk { fails: true, .. } => Err(Error::Machine("Input/output error".to_owned())),
+            DiskFaults { fails: true, .. } => Err(Error::Host("Input/output error".to_owned())),
             _ => Ok(()),
         }
     }
@@ -438,33 +445,34 @@ pub(super) fn timed_out(what: impl Into<String>, after: Duration) -> Error {
 }
 
 /// Converts a rejected statement into the error of a step that can safely be retried.
-pub(super) fn refused(why: Refused) -> Error {
-    match why {
-        Refused::NotRunning | Refused::Starting | Refused::ShuttingDown => {
-            Error::NotReady(why.to_string())
+pub(super) fn refusal_to_error(refusal: ServerError) -> Error {
+    match refusal {
+        ServerError::NotRunning | ServerError::Starting | ServerError::ShuttingDown => {
+            Error::NotReady(refusal.to_string())
         }
-        Refused::Silent => timed_out("a statement", STATEMENT),
+        ServerError::Unresponsive => timed_out("a statement", STATEMENT_TIMEOUT),
         other => Error::Failed(other.to_string()),
     }
 }
 
 fn writes(server: &Server) -> Option<u64> {
     let run = server.run().filter(|_| !server.stopped().all)?;
-    let open = matches!(run.phase, Phase::Primary) && !run.postmaster.conf.read_only;
-    open.then_some(u64::from(run.log.timeline.0))
+    let open = matches!(run.phase, ServerPhase::Primary) && !run.postmaster.conf.read_only;
+    open.then_some(u64::from(run.wal.timeline.0))
 }
 
 /// Background task that runs a machine's due work.
-async fn pump(machine: Machine) {
+async fn run_due_work(machine: Machine) {
     loop {
         // Suppress the wake-up from this task's own call, or it would wake itself forever.
-        machine.with(|inner, _| inner.armed = Some(BootTime::default()));
-        let soonest = machine.now().plus(HELD_UP);
+        machine.with(|inner, _| inner.next_wake = Some(BootTime::default()));
+        let soonest = machine.now().plus(OVERDUE_RETRY_DELAY);
         let due = {
             let mut inner = machine.lock();
             // Work that is still due is blocked, so retry it a little later.
-            inner.armed = inner.host.due().map(|at| if at <= machine.now() { soonest } else { at });
-            inner.armed
+            inner.next_wake =
+                inner.host.next_due().map(|at| if at <= machine.now() { soonest } else { at });
+            inner.next_wake
         };
         let mut waits: Vec<runtime::Boxed<'_, ()>> = vec![Box::pin(machine.0.wake.notified())];
         if let Some(due) = due {
@@ -476,6 +484,6 @@ async fn pump(machine: Machine) {
 }
 
 /// Port for replication connections. Applications use PostgreSQL's own port.
-pub(super) const REPLICATION: net::Port = crate::transport::REPLICATION;
+pub(super) const REPLICATION_PORT: net::Port = crate::transport::REPLICATION_PORT;
 /// Port for queries from other members.
-pub(super) const QUESTIONS: net::Port = 5434;
+pub(super) const QUERY_PORT: net::Port = 5434;

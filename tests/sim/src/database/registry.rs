@@ -8,28 +8,28 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_world::exec::MachineId;
-use quorate_world::pg::Conn;
-use quorate_world::pg::stream::{Hello, Wire};
+use quorate_world::pg::ConnId;
+use quorate_world::pg::stream::{ReplicationHello, ReplicationMessage};
 
 type Value = Box<dyn Any + Send>;
 
 /// Direction of a message on a replication connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Way {
+pub(super) enum Direction {
     /// From the side that opened the connection.
-    There,
+    ToServer,
     /// To the side that opened the connection.
-    Back,
+    ToClient,
 }
 
 #[derive(Default)]
 struct Inner {
     hosts: BTreeMap<String, MachineId>,
-    hellos: BTreeMap<Conn, Hello>,
-    wires: BTreeMap<(Conn, Way), VecDeque<Wire>>,
+    hellos: BTreeMap<ConnId, ReplicationHello>,
+    in_flight: BTreeMap<(ConnId, Direction), VecDeque<ReplicationMessage>>,
     values: BTreeMap<u64, Value>,
-    next: u64,
-    cancelled: Vec<u64>,
+    last_id: u64,
+    canceled: Vec<u64>,
 }
 
 /// State shared by all machines. Clones are handles to the same registry.
@@ -42,12 +42,12 @@ impl Registry {
     }
 
     /// Maps a host name to a machine.
-    pub fn host(&self, host: &str, machine: MachineId) {
+    pub fn register_host(&self, host: &str, machine: MachineId) {
         self.lock().hosts.insert(host.to_owned(), machine);
     }
 
     /// Resolves `host:port` to its machine.
-    pub fn find(&self, address: &str) -> Option<MachineId> {
+    pub fn resolve(&self, address: &str) -> Option<MachineId> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         self.lock().hosts.get(host).copied()
     }
@@ -55,48 +55,48 @@ impl Registry {
     /// Stores a value until it is taken, and returns its ID.
     pub fn put<T: Any + Send>(&self, value: T) -> u64 {
         let mut inner = self.lock();
-        inner.next += 1;
-        let number = inner.next;
-        inner.values.insert(number, Box::new(value));
-        number
+        inner.last_id += 1;
+        let id = inner.last_id;
+        inner.values.insert(id, Box::new(value));
+        id
     }
 
     /// Removes and returns a stored value.
-    pub fn take<T: Any + Send>(&self, number: u64) -> Option<T> {
-        let value = self.lock().values.remove(&number)?;
+    pub fn take<T: Any + Send>(&self, id: u64) -> Option<T> {
+        let value = self.lock().values.remove(&id)?;
         value.downcast().ok().map(|value| *value)
     }
 
     /// Records rows whose commit stopped waiting for synchronous standbys.
-    pub fn cancelled(&self, rows: Vec<u64>) {
-        self.lock().cancelled.extend(rows);
+    pub fn record_canceled(&self, rows: Vec<u64>) {
+        self.lock().canceled.extend(rows);
     }
 
     /// Returns the rows recorded as canceled since the last call.
-    pub fn take_cancelled(&self) -> Vec<u64> {
-        std::mem::take(&mut self.lock().cancelled)
+    pub fn take_canceled(&self) -> Vec<u64> {
+        std::mem::take(&mut self.lock().canceled)
     }
 
-    pub fn put_hello(&self, conn: Conn, hello: Hello) {
+    pub fn put_hello(&self, conn: ConnId, hello: ReplicationHello) {
         self.lock().hellos.insert(conn, hello);
     }
 
-    pub fn take_hello(&self, conn: Conn) -> Option<Hello> {
+    pub fn take_hello(&self, conn: ConnId) -> Option<ReplicationHello> {
         self.lock().hellos.remove(&conn)
     }
 
     /// Appends a message to the in-flight queue.
-    pub fn post(&self, conn: Conn, way: Way, wire: Wire) {
-        self.lock().wires.entry((conn, way)).or_default().push_back(wire);
+    pub fn enqueue(&self, conn: ConnId, direction: Direction, message: ReplicationMessage) {
+        self.lock().in_flight.entry((conn, direction)).or_default().push_back(message);
     }
 
     /// Removes and returns the oldest in-flight message.
-    pub fn arrive(&self, conn: Conn, way: Way) -> Option<Wire> {
-        self.lock().wires.get_mut(&(conn, way))?.pop_front()
+    pub fn dequeue(&self, conn: ConnId, direction: Direction) -> Option<ReplicationMessage> {
+        self.lock().in_flight.get_mut(&(conn, direction))?.pop_front()
     }
 
     /// Discards the in-flight messages of a direction that has no reader left.
-    pub fn forget(&self, conn: Conn, way: Way) {
-        self.lock().wires.remove(&(conn, way));
+    pub fn discard_queue(&self, conn: ConnId, direction: Direction) {
+        self.lock().in_flight.remove(&(conn, direction));
     }
 }

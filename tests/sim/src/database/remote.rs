@@ -7,23 +7,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent::driver::Error;
-use quorate_agent::steps::Awake;
-use quorate_agent::steps::following::Following;
-use quorate_agent::steps::source::Asker;
-use quorate_types::shown::{Place, Standing, Writes};
+use quorate_agent::steps::MonotonicTime;
+use quorate_agent::steps::following::FollowProgress;
+use quorate_agent::steps::source::RemoteQuery;
+use quorate_types::shown::{UpstreamInfo, WalPosition, WritePosition};
 use quorate_types::{BootTime, Lsn, SystemId, Timeline};
 use quorate_world::exec::{MachineId, ScopeId};
-use quorate_world::net::{self, Failure};
-use quorate_world::pg::tools::{Backup, Source};
-use quorate_world::pg::{DataDir, Refused};
+use quorate_world::net::{self, RequestError};
+use quorate_world::pg::tools::{RewindSource, RunningBackup};
+use quorate_world::pg::{DataDir, ServerError};
 use serde::{Deserialize, Serialize};
 
 use super::SimDatabase;
-use super::machine::{Inner, Machine, QUESTIONS, refused, timed_out};
+use super::machine::{Machine, MachineState, QUERY_PORT, refusal_to_error, timed_out};
 
 /// A request to a remote server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Question {
+pub(super) enum RemoteRequest {
     /// Gets the server's system identifier, timeline and flush LSN.
     Place,
     /// Gets the server's role, epoch and WAL receiver state.
@@ -46,10 +46,10 @@ pub(super) enum Question {
 
 /// A response from a remote server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Reply {
-    Place(Place),
-    Standing(Standing),
-    Slot(Option<Slot>),
+pub(super) enum RemoteResponse {
+    Place(WalPosition),
+    Standing(UpstreamInfo),
+    Slot(Option<RemoteSlot>),
     HasWal(bool),
     Done,
     /// ID of a value in the registry.
@@ -62,7 +62,7 @@ pub(super) enum Reply {
 
 /// State of a member's replication slot on a remote server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Slot {
+pub(super) struct RemoteSlot {
     pub active: bool,
     pub lost: bool,
 }
@@ -72,57 +72,57 @@ pub(super) fn serve(machine: &Machine, scope: ScopeId) {
     let machine = machine.clone();
     net::serve(
         scope,
-        QUESTIONS,
+        QUERY_PORT,
         Arc::new(move |_, bytes| {
             let machine = machine.clone();
             Box::pin(async move {
-                let question: Question = serde_json::from_slice(&bytes).ok()?;
+                let request: RemoteRequest = serde_json::from_slice(&bytes).ok()?;
                 machine.lag((100, 1_500)).await;
-                let reply = answer(&machine, question).await?;
+                let reply = handle_request(&machine, request).await?;
                 serde_json::to_vec(&reply).ok()
             })
         }),
     );
 }
 
-async fn answer(machine: &Machine, question: Question) -> Option<Reply> {
-    if question == Question::BeginBackup {
+async fn handle_request(machine: &Machine, request: RemoteRequest) -> Option<RemoteResponse> {
+    if request == RemoteRequest::BeginBackup {
         return begin_backup(machine).await;
     }
-    let answered = machine.with(|inner, now| reply(machine, inner, now, question));
-    match answered {
+    let result = machine.with(|inner, now| build_response(machine, inner, now, request));
+    match result {
         Ok(reply) => Some(reply),
-        Err(Refused::Silent) => None,
-        Err(why @ (Refused::NotRunning | Refused::Starting | Refused::ShuttingDown)) => {
-            Some(Reply::NotNow(why.to_string()))
-        }
-        Err(why) => Some(Reply::Refused(why.to_string())),
+        Err(ServerError::Unresponsive) => None,
+        Err(
+            reason @ (ServerError::NotRunning | ServerError::Starting | ServerError::ShuttingDown),
+        ) => Some(RemoteResponse::NotNow(reason.to_string())),
+        Err(reason) => Some(RemoteResponse::Refused(reason.to_string())),
     }
 }
 
-fn reply(
+fn build_response(
     machine: &Machine,
-    inner: &mut Inner,
+    inner: &mut MachineState,
     now: BootTime,
-    question: Question,
-) -> Result<Reply, Refused> {
+    request: RemoteRequest,
+) -> Result<RemoteResponse, ServerError> {
     let server = &mut inner.host.server;
     let stopped = server.stopped();
     if stopped.all || stopped.postmaster {
         // Each query opens a new connection.
-        return Err(Refused::Silent);
+        return Err(ServerError::Unresponsive);
     }
     let status = server.status()?;
-    let dir = server.dir().ok_or(Refused::NotRunning)?;
+    let dir = server.dir().ok_or(ServerError::NotRunning)?;
     let system_id = dir.control.system_id;
-    Ok(match question {
-        Question::Place => Reply::Place(Place {
+    Ok(match request {
+        RemoteRequest::Place => RemoteResponse::Place(WalPosition {
             system_id,
             writes: (!status.in_recovery)
-                .then_some(Writes { timeline: status.timeline, flush: status.flushed }),
+                .then_some(WritePosition { timeline: status.timeline, flush: status.flushed }),
             checkpoint_timeline: dir.control.timeline,
         }),
-        Question::Standing => Reply::Standing(Standing {
+        RemoteRequest::Standing => RemoteResponse::Standing(UpstreamInfo {
             system_id,
             in_recovery: status.in_recovery,
             role: Some(status.role),
@@ -130,33 +130,35 @@ fn reply(
             receives: status.has_receiver,
             end: status.in_recovery.then_some(status.flushed),
         }),
-        Question::Slot { name } => Reply::Slot(dir.slots.get(&name).map(|slot| Slot {
-            active: slot.active.is_some(),
-            lost: slot.restart.is_some_and(|restart| restart < dir.wal.oldest()),
-        })),
-        Question::HasWal { lsn } => Reply::HasWal(dir.wal.has_segment(lsn)),
-        Question::MakeSlot { name } => match server.create_slot(&name, true) {
-            Ok(()) | Err(Refused::Exists) => Reply::Done,
-            Err(why) => return Err(why),
+        RemoteRequest::Slot { name } => {
+            RemoteResponse::Slot(dir.slots.get(&name).map(|slot| RemoteSlot {
+                active: slot.active_pid.is_some(),
+                lost: slot.restart_lsn.is_some_and(|restart| restart < dir.wal.oldest()),
+            }))
+        }
+        RemoteRequest::HasWal { lsn } => RemoteResponse::HasWal(dir.wal.has_segment(lsn)),
+        RemoteRequest::MakeSlot { name } => match server.create_slot(&name, true) {
+            Ok(()) | Err(ServerError::Exists) => RemoteResponse::Done,
+            Err(reason) => return Err(reason),
         },
-        Question::Send | Question::BeginBackup => Reply::Done,
-        Question::EndBackup { backup } => {
-            let Some(backup) = machine.registry().take::<Backup>(backup) else {
-                return Ok(Reply::Refused("there is no such backup".to_owned()));
+        RemoteRequest::Send | RemoteRequest::BeginBackup => RemoteResponse::Done,
+        RemoteRequest::EndBackup { backup } => {
+            let Some(backup) = machine.registry().take::<RunningBackup>(backup) else {
+                return Ok(RemoteResponse::Refused("there is no such backup".to_owned()));
             };
             match server.end_backup(now, &backup) {
-                Ok(dir) => Reply::Value(machine.registry().put(dir)),
-                Err(why) => Reply::Refused(why),
+                Ok(dir) => RemoteResponse::Value(machine.registry().put(dir)),
+                Err(reason) => RemoteResponse::Refused(reason),
             }
         }
-        Question::RewindSource => {
+        RemoteRequest::RewindSource => {
             let source = server.rewind_source()?;
-            Reply::Value(machine.registry().put(source))
+            RemoteResponse::Value(machine.registry().put(source))
         }
     })
 }
 
-async fn begin_backup(machine: &Machine) -> Option<Reply> {
+async fn begin_backup(machine: &Machine) -> Option<RemoteResponse> {
     let checkpoint = machine.with(|inner, now| {
         let primary = inner.host.server.status().is_ok_and(|s| !s.in_recovery);
         primary.then(|| {
@@ -164,16 +166,16 @@ async fn begin_backup(machine: &Machine) -> Option<Reply> {
             inner.host.server.checkpoint(now, ticket).map(|()| done)
         })
     });
-    if let Some(asked) = checkpoint {
-        match asked {
+    if let Some(requested) = checkpoint {
+        match requested {
             Ok(done) => drop(done.await),
-            Err(why) => return Some(Reply::NotNow(why.to_string())),
+            Err(reason) => return Some(RemoteResponse::NotNow(reason.to_string())),
         }
     }
     Some(match machine.lock().host.server.begin_backup() {
-        Ok(backup) => Reply::Value(machine.registry().put(backup)),
-        Err(Refused::Silent) => return None,
-        Err(why) => Reply::NotNow(why.to_string()),
+        Ok(backup) => RemoteResponse::Value(machine.registry().put(backup)),
+        Err(ServerError::Unresponsive) => return None,
+        Err(reason) => RemoteResponse::NotNow(reason.to_string()),
     })
 }
 
@@ -186,77 +188,83 @@ pub(super) struct Remote<'a> {
 
 impl<'a> Remote<'a> {
     pub fn new(machine: &'a Machine, address: &str) -> Self {
-        let to = machine.registry().find(address);
+        let to = machine.registry().resolve(address);
         Self { machine, to, address: address.to_owned() }
     }
 
-    async fn ask(&self, question: Question, deadline: Duration) -> Result<Reply, Error> {
+    async fn send_request(
+        &self,
+        request: RemoteRequest,
+        deadline: Duration,
+    ) -> Result<RemoteResponse, Error> {
         let Some(to) = self.to else {
             return Err(Error::NotReady(format!("{} is not known", self.address)));
         };
-        let bytes = serde_json::to_vec(&question).map_err(|e| Error::Failed(e.to_string()))?;
-        let reply = match net::call(to, QUESTIONS, bytes, deadline).await {
+        let bytes = serde_json::to_vec(&request).map_err(|e| Error::Failed(e.to_string()))?;
+        let reply = match net::call(to, QUERY_PORT, bytes, deadline).await {
             Ok(reply) => reply,
-            Err(Failure::TimedOut) => return Err(timed_out("a statement", deadline)),
-            Err(Failure::Refused) => return Err(refused(Refused::NotRunning)),
+            Err(RequestError::TimedOut) => return Err(timed_out("a statement", deadline)),
+            Err(RequestError::Refused) => return Err(refusal_to_error(ServerError::NotRunning)),
         };
         match serde_json::from_slice(&reply) {
-            Ok(Reply::NotNow(why)) => Err(Error::NotReady(why)),
-            Ok(Reply::Refused(why)) => Err(Error::Failed(why)),
+            Ok(RemoteResponse::NotNow(reason)) => Err(Error::NotReady(reason)),
+            Ok(RemoteResponse::Refused(reason)) => Err(Error::Failed(reason)),
             Ok(reply) => Ok(reply),
             Err(e) => Err(Error::Failed(e.to_string())),
         }
     }
 
-    fn wrong<T>() -> Result<T, Error> {
+    fn unexpected_response<T>() -> Result<T, Error> {
         Err(Error::Failed("another question was answered".to_owned()))
     }
 
-    pub async fn place(&self, deadline: Duration) -> Result<Place, Error> {
-        match self.ask(Question::Place, deadline).await? {
-            Reply::Place(place) => Ok(place),
-            _ => Self::wrong(),
+    pub async fn wal_position(&self, deadline: Duration) -> Result<WalPosition, Error> {
+        match self.send_request(RemoteRequest::Place, deadline).await? {
+            RemoteResponse::Place(position) => Ok(position),
+            _ => Self::unexpected_response(),
         }
     }
 
-    pub async fn standing(&self, deadline: Duration) -> Result<Standing, Error> {
-        match self.ask(Question::Standing, deadline).await? {
-            Reply::Standing(standing) => Ok(standing),
-            _ => Self::wrong(),
+    pub async fn upstream_info(&self, deadline: Duration) -> Result<UpstreamInfo, Error> {
+        match self.send_request(RemoteRequest::Standing, deadline).await? {
+            RemoteResponse::Standing(info) => Ok(info),
+            _ => Self::unexpected_response(),
         }
     }
 
-    pub async fn slot(&self, name: &str, deadline: Duration) -> Result<Option<Slot>, Error> {
-        match self.ask(Question::Slot { name: name.to_owned() }, deadline).await? {
-            Reply::Slot(slot) => Ok(slot),
-            _ => Self::wrong(),
+    pub async fn slot(&self, name: &str, deadline: Duration) -> Result<Option<RemoteSlot>, Error> {
+        match self.send_request(RemoteRequest::Slot { name: name.to_owned() }, deadline).await? {
+            RemoteResponse::Slot(slot) => Ok(slot),
+            _ => Self::unexpected_response(),
         }
     }
 
     pub async fn has_wal(&self, lsn: Lsn, deadline: Duration) -> Result<bool, Error> {
-        match self.ask(Question::HasWal { lsn }, deadline).await? {
-            Reply::HasWal(has) => Ok(has),
-            _ => Self::wrong(),
+        match self.send_request(RemoteRequest::HasWal { lsn }, deadline).await? {
+            RemoteResponse::HasWal(has) => Ok(has),
+            _ => Self::unexpected_response(),
         }
     }
 
-    pub async fn make_slot(&self, name: &str, deadline: Duration) -> Result<(), Error> {
-        self.ask(Question::MakeSlot { name: name.to_owned() }, deadline).await.map(drop)
+    pub async fn create_slot(&self, name: &str, deadline: Duration) -> Result<(), Error> {
+        self.send_request(RemoteRequest::MakeSlot { name: name.to_owned() }, deadline)
+            .await
+            .map(drop)
     }
 
     /// Starts a base backup and returns its ID.
     pub async fn begin_backup(&self, deadline: Duration) -> Result<u64, Error> {
-        match self.ask(Question::BeginBackup, deadline).await? {
-            Reply::Value(backup) => Ok(backup),
-            _ => Self::wrong(),
+        match self.send_request(RemoteRequest::BeginBackup, deadline).await? {
+            RemoteResponse::Value(backup) => Ok(backup),
+            _ => Self::unexpected_response(),
         }
     }
 
     /// Fetches one chunk of a copy, retrying lost messages until `deadline`.
-    pub async fn fetch_part(&self, deadline: Duration) -> Result<(), Error> {
+    pub async fn fetch_chunk(&self, deadline: Duration) -> Result<(), Error> {
         let end = self.machine.now().plus(deadline);
         loop {
-            match self.ask(Question::Send, Duration::from_secs(1)).await {
+            match self.send_request(RemoteRequest::Send, Duration::from_secs(1)).await {
                 Err(Error::TimedOut { .. }) if self.machine.now() < end => {}
                 done => return done.map(drop),
             }
@@ -265,45 +273,53 @@ impl<'a> Remote<'a> {
 
     /// Ends a base backup and fetches the copy.
     pub async fn end_backup(&self, backup: u64, deadline: Duration) -> Result<DataDir, Error> {
-        match self.ask(Question::EndBackup { backup }, deadline).await? {
-            Reply::Value(number) => self.value(number),
-            _ => Self::wrong(),
+        match self.send_request(RemoteRequest::EndBackup { backup }, deadline).await? {
+            RemoteResponse::Value(id) => self.take_value(id),
+            _ => Self::unexpected_response(),
         }
     }
 
     /// Fetches the data that a rewind reads from its source.
-    pub async fn rewind_source(&self, deadline: Duration) -> Result<Source, Error> {
-        match self.ask(Question::RewindSource, deadline).await? {
-            Reply::Value(number) => self.value(number),
-            _ => Self::wrong(),
+    pub async fn rewind_source(&self, deadline: Duration) -> Result<RewindSource, Error> {
+        match self.send_request(RemoteRequest::RewindSource, deadline).await? {
+            RemoteResponse::Value(id) => self.take_value(id),
+            _ => Self::unexpected_response(),
         }
     }
 
-    fn value<T: std::any::Any + Send>(&self, number: u64) -> Result<T, Error> {
-        let value = self.machine.registry().take(number);
+    fn take_value<T: std::any::Any + Send>(&self, id: u64) -> Result<T, Error> {
+        let value = self.machine.registry().take(id);
         // The reply was duplicated, and the first copy took the value.
         value.ok_or_else(|| Error::Failed("the connection is lost".to_owned()))
     }
 }
 
-impl Asker for SimDatabase {
+impl RemoteQuery for SimDatabase {
     /// The remote server's address.
     type Remote = String;
 
-    fn now(&self) -> Awake {
-        self.machine.awake_for()
+    fn now(&self) -> MonotonicTime {
+        self.machine.monotonic_now()
     }
 
     fn remote(&self, address: &str) -> Result<String, Error> {
         Ok(address.to_owned())
     }
 
-    async fn place(&self, remote: &String, deadline: Duration) -> Result<Place, Error> {
-        Remote::new(&self.machine, remote).place(deadline).await
+    async fn query_wal_position(
+        &self,
+        remote: &String,
+        deadline: Duration,
+    ) -> Result<WalPosition, Error> {
+        Remote::new(&self.machine, remote).wal_position(deadline).await
     }
 
-    async fn standing(&self, remote: &String, deadline: Duration) -> Result<Standing, Error> {
-        Remote::new(&self.machine, remote).standing(deadline).await
+    async fn query_upstream_info(
+        &self,
+        remote: &String,
+        deadline: Duration,
+    ) -> Result<UpstreamInfo, Error> {
+        Remote::new(&self.machine, remote).upstream_info(deadline).await
     }
 
     async fn has_wal(&self, remote: &String, lsn: Lsn, deadline: Duration) -> Result<bool, Error> {
@@ -315,14 +331,14 @@ impl Asker for SimDatabase {
     }
 
     async fn segment_bytes(&self) -> Result<u64, Error> {
-        Ok(quorate_world::pg::wal::SEGMENT)
+        Ok(quorate_world::pg::wal::SEGMENT_SIZE)
     }
 
     async fn newest_timeline_at(&self, lsn: Lsn) -> Result<Option<Timeline>, Error> {
         Ok(self.machine.lock().host.server.dir().and_then(|dir| dir.wal.newest_timeline_at(lsn)))
     }
 
-    fn following<T>(&self, look: impl FnOnce(&mut Following) -> T) -> Option<T> {
-        self.memory().following.as_mut().map(look)
+    fn following<T>(&self, f: impl FnOnce(&mut FollowProgress) -> T) -> Option<T> {
+        self.memory().following.as_mut().map(f)
     }
 }

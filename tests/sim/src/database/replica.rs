@@ -3,71 +3,71 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_agent::driver::{Error, Examined, Progress, Rewound};
-use quorate_agent::steps::following::Following;
-use quorate_agent::steps::source::{self, QUESTION};
-use quorate_domain::desired::FollowDuty;
-use quorate_domain::observation::Data;
+use quorate_agent::driver::{ControlInfo, Error, ProgressCallback, RewindOutcome};
+use quorate_agent::steps::following::FollowProgress;
+use quorate_agent::steps::source::{self, QUERY_TIMEOUT};
+use quorate_domain::desired::StandbyDuty;
+use quorate_domain::observation::DataDirState;
 use quorate_domain::record::DataMark;
-use quorate_types::space::Aside;
+use quorate_types::space::SetAsideDir;
 use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 use quorate_world::exec;
-use quorate_world::pg::tools::{self, Rewound as Outcome};
-use quorate_world::pg::{DataDir, State};
-use quorate_world::schedule::Event;
+use quorate_world::pg::tools::{self, RewindOutcome as Outcome};
+use quorate_world::pg::{DataDir, DbState};
+use quorate_world::schedule::TriggerEvent;
 
 use super::SimDatabase;
 use super::machine::Machine;
 use super::remote::Remote;
 use super::seal::lineage_of;
-use super::settings::Role;
+use super::settings::ConfiguredRole;
 use crate::Rt;
 
 /// Maximum time to retry a lost chunk of a copy. Models `tcp_user_timeout`.
-const PART: Duration = Duration::from_secs(20);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Minimum and maximum number of chunks in which a directory is fetched.
-const PARTS: (u64, u64) = (3, 20);
+const CHUNK_COUNT_RANGE: (u64, u64) = (3, 20);
 /// Range of the transfer time per chunk, in microseconds.
-const PART_US: (u64, u64) = (20_000, 400_000);
+const CHUNK_TIME_US: (u64, u64) = (20_000, 400_000);
 /// Reported size of a data directory.
-const BYTES: u64 = 64 << 20;
+const DATA_DIR_BYTES: u64 = 64 << 20;
 /// Maximum number of replaced data directories to keep.
 const ASIDE_MAX: usize = 2;
 
 /// Marks the data directory as incomplete until the operation explicitly clears the mark.
-struct Unfinished<'a>(&'a Machine);
+struct IncompleteMarker<'a>(&'a Machine);
 
-impl<'a> Unfinished<'a> {
+impl<'a> IncompleteMarker<'a> {
     fn begin(machine: &'a Machine, what: &str) -> Self {
         machine.lock().files.incomplete = Some(what.to_owned());
         Self(machine)
     }
 
-    fn done(self) {
+    fn clear(self) {
         self.0.lock().files.incomplete = None;
     }
 }
 
 impl SimDatabase {
-    pub(super) async fn inspect(&self) -> Result<Data, Error> {
+    pub(super) async fn inspect(&self) -> Result<DataDirState, Error> {
         self.machine.lag((1_000, 8_000)).await;
         let inner = self.machine.lock();
         let incomplete = inner.files.incomplete.is_some();
         Ok(match inner.host.server.dir() {
-            Some(_) if incomplete => Data::Incomplete,
-            Some(dir) => Data::Present { system_id: dir.control.system_id },
-            None if incomplete || !inner.files.aside.is_empty() => Data::Incomplete,
-            None => Data::Empty,
+            Some(_) if incomplete => DataDirState::Incomplete,
+            Some(dir) => DataDirState::Present { system_id: dir.control.system_id },
+            None if incomplete || !inner.files.aside.is_empty() => DataDirState::Incomplete,
+            None => DataDirState::Empty,
         })
     }
 
-    pub(super) async fn initialise(&self) -> Result<SystemId, Error> {
-        self.refuse_running()?;
-        let begun = {
+    pub(super) async fn initialize(&self) -> Result<SystemId, Error> {
+        self.ensure_not_running()?;
+        let started = {
             let inner = self.machine.lock();
             inner.files.record().is_some_and(|r| r.data == DataMark::Initialising)
         };
-        if let (true, Data::Present { system_id }) = (begun, self.inspect().await?) {
+        if let (true, DataDirState::Present { system_id }) = (started, self.inspect().await?) {
             // The directory gets its final name in the last step, so this one is ours and complete.
             // Only its record was not written.
             return Ok(system_id);
@@ -75,7 +75,7 @@ impl SimDatabase {
         self.machine.lag((600_000, 2_500_000)).await;
         self.machine.write_disk(true).await?;
         let system_id = SystemId(exec::with_rng(self.machine.id(), |rng| rng.draw()));
-        let settings = self.settings(&Role::Sealed(Epoch(0)));
+        let settings = self.settings(&ConfiguredRole::Sealed(Epoch(0)));
         self.machine.with(|inner, _| {
             let mut dir = DataDir::initdb(system_id);
             dir.conf = settings;
@@ -85,71 +85,74 @@ impl SimDatabase {
         Ok(system_id)
     }
 
-    pub(super) async fn follow(&self, duty: &FollowDuty) -> Result<(), Error> {
+    pub(super) async fn follow(&self, duty: &StandbyDuty) -> Result<(), Error> {
         self.running()?;
-        self.refuse_astray(duty)?;
-        let settings = self.settings(&Role::Standby(duty, true));
+        self.reject_foreign_timeline(duty)?;
+        let settings = self.settings(&ConfiguredRole::Standby(duty, true));
         self.reconfigure(&settings).await?;
         self.await_role(&settings).await?;
-        self.note_followed(duty);
-        let settled = self.settings(&Role::Standby(duty, false));
+        self.record_followed_epoch(duty);
+        let steady_settings = self.settings(&ConfiguredRole::Standby(duty, false));
         let mut memory = self.memory();
-        memory.following = Some(Following::new(duty.streams_from().1, self.machine.awake_for()));
-        memory.settled = Some(settled);
+        memory.following =
+            Some(FollowProgress::new(duty.streams_from().1, self.machine.monotonic_now()));
+        memory.connected_settings = Some(steady_settings);
         Ok(())
     }
 
     /// Rejects a data directory that knows a timeline outside the lineage, as production does.
-    fn refuse_astray(&self, duty: &FollowDuty) -> Result<(), Error> {
+    fn reject_foreign_timeline(&self, duty: &StandbyDuty) -> Result<(), Error> {
         let inner = self.machine.lock();
         let Some(dir) = inner.host.server.dir() else { return Ok(()) };
         let lineage: BTreeSet<Timeline> =
             duty.lineage.0.iter().map(|e| e.epoch.timeline()).collect();
-        let written = |t: &Timeline| dir.wal.log(*t).is_some();
+        let written = |t: &Timeline| dir.wal.on_timeline(*t).is_some();
         let Some(own) = lineage.iter().copied().rfind(written) else { return Ok(()) };
         let newest = dir.histories.newest(own);
         let unknown = |t: &Timeline| !lineage.contains(t) && !written(t);
         let mut found = (own.0 + 1..=newest.0).map(Timeline).filter(unknown);
-        match found.rfind(|t| !dir.histories.of(*t).is_placeholder()) {
-            Some(found) => Err(Error::Astray(format!("timeline {found}"))),
+        match found.rfind(|t| !dir.histories.history_of(*t).is_placeholder()) {
+            Some(found) => Err(Error::WrongTimeline(format!("timeline {found}"))),
             None => Ok(()),
         }
     }
 
     /// Records that this member follows the primary of the duty's epoch, whether or not it has a
     /// WAL record of that epoch.
-    pub(super) fn note_followed(&self, duty: &FollowDuty) {
+    pub(super) fn record_followed_epoch(&self, duty: &StandbyDuty) {
         let mut inner = self.machine.lock();
         inner.files.followed = inner.files.followed.max(duty.epoch);
     }
 
-    pub(super) async fn examine(&self) -> Result<Examined, Error> {
+    pub(super) async fn read_control_info(&self) -> Result<ControlInfo, Error> {
         self.machine.lag((1_000, 8_000)).await;
         let inner = self.machine.lock();
         let Some(dir) = inner.host.server.dir() else {
             return Err(Error::Failed("there is no data directory".to_owned()));
         };
         let control = &dir.control;
-        let led =
-            matches!(control.state, State::ShutDown | State::ShuttingDown | State::InProduction);
-        Ok(Examined {
+        let was_primary = matches!(
+            control.state,
+            DbState::ShutDown | DbState::ShuttingDown | DbState::InProduction
+        );
+        Ok(ControlInfo {
             self_contained: dir.label.is_none() && control.backup_start == Lsn(0),
-            led: led.then(|| control.newest_timeline().epoch()),
+            primary_epoch: was_primary.then(|| control.newest_timeline().epoch()),
         })
     }
 
     // ---- rewind ----
 
-    pub(super) async fn rewind(&self, duty: &FollowDuty) -> Result<Rewound, Error> {
-        self.refuse_running()?;
-        let place = match source::await_primary::<Rt>(self, duty, true).await {
-            Ok(place) => place,
-            Err(Error::NotReady(why)) => return Ok(Rewound::Untouched { why }),
+    pub(super) async fn rewind(&self, duty: &StandbyDuty) -> Result<RewindOutcome, Error> {
+        self.ensure_not_running()?;
+        let position = match source::await_primary::<Rt>(self, duty, true).await {
+            Ok(position) => position,
+            Err(Error::NotReady(reason)) => return Ok(RewindOutcome::Untouched { reason }),
             Err(e) => return Err(e),
         };
-        source::check_foreign(self, place.system_id).await?;
-        if let Some(why) = self.unfit(duty, place.system_id) {
-            return Ok(Rewound::Impossible { why });
+        source::check_system_id(self, position.system_id).await?;
+        if let Some(reason) = self.rewind_obstacle(duty, position.system_id) {
+            return Ok(RewindOutcome::Impossible { reason });
         }
         let (dir, clean) = {
             let inner = self.machine.lock();
@@ -161,75 +164,83 @@ impl SimDatabase {
         let mut dir = dir;
         if !clean {
             // From here on the directory is modified, even if the rewind never starts.
-            let mark = Unfinished::begin(&self.machine, "crash recovery before pg_rewind");
+            let mark = IncompleteMarker::begin(&self.machine, "crash recovery before pg_rewind");
             self.machine.lag((200_000, 2_000_000)).await;
             self.machine.write_disk(true).await?;
-            match tools::recover_alone(dir, self.machine.now()) {
+            match tools::recover_single_user(dir, self.machine.now()) {
                 Ok(recovered) => dir = recovered,
-                Err(why) => {
-                    mark.done();
-                    return Ok(Rewound::Impossible {
-                        why: format!("crash recovery failed: {why}"),
+                Err(reason) => {
+                    mark.clear();
+                    return Ok(RewindOutcome::Impossible {
+                        reason: format!("crash recovery failed: {reason}"),
                     });
                 }
             }
             self.machine.with(|inner, _| inner.host.server.set_dir(Some(dir.clone())));
         }
-        let mark = Unfinished::begin(&self.machine, "pg_rewind was running");
+        let mark = IncompleteMarker::begin(&self.machine, "pg_rewind was running");
         let outcome = self.fetch_rewind(duty, dir).await;
         match outcome {
-            Fetched::Done => {
-                mark.done();
-                self.machine
-                    .step(Event::RewindDone, format!("it is rewound to epoch {}", duty.epoch));
-                Ok(Rewound::Done)
+            RewindFetch::Done => {
+                mark.clear();
+                self.machine.step(
+                    TriggerEvent::RewindDone,
+                    format!("it is rewound to epoch {}", duty.epoch),
+                );
+                Ok(RewindOutcome::Done)
             }
-            Fetched::NotRequired => {
-                mark.done();
-                Ok(Rewound::Impossible { why: "pg_rewind sees no divergence".to_owned() })
+            RewindFetch::NotRequired => {
+                mark.clear();
+                Ok(RewindOutcome::Impossible { reason: "pg_rewind sees no divergence".to_owned() })
             }
-            Fetched::Failed { why, touched: false } => {
-                mark.done();
-                let lost = why.contains("connection") || why.contains("within");
+            RewindFetch::Failed { reason, touched: false } => {
+                mark.clear();
+                let lost = reason.contains("connection") || reason.contains("within");
                 // Crash recovery writes a checkpoint, so a directory that needed it is no longer
                 // untouched.
                 Ok(match lost && clean {
-                    true => Rewound::Untouched { why },
-                    false => Rewound::Impossible { why },
+                    true => RewindOutcome::Untouched { reason },
+                    false => RewindOutcome::Impossible { reason },
                 })
             }
-            Fetched::Failed { why, touched: true } => Ok(Rewound::Impossible { why }),
+            RewindFetch::Failed { reason, touched: true } => {
+                Ok(RewindOutcome::Impossible { reason })
+            }
         }
     }
 
-    async fn fetch_rewind(&self, duty: &FollowDuty, mut dir: DataDir) -> Fetched {
+    async fn fetch_rewind(&self, duty: &StandbyDuty, mut dir: DataDir) -> RewindFetch {
         let remote = Remote::new(&self.machine, &duty.address);
-        let failed = |e: Error, touched| Fetched::Failed { why: e.to_string(), touched };
-        let source = match remote.rewind_source(QUESTION).await {
+        let failed = |e: Error, touched| RewindFetch::Failed { reason: e.to_string(), touched };
+        let source = match remote.rewind_source(QUERY_TIMEOUT).await {
             Ok(source) => source,
             Err(e) => return failed(e, false),
         };
         match tools::rewind(&mut dir.clone(), &source) {
             Outcome::Done { .. } => {}
-            Outcome::NotRequired => return Fetched::NotRequired,
-            Outcome::Refused(why) => return Fetched::Failed { why, touched: false },
+            Outcome::NotRequired => return RewindFetch::NotRequired,
+            Outcome::Refused(reason) => return RewindFetch::Failed { reason, touched: false },
         }
-        self.machine.step(Event::RewindBegun, "files are removed and overwritten by a rewind");
+        self.machine
+            .step(TriggerEvent::RewindBegun, "files are removed and overwritten by a rewind");
         self.machine.with(|inner, _| {
             if let Some(dir) = inner.host.server.dir_mut() {
-                dir.garbage = Some("pg_rewind was interrupted".to_owned());
+                dir.corruption = Some("pg_rewind was interrupted".to_owned());
             }
         });
-        if let Err(e) = self.fetch_parts(&remote, &|_, _| {}).await {
+        if let Err(e) = self.fetch_chunks(&remote, &|_, _| {}).await {
             return failed(e, true);
         }
         // The result depends on the source's control file and WAL at the end of the transfer.
-        let source = match remote.rewind_source(QUESTION).await {
+        let source = match remote.rewind_source(QUERY_TIMEOUT).await {
             Ok(source) => source,
             Err(e) => return failed(e, true),
         };
         let Outcome::Done { .. } = tools::rewind(&mut dir, &source) else {
-            return Fetched::Failed { why: "the source has changed".to_owned(), touched: true };
+            return RewindFetch::Failed {
+                reason: "the source has changed".to_owned(),
+                touched: true,
+            };
         };
         if let Err(e) = self.machine.write_disk(true).await {
             return failed(e, true);
@@ -243,38 +254,44 @@ impl SimDatabase {
             inner.files.followed = Epoch(0);
             inner.host.server.set_dir(Some(dir));
         });
-        Fetched::Done
+        RewindFetch::Done
     }
 
     /// Fetches all chunks of a directory and reports progress.
-    async fn fetch_parts(&self, remote: &Remote<'_>, tell: &Tell<'_>) -> Result<(), Error> {
-        let parts = exec::with_rng(self.machine.id(), |rng| rng.between(PARTS.0, PARTS.1));
-        for part in 1..=parts {
-            self.machine.lag(PART_US).await;
-            remote.fetch_part(PART).await?;
+    async fn fetch_chunks(
+        &self,
+        remote: &Remote<'_>,
+        report_progress: &ProgressFn<'_>,
+    ) -> Result<(), Error> {
+        let chunks = exec::with_rng(self.machine.id(), |rng| {
+            rng.between(CHUNK_COUNT_RANGE.0, CHUNK_COUNT_RANGE.1)
+        });
+        for chunk in 1..=chunks {
+            self.machine.lag(CHUNK_TIME_US).await;
+            remote.fetch_chunk(CHUNK_TIMEOUT).await?;
             self.machine.write_disk(false).await?;
             if self.machine.lock().host.server.env().disk.full {
                 return Err(Error::Failed("No space left on device".to_owned()));
             }
-            tell(part * (BYTES / parts), BYTES);
+            report_progress(chunk * (DATA_DIR_BYTES / chunks), DATA_DIR_BYTES);
         }
         Ok(())
     }
 
     /// Returns the reason why a rewind is impossible, checked before anything is modified.
-    fn unfit(&self, duty: &FollowDuty, source: SystemId) -> Option<String> {
+    fn rewind_obstacle(&self, duty: &StandbyDuty, source: SystemId) -> Option<String> {
         let inner = self.machine.lock();
         let dir = inner.host.server.dir()?;
         let control = &dir.control;
-        if let Some(why) = &inner.files.incomplete {
-            return Some(format!("an earlier change did not finish: {why}"));
+        if let Some(reason) = &inner.files.incomplete {
+            return Some(format!("an earlier change did not finish: {reason}"));
         }
         if control.system_id != source {
             return Some("the system identifier is another".to_owned());
         }
         if dir.label.is_some() || control.backup_start > Lsn(0) {
-            let why = "the directory is a copy that has not replayed to the end of its backup";
-            return Some(why.to_owned());
+            let reason = "the directory is a copy that has not replayed to the end of its backup";
+            return Some(reason.to_owned());
         }
         if inner.files.record().is_none_or(|r| r.data != DataMark::Foreign) {
             return None;
@@ -296,36 +313,36 @@ impl SimDatabase {
 
     pub(super) async fn clone_from(
         &self,
-        duty: &FollowDuty,
-        progress: Progress,
+        duty: &StandbyDuty,
+        progress: ProgressCallback,
     ) -> Result<SystemId, Error> {
-        self.refuse_running()?;
-        let place = source::await_primary::<Rt>(self, duty, false).await?;
-        source::check_foreign(self, place.system_id).await?;
-        let standby = duty.sources.first();
+        self.ensure_not_running()?;
+        let position = source::await_primary::<Rt>(self, duty, false).await?;
+        source::check_system_id(self, position.system_id).await?;
+        let standby = duty.clone_sources.first();
         let address = standby.map_or(&duty.address, |s| &s.address);
         let remote = Remote::new(&self.machine, address);
         let name = self.member.slot_name();
-        match remote.slot(&name, QUESTION).await? {
-            None => remote.make_slot(&name, QUESTION).await?,
+        match remote.slot(&name, QUERY_TIMEOUT).await? {
+            None => remote.create_slot(&name, QUERY_TIMEOUT).await?,
             Some(slot) if slot.lost && standby.is_none() => {
                 self.machine.trace(|| format!("the slot at {address} has lost its WAL"));
             }
             Some(_) => {}
         }
-        let backup = remote.begin_backup(PART).await?;
-        self.machine.step(Event::CopyBegun, format!("a copy from {address} begins"));
-        let tell = |done, total| progress(done, total);
-        self.fetch_parts(&remote, &tell).await?;
-        let copy = remote.end_backup(backup, PART).await?;
+        let backup = remote.begin_backup(CHUNK_TIMEOUT).await?;
+        self.machine.step(TriggerEvent::CopyBegun, format!("a copy from {address} begins"));
+        let report_progress = |done, total| progress(done, total);
+        self.fetch_chunks(&remote, &report_progress).await?;
+        let copy = remote.end_backup(backup, CHUNK_TIMEOUT).await?;
         let system_id = copy.control.system_id;
-        if system_id != place.system_id {
+        if system_id != position.system_id {
             return Err(Error::Failed(format!("the copy is of another cluster: {system_id}")));
         }
         self.machine.write_disk(true).await?;
-        let timeline = copy.wal.logs().map(|(timeline, _)| timeline).max().unwrap_or_default();
+        let timeline = copy.wal.timelines().map(|(timeline, _)| timeline).max().unwrap_or_default();
         self.install(copy);
-        self.machine.step(Event::CopyDone, format!("it is copied from {address}"));
+        self.machine.step(TriggerEvent::CopyDone, format!("it is copied from {address}"));
         if let Some(standby) = standby {
             // A source standby that now follows another primary may have sent that primary's WAL.
             source::check_promise(self, duty, standby).await?;
@@ -345,7 +362,12 @@ impl SimDatabase {
             if old.is_some() {
                 let path = format!("/data/aside-{at_unix_ms}");
                 let reason = "replaced".to_owned();
-                inner.files.aside.push(Aside { path, bytes: BYTES, reason, at_unix_ms });
+                inner.files.aside.push(SetAsideDir {
+                    path,
+                    bytes: DATA_DIR_BYTES,
+                    reason,
+                    at_unix_ms,
+                });
             }
             let excess = inner.files.aside.len().saturating_sub(ASIDE_MAX);
             inner.files.aside.drain(..excess);
@@ -353,10 +375,10 @@ impl SimDatabase {
     }
 }
 
-type Tell<'a> = dyn Fn(u64, u64) + Send + Sync + 'a;
+type ProgressFn<'a> = dyn Fn(u64, u64) + Send + Sync + 'a;
 
-enum Fetched {
+enum RewindFetch {
     Done,
     NotRequired,
-    Failed { why: String, touched: bool },
+    Failed { reason: String, touched: bool },
 }

@@ -7,23 +7,23 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_agent::driver::Error;
-use quorate_agent::steps::{self, InForce, Walsenders};
+use quorate_agent::steps::{self, EffectiveSettings, WalsenderState};
 use quorate_domain::lineage::Lineage;
 use quorate_domain::sync::SyncConfig;
-use quorate_types::shown::{PrimaryStatus, Slot, StandbyStatus, Walsender};
+use quorate_types::shown::{PrimaryStatus, ReplicationSlot, StandbyStatus, Walsender};
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, Timeline};
 use quorate_world::pg::sender::SenderState;
-use quorate_world::pg::{DataDir, History, Pid, Refused, Server, Status};
+use quorate_world::pg::{DataDir, Pid, Server, ServerError, SimStatus, TimelineHistory};
 
 use super::SimDatabase;
-use super::machine::{Machine, refused};
+use super::machine::{Machine, refusal_to_error};
 use super::seal::lineage_of;
-use super::settings::{Role, SEALED_RETRY, name_of, setting_of};
+use super::settings::{ConfiguredRole, SEALED_RETRY_INTERVAL, render_sync_names, standby_name};
 
 type Result<T> = std::result::Result<T, Error>;
 
 /// `application_name` of the agent's sessions.
-const OURS: &str = "quorate";
+const AGENT_APPLICATION_NAME: &str = "quorate";
 /// Maximum gap between two timeline IDs that is filled with placeholder history files.
 const PLACEHOLDERS_MAX: u32 = 10_000;
 
@@ -36,19 +36,19 @@ fn fill_below(dir: &mut DataDir, own: Timeline, wanted: Timeline) -> Result<()> 
     if dir.histories.has(wanted) {
         return Err(Error::Failed(format!("timeline {wanted} has a history file already")));
     }
-    let known: Vec<History> =
+    let histories: Vec<TimelineHistory> =
         dir.histories.iter().filter(|h| !h.is_placeholder()).cloned().collect();
     let first = wanted.0.saturating_sub(PLACEHOLDERS_MAX).max(2);
     for timeline in (first..wanted.0).map(Timeline) {
         if timeline == own || dir.histories.has(timeline) {
             continue;
         }
-        let of_ancestor = |history: &History| {
+        let of_ancestor = |history: &TimelineHistory| {
             let at = history.ancestors.iter().position(|a| a.timeline == timeline)?;
-            Some(History { timeline, ancestors: history.ancestors[..at].to_vec() })
+            Some(TimelineHistory { timeline, ancestors: history.ancestors[..at].to_vec() })
         };
-        let content = known.iter().rev().find_map(of_ancestor);
-        dir.histories.put(content.unwrap_or_else(|| History::placeholder(timeline)));
+        let content = histories.iter().rev().find_map(of_ancestor);
+        dir.histories.put(content.unwrap_or_else(|| TimelineHistory::placeholder(timeline)));
     }
     Ok(())
 }
@@ -60,16 +60,16 @@ fn micros(at: BootTime) -> i64 {
 
 /// Returns the server's status and data directory. If the server does not accept sessions, the
 /// rejection must come from the postmaster, so a suspended postmaster gives no response.
-fn look(server: &Server) -> std::result::Result<(Status, &DataDir), Refused> {
+fn status_and_dir(server: &Server) -> std::result::Result<(SimStatus, &DataDir), ServerError> {
     match server.status() {
-        Err(Refused::Starting | Refused::ShuttingDown) if server.stopped().postmaster => {
-            Err(Refused::Silent)
+        Err(ServerError::Starting | ServerError::ShuttingDown) if server.stopped().postmaster => {
+            Err(ServerError::Unresponsive)
         }
-        status => Ok((status?, server.dir().ok_or(Refused::NotRunning)?)),
+        status => Ok((status?, server.dir().ok_or(ServerError::NotRunning)?)),
     }
 }
 
-fn standby(status: Status, dir: &DataDir) -> StandbyStatus {
+fn to_standby_status(status: SimStatus, dir: &DataDir) -> StandbyStatus {
     let word = |holds: bool, word: &str| holds.then(|| word.to_owned());
     StandbyStatus {
         in_recovery: status.in_recovery,
@@ -79,12 +79,12 @@ fn standby(status: Status, dir: &DataDir) -> StandbyStatus {
         has_receiver: status.has_receiver,
         receiver_status: word(status.streaming.is_some(), "streaming"),
         replay_paused: status.paused,
-        startup_wait: word(status.rests, "RecoveryRetrieveRetryInterval"),
-        startup_wait_type: word(status.rests, "Timeout"),
+        startup_wait: word(status.waits_for_wal, "RecoveryRetrieveRetryInterval"),
+        startup_wait_type: word(status.waits_for_wal, "Timeout"),
         startup_pid: None,
         primary_end: status.primary_end,
         postmaster_start_us: status.started_us,
-        replayed_us: None,
+        last_replayed_commit_us: None,
         checkpoint_timeline: dir.control.timeline,
         control_timeline: dir.control.newest_timeline(),
         role: Some(status.role),
@@ -92,23 +92,23 @@ fn standby(status: Status, dir: &DataDir) -> StandbyStatus {
     }
 }
 
-fn primary(status: Status, dir: &DataDir) -> PrimaryStatus {
+fn to_primary_status(status: SimStatus, dir: &DataDir) -> PrimaryStatus {
     let oldest = dir.wal.oldest();
     let slot = |(name, slot): (&String, &quorate_world::pg::directory::Slot)| {
-        let lost = slot.restart.is_some_and(|at| at < oldest);
-        let shown = Slot {
+        let lost = slot.restart_lsn.is_some_and(|at| at < oldest);
+        let converted = ReplicationSlot {
             name: name.clone(),
             physical: true,
             temporary: slot.temporary,
-            active_pid: slot.active.map(|pid| pid as i32),
-            restart: slot.restart,
+            active_pid: slot.active_pid.map(|pid| pid as i32),
+            restart_lsn: slot.restart_lsn,
             wal_status: Some(if lost { "lost" } else { "reserved" }.to_owned()),
             holds_xmin: slot.holds_xmin,
         };
-        (name.clone(), shown)
+        (name.clone(), converted)
     };
     let slots: BTreeMap<_, _> = dir.slots.iter().map(slot).collect();
-    let walsender = |w: quorate_world::pg::view::Walsender| Walsender {
+    let walsender = |w: quorate_world::pg::view::WalsenderRow| Walsender {
         pid: w.pid as i32,
         slot_is_temporary: w
             .slot
@@ -124,7 +124,7 @@ fn primary(status: Status, dir: &DataDir) -> PrimaryStatus {
             SenderState::Stopping => "stopping",
         }
         .to_owned(),
-        backend_start_us: micros(w.begun),
+        backend_start_us: micros(w.started_at),
         sent: Some(w.sent),
         write: Some(w.write),
         flush: Some(w.flush),
@@ -150,10 +150,10 @@ fn primary(status: Status, dir: &DataDir) -> PrimaryStatus {
 }
 
 /// A SQL session with a machine's server.
-pub struct Session<'a>(pub(super) &'a Machine);
+pub struct SimSession<'a>(pub(super) &'a Machine);
 
-impl steps::Server for Session<'_> {
-    const SEALED_RETRY: Duration = SEALED_RETRY;
+impl steps::Server for SimSession<'_> {
+    const SEALED_RETRY_INTERVAL: Duration = SEALED_RETRY_INTERVAL;
 
     fn now(&self) -> BootTime {
         self.0.now()
@@ -163,22 +163,30 @@ impl steps::Server for Session<'_> {
         self.0.sql(|_, now| Ok(micros(now))).await
     }
 
-    async fn lets_in(&mut self) -> Result<bool> {
+    async fn accepts_sessions(&mut self) -> Result<bool> {
         self.0.status().await.map(|_| true)
     }
 
-    fn leave(&mut self) {}
+    fn close_session(&mut self) {}
 
     async fn is_in_recovery(&mut self) -> Result<bool> {
-        self.0.sql(|server, _| Ok(look(server)?.0.in_recovery)).await
+        self.0.sql(|server, _| Ok(status_and_dir(server)?.0.in_recovery)).await
     }
 
     async fn standby_status(&mut self) -> Result<StandbyStatus> {
-        self.0.sql(|server, _| look(server).map(|(status, dir)| standby(status, dir))).await
+        self.0
+            .sql(|server, _| {
+                status_and_dir(server).map(|(status, dir)| to_standby_status(status, dir))
+            })
+            .await
     }
 
     async fn primary_status(&mut self) -> Result<PrimaryStatus> {
-        self.0.sql(|server, _| look(server).map(|(status, dir)| primary(status, dir))).await
+        self.0
+            .sql(|server, _| {
+                status_and_dir(server).map(|(status, dir)| to_primary_status(status, dir))
+            })
+            .await
     }
 
     async fn current_timeline(&mut self) -> Result<Timeline> {
@@ -210,26 +218,29 @@ impl steps::Server for Session<'_> {
         resumed.await
     }
 
-    async fn end_transactions(&mut self) -> Result<()> {
+    async fn terminate_transactions(&mut self) -> Result<()> {
         // No session in the model blocks replay.
         Ok(())
     }
 
-    async fn end_clients(&mut self, before_us: Option<i64>) -> Result<u64> {
-        let ended = self.0.sql(|server, now| {
-            let run = server.run().ok_or(Refused::NotRunning)?;
-            let old = |begun| before_us.is_none_or(|before| micros(begun) < before);
-            let meant = run.sessions.iter().filter(|(_, s)| s.name != OURS && old(s.begun));
-            let pids: Vec<Pid> = meant.map(|(pid, _)| *pid).collect();
+    async fn terminate_clients(&mut self, before_us: Option<i64>) -> Result<u64> {
+        let terminated = self.0.sql(|server, now| {
+            let run = server.run().ok_or(ServerError::NotRunning)?;
+            let old = |started| before_us.is_none_or(|before| micros(started) < before);
+            let targets = run
+                .sessions
+                .iter()
+                .filter(|(_, s)| s.name != AGENT_APPLICATION_NAME && old(s.started_at));
+            let pids: Vec<Pid> = targets.map(|(pid, _)| *pid).collect();
             for pid in &pids {
                 server.terminate(now, *pid);
             }
             Ok(pids.len() as u64)
         });
-        ended.await
+        terminated.await
     }
 
-    async fn end_walsender(&mut self, pid: i32) -> Result<()> {
+    async fn terminate_walsender(&mut self, pid: i32) -> Result<()> {
         let ended = self.0.sql(|server, now| {
             server.status()?;
             server.terminate(now, pid as Pid);
@@ -242,11 +253,11 @@ impl steps::Server for Session<'_> {
         self.0.sql(|server, now| server.promote(now, None)).await
     }
 
-    async fn emit(&mut self) -> Result<Lsn> {
-        self.0.emit().await
+    async fn emit_wal_record(&mut self) -> Result<Lsn> {
+        self.0.emit_wal_record().await
     }
 
-    async fn fill_below(&mut self, own: Timeline, wanted: Timeline) -> Result<()> {
+    async fn fill_history_gap(&mut self, own: Timeline, wanted: Timeline) -> Result<()> {
         self.0.write_disk(true).await?;
         self.0.with(|inner, _| match inner.host.server.dir_mut() {
             Some(dir) => fill_below(dir, own, wanted),
@@ -256,13 +267,14 @@ impl steps::Server for Session<'_> {
 
     async fn lineage(&mut self, timeline: Timeline) -> Result<Option<Lineage>> {
         let inner = self.0.lock();
-        let dir = inner.host.server.dir().ok_or_else(|| refused(Refused::NotRunning))?;
+        let dir =
+            inner.host.server.dir().ok_or_else(|| refusal_to_error(ServerError::NotRunning))?;
         Ok(dir.histories.has(timeline).then(|| lineage_of(dir, timeline)))
     }
 }
 
 impl<'a> steps::Driver for &'a SimDatabase {
-    type Server = Session<'a>;
+    type Server = SimSession<'a>;
 
     fn guard(&self) -> Result<GuardId> {
         self.running()
@@ -276,50 +288,56 @@ impl<'a> steps::Driver for &'a SimDatabase {
         15
     }
 
-    fn names(&self, sync: &SyncConfig) -> String {
-        setting_of(sync)
+    fn standby_names(&self, sync: &SyncConfig) -> String {
+        render_sync_names(sync)
     }
 
-    fn name(&self, member: &MemberName, private: bool) -> String {
-        name_of(member, private)
+    fn standby_name(&self, member: &MemberName, private: bool) -> String {
+        standby_name(member, private)
     }
 
-    fn walsenders<T>(&self, look: impl FnOnce(&mut Walsenders) -> T) -> T {
-        look(&mut self.memory().walsenders)
+    fn walsenders<T>(&self, f: impl FnOnce(&mut WalsenderState) -> T) -> T {
+        f(&mut self.memory().walsenders)
     }
 
-    async fn write_sealed(&self, _: &mut Session<'a>, promise: Epoch) -> Result<()> {
-        self.reconfigure(&self.settings(&Role::Sealed(promise))).await
+    async fn write_sealed(&self, _: &mut SimSession<'a>, promise: Epoch) -> Result<()> {
+        self.reconfigure(&self.settings(&ConfiguredRole::Sealed(promise))).await
     }
 
     async fn write_primary(
         &self,
-        _: &mut Session<'a>,
+        _: &mut SimSession<'a>,
         epoch: Epoch,
         sync: &SyncConfig,
         held: bool,
     ) -> Result<()> {
-        self.reconfigure(&self.settings(&Role::Primary { epoch, sync, read_only: held })).await
+        self.reconfigure(&self.settings(&ConfiguredRole::Primary { epoch, sync, read_only: held }))
+            .await
     }
 
-    async fn in_force(&self) -> Result<InForce> {
-        let shown = self.machine.sql(|server, _| match server.stopped().postmaster {
-            true => Err(Refused::Silent),
+    async fn effective_settings(&self) -> Result<EffectiveSettings> {
+        let status = self.machine.sql(|server, _| match server.stopped().postmaster {
+            true => Err(ServerError::Unresponsive),
             false => server.status(),
         });
-        let Status { synchronous, read_only, epoch, .. } = shown.await?;
-        Ok(InForce { names: synchronous, held: Some(read_only), epoch: Some(epoch) })
+        let SimStatus { synchronous, read_only, epoch, .. } = status.await?;
+        Ok(EffectiveSettings { names: synchronous, held: Some(read_only), epoch: Some(epoch) })
     }
 
-    async fn make_slot(&self, _: &mut Session<'a>, member: &MemberName, _: bool) -> Result<()> {
-        SimDatabase::make_slot(self, &member.slot_name()).await.map(drop)
+    async fn create_slot(
+        &self,
+        _: &mut SimSession<'a>,
+        member: &MemberName,
+        _: bool,
+    ) -> Result<()> {
+        SimDatabase::ensure_slot(self, &member.slot_name()).await.map(drop)
     }
 
     async fn kill(&self) -> Result<()> {
         SimDatabase::kill(self).await
     }
 
-    async fn gets_on(&self, _: &StandbyStatus) -> bool {
+    async fn is_making_progress(&self, _: &StandbyStatus) -> bool {
         false
     }
 
@@ -340,11 +358,11 @@ impl<'a> steps::Driver for &'a SimDatabase {
         Ok(damaged.then(|| format!("the record at {replayed} has an incorrect checksum")))
     }
 
-    fn help_standbys(&self) {
+    fn unblock_standbys(&self) {
         self.checkpoint_once();
     }
 
-    fn followed(&self) -> Epoch {
+    fn followed_epoch(&self) -> Epoch {
         self.machine.lock().files.followed
     }
 }

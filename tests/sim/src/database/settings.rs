@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_agent::driver::Error;
-use quorate_domain::desired::FollowDuty;
+use quorate_domain::desired::StandbyDuty;
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::sync::SyncConfig;
 use quorate_types::{Epoch, MemberName};
@@ -13,78 +13,79 @@ use super::SimDatabase;
 use super::machine::timed_out;
 
 /// Maximum time until new sessions see a reload.
-const RELOAD: Duration = Duration::from_secs(2);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// `wal_retrieve_retry_interval` of a server that is sealed or is still connecting to its primary.
-pub(super) const SEALED_RETRY: Duration = Duration::from_millis(20);
-const FOLLOWING_RETRY: Duration = Duration::from_millis(100);
+pub(super) const SEALED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+const STREAMING_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The role that a server is configured for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Role<'a> {
+pub(super) enum ConfiguredRole<'a> {
     /// A standby that receives no WAL.
     Sealed(Epoch),
     /// A streaming standby. The flag selects the short retry interval, used while it connects to
     /// its primary.
-    Standby(&'a FollowDuty, bool),
+    Standby(&'a StandbyDuty, bool),
     /// The primary, or a standby about to be promoted.
     Primary { epoch: Epoch, sync: &'a SyncConfig, read_only: bool },
 }
 
 /// Suffix of a private standby name. Nothing guesses names in the simulation, so it needs no
 /// secret. As in production, a member name never contains a dot.
-const MARK: &str = ".private";
+const PRIVATE_SUFFIX: &str = ".private";
 
 /// Returns the `application_name` under which a member streams.
-pub(super) fn name_of(member: &MemberName, private: bool) -> String {
-    format!("{member}{}", if private { MARK } else { "" })
+pub(super) fn standby_name(member: &MemberName, private: bool) -> String {
+    format!("{member}{}", if private { PRIVATE_SUFFIX } else { "" })
 }
 
 /// Returns the member for a private or plain standby name.
-pub(super) fn member_of(name: &str) -> Option<MemberName> {
-    MemberName::new(name.strip_suffix(MARK).unwrap_or(name)).ok()
+pub(super) fn member_for_standby_name(name: &str) -> Option<MemberName> {
+    MemberName::new(name.strip_suffix(PRIVATE_SUFFIX).unwrap_or(name)).ok()
 }
 
 /// Renders a synchronous configuration as `synchronous_standby_names`.
-pub(super) fn setting_of(sync: &SyncConfig) -> String {
-    names(sync).map(|names| names.render()).unwrap_or_default()
+pub(super) fn render_sync_names(sync: &SyncConfig) -> String {
+    sync_names(sync).map(|names| names.render()).unwrap_or_default()
 }
 
 /// Builds `synchronous_standby_names` in structured form.
-fn names(sync: &SyncConfig) -> Option<SyncNames> {
-    let members = sync.in_order().map(|m| name_of(m, sync.private));
+fn sync_names(sync: &SyncConfig) -> Option<SyncNames> {
+    let members = sync.in_order().map(|m| standby_name(m, sync.private));
     let (count, first) = (sync.w as usize, !sync.order.is_empty());
     (sync.w > 0).then(|| SyncNames { first, ..SyncNames::any(count, members) })
 }
 
 impl SimDatabase {
-    pub(super) fn settings(&self, role: &Role<'_>) -> Settings {
+    pub(super) fn settings(&self, role: &ConfiguredRole<'_>) -> Settings {
         // A non-primary lists itself as its synchronous standby, so it acknowledges no commit if it
         // is promoted manually.
-        let own = Some(SyncNames::any(1, [name_of(&self.member, true)]));
+        let own = Some(SyncNames::any(1, [standby_name(&self.member, true)]));
         let mut settings = Settings { read_only: true, synchronous: own, ..Settings::default() };
         settings.restart_after_crash = without(Mutant::ReopensAfterCrash);
         match role {
-            Role::Sealed(promised) => {
+            ConfiguredRole::Sealed(promised) => {
                 settings.role = "sealed".to_owned();
                 settings.epoch = promised.0;
-                settings.retry = SEALED_RETRY;
+                settings.wal_retrieve_retry_interval = SEALED_RETRY_INTERVAL;
             }
-            Role::Standby(duty, eager) => {
+            ConfiguredRole::Standby(duty, eager) => {
                 settings.role = "standby".to_owned();
                 settings.epoch = duty.epoch.0;
-                settings.retry = if *eager { SEALED_RETRY } else { FOLLOWING_RETRY };
+                settings.wal_retrieve_retry_interval =
+                    if *eager { SEALED_RETRY_INTERVAL } else { STREAMING_RETRY_INTERVAL };
                 settings.apply_delay = Duration::from_millis(duty.delay_ms);
                 settings.primary = Some(Upstream {
                     address: duty.streams_from().1.to_owned(),
-                    name: name_of(&self.member, duty.private),
+                    name: standby_name(&self.member, duty.private),
                     slot: Some(self.member.slot_name()),
                 });
             }
-            Role::Primary { epoch, sync, read_only } => {
+            ConfiguredRole::Primary { epoch, sync, read_only } => {
                 settings.role = "primary".to_owned();
                 settings.epoch = epoch.0;
                 settings.read_only = *read_only;
-                settings.synchronous = names(sync);
+                settings.synchronous = sync_names(sync);
             }
         }
         settings
@@ -94,7 +95,7 @@ impl SimDatabase {
     /// them.
     pub(super) async fn reconfigure(&self, settings: &Settings) -> Result<(), Error> {
         self.machine.write_disk(true).await?;
-        if self.machine.keeps_settings() {
+        if self.machine.fails_settings_change() {
             return Err(Error::Failed("the settings cannot be written".to_owned()));
         }
         self.machine.with(|inner, _| inner.host.server.write_conf(settings.clone()));
@@ -110,11 +111,11 @@ impl SimDatabase {
 
     /// Waits until sessions see the role and epoch of these settings.
     pub(super) async fn await_role(&self, settings: &Settings) -> Result<(), Error> {
-        let there = |server: &Server, _| {
+        let is_applied = |server: &Server, _| {
             let status = server.status().ok()?;
             (status.role == settings.role && status.epoch == settings.epoch).then_some(())
         };
-        let seen = self.machine.until(RELOAD, there).await;
-        seen.ok_or_else(|| timed_out("the reload of the settings", RELOAD))
+        let applied = self.machine.until(RELOAD_TIMEOUT, is_applied).await;
+        applied.ok_or_else(|| timed_out("the reload of the settings", RELOAD_TIMEOUT))
     }
 }

@@ -8,171 +8,202 @@ use std::time::Duration;
 use quorate_controller::Consensus as _;
 use quorate_types::MemberName;
 use quorate_world::exec;
-use quorate_world::schedule::{self, Act, Topology};
+use quorate_world::schedule::{self, OperatorAction, Topology};
 use tokio::sync::oneshot;
 
-use super::Faults;
+use super::FaultInjector;
 use crate::node::daemon::Signal;
-use crate::operator::{self, Outcome, Request};
+use crate::operator::{self, OperatorOutcome, OperatorRequest};
 use crate::world::cluster_name;
 use crate::{SimClock, node};
 
 /// Delay before an operator retries a request.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-impl Faults {
-    pub(super) fn act(&self, number: usize) {
+impl FaultInjector {
+    pub(super) fn start_operation(&self, index: usize) {
         if exec::now() >= self.horizon() {
             return;
         }
-        let own = self.clone();
-        drop(exec::spawn_on(exec::ScopeId::WORLD, async move { own.carry_out(number).await }));
+        let injector = self.clone();
+        drop(exec::spawn_on(
+            exec::ScopeId::WORLD,
+            async move { injector.run_operation(index).await },
+        ));
     }
 
-    async fn carry_out(self, number: usize) {
-        let act = self.0.plan.operations[number].what.clone();
+    async fn run_operation(self, index: usize) {
+        let action = self.0.plan.operations[index].what.clone();
         let roles = self.roles();
-        let say = |text: &str| {
-            crate::trace(|| format!("operator {number}: {text}"));
-            self.0.observer.operator(number, || text.to_owned());
+        let report = |text: &str| {
+            crate::trace(|| format!("operator {index}: {text}"));
+            self.0.observer.log_operation(index, || text.to_owned());
         };
-        say(&format!("begins: {act}"));
-        let outcome = match act {
-            Act::Switchover { target } => {
+        report(&format!("begins: {action}"));
+        let outcome = match action {
+            OperatorAction::Switchover { target } => {
                 let target = Some(Topology::member_name(target.resolve(&roles)));
-                self.ask(Request::Switchover { target }).await
+                self.send_to_leader(OperatorRequest::Switchover { target }).await
             }
-            Act::Failover { target, accept_data_loss } => {
-                let target = target.map(|who| Topology::member_name(who.resolve(&roles)));
-                self.ask(Request::Failover { target, accept_data_loss }).await
+            OperatorAction::Failover { target, accept_data_loss } => {
+                let target = target.map(|selector| Topology::member_name(selector.resolve(&roles)));
+                self.send_to_leader(OperatorRequest::Failover { target, accept_data_loss }).await
             }
-            Act::Restart { node } => {
+            OperatorAction::Restart { node } => {
                 let member = Topology::member_name(node.resolve(&roles));
-                self.ask(Request::Restart { member: Some(member) }).await
+                self.send_to_leader(OperatorRequest::Restart { member: Some(member) }).await
             }
-            Act::Roll => self.ask(Request::Restart { member: None }).await,
-            Act::Reinitialise { node } => {
+            OperatorAction::Roll => {
+                self.send_to_leader(OperatorRequest::Restart { member: None }).await
+            }
+            OperatorAction::Reinitialise { node } => {
                 let member = Topology::member_name(node.resolve(&roles));
-                self.ask(Request::Reinitialise { member }).await
+                self.send_to_leader(OperatorRequest::Reinitialize { member }).await
             }
-            Act::Pause { length_ms } => self.pause(length_ms).await,
-            Act::Leave { node, away_ms } => {
-                self.leave(Topology::member_name(node.resolve(&roles)), away_ms).await
+            OperatorAction::Pause { length_ms } => self.pause_and_resume(length_ms).await,
+            OperatorAction::Leave { node, away_ms } => {
+                self.remove_and_permit(Topology::member_name(node.resolve(&roles)), away_ms).await
             }
-            Act::Retag { node, tags } => {
+            OperatorAction::Retag { node, tags } => {
                 let node = &self.0.nodes[node.resolve(&roles)];
                 node.configure(|_, old| *old = old.as_ref().map(|_| tags));
                 node.signal(Signal::LeaveRunning);
-                Outcome::Begun { text: "its daemon starts anew".to_owned() }
+                OperatorOutcome::Accepted { text: "its daemon starts anew".to_owned() }
             }
-            Act::Set(setting) => self.ask(Request::Set(setting)).await,
-            Act::RestartDaemon { node } => {
+            OperatorAction::Set(setting) => {
+                self.send_to_leader(OperatorRequest::UpdateSpec(setting)).await
+            }
+            OperatorAction::RestartDaemon { node } => {
                 self.0.nodes[node.resolve(&roles)].signal(Signal::LeaveRunning);
-                Outcome::Begun { text: "its daemon starts anew".to_owned() }
+                OperatorOutcome::Accepted { text: "its daemon starts anew".to_owned() }
             }
-            Act::TransferLeadership { to } => match self.0.nodes[to.resolve(&roles)].raft_id() {
-                Some(to) => self.ask(Request::Transfer { to }).await,
-                None => Outcome::Refused { why: "it is no controller".to_owned() },
+            OperatorAction::TransferLeadership { to } => match self.0.nodes[to.resolve(&roles)]
+                .raft_id()
+            {
+                Some(to) => self.send_to_leader(OperatorRequest::TransferLeadership { to }).await,
+                None => OperatorOutcome::Refused { reason: "it is no controller".to_owned() },
             },
-            Act::AddController { node } => self.add(node).await,
-            Act::RemoveController { node } => self.remove(node.resolve(&roles)).await,
-            Act::ReplaceController { node } => self.replace(node.resolve(&roles)).await,
+            OperatorAction::AddController { node } => self.add_controller(node).await,
+            OperatorAction::RemoveController { node } => {
+                self.remove_controller(node.resolve(&roles)).await
+            }
+            OperatorAction::ReplaceController { node } => {
+                self.replace_controller(node.resolve(&roles)).await
+            }
         };
-        say(&match outcome {
-            Outcome::Begun { text } => text,
-            Outcome::Invited { id } => format!("it comes in as controller {id}"),
-            Outcome::NotLeader => "no leader was found".to_owned(),
-            Outcome::Refused { why } => format!("refused: {why}"),
-            Outcome::Unknown { why } => format!("nobody knows: {why}"),
+        report(&match outcome {
+            OperatorOutcome::Accepted { text } => text,
+            OperatorOutcome::Invited { id } => format!("it comes in as controller {id}"),
+            OperatorOutcome::NotLeader => "no leader was found".to_owned(),
+            OperatorOutcome::Refused { reason } => format!("refused: {reason}"),
+            OperatorOutcome::Unknown { reason } => format!("nobody knows: {reason}"),
         });
     }
 
     /// Sends a request to the current Raft leader and runs it as a task of that daemon.
-    async fn ask(&self, request: Request) -> Outcome {
-        let Some(leader) = self.roles().leader else { return Outcome::NotLeader };
+    async fn send_to_leader(&self, request: OperatorRequest) -> OperatorOutcome {
+        let Some(leader) = self.roles().leader else { return OperatorOutcome::NotLeader };
         let node = &self.0.nodes[leader];
-        let (Some(part), Some(scope)) = (node.part(), node.daemon()) else {
-            return Outcome::NotLeader;
+        let (Some(controller), Some(scope)) = (node.active_controller(), node.daemon()) else {
+            return OperatorOutcome::NotLeader;
         };
-        let clock: SimClock = exec::MachineClock(node.place().machine);
-        let (answer, answered) = oneshot::channel();
+        let clock: SimClock = exec::MachineClock(node.location().machine);
+        let (response_tx, response_rx) = oneshot::channel();
         drop(exec::spawn_on(scope, async move {
-            let outcome = operator::ask(&part, &clock, &cluster_name(), request).await;
+            let outcome = operator::execute(&controller, &clock, &cluster_name(), request).await;
             // The operator may have stopped waiting.
-            let _ = answer.send(outcome);
+            let _ = response_tx.send(outcome);
         }));
-        answered.await.unwrap_or(Outcome::Unknown { why: "the daemon died".to_owned() })
+        response_rx
+            .await
+            .unwrap_or(OperatorOutcome::Unknown { reason: "the daemon died".to_owned() })
     }
 
     /// Pauses the cluster and resumes it later. The resume is retried until it succeeds, so no
     /// pause is left behind.
-    async fn pause(&self, length_ms: u64) -> Outcome {
-        let paused = self.ask(Request::Pause).await;
-        if !matches!(paused, Outcome::Begun { .. } | Outcome::Unknown { .. }) {
+    async fn pause_and_resume(&self, length_ms: u64) -> OperatorOutcome {
+        let paused = self.send_to_leader(OperatorRequest::Pause).await;
+        if !matches!(paused, OperatorOutcome::Accepted { .. } | OperatorOutcome::Unknown { .. }) {
             return paused;
         }
         exec::sleep(Duration::from_millis(length_ms)).await;
         loop {
-            match self.ask(Request::Resume).await {
-                Outcome::Begun { .. } => return Outcome::Begun { text: "it is over".to_owned() },
+            match self.send_to_leader(OperatorRequest::Resume).await {
+                OperatorOutcome::Accepted { .. } => {
+                    return OperatorOutcome::Accepted { text: "it is over".to_owned() };
+                }
                 // The pause never took effect or has already ended.
-                Outcome::Refused { why } if why.contains("not paused") => return paused,
-                _ => exec::sleep(AGAIN).await,
+                OperatorOutcome::Refused { reason } if reason.contains("not paused") => {
+                    return paused;
+                }
+                _ => exec::sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
     /// Removes a member and later permits it to rejoin, retrying until that succeeds.
-    async fn leave(&self, member: MemberName, away_ms: u64) -> Outcome {
-        let asked = self.ask(Request::Leave { member: member.clone() }).await;
-        if !matches!(asked, Outcome::Begun { .. } | Outcome::Unknown { .. }) {
-            return asked;
+    async fn remove_and_permit(&self, member: MemberName, away_ms: u64) -> OperatorOutcome {
+        let outcome =
+            self.send_to_leader(OperatorRequest::RemoveMember { member: member.clone() }).await;
+        if !matches!(outcome, OperatorOutcome::Accepted { .. } | OperatorOutcome::Unknown { .. }) {
+            return outcome;
         }
-        let stays = || Outcome::Refused { why: "it stays".to_owned() };
+        let stays = || OperatorOutcome::Refused { reason: "it stays".to_owned() };
         loop {
-            match self.ask(Request::Gone { member: member.clone() }).await {
-                Outcome::Begun { .. } => break,
-                Outcome::Refused { why } if why == "it stays" => return stays(),
-                _ => exec::sleep(AGAIN).await,
+            match self
+                .send_to_leader(OperatorRequest::CheckRemoved { member: member.clone() })
+                .await
+            {
+                OperatorOutcome::Accepted { .. } => break,
+                OperatorOutcome::Refused { reason } if reason == "it stays" => return stays(),
+                _ => exec::sleep(RETRY_INTERVAL).await,
             }
         }
         exec::sleep(Duration::from_millis(away_ms)).await;
         loop {
-            match self.ask(Request::Permit { member: member.clone() }).await {
-                Outcome::Begun { .. } => {
-                    return Outcome::Begun { text: "it was removed, and may come back".to_owned() };
+            match self.send_to_leader(OperatorRequest::Permit { member: member.clone() }).await {
+                OperatorOutcome::Accepted { .. } => {
+                    return OperatorOutcome::Accepted {
+                        text: "it was removed, and may come back".to_owned(),
+                    };
                 }
                 // An earlier attempt succeeded, but its response was lost.
-                Outcome::Refused { why }
-                    if why.contains("was not removed") || why.contains("already") =>
+                OperatorOutcome::Refused { reason }
+                    if reason.contains("was not removed") || reason.contains("already") =>
                 {
                     return stays();
                 }
-                _ => exec::sleep(AGAIN).await,
+                _ => exec::sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
     /// Retries a request until it succeeds or the fault phase ends.
-    async fn insist(&self, request: Request) -> Outcome {
+    async fn retry_until_accepted(&self, request: OperatorRequest) -> OperatorOutcome {
         loop {
-            let outcome = self.ask(request.clone()).await;
+            let outcome = self.send_to_leader(request.clone()).await;
             match outcome {
-                Outcome::Begun { .. } | Outcome::Invited { .. } => return outcome,
-                _ if exec::now() + AGAIN.as_nanos() as u64 >= self.horizon() => return outcome,
-                _ => exec::sleep(AGAIN).await,
+                OperatorOutcome::Accepted { .. } | OperatorOutcome::Invited { .. } => {
+                    return outcome;
+                }
+                _ if exec::now() + RETRY_INTERVAL.as_nanos() as u64 >= self.horizon() => {
+                    return outcome;
+                }
+                _ => exec::sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
     /// Requests a Raft ID for the node, and reconfigures the node if its current ID differs.
-    async fn add(&self, at: schedule::Node) -> Outcome {
+    async fn add_controller(&self, at: schedule::NodeIndex) -> OperatorOutcome {
         let node = &self.0.nodes[at];
         if node.raft_id().is_none() {
-            return Outcome::Refused { why: "it is no controller".to_owned() };
+            return OperatorOutcome::Refused { reason: "it is no controller".to_owned() };
         }
-        let outcome = self.insist(Request::Add { name: Topology::node_name(at) }).await;
-        if let Outcome::Invited { id } = outcome
+        let outcome = self
+            .retry_until_accepted(OperatorRequest::AddController { name: Topology::node_name(at) })
+            .await;
+        if let OperatorOutcome::Invited { id } = outcome
             && node.raft_id() != Some(id)
         {
             let mut members = self.voters();
@@ -189,18 +220,18 @@ impl Faults {
         outcome
     }
 
-    async fn remove(&self, node: schedule::Node) -> Outcome {
+    async fn remove_controller(&self, node: schedule::NodeIndex) -> OperatorOutcome {
         match self.0.nodes[node].raft_id() {
-            Some(id) => self.insist(Request::Remove { id }).await,
-            None => Outcome::Refused { why: "it is no controller".to_owned() },
+            Some(id) => self.retry_until_accepted(OperatorRequest::RemoveController { id }).await,
+            None => OperatorOutcome::Refused { reason: "it is no controller".to_owned() },
         }
     }
 
     /// Removes the old identity, then adds a new one. The addition is refused until the removal is
     /// complete.
-    async fn replace(&self, node: schedule::Node) -> Outcome {
-        match self.remove(node).await {
-            Outcome::Begun { .. } => self.add(node).await,
+    async fn replace_controller(&self, node: schedule::NodeIndex) -> OperatorOutcome {
+        match self.remove_controller(node).await {
+            OperatorOutcome::Accepted { .. } => self.add_controller(node).await,
             outcome => outcome,
         }
     }
@@ -208,8 +239,8 @@ impl Faults {
     /// Returns the voters according to the leader, or the plan's initial voters if there is none.
     fn voters(&self) -> std::collections::BTreeMap<u64, crate::raft::Peer> {
         let leader = self.roles().leader;
-        let part = leader.and_then(|leader| self.0.nodes[leader].part());
-        part.map(|part| part.raft.metrics().voters).unwrap_or_else(|| {
+        let controller = leader.and_then(|leader| self.0.nodes[leader].active_controller());
+        controller.map(|controller| controller.raft.metrics().voters).unwrap_or_else(|| {
             let voters = self.0.plan.topology.voters();
             node::peers(voters.iter().map(|n| (*n, Topology::node_name(*n))))
         })

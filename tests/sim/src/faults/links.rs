@@ -6,19 +6,19 @@
 use std::collections::BTreeMap;
 
 use quorate_world::exec::MachineId;
-use quorate_world::net::{self, Lane, Quality};
+use quorate_world::net::{self, Lane, LinkQuality};
 use quorate_world::schedule::Traffic;
 
-use crate::transport::{DOOR, RAFT, SESSION};
+use crate::transport::{PROBE_PORT, RAFT_PORT, RPC_PORT};
 
 /// Lane for all traffic other than Raft and agent RPC.
-const OTHER: Lane = 0;
+const DEFAULT_LANE: Lane = 0;
 const RAFT_LANE: Lane = 1;
-const SESSION_LANE: Lane = 2;
+const RPC_LANE: Lane = 2;
 
 /// Effect of a fault on messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Effect {
+pub enum LinkEffect {
     /// Drops this many messages per thousand.
     Loss(u32),
     /// Delays messages by a minimum and a maximum, in milliseconds.
@@ -33,67 +33,67 @@ pub enum Effect {
 
 /// An active network fault: its effect and the directed links it applies to.
 #[derive(Debug, Clone)]
-pub struct Rule {
+pub struct LinkRule {
     /// Affected links as (source, destination) pairs.
-    pub ways: Vec<(MachineId, MachineId)>,
+    pub directions: Vec<(MachineId, MachineId)>,
     /// Affected kind of traffic.
     pub traffic: Traffic,
-    pub effect: Effect,
+    pub effect: LinkEffect,
 }
 
 fn lanes(traffic: Traffic) -> &'static [Lane] {
     match traffic {
-        Traffic::All => &[OTHER, RAFT_LANE, SESSION_LANE],
+        Traffic::All => &[DEFAULT_LANE, RAFT_LANE, RPC_LANE],
         Traffic::Raft => &[RAFT_LANE],
-        Traffic::Session => &[SESSION_LANE],
-        Traffic::Replication => &[OTHER],
+        Traffic::Session => &[RPC_LANE],
+        Traffic::Replication => &[DEFAULT_LANE],
     }
 }
 
-type Key = (MachineId, MachineId, Lane);
+type LaneKey = (MachineId, MachineId, Lane);
 
 /// All active network faults.
-pub struct Links {
-    usual: Quality,
-    rules: BTreeMap<usize, Rule>,
+pub struct NetworkFaults {
+    baseline: LinkQuality,
+    rules: BTreeMap<usize, LinkRule>,
     /// Links that currently differ from the baseline, and whether each is cut.
-    touched: BTreeMap<Key, bool>,
+    modified: BTreeMap<LaneKey, bool>,
 }
 
-impl Links {
+impl NetworkFaults {
     /// Creates a fault-free network with this baseline quality.
-    pub fn new(usual: Quality) -> Self {
-        net::set_usual(usual);
-        net::set_lane(RAFT, RAFT_LANE);
-        net::set_lane(SESSION, SESSION_LANE);
-        net::set_lane(DOOR, SESSION_LANE);
-        Self { usual, rules: BTreeMap::new(), touched: BTreeMap::new() }
+    pub fn new(baseline: LinkQuality) -> Self {
+        net::set_baseline(baseline);
+        net::set_lane(RAFT_PORT, RAFT_LANE);
+        net::set_lane(RPC_PORT, RPC_LANE);
+        net::set_lane(PROBE_PORT, RPC_LANE);
+        Self { baseline, rules: BTreeMap::new(), modified: BTreeMap::new() }
     }
 
     /// Starts the fault with this plan index.
-    pub fn begin(&mut self, number: usize, rule: Rule) {
-        self.rules.insert(number, rule);
-        self.work_out();
+    pub fn begin(&mut self, index: usize, rule: LinkRule) {
+        self.rules.insert(index, rule);
+        self.recompute();
     }
 
     /// Ends the fault with this plan index, if it is active.
-    pub fn end(&mut self, number: usize) {
-        if self.rules.remove(&number).is_some() {
-            self.work_out();
+    pub fn end(&mut self, index: usize) {
+        if self.rules.remove(&index).is_some() {
+            self.recompute();
         }
     }
 
-    fn work_out(&mut self) {
-        let mut wanted: BTreeMap<Key, (Quality, bool)> = BTreeMap::new();
+    fn recompute(&mut self) {
+        let mut wanted: BTreeMap<LaneKey, (LinkQuality, bool)> = BTreeMap::new();
         for rule in self.rules.values() {
-            for (from, to) in &rule.ways {
+            for (from, to) in &rule.directions {
                 for lane in lanes(rule.traffic) {
-                    let link = wanted.entry((*from, *to, *lane)).or_insert((self.usual, false));
-                    add(&mut link.0, &mut link.1, rule.effect);
+                    let link = wanted.entry((*from, *to, *lane)).or_insert((self.baseline, false));
+                    apply_effect(&mut link.0, &mut link.1, rule.effect);
                 }
             }
         }
-        let before = std::mem::take(&mut self.touched);
+        let before = std::mem::take(&mut self.modified);
         for ((from, to, lane), was_cut) in before {
             if !wanted.contains_key(&(from, to, lane)) {
                 net::set_lane_quality(from, to, lane, None);
@@ -101,12 +101,12 @@ impl Links {
                     net::cut_lane(from, to, lane, false);
                 }
             } else {
-                self.touched.insert((from, to, lane), was_cut);
+                self.modified.insert((from, to, lane), was_cut);
             }
         }
         for ((from, to, lane), (quality, cut)) in wanted {
             net::set_lane_quality(from, to, lane, Some(quality));
-            let was_cut = self.touched.insert((from, to, lane), cut).unwrap_or(false);
+            let was_cut = self.modified.insert((from, to, lane), cut).unwrap_or(false);
             if was_cut != cut {
                 net::cut_lane(from, to, lane, cut);
             }
@@ -115,25 +115,25 @@ impl Links {
 }
 
 /// Returns the probability, in parts per million, that either of two independent events occurs.
-fn either(a_ppm: u32, permille: u32) -> u32 {
+fn combined_ppm(a_ppm: u32, permille: u32) -> u32 {
     let (a, b) = (u64::from(a_ppm.min(1_000_000)), u64::from(permille.min(1000)) * 1000);
     u32::try_from(a + b - a * b / 1_000_000).unwrap_or(u32::MAX)
 }
 
-fn add(quality: &mut Quality, cut: &mut bool, effect: Effect) {
+fn apply_effect(quality: &mut LinkQuality, cut: &mut bool, effect: LinkEffect) {
     match effect {
-        Effect::Loss(permille) => quality.loss_ppm = either(quality.loss_ppm, permille),
-        Effect::Duplicate(permille) => {
-            quality.duplicate_ppm = either(quality.duplicate_ppm, permille);
+        LinkEffect::Loss(permille) => quality.loss_ppm = combined_ppm(quality.loss_ppm, permille),
+        LinkEffect::Duplicate(permille) => {
+            quality.duplicate_ppm = combined_ppm(quality.duplicate_ppm, permille);
         }
-        Effect::Delay(least_ms, most_ms) => {
-            quality.delay_us += least_ms * 1000;
-            quality.jitter_us += most_ms.saturating_sub(least_ms) * 1000;
+        LinkEffect::Delay(min_ms, max_ms) => {
+            quality.delay_us += min_ms * 1000;
+            quality.jitter_us += max_ms.saturating_sub(min_ms) * 1000;
         }
-        Effect::Reorder(permille, by_ms) => {
-            quality.late_ppm = either(quality.late_ppm, permille);
+        LinkEffect::Reorder(permille, by_ms) => {
+            quality.late_ppm = combined_ppm(quality.late_ppm, permille);
             quality.late_us = quality.late_us.max(by_ms * 1000);
         }
-        Effect::Cut => *cut = true,
+        LinkEffect::Cut => *cut = true,
     }
 }

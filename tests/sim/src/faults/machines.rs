@@ -6,26 +6,26 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_world::exec::{self, ScopeId};
-use quorate_world::schedule::{self, Kind, Processes, Wipe};
+use quorate_world::schedule::{self, FaultKind, ProcessSelector, WipeScope};
 
-use crate::node::Node;
+use crate::node::SimNode;
 
 /// Slowest possible clock rate offset, in parts per million. Models a frozen machine.
 const FROZEN_PPM: i64 = -999_999;
 
-struct Active {
-    node: schedule::Node,
-    kind: Kind,
+struct ActiveFault {
+    node: schedule::NodeIndex,
+    kind: FaultKind,
     /// The daemon process that this fault paused.
     paused: Option<ScopeId>,
 }
 
 /// Combined effect of the active faults on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Ills {
+struct NodeCondition {
     off: bool,
     torn: bool,
-    held: bool,
+    daemon_held: bool,
     suspended: bool,
     ppm: i64,
     slow_ms: u64,
@@ -35,22 +35,22 @@ struct Ills {
 }
 
 /// All active machine faults.
-pub struct Machines {
-    nodes: Vec<Node>,
+pub struct MachineFaults {
+    nodes: Vec<SimNode>,
     /// Rate of each node's clock without faults.
     rates: Vec<i64>,
-    active: BTreeMap<usize, Active>,
+    active: BTreeMap<usize, ActiveFault>,
     /// The condition last applied to each node.
-    ills: Vec<Ills>,
+    condition: Vec<NodeCondition>,
 }
 
-impl Machines {
+impl MachineFaults {
     /// Creates the fault-free state for these nodes and clock rates.
-    pub fn new(nodes: Vec<Node>, rates: Vec<i64>) -> Self {
-        let well = |ppm: &i64| Ills {
+    pub fn new(nodes: Vec<SimNode>, rates: Vec<i64>) -> Self {
+        let healthy = |ppm: &i64| NodeCondition {
             off: false,
             torn: false,
-            held: false,
+            daemon_held: false,
             suspended: false,
             ppm: *ppm,
             slow_ms: 0,
@@ -58,57 +58,61 @@ impl Machines {
             failing: false,
             lying: false,
         };
-        let ills = rates.iter().map(well).collect();
-        Self { nodes, rates, active: BTreeMap::new(), ills }
+        let conditions = rates.iter().map(healthy).collect();
+        Self { nodes, rates, active: BTreeMap::new(), condition: conditions }
     }
 
     /// Starts the fault with this plan index.
-    pub fn begin(&mut self, number: usize, at: schedule::Node, kind: &Kind) {
+    pub fn begin(&mut self, index: usize, at: schedule::NodeIndex, kind: &FaultKind) {
         let Some(node) = self.nodes.get(at).cloned() else { return };
         match kind {
-            Kind::WallStep { by_ms, .. } => return exec::step_wall(node.place().machine, *by_ms),
-            Kind::BootJump { by_ms, .. } => {
-                return exec::jump_boot(node.place().machine, Duration::from_millis(*by_ms));
+            FaultKind::WallStep { by_ms, .. } => {
+                return exec::step_wall(node.location().machine, *by_ms);
             }
-            Kind::SnapshotStore { .. } => return node.disk().snapshot(),
-            Kind::CrashDaemon { .. } => node.kill_daemon(),
+            FaultKind::BootJump { by_ms, .. } => {
+                return exec::jump_boot(node.location().machine, Duration::from_millis(*by_ms));
+            }
+            FaultKind::SnapshotStore { .. } => return node.disk().snapshot(),
+            FaultKind::CrashDaemon { .. } => node.kill_daemon(),
             _ => {}
         }
-        let stops =
-            matches!(kind, Kind::Pause { processes: Processes::Daemon | Processes::All, .. });
+        let stops = matches!(
+            kind,
+            FaultKind::Pause { processes: ProcessSelector::Daemon | ProcessSelector::All, .. }
+        );
         let paused = node.daemon().filter(|_| stops);
         paused.into_iter().for_each(exec::pause);
         if kind.lasts() {
-            self.active.insert(number, Active { node: at, kind: kind.clone(), paused });
-            self.work_out(at);
+            self.active.insert(index, ActiveFault { node: at, kind: kind.clone(), paused });
+            self.recompute(at);
         }
-        node.databases().begin(node.place(), number, kind);
+        node.databases().begin_fault(node.location(), index, kind);
         // Wipe only after the power is off. A running machine would write to the disk again.
-        if let Kind::WipeDisk { what: Wipe::Raft | Wipe::Machine, .. } = kind {
+        if let FaultKind::WipeDisk { what: WipeScope::Raft | WipeScope::Machine, .. } = kind {
             node.disk().wipe();
         }
-        if let Kind::RevertStore { .. } = kind {
+        if let FaultKind::RevertStore { .. } = kind {
             node.disk().revert();
         }
     }
 
     /// Ends the fault with this plan index, if it is active.
-    pub fn end(&mut self, number: usize) {
-        let Some(over) = self.active.remove(&number) else { return };
-        let still = |scope: &ScopeId| self.active.values().any(|a| a.paused == Some(*scope));
-        over.paused.into_iter().filter(|scope| !still(scope)).for_each(exec::resume);
-        if let Some(node) = self.nodes.get(over.node) {
-            node.databases().end(node.place(), number);
+    pub fn end(&mut self, index: usize) {
+        let Some(ended) = self.active.remove(&index) else { return };
+        let still_paused = |scope: &ScopeId| self.active.values().any(|a| a.paused == Some(*scope));
+        ended.paused.into_iter().filter(|scope| !still_paused(scope)).for_each(exec::resume);
+        if let Some(node) = self.nodes.get(ended.node) {
+            node.databases().end_fault(node.location(), index);
         }
-        self.work_out(over.node);
+        self.recompute(ended.node);
     }
 
     /// Computes a node's condition from the active faults.
-    fn ills(&self, at: schedule::Node) -> Ills {
-        let mut ills = Ills {
+    fn condition(&self, at: schedule::NodeIndex) -> NodeCondition {
+        let mut condition = NodeCondition {
             off: false,
             torn: false,
-            held: false,
+            daemon_held: false,
             suspended: false,
             ppm: self.rates.get(at).copied().unwrap_or_default(),
             slow_ms: 0,
@@ -119,52 +123,54 @@ impl Machines {
         let mut frozen = false;
         for active in self.active.values().filter(|a| a.node == at) {
             match &active.kind {
-                Kind::CrashMachine { torn, .. } => {
-                    ills.off = true;
-                    ills.torn |= torn;
+                FaultKind::CrashMachine { torn, .. } => {
+                    condition.off = true;
+                    condition.torn |= torn;
                 }
-                Kind::WipeDisk { .. } | Kind::RevertStore { .. } => ills.off = true,
-                Kind::DamageWal { .. } | Kind::Revert { .. } => ills.off = true,
-                Kind::CrashDaemon { .. } => ills.held = true,
-                Kind::Suspend { .. } => ills.suspended = true,
-                Kind::Freeze { .. } => frozen = true,
-                Kind::ClockRate { ppm, .. } => ills.ppm = *ppm,
-                Kind::SlowDisk { disk, sync_ms, .. } if disk.raft() => {
-                    ills.slow_ms = ills.slow_ms.max(*sync_ms);
+                FaultKind::WipeDisk { .. } | FaultKind::RevertStore { .. } => condition.off = true,
+                FaultKind::DamageWal { .. } | FaultKind::Revert { .. } => condition.off = true,
+                FaultKind::CrashDaemon { .. } => condition.daemon_held = true,
+                FaultKind::Suspend { .. } => condition.suspended = true,
+                FaultKind::Freeze { .. } => frozen = true,
+                FaultKind::ClockRate { ppm, .. } => condition.ppm = *ppm,
+                FaultKind::SlowDisk { disk, sync_ms, .. } if disk.affects_raft() => {
+                    condition.slow_ms = condition.slow_ms.max(*sync_ms);
                 }
-                Kind::StuckDisk { disk, .. } => ills.stuck |= disk.raft(),
-                Kind::FailingDisk { disk, .. } | Kind::FullDisk { disk, .. } => {
-                    ills.failing |= disk.raft();
+                FaultKind::StuckDisk { disk, .. } => condition.stuck |= disk.affects_raft(),
+                FaultKind::FailingDisk { disk, .. } | FaultKind::FullDisk { disk, .. } => {
+                    condition.failing |= disk.affects_raft();
                 }
-                Kind::LyingDisk { disk, .. } => ills.lying |= disk.raft(),
+                FaultKind::LyingDisk { disk, .. } => condition.lying |= disk.affects_raft(),
                 _ => {}
             }
         }
         if frozen {
-            (ills.suspended, ills.ppm) = (true, FROZEN_PPM);
+            (condition.suspended, condition.ppm) = (true, FROZEN_PPM);
         }
-        ills
+        condition
     }
 
-    fn work_out(&mut self, at: schedule::Node) {
-        let after = self.ills(at);
-        let (Some(node), Some(ills)) = (self.nodes.get(at), self.ills.get_mut(at)) else { return };
-        let before = std::mem::replace(ills, after);
-        let machine = node.place().machine;
+    fn recompute(&mut self, at: schedule::NodeIndex) {
+        let after = self.condition(at);
+        let (Some(node), Some(condition)) = (self.nodes.get(at), self.condition.get_mut(at)) else {
+            return;
+        };
+        let before = std::mem::replace(condition, after);
+        let machine = node.location().machine;
         if before.ppm != after.ppm {
             exec::set_rate(machine, after.ppm);
         }
         if before.suspended != after.suspended {
             exec::suspend(machine, after.suspended);
         }
-        if before.held != after.held {
-            node.hold(after.held);
+        if before.daemon_held != after.daemon_held {
+            node.hold(after.daemon_held);
         }
         let disk = node.disk();
-        disk.slow(Duration::from_millis(after.slow_ms));
-        disk.fail(after.failing);
-        disk.lie(after.lying);
-        disk.stick(after.stuck);
+        disk.set_sync_delay(Duration::from_millis(after.slow_ms));
+        disk.set_failing(after.failing);
+        disk.set_fake_sync(after.lying);
+        disk.set_stuck(after.stuck);
         if after.off && !before.off {
             node.power_off(after.torn);
         }

@@ -1,17 +1,17 @@
 //! Resolves fault targets and trigger events from the committed control state, as seen by an
 //! omniscient observer.
 
-use quorate_domain::state::{ClusterState, Stage};
-use quorate_world::schedule::{Event, Kind, Node, Roles, Topology, Who};
+use quorate_domain::state::{ClusterState, TenureStage};
+use quorate_world::schedule::{FaultKind, NodeIndex, NodeSelector, Roles, Topology, TriggerEvent};
 
-use crate::world::{Seen, cluster_name};
+use crate::world::{Observed, cluster_name};
 
 /// Returns the current roles of the nodes. `members` and `controllers` come from the plan.
-pub fn roles(seen: &Seen, members: Vec<Node>, controllers: Vec<Node>) -> Roles {
-    let newest = seen.applied.values().max_by_key(|applied| applied.index);
+pub fn roles(observed: &Observed, members: Vec<NodeIndex>, controllers: Vec<NodeIndex>) -> Roles {
+    let newest = observed.applied.values().max_by_key(|applied| applied.index);
     let cluster = newest.and_then(|applied| applied.state.cluster(&cluster_name()));
     let tenure = cluster.and_then(|cluster| cluster.tenure.as_ref());
-    let leading = seen.roles.iter().filter(|(_, role)| role.is_leader);
+    let leading = observed.roles.iter().filter(|(_, role)| role.is_leader);
     Roles {
         members,
         controllers,
@@ -21,112 +21,112 @@ pub fn roles(seen: &Seen, members: Vec<Node>, controllers: Vec<Node>) -> Roles {
 }
 
 /// Returns the events between two committed cluster states, in protocol order.
-pub fn events(before: Option<&ClusterState>, after: &ClusterState) -> Vec<Event> {
+pub fn events(before: Option<&ClusterState>, after: &ClusterState) -> Vec<TriggerEvent> {
     let mut found = Vec::new();
     let old = before.and_then(|cluster| cluster.tenure.as_ref());
     let Some(new) = &after.tenure else { return found };
     let old = match old {
         Some(old) if old.epoch == new.epoch => Some(old),
         _ => {
-            found.push(Event::Granted);
+            found.push(TriggerEvent::Granted);
             None
         }
     };
-    let stage = |stage: &Stage| match stage {
-        Stage::Granted => 0,
-        Stage::Promoted => 1,
-        Stage::Active { .. } => 2,
+    let stage = |stage: &TenureStage| match stage {
+        TenureStage::Granted => 0,
+        TenureStage::Promoted => 1,
+        TenureStage::Active { .. } => 2,
     };
     let was = old.map_or(0, |old| stage(&old.stage));
     if was < 1 && stage(&new.stage) >= 1 {
-        found.push(Event::Recorded);
+        found.push(TriggerEvent::Recorded);
     }
     if was < 2 && stage(&new.stage) >= 2 {
-        found.push(Event::Active);
+        found.push(TriggerEvent::Active);
     }
     if old.is_none_or(|old| old.closed.is_none()) && new.closed.is_some() {
-        found.push(Event::Closed);
+        found.push(TriggerEvent::Closed);
     }
     let syncs = |cluster: &ClusterState| cluster.syncs.len();
     match before.map(syncs) {
-        Some(n) if n < syncs(after) => found.push(Event::SyncChangeBegun),
-        Some(n) if n > syncs(after) => found.push(Event::SyncChangeEnded),
+        Some(n) if n < syncs(after) => found.push(TriggerEvent::SyncChangeBegun),
+        Some(n) if n > syncs(after) => found.push(TriggerEvent::SyncChangeEnded),
         _ => {}
     }
     found
 }
 
 /// Returns all node selectors in a fault.
-fn named(kind: &mut Kind) -> Vec<&mut Who> {
+fn selectors_mut(kind: &mut FaultKind) -> Vec<&mut NodeSelector> {
     match kind {
-        Kind::Loss { links, .. }
-        | Kind::Delay { links, .. }
-        | Kind::Duplicate { links, .. }
-        | Kind::Reorder { links, .. }
-        | Kind::Cut { links } => links.from.iter_mut().chain(&mut links.to).collect(),
-        Kind::Split { left, right } => left.iter_mut().chain(right).collect(),
-        Kind::Ring => Vec::new(),
-        Kind::CloneStandby { node, of } => vec![node, of],
-        Kind::StuckWalsender { node, to } => {
+        FaultKind::Loss { links, .. }
+        | FaultKind::Delay { links, .. }
+        | FaultKind::Duplicate { links, .. }
+        | FaultKind::Reorder { links, .. }
+        | FaultKind::Cut { links } => links.from.iter_mut().chain(&mut links.to).collect(),
+        FaultKind::Split { left, right } => left.iter_mut().chain(right).collect(),
+        FaultKind::Ring => Vec::new(),
+        FaultKind::CloneStandby { node, of } => vec![node, of],
+        FaultKind::StuckWalsender { node, to } => {
             [Some(node), to.as_mut()].into_iter().flatten().collect()
         }
-        Kind::Isolate { node, .. }
-        | Kind::CutClients { node }
-        | Kind::CrashDaemon { node }
-        | Kind::CrashMachine { node, .. }
-        | Kind::KillPostmaster { node, .. }
-        | Kind::CrashBackend { node }
-        | Kind::KillGuard { node }
-        | Kind::StopByHand { node }
-        | Kind::HangPostmaster { node }
-        | Kind::Pause { node, .. }
-        | Kind::Suspend { node }
-        | Kind::ClockRate { node, .. }
-        | Kind::WallStep { node, .. }
-        | Kind::BootJump { node, .. }
-        | Kind::Freeze { node }
-        | Kind::SlowDisk { node, .. }
-        | Kind::StuckDisk { node, .. }
-        | Kind::FailingDisk { node, .. }
-        | Kind::FullDisk { node, .. }
-        | Kind::LyingDisk { node, .. }
-        | Kind::WipeDisk { node, .. }
-        | Kind::DamageWal { node, .. }
-        | Kind::Snapshot { node }
-        | Kind::SnapshotStore { node }
-        | Kind::RevertStore { node }
-        | Kind::Revert { node }
-        | Kind::FailingPromotion { node, .. }
-        | Kind::FailingSettings { node }
-        | Kind::StuckReplay { node } => vec![node],
+        FaultKind::Isolate { node, .. }
+        | FaultKind::CutClients { node }
+        | FaultKind::CrashDaemon { node }
+        | FaultKind::CrashMachine { node, .. }
+        | FaultKind::KillPostmaster { node, .. }
+        | FaultKind::CrashBackend { node }
+        | FaultKind::KillGuard { node }
+        | FaultKind::StopByHand { node }
+        | FaultKind::HangPostmaster { node }
+        | FaultKind::Pause { node, .. }
+        | FaultKind::Suspend { node }
+        | FaultKind::ClockRate { node, .. }
+        | FaultKind::WallStep { node, .. }
+        | FaultKind::BootJump { node, .. }
+        | FaultKind::Freeze { node }
+        | FaultKind::SlowDisk { node, .. }
+        | FaultKind::StuckDisk { node, .. }
+        | FaultKind::FailingDisk { node, .. }
+        | FaultKind::FullDisk { node, .. }
+        | FaultKind::LyingDisk { node, .. }
+        | FaultKind::WipeDisk { node, .. }
+        | FaultKind::DamageWal { node, .. }
+        | FaultKind::Snapshot { node }
+        | FaultKind::SnapshotStore { node }
+        | FaultKind::RevertStore { node }
+        | FaultKind::Revert { node }
+        | FaultKind::FailingPromotion { node, .. }
+        | FaultKind::FailingSettings { node }
+        | FaultKind::StuckReplay { node } => vec![node],
     }
 }
 
 /// Returns the fault with every role resolved to a node.
-pub fn resolve(kind: &Kind, roles: &Roles) -> Kind {
+pub fn resolve(kind: &FaultKind, roles: &Roles) -> FaultKind {
     let mut kind = kind.clone();
-    for who in named(&mut kind) {
-        *who = Who::Node(who.resolve(roles));
+    for selector in selectors_mut(&mut kind) {
+        *selector = NodeSelector::Node(selector.resolve(roles));
     }
     kind
 }
 
 /// Returns the node that a resolved fault targets, or `None` for a fault on links.
-pub fn place_of(kind: &Kind) -> Option<Node> {
+pub fn target_node(kind: &FaultKind) -> Option<NodeIndex> {
     let mut kind = kind.clone();
     if matches!(
         kind,
-        Kind::Loss { .. }
-            | Kind::Delay { .. }
-            | Kind::Duplicate { .. }
-            | Kind::Reorder { .. }
-            | Kind::Cut { .. }
-            | Kind::Split { .. }
+        FaultKind::Loss { .. }
+            | FaultKind::Delay { .. }
+            | FaultKind::Duplicate { .. }
+            | FaultKind::Reorder { .. }
+            | FaultKind::Cut { .. }
+            | FaultKind::Split { .. }
     ) {
         return None;
     }
-    match named(&mut kind).first() {
-        Some(Who::Node(node)) => Some(*node),
+    match selectors_mut(&mut kind).first() {
+        Some(NodeSelector::Node(node)) => Some(*node),
         _ => None,
     }
 }

@@ -10,27 +10,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_controller::Consensus as _;
-use quorate_controller::Memory;
+use quorate_controller::LeaderMemory;
 use quorate_domain::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::Clock as _;
 use quorate_host::runtime::{Boxed, first_of};
 use quorate_host::watch;
 
-use crate::disk::{Disk, Engine};
+use crate::disk::{Disk, SimKvEngine};
 use crate::node::alarms::NodeAlarms;
-use crate::node::front::{Fronts, Part};
-use crate::raft::{self, Agreement, AsyncRuntime as _, Handle, Seat};
-use crate::transport::Wire;
+use crate::node::front::{ActiveController, NodeServices};
+use crate::raft::{self, AsyncRuntime as _, FastConsensus, FastHandle, RaftHandle};
+use crate::transport::SimTransport;
 use crate::world::Observer;
 use crate::{Rt, SimClock};
 
 // Same values as in production.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(15);
-const STEADY: Duration = Duration::from_secs(60);
-const SETTLE: Duration = Duration::from_secs(5);
-const LET_GO: Duration = Duration::from_secs(20);
-const LET_GO_POLL: Duration = Duration::from_millis(20);
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
+const ALARM_CLEAR_DELAY: Duration = Duration::from_secs(5);
+const STORE_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
+const STORE_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Reason why a controller does not participate in the Raft group.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +50,7 @@ pub enum Error {
 
 impl Error {
     /// Returns whether the controller may recover within this process.
-    fn may_pass(&self) -> bool {
+    fn is_transient(&self) -> bool {
         match self {
             Error::Store(_) | Error::Core(_) => true,
             Error::Removed => false,
@@ -72,7 +72,7 @@ impl Error {
         )
     }
 
-    fn is_damage(&self) -> bool {
+    fn is_corruption(&self) -> bool {
         matches!(
             self,
             Error::Store(quorate_raft::kv::Error::Corrupt { .. })
@@ -82,7 +82,7 @@ impl Error {
 }
 
 /// Configuration and dependencies of a simulated controller.
-pub struct Controller {
+pub struct SimController {
     /// Raft settings: this node's identity and its peers.
     pub options: raft::Options,
     /// Node name.
@@ -92,29 +92,29 @@ pub struct Controller {
     /// Disk under the Raft store.
     pub disk: Disk,
     /// The consensus model that replaces Raft in a fast run.
-    pub agreement: Option<Agreement>,
+    pub fast_consensus: Option<FastConsensus>,
     /// Transport to the peers.
-    pub wire: Wire,
+    pub transport: SimTransport,
     pub clock: Arc<SimClock>,
     /// Slots in which the controller registers its services.
-    pub fronts: Fronts,
+    pub services: NodeServices,
     pub alarms: NodeAlarms,
     /// Records the controller's role and applied state for the checkers.
     pub observer: Observer,
     /// Becomes true when the node shuts down.
-    pub ending: watch::Receiver<bool>,
+    pub shutdown_rx: watch::Receiver<bool>,
 }
 
-enum End {
-    InOrder,
-    Failed { error: Error, let_go: bool },
+enum RunResult {
+    Shutdown,
+    Failed { error: Error, released: bool },
 }
 
-async fn ended(mut ending: watch::Receiver<bool>) {
-    drop(ending.wait_for(|ending| *ending).await);
+async fn wait_for_shutdown(mut shutdown_rx: watch::Receiver<bool>) {
+    drop(shutdown_rx.wait_for(|shutdown_rx| *shutdown_rx).await);
 }
 
-impl Controller {
+impl SimController {
     /// Runs until the node shuts down or the controller fails permanently.
     ///
     /// # Errors
@@ -122,12 +122,13 @@ impl Controller {
     pub async fn run(self) -> Result<(), Error> {
         let mut backoff = BACKOFF_MIN;
         loop {
-            let begun = self.clock.now();
-            let (error, let_go) = match self.take_part().await {
-                End::InOrder => return Ok(()),
-                End::Failed { error, let_go } => (error, let_go),
+            let started = self.clock.now();
+            let (error, released) = match self.run_once().await {
+                RunResult::Shutdown => return Ok(()),
+                RunResult::Failed { error, released } => (error, released),
             };
-            let passes = let_go && error.may_pass() && (self.has_agent || !error.is_damage());
+            let passes =
+                released && error.is_transient() && (self.has_agent || !error.is_corruption());
             let what = if passes { "it is tried again" } else { "it is not tried again" };
             let text = format!("the controller takes no part: {error}; {what}");
             tracing::error!(%error, passes, "this node's controller takes no part");
@@ -135,18 +136,18 @@ impl Controller {
             self.alarms.set(AlarmCode::ControllerDown, vec![alarm]);
             if error.is_removal() && self.has_agent {
                 // The agent keeps running and follows the current leader of the control plane.
-                ended(self.ending.clone()).await;
+                wait_for_shutdown(self.shutdown_rx.clone()).await;
                 return Ok(());
             }
             if !passes {
                 return Err(error);
             }
-            if self.clock.now().since(begun) >= STEADY {
+            if self.clock.now().since(started) >= BACKOFF_RESET_AFTER {
                 backoff = BACKOFF_MIN;
             }
-            let over = first_of(vec![
+            let shut_down = first_of(vec![
                 Box::pin(async {
-                    ended(self.ending.clone()).await;
+                    wait_for_shutdown(self.shutdown_rx.clone()).await;
                     true
                 }) as Boxed<'_, bool>,
                 Box::pin(async {
@@ -154,7 +155,7 @@ impl Controller {
                     false
                 }),
             ]);
-            if over.await {
+            if shut_down.await {
                 return Ok(());
             }
             backoff = (2 * backoff).min(BACKOFF_MAX);
@@ -162,74 +163,75 @@ impl Controller {
     }
 
     /// Opens the store, participates in Raft until shutdown or failure, and releases everything.
-    async fn take_part(&self) -> End {
+    async fn run_once(&self) -> RunResult {
         let opened = first_of(vec![
             Box::pin(async {
-                ended(self.ending.clone()).await;
+                wait_for_shutdown(self.shutdown_rx.clone()).await;
                 None
-            }) as Boxed<'_, Option<Result<Arc<Engine>, quorate_raft::kv::Error>>>,
+            }) as Boxed<'_, Option<Result<Arc<SimKvEngine>, quorate_raft::kv::Error>>>,
             Box::pin(async { Some(self.disk.open().await) }),
         ]);
         let engine = match opened.await {
-            None => return End::InOrder,
-            Some(Err(error)) => return End::Failed { error: error.into(), let_go: true },
+            None => return RunResult::Shutdown,
+            Some(Err(error)) => return RunResult::Failed { error: error.into(), released: true },
             Some(Ok(engine)) => engine,
         };
         let started = first_of(vec![
             Box::pin(async {
-                ended(self.ending.clone()).await;
+                wait_for_shutdown(self.shutdown_rx.clone()).await;
                 Ok(None)
-            }) as Boxed<'_, Result<Option<Handle<Rt>>, Error>>,
+            }) as Boxed<'_, Result<Option<RaftHandle<Rt>>, Error>>,
             Box::pin(async { self.start(&engine).await.map(Some) }),
         ]);
         let (raft, error) = match started.await {
             Ok(None) => (None, None),
             Err(error) => (None, Some(error)),
             Ok(Some(raft)) => {
-                let error = self.stay(&raft).await;
+                let error = self.run_tasks(&raft).await;
                 (Some(raft), error)
             }
         };
         if let Some(raft) = &raft {
             if error.is_none() {
-                quorate_controller::leave_leadership(raft).await;
+                quorate_controller::hand_over_leadership(raft).await;
             }
             raft.shutdown().await;
         }
-        self.fronts.clear();
+        self.services.clear();
         drop(raft);
         match error {
-            None => End::InOrder,
-            Some(error) => End::Failed { error, let_go: self.close(engine).await },
+            None => RunResult::Shutdown,
+            Some(error) => RunResult::Failed { error, released: self.close_store(engine).await },
         }
     }
 
     /// Runs the planner and membership changes until the Raft core stops, the node shuts down, or
     /// the node is removed.
-    async fn stay(&self, raft: &Handle<Rt>) -> Option<Error> {
-        let part = self.fronts.part()?;
+    async fn run_tasks(&self, raft: &RaftHandle<Rt>) -> Option<Error> {
+        let active = self.services.active_controller()?;
         let options = quorate_controller::Options::new(self.node.clone());
         let clock = self.clock.clone();
         let changing =
-            quorate_controller::change_nodes(raft.clone(), part.memory.clone(), clock.clone());
-        let planning = quorate_controller::run(options, raft.clone(), part.memory, clock);
+            quorate_controller::change_nodes(raft.clone(), active.memory.clone(), clock.clone());
+        let planning = quorate_controller::run(options, raft.clone(), active.memory, clock);
         // The tasks are aborted when this function returns and drops the sender.
         let (_stop, stopped) = watch::channel(false);
         for task in [Box::pin(changing) as Boxed<'_, ()>, Box::pin(planning)] {
-            drop(Rt::spawn(first_of(vec![Box::pin(ended(stopped.clone())), task])));
+            drop(Rt::spawn(first_of(vec![Box::pin(wait_for_shutdown(stopped.clone())), task])));
         }
         first_of(vec![
-            Box::pin(async { Some(Error::Core(raft.fatal().await)) }) as Boxed<'_, Option<Error>>,
+            Box::pin(async { Some(Error::Core(raft.wait_for_fatal().await)) })
+                as Boxed<'_, Option<Error>>,
             Box::pin(async {
-                raft.removed().await;
+                raft.wait_for_removal().await;
                 Some(Error::Removed)
             }),
             Box::pin(async {
-                ended(self.ending.clone()).await;
+                wait_for_shutdown(self.shutdown_rx.clone()).await;
                 None
             }),
             Box::pin(async {
-                Rt::sleep(SETTLE).await;
+                Rt::sleep(ALARM_CLEAR_DELAY).await;
                 self.alarms.set(AlarmCode::ControllerDown, Vec::new());
                 std::future::pending().await
             }),
@@ -237,44 +239,45 @@ impl Controller {
         .await
     }
 
-    async fn start(&self, engine: &Arc<Engine>) -> Result<Handle<Rt>, Error> {
-        let (options, wire) = (self.options.clone(), self.wire.clone());
+    async fn start(&self, engine: &Arc<SimKvEngine>) -> Result<RaftHandle<Rt>, Error> {
+        let (options, transport) = (self.options.clone(), self.transport.clone());
         let clock = self.clock.clone();
-        let raft = if let Some(agreement) = &self.agreement {
-            Handle::Fast(Seat::take(agreement, options, engine.clone()).await?)
+        let raft = if let Some(agreement) = &self.fast_consensus {
+            RaftHandle::Fast(FastHandle::join(agreement, options, engine.clone()).await?)
         } else {
             let starting =
-                raft::open::<Rt, _>(options, engine.clone(), wire, clock.clone()).await?;
+                raft::open::<Rt, _>(options, engine.clone(), transport, clock.clone()).await?;
             // Peers must be able to reach this node before it can join.
-            self.fronts.greet(starting.service());
-            Handle::Raft(starting.start().await?)
+            self.services.register_peer_service(starting.service());
+            RaftHandle::Raft(starting.start().await?)
         };
-        let memory = Arc::new(Memory::default());
-        let service = quorate_controller::Service::new(raft.clone(), memory.clone(), clock)
-            .with_forwarding(self.wire.clone());
-        self.fronts.take_part(Part { raft: raft.clone(), memory }, service);
+        let memory = Arc::new(LeaderMemory::default());
+        let service =
+            quorate_controller::ControllerService::new(raft.clone(), memory.clone(), clock)
+                .with_forwarding(self.transport.clone());
+        self.services.register_controller(ActiveController { raft: raft.clone(), memory }, service);
         drop(Rt::spawn(self.observer.clone().watch_role(raft.role())));
         drop(Rt::spawn(self.observer.clone().watch_applied(raft.applied())));
         Ok(raft)
     }
 
     /// Closes a failed store once no other references remain. Returns whether it closed in time.
-    async fn close(&self, engine: Arc<Engine>) -> bool {
-        let alone = async {
+    async fn close_store(&self, engine: Arc<SimKvEngine>) -> bool {
+        let unshared = async {
             while Arc::strong_count(&engine) > 1 {
-                Rt::sleep(LET_GO_POLL).await;
+                Rt::sleep(STORE_RELEASE_POLL_INTERVAL).await;
             }
         };
-        if Rt::timeout(LET_GO, alone).await.is_err() {
+        if Rt::timeout(STORE_RELEASE_TIMEOUT, unshared).await.is_err() {
             tracing::error!(holders = Arc::strong_count(&engine) - 1, "the store is not let go of");
             return false;
         }
         drop(engine);
         let closed = async {
             while self.disk.is_open() {
-                Rt::sleep(LET_GO_POLL).await;
+                Rt::sleep(STORE_RELEASE_POLL_INTERVAL).await;
             }
         };
-        Rt::timeout(LET_GO, closed).await.is_ok()
+        Rt::timeout(STORE_RELEASE_TIMEOUT, closed).await.is_ok()
     }
 }

@@ -4,26 +4,26 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_agent::{Member, driver};
-use quorate_agent_rpc::Client;
+use quorate_agent::{ManagedMember, driver};
+use quorate_agent_rpc::RpcClient;
 use quorate_domain::alarm::Alarm;
 use quorate_host::runtime::{Boxed, first_of};
 use quorate_host::watch;
 use quorate_types::NodeName;
 
-use crate::database::Databases;
-use crate::node::Place;
-use crate::node::controller::{self, Controller};
-use crate::node::front::Fronts;
+use crate::database::SimMachines;
+use crate::node::NodeLocation;
+use crate::node::controller::{self, SimController};
+use crate::node::front::NodeServices;
 use crate::raft::AsyncRuntime as _;
-use crate::transport::Wire;
+use crate::transport::SimTransport;
 use crate::{Rt, SimClock};
 
 // Same values as in production.
-const HUNG_AFTER: Duration = Duration::from_secs(10);
-const FAREWELL: Duration = Duration::from_secs(6);
-const REPRIEVE: Duration = Duration::from_secs(10);
-const LEADS_POLL: Duration = Duration::from_millis(500);
+const HANG_TIMEOUT: Duration = Duration::from_secs(10);
+const CONTROLLER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
+const CONTROLLER_FAILURE_GRACE: Duration = Duration::from_secs(10);
+const PRIMARY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Shutdown signal for a daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub enum Signal {
 
 /// Reason why a daemon exited without a signal.
 #[derive(Debug, thiserror::Error)]
-pub enum Failed {
+pub enum DaemonError {
     /// A member's database could not be attached.
     #[error("{member}: {source}")]
     Database { member: String, source: driver::Error },
@@ -52,20 +52,20 @@ pub enum Failed {
 pub struct Daemon {
     pub node: NodeName,
     /// The controller, if the node has one.
-    pub controller: Option<Controller>,
+    pub controller: Option<SimController>,
     /// The members that the daemon runs.
-    pub members: Vec<Member>,
-    pub databases: Databases,
-    pub place: Place,
+    pub members: Vec<ManagedMember>,
+    pub databases: SimMachines,
+    pub location: NodeLocation,
     /// Transport to the controllers.
-    pub wire: Wire,
+    pub transport: SimTransport,
     /// Slots in which the daemon registers its services.
-    pub fronts: Fronts,
+    pub services: NodeServices,
     /// Controller addresses, the local one first.
     pub controllers: Vec<String>,
     pub clock: Arc<SimClock>,
     /// Interval between the agent's status reports.
-    pub report_every: Duration,
+    pub report_interval: Duration,
     pub alarms: watch::Receiver<Vec<Alarm>>,
     /// Set to true to stop the controller when the daemon exits.
     pub shutdown: watch::Sender<bool>,
@@ -80,33 +80,33 @@ impl Daemon {
     ///
     /// # Errors
     /// The agent or the controller failed.
-    pub async fn run(mut self) -> Result<(), Failed> {
+    pub async fn run(mut self) -> Result<(), DaemonError> {
         let (stop, stopping) = watch::channel(false);
-        let (mut agent, leads) = match self.start_agent(stopping).await? {
-            Some((handle, leads)) => (Some(handle), leads),
-            None => (None, Arc::new(|| false) as quorate_agent::Leads),
+        let (mut agent, runs_primary) = match self.start_agent(stopping).await? {
+            Some((handle, runs_primary)) => (Some(handle), runs_primary),
+            None => (None, Arc::new(|| false) as quorate_agent::LeadsFn),
         };
         let controller = self.controller.take();
         let mut controller = controller.map(|controller| {
             Rt::spawn(async move {
-                let ended = controller.run().await;
-                if ended.is_err() {
+                let result = controller.run().await;
+                if result.is_err() {
                     // Stay up while this node runs a primary: the other controllers renew its
                     // lease.
-                    Rt::sleep(REPRIEVE).await;
-                    while leads() {
-                        Rt::sleep(LEADS_POLL).await;
+                    Rt::sleep(CONTROLLER_FAILURE_GRACE).await;
+                    while runs_primary() {
+                        Rt::sleep(PRIMARY_POLL_INTERVAL).await;
                     }
                 }
-                ended
+                result
             })
         });
-        let (outcome, over) = self.supervise(&mut controller, &mut agent, stop).await;
+        let (outcome, controller_exited) = self.supervise(&mut controller, &mut agent, stop).await;
         self.shutdown.send_replace(true);
         if let Some(controller) = controller
-            && !over
+            && !controller_exited
         {
-            drop(Rt::timeout(FAREWELL, controller).await);
+            drop(Rt::timeout(CONTROLLER_SHUTDOWN_TIMEOUT, controller).await);
         }
         outcome
     }
@@ -118,26 +118,26 @@ impl Daemon {
         controller: &mut Option<Task<Result<(), controller::Error>>>,
         agent: &mut Option<Task<()>>,
         stop: watch::Sender<bool>,
-    ) -> (Result<(), Failed>, bool) {
-        enum First {
-            Asked(Signal),
-            Controller(Result<(), Failed>),
+    ) -> (Result<(), DaemonError>, bool) {
+        enum ExitCause {
+            Signaled(Signal),
+            Controller(Result<(), DaemonError>),
             Agent,
         }
         let signal = &mut self.signal;
-        let first = first_of(vec![
+        let cause = first_of(vec![
             Box::pin(async {
-                let asked = signal.wait_for(Option::is_some).await.ok().flatten();
-                match asked {
-                    Some(signal) => First::Asked(signal),
+                let received = signal.wait_for(Option::is_some).await.ok().flatten();
+                match received {
+                    Some(signal) => ExitCause::Signaled(signal),
                     None => std::future::pending().await,
                 }
-            }) as Boxed<'_, First>,
+            }) as Boxed<'_, ExitCause>,
             Box::pin(async {
                 match &mut *controller {
                     Some(handle) => match handle.await {
-                        Ok(ended) => First::Controller(ended.map_err(Failed::from)),
-                        Err(_) => First::Controller(Err(Failed::Controller(
+                        Ok(result) => ExitCause::Controller(result.map_err(DaemonError::from)),
+                        Err(_) => ExitCause::Controller(Err(DaemonError::Controller(
                             controller::Error::Core(crate::raft::FatalReason::Panicked),
                         ))),
                     },
@@ -148,24 +148,24 @@ impl Daemon {
                 match &mut *agent {
                     Some(handle) => {
                         drop(handle.await);
-                        First::Agent
+                        ExitCause::Agent
                     }
                     None => std::future::pending().await,
                 }
             }),
         ])
         .await;
-        match first {
-            First::Controller(ended) => (ended, true),
-            First::Agent => (Err(Failed::Agent), false),
-            First::Asked(signal) => {
+        match cause {
+            ExitCause::Controller(result) => (result, true),
+            ExitCause::Agent => (Err(DaemonError::Agent), false),
+            ExitCause::Signaled(signal) => {
                 if signal == Signal::StopAll
                     && let Some(handle) = agent.take()
                 {
                     // The controller keeps running so that the members' shutdowns are recorded.
                     stop.send_replace(true);
                     if handle.await.is_err() {
-                        return (Err(Failed::Agent), false);
+                        return (Err(DaemonError::Agent), false);
                     }
                 }
                 (Ok(()), false)
@@ -176,31 +176,31 @@ impl Daemon {
     async fn start_agent(
         &self,
         stopping: watch::Receiver<bool>,
-    ) -> Result<Option<(Task<()>, quorate_agent::Leads)>, Failed> {
+    ) -> Result<Option<(Task<()>, quorate_agent::LeadsFn)>, DaemonError> {
         if self.members.is_empty() {
             return Ok(None);
         }
         let mut members = Vec::new();
         for member in &self.members {
             let database =
-                self.databases.take_on(&self.place, member).await.map_err(|source| {
-                    Failed::Database { member: member.name.to_string(), source }
+                self.databases.attach(&self.location, member).await.map_err(|source| {
+                    DaemonError::Database { member: member.name.to_string(), source }
                 })?;
             members.push((member.clone(), database));
         }
-        let client = Client::new(Arc::new(self.wire.clone()), self.controllers.clone());
+        let client = RpcClient::new(Arc::new(self.transport.clone()), self.controllers.clone());
         let options = quorate_agent::Options {
             checks_readiness: false,
             node: self.node.clone(),
-            report_every: self.report_every,
-            hung_after: HUNG_AFTER,
-            notice: Duration::ZERO,
+            report_interval: self.report_interval,
+            hang_timeout: HANG_TIMEOUT,
+            drain_timeout: Duration::ZERO,
             node_alarms: self.alarms.clone(),
         };
         let agent = quorate_agent::Agent::new(options, members, self.clock.clone());
-        let leads = agent.leads();
-        self.fronts.promise(agent.promises());
+        let runs_primary = agent.leads();
+        self.services.register_promises(agent.failsafe_handler());
         let running = quorate_agent::run::<Rt, _, _, _>(agent, client, stopping);
-        Ok(Some((Rt::spawn(running), leads)))
+        Ok(Some((Rt::spawn(running), runs_primary)))
     }
 }

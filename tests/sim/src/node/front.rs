@@ -5,57 +5,61 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_controller::Memory;
+use quorate_controller::LeaderMemory;
 
-use crate::raft::{self, Handle};
+use crate::raft::{self, RaftHandle};
 use crate::{Rt, SimClock};
 
 /// Handles of a controller that participates in the Raft group, valid while its store stays open.
 #[derive(Clone)]
-pub struct Part {
-    pub raft: Handle<Rt>,
+pub struct ActiveController {
+    pub raft: RaftHandle<Rt>,
     /// In-memory state of the leader.
-    pub memory: Arc<Memory>,
+    pub memory: Arc<LeaderMemory>,
 }
 
 #[derive(Default)]
 struct Inner {
-    peers: Option<raft::Service<Rt>>,
-    agents: Option<quorate_controller::Service<Handle<Rt>, SimClock>>,
-    part: Option<Part>,
+    peers: Option<raft::RaftService<Rt>>,
+    agents: Option<quorate_controller::ControllerService<RaftHandle<Rt>, SimClock>>,
+    active: Option<ActiveController>,
 }
 
 /// The services of one daemon. Clones share them.
 #[derive(Clone, Default)]
-pub struct Fronts {
+pub struct NodeServices {
     controller: Arc<Mutex<Inner>>,
     // The agent's service needs no controller and survives controller failures.
-    promises: Arc<Mutex<Option<quorate_agent_rpc::Promises>>>,
+    promises: Arc<Mutex<Option<quorate_agent_rpc::PromiseHandler>>>,
 }
 
 /// The requested service is not registered.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Absent;
+pub struct ServiceUnavailable;
 
-impl Fronts {
+impl NodeServices {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.controller.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers the peer service. A controller handles handshakes before it joins the group.
-    pub fn greet(&self, peers: raft::Service<Rt>) {
+    pub fn register_peer_service(&self, peers: raft::RaftService<Rt>) {
         self.lock().peers = Some(peers);
     }
 
     /// Registers the running controller and its service for agents.
-    pub fn take_part(&self, part: Part, agents: quorate_controller::Service<Handle<Rt>, SimClock>) {
+    pub fn register_controller(
+        &self,
+        active: ActiveController,
+        agents: quorate_controller::ControllerService<RaftHandle<Rt>, SimClock>,
+    ) {
         let mut inner = self.lock();
-        inner.part = Some(part);
+        inner.active = Some(active);
         inner.agents = Some(agents);
     }
 
     /// Registers the handler with which this node's agent answers promise requests.
-    pub fn promise(&self, promises: quorate_agent_rpc::Promises) {
+    pub fn register_promises(&self, promises: quorate_agent_rpc::PromiseHandler) {
         *self.promises.lock().unwrap_or_else(PoisonError::into_inner) = Some(promises);
     }
 
@@ -65,16 +69,20 @@ impl Fronts {
     }
 
     /// Returns the controller, if it currently participates in the group.
-    pub fn part(&self) -> Option<Part> {
-        self.lock().part.clone()
+    pub fn active_controller(&self) -> Option<ActiveController> {
+        self.lock().active.clone()
     }
 
     /// Handles a request from a Raft peer.
     ///
     /// # Errors
     /// The controller is not running.
-    pub async fn peer(&self, method: raft::Method, body: &[u8]) -> Result<Vec<u8>, Absent> {
-        let service = self.lock().peers.clone().ok_or(Absent)?;
+    pub async fn handle_peer(
+        &self,
+        method: raft::Method,
+        body: &[u8],
+    ) -> Result<Vec<u8>, ServiceUnavailable> {
+        let service = self.lock().peers.clone().ok_or(ServiceUnavailable)?;
         Ok(service.handle(method, body).await)
     }
 
@@ -82,18 +90,18 @@ impl Fronts {
     ///
     /// # Errors
     /// The service is not running, or the request or response could not be converted.
-    pub async fn agent(
+    pub async fn handle_agent(
         &self,
         method: quorate_agent_rpc::Method,
         body: &[u8],
-    ) -> Result<Vec<u8>, Absent> {
+    ) -> Result<Vec<u8>, ServiceUnavailable> {
         if method == quorate_agent_rpc::Method::Promise {
             let promises = self.promises.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            let question = quorate_agent_rpc::wire::decode(body).map_err(|_| Absent)?;
-            let reply = promises.ok_or(Absent)?(&question);
-            return quorate_agent_rpc::wire::encode(&reply).map_err(|_| Absent);
+            let request = quorate_agent_rpc::wire::decode(body).map_err(|_| ServiceUnavailable)?;
+            let reply = promises.ok_or(ServiceUnavailable)?(&request);
+            return quorate_agent_rpc::wire::encode(&reply).map_err(|_| ServiceUnavailable);
         }
-        let service = self.lock().agents.clone().ok_or(Absent)?;
-        service.handle(method, body).await.map_err(|_| Absent)
+        let service = self.lock().agents.clone().ok_or(ServiceUnavailable)?;
+        service.handle(method, body).await.map_err(|_| ServiceUnavailable)
     }
 }

@@ -15,166 +15,166 @@ mod entries;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use quorate_domain::Reply;
+use quorate_domain::CommandReply;
 use quorate_host::clock::Clock as _;
 use quorate_host::watch;
 use quorate_raft::types::Proposal;
 use quorate_raft::wire::StoreId;
-use quorate_raft::{Applied, Fitness, Leader, Peer, Role};
-use quorate_world::exec::{self, MachineClock, MachineId, Nanos, ScopeId, Stream};
+use quorate_raft::{AppliedState, LeaderFitness, LeaderInfo, Peer, Role};
+use quorate_world::exec::{self, MachineClock, MachineId, Nanos, RngStream, ScopeId};
 use quorate_world::net;
 use tokio::sync::oneshot;
 
-use crate::disk::Engine;
+use crate::disk::SimKvEngine;
 use crate::transport;
 
 const MS: Nanos = 1_000_000;
 /// Range of the interval between heartbeats.
-const BEAT: (Nanos, Nanos) = (60 * MS, 100 * MS);
+const HEARTBEAT_INTERVAL: (Nanos, Nanos) = (60 * MS, 100 * MS);
 /// A controller that has heard from a leader within this time votes for no other candidate.
-const LEASE: Nanos = 500 * MS;
+const LEADER_LEASE: Nanos = 500 * MS;
 /// Range of a follower's election timeout.
-const PATIENCE: (Nanos, Nanos) = (850 * MS, 1_000 * MS);
+const ELECTION_TIMEOUT: (Nanos, Nanos) = (850 * MS, 1_000 * MS);
 /// Range of the delay after a lost election.
-const AGAIN: (Nanos, Nanos) = (350 * MS, 500 * MS);
+const ELECTION_BACKOFF: (Nanos, Nanos) = (350 * MS, 500 * MS);
 /// Duration of a write after which the disk counts as stalled.
-const WRITE_MAX: Nanos = 1_000 * MS;
+const DISK_STALL_TIMEOUT: Nanos = 1_000 * MS;
 /// Timing of a leader without a quorum, as in production: time until it stops sending, length of
 /// the pause, and length of the retry period.
-const QUIET: (Nanos, Nanos, Nanos) = (2_000 * MS, 3_000 * MS, 1_000 * MS);
+const QUORUM_LOSS_TIMING: (Nanos, Nanos, Nanos) = (2_000 * MS, 3_000 * MS, 1_000 * MS);
 
 /// Membership of the Raft group.
 #[derive(Clone, Default)]
-pub(super) struct Members {
+pub(super) struct GroupMembers {
     pub(super) voters: BTreeMap<u64, Peer>,
     /// Learners receive the log but count toward no majority.
     pub(super) learners: BTreeMap<u64, Peer>,
 }
 
 /// A log entry. Its position in the entry table also identifies the log that ends with it.
-struct Entry {
-    before: usize,
+struct ModelEntry {
+    previous: usize,
     index: u64,
     term: u64,
-    body: Body,
+    body: EntryBody,
     /// Group membership from this entry on.
-    members: Arc<Members>,
+    members: Arc<GroupMembers>,
 }
 
 /// Payload of a log entry.
-pub(super) enum Body {
+pub(super) enum EntryBody {
     /// The empty first entry of a term.
-    Nothing,
+    Blank,
     /// A command.
     Proposal(Box<Proposal>),
     /// A membership change.
-    Members(Members),
+    Members(GroupMembers),
 }
 
 /// A controller's durable state, and its process if one is running.
-pub(super) struct Controller {
+pub(super) struct ControllerState {
     pub(super) store: StoreId,
     machine: MachineId,
     pub(super) term: u64,
     log: usize,
-    agreed: usize,
-    applied: Arc<Applied>,
-    pub(super) life: Option<Life>,
+    committed: usize,
+    applied: Arc<AppliedState>,
+    pub(super) process: Option<ControllerProcess>,
 }
 
 /// Volatile state of a controller process.
-pub(super) struct Life {
-    pub(super) number: u64,
+pub(super) struct ControllerProcess {
+    pub(super) process_id: u64,
     scope: ScopeId,
-    pub(super) engine: Arc<Engine>,
+    pub(super) engine: Arc<SimKvEngine>,
     role: watch::Sender<Role>,
-    applied: watch::Sender<Arc<Applied>>,
-    fitness: watch::Sender<Fitness>,
+    applied: watch::Sender<Arc<AppliedState>>,
+    fitness: watch::Sender<LeaderFitness>,
     leader: Option<u64>,
-    heard: Nanos,
-    patience: Nanos,
+    last_contact: Nanos,
+    election_timeout: Nanos,
     /// The log that is on disk. `writing` is the log being written, with the time since which a
     /// write has been pending.
     stored: usize,
     writing: Option<(usize, Nanos)>,
-    lead: Option<Lead>,
+    leadership: Option<LeaderState>,
 }
 
 /// Volatile state of a leader.
-struct Lead {
+struct LeaderState {
     since: Nanos,
     stored: BTreeMap<u64, usize>,
-    heard: BTreeMap<u64, Nanos>,
-    waiting: Vec<(usize, oneshot::Sender<Reply>)>,
+    last_contact: BTreeMap<u64, Nanos>,
+    waiting: Vec<(usize, oneshot::Sender<CommandReply>)>,
 }
 
 /// Watch channels of a process: role, applied state and fitness.
-pub(super) type Views =
-    (watch::Receiver<Role>, watch::Receiver<Arc<Applied>>, watch::Receiver<Fitness>);
+pub(super) type Watchers =
+    (watch::Receiver<Role>, watch::Receiver<Arc<AppliedState>>, watch::Receiver<LeaderFitness>);
 
-pub(super) struct State {
-    own: Weak<Mutex<State>>,
-    entries: Vec<Entry>,
-    pub(super) controllers: BTreeMap<u64, Controller>,
-    draws: Stream,
-    lives: u64,
+pub(super) struct ConsensusState {
+    weak_self: Weak<Mutex<ConsensusState>>,
+    entries: Vec<ModelEntry>,
+    pub(super) controllers: BTreeMap<u64, ControllerState>,
+    rng: RngStream,
+    last_process_id: u64,
 }
 
 /// Consensus state of all controllers in a world. Clones share it.
 #[derive(Clone)]
-pub struct Agreement(Arc<Mutex<State>>);
+pub struct FastConsensus(Arc<Mutex<ConsensusState>>);
 
-impl Agreement {
+impl FastConsensus {
     /// Creates a group with these voters and no leader.
     pub fn new(voters: BTreeMap<u64, Peer>) -> Self {
-        let members = Arc::new(Members { voters, learners: BTreeMap::new() });
-        let root = Entry { before: 0, index: 0, term: 0, body: Body::Nothing, members };
-        let own = Arc::new_cyclic(|own: &Weak<Mutex<State>>| {
-            Mutex::new(State {
-                own: own.clone(),
+        let members = Arc::new(GroupMembers { voters, learners: BTreeMap::new() });
+        let root = ModelEntry { previous: 0, index: 0, term: 0, body: EntryBody::Blank, members };
+        let weak_self = Arc::new_cyclic(|weak_self: &Weak<Mutex<ConsensusState>>| {
+            Mutex::new(ConsensusState {
+                weak_self: weak_self.clone(),
                 entries: vec![root],
                 controllers: BTreeMap::new(),
-                draws: exec::stream("agreement"),
-                lives: 0,
+                rng: exec::rng_stream("agreement"),
+                last_process_id: 0,
             })
         });
-        Self(own)
+        Self(weak_self)
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, ConsensusState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn note_members(applied: &mut Applied, Members { voters, learners }: &Members) {
+fn apply_membership(applied: &mut AppliedState, GroupMembers { voters, learners }: &GroupMembers) {
     let all = voters.iter().chain(learners);
     let nodes = all.map(|(id, p)| (*id, (p.name.clone(), p.address.clone()))).collect();
     let configs: [BTreeSet<u64>; 1] = [voters.keys().copied().collect()];
-    Arc::make_mut(&mut applied.state).nodes.note_membership(&configs, &nodes);
+    Arc::make_mut(&mut applied.state).nodes.apply_membership(&configs, &nodes);
 }
 
-impl Controller {
-    fn is_awake(&self) -> bool {
-        self.life.as_ref().is_some_and(|life| exec::is_running(life.scope))
+impl ControllerState {
+    fn is_running(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| exec::is_running(process.scope))
     }
 
-    fn lead(&self) -> Option<&Lead> {
-        self.life.as_ref()?.lead.as_ref()
+    fn leadership(&self) -> Option<&LeaderState> {
+        self.process.as_ref()?.leadership.as_ref()
     }
 
     fn is_stalled(&self) -> bool {
-        let writing = self.life.as_ref().and_then(|life| life.writing);
-        writing.is_some_and(|(_, since)| exec::now() - since > WRITE_MAX)
+        let writing = self.process.as_ref().and_then(|process| process.writing);
+        writing.is_some_and(|(_, since)| exec::now() - since > DISK_STALL_TIMEOUT)
     }
 }
 
-impl State {
+impl ConsensusState {
     /// Schedules a callback after a delay.
-    fn later(&self, delay: Nanos, act: impl FnOnce(&mut Self) + 'static) {
-        let own = self.own.clone();
+    fn schedule(&self, delay: Nanos, callback: impl FnOnce(&mut Self) + 'static) {
+        let weak_self = self.weak_self.clone();
         exec::at(exec::now() + delay, move || {
-            if let Some(own) = own.upgrade() {
-                act(&mut own.lock().unwrap_or_else(PoisonError::into_inner));
+            if let Some(weak_self) = weak_self.upgrade() {
+                callback(&mut weak_self.lock().unwrap_or_else(PoisonError::into_inner));
             }
         });
     }
@@ -182,41 +182,46 @@ impl State {
     // ---- logs ----
 
     /// Returns whether the log `short` is a prefix of `long`.
-    fn begins(&self, short: usize, long: usize) -> bool {
+    fn is_prefix(&self, short: usize, long: usize) -> bool {
         let mut at = long;
         while self.entries[at].index > self.entries[short].index {
-            at = self.entries[at].before;
+            at = self.entries[at].previous;
         }
         at == short
     }
 
-    fn newest(&self, log: usize) -> (u64, u64) {
+    fn last_log_id(&self, log: usize) -> (u64, u64) {
         (self.entries[log].term, self.entries[log].index)
     }
 
-    pub(super) fn members(&self, id: u64) -> Arc<Members> {
+    pub(super) fn members(&self, id: u64) -> Arc<GroupMembers> {
         self.entries[self.controllers[&id].log].members.clone()
     }
 
     // ---- processes ----
 
     /// Registers a controller process, which starts from its durable state.
-    pub(super) fn join(&mut self, id: u64, store: StoreId, engine: Arc<Engine>) -> (u64, Views) {
+    pub(super) fn join(
+        &mut self,
+        id: u64,
+        store: StoreId,
+        engine: Arc<SimKvEngine>,
+    ) -> (u64, Watchers) {
         let scope = exec::current_scope();
         let machine = exec::machine_of(scope);
         if self.controllers.is_empty() {
-            self.later(BEAT.1, Self::beat);
+            self.schedule(HEARTBEAT_INTERVAL.1, Self::heartbeat_tick);
         }
         let members = self.entries[0].members.clone();
         let controller = self.controllers.entry(id).or_insert_with(|| {
-            let mut applied = Applied::default();
-            note_members(&mut applied, &members);
-            let (applied, life) = (Arc::new(applied), None);
-            Controller { store, machine, term: 0, log: 0, agreed: 0, applied, life }
+            let mut applied = AppliedState::default();
+            apply_membership(&mut applied, &members);
+            let (applied, process) = (Arc::new(applied), None);
+            ControllerState { store, machine, term: 0, log: 0, committed: 0, applied, process }
         });
-        self.lives += 1;
-        let number = self.lives;
-        let nobody = Role {
+        self.last_process_id += 1;
+        let process_id = self.last_process_id;
+        let initial_role = Role {
             leader: None,
             is_leader: false,
             established: false,
@@ -224,96 +229,96 @@ impl State {
             since: MachineClock(machine).now(),
             ended: None,
         };
-        let (role, follow_role) = watch::channel(nobody);
-        let (applied, follow_applied) = watch::channel(controller.applied.clone());
-        let (fitness, follow_fitness) = watch::channel(Fitness::default());
-        controller.life = Some(Life {
-            number,
+        let (role, role_rx) = watch::channel(initial_role);
+        let (applied, applied_rx) = watch::channel(controller.applied.clone());
+        let (fitness, fitness_rx) = watch::channel(LeaderFitness::default());
+        controller.process = Some(ControllerProcess {
+            process_id,
             scope,
             engine,
             role,
             applied,
             fitness,
             leader: None,
-            heard: exec::now(),
-            patience: self.draws.between(PATIENCE.0, PATIENCE.1),
+            last_contact: exec::now(),
+            election_timeout: self.rng.between(ELECTION_TIMEOUT.0, ELECTION_TIMEOUT.1),
             stored: controller.log,
             writing: None,
-            lead: None,
+            leadership: None,
         });
-        let own = self.own.clone();
+        let weak_self = self.weak_self.clone();
         exec::on_exit(scope, move || {
-            if let Some(own) = own.upgrade() {
-                own.lock().unwrap_or_else(PoisonError::into_inner).leave(id, number);
+            if let Some(weak_self) = weak_self.upgrade() {
+                weak_self.lock().unwrap_or_else(PoisonError::into_inner).leave(id, process_id);
             }
         });
-        (number, (follow_role, follow_applied, follow_fitness))
+        (process_id, (role_rx, applied_rx, fitness_rx))
     }
 
     /// Unregisters a controller process.
-    pub(super) fn leave(&mut self, id: u64, number: u64) {
+    pub(super) fn leave(&mut self, id: u64, process_id: u64) {
         if let Some(controller) = self.controllers.get_mut(&id) {
-            controller.life.take_if(|life| life.number == number);
+            controller.process.take_if(|process| process.process_id == process_id);
         }
     }
 
     fn publish_role(&mut self, id: u64) {
         let voters = &self.members(id).voters;
         let controller = &self.controllers[&id];
-        let Some(life) = &controller.life else { return };
-        let (is_leader, before) = (life.lead.is_some(), life.role.get());
+        let Some(process) = &controller.process else { return };
+        let (is_leader, before) = (process.leadership.is_some(), process.role.get());
         let led = before.is_leader.then_some(before.term);
         let leads = is_leader.then_some(controller.term);
-        let leader = if is_leader { Some(id) } else { life.leader };
+        let leader = if is_leader { Some(id) } else { process.leader };
         let role = Role {
-            leader: leader.and_then(|id| Some(Leader { id, peer: voters.get(&id)?.clone() })),
+            leader: leader.and_then(|id| Some(LeaderInfo { id, peer: voters.get(&id)?.clone() })),
             is_leader,
-            established: is_leader && self.entries[controller.agreed].term == controller.term,
+            established: is_leader && self.entries[controller.committed].term == controller.term,
             term: controller.term,
             since: if led == leads { before.since } else { MachineClock(controller.machine).now() },
             ended: None,
         };
         if role != before {
-            life.role.send_replace(role);
+            process.role.send_replace(role);
         }
     }
 
     /// Returns the delay of a message sent now, or `None` if it is lost.
-    fn way(&self, from: u64, to: u64) -> Option<Nanos> {
+    fn one_way_delay(&self, from: u64, to: u64) -> Option<Nanos> {
         let (from, to) = (self.controllers.get(&from)?, self.controllers.get(&to)?);
-        net::packet(from.machine, to.machine, transport::RAFT)
+        net::packet_delay(from.machine, to.machine, transport::RAFT_PORT)
     }
 
     /// Returns the round-trip time to a controller, or `None` if it is not running or a message is
     /// lost.
-    pub(super) fn round(&self, from: u64, to: u64) -> Option<Nanos> {
-        let there = self.controllers.get(&to).filter(|to| to.is_awake()).is_some();
-        let (to, back) = (self.way(from, to)?, self.way(to, from)?);
-        there.then_some(to + back)
+    pub(super) fn round_trip(&self, from: u64, to: u64) -> Option<Nanos> {
+        let running = self.controllers.get(&to).filter(|to| to.is_running()).is_some();
+        let (to, back) = (self.one_way_delay(from, to)?, self.one_way_delay(to, from)?);
+        running.then_some(to + back)
     }
 
     // ---- leader queries ----
 
     /// Returns the voters other than this controller.
-    pub(super) fn others(&self, id: u64) -> Vec<u64> {
+    pub(super) fn other_voters(&self, id: u64) -> Vec<u64> {
         self.members(id).voters.keys().copied().filter(|other| *other != id).collect()
     }
 
     /// Returns the voters and learners to which this controller replicates as leader.
-    fn receivers(&self, id: u64) -> Vec<u64> {
-        let mut receivers = self.others(id);
+    fn replication_targets(&self, id: u64) -> Vec<u64> {
+        let mut receivers = self.other_voters(id);
         receivers.extend(self.members(id).learners.keys());
         receivers
     }
 
     /// Returns the time a majority needs to confirm this controller's leadership, or `None` if it
     /// cannot.
-    pub(super) fn confirmed_after(&self, id: u64) -> Option<Nanos> {
+    pub(super) fn quorum_delay(&self, id: u64) -> Option<Nanos> {
         let term = self.controllers[&id].term;
         let agrees = |other: &u64| self.controllers.get(other).is_some_and(|c| c.term <= term);
-        let others = self.others(id);
+        let others = self.other_voters(id);
         let mut delays: Vec<Nanos> =
-            others.iter().filter(|o| agrees(o)).filter_map(|o| self.round(id, *o)).collect();
+            others.iter().filter(|o| agrees(o)).filter_map(|o| self.round_trip(id, *o)).collect();
         delays.sort_unstable();
         let needed = others.len().div_ceil(2);
         needed.checked_sub(1).map_or(Some(0), |last| delays.get(last).copied())
@@ -323,29 +328,33 @@ impl State {
     pub(super) fn still_leads(&self, id: u64, term: u64) -> bool {
         let voters = &self.members(id).voters;
         let same = |id: &&u64| self.controllers.get(*id).is_some_and(|c| c.term <= term);
-        let leads = self.controllers[&id].lead().is_some() && self.controllers[&id].term == term;
+        let leads =
+            self.controllers[&id].leadership().is_some() && self.controllers[&id].term == term;
         leads && 2 * voters.keys().filter(same).count() > voters.len()
     }
 
     /// Returns each follower's lag in entries and the time since its last response.
     pub(super) fn followers(&self, id: u64) -> BTreeMap<u64, (Option<u64>, Option<Nanos>)> {
         let controller = &self.controllers[&id];
-        let Some(lead) = controller.lead() else { return BTreeMap::new() };
+        let Some(lead) = controller.leadership() else { return BTreeMap::new() };
         let end = self.entries[controller.log].index;
         let lag =
             |other: &u64| lead.stored.get(other).map(|log| end - self.entries[*log].index.min(end));
-        let since = |other: &u64| lead.heard.get(other).map(|at| exec::now() - at);
-        self.receivers(id).into_iter().map(|other| (other, (lag(&other), since(&other)))).collect()
+        let since = |other: &u64| lead.last_contact.get(other).map(|at| exec::now() - at);
+        self.replication_targets(id)
+            .into_iter()
+            .map(|other| (other, (lag(&other), since(&other))))
+            .collect()
     }
 
     /// Returns the indexes of the last entry and the last committed entry.
     pub(super) fn indices(&self, id: u64) -> (u64, u64) {
         let controller = &self.controllers[&id];
-        (self.entries[controller.log].index, self.entries[controller.agreed].index)
+        (self.entries[controller.log].index, self.entries[controller.committed].index)
     }
 
     /// Returns the time of a controller's last contact with its leader.
-    pub(super) fn heard(&self, id: u64) -> Nanos {
-        self.controllers[&id].life.as_ref().map_or(0, |life| life.heard)
+    pub(super) fn last_contact(&self, id: u64) -> Nanos {
+        self.controllers[&id].process.as_ref().map_or(0, |process| process.last_contact)
     }
 }

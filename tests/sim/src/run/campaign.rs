@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::thread;
 
-use quorate_world::check::Rule;
-use quorate_world::schedule::{self, Plan, Profile};
+use quorate_world::check::CheckRule;
+use quorate_world::schedule::{self, FaultPlan, Profile};
 
-use super::outcome::{Figures, Found, Outcome};
-use super::play::{Told, play};
+use super::outcome::{CampaignStats, RunOutcome, ViolationSummary};
+use super::play::{Verbosity, run_plan};
 
 /// Parameters of a campaign.
 #[derive(Debug, Clone)]
@@ -36,70 +36,70 @@ pub struct Campaign {
 }
 
 /// Runs a plan, and reports a panic of the simulation itself as a violation.
-pub fn guarded(plan: &Plan) -> Outcome {
-    let run = catch_unwind(AssertUnwindSafe(|| play(plan, Told::Nothing).outcome));
+pub fn run_catching_panics(plan: &FaultPlan) -> RunOutcome {
+    let run = catch_unwind(AssertUnwindSafe(|| run_plan(plan, Verbosity::OutcomeOnly).outcome));
     run.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
         let what = text.unwrap_or_else(|| "a panic without words".to_owned());
-        let found = Found { rule: Rule::NoPanic.name().to_owned(), at_us: 0, what };
-        Outcome { seed: plan.seed, found: Some(found), ..Outcome::default() }
+        let found = ViolationSummary { rule: CheckRule::NoPanic.name().to_owned(), at_us: 0, what };
+        RunOutcome { seed: plan.seed, found: Some(found), ..RunOutcome::default() }
     })
 }
 
 /// Repeats a run in a new process and returns its trace hash.
-fn hash_elsewhere(seed: u64, profile: Profile, fast: bool) -> Result<u64, String> {
+fn hash_in_subprocess(seed: u64, profile: Profile, fast: bool) -> Result<u64, String> {
     let program = std::env::current_exe().map_err(|e| e.to_string())?;
     let output = Command::new(program)
         .args(["outcome", "--seed", &seed.to_string(), "--profile", profile.name()])
         .args(fast.then_some("--fast"))
         .output()
         .map_err(|e| e.to_string())?;
-    let outcome: Outcome = serde_json::from_slice(&output.stdout)
+    let outcome: RunOutcome = serde_json::from_slice(&output.stdout)
         .map_err(|e| format!("{e}: {}", String::from_utf8_lossy(&output.stderr)))?;
     Ok(outcome.hash)
 }
 
-fn one(campaign: &Campaign, seed: u64) -> Outcome {
+fn run_seed(campaign: &Campaign, seed: u64) -> RunOutcome {
     let plan = campaign.plan(seed);
-    let mut outcome = guarded(&plan);
+    let mut outcome = run_catching_panics(&plan);
     if campaign.verify && outcome.found.is_none() {
-        let what = match hash_elsewhere(seed, campaign.profile, campaign.fast) {
+        let what = match hash_in_subprocess(seed, campaign.profile, campaign.fast) {
             Ok(hash) if hash == outcome.hash => None,
             Ok(hash) => Some(format!(
                 "this process has hash {:016x} and another has {hash:016x}: the run is not repeatable",
                 outcome.hash
             )),
-            Err(why) => Some(format!("the run in another process failed: {why}")),
+            Err(reason) => Some(format!("the run in another process failed: {reason}")),
         };
         let rule = "repeatable".to_owned();
-        outcome.found = what.map(|what| Found { rule, at_us: 0, what });
+        outcome.found = what.map(|what| ViolationSummary { rule, at_us: 0, what });
     }
     outcome
 }
 
 impl Campaign {
     /// Generates the plan for a seed.
-    pub fn plan(&self, seed: u64) -> Plan {
+    pub fn plan(&self, seed: u64) -> FaultPlan {
         schedule::generate(seed, self.profile).fast(self.fast)
     }
 
     /// Runs all seeds and calls `each` as every run finishes. Returns the totals and the failed
     /// runs, ordered by seed.
-    pub fn run(&self, mut each: impl FnMut(&Outcome)) -> (Figures, Vec<Outcome>) {
+    pub fn run(&self, mut each: impl FnMut(&RunOutcome)) -> (CampaignStats, Vec<RunOutcome>) {
         let next = AtomicU64::new(self.from);
         let end = self.from.saturating_add(self.seeds);
-        let enough = AtomicBool::new(false);
+        let stop = AtomicBool::new(false);
         let (sender, outcomes) = mpsc::channel();
-        let mut all: BTreeMap<u64, Outcome> = BTreeMap::new();
+        let mut all: BTreeMap<u64, RunOutcome> = BTreeMap::new();
         thread::scope(|threads| {
             for _ in 0..self.jobs.max(1) {
                 let sender = sender.clone();
-                let (next, enough) = (&next, &enough);
+                let (next, stop) = (&next, &stop);
                 threads.spawn(move || {
-                    while !enough.load(Ordering::Relaxed) {
+                    while !stop.load(Ordering::Relaxed) {
                         let seed = next.fetch_add(1, Ordering::Relaxed);
-                        if seed >= end || sender.send(one(self, seed)).is_err() {
+                        if seed >= end || sender.send(run_seed(self, seed)).is_err() {
                             return;
                         }
                     }
@@ -111,13 +111,13 @@ impl Campaign {
                 each(&outcome);
                 violations += u64::from(outcome.found.is_some());
                 if violations >= self.violations_max {
-                    enough.store(true, Ordering::Relaxed);
+                    stop.store(true, Ordering::Relaxed);
                 }
                 all.insert(outcome.seed, outcome);
             }
         });
-        let mut figures = Figures::default();
-        all.values().for_each(|outcome| figures.add(outcome));
-        (figures, all.into_values().filter(|o| o.found.is_some()).collect())
+        let mut stats = CampaignStats::default();
+        all.values().for_each(|outcome| stats.add(outcome));
+        (stats, all.into_values().filter(|o| o.found.is_some()).collect())
     }
 }

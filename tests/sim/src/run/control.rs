@@ -3,77 +3,77 @@
 //! Every decision is recorded as an event. An observer can miss a state when several commands are
 //! applied at once, but it cannot miss an event.
 
-use quorate_domain::event::{AtStake, Event, EventKind};
-use quorate_domain::state::{ClusterState, OperationKind, Outcome, Stage};
+use quorate_domain::event::{DataLossRisk, Event, EventKind};
+use quorate_domain::state::{ClusterState, OperationKind, OperationOutcome, TenureStage};
 use quorate_types::Epoch;
-use quorate_world::check::Guard;
+use quorate_world::check::SyncCoverage;
 
 /// Counters of primary changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counted {
+pub struct PrimaryChanges {
     /// Number of primaries that opened for writes, excluding the first. Includes switchovers.
-    pub takeovers: u64,
+    pub failovers: u64,
     /// Number of switchovers that completed as requested.
     pub switchovers: u64,
 }
 
 /// A newly observed history event.
 #[derive(Debug, Clone, PartialEq)]
-pub struct News {
+pub struct ObservedEvent {
     pub event: Event,
     /// For a grant that accepts data loss: its epoch and the synchronous configurations that were
     /// in force.
-    pub gave_up: Option<(u64, Vec<Guard>)>,
+    pub accepted_loss: Option<(u64, Vec<SyncCoverage>)>,
 }
 
 /// Incremental reader of the cluster's history.
 #[derive(Debug, Clone, Default)]
-pub struct Control {
+pub struct HistoryReader {
     /// ID of the next unread event.
-    next: u64,
-    active: u64,
-    counted: Counted,
+    next_event: u64,
+    activations: u64,
+    counts: PrimaryChanges,
     switchovers: Vec<u64>,
 }
 
-impl Control {
+impl HistoryReader {
     /// Returns the events added since the last call, oldest first.
-    pub fn news(&mut self, state: &ClusterState) -> Vec<News> {
-        let mut news = Vec::new();
-        if state.next_event <= self.next {
-            return news;
+    pub fn new_events(&mut self, state: &ClusterState) -> Vec<ObservedEvent> {
+        let mut events = Vec::new();
+        if state.next_event <= self.next_event {
+            return events;
         }
-        let next = self.next;
+        let next = self.next_event;
         for event in state.history.iter().filter(|e| e.id >= next) {
-            self.count(event);
-            let gave_up = match &event.kind {
+            self.count_event(event);
+            let accepted_loss = match &event.kind {
                 EventKind::Granted { at_stake: Some(stake), .. } => {
-                    Some((event.epoch.0, guards(state, event.epoch, stake)))
+                    Some((event.epoch.0, sync_coverage(state, event.epoch, stake)))
                 }
                 _ => None,
             };
-            news.push(News { event: event.clone(), gave_up });
+            events.push(ObservedEvent { event: event.clone(), accepted_loss });
         }
-        self.next = state.next_event;
-        news
+        self.next_event = state.next_event;
+        events
     }
 
     /// Returns the counters so far.
-    pub fn counted(&self) -> Counted {
-        let takeovers = self.active.saturating_sub(1);
-        Counted { takeovers, ..self.counted }
+    pub fn counts(&self) -> PrimaryChanges {
+        let failovers = self.activations.saturating_sub(1);
+        PrimaryChanges { failovers, ..self.counts }
     }
 
-    fn count(&mut self, event: &Event) {
+    fn count_event(&mut self, event: &Event) {
         match &event.kind {
-            EventKind::Activated { .. } => self.active += 1,
+            EventKind::Activated { .. } => self.activations += 1,
             EventKind::OperationStarted {
                 operation,
                 kind: OperationKind::Switchover { .. },
                 ..
             } => self.switchovers.push(*operation),
-            EventKind::OperationFinished { operation, outcome: Outcome::Done { .. } } => {
-                self.counted.switchovers += u64::from(self.switchovers.contains(operation));
+            EventKind::OperationFinished { operation, outcome: OperationOutcome::Done { .. } } => {
+                self.counts.switchovers += u64::from(self.switchovers.contains(operation));
             }
             _ => {}
         }
@@ -82,23 +82,23 @@ impl Control {
 
 /// Returns the synchronous configurations in force when `epoch` was granted. Covered configurations
 /// stay in force until the epoch is active. After that, only the uncovered ones are known.
-fn guards(state: &ClusterState, epoch: Epoch, stake: &AtStake) -> Vec<Guard> {
+fn sync_coverage(state: &ClusterState, epoch: Epoch, stake: &DataLossRisk) -> Vec<SyncCoverage> {
     let uncovered = stake.uncovered.iter().map(|u| u.config.epoch);
-    let mut guards: Vec<Guard> =
-        uncovered.map(|of| Guard { epoch: of.0, covered: false }).collect();
+    let mut coverage: Vec<SyncCoverage> =
+        uncovered.map(|of| SyncCoverage { epoch: of.0, covered: false }).collect();
     let active = state
         .tenure
         .as_ref()
-        .is_none_or(|t| t.epoch != epoch || matches!(t.stage, Stage::Active { .. }));
+        .is_none_or(|t| t.epoch != epoch || matches!(t.stage, TenureStage::Active { .. }));
     if !active {
-        let kept = state.syncs.iter().filter(|c| c.epoch < epoch);
-        guards.extend(kept.map(|c| Guard { epoch: c.epoch.0, covered: true }));
+        let covered = state.syncs.iter().filter(|c| c.epoch < epoch);
+        coverage.extend(covered.map(|c| SyncCoverage { epoch: c.epoch.0, covered: true }));
     }
-    guards
+    coverage
 }
 
 /// Describes an event in English.
-pub fn words(event: &Event) -> String {
+pub fn describe_event(event: &Event) -> String {
     let epoch = event.epoch;
     match &event.kind {
         EventKind::ClusterCreated => "the cluster is created".to_owned(),

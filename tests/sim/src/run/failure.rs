@@ -3,26 +3,30 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_world::schedule::{self, Plan};
-use quorate_world::shrink::{Shrunk, shrink};
+use quorate_world::schedule::{self, FaultPlan};
+use quorate_world::shrink::{ShrinkResult, shrink};
 
-use super::campaign::guarded;
-use super::outcome::Found;
-use super::play::{Played, Told, play};
+use super::campaign::run_catching_panics;
+use super::outcome::ViolationSummary;
+use super::play::{FinishedRun, Verbosity, run_plan};
 
 /// Maximum number of event lines in a report.
 pub const LINES_MAX: usize = 90;
 
 /// Shrinks a failing plan to a smaller one that violates the same rule.
-pub fn smaller(plan: &Plan, found: &Found, runs_max: u32) -> Shrunk {
+pub fn shrink_failing_plan(
+    plan: &FaultPlan,
+    found: &ViolationSummary,
+    runs_max: u32,
+) -> ShrinkResult {
     shrink(plan, runs_max, |candidate| {
-        guarded(candidate).found.is_some_and(|again| again.rule == found.rule)
+        run_catching_panics(candidate).found.is_some_and(|again| again.rule == found.rule)
     })
 }
 
 /// Runs a plan and returns its report.
-pub fn told(plan: &Plan) -> String {
-    let Played { outcome, story, .. } = play(plan, Told::Story);
+pub fn run_and_report(plan: &FaultPlan) -> String {
+    let FinishedRun { outcome, report, .. } = run_plan(plan, Verbosity::Report);
     let (faults, operations) = (plan.faults.len(), plan.operations.len());
     let nodes = plan.topology.nodes.len();
     let head = format!(
@@ -36,14 +40,14 @@ pub fn told(plan: &Plan) -> String {
         None => "\nNothing is wrong.\n".to_owned(),
     };
     let hash = format!("hash {:016x}\n", outcome.hash);
-    [head, story, end, hash].concat()
+    [head, report, end, hash].concat()
 }
 
 /// Saves a plan in a directory, creating the directory if necessary.
 ///
 /// # Errors
 /// The file cannot be written.
-pub fn keep(plan: &Plan, dir: &Path, name: &str) -> std::io::Result<PathBuf> {
+pub fn save_plan(plan: &FaultPlan, dir: &Path, name: &str) -> std::io::Result<PathBuf> {
     fs::create_dir_all(dir)?;
     let path = dir.join(format!("{name}.json"));
     fs::write(&path, schedule::write(plan))?;
@@ -54,7 +58,7 @@ pub fn keep(plan: &Plan, dir: &Path, name: &str) -> std::io::Result<PathBuf> {
 ///
 /// # Errors
 /// The file cannot be read or is not a valid plan.
-pub fn kept(path: &Path) -> Result<Plan, String> {
+pub fn load_plan(path: &Path) -> Result<FaultPlan, String> {
     let text = fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
     schedule::read(&text).map_err(|e| format!("{}: {e}", path.display()))
 }

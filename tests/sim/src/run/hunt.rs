@@ -11,18 +11,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate_domain::mutant::leave_out;
-use quorate_world::schedule::{self, Plan, Profile};
+use quorate_domain::mutant::disable_rule;
+use quorate_world::schedule::{self, FaultPlan, Profile};
 use serde::{Deserialize, Serialize};
 
-use super::campaign::guarded;
-use super::failure::kept;
-use super::outcome::Found;
-use crate::mutants::{CASES, Case, FOUND_ELSEWHERE, Needs, World};
+use super::campaign::run_catching_panics;
+use super::failure::load_plan;
+use super::outcome::ViolationSummary;
+use crate::mutants::{CASES, DETECTED_ELSEWHERE, MutantCase, Precondition, RunKind};
 
 /// Result of the search for one mutant.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hunt {
+pub struct SearchResult {
     /// Number of plans run with the mutant.
     pub seeds: u64,
     /// The seed that detected the mutant.
@@ -30,7 +30,7 @@ pub struct Hunt {
     /// Profile of that seed.
     pub profile: String,
     /// The violation that the mutant caused.
-    pub found: Option<Found>,
+    pub found: Option<ViolationSummary>,
     /// Seeds and profiles that also fail without the mutant, so they reveal a different bug.
     pub unclean: Vec<(u64, String)>,
     /// Simulated time with the mutant, in milliseconds.
@@ -43,15 +43,15 @@ pub struct Hunt {
 
 /// Extra time that a search may take beyond its limit, because a run in progress is not
 /// interrupted.
-const GRACE: Duration = Duration::from_secs(60);
+const SEARCH_GRACE: Duration = Duration::from_secs(60);
 /// Profile name reported for a fixed plan from `directed/`.
 const DIRECTED: &str = "directed";
 /// Interval between checks of whether a search process has exited.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Limits of the search for one mutant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Bounds {
+pub struct SearchLimits {
     /// First seed.
     pub from: u64,
     /// Maximum number of runs with the mutant.
@@ -61,38 +61,42 @@ pub struct Bounds {
 }
 
 /// Returns the profiles in which a mutant can do harm. They are used in rotation.
-pub fn profiles(case: &Case) -> &'static [Profile] {
-    match case.needs {
-        Needs::Nothing => &[Profile::All],
-        Needs::RudeClients => &[Profile::Rude],
-        Needs::WideClocks => &[Profile::WideClocks],
-        Needs::BadClocks => &[Profile::Clocks],
-        Needs::TwoConfirm => &[Profile::TwoConfirm],
-        Needs::CloneFrom => &[Profile::CloneFrom],
-        Needs::Five => &[Profile::Five],
-        Needs::Elections => &[Profile::Control],
-        Needs::OneFollower => &[Profile::Follower],
-        Needs::Losses => &[Profile::Data, Profile::Data, Profile::All],
-        Needs::Leavers => &[Profile::Members],
-        Needs::Hands => &[Profile::Rude, Profile::Control],
-        Needs::Failsafe => &[Profile::Failsafe],
-        Needs::Openings => &[Profile::Openings],
-        Needs::Early => &[Profile::Early],
-        Needs::Witnesses => &[Profile::Witnesses],
-        Needs::Degraded => &[Profile::Degraded],
-        Needs::Directed => &[],
+pub fn profiles(case: &MutantCase) -> &'static [Profile] {
+    match case.precondition {
+        Precondition::Nothing => &[Profile::All],
+        Precondition::RudeClients => &[Profile::Rude],
+        Precondition::WideClocks => &[Profile::WideClocks],
+        Precondition::BadClocks => &[Profile::Clocks],
+        Precondition::TwoConfirm => &[Profile::TwoConfirm],
+        Precondition::CloneFrom => &[Profile::CloneFrom],
+        Precondition::Five => &[Profile::Five],
+        Precondition::Elections => &[Profile::Control],
+        Precondition::OneFollower => &[Profile::Follower],
+        Precondition::Losses => &[Profile::Data, Profile::Data, Profile::All],
+        Precondition::Leavers => &[Profile::Members],
+        Precondition::Hands => &[Profile::Rude, Profile::Control],
+        Precondition::Failsafe => &[Profile::Failsafe],
+        Precondition::Openings => &[Profile::Openings],
+        Precondition::Early => &[Profile::Early],
+        Precondition::Witnesses => &[Profile::Witnesses],
+        Precondition::Degraded => &[Profile::Degraded],
+        Precondition::Directed => &[],
     }
 }
 
 /// Returns the plan for a run and the name of its profile.
-fn plan(case: &Case, seed: u64, run: u64) -> Result<(Plan, &'static str), String> {
+fn plan_for_run(
+    case: &MutantCase,
+    seed: u64,
+    run: u64,
+) -> Result<(FaultPlan, &'static str), String> {
     let profiles = profiles(case);
-    if case.needs == Needs::Directed {
+    if case.precondition == Precondition::Directed {
         let path = format!("{}/directed/{}.json", env!("CARGO_MANIFEST_DIR"), case.name());
-        return Ok((Plan { seed, ..kept(Path::new(&path))? }, DIRECTED));
+        return Ok((FaultPlan { seed, ..load_plan(Path::new(&path))? }, DIRECTED));
     }
     let profile = profiles[(run % profiles.len() as u64) as usize];
-    Ok((schedule::generate(seed, profile).fast(case.world == World::Fast), profile.name()))
+    Ok((schedule::generate(seed, profile).fast(case.run_kind == RunKind::Fast), profile.name()))
 }
 
 /// Runs seeds with a mutant in this process until a plan fails with the mutant and passes without
@@ -101,36 +105,36 @@ fn plan(case: &Case, seed: u64, run: u64) -> Result<(Plan, &'static str), String
 /// # Errors
 /// The mutant's directed plan cannot be read.
 #[allow(clippy::disallowed_methods)] // elapsed time is measured in real time
-pub fn search(case: &Case, bounds: Bounds) -> Result<Hunt, String> {
-    let begun = Instant::now();
-    let mut hunt = Hunt::default();
-    for run in 0..bounds.seeds_max {
-        if begun.elapsed().as_secs() >= bounds.wall_s_max {
+pub fn search(case: &MutantCase, limits: SearchLimits) -> Result<SearchResult, String> {
+    let started = Instant::now();
+    let mut result = SearchResult::default();
+    for run in 0..limits.seeds_max {
+        if started.elapsed().as_secs() >= limits.wall_s_max {
             break;
         }
-        let seed = bounds.from + run;
-        let (plan, profile) = plan(case, seed, run)?;
-        leave_out(Some(case.mutant));
-        let outcome = guarded(&plan);
-        leave_out(None);
-        hunt.seeds += 1;
-        hunt.simulated_ms += outcome.simulated_ms;
+        let seed = limits.from + run;
+        let (plan, profile) = plan_for_run(case, seed, run)?;
+        disable_rule(Some(case.mutant));
+        let outcome = run_catching_panics(&plan);
+        disable_rule(None);
+        result.seeds += 1;
+        result.simulated_ms += outcome.simulated_ms;
         let Some(found) = outcome.found else { continue };
-        if guarded(&plan).found.is_some() {
-            hunt.unclean.push((seed, profile.to_owned()));
+        if run_catching_panics(&plan).found.is_some() {
+            result.unclean.push((seed, profile.to_owned()));
             continue;
         }
-        hunt.seed = Some(seed);
-        hunt.profile = profile.to_owned();
-        hunt.found = Some(found);
+        result.seed = Some(seed);
+        result.profile = profile.to_owned();
+        result.found = Some(found);
         break;
     }
-    hunt.wall_ms = begun.elapsed().as_millis() as u64;
-    Ok(hunt)
+    result.wall_ms = started.elapsed().as_millis() as u64;
+    Ok(result)
 }
 
 /// Looks up a case by mutant name.
-pub fn case(name: &str) -> Option<&'static Case> {
+pub fn find_case(name: &str) -> Option<&'static MutantCase> {
     CASES.iter().find(|case| case.name() == name)
 }
 
@@ -139,18 +143,19 @@ pub fn case(name: &str) -> Option<&'static Case> {
 ///
 /// # Errors
 /// A name is unknown, or a process could not be started.
-pub fn all(
+pub fn search_all(
     only: &[String],
-    bounds: Bounds,
+    limits: SearchLimits,
     jobs: usize,
-    each: impl Fn(&Case, &Hunt) + Sync,
+    each: impl Fn(&MutantCase, &SearchResult) + Sync,
 ) -> Result<bool, String> {
     let mut chosen = Vec::new();
     for name in only {
-        chosen.push(case(name).ok_or_else(|| format!("there is no mutant named {name}"))?);
+        chosen.push(find_case(name).ok_or_else(|| format!("there is no mutant named {name}"))?);
     }
     if only.is_empty() {
-        let is_here = |case: &&Case| FOUND_ELSEWHERE.iter().all(|(rule, _)| *rule != case.mutant);
+        let is_here =
+            |case: &&MutantCase| DETECTED_ELSEWHERE.iter().all(|(rule, _)| *rule != case.mutant);
         chosen.extend(CASES.iter().filter(is_here));
     }
     let next = AtomicUsize::new(0);
@@ -159,18 +164,18 @@ pub fn all(
         for _ in 0..jobs.max(1) {
             threads.spawn(|| {
                 while let Some(case) = chosen.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let result = elsewhere(case, bounds);
+                    let result = search_in_subprocess(case, limits);
                     let mut verdict = verdict.lock().unwrap_or_else(|e| e.into_inner());
                     match result {
-                        Ok(hunt) => {
-                            each(case, &hunt);
-                            if hunt.found.is_none()
+                        Ok(search_result) => {
+                            each(case, &search_result);
+                            if search_result.found.is_none()
                                 && let Ok(all_found) = &mut *verdict
                             {
                                 *all_found = false;
                             }
                         }
-                        Err(why) => *verdict = Err(format!("{}: {why}", case.name())),
+                        Err(reason) => *verdict = Err(format!("{}: {reason}", case.name())),
                     }
                 }
             });
@@ -180,26 +185,26 @@ pub fn all(
 }
 
 #[allow(clippy::disallowed_methods)] // waits for another process in real time
-fn elsewhere(case: &Case, bounds: Bounds) -> Result<Hunt, String> {
+fn search_in_subprocess(case: &MutantCase, limits: SearchLimits) -> Result<SearchResult, String> {
     let program = std::env::current_exe().map_err(|e| e.to_string())?;
     let mut child = Command::new(program)
-        .args(["hunt", "--case", &case.name(), "--from", &bounds.from.to_string()])
-        .args(["--seeds-max", &bounds.seeds_max.to_string()])
-        .args(["--wall-s-max", &bounds.wall_s_max.to_string()])
+        .args(["hunt", "--case", &case.name(), "--from", &limits.from.to_string()])
+        .args(["--seeds-max", &limits.seeds_max.to_string()])
+        .args(["--wall-s-max", &limits.wall_s_max.to_string()])
         .stdout(Stdio::piped())
         .stderr(Stdio::inherit())
         .spawn()
         .map_err(|e| e.to_string())?;
     // A run that never terminates would block the search forever.
-    let begun = Instant::now();
-    let patience = Duration::from_secs(bounds.wall_s_max).saturating_add(GRACE);
+    let started = Instant::now();
+    let timeout = Duration::from_secs(limits.wall_s_max).saturating_add(SEARCH_GRACE);
     while child.try_wait().map_err(|e| e.to_string())?.is_none() {
-        if begun.elapsed() >= patience {
+        if started.elapsed() >= timeout {
             child.kill().map_err(|e| e.to_string())?;
             child.wait().map_err(|e| e.to_string())?;
-            return Ok(Hunt { endless: true, ..Hunt::default() });
+            return Ok(SearchResult { endless: true, ..SearchResult::default() });
         }
-        thread::sleep(LOOK);
+        thread::sleep(POLL_INTERVAL);
     }
     let mut text = String::new();
     let mut stdout = child.stdout.take().ok_or("there is no answer")?;
@@ -208,21 +213,22 @@ fn elsewhere(case: &Case, bounds: Bounds) -> Result<Hunt, String> {
 }
 
 /// Formats one row of the result table.
-pub fn line(case: &Case, hunt: &Hunt) -> String {
-    let (result, profile) = match (&hunt.found, hunt.seed) {
+pub fn table_row(case: &MutantCase, search_result: &SearchResult) -> String {
+    let (result, profile) = match (&search_result.found, search_result.seed) {
         (Some(found), Some(seed)) => {
-            (format!("{} (seed {seed})", found.rule), hunt.profile.clone())
+            (format!("{} (seed {seed})", found.rule), search_result.profile.clone())
         }
         _ => {
             let mut names: Vec<_> = profiles(case).iter().map(|p| p.name()).collect();
             names.dedup();
-            names.extend((case.needs == Needs::Directed).then_some(DIRECTED));
-            let words = if hunt.endless { "NOT FOUND: a run does not end" } else { "NOT FOUND" };
-            (words.to_owned(), names.join(", "))
+            names.extend((case.precondition == Precondition::Directed).then_some(DIRECTED));
+            let label =
+                if search_result.endless { "NOT FOUND: a run does not end" } else { "NOT FOUND" };
+            (label.to_owned(), names.join(", "))
         }
     };
     let unclean: Vec<String> =
-        hunt.unclean.iter().map(|(seed, profile)| format!("{profile} {seed}")).collect();
+        search_result.unclean.iter().map(|(seed, profile)| format!("{profile} {seed}")).collect();
     let unclean = match unclean.is_empty() {
         true => String::new(),
         false => format!("; fail with the rule in place: {}", unclean.join(", ")),
@@ -230,12 +236,12 @@ pub fn line(case: &Case, hunt: &Hunt) -> String {
     format!(
         "| `{}` | {result}{unclean} | {} | {profile} | {:.2} | {:.1} s |",
         case.name(),
-        hunt.seeds,
-        hunt.simulated_ms as f64 / 3_600_000.0,
-        hunt.wall_ms as f64 / 1000.0,
+        search_result.seeds,
+        search_result.simulated_ms as f64 / 3_600_000.0,
+        search_result.wall_ms as f64 / 1000.0,
     )
 }
 
 /// Header of the result table.
-pub const HEAD: &str = "| rule left out | found by | seeds | profile | simulated hours | time |\n\
+pub const TABLE_HEADER: &str = "| rule left out | found by | seeds | profile | simulated hours | time |\n\
                         |---|---|---|---|---|---|";

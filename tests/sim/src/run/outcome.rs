@@ -4,11 +4,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use quorate_world::check::Rule;
+use quorate_world::check::CheckRule;
 
 /// A violation in serializable form.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Found {
+pub struct ViolationSummary {
     /// Name of the violated rule.
     pub rule: String,
     /// Time of the violation, in microseconds of true time since the start of the run.
@@ -17,16 +17,16 @@ pub struct Found {
     pub what: String,
 }
 
-impl Found {
+impl ViolationSummary {
     /// Returns the violated rule, if the name is a known rule.
-    pub fn rule(&self) -> Option<Rule> {
-        Rule::named(&self.rule)
+    pub fn rule(&self) -> Option<CheckRule> {
+        CheckRule::from_name(&self.rule)
     }
 }
 
 /// Summary of one run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct RunOutcome {
     pub seed: u64,
     /// Hash of the whole trace.
     pub hash: u64,
@@ -47,12 +47,12 @@ pub struct Outcome {
     /// Recovery time after the faults ended, or `None` if the cluster did not recover.
     pub healed_ms: Option<u64>,
     /// The first violation.
-    pub found: Option<Found>,
+    pub found: Option<ViolationSummary>,
 }
 
 /// Totals over many runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Figures {
+pub struct CampaignStats {
     pub runs: u64,
     /// Number of runs with a violation.
     pub violations: u64,
@@ -61,7 +61,7 @@ pub struct Figures {
     /// Sum and maximum of the recovery times.
     pub healed_ms: (u64, u64),
     simulated_ms: u64,
-    takeovers: u64,
+    primary_changes: u64,
     switchovers: u64,
     acknowledged: u64,
     refused: u64,
@@ -70,13 +70,13 @@ pub struct Figures {
     hash: u64,
 }
 
-impl Figures {
+impl CampaignStats {
     /// Adds a run. Add runs in seed order, because the hash depends on the order.
-    pub fn add(&mut self, outcome: &Outcome) {
+    pub fn add(&mut self, outcome: &RunOutcome) {
         self.runs += 1;
         self.violations += u64::from(outcome.found.is_some());
         self.simulated_ms += outcome.simulated_ms;
-        self.takeovers += outcome.takeovers;
+        self.primary_changes += outcome.takeovers;
         self.switchovers += outcome.switchovers;
         self.acknowledged += outcome.acknowledged;
         self.refused += outcome.refused;
@@ -90,7 +90,7 @@ impl Figures {
     }
 
     /// Formats the totals for display. `wall_s` is the elapsed real time in seconds.
-    pub fn text(&self, wall_s: f64) -> String {
+    pub fn summary(&self, wall_s: f64) -> String {
         let hours = self.simulated_ms as f64 / 3_600_000.0;
         let mean = self.healed_ms.0.checked_div(self.healed).unwrap_or(0);
         format!(
@@ -99,7 +99,7 @@ impl Figures {
              violations\n{wall_s:.1} s of wall time, {:.1} cluster-hours a minute, {} polls, hash \
              {:016x}",
             self.runs,
-            self.takeovers - self.switchovers.min(self.takeovers),
+            self.primary_changes - self.switchovers.min(self.primary_changes),
             self.switchovers,
             self.acknowledged,
             self.unknown,

@@ -7,27 +7,27 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use quorate_domain::event::EventKind;
-use quorate_world::check::{Final, Health, Judge, Micros, Value};
-use quorate_world::clients::{self, Clients, Notes, Servers};
+use quorate_world::check::{Convergence, FinalState, Micros, RowId, RunChecker};
+use quorate_world::clients::{self, Clients, Recorder, Servers};
 use quorate_world::exec::{self, MachineId, ScopeId};
-use quorate_world::schedule::{Node, Plan};
-use quorate_world::timeline::{Class, Story};
+use quorate_world::schedule::{FaultPlan, NodeIndex};
+use quorate_world::timeline::{EventClass, RunReport};
 use tokio::sync::oneshot::error::TryRecvError;
 
-use super::control::{Control, words};
+use super::control::{HistoryReader, describe_event};
 use super::failure::LINES_MAX;
-use super::outcome::{Found, Outcome};
-use crate::database::Databases;
+use super::outcome::{RunOutcome, ViolationSummary};
+use crate::database::SimMachines;
 use crate::node;
 use crate::world::{Observer, Sim, cluster_name};
 
 /// Amount of detail recorded for a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Told {
+pub enum Verbosity {
     /// Only the outcome.
-    Nothing,
+    OutcomeOnly,
     /// An event report.
-    Story,
+    Report,
     /// An event report and the full trace.
     Trace,
     /// An event report, with each trace line printed as it occurs.
@@ -36,42 +36,42 @@ pub enum Told {
 
 /// Results of a finished run.
 #[derive(Debug, Clone)]
-pub struct Played {
-    pub outcome: Outcome,
+pub struct FinishedRun {
+    pub outcome: RunOutcome,
     /// The event report, if requested.
-    pub story: String,
+    pub report: String,
     /// The trace, if requested.
     pub trace: Vec<String>,
 }
 
 /// Interval between member queries in the recovery phase, in milliseconds.
-const ASK_MS: u64 = 500;
+const POLL_INTERVAL_MS: u64 = 500;
 /// Time to wait for a controller change. Longer than the expiry time of a controller invitation.
-const CHANGE_MS: u64 = 120_000;
+const CONTROLLER_CHANGE_TIMEOUT_MS: u64 = 120_000;
 /// Interval between checks that a machine's listener is running.
-const SOCKETS: Duration = Duration::from_millis(20);
+const LISTENER_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of writes that the report of a violation describes.
-const WRITES_TOLD: usize = 5;
+const MAX_REPORTED_WRITES: usize = 5;
 
 /// Passes client observations to the checker, and to the event log if a report is requested.
 #[derive(Clone)]
-struct Book {
+struct ClientRecorder {
     observer: Observer,
-    told: bool,
+    reporting: bool,
 }
 
-impl Notes for Book {
-    fn judge<R>(&self, tell: impl FnOnce(&mut Judge) -> R) -> R {
-        tell(&mut self.observer.seen().judge)
+impl Recorder for ClientRecorder {
+    fn with_checker<R>(&self, f: impl FnOnce(&mut RunChecker) -> R) -> R {
+        f(&mut self.observer.observed().checker)
     }
 
-    fn tell(&self, node: Option<Node>, row: Option<Value>, text: impl FnOnce() -> String) {
+    fn log(&self, node: Option<NodeIndex>, row: Option<RowId>, text: impl FnOnce() -> String) {
         let text = text();
         exec::trace(&text);
-        if self.told
+        if self.reporting
             && let Some(row) = row
         {
-            self.observer.seen().timeline.row(micros(), node, row, text);
+            self.observer.observed().event_log.record_row(micros(), node, row, text);
         }
     }
 }
@@ -85,71 +85,78 @@ fn millis() -> u64 {
 }
 
 /// A run in progress.
-struct Run {
+struct ActiveRun {
     sim: Sim,
-    clients: Clients<Book>,
-    control: Control,
+    clients: Clients<ClientRecorder>,
+    history: HistoryReader,
     /// Index of the newest committed state inspected so far.
     index: u64,
     healed_ms: Option<u64>,
 }
 
 /// Runs a plan.
-pub fn play(plan: &Plan, told: Told) -> Played {
-    play_with(plan, told, |databases| databases)
+pub fn run_plan(plan: &FaultPlan, verbosity: Verbosity) -> FinishedRun {
+    run_plan_with(plan, verbosity, |databases| databases)
 }
 
 /// Runs a plan whose clients reach the databases through a wrapper. Tests pass a faulty wrapper to
 /// verify the checkers.
-pub fn play_with<S: Servers>(plan: &Plan, told: Told, front: fn(Databases) -> S) -> Played {
+pub fn run_plan_with<S: Servers>(
+    plan: &FaultPlan,
+    verbosity: Verbosity,
+    wrap: fn(SimMachines) -> S,
+) -> FinishedRun {
     let sim = Sim::build(plan);
-    let servers = front(sim.databases().clone());
-    sim.world().keep_trace(told == Told::Trace);
-    if told == Told::Printed {
+    let servers = wrap(sim.databases().clone());
+    sim.world().keep_trace(verbosity == Verbosity::Trace);
+    if verbosity == Verbosity::Printed {
         sim.world().print_trace();
     }
-    let members: Vec<(Node, MachineId)> =
-        plan.topology.members().iter().map(|n| (*n, sim.nodes()[*n].place().machine)).collect();
+    let members: Vec<(NodeIndex, MachineId)> =
+        plan.topology.members().iter().map(|n| (*n, sim.nodes()[*n].location().machine)).collect();
     for (node, machine) in &members {
         let node = sim.nodes()[*node].clone();
-        drop(exec::spawn_on(ScopeId::WORLD, sockets(servers.clone(), node, *machine)));
+        drop(exec::spawn_on(ScopeId::WORLD, keep_listening(servers.clone(), node, *machine)));
     }
-    let book = Book { observer: sim.observer().clone(), told: told != Told::Nothing };
+    let recorder = ClientRecorder {
+        observer: sim.observer().clone(),
+        reporting: verbosity != Verbosity::OutcomeOnly,
+    };
     let scope = exec::scope(sim.clients(), "clients");
-    let clients = Clients::start(scope, &plan.settings.workload, &members, book);
+    let clients = Clients::start(scope, &plan.settings.workload, &members, recorder);
     sim.start();
-    let control = Control::default();
-    let mut run = Run { sim, clients, control, index: 0, healed_ms: None };
-    if run.until(plan.horizon_ms).is_continue() {
+    let history = HistoryReader::default();
+    let mut run = ActiveRun { sim, clients, history, index: 0, healed_ms: None };
+    if run.run_until(plan.horizon_ms).is_continue() {
         if let Some(expected) = plan.settings.failovers {
-            let count = run.control.counted().takeovers;
-            run.sim.observer().seen().judge.failovers(micros(), count, expected);
+            let count = run.history.counts().failovers;
+            run.sim.observer().observed().checker.check_failover_count(micros(), count, expected);
         }
         // The checker has already recorded any violation.
-        let _ = run.heal();
+        let _ = run.run_recovery_phase();
     }
-    run.verdict(told)
+    run.verdict(verbosity)
 }
 
 /// Keeps a machine's client listener running whenever the machine has power.
-async fn sockets(servers: impl Servers, node: node::Node, machine: MachineId) {
+async fn keep_listening(servers: impl Servers, node: node::SimNode, machine: MachineId) {
     let mut scope = None;
     loop {
         if node.is_up() && scope.is_none_or(|scope| !exec::is_alive(scope)) {
-            scope = Some(clients::attend(&servers, node.place().node, machine));
+            scope = Some(clients::start_listener(&servers, node.location().node, machine));
         }
-        exec::sleep(SOCKETS).await;
+        exec::sleep(LISTENER_CHECK_INTERVAL).await;
     }
 }
 
 /// `Break` ends a run early after a violation.
 type Flow = ControlFlow<()>;
 
-impl Run {
+impl ActiveRun {
     /// Runs until a time in milliseconds, and runs the checkers after each step.
-    fn until(&mut self, at_ms: u64) -> Flow {
-        let Run { sim, control, index, .. } = self;
-        let flow = sim.run_until(at_ms, &mut |sim| look(sim, control, index));
+    fn run_until(&mut self, at_ms: u64) -> Flow {
+        let ActiveRun { sim, history, index, .. } = self;
+        let flow = sim.run_until(at_ms, &mut |sim| check_step(sim, history, index));
         match flow {
             ControlFlow::Continue(()) => ControlFlow::Continue(()),
             ControlFlow::Break(_) => ControlFlow::Break(()),
@@ -157,15 +164,15 @@ impl Run {
     }
 
     /// Queries all members. Returns `None` if a violation occurs in the meantime.
-    fn ask(&mut self) -> Option<Vec<Final>> {
-        let mut answer = self.clients.ask_all();
+    fn query_members(&mut self) -> Option<Vec<FinalState>> {
+        let mut answer = self.clients.query_all();
         loop {
             // The queries have their own timeout.
-            if self.until(millis() + ASK_MS / 5).is_break() {
+            if self.run_until(millis() + POLL_INTERVAL_MS / 5).is_break() {
                 return None;
             }
             match answer.try_recv() {
-                Ok(finals) => return Some(finals),
+                Ok(final_states) => return Some(final_states),
                 Err(TryRecvError::Empty) => {}
                 Err(TryRecvError::Closed) => return Some(Vec::new()),
             }
@@ -174,138 +181,151 @@ impl Run {
 
     /// Runs the recovery phase. Without faults, some write must be acknowledged, and after the
     /// writers stop all members must hold the same rows.
-    fn heal(&mut self) -> Flow {
+    fn run_recovery_phase(&mut self) -> Flow {
         let plan = self.sim.plan();
         let deadline = plan.horizon_ms + plan.heal_ms;
-        let (asked, horizon) = (plan.guarantees().heals, plan.horizon_ms);
+        let (must_recover, horizon) = (plan.guarantees().heals, plan.horizon_ms);
         let before = self.clients.acknowledged();
-        let mut finals = Vec::new();
+        let mut final_states = Vec::new();
         let mut writes = false;
         while millis() < deadline {
-            self.until(millis() + ASK_MS)?;
+            self.run_until(millis() + POLL_INTERVAL_MS)?;
             if !writes {
                 writes = self.clients.acknowledged() > before;
                 if writes {
                     self.clients.stop_writers();
                 }
             }
-            if !writes || self.clients.writing() > 0 {
+            if !writes || self.clients.active_writers() > 0 {
                 continue;
             }
-            let Some(answers) = self.ask() else { return ControlFlow::Break(()) };
-            finals = answers;
-            if Health::of(&finals) == Health::Healed {
+            let Some(answers) = self.query_members() else { return ControlFlow::Break(()) };
+            final_states = answers;
+            if Convergence::evaluate(&final_states) == Convergence::Healed {
                 self.healed_ms = Some(millis() - horizon);
                 break;
             }
             // The plan does not guarantee recovery, only safety.
-            if !asked && millis() > horizon + 30_000 {
+            if !must_recover && millis() > horizon + 30_000 {
                 break;
             }
         }
         if writes {
-            self.sim.observer().seen().judge.end(micros(), &finals);
-            return if asked { self.end_change() } else { ControlFlow::Continue(()) };
+            self.sim.observer().observed().checker.check_final_states(micros(), &final_states);
+            return if must_recover {
+                self.await_controller_change()
+            } else {
+                ControlFlow::Continue(())
+            };
         }
-        let Some(finals) = self.ask() else { return ControlFlow::Break(()) };
-        let say = |last: Final| match last.answer {
+        let Some(final_states) = self.query_members() else { return ControlFlow::Break(()) };
+        let describe = |last: FinalState| match last.response {
             Ok((Some(epoch), _)) => format!("m{} is open in epoch {epoch}", last.node),
             Ok((None, _)) => format!("m{} is not open for writes", last.node),
-            Err(why) => format!("m{} does not answer: {why}", last.node),
+            Err(reason) => format!("m{} does not answer: {reason}", last.node),
         };
-        let members: Vec<String> = finals.into_iter().map(say).collect();
+        let members: Vec<String> = final_states.into_iter().map(describe).collect();
         let waits = self.sim.findings().join("; ");
-        let why = format!("no write is acknowledged; {}; the leader: {waits}", members.join("; "));
-        self.sim.observer().seen().judge.unhealed(micros(), &why);
+        let reason =
+            format!("no write is acknowledged; {}; the leader: {waits}", members.join("; "));
+        self.sim.observer().observed().checker.not_recovered(micros(), &reason);
         ControlFlow::Continue(())
     }
 
     /// Waits for a pending controller change to complete or expire.
-    fn end_change(&mut self) -> Flow {
-        let deadline = millis() + CHANGE_MS;
+    fn await_controller_change(&mut self) -> Flow {
+        let deadline = millis() + CONTROLLER_CHANGE_TIMEOUT_MS;
         loop {
-            let change = self.sim.observer().seen().newest.state.nodes.change.clone();
+            let change = self.sim.observer().observed().newest.state.nodes.change.clone();
             let Some(change) = change else { return ControlFlow::Continue(()) };
             if millis() >= deadline {
-                let why = format!("a change of the controllers does not end: {change:?}");
-                self.sim.observer().seen().judge.unhealed(micros(), &why);
+                let reason = format!("a change of the controllers does not end: {change:?}");
+                self.sim.observer().observed().checker.not_recovered(micros(), &reason);
                 return ControlFlow::Continue(());
             }
-            self.until(millis() + ASK_MS)?;
+            self.run_until(millis() + POLL_INTERVAL_MS)?;
         }
     }
 
-    fn verdict(self, told: Told) -> Played {
-        let mut seen = self.sim.observer().seen();
+    fn verdict(self, verbosity: Verbosity) -> FinishedRun {
+        let mut observed = self.sim.observer().observed();
         for panicked in self.sim.world().take_panics() {
             let node = panicked.scope.split('/').next().and_then(|n| n.strip_prefix('n'));
             let node = node.and_then(|n| n.parse().ok()).unwrap_or_default();
-            seen.judge.panicked(panicked.at / 1000, node, &panicked.text);
+            observed.checker.panicked(panicked.at / 1000, node, &panicked.text);
         }
-        let violation = seen.judge.violation().cloned();
-        let (counts, counted) = (seen.judge.counts(), self.control.counted());
-        let found = violation.as_ref().map(|v| Found {
+        let violation = observed.checker.violation().cloned();
+        let (counts, changes) = (observed.checker.counts(), self.history.counts());
+        let found = violation.as_ref().map(|v| ViolationSummary {
             rule: v.rule.name().to_owned(),
             at_us: v.at,
-            what: v.found.clone(),
+            what: v.message.clone(),
         });
-        let outcome = Outcome {
+        let outcome = RunOutcome {
             seed: self.sim.plan().seed,
             hash: self.sim.world().trace_hash(),
             simulated_ms: millis(),
             polls: self.sim.world().polls(),
-            takeovers: counted.takeovers,
-            switchovers: counted.switchovers,
+            takeovers: changes.failovers,
+            switchovers: changes.switchovers,
             acknowledged: counts.acknowledged,
             refused: counts.refused,
             unknown: counts.unknown,
             healed_ms: self.healed_ms,
             found,
         };
-        let mut story = String::new();
-        if told != Told::Nothing {
+        let mut report = String::new();
+        if verbosity != Verbosity::OutcomeOnly {
             if let Some(violation) = &violation {
                 let node = violation.nodes.first().copied();
-                let (at, text) = (violation.at, violation.found.clone());
-                seen.timeline.note(at, node, Class::Violation, text);
+                let (at, text) = (violation.at, violation.message.clone());
+                observed.event_log.record(at, node, EventClass::Violation, text);
             }
             let values = violation.iter().flat_map(|v| v.values.iter());
-            let writes: Vec<String> =
-                values.take(WRITES_TOLD).map(|v| seen.judge.promises().story(v)).collect();
-            let (timeline, violation) = (&seen.timeline, violation.as_ref());
-            story = Story { timeline, violation, writes: &writes, lines_max: LINES_MAX }.text();
+            let writes: Vec<String> = values
+                .take(MAX_REPORTED_WRITES)
+                .map(|v| observed.checker.history().describe_write(v))
+                .collect();
+            let (timeline, violation) = (&observed.event_log, violation.as_ref());
+            report =
+                RunReport { timeline, violation, writes: &writes, lines_max: LINES_MAX }.render();
         }
         let trace = self.sim.world().take_trace();
-        drop(seen);
-        Played { outcome, story, trace }
+        drop(observed);
+        FinishedRun { outcome, report, trace }
     }
 }
 
 /// Runs the checkers on the world's state after each step.
-fn look(sim: &Sim, control: &mut Control, index: &mut u64) -> ControlFlow<String> {
-    let mut seen = sim.observer().seen();
+fn check_step(sim: &Sim, history: &mut HistoryReader, index: &mut u64) -> ControlFlow<String> {
+    let mut observed = sim.observer().observed();
     let at = micros();
-    if seen.newest.index > *index {
-        *index = seen.newest.index;
-        let newest = seen.newest.clone();
+    if observed.newest.index > *index {
+        *index = observed.newest.index;
+        let newest = observed.newest.clone();
         if let Some(cluster) = newest.state.cluster(&cluster_name()) {
-            for news in control.news(cluster) {
-                if let Some((epoch, guards)) = &news.gave_up {
-                    seen.judge.gave_up(*epoch, guards);
+            for new_event in history.new_events(cluster) {
+                if let Some((epoch, coverage)) = &new_event.accepted_loss {
+                    observed.checker.accept_loss(*epoch, coverage);
                 }
-                if let EventKind::EpochClosed { closed, .. } = &news.event.kind {
-                    seen.judge.closed(at, closed.0);
+                if let EventKind::EpochClosed { closed, .. } = &new_event.event.kind {
+                    observed.checker.epoch_closed(at, closed.0);
                 }
-                if !news.event.kind.is_said() {
-                    seen.timeline.note(at, None, Class::Control, words(&news.event));
+                if !new_event.event.kind.is_member_report() {
+                    observed.event_log.record(
+                        at,
+                        None,
+                        EventClass::Control,
+                        describe_event(&new_event.event),
+                    );
                 }
             }
         }
     }
     let databases = sim.databases();
-    databases.take_cancelled().into_iter().for_each(|row| seen.judge.wait_cancelled(row));
-    seen.judge.look_at_writers(at, &databases.writers());
-    match seen.judge.violation() {
+    databases.take_canceled().into_iter().for_each(|row| observed.checker.sync_wait_canceled(row));
+    observed.checker.check_writers(at, &databases.writers());
+    match observed.checker.violation() {
         Some(violation) => ControlFlow::Break(violation.to_string()),
         None => ControlFlow::Continue(()),
     }

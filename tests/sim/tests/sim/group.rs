@@ -8,30 +8,31 @@ use std::time::Duration;
 
 use quorate_controller::Consensus as _;
 use quorate_domain::command::{Change, Command};
-use quorate_domain::level::Level;
+use quorate_domain::level::FeatureLevel;
 use quorate_domain::state::ClusterSpec;
 use quorate_sim::world::Sim;
 use quorate_types::{ClusterName, MemberName, WallMillis};
 use quorate_world::exec;
 use quorate_world::schedule::{
-    self, Act, Controller, Fault, Kind, Operation, Plan, Profile, Topology, Who, Wipe,
+    self, ControllerRole, Fault, FaultKind, FaultPlan, NodeSelector, OperatorAction,
+    PlannedOperation, Profile, Topology, WipeScope,
 };
 
 /// Builds a plan with voters followed by spare controllers, and with no members or faults.
-fn plan(seed: u64, voters: usize, spares: usize) -> Plan {
+fn plan(seed: u64, voters: usize, spares: usize) -> FaultPlan {
     let mut plan = schedule::generate(seed, Profile::Calm);
-    plan.topology = Topology::of(voters + spares);
+    plan.topology = Topology::uniform(voters + spares);
     for (i, node) in plan.topology.nodes.iter_mut().enumerate() {
         node.member = None;
         if i >= voters {
-            node.controller = Controller::Spare;
+            node.controller = ControllerRole::Spare;
         }
     }
     (plan.faults, plan.operations) = (Vec::new(), Vec::new());
     plan
 }
 
-fn started(plan: &Plan) -> Sim {
+fn started(plan: &FaultPlan) -> Sim {
     let sim = Sim::build(plan);
     sim.start();
     sim
@@ -42,11 +43,11 @@ fn run(sim: &Sim, for_ms: u64) {
     let end = sim.run_until(until, &mut |_| ControlFlow::Continue(()));
     assert_eq!(end, ControlFlow::Continue(()));
     assert_eq!(sim.world().take_panics(), []);
-    assert_eq!(sim.observer().seen().judge.violation(), None);
+    assert_eq!(sim.observer().observed().checker.violation(), None);
 }
 
 /// Runs until a condition holds.
-fn until(sim: &Sim, what: &str, limit_ms: u64, mut holds: impl FnMut(&Sim) -> bool) {
+fn run_until(sim: &Sim, what: &str, limit_ms: u64, mut holds: impl FnMut(&Sim) -> bool) {
     for _ in 0..limit_ms.div_ceil(10) {
         if holds(sim) {
             return;
@@ -57,12 +58,12 @@ fn until(sim: &Sim, what: &str, limit_ms: u64, mut holds: impl FnMut(&Sim) -> bo
 }
 
 fn leader(sim: &Sim) -> usize {
-    until(sim, "a leader", 60_000, |sim| sim.leader().is_some());
+    run_until(sim, "a leader", 60_000, |sim| sim.leader().is_some());
     sim.leader().unwrap()
 }
 
 fn command(name: &str) -> Command {
-    let spec = ClusterSpec::of(vec![MemberName::new("m0").unwrap()]);
+    let spec = ClusterSpec::new(vec![MemberName::new("m0").unwrap()]);
     let cluster = ClusterName::new(name).unwrap();
     Command { cluster, at: WallMillis(1), change: Change::CreateCluster { spec } }
 }
@@ -70,10 +71,12 @@ fn command(name: &str) -> Command {
 /// Proposes a new cluster on a node. The returned flag is set when the proposal succeeds.
 fn propose(sim: &Sim, node: usize, name: &str) -> Arc<Mutex<bool>> {
     let created = Arc::new(Mutex::new(false));
-    if let (Some(part), Some(scope)) = (sim.nodes()[node].part(), sim.nodes()[node].daemon()) {
+    if let (Some(controller), Some(scope)) =
+        (sim.nodes()[node].active_controller(), sim.nodes()[node].daemon())
+    {
         let (done, command) = (created.clone(), command(name));
         drop(exec::spawn_on(scope, async move {
-            let outcome = part.raft.propose(command, Duration::from_secs(2)).await;
+            let outcome = controller.raft.propose(command, Duration::from_secs(2)).await;
             *done.lock().unwrap() |= outcome.is_ok();
         }));
     }
@@ -95,18 +98,18 @@ fn create(sim: &Sim, name: &str) {
 }
 
 fn clusters(sim: &Sim, node: usize) -> usize {
-    let seen = sim.observer().seen();
+    let seen = sim.observer().observed();
     seen.applied.get(&node).map_or(0, |applied| applied.state.clusters.len())
 }
 
-fn all_have(sim: &Sim, nodes: &[usize], count: usize) {
-    until(sim, "all have applied it", 60_000, |sim| {
+fn await_cluster_count(sim: &Sim, nodes: &[usize], count: usize) {
+    run_until(sim, "all have applied it", 60_000, |sim| {
         nodes.iter().all(|node| clusters(sim, *node) == count)
     });
 }
 
 /// Runs a scenario with a daemon crash and a power loss, and returns its trace hash.
-fn story(seed: u64) -> u64 {
+fn run_crash_scenario(seed: u64) -> u64 {
     let sim = started(&plan(seed, 3, 0));
     create(&sim, "a");
     let node = leader(&sim);
@@ -117,24 +120,24 @@ fn story(seed: u64) -> u64 {
     run(&sim, 3_000);
     sim.nodes()[other].power_on();
     create(&sim, "c");
-    all_have(&sim, &[0, 1, 2], 3);
+    await_cluster_count(&sim, &[0, 1, 2], 3);
     sim.world().trace_hash()
 }
 
 #[test]
-fn a_group_survives_crashes_and_a_seed_is_one_run() {
-    let hashes: Vec<u64> = (0..4).map(story).collect();
-    assert_eq!(hashes, (0..4).map(story).collect::<Vec<_>>());
+fn group_survives_crashes_deterministically() {
+    let hashes: Vec<u64> = (0..4).map(run_crash_scenario).collect();
+    assert_eq!(hashes, (0..4).map(run_crash_scenario).collect::<Vec<_>>());
     assert!(hashes.windows(2).all(|pair| pair[0] != pair[1]));
 }
 
 #[test]
 fn print_hash() {
-    println!("hash of 7: {:016x}", story(7));
+    println!("hash of 7: {:016x}", run_crash_scenario(7));
 }
 
 #[test]
-fn fresh_processes_give_the_same_run() {
+fn runs_are_identical_across_processes() {
     let hash = || {
         let exe = std::env::current_exe().unwrap();
         let output =
@@ -151,14 +154,14 @@ fn a_wiped_store_is_refused() {
     for fast in [false, true] {
         let sim = started(&plan(11, 3, 0).fast(fast));
         create(&sim, "a");
-        all_have(&sim, &[0, 1, 2], 1);
+        await_cluster_count(&sim, &[0, 1, 2], 1);
         let node = &sim.nodes()[(leader(&sim) + 1) % 3];
         node.power_off(false);
         node.disk().wipe();
         node.power_on();
         sim.world().keep_trace(true);
         run(&sim, 20_000);
-        assert!(node.part().is_none(), "it takes no part");
+        assert!(node.active_controller().is_none(), "it takes no part");
         let trace = sim.world().take_trace();
         assert!(trace.iter().any(|line| line.contains("its disk was wiped")));
         create(&sim, "b");
@@ -166,7 +169,7 @@ fn a_wiped_store_is_refused() {
 }
 
 #[test]
-fn one_that_was_away_for_long_gets_a_snapshot() {
+fn lagging_follower_receives_snapshot() {
     let mut plan = plan(12, 3, 0);
     (plan.settings.snapshot_entries, plan.settings.keep_entries) = (20, 5);
     let sim = started(&plan);
@@ -184,47 +187,49 @@ fn one_that_was_away_for_long_gets_a_snapshot() {
     create(&sim, "c");
     let trace = sim.world().take_trace();
     assert!(trace.iter().any(|line| line.contains(" snapshot ")), "it was sent one");
-    sim.nodes().iter().for_each(quorate_sim::node::Node::power_on);
-    all_have(&sim, &[0, 1, 2], 3);
+    sim.nodes().iter().for_each(quorate_sim::node::SimNode::power_on);
+    await_cluster_count(&sim, &[0, 1, 2], 3);
 }
 
 #[test]
-fn a_store_that_fails_is_opened_anew_in_the_same_process() {
+fn failed_store_is_reopened_in_process() {
     for fast in [false, true] {
         let sim = started(&plan(13, 3, 0).fast(fast));
         create(&sim, "a");
         let node = leader(&sim);
         let daemon = sim.nodes()[node].daemon();
-        sim.nodes()[node].disk().fail(true);
+        sim.nodes()[node].disk().set_failing(true);
         propose(&sim, node, "b");
-        until(&sim, "it takes no part", 10_000, |sim| sim.nodes()[node].part().is_none());
+        run_until(&sim, "it takes no part", 10_000, |sim| {
+            sim.nodes()[node].active_controller().is_none()
+        });
         create(&sim, "b");
-        sim.nodes()[node].disk().fail(false);
-        all_have(&sim, &[0, 1, 2], 2);
+        sim.nodes()[node].disk().set_failing(false);
+        await_cluster_count(&sim, &[0, 1, 2], 2);
         assert_eq!(sim.nodes()[node].daemon(), daemon);
         // With a stuck disk, the leader steps down and later rejoins.
         let node = leader(&sim);
-        sim.nodes()[node].disk().stick(true);
+        sim.nodes()[node].disk().set_stuck(true);
         propose(&sim, node, "c");
-        until(&sim, "another leads", 20_000, |sim| sim.leader().is_some_and(|l| l != node));
+        run_until(&sim, "another leads", 20_000, |sim| sim.leader().is_some_and(|l| l != node));
         create(&sim, "c");
-        sim.nodes()[node].disk().stick(false);
-        all_have(&sim, &[0, 1, 2], 3);
+        sim.nodes()[node].disk().set_stuck(false);
+        await_cluster_count(&sim, &[0, 1, 2], 3);
     }
 }
 
 /// Runs controllers under a plan's faults, with a command every 300 ms. Returns the trace hash.
-fn storm(seed: u64, fast: bool) -> u64 {
+fn run_under_faults(seed: u64, fast: bool) -> u64 {
     let mut plan = schedule::generate(seed, Profile::All).fast(fast);
     plan.topology.nodes.iter_mut().for_each(|node| node.member = None);
     let sim = started(&plan);
     let end = plan.horizon_ms + 40_000;
-    let mut asked = 0;
+    let mut proposals = 0;
     while exec::now() / 1_000_000 < end {
         run(&sim, 300);
         if let Some(leader) = sim.leader() {
-            asked += 1;
-            drop(propose(&sim, leader, &format!("c{}", asked % 7)));
+            proposals += 1;
+            drop(propose(&sim, leader, &format!("c{}", proposals % 7)));
         }
     }
     assert!(sim.leader().is_some(), "seed {seed}: nobody leads");
@@ -235,35 +240,36 @@ fn storm(seed: u64, fast: bool) -> u64 {
 #[test]
 fn faults_do_not_make_controllers_disagree() {
     for seed in 0..5 {
-        storm(seed, false);
+        run_under_faults(seed, false);
     }
     for seed in 0..10 {
-        storm(seed, true);
+        run_under_faults(seed, true);
     }
-    assert_eq!(storm(3, false), storm(3, false));
-    assert_eq!(storm(3, true), storm(3, true));
+    assert_eq!(run_under_faults(3, false), run_under_faults(3, false));
+    assert_eq!(run_under_faults(3, true), run_under_faults(3, true));
 }
 
 #[test]
-fn controllers_come_and_go() {
+fn controllers_can_be_added_replaced_and_removed() {
     for (fast, upgraded) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut plan = plan(21, 3, 1).fast(fast);
         plan.settings.upgraded = upgraded;
         plan.horizon_ms = 60_000;
-        let node = Who::Node(1);
-        plan.faults =
-            vec![Fault::at(25_000, Kind::WipeDisk { node, what: Wipe::Raft }).lasting(2_000)];
-        let act = |at_ms, what| Operation { at_ms, on: None, what };
+        let node = NodeSelector::Node(1);
+        plan.faults = vec![
+            Fault::at(25_000, FaultKind::WipeDisk { node, what: WipeScope::Raft }).lasting(2_000),
+        ];
+        let act = |at_ms, what| PlannedOperation { at_ms, on: None, what };
         plan.operations = vec![
-            act(5_000, Act::AddController { node: 3 }),
-            act(15_000, Act::TransferLeadership { to: Who::Node(3) }),
-            act(30_000, Act::ReplaceController { node }),
-            act(45_000, Act::RemoveController { node: Who::Node(0) }),
+            act(5_000, OperatorAction::AddController { node: 3 }),
+            act(15_000, OperatorAction::TransferLeadership { to: NodeSelector::Node(3) }),
+            act(30_000, OperatorAction::ReplaceController { node }),
+            act(45_000, OperatorAction::RemoveController { node: NodeSelector::Node(0) }),
         ];
         let sim = started(&plan);
         let voters = |sim: &Sim| -> Vec<u64> {
-            let part = sim.nodes()[leader(sim)].part().unwrap();
-            part.raft.metrics().voters.keys().copied().collect()
+            let controller = sim.nodes()[leader(sim)].active_controller().unwrap();
+            controller.raft.metrics().voters.keys().copied().collect()
         };
         // A spare that starts with the founders is refused, and its daemon restarts after 11 s.
         run(&sim, 14_000);
@@ -273,11 +279,18 @@ fn controllers_come_and_go() {
         create(&sim, "a");
         run(&sim, 20_000);
         assert_eq!(voters(&sim), [1, 3, 4, 5]);
-        until(&sim, "all but the first", 40_000, |sim| voters(sim) == [3, 4, 5]);
+        run_until(&sim, "all but the first", 40_000, |sim| voters(sim) == [3, 4, 5]);
         create(&sim, "b");
-        all_have(&sim, &[1, 2, 3], 2);
-        let state = sim.observer().seen().newest.state.clone();
-        assert!(state.nodes.change.is_none() && state.nodes.is_gone(1) && state.nodes.is_gone(2));
-        assert_eq!(state.level, if upgraded { Level::KNOWN } else { plan.settings.spec.level() });
+        await_cluster_count(&sim, &[1, 2, 3], 2);
+        let state = sim.observer().observed().newest.state.clone();
+        assert!(
+            state.nodes.change.is_none()
+                && state.nodes.is_fully_removed(1)
+                && state.nodes.is_fully_removed(2)
+        );
+        assert_eq!(
+            state.level,
+            if upgraded { FeatureLevel::KNOWN } else { plan.settings.spec.required_level() }
+        );
     }
 }

@@ -4,11 +4,14 @@ use std::ops::ControlFlow;
 
 use quorate_sim::world::Sim;
 use quorate_world::exec;
-use quorate_world::schedule::{self, Act, Fault, Kind, Operation, Plan, Profile, Topology, Who};
+use quorate_world::schedule::{
+    self, Fault, FaultKind, FaultPlan, NodeSelector, OperatorAction, PlannedOperation, Profile,
+    Topology,
+};
 
-fn plan(seed: u64, nodes: usize) -> Plan {
+fn plan(seed: u64, nodes: usize) -> FaultPlan {
     let mut plan = schedule::generate(seed, Profile::Calm);
-    plan.topology = Topology::of(nodes);
+    plan.topology = Topology::uniform(nodes);
     let members = plan.topology.members();
     plan.settings.spec.bootstrap_members =
         members.iter().map(|n| Topology::member_name(*n)).collect();
@@ -21,17 +24,17 @@ fn run(sim: &Sim, until_ms: u64) {
     let end = sim.run_until(until_ms, &mut |_| ControlFlow::Continue(()));
     assert_eq!(end, ControlFlow::Continue(()));
     assert_eq!(sim.world().take_panics(), []);
-    assert_eq!(sim.observer().seen().judge.violation(), None);
+    assert_eq!(sim.observer().observed().checker.violation(), None);
 }
 
 /// Runs until a member accepts writes in an epoch greater than `above`, with at least `standbys`
 /// streaming from it. Returns its node and epoch.
-fn until(sim: &Sim, what: &str, above: u64, standbys: usize) -> (usize, u64) {
+fn await_primary(sim: &Sim, what: &str, above: u64, standbys: usize) -> (usize, u64) {
     let limit = exec::now() / 1_000_000 + 60_000;
     loop {
         if let [(node, epoch)] = sim.databases().writers()[..]
             && epoch > above
-            && sim.databases().streaming(epoch) >= standbys
+            && sim.databases().streaming_count(epoch) >= standbys
         {
             return (node, epoch);
         }
@@ -47,44 +50,49 @@ fn until(sim: &Sim, what: &str, above: u64, standbys: usize) -> (usize, u64) {
 }
 
 #[test]
-fn a_cluster_comes_up_and_fails_over() {
+fn cluster_starts_and_fails_over() {
     for seed in 0..2 {
         let sim = Sim::build(&plan(seed, 3));
         sim.world().keep_trace(true);
         sim.start();
-        let (first, epoch) = until(&sim, "it comes up", 0, 2);
-        let crash = Kind::CrashBackend { node: Who::Node(first) };
-        sim.databases().begin(sim.nodes()[first].place(), 0, &crash);
-        until(&sim, "it fails over", epoch, 2);
+        let (first, epoch) = await_primary(&sim, "it comes up", 0, 2);
+        let crash = FaultKind::CrashBackend { node: NodeSelector::Node(first) };
+        sim.databases().begin_fault(sim.nodes()[first].location(), 0, &crash);
+        await_primary(&sim, "it fails over", epoch, 2);
         // Failover needs a synchronous standby, so wait for one.
         run(&sim, exec::now() / 1_000_000 + 12_000);
-        let (second, epoch) = until(&sim, "it stays whole", epoch, 2);
+        let (second, epoch) = await_primary(&sim, "it stays whole", epoch, 2);
         sim.nodes()[second].power_off(false);
-        until(&sim, "another leads", epoch, 0);
+        await_primary(&sim, "another leads", epoch, 0);
         sim.nodes()[second].power_on();
-        until(&sim, "it comes back", epoch, 2);
+        await_primary(&sim, "it comes back", epoch, 2);
     }
 }
 
 #[test]
-fn faults_and_operators_of_a_plan_are_carried_out() {
+fn planned_faults_and_operations_are_executed() {
     let mut plan = plan(5, 3);
-    let leader = Who::Leader;
+    let leader = NodeSelector::Leader;
     plan.faults = vec![
-        Fault::at(12_000, Kind::CrashDaemon { node: Who::Holder }).lasting(2_000),
-        Fault::at(20_000, Kind::Isolate { node: leader, clients: false }).lasting(4_000),
-        Fault::at(40_000, Kind::CrashMachine { node: Who::Holder, torn: true }).lasting(3_000),
+        Fault::at(12_000, FaultKind::CrashDaemon { node: NodeSelector::Holder }).lasting(2_000),
+        Fault::at(20_000, FaultKind::Isolate { node: leader, clients: false }).lasting(4_000),
+        Fault::at(40_000, FaultKind::CrashMachine { node: NodeSelector::Holder, torn: true })
+            .lasting(3_000),
     ];
-    let target = Who::Standby(0);
-    plan.operations = vec![Operation { at_ms: 30_000, on: None, what: Act::Switchover { target } }];
+    let target = NodeSelector::Standby(0);
+    plan.operations = vec![PlannedOperation {
+        at_ms: 30_000,
+        on: None,
+        what: OperatorAction::Switchover { target },
+    }];
     let hash = || {
         let sim = Sim::build(&plan);
         sim.start();
         run(&sim, 60_000);
-        until(&sim, "it heals, in the fourth epoch or later", 3, 2);
-        let seen = sim.observer().seen();
+        await_primary(&sim, "it heals, in the fourth epoch or later", 3, 2);
+        let observed = sim.observer().observed();
         let texts: Vec<String> =
-            seen.timeline.entries().iter().map(|entry| entry.text.clone()).collect();
+            observed.event_log.entries().iter().map(|entry| entry.text.clone()).collect();
         assert!(texts.iter().any(|t| t.contains("operation")), "{texts:#?}");
         sim.world().trace_hash()
     };

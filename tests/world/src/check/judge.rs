@@ -5,166 +5,180 @@ use std::sync::Arc;
 
 use quorate_domain::state::ControlState;
 
-use super::agreement::Agreement;
-use super::finale::{Final, finale};
-use super::promises::{Asked, Counts, Guard, Outcome, Promises, Read, Session};
-use super::rows::Value;
-use super::violation::{Micros, Rule, Violation};
-use super::writers::{Acknowledged, Writers};
-use crate::schedule::{Failovers, Guarantees, Node};
+use super::agreement::AgreementChecker;
+use super::finale::{FinalState, check_convergence};
+use super::promises::{
+    HistoryChecker, ReadGuarantees, ReadObservation, SessionId, SyncCoverage, WriteCounts,
+    WriteOutcome,
+};
+use super::rows::RowId;
+use super::violation::{CheckRule, Micros, Violation};
+use super::writers::{AcknowledgedWrite, SingleWriterChecker};
+use crate::schedule::{FailoverBounds, Guarantees, NodeIndex};
 
 /// Checks one run. Observations must be reported in order of true time.
 #[derive(Debug, Clone)]
-pub struct Judge {
+pub struct RunChecker {
     guarantees: Guarantees,
-    promises: Promises,
-    writers: Writers,
-    agreement: Agreement,
-    begun: Vec<Micros>,
+    history: HistoryChecker,
+    writers: SingleWriterChecker,
+    agreement: AgreementChecker,
+    write_starts: Vec<Micros>,
     /// True while the controller targeted by faults has never been the Raft leader.
-    calm: bool,
-    found: Vec<Violation>,
+    only_follower_faults: bool,
+    violations: Vec<Violation>,
 }
 
-impl Judge {
+impl RunChecker {
     /// Creates a checker for a run with these guarantees.
     pub fn new(guarantees: Guarantees) -> Self {
         let Guarantees { one_open, durable, .. } = guarantees;
         Self {
             guarantees,
-            promises: Promises::new(Asked { durable, one_open }),
-            writers: Writers::default(),
-            agreement: Agreement::default(),
-            begun: Vec::new(),
-            calm: true,
-            found: Vec::new(),
+            history: HistoryChecker::new(ReadGuarantees { durable, one_open }),
+            writers: SingleWriterChecker::default(),
+            agreement: AgreementChecker::default(),
+            write_starts: Vec::new(),
+            only_follower_faults: true,
+            violations: Vec::new(),
         }
     }
 
     /// Records a new client connection.
-    pub fn connect(&mut self) -> Session {
-        self.promises.connect()
+    pub fn connect(&mut self) -> SessionId {
+        self.history.connect()
     }
 
     /// Records the end of a client connection.
-    pub fn disconnect(&mut self, session: Session) {
-        self.promises.disconnect(session);
+    pub fn disconnect(&mut self, session: SessionId) {
+        self.history.disconnect(session);
     }
 
     /// Records that a client is about to send a write, and returns the write's ID.
-    pub fn begin_write(&mut self, at: Micros, session: Session) -> Value {
-        self.begun.push(at);
-        self.promises.begin(at, session)
+    pub fn begin_write(&mut self, at: Micros, session: SessionId) -> RowId {
+        self.write_starts.push(at);
+        self.history.begin(at, session)
     }
 
     /// Records the final outcome of a write, as known to its client.
-    pub fn end_write(&mut self, at: Micros, value: Value, outcome: Outcome) {
-        self.promises.end(at, value, outcome);
-        if let Outcome::Acknowledged { node, epoch } = outcome
-            && let Some(begun) = self.begun.get(value as usize)
+    pub fn end_write(&mut self, at: Micros, value: RowId, outcome: WriteOutcome) {
+        self.history.end(at, value, outcome);
+        if let WriteOutcome::Acknowledged { node, epoch } = outcome
+            && let Some(started) = self.write_starts.get(value as usize)
         {
-            let write = Acknowledged { value, begun: *begun, ended: at, node, epoch };
-            let violation = self.writers.acknowledged(&write);
-            self.found.extend(violation.filter(|_| self.guarantees.one_writer));
+            let write = AcknowledgedWrite { value, started: *started, ended: at, node, epoch };
+            let violation = self.writers.check_acknowledged(&write);
+            self.violations.extend(violation.filter(|_| self.guarantees.one_writer));
         }
     }
 
     /// Checks the rows that a client read.
-    pub fn read(&mut self, read: &Read) {
-        self.promises.read(read);
-        self.found.extend(self.promises.take());
+    pub fn check_read(&mut self, read: &ReadObservation) {
+        self.history.read(read);
+        self.violations.extend(self.history.take_violations());
     }
 
     /// Records a server's report that this write's commit stopped waiting for standbys.
-    pub fn wait_cancelled(&mut self, value: Value) {
-        self.promises.wait_cancelled(value);
+    pub fn sync_wait_canceled(&mut self, value: RowId) {
+        self.history.sync_wait_canceled(value);
     }
 
     /// Records that, according to the committed state, the grant of this epoch accepts the loss of
     /// writes that its member lacks.
-    pub fn gave_up(&mut self, epoch: u64, guards: &[Guard]) {
-        self.promises.gave_up(epoch, guards);
+    pub fn accept_loss(&mut self, epoch: u64, coverage: &[SyncCoverage]) {
+        self.history.accepted_loss(epoch, coverage);
     }
 
     /// Checks the servers that would accept a write at this instant, given with their epochs.
-    pub fn look_at_writers(&mut self, at: Micros, writers: &[(Node, u64)]) {
-        let violation = self.writers.look(at, writers);
-        self.found.extend(violation.filter(|_| self.guarantees.one_open));
+    pub fn check_writers(&mut self, at: Micros, writers: &[(NodeIndex, u64)]) {
+        let violation = self.writers.check_writers(at, writers);
+        self.violations.extend(violation.filter(|_| self.guarantees.one_open));
     }
 
     /// Checks a controller's state after it has applied all entries up to `index`.
-    pub fn applied(&mut self, at: Micros, node: Node, index: u64, state: &Arc<ControlState>) {
+    pub fn check_applied(
+        &mut self,
+        at: Micros,
+        node: NodeIndex,
+        index: u64,
+        state: &Arc<ControlState>,
+    ) {
         let found = self.agreement.applied(at, node, index, state);
-        self.found.extend(found.into_iter().filter(|_| self.guarantees.agreed));
+        self.violations.extend(found.into_iter().filter(|_| self.guarantees.agreed));
     }
 
     /// Records that the committed state closed an epoch.
-    pub fn closed(&mut self, at: Micros, epoch: u64) {
-        if let Some(node) = self.guarantees.calm.filter(|_| self.calm) {
-            let found = format!(
+    pub fn epoch_closed(&mut self, at: Micros, epoch: u64) {
+        if let Some(node) = self.guarantees.faulty_follower.filter(|_| self.only_follower_faults) {
+            let message = format!(
                 "epoch {epoch} was ended, and nothing was wrong but n{node}'s part in the control plane"
             );
-            self.found.push(Violation::new(Rule::Calm, at, &[node], found));
+            self.violations.push(Violation::new(CheckRule::Calm, at, &[node], message));
         }
     }
 
     /// Checks the number of failovers at the plan's horizon.
-    pub fn failovers(&mut self, at: Micros, count: u64, expected: Failovers) {
+    pub fn check_failover_count(&mut self, at: Micros, count: u64, expected: FailoverBounds) {
         if !(expected.min..=expected.max).contains(&count) {
-            let found = format!("{count} failovers happened, expected {expected:?}");
-            self.found.push(Violation::new(Rule::Failovers, at, &[], found));
+            let message = format!("{count} failovers happened, expected {expected:?}");
+            self.violations.push(Violation::new(CheckRule::Failovers, at, &[], message));
         }
     }
 
     /// Records that a controller's process has exited.
-    pub fn controller_ended(&mut self, node: Node) {
-        self.agreement.ended(node);
+    pub fn controller_exited(&mut self, node: NodeIndex) {
+        self.agreement.process_exited(node);
     }
 
     /// Checks a controller's claim to lead a term.
-    pub fn leads(&mut self, at: Micros, node: Node, term: u64) {
+    pub fn check_leader(&mut self, at: Micros, node: NodeIndex, term: u64) {
         // From now on, faults on that controller may affect the leader.
-        self.calm &= self.guarantees.calm != Some(node);
-        let violation = self.agreement.leads(at, node, term);
-        self.found.extend(violation.filter(|_| self.guarantees.agreed));
+        self.only_follower_faults &= self.guarantees.faulty_follower != Some(node);
+        let violation = self.agreement.check_leader(at, node, term);
+        self.violations.extend(violation.filter(|_| self.guarantees.agreed));
     }
 
     /// Records a process panic.
-    pub fn panicked(&mut self, at: Micros, node: Node, what: &str) {
-        self.found.push(Violation::new(Rule::NoPanic, at, &[node], format!("n{node}: {what}")));
+    pub fn panicked(&mut self, at: Micros, node: NodeIndex, what: &str) {
+        self.violations.push(Violation::new(
+            CheckRule::NoPanic,
+            at,
+            &[node],
+            format!("n{node}: {what}"),
+        ));
     }
 
     /// Records that the run ended without clients being served again.
-    pub fn unhealed(&mut self, at: Micros, why: &str) {
+    pub fn not_recovered(&mut self, at: Micros, reason: &str) {
         if self.guarantees.heals {
-            self.found.push(Violation::new(Rule::Heals, at, &[], why));
+            self.violations.push(Violation::new(CheckRule::Heals, at, &[], reason));
         }
     }
 
     /// Checks the members' final responses at the end of the run.
-    pub fn end(&mut self, at: Micros, finals: &[Final]) {
+    pub fn check_final_states(&mut self, at: Micros, final_states: &[FinalState]) {
         if self.guarantees.heals {
-            let kept = match self.guarantees.durable {
-                true => self.promises.kept(),
+            let required = match self.guarantees.durable {
+                true => self.history.required_rows(),
                 false => Default::default(),
             };
-            self.found.extend(finale(at, finals, &kept));
+            self.violations.extend(check_convergence(at, final_states, &required));
         }
     }
 
     /// Returns the first violation. Later ones may be mere consequences of it.
     pub fn violation(&self) -> Option<&Violation> {
-        self.found.first()
+        self.violations.first()
     }
 
     /// Returns the number of writes per outcome so far.
-    pub fn counts(&self) -> Counts {
-        self.promises.counts()
+    pub fn counts(&self) -> WriteCounts {
+        self.history.counts()
     }
 
     /// Returns the write history, for describing individual writes.
-    pub fn promises(&self) -> &Promises {
-        &self.promises
+    pub fn history(&self) -> &HistoryChecker {
+        &self.history
     }
 }
 
@@ -174,32 +188,46 @@ mod tests {
 
     fn guarantees(one_writer: bool) -> Guarantees {
         let one_open = one_writer;
-        Guarantees { one_writer, one_open, durable: true, heals: true, agreed: true, calm: None }
-    }
-
-    #[test]
-    fn two_writers_are_told_only_where_clocks_keep_their_bound() {
-        for (one_writer, rule) in [(true, Some(Rule::OneWriter)), (false, None)] {
-            let mut judge = Judge::new(guarantees(one_writer));
-            judge.look_at_writers(5, &[(0, 2), (1, 3)]);
-            assert_eq!(judge.violation().map(|v| v.rule), rule);
+        Guarantees {
+            one_writer,
+            one_open,
+            durable: true,
+            heals: true,
+            agreed: true,
+            faulty_follower: None,
         }
     }
 
     #[test]
-    fn what_comes_first_counts() {
-        let mut judge = Judge::new(guarantees(true));
-        let session = judge.connect();
-        let value = judge.begin_write(1, session);
-        judge.end_write(2, value, Outcome::Acknowledged { node: 0, epoch: 2 });
-        let empty = Read { session, node: 0, begun: 3, ended: 4, open: Some(2), rows: Vec::new() };
-        judge.read(&empty);
-        judge.panicked(5, 1, "index out of bounds");
-        let first = judge.violation().unwrap();
-        assert_eq!((first.rule, first.at), (Rule::AcknowledgedKept, 4));
-        assert_eq!(judge.counts().acknowledged, 1);
-        let silent = Final { node: 0, answer: Err("no route".to_owned()) };
-        judge.end(9, &[silent]);
-        assert_eq!(judge.violation().map(|v| v.at), Some(4));
+    fn two_writers_are_reported_only_within_clock_bound() {
+        for (one_writer, rule) in [(true, Some(CheckRule::OneWriter)), (false, None)] {
+            let mut checker = RunChecker::new(guarantees(one_writer));
+            checker.check_writers(5, &[(0, 2), (1, 3)]);
+            assert_eq!(checker.violation().map(|v| v.rule), rule);
+        }
+    }
+
+    #[test]
+    fn first_violation_is_reported() {
+        let mut checker = RunChecker::new(guarantees(true));
+        let session = checker.connect();
+        let value = checker.begin_write(1, session);
+        checker.end_write(2, value, WriteOutcome::Acknowledged { node: 0, epoch: 2 });
+        let empty = ReadObservation {
+            session,
+            node: 0,
+            started: 3,
+            ended: 4,
+            writable_epoch: Some(2),
+            rows: Vec::new(),
+        };
+        checker.check_read(&empty);
+        checker.panicked(5, 1, "index out of bounds");
+        let first = checker.violation().unwrap();
+        assert_eq!((first.rule, first.at), (CheckRule::AcknowledgedKept, 4));
+        assert_eq!(checker.counts().acknowledged, 1);
+        let unreachable = FinalState { node: 0, response: Err("no route".to_owned()) };
+        checker.check_final_states(9, &[unreachable]);
+        assert_eq!(checker.violation().map(|v| v.at), Some(4));
     }
 }

@@ -2,15 +2,15 @@
 
 use std::fmt;
 
-use super::rows::{Rows, Value};
-use crate::schedule::Node;
+use super::rows::{RowId, RowSet};
+use crate::schedule::NodeIndex;
 
 /// True time since the start of the run, in microseconds.
 pub type Micros = u64;
 
 /// A rule that every run must satisfy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rule {
+pub enum CheckRule {
     /// An acknowledged write is present in every later state of any writable server.
     AcknowledgedKept,
     /// A row read on a writable primary never disappears.
@@ -50,91 +50,93 @@ pub enum Rule {
     NoPanic,
 }
 
-impl Rule {
-    pub const ALL: &[Rule] = &[
-        Rule::AcknowledgedKept,
-        Rule::ReadKept,
-        Rule::InOrder,
-        Rule::SessionInOrder,
-        Rule::SessionMonotonic,
-        Rule::RefusedAbsent,
-        Rule::NothingInvented,
-        Rule::Once,
-        Rule::OneWriter,
-        Rule::EpochsInOrder,
-        Rule::Invariants,
-        Rule::Agreement,
-        Rule::OneLeader,
-        Rule::Heals,
-        Rule::SameInTheEnd,
-        Rule::Calm,
-        Rule::Failovers,
-        Rule::NoPanic,
+impl CheckRule {
+    pub const ALL: &[CheckRule] = &[
+        CheckRule::AcknowledgedKept,
+        CheckRule::ReadKept,
+        CheckRule::InOrder,
+        CheckRule::SessionInOrder,
+        CheckRule::SessionMonotonic,
+        CheckRule::RefusedAbsent,
+        CheckRule::NothingInvented,
+        CheckRule::Once,
+        CheckRule::OneWriter,
+        CheckRule::EpochsInOrder,
+        CheckRule::Invariants,
+        CheckRule::Agreement,
+        CheckRule::OneLeader,
+        CheckRule::Heals,
+        CheckRule::SameInTheEnd,
+        CheckRule::Calm,
+        CheckRule::Failovers,
+        CheckRule::NoPanic,
     ];
 
     /// Returns the machine-readable name.
     pub fn name(self) -> &'static str {
         match self {
-            Rule::AcknowledgedKept => "acknowledged-kept",
-            Rule::ReadKept => "read-kept",
-            Rule::InOrder => "in-order",
-            Rule::SessionInOrder => "session-in-order",
-            Rule::SessionMonotonic => "session-monotonic",
-            Rule::RefusedAbsent => "refused-absent",
-            Rule::NothingInvented => "nothing-invented",
-            Rule::Once => "once",
-            Rule::OneWriter => "one-writer",
-            Rule::EpochsInOrder => "epochs-in-order",
-            Rule::Invariants => "invariants",
-            Rule::Agreement => "agreement",
-            Rule::OneLeader => "one-leader",
-            Rule::Heals => "heals",
-            Rule::SameInTheEnd => "same-in-the-end",
-            Rule::Calm => "calm",
-            Rule::Failovers => "failovers",
-            Rule::NoPanic => "no-panic",
+            CheckRule::AcknowledgedKept => "acknowledged-kept",
+            CheckRule::ReadKept => "read-kept",
+            CheckRule::InOrder => "in-order",
+            CheckRule::SessionInOrder => "session-in-order",
+            CheckRule::SessionMonotonic => "session-monotonic",
+            CheckRule::RefusedAbsent => "refused-absent",
+            CheckRule::NothingInvented => "nothing-invented",
+            CheckRule::Once => "once",
+            CheckRule::OneWriter => "one-writer",
+            CheckRule::EpochsInOrder => "epochs-in-order",
+            CheckRule::Invariants => "invariants",
+            CheckRule::Agreement => "agreement",
+            CheckRule::OneLeader => "one-leader",
+            CheckRule::Heals => "heals",
+            CheckRule::SameInTheEnd => "same-in-the-end",
+            CheckRule::Calm => "calm",
+            CheckRule::Failovers => "failovers",
+            CheckRule::NoPanic => "no-panic",
         }
     }
 
     /// Looks up a rule by name.
-    pub fn named(name: &str) -> Option<Rule> {
+    pub fn from_name(name: &str) -> Option<CheckRule> {
         Self::ALL.iter().copied().find(|rule| rule.name() == name)
     }
 
     /// Returns the human-readable description.
-    pub fn says(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
-            Rule::AcknowledgedKept => {
+            CheckRule::AcknowledgedKept => {
                 "a write that was acknowledged is in every later state of whoever is open for writes"
             }
-            Rule::ReadKept => "what was read on an open primary never vanishes",
-            Rule::InOrder => {
+            CheckRule::ReadKept => "what was read on an open primary never vanishes",
+            CheckRule::InOrder => {
                 "a server that shows a write shows all that were acknowledged before it was begun"
             }
-            Rule::SessionInOrder => {
+            CheckRule::SessionInOrder => {
                 "a server that shows a write shows all that its session had done before"
             }
-            Rule::SessionMonotonic => "a session never sees less than it saw before",
-            Rule::RefusedAbsent => "a write that was refused never appears",
-            Rule::NothingInvented => "nothing appears that no client has submitted",
-            Rule::Once => "no write is there twice",
-            Rule::OneWriter => "at most one server would acknowledge a write at an instant",
-            Rule::EpochsInOrder => "an epoch has one writer, and ends before a later one begins",
-            Rule::Invariants => "agreed state keeps the invariants of the domain",
-            Rule::Agreement => "all controllers apply the same, in the same order",
-            Rule::OneLeader => "a term of the control plane has one leader",
-            Rule::Heals => {
+            CheckRule::SessionMonotonic => "a session never sees less than it saw before",
+            CheckRule::RefusedAbsent => "a write that was refused never appears",
+            CheckRule::NothingInvented => "nothing appears that no client has submitted",
+            CheckRule::Once => "no write is there twice",
+            CheckRule::OneWriter => "at most one server would acknowledge a write at an instant",
+            CheckRule::EpochsInOrder => {
+                "an epoch has one writer, and ends before a later one begins"
+            }
+            CheckRule::Invariants => "agreed state keeps the invariants of the domain",
+            CheckRule::Agreement => "all controllers apply the same, in the same order",
+            CheckRule::OneLeader => "a term of the control plane has one leader",
+            CheckRule::Heals => {
                 "once faults have ended, one primary takes writes and all members follow"
             }
-            Rule::SameInTheEnd => "in the end all members hold the same rows",
-            Rule::Failovers => "the faults cause the expected number of failovers",
-            Rule::Calm => "trouble of one controller that does not lead ends no epoch",
-            Rule::NoPanic => "no process ends by a defect of its own",
+            CheckRule::SameInTheEnd => "in the end all members hold the same rows",
+            CheckRule::Failovers => "the faults cause the expected number of failovers",
+            CheckRule::Calm => "trouble of one controller that does not lead ends no epoch",
+            CheckRule::NoPanic => "no process ends by a defect of its own",
         }
     }
 }
 
-impl fmt::Display for Rule {
+impl fmt::Display for CheckRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
@@ -143,26 +145,31 @@ impl fmt::Display for Rule {
 /// A violation of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    pub rule: Rule,
+    pub rule: CheckRule,
     /// Time of detection.
     pub at: Micros,
     /// The nodes involved, if any.
-    pub nodes: Vec<Node>,
+    pub nodes: Vec<NodeIndex>,
     /// The writes involved.
-    pub values: Rows,
+    pub values: RowSet,
     /// Human-readable description.
-    pub found: String,
+    pub message: String,
 }
 
 impl Violation {
     /// Creates a violation that involves no writes.
-    pub fn new(rule: Rule, at: Micros, nodes: &[Node], found: impl Into<String>) -> Self {
+    pub fn new(
+        rule: CheckRule,
+        at: Micros,
+        nodes: &[NodeIndex],
+        message: impl Into<String>,
+    ) -> Self {
         let nodes = nodes.to_vec();
-        Self { rule, at, nodes, values: Rows::default(), found: found.into() }
+        Self { rule, at, nodes, values: RowSet::default(), message: message.into() }
     }
 
     /// Sets the writes involved.
-    pub fn about(mut self, values: impl IntoIterator<Item = Value>) -> Self {
+    pub fn with_rows(mut self, values: impl IntoIterator<Item = RowId>) -> Self {
         self.values = values.into_iter().collect();
         self
     }
@@ -171,7 +178,7 @@ impl Violation {
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = self.at as f64 / 1e6;
-        write!(f, "{} at {seconds:.3} s: {}", self.rule, self.found)
+        write!(f, "{} at {seconds:.3} s: {}", self.rule, self.message)
     }
 }
 
@@ -180,11 +187,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_have_names_of_their_own() {
-        for rule in Rule::ALL {
-            assert_eq!(Rule::named(rule.name()), Some(*rule));
-            assert!(!rule.says().is_empty());
+    fn rule_names_are_unique() {
+        for rule in CheckRule::ALL {
+            assert_eq!(CheckRule::from_name(rule.name()), Some(*rule));
+            assert!(!rule.description().is_empty());
         }
-        assert_eq!(Rule::named("nothing"), None);
+        assert_eq!(CheckRule::from_name("nothing"), None);
     }
 }

@@ -8,83 +8,94 @@ use std::time::Duration;
 
 use openraft_rt::AsyncRuntime as _;
 
-use super::wire::{Answer, Request};
-use super::{Backend, Commit, PORT, Refused, Servers};
+use super::wire::{ClientMessage, ServerMessage};
+use super::{BackendId, CommitResult, PORT, Servers, SessionError};
 use crate::exec::{self, MachineId, ScopeId, SimRuntime};
 use crate::net::{self, Connection, Incoming};
-use crate::schedule::Node;
+use crate::schedule::NodeIndex;
 
 /// Interval between retries while a server is suspended.
-const AGAIN: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Starts accepting connections for this node's server, in a new scope on its machine. Call it
 /// again after a reboot, which destroys the sockets.
-pub fn attend<S: Servers>(servers: &S, node: Node, machine: MachineId) -> ScopeId {
+pub fn start_listener<S: Servers>(servers: &S, node: NodeIndex, machine: MachineId) -> ScopeId {
     let scope = exec::scope(machine, "sockets");
     let mut incoming = net::listen(scope, PORT);
     let servers = servers.clone();
     drop(exec::spawn_on(scope, async move {
         while let Some(Incoming { connection, .. }) = incoming.recv().await {
-            drop(SimRuntime::spawn(converse(servers.clone(), node, connection)));
+            drop(SimRuntime::spawn(handle_connection(servers.clone(), node, connection)));
         }
     }));
     scope
 }
 
-async fn converse<S: Servers>(servers: S, node: Node, connection: Connection) {
+async fn handle_connection<S: Servers>(servers: S, node: NodeIndex, connection: Connection) {
     let Ok(first) = connection.receive().await else { return };
-    let Some(Request::Hello { rude }) = Request::parse(&first) else { return };
-    let session = match patiently(|| servers.open(node, rude)).await {
+    let Some(ClientMessage::Hello { override_read_only }) = ClientMessage::parse(&first) else {
+        return;
+    };
+    let session = match retry_while_suspended(|| servers.open(node, override_read_only)).await {
         Ok(session) => session,
-        Err(Refused::Said(why)) => {
-            let _ = connection.send(Answer::Refused(why).bytes());
+        Err(SessionError::Rejected(reason)) => {
+            let _ = connection.send(ServerMessage::Refused(reason).encode());
             return;
         }
         Err(_) => return,
     };
     let connection = Arc::new(connection);
-    let talk = std::pin::pin!(talk(&servers, node, session, &connection));
+    let serving = std::pin::pin!(serve_session(&servers, node, session, &connection));
     let ended = std::pin::pin!(servers.ended(node, session));
-    futures_util::future::select(talk, ended).await;
+    futures_util::future::select(serving, ended).await;
     // No effect if the server has already ended the session.
     servers.close(node, session);
 }
 
 /// Retries an operation until the server responds.
-async fn patiently<T>(mut ask: impl FnMut() -> Result<T, Refused>) -> Result<T, Refused> {
+async fn retry_while_suspended<T>(
+    mut attempt: impl FnMut() -> Result<T, SessionError>,
+) -> Result<T, SessionError> {
     loop {
-        match ask() {
-            Err(Refused::Silent) => SimRuntime::sleep(AGAIN).await,
-            answer => return answer,
+        match attempt() {
+            Err(SessionError::Unresponsive) => SimRuntime::sleep(RETRY_INTERVAL).await,
+            response => return response,
         }
     }
 }
 
 /// Serves one session until its client disconnects.
-async fn talk<S: Servers>(servers: &S, node: Node, session: Backend, connection: &Arc<Connection>) {
-    let Ok(role) = patiently(|| servers.role(node, session)).await else { return };
-    if connection.send(Answer::Role(role).bytes()).is_err() {
+async fn serve_session<S: Servers>(
+    servers: &S,
+    node: NodeIndex,
+    session: BackendId,
+    connection: &Arc<Connection>,
+) {
+    let Ok(role) = retry_while_suspended(|| servers.role(node, session)).await else { return };
+    if connection.send(ServerMessage::Role(role).encode()).is_err() {
         return;
     }
     while let Ok(bytes) = connection.receive().await {
-        let answer = match Request::parse(&bytes) {
-            Some(Request::Role) => {
-                patiently(|| servers.role(node, session)).await.map(Answer::Role)
+        let response = match ClientMessage::parse(&bytes) {
+            Some(ClientMessage::Role) => {
+                retry_while_suspended(|| servers.role(node, session)).await.map(ServerMessage::Role)
             }
-            Some(Request::Rows) => patiently(|| servers.rows(node, session))
+            Some(ClientMessage::Rows) => retry_while_suspended(|| servers.rows(node, session))
                 .await
-                .map(|(role, ranges)| Answer::Rows(role, ranges)),
-            Some(Request::Insert(value)) => insert(servers, node, session, value, connection).await,
+                .map(|(role, ranges)| ServerMessage::Rows(role, ranges)),
+            Some(ClientMessage::Insert(value)) => {
+                insert(servers, node, session, value, connection).await
+            }
             // The statement has already finished.
-            Some(Request::Cancel) => continue,
-            Some(Request::Hello { .. }) | None => return,
+            Some(ClientMessage::Cancel) => continue,
+            Some(ClientMessage::Hello { .. }) | None => return,
         };
-        let answer = match answer {
-            Ok(answer) => answer,
-            Err(Refused::Said(why)) => Answer::Refused(why),
-            Err(Refused::Silent | Refused::Gone) => return,
+        let response = match response {
+            Ok(response) => response,
+            Err(SessionError::Rejected(reason)) => ServerMessage::Refused(reason),
+            Err(SessionError::Unresponsive | SessionError::Gone) => return,
         };
-        if connection.send(answer.bytes()).is_err() {
+        if connection.send(response.encode()).is_err() {
             return;
         }
     }
@@ -94,17 +105,17 @@ async fn talk<S: Servers>(servers: &S, node: Node, session: Backend, connection:
 /// standbys notices only the cancellation.
 async fn insert<S: Servers>(
     servers: &S,
-    node: Node,
-    session: Backend,
+    node: NodeIndex,
+    session: BackendId,
     value: u64,
     connection: &Arc<Connection>,
-) -> Result<Answer, Refused> {
+) -> Result<ServerMessage, SessionError> {
     let watching = connection.clone();
-    let canceller = servers.clone();
+    let canceler = servers.clone();
     let cancels = async move {
         while let Ok(bytes) = watching.receive().await {
-            if Request::parse(&bytes) == Some(Request::Cancel) {
-                canceller.cancel(node, session);
+            if ClientMessage::parse(&bytes) == Some(ClientMessage::Cancel) {
+                canceler.cancel(node, session);
             }
         }
         std::future::pending::<()>().await
@@ -112,7 +123,7 @@ async fn insert<S: Servers>(
     let insert = async {
         loop {
             match servers.insert(node, session, value).await {
-                Err(Refused::Silent) => SimRuntime::sleep(AGAIN).await,
+                Err(SessionError::Unresponsive) => SimRuntime::sleep(RETRY_INTERVAL).await,
                 done => return done,
             }
         }
@@ -120,11 +131,11 @@ async fn insert<S: Servers>(
     let (insert, cancels) = (std::pin::pin!(insert), std::pin::pin!(cancels));
     let done = match futures_util::future::select(insert, cancels).await {
         futures_util::future::Either::Left((done, _)) => done?,
-        futures_util::future::Either::Right(_) => return Err(Refused::Gone),
+        futures_util::future::Either::Right(_) => return Err(SessionError::Gone),
     };
     Ok(match done {
-        Commit::Acknowledged(timeline) => Answer::Acknowledged(timeline),
-        Commit::Unconfirmed => Answer::Unconfirmed,
-        Commit::Refused(why) => Answer::Refused(why),
+        CommitResult::Acknowledged(timeline) => ServerMessage::Acknowledged(timeline),
+        CommitResult::Unconfirmed => ServerMessage::Unconfirmed,
+        CommitResult::Refused(reason) => ServerMessage::Refused(reason),
     })
 }

@@ -5,67 +5,67 @@ use std::time::Duration;
 use openraft_rt::AsyncRuntime as _;
 
 use super::PORT;
-use super::wire::{Answer, Request, Role};
+use super::wire::{ClientMessage, ServerMessage, SessionRole};
 use crate::exec::{MachineId, SimRuntime};
 use crate::net::{self, Connection};
 
 /// Reason why no response arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NoAnswer {
+pub(super) enum NoResponse {
     /// The connection closed. The request may have been executed.
-    Ended,
+    Closed,
     /// The wait timed out. The request may have been executed, or may still be.
-    InTime,
+    TimedOut,
 }
 
 /// An open session.
-pub(super) struct Link {
+pub(super) struct ClientConnection {
     connection: Connection,
 }
 
-impl Link {
+impl ClientConnection {
     /// Connects, opens a session, and returns the server's role. The timeout applies to each of the
     /// two steps.
     pub(super) async fn open(
         machine: MachineId,
-        rude: bool,
-        patience: Duration,
-    ) -> Result<(Self, Role), String> {
+        override_read_only: bool,
+        timeout: Duration,
+    ) -> Result<(Self, SessionRole), String> {
         let connection =
-            net::connect(machine, PORT, patience).await.map_err(|refused| refused.to_string())?;
-        let link = Self { connection };
-        match link.ask(&Request::Hello { rude }, patience).await {
-            Ok(Answer::Role(role)) => Ok((link, role)),
-            Ok(Answer::Refused(why)) => Err(why),
+            net::connect(machine, PORT, timeout).await.map_err(|refused| refused.to_string())?;
+        let client = Self { connection };
+        match client.request(&ClientMessage::Hello { override_read_only }, timeout).await {
+            Ok(ServerMessage::Role(role)) => Ok((client, role)),
+            Ok(ServerMessage::Refused(reason)) => Err(reason),
             Ok(_) => Err("a strange answer".to_owned()),
-            Err(NoAnswer::Ended) => Err("the connection has ended".to_owned()),
-            Err(NoAnswer::InTime) => Err("no answer in time".to_owned()),
+            Err(NoResponse::Closed) => Err("the connection has ended".to_owned()),
+            Err(NoResponse::TimedOut) => Err("no answer in time".to_owned()),
         }
     }
 
     /// Sends a request and waits for its response.
-    pub(super) async fn ask(
+    pub(super) async fn request(
         &self,
-        request: &Request,
-        patience: Duration,
-    ) -> Result<Answer, NoAnswer> {
-        self.connection.send(request.bytes()).map_err(|_| NoAnswer::Ended)?;
-        self.answer(patience).await
+        request: &ClientMessage,
+        timeout: Duration,
+    ) -> Result<ServerMessage, NoResponse> {
+        self.connection.send(request.encode()).map_err(|_| NoResponse::Closed)?;
+        self.receive(timeout).await
     }
 
     /// Waits for the next response.
-    pub(super) async fn answer(&self, patience: Duration) -> Result<Answer, NoAnswer> {
-        match SimRuntime::timeout(patience, self.connection.receive()).await {
-            Ok(Ok(bytes)) => Answer::parse(&bytes).ok_or(NoAnswer::Ended),
-            Ok(Err(_)) => Err(NoAnswer::Ended),
-            Err(_) => Err(NoAnswer::InTime),
+    pub(super) async fn receive(&self, timeout: Duration) -> Result<ServerMessage, NoResponse> {
+        match SimRuntime::timeout(timeout, self.connection.receive()).await {
+            Ok(Ok(bytes)) => ServerMessage::parse(&bytes).ok_or(NoResponse::Closed),
+            Ok(Err(_)) => Err(NoResponse::Closed),
+            Err(_) => Err(NoResponse::TimedOut),
         }
     }
 
     /// Asks the server to cancel this session's current statement.
     pub(super) fn cancel(&self) {
         // If the connection has closed, there is nothing to cancel.
-        let _ = self.connection.send(Request::Cancel.bytes());
+        let _ = self.connection.send(ClientMessage::Cancel.encode());
     }
 
     /// Returns whether the connection is known to be closed.

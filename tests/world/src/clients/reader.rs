@@ -8,60 +8,77 @@ use std::time::Duration;
 
 use openraft_rt::AsyncRuntime as _;
 
-use super::link::Link;
-use super::wire::{Answer, Request, Role};
-use super::{Notes, Shared, now};
-use crate::check::{Read, Session, Value};
+use super::link::ClientConnection;
+use super::wire::{ClientMessage, ServerMessage, SessionRole};
+use super::{Recorder, Shared, now};
+use crate::check::{ReadObservation, RowId, SessionId};
 use crate::exec::{self, MachineId, SimRuntime};
-use crate::schedule::Node;
+use crate::schedule::NodeIndex;
 
 /// Maximum number of reads on one connection.
 const READS_MAX: u64 = 8;
 /// Timeout of a connection attempt.
-const HOST: Duration = Duration::from_millis(600);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Reads in an endless loop.
-pub(super) async fn run<N: Notes>(
+pub(super) async fn run<N: Recorder>(
     shared: Arc<Shared<N>>,
-    node: Node,
+    node: NodeIndex,
     machine: MachineId,
-    turn: u64,
+    index: u64,
 ) {
-    let every = Duration::from_millis(shared.workload.read_every_ms.max(1));
-    let mut rng = exec::stream(&format!("reader/{turn}"));
+    let interval = Duration::from_millis(shared.workload.read_every_ms.max(1));
+    let mut rng = exec::rng_stream(&format!("reader/{index}"));
     loop {
-        SimRuntime::sleep(every.mul_f64(0.5)).await;
-        let Ok((link, _)) = Link::open(machine, false, HOST).await else { continue };
-        let session = shared.notes.judge(|judge| judge.connect());
+        SimRuntime::sleep(interval.mul_f64(0.5)).await;
+        let Ok((connection, _)) = ClientConnection::open(machine, false, CONNECT_TIMEOUT).await
+        else {
+            continue;
+        };
+        let session = shared.recorder.with_checker(|checker| checker.connect());
         for _ in 0..=rng.below(READS_MAX) {
-            if !read(&shared, node, &link, session).await {
+            if !read(&shared, node, &connection, session).await {
                 break;
             }
-            SimRuntime::sleep(every).await;
+            SimRuntime::sleep(interval).await;
         }
-        shared.notes.judge(|judge| judge.disconnect(session));
+        shared.recorder.with_checker(|checker| checker.disconnect(session));
     }
 }
 
-async fn read<N: Notes>(shared: &Shared<N>, node: Node, link: &Link, session: Session) -> bool {
-    let begun = now();
-    let Ok(Answer::Rows(role, rows)) = link.ask(&Request::Rows, shared.patience()).await else {
+async fn read<N: Recorder>(
+    shared: &Shared<N>,
+    node: NodeIndex,
+    connection: &ClientConnection,
+    session: SessionId,
+) -> bool {
+    let started = now();
+    let Ok(ServerMessage::Rows(role, rows)) =
+        connection.request(&ClientMessage::Rows, shared.timeout()).await
+    else {
         return false;
     };
-    let read = Read { session, node, begun, ended: now(), open: role.open(), rows };
-    shared.notes.judge(|judge| judge.read(&read));
+    let read = ReadObservation {
+        session,
+        node,
+        started,
+        ended: now(),
+        writable_epoch: role.writable_epoch(),
+        rows,
+    };
+    shared.recorder.with_checker(|checker| checker.check_read(&read));
     true
 }
 
 /// Reads once, on a new connection.
-pub(super) async fn once(
+pub(super) async fn read_once(
     machine: MachineId,
-    patience: Duration,
-) -> Result<(Role, Vec<(Value, Value)>), String> {
-    let (link, _) = Link::open(machine, false, patience).await?;
-    match link.ask(&Request::Rows, patience).await {
-        Ok(Answer::Rows(role, rows)) => Ok((role, rows)),
-        Ok(Answer::Refused(why)) => Err(why),
+    timeout: Duration,
+) -> Result<(SessionRole, Vec<(RowId, RowId)>), String> {
+    let (connection, _) = ClientConnection::open(machine, false, timeout).await?;
+    match connection.request(&ClientMessage::Rows, timeout).await {
+        Ok(ServerMessage::Rows(role, rows)) => Ok((role, rows)),
+        Ok(ServerMessage::Refused(reason)) => Err(reason),
         Ok(_) => Err("a strange answer".to_owned()),
         Err(_) => Err("no answer to a read".to_owned()),
     }

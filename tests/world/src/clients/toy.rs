@@ -6,18 +6,18 @@ use std::future::Future;
 use std::sync::{Arc, Mutex};
 
 use super::*;
-use crate::check::{Health, Rule};
+use crate::check::{CheckRule, Convergence};
 use crate::exec::World;
 use crate::net::Network;
 use crate::schedule::{Guarantees, Workload};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Lie {
+enum InjectedBug {
     None,
     /// Every tenth write is acknowledged but not stored.
-    Forgets,
+    LosesWrites,
     /// A refused write is stored anyway.
-    DoesRefused,
+    StoresRefused,
     /// The standby also accepts writes.
     TwoWriters,
     /// The standby applies rows in the wrong order.
@@ -25,7 +25,7 @@ enum Lie {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ToyState {
     rows: Vec<u64>,
     sessions: BTreeSet<u64>,
     next: u64,
@@ -34,20 +34,20 @@ struct State {
 
 /// Two servers. The first accepts writes, and the second sees its rows immediately.
 #[derive(Clone)]
-struct Toy(Arc<Mutex<State>>, Lie);
+struct ToyServers(Arc<Mutex<ToyState>>, InjectedBug);
 
-impl Toy {
-    fn alive(&self, session: u64) -> Result<(), Refused> {
+impl ToyServers {
+    fn alive(&self, session: u64) -> Result<(), SessionError> {
         let state = self.0.lock().unwrap();
-        if state.sessions.contains(&session) { Ok(()) } else { Err(Refused::Gone) }
+        if state.sessions.contains(&session) { Ok(()) } else { Err(SessionError::Gone) }
     }
 }
 
-impl Servers for Toy {
-    fn open(&self, _: Node, _: bool) -> Result<Backend, Refused> {
+impl Servers for ToyServers {
+    fn open(&self, _: NodeIndex, _: bool) -> Result<BackendId, SessionError> {
         let mut state = self.0.lock().unwrap();
         if state.down {
-            return Err(Refused::Said("the database system is starting up".to_owned()));
+            return Err(SessionError::Rejected("the database system is starting up".to_owned()));
         }
         state.next += 1;
         let session = state.next;
@@ -55,43 +55,52 @@ impl Servers for Toy {
         Ok(session)
     }
 
-    fn role(&self, node: Node, session: Backend) -> Result<Role, Refused> {
+    fn role(&self, node: NodeIndex, session: BackendId) -> Result<SessionRole, SessionError> {
         self.alive(session)?;
-        let standby = node != 0 && self.1 != Lie::TwoWriters;
-        Ok(Role { standby, read_only: standby, timeline: 2 })
+        let standby = node != 0 && self.1 != InjectedBug::TwoWriters;
+        Ok(SessionRole { standby, read_only: standby, timeline: 2 })
     }
 
-    fn rows(&self, node: Node, session: Backend) -> Result<(Role, Vec<(u64, u64)>), Refused> {
+    fn rows(
+        &self,
+        node: NodeIndex,
+        session: BackendId,
+    ) -> Result<(SessionRole, Vec<(u64, u64)>), SessionError> {
         let role = self.role(node, session)?;
         let mut rows = self.0.lock().unwrap().rows.clone();
-        if node == 1 && self.1 == Lie::OutOfOrder && rows.len() > 5 {
+        if node == 1 && self.1 == InjectedBug::OutOfOrder && rows.len() > 5 {
             let earlier = rows.len() - 3;
             rows.remove(earlier);
         }
         Ok((role, rows.into_iter().map(|v| (v, v)).collect()))
     }
 
-    async fn insert(&self, _: Node, session: Backend, value: u64) -> Result<Commit, Refused> {
+    async fn insert(
+        &self,
+        _: NodeIndex,
+        session: BackendId,
+        value: u64,
+    ) -> Result<CommitResult, SessionError> {
         self.alive(session)?;
         exec::sleep(Duration::from_millis(1)).await;
         let mut state = self.0.lock().unwrap();
-        if self.1 == Lie::Forgets && value % 10 == 9 {
-            return Ok(Commit::Acknowledged(2));
+        if self.1 == InjectedBug::LosesWrites && value % 10 == 9 {
+            return Ok(CommitResult::Acknowledged(2));
         }
         state.rows.push(value);
-        if self.1 == Lie::DoesRefused && value == 30 {
-            return Ok(Commit::Refused("a read-only transaction".to_owned()));
+        if self.1 == InjectedBug::StoresRefused && value == 30 {
+            return Ok(CommitResult::Refused("a read-only transaction".to_owned()));
         }
-        Ok(Commit::Acknowledged(2))
+        Ok(CommitResult::Acknowledged(2))
     }
 
-    fn cancel(&self, _: Node, _: Backend) {}
+    fn cancel(&self, _: NodeIndex, _: BackendId) {}
 
-    fn close(&self, _: Node, session: Backend) {
+    fn close(&self, _: NodeIndex, session: BackendId) {
         self.0.lock().unwrap().sessions.remove(&session);
     }
 
-    fn ended(&self, node: Node, session: Backend) -> impl Future<Output = ()> + Send {
+    fn ended(&self, node: NodeIndex, session: BackendId) -> impl Future<Output = ()> + Send {
         let toy = self.clone();
         async move {
             while toy.role(node, session).is_ok() {
@@ -102,26 +111,26 @@ impl Servers for Toy {
 }
 
 #[derive(Clone)]
-struct Book(Arc<Mutex<Judge>>);
+struct TestRecorder(Arc<Mutex<RunChecker>>);
 
-impl Notes for Book {
-    fn judge<R>(&self, tell: impl FnOnce(&mut Judge) -> R) -> R {
-        tell(&mut self.0.lock().unwrap())
+impl Recorder for TestRecorder {
+    fn with_checker<R>(&self, f: impl FnOnce(&mut RunChecker) -> R) -> R {
+        f(&mut self.0.lock().unwrap())
     }
 
-    fn tell(&self, _: Option<Node>, _: Option<Value>, text: impl FnOnce() -> String) {
+    fn log(&self, _: Option<NodeIndex>, _: Option<RowId>, text: impl FnOnce() -> String) {
         assert!(!text().is_empty());
     }
 }
 
-fn play(lie: Lie, trouble: bool) -> (Judge, Vec<Final>) {
+fn run_clients(bug: InjectedBug, with_faults: bool) -> (RunChecker, Vec<FinalState>) {
     let world = World::new(1);
     let network = Network::new();
-    let toy = Toy(Arc::default(), lie);
-    let servers: Vec<(Node, MachineId)> =
+    let toy = ToyServers(Arc::default(), bug);
+    let servers: Vec<(NodeIndex, MachineId)> =
         (0..2).map(|n| (n, world.machine(&format!("n{n}"), 0))).collect();
     for (node, machine) in &servers {
-        attend(&toy, *node, *machine);
+        start_listener(&toy, *node, *machine);
     }
     let all = Guarantees {
         one_writer: true,
@@ -129,14 +138,14 @@ fn play(lie: Lie, trouble: bool) -> (Judge, Vec<Final>) {
         durable: true,
         heals: true,
         agreed: true,
-        calm: None,
+        faulty_follower: None,
     };
-    let book = Book(Arc::new(Mutex::new(Judge::new(all))));
-    let home = world.machine("clients", 0);
-    let scope = world.scope(home, "clients");
+    let recorder = TestRecorder(Arc::new(Mutex::new(RunChecker::new(all))));
+    let client_machine = world.machine("clients", 0);
+    let scope = world.scope(client_machine, "clients");
     let workload = Workload { write_every_ms: 20, read_every_ms: 50, ..Workload::default() };
-    let clients = Clients::start(scope, &workload, &servers, book.clone());
-    if trouble {
+    let clients = Clients::start(scope, &workload, &servers, recorder.clone());
+    if with_faults {
         let state = toy.0.clone();
         // Terminate all sessions and reject connections for a while.
         exec::at(2_000_000_000, move || {
@@ -146,43 +155,43 @@ fn play(lie: Lie, trouble: bool) -> (Judge, Vec<Final>) {
         });
         let state = toy.0.clone();
         exec::at(3_000_000_000, move || state.lock().unwrap().down = false);
-        crate::net::cut(home, servers[1].1, true);
-        exec::at(4_000_000_000, move || crate::net::cut(home, servers[1].1, false));
+        crate::net::cut(client_machine, servers[1].1, true);
+        exec::at(4_000_000_000, move || crate::net::cut(client_machine, servers[1].1, false));
     }
     world.run_until(6_000_000_000, &mut || true);
     clients.stop_writers();
     world.run_until(9_000_000_000, &mut || true);
-    assert_eq!(clients.writing(), 0);
-    let finals = world.block_on(clients.ask_all()).unwrap();
-    book.judge(|judge| judge.end(now(), &finals));
+    assert_eq!(clients.active_writers(), 0);
+    let final_states = world.block_on(clients.query_all()).unwrap();
+    recorder.with_checker(|checker| checker.check_final_states(now(), &final_states));
     drop(world);
     let _: Network = network;
-    let judge = book.0.lock().unwrap().clone();
-    assert_eq!(clients.acknowledged(), judge.counts().acknowledged);
-    (judge, finals)
+    let checker = recorder.0.lock().unwrap().clone();
+    assert_eq!(clients.acknowledged(), checker.counts().acknowledged);
+    (checker, final_states)
 }
 
 #[test]
-fn honest_servers_satisfy_the_judge() {
-    for trouble in [false, true] {
-        let (judge, finals) = play(Lie::None, trouble);
-        assert_eq!(judge.violation(), None);
-        assert_eq!(Health::of(&finals), Health::Healed);
-        let counts = judge.counts();
+fn correct_servers_pass() {
+    for with_faults in [false, true] {
+        let (checker, final_states) = run_clients(InjectedBug::None, with_faults);
+        assert_eq!(checker.violation(), None);
+        assert_eq!(Convergence::evaluate(&final_states), Convergence::Healed);
+        let counts = checker.counts();
         assert!(counts.acknowledged > 400, "{counts:?}");
         assert_eq!(counts.refused, 0);
     }
 }
 
 #[test]
-fn every_lie_is_found() {
-    for (lie, rule) in [
-        (Lie::Forgets, Rule::AcknowledgedKept),
-        (Lie::DoesRefused, Rule::RefusedAbsent),
-        (Lie::TwoWriters, Rule::EpochsInOrder),
-        (Lie::OutOfOrder, Rule::InOrder),
+fn every_injected_bug_is_detected() {
+    for (bug, rule) in [
+        (InjectedBug::LosesWrites, CheckRule::AcknowledgedKept),
+        (InjectedBug::StoresRefused, CheckRule::RefusedAbsent),
+        (InjectedBug::TwoWriters, CheckRule::EpochsInOrder),
+        (InjectedBug::OutOfOrder, CheckRule::InOrder),
     ] {
-        let (judge, _) = play(lie, false);
-        assert_eq!(judge.violation().map(|v| v.rule), Some(rule), "{lie:?}");
+        let (checker, _) = run_clients(bug, false);
+        assert_eq!(checker.violation().map(|v| v.rule), Some(rule), "{bug:?}");
     }
 }

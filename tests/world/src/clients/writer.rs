@@ -6,125 +6,133 @@ use std::time::Duration;
 
 use openraft_rt::AsyncRuntime as _;
 
-use super::link::{Link, NoAnswer};
-use super::wire::{Answer, Request, Role};
-use super::{Notes, Shared, now};
-use crate::check::{Outcome, Session};
+use super::link::{ClientConnection, NoResponse};
+use super::wire::{ClientMessage, ServerMessage, SessionRole};
+use super::{Recorder, Shared, now};
+use crate::check::{SessionId, WriteOutcome};
 use crate::exec::{self, SimRuntime};
-use crate::schedule::Node;
+use crate::schedule::NodeIndex;
 
 /// How a writer connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum WriterKind {
     /// A new connection for every row, to the first host that accepts writes.
     Fresh,
     /// One long-lived connection to the first host that accepts writes.
-    Held,
+    Persistent,
     /// One long-lived connection to a fixed host, which writes whenever that host allows it. It
     /// reveals which servers would acknowledge a write, regardless of client routing.
     Probe {
         /// Index of the server.
         server: usize,
         /// Whether the session makes itself writable.
-        rude: bool,
+        override_read_only: bool,
     },
 }
 
 /// An open session to a server.
-struct Open {
-    link: Link,
-    node: Node,
-    session: Session,
-    role: Role,
+struct OpenSession {
+    connection: ClientConnection,
+    node: NodeIndex,
+    session: SessionId,
+    role: SessionRole,
 }
 
 /// Time to wait for one host before trying the next.
-const HOST: Duration = Duration::from_millis(600);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Writes until told to stop. The index distinguishes writers of the same kind.
-pub(super) async fn run<N: Notes>(shared: Arc<Shared<N>>, kind: Kind, turn: u64) {
-    let every = Duration::from_millis(shared.workload.write_every_ms.max(1));
-    let mut rng = exec::stream(&format!("writer/{turn}"));
-    let mut held: Option<Open> = None;
+pub(super) async fn run<N: Recorder>(shared: Arc<Shared<N>>, kind: WriterKind, index: u64) {
+    let interval = Duration::from_millis(shared.workload.write_every_ms.max(1));
+    let mut rng = exec::rng_stream(&format!("writer/{index}"));
+    let mut held: Option<OpenSession> = None;
     while !shared.stopped() {
-        let open = match held.take().filter(|open| !open.link.is_closed()) {
+        let open = match held.take().filter(|open| !open.connection.is_closed()) {
             Some(open) => Some(open),
-            None => find(&shared, kind, turn).await,
+            None => find_writable(&shared, kind, index).await,
         };
         if let Some(mut open) = open
             && write(&shared, kind, &mut open, rng.below(4) == 0).await
-            && kind != Kind::Fresh
+            && kind != WriterKind::Fresh
         {
             held = Some(open);
         }
         // Add jitter so that writers do not run in lockstep.
-        let nanos = u64::try_from(every.as_nanos()).unwrap_or(u64::MAX);
+        let nanos = u64::try_from(interval.as_nanos()).unwrap_or(u64::MAX);
         SimRuntime::sleep(Duration::from_nanos(nanos / 2 + rng.below(nanos))).await;
     }
-    shared.writing.fetch_sub(1, Ordering::Relaxed);
+    shared.active_writers.fetch_sub(1, Ordering::Relaxed);
 }
 
 /// Connects to the probe's host, or to the first host that accepts writes.
-async fn find<N: Notes>(shared: &Arc<Shared<N>>, kind: Kind, turn: u64) -> Option<Open> {
+async fn find_writable<N: Recorder>(
+    shared: &Arc<Shared<N>>,
+    kind: WriterKind,
+    index: u64,
+) -> Option<OpenSession> {
     let all = &shared.servers;
-    let (begin, count, rude) = match kind {
-        Kind::Probe { server, rude } => (server, 1, rude),
-        Kind::Fresh | Kind::Held => (turn as usize, all.len(), false),
+    let (begin, count, override_read_only) = match kind {
+        WriterKind::Probe { server, override_read_only } => (server, 1, override_read_only),
+        WriterKind::Fresh | WriterKind::Persistent => (index as usize, all.len(), false),
     };
     for i in 0..count {
         let (node, machine) = all[(begin + i) % all.len()];
-        let Ok((link, role)) = Link::open(machine, rude, HOST).await else { continue };
-        if role.open().is_none() && !matches!(kind, Kind::Probe { .. }) {
+        let Ok((connection, role)) =
+            ClientConnection::open(machine, override_read_only, CONNECT_TIMEOUT).await
+        else {
+            continue;
+        };
+        if role.writable_epoch().is_none() && !matches!(kind, WriterKind::Probe { .. }) {
             continue;
         }
-        let session = shared.notes.judge(|judge| judge.connect());
-        return Some(Open { link, node, session, role });
+        let session = shared.recorder.with_checker(|checker| checker.connect());
+        return Some(OpenSession { connection, node, session, role });
     }
     None
 }
 
 /// Writes one row if the server is writable. Returns whether the connection can be reused.
-async fn write<N: Notes>(
+async fn write<N: Recorder>(
     shared: &Arc<Shared<N>>,
-    kind: Kind,
-    open: &mut Open,
+    kind: WriterKind,
+    open: &mut OpenSession,
     cancels: bool,
 ) -> bool {
-    if let Kind::Probe { .. } = kind {
-        match open.link.ask(&Request::Role, shared.patience()).await {
-            Ok(Answer::Role(role)) => open.role = role,
+    if let WriterKind::Probe { .. } = kind {
+        match open.connection.request(&ClientMessage::Role, shared.timeout()).await {
+            Ok(ServerMessage::Role(role)) => open.role = role,
             _ => return false,
         }
-        if open.role.open().is_none() {
+        if open.role.writable_epoch().is_none() {
             return true;
         }
     }
-    let Open { link, node, session, .. } = open;
-    let value = shared.notes.judge(|judge| judge.begin_write(now(), *session));
-    let mut answer = link.ask(&Request::Insert(value), shared.patience()).await;
+    let OpenSession { connection, node, session, .. } = open;
+    let value = shared.recorder.with_checker(|checker| checker.begin_write(now(), *session));
+    let mut response = connection.request(&ClientMessage::Insert(value), shared.timeout()).await;
     // Some clients cancel a slow statement and then wait once more.
-    if answer == Err(NoAnswer::InTime) && cancels {
-        link.cancel();
-        answer = link.answer(HOST).await;
+    if response == Err(NoResponse::TimedOut) && cancels {
+        connection.cancel();
+        response = connection.receive(CONNECT_TIMEOUT).await;
     }
-    let (outcome, again) = match answer {
-        Ok(Answer::Acknowledged(epoch)) => {
+    let (outcome, reusable) = match response {
+        Ok(ServerMessage::Acknowledged(epoch)) => {
             shared.acknowledged.fetch_add(1, Ordering::Relaxed);
-            (Outcome::Acknowledged { node: *node, epoch }, true)
+            (WriteOutcome::Acknowledged { node: *node, epoch }, true)
         }
-        Ok(Answer::Unconfirmed) => (Outcome::Unconfirmed, true),
-        Ok(Answer::Refused(_)) => (Outcome::Refused, true),
-        Ok(_) | Err(_) => (Outcome::Unknown, false),
+        Ok(ServerMessage::Unconfirmed) => (WriteOutcome::Unconfirmed, true),
+        Ok(ServerMessage::Refused(_)) => (WriteOutcome::Refused, true),
+        Ok(_) | Err(_) => (WriteOutcome::Unknown, false),
     };
-    shared.notes.judge(|judge| judge.end_write(now(), value, outcome));
-    shared.notes.tell(Some(*node), Some(value), || match (outcome, answer) {
-        (Outcome::Acknowledged { epoch, .. }, _) => {
+    shared.recorder.with_checker(|checker| checker.end_write(now(), value, outcome));
+    shared.recorder.log(Some(*node), Some(value), || match (outcome, response) {
+        (WriteOutcome::Acknowledged { epoch, .. }, _) => {
             format!("write {value} is acknowledged in epoch {epoch}")
         }
-        (Outcome::Unconfirmed, _) => format!("write {value} is done, without confirmation"),
-        (_, Ok(Answer::Refused(why))) => format!("write {value} is refused: {why}"),
-        (_, Err(NoAnswer::InTime)) => format!("write {value} is not answered in time"),
+        (WriteOutcome::Unconfirmed, _) => format!("write {value} is done, without confirmation"),
+        (_, Ok(ServerMessage::Refused(reason))) => format!("write {value} is refused: {reason}"),
+        (_, Err(NoResponse::TimedOut)) => format!("write {value} is not answered in time"),
         _ => format!("write {value} is not answered: the connection has ended"),
     });
-    again
+    reusable
 }

@@ -10,13 +10,13 @@ use std::time::Duration;
 use super::clock::{Clocks, Nanos, nanos};
 use super::core::Core;
 use super::join::{self, JoinHandle};
-use super::rng::Stream;
+use super::rng::RngStream;
 use super::sleep::Sleep;
-use super::timers::{Action, Face};
+use super::timers::{ClockKind, TimerAction};
 use super::{MachineId, ScopeId};
 
 /// Returns whether this thread has a world.
-pub fn is_there() -> bool {
+pub fn in_world() -> bool {
     Core::try_current().is_some()
 }
 
@@ -46,8 +46,8 @@ pub fn describe(scope: ScopeId) -> String {
 
 /// Returns a machine's name.
 #[track_caller]
-pub fn name_of(machine: MachineId) -> String {
-    Core::current().name_of(machine)
+pub fn machine_name(machine: MachineId) -> String {
+    Core::current().machine_name(machine)
 }
 
 /// Returns whether a scope has not been killed.
@@ -122,22 +122,22 @@ pub fn sleep(duration: Duration) -> Sleep {
 /// soon as possible, but not before this function returns. Callbacks due at the same time run in
 /// scheduling order.
 #[track_caller]
-pub fn at(when: Nanos, act: impl FnOnce() + 'static) {
+pub fn at(when: Nanos, callback: impl FnOnce() + 'static) {
     let core = Core::current();
     let when = when.max(core.now.get());
-    core.set_timer(MachineId::WORLD, Face::Boot, when, Action::Call(Box::new(act)));
+    core.set_timer(MachineId::WORLD, ClockKind::Boot, when, TimerAction::Call(Box::new(callback)));
 }
 
 /// Runs a closure with a machine's random number stream.
 #[track_caller]
-pub fn with_rng<R>(machine: MachineId, draw: impl FnOnce(&mut Stream) -> R) -> R {
+pub fn with_rng<R>(machine: MachineId, draw: impl FnOnce(&mut RngStream) -> R) -> R {
     draw(&mut Core::current().machines.borrow_mut()[machine.index()].rng)
 }
 
 /// Creates an independent random number stream. The same name always yields the same numbers.
 #[track_caller]
-pub fn stream(name: &str) -> Stream {
-    Stream::new(Core::current().seed, name)
+pub fn rng_stream(name: &str) -> RngStream {
+    RngStream::new(Core::current().seed, name)
 }
 
 /// Returns the world's singleton of a type, creating it on first use. It lives as long as the
@@ -178,14 +178,14 @@ pub fn monotonic(machine: MachineId) -> u64 {
 /// Returns the earliest true time at which a machine's CLOCK_BOOTTIME reaches a value, assuming no
 /// further clock changes.
 #[track_caller]
-pub fn truth_of_boot(machine: MachineId, boot: u64) -> Nanos {
-    with_clocks(machine, |clocks, now| clocks.truth_of_boot(boot).max(now))
+pub fn true_time_of_boot(machine: MachineId, boot: u64) -> Nanos {
+    with_clocks(machine, |clocks, now| clocks.true_time_of_boot(boot).max(now))
 }
 
 /// Returns the number of times a machine has booted.
 #[track_caller]
-pub fn boots(machine: MachineId) -> u64 {
-    with_clocks(machine, |clocks, _| clocks.boots())
+pub fn boot_count(machine: MachineId) -> u64 {
+    with_clocks(machine, |clocks, _| clocks.boot_count())
 }
 
 /// Makes a machine's clocks run faster than true time by this many parts per million.
@@ -209,8 +209,8 @@ pub fn step_wall(machine: MachineId, by_ms: i64) {
 /// Suspends or resumes a machine. While it is suspended, nothing runs on it, and CLOCK_BOOTTIME
 /// advances but CLOCK_MONOTONIC does not.
 #[track_caller]
-pub fn suspend(machine: MachineId, is: bool) {
-    Core::current().set_suspended(machine, is);
+pub fn suspend(machine: MachineId, suspended: bool) {
+    Core::current().set_suspended(machine, suspended);
 }
 
 #[track_caller]

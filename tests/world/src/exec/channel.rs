@@ -63,7 +63,7 @@ impl<T: OptionalSend> MpscReceiver<T> for SimMpscReceiver<T> {
     }
 
     fn try_recv(&mut self) -> Result<T, TryRecvError> {
-        self.0.try_recv().map_err(|why| match why {
+        self.0.try_recv().map_err(|error| match error {
             mpsc::error::TryRecvError::Empty => TryRecvError::Empty,
             mpsc::error::TryRecvError::Disconnected => TryRecvError::Disconnected,
         })

@@ -12,10 +12,10 @@ pub type Nanos = u64;
 const MILLION: u64 = 1_000_000;
 
 /// Fixed wall-clock time at which every run starts, in milliseconds since 1970.
-const EPOCH_MS: i64 = 1_800_000_000_000;
+const WALL_START_MS: i64 = 1_800_000_000_000;
 
 /// CLOCK_BOOTTIME at which the first process runs after a boot, allowing for kernel startup.
-const KERNEL_STARTS: u64 = 2_000_000_000;
+const KERNEL_BOOT_NANOS: u64 = 2_000_000_000;
 
 /// Converts a duration to nanoseconds, saturating at the maximum.
 pub(crate) fn nanos(d: Duration) -> Nanos {
@@ -35,14 +35,14 @@ pub(crate) struct Clocks {
     suspended: bool,
     /// Offset of the wall clock from true time.
     wall_offset_ms: i64,
-    boots: u64,
+    boot_count: u64,
 }
 
 impl Clocks {
     /// Creates the clocks of a machine that booted `uptime` before true time `now`.
     pub(crate) fn new(now: Nanos, uptime: u64) -> Self {
         let (boot, mono) = (uptime, uptime);
-        Self { at: now, boot, mono, ppm: 0, suspended: false, wall_offset_ms: 0, boots: 1 }
+        Self { at: now, boot, mono, ppm: 0, suspended: false, wall_offset_ms: 0, boot_count: 1 }
     }
 
     fn passed(&self, now: Nanos) -> u64 {
@@ -61,13 +61,13 @@ impl Clocks {
 
     /// Returns the earliest true time at which CLOCK_BOOTTIME reaches `boot`, assuming no further
     /// changes.
-    pub(crate) fn truth_of_boot(&self, boot: u64) -> Nanos {
+    pub(crate) fn true_time_of_boot(&self, boot: u64) -> Nanos {
         self.at.saturating_add(unscale(boot.saturating_sub(self.boot), self.ppm))
     }
 
     /// Returns the earliest true time at which CLOCK_MONOTONIC reaches `mono`, assuming no further
     /// changes. Returns the maximum time while the machine is suspended.
-    pub(crate) fn truth_of_monotonic(&self, mono: u64) -> Nanos {
+    pub(crate) fn true_time_of_monotonic(&self, mono: u64) -> Nanos {
         let left = mono.saturating_sub(self.mono);
         if self.suspended && left > 0 {
             return Nanos::MAX;
@@ -78,8 +78,8 @@ impl Clocks {
     /// Returns the wall clock in milliseconds since 1970. It does not drift, as if synchronized,
     /// and deviates only by explicit steps.
     pub(crate) fn wall_ms(&self, now: Nanos) -> u64 {
-        let truth = i64::try_from(now / MILLION).unwrap_or(i64::MAX);
-        u64::try_from(EPOCH_MS.saturating_add(truth).saturating_add(self.wall_offset_ms))
+        let true_time = i64::try_from(now / MILLION).unwrap_or(i64::MAX);
+        u64::try_from(WALL_START_MS.saturating_add(true_time).saturating_add(self.wall_offset_ms))
             .unwrap_or(0)
     }
 
@@ -101,9 +101,9 @@ impl Clocks {
     }
 
     /// Suspends or resumes the machine.
-    pub(crate) fn suspend(&mut self, now: Nanos, is: bool) {
+    pub(crate) fn suspend(&mut self, now: Nanos, suspended: bool) {
         self.rebase(now);
-        self.suspended = is;
+        self.suspended = suspended;
     }
 
     /// Steps the wall clock.
@@ -113,13 +113,14 @@ impl Clocks {
 
     /// Restarts boot time. The clock rate is preserved.
     pub(crate) fn reboot(&mut self, now: Nanos) {
-        let (ppm, wall_offset_ms, boots) = (self.ppm, self.wall_offset_ms, self.boots + 1);
-        *self = Self { ppm, wall_offset_ms, boots, ..Self::new(now, KERNEL_STARTS) };
+        let (ppm, wall_offset_ms, boot_count) =
+            (self.ppm, self.wall_offset_ms, self.boot_count + 1);
+        *self = Self { ppm, wall_offset_ms, boot_count, ..Self::new(now, KERNEL_BOOT_NANOS) };
     }
 
     /// Returns the number of boots.
-    pub(crate) fn boots(&self) -> u64 {
-        self.boots
+    pub(crate) fn boot_count(&self) -> u64 {
+        self.boot_count
     }
 }
 
@@ -149,51 +150,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn truth_is_the_first_instant_that_reaches_a_time() {
+    fn inverse_returns_earliest_true_time() {
         for ppm in [-900_000, -400_000, -250, -1, 0, 1, 333, 250_000, 3_000_000] {
             let mut clocks = Clocks::new(0, 5_000);
             clocks.set_rate(77, ppm);
             for boot in [5_077, 5_078, 6_001, 1_000_000_007, 86_400_000_000_000] {
-                let truth = clocks.truth_of_boot(boot);
-                assert_eq!(truth, clocks.truth_of_monotonic(boot));
-                assert!(clocks.boot(truth) >= boot, "{ppm} {boot}");
-                assert!(truth <= 77 || clocks.boot(truth - 1) < boot, "{ppm} {boot}");
+                let true_time = clocks.true_time_of_boot(boot);
+                assert_eq!(true_time, clocks.true_time_of_monotonic(boot));
+                assert!(clocks.boot(true_time) >= boot, "{ppm} {boot}");
+                assert!(true_time <= 77 || clocks.boot(true_time - 1) < boot, "{ppm} {boot}");
             }
         }
     }
 
     #[test]
-    fn a_rate_counts_from_when_it_is_set() {
+    fn rate_applies_from_when_it_is_set() {
         let mut clocks = Clocks::new(0, 5_000_000);
         clocks.set_rate(10_000_000, 100_000);
         assert_eq!(clocks.boot(10_000_000), 15_000_000);
         assert_eq!(clocks.boot(20_000_000), 26_000_000);
         // A value already reached maps to the time of the last change, never earlier.
-        assert_eq!(clocks.truth_of_boot(1), 10_000_000);
+        assert_eq!(clocks.true_time_of_boot(1), 10_000_000);
     }
 
     #[test]
-    fn monotonic_time_stands_still_in_a_suspend() {
+    fn monotonic_clock_stops_during_suspend() {
         let mut clocks = Clocks::new(0, 0);
         clocks.suspend(100, true);
         assert_eq!((clocks.boot(150), clocks.monotonic(150)), (150, 100));
-        assert_eq!(clocks.truth_of_monotonic(101), Nanos::MAX);
+        assert_eq!(clocks.true_time_of_monotonic(101), Nanos::MAX);
         clocks.suspend(200, false);
         assert_eq!((clocks.boot(250), clocks.monotonic(250)), (250, 150));
-        assert_eq!(clocks.truth_of_monotonic(151), 251);
+        assert_eq!(clocks.true_time_of_monotonic(151), 251);
         clocks.jump(250, 1_000);
         assert_eq!((clocks.boot(250), clocks.monotonic(250)), (1_250, 150));
         clocks.suspend(260, true);
         clocks.reboot(300);
-        assert_eq!((clocks.boot(300), clocks.boots()), (2_000_000_000, 2));
+        assert_eq!((clocks.boot(300), clocks.boot_count()), (2_000_000_000, 2));
         assert_eq!(clocks.monotonic(310), 2_000_000_010);
     }
 
     #[test]
-    fn the_wall_clock_steps_and_is_kept_over_a_boot() {
+    fn wall_clock_step_survives_reboot() {
         let mut clocks = Clocks::new(0, 77);
         clocks.step_wall(-5_000);
         clocks.reboot(2_000_000);
-        assert_eq!(clocks.wall_ms(3_000_000), EPOCH_MS as u64 + 3 - 5_000);
+        assert_eq!(clocks.wall_ms(3_000_000), WALL_START_MS as u64 + 3 - 5_000);
     }
 }

@@ -11,10 +11,10 @@ use std::task::{Context, Poll, Waker};
 use super::clock::{Nanos, nanos};
 use super::machine::{Machine, Scope};
 use super::options::Options;
-use super::panics::{self, Caught, Panicked};
-use super::rng::Stream;
-use super::task::{self, BoxedTask, TaskId, Tasks};
-use super::timers::{Action, Face, Key, Timers};
+use super::panics::{self, CaughtPanic, TaskPanic};
+use super::rng::RngStream;
+use super::task::{self, BoxedTask, TaskId, TaskTable};
+use super::timers::{ClockKind, TimerAction, TimerKey, Timers};
 use super::trace::Trace;
 use super::{MachineId, ScopeId};
 
@@ -34,18 +34,18 @@ pub(crate) struct Core {
     pub(super) now: Cell<Nanos>,
     /// The scope that is currently running.
     pub(super) scope: Cell<ScopeId>,
-    pub(super) tasks: RefCell<Tasks>,
+    pub(super) tasks: RefCell<TaskTable>,
     pub(super) timers: RefCell<Timers>,
     pub(super) machines: RefCell<Vec<Machine>>,
     pub(super) scopes: RefCell<Vec<Scope>>,
     pub(super) trace: RefCell<Trace>,
     pub(super) polls: Cell<u64>,
-    pub(super) panics: RefCell<Vec<Panicked>>,
+    pub(super) panics: RefCell<Vec<TaskPanic>>,
     /// Message of the panic that is causing the current drop of a future.
     panicked: RefCell<Option<String>>,
     /// Number of polls at the current instant.
-    here: Cell<u64>,
-    delays: RefCell<Stream>,
+    polls_at_instant: Cell<u64>,
+    delays: RefCell<RngStream>,
     locals: RefCell<Vec<(TypeId, Rc<dyn Any>)>>,
 }
 
@@ -76,31 +76,31 @@ pub(super) fn enter(core: Option<Rc<Core>>) -> Option<Rc<Core>> {
 }
 
 /// Guard that restores the thread's previous world when dropped.
-pub(super) struct Entered(Option<Rc<Core>>);
+pub(super) struct WorldGuard(Option<Rc<Core>>);
 
-impl Drop for Entered {
+impl Drop for WorldGuard {
     fn drop(&mut self) {
         drop(enter(self.0.take()));
     }
 }
 
 /// Poll function of a future that is not stored as a task.
-type PollIt<'a> = dyn FnMut(&mut Context<'_>) -> Poll<()> + 'a;
+type PollFn<'a> = dyn FnMut(&mut Context<'_>) -> Poll<()> + 'a;
 
 /// Limits and hooks of one run of the event loop.
 #[derive(Default)]
-pub(super) struct Run<'a> {
+pub(super) struct RunLimits<'a> {
     /// True time at which the run stops.
     pub(super) until: Nanos,
     /// Task ID and poll function of the `block_on` future.
-    pub(super) outside: Option<(TaskId, &'a mut PollIt<'a>)>,
+    pub(super) block_on: Option<(TaskId, &'a mut PollFn<'a>)>,
     /// Called after each poll. Returning false stops the run.
     pub(super) on_step: Option<&'a mut dyn FnMut() -> bool>,
 }
 
 /// Reason why the event loop stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum StopReason {
     /// The time limit was reached.
     Reached,
     /// No tasks or timers can make progress.
@@ -115,13 +115,13 @@ impl Core {
     pub(super) fn new(seed: u64, options: Options) -> Rc<Self> {
         let serial = LAST_SERIAL.get().checked_add(1).unwrap_or(1);
         LAST_SERIAL.set(serial);
-        let choices = (!options.fifo).then(|| Stream::new(seed, "choices"));
+        let choices = (!options.fifo).then(|| RngStream::new(seed, "choices"));
         let core = Rc::new(Self {
             serial,
             seed,
             now: Cell::new(0),
             scope: Cell::new(ScopeId::WORLD),
-            tasks: RefCell::new(Tasks::new(choices)),
+            tasks: RefCell::new(TaskTable::new(choices)),
             timers: RefCell::new(Timers::new()),
             machines: RefCell::default(),
             scopes: RefCell::default(),
@@ -129,8 +129,8 @@ impl Core {
             polls: Cell::new(0),
             panics: RefCell::default(),
             panicked: RefCell::default(),
-            here: Cell::new(0),
-            delays: RefCell::new(Stream::new(seed, "delays")),
+            polls_at_instant: Cell::new(0),
+            delays: RefCell::new(RngStream::new(seed, "delays")),
             locals: RefCell::default(),
             options,
         });
@@ -154,23 +154,29 @@ impl Core {
     }
 
     /// Makes this the thread's current world until the guard is dropped.
-    pub(super) fn enter(self: &Rc<Self>) -> Entered {
-        Entered(enter(Some(self.clone())))
+    pub(super) fn enter(self: &Rc<Self>) -> WorldGuard {
+        WorldGuard(enter(Some(self.clone())))
     }
 
     /// Sets a timer on a clock of a machine.
-    pub(super) fn set_timer(&self, machine: MachineId, face: Face, at: u64, act: Action) -> Key {
+    pub(super) fn set_timer(
+        &self,
+        machine: MachineId,
+        clock: ClockKind,
+        at: u64,
+        action: TimerAction,
+    ) -> TimerKey {
         let machines = self.machines.borrow();
         let clocks = &machines[machine.index()].clocks;
-        self.timers.borrow_mut().set(machine, face, at, clocks, act)
+        self.timers.borrow_mut().set(machine, clock, at, clocks, action)
     }
 
     /// Cancels a timer.
-    pub(super) fn clear_timer(&self, machine: MachineId, face: Face, key: Key) {
+    pub(super) fn clear_timer(&self, machine: MachineId, clock: ClockKind, key: TimerKey) {
         let cleared = {
             let machines = self.machines.borrow();
             let clocks = &machines[machine.index()].clocks;
-            self.timers.borrow_mut().clear(machine, face, key, clocks)
+            self.timers.borrow_mut().clear(machine, clock, key, clocks)
         };
         drop(cleared);
     }
@@ -232,25 +238,25 @@ impl Core {
     /// any.
     pub(super) fn drop_future(&self, scope: ScopeId, future: BoxedTask, panicked: Option<&str>) {
         let before = self.panicked.replace(panicked.map(str::to_owned));
-        self.run_last(scope, move || drop(future));
+        self.run_cleanup(scope, move || drop(future));
         self.panicked.replace(before);
     }
 
     /// Runs cleanup code in the context of a scope, and records any panic.
-    pub(super) fn run_last(&self, scope: ScopeId, last: impl FnOnce()) {
-        if let Err(caught) = self.as_scope(scope, || panics::catch(last)) {
+    pub(super) fn run_cleanup(&self, scope: ScopeId, cleanup: impl FnOnce()) {
+        if let Err(caught) = self.as_scope(scope, || panics::catch(cleanup)) {
             self.note_panic(scope, caught);
         }
     }
 
     /// Returns the message of the panic that is causing the current drop of a future.
-    pub(super) fn dropping_panicked(&self) -> Option<String> {
+    pub(super) fn current_panic(&self) -> Option<String> {
         self.panicked.borrow().clone()
     }
 
-    fn note_panic(&self, scope: ScopeId, caught: Caught) {
-        let (at, place) = (self.now.get(), caught.place);
-        let panicked = Panicked { at, scope: self.describe(scope), text: caught.text, place };
+    fn note_panic(&self, scope: ScopeId, caught: CaughtPanic) {
+        let (at, location) = (self.now.get(), caught.location);
+        let panicked = TaskPanic { at, scope: self.describe(scope), text: caught.text, location };
         self.panics.borrow_mut().push(panicked);
     }
 
@@ -259,31 +265,31 @@ impl Core {
             let action = {
                 let machines = self.machines.borrow();
                 let clocks_of = |machine: MachineId| machines[machine.index()].clocks.clone();
-                self.timers.borrow_mut().due(self.now.get(), clocks_of)
+                self.timers.borrow_mut().pop_due(self.now.get(), clocks_of)
             };
             match action {
                 None => return,
-                Some(Action::Wake(waker)) => waker.wake(),
-                Some(Action::Call(call)) => self.as_world(call),
-                Some(Action::Requeue(id)) => self.tasks.borrow_mut().requeue(id),
+                Some(TimerAction::Wake(waker)) => waker.wake(),
+                Some(TimerAction::Call(call)) => self.as_world(call),
+                Some(TimerAction::Requeue(id)) => self.tasks.borrow_mut().requeue(id),
             }
         }
     }
 
     /// Randomly defers a picked task, as a busy machine would. Returns whether it did.
-    fn put_off(&self, id: TaskId) -> bool {
-        let (stall, give_way) = (self.options.stall_one_in, self.options.yield_one_in);
-        if stall == 0 && give_way == 0 {
+    fn maybe_defer(&self, id: TaskId) -> bool {
+        let (stall, yield_one_in) = (self.options.stall_one_in, self.options.yield_one_in);
+        if stall == 0 && yield_one_in == 0 {
             return false;
         }
         let mut delays = self.delays.borrow_mut();
         if stall != 0 && delays.below(u64::from(stall)) == 0 {
             let at = self.now.get() + 1 + delays.below(nanos(self.options.stall_max));
-            self.set_timer(MachineId::WORLD, Face::Boot, at, Action::Requeue(id));
+            self.set_timer(MachineId::WORLD, ClockKind::Boot, at, TimerAction::Requeue(id));
             return true;
         }
         let mut tasks = self.tasks.borrow_mut();
-        if give_way != 0 && tasks.runnable() > 0 && delays.below(u64::from(give_way)) == 0 {
+        if yield_one_in != 0 && tasks.runnable() > 0 && delays.below(u64::from(yield_one_in)) == 0 {
             tasks.requeue(id);
             return true;
         }
@@ -291,25 +297,25 @@ impl Core {
     }
 
     /// Polls one task. Returns false if none is runnable.
-    fn step(&self, run: &mut Run<'_>) -> bool {
+    fn step(&self, run: &mut RunLimits<'_>) -> bool {
         let (id, scope) = loop {
             let Some((id, scope)) = self.tasks.borrow_mut().pick() else { return false };
             let mut scopes = self.scopes.borrow_mut();
             let owner = &mut scopes[scope.index()];
             if owner.held {
                 owner.parked.push(id);
-            } else if !self.put_off(id) {
+            } else if !self.maybe_defer(id) {
                 break (id, scope);
             }
         };
         self.polls.set(self.polls.get() + 1);
 
-        let future = self.tasks.borrow_mut().begin(id);
+        let future = self.tasks.borrow_mut().begin_poll(id);
         let waker = self.waker(id);
         let mut cx = Context::from_waker(&waker);
         let Some(mut future) = future else {
             // Only the `block_on` future is stored elsewhere. Its panics propagate to its caller.
-            if let Some((outside, poll)) = &mut run.outside
+            if let Some((outside, poll)) = &mut run.block_on
                 && *outside == id
                 && self.as_world(|| poll(&mut cx)).is_ready()
             {
@@ -320,7 +326,7 @@ impl Core {
         let polled = self.as_scope(scope, || panics::catch(|| future.as_mut().poll(&mut cx)));
         match polled {
             Ok(Poll::Pending) => {
-                let killed = self.tasks.borrow_mut().end(id, future);
+                let killed = self.tasks.borrow_mut().end_poll(id, future);
                 if let Some(future) = killed {
                     self.drop_future(scope, future, None);
                 }
@@ -334,7 +340,7 @@ impl Core {
                 let text = caught.text.clone();
                 self.note_panic(scope, caught);
                 self.drop_future(scope, future, Some(&text));
-                self.end_daemon(scope);
+                self.kill_after_panic(scope);
             }
         }
         true
@@ -342,33 +348,33 @@ impl Core {
 
     /// Kills a scope after a panic, as a daemon aborts. The world's own scope continues without the
     /// task.
-    fn end_daemon(&self, scope: ScopeId) {
+    fn kill_after_panic(&self, scope: ScopeId) {
         if scope != ScopeId::WORLD {
             self.kill(scope);
         }
     }
 
     /// Kills a scope that keeps running at one instant without ever waiting.
-    fn break_loop(&self) {
-        self.here.set(0);
+    fn kill_busy_loop(&self) {
+        self.polls_at_instant.set(0);
         // Collect the runnable tasks in pick order.
-        let mut seen: Vec<(TaskId, ScopeId)> = Vec::new();
+        let mut runnable: Vec<(TaskId, ScopeId)> = Vec::new();
         while let Some(picked) = self.tasks.borrow_mut().pick() {
-            seen.push(picked);
+            runnable.push(picked);
         }
-        for (id, _) in &seen {
+        for (id, _) in &runnable {
             self.tasks.borrow_mut().requeue(*id);
         }
-        let Some((_, scope)) = seen.first().copied() else { return };
+        let Some((_, scope)) = runnable.first().copied() else { return };
         let polls = self.options.polls_per_instant_max;
         let text = format!("never waits: {polls} polls at one instant");
         assert_ne!(scope, ScopeId::WORLD, "the world's own task {text}");
-        self.note_panic(scope, Caught { text, place: String::new() });
-        self.end_daemon(scope);
+        self.note_panic(scope, CaughtPanic { text, location: String::new() });
+        self.kill_after_panic(scope);
     }
 
     /// Runs the event loop until the time limit or another stop condition.
-    pub(super) fn run(self: &Rc<Self>, mut run: Run<'_>) -> End {
+    pub(super) fn run(self: &Rc<Self>, mut run: RunLimits<'_>) -> StopReason {
         let _entered = self.enter();
         let _armed = super::tripwire::arm();
         loop {
@@ -376,19 +382,19 @@ impl Core {
                 self.fire_due();
             }
             if self.step(&mut run) {
-                if let Some((outside, _)) = &run.outside
+                if let Some((outside, _)) = &run.block_on
                     && self.tasks.borrow_mut().scope_of(*outside).is_none()
                 {
-                    return End::Done;
+                    return StopReason::Done;
                 }
                 if let Some(hook) = &mut run.on_step
                     && !super::tripwire::disarmed(hook)
                 {
-                    return End::Stopped;
+                    return StopReason::Stopped;
                 }
-                self.here.set(self.here.get() + 1);
-                if self.here.get() > self.options.polls_per_instant_max {
-                    self.break_loop();
+                self.polls_at_instant.set(self.polls_at_instant.get() + 1);
+                if self.polls_at_instant.get() > self.options.polls_per_instant_max {
+                    self.kill_busy_loop();
                 }
                 continue;
             }
@@ -399,10 +405,10 @@ impl Core {
             }
             if next > run.until {
                 self.set_now(run.until);
-                return End::Reached;
+                return StopReason::Reached;
             }
             if next == Nanos::MAX {
-                return End::Idle;
+                return StopReason::Idle;
             }
             self.set_now(next);
         }
@@ -411,7 +417,7 @@ impl Core {
     fn set_now(&self, at: Nanos) {
         if at > self.now.get() {
             self.now.set(at);
-            self.here.set(0);
+            self.polls_at_instant.set(0);
         }
     }
 

@@ -76,10 +76,10 @@ impl<T> Future for JoinHandle<T> {
 }
 
 /// Delivers the task's result, or an error if it is dropped first.
-struct Teller<T>(Option<Arc<Mutex<Shared<T>>>>);
+struct ResultSender<T>(Option<Arc<Mutex<Shared<T>>>>);
 
-impl<T> Teller<T> {
-    fn tell(&mut self, outcome: Result<T, JoinError>) {
+impl<T> ResultSender<T> {
+    fn complete(&mut self, outcome: Result<T, JoinError>) {
         let Some(shared) = self.0.take() else { return };
         let waker = {
             let mut shared = lock(&shared);
@@ -92,11 +92,11 @@ impl<T> Teller<T> {
     }
 }
 
-impl<T> Drop for Teller<T> {
+impl<T> Drop for ResultSender<T> {
     fn drop(&mut self) {
         if self.0.is_some() {
-            let panicked = Core::try_current().and_then(|core| core.dropping_panicked());
-            self.tell(Err(panicked.map_or(JoinError::Killed, JoinError::Panicked)));
+            let panicked = Core::try_current().and_then(|core| core.current_panic());
+            self.complete(Err(panicked.map_or(JoinError::Killed, JoinError::Panicked)));
         }
     }
 }
@@ -108,7 +108,7 @@ pin_project! {
         future: F,
         // Declared after the future, so that its resources are dropped before the waiter is
         // notified.
-        teller: Teller<F::Output>,
+        teller: ResultSender<F::Output>,
     }
 }
 
@@ -117,13 +117,13 @@ impl<F: Future> Future for Joined<F> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = self.project();
-        this.future.poll(cx).map(|value| this.teller.tell(Ok(value)))
+        this.future.poll(cx).map(|value| this.teller.complete(Ok(value)))
     }
 }
 
 /// Wraps a future as a task and returns it with its join handle.
 pub(super) fn pair<F: Future>(future: F) -> (impl Future<Output = ()>, JoinHandle<F::Output>) {
     let shared = Arc::new(Mutex::new(Shared { outcome: None, waker: None }));
-    let teller = Teller(Some(shared.clone()));
+    let teller = ResultSender(Some(shared.clone()));
     (Joined { future, teller }, JoinHandle { shared, task: None })
 }

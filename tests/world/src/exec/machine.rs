@@ -2,7 +2,7 @@
 
 use super::clock::{Clocks, Nanos};
 use super::core::Core;
-use super::rng::Stream;
+use super::rng::RngStream;
 use super::task::TaskId;
 use super::{MachineId, ScopeId};
 
@@ -11,9 +11,9 @@ pub(crate) struct Machine {
     pub(super) name: String,
     pub(super) clocks: Clocks,
     /// Random number stream for the machine's processes.
-    pub(super) rng: Stream,
+    pub(super) rng: RngStream,
     /// Random number stream for timer slack.
-    pub(super) lateness: Stream,
+    pub(super) lateness: RngStream,
     suspended: bool,
     /// True while the machine's scopes are being killed by a crash.
     crashing: bool,
@@ -28,7 +28,7 @@ pub(crate) struct Scope {
     /// True if paused or on a suspended machine. Tasks that become runnable are parked.
     pub(super) held: bool,
     pub(super) parked: Vec<TaskId>,
-    exits: Vec<Box<dyn FnOnce()>>,
+    exit_hooks: Vec<Box<dyn FnOnce()>>,
 }
 
 impl Core {
@@ -40,8 +40,8 @@ impl Core {
         machines.push(Machine {
             name: name.to_owned(),
             clocks: Clocks::new(self.now.get(), uptime),
-            rng: Stream::new(self.seed, name),
-            lateness: Stream::new(self.seed, &format!("{name}/lateness")),
+            rng: RngStream::new(self.seed, name),
+            lateness: RngStream::new(self.seed, &format!("{name}/lateness")),
             suspended: false,
             crashing: false,
         });
@@ -59,7 +59,7 @@ impl Core {
             paused: false,
             held,
             parked: Vec::new(),
-            exits: Vec::new(),
+            exit_hooks: Vec::new(),
         });
         ScopeId(u32::try_from(scopes.len() - 1).unwrap_or(u32::MAX))
     }
@@ -75,7 +75,7 @@ impl Core {
         self.scopes.borrow()[scope.index()].machine
     }
 
-    pub(super) fn machine_now(&self) -> MachineId {
+    pub(super) fn current_machine(&self) -> MachineId {
         self.machine_of(self.scope.get())
     }
 
@@ -88,10 +88,10 @@ impl Core {
         let mut scopes = self.scopes.borrow_mut();
         let owner = &mut scopes[scope.index()];
         if owner.alive {
-            owner.exits.push(exit);
+            owner.exit_hooks.push(exit);
         } else {
             drop(scopes);
-            self.run_last(scope, exit);
+            self.run_cleanup(scope, exit);
         }
     }
 
@@ -104,25 +104,25 @@ impl Core {
                 return;
             }
             owner.parked.clear();
-            std::mem::take(&mut owner.exits)
+            std::mem::take(&mut owner.exit_hooks)
         };
         // Remove all tasks before dropping any, so that no destructor can wake or find another
         // task.
         let futures: Vec<_> = {
             let mut tasks = self.tasks.borrow_mut();
-            let ids = tasks.of_scope(scope);
+            let ids = tasks.in_scope(scope);
             ids.into_iter().filter_map(|id| tasks.remove(id)).collect()
         };
         for future in futures {
             self.drop_future(scope, future, None);
         }
         for exit in exits {
-            self.run_last(scope, exit);
+            self.run_cleanup(scope, exit);
         }
     }
 
     /// Recomputes whether a scope is held, and requeues its parked tasks if it is not.
-    fn hold(&self, scope: ScopeId) {
+    fn update_held(&self, scope: ScopeId) {
         let parked = {
             let mut scopes = self.scopes.borrow_mut();
             let owner = &mut scopes[scope.index()];
@@ -136,9 +136,9 @@ impl Core {
         parked.into_iter().for_each(|id| tasks.requeue(id));
     }
 
-    pub(super) fn set_paused(&self, scope: ScopeId, is: bool) {
-        self.scopes.borrow_mut()[scope.index()].paused = is;
-        self.hold(scope);
+    pub(super) fn set_paused(&self, scope: ScopeId, paused: bool) {
+        self.scopes.borrow_mut()[scope.index()].paused = paused;
+        self.update_held(scope);
     }
 
     /// Changes a machine's clocks and recomputes when its timers are due.
@@ -168,15 +168,15 @@ impl Core {
         self.machines.borrow()[machine.index()].crashing
     }
 
-    pub(super) fn name_of(&self, machine: MachineId) -> String {
+    pub(super) fn machine_name(&self, machine: MachineId) -> String {
         self.machines.borrow()[machine.index()].name.clone()
     }
 
-    pub(super) fn set_suspended(&self, machine: MachineId, is: bool) {
-        self.change_clocks(machine, |clocks, now| clocks.suspend(now, is));
-        self.machines.borrow_mut()[machine.index()].suspended = is;
+    pub(super) fn set_suspended(&self, machine: MachineId, suspended: bool) {
+        self.change_clocks(machine, |clocks, now| clocks.suspend(now, suspended));
+        self.machines.borrow_mut()[machine.index()].suspended = suspended;
         for scope in self.scopes_of(machine) {
-            self.hold(scope);
+            self.update_held(scope);
         }
     }
 

@@ -10,7 +10,7 @@ use super::clock::Nanos;
 
 /// A task panic. Its scope was killed, just as a daemon aborts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Panicked {
+pub struct TaskPanic {
     /// True time of the panic.
     pub at: Nanos,
     /// Names of the machine and the scope.
@@ -18,50 +18,51 @@ pub struct Panicked {
     /// Panic message.
     pub text: String,
     /// File and line. Empty if the executor reported the problem.
-    pub place: String,
+    pub location: String,
 }
 
-impl fmt::Display for Panicked {
+impl fmt::Display for TaskPanic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} panicked at {} ns: {} ({})", self.scope, self.at, self.text, self.place)
+        write!(f, "{} panicked at {} ns: {} ({})", self.scope, self.at, self.text, self.location)
     }
 }
 
 /// Message and location of a caught panic.
 #[derive(Debug, Clone)]
-pub(super) struct Caught {
+pub(super) struct CaughtPanic {
     pub(super) text: String,
-    pub(super) place: String,
+    pub(super) location: String,
 }
 
 thread_local! {
     static CATCHING: Cell<bool> = const { Cell::new(false) };
-    static CAUGHT: RefCell<Option<Caught>> = const { RefCell::new(None) };
+    static CAUGHT: RefCell<Option<CaughtPanic>> = const { RefCell::new(None) };
 }
 
 static HOOK: Once = Once::new();
 
 /// Installs a panic hook that records caught panics instead of printing them.
-fn install() {
+fn install_hook() {
     HOOK.call_once(|| {
-        let others = std::panic::take_hook();
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
             if !CATCHING.get() {
-                return others(info);
+                return previous_hook(info);
             }
             let text = info.payload_as_str().unwrap_or("(no message)").to_owned();
-            let place = info.location().map(|at| format!("{}:{}", at.file(), at.line()));
-            let place = place.unwrap_or_default();
+            let location = info.location().map(|at| format!("{}:{}", at.file(), at.line()));
+            let location = location.unwrap_or_default();
             // Keep the first panic. Any panic during its unwinding is only a consequence.
-            CAUGHT
-                .with_borrow_mut(|caught| caught.get_or_insert(Caught { text, place }).text.len());
+            CAUGHT.with_borrow_mut(|caught| {
+                caught.get_or_insert(CaughtPanic { text, location }).text.len()
+            });
         }));
     });
 }
 
 /// Runs `f` and returns a panic as an error.
-pub(super) fn catch<T>(f: impl FnOnce() -> T) -> Result<T, Caught> {
-    install();
+pub(super) fn catch<T>(f: impl FnOnce() -> T) -> Result<T, CaughtPanic> {
+    install_hook();
     let before = CATCHING.replace(true);
     // Code that observes half-updated state either dies with the task's scope or meets a poisoned
     // lock, like the threads of a real process.
@@ -69,7 +70,8 @@ pub(super) fn catch<T>(f: impl FnOnce() -> T) -> Result<T, Caught> {
     CATCHING.set(before);
     result.map_err(|_| {
         let caught = CAUGHT.with_borrow_mut(Option::take);
-        caught.unwrap_or_else(|| Caught { text: "(no message)".into(), place: String::new() })
+        caught
+            .unwrap_or_else(|| CaughtPanic { text: "(no message)".into(), location: String::new() })
     })
 }
 

@@ -10,7 +10,7 @@ use rand::TryRng;
 
 /// A stream of random numbers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stream([u64; 4]);
+pub struct RngStream([u64; 4]);
 
 fn splitmix(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
@@ -20,7 +20,7 @@ fn splitmix(state: &mut u64) -> u64 {
     z ^ (z >> 31)
 }
 
-impl Stream {
+impl RngStream {
     /// Creates the stream for a seed and a name.
     pub fn new(seed: u64, name: &str) -> Self {
         let mut state = name.bytes().fold(seed ^ 0xCBF2_9CE4_8422_2325, |hash, byte| {
@@ -60,7 +60,7 @@ impl Stream {
     }
 }
 
-impl TryRng for Stream {
+impl TryRng for RngStream {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -86,9 +86,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_are_repeatable_and_apart() {
+    fn streams_are_deterministic_and_independent() {
         let take = |seed, name| {
-            let mut stream = Stream::new(seed, name);
+            let mut stream = RngStream::new(seed, name);
             (0..8).map(|_| stream.draw()).collect::<Vec<_>>()
         };
         assert_eq!(take(1, "a"), take(1, "a"));
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn bounds_hold() {
-        let mut stream = Stream::new(7, "bounds");
+        let mut stream = RngStream::new(7, "bounds");
         let drawn: Vec<u64> = (0..1_000).map(|_| stream.between(3, 6)).collect();
         for n in 3..=6 {
             assert!(drawn.contains(&n));

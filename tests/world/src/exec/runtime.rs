@@ -13,7 +13,7 @@ use super::channel::{SimMpsc, SimMutex, SimOneshot};
 use super::clock::nanos;
 use super::core::Core;
 use super::watch::SimWatch;
-use super::{Elapsed, JoinError, JoinHandle, MachineId, Sleep, Stream, Timeout, World, api};
+use super::{Elapsed, JoinError, JoinHandle, MachineId, RngStream, Sleep, Timeout, World, api};
 
 /// A CLOCK_BOOTTIME reading of the current machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,7 +50,7 @@ impl Sub for SimInstant {
 impl openraft_rt::Instant for SimInstant {
     fn now() -> Self {
         let core = Core::current();
-        Self(core.boot(core.machine_now()))
+        Self(core.boot(core.current_machine()))
     }
 }
 
@@ -87,7 +87,7 @@ impl AsyncRuntime for SimRuntime {
     type Instant = SimInstant;
     type TimeoutError = Elapsed;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
-    type ThreadLocalRng = Stream;
+    type ThreadLocalRng = RngStream;
 
     fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
     where
@@ -102,7 +102,7 @@ impl AsyncRuntime for SimRuntime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        Sleep::of_runtime(&Core::current(), deadline.0)
+        Sleep::for_runtime(&Core::current(), deadline.0)
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(
@@ -124,8 +124,8 @@ impl AsyncRuntime for SimRuntime {
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
-        let machine = Core::current().machine_now();
-        Stream::new(api::with_rng(machine, Stream::draw), "thread")
+        let machine = Core::current().current_machine();
+        RngStream::new(api::with_rng(machine, RngStream::draw), "thread")
     }
 
     type Mpsc = SimMpsc;
@@ -146,17 +146,17 @@ impl AsyncRuntime for SimRuntime {
     }
 
     /// Runs the closure inline after a short delay, as if another thread had run it.
-    fn spawn_blocking<F, T>(act: F) -> impl Future<Output = Result<T, io::Error>> + Send
+    fn spawn_blocking<F, T>(f: F) -> impl Future<Output = Result<T, io::Error>> + Send
     where
         F: FnOnce() -> T + Send + 'static,
         T: Send + 'static,
     {
-        let machine = Core::current().machine_now();
+        let machine = Core::current().current_machine();
         let micros = api::with_rng(machine, |rng| rng.between(20, 500));
         let wait = Self::sleep(Duration::from_micros(micros));
         async move {
             wait.await;
-            Ok(act())
+            Ok(f())
         }
     }
 }

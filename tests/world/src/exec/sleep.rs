@@ -9,7 +9,7 @@ use pin_project_lite::pin_project;
 use super::MachineId;
 use super::clock::nanos;
 use super::core::{self, Core};
-use super::timers::{Action, Face, Key};
+use super::timers::{ClockKind, TimerAction, TimerKey};
 
 /// Sleeps until a machine's CLOCK_BOOTTIME reaches a value, even if that clock changes meanwhile.
 /// The clock of [`MachineId::WORLD`] is true time.
@@ -18,28 +18,29 @@ pub struct Sleep {
     machine: MachineId,
     deadline: u64,
     /// The clock that the timer runs on.
-    face: Face,
+    clock: ClockKind,
     /// The registered timer: its world, key and waker.
-    set: Option<(u16, Key, Waker)>,
+    timer: Option<(u16, TimerKey, Waker)>,
 }
 
 impl Sleep {
     /// Sleeps like a kernel timer on CLOCK_BOOTTIME, which also expires during a suspend.
     pub(super) fn until(machine: MachineId, deadline: u64) -> Self {
-        Self { machine, deadline, face: Face::Boot, set: None }
+        Self { machine, deadline, clock: ClockKind::Boot, timer: None }
     }
 
     /// Sleeps like the production runtime. See [`super::Options::timers_stop_in_suspend`].
-    pub(super) fn of_runtime(core: &Core, deadline: u64) -> Self {
-        let face = if core.options.timers_stop_in_suspend { Face::Mono } else { Face::Boot };
-        Self { machine: core.machine_now(), deadline, face, set: None }
+    pub(super) fn for_runtime(core: &Core, deadline: u64) -> Self {
+        let clock =
+            if core.options.timers_stop_in_suspend { ClockKind::Mono } else { ClockKind::Boot };
+        Self { machine: core.current_machine(), deadline, clock, timer: None }
     }
 
     fn clear(&mut self) {
-        if let Some((world, key, _)) = self.set.take()
+        if let Some((world, key, _)) = self.timer.take()
             && let Some(core) = core::find(world)
         {
-            core.clear_timer(self.machine, self.face, key);
+            core.clear_timer(self.machine, self.clock, key);
         }
     }
 
@@ -58,12 +59,12 @@ impl Future for Sleep {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let core = Core::current();
-        let (boot, shown) = {
+        let (boot, reading) = {
             let machines = core.machines.borrow();
             let clocks = &machines[self.machine.index()].clocks;
             let (now, boot) = (core.now.get(), clocks.boot(core.now.get()));
-            let shown = if self.face == Face::Boot { boot } else { clocks.monotonic(now) };
-            (boot, shown)
+            let reading = if self.clock == ClockKind::Boot { boot } else { clocks.monotonic(now) };
+            (boot, reading)
         };
         let left = self.deadline.saturating_sub(boot);
         if left == 0 {
@@ -72,9 +73,9 @@ impl Future for Sleep {
         }
         // Keep a timer that has not fired, because most polls of a sleep have another cause.
         let mut running = None;
-        if let Some((world, (at, _), waker)) = &self.set
+        if let Some((world, (at, _), waker)) = &self.timer
             && *world == core.serial
-            && *at > shown
+            && *at > reading
         {
             if waker.will_wake(cx.waker()) {
                 return Poll::Pending;
@@ -84,11 +85,11 @@ impl Future for Sleep {
         self.clear();
         let at = running.unwrap_or_else(|| {
             let late = self.lateness(&core);
-            shown.saturating_add(left).saturating_add(late)
+            reading.saturating_add(left).saturating_add(late)
         });
-        let action = Action::Wake(cx.waker().clone());
-        let key = core.set_timer(self.machine, self.face, at, action);
-        self.set = Some((core.serial, key, cx.waker().clone()));
+        let action = TimerAction::Wake(cx.waker().clone());
+        let key = core.set_timer(self.machine, self.clock, at, action);
+        self.timer = Some((core.serial, key, cx.waker().clone()));
         Poll::Pending
     }
 }

@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::task::{RawWaker, RawWakerVTable, Waker};
 
 use super::ScopeId;
-use super::rng::Stream;
+use super::rng::RngStream;
 
 pub(crate) type BoxedTask = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -19,14 +19,14 @@ pub(crate) struct TaskId {
     pub(crate) index: u32,
     /// Only the low 24 bits are compared. A waker that outlives 16 million generations of a slot
     /// wakes another task spuriously, which every task must tolerate.
-    pub(crate) life: u32,
+    pub(crate) generation: u32,
 }
 
-const LIFE_BITS: u32 = 24;
+const GENERATION_BITS: u32 = 24;
 const INDEX_BITS: u32 = 24;
 
-struct Slot {
-    life: u32,
+struct TaskSlot {
+    generation: u32,
     scope: ScopeId,
     used: bool,
     /// True while in the ready queue, parked in its scope, or deferred by a timer.
@@ -36,37 +36,39 @@ struct Slot {
 }
 
 /// The table of tasks and the ready queue.
-pub(crate) struct Tasks {
-    slots: Vec<Slot>,
+pub(crate) struct TaskTable {
+    slots: Vec<TaskSlot>,
     free: Vec<u32>,
     ready: VecDeque<TaskId>,
     /// Picks among the runnable tasks. `None` means FIFO order.
-    pick: Option<Stream>,
+    pick: Option<RngStream>,
 }
 
-impl Tasks {
-    pub(crate) fn new(pick: Option<Stream>) -> Self {
+impl TaskTable {
+    pub(crate) fn new(pick: Option<RngStream>) -> Self {
         Self { slots: Vec::new(), free: Vec::new(), ready: VecDeque::new(), pick }
     }
 
     /// Adds a runnable task.
     pub(crate) fn add(&mut self, scope: ScopeId, future: Option<BoxedTask>) -> TaskId {
         let index = self.free.pop().unwrap_or_else(|| {
-            let slot = Slot { life: 0, scope, used: false, queued: false, future: None };
+            let slot = TaskSlot { generation: 0, scope, used: false, queued: false, future: None };
             self.slots.push(slot);
             assert!(self.slots.len() < 1 << INDEX_BITS, "too many tasks");
             (self.slots.len() - 1) as u32
         });
         let slot = &mut self.slots[index as usize];
-        slot.life = (slot.life + 1) & ((1 << LIFE_BITS) - 1);
+        slot.generation = (slot.generation + 1) & ((1 << GENERATION_BITS) - 1);
         (slot.scope, slot.used, slot.queued, slot.future) = (scope, true, true, future);
-        let id = TaskId { index, life: slot.life };
+        let id = TaskId { index, generation: slot.generation };
         self.ready.push_back(id);
         id
     }
 
-    fn slot(&mut self, id: TaskId) -> Option<&mut Slot> {
-        self.slots.get_mut(id.index as usize).filter(|slot| slot.used && slot.life == id.life)
+    fn slot(&mut self, id: TaskId) -> Option<&mut TaskSlot> {
+        self.slots
+            .get_mut(id.index as usize)
+            .filter(|slot| slot.used && slot.generation == id.generation)
     }
 
     /// Makes a task runnable, unless it has finished or is already queued.
@@ -107,14 +109,14 @@ impl Tasks {
     }
 
     /// Takes out a picked task's future for polling. The task can be woken again from now on.
-    pub(crate) fn begin(&mut self, id: TaskId) -> Option<BoxedTask> {
+    pub(crate) fn begin_poll(&mut self, id: TaskId) -> Option<BoxedTask> {
         let slot = self.slot(id)?;
         slot.queued = false;
         slot.future.take()
     }
 
     /// Puts the future back after a poll. Returns it if the task was killed meanwhile.
-    pub(crate) fn end(&mut self, id: TaskId, future: BoxedTask) -> Option<BoxedTask> {
+    pub(crate) fn end_poll(&mut self, id: TaskId, future: BoxedTask) -> Option<BoxedTask> {
         match self.slot(id) {
             Some(slot) => {
                 slot.future = Some(future);
@@ -139,9 +141,9 @@ impl Tasks {
     }
 
     /// Returns the tasks of a scope in slot order.
-    pub(crate) fn of_scope(&self, scope: ScopeId) -> Vec<TaskId> {
+    pub(crate) fn in_scope(&self, scope: ScopeId) -> Vec<TaskId> {
         let live = self.slots.iter().enumerate().filter(|(_, s)| s.used && s.scope == scope);
-        live.map(|(index, s)| TaskId { index: index as u32, life: s.life }).collect()
+        live.map(|(index, s)| TaskId { index: index as u32, generation: s.generation }).collect()
     }
 
     /// Returns the number of live tasks.
@@ -152,8 +154,8 @@ impl Tasks {
 
 /// Creates the waker for a task in the world with this serial number.
 pub(crate) fn waker(world: u16, id: TaskId) -> Waker {
-    let packed = (u64::from(world) << (LIFE_BITS + INDEX_BITS))
-        | (u64::from(id.life) << INDEX_BITS)
+    let packed = (u64::from(world) << (GENERATION_BITS + INDEX_BITS))
+        | (u64::from(id.generation) << INDEX_BITS)
         | u64::from(id.index);
     // SAFETY: the functions of `VTABLE` treat their argument as an integer and never dereference
     // it, so there is nothing to keep alive, count or free. They may be called on any thread,
@@ -172,7 +174,7 @@ fn raw(data: *const ()) -> RawWaker {
 fn wake(data: *const ()) {
     let packed = data as usize as u64;
     let index = (packed & ((1 << INDEX_BITS) - 1)) as u32;
-    let life = ((packed >> INDEX_BITS) & ((1 << LIFE_BITS) - 1)) as u32;
-    let world = (packed >> (LIFE_BITS + INDEX_BITS)) as u16;
-    super::core::wake(world, TaskId { index, life });
+    let generation = ((packed >> INDEX_BITS) & ((1 << GENERATION_BITS) - 1)) as u32;
+    let world = (packed >> (GENERATION_BITS + INDEX_BITS)) as u16;
+    super::core::wake(world, TaskId { index, generation });
 }

@@ -10,7 +10,7 @@ use super::task::TaskId;
 
 /// The machine clock that a timer runs on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Face {
+pub(crate) enum ClockKind {
     /// CLOCK_BOOTTIME.
     Boot,
     /// CLOCK_MONOTONIC.
@@ -18,7 +18,7 @@ pub(crate) enum Face {
 }
 
 /// Action of a timer when it fires.
-pub(crate) enum Action {
+pub(crate) enum TimerAction {
     Wake(Waker),
     Call(Box<dyn FnOnce()>),
     /// Makes a deferred task runnable.
@@ -26,10 +26,10 @@ pub(crate) enum Action {
 }
 
 /// Due time on the timer's clock, and a sequence number that orders timers with the same due time.
-pub(crate) type Key = (u64, u64);
+pub(crate) type TimerKey = (u64, u64);
 
-struct Queue {
-    timers: BTreeMap<Key, Action>,
+struct TimerQueue {
+    timers: BTreeMap<TimerKey, TimerAction>,
     /// True time at which the first timer is due, or the maximum time if there is none.
     next: Nanos,
 }
@@ -37,14 +37,14 @@ struct Queue {
 /// All timers of a world.
 pub(crate) struct Timers {
     /// Two queues per machine: boot time, then monotonic.
-    queues: Vec<Queue>,
+    queues: Vec<TimerQueue>,
     /// Minimum of `next` over all queues.
     earliest: Nanos,
     set: u64,
 }
 
-fn index(machine: MachineId, face: Face) -> usize {
-    machine.index() * 2 + usize::from(face == Face::Mono)
+fn index(machine: MachineId, clock: ClockKind) -> usize {
+    machine.index() * 2 + usize::from(clock == ClockKind::Mono)
 }
 
 impl Timers {
@@ -55,7 +55,7 @@ impl Timers {
     /// Adds the queues for a new machine.
     pub(crate) fn add_machine(&mut self) {
         for _ in 0..2 {
-            self.queues.push(Queue { timers: BTreeMap::new(), next: Nanos::MAX });
+            self.queues.push(TimerQueue { timers: BTreeMap::new(), next: Nanos::MAX });
         }
     }
 
@@ -68,8 +68,8 @@ impl Timers {
         let first = self.queues[queue].timers.first_key_value().map(|((at, _), _)| *at);
         let next = match first {
             None => Nanos::MAX,
-            Some(at) if queue.is_multiple_of(2) => clocks.truth_of_boot(at),
-            Some(at) => clocks.truth_of_monotonic(at),
+            Some(at) if queue.is_multiple_of(2) => clocks.true_time_of_boot(at),
+            Some(at) => clocks.true_time_of_monotonic(at),
         };
         let before = std::mem::replace(&mut self.queues[queue].next, next);
         if next <= self.earliest {
@@ -81,20 +81,20 @@ impl Timers {
 
     /// Recomputes due times after a machine's clocks have changed.
     pub(crate) fn clocks_changed(&mut self, machine: MachineId, clocks: &Clocks) {
-        self.refresh(index(machine, Face::Boot), clocks);
-        self.refresh(index(machine, Face::Mono), clocks);
+        self.refresh(index(machine, ClockKind::Boot), clocks);
+        self.refresh(index(machine, ClockKind::Mono), clocks);
     }
 
     /// Sets a timer for when the clock shows `at`.
     pub(crate) fn set(
         &mut self,
         machine: MachineId,
-        face: Face,
+        clock: ClockKind,
         at: u64,
         clocks: &Clocks,
-        action: Action,
-    ) -> Key {
-        let queue = index(machine, face);
+        action: TimerAction,
+    ) -> TimerKey {
+        let queue = index(machine, clock);
         self.set += 1;
         let key = (at, self.set);
         let timers = &mut self.queues[queue].timers;
@@ -111,11 +111,11 @@ impl Timers {
     pub(crate) fn clear(
         &mut self,
         machine: MachineId,
-        face: Face,
-        key: Key,
+        clock: ClockKind,
+        key: TimerKey,
         clocks: &Clocks,
-    ) -> Option<Action> {
-        let queue = index(machine, face);
+    ) -> Option<TimerAction> {
+        let queue = index(machine, clock);
         let timers = &mut self.queues[queue].timers;
         let first = timers.first_key_value().is_some_and(|(head, _)| *head == key);
         let action = timers.remove(&key);
@@ -127,11 +127,11 @@ impl Timers {
 
     /// Removes the next timer that is due at true time `now`, ordered by machine and then by due
     /// time on each clock.
-    pub(crate) fn due(
+    pub(crate) fn pop_due(
         &mut self,
         now: Nanos,
         clocks_of: impl Fn(MachineId) -> Clocks,
-    ) -> Option<Action> {
+    ) -> Option<TimerAction> {
         if self.earliest > now {
             return None;
         }
@@ -142,9 +142,9 @@ impl Timers {
     }
 
     /// Removes all timers.
-    pub(crate) fn drain(&mut self) -> Vec<Action> {
+    pub(crate) fn drain(&mut self) -> Vec<TimerAction> {
         self.earliest = Nanos::MAX;
-        let take = |q: &mut Queue| {
+        let take = |q: &mut TimerQueue| {
             q.next = Nanos::MAX;
             std::mem::take(&mut q.timers).into_values()
         };

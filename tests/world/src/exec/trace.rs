@@ -4,27 +4,27 @@ use super::Nanos;
 
 /// A fast hash that is identical in every process and on every machine. It is not cryptographic.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Hash(u64);
+pub(crate) struct TraceHash(u64);
 
-impl Hash {
+impl TraceHash {
     pub(crate) const fn new() -> Self {
         Self(0xCBF2_9CE4_8422_2325)
     }
 
-    pub(crate) fn number(&mut self, number: u64) {
+    pub(crate) fn write_u64(&mut self, number: u64) {
         self.0 = (self.0 ^ number).wrapping_mul(0x0000_0100_0000_01B3).rotate_left(23);
     }
 
-    pub(crate) fn text(&mut self, text: &str) {
+    pub(crate) fn write_text(&mut self, text: &str) {
         // Hash the length to distinguish texts that differ only in trailing zeros.
-        self.number(text.len() as u64);
+        self.write_u64(text.len() as u64);
         let (words, rest) = text.as_bytes().as_chunks::<8>();
         for word in words {
-            self.number(u64::from_le_bytes(*word));
+            self.write_u64(u64::from_le_bytes(*word));
         }
         let mut last = [0; 8];
         last[..rest.len()].copy_from_slice(rest);
-        self.number(u64::from_le_bytes(last));
+        self.write_u64(u64::from_le_bytes(last));
     }
 
     pub(crate) const fn value(self) -> u64 {
@@ -35,7 +35,7 @@ impl Hash {
 /// The trace of a run.
 #[derive(Debug)]
 pub(crate) struct Trace {
-    pub(crate) hash: Hash,
+    pub(crate) hash: TraceHash,
     pub(crate) keep: bool,
     /// Prints each line immediately, which also works for a run that never ends.
     pub(crate) print: bool,
@@ -44,7 +44,7 @@ pub(crate) struct Trace {
 
 impl Trace {
     pub(crate) const fn new() -> Self {
-        Self { hash: Hash::new(), keep: false, print: false, lines: Vec::new() }
+        Self { hash: TraceHash::new(), keep: false, print: false, lines: Vec::new() }
     }
 
     /// Adds a line. The origin is computed only if lines are kept or printed.
@@ -52,15 +52,15 @@ impl Trace {
         &mut self,
         at: Nanos,
         scope: u32,
-        place: impl FnOnce() -> String,
+        origin: impl FnOnce() -> String,
         text: &str,
     ) {
-        self.hash.number(at);
-        self.hash.number(u64::from(scope));
-        self.hash.text(text);
+        self.hash.write_u64(at);
+        self.hash.write_u64(u64::from(scope));
+        self.hash.write_text(text);
         if self.keep || self.print {
             let (s, us) = (at / 1_000_000_000, at / 1_000 % 1_000_000);
-            let line = format!("{s:>5}.{us:06} {:<12} {text}", place());
+            let line = format!("{s:>5}.{us:06} {:<12} {text}", origin());
             if self.print {
                 println!("{line}");
             }
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn time_scope_and_text_count_and_keeping_does_not() {
+    fn hash_depends_only_on_time_scope_and_text() {
         let one = hash(1, 1, "text", false);
         assert_eq!(one, hash(1, 1, "text", true));
         for other in [

@@ -24,22 +24,22 @@ thread_local! {
 static HASH_KEYS: AtomicU64 = AtomicU64::new(0);
 
 /// Guard that restores the previous armed state when dropped.
-pub(crate) struct Switched(bool);
+pub(crate) struct ArmedGuard(bool);
 
-impl Drop for Switched {
+impl Drop for ArmedGuard {
     fn drop(&mut self) {
         ARMED.set(self.0);
     }
 }
 
 /// Arms the tripwire for this thread.
-pub(crate) fn arm() -> Switched {
-    Switched(ARMED.replace(true))
+pub(crate) fn arm() -> ArmedGuard {
+    ArmedGuard(ARMED.replace(true))
 }
 
 /// Runs simulation driver code, which may read real clocks.
 pub(crate) fn disarmed<T>(f: impl FnOnce() -> T) -> T {
-    let _switched = Switched(ARMED.replace(false));
+    let _switched = ArmedGuard(ARMED.replace(false));
     f()
 }
 
@@ -61,11 +61,11 @@ fn check(function: &str) {
         return;
     }
     ARMED.set(false);
-    let whose = super::core::Core::try_current()
+    let origin = super::core::Core::try_current()
         .map(|core| format!(" of {} at {} ns", core.describe(core.scope.get()), core.now.get()));
-    let whose = whose.unwrap_or_default();
+    let origin = origin.unwrap_or_default();
     let backtrace = std::backtrace::Backtrace::force_capture();
-    eprintln!("tripwire: simulated code{whose} calls {function}: a seed is not one run any more");
+    eprintln!("tripwire: simulated code{origin} calls {function}: a seed is not one run any more");
     eprintln!("{backtrace}");
     std::process::abort();
 }

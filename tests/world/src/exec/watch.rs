@@ -12,12 +12,12 @@ use openraft_rt::watch::{RecvError, SendError, Watch};
 use openraft_rt::{OptionalSend, OptionalSync};
 
 #[derive(Debug, Default)]
-struct Ends {
+struct ChannelState {
     /// Incremented on every change.
     version: u64,
     senders: usize,
     receivers: usize,
-    last_place: u64,
+    last_waiter_id: u64,
     /// Waiters, oldest first.
     waiting: Vec<(u64, Waker)>,
 }
@@ -25,12 +25,12 @@ struct Ends {
 #[derive(Debug)]
 struct Shared<T> {
     value: RwLock<T>,
-    ends: Mutex<Ends>,
+    state: Mutex<ChannelState>,
 }
 
 impl<T> Shared<T> {
-    fn ends(&self) -> MutexGuard<'_, Ends> {
-        self.ends.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, ChannelState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn borrow(&self) -> SimWatchRef<'_, T> {
@@ -39,7 +39,7 @@ impl<T> Shared<T> {
 
     /// Wakes all waiters. None is polled until the caller yields.
     fn wake(&self) {
-        let waiting = std::mem::take(&mut self.ends().waiting);
+        let waiting = std::mem::take(&mut self.state().waiting);
         waiting.into_iter().for_each(|(_, waker)| waker.wake());
     }
 }
@@ -73,7 +73,7 @@ pub struct WatchReceiver<T> {
 
 impl<T> Clone for WatchSender<T> {
     fn clone(&self) -> Self {
-        self.0.ends().senders += 1;
+        self.0.state().senders += 1;
         Self(self.0.clone())
     }
 }
@@ -81,9 +81,9 @@ impl<T> Clone for WatchSender<T> {
 impl<T> Drop for WatchSender<T> {
     fn drop(&mut self) {
         let left = {
-            let mut ends = self.0.ends();
-            ends.senders -= 1;
-            ends.senders
+            let mut state = self.0.state();
+            state.senders -= 1;
+            state.senders
         };
         if left == 0 {
             self.0.wake();
@@ -93,14 +93,14 @@ impl<T> Drop for WatchSender<T> {
 
 impl<T> Clone for WatchReceiver<T> {
     fn clone(&self) -> Self {
-        self.shared.ends().receivers += 1;
+        self.shared.state().receivers += 1;
         Self { shared: self.shared.clone(), seen: self.seen }
     }
 }
 
 impl<T> Drop for WatchReceiver<T> {
     fn drop(&mut self) {
-        self.shared.ends().receivers -= 1;
+        self.shared.state().receivers -= 1;
     }
 }
 
@@ -110,15 +110,15 @@ impl Watch for SimWatch {
     type Ref<'a, T: OptionalSend + 'a> = SimWatchRef<'a, T>;
 
     fn channel<T: OptionalSend + OptionalSync>(init: T) -> (WatchSender<T>, WatchReceiver<T>) {
-        let ends = Ends { senders: 1, receivers: 1, ..Ends::default() };
-        let shared = Arc::new(Shared { value: RwLock::new(init), ends: Mutex::new(ends) });
+        let state = ChannelState { senders: 1, receivers: 1, ..ChannelState::default() };
+        let shared = Arc::new(Shared { value: RwLock::new(init), state: Mutex::new(state) });
         (WatchSender(shared.clone()), WatchReceiver { shared, seen: 0 })
     }
 }
 
 impl<T: OptionalSend + OptionalSync> openraft_rt::WatchSender<SimWatch, T> for WatchSender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
-        if self.0.ends().receivers == 0 {
+        if self.0.state().receivers == 0 {
             return Err(SendError(value));
         }
         self.send_if_modified(|current| {
@@ -145,7 +145,7 @@ impl<T: OptionalSend + OptionalSync> openraft_rt::WatchSender<SimWatch, T> for W
             modify(&mut value)
         };
         if modified {
-            self.0.ends().version += 1;
+            self.0.state().version += 1;
             self.0.wake();
         }
         modified
@@ -157,49 +157,49 @@ impl<T: OptionalSend + OptionalSync> openraft_rt::WatchSender<SimWatch, T> for W
 
     fn subscribe(&self) -> WatchReceiver<T> {
         let seen = {
-            let mut ends = self.0.ends();
-            ends.receivers += 1;
-            ends.version
+            let mut state = self.0.state();
+            state.receivers += 1;
+            state.version
         };
         WatchReceiver { shared: self.0.clone(), seen }
     }
 }
 
 /// An entry in the waiter list, removed on drop.
-struct Place<'a, T> {
+struct Waiter<'a, T> {
     shared: &'a Shared<T>,
-    number: Option<u64>,
+    id: Option<u64>,
 }
 
-impl<T> Drop for Place<'_, T> {
+impl<T> Drop for Waiter<'_, T> {
     fn drop(&mut self) {
-        if let Some(number) = self.number {
-            self.shared.ends().waiting.retain(|(waiting, _)| *waiting != number);
+        if let Some(id) = self.id {
+            self.shared.state().waiting.retain(|(waiting, _)| *waiting != id);
         }
     }
 }
 
 impl<T: OptionalSend + OptionalSync> openraft_rt::WatchReceiver<SimWatch, T> for WatchReceiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
-        let mut place = Place { shared: &self.shared, number: None };
+        let mut waiter = Waiter { shared: &self.shared, id: None };
         let seen = &mut self.seen;
         poll_fn(|cx| {
-            let mut ends = place.shared.ends();
-            if ends.version != *seen {
-                *seen = ends.version;
+            let mut state = waiter.shared.state();
+            if state.version != *seen {
+                *seen = state.version;
                 return Poll::Ready(Ok(()));
             }
-            if ends.senders == 0 {
+            if state.senders == 0 {
                 return Poll::Ready(Err(RecvError(())));
             }
-            let number = *place.number.get_or_insert_with(|| {
-                ends.last_place += 1;
-                ends.last_place
+            let id = *waiter.id.get_or_insert_with(|| {
+                state.last_waiter_id += 1;
+                state.last_waiter_id
             });
             let waker = cx.waker().clone();
-            match ends.waiting.iter_mut().find(|(waiting, _)| *waiting == number) {
+            match state.waiting.iter_mut().find(|(waiting, _)| *waiting == id) {
                 Some((_, waiting)) => *waiting = waker,
-                None => ends.waiting.push((number, waker)),
+                None => state.waiting.push((id, waker)),
             }
             Poll::Pending
         })
@@ -211,7 +211,7 @@ impl<T: OptionalSend + OptionalSync> openraft_rt::WatchReceiver<SimWatch, T> for
     }
 
     fn borrow_and_update(&mut self) -> SimWatchRef<'_, T> {
-        self.seen = self.shared.ends().version;
+        self.seen = self.shared.state().version;
         self.shared.borrow()
     }
 }

@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::task::Context;
 
 use super::clock::Nanos;
-use super::core::{self, Core, End, Run};
+use super::core::{self, Core, RunLimits, StopReason};
 use super::join::JoinHandle;
 use super::options::Options;
-use super::panics::Panicked;
+use super::panics::TaskPanic;
 use super::{MachineId, ScopeId, api};
 
 /// The simulated world of one run. Dropping it drops all tasks. A thread's code runs in the most
@@ -70,8 +70,8 @@ impl World {
     /// called after each poll. Returns whether the time was reached, which also happens when
     /// nothing is left to do.
     pub fn run_until(&self, until: Nanos, on_step: &mut dyn FnMut() -> bool) -> bool {
-        let run = Run { until, on_step: Some(on_step), ..Run::default() };
-        self.core.run(run) != End::Stopped
+        let run = RunLimits { until, on_step: Some(on_step), ..RunLimits::default() };
+        self.core.run(run) != StopReason::Stopped
     }
 
     /// Runs a future to completion in the world's scope. It may borrow and need not be `Send`.
@@ -84,7 +84,7 @@ impl World {
         let mut poll =
             |cx: &mut Context<'_>| future.as_mut().poll(cx).map(|done| value = Some(done));
         let outside = Some((id, &mut poll as _));
-        core.run(Run { until: Nanos::MAX, outside, ..Run::default() });
+        core.run(RunLimits { until: Nanos::MAX, block_on: outside, ..RunLimits::default() });
         drop(core.tasks.borrow_mut().remove(id));
         value.unwrap_or_else(|| panic!("nothing can happen any more, and the future is not done"))
     }
@@ -100,7 +100,7 @@ impl World {
     }
 
     /// Returns the panics recorded since the last call.
-    pub fn take_panics(&self) -> Vec<Panicked> {
+    pub fn take_panics(&self) -> Vec<TaskPanic> {
         std::mem::take(&mut self.core.panics.borrow_mut())
     }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
 
-use super::{Port, RETRY, Way, net, with_each};
+use super::{Port, RETRANSMIT_TIMEOUT, Route, net, with_payload};
 use crate::exec::{self, JoinHandle, MachineId, ScopeId, SimRuntime, nanos};
 
 /// Handles one request from a machine. `None` sends no reply.
@@ -24,7 +24,7 @@ pub type Handler = Arc<
 
 /// Reason why no reply arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
+pub enum RequestError {
     /// The deadline passed. The request may have been executed.
     #[error("no reply within the deadline")]
     TimedOut,
@@ -34,18 +34,18 @@ pub enum Failure {
     Refused,
 }
 
-type Outcome = Result<Vec<u8>, Failure>;
+type CallResult = Result<Vec<u8>, RequestError>;
 
 /// A call whose caller is waiting.
 #[derive(Default)]
-struct Pending {
-    outcome: Option<Outcome>,
+struct PendingCall {
+    outcome: Option<CallResult>,
     waker: Option<Waker>,
 }
 
 /// The handler registered at a port.
 #[derive(Clone)]
-struct Served {
+struct Service {
     scope: ScopeId,
     handler: Handler,
 }
@@ -53,9 +53,9 @@ struct Served {
 /// All pending calls and registered handlers.
 #[derive(Default)]
 pub(super) struct Calls {
-    served: BTreeMap<(MachineId, Port), Served>,
+    services: BTreeMap<(MachineId, Port), Service>,
     last: u64,
-    pending: BTreeMap<u64, Pending>,
+    pending: BTreeMap<u64, PendingCall>,
     /// Running handlers, keyed by call ID and a sequence number, because a request may arrive
     /// twice.
     running: BTreeMap<(u64, u64), JoinHandle<()>>,
@@ -65,13 +65,14 @@ pub(super) struct Calls {
 /// replaces it or the scope ends.
 pub fn serve(scope: ScopeId, port: Port, handler: Handler) {
     let machine = exec::machine_of(scope);
-    let before = net().borrow_mut().calls.served.insert((machine, port), Served { scope, handler });
+    let before =
+        net().borrow_mut().calls.services.insert((machine, port), Service { scope, handler });
     drop(before);
     // A handler's captured state is process memory, so drop it when the process exits.
     exec::on_exit(scope, move || {
         let ended = {
             let state = net();
-            let served = &mut state.borrow_mut().calls.served;
+            let served = &mut state.borrow_mut().calls.services;
             let ours = served.get(&(machine, port)).is_some_and(|s| s.scope == scope);
             if ours { served.remove(&(machine, port)) } else { None }
         };
@@ -81,7 +82,7 @@ pub fn serve(scope: ScopeId, port: Port, handler: Handler) {
 
 /// Stops serving a port.
 pub fn close(machine: MachineId, port: Port) {
-    let ended = net().borrow_mut().calls.served.remove(&(machine, port));
+    let ended = net().borrow_mut().calls.services.remove(&(machine, port));
     drop(ended);
 }
 
@@ -92,35 +93,35 @@ pub async fn call(
     port: Port,
     payload: Vec<u8>,
     deadline: Duration,
-) -> Result<Vec<u8>, Failure> {
+) -> Result<Vec<u8>, RequestError> {
     let from = exec::machine_of(exec::current_scope());
-    let way = Way { from, to, port };
+    let route = Route { from, to, port };
     let (id, copies) = {
         let state = net();
         let mut state = state.borrow_mut();
         state.calls.last += 1;
         let id = state.calls.last;
-        state.calls.pending.insert(id, Pending::default());
-        (id, state.copies(way))
+        state.calls.pending.insert(id, PendingCall::default());
+        (id, state.delivery_delays(route))
     };
-    let waiting = Waiting { way, id, done: false };
-    for (delay, payload) in with_each(copies, payload) {
-        exec::at(exec::now() + delay, move || arrive(way, id, payload));
+    let waiting = CallFuture { route, id, done: false };
+    for (delay, payload) in with_payload(copies, payload) {
+        exec::at(exec::now() + delay, move || deliver_request(route, id, payload));
     }
-    SimRuntime::timeout(deadline, waiting).await.unwrap_or(Err(Failure::TimedOut))
+    SimRuntime::timeout(deadline, waiting).await.unwrap_or(Err(RequestError::TimedOut))
 }
 
 /// Future for the result of a call. Dropping it early cancels the call.
-struct Waiting {
-    way: Way,
+struct CallFuture {
+    route: Route,
     id: u64,
     done: bool,
 }
 
-impl Future for Waiting {
-    type Output = Outcome;
+impl Future for CallFuture {
+    type Output = CallResult;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<CallResult> {
         let state = net();
         let pending = &mut state.borrow_mut().calls.pending;
         let Some(call) = pending.get_mut(&self.id) else { return Poll::Pending };
@@ -138,29 +139,29 @@ impl Future for Waiting {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for CallFuture {
     fn drop(&mut self) {
-        if self.done || !exec::is_there() {
+        if self.done || !exec::in_world() {
             return;
         }
-        let (state, id, way) = (net(), self.id, self.way);
+        let (state, id, route) = (net(), self.id, self.route);
         let delay = {
             let mut state = state.borrow_mut();
             let answered = state.calls.pending.remove(&id).is_some_and(|c| c.outcome.is_some());
-            if answered { None } else { state.packet(way) }
+            if answered { None } else { state.packet_delay(route) }
         };
         if let Some(delay) = delay {
-            exec::at(exec::now() + delay, move || give_up(way, id));
+            exec::at(exec::now() + delay, move || deliver_cancellation(route, id));
         }
     }
 }
 
 /// Delivers a cancellation and aborts the call's handlers.
-fn give_up(way: Way, id: u64) {
+fn deliver_cancellation(route: Route, id: u64) {
     let handlers: Vec<_> = {
         let state = net();
         let mut state = state.borrow_mut();
-        if state.is_closed(way) {
+        if state.is_blocked(route) {
             return;
         }
         let running = &mut state.calls.running;
@@ -171,22 +172,24 @@ fn give_up(way: Way, id: u64) {
 }
 
 /// Delivers a request.
-fn arrive(way: Way, id: u64, payload: Vec<u8>) {
+fn deliver_request(route: Route, id: u64, payload: Vec<u8>) {
     let served = {
         let state = net();
         let state = state.borrow();
-        if state.is_closed(way) {
+        if state.is_blocked(route) {
             return;
         }
-        state.calls.served.get(&(way.to, way.port)).cloned()
+        state.calls.services.get(&(route.to, route.port)).cloned()
     };
-    if exec::is_suspended(way.to) {
+    if exec::is_suspended(route.to) {
         // A suspended kernel receives nothing, so the transport retransmits.
-        exec::at(exec::now() + nanos(RETRY), move || arrive(way, id, payload));
+        exec::at(exec::now() + nanos(RETRANSMIT_TIMEOUT), move || {
+            deliver_request(route, id, payload)
+        });
         return;
     }
-    let Some(Served { scope, handler }) = served.filter(|s| exec::is_alive(s.scope)) else {
-        return answer(way, id, Err(Failure::Refused));
+    let Some(Service { scope, handler }) = served.filter(|s| exec::is_alive(s.scope)) else {
+        return send_reply(route, id, Err(RequestError::Refused));
     };
     let key = {
         let state = net();
@@ -194,48 +197,48 @@ fn arrive(way: Way, id: u64, payload: Vec<u8>) {
         state.calls.last += 1;
         (id, state.calls.last)
     };
-    let serving = Serving { way, key, answered: false };
+    let serving = HandlerGuard { route, key, answered: false };
     let task = exec::spawn_on(scope, async move {
         let mut serving = serving;
-        let reply = handler(way.from, payload).await;
+        let reply = handler(route.from, payload).await;
         serving.answered = true;
         if let Some(reply) = reply {
-            answer(way, id, Ok(reply));
+            send_reply(route, id, Ok(reply));
         }
     });
     net().borrow_mut().calls.running.insert(key, task);
 }
 
 /// Guard of a running handler. If its process dies, the machine resets the connection.
-struct Serving {
-    way: Way,
+struct HandlerGuard {
+    route: Route,
     key: (u64, u64),
     answered: bool,
 }
 
-impl Drop for Serving {
+impl Drop for HandlerGuard {
     fn drop(&mut self) {
-        if !exec::is_there() {
+        if !exec::in_world() {
             return;
         }
         if !self.answered {
-            answer(self.way, self.key.0, Err(Failure::Refused));
+            send_reply(self.route, self.key.0, Err(RequestError::Refused));
         }
-        let over = net().borrow_mut().calls.running.remove(&self.key);
-        drop(over);
+        let finished = net().borrow_mut().calls.running.remove(&self.key);
+        drop(finished);
     }
 }
 
 /// Sends a result back. The caller uses the first one that arrives.
-fn answer(way: Way, id: u64, outcome: Outcome) {
-    let back = way.back();
-    let copies = net().borrow_mut().copies(back);
+fn send_reply(route: Route, id: u64, outcome: CallResult) {
+    let back = route.reversed();
+    let copies = net().borrow_mut().delivery_delays(back);
     if let Some(delay) = copies.into_iter().flatten().min() {
         exec::at(exec::now() + delay, move || {
             let waker = {
                 let state = net();
                 let mut state = state.borrow_mut();
-                if state.is_closed(back) {
+                if state.is_blocked(back) {
                     return;
                 }
                 let Some(call) = state.calls.pending.get_mut(&id) else { return };

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Port, Way};
-use crate::exec::{self, MachineId, Nanos, Stream};
+use super::{Port, Route};
+use crate::exec::{self, MachineId, Nanos, RngStream};
 
 /// A class of traffic, so that a fault can affect only part of a link's traffic. Ports use lane 0
 /// unless [`super::set_lane`] assigns another.
@@ -12,7 +12,7 @@ pub type Lane = u8;
 /// Delay, loss and duplication of a link. Messages are reordered whenever their delays differ
 /// enough.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Quality {
+pub struct LinkQuality {
     /// Minimum delay, in microseconds.
     pub delay_us: u64,
     /// Maximum normal delay above the minimum, in microseconds.
@@ -27,7 +27,7 @@ pub struct Quality {
     pub duplicate_ppm: u32,
 }
 
-impl Default for Quality {
+impl Default for LinkQuality {
     /// A good local network.
     fn default() -> Self {
         Self {
@@ -41,7 +41,7 @@ impl Default for Quality {
     }
 }
 
-impl Quality {
+impl LinkQuality {
     /// Quality of the loopback link within one machine.
     pub const LOCAL: Self = Self {
         delay_us: 10,
@@ -52,7 +52,7 @@ impl Quality {
         duplicate_ppm: 0,
     };
 
-    fn delay(&self, rng: &mut Stream) -> Nanos {
+    fn delay(&self, rng: &mut RngStream) -> Nanos {
         let mut micros = self.delay_us + rng.below(self.jitter_us + 1);
         if rng.chance(self.late_ppm) {
             micros += rng.below(self.late_us + 1);
@@ -63,79 +63,80 @@ impl Quality {
 
 /// Fault state of one direction between two machines, or of one lane on it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Link {
+pub struct LinkState {
     /// Override of the baseline quality.
-    pub(super) quality: Option<Quality>,
+    pub(super) quality: Option<LinkQuality>,
     /// Number of faults that cut the link.
     pub(super) cuts: u32,
 }
 
-impl Link {
+impl LinkState {
     /// Adds or removes a cut.
-    pub(super) fn cut(&mut self, is: bool) {
-        self.cuts = if is { self.cuts + 1 } else { self.cuts.saturating_sub(1) };
+    pub(super) fn cut(&mut self, add: bool) {
+        self.cuts = if add { self.cuts + 1 } else { self.cuts.saturating_sub(1) };
     }
 }
 
 /// All links.
 #[derive(Default)]
-pub(super) struct Links {
-    pub(super) usual: Quality,
+pub(super) struct LinkTable {
+    pub(super) baseline: LinkQuality,
     /// Links with faults that affect all lanes.
-    pub(super) whole: BTreeMap<(MachineId, MachineId), Link>,
-    pub(super) part: BTreeMap<(MachineId, MachineId, Lane), Link>,
+    pub(super) all_lanes: BTreeMap<(MachineId, MachineId), LinkState>,
+    pub(super) per_lane: BTreeMap<(MachineId, MachineId, Lane), LinkState>,
     pub(super) lanes: BTreeMap<Port, Lane>,
-    draws: BTreeMap<(MachineId, MachineId), Stream>,
+    rng: BTreeMap<(MachineId, MachineId), RngStream>,
 }
 
-impl Links {
-    fn part_of(&self, way: Way) -> Option<&Link> {
-        if self.part.is_empty() {
+impl LinkTable {
+    fn lane_state(&self, route: Route) -> Option<&LinkState> {
+        if self.per_lane.is_empty() {
             return None;
         }
-        let lane = self.lanes.get(&way.port).copied().unwrap_or_default();
-        self.part.get(&(way.from, way.to, lane))
+        let lane = self.lanes.get(&route.port).copied().unwrap_or_default();
+        self.per_lane.get(&(route.from, route.to, lane))
     }
 
     /// Returns whether the direction is cut for all traffic.
-    pub(super) fn is_cut_whole(&self, from: MachineId, to: MachineId) -> bool {
-        from != to && self.whole.get(&(from, to)).is_some_and(|link| link.cuts > 0)
+    pub(super) fn is_fully_cut(&self, from: MachineId, to: MachineId) -> bool {
+        from != to && self.all_lanes.get(&(from, to)).is_some_and(|link| link.cuts > 0)
     }
 
     /// Returns whether the direction is cut for this port's traffic.
-    pub(super) fn is_cut(&self, way: Way) -> bool {
-        let part = || way.from != way.to && self.part_of(way).is_some_and(|link| link.cuts > 0);
-        self.is_cut_whole(way.from, way.to) || part()
+    pub(super) fn is_cut(&self, route: Route) -> bool {
+        let lane_cut =
+            || route.from != route.to && self.lane_state(route).is_some_and(|link| link.cuts > 0);
+        self.is_fully_cut(route.from, route.to) || lane_cut()
     }
 
-    fn quality(&self, way: Way) -> Quality {
-        if way.from == way.to {
-            return Quality::LOCAL;
+    fn quality(&self, route: Route) -> LinkQuality {
+        if route.from == route.to {
+            return LinkQuality::LOCAL;
         }
-        self.part_of(way).and_then(|link| link.quality).unwrap_or(self.usual)
+        self.lane_state(route).and_then(|link| link.quality).unwrap_or(self.baseline)
     }
 
     /// Returns the link's random number stream, which is named after its two machines.
-    fn draws(&mut self, way: Way) -> &mut Stream {
-        self.draws.entry((way.from, way.to)).or_insert_with(|| {
-            let (from, to) = (exec::name_of(way.from), exec::name_of(way.to));
-            exec::stream(&format!("link/{from}>{to}"))
+    fn rng(&mut self, route: Route) -> &mut RngStream {
+        self.rng.entry((route.from, route.to)).or_insert_with(|| {
+            let (from, to) = (exec::machine_name(route.from), exec::machine_name(route.to));
+            exec::rng_stream(&format!("link/{from}>{to}"))
         })
     }
 
     /// Returns the delay of one packet, or `None` if it is lost. Cuts are ignored here so that they
     /// do not shift later random numbers.
-    pub(super) fn packet(&mut self, way: Way) -> Option<Nanos> {
-        let quality = self.quality(way);
-        let draws = self.draws(way);
-        let lost = draws.chance(quality.loss_ppm);
-        let delay = quality.delay(draws);
+    pub(super) fn packet_delay(&mut self, route: Route) -> Option<Nanos> {
+        let quality = self.quality(route);
+        let rng = self.rng(route);
+        let lost = rng.chance(quality.loss_ppm);
+        let delay = quality.delay(rng);
         (!lost).then_some(delay)
     }
 
     /// Decides whether a packet is duplicated.
-    pub(super) fn is_doubled(&mut self, way: Way) -> bool {
-        let ppm = self.quality(way).duplicate_ppm;
-        ppm > 0 && self.draws(way).chance(ppm)
+    pub(super) fn is_duplicated(&mut self, route: Route) -> bool {
+        let ppm = self.quality(route).duplicate_ppm;
+        ppm > 0 && self.rng(route).chance(ppm)
     }
 }

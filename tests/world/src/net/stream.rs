@@ -2,7 +2,7 @@
 //!
 //! Data is retransmitted until the other machine acknowledges it. While the forward direction is
 //! cut, nothing arrives. While only the return direction is cut, everything arrives but the sender
-//! does not know. A sender that gets no acknowledgment for [`GIVE_UP`] aborts the connection. A
+//! does not know. A sender that gets no acknowledgment for [`SEND_TIMEOUT`] aborts the connection. A
 //! side that only waits never notices a cut.
 //!
 //! When a process exits, its kernel notifies the peer after all data already sent. A machine that
@@ -16,18 +16,18 @@ use std::future::poll_fn;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use super::{Port, State, Way, net};
+use super::{NetState, Port, Route, net};
 use crate::exec::{self, MachineId, nanos};
 
 pub(super) use connect::Listener;
-pub use connect::{Incoming, Refused, connect, listen};
-use pipe::{Item, Pipe};
+pub use connect::{ConnectError, Incoming, connect, listen};
+use pipe::{Payload, Pipe};
 
 /// Time after which a sender stops retransmitting and aborts the connection.
-pub const GIVE_UP: Duration = Duration::from_secs(30);
+pub const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Number of sent but unread bytes at which [`Connection::room`] waits.
-const WINDOW: usize = 256 * 1024;
+/// Number of sent but unread bytes at which [`Connection::writable`] waits.
+const WINDOW_BYTES: usize = 256 * 1024;
 
 /// Reason why a connection ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -38,7 +38,7 @@ pub enum StreamEnd {
     /// The peer no longer knows this connection.
     #[error("connection reset by peer")]
     Reset,
-    /// Sent data was not acknowledged within [`GIVE_UP`].
+    /// Sent data was not acknowledged within [`SEND_TIMEOUT`].
     #[error("connection timed out")]
     TimedOut,
 }
@@ -47,10 +47,10 @@ pub enum StreamEnd {
 type Side = usize;
 
 /// Kernel state of one side of a connection.
-struct End {
+struct SocketState {
     machine: MachineId,
     /// Boot count of the machine when the connection was created.
-    boots: u64,
+    boot_count: u64,
     /// Whether a process still holds the socket.
     open: bool,
     /// Received but unread messages, oldest first.
@@ -64,16 +64,16 @@ struct End {
     pipe: Pipe,
 }
 
-struct Stream {
+struct StreamState {
     port: Port,
-    ends: [End; 2],
+    ends: [SocketState; 2],
 }
 
 /// All connections.
 #[derive(Default)]
 pub(super) struct Streams {
     last: u64,
-    all: BTreeMap<u64, Stream>,
+    all: BTreeMap<u64, StreamState>,
 }
 
 /// One side of a connection. Dropping it closes it, as process exit does.
@@ -85,20 +85,20 @@ pub struct Connection {
     to: MachineId,
 }
 
-impl Stream {
+impl StreamState {
     /// Returns the route from one side to the other.
-    fn way(&self, from: Side) -> Way {
+    fn route(&self, from: Side) -> Route {
         let machine = |side: Side| self.ends[side].machine;
-        Way { from: machine(from), to: machine(1 - from), port: self.port }
+        Route { from: machine(from), to: machine(1 - from), port: self.port }
     }
 
     /// Returns whether a side's kernel still knows this connection, that is, has not rebooted.
     fn is_known(&self, side: Side) -> bool {
-        exec::boots(self.ends[side].machine) == self.ends[side].boots
+        exec::boot_count(self.ends[side].machine) == self.ends[side].boot_count
     }
 
     /// Returns whether the connection's state is no longer needed.
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         (0..2).all(|side| {
             let end = &self.ends[side];
             !self.is_known(side) || (!end.open && (end.pipe.is_idle() || end.broken.is_some()))
@@ -106,12 +106,12 @@ impl Stream {
     }
 }
 
-impl State {
+impl NetState {
     /// Creates an established connection between two machines.
-    fn new_stream(&mut self, way: Way) -> (Connection, Connection) {
-        let end = |machine: MachineId| End {
+    fn new_stream(&mut self, route: Route) -> (Connection, Connection) {
+        let end = |machine: MachineId| SocketState {
             machine,
-            boots: exec::boots(machine),
+            boot_count: exec::boot_count(machine),
             open: true,
             unread: std::collections::VecDeque::new(),
             finished: false,
@@ -122,25 +122,26 @@ impl State {
         };
         self.streams.last += 1;
         let id = self.streams.last;
-        let ends = [end(way.from), end(way.to)];
-        self.streams.all.insert(id, Stream { port: way.port, ends });
-        let side = |side: Side, way: Way| Connection { id, side, from: way.from, to: way.to };
-        (side(0, way), side(1, way.back()))
+        let ends = [end(route.from), end(route.to)];
+        self.streams.all.insert(id, StreamState { port: route.port, ends });
+        let side =
+            |side: Side, route: Route| Connection { id, side, from: route.from, to: route.to };
+        (side(0, route), side(1, route.reversed()))
     }
 
     /// Aborts one side and returns the wakers to notify.
-    fn break_off(&mut self, id: u64, side: Side, why: StreamEnd) -> Vec<Waker> {
+    fn abort_side(&mut self, id: u64, side: Side, reason: StreamEnd) -> Vec<Waker> {
         let Some(stream) = self.streams.all.get_mut(&id) else { return Vec::new() };
         let end = &mut stream.ends[side];
-        end.broken.get_or_insert(why);
+        end.broken.get_or_insert(reason);
         end.pipe.clear();
         let wakers = [end.reader.take(), end.writer.take()];
-        self.forget_if_over(id);
+        self.remove_if_finished(id);
         wakers.into_iter().flatten().collect()
     }
 
-    fn forget_if_over(&mut self, id: u64) {
-        if self.streams.all.get(&id).is_some_and(Stream::is_over) {
+    fn remove_if_finished(&mut self, id: u64) {
+        if self.streams.all.get(&id).is_some_and(StreamState::is_finished) {
             self.streams.all.remove(&id);
         }
     }
@@ -151,16 +152,16 @@ fn wake(wakers: impl IntoIterator<Item = Waker>) {
 }
 
 /// Delivers a reset to a side.
-fn reset(id: u64, side: Side) {
+fn deliver_reset(id: u64, side: Side) {
     let wakers = {
         let state = net();
         let mut state = state.borrow_mut();
         let Some(stream) = state.streams.all.get(&id) else { return };
-        let arrives = !state.is_closed(stream.way(1 - side)) && stream.is_known(side);
+        let arrives = !state.is_blocked(stream.route(1 - side)) && stream.is_known(side);
         if !arrives {
             return;
         }
-        state.break_off(id, side, StreamEnd::Reset)
+        state.abort_side(id, side, StreamEnd::Reset)
     };
     wake(wakers);
 }
@@ -171,11 +172,11 @@ fn send_reset(id: u64, to: Side) {
     let delay = {
         let state = net();
         let mut state = state.borrow_mut();
-        let way = state.streams.all.get(&id).map(|stream| stream.way(1 - to));
-        way.and_then(|way| state.packet(way))
+        let route = state.streams.all.get(&id).map(|stream| stream.route(1 - to));
+        route.and_then(|route| state.packet_delay(route))
     };
     if let Some(delay) = delay {
-        exec::at(exec::now() + delay, move || reset(id, to));
+        exec::at(exec::now() + delay, move || deliver_reset(id, to));
     }
 }
 
@@ -191,7 +192,10 @@ impl Connection {
     }
 
     /// Runs `f` on this side's state, or reports a reset if the connection no longer exists.
-    fn with<T>(&self, f: impl FnOnce(&mut End) -> Result<T, StreamEnd>) -> Result<T, StreamEnd> {
+    fn with<T>(
+        &self,
+        f: impl FnOnce(&mut SocketState) -> Result<T, StreamEnd>,
+    ) -> Result<T, StreamEnd> {
         let state = net();
         let mut state = state.borrow_mut();
         let stream = state.streams.all.get_mut(&self.id);
@@ -199,25 +203,25 @@ impl Connection {
     }
 
     /// Queues a message. Success does not mean delivery. The queue is unbounded, so await
-    /// [`Self::room`] first to get backpressure from a slow reader.
+    /// [`Self::writable`] first to get backpressure from a slow reader.
     pub fn send(&self, message: Vec<u8>) -> Result<(), StreamEnd> {
         self.with(|end| end.broken.map_or(Ok(()), Err))?;
-        pipe::push(self.id, self.side, Item::Message(message));
+        pipe::push(self.id, self.side, Payload::Message(message));
         Ok(())
     }
 
     /// Waits until less than 256 kB are sent but unread. Cancel safe. Has no timeout.
-    pub async fn room(&self) -> Result<(), StreamEnd> {
+    pub async fn writable(&self) -> Result<(), StreamEnd> {
         poll_fn(|cx| {
             let poll = self.with(|end| match end.broken {
-                Some(why) => Err(why),
-                None if end.pipe.unread_bytes() < WINDOW => Ok(Poll::Ready(Ok(()))),
+                Some(reason) => Err(reason),
+                None if end.pipe.unread_bytes() < WINDOW_BYTES => Ok(Poll::Ready(Ok(()))),
                 None => {
                     end.writer = Some(cx.waker().clone());
                     Ok(Poll::Pending)
                 }
             });
-            poll.unwrap_or_else(|why| Poll::Ready(Err(why)))
+            poll.unwrap_or_else(|reason| Poll::Ready(Err(reason)))
         })
         .await
     }
@@ -237,19 +241,19 @@ impl Connection {
                 if end.finished {
                     return Err(StreamEnd::Closed);
                 }
-                if let Some(why) = end.broken {
-                    return Err(why);
+                if let Some(reason) = end.broken {
+                    return Err(reason);
                 }
                 end.reader = Some(cx.waker().clone());
                 Ok(Poll::Pending)
             });
             match poll {
                 Ok(Poll::Ready(message)) => {
-                    pipe::was_read(self.id, 1 - self.side, message.len());
+                    pipe::on_read(self.id, 1 - self.side, message.len());
                     Poll::Ready(Ok(message))
                 }
                 Ok(Poll::Pending) => Poll::Pending,
-                Err(why) => Poll::Ready(Err(why)),
+                Err(reason) => Poll::Ready(Err(reason)),
             }
         })
         .await
@@ -264,15 +268,15 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         // No notification is needed when the world is being dropped.
-        if !exec::is_there() {
+        if !exec::in_world() {
             return;
         }
-        enum Farewell {
+        enum CloseAction {
             None,
             Finish,
             Reset,
         }
-        let farewell = {
+        let action = {
             let state = net();
             let mut state = state.borrow_mut();
             let off = state.is_off(self.from);
@@ -281,28 +285,28 @@ impl Drop for Connection {
             let end = &mut stream.ends[self.side];
             end.open = false;
             let unread = !std::mem::take(&mut end.unread).is_empty();
-            let farewell = match end.broken {
-                Some(_) => Farewell::None,
-                None if off || !known => Farewell::None,
+            let action = match end.broken {
+                Some(_) => CloseAction::None,
+                None if off || !known => CloseAction::None,
                 // Unread data is lost, so the peer gets a reset (RFC 2525, section 2.17).
-                None if unread => Farewell::Reset,
-                None => Farewell::Finish,
+                None if unread => CloseAction::Reset,
+                None => CloseAction::Finish,
             };
-            if !matches!(farewell, Farewell::Finish) {
+            if !matches!(action, CloseAction::Finish) {
                 end.pipe.stop();
             }
-            state.forget_if_over(self.id);
-            farewell
+            state.remove_if_finished(self.id);
+            action
         };
-        match farewell {
-            Farewell::None => {}
-            Farewell::Finish => pipe::push(self.id, self.side, Item::Finish),
-            Farewell::Reset => send_reset(self.id, 1 - self.side),
+        match action {
+            CloseAction::None => {}
+            CloseAction::Finish => pipe::push(self.id, self.side, Payload::Finish),
+            CloseAction::Reset => send_reset(self.id, 1 - self.side),
         }
     }
 }
 
 /// Returns the true time at which a sender with no acknowledgment after `since` aborts.
-fn give_up_at(since: exec::Nanos) -> exec::Nanos {
-    since.saturating_add(nanos(GIVE_UP))
+fn send_deadline(since: exec::Nanos) -> exec::Nanos {
+    since.saturating_add(nanos(SEND_TIMEOUT))
 }

@@ -1,18 +1,18 @@
 //! External interface of a modeled server, for clients, other servers and the simulation driver.
 //!
 //! Each call immediately applies all effects that take no time. The rest becomes due later. See
-//! [`Server::due`].
+//! [`Server::next_due`].
 
 use quorate_types::{BootTime, Lsn};
 
-use super::base::{Conn, Pid, Refused, Ticket};
-use super::conf::{Level, Settings};
+use super::base::{ConnId, Pid, ServerError, Ticket};
+use super::conf::{Settings, SynchronousCommit};
 use super::directory::Slot;
-use super::server::{Phase, Server};
-use super::stream::{Hello, Wire};
-use crate::check::Rows;
+use super::server::{Server, ServerPhase};
+use super::stream::{ReplicationHello, ReplicationMessage};
+use crate::check::RowSet;
 
-type Result<T> = std::result::Result<T, Refused>;
+type Result<T> = std::result::Result<T, ServerError>;
 
 /// Sessions.
 impl Server {
@@ -21,20 +21,21 @@ impl Server {
     /// # Errors
     /// The server is not running or is not accepting connections.
     pub fn connect(&mut self, now: BootTime, name: &str) -> Result<Pid> {
-        self.with(now, |live| live.open_session(name)).unwrap_or(Err(Refused::NotRunning))
+        self.with_running(now, |live| live.open_session(name))
+            .unwrap_or(Err(ServerError::NotRunning))
     }
 
     /// Closes a session. A session that waits for standbys ends when its wait does.
     pub fn disconnect(&mut self, now: BootTime, session: Pid) {
-        self.with(now, |live| live.disconnect(session));
+        self.with_running(now, |live| live.disconnect(session));
     }
 
     /// Sets a session's `synchronous_commit`.
     ///
     /// # Errors
     /// There is no such session.
-    pub fn set_level(&mut self, session: Pid, level: Level) -> Result<()> {
-        self.session_mut(session).map(|s| s.level = level)
+    pub fn set_synchronous_commit(&mut self, session: Pid, level: SynchronousCommit) -> Result<()> {
+        self.session_mut(session).map(|s| s.synchronous_commit = level)
     }
 
     /// Sets a session's own `default_transaction_read_only`.
@@ -45,9 +46,9 @@ impl Server {
         self.session_mut(session).map(|s| s.read_only = Some(read_only))
     }
 
-    fn session_mut(&mut self, session: Pid) -> Result<&mut super::session::Session> {
-        let run = self.run.as_mut().ok_or(Refused::NotRunning)?;
-        run.sessions.get_mut(&session).ok_or(Refused::NoSession)
+    fn session_mut(&mut self, session: Pid) -> Result<&mut super::session::BackendSession> {
+        let run = self.run.as_mut().ok_or(ServerError::NotRunning)?;
+        run.sessions.get_mut(&session).ok_or(ServerError::NoSession)
     }
 
     /// Runs `INSERT` in the session's transaction.
@@ -55,7 +56,8 @@ impl Server {
     /// # Errors
     /// The session is read-only, busy or gone.
     pub fn insert(&mut self, now: BootTime, session: Pid, value: u64) -> Result<()> {
-        self.with(now, |live| live.insert(session, value)).unwrap_or(Err(Refused::NotRunning))
+        self.with_running(now, |live| live.insert(session, value))
+            .unwrap_or(Err(ServerError::NotRunning))
     }
 
     /// Runs `COMMIT`. The result is an event with this ticket.
@@ -63,15 +65,16 @@ impl Server {
     /// # Errors
     /// The session is busy or gone. Nothing was done.
     pub fn commit(&mut self, now: BootTime, session: Pid, ticket: Ticket) -> Result<()> {
-        self.with(now, |live| live.commit(session, ticket)).unwrap_or(Err(Refused::NotRunning))
+        self.with_running(now, |live| live.commit(session, ticket))
+            .unwrap_or(Err(ServerError::NotRunning))
     }
 
     /// Runs `INSERT` and `COMMIT` as one message. Any result is reported by an event with this
     /// ticket. A suspended backend runs it when it resumes.
     pub fn write(&mut self, now: BootTime, session: Pid, value: u64, ticket: Ticket) {
-        let sent = self.with(now, |live| live.write(session, value, ticket));
+        let sent = self.with_running(now, |live| live.write(session, value, ticket));
         if sent.is_none() {
-            self.env.answer(ticket, super::base::Outcome::Lost);
+            self.env.respond(ticket, super::base::RequestOutcome::Lost);
         }
     }
 
@@ -80,7 +83,8 @@ impl Server {
     /// # Errors
     /// The session is busy or gone.
     pub fn rollback(&mut self, now: BootTime, session: Pid) -> Result<()> {
-        self.with(now, |live| live.rollback(session)).unwrap_or(Err(Refused::NotRunning))
+        self.with_running(now, |live| live.rollback(session))
+            .unwrap_or(Err(ServerError::NotRunning))
     }
 
     /// Runs `pg_logical_emit_message(true, ...)` in its own transaction, and returns the end LSN of
@@ -89,17 +93,19 @@ impl Server {
     /// # Errors
     /// The server is a standby, or the session is busy or gone.
     pub fn emit(&mut self, now: BootTime, session: Pid, ticket: Ticket) -> Result<Lsn> {
-        self.with(now, |live| live.emit(session, ticket)).unwrap_or(Err(Refused::NotRunning))
+        self.with_running(now, |live| live.emit(session, ticket))
+            .unwrap_or(Err(ServerError::NotRunning))
     }
 
     /// `pg_cancel_backend`. Returns whether there was such a session.
     pub fn cancel(&mut self, now: BootTime, session: Pid) -> bool {
-        self.with(now, |live| live.cancel(session)).unwrap_or(false)
+        self.with_running(now, |live| live.cancel(session)).unwrap_or(false)
     }
 
     /// `pg_terminate_backend`, of a session or a walsender. Returns whether there was one.
     pub fn terminate(&mut self, now: BootTime, pid: Pid) -> bool {
-        self.with(now, |live| live.terminate(pid) || live.terminate_sender(pid)).unwrap_or(false)
+        self.with_running(now, |live| live.terminate(pid) || live.terminate_sender(pid))
+            .unwrap_or(false)
     }
 
     /// Runs `CHECKPOINT`, or a restartpoint on a standby. The result is an event with this ticket.
@@ -107,20 +113,23 @@ impl Server {
     /// # Errors
     /// The server is not running or is not accepting statements.
     pub fn checkpoint(&mut self, now: BootTime, ticket: Ticket) -> Result<()> {
-        self.open_for_statements()?;
-        self.with(now, |live| live.ask_checkpoint(ticket)).ok_or(Refused::NotRunning)
+        self.check_accepts_statements()?;
+        self.with_running(now, |live| live.request_checkpoint(ticket))
+            .ok_or(ServerError::NotRunning)
     }
 
     /// Checks that the server would respond to a statement.
-    fn open_for_statements(&self) -> Result<()> {
+    fn check_accepts_statements(&self) -> Result<()> {
         if self.stopped.all {
-            return Err(Refused::Silent);
+            return Err(ServerError::Unresponsive);
         }
         match self.run.as_ref().map(|r| &r.phase) {
-            None => Err(Refused::NotRunning),
-            Some(Phase::Starting { .. } | Phase::Recovering) => Err(Refused::Starting),
-            Some(Phase::Stopping(_)) => Err(Refused::ShuttingDown),
-            Some(Phase::Standby | Phase::Primary) => Ok(()),
+            None => Err(ServerError::NotRunning),
+            Some(ServerPhase::Starting { .. } | ServerPhase::Recovering) => {
+                Err(ServerError::Starting)
+            }
+            Some(ServerPhase::Stopping(_)) => Err(ServerError::ShuttingDown),
+            Some(ServerPhase::Standby | ServerPhase::Primary) => Ok(()),
         }
     }
 
@@ -128,11 +137,11 @@ impl Server {
     ///
     /// # Errors
     /// The server is not running or is not accepting statements.
-    pub fn rows(&self) -> Result<Rows> {
-        self.open_for_statements()?;
-        let run = self.run.as_ref().ok_or(Refused::NotRunning)?;
+    pub fn rows(&self) -> Result<RowSet> {
+        self.check_accepts_statements()?;
+        let run = self.run.as_ref().ok_or(ServerError::NotRunning)?;
         let mut rows = run.pages.rows().clone();
-        run.hidden.values().flatten().for_each(|value| rows.remove(*value));
+        run.invisible_rows.values().flatten().for_each(|value| rows.remove(*value));
         Ok(rows)
     }
 
@@ -141,7 +150,7 @@ impl Server {
     /// # Errors
     /// The server is not a standby or is not accepting statements.
     pub fn promote(&mut self, now: BootTime, ticket: Option<Ticket>) -> Result<()> {
-        self.open_for_statements()?;
+        self.check_accepts_statements()?;
         self.signal_promotion(now, ticket)
     }
 
@@ -150,7 +159,8 @@ impl Server {
     /// # Errors
     /// The server is not in recovery.
     pub fn signal_promotion(&mut self, now: BootTime, ticket: Option<Ticket>) -> Result<()> {
-        self.with(now, |live| live.ask_promotion(ticket)).unwrap_or(Err(Refused::NotRunning))
+        self.with_running(now, |live| live.request_promotion(ticket))
+            .unwrap_or(Err(ServerError::NotRunning))
     }
 }
 
@@ -165,7 +175,7 @@ impl Server {
 
     /// `pg_reload_conf`. Returns before any process has read the files.
     pub fn reload(&mut self, now: BootTime) {
-        let at = self.env.after(now, self.env.pace.reload);
+        let at = self.env.after(now, self.env.latencies.reload);
         if let Some(run) = self.run.as_mut().filter(|r| r.postmaster.alive) {
             run.postmaster.reload_at = Some(at);
         }
@@ -178,18 +188,23 @@ impl Server {
     /// # Errors
     /// The slot exists, or the server is not accepting statements.
     pub fn create_slot(&mut self, name: &str, reserve: bool) -> Result<()> {
-        self.open_for_statements()?;
+        self.check_accepts_statements()?;
         let (Some(dir), Some(run)) = (&mut self.dir, &self.run) else {
-            return Err(Refused::NotRunning);
+            return Err(ServerError::NotRunning);
         };
         if dir.slots.contains_key(name) {
-            return Err(Refused::Exists);
+            return Err(ServerError::Exists);
         }
         // A standby reserves from its last restartpoint, because replay never goes back further.
-        let from = if run.startup.is_some() { dir.control.redo } else { run.log.inserted() };
+        let from = if run.startup.is_some() { dir.control.redo } else { run.wal.inserted() };
         let restart = reserve.then_some(from);
-        let slot =
-            Slot { restart, saved: restart, active: None, temporary: false, holds_xmin: false };
+        let slot = Slot {
+            restart_lsn: restart,
+            saved_restart_lsn: restart,
+            active_pid: None,
+            temporary: false,
+            holds_xmin: false,
+        };
         dir.slots.insert(name.to_owned(), slot);
         Ok(())
     }
@@ -211,10 +226,10 @@ impl Server {
     /// # Errors
     /// The slot is missing or in use, or the server is not accepting statements.
     pub fn advance_slot(&mut self, name: &str, to: Lsn) -> Result<()> {
-        let end = self.position();
+        let end = self.current_lsn();
         let slot = self.slot_mut(name)?;
-        slot.restart = slot.restart.map(|restart| restart.max(to.min(end)));
-        slot.saved = slot.restart;
+        slot.restart_lsn = slot.restart_lsn.map(|restart| restart.max(to.min(end)));
+        slot.saved_restart_lsn = slot.restart_lsn;
         Ok(())
     }
 
@@ -222,28 +237,28 @@ impl Server {
     ///
     /// # Errors
     /// The slot is missing or in use, or the server is not accepting statements.
-    pub fn release_slot(&mut self, name: &str) -> Result<()> {
+    pub fn clear_slot_xmin(&mut self, name: &str) -> Result<()> {
         self.slot_mut(name).map(|slot| slot.holds_xmin = false)
     }
 
     fn slot_mut(&mut self, name: &str) -> Result<&mut Slot> {
-        self.open_for_statements()?;
-        let dir = self.dir.as_mut().ok_or(Refused::NotRunning)?;
-        let slot = dir.slots.get_mut(name).ok_or(Refused::Missing)?;
-        if slot.active.is_some() { Err(Refused::InUse) } else { Ok(slot) }
+        self.check_accepts_statements()?;
+        let dir = self.dir.as_mut().ok_or(ServerError::NotRunning)?;
+        let slot = dir.slots.get_mut(name).ok_or(ServerError::Missing)?;
+        if slot.active_pid.is_some() { Err(ServerError::InUse) } else { Ok(slot) }
     }
 
     /// Returns the flush LSN of a primary or the replay LSN of a standby.
-    pub fn position(&self) -> Lsn {
+    pub fn current_lsn(&self) -> Lsn {
         match &self.run {
-            Some(run) => run.startup.as_ref().map_or(run.log.flushed, |s| s.replay),
+            Some(run) => run.startup.as_ref().map_or(run.wal.flushed, |s| s.replay),
             None => Lsn(0),
         }
     }
 
     /// Pauses or resumes WAL replay.
     pub fn pause_replay(&mut self, now: BootTime, paused: bool) {
-        self.with(now, |live| {
+        self.with_running(now, |live| {
             if let Some(startup) = &mut live.run.startup {
                 startup.paused = paused;
             }
@@ -251,18 +266,18 @@ impl Server {
     }
 
     /// Blocks or unblocks the walsenders whose `application_name` matches `wanted`.
-    pub fn stick_senders(&mut self, now: BootTime, stuck: bool, wanted: impl Fn(&str) -> bool) {
-        self.with(now, |live| {
+    pub fn set_senders_stuck(&mut self, now: BootTime, stuck: bool, wanted: impl Fn(&str) -> bool) {
+        self.with_running(now, |live| {
             let senders = live.run.senders.values_mut();
             for sender in senders.filter(|s| wanted(&s.name)) {
-                (sender.stuck, sender.midway) = (stuck, stuck || sender.midway);
+                (sender.stuck, sender.stuck_mid_loop) = (stuck, stuck || sender.stuck_mid_loop);
             }
         });
     }
 
     /// Suspends (like SIGSTOP) or resumes one walsender or backend.
     pub fn freeze(&mut self, now: BootTime, pid: Pid, frozen: bool) {
-        self.with(now, |live| {
+        self.with_running(now, |live| {
             if let Some(sender) = live.run.senders.get_mut(&pid) {
                 sender.stuck = frozen;
             } else {
@@ -272,11 +287,11 @@ impl Server {
     }
 
     /// Writes a filler WAL record of this many bytes, modeling a bulk load.
-    pub fn bulk(&mut self, now: BootTime, bytes: u64) {
-        self.with(now, |live| {
+    pub fn write_bulk_record(&mut self, now: BootTime, bytes: u64) {
+        self.with_running(now, |live| {
             if live.run.startup.is_none() {
-                let record = live.append(super::wal::Kind::Bulk { bytes });
-                live.want_flush(record.end);
+                let record = live.append(super::wal::RecordKind::Bulk { bytes });
+                live.request_flush(record.end);
             }
         });
     }
@@ -288,59 +303,59 @@ impl Server {
     ///
     /// # Errors
     /// Nothing listens, or the postmaster does not respond.
-    pub fn accept(&mut self, now: BootTime, conn: Conn, hello: &Hello) -> Result<()> {
+    pub fn accept(&mut self, now: BootTime, conn: ConnId, hello: &ReplicationHello) -> Result<()> {
         if self.stopped.all || self.stopped.postmaster {
-            return Err(Refused::Silent);
+            return Err(ServerError::Unresponsive);
         }
         if !self.run.as_ref().is_some_and(|r| r.postmaster.alive) {
-            return Err(Refused::NotRunning);
+            return Err(ServerError::NotRunning);
         }
-        self.with(now, |live| live.accept(conn, hello)).ok_or(Refused::NotRunning)
+        self.with_running(now, |live| live.accept(conn, hello)).ok_or(ServerError::NotRunning)
     }
 
     /// Delivers a message. A suspended process receives it when it resumes.
-    pub fn receive(&mut self, now: BootTime, conn: Conn, wire: Wire) {
-        if self.reads_nothing(conn) {
-            self.inbox.push_back((conn, Some(wire)));
+    pub fn receive(&mut self, now: BootTime, conn: ConnId, message: ReplicationMessage) {
+        if self.is_reader_suspended(conn) {
+            self.inbox.push_back((conn, Some(message)));
             return;
         }
-        self.with(now, |live| {
+        self.with_running(now, |live| {
             let sender = live.run.senders.iter().find(|(_, s)| s.conn == conn).map(|(p, _)| *p);
             if let Some(pid) = sender {
-                live.sender_hears(pid, wire);
+                live.enqueue_sender_message(pid, message);
             } else if live.run.receiver.as_ref().is_some_and(|r| r.conn == conn) {
-                live.receiver_hears(wire);
+                live.handle_receiver_message(message);
             }
         });
     }
 
     /// Returns whether the process that owns this connection is suspended.
-    fn reads_nothing(&self, conn: Conn) -> bool {
-        let receives = |run: &super::server::Run| {
+    fn is_reader_suspended(&self, conn: ConnId) -> bool {
+        let receives = |run: &super::server::ServerProcesses| {
             run.receiver.as_ref().is_some_and(|receiver| receiver.conn == conn)
         };
         self.stopped.all || (self.stopped.receiver && self.run.as_ref().is_some_and(receives))
     }
 
     /// Returns whether a process owns this connection. If none does, the machine resets it.
-    pub fn knows(&self, conn: Conn) -> bool {
+    pub fn has_connection(&self, conn: ConnId) -> bool {
         let Some(run) = &self.run else { return false };
         run.senders.values().any(|s| s.conn == conn)
             || run.receiver.as_ref().is_some_and(|r| r.conn == conn)
     }
 
     /// Handles a connection closed by the peer or by the network.
-    pub fn closed(&mut self, now: BootTime, conn: Conn) {
-        if self.reads_nothing(conn) {
+    pub fn on_connection_closed(&mut self, now: BootTime, conn: ConnId) {
+        if self.is_reader_suspended(conn) {
             self.inbox.push_back((conn, None));
             return;
         }
-        self.with(now, |live| {
+        self.with_running(now, |live| {
             let sender = live.run.senders.iter().find(|(_, s)| s.conn == conn).map(|(p, _)| *p);
             if let Some(pid) = sender {
-                live.sender_loses(pid);
+                live.on_sender_disconnect(pid);
             } else if live.run.receiver.as_ref().is_some_and(|r| r.conn == conn) {
-                live.end_receiver(false);
+                live.terminate_receiver(false);
             }
         });
     }

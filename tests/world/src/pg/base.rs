@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, Timeline};
 
-use super::stream::{Hello, Wire};
+use super::stream::{ReplicationHello, ReplicationMessage};
 
 /// ID of a server process. Never reused.
 pub type Pid = u64;
@@ -14,67 +14,67 @@ pub type Ticket = u64;
 
 /// ID of a replication connection, unique within the world.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Conn {
+pub struct ConnId {
     /// Number of the server that opened the connection.
-    pub dialler: u32,
+    pub initiator: u32,
     /// Sequence number among that server's connections.
     pub number: u64,
 }
 
 /// A uniformly distributed range of durations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Span {
-    pub least: Duration,
-    pub most: Duration,
+pub struct DurationRange {
+    pub min: Duration,
+    pub max: Duration,
 }
 
-impl Span {
+impl DurationRange {
     /// Creates a range from bounds in milliseconds.
-    pub const fn millis(least: u64, most: u64) -> Self {
-        Self { least: Duration::from_millis(least), most: Duration::from_millis(most) }
+    pub const fn millis(min: u64, max: u64) -> Self {
+        Self { min: Duration::from_millis(min), max: Duration::from_millis(max) }
     }
 
     /// Creates a range from bounds in microseconds.
-    pub const fn micros(least: u64, most: u64) -> Self {
-        Self { least: Duration::from_micros(least), most: Duration::from_micros(most) }
+    pub const fn micros(min: u64, max: u64) -> Self {
+        Self { min: Duration::from_micros(min), max: Duration::from_micros(max) }
     }
 }
 
 /// Durations of a server's operations. All default to zero.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Pace {
+pub struct Latencies {
     /// From postmaster start to the start of recovery.
-    pub start: Span,
+    pub start: DurationRange,
     /// Replay of the existing WAL at startup.
-    pub recover: Span,
+    pub recover: DurationRange,
     /// From a reload until the postmaster has read the files, and again until each process has.
-    pub reload: Span,
+    pub reload: DurationRange,
     /// Flushing WAL to disk.
-    pub fsync: Span,
+    pub fsync: DurationRange,
     /// From the flush of a record on a standby to its replay.
-    pub apply: Span,
+    pub apply: DurationRange,
     /// A requested checkpoint.
-    pub checkpoint: Span,
+    pub checkpoint: DurationRange,
     /// A spread checkpoint that no session waits for.
-    pub spread: Span,
+    pub spread: DurationRange,
     /// Each of the two steps of a promotion.
-    pub promote: Span,
+    pub promote: DurationRange,
     /// From the shutdown signal to the shutdown checkpoint.
-    pub stop: Span,
+    pub stop: DurationRange,
     /// Time for which a process survives after its postmaster is killed.
-    pub orphan: Span,
+    pub orphan: DurationRange,
 }
 
 /// A server's random number generator (splitmix64).
 #[derive(Debug, Clone)]
-pub struct Dice(u64);
+pub struct ServerRng(u64);
 
-impl Dice {
+impl ServerRng {
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    pub fn roll(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -83,33 +83,33 @@ impl Dice {
     }
 
     /// Returns a random duration within the range.
-    pub fn within(&mut self, span: Span) -> Duration {
-        let room = span.most.saturating_sub(span.least).as_nanos() as u64;
-        if room == 0 {
-            return span.least;
+    pub fn duration_in(&mut self, range: DurationRange) -> Duration {
+        let width = range.max.saturating_sub(range.min).as_nanos() as u64;
+        if width == 0 {
+            return range.min;
         }
-        span.least + Duration::from_nanos(self.roll() % (room + 1))
+        range.min + Duration::from_nanos(self.next_u64() % (width + 1))
     }
 }
 
 /// Fault state of the disk under a data directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Disk {
+pub struct DiskFaults {
     /// The disk does not respond.
     pub hung: bool,
     /// The disk reports flushes that it did not perform.
-    pub lies: bool,
+    pub fake_sync: bool,
     /// The disk has no free space.
     pub full: bool,
     /// Every write fails.
     pub fails: bool,
     /// Extra duration of each flush.
-    pub slower: Duration,
+    pub extra_flush_time: Duration,
 }
 
-impl Disk {
+impl DiskFaults {
     /// Returns the server's error message if writes currently fail.
-    pub(super) fn refuses(&self) -> Option<&'static str> {
+    pub(super) fn write_error(&self) -> Option<&'static str> {
         match (self.full, self.fails) {
             (true, _) => Some(NO_SPACE),
             (false, true) => Some("could not fsync file: Input/output error"),
@@ -123,7 +123,7 @@ pub const NO_SPACE: &str = "could not write to file: No space left on device";
 
 /// The processes of a server that are suspended with SIGSTOP.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Stopped {
+pub struct StoppedProcesses {
     /// Every process.
     pub all: bool,
     /// The postmaster. Nothing is started or reloaded.
@@ -138,26 +138,26 @@ pub struct Stopped {
 
 /// Result of a client request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum RequestOutcome {
     /// Completed without a warning.
     Acknowledged,
     /// Committed locally, with a warning that the wait for standbys was canceled. The commit may be
     /// lost.
     AckedWithWarning,
     /// Not executed.
-    Refused(Refused),
+    Refused(ServerError),
     /// The connection was lost, so the outcome is unknown.
     Lost,
 }
 
 /// Reason why a server rejects a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum ServerError {
     #[error("connection refused")]
     NotRunning,
     /// The processes that would respond are suspended, so no response ever arrives.
     #[error("no answer")]
-    Silent,
+    Unresponsive,
     /// The server is starting or has not reached consistency.
     #[error("the database system is starting up")]
     Starting,
@@ -184,89 +184,89 @@ pub enum Refused {
 
 /// Output event of a server.
 #[derive(Debug, Clone)]
-pub enum Event {
+pub enum ServerEvent {
     /// The server opens a replication connection.
-    Dial {
-        conn: Conn,
+    Connect {
+        conn: ConnId,
         address: String,
         /// The first message on the connection.
-        hello: Hello,
+        hello: ReplicationHello,
     },
     /// The server sends a message on a replication connection.
-    Send { conn: Conn, wire: Wire },
+    Send { conn: ConnId, wire: ReplicationMessage },
     /// The server's end of a connection closed. The kernel notifies the peer.
-    Close { conn: Conn },
+    Close { conn: ConnId },
     /// A request completed, or its connection broke.
-    Answered { ticket: Ticket, outcome: Outcome },
+    Answered { ticket: Ticket, outcome: RequestOutcome },
     /// The server terminated a session.
     SessionEnded { session: Pid },
     /// The postmaster has exited.
-    Ended {
+    PostmasterExited {
         /// Human-readable cause.
-        how: String,
+        cause: String,
     },
     /// All processes of the server have exited.
-    Empty,
+    AllExited,
     /// A commit stopped waiting for standbys. Its rows are now visible.
-    GivenUp { rows: Vec<u64> },
+    SyncWaitCanceled { rows: Vec<u64> },
     /// A standby started streaming from its upstream.
-    Streams { timeline: Timeline },
+    StreamingStarted { timeline: Timeline },
     /// A server log message.
-    Said { text: String },
+    Log { text: String },
 }
 
 /// Machine environment shared by all processes of a server.
 #[derive(Debug, Clone)]
-pub struct Env {
+pub struct ServerEnv {
     /// The server's number.
     pub number: u32,
-    pub pace: Pace,
-    pub dice: Dice,
-    pub disk: Disk,
+    pub latencies: Latencies,
+    pub rng: ServerRng,
+    pub disk: DiskFaults,
     /// Output events not yet collected.
-    pub out: Vec<Event>,
+    pub events: Vec<ServerEvent>,
     /// Number of connection IDs allocated so far.
     pub(super) conns: u64,
     pub(super) pids: u64,
 }
 
-impl Env {
+impl ServerEnv {
     pub(super) fn new(number: u32, seed: u64) -> Self {
         Self {
             number,
-            pace: Pace::default(),
-            dice: Dice::new(seed),
-            disk: Disk::default(),
-            out: Vec::new(),
+            latencies: Latencies::default(),
+            rng: ServerRng::new(seed),
+            disk: DiskFaults::default(),
+            events: Vec::new(),
             conns: 0,
             pids: 0,
         }
     }
 
-    pub(super) fn pid(&mut self) -> Pid {
+    pub(super) fn next_pid(&mut self) -> Pid {
         self.pids += 1;
         self.pids
     }
 
-    pub(super) fn conn(&mut self) -> Conn {
+    pub(super) fn next_conn(&mut self) -> ConnId {
         self.conns += 1;
-        Conn { dialler: self.number, number: self.conns }
+        ConnId { initiator: self.number, number: self.conns }
     }
 
-    pub(super) fn say(&mut self, text: impl Into<String>) {
-        self.out.push(Event::Said { text: text.into() });
+    pub(super) fn log(&mut self, text: impl Into<String>) {
+        self.events.push(ServerEvent::Log { text: text.into() });
     }
 
-    pub(super) fn answer(&mut self, ticket: Ticket, outcome: Outcome) {
-        self.out.push(Event::Answered { ticket, outcome });
+    pub(super) fn respond(&mut self, ticket: Ticket, outcome: RequestOutcome) {
+        self.events.push(ServerEvent::Answered { ticket, outcome });
     }
 
-    pub(super) fn send(&mut self, conn: Conn, wire: Wire) {
-        self.out.push(Event::Send { conn, wire });
+    pub(super) fn send(&mut self, conn: ConnId, message: ReplicationMessage) {
+        self.events.push(ServerEvent::Send { conn, wire: message });
     }
 
     /// Returns a random completion time for work that starts now.
-    pub(super) fn after(&mut self, now: BootTime, span: Span) -> BootTime {
-        now.plus(self.dice.within(span))
+    pub(super) fn after(&mut self, now: BootTime, range: DurationRange) -> BootTime {
+        now.plus(self.rng.duration_in(range))
     }
 }

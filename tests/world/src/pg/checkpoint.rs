@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
-use super::base::{Outcome, Ticket};
+use super::base::{RequestOutcome, Ticket};
 use super::conf::Settings;
-use super::directory::State;
-use super::server::{Live, Phase};
-use super::wal::{Kind, Record, segment_start};
+use super::directory::DbState;
+use super::server::{RunningServer, ServerPhase};
+use super::wal::{RecordKind, WalRecord, segment_start};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Work {
+pub(super) enum CheckpointKind {
     /// A checkpoint, or a restartpoint on a standby.
     Online,
     /// The shutdown checkpoint.
@@ -20,11 +20,11 @@ pub(super) enum Work {
 
 /// A checkpoint in progress.
 #[derive(Debug, Clone)]
-pub(super) struct Doing {
-    work: Work,
+pub(super) struct RunningCheckpoint {
+    kind: CheckpointKind,
     redo: Lsn,
     until: BootTime,
-    record: Option<Record>,
+    record: Option<WalRecord>,
     tickets: Vec<Ticket>,
 }
 
@@ -33,65 +33,65 @@ pub(super) struct Doing {
 pub(super) struct Checkpointer {
     pub conf: Arc<Settings>,
     pub reload_at: Option<BootTime>,
-    pub doing: Option<Doing>,
+    pub running: Option<RunningCheckpoint>,
     /// Requests that wait for the next checkpoint.
     pub waiting: Vec<Ticket>,
     pub next_at: BootTime,
 }
 
 impl Checkpointer {
-    pub(super) fn due(&self) -> Option<BootTime> {
-        let doing = self.doing.as_ref().filter(|d| d.record.is_none()).map(|d| d.until);
-        let next = self.doing.is_none().then_some(self.next_at);
-        [doing, next, self.reload_at].into_iter().flatten().min()
+    pub(super) fn next_due(&self) -> Option<BootTime> {
+        let running = self.running.as_ref().filter(|d| d.record.is_none()).map(|d| d.until);
+        let next = self.running.is_none().then_some(self.next_at);
+        [running, next, self.reload_at].into_iter().flatten().min()
     }
 
     /// Returns all requests that wait for a checkpoint.
     pub(super) fn tickets(&self) -> impl Iterator<Item = Ticket> {
-        let doing = self.doing.iter().flat_map(|d| d.tickets.iter());
-        doing.chain(&self.waiting).copied()
+        let running = self.running.iter().flat_map(|d| d.tickets.iter());
+        running.chain(&self.waiting).copied()
     }
 }
 
-impl Live<'_> {
+impl RunningServer<'_> {
     /// Starts a checkpoint unless one is in progress. A requested checkpoint is fast, and any other
     /// is spread.
-    pub(super) fn begin_checkpoint(&mut self, work: Work, hurry: bool) {
-        let span = match (work, hurry) {
-            (Work::Shutdown, _) => self.env.pace.stop,
-            (Work::Online, true) => self.env.pace.checkpoint,
-            (Work::Online, false) => self.env.pace.spread,
+    pub(super) fn begin_checkpoint(&mut self, kind: CheckpointKind, fast: bool) {
+        let span = match (kind, fast) {
+            (CheckpointKind::Shutdown, _) => self.env.latencies.stop,
+            (CheckpointKind::Online, true) => self.env.latencies.checkpoint,
+            (CheckpointKind::Online, false) => self.env.latencies.spread,
         };
         let until = self.env.after(self.now, span);
-        let redo = self.run.log.inserted();
+        let redo = self.run.wal.inserted();
         let checkpointer = &mut self.run.checkpointer;
         checkpointer.next_at = self.now.plus(checkpointer.conf.checkpoint_timeout);
-        let tickets = match checkpointer.doing.take() {
+        let tickets = match checkpointer.running.take() {
             // A shutdown does not wait for a checkpoint in progress.
-            Some(doing) if work == Work::Shutdown => doing.tickets,
-            Some(doing) => {
-                checkpointer.doing = Some(doing);
+            Some(running) if kind == CheckpointKind::Shutdown => running.tickets,
+            Some(running) => {
+                checkpointer.running = Some(running);
                 return;
             }
             None => Vec::new(),
         };
-        checkpointer.doing = Some(Doing { work, redo, until, record: None, tickets });
+        checkpointer.running = Some(RunningCheckpoint { kind, redo, until, record: None, tickets });
     }
 
     /// Handles `CHECKPOINT`, which waits for a checkpoint that starts after the request. A spread
     /// checkpoint in progress is sped up.
-    pub(super) fn ask_checkpoint(&mut self, ticket: Ticket) {
-        if self.run.checkpointer.doing.is_none() {
-            self.begin_checkpoint(Work::Online, true);
-            if let Some(doing) = &mut self.run.checkpointer.doing {
-                doing.tickets.push(ticket);
+    pub(super) fn request_checkpoint(&mut self, ticket: Ticket) {
+        if self.run.checkpointer.running.is_none() {
+            self.begin_checkpoint(CheckpointKind::Online, true);
+            if let Some(running) = &mut self.run.checkpointer.running {
+                running.tickets.push(ticket);
             }
             return;
         }
-        let soon = self.env.after(self.now, self.env.pace.checkpoint);
+        let soon = self.env.after(self.now, self.env.latencies.checkpoint);
         self.run.checkpointer.waiting.push(ticket);
-        if let Some(doing) = &mut self.run.checkpointer.doing {
-            doing.until = doing.until.min(soon);
+        if let Some(running) = &mut self.run.checkpointer.running {
+            running.until = running.until.min(soon);
         }
     }
 
@@ -103,42 +103,42 @@ impl Live<'_> {
         if checkpointer.reload_at.is_some_and(|at| at <= now) {
             checkpointer.reload_at = None;
             checkpointer.conf = self.run.postmaster.conf.clone();
-            self.define_sync();
+            self.update_sync_standbys_defined();
             return true;
         }
-        let Some(doing) = &mut checkpointer.doing else {
+        let Some(running) = &mut checkpointer.running else {
             if checkpointer.next_at > now {
                 return false;
             }
             checkpointer.next_at = now.plus(checkpointer.conf.checkpoint_timeout);
-            self.begin_checkpoint(Work::Online, false);
+            self.begin_checkpoint(CheckpointKind::Online, false);
             return true;
         };
-        match doing.record {
-            None if doing.until > now => false,
+        match running.record {
+            None if running.until > now => false,
             None if !primary => {
                 self.finish_restartpoint();
                 true
             }
             None => {
-                let (work, redo) = (doing.work, doing.redo);
-                let shutdown = work == Work::Shutdown;
+                let (kind, redo) = (running.kind, running.redo);
+                let shutdown = kind == CheckpointKind::Shutdown;
                 if shutdown {
-                    self.dir.control.state = State::ShuttingDown;
+                    self.dir.control.state = DbState::ShuttingDown;
                 } else {
-                    self.append(Kind::Message);
+                    self.append(RecordKind::Message);
                 }
-                let redo = if shutdown { self.run.log.inserted() } else { redo };
+                let redo = if shutdown { self.run.wal.inserted() } else { redo };
                 let next_xid = self.run.pages.next_xid();
-                let record = self.append(Kind::Checkpoint { redo, shutdown, next_xid });
-                if let Some(doing) = &mut self.run.checkpointer.doing {
-                    doing.record = Some(record);
-                    doing.redo = redo;
+                let record = self.append(RecordKind::Checkpoint { redo, shutdown, next_xid });
+                if let Some(running) = &mut self.run.checkpointer.running {
+                    running.record = Some(record);
+                    running.redo = redo;
                 }
-                self.want_flush(record.end);
+                self.request_flush(record.end);
                 true
             }
-            Some(record) if record.end <= self.run.log.flushed => {
+            Some(record) if record.end <= self.run.wal.flushed => {
                 self.finish_checkpoint(record);
                 true
             }
@@ -146,38 +146,38 @@ impl Live<'_> {
         }
     }
 
-    fn finish_checkpoint(&mut self, record: Record) {
-        let Some(doing) = self.run.checkpointer.doing.take() else { return };
-        self.keep_shadow();
+    fn finish_checkpoint(&mut self, record: WalRecord) {
+        let Some(running) = self.run.checkpointer.running.take() else { return };
+        self.save_persisted_files();
         let control = &mut self.dir.control;
         control.checkpoint = record.start;
-        control.redo = doing.redo;
+        control.redo = running.redo;
         control.timeline = record.timeline;
         (control.min_recovery, control.min_recovery_timeline) = (Lsn(0), Timeline(0));
-        if doing.work == Work::Shutdown {
-            control.state = State::ShutDown;
+        if running.kind == CheckpointKind::Shutdown {
+            control.state = DbState::ShutDown;
         }
         let keep = self.run.postmaster.conf.wal_keep;
-        self.flush_pages(doing.redo, record.end, keep);
-        self.checkpoint_done(doing);
+        self.flush_pages(running.redo, record.end, keep);
+        self.checkpoint_done(running);
     }
 
     /// Completes a restartpoint, so that recovery can start at the last replayed checkpoint
     /// (`CreateRestartPoint`).
     fn finish_restartpoint(&mut self) {
-        let Some(doing) = self.run.checkpointer.doing.take() else { return };
+        let Some(running) = self.run.checkpointer.running.take() else { return };
         let Some(startup) = &self.run.startup else { return };
         let (checkpoint, replay, timeline) =
             (startup.checkpoint, startup.replay, startup.replay_timeline);
-        let archive = startup.archive;
-        self.keep_shadow();
+        let archive = startup.in_archive_recovery;
+        self.save_persisted_files();
         let control = &mut self.dir.control;
         if archive {
             if control.min_recovery < replay {
                 (control.min_recovery, control.min_recovery_timeline) = (replay, timeline);
             }
-            if doing.work == Work::Shutdown {
-                control.state = State::ShutDownInRecovery;
+            if running.kind == CheckpointKind::Shutdown {
+                control.state = DbState::ShutDownInRecovery;
             }
             if let Some(last) = checkpoint.filter(|c| c.redo > control.redo) {
                 control.checkpoint = last.start;
@@ -187,7 +187,7 @@ impl Live<'_> {
                 self.flush_pages(last.redo, replay, keep);
             }
         }
-        self.checkpoint_done(doing);
+        self.checkpoint_done(running);
     }
 
     /// Flushes all changed pages and removes WAL that is no longer needed.
@@ -195,37 +195,37 @@ impl Live<'_> {
         self.dir.pages = self.run.pages.clone();
         let mut oldest = redo.min(Lsn(end.0.saturating_sub(keep)));
         for slot in self.dir.slots.values_mut() {
-            slot.saved = slot.restart;
-            oldest = slot.restart.map_or(oldest, |restart| oldest.min(restart));
+            slot.saved_restart_lsn = slot.restart_lsn;
+            oldest = slot.restart_lsn.map_or(oldest, |restart| oldest.min(restart));
         }
         self.dir.wal.remove_before(segment_start(oldest));
     }
 
-    fn checkpoint_done(&mut self, doing: Doing) {
-        for ticket in doing.tickets {
-            self.env.answer(ticket, Outcome::Acknowledged);
+    fn checkpoint_done(&mut self, running: RunningCheckpoint) {
+        for ticket in running.tickets {
+            self.env.respond(ticket, RequestOutcome::Acknowledged);
         }
-        if doing.work == Work::Shutdown {
-            if let Phase::Stopping(stopping) = &mut self.run.phase {
+        if running.kind == CheckpointKind::Shutdown {
+            if let ServerPhase::Stopping(stopping) = &mut self.run.phase {
                 stopping.checkpointed = true;
             }
             return;
         }
         let waiting = std::mem::take(&mut self.run.checkpointer.waiting);
         if !waiting.is_empty() {
-            self.begin_checkpoint(Work::Online, true);
-            if let Some(doing) = &mut self.run.checkpointer.doing {
-                doing.tickets = waiting;
+            self.begin_checkpoint(CheckpointKind::Online, true);
+            if let Some(running) = &mut self.run.checkpointer.running {
+                running.tickets = waiting;
             }
         }
     }
 
     /// Enables or disables waiting for standbys according to the settings that the checkpointer
     /// last read.
-    pub(super) fn define_sync(&mut self) {
+    pub(super) fn update_sync_standbys_defined(&mut self) {
         let defined = self.run.checkpointer.conf.synchronous.is_some();
-        for session in self.run.sync.define(defined) {
-            self.released(session);
+        for session in self.run.sync.set_standbys_defined(defined) {
+            self.complete_commit(session);
         }
     }
 }

@@ -27,8 +27,8 @@ impl SyncNames {
     /// Returns the priority of the standby `name`, or 0 if it is not listed
     /// (`SyncRepGetStandbyPriority`).
     pub fn priority(&self, name: &str) -> u32 {
-        let place = self.names.iter().position(|n| n == "*" || n.eq_ignore_ascii_case(name));
-        match place {
+        let index = self.names.iter().position(|n| n == "*" || n.eq_ignore_ascii_case(name));
+        match index {
             None => 0,
             Some(i) if self.first => i as u32 + 1,
             Some(_) => 1,
@@ -55,7 +55,7 @@ pub struct Upstream {
 
 /// Values of `synchronous_commit`: how durable a commit is before it is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub enum Level {
+pub enum SynchronousCommit {
     /// Does not wait for any flush.
     Off,
     /// Waits for the local flush.
@@ -79,7 +79,7 @@ pub struct Settings {
     /// `default_transaction_read_only`.
     pub read_only: bool,
     /// `wal_retrieve_retry_interval`.
-    pub retry: Duration,
+    pub wal_retrieve_retry_interval: Duration,
     /// `recovery_min_apply_delay`.
     pub apply_delay: Duration,
     /// `wal_sender_timeout`.
@@ -107,7 +107,7 @@ impl Default for Settings {
             synchronous: None,
             primary: None,
             read_only: false,
-            retry: Duration::from_millis(100),
+            wal_retrieve_retry_interval: Duration::from_millis(100),
             apply_delay: Duration::ZERO,
             sender_timeout: Duration::from_secs(10),
             receiver_timeout: Duration::from_secs(5),

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use quorate_types::{Lsn, SystemId, Timeline};
 
 use super::conf::Settings;
-use super::history::{Histories, History};
-use super::wal::{Kind, Record, Wal, Xid};
-use crate::check::Rows;
+use super::history::{HistoryFiles, TimelineHistory};
+use super::wal::{RecordKind, Wal, WalRecord, Xid};
+use crate::check::RowSet;
 
 /// First LSN of a freshly initialized data directory.
-const FIRST: Lsn = Lsn(SEGMENT_ONE + 40);
-const SEGMENT_ONE: u64 = super::wal::SEGMENT;
+const FIRST_LSN: Lsn = Lsn(SEGMENT_ONE + 40);
+const SEGMENT_ONE: u64 = super::wal::SEGMENT_SIZE;
 
 /// Database cluster state as recorded in `pg_control`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
+pub enum DbState {
     /// Cleanly shut down as a primary.
     ShutDown,
     /// Cleanly shut down as a standby.
@@ -32,9 +32,9 @@ pub enum State {
 
 /// Contents of `pg_control`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Control {
+pub struct ControlFile {
     pub system_id: SystemId,
-    pub state: State,
+    pub state: DbState,
     /// Start LSN of the latest checkpoint record.
     pub checkpoint: Lsn,
     /// LSN at which recovery starts.
@@ -51,7 +51,7 @@ pub struct Control {
     pub backup_end: Lsn,
 }
 
-impl Control {
+impl ControlFile {
     /// Returns the newest timeline in the control file. The search for a newer timeline starts
     /// there.
     pub fn newest_timeline(&self) -> Timeline {
@@ -60,21 +60,21 @@ impl Control {
 
     /// Checks whether the server was shut down cleanly.
     pub fn is_clean(&self) -> bool {
-        matches!(self.state, State::ShutDown | State::ShutDownInRecovery)
+        matches!(self.state, DbState::ShutDown | DbState::ShutDownInRecovery)
     }
 }
 
 /// Table contents: committed rows and the inserts of open transactions.
 #[derive(Debug, Clone, Default)]
 pub struct Pages {
-    rows: Rows,
-    open: BTreeMap<Xid, Vec<u64>>,
+    rows: RowSet,
+    uncommitted: BTreeMap<Xid, Vec<u64>>,
     next_xid: Xid,
 }
 
 impl Pages {
     /// Returns all committed rows.
-    pub fn rows(&self) -> &Rows {
+    pub fn rows(&self) -> &RowSet {
         &self.rows
     }
 
@@ -83,38 +83,38 @@ impl Pages {
     }
 
     /// Applies a WAL record. Applying it twice in a row has the same effect as applying it once.
-    pub fn apply(&mut self, kind: Kind) {
+    pub fn apply(&mut self, kind: RecordKind) {
         match kind {
-            Kind::Insert { xid, value } => {
+            RecordKind::Insert { xid, value } => {
                 self.next_xid = self.next_xid.max(xid + 1);
-                self.open.entry(xid).or_default().push(value);
+                self.uncommitted.entry(xid).or_default().push(value);
             }
-            Kind::Commit { xid } => {
+            RecordKind::Commit { xid } => {
                 self.next_xid = self.next_xid.max(xid + 1);
-                for value in self.open.remove(&xid).unwrap_or_default() {
+                for value in self.uncommitted.remove(&xid).unwrap_or_default() {
                     self.rows.insert(value);
                 }
             }
-            Kind::Abort { xid } => _ = self.open.remove(&xid),
-            Kind::Checkpoint { shutdown, next_xid, .. } => {
+            RecordKind::Abort { xid } => _ = self.uncommitted.remove(&xid),
+            RecordKind::Checkpoint { shutdown, next_xid, .. } => {
                 self.next_xid = self.next_xid.max(next_xid);
                 if shutdown {
-                    self.open.clear();
+                    self.uncommitted.clear();
                 }
             }
-            Kind::EndOfRecovery { .. } => self.open.clear(),
-            Kind::BackupEnd { .. } | Kind::Message | Kind::Bulk { .. } => {}
+            RecordKind::EndOfRecovery { .. } => self.uncommitted.clear(),
+            RecordKind::BackupEnd { .. } | RecordKind::Message | RecordKind::Bulk { .. } => {}
         }
     }
 
     /// Returns the values that the open transaction `xid` has inserted so far.
-    pub fn open(&self, xid: Xid) -> &[u64] {
-        self.open.get(&xid).map(Vec::as_slice).unwrap_or_default()
+    pub fn uncommitted(&self, xid: Xid) -> &[u64] {
+        self.uncommitted.get(&xid).map(Vec::as_slice).unwrap_or_default()
     }
 
     /// Discards all open transactions, once no backend is left that could commit them.
-    pub fn forget_open(&mut self) {
-        self.open.clear();
+    pub fn discard_uncommitted(&mut self) {
+        self.uncommitted.clear();
     }
 }
 
@@ -122,11 +122,11 @@ impl Pages {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Slot {
     /// The slot's `restart_lsn`, from which WAL is retained; `None` if the slot was never used.
-    pub restart: Option<Lsn>,
+    pub restart_lsn: Option<Lsn>,
     /// The `restart_lsn` saved on disk, which is the value after a crash.
-    pub saved: Option<Lsn>,
+    pub saved_restart_lsn: Option<Lsn>,
     /// PID of the process that holds the slot.
-    pub active: Option<u64>,
+    pub active_pid: Option<u64>,
     /// Whether the slot is dropped when its connection closes.
     pub temporary: bool,
     /// Whether the slot holds back the removal of dead rows.
@@ -135,14 +135,14 @@ pub struct Slot {
 
 /// Contents of `backup_label`, which is present after a base backup or a rewind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Label {
+pub struct BackupLabel {
     /// Checkpoint from which recovery starts.
     pub checkpoint: Lsn,
     /// LSN at which replay starts.
     pub redo: Lsn,
     /// Timeline of the checkpoint and the redo LSN.
     pub timeline: Timeline,
-    /// Whether a [`Kind::BackupEnd`] record marks the end of the backup. Otherwise the control
+    /// Whether a [`RecordKind::BackupEnd`] record marks the end of the backup. Otherwise the control
     /// file's minimum recovery point does.
     pub end_by_record: bool,
 }
@@ -151,15 +151,15 @@ pub struct Label {
 #[derive(Debug, Clone)]
 pub struct DataDir {
     /// `pg_control`.
-    pub control: Control,
+    pub control: ControlFile,
     /// `pg_wal`.
     pub wal: Wal,
     /// Timeline history files.
-    pub histories: Histories,
+    pub histories: HistoryFiles,
     /// `standby.signal`.
     pub standby_signal: bool,
     /// `backup_label`.
-    pub label: Option<Label>,
+    pub label: Option<BackupLabel>,
     /// Replication slots by name.
     pub slots: BTreeMap<String, Slot>,
     /// Settings in the configuration files, which a running server may not have loaded yet.
@@ -168,7 +168,7 @@ pub struct DataDir {
     pub pages: Pages,
     /// Reason why the directory is corrupt, after an interrupted copy or rewind. Nothing prevents a
     /// server from starting on it, and the result is undefined.
-    pub garbage: Option<String>,
+    pub corruption: Option<String>,
 }
 
 impl DataDir {
@@ -176,13 +176,13 @@ impl DataDir {
     pub fn initdb(system_id: SystemId) -> Self {
         let mut wal = Wal::default();
         let timeline = Timeline(1);
-        let first = Kind::Checkpoint { redo: FIRST, shutdown: true, next_xid: 3 };
-        let record: Record = wal.append(None, FIRST, timeline, first);
+        let first = RecordKind::Checkpoint { redo: FIRST_LSN, shutdown: true, next_xid: 3 };
+        let record: WalRecord = wal.append(None, FIRST_LSN, timeline, first);
         let mut pages = Pages::default();
         pages.apply(record.kind);
-        let control = Control {
+        let control = ControlFile {
             system_id,
-            state: State::ShutDown,
+            state: DbState::ShutDown,
             checkpoint: record.start,
             redo: record.start,
             timeline,
@@ -194,17 +194,17 @@ impl DataDir {
         Self {
             control,
             wal,
-            histories: Histories::default(),
+            histories: HistoryFiles::default(),
             standby_signal: false,
             label: None,
             slots: BTreeMap::new(),
             conf: Settings::default(),
             pages,
-            garbage: None,
+            corruption: None,
         }
     }
 
-    pub fn history(&self, timeline: Timeline) -> History {
-        self.histories.of(timeline)
+    pub fn history(&self, timeline: Timeline) -> TimelineHistory {
+        self.histories.history_of(timeline)
     }
 }

@@ -10,7 +10,7 @@ use quorate_domain::mutant::{Mutant, without};
 use quorate_types::{BootTime, GuardId};
 
 use super::server::Server;
-use super::stop::Tail;
+use super::stop::SurvivingTail;
 
 /// One instance of the guard, which runs one process tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,12 +22,12 @@ pub struct Guard {
     pub alive: bool,
     /// Whether the guard responds to requests. The kernel timer also fires while the guard is
     /// stopped.
-    pub answers: bool,
+    pub responsive: bool,
 }
 
 /// Reason why the guard rejects a deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum ArmError {
     #[error("no process tree of that guard is there")]
     NoTree,
     #[error("the guard does not answer")]
@@ -38,7 +38,7 @@ pub enum Refusal {
 
 /// A simulated machine that runs one server.
 #[derive(Debug, Clone)]
-pub struct Host {
+pub struct SimHost {
     pub server: Server,
     /// The most recently started guard, until it is dismissed.
     guard: Option<Guard>,
@@ -46,7 +46,7 @@ pub struct Host {
     boot: u64,
 }
 
-impl Host {
+impl SimHost {
     /// Creates a host on which nothing is running.
     pub fn new(server: Server) -> Self {
         Self { server, guard: None, boot: 0 }
@@ -70,38 +70,38 @@ impl Host {
         if self.guard.is_some() || self.server.run().is_some() {
             return Err("a process tree is there already".to_owned());
         }
-        self.guard = Some(Guard { id, kill_at: None, alive: true, answers: true });
+        self.guard = Some(Guard { id, kill_at: None, alive: true, responsive: true });
         self.server.start(now, started_us)
     }
 
     /// Arms or extends the kernel timer.
     ///
     /// # Errors
-    /// See [`Refusal`].
-    pub fn arm(&mut self, id: &GuardId, kill_at: BootTime) -> Result<(), Refusal> {
+    /// See [`ArmError`].
+    pub fn arm(&mut self, id: &GuardId, kill_at: BootTime) -> Result<(), ArmError> {
         let running = self.server.run().is_some_and(|run| run.postmaster.alive);
         let guard = self.guard.as_mut().filter(|g| g.id == *id && g.alive && running);
-        let guard = guard.ok_or(Refusal::NoTree)?;
-        if !guard.answers {
-            return Err(Refusal::NoAnswer);
+        let guard = guard.ok_or(ArmError::NoTree)?;
+        if !guard.responsive {
+            return Err(ArmError::NoAnswer);
         }
         if guard.kill_at.is_some_and(|armed| armed > kill_at) {
-            return Err(Refusal::Backwards);
+            return Err(ArmError::Backwards);
         }
         guard.kill_at = Some(kill_at);
         Ok(())
     }
 
     /// Returns the time of the host's next scheduled event.
-    pub fn due(&self) -> Option<BootTime> {
+    pub fn next_due(&self) -> Option<BootTime> {
         let running = self.server.run().is_some();
         let kill_at = self.guard.as_ref().and_then(|g| g.kill_at).filter(|_| running);
-        [self.server.due(), kill_at].into_iter().flatten().min()
+        [self.server.next_due(), kill_at].into_iter().flatten().min()
     }
 
     /// Runs everything that is due. The kernel timer fires first.
     pub fn tick(&mut self, now: BootTime) {
-        if self.is_over(now) {
+        if self.is_timer_expired(now) {
             self.kill();
         }
         self.server.tick(now);
@@ -109,13 +109,13 @@ impl Host {
 
     /// Checks whether the kernel timer has expired. It kills the tree before anything else on the
     /// host runs, even after a suspend.
-    pub fn is_over(&self, now: BootTime) -> bool {
+    pub fn is_timer_expired(&self, now: BootTime) -> bool {
         self.guard.as_ref().and_then(|g| g.kill_at).is_some_and(|at| at <= now)
     }
 
     /// Resumes the host after a suspend of length `slept`. `CLOCK_BOOTTIME` counts that time, so
     /// the kernel timer does not move.
-    pub fn woke(&mut self, slept: Duration) {
+    pub fn resume(&mut self, slept: Duration) {
         if without(Mutant::GuardCountsMonotonic)
             && let Some(at) = self.guard.as_mut().and_then(|g| g.kill_at.as_mut())
         {
@@ -137,9 +137,9 @@ impl Host {
     }
 
     /// Stops or continues the guard process.
-    pub fn set_guard_answers(&mut self, answers: bool) {
+    pub fn set_guard_responsive(&mut self, responsive: bool) {
         if let Some(guard) = &mut self.guard {
-            guard.answers = answers;
+            guard.responsive = responsive;
         }
     }
 
@@ -153,7 +153,7 @@ impl Host {
     }
 
     /// Crashes and reboots the host. All processes die, and no peer is notified.
-    pub fn crash(&mut self, tail: Tail) {
+    pub fn crash(&mut self, tail: SurvivingTail) {
         self.guard = None;
         self.boot += 1;
         self.server.crash(tail);

@@ -6,30 +6,30 @@
 
 mod calls;
 
-pub use calls::Client;
+pub use calls::ClientSession;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use quorate_types::{BootTime, SystemId};
 
-use super::base::{Conn, Event, Outcome, Pace, Refused, Ticket};
+use super::base::{ConnId, Latencies, RequestOutcome, ServerError, ServerEvent, Ticket};
 use super::directory::DataDir;
 use super::server::Server;
-use super::stream::Wire;
+use super::stream::ReplicationMessage;
 
 /// A message or connection close in transit.
 #[derive(Debug, Clone)]
-enum Parcel {
-    Wire(Wire),
+enum Packet {
+    Wire(ReplicationMessage),
     Close,
 }
 
 /// Names of the two servers of a connection.
 #[derive(Debug, Clone)]
-struct Ends {
-    dialler: String,
-    other: String,
+struct Endpoints {
+    initiator: String,
+    acceptor: String,
 }
 
 /// A set of simulated servers and the network between them.
@@ -37,13 +37,13 @@ struct Ends {
 pub struct Harness {
     now: BootTime,
     servers: BTreeMap<String, Server>,
-    ends: BTreeMap<Conn, Ends>,
+    ends: BTreeMap<ConnId, Endpoints>,
     /// Packets in transit, by connection and recipient.
-    under_way: BTreeMap<(Conn, String), VecDeque<Parcel>>,
-    cut: BTreeSet<(String, String)>,
-    answers: BTreeMap<Ticket, Outcome>,
-    tickets: Ticket,
-    said: Vec<String>,
+    in_transit: BTreeMap<(ConnId, String), VecDeque<Packet>>,
+    partition: BTreeSet<(String, String)>,
+    outcomes: BTreeMap<Ticket, RequestOutcome>,
+    last_ticket: Ticket,
+    server_log: Vec<String>,
 }
 
 impl Harness {
@@ -70,7 +70,7 @@ impl Harness {
         self.servers.get(name).unwrap_or_else(|| panic!("there is no server {name}"))
     }
 
-    /// Returns a server for changes that bypass the harness. Call [`Harness::settle`] afterwards.
+    /// Returns a server for changes that bypass the harness. Call [`Harness::run_until_idle`] afterwards.
     pub fn server_mut(&mut self, name: &str) -> &mut Server {
         self.servers.get_mut(name).unwrap_or_else(|| panic!("there is no server {name}"))
     }
@@ -80,13 +80,13 @@ impl Harness {
     }
 
     /// Sets how long a server's operations take. By default they take no time.
-    pub fn pace(&mut self, name: &str, pace: Pace) {
-        self.server_mut(name).env_mut().pace = pace;
+    pub fn set_latencies(&mut self, name: &str, latencies: Latencies) {
+        self.server_mut(name).env_mut().latencies = latencies;
     }
 
     /// Returns the log messages of all servers.
-    pub fn said(&self) -> &[String] {
-        &self.said
+    pub fn server_log(&self) -> &[String] {
+        &self.server_log
     }
 
     pub fn now(&self) -> BootTime {
@@ -96,20 +96,20 @@ impl Harness {
     // ---- time and network ----
 
     /// Processes events and messages until nothing more can happen without time passing.
-    pub fn settle(&mut self) {
+    pub fn run_until_idle(&mut self) {
         loop {
             let names: Vec<String> = self.servers.keys().cloned().collect();
-            let mut did = false;
+            let mut progressed = false;
             for name in &names {
                 let now = self.now;
                 self.server_mut(name).tick(now);
                 for event in self.server_mut(name).take_events() {
-                    did = true;
-                    self.happened(name, event);
+                    progressed = true;
+                    self.handle_event(name, event);
                 }
             }
-            did |= self.deliver();
-            if !did {
+            progressed |= self.deliver();
+            if !progressed {
                 return;
             }
         }
@@ -119,22 +119,26 @@ impl Harness {
     pub fn advance(&mut self, time: Duration) {
         let until = self.now.plus(time);
         loop {
-            self.settle();
-            let due = self.servers.values().filter_map(Server::due).min();
+            self.run_until_idle();
+            let due = self.servers.values().filter_map(Server::next_due).min();
             match due {
                 Some(at) if at <= until => self.now = self.now.max(at),
                 _ => break,
             }
         }
         self.now = until;
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Advances the clock until the condition holds, for at most `limit`. Returns whether it holds.
-    pub fn until(&mut self, limit: Duration, mut wanted: impl FnMut(&Harness) -> bool) -> bool {
+    pub fn advance_until(
+        &mut self,
+        limit: Duration,
+        mut condition: impl FnMut(&Harness) -> bool,
+    ) -> bool {
         let end = self.now.plus(limit);
-        self.settle();
-        while !wanted(self) {
+        self.run_until_idle();
+        while !condition(self) {
             if self.now >= end {
                 return false;
             }
@@ -143,80 +147,92 @@ impl Harness {
         true
     }
 
-    fn happened(&mut self, name: &str, event: Event) {
+    fn handle_event(&mut self, name: &str, event: ServerEvent) {
         match event {
-            Event::Dial { conn, address, hello } => {
-                let ends = Ends { dialler: name.to_owned(), other: address.clone() };
-                self.ends.insert(conn, ends);
-                if self.is_cut(name, &address) {
+            ServerEvent::Connect { conn, address, hello } => {
+                let endpoints = Endpoints { initiator: name.to_owned(), acceptor: address.clone() };
+                self.ends.insert(conn, endpoints);
+                if self.is_partitioned(name, &address) {
                     return;
                 }
                 let now = self.now;
                 let accepted = match self.servers.get_mut(&address) {
                     Some(server) => server.accept(now, conn, &hello),
-                    None => Err(Refused::NotRunning),
+                    None => Err(ServerError::NotRunning),
                 };
-                if accepted == Err(Refused::NotRunning) {
-                    self.server_mut(name).closed(now, conn);
+                if accepted == Err(ServerError::NotRunning) {
+                    self.server_mut(name).on_connection_closed(now, conn);
                 }
             }
-            Event::Send { conn, wire } => self.post(name, conn, Parcel::Wire(wire)),
-            Event::Close { conn } => self.post(name, conn, Parcel::Close),
-            Event::Answered { ticket, outcome } => _ = self.answers.insert(ticket, outcome),
-            Event::SessionEnded { .. }
-            | Event::Empty
-            | Event::GivenUp { .. }
-            | Event::Streams { .. } => {}
-            Event::Ended { how } => self.said.push(format!("{name}: {how}")),
-            Event::Said { text } => self.said.push(format!("{name}: {text}")),
+            ServerEvent::Send { conn, wire } => self.enqueue(name, conn, Packet::Wire(wire)),
+            ServerEvent::Close { conn } => self.enqueue(name, conn, Packet::Close),
+            ServerEvent::Answered { ticket, outcome } => _ = self.outcomes.insert(ticket, outcome),
+            ServerEvent::SessionEnded { .. }
+            | ServerEvent::AllExited
+            | ServerEvent::SyncWaitCanceled { .. }
+            | ServerEvent::StreamingStarted { .. } => {}
+            ServerEvent::PostmasterExited { cause: how } => {
+                self.server_log.push(format!("{name}: {how}"))
+            }
+            ServerEvent::Log { text } => self.server_log.push(format!("{name}: {text}")),
         }
     }
 
-    fn post(&mut self, from: &str, conn: Conn, parcel: Parcel) {
-        let Some(ends) = self.ends.get(&conn) else { return };
-        let to = if ends.dialler == from { ends.other.clone() } else { ends.dialler.clone() };
-        self.under_way.entry((conn, to)).or_default().push_back(parcel);
+    fn enqueue(&mut self, from: &str, conn: ConnId, packet: Packet) {
+        let Some(endpoints) = self.ends.get(&conn) else { return };
+        let to = if endpoints.initiator == from {
+            endpoints.acceptor.clone()
+        } else {
+            endpoints.initiator.clone()
+        };
+        self.in_transit.entry((conn, to)).or_default().push_back(packet);
     }
 
     /// Delivers the next packet on a link that is not partitioned. Returns whether there was one.
     fn deliver(&mut self) -> bool {
         let now = self.now;
-        let keys: Vec<(Conn, String)> = self.under_way.keys().cloned().collect();
+        let keys: Vec<(ConnId, String)> = self.in_transit.keys().cloned().collect();
         for (conn, to) in keys {
-            let Some(ends) = self.ends.get(&conn) else { continue };
-            let from = if ends.dialler == to { ends.other.clone() } else { ends.dialler.clone() };
-            if self.is_cut(&from, &to) {
+            let Some(endpoints) = self.ends.get(&conn) else { continue };
+            let from = if endpoints.initiator == to {
+                endpoints.acceptor.clone()
+            } else {
+                endpoints.initiator.clone()
+            };
+            if self.is_partitioned(&from, &to) {
                 continue;
             }
-            let queue = self.under_way.get_mut(&(conn, to.clone()));
-            let Some(parcel) = queue.and_then(VecDeque::pop_front) else { continue };
+            let queue = self.in_transit.get_mut(&(conn, to.clone()));
+            let Some(packet) = queue.and_then(VecDeque::pop_front) else { continue };
             let Some(server) = self.servers.get_mut(&to) else { continue };
-            match parcel {
-                Parcel::Wire(wire) if server.knows(conn) => server.receive(now, conn, wire),
+            match packet {
+                Packet::Wire(wire) if server.has_connection(conn) => {
+                    server.receive(now, conn, wire)
+                }
                 // The host resets the unknown connection.
-                Parcel::Wire(_) => self.server_mut(&from).closed(now, conn),
-                Parcel::Close => server.closed(now, conn),
+                Packet::Wire(_) => self.server_mut(&from).on_connection_closed(now, conn),
+                Packet::Close => server.on_connection_closed(now, conn),
             }
             return true;
         }
-        self.under_way.retain(|_, queue| !queue.is_empty());
+        self.in_transit.retain(|_, queue| !queue.is_empty());
         false
     }
 
-    fn is_cut(&self, from: &str, to: &str) -> bool {
-        self.cut.contains(&(from.to_owned(), to.to_owned()))
+    fn is_partitioned(&self, from: &str, to: &str) -> bool {
+        self.partition.contains(&(from.to_owned(), to.to_owned()))
     }
 
     /// Partitions two servers in both directions. Packets are delayed, not lost.
-    pub fn cut(&mut self, one: &str, two: &str) {
-        self.cut.insert((one.to_owned(), two.to_owned()));
-        self.cut.insert((two.to_owned(), one.to_owned()));
+    pub fn partition(&mut self, one: &str, two: &str) {
+        self.partition.insert((one.to_owned(), two.to_owned()));
+        self.partition.insert((two.to_owned(), one.to_owned()));
     }
 
     /// Heals the partition between two servers.
-    pub fn join(&mut self, one: &str, two: &str) {
-        self.cut.remove(&(one.to_owned(), two.to_owned()));
-        self.cut.remove(&(two.to_owned(), one.to_owned()));
-        self.settle();
+    pub fn heal(&mut self, one: &str, two: &str) {
+        self.partition.remove(&(one.to_owned(), two.to_owned()));
+        self.partition.remove(&(two.to_owned(), one.to_owned()));
+        self.run_until_idle();
     }
 }

@@ -14,12 +14,12 @@ pub struct Ancestor {
 
 /// A timeline with its ancestors, oldest first: the content of a history file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct History {
+pub struct TimelineHistory {
     pub timeline: Timeline,
     pub ancestors: Vec<Ancestor>,
 }
 
-impl History {
+impl TimelineHistory {
     /// Creates the history of a timeline without ancestors.
     pub fn root(timeline: Timeline) -> Self {
         Self { timeline, ancestors: Vec::new() }
@@ -43,14 +43,14 @@ impl History {
     }
 
     /// Returns the LSN at which the timeline starts.
-    pub fn begin(&self) -> Lsn {
+    pub fn start_lsn(&self) -> Lsn {
         self.ancestors.last().map_or(Lsn(0), |a| a.end)
     }
 
     /// Iterates over the timelines with their start LSNs, newest first.
     pub fn newest_first(&self) -> impl Iterator<Item = (Timeline, Lsn)> {
         let begin = |i: usize| if i == 0 { Lsn(0) } else { self.ancestors[i - 1].end };
-        let own = std::iter::once((self.timeline, self.begin()));
+        let own = std::iter::once((self.timeline, self.start_lsn()));
         let older = self.ancestors.iter().enumerate().rev();
         own.chain(older.map(move |(i, a)| (a.timeline, begin(i))))
     }
@@ -78,7 +78,7 @@ impl History {
 
     /// Returns the last LSN and timeline that two histories share, if any
     /// (`findCommonAncestorTimeline` in pg_rewind.c).
-    pub fn common(&self, other: &History) -> Option<(Lsn, Timeline)> {
+    pub fn common_ancestor(&self, other: &TimelineHistory) -> Option<(Lsn, Timeline)> {
         let mut found = None;
         for ((timeline, begin, end), (theirs, their_begin, their_end)) in
             self.oldest_first().zip(other.oldest_first())
@@ -94,10 +94,10 @@ impl History {
 
 /// The history files of a data directory.
 #[derive(Debug, Clone, Default)]
-pub struct Histories(BTreeMap<Timeline, History>);
+pub struct HistoryFiles(BTreeMap<Timeline, TimelineHistory>);
 
-impl Histories {
-    pub fn iter(&self) -> impl Iterator<Item = &History> {
+impl HistoryFiles {
+    pub fn iter(&self) -> impl Iterator<Item = &TimelineHistory> {
         self.0.values()
     }
 
@@ -107,18 +107,18 @@ impl Histories {
     }
 
     /// Returns the history file of `timeline`, if it exists.
-    pub fn file(&self, timeline: Timeline) -> Option<&History> {
+    pub fn file(&self, timeline: Timeline) -> Option<&TimelineHistory> {
         self.0.get(&timeline)
     }
 
     /// Returns the history of a timeline. Without a file it has no ancestors
     /// (`readTimeLineHistory`).
-    pub fn of(&self, timeline: Timeline) -> History {
-        self.0.get(&timeline).cloned().unwrap_or_else(|| History::root(timeline))
+    pub fn history_of(&self, timeline: Timeline) -> TimelineHistory {
+        self.0.get(&timeline).cloned().unwrap_or_else(|| TimelineHistory::root(timeline))
     }
 
     /// Writes a history file, replacing any existing one.
-    pub fn put(&mut self, history: History) {
+    pub fn put(&mut self, history: TimelineHistory) {
         self.0.insert(history.timeline, history);
     }
 
@@ -146,9 +146,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn positions_belong_to_timelines() {
-        let history =
-            History::root(Timeline(1)).child(Timeline(4), Lsn(100)).child(Timeline(6), Lsn(200));
+    fn lsns_map_to_timelines() {
+        let history = TimelineHistory::root(Timeline(1))
+            .child(Timeline(4), Lsn(100))
+            .child(Timeline(6), Lsn(200));
         for (lsn, timeline) in [(0, 1), (99, 1), (100, 4), (199, 4), (200, 6), (999, 6)] {
             assert_eq!(history.timeline_of(Lsn(lsn)), Timeline(timeline), "{lsn}");
         }
@@ -157,21 +158,21 @@ mod tests {
     }
 
     #[test]
-    fn the_last_common_point_is_found() {
-        let root = History::root(Timeline(1));
+    fn finds_common_ancestor() {
+        let root = TimelineHistory::root(Timeline(1));
         let two = root.child(Timeline(2), Lsn(100));
         let three = root.child(Timeline(3), Lsn(80));
-        assert_eq!(two.common(&root), Some((Lsn(100), Timeline(1))));
-        assert_eq!(two.common(&three), Some((Lsn(80), Timeline(1))));
-        assert_eq!(two.common(&two), Some((Lsn(u64::MAX), Timeline(2))));
-        assert_eq!(History::root(Timeline(9)).common(&two), None);
+        assert_eq!(two.common_ancestor(&root), Some((Lsn(100), Timeline(1))));
+        assert_eq!(two.common_ancestor(&three), Some((Lsn(80), Timeline(1))));
+        assert_eq!(two.common_ancestor(&two), Some((Lsn(u64::MAX), Timeline(2))));
+        assert_eq!(TimelineHistory::root(Timeline(9)).common_ancestor(&two), None);
     }
 
     #[test]
-    fn the_search_for_the_newest_stops_at_a_gap() {
-        let mut files = Histories::default();
+    fn newest_timeline_search_stops_at_gap() {
+        let mut files = HistoryFiles::default();
         for timeline in [2, 3, 5] {
-            files.put(History::placeholder(Timeline(timeline)));
+            files.put(TimelineHistory::placeholder(Timeline(timeline)));
         }
         assert_eq!(files.newest(Timeline(1)), Timeline(3));
         assert_eq!(files.newest(Timeline(4)), Timeline(5));

@@ -5,28 +5,28 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
-use super::base::{Conn, Event};
+use super::base::{ConnId, ServerEvent};
 use super::conf::{Settings, Upstream};
-use super::server::Live;
-use super::stream::{Hello, Start, Wire};
+use super::server::RunningServer;
+use super::stream::{ReplicationHello, ReplicationMessage, Start};
 use super::wal::segment_start;
 
 /// The `connect_timeout` that Quorate sets in `primary_conninfo`.
-const CONNECT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Connection state of a walreceiver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReceiverState {
     /// Not connected yet.
-    Dialling,
+    Connecting,
     /// Connected. From here on, the server reports it as streaming.
     Connected,
 }
 
 /// A simulated walreceiver process.
 #[derive(Debug, Clone)]
-pub struct Receiver {
-    pub conn: Conn,
+pub struct WalReceiverProcess {
+    pub conn: ConnId,
     /// The upstream server that it was started for.
     pub upstream: Upstream,
     pub state: ReceiverState,
@@ -41,41 +41,41 @@ pub struct Receiver {
     pub primary_end: Option<Lsn>,
     conf: Arc<Settings>,
     reported: Option<(Lsn, Lsn, Lsn)>,
-    heard: BootTime,
+    last_message_at: BootTime,
     pinged: bool,
     status_at: BootTime,
     /// Whether it was told to exit while stopped. The process that asked waits for the exit.
-    pub(super) told_to_end: bool,
+    pub(super) exit_requested: bool,
 }
 
-impl Receiver {
-    pub(super) fn due(&self) -> BootTime {
-        if self.state == ReceiverState::Dialling {
-            return self.heard.plus(CONNECT);
+impl WalReceiverProcess {
+    pub(super) fn next_due(&self) -> BootTime {
+        if self.state == ReceiverState::Connecting {
+            return self.last_message_at.plus(CONNECT_TIMEOUT);
         }
         let timeout = self.conf.receiver_timeout;
-        let silent = self.heard.plus(if self.pinged { timeout } else { timeout / 2 });
-        silent.min(self.status_at)
+        let timeout_at = self.last_message_at.plus(if self.pinged { timeout } else { timeout / 2 });
+        timeout_at.min(self.status_at)
     }
 }
 
-impl Live<'_> {
+impl RunningServer<'_> {
     /// Starts a walreceiver for the WAL from `replay` on (`RequestXLogStreaming`).
     pub(super) fn start_receiver(&mut self, upstream: &Upstream, timeline: Timeline, replay: Lsn) {
-        let conn = self.env.conn();
+        let conn = self.env.next_conn();
         let conf = self.run.postmaster.conf.clone();
-        let hello = Hello {
+        let hello = ReplicationHello {
             name: upstream.name.clone(),
             timeline,
-            has: self.dir.histories.iter().map(|h| h.timeline).collect(),
+            known_histories: self.dir.histories.iter().map(|h| h.timeline).collect(),
         };
         if self.run.received.is_none_or(|(received, _)| received != timeline) {
             self.run.received = Some((timeline, segment_start(replay)));
         }
-        self.run.receiver = Some(Receiver {
+        self.run.receiver = Some(WalReceiverProcess {
             conn,
             upstream: upstream.clone(),
-            state: ReceiverState::Dialling,
+            state: ReceiverState::Connecting,
             timeline,
             write: replay,
             flush: replay,
@@ -83,21 +83,21 @@ impl Live<'_> {
             status_at: self.now.plus(conf.status_interval),
             conf,
             reported: None,
-            heard: self.now,
+            last_message_at: self.now,
             pinged: false,
-            told_to_end: false,
+            exit_requested: false,
         });
         let address = upstream.address.clone();
-        self.env.out.push(Event::Dial { conn, address, hello });
+        self.env.events.push(ServerEvent::Connect { conn, address, hello });
     }
 
     /// Checks whether the walreceiver must exit but cannot because it is stopped. The caller then
     /// has to wait for it (`ShutdownWalRcv`).
     pub(super) fn awaits_receiver(&mut self) -> bool {
-        let stopped = self.env_stopped().receiver;
+        let stopped = self.stopped_processes().receiver;
         match self.run.receiver.as_mut().filter(|_| stopped) {
             Some(receiver) => {
-                receiver.told_to_end = true;
+                receiver.exit_requested = true;
                 true
             }
             None => false,
@@ -106,41 +106,41 @@ impl Live<'_> {
 
     /// Terminates the walreceiver, flushing what it has written. `notify_peer` is whether the
     /// upstream server still has to be told.
-    pub(super) fn end_receiver(&mut self, tell: bool) {
+    pub(super) fn terminate_receiver(&mut self, notify_peer: bool) {
         let Some(receiver) = self.run.receiver.take() else { return };
-        if tell {
-            self.env.out.push(Event::Close { conn: receiver.conn });
+        if notify_peer {
+            self.env.events.push(ServerEvent::Close { conn: receiver.conn });
         }
-        self.want_flush(self.run.log.written);
+        self.request_flush(self.run.wal.written);
     }
 
     /// Runs one step of the walreceiver. Returns whether it made progress.
     pub(super) fn step_receiver(&mut self) -> bool {
         let now = self.now;
         let Some(receiver) = &mut self.run.receiver else { return false };
-        if receiver.due() > now {
+        if receiver.next_due() > now {
             return false;
         }
-        if receiver.state == ReceiverState::Dialling {
-            self.end_receiver(true);
+        if receiver.state == ReceiverState::Connecting {
+            self.terminate_receiver(true);
             return true;
         }
         let timeout = receiver.conf.receiver_timeout;
-        if receiver.heard.plus(timeout) <= now {
-            self.env.say("the walreceiver ends: nothing was heard of the primary");
-            self.end_receiver(true);
+        if receiver.last_message_at.plus(timeout) <= now {
+            self.env.log("the walreceiver ends: nothing was heard of the primary");
+            self.terminate_receiver(true);
             return true;
         }
-        let ping = receiver.heard.plus(timeout / 2) <= now;
+        let ping = receiver.last_message_at.plus(timeout / 2) <= now;
         receiver.pinged |= ping;
         receiver.status_at = now.plus(receiver.conf.status_interval);
-        self.report(true, ping);
+        self.send_status_update(true, ping);
         true
     }
 
     /// Sends a status update upstream if the write or flush LSN has changed, or if `force` is set
     /// (`XLogWalRcvSendReply`).
-    pub(super) fn report(&mut self, force: bool, reply: bool) {
+    pub(super) fn send_status_update(&mut self, force: bool, reply: bool) {
         let apply = self.run.startup.as_ref().map_or(Lsn(0), |s| s.replay);
         let now = self.now;
         let Some(receiver) = &mut self.run.receiver else { return };
@@ -148,57 +148,57 @@ impl Live<'_> {
             return;
         }
         let (write, flush) = (receiver.write, receiver.flush);
-        let known = receiver.reported.map(|(w, f, _)| (w, f)) == Some((write, flush));
-        if known && !force {
+        let unchanged = receiver.reported.map(|(w, f, _)| (w, f)) == Some((write, flush));
+        if unchanged && !force {
             return;
         }
         receiver.reported = Some((write, flush, apply));
         receiver.status_at = now.plus(receiver.conf.status_interval);
-        self.env.send(receiver.conn, Wire::Reply { write, flush, apply, reply });
+        self.env.send(receiver.conn, ReplicationMessage::Reply { write, flush, apply, reply });
     }
 
     /// Handles a message from the upstream server.
-    pub(super) fn receiver_hears(&mut self, wire: Wire) {
+    pub(super) fn handle_receiver_message(&mut self, message: ReplicationMessage) {
         let last = self.run.startup.as_ref().and_then(|s| s.last);
         let replay = self.run.startup.as_ref().map_or(Lsn(0), |s| s.replay);
         let Some(receiver) = &mut self.run.receiver else { return };
-        (receiver.heard, receiver.pinged) = (self.now, false);
-        match wire {
-            Wire::Welcome { system_id, timeline, histories } => {
+        (receiver.last_message_at, receiver.pinged) = (self.now, false);
+        match message {
+            ReplicationMessage::Welcome { system_id, timeline, histories } => {
                 let own = self.dir.control.system_id;
                 if system_id != own {
-                    self.env.say(format!("the primary's identifier {system_id} is not {own}"));
-                    return self.end_receiver(true);
+                    self.env.log(format!("the primary's identifier {system_id} is not {own}"));
+                    return self.terminate_receiver(true);
                 }
                 if timeline < receiver.timeline {
                     let wanted = receiver.timeline;
-                    let why = format!(
+                    let reason = format!(
                         "highest timeline {timeline} of the primary is behind recovery timeline \
                          {wanted}"
                     );
-                    self.env.say(why);
-                    return self.end_receiver(true);
+                    self.env.log(reason);
+                    return self.terminate_receiver(true);
                 }
                 for history in histories {
                     self.dir.histories.put(history);
                 }
                 receiver.state = ReceiverState::Connected;
-                self.env.out.push(Event::Streams { timeline: receiver.timeline });
+                self.env.events.push(ServerEvent::StreamingStarted { timeline: receiver.timeline });
                 let start = Start {
                     slot: receiver.upstream.slot.clone(),
                     timeline: receiver.timeline,
                     from: segment_start(replay),
-                    have: last.filter(|r| r.end == replay).map(|r| (r.end, r.chain)),
+                    own_wal_end: last.filter(|r| r.end == replay).map(|r| (r.end, r.chain)),
                     feedback: true,
                 };
-                self.env.send(receiver.conn, Wire::Start(start));
+                self.env.send(receiver.conn, ReplicationMessage::Start(start));
             }
-            Wire::Wal { records, upto, end } => {
+            ReplicationMessage::Wal { records, upto, end } => {
                 let timeline = receiver.timeline;
                 receiver.primary_end = Some(end);
                 receiver.write = upto;
                 let more = receiver.write > receiver.flush;
-                let log = &mut self.run.log;
+                let log = &mut self.run.wal;
                 if log.timeline != timeline {
                     log.timeline = timeline;
                     log.written = replay;
@@ -208,41 +208,41 @@ impl Live<'_> {
                     self.dir.wal.put(record);
                 }
                 log.written = log.written.max(upto);
-                if self.env.disk.hung || !self.env.disk.slower.is_zero() || !more {
-                    self.report(false, false);
+                if self.env.disk.hung || !self.env.disk.extra_flush_time.is_zero() || !more {
+                    self.send_status_update(false, false);
                 }
                 if more {
-                    self.want_flush(upto);
+                    self.request_flush(upto);
                 }
             }
-            Wire::Keepalive { end, reply } => {
+            ReplicationMessage::Keepalive { end, reply } => {
                 receiver.primary_end = Some(end);
                 if reply {
-                    self.report(true, false);
+                    self.send_status_update(true, false);
                 }
             }
-            Wire::EndOfTimeline { .. } => {
+            ReplicationMessage::EndOfTimeline { .. } => {
                 self.run.end_of_timeline = true;
-                self.end_receiver(true);
+                self.terminate_receiver(true);
             }
-            Wire::Refused { why } => {
-                self.env.say(format!("the primary refuses to send WAL: {why}"));
-                self.end_receiver(true);
+            ReplicationMessage::Refused { reason } => {
+                self.env.log(format!("the primary refuses to send WAL: {reason}"));
+                self.terminate_receiver(true);
             }
-            Wire::Start(_) | Wire::Reply { .. } => {}
+            ReplicationMessage::Start(_) | ReplicationMessage::Reply { .. } => {}
         }
     }
 
     /// Handles a completed flush up to `upto`: reports it upstream and lets replay continue.
-    pub(super) fn receiver_flushed(&mut self, upto: Lsn) {
+    pub(super) fn on_receiver_flush(&mut self, upto: Lsn) {
         let Some(receiver) = &mut self.run.receiver else { return };
         if receiver.write > receiver.flush {
             receiver.flush = receiver.flush.max(upto.min(receiver.write));
             let timeline = receiver.timeline;
             let flush = receiver.flush;
             self.run.received = Some((timeline, flush));
-            self.report(false, false);
-            self.arrived(flush);
+            self.send_status_update(false, false);
+            self.schedule_replay(flush);
         }
     }
 }

@@ -8,25 +8,28 @@ use std::sync::Arc;
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
-use super::base::{Conn, Disk, Env, Event, Outcome, Pid, Span, Stopped};
+use super::base::{
+    ConnId, DiskFaults, DurationRange, Pid, RequestOutcome, ServerEnv, ServerEvent,
+    StoppedProcesses,
+};
 use super::checkpoint::Checkpointer;
 use super::conf::{Settings, Upstream};
-use super::directory::{Control, DataDir, Pages};
-use super::receiver::Receiver;
-use super::sender::Sender;
-use super::session::Session;
-use super::startup::Startup;
-use super::stop::Stopping;
-use super::stream::Wire;
+use super::directory::{ControlFile, DataDir, Pages};
+use super::receiver::WalReceiverProcess;
+use super::sender::WalSenderProcess;
+use super::session::BackendSession;
+use super::startup::StartupProcess;
+use super::stop::ShutdownProgress;
+use super::stream::ReplicationMessage;
 use super::syncrep::SyncRep;
-use super::wal::{Kind, Record, Xid};
+use super::wal::{RecordKind, WalRecord, Xid};
 
 /// `wal_writer_delay`: how long WAL that no commit waits for stays unflushed.
-const LAZY: Span = Span::millis(200, 200);
+const WAL_WRITER_DELAY: DurationRange = DurationRange::millis(200, 200);
 
 /// Lifecycle phase of a running server.
 #[derive(Debug, Clone)]
-pub enum Phase {
+pub enum ServerPhase {
     /// The postmaster is running, but recovery has not started.
     Starting {
         /// Time at which recovery starts.
@@ -38,7 +41,7 @@ pub enum Phase {
     Standby,
     Primary,
     /// Shutting down cleanly.
-    Stopping(Stopping),
+    Stopping(ShutdownProgress),
 }
 
 /// State of the postmaster process.
@@ -58,7 +61,7 @@ pub struct Postmaster {
 
 /// A WAL flush in progress.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Flush {
+pub(super) struct PendingFlush {
     pub upto: Lsn,
     /// Completion time; `None` while the disk hangs.
     pub at: Option<BootTime>,
@@ -67,22 +70,22 @@ pub(super) struct Flush {
 /// Insert, write and flush LSNs of the server's WAL: generated WAL on a primary, received WAL on a
 /// standby.
 #[derive(Debug, Clone)]
-pub struct LogEnd {
+pub struct WalPointers {
     pub timeline: Timeline,
     /// Last record in the WAL buffers.
-    pub last: Option<Record>,
+    pub last: Option<WalRecord>,
     /// LSN up to which WAL was written to the operating system, and so survives a server crash.
     pub written: Lsn,
     /// LSN up to which the disk has reported WAL as flushed.
     pub flushed: Lsn,
     /// Whether recovery has found the end of WAL. Nothing is written before that.
-    pub(super) known: bool,
-    pub(super) wanted: Lsn,
-    pub(super) flush: Option<Flush>,
-    pub(super) lazy_at: Option<BootTime>,
+    pub(super) end_found: bool,
+    pub(super) flush_requested: Lsn,
+    pub(super) flush: Option<PendingFlush>,
+    pub(super) background_flush_at: Option<BootTime>,
 }
 
-impl LogEnd {
+impl WalPointers {
     /// Returns the insert LSN: the end of WAL in memory.
     pub fn inserted(&self) -> Lsn {
         self.last.map_or(self.written, |r| r.end.max(self.written))
@@ -91,21 +94,21 @@ impl LogEnd {
 
 /// The processes of a running server, and their shared memory.
 #[derive(Debug, Clone)]
-pub struct Run {
+pub struct ServerProcesses {
     pub postmaster: Postmaster,
-    pub phase: Phase,
-    pub log: LogEnd,
+    pub phase: ServerPhase,
+    pub wal: WalPointers,
     pub pages: Pages,
     /// Rows of commits that wait for standbys and are not yet visible to other sessions.
-    pub hidden: BTreeMap<Xid, Vec<u64>>,
+    pub invisible_rows: BTreeMap<Xid, Vec<u64>>,
     /// The startup process and its shared recovery state; `None` on a primary.
-    pub startup: Option<Startup>,
+    pub startup: Option<StartupProcess>,
     /// Whether the startup process has exited after the postmaster died. The remaining processes
     /// still act as a standby, because the recovery flag is in shared memory.
-    pub(super) startup_ended: bool,
-    pub receiver: Option<Receiver>,
-    pub senders: BTreeMap<Pid, Sender>,
-    pub sessions: BTreeMap<Pid, Session>,
+    pub(super) startup_exited: bool,
+    pub receiver: Option<WalReceiverProcess>,
+    pub senders: BTreeMap<Pid, WalSenderProcess>,
+    pub sessions: BTreeMap<Pid, BackendSession>,
     /// Wait queues of synchronous replication.
     pub sync: SyncRep,
     /// Timeline and LSN that the walreceiver last flushed, as reported through SQL.
@@ -116,128 +119,129 @@ pub struct Run {
     pub(super) end_of_timeline: bool,
     pub(super) checkpointer: Checkpointer,
     /// Time at which the auxiliary processes notice that the postmaster has died.
-    pub(super) orphan_ends: Option<BootTime>,
+    pub(super) orphan_exit_at: Option<BootTime>,
 }
 
 /// What a disk that ignores fsync has really persisted. A host crash reverts to this state.
 #[derive(Debug, Clone)]
-pub(super) struct Shadow {
+pub(super) struct PersistedState {
     /// Timeline of the WAL that is really persisted.
     pub timeline: Timeline,
     pub end: Lsn,
     /// The control file and rows that are really persisted, if they have changed since.
-    pub files: Option<Box<(Control, Pages)>>,
+    pub files: Option<Box<(ControlFile, Pages)>>,
 }
 
 /// Sentinel end LSN: a disk that ignores fsync has not put any WAL at risk yet.
-pub(super) const NOTHING: Lsn = Lsn(u64::MAX);
+pub(super) const NO_WAL_AT_RISK: Lsn = Lsn(u64::MAX);
 
 /// A simulated PostgreSQL server.
 #[derive(Debug, Clone)]
 pub struct Server {
-    pub(super) env: Env,
+    pub(super) env: ServerEnv,
     pub(super) dir: Option<DataDir>,
-    pub(super) run: Option<Run>,
-    pub(super) stopped: Stopped,
+    pub(super) run: Option<ServerProcesses>,
+    pub(super) stopped: StoppedProcesses,
     /// Messages that arrived while all processes were stopped; `None` is a connection close.
-    pub(super) inbox: VecDeque<(Conn, Option<Wire>)>,
-    pub(super) shadow: Option<Shadow>,
+    pub(super) inbox: VecDeque<(ConnId, Option<ReplicationMessage>)>,
+    pub(super) persisted: Option<PersistedState>,
 }
 
 /// Mutable view of a running server at one instant.
-pub(super) struct Live<'a> {
+pub(super) struct RunningServer<'a> {
     pub now: BootTime,
-    pub env: &'a mut Env,
+    pub env: &'a mut ServerEnv,
     pub dir: &'a mut DataDir,
-    pub run: &'a mut Run,
-    stopped: Stopped,
-    shadow: &'a mut Option<Shadow>,
+    pub run: &'a mut ServerProcesses,
+    stopped: StoppedProcesses,
+    persisted: &'a mut Option<PersistedState>,
 }
 
-impl Live<'_> {
-    pub(super) fn env_stopped(&self) -> Stopped {
+impl RunningServer<'_> {
+    pub(super) fn stopped_processes(&self) -> StoppedProcesses {
         self.stopped
     }
 
     /// Saves the persisted control file and rows of a disk that ignores fsync. Call before they
     /// change.
-    pub(super) fn keep_shadow(&mut self) {
-        if let Some(shadow) = self.shadow
-            && shadow.files.is_none()
+    pub(super) fn save_persisted_files(&mut self) {
+        if let Some(persisted) = self.persisted
+            && persisted.files.is_none()
         {
-            shadow.files = Some(Box::new((self.dir.control.clone(), self.dir.pages.clone())));
+            persisted.files = Some(Box::new((self.dir.control.clone(), self.dir.pages.clone())));
         }
     }
 
     /// Records the LSN from which a disk that ignores fsync may lose WAL.
-    pub(super) fn begin_shadow(&mut self, timeline: Timeline, end: Lsn) {
-        if let Some(shadow) = self.shadow
-            && shadow.end == NOTHING
+    pub(super) fn mark_persisted_wal_end(&mut self, timeline: Timeline, end: Lsn) {
+        if let Some(persisted) = self.persisted
+            && persisted.end == NO_WAL_AT_RISK
         {
-            (shadow.timeline, shadow.end) = (timeline, end);
+            (persisted.timeline, persisted.end) = (timeline, end);
         }
     }
 
     /// Inserts a record into the WAL buffers.
-    pub(super) fn append(&mut self, kind: Kind) -> Record {
-        let log = &mut self.run.log;
-        let record = self.dir.wal.append(log.last.as_ref(), log.written, log.timeline, kind);
-        log.last = Some(record);
+    pub(super) fn append(&mut self, kind: RecordKind) -> WalRecord {
+        let wal = &mut self.run.wal;
+        let record = self.dir.wal.append(wal.last.as_ref(), wal.written, wal.timeline, kind);
+        wal.last = Some(record);
         self.run.pages.apply(kind);
-        let lazy = self.now.plus(LAZY.least);
-        log.lazy_at.get_or_insert(lazy);
+        let lazy = self.now.plus(WAL_WRITER_DELAY.min);
+        wal.background_flush_at.get_or_insert(lazy);
         record
     }
 
     /// Requests a WAL flush up to `upto`.
-    pub(super) fn want_flush(&mut self, upto: Lsn) {
-        let log = &mut self.run.log;
-        log.wanted = log.wanted.max(upto);
-        if log.flush.is_some() || log.wanted <= log.flushed {
+    pub(super) fn request_flush(&mut self, upto: Lsn) {
+        let wal = &mut self.run.wal;
+        wal.flush_requested = wal.flush_requested.max(upto);
+        if wal.flush.is_some() || wal.flush_requested <= wal.flushed {
             return;
         }
-        let upto = log.inserted();
-        log.written = upto;
-        log.lazy_at = None;
-        let takes = self.env.dice.within(self.env.pace.fsync) + self.env.disk.slower;
-        let at = (!self.env.disk.hung).then(|| self.now.plus(takes));
-        self.run.log.flush = Some(Flush { upto, at });
+        let upto = wal.inserted();
+        wal.written = upto;
+        wal.background_flush_at = None;
+        let latency =
+            self.env.rng.duration_in(self.env.latencies.fsync) + self.env.disk.extra_flush_time;
+        let at = (!self.env.disk.hung).then(|| self.now.plus(latency));
+        self.run.wal.flush = Some(PendingFlush { upto, at });
     }
 
     fn step_flush(&mut self) -> Result<bool, String> {
         let now = self.now;
-        let log = &mut self.run.log;
-        let lazy = !self.stopped.walwriter && self.run.startup.is_none();
-        if lazy && log.lazy_at.is_some_and(|at| at <= now) {
-            log.lazy_at = None;
-            let upto = log.inserted();
-            self.want_flush(upto);
+        let wal = &mut self.run.wal;
+        let walwriter_active = !self.stopped.walwriter && self.run.startup.is_none();
+        if walwriter_active && wal.background_flush_at.is_some_and(|at| at <= now) {
+            wal.background_flush_at = None;
+            let upto = wal.inserted();
+            self.request_flush(upto);
             return Ok(true);
         }
-        let Some(Flush { upto, at: Some(at) }) = log.flush else { return Ok(false) };
+        let Some(PendingFlush { upto, at: Some(at) }) = wal.flush else { return Ok(false) };
         // On a standby, the walreceiver does the flushing.
         if at > now || (self.stopped.receiver && self.run.receiver.is_some()) {
             return Ok(false);
         }
-        if let Some(why) = self.env.disk.refuses() {
+        if let Some(reason) = self.env.disk.write_error() {
             // Unflushed data may be lost, so PostgreSQL does not retry (`data_sync_retry`).
-            return Err(format!("PANIC: {why}"));
+            return Err(format!("PANIC: {reason}"));
         }
-        log.flush = None;
-        log.flushed = log.flushed.max(upto);
-        let wanted = log.wanted;
-        self.sessions_flushed();
-        self.receiver_flushed(upto);
-        self.want_flush(wanted);
+        wal.flush = None;
+        wal.flushed = wal.flushed.max(upto);
+        let wanted = wal.flush_requested;
+        self.on_commits_flushed();
+        self.on_receiver_flush(upto);
+        self.request_flush(wanted);
         Ok(true)
     }
 
     fn step_postmaster(&mut self) -> Result<bool, String> {
         let now = self.now;
-        if let Phase::Starting { until } = self.run.phase
+        if let ServerPhase::Starting { until } = self.run.phase
             && until <= now
         {
-            self.run.phase = Phase::Recovering;
+            self.run.phase = ServerPhase::Recovering;
             self.begin_recovery()?;
             return Ok(true);
         }
@@ -251,13 +255,13 @@ impl Live<'_> {
     /// Reloads the configuration in the postmaster, and schedules a reload in each child after its
     /// own delay.
     fn reload_all(&mut self) {
-        let (now, span) = (self.now, self.env.pace.reload);
+        let (now, span) = (self.now, self.env.latencies.reload);
         let postmaster = &mut self.run.postmaster;
         postmaster.reload_at = None;
         postmaster.loaded_at = now;
         postmaster.conf = Arc::new(self.dir.conf.clone());
-        let dice = &mut self.env.dice;
-        let mut at = || Some(now.plus(dice.within(span)));
+        let rng = &mut self.env.rng;
+        let mut at = || Some(now.plus(rng.duration_in(span)));
         self.run.checkpointer.reload_at = at();
         if let Some(startup) = &mut self.run.startup {
             startup.conf_reload_at = at();
@@ -268,27 +272,27 @@ impl Live<'_> {
 
     /// Runs one step of every process. An error terminates the server.
     pub(super) fn step(&mut self) -> Result<bool, String> {
-        let mut did = false;
+        let mut progressed = false;
         if !self.stopped.postmaster && self.run.postmaster.alive {
-            did |= self.step_postmaster()?;
+            progressed |= self.step_postmaster()?;
         }
-        did |= self.step_flush()?;
-        did |= self.step_startup()?;
+        progressed |= self.step_flush()?;
+        progressed |= self.step_startup()?;
         if !self.stopped.receiver {
-            did |= self.step_receiver();
+            progressed |= self.step_receiver();
         }
         let pids: Vec<Pid> = self.run.senders.keys().copied().collect();
         for pid in pids {
-            did |= self.step_sender(pid);
+            progressed |= self.step_sender(pid);
         }
         let pids: Vec<Pid> = self.run.sessions.keys().copied().collect();
         for pid in pids {
-            did |= self.step_session(pid);
+            progressed |= self.step_session(pid);
         }
         if !self.stopped.checkpointer {
-            did |= self.step_checkpointer();
+            progressed |= self.step_checkpointer();
         }
-        Ok(did)
+        Ok(progressed)
     }
 }
 
@@ -296,9 +300,9 @@ impl Server {
     /// Creates a server without a data directory. `number` is unique within the simulation; `seed`
     /// determines its random choices.
     pub fn new(number: u32, seed: u64) -> Self {
-        let env = Env::new(number, seed);
-        let (stopped, inbox) = (Stopped::default(), VecDeque::new());
-        Self { env, dir: None, run: None, stopped, inbox, shadow: None }
+        let env = ServerEnv::new(number, seed);
+        let (stopped, inbox) = (StoppedProcesses::default(), VecDeque::new());
+        Self { env, dir: None, run: None, stopped, inbox, persisted: None }
     }
 
     pub fn dir(&self) -> Option<&DataDir> {
@@ -313,79 +317,79 @@ impl Server {
 
     /// Replaces the data directory. The server must not be running.
     pub fn set_dir(&mut self, dir: Option<DataDir>) -> Option<DataDir> {
-        self.shadow = None;
+        self.persisted = None;
         std::mem::replace(&mut self.dir, dir)
     }
 
     /// Returns the server's processes, if it is running.
-    pub fn run(&self) -> Option<&Run> {
+    pub fn run(&self) -> Option<&ServerProcesses> {
         self.run.as_ref()
     }
 
     /// Returns the server's environment: number, latencies and disk behavior.
-    pub fn env(&self) -> &Env {
+    pub fn env(&self) -> &ServerEnv {
         &self.env
     }
 
     /// Returns the environment for changes. For the disk, use [`Server::set_disk`].
-    pub fn env_mut(&mut self) -> &mut Env {
+    pub fn env_mut(&mut self) -> &mut ServerEnv {
         &mut self.env
     }
 
     /// Takes the events emitted since the last call.
-    pub fn take_events(&mut self) -> Vec<Event> {
-        std::mem::take(&mut self.env.out)
+    pub fn take_events(&mut self) -> Vec<ServerEvent> {
+        std::mem::take(&mut self.env.events)
     }
 
     /// Returns which processes are stopped.
-    pub fn stopped(&self) -> Stopped {
+    pub fn stopped(&self) -> StoppedProcesses {
         self.stopped
     }
 
     /// Stops or continues processes, like SIGSTOP and SIGCONT.
-    pub fn set_stopped(&mut self, now: BootTime, stopped: Stopped) {
+    pub fn set_stopped(&mut self, now: BootTime, stopped: StoppedProcesses) {
         if self.run.is_none() {
             return;
         }
         self.stopped = stopped;
         if !stopped.receiver {
-            self.with(now, |live| {
-                if live.run.receiver.as_ref().is_some_and(|r| r.told_to_end) {
-                    live.end_receiver(true);
+            self.with_running(now, |live| {
+                if live.run.receiver.as_ref().is_some_and(|r| r.exit_requested) {
+                    live.terminate_receiver(true);
                 }
             });
         }
         // Messages whose recipient is still stopped are queued again, in the same order.
-        for (conn, wire) in std::mem::take(&mut self.inbox) {
-            match wire {
-                Some(wire) => self.receive(now, conn, wire),
-                None => self.closed(now, conn),
+        for (conn, message) in std::mem::take(&mut self.inbox) {
+            match message {
+                Some(message) => self.receive(now, conn, message),
+                None => self.on_connection_closed(now, conn),
             }
         }
         self.tick(now);
     }
 
-    pub fn set_disk(&mut self, now: BootTime, disk: Disk) {
+    pub fn set_disk(&mut self, now: BootTime, disk: DiskFaults) {
         let before = std::mem::replace(&mut self.env.disk, disk);
-        if disk.lies && !before.lies {
+        if disk.fake_sync && !before.fake_sync {
             let (timeline, end) = match (&self.run, &self.dir) {
-                (Some(run), _) => (run.log.timeline, run.log.flushed),
-                (None, _) => (Timeline(u32::MAX), NOTHING),
+                (Some(run), _) => (run.wal.timeline, run.wal.flushed),
+                (None, _) => (Timeline(u32::MAX), NO_WAL_AT_RISK),
             };
-            self.shadow = Some(Shadow { timeline, end, files: None });
-        } else if !disk.lies {
-            self.shadow = None;
+            self.persisted = Some(PersistedState { timeline, end, files: None });
+        } else if !disk.fake_sync {
+            self.persisted = None;
         }
-        let takes = self.env.dice.within(self.env.pace.fsync);
-        if let Some(flush) = self.run.as_mut().and_then(|r| r.log.flush.as_mut()) {
-            flush.at = (!disk.hung).then(|| flush.at.unwrap_or(now.plus(takes)));
+        let latency = self.env.rng.duration_in(self.env.latencies.fsync);
+        if let Some(flush) = self.run.as_mut().and_then(|r| r.wal.flush.as_mut()) {
+            flush.at = (!disk.hung).then(|| flush.at.unwrap_or(now.plus(latency)));
         }
     }
 
-    pub(super) fn live(&mut self, now: BootTime) -> Option<Live<'_>> {
+    pub(super) fn live(&mut self, now: BootTime) -> Option<RunningServer<'_>> {
         let stopped = self.stopped;
-        let Self { env, dir, run, shadow, .. } = self;
-        Some(Live { now, env, dir: dir.as_mut()?, run: run.as_mut()?, stopped, shadow })
+        let Self { env, dir, run, persisted, .. } = self;
+        Some(RunningServer { now, env, dir: dir.as_mut()?, run: run.as_mut()?, stopped, persisted })
     }
 
     /// Starts the postmaster with the settings in the configuration files.
@@ -400,25 +404,25 @@ impl Server {
             return Err("FATAL: there is no data directory".to_owned());
         };
         for slot in dir.slots.values_mut() {
-            slot.restart = slot.saved;
+            slot.restart_lsn = slot.saved_restart_lsn;
         }
         let conf = Arc::new(dir.conf.clone());
-        let until = self.env.after(now, self.env.pace.start);
-        let until = self.env.after(until, self.env.pace.recover);
-        let log = LogEnd {
+        let until = self.env.after(now, self.env.latencies.start);
+        let until = self.env.after(until, self.env.latencies.recover);
+        let wal = WalPointers {
             timeline: dir.control.timeline,
             last: None,
             written: Lsn(0),
             flushed: Lsn(0),
-            known: false,
-            wanted: Lsn(0),
+            end_found: false,
+            flush_requested: Lsn(0),
             flush: None,
-            lazy_at: None,
+            background_flush_at: None,
         };
         let checkpointer = Checkpointer {
             conf: conf.clone(),
             reload_at: None,
-            doing: None,
+            running: None,
             waiting: Vec::new(),
             next_at: now.plus(conf.checkpoint_timeout),
         };
@@ -429,14 +433,14 @@ impl Server {
             loaded_at: now,
             reload_at: None,
         };
-        self.run = Some(Run {
+        self.run = Some(ServerProcesses {
             postmaster,
-            phase: Phase::Starting { until },
-            log,
+            phase: ServerPhase::Starting { until },
+            wal,
             pages: Pages::default(),
-            hidden: BTreeMap::new(),
+            invisible_rows: BTreeMap::new(),
             startup: None,
-            startup_ended: false,
+            startup_exited: false,
             receiver: None,
             senders: BTreeMap::new(),
             sessions: BTreeMap::new(),
@@ -445,46 +449,52 @@ impl Server {
             upstream: conf.primary.clone(),
             end_of_timeline: false,
             checkpointer,
-            orphan_ends: None,
+            orphan_exit_at: None,
         });
         if let Some(mut live) = self.live(now) {
-            live.define_sync();
+            live.update_sync_standbys_defined();
         }
         Ok(())
     }
 
     /// Returns the time of the next scheduled event, assuming no input before then.
-    pub fn due(&self) -> Option<BootTime> {
+    pub fn next_due(&self) -> Option<BootTime> {
         let run = self.run.as_ref()?;
         if self.stopped.all {
             return None;
         }
         let postmaster = run.postmaster.alive && !self.stopped.postmaster;
         let starting = match run.phase {
-            Phase::Starting { until } if postmaster => Some(until),
+            ServerPhase::Starting { until } if postmaster => Some(until),
             _ => None,
         };
         // Replay has ended if the server is shutting down or its startup process has exited.
-        let stops = matches!(run.phase, Phase::Stopping(_)) || run.startup_ended;
+        let replay_ended = matches!(run.phase, ServerPhase::Stopping(_)) || run.startup_exited;
         let primary = run.startup.is_none();
         // The auxiliary processes wait for sessions and walsenders to exit.
-        let alone = run.sessions.is_empty() && run.senders.is_empty();
-        let held = self.stopped.receiver && run.receiver.is_some();
-        let awaits = run.receiver.as_ref().is_some_and(|r| r.told_to_end);
+        let no_clients = run.sessions.is_empty() && run.senders.is_empty();
+        let flush_blocked = self.stopped.receiver && run.receiver.is_some();
+        let awaits_receiver = run.receiver.as_ref().is_some_and(|r| r.exit_requested);
         let mut times = vec![
             starting,
             run.postmaster.reload_at.filter(|_| postmaster),
-            run.log.flush.and_then(|f| f.at).filter(|_| !held),
-            run.log.lazy_at.filter(|_| primary && !self.stopped.walwriter),
-            run.startup.as_ref().filter(|_| !awaits && !stops).and_then(Startup::due),
-            run.receiver.as_ref().filter(|_| !self.stopped.receiver).map(Receiver::due),
-            run.orphan_ends.filter(|_| alone && !self.holds_memory()),
+            run.wal.flush.and_then(|f| f.at).filter(|_| !flush_blocked),
+            run.wal.background_flush_at.filter(|_| primary && !self.stopped.walwriter),
+            run.startup
+                .as_ref()
+                .filter(|_| !awaits_receiver && !replay_ended)
+                .and_then(StartupProcess::next_due),
+            run.receiver
+                .as_ref()
+                .filter(|_| !self.stopped.receiver)
+                .map(WalReceiverProcess::next_due),
+            run.orphan_exit_at.filter(|_| no_clients && !self.holds_shared_memory()),
         ];
         if !self.stopped.checkpointer {
-            times.push(run.checkpointer.due());
+            times.push(run.checkpointer.next_due());
         }
-        times.extend(run.senders.values().map(Sender::due));
-        times.extend(run.sessions.values().map(Session::due));
+        times.extend(run.senders.values().map(WalSenderProcess::next_due));
+        times.extend(run.sessions.values().map(BackendSession::next_due));
         times.into_iter().flatten().min()
     }
 
@@ -492,64 +502,64 @@ impl Server {
     pub fn tick(&mut self, now: BootTime) {
         while !self.stopped.all {
             let Some(mut live) = self.live(now) else { return };
-            let did = match live.step() {
-                Ok(did) => did,
-                Err(why) => {
-                    self.end(&why, false);
+            let progressed = match live.step() {
+                Ok(progressed) => progressed,
+                Err(reason) => {
+                    self.exit_all(&reason, false);
                     return;
                 }
             };
-            if !self.step_stop(now) && !did {
+            if !self.step_shutdown(now) && !progressed {
                 return;
             }
         }
     }
 
     /// Applies `act` to the running server, then runs whatever has become due.
-    pub(super) fn with<T>(
+    pub(super) fn with_running<T>(
         &mut self,
         now: BootTime,
-        act: impl FnOnce(&mut Live<'_>) -> T,
+        act: impl FnOnce(&mut RunningServer<'_>) -> T,
     ) -> Option<T> {
-        let done = self.live(now).map(|mut live| act(&mut live));
+        let result = self.live(now).map(|mut live| act(&mut live));
         self.tick(now);
-        done
+        result
     }
 
     /// Terminates all processes at once, losing the WAL buffers. With `silent`, peers are not
     /// notified, because the host itself is down.
-    pub(super) fn end(&mut self, how: &str, silent: bool) {
+    pub(super) fn exit_all(&mut self, reason: &str, silent: bool) {
         let Some(run) = self.run.take() else { return };
-        self.stopped = Stopped::default();
+        self.stopped = StoppedProcesses::default();
         self.inbox.clear();
         if let Some(dir) = &mut self.dir {
-            if run.startup.is_none() && run.log.known {
-                dir.wal.cut(run.log.timeline, run.log.written);
+            if run.startup.is_none() && run.wal.end_found {
+                dir.wal.truncate(run.wal.timeline, run.wal.written);
             }
             dir.slots.retain(|_, slot| !slot.temporary);
-            dir.slots.values_mut().for_each(|slot| slot.active = None);
+            dir.slots.values_mut().for_each(|slot| slot.active_pid = None);
         }
         for (pid, session) in &run.sessions {
             if let Some(ticket) = session.ticket() {
-                self.env.answer(ticket, Outcome::Lost);
+                self.env.respond(ticket, RequestOutcome::Lost);
             }
-            self.env.out.push(Event::SessionEnded { session: *pid });
+            self.env.events.push(ServerEvent::SessionEnded { session: *pid });
         }
         for ticket in run.checkpointer.tickets() {
-            self.env.answer(ticket, Outcome::Lost);
+            self.env.respond(ticket, RequestOutcome::Lost);
         }
-        if let Some(ticket) = run.startup.as_ref().and_then(|s| s.promoted) {
-            self.env.answer(ticket, Outcome::Lost);
+        if let Some(ticket) = run.startup.as_ref().and_then(|s| s.promote_ticket) {
+            self.env.respond(ticket, RequestOutcome::Lost);
         }
         if !silent {
             let receiver = run.receiver.iter().map(|r| r.conn);
             for conn in run.senders.values().map(|s| s.conn).chain(receiver) {
-                self.env.out.push(Event::Close { conn });
+                self.env.events.push(ServerEvent::Close { conn });
             }
         }
         if run.postmaster.alive {
-            self.env.out.push(Event::Ended { how: how.to_owned() });
+            self.env.events.push(ServerEvent::PostmasterExited { cause: reason.to_owned() });
         }
-        self.env.out.push(Event::Empty);
+        self.env.events.push(ServerEvent::AllExited);
     }
 }

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use quorate_types::{BootTime, Lsn};
 
-use super::base::{Event, Outcome, Pid, Refused, Ticket};
-use super::conf::{Level, Settings};
-use super::server::{Live, Phase};
-use super::syncrep::Mode;
-use super::wal::{Kind, Xid};
+use super::base::{Pid, RequestOutcome, ServerError, ServerEvent, Ticket};
+use super::conf::{Settings, SynchronousCommit};
+use super::server::{RunningServer, ServerPhase};
+use super::syncrep::WaitMode;
+use super::wal::{RecordKind, Xid};
 
 /// Current activity of a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Doing {
+pub enum BackendState {
     /// Waiting for a command from its client.
     Idle,
     /// Has written a commit record and waits for the local flush.
@@ -35,172 +35,177 @@ pub enum Doing {
 
 /// A client session and its backend.
 #[derive(Debug, Clone)]
-pub struct Session {
+pub struct BackendSession {
     /// The client's `application_name`.
     pub name: String,
-    pub begun: BootTime,
+    pub started_at: BootTime,
     /// Settings as of this backend's last reload.
     pub conf: Arc<Settings>,
-    pub level: Level,
+    pub synchronous_commit: SynchronousCommit,
     /// Session-level `default_transaction_read_only`, if set.
     pub read_only: Option<bool>,
-    pub doing: Doing,
+    pub state: BackendState,
     /// Whether the backend is stopped, as by SIGSTOP.
     pub frozen: bool,
     /// Write request that arrived while the backend was stopped.
-    sent: Option<(u64, Ticket)>,
+    pending_write: Option<(u64, Ticket)>,
     /// Whether the postmaster was already dead when that request arrived. The backend then notices
     /// the death first.
-    sent_late: bool,
+    sent_after_postmaster_death: bool,
     /// Whether a cancel request arrived while the backend was stopped.
-    cancelled: bool,
+    cancel_requested: bool,
     /// Whether its wait was released without the backend having noticed yet.
     woken: bool,
     xid: Option<Xid>,
-    ended: bool,
+    terminate_requested: bool,
     pub(super) reload_at: Option<BootTime>,
-    pub(super) orphan_ends: Option<BootTime>,
+    pub(super) orphan_exit_at: Option<BootTime>,
 }
 
-impl Session {
-    pub(super) fn due(&self) -> Option<BootTime> {
+impl BackendSession {
+    pub(super) fn next_due(&self) -> Option<BootTime> {
         if self.frozen {
             return None;
         }
-        [self.reload_at, self.orphan_ends].into_iter().flatten().min()
+        [self.reload_at, self.orphan_exit_at].into_iter().flatten().min()
     }
 
     pub(super) fn ticket(&self) -> Option<Ticket> {
-        match self.doing {
-            Doing::Idle => self.sent.map(|(_, ticket)| ticket),
-            Doing::Flushing { ticket, .. } | Doing::Waiting { ticket, .. } => Some(ticket),
+        match self.state {
+            BackendState::Idle => self.pending_write.map(|(_, ticket)| ticket),
+            BackendState::Flushing { ticket, .. } | BackendState::Waiting { ticket, .. } => {
+                Some(ticket)
+            }
         }
     }
 }
 
-impl Live<'_> {
+impl RunningServer<'_> {
     /// Opens a client session. On a standby it is read-only.
-    pub(super) fn open_session(&mut self, name: &str) -> Result<Pid, Refused> {
-        if self.env_stopped().postmaster || self.env_stopped().all {
-            return Err(Refused::Silent);
+    pub(super) fn open_session(&mut self, name: &str) -> Result<Pid, ServerError> {
+        if self.stopped_processes().postmaster || self.stopped_processes().all {
+            return Err(ServerError::Unresponsive);
         }
         if !self.run.postmaster.alive {
-            return Err(Refused::NotRunning);
+            return Err(ServerError::NotRunning);
         }
         match &self.run.phase {
-            Phase::Starting { .. } | Phase::Recovering => return Err(Refused::Starting),
-            Phase::Stopping(_) => return Err(Refused::ShuttingDown),
-            Phase::Standby | Phase::Primary => {}
+            ServerPhase::Starting { .. } | ServerPhase::Recovering => {
+                return Err(ServerError::Starting);
+            }
+            ServerPhase::Stopping(_) => return Err(ServerError::ShuttingDown),
+            ServerPhase::Standby | ServerPhase::Primary => {}
         }
-        let pid = self.env.pid();
-        let session = Session {
+        let pid = self.env.next_pid();
+        let session = BackendSession {
             name: name.to_owned(),
-            begun: self.now,
+            started_at: self.now,
             conf: self.run.postmaster.conf.clone(),
-            level: Level::default(),
+            synchronous_commit: SynchronousCommit::default(),
             read_only: None,
-            doing: Doing::Idle,
+            state: BackendState::Idle,
             frozen: false,
-            sent: None,
-            sent_late: false,
-            cancelled: false,
+            pending_write: None,
+            sent_after_postmaster_death: false,
+            cancel_requested: false,
             woken: false,
             xid: None,
-            ended: false,
+            terminate_requested: false,
             reload_at: None,
-            orphan_ends: None,
+            orphan_exit_at: None,
         };
         self.run.sessions.insert(pid, session);
         Ok(pid)
     }
 
-    fn idle(&mut self, pid: Pid) -> Result<&mut Session, Refused> {
-        if self.env_stopped().all {
-            return Err(Refused::Silent);
+    fn idle_session(&mut self, pid: Pid) -> Result<&mut BackendSession, ServerError> {
+        if self.stopped_processes().all {
+            return Err(ServerError::Unresponsive);
         }
-        let session = self.run.sessions.get_mut(&pid).ok_or(Refused::NoSession)?;
-        if session.doing == Doing::Idle { Ok(session) } else { Err(Refused::Busy) }
+        let session = self.run.sessions.get_mut(&pid).ok_or(ServerError::NoSession)?;
+        if session.state == BackendState::Idle { Ok(session) } else { Err(ServerError::Busy) }
     }
 
     /// Runs `INSERT`, starting a transaction if none is open.
-    pub(super) fn insert(&mut self, pid: Pid, value: u64) -> Result<(), Refused> {
+    pub(super) fn insert(&mut self, pid: Pid, value: u64) -> Result<(), ServerError> {
         let recovering = self.run.startup.is_some();
         let next = self.run.pages.next_xid();
-        let session = self.idle(pid)?;
+        let session = self.idle_session(pid)?;
         let read_only = session.read_only.unwrap_or(session.conf.read_only);
         if recovering || (session.xid.is_none() && read_only) {
-            return Err(Refused::ReadOnly);
+            return Err(ServerError::ReadOnly);
         }
         let xid = *session.xid.get_or_insert(next);
-        self.append(Kind::Insert { xid, value });
+        self.append(RecordKind::Insert { xid, value });
         Ok(())
     }
 
     /// `ROLLBACK`.
-    pub(super) fn rollback(&mut self, pid: Pid) -> Result<(), Refused> {
-        if let Some(xid) = self.idle(pid)?.xid.take() {
-            self.append(Kind::Abort { xid });
+    pub(super) fn rollback(&mut self, pid: Pid) -> Result<(), ServerError> {
+        if let Some(xid) = self.idle_session(pid)?.xid.take() {
+            self.append(RecordKind::Abort { xid });
         }
         Ok(())
     }
 
     /// Runs `COMMIT`. The outcome is reported later under `ticket`.
-    pub(super) fn commit(&mut self, pid: Pid, ticket: Ticket) -> Result<(), Refused> {
-        let session = self.idle(pid)?;
-        let level = session.level;
+    pub(super) fn commit(&mut self, pid: Pid, ticket: Ticket) -> Result<(), ServerError> {
+        let session = self.idle_session(pid)?;
+        let level = session.synchronous_commit;
         let Some(xid) = session.xid.take() else {
-            self.env.answer(ticket, Outcome::Acknowledged);
+            self.env.respond(ticket, RequestOutcome::Acknowledged);
             return Ok(());
         };
-        let values = self.run.pages.open(xid).to_vec();
-        let record = self.append(Kind::Commit { xid });
-        if level == Level::Off {
-            self.env.answer(ticket, Outcome::Acknowledged);
+        let values = self.run.pages.uncommitted(xid).to_vec();
+        let record = self.append(RecordKind::Commit { xid });
+        if level == SynchronousCommit::Off {
+            self.env.respond(ticket, RequestOutcome::Acknowledged);
             return Ok(());
         }
-        self.run.hidden.insert(xid, values);
+        self.run.invisible_rows.insert(xid, values);
         self.flush_then_wait(pid, ticket, Some(xid), record.end);
         Ok(())
     }
 
     /// Runs `pg_logical_emit_message(true, ...)`: a commit without rows, whose outcome is reported
     /// under `ticket`. Returns its end LSN.
-    pub(super) fn emit(&mut self, pid: Pid, ticket: Ticket) -> Result<Lsn, Refused> {
+    pub(super) fn emit(&mut self, pid: Pid, ticket: Ticket) -> Result<Lsn, ServerError> {
         if self.run.startup.is_some() {
-            return Err(Refused::ReadOnly);
+            return Err(ServerError::ReadOnly);
         }
-        self.idle(pid)?;
-        let end = self.append(Kind::Message).end;
+        self.idle_session(pid)?;
+        let end = self.append(RecordKind::Message).end;
         self.flush_then_wait(pid, ticket, None, end);
         Ok(end)
     }
 
     fn flush_then_wait(&mut self, pid: Pid, ticket: Ticket, xid: Option<Xid>, end: Lsn) {
         if let Some(session) = self.run.sessions.get_mut(&pid) {
-            session.doing = Doing::Flushing { ticket, xid, end };
+            session.state = BackendState::Flushing { ticket, xid, end };
         }
-        self.want_flush(end);
+        self.request_flush(end);
     }
 
     /// Moves sessions whose commits are now flushed on to waiting for standbys.
-    pub(super) fn sessions_flushed(&mut self) {
-        let flushed = self.run.log.flushed;
-        let ready = |(pid, s): (&Pid, &Session)| match s.doing {
+    pub(super) fn on_commits_flushed(&mut self) {
+        let flushed = self.run.wal.flushed;
+        let ready = |(pid, s): (&Pid, &BackendSession)| match s.state {
             _ if s.frozen => None,
-            Doing::Flushing { ticket, xid, end } if end <= flushed => {
-                Some((*pid, ticket, xid, end, s.level))
+            BackendState::Flushing { ticket, xid, end } if end <= flushed => {
+                Some((*pid, ticket, xid, end, s.synchronous_commit))
             }
             _ => None,
         };
         let ready: Vec<_> = self.run.sessions.iter().filter_map(ready).collect();
         for (pid, ticket, xid, lsn, level) in ready {
-            let waits = Mode::of(level).is_some_and(|mode| self.run.sync.join(pid, lsn, mode));
+            let waits = WaitMode::from_level(level)
+                .is_some_and(|mode| self.run.sync.enqueue(pid, lsn, mode));
             let Some(session) = self.run.sessions.get_mut(&pid) else { continue };
-            session.doing = Doing::Waiting { ticket, xid, lsn };
+            session.state = BackendState::Waiting { ticket, xid, lsn };
             if !waits {
-                self.released(pid);
-            } else if session.ended {
-                self.give_up_wait(pid);
+                self.complete_commit(pid);
+            } else if session.terminate_requested {
+                self.abort_sync_wait(pid);
                 self.close_session(pid);
             }
         }
@@ -209,17 +214,17 @@ impl Live<'_> {
     /// `INSERT` and `COMMIT`.
     pub(super) fn write(&mut self, pid: Pid, value: u64, ticket: Ticket) {
         match self.run.sessions.get_mut(&pid) {
-            None => return self.env.answer(ticket, Outcome::Lost),
+            None => return self.env.respond(ticket, RequestOutcome::Lost),
             Some(session) if session.frozen => {
-                session.sent = Some((value, ticket));
-                session.sent_late = !self.run.postmaster.alive;
+                session.pending_write = Some((value, ticket));
+                session.sent_after_postmaster_death = !self.run.postmaster.alive;
                 return;
             }
             Some(_) => {}
         }
-        let done = self.insert(pid, value).and_then(|()| self.commit(pid, ticket));
-        if let Err(why) = done {
-            self.env.answer(ticket, Outcome::Refused(why));
+        let result = self.insert(pid, value).and_then(|()| self.commit(pid, ticket));
+        if let Err(reason) = result {
+            self.env.respond(ticket, RequestOutcome::Refused(reason));
         }
     }
 
@@ -232,20 +237,20 @@ impl Live<'_> {
         if frozen {
             return;
         }
-        let sent = session.sent.take();
-        let late = std::mem::take(&mut session.sent_late);
-        let cancelled = std::mem::take(&mut session.cancelled);
+        let sent = session.pending_write.take();
+        let late = std::mem::take(&mut session.sent_after_postmaster_death);
+        let canceled = std::mem::take(&mut session.cancel_requested);
         if std::mem::take(&mut session.woken) {
-            self.released(pid);
-        } else if cancelled {
+            self.complete_commit(pid);
+        } else if canceled {
             self.cancel(pid);
         }
-        if self.run.sessions.get(&pid).is_some_and(|s| s.ended) {
+        if self.run.sessions.get(&pid).is_some_and(|s| s.terminate_requested) {
             self.terminate(pid);
         }
         match sent {
             Some((_, ticket)) if late => {
-                self.env.answer(ticket, Outcome::Lost);
+                self.env.respond(ticket, RequestOutcome::Lost);
                 self.close_session(pid);
             }
             Some((value, ticket)) => self.write(pid, value, ticket),
@@ -254,19 +259,19 @@ impl Live<'_> {
     }
 
     /// Completes a waiting commit: makes it visible and acknowledges it to the client.
-    pub(super) fn released(&mut self, pid: Pid) {
+    pub(super) fn complete_commit(&mut self, pid: Pid) {
         let Some(session) = self.run.sessions.get_mut(&pid) else { return };
         if session.frozen {
             session.woken = true;
             return;
         }
-        if let Doing::Waiting { ticket, xid, .. } = session.doing {
-            session.doing = Doing::Idle;
-            let ended = session.ended;
+        if let BackendState::Waiting { ticket, xid, .. } = session.state {
+            session.state = BackendState::Idle;
+            let ended = session.terminate_requested;
             if let Some(xid) = xid {
-                self.run.hidden.remove(&xid);
+                self.run.invisible_rows.remove(&xid);
             }
-            self.env.answer(ticket, Outcome::Acknowledged);
+            self.env.respond(ticket, RequestOutcome::Acknowledged);
             if ended {
                 self.close_session(pid);
             }
@@ -275,14 +280,14 @@ impl Live<'_> {
 
     /// Aborts the wait for standbys. The commit becomes visible locally, whether or not any standby
     /// has it.
-    fn give_up_wait(&mut self, pid: Pid) {
-        self.run.sync.leave(pid);
+    fn abort_sync_wait(&mut self, pid: Pid) {
+        self.run.sync.dequeue(pid);
         let Some(session) = self.run.sessions.get(&pid) else { return };
-        if let Doing::Waiting { xid: Some(xid), .. } | Doing::Flushing { xid: Some(xid), .. } =
-            session.doing
-            && let Some(rows) = self.run.hidden.remove(&xid)
+        if let BackendState::Waiting { xid: Some(xid), .. }
+        | BackendState::Flushing { xid: Some(xid), .. } = session.state
+            && let Some(rows) = self.run.invisible_rows.remove(&xid)
         {
-            self.env.out.push(Event::GivenUp { rows });
+            self.env.events.push(ServerEvent::SyncWaitCanceled { rows });
         }
     }
 
@@ -290,28 +295,28 @@ impl Live<'_> {
     pub(super) fn cancel(&mut self, pid: Pid) -> bool {
         let Some(session) = self.run.sessions.get_mut(&pid) else { return false };
         if session.frozen {
-            session.cancelled = true;
+            session.cancel_requested = true;
             return true;
         }
-        let Doing::Waiting { ticket, .. } = session.doing else { return true };
-        self.give_up_wait(pid);
+        let BackendState::Waiting { ticket, .. } = session.state else { return true };
+        self.abort_sync_wait(pid);
         if let Some(session) = self.run.sessions.get_mut(&pid) {
-            session.doing = Doing::Idle;
+            session.state = BackendState::Idle;
         }
-        self.env.answer(ticket, Outcome::AckedWithWarning);
+        self.env.respond(ticket, RequestOutcome::AckedWithWarning);
         true
     }
 
     /// `pg_terminate_backend`: WAL that the backend has written remains.
     pub(super) fn terminate(&mut self, pid: Pid) -> bool {
         let Some(session) = self.run.sessions.get_mut(&pid) else { return false };
-        match session.doing {
-            _ if session.frozen => session.ended = true,
-            Doing::Idle => self.close_session(pid),
+        match session.state {
+            _ if session.frozen => session.terminate_requested = true,
+            BackendState::Idle => self.close_session(pid),
             // A flush is not interrupted.
-            Doing::Flushing { .. } => session.ended = true,
-            Doing::Waiting { .. } => {
-                self.give_up_wait(pid);
+            BackendState::Flushing { .. } => session.terminate_requested = true,
+            BackendState::Waiting { .. } => {
+                self.abort_sync_wait(pid);
                 self.close_session(pid);
             }
         }
@@ -323,43 +328,43 @@ impl Live<'_> {
     pub(super) fn close_session(&mut self, pid: Pid) {
         let Some(session) = self.run.sessions.remove(&pid) else { return };
         if let Some(xid) = session.xid {
-            self.append(Kind::Abort { xid });
+            self.append(RecordKind::Abort { xid });
         }
         if let Some(ticket) = session.ticket() {
-            self.env.answer(ticket, Outcome::Lost);
+            self.env.respond(ticket, RequestOutcome::Lost);
         }
-        self.env.out.push(Event::SessionEnded { session: pid });
+        self.env.events.push(ServerEvent::SessionEnded { session: pid });
     }
 
     /// Handles a client's disconnect.
     pub(super) fn disconnect(&mut self, pid: Pid) {
         // A backend that waits for standbys does not notice that its client has gone.
-        let waits = self.run.sessions.get(&pid).is_some_and(|s| s.doing != Doing::Idle);
+        let waits = self.run.sessions.get(&pid).is_some_and(|s| s.state != BackendState::Idle);
         if !waits {
             self.close_session(pid);
         } else if let Some(session) = self.run.sessions.get_mut(&pid) {
-            session.ended = true;
+            session.terminate_requested = true;
         }
     }
 
     /// Runs one step of a backend. Returns whether it made progress.
     pub(super) fn step_session(&mut self, pid: Pid) -> bool {
         let now = self.now;
-        let flushed = self.run.log.flushed;
+        let flushed = self.run.wal.flushed;
         let Some(session) = self.run.sessions.get_mut(&pid) else { return false };
         if session.frozen {
             return false;
         }
-        let flushing = matches!(session.doing, Doing::Flushing { end, .. } if end > flushed);
-        let waits = matches!(session.doing, Doing::Waiting { .. });
-        if matches!(session.doing, Doing::Flushing { .. }) && !flushing {
-            self.sessions_flushed();
+        let flushing = matches!(session.state, BackendState::Flushing { end, .. } if end > flushed);
+        let waits = matches!(session.state, BackendState::Waiting { .. });
+        if matches!(session.state, BackendState::Flushing { .. }) && !flushing {
+            self.on_commits_flushed();
             return true;
         }
-        let orphan = session.orphan_ends.is_some_and(|at| at <= now || waits);
+        let orphan = session.orphan_exit_at.is_some_and(|at| at <= now || waits);
         if orphan && !flushing {
             // The backend notices that the postmaster has died.
-            self.give_up_wait(pid);
+            self.abort_sync_wait(pid);
             self.close_session(pid);
             return true;
         }

@@ -7,16 +7,16 @@ use std::collections::VecDeque;
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
-use super::base::{Refused, Ticket};
-use super::checkpoint::Work;
-use super::directory::State;
-use super::history::History;
-use super::server::{Live, Phase};
-use super::wal::{Kind, Record};
+use super::base::{ServerError, Ticket};
+use super::checkpoint::CheckpointKind;
+use super::directory::DbState;
+use super::history::TimelineHistory;
+use super::server::{RunningServer, ServerPhase};
+use super::wal::{RecordKind, WalRecord};
 
 /// Where the startup process reads WAL from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Source {
+pub enum WalSource {
     /// From `pg_wal`.
     Local,
     /// From a walreceiver.
@@ -27,8 +27,8 @@ pub enum Source {
 
 /// Progress of a promotion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Promotion {
-    Asked,
+pub(super) enum PromotionState {
+    Requested,
     /// Recovery has ended and the new timeline's history file is written. The server opens at `at`.
     Ending {
         at: BootTime,
@@ -38,7 +38,7 @@ pub(super) enum Promotion {
 
 /// The last replayed checkpoint, from which a restartpoint can be made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Replayed {
+pub(super) struct ReplayedCheckpoint {
     pub start: Lsn,
     pub redo: Lsn,
     pub timeline: Timeline,
@@ -46,7 +46,7 @@ pub(super) struct Replayed {
 
 /// State of the startup process.
 #[derive(Debug, Clone)]
-pub struct Startup {
+pub struct StartupProcess {
     /// Recovery target timeline (`recoveryTargetTLI`).
     pub target: Timeline,
     /// Timeline of the last replayed record.
@@ -54,68 +54,72 @@ pub struct Startup {
     /// LSN up to which WAL is replayed.
     pub replay: Lsn,
     /// The last record replayed.
-    pub last: Option<Record>,
+    pub last: Option<WalRecord>,
     /// Whether recovery has reached a consistent state, so that queries may run.
     pub consistent: bool,
-    pub source: Source,
+    pub source: WalSource,
     /// Whether replay is paused, by `pg_wal_replay_pause` or by a conflicting session.
     pub paused: bool,
     pub(super) standby: bool,
     /// Whether it is in archive recovery. A standby may start in crash recovery.
-    pub(super) archive: bool,
-    pub(super) expected: History,
-    pub(super) checkpoint: Option<Replayed>,
-    pub(super) promotion: Option<Promotion>,
-    pub(super) promoted: Option<Ticket>,
+    pub(super) in_archive_recovery: bool,
+    pub(super) expected_history: TimelineHistory,
+    pub(super) checkpoint: Option<ReplayedCheckpoint>,
+    pub(super) promotion: Option<PromotionState>,
+    pub(super) promote_ticket: Option<Ticket>,
     /// Flushed WAL awaiting replay: when it is due, and up to which LSN.
-    arrivals: VecDeque<(BootTime, Lsn)>,
+    replay_queue: VecDeque<(BootTime, Lsn)>,
     pub(super) conf_reload_at: Option<BootTime>,
 }
 
-impl Startup {
-    pub(super) fn due(&self) -> Option<BootTime> {
-        if let Some(Promotion::Ending { at, .. }) = self.promotion {
+impl StartupProcess {
+    pub(super) fn next_due(&self) -> Option<BootTime> {
+        if let Some(PromotionState::Ending { at, .. }) = self.promotion {
             return Some(at);
         }
         let sleep = match self.source {
             // While paused it could not replay anything, so it does not wake up.
-            Source::Sleeping { until } if !self.paused || self.promotion.is_some() => Some(until),
+            WalSource::Sleeping { until } if !self.paused || self.promotion.is_some() => {
+                Some(until)
+            }
             _ => None,
         };
-        let arrival = self.arrivals.front().filter(|_| !self.paused).map(|(at, _)| *at);
+        let arrival = self.replay_queue.front().filter(|_| !self.paused).map(|(at, _)| *at);
         [sleep, arrival, self.conf_reload_at].into_iter().flatten().min()
     }
 }
 
-impl Live<'_> {
+impl RunningServer<'_> {
     /// Starts recovery. An error terminates the server.
     pub(super) fn begin_recovery(&mut self) -> Result<(), String> {
-        if let Some(why) = self.env.disk.refuses() {
-            return Err(format!("FATAL: could not write lock file \"postmaster.pid\": {why}"));
+        if let Some(reason) = self.env.disk.write_error() {
+            return Err(format!("FATAL: could not write lock file \"postmaster.pid\": {reason}"));
         }
-        if let Some(why) = &self.dir.garbage {
-            return Err(format!("PANIC: the directory is no whole one: {why}"));
+        if let Some(reason) = &self.dir.corruption {
+            return Err(format!("PANIC: the directory is no whole one: {reason}"));
         }
         let standby = self.dir.standby_signal;
         let label = self.dir.label;
         let control = &self.dir.control;
-        let known = control.newest_timeline();
-        let target = if standby { self.dir.histories.newest(known) } else { known };
-        let expected = self.dir.histories.of(target);
+        let control_timeline = control.newest_timeline();
+        let target =
+            if standby { self.dir.histories.newest(control_timeline) } else { control_timeline };
+        let expected = self.dir.histories.history_of(target);
         let (checkpoint, redo, timeline) = match label {
             Some(label) => (label.checkpoint, label.redo, label.timeline),
             None => (control.checkpoint, control.redo, control.timeline),
         };
         if expected.timeline_of(checkpoint) != timeline {
-            let left = expected.switch_point(timeline).map(|(at, _)| at);
+            let switch_point = expected.switch_point(timeline).map(|(at, _)| at);
             return Err(format!(
                 "FATAL: requested timeline {target} is not a child of this server's history: latest \
                  checkpoint is at {checkpoint} on timeline {timeline}, which the requested timeline \
-                 left at {left:?}"
+                 left at {switch_point:?}"
             ));
         }
         let record = self.dir.wal.read(&expected, Timeline(0), checkpoint).copied();
-        let Some(record) = record.filter(|r| matches!(r.kind, Kind::Checkpoint { .. })) else {
+        let Some(record) = record.filter(|r| matches!(r.kind, RecordKind::Checkpoint { .. }))
+        else {
             return Err("PANIC: could not locate a valid checkpoint record".to_owned());
         };
         let (min, min_timeline) = (control.min_recovery, control.min_recovery_timeline);
@@ -126,10 +130,10 @@ impl Live<'_> {
             ));
         }
         let needs = min > Lsn(0) || control.backup_start > Lsn(0);
-        let archive = label.is_some() || (standby && (needs || control.state == State::ShutDown));
+        let archive = label.is_some() || (standby && (needs || control.state == DbState::ShutDown));
         let control = &mut self.dir.control;
         (control.checkpoint, control.redo, control.timeline) = (checkpoint, redo, timeline);
-        control.state = if archive { State::InArchiveRecovery } else { State::InCrashRecovery };
+        control.state = if archive { DbState::InArchiveRecovery } else { DbState::InCrashRecovery };
         if let Some(label) = self.dir.label.take() {
             control.backup_start = label.redo;
             control.backup_end = if label.end_by_record { Lsn(0) } else { control.min_recovery };
@@ -140,77 +144,77 @@ impl Live<'_> {
         self.run.pages = self.dir.pages.clone();
         self.run.pages.apply(record.kind);
         let shutdown = redo == checkpoint;
-        self.run.startup = Some(Startup {
+        self.run.startup = Some(StartupProcess {
             target,
             replay_timeline: timeline,
             replay: if shutdown { record.end } else { redo },
             last: shutdown.then_some(record),
             consistent: false,
-            source: Source::Local,
+            source: WalSource::Local,
             paused: false,
             standby,
-            archive,
-            expected,
+            in_archive_recovery: archive,
+            expected_history: expected,
             checkpoint: None,
             promotion: None,
-            promoted: None,
-            arrivals: VecDeque::new(),
+            promote_ticket: None,
+            replay_queue: VecDeque::new(),
             conf_reload_at: None,
         });
         self.replay_local()?;
         if !standby {
             return self.open_after_crash();
         }
-        self.note_log_end();
+        self.set_wal_end_to_replay_lsn();
         Ok(())
     }
 
     /// Sets the end of WAL to the replay LSN. Anything after it in `pg_wal` is invalid and will be
     /// overwritten.
-    fn note_log_end(&mut self) {
+    fn set_wal_end_to_replay_lsn(&mut self) {
         let Some(startup) = &self.run.startup else { return };
-        let log = &mut self.run.log;
-        log.timeline = startup.replay_timeline;
-        log.known = true;
-        (log.written, log.flushed) = (startup.replay, startup.replay);
+        let wal = &mut self.run.wal;
+        wal.timeline = startup.replay_timeline;
+        wal.end_found = true;
+        (wal.written, wal.flushed) = (startup.replay, startup.replay);
         let (timeline, end) = (startup.replay_timeline, startup.replay);
-        self.begin_shadow(timeline, end);
+        self.mark_persisted_wal_end(timeline, end);
     }
 
     /// Finishes crash recovery of a server without `standby.signal`. It opens on its old timeline
     /// with every commit that it finds, whether or not a standby acknowledged it.
     fn open_after_crash(&mut self) -> Result<(), String> {
-        self.end_of_wal_is_enough()?;
+        self.check_wal_reaches_consistency()?;
         let Some(startup) = self.run.startup.take() else { return Ok(()) };
-        self.take_log(startup.last, startup.replay_timeline, startup.replay);
-        self.run.pages.forget_open();
-        self.dir.control.state = State::InProduction;
+        self.begin_writing_wal(startup.last, startup.replay_timeline, startup.replay);
+        self.run.pages.discard_uncommitted();
+        self.dir.control.state = DbState::InProduction;
         self.dir.control.min_recovery = Lsn(0);
         self.dir.control.min_recovery_timeline = Timeline(0);
-        self.run.phase = Phase::Primary;
-        self.begin_checkpoint(Work::Online, true);
+        self.run.phase = ServerPhase::Primary;
+        self.begin_checkpoint(CheckpointKind::Online, true);
         Ok(())
     }
 
     /// Makes this server the writer of WAL, continuing after `last`.
-    fn take_log(&mut self, last: Option<Record>, timeline: Timeline, end: Lsn) {
-        self.dir.wal.cut(timeline, end);
-        let log = &mut self.run.log;
-        log.timeline = timeline;
-        log.last = last;
-        log.known = true;
-        (log.written, log.flushed) = (end, end);
-        (log.wanted, log.flush) = (end, None);
-        self.begin_shadow(timeline, end);
+    fn begin_writing_wal(&mut self, last: Option<WalRecord>, timeline: Timeline, end: Lsn) {
+        self.dir.wal.truncate(timeline, end);
+        let wal = &mut self.run.wal;
+        wal.timeline = timeline;
+        wal.last = last;
+        wal.end_found = true;
+        (wal.written, wal.flushed) = (end, end);
+        (wal.flush_requested, wal.flush) = (end, None);
+        self.mark_persisted_wal_end(timeline, end);
     }
 
-    fn end_of_wal_is_enough(&self) -> Result<(), String> {
+    fn check_wal_reaches_consistency(&self) -> Result<(), String> {
         let Some(startup) = &self.run.startup else { return Ok(()) };
         let control = &self.dir.control;
         if control.backup_start > Lsn(0) {
             return Err("FATAL: WAL ends before end of online backup".to_owned());
         }
-        if startup.standby && startup.archive && startup.replay < control.min_recovery {
+        if startup.standby && startup.in_archive_recovery && startup.replay < control.min_recovery {
             return Err("FATAL: WAL ends before consistent recovery point".to_owned());
         }
         Ok(())
@@ -220,10 +224,10 @@ impl Live<'_> {
     fn replay_local(&mut self) -> Result<(), String> {
         self.replay_to(Lsn(u64::MAX))?;
         let Some(startup) = &mut self.run.startup else { return Ok(()) };
-        if startup.standby && !startup.archive {
-            startup.archive = true;
+        if startup.standby && !startup.in_archive_recovery {
+            startup.in_archive_recovery = true;
             let control = &mut self.dir.control;
-            control.state = State::InArchiveRecovery;
+            control.state = DbState::InArchiveRecovery;
             if control.min_recovery < startup.replay {
                 control.min_recovery = startup.replay;
                 control.min_recovery_timeline = startup.replay_timeline;
@@ -238,19 +242,19 @@ impl Live<'_> {
         loop {
             let Some(startup) = &mut self.run.startup else { return Ok(()) };
             let oldest = startup.last.map_or(Timeline(0), |r| r.timeline);
-            let read = self.dir.wal.read(&startup.expected, oldest, startup.replay);
+            let read = self.dir.wal.read(&startup.expected_history, oldest, startup.replay);
             // A record is valid only if its `xl_prev` points to the record just replayed.
-            let follows = |r: &&Record| startup.last.is_none_or(|last| last.start == r.prev);
+            let follows = |r: &&WalRecord| startup.last.is_none_or(|last| last.start == r.prev);
             let Some(record) = read.filter(follows).filter(|r| r.end <= upto).copied() else {
                 return Ok(());
             };
             let switches = matches!(
                 record.kind,
-                Kind::EndOfRecovery { .. } | Kind::Checkpoint { shutdown: true, .. }
+                RecordKind::EndOfRecovery { .. } | RecordKind::Checkpoint { shutdown: true, .. }
             );
             if switches && record.timeline != startup.replay_timeline {
                 let (old, new) = (startup.replay_timeline, record.timeline);
-                let of_target = startup.expected.newest_first().any(|(t, _)| t == new);
+                let of_target = startup.expected_history.newest_first().any(|(t, _)| t == new);
                 if new < old || !of_target {
                     return Err(format!("PANIC: unexpected timeline ID {new} (after {old})"));
                 }
@@ -260,11 +264,12 @@ impl Live<'_> {
             startup.last = Some(record);
             self.run.pages.apply(record.kind);
             match record.kind {
-                Kind::Checkpoint { redo, .. } => {
+                RecordKind::Checkpoint { redo, .. } => {
                     let timeline = record.timeline;
-                    startup.checkpoint = Some(Replayed { start: record.start, redo, timeline });
+                    startup.checkpoint =
+                        Some(ReplayedCheckpoint { start: record.start, redo, timeline });
                 }
-                Kind::BackupEnd { start } if start == self.dir.control.backup_start => {
+                RecordKind::BackupEnd { start } if start == self.dir.control.backup_start => {
                     self.end_of_backup();
                 }
                 _ => {}
@@ -291,32 +296,32 @@ impl Live<'_> {
         }
         let control = &self.dir.control;
         let Some(startup) = &mut self.run.startup else { return };
-        if startup.archive
+        if startup.in_archive_recovery
             && !startup.consistent
             && control.backup_start == Lsn(0)
             && startup.replay >= control.min_recovery
         {
             startup.consistent = true;
-            if matches!(self.run.phase, Phase::Recovering | Phase::Starting { .. }) {
-                self.run.phase = Phase::Standby;
+            if matches!(self.run.phase, ServerPhase::Recovering | ServerPhase::Starting { .. }) {
+                self.run.phase = ServerPhase::Standby;
             }
         }
     }
 
     /// Schedules the replay of WAL that the walreceiver has flushed up to `upto`.
-    pub(super) fn arrived(&mut self, upto: Lsn) {
+    pub(super) fn schedule_replay(&mut self, upto: Lsn) {
         let delay = self.run.postmaster.conf.apply_delay;
-        let at = self.env.after(self.now, self.env.pace.apply).plus(delay);
+        let at = self.env.after(self.now, self.env.latencies.apply).plus(delay);
         let Some(startup) = &mut self.run.startup else { return };
-        let at = startup.arrivals.back().map_or(at, |(last, _)| at.max(*last));
-        startup.arrivals.push_back((at, upto));
+        let at = startup.replay_queue.back().map_or(at, |(last, _)| at.max(*last));
+        startup.replay_queue.push_back((at, upto));
     }
 
     /// Requests a promotion (`pg_promote`).
-    pub(super) fn ask_promotion(&mut self, ticket: Option<Ticket>) -> Result<(), Refused> {
-        let Some(startup) = &mut self.run.startup else { return Err(Refused::NotInRecovery) };
-        startup.promotion.get_or_insert(Promotion::Asked);
-        startup.promoted = ticket.or(startup.promoted);
+    pub(super) fn request_promotion(&mut self, ticket: Option<Ticket>) -> Result<(), ServerError> {
+        let Some(startup) = &mut self.run.startup else { return Err(ServerError::NotInRecovery) };
+        startup.promotion.get_or_insert(PromotionState::Requested);
+        startup.promote_ticket = ticket.or(startup.promote_ticket);
         Ok(())
     }
 
@@ -324,16 +329,16 @@ impl Live<'_> {
     /// the server.
     pub(super) fn step_startup(&mut self) -> Result<bool, String> {
         let now = self.now;
-        if matches!(self.run.phase, Phase::Stopping(_) | Phase::Starting { .. })
-            || self.run.startup_ended
+        if matches!(self.run.phase, ServerPhase::Stopping(_) | ServerPhase::Starting { .. })
+            || self.run.startup_exited
         {
             return Ok(false);
         }
         let Some(startup) = &mut self.run.startup else { return Ok(false) };
-        if self.run.receiver.as_ref().is_some_and(|r| r.told_to_end) {
+        if self.run.receiver.as_ref().is_some_and(|r| r.exit_requested) {
             return Ok(false);
         }
-        if let Some(Promotion::Ending { at, timeline }) = startup.promotion {
+        if let Some(PromotionState::Ending { at, timeline }) = startup.promotion {
             if at > now {
                 return Ok(false);
             }
@@ -342,43 +347,43 @@ impl Live<'_> {
         }
         if startup.conf_reload_at.is_some_and(|at| at <= now) {
             startup.conf_reload_at = None;
-            self.reread_upstream();
+            self.reload_upstream();
             return Ok(true);
         }
         if startup.paused && startup.promotion.is_none() {
             return Ok(false);
         }
         match startup.source {
-            Source::Sleeping { until } => {
+            WalSource::Sleeping { until } => {
                 if until > now && startup.promotion.is_none() {
                     return Ok(false);
                 }
-                startup.source = Source::Local;
+                startup.source = WalSource::Local;
                 Ok(true)
             }
-            Source::Local => {
+            WalSource::Local => {
                 self.replay_local()?;
                 let Some(startup) = &mut self.run.startup else { return Ok(true) };
-                startup.arrivals.clear();
+                startup.replay_queue.clear();
                 if startup.promotion.is_some() {
                     if self.awaits_receiver() {
                         return Ok(false);
                     }
-                    self.end_receiver(true);
+                    self.terminate_receiver(true);
                     return self.end_recovery().map(|()| true);
                 }
                 let (timeline, replay) =
-                    (startup.expected.timeline_of(startup.replay), startup.replay);
+                    (startup.expected_history.timeline_of(startup.replay), startup.replay);
                 match self.run.upstream.clone() {
                     Some(upstream) => {
-                        startup.source = Source::Stream;
+                        startup.source = WalSource::Stream;
                         self.start_receiver(&upstream, timeline, replay);
                     }
-                    None => self.found_nothing(),
+                    None => self.wait_for_wal(),
                 }
                 Ok(true)
             }
-            Source::Stream => self.replay_stream(),
+            WalSource::Stream => self.replay_stream(),
         }
     }
 
@@ -389,39 +394,39 @@ impl Live<'_> {
             // WAL received so far is in `pg_wal` and is replayed from there.
             if startup.promotion.is_none() && !self.run.end_of_timeline {
                 self.replay_local()?;
-                self.found_nothing();
+                self.wait_for_wal();
             } else {
-                startup.source = Source::Local;
+                startup.source = WalSource::Local;
                 if std::mem::take(&mut self.run.end_of_timeline) {
                     self.replay_local()?;
-                    if !self.rescan() {
-                        self.found_nothing();
+                    if !self.rescan_latest_timeline() {
+                        self.wait_for_wal();
                     }
                 }
             }
             return Ok(true);
         }
-        let Some((at, upto)) = startup.arrivals.front().copied() else { return Ok(false) };
+        let Some((at, upto)) = startup.replay_queue.front().copied() else { return Ok(false) };
         if at > now {
             return Ok(false);
         }
-        startup.arrivals.pop_front();
+        startup.replay_queue.pop_front();
         self.replay_to(upto)?;
         self.check_consistency();
         let Some(startup) = &self.run.startup else { return Ok(true) };
-        if startup.replay < upto && self.reads_garbage(upto) {
+        if startup.replay < upto && self.has_invalid_continuation(upto) {
             // The received WAL does not continue the replayed WAL.
-            self.env.say("invalid record: the walreceiver is ended");
-            self.end_receiver(true);
+            self.env.log("invalid record: the walreceiver is ended");
+            self.terminate_receiver(true);
         }
         Ok(true)
     }
 
     /// Checks whether the WAL between the replay LSN and `upto` is not a valid continuation.
-    fn reads_garbage(&self, upto: Lsn) -> bool {
+    fn has_invalid_continuation(&self, upto: Lsn) -> bool {
         let Some(startup) = &self.run.startup else { return false };
         let oldest = startup.last.map_or(Timeline(0), |r| r.timeline);
-        match self.dir.wal.read(&startup.expected, oldest, startup.replay) {
+        match self.dir.wal.read(&startup.expected_history, oldest, startup.replay) {
             Some(record) if record.end <= upto => true,
             Some(_) => false,
             None => true,
@@ -429,56 +434,56 @@ impl Live<'_> {
     }
 
     /// Handles the end of available WAL: looks for a newer timeline, and otherwise sleeps.
-    fn found_nothing(&mut self) {
-        if self.rescan() {
+    fn wait_for_wal(&mut self) {
+        if self.rescan_latest_timeline() {
             return;
         }
-        let retry = self.run.postmaster.conf.retry;
+        let retry = self.run.postmaster.conf.wal_retrieve_retry_interval;
         let until = self.now.plus(retry.max(std::time::Duration::from_millis(1)));
         if let Some(startup) = &mut self.run.startup {
-            startup.arrivals.clear();
-            startup.source = Source::Sleeping { until };
+            startup.replay_queue.clear();
+            startup.source = WalSource::Sleeping { until };
         }
     }
 
     /// Switches to a newer target timeline if it descends from the current target and did not fork
     /// off before the replay LSN (`rescanLatestTimeLine`). Returns whether it switched.
-    fn rescan(&mut self) -> bool {
+    fn rescan_latest_timeline(&mut self) -> bool {
         let Some(startup) = &mut self.run.startup else { return false };
         let newest = self.dir.histories.newest(startup.target);
         if newest == startup.target {
             return false;
         }
-        let history = self.dir.histories.of(newest);
-        let Some((left, _)) = history.switch_point(startup.target) else {
+        let history = self.dir.histories.history_of(newest);
+        let Some((switch_point, _)) = history.switch_point(startup.target) else {
             let target = startup.target;
             let text = format!("new timeline {newest} is not a child of timeline {target}");
-            self.env.say(text);
+            self.env.log(text);
             return false;
         };
-        if left < startup.replay {
+        if switch_point < startup.replay {
             let text = format!(
                 "new timeline {newest} forked off timeline {} before {}",
                 startup.target, startup.replay
             );
-            self.env.say(text);
+            self.env.log(text);
             return false;
         }
         startup.target = newest;
-        startup.expected = history;
-        startup.source = Source::Local;
+        startup.expected_history = history;
+        startup.source = WalSource::Local;
         true
     }
 
     /// Applies reloaded settings. A changed upstream restarts the walreceiver
     /// (`StartupRequestWalReceiverRestart`).
-    fn reread_upstream(&mut self) {
+    fn reload_upstream(&mut self) {
         let conf = self.run.postmaster.conf.clone();
         if conf.apply_delay.is_zero()
             && let Some(startup) = &mut self.run.startup
         {
             let now = self.now;
-            startup.arrivals.iter_mut().for_each(|(at, _)| *at = (*at).min(now));
+            startup.replay_queue.iter_mut().for_each(|(at, _)| *at = (*at).min(now));
         }
         if self.run.upstream == conf.primary {
             return;
@@ -486,46 +491,46 @@ impl Live<'_> {
         self.run.upstream.clone_from(&conf.primary);
         if self.run.receiver.is_some() {
             if !self.awaits_receiver() {
-                self.end_receiver(true);
+                self.terminate_receiver(true);
             }
             if let Some(startup) = &mut self.run.startup {
-                startup.source = Source::Local;
+                startup.source = WalSource::Local;
             }
-            self.rescan();
+            self.rescan_latest_timeline();
         }
     }
 
     /// Ends recovery once all WAL is replayed and a promotion was requested. The new timeline gets
     /// the ID after the newest history file, and a history file of its own.
     fn end_recovery(&mut self) -> Result<(), String> {
-        self.end_of_wal_is_enough()?;
-        let at = self.env.after(self.now, self.env.pace.promote);
+        self.check_wal_reaches_consistency()?;
+        let at = self.env.after(self.now, self.env.latencies.promote);
         let Some(startup) = &mut self.run.startup else { return Ok(()) };
         let timeline = Timeline(self.dir.histories.newest(startup.target).0 + 1);
         // The parent is the target timeline, regardless of which timeline wrote the last record.
-        let history = self.dir.histories.of(startup.target).child(timeline, startup.replay);
+        let history = self.dir.histories.history_of(startup.target).child(timeline, startup.replay);
         self.dir.histories.put(history);
-        startup.promotion = Some(Promotion::Ending { at, timeline });
+        startup.promotion = Some(PromotionState::Ending { at, timeline });
         Ok(())
     }
 
     fn open_after_promotion(&mut self, timeline: Timeline) {
         let Some(startup) = self.run.startup.take() else { return };
-        self.dir.wal.cut_parents(timeline, startup.replay);
-        self.take_log(startup.last, timeline, startup.replay);
-        self.run.pages.forget_open();
+        self.dir.wal.truncate_other_timelines(timeline, startup.replay);
+        self.begin_writing_wal(startup.last, timeline, startup.replay);
+        self.run.pages.discard_uncommitted();
         self.dir.standby_signal = false;
-        let record = self.append(Kind::EndOfRecovery { previous: startup.replay_timeline });
-        let log = &mut self.run.log;
-        (log.written, log.flushed) = (record.end, record.end);
+        let record = self.append(RecordKind::EndOfRecovery { previous: startup.replay_timeline });
+        let wal = &mut self.run.wal;
+        (wal.written, wal.flushed) = (record.end, record.end);
         let control = &mut self.dir.control;
         control.min_recovery = record.end;
         control.min_recovery_timeline = timeline;
-        control.state = State::InProduction;
-        self.run.phase = Phase::Primary;
-        if let Some(ticket) = startup.promoted {
-            self.env.answer(ticket, super::base::Outcome::Acknowledged);
+        control.state = DbState::InProduction;
+        self.run.phase = ServerPhase::Primary;
+        if let Some(ticket) = startup.promote_ticket {
+            self.env.respond(ticket, super::base::RequestOutcome::Acknowledged);
         }
-        self.begin_checkpoint(Work::Online, false);
+        self.begin_checkpoint(CheckpointKind::Online, false);
     }
 }

@@ -2,15 +2,15 @@
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
-use super::base::Event;
-use super::checkpoint::Work;
-use super::directory::{DataDir, State};
+use super::base::ServerEvent;
+use super::checkpoint::CheckpointKind;
+use super::directory::{DataDir, DbState};
 use super::sender::SenderState;
-use super::server::{NOTHING, Phase, Server, Shadow};
+use super::server::{NO_WAL_AT_RISK, PersistedState, Server, ServerPhase};
 
 /// Shutdown mode, as in `pg_ctl stop`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
+pub enum ShutdownMode {
     /// Waits for clients to disconnect (SIGTERM).
     Smart,
     /// Terminates sessions and shuts down cleanly (SIGINT).
@@ -21,58 +21,67 @@ pub enum Mode {
 
 /// Progress of a clean shutdown.
 #[derive(Debug, Clone)]
-pub struct Stopping {
-    mode: Mode,
+pub struct ShutdownProgress {
+    mode: ShutdownMode,
     /// Whether all sessions have ended and the shutdown checkpoint has started.
-    begun: bool,
+    checkpoint_started: bool,
     /// Whether the shutdown checkpoint has completed.
     pub(super) checkpointed: bool,
 }
 
 /// How much unflushed WAL survives a host crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tail {
+pub struct SurvivingTail {
     /// Number of surviving records; the next one is torn.
     pub records: usize,
 }
 
-impl Tail {
+impl SurvivingTail {
     /// No unflushed record survives.
-    pub const NONE: Tail = Tail { records: 0 };
+    pub const NONE: SurvivingTail = SurvivingTail { records: 0 };
     /// All unflushed records survive.
-    pub const ALL: Tail = Tail { records: usize::MAX };
+    pub const ALL: SurvivingTail = SurvivingTail { records: usize::MAX };
 }
 
 impl Server {
     /// Requests a shutdown. Has no effect if no postmaster is running.
-    pub fn stop(&mut self, now: BootTime, mode: Mode) {
+    pub fn stop(&mut self, now: BootTime, mode: ShutdownMode) {
         let Some(run) = &mut self.run else { return };
         if !run.postmaster.alive || self.stopped.all || self.stopped.postmaster {
             return;
         }
-        if mode == Mode::Immediate {
-            return self.end("received immediate shutdown request", false);
+        if mode == ShutdownMode::Immediate {
+            return self.exit_all("received immediate shutdown request", false);
         }
         match &mut run.phase {
             // The startup process exits before it has read anything (`StartupProcShutdownHandler`),
             // and no checkpointer exists yet that could record where recovery should start.
-            Phase::Starting { .. } => return self.end("the database system is shut down", false),
-            Phase::Stopping(stopping) => stopping.mode = mode,
-            phase => *phase = Phase::Stopping(Stopping { mode, begun: false, checkpointed: false }),
+            ServerPhase::Starting { .. } => {
+                return self.exit_all("the database system is shut down", false);
+            }
+            ServerPhase::Stopping(stopping) => stopping.mode = mode,
+            phase => {
+                *phase = ServerPhase::Stopping(ShutdownProgress {
+                    mode,
+                    checkpoint_started: false,
+                    checkpointed: false,
+                })
+            }
         }
         self.tick(now);
     }
 
     /// Advances a shutdown, or the exit of orphaned processes. Returns whether it made progress.
-    pub(super) fn step_stop(&mut self, now: BootTime) -> bool {
+    pub(super) fn step_shutdown(&mut self, now: BootTime) -> bool {
         let Some(run) = &self.run else { return false };
         if !run.postmaster.alive {
             return self.step_orphans(now);
         }
-        let Phase::Stopping(stopping) = &run.phase else { return false };
-        let (mode, begun, checkpointed) = (stopping.mode, stopping.begun, stopping.checkpointed);
-        if !begun {
-            if mode == Mode::Smart && !run.sessions.is_empty() {
+        let ServerPhase::Stopping(stopping) = &run.phase else { return false };
+        let (mode, checkpoint_started, checkpointed) =
+            (stopping.mode, stopping.checkpoint_started, stopping.checkpointed);
+        if !checkpoint_started {
+            if mode == ShutdownMode::Smart && !run.sessions.is_empty() {
                 return false;
             }
             let Some(mut live) = self.live(now) else { return false };
@@ -87,15 +96,15 @@ impl Server {
             if live.awaits_receiver() {
                 return false;
             }
-            live.end_receiver(true);
+            live.terminate_receiver(true);
             if live.run.startup.as_ref().is_some_and(|s| s.promotion.is_some()) {
                 live.run.startup.iter_mut().for_each(|s| s.promotion = None);
             }
-            if let Phase::Stopping(stopping) = &mut live.run.phase {
-                stopping.begun = true;
+            if let ServerPhase::Stopping(stopping) = &mut live.run.phase {
+                stopping.checkpoint_started = true;
             }
             live.run.upstream = None;
-            live.begin_checkpoint(Work::Shutdown, true);
+            live.begin_checkpoint(CheckpointKind::Shutdown, true);
             return true;
         }
         if !checkpointed {
@@ -114,7 +123,7 @@ impl Server {
             live.drop_sender(*pid, true);
         }
         if live.run.senders.is_empty() {
-            self.end("the database system is shut down", false);
+            self.exit_all("the database system is shut down", false);
             return true;
         }
         !drained.is_empty()
@@ -128,20 +137,20 @@ impl Server {
             return;
         }
         run.postmaster.alive = false;
-        let (dice, span) = (&mut self.env.dice, self.env.pace.orphan);
-        let mut ends = || Some(now.plus(dice.within(span)));
-        run.sessions.values_mut().for_each(|s| s.orphan_ends = ends());
+        let (dice, span) = (&mut self.env.rng, self.env.latencies.orphan);
+        let mut ends = || Some(now.plus(dice.duration_in(span)));
+        run.sessions.values_mut().for_each(|s| s.orphan_exit_at = ends());
         // The other processes are waiting most of the time, so they notice immediately.
-        run.senders.values_mut().for_each(|s| s.orphan_ends = Some(now));
-        run.orphan_ends = Some(now);
-        let how = "the postmaster was killed".to_owned();
-        self.env.out.push(Event::Ended { how });
+        run.senders.values_mut().for_each(|s| s.orphan_exit_at = Some(now));
+        run.orphan_exit_at = Some(now);
+        let reason = "the postmaster was killed".to_owned();
+        self.env.events.push(ServerEvent::PostmasterExited { cause: reason });
         self.tick(now);
     }
 
     /// Checks whether a stopped process that would otherwise exit keeps the server's shared memory
     /// attached.
-    pub(super) fn holds_memory(&self) -> bool {
+    pub(super) fn holds_shared_memory(&self) -> bool {
         let stopped = self.stopped;
         let receives = self.run.as_ref().is_some_and(|run| run.receiver.is_some());
         stopped.checkpointer || stopped.walwriter || (stopped.receiver && receives)
@@ -149,21 +158,22 @@ impl Server {
 
     fn step_orphans(&mut self, now: BootTime) -> bool {
         let Some(run) = &self.run else { return false };
-        let rest = run.orphan_ends.is_some_and(|at| at <= now);
-        if rest && !self.holds_memory() && run.sessions.is_empty() && run.senders.is_empty() {
-            self.end("the last process has ended", false);
+        let rest = run.orphan_exit_at.is_some_and(|at| at <= now);
+        if rest && !self.holds_shared_memory() && run.sessions.is_empty() && run.senders.is_empty()
+        {
+            self.exit_all("the last process has ended", false);
             return true;
         }
-        let recovers = run.startup.is_some() && !run.startup_ended;
+        let recovers = run.startup.is_some() && !run.startup_exited;
         if rest && (recovers || run.receiver.is_some()) {
             let Some(mut live) = self.live(now) else { return false };
             if live.awaits_receiver() {
                 return false;
             }
-            live.end_receiver(true);
+            live.terminate_receiver(true);
             live.run.upstream = None;
             if let Some(run) = &mut self.run {
-                run.startup_ended = true;
+                run.startup_exited = true;
             }
             return true;
         }
@@ -174,14 +184,16 @@ impl Server {
     /// With `restart_after_crash`, the server then restarts automatically.
     pub fn crash_backend(&mut self, now: BootTime) {
         let Some(run) = &self.run else { return };
-        let again = run.postmaster.conf.restart_after_crash && run.postmaster.alive;
+        let restarts = run.postmaster.conf.restart_after_crash && run.postmaster.alive;
         let started_us = run.postmaster.started_us;
-        self.end("a server process was terminated by signal 9", false);
-        if again {
+        self.exit_all("a server process was terminated by signal 9", false);
+        if restarts {
             // The postmaster itself did not exit.
-            self.env.out.retain(|e| !matches!(e, Event::Ended { .. } | Event::Empty));
-            if let Err(why) = self.start(now, started_us) {
-                self.env.say(why);
+            self.env.events.retain(|e| {
+                !matches!(e, ServerEvent::PostmasterExited { .. } | ServerEvent::AllExited)
+            });
+            if let Err(reason) = self.start(now, started_us) {
+                self.env.log(reason);
             }
             self.tick(now);
         }
@@ -189,46 +201,50 @@ impl Server {
 
     /// Sends SIGKILL to every process, as when the PID namespace dies.
     pub fn kill_all(&mut self) {
-        self.end("every process was killed", false);
+        self.exit_all("every process was killed", false);
     }
 
     /// Crashes the host without notifying peers. Unflushed WAL is lost, except for `tail`. So is
     /// anything that a disk which ignores fsync reported as flushed.
-    pub fn crash(&mut self, tail: Tail) {
-        let known = self.run.as_ref().filter(|run| run.log.known);
-        let at = known.map(|run| (run.log.timeline, run.log.flushed));
-        self.end("the machine went down", true);
+    pub fn crash(&mut self, tail: SurvivingTail) {
+        let with_wal_end = self.run.as_ref().filter(|run| run.wal.end_found);
+        let at = with_wal_end.map(|run| (run.wal.timeline, run.wal.flushed));
+        self.exit_all("the machine went down", true);
         let Some(dir) = &mut self.dir else { return };
         if let Some((timeline, flushed)) = at {
-            cut(dir, timeline, flushed, tail);
+            truncate_unflushed(dir, timeline, flushed, tail);
         }
-        if let Some(shadow) = self.shadow.take() {
-            if shadow.end < NOTHING {
-                let newer = dir.wal.logs().any(|(t, _)| t > shadow.timeline);
-                let tail = if newer { Tail::NONE } else { tail };
-                cut(dir, shadow.timeline, shadow.end, tail);
-                dir.wal.retain(|t| t <= shadow.timeline);
-                dir.histories.retain(|t| t <= shadow.timeline);
+        if let Some(persisted) = self.persisted.take() {
+            if persisted.end < NO_WAL_AT_RISK {
+                let newer = dir.wal.timelines().any(|(t, _)| t > persisted.timeline);
+                let tail = if newer { SurvivingTail::NONE } else { tail };
+                truncate_unflushed(dir, persisted.timeline, persisted.end, tail);
+                dir.wal.retain(|t| t <= persisted.timeline);
+                dir.histories.retain(|t| t <= persisted.timeline);
             }
-            if let Some(files) = shadow.files {
+            if let Some(files) = persisted.files {
                 (dir.control, dir.pages) = *files;
-                if dir.control.state != State::InProduction {
+                if dir.control.state != DbState::InProduction {
                     dir.standby_signal = true;
                 }
             }
         }
-        if self.env.disk.lies {
-            self.shadow = Some(Shadow { timeline: Timeline(u32::MAX), end: NOTHING, files: None });
+        if self.env.disk.fake_sync {
+            self.persisted = Some(PersistedState {
+                timeline: Timeline(u32::MAX),
+                end: NO_WAL_AT_RISK,
+                files: None,
+            });
         }
     }
 }
 
-fn cut(dir: &mut DataDir, timeline: Timeline, flushed: Lsn, tail: Tail) {
-    let Some(log) = dir.wal.log(timeline) else { return };
-    let behind = log.behind(flushed);
-    let end = match behind.get(tail.records) {
+fn truncate_unflushed(dir: &mut DataDir, timeline: Timeline, flushed: Lsn, tail: SurvivingTail) {
+    let Some(log) = dir.wal.on_timeline(timeline) else { return };
+    let unflushed = log.ending_after(flushed);
+    let end = match unflushed.get(tail.records) {
         Some(torn) => torn.start,
         None => return,
     };
-    dir.wal.cut(timeline, end);
+    dir.wal.truncate(timeline, end);
 }

@@ -5,18 +5,18 @@
 
 use quorate_types::{Lsn, SystemId, Timeline};
 
-use super::history::History;
-use super::wal::Record;
+use super::history::TimelineHistory;
+use super::wal::WalRecord;
 
 /// First message of a walreceiver.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Hello {
+pub struct ReplicationHello {
     /// The standby's `application_name`.
     pub name: String,
     /// The timeline that it is going to request.
     pub timeline: Timeline,
     /// Timelines whose history files it already has.
-    pub has: Vec<Timeline>,
+    pub known_histories: Vec<Timeline>,
 }
 
 /// Parameters of `START_REPLICATION`.
@@ -28,30 +28,30 @@ pub struct Start {
     pub from: Lsn,
     /// End LSN and digest of the standby's own WAL on this timeline. A walsender with identical WAL
     /// skips that part, since overwriting it would change nothing.
-    pub have: Option<(Lsn, u64)>,
+    pub own_wal_end: Option<(Lsn, u64)>,
     /// Whether `hot_standby_feedback` is on.
     pub feedback: bool,
 }
 
 /// A message on a replication connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wire {
+pub enum ReplicationMessage {
     /// From the walsender: its identity, and the history files that the standby lacks.
     Welcome {
         system_id: SystemId,
         /// The server's current timeline.
         timeline: Timeline,
         /// History files, from the requested timeline on.
-        histories: Vec<History>,
+        histories: Vec<TimelineHistory>,
     },
     /// From the walreceiver: `START_REPLICATION`.
     Start(Start),
     /// From the walsender: an error, after which it closes the connection.
-    Refused { why: String },
+    Refused { reason: String },
     /// From the walsender: WAL data.
     Wal {
         /// Records in LSN order.
-        records: Vec<Record>,
+        records: Vec<WalRecord>,
         /// LSN up to which WAL has been sent.
         upto: Lsn,
         /// The sender's flush LSN.

@@ -7,28 +7,28 @@
 use quorate_types::Lsn;
 
 use super::base::Pid;
-use super::conf::{Level, SyncNames};
-use super::sender::{Sender, SenderState};
+use super::conf::{SyncNames, SynchronousCommit};
+use super::sender::{SenderState, WalSenderProcess};
 
 /// What standbys must do with a commit before it is released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
+pub enum WaitMode {
     Write,
     Flush,
     Apply,
 }
 
-impl Mode {
-    const ALL: [Mode; 3] = [Mode::Write, Mode::Flush, Mode::Apply];
+impl WaitMode {
+    const ALL: [WaitMode; 3] = [WaitMode::Write, WaitMode::Flush, WaitMode::Apply];
 
     /// Returns the wait mode of a `synchronous_commit` level, or `None` if it does not wait for
     /// standbys.
-    pub fn of(level: Level) -> Option<Mode> {
+    pub fn from_level(level: SynchronousCommit) -> Option<WaitMode> {
         match level {
-            Level::Off | Level::Local => None,
-            Level::RemoteWrite => Some(Mode::Write),
-            Level::On => Some(Mode::Flush),
-            Level::RemoteApply => Some(Mode::Apply),
+            SynchronousCommit::Off | SynchronousCommit::Local => None,
+            SynchronousCommit::RemoteWrite => Some(WaitMode::Write),
+            SynchronousCommit::On => Some(WaitMode::Flush),
+            SynchronousCommit::RemoteApply => Some(WaitMode::Apply),
         }
     }
 }
@@ -48,7 +48,7 @@ pub struct SyncRep {
 
 impl SyncRep {
     /// Queues a commit at `lsn` if it has to wait. Returns whether it does.
-    pub(super) fn join(&mut self, pid: Pid, lsn: Lsn, mode: Mode) -> bool {
+    pub(super) fn enqueue(&mut self, pid: Pid, lsn: Lsn, mode: WaitMode) -> bool {
         if !self.defined || lsn <= self.released[mode as usize] {
             return false;
         }
@@ -59,7 +59,7 @@ impl SyncRep {
     }
 
     /// Removes a backend from all wait queues.
-    pub(super) fn leave(&mut self, pid: Pid) {
+    pub(super) fn dequeue(&mut self, pid: Pid) {
         for queue in &mut self.queues {
             queue.retain(|(_, p)| *p != pid);
         }
@@ -72,7 +72,7 @@ impl SyncRep {
 
     /// Records whether `synchronous_standby_names` is set, after the checkpointer has reloaded. If
     /// it is empty, all waiters are released immediately (`SyncRepUpdateSyncStandbysDefined`).
-    pub(super) fn define(&mut self, defined: bool) -> Vec<Pid> {
+    pub(super) fn set_standbys_defined(&mut self, defined: bool) -> Vec<Pid> {
         if self.defined == defined {
             return Vec::new();
         }
@@ -83,7 +83,7 @@ impl SyncRep {
         self.queues.iter_mut().flat_map(std::mem::take).map(|(_, pid)| pid).collect()
     }
 
-    fn wake(&mut self, mode: Mode, upto: Lsn) -> Vec<Pid> {
+    fn wake(&mut self, mode: WaitMode, upto: Lsn) -> Vec<Pid> {
         let released = &mut self.released[mode as usize];
         if *released >= upto {
             return Vec::new();
@@ -99,10 +99,10 @@ impl SyncRep {
 struct Candidate {
     pid: Pid,
     priority: u32,
-    at: [Lsn; 3],
+    lsns: [Lsn; 3],
 }
 
-fn counts(sender: &Sender) -> bool {
+fn is_sync_candidate(sender: &WalSenderProcess) -> bool {
     matches!(sender.state, SenderState::Streaming | SenderState::Stopping)
         && sender.priority != 0
         && sender.flush > Lsn(0)
@@ -112,14 +112,14 @@ fn counts(sender: &Sender) -> bool {
 /// all eligible ones in quorum mode, otherwise those with the highest priority.
 fn candidates<'a>(
     names: &SyncNames,
-    senders: impl Iterator<Item = (&'a Pid, &'a Sender)>,
+    senders: impl Iterator<Item = (&'a Pid, &'a WalSenderProcess)>,
 ) -> Vec<Candidate> {
-    let candidate = |(pid, s): (&Pid, &Sender)| Candidate {
+    let candidate = |(pid, s): (&Pid, &WalSenderProcess)| Candidate {
         pid: *pid,
         priority: s.priority,
-        at: [s.write, s.flush, s.apply],
+        lsns: [s.write, s.flush, s.apply],
     };
-    let mut found: Vec<_> = senders.filter(|(_, s)| counts(s)).map(candidate).collect();
+    let mut found: Vec<_> = senders.filter(|(_, s)| is_sync_candidate(s)).map(candidate).collect();
     if names.first && found.len() > names.count {
         // Ties are broken by position in shared memory, modeled here as the older process first.
         found.sort_by_key(|c| (c.priority, c.pid));
@@ -130,20 +130,20 @@ fn candidates<'a>(
 
 /// Releases waiters after the walsender `me` has received an acknowledgment
 /// (`SyncRepReleaseWaiters`). Returns the released sessions.
-pub(super) fn release(
+pub(super) fn release_waiters(
     sync: &mut SyncRep,
     me: Pid,
-    senders: &std::collections::BTreeMap<Pid, Sender>,
+    senders: &std::collections::BTreeMap<Pid, WalSenderProcess>,
 ) -> Vec<Pid> {
-    let Some(own) = senders.get(&me).filter(|s| counts(s)) else { return Vec::new() };
+    let Some(own) = senders.get(&me).filter(|s| is_sync_candidate(s)) else { return Vec::new() };
     let Some(names) = &own.conf.synchronous else { return Vec::new() };
     let found = candidates(names, senders.iter());
     if !found.iter().any(|c| c.pid == me) || found.len() < names.count || names.count == 0 {
         return Vec::new();
     }
     let mut woken = Vec::new();
-    for mode in Mode::ALL {
-        let mut at: Vec<Lsn> = found.iter().map(|c| c.at[mode as usize]).collect();
+    for mode in WaitMode::ALL {
+        let mut at: Vec<Lsn> = found.iter().map(|c| c.lsns[mode as usize]).collect();
         at.sort();
         // FIRST: the LSN of the slowest chosen standby. ANY n: the n-th highest LSN of all.
         let upto = if names.first { at.first() } else { at.get(at.len() - names.count) };

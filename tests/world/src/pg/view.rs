@@ -2,15 +2,15 @@
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
-use super::base::{Pid, Refused};
+use super::base::{Pid, ServerError};
 use super::receiver::ReceiverState;
 use super::sender::SenderState;
-use super::server::{Phase, Run, Server};
-use super::startup::Source;
+use super::server::{Server, ServerPhase, ServerProcesses};
+use super::startup::WalSource;
 
 /// A row of `pg_stat_replication`, joined with its slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Walsender {
+pub struct WalsenderRow {
     pub pid: Pid,
     /// `application_name`.
     pub name: String,
@@ -28,12 +28,12 @@ pub struct Walsender {
     /// `replay_lsn`.
     pub apply: Lsn,
     /// `backend_start`.
-    pub begun: BootTime,
+    pub started_at: BootTime,
 }
 
 /// Everything that can be queried about a server's replication state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Status {
+pub struct SimStatus {
     /// `pg_is_in_recovery()`.
     pub in_recovery: bool,
     /// The timeline being written or replayed.
@@ -50,7 +50,7 @@ pub struct Status {
     /// End of WAL last reported by the upstream server.
     pub primary_end: Option<Lsn>,
     /// Whether the startup process has run out of WAL and sleeps before a retry.
-    pub rests: bool,
+    pub waits_for_wal: bool,
     /// Whether replay is paused.
     pub paused: bool,
     /// `synchronous_standby_names` as loaded by the postmaster.
@@ -67,11 +67,11 @@ pub struct Status {
     pub loaded_at: BootTime,
     /// LSNs of the commits that wait for standbys.
     pub waiting: Vec<Lsn>,
-    pub walsenders: Vec<Walsender>,
+    pub walsenders: Vec<WalsenderRow>,
 }
 
-fn walsenders(run: &Run) -> Vec<Walsender> {
-    let shown = |(pid, s): (&Pid, &super::sender::Sender)| Walsender {
+fn walsenders(run: &ServerProcesses) -> Vec<WalsenderRow> {
+    let to_row = |(pid, s): (&Pid, &super::sender::WalSenderProcess)| WalsenderRow {
         pid: *pid,
         name: s.name.clone(),
         slot: s.slot.clone(),
@@ -81,9 +81,9 @@ fn walsenders(run: &Run) -> Vec<Walsender> {
         write: s.write,
         flush: s.flush,
         apply: s.apply,
-        begun: s.begun,
+        started_at: s.started_at,
     };
-    run.senders.iter().map(shown).collect()
+    run.senders.iter().map(to_row).collect()
 }
 
 impl Server {
@@ -91,35 +91,37 @@ impl Server {
     ///
     /// # Errors
     /// The server is not running or does not accept statements now.
-    pub fn status(&self) -> Result<Status, Refused> {
-        let run = self.run().ok_or(Refused::NotRunning)?;
+    pub fn status(&self) -> Result<SimStatus, ServerError> {
+        let run = self.run().ok_or(ServerError::NotRunning)?;
         if self.stopped().all {
-            return Err(Refused::Silent);
+            return Err(ServerError::Unresponsive);
         }
         match run.phase {
-            Phase::Starting { .. } | Phase::Recovering => return Err(Refused::Starting),
-            Phase::Stopping(_) => return Err(Refused::ShuttingDown),
-            Phase::Standby | Phase::Primary => {}
+            ServerPhase::Starting { .. } | ServerPhase::Recovering => {
+                return Err(ServerError::Starting);
+            }
+            ServerPhase::Stopping(_) => return Err(ServerError::ShuttingDown),
+            ServerPhase::Standby | ServerPhase::Primary => {}
         }
         let conf = &run.postmaster.conf;
         let receive = run.received.map(|(_, lsn)| lsn);
         let startup = run.startup.as_ref();
         let connected = run.receiver.as_ref().filter(|r| r.state == ReceiverState::Connected);
-        let replay = startup.map_or(run.log.flushed, |s| s.replay);
-        Ok(Status {
+        let replay = startup.map_or(run.wal.flushed, |s| s.replay);
+        Ok(SimStatus {
             in_recovery: startup.is_some(),
-            timeline: startup.map_or(run.log.timeline, |s| s.replay_timeline),
+            timeline: startup.map_or(run.wal.timeline, |s| s.replay_timeline),
             flushed: match startup {
                 Some(_) => receive.map_or(replay, |r| r.max(replay)),
-                None => run.log.flushed,
+                None => run.wal.flushed,
             },
             replay,
             receive,
             has_receiver: run.receiver.is_some(),
             streaming: connected.map(|r| r.timeline),
             primary_end: connected.and_then(|r| r.primary_end),
-            rests: startup
-                .is_some_and(|s| matches!(s.source, Source::Sleeping { .. }) && !s.paused),
+            waits_for_wal: startup
+                .is_some_and(|s| matches!(s.source, WalSource::Sleeping { .. }) && !s.paused),
             paused: startup.is_some_and(|s| s.paused),
             synchronous: conf.synchronous.as_ref().map(|s| s.render()).unwrap_or_default(),
             read_only: conf.read_only,

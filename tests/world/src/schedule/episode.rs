@@ -6,19 +6,21 @@
 
 use quorate_types::Tags;
 
-use super::fault::{Fault, Kind};
-use super::moments::deaf;
-use super::operation::{Act, Event, Operation, Trigger};
-use super::plan::{ClockClass, Controller, DiskClass, Settings, Topology};
+use super::fault::{Fault, FaultKind};
+use super::moments::random_directions;
+use super::operation::{OperatorAction, PlannedOperation, Trigger, TriggerEvent};
+use super::plan::{ClockClass, ControllerRole, DiskClass, PlanSettings, Topology};
 use super::rng::Rng;
-use super::scenes::{Shape, scene};
-use super::who::{Disk, Links, Node, Processes, Traffic, Who, Wipe};
+use super::scenes::{ScenarioKind, scenario};
+use super::who::{
+    DiskSelector, Links, NodeIndex, NodeSelector, ProcessSelector, Traffic, WipeScope,
+};
 
 /// A group of fault kinds that are enabled or disabled together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Family {
+pub(super) enum FaultFamily {
     Lossy,
-    Late,
+    Delays,
     Cuts,
     Partitions,
     Daemons,
@@ -35,22 +37,22 @@ pub(super) enum Family {
     /// Members that are removed and added again.
     Members,
     Controllers,
-    Scenes,
+    Scenarios,
     /// Faults of a single controller that is not the Raft leader.
     Follower,
 }
 
 /// Maximum duration of a fault.
-const LONGEST_MS: u64 = 25_000;
+const MAX_FAULT_MS: u64 = 25_000;
 /// Usual start of the first faults, after a healthy startup.
 pub(super) const START_MS: u64 = 8000;
 /// Picks random tags for the member on `node`.
-pub(super) fn tags(rng: &mut Rng, node: Node) -> Tags {
+pub(super) fn random_tags(rng: &mut Rng, node: NodeIndex) -> Tags {
     let mut tags = Tags::default();
     match rng.below(5) {
         0 => tags.nofailover = true,
         1 => tags.nosync = true,
-        2 => tags.delay_ms = rng.scale(200, 3000),
+        2 => tags.delay_ms = rng.log_uniform(200, 3000),
         // A member must not replicate from itself.
         3 => tags.replicatefrom = Some(Topology::member_name(usize::from(node != 1))),
         _ => {}
@@ -59,18 +61,18 @@ pub(super) fn tags(rng: &mut Rng, node: Node) -> Tags {
 }
 
 /// A plan under construction.
-pub(super) struct Draw {
+pub(super) struct PlanGenerator {
     pub(super) rng: Rng,
     pub(super) topology: Topology,
-    pub(super) settings: Settings,
+    pub(super) settings: PlanSettings,
     pub(super) horizon_ms: u64,
-    pub(super) out: (Vec<Fault>, Vec<Operation>),
+    pub(super) out: (Vec<Fault>, Vec<PlannedOperation>),
     pub(super) wiped: u32,
 }
 
-impl Draw {
+impl PlanGenerator {
     /// Picks the initial clock rate of each node.
-    pub(super) fn clocks(&mut self) {
+    pub(super) fn pick_clock_rates(&mut self) {
         let bound = self.settings.spec.timing.clock_error_ppm as i64;
         let beyond = self.settings.clocks == ClockClass::BeyondBound;
         // Real clocks differ by a few ppm. The worst case has clocks at both ends of the bound.
@@ -86,43 +88,43 @@ impl Draw {
     }
 
     /// Picks the fault families of this seed, then generates episodes of them up to the horizon.
-    pub(super) fn fill(&mut self, all: &[Family], of_profile: &[Shape]) {
+    pub(super) fn add_episodes(&mut self, all: &[FaultFamily], of_profile: &[ScenarioKind]) {
         let chance = self.rng.between(15, 60);
-        let mut families: Vec<Family> = Vec::new();
+        let mut families: Vec<FaultFamily> = Vec::new();
         families.extend(all.iter().filter(|_| self.rng.percent(chance)));
         if families.is_empty() {
             families.push(*self.rng.pick(all));
         }
-        let mut shapes: Vec<Shape> = Vec::new();
+        let mut shapes: Vec<ScenarioKind> = Vec::new();
         shapes.extend(of_profile.iter().filter(|_| self.rng.percent(30)));
         if shapes.is_empty() {
             shapes.push(*self.rng.pick(of_profile));
         }
         // Time between episodes: from a storm of faults to enough time to recover.
-        let gap = self.rng.scale(600, 12_000);
+        let gap = self.rng.log_uniform(600, 12_000);
         let mut at = if self.rng.percent(85) { START_MS } else { self.rng.below(START_MS) };
         at += self.rng.below(2000);
         while at < self.horizon_ms {
             for _ in 0..1 + u64::from(self.rng.percent(25)) {
                 let family = *self.rng.pick(&families);
                 let begin = at + self.rng.below(300);
-                self.episode(family, &shapes, begin);
+                self.add_episode(family, &shapes, begin);
             }
             at += gap / 2 + self.rng.below(gap);
         }
     }
 
-    fn who(&mut self) -> Who {
+    fn random_target(&mut self) -> NodeSelector {
         match self.rng.below(10) {
-            0..=3 => Who::Holder,
-            4 => Who::Leader,
-            5 => Who::Standby(self.rng.index(4)),
-            6 => Who::Follower(self.rng.index(4)),
-            _ => Who::Node(self.rng.index(self.topology.nodes.len())),
+            0..=3 => NodeSelector::Holder,
+            4 => NodeSelector::Leader,
+            5 => NodeSelector::Standby(self.rng.index(4)),
+            6 => NodeSelector::Follower(self.rng.index(4)),
+            _ => NodeSelector::Node(self.rng.index(self.topology.nodes.len())),
         }
     }
 
-    fn links(&mut self) -> Links {
+    fn random_links(&mut self) -> Links {
         let traffic = match self.rng.below(6) {
             0 => Traffic::Raft,
             1 => Traffic::Session,
@@ -131,127 +133,131 @@ impl Draw {
         };
         let mut links = Links { from: vec![], to: vec![], traffic };
         if self.rng.percent(60) {
-            links.from = vec![self.who()];
+            links.from = vec![self.random_target()];
         }
         if self.rng.percent(40) {
-            links.to = vec![self.who()];
+            links.to = vec![self.random_target()];
         }
         links
     }
 
-    fn disk(&mut self) -> Disk {
-        *self.rng.pick(&[Disk::Raft, Disk::Data, Disk::Both])
+    fn random_disk(&mut self) -> DiskSelector {
+        *self.rng.pick(&[DiskSelector::Raft, DiskSelector::Data, DiskSelector::Both])
     }
 
-    fn push(&mut self, at: u64, length: u64, what: Kind) {
-        self.out.0.push(Fault::at(at, what).lasting(length.min(LONGEST_MS)));
+    fn add_lasting_fault(&mut self, at: u64, length: u64, what: FaultKind) {
+        self.out.0.push(Fault::at(at, what).lasting(length.min(MAX_FAULT_MS)));
     }
 
-    fn instant(&mut self, at: u64, what: Kind) {
+    fn add_instant_fault(&mut self, at: u64, what: FaultKind) {
         self.out.0.push(Fault::at(at, what));
     }
 
-    fn act(&mut self, at_ms: u64, what: Act) {
-        self.out.1.push(Operation { at_ms, on: None, what });
+    fn add_operation(&mut self, at_ms: u64, what: OperatorAction) {
+        self.out.1.push(PlannedOperation { at_ms, on: None, what });
     }
 
-    fn episode(&mut self, family: Family, shapes: &[Shape], at: u64) {
-        let length = self.rng.scale(150, 16_000);
+    fn add_episode(&mut self, family: FaultFamily, shapes: &[ScenarioKind], at: u64) {
+        let length = self.rng.log_uniform(150, 16_000);
         match family {
-            Family::Lossy => self.lossy(at, length),
-            Family::Late => {
-                let links = self.links();
+            FaultFamily::Lossy => self.add_message_loss(at, length),
+            FaultFamily::Delays => {
+                let links = self.random_links();
                 let kind = match self.rng.percent(75) {
-                    true => Kind::Delay {
+                    true => FaultKind::Delay {
                         links,
-                        add_ms: self.rng.scale(1, 1200),
-                        jitter_ms: self.rng.scale(1, 2000),
+                        add_ms: self.rng.log_uniform(1, 1200),
+                        jitter_ms: self.rng.log_uniform(1, 2000),
                     },
-                    false => Kind::Reorder {
+                    false => FaultKind::Reorder {
                         links,
                         permille: self.rng.between(10, 500) as u32,
-                        by_ms: self.rng.scale(5, 4000),
+                        by_ms: self.rng.log_uniform(5, 4000),
                     },
                 };
-                self.push(at, length, kind);
+                self.add_lasting_fault(at, length, kind);
             }
-            Family::Cuts => {
-                let mut links = self.links();
+            FaultFamily::Cuts => {
+                let mut links = self.random_links();
                 if links.from.is_empty() && links.to.is_empty() {
-                    links.from = vec![self.who()];
+                    links.from = vec![self.random_target()];
                 }
-                self.push(at, length, Kind::Cut { links });
+                self.add_lasting_fault(at, length, FaultKind::Cut { links });
             }
-            Family::Partitions => self.partition(at, length),
-            Family::Daemons => {
-                let node = self.who();
-                self.push(at, length, Kind::CrashDaemon { node });
+            FaultFamily::Partitions => self.add_partition(at, length),
+            FaultFamily::Daemons => {
+                let node = self.random_target();
+                self.add_lasting_fault(at, length, FaultKind::CrashDaemon { node });
             }
-            Family::Machines => {
-                let node = self.who();
+            FaultFamily::Machines => {
+                let node = self.random_target();
                 let torn = self.rng.percent(40);
-                self.push(at, length, Kind::CrashMachine { node, torn });
+                self.add_lasting_fault(at, length, FaultKind::CrashMachine { node, torn });
             }
-            Family::Postgres => self.postgres(at),
-            Family::Pauses => {
-                let node = self.who();
+            FaultFamily::Postgres => self.add_postgres_fault(at),
+            FaultFamily::Pauses => {
+                let node = self.random_target();
                 let processes = *self.rng.pick(&[
-                    Processes::Daemon,
-                    Processes::Guard,
-                    Processes::Postmaster,
-                    Processes::Postgres,
-                    Processes::All,
+                    ProcessSelector::Daemon,
+                    ProcessSelector::Guard,
+                    ProcessSelector::Postmaster,
+                    ProcessSelector::Postgres,
+                    ProcessSelector::All,
                 ]);
                 let suspend = self.rng.percent(30);
                 let kind = match suspend {
-                    true => Kind::Suspend { node },
-                    false => Kind::Pause { node, processes },
+                    true => FaultKind::Suspend { node },
+                    false => FaultKind::Pause { node, processes },
                 };
-                self.push(at, length, kind);
+                self.add_lasting_fault(at, length, kind);
             }
-            Family::Clocks => self.clock(at, length),
-            Family::Disks => self.disks(at, length),
-            Family::Wipes => self.wipe(at, length),
-            Family::Senders => {
-                let node = self.who();
-                let to = self.rng.percent(60).then(|| Who::Standby(self.rng.index(3)));
+            FaultFamily::Clocks => self.add_clock_fault(at, length),
+            FaultFamily::Disks => self.add_disk_fault(at, length),
+            FaultFamily::Wipes => self.add_wipe(at, length),
+            FaultFamily::Senders => {
+                let node = self.random_target();
+                let to = self.rng.percent(60).then(|| NodeSelector::Standby(self.rng.index(3)));
                 let kind = match self.rng.percent(60) {
-                    true => Kind::StuckWalsender { node: Who::Holder, to },
-                    false => Kind::StuckReplay { node },
+                    true => FaultKind::StuckWalsender { node: NodeSelector::Holder, to },
+                    false => FaultKind::StuckReplay { node },
                 };
-                self.push(at, length, kind);
+                self.add_lasting_fault(at, length, kind);
             }
-            Family::Operator => self.operator(at),
-            Family::Jobs => self.jobs(at),
-            Family::Members => self.members(at),
-            Family::Controllers => self.controllers(at),
-            Family::Scenes => {
+            FaultFamily::Operator => self.add_operator_action(at),
+            FaultFamily::Jobs => self.add_job(at),
+            FaultFamily::Members => self.add_member_removal(at),
+            FaultFamily::Controllers => self.add_controller_change(at),
+            FaultFamily::Scenarios => {
                 let mut shape = *self.rng.pick(shapes);
                 // A plan wipes at most one Raft store or data directory.
-                let wipes = [Shape::StoreWiped, Shape::CopyOfLaggard, Shape::RewoundTooSoon];
+                let wipes = [
+                    ScenarioKind::StoreWiped,
+                    ScenarioKind::CloneFromLaggingStandby,
+                    ScenarioKind::RewoundTooSoon,
+                ];
                 if wipes.contains(&shape) {
                     if self.wiped > 0 {
-                        shape = Shape::OneLags;
+                        shape = ScenarioKind::OneStandbyLags;
                     }
                     self.wiped += 1;
                 }
                 let nodes = self.topology.nodes.len();
-                let scene = scene(&mut self.rng, shape, at, nodes);
+                let scene = scenario(&mut self.rng, shape, at, nodes);
                 self.out.0.extend(scene.faults);
                 self.out.1.extend(scene.operations);
             }
-            Family::Follower => self.follower(at),
+            FaultFamily::Follower => self.add_follower_fault(at),
         }
     }
 
     /// Always targets the same node, so that all others stay healthy throughout the plan.
-    fn follower(&mut self, at: u64) {
-        let node = Who::Node(self.topology.nodes.len() - 1);
+    fn add_follower_fault(&mut self, at: u64) {
+        let node = NodeSelector::Node(self.topology.nodes.len() - 1);
         let mut when = at;
         match self.rng.below(6) {
             // The node flaps. Each time it returns, it has missed elections or started some.
             0..=2 => {
-                let directions = deaf(&mut self.rng, node, Traffic::Raft);
+                let directions = random_directions(&mut self.rng, node, Traffic::Raft);
                 for i in 0..self.rng.between(2, 8) {
                     // Cut off long enough to start elections, briefly reachable, then cut off for
                     // long again.
@@ -260,7 +266,11 @@ impl Draw {
                         _ => self.rng.between(1500, 9000),
                     };
                     for links in &directions {
-                        self.push(when, length, Kind::Cut { links: links.clone() });
+                        self.add_lasting_fault(
+                            when,
+                            length,
+                            FaultKind::Cut { links: links.clone() },
+                        );
                     }
                     when += length + self.rng.between(60, 500);
                 }
@@ -268,200 +278,242 @@ impl Draw {
             3 => {
                 let permille = self.rng.between(300, 970) as u32;
                 let length = self.rng.between(3000, 20_000);
-                for links in deaf(&mut self.rng, node, Traffic::Raft) {
-                    self.push(at, length, Kind::Loss { links, permille });
+                for links in random_directions(&mut self.rng, node, Traffic::Raft) {
+                    self.add_lasting_fault(at, length, FaultKind::Loss { links, permille });
                 }
             }
             4 => {
                 let add_ms = self.rng.between(200, 1500);
                 let length = self.rng.between(3000, 20_000);
-                for links in deaf(&mut self.rng, node, Traffic::Raft) {
-                    self.push(at, length, Kind::Delay { links, add_ms, jitter_ms: add_ms });
+                for links in random_directions(&mut self.rng, node, Traffic::Raft) {
+                    self.add_lasting_fault(
+                        at,
+                        length,
+                        FaultKind::Delay { links, add_ms, jitter_ms: add_ms },
+                    );
                 }
             }
             _ => {
-                let sync_ms = self.rng.scale(20, 3000);
-                let kind = Kind::SlowDisk { node, disk: Disk::Raft, sync_ms };
+                let sync_ms = self.rng.log_uniform(20, 3000);
+                let kind = FaultKind::SlowDisk { node, disk: DiskSelector::Raft, sync_ms };
                 let length = self.rng.between(2000, 20_000);
-                self.push(at, length, kind);
+                self.add_lasting_fault(at, length, kind);
             }
         }
     }
 
-    fn lossy(&mut self, at: u64, length: u64) {
-        let links = self.links();
-        let permille = self.rng.scale(5, 700) as u32;
+    fn add_message_loss(&mut self, at: u64, length: u64) {
+        let links = self.random_links();
+        let permille = self.rng.log_uniform(5, 700) as u32;
         let kind = match self.rng.percent(70) {
-            true => Kind::Loss { links, permille },
-            false => Kind::Duplicate { links, permille },
+            true => FaultKind::Loss { links, permille },
+            false => FaultKind::Duplicate { links, permille },
         };
-        self.push(at, length, kind);
+        self.add_lasting_fault(at, length, kind);
     }
 
-    fn partition(&mut self, at: u64, length: u64) {
+    fn add_partition(&mut self, at: u64, length: u64) {
         let nodes = self.topology.nodes.len();
-        let mut order: Vec<Node> = (0..nodes).collect();
+        let mut order: Vec<NodeIndex> = (0..nodes).collect();
         for i in (1..nodes).rev() {
             order.swap(i, self.rng.index(i + 1));
         }
-        let named = |side: &[Node]| side.iter().map(|n| Who::Node(*n)).collect::<Vec<_>>();
+        let named =
+            |side: &[NodeIndex]| side.iter().map(|n| NodeSelector::Node(*n)).collect::<Vec<_>>();
         let kind = match self.rng.below(8) {
             0..=2 => {
-                let node = self.who();
-                Kind::Isolate { node, clients: self.rng.percent(40) }
+                let node = self.random_target();
+                FaultKind::Isolate { node, clients: self.rng.percent(40) }
             }
             3 | 4 => {
                 let cut = 1 + self.rng.index(nodes - 1);
-                Kind::Split { left: named(&order[..cut]), right: named(&order[cut..]) }
+                FaultKind::Split { left: named(&order[..cut]), right: named(&order[cut..]) }
             }
             // One node can reach both sides.
             5 => {
                 let cut = 1 + self.rng.index(nodes - 2);
-                Kind::Split { left: named(&order[..cut]), right: named(&order[cut + 1..]) }
+                FaultKind::Split { left: named(&order[..cut]), right: named(&order[cut + 1..]) }
             }
-            6 => Kind::Ring,
-            _ => Kind::CutClients { node: self.who() },
+            6 => FaultKind::Ring,
+            _ => FaultKind::CutClients { node: self.random_target() },
         };
-        self.push(at, length, kind);
+        self.add_lasting_fault(at, length, kind);
     }
 
-    fn postgres(&mut self, at: u64) {
+    fn add_postgres_fault(&mut self, at: u64) {
         let node = match self.rng.percent(70) {
-            true => Who::Holder,
-            false => self.who(),
+            true => NodeSelector::Holder,
+            false => self.random_target(),
         };
         let kind = match self.rng.below(5) {
-            0 | 1 => Kind::KillPostmaster { node, orphans_ms: self.rng.scale(100, 15_000) },
-            2 => Kind::CrashBackend { node },
-            3 => Kind::KillGuard { node },
-            _ => Kind::StopByHand { node },
+            0 | 1 => {
+                FaultKind::KillPostmaster { node, orphans_ms: self.rng.log_uniform(100, 15_000) }
+            }
+            2 => FaultKind::CrashBackend { node },
+            3 => FaultKind::KillGuard { node },
+            _ => FaultKind::StopByHand { node },
         };
-        self.instant(at, kind);
+        self.add_instant_fault(at, kind);
     }
 
-    fn clock(&mut self, at: u64, length: u64) {
-        let node = self.who();
+    fn add_clock_fault(&mut self, at: u64, length: u64) {
+        let node = self.random_target();
         let bound = self.settings.spec.timing.clock_error_ppm as i64;
         let beyond = self.settings.clocks == ClockClass::BeyondBound;
         match self.rng.below(6) {
             0 => {
                 let by_ms = self.rng.between_signed(-86_400_000, 86_400_000);
-                self.instant(at, Kind::WallStep { node, by_ms });
+                self.add_instant_fault(at, FaultKind::WallStep { node, by_ms });
             }
-            1 | 2 if beyond => self.push(at, length, Kind::Freeze { node }),
+            1 | 2 if beyond => self.add_lasting_fault(at, length, FaultKind::Freeze { node }),
             3 if beyond => {
-                let by_ms = self.rng.scale(200, 20_000);
-                self.instant(at, Kind::BootJump { node, by_ms });
+                let by_ms = self.rng.log_uniform(200, 20_000);
+                self.add_instant_fault(at, FaultKind::BootJump { node, by_ms });
             }
             _ => {
-                let most = if beyond { 60 * bound } else { bound };
+                let max_ppm = if beyond { 60 * bound } else { bound };
                 let ppm = match self.rng.percent(60) {
-                    true => *self.rng.pick(&[-most.min(900_000), most]),
-                    false => self.rng.between_signed(-most.min(900_000), most),
+                    true => *self.rng.pick(&[-max_ppm.min(900_000), max_ppm]),
+                    false => self.rng.between_signed(-max_ppm.min(900_000), max_ppm),
                 };
-                self.push(at, length, Kind::ClockRate { node, ppm });
+                self.add_lasting_fault(at, length, FaultKind::ClockRate { node, ppm });
             }
         }
     }
 
-    fn disks(&mut self, at: u64, length: u64) {
-        let node = self.who();
-        let disk = self.disk();
+    fn add_disk_fault(&mut self, at: u64, length: u64) {
+        let node = self.random_target();
+        let disk = self.random_disk();
         if self.settings.disks == DiskClass::Lying && self.rng.percent(50) {
-            self.push(at, length, Kind::LyingDisk { node, disk });
+            self.add_lasting_fault(at, length, FaultKind::LyingDisk { node, disk });
             if self.rng.percent(60) {
                 let late = at + self.rng.below(length + 1);
                 let torn = self.rng.percent(50);
-                let down = self.rng.scale(300, 8000);
-                self.push(late, down, Kind::CrashMachine { node, torn });
+                let down = self.rng.log_uniform(300, 8000);
+                self.add_lasting_fault(late, down, FaultKind::CrashMachine { node, torn });
             }
             return;
         }
         let kind = match self.rng.below(8) {
-            0..=3 => Kind::SlowDisk { node, disk, sync_ms: self.rng.scale(5, 3000) },
-            4 | 5 => Kind::StuckDisk { node, disk },
-            6 => Kind::FailingDisk { node, disk },
-            _ => Kind::FullDisk { node, disk },
+            0..=3 => FaultKind::SlowDisk { node, disk, sync_ms: self.rng.log_uniform(5, 3000) },
+            4 | 5 => FaultKind::StuckDisk { node, disk },
+            6 => FaultKind::FailingDisk { node, disk },
+            _ => FaultKind::FullDisk { node, disk },
         };
-        self.push(at, length, kind);
+        self.add_lasting_fault(at, length, kind);
     }
 
     /// At most one machine loses its data in a plan. Losing two could destroy every copy of an
     /// acknowledged commit, and such a run would guarantee nothing.
-    fn wipe(&mut self, at: u64, length: u64) {
+    fn add_wipe(&mut self, at: u64, length: u64) {
         if self.wiped > 0 {
-            return self.push(at, length, Kind::CrashMachine { node: Who::Standby(0), torn: true });
+            return self.add_lasting_fault(
+                at,
+                length,
+                FaultKind::CrashMachine { node: NodeSelector::Standby(0), torn: true },
+            );
         }
         self.wiped += 1;
-        let node = Who::Node(self.rng.index(self.topology.nodes.len()));
-        let what =
-            *self.rng.pick(&[Wipe::Data, Wipe::Data, Wipe::Member, Wipe::Raft, Wipe::Machine]);
-        self.push(at, length, Kind::WipeDisk { node, what });
-        if matches!(what, Wipe::Raft | Wipe::Machine) {
-            let late = at + length + self.rng.scale(500, 8000);
-            self.act(late.min(self.horizon_ms - 1), Act::ReplaceController { node });
+        let node = NodeSelector::Node(self.rng.index(self.topology.nodes.len()));
+        let what = *self.rng.pick(&[
+            WipeScope::Data,
+            WipeScope::Data,
+            WipeScope::Member,
+            WipeScope::Raft,
+            WipeScope::Machine,
+        ]);
+        self.add_lasting_fault(at, length, FaultKind::WipeDisk { node, what });
+        if matches!(what, WipeScope::Raft | WipeScope::Machine) {
+            let late = at + length + self.rng.log_uniform(500, 8000);
+            self.add_operation(
+                late.min(self.horizon_ms - 1),
+                OperatorAction::ReplaceController { node },
+            );
         }
     }
 
-    fn operator(&mut self, at: u64) {
+    fn add_operator_action(&mut self, at: u64) {
         let what = match self.rng.below(12) {
-            0..=5 => Act::Switchover { target: Who::Standby(self.rng.index(4)) },
+            0..=5 => {
+                OperatorAction::Switchover { target: NodeSelector::Standby(self.rng.index(4)) }
+            }
             6 | 7 => {
-                let target = self.rng.percent(40).then(|| Who::Standby(self.rng.index(4)));
-                Act::Failover { target, accept_data_loss: self.rng.percent(20) }
+                let target = self.rng.percent(40).then(|| NodeSelector::Standby(self.rng.index(4)));
+                OperatorAction::Failover { target, accept_data_loss: self.rng.percent(20) }
             }
             8 => {
                 let node = *self.rng.pick(&self.topology.members());
-                Act::Retag { node: Who::Node(node), tags: tags(&mut self.rng, node) }
+                OperatorAction::Retag {
+                    node: NodeSelector::Node(node),
+                    tags: random_tags(&mut self.rng, node),
+                }
             }
-            _ => Act::RestartDaemon { node: self.who() },
+            _ => OperatorAction::RestartDaemon { node: self.random_target() },
         };
         // Sometimes during a failover.
         let on = self.rng.percent(20).then(|| {
-            let event = *self.rng.pick(&[Event::Closed, Event::Granted, Event::Active]);
-            Trigger { event, after_ms: self.rng.scale(1, 500) }
+            let event = *self.rng.pick(&[
+                TriggerEvent::Closed,
+                TriggerEvent::Granted,
+                TriggerEvent::Active,
+            ]);
+            Trigger { event, after_ms: self.rng.log_uniform(1, 500) }
         });
-        self.out.1.push(Operation { at_ms: at, on, what });
+        self.out.1.push(PlannedOperation { at_ms: at, on, what });
     }
 
     /// Adds an operator's restart, reinitialization or pause, sometimes during a failover.
-    fn jobs(&mut self, at: u64) {
+    fn add_job(&mut self, at: u64) {
         let what = match self.rng.below(12) {
-            0..=2 => Act::Restart { node: Who::Standby(self.rng.index(4)) },
-            3 | 4 => Act::Restart { node: Who::Holder },
-            5 | 6 => Act::Roll,
-            7..=9 => Act::Reinitialise { node: Who::Standby(self.rng.index(4)) },
-            _ => Act::Pause { length_ms: self.rng.scale(200, 20_000) },
+            0..=2 => OperatorAction::Restart { node: NodeSelector::Standby(self.rng.index(4)) },
+            3 | 4 => OperatorAction::Restart { node: NodeSelector::Holder },
+            5 | 6 => OperatorAction::Roll,
+            7..=9 => {
+                OperatorAction::Reinitialise { node: NodeSelector::Standby(self.rng.index(4)) }
+            }
+            _ => OperatorAction::Pause { length_ms: self.rng.log_uniform(200, 20_000) },
         };
         let on = self.rng.percent(30).then(|| {
-            let events = [Event::Closed, Event::Granted, Event::Active, Event::CopyBegun];
-            Trigger { event: *self.rng.pick(&events), after_ms: self.rng.scale(1, 500) }
+            let events = [
+                TriggerEvent::Closed,
+                TriggerEvent::Granted,
+                TriggerEvent::Active,
+                TriggerEvent::CopyBegun,
+            ];
+            Trigger { event: *self.rng.pick(&events), after_ms: self.rng.log_uniform(1, 500) }
         });
-        self.out.1.push(Operation { at_ms: at, on, what });
+        self.out.1.push(PlannedOperation { at_ms: at, on, what });
     }
 
     /// Removes a standby for a short or long time, sometimes during a failover.
-    fn members(&mut self, at: u64) {
-        let what = Act::Leave {
-            node: Who::Standby(self.rng.index(4)),
-            away_ms: self.rng.scale(10, 20_000),
+    fn add_member_removal(&mut self, at: u64) {
+        let what = OperatorAction::Leave {
+            node: NodeSelector::Standby(self.rng.index(4)),
+            away_ms: self.rng.log_uniform(10, 20_000),
         };
         let on = self.rng.percent(30).then(|| {
-            let events = [Event::Closed, Event::Granted, Event::Active, Event::CopyBegun];
-            Trigger { event: *self.rng.pick(&events), after_ms: self.rng.scale(1, 1500) }
+            let events = [
+                TriggerEvent::Closed,
+                TriggerEvent::Granted,
+                TriggerEvent::Active,
+                TriggerEvent::CopyBegun,
+            ];
+            Trigger { event: *self.rng.pick(&events), after_ms: self.rng.log_uniform(1, 1500) }
         });
-        self.out.1.push(Operation { at_ms: at, on, what });
+        self.out.1.push(PlannedOperation { at_ms: at, on, what });
     }
 
-    fn controllers(&mut self, at: u64) {
+    fn add_controller_change(&mut self, at: u64) {
         let spares = (0..self.topology.nodes.len())
-            .filter(|n| self.topology.nodes[*n].controller == Controller::Spare);
-        let spares: Vec<Node> = spares.collect();
+            .filter(|n| self.topology.nodes[*n].controller == ControllerRole::Spare);
+        let spares: Vec<NodeIndex> = spares.collect();
         let what = match (self.rng.below(3), spares.first()) {
-            (0, Some(node)) => Act::AddController { node: *node },
-            (1, Some(node)) => Act::RemoveController { node: Who::Node(*node) },
-            _ => Act::TransferLeadership { to: Who::Follower(self.rng.index(4)) },
+            (0, Some(node)) => OperatorAction::AddController { node: *node },
+            (1, Some(node)) => OperatorAction::RemoveController { node: NodeSelector::Node(*node) },
+            _ => {
+                OperatorAction::TransferLeadership { to: NodeSelector::Follower(self.rng.index(4)) }
+            }
         };
-        self.act(at, what);
+        self.add_operation(at, what);
     }
 }

@@ -6,25 +6,25 @@
 use quorate_domain::state::SynchronousMode;
 use quorate_types::Tags;
 
-use super::fault::{Fault, Kind};
-use super::operation::Act;
-use super::plan::{Controller, MemberPlan, NodePlan, Settings, Topology};
+use super::fault::{Fault, FaultKind};
+use super::operation::OperatorAction;
+use super::plan::{ControllerRole, MemberPlan, NodePlan, PlanSettings, Topology};
 use super::rng::Rng;
-use super::scenes::{Scene, Shape, loss_of};
-use super::who::{Links, Processes, Traffic, Who};
+use super::scenes::{Scenario, ScenarioKind, random_outage};
+use super::who::{Links, NodeSelector, ProcessSelector, Traffic};
 
 /// Number of controller-only machines. They come last in the topology.
 const CONTROLLERS: usize = 3;
 
 /// Scenarios that exercise failsafe.
-pub(super) const SHAPES: &[Shape] = &[
-    Shape::ControllersGone,
-    Shape::ControllersGone,
-    Shape::HolderAside,
-    Shape::HolderAside,
-    Shape::PeersDivided,
-    Shape::PeersDivided,
-    Shape::CutOffWithClients,
+pub(super) const SHAPES: &[ScenarioKind] = &[
+    ScenarioKind::ControllersGone,
+    ScenarioKind::ControllersGone,
+    ScenarioKind::HolderCutFromControllers,
+    ScenarioKind::HolderCutFromControllers,
+    ScenarioKind::PeersDivided,
+    ScenarioKind::PeersDivided,
+    ScenarioKind::CutOffWithClients,
 ];
 
 /// Returns two to four members, plus separate controllers.
@@ -35,8 +35,8 @@ pub(super) fn topology(rng: &mut Rng) -> Topology {
         clock_ppm: 0,
     };
     let members = *rng.pick(&[2, 3, 3, 3, 4, 4, 4]);
-    let mut nodes = vec![plain(Controller::No, true); members];
-    nodes.extend(vec![plain(Controller::Voter, false); CONTROLLERS]);
+    let mut nodes = vec![plain(ControllerRole::No, true); members];
+    nodes.extend(vec![plain(ControllerRole::Voter, false); CONTROLLERS]);
     // A peer that can give promises but cannot become primary.
     if members > 2
         && rng.percent(25)
@@ -44,7 +44,7 @@ pub(super) fn topology(rng: &mut Rng) -> Topology {
     {
         match rng.percent(60) {
             true => member.tags.nofailover = true,
-            false => member.tags.delay_ms = rng.scale(200, 2000),
+            false => member.tags.delay_ms = rng.log_uniform(200, 2000),
         }
     }
     Topology { nodes }
@@ -52,7 +52,7 @@ pub(super) fn topology(rng: &mut Rng) -> Topology {
 
 /// Enables failsafe, in most plans with asynchronous replication. Then any running primary
 /// acknowledges commits, and any surviving member can be promoted.
-pub(super) fn adjust(rng: &mut Rng, settings: &mut Settings) {
+pub(super) fn adjust(rng: &mut Rng, settings: &mut PlanSettings) {
     settings.workload.rude = true;
     settings.workload.write_every_ms = settings.workload.write_every_ms.min(100);
     let spec = &mut settings.spec;
@@ -69,57 +69,62 @@ pub(super) fn adjust(rng: &mut Rng, settings: &mut Settings) {
 
 /// Starts one member late, so that it is not a peer of the first epoch. In some plans a partition
 /// then leaves it with the controllers, while all peers stay with the lease holder.
-pub(super) fn latecomer(rng: &mut Rng, topology: &Topology, settings: &mut Settings) -> Scene {
+pub(super) fn late_member_scenario(
+    rng: &mut Rng,
+    topology: &Topology,
+    settings: &mut PlanSettings,
+) -> Scenario {
     let members = topology.members();
-    let scene = Scene::default();
-    let Some(last) = members.last().copied().filter(|_| members.len() > 3) else { return scene };
+    let scenario = Scenario::default();
+    let Some(last) = members.last().copied().filter(|_| members.len() > 3) else { return scenario };
     if rng.percent(30) {
-        return scene;
+        return scenario;
     }
     settings.spec.bootstrap_members.retain(|m| *m != Topology::member_name(last));
-    let node = Who::Node(last);
-    let late = Fault::at(0, Kind::CrashDaemon { node }).lasting(rng.between(3000, 5000));
-    let scene = scene.fault(late);
+    let node = NodeSelector::Node(last);
+    let late = Fault::at(0, FaultKind::CrashDaemon { node }).lasting(rng.between(3000, 5000));
+    let scenario = scenario.fault(late);
     if rng.percent(40) {
-        return scene;
+        return scenario;
     }
-    let left = members.iter().filter(|n| **n != last).map(|n| Who::Node(*n)).collect();
+    let left = members.iter().filter(|n| **n != last).map(|n| NodeSelector::Node(*n)).collect();
     let mut right = controllers(topology.nodes.len());
     right.push(node);
-    let kind = Kind::Split { left, right };
+    let kind = FaultKind::Split { left, right };
     let (at, length) = (rng.between(8000, 11_000), rng.between(5000, 14_000));
-    scene.fault(Fault::at(at, kind).lasting(length))
+    scenario.fault(Fault::at(at, kind).lasting(length))
 }
 
-fn controllers(nodes: usize) -> Vec<Who> {
-    (nodes.saturating_sub(CONTROLLERS)..nodes).map(Who::Node).collect()
+fn controllers(nodes: usize) -> Vec<NodeSelector> {
+    (nodes.saturating_sub(CONTROLLERS)..nodes).map(NodeSelector::Node).collect()
 }
 
 /// Adds a fault on a peer or on the lease holder while only failsafe promises keep the primary
 /// running.
-fn meanwhile(rng: &mut Rng, s: Scene, at: u64, length: u64) -> Scene {
+fn add_concurrent_fault(rng: &mut Rng, s: Scenario, at: u64, length: u64) -> Scenario {
     let when = at + rng.below(length.min(6000));
-    let peer = Who::Standby(rng.index(3));
-    let short = rng.scale(50, 3000);
+    let peer = NodeSelector::Standby(rng.index(3));
+    let short = rng.log_uniform(50, 3000);
     let fault = match rng.below(8) {
         // The peer forgets its promises.
-        0..=2 => Fault::at(at + rng.between(1400, 3200), Kind::CrashDaemon { node: peer })
-            .lasting(rng.scale(20, 400)),
+        0..=2 => Fault::at(at + rng.between(1400, 3200), FaultKind::CrashDaemon { node: peer })
+            .lasting(rng.log_uniform(20, 400)),
         3 => {
-            let links = Links { from: vec![Who::Holder], to: vec![peer], traffic: Traffic::All };
-            Fault::at(when, Kind::Cut { links }).lasting(short)
+            let links =
+                Links { from: vec![NodeSelector::Holder], to: vec![peer], traffic: Traffic::All };
+            Fault::at(when, FaultKind::Cut { links }).lasting(short)
         }
         4 => {
-            let node = *rng.pick(&[Who::Holder, peer]);
-            Fault::at(when, Kind::Pause { node, processes: Processes::Daemon }).lasting(short)
+            let node = *rng.pick(&[NodeSelector::Holder, peer]);
+            Fault::at(when, FaultKind::Pause { node, processes: ProcessSelector::Daemon })
+                .lasting(short)
         }
-        5 => {
-            Fault::at(when, Kind::Suspend { node: *rng.pick(&[Who::Holder, peer]) }).lasting(short)
-        }
-        6 => Fault::at(when, Kind::CrashDaemon { node: Who::Holder }).lasting(short),
+        5 => Fault::at(when, FaultKind::Suspend { node: *rng.pick(&[NodeSelector::Holder, peer]) })
+            .lasting(short),
+        6 => Fault::at(when, FaultKind::CrashDaemon { node: NodeSelector::Holder }).lasting(short),
         _ => {
-            let node = *rng.pick(&[Who::Holder, peer]);
-            let (kind, down) = loss_of(rng, node);
+            let node = *rng.pick(&[NodeSelector::Holder, peer]);
+            let (kind, down) = random_outage(rng, node);
             Fault::at(when, kind).lasting(down)
         }
     };
@@ -127,49 +132,53 @@ fn meanwhile(rng: &mut Rng, s: Scene, at: u64, length: u64) -> Scene {
 }
 
 /// Generates one of the failsafe scenarios.
-pub(super) fn scene(rng: &mut Rng, shape: Shape, at: u64, nodes: usize) -> Scene {
-    let mut s = Scene::default();
+pub(super) fn scenario(rng: &mut Rng, shape: ScenarioKind, at: u64, nodes: usize) -> Scenario {
+    let mut s = Scenario::default();
     let length = rng.between(3000, 16_000);
     let controllers = controllers(nodes);
     // A newly promoted primary has different peers than its predecessor.
     let mut begin = at;
     if rng.percent(35) {
-        s = s.act(at, None, Act::Switchover { target: Who::Standby(rng.index(3)) });
+        s = s.act(
+            at,
+            None,
+            OperatorAction::Switchover { target: NodeSelector::Standby(rng.index(3)) },
+        );
         begin += rng.between(1500, 4000);
     }
     match shape {
-        Shape::ControllersGone => {
+        ScenarioKind::ControllersGone => {
             let all = rng.percent(60);
             let gone = if all { controllers.len() } else { controllers.len() / 2 + 1 };
             for node in controllers.into_iter().take(gone) {
                 let kind = match rng.below(3) {
-                    0 => Kind::CrashMachine { node, torn: rng.percent(30) },
-                    1 => Kind::CrashDaemon { node },
-                    _ => Kind::Isolate { node, clients: false },
+                    0 => FaultKind::CrashMachine { node, torn: rng.percent(30) },
+                    1 => FaultKind::CrashDaemon { node },
+                    _ => FaultKind::Isolate { node, clients: false },
                 };
                 s = s.fault(Fault::at(begin + rng.below(300), kind).lasting(length));
             }
         }
-        Shape::HolderAside => {
+        ScenarioKind::HolderCutFromControllers => {
             // The peers can reach both sides.
-            let kind = Kind::Split { left: vec![Who::Holder], right: controllers };
+            let kind = FaultKind::Split { left: vec![NodeSelector::Holder], right: controllers };
             s = s.fault(Fault::at(begin, kind).lasting(length));
         }
         _ => {
             // Some peers are on the lease holder's side, the others on the controllers' side.
             let standbys = nodes.saturating_sub(CONTROLLERS + 1);
             let with = rng.between(1, standbys.saturating_sub(1).max(1) as u64) as usize;
-            let (mut left, mut right) = (vec![Who::Holder], controllers);
+            let (mut left, mut right) = (vec![NodeSelector::Holder], controllers);
             for n in 0..standbys {
                 let side = if n < with { &mut left } else { &mut right };
-                side.push(Who::Standby(n));
+                side.push(NodeSelector::Standby(n));
             }
-            let kind = Kind::Split { left, right };
+            let kind = FaultKind::Split { left, right };
             s = s.fault(Fault::at(begin, kind).lasting(length));
         }
     }
     if rng.percent(70) {
-        s = meanwhile(rng, s, begin, length);
+        s = add_concurrent_fault(rng, s, begin, length);
     }
     s
 }

@@ -2,14 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::operation::{Event, Trigger};
-use super::who::{Disk, Links, Processes, Who, Wipe};
+use super::operation::{Trigger, TriggerEvent};
+use super::who::{DiskSelector, Links, NodeSelector, ProcessSelector, WipeScope};
 
 /// A kind of fault with its parameters. Lasting faults end after the fault's `for_ms`, and at the
 /// latest at the plan's horizon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Kind {
+pub enum FaultKind {
     /// Messages are lost. Lasting.
     Loss {
         links: Links,
@@ -45,127 +45,127 @@ pub enum Kind {
     },
     /// A node is partitioned from all other nodes. Lasting.
     Isolate {
-        node: Who,
+        node: NodeSelector,
         /// Whether clients are cut off from it, too.
         clients: bool,
     },
     /// A network partition into two sides. Nodes on neither side reach both, and so form a bridge.
     /// Lasting.
-    Split { left: Vec<Who>, right: Vec<Who> },
+    Split { left: Vec<NodeSelector>, right: Vec<NodeSelector> },
     /// Each node reaches only its two neighbors in topology order. Lasting.
     Ring,
     /// Clients cannot reach a node. Lasting.
-    CutClients { node: Who },
+    CutClients { node: NodeSelector },
 
     /// `hanode` is killed, and restarted when the fault ends.
-    CrashDaemon { node: Who },
+    CrashDaemon { node: NodeSelector },
     /// The machine loses power, and with it part of its unsynced data. It restarts when the fault
     /// ends.
     CrashMachine {
-        node: Who,
+        node: NodeSelector,
         /// Whether the last write in progress is torn.
         torn: bool,
     },
     /// The postmaster is killed. Its backends keep serving their sessions.
     KillPostmaster {
-        node: Who,
+        node: NodeSelector,
         /// Maximum time that the orphaned backends survive, unless they are killed.
         orphans_ms: u64,
     },
     /// A backend crashes. PostgreSQL exits and does not restart automatically.
-    CrashBackend { node: Who },
+    CrashBackend { node: NodeSelector },
     /// The guard is killed, and with it all of PostgreSQL.
-    KillGuard { node: Who },
+    KillGuard { node: NodeSelector },
     /// PostgreSQL is shut down cleanly outside Quorate.
-    StopByHand { node: Who },
+    StopByHand { node: NodeSelector },
     /// The postmaster hangs until it is killed, even beyond the horizon.
-    HangPostmaster { node: Who },
+    HangPostmaster { node: NodeSelector },
     /// Processes are stopped, as by SIGSTOP. Lasting.
-    Pause { node: Who, processes: Processes },
+    Pause { node: NodeSelector, processes: ProcessSelector },
     /// The machine is suspended: all processes stop while `CLOCK_BOOTTIME` keeps running. Timers
     /// that became due fire on resume. Lasting.
-    Suspend { node: Who },
+    Suspend { node: NodeSelector },
 
     /// A machine's clock runs at a different rate. Lasting.
     ClockRate {
-        node: Who,
+        node: NodeSelector,
         /// Drift in parts per million: fast if positive, slow if negative.
         ppm: i64,
     },
     /// The wall clock steps. `CLOCK_BOOTTIME` does not.
-    WallStep { node: Who, by_ms: i64 },
+    WallStep { node: NodeSelector, by_ms: i64 },
     /// `CLOCK_BOOTTIME` jumps ahead while processes run. This never happens on a working machine.
-    BootJump { node: Who, by_ms: u64 },
+    BootJump { node: NodeSelector, by_ms: u64 },
     /// The machine freezes together with all its clocks, like a virtual machine whose hypervisor
     /// hides a pause. Violates the clock error bound. Lasting.
-    Freeze { node: Who },
+    Freeze { node: NodeSelector },
 
     /// Syncs are slow. Lasting.
     SlowDisk {
-        node: Who,
-        disk: Disk,
+        node: NodeSelector,
+        disk: DiskSelector,
         /// Duration of each sync.
         sync_ms: u64,
     },
     /// Writes and syncs hang. Lasting.
-    StuckDisk { node: Who, disk: Disk },
+    StuckDisk { node: NodeSelector, disk: DiskSelector },
     /// Writes and syncs fail. Lasting.
-    FailingDisk { node: Who, disk: Disk },
+    FailingDisk { node: NodeSelector, disk: DiskSelector },
     /// The disk is out of space. Lasting.
-    FullDisk { node: Who, disk: Disk },
+    FullDisk { node: NodeSelector, disk: DiskSelector },
     /// Syncs return immediately, and data "synced" in the meantime is lost if the machine crashes.
     /// Lasting.
-    LyingDisk { node: Who, disk: Disk },
+    LyingDisk { node: NodeSelector, disk: DiskSelector },
     /// A disk's contents are erased. The machine is off until the fault ends.
-    WipeDisk { node: Who, what: Wipe },
+    WipeDisk { node: NodeSelector, what: WipeScope },
 
     /// A WAL record that recovery needs fails its checksum. The machine is off until the fault ends.
     DamageWal {
-        node: Who,
+        node: NodeSelector,
         /// Maximum distance from the end of WAL, in records.
         records: u32,
     },
     /// Takes a snapshot of a member's data directory and record.
-    Snapshot { node: Who },
+    Snapshot { node: NodeSelector },
     /// Reverts a member to its last snapshot, if it has one. The machine is off until the fault ends.
-    Revert { node: Who },
+    Revert { node: NodeSelector },
     /// Takes a snapshot of a controller's Raft store.
-    SnapshotStore { node: Who },
+    SnapshotStore { node: NodeSelector },
     /// Reverts a Raft store to its last snapshot, if it has one. The machine is off until the fault ends.
-    RevertStore { node: Who },
+    RevertStore { node: NodeSelector },
     /// A clone takes a member's slot whenever it is free, and acknowledges WAL in the member's
     /// name. Lasting, at most until the member has its slot back.
     CloneStandby {
         /// The primary that it connects to.
-        node: Who,
+        node: NodeSelector,
         /// The member that was cloned.
-        of: Who,
+        of: NodeSelector,
     },
 
     /// Walsenders hang: they do not reload their configuration, exit or send anything. Lasting.
     StuckWalsender {
         /// The node that runs the walsenders.
-        node: Who,
+        node: NodeSelector,
         /// The standby whose walsender hangs; all standbys if omitted.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        to: Option<Who>,
+        to: Option<NodeSelector>,
     },
     /// PostgreSQL's settings cannot be changed, as with unwritable configuration files or a changed
     /// password. The server keeps running, and standbys can still connect and disconnect. Lasting.
-    FailingSettings { node: Who },
+    FailingSettings { node: NodeSelector },
     /// Every promotion on the node fails, as with a required hook that declines.
     FailingPromotion {
-        node: Who,
+        node: NodeSelector,
         /// Whether the fault outlasts the horizon, so that the cluster must recover with another
         /// primary.
         #[serde(default)]
         permanent: bool,
     },
     /// A session on a standby blocks replay. Lasting.
-    StuckReplay { node: Who },
+    StuckReplay { node: NodeSelector },
 }
 
-impl Kind {
+impl FaultKind {
     /// Returns the name used in the text of a plan.
     pub fn name(&self) -> String {
         match serde_json::to_value(self) {
@@ -179,16 +179,16 @@ impl Kind {
     pub fn lasts(&self) -> bool {
         !matches!(
             self,
-            Kind::KillPostmaster { .. }
-                | Kind::CrashBackend { .. }
-                | Kind::KillGuard { .. }
-                | Kind::StopByHand { .. }
-                | Kind::HangPostmaster { .. }
-                | Kind::FailingPromotion { permanent: true, .. }
-                | Kind::Snapshot { .. }
-                | Kind::SnapshotStore { .. }
-                | Kind::WallStep { .. }
-                | Kind::BootJump { .. }
+            FaultKind::KillPostmaster { .. }
+                | FaultKind::CrashBackend { .. }
+                | FaultKind::KillGuard { .. }
+                | FaultKind::StopByHand { .. }
+                | FaultKind::HangPostmaster { .. }
+                | FaultKind::FailingPromotion { permanent: true, .. }
+                | FaultKind::Snapshot { .. }
+                | FaultKind::SnapshotStore { .. }
+                | FaultKind::WallStep { .. }
+                | FaultKind::BootJump { .. }
         )
     }
 }
@@ -206,12 +206,12 @@ pub struct Fault {
     /// Duration. The default and the maximum is until the horizon.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub for_ms: Option<u64>,
-    pub what: Kind,
+    pub what: FaultKind,
 }
 
 impl Fault {
     /// Creates a fault that starts at `at_ms`.
-    pub fn at(at_ms: u64, what: Kind) -> Self {
+    pub fn at(at_ms: u64, what: FaultKind) -> Self {
         Self { at_ms, on: None, for_ms: None, what }
     }
 
@@ -222,7 +222,7 @@ impl Fault {
     }
 
     /// Makes the fault start `after_ms` after the next `event`.
-    pub fn on(mut self, event: Event, after_ms: u64) -> Self {
+    pub fn on(mut self, event: TriggerEvent, after_ms: u64) -> Self {
         self.on = Some(Trigger { event, after_ms });
         self
     }
@@ -231,11 +231,14 @@ impl Fault {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schedule::who::Who;
+    use crate::schedule::who::NodeSelector;
 
     #[test]
-    fn kinds_have_the_names_that_plans_have() {
-        assert_eq!(Kind::Ring.name(), "ring");
-        assert_eq!(Kind::CrashMachine { node: Who::Holder, torn: true }.name(), "crash_machine");
+    fn kind_names_match_plan_text() {
+        assert_eq!(FaultKind::Ring.name(), "ring");
+        assert_eq!(
+            FaultKind::CrashMachine { node: NodeSelector::Holder, torn: true }.name(),
+            "crash_machine"
+        );
     }
 }

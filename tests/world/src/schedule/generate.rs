@@ -5,15 +5,19 @@
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_types::Tags;
 
-use super::episode::{Draw, Family, START_MS, tags};
-use super::moments::{CONTROL, DATA, EARLY, HANDS, OPENINGS};
-use super::operation::{Act, Operation, Setting};
+use super::episode::{FaultFamily, PlanGenerator, START_MS, random_tags};
+use super::moments::{
+    CONTROL_PLANE_SCENARIOS, DURABILITY_SCENARIOS, EARLY_FAILOVER_SCENARIOS, FENCING_SCENARIOS,
+    OPENING_SCENARIOS,
+};
+use super::operation::{OperatorAction, PlannedOperation, SpecChange};
 use super::plan::{
-    ClockClass, Controller, DiskClass, MemberPlan, NodePlan, Plan, Settings, Topology, Workload,
+    ClockClass, ControllerRole, DiskClass, FaultPlan, MemberPlan, NodePlan, PlanSettings, Topology,
+    Workload,
 };
 use super::rng::Rng;
-use super::scenes::{SHAPES, Scene, Shape};
-use super::who::Who;
+use super::scenes::{GENERAL_SCENARIOS, Scenario, ScenarioKind};
+use super::who::NodeSelector;
 use super::{degraded, failsafe, witnesses};
 
 /// The kind of plans to generate.
@@ -97,7 +101,7 @@ impl Profile {
         ("degraded", Profile::Degraded),
     ];
 
-    pub fn named(name: &str) -> Option<Profile> {
+    pub fn from_name(name: &str) -> Option<Profile> {
         Self::ALL.iter().find(|(n, _)| *n == name).map(|(_, profile)| *profile)
     }
 
@@ -105,12 +109,12 @@ impl Profile {
         Self::ALL.iter().find(|(_, p)| *p == self).map_or("", |(name, _)| name)
     }
 
-    pub(super) fn families(self) -> &'static [Family] {
-        use Family::*;
+    pub(super) fn families(self) -> &'static [FaultFamily] {
+        use FaultFamily::*;
         match self {
             Profile::All | Profile::Five => &[
                 Lossy,
-                Late,
+                Delays,
                 Cuts,
                 Partitions,
                 Daemons,
@@ -123,46 +127,49 @@ impl Profile {
                 Senders,
                 Operator,
                 Controllers,
-                Scenes,
-                Scenes,
+                Scenarios,
+                Scenarios,
             ],
             Profile::Calm => &[Operator],
             Profile::Degraded => &[],
             Profile::Witnesses => &[],
-            Profile::Network => &[Lossy, Late, Cuts, Partitions],
-            Profile::Crashes => &[Daemons, Machines, Postgres, Pauses, Scenes],
-            Profile::Clocks => &[Clocks, Pauses, Cuts, Partitions, Scenes],
-            Profile::Disks => &[Disks, Machines, Daemons, Wipes, Scenes],
-            Profile::Operator => &[Operator, Controllers, Postgres, Scenes],
+            Profile::Network => &[Lossy, Delays, Cuts, Partitions],
+            Profile::Crashes => &[Daemons, Machines, Postgres, Pauses, Scenarios],
+            Profile::Clocks => &[Clocks, Pauses, Cuts, Partitions, Scenarios],
+            Profile::Disks => &[Disks, Machines, Daemons, Wipes, Scenarios],
+            Profile::Operator => &[Operator, Controllers, Postgres, Scenarios],
             Profile::Rude | Profile::WideClocks => {
-                &[Scenes, Scenes, Scenes, Cuts, Daemons, Postgres, Pauses, Operator]
+                &[Scenarios, Scenarios, Scenarios, Cuts, Daemons, Postgres, Pauses, Operator]
             }
-            Profile::Control => &[Scenes, Scenes, Scenes, Controllers],
+            Profile::Control => &[Scenarios, Scenarios, Scenarios, Controllers],
             Profile::Follower => &[Follower],
-            Profile::Openings => &[Scenes],
-            Profile::Early => &[Scenes, Scenes, Scenes, Cuts, Pauses, Operator],
-            Profile::Failsafe => {
-                &[Scenes, Scenes, Scenes, Scenes, Scenes, Cuts, Daemons, Members, Operator]
-            }
+            Profile::Openings => &[Scenarios],
+            Profile::Early => &[Scenarios, Scenarios, Scenarios, Cuts, Pauses, Operator],
+            Profile::Failsafe => &[
+                Scenarios, Scenarios, Scenarios, Scenarios, Scenarios, Cuts, Daemons, Members,
+                Operator,
+            ],
             Profile::Jobs => &[Jobs, Jobs, Jobs, Operator, Postgres, Machines, Daemons, Cuts],
             Profile::Members => {
                 &[Members, Members, Members, Operator, Jobs, Postgres, Machines, Daemons, Cuts]
             }
             Profile::Data | Profile::Settings | Profile::TwoConfirm | Profile::CloneFrom => {
-                &[Scenes, Scenes, Scenes, Cuts, Machines, Senders]
+                &[Scenarios, Scenarios, Scenarios, Cuts, Machines, Senders]
             }
         }
     }
 
-    fn shapes(self) -> &'static [Shape] {
+    fn shapes(self) -> &'static [ScenarioKind] {
         match self {
-            Profile::Control => CONTROL,
+            Profile::Control => CONTROL_PLANE_SCENARIOS,
             Profile::Failsafe => failsafe::SHAPES,
-            Profile::Openings => OPENINGS,
-            Profile::Early => EARLY,
-            Profile::Rude | Profile::WideClocks => HANDS,
-            Profile::Data | Profile::Settings | Profile::CloneFrom | Profile::TwoConfirm => DATA,
-            _ => SHAPES,
+            Profile::Openings => OPENING_SCENARIOS,
+            Profile::Early => EARLY_FAILOVER_SCENARIOS,
+            Profile::Rude | Profile::WideClocks => FENCING_SCENARIOS,
+            Profile::Data | Profile::Settings | Profile::CloneFrom | Profile::TwoConfirm => {
+                DURABILITY_SCENARIOS
+            }
+            _ => GENERAL_SCENARIOS,
         }
     }
 }
@@ -172,25 +179,41 @@ const HEAL_MS: u64 = 120_000;
 
 /// Generates the plan of a seed deterministically. Changing this function changes what each seed
 /// means, so failing plans are saved as text.
-pub fn generate(seed: u64, profile: Profile) -> Plan {
+pub fn generate(seed: u64, profile: Profile) -> FaultPlan {
     let mut rng = Rng::new(seed, 1);
     if profile == Profile::Witnesses {
         let topology = witnesses::topology();
-        let mut settings = settings(&mut rng, &topology, false, false);
+        let mut settings = random_settings(&mut rng, &topology, false, false);
         settings.upgraded = true;
         witnesses::adjust(&mut settings);
         let mut faults = witnesses::faults(seed, &mut rng);
         faults.sort_by_key(|f| f.at_ms);
         let (horizon_ms, operations) = (witnesses::HORIZON_MS, Vec::new());
-        return Plan { seed, horizon_ms, heal_ms: HEAL_MS, topology, settings, faults, operations };
+        return FaultPlan {
+            seed,
+            horizon_ms,
+            heal_ms: HEAL_MS,
+            topology,
+            settings,
+            faults,
+            operations,
+        };
     }
     if profile == Profile::Degraded {
         let topology = degraded::topology(seed);
-        let mut settings = settings(&mut rng, &topology, false, false);
-        let (mut faults, operations) = degraded::draw(seed, &mut rng, &mut settings);
+        let mut settings = random_settings(&mut rng, &topology, false, false);
+        let (mut faults, operations) = degraded::generate_faults(seed, &mut rng, &mut settings);
         faults.sort_by_key(|f| f.at_ms);
         let horizon_ms = degraded::HORIZON_MS;
-        return Plan { seed, horizon_ms, heal_ms: HEAL_MS, topology, settings, faults, operations };
+        return FaultPlan {
+            seed,
+            horizon_ms,
+            heal_ms: HEAL_MS,
+            topology,
+            settings,
+            faults,
+            operations,
+        };
     }
     let beyond = match profile {
         Profile::Clocks => true,
@@ -204,58 +227,60 @@ pub fn generate(seed: u64, profile: Profile) -> Plan {
     };
     let mut topology = match profile {
         Profile::Failsafe => failsafe::topology(&mut rng),
-        _ => topology(&mut rng, profile),
+        _ => random_topology(&mut rng, profile),
     };
-    let mut settings = settings(&mut rng, &topology, beyond, lying);
+    let mut settings = random_settings(&mut rng, &topology, beyond, lying);
     // Uses a separate random stream, so that the rest of the plan does not depend on it.
     settings.upgraded = Rng::new(seed, 2).percent(75);
     adjust(&mut rng, profile, &mut topology, &mut settings);
     let first = match profile {
-        Profile::Failsafe => failsafe::latecomer(&mut rng, &topology, &mut settings),
-        _ => Scene::default(),
+        Profile::Failsafe => failsafe::late_member_scenario(&mut rng, &topology, &mut settings),
+        _ => Scenario::default(),
     };
-    let horizon_ms = START_MS + rng.scale(15_000, 90_000);
-    let mut draw = Draw { rng, topology, settings, horizon_ms, out: Default::default(), wiped: 0 };
-    draw.out = (first.faults, first.operations);
-    draw.clocks();
-    draw.fill(profile.families(), profile.shapes());
-    let Draw { mut rng, topology, settings, out: (mut faults, mut operations), .. } = draw;
+    let horizon_ms = START_MS + rng.log_uniform(15_000, 90_000);
+    let mut generator =
+        PlanGenerator { rng, topology, settings, horizon_ms, out: Default::default(), wiped: 0 };
+    generator.out = (first.faults, first.operations);
+    generator.pick_clock_rates();
+    generator.add_episodes(profile.families(), profile.shapes());
+    let PlanGenerator { mut rng, topology, settings, out: (mut faults, mut operations), .. } =
+        generator;
     if profile == Profile::Settings {
-        operations.extend(changes(&mut rng, horizon_ms));
+        operations.extend(spec_changes(&mut rng, horizon_ms));
     }
     if profile == Profile::Follower {
-        let what = Act::TransferLeadership { to: Who::Node(0) };
-        operations.push(Operation { at_ms: START_MS - 2000, on: None, what });
+        let what = OperatorAction::TransferLeadership { to: NodeSelector::Node(0) };
+        operations.push(PlannedOperation { at_ms: START_MS - 2000, on: None, what });
         faults.iter_mut().for_each(|f| f.at_ms = f.at_ms.max(START_MS));
     }
     faults.retain(|f| f.at_ms < horizon_ms);
     operations.retain(|o| o.at_ms < horizon_ms);
     faults.sort_by_key(|f| f.at_ms);
     operations.sort_by_key(|o| o.at_ms);
-    Plan { seed, horizon_ms, heal_ms: HEAL_MS, topology, settings, faults, operations }
+    FaultPlan { seed, horizon_ms, heal_ms: HEAL_MS, topology, settings, faults, operations }
 }
 
 /// Generates repeated changes of the cluster configuration.
-fn changes(rng: &mut Rng, horizon_ms: u64) -> Vec<Operation> {
+fn spec_changes(rng: &mut Rng, horizon_ms: u64) -> Vec<PlannedOperation> {
     let mut changes = Vec::new();
     let mut at_ms = START_MS;
     while at_ms < horizon_ms {
         let setting = match rng.below(8) {
-            0 => Setting::Synchronous(SynchronousMode::Priority),
-            1 => Setting::Synchronous(SynchronousMode::Quorum),
-            2 => Setting::ShrinkAfterMs(rng.scale(1000, 5000)),
-            _ => Setting::WriteQuorum(rng.between(1, 2) as u32),
+            0 => SpecChange::Synchronous(SynchronousMode::Priority),
+            1 => SpecChange::Synchronous(SynchronousMode::Quorum),
+            2 => SpecChange::ShrinkAfterMs(rng.log_uniform(1000, 5000)),
+            _ => SpecChange::WriteQuorum(rng.between(1, 2) as u32),
         };
-        changes.push(Operation { at_ms, on: None, what: Act::Set(setting) });
+        changes.push(PlannedOperation { at_ms, on: None, what: OperatorAction::Set(setting) });
         at_ms += rng.between(1000, 8000);
     }
     changes
 }
 
 /// Applies the settings that a profile requires.
-fn adjust(rng: &mut Rng, profile: Profile, topology: &mut Topology, settings: &mut Settings) {
+fn adjust(rng: &mut Rng, profile: Profile, topology: &mut Topology, settings: &mut PlanSettings) {
     let spec = &mut settings.spec;
-    if profile.shapes() != SHAPES {
+    if profile.shapes() != GENERAL_SCENARIOS {
         // These plans have many crashes, and each must be followed by a failover.
         spec.crash_failovers_max = 1000;
     }
@@ -311,13 +336,13 @@ fn adjust(rng: &mut Rng, profile: Profile, topology: &mut Topology, settings: &m
     }
 }
 
-fn topology(rng: &mut Rng, profile: Profile) -> Topology {
+fn random_topology(rng: &mut Rng, profile: Profile) -> Topology {
     let plain = |controller, member: bool| NodePlan {
         controller,
         member: member.then(|| MemberPlan { priority: 0, tags: Tags::default() }),
         clock_ppm: 0,
     };
-    let (votes, none) = (Controller::Voter, Controller::No);
+    let (votes, none) = (ControllerRole::Voter, ControllerRole::No);
     let drawn = match profile {
         Profile::Five => 15,
         Profile::Control | Profile::Follower => 0,
@@ -334,7 +359,7 @@ fn topology(rng: &mut Rng, profile: Profile) -> Topology {
         15..=16 => vec![plain(votes, true); 5],
         // A member without a controller.
         17 => [vec![plain(votes, true); 3], vec![plain(none, true)]].concat(),
-        18 => [vec![plain(votes, true); 3], vec![plain(Controller::Spare, false)]].concat(),
+        18 => [vec![plain(votes, true); 3], vec![plain(ControllerRole::Spare, false)]].concat(),
         _ => [vec![plain(votes, true); 4], vec![plain(votes, false)]].concat(),
     };
     for node in &mut nodes {
@@ -351,14 +376,14 @@ fn topology(rng: &mut Rng, profile: Profile) -> Topology {
         && let Some(last) = nodes.iter().rposition(|n| n.member.is_some())
         && let Some(member) = &mut nodes[last].member
     {
-        member.tags = tags(rng, last);
+        member.tags = random_tags(rng, last);
     }
     Topology { nodes }
 }
 
-fn settings(rng: &mut Rng, topology: &Topology, beyond: bool, lying: bool) -> Settings {
+fn random_settings(rng: &mut Rng, topology: &Topology, beyond: bool, lying: bool) -> PlanSettings {
     let members = topology.members();
-    let mut spec = ClusterSpec::of(members.iter().map(|n| Topology::member_name(*n)).collect());
+    let mut spec = ClusterSpec::new(members.iter().map(|n| Topology::member_name(*n)).collect());
     if members.len() > 2 {
         match rng.below(10) {
             0 => spec.synchronous = SynchronousMode::Priority,
@@ -369,7 +394,7 @@ fn settings(rng: &mut Rng, topology: &Topology, beyond: bool, lying: bool) -> Se
     if spec.synchronous == SynchronousMode::Async {
         spec.write_quorum_min = 0;
         if rng.percent(50) {
-            spec.max_lag_bytes = Some(rng.scale(1 << 10, 1 << 24));
+            spec.max_lag_bytes = Some(rng.log_uniform(1 << 10, 1 << 24));
         }
     } else if members.len() > 2 {
         spec.write_quorum = if rng.percent(15) { 2 } else { 1 };
@@ -377,21 +402,21 @@ fn settings(rng: &mut Rng, topology: &Topology, beyond: bool, lying: bool) -> Se
         spec.write_quorum_min = rng.between(least, u64::from(spec.write_quorum)) as u32;
     }
     // With the default delay, the run would end before the synchronous configuration shrinks.
-    spec.shrink_after_ms = rng.scale(1000, 10_000);
-    let mut workload = Workload { write_every_ms: rng.scale(30, 600), ..Workload::default() };
+    spec.shrink_after_ms = rng.log_uniform(1000, 10_000);
+    let mut workload = Workload { write_every_ms: rng.log_uniform(30, 600), ..Workload::default() };
     workload.held_writers = rng.between(0, 3) as u32;
     workload.fresh_writers = rng.between(1, 2) as u32;
-    workload.read_every_ms = rng.scale(200, 1500);
+    workload.read_every_ms = rng.log_uniform(200, 1500);
     workload.rude = rng.percent(30);
-    let latency_us_min = rng.scale(50, 2000);
-    Settings {
+    let latency_us_min = rng.log_uniform(50, 2000);
+    PlanSettings {
         clocks: if beyond { ClockClass::BeyondBound } else { ClockClass::WithinBound },
         disks: if lying { DiskClass::Lying } else { DiskClass::Honest },
         latency_us_min,
         latency_us_max: latency_us_min * rng.between(1, 8),
-        sync_us_max: rng.scale(100, 12_000),
-        snapshot_entries: if rng.percent(40) { rng.scale(10, 400) } else { 2000 },
-        keep_entries: if rng.percent(40) { rng.scale(5, 200) } else { 5000 },
+        sync_us_max: rng.log_uniform(100, 12_000),
+        snapshot_entries: if rng.percent(40) { rng.log_uniform(10, 400) } else { 2000 },
+        keep_entries: if rng.percent(40) { rng.log_uniform(5, 200) } else { 5000 },
         fast: false,
         upgraded: false,
         failovers: None,
@@ -407,20 +432,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_plan_makes_sense_and_is_the_same_again() {
+    fn plans_are_valid_and_deterministic() {
         for (name, profile) in Profile::ALL {
-            assert_eq!(Profile::named(name), Some(*profile));
+            assert_eq!(Profile::from_name(name), Some(*profile));
             assert_eq!(profile.name(), *name);
             for seed in 0..500 {
                 let plan = generate(seed, *profile);
-                assert_eq!(plan.problem(), None, "seed {seed}, profile {name}");
+                assert_eq!(plan.validation_error(), None, "seed {seed}, profile {name}");
                 assert_eq!(plan, generate(seed, *profile));
             }
         }
     }
 
     #[test]
-    fn every_kind_is_drawn_and_plans_differ() {
+    fn every_fault_kind_is_generated() {
         let mut kinds: BTreeMap<String, u32> = BTreeMap::new();
         let mut heal = 0;
         for seed in 0..2000 {
@@ -480,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_says_what_may_be_asked_of_it() {
+    fn guarantees_depend_on_clock_and_disk_class() {
         let plan = |clocks, disks| {
             let mut plan = generate(1, Profile::Calm);
             plan.settings.clocks = clocks;

@@ -4,13 +4,13 @@ use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_types::Tags;
 use serde::{Deserialize, Serialize};
 
-use super::who::{Node, Who};
+use super::who::{NodeIndex, NodeSelector};
 
 /// A protocol event that can trigger a fault. Steps of the protocol can be milliseconds apart, so a
 /// fault at a fixed time would rarely fall between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Event {
+pub enum TriggerEvent {
     /// A controller becomes Raft leader.
     Elected,
     /// An epoch is closed.
@@ -48,7 +48,7 @@ pub enum Event {
 #[serde(deny_unknown_fields)]
 pub struct Trigger {
     /// The event. Its first occurrence at or after the fault's `at_ms` counts.
-    pub event: Event,
+    pub event: TriggerEvent,
     /// Delay between the event and the start.
     pub after_ms: u64,
 }
@@ -56,7 +56,7 @@ pub struct Trigger {
 /// A change of the cluster configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Setting {
+pub enum SpecChange {
     /// Number of standbys that commits wait for.
     WriteQuorum(u32),
     /// How synchronous standbys are chosen.
@@ -65,9 +65,9 @@ pub enum Setting {
     ShrinkAfterMs(u64),
 }
 
-impl Setting {
+impl SpecChange {
     /// Returns a copy of `spec` with this change applied.
-    pub fn within(self, spec: &ClusterSpec) -> ClusterSpec {
+    pub fn applied_to(self, spec: &ClusterSpec) -> ClusterSpec {
         let mut spec = spec.clone();
         match self {
             Self::WriteQuorum(w) => {
@@ -83,56 +83,56 @@ impl Setting {
 /// An operator's action.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Act {
+pub enum OperatorAction {
     /// Requests a switchover.
-    Switchover { target: Who },
+    Switchover { target: NodeSelector },
     /// Requests a failover.
     Failover {
         /// The new primary; the best candidate if omitted.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        target: Option<Who>,
+        target: Option<NodeSelector>,
         /// Whether acknowledged commits may be lost.
         accept_data_loss: bool,
     },
     /// Requests a restart of a member. A primary is restarted in place.
-    Restart { node: Who },
+    Restart { node: NodeSelector },
     /// Requests a rolling restart of all members.
     Roll,
     /// Requests the reinitialization of a standby.
-    Reinitialise { node: Who },
+    Reinitialise { node: NodeSelector },
     /// Pauses the cluster for a limited time.
     Pause { length_ms: u64 },
     /// Removes a standby from the cluster, and later lets it rejoin with its existing data.
     Leave {
-        node: Who,
+        node: NodeSelector,
         /// Time from the completed removal until it may rejoin, in milliseconds.
         away_ms: u64,
     },
     /// Changes the tags in a member's configuration, and restarts its `hanode`.
-    Retag { node: Who, tags: Tags },
+    Retag { node: NodeSelector, tags: Tags },
     /// Changes the cluster configuration.
-    Set(Setting),
+    Set(SpecChange),
     /// Restarts a `hanode` cleanly.
-    RestartDaemon { node: Who },
+    RestartDaemon { node: NodeSelector },
     /// Transfers Raft leadership.
-    TransferLeadership { to: Who },
+    TransferLeadership { to: NodeSelector },
     /// Makes a node's controller a voter, under an identity that was never used.
-    AddController { node: Node },
+    AddController { node: NodeIndex },
     /// Removes a node's controller.
-    RemoveController { node: Who },
+    RemoveController { node: NodeSelector },
     /// Replaces a controller whose store was wiped: removes its old identity, adds a new one.
-    ReplaceController { node: Who },
+    ReplaceController { node: NodeSelector },
 }
 
 /// An operator's action with its timing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Operation {
+pub struct PlannedOperation {
     /// Start in milliseconds of true time since the start of the run; with `on`, the time from
     /// which it waits for the trigger.
     pub at_ms: u64,
     /// Event that triggers the action.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on: Option<Trigger>,
-    pub what: Act,
+    pub what: OperatorAction,
 }

@@ -5,14 +5,14 @@ use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_types::{MemberName, NodeName, Tags};
 use serde::{Deserialize, Serialize};
 
-use super::fault::{Fault, Kind};
-use super::operation::{Act, Event, Operation};
-use super::who::{Disk, Node, Traffic, Who, Wipe};
+use super::fault::{Fault, FaultKind};
+use super::operation::{OperatorAction, PlannedOperation, TriggerEvent};
+use super::who::{DiskSelector, NodeIndex, NodeSelector, Traffic, WipeScope};
 
 /// A node's role in the control plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Controller {
+pub enum ControllerRole {
     /// Votes from the start.
     Voter,
     /// Waits with an empty store until an operator adds it.
@@ -34,7 +34,7 @@ pub struct MemberPlan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodePlan {
-    pub controller: Controller,
+    pub controller: ControllerRole,
     pub member: Option<MemberPlan>,
     /// Clock drift in parts per million: fast if positive, slow if negative.
     pub clock_ppm: i64,
@@ -49,36 +49,36 @@ pub struct Topology {
 
 impl Topology {
     /// Creates `nodes` nodes with all roles and default settings.
-    pub fn of(nodes: usize) -> Self {
+    pub fn uniform(nodes: usize) -> Self {
         let member = Some(MemberPlan { priority: 0, tags: Tags::default() });
-        let node = NodePlan { controller: Controller::Voter, member, clock_ppm: 0 };
+        let node = NodePlan { controller: ControllerRole::Voter, member, clock_ppm: 0 };
         Self { nodes: vec![node; nodes] }
     }
 
     /// Returns the name of a node: `n0`, `n1` and so on.
-    pub fn node_name(node: Node) -> NodeName {
+    pub fn node_name(node: NodeIndex) -> NodeName {
         NodeName::new(format!("n{node}")).unwrap_or_else(|_| unreachable!("a letter and a number"))
     }
 
     /// Returns the name of a node's member: `m0` on `n0`, and so on.
-    pub fn member_name(node: Node) -> MemberName {
+    pub fn member_name(node: NodeIndex) -> MemberName {
         MemberName::new(format!("m{node}"))
             .unwrap_or_else(|_| unreachable!("a letter and a number"))
     }
 
     /// Returns the node of a member; the inverse of [`Topology::member_name`].
-    pub fn node_of(member: &MemberName) -> Option<Node> {
+    pub fn node_of(member: &MemberName) -> Option<NodeIndex> {
         member.as_str().strip_prefix('m')?.parse().ok()
     }
 
     /// Returns the nodes that have a member.
-    pub fn members(&self) -> Vec<Node> {
+    pub fn members(&self) -> Vec<NodeIndex> {
         (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect()
     }
 
     /// Returns the nodes whose controller votes from the start.
-    pub fn voters(&self) -> Vec<Node> {
-        let votes = |n: &usize| self.nodes[*n].controller == Controller::Voter;
+    pub fn voters(&self) -> Vec<NodeIndex> {
+        let votes = |n: &usize| self.nodes[*n].controller == ControllerRole::Voter;
         (0..self.nodes.len()).filter(votes).collect()
     }
 }
@@ -147,7 +147,7 @@ impl Default for Workload {
 /// How many times another primary opens for writes before the horizon, switchovers included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Failovers {
+pub struct FailoverBounds {
     pub min: u64,
     pub max: u64,
 }
@@ -155,7 +155,7 @@ pub struct Failovers {
 /// Settings that apply to a whole run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Settings {
+pub struct PlanSettings {
     pub clocks: ClockClass,
     pub disks: DiskClass,
     /// Minimum network latency, in microseconds.
@@ -178,7 +178,7 @@ pub struct Settings {
     pub upgraded: bool,
     /// The number of failovers that the faults require and allow, if the plan states it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failovers: Option<Failovers>,
+    pub failovers: Option<FailoverBounds>,
     pub workload: Workload,
     /// Initial cluster configuration.
     pub spec: ClusterSpec,
@@ -187,7 +187,7 @@ pub struct Settings {
 /// The complete input of a run. Together with the code, it determines everything that happens.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Plan {
+pub struct FaultPlan {
     /// Seed of all random numbers in the run.
     pub seed: u64,
     /// Time by which all faults have ended, in milliseconds of true time since the start of the
@@ -196,11 +196,11 @@ pub struct Plan {
     /// Time limit for the cluster to recover after the horizon.
     pub heal_ms: u64,
     pub topology: Topology,
-    pub settings: Settings,
+    pub settings: PlanSettings,
     /// Faults in order of start time.
     pub faults: Vec<Fault>,
     /// Operator actions in order of start time.
-    pub operations: Vec<Operation>,
+    pub operations: Vec<PlannedOperation>,
 }
 
 /// The properties that must hold in the run of a plan.
@@ -220,10 +220,10 @@ pub struct Guarantees {
     pub agreed: bool,
     /// The only node with faults, if they affect just its controller. No epoch may end while that
     /// controller is not the leader.
-    pub calm: Option<Node>,
+    pub faulty_follower: Option<NodeIndex>,
 }
 
-impl Plan {
+impl FaultPlan {
     /// Selects the consensus stub or the real Raft. A plan that counts failovers always uses the
     /// real Raft, since it depends on its timing.
     pub fn fast(mut self, fast: bool) -> Self {
@@ -242,25 +242,25 @@ impl Plan {
     pub fn guarantees(&self) -> Guarantees {
         let spec = &self.settings.spec;
         let lied = self.settings.disks == DiskClass::Lying;
-        let alone = spec.synchronous == SynchronousMode::Async || spec.write_quorum_min == 0;
-        let wipes = |what: &[Wipe]| {
-            let hit =
-                |f: &&Fault| matches!(&f.what, Kind::WipeDisk { what: w, .. } if what.contains(w));
+        let may_commit_alone =
+            spec.synchronous == SynchronousMode::Async || spec.write_quorum_min == 0;
+        let wipes = |what: &[WipeScope]| {
+            let hit = |f: &&Fault| matches!(&f.what, FaultKind::WipeDisk { what: w, .. } if what.contains(w));
             self.faults.iter().filter(hit).count()
         };
         // A freshly rewound member counts in no quorum yet, so a wipe triggered by a rewind loses a
         // second copy.
         let follows_rewind = |f: &&Fault| {
-            matches!(f.what, Kind::WipeDisk { .. })
-                && f.on.is_some_and(|on| on.event == Event::RewindDone)
+            matches!(f.what, FaultKind::WipeDisk { .. })
+                && f.on.is_some_and(|on| on.event == TriggerEvent::RewindDone)
         };
-        let copies_gone = wipes(&[Wipe::Data, Wipe::Member, Wipe::Machine])
+        let copies_gone = wipes(&[WipeScope::Data, WipeScope::Member, WipeScope::Machine])
             + self.faults.iter().filter(follows_rewind).count();
-        let stores_gone = wipes(&[Wipe::Raft, Wipe::Machine]);
+        let stores_gone = wipes(&[WipeScope::Raft, WipeScope::Machine]);
         // With three members, another one may have no data at that time because it is being cloned.
         let others = self.topology.members().len().saturating_sub(copies_gone);
-        let data = copies_gone == 0 || (copies_gone == 1 && !alone && others > 2);
-        let heals = data && stores_gone <= 1 && self.confirmers_min() >= spec.write_quorum_min;
+        let data = copies_gone == 0 || (copies_gone == 1 && !may_commit_alone && others > 2);
+        let heals = data && stores_gone <= 1 && self.min_sync_standbys() >= spec.write_quorum_min;
         let one_writer = self.settings.clocks == ClockClass::WithinBound && !lied;
         let early = spec.early_takeover && spec.synchronous != SynchronousMode::Async;
         Guarantees {
@@ -269,41 +269,49 @@ impl Plan {
             durable: !lied,
             heals: heals && !lied,
             agreed: !lied,
-            calm: self.only_follower().filter(|_| !lied),
+            faulty_follower: self.only_follower().filter(|_| !lied),
         }
     }
 
     /// Returns the node whose controller is the target of all faults, provided that two other
     /// voters remain.
-    fn only_follower(&self) -> Option<Node> {
-        let of = |fault: &Fault| match &fault.what {
-            Kind::Loss { links, .. } | Kind::Delay { links, .. } | Kind::Cut { links }
+    fn only_follower(&self) -> Option<NodeIndex> {
+        let target_of = |fault: &Fault| match &fault.what {
+            FaultKind::Loss { links, .. }
+            | FaultKind::Delay { links, .. }
+            | FaultKind::Cut { links }
                 if links.traffic == Traffic::Raft =>
             {
                 match (&links.from[..], &links.to[..]) {
-                    ([Who::Node(node)], []) | ([], [Who::Node(node)]) => Some(*node),
+                    ([NodeSelector::Node(node)], []) | ([], [NodeSelector::Node(node)]) => {
+                        Some(*node)
+                    }
                     _ => None,
                 }
             }
-            Kind::SlowDisk { node: Who::Node(node), disk: Disk::Raft, .. } => Some(*node),
+            FaultKind::SlowDisk {
+                node: NodeSelector::Node(node),
+                disk: DiskSelector::Raft,
+                ..
+            } => Some(*node),
             _ => None,
         };
-        let node = of(self.faults.first()?)?;
+        let node = target_of(self.faults.first()?)?;
         let plain = self.operations.iter().all(|o| match o.what {
-            Act::TransferLeadership { to: Who::Node(to) } => to != node,
+            OperatorAction::TransferLeadership { to: NodeSelector::Node(to) } => to != node,
             _ => false,
         });
-        let same = self.faults.iter().all(|f| of(f) == Some(node));
+        let same = self.faults.iter().all(|f| target_of(f) == Some(node));
         (plain && same && self.topology.voters().len() >= 3).then_some(node)
     }
 
     /// Returns the minimum number of standbys that can acknowledge commits, whichever member is
     /// primary. Members that ever have any tag do not count.
-    fn confirmers_min(&self) -> u32 {
-        let retagged = |node: Node| {
+    fn min_sync_standbys(&self) -> u32 {
+        let retagged = |node: NodeIndex| {
             self.operations.iter().any(|o| match o.what {
-                Act::Retag { node: Who::Node(n), .. } => n == node,
-                Act::Retag { .. } => true,
+                OperatorAction::Retag { node: NodeSelector::Node(n), .. } => n == node,
+                OperatorAction::Retag { .. } => true,
                 _ => false,
             })
         };
@@ -315,13 +323,13 @@ impl Plan {
     }
 
     /// Returns why the plan is invalid, if it is. Plans can be written by hand.
-    pub fn problem(&self) -> Option<String> {
+    pub fn validation_error(&self) -> Option<String> {
         let nodes = self.topology.nodes.len();
         if self.topology.voters().is_empty() || self.topology.members().is_empty() {
             return Some("there must be a voter and a member".to_owned());
         }
-        if let Some(why) = quorate_domain::invariants::spec_problem(&self.settings.spec) {
-            return Some(why);
+        if let Some(reason) = quorate_domain::invariants::spec_problem(&self.settings.spec) {
+            return Some(reason);
         }
         for name in &self.settings.spec.bootstrap_members {
             let node = Topology::node_of(name).and_then(|n| self.topology.nodes.get(n));
@@ -345,14 +353,14 @@ impl Plan {
         let bound = i64::try_from(self.settings.spec.timing.clock_error_ppm).unwrap_or(i64::MAX);
         let rates = self.topology.nodes.iter().map(|n| n.clock_ppm);
         let bad = self.faults.iter().any(|f| match f.what {
-            Kind::ClockRate { ppm, .. } => ppm.abs() > bound,
-            Kind::BootJump { .. } | Kind::Freeze { .. } => true,
+            FaultKind::ClockRate { ppm, .. } => ppm.abs() > bound,
+            FaultKind::BootJump { .. } | FaultKind::Freeze { .. } => true,
             _ => false,
         });
         if within && (bad || rates.into_iter().any(|ppm| ppm.abs() > bound)) {
             return Some("a clock leaves the bound that the plan says it keeps".to_owned());
         }
-        let lies = self.faults.iter().any(|f| matches!(f.what, Kind::LyingDisk { .. }));
+        let lies = self.faults.iter().any(|f| matches!(f.what, FaultKind::LyingDisk { .. }));
         if lies && self.settings.disks == DiskClass::Honest {
             return Some("a disk lies, and the plan says that none does".to_owned());
         }

@@ -34,31 +34,31 @@ impl Rng {
     }
 
     /// Returns a number in an inclusive range.
-    pub fn between(&mut self, least: u64, most: u64) -> u64 {
-        least + self.below(most.saturating_sub(least) + 1)
+    pub fn between(&mut self, min: u64, max: u64) -> u64 {
+        min + self.below(max.saturating_sub(min) + 1)
     }
 
     /// Returns a signed number in an inclusive range.
-    pub fn between_signed(&mut self, least: i64, most: i64) -> i64 {
-        least.saturating_add_unsigned(self.below(most.abs_diff(least) + 1))
+    pub fn between_signed(&mut self, min: i64, max: i64) -> i64 {
+        min.saturating_add_unsigned(self.below(max.abs_diff(min) + 1))
     }
 
     /// Returns a log-uniform number in an inclusive range: each doubling is equally likely. The
     /// lower bound must not be 0.
-    pub fn scale(&mut self, least: u64, most: u64) -> u64 {
-        let doublings = u64::from((most / least.max(1)).max(1).ilog2());
-        let low = least << self.below(doublings + 1);
-        self.between(low.min(most), (low * 2 - 1).min(most))
+    pub fn log_uniform(&mut self, min: u64, max: u64) -> u64 {
+        let doublings = u64::from((max / min.max(1)).max(1).ilog2());
+        let low = min << self.below(doublings + 1);
+        self.between(low.min(max), (low * 2 - 1).min(max))
     }
 
     /// Returns true with the given probability in percent.
-    pub fn percent(&mut self, of_hundred: u64) -> bool {
-        self.below(100) < of_hundred
+    pub fn percent(&mut self, probability: u64) -> bool {
+        self.below(100) < probability
     }
 
     /// Picks an element of a non-empty slice.
-    pub fn pick<'a, T>(&mut self, of: &'a [T]) -> &'a T {
-        &of[self.below(of.len() as u64) as usize]
+    pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+        &items[self.below(items.len() as u64) as usize]
     }
 
     /// Returns an index below `len`.
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_splitmix64() {
+    fn matches_splitmix64_reference() {
         // The reference implementation's first numbers for the state 1234567.
         let mut rng = Rng(1_234_567);
         let numbers: Vec<u64> = (0..3).map(|_| rng.next()).collect();
@@ -89,8 +89,8 @@ mod tests {
             let x = rng.between(2, 5);
             seen[(x - 2) as usize] = true;
             assert!((-9..=-3).contains(&rng.between_signed(-9, -3)));
-            assert!((1..=1000).contains(&rng.scale(1, 1000)));
-            assert!((5..=6).contains(&rng.scale(5, 6)));
+            assert!((1..=1000).contains(&rng.log_uniform(1, 1000)));
+            assert!((5..=6).contains(&rng.log_uniform(5, 6)));
         }
         assert_eq!(seen, [true; 4]);
         assert_eq!(rng.below(0), 0);

@@ -3,37 +3,42 @@
 //! Defines all kinds of scenarios, and generates those that are modeled on known failures.
 
 use super::failsafe;
-use super::fault::{Fault, Kind};
+use super::fault::{Fault, FaultKind};
 use super::moments;
-use super::operation::{Act, Event, Operation, Trigger};
+use super::operation::{OperatorAction, PlannedOperation, Trigger, TriggerEvent};
 use super::rng::Rng;
-use super::who::{Disk, Links, Processes, Traffic, Who};
+use super::who::{DiskSelector, Links, NodeSelector, ProcessSelector, Traffic};
 
 /// The faults and operations of one scenario, a building block of a plan.
 #[derive(Debug, Default)]
-pub struct Scene {
+pub struct Scenario {
     /// Not sorted.
     pub faults: Vec<Fault>,
     /// Not sorted.
-    pub operations: Vec<Operation>,
+    pub operations: Vec<PlannedOperation>,
 }
 
-impl Scene {
+impl Scenario {
     pub(super) fn fault(mut self, fault: Fault) -> Self {
         self.faults.push(fault);
         self
     }
 
-    pub(super) fn act(mut self, at_ms: u64, on: Option<(Event, u64)>, what: Act) -> Self {
+    pub(super) fn act(
+        mut self,
+        at_ms: u64,
+        on: Option<(TriggerEvent, u64)>,
+        what: OperatorAction,
+    ) -> Self {
         let on = on.map(|(event, after_ms)| Trigger { event, after_ms });
-        self.operations.push(Operation { at_ms, on, what });
+        self.operations.push(PlannedOperation { at_ms, on, what });
         self
     }
 }
 
 /// The kinds of scenarios.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Shape {
+pub enum ScenarioKind {
     /// The primary is lost, then the candidate at one of the steps of its promotion.
     CandidateDies,
     /// The primary is partitioned from all nodes, but clients still reach it.
@@ -44,20 +49,20 @@ pub enum Shape {
     /// The primary or a standby fails while the synchronous configuration changes.
     CrashInChange,
     /// A fault strikes during a switchover.
-    TroubledSwitchover,
+    FaultDuringSwitchover,
     /// The primary is lost together with the Raft leader, or just after an election.
-    LeaderToo,
+    PrimaryAndLeaderLost,
     /// The postmaster dies and its sessions continue, while the node is isolated or its daemon is
     /// down.
     Orphans,
     /// A process stalls for about the length of a lease, then resumes.
-    WakesLate,
+    StallPastLease,
     /// Lease renewals are delayed, so that the leader changes while some are in flight.
     LateRenewals,
     /// A member rejoins by rewind or clone, which is interrupted.
-    BrokenReturn,
+    InterruptedRejoin,
     /// Each new primary is killed in turn.
-    Chain,
+    RepeatedPrimaryLoss,
     /// A standby's walsender keeps its old configuration through a change.
     StuckSender,
     /// All machines lose power at once.
@@ -70,9 +75,9 @@ pub enum Shape {
     /// Raft leadership moves away and back, and the primary is cut off once it is back.
     LeaderBack,
     /// The primary and the Raft leader share a node, which is cut off, sometimes after a stall.
-    SameNode,
+    PrimaryOnLeaderNode,
     /// The primary's daemon stalls while the reply to a renewal arrives, and is cut off.
-    LateAnswer,
+    LateRenewalReply,
     /// Machines lose power right after an election, before slow disks have persisted the vote.
     ForgottenVote,
     /// Machines lose power right after a Raft commit, before slow disks have persisted the entry.
@@ -87,279 +92,339 @@ pub enum Shape {
     /// A candidate is cut off just as it learns of its grant.
     GranteeCut,
     /// The primary's machine is suspended while its daemon is down.
-    Sleeper,
+    SuspendWithoutDaemon,
     /// The postmaster hangs permanently.
-    Hung,
+    PostmasterHangs,
     /// A new primary's postmaster stalls just as it is about to open for writes.
-    OpeningHeldUp,
+    OpeningDelayed,
     /// When the primary fails, one standby has commits that the other lacks.
-    OneLags,
+    OneStandbyLags,
     /// A standby returns just as it is dropped from the synchronous configuration, and acknowledges
     /// commits alone.
     DroppedReturns,
     /// An old primary with much unreplicated WAL returns when its successor is lost.
-    OldAndLong,
+    DivergedPrimaryReturns,
     /// A new primary is lost permanently just after the old primary was rewound to it.
     RewoundTooSoon,
     /// A backend crashes while commits wait, and then the node fails.
-    ShownAgain,
+    CrashWithWaitingCommits,
     /// A lagging standby follows a primary that it never reaches.
     FollowerLost,
     /// A standby is re-cloned from a lagging one.
-    CopyOfLaggard,
+    CloneFromLaggingStandby,
 
     /// A majority of the controllers, or all of them, are unreachable.
     ControllersGone,
     /// The lease holder cannot reach any controller, while its peers reach both sides.
-    HolderAside,
+    HolderCutFromControllers,
     /// Some peers are on the lease holder's side of a partition, the others on the controllers'
     /// side.
     PeersDivided,
 }
 
 /// The scenarios that are modeled on known failures.
-pub const SHAPES: &[Shape] = &[
-    Shape::CandidateDies,
-    Shape::CutOffWithClients,
-    Shape::ShrinkThenCrash,
-    Shape::CrashInChange,
-    Shape::TroubledSwitchover,
-    Shape::LeaderToo,
-    Shape::Orphans,
-    Shape::WakesLate,
-    Shape::LateRenewals,
-    Shape::BrokenReturn,
-    Shape::Chain,
-    Shape::StuckSender,
-    Shape::PowerLoss,
-    Shape::RollingControllers,
+pub const GENERAL_SCENARIOS: &[ScenarioKind] = &[
+    ScenarioKind::CandidateDies,
+    ScenarioKind::CutOffWithClients,
+    ScenarioKind::ShrinkThenCrash,
+    ScenarioKind::CrashInChange,
+    ScenarioKind::FaultDuringSwitchover,
+    ScenarioKind::PrimaryAndLeaderLost,
+    ScenarioKind::Orphans,
+    ScenarioKind::StallPastLease,
+    ScenarioKind::LateRenewals,
+    ScenarioKind::InterruptedRejoin,
+    ScenarioKind::RepeatedPrimaryLoss,
+    ScenarioKind::StuckSender,
+    ScenarioKind::PowerLoss,
+    ScenarioKind::RollingControllers,
 ];
 
 /// Picks a fault that takes the server on `node` down, and a duration.
-pub fn loss_of(rng: &mut Rng, node: Who) -> (Kind, u64) {
-    let down = rng.scale(200, 15_000);
+pub fn random_outage(rng: &mut Rng, node: NodeSelector) -> (FaultKind, u64) {
+    let down = rng.log_uniform(200, 15_000);
     let kind = match rng.below(8) {
-        0 | 1 => Kind::CrashMachine { node, torn: rng.percent(50) },
-        2 => Kind::KillGuard { node },
-        3 => Kind::KillPostmaster { node, orphans_ms: rng.scale(100, 8000) },
-        4 => Kind::CrashBackend { node },
-        5 => Kind::Isolate { node, clients: rng.percent(30) },
-        6 => Kind::Pause { node, processes: *rng.pick(&[Processes::All, Processes::Postgres]) },
-        _ => Kind::Suspend { node },
+        0 | 1 => FaultKind::CrashMachine { node, torn: rng.percent(50) },
+        2 => FaultKind::KillGuard { node },
+        3 => FaultKind::KillPostmaster { node, orphans_ms: rng.log_uniform(100, 8000) },
+        4 => FaultKind::CrashBackend { node },
+        5 => FaultKind::Isolate { node, clients: rng.percent(30) },
+        6 => FaultKind::Pause {
+            node,
+            processes: *rng.pick(&[ProcessSelector::All, ProcessSelector::Postgres]),
+        },
+        _ => FaultKind::Suspend { node },
     };
     (kind, down)
 }
 
 /// All steps of a failover.
-const STEPS: &[Event] = &[
-    Event::Closed,
-    Event::Sealed,
-    Event::Granted,
-    Event::Promoted,
-    Event::Recorded,
-    Event::Active,
+const FAILOVER_STEPS: &[TriggerEvent] = &[
+    TriggerEvent::Closed,
+    TriggerEvent::Sealed,
+    TriggerEvent::Granted,
+    TriggerEvent::Promoted,
+    TriggerEvent::Recorded,
+    TriggerEvent::Active,
 ];
 
 /// Returns the links between two nodes in both directions.
-pub(super) fn between(a: Who, b: Who, traffic: Traffic) -> [Links; 2] {
+pub(super) fn between(a: NodeSelector, b: NodeSelector, traffic: Traffic) -> [Links; 2] {
     [Links { from: vec![a], to: vec![b], traffic }, Links { from: vec![b], to: vec![a], traffic }]
 }
 
 /// Generates a scenario of the given kind that starts at `at` milliseconds.
-pub fn scene(rng: &mut Rng, shape: Shape, at: u64, nodes: usize) -> Scene {
-    let mut s = Scene::default();
-    match shape {
-        Shape::CandidateDies => {
-            let (kind, down) = loss_of(rng, Who::Holder);
+pub fn scenario(rng: &mut Rng, scenario_kind: ScenarioKind, at: u64, nodes: usize) -> Scenario {
+    let mut s = Scenario::default();
+    match scenario_kind {
+        ScenarioKind::CandidateDies => {
+            let (kind, down) = random_outage(rng, NodeSelector::Holder);
             s = s.fault(Fault::at(at, kind).lasting(down));
             for _ in 0..rng.between(1, 2) {
-                let (kind, down) = loss_of(rng, Who::Holder);
-                let event = *rng.pick(STEPS);
+                let (kind, down) = random_outage(rng, NodeSelector::Holder);
+                let event = *rng.pick(FAILOVER_STEPS);
                 let after = if rng.percent(60) { rng.below(60) } else { rng.below(1500) };
                 s = s.fault(Fault::at(at + 1, kind).lasting(down).on(event, after));
             }
         }
-        Shape::CutOffWithClients => {
-            let length = rng.scale(500, 20_000);
+        ScenarioKind::CutOffWithClients => {
+            let length = rng.log_uniform(500, 20_000);
             s = s.fault(
-                Fault::at(at, Kind::Isolate { node: Who::Holder, clients: false }).lasting(length),
+                Fault::at(at, FaultKind::Isolate { node: NodeSelector::Holder, clients: false })
+                    .lasting(length),
             );
             if rng.percent(50) {
-                let node = *rng.pick(&[Who::Standby(0), Who::Standby(1), Who::Leader]);
-                let (kind, down) = loss_of(rng, node);
+                let node = *rng.pick(&[
+                    NodeSelector::Standby(0),
+                    NodeSelector::Standby(1),
+                    NodeSelector::Leader,
+                ]);
+                let (kind, down) = random_outage(rng, node);
                 s = s.fault(Fault::at(at + rng.below(length), kind).lasting(down));
             }
         }
-        Shape::ShrinkThenCrash => {
+        ScenarioKind::ShrinkThenCrash => {
             let gone = rng.between(1500, 14_000);
-            for links in between(Who::Holder, Who::Standby(0), Traffic::Replication) {
-                s = s.fault(Fault::at(at, Kind::Cut { links }).lasting(gone + rng.below(4000)));
+            for links in
+                between(NodeSelector::Holder, NodeSelector::Standby(0), Traffic::Replication)
+            {
+                s = s
+                    .fault(Fault::at(at, FaultKind::Cut { links }).lasting(gone + rng.below(4000)));
             }
             if rng.percent(40) {
-                let (kind, down) = loss_of(rng, Who::Standby(1));
+                let (kind, down) = random_outage(rng, NodeSelector::Standby(1));
                 s = s.fault(Fault::at(at + rng.below(gone), kind).lasting(down));
             }
-            let (kind, down) = loss_of(rng, Who::Holder);
+            let (kind, down) = random_outage(rng, NodeSelector::Holder);
             s = s.fault(Fault::at(at + gone, kind).lasting(down));
         }
-        Shape::CrashInChange => {
-            let gone = rng.scale(1000, 12_000);
-            let who = Who::Standby(rng.index(2));
-            let kind = Kind::CrashMachine { node: who, torn: rng.percent(30) };
+        ScenarioKind::CrashInChange => {
+            let gone = rng.log_uniform(1000, 12_000);
+            let who = NodeSelector::Standby(rng.index(2));
+            let kind = FaultKind::CrashMachine { node: who, torn: rng.percent(30) };
             s = s.fault(Fault::at(at, kind).lasting(gone));
-            let event =
-                *rng.pick(&[Event::SyncChangeBegun, Event::SyncChangeEnded, Event::Streams]);
-            let hit = *rng.pick(&[Who::Holder, Who::Holder, Who::Leader, Who::Standby(0)]);
-            let (kind, down) = loss_of(rng, hit);
-            s = s.fault(Fault::at(at, kind).lasting(down).on(event, rng.scale(1, 400) - 1));
+            let event = *rng.pick(&[
+                TriggerEvent::SyncChangeBegun,
+                TriggerEvent::SyncChangeEnded,
+                TriggerEvent::Streams,
+            ]);
+            let hit = *rng.pick(&[
+                NodeSelector::Holder,
+                NodeSelector::Holder,
+                NodeSelector::Leader,
+                NodeSelector::Standby(0),
+            ]);
+            let (kind, down) = random_outage(rng, hit);
+            s = s.fault(Fault::at(at, kind).lasting(down).on(event, rng.log_uniform(1, 400) - 1));
         }
-        Shape::TroubledSwitchover => {
-            let target = Who::Standby(rng.index(2));
-            s = s.act(at, None, Act::Switchover { target });
+        ScenarioKind::FaultDuringSwitchover => {
+            let target = NodeSelector::Standby(rng.index(2));
+            s = s.act(at, None, OperatorAction::Switchover { target });
             if rng.percent(75) {
-                let hit = *rng.pick(&[Who::Holder, target, Who::Leader, Who::Standby(1)]);
-                let (kind, down) = loss_of(rng, hit);
-                let event = *rng.pick(&[
-                    Event::HandOver,
-                    Event::Closed,
-                    Event::Granted,
-                    Event::Promoted,
-                    Event::Recorded,
-                    Event::Active,
+                let hit = *rng.pick(&[
+                    NodeSelector::Holder,
+                    target,
+                    NodeSelector::Leader,
+                    NodeSelector::Standby(1),
                 ]);
-                s = s.fault(Fault::at(at, kind).lasting(down).on(event, rng.scale(1, 1000) - 1));
+                let (kind, down) = random_outage(rng, hit);
+                let event = *rng.pick(&[
+                    TriggerEvent::HandOver,
+                    TriggerEvent::Closed,
+                    TriggerEvent::Granted,
+                    TriggerEvent::Promoted,
+                    TriggerEvent::Recorded,
+                    TriggerEvent::Active,
+                ]);
+                s = s.fault(
+                    Fault::at(at, kind).lasting(down).on(event, rng.log_uniform(1, 1000) - 1),
+                );
             }
         }
-        Shape::LeaderToo => {
-            let (kind, down) = loss_of(rng, Who::Holder);
+        ScenarioKind::PrimaryAndLeaderLost => {
+            let (kind, down) = random_outage(rng, NodeSelector::Holder);
             s = s.fault(Fault::at(at, kind).lasting(down));
-            let node = Who::Leader;
+            let node = NodeSelector::Leader;
             let kind = match rng.below(4) {
-                0 => Kind::CrashDaemon { node },
-                1 => Kind::CrashMachine { node, torn: rng.percent(50) },
-                2 => Kind::Pause { node, processes: Processes::Daemon },
-                _ => Kind::Isolate { node, clients: false },
+                0 => FaultKind::CrashDaemon { node },
+                1 => FaultKind::CrashMachine { node, torn: rng.percent(50) },
+                2 => FaultKind::Pause { node, processes: ProcessSelector::Daemon },
+                _ => FaultKind::Isolate { node, clients: false },
             };
             let fault = Fault::at(at.saturating_sub(rng.below(400)), kind);
-            let fault = fault.lasting(rng.scale(200, 10_000));
+            let fault = fault.lasting(rng.log_uniform(200, 10_000));
             let waits = rng.percent(50);
-            let event = *rng.pick(&[Event::Closed, Event::Granted, Event::Elected]);
-            s = s.fault(if waits { fault.on(event, rng.scale(1, 500) - 1) } else { fault });
+            let event =
+                *rng.pick(&[TriggerEvent::Closed, TriggerEvent::Granted, TriggerEvent::Elected]);
+            s = s.fault(if waits { fault.on(event, rng.log_uniform(1, 500) - 1) } else { fault });
         }
-        Shape::Orphans => {
-            let node = Who::Holder;
+        ScenarioKind::Orphans => {
+            let node = NodeSelector::Holder;
             let orphans_ms = rng.between(2000, 20_000);
-            s = s.fault(Fault::at(at, Kind::KillPostmaster { node, orphans_ms }));
+            s = s.fault(Fault::at(at, FaultKind::KillPostmaster { node, orphans_ms }));
             let kind = match rng.below(3) {
-                0 => Kind::Isolate { node, clients: false },
-                1 => Kind::Pause { node, processes: Processes::Daemon },
-                _ => Kind::CrashDaemon { node },
+                0 => FaultKind::Isolate { node, clients: false },
+                1 => FaultKind::Pause { node, processes: ProcessSelector::Daemon },
+                _ => FaultKind::CrashDaemon { node },
             };
             let early = at.saturating_sub(rng.below(1000));
-            s = s.fault(Fault::at(early, kind).lasting(rng.scale(500, 12_000)));
+            s = s.fault(Fault::at(early, kind).lasting(rng.log_uniform(500, 12_000)));
         }
-        Shape::WakesLate => {
-            let node = *rng.pick(&[Who::Holder, Who::Holder, Who::Leader]);
+        ScenarioKind::StallPastLease => {
+            let node =
+                *rng.pick(&[NodeSelector::Holder, NodeSelector::Holder, NodeSelector::Leader]);
             let length = rng.between(1800, 6500);
             let kind = match rng.below(4) {
-                0 => Kind::Suspend { node },
-                1 => Kind::Pause { node, processes: Processes::All },
-                2 => Kind::Pause { node, processes: Processes::Daemon },
-                _ => Kind::StuckDisk { node, disk: Disk::Both },
+                0 => FaultKind::Suspend { node },
+                1 => FaultKind::Pause { node, processes: ProcessSelector::All },
+                2 => FaultKind::Pause { node, processes: ProcessSelector::Daemon },
+                _ => FaultKind::StuckDisk { node, disk: DiskSelector::Both },
             };
             s = s.fault(Fault::at(at, kind).lasting(length));
             if rng.percent(40) {
                 let late = at + rng.below(length + 500);
-                let (kind, down) = loss_of(rng, Who::Leader);
+                let (kind, down) = random_outage(rng, NodeSelector::Leader);
                 s = s.fault(Fault::at(late, kind).lasting(down));
             }
         }
-        Shape::LateRenewals => {
+        ScenarioKind::LateRenewals => {
             let length = rng.between(2000, 9000);
             let links = match rng.percent(50) {
-                true => Links { from: vec![Who::Holder], to: vec![], traffic: Traffic::Session },
-                false => Links { from: vec![], to: vec![Who::Holder], traffic: Traffic::Session },
+                true => Links {
+                    from: vec![NodeSelector::Holder],
+                    to: vec![],
+                    traffic: Traffic::Session,
+                },
+                false => Links {
+                    from: vec![],
+                    to: vec![NodeSelector::Holder],
+                    traffic: Traffic::Session,
+                },
             };
-            let kind = Kind::Delay { links, add_ms: rng.below(1500), jitter_ms: rng.below(2500) };
+            let kind =
+                FaultKind::Delay { links, add_ms: rng.below(1500), jitter_ms: rng.below(2500) };
             s = s.fault(Fault::at(at, kind).lasting(length));
             for _ in 0..rng.between(1, 2) {
-                let node = Who::Leader;
+                let node = NodeSelector::Leader;
                 let kind = match rng.below(3) {
-                    0 => Kind::Pause { node, processes: Processes::Daemon },
-                    1 => Kind::Cut { links: Links { from: vec![node], ..Links::default() } },
-                    _ => Kind::CrashDaemon { node },
+                    0 => FaultKind::Pause { node, processes: ProcessSelector::Daemon },
+                    1 => FaultKind::Cut { links: Links { from: vec![node], ..Links::default() } },
+                    _ => FaultKind::CrashDaemon { node },
                 };
                 let late = at + rng.below(length);
-                s = s.fault(Fault::at(late, kind).lasting(rng.scale(300, 6000)));
+                s = s.fault(Fault::at(late, kind).lasting(rng.log_uniform(300, 6000)));
             }
         }
-        Shape::BrokenReturn => {
-            let (kind, down) = loss_of(rng, Who::Holder);
+        ScenarioKind::InterruptedRejoin => {
+            let (kind, down) = random_outage(rng, NodeSelector::Holder);
             s = s.fault(Fault::at(at, kind).lasting(down.min(4000)));
             let events = [
-                Event::RewindBegun,
-                Event::RewindDone,
-                Event::CopyBegun,
-                Event::CopyDone,
-                Event::Streams,
+                TriggerEvent::RewindBegun,
+                TriggerEvent::RewindDone,
+                TriggerEvent::CopyBegun,
+                TriggerEvent::CopyDone,
+                TriggerEvent::Streams,
             ];
             for _ in 0..rng.between(1, 2) {
                 let event = *rng.pick(&events);
-                let hit = *rng.pick(&[Who::Holder, Who::Standby(0), Who::Standby(1)]);
-                let (kind, down) = loss_of(rng, hit);
-                s = s.fault(Fault::at(at, kind).lasting(down).on(event, rng.scale(1, 2000) - 1));
+                let hit = *rng.pick(&[
+                    NodeSelector::Holder,
+                    NodeSelector::Standby(0),
+                    NodeSelector::Standby(1),
+                ]);
+                let (kind, down) = random_outage(rng, hit);
+                s = s.fault(
+                    Fault::at(at, kind).lasting(down).on(event, rng.log_uniform(1, 2000) - 1),
+                );
             }
         }
-        Shape::Chain => {
+        ScenarioKind::RepeatedPrimaryLoss => {
             let mut when = at;
             for _ in 0..rng.between(2, 4) {
-                let (kind, down) = loss_of(rng, Who::Holder);
+                let (kind, down) = random_outage(rng, NodeSelector::Holder);
                 let fault = Fault::at(when, kind).lasting(down);
-                let event = *rng.pick(&[Event::Active, Event::Active, Event::Recorded]);
-                s = s.fault(if when == at { fault } else { fault.on(event, rng.scale(1, 3000)) });
+                let event = *rng.pick(&[
+                    TriggerEvent::Active,
+                    TriggerEvent::Active,
+                    TriggerEvent::Recorded,
+                ]);
+                s = s.fault(if when == at {
+                    fault
+                } else {
+                    fault.on(event, rng.log_uniform(1, 3000))
+                });
                 when += rng.between(50, 1500);
             }
         }
-        Shape::StuckSender => {
-            let to = rng.percent(70).then(|| Who::Standby(rng.index(2)));
-            let kind = Kind::StuckWalsender { node: Who::Holder, to };
-            let length = rng.scale(1000, 20_000);
+        ScenarioKind::StuckSender => {
+            let to = rng.percent(70).then(|| NodeSelector::Standby(rng.index(2)));
+            let kind = FaultKind::StuckWalsender { node: NodeSelector::Holder, to };
+            let length = rng.log_uniform(1000, 20_000);
             s = s.fault(Fault::at(at, kind).lasting(length));
-            let lost = Who::Standby(rng.index(2));
-            let (kind, down) = loss_of(rng, lost);
+            let lost = NodeSelector::Standby(rng.index(2));
+            let (kind, down) = random_outage(rng, lost);
             s = s.fault(Fault::at(at + rng.below(1000), kind).lasting(down));
             if rng.percent(70) {
-                let (kind, down) = loss_of(rng, Who::Holder);
+                let (kind, down) = random_outage(rng, NodeSelector::Holder);
                 s = s.fault(Fault::at(at + rng.below(length), kind).lasting(down));
             }
         }
-        Shape::PowerLoss => {
+        ScenarioKind::PowerLoss => {
             let torn = rng.percent(50);
             for n in 0..nodes {
-                let kind = Kind::CrashMachine { node: Who::Node(n), torn };
-                let off = rng.scale(300, 6000);
+                let kind = FaultKind::CrashMachine { node: NodeSelector::Node(n), torn };
+                let off = rng.log_uniform(300, 6000);
                 s = s.fault(Fault::at(at + rng.below(40), kind).lasting(off));
             }
         }
-        Shape::RollingControllers => {
-            let slow = Who::Follower(rng.index(3));
-            let kind = Kind::SlowDisk { node: slow, disk: Disk::Raft, sync_ms: rng.scale(20, 900) };
-            s = s.fault(Fault::at(at, kind).lasting(rng.scale(2000, 20_000)));
+        ScenarioKind::RollingControllers => {
+            let slow = NodeSelector::Follower(rng.index(3));
+            let kind = FaultKind::SlowDisk {
+                node: slow,
+                disk: DiskSelector::Raft,
+                sync_ms: rng.log_uniform(20, 900),
+            };
+            s = s.fault(Fault::at(at, kind).lasting(rng.log_uniform(2000, 20_000)));
             let mut when = at;
             for n in 0..nodes {
                 let kind = match rng.percent(50) {
-                    true => Kind::CrashMachine { node: Who::Node(n), torn: rng.percent(50) },
-                    false => Kind::CrashDaemon { node: Who::Node(n) },
+                    true => FaultKind::CrashMachine {
+                        node: NodeSelector::Node(n),
+                        torn: rng.percent(50),
+                    },
+                    false => FaultKind::CrashDaemon { node: NodeSelector::Node(n) },
                 };
-                let down = rng.scale(200, 2500);
+                let down = rng.log_uniform(200, 2500);
                 s = s.fault(Fault::at(when, kind).lasting(down));
                 when += rng.between(100, down + 800);
             }
         }
-        Shape::ControllersGone | Shape::HolderAside | Shape::PeersDivided => {
-            s = failsafe::scene(rng, shape, at, nodes);
+        ScenarioKind::ControllersGone
+        | ScenarioKind::HolderCutFromControllers
+        | ScenarioKind::PeersDivided => {
+            s = failsafe::scenario(rng, scenario_kind, at, nodes);
         }
-        of_a_moment => s = moments::scene(rng, of_a_moment, at, nodes),
+        targeted => s = moments::scenario(rng, targeted, at, nodes),
     }
     s
 }

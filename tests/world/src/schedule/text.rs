@@ -5,15 +5,15 @@
 
 use serde::Serialize;
 
-use super::plan::Plan;
+use super::plan::FaultPlan;
 
 /// Error in reading a plan.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     #[error("this is no plan: {0}")]
-    Form(#[from] serde_json::Error),
+    Syntax(#[from] serde_json::Error),
     #[error("the plan makes no sense: {0}")]
-    Sense(String),
+    Invalid(String),
 }
 
 fn line<T: Serialize>(value: &T) -> String {
@@ -29,8 +29,8 @@ fn list<T: Serialize>(values: &[T]) -> String {
 }
 
 /// Serializes a plan.
-pub fn write(plan: &Plan) -> String {
-    let Plan { seed, horizon_ms, heal_ms, topology, settings, faults, operations } = plan;
+pub fn write(plan: &FaultPlan) -> String {
+    let FaultPlan { seed, horizon_ms, heal_ms, topology, settings, faults, operations } = plan;
     format!(
         "{{\n  \"seed\": {seed},\n  \"horizon_ms\": {horizon_ms},\n  \"heal_ms\": {heal_ms},\n  \
          \"topology\": {{\"nodes\": {}}},\n  \"settings\": {},\n  \"faults\": {},\n  \
@@ -43,10 +43,10 @@ pub fn write(plan: &Plan) -> String {
 }
 
 /// Parses and validates a plan.
-pub fn read(text: &str) -> Result<Plan, ReadError> {
-    let plan: Plan = serde_json::from_str(text)?;
-    match plan.problem() {
-        Some(why) => Err(ReadError::Sense(why)),
+pub fn read(text: &str) -> Result<FaultPlan, ReadError> {
+    let plan: FaultPlan = serde_json::from_str(text)?;
+    match plan.validation_error() {
+        Some(reason) => Err(ReadError::Invalid(reason)),
         None => Ok(plan),
     }
 }
@@ -57,7 +57,7 @@ mod tests {
     use crate::schedule::{Profile, generate};
 
     #[test]
-    fn a_text_gives_its_plan_back() {
+    fn plan_round_trips_through_text() {
         for seed in 0..300 {
             let plan = generate(seed, Profile::All);
             let text = write(&plan);
@@ -68,13 +68,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_plan_is_refused() {
+    fn invalid_plans_are_rejected() {
         let good = write(&generate(1, Profile::All));
-        assert!(matches!(read("{}"), Err(ReadError::Form(_))));
-        let misspelt = good.replacen("\"heal_ms\"", "\"heals_ms\"", 1);
-        assert!(matches!(read(&misspelt), Err(ReadError::Form(_))));
+        assert!(matches!(read("{}"), Err(ReadError::Syntax(_))));
+        let misspelled = good.replacen("\"heal_ms\"", "\"heals_ms\"", 1);
+        assert!(matches!(read(&misspelled), Err(ReadError::Syntax(_))));
         let mut plan = generate(1, Profile::All);
         plan.horizon_ms = 0;
-        assert!(plan.faults.is_empty() || matches!(read(&write(&plan)), Err(ReadError::Sense(_))));
+        assert!(
+            plan.faults.is_empty() || matches!(read(&write(&plan)), Err(ReadError::Invalid(_)))
+        );
     }
 }

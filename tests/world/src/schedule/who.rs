@@ -3,15 +3,15 @@
 use serde::{Deserialize, Serialize};
 
 /// Index of a node in the topology.
-pub type Node = usize;
+pub type NodeIndex = usize;
 
 /// The node that a fault targets. A role is resolved when the fault starts, so that a plan can
 /// follow a cluster whose roles move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Who {
+pub enum NodeSelector {
     /// The node with this index.
-    Node(Node),
+    Node(NodeIndex),
     /// The holder of the highest granted epoch, open or closed.
     Holder,
     /// The Raft leader.
@@ -28,31 +28,31 @@ pub enum Who {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Roles {
     /// Nodes with a member.
-    pub members: Vec<Node>,
+    pub members: Vec<NodeIndex>,
     /// Nodes whose controller votes.
-    pub controllers: Vec<Node>,
+    pub controllers: Vec<NodeIndex>,
     /// Node of the holder of the highest granted epoch.
-    pub holder: Option<Node>,
+    pub holder: Option<NodeIndex>,
     /// Node of the leader of the highest Raft term.
-    pub leader: Option<Node>,
+    pub leader: Option<NodeIndex>,
 }
 
-impl Who {
+impl NodeSelector {
     /// Resolves the target to a node. If no node has the role, uses the first one that could have
     /// it.
-    pub fn resolve(self, roles: &Roles) -> Node {
-        let nth = |all: &[Node], but: Node, n: usize| {
-            let others: Vec<Node> = all.iter().copied().filter(|x| *x != but).collect();
-            if others.is_empty() { but } else { others[n % others.len()] }
+    pub fn resolve(self, roles: &Roles) -> NodeIndex {
+        let nth = |all: &[NodeIndex], excluded: NodeIndex, n: usize| {
+            let others: Vec<NodeIndex> = all.iter().copied().filter(|x| *x != excluded).collect();
+            if others.is_empty() { excluded } else { others[n % others.len()] }
         };
         let holder = roles.holder.or(roles.members.first().copied()).unwrap_or(0);
         let leader = roles.leader.or(roles.controllers.first().copied()).unwrap_or(0);
         match self {
-            Who::Node(node) => node,
-            Who::Holder => holder,
-            Who::Leader => leader,
-            Who::Standby(n) => nth(&roles.members, holder, n),
-            Who::Follower(n) => nth(&roles.controllers, leader, n),
+            NodeSelector::Node(node) => node,
+            NodeSelector::Holder => holder,
+            NodeSelector::Leader => leader,
+            NodeSelector::Standby(n) => nth(&roles.members, holder, n),
+            NodeSelector::Follower(n) => nth(&roles.controllers, leader, n),
         }
     }
 }
@@ -78,10 +78,10 @@ pub enum Traffic {
 pub struct Links {
     /// Senders; empty means all nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub from: Vec<Who>,
+    pub from: Vec<NodeSelector>,
     /// Receivers; empty means all nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub to: Vec<Who>,
+    pub to: Vec<NodeSelector>,
     /// The affected class of traffic.
     #[serde(default)]
     pub traffic: Traffic,
@@ -90,7 +90,7 @@ pub struct Links {
 /// The disk of a machine that a fault targets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Disk {
+pub enum DiskSelector {
     /// The disk of the Raft store.
     Raft,
     /// The disk of PostgreSQL's data and the member's record.
@@ -99,22 +99,22 @@ pub enum Disk {
     Both,
 }
 
-impl Disk {
+impl DiskSelector {
     /// Checks whether the Raft store is affected.
-    pub fn raft(self) -> bool {
-        self != Disk::Data
+    pub fn affects_raft(self) -> bool {
+        self != DiskSelector::Data
     }
 
     /// Checks whether PostgreSQL's data is affected.
-    pub fn data(self) -> bool {
-        self != Disk::Raft
+    pub fn affects_data(self) -> bool {
+        self != DiskSelector::Raft
     }
 }
 
 /// The data that a wipe erases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Wipe {
+pub enum WipeScope {
     /// PostgreSQL's data directory; the member's record beside it stays.
     Data,
     /// The data directory and the member's record.
@@ -128,7 +128,7 @@ pub enum Wipe {
 /// The processes of a machine that a fault targets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Processes {
+pub enum ProcessSelector {
     /// `hanode`.
     Daemon,
     /// The guard. Its kernel timer keeps running.
@@ -146,20 +146,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn roles_are_looked_up() {
+    fn roles_resolve_to_nodes() {
         let roles = Roles {
             members: vec![0, 1, 2],
             controllers: vec![0, 1, 2, 3],
             holder: Some(1),
             leader: Some(3),
         };
-        assert_eq!(Who::Node(7).resolve(&roles), 7);
-        assert_eq!(Who::Holder.resolve(&roles), 1);
-        assert_eq!(Who::Leader.resolve(&roles), 3);
-        assert_eq!([0, 1, 2].map(|n| Who::Standby(n).resolve(&roles)), [0, 2, 0]);
-        assert_eq!([0, 1, 2].map(|n| Who::Follower(n).resolve(&roles)), [0, 1, 2]);
-        let nobody = Roles { holder: None, leader: None, ..roles };
-        assert_eq!(Who::Holder.resolve(&nobody), 0);
-        assert_eq!(Who::Standby(0).resolve(&nobody), 1);
+        assert_eq!(NodeSelector::Node(7).resolve(&roles), 7);
+        assert_eq!(NodeSelector::Holder.resolve(&roles), 1);
+        assert_eq!(NodeSelector::Leader.resolve(&roles), 3);
+        assert_eq!([0, 1, 2].map(|n| NodeSelector::Standby(n).resolve(&roles)), [0, 2, 0]);
+        assert_eq!([0, 1, 2].map(|n| NodeSelector::Follower(n).resolve(&roles)), [0, 1, 2]);
+        let no_roles = Roles { holder: None, leader: None, ..roles };
+        assert_eq!(NodeSelector::Holder.resolve(&no_roles), 0);
+        assert_eq!(NodeSelector::Standby(0).resolve(&no_roles), 1);
     }
 }

@@ -8,10 +8,10 @@ use quorate_domain::state::SynchronousMode;
 use quorate_types::Tags;
 
 use super::episode::START_MS;
-use super::fault::{Fault, Kind};
-use super::plan::{Controller, MemberPlan, NodePlan, Settings, Topology};
+use super::fault::{Fault, FaultKind};
+use super::plan::{ControllerRole, MemberPlan, NodePlan, PlanSettings, Topology};
 use super::rng::Rng;
-use super::who::{Links, Traffic, Who};
+use super::who::{Links, NodeSelector, Traffic};
 
 /// Long enough for the longest plan.
 pub(super) const HORIZON_MS: u64 = 55_000;
@@ -19,13 +19,13 @@ pub(super) const HORIZON_MS: u64 = 55_000;
 /// Three members and three separate controllers.
 pub(super) fn topology() -> Topology {
     let member = Some(MemberPlan { priority: 0, tags: Tags::default() });
-    let member = NodePlan { controller: Controller::No, member, clock_ppm: 0 };
-    let voter = NodePlan { controller: Controller::Voter, member: None, clock_ppm: 0 };
+    let member = NodePlan { controller: ControllerRole::No, member, clock_ppm: 0 };
+    let voter = NodePlan { controller: ControllerRole::Voter, member: None, clock_ppm: 0 };
     Topology { nodes: [vec![voter; 3], vec![member; 3]].concat() }
 }
 
 /// Commits wait for one of the two standbys, and a lagging standby stays synchronous.
-pub(super) fn adjust(settings: &mut Settings) {
+pub(super) fn adjust(settings: &mut PlanSettings) {
     settings.workload.write_every_ms = settings.workload.write_every_ms.min(120);
     let spec = &mut settings.spec;
     spec.synchronous = SynchronousMode::Quorum;
@@ -36,7 +36,7 @@ pub(super) fn adjust(settings: &mut Settings) {
 /// The faults of one plan. Consecutive seeds take turns with the four kinds of plans.
 pub(super) fn faults(seed: u64, rng: &mut Rng) -> Vec<Fault> {
     let first = rng.below(2) as usize;
-    let (witness, other) = (Who::Standby(first), Who::Standby(first + 1));
+    let (witness, other) = (NodeSelector::Standby(first), NodeSelector::Standby(first + 1));
     let begin = START_MS + rng.between(4000, 6000);
     let kind = seed % 4;
     // A clone exists either long enough to be detected, or only since the other standby began to
@@ -44,30 +44,34 @@ pub(super) fn faults(seed: u64, rng: &mut Rng) -> Vec<Fault> {
     let is_detected = kind == 2;
     let lags = begin + if is_detected { 16_000 } else { 0 };
     let crash = lags + rng.between(2500, 3500);
-    let links = Links { from: vec![Who::Holder], to: vec![other], traffic: Traffic::Replication };
-    let down = |node, ms| Fault::at(crash, Kind::CrashMachine { node, torn: false }).lasting(ms);
+    let links =
+        Links { from: vec![NodeSelector::Holder], to: vec![other], traffic: Traffic::Replication };
+    let down =
+        |node, ms| Fault::at(crash, FaultKind::CrashMachine { node, torn: false }).lasting(ms);
     let mut faults = vec![
-        Fault::at(lags, Kind::Cut { links }).lasting(crash - lags + 500),
-        down(Who::Holder, rng.between(12_000, 20_000)),
+        Fault::at(lags, FaultKind::Cut { links }).lasting(crash - lags + 500),
+        down(NodeSelector::Holder, rng.between(12_000, 20_000)),
     ];
     match kind {
         0 => {
             let records = rng.between(1, 30) as u32;
-            faults.push(Fault::at(crash, Kind::DamageWal { node: witness, records }).lasting(1000));
+            faults.push(
+                Fault::at(crash, FaultKind::DamageWal { node: witness, records }).lasting(1000),
+            );
         }
         1 => {
-            faults.push(Fault::at(begin - rng.below(2000), Kind::Snapshot { node: witness }));
-            faults.push(Fault::at(crash, Kind::Revert { node: witness }).lasting(1000));
+            faults.push(Fault::at(begin - rng.below(2000), FaultKind::Snapshot { node: witness }));
+            faults.push(Fault::at(crash, FaultKind::Revert { node: witness }).lasting(1000));
         }
         _ => {
-            let clone = Kind::CloneStandby { node: Who::Holder, of: witness };
+            let clone = FaultKind::CloneStandby { node: NodeSelector::Holder, of: witness };
             faults.push(Fault::at(begin - 100, clone).lasting(crash - begin + 100));
-            faults.push(Fault::at(begin, Kind::KillGuard { node: witness }));
+            faults.push(Fault::at(begin, FaultKind::KillGuard { node: witness }));
         }
     }
     if kind == 0 || is_detected {
         // The next leader has received none of the LSN reports.
-        faults.push(down(Who::Leader, 3000));
+        faults.push(down(NodeSelector::Leader, 3000));
     }
     faults
 }

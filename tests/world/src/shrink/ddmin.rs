@@ -21,7 +21,7 @@ pub(super) fn ddmin<T: Clone>(
     let mut parts = 2;
     while items.len() >= 2 {
         let size = items.len().div_ceil(parts);
-        let mut left_out = false;
+        let mut removed = false;
         // Try later items first: anything after the failure is irrelevant.
         let mut end = items.len();
         while end > 0 {
@@ -32,17 +32,17 @@ pub(super) fn ddmin<T: Clone>(
                     None => return false,
                     Some(true) => {
                         *items = rest;
-                        left_out = true;
+                        removed = true;
                     }
                     Some(false) => {}
                 }
             }
             end = begin;
         }
-        if size == 1 && !left_out {
+        if size == 1 && !removed {
             break;
         }
-        parts = if left_out { 2.max(parts - 1) } else { (parts * 2).min(items.len()) };
+        parts = if removed { 2.max(parts - 1) } else { (parts * 2).min(items.len()) };
     }
     true
 }
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_what_is_needed_is_left() {
+    fn keeps_exactly_the_needed_items() {
         for needed in [vec![], vec![0], vec![99], vec![3, 77], vec![1, 2, 50, 98], vec![98, 99]] {
             let (items, runs, complete) = run(100, &needed);
             assert_eq!(items, needed);
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_found_is_kept_when_no_run_is_left() {
+    fn keeps_progress_when_budget_runs_out() {
         let mut items: Vec<u32> = (0..64).collect();
         let mut runs = 0;
         let complete = ddmin(&mut items, |rest| {

@@ -2,11 +2,14 @@
 //!
 //! Every change reduces a number or resets a choice, so the search terminates.
 
-use crate::schedule::{Fault, Kind, Plan};
+use crate::schedule::{Fault, FaultKind, FaultPlan};
 
 /// Applies every change after which the plan still fails, repeating until none helps. `fails`
 /// returns `None` when its budget is used up. Returns whether the search finished.
-pub(super) fn simplify(plan: &mut Plan, mut fails: impl FnMut(&Plan) -> Option<bool>) -> bool {
+pub(super) fn simplify(
+    plan: &mut FaultPlan,
+    mut fails: impl FnMut(&FaultPlan) -> Option<bool>,
+) -> bool {
     loop {
         let mut changed = false;
         for candidate in candidates(plan) {
@@ -27,9 +30,9 @@ pub(super) fn simplify(plan: &mut Plan, mut fails: impl FnMut(&Plan) -> Option<b
     }
 }
 
-type Change = Box<dyn Fn(&Plan) -> Option<Plan>>;
+type Change = Box<dyn Fn(&FaultPlan) -> Option<FaultPlan>>;
 
-fn change(edit: impl Fn(&mut Plan) -> Option<()> + 'static) -> Change {
+fn change(edit: impl Fn(&mut FaultPlan) -> Option<()> + 'static) -> Change {
     Box::new(move |plan| {
         let mut next = plan.clone();
         edit(&mut next)?;
@@ -38,12 +41,12 @@ fn change(edit: impl Fn(&mut Plan) -> Option<()> + 'static) -> Change {
 }
 
 /// Returns the end of the last fault or operation, plus a margin.
-fn needed_ms(plan: &Plan) -> u64 {
+fn needed_ms(plan: &FaultPlan) -> u64 {
     let ends = plan.faults.iter().map(|f| f.at_ms + f.for_ms.unwrap_or(0));
     ends.chain(plan.operations.iter().map(|o| o.at_ms)).max().unwrap_or(0) + 1000
 }
 
-fn candidates(plan: &Plan) -> Vec<Change> {
+fn candidates(plan: &FaultPlan) -> Vec<Change> {
     let mut all: Vec<Change> = vec![
         change(|p| {
             p.horizon_ms = needed_ms(p).min(p.horizon_ms);
@@ -99,7 +102,7 @@ fn candidates(plan: &Plan) -> Vec<Change> {
             f.on = None;
             Some(())
         }));
-        all.push(fault_change(i, milder));
+        all.push(fault_change(i, make_milder));
         // Round times are easier to read.
         all.push(fault_change(i, |f| {
             f.at_ms = f.at_ms / 500 * 500;
@@ -118,38 +121,38 @@ fn fault_change(i: usize, edit: impl Fn(&mut Fault) -> Option<()> + 'static) -> 
 }
 
 /// Makes a fault milder. Returns `None` if that is not possible.
-fn milder(fault: &mut Fault) -> Option<()> {
+fn make_milder(fault: &mut Fault) -> Option<()> {
     fn halved(number: &mut u64, least: u64) -> Option<()> {
         (*number / 2 >= least).then(|| *number /= 2)
     }
     match &mut fault.what {
-        Kind::Loss { permille, .. } | Kind::Duplicate { permille, .. } => {
+        FaultKind::Loss { permille, .. } | FaultKind::Duplicate { permille, .. } => {
             (*permille > 1).then(|| *permille /= 2)
         }
-        Kind::Reorder { permille, by_ms, .. } => {
+        FaultKind::Reorder { permille, by_ms, .. } => {
             if *permille > 1 {
                 *permille /= 2;
             }
             halved(by_ms, 1)
         }
-        Kind::Delay { jitter_ms, .. } if *jitter_ms > 0 => {
+        FaultKind::Delay { jitter_ms, .. } if *jitter_ms > 0 => {
             *jitter_ms /= 2;
             Some(())
         }
-        Kind::Delay { add_ms, .. } => halved(add_ms, 1),
-        Kind::CrashMachine { torn, .. } if *torn => {
+        FaultKind::Delay { add_ms, .. } => halved(add_ms, 1),
+        FaultKind::CrashMachine { torn, .. } if *torn => {
             *torn = false;
             Some(())
         }
-        Kind::Isolate { clients, .. } if *clients => {
+        FaultKind::Isolate { clients, .. } if *clients => {
             *clients = false;
             Some(())
         }
-        Kind::KillPostmaster { orphans_ms, .. } => halved(orphans_ms, 10),
-        Kind::SlowDisk { sync_ms, .. } => halved(sync_ms, 1),
-        Kind::BootJump { by_ms, .. } => halved(by_ms, 1),
-        Kind::ClockRate { ppm, .. } => (ppm.abs() > 1).then(|| *ppm /= 2),
-        Kind::WallStep { by_ms, .. } => (by_ms.abs() > 1).then(|| *by_ms /= 2),
+        FaultKind::KillPostmaster { orphans_ms, .. } => halved(orphans_ms, 10),
+        FaultKind::SlowDisk { sync_ms, .. } => halved(sync_ms, 1),
+        FaultKind::BootJump { by_ms, .. } => halved(by_ms, 1),
+        FaultKind::ClockRate { ppm, .. } => (ppm.abs() > 1).then(|| *ppm /= 2),
+        FaultKind::WallStep { by_ms, .. } => (by_ms.abs() > 1).then(|| *by_ms /= 2),
         _ => None,
     }
 }
@@ -159,7 +162,7 @@ mod tests {
     use super::*;
     use crate::schedule::{Links, Profile, generate};
 
-    fn plan(kind: Kind) -> Plan {
+    fn plan(kind: FaultKind) -> FaultPlan {
         let mut plan = generate(3, Profile::Calm);
         plan.operations.clear();
         plan.horizon_ms = 60_000;
@@ -168,31 +171,31 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_and_every_number_gets_as_small_as_it_may() {
-        let delay = Kind::Delay { links: Links::default(), add_ms: 640, jitter_ms: 500 };
+    fn terminates_with_minimal_parameters() {
+        let delay = FaultKind::Delay { links: Links::default(), add_ms: 640, jitter_ms: 500 };
         let mut plan = plan(delay);
-        let needed = |p: &Plan| match p.faults[0].what {
-            Kind::Delay { add_ms, .. } => add_ms >= 100,
+        let needed = |p: &FaultPlan| match p.faults[0].what {
+            FaultKind::Delay { add_ms, .. } => add_ms >= 100,
             _ => false,
         };
         assert!(simplify(&mut plan, |p| Some(needed(p))));
-        assert!(matches!(plan.faults[0].what, Kind::Delay { add_ms: 160, jitter_ms: 0, .. }));
+        assert!(matches!(plan.faults[0].what, FaultKind::Delay { add_ms: 160, jitter_ms: 0, .. }));
         assert_eq!(plan.faults[0].at_ms, 8000);
-        assert!(plan.horizon_ms < 10_000 && plan.problem().is_none());
+        assert!(plan.horizon_ms < 10_000 && plan.validation_error().is_none());
         assert!(plan.topology.nodes.iter().all(|n| n.clock_ppm == 0));
     }
 
     #[test]
-    fn what_may_not_be_asked_ends_it() {
-        let mut plan = plan(Kind::Ring);
+    fn stops_when_budget_runs_out() {
+        let mut plan = plan(FaultKind::Ring);
         let before = plan.clone();
         assert!(!simplify(&mut plan, |_| None));
         assert_eq!(plan, before);
     }
 
     #[test]
-    fn nothing_changes_where_nothing_simpler_fails() {
-        let mut plan = plan(Kind::Ring);
+    fn plan_is_unchanged_if_no_simpler_one_fails() {
+        let mut plan = plan(FaultKind::Ring);
         let before = plan.clone();
         assert!(simplify(&mut plan, |p| Some(*p == before)));
         assert_eq!(plan, before);

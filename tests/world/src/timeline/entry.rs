@@ -1,11 +1,11 @@
 //! Event log of a simulation run, with each event's class of importance.
 
-use crate::check::{Micros, Value};
-use crate::schedule::Node;
+use crate::check::{Micros, RowId};
+use crate::schedule::NodeIndex;
 
 /// Classes of events, most important first. A report omits the last ones first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Class {
+pub enum EventClass {
     /// A rule was violated.
     Violation,
     /// A fault started or ended.
@@ -28,56 +28,68 @@ pub enum Class {
     Log,
 }
 
-impl Class {
+impl EventClass {
     /// Returns the label shown before an entry's text.
     pub fn name(self) -> &'static str {
         match self {
-            Class::Violation => "VIOLATION",
-            Class::Fault => "fault",
-            Class::Operator => "operator",
-            Class::Control => "control",
-            Class::Server => "server",
-            Class::Member => "member",
-            Class::Leader => "leader",
-            Class::Clients => "clients",
-            Class::Row => "row",
-            Class::Log => "log",
+            EventClass::Violation => "VIOLATION",
+            EventClass::Fault => "fault",
+            EventClass::Operator => "operator",
+            EventClass::Control => "control",
+            EventClass::Server => "server",
+            EventClass::Member => "member",
+            EventClass::Leader => "leader",
+            EventClass::Clients => "clients",
+            EventClass::Row => "row",
+            EventClass::Log => "log",
         }
     }
 }
 
 /// One event of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct LogEntry {
     pub at: Micros,
     /// The node on which it happened, if any.
-    pub node: Option<Node>,
-    pub class: Class,
+    pub node: Option<NodeIndex>,
+    pub class: EventClass,
     /// One-line description.
     pub text: String,
     /// The row that it concerns, if any.
-    pub row: Option<Value>,
+    pub row: Option<RowId>,
 }
 
 /// All events of a run in chronological order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Timeline {
-    entries: Vec<Entry>,
+pub struct EventLog {
+    entries: Vec<LogEntry>,
 }
 
-impl Timeline {
+impl EventLog {
     /// Records an event.
-    pub fn note(&mut self, at: Micros, node: Option<Node>, class: Class, text: impl Into<String>) {
-        self.entries.push(Entry { at, node, class, text: text.into(), row: None });
+    pub fn record(
+        &mut self,
+        at: Micros,
+        node: Option<NodeIndex>,
+        class: EventClass,
+        text: impl Into<String>,
+    ) {
+        self.entries.push(LogEntry { at, node, class, text: text.into(), row: None });
     }
 
     /// Records a write or read of a row.
-    pub fn row(&mut self, at: Micros, node: Option<Node>, row: Value, text: impl Into<String>) {
-        let (class, text, row) = (Class::Row, text.into(), Some(row));
-        self.entries.push(Entry { at, node, class, text, row });
+    pub fn record_row(
+        &mut self,
+        at: Micros,
+        node: Option<NodeIndex>,
+        row: RowId,
+        text: impl Into<String>,
+    ) {
+        let (class, text, row) = (EventClass::Row, text.into(), Some(row));
+        self.entries.push(LogEntry { at, node, class, text, row });
     }
 
-    pub fn entries(&self) -> &[Entry] {
+    pub fn entries(&self) -> &[LogEntry] {
         &self.entries
     }
 }

@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use super::entry::{Class, Entry, Timeline};
+use super::entry::{EventClass, EventLog, LogEntry};
 use crate::check::Violation;
 
 /// Input of a run's report.
 #[derive(Debug, Clone, Copy)]
-pub struct Story<'a> {
-    pub timeline: &'a Timeline,
+pub struct RunReport<'a> {
+    pub timeline: &'a EventLog,
     /// The violation at which the report ends, if any.
     pub violation: Option<&'a Violation>,
     /// Details of the affected writes, one line each.
@@ -23,9 +23,9 @@ pub struct Story<'a> {
 
 /// Consecutive entries that differ only in their time.
 struct Line<'a> {
-    entry: &'a Entry,
+    entry: &'a LogEntry,
     /// Number of repetitions after the first. `last` is the time of the final one.
-    more: usize,
+    repetitions: usize,
     last: u64,
 }
 
@@ -33,36 +33,44 @@ fn seconds(at: u64) -> String {
     format!("{:9.3}", at as f64 / 1e6)
 }
 
-impl Story<'_> {
+impl RunReport<'_> {
     /// Renders the events, followed by the violation.
-    pub fn text(&self) -> String {
+    pub fn render(&self) -> String {
         let mut text = String::new();
         let lines = self.lines();
-        let kept = self.kept(&lines);
-        let (mut left_out, mut in_all) = (0, 0);
+        let shown = self.select_lines(&lines);
+        let (mut omitted, mut omitted_total) = (0, 0);
         for (i, line) in lines.iter().enumerate() {
-            if !kept.contains(&i) {
-                left_out += 1 + line.more;
-                in_all += 1 + line.more;
+            if !shown.contains(&i) {
+                omitted += 1 + line.repetitions;
+                omitted_total += 1 + line.repetitions;
                 continue;
             }
-            elided(&mut text, &mut left_out);
-            let Entry { at, node, class, text: what, .. } = line.entry;
+            write_ellipsis(&mut text, &mut omitted);
+            let LogEntry { at, node, class, text: what, .. } = line.entry;
             let node = node.map_or_else(|| "--".to_owned(), |n| format!("n{n}"));
             let _ = write!(text, "{} s  {node:<3} {:<9} {what}", seconds(*at), class.name());
-            if line.more > 0 {
-                let _ =
-                    write!(text, "  ({} more until {} s)", line.more, seconds(line.last).trim());
+            if line.repetitions > 0 {
+                let _ = write!(
+                    text,
+                    "  ({} more until {} s)",
+                    line.repetitions,
+                    seconds(line.last).trim()
+                );
             }
             text.push('\n');
         }
-        if in_all > 0 {
-            let _ = writeln!(text, "({in_all} lines of less importance are left out)");
+        if omitted_total > 0 {
+            let _ = writeln!(text, "({omitted_total} lines of less importance are left out)");
         }
         if let Some(violation) = self.violation {
-            let _ = writeln!(text, "\nBroken: {}.", violation.rule.says());
-            let _ =
-                writeln!(text, "Found at {} s: {}.", seconds(violation.at).trim(), violation.found);
+            let _ = writeln!(text, "\nBroken: {}.", violation.rule.description());
+            let _ = writeln!(
+                text,
+                "Found at {} s: {}.",
+                seconds(violation.at).trim(),
+                violation.message
+            );
             for write in self.writes {
                 let _ = writeln!(text, "  {write}");
             }
@@ -73,17 +81,17 @@ impl Story<'_> {
     fn lines(&self) -> Vec<Line<'_>> {
         let end = self.violation.map_or(u64::MAX, |v| v.at);
         let mut lines: Vec<Line<'_>> = Vec::new();
-        let mut entries: Vec<&Entry> = self.timeline.entries().iter().collect();
+        let mut entries: Vec<&LogEntry> = self.timeline.entries().iter().collect();
         entries.retain(|e| e.at <= end);
         entries.sort_by_key(|e| e.at);
         for entry in entries {
             let about = entry.row.is_some_and(|row| self.concerns(row));
             match lines.last_mut() {
-                Some(line) if !about && same(line.entry, entry) => {
-                    line.more += 1;
+                Some(line) if !about && is_repetition(line.entry, entry) => {
+                    line.repetitions += 1;
                     line.last = entry.at;
                 }
-                _ => lines.push(Line { entry, more: 0, last: entry.at }),
+                _ => lines.push(Line { entry, repetitions: 0, last: entry.at }),
             }
         }
         lines
@@ -94,13 +102,13 @@ impl Story<'_> {
     }
 
     /// Returns the indexes of the lines to show.
-    fn kept(&self, lines: &[Line<'_>]) -> BTreeSet<usize> {
+    fn select_lines(&self, lines: &[Line<'_>]) -> BTreeSet<usize> {
         let end = self.violation.map_or(u64::MAX, |v| v.at);
         let mut order: Vec<usize> = (0..lines.len()).collect();
         order.sort_by_key(|i| {
             let entry = lines[*i].entry;
             let class = match entry.row {
-                Some(row) if self.concerns(row) => Class::Fault,
+                Some(row) if self.concerns(row) => EventClass::Fault,
                 _ => entry.class,
             };
             (class, end - lines[*i].last, *i)
@@ -109,44 +117,48 @@ impl Story<'_> {
     }
 }
 
-fn same(a: &Entry, b: &Entry) -> bool {
+fn is_repetition(a: &LogEntry, b: &LogEntry) -> bool {
     a.node == b.node && a.class == b.class && a.text == b.text && a.row.is_none() && b.row.is_none()
 }
 
 /// Minimum number of omitted lines for which an ellipsis is shown.
 const GAP_MIN: usize = 20;
 
-fn elided(text: &mut String, left_out: &mut usize) {
-    if *left_out >= GAP_MIN {
+fn write_ellipsis(text: &mut String, omitted: &mut usize) {
+    if *omitted >= GAP_MIN {
         text.push_str("      ...\n");
     }
-    *left_out = 0;
+    *omitted = 0;
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::Rule;
+    use crate::check::CheckRule;
 
-    fn story(timeline: &Timeline, violation: Option<&Violation>, lines_max: usize) -> String {
+    fn render_report(
+        timeline: &EventLog,
+        violation: Option<&Violation>,
+        lines_max: usize,
+    ) -> String {
         let writes = ["write 7: begun at 1.000 s in session 3, refused".to_owned()];
-        Story { timeline, violation, writes: &writes, lines_max }.text()
+        RunReport { timeline, violation, writes: &writes, lines_max }.render()
     }
 
     #[test]
-    fn a_story_is_told_in_order_with_its_reason() {
-        let mut timeline = Timeline::default();
-        timeline.note(1_000_000, Some(0), Class::Server, "m0 opens for writes in epoch 2");
-        timeline.note(2_500_000, None, Class::Fault, "n0 is cut off from all");
+    fn report_lists_events_in_order_then_violation() {
+        let mut timeline = EventLog::default();
+        timeline.record(1_000_000, Some(0), EventClass::Server, "m0 opens for writes in epoch 2");
+        timeline.record(2_500_000, None, EventClass::Fault, "n0 is cut off from all");
         for i in 0..5 {
-            timeline.note(3_000_000 + i, Some(1), Class::Log, "no answer from the leader");
+            timeline.record(3_000_000 + i, Some(1), EventClass::Log, "no answer from the leader");
         }
-        timeline.row(3_500_000, Some(0), 7, "write 7 is refused");
+        timeline.record_row(3_500_000, Some(0), 7, "write 7 is refused");
         let violation =
-            Violation::new(Rule::RefusedAbsent, 4_000_000, &[1], "m1 shows 7").about([7]);
-        timeline.note(4_000_000, Some(1), Class::Violation, "m1 shows 7");
-        timeline.note(9_000_000, Some(1), Class::Log, "after the end");
-        let text = story(&timeline, Some(&violation), 100);
+            Violation::new(CheckRule::RefusedAbsent, 4_000_000, &[1], "m1 shows 7").with_rows([7]);
+        timeline.record(4_000_000, Some(1), EventClass::Violation, "m1 shows 7");
+        timeline.record(9_000_000, Some(1), EventClass::Log, "after the end");
+        let text = render_report(&timeline, Some(&violation), 100);
         let expected = "    1.000 s  n0  server    m0 opens for writes in epoch 2
     2.500 s  --  fault     n0 is cut off from all
     3.000 s  n1  log       no answer from the leader  (4 more until 3.000 s)
@@ -161,16 +173,16 @@ Found at 4.000 s: m1 shows 7.
     }
 
     #[test]
-    fn what_matters_least_is_left_out() {
-        let mut timeline = Timeline::default();
+    fn least_important_lines_are_omitted() {
+        let mut timeline = EventLog::default();
         for i in 0..200 {
-            timeline.row(i * 1000, Some(0), i, format!("write {i} is acknowledged"));
-            timeline.note(i * 1000, Some(1), Class::Log, format!("line {i}"));
+            timeline.record_row(i * 1000, Some(0), i, format!("write {i} is acknowledged"));
+            timeline.record(i * 1000, Some(1), EventClass::Log, format!("line {i}"));
         }
-        timeline.note(77, None, Class::Fault, "n0 is killed");
+        timeline.record(77, None, EventClass::Fault, "n0 is killed");
         let violation =
-            Violation::new(Rule::AcknowledgedKept, 150_000, &[1], "5 is gone").about([5]);
-        let text = story(&timeline, Some(&violation), 20);
+            Violation::new(CheckRule::AcknowledgedKept, 150_000, &[1], "5 is gone").with_rows([5]);
+        let text = render_report(&timeline, Some(&violation), 20);
         assert!(text.lines().count() < 40, "{text}");
         for there in ["n0 is killed", "write 5 is acknowledged", "write 150 is acknowledged"] {
             assert!(text.contains(there), "{there}: {text}");
@@ -180,6 +192,6 @@ Found at 4.000 s: m1 shows 7.
         }
         assert!(text.contains("left out"));
         // Without a violation, the end of the run matters most.
-        assert!(story(&timeline, None, 20).contains("write 199 is"));
+        assert!(render_report(&timeline, None, 20).contains("write 199 is"));
     }
 }

@@ -19,41 +19,41 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use tokio::runtime::Runtime;
 
-use crate::servers::{Lsn, Name, Play, Process};
-use conf::Conf;
-use place::Place;
+use crate::servers::{Lsn, Name, Process, ServersExt};
+use conf::ScenarioSettings;
+use place::Sandbox;
 use process::Proc;
-use session::{Session, Statement};
+use session::{BlockingStatement, Session};
 
 /// Sleeps for one polling interval.
-fn moment() {
+fn poll_sleep() {
     std::thread::sleep(Duration::from_millis(5));
 }
 
 /// The real PostgreSQL servers of one test.
-pub struct Live {
-    began: Instant,
-    place: Place,
+pub struct RealServers {
+    started: Instant,
+    sandbox: Sandbox,
     runtime: Runtime,
-    servers: BTreeMap<Name, Server>,
-    writes: Vec<(Name, Statement)>,
+    servers: BTreeMap<Name, RealServer>,
+    writes: Vec<(Name, BlockingStatement)>,
     /// Stopped processes, remembered because `pg_stat_activity` may no longer list them.
     frozen: Vec<(Name, Process, Proc)>,
 }
 
-struct Server {
+struct RealServer {
     port: u16,
-    conf: Conf,
+    conf: ScenarioSettings,
     postmaster: Option<Child>,
     /// Persistent admin session, which never waits for standbys.
     admin: Option<Session>,
 }
 
-impl Live {
+impl RealServers {
     pub fn new() -> Self {
         Self {
-            began: Instant::now(),
-            place: Place::new(),
+            started: Instant::now(),
+            sandbox: Sandbox::new(),
             runtime: tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(1)
                 .enable_all()
@@ -65,15 +65,15 @@ impl Live {
         }
     }
 
-    fn server(&mut self, name: Name) -> &mut Server {
+    fn server(&mut self, name: Name) -> &mut RealServer {
         self.servers.get_mut(name).unwrap_or_else(|| panic!("there is no server {name}"))
     }
 
     /// Registers a server whose data directory exists.
     fn add(&mut self, name: Name) {
-        let server = Server {
+        let server = RealServer {
             port: quorate_testkit::port::free_port(),
-            conf: Conf::default(),
+            conf: ScenarioSettings::default(),
             postmaster: None,
             admin: None,
         };
@@ -91,22 +91,22 @@ impl Live {
     /// all.
     fn reload(&mut self, name: Name) {
         let size = self.write_conf(name);
-        if self.ended(name) {
+        if self.has_exited(name) {
             return;
         }
         let generation = self.server(name).conf.generation.to_string();
         let checkpointer = self.process(name, Process::Checkpointer);
-        let before = checkpointer.has_read();
+        let before = checkpointer.bytes_read();
         self.signal_postmaster(name, Signal::SIGHUP);
         if checkpointer.state() != Some('T') {
             // PostgreSQL does not show the checkpointer's settings, but the kernel counts the bytes
             // that it has read.
             self.await_that("the checkpointer has read the settings", |_| {
-                checkpointer.has_read() >= before + size && checkpointer.state() == Some('S')
+                checkpointer.bytes_read() >= before + size && checkpointer.state() == Some('S')
             });
         }
         self.await_that("the session has the settings", |s| {
-            s.one(name, "SELECT current_setting('conformance.generation')") == generation
+            s.query_one(name, "SELECT current_setting('conformance.generation')") == generation
         });
     }
 
@@ -128,15 +128,15 @@ impl Live {
     }
 
     /// Runs a query that returns a single value.
-    fn one(&mut self, name: Name, sql: &str) -> String {
+    fn query_one(&mut self, name: Name, sql: &str) -> String {
         let rows = self.query(name, sql).unwrap_or_else(|e| panic!("{name}: {sql}: {e}"));
         assert!(rows.len() == 1 && rows[0].len() == 1, "{name}: {sql}: {rows:?}");
         rows[0][0].clone()
     }
 
     /// Evaluates an SQL expression that returns an LSN.
-    fn position(&mut self, name: Name, what: &str) -> Option<Lsn> {
-        self.one(name, &format!("SELECT {what} - '0/0'")).parse().ok()
+    fn query_lsn(&mut self, name: Name, expression: &str) -> Option<Lsn> {
+        self.query_one(name, &format!("SELECT {expression} - '0/0'")).parse().ok()
     }
 
     /// Finds a process of a server.
@@ -152,16 +152,16 @@ impl Live {
                 self.server(name).postmaster.as_ref().expect("a running server").id() as i32
             }
             Process::Backend(write) => self.writes[write.0].1.pid,
-            Process::Receiver => self.one(name, &kind("walreceiver")).parse().unwrap(),
-            Process::Flusher => self.one(name, &kind("walwriter")).parse().unwrap(),
-            Process::Checkpointer => self.one(name, &kind("checkpointer")).parse().unwrap(),
+            Process::Receiver => self.query_one(name, &kind("walreceiver")).parse().unwrap(),
+            Process::WalWriter => self.query_one(name, &kind("walwriter")).parse().unwrap(),
+            Process::Checkpointer => self.query_one(name, &kind("checkpointer")).parse().unwrap(),
         };
         Proc::find(pid).expect("a process")
     }
 
     /// Returns the last lines of a server's log.
-    fn log(&self, name: Name) -> String {
-        let path = self.place.root().join(format!("{name}.log"));
+    fn log_tail(&self, name: Name) -> String {
+        let path = self.sandbox.root().join(format!("{name}.log"));
         let text = std::fs::read_to_string(path).unwrap_or_default();
         let starting = "FATAL:  the database system is starting up";
         let lines: Vec<&str> = text.lines().filter(|l| !l.ends_with(starting)).collect();
@@ -169,7 +169,7 @@ impl Live {
     }
 
     /// Checks whether the postmaster has exited, and reaps it if so.
-    fn ended(&mut self, name: Name) -> bool {
+    fn has_exited(&mut self, name: Name) -> bool {
         let server = self.server(name);
         let running = server.postmaster.as_mut().is_some_and(|p| p.try_wait().unwrap().is_none());
         if !running {
@@ -180,21 +180,21 @@ impl Live {
     }
 }
 
-impl Drop for Live {
+impl Drop for RealServers {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for name in self.servers.keys() {
-                eprintln!("--- the log of {name}\n{}", self.log(name));
+                eprintln!("--- the log of {name}\n{}", self.log_tail(name));
             }
         }
-        process::kill_directory(self.place.root());
+        process::kill_processes_in(self.sandbox.root());
         for server in self.servers.values_mut() {
             if let Some(mut postmaster) = server.postmaster.take() {
                 let _ = postmaster.wait();
             }
         }
         for name in self.servers.keys() {
-            self.place.remove_shared_memory(&self.place.data(name));
+            self.sandbox.remove_shared_memory(&self.sandbox.data_dir(name));
         }
     }
 }

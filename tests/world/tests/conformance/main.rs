@@ -20,7 +20,7 @@ macro_rules! conformance {
             $($(
                 #[test]
                 fn $name() {
-                    crate::scenarios::$file::$name(&mut crate::live::Live::new());
+                    crate::scenarios::$file::$name(&mut crate::live::RealServers::new());
                 }
             )+)+
         }
@@ -30,7 +30,7 @@ macro_rules! conformance {
             $($(
                 #[test]
                 fn $name() {
-                    crate::scenarios::$file::$name(&mut crate::modelled::Modelled::new());
+                    crate::scenarios::$file::$name(&mut crate::modelled::SimulatedServers::new());
                 }
             )+)+
         }

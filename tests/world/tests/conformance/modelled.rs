@@ -6,21 +6,22 @@ use std::time::Duration;
 
 use quorate_types::Timeline;
 use quorate_world::pg::sender::SenderState;
-use quorate_world::pg::session::Doing;
-use quorate_world::pg::stop::Mode;
-use quorate_world::pg::view::Status;
-use quorate_world::pg::wal::SEGMENT;
-use quorate_world::pg::{self, DataDir, Harness, Level, Server, SyncNames, Ticket};
+use quorate_world::pg::session::BackendState;
+use quorate_world::pg::stop::ShutdownMode;
+use quorate_world::pg::view::SimStatus;
+use quorate_world::pg::wal::SEGMENT_SIZE;
+use quorate_world::pg::{self, DataDir, Harness, Server, SyncNames, SynchronousCommit, Ticket};
 
 use crate::servers::{
-    Commit, Control, Lsn, Name, Outcome, Play, Process, Rewound, Sender, Servers, Slot, Write,
+    CommitMode, ControlData, Lsn, Name, Outcome, Process, RewindResult, Sender, Servers,
+    ServersExt, Slot, WriteId,
 };
 
 /// Timeout value that effectively disables a timeout.
-const NEVER: Duration = Duration::from_secs(86_400);
+const DISABLED_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 /// The simulated servers of one test.
-pub struct Modelled {
+pub struct SimulatedServers {
     harness: Harness,
     /// Result of `initdb`, from which every server is copied.
     template: DataDir,
@@ -29,18 +30,18 @@ pub struct Modelled {
 
 /// A write, with its session.
 struct Statement {
-    client: pg::harness::Client,
+    client: pg::harness::ClientSession,
     row: u64,
     ticket: Option<Ticket>,
 }
 
-impl Modelled {
+impl SimulatedServers {
     pub fn new() -> Self {
         let mut harness = Harness::new();
         harness.initdb("template");
         let mut template = harness.server_mut("template").set_dir(None).expect("a directory");
-        template.conf.sender_timeout = NEVER;
-        template.conf.receiver_timeout = NEVER;
+        template.conf.sender_timeout = DISABLED_TIMEOUT;
+        template.conf.receiver_timeout = DISABLED_TIMEOUT;
         Self { harness, template, writes: Vec::new() }
     }
 
@@ -49,34 +50,34 @@ impl Modelled {
         self.harness.server_mut(name).set_dir(Some(self.template.clone()));
     }
 
-    fn status(&self, name: Name) -> Status {
+    fn status(&self, name: Name) -> SimStatus {
         self.harness.status(name).unwrap_or_else(|e| panic!("{name}: {e}"))
     }
 
     /// Changes a server directly, bypassing the harness, then lets the effects happen.
-    fn with<T>(
+    fn with_server<T>(
         &mut self,
         name: Name,
         act: impl FnOnce(&mut Server, quorate_types::BootTime) -> T,
     ) -> T {
         let now = self.harness.now();
-        let done = act(self.harness.server_mut(name), now);
-        self.harness.settle();
-        done
+        let result = act(self.harness.server_mut(name), now);
+        self.harness.run_until_idle();
+        result
     }
 
-    fn freeze_one(&mut self, name: Name, process: Process, frozen: bool) {
+    fn set_frozen(&mut self, name: Name, process: Process, frozen: bool) {
         let mut stopped = self.harness.server(name).stopped();
         match process {
             Process::Sender(id) => {
-                return self.with(name, |server, now| server.freeze(now, id as u64, frozen));
+                return self.with_server(name, |server, now| server.freeze(now, id as u64, frozen));
             }
             Process::Backend(write) => {
                 let pid = self.writes[write.0].client.session;
-                return self.with(name, |server, now| server.freeze(now, pid, frozen));
+                return self.with_server(name, |server, now| server.freeze(now, pid, frozen));
             }
             Process::Receiver => stopped.receiver = frozen,
-            Process::Flusher => stopped.walwriter = frozen,
+            Process::WalWriter => stopped.walwriter = frozen,
             Process::Checkpointer => stopped.checkpointer = frozen,
             Process::Postmaster => stopped.postmaster = frozen,
         }
@@ -84,15 +85,15 @@ impl Modelled {
     }
 }
 
-impl Servers for Modelled {
-    fn primary(&mut self, name: Name) {
+impl Servers for SimulatedServers {
+    fn create_primary(&mut self, name: Name) {
         self.add(name);
         self.start(name).unwrap();
     }
 
-    fn standby(&mut self, name: Name, of: Name) {
+    fn create_standby(&mut self, name: Name, upstream: Name) {
         self.add(name);
-        self.follow(name, Some(of));
+        self.follow(name, Some(upstream));
         self.start(name).unwrap();
     }
 
@@ -100,10 +101,10 @@ impl Servers for Modelled {
         let standby = self.harness.dir(name).standby_signal;
         self.harness.start(name, standby)?;
         self.until("the server starts or ends", |s| {
-            if !s.runs(name) {
-                return Some(Err(s.harness.said().join("\n")));
+            if !s.is_running(name) {
+                return Some(Err(s.harness.server_log().join("\n")));
             }
-            s.accepts(name).then_some(Ok(()))
+            s.accepts_queries(name).then_some(Ok(()))
         })
     }
 
@@ -112,16 +113,16 @@ impl Servers for Modelled {
         self.harness.start(name, standby).unwrap();
     }
 
-    fn runs(&mut self, name: Name) -> bool {
+    fn is_running(&mut self, name: Name) -> bool {
         self.harness.server(name).run().is_some_and(|run| run.postmaster.alive)
     }
 
-    fn connects(&mut self, name: Name) -> bool {
+    fn can_connect(&mut self, name: Name) -> bool {
         self.harness.connect(name).is_ok()
     }
 
-    fn accepts(&mut self, name: Name) -> bool {
-        self.runs(name) && self.harness.rows(name).is_ok()
+    fn accepts_queries(&mut self, name: Name) -> bool {
+        self.is_running(name) && self.harness.rows(name).is_ok()
     }
 
     fn has_processes(&mut self, name: Name) -> bool {
@@ -129,18 +130,18 @@ impl Servers for Modelled {
     }
 
     fn stop(&mut self, name: Name) {
-        self.harness.stop(name, Mode::Fast);
+        self.harness.stop(name, ShutdownMode::Fast);
     }
 
     fn kill(&mut self, name: Name) {
         self.harness.kill_all(name);
     }
 
-    fn behead(&mut self, name: Name) {
+    fn kill_postmaster(&mut self, name: Name) {
         self.harness.kill_postmaster(name);
     }
 
-    fn murder(&mut self, name: Name, _process: Process) {
+    fn kill_process(&mut self, name: Name, _process: Process) {
         self.harness.crash_backend(name);
     }
 
@@ -153,58 +154,58 @@ impl Servers for Modelled {
     }
 
     fn freeze(&mut self, name: Name, process: Process) {
-        self.freeze_one(name, process, true);
+        self.set_frozen(name, process, true);
     }
 
     fn thaw(&mut self, name: Name, process: Process) {
-        self.freeze_one(name, process, false);
+        self.set_frozen(name, process, false);
     }
 
-    fn end(&mut self, name: Name, process: Process) {
+    fn terminate(&mut self, name: Name, process: Process) {
         let pid = match process {
             Process::Sender(id) => id as u64,
             Process::Backend(write) => self.writes[write.0].client.session,
             _ => panic!("the model does not end {process:?} alone"),
         };
-        self.with(name, |server, now| assert!(server.terminate(now, pid)));
+        self.with_server(name, |server, now| assert!(server.terminate(now, pid)));
     }
 
-    fn follow(&mut self, name: Name, of: Option<Name>) {
-        if !self.runs(name) {
+    fn follow(&mut self, name: Name, upstream: Option<Name>) {
+        if !self.is_running(name) {
             self.harness.server_mut(name).dir_mut().expect("a directory").standby_signal = true;
         }
-        match of {
-            Some(of) => {
-                let slot = self.harness.dir(of).slots.contains_key(name);
-                self.harness.follow(name, of, slot.then_some(name));
+        match upstream {
+            Some(upstream) => {
+                let slot = self.harness.dir(upstream).slots.contains_key(name);
+                self.harness.follow(name, upstream, slot.then_some(name));
             }
             None => self.harness.unfollow(name),
         }
     }
 
-    fn backup(&mut self, name: Name, of: Name) -> Lsn {
+    fn backup(&mut self, name: Name, upstream: Name) -> Lsn {
         self.add(name);
-        self.harness.copy(name, of).unwrap();
+        self.harness.base_backup(name, upstream).unwrap();
         self.follow(name, None);
-        self.status(of).flushed.0
+        self.status(upstream).flushed.0
     }
 
-    fn ask_promotion(&mut self, name: Name) {
-        self.with(name, |server, now| server.signal_promotion(now, None).unwrap());
+    fn request_promotion(&mut self, name: Name) {
+        self.with_server(name, |server, now| server.signal_promotion(now, None).unwrap());
     }
 
     fn promote(&mut self, name: Name) -> u32 {
-        self.with(name, |server, now| server.promote(now, None).unwrap());
+        self.with_server(name, |server, now| server.promote(now, None).unwrap());
         self.await_that("the standby is a primary", |s| !s.in_recovery(name));
         self.status(name).timeline.0
     }
 
-    fn set_names(&mut self, name: Name, names: &str) {
-        self.harness.synchronous(name, parse_names(names));
+    fn set_sync_names(&mut self, name: Name, names: &str) {
+        self.harness.set_synchronous_names(name, parse_names(names));
     }
 
-    fn set_names_later(&mut self, name: Name, names: &str) {
-        self.set_names(name, names);
+    fn set_sync_names_nowait(&mut self, name: Name, names: &str) {
+        self.set_sync_names(name, names);
     }
 
     fn pause_replay(&mut self, name: Name) {
@@ -215,46 +216,49 @@ impl Servers for Modelled {
         self.harness.pause_replay(name, false);
     }
 
-    fn use_slot(&mut self, standby: Name, of: Name) {
-        self.harness.create_slot(of, standby).unwrap();
-        self.harness.follow(standby, of, Some(standby));
+    fn use_slot(&mut self, standby: Name, upstream: Name) {
+        self.harness.create_slot(upstream, standby).unwrap();
+        self.harness.follow(standby, upstream, Some(standby));
     }
 
     fn slot(&mut self, name: Name, standby: Name) -> Slot {
         let slot = self.harness.slot(name, standby).expect("a slot");
-        Slot { user: slot.active.map(|pid| pid as i64), restart: slot.restart.map(|lsn| lsn.0) }
+        Slot {
+            active_pid: slot.active_pid.map(|pid| pid as i64),
+            restart_lsn: slot.restart_lsn.map(|lsn| lsn.0),
+        }
     }
 
     fn senders(&mut self, name: Name) -> Vec<Sender> {
-        let position = |lsn: quorate_types::Lsn| (lsn.0 > 0).then_some(lsn.0);
+        let known_lsn = |lsn: quorate_types::Lsn| (lsn.0 > 0).then_some(lsn.0);
         let senders = self.status(name).walsenders.into_iter();
         senders
             .map(|s| Sender {
                 id: s.pid as i64,
                 standby: s.name,
-                flushed: position(s.flush),
-                replayed: position(s.apply),
-                sent: position(s.sent),
+                flushed: known_lsn(s.flush),
+                replayed: known_lsn(s.apply),
+                sent: known_lsn(s.sent),
                 listed: s.priority > 0,
                 streaming: s.state == SenderState::Streaming,
             })
             .collect()
     }
 
-    fn receives(&mut self, name: Name) -> bool {
+    fn has_walreceiver(&mut self, name: Name) -> bool {
         self.status(name).has_receiver
     }
 
-    fn flushed(&mut self, name: Name) -> Option<Lsn> {
+    fn flush_lsn(&mut self, name: Name) -> Option<Lsn> {
         let status = self.status(name);
         if status.in_recovery { status.receive.map(|lsn| lsn.0) } else { Some(status.flushed.0) }
     }
 
-    fn inserted(&mut self, name: Name) -> Lsn {
-        self.harness.server(name).run().expect("a running server").log.inserted().0
+    fn insert_lsn(&mut self, name: Name) -> Lsn {
+        self.harness.server(name).run().expect("a running server").wal.inserted().0
     }
 
-    fn replayed(&mut self, name: Name) -> Lsn {
+    fn replay_lsn(&mut self, name: Name) -> Lsn {
         self.status(name).replay.0
     }
 
@@ -270,9 +274,9 @@ impl Servers for Modelled {
         self.harness.control(name).timeline.0
     }
 
-    fn control(&mut self, name: Name) -> Control {
+    fn control(&mut self, name: Name) -> ControlData {
         let control = self.harness.control(name);
-        Control {
+        ControlData {
             timeline: control.timeline.0,
             checkpoint: control.checkpoint.0,
             shut_down: control.is_clean(),
@@ -281,7 +285,8 @@ impl Servers for Modelled {
 
     fn tear(&mut self, name: Name, from: Lsn, to: Option<Lsn>) {
         let dir = self.harness.server_mut(name).dir_mut().expect("a directory");
-        let newest = dir.wal.logs().filter(|(_, log)| log.end().is_some_and(|end| end.0 > from));
+        let newest =
+            dir.wal.timelines().filter(|(_, log)| log.end().is_some_and(|end| end.0 > from));
         let timeline = newest.map(|(timeline, _)| timeline).max().expect("WAL behind it");
         dir.wal.tear(
             timeline,
@@ -294,85 +299,85 @@ impl Servers for Modelled {
         self.harness.dir(name).histories.iter().map(|h| h.timeline.0).collect()
     }
 
-    fn place_history(&mut self, name: Name, timeline: u32, fork: Lsn) {
-        let history =
-            pg::History::root(Timeline(1)).child(Timeline(timeline), quorate_types::Lsn(fork));
+    fn plant_history(&mut self, name: Name, timeline: u32, fork: Lsn) {
+        let history = pg::TimelineHistory::root(Timeline(1))
+            .child(Timeline(timeline), quorate_types::Lsn(fork));
         self.harness.write_history(name, history);
     }
 
-    fn rewind(&mut self, name: Name, source: Name) -> Rewound {
+    fn rewind(&mut self, name: Name, source: Name) -> RewindResult {
         if !self.harness.control(name).is_clean() {
-            self.harness.recover_alone(name).unwrap();
+            self.harness.recover_single_user(name).unwrap();
         }
         match self.harness.rewind(name, source).unwrap() {
-            pg::Rewound::Done { .. } => Rewound::Done,
-            pg::Rewound::NotRequired => Rewound::NotRequired,
-            pg::Rewound::Refused(why) => Rewound::Failed(why),
+            pg::RewindOutcome::Done { .. } => RewindResult::Done,
+            pg::RewindOutcome::NotRequired => RewindResult::NotRequired,
+            pg::RewindOutcome::Refused(reason) => RewindResult::Failed(reason),
         }
     }
 
-    fn rewind_halfway(&mut self, name: Name, source: Name) {
+    fn rewind_interrupted(&mut self, name: Name, source: Name) {
         let source = self.harness.server(source).rewind_source().unwrap();
         let dir = self.harness.server_mut(name).dir_mut().expect("a directory");
-        pg::tools::rewind_halfway(dir, &source);
+        pg::tools::rewind_interrupted(dir, &source);
     }
 
-    fn prepare(&mut self, name: Name, row: i64, commit: Commit) -> Write {
+    fn prepare(&mut self, name: Name, row: i64, commit: CommitMode) -> WriteId {
         let client = self.harness.connect(name).unwrap();
         let level = match commit {
-            Commit::On => Level::On,
-            Commit::Local => Level::Local,
-            Commit::Off => Level::Off,
+            CommitMode::On => SynchronousCommit::On,
+            CommitMode::Local => SynchronousCommit::Local,
+            CommitMode::Off => SynchronousCommit::Off,
         };
-        self.harness.level(&client, level).unwrap();
+        self.harness.set_synchronous_commit(&client, level).unwrap();
         self.writes.push(Statement { client, row: row as u64, ticket: None });
-        Write(self.writes.len() - 1)
+        WriteId(self.writes.len() - 1)
     }
 
-    fn override_read_only(&mut self, write: Write) {
-        self.harness.read_only(&self.writes[write.0].client, false).unwrap();
+    fn override_read_only(&mut self, write: WriteId) {
+        self.harness.set_read_only(&self.writes[write.0].client, false).unwrap();
     }
 
-    fn send(&mut self, write: Write) {
+    fn send(&mut self, write: WriteId) {
         let statement = &mut self.writes[write.0];
         statement.ticket = Some(self.harness.send(&statement.client, statement.row));
     }
 
     fn fill(&mut self, name: Name, rows: Range<i64>) {
         let client = self.harness.connect(name).unwrap();
-        self.harness.level(&client, Level::Local).unwrap();
-        let bytes = (rows.end - rows.start) as u64 * (SEGMENT / 900);
+        self.harness.set_synchronous_commit(&client, SynchronousCommit::Local).unwrap();
+        let bytes = (rows.end - rows.start) as u64 * (SEGMENT_SIZE / 900);
         for row in rows {
             self.harness.insert(&client, row as u64).unwrap();
         }
-        self.with(name, |server, now| server.bulk(now, bytes));
+        self.with_server(name, |server, now| server.write_bulk_record(now, bytes));
         let ticket = self.harness.commit(&client).unwrap();
-        assert_eq!(self.harness.outcome(ticket), Some(pg::Outcome::Acknowledged));
+        assert_eq!(self.harness.outcome(ticket), Some(pg::RequestOutcome::Acknowledged));
     }
 
     fn set_read_only(&mut self, name: Name, on: bool) {
         self.harness.configure(name, |conf| conf.read_only = on);
     }
 
-    fn outcome(&mut self, write: Write) -> Option<Outcome> {
+    fn outcome(&mut self, write: WriteId) -> Option<Outcome> {
         let statement = &self.writes[write.0];
         let outcome = self.harness.outcome(statement.ticket?)?;
         Some(match outcome {
-            pg::Outcome::Acknowledged => Outcome::Acknowledged,
-            pg::Outcome::AckedWithWarning => Outcome::Warned,
-            pg::Outcome::Refused(_) => Outcome::Refused,
-            pg::Outcome::Lost => Outcome::Lost,
+            pg::RequestOutcome::Acknowledged => Outcome::Acknowledged,
+            pg::RequestOutcome::AckedWithWarning => Outcome::Warned,
+            pg::RequestOutcome::Refused(_) => Outcome::Refused,
+            pg::RequestOutcome::Lost => Outcome::Lost,
         })
     }
 
-    fn waits(&mut self, write: Write) -> bool {
+    fn is_waiting(&mut self, write: WriteId) -> bool {
         let client = &self.writes[write.0].client;
         let run = self.harness.server(&client.server).run();
         let session = run.and_then(|run| run.sessions.get(&client.session));
-        session.is_some_and(|s| matches!(s.doing, Doing::Waiting { .. }))
+        session.is_some_and(|s| matches!(s.state, BackendState::Waiting { .. }))
     }
 
-    fn cancel(&mut self, write: Write) {
+    fn cancel(&mut self, write: WriteId) {
         self.harness.cancel(&self.writes[write.0].client);
     }
 
@@ -381,7 +386,7 @@ impl Servers for Modelled {
         rows.into_iter().map(|row| row as i64).collect()
     }
 
-    fn nudge(&mut self, name: Name) {
+    fn emit_wal(&mut self, name: Name) {
         self.harness.emit_local(name).unwrap();
     }
 
@@ -389,7 +394,7 @@ impl Servers for Modelled {
         Duration::from_nanos(self.harness.now().as_nanos())
     }
 
-    fn pass(&mut self) {
+    fn sleep_briefly(&mut self) {
         self.harness.advance(Duration::from_millis(5));
     }
 }
@@ -407,10 +412,10 @@ fn parse_names(text: &str) -> Option<SyncNames> {
     })
 }
 
-impl Drop for Modelled {
+impl Drop for SimulatedServers {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("--- what was said\n{}", self.harness.said().join("\n"));
+            eprintln!("--- what was said\n{}", self.harness.server_log().join("\n"));
         }
     }
 }

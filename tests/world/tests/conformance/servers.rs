@@ -12,14 +12,14 @@ pub type Name = &'static str;
 pub type Lsn = u64;
 
 /// Timeout of every wait, by the servers' clock.
-const LONG: Duration = Duration::from_secs(15);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long to watch for something that must not happen, if no observable event follows it.
-const SETTLED: Duration = Duration::from_millis(400);
+const OBSERVATION_PERIOD: Duration = Duration::from_millis(400);
 
 /// The setting `synchronous_commit` of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Commit {
+pub enum CommitMode {
     /// Waits for the standbys that `synchronous_standby_names` requires.
     On,
     /// Waits for the local flush only.
@@ -30,7 +30,7 @@ pub enum Commit {
 
 /// Handle of a write in its own session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Write(pub usize);
+pub struct WriteId(pub usize);
 
 /// Outcome of a write as seen by its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,17 +71,17 @@ pub enum Process {
     Sender(i64),
     Receiver,
     /// The walwriter, which flushes WAL that no commit waits for.
-    Flusher,
+    WalWriter,
     /// The checkpointer. It also publishes whether `synchronous_standby_names` is empty.
     Checkpointer,
     /// The backend of a write.
-    Backend(Write),
+    Backend(WriteId),
     Postmaster,
 }
 
 /// Selected fields of `pg_control`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Control {
+pub struct ControlData {
     /// The timeline of the last checkpoint, or restartpoint.
     pub timeline: u32,
     /// Start LSN of that checkpoint's record.
@@ -94,14 +94,14 @@ pub struct Control {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Slot {
     /// ID of the walsender that holds the slot.
-    pub user: Option<i64>,
+    pub active_pid: Option<i64>,
     /// The slot's `restart_lsn`.
-    pub restart: Option<Lsn>,
+    pub restart_lsn: Option<Lsn>,
 }
 
 /// Result of `pg_rewind`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Rewound {
+pub enum RewindResult {
     /// No divergence was found, and nothing was changed.
     NotRequired,
     /// The directory has the source's data, and must recover from the last common checkpoint.
@@ -115,20 +115,20 @@ pub trait Servers {
     // --- server lifecycle ----------------------------------------------------------------
 
     /// Creates and starts a primary with an empty table.
-    fn primary(&mut self, name: Name);
+    fn create_primary(&mut self, name: Name);
     /// Creates and starts a standby from the primary's initial state. Later WAL is streamed.
-    fn standby(&mut self, name: Name, of: Name);
+    fn create_standby(&mut self, name: Name, upstream: Name);
     /// Starts a server and waits until it accepts sessions. Returns its log if it exits instead.
     fn start(&mut self, name: Name) -> Result<(), String>;
     /// Starts a server without waiting for it to accept sessions.
     fn launch(&mut self, name: Name);
     /// Checks whether the postmaster is running.
-    fn runs(&mut self, name: Name) -> bool;
-    /// Checks whether a new session can be opened. Unlike [`Servers::accepts`], it never reuses
+    fn is_running(&mut self, name: Name) -> bool;
+    /// Checks whether a new session can be opened. Unlike [`Servers::accepts_queries`], it never reuses
     /// one.
-    fn connects(&mut self, name: Name) -> bool;
+    fn can_connect(&mut self, name: Name) -> bool;
     /// Checks whether the server accepts queries.
-    fn accepts(&mut self, name: Name) -> bool;
+    fn accepts_queries(&mut self, name: Name) -> bool;
     /// Checks whether any process of the server is left.
     fn has_processes(&mut self, name: Name) -> bool;
     /// Requests a fast shutdown without waiting for it.
@@ -136,9 +136,9 @@ pub trait Servers {
     /// Kills all processes of the server at once. Its files remain.
     fn kill(&mut self, name: Name);
     /// Kills only the postmaster.
-    fn behead(&mut self, name: Name);
+    fn kill_postmaster(&mut self, name: Name);
     /// Kills one process other than the postmaster.
-    fn murder(&mut self, name: Name, process: Process);
+    fn kill_process(&mut self, name: Name, process: Process);
     /// Sets `restart_after_crash` and reloads.
     fn set_restart_after_crash(&mut self, name: Name, on: bool);
     /// Sets `wal_keep_size` to 0 and reloads.
@@ -148,41 +148,41 @@ pub trait Servers {
     /// Continues a stopped process.
     fn thaw(&mut self, name: Name, process: Process);
     /// Terminates a process cleanly, as SIGTERM does.
-    fn end(&mut self, name: Name, process: Process);
+    fn terminate(&mut self, name: Name, process: Process);
 
     // --- replication ---------------------------------------------------------------------
 
     /// Sets or clears a standby's upstream, with immediate effect if it is running. A stopped
     /// server starts as a standby from now on.
-    fn follow(&mut self, name: Name, of: Option<Name>);
+    fn follow(&mut self, name: Name, upstream: Option<Name>);
     /// Creates a server from a base backup of a running one, including the required WAL, and
     /// returns the backup's end LSN. The new server is stopped and has no upstream.
-    fn backup(&mut self, name: Name, of: Name) -> Lsn;
+    fn backup(&mut self, name: Name, upstream: Name) -> Lsn;
     /// Requests a promotion, as `pg_ctl promote` does, without waiting.
-    fn ask_promotion(&mut self, name: Name);
+    fn request_promotion(&mut self, name: Name);
     /// Promotes a standby, waits until it is a primary, and returns its timeline.
     fn promote(&mut self, name: Name) -> u32;
     /// Sets `synchronous_standby_names` and reloads. Returns when new sessions see it; other
     /// processes may see it later.
-    fn set_names(&mut self, name: Name, names: &str);
+    fn set_sync_names(&mut self, name: Name, names: &str);
     /// Sets `synchronous_standby_names` and requests a reload without waiting.
-    fn set_names_later(&mut self, name: Name, names: &str);
+    fn set_sync_names_nowait(&mut self, name: Name, names: &str);
     /// Pauses replay before the next record.
     fn pause_replay(&mut self, name: Name);
     fn resume_replay(&mut self, name: Name);
     /// Creates a slot for a standby on its upstream, and makes the standby use it.
-    fn use_slot(&mut self, standby: Name, of: Name);
+    fn use_slot(&mut self, standby: Name, upstream: Name);
     /// Returns the slot of `standby` on the server `name`.
     fn slot(&mut self, name: Name, standby: Name) -> Slot;
     fn senders(&mut self, name: Name) -> Vec<Sender>;
     /// Checks whether a walreceiver is running.
-    fn receives(&mut self, name: Name) -> bool;
+    fn has_walreceiver(&mut self, name: Name) -> bool;
     /// Returns the flush LSN of a primary, or the LSN that a standby has received since it started.
-    fn flushed(&mut self, name: Name) -> Option<Lsn>;
+    fn flush_lsn(&mut self, name: Name) -> Option<Lsn>;
     /// Returns a primary's insert LSN, including unflushed WAL.
-    fn inserted(&mut self, name: Name) -> Lsn;
+    fn insert_lsn(&mut self, name: Name) -> Lsn;
     /// Returns a standby's replay LSN.
-    fn replayed(&mut self, name: Name) -> Lsn;
+    fn replay_lsn(&mut self, name: Name) -> Lsn;
     fn in_recovery(&mut self, name: Name) -> bool;
 
     // --- the disk ------------------------------------------------------------------------
@@ -192,86 +192,86 @@ pub trait Servers {
     /// Returns the timeline of a running server's last checkpoint.
     fn checkpoint_timeline(&mut self, name: Name) -> u32;
     /// Reads the control file of a stopped server.
-    fn control(&mut self, name: Name) -> Control;
+    fn control(&mut self, name: Name) -> ControlData;
     /// Zeroes a stopped server's WAL from `from` up to `to`, or up to its end.
     fn tear(&mut self, name: Name, from: Lsn, to: Option<Lsn>);
     /// Returns the timelines for which the server has history files.
     fn histories(&mut self, name: Name) -> BTreeSet<u32>;
     /// Plants a history file stating that `timeline` forked from timeline 1 at `fork`.
-    fn place_history(&mut self, name: Name, timeline: u32, fork: Lsn);
+    fn plant_history(&mut self, name: Name, timeline: u32, fork: Lsn);
     /// Rewinds a stopped server to a running one.
-    fn rewind(&mut self, name: Name, source: Name) -> Rewound;
+    fn rewind(&mut self, name: Name, source: Name) -> RewindResult;
     /// Starts rewinding a stopped server to a running one, and kills the rewind while it copies
     /// data.
-    fn rewind_halfway(&mut self, name: Name, source: Name);
+    fn rewind_interrupted(&mut self, name: Name, source: Name);
 
     // --- sessions ------------------------------------------------------------------------
 
     /// Opens a session that will insert a row.
-    fn prepare(&mut self, name: Name, row: i64, commit: Commit) -> Write;
+    fn prepare(&mut self, name: Name, row: i64, commit: CommitMode) -> WriteId;
     /// Makes the write's session writable despite `default_transaction_read_only`.
-    fn override_read_only(&mut self, write: Write);
+    fn override_read_only(&mut self, write: WriteId);
     /// Sends the insert without waiting for the reply.
-    fn send(&mut self, write: Write);
+    fn send(&mut self, write: WriteId);
     /// Inserts rows in one transaction without waiting for standbys. A thousand rows fill slightly
     /// more than one WAL segment.
     fn fill(&mut self, name: Name, rows: std::ops::Range<i64>);
     /// Sets `default_transaction_read_only` and reloads.
     fn set_read_only(&mut self, name: Name, on: bool);
     /// Returns the outcome of a write, or `None` while it is pending.
-    fn outcome(&mut self, write: Write) -> Option<Outcome>;
+    fn outcome(&mut self, write: WriteId) -> Option<Outcome>;
     /// Checks whether a write is waiting for standbys.
-    fn waits(&mut self, write: Write) -> bool;
+    fn is_waiting(&mut self, write: WriteId) -> bool;
     /// Cancels a write, as a client does.
-    fn cancel(&mut self, write: Write);
+    fn cancel(&mut self, write: WriteId);
     /// Returns the rows visible to a new session.
     fn rows(&mut self, name: Name) -> BTreeSet<i64>;
     /// Writes and flushes a WAL record without waiting for standbys.
-    fn nudge(&mut self, name: Name);
+    fn emit_wal(&mut self, name: Name);
 
     // --- time ----------------------------------------------------------------------------
 
     /// Returns the time since the start of the test, by the servers' clock.
     fn now(&self) -> Duration;
     /// Lets one polling interval pass.
-    fn pass(&mut self);
+    fn sleep_briefly(&mut self);
 }
 
 /// Wait helpers and shorthands for conformance scenarios.
-pub trait Play: Servers + Sized {
+pub trait ServersExt: Servers + Sized {
     /// Polls until the closure returns a value.
-    fn until<T>(&mut self, what: &str, mut seen: impl FnMut(&mut Self) -> Option<T>) -> T {
-        let began = self.now();
+    fn until<T>(&mut self, what: &str, mut poll: impl FnMut(&mut Self) -> Option<T>) -> T {
+        let started = self.now();
         loop {
-            if let Some(value) = seen(self) {
+            if let Some(value) = poll(self) {
                 return value;
             }
-            assert!(self.now() - began < LONG, "waited in vain until {what}");
-            self.pass();
+            assert!(self.now() - started < WAIT_TIMEOUT, "waited in vain until {what}");
+            self.sleep_briefly();
         }
     }
 
     /// Waits until a condition holds.
-    fn await_that(&mut self, what: &str, mut holds: impl FnMut(&mut Self) -> bool) {
-        self.until(what, |s| holds(s).then_some(()));
+    fn await_that(&mut self, what: &str, mut condition: impl FnMut(&mut Self) -> bool) {
+        self.until(what, |s| condition(s).then_some(()));
     }
 
     /// Asserts that a condition keeps holding for a while.
-    fn stays(&mut self, what: &str, mut holds: impl FnMut(&mut Self) -> bool) {
-        let began = self.now();
-        while self.now() - began < SETTLED {
-            assert!(holds(self), "did not stay: {what}");
-            self.pass();
+    fn assert_stays(&mut self, what: &str, mut condition: impl FnMut(&mut Self) -> bool) {
+        let started = self.now();
+        while self.now() - started < OBSERVATION_PERIOD {
+            assert!(condition(self), "did not stay: {what}");
+            self.sleep_briefly();
         }
     }
 
     /// Waits for the outcome of a write.
-    fn answer(&mut self, write: Write) -> Outcome {
+    fn await_outcome(&mut self, write: WriteId) -> Outcome {
         self.until("the write has its answer", |s| s.outcome(write))
     }
 
     /// Opens a session and inserts a row without waiting for the reply.
-    fn insert(&mut self, name: Name, row: i64, commit: Commit) -> Write {
+    fn insert(&mut self, name: Name, row: i64, commit: CommitMode) -> WriteId {
         let write = self.prepare(name, row, commit);
         self.send(write);
         write
@@ -279,48 +279,48 @@ pub trait Play: Servers + Sized {
 
     /// Waits for the outcome of a write while generating WAL, because walsenders check waiters only
     /// when their standbys reply.
-    fn answer_with_traffic(&mut self, name: Name, write: Write) -> Outcome {
+    fn await_outcome_with_traffic(&mut self, name: Name, write: WriteId) -> Outcome {
         self.until("the write has its answer", |s| {
-            s.nudge(name);
+            s.emit_wal(name);
             s.outcome(write)
         })
     }
 
     /// Asserts that a write keeps waiting while more WAL is generated.
-    fn waits_on(&mut self, name: Name, write: Write) {
-        self.stays("the write waits", |s| {
-            s.nudge(name);
-            s.waits(write)
+    fn assert_keeps_waiting(&mut self, name: Name, write: WriteId) {
+        self.assert_stays("the write waits", |s| {
+            s.emit_wal(name);
+            s.is_waiting(write)
         });
     }
 
     /// Waits until all processes of a server have exited.
-    fn ends(&mut self, name: Name) {
-        self.await_that("the server has ended", |s| !s.runs(name) && !s.has_processes(name));
+    fn await_exit(&mut self, name: Name) {
+        self.await_that("the server has ended", |s| !s.is_running(name) && !s.has_processes(name));
     }
 
     /// Waits until a server shows exactly these rows.
-    fn shows(&mut self, name: Name, rows: &[i64]) {
-        let wanted: BTreeSet<i64> = rows.iter().copied().collect();
-        self.await_that("the server shows the rows", |s| s.rows(name) == wanted);
+    fn await_rows(&mut self, name: Name, rows: &[i64]) {
+        let expected: BTreeSet<i64> = rows.iter().copied().collect();
+        self.await_that("the server shows the rows", |s| s.rows(name) == expected);
     }
 
     /// Inserts a row and waits for its acknowledgment.
     fn put(&mut self, name: Name, row: i64) {
-        let write = self.insert(name, row, Commit::On);
-        assert_eq!(self.answer(write), Outcome::Acknowledged, "row {row} on {name}");
+        let write = self.insert(name, row, CommitMode::On);
+        assert_eq!(self.await_outcome(write), Outcome::Acknowledged, "row {row} on {name}");
     }
 
     /// Inserts a row without waiting for standbys.
     fn put_local(&mut self, name: Name, row: i64) {
-        let write = self.insert(name, row, Commit::Local);
-        assert_eq!(self.answer(write), Outcome::Acknowledged, "row {row} on {name}");
+        let write = self.insert(name, row, CommitMode::Local);
+        assert_eq!(self.await_outcome(write), Outcome::Acknowledged, "row {row} on {name}");
     }
 
     /// Inserts a row and returns once its commit is waiting for standbys.
-    fn put_waiting(&mut self, name: Name, row: i64) -> Write {
-        let write = self.insert(name, row, Commit::On);
-        self.await_that("the write waits for standbys", |s| s.waits(write));
+    fn put_waiting(&mut self, name: Name, row: i64) -> WriteId {
+        let write = self.insert(name, row, CommitMode::On);
+        self.await_that("the write waits for standbys", |s| s.is_waiting(write));
         write
     }
 
@@ -333,8 +333,8 @@ pub trait Play: Servers + Sized {
     }
 
     /// Waits until `name` knows that `standby` has flushed all of its WAL.
-    fn caught_up(&mut self, name: Name, standby: Name) {
-        let target = self.flushed(name);
+    fn await_flush(&mut self, name: Name, standby: Name) {
+        let target = self.flush_lsn(name);
         self.await_that("the standby has flushed all", |s| {
             s.senders(name)
                 .iter()
@@ -343,30 +343,30 @@ pub trait Play: Servers + Sized {
     }
 
     /// Waits until `standby` has replayed all WAL of `name`.
-    fn replayed_all(&mut self, name: Name, standby: Name) {
-        let target = self.flushed(name).expect("a primary has a position");
-        self.await_that("the standby has replayed all", |s| s.replayed(standby) >= target);
+    fn await_replay(&mut self, name: Name, standby: Name) {
+        let target = self.flush_lsn(name).expect("a primary has a position");
+        self.await_that("the standby has replayed all", |s| s.replay_lsn(standby) >= target);
     }
 
     /// Creates a primary `a` with these standbys, all caught up.
-    fn cluster(&mut self, standbys: &[Name]) {
-        self.primary("a");
+    fn create_cluster(&mut self, standbys: &[Name]) {
+        self.create_primary("a");
         for standby in standbys {
-            self.standby(standby, "a");
+            self.create_standby(standby, "a");
         }
         for standby in standbys {
-            self.caught_up("a", standby);
+            self.await_flush("a", standby);
         }
     }
 
     /// Sets `synchronous_standby_names`, and waits until exactly the walsenders of `listed` report
     /// being in the list.
-    fn names(&mut self, name: Name, names: &str, listed: &[Name]) {
-        self.set_names(name, names);
+    fn apply_sync_names(&mut self, name: Name, names: &str, listed: &[Name]) {
+        self.set_sync_names(name, names);
         self.await_that("the walsenders have the new list", |s| {
             s.senders(name).iter().all(|w| w.listed == listed.contains(&w.standby.as_str()))
         });
     }
 }
 
-impl<S: Servers> Play for S {}
+impl<S: Servers> ServersExt for S {}

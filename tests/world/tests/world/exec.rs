@@ -31,7 +31,7 @@ async fn count(to: Arc<AtomicU32>) {
 }
 
 #[test]
-fn nothing_of_a_killed_scope_runs() {
+fn killed_scope_runs_no_tasks() {
     let world = World::new(1);
     let machine = world.machine("a", 0);
     let scope = world.scope(machine, "daemon");
@@ -55,11 +55,11 @@ fn a_task_may_kill_its_own_scope() {
     let world = World::new(1);
     let scope = world.scope(world.machine("a", 0), "daemon");
     let after = Arc::new(AtomicU32::new(0));
-    let seen = after.clone();
+    let counter = after.clone();
     let task = world.spawn(scope, async move {
         exec::kill(exec::current_scope());
         SimRuntime::sleep(seconds(1)).await;
-        seen.fetch_add(1, Ordering::Relaxed);
+        counter.fetch_add(1, Ordering::Relaxed);
     });
     assert_eq!(world.block_on(task), Err(JoinError::Killed));
     world.run_until(5 * SECOND, &mut || true);
@@ -67,7 +67,7 @@ fn a_task_may_kill_its_own_scope() {
 }
 
 #[test]
-fn a_stopped_scope_goes_on_where_it_was() {
+fn paused_scope_resumes() {
     let world = World::new(1);
     let scope = world.scope(world.machine("a", 0), "daemon");
     let ticks = Arc::new(AtomicU32::new(0));
@@ -83,7 +83,7 @@ fn a_stopped_scope_goes_on_where_it_was() {
 }
 
 #[test]
-fn a_panic_ends_the_process() {
+fn panic_kills_the_scope() {
     let world = World::new(1);
     let scope = world.scope(world.machine("a", 0), "daemon");
     let ticks = Arc::new(AtomicU32::new(0));
@@ -123,7 +123,7 @@ fn each_machine_has_its_own_time() {
 }
 
 #[test]
-fn a_jump_of_boot_time_fires_what_it_passes() {
+fn boot_time_jump_fires_passed_timers() {
     let world = World::new(1);
     let machine = world.machine("a", 0);
     let scope = world.scope(machine, "daemon");
@@ -156,7 +156,7 @@ fn a_suspended_machine_does_nothing_and_its_timers_are_late() {
 }
 
 #[test]
-fn a_crash_ends_all_processes_and_begins_boot_time_anew() {
+fn crash_kills_all_processes_and_resets_boot_time() {
     let world = World::new(1);
     let machine = world.machine("a", 500 * SECOND);
     let ticks = Arc::new(AtomicU32::new(0));
@@ -166,7 +166,7 @@ fn a_crash_ends_all_processes_and_begins_boot_time_anew() {
     world.run_until(SECOND + 1, &mut || true);
     exec::crash(machine);
     assert!(exec::boot_time(machine) < 500 * SECOND);
-    assert_eq!(exec::boots(machine), 2);
+    assert_eq!(exec::boot_count(machine), 2);
     world.run_until(9 * SECOND, &mut || true);
     assert_eq!(ticks.load(Ordering::Relaxed), 2);
 }
@@ -202,7 +202,7 @@ fn run(seed: u64) -> u64 {
 }
 
 #[test]
-fn a_seed_is_one_run() {
+fn same_seed_gives_same_run() {
     assert_eq!(run(1), run(1));
     assert_ne!(run(1), run(2));
 }

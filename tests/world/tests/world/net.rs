@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
 use quorate_world::exec::{self, MachineId, ScopeId, SimRuntime, World};
-use quorate_world::net::{self, Connection, Failure, Handler, Quality, Refused, StreamEnd};
+use quorate_world::net::{
+    self, ConnectError, Connection, Handler, LinkQuality, RequestError, StreamEnd,
+};
 
 const SECOND: u64 = 1_000_000_000;
 const PORT: net::Port = 5;
@@ -19,7 +21,7 @@ fn ms(n: u64) -> Duration {
 }
 
 /// Two machines with one process each.
-struct Two {
+struct MachinePair {
     world: World,
     a: MachineId,
     b: MachineId,
@@ -27,16 +29,16 @@ struct Two {
     server: ScopeId,
 }
 
-fn two(seed: u64) -> Two {
+fn machine_pair(seed: u64) -> MachinePair {
     let world = World::new(seed);
     let (a, b) = (world.machine("a", 0), world.machine("b", 0));
     let (client, server) = (world.scope(a, "client"), world.scope(b, "server"));
-    Two { world, a, b, client, server }
+    MachinePair { world, a, b, client, server }
 }
 
-impl Two {
+impl MachinePair {
     /// Makes a call from the client. Returns its result and its duration in microseconds.
-    fn call(&self, deadline: Duration) -> (Result<Vec<u8>, Failure>, u64) {
+    fn call(&self, deadline: Duration) -> (Result<Vec<u8>, RequestError>, u64) {
         let b = self.b;
         let task = self.world.spawn(self.client, async move {
             let before = exec::now();
@@ -64,12 +66,12 @@ impl Two {
 
 /// Returns a handler that echoes the request after a delay, and counts started and finished
 /// requests.
-fn echo(after: Duration, begun: &Arc<AtomicU32>, finished: &Arc<AtomicU32>) -> Handler {
-    let (begun, finished) = (begun.clone(), finished.clone());
+fn echo(after: Duration, started: &Arc<AtomicU32>, finished: &Arc<AtomicU32>) -> Handler {
+    let (started, finished) = (started.clone(), finished.clone());
     Arc::new(move |_, request| {
-        let (begun, finished) = (begun.clone(), finished.clone());
+        let (started, finished) = (started.clone(), finished.clone());
         Box::pin(async move {
-            begun.fetch_add(1, Ordering::Relaxed);
+            started.fetch_add(1, Ordering::Relaxed);
             SimRuntime::sleep(after).await;
             finished.fetch_add(1, Ordering::Relaxed);
             Some(request)
@@ -77,19 +79,19 @@ fn echo(after: Duration, begun: &Arc<AtomicU32>, finished: &Arc<AtomicU32>) -> H
     })
 }
 
-fn count() -> Arc<AtomicU32> {
+fn new_counter() -> Arc<AtomicU32> {
     Arc::default()
 }
 
-fn seen(counter: &AtomicU32) -> u32 {
+fn load_count(counter: &AtomicU32) -> u32 {
     counter.load(Ordering::Relaxed)
 }
 
 #[test]
 fn a_call_is_answered_by_the_scope_that_serves() {
-    let t = two(1);
+    let t = machine_pair(1);
     let scopes = Rc::new(RefCell::new(Vec::new()));
-    let (sender, told) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     net::serve(
         t.server,
         PORT,
@@ -101,30 +103,30 @@ fn a_call_is_answered_by_the_scope_that_serves() {
     let (outcome, micros) = t.call(ms(100));
     assert_eq!(outcome, Ok(b"ping!".to_vec()));
     assert!((200..20_000).contains(&micros), "{micros}");
-    scopes.borrow_mut().extend(told.try_iter());
+    scopes.borrow_mut().extend(receiver.try_iter());
     assert_eq!(*scopes.borrow(), [(t.a, t.server)]);
 }
 
 #[test]
-fn nobody_there_is_told_at_once_and_silence_takes_the_deadline() {
-    let t = two(2);
+fn call_is_refused_without_listener_and_times_out_without_reply() {
+    let t = machine_pair(2);
     let (refused, micros) = t.call(ms(100));
-    assert_eq!(refused, Err(Failure::Refused));
+    assert_eq!(refused, Err(RequestError::Refused));
     assert!(micros < 20_000);
 
-    let (begun, finished) = (count(), count());
-    net::serve(t.server, PORT, echo(ms(0), &begun, &finished));
+    let (started, finished) = (new_counter(), new_counter());
+    net::serve(t.server, PORT, echo(ms(0), &started, &finished));
     net::cut(t.a, t.b, true);
-    assert_eq!(t.call(ms(100)), (Err(Failure::TimedOut), 100_000));
-    assert_eq!(seen(&begun), 0);
+    assert_eq!(t.call(ms(100)), (Err(RequestError::TimedOut), 100_000));
+    assert_eq!(load_count(&started), 0);
     net::cut(t.a, t.b, false);
     // With only the return path cut, the request is executed but no reply arrives.
     net::cut(t.b, t.a, true);
-    assert_eq!(t.call(ms(100)), (Err(Failure::TimedOut), 100_000));
-    assert_eq!(seen(&finished), 1);
+    assert_eq!(t.call(ms(100)), (Err(RequestError::TimedOut), 100_000));
+    assert_eq!(load_count(&finished), 1);
     net::cut(t.b, t.a, false);
     net::set_off(t.b, true);
-    assert_eq!(t.call(ms(100)), (Err(Failure::TimedOut), 100_000));
+    assert_eq!(t.call(ms(100)), (Err(RequestError::TimedOut), 100_000));
     net::set_off(t.b, false);
     // A paused server: the kernel accepts the request, no reply comes, and it is executed after the
     // resume.
@@ -132,76 +134,76 @@ fn nobody_there_is_told_at_once_and_silence_takes_the_deadline() {
     // A cut hides the caller's cancellation from the server.
     let (a, b) = (t.a, t.b);
     exec::at(exec::now() + SECOND / 20, move || net::cut(a, b, true));
-    assert_eq!(t.call(ms(100)), (Err(Failure::TimedOut), 100_000));
+    assert_eq!(t.call(ms(100)), (Err(RequestError::TimedOut), 100_000));
     net::cut(a, b, false);
-    assert_eq!(seen(&finished), 1);
+    assert_eq!(load_count(&finished), 1);
     exec::resume(t.server);
     t.run_for(ms(10));
-    assert_eq!(seen(&finished), 2);
+    assert_eq!(load_count(&finished), 2);
     exec::kill(t.server);
-    assert_eq!(t.call(ms(100)).0, Err(Failure::Refused));
-    assert_eq!(seen(&begun), 2);
+    assert_eq!(t.call(ms(100)).0, Err(RequestError::Refused));
+    assert_eq!(load_count(&started), 2);
 }
 
 #[test]
-fn the_end_of_a_process_resets_its_calls_and_that_of_a_machine_does_not() {
+fn process_exit_resets_calls_but_machine_crash_does_not() {
     for crash in [false, true] {
-        let t = two(3);
-        let (begun, finished) = (count(), count());
-        net::serve(t.server, PORT, echo(ms(1000), &begun, &finished));
+        let t = machine_pair(3);
+        let (started, finished) = (new_counter(), new_counter());
+        net::serve(t.server, PORT, echo(ms(1000), &started, &finished));
         let (server, b) = (t.server, t.b);
         exec::at(SECOND / 10, move || if crash { exec::crash(b) } else { exec::kill(server) });
         let (outcome, micros) = t.call(ms(500));
         if crash {
-            assert_eq!((outcome, micros), (Err(Failure::TimedOut), 500_000));
+            assert_eq!((outcome, micros), (Err(RequestError::TimedOut), 500_000));
         } else {
-            assert_eq!(outcome, Err(Failure::Refused));
+            assert_eq!(outcome, Err(RequestError::Refused));
             assert!((100_000..120_000).contains(&micros), "{micros}");
         }
         t.run_for(ms(2000));
-        assert_eq!((seen(&begun), seen(&finished)), (1, 0));
+        assert_eq!((load_count(&started), load_count(&finished)), (1, 0));
     }
 }
 
 #[test]
-fn what_a_handler_holds_goes_with_its_process() {
-    let t = two(4);
-    let held = count();
-    net::serve(t.server, PORT, echo(ms(1), &held, &count()));
+fn handler_is_dropped_with_its_process() {
+    let t = machine_pair(4);
+    let held = new_counter();
+    net::serve(t.server, PORT, echo(ms(1), &held, &new_counter()));
     assert_eq!(Arc::strong_count(&held), 2);
     exec::kill(t.server);
     assert_eq!(Arc::strong_count(&held), 1);
     // A restarted server uses the same port, unaffected by the exit of its predecessor.
     let next = t.world.scope(t.b, "server");
-    net::serve(next, PORT, echo(ms(1), &held, &count()));
+    net::serve(next, PORT, echo(ms(1), &held, &new_counter()));
     assert!(t.call(ms(100)).0.is_ok());
 }
 
 #[test]
-fn a_caller_that_gives_up_takes_its_handlers_along() {
-    let t = two(5);
-    let (begun, finished) = (count(), count());
-    net::serve(t.server, PORT, echo(ms(300), &begun, &finished));
-    assert_eq!(t.call(ms(100)).0, Err(Failure::TimedOut));
+fn caller_timeout_cancels_handlers() {
+    let t = machine_pair(5);
+    let (started, finished) = (new_counter(), new_counter());
+    net::serve(t.server, PORT, echo(ms(300), &started, &finished));
+    assert_eq!(t.call(ms(100)).0, Err(RequestError::TimedOut));
     t.run_for(ms(1000));
-    assert_eq!((seen(&begun), seen(&finished)), (1, 0));
+    assert_eq!((load_count(&started), load_count(&finished)), (1, 0));
     // A cut hides the cancellation from the handlers.
     let (a, b) = (t.a, t.b);
     exec::at(exec::now() + SECOND / 20, move || net::cut(a, b, true));
-    assert_eq!(t.call(ms(100)).0, Err(Failure::TimedOut));
+    assert_eq!(t.call(ms(100)).0, Err(RequestError::TimedOut));
     t.run_for(ms(1000));
-    assert_eq!((seen(&begun), seen(&finished)), (2, 1));
+    assert_eq!((load_count(&started), load_count(&finished)), (2, 1));
 }
 
 #[test]
 fn loss_duplication_and_delay_happen_as_often_as_they_should() {
-    let t = two(6);
-    let quality = Quality {
+    let t = machine_pair(6);
+    let quality = LinkQuality {
         loss_ppm: 200_000,
         duplicate_ppm: 100_000,
         late_ppm: 100_000,
         late_us: 1_000_000,
-        ..Quality::default()
+        ..LinkQuality::default()
     };
     net::set_lane_quality(t.a, t.b, 0, Some(quality));
     let (delays, order) = (Rc::new(RefCell::new(Vec::new())), Rc::new(RefCell::new(Vec::new())));
@@ -230,27 +232,27 @@ fn loss_duplication_and_delay_happen_as_often_as_they_should() {
 }
 
 #[test]
-fn a_request_that_arrives_twice_is_carried_out_twice_and_answered_once() {
-    let t = two(7);
-    net::set_usual(Quality { duplicate_ppm: 1_000_000, ..Quality::default() });
-    let (begun, finished) = (count(), count());
-    net::serve(t.server, PORT, echo(ms(1), &begun, &finished));
+fn duplicate_request_runs_twice_and_is_answered_once() {
+    let t = machine_pair(7);
+    net::set_baseline(LinkQuality { duplicate_ppm: 1_000_000, ..LinkQuality::default() });
+    let (started, finished) = (new_counter(), new_counter());
+    net::serve(t.server, PORT, echo(ms(1), &started, &finished));
     assert!(t.call(ms(100)).0.is_ok());
     t.run_for(ms(100));
-    assert_eq!((seen(&begun), seen(&finished)), (2, 2));
+    assert_eq!((load_count(&started), load_count(&finished)), (2, 2));
 }
 
 #[test]
 fn lanes_are_cut_alone_and_cuts_are_counted() {
-    let t = two(8);
+    let t = machine_pair(8);
     net::set_lane(PORT, 3);
-    net::serve(t.server, PORT, echo(ms(0), &count(), &count()));
-    net::serve(t.server, PORT + 1, echo(ms(0), &count(), &count()));
+    net::serve(t.server, PORT, echo(ms(0), &new_counter(), &new_counter()));
+    net::serve(t.server, PORT + 1, echo(ms(0), &new_counter(), &new_counter()));
     net::cut_lane(t.a, t.b, 3, true);
     net::cut_lane(t.a, t.b, 3, true);
     net::cut_lane(t.a, t.b, 3, false);
     assert!(!net::is_cut(t.a, t.b));
-    assert_eq!(t.call(ms(50)).0, Err(Failure::TimedOut));
+    assert_eq!(t.call(ms(50)).0, Err(RequestError::TimedOut));
     let b = t.b;
     let other =
         t.world.spawn(t.client, async move { net::call(b, PORT + 1, vec![], ms(50)).await });
@@ -261,9 +263,9 @@ fn lanes_are_cut_alone_and_cuts_are_counted() {
 
 /// Random draws on one link do not affect those on another.
 #[test]
-fn links_draw_for_themselves() {
+fn links_have_independent_random_streams() {
     let arrivals = |other: bool| {
-        let t = two(9);
+        let t = machine_pair(9);
         let c = t.world.machine("c", 0);
         let times = Rc::new(RefCell::new(Vec::new()));
         for _ in 0..50 {
@@ -282,8 +284,12 @@ fn links_draw_for_themselves() {
 
 #[test]
 fn a_stream_keeps_order_and_loses_nothing() {
-    let t = two(10);
-    net::set_usual(Quality { loss_ppm: 200_000, jitter_us: 5_000, ..Quality::default() });
+    let t = machine_pair(10);
+    net::set_baseline(LinkQuality {
+        loss_ppm: 200_000,
+        jitter_us: 5_000,
+        ..LinkQuality::default()
+    });
     let mut incoming = net::listen(t.server, PORT);
     let reader = t.world.spawn(t.server, async move {
         let connection = incoming.recv().await.unwrap().connection;
@@ -291,7 +297,7 @@ fn a_stream_keeps_order_and_loses_nothing() {
         loop {
             match connection.receive().await {
                 Ok(message) => read.push(u32::from_le_bytes(message.try_into().unwrap())),
-                Err(why) => return (read, why),
+                Err(reason) => return (read, reason),
             }
         }
     });
@@ -304,14 +310,14 @@ fn a_stream_keeps_order_and_loses_nothing() {
         }
     });
     t.world.block_on(writer).unwrap();
-    let (read, why) = t.world.block_on(reader).unwrap();
+    let (read, reason) = t.world.block_on(reader).unwrap();
     assert_eq!(read, (0..1_000).collect::<Vec<_>>());
-    assert_eq!(why, StreamEnd::Closed);
+    assert_eq!(reason, StreamEnd::Closed);
 }
 
 #[test]
-fn a_stream_stalls_while_it_is_cut_and_breaks_after_long() {
-    let t = two(11);
+fn cut_stream_stalls_then_times_out() {
+    let t = machine_pair(11);
     let (ours, theirs) = t.connected();
     net::cut(t.a, t.b, true);
     ours.send(b"late".to_vec()).unwrap();
@@ -327,7 +333,7 @@ fn a_stream_stalls_while_it_is_cut_and_breaks_after_long() {
     let since = exec::now();
     assert_eq!(t.world.block_on(ours.receive()), Err(StreamEnd::TimedOut));
     let waited = Duration::from_nanos(exec::now() - since);
-    assert!(waited >= net::GIVE_UP && waited < net::GIVE_UP + ms(10_000), "{waited:?}");
+    assert!(waited >= net::SEND_TIMEOUT && waited < net::SEND_TIMEOUT + ms(10_000), "{waited:?}");
     assert_eq!(ours.send(vec![]), Err(StreamEnd::TimedOut));
     // A peer that only waits never notices.
     t.run_for(ms(600_000));
@@ -338,8 +344,8 @@ fn a_stream_stalls_while_it_is_cut_and_breaks_after_long() {
 }
 
 #[test]
-fn the_end_of_a_process_is_told_behind_what_it_sent() {
-    let t = two(12);
+fn close_arrives_after_sent_data() {
+    let t = machine_pair(12);
     let (ours, theirs) = t.connected();
     let from = Rc::new(Cell::new(Some(ours)));
     let held = from.take().unwrap();
@@ -358,8 +364,8 @@ fn the_end_of_a_process_is_told_behind_what_it_sent() {
 }
 
 #[test]
-fn a_process_that_dies_with_something_unread_resets() {
-    let t = two(13);
+fn close_with_unread_data_resets() {
+    let t = machine_pair(13);
     let (ours, theirs) = t.connected();
     theirs.send(b"unread".to_vec()).unwrap();
     t.run_for(ms(100));
@@ -371,7 +377,7 @@ fn a_process_that_dies_with_something_unread_resets() {
 /// restored.
 #[test]
 fn a_machine_without_power_delivers_nothing_more() {
-    let t = two(14);
+    let t = machine_pair(14);
     let (ours, theirs) = t.connected();
     let held = t.world.spawn(t.client, async move {
         ours.send(b"a write".to_vec()).unwrap();
@@ -395,8 +401,8 @@ fn a_machine_without_power_delivers_nothing_more() {
 
 /// Data already in transit when the power failed still arrives.
 #[test]
-fn what_is_on_the_wire_arrives() {
-    let t = two(15);
+fn data_in_transit_survives_sender_crash() {
+    let t = machine_pair(15);
     let (ours, theirs) = t.connected();
     let _held = t.world.spawn(t.client, async move {
         ours.send(b"a write".to_vec()).unwrap();
@@ -408,14 +414,14 @@ fn what_is_on_the_wire_arrives() {
 }
 
 #[test]
-fn a_slow_reader_holds_up_who_waits_for_room() {
-    let t = two(16);
+fn slow_reader_applies_backpressure() {
+    let t = machine_pair(16);
     let (ours, theirs) = t.connected();
     let sent = Rc::new(Cell::new(0));
     let counter = sent.clone();
     let _writer = t.world.spawn(t.client, async move {
         loop {
-            ours.room().await.unwrap();
+            ours.writable().await.unwrap();
             ours.send(vec![0; 64 * 1024]).unwrap();
             counter.set(counter.get() + 1);
         }
@@ -430,21 +436,21 @@ fn a_slow_reader_holds_up_who_waits_for_room() {
 }
 
 #[test]
-fn connecting_is_refused_or_takes_its_patience() {
-    let t = two(17);
+fn connect_is_refused_or_times_out() {
+    let t = machine_pair(17);
     let b = t.b;
-    let dial = |patience| {
+    let dial = |timeout| {
         t.world.spawn(t.client, async move {
-            let outcome = net::connect(b, PORT, patience).await;
+            let outcome = net::connect(b, PORT, timeout).await;
             (outcome.map(|c| c.peer()), exec::now())
         })
     };
     let (outcome, at) = t.world.block_on(dial(ms(1_000))).unwrap();
-    assert_eq!(outcome, Err(Refused::Nobody));
+    assert_eq!(outcome, Err(ConnectError::Refused));
     assert!(at < SECOND / 10);
     net::cut(t.b, t.a, true);
     let (outcome, at) = t.world.block_on(dial(ms(1_000))).unwrap();
-    assert_eq!(outcome, Err(Refused::TimedOut));
+    assert_eq!(outcome, Err(ConnectError::TimedOut));
     assert!(at > SECOND);
     net::cut(t.b, t.a, false);
     // The kernel accepts connections for a paused process, but not for a dead one.
@@ -452,12 +458,12 @@ fn connecting_is_refused_or_takes_its_patience() {
     exec::pause(t.server);
     assert_eq!(t.world.block_on(dial(ms(1_000))).unwrap().0, Ok(t.b));
     exec::kill(t.server);
-    assert_eq!(t.world.block_on(dial(ms(1_000))).unwrap().0, Err(Refused::Nobody));
+    assert_eq!(t.world.block_on(dial(ms(1_000))).unwrap().0, Err(ConnectError::Refused));
 }
 
 #[test]
 fn a_suspended_machine_acknowledges_nothing() {
-    let t = two(18);
+    let t = machine_pair(18);
     let (ours, theirs) = t.connected();
     exec::suspend(t.b, true);
     ours.send(b"wake up".to_vec()).unwrap();

@@ -8,7 +8,7 @@ mod tools;
 use quorate_world::pg::{Harness, SyncNames};
 
 /// Creates a primary `a` with asynchronous standbys, each with a slot.
-pub fn fleet(standbys: &[&str]) -> Harness {
+pub fn async_cluster(standbys: &[&str]) -> Harness {
     let mut harness = Harness::new();
     harness.initdb("a");
     harness.start("a", false).unwrap();
@@ -19,8 +19,8 @@ pub fn fleet(standbys: &[&str]) -> Harness {
 }
 
 /// Creates a primary `a` whose commits wait for any `count` of its standbys.
-pub fn synchronous_fleet(standbys: &[&str], count: usize) -> Harness {
-    let mut harness = fleet(standbys);
-    harness.synchronous("a", Some(SyncNames::any(count, standbys.iter().copied())));
+pub fn sync_cluster(standbys: &[&str], count: usize) -> Harness {
+    let mut harness = async_cluster(standbys);
+    harness.set_synchronous_names("a", Some(SyncNames::any(count, standbys.iter().copied())));
     harness
 }

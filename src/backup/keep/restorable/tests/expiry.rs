@@ -1,15 +1,15 @@
 //! Tests of recovery targets on an abandoned timeline whose WAL has expired.
 
-use quorate_postgres::history::History;
+use quorate_postgres::history::TimelineHistory;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 
-use crate::base::Summary;
-use crate::base::manifest::{List, Manifest};
-use crate::keep::Place;
-use crate::log::{self, Piece, SLICE_BYTES};
-use crate::restore::Target;
-use crate::retention::{self, GRACE_MS, Rules};
-use crate::{Keys, Sites};
+use crate::base::BackupSummary;
+use crate::base::manifest::{FileList, Manifest};
+use crate::keep::OpenRepository;
+use crate::log::{self, SLICE_BYTES, WalChunk};
+use crate::restore::RecoveryTarget;
+use crate::retention::{self, GRACE_MS, RetentionRules};
+use crate::{Keys, Repositories};
 
 const PAGE_BYTES: u64 = 8192;
 const POSTGRES_EPOCH_MICROS: i64 = 946_684_800_000_000;
@@ -22,12 +22,17 @@ fn page(number: u64) -> Lsn {
     Lsn(5 * SLICE_BYTES + number * PAGE_BYTES)
 }
 
-fn time(millis: u64) -> Target {
-    Target::time(WallMillis(millis))
+fn time(millis: u64) -> RecoveryTarget {
+    RecoveryTarget::time(WallMillis(millis))
 }
 
 /// Archives consecutive pages, each as one object with one commit record at the given time.
-async fn archive(place: &Place, timeline: Timeline, first_page: u64, commits: &[u64]) {
+async fn archive(
+    repository: &OpenRepository,
+    timeline: Timeline,
+    first_page: u64,
+    commits: &[u64],
+) {
     for (number, &millis) in (first_page..).zip(commits) {
         let mut wal = vec![0_u8; PAGE_BYTES as usize];
         let record = &mut wal[24..];
@@ -37,15 +42,25 @@ async fn archive(place: &Place, timeline: Timeline, first_page: u64, commits: &[
         let since_2000 = (millis * 1000).cast_signed() - POSTGRES_EPOCH_MICROS;
         record[26..34].copy_from_slice(&since_2000.to_ne_bytes());
         let (from, to) = (page(number), page(number + 1));
-        let name = Piece { timeline, from, to, writer: "w".to_owned() }.name();
+        let name = WalChunk { timeline, from, to, writer: "w".to_owned() }.name();
         let mut content = (millis + 1).to_be_bytes().to_vec();
         content.extend(wal);
-        place.sites.create(&name, place.seal.close(&name, &content).into()).await.unwrap();
+        repository
+            .repositories
+            .create(&name, repository.cipher.encrypt(&name, &content).into())
+            .await
+            .unwrap();
     }
 }
 
-async fn add_backup(place: &Place, id: &str, timeline: Timeline, start: Lsn, ended: u64) {
-    let summary = Summary {
+async fn add_backup(
+    repository: &OpenRepository,
+    id: &str,
+    timeline: Timeline,
+    start: Lsn,
+    ended: u64,
+) {
+    let summary = BackupSummary {
         id: id.to_owned(),
         label: String::new(),
         system: SystemId(7),
@@ -62,64 +77,81 @@ async fn add_backup(place: &Place, id: &str, timeline: Timeline, start: Lsn, end
         new_bytes: 0,
         damaged: Vec::new(),
     };
-    let manifest = Manifest { summary, list: List::default() };
-    manifest.create(&place.sites, &place.seal).await.unwrap();
+    let manifest = Manifest { summary, list: FileList::default() };
+    manifest.create(&repository.repositories, &repository.cipher).await.unwrap();
 }
 
 /// Timeline 1 with a backup at 1 s and its last commit before the fork at 2 s.
-async fn first_timeline(dir: &std::path::Path) -> Place {
-    let sites = Sites::directory(dir).unwrap();
-    let keys = Keys::open(&sites, &[b"secret"]).await.unwrap();
-    let place = Place { seal: keys.seal(), sites, keys };
+async fn first_timeline(dir: &std::path::Path) -> OpenRepository {
+    let repositories = Repositories::directory(dir).unwrap();
+    let keys = Keys::open(&repositories, &[b"secret"]).await.unwrap();
+    let repository = OpenRepository { cipher: keys.cipher(), repositories, keys };
     let start = Lsn(SLICE_BYTES);
-    let unread = Piece { timeline: Timeline(1), from: start, to: page(0), writer: "w".to_owned() };
-    place.sites.create(&unread.name(), "never read".into()).await.unwrap();
-    archive(&place, Timeline(1), 0, &[2000]).await;
-    add_backup(&place, OLD_BACKUP, Timeline(1), start, 1000).await;
-    place
+    let unread =
+        WalChunk { timeline: Timeline(1), from: start, to: page(0), writer: "w".to_owned() };
+    repository.repositories.create(&unread.name(), "never read".into()).await.unwrap();
+    archive(&repository, Timeline(1), 0, &[2000]).await;
+    add_backup(&repository, OLD_BACKUP, Timeline(1), start, 1000).await;
+    repository
 }
 
 /// Forks a timeline from timeline 1. Its first segment repeats the parent's WAL.
-async fn fork(place: &Place, timeline: Timeline, commits: &[u64]) {
-    let history = History::parse(timeline, &format!("1\t{}\tpromoted\n", page(1))).unwrap();
+async fn fork(repository: &OpenRepository, timeline: Timeline, commits: &[u64]) {
+    let history = TimelineHistory::parse(timeline, &format!("1\t{}\tpromoted\n", page(1))).unwrap();
     let name = format!("timeline/{:08X}", timeline.0);
-    place.sites.create(&name, log::signed_history(&place.sites, &history)).await.unwrap();
-    archive(place, timeline, 0, &[2000]).await;
-    archive(place, timeline, 1, commits).await;
+    repository
+        .repositories
+        .create(&name, log::signed_history(&repository.repositories, &history))
+        .await
+        .unwrap();
+    archive(repository, timeline, 0, &[2000]).await;
+    archive(repository, timeline, 1, commits).await;
 }
 
 /// Forks the current timeline at 6 s, and takes a backup on it.
-async fn current_timeline(place: &Place, timeline: Timeline) {
-    fork(place, timeline, &[6000, 7000, 8000, 9000]).await;
-    add_backup(place, NEW_BACKUP, timeline, page(2), 7000).await;
+async fn current_timeline(repository: &OpenRepository, timeline: Timeline) {
+    fork(repository, timeline, &[6000, 7000, 8000, 9000]).await;
+    add_backup(repository, NEW_BACKUP, timeline, page(2), 7000).await;
 }
 
 /// Applies retention long after all commits, and again after the grace period.
-async fn expire(place: &Place, pinned: &[&str]) {
+async fn expire(repository: &OpenRepository, pinned: &[&str]) {
     let pinned = pinned.iter().map(|id| (*id).to_owned()).collect();
-    let current = log::timelines(&place.sites).await.unwrap().pop_last();
-    let rules = Rules { pinned, current, segment_bytes: Some(SLICE_BYTES), ..Rules::default() };
+    let current = log::timelines(&repository.repositories).await.unwrap().pop_last();
+    let rules = RetentionRules {
+        pinned,
+        current,
+        segment_bytes: Some(SLICE_BYTES),
+        ..RetentionRules::default()
+    };
     for day in [10, 11] {
         let now = WallMillis(day * GRACE_MS);
-        retention::tidy(&place.sites, &place.seal, &rules, now).await.unwrap();
+        retention::expire_backups(&repository.repositories, &repository.cipher, &rules, now)
+            .await
+            .unwrap();
     }
 }
 
 /// Timeline 1 committed until 5 s and was then abandoned. Only its pinned backup is left.
-async fn expired_after_restore(dir: &std::path::Path) -> Place {
-    let place = first_timeline(dir).await;
-    archive(&place, Timeline(1), 1, &[3000, 4000, 5000]).await;
-    current_timeline(&place, Timeline(2)).await;
-    assert_outcome(&place, None, time(3500), "add --timeline 1,").await;
-    expire(&place, &[OLD_BACKUP]).await;
-    place
+async fn expired_after_restore(dir: &std::path::Path) -> OpenRepository {
+    let repository = first_timeline(dir).await;
+    archive(&repository, Timeline(1), 1, &[3000, 4000, 5000]).await;
+    current_timeline(&repository, Timeline(2)).await;
+    assert_outcome(&repository, None, time(3500), "add --timeline 1,").await;
+    expire(&repository, &[OLD_BACKUP]).await;
+    repository
 }
 
-async fn assert_outcome(place: &Place, timeline: Option<u32>, target: Target, expected: &str) {
-    let catalog = place.catalog(timeline.map(Timeline)).await.unwrap();
+async fn assert_outcome(
+    repository: &OpenRepository,
+    timeline: Option<u32>,
+    target: RecoveryTarget,
+    expected: &str,
+) {
+    let catalog = repository.catalog(timeline.map(Timeline)).await.unwrap();
     let outcome = match catalog.plan(&target, None) {
         Ok(plan) if plan.incomplete => "incomplete restore".to_owned(),
-        Ok(plan) => format!("follows {}", plan.reach.timeline()),
+        Ok(plan) => format!("follows {}", plan.wal_range.timeline()),
         Err(refusal) => refusal.to_string(),
     };
     assert!(outcome.contains(expected), "{target:?}: {outcome}, expected {expected}");
@@ -128,66 +160,73 @@ async fn assert_outcome(place: &Place, timeline: Option<u32>, target: Target, ex
 #[tokio::test]
 async fn an_expired_time_on_an_abandoned_timeline_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let place = expired_after_restore(dir.path()).await;
+    let repository = expired_after_restore(dir.path()).await;
     for millis in [3000, 3500, 5500] {
-        assert_outcome(&place, None, time(millis), "has expired").await;
+        assert_outcome(&repository, None, time(millis), "has expired").await;
     }
-    assert_outcome(&place, None, time(3500), "Timeline 2 restores from").await;
-    assert_outcome(&place, Some(2), time(3500), "has expired").await;
-    assert_outcome(&place, Some(1), time(3500), "cannot be reached").await;
+    assert_outcome(&repository, None, time(3500), "Timeline 2 restores from").await;
+    assert_outcome(&repository, Some(2), time(3500), "has expired").await;
+    assert_outcome(&repository, Some(1), time(3500), "cannot be reached").await;
     for millis in [1500, 2000, 6000, 7500] {
-        assert_outcome(&place, None, time(millis), "follows 2").await;
+        assert_outcome(&repository, None, time(millis), "follows 2").await;
     }
 }
 
 #[tokio::test]
 async fn an_expired_lsn_on_an_abandoned_timeline_needs_a_timeline() {
     let dir = tempfile::tempdir().unwrap();
-    let place = expired_after_restore(dir.path()).await;
-    assert_outcome(&place, None, Target::Lsn(page(3)), "has expired").await;
-    assert_outcome(&place, Some(2), Target::Lsn(page(3)), "follows 2").await;
+    let repository = expired_after_restore(dir.path()).await;
+    assert_outcome(&repository, None, RecoveryTarget::Lsn(page(3)), "has expired").await;
+    assert_outcome(&repository, Some(2), RecoveryTarget::Lsn(page(3)), "follows 2").await;
     // These are before the fork, and after the end of timeline 1.
     for lsn in [page(1), page(5)] {
-        assert_outcome(&place, None, Target::Lsn(lsn), "follows 2").await;
+        assert_outcome(&repository, None, RecoveryTarget::Lsn(lsn), "follows 2").await;
     }
 }
 
 #[tokio::test]
 async fn the_end_of_a_partly_expired_timeline_is_reported_as_incomplete() {
     let dir = tempfile::tempdir().unwrap();
-    let place = expired_after_restore(dir.path()).await;
-    assert_outcome(&place, Some(1), Target::Latest, "incomplete restore").await;
+    let repository = expired_after_restore(dir.path()).await;
+    assert_outcome(&repository, Some(1), RecoveryTarget::Latest, "incomplete restore").await;
 }
 
 #[tokio::test]
 async fn a_time_on_an_expired_sibling_timeline_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let place = first_timeline(dir.path()).await;
-    fork(&place, Timeline(2), &[3000, 4000, 5000]).await;
-    current_timeline(&place, Timeline(3)).await;
-    expire(&place, &[OLD_BACKUP]).await;
-    assert_outcome(&place, None, time(3500), "has expired").await;
-    assert_outcome(&place, None, time(2000), "follows 3").await;
+    let repository = first_timeline(dir.path()).await;
+    fork(&repository, Timeline(2), &[3000, 4000, 5000]).await;
+    current_timeline(&repository, Timeline(3)).await;
+    expire(&repository, &[OLD_BACKUP]).await;
+    assert_outcome(&repository, None, time(3500), "has expired").await;
+    assert_outcome(&repository, None, time(2000), "follows 3").await;
 }
 
 #[tokio::test]
 async fn a_time_during_a_failover_stays_restorable_after_expiry() {
     let dir = tempfile::tempdir().unwrap();
-    let place = first_timeline(dir.path()).await;
-    current_timeline(&place, Timeline(2)).await;
-    expire(&place, &[OLD_BACKUP]).await;
-    assert_outcome(&place, None, time(3500), "follows 2").await;
-    assert_outcome(&place, None, Target::Lsn(page(3)), "follows 2").await;
+    let repository = first_timeline(dir.path()).await;
+    current_timeline(&repository, Timeline(2)).await;
+    expire(&repository, &[OLD_BACKUP]).await;
+    assert_outcome(&repository, None, time(3500), "follows 2").await;
+    assert_outcome(&repository, None, RecoveryTarget::Lsn(page(3)), "follows 2").await;
 }
 
 #[tokio::test]
 async fn an_abandoned_timeline_expires_completely_once_no_backup_overlaps_it() {
     let dir = tempfile::tempdir().unwrap();
-    let place = expired_after_restore(dir.path()).await;
-    add_backup(&place, "20260103T000000Z-0001", Timeline(2), page(4), 9000).await;
+    let repository = expired_after_restore(dir.path()).await;
+    add_backup(&repository, "20260103T000000Z-0001", Timeline(2), page(4), 9000).await;
     for day in [12, 13] {
         let now = WallMillis(day * GRACE_MS);
-        retention::tidy(&place.sites, &place.seal, &Rules::default(), now).await.unwrap();
+        retention::expire_backups(
+            &repository.repositories,
+            &repository.cipher,
+            &RetentionRules::default(),
+            now,
+        )
+        .await
+        .unwrap();
     }
-    assert_eq!(place.sites.list("wal/00000001", "").await.unwrap().len(), 0);
+    assert_eq!(repository.repositories.list("wal/00000001", "").await.unwrap().len(), 0);
 }

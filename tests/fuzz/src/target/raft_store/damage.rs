@@ -2,11 +2,11 @@
 
 use std::ops::ControlFlow;
 
-use quorate_raft::kv::{Batch, KvEngine, Space};
+use quorate_raft::kv::{Batch, Keyspace, KvEngine};
 use quorate_raft::kv_mem::KvMem;
 use quorate_raft::record;
 
-use crate::input::Input;
+use crate::input::FuzzInput;
 
 /// Corruption that was injected.
 #[derive(Debug)]
@@ -14,18 +14,18 @@ pub enum Damage {
     /// The bytes of a value changed.
     Changed {
         /// Key space and key, for messages.
-        place: String,
+        location: String,
     },
     /// A key was deleted.
-    Lost { space: Space, key: Vec<u8> },
+    Lost { space: Keyspace, key: Vec<u8> },
     /// A value was replaced by another with a valid checksum, which no real disk does.
     Replaced,
 }
 
 /// Injects one corruption. Returns `None` if nothing changed.
-pub fn inflict(input: &mut Input<'_>, engine: &KvMem) -> Option<Damage> {
+pub fn inflict(input: &mut FuzzInput<'_>, engine: &KvMem) -> Option<Damage> {
     let mut all = Vec::new();
-    for space in [Space::Meta, Space::Log, Space::State] {
+    for space in [Keyspace::Meta, Keyspace::Log, Keyspace::State] {
         engine
             .range(space, &[], None, &mut |key, value| {
                 all.push((space, key.to_vec(), value.to_vec()));
@@ -37,7 +37,7 @@ pub fn inflict(input: &mut Input<'_>, engine: &KvMem) -> Option<Damage> {
         return None;
     }
     let (space, key, value) = input.pick(&all);
-    let place = || format!("{space:?} {:?}", String::from_utf8_lossy(&key));
+    let location = || format!("{space:?} {:?}", String::from_utf8_lossy(&key));
     let put = |value: Vec<u8>| {
         let mut batch = Batch::new();
         batch.put(space, key.clone(), value);
@@ -46,7 +46,7 @@ pub fn inflict(input: &mut Input<'_>, engine: &KvMem) -> Option<Damage> {
     let changed = |new: Vec<u8>| {
         let differs = new != value;
         put(new);
-        differs.then_some(Damage::Changed { place: place() })
+        differs.then_some(Damage::Changed { location: location() })
     };
     match input.below(8) {
         0 | 1 => {
@@ -58,7 +58,7 @@ pub fn inflict(input: &mut Input<'_>, engine: &KvMem) -> Option<Damage> {
         2 | 3 => {
             let bit = usize::from(input.byte()) << 8 | usize::from(input.byte());
             let bit = bit % (value.len() * 8).max(1);
-            engine.flip_bit(space, &key, bit).then_some(Damage::Changed { place: place() })
+            engine.flip_bit(space, &key, bit).then_some(Damage::Changed { location: location() })
         }
         4 => {
             let length = input.below(value.len().clamp(1, 256));
@@ -72,7 +72,7 @@ pub fn inflict(input: &mut Input<'_>, engine: &KvMem) -> Option<Damage> {
         6 => changed(input.bytes(16).to_vec()),
         _ => {
             let n = usize::from(input.byte());
-            put(record::seal(space, &key, input.bytes(n)));
+            put(record::add_checksum(space, &key, input.bytes(n)));
             Some(Damage::Replaced)
         }
     }

@@ -7,7 +7,7 @@ use futures_util::stream;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, Membership};
 use quorate_domain::ControlState;
-use quorate_domain::{Position, apply};
+use quorate_domain::{RaftPosition, apply};
 use quorate_raft::identity::{PeerStores, load_or_create};
 use quorate_raft::kv_mem::KvMem;
 use quorate_raft::log_store::LogStore;
@@ -17,11 +17,11 @@ use quorate_raft::types::{
 };
 use quorate_raft::wire::StoreId;
 
-use super::{CONTROL_PLANE, Rt, Started, Types};
-use crate::input::Input;
+use super::{CONTROL_PLANE, RecoveredStore, Rt, Types};
+use crate::input::FuzzInput;
 use crate::{generate, states};
 
-pub struct Node {
+pub struct SimulatedRaftNode {
     pub engine: KvMem,
     pub vote: Option<Vote>,
     store: StoreId,
@@ -31,7 +31,7 @@ pub struct Node {
     term: u64,
     /// Current entries of the Raft log, and all entries that it ever held.
     entries: BTreeMap<u64, Entry>,
-    ever: BTreeMap<u64, Vec<Entry>>,
+    all_written: BTreeMap<u64, Vec<Entry>>,
     last: Option<LogId>,
     committed: Option<LogId>,
     /// State after each committed entry.
@@ -51,7 +51,7 @@ fn membership() -> Membership<u64, Peer> {
         .expect("a valid membership")
 }
 
-impl Node {
+impl SimulatedRaftNode {
     pub async fn new() -> Self {
         let engine = KvMem::new();
         let shared = || Arc::new(engine.clone());
@@ -64,7 +64,7 @@ impl Node {
             peers: PeerStores::open(shared()).expect("no peers yet"),
             term: 0,
             entries: BTreeMap::new(),
-            ever: BTreeMap::new(),
+            all_written: BTreeMap::new(),
             last: None,
             committed: None,
             states: [(None, ControlState::default())].into(),
@@ -73,14 +73,14 @@ impl Node {
         }
     }
 
-    pub async fn does(&mut self, input: &mut Input<'_>) {
+    pub async fn run_operation(&mut self, input: &mut FuzzInput<'_>) {
         match input.below(12) {
-            0 => self.votes(input).await,
-            1..=4 => self.appends(input).await,
-            5..=7 => self.commits(input).await,
-            8 => self.truncates(input).await,
-            9 => self.snapshots(input).await,
-            10 => self.installs(input).await,
+            0 => self.save_vote(input).await,
+            1..=4 => self.append_entries(input).await,
+            5..=7 => self.commit_entries(input).await,
+            8 => self.truncate_log(input).await,
+            9 => self.take_snapshot(input).await,
+            10 => self.install_snapshot(input).await,
             _ => {
                 let peer = 2 + input.below(3) as u64;
                 let store = StoreId::from_bytes([peer as u8; 16]);
@@ -89,7 +89,7 @@ impl Node {
         }
     }
 
-    async fn votes(&mut self, input: &mut Input<'_>) {
+    async fn save_vote(&mut self, input: &mut FuzzInput<'_>) {
         self.term += 1;
         let leader_id = LeaderId { term: self.term, voted_for: 1 + input.below(3) as u64 };
         let vote = Vote { leader_id, committed: input.flag() };
@@ -99,7 +99,7 @@ impl Node {
 
     /// Appends entries from the current term's leader. The very first entry is the membership, in
     /// term 0.
-    async fn appends(&mut self, input: &mut Input<'_>) {
+    async fn append_entries(&mut self, input: &mut FuzzInput<'_>) {
         let mut new = Vec::new();
         let state = self.states.values().next_back().cloned().unwrap_or_default();
         for _ in 0..1 + input.below(4) {
@@ -108,7 +108,7 @@ impl Node {
                 0 => EntryPayload::Membership(membership()),
                 _ if input.below(4) == 1 => EntryPayload::Blank,
                 _ => {
-                    let command = generate::command(input, &state, states::REACHED, self.term);
+                    let command = generate::command(input, &state, states::BASE_TIME, self.term);
                     EntryPayload::Normal(Proposal::Cluster(command))
                 }
             };
@@ -120,13 +120,13 @@ impl Node {
             let entry = Entry { log_id, payload };
             self.last = Some(log_id);
             self.entries.insert(next, entry.clone());
-            self.ever.entry(next).or_default().push(entry.clone());
+            self.all_written.entry(next).or_default().push(entry.clone());
             new.push(entry);
         }
         self.log.append(new, IOFlushed::noop()).await.expect("appended");
     }
 
-    async fn commits(&mut self, input: &mut Input<'_>) {
+    async fn commit_entries(&mut self, input: &mut FuzzInput<'_>) {
         let from = index(self.committed).map_or(0, |i| i + 1);
         let upto = self.entries.range(from..).nth(input.below(6)).map(|(_, e)| e.log_id);
         let Some(upto) = upto else { return };
@@ -136,7 +136,7 @@ impl Node {
         for entry in &entries {
             let mut state = self.states[&index(self.committed)].clone();
             let position =
-                Position { term: entry.log_id.leader_id.term, index: entry.log_id.index };
+                RaftPosition { term: entry.log_id.leader_id.term, index: entry.log_id.index };
             match &entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(proposal) => {
@@ -145,7 +145,7 @@ impl Node {
                 EntryPayload::Membership(members) => {
                     let named = members.nodes();
                     let named = named.map(|(id, p)| (*id, (p.name.clone(), p.address.clone())));
-                    state.nodes.note_membership(members.get_joint_config(), &named.collect());
+                    state.nodes.apply_membership(members.get_joint_config(), &named.collect());
                 }
             }
             self.committed = Some(entry.log_id);
@@ -157,29 +157,29 @@ impl Node {
     }
 
     /// Truncates uncommitted entries, as a new leader with a different log would.
-    async fn truncates(&mut self, input: &mut Input<'_>) {
+    async fn truncate_log(&mut self, input: &mut FuzzInput<'_>) {
         let from = index(self.committed).map_or(0, |i| i + 1);
         let keep = self.entries.range(from..).nth(input.below(4)).map(|(i, _)| *i);
         let Some(keep) = keep else { return };
-        let Some(kept) = self.entries.get(&keep).map(|e| e.log_id) else { return };
-        self.votes(input).await;
-        self.log.truncate_after(Some(kept)).await.expect("queued");
+        let Some(last_retained) = self.entries.get(&keep).map(|e| e.log_id) else { return };
+        self.save_vote(input).await;
+        self.log.truncate_after(Some(last_retained)).await.expect("queued");
         self.entries.split_off(&(keep + 1));
-        self.last = Some(kept);
+        self.last = Some(last_retained);
     }
 
-    async fn snapshots(&mut self, input: &mut Input<'_>) {
+    async fn take_snapshot(&mut self, input: &mut FuzzInput<'_>) {
         let Some(committed) = self.committed else { return };
         let mut builder = RaftStateMachine::<Types>::get_snapshot_builder(&mut self.machine).await;
         builder.build_snapshot().await.expect("built");
         self.snapshot = self.snapshot.max(Some(committed.index));
         // The Raft log up to the snapshot may be purged now or later.
         if input.flag() {
-            self.purges(committed).await;
+            self.purge_log(committed).await;
         }
     }
 
-    async fn purges(&mut self, upto: LogId) {
+    async fn purge_log(&mut self, upto: LogId) {
         self.log.purge(upto).await.expect("queued");
         self.entries = self.entries.split_off(&(upto.index + 1));
         if index(self.last) <= Some(upto.index) {
@@ -188,18 +188,18 @@ impl Node {
     }
 
     /// Installs a snapshot from a leader that is far ahead.
-    async fn installs(&mut self, input: &mut Input<'_>) {
-        self.votes(input).await;
+    async fn install_snapshot(&mut self, input: &mut FuzzInput<'_>) {
+        self.save_vote(input).await;
         let ahead = index(self.last).unwrap_or(0) + 1 + input.below(5) as u64;
         let upto = log_id(self.term, ahead);
         let mut state = self.states.values().next_back().cloned().unwrap_or_default();
-        let command = generate::command(input, &state, states::REACHED, self.term);
-        apply(&mut state, Position { term: self.term, index: ahead }, &command);
+        let command = generate::command(input, &state, states::BASE_TIME, self.term);
+        apply(&mut state, RaftPosition { term: self.term, index: ahead }, &command);
         if state.nodes.members.is_empty() {
             // An installed snapshot always includes the nodes of its membership.
             let members = membership();
             let named = members.nodes().map(|(id, p)| (*id, (p.name.clone(), p.address.clone())));
-            state.nodes.note_membership(members.get_joint_config(), &named.collect());
+            state.nodes.apply_membership(members.get_joint_config(), &named.collect());
         }
         let meta = SnapshotMeta {
             last_log_id: Some(upto),
@@ -212,43 +212,45 @@ impl Node {
         self.states.insert(Some(ahead), state);
         self.committed = Some(upto);
         self.snapshot = Some(ahead);
-        self.purges(upto).await;
+        self.purge_log(upto).await;
     }
 
     /// Checks recovery after a crash without corruption: all synced data must be present, and with
     /// `all`, everything that was written.
-    pub fn judges(&self, started: &Started, all: bool) {
-        assert_eq!(started.store, self.store, "another identity");
-        assert_eq!(started.vote, self.vote, "another vote");
-        self.invents_nothing(started);
+    pub fn assert_recovered(&self, recovered: &RecoveredStore, all: bool) {
+        assert_eq!(recovered.store, self.store, "another identity");
+        assert_eq!(recovered.vote, self.vote, "another vote");
+        self.assert_nothing_invented(recovered);
         // Every append is synced before it is acknowledged.
         for (index, entry) in &self.entries {
-            assert_eq!(started.entries.get(index), Some(entry), "an entry is gone");
+            assert_eq!(recovered.entries.get(index), Some(entry), "an entry is gone");
         }
-        assert!(started.applied >= self.snapshot, "a snapshot is gone");
-        assert_eq!(*started.state, self.states[&started.applied], "another state");
+        assert!(recovered.applied >= self.snapshot, "a snapshot is gone");
+        assert_eq!(*recovered.state, self.states[&recovered.applied], "another state");
         if all {
-            assert_eq!(started.applied, index(self.committed), "the committed position is gone");
-            assert_eq!(started.entries, self.entries, "another log");
+            assert_eq!(recovered.applied, index(self.committed), "the committed position is gone");
+            assert_eq!(recovered.entries, self.entries, "another log");
         }
     }
 
-    pub fn invents_nothing(&self, started: &Started) {
-        for (index, entry) in &started.entries {
-            let known = self.ever.get(index).is_some_and(|ever| ever.contains(entry));
-            assert!(known, "nobody ever wrote {entry:?}");
+    pub fn assert_nothing_invented(&self, recovered: &RecoveredStore) {
+        for (index, entry) in &recovered.entries {
+            let was_written =
+                self.all_written.get(index).is_some_and(|versions| versions.contains(entry));
+            assert!(was_written, "nobody ever wrote {entry:?}");
         }
-        if let Some(state) = self.states.get(&started.applied) {
-            assert!(*started.state == *state, "another state at {:?}", started.applied);
+        if let Some(state) = self.states.get(&recovered.applied) {
+            assert!(*recovered.state == *state, "another state at {:?}", recovered.applied);
         }
     }
 
-    pub fn kept_what_was_committed(&self, started: &Started) {
-        self.invents_nothing(started);
-        assert_eq!(*started.state, self.states[&started.applied], "another state");
+    pub fn assert_committed_preserved(&self, recovered: &RecoveredStore) {
+        self.assert_nothing_invented(recovered);
+        assert_eq!(*recovered.state, self.states[&recovered.applied], "another state");
         let Some(committed) = self.committed else { return };
-        let missing = (0..=committed.index)
-            .find(|index| Some(*index) > started.applied && !started.entries.contains_key(index));
+        let missing = (0..=committed.index).find(|index| {
+            Some(*index) > recovered.applied && !recovered.entries.contains_key(index)
+        });
         assert_eq!(missing, None, "a committed entry is gone, and the node starts without it");
     }
 }

@@ -5,47 +5,58 @@
 
 use std::collections::BTreeMap;
 
-use quorate_raft::Fitness;
+use quorate_raft::LeaderFitness;
 use quorate_world::exec::{self, Nanos};
 
-use super::{AGAIN, BEAT, Body, LEASE, Lead, PATIENCE, QUIET, State};
+use super::{
+    ConsensusState, ELECTION_BACKOFF, ELECTION_TIMEOUT, EntryBody, HEARTBEAT_INTERVAL,
+    LEADER_LEASE, LeaderState, QUORUM_LOSS_TIMING,
+};
 
-impl State {
+impl ConsensusState {
     /// Sends leader heartbeats and starts elections on followers that have timed out.
-    pub(super) fn beat(&mut self) {
+    pub(super) fn heartbeat_tick(&mut self) {
         let now = exec::now();
         let ids: Vec<u64> = self.controllers.keys().copied().collect();
         for id in ids {
             let controller = &self.controllers[&id];
-            let Some(life) = controller.life.as_ref().filter(|_| controller.is_awake()) else {
+            let Some(process) = controller.process.as_ref().filter(|_| controller.is_running())
+            else {
                 continue;
             };
-            let (leads, disk_stalled) = (life.lead.is_some(), controller.is_stalled());
-            let impatient = now - life.heard > life.patience;
-            let unheard = (now - self.heard_by_majority(id)).checked_sub(QUIET.0);
-            let quiet = leads && unheard.is_some_and(|over| over % (QUIET.1 + QUIET.2) < QUIET.1);
-            let fitness = Fitness { disk_stalled, quiet };
-            if life.fitness.get() != fitness {
-                life.fitness.send_replace(fitness);
+            let (leads, disk_stalled) = (process.leadership.is_some(), controller.is_stalled());
+            let timed_out = now - process.last_contact > process.election_timeout;
+            let without_quorum =
+                (now - self.last_quorum_contact(id)).checked_sub(QUORUM_LOSS_TIMING.0);
+            let quiet = leads
+                && without_quorum.is_some_and(|over| {
+                    over % (QUORUM_LOSS_TIMING.1 + QUORUM_LOSS_TIMING.2) < QUORUM_LOSS_TIMING.1
+                });
+            let fitness = LeaderFitness { disk_stalled, quorum_lost: quiet };
+            if process.fitness.get() != fitness {
+                process.fitness.send_replace(fitness);
             }
-            let others = self.others(id);
+            let others = self.other_voters(id);
             match leads {
                 // A leader with a stalled disk hands over its leadership.
-                true if disk_stalled => _ = others.iter().any(|other| self.stand(*other, true)),
+                true if disk_stalled => {
+                    _ = others.iter().any(|other| self.run_election(*other, true))
+                }
                 true if !quiet => self.send_to_all(id),
-                false if impatient => _ = self.stand(id, false),
+                false if timed_out => _ = self.run_election(id, false),
                 _ => {}
             }
         }
-        let next = self.draws.between(BEAT.0, BEAT.1);
-        self.later(next, Self::beat);
+        let next = self.rng.between(HEARTBEAT_INTERVAL.0, HEARTBEAT_INTERVAL.1);
+        self.schedule(next, Self::heartbeat_tick);
     }
 
     /// Returns when a leader last had contact with a majority, including itself.
-    fn heard_by_majority(&self, id: u64) -> Nanos {
-        let Some(lead) = self.controllers[&id].lead() else { return exec::now() };
-        let heard = |other: &u64| lead.heard.get(other).copied().unwrap_or(lead.since);
-        let mut times: Vec<Nanos> = self.others(id).iter().map(heard).collect();
+    fn last_quorum_contact(&self, id: u64) -> Nanos {
+        let Some(lead) = self.controllers[&id].leadership() else { return exec::now() };
+        let last_contact =
+            |other: &u64| lead.last_contact.get(other).copied().unwrap_or(lead.since);
+        let mut times: Vec<Nanos> = self.other_voters(id).iter().map(last_contact).collect();
         times.sort_unstable_by(|a, b| b.cmp(a));
         let needed = times.len().div_ceil(2);
         needed.checked_sub(1).map_or(exec::now(), |last| times[last])
@@ -53,37 +64,38 @@ impl State {
 
     /// Runs an election and returns whether a majority voted for the candidate. In a leadership
     /// transfer, controllers that still hear the current leader also vote.
-    pub(crate) fn stand(&mut self, id: u64, called: bool) -> bool {
+    pub(crate) fn run_election(&mut self, id: u64, is_transfer: bool) -> bool {
         let now = exec::now();
-        let Some(candidate) = self.controllers.get(&id).filter(|c| c.is_awake()) else {
+        let Some(candidate) = self.controllers.get(&id).filter(|c| c.is_running()) else {
             return false;
         };
         let (voters, log, mut term) = (&self.members(id).voters, candidate.log, candidate.term);
-        if !voters.contains_key(&id) || candidate.lead().is_some() || candidate.is_stalled() {
+        if !voters.contains_key(&id) || candidate.leadership().is_some() || candidate.is_stalled() {
             return false;
         }
         let mut votes: Vec<(Nanos, u64)> = vec![(0, id)];
-        for other in self.others(id) {
-            let Some(delay) = self.round(id, other) else { continue };
+        for other in self.other_voters(id) {
+            let Some(delay) = self.round_trip(id, other) else { continue };
             let voter = &self.controllers[&other];
-            let Some(life) = &voter.life else { continue };
-            let heard = match life.lead {
-                Some(_) => self.heard_by_majority(other),
-                None => life.heard,
+            let Some(process) = &voter.process else { continue };
+            let last_contact = match process.leadership {
+                Some(_) => self.last_quorum_contact(other),
+                None => process.last_contact,
             };
-            let has_leader = life.leader.is_some() || life.lead.is_some();
-            let content = has_leader && now - heard < LEASE && !called;
+            let has_leader = process.leader.is_some() || process.leadership.is_some();
+            let leader_alive = has_leader && now - last_contact < LEADER_LEASE && !is_transfer;
             let knows = self.members(other).voters.contains_key(&id);
-            let complete = self.newest(log) >= self.newest(voter.log);
+            let up_to_date = self.last_log_id(log) >= self.last_log_id(voter.log);
             term = term.max(voter.term);
-            if !content && knows && complete && !voter.is_stalled() {
+            if !leader_alive && knows && up_to_date && !voter.is_stalled() {
                 votes.push((delay, other));
             }
         }
         if 2 * votes.len() <= voters.len() {
-            let patience = self.draws.between(AGAIN.0, AGAIN.1);
-            if let Some(life) = self.controllers.get_mut(&id).and_then(|c| c.life.as_mut()) {
-                (life.heard, life.patience, life.leader) = (now, patience, None);
+            let election_timeout = self.rng.between(ELECTION_BACKOFF.0, ELECTION_BACKOFF.1);
+            if let Some(process) = self.controllers.get_mut(&id).and_then(|c| c.process.as_mut()) {
+                (process.last_contact, process.election_timeout, process.leader) =
+                    (now, election_timeout, None);
             }
             self.publish_role(id);
             return false;
@@ -91,42 +103,43 @@ impl State {
         votes.sort_unstable();
         let counted = votes[voters.len() / 2].0;
         for (_, voter) in votes {
-            self.follow(voter, term + 1, None);
+            self.become_follower(voter, term + 1, None);
         }
-        self.later(counted, move |state| state.elected(id, term + 1));
+        self.schedule(counted, move |state| state.become_leader(id, term + 1));
         true
     }
 
     /// Makes a controller adopt a term and, if known, its leader.
-    pub(super) fn follow(&mut self, id: u64, term: u64, leader: Option<u64>) {
-        let patience = self.draws.between(PATIENCE.0, PATIENCE.1);
+    pub(super) fn become_follower(&mut self, id: u64, term: u64, leader: Option<u64>) {
+        let election_timeout = self.rng.between(ELECTION_TIMEOUT.0, ELECTION_TIMEOUT.1);
         let Some(controller) = self.controllers.get_mut(&id) else { return };
-        let Some(life) = &mut controller.life else { return };
+        let Some(process) = &mut controller.process else { return };
         if controller.term < term {
             controller.term = term;
             // Dropping the leader state leaves pending proposals with an unknown outcome.
-            (life.lead, life.leader) = (None, None);
+            (process.leadership, process.leader) = (None, None);
         }
-        life.leader = leader.or(life.leader);
-        (life.heard, life.patience) = (exec::now(), patience);
+        process.leader = leader.or(process.leader);
+        (process.last_contact, process.election_timeout) = (exec::now(), election_timeout);
         self.publish_role(id);
     }
 
-    fn elected(&mut self, id: u64, term: u64) {
+    fn become_leader(&mut self, id: u64, term: u64) {
         let now = exec::now();
         let Some(controller) = self.controllers.get_mut(&id) else { return };
-        let (same, awake) = (controller.term == term, controller.is_awake());
-        let Some(life) = controller.life.as_mut().filter(|_| same && awake) else { return };
-        let (stored, heard) = (BTreeMap::from([(id, life.stored)]), BTreeMap::new());
-        life.lead = Some(Lead { since: now, stored, heard, waiting: Vec::new() });
-        self.append(id, Body::Nothing, None);
+        let (same, awake) = (controller.term == term, controller.is_running());
+        let Some(process) = controller.process.as_mut().filter(|_| same && awake) else { return };
+        let (stored, last_contact) = (BTreeMap::from([(id, process.stored)]), BTreeMap::new());
+        process.leadership =
+            Some(LeaderState { since: now, stored, last_contact, waiting: Vec::new() });
+        self.append(id, EntryBody::Blank, None);
         self.publish_role(id);
     }
 
-    pub(super) fn depose(&mut self, id: u64, term: u64) {
-        let older = self.controllers.get(&id).is_some_and(|c| c.is_awake() && c.term < term);
+    pub(super) fn step_down(&mut self, id: u64, term: u64) {
+        let older = self.controllers.get(&id).is_some_and(|c| c.is_running() && c.term < term);
         if older {
-            self.follow(id, term, None);
+            self.become_follower(id, term, None);
         }
     }
 }

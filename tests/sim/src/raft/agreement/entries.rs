@@ -5,47 +5,54 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 
-use quorate_domain::Reply;
-use quorate_domain::apply::Position;
+use quorate_domain::CommandReply;
+use quorate_domain::apply::RaftPosition;
 use quorate_raft::kv::{Batch, Error, KvEngine as _};
-use quorate_raft::{Applied, FatalReason};
+use quorate_raft::{AppliedState, FatalReason};
 use quorate_world::exec;
 use tokio::sync::oneshot;
 
-use super::{Body, Controller, Entry, State, note_members};
+use super::{ConsensusState, ControllerState, EntryBody, ModelEntry, apply_membership};
 
-impl State {
+impl ConsensusState {
     /// Appends an entry to a leader's log. The optional channel receives the result of applying it.
-    pub(crate) fn append(&mut self, id: u64, body: Body, answer: Option<oneshot::Sender<Reply>>) {
+    pub(crate) fn append(
+        &mut self,
+        id: u64,
+        body: EntryBody,
+        reply_tx: Option<oneshot::Sender<CommandReply>>,
+    ) {
         let entry = self.entries.len();
-        let leader = self.controllers.get_mut(&id).filter(|c| c.lead().is_some());
+        let leader = self.controllers.get_mut(&id).filter(|c| c.leadership().is_some());
         let Some(controller) = leader else { return };
-        let before = controller.log;
-        let index = self.entries[before].index + 1;
+        let previous = controller.log;
+        let index = self.entries[previous].index + 1;
         let members = match &body {
-            Body::Members(members) => Arc::new(members.clone()),
-            _ => self.entries[before].members.clone(),
+            EntryBody::Members(members) => Arc::new(members.clone()),
+            _ => self.entries[previous].members.clone(),
         };
-        self.entries.push(Entry { before, index, term: controller.term, body, members });
+        self.entries.push(ModelEntry { previous, index, term: controller.term, body, members });
         controller.log = entry;
-        let lead = controller.life.as_mut().and_then(|life| life.lead.as_mut());
-        if let Some((lead, answer)) = lead.zip(answer) {
-            lead.waiting.push((entry, answer));
+        let lead = controller.process.as_mut().and_then(|process| process.leadership.as_mut());
+        if let Some((lead, reply_tx)) = lead.zip(reply_tx) {
+            lead.waiting.push((entry, reply_tx));
         }
-        self.write(id);
+        self.persist(id);
         self.send_to_all(id);
     }
 
     pub(super) fn send_to_all(&mut self, id: u64) {
-        self.receivers(id).into_iter().for_each(|other| self.send(id, other));
+        self.replication_targets(id).into_iter().for_each(|other| self.send(id, other));
     }
 
     /// Sends a leader's log, which also serves as a heartbeat.
     fn send(&mut self, from: u64, to: u64) {
-        let Some(delay) = self.way(from, to) else { return };
-        let Controller { term, log, agreed, applied, .. } = &self.controllers[&from];
-        let (term, log, agreed, applied) = (*term, *log, *agreed, applied.clone());
-        self.later(delay, move |state| state.deliver((from, to), term, log, (agreed, applied)));
+        let Some(delay) = self.one_way_delay(from, to) else { return };
+        let ControllerState { term, log, committed, applied, .. } = &self.controllers[&from];
+        let (term, log, committed, applied) = (*term, *log, *committed, applied.clone());
+        self.schedule(delay, move |state| {
+            state.deliver((from, to), term, log, (committed, applied))
+        });
     }
 
     fn deliver(
@@ -53,116 +60,128 @@ impl State {
         (from, to): (u64, u64),
         term: u64,
         log: usize,
-        (agreed, applied): (usize, Arc<Applied>),
+        (committed, applied): (usize, Arc<AppliedState>),
     ) {
-        let Some(receiver) = self.controllers.get(&to).filter(|c| c.is_awake()) else { return };
-        let known = receiver.term;
-        if known > term {
-            if let Some(delay) = self.way(to, from) {
-                self.later(delay, move |state| state.depose(from, known));
+        let Some(receiver) = self.controllers.get(&to).filter(|c| c.is_running()) else { return };
+        let receiver_term = receiver.term;
+        if receiver_term > term {
+            if let Some(delay) = self.one_way_delay(to, from) {
+                self.schedule(delay, move |state| state.step_down(from, receiver_term));
             }
             return;
         }
-        self.follow(to, term, Some(from));
+        self.become_follower(to, term, Some(from));
         // A reordered, older message must not shorten the log.
-        let newer = !self.begins(log, self.controllers[&to].log);
-        let more = self.newest(agreed).1 > self.newest(self.controllers[&to].agreed).1;
+        let newer = !self.is_prefix(log, self.controllers[&to].log);
+        let more =
+            self.last_log_id(committed).1 > self.last_log_id(self.controllers[&to].committed).1;
         let Some(receiver) = self.controllers.get_mut(&to) else { return };
         if newer {
             receiver.log = log;
         }
-        let Some(life) = &receiver.life else { return };
+        let Some(process) = &receiver.process else { return };
         if more {
-            (receiver.agreed, receiver.applied) = (agreed, applied.clone());
-            life.applied.send_replace(applied);
+            (receiver.committed, receiver.applied) = (committed, applied.clone());
+            process.applied.send_replace(applied);
         }
-        match life.stored == receiver.log {
-            true => self.answer(to, from),
-            false => self.write(to),
+        match process.stored == receiver.log {
+            true => self.acknowledge(to, from),
+            false => self.persist(to),
         }
     }
 
     /// Writes a controller's log to its disk, unless that write is already in progress.
-    fn write(&mut self, id: u64) {
+    fn persist(&mut self, id: u64) {
         let Some(controller) = self.controllers.get_mut(&id) else { return };
-        let Some(life) = &mut controller.life else { return };
+        let Some(process) = &mut controller.process else { return };
         let log = controller.log;
-        let since = match life.writing {
-            Some((under_way, _)) if under_way == log => return,
+        let since = match process.writing {
+            Some((in_progress, _)) if in_progress == log => return,
             Some((_, since)) => since,
             None => exec::now(),
         };
-        life.writing = Some((log, since));
-        let (own, number) = (self.own.clone(), life.number);
+        process.writing = Some((log, since));
+        let (weak_self, process_id) = (self.weak_self.clone(), process.process_id);
         let done = move |written: Result<(), Error>| {
-            if let Some(own) = own.upgrade() {
-                let mut state = own.lock().unwrap_or_else(PoisonError::into_inner);
-                state.written((id, number), log, written);
+            if let Some(weak_self) = weak_self.upgrade() {
+                let mut state = weak_self.lock().unwrap_or_else(PoisonError::into_inner);
+                state.on_persisted((id, process_id), log, written);
             }
         };
-        life.engine.submit(Batch::new(), true, Box::new(done));
+        process.engine.submit(Batch::new(), true, Box::new(done));
     }
 
-    fn written(&mut self, (id, number): (u64, u64), log: usize, written: Result<(), Error>) {
+    fn on_persisted(
+        &mut self,
+        (id, process_id): (u64, u64),
+        log: usize,
+        result: Result<(), Error>,
+    ) {
         let Some(controller) = self.controllers.get_mut(&id) else { return };
-        let Some(life) = controller.life.as_mut().filter(|life| life.number == number) else {
+        let Some(process) =
+            controller.process.as_mut().filter(|process| process.process_id == process_id)
+        else {
             return;
         };
-        if let Err(error) = written {
-            let mut last = life.role.get();
+        if let Err(error) = result {
+            let mut last = process.role.get();
             (last.leader, last.is_leader, last.established) = (None, false, false);
             last.ended = Some(FatalReason::Store(error.to_string()));
-            life.role.send_replace(last);
-            controller.life = None;
+            process.role.send_replace(last);
+            controller.process = None;
             return;
         }
-        life.stored = log;
-        life.writing =
-            life.writing.filter(|(newest, _)| *newest != log).map(|w| (w.0, exec::now()));
-        let leader = life.leader;
-        match &mut life.lead {
+        process.stored = log;
+        process.writing =
+            process.writing.filter(|(newest, _)| *newest != log).map(|w| (w.0, exec::now()));
+        let leader = process.leader;
+        match &mut process.leadership {
             Some(lead) => {
                 lead.stored.insert(id, log);
-                self.agree(id);
+                self.advance_commit(id);
             }
-            None => leader.into_iter().for_each(|leader| self.answer(id, leader)),
+            None => leader.into_iter().for_each(|leader| self.acknowledge(id, leader)),
         }
     }
 
     /// Reports the durable log to the leader.
-    fn answer(&mut self, from: u64, to: u64) {
-        let (Some(delay), Some(sender)) = (self.way(from, to), self.controllers.get(&from)) else {
+    fn acknowledge(&mut self, from: u64, to: u64) {
+        let (Some(delay), Some(sender)) =
+            (self.one_way_delay(from, to), self.controllers.get(&from))
+        else {
             return;
         };
-        let (term, stored) = (sender.term, sender.life.as_ref().map_or(0, |life| life.stored));
-        self.later(delay, move |state| {
+        let (term, stored) =
+            (sender.term, sender.process.as_ref().map_or(0, |process| process.stored));
+        self.schedule(delay, move |state| {
             let Some(leader) = state.controllers.get_mut(&to) else { return };
-            let current = leader.is_awake() && leader.term == term;
-            let lead = leader.life.as_mut().and_then(|life| life.lead.as_mut());
+            let current = leader.is_running() && leader.term == term;
+            let lead = leader.process.as_mut().and_then(|process| process.leadership.as_mut());
             if let Some(lead) = lead.filter(|_| current) {
-                lead.heard.insert(from, exec::now());
+                lead.last_contact.insert(from, exec::now());
                 lead.stored.insert(from, stored);
-                state.agree(to);
+                state.advance_commit(to);
             }
         });
     }
 
     /// Commits the entries that a majority has on disk, once they include an entry of the leader's
     /// term.
-    fn agree(&mut self, id: u64) {
+    fn advance_commit(&mut self, id: u64) {
         let (controller, voters) = (&self.controllers[&id], &self.members(id).voters);
-        let Some(lead) = controller.lead() else { return };
-        let has =
-            |log: usize, voter: &u64| lead.stored.get(voter).is_some_and(|s| self.begins(log, *s));
+        let Some(lead) = controller.leadership() else { return };
+        let has = |log: usize, voter: &u64| {
+            lead.stored.get(voter).is_some_and(|s| self.is_prefix(log, *s))
+        };
         let mut chain = Vec::new();
         let mut at = controller.log;
-        while at != controller.agreed {
+        while at != controller.committed {
             let count = voters.keys().filter(|voter| has(at, voter)).count();
-            let own = self.entries[at].term == controller.term;
-            if !chain.is_empty() || (own && 2 * count > voters.len()) {
+            let own_term = self.entries[at].term == controller.term;
+            if !chain.is_empty() || (own_term && 2 * count > voters.len()) {
                 chain.push(at);
             }
-            at = self.entries[at].before;
+            at = self.entries[at].previous;
         }
         if let Some(last) = chain.first().copied() {
             chain.reverse();
@@ -175,35 +194,35 @@ impl State {
         let mut applied = (*controller.applied).clone();
         let mut replies = BTreeMap::new();
         for number in chain {
-            let Entry { index, term, body, .. } = &self.entries[*number];
+            let ModelEntry { index, term, body, .. } = &self.entries[*number];
             (applied.index, applied.term) = (*index, *term);
-            let position = Position { term: *term, index: *index };
+            let position = RaftPosition { term: *term, index: *index };
             let reply = match body {
-                Body::Nothing => Reply::default(),
-                Body::Proposal(command) => {
+                EntryBody::Blank => CommandReply::default(),
+                EntryBody::Proposal(command) => {
                     command.apply(Arc::make_mut(&mut applied.state), position)
                 }
-                Body::Members(members) => {
-                    note_members(&mut applied, members);
-                    Reply::default()
+                EntryBody::Members(members) => {
+                    apply_membership(&mut applied, members);
+                    CommandReply::default()
                 }
             };
             replies.insert(*number, reply);
         }
-        (controller.agreed, controller.applied) = (last, Arc::new(applied));
+        (controller.committed, controller.applied) = (last, Arc::new(applied));
         let stays = self.entries[last].members.voters.contains_key(&id);
-        let Some(life) = &mut controller.life else { return };
-        life.applied.send_replace(controller.applied.clone());
-        let Some(lead) = &mut life.lead else { return };
-        for (entry, answer) in std::mem::take(&mut lead.waiting) {
+        let Some(process) = &mut controller.process else { return };
+        process.applied.send_replace(controller.applied.clone());
+        let Some(lead) = &mut process.leadership else { return };
+        for (entry, reply_tx) in std::mem::take(&mut lead.waiting) {
             match replies.remove(&entry) {
                 // The proposer may have stopped waiting.
-                Some(reply) => _ = answer.send(reply),
-                None => lead.waiting.push((entry, answer)),
+                Some(reply) => _ = reply_tx.send(reply),
+                None => lead.waiting.push((entry, reply_tx)),
             }
         }
         if !stays {
-            life.lead = None;
+            process.leadership = None;
         }
         self.publish_role(id);
     }

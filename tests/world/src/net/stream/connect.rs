@@ -7,13 +7,13 @@ use tokio::sync::mpsc;
 
 use super::Connection;
 use crate::exec::{self, MachineId, ScopeId, SimRuntime};
-use crate::net::{Port, RETRY, Way, net};
+use crate::net::{Port, RETRANSMIT_TIMEOUT, Route, net};
 
 /// Reason why a connection attempt failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum ConnectError {
     #[error("connection refused")]
-    Nobody,
+    Refused,
     #[error("no answer in time")]
     TimedOut,
 }
@@ -51,60 +51,66 @@ pub fn listen(scope: ScopeId, port: Port) -> mpsc::UnboundedReceiver<Incoming> {
 }
 
 /// Connects from the running scope's machine. The timeout is measured on the caller's clock.
-pub async fn connect(to: MachineId, port: Port, patience: Duration) -> Result<Connection, Refused> {
+pub async fn connect(
+    to: MachineId,
+    port: Port,
+    timeout: Duration,
+) -> Result<Connection, ConnectError> {
     let from = exec::machine_of(exec::current_scope());
-    let way = Way { from, to, port };
-    let connected = SimRuntime::timeout(patience, shake_hands(way)).await;
-    connected.unwrap_or(Err(Refused::TimedOut))
+    let route = Route { from, to, port };
+    let connected = SimRuntime::timeout(timeout, handshake(route)).await;
+    connected.unwrap_or(Err(ConnectError::TimedOut))
 }
 
 /// Result of sending the first handshake packet.
-enum Answer {
-    Taken(Connection),
+enum SynResult {
+    Accepted(Connection),
     Refused,
     Lost,
 }
 
-async fn shake_hands(way: Way) -> Result<Connection, Refused> {
+async fn handshake(route: Route) -> Result<Connection, ConnectError> {
     loop {
-        let answer = match packet(way).await {
-            true => taken(way),
-            false => Answer::Lost,
+        let result = match send_packet(route).await {
+            true => accept(route),
+            false => SynResult::Lost,
         };
-        match answer {
+        match result {
             // The reply is retransmitted until it arrives or the caller times out.
-            Answer::Taken(connection) => {
-                while !packet(way.back()).await {
-                    exec::sleep(RETRY).await;
+            SynResult::Accepted(connection) => {
+                while !send_packet(route.reversed()).await {
+                    exec::sleep(RETRANSMIT_TIMEOUT).await;
                 }
                 return Ok(connection);
             }
-            Answer::Refused if packet(way.back()).await => return Err(Refused::Nobody),
-            Answer::Refused | Answer::Lost => exec::sleep(RETRY).await,
+            SynResult::Refused if send_packet(route.reversed()).await => {
+                return Err(ConnectError::Refused);
+            }
+            SynResult::Refused | SynResult::Lost => exec::sleep(RETRANSMIT_TIMEOUT).await,
         }
     }
 }
 
 /// Sends one packet and waits for its transit time. Returns false if it was lost.
-async fn packet(way: Way) -> bool {
-    let delay = net().borrow_mut().packet(way);
+async fn send_packet(route: Route) -> bool {
+    let delay = net().borrow_mut().packet_delay(route);
     let Some(delay) = delay else { return false };
     exec::sleep(Duration::from_nanos(delay)).await;
-    let closed = net().borrow().is_closed(way);
-    !closed && !exec::is_suspended(way.to)
+    let blocked = net().borrow().is_blocked(route);
+    !blocked && !exec::is_suspended(route.to)
 }
 
 /// Handles the arrival of the first handshake packet.
-fn taken(way: Way) -> Answer {
-    let listener = net().borrow().listeners.get(&(way.to, way.port)).cloned();
+fn accept(route: Route) -> SynResult {
+    let listener = net().borrow().listeners.get(&(route.to, route.port)).cloned();
     let Some(listener) = listener.filter(|l| exec::is_alive(l.scope) && !l.queue.is_closed())
     else {
-        return Answer::Refused;
+        return SynResult::Refused;
     };
-    let (ours, theirs) = net().borrow_mut().new_stream(way);
+    let (ours, theirs) = net().borrow_mut().new_stream(route);
     // Cannot fail in practice: the receiver was just checked, and nothing has run since.
-    match listener.queue.send(Incoming { from: way.from, connection: theirs }) {
-        Ok(()) => Answer::Taken(ours),
-        Err(_) => Answer::Refused,
+    match listener.queue.send(Incoming { from: route.from, connection: theirs }) {
+        Ok(()) => SynResult::Accepted(ours),
+        Err(_) => SynResult::Refused,
     }
 }

@@ -3,17 +3,17 @@
 use quorate_types::{Lsn, Timeline};
 
 use super::Harness;
-use crate::pg::base::{Disk, Outcome, Pid, Refused, Stopped, Ticket};
-use crate::pg::conf::{Level, Settings, SyncNames, Upstream};
-use crate::pg::directory::{Control, DataDir, Slot};
-use crate::pg::history::History;
-use crate::pg::stop::{Mode, Tail};
-use crate::pg::tools::{self, Rewound};
-use crate::pg::view::{Status, Walsender};
+use crate::pg::base::{DiskFaults, Pid, RequestOutcome, ServerError, StoppedProcesses, Ticket};
+use crate::pg::conf::{Settings, SyncNames, SynchronousCommit, Upstream};
+use crate::pg::directory::{ControlFile, DataDir, Slot};
+use crate::pg::history::TimelineHistory;
+use crate::pg::stop::{ShutdownMode, SurvivingTail};
+use crate::pg::tools::{self, RewindOutcome};
+use crate::pg::view::{SimStatus, WalsenderRow};
 
 /// A client's session with a server of the harness.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Client {
+pub struct ClientSession {
     /// Name of the server.
     pub server: String,
     /// PID of the session's backend.
@@ -29,13 +29,13 @@ impl Harness {
     pub fn start(&mut self, name: &str, standby: bool) -> Result<(), String> {
         let now = self.now;
         self.dir_mut(name).standby_signal = standby;
-        let said = self.said.len();
+        let log_start = self.server_log.len();
         let us = (now.as_nanos() / 1000) as i64;
         self.server_mut(name).start(now, us)?;
-        self.settle();
+        self.run_until_idle();
         match self.server(name).run() {
             Some(_) => Ok(()),
-            None => Err(self.said.get(said..).unwrap_or_default().join("; ")),
+            None => Err(self.server_log.get(log_start..).unwrap_or_default().join("; ")),
         }
     }
 
@@ -45,50 +45,50 @@ impl Harness {
     }
 
     /// Requests a shutdown. If something blocks it, the shutdown completes later.
-    pub fn stop(&mut self, name: &str, mode: Mode) {
+    pub fn stop(&mut self, name: &str, mode: ShutdownMode) {
         let now = self.now;
         self.server_mut(name).stop(now, mode);
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Sends SIGKILL to the postmaster only.
     pub fn kill_postmaster(&mut self, name: &str) {
         let now = self.now;
         self.server_mut(name).kill_postmaster(now);
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Sends SIGKILL to one backend.
     pub fn crash_backend(&mut self, name: &str) {
         let now = self.now;
         self.server_mut(name).crash_backend(now);
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Sends SIGKILL to all processes at once.
     pub fn kill_all(&mut self, name: &str) {
         self.server_mut(name).kill_all();
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Crashes the server's host. `tail` selects how much unflushed WAL survives.
-    pub fn crash(&mut self, name: &str, tail: Tail) {
+    pub fn crash(&mut self, name: &str, tail: SurvivingTail) {
         self.server_mut(name).crash(tail);
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Stops or continues processes, like SIGSTOP and SIGCONT.
-    pub fn set_stopped(&mut self, name: &str, stopped: Stopped) {
+    pub fn set_stopped(&mut self, name: &str, stopped: StoppedProcesses) {
         let now = self.now;
         self.server_mut(name).set_stopped(now, stopped);
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Changes the behavior of the server's disk.
-    pub fn set_disk(&mut self, name: &str, disk: Disk) {
+    pub fn set_disk(&mut self, name: &str, disk: DiskFaults) {
         let now = self.now;
         self.server_mut(name).set_disk(now, disk);
-        self.settle();
+        self.run_until_idle();
     }
 }
 
@@ -99,11 +99,11 @@ impl Harness {
         let now = self.now;
         change(&mut self.dir_mut(name).conf);
         self.server_mut(name).reload(now);
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Sets `synchronous_standby_names`; `None` empties it.
-    pub fn synchronous(&mut self, name: &str, names: Option<SyncNames>) {
+    pub fn set_synchronous_names(&mut self, name: &str, names: Option<SyncNames>) {
         self.configure(name, |conf| conf.synchronous = names);
     }
 
@@ -122,7 +122,7 @@ impl Harness {
         self.configure(standby, |conf| conf.primary = None);
     }
 
-    pub fn control(&self, name: &str) -> Control {
+    pub fn control(&self, name: &str) -> ControlFile {
         self.dir(name).control.clone()
     }
 
@@ -131,12 +131,12 @@ impl Harness {
     }
 
     /// Returns the history file of `timeline`, if it exists.
-    pub fn history(&self, name: &str, timeline: u32) -> Option<History> {
+    pub fn history(&self, name: &str, timeline: u32) -> Option<TimelineHistory> {
         self.dir(name).histories.file(Timeline(timeline)).cloned()
     }
 
     /// Writes a history file directly, bypassing the server.
-    pub fn write_history(&mut self, name: &str, history: History) {
+    pub fn write_history(&mut self, name: &str, history: TimelineHistory) {
         self.dir_mut(name).histories.put(history);
     }
 
@@ -153,7 +153,7 @@ impl Harness {
     ///
     /// # Errors
     /// The reason why the backup failed.
-    pub fn copy(&mut self, to: &str, from: &str) -> Result<(), String> {
+    pub fn base_backup(&mut self, to: &str, from: &str) -> Result<(), String> {
         self.checkpoint(from);
         let backup = self.server(from).begin_backup().map_err(|e| e.to_string())?;
         let now = self.now;
@@ -165,7 +165,7 @@ impl Harness {
             copy.conf = dir.conf.clone();
         }
         self.server_mut(to).set_dir(Some(copy));
-        self.settle();
+        self.run_until_idle();
         Ok(())
     }
 
@@ -173,7 +173,7 @@ impl Harness {
     pub fn add_standby(&mut self, name: &str, primary: &str) {
         let slot = format!("slot_{name}");
         self.create_slot(primary, &slot).unwrap_or_else(|e| panic!("no slot: {e}"));
-        self.copy(name, primary).unwrap_or_else(|e| panic!("no copy: {e}"));
+        self.base_backup(name, primary).unwrap_or_else(|e| panic!("no copy: {e}"));
         self.dir_mut(name).conf = Settings::default();
         self.follow(name, primary, Some(&slot));
         self.start(name, true).unwrap_or_else(|e| panic!("{name} does not start: {e}"));
@@ -183,7 +183,7 @@ impl Harness {
     ///
     /// # Errors
     /// The source does not accept connections.
-    pub fn rewind(&mut self, target: &str, source: &str) -> Result<Rewound, Refused> {
+    pub fn rewind(&mut self, target: &str, source: &str) -> Result<RewindOutcome, ServerError> {
         let source = self.server(source).rewind_source()?;
         Ok(tools::rewind(self.dir_mut(target), &source))
     }
@@ -192,27 +192,27 @@ impl Harness {
     ///
     /// # Errors
     /// The server's error message.
-    pub fn recover_alone(&mut self, name: &str) -> Result<(), String> {
+    pub fn recover_single_user(&mut self, name: &str) -> Result<(), String> {
         let now = self.now;
-        let dir = tools::recover_alone(self.dir(name).clone(), now)?;
+        let dir = tools::recover_single_user(self.dir(name).clone(), now)?;
         self.server_mut(name).set_dir(Some(dir));
         Ok(())
     }
 
     /// Runs `CHECKPOINT`. Returns whether it completed.
     pub fn checkpoint(&mut self, name: &str) -> bool {
-        let (now, ticket) = (self.now, self.ticket());
-        let asked = self.server_mut(name).checkpoint(now, ticket);
-        self.settle();
-        asked.is_ok() && self.outcome(ticket) == Some(Outcome::Acknowledged)
+        let (now, ticket) = (self.now, self.next_ticket());
+        let result = self.server_mut(name).checkpoint(now, ticket);
+        self.run_until_idle();
+        result.is_ok() && self.outcome(ticket) == Some(RequestOutcome::Acknowledged)
     }
 
     /// Runs `pg_promote`. Returns whether the server is now a primary.
     pub fn promote(&mut self, name: &str) -> bool {
-        let (now, ticket) = (self.now, self.ticket());
-        let asked = self.server_mut(name).promote(now, Some(ticket));
-        self.settle();
-        asked.is_ok() && self.outcome(ticket) == Some(Outcome::Acknowledged)
+        let (now, ticket) = (self.now, self.next_ticket());
+        let result = self.server_mut(name).promote(now, Some(ticket));
+        self.run_until_idle();
+        result.is_ok() && self.outcome(ticket) == Some(RequestOutcome::Acknowledged)
     }
 }
 
@@ -222,7 +222,7 @@ impl Harness {
     ///
     /// # Errors
     /// The slot exists, or the server does not accept statements.
-    pub fn create_slot(&mut self, name: &str, slot: &str) -> Result<(), Refused> {
+    pub fn create_slot(&mut self, name: &str, slot: &str) -> Result<(), ServerError> {
         self.server_mut(name).create_slot(slot, true)
     }
 
@@ -230,7 +230,7 @@ impl Harness {
     ///
     /// # Errors
     /// The slot does not exist or is in use, or the server does not accept statements.
-    pub fn drop_slot(&mut self, name: &str, slot: &str) -> Result<(), Refused> {
+    pub fn drop_slot(&mut self, name: &str, slot: &str) -> Result<(), ServerError> {
         self.server_mut(name).drop_slot(slot)
     }
 
@@ -239,70 +239,78 @@ impl Harness {
     }
 
     /// Returns the walsender that serves `standby`.
-    pub fn walsender(&self, server: &str, standby: &str) -> Option<Walsender> {
+    pub fn walsender(&self, server: &str, standby: &str) -> Option<WalsenderRow> {
         let status = self.server(server).status().ok()?;
         status.walsenders.into_iter().find(|w| w.name == standby)
     }
 
     /// Freezes or resumes the walsender that serves `standby`.
-    pub fn stick(&mut self, server: &str, standby: &str, stuck: bool) {
+    pub fn set_walsender_stuck(&mut self, server: &str, standby: &str, stuck: bool) {
         let now = self.now;
-        self.server_mut(server).stick_senders(now, stuck, |name| name == standby);
-        self.settle();
+        self.server_mut(server).set_senders_stuck(now, stuck, |name| name == standby);
+        self.run_until_idle();
     }
 
     /// Terminates the walsender that serves `standby`.
-    pub fn end_walsender(&mut self, server: &str, standby: &str) {
+    pub fn terminate_walsender(&mut self, server: &str, standby: &str) {
         let now = self.now;
         if let Some(walsender) = self.walsender(server, standby) {
             self.server_mut(server).terminate(now, walsender.pid);
         }
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Pauses or resumes WAL replay on a standby.
     pub fn pause_replay(&mut self, name: &str, paused: bool) {
         let now = self.now;
         self.server_mut(name).pause_replay(now, paused);
-        self.settle();
+        self.run_until_idle();
     }
 }
 
 /// Clients.
 impl Harness {
-    fn ticket(&mut self) -> Ticket {
-        self.tickets += 1;
-        self.tickets
+    fn next_ticket(&mut self) -> Ticket {
+        self.last_ticket += 1;
+        self.last_ticket
     }
 
     /// Returns the outcome of a request, or `None` while it is pending.
-    pub fn outcome(&self, ticket: Ticket) -> Option<Outcome> {
-        self.answers.get(&ticket).cloned()
+    pub fn outcome(&self, ticket: Ticket) -> Option<RequestOutcome> {
+        self.outcomes.get(&ticket).cloned()
     }
 
     /// Opens a session.
     ///
     /// # Errors
     /// The server is not listening or does not accept connections.
-    pub fn connect(&mut self, server: &str) -> Result<Client, Refused> {
+    pub fn connect(&mut self, server: &str) -> Result<ClientSession, ServerError> {
         let now = self.now;
         let session = self.server_mut(server).connect(now, "client")?;
-        Ok(Client { server: server.to_owned(), session })
+        Ok(ClientSession { server: server.to_owned(), session })
     }
 
     /// Sets a session's `synchronous_commit`.
     ///
     /// # Errors
     /// There is no such session.
-    pub fn level(&mut self, client: &Client, level: Level) -> Result<(), Refused> {
-        self.server_mut(&client.server).set_level(client.session, level)
+    pub fn set_synchronous_commit(
+        &mut self,
+        client: &ClientSession,
+        level: SynchronousCommit,
+    ) -> Result<(), ServerError> {
+        self.server_mut(&client.server).set_synchronous_commit(client.session, level)
     }
 
     /// Sets a session's own `default_transaction_read_only`.
     ///
     /// # Errors
     /// There is no such session.
-    pub fn read_only(&mut self, client: &Client, read_only: bool) -> Result<(), Refused> {
+    pub fn set_read_only(
+        &mut self,
+        client: &ClientSession,
+        read_only: bool,
+    ) -> Result<(), ServerError> {
         self.server_mut(&client.server).set_read_only(client.session, read_only)
     }
 
@@ -310,21 +318,21 @@ impl Harness {
     ///
     /// # Errors
     /// The session is read-only, busy or closed.
-    pub fn insert(&mut self, client: &Client, value: u64) -> Result<(), Refused> {
+    pub fn insert(&mut self, client: &ClientSession, value: u64) -> Result<(), ServerError> {
         let now = self.now;
-        let done = self.server_mut(&client.server).insert(now, client.session, value);
-        self.settle();
-        done
+        let result = self.server_mut(&client.server).insert(now, client.session, value);
+        self.run_until_idle();
+        result
     }
 
     /// Runs `COMMIT`; see [`Harness::outcome`].
     ///
     /// # Errors
     /// The session is busy or closed.
-    pub fn commit(&mut self, client: &Client) -> Result<Ticket, Refused> {
-        let (now, ticket) = (self.now, self.ticket());
+    pub fn commit(&mut self, client: &ClientSession) -> Result<Ticket, ServerError> {
+        let (now, ticket) = (self.now, self.next_ticket());
         self.server_mut(&client.server).commit(now, client.session, ticket)?;
-        self.settle();
+        self.run_until_idle();
         Ok(ticket)
     }
 
@@ -332,58 +340,58 @@ impl Harness {
     ///
     /// # Errors
     /// The session is read-only, busy or closed.
-    pub fn write(&mut self, client: &Client, value: u64) -> Result<Ticket, Refused> {
+    pub fn write(&mut self, client: &ClientSession, value: u64) -> Result<Ticket, ServerError> {
         self.insert(client, value)?;
         self.commit(client)
     }
 
     /// Sends `INSERT` and `COMMIT` in one message. A stopped backend executes them when it
     /// continues; see [`Harness::outcome`].
-    pub fn send(&mut self, client: &Client, value: u64) -> Ticket {
-        let (now, ticket) = (self.now, self.ticket());
+    pub fn send(&mut self, client: &ClientSession, value: u64) -> Ticket {
+        let (now, ticket) = (self.now, self.next_ticket());
         self.server_mut(&client.server).write(now, client.session, value, ticket);
-        self.settle();
+        self.run_until_idle();
         ticket
     }
 
     /// Writes a row in a new session. Returns `None` if the commit is still pending.
-    pub fn put(&mut self, server: &str, value: u64) -> Option<Outcome> {
-        let asked = self.connect(server).and_then(|client| self.write(&client, value));
-        match asked {
+    pub fn put(&mut self, server: &str, value: u64) -> Option<RequestOutcome> {
+        let result = self.connect(server).and_then(|client| self.write(&client, value));
+        match result {
             Ok(ticket) => self.outcome(ticket),
-            Err(why) => Some(Outcome::Refused(why)),
+            Err(reason) => Some(RequestOutcome::Refused(reason)),
         }
     }
 
     /// Runs `pg_logical_emit_message(true, ...)` in a new session that does not wait for standbys.
-    pub fn emit_local(&mut self, server: &str) -> Result<Lsn, Refused> {
+    pub fn emit_local(&mut self, server: &str) -> Result<Lsn, ServerError> {
         let client = self.connect(server)?;
-        self.level(&client, Level::Local)?;
-        let (now, ticket) = (self.now, self.ticket());
+        self.set_synchronous_commit(&client, SynchronousCommit::Local)?;
+        let (now, ticket) = (self.now, self.next_ticket());
         let lsn = self.server_mut(server).emit(now, client.session, ticket)?;
-        self.settle();
+        self.run_until_idle();
         Ok(lsn)
     }
 
     /// `pg_cancel_backend`.
-    pub fn cancel(&mut self, client: &Client) {
+    pub fn cancel(&mut self, client: &ClientSession) {
         let now = self.now;
         self.server_mut(&client.server).cancel(now, client.session);
-        self.settle();
+        self.run_until_idle();
     }
 
     /// `pg_terminate_backend`.
-    pub fn terminate(&mut self, client: &Client) {
+    pub fn terminate(&mut self, client: &ClientSession) {
         let now = self.now;
         self.server_mut(&client.server).terminate(now, client.session);
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Returns all rows visible to a new session.
     ///
     /// # Errors
     /// The server is not running or does not accept statements now.
-    pub fn rows(&self, server: &str) -> Result<Vec<u64>, Refused> {
+    pub fn rows(&self, server: &str) -> Result<Vec<u64>, ServerError> {
         self.server(server).rows().map(|rows| rows.iter().collect())
     }
 
@@ -391,7 +399,7 @@ impl Harness {
     ///
     /// # Errors
     /// The server is not running or does not accept statements now.
-    pub fn status(&self, server: &str) -> Result<Status, Refused> {
+    pub fn status(&self, server: &str) -> Result<SimStatus, ServerError> {
         self.server(server).status()
     }
 }

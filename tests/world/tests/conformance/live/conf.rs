@@ -6,11 +6,11 @@ use crate::servers::Name;
 
 /// The settings that scenarios change.
 #[derive(Debug, Default)]
-pub struct Conf {
+pub struct ScenarioSettings {
     /// `synchronous_standby_names`.
-    pub names: String,
+    pub synchronous_standby_names: String,
     /// The upstream server, if any.
-    pub follows: Option<Name>,
+    pub upstream: Option<Name>,
     /// Whether it streams through a slot with its own name.
     pub slot: bool,
     /// `default_transaction_read_only`.
@@ -23,12 +23,12 @@ pub struct Conf {
     pub generation: u64,
 }
 
-impl Conf {
+impl ScenarioSettings {
     /// Renders `postgresql.conf`. `follows` is the upstream server and its port.
     pub fn text(&self, name: Name, port: u16, follows: Option<(Name, u16)>) -> String {
         let mut text = format!("port = {port}\nconformance.generation = {}\n", self.generation);
-        text.push_str(FIXED);
-        writeln!(text, "synchronous_standby_names = '{}'", self.names).unwrap();
+        text.push_str(FIXED_SETTINGS);
+        writeln!(text, "synchronous_standby_names = '{}'", self.synchronous_standby_names).unwrap();
         writeln!(text, "default_transaction_read_only = {}", self.read_only).unwrap();
         writeln!(text, "restart_after_crash = {}", self.restart_after_crash).unwrap();
         let keep = if self.keeps_no_wal { 0 } else { 64 };
@@ -37,8 +37,8 @@ impl Conf {
             writeln!(text, "primary_slot_name = '{name}'").unwrap();
         }
         if let Some((_, port)) = follows {
-            let who = format!("user=postgres application_name={name}");
-            writeln!(text, "primary_conninfo = 'host=127.0.0.1 port={port} {who}'").unwrap();
+            let identity = format!("user=postgres application_name={name}");
+            writeln!(text, "primary_conninfo = 'host=127.0.0.1 port={port} {identity}'").unwrap();
         }
         text
     }
@@ -46,7 +46,7 @@ impl Conf {
 
 /// Settings of every server. They turn off background activity where possible, and the timeouts
 /// that would treat a frozen process as dead.
-const FIXED: &str = "
+const FIXED_SETTINGS: &str = "
 listen_addresses = '127.0.0.1'
 unix_socket_directories = ''
 shared_buffers = '4MB'
@@ -66,6 +66,8 @@ log_timezone = 'UTC'
 ";
 
 /// Returns an FNV-1a hash of the fixed settings.
-pub fn sum() -> u32 {
-    FIXED.bytes().fold(0x811c_9dc5, |sum, byte| (sum ^ u32::from(byte)).wrapping_mul(0x0100_0193))
+pub fn fixed_settings_hash() -> u32 {
+    FIXED_SETTINGS
+        .bytes()
+        .fold(0x811c_9dc5, |sum, byte| (sum ^ u32::from(byte)).wrapping_mul(0x0100_0193))
 }

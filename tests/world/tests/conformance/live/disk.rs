@@ -7,24 +7,24 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use super::place::SEGMENT;
+use super::place::SEGMENT_SIZE;
 use super::throttle::Throttle;
-use super::{Live, conf};
-use crate::servers::{Control, Lsn, Name, Play, Rewound};
+use super::{RealServers, conf};
+use crate::servers::{ControlData, Lsn, Name, RewindResult, ServersExt};
 
 /// Number of bytes withheld from a rewind in order to interrupt it.
-const HELD_BACK: u64 = 1 << 20;
+const WITHHELD_BYTES: u64 = 1 << 20;
 
-impl Live {
+impl RealServers {
     /// Reads the control file with `pg_controldata`.
-    pub(super) fn control_file(&self, name: Name) -> Control {
-        let data = self.place.data(name);
-        let text = self.place.run("pg_controldata", ["-D", data.to_str().unwrap()]);
+    pub(super) fn control_file(&self, name: Name) -> ControlData {
+        let data = self.sandbox.data_dir(name);
+        let text = self.sandbox.run("pg_controldata", ["-D", data.to_str().unwrap()]);
         let value = |label: &str| {
             let line = text.lines().find_map(|l| l.strip_prefix(label)?.strip_prefix(':'));
             line.unwrap_or_else(|| panic!("no {label} in {text}")).trim().to_owned()
         };
-        Control {
+        ControlData {
             timeline: value("Latest checkpoint's TimeLineID").parse().unwrap(),
             checkpoint: parse_lsn(&value("Latest checkpoint location")),
             shut_down: value("Database cluster state").starts_with("shut down"),
@@ -33,17 +33,17 @@ impl Live {
 
     /// Zeroes a range of WAL. If a segment has several files, uses the one of the newest timeline.
     pub(super) fn zero_wal(&self, name: Name, from: Lsn, to: Lsn) {
-        let wal = self.place.data(name).join("pg_wal");
-        let files = names_of(&wal);
-        for number in from / SEGMENT.. {
+        let wal = self.sandbox.data_dir(name).join("pg_wal");
+        let files = file_names(&wal);
+        for number in from / SEGMENT_SIZE.. {
             // A segment's name is the timeline, then the segment number in two parts. The second
             // part counts segments within 4 GiB (manual, section 70.3.2).
-            let part = (1 << 32) / SEGMENT;
+            let part = (1 << 32) / SEGMENT_SIZE;
             let suffix = format!("{:08X}{:08X}", number / part, number % part);
             let file = files.iter().filter(|f| f.len() == 24 && f.ends_with(&suffix)).max();
-            let begin = number * SEGMENT;
+            let begin = number * SEGMENT_SIZE;
             let Some(file) = file.filter(|_| begin < to) else { break };
-            let (low, high) = (from.max(begin) - begin, to.min(begin + SEGMENT) - begin);
+            let (low, high) = (from.max(begin) - begin, to.min(begin + SEGMENT_SIZE) - begin);
             let file = OpenOptions::new().write(true).open(wal.join(file)).unwrap();
             file.write_all_at(&vec![0; (high - low) as usize], low).unwrap();
         }
@@ -51,29 +51,29 @@ impl Live {
 
     /// Returns the timelines that have a history file.
     pub(super) fn history_files(&self, name: Name) -> BTreeSet<u32> {
-        names_of(&self.place.data(name).join("pg_wal"))
+        file_names(&self.sandbox.data_dir(name).join("pg_wal"))
             .iter()
             .filter_map(|f| u32::from_str_radix(f.strip_suffix(".history")?, 16).ok())
             .collect()
     }
 
     /// Runs `pg_basebackup` and returns the backup's end LSN.
-    pub(super) fn base_backup(&mut self, name: Name, of: Name) -> Lsn {
-        let port = self.server(of).port.to_string();
-        let data = self.place.data(name);
-        let mut command = self.place.program("pg_basebackup");
+    pub(super) fn base_backup(&mut self, name: Name, source: Name) -> Lsn {
+        let port = self.server(source).port.to_string();
+        let data = self.sandbox.data_dir(name);
+        let mut command = self.sandbox.program("pg_basebackup");
         command.args(["-h", "127.0.0.1", "-U", "postgres", "-p", &port]).arg("-D").arg(data);
         command.args(["-X", "fetch", "-c", "fast", "--no-sync", "--no-manifest", "-v"]);
         let output = command.output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{said}");
-        let end = said.lines().find_map(|l| l.split_once("log end point: ")).expect("an end");
+        let messages = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "{messages}");
+        let end = messages.lines().find_map(|l| l.split_once("log end point: ")).expect("an end");
         parse_lsn(end.1)
     }
 
     /// Builds a `pg_rewind` command for the source server on `port`.
     fn rewind_command(&self, data: &std::path::Path, port: u16) -> Command {
-        let mut command = self.place.program("pg_rewind");
+        let mut command = self.sandbox.program("pg_rewind");
         let source = format!("host=127.0.0.1 port={port} user=postgres dbname=postgres");
         command.arg("-D").arg(data).args(["--source-server", &source, "--no-sync"]);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -81,55 +81,56 @@ impl Live {
     }
 
     /// Runs `pg_rewind` to completion.
-    pub(super) fn run_rewind(&mut self, name: Name, source: Name) -> Rewound {
-        assert!(self.ended(name), "{name} runs");
+    pub(super) fn run_rewind(&mut self, name: Name, source: Name) -> RewindResult {
+        assert!(self.has_exited(name), "{name} runs");
         let port = self.server(source).port;
-        let output = self.rewind_command(&self.place.data(name), port).output().unwrap();
-        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        let output = self.rewind_command(&self.sandbox.data_dir(name), port).output().unwrap();
+        let messages =
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         if !output.status.success() {
-            Rewound::Failed(said)
-        } else if said.contains("no rewind required") {
-            Rewound::NotRequired
+            RewindResult::Failed(messages)
+        } else if messages.contains("no rewind required") {
+            RewindResult::NotRequired
         } else {
-            assert!(said.contains("Done!"), "{said}");
-            Rewound::Done
+            assert!(messages.contains("Done!"), "{messages}");
+            RewindResult::Done
         }
     }
 
     /// Runs `pg_rewind` and kills it when almost all data is transferred. A first run on a copy
     /// measures the amount.
     pub(super) fn interrupt_rewind(&mut self, name: Name, source: Name) {
-        assert!(self.ended(name), "{name} runs");
+        assert!(self.has_exited(name), "{name} runs");
         let port = self.server(source).port;
-        let (data, copy) = (self.place.data(name), self.place.data("measured"));
-        self.place.copy(&data, &copy);
+        let (data, copy) = (self.sandbox.data_dir(name), self.sandbox.data_dir("measured"));
+        self.sandbox.copy(&data, &copy);
         let whole = Throttle::new(port, u64::MAX);
         let output = self.rewind_command(&copy, whole.port()).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         fs::remove_dir_all(&copy).unwrap();
 
-        let part = Throttle::new(port, whole.passed() - HELD_BACK);
+        let part = Throttle::new(port, whole.bytes_received() - WITHHELD_BYTES);
         let mut rewind = self.rewind_command(&data, part.port()).spawn().unwrap();
-        self.await_that("the rewind waits for data", |_| part.holds());
+        self.await_that("the rewind waits for data", |_| part.is_stalled());
         // `pg_rewind` writes what it has received before it asks for more, so wait until it is
         // idle.
         let process = super::process::Proc::find(rewind.id() as i32).expect("the rewind");
-        self.stays("the rewind waits for data", |_| process.is_alive());
+        self.assert_stays("the rewind waits for data", |_| process.is_alive());
         rewind.kill().unwrap();
         rewind.wait().unwrap();
     }
 
     /// Writes a server's settings and returns their size in bytes.
     pub(super) fn write_conf(&mut self, name: Name) -> u64 {
-        let follows = self.server(name).conf.follows.map(|of| (of, self.server(of).port));
+        let follows = self.server(name).conf.upstream.map(|of| (of, self.server(of).port));
         let server = self.server(name);
-        let text = conf::Conf::text(&server.conf, name, server.port, follows);
-        self.place.write(&self.place.data(name).join("postgresql.conf"), &text);
+        let text = conf::ScenarioSettings::text(&server.conf, name, server.port, follows);
+        self.sandbox.write(&self.sandbox.data_dir(name).join("postgresql.conf"), &text);
         text.len() as u64
     }
 }
 
-fn names_of(dir: &PathBuf) -> Vec<String> {
+fn file_names(dir: &PathBuf) -> Vec<String> {
     let entries = fs::read_dir(dir).unwrap();
     entries.map(|e| e.unwrap().file_name().into_string().unwrap()).collect()
 }

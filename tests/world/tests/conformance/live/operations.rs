@@ -10,40 +10,42 @@ use nix::sys::signal::Signal;
 
 use super::process;
 use super::session::Session;
-use super::{Live, moment};
-use crate::servers::{Commit, Control, Lsn, Name, Outcome, Play, Process, Rewound};
-use crate::servers::{Sender, Servers, Slot, Write};
+use super::{RealServers, poll_sleep};
+use crate::servers::{
+    CommitMode, ControlData, Lsn, Name, Outcome, Process, RewindResult, ServersExt,
+};
+use crate::servers::{Sender, Servers, Slot, WriteId};
 
-impl Servers for Live {
-    fn primary(&mut self, name: Name) {
-        self.place.copy_template(&self.place.data(name));
+impl Servers for RealServers {
+    fn create_primary(&mut self, name: Name) {
+        self.sandbox.copy_template(&self.sandbox.data_dir(name));
         self.add(name);
         self.start(name).unwrap();
     }
 
-    fn standby(&mut self, name: Name, of: Name) {
-        self.place.copy_template(&self.place.data(name));
+    fn create_standby(&mut self, name: Name, upstream: Name) {
+        self.sandbox.copy_template(&self.sandbox.data_dir(name));
         self.add(name);
-        self.follow(name, Some(of));
+        self.follow(name, Some(upstream));
         self.start(name).unwrap();
     }
 
     fn start(&mut self, name: Name) -> Result<(), String> {
         self.launch(name);
         self.until("the server starts or ends", |s| {
-            if s.ended(name) {
-                return Some(Err(s.log(name)));
+            if s.has_exited(name) {
+                return Some(Err(s.log_tail(name)));
             }
-            s.accepts(name).then_some(Ok(()))
+            s.accepts_queries(name).then_some(Ok(()))
         })
     }
 
     fn launch(&mut self, name: Name) {
-        assert!(self.ended(name), "{name} runs already");
+        assert!(self.has_exited(name), "{name} runs already");
         self.write_conf(name);
-        let log = File::create(self.place.root().join(format!("{name}.log"))).unwrap();
-        let mut command = self.place.program("postgres");
-        command.arg("-D").arg(self.place.data(name));
+        let log = File::create(self.sandbox.root().join(format!("{name}.log"))).unwrap();
+        let mut command = self.sandbox.program("postgres");
+        command.arg("-D").arg(self.sandbox.data_dir(name));
         command.stdout(log.try_clone().unwrap()).stderr(log);
         // SAFETY: prctl is async-signal-safe. It makes the server exit if the test process is
         // killed.
@@ -53,21 +55,21 @@ impl Servers for Live {
         self.server(name).postmaster = Some(command.spawn().unwrap());
     }
 
-    fn runs(&mut self, name: Name) -> bool {
-        !self.ended(name)
+    fn is_running(&mut self, name: Name) -> bool {
+        !self.has_exited(name)
     }
 
-    fn connects(&mut self, name: Name) -> bool {
+    fn can_connect(&mut self, name: Name) -> bool {
         let port = self.server(name).port;
         Session::open(&self.runtime, port).is_ok()
     }
 
-    fn accepts(&mut self, name: Name) -> bool {
+    fn accepts_queries(&mut self, name: Name) -> bool {
         self.query(name, "SELECT 1").is_ok()
     }
 
     fn has_processes(&mut self, name: Name) -> bool {
-        !process::of_directory(&self.place.data(name)).is_empty()
+        !process::processes_in(&self.sandbox.data_dir(name)).is_empty()
     }
 
     fn stop(&mut self, name: Name) {
@@ -75,7 +77,7 @@ impl Servers for Live {
     }
 
     fn kill(&mut self, name: Name) {
-        process::kill_directory(&self.place.data(name));
+        process::kill_processes_in(&self.sandbox.data_dir(name));
         if let Some(mut postmaster) = self.server(name).postmaster.take() {
             postmaster.wait().unwrap();
         }
@@ -83,14 +85,14 @@ impl Servers for Live {
         self.frozen.retain(|f| f.0 != name);
     }
 
-    fn behead(&mut self, name: Name) {
+    fn kill_postmaster(&mut self, name: Name) {
         let mut postmaster = self.server(name).postmaster.take().expect("a running server");
         postmaster.kill().unwrap();
         postmaster.wait().unwrap();
         self.server(name).admin = None;
     }
 
-    fn murder(&mut self, name: Name, process: Process) {
+    fn kill_process(&mut self, name: Name, process: Process) {
         self.process(name, process).signal(Signal::SIGKILL);
     }
 
@@ -123,18 +125,18 @@ impl Servers for Live {
         self.frozen.retain(|f| (f.0, f.1) != (name, process));
     }
 
-    fn end(&mut self, name: Name, process: Process) {
+    fn terminate(&mut self, name: Name, process: Process) {
         self.process(name, process).signal(Signal::SIGTERM);
     }
 
-    fn follow(&mut self, name: Name, of: Option<Name>) {
+    fn follow(&mut self, name: Name, upstream: Option<Name>) {
         let conf = &mut self.server(name).conf;
         conf.generation += 1;
-        conf.follows = of;
-        if self.ended(name) {
-            self.place.write(&self.place.data(name).join("standby.signal"), "");
+        conf.upstream = upstream;
+        if self.has_exited(name) {
+            self.sandbox.write(&self.sandbox.data_dir(name).join("standby.signal"), "");
             self.write_conf(name);
-        } else if self.accepts(name) {
+        } else if self.accepts_queries(name) {
             assert!(self.in_recovery(name), "{name} is a primary");
             self.reload(name);
         } else {
@@ -143,52 +145,52 @@ impl Servers for Live {
         }
     }
 
-    fn backup(&mut self, name: Name, of: Name) -> Lsn {
-        let end = self.base_backup(name, of);
+    fn backup(&mut self, name: Name, upstream: Name) -> Lsn {
+        let end = self.base_backup(name, upstream);
         self.add(name);
         self.follow(name, None);
         end
     }
 
-    fn ask_promotion(&mut self, name: Name) {
-        self.place.write(&self.place.data(name).join("promote"), "");
+    fn request_promotion(&mut self, name: Name) {
+        self.sandbox.write(&self.sandbox.data_dir(name).join("promote"), "");
         self.signal_postmaster(name, Signal::SIGUSR1);
     }
 
     fn promote(&mut self, name: Name) -> u32 {
-        self.one(name, "SELECT pg_promote(false)");
+        self.query_one(name, "SELECT pg_promote(false)");
         self.await_that("the standby is a primary", |s| !s.in_recovery(name));
-        let file = self.one(name, "SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
+        let file = self.query_one(name, "SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
         u32::from_str_radix(&file[..8], 16).unwrap()
     }
 
-    fn set_names(&mut self, name: Name, names: &str) {
+    fn set_sync_names(&mut self, name: Name, names: &str) {
         let conf = &mut self.server(name).conf;
         conf.generation += 1;
-        conf.names = names.to_owned();
+        conf.synchronous_standby_names = names.to_owned();
         self.reload(name);
     }
 
-    fn set_names_later(&mut self, name: Name, names: &str) {
-        self.server(name).conf.names = names.to_owned();
+    fn set_sync_names_nowait(&mut self, name: Name, names: &str) {
+        self.server(name).conf.synchronous_standby_names = names.to_owned();
         self.write_conf(name);
         self.signal_postmaster(name, Signal::SIGHUP);
     }
 
     fn pause_replay(&mut self, name: Name) {
-        self.one(name, "SELECT pg_wal_replay_pause()");
+        self.query_one(name, "SELECT pg_wal_replay_pause()");
         self.await_that("replay pauses", |s| {
-            s.one(name, "SELECT pg_get_wal_replay_pause_state()") == "paused"
+            s.query_one(name, "SELECT pg_get_wal_replay_pause_state()") == "paused"
         });
     }
 
     fn resume_replay(&mut self, name: Name) {
-        self.one(name, "SELECT pg_wal_replay_resume()");
+        self.query_one(name, "SELECT pg_wal_replay_resume()");
     }
 
-    fn use_slot(&mut self, standby: Name, of: Name) {
+    fn use_slot(&mut self, standby: Name, upstream: Name) {
         let sql = format!("SELECT pg_create_physical_replication_slot('{standby}', true)");
-        self.one(of, &sql);
+        self.query_one(upstream, &sql);
         let conf = &mut self.server(standby).conf;
         conf.generation += 1;
         conf.slot = true;
@@ -201,7 +203,7 @@ impl Servers for Live {
              WHERE slot_name = '{standby}'"
         );
         let rows = self.query(name, &sql).unwrap();
-        Slot { user: rows[0][0].parse().ok(), restart: rows[0][1].parse().ok() }
+        Slot { active_pid: rows[0][0].parse().ok(), restart_lsn: rows[0][1].parse().ok() }
     }
 
     fn senders(&mut self, name: Name) -> Vec<Sender> {
@@ -222,53 +224,55 @@ impl Servers for Live {
             .collect()
     }
 
-    fn receives(&mut self, name: Name) -> bool {
-        self.one(name, "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'walreceiver'")
-            != "0"
+    fn has_walreceiver(&mut self, name: Name) -> bool {
+        self.query_one(
+            name,
+            "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'walreceiver'",
+        ) != "0"
     }
 
-    fn flushed(&mut self, name: Name) -> Option<Lsn> {
+    fn flush_lsn(&mut self, name: Name) -> Option<Lsn> {
         let primary = "pg_current_wal_flush_lsn()";
         let standby = "pg_last_wal_receive_lsn()";
         if self.in_recovery(name) {
-            self.position(name, standby)
+            self.query_lsn(name, standby)
         } else {
-            self.position(name, primary)
+            self.query_lsn(name, primary)
         }
     }
 
-    fn inserted(&mut self, name: Name) -> Lsn {
-        self.position(name, "pg_current_wal_insert_lsn()").expect("a position")
+    fn insert_lsn(&mut self, name: Name) -> Lsn {
+        self.query_lsn(name, "pg_current_wal_insert_lsn()").expect("a position")
     }
 
-    fn replayed(&mut self, name: Name) -> Lsn {
-        self.position(name, "pg_last_wal_replay_lsn()").unwrap_or(0)
+    fn replay_lsn(&mut self, name: Name) -> Lsn {
+        self.query_lsn(name, "pg_last_wal_replay_lsn()").unwrap_or(0)
     }
 
     fn in_recovery(&mut self, name: Name) -> bool {
-        self.one(name, "SELECT pg_is_in_recovery()") == "t"
+        self.query_one(name, "SELECT pg_is_in_recovery()") == "t"
     }
 
-    fn prepare(&mut self, name: Name, row: i64, commit: Commit) -> Write {
+    fn prepare(&mut self, name: Name, row: i64, commit: CommitMode) -> WriteId {
         let port = self.server(name).port;
         let session = Session::open(&self.runtime, port).unwrap();
         let level = match commit {
-            Commit::On => "on",
-            Commit::Local => "local",
-            Commit::Off => "off",
+            CommitMode::On => "on",
+            CommitMode::Local => "local",
+            CommitMode::Off => "off",
         };
         session.query(&self.runtime, &format!("SET synchronous_commit = {level}")).unwrap();
         let insert = format!("INSERT INTO t VALUES ({row})");
-        self.writes.push((name, session.keep_for(&self.runtime, insert)));
-        Write(self.writes.len() - 1)
+        self.writes.push((name, session.into_statement(&self.runtime, insert)));
+        WriteId(self.writes.len() - 1)
     }
 
-    fn override_read_only(&mut self, write: Write) {
+    fn override_read_only(&mut self, write: WriteId) {
         let session = self.writes[write.0].1.session();
         session.query(&self.runtime, "SET default_transaction_read_only = off").unwrap();
     }
 
-    fn send(&mut self, write: Write) {
+    fn send(&mut self, write: WriteId) {
         self.writes[write.0].1.send(&self.runtime);
     }
 
@@ -292,10 +296,10 @@ impl Servers for Live {
     }
 
     fn checkpoint_timeline(&mut self, name: Name) -> u32 {
-        self.one(name, "SELECT timeline_id FROM pg_control_checkpoint()").parse().unwrap()
+        self.query_one(name, "SELECT timeline_id FROM pg_control_checkpoint()").parse().unwrap()
     }
 
-    fn control(&mut self, name: Name) -> Control {
+    fn control(&mut self, name: Name) -> ControlData {
         self.control_file(name)
     }
 
@@ -307,28 +311,28 @@ impl Servers for Live {
         self.history_files(name)
     }
 
-    fn place_history(&mut self, name: Name, timeline: u32, fork: Lsn) {
+    fn plant_history(&mut self, name: Name, timeline: u32, fork: Lsn) {
         let line = format!("1\t{:X}/{:X}\tplaced\n", fork >> 32, fork & 0xFFFF_FFFF);
         let file = format!("pg_wal/{timeline:08X}.history");
-        self.place.write(&self.place.data(name).join(file), &line);
+        self.sandbox.write(&self.sandbox.data_dir(name).join(file), &line);
     }
 
-    fn rewind(&mut self, name: Name, source: Name) -> Rewound {
+    fn rewind(&mut self, name: Name, source: Name) -> RewindResult {
         self.run_rewind(name, source)
     }
 
-    fn rewind_halfway(&mut self, name: Name, source: Name) {
+    fn rewind_interrupted(&mut self, name: Name, source: Name) {
         self.interrupt_rewind(name, source);
     }
 
-    fn outcome(&mut self, write: Write) -> Option<Outcome> {
+    fn outcome(&mut self, write: WriteId) -> Option<Outcome> {
         self.writes[write.0].1.outcome()
     }
 
-    fn waits(&mut self, write: Write) -> bool {
+    fn is_waiting(&mut self, write: WriteId) -> bool {
         let (name, pid) = (self.writes[write.0].0, self.writes[write.0].1.pid);
         self.outcome(write).is_none()
-            && self.one(
+            && self.query_one(
                 name,
                 &format!(
                     "SELECT count(*) FROM pg_stat_activity \
@@ -337,7 +341,7 @@ impl Servers for Live {
             ) == "1"
     }
 
-    fn cancel(&mut self, write: Write) {
+    fn cancel(&mut self, write: WriteId) {
         self.writes[write.0].1.cancel(&self.runtime);
     }
 
@@ -348,15 +352,15 @@ impl Servers for Live {
         rows.iter().map(|row| row[0].parse().unwrap()).collect()
     }
 
-    fn nudge(&mut self, name: Name) {
-        self.one(name, "SELECT pg_logical_emit_message(true, 'conformance', '')");
+    fn emit_wal(&mut self, name: Name) {
+        self.query_one(name, "SELECT pg_logical_emit_message(true, 'conformance', '')");
     }
 
     fn now(&self) -> Duration {
-        self.began.elapsed()
+        self.started.elapsed()
     }
 
-    fn pass(&mut self) {
-        moment();
+    fn sleep_briefly(&mut self) {
+        poll_sleep();
     }
 }

@@ -11,22 +11,22 @@ use std::process::{Command, Stdio};
 use nix::unistd::User;
 
 /// The size of a WAL segment. Small ones keep the copies small.
-pub const SEGMENT: u64 = 1 << 20;
+pub const SEGMENT_SIZE: u64 = 1 << 20;
 
 /// Prefix of the template's name. The PostgreSQL version follows, then a hash of the settings,
 /// which are part of the template.
-const TEMPLATE: &str = "conformance-template-2";
+const TEMPLATE_PREFIX: &str = "conformance-template-2";
 
 /// The PostgreSQL binaries, the user that runs them, and a temporary directory that is removed on
 /// drop.
-pub struct Place {
+pub struct Sandbox {
     bin: PathBuf,
     /// UID and GID to switch to; `None` unless running as root.
     user: Option<(u32, u32)>,
     root: tempfile::TempDir,
 }
 
-impl Place {
+impl Sandbox {
     /// Locates the binaries and creates the directory.
     pub fn new() -> Self {
         let user = nix::unistd::geteuid().is_root().then(|| {
@@ -40,9 +40,9 @@ impl Place {
         let root =
             tempfile::Builder::new().prefix("quorate-conformance-").tempdir_in(parent).unwrap();
         fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        let place = Self { bin: find_programs(), user, root };
-        place.own(place.root.path());
-        place
+        let sandbox = Self { bin: find_programs(), user, root };
+        sandbox.set_owner(sandbox.root.path());
+        sandbox
     }
 
     pub fn root(&self) -> &Path {
@@ -50,7 +50,7 @@ impl Place {
     }
 
     /// Returns the data directory of a server.
-    pub fn data(&self, name: &str) -> PathBuf {
+    pub fn data_dir(&self, name: &str) -> PathBuf {
         self.root.path().join(name)
     }
 
@@ -78,7 +78,7 @@ impl Place {
     }
 
     /// Changes the owner of a file or directory to the user that runs the programs.
-    pub fn own(&self, path: &Path) {
+    pub fn set_owner(&self, path: &Path) {
         if let Some((uid, gid)) = self.user {
             chown(path, Some(uid), Some(gid)).unwrap();
         }
@@ -87,7 +87,7 @@ impl Place {
     /// Writes a file owned by the servers' user.
     pub fn write(&self, path: &Path, text: &str) {
         fs::write(path, text).unwrap();
-        self.own(path);
+        self.set_owner(path);
     }
 
     /// Creates a data directory as a copy of the template.
@@ -95,18 +95,18 @@ impl Place {
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR"));
         let version = self.run("postgres", ["--version"]);
         let version = version.split_ascii_whitespace().nth(2).expect("a version");
-        let sum = super::conf::sum();
-        let template = dir.join(format!("{TEMPLATE}-{version}-{sum:08x}"));
-        let lock = File::create(dir.join(format!("{TEMPLATE}.lock"))).unwrap();
+        let hash = super::conf::fixed_settings_hash();
+        let template = dir.join(format!("{TEMPLATE_PREFIX}-{version}-{hash:08x}"));
+        let lock = File::create(dir.join(format!("{TEMPLATE_PREFIX}.lock"))).unwrap();
         lock.lock().unwrap();
         if !template.is_dir() {
-            let made = self.data("template");
-            self.initdb(&made);
-            let half = dir.join(format!("{TEMPLATE}.half"));
-            let _ = fs::remove_dir_all(&half);
-            self.copy(&made, &half);
-            fs::rename(&half, &template).unwrap();
-            fs::remove_dir_all(&made).unwrap();
+            let initialized = self.data_dir("template");
+            self.initdb(&initialized);
+            let partial = dir.join(format!("{TEMPLATE_PREFIX}.half"));
+            let _ = fs::remove_dir_all(&partial);
+            self.copy(&initialized, &partial);
+            fs::rename(&partial, &template).unwrap();
+            fs::remove_dir_all(&initialized).unwrap();
         }
         drop(lock);
         self.copy(&template, data);
@@ -114,12 +114,12 @@ impl Place {
 
     /// Creates a data directory with an empty table `t`.
     fn initdb(&self, data: &Path) {
-        let segment = format!("--wal-segsize={}", SEGMENT >> 20);
+        let segment = format!("--wal-segsize={}", SEGMENT_SIZE >> 20);
         let fixed = ["-A", "trust", "-U", "postgres", "--no-sync", "--no-instructions"];
         let variable = ["--locale=C", "-E", "UTF8", &segment, "-D", data.to_str().unwrap()];
         self.run("initdb", fixed.into_iter().chain(variable));
         // A standby compares its limits with those recorded in the WAL.
-        let settings = super::conf::Conf::default().text("template", 1024, None);
+        let settings = super::conf::ScenarioSettings::default().text("template", 1024, None);
         self.write(&data.join("postgresql.conf"), &settings);
         let mut single = self.program("postgres");
         single.args(["--single", "-F", "-D", data.to_str().unwrap(), "postgres"]);
@@ -144,7 +144,7 @@ impl Place {
     pub fn copy(&self, from: &Path, to: &Path) {
         fs::create_dir(to).unwrap();
         fs::set_permissions(to, fs::Permissions::from_mode(0o700)).unwrap();
-        self.own(to);
+        self.set_owner(to);
         for entry in fs::read_dir(from).unwrap() {
             let entry = entry.unwrap();
             let target = to.join(entry.file_name());
@@ -152,7 +152,7 @@ impl Place {
                 self.copy(&entry.path(), &target);
             } else {
                 fs::copy(entry.path(), &target).unwrap();
-                self.own(&target);
+                self.set_owner(&target);
             }
         }
     }

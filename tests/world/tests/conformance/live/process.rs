@@ -25,7 +25,7 @@ impl Proc {
     }
 
     /// Returns the number of bytes read so far (proc_pid_io(5)).
-    pub fn has_read(self) -> u64 {
+    pub fn bytes_read(self) -> u64 {
         let text = fs::read_to_string(format!("/proc/{}/io", self.pid)).unwrap_or_default();
         let line = text.lines().find_map(|l| l.strip_prefix("rchar: "));
         line.and_then(|l| l.parse().ok()).unwrap_or_else(|| panic!("no rchar in {text:?}"))
@@ -56,7 +56,7 @@ fn stat(pid: i32) -> Option<(char, u64)> {
 
 /// Returns all live processes whose working directory is `dir` or below it, in PID order. All
 /// processes of a server run in its data directory.
-pub fn of_directory(dir: &Path) -> Vec<Proc> {
+pub fn processes_in(dir: &Path) -> Vec<Proc> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let mut pids: Vec<i32> =
         entries.filter_map(|e| e.ok()?.file_name().to_str()?.parse().ok()).collect();
@@ -69,16 +69,16 @@ pub fn of_directory(dir: &Path) -> Vec<Proc> {
 }
 
 /// Kills the processes running in `dir` by PID, until none is left.
-pub fn kill_directory(dir: &Path) {
+pub fn kill_processes_in(dir: &Path) {
     for _ in 0..2000 {
-        let left = of_directory(dir);
+        let left = processes_in(dir);
         if left.is_empty() {
             return;
         }
         for process in left {
             process.signal(Signal::SIGKILL);
         }
-        super::moment();
+        super::poll_sleep();
     }
     // A second panic would abort a test that is already failing.
     assert!(std::thread::panicking(), "processes are left in {}", dir.display());

@@ -9,7 +9,7 @@ use tokio_postgres::{AsyncMessage, CancelToken, Client, NoTls, SimpleQueryMessag
 use crate::servers::Outcome;
 
 /// Timeout for connecting, and for statements other than writes.
-const SOON: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A session for statements that return without waiting.
 pub struct Session {
@@ -24,11 +24,13 @@ impl Session {
         config.host("127.0.0.1").port(port).user("postgres").dbname("postgres");
         config.application_name("conformance");
         let warnings = Arc::new(Mutex::new(Vec::new()));
-        let heard = Arc::clone(&warnings);
+        let collected = Arc::clone(&warnings);
         let client = runtime.block_on(async {
-            let connect = tokio::time::timeout(SOON, config.connect(NoTls));
-            let (client, mut connection) =
-                connect.await.map_err(|_| "no answer".to_owned())?.map_err(|e| full(&e))?;
+            let connect = tokio::time::timeout(RESPONSE_TIMEOUT, config.connect(NoTls));
+            let (client, mut connection) = connect
+                .await
+                .map_err(|_| "no answer".to_owned())?
+                .map_err(|e| describe_error(&e))?;
             tokio::spawn(async move {
                 while let Some(Ok(message)) =
                     std::future::poll_fn(|cx| connection.poll_message(cx)).await
@@ -36,7 +38,7 @@ impl Session {
                     if let AsyncMessage::Notice(notice) = message
                         && notice.severity() == "WARNING"
                     {
-                        heard.lock().unwrap().push(notice.message().to_owned());
+                        collected.lock().unwrap().push(notice.message().to_owned());
                     }
                 }
             });
@@ -47,11 +49,13 @@ impl Session {
 
     /// Runs a statement and returns the rows as text, with NULL as an empty string.
     pub fn query(&self, runtime: &Runtime, sql: &str) -> Result<Vec<Vec<String>>, String> {
-        let answer = runtime.block_on(async {
+        let response = runtime.block_on(async {
             let query = self.client.simple_query(sql);
-            tokio::time::timeout(SOON, query).await.map_err(|_| format!("no answer to {sql}"))
+            tokio::time::timeout(RESPONSE_TIMEOUT, query)
+                .await
+                .map_err(|_| format!("no answer to {sql}"))
         })?;
-        let messages = answer.map_err(|e| full(&e))?;
+        let messages = response.map_err(|e| describe_error(&e))?;
         let row = |message: SimpleQueryMessage| match message {
             SimpleQueryMessage::Row(row) => {
                 Some((0..row.len()).map(|i| row.get(i).unwrap_or_default().to_owned()).collect())
@@ -62,15 +66,15 @@ impl Session {
     }
 
     /// Dedicates the session to one statement that may block.
-    pub fn keep_for(self, runtime: &Runtime, sql: String) -> Statement {
+    pub fn into_statement(self, runtime: &Runtime, sql: String) -> BlockingStatement {
         let pid = self.query(runtime, "SELECT pg_backend_pid()").unwrap()[0][0].parse().unwrap();
         let cancel = self.client.cancel_token();
-        Statement { pid, cancel, sql, session: Some(self), outcome: Arc::default() }
+        BlockingStatement { pid, cancel, sql, session: Some(self), outcome: Arc::default() }
     }
 }
 
 /// A statement that may block, with its session.
-pub struct Statement {
+pub struct BlockingStatement {
     /// PID of the backend that executes it.
     pub pid: i32,
     sql: String,
@@ -80,7 +84,7 @@ pub struct Statement {
     outcome: Arc<Mutex<Option<Outcome>>>,
 }
 
-impl Statement {
+impl BlockingStatement {
     /// Returns the session. Panics if the statement was already sent.
     pub fn session(&self) -> &Session {
         self.session.as_ref().expect("the statement is not sent yet")
@@ -88,15 +92,15 @@ impl Statement {
 
     pub fn send(&mut self, runtime: &Runtime) {
         let session = self.session.take().expect("a statement is sent once");
-        let (sql, answer) = (self.sql.clone(), Arc::clone(&self.outcome));
+        let (sql, response) = (self.sql.clone(), Arc::clone(&self.outcome));
         runtime.spawn(async move {
-            let ended = match session.client.batch_execute(&sql).await {
+            let result = match session.client.batch_execute(&sql).await {
                 Ok(()) if session.warnings.lock().unwrap().is_empty() => Outcome::Acknowledged,
                 Ok(()) => Outcome::Warned,
                 Err(e) if is_error(&e) => Outcome::Refused,
                 Err(_) => Outcome::Lost,
             };
-            *answer.lock().unwrap() = Some(ended);
+            *response.lock().unwrap() = Some(result);
         });
     }
 
@@ -117,7 +121,7 @@ fn is_error(error: &tokio_postgres::Error) -> bool {
 }
 
 /// Formats an error, using the server's severity and message if present.
-fn full(error: &tokio_postgres::Error) -> String {
+fn describe_error(error: &tokio_postgres::Error) -> String {
     match error.as_db_error() {
         Some(cause) => format!("{}: {}", cause.severity(), cause.message()),
         None => error.to_string(),

@@ -1,67 +1,71 @@
 //! Conformance scenarios for standbys without an upstream, and for read-only sessions.
 
-use crate::servers::{Commit, Outcome, Play};
+use crate::servers::{CommitMode, Outcome, ServersExt};
 
 /// A standby whose `primary_conninfo` is cleared terminates its walreceiver and receives no more
 /// WAL. It keeps replaying what it has flushed (`xlogrecovery.c`,
 /// `StartupRequestWalReceiverRestart`).
-pub fn a_standby_that_follows_nobody_takes_no_wal(s: &mut impl Play) {
-    s.cluster(&["b"]);
-    s.names("a", "ANY 1 (b)", &["b"]);
+pub fn a_standby_that_follows_nobody_takes_no_wal(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
+    s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.pause_replay("b");
     s.put("a", 1);
-    let flushed = s.flushed("b");
-    assert!(Some(s.replayed("b")) < flushed);
+    let flushed = s.flush_lsn("b");
+    assert!(Some(s.replay_lsn("b")) < flushed);
     s.follow("b", None);
     s.resume_replay("b");
-    s.await_that("the receiver is gone", |s| !s.receives("b"));
-    s.shows("b", &[1]);
+    s.await_that("the receiver is gone", |s| !s.has_walreceiver("b"));
+    s.await_rows("b", &[1]);
     s.put_local("a", 2);
-    s.stays("the position is final", |s| s.flushed("b") == flushed && s.rows("b") == [1].into());
+    s.assert_stays("the position is final", |s| {
+        s.flush_lsn("b") == flushed && s.rows("b") == [1].into()
+    });
     assert!(s.senders("a").is_empty());
 
     s.follow("b", Some("a"));
-    s.shows("b", &[1, 2]);
+    s.await_rows("b", &[1, 2]);
 }
 
 /// After a restart, a standby without an upstream has the WAL that it flushed, but reports no
 /// receive LSN (`walreceiverfuncs.c`: `GetWalRcvFlushRecPtr` reads shared memory).
-pub fn a_restarted_standby_has_what_it_flushed(s: &mut impl Play) {
-    s.cluster(&["b"]);
-    s.names("a", "ANY 1 (b)", &["b"]);
+pub fn a_restarted_standby_has_what_it_flushed(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
+    s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.pause_replay("b");
     s.put("a", 1);
     s.kill("b");
     s.follow("b", None);
     s.start("b").unwrap();
-    s.shows("b", &[1]);
-    assert_eq!(s.flushed("b"), None);
-    s.stays("nothing is received", |s| s.flushed("b").is_none() && !s.receives("b"));
+    s.await_rows("b", &[1]);
+    assert_eq!(s.flush_lsn("b"), None);
+    s.assert_stays("nothing is received", |s| {
+        s.flush_lsn("b").is_none() && !s.has_walreceiver("b")
+    });
 }
 
 /// `default_transaction_read_only` blocks writes even in open sessions, but a session can override
 /// it (manual, section 20.11.1).
-pub fn read_only_by_default_is_no_fence(s: &mut impl Play) {
-    s.primary("a");
-    let open = s.prepare("a", 1, Commit::On);
+pub fn read_only_by_default_is_no_fence(s: &mut impl ServersExt) {
+    s.create_primary("a");
+    let open = s.prepare("a", 1, CommitMode::On);
     s.set_read_only("a", true);
     s.send(open);
-    assert_eq!(s.answer(open), Outcome::Refused);
-    let new = s.insert("a", 2, Commit::On);
-    assert_eq!(s.answer(new), Outcome::Refused);
-    let forced = s.prepare("a", 3, Commit::On);
+    assert_eq!(s.await_outcome(open), Outcome::Refused);
+    let new = s.insert("a", 2, CommitMode::On);
+    assert_eq!(s.await_outcome(new), Outcome::Refused);
+    let forced = s.prepare("a", 3, CommitMode::On);
     s.override_read_only(forced);
     s.send(forced);
-    assert_eq!(s.answer(forced), Outcome::Acknowledged);
+    assert_eq!(s.await_outcome(forced), Outcome::Acknowledged);
     s.set_read_only("a", false);
     s.put("a", 4);
-    s.shows("a", &[3, 4]);
+    s.await_rows("a", &[3, 4]);
 }
 
 /// A standby refuses writes (manual, section 27.4.1).
-pub fn a_standby_refuses_writes(s: &mut impl Play) {
-    s.cluster(&["b"]);
-    let write = s.insert("b", 1, Commit::On);
-    assert_eq!(s.answer(write), Outcome::Refused);
+pub fn a_standby_refuses_writes(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
+    let write = s.insert("b", 1, CommitMode::On);
+    assert_eq!(s.await_outcome(write), Outcome::Refused);
     assert!(s.in_recovery("b"));
 }

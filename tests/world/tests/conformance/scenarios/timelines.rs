@@ -1,80 +1,80 @@
 //! Conformance scenarios for timelines: how IDs are chosen, which servers a standby follows, and
 //! false acknowledgments by diverged standbys.
 
-use crate::servers::{Commit, Outcome, Play, Process};
+use crate::servers::{CommitMode, Outcome, Process, ServersExt};
 
 /// A cascaded standby switches timeline when its upstream is promoted (manual, section 27.2.7).
-pub fn a_standby_follows_a_promotion(s: &mut impl Play) {
-    s.cluster(&["b"]);
+pub fn a_standby_follows_a_promotion(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
     s.put("a", 1);
-    s.standby("c", "b");
-    s.shows("c", &[1]);
+    s.create_standby("c", "b");
+    s.await_rows("c", &[1]);
     s.kill("a");
     assert_eq!(s.promote("b"), 2);
     s.put("b", 2);
-    s.shows("c", &[1, 2]);
+    s.await_rows("c", &[1, 2]);
     assert_eq!(s.histories("c"), [2].into());
 }
 
 /// Promotion first replays all received WAL, even if replay was paused (`xlogrecovery.c`,
 /// `WaitForWALToBecomeAvailable`: the trigger is checked when WAL runs out).
-pub fn promotion_replays_all_that_was_received(s: &mut impl Play) {
-    s.cluster(&["b"]);
-    s.names("a", "ANY 1 (b)", &["b"]);
+pub fn promotion_replays_all_that_was_received(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
+    s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.pause_replay("b");
     s.put("a", 1);
     assert!(s.rows("b").is_empty());
     s.kill("a");
     s.promote("b");
-    s.shows("b", &[1]);
+    s.await_rows("b", &[1]);
 }
 
 /// A promotion waits for the walreceiver to exit, so a stopped walreceiver blocks it
 /// (`walreceiverfuncs.c`, `ShutdownWalRcv`).
-pub fn a_stopped_receiver_holds_a_promotion_up(s: &mut impl Play) {
-    s.cluster(&["b"]);
+pub fn a_stopped_receiver_holds_a_promotion_up(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
     s.put("a", 1);
-    s.shows("b", &[1]);
+    s.await_rows("b", &[1]);
     s.freeze("b", Process::Receiver);
-    s.ask_promotion("b");
-    s.stays("the promotion waits", |s| s.in_recovery("b"));
+    s.request_promotion("b");
+    s.assert_stays("the promotion waits", |s| s.in_recovery("b"));
     s.thaw("b", Process::Receiver);
     s.await_that("the standby is a primary", |s| !s.in_recovery("b"));
     s.put("b", 2);
-    s.shows("b", &[1, 2]);
+    s.await_rows("b", &[1, 2]);
 }
 
 /// A session opened on a standby can write after the promotion (`xact.c`, `StartTransaction`:
 /// read-only while in recovery).
-pub fn a_session_of_a_standby_writes_after_its_promotion(s: &mut impl Play) {
-    s.cluster(&["b"]);
-    let early = s.prepare("b", 1, Commit::On);
+pub fn a_session_of_a_standby_writes_after_its_promotion(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
+    let early = s.prepare("b", 1, CommitMode::On);
     s.promote("b");
     s.send(early);
-    assert_eq!(s.answer(early), Outcome::Acknowledged);
-    s.shows("b", &[1]);
+    assert_eq!(s.await_outcome(early), Outcome::Acknowledged);
+    s.await_rows("b", &[1]);
 }
 
 /// `synchronous_standby_names` set before a promotion applies from the first commit on
 /// (`checkpointer.c`: the checkpointer also reloads settings during recovery).
-pub fn a_list_set_on_a_standby_holds_after_its_promotion(s: &mut impl Play) {
-    s.cluster(&["b", "c"]);
-    s.set_names("b", "ANY 1 (c)");
+pub fn a_list_set_on_a_standby_holds_after_its_promotion(s: &mut impl ServersExt) {
+    s.create_cluster(&["b", "c"]);
+    s.set_sync_names("b", "ANY 1 (c)");
     s.kill("a");
     s.promote("b");
     let write = s.put_waiting("b", 1);
     assert!(s.rows("b").is_empty());
     s.follow("c", Some("b"));
-    assert_eq!(s.answer(write), Outcome::Acknowledged);
+    assert_eq!(s.await_outcome(write), Outcome::Acknowledged);
 }
 
 /// Two standbys promoted from the same point pick the same timeline ID, because neither sees the
 /// other's history file (`timeline.c`, `findNewestTimeLine`).
-pub fn two_promotions_take_one_number(s: &mut impl Play) {
-    s.cluster(&["b", "c"]);
+pub fn two_promotions_take_one_number(s: &mut impl ServersExt) {
+    s.create_cluster(&["b", "c"]);
     s.put("a", 1);
-    s.replayed_all("a", "b");
-    s.replayed_all("a", "c");
+    s.await_replay("a", "b");
+    s.await_replay("a", "c");
     s.kill("a");
     assert_eq!(s.promote("b"), 2);
     assert_eq!(s.promote("c"), 2);
@@ -83,54 +83,54 @@ pub fn two_promotions_take_one_number(s: &mut impl Play) {
 /// A standby silently follows a server that has a different history under the same timeline ID. It
 /// acknowledges commits while holding different rows (`walreceiver.c`, `WalReceiverMain` compares
 /// IDs; `timeline.c` identifies a timeline by its ID).
-pub fn another_history_of_the_same_number_is_accepted(s: &mut impl Play) {
-    s.cluster(&["b", "c"]);
+pub fn another_history_of_the_same_number_is_accepted(s: &mut impl ServersExt) {
+    s.create_cluster(&["b", "c"]);
     s.put("a", 1);
-    s.replayed_all("a", "b");
-    s.replayed_all("a", "c");
+    s.await_replay("a", "b");
+    s.await_replay("a", "c");
     s.kill("a");
     for (name, row) in [("b", 100), ("c", 200)] {
         assert_eq!(s.promote(name), 2);
         s.await_that("its first checkpoint is done", |s| s.checkpoint_timeline(name) == 2);
         s.put(name, row);
     }
-    assert_eq!(s.flushed("b"), s.flushed("c"), "the same amount of WAL");
+    assert_eq!(s.flush_lsn("b"), s.flush_lsn("c"), "the same amount of WAL");
 
     s.kill("c");
     s.follow("c", Some("b"));
     s.start("c").unwrap();
-    s.names("b", "ANY 1 (c)", &["c"]);
-    let write = s.insert("b", 3, Commit::On);
-    assert_eq!(s.answer(write), Outcome::Acknowledged);
-    s.shows("c", &[1, 200, 3]);
-    s.shows("b", &[1, 100, 3]);
+    s.apply_sync_names("b", "ANY 1 (c)", &["c"]);
+    let write = s.insert("b", 3, CommitMode::On);
+    assert_eq!(s.await_outcome(write), Outcome::Acknowledged);
+    s.await_rows("c", &[1, 200, 3]);
+    s.await_rows("b", &[1, 100, 3]);
 }
 
 /// A standby does not switch to a timeline that forked off before its replay LSN (`xlogrecovery.c`,
 /// `rescanLatestTimeLine`: "forked off current database system timeline").
-pub fn a_timeline_that_forked_too_early_is_not_followed(s: &mut impl Play) {
-    s.cluster(&["b", "c"]);
+pub fn a_timeline_that_forked_too_early_is_not_followed(s: &mut impl ServersExt) {
+    s.create_cluster(&["b", "c"]);
     s.put("a", 1);
-    s.shows("b", &[1]);
-    s.shows("c", &[1]);
+    s.await_rows("b", &[1]);
+    s.await_rows("c", &[1]);
     s.freeze("b", Process::Receiver);
     s.put("a", 2);
-    s.shows("c", &[1, 2]);
+    s.await_rows("c", &[1, 2]);
     // b loses the last WAL, which its walreceiver never flushed.
     s.kill("a");
     s.kill("b");
     s.follow("b", None);
     s.start("b").unwrap();
-    s.shows("b", &[1]);
+    s.await_rows("b", &[1]);
     assert_eq!(s.promote("b"), 2);
     s.put("b", 3);
     s.follow("c", Some("b"));
-    s.stays("c stays where it is", |s| s.rows("c") == [1, 2].into());
+    s.assert_stays("c stays where it is", |s| s.rows("c") == [1, 2].into());
     // It does not switch after a restart either.
     s.kill("c");
     let started = s.start("c");
     if started.is_ok() {
-        s.stays("c stays where it is", |s| s.rows("c") == [1, 2].into());
+        s.assert_stays("c stays where it is", |s| s.rows("c") == [1, 2].into());
     }
     assert!(started.is_ok(), "{started:?}");
 }
@@ -138,139 +138,139 @@ pub fn a_timeline_that_forked_too_early_is_not_followed(s: &mut impl Play) {
 /// A standby with WAL beyond the new timeline's fork still connects, and reports its replay LSN as
 /// flushed. That report releases commits that it does not have (`walreceiver.c`, `WalReceiverMain`:
 /// `LogstreamResult.Flush` starts at the replay LSN).
-pub fn a_diverged_standby_releases_commits_that_it_does_not_have(s: &mut impl Play) {
-    s.cluster(&["b", "c"]);
+pub fn a_diverged_standby_releases_commits_that_it_does_not_have(s: &mut impl ServersExt) {
+    s.create_cluster(&["b", "c"]);
     s.put("a", 1);
-    s.shows("b", &[1]);
+    s.await_rows("b", &[1]);
     s.freeze("b", Process::Receiver);
     s.fill("a", 1000..1200);
     s.put("a", 2);
     s.await_that("c has all", |s| s.rows("c").contains(&2));
-    let ahead = s.replayed("c");
+    let ahead = s.replay_lsn("c");
     s.kill("a");
     s.kill("b");
     s.follow("b", None);
     s.start("b").unwrap();
     assert_eq!(s.promote("b"), 2);
-    s.set_names("b", "ANY 1 (c)");
+    s.set_sync_names("b", "ANY 1 (c)");
     let write = s.put_waiting("b", 3);
-    assert!(s.flushed("b") < Some(ahead), "c's old WAL is ahead of the new one");
+    assert!(s.flush_lsn("b") < Some(ahead), "c's old WAL is ahead of the new one");
 
     s.follow("c", Some("b"));
-    assert_eq!(s.answer_with_traffic("b", write), Outcome::Acknowledged);
+    assert_eq!(s.await_outcome_with_traffic("b", write), Outcome::Acknowledged);
     assert!(!s.rows("c").contains(&3));
 
     // The released LSN never decreases, so commits below it no longer wait at all (`syncrep.c`,
     // `SyncRepWaitForLSN`: `WalSndCtl->lsn`).
     s.kill("c");
     s.put("b", 4);
-    assert!(s.flushed("b") < Some(ahead));
+    assert!(s.flush_lsn("b") < Some(ahead));
 }
 
 /// The server correctly rejects a standby whose WAL is past the fork by a segment or more, because
 /// standbys request WAL from a segment start (`walreceiverfuncs.c`, `RequestXLogStreaming`;
 /// `walsender.c`, `StartReplication`: "not in this server's history").
-pub fn a_diverged_standby_is_refused_beyond_the_segment(s: &mut impl Play) {
-    s.cluster(&["b", "c"]);
+pub fn a_diverged_standby_is_refused_beyond_the_segment(s: &mut impl ServersExt) {
+    s.create_cluster(&["b", "c"]);
     s.put("a", 1);
-    s.shows("b", &[1]);
+    s.await_rows("b", &[1]);
     s.freeze("b", Process::Receiver);
     s.fill("a", 1000..3000);
     s.put("a", 2);
     s.await_that("c has all", |s| s.rows("c").contains(&2));
-    let ahead = s.replayed("c");
+    let ahead = s.replay_lsn("c");
     s.kill("a");
     s.kill("b");
     s.follow("b", None);
     s.start("b").unwrap();
     assert_eq!(s.promote("b"), 2);
-    s.set_names("b", "ANY 1 (c)");
+    s.set_sync_names("b", "ANY 1 (c)");
     let write = s.put_waiting("b", 3);
-    assert!(s.flushed("b") < Some(ahead), "c's old WAL is ahead of the new one");
+    assert!(s.flush_lsn("b") < Some(ahead), "c's old WAL is ahead of the new one");
     s.follow("c", Some("b"));
-    s.waits_on("b", write);
-    s.waits_on("b", write);
+    s.assert_keeps_waiting("b", write);
+    s.assert_keeps_waiting("b", write);
 }
 
 /// False acknowledgments also happen within one timeline. A primary that lost the end of its WAL
 /// believes that its standby has the new WAL written at those LSNs.
-pub fn a_standby_ahead_releases_commits_that_it_does_not_have(s: &mut impl Play) {
-    s.cluster(&["b"]);
+pub fn a_standby_ahead_releases_commits_that_it_does_not_have(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
     s.put("a", 1);
-    let end = s.flushed("a").unwrap();
+    let end = s.flush_lsn("a").unwrap();
     s.fill("a", 1000..1200);
     s.put("a", 2);
     s.await_that("b has all", |s| s.rows("b").contains(&2));
-    let ahead = s.replayed("b");
+    let ahead = s.replay_lsn("b");
     s.kill("b");
     s.kill("a");
     // Simulate a disk that ignored fsync: flushed WAL is lost.
     s.tear("a", end, None);
-    s.set_names("a", "ANY 1 (b)");
+    s.set_sync_names("a", "ANY 1 (b)");
     s.start("a").unwrap();
     let write = s.put_waiting("a", 3);
-    s.shows("a", &[1]);
-    assert!(s.flushed("a") < Some(ahead));
+    s.await_rows("a", &[1]);
+    assert!(s.flush_lsn("a") < Some(ahead));
     s.start("b").unwrap();
-    assert_eq!(s.answer_with_traffic("a", write), Outcome::Acknowledged);
+    assert_eq!(s.await_outcome_with_traffic("a", write), Outcome::Acknowledged);
     assert!(!s.rows("b").contains(&3));
     s.kill("b");
     s.put("a", 4);
-    assert!(s.flushed("a") < Some(ahead));
+    assert!(s.flush_lsn("a") < Some(ahead));
 }
 
 /// A server rejects a standby that is ahead of it by a segment or more (`walsender.c`,
 /// `StartReplication`: "ahead of the WAL flush position of this server").
-pub fn a_standby_ahead_by_a_segment_is_refused(s: &mut impl Play) {
-    s.cluster(&["b"]);
+pub fn a_standby_ahead_by_a_segment_is_refused(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
     s.put("a", 1);
-    let end = s.flushed("a").unwrap();
+    let end = s.flush_lsn("a").unwrap();
     s.fill("a", 1000..3000);
     s.put("a", 2);
     s.await_that("b has all", |s| s.rows("b").contains(&2));
     s.kill("b");
     s.kill("a");
     s.tear("a", end, None);
-    s.set_names("a", "ANY 1 (b)");
+    s.set_sync_names("a", "ANY 1 (b)");
     s.start("a").unwrap();
     let write = s.put_waiting("a", 3);
     s.start("b").unwrap();
-    s.waits_on("a", write);
-    s.waits_on("a", write);
+    s.assert_keeps_waiting("a", write);
+    s.assert_keeps_waiting("a", write);
     assert!(s.rows("b").contains(&2));
 }
 
 /// A standby does not follow a server whose timeline is older than its own (`walreceiver.c`,
 /// `WalReceiverMain`: "highest timeline of the primary is behind recovery timeline").
-pub fn a_server_on_an_older_timeline_is_not_followed(s: &mut impl Play) {
-    s.cluster(&["b", "c"]);
+pub fn a_server_on_an_older_timeline_is_not_followed(s: &mut impl ServersExt) {
+    s.create_cluster(&["b", "c"]);
     s.put("a", 1);
-    s.shows("b", &[1]);
-    s.shows("c", &[1]);
+    s.await_rows("b", &[1]);
+    s.await_rows("c", &[1]);
     assert_eq!(s.promote("b"), 2);
     s.put("b", 2);
     s.follow("c", Some("b"));
-    s.shows("c", &[1, 2]);
+    s.await_rows("c", &[1, 2]);
     s.put("a", 3);
     s.follow("c", Some("a"));
-    s.stays("c stays where it is", |s| s.rows("c") == [1, 2].into());
+    s.assert_stays("c stays where it is", |s| s.rows("c") == [1, 2].into());
     s.put("b", 4);
     s.follow("c", Some("b"));
-    s.shows("c", &[1, 2, 4]);
+    s.await_rows("c", &[1, 2, 4]);
 }
 
 /// A promotion picks the ID after the newest history file that it finds by counting up from its own
 /// timeline without a gap (`timeline.c`, `findNewestTimeLine`).
-pub fn history_files_raise_the_number_up_to_a_gap(s: &mut impl Play) {
-    s.cluster(&["b", "c"]);
+pub fn history_files_raise_the_number_up_to_a_gap(s: &mut impl ServersExt) {
+    s.create_cluster(&["b", "c"]);
     s.put("a", 1);
-    s.shows("b", &[1]);
-    s.shows("c", &[1]);
+    s.await_rows("b", &[1]);
+    s.await_rows("c", &[1]);
     s.kill("a");
-    s.place_history("b", 5, 1);
+    s.plant_history("b", 5, 1);
     assert_eq!(s.promote("b"), 2, "a gap hides what is behind it");
     for timeline in 2..=5 {
-        s.place_history("c", timeline, 1);
+        s.plant_history("c", timeline, 1);
     }
     assert_eq!(s.promote("c"), 6);
     s.put("c", 2);
@@ -280,16 +280,16 @@ pub fn history_files_raise_the_number_up_to_a_gap(s: &mut impl Play) {
 /// A running standby ignores a planted timeline that is not a child of its own. A starting standby
 /// picks the newest ID and exits (`xlogrecovery.c`, `rescanLatestTimeLine`, `InitWalRecovery`:
 /// "requested timeline is not a child").
-pub fn a_placed_timeline_stops_a_start_only(s: &mut impl Play) {
-    s.cluster(&["b"]);
+pub fn a_placed_timeline_stops_a_start_only(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
     s.put("a", 1);
-    s.shows("b", &[1]);
-    s.place_history("b", 2, 1);
+    s.await_rows("b", &[1]);
+    s.plant_history("b", 2, 1);
     // Restarting the walreceiver triggers the search for newer timelines.
     s.follow("b", None);
     s.follow("b", Some("a"));
     s.put("a", 2);
-    s.shows("b", &[1, 2]);
+    s.await_rows("b", &[1, 2]);
 
     s.kill("b");
     assert!(s.start("b").is_err());

@@ -1,37 +1,37 @@
 //! Conformance scenarios for commits that wait for synchronous standbys: their release,
 //! cancellation and visibility.
 
-use crate::servers::{Commit, Outcome, Play, Process};
+use crate::servers::{CommitMode, Outcome, Process, ServersExt};
 
 /// `ANY k`: commits are released up to the k-th highest flush LSN among the listed standbys,
 /// whichever standby has it (`syncrep.c`, `SyncRepGetNthLatestSyncRecPtr`; manual, section
 /// 27.2.8.2).
-pub fn any_k_releases_at_the_kth_newest_flush(s: &mut impl Play) {
-    s.cluster(&["b", "c", "d"]);
-    s.names("a", "ANY 2 (b, c, d)", &["b", "c", "d"]);
+pub fn any_k_releases_at_the_kth_newest_flush(s: &mut impl ServersExt) {
+    s.create_cluster(&["b", "c", "d"]);
+    s.apply_sync_names("a", "ANY 2 (b, c, d)", &["b", "c", "d"]);
     s.freeze("b", Process::Receiver);
     s.freeze("c", Process::Receiver);
     let write = s.put_waiting("a", 1);
-    s.caught_up("a", "d");
-    s.stays("one of two flushes releases nobody", |s| s.waits(write));
+    s.await_flush("a", "d");
+    s.assert_stays("one of two flushes releases nobody", |s| s.is_waiting(write));
 
     s.thaw("c", Process::Receiver);
-    assert_eq!(s.answer(write), Outcome::Acknowledged);
+    assert_eq!(s.await_outcome(write), Outcome::Acknowledged);
     let frozen = s.sender("a", "b").flushed;
     assert!(frozen < s.sender("a", "c").flushed, "b has not flushed it");
 }
 
 /// `FIRST k`: the first k connected standbys of the list must flush. A flush by a later one does
 /// not help (`syncrep.c`, `SyncRepGetOldestSyncRecPtr`).
-pub fn first_k_waits_for_the_first_of_the_list(s: &mut impl Play) {
-    s.cluster(&["b", "c"]);
-    s.names("a", "FIRST 1 (b, c)", &["b", "c"]);
+pub fn first_k_waits_for_the_first_of_the_list(s: &mut impl ServersExt) {
+    s.create_cluster(&["b", "c"]);
+    s.apply_sync_names("a", "FIRST 1 (b, c)", &["b", "c"]);
     s.freeze("b", Process::Receiver);
     let write = s.put_waiting("a", 1);
-    s.caught_up("a", "c");
-    s.waits_on("a", write);
+    s.await_flush("a", "c");
+    s.assert_keeps_waiting("a", write);
     s.thaw("b", Process::Receiver);
-    assert_eq!(s.answer(write), Outcome::Acknowledged);
+    assert_eq!(s.await_outcome(write), Outcome::Acknowledged);
     // Nor does a later standby hold commits up.
     s.freeze("c", Process::Receiver);
     s.put("a", 2);
@@ -40,73 +40,73 @@ pub fn first_k_waits_for_the_first_of_the_list(s: &mut impl Play) {
 
 /// `FIRST k`: when one of the first k disconnects, the next in the list replaces it (manual,
 /// section 27.2.8.2).
-pub fn first_k_takes_the_next_for_one_that_is_gone(s: &mut impl Play) {
-    s.cluster(&["b", "c"]);
-    s.names("a", "FIRST 1 (b, c)", &["b", "c"]);
+pub fn first_k_takes_the_next_for_one_that_is_gone(s: &mut impl ServersExt) {
+    s.create_cluster(&["b", "c"]);
+    s.apply_sync_names("a", "FIRST 1 (b, c)", &["b", "c"]);
     s.freeze("b", Process::Receiver);
     let write = s.put_waiting("a", 1);
-    s.caught_up("a", "c");
+    s.await_flush("a", "c");
     s.kill("b");
-    assert_eq!(s.answer_with_traffic("a", write), Outcome::Acknowledged);
+    assert_eq!(s.await_outcome_with_traffic("a", write), Outcome::Acknowledged);
 }
 
 /// A walsender takes the required number of standbys from its own configuration, but the list's
 /// members from what each walsender has published in shared memory. While one walsender still has
 /// the old list, a mixture of both lists decides (`syncrep.c`, `SyncRepGetCandidateStandbys`,
 /// `SyncRepInitConfig`).
-pub fn a_walsender_with_the_old_list_counts_under_the_new_number(s: &mut impl Play) {
-    s.cluster(&["b", "c", "d"]);
-    s.names("a", "ANY 3 (b, c, d)", &["b", "c", "d"]);
+pub fn a_walsender_with_the_old_list_counts_under_the_new_number(s: &mut impl ServersExt) {
+    s.create_cluster(&["b", "c", "d"]);
+    s.apply_sync_names("a", "ANY 3 (b, c, d)", &["b", "c", "d"]);
     s.freeze("c", Process::Receiver);
     let write = s.put_waiting("a", 1);
-    s.caught_up("a", "b");
-    s.caught_up("a", "d");
+    s.await_flush("a", "b");
+    s.await_flush("a", "d");
     let old = s.sender("a", "b").id;
     s.freeze("a", Process::Sender(old));
-    s.waits_on("a", write);
+    s.assert_keeps_waiting("a", write);
 
     // The old list needs b, c and d; the new one needs c and d. Only b and d have the commit.
-    s.set_names("a", "ANY 2 (c, d)");
-    assert_eq!(s.answer_with_traffic("a", write), Outcome::Acknowledged);
+    s.set_sync_names("a", "ANY 2 (c, d)");
+    assert_eq!(s.await_outcome_with_traffic("a", write), Outcome::Acknowledged);
     assert!(s.sender("a", "b").listed, "b's walsender still has the old list");
 
     // Once all walsenders have the new list, it decides.
     s.thaw("a", Process::Sender(old));
     s.await_that("b is listed no more", |s| !s.sender("a", "b").listed);
     let write = s.put_waiting("a", 2);
-    s.caught_up("a", "b");
-    s.caught_up("a", "d");
-    s.waits_on("a", write);
+    s.await_flush("a", "b");
+    s.await_flush("a", "d");
+    s.assert_keeps_waiting("a", write);
     s.thaw("c", Process::Receiver);
-    assert_eq!(s.answer(write), Outcome::Acknowledged);
+    assert_eq!(s.await_outcome(write), Outcome::Acknowledged);
 }
 
 /// A new list alone releases no commit. Waiters are checked only when a listed standby replies
 /// (`syncrep.c`, `SyncRepReleaseWaiters`; `walsender.c`, `ProcessStandbyReplyMessage`).
-pub fn a_new_list_takes_effect_with_the_next_reply(s: &mut impl Play) {
-    s.cluster(&["b", "c"]);
-    s.names("a", "FIRST 1 (b, c)", &["b", "c"]);
+pub fn a_new_list_takes_effect_with_the_next_reply(s: &mut impl ServersExt) {
+    s.create_cluster(&["b", "c"]);
+    s.apply_sync_names("a", "FIRST 1 (b, c)", &["b", "c"]);
     s.freeze("b", Process::Receiver);
     let write = s.put_waiting("a", 1);
-    s.caught_up("a", "c");
+    s.await_flush("a", "c");
     // c's walsender is in both the old and the new list, but receives no reply from c.
     s.freeze("c", Process::Receiver);
-    s.names("a", "FIRST 1 (c)", &["c"]);
-    s.waits_on("a", write);
+    s.apply_sync_names("a", "FIRST 1 (c)", &["c"]);
+    s.assert_keeps_waiting("a", write);
     s.thaw("c", Process::Receiver);
-    assert_eq!(s.answer_with_traffic("a", write), Outcome::Acknowledged);
+    assert_eq!(s.await_outcome_with_traffic("a", write), Outcome::Acknowledged);
 }
 
 /// An empty list releases all waiters at once (`syncrep.c`, `SyncRepUpdateSyncStandbysDefined`).
-pub fn an_empty_list_releases_all(s: &mut impl Play) {
-    s.cluster(&["b"]);
-    s.names("a", "ANY 1 (b)", &["b"]);
+pub fn an_empty_list_releases_all(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
+    s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.freeze("b", Process::Receiver);
     let one = s.put_waiting("a", 1);
     let two = s.put_waiting("a", 2);
-    s.set_names("a", "");
-    assert_eq!(s.answer(one), Outcome::Acknowledged);
-    assert_eq!(s.answer(two), Outcome::Acknowledged);
+    s.set_sync_names("a", "");
+    assert_eq!(s.await_outcome(one), Outcome::Acknowledged);
+    assert_eq!(s.await_outcome(two), Outcome::Acknowledged);
     s.thaw("b", Process::Receiver);
 }
 
@@ -114,42 +114,42 @@ pub fn an_empty_list_releases_all(s: &mut impl Play) {
 /// for a newly set list, and clearing the list releases no commit (`syncrep.c`,
 /// `SyncRepWaitForLSN`, `SyncRepUpdateSyncStandbysDefined`; `checkpointer.c`,
 /// `UpdateSharedMemoryConfig`).
-pub fn the_checkpointer_says_whether_the_list_is_empty(s: &mut impl Play) {
-    s.cluster(&["b"]);
+pub fn the_checkpointer_says_whether_the_list_is_empty(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
     s.freeze("a", Process::Checkpointer);
     s.freeze("b", Process::Receiver);
-    s.set_names("a", "ANY 1 (b)");
+    s.set_sync_names("a", "ANY 1 (b)");
     s.put("a", 1);
     s.thaw("a", Process::Checkpointer);
     let write = s.until("a commit waits", |s| {
-        let write = s.insert("a", 2, Commit::On);
+        let write = s.insert("a", 2, CommitMode::On);
         s.until("it waits or ends", |s| match s.outcome(write) {
             Some(outcome) => {
                 assert_eq!(outcome, Outcome::Acknowledged);
                 Some(None)
             }
-            None => s.waits(write).then_some(Some(write)),
+            None => s.is_waiting(write).then_some(Some(write)),
         })
     });
 
     s.freeze("a", Process::Checkpointer);
-    s.set_names("a", "");
-    s.waits_on("a", write);
+    s.set_sync_names("a", "");
+    s.assert_keeps_waiting("a", write);
     s.thaw("a", Process::Checkpointer);
-    assert_eq!(s.answer(write), Outcome::Acknowledged);
+    assert_eq!(s.await_outcome(write), Outcome::Acknowledged);
 }
 
 /// A canceled wait succeeds with a warning. The commit persists and is visible, although possibly
 /// no standby has it (`syncrep.c`, `SyncRepWaitForLSN`).
-pub fn a_cancelled_wait_is_a_commit_with_a_warning(s: &mut impl Play) {
-    s.cluster(&["b"]);
-    s.names("a", "ANY 1 (b)", &["b"]);
+pub fn a_cancelled_wait_is_a_commit_with_a_warning(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
+    s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.freeze("b", Process::Receiver);
     let write = s.put_waiting("a", 1);
     assert!(s.rows("a").is_empty());
     s.cancel(write);
-    assert_eq!(s.answer(write), Outcome::Warned);
-    s.shows("a", &[1]);
+    assert_eq!(s.await_outcome(write), Outcome::Warned);
+    s.await_rows("a", &[1]);
 
     // The standby never flushed the commit, and the primary is lost.
     s.kill("a");
@@ -162,68 +162,68 @@ pub fn a_cancelled_wait_is_a_commit_with_a_warning(s: &mut impl Play) {
 
 /// A wait that is released before its backend sees the cancel request succeeds without a warning
 /// (`syncrep.c`, `SyncRepWaitForLSN`: the state in shared memory is checked first).
-pub fn a_release_wins_over_a_cancellation(s: &mut impl Play) {
-    s.cluster(&["b"]);
-    s.names("a", "ANY 1 (b)", &["b"]);
+pub fn a_release_wins_over_a_cancellation(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
+    s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.freeze("b", Process::Receiver);
     let write = s.put_waiting("a", 1);
     s.freeze("a", Process::Backend(write));
     s.cancel(write);
     s.thaw("b", Process::Receiver);
-    s.shows("b", &[1]);
-    s.caught_up("a", "b");
+    s.await_rows("b", &[1]);
+    s.await_flush("a", "b");
     assert!(s.rows("a").is_empty());
     s.thaw("a", Process::Backend(write));
-    assert_eq!(s.answer(write), Outcome::Acknowledged);
+    assert_eq!(s.await_outcome(write), Outcome::Acknowledged);
 
     // Without a release, the cancel request takes effect.
     s.freeze("b", Process::Receiver);
     let write = s.put_waiting("a", 2);
     s.freeze("a", Process::Backend(write));
     s.cancel(write);
-    s.stays("there is no answer yet", |s| s.outcome(write).is_none());
+    s.assert_stays("there is no answer yet", |s| s.outcome(write).is_none());
     s.thaw("a", Process::Backend(write));
-    assert_eq!(s.answer(write), Outcome::Warned);
+    assert_eq!(s.await_outcome(write), Outcome::Warned);
     s.thaw("b", Process::Receiver);
 }
 
 /// A backend that is terminated while waiting exits without a reply. Its commit persists
 /// (`syncrep.c`, `SyncRepWaitForLSN`: `ProcDiePending`).
-pub fn a_terminated_wait_is_a_commit_without_an_answer(s: &mut impl Play) {
-    s.cluster(&["b"]);
-    s.names("a", "ANY 1 (b)", &["b"]);
+pub fn a_terminated_wait_is_a_commit_without_an_answer(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
+    s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.freeze("b", Process::Receiver);
     let write = s.put_waiting("a", 1);
-    s.end("a", Process::Backend(write));
-    assert_eq!(s.answer(write), Outcome::Lost);
-    s.shows("a", &[1]);
+    s.terminate("a", Process::Backend(write));
+    assert_eq!(s.await_outcome(write), Outcome::Lost);
+    s.await_rows("a", &[1]);
     s.thaw("b", Process::Receiver);
-    s.shows("b", &[1]);
+    s.await_rows("b", &[1]);
 }
 
 /// A waiting commit is invisible on the primary, but visible on a standby that has replayed it
 /// (`xact.c`, `RecordTransactionCommit` waits before `ProcArrayEndTransaction`).
-pub fn a_waiting_commit_shows_on_standbys_only(s: &mut impl Play) {
-    s.cluster(&["b", "c"]);
-    s.names("a", "ANY 2 (b, c)", &["b", "c"]);
+pub fn a_waiting_commit_shows_on_standbys_only(s: &mut impl ServersExt) {
+    s.create_cluster(&["b", "c"]);
+    s.apply_sync_names("a", "ANY 2 (b, c)", &["b", "c"]);
     s.freeze("c", Process::Receiver);
     let write = s.put_waiting("a", 1);
-    s.shows("b", &[1]);
+    s.await_rows("b", &[1]);
     assert!(s.rows("a").is_empty());
-    assert!(s.waits(write));
+    assert!(s.is_waiting(write));
     s.thaw("c", Process::Receiver);
-    assert_eq!(s.answer(write), Outcome::Acknowledged);
-    s.shows("a", &[1]);
+    assert_eq!(s.await_outcome(write), Outcome::Acknowledged);
+    s.await_rows("a", &[1]);
 }
 
 /// `synchronous_commit = local` waits for no standby (manual, section 20.5.1).
-pub fn a_local_commit_waits_for_nobody(s: &mut impl Play) {
-    s.cluster(&["b"]);
-    s.names("a", "ANY 1 (b)", &["b"]);
+pub fn a_local_commit_waits_for_nobody(s: &mut impl ServersExt) {
+    s.create_cluster(&["b"]);
+    s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.freeze("b", Process::Receiver);
     s.put_local("a", 1);
-    s.shows("a", &[1]);
+    s.await_rows("a", &[1]);
     let write = s.put_waiting("a", 2);
     s.thaw("b", Process::Receiver);
-    assert_eq!(s.answer(write), Outcome::Acknowledged);
+    assert_eq!(s.await_outcome(write), Outcome::Acknowledged);
 }

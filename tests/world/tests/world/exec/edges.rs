@@ -22,30 +22,30 @@ fn run(world: &World, until: u64) {
 }
 
 /// Records its scope and time when dropped, and tries to spawn a task.
-struct LastWords(Rc<RefCell<Vec<(ScopeId, u64)>>>);
+struct DropRecorder(Rc<RefCell<Vec<(ScopeId, u64)>>>);
 
-impl Drop for LastWords {
+impl Drop for DropRecorder {
     fn drop(&mut self) {
         let now = SimRuntime::sleep(seconds(0));
         drop(now);
         let machine = exec::machine_of(exec::current_scope());
         self.0.borrow_mut().push((exec::current_scope(), exec::boot_time(machine)));
-        let words = self.0.clone();
+        let drops = self.0.clone();
         drop(exec::spawn_on(exec::current_scope(), async move {
-            words.borrow_mut().push((ScopeId::WORLD, 0));
+            drops.borrow_mut().push((ScopeId::WORLD, 0));
         }));
     }
 }
 
 #[test]
-fn what_is_dropped_is_code_of_its_scope_and_starts_nothing() {
+fn destructors_run_in_their_scope_and_cannot_spawn_after_kill() {
     let world = World::new(1);
     let (a, b) = (world.machine("a", 100 * SECOND), world.machine("b", 0));
     let (victim, killer) = (world.scope(a, "victim"), world.scope(b, "killer"));
-    let words = Rc::new(RefCell::new(Vec::new()));
+    let drops = Rc::new(RefCell::new(Vec::new()));
     // One task waits, one is never polled, one completes, and one is aborted.
     for n in 0..4 {
-        let held = LastWords(words.clone());
+        let held = DropRecorder(drops.clone());
         let task = world.spawn(victim, async move {
             let _held = held;
             if n == 2 {
@@ -57,7 +57,7 @@ fn what_is_dropped_is_code_of_its_scope_and_starts_nothing() {
             run(&world, SECOND);
             task.abort();
             assert_eq!(world.block_on(task), Err(JoinError::Killed));
-            let held = LastWords(words.clone());
+            let held = DropRecorder(drops.clone());
             let _never_polled = world.spawn(victim, async move {
                 let _held = held;
             });
@@ -66,29 +66,29 @@ fn what_is_dropped_is_code_of_its_scope_and_starts_nothing() {
     let _killer = world.spawn(killer, async move { exec::kill(victim) });
     exec::pause(victim);
     run(&world, 2 * SECOND);
-    let mut words = words.borrow().clone();
-    words.sort_unstable();
+    let mut drops = drops.borrow().clone();
+    drops.sort_unstable();
     // The completed and the aborted task were dropped while the scope was alive, so each spawned a
     // task. The others did not.
-    let started = words.iter().filter(|w| w.0 == ScopeId::WORLD).count();
+    let started = drops.iter().filter(|w| w.0 == ScopeId::WORLD).count();
     assert_eq!(started, 2);
-    words.retain(|w| w.0 != ScopeId::WORLD);
+    drops.retain(|w| w.0 != ScopeId::WORLD);
     let at = |s: u64| (victim, (100 + s) * SECOND);
-    assert_eq!(words, [at(0), at(1), at(1), at(1), at(1)]);
+    assert_eq!(drops, [at(0), at(1), at(1), at(1), at(1)]);
 }
 
 #[test]
 fn a_scope_that_is_killed_in_its_own_poll_is_dropped_at_its_wait() {
     let world = World::new(1);
     let scope = world.scope(world.machine("a", 0), "daemon");
-    let words = Rc::new(RefCell::new(Vec::new()));
-    let (held, seen) = (LastWords(words.clone()), words.clone());
+    let drops = Rc::new(RefCell::new(Vec::new()));
+    let (held, observed) = (DropRecorder(drops.clone()), drops.clone());
     let after = Rc::new(Cell::new(0));
     let passed = after.clone();
     let task = world.spawn(scope, async move {
         let _held = held;
         exec::kill(exec::current_scope());
-        assert!(seen.borrow().is_empty());
+        assert!(observed.borrow().is_empty());
         passed.set(1);
         std::future::ready(()).await;
         passed.set(2);
@@ -99,12 +99,12 @@ fn a_scope_that_is_killed_in_its_own_poll_is_dropped_at_its_wait() {
     assert_eq!(world.block_on(task), Err(JoinError::Killed));
     // A zero-length sleep completes immediately, so the task first waits on its last line.
     assert_eq!(after.get(), 3);
-    assert_eq!(words.borrow().len(), 1);
+    assert_eq!(drops.borrow().len(), 1);
     assert_eq!(world.tasks(), 0);
 }
 
 #[test]
-fn ends_are_heard_and_wakers_of_the_dead_do_nothing() {
+fn exits_are_observed_and_dead_wakers_do_nothing() {
     let world = World::new(1);
     let machine = world.machine("a", 0);
     let (victim, other) = (world.scope(machine, "victim"), world.scope(machine, "other"));
@@ -137,7 +137,7 @@ fn ends_are_heard_and_wakers_of_the_dead_do_nothing() {
 }
 
 #[test]
-fn a_panic_on_the_way_out_is_noted_too() {
+fn panic_in_destructor_is_recorded() {
     struct Bad;
     impl Drop for Bad {
         fn drop(&mut self) {
@@ -164,11 +164,11 @@ fn a_panic_on_the_way_out_is_noted_too() {
     let panics = world.take_panics();
     let texts: Vec<_> = panics.iter().map(|p| (p.at, p.text.as_str())).collect();
     assert_eq!(texts, [(SECOND, "number 7"), (SECOND, "in drop")]);
-    assert!(panics.iter().all(|p| p.scope == "a/daemon" && p.place.contains("edges.rs:")));
+    assert!(panics.iter().all(|p| p.scope == "a/daemon" && p.location.contains("edges.rs:")));
 }
 
 #[test]
-fn a_loop_that_never_waits_is_found_and_ended() {
+fn busy_loop_is_detected_and_killed() {
     let options = Options { polls_per_instant_max: 10_000, ..Options::default() };
     let world = World::with_options(1, options);
     let scope = world.scope(world.machine("a", 0), "spinner");
@@ -222,9 +222,9 @@ fn timers_may_stop_in_suspend() {
     let machine = world.machine("a", 0);
     let scope = world.scope(machine, "daemon");
     let task = world.spawn(scope, async move {
-        let begun = <SimRuntime as AsyncRuntime>::Instant::now();
+        let started = <SimRuntime as AsyncRuntime>::Instant::now();
         SimRuntime::sleep(seconds(2)).await;
-        (exec::now(), begun.elapsed())
+        (exec::now(), started.elapsed())
     });
     run(&world, SECOND);
     exec::suspend(machine, true);
@@ -241,9 +241,9 @@ fn timers_may_be_late_and_tasks_may_stall() {
         let task = world.spawn(scope, async {
             let mut late = Vec::new();
             for _ in 0..200 {
-                let begun = exec::now();
+                let started = exec::now();
                 SimRuntime::sleep(seconds(1)).await;
-                late.push(exec::now() - begun - SECOND);
+                late.push(exec::now() - started - SECOND);
             }
             late
         });
@@ -260,7 +260,7 @@ fn timers_may_be_late_and_tasks_may_stall() {
 }
 
 /// Returns the order in which five tasks run.
-fn turns(seed: u64, options: Options) -> Vec<u32> {
+fn run_order(seed: u64, options: Options) -> Vec<u32> {
     let world = World::with_options(seed, options);
     let scope = world.scope(world.machine("a", 0), "daemon");
     let turns = Rc::new(RefCell::new(Vec::new()));
@@ -278,18 +278,18 @@ fn turns(seed: u64, options: Options) -> Vec<u32> {
 }
 
 #[test]
-fn a_seed_is_an_interleaving() {
-    let orders: BTreeSet<_> = (0..50).map(|seed| turns(seed, Options::default())).collect();
+fn seed_determines_interleaving() {
+    let orders: BTreeSet<_> = (0..50).map(|seed| run_order(seed, Options::default())).collect();
     assert!(orders.len() > 45);
     let fifo = Options { fifo: true, ..Options::default() };
-    assert_eq!(turns(1, fifo.clone()), [0, 1, 2, 3, 4].repeat(3));
+    assert_eq!(run_order(1, fifo.clone()), [0, 1, 2, 3, 4].repeat(3));
     let yields = Options { yield_one_in: 4, ..fifo };
-    let orders: BTreeSet<_> = (0..50).map(|seed| turns(seed, yields.clone())).collect();
+    let orders: BTreeSet<_> = (0..50).map(|seed| run_order(seed, yields.clone())).collect();
     assert!(orders.len() > 25);
 }
 
 #[test]
-fn one_more_machine_does_not_shift_the_others() {
+fn adding_a_machine_keeps_other_random_streams() {
     let draws = |names: &[&str]| {
         let world = World::new(5);
         let mut drawn = Vec::new();
@@ -305,19 +305,19 @@ fn one_more_machine_does_not_shift_the_others() {
 }
 
 #[test]
-fn worlds_on_threads_do_not_meet() {
+fn worlds_on_separate_threads_are_independent() {
     let runs: Vec<_> = (0..4_u64)
-        .map(|seed| std::thread::spawn(move || (turns(seed, Options::default()), seed)))
+        .map(|seed| std::thread::spawn(move || (run_order(seed, Options::default()), seed)))
         .collect();
     for run in runs {
         let (order, seed) = run.join().unwrap();
-        assert_eq!(order, turns(seed, Options::default()));
+        assert_eq!(order, run_order(seed, Options::default()));
     }
 }
 
 /// A waker of one world is woken from another world on the same thread.
 #[test]
-fn worlds_on_one_thread_do_not_meet_either() {
+fn worlds_on_one_thread_are_independent() {
     let outer = World::new(1);
     let (tx, rx) = tokio::sync::oneshot::channel();
     let waits = outer.spawn(ScopeId::WORLD, async move { rx.await.ok() });
@@ -369,13 +369,13 @@ fn a_world_that_ends_drops_everything() {
         });
         exec::at(SECOND, move || drop(two));
         exec::on_exit(scope, move || drop(three));
-        let kept = exec::local(|| RefCell::new(Vec::new()));
-        kept.borrow_mut().push(four);
-        assert!(Rc::ptr_eq(&kept, &exec::local(|| RefCell::new(vec![Arc::new(())]))));
+        let stored = exec::local(|| RefCell::new(Vec::new()));
+        stored.borrow_mut().push(four);
+        assert!(Rc::ptr_eq(&stored, &exec::local(|| RefCell::new(vec![Arc::new(())]))));
         assert_eq!(Arc::strong_count(&held), 5);
     }
     assert_eq!(Arc::strong_count(&held), 1);
-    assert!(!exec::is_there());
+    assert!(!exec::in_world());
 }
 
 #[test]

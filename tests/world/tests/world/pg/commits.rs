@@ -2,50 +2,50 @@
 
 use std::time::Duration;
 
-use quorate_world::pg::{Disk, Level, Outcome, Refused, SyncNames};
+use quorate_world::pg::{DiskFaults, RequestOutcome, ServerError, SyncNames, SynchronousCommit};
 
-use super::{fleet, synchronous_fleet};
+use super::{async_cluster, sync_cluster};
 
-const ACKED: Option<Outcome> = Some(Outcome::Acknowledged);
+const ACKED: Option<RequestOutcome> = Some(RequestOutcome::Acknowledged);
 
 #[test]
-fn a_standby_has_what_was_written() {
-    let mut harness = fleet(&["b", "c"]);
+fn writes_replicate_to_standbys() {
+    let mut harness = async_cluster(&["b", "c"]);
     for value in 1..=3 {
         assert_eq!(harness.put("a", value), ACKED);
     }
     for server in ["a", "b", "c"] {
         assert_eq!(harness.rows(server).unwrap(), [1, 2, 3], "{server}");
     }
-    assert_eq!(harness.put("b", 9), Some(Outcome::Refused(Refused::ReadOnly)));
+    assert_eq!(harness.put("b", 9), Some(RequestOutcome::Refused(ServerError::ReadOnly)));
 }
 
 #[test]
-fn a_commit_waits_for_as_many_as_the_setting_says() {
-    let mut harness = synchronous_fleet(&["b", "c", "d"], 2);
+fn commit_waits_for_configured_number_of_standbys() {
+    let mut harness = sync_cluster(&["b", "c", "d"], 2);
     assert_eq!(harness.put("a", 1), ACKED);
-    harness.cut("a", "b");
-    harness.cut("a", "c");
+    harness.partition("a", "b");
+    harness.partition("a", "c");
     let client = harness.connect("a").unwrap();
     let ticket = harness.write(&client, 2).unwrap();
     assert_eq!(harness.outcome(ticket), None);
     assert_eq!(harness.rows("a").unwrap(), [1], "nobody sees it before");
     assert_eq!(harness.rows("d").unwrap(), [1, 2], "but where it was applied");
-    harness.join("a", "c");
+    harness.heal("a", "c");
     assert_eq!(harness.outcome(ticket), ACKED);
     assert_eq!(harness.rows("a").unwrap(), [1, 2]);
 }
 
 #[test]
-fn first_waits_for_the_first_that_are_there() {
-    let mut harness = fleet(&["b", "c"]);
-    harness.synchronous("a", Some(SyncNames::first(1, ["b", "c"])));
-    harness.cut("a", "b");
+fn first_waits_for_highest_priority_connected_standby() {
+    let mut harness = async_cluster(&["b", "c"]);
+    harness.set_synchronous_names("a", Some(SyncNames::first(1, ["b", "c"])));
+    harness.partition("a", "b");
     // Another standby's acknowledgment releases nothing while the first is connected.
     let client = harness.connect("a").unwrap();
     let ticket = harness.write(&client, 1).unwrap();
     assert_eq!(harness.outcome(ticket), None);
-    harness.end_walsender("a", "b");
+    harness.terminate_walsender("a", "b");
     assert_eq!(harness.outcome(ticket), None, "it is released by a confirmation only");
     harness.advance(Duration::from_secs(2));
     assert_eq!(harness.outcome(ticket), ACKED);
@@ -53,99 +53,99 @@ fn first_waits_for_the_first_that_are_there() {
 
 #[test]
 fn a_cancelled_wait_ends_with_a_warning_and_is_visible() {
-    let mut harness = synchronous_fleet(&["b"], 1);
-    harness.cut("a", "b");
+    let mut harness = sync_cluster(&["b"], 1);
+    harness.partition("a", "b");
     let client = harness.connect("a").unwrap();
     let ticket = harness.write(&client, 1).unwrap();
     harness.cancel(&client);
-    assert_eq!(harness.outcome(ticket), Some(Outcome::AckedWithWarning));
+    assert_eq!(harness.outcome(ticket), Some(RequestOutcome::AckedWithWarning));
     assert_eq!(harness.rows("a").unwrap(), [1]);
     assert!(harness.rows("b").unwrap().is_empty());
 }
 
 #[test]
 fn a_terminated_wait_loses_the_connection_and_is_visible() {
-    let mut harness = synchronous_fleet(&["b"], 1);
-    harness.cut("a", "b");
+    let mut harness = sync_cluster(&["b"], 1);
+    harness.partition("a", "b");
     let client = harness.connect("a").unwrap();
     let ticket = harness.write(&client, 1).unwrap();
     harness.terminate(&client);
-    assert_eq!(harness.outcome(ticket), Some(Outcome::Lost));
+    assert_eq!(harness.outcome(ticket), Some(RequestOutcome::Lost));
     assert_eq!(harness.rows("a").unwrap(), [1]);
 }
 
 #[test]
-fn emptied_names_release_everybody() {
-    let mut harness = synchronous_fleet(&["b"], 1);
-    harness.cut("a", "b");
+fn empty_standby_names_release_all_waiters() {
+    let mut harness = sync_cluster(&["b"], 1);
+    harness.partition("a", "b");
     let client = harness.connect("a").unwrap();
     let ticket = harness.write(&client, 1).unwrap();
-    harness.synchronous("a", None);
+    harness.set_synchronous_names("a", None);
     assert_eq!(harness.outcome(ticket), ACKED);
 }
 
 #[test]
-fn another_list_releases_nobody_until_a_confirmation_comes() {
-    let mut harness = synchronous_fleet(&["b", "c"], 1);
-    harness.cut("a", "b");
-    harness.synchronous("a", Some(SyncNames::any(1, ["b"])));
+fn new_standby_names_apply_at_next_acknowledgment() {
+    let mut harness = sync_cluster(&["b", "c"], 1);
+    harness.partition("a", "b");
+    harness.set_synchronous_names("a", Some(SyncNames::any(1, ["b"])));
     let client = harness.connect("a").unwrap();
     let ticket = harness.write(&client, 1).unwrap();
     assert_eq!(harness.outcome(ticket), None);
-    harness.synchronous("a", Some(SyncNames::any(1, ["c"])));
+    harness.set_synchronous_names("a", Some(SyncNames::any(1, ["c"])));
     assert_eq!(harness.outcome(ticket), None);
     harness.emit_local("a").unwrap();
     assert_eq!(harness.outcome(ticket), ACKED);
 }
 
 #[test]
-fn a_walsender_counts_by_the_settings_that_it_has_read() {
+fn walsender_uses_its_loaded_settings() {
     // The setting changes from ANY 1 (b, c) to ANY 2 (b, c) while b's walsender is stuck. Under the
     // old setting, b's own acknowledgment would be enough for it.
-    let mut harness = synchronous_fleet(&["b", "c"], 1);
-    harness.stick("a", "b", true);
-    harness.synchronous("a", Some(SyncNames::any(2, ["b", "c"])));
-    harness.cut("a", "c");
+    let mut harness = sync_cluster(&["b", "c"], 1);
+    harness.set_walsender_stuck("a", "b", true);
+    harness.set_synchronous_names("a", Some(SyncNames::any(2, ["b", "c"])));
+    harness.partition("a", "c");
     let client = harness.connect("a").unwrap();
     let ticket = harness.write(&client, 1).unwrap();
     assert_eq!(harness.outcome(ticket), None);
-    harness.stick("a", "b", false);
+    harness.set_walsender_stuck("a", "b", false);
     assert_eq!(harness.outcome(ticket), None, "it reads its settings first");
-    harness.join("a", "c");
+    harness.heal("a", "c");
     assert_eq!(harness.outcome(ticket), ACKED);
 }
 
 #[test]
-fn a_stuck_walsender_goes_on_counting_with_what_it_has_published() {
-    let mut harness = synchronous_fleet(&["b", "c"], 2);
+fn stuck_walsender_keeps_published_priority() {
+    let mut harness = sync_cluster(&["b", "c"], 2);
     assert_eq!(harness.put("a", 1), ACKED);
-    harness.stick("a", "b", true);
+    harness.set_walsender_stuck("a", "b", true);
     // b is no longer listed, but still has a priority in shared memory. c alone must acknowledge,
     // and b's published LSN is no newer than the last commit.
-    harness.synchronous("a", Some(SyncNames::any(1, ["c"])));
+    harness.set_synchronous_names("a", Some(SyncNames::any(1, ["c"])));
     assert_eq!(harness.walsender("a", "b").unwrap().priority, 1);
     assert_eq!(harness.put("a", 2), ACKED);
-    harness.stick("a", "b", false);
+    harness.set_walsender_stuck("a", "b", false);
     assert_eq!(harness.walsender("a", "b").unwrap().priority, 0);
 }
 
 #[test]
 fn local_commits_wait_for_no_standby() {
-    let mut harness = synchronous_fleet(&["b"], 1);
-    harness.cut("a", "b");
-    for (level, value) in [(Level::Local, 1), (Level::Off, 2)] {
+    let mut harness = sync_cluster(&["b"], 1);
+    harness.partition("a", "b");
+    for (level, value) in [(SynchronousCommit::Local, 1), (SynchronousCommit::Off, 2)] {
         let client = harness.connect("a").unwrap();
-        harness.level(&client, level).unwrap();
+        harness.set_synchronous_commit(&client, level).unwrap();
         let ticket = harness.write(&client, value).unwrap();
         assert_eq!(harness.outcome(ticket), ACKED, "{level:?}");
     }
 }
 
 #[test]
-fn a_commit_that_is_off_is_lost_with_the_server() {
-    let mut harness = fleet(&[]);
+fn asynchronous_commit_is_lost_in_crash() {
+    let mut harness = async_cluster(&[]);
     let client = harness.connect("a").unwrap();
-    harness.level(&client, Level::Off).unwrap();
+    harness.set_synchronous_commit(&client, SynchronousCommit::Off).unwrap();
     let ticket = harness.write(&client, 1).unwrap();
     assert_eq!(harness.outcome(ticket), ACKED);
     harness.kill_all("a");
@@ -154,12 +154,14 @@ fn a_commit_that_is_off_is_lost_with_the_server() {
 }
 
 #[test]
-fn names_bind_only_once_the_checkpointer_has_read_them() {
-    let mut harness = fleet(&["b"]);
-    harness.cut("a", "b");
-    harness
-        .set_stopped("a", quorate_world::pg::Stopped { checkpointer: true, ..Default::default() });
-    harness.synchronous("a", Some(SyncNames::any(1, ["b"])));
+fn standby_names_apply_after_checkpointer_reload() {
+    let mut harness = async_cluster(&["b"]);
+    harness.partition("a", "b");
+    harness.set_stopped(
+        "a",
+        quorate_world::pg::StoppedProcesses { checkpointer: true, ..Default::default() },
+    );
+    harness.set_synchronous_names("a", Some(SyncNames::any(1, ["b"])));
     assert_eq!(harness.put("a", 1), ACKED, "nobody waits yet");
     harness.set_stopped("a", Default::default());
     assert_eq!(harness.put("a", 2), None);
@@ -167,24 +169,24 @@ fn names_bind_only_once_the_checkpointer_has_read_them() {
 
 #[test]
 fn a_hung_disk_holds_commits_and_nothing_else() {
-    let mut harness = fleet(&["b"]);
-    harness.set_disk("a", Disk { hung: true, ..Disk::default() });
+    let mut harness = async_cluster(&["b"]);
+    harness.set_disk("a", DiskFaults { hung: true, ..DiskFaults::default() });
     let client = harness.connect("a").unwrap();
     let ticket = harness.write(&client, 1).unwrap();
     harness.advance(Duration::from_secs(60));
     assert_eq!(harness.outcome(ticket), None);
     assert!(harness.rows("a").unwrap().is_empty());
-    harness.set_disk("a", Disk::default());
+    harness.set_disk("a", DiskFaults::default());
     assert_eq!(harness.outcome(ticket), ACKED);
 }
 
 #[test]
-fn the_standby_says_what_it_has_before_it_is_sent_anything() {
+fn diverged_standby_acknowledges_wal_it_lacks() {
     // A member whose WAL extends past the primary's acknowledges commits that it was never sent:
     // its first reply reports its own LSN, and the primary trusts LSNs.
-    let mut harness = synchronous_fleet(&["b", "c"], 1);
+    let mut harness = sync_cluster(&["b", "c"], 1);
     assert_eq!(harness.put("a", 1), ACKED);
-    harness.cut("a", "c");
+    harness.partition("a", "c");
     harness.unfollow("c");
     for value in 2..=9 {
         assert_eq!(harness.put("a", value), ACKED);
@@ -192,9 +194,9 @@ fn the_standby_says_what_it_has_before_it_is_sent_anything() {
     harness.kill_all("a");
     // c is promoted with less WAL, and a returns as its standby with more.
     assert!(harness.promote("c"));
-    harness.synchronous("c", Some(SyncNames::any(1, ["a", "b"])));
+    harness.set_synchronous_names("c", Some(SyncNames::any(1, ["a", "b"])));
     harness.create_slot("c", "slot_a").unwrap();
-    harness.join("a", "c");
+    harness.heal("a", "c");
     harness.configure("a", |conf| conf.synchronous = None);
     harness.follow("a", "c", Some("slot_a"));
     harness.start("a", true).unwrap();
